@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::help::{CompletionWords, HelpElement, parts, words};
+use crate::help::{CompletionWords, HelpElement, completion_words, parse_elements};
 use crate::output;
 
 /// The program's commands and their help texts.
@@ -28,7 +28,7 @@ impl Commands {
         let tools: Vec<String> = links.lines().filter_map(name).filter(|n| n != "plinth").collect();
         let main_help = help(program, &[])?;
         let mut summaries = Vec::new();
-        for part in parts(&main_help) {
+        for part in parse_elements(&main_help) {
             if let HelpElement::Entry(name, about) = part {
                 summaries.push((name, about.join(" ")));
             }
@@ -38,7 +38,7 @@ impl Commands {
             let text = help(program, &[name])?;
             let key = if tools.contains(name) { name.clone() } else { format!("plinth {name}") };
             // The subcommands of the tgt and RHCS tools have no separate help.
-            for sub in words(name, &text).commands.iter().filter(|_| !tools.contains(name)) {
+            for sub in completion_words(name, &text).commands.iter().filter(|_| !tools.contains(name)) {
                 if sub != "help" {
                     helps.insert(format!("{key} {sub}"), help(program, &[name, sub])?);
                 }
@@ -60,10 +60,10 @@ impl Commands {
     }
 
     /// The completions of each command.
-    pub fn words(&self) -> BTreeMap<String, CompletionWords> {
+    pub fn completions(&self) -> BTreeMap<String, CompletionWords> {
         let words = |(name, text): (&String, &String)| {
             let typed = name.rsplit(' ').next().unwrap_or(name);
-            (name.clone(), words(typed, text))
+            (name.clone(), completion_words(typed, text))
         };
         self.helps.iter().map(words).collect()
     }

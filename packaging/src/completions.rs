@@ -48,17 +48,17 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::help::words;
+    use crate::help::completion_words;
 
     /// Returns the completions that bash offers for the last word of `line`.
-    fn offered(line: &[&str]) -> String {
+    fn bash_completions(line: &[&str]) -> String {
         let helps = [
             ("plinth", "Commands:\n  status  shows\n  tgtadm  administers\n  iscsi   reads\n"),
             ("plinth iscsi", "Commands:\n  copy  copies\n"),
             ("plinth iscsi copy", "  --state <FILE>  x\n"),
             ("tgtadm", "--mode target --op new\n--mode account --op bind\n"),
         ];
-        let commands = helps.map(|(name, text)| (name.to_owned(), words(name, text))).into();
+        let commands = helps.map(|(name, text)| (name.to_owned(), completion_words(name, text))).into();
         let script = bash(&commands, &["plinth".into(), "tgtadm".into()]);
         let typed: Vec<String> = line.iter().map(|w| format!("'{w}'")).collect();
         let call = format!(
@@ -73,12 +73,12 @@ mod tests {
 
     #[test]
     fn bash_offers_commands_options_and_values() {
-        assert_eq!(offered(&["plinth", "s"]), "status");
-        assert_eq!(offered(&["plinth", "iscsi", ""]), "copy");
-        assert_eq!(offered(&["/usr/bin/plinth", "iscsi", "copy", "--"]), "--state");
-        assert_eq!(offered(&["tgtadm", "--mode", ""]), "account target");
-        assert_eq!(offered(&["plinth", "tgtadm", "--mode", "target", "--op", "b"]), "bind");
-        assert_eq!(offered(&["plinth", "tgtadm", "--mode", "target", "--o"]), "--op");
-        assert_eq!(offered(&["plinth", "nonsense", "x"]), "");
+        assert_eq!(bash_completions(&["plinth", "s"]), "status");
+        assert_eq!(bash_completions(&["plinth", "iscsi", ""]), "copy");
+        assert_eq!(bash_completions(&["/usr/bin/plinth", "iscsi", "copy", "--"]), "--state");
+        assert_eq!(bash_completions(&["tgtadm", "--mode", ""]), "account target");
+        assert_eq!(bash_completions(&["plinth", "tgtadm", "--mode", "target", "--op", "b"]), "bind");
+        assert_eq!(bash_completions(&["plinth", "tgtadm", "--mode", "target", "--o"]), "--op");
+        assert_eq!(bash_completions(&["plinth", "nonsense", "x"]), "");
     }
 }

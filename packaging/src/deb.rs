@@ -33,11 +33,11 @@ pub fn pack(package: &Package, out: &Path) -> Result<PathBuf> {
     package.symbols.write("DEBIAN/control", 0o644, control.replace("@ARCHITECTURE@", architecture))?;
     build("plinth-dbgsym", &package.symbols)?;
     add_control(package, architecture)?;
-    build("plinth", &package.tree)
+    build("plinth", &package.staging_dir)
 }
 
 fn add_control(package: &Package, architecture: &str) -> Result<()> {
-    let tree = &package.tree;
+    let tree = &package.staging_dir;
     let size = output(Command::new("du").args(["-sk", "--apparent-size"]).arg(&tree.0))?;
     let libc = libc_version(&output(
         Command::new("readelf").arg("--version-info").arg(tree.0.join("usr/bin/plinth")),

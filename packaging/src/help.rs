@@ -53,7 +53,7 @@ fn split(line: &str, is_word_list: bool) -> (&str, &str) {
 }
 
 /// Splits `text` into parts.
-pub fn parts(text: &str) -> Vec<HelpElement> {
+pub fn parse_elements(text: &str) -> Vec<HelpElement> {
     let mut parts: Vec<HelpElement> = Vec::new();
     let mut is_word_list = false;
     // The indentation of the current entry's term.
@@ -102,9 +102,9 @@ pub fn parts(text: &str) -> Vec<HelpElement> {
 }
 
 /// Extracts the completions for `command` from its help text.
-pub fn words(command: &str, text: &str) -> CompletionWords {
+pub fn completion_words(command: &str, text: &str) -> CompletionWords {
     let mut words = CompletionWords::default();
-    for part in parts(text) {
+    for part in parse_elements(text) {
         if let HelpElement::Entry(term, _) = part {
             words.commands.extend(first_word(&term).map(str::to_owned));
         }
@@ -192,8 +192,8 @@ Options:
             ),
             entry("-h, --help", &["Print help"]),
         ];
-        assert_eq!(parts(LONG), expected);
-        let words = words("attach", LONG);
+        assert_eq!(parse_elements(LONG), expected);
+        let words = completion_words("attach", LONG);
         assert_eq!(words.options, set(&["--backend", "--help", "-b", "-h"]));
         assert_eq!((words.commands, words.values), Default::default());
     }
@@ -208,8 +208,11 @@ Options:
             entry("addfence <fencedev>", &["Add a device"]),
             entry("fence_ack_manual", &["says so"]),
         ];
-        assert_eq!(parts(text), expected);
-        assert_eq!(words("ccs_tool", text).commands, set(&["addfence", "fence_ack_manual", "help"]));
+        assert_eq!(parse_elements(text), expected);
+        assert_eq!(
+            completion_words("ccs_tool", text).commands,
+            set(&["addfence", "fence_ack_manual", "help"])
+        );
     }
 
     #[test]
@@ -222,21 +225,21 @@ Options:
             entry("tgtadm", &["manage it"]),
             HelpElement::Text(vec!["More.".into()]),
         ];
-        assert_eq!(parts(text), expected);
-        assert_eq!(words("plinth", text).commands, set(&["demo", "tgtadm"]));
+        assert_eq!(parse_elements(text), expected);
+        assert_eq!(completion_words("plinth", text).commands, set(&["demo", "tgtadm"]));
     }
 
     #[test]
     fn option_values_are_taken_from_the_synopsis() {
         let text = "--lld <driver> --mode target --op new [--force]\n\tadd a target. With --force more\n\
                     --mode account --op delete --user <name>\n\tdelete it.\n--json with --op show\n\tprint JSON.\n";
-        let words = words("tgtadm", text);
+        let words = completion_words("tgtadm", text);
         assert_eq!(words.options, set(&["--force", "--json", "--lld", "--mode", "--op", "--user"]));
         assert_eq!(words.values["--mode"], set(&["account", "target"]));
         assert_eq!(words.values["--op"], set(&["delete", "new", "show"]));
         assert_eq!(words.values.len(), 2);
         let text = "iscsiadm -m node [-d level] [-l | -u]\niscsiadm -m session [-d level]\n";
-        let words = super::words("iscsiadm", text);
+        let words = super::completion_words("iscsiadm", text);
         assert_eq!(words.values["-m"], set(&["node", "session"]));
         assert_eq!(words.options, set(&["-d", "-l", "-m", "-u"]));
     }

@@ -88,8 +88,13 @@ fn run(arguments: &Arguments) -> Result<Vec<PathBuf>> {
     let work = tempfile::Builder::new().prefix("making-").tempdir_in(&out)?;
     let (tree, tools) = package::stage_files(repository, &program, work.path())?;
     let symbols = symbols::split(&tree.0.join("usr/bin/plinth"), &work.path().join("symbols"))?;
-    let package =
-        Package { tree, symbols, tools, revision: arguments.revision, is_uncompressed: arguments.plain };
+    let package = Package {
+        staging_dir: tree,
+        symbols,
+        tools,
+        revision: arguments.revision,
+        is_uncompressed: arguments.plain,
+    };
     let pack = |format: &Format| match format {
         Format::Deb => deb::pack(&package, &out),
         Format::Rpm => rpm::pack(&package, work.path(), &out),

@@ -1,6 +1,6 @@
 //! Generates manual pages (groff_man(7)) from help texts.
 
-use crate::help::{HelpElement, parts};
+use crate::help::{HelpElement, parse_elements};
 
 /// The command that a manual page describes.
 #[derive(Clone, Copy, Debug)]
@@ -10,7 +10,7 @@ pub struct ManPageSubject<'a> {
     /// The command as the user types it.
     pub command: &'a str,
     /// A one-line summary.
-    pub about: &'a str,
+    pub summary: &'a str,
 }
 
 /// Generates the page for `subject`. `texts` pairs the command and each of its subcommands with its help text.
@@ -19,12 +19,12 @@ pub fn page(subject: ManPageSubject<'_>, version: &str, texts: &[(String, String
         ".TH {} 8 \"\" \"Plinth {version}\" \"Plinth\"\n.SH NAME\n{} \\- {}\n",
         quoted(&subject.page.to_uppercase()),
         escaped(subject.page),
-        escaped(subject.about)
+        escaped(subject.summary)
     );
     for (command, text) in texts {
         let title = if command == subject.command { "DESCRIPTION" } else { command.as_str() };
         out.push_str(&format!(".SH {}\n", quoted(title)));
-        parts(text).iter().for_each(|part| add(&mut out, part, command));
+        parse_elements(text).iter().for_each(|part| add(&mut out, part, command));
     }
     out.push_str(
         ".SH FILES\n.TP\n.I /usr/share/doc/plinth/\nThe manual. SUMMARY.md is its table of contents.\n\
@@ -41,7 +41,7 @@ fn add(out: &mut String, part: &HelpElement, command: &str) {
             for (at, paragraph) in about.iter().enumerate() {
                 // Keep further paragraphs indented under the term.
                 out.push_str(if at == 0 { "" } else { ".IP\n" });
-                out.push_str(&line(paragraph));
+                out.push_str(&escape_line(paragraph));
             }
         }
         HelpElement::Text(lines) => {
@@ -50,14 +50,14 @@ fn add(out: &mut String, part: &HelpElement, command: &str) {
                 // Each usage form gets its own line, whereas prose is reflowed.
                 let called = text.starts_with(command.rsplit(' ').next().unwrap_or(command));
                 out.push_str(if at > 0 && called { ".br\n" } else { "" });
-                out.push_str(&line(text));
+                out.push_str(&escape_line(text));
             }
         }
     }
 }
 
 /// Escapes a line of text so that groff does not treat it as a request.
-fn line(text: &str) -> String {
+fn escape_line(text: &str) -> String {
     let text = escaped(text);
     let guard = if text.starts_with(['.', '\'']) { "\\&" } else { "" };
     format!("{guard}{text}\n")
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn man_page_contains_help_text_with_roff_escaped() {
-        let subject = ManPageSubject { page: "plinth-x", command: "x", about: "does it" };
+        let subject = ManPageSubject { page: "plinth-x", command: "x", summary: "does it" };
         let help = "x -a\nx -b\n\n.de is no request\n\nOptions:\n  -a, --all <N>  \\ all\n";
         let sub = ("x sub".to_owned(), "Says \"so\"\n".to_owned());
         let page = page(subject, "1.0", &[("x".to_owned(), help.to_owned()), sub]);

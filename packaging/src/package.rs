@@ -48,7 +48,7 @@ const FILES: &[(&str, &str)] = &[
 
 /// The input for building a package in any format.
 pub struct Package {
-    pub tree: StagingDir,
+    pub staging_dir: StagingDir,
     /// The files of the separate package with the symbols.
     pub symbols: StagingDir,
     /// The tool names that other packages may also provide.
@@ -79,8 +79,9 @@ impl Package {
     /// The sorted absolute paths of the entries that match `test`, a find(1) expression.
     pub fn paths(&self, test: &[&str]) -> Result<Vec<String>> {
         let mut find = Command::new("find");
-        let found =
-            output(find.arg(&self.tree.0).args(["-mindepth", "1"]).args(test).args(["-printf", "/%P\\n"]))?;
+        let found = output(
+            find.arg(&self.staging_dir.0).args(["-mindepth", "1"]).args(test).args(["-printf", "/%P\\n"]),
+        )?;
         let mut all: Vec<String> = found.lines().map(str::to_owned).collect();
         all.sort();
         Ok(all)
@@ -159,7 +160,7 @@ fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
         let command = if is_tool || name == "plinth" { name.to_owned() } else { format!("plinth {name}") };
         // Prefix the tools' pages too, because the stock packages may be installed with pages of the same name.
         let page = if name.starts_with("plinth") { name.to_owned() } else { format!("plinth-{name}") };
-        let subject = ManPageSubject { page: &page, command: &command, about };
+        let subject = ManPageSubject { page: &page, command: &command, summary: about };
         let text = manual::page(subject, VERSION, &commands.helps_of(&command));
         tree.write_gz(&format!("usr/share/man/man8/{page}.8"), &text)?;
     }
@@ -167,7 +168,7 @@ fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
     let subject = ManPageSubject {
         page: NAMES,
         command: NAMES,
-        about: "choose whether a command name runs Plinth or another package's tool",
+        summary: "choose whether a command name runs Plinth or another package's tool",
     };
     let text = manual::page(subject, VERSION, &[(NAMES.to_owned(), help)]);
     tree.write_gz(&format!("usr/share/man/man8/{NAMES}.8"), &text)?;
@@ -179,6 +180,6 @@ fn add_help(tree: &StagingDir, commands: &Commands) -> Result<()> {
     };
     names.extend(commands.tools.iter().filter(|tool| !has_stock_completion(tool)).cloned());
     let dir = "usr/share/bash-completion/completions";
-    tree.write(&format!("{dir}/plinth"), 0o644, completions::bash(&commands.words(), &names))?;
+    tree.write(&format!("{dir}/plinth"), 0o644, completions::bash(&commands.completions(), &names))?;
     names.iter().skip(1).try_for_each(|name| tree.link(&format!("{dir}/{name}"), "plinth"))
 }

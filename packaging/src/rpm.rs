@@ -42,7 +42,7 @@ pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     };
     let symbols_spec = package.fill(include_str!("../rpm/plinth-debuginfo.spec"), str::to_owned);
     build("plinth-debuginfo", &symbols_spec, &package.symbols)?;
-    build("plinth", &spec, &package.tree)
+    build("plinth", &spec, &package.staging_dir)
 }
 
 /// Formats a line of `%files`.

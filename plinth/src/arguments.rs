@@ -15,7 +15,7 @@ pub fn parse<T: clap::Parser>(arguments: &[OsString]) -> Result<T, i32> {
             // Ignore a failure to print the message; the exit code still reports the error.
             true => 2,
             false => {
-                let _ = tool::output::kept(printed);
+                let _ = tool::output::record_print_error(printed);
                 0
             }
         }

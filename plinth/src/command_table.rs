@@ -14,9 +14,9 @@ pub struct Group {
 /// A command: its name, its one-line summary, and its entry point, which receives the name and the arguments.
 pub struct Command {
     pub name: &'static str,
-    pub about: &'static str,
+    pub summary: &'static str,
     /// Whether it gets its own link, like the stock tool that it replaces.
-    pub linked: bool,
+    pub has_link: bool,
     pub run: Run,
 }
 
@@ -24,12 +24,12 @@ pub type Run = fn(&[OsString]) -> i32;
 
 /// A command that replaces a stock tool and has its own link.
 const fn tool(name: &'static str, about: &'static str, run: Run) -> Command {
-    Command { name, about, linked: true, run }
+    Command { name, summary: about, has_link: true, run }
 }
 
 /// A command that is only called as `plinth NAME`.
-const fn own(name: &'static str, about: &'static str, run: Run) -> Command {
-    Command { name, about, linked: false, run }
+const fn subcommand_only(name: &'static str, about: &'static str, run: Run) -> Command {
+    Command { name, summary: about, has_link: false, run }
 }
 
 /// The command that `plinth lvs` runs if a load balancer subcommand follows. Otherwise, and through its link, `lvs` is lvm2's
@@ -41,61 +41,81 @@ pub static GROUPS: &[Group] = &[
     Group {
         heading: "Commands for everyday use",
         commands: &[
-            own("status", "show the node's state and problems", commands::status),
-            own("devices", "list the node's devices", commands::devices),
-            own("explain", "show what backs a device and why its requests are waiting", commands::explain),
-            own("attach", "attach a device, file or remote disk as a block device", commands::attach),
-            own("detach", "remove an attached block device", commands::detach),
-            own("cluster", "create a cluster, or show and explain its state", ha_ctl::cluster),
-            own("replica", "show and explain the state of replicated devices", replicator_ctl::replica),
-            own("web", "show the web UI's address and manage its users", web::main),
-            own("restart", "restart the node daemon if it is safe to do so", commands::restart),
+            subcommand_only("status", "show the node's state and problems", commands::status),
+            subcommand_only("devices", "list the node's devices", commands::devices),
+            subcommand_only(
+                "explain",
+                "show what backs a device and why its requests are waiting",
+                commands::explain,
+            ),
+            subcommand_only(
+                "attach",
+                "attach a device, file or remote disk as a block device",
+                commands::attach,
+            ),
+            subcommand_only("detach", "remove an attached block device", commands::detach),
+            subcommand_only("cluster", "create a cluster, or show and explain its state", ha_ctl::cluster),
+            subcommand_only(
+                "replica",
+                "show and explain the state of replicated devices",
+                replicator_ctl::replica,
+            ),
+            subcommand_only("web", "show the web UI's address and manage its users", web::main),
+            subcommand_only("restart", "restart the node daemon if it is safe to do so", commands::restart),
         ],
     },
     Group {
         heading: "Commands for setup",
         commands: &[
-            own("demo", "run a demo target or a demo cluster on this host", demo::main),
+            subcommand_only("demo", "run a demo target or a demo cluster on this host", demo::main),
             tool("plinthd", "run the node daemon", node::main),
-            own("ha", "set up a highly available iSCSI target on two hosts", ha::main),
-            own("keygen", "generate the cluster key", ha_ctl::keygen),
-            own(
+            subcommand_only("ha", "set up a highly available iSCSI target on two hosts", ha::main),
+            subcommand_only("keygen", "generate the cluster key", ha_ctl::keygen),
+            subcommand_only(
                 "import",
                 "convert a LIO, tgt, DRBD, RHCS, heartbeat or Pacemaker configuration",
                 import::main,
             ),
-            own("links", "create links for the compatible commands in a directory", links::main),
+            subcommand_only("links", "create links for the compatible commands in a directory", links::main),
         ],
     },
     Group {
         heading: "Commands for storage",
         commands: &[
-            own("iscsi", "read, write, copy, verify or benchmark an iSCSI LUN", iscsi::main),
-            own("multipath", "show the initiator's disks and their paths", commands::multipath),
-            own("remote", "manage Ceph RBD images and NBD exports", commands::remote),
-            own("unit", "manage clustered LUNs and their stored reservations", unit::main),
-            own(
+            subcommand_only("iscsi", "read, write, copy, verify or benchmark an iSCSI LUN", iscsi::main),
+            subcommand_only("multipath", "show the initiator's disks and their paths", commands::multipath),
+            subcommand_only("remote", "manage Ceph RBD images and NBD exports", commands::remote),
+            subcommand_only("unit", "manage clustered LUNs and their stored reservations", unit::main),
+            subcommand_only(
                 "gfs2",
                 "show the journals, glocks and recovery of mounted file systems",
                 gfs2_ctl::online::status,
             ),
-            own("backup", "back up a logical volume while it is in use", commands::backup),
-            own("restore", "restore a logical volume from a backup", commands::restore),
-            own("provide", "wait until a device can be mounted, for example at boot", commands::provide),
+            subcommand_only("backup", "back up a logical volume while it is in use", commands::backup),
+            subcommand_only("restore", "restore a logical volume from a backup", commands::restore),
+            subcommand_only(
+                "provide",
+                "wait until a device can be mounted, for example at boot",
+                commands::provide,
+            ),
         ],
     },
     Group {
         heading: "Commands for clusters and load balancing",
         commands: &[
-            own(
+            subcommand_only(
                 "service",
                 "explain service placement, preview changes, halt or resume services",
                 ha_ctl::service,
             ),
-            own("fence", "test all fence devices without fencing a node", ha_ctl::fence),
-            own("lock", "run a command under a cluster-wide lock", ha_ctl::lock),
-            own("dlm", "show lockspaces, lock holders and waiters", ha_ctl::dlm),
-            own(BALANCER, "manage the load balancer (also as `plinth lvs status` and so on)", lvs_ctl::lvs),
+            subcommand_only("fence", "test all fence devices without fencing a node", ha_ctl::fence),
+            subcommand_only("lock", "run a command under a cluster-wide lock", ha_ctl::lock),
+            subcommand_only("dlm", "show lockspaces, lock holders and waiters", ha_ctl::dlm),
+            subcommand_only(
+                BALANCER,
+                "manage the load balancer (also as `plinth lvs status` and so on)",
+                lvs_ctl::lvs,
+            ),
         ],
     },
     Group {
@@ -292,17 +312,17 @@ pub static GROUPS: &[Group] = &[
     Group {
         heading: "Commands for use by Pacemaker",
         commands: &[
-            own(
+            subcommand_only(
                 "ocf-drbd",
                 "run the resource agent ocf:plinth:drbd for replicated devices",
                 replicator_ctl::agent,
             ),
-            own(
+            subcommand_only(
                 "ocf-filesystem",
                 "run the resource agent ocf:plinth:Filesystem for file systems",
                 gfs2_ctl::agent::main,
             ),
-            own(
+            subcommand_only(
                 "dmsetup",
                 "report active logical volumes to the LVM-activate resource agent",
                 clvm_ctl::dmsetup,
@@ -313,10 +333,10 @@ pub static GROUPS: &[Group] = &[
 
 /// Internal helpers of the node daemon and the demo. They are never listed or suggested.
 static INTERNAL: &[Command] = &[
-    own(attach::helper::COMMAND, "", attach::helper::main),
-    own(demo::init::COMMAND, "", demo::init::main),
-    own(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
-    own(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
+    subcommand_only(attach::helper::COMMAND, "", attach::helper::main),
+    subcommand_only(demo::init::COMMAND, "", demo::init::main),
+    subcommand_only(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
+    subcommand_only(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
 ];
 
 /// Returns the commands that `plinth --help` lists.
@@ -350,7 +370,7 @@ mod tests {
             let replaces_package = group.heading.starts_with("Commands that replace ");
             // The node daemon has a link although it replaces no stock tool.
             for command in group.commands.iter().filter(|command| command.name != "plinthd") {
-                assert_eq!(command.linked, replaces_package, "{}", command.name);
+                assert_eq!(command.has_link, replaces_package, "{}", command.name);
             }
         }
     }

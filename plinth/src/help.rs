@@ -11,7 +11,7 @@ pub fn text() -> String {
     for group in GROUPS {
         text.push_str(&format!("\n{}:\n", group.heading));
         for command in group.commands {
-            text.push_str(&format!("  {:<width$}  {}\n", command.name, command.about));
+            text.push_str(&format!("  {:<width$}  {}\n", command.name, command.summary));
         }
     }
     text.push_str(
@@ -47,8 +47,8 @@ mod tests {
         for command in command_table::public() {
             let entries = listed.iter().filter(|(name, _)| *name == command.name);
             let summaries: Vec<&str> = entries.map(|(_, about)| about.trim()).collect();
-            assert_eq!(summaries, [command.about], "{}", command.name);
-            assert!(!command.about.is_empty(), "{} has no summary", command.name);
+            assert_eq!(summaries, [command.summary], "{}", command.name);
+            assert!(!command.summary.is_empty(), "{} has no summary", command.name);
         }
     }
 

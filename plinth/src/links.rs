@@ -45,7 +45,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 fn create_links(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let program = std::env::current_exe()?;
     std::fs::create_dir_all(dir)?;
-    let tools = crate::command_table::public().filter(|c| c.linked).map(|c| c.name);
+    let tools = crate::command_table::public().filter(|c| c.has_link).map(|c| c.name);
     let search_path = std::env::var_os("PATH").unwrap_or_default();
     let own = is_in_search_path(dir, &search_path).then_some("plinth");
     let mut created = Vec::new();

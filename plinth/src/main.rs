@@ -10,7 +10,7 @@ macro_rules! println {
     ($($text:tt)*) => { ::tool::output::print(format_args!("{}\n", format_args!($($text)*))) };
 }
 macro_rules! eprintln {
-    ($($text:tt)*) => { ::tool::output::complain(format_args!("{}\n", format_args!($($text)*))) };
+    ($($text:tt)*) => { ::tool::output::print_stderr(format_args!("{}\n", format_args!($($text)*))) };
 }
 
 mod arguments;
@@ -36,12 +36,12 @@ fn main() -> ExitCode {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     let invoked_as = arguments.first().map(|a| file_name(a)).unwrap_or_default();
     // Resource agents find a `dmsetup` link in their PATH, but `plinth links` must not hide the host's own.
-    let name = match find(&invoked_as).filter(|c| c.linked || c.name == "dmsetup") {
+    let name = match find(&invoked_as).filter(|c| c.has_link || c.name == "dmsetup") {
         Some(_) => invoked_as,
         None if arguments.len() > 1 => {
             arguments.remove(0);
             match arguments.first().map(|a| a.to_string_lossy().into_owned()).unwrap_or_default() {
-                name if name == "lvs" && lvs_ctl::is_meant(&arguments) => BALANCER.into(),
+                name if name == "lvs" && lvs_ctl::matches_subcommand(&arguments) => BALANCER.into(),
                 name => name,
             }
         }

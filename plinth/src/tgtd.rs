@@ -68,7 +68,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         Ok(parsed) => parsed,
         Err(e) => {
             // Ignore a failure to print the message; the exit code still reports the error.
-            let _ = tool::output::kept(e.print());
+            let _ = tool::output::record_print_error(e.print());
             return if e.use_stderr() { 1 } else { 0 };
         }
     };
@@ -89,13 +89,13 @@ pub fn main(arguments: &[OsString]) -> i32 {
         spin: !parsed.no_spin,
         root: parsed.root.map_or_else(tool::root, Root::new),
         registry: Arc::default(),
-        home: None,
+        reactor: None,
         services: std::sync::Arc::default(),
     };
     match target_daemon::tgtd::run(options, arguments.get(1..).unwrap_or_default()) {
         Ok(()) => 0,
         Err(e) => {
-            service::logging::complain(&format!("tgtd: {:#}", crate::uring_diagnosis::explain(e)));
+            service::logging::print_stderr(&format!("tgtd: {:#}", crate::uring_diagnosis::explain(e)));
             1
         }
     }

@@ -25,7 +25,7 @@ control::operations! {
 
 pub(crate) const PROCEED_BYTE: u8 = b'.';
 /// The size of each read and write.
-pub(crate) const PIECE_BYTES: usize = 1 << 20;
+pub(crate) const IO_CHUNK_BYTES: usize = 1 << 20;
 
 /// The name of a logical volume and of its VG.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,14 +35,14 @@ pub struct VolumeName {
 }
 
 impl VolumeName {
-    pub(crate) fn pair(&self) -> (&str, &str) {
+    pub(crate) fn vg_and_lv(&self) -> (&str, &str) {
         (&self.group, &self.volume)
     }
 }
 
 /// The text does not name a logical volume.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid logical volume name \"{}\": expected VG/LV", base::text::shown(.0))]
+#[error("invalid logical volume name \"{}\": expected VG/LV", base::text::escape_unprintable(.0))]
 pub struct InvalidVolumeName(String);
 
 impl FromStr for VolumeName {
@@ -76,7 +76,8 @@ impl fmt::Display for VolumeName {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BackupRequest {
     pub(crate) name: VolumeName,
-    pub(crate) room_bytes: Option<u64>,
+    #[serde(rename = "room_bytes")]
+    pub(crate) cow_store_bytes: Option<u64>,
     pub(crate) mounted: MountScope,
 }
 
@@ -85,7 +86,8 @@ pub struct BackupRequest {
 pub(crate) struct BackupPrepared {
     pub uuid: String,
     pub bytes: u64,
-    pub has_room: bool,
+    #[serde(rename = "has_room")]
+    pub has_cow_store: bool,
 }
 
 /// A request to restore a volume.

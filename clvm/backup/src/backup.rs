@@ -17,11 +17,11 @@ use sha2::{Digest, Sha256};
 use tool::Progress;
 use tool::size::Size;
 
-use crate::api::{Backup, BackupPrepared, BackupRequest, PIECE_BYTES, VolumeName};
+use crate::api::{Backup, BackupPrepared, BackupRequest, IO_CHUNK_BYTES, VolumeName};
 use crate::data_socket::{DataConnection, run_exchange};
 use crate::description::{ImageDescription, VERSION, checksum_line, with_suffix};
 use crate::freeze::FreezeGuard;
-use crate::image::{self, SparseImage, folder};
+use crate::image::{self, SparseImage, parent_directory};
 use crate::output_paths::OutputPaths;
 use crate::source::{self, GFS2, SourceFileSystem};
 
@@ -70,7 +70,8 @@ pub struct BackupSummary {
     /// Whether the image was read back and verified.
     pub verified: bool,
     /// Warnings about anything that could not be returned to its previous state.
-    pub remarks: Vec<String>,
+    #[serde(rename = "remarks")]
+    pub warnings: Vec<String>,
 }
 
 impl BackupArgs {
@@ -89,9 +90,9 @@ impl BackupArgs {
         self.check_output_paths(source_fs.as_ref())?;
         let source_fs = source_fs.filter(|_| !self.no_freeze);
         let mounted = match &source_fs {
-            None if !self.no_freeze => MountScope::Nowhere,
-            Some(source_fs) if source_fs.kind != GFS2 => MountScope::Here,
-            _ => MountScope::Anywhere,
+            None if !self.no_freeze => MountScope::NoNode,
+            Some(source_fs) if source_fs.kind != GFS2 => MountScope::ThisNode,
+            _ => MountScope::AnyNode,
         };
         let writing = || {
             format!(
@@ -100,7 +101,7 @@ impl BackupArgs {
             )
         };
         let mut image =
-            (!self.is_streamed()).then(|| SparseImage::begin(&self.to)).transpose().with_context(writing)?;
+            (!self.is_streamed()).then(|| SparseImage::create(&self.to)).transpose().with_context(writing)?;
         // Bypass the line buffering of `Stdout`.
         let mut out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
         let mut write = |piece: &[u8]| {
@@ -109,12 +110,13 @@ impl BackupArgs {
                 .map_or_else(|| out.write_all(piece), |image| image.append(piece))
                 .with_context(writing)
         };
-        let request = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
+        let request =
+            BackupRequest { name: name.clone(), cow_store_bytes: self.room.map(|room| room.0), mounted };
         let work =
             |connection| self.receive(connection, (root, &name, source_fs.as_ref()), quiet, &mut write);
         let (summary, remarks) = run_exchange::<Backup, _>(root, &request, work)?;
         if let Some(image) = image {
-            self.keep(image, &summary.description, quiet).with_context(writing)?;
+            self.commit_files(image, &summary.description, quiet).with_context(writing)?;
         } else {
             if out.metadata()?.is_file() {
                 out.sync_all().with_context(writing)?;
@@ -124,7 +126,7 @@ impl BackupArgs {
                 written.with_context(|| path.display().to_string())?;
             }
         }
-        Ok(BackupSummary { seconds: started.elapsed().as_secs_f64(), remarks, ..summary })
+        Ok(BackupSummary { seconds: started.elapsed().as_secs_f64(), warnings: remarks, ..summary })
     }
 
     fn names(&self) -> OutputPaths<'_> {
@@ -137,7 +139,9 @@ impl BackupArgs {
         self.names().check()?;
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
             let shown = path.display();
-            let directory = folder(path).metadata().with_context(|| folder(path).display().to_string())?;
+            let directory = parent_directory(path)
+                .metadata()
+                .with_context(|| parent_directory(path).display().to_string())?;
             let is_on_source =
                 source_fs.is_some_and(|source_fs| source_fs.number == source::number(directory.dev()));
             ensure!(!is_on_source, "cannot write {shown}: it is on the volume that is being backed up");
@@ -156,21 +160,21 @@ impl BackupArgs {
         quiet: bool,
         write: &mut dyn FnMut(&[u8]) -> Result<()>,
     ) -> Result<BackupSummary> {
-        let BackupPrepared { uuid, bytes, has_room } = connection.said()?;
+        let BackupPrepared { uuid, bytes, has_cow_store: has_room } = connection.read_message()?;
         if !has_room && self.room.is_none() {
             let warning = "has no free extents for a snapshot; the backup will fail if the volume is written to before it finishes";
-            tool::output::complain(format_args!("plinth backup: {} {warning}\n", name.group));
+            tool::output::print_stderr(format_args!("plinth backup: {} {warning}\n", name.group));
         }
         let started = Instant::now();
         let frozen = source_fs.map(|source_fs| FreezeGuard::new(root, source_fs)).transpose()?;
-        connection.go()?;
+        connection.send_proceed()?;
         connection.await_start_signal()?;
         let frozen_seconds =
             frozen.map(FreezeGuard::thaw).transpose()?.map(|()| started.elapsed().as_secs_f64());
         let (taken, progress) = (tool::time::now(), Progress::bytes(Some(bytes), quiet));
-        let (mut hash, mut piece, mut zero_bytes) = (Sha256::new(), vec![0; PIECE_BYTES], 0);
-        for at in (0..bytes).step_by(PIECE_BYTES) {
-            let piece = &mut piece[..(bytes - at).min(PIECE_BYTES as u64) as usize];
+        let (mut hash, mut piece, mut zero_bytes) = (Sha256::new(), vec![0; IO_CHUNK_BYTES], 0);
+        for at in (0..bytes).step_by(IO_CHUNK_BYTES) {
+            let piece = &mut piece[..(bytes - at).min(IO_CHUNK_BYTES as u64) as usize];
             connection.receive(piece)?;
             hash.update(&*piece);
             zero_bytes += if is_zero(piece) { piece.len() as u64 } else { 0 };
@@ -187,7 +191,7 @@ impl BackupArgs {
                 uuid,
                 bytes,
                 sha256,
-                taken,
+                snapshot_time: taken,
                 file_system,
             },
             file: self.to.to_string_lossy().into_owned(),
@@ -195,12 +199,17 @@ impl BackupArgs {
             seconds: 0.0,
             frozen_seconds,
             verified: self.verify,
-            remarks: Vec::new(),
+            warnings: Vec::new(),
         })
     }
 
     /// Syncs the image, the checksum and the description before any of them gets its final name. The image is renamed last.
-    fn keep(&self, mut image: SparseImage, image_description: &ImageDescription, quiet: bool) -> Result<()> {
+    fn commit_files(
+        &self,
+        mut image: SparseImage,
+        image_description: &ImageDescription,
+        quiet: bool,
+    ) -> Result<()> {
         image.sync()?;
         if self.verify {
             let found = image::read(&image.file, image.bytes, quiet, |_| Ok(()))?;
@@ -211,7 +220,7 @@ impl BackupArgs {
             );
         }
         let write_small_file = |path: &Path, text: &[u8]| {
-            let mut file = SparseImage::begin(path)?;
+            let mut file = SparseImage::create(path)?;
             file.append(text).and_then(|()| file.sync()).map(|()| (file, path.to_owned()))
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();

@@ -39,12 +39,12 @@ impl DataConnection {
         Ok(self.0.read_exact(bytes).map_err(DataSocketClosed)?)
     }
 
-    pub fn said<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
+    pub fn read_message<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
         let message = control::wire::read_line(&mut self.0).map_err(DataSocketClosed)?;
         Ok(message.ok_or_else(|| DataSocketClosed(io::ErrorKind::UnexpectedEof.into()))?)
     }
 
-    pub fn go(&mut self) -> Result<()> {
+    pub fn send_proceed(&mut self) -> Result<()> {
         self.send(&[PROCEED_BYTE])
     }
 

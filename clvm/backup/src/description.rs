@@ -24,7 +24,8 @@ pub struct ImageDescription {
     /// The image's checksum.
     pub sha256: String,
     /// The time of the snapshot, in seconds since the Unix epoch.
-    pub taken: u64,
+    #[serde(rename = "taken")]
+    pub snapshot_time: u64,
     /// The type of the file system that was frozen. If `None`, the image of a volume in use is only crash-consistent.
     pub file_system: Option<String>,
 }

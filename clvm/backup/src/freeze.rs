@@ -72,7 +72,7 @@ impl Drop for FreezeGuard {
 /// Freezes or thaws a file system. A thaw returns whether it was still frozen.
 type FreezeFn = Box<dyn Fn(bool) -> Result<bool>>;
 
-fn switch(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<FreezeFn> {
+fn freeze_fn(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<FreezeFn> {
     if kind == GFS2 {
         return Ok(Box::new(move |freezes| {
             let order = if freezes { AdminCommand::Freeze } else { AdminCommand::Thaw };
@@ -98,7 +98,7 @@ fn switch(kind: &str, device: DeviceNumber, mount_point: &Path) -> Result<Freeze
     }))
 }
 
-fn hold(arguments: &[OsString]) -> Result<()> {
+fn hold_frozen(arguments: &[OsString]) -> Result<()> {
     let [_, kind, major, minor, mount_point] = arguments else {
         bail!("{COMMAND} is an internal command of `plinth backup`")
     };
@@ -113,7 +113,7 @@ fn hold(arguments: &[OsString]) -> Result<()> {
     let freeze_failed = || {
         format!("cannot freeze {} (use --no-freeze to back it up without freezing)", mount_point.display())
     };
-    let switch = switch(&kind.to_string_lossy(), device, mount_point).with_context(freeze_failed)?;
+    let switch = freeze_fn(&kind.to_string_lossy(), device, mount_point).with_context(freeze_failed)?;
     switch(true).with_context(freeze_failed)?;
     tool::output::print(format_args!("frozen\n"));
     let is_in_time = closed_receiver.recv_timeout(FREEZE_TIMEOUT).is_ok();
@@ -130,9 +130,9 @@ fn hold(arguments: &[OsString]) -> Result<()> {
 
 /// Runs the helper process and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
-    hold(arguments).map_or_else(
+    hold_frozen(arguments).map_or_else(
         |e| {
-            tool::output::complain(format_args!("{e:#}\n"));
+            tool::output::print_stderr(format_args!("{e:#}\n"));
             1
         },
         |()| 0,

@@ -11,7 +11,7 @@ use rustix::fs::{Advice, AtFlags, CWD};
 use sha2::{Digest, Sha256};
 use tool::Progress;
 
-use crate::api::PIECE_BYTES;
+use crate::api::IO_CHUNK_BYTES;
 use crate::description::with_suffix;
 
 /// The smallest hole.
@@ -20,7 +20,7 @@ const HOLE_BYTES: usize = 4096;
 const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 
 /// Returns the directory that contains a file.
-pub fn folder(path: &Path) -> &Path {
+pub fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
@@ -35,10 +35,11 @@ pub struct SparseImage {
 
 impl SparseImage {
     /// Creates an empty file that will be named `path`. Like the volume, it is readable only by its owner.
-    pub fn begin(path: &Path) -> io::Result<SparseImage> {
+    pub fn create(path: &Path) -> io::Result<SparseImage> {
         let mut options = File::options();
         options.read(true).write(true).mode(0o600);
-        let (file, partial) = match options.clone().custom_flags(libc::O_TMPFILE).open(folder(path)) {
+        let (file, partial) = match options.clone().custom_flags(libc::O_TMPFILE).open(parent_directory(path))
+        {
             Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
                 let partial = with_suffix(path, ".partial");
                 let file = options.create(true).custom_flags(libc::O_NOFOLLOW).open(&partial)?;
@@ -100,7 +101,7 @@ impl SparseImage {
         self.link(path)?;
         fs::rename(with_suffix(path, ".partial"), path)?;
         self.partial = None;
-        File::open(folder(path))?.sync_all()
+        File::open(parent_directory(path))?.sync_all()
     }
 }
 
@@ -119,9 +120,9 @@ pub fn read(
     mut each: impl FnMut(&[u8]) -> anyhow::Result<()>,
 ) -> anyhow::Result<String> {
     let (mut hash, mut piece, progress) =
-        (Sha256::new(), vec![0; PIECE_BYTES], Progress::bytes(Some(bytes), quiet));
-    for at in (0..bytes).step_by(PIECE_BYTES) {
-        let piece = &mut piece[..(bytes - at).min(PIECE_BYTES as u64) as usize];
+        (Sha256::new(), vec![0; IO_CHUNK_BYTES], Progress::bytes(Some(bytes), quiet));
+    for at in (0..bytes).step_by(IO_CHUNK_BYTES) {
+        let piece = &mut piece[..(bytes - at).min(IO_CHUNK_BYTES as u64) as usize];
         file.read_exact_at(piece, at)
             .map_err(|e| anyhow::anyhow!("cannot read the image at byte {at}: {e}"))?;
         hash.update(&*piece);
@@ -137,9 +138,9 @@ fn image_is_sparse_and_gets_its_name_only_when_complete() -> anyhow::Result<()> 
     let dir = tempfile::tempdir()?;
     let (path, mut bytes) = (dir.path().join("image"), vec![0; 3 << 20]);
     bytes[5000..9000].fill(7);
-    SparseImage::begin(&path)?.append(&bytes)?;
-    let mut image = SparseImage::begin(&path)?;
-    bytes.chunks(PIECE_BYTES - 512).try_for_each(|piece| image.append(piece))?;
+    SparseImage::create(&path)?.append(&bytes)?;
+    let mut image = SparseImage::create(&path)?;
+    bytes.chunks(IO_CHUNK_BYTES - 512).try_for_each(|piece| image.append(piece))?;
     image.sync()?;
     assert!(!path.exists());
     image.name(&path)?;

@@ -10,7 +10,7 @@ use base::Root;
 use serde::Serialize;
 use tool::Progress;
 
-use crate::api::{PIECE_BYTES, Restore, RestoreRequest, VolumeName};
+use crate::api::{IO_CHUNK_BYTES, Restore, RestoreRequest, VolumeName};
 use crate::data_socket::run_exchange;
 use crate::description::{ImageDescription, checksum, read_checksum, with_suffix};
 use crate::image::{self, SparseImage};
@@ -62,7 +62,8 @@ pub struct RestoreSummary {
     /// Whether the volume was read back and verified.
     pub verified: bool,
     /// Warnings about anything that could not be returned to its previous state.
-    pub remarks: Vec<String>,
+    #[serde(rename = "remarks")]
+    pub warnings: Vec<String>,
 }
 
 impl RestoreArgs {
@@ -126,10 +127,10 @@ impl RestoreArgs {
             let sent = image::read(file, bytes, quiet, |piece| connection.send(piece))
                 .with_context(partially_written)?;
             ensure!(sent == sha256, "{shown} changed during the restore: {}", partially_written());
-            connection.go()
+            connection.send_proceed()
         })?;
         let (volume, seconds) = (self.to.to_string(), started.elapsed().as_secs_f64());
-        Ok(RestoreSummary { volume, bytes, sha256, seconds, verified: self.verify, remarks })
+        Ok(RestoreSummary { volume, bytes, sha256, seconds, verified: self.verify, warnings: remarks })
     }
 
     /// Returns the image's expected checksum, and its description if it has one.
@@ -162,12 +163,12 @@ impl RestoreArgs {
             |description| {
                 format!(
                     "the backup of {} from {}",
-                    base::text::shown(&description.volume),
-                    tool::time::iso(description.taken)
+                    base::text::escape_unprintable(&description.volume),
+                    tool::time::iso(description.snapshot_time)
                 )
             },
         );
-        tool::output::complain(format_args!("Overwrite all data on {} with {source}? [y/n]: ", self.to));
+        tool::output::print_stderr(format_args!("Overwrite all data on {} with {source}? [y/n]: ", self.to));
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
         ensure!(["y", "yes"].contains(&answer.trim()), "restore canceled; {} is unchanged", self.to);
@@ -176,12 +177,12 @@ impl RestoreArgs {
 
     /// Copies standard input to a file. Reads at most one byte more than `expected_bytes`, which is enough to detect excess input.
     fn spool(&self, expected_bytes: Option<u64>, quiet: bool) -> Result<SparseImage> {
-        let mut image = SparseImage::begin(&self.spool.join("plinth-restore"))?;
+        let mut image = SparseImage::create(&self.spool.join("plinth-restore"))?;
         let mut input = std::io::stdin()
             .lock()
             .take(expected_bytes.map_or(u64::MAX, |expected_bytes| expected_bytes.saturating_add(1)));
         let (mut piece, progress) = (Vec::new(), Progress::bytes(expected_bytes, quiet));
-        while input.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece)? > 0 {
+        while input.by_ref().take(IO_CHUNK_BYTES as u64).read_to_end(&mut piece)? > 0 {
             image.append(&piece)?;
             piece.clear();
             progress.at(image.bytes);

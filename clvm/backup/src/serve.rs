@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use service::program::Program;
 use sha2::{Digest, Sha256};
 
-use crate::api::{BackupPrepared, BackupRequest, PIECE_BYTES, PROCEED_BYTE, RestoreRequest};
+use crate::api::{BackupPrepared, BackupRequest, IO_CHUNK_BYTES, PROCEED_BYTE, RestoreRequest};
 
 /// How long the daemon waits for the command to connect to its data socket.
 const CONNECT_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
@@ -27,7 +27,7 @@ const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LVM_COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 const LVM_OUTPUT_BYTES_MAX: usize = 1000;
 
-fn cut(e: impl std::fmt::Display) -> VolumeError {
+fn connection_lost(e: impl std::fmt::Display) -> VolumeError {
     VolumeError::new(format!("lost the connection to the command: {e}"))
 }
 
@@ -49,7 +49,10 @@ fn lvm(root: &Root, args: &[&str]) -> Result<(), VolumeError> {
 }
 
 /// Reports the path of a new socket to the command, and waits for the command to connect.
-fn meet(root: &Root, report_socket: &mut dyn FnMut(&Path)) -> Result<UnixStream, VolumeError> {
+fn accept_data_connection(
+    root: &Root,
+    report_socket: &mut dyn FnMut(&Path),
+) -> Result<UnixStream, VolumeError> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let path =
         std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
@@ -88,7 +91,7 @@ fn outcome(
     };
     tracing::warn!(%operation, error = %e, "operation failed");
     let message = [vec![format!("{operation} failed: {e}")], warnings].concat().join("; ");
-    Err(VolumeError { words: message, ..e })
+    Err(VolumeError { message, ..e })
 }
 
 /// Handles [`crate::api::Backup`].
@@ -102,9 +105,10 @@ pub fn backup(
     report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
     let lvm = |args: &[&str]| lvm(root, args);
-    let mut backup = BackupCoordinator::of(volumes, request.name.pair(), &lvm)?;
-    let done = meet(root, report_socket).and_then(|stream| send(&mut backup, request, stream));
-    outcome(&format!("backup of {}", request.name), done, backup.end())
+    let mut backup = BackupCoordinator::of(volumes, request.name.vg_and_lv(), &lvm)?;
+    let done =
+        accept_data_connection(root, report_socket).and_then(|stream| send(&mut backup, request, stream));
+    outcome(&format!("backup of {}", request.name), done, backup.finish())
 }
 
 fn send(
@@ -112,20 +116,20 @@ fn send(
     request: &BackupRequest,
     mut stream: UnixStream,
 ) -> Result<(), VolumeError> {
-    let layout = backup.prepare(request.room_bytes, request.mounted)?;
+    let layout = backup.prepare(request.cow_store_bytes, request.mounted)?;
     let size = layout.size_bytes;
     let prepared =
-        BackupPrepared { uuid: backup.uuid().to_string(), bytes: size, has_room: layout.slots() > 0 };
-    writeln!(stream, "{}", serde_json::json!(prepared)).map_err(cut)?;
-    stream.read_exact(&mut [0]).map_err(cut)?;
-    backup.take()?;
+        BackupPrepared { uuid: backup.uuid().to_string(), bytes: size, has_cow_store: layout.slots() > 0 };
+    writeln!(stream, "{}", serde_json::json!(prepared)).map_err(connection_lost)?;
+    stream.read_exact(&mut [0]).map_err(connection_lost)?;
+    backup.take_snapshot()?;
     stream
         .write_all(&[PROCEED_BYTE])
         .and_then(|()| stream.set_write_timeout(Some(SNAPSHOT_CHECK_INTERVAL)))
-        .map_err(cut)?;
+        .map_err(connection_lost)?;
     let (mut done, mut checked) = (0, Instant::now());
     while done < size {
-        let piece = backup.read(done, (size - done).min(PIECE_BYTES as u64) as usize)?;
+        let piece = backup.read(done, (size - done).min(IO_CHUNK_BYTES as u64) as usize)?;
         done += piece.len() as u64;
         if done == size {
             backup.check(done)?;
@@ -135,7 +139,7 @@ fn send(
             match stream.write(rest) {
                 Ok(len) => rest = &rest[len..],
                 Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-                Err(e) => return Err(cut(e)),
+                Err(e) => return Err(connection_lost(e)),
             }
             if done < size && checked.elapsed() >= SNAPSHOT_CHECK_INTERVAL {
                 backup.check(done)?;
@@ -157,7 +161,7 @@ pub fn restore(
     report_socket: &mut dyn FnMut(&Path),
 ) -> Result<Vec<String>, VolumeError> {
     let (lvm, name) = (|args: &[&str]| lvm(root, args), &request.name);
-    match (RestoreCoordinator::is_there(volumes, name.pair())?, request.create) {
+    match (RestoreCoordinator::volume_exists(volumes, name.vg_and_lv())?, request.create) {
         (true, true) => {
             return Err(VolumeError::new(format!(
                 "volume {name} already exists; omit --create to overwrite it"
@@ -176,12 +180,13 @@ pub fn restore(
         }
         (true, false) => {}
     }
-    let mut restore = RestoreCoordinator::of(volumes, name.pair(), request.bytes)?;
+    let mut restore = RestoreCoordinator::of(volumes, name.vg_and_lv(), request.bytes)?;
     if request.is_dry_run {
         return Ok(Vec::new());
     }
-    let done = meet(root, report_socket).and_then(|stream| receive(restore.borrow(&lvm)?, request, stream));
-    outcome(&format!("restore of {name}"), done, restore.end())
+    let done = accept_data_connection(root, report_socket)
+        .and_then(|stream| receive(restore.borrow(&lvm)?, request, stream));
+    outcome(&format!("restore of {name}"), done, restore.finish())
 }
 
 /// Writes the image to the volume. The first piece is zeroed until all the rest is on stable storage, so that a partial restore
@@ -208,20 +213,23 @@ fn receive(
         BlockingDevice::open(device).map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
     let pieces = || {
         (0..request.bytes)
-            .step_by(PIECE_BYTES)
-            .map(|at| (at, (request.bytes - at).min(PIECE_BYTES as u64) as usize))
+            .step_by(IO_CHUNK_BYTES)
+            .map(|at| (at, (request.bytes - at).min(IO_CHUNK_BYTES as u64) as usize))
     };
     let mut first = vec![0; pieces().next().map_or(0, |(_, len)| len)];
-    stream.write_all(&[PROCEED_BYTE]).and_then(|()| stream.read_exact(&mut first)).map_err(cut)?;
+    stream
+        .write_all(&[PROCEED_BYTE])
+        .and_then(|()| stream.read_exact(&mut first))
+        .map_err(connection_lost)?;
     let failed = |e: IoError| VolumeError::new(e.to_string());
     let mut write = || {
-        let mut piece = vec![0; PIECE_BYTES];
+        let mut piece = vec![0; IO_CHUNK_BYTES];
         volume.write(0, &piece[..first.len()], true).map_err(failed)?;
         for (at, len) in pieces().skip(1) {
-            stream.read_exact(&mut piece[..len]).map_err(cut)?;
-            put(&volume, at, &piece[..len]).map_err(failed)?;
+            stream.read_exact(&mut piece[..len]).map_err(connection_lost)?;
+            write_or_unmap(&volume, at, &piece[..len]).map_err(failed)?;
         }
-        stream.read_exact(&mut [0]).map_err(cut)?;
+        stream.read_exact(&mut [0]).map_err(connection_lost)?;
         volume.flush().and_then(|()| volume.write(0, &first, true)).map_err(failed)
     };
     write().map_err(|e| {
@@ -243,7 +251,7 @@ fn receive(
 }
 
 /// Writes a piece. Zeroes are unmapped, so that they take no space in a thin volume.
-fn put(volume: &BlockingDevice, at: u64, piece: &[u8]) -> Result<(), IoError> {
+fn write_or_unmap(volume: &BlockingDevice, at: u64, piece: &[u8]) -> Result<(), IoError> {
     if is_zero(piece) {
         match volume.apply(Op::WriteZeroes { unmap: true }, at, piece.len() as u64) {
             Err(e) if e.kind == IoErrorKind::Unsupported => {}

@@ -59,8 +59,12 @@ pub fn find(root: &Root, text: &str) -> Result<(VolumeName, Option<SourceFileSys
     let real = Path::new(text).canonicalize().ok();
     let mount_table = service::mounts::all()?;
     let Some(mount) = mount_table.iter().rfind(|mount| Some(&mount.at) == real.as_ref()) else {
-        let unknown =
-            |_| anyhow!("{} is neither a logical volume (VG/LV) nor a mount point", base::text::shown(text));
+        let unknown = |_| {
+            anyhow!(
+                "{} is neither a logical volume (VG/LV) nor a mount point",
+                base::text::escape_unprintable(text)
+            )
+        };
         let name: VolumeName = text.parse().map_err(unknown)?;
         let mounted = all.into_iter().find(|file_system| file_system.device == format!("/dev/{name}"));
         return Ok((name, mounted));

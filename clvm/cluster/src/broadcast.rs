@@ -20,7 +20,7 @@ pub enum BroadcastError {
     Inactive,
     /// [`PENDING_REQUESTS_MAX`] requests are already outstanding.
     #[error("too many volume group changes: {PENDING_REQUESTS_MAX} are already in progress on this node")]
-    TooMany,
+    TooManyPending,
     /// The names do not fit in one message.
     #[error("too many names to fit in one cluster message")]
     TooLong,
@@ -43,9 +43,9 @@ pub enum BroadcastAction {
     /// Run this task, and then call [`Broadcaster::done`]. If there is no requester, no reply is expected.
     RunTask(Option<BroadcastId>, VolumeTask),
     /// The request with this number has completed. The list holds the nodes that failed, with their error messages.
-    Answered(u64, Vec<(NodeId, String)>),
+    Completed(u64, Vec<(NodeId, String)>),
     /// Other nodes may now use the volumes without this node. Release all volumes, and then call [`ha_node::Node::released`].
-    GiveUp(String),
+    ReleaseVolumes(String),
 }
 
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ pub struct Broadcaster {
     is_active: bool,
     members: BTreeSet<NodeId>,
     /// Nodes that have left but are not fenced yet, and so may still write.
-    feared: BTreeSet<NodeId>,
+    awaiting_fence: BTreeSet<NodeId>,
     pending_requests: BTreeMap<u64, PendingBroadcast>,
     /// The VGs with suspended volumes, and the node that suspended each.
     suspended: BTreeMap<String, NodeId>,
@@ -80,7 +80,7 @@ impl Broadcaster {
             number: 0,
             is_active: false,
             members: BTreeSet::new(),
-            feared: BTreeSet::new(),
+            awaiting_fence: BTreeSet::new(),
             pending_requests: BTreeMap::new(),
             suspended: BTreeMap::new(),
         }
@@ -96,16 +96,16 @@ impl Broadcaster {
         self.pending_requests.get(&number).map(|q| q.missing.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// Asks all nodes to run a task. Returns the request number, which [`BroadcastAction::Answered`] reports on completion.
+    /// Asks all nodes to run a task. Returns the request number, which [`BroadcastAction::Completed`] reports on completion.
     ///
     /// # Errors
     /// See [`BroadcastError`]. Nothing was sent.
-    pub fn ask(&mut self, task: &VolumeTask) -> Result<(u64, BroadcastAction), BroadcastError> {
+    pub fn broadcast(&mut self, task: &VolumeTask) -> Result<(u64, BroadcastAction), BroadcastError> {
         if !self.is_active {
             return Err(BroadcastError::Inactive);
         }
         if self.pending_requests.len() == PENDING_REQUESTS_MAX {
-            return Err(BroadcastError::TooMany);
+            return Err(BroadcastError::TooManyPending);
         }
         let (start, number) = (self.start, self.number + 1);
         let bytes = BroadcastMessage::Request { start, number, task: task.encode()? }.encode()?;
@@ -118,14 +118,14 @@ impl Broadcaster {
     pub fn done(&self, requester: BroadcastId, result: Result<(), String>) -> Option<BroadcastAction> {
         let BroadcastId { node, start, number } = requester;
         let error = result.err().map(|reason| reason.chars().take(ERROR_CHARACTERS_MAX).collect());
-        let bytes = BroadcastMessage::Answer { to: node.0, start, number, error }.encode().ok()?;
+        let bytes = BroadcastMessage::Reply { to: node.0, start, number, error }.encode().ok()?;
         self.members.contains(&self.me).then_some(BroadcastAction::Send(bytes))
     }
 
     /// Handles an event from the process group, and returns the resulting actions.
-    pub fn hear(&mut self, event: &GroupEvent) -> Vec<BroadcastAction> {
+    pub fn handle_event(&mut self, event: &GroupEvent) -> Vec<BroadcastAction> {
         match event {
-            GroupEvent::Members(members) => self.met(members),
+            GroupEvent::Members(members) => self.on_membership_change(members),
             GroupEvent::Active { .. } => {
                 self.is_active = true;
                 Vec::new()
@@ -135,30 +135,28 @@ impl Broadcaster {
                 Vec::new()
             }
             GroupEvent::Message { from, bytes } => match BroadcastMessage::decode(bytes) {
-                Some(message) => self.heard(*from, message),
+                Some(message) => self.on_message(*from, message),
                 None => Vec::new(),
             },
-            GroupEvent::Harmless(incarnation) => self.is_harmless(incarnation.node),
-            GroupEvent::Evicted { why: reason } | GroupEvent::Ended { why: reason } => {
-                self.handle_removal(reason)
-            }
+            GroupEvent::Fenced(incarnation) => self.on_fenced(incarnation.node),
+            GroupEvent::Evicted { reason } | GroupEvent::Ended { reason } => self.handle_removal(reason),
         }
     }
 
-    fn met(&mut self, members: &GroupMembers) -> Vec<BroadcastAction> {
+    fn on_membership_change(&mut self, members: &GroupMembers) -> Vec<BroadcastAction> {
         self.members = members.all.iter().copied().collect();
-        self.feared.extend(&members.left);
-        self.feared.extend(members.feared.iter().map(|incarnation| incarnation.node));
+        self.awaiting_fence.extend(&members.left);
+        self.awaiting_fence.extend(members.awaiting_fence.iter().map(|incarnation| incarnation.node));
         Vec::new()
     }
 
-    fn heard(&mut self, from: NodeId, message: BroadcastMessage) -> Vec<BroadcastAction> {
+    fn on_message(&mut self, from: NodeId, message: BroadcastMessage) -> Vec<BroadcastAction> {
         match message {
             BroadcastMessage::Request { start, number, task } => {
                 if (from, start) == (self.me, self.start)
                     && let Some(pending) = self.pending_requests.get_mut(&number)
                 {
-                    pending.missing = self.members.union(&self.feared).copied().collect();
+                    pending.missing = self.members.union(&self.awaiting_fence).copied().collect();
                 }
                 let requester = BroadcastId { node: from, start, number };
                 let Some(task) = VolumeTask::decode(&task) else {
@@ -172,7 +170,7 @@ impl Broadcaster {
                 }
                 vec![BroadcastAction::RunTask(Some(requester), task)]
             }
-            BroadcastMessage::Answer { to, start, number, error } => {
+            BroadcastMessage::Reply { to, start, number, error } => {
                 if (to, start) != (self.me.0, self.start) {
                     return Vec::new();
                 }
@@ -181,19 +179,19 @@ impl Broadcaster {
                 {
                     pending.node_errors.extend(error.map(|reason| (from, reason)));
                 }
-                self.answered(from, Some(number))
+                self.stop_waiting_for(from, Some(number))
             }
         }
     }
 
     /// Stops waiting for `node` in the request `only`, or in all requests.
-    fn answered(&mut self, node: NodeId, only: Option<u64>) -> Vec<BroadcastAction> {
+    fn stop_waiting_for(&mut self, node: NodeId, only: Option<u64>) -> Vec<BroadcastAction> {
         let mut actions = Vec::new();
         self.pending_requests.retain(|&number, pending| {
             let is_selected = only.is_none_or(|only| only == number);
             let is_last = is_selected && pending.missing.remove(&node) && pending.missing.is_empty();
             if is_last {
-                actions.push(BroadcastAction::Answered(number, std::mem::take(&mut pending.node_errors)));
+                actions.push(BroadcastAction::Completed(number, std::mem::take(&mut pending.node_errors)));
             }
             !is_last
         });
@@ -201,13 +199,13 @@ impl Broadcaster {
     }
 
     /// Handles the fencing of a node.
-    fn is_harmless(&mut self, node: NodeId) -> Vec<BroadcastAction> {
-        self.feared.remove(&node);
+    fn on_fenced(&mut self, node: NodeId) -> Vec<BroadcastAction> {
+        self.awaiting_fence.remove(&node);
         if self.members.contains(&node) {
             // This was an earlier incarnation of a member. Its fencing was awaited before the member joined.
             return Vec::new();
         }
-        let mut actions = self.answered(node, None);
+        let mut actions = self.stop_waiting_for(node, None);
         let orphaned = self.suspended.iter().filter(|(_, by)| **by == node).map(|(group, _)| group.clone());
         for group in orphaned.collect::<Vec<String>>() {
             self.suspended.remove(&group);
@@ -219,11 +217,11 @@ impl Broadcaster {
     /// Handles this node's removal from the group. No more replies will arrive.
     fn handle_removal(&mut self, reason: &str) -> Vec<BroadcastAction> {
         let pending_requests = std::mem::take(&mut self.pending_requests);
-        let fail = |number| BroadcastAction::Answered(number, vec![(self.me, reason.to_owned())]);
+        let fail = |number| BroadcastAction::Completed(number, vec![(self.me, reason.to_owned())]);
         let mut actions: Vec<BroadcastAction> = pending_requests.into_keys().map(fail).collect();
-        (self.is_active, self.members, self.feared) = (false, BTreeSet::new(), BTreeSet::new());
+        (self.is_active, self.members, self.awaiting_fence) = (false, BTreeSet::new(), BTreeSet::new());
         self.suspended.clear();
-        actions.push(BroadcastAction::GiveUp(reason.to_owned()));
+        actions.push(BroadcastAction::ReleaseVolumes(reason.to_owned()));
         actions
     }
 }

@@ -55,7 +55,8 @@ pub enum BackupStep {
         /// The snapshot ID.
         id: u64,
         /// The name of the LV that stores overwritten data. If `None`, no data may be overwritten.
-        room: Option<String>,
+        #[serde(rename = "room")]
+        cow_store: Option<String>,
         /// The nodes that have an area in that LV, in the order of their areas.
         nodes: Vec<u32>,
         /// Accept a mounted file system on the volume, because it is frozen or the user asked for no freeze.
@@ -74,11 +75,12 @@ pub enum BackupStep {
     End(u64),
     /// Report any user of the volume.
     Unused,
-    /// Take the volume out of use until [`BackupStep::Return`].
+    /// Take the volume out of use until [`BackupStep::ReturnToService`].
     #[serde(rename = "Lend")]
     TakeOffline,
     /// Return the volume to its previous state.
-    Return,
+    #[serde(rename = "Return")]
+    ReturnToService,
 }
 
 /// A message to the process group.
@@ -88,7 +90,8 @@ pub(crate) enum BroadcastMessage {
     #[serde(rename = "Ask")]
     Request { start: u64, number: u64, task: Vec<u8> },
     /// A reply to a request from node `to`. `error` is `None` on success.
-    Answer {
+    #[serde(rename = "Answer")]
+    Reply {
         to: u32,
         start: u64,
         number: u64,

@@ -15,13 +15,13 @@ const NODES: u32 = 4;
 /// A bug that is injected into the simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutation {
-    Nothing,
+    None,
     /// A failed node is reported as fenced immediately.
     Unfenced,
     /// The node that changes the group does not ask the others to suspend first.
-    Unasked,
+    SkipSuspend,
     /// The node that changes the group reports completion before the others have reloaded.
-    Early,
+    CompleteEarly,
 }
 
 /// The current phase of a node's change to the group.
@@ -35,9 +35,9 @@ enum ChangePhase {
 struct SimNode {
     broadcaster: Broadcaster,
     inbox: VecDeque<GroupEvent>,
-    /// The metadata seqno of the node's tables, if its volumes are active. `waits` is set while I/O is suspended.
+    /// The metadata seqno of the node's tables, if its volumes are active. `is_suspended` is set while I/O is suspended.
     table: Option<u32>,
-    waits: bool,
+    is_suspended: bool,
     change: Option<ChangePhase>,
     /// The node no longer receives events, and does not know it.
     has_failed: bool,
@@ -48,7 +48,7 @@ struct Simulation {
     mutation: Mutation,
     nodes: BTreeMap<NodeId, SimNode>,
     incarnations: BTreeMap<NodeId, u64>,
-    place: u64,
+    position: u64,
     /// The seqno of the metadata on disk.
     seqno: u32,
     /// The node that holds the group's lock.
@@ -63,7 +63,7 @@ impl Simulation {
             cluster: "c".into(),
             node,
             incarnation: Incarnation(self.incarnations[&node]),
-            epoch: Epoch(self.place),
+            epoch: Epoch(self.position),
         }
     }
 
@@ -75,11 +75,17 @@ impl Simulation {
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
-        self.place += 1;
+        self.position += 1;
         let all = self.nodes.iter().filter(|(_, n)| !n.has_failed).map(|(id, _)| *id).collect();
         let lost = self.nodes.iter().filter(|(_, n)| n.has_failed).map(|(id, _)| *id).collect::<Vec<_>>();
         let feared = lost.into_iter().map(|id| self.incarnation(id)).collect();
-        self.deliver(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
+        self.deliver(&GroupEvent::Members(GroupMembers {
+            position: self.position,
+            all,
+            joined,
+            left,
+            awaiting_fence: feared,
+        }));
     }
 
     fn start(&mut self, id: NodeId) {
@@ -89,7 +95,7 @@ impl Simulation {
             broadcaster,
             inbox: VecDeque::new(),
             table: None,
-            waits: false,
+            is_suspended: false,
             change: None,
             has_failed: false,
         };
@@ -100,14 +106,14 @@ impl Simulation {
             .get_mut(&id)
             .unwrap()
             .inbox
-            .push_back(GroupEvent::Active { life: incarnation, epoch: Epoch(self.place) });
+            .push_back(GroupEvent::Active { life: incarnation, epoch: Epoch(self.position) });
     }
 
-    fn lose(&mut self, id: NodeId) {
+    fn partition_node(&mut self, id: NodeId) {
         self.nodes.get_mut(&id).unwrap().has_failed = true;
         self.members(Vec::new(), vec![id]);
         if self.mutation == Mutation::Unfenced {
-            self.deliver(&GroupEvent::Harmless(self.incarnation(id)));
+            self.deliver(&GroupEvent::Fenced(self.incarnation(id)));
         }
     }
 
@@ -115,7 +121,7 @@ impl Simulation {
         let incarnation = self.incarnation(id);
         self.nodes.remove(&id);
         if self.mutation != Mutation::Unfenced {
-            self.deliver(&GroupEvent::Harmless(incarnation));
+            self.deliver(&GroupEvent::Fenced(incarnation));
         }
         if self.lock == Some(id) {
             self.lock = None;
@@ -125,19 +131,19 @@ impl Simulation {
     /// Issues an I/O request to the node's volumes.
     fn request(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
-        if let Some(table) = node.table.filter(|_| !node.waits) {
+        if let Some(table) = node.table.filter(|_| !node.is_suspended) {
             assert_eq!(table, self.seqno, "node {id} writes to extents that belong to another volume");
             self.requests += 1;
         }
     }
 
-    fn ask(&mut self, id: NodeId, task: &VolumeTask) -> Option<u64> {
-        let (number, act) = self.nodes.get_mut(&id).unwrap().broadcaster.ask(task).ok()?;
-        self.act(id, act);
+    fn request_task(&mut self, id: NodeId, task: &VolumeTask) -> Option<u64> {
+        let (number, act) = self.nodes.get_mut(&id).unwrap().broadcaster.broadcast(task).ok()?;
+        self.apply_action(id, act);
         Some(number)
     }
 
-    fn act(&mut self, id: NodeId, act: BroadcastAction) {
+    fn apply_action(&mut self, id: NodeId, act: BroadcastAction) {
         let node = self.nodes.get_mut(&id).unwrap();
         match act {
             BroadcastAction::Send(_) if node.has_failed => {}
@@ -146,17 +152,17 @@ impl Simulation {
             }
             BroadcastAction::RunTask(requester, task) => {
                 match task {
-                    VolumeTask::Suspend { .. } => node.waits = true,
+                    VolumeTask::Suspend { .. } => node.is_suspended = true,
                     _ => {
-                        (node.table, node.waits) = (node.table.map(|_| self.seqno), false);
+                        (node.table, node.is_suspended) = (node.table.map(|_| self.seqno), false);
                     }
                 }
                 let reply = requester.and_then(|requester| node.broadcaster.done(requester, Ok(())));
                 if let Some(reply) = reply {
-                    self.act(id, reply);
+                    self.apply_action(id, reply);
                 }
             }
-            BroadcastAction::Answered(number, node_errors) => {
+            BroadcastAction::Completed(number, node_errors) => {
                 let is_ok = node_errors.is_empty();
                 match node.change {
                     Some(ChangePhase::Suspends(pending)) if pending == number => {
@@ -172,7 +178,7 @@ impl Simulation {
                     change => panic!("unexpected reply to request {number} in phase {change:?}"),
                 }
             }
-            BroadcastAction::GiveUp(_) => (node.table, node.waits) = (None, false),
+            BroadcastAction::ReleaseVolumes(_) => (node.table, node.is_suspended) = (None, false),
         }
     }
 
@@ -199,9 +205,9 @@ impl Simulation {
                     return;
                 }
                 let change = match self.mutation {
-                    Mutation::Unasked => Some(ChangePhase::Writes),
+                    Mutation::SkipSuspend => Some(ChangePhase::Writes),
                     _ => self
-                        .ask(id, &VolumeTask::Suspend { group: group(), volumes: Vec::new() })
+                        .request_task(id, &VolumeTask::Suspend { group: group(), volumes: Vec::new() })
                         .map(ChangePhase::Suspends),
                 };
                 self.lock = change.map(|_| id);
@@ -209,9 +215,10 @@ impl Simulation {
             }
             Some(ChangePhase::Writes) => {
                 self.seqno += 1;
-                let change = self.ask(id, &VolumeTask::Reload { group: group() }).map(ChangePhase::Reloads);
+                let change =
+                    self.request_task(id, &VolumeTask::Reload { group: group() }).map(ChangePhase::Reloads);
                 self.nodes.get_mut(&id).unwrap().change = change;
-                if self.mutation == Mutation::Early {
+                if self.mutation == Mutation::CompleteEarly {
                     self.changed(id);
                 }
             }
@@ -219,10 +226,10 @@ impl Simulation {
         }
     }
 
-    fn hear(&mut self, id: NodeId) {
+    fn deliver_next_event(&mut self, id: NodeId) {
         let Some(event) = self.nodes.get_mut(&id).and_then(|node| node.inbox.pop_front()) else { return };
-        let acts = self.nodes.get_mut(&id).unwrap().broadcaster.hear(&event);
-        acts.into_iter().for_each(|act| self.act(id, act));
+        let acts = self.nodes.get_mut(&id).unwrap().broadcaster.handle_event(&event);
+        acts.into_iter().for_each(|act| self.apply_action(id, act));
     }
 }
 
@@ -232,7 +239,7 @@ fn run(seed: u64, mutation: Mutation) -> Simulation {
         mutation,
         nodes: BTreeMap::new(),
         incarnations: BTreeMap::new(),
-        place: 0,
+        position: 0,
         seqno: 1,
         lock: None,
         changes: 0,
@@ -246,10 +253,10 @@ fn run(seed: u64, mutation: Mutation) -> Simulation {
             (None, 0..20) => world.start(id),
             (None, _) => {}
             (Some(true), 0..20) => world.fence(id),
-            (Some(false), 0..2) => world.lose(id),
+            (Some(false), 0..2) => world.partition_node(id),
             (Some(_), 2..100) => world.request(id),
             (Some(_), 100..200) => world.change(id),
-            (Some(_), _) => world.hear(id),
+            (Some(_), _) => world.deliver_next_event(id),
         }
     }
     // Run all pending work to completion.
@@ -258,14 +265,14 @@ fn run(seed: u64, mutation: Mutation) -> Simulation {
     while world.nodes.values().any(|node| !node.inbox.is_empty() || node.change == Some(ChangePhase::Writes))
     {
         for id in (1..=NODES).map(NodeId).filter(|id| world.nodes.contains_key(id)).collect::<Vec<_>>() {
-            world.hear(id);
+            world.deliver_next_event(id);
             if world.nodes[&id].change == Some(ChangePhase::Writes) {
                 world.change(id);
             }
         }
     }
     for (id, node) in &world.nodes {
-        assert!(!node.waits && node.change.is_none(), "node {id} waits forever: {:?}", node.change);
+        assert!(!node.is_suspended && node.change.is_none(), "node {id} waits forever: {:?}", node.change);
     }
     world
 }
@@ -274,7 +281,7 @@ fn run(seed: u64, mutation: Mutation) -> Simulation {
 fn change_reaches_all_nodes_before_io_resumes() {
     let (mut changes, mut requests) = (0, 0);
     each_seed(300, |seed| {
-        let world = run(seed, Mutation::Nothing);
+        let world = run(seed, Mutation::None);
         (changes, requests) = (changes + world.changes, requests + world.requests);
     });
     assert!(changes > 0 && requests > 0);
@@ -282,7 +289,7 @@ fn change_reaches_all_nodes_before_io_resumes() {
 
 #[test]
 fn simulator_detects_every_mutation() {
-    for mutation in [Mutation::Unfenced, Mutation::Unasked, Mutation::Early] {
+    for mutation in [Mutation::Unfenced, Mutation::SkipSuspend, Mutation::CompleteEarly] {
         assert!((0..300).any(|seed| catch_panic(|| run(seed, mutation)).is_err()), "{mutation:?}");
     }
 }
@@ -291,21 +298,21 @@ fn simulator_detects_every_mutation() {
 fn evicted_node_is_notified_and_releases_its_volumes() {
     let mut broadcaster = Broadcaster::new(NodeId(1), 7);
     let reload = || VolumeTask::Reload { group: "g".into() };
-    assert_eq!(broadcaster.ask(&reload()), Err(BroadcastError::Inactive));
+    assert_eq!(broadcaster.broadcast(&reload()), Err(BroadcastError::Inactive));
     let incarnation = NodeIncarnation {
         cluster: "c".into(),
         node: NodeId(1),
         incarnation: Incarnation(1),
         epoch: Epoch(1),
     };
-    broadcaster.hear(&GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
+    broadcaster.handle_event(&GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
     let long = VolumeTask::Activate { group: "g".into(), volumes: vec!["v".repeat(127); 2000] };
-    assert_eq!(broadcaster.ask(&long), Err(BroadcastError::TooLong));
-    let (number, _) = broadcaster.ask(&reload()).unwrap();
-    let acts = broadcaster.hear(&GroupEvent::Evicted { why: "it was fenced".into() });
-    let reply = BroadcastAction::Answered(number, vec![(NodeId(1), "it was fenced".into())]);
-    assert_eq!(acts, [reply, BroadcastAction::GiveUp("it was fenced".into())]);
-    assert_eq!(broadcaster.ask(&reload()), Err(BroadcastError::Inactive));
+    assert_eq!(broadcaster.broadcast(&long), Err(BroadcastError::TooLong));
+    let (number, _) = broadcaster.broadcast(&reload()).unwrap();
+    let acts = broadcaster.handle_event(&GroupEvent::Evicted { why: "it was fenced".into() });
+    let reply = BroadcastAction::Completed(number, vec![(NodeId(1), "it was fenced".into())]);
+    assert_eq!(acts, [reply, BroadcastAction::ReleaseVolumes("it was fenced".into())]);
+    assert_eq!(broadcaster.broadcast(&reload()), Err(BroadcastError::Inactive));
     // A later release sends an unknown request.
     let incarnation = NodeIncarnation {
         cluster: "c".into(),
@@ -318,12 +325,13 @@ fn evicted_node_is_notified_and_releases_its_volumes() {
         joined: vec![incarnation],
         ..GroupMembers::default()
     };
-    broadcaster.hear(&GroupEvent::Members(members));
+    broadcaster.handle_event(&GroupEvent::Members(members));
     let new = message::BroadcastMessage::Request { start: 1, number: 1, task: vec![99] }.encode().unwrap();
-    let acts = broadcaster.hear(&GroupEvent::Message { from: NodeId(2), bytes: new.into() });
+    let acts = broadcaster.handle_event(&GroupEvent::Message { from: NodeId(2), bytes: new.into() });
     assert!(matches!(&acts[..], [BroadcastAction::Send(_)]), "{acts:?}");
     assert_eq!(
-        broadcaster.hear(&GroupEvent::Message { from: NodeId(2), bytes: vec![VERSION + 1, 0, 0].into() }),
+        broadcaster
+            .handle_event(&GroupEvent::Message { from: NodeId(2), bytes: vec![VERSION + 1, 0, 0].into() }),
         []
     );
 }

@@ -43,7 +43,8 @@ pub fn change(
     if wanted == ActivateArg::Automatic {
         warn_of_unused_devices_file(session);
     }
-    let is_meant = |name: &&String| group.lv(name).is_some_and(|lv| is_meant(session, group, lv, wanted));
+    let is_meant =
+        |name: &&String| group.lv(name).is_some_and(|lv| activation_applies(session, group, lv, wanted));
     let selected: Vec<String> = lvs.iter().filter(is_meant).cloned().collect();
     let is_automatic = wanted == ActivateArg::Automatic;
     let lists = [volume_lists::VOLUME_LIST, volume_lists::AUTO_ACTIVATION_LIST];
@@ -111,7 +112,7 @@ fn confirm_origins(
 fn warn_of_unused_devices_file(session: &mut CommandSession<'_, '_>) {
     let path = DevicesFile::path(&session.conf, &session.conf.text("devices/devicesfile"));
     let is_decided = session.conf.set().iter().any(|(name, _)| name == "devices/use_devicesfile");
-    if !is_decided && !session.given.has_any(&["devicesfile", "devices"]) && path.exists() {
+    if !is_decided && !session.args.has_any(&["devicesfile", "devices"]) && path.exists() {
         let path = path.display();
         session.defer_warning(&format!(
             "WARNING: {path} is ignored. Set devices/use_devicesfile = 1 in lvm.conf to use it."
@@ -120,13 +121,13 @@ fn warn_of_unused_devices_file(session: &mut CommandSession<'_, '_>) {
 }
 
 /// Whether `-a` applies to this LV.
-fn is_meant(
+fn activation_applies(
     session: &CommandSession<'_, '_>,
     group: &VolumeGroup,
     lv: &LogicalVolume,
     wanted: ActivateArg,
 ) -> bool {
-    let is_skipped = lv.flags.has(&Flags::ACTIVATION_SKIP) && !session.given.has("ignoreactivationskip");
+    let is_skipped = lv.flags.has(&Flags::ACTIVATION_SKIP) && !session.args.has("ignoreactivationskip");
     let is_automatic = !lv.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::NOAUTOACTIVATE);
     // The COW store of a merging snapshot is part of its origin.
     let is_merging = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name)
@@ -144,10 +145,10 @@ pub fn check(inventory: &Inventory, what: &str) -> CommandResult {
             "Cannot activate {what}: no node daemon with volume support is running on this host. Start `plinthd`, or use -an to skip \
              activation."
         ))),
-        DaemonState::Silent(reason) => {
+        DaemonState::Unresponsive(reason) => {
             Err(CommandError::failed(format!("Cannot activate {what}: {reason}.")))
         }
-        DaemonState::NotQueried | DaemonState::Runs(_) => Ok(()),
+        DaemonState::NotQueried | DaemonState::Running(_) => Ok(()),
     }
 }
 
@@ -161,7 +162,7 @@ pub fn activate(
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    let share = match (session.given.value("activate"), is_activated_per_node(group)) {
+    let share = match (session.args.value("activate"), is_activated_per_node(group)) {
         (Some("ey"), _) => ClusterActivation::Exclusive,
         (Some("sy"), true) => {
             if let Some(name) = lvs.iter().find(|name| !clvm_engine::can_be_shared(group, name)) {
@@ -191,7 +192,7 @@ pub fn refresh(
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    if let DaemonState::Silent(reason) = &inventory.states.daemon {
+    if let DaemonState::Unresponsive(reason) = &inventory.states.daemon {
         return Err(CommandError::failed(format!("Cannot refresh volumes: {reason}.")));
     }
     let is_active = |lv: &&String| group.lv(lv).is_some_and(|lv| inventory.states.active(lv).is_some());
@@ -214,7 +215,7 @@ pub fn activate_as(
         return Ok(());
     }
     check(inventory, &format!("{}/{}", group.name, lvs.join(", ")))?;
-    session.check_duplicates(&inventory.looked, group, "activate LVs in", true)?;
+    session.check_duplicates(&inventory.scan, group, "activate LVs in", true)?;
     let body = request(session, inventory, group, lvs, share);
     let send = |body: &ActivateRequest| {
         inventory.states.daemon.request::<api::Activate>(body).map(drop).map_err(CommandError::from)
@@ -244,16 +245,16 @@ pub fn request(
     let list = VolumeList::read_only(&session.conf);
     let is_read_only = |name: &&String| group.lv(name).is_some_and(|lv| list.admits(group, lv));
     let mode = session
-        .given
+        .args
         .value("activationmode")
         .map_or_else(|| session.conf.text("activation/activation_mode"), str::to_owned);
     ActivateRequest {
         group: group.name.clone(),
         volumes: lvs.to_vec(),
-        devices: crate::vg_commit::devices(&inventory.looked, std::iter::once(group)),
-        partial: mode == "partial" || session.given.has("partial"),
+        devices: crate::vg_commit::devices(&inventory.scan, std::iter::once(group)),
+        partial: mode == "partial" || session.args.has("partial"),
         degraded: mode != "complete",
-        share,
+        cluster_activation: share,
         read_only: Some(lvs.iter().filter(is_read_only).cloned().collect()),
     }
 }
@@ -268,7 +269,8 @@ pub fn deactivate(
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    let mut named = group.lvs.iter().filter_map(|lv| Some((lv, inventory.states.left(group, lv)?)));
+    let mut named =
+        group.lvs.iter().filter_map(|lv| Some((lv, inventory.states.orphaned_attachment(group, lv)?)));
     if let Some((lv, attachment)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {
         return Err(crate::vg_commit::stale_attachment_error(group, &lv.name, &attachment.path));
     }
@@ -276,9 +278,9 @@ pub fn deactivate(
         return Ok(());
     }
     match &inventory.states.daemon {
-        DaemonState::Runs(_) => {}
+        DaemonState::Running(_) => {}
         DaemonState::NotQueried => return Ok(()),
-        DaemonState::Silent(reason) => return Err(deactivation_error(reason)),
+        DaemonState::Unresponsive(reason) => return Err(deactivation_error(reason)),
         DaemonState::Absent => {
             let forgotten = clvm_engine::deactivate_persisted(&session.t.root, group, lvs);
             return forgotten.map_err(|e| {
@@ -286,9 +288,13 @@ pub fn deactivate(
             });
         }
     }
-    let is_local = session.given.value("activate") == Some("ln") || !group.flags.has(&Flags::CLUSTERED);
-    let body =
-        DeactivateRequest { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
+    let is_local = session.args.value("activate") == Some("ln") || !group.flags.has(&Flags::CLUSTERED);
+    let body = DeactivateRequest {
+        group: group.name.clone(),
+        volumes: lvs.to_vec(),
+        is_local,
+        is_vg_inaccessible: false,
+    };
     inventory.states.daemon.request::<api::Deactivate>(&body)?;
     Ok(())
 }

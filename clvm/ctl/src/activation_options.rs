@@ -19,7 +19,7 @@ pub enum ActivateArg {
 impl ActivateArg {
     /// Reads `-a` from the command's options.
     pub fn of(session: &CommandSession<'_, '_>) -> Option<ActivateArg> {
-        Some(match session.given.value("activate")? {
+        Some(match session.args.value("activate")? {
             "n" | "en" | "sn" | "ln" | "0" => ActivateArg::Inactive,
             "ay" => ActivateArg::Automatic,
             _ => ActivateArg::Active,

@@ -41,9 +41,9 @@ macro_rules! commands {
         /// All commands, sorted by name.
         pub const COMMANDS: &[LvmCommand] = &[$(LvmCommand {
             name: $name,
-            about: $about,
+            description: $about,
             operands: $operands,
-            least: $least,
+            min_operands: $least,
             options: $options,
         }),*];
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attach::api::{DeviceView, ListDevices};
 use base::Root;
-use clvm_engine::api::{self, ActiveVolume, DeviceRange, PIECE_BYTES_MAX};
+use clvm_engine::api::{self, ActiveVolume, DEVICE_IO_BYTES_MAX, DeviceRange};
 use clvm_engine::hex_encoding;
 use clvm_store::Device;
 use clvm_store::discovery::UnderlyingDevices;
@@ -56,9 +56,9 @@ pub enum DaemonState {
     /// No daemon is running, or it has no volume engine. None of Plinth's volumes is active.
     Absent,
     /// The daemon responds.
-    Runs(Root),
+    Running(Root),
     /// The daemon is running but does not respond. The activation state is unknown, so nothing may be changed.
-    Silent(String),
+    Unresponsive(String),
 }
 
 impl DaemonState {
@@ -75,13 +75,13 @@ impl DaemonState {
             Ok((active, client.request::<api::ListDevices>(&(), STATUS_TIMEOUT)?))
         };
         match query() {
-            Ok((active, devices)) => Ok((DaemonState::Runs(root.clone()), active, devices)),
+            Ok((active, devices)) => Ok((DaemonState::Running(root.clone()), active, devices)),
             // The daemon's listen backlog is full.
             Err(CallError::NoDaemon { source, .. })
                 if matches!(source.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) =>
             {
                 let reason = format!("the node daemon is not accepting connections: {source}");
-                Ok((DaemonState::Silent(reason), Vec::new(), Vec::new()))
+                Ok((DaemonState::Unresponsive(reason), Vec::new(), Vec::new()))
             }
             Err(CallError::NoDaemon { source, .. }) if source.kind() != io::ErrorKind::PermissionDenied => {
                 Ok((DaemonState::Absent, Vec::new(), Vec::new()))
@@ -90,15 +90,15 @@ impl DaemonState {
                 Ok((DaemonState::Absent, Vec::new(), Vec::new()))
             }
             Err(error @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
-                Ok((DaemonState::Silent(error.to_string()), Vec::new(), Vec::new()))
+                Ok((DaemonState::Unresponsive(error.to_string()), Vec::new(), Vec::new()))
             }
             Err(other) => Err(other),
         }
     }
 
     /// Whether volumes can be activated.
-    pub fn runs(&self) -> bool {
-        matches!(self, DaemonState::Runs(_))
+    pub fn is_running(&self) -> bool {
+        matches!(self, DaemonState::Running(_))
     }
 
     /// Sends the daemon a request that changes volumes.
@@ -107,7 +107,7 @@ impl DaemonState {
     /// The daemon refuses or does not respond.
     pub fn request<O: Operation>(&self, request: &O::Request) -> Result<O::Reply, CallError> {
         let root = match self {
-            DaemonState::Runs(root) => root.clone(),
+            DaemonState::Running(root) => root.clone(),
             _ => Root::default(),
         };
         tool::request::<O>(&root, request, CHANGE_TIMEOUT)
@@ -126,14 +126,14 @@ pub fn deactivation_error(reason: &str) -> CommandError {
 ///
 /// # Errors
 /// No daemon is running, and the saved state is corrupt or cannot be read.
-pub fn below(
+pub fn underlying_devices(
     daemon: &DaemonState,
     registered: &[api::CandidateDevice],
     root: &Root,
 ) -> CommandResult<UnderlyingDevices> {
-    if daemon.runs() {
+    if daemon.is_running() {
         return Ok(UnderlyingDevices::new(
-            registered.iter().filter(|d| d.is_below).map(|d| d.name.clone()).collect(),
+            registered.iter().filter(|d| d.is_underlying).map(|d| d.name.clone()).collect(),
         ));
     }
     let saved = match PersistedConfig::load(root) {
@@ -148,7 +148,7 @@ pub fn below(
             )));
         }
     };
-    Ok(UnderlyingDevices::new(saved.minors().flat_map(|minor| saved.below(minor)).collect()))
+    Ok(UnderlyingDevices::new(saved.minors().flat_map(|minor| saved.backing_paths(minor)).collect()))
 }
 
 /// A device of the daemon's registry, read and written through its control socket.
@@ -161,7 +161,7 @@ pub struct DaemonDevice {
 }
 
 impl DaemonDevice {
-    fn piece(&self, offset: u64, bytes: u64, data: String) -> DeviceRange {
+    fn device_range(&self, offset: u64, bytes: u64, data: String) -> DeviceRange {
         DeviceRange { device: self.device.name.clone(), offset, bytes, data }
     }
 }
@@ -189,8 +189,8 @@ impl Device for DaemonDevice {
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         let mut client = ControlClient::connect_read_only(&self.root).map_err(io_error)?;
         let mut at = offset;
-        for part in bytes.chunks_mut(PIECE_BYTES_MAX as usize) {
-            let wanted = self.piece(at, part.len() as u64, String::new());
+        for part in bytes.chunks_mut(DEVICE_IO_BYTES_MAX as usize) {
+            let wanted = self.device_range(at, part.len() as u64, String::new());
             let piece = client.request::<api::ReadDevice>(&wanted, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             if hex_encoding::decode(&piece.data, part).is_none() {
                 let message = format!(
@@ -208,8 +208,8 @@ impl Device for DaemonDevice {
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut client = ControlClient::connect(&self.root).map_err(io_error)?;
         let mut at = offset;
-        for part in bytes.chunks(PIECE_BYTES_MAX as usize) {
-            let piece = self.piece(at, part.len() as u64, hex_encoding::encode(part));
+        for part in bytes.chunks(DEVICE_IO_BYTES_MAX as usize) {
+            let piece = self.device_range(at, part.len() as u64, hex_encoding::encode(part));
             client.request::<api::WriteDevice>(&piece, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             at += part.len() as u64;
         }

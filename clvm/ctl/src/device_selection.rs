@@ -23,7 +23,7 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 #[derive(Default)]
 struct DeviceSelection {
     devices: Vec<Arc<dyn Device>>,
-    passed_over: Vec<(String, String)>,
+    skipped: Vec<(String, String)>,
 }
 
 /// The index of a command's first operand that may name a PV.
@@ -45,14 +45,14 @@ impl CommandSession<'_, '_> {
     /// # Errors
     /// The settings are invalid.
     pub fn canonicalize_disk_names(&mut self) -> CommandResult {
-        daemon::canonicalize_disk_names(&self.t.root, &mut self.given.operands);
+        daemon::canonicalize_disk_names(&self.t.root, &mut self.args.operands);
         let Some(first) = first_pv_operand(self.command.name) else { return Ok(()) };
         let is_path = |operand: &str| ["/", "./", "../"].iter().any(|start| operand.starts_with(start));
-        if !self.given.operands.iter().skip(first).any(|operand| is_path(operand)) {
+        if !self.args.operands.iter().skip(first).any(|operand| is_path(operand)) {
             return Ok(());
         }
-        let attached = attached(&attach::left(&self.t.root));
-        let candidates = discovery::places(&self.conf, &[], &UnderlyingDevices::default())?;
+        let attached = attached(&attach::orphaned_attachments(&self.t.root));
+        let candidates = discovery::list_candidates(&self.conf, &[], &UnderlyingDevices::default())?;
         let filters = DeviceFilter::of(&self.conf)?;
         let mut registered: Option<Vec<api::CandidateDevice>> = None;
         let root = self.t.root.clone();
@@ -74,7 +74,7 @@ impl CommandSession<'_, '_> {
                 _ => candidate().map(str::to_owned),
             }
         };
-        for operand in self.given.operands.iter_mut().skip(first).filter(|operand| is_path(operand)) {
+        for operand in self.args.operands.iter_mut().skip(first).filter(|operand| is_path(operand)) {
             // Names in /dev/disk/by-path contain colons too, so use the longest prefix that exists as a path.
             let mut ends =
                 std::iter::once(operand.len()).chain(operand.rmatch_indices(':').map(|(at, _)| at));
@@ -91,15 +91,15 @@ impl CommandSession<'_, '_> {
     ///
     /// # Errors
     /// The settings are invalid, or the command needs the activation state and the daemon does not respond.
-    pub fn look(&mut self) -> CommandResult<Inventory> {
+    pub fn scan_inventory(&mut self) -> CommandResult<Inventory> {
         self.print_initial_notices();
-        let queries_daemon = self.given.is_yes("driverloaded") != Some(false);
+        let queries_daemon = self.args.yes_no_value("driverloaded") != Some(false);
         if queries_daemon
             && !self.is_test()
             && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name)
         {
             // Add each remote disk that will become a PV to the node's devices.
-            for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
+            for name in self.args.operands.iter().filter(|name| remote::is_name(name)) {
                 tool::request::<AddRemote>(&self.t.root, name, daemon::CHANGE_TIMEOUT)?;
             }
         }
@@ -108,20 +108,21 @@ impl CommandSession<'_, '_> {
         } else {
             (DaemonState::NotQueried, Vec::new(), Vec::new())
         };
-        if let DaemonState::Silent(reason) = &daemon {
+        if let DaemonState::Unresponsive(reason) = &daemon {
             if crate::inaccessible_vgs::is_leaving(self) {
                 return Err(daemon::deactivation_error(reason));
             }
             self.warn(&format!("WARNING: Cannot determine which volumes are active: {reason}."));
         }
-        let attachments = attach::left(&self.t.root);
+        let attachments = attach::orphaned_attachments(&self.t.root);
         self.attached = attached(&attachments);
-        self.rules = ScanRules::of(&self.conf, self.given.value("devicesfile"))?;
-        if self.given.has("devices") {
+        self.rules = ScanRules::of(&self.conf, self.args.value("devicesfile"))?;
+        if self.args.has("devices") {
             // As in lvm2, --devices overrides the devices file.
             self.rules.devices_file = None;
         }
-        let DeviceSelection { devices, mut passed_over } = self.select(&daemon, &active, &registered)?;
+        let DeviceSelection { devices, skipped: mut passed_over } =
+            self.select(&daemon, &active, &registered)?;
         let mut looked = self.read(devices.clone());
         if !looked.duplicates.is_empty() && !active.is_empty() {
             // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
@@ -132,13 +133,13 @@ impl CommandSession<'_, '_> {
             looked = self.read(devices);
         }
         // Use lvm2's order: the VG that was found last comes first.
-        looked.survey.groups.reverse();
-        for warning in &looked.remarks {
+        looked.assembled.groups.reverse();
+        for warning in &looked.warnings {
             self.warn(&format!("WARNING: {warning}"));
-            if let ScanWarning::Silent(name, _) = warning
+            if let ScanWarning::TimedOut(name, _) = warning
                 && let Some(at) = looked.device(name)
             {
-                looked.devices[at].leave();
+                looked.devices[at].abandon();
             }
         }
         if let Some(file) = &self.rules.devices_file {
@@ -149,8 +150,12 @@ impl CommandSession<'_, '_> {
             passed_over.extend(looked.unlisted.iter().map(|name| (name.clone(), reason(name))));
         }
         self.warn_undersized_devices(&looked);
-        let left = if daemon.runs() { Vec::new() } else { attachments };
-        Ok(Inventory { looked, states: ActivationStates::of(daemon, active, left), passed_over })
+        let left = if daemon.is_running() { Vec::new() } else { attachments };
+        Ok(Inventory {
+            scan: looked,
+            states: ActivationStates::of(daemon, active, left),
+            skipped: passed_over,
+        })
     }
 
     fn select(
@@ -160,7 +165,7 @@ impl CommandSession<'_, '_> {
         registered: &[api::CandidateDevice],
     ) -> CommandResult<DeviceSelection> {
         let mut only: Vec<String> =
-            self.given.values("devices").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+            self.args.values("devices").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
         daemon::canonicalize_disk_names(&self.t.root, &mut only);
         let filters = DeviceFilter::of(&self.conf)?;
         let volumes: HashSet<String> =
@@ -171,8 +176,8 @@ impl CommandSession<'_, '_> {
         for device in registered {
             let is_selected = only.is_empty() || only.contains(&device.name);
             let is_admitted = is_selected && filters.iter().all(|filter| filter.accepts(&[&device.name]));
-            if let Some(reason) = &device.passed_over {
-                selection.passed_over.push((device.name.clone(), reason.clone()));
+            if let Some(reason) = &device.skip_reason {
+                selection.skipped.push((device.name.clone(), reason.clone()));
             } else if is_admitted && (scans_volumes || !volumes.contains(&device.name)) {
                 through_daemon.insert(&device.name);
                 selection
@@ -180,8 +185,8 @@ impl CommandSession<'_, '_> {
                     .push(Arc::new(DaemonDevice { device: device.clone(), root: self.t.root.clone() }));
             }
         }
-        let below = daemon::below(daemon, registered, &self.t.root)?;
-        for PvCandidate { path, names, identity } in discovery::places(&self.conf, &only, &below)? {
+        let below = daemon::underlying_devices(daemon, registered, &self.t.root)?;
+        for PvCandidate { path, names, identity } in discovery::list_candidates(&self.conf, &only, &below)? {
             let presents = self.attached.presents(identity);
             let is_read = matches!(presents, Some(AttachedAs::Whole(name)) if through_daemon.contains(name));
             if is_read || names.iter().any(|name| through_daemon.contains(name.as_str())) {
@@ -189,16 +194,16 @@ impl CommandSession<'_, '_> {
             }
             let skip_reason =
                 presents.and_then(|(AttachedAs::Whole(name) | AttachedAs::Partition(name))| match daemon {
-                    DaemonState::Absent | DaemonState::Silent(_) => {
+                    DaemonState::Absent | DaemonState::Unresponsive(_) => {
                         Some("its I/O is blocked until the node daemon responds".to_owned())
                     }
                     _ if volumes.contains(name) && !scans_volumes => Some(
                         "device is an LV; set devices/scan_lvs = 1 in lvm.conf to use it as a PV".to_owned(),
                     ),
-                    _ => registered.iter().find(|device| device.name == name)?.passed_over.clone(),
+                    _ => registered.iter().find(|device| device.name == name)?.skip_reason.clone(),
                 });
             if let Some(reason) = skip_reason {
-                selection.passed_over.push((path.to_string_lossy().into_owned(), reason));
+                selection.skipped.push((path.to_string_lossy().into_owned(), reason));
                 continue;
             }
             match (self.open)(&path) {

@@ -19,10 +19,11 @@ impl TestHost {
     fn new() -> TestHost {
         let test_dir = TestDir::new();
         for name in ["a", "b", "c"] {
-            let disk = std::fs::File::options().write(true).open(test_dir.put(&format!("disks/{name}"), ""));
+            let disk =
+                std::fs::File::options().write(true).open(test_dir.write_file(&format!("disks/{name}"), ""));
             disk.unwrap().set_len(DISK_BYTES).unwrap();
         }
-        test_dir.put(
+        test_dir.write_file(
             "/etc/lvm/lvm.conf",
             format!("devices {{ scan = \"{}\" }}", test_dir.path("disks").display()),
         );
@@ -158,7 +159,7 @@ fn devices_file_hides_other_disks_and_follows_a_renamed_one() {
     for name in ["a", "b"] {
         let name = host.path(name).to_string_lossy().into_owned();
         let entry = format!("VERSION=1.1.1\nIDTYPE=devname IDNAME={name} DEVNAME={name} PVID={uuid}\n");
-        host.0.put("/etc/lvm/devices/system.devices", entry);
+        host.0.write_file("/etc/lvm/devices/system.devices", entry);
         assert_eq!(groups(), "own");
     }
     host.refuses("pvremove -ff -y --devicesfile system.devices @/b", "device is not in devices file");

@@ -13,7 +13,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 /// Runs a command like `run`, but opens devices with `open`.
 pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(command) = commands::find(&args[0]) else {
-        t.complain("  No such command.  Try 'lvm help'.\n");
+        t.print_stderr("  No such command.  Try 'lvm help'.\n");
         return 2;
     };
     let Some(given) = options::read(command, args, t) else { return 3 };
@@ -25,7 +25,7 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         t.print(&misc::version(false));
         return 0;
     }
-    let lacks_operands = given.operands.len() < command.least && !given.has("select");
+    let lacks_operands = given.operands.len() < command.min_operands && !given.has("select");
     let done = CommandSession::new(command, given, args, t, open).and_then(|mut session| {
         let done = if lacks_operands {
             Err(session.syntax())
@@ -41,7 +41,7 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         Ok(()) => 0,
         Err(CommandError { code, lines }) => {
             // Errors from reading the settings have not been printed yet.
-            lines.iter().for_each(|line| t.complain(&format!("  {line}\n")));
+            lines.iter().for_each(|line| t.print_stderr(&format!("  {line}\n")));
             code
         }
     }
@@ -58,10 +58,10 @@ pub fn from_host_settings(
     let result = CommandSession::new(command, given, args, t, &clvm_store::open).map(|mut session| {
         let line = line(&session);
         if !line.is_empty() {
-            session.say(&line);
+            session.print_message(&line);
         }
     });
     let Err(CommandError { code, lines }) = result else { return 0 };
-    lines.iter().for_each(|line| t.complain(&format!("  {line}\n")));
+    lines.iter().for_each(|line| t.print_stderr(&format!("  {line}\n")));
     code
 }

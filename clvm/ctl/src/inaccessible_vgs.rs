@@ -11,8 +11,8 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// Whether the command only deactivates volumes.
 pub fn is_leaving(session: &CommandSession<'_, '_>) -> bool {
     let changes = match session.command.name {
-        "vgchange" => changes_vg_metadata(&session.given),
-        "lvchange" => changes_lv_metadata(&session.given),
+        "vgchange" => changes_vg_metadata(&session.args),
+        "lvchange" => changes_lv_metadata(&session.args),
         _ => true,
     };
     !changes && ActivateArg::of(session) == Some(ActivateArg::Inactive) && !session.is_test()
@@ -24,11 +24,12 @@ pub fn leave(session: &mut CommandSession<'_, '_>, group: &str, lv: Option<&str>
         return None;
     }
     let volumes = lv.map(str::to_owned).into_iter().collect();
-    let request = DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_lost: true };
+    let request =
+        DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_vg_inaccessible: true };
     match tool::request::<api::Deactivate>(&session.t.root, &request, CHANGE_TIMEOUT) {
         Ok(deactivated) if !deactivated.0.is_empty() => {
             if lv.is_none() {
-                session.say(&format!("0 logical volume(s) in volume group \"{group}\" now active"));
+                session.print_message(&format!("0 logical volume(s) in volume group \"{group}\" now active"));
             }
             Some(Ok(()))
         }

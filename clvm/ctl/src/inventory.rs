@@ -17,18 +17,18 @@ use crate::daemon::DaemonState;
 /// The result of a scan, together with the activation state.
 pub struct Inventory {
     /// The scanned devices and VGs.
-    pub looked: ScanResult,
+    pub scan: ScanResult,
     /// The activation state of the LVs.
     pub states: ActivationStates,
     /// The names of skipped devices, each with the reason.
-    pub passed_over: Vec<(String, String)>,
+    pub skipped: Vec<(String, String)>,
 }
 
 impl Inventory {
     /// Explains why a named device was not scanned. Uses lvm2's message if the reason is unknown.
     pub fn no_device(&self, name: &str) -> String {
         let is_match = |(other, _): &&(String, String)| UnderlyingDevices::new(vec![other.clone()]).has(name);
-        match self.passed_over.iter().find(is_match) {
+        match self.skipped.iter().find(is_match) {
             Some((_, reason)) => format!("Cannot use {name}: {reason}."),
             None => format!("No device found for {name}."),
         }
@@ -44,14 +44,14 @@ pub struct ActivationStates {
     /// The LVs that another program has activated in device-mapper.
     pub kernel: DeviceMapperLvs,
     /// Devices that are attached although no node daemon is running. Their users are waiting for the next daemon.
-    left: Vec<Attachment>,
+    orphaned_attachments: Vec<Attachment>,
 }
 
 impl ActivationStates {
     /// Combines the daemon's replies with the state of device-mapper, which it reads.
     pub fn of(daemon: DaemonState, active: Vec<ActiveVolume>, left: Vec<Attachment>) -> ActivationStates {
         let active = active.into_iter().map(|active| (active.uuid.clone(), active)).collect();
-        ActivationStates { daemon, active, kernel: DeviceMapperLvs::read(), left }
+        ActivationStates { daemon, active, kernel: DeviceMapperLvs::read(), orphaned_attachments: left }
     }
 
     /// Returns the daemon's status of an LV, if the daemon has activated it.
@@ -65,9 +65,9 @@ impl ActivationStates {
     }
 
     /// Returns an LV's attachment that has outlived its node daemon.
-    pub fn left(&self, group: &VolumeGroup, lv: &LogicalVolume) -> Option<&Attachment> {
+    pub fn orphaned_attachment(&self, group: &VolumeGroup, lv: &LogicalVolume) -> Option<&Attachment> {
         let name = format!("/dev/{}/{}", group.name, lv.name);
-        self.left.iter().find(|left| left.name == name)
+        self.orphaned_attachments.iter().find(|left| left.name == name)
     }
 
     /// Whether the LV is active in device-mapper.
@@ -77,16 +77,18 @@ impl ActivationStates {
 
     /// Whether the LV is active in the daemon or in device-mapper, or is still attached.
     pub fn is_active(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-        self.active(lv).is_some() || self.is_active_in_dm(group, lv) || self.left(group, lv).is_some()
+        self.active(lv).is_some()
+            || self.is_active_in_dm(group, lv)
+            || self.orphaned_attachment(group, lv).is_some()
     }
 
     /// Returns the state for the attribute letters of `lvs`.
     pub fn state(&self, group: &VolumeGroup, lv: &LogicalVolume) -> LvRuntimeState {
-        if matches!(self.daemon, DaemonState::NotQueried | DaemonState::Silent(_)) {
+        if matches!(self.daemon, DaemonState::NotQueried | DaemonState::Unresponsive(_)) {
             return LvRuntimeState::UNKNOWN;
         }
         let Some(active) = self.active(lv) else {
-            if self.left(group, lv).is_some() {
+            if self.orphaned_attachment(group, lv).is_some() {
                 return LvRuntimeState { open: 'o', ..LvRuntimeState::UNKNOWN };
             }
             return if self.is_active_in_dm(group, lv) {
@@ -102,7 +104,7 @@ impl ActivationStates {
             health: match problem {
                 // Problems of a thin volume's pool are shown on the pool.
                 _ if lv.segments.first().is_some_and(|segment| segment.type_name() == "thin") => '-',
-                None | Some(ProblemKind::Contested | ProblemKind::InvalidSnapshot) => '-',
+                None | Some(ProblemKind::ReservationConflict | ProblemKind::InvalidSnapshot) => '-',
                 Some(ProblemKind::PoolFull) => 'D',
                 Some(ProblemKind::Missing | ProblemKind::Other) => 'r',
             },
@@ -167,7 +169,7 @@ impl<'w> VgView<'w> {
     }
 
     /// Returns an LV's name, in brackets if the LV is hidden.
-    pub fn shown(&self, name: &str) -> String {
+    pub fn display_name(&self, name: &str) -> String {
         let at = self.group.lvs.iter().position(|lv| lv.name == name);
         if at.is_some_and(|at| !self.visible[at]) { format!("[{name}]") } else { name.to_owned() }
     }
@@ -176,7 +178,7 @@ impl<'w> VgView<'w> {
 /// Returns the segment type as shown to users: a segment with one stripe is `linear`.
 pub fn type_name(segment: &Segment) -> &str {
     match segment.type_name() {
-        "striped" if segment.parts().len() == 1 => "linear",
+        "striped" if segment.areas().len() == 1 => "linear",
         name => name,
     }
 }

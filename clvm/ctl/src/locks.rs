@@ -53,7 +53,7 @@ const POOL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
 const POOL_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Whether an active thin pool has pending messages, which the daemon is about to remove from the metadata.
-fn is_told(inventory: &Inventory, group: &VolumeGroup) -> bool {
+fn has_pending_pool_messages(inventory: &Inventory, group: &VolumeGroup) -> bool {
     let is_waiting = |lv: &LogicalVolume| {
         lv.segments
             .iter()
@@ -101,7 +101,7 @@ pub fn lockspace(group: &VolumeGroup) -> Option<String> {
 impl CommandSession<'_, '_> {
     /// How long to wait for a lock; `None` if this command takes no locks.
     fn lock_timeout(&self) -> Option<Duration> {
-        let is_locking = !self.given.has("nolocking") && self.conf.text("global/locking_type") != "0";
+        let is_locking = !self.args.has("nolocking") && self.conf.text("global/locking_type") != "0";
         is_locking.then(|| self.configured_timeout())
     }
 
@@ -129,7 +129,7 @@ impl CommandSession<'_, '_> {
         }
         let mut locks = CommandLocks::default();
         if let Some(limit) = self.lock_timeout() {
-            locks._local.push(lock::take(&lock::global_path(&self.conf), lock::VgLockMode::Write, limit)?);
+            locks._local.push(lock::acquire(&lock::global_path(&self.conf), lock::VgLockMode::Write, limit)?);
         }
         let Some(limit) = self.cluster_lock_timeout().filter(|_| !self.is_test()) else { return Ok(locks) };
         let quorum = match tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT) {
@@ -153,7 +153,7 @@ impl CommandSession<'_, '_> {
 
     /// Whether the settings, options or operands show that other nodes use the disks of this command.
     fn needs_cluster(&self) -> bool {
-        let given = &self.given;
+        let given = &self.args;
         let has_imported_disk = || {
             let devices = tool::query::<api::ListDevices>(&self.t.root);
             let is_imported = |name: &String| {
@@ -166,7 +166,7 @@ impl CommandSession<'_, '_> {
         };
         let creates_shared = || {
             given.has("shared")
-                || given.is_yes("clustered") == Some(true)
+                || given.yes_no_value("clustered") == Some(true)
                 || given.value("locktype").is_some_and(|kind| kind != "none")
         };
         self.conf.is_on("global/use_lvmlockd")
@@ -207,7 +207,7 @@ impl CommandSession<'_, '_> {
     ///
     /// # Errors
     /// Another command holds one of the locks.
-    pub fn begin(&mut self, groups: &[&str]) -> CommandResult<(CommandLocks, Inventory)> {
+    pub fn lock_and_scan(&mut self, groups: &[&str]) -> CommandResult<(CommandLocks, Inventory)> {
         self.print_deferred_warnings();
         let (is_locked, limit) = self.lock_timeout().map_or((false, Duration::ZERO), |limit| (true, limit));
         let mut paths: Vec<_> = groups.iter().map(|group| lock::path(&self.conf, group)).collect();
@@ -221,13 +221,13 @@ impl CommandSession<'_, '_> {
         let (mut locks, mut inventory) = loop {
             let mut locks = CommandLocks::default();
             for path in paths.iter().filter(|_| is_locked) {
-                locks._local.push(lock::take(path, lock::VgLockMode::Write, limit)?);
+                locks._local.push(lock::acquire(path, lock::VgLockMode::Write, limit)?);
             }
-            let inventory = self.look()?;
+            let inventory = self.scan_inventory()?;
             let is_busy = groups
                 .iter()
-                .flat_map(|name| inventory.looked.named(name))
-                .any(|found| is_told(&inventory, &found.group));
+                .flat_map(|name| inventory.scan.groups_named(name))
+                .any(|found| has_pending_pool_messages(&inventory, &found.group));
             if !is_busy || !waits_for_pool || Instant::now() > until {
                 break (locks, inventory);
             }
@@ -237,15 +237,15 @@ impl CommandSession<'_, '_> {
         };
         let shared: Vec<_> = groups
             .iter()
-            .flat_map(|name| inventory.looked.named(name))
+            .flat_map(|name| inventory.scan.groups_named(name))
             .filter_map(|found| cluster_lock(&found.group))
             .collect();
         // A local deactivation affects no other node, and a node must be able to stop without quorum.
         let is_local = |found: &AssembledGroup| {
-            self.given.value("activate") == Some("ln") || is_activated_per_node(&found.group)
+            self.args.value("activate") == Some("ln") || is_activated_per_node(&found.group)
         };
         let is_leaving = inaccessible_vgs::is_leaving(self)
-            && groups.iter().flat_map(|name| inventory.looked.named(name)).all(is_local);
+            && groups.iter().flat_map(|name| inventory.scan.groups_named(name)).all(is_local);
         if !shared.is_empty()
             && !is_leaving
             && let Some(limit) = self.cluster_lock_timeout()
@@ -255,7 +255,7 @@ impl CommandSession<'_, '_> {
                 locks.cluster.push((self.t.root.clone(), held_lock, liveness));
             }
             // Another node may have changed the VG before the lock was granted.
-            inventory = self.look()?;
+            inventory = self.scan_inventory()?;
         }
         if let Some(selected) = self.selected.take() {
             confirm_selection(&selected, self, &inventory)?;
@@ -272,7 +272,7 @@ impl CommandSession<'_, '_> {
         let ClusterLock { subject, at, mode } = lock;
         let failed =
             |reason: &dyn std::fmt::Display| CommandError::failed(format!("Cannot lock {subject}: {reason}"));
-        if let Some(reason) = self.lost_quorum() {
+        if let Some(reason) = self.quorum_loss_reason() {
             return Err(failed(&reason));
         }
         let liveness = LivenessPipes::new().map_err(|e| failed(&e))?;
@@ -282,29 +282,34 @@ impl CommandSession<'_, '_> {
             let timeout_ms = limit.saturating_sub(started.elapsed()).as_millis() as u64;
             let wanted =
                 TakeLockRequest { lockspace, name, mode: *mode, timeout_ms, pid: std::process::id() };
-            let request = PolledLockRequest { wanted, pipes: liveness.pipes(), within: None, writes: false };
-            let (reason, timeout) = match waiter.ask(&self.t.root, &request) {
-                Ok(PollResult::Held(held)) => {
+            let request = PolledLockRequest {
+                request: wanted,
+                pipes: liveness.pipes(),
+                enclosing_pid: None,
+                writes: false,
+            };
+            let (reason, timeout) = match waiter.poll(&self.t.root, &request) {
+                Ok(PollResult::Granted(held)) => {
                     let held_lock =
                         HeldLockRef { lockspace: at.lockspace.clone(), lock: held.lock, value: None };
                     return Ok((held_lock, liveness));
                 }
-                Ok(PollResult::Waits) => {
+                Ok(PollResult::Pending) => {
                     if !is_reported && started.elapsed() >= LOCK_REPORT_DELAY {
                         is_reported = true;
-                        let holder = self.in_use(at, Duration::ZERO);
+                        let holder = self.describe_lock_holder(at, Duration::ZERO);
                         self.warn(&format!("{subject} is {holder}: waiting for it."));
                     }
                     continue;
                 }
                 // The other nodes cannot report their locks until there is quorum.
-                Ok(PollResult::Joins(reason)) => match self.lacks_quorum() {
+                Ok(PollResult::Joining(reason)) => match self.no_quorum_reason() {
                     Some(reason) => (reason, SUSPENSION_TIMEOUT),
                     None => (reason, LOCKSPACE_JOIN_TIMEOUT),
                 },
                 Ok(PollResult::Suspended(reason)) => (reason, SUSPENSION_TIMEOUT),
                 Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
-                    return Err(failed(&self.in_use(at, limit)));
+                    return Err(failed(&self.describe_lock_holder(at, limit)));
                 }
                 Err(e) => return Err(failed(&e)),
             };
@@ -316,12 +321,12 @@ impl CommandSession<'_, '_> {
 
     /// Returns why there is no quorum, if the node has been suspended for longer than a membership change takes. Commands do not
     /// wait in that case.
-    pub fn lost_quorum(&self) -> Option<String> {
+    pub fn quorum_loss_reason(&self) -> Option<String> {
         let suspended =
             tool::request::<api::SuspendedMillis>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
         suspended
             .filter(|ms| Duration::from_millis(*ms) >= SUSPENSION_TIMEOUT)
-            .and_then(|_| self.lacks_quorum())
+            .and_then(|_| self.no_quorum_reason())
     }
 
     /// Checks that `global/locking_type` allows the VG to be changed.
@@ -351,14 +356,14 @@ impl CommandSession<'_, '_> {
     }
 
     /// Returns why this partition has no quorum, or `None` if it has quorum.
-    fn lacks_quorum(&self) -> Option<String> {
+    fn no_quorum_reason(&self) -> Option<String> {
         let cluster =
             tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
-        (!cluster.quorum.quorate).then(|| format!("no quorum: {}", cluster.quorum.why))
+        (!cluster.quorum.quorate).then(|| format!("no quorum: {}", cluster.quorum.reason))
     }
 
     /// Describes the holder of a lock that could not be acquired.
-    fn in_use(&self, at: &LockQuery, limit: Duration) -> String {
+    fn describe_lock_holder(&self, at: &LockQuery, limit: Duration) -> String {
         let contention: Result<ResourceContention, CallError> =
             tool::request::<ExplainContention>(&self.t.root, at, tool::SHORT_REQUEST_TIMEOUT);
         let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };

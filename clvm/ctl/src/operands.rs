@@ -6,7 +6,7 @@ use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::inaccessible_vgs;
 use crate::inventory::{Inventory, VgView};
-use crate::report::filter::chosen;
+use crate::report::filter::select_rows;
 use crate::report::kind::ReportKind;
 use crate::report::row::ReportRow;
 use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
@@ -28,16 +28,16 @@ pub fn confirm_selection(
     session: &CommandSession<'_, '_>,
     inventory: &Inventory,
 ) -> CommandResult {
-    let operands = &session.given.operands;
+    let operands = &session.args.operands;
     let tags: Vec<&str> = operands.iter().filter_map(|operand| operand.strip_prefix('@')).collect();
-    if tags.is_empty() && !session.given.has("select") {
+    if tags.is_empty() && !session.args.has("select") {
         return Ok(());
     }
     let (SelectedObjects::Group(name) | SelectedObjects::Lvs(name, _) | SelectedObjects::Pv(name, _)) =
         selected;
     let is_selected = |group: &VolumeGroup| session.target_vg_uuid.is_none_or(|uuid| uuid == group.uuid);
     // The caller reports objects that no longer exist.
-    let Some(found) = inventory.looked.named(name).find(|found| is_selected(&found.group)) else {
+    let Some(found) = inventory.scan.groups_named(name).find(|found| is_selected(&found.group)) else {
         return Ok(());
     };
     let (group, view) = (&found.group, VgView::of(&found.group));
@@ -52,7 +52,7 @@ pub fn confirm_selection(
             let named = group.pvs.iter().enumerate().filter(|(_, pv)| pv.uuid == *uuid);
             let row = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
                 pv: Some(at),
-                device: inventory.looked.place(pv.uuid),
+                device: inventory.scan.device_index(pv.uuid),
                 ..whole
             };
             (ReportKind::Pvs, named.map(row).collect())
@@ -74,7 +74,7 @@ pub fn confirm_selection(
             || operands.iter().filter_map(|operand| split(operand).ok()).any(names_row)
     };
     let count = rows.len();
-    if chosen(session, kind, rows.into_iter().filter(is_named).collect())?.len() == count {
+    if select_rows(session, kind, rows.into_iter().filter(is_named).collect())?.len() == count {
         return Ok(());
     }
     Err(CommandError::failed(format!(
@@ -83,7 +83,7 @@ pub fn confirm_selection(
 }
 
 /// Strips the `/dev/` or `/dev/mapper/` prefix from a name, leaving `VG` or `VG/LV`.
-pub fn plain(name: &str) -> String {
+pub fn strip_dev_prefix(name: &str) -> String {
     if let Some(mapped) = name.strip_prefix("/dev/mapper/") {
         // The form is VG-LV, and each dash within a name is doubled.
         let marked = mapped.replace("--", "\0");
@@ -97,7 +97,7 @@ pub fn plain(name: &str) -> String {
 /// # Errors
 /// The argument has more than two components.
 pub fn split(argument: &str) -> CommandResult<(String, Option<String>)> {
-    let name = plain(argument);
+    let name = strip_dev_prefix(argument);
     let parts: Vec<&str> = name.split('/').collect();
     match parts[..] {
         [group] => Ok((group.to_owned(), None)),
@@ -108,12 +108,12 @@ pub fn split(argument: &str) -> CommandResult<(String, Option<String>)> {
 
 /// Reports that a VG does not exist or is foreign.
 pub fn vg_not_found(session: &mut CommandSession<'_, '_>, name: &str) -> CommandError {
-    if let Some((_, error)) = session.foreign.iter().find(|(group, _)| group == name) {
+    if let Some((_, error)) = session.foreign_vgs.iter().find(|(group, _)| group == name) {
         let error = error.clone();
         return session.print_failure(error);
     }
     session.warn(&format!("Volume group \"{name}\" not found\nCannot process volume group {name}"));
-    CommandError::said(5)
+    CommandError::already_reported(5)
 }
 
 /// Returns the VGs that the operands name, or all VGs if there are no operands.
@@ -121,14 +121,14 @@ pub fn groups<'v>(
     session: &mut CommandSession<'_, '_>,
     views: &'v [VgView<'v>],
 ) -> ResolvedOperands<&'v VgView<'v>> {
-    let operands = session.given.operands.clone();
+    let operands = session.args.operands.clone();
     if operands.is_empty() {
         return ResolvedOperands { found: views.iter().collect(), done: Ok(()) };
     }
     let (mut found, mut done) = (Vec::<&VgView<'_>>::new(), Ok(()));
     for operand in &operands {
         let tag = operand.strip_prefix('@');
-        let name = plain(operand);
+        let name = strip_dev_prefix(operand);
         let is_match = |view: &&VgView<'_>| match tag {
             Some(tag) => view.group.tags.iter().any(|has| has == tag),
             None => view.group.name == name || view.group.uuid.to_string() == name,
@@ -154,7 +154,7 @@ pub fn lvs<'v>(
     views: &'v [VgView<'v>],
     has_hidden: bool,
 ) -> ResolvedOperands<(&'v VgView<'v>, Vec<usize>)> {
-    let operands = session.given.operands.clone();
+    let operands = session.args.operands.clone();
     // The internal LV that links a snapshot to its origin is not a real volume.
     let is_real = |view: &VgView<'_>, at: usize| {
         view.group.lvs[at].segments.first().is_none_or(|segment| !segment.descriptor().is_link)
@@ -224,7 +224,7 @@ pub fn pvs<'v>(
     views: &'v [VgView<'v>],
     has_others: bool,
 ) -> ResolvedOperands<ReportRow<'v>> {
-    let operands = session.given.operands.clone();
+    let operands = session.args.operands.clone();
     let all = rows_of_pvs(inventory, views, has_others || !operands.is_empty());
     if operands.is_empty() {
         return ResolvedOperands { found: all, done: Ok(()) };
@@ -236,12 +236,12 @@ pub fn pvs<'v>(
         let is_match = |row: &&ReportRow<'_>| match (tag, row.pv()) {
             (Some(tag), pv) => pv.is_some_and(|pv| pv.tags.iter().any(|has| has == tag)),
             (None, Some(pv)) => pv.device == *operand || pv.uuid.to_string() == *operand,
-            (None, None) => row.device.is_some_and(|at| inventory.looked.devices[at].name() == operand),
+            (None, None) => row.device.is_some_and(|at| inventory.scan.devices[at].name() == operand),
         };
         let matching: Vec<ReportRow<'v>> = all.iter().filter(is_match).copied().collect();
-        if tag.is_none() && !matching.iter().any(|row| row.pv.is_some() || row.found().is_some()) {
-            let at = inventory.looked.device(operand).and_then(|at| inventory.looked.found[at].as_ref());
-            let owner = at.and_then(|found| inventory.looked.owner(found.label.uuid));
+        if tag.is_none() && !matching.iter().any(|row| row.pv.is_some() || row.scanned_pv().is_some()) {
+            let at = inventory.scan.device(operand).and_then(|at| inventory.scan.pvs[at].as_ref());
+            let owner = at.and_then(|found| inventory.scan.owner(found.label.uuid));
             let message = if let Some(owner) = owner {
                 format!("Cannot use PV {operand} in foreign VG {}.", owner.name)
             } else if matching.is_empty() {
@@ -270,15 +270,15 @@ fn rows_of_pvs<'v>(
         let row = ReportRow::of(inventory, Some(view));
         let of_pv = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
             pv: Some(at),
-            device: inventory.looked.place(pv.uuid),
+            device: inventory.scan.device_index(pv.uuid),
             ..row
         };
         rows.extend(view.group.pvs.iter().enumerate().map(of_pv));
     }
     let known: Vec<Option<usize>> = rows.iter().map(|row| row.device).collect();
-    for (at, pv) in inventory.looked.found.iter().enumerate() {
+    for (at, pv) in inventory.scan.pvs.iter().enumerate() {
         // A PV of a foreign VG must not be listed as an orphan.
-        let is_owned = pv.as_ref().is_some_and(|pv| inventory.looked.owner(pv.label.uuid).is_some());
+        let is_owned = pv.as_ref().is_some_and(|pv| inventory.scan.owner(pv.label.uuid).is_some());
         if !known.contains(&Some(at)) && !is_owned && (pv.is_some() || has_others) {
             rows.push(ReportRow { device: Some(at), ..ReportRow::of(inventory, None) });
         }

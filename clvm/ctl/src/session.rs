@@ -44,7 +44,7 @@ impl CommandError {
     }
 
     /// Creates a failure whose messages have already been printed.
-    pub fn said(code: i32) -> CommandError {
+    pub fn already_reported(code: i32) -> CommandError {
         CommandError { code, lines: Vec::new() }
     }
 }
@@ -99,7 +99,7 @@ pub struct CommandSession<'s, 't> {
     /// The command that is running.
     pub command: &'static LvmCommand,
     /// Options and operands.
-    pub given: ParsedArgs,
+    pub args: ParsedArgs,
     /// The settings from lvm.conf.
     pub conf: LvmConf,
     /// The units for sizes.
@@ -109,7 +109,7 @@ pub struct CommandSession<'s, 't> {
     /// The prefix of each output line.
     pub prefix: String,
     /// The command line as it was typed.
-    pub line: String,
+    pub command_line: String,
     /// Notices to print before any other output.
     pending_notices: Vec<&'static str>,
     /// The UUID of the VG to change, in case several VGs have the same name.
@@ -117,13 +117,13 @@ pub struct CommandSession<'s, 't> {
     /// What `--select` or a tag selected before the lock was taken. It is checked again under the next lock.
     pub selected: Option<SelectedObjects>,
     /// The names of foreign VGs, each with the error to report if the user names it.
-    pub foreign: Vec<(String, CommandError)>,
+    pub foreign_vgs: Vec<(String, CommandError)>,
     /// Warnings to print after the current VG has been processed.
     deferred_warnings: Vec<String>,
     /// The UUIDs of the VGs whose missing PVs have been reported.
-    told: Vec<String>,
+    warned_missing_pvs: Vec<String>,
     /// The last known device names of missing PVs.
-    last_seen: HashMap<Uuid, String>,
+    last_known_devices: HashMap<Uuid, String>,
     /// The function that opens files and kernel devices.
     pub open: &'s OpenDeviceFn,
     /// The rules that decided which devices counted as PVs in the last scan.
@@ -175,26 +175,26 @@ impl<'s, 't> CommandSession<'s, 't> {
             pending_notices
                 .push("TEST MODE: Metadata will NOT be updated and volumes will not be (de)activated.");
         }
-        if given.is_yes("driverloaded") == Some(false) && !given.has("readonly") {
+        if given.yes_no_value("driverloaded") == Some(false) && !given.has("readonly") {
             pending_notices
                 .push("WARNING: Activation disabled. No device-mapper interaction will be attempted.");
         }
         Ok(CommandSession {
             t,
             command,
-            given,
+            args: given,
             conf,
             units,
             local: local(now, &tool::time::iso(now)),
             prefix,
-            line: args.join(" "),
+            command_line: args.join(" "),
             pending_notices,
             target_vg_uuid: None,
             selected: None,
-            foreign: Vec::new(),
+            foreign_vgs: Vec::new(),
             deferred_warnings: Vec::new(),
-            told: Vec::new(),
-            last_seen: HashMap::new(),
+            warned_missing_pvs: Vec::new(),
+            last_known_devices: HashMap::new(),
             open,
             rules: ScanRules::default(),
             attached: AttachedDevices::default(),
@@ -205,7 +205,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     /// Prints the notices that precede all other output.
     pub fn print_initial_notices(&mut self) {
         for message in std::mem::take(&mut self.pending_notices) {
-            self.t.complain(&format!("{}{message}\n", self.prefix));
+            self.t.print_stderr(&format!("{}{message}\n", self.prefix));
         }
     }
 
@@ -223,9 +223,9 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Prints a message, with the prefix on each line. `-qq` suppresses it.
-    pub fn say(&mut self, message: &str) {
+    pub fn print_message(&mut self, message: &str) {
         self.print_initial_notices();
-        if self.given.count("quiet") < 2 {
+        if self.args.count("quiet") < 2 {
             let lines: String = message.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
             self.t.print(&lines);
         }
@@ -235,14 +235,14 @@ impl<'s, 't> CommandSession<'s, 't> {
     pub fn warn(&mut self, message: &str) {
         self.print_initial_notices();
         let lines: String = message.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
-        self.t.complain(&lines);
+        self.t.print_stderr(&lines);
     }
 
     /// Prints a failure's messages, and returns the failure without them.
     pub fn print_failure(&mut self, error: CommandError) -> CommandError {
         let CommandError { code, lines } = error;
         lines.into_iter().for_each(|line| self.warn(&line));
-        CommandError::said(code)
+        CommandError::already_reported(code)
     }
 
     /// Creates a usage error.
@@ -273,30 +273,30 @@ impl<'s, 't> CommandSession<'s, 't> {
             let operands = self.command.operands.replace('/', "|");
             self.t.print(&format!("{}{name} {operands}\n\n", self.prefix));
         }
-        CommandError::said(3)
+        CommandError::already_reported(3)
     }
 
     /// Prompts for `y` or `n`. `--yes` answers yes, and `-qq` answers no.
     pub fn confirm(&mut self, prompt: &str) -> bool {
         self.print_initial_notices();
-        if self.given.has("yes") || self.given.count("quiet") > 1 {
-            return self.given.has("yes");
+        if self.args.has("yes") || self.args.count("quiet") > 1 {
+            return self.args.has("yes");
         }
-        self.t.complain(prompt);
+        self.t.print_stderr(prompt);
         let mut line = String::new();
         let read = Read::take(&mut *self.t.input, ANSWER_BYTES_MAX).read_line(&mut line);
         if !matches!(read, Ok(1..)) {
-            self.t.complain("[n]\n");
+            self.t.print_stderr("[n]\n");
         }
         line.trim().eq_ignore_ascii_case("y") || line.trim().eq_ignore_ascii_case("yes")
     }
 
     /// Returns the allocation policy from `--alloc` or `--contiguous`.
     pub fn policy(&self) -> Option<Allocation> {
-        let contiguous = self.given.is_yes("contiguous");
+        let contiguous = self.args.yes_no_value("contiguous");
         let contiguous = contiguous
             .map(|is_contiguous| if is_contiguous { Allocation::Contiguous } else { Allocation::Inherit });
-        self.given.value("alloc").and_then(|name| name.parse().ok()).or(contiguous)
+        self.args.value("alloc").and_then(|name| name.parse().ok()).or(contiguous)
     }
 
     /// Returns where new extents may be allocated, according to the PV operands.
@@ -309,7 +309,7 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Whether the command runs in test mode, in which nothing is changed.
     pub fn is_test(&self) -> bool {
-        self.given.has("test") || self.conf.is_on("global/test")
+        self.args.has("test") || self.conf.is_on("global/test")
     }
 
     /// Reads the labels and metadata on `devices`. A missing PV gets no device name, because another disk may have its old name
@@ -317,8 +317,8 @@ impl<'s, 't> CommandSession<'s, 't> {
     pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> ScanResult {
         let mut looked = scanner::scan_with_rules(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
         self.close_attached(&looked);
-        let present: Vec<Uuid> = looked.found.iter().flatten().map(|found| found.label.uuid).collect();
-        for found in &mut looked.survey.groups {
+        let present: Vec<Uuid> = looked.pvs.iter().flatten().map(|found| found.label.uuid).collect();
+        for found in &mut looked.assembled.groups {
             // As in lvm2, a PV that reappears and holds no extents is a full member again.
             let group = &mut found.group;
             let has_returned =
@@ -333,9 +333,10 @@ impl<'s, 't> CommandSession<'s, 't> {
                 unused.for_each(|(_, pv)| pv.flags.set(&Flags::MISSING, false));
             }
         }
-        let pvs = looked.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
+        let pvs = looked.assembled.groups.iter_mut().flat_map(|found| &mut found.group.pvs);
         for pv in pvs.filter(|pv| pv.flags.has(&Flags::MISSING) && !present.contains(&pv.uuid)) {
-            self.last_seen.insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN_DEVICE.to_owned()));
+            self.last_known_devices
+                .insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN_DEVICE.to_owned()));
         }
         looked
     }
@@ -344,9 +345,9 @@ impl<'s, 't> CommandSession<'s, 't> {
     fn close_attached(&self, looked: &ScanResult) {
         let hangs = |name: &str| {
             looked
-                .remarks
+                .warnings
                 .iter()
-                .any(|remark| matches!(remark, ScanWarning::Silent(silent, _) if silent == name))
+                .any(|remark| matches!(remark, ScanWarning::TimedOut(silent, _) if silent == name))
         };
         for device in &looked.devices {
             if device.identity().is_some_and(|id| self.attached.presents(id).is_some())
@@ -360,8 +361,10 @@ impl<'s, 't> CommandSession<'s, 't> {
     /// Restores the last known device names of missing PVs before a VG is written, unless another of its PVs has that name now.
     pub fn restore_missing_pv_names(&self, group: &mut VolumeGroup) {
         for at in 0..group.pvs.len() {
-            let name =
-                self.last_seen.get(&group.pvs[at].uuid).filter(|_| group.pvs[at].device == UNKNOWN_DEVICE);
+            let name = self
+                .last_known_devices
+                .get(&group.pvs[at].uuid)
+                .filter(|_| group.pvs[at].device == UNKNOWN_DEVICE);
             if let Some(name) = name.filter(|name| group.pvs.iter().all(|other| other.device != **name)) {
                 group.pvs[at].device.clone_from(name);
             }
@@ -370,8 +373,10 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Warns about devices that are smaller than their PVs.
     pub fn warn_undersized_devices(&mut self, looked: &ScanResult) {
-        for pv in looked.survey.groups.iter().flat_map(|found| &found.group.pvs) {
-            let Some(device) = looked.place(pv.uuid).and_then(|at| looked.devices.get(at)) else { continue };
+        for pv in looked.assembled.groups.iter().flat_map(|found| &found.group.pvs) {
+            let Some(device) = looked.device_index(pv.uuid).and_then(|at| looked.devices.get(at)) else {
+                continue;
+            };
             let sectors = device.size_bytes() / SECTOR_BYTES;
             if sectors < pv.dev_size {
                 self.warn(&format!(
@@ -385,10 +390,10 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Warns about a VG's missing PVs, once per VG.
     pub fn warn_missing_pvs(&mut self, group: &VolumeGroup) {
-        if self.told.contains(&group.uuid.to_string()) {
+        if self.warned_missing_pvs.contains(&group.uuid.to_string()) {
             return;
         }
-        self.told.push(group.uuid.to_string());
+        self.warned_missing_pvs.push(group.uuid.to_string());
         let flagged = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING));
         let (missing, returned): (Vec<_>, Vec<_>) = flagged.partition(|pv| pv.device == UNKNOWN_DEVICE);
         for pv in returned {
@@ -399,21 +404,21 @@ impl<'s, 't> CommandSession<'s, 't> {
             .iter()
             .for_each(|pv| self.warn(&format!("WARNING: Couldn't find device with uuid {}.", pv.uuid)));
         for pv in missing {
-            let last = self.last_seen.get(&pv.uuid).unwrap_or(&pv.device);
+            let last = self.last_known_devices.get(&pv.uuid).unwrap_or(&pv.device);
             let message = format!("is missing PV {} (last written to {last})", pv.uuid);
             self.warn(&format!("WARNING: VG {} {message}.", group.name));
         }
     }
 
     /// Returns the creator information for metadata that is written now.
-    pub fn made(&self) -> CreationInfo {
+    pub fn creation_info(&self) -> CreationInfo {
         let system = rustix::system::uname();
         let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
         let parts =
             [system.sysname(), system.nodename(), system.release(), system.version(), system.machine()];
         let made = CreationInfo {
             by: format!("Plinth {}", env!("CARGO_PKG_VERSION")),
-            description: format!("Write from {}.", self.line),
+            description: format!("Write from {}.", self.command_line),
             host: text(system.nodename()),
             system: parts.map(text).join(" "),
             ..CreationInfo::default()
@@ -429,11 +434,11 @@ impl<'s, 't> CommandSession<'s, 't> {
         &mut self,
         change: impl FnOnce(&mut ChangeContext<'_>) -> Result<T, VgChangeError>,
     ) -> CommandResult<T> {
-        let (mut random, host) = (reactor::SystemEntropy, self.made().host);
+        let (mut random, host) = (reactor::SystemEntropy, self.creation_info().host);
         let mut context = ChangeContext::new(&mut random, tool::time::now(), &host);
         let next = change(&mut context);
         let notices = std::mem::take(&mut context.notices);
-        notices.iter().for_each(|notice| self.say(notice));
+        notices.iter().for_each(|notice| self.print_message(notice));
         Ok(next?)
     }
 }

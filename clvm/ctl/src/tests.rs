@@ -10,7 +10,7 @@ use clvm_metadata::assemble::targets;
 use clvm_metadata::commit::{CommitPhase, MetadataCommit, text_for};
 use clvm_metadata::vg::CreationInfo;
 use clvm_store::commit::{MetadataChange, commit};
-use clvm_store::{look, open, scanner};
+use clvm_store::{open, scan_selected, scanner};
 use control::{ControlHandler, ControlServer, Failure, Operation, PeerCredentials};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::DiskOptions;
@@ -30,11 +30,11 @@ impl TestHost {
     fn new(disks: usize) -> TestHost {
         let test_dir = TestDir::new();
         for number in 0..disks {
-            let path = test_dir.put(&format!("disks/{number}"), "");
+            let path = test_dir.write_file(&format!("disks/{number}"), "");
             std::fs::File::options().write(true).open(path).unwrap().set_len(64 << 20).unwrap();
         }
         let dir = test_dir.path("disks");
-        test_dir.put("/etc/lvm/lvm.conf", format!("devices {{ scan = [ \"{}\" ] }}\n", dir.display()));
+        test_dir.write_file("/etc/lvm/lvm.conf", format!("devices {{ scan = [ \"{}\" ] }}\n", dir.display()));
         TestHost { test_dir }
     }
 
@@ -168,7 +168,7 @@ fn foreign_groups_are_skipped_and_refused_if_named() {
     host.run_ok(&format!("vgimport {web2} vg"));
     assert_eq!(host.run_ok(&format!("vgs {web2} --noheadings -o systemid")).trim(), "web2");
     // A shared group has no system ID.
-    host.test_dir.put("/etc/cluster/cluster.conf", "<cluster name=\"c\">");
+    host.test_dir.write_file("/etc/cluster/cluster.conf", "<cluster name=\"c\">");
     host.run_ok(&format!("vgcreate {web1} --shared both %1"));
     let fields = "--noheadings --separator : -o vg_name,vg_systemid,vg_lock_type";
     assert_eq!(host.run_ok(&format!("vgs {web2} {fields} both")), "  both::dlm\n");
@@ -183,7 +183,7 @@ fn attached_volume_stays_in_use_while_daemon_is_down() {
     host.run_ok("vgcreate vg %0 %1");
     host.run_with_input("lvcreate -an -L 8m -n data vg", "");
     let record = r#"{"id":"a","name":"/dev/vg/data","backend":"fuse","read_only":false,"block":512,"path":"/dev/loop7","resends":true}"#;
-    host.test_dir.put("/run/plinth/attach/a.json", record);
+    host.test_dir.write_file("/run/plinth/attach/a.json", record);
     assert_eq!(host.run_ok("lvs --noheadings -o lv_attr vg"), "  -wi-Xo----\n");
     for line in [
         "lvremove -f vg/data",
@@ -218,8 +218,8 @@ fn disk_and_metadata_backup_problems_are_reported() {
     // The archive directory cannot be created, and an editor has added a byte order mark to lvm.conf.
     let host = TestHost::new(1);
     let conf = host.test_dir.text("/etc/lvm/lvm.conf");
-    host.test_dir.put("/etc/lvm/lvm.conf", format!("\u{feff}{conf}"));
-    host.test_dir.put("/etc/lvm/archive", "a file");
+    host.test_dir.write_file("/etc/lvm/lvm.conf", format!("\u{feff}{conf}"));
+    host.test_dir.write_file("/etc/lvm/archive", "a file");
     host.run_ok("vgcreate vg %0");
     assert!(host.run_with_input("lvcreate -an -l1 -n data vg", "").2.contains("archive failed"));
     assert_eq!(host.run_with_input("lvcreate -An -an -l1 -n data vg", "").0, 0);
@@ -243,10 +243,10 @@ fn pvmove_copies_extents_of_inactive_volume() {
 fn vgck_warns_of_interrupted_commit_but_succeeds() {
     let host = TestHost::new(1);
     host.run_ok("vgcreate vg %0");
-    let looked = look(vec![open(host.disk(0).as_ref()).unwrap()], scanner::DEVICE_SCAN_TIMEOUT);
-    let mut next = looked.named("vg").next().unwrap().group.clone();
+    let looked = scan_selected(vec![open(host.disk(0).as_ref()).unwrap()], scanner::DEVICE_SCAN_TIMEOUT);
+    let mut next = looked.groups_named("vg").next().unwrap().group.clone();
     next.seqno += 1;
-    let areas = targets(&next, &looked.found);
+    let areas = targets(&next, &looked.pvs);
     let mut change = MetadataCommit::new(&text_for(&next, &CreationInfo::default(), &areas), areas).unwrap();
     while change.phase() < CommitPhase::Commit {
         change
@@ -428,7 +428,7 @@ fn host_tags_select_volumes_to_activate() {
 #[test]
 fn lvmconf_preserves_non_utf8_comments() {
     let host = TestHost::new(0);
-    let path = host.test_dir.put("/etc/lvm/lvm.conf", b"# M\xfcller\n");
+    let path = host.test_dir.write_file("/etc/lvm/lvm.conf", b"# M\xfcller\n");
     host.run_ok("lvmconf --enable-cluster");
     assert!(std::fs::read(path).unwrap().starts_with(b"# M\xfcller\nglobal {"));
     assert_eq!(host.run_ok("lvmconfig global/locking_type"), "locking_type=3\n");
@@ -456,7 +456,7 @@ fn lvmconf_keeps_ownership_and_skips_needless_writes() {
     let before = owner();
     host.run_ok("lvmconf --enable-cluster --lockinglibdir /usr/lib --lockinglib liblvm2clusterlock.so");
     assert_eq!((owner(), &*host.run_ok("lvmconfig global/locking_type")), (before, "locking_type=3\n"));
-    let local = host.test_dir.put("/etc/lvm/lvmlocal.conf", "global { locking_type = 3 }\n");
+    let local = host.test_dir.write_file("/etc/lvm/lvmlocal.conf", "global { locking_type = 3 }\n");
     let (code, _, err) = host.run_with_input("lvmconf --disable-cluster", "");
     assert_eq!(
         (code, err.contains("/etc/lvm/lvmlocal.conf overrides it with locking_type = 3")),
@@ -550,7 +550,7 @@ impl MockDaemon {
         }
     }
 
-    fn answer(&self, op: &str, body: Value) -> Result<Value, String> {
+    fn handle_request(&self, op: &str, body: Value) -> Result<Value, String> {
         fn read<T: DeserializeOwned>(body: Value) -> Result<T, String> {
             serde_json::from_value(body).map_err(|e| e.to_string())
         }
@@ -588,15 +588,15 @@ impl MockDaemon {
                     text: &request.text,
                 };
                 json!(
-                    commit(&look(devices, scanner::DEVICE_SCAN_TIMEOUT), &change)
+                    commit(&scan_selected(devices, scanner::DEVICE_SCAN_TIMEOUT), &change)
                         .map_err(|e| e.to_string())?
                 )
             }
             api::Activate::NAME => {
                 let request: ActivateRequest = read(body)?;
                 let devices = request.devices.values().map(|name| open(&self.path(name)).unwrap()).collect();
-                let looked = look(devices, scanner::DEVICE_SCAN_TIMEOUT);
-                let group = &looked.named(&request.group).next().ok_or("no such group")?.group;
+                let looked = scan_selected(devices, scanner::DEVICE_SCAN_TIMEOUT);
+                let group = &looked.groups_named(&request.group).next().ok_or("no such group")?.group;
                 for name in request.volumes {
                     let lv = group.lv(&name).ok_or("no such volume")?;
                     active.push(ActiveVolume {
@@ -633,7 +633,7 @@ impl ControlHandler for MockDaemon {
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         self.requests.lock().unwrap_or_else(PoisonError::into_inner).push(op.to_owned());
-        self.answer(op, body).map_err(|words| Failure::new(api::REFUSED, words))
+        self.handle_request(op, body).map_err(|words| Failure::new(api::REFUSED, words))
     }
 }
 
@@ -647,7 +647,7 @@ fn new_volumes_are_activated_and_wiped_by_the_daemon() {
     host.run_ok("vgcreate vg %0 %1");
     let mut old = vec![7; 8 << 20];
     old[1080..1082].copy_from_slice(b"\x53\xef");
-    host.test_dir.put("volumes/_dev_vg_data", old);
+    host.test_dir.write_file("volumes/_dev_vg_data", old);
     let out = host.run_ok("lvcreate -y -L 8m -n data vg");
     assert_eq!(out, "  Wiping ext4 signature on /dev/vg/data.\n  Logical volume \"data\" created.\n");
     let now = std::fs::read(host.test_dir.path("volumes/_dev_vg_data")).unwrap();
@@ -660,7 +660,7 @@ fn new_volumes_are_activated_and_wiped_by_the_daemon() {
     // Declining to wipe a signature aborts the command, and leaves no volume behind.
     let mut old = vec![0; 8 << 20];
     old[..4].copy_from_slice(b"XFSB");
-    host.test_dir.put("volumes/_dev_vg_more", old);
+    host.test_dir.write_file("volumes/_dev_vg_more", old);
     let (code, _, err) = host.run_with_input("lvcreate -L 8m -n more vg", "n\n");
     assert!(code == 5 && err.contains("Aborted wiping of xfs."), "{err}");
     assert_eq!(host.run_ok("lvs --noheadings -o lv_name vg"), "  data\n");

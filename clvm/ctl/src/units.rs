@@ -10,7 +10,7 @@ pub struct Units {
     /// Use powers of 1000 instead of 1024.
     is_decimal: bool,
     /// Prefix a number with `<` if it was rounded up.
-    is_marked: bool,
+    marks_rounding: bool,
     /// Whether the suffix is shown.
     pub has_suffix: bool,
 }
@@ -19,8 +19,8 @@ const UNIT_LETTERS: &str = "kmgtpe";
 
 impl Units {
     /// Returns the default units.
-    pub fn usual() -> Units {
-        Units { factor: None, letter: 'r', is_decimal: false, is_marked: true, has_suffix: true }
+    pub fn default_units() -> Units {
+        Units { factor: None, letter: 'r', is_decimal: false, marks_rounding: true, has_suffix: true }
     }
 
     /// Parses `r`, `h`, `b`, `s` or a size letter. Capitals select powers of 1000. A leading number defines a custom unit of that
@@ -30,7 +30,8 @@ impl Units {
         let number = &text[..text.len() - letter.len_utf8()];
         let small = letter.to_ascii_lowercase();
         let is_decimal = letter.is_ascii_uppercase();
-        let units = Units { factor: None, letter, is_decimal, is_marked: small == 'r', has_suffix: true };
+        let units =
+            Units { factor: None, letter, is_decimal, marks_rounding: small == 'r', has_suffix: true };
         if small == 'r' || small == 'h' {
             return number.is_empty().then_some(units);
         }
@@ -49,7 +50,7 @@ impl Units {
 
     /// Formats a size for a column: `8.00m`, `<8.39M`, `0`.
     pub fn short(&self, sectors: u64) -> String {
-        self.shown(sectors, |letter| letter.to_string(), " ")
+        self.format_sectors(sectors, |letter| letter.to_string(), " ")
     }
 
     /// Formats a size for a sentence: `8.00 MiB`, `0   `.
@@ -61,10 +62,10 @@ impl Units {
             letter if letter.is_ascii_uppercase() => format!(" {letter}B"),
             letter => format!(" {}iB", letter.to_ascii_uppercase()),
         };
-        self.shown(sectors, unit, "   ")
+        self.format_sectors(sectors, unit, "   ")
     }
 
-    fn shown(&self, sectors: u64, unit: impl Fn(char) -> String, nothing: &str) -> String {
+    fn format_sectors(&self, sectors: u64, unit: impl Fn(char) -> String, nothing: &str) -> String {
         let bytes = sectors as f64 * 512.0;
         let suffix = |letter: char| if self.has_suffix { unit(letter) } else { String::new() };
         // If the unit is chosen per size, the suffix is always shown.
@@ -88,7 +89,7 @@ impl Units {
         let number = bytes / base.powi(power);
         let shown = format!("{number:.2}");
         let is_more = shown.parse::<f64>().is_ok_and(|shown| shown > number);
-        format!("{}{shown}{}", if self.is_marked && is_more { "<" } else { "" }, own(letter))
+        format!("{}{shown}{}", if self.marks_rounding && is_more { "<" } else { "" }, own(letter))
     }
 }
 

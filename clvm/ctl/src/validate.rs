@@ -39,19 +39,19 @@ const DEFAULTS: [(&str, &str, &str); 9] = [
 pub fn admit(session: &mut CommandSession<'_, '_>) -> CommandResult {
     #[cfg(test)]
     let reads = crate::options::READS.take();
-    let mode = modes::select(session.command.name, &session.given);
+    let mode = modes::select(session.command.name, &session.args);
     // Choosing the mode does not count as reading an option.
     #[cfg(test)]
     crate::options::READS.set(reads);
     let mode = mode.ok_or_else(|| session.syntax())?;
-    for (key, value) in session.given.all() {
+    for (key, value) in session.args.all() {
         let Some(opt) = OPTIONS.iter().find(|opt| opt.key == *key) else { continue };
         check_option(session, mode, opt, value)?;
     }
-    if let Some((one, other)) = conflict(&session.given) {
+    if let Some((one, other)) = conflict(&session.args) {
         return Err(session.usage(format!("Options --{one} and --{other} cannot be used together.")));
     }
-    if let Some(extra) = session.given.operands.get(mode.max_operands) {
+    if let Some(extra) = session.args.operands.get(mode.max_operands) {
         return Err(session.usage(format!("Command does not accept argument: {extra}.")));
     }
     check_settings(session, mode.name)?;
@@ -67,11 +67,11 @@ fn check_option(
     let typed = format!("--{} {value}", opt.name());
     let typed = typed.trim_end();
     let is_overridden = |(key, other): &(&str, String)| *key == opt.key && other != value;
-    if !REPEATABLE.contains(&opt.key) && session.given.all().iter().any(is_overridden) {
+    if !REPEATABLE.contains(&opt.key) && session.args.all().iter().any(is_overridden) {
         return Err(session.usage(format!("Option --{} may not be repeated.", opt.name())));
     }
     match opt.support {
-        OptionSupport::Advisory(_) | OptionSupport::Harmless(_) => Ok(()),
+        OptionSupport::Advisory(_) | OptionSupport::Ignored(_) => Ok(()),
         OptionSupport::Only(values, _) if values.contains(&value) => Ok(()),
         OptionSupport::Only(_, hint) | OptionSupport::Unsupported(hint) => {
             Err(CommandError::failed(format!("Option {typed} is not supported: {hint}.")))
@@ -123,11 +123,11 @@ fn apply_defaults(session: &mut CommandSession<'_, '_>, mode: &CommandMode) -> C
         if !is_read || session.conf.get(setting) == conf::default(setting) {
             continue;
         }
-        let value = match opt.takes {
+        let value = match opt.argument_type {
             ArgumentType::YesNo => (if session.conf.is_on(setting) { "y" } else { "n" }).to_owned(),
             _ => format!("{}{unit}", session.conf.number(setting)?.max(0)),
         };
-        session.given.set_default(opt.key, value);
+        session.args.set_default(opt.key, value);
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ impl CommandSession<'_, '_> {
     /// # Errors
     /// No VG has this name, or several do.
     pub fn group<'w>(&mut self, inventory: &'w Inventory, name: &str) -> CommandResult<&'w VolumeGroup> {
-        let named = inventory.looked.survey.groups.iter().filter(|found| found.group.name == name);
+        let named = inventory.scan.assembled.groups.iter().filter(|found| found.group.name == name);
         let found: Vec<_> = named.collect();
         let group = match (&found[..], self.target_vg_uuid) {
             ([], _) => return Err(crate::operands::vg_not_found(self, name)),
@@ -48,13 +48,13 @@ impl CommandSession<'_, '_> {
     /// Returns the VGs that this host may view. Records why each other VG is hidden, in case the user names it.
     pub fn views<'w>(&mut self, inventory: &'w Inventory) -> Vec<VgView<'w>> {
         let mut views = Vec::new();
-        for found in &inventory.looked.survey.groups {
+        for found in &inventory.scan.assembled.groups {
             match self.check_owner(&found.group) {
-                Err(_) if self.given.has("foreign") => views.push(VgView::of(&found.group)),
+                Err(_) if self.args.has("foreign") => views.push(VgView::of(&found.group)),
                 Ok(()) => views.push(VgView::of(&found.group)),
                 Err(error) => {
                     let group = &found.group;
-                    self.foreign.push((group.name.clone(), error));
+                    self.foreign_vgs.push((group.name.clone(), error));
                     if group.lvs.iter().any(|lv| inventory.states.active(lv).is_some()) {
                         let (name, owner) = (&group.name, group.system_id.as_deref().unwrap_or_default());
                         self.warn(&format!(
@@ -70,7 +70,7 @@ impl CommandSession<'_, '_> {
     /// Checks that the VG's system ID allows this host to use it.
     fn check_owner(&self, group: &VolumeGroup) -> CommandResult {
         let Some(owner) = group.system_id.as_ref().filter(|id| !id.is_empty()) else { return Ok(()) };
-        if system_id::is_own(&self.conf, &self.t.root, owner) {
+        if system_id::is_local_system_id(&self.conf, &self.t.root, owner) {
             return Ok(());
         }
         let local_id = self
@@ -98,7 +98,7 @@ impl CommandSession<'_, '_> {
         next: Option<&VolumeGroup>,
     ) -> CommandResult {
         for group in old.into_iter().chain(next) {
-            self.check_duplicates(&inventory.looked, group, "update", false)?;
+            self.check_duplicates(&inventory.scan, group, "update", false)?;
         }
         if let Some(old) = old
             && let Some(lv) = inventory.states.kernel.dm_volume_outdated_by(old, next)
@@ -108,7 +108,7 @@ impl CommandSession<'_, '_> {
         let Some(group) = next.or(old).filter(|_| !self.is_test()) else { return Ok(()) };
         self.check_locking(group)?;
         check_daemon_responsive(&inventory.states.daemon, group)?;
-        old.filter(|_| !inventory.states.daemon.runs())
+        old.filter(|_| !inventory.states.daemon.is_running())
             .map_or(Ok(()), |old| check_no_waiting_users(inventory, old, next))
     }
 
@@ -127,18 +127,18 @@ impl CommandSession<'_, '_> {
         let backups = MetadataBackups::of(&self.conf)?;
         // No backup is expected for a VG that is being removed or was restored from a backup.
         let expects_backup = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
-        let skips_backup = !backups.is_on() || self.given.is_yes("autobackup") == Some(false);
+        let skips_backup = !backups.is_on() || self.args.yes_no_value("autobackup") == Some(false);
         if expects_backup && skips_backup && self.command.name != "vgcfgrestore" {
             self.defer_warning("WARNING: This metadata update is NOT backed up.");
         }
         if self.is_test() {
             return Ok(());
         }
-        let creation = self.made();
-        let line = self.line.clone();
-        let creator = BackupCreator { made: &creation, local: self.local, command: &line };
+        let creation = self.creation_info();
+        let line = self.command_line.clone();
+        let creator = BackupCreator { creation_info: &creation, local: self.local, command: &line };
         // With `--autobackup n`, the command works even if there is no space for the archive.
-        if let Some(old) = old.filter(|_| self.given.is_yes("autobackup") != Some(false)) {
+        if let Some(old) = old.filter(|_| self.args.yes_no_value("autobackup") != Some(false)) {
             let backup_result = backups.before(old, &creator, &mut reactor::SystemEntropy);
             backup_result.map_err(|e| {
                 CommandError::failed(format!("Volume group \"{}\" metadata archive failed: {e}", old.name))
@@ -148,9 +148,9 @@ impl CommandSession<'_, '_> {
         // A change of several steps increments the sequence number only once.
         let mut next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
         next.iter_mut().for_each(|next| self.restore_missing_pv_names(next));
-        let text = next.as_ref().map_or_else(String::new, |next| {
-            text_for(next, &creation, &targets(next, &inventory.looked.found))
-        });
+        let text = next
+            .as_ref()
+            .map_or_else(String::new, |next| text_for(next, &creation, &targets(next, &inventory.scan.pvs)));
         let change = MetadataChange { uuid: group.uuid, from, text: &text };
         // A running daemon must learn of the change, even if the command did not query the activation state.
         let daemon = match &inventory.states.daemon {
@@ -161,8 +161,8 @@ impl CommandSession<'_, '_> {
         // A restored VG already has its metadata volumes.
         let planned = old.zip(next.as_ref()).filter(|_| self.command.name != "vgcfgrestore");
         let zero = planned.map_or_else(Vec::new, |(old, next)| new_metadata_volumes(old, next));
-        let devices = devices(&inventory.looked, old.into_iter().chain(next.as_ref()));
-        let warnings = if daemon.runs() {
+        let devices = devices(&inventory.scan, old.into_iter().chain(next.as_ref()));
+        let warnings = if daemon.is_running() {
             let commit =
                 api::CommitRequest { group: group.uuid.to_string(), from, text: text.clone(), devices };
             commit_in_daemon(&daemon, commit, zero)?
@@ -171,8 +171,8 @@ impl CommandSession<'_, '_> {
             let is_used = |device: &&std::sync::Arc<dyn clvm_store::Device>| {
                 devices.values().any(|name| name == device.name())
             };
-            let now = clvm_store::look(
-                inventory.looked.devices.iter().filter(is_used).cloned().collect(),
+            let now = clvm_store::scan_selected(
+                inventory.scan.devices.iter().filter(is_used).cloned().collect(),
                 clvm_store::scanner::DEVICE_SCAN_TIMEOUT,
             );
             let written = commit_directly(&now, &change, next.as_ref(), &zero);
@@ -183,9 +183,9 @@ impl CommandSession<'_, '_> {
         self.stale_lockspaces
             .extend(old.and_then(lockspace).filter(|old| Some(old) != next_lockspace.as_ref()));
         let backup_result = match &next {
-            _ if self.given.is_yes("autobackup") == Some(false) => Ok(()),
+            _ if self.args.yes_no_value("autobackup") == Some(false) => Ok(()),
             Some(next) => backups.after(next, &creator),
-            None => backups.forget(&group.name),
+            None => backups.remove_backup(&group.name),
         };
         if let Err(e) = backup_result {
             self.warn(&format!("WARNING: This metadata update is NOT backed up: {e}"));
@@ -194,16 +194,16 @@ impl CommandSession<'_, '_> {
     }
 
     /// Rereads the devices before a second change by the same command.
-    pub fn again(&mut self, inventory: Inventory) -> Inventory {
+    pub fn rescan(&mut self, inventory: Inventory) -> Inventory {
         if self.is_test() {
             return inventory;
         }
-        Inventory { looked: self.read(inventory.looked.devices), ..inventory }
+        Inventory { scan: self.read(inventory.scan.devices), ..inventory }
     }
 }
 
 fn check_daemon_responsive(daemon: &DaemonState, group: &VolumeGroup) -> CommandResult {
-    let DaemonState::Silent(reason) = daemon else { return Ok(()) };
+    let DaemonState::Unresponsive(reason) = daemon else { return Ok(()) };
     Err(CommandError::failed(format!(
         "Cannot change VG {} while its volumes may be in use: {reason}",
         group.name
@@ -251,7 +251,7 @@ pub fn devices<'g>(
     groups: impl Iterator<Item = &'g VolumeGroup>,
 ) -> BTreeMap<String, String> {
     let pv_device = |pv: &clvm_metadata::vg::PhysicalVolume| {
-        let device = looked.devices.get(looked.place(pv.uuid)?)?;
+        let device = looked.devices.get(looked.device_index(pv.uuid)?)?;
         Some((pv.uuid.to_string(), device.name().to_owned()))
     };
     groups.flat_map(|group| &group.pvs).filter_map(pv_device).collect()
@@ -266,7 +266,7 @@ fn check_no_waiting_users(
     old: &VolumeGroup,
     next: Option<&VolumeGroup>,
 ) -> CommandResult {
-    let moved = next.map_or_else(Vec::new, |next| clvm_engine::moved(old, next));
+    let moved = next.map_or_else(Vec::new, |next| clvm_engine::remapped_lvs(old, next));
     // An LV that only grows keeps its existing extents.
     let grows = |lv: &LogicalVolume| {
         let new = next.and_then(|next| next.lv(&lv.name)).map_or(&[][..], |new| &new.segments);
@@ -283,7 +283,7 @@ fn check_no_waiting_users(
         next.is_some_and(is_same) && (!moved.contains(&lv.uuid) || grows(lv))
     };
     let left = |lv: &LogicalVolume| {
-        let left = inventory.states.left(old, lv).filter(|_| !stays(lv))?;
+        let left = inventory.states.orphaned_attachment(old, lv).filter(|_| !stays(lv))?;
         Some((lv.name.clone(), left.path.clone()))
     };
     let Some((name, path)) = old.lvs.iter().find_map(left) else { return Ok(()) };

@@ -19,15 +19,17 @@ pub fn run_placeholder(options: StartOptions<'_>, pid_file: &Path, quorum_timeou
     let result = service::run(options, |service| {
         let (root, shutdown) = (tool::root(), ShutdownReceiver::default());
         wait(&root, quorum_timeout)?;
-        let _pid_file = PidFile::take(pid_file)?;
+        let _pid_file = PidFile::acquire(pid_file)?;
         shutdown.serve_signals(|| {})?;
-        let shutdown_sender = shutdown.teller();
-        task::detach("watch", move || shutdown_sender.end(ShutdownReason::Failed(watch(&root))))?;
+        let shutdown_sender = shutdown.sender();
+        task::detach("watch", move || {
+            shutdown_sender.request_shutdown(ShutdownReason::Failed(wait_for_cluster_exit(&root)))
+        })?;
         service.ready();
         shutdown.wait()
     });
     let Err(e) = result else { return 0 };
-    service::logging::complain(&format!("{}: {e:#}", options.name));
+    service::logging::print_stderr(&format!("{}: {e:#}", options.name));
     1
 }
 
@@ -51,7 +53,7 @@ fn wait(root: &Root, quorum_timeout: Duration) -> Result<()> {
 }
 
 /// Blocks until the volumes are no longer part of the cluster, and returns the reason. Losing quorum alone does not count.
-fn watch(root: &Root) -> String {
+fn wait_for_cluster_exit(root: &Root) -> String {
     loop {
         std::thread::sleep(POLL_INTERVAL);
         match is_clustered(root) {

@@ -38,7 +38,7 @@ pub const READ_ONLY_OPERATIONS: &[&str] = &[
     api::ListOpenPvs::NAME,
 ];
 
-fn failure(VolumeError { is_busy, words: message, .. }: VolumeError) -> Failure {
+fn failure(VolumeError { is_busy, message, .. }: VolumeError) -> Failure {
     Failure::new(if is_busy { Failure::BUSY } else { api::REFUSED }, message)
 }
 
@@ -67,8 +67,11 @@ impl VolumeService {
             api::AwaitCluster::NAME => {
                 request.serve::<api::AwaitCluster>(|(), _| engine.await_cluster_membership().map_err(failure))
             }
-            api::ListUnderlyingDevices::NAME => request
-                .serve::<api::ListUnderlyingDevices>(|(group, volume), _| Ok(engine.below(&group, &volume))),
+            api::ListUnderlyingDevices::NAME => {
+                request.serve::<api::ListUnderlyingDevices>(|(group, volume), _| {
+                    Ok(engine.underlying_devices(&group, &volume))
+                })
+            }
             api::ReadDevice::NAME => request.serve::<api::ReadDevice>(|range, request| {
                 let read = if request.is_read_only_client {
                     engine.read_metadata(&range)
@@ -95,10 +98,14 @@ impl VolumeService {
                 after_change(engine.deactivate_cluster_wide(&volumes)).map(StringList)
             }),
             Backup::NAME => request.serve::<Backup>(|job, request| {
-                after_change(serve::backup(&engine, root, &job, &mut |socket| request.tell(socket)))
+                after_change(serve::backup(&engine, root, &job, &mut |socket| {
+                    request.report_progress(socket)
+                }))
             }),
             Restore::NAME => request.serve::<Restore>(|job, request| {
-                after_change(serve::restore(&engine, root, &job, &mut |socket| request.tell(socket)))
+                after_change(serve::restore(&engine, root, &job, &mut |socket| {
+                    request.report_progress(socket)
+                }))
             }),
             _ => Err(request.unknown()),
         }

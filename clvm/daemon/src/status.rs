@@ -14,12 +14,12 @@ pub struct VolumeStatus {
     /// The health problems of active volumes, as the device path and a message.
     pub degraded: Vec<(String, String)>,
     /// The volumes that are waiting to be reactivated, as the device path and a message.
-    pub awaited: Vec<(String, String)>,
+    pub awaiting_reactivation: Vec<(String, String)>,
 }
 
 impl VolumeStatus {
     /// The status lines about the volume at `path` and the pool that contains it. `all` are the node's active volumes.
-    pub fn lines_about(all: &[ActiveVolume], path: &str) -> Vec<String> {
+    pub fn status_lines(all: &[ActiveVolume], path: &str) -> Vec<String> {
         let is_about = |active: &&ActiveVolume| {
             let Some(name) = path.strip_prefix(&format!("/dev/{}/", active.group)) else { return false };
             let upper = active.upper_volumes();
@@ -36,7 +36,7 @@ impl VolumeStatus {
         // Include pools, which have no device, because a pool's problems show before those of its volumes.
         shown.retain(|active| active.metadata.is_some() || registry.get(&path(active)).is_some());
         let problem = |active: &ActiveVolume| {
-            Some((path(active), format!("{}: {}", path(active), active.trouble.as_ref()?)))
+            Some((path(active), format!("{}: {}", path(active), active.problem.as_ref()?)))
         };
         let awaited = |(name, reason): (String, String)| {
             let message = format!("{name} was active before and is waiting to be reactivated: {reason}");
@@ -46,7 +46,7 @@ impl VolumeStatus {
             volumes: shown.iter().map(summary).collect(),
             backups: engine.copies(),
             degraded: shown.iter().filter_map(problem).collect(),
-            awaited: engine.awaited().into_iter().map(awaited).collect(),
+            awaiting_reactivation: engine.awaiting_reactivation().into_iter().map(awaited).collect(),
         }
     }
 }
@@ -81,9 +81,12 @@ mod tests {
         let previous_release = ActiveVolume { users: vec!["logical volume thin".into()], ..pool };
         for pool in [current, previous_release] {
             let all = [pool, volume("thin"), volume("other")];
-            assert_eq!(VolumeStatus::lines_about(&all, "/dev/vg/thin"), [summary(&all[0]), summary(&all[1])]);
-            assert_eq!(VolumeStatus::lines_about(&all, "/dev/vg/other"), [summary(&all[2])]);
-            assert!(VolumeStatus::lines_about(&all, "/dev/vg2/thin").is_empty());
+            assert_eq!(
+                VolumeStatus::status_lines(&all, "/dev/vg/thin"),
+                [summary(&all[0]), summary(&all[1])]
+            );
+            assert_eq!(VolumeStatus::status_lines(&all, "/dev/vg/other"), [summary(&all[2])]);
+            assert!(VolumeStatus::status_lines(&all, "/dev/vg2/thin").is_empty());
         }
     }
 }

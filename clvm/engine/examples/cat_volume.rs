@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use block::Registry;
-use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, look};
+use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, scan_selected};
 use plinth_clvm_engine::api::ActivateRequest;
 use plinth_clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeHost};
 use reactor::BlockingDevice;
@@ -24,20 +24,20 @@ impl VolumeHost for NoDaemon {
         Ok(Vec::new())
     }
 
-    fn meet(&self, _: std::time::Duration) -> Result<bool, JoinError> {
+    fn wait_for_join(&self, _: std::time::Duration) -> Result<bool, JoinError> {
         Ok(false)
     }
 
     fn reserve(&self, _: &str, _: std::time::Duration) -> Result<(), HostError> {
         Ok(())
     }
-    fn give_back(&self, _: &str) {}
+    fn release_reservation(&self, _: &str) {}
     fn users(&self, _: &str) -> Vec<String> {
         Vec::new()
     }
-    fn let_go(&self, _: &str) {}
-    fn came(&self, _: &str) {}
-    fn went(&self, _: &str) {}
+    fn device_removing(&self, _: &str) {}
+    fn device_added(&self, _: &str) {}
+    fn device_removed(&self, _: &str) {}
     fn renamed(&self, _: &str, _: &str) {}
 }
 
@@ -45,8 +45,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [group, volume, pvs @ ..] = &arguments[..] else { return Err("GROUP VOLUME PV...".into()) };
     let opened = pvs.iter().map(|path| clvm_store::open(Path::new(path))).collect::<Result<_, _>>()?;
-    let looked = look(opened, DEVICE_SCAN_TIMEOUT);
-    let devices = looked.devices.iter().zip(&looked.found);
+    let looked = scan_selected(opened, DEVICE_SCAN_TIMEOUT);
+    let devices = looked.devices.iter().zip(&looked.pvs);
     let devices: BTreeMap<String, String> = devices
         .filter_map(|(device, pv)| Some((pv.as_ref()?.label.uuid.to_string(), device.name().to_owned())))
         .collect();
@@ -63,7 +63,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     volumes.activate(&request)?;
     let active_volume = volumes.list().into_iter().find(|active| active.name == *volume);
-    eprintln!("{:?}", active_volume.map(|active| (active.sync, active.data, active.trouble)));
+    eprintln!("{:?}", active_volume.map(|active| (active.sync, active.data, active.problem)));
     let device = registry.get(&format!("/dev/{group}/{volume}")).ok_or("the volume has no device")?;
     let user = BlockingDevice::open(device)?;
     let (mut at, size) = (0, user.geometry().size_bytes);

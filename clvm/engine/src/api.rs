@@ -64,7 +64,7 @@ impl<'de> Deserialize<'de> for StringList {
 }
 
 /// The maximum size of one [`ReadDevice`] or [`WriteDevice`].
-pub const PIECE_BYTES_MAX: u64 = 1 << 20;
+pub const DEVICE_IO_BYTES_MAX: u64 = 1 << 20;
 
 /// A device that may be a PV.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,11 +76,13 @@ pub struct CandidateDevice {
     /// The logical block size, which is the smallest write.
     pub block_bytes: u32,
     /// Why scans currently skip the device, for example because it is a secondary replica or a failed disk.
-    pub passed_over: Option<String>,
+    #[serde(rename = "passed_over")]
+    pub skip_reason: Option<String>,
     /// Another device is stacked on this one, so its contents must not be treated as a PV. It may also be a file or a kernel
     /// device.
     #[serde(default)]
-    pub is_below: bool,
+    #[serde(rename = "is_below")]
+    pub is_underlying: bool,
 }
 
 /// A byte range of a device.
@@ -135,7 +137,8 @@ pub struct ActivateRequest {
     pub degraded: bool,
     /// The nodes on which to activate the volumes, if the VG is clustered.
     #[serde(default)]
-    pub share: ClusterActivation,
+    #[serde(rename = "share")]
+    pub cluster_activation: ClusterActivation,
     /// The volumes to activate read-only. `None`: those of `activation/read_only_volume_list` in the daemon's lvm.conf.
     #[serde(default)]
     pub read_only: Option<Vec<String>>,
@@ -172,7 +175,8 @@ pub struct DeactivateRequest {
     /// The requester cannot find the VG or may not access it. If this host no longer owns the VG, all of its volumes are
     /// deactivated, and nothing is written for them.
     #[serde(default)]
-    pub is_lost: bool,
+    #[serde(rename = "is_lost")]
+    pub is_vg_inaccessible: bool,
 }
 
 /// The status of an active volume.
@@ -204,12 +208,14 @@ pub struct ActiveVolume {
     pub data: Option<u32>,
     /// The number of bytes used in a snapshot store.
     #[serde(default)]
-    pub held_bytes: Option<u64>,
+    #[serde(rename = "held_bytes")]
+    pub used_bytes: Option<u64>,
     /// How full a pool's metadata is.
     pub metadata: Option<u32>,
     /// A health problem, such as `snapshot is invalid` or `image 1 is missing`.
-    pub trouble: Option<String>,
-    /// The kind of `trouble`. Older daemons do not report this, so read it through [`ActiveVolume::problem`].
+    #[serde(rename = "trouble")]
+    pub problem: Option<String>,
+    /// The kind of `problem`. Older daemons do not report this, so read it through [`ActiveVolume::problem`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble_kind")]
     pub health_problem_kind: Option<ProblemKind>,
@@ -231,7 +237,7 @@ impl ActiveVolume {
 
     /// Returns the kind of the volume's health problem, or `None` if the volume is healthy.
     pub fn problem(&self) -> Option<ProblemKind> {
-        self.health_problem_kind.or_else(|| self.trouble.as_deref().map(problem_from_previous_release))
+        self.health_problem_kind.or_else(|| self.problem.as_deref().map(problem_from_previous_release))
     }
 }
 
@@ -246,7 +252,8 @@ pub enum ProblemKind {
     /// The thin pool has run out of data or metadata space.
     PoolFull,
     /// The volume is active on this node, but its cluster reservation could not be taken.
-    Contested,
+    #[serde(rename = "contested")]
+    ReservationConflict,
     /// Any other problem, including a kind that a later release has added.
     #[serde(other)]
     Other,
@@ -255,13 +262,13 @@ pub enum ProblemKind {
 /// Classifies the message of a daemon of the previous release, which sends no [`ProblemKind`]. The constants are that
 /// release's text and must not follow changes to the current messages.
 fn problem_from_previous_release(message: &str) -> ProblemKind {
-    const CONTESTED: &str = "it is in use here";
+    const RESERVATION_CONFLICT: &str = "it is in use here";
     const INVALID_SNAPSHOT: &str = "snapshot is invalid";
     const POOL_FULL: &str = " full: ";
     const MISSING: &str = " is missing";
     match message {
         INVALID_SNAPSHOT => ProblemKind::InvalidSnapshot,
-        _ if message.starts_with(CONTESTED) => ProblemKind::Contested,
+        _ if message.starts_with(RESERVATION_CONFLICT) => ProblemKind::ReservationConflict,
         _ if message.contains(POOL_FULL) => ProblemKind::PoolFull,
         _ if message.ends_with(MISSING) => ProblemKind::Missing,
         _ => ProblemKind::Other,
@@ -284,10 +291,10 @@ mod tests {
             ("it is full: writes to new places fail", ProblemKind::PoolFull),
             ("its pool invalid is full: writes to new places fail", ProblemKind::PoolFull),
             ("its metadata are full: extend their volume", ProblemKind::PoolFull),
-            ("it is in use here, and node 2 has it", ProblemKind::Contested),
+            ("it is in use here, and node 2 has it", ProblemKind::ReservationConflict),
             ("image 0 failed", ProblemKind::Other),
         ] {
-            let volume = ActiveVolume { trouble: Some(message.into()), ..ActiveVolume::default() };
+            let volume = ActiveVolume { problem: Some(message.into()), ..ActiveVolume::default() };
             assert_eq!(volume.problem(), Some(kind), "{message}");
         }
         assert_eq!(ActiveVolume::default().problem(), None);
@@ -296,7 +303,7 @@ mod tests {
     #[test]
     fn reported_kind_overrides_the_message() {
         let volume = ActiveVolume {
-            trouble: Some("snapshot is invalid".into()),
+            problem: Some("snapshot is invalid".into()),
             health_problem_kind: Some(ProblemKind::Other),
             ..ActiveVolume::default()
         };

@@ -57,7 +57,7 @@ pub(crate) struct AutoextendState {
     /// `allocation/cling_tag_list`
     sites: Vec<String>,
     /// The last recorded usage step of each LV.
-    told: BTreeMap<Uuid, u32>,
+    last_usage_step: BTreeMap<Uuid, u32>,
     /// The LVs that could not be extended, with the time of the last attempt.
     failed_extensions: BTreeMap<Uuid, Instant>,
 }
@@ -72,26 +72,26 @@ struct ExtendableLv<'g> {
     policy: AutoextendPolicy,
 }
 
-fn share((used, all): (u64, u64)) -> u32 {
+fn usage_basis_points((used, all): (u64, u64)) -> u32 {
     used.saturating_mul(10_000).checked_div(all).map_or(0, |share| share.min(10_000) as u32)
 }
 
 fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<ExtendableLv<'_>> {
     let vg = &group.text;
     let mut all = Vec::new();
-    for pool in &group.parts.pools {
+    for pool in &group.objects.pools {
         let Some((lv, of)) = find_pool_in_vg(vg, pool.lv) else { continue };
-        let usage = pool.pool.figures();
+        let usage = pool.pool.status();
         for (part, name, usage) in
             [(&of.data, &lv.name, usage.data), (&of.metadata, &of.metadata, usage.metadata)]
         {
             let Some(lv) = vg.lv(part) else { continue };
-            let (extents, full) = (lv.extents(), share(usage));
+            let (extents, full) = (lv.extents(), usage_basis_points(usage));
             all.push(ExtendableLv { lv, name, extents, full, policy: policies.pools });
         }
     }
-    for (uuid, store) in &group.parts.stores {
-        let usage = store.figures();
+    for (uuid, store) in &group.objects.stores {
+        let usage = store.usage();
         let Some(lv) = vg.lvs.iter().find(|lv| lv.uuid == *uuid) else { continue };
         if usage.health == StoreValidity::Valid {
             let extents = lv.extents();
@@ -109,10 +109,10 @@ fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<Exte
 
 impl AutoextendState {
     /// Forgets LVs that no longer belong to an active VG.
-    pub fn tidy(&mut self, groups: &[ActiveGroup]) {
+    pub fn prune_inactive(&mut self, groups: &[ActiveGroup]) {
         let exists =
             |uuid: &Uuid| groups.iter().any(|group| group.text.lvs.iter().any(|lv| lv.uuid == *uuid));
-        self.told.retain(|uuid, _| exists(uuid));
+        self.last_usage_step.retain(|uuid, _| exists(uuid));
         self.failed_extensions.retain(|uuid, _| exists(uuid));
     }
 }
@@ -136,7 +136,7 @@ impl VolumeEngine {
         for ExtendableLv { lv, name, extents, full, policy } in extendable_lvs(group, policies) {
             let usage = format!("{}/{} is {}.{:02}% full", group.text.name, lv.name, full / 100, full % 100);
             let (step, logged_step) =
-                (full / USAGE_LOG_STEP * USAGE_LOG_STEP, state.told.entry(lv.uuid).or_default());
+                (full / USAGE_LOG_STEP * USAGE_LOG_STEP, state.last_usage_step.entry(lv.uuid).or_default());
             if step >= USAGE_LOG_THRESHOLD && step > *logged_step {
                 tracing::warn!("{usage}");
             }
@@ -160,7 +160,7 @@ impl VolumeEngine {
             if matches!(next, Err(VgChangeError::LargestStore(_))) {
                 continue;
             }
-            if self.catch_up(group) {
+            if self.reload_if_changed(group) {
                 return;
             }
             match next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, &usage, &next))

@@ -69,19 +69,19 @@ impl VolumeEngine {
     fn is_started(&self, group: Uuid) -> bool {
         let uuid = group.to_string();
         lock(&self.started).groups.contains(&uuid)
-            || lock(&self.awaited).iter().any(|persisted| persisted.uuid == uuid)
+            || lock(&self.awaiting_reactivation).iter().any(|persisted| persisted.uuid == uuid)
     }
 
     /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
     pub fn run_boot_activation(&self, start: &mut BootActivation) -> bool {
-        let usable = self.devices().into_iter().filter(|device| device.passed_over.is_none());
+        let usable = self.devices().into_iter().filter(|device| device.skip_reason.is_none());
         let devices = Some(usable.map(|device| device.name).collect());
         let is_retry_due = start.failed.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
         if devices == start.devices && !is_retry_due {
             return false;
         }
         start.devices = devices;
-        let failed = self.boot_activate_all().err().map(|e| e.words);
+        let failed = self.boot_activate_all().err().map(|e| e.message);
         if let Some(error) =
             failed.as_ref().filter(|error| start.failed.as_ref().is_none_or(|(_, old)| old != *error))
         {
@@ -98,11 +98,11 @@ impl VolumeEngine {
         }
         let scan = self.scan_all_devices()?;
         let mut done = scan
-            .remarks
+            .warnings
             .iter()
-            .find(|remark| matches!(remark, ScanWarning::Silent(..) | ScanWarning::NotScanned(_)))
+            .find(|remark| matches!(remark, ScanWarning::TimedOut(..) | ScanWarning::NotScanned(_)))
             .map_or(Ok(()), |skipped| Err(VolumeError::new(skipped.to_string())));
-        for vg in scan.survey.groups.iter().map(|found| &found.group) {
+        for vg in scan.assembled.groups.iter().map(|found| &found.group) {
             if vg.flags.has(&Flags::CLUSTERED) && !self.is_started(vg.uuid) {
                 done = local_activation_request(&scan, vg)
                     .and_then(|request| self.boot_activate_vg(&conf, vg, &request))
@@ -119,7 +119,7 @@ impl VolumeEngine {
         request: &ActivateRequest,
     ) -> Result<(), VolumeError> {
         let _locked = self.peers_if_clustered(seen)?.map(|peers| peers.lock(seen)).transpose()?;
-        let scan = self.devices.look(request.devices.values());
+        let scan = self.devices.scan(request.devices.values());
         let Some(vg) = scan.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
         // A command may have changed the VG while this thread waited for the lock.
         if self.is_started(vg.uuid) || vg.flags.has(&Flags::EXPORTED) {
@@ -159,13 +159,13 @@ impl VolumeEngine {
                         uuid: lv.uuid.to_string(),
                         mode,
                     });
-                    pending.why = e.words;
+                    pending.reason = e.message;
                 }
             }
         }
         if !pending.volumes.is_empty() {
-            tracing::warn!(vg = %vg.name, error = %pending.why, "cannot activate some volumes yet; retrying");
-            lock(&self.awaited).push(pending);
+            tracing::warn!(vg = %vg.name, error = %pending.reason, "cannot activate some volumes yet; retrying");
+            lock(&self.awaiting_reactivation).push(pending);
             self.save();
         }
         self.mark_activation_decided(vg);

@@ -2,7 +2,7 @@
 //!
 //! A change on this node first makes the other nodes suspend the volumes whose extents it moves. The metadata is then written,
 //! and all nodes load it before the request completes ([`PeerNodes`]). A change on another node does the same to this node's volumes
-//! ([`VolumeEngine::hold`], [`VolumeEngine::reload`]).
+//! ([`VolumeEngine::suspend_for_peer`], [`VolumeEngine::reload`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,14 +73,14 @@ pub trait PeerNodes: Send + Sync {
     ///
     /// # Errors
     /// Another node's change takes too long.
-    fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError>;
+    fn lock_for_change(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError>;
 }
 
 /// The volumes that are suspended for a change on another node.
 #[derive(Default)]
 pub(crate) struct RemoteSuspension {
     /// All suspend requests up to this position in the cluster's message order have been processed.
-    heard: u64,
+    processed_position: u64,
     /// The positions of later changes that have already finished, by VG.
     finished_positions: BTreeMap<Uuid, u64>,
     /// The suspended volumes by VG, with the position of the suspend request.
@@ -94,11 +94,11 @@ pub(crate) type PreviousLockModes = Vec<(Uuid, Option<bool>)>;
 #[derive(Default)]
 pub(crate) struct ClusterChange {
     /// The other nodes, or `None` if the VG is not clustered.
-    pub others: Option<Arc<dyn PeerNodes>>,
+    pub peers: Option<Arc<dyn PeerNodes>>,
     /// The locks of LVs that can no longer be shared. `cut` has those of LVs that are removed or reduced, and `before` is the VG
     /// before the change.
-    alone: PreviousLockModes,
-    cut: PreviousLockModes,
+    exclusive_locks: PreviousLockModes,
+    destructive_locks: PreviousLockModes,
     before: Option<VolumeGroup>,
 }
 
@@ -126,7 +126,7 @@ pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
         !is_stacked && lv.segments.iter().all(|segment| segment.descriptor().is_shareable)
     };
     group.lv(name).is_some_and(is_plain)
-        && mapping::volume(group, name).is_ok_and(|volume| volume.role == LvSnapshotRole::Plain)
+        && mapping::volume(group, name).is_ok_and(|volume| volume.role == LvSnapshotRole::None)
 }
 
 /// Returns the origins into which a snapshot starts to merge with this change.
@@ -153,7 +153,7 @@ pub fn alters_locks_or_export(before: &VolumeGroup, next: &VolumeGroup) -> bool 
 }
 
 /// Returns the visible LVs that a change removes, reduces, or gives different contents.
-fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
+fn destructively_changed_lvs(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
     let next = next.filter(|next| !alters_locks_or_export(before, next));
     let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
     let after = next.map(VolumeGroup::by_uuid).unwrap_or_default();
@@ -166,7 +166,7 @@ fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
 }
 
 /// Returns the LVs whose extents are moved or removed in `next`, and all LVs stacked on them.
-pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
+pub fn remapped_lvs(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     let by_uuid = next.by_uuid();
     let is_same = |lv: &LogicalVolume| {
         by_uuid.get(&lv.uuid).is_some_and(|other| {
@@ -203,12 +203,12 @@ pub(crate) fn local_activation_request(
         return Err(VolumeError::duplicates(vg, scan));
     }
     let device_of =
-        |pv: &Pv| Some((pv.uuid.to_string(), scan.devices[scan.place(pv.uuid)?].name().to_owned()));
+        |pv: &Pv| Some((pv.uuid.to_string(), scan.devices[scan.device_index(pv.uuid)?].name().to_owned()));
     let devices = vg.pvs.iter().filter_map(device_of).collect();
     Ok(ActivateRequest {
         group: vg.name.clone(),
         devices,
-        share: ClusterActivation::Local,
+        cluster_activation: ClusterActivation::Local,
         ..ActivateRequest::default()
     })
 }
@@ -216,16 +216,16 @@ pub(crate) fn local_activation_request(
 impl VolumeEngine {
     /// Sets the interface to the other nodes when this node joins a cluster, and clears it when the node leaves.
     pub fn set_peer_nodes(&self, peers: Option<Arc<dyn PeerNodes>>) {
-        *lock(&self.others) = peers;
+        *lock(&self.peer_nodes) = peers;
     }
 
     /// Waits until the other nodes can be reached, and returns them. Returns `None` if this node is not in a cluster.
-    fn meet(&self, timeout: Duration) -> Result<Option<Arc<dyn PeerNodes>>, JoinError> {
-        let known = || lock(&self.others).clone();
+    fn wait_for_peers(&self, timeout: Duration) -> Result<Option<Arc<dyn PeerNodes>>, JoinError> {
+        let known = || lock(&self.peer_nodes).clone();
         if let Some(peers) = known() {
             return Ok(Some(peers));
         }
-        let is_in = self.around.meet(timeout)?;
+        let is_in = self.host.wait_for_join(timeout)?;
         is_in.then(|| known().ok_or(JoinError::Evicted)).transpose()
     }
 
@@ -234,7 +234,7 @@ impl VolumeEngine {
     /// # Errors
     /// The node is in a cluster, but its volume engine has not joined. The message says why.
     pub fn await_cluster_membership(&self) -> Result<bool, VolumeError> {
-        self.meet(CLUSTER_JOIN_TIMEOUT)
+        self.wait_for_peers(CLUSTER_JOIN_TIMEOUT)
             .map(|peers| peers.is_some())
             .map_err(|e| VolumeError::new(e.to_string()))
     }
@@ -248,7 +248,7 @@ impl VolumeEngine {
         match request() {
             Err(e) if e.needs_cluster => {
                 // If the node does not join, the second refusal says why.
-                drop(self.meet(CLUSTER_JOIN_TIMEOUT));
+                drop(self.wait_for_peers(CLUSTER_JOIN_TIMEOUT));
                 request()
             }
             done => done,
@@ -266,7 +266,7 @@ impl VolumeEngine {
         if !is_clustered(group) {
             return Ok(None);
         }
-        let peers = self.meet(Duration::ZERO).and_then(|peers| peers.ok_or(JoinError::NoCluster));
+        let peers = self.wait_for_peers(Duration::ZERO).and_then(|peers| peers.ok_or(JoinError::NoCluster));
         peers.map(Some).map_err(|reason| VolumeError {
             needs_cluster: true,
             ..VolumeError::new(format!("VG {} is clustered, but {reason}", group.name))
@@ -280,7 +280,7 @@ impl VolumeEngine {
         next: Option<&VolumeGroup>,
     ) -> Result<(), VolumeError> {
         let all = || old.lvs.iter().map(|lv| lv.uuid).collect();
-        let moved = next.map_or_else(all, |next| moved(old, next));
+        let moved = next.map_or_else(all, |next| remapped_lvs(old, next));
         if moved.is_empty() { Ok(()) } else { peers.suspend(old.uuid, moved) }
     }
 
@@ -289,31 +289,31 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// In-flight requests do not drain.
-    pub fn hold(&self, group: Uuid, volumes: &[Uuid], position: u64) -> Result<(), VolumeError> {
+    pub fn suspend_for_peer(&self, group: Uuid, volumes: &[Uuid], position: u64) -> Result<(), VolumeError> {
         let Some(known) = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned() else {
             return Ok(());
         };
         self.copies.invalidate_before_suspend(&known, volumes);
         let mut suspended = SuspendedVolumes::default();
-        for node in known.parts.nodes.iter().rev() {
+        for node in known.objects.nodes.iter().rev() {
             if volumes.is_empty() || volumes.contains(&node.spec.uuid) {
                 suspended.add(&node.outer)?;
                 suspended.add(&node.base)?;
             }
         }
-        let mut held = lock(&self.held);
+        let mut held = lock(&self.remote_suspension);
         // The change may have finished in the meantime.
         if held.finished_positions.get(&group).is_none_or(|finished_positions| *finished_positions < position)
         {
-            held.volumes.insert(group, (position, suspended, self.remote_suspend_probe.begin()));
+            held.volumes.insert(group, (position, suspended, self.remote_suspend_probe.track_request()));
         }
         Ok(())
     }
 
-    /// Records that all calls of [`VolumeEngine::hold`] for earlier positions have returned.
-    pub fn mark_holds_returned(&self, position: u64) {
-        let mut held = lock(&self.held);
-        held.heard = held.heard.max(position);
+    /// Records that all calls of [`VolumeEngine::suspend_for_peer`] for earlier positions have returned.
+    pub fn mark_suspends_processed(&self, position: u64) {
+        let mut held = lock(&self.remote_suspension);
+        held.processed_position = held.processed_position.max(position);
         held.finished_positions.retain(|_, finished_positions| *finished_positions > position);
     }
 
@@ -324,15 +324,15 @@ impl VolumeEngine {
     /// missing on this node.
     pub fn reload(&self, group: Uuid, position: u64) -> Result<(), VolumeError> {
         {
-            let mut held = lock(&self.held);
-            if position > held.heard {
+            let mut held = lock(&self.remote_suspension);
+            if position > held.processed_position {
                 held.finished_positions.insert(group, position);
             }
         }
         let _guard = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned();
-        let warning = known.map(|known| self.take_over(known)).transpose()?.flatten();
-        let mut held = lock(&self.held);
+        let warning = known.map(|known| self.reload_from_disk(known)).transpose()?.flatten();
+        let mut held = lock(&self.remote_suspension);
         // Do not resume volumes that the next change has already suspended.
         let is_its = held.volumes.get(&group).is_some_and(|(began, ..)| *began < position);
         let volumes = if is_its { held.volumes.remove(&group) } else { None };
@@ -347,24 +347,24 @@ impl VolumeEngine {
         let unknown = |reason| {
             VolumeError::new(format!("cannot determine the backing disks of replicated devices: {reason}"))
         };
-        let backing_disks = UnderlyingDevices::new(self.around.configured_backing_disks().map_err(unknown)?);
+        let backing_disks = UnderlyingDevices::new(self.host.configured_backing_disks().map_err(unknown)?);
         let registered = self.devices();
         // Skip attachments, because reading one would make this daemon a user of its own device. Scan their partitions, which are
         // reachable in no other way.
-        let attached = AttachedDevices::new(self.around.attached());
+        let attached = AttachedDevices::new(self.host.attached());
         let is_scanned = |candidate: &PvCandidate| match attached.presents(candidate.identity) {
             Some(AttachedAs::Whole(_)) => false,
             Some(AttachedAs::Partition(of)) => {
-                registered.iter().any(|one| one.name == of && one.passed_over.is_none())
+                registered.iter().any(|one| one.name == of && one.skip_reason.is_none())
             }
             None => true,
         };
         let discovered = LvmConf::read(&self.root, None, &[])
-            .and_then(|conf| clvm_store::discovery::places(&conf, &[], &self.devices.below()))
+            .and_then(|conf| clvm_store::discovery::list_candidates(&conf, &[], &self.devices.underlying_devices()))
             .inspect_err(|e| tracing::warn!(error = %e, "cannot list the host's devices; scanning only the daemon's devices"));
         let paths = discovered.into_iter().flatten().filter(is_scanned);
         let paths = paths.map(|candidate| candidate.path.to_string_lossy().into_owned()).collect();
-        let usable = registered.into_iter().filter(|device| device.passed_over.is_none());
+        let usable = registered.into_iter().filter(|device| device.skip_reason.is_none());
         let mut all: [Vec<String>; 2] = [usable.map(|device| device.name).collect(), paths];
         all.iter_mut().for_each(|names| names.retain(|name| !backing_disks.has(name)));
         Ok(all)
@@ -395,7 +395,7 @@ impl VolumeEngine {
     pub(crate) fn scan_active_vg(&self, known: &ActiveGroup) -> ScanResult {
         let is_complete = |scan: &ScanResult| {
             let mut pvs = scan.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
-            pvs.all(|pv| scan.place(pv.uuid).is_some())
+            pvs.all(|pv| scan.device_index(pv.uuid).is_some())
         };
         let mut names: Vec<String> = PersistedGroup::of(known).devices.into_values().collect();
         let mut scan = self.devices.scan_with_rules(names.iter(), &self.known_device_rules());
@@ -418,7 +418,7 @@ impl VolumeEngine {
 
     /// Reloads a VG if it was changed without this daemon, or if a PV has appeared or disappeared. Returns whether `seen` is out
     /// of date.
-    pub(crate) fn catch_up(&self, seen: &ActiveGroup) -> bool {
+    pub(crate) fn reload_if_changed(&self, seen: &ActiveGroup) -> bool {
         let _guard = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
         let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
@@ -434,7 +434,7 @@ impl VolumeEngine {
         if !scan.group(known.text.uuid).is_some_and(|found| is_other(&found.group)) {
             return false;
         }
-        let taken = self.take_over(known);
+        let taken = self.reload_from_disk(known);
         taken
             .inspect_err(|e| {
                 tracing::error!(vg = %seen.text.name, error = %e, "cannot apply changed metadata to the active volumes");
@@ -443,21 +443,21 @@ impl VolumeEngine {
     }
 
     /// Switches a VG to its on-disk metadata. Returns a warning if a volume now uses a PV that is missing on this node.
-    fn take_over(&self, known: ActiveGroup) -> Result<Option<String>, VolumeError> {
+    fn reload_from_disk(&self, known: ActiveGroup) -> Result<Option<String>, VolumeError> {
         let scan = self.scan_active_vg(&known);
         let Some(vg) = scan.group(known.text.uuid).map(|found| found.group.clone()) else {
-            if !known.pvs.is_empty() && known.pvs.keys().all(|pv| scan.place(*pv).is_some()) {
+            if !known.pvs.is_empty() && known.pvs.keys().all(|pv| scan.device_index(*pv).is_some()) {
                 // The VG was removed.
                 let desired = DesiredGroup {
                     text: known.text.clone(),
                     pvs: known.pvs.clone(),
-                    wanted: BTreeMap::new(),
+                    requested_lvs: BTreeMap::new(),
                 };
-                return self.turn(Some(known), desired, || Ok(None));
+                return self.apply_desired(Some(known), desired, || Ok(None));
             }
             return Err(VolumeError::new(format!("VG {}: cannot read its devices", known.text.name)));
         };
-        let mut wanted = known.wanted.clone();
+        let mut wanted = known.requested_lvs.clone();
         let visible = vg.visible();
         wanted
             .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
@@ -471,7 +471,7 @@ impl VolumeEngine {
                 vg.name, lv.name
             ))
         });
-        self.turn(Some(known), DesiredGroup { text: vg, pvs, wanted }, || Ok(warning))
+        self.apply_desired(Some(known), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, || Ok(warning))
     }
 
     /// Handles [`crate::api::Activate`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
@@ -485,7 +485,7 @@ impl VolumeEngine {
         let Some(peers) = self.peers_if_clustered(&vg)? else { return Ok(()) };
         let (shared, unshareable): (Vec<String>, Vec<String>) =
             request.volumes.iter().cloned().partition(|name| can_be_shared(&vg, name));
-        match request.share {
+        match request.cluster_activation {
             ClusterActivation::Exclusive | ClusterActivation::Local | ClusterActivation::Same => {
                 return Ok(());
             }
@@ -521,7 +521,7 @@ impl VolumeEngine {
                 request.group
             ))
         };
-        let Some(peers) = self.meet(CLUSTER_JOIN_TIMEOUT).map_err(peers_unreachable)? else {
+        let Some(peers) = self.wait_for_peers(CLUSTER_JOIN_TIMEOUT).map_err(peers_unreachable)? else {
             return Ok(deactivated);
         };
         let errors = peers.deactivate(&request.group, &request.volumes);
@@ -541,7 +541,7 @@ impl VolumeEngine {
     /// An LV cannot be activated on this node.
     pub fn activate_for_peer(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
         let scan = self.scan_all_devices()?;
-        let Some(vg) = scan.named(group).map(|found| &found.group).find(|vg| is_clustered(vg)) else {
+        let Some(vg) = scan.groups_named(group).map(|found| &found.group).find(|vg| is_clustered(vg)) else {
             return Ok(());
         };
         let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
@@ -563,7 +563,8 @@ impl VolumeEngine {
             return Ok(());
         }
         let (group, volumes) = (group.to_owned(), volumes.to_vec());
-        self.deactivate(&DeactivateRequest { group, volumes, is_local: true, is_lost: false }).map(drop)
+        self.deactivate(&DeactivateRequest { group, volumes, is_local: true, is_vg_inaccessible: false })
+            .map(drop)
     }
 
     /// Takes the activation locks of LVs, and returns their previous state. If one is refused, none is taken.
@@ -580,7 +581,7 @@ impl VolumeEngine {
             match peers.claim(vg, lv, needs_exclusive) {
                 Ok(was) => before.push((lv.uuid, was)),
                 Err(e) => {
-                    self.give_back(vg, &before);
+                    self.restore_lock_modes(vg, &before);
                     return Err(e);
                 }
             }
@@ -589,8 +590,8 @@ impl VolumeEngine {
     }
 
     /// Restores activation locks to their previous state.
-    pub(crate) fn give_back(&self, vg: &VolumeGroup, before: &PreviousLockModes) {
-        let Some(peers) = lock(&self.others).clone().filter(|_| is_clustered(vg)) else { return };
+    pub(crate) fn restore_lock_modes(&self, vg: &VolumeGroup, before: &PreviousLockModes) {
+        let Some(peers) = lock(&self.peer_nodes).clone().filter(|_| is_clustered(vg)) else { return };
         for (uuid, was) in before {
             let lv = vg.lvs.iter().find(|lv| lv.uuid == *uuid);
             match (was, lv) {
@@ -613,12 +614,12 @@ impl VolumeEngine {
         change: &mut ClusterChange,
     ) -> Result<(), VolumeError> {
         change.before = Some(before.clone());
-        change.cut = self.claim(before, &cut(before, next), true)?;
+        change.destructive_locks = self.claim(before, &destructively_changed_lvs(before, next), true)?;
         let Some(next) = next else { return Ok(()) };
         let becomes_unshareable =
             |lv: &&LogicalVolume| can_be_shared(before, &lv.name) && !can_be_shared(next, &lv.name);
         let unshareable: Vec<Uuid> = next.lvs.iter().filter(becomes_unshareable).map(|lv| lv.uuid).collect();
-        change.alone = self.claim(next, &unshareable, true)?;
+        change.exclusive_locks = self.claim(next, &unshareable, true)?;
         Ok(())
     }
 
@@ -630,42 +631,42 @@ impl VolumeEngine {
         change: &ClusterChange,
         is_committed: bool,
     ) -> Vec<String> {
-        let Some(peers) = &change.others else { return Vec::new() };
+        let Some(peers) = &change.peers else { return Vec::new() };
         let used: Vec<Uuid> = lock(&self.groups)
             .iter()
             .filter(|known| known.text.uuid == group)
-            .flat_map(|known| known.wanted.keys().copied())
+            .flat_map(|known| known.requested_lvs.keys().copied())
             .collect();
         let stays = |(lv, _): &(Uuid, Option<bool>)| !is_committed || used.contains(lv);
         let (stay, go): (PreviousLockModes, PreviousLockModes) =
-            change.cut.iter().partition(|lv_lock| stays(lv_lock));
+            change.destructive_locks.iter().partition(|lv_lock| stays(lv_lock));
         if let Some(before) = &change.before {
             if !is_committed {
-                self.give_back(before, &change.alone);
+                self.restore_lock_modes(before, &change.exclusive_locks);
             }
-            self.give_back(before, &stay);
+            self.restore_lock_modes(before, &stay);
         }
-        let go = go.iter().chain(change.alone.iter().filter(|lv_lock| !stays(lv_lock)));
+        let go = go.iter().chain(change.exclusive_locks.iter().filter(|lv_lock| !stays(lv_lock)));
         go.for_each(|(lv, _)| peers.release(group, *lv));
         peers.reload(group)
     }
 
     /// Releases the activation locks of deactivated LVs.
     pub(crate) fn release(&self, vg: &VolumeGroup, lvs: &[Uuid]) {
-        let Some(peers) = lock(&self.others).clone().filter(|_| is_clustered(vg)) else { return };
+        let Some(peers) = lock(&self.peer_nodes).clone().filter(|_| is_clustered(vg)) else { return };
         lvs.iter().for_each(|lv| peers.release(vg.uuid, *lv));
     }
 
     /// Fences the volumes of all clustered VGs, because other nodes may now use them without this node. Open handles fail
     /// permanently, and no I/O is in flight when this returns. The volumes are reactivated automatically after the node rejoins
     /// its cluster.
-    pub fn give_up(&self, reason: &str) {
+    pub fn fence_clustered_volumes(&self, reason: &str) {
         self.members_changed(reason);
         let (drained_tx, drained_rx) = channel::<()>();
         let fence = || {
             let groups: Vec<ActiveGroup> =
                 lock(&self.groups).iter().filter(|group| is_clustered(&group.text)).cloned().collect();
-            for node in groups.iter().flat_map(|group| &group.parts.nodes) {
+            for node in groups.iter().flat_map(|group| &group.objects.nodes) {
                 for volume in [&node.outer, &node.base] {
                     let sender = drained_tx.clone();
                     volume.fence(move || drop(sender));
@@ -681,11 +682,11 @@ impl VolumeEngine {
         drop(drained_tx);
         for group in groups {
             tracing::error!(vg = %group.text.name, %reason, "fenced the volumes of a clustered volume group");
-            let persisted = PersistedGroup { why: reason.to_owned(), ..PersistedGroup::of(&group) };
-            self.forget(&group);
-            lock(&self.awaited).push(persisted);
+            let persisted = PersistedGroup { reason: reason.to_owned(), ..PersistedGroup::of(&group) };
+            self.remove_fenced_vg(&group);
+            lock(&self.awaiting_reactivation).push(persisted);
         }
-        *lock(&self.held) = RemoteSuspension::default();
+        *lock(&self.remote_suspension) = RemoteSuspension::default();
         self.save();
         drop(guard);
         while drained_rx.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Timeout) {
@@ -696,8 +697,8 @@ impl VolumeEngine {
     }
 
     /// Returns the names of the VGs whose volumes are suspended for a change on another node.
-    pub fn held(&self) -> Vec<String> {
-        let held: Vec<Uuid> = lock(&self.held).volumes.keys().copied().collect();
+    pub fn suspended_vgs(&self) -> Vec<String> {
+        let held: Vec<Uuid> = lock(&self.remote_suspension).volumes.keys().copied().collect();
         let groups = lock(&self.groups);
         groups
             .iter()

@@ -11,7 +11,7 @@ use clvm_volume::mapping;
 
 use crate::api::CommitRequest;
 use crate::clustered::{ClusterChange, check_devices, new_merge_origins};
-use crate::devices::{OpenPv, named};
+use crate::devices::{OpenPv, parse_device_map};
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup};
 use crate::table_swap::DesiredGroup;
@@ -28,14 +28,14 @@ impl VolumeEngine {
         for group in lock(&self.groups).iter().filter(|group| Some(group.text.uuid) == uuid) {
             names.extend(group.pvs.iter().map(|(uuid, pv)| (*uuid, pv.name.clone())));
         }
-        names.extend(named(given)?);
+        names.extend(parse_device_map(given)?);
         Ok(names)
     }
 
     /// Refuses if `scan` found a PV of active volumes on a different disk from the one that they use. That disk may be a copy.
     pub(crate) fn check_same_disks(&self, group: &ActiveGroup, scan: &ScanResult) -> Result<(), VolumeError> {
         for (uuid, pv) in &group.pvs {
-            let Some(found) = scan.place(*uuid).map(|at| &*scan.devices[at]) else { continue };
+            let Some(found) = scan.device_index(*uuid).map(|at| &*scan.devices[at]) else { continue };
             if !self.devices.is_same_disk(pv, found) {
                 let name = &group.text.name;
                 return Err(VolumeError::new(format!(
@@ -76,7 +76,7 @@ impl VolumeEngine {
         let mut pvs = BTreeMap::new();
         for uuid in needed {
             let known = old.and_then(|old| old.pvs.get(&uuid));
-            let found = scan.place(uuid).map(|at| &*scan.devices[at]);
+            let found = scan.device_index(uuid).map(|at| &*scan.devices[at]);
             let is_duplicate =
                 scan.duplicates.iter().any(|other| other.label.uuid == uuid && !other.is_in_use);
             let pv = match (known, found) {
@@ -150,13 +150,14 @@ impl VolumeEngine {
         request: &CommitRequest,
         next: Option<&VolumeGroup>,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
-        let lock_on_peers =
-            |group: &VolumeGroup| self.peers_if_clustered(group)?.map(|peers| peers.alone(group)).transpose();
+        let lock_on_peers = |group: &VolumeGroup| {
+            self.peers_if_clustered(group)?.map(|peers| peers.lock_for_change(group)).transpose()
+        };
         if let Some(next) = next {
             return lock_on_peers(next);
         }
         let names = self.names(Some(uuid), &request.devices)?;
-        let group = self.devices.look(names.values()).group(uuid).map(|found| found.group.clone());
+        let group = self.devices.scan(names.values()).group(uuid).map(|found| found.group.clone());
         // An unknown VG is refused later.
         group.as_ref().map_or(Ok(None), lock_on_peers)
     }
@@ -169,21 +170,21 @@ impl VolumeEngine {
         cluster_change: &mut ClusterChange,
     ) -> Result<Vec<String>, VolumeError> {
         let names = self.names(Some(uuid), &request.devices)?;
-        let mut scan = self.devices.look(names.values());
+        let mut scan = self.devices.scan(names.values());
         let written = self.reserve_metadata_write(&scan, uuid)?;
         if written.is_some() {
             // Rescan, because another node may have written before the reservation was granted.
-            scan = self.devices.look(names.values());
+            scan = self.devices.scan(names.values());
         }
         let change = MetadataChange { uuid, from: request.from, text: &request.text };
         let before = scan.group(uuid).map(|found| &found.group);
         if let Some(group) = before.or(next) {
-            cluster_change.others = self.peers_if_clustered(group)?;
+            cluster_change.peers = self.peers_if_clustered(group)?;
         }
         // The creator of a VG decides which of its volumes are active, so exclude it from activation at startup.
         next.iter().filter(|_| before.is_none()).for_each(|next| self.mark_activation_decided(next));
         let _changed = self.reserve_changed(&scan, before, next)?;
-        let peers = cluster_change.others.clone();
+        let peers = cluster_change.peers.clone();
         if let (Some(before), true) = (before, peers.is_some()) {
             self.lock_lvs_exclusively(before, next, cluster_change)?;
         }
@@ -204,7 +205,7 @@ impl VolumeEngine {
         let write = || match suspend().map(|()| commit_group(&scan, &change, next))? {
             // The last write may have succeeded despite the error.
             Err(CommitError::InDoubt { device, source }) => {
-                let now = self.devices.look(names.values());
+                let now = self.devices.scan(names.values());
                 let is_written = now.group(uuid).is_some_and(|now| now.group.seqno > request.from);
                 if is_written { Ok(Vec::new()) } else { Err(VolumeError::new(format!("{device}: {source}"))) }
             }
@@ -221,19 +222,22 @@ impl VolumeEngine {
             return Err(VolumeError::new(format!("{message}; reread the metadata")));
         }
         let Some(vg) = next.cloned() else {
-            let nothing =
-                DesiredGroup { text: group.text.clone(), pvs: group.pvs.clone(), wanted: BTreeMap::new() };
-            return self.turn(Some(group), nothing, write);
+            let nothing = DesiredGroup {
+                text: group.text.clone(),
+                pvs: group.pvs.clone(),
+                requested_lvs: BTreeMap::new(),
+            };
+            return self.apply_desired(Some(group), nothing, write);
         };
         // A merge changes the contents of these volumes, so they must not be mounted.
         self.check_unused(&group, &new_merge_origins(&group.text, &vg))?;
-        let mut wanted = group.wanted.clone();
+        let mut wanted = group.requested_lvs.clone();
         // A merging snapshot is hidden, and no longer has its own device.
         let visible = vg.visible();
         wanted
             .retain(|uuid, _| vg.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible));
         let pvs = self.open((&vg, Some(&group)), &scan, &wanted)?;
-        self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, write)
+        self.apply_desired(Some(group), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, write)
     }
 }
 

@@ -15,7 +15,7 @@ use clvm_store::discovery::UnderlyingDevices;
 use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, scan_with_rules};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
 
-use crate::api::{CandidateDevice, DeviceRange, PIECE_BYTES_MAX};
+use crate::api::{CandidateDevice, DEVICE_IO_BYTES_MAX, DeviceRange};
 use crate::error::VolumeError;
 use crate::hex_encoding;
 use crate::volumes::{ReplicatedDevice, VolumeHost};
@@ -35,7 +35,7 @@ fn io_error(error: IoError) -> io::Error {
 }
 
 /// Expands a byte range to whole blocks. Returns their start, the range's offset within them, and their length.
-fn whole_blocks(device: &dyn BlockDevice, offset: u64, bytes: u64) -> (u64, usize, usize) {
+fn align_to_blocks(device: &dyn BlockDevice, offset: u64, bytes: u64) -> (u64, usize, usize) {
     let block = u64::from(device.geometry().logical_block_bytes);
     let start = offset / block * block;
     (start, (offset - start) as usize, ((offset + bytes).next_multiple_of(block) - start) as usize)
@@ -55,7 +55,7 @@ impl clvm_store::Device for RegistryDevice {
     }
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        let (start, skip, len) = whole_blocks(&*self.device, offset, bytes.len() as u64);
+        let (start, skip, len) = align_to_blocks(&*self.device, offset, bytes.len() as u64);
         let read = BlockingDevice::open(Arc::clone(&self.device))?.read(start, len).map_err(io_error)?;
         bytes.copy_from_slice(&read[skip..skip + bytes.len()]);
         Ok(())
@@ -63,7 +63,7 @@ impl clvm_store::Device for RegistryDevice {
 
     /// The write is durable when this returns.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let (start, skip, len) = whole_blocks(&*self.device, offset, bytes.len() as u64);
+        let (start, skip, len) = align_to_blocks(&*self.device, offset, bytes.len() as u64);
         let blocking = BlockingDevice::open(Arc::clone(&self.device))?;
         if (skip, len) == (0, bytes.len()) {
             return blocking.write(offset, bytes, true).map_err(io_error);
@@ -143,7 +143,7 @@ pub(crate) fn address(device: &Arc<dyn BlockDevice>) -> usize {
 /// Scans and opens the devices that may hold PVs.
 pub(crate) struct PvDevices {
     registry: Arc<Registry>,
-    around: Arc<dyn VolumeHost>,
+    host: Arc<dyn VolumeHost>,
     started: Instant,
     /// Set while volumes are restored at startup. All of them then share one deadline for busy files, counted from the daemon's
     /// start.
@@ -157,7 +157,7 @@ impl PvDevices {
     pub fn new(registry: Arc<Registry>, host: Arc<dyn VolumeHost>) -> PvDevices {
         PvDevices {
             registry,
-            around: host,
+            host,
             started: Instant::now(),
             is_starting: AtomicBool::new(false),
             opened: Mutex::default(),
@@ -169,13 +169,15 @@ impl PvDevices {
     }
 
     /// Returns the devices that are never PVs, because other devices are stacked on them.
-    pub fn below(&self) -> UnderlyingDevices {
-        UnderlyingDevices::new(self.around.stacked().into_iter().flat_map(|stacked| stacked.below).collect())
+    pub fn underlying_devices(&self) -> UnderlyingDevices {
+        UnderlyingDevices::new(
+            self.host.stacked().into_iter().flat_map(|stacked| stacked.backing_devices).collect(),
+        )
     }
 
     /// Scans these devices. Skips those that do not exist or that underlie other devices, because a VG's metadata may hold device
     /// names from other hosts.
-    pub fn look<'n>(&self, names: impl Iterator<Item = &'n String>) -> ScanResult {
+    pub fn scan<'n>(&self, names: impl Iterator<Item = &'n String>) -> ScanResult {
         self.scan_with_rules(names, &ScanRules::default())
     }
 
@@ -186,7 +188,7 @@ impl PvDevices {
         rules: &ScanRules,
     ) -> ScanResult {
         let mut devices: Vec<Arc<dyn clvm_store::Device>> = Vec::new();
-        let (below, mut seen) = (self.below(), HashSet::new());
+        let (below, mut seen) = (self.underlying_devices(), HashSet::new());
         for name in names.filter(|name| !below.has(name)) {
             match self.registry.get(name) {
                 Some(device) if !seen.insert(address(&device)) => {}
@@ -216,7 +218,7 @@ impl PvDevices {
     /// Returns the cluster-wide name of a device that several nodes may share: an imported disk, a remote disk or a dual-primary
     /// replica.
     pub fn common_name(&self, name: &str) -> Option<String> {
-        let common = self.registry.get(name)?.common().filter(|common| common.at_once);
+        let common = self.registry.get(name)?.common().filter(|common| common.is_concurrent);
         let is_imported = name.starts_with("/dev/disk/by-id/");
         let by_name = || if is_imported { Some(name.to_owned()) } else { remote::common_name(name) };
         common.map(|common| common.name).or_else(by_name)
@@ -238,10 +240,10 @@ impl PvDevices {
         let open = |block_bytes| {
             let options = FileOptions { direct, block_bytes, ..FileOptions::default() };
             // After a file was released or its daemon exited, the old io_uring may still hold it for a moment.
-            FileDevice::take_over(Path::new(name), &options, since)
+            FileDevice::open_at_startup(Path::new(name), &options, since)
         };
         let device = match open(512) {
-            Err(FileError::BlockSize { own, .. }) => open(own),
+            Err(FileError::BlockSize { device_block_bytes: own, .. }) => open(own),
             opened => opened,
         };
         let device = device.map_err(|e| match e {
@@ -256,29 +258,24 @@ impl PvDevices {
     }
 
     /// Flushes and releases PVs that are no longer used.
-    pub fn put_away(&self, pvs: impl Iterator<Item = OpenPv>) {
+    pub fn flush_and_release(&self, pvs: impl Iterator<Item = OpenPv>) {
         for pv in pvs.filter(|pv| self.registry.get(&pv.name).is_none()) {
-            pv.device.put_away(CLOSE_FLUSH_TIMEOUT);
+            pv.device.flush_and_release(CLOSE_FLUSH_TIMEOUT);
         }
     }
 
     /// Lists the registry devices that may be PVs. The engine's own volumes are excluded.
     pub fn list(&self, volumes: impl Iterator<Item = Arc<dyn BlockDevice>>) -> Vec<CandidateDevice> {
         let mut seen: HashSet<usize> = volumes.map(|volume| address(&volume)).collect();
-        let stacked = self.around.stacked();
-        let on = |name: &str| stacked.iter().find(|one| one.below.iter().any(|below| below == name));
+        let stacked = self.host.stacked();
+        let on =
+            |name: &str| stacked.iter().find(|one| one.backing_devices.iter().any(|below| below == name));
         let taken = |on: &ReplicatedDevice| Some(format!("it is a backing device of {}", on.name));
-        let paths = stacked.iter().flat_map(|on| on.below.iter().map(move |below| (below, on)));
+        let paths = stacked.iter().flat_map(|on| on.backing_devices.iter().map(move |below| (below, on)));
         let paths = paths.filter(|(name, _)| self.registry.get(name).is_none());
         let path = |(name, on): (&String, _)| {
             let (name, skip_reason) = (name.clone(), taken(on));
-            CandidateDevice {
-                name,
-                size_bytes: 0,
-                block_bytes: 512,
-                passed_over: skip_reason,
-                is_below: true,
-            }
+            CandidateDevice { name, size_bytes: 0, block_bytes: 512, skip_reason, is_underlying: true }
         };
         let mut all: Vec<CandidateDevice> = paths.map(path).collect();
         for name in self.registry.names() {
@@ -288,10 +285,10 @@ impl PvDevices {
             }
             let (geometry, features) = (device.geometry(), device.features());
             let itself = stacked.iter().find(|one| one.name == name);
-            let skip_reason = match (features.read_only, device.lost()) {
+            let skip_reason = match (features.read_only, device.write_loss()) {
                 _ if on(&name).is_some() => on(&name).and_then(taken),
-                _ if itself.is_some_and(|one| one.passed_over.is_some()) => {
-                    itself.and_then(|one| one.passed_over.clone())
+                _ if itself.is_some_and(|one| one.skip_reason.is_some()) => {
+                    itself.and_then(|one| one.skip_reason.clone())
                 }
                 _ if geometry.size_bytes == 0 => Some("it currently has no medium".to_owned()),
                 (true, _) => Some(
@@ -302,7 +299,7 @@ impl PvDevices {
             };
             let (size_bytes, block_bytes) = (geometry.size_bytes, geometry.logical_block_bytes);
             let is_below = on(&name).is_some();
-            all.push(CandidateDevice { name, size_bytes, block_bytes, passed_over: skip_reason, is_below });
+            all.push(CandidateDevice { name, size_bytes, block_bytes, skip_reason, is_underlying: is_below });
         }
         all
     }
@@ -360,7 +357,7 @@ impl PvDevices {
         let device =
             device.ok_or_else(|| VolumeError::new(format!("{name}: no such device on this node")))?;
         let size = device.geometry().size_bytes;
-        if bytes > PIECE_BYTES_MAX || range.offset.checked_add(bytes).is_none_or(|end| end > size) {
+        if bytes > DEVICE_IO_BYTES_MAX || range.offset.checked_add(bytes).is_none_or(|end| end > size) {
             let message = format!(
                 "{name}: a request for {bytes} bytes at offset {} is too large, or exceeds the device size of {size} bytes",
                 range.offset
@@ -372,7 +369,9 @@ impl PvDevices {
 }
 
 /// Parses a request's map from PV UUIDs to device names.
-pub(crate) fn named(devices: &BTreeMap<String, String>) -> Result<BTreeMap<Uuid, String>, VolumeError> {
+pub(crate) fn parse_device_map(
+    devices: &BTreeMap<String, String>,
+) -> Result<BTreeMap<Uuid, String>, VolumeError> {
     let parsed = devices.iter().map(|(uuid, name)| {
         let uuid = uuid.parse().map_err(|e| VolumeError::new(format!("invalid PV UUID {uuid}: {e}")))?;
         Ok((uuid, name.clone()))

@@ -7,25 +7,25 @@ use clvm_volume::VgChangeError;
 
 /// The reason why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{words}")]
+#[error("{message}")]
 pub struct VolumeError {
     /// The object is in use.
     pub is_busy: bool,
     /// The request needs the other nodes, which cannot be reached yet. Nothing was done.
     pub needs_cluster: bool,
     /// The message: what failed, where, and what to do.
-    pub words: String,
+    pub message: String,
 }
 
 impl VolumeError {
     /// Creates a refusal with this message.
     pub fn new(message: impl Into<String>) -> VolumeError {
-        VolumeError { is_busy: false, needs_cluster: false, words: message.into() }
+        VolumeError { is_busy: false, needs_cluster: false, message: message.into() }
     }
 
     /// Creates a refusal because the object is in use.
     pub fn busy(message: impl Into<String>) -> VolumeError {
-        VolumeError { is_busy: true, needs_cluster: false, words: message.into() }
+        VolumeError { is_busy: true, needs_cluster: false, message: message.into() }
     }
 
     pub(crate) fn kind(group: &VolumeGroup, lv: &LogicalVolume, kind: &str) -> VolumeError {

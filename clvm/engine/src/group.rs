@@ -42,8 +42,8 @@ pub(crate) struct ActiveLv {
 }
 
 impl ActiveLv {
-    pub fn is_plain(&self) -> bool {
-        self.spec.view == SnapshotRole::Plain
+    pub fn has_no_snapshot_role(&self) -> bool {
+        self.spec.view == SnapshotRole::None
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct GroupObjects {
     pub images: Vec<Arc<ImageSet>>,
     /// The snapshot stores, with the UUIDs of their LVs.
     pub stores: Vec<(Uuid, Arc<CowStore>)>,
-    pub seen: Vec<SnapshotLayer>,
+    pub snapshot_layers: Vec<SnapshotLayer>,
     pub pools: Vec<Arc<ActivePool>>,
     pub thins: Vec<ThinDevice>,
 }
@@ -83,8 +83,8 @@ pub(crate) struct ActiveGroup {
     /// The open PVs, by UUID.
     pub pvs: BTreeMap<Uuid, OpenPv>,
     /// The LVs that were explicitly activated.
-    pub wanted: BTreeMap<Uuid, ActivationMode>,
-    pub parts: GroupObjects,
+    pub requested_lvs: BTreeMap<Uuid, ActivationMode>,
+    pub objects: GroupObjects,
 }
 
 impl ActiveGroup {
@@ -92,8 +92,8 @@ impl ActiveGroup {
         ActiveGroup {
             text: vg,
             pvs: BTreeMap::new(),
-            wanted: BTreeMap::new(),
-            parts: GroupObjects::default(),
+            requested_lvs: BTreeMap::new(),
+            objects: GroupObjects::default(),
         }
     }
 
@@ -109,9 +109,9 @@ impl ActiveGroup {
 struct LvStatus {
     sync: Option<u32>,
     data: Option<u32>,
-    held_bytes: Option<u64>,
+    used_bytes: Option<u64>,
     metadata: Option<u32>,
-    trouble: Option<(ProblemKind, String)>,
+    problem: Option<(ProblemKind, String)>,
 }
 
 /// An index of a VG's runtime objects by LV, so that listing all volumes takes linear time.
@@ -130,7 +130,8 @@ impl<'g> ObjectIndex<'g> {
     fn of(parts: &'g GroupObjects) -> ObjectIndex<'g> {
         let mut index = ObjectIndex::default();
         for ActiveLv { spec, .. } in &parts.nodes {
-            let mut lower: Vec<Uuid> = spec.parts.iter().flat_map(|(_, segment)| below(segment)).collect();
+            let mut lower: Vec<Uuid> =
+                spec.segments.iter().flat_map(|(_, segment)| underlying_lvs(segment)).collect();
             lower.sort_unstable();
             lower.dedup();
             lower.into_iter().for_each(|lv| index.above.entry(lv).or_default().push(&spec.name));
@@ -156,12 +157,12 @@ impl<'g> ObjectIndex<'g> {
 impl ActiveGroup {
     /// Lists the active volumes and their underlying LVs. `users` returns the users of a device.
     pub fn list(&self, users: impl Fn(&str) -> Vec<String>) -> Vec<ActiveVolume> {
-        let (index, group_uuid) = (ObjectIndex::of(&self.parts), self.text.uuid.to_string());
+        let (index, group_uuid) = (ObjectIndex::of(&self.objects), self.text.uuid.to_string());
         let active = |node: &ActiveLv| {
             let LvSpec { uuid, name, .. } = &node.spec;
             // A pool has no device of its own.
-            let is_pool = matches!(node.spec.parts.first(), Some((_, SegmentSpec::Pool(_))));
-            let has_device = self.wanted.contains_key(uuid) && !is_pool;
+            let is_pool = matches!(node.spec.segments.first(), Some((_, SegmentSpec::Pool(_))));
+            let has_device = self.requested_lvs.contains_key(uuid) && !is_pool;
             let upper = index.above.get(uuid).filter(|_| !has_device).into_iter().flatten();
             let upper_volumes = Some(upper.map(ToString::to_string).collect());
             let users = match has_device {
@@ -171,7 +172,8 @@ impl ActiveGroup {
                     above.map(|name| format!("logical volume {name}")).collect()
                 }
             };
-            let LvStatus { sync, data, held_bytes, metadata, trouble: problem } = self.told(&index, node);
+            let LvStatus { sync, data, used_bytes: held_bytes, metadata, problem } =
+                self.lv_status(&index, node);
             let (problem_kind, problem) = problem.unzip();
             ActiveVolume {
                 group: self.text.name.clone(),
@@ -179,54 +181,54 @@ impl ActiveGroup {
                 name: name.clone(),
                 uuid: uuid.to_string(),
                 is_shared: crate::is_clustered(&self.text)
-                    && self.wanted.get(uuid).is_some_and(|mode| !mode.exclusive),
+                    && self.requested_lvs.get(uuid).is_some_and(|mode| !mode.exclusive),
                 users,
                 upper_volumes,
                 sync,
                 current_images: index.current_images(*uuid),
                 data,
-                held_bytes,
+                used_bytes: held_bytes,
                 metadata,
-                trouble: problem,
+                problem,
                 health_problem_kind: problem_kind,
                 autoextend_summary: None,
             }
         };
-        self.parts.nodes.iter().map(active).collect()
+        self.objects.nodes.iter().map(active).collect()
     }
 
-    fn told(&self, index: &ObjectIndex<'_>, node: &ActiveLv) -> LvStatus {
+    fn lv_status(&self, index: &ObjectIndex<'_>, node: &ActiveLv) -> LvStatus {
         let mut status = LvStatus::default();
         let images = index.images.get(&node.spec.uuid).map_or(&[][..], Vec::as_slice);
         if !images.is_empty() {
             // Segments that are not mirrored count as in sync.
-            let mirrored_bytes: u64 = images.iter().map(|images| images.place.1).sum();
+            let mirrored_bytes: u64 = images.iter().map(|images| images.byte_range.1).sum();
             let whole = u128::from(node.spec.bytes().saturating_sub(mirrored_bytes)) * 10_000;
-            let shares = images
-                .iter()
-                .map(|images| u128::from(images.place.1) * u128::from(images.copies.progress().share()));
+            let shares = images.iter().map(|images| {
+                u128::from(images.byte_range.1) * u128::from(images.copies.progress().sync_progress())
+            });
             let share = (whole + shares.sum::<u128>()) / u128::from(node.spec.bytes().max(1));
             status.sync = Some(share as u32);
-            status.trouble = images.iter().find_map(|images| trouble(images));
+            status.problem = images.iter().find_map(|images| image_set_problem(images));
         }
         let is_missing = |(_, segment): &(u64, SegmentSpec)| match segment {
             SegmentSpec::Linear(area) => *area == AreaLocation::Missing,
             SegmentSpec::Striped(_, areas) => areas.contains(&AreaLocation::Missing),
             _ => false,
         };
-        if status.trouble.is_none() && node.spec.parts.iter().any(is_missing) {
-            status.trouble = Some((ProblemKind::Missing, "partial: a PV is missing".to_owned()));
+        if status.problem.is_none() && node.spec.segments.iter().any(is_missing) {
+            status.problem = Some((ProblemKind::Missing, "partial: a PV is missing".to_owned()));
         }
         self.fill_thin_usage(index, node, &mut status);
         if let SnapshotRole::Snapshot(_, of) = &node.spec.view
             && let Some(store) = index.stores.get(&of.lv)
         {
-            let usage = store.figures();
+            let usage = store.usage();
             status.data = Some(usage.fill());
             if usage.health == StoreValidity::Valid {
-                status.held_bytes = Some(usage.used_bytes);
+                status.used_bytes = Some(usage.used_bytes);
             } else {
-                status.trouble = Some((ProblemKind::InvalidSnapshot, "snapshot is invalid".to_owned()));
+                status.problem = Some((ProblemKind::InvalidSnapshot, "snapshot is invalid".to_owned()));
             }
         }
         status
@@ -236,26 +238,26 @@ impl ActiveGroup {
 impl ActiveGroup {
     /// Fills in how full a pool is, or how much of a thin volume is allocated.
     fn fill_thin_usage(&self, index: &ObjectIndex<'_>, node: &ActiveLv, status: &mut LvStatus) {
-        let share = |(used, all): (u64, u64)| (all > 0).then(|| base::share(used, all));
-        match node.spec.parts.first() {
+        let share = |(used, all): (u64, u64)| (all > 0).then(|| base::basis_points(used, all));
+        match node.spec.segments.first() {
             Some((_, SegmentSpec::Pool(_))) => {
                 let Some(pool) = index.pools.get(&node.spec.uuid) else {
                     return;
                 };
-                let usage = pool.pool.figures();
+                let usage = pool.pool.status();
                 (status.data, status.metadata) = (share(usage.data), share(usage.metadata));
                 let full = usage.is_full.then(|| {
                     (ProblemKind::PoolFull, format!("the pool is full: {}", pool.describe_when_full()))
                 });
-                status.trouble =
+                status.problem =
                     usage.read_only.map(|cause| (read_only_kind(&cause), cause.to_string())).or(full);
             }
             Some((bytes, SegmentSpec::Thin(of, number))) => {
                 let Some(pool) = index.pools.get(of) else { return };
-                if pool.pool.figures().is_full {
+                if pool.pool.status().is_full {
                     let name = find_pool_in_vg(&self.text, *of).map_or("", |(lv, _)| &lv.name);
                     let message = format!("its pool {name} is full: {}", pool.describe_when_full());
-                    status.trouble = Some((ProblemKind::PoolFull, message));
+                    status.problem = Some((ProblemKind::PoolFull, message));
                 }
                 let chunk = u64::from(pool.of.options.chunk_sectors) * 512;
                 let mapped = index.mapped.get(&(*of, *number));
@@ -272,7 +274,7 @@ fn read_only_kind(cause: &ReadOnlyCause) -> ProblemKind {
 }
 
 /// Returns the LVs that a segment is stacked on.
-fn below(segment: &SegmentSpec) -> Vec<Uuid> {
+fn underlying_lvs(segment: &SegmentSpec) -> Vec<Uuid> {
     let of = |area: &AreaLocation| if let AreaLocation::Lv(uuid, _) = area { Some(*uuid) } else { None };
     match segment {
         SegmentSpec::Linear(area) => of(area).into_iter().collect(),
@@ -288,9 +290,9 @@ fn below(segment: &SegmentSpec) -> Vec<Uuid> {
 }
 
 /// Describes the health problem of an image set, if it has one.
-fn trouble(images: &ImageSet) -> Option<(ProblemKind, String)> {
+fn image_set_problem(images: &ImageSet) -> Option<(ProblemKind, String)> {
     let progress = images.copies.progress();
-    if progress.is_broken {
+    if progress.has_log_error {
         return Some((ProblemKind::Other, "cannot write the raid log, so writes fail".to_owned()));
     }
     let bad = progress.images.iter().enumerate().find_map(|(number, state)| match state {

@@ -34,7 +34,7 @@ mod thin_pools;
 mod volumes;
 
 pub use boot_activation::BootActivation;
-pub use clustered::{PeerNodes, alters_locks_or_export, can_be_shared, is_clustered, moved};
+pub use clustered::{PeerNodes, alters_locks_or_export, can_be_shared, is_clustered, remapped_lvs};
 pub use error::{HostError, JoinError, VolumeError};
 pub use maintenance::MaintenanceWorker;
 pub use persisted::{STATE_FILE, deactivate_persisted};

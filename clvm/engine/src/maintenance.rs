@@ -24,7 +24,7 @@ use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::probes::{self, PvWatch};
 use crate::spec::{LegSpec, SegmentSpec, SnapshotRole, bytes_of};
-use crate::table_swap::{DesiredGroup, keep};
+use crate::table_swap::{DesiredGroup, start_resync_workers};
 use crate::thin_pools::find_pool_in_vg;
 use crate::volumes::VolumeEngine;
 
@@ -60,14 +60,14 @@ impl Drop for MaintenanceWorker {
 struct MaintenanceState {
     tidied: Option<Instant>,
     committed: Option<Instant>,
-    tried: Option<Instant>,
-    owners: Option<Instant>,
+    last_retry: Option<Instant>,
+    last_owner_check: Option<Instant>,
     growth: AutoextendState,
     pvs: PvWatch,
-    renewed: Option<Instant>,
+    last_renewal: Option<Instant>,
     is_renewing_reservations: Arc<AtomicBool>,
     /// The registry's devices at the last poll.
-    known: BTreeMap<String, Weak<dyn BlockDevice>>,
+    known_devices: BTreeMap<String, Weak<dyn BlockDevice>>,
 }
 
 impl VolumeEngine {
@@ -83,9 +83,9 @@ impl VolumeEngine {
             while !stop.wait(POLL_INTERVAL) {
                 probe.set_oldest(Some(Instant::now()));
                 state.pvs.update(&lock(&volumes.groups), Instant::now());
-                volumes.work(&mut state);
-                if state.renewed.is_none_or(|renewed| renewed.elapsed() >= RETRY_INTERVAL) {
-                    state.renewed = Some(Instant::now());
+                volumes.run_maintenance(&mut state);
+                if state.last_renewal.is_none_or(|renewed| renewed.elapsed() >= RETRY_INTERVAL) {
+                    state.last_renewal = Some(Instant::now());
                     volumes.renew(&state.is_renewing_reservations);
                 }
             }
@@ -93,41 +93,43 @@ impl VolumeEngine {
         Ok(MaintenanceWorker(Some(task::Worker::start("volumes-clerk", body)?)))
     }
 
-    fn work(&self, state: &mut MaintenanceState) {
+    fn run_maintenance(&self, state: &mut MaintenanceState) {
         let is_due = |last: Option<Instant>, pause: Duration| last.is_none_or(|last| last.elapsed() >= pause);
         if is_due(state.tidied, DIRTY_CLEAR_DELAY) {
             state.tidied = Some(Instant::now());
-            self.resync_thread.tidy();
+            self.resync_thread.clear_dirty_marks();
         }
         if is_due(state.committed, POOL_COMMIT_INTERVAL) {
             state.committed = Some(Instant::now());
             let groups = lock(&self.groups).clone();
-            for pool in groups.iter().flat_map(|group| &group.parts.pools) {
+            for pool in groups.iter().flat_map(|group| &group.objects.pools) {
                 if let Err(e) = pool.commit_through_gates() {
                     tracing::error!(error = %e, "periodic thin pool commit failed");
                 }
             }
         }
-        if is_due(state.owners, OWNER_CHECK_INTERVAL) {
-            state.owners = Some(Instant::now());
+        if is_due(state.last_owner_check, OWNER_CHECK_INTERVAL) {
+            state.last_owner_check = Some(Instant::now());
             self.watch_vg_ownership();
         }
-        let has_new_devices = self.detect_new_devices(&mut state.known);
-        let is_retry_due = is_due(state.tried, RETRY_INTERVAL);
+        let has_new_devices = self.detect_new_devices(&mut state.known_devices);
+        let is_retry_due = is_due(state.last_retry, RETRY_INTERVAL);
         if has_new_devices || is_retry_due {
-            state.tried = Some(Instant::now());
+            state.last_retry = Some(Instant::now());
             self.reactivate_persisted();
             self.complete();
             let groups = lock(&self.groups).clone();
             groups.iter().for_each(persist_invalid_snapshots);
-            state.growth.tidy(&groups);
+            state.growth.prune_inactive(&groups);
         }
         let groups = lock(&self.groups).clone();
         for group in &groups {
-            keep(group, &self.resync_thread);
+            start_resync_workers(group, &self.resync_thread);
             self.merge(group);
-            group.parts.pools.iter().for_each(|pool| pool.pool.tick(reactor::clock::now()));
-            match due(group).filter(|_| has_new_devices || is_retry_due || group.commits_immediately()) {
+            group.objects.pools.iter().for_each(|pool| pool.pool.tick(reactor::clock::now()));
+            match next_metadata_change(group)
+                .filter(|_| has_new_devices || is_retry_due || group.commits_immediately())
+            {
                 Some((description, next)) => self.change(group, &description, next),
                 None => self.grow(group, &mut state.growth),
             }
@@ -153,12 +155,12 @@ impl VolumeEngine {
     /// Activates the volumes that were active when the previous daemon exited.
     pub fn restore(&self) {
         if let Ok(conf) = LvmConf::read(&self.root, None, &[])
-            && !conf.idle().is_empty()
+            && !conf.ineffective_settings().is_empty()
         {
-            tracing::info!(settings = %conf.idle().join(", "), "ignoring lvm.conf settings that have no effect in Plinth");
+            tracing::info!(settings = %conf.ineffective_settings().join(", "), "ignoring lvm.conf settings that have no effect in Plinth");
         }
         match crate::persisted::load(&self.root) {
-            Ok(groups) => *lock(&self.awaited) = groups,
+            Ok(groups) => *lock(&self.awaiting_reactivation) = groups,
             Err(e) => {
                 tracing::error!(error = %e, "cannot read the list of previously active volumes; run `vgchange -ay` to reactivate them");
             }
@@ -169,12 +171,12 @@ impl VolumeEngine {
     }
 
     fn reactivate_persisted(&self) {
-        let awaited = lock(&self.awaited).clone();
+        let awaited = lock(&self.awaiting_reactivation).clone();
         for mut persisted in awaited {
             let mut reactivated = Vec::new();
             // A PV that was missing has no saved device name, so scan for it.
             let log_scan_error = |e: &VolumeError| tracing::debug!(vg = %persisted.name, error = %e, "cannot scan for missing PVs");
-            if persisted.lacks_pvs
+            if persisted.has_missing_pvs
                 && let Ok(scan) = self.scan_all_devices().inspect_err(log_scan_error)
             {
                 let found = persisted.uuid.parse().ok().and_then(|uuid| scan.group(uuid));
@@ -190,16 +192,16 @@ impl VolumeEngine {
                 match request.clone().and_then(|request| self.activate(&request)) {
                     Ok(()) => reactivated.push(volume.uuid.clone()),
                     Err(e) => {
-                        if persisted.why != e.words {
+                        if persisted.reason != e.message {
                             tracing::warn!(vg = %persisted.name, lv = %volume.name, error = %e, "cannot reactivate the volume yet; retrying");
                         }
-                        persisted.why = e.words;
+                        persisted.reason = e.message;
                     }
                 }
             }
-            let mut awaited = lock(&self.awaited);
+            let mut awaited = lock(&self.awaiting_reactivation);
             for known in awaited.iter_mut().filter(|known| known.uuid == persisted.uuid) {
-                known.why.clone_from(&persisted.why);
+                known.reason.clone_from(&persisted.reason);
                 known.volumes.retain(|volume| !reactivated.contains(&volume.uuid));
             }
             awaited.retain(|known| !known.volumes.is_empty());
@@ -226,17 +228,19 @@ impl VolumeEngine {
         let groups = lock(&self.groups).clone();
         for group in groups.into_iter().filter(ActiveGroup::is_degraded_by_missing_pv) {
             let scan = self.scan_for_missing_pvs(&group);
-            let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && scan.place(*uuid).is_some();
+            let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && scan.device_index(*uuid).is_some();
             if !group.text.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;
             }
             // A returning PV may have older metadata.
             let vg =
                 scan.group(group.text.uuid).map_or_else(|| group.text.clone(), |found| found.group.clone());
-            let (name, wanted) = (vg.name.clone(), group.wanted.clone());
-            let result = self
-                .open((&vg, Some(&group)), &scan, &wanted)
-                .and_then(|pvs| self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, || Ok(())));
+            let (name, wanted) = (vg.name.clone(), group.requested_lvs.clone());
+            let result = self.open((&vg, Some(&group)), &scan, &wanted).and_then(|pvs| {
+                self.apply_desired(Some(group), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, || {
+                    Ok(())
+                })
+            });
             match result {
                 Ok(()) => tracing::info!(vg = %name, "a missing PV has returned and is in use again"),
                 Err(e) => {
@@ -248,11 +252,11 @@ impl VolumeEngine {
 
     /// Continues merging snapshots into their origins.
     fn merge(&self, group: &ActiveGroup) {
-        for merge in group.parts.seen.iter().filter_map(|seen| seen.merge.as_ref()) {
-            let result = merge.go_on(&self.resync_thread);
+        for merge in group.objects.snapshot_layers.iter().filter_map(|seen| seen.merge.as_ref()) {
+            let result = merge.start_or_poll(&self.resync_thread);
             let error = match &result {
                 Ok(Some(Err(e))) => e.to_string(),
-                Err(e) => e.words.clone(),
+                Err(e) => e.message.clone(),
                 Ok(_) => continue,
             };
             tracing::error!(vg = %group.text.name, %error, "cannot merge a snapshot into its origin; retrying");
@@ -261,7 +265,7 @@ impl VolumeEngine {
 
     /// Commits the metadata change that follows from completed work.
     fn change(&self, group: &ActiveGroup, description: &str, next: ChangeResult) {
-        if self.catch_up(group) {
+        if self.reload_if_changed(group) {
             return;
         }
         let name = &group.text.name;
@@ -285,7 +289,7 @@ impl VolumeEngine {
         // Take the VG lock as commands do, so that no other change comes between reading and writing the VG.
         let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| to_error(&e))?;
         let path = group_lock::path(&conf, &group.text.name);
-        let _locked = group_lock::take(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT)
+        let _locked = group_lock::acquire(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT)
             .map_err(|e| to_error(&e))?;
         let peers = self.peers_if_clustered(&group.text)?;
         let _cluster_guard = peers.map(|peers| peers.lock(&group.text)).transpose()?;
@@ -295,14 +299,14 @@ impl VolumeEngine {
             return Err(VolumeError::duplicates(next, &scan));
         }
         let device_of =
-            |uuid: Uuid| Some((uuid.to_string(), scan.devices[scan.place(uuid)?].name().to_owned()));
+            |uuid: Uuid| Some((uuid.to_string(), scan.devices[scan.device_index(uuid)?].name().to_owned()));
         let mut devices = BTreeMap::new();
         for pv in next.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)) {
             devices.extend([
                 device_of(pv.uuid).ok_or_else(|| VgChangeError::Missing(next.name.clone(), pv.uuid))?
             ]);
         }
-        let text = text_for(next, &made(description), &targets(next, &scan.found));
+        let text = text_for(next, &daemon_creation_info(description), &targets(next, &scan.pvs));
         let request =
             CommitRequest { group: group.text.uuid.to_string(), from: group.text.seqno, text, devices };
         self.commit(&request)?.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -312,9 +316,9 @@ impl VolumeEngine {
 
 /// Marks invalid snapshots on disk if their stores failed to do so. Otherwise they would later be treated as valid.
 fn persist_invalid_snapshots(group: &ActiveGroup) {
-    for (lv, store) in &group.parts.stores {
-        let StoreValidity::Invalid { is_noted: false, .. } = store.figures().health else { continue };
-        let Some(node) = group.parts.node(*lv) else { continue };
+    for (lv, store) in &group.objects.stores {
+        let StoreValidity::Invalid { is_persisted: false, .. } = store.usage().health else { continue };
+        let Some(node) = group.objects.node(*lv) else { continue };
         let SnapshotRole::Snapshot(_, of) = &node.spec.view else { continue };
         let header = CowHeader { is_valid: false, chunk_sectors: of.chunk_sectors }.encode();
         let device = Arc::clone(&node.base) as Arc<dyn BlockDevice>;
@@ -325,7 +329,7 @@ fn persist_invalid_snapshots(group: &ActiveGroup) {
     }
 }
 
-fn made(description: &str) -> CreationInfo {
+fn daemon_creation_info(description: &str) -> CreationInfo {
     let system = rustix::system::uname();
     let host = system.nodename().to_string_lossy().into_owned();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
@@ -342,9 +346,11 @@ fn made(description: &str) -> CreationInfo {
 impl ActiveGroup {
     /// Whether due changes are committed immediately, rather than at the retry interval.
     fn commits_immediately(&self) -> bool {
-        let is_merging = self.parts.seen.iter().any(|seen| seen.merge.is_some());
+        let is_merging = self.objects.snapshot_layers.iter().any(|seen| seen.merge.is_some());
         // Commands wait for a pool's new snapshots before they remove the origin.
-        is_merging || self.parts.images.iter().any(|images| images.is_moving()) || told(self).is_some()
+        is_merging
+            || self.objects.images.iter().any(|images| images.is_moving())
+            || pool_messages_change(self).is_some()
     }
 
     fn is_degraded_by_missing_pv(&self) -> bool {
@@ -357,25 +363,28 @@ impl ActiveGroup {
 }
 
 /// Returns the next metadata change that follows from completed work: a description, and the changed VG.
-fn due(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    moved(group).or_else(|| merged(group)).or_else(|| filled(group)).or_else(|| told(group))
+fn next_metadata_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
+    move_progress_change(group)
+        .or_else(|| merged(group))
+        .or_else(|| rebuild_done_change(group))
+        .or_else(|| pool_messages_change(group))
 }
 
 /// Returns the change for extents that a move has finished copying.
-fn moved(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
+fn move_progress_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
     let vg = &group.text;
-    for moving in pvmove::moves(vg) {
+    for moving in pvmove::active_moves(vg) {
         let lv = vg.lv(&moving.name)?;
         let is_done = |segment: usize| -> Option<bool> {
             let start = u64::from(lv.segments[segment].start_extent) * u64::from(vg.extent_size);
-            let images = &group.parts.images;
+            let images = &group.objects.images;
             let images =
-                images.iter().find(|images| images.lv == lv.uuid && images.place.0 == bytes_of(start));
+                images.iter().find(|images| images.lv == lv.uuid && images.byte_range.0 == bytes_of(start));
             Some(images?.copies.progress().is_done())
         };
         // Segments without images have already been moved.
         let segments: Vec<Option<bool>> = (0..lv.segments.len()).map(is_done).collect();
-        if group.parts.node(lv.uuid).is_none() {
+        if group.objects.node(lv.uuid).is_none() {
             continue;
         }
         if segments.iter().all(|segment| *segment != Some(false)) {
@@ -383,34 +392,42 @@ fn moved(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
         }
         if let Some(segment) = segments.iter().position(|segment| *segment == Some(true)) {
             let description = format!("{}: segment {} has been moved", moving.name, segment + 1);
-            return Some((description, pvmove::moved(vg, &moving.name, segment)));
+            return Some((description, pvmove::mark_segment_moved(vg, &moving.name, segment)));
         }
     }
-    pvmove::leftover_pvmove_lv(vg).map(|name| (format!("{name} had already finished"), pvmove::tidy(vg)))
+    pvmove::leftover_pvmove_lv(vg)
+        .map(|name| (format!("{name} had already finished"), pvmove::remove_leftover_lv(vg)))
 }
 
 /// Returns the change for a snapshot whose merge has finished.
 fn merged(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    let merge =
-        group.parts.seen.iter().filter_map(|seen| seen.merge.as_ref()).find(|merge| merge.is_over())?;
+    let merge = group
+        .objects
+        .snapshot_layers
+        .iter()
+        .filter_map(|seen| seen.merge.as_ref())
+        .find(|merge| merge.has_succeeded())?;
     let lv = group.text.lvs.iter().find(|lv| lv.uuid == merge.lv)?;
     Some((format!("snapshot {} was merged", lv.name), convert::snapshot_merged(&group.text, &lv.name)))
 }
 
 /// Returns the change for a pool that has processed the messages in its metadata.
-fn told(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    let processed = group.parts.pools.iter().filter(|pool| pool.is_told(&group.text));
+fn pool_messages_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
+    let processed = group.objects.pools.iter().filter(|pool| pool.has_processed_messages(&group.text));
     let (lv, _) = processed
         .filter_map(|pool| find_pool_in_vg(&group.text, pool.lv))
         .find(|(_, pool)| !pool.messages.is_empty())?;
-    Some((format!("pool {} has processed its messages", lv.name), thin::told(&group.text, &lv.name)))
+    Some((
+        format!("pool {} has processed its messages", lv.name),
+        thin::clear_pool_messages(&group.text, &lv.name),
+    ))
 }
 
 /// Returns the change for a raid image whose rebuild has finished.
-fn filled(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
-    for images in group.parts.images.iter().filter(|images| images.copies.progress().is_done()) {
-        let node = group.parts.node(images.lv)?;
-        let legs = node.spec.parts.iter().filter_map(|(_, segment)| match segment {
+fn rebuild_done_change(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
+    for images in group.objects.images.iter().filter(|images| images.copies.progress().is_done()) {
+        let node = group.objects.node(images.lv)?;
+        let legs = node.spec.segments.iter().filter_map(|(_, segment)| match segment {
             SegmentSpec::Raid(raid) => Some(raid.legs.iter().flatten()),
             _ => None,
         });

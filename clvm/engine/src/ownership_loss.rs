@@ -31,15 +31,16 @@ fn owner_of(group: &VolumeGroup) -> &str {
 
 impl VolumeEngine {
     /// Returns why this host must not use a VG. Returns `None` if it may, or if the disks cannot be read now.
-    fn judge(&self, scan: &ScanResult, known: &GroupOwnership<'_>) -> Option<String> {
+    fn ownership_loss_in_scan(&self, scan: &ScanResult, known: &GroupOwnership<'_>) -> Option<String> {
         let Some(found) = scan.group(known.uuid) else {
-            let is_read = scan.devices.len() == known.devices.len() && scan.remarks.is_empty();
+            let is_read = scan.devices.len() == known.devices.len() && scan.warnings.is_empty();
             let message = "it is no longer on its disks: another host has removed it or reused the disks";
             return (is_read && !known.devices.is_empty()).then(|| message.to_owned());
         };
         let now = owner_of(&found.group);
         let is_own = || {
-            LvmConf::read(&self.root, None, &[]).is_ok_and(|conf| system_id::is_own(&conf, &self.root, now))
+            LvmConf::read(&self.root, None, &[])
+                .is_ok_and(|conf| system_id::is_local_system_id(&conf, &self.root, now))
         };
         let is_ours = found.group.is_shared() || now.is_empty() || now == known.owner || is_own();
         (!is_ours).then(|| format!("another host has taken it over: its system ID is {now}"))
@@ -48,22 +49,25 @@ impl VolumeEngine {
     /// Returns why this host must stop using an active VG, if it must.
     fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
-        let scan = self.devices.look(devices.iter().copied());
-        self.judge(&scan, &GroupOwnership { uuid: group.text.uuid, owner: owner_of(&group.text), devices })
+        let scan = self.devices.scan(devices.iter().copied());
+        self.ownership_loss_in_scan(
+            &scan,
+            &GroupOwnership { uuid: group.text.uuid, owner: owner_of(&group.text), devices },
+        )
     }
 
     /// Fences all volumes of a VG, so that no more I/O reaches its disks. The caller holds [`VolumeEngine::changes`].
-    fn lose(&self, group: &ActiveGroup) {
+    fn fence_vg(&self, group: &ActiveGroup) {
         let reservations = self.required_reservations(group);
         let (drained_tx, drained_rx) = channel::<()>();
-        for volume in group.parts.nodes.iter().flat_map(|node| [&node.outer, &node.base]) {
+        for volume in group.objects.nodes.iter().flat_map(|node| [&node.outer, &node.base]) {
             let sender = drained_tx.clone();
             volume.fence(move || drop(sender));
         }
         drop(drained_tx);
-        self.forget(group);
+        self.remove_fenced_vg(group);
         if drained_rx.recv_timeout(DRAIN_ERROR_DELAY) == Err(RecvTimeoutError::Disconnected) {
-            self.settle(&reservations);
+            self.release_unneeded(&reservations);
         } else {
             let name = &group.text.name;
             tracing::error!(vg = %name, "a disk under the fenced volumes is not responding; other hosts must not use them yet");
@@ -87,11 +91,11 @@ impl VolumeEngine {
             };
             tracing::error!(vg = %group.text.name, %reason, "this host no longer owns the volume group; failing all I/O to its volumes");
             let persisted = PersistedGroup {
-                why: format!("VG {}: {reason}", group.text.name),
+                reason: format!("VG {}: {reason}", group.text.name),
                 ..PersistedGroup::of(&group)
             };
-            self.lose(&group);
-            lock(&self.awaited).push(persisted);
+            self.fence_vg(&group);
+            lock(&self.awaiting_reactivation).push(persisted);
             self.save();
         }
     }
@@ -103,10 +107,10 @@ impl VolumeEngine {
     /// One of the volumes is in use.
     pub(crate) fn deactivate_if_not_owned(&self, group: &ActiveGroup) -> Result<bool, VolumeError> {
         let Some(reason) = self.ownership_loss_reason(group) else { return Ok(false) };
-        let all: Vec<Uuid> = group.wanted.keys().copied().collect();
+        let all: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
         self.check_unused(group, &all)?;
         tracing::info!(vg = %group.text.name, %reason, "deactivating the volumes of a volume group that this host no longer owns");
-        self.lose(group);
+        self.fence_vg(group);
         self.save();
         Ok(true)
     }
@@ -120,12 +124,14 @@ impl VolumeEngine {
         persisted: &PersistedGroup,
     ) -> Result<Vec<Reactivation>, VolumeError> {
         let devices: BTreeSet<&String> = persisted.devices.values().collect();
-        let scan = self.devices.look(devices.iter().copied());
+        let scan = self.devices.scan(devices.iter().copied());
         let uuid = persisted
             .uuid
             .parse::<Uuid>()
             .map_err(|e| VolumeError::new(format!("{}: {e}", persisted.uuid)))?;
-        if let Some(reason) = self.judge(&scan, &GroupOwnership { uuid, owner: &persisted.owner, devices }) {
+        if let Some(reason) =
+            self.ownership_loss_in_scan(&scan, &GroupOwnership { uuid, owner: &persisted.owner, devices })
+        {
             return Err(VolumeError::new(format!("VG {}: {reason}", persisted.name)));
         }
         let found = scan.group(uuid).map(|found| &found.group);

@@ -27,10 +27,11 @@ pub(crate) struct PersistedGroup {
     pub owner: String,
     /// Some of its PVs are not in `devices`.
     #[serde(default)]
-    pub lacks_pvs: bool,
+    #[serde(rename = "lacks_pvs")]
+    pub has_missing_pvs: bool,
     /// Why its volumes have not been reactivated yet.
     #[serde(skip)]
-    pub why: String,
+    pub reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,10 +58,10 @@ impl PersistedGroup {
             name: vg.name.clone(),
             uuid: vg.uuid.to_string(),
             volumes: Vec::new(),
-            lacks_pvs: devices.len() < vg.pvs.len(),
+            has_missing_pvs: devices.len() < vg.pvs.len(),
             devices,
             owner: vg.system_id.clone().unwrap_or_default(),
-            why: String::new(),
+            reason: String::new(),
         }
     }
 
@@ -82,7 +83,7 @@ impl PersistedGroup {
             all_pvs.map(|pv| (pv.uuid.to_string(), pv.device.clone())).collect();
         devices.extend(group.pvs.iter().map(|(uuid, pv)| (uuid.to_string(), pv.name.clone())));
         PersistedGroup {
-            volumes: group.wanted.iter().filter_map(volume).collect(),
+            volumes: group.requested_lvs.iter().filter_map(volume).collect(),
             ..PersistedGroup::new(&group.text, devices)
         }
     }
@@ -95,7 +96,7 @@ impl PersistedGroup {
             devices: self.devices.clone(),
             partial: volume.mode.partial,
             degraded: volume.mode.degraded,
-            share: if volume.mode.exclusive {
+            cluster_activation: if volume.mode.exclusive {
                 ClusterActivation::Exclusive
             } else {
                 ClusterActivation::Local

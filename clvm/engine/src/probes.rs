@@ -29,7 +29,7 @@ pub(crate) fn background() -> Probe {
 }
 
 /// Creates the probe of volumes whose I/O is suspended during a change on another node.
-pub(crate) fn held() -> Probe {
+pub(crate) fn suspension_probe() -> Probe {
     change_probe(
         "a node that suspended logical volumes here for a change",
         "run `fence_tool ls` to see whether that node must be fenced, and run `plinth status` on it",
@@ -56,7 +56,7 @@ impl ChangeLock {
 
     pub fn lock(&self) -> ChangeGuard<'_> {
         let guard = base::lock(&self.mutex);
-        ChangeGuard { _in_flight: self.probe.begin(), _guard: guard }
+        ChangeGuard { _in_flight: self.probe.track_request(), _guard: guard }
     }
 }
 
@@ -113,7 +113,7 @@ impl WatchedPv {
         let (probe, is_checking) = (self.probe.clone(), Arc::clone(&self.is_checking));
         let (group, pv) = (group.to_owned(), pv.clone());
         let body = move || {
-            let in_flight = probe.begin();
+            let in_flight = probe.track_request();
             let remedy = format!("reconnect the disk, then run `vgchange --refresh {group}`");
             probe.set_failure(check(uuid, &pv).err().map(|fault| format!("{fault}; {remedy}")));
             drop(in_flight);
@@ -160,14 +160,14 @@ mod tests {
     #[test]
     fn pv_that_is_replaced_or_overwritten_fails_its_check() {
         let dir = world::TestDir::new();
-        let path = dir.put("disk", vec![0; 4 << 20]);
+        let path = dir.write_file("disk", vec![0; 4 << 20]);
         let uuid = Uuid::random(&mut SeededRandom::new(1));
         let disk = clvm_store::open(&path).unwrap();
         clvm_store::pv::create(&*disk, uuid, None, &clvm_metadata::label::PvLayout::default()).unwrap();
         let device = Arc::new(reactor::FileDevice::open(&path, reactor::FileOptions::default()).unwrap());
         let pv = OpenPv { name: disk.name().to_owned(), device, identity: DiskIdentity::of(&path) };
         check(uuid, &pv).unwrap();
-        let copy = dir.put("copy", std::fs::read(&path).unwrap());
+        let copy = dir.write_file("copy", std::fs::read(&path).unwrap());
         clvm_store::pv::remove(&*disk).unwrap();
         assert!(matches!(check(uuid, &pv), Err(PvFault::Relabeled(_))));
         std::fs::rename(copy, &path).unwrap();

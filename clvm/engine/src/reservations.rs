@@ -17,7 +17,7 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::ScanResult;
 use clvm_volume::{mapping, snapshot};
 
-use crate::clustered::{alters_locks_or_export, moved};
+use crate::clustered::{alters_locks_or_export, remapped_lvs};
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::table_swap::DesiredGroup;
@@ -34,12 +34,12 @@ pub(crate) struct ReservationGuard<'v>(&'v VolumeEngine, ReservationMap);
 
 impl Drop for ReservationGuard<'_> {
     fn drop(&mut self) {
-        self.0.settle(&self.1);
+        self.0.release_unneeded(&self.1);
     }
 }
 
 /// Returns the LV that represents the unit of exclusive use: a thin volume's pool, a snapshot's origin, or else the LV itself.
-fn unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
+fn exclusive_unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
         _ => None,
@@ -50,7 +50,7 @@ fn unit<'g>(vg: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
 
 impl VolumeEngine {
     /// Returns the reservations for LVs of a VG. `device` maps each PV to its device name.
-    fn rights(
+    fn reservations_for(
         &self,
         vg: &VolumeGroup,
         lvs: &[Uuid],
@@ -62,7 +62,7 @@ impl VolumeEngine {
         }
         let is_selected = |lv: &&LogicalVolume| lvs.contains(&lv.uuid);
         let reservation = |lv: &LogicalVolume| {
-            let unit = unit(vg, lv);
+            let unit = exclusive_unit(vg, lv);
             let mut pvs = mapping::pvs(vg, &unit.name).into_iter();
             let disk = pvs.find_map(|pv| self.devices.common_name(&device(pv)?))?;
             let disk = state::checksum(disk.as_bytes());
@@ -75,8 +75,8 @@ impl VolumeEngine {
 
     /// Returns the reservations that an active VG needs.
     pub(crate) fn required_reservations(&self, group: &ActiveGroup) -> ReservationMap {
-        let lvs: Vec<Uuid> = group.wanted.keys().copied().collect();
-        self.rights(&group.text, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
+        let lvs: Vec<Uuid> = group.requested_lvs.keys().copied().collect();
+        self.reservations_for(&group.text, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
     }
 
     /// Takes the reservations of volumes that are being activated. Those of deactivated volumes are released when the result is
@@ -90,8 +90,9 @@ impl VolumeEngine {
         desired: &DesiredGroup,
     ) -> Result<[ReservationGuard<'_>; 2], VolumeError> {
         let old = self.required_reservations(group);
-        let lvs: Vec<Uuid> = desired.wanted.keys().copied().collect();
-        let mut new = self.rights(&desired.text, &lvs, &|pv| Some(desired.pvs.get(&pv)?.name.clone()));
+        let lvs: Vec<Uuid> = desired.requested_lvs.keys().copied().collect();
+        let mut new =
+            self.reservations_for(&desired.text, &lvs, &|pv| Some(desired.pvs.get(&pv)?.name.clone()));
         new.retain(|name, _| !old.contains_key(name));
         Ok([self.reserve(new)?, ReservationGuard(self, old)])
     }
@@ -108,12 +109,12 @@ impl VolumeEngine {
     ) -> Result<ReservationGuard<'_>, VolumeError> {
         let Some(before) = before else { return Ok(ReservationGuard(self, ReservationMap::new())) };
         let lvs = match next.filter(|next| !alters_locks_or_export(before, next)) {
-            Some(next) => moved(before, next),
+            Some(next) => remapped_lvs(before, next),
             None => before.lvs.iter().map(|lv| lv.uuid).collect(),
         };
-        self.reserve(
-            self.rights(before, &lvs, &|pv| Some(scan.devices.get(scan.place(pv)?)?.name().to_owned())),
-        )
+        self.reserve(self.reservations_for(before, &lvs, &|pv| {
+            Some(scan.devices.get(scan.device_index(pv)?)?.name().to_owned())
+        }))
     }
 
     /// Takes the reservation for writing a VG's metadata, if other nodes could write it concurrently. Otherwise two nodes could
@@ -133,7 +134,7 @@ impl VolumeEngine {
             return Ok(None);
         };
         let name = format!("V_{uuid}");
-        let taken = self.around.reserve(&name, METADATA_WRITE_TIMEOUT);
+        let taken = self.host.reserve(&name, METADATA_WRITE_TIMEOUT);
         taken.map_err(|error| VolumeError::busy(format!("VG {} is {error}", group.name)))?;
         Ok(Some(ReservationGuard(self, ReservationMap::from([(name, group.name.clone())]))))
     }
@@ -145,14 +146,14 @@ impl VolumeEngine {
     pub(crate) fn reserve(&self, reservations: ReservationMap) -> Result<ReservationGuard<'_>, VolumeError> {
         let reserved = ReservationGuard(self, reservations);
         for (name, volume) in &reserved.1 {
-            let taken = self.around.reserve(name, Duration::ZERO);
+            let taken = self.host.reserve(name, Duration::ZERO);
             taken.map_err(|error| VolumeError::busy(format!("Logical volume {volume} is {error}")))?;
         }
         Ok(reserved)
     }
 
     /// Releases those of the reservations that no active volume needs.
-    pub(crate) fn settle(&self, reservations: &ReservationMap) {
+    pub(crate) fn release_unneeded(&self, reservations: &ReservationMap) {
         if reservations.is_empty() {
             return;
         }
@@ -161,8 +162,8 @@ impl VolumeEngine {
             groups.iter().map(|group| self.required_reservations(group)).collect();
         let is_needed = |name: &&String| needed.iter().any(|reservations| reservations.contains_key(*name));
         for name in reservations.keys().filter(|name| !is_needed(name)) {
-            self.around.give_back(name);
-            lock(&self.contested).remove(name);
+            self.host.release_reservation(name);
+            lock(&self.reservation_conflicts).remove(name);
         }
     }
 
@@ -178,8 +179,8 @@ impl VolumeEngine {
         let (volumes, is_renewing) = (Arc::clone(self), Arc::clone(is_renewing_reservations));
         let started = task::detach("volumes-renew", move || {
             for (name, volume) in &reservations {
-                let taken = volumes.around.reserve(name, Duration::ZERO);
-                let mut contested = lock(&volumes.contested);
+                let taken = volumes.host.reserve(name, Duration::ZERO);
+                let mut contested = lock(&volumes.reservation_conflicts);
                 match taken {
                     Ok(()) => drop(contested.remove(name)),
                     Err(error) => {
@@ -190,7 +191,7 @@ impl VolumeEngine {
                     }
                 }
             }
-            volumes.settle(&reservations);
+            volumes.release_unneeded(&reservations);
             is_renewing.store(false, Ordering::Release);
         });
         if let Err(e) = started {

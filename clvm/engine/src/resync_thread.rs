@@ -31,20 +31,20 @@ thread_local! {
 
 /// Returns a unique worker ID.
 fn number() -> u64 {
-    static NUMBERS: AtomicU64 = AtomicU64::new(0);
-    NUMBERS.fetch_add(1, Ordering::Relaxed)
+    static NEXT_WORKER_ID: AtomicU64 = AtomicU64::new(0);
+    NEXT_WORKER_ID.fetch_add(1, Ordering::Relaxed)
 }
 
 /// The owner of the resync thread, which is started on first use.
 #[derive(Debug, Default)]
 pub(crate) struct ResyncThread {
-    home: Mutex<Option<ReactorThread>>,
+    reactor: Mutex<Option<ReactorThread>>,
 }
 
 /// A handle to the resync worker of an image set. Dropping it stops the worker.
 pub(crate) struct ResyncHandle {
     number: u64,
-    home: ReactorThread,
+    reactor: ReactorThread,
 }
 
 impl fmt::Debug for ResyncHandle {
@@ -54,8 +54,8 @@ impl fmt::Debug for ResyncHandle {
 }
 
 impl ResyncThread {
-    fn home(&self) -> io::Result<ReactorThread> {
-        let mut thread = self.home.lock().unwrap_or_else(PoisonError::into_inner);
+    fn reactor(&self) -> io::Result<ReactorThread> {
+        let mut thread = self.reactor.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(thread) = &*thread {
             return Ok(thread.clone());
         }
@@ -65,49 +65,49 @@ impl ResyncThread {
     }
 
     /// Starts a worker that keeps these images in sync.
-    pub fn keep(&self, mirror: &MirrorDevice) -> Result<Arc<ResyncHandle>, VolumeError> {
+    pub fn start_worker(&self, mirror: &MirrorDevice) -> Result<Arc<ResyncHandle>, VolumeError> {
         let failed = |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the resync worker: {e}"));
-        let thread = self.home().map_err(|e| failed(&e))?;
+        let thread = self.reactor().map_err(|e| failed(&e))?;
         let (number, mirror) = (number(), mirror.clone());
-        let begun = thread.ask(WORKER_TIMEOUT, move |context| {
-            let worker = mirror.keep(&context.ring().channel_context(), clock::now)?;
+        let begun = thread.call(WORKER_TIMEOUT, move |context| {
+            let worker = mirror.start_worker(&context.ring().channel_context(), clock::now)?;
             RESYNC_WORKERS.with_borrow_mut(|workers| workers.insert(number, worker));
             Ok::<(), IoError>(())
         });
         begun.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
-        Ok(Arc::new(ResyncHandle { number, home: thread }))
+        Ok(Arc::new(ResyncHandle { number, reactor: thread }))
     }
 
     /// Starts merging a snapshot into its origin.
     pub fn merge(&self, merging: &Arc<MergingOrigin>) -> Result<MergeHandle, VolumeError> {
         let failed = |e: &dyn fmt::Display| VolumeError::new(format!("cannot start the snapshot merge: {e}"));
-        let thread = self.home().map_err(|e| failed(&e))?;
+        let thread = self.reactor().map_err(|e| failed(&e))?;
         let (number, merging, outcome) = (number(), Arc::clone(merging), Arc::<MergeResult>::default());
         let report = Arc::clone(&outcome);
-        let begun = thread.ask(WORKER_TIMEOUT, move |context| {
+        let begun = thread.call(WORKER_TIMEOUT, move |context| {
             let report = move |result| *report.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
             let merger = merging.start(&context.ring().channel_context(), report)?;
             MERGERS.with_borrow_mut(|mergers| mergers.insert(number, merger));
             Ok::<(), IoError>(())
         });
         begun.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
-        Ok(MergeHandle { number, home: thread, told: outcome })
+        Ok(MergeHandle { number, reactor: thread, result: outcome })
     }
 
     /// Asks all workers to clear the dirty marks that are no longer needed.
-    pub fn tidy(&self) {
-        if let Some(thread) = &*self.home.lock().unwrap_or_else(PoisonError::into_inner) {
+    pub fn clear_dirty_marks(&self) {
+        if let Some(thread) = &*self.reactor.lock().unwrap_or_else(PoisonError::into_inner) {
             // If the queue is full, the thread is busy enough, and this pass can be skipped.
             let _ = thread.run(|_| {
                 let all: Vec<_> = RESYNC_WORKERS.with_borrow(|workers| workers.values().cloned().collect());
-                all.iter().for_each(|worker| worker.tidy());
+                all.iter().for_each(|worker| worker.clear_dirty_marks());
             });
         }
     }
 
     /// Stops the thread.
     pub fn stop(&self) {
-        if let Some(thread) = self.home.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(thread) = self.reactor.lock().unwrap_or_else(PoisonError::into_inner).take() {
             thread.stop();
             thread.join();
         }
@@ -120,17 +120,17 @@ struct ResyncTimerHandler;
 impl Handler for ResyncTimerHandler {
     fn event(&mut self, _: Mono, _: Event) {}
 
-    fn turn(&mut self, now: Mono) -> bool {
-        let is_due = |worker: &&Rc<ResyncWorker>| worker.due().is_some_and(|due| due <= now);
+    fn poll(&mut self, now: Mono) -> bool {
+        let is_due = |worker: &&Rc<ResyncWorker>| worker.next_deadline().is_some_and(|due| due <= now);
         let due: Vec<Rc<ResyncWorker>> =
             RESYNC_WORKERS.with_borrow(|workers| workers.values().filter(is_due).cloned().collect());
-        due.iter().for_each(|worker| worker.turn());
+        due.iter().for_each(|worker| worker.on_timer());
         false
     }
 
     fn deadline(&self) -> Mono {
         RESYNC_WORKERS.with_borrow(|workers| {
-            workers.values().filter_map(|worker| worker.due()).min().unwrap_or(Mono::NEVER)
+            workers.values().filter_map(|worker| worker.next_deadline()).min().unwrap_or(Mono::NEVER)
         })
     }
 }
@@ -152,33 +152,33 @@ impl ResyncHandle {
     }
 
     /// Resumes the worker after [`ResyncHandle::halt`].
-    pub fn go_on(&self) {
+    pub fn resume(&self) {
         let number = self.number;
-        self.home.run_cleanup(move |_| {
+        self.reactor.run_cleanup(move |_| {
             if let Some(worker) = of(number) {
-                worker.go_on();
+                worker.resume();
             }
         });
     }
 
     /// Clears the dirty marks of images that are no longer in use, so that the next activation needs no resync.
-    pub fn put_away(&self, mirror: &MirrorDevice) {
+    pub fn mark_clean(&self, mirror: &MirrorDevice) {
         // A recently written region needs two passes.
         for _ in 0..DIRTY_CLEAR_PASSES {
             let number = self.number;
             let tidied = self.halt().and_then(|()| {
-                let tidy = move |_: &_| of(number).iter().for_each(|worker| worker.tidy());
-                self.home.ask(WORKER_TIMEOUT, tidy).map_err(|e| VolumeError::new(e.to_string()))
+                let tidy = move |_: &_| of(number).iter().for_each(|worker| worker.clear_dirty_marks());
+                self.reactor.call(WORKER_TIMEOUT, tidy).map_err(|e| VolumeError::new(e.to_string()))
             });
             if let Err(e) = tidied.and_then(|()| self.halt()) {
                 return tracing::warn!(error = %e, "cannot clear the dirty regions of a raid");
             }
-            if mirror.progress().marked == 0 {
+            if mirror.progress().dirty_regions == 0 {
                 return;
             }
         }
         tracing::info!(
-            regions = mirror.progress().marked,
+            regions = mirror.progress().dirty_regions,
             "dirty raid regions remain and will be resynced at the next activation"
         );
     }
@@ -191,7 +191,7 @@ impl ResyncHandle {
         let end = Instant::now() + timeout;
         loop {
             let is_done = is_done.clone();
-            let reply = self.home.ask(timeout, move |_| is_done());
+            let reply = self.reactor.call(timeout, move |_| is_done());
             if reply.map_err(|e| VolumeError::new(format!("cannot reach the resync thread: {e}")))? {
                 return Ok(());
             }
@@ -210,27 +210,27 @@ type MergeResult = Mutex<Option<Result<(), IoError>>>;
 #[derive(Debug)]
 pub(crate) struct MergeHandle {
     number: u64,
-    home: ReactorThread,
-    told: Arc<MergeResult>,
+    reactor: ReactorThread,
+    result: Arc<MergeResult>,
 }
 
 impl MergeHandle {
-    pub fn told(&self) -> Option<Result<(), IoError>> {
-        *self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn result(&self) -> Option<Result<(), IoError>> {
+        *self.result.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for MergeHandle {
     fn drop(&mut self) {
         let number = self.number;
-        self.home.run_cleanup(move |_| drop(MERGERS.with_borrow_mut(|mergers| mergers.remove(&number))));
+        self.reactor.run_cleanup(move |_| drop(MERGERS.with_borrow_mut(|mergers| mergers.remove(&number))));
     }
 }
 
 impl Drop for ResyncHandle {
     fn drop(&mut self) {
         let number = self.number;
-        self.home
+        self.reactor
             .run_cleanup(move |_| drop(RESYNC_WORKERS.with_borrow_mut(|workers| workers.remove(&number))));
     }
 }

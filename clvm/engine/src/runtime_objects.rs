@@ -19,30 +19,30 @@ use crate::spec::{CowStoreSpec, RaidSpec, SegmentSpec, SnapshotRole};
 pub(crate) struct ImageSet {
     pub lv: Uuid,
     /// The segment's offset and length in bytes.
-    pub place: (u64, u64),
-    pub what: SegmentSpec,
+    pub byte_range: (u64, u64),
+    pub spec: SegmentSpec,
     /// The source and destination devices of a move.
     pvs: Vec<Arc<dyn BlockDevice>>,
     pub copies: MirrorDevice,
     /// `copies` as a block device, for use in tables.
     pub device: Arc<dyn BlockDevice>,
-    kept: Mutex<Option<Arc<ResyncHandle>>>,
+    resync: Mutex<Option<Arc<ResyncHandle>>>,
 }
 
 impl ImageSet {
-    pub fn kept(&self) -> Option<Arc<ResyncHandle>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn resync_handle(&self) -> Option<Arc<ResyncHandle>> {
+        self.resync.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub fn is_moving(&self) -> bool {
-        matches!(self.what, SegmentSpec::Moving(..))
+        matches!(self.spec, SegmentSpec::Moving(..))
     }
 
     /// Starts the resync worker, unless it is running.
-    pub fn keep(&self, resync_thread: &ResyncThread) -> Result<(), VolumeError> {
-        let mut resync = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn start_resync(&self, resync_thread: &ResyncThread) -> Result<(), VolumeError> {
+        let mut resync = self.resync.lock().unwrap_or_else(PoisonError::into_inner);
         if resync.is_none() {
-            *resync = Some(resync_thread.keep(&self.copies)?);
+            *resync = Some(resync_thread.start_worker(&self.copies)?);
         }
         Ok(())
     }
@@ -56,8 +56,8 @@ impl ImageSet {
         pvs: &[Arc<dyn BlockDevice>],
     ) -> bool {
         let is_same = |(one, other): (&Arc<_>, &Arc<_>)| clvm_map::is_same(one, other);
-        (self.lv, self.place) == (lv, range)
-            && self.what == *segment
+        (self.lv, self.byte_range) == (lv, range)
+            && self.spec == *segment
             && self.pvs.len() == pvs.len()
             && self.pvs.iter().zip(pvs).all(is_same)
     }
@@ -72,17 +72,17 @@ impl ImageSet {
         let device = Arc::new(mirror.clone());
         Arc::new(ImageSet {
             lv,
-            place: range,
-            what: segment,
+            byte_range: range,
+            spec: segment,
             pvs,
             copies: mirror,
             device,
-            kept: Mutex::default(),
+            resync: Mutex::default(),
         })
     }
 
     /// Creates the image set for extents that move from the first of `ends` to the second.
-    pub fn moving(
+    pub fn for_move(
         lv: Uuid,
         range: (u64, u64),
         segment: &SegmentSpec,
@@ -101,7 +101,7 @@ impl ImageSet {
         let to_error =
             |e: &dyn std::fmt::Display| VolumeError::new(format!("cannot set up the pvmove mirror: {e}"));
         let (from, to) = (from.map_err(|e| to_error(&e))?, to.map_err(|e| to_error(&e))?);
-        let mirror = MirrorDevice::moving(from, to, *region_bytes).map_err(|e| to_error(&e))?;
+        let mirror = MirrorDevice::for_move(from, to, *region_bytes).map_err(|e| to_error(&e))?;
         Ok(ImageSet::new(lv, range, segment.clone(), pvs, mirror))
     }
 
@@ -175,22 +175,25 @@ pub(crate) struct ActiveMerge {
     /// The UUID of the snapshot's store.
     pub lv: Uuid,
     pub merging: Arc<MergingOrigin>,
-    work: Mutex<Option<MergeHandle>>,
+    worker: Mutex<Option<MergeHandle>>,
 }
 
 impl ActiveMerge {
     pub fn new(lv: Uuid, merging: Arc<MergingOrigin>) -> Arc<ActiveMerge> {
-        Arc::new(ActiveMerge { lv, merging, work: Mutex::default() })
+        Arc::new(ActiveMerge { lv, merging, worker: Mutex::default() })
     }
 
     /// Starts the merge unless it is running. Returns its result once it has finished.
-    pub fn go_on(&self, resync_thread: &ResyncThread) -> Result<Option<Result<(), IoError>>, VolumeError> {
-        let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn start_or_poll(
+        &self,
+        resync_thread: &ResyncThread,
+    ) -> Result<Option<Result<(), IoError>>, VolumeError> {
+        let mut work = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
         let merged = match &*work {
             Some(merged) => merged,
             None => work.insert(resync_thread.merge(&self.merging)?),
         };
-        let result = merged.told();
+        let result = merged.result();
         if matches!(result, Some(Err(_))) {
             // The next call restarts the merge.
             *work = None;
@@ -199,9 +202,9 @@ impl ActiveMerge {
     }
 
     /// Whether the merge has finished successfully.
-    pub fn is_over(&self) -> bool {
-        let work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
-        work.as_ref().is_some_and(|merged| merged.told() == Some(Ok(())))
+    pub fn has_succeeded(&self) -> bool {
+        let work = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
+        work.as_ref().is_some_and(|merged| merged.result() == Some(Ok(())))
     }
 }
 

@@ -60,7 +60,7 @@ pub(crate) struct CowStoreSpec {
 /// How an LV's segments are presented to users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotRole {
-    Plain,
+    None,
     /// An origin, with the stores of its snapshots and the store of a merging snapshot.
     Origin(Vec<CowStoreSpec>, Option<CowStoreSpec>),
     /// A snapshot of that LV. The segments hold its store.
@@ -73,14 +73,14 @@ pub(crate) struct LvSpec {
     pub uuid: Uuid,
     pub name: String,
     /// The segments, each with its length in bytes.
-    pub parts: Vec<(u64, SegmentSpec)>,
+    pub segments: Vec<(u64, SegmentSpec)>,
     pub view: SnapshotRole,
     pub read_only: bool,
 }
 
 impl LvSpec {
     pub fn bytes(&self) -> u64 {
-        self.parts.iter().fold(0, |sum, (bytes, _)| sum.saturating_add(*bytes))
+        self.segments.iter().fold(0, |sum, (bytes, _)| sum.saturating_add(*bytes))
     }
 }
 
@@ -178,7 +178,7 @@ fn add(
     below.iter().try_for_each(|lv| add(group, lv, is_present, all))?;
     let read_only = !lv.flags.has(&Flags::WRITE) || !group.flags.has(&Flags::WRITE);
     let (view, related) = view(group, &volume.role)?;
-    all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), parts, view, read_only });
+    all.push(LvSpec { uuid: lv.uuid, name: lv.name.clone(), segments: parts, view, read_only });
     // An origin and its snapshots need each other.
     related.iter().try_for_each(|lv| add(group, lv, is_present, all))
 }
@@ -198,7 +198,7 @@ fn view<'g>(
         Ok::<_, VolumeError>((CowStoreSpec { lv: lv.uuid, chunk_sectors: snapshot.chunk_size }, lv))
     };
     Ok(match role {
-        mapping::LvSnapshotRole::Plain => (SnapshotRole::Plain, Vec::new()),
+        mapping::LvSnapshotRole::None => (SnapshotRole::None, Vec::new()),
         mapping::LvSnapshotRole::Store(snapshot) => {
             let origin = named(&snapshot.origin)?;
             (SnapshotRole::Snapshot(origin.uuid, store(snapshot)?.0), vec![origin])
@@ -283,7 +283,7 @@ pub(crate) fn check(
         }
         let mut is_missing = false;
         let is_on_missing_pv = |part: &clvm_metadata::vg::SegmentArea| matches!(part, clvm_metadata::vg::SegmentArea::Pv { pv, .. } if !is_present(group.pvs[*pv].uuid));
-        is_missing |= segment.parts().iter().any(is_on_missing_pv);
+        is_missing |= segment.areas().iter().any(is_on_missing_pv);
         if is_missing {
             return Err(refused());
         }

@@ -21,7 +21,7 @@ use crate::thin_pools::{ActivePool, PoolSpec};
 pub(crate) struct GroupBuilder<'a> {
     old: &'a GroupObjects,
     pvs: &'a BTreeMap<Uuid, OpenPv>,
-    pub parts: GroupObjects,
+    pub objects: GroupObjects,
     /// The existing volumes that get a new table, in dependency order, lowest first.
     pub pending: Vec<(Arc<MappedVolume>, MappingTable)>,
     /// The next table of each LV's base volume, by LV UUID.
@@ -52,19 +52,20 @@ impl<'a> GroupBuilder<'a> {
     ///
     /// # Errors
     /// An LV cannot be set up as specified.
-    pub fn make(
+    pub fn create_objects(
         specs: Vec<LvSpec>,
         old: &'a GroupObjects,
         pvs: &'a BTreeMap<Uuid, OpenPv>,
     ) -> Result<GroupBuilder<'a>, VolumeError> {
         let (parts, pending, tables) = (GroupObjects::default(), Vec::new(), HashMap::new());
-        let mut next = GroupBuilder { old, pvs, parts, pending, tables };
+        let mut next = GroupBuilder { old, pvs, objects: parts, pending, tables };
         for spec in specs {
-            let named = |e: VolumeError| VolumeError { words: format!("{}: {}", spec.name, e.words), ..e };
+            let named =
+                |e: VolumeError| VolumeError { message: format!("{}: {}", spec.name, e.message), ..e };
             next.base(&spec).map_err(named)?;
         }
-        for at in 0..next.parts.nodes.len() {
-            if !next.parts.nodes[at].is_plain() {
+        for at in 0..next.objects.nodes.len() {
+            if !next.objects.nodes[at].has_no_snapshot_role() {
                 next.view(at)?;
             }
         }
@@ -98,19 +99,19 @@ impl<'a> GroupBuilder<'a> {
 
     /// Builds the base volume, which maps an LV's segments.
     fn base(&mut self, spec: &LvSpec) -> Result<(), VolumeError> {
-        let mut parts = Vec::with_capacity(spec.parts.len());
+        let mut parts = Vec::with_capacity(spec.segments.len());
         let mut start = 0;
-        for (bytes, segment) in &spec.parts {
+        for (bytes, segment) in &spec.segments {
             parts.push(TableSegment { bytes: *bytes, kind: self.kind(spec.uuid, (start, *bytes), segment)? });
             start = bytes.saturating_add(start);
         }
         let old = self.old.node(spec.uuid);
-        let is_plain = spec.view == SnapshotRole::Plain;
+        let is_plain = spec.view == SnapshotRole::None;
         let table = self.table(&parts, spec.read_only && is_plain)?;
         self.tables.insert(spec.uuid, table.clone());
         let known = match old {
             Some(node) if is_plain => Some(&node.outer),
-            Some(node) if !node.is_plain() => Some(&node.base),
+            Some(node) if !node.has_no_snapshot_role() => Some(&node.base),
             _ => None,
         };
         let base = self.volume(known, table)?;
@@ -120,7 +121,7 @@ impl<'a> GroupBuilder<'a> {
         } else {
             old.map_or_else(|| Arc::clone(&base), |old| Arc::clone(&old.outer))
         };
-        self.parts.nodes.push(ActiveLv { spec: spec.clone(), base, outer });
+        self.objects.nodes.push(ActiveLv { spec: spec.clone(), base, outer });
         Ok(())
     }
 
@@ -133,7 +134,7 @@ impl<'a> GroupBuilder<'a> {
                 Some(DeviceOffset { device: Arc::clone(&pv.device), offset })
             }
             AreaLocation::Lv(uuid, offset) => {
-                let node = self.parts.node(uuid).ok_or_else(|| unknown(uuid))?;
+                let node = self.objects.node(uuid).ok_or_else(|| unknown(uuid))?;
                 Some(DeviceOffset { device: device(&node.base), offset })
             }
         })
@@ -187,12 +188,12 @@ impl<'a> GroupBuilder<'a> {
         let known = self.old.images.iter().find(|images| images.is(lv, range, &identity, &pvs));
         let images = match (known, ends, segment) {
             (Some(images), ..) => Arc::clone(images),
-            (None, Some(ends), _) => ImageSet::moving(lv, range, &identity, ends)?,
+            (None, Some(ends), _) => ImageSet::for_move(lv, range, &identity, ends)?,
             (None, None, SegmentSpec::Raid(raid)) => self.raid(lv, range, (&identity, raid))?,
             _ => return Err(VolumeError::new("the segment is not mirrored")),
         };
         let at = DeviceOffset { device: Arc::clone(&images.device), offset: 0 };
-        self.parts.images.push(images);
+        self.objects.images.push(images);
         Ok(SegmentTarget::Linear(at))
     }
 
@@ -204,7 +205,7 @@ impl<'a> GroupBuilder<'a> {
     ) -> Result<Arc<ImageSet>, VolumeError> {
         let image = |(number, leg): (usize, &Option<LegSpec>)| -> Option<(MirrorImage, Vec<u8>)> {
             let leg = leg.as_ref()?;
-            let (data, metadata) = (self.parts.node(leg.data)?, self.parts.node(leg.metadata)?);
+            let (data, metadata) = (self.objects.node(leg.data)?, self.objects.node(leg.metadata)?);
             match read_log(self.tables.get(&leg.metadata)?) {
                 Ok(log) => {
                     let (data, metadata) = (device(&data.base), device(&metadata.base));
@@ -229,7 +230,7 @@ impl<'a> GroupBuilder<'a> {
             None => {
                 let missing = || VolumeError::new("the pool's data or metadata volume is missing");
                 let volume = |uuid: Uuid| {
-                    let base = Arc::clone(&self.parts.node(uuid).ok_or_else(missing)?.base);
+                    let base = Arc::clone(&self.objects.node(uuid).ok_or_else(missing)?.base);
                     let now = MappedVolume::new(self.tables.get(&uuid).ok_or_else(missing)?.clone());
                     Ok::<_, VolumeError>((base, now))
                 };
@@ -237,12 +238,12 @@ impl<'a> GroupBuilder<'a> {
                 ActivePool::open(lv, of.clone(), [metadata, data], [now, data_now])?
             }
         };
-        self.parts.pools.push(pool);
+        self.objects.pools.push(pool);
         Ok(())
     }
 
     fn thin(&mut self, of: Uuid, number: u32, bytes: u64) -> Result<DeviceOffset, VolumeError> {
-        let pool = self.parts.pools.iter().find(|pool| pool.lv == of);
+        let pool = self.objects.pools.iter().find(|pool| pool.lv == of);
         let pool = pool.ok_or_else(|| VolumeError::new("its pool is missing"))?;
         let is_it = |thin: &&ThinDevice| {
             Arc::ptr_eq(&thin.pool, pool) && (thin.number, thin.bytes) == (number, bytes)
@@ -258,22 +259,22 @@ impl<'a> GroupBuilder<'a> {
             ))),
         });
         let device = Arc::clone(&thin.device);
-        self.parts.thins.push(thin);
+        self.objects.thins.push(thin);
         Ok(DeviceOffset { device, offset: 0 })
     }
 
     /// Opens or reuses the snapshot store for an origin of `origin_bytes` bytes.
     fn store(&mut self, of: CowStoreSpec, origin_bytes: u64) -> Result<Arc<CowStore>, VolumeError> {
-        if let Some((_, store)) = self.parts.stores.iter().find(|(lv, _)| *lv == of.lv) {
+        if let Some((_, store)) = self.objects.stores.iter().find(|(lv, _)| *lv == of.lv) {
             return Ok(Arc::clone(store));
         }
         let missing = || VolumeError::new("the snapshot store is missing");
-        let node = self.parts.node(of.lv).ok_or_else(missing)?;
+        let node = self.objects.node(of.lv).ok_or_else(missing)?;
         let table = self.tables.get(&of.lv).ok_or_else(missing)?;
         let store = match self.old.stores.iter().find(|(lv, _)| *lv == of.lv) {
             Some((_, store)) => {
                 // The store may have filled further since the command checked it.
-                let held = store.figures().used_bytes;
+                let held = store.usage().used_bytes;
                 if held > table.size_bytes() && table.size_bytes() < node.base.table().size_bytes() {
                     let message = format!(
                         "cannot reduce snapshot {}: it holds {held} bytes, but the new size is {} bytes",
@@ -286,17 +287,18 @@ impl<'a> GroupBuilder<'a> {
             }
             None => open_store(device(&node.base), table, (origin_bytes, of))?,
         };
-        self.parts.stores.push((of.lv, Arc::clone(&store)));
+        self.objects.stores.push((of.lv, Arc::clone(&store)));
         Ok(store)
     }
 
     /// Builds the user-visible device of an origin or a snapshot.
     fn view(&mut self, at: usize) -> Result<(), VolumeError> {
-        let node = self.parts.nodes[at].clone();
+        let node = self.objects.nodes[at].clone();
         let (lv, view) = (node.spec.uuid, node.spec.view.clone());
-        let named = |e: VolumeError| VolumeError { words: format!("{}: {}", node.spec.name, e.words), ..e };
+        let named =
+            |e: VolumeError| VolumeError { message: format!("{}: {}", node.spec.name, e.message), ..e };
         let (on, stores) = match &view {
-            SnapshotRole::Plain => return Ok(()),
+            SnapshotRole::None => return Ok(()),
             SnapshotRole::Origin(remaining, merging_store) => {
                 let bytes = node.spec.bytes();
                 let stores = remaining.iter().chain(merging_store).map(|of| self.store(*of, bytes));
@@ -304,14 +306,14 @@ impl<'a> GroupBuilder<'a> {
             }
             SnapshotRole::Snapshot(origin, of) => {
                 let origin = self
-                    .parts
+                    .objects
                     .node(*origin)
                     .ok_or_else(|| named(VolumeError::new("its origin is missing")))?;
                 let (bytes, on) = (origin.spec.bytes(), device(&origin.base));
                 (on, vec![self.store(*of, bytes).map_err(named)?])
             }
         };
-        let known = self.old.seen.iter().find(|seen| seen.is(lv, &view, &on, &stores)).cloned();
+        let known = self.old.snapshot_layers.iter().find(|seen| seen.is(lv, &view, &on, &stores)).cloned();
         let seen = match known {
             Some(seen) => seen,
             None => {
@@ -331,8 +333,8 @@ impl<'a> GroupBuilder<'a> {
         let table = MappingTable::with_sizes(&[part], node.spec.read_only, &|_| bytes);
         let table = table.map_err(|e| named(VolumeError::new(e.to_string())))?;
         let old = self.old.node(lv).map(|node| &node.outer);
-        self.parts.nodes[at].outer = self.volume(old, table)?;
-        self.parts.seen.push(seen);
+        self.objects.nodes[at].outer = self.volume(old, table)?;
+        self.objects.snapshot_layers.push(seen);
         Ok(())
     }
 }

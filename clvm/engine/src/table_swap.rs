@@ -29,7 +29,7 @@ pub(crate) struct DesiredGroup {
     pub text: VolumeGroup,
     /// The PVs that are present.
     pub pvs: BTreeMap<Uuid, OpenPv>,
-    pub wanted: BTreeMap<Uuid, ActivationMode>,
+    pub requested_lvs: BTreeMap<Uuid, ActivationMode>,
 }
 
 /// A set of suspended volumes. Dropping it resumes them.
@@ -45,7 +45,7 @@ impl SuspendedVolumes {
         self.0.push(Arc::clone(volume));
         // The receiver may have timed out.
         volume.suspend(move || _ = sender.send(()));
-        receiver.recv_timeout(DRAIN_TIMEOUT).map_err(|_| late())?;
+        receiver.recv_timeout(DRAIN_TIMEOUT).map_err(|_| drain_timeout_error())?;
         flush(volume)
     }
 
@@ -62,13 +62,13 @@ impl SuspendedVolumes {
 
 /// The pool of a thin volume.
 fn pool_of(spec: &LvSpec) -> Option<Uuid> {
-    match spec.parts.first() {
+    match spec.segments.first() {
         Some((_, SegmentSpec::Thin(pool, _))) => Some(*pool),
         _ => None,
     }
 }
 
-fn late() -> VolumeError {
+fn drain_timeout_error() -> VolumeError {
     VolumeError::busy("timed out draining I/O to a volume: an underlying disk is not responding")
 }
 
@@ -95,7 +95,7 @@ fn flush(volume: &MappedVolume) -> Result<(), VolumeError> {
             tracing::warn!(error = %e, "cannot open a volume to flush it");
             Ok(())
         }
-        Err(_) => Err(late()),
+        Err(_) => Err(drain_timeout_error()),
     }
 }
 
@@ -111,7 +111,7 @@ struct PausedResyncs(Vec<Arc<ResyncHandle>>);
 
 impl Drop for PausedResyncs {
     fn drop(&mut self) {
-        self.0.iter().for_each(|resync| resync.go_on());
+        self.0.iter().for_each(|resync| resync.resume());
     }
 }
 
@@ -130,13 +130,13 @@ fn is_on(segment: &SegmentSpec, changed: &[Uuid]) -> bool {
 }
 
 /// Whether this image set also exists in the next configuration.
-fn stays(images: &ImageSet, specs: &[LvSpec]) -> bool {
+fn is_retained(images: &ImageSet, specs: &[LvSpec]) -> bool {
     let Some(spec) = specs.iter().find(|spec| spec.uuid == images.lv) else { return false };
     let mut start = 0;
-    spec.parts.iter().any(|(bytes, segment)| {
+    spec.segments.iter().any(|(bytes, segment)| {
         let range = (start, *bytes);
         start = bytes.saturating_add(start);
-        range == images.place && mirror_identity(segment).as_ref() == Some(&images.what)
+        range == images.byte_range && mirror_identity(segment).as_ref() == Some(&images.spec)
     })
 }
 
@@ -149,7 +149,7 @@ fn suspend(
     // A pool is closed if it is deactivated or its options change. A chunk that it allocated after its last commit would be lost, so
     // its volumes must stop first.
     let is_closed = |pool: &&Arc<ActivePool>| {
-        let next = specs.iter().find(|spec| spec.uuid == pool.lv).and_then(|spec| spec.parts.first());
+        let next = specs.iter().find(|spec| spec.uuid == pool.lv).and_then(|spec| spec.segments.first());
         !matches!(next, Some((_, SegmentSpec::Pool(of))) if *of == pool.of)
     };
     let closed: Vec<Uuid> = parts.pools.iter().filter(is_closed).map(|pool| pool.lv).collect();
@@ -158,15 +158,15 @@ fn suspend(
         next != Some(old)
             || pool_of(old).is_some_and(|pool| closed.contains(&pool))
             || frozen.contains(&old.uuid)
-            || old.parts.iter().any(|(_, segment)| is_on(segment, changed))
+            || old.segments.iter().any(|(_, segment)| is_on(segment, changed))
     };
     let affected = || parts.nodes.iter().rev().filter(|node| is_affected(&node.spec));
     let (mut suspended, mut paused) = (SuspendedVolumes::default(), PausedResyncs::default());
-    affected().filter(|node| !node.is_plain()).try_for_each(|node| suspended.add(&node.outer))?;
+    affected().filter(|node| !node.has_no_snapshot_role()).try_for_each(|node| suspended.add(&node.outer))?;
     for node in affected() {
         suspended.add(&node.base)?;
         let is_replaced = |images: &&Arc<ImageSet>| {
-            images.lv == node.spec.uuid && (!stays(images, specs) || is_on(&images.what, changed))
+            images.lv == node.spec.uuid && (!is_retained(images, specs) || is_on(&images.spec, changed))
         };
         // A pool that stays open needs no commit, and must not wait for one that is queued at a volume held for another node.
         let pool = parts.pools.iter().find(|pool| pool.lv == node.spec.uuid && closed.contains(&pool.lv));
@@ -174,9 +174,9 @@ fn suspend(
             tracing::error!(pool = %node.spec.name, error = %e, "cannot commit the thin pool; its latest changes are not on stable storage");
         }
         for images in parts.images.iter().filter(is_replaced) {
-            let Some(resync) = images.kept() else { continue };
+            let Some(resync) = images.resync_handle() else { continue };
             paused.0.push(Arc::clone(&resync));
-            if images.is_moving() { resync.halt()? } else { resync.put_away(&images.copies) }
+            if images.is_moving() { resync.halt()? } else { resync.mark_clean(&images.copies) }
         }
     }
     Ok((suspended, paused))
@@ -184,7 +184,7 @@ fn suspend(
 
 /// Refuses an LV with extents beyond the end of a device.
 fn check_extents_in_bounds(desired: &DesiredGroup, spec: &LvSpec) -> Result<(), VolumeError> {
-    for (bytes, segment) in &spec.parts {
+    for (bytes, segment) in &spec.segments {
         let (areas, bytes) = match segment {
             SegmentSpec::Linear(area) => (std::slice::from_ref(area), *bytes),
             SegmentSpec::Striped(_, areas) => (&areas[..], bytes / areas.len().max(1) as u64),
@@ -224,10 +224,10 @@ pub(crate) fn exchange<T>(
     resync_thread: &ResyncThread,
     write: impl FnOnce() -> Result<T, VolumeError>,
 ) -> Result<T, VolumeError> {
-    let wanted: Vec<Uuid> = desired.wanted.keys().copied().collect();
+    let wanted: Vec<Uuid> = desired.requested_lvs.keys().copied().collect();
     let mut specs = specs(&desired.text, &wanted, &|uuid| desired.pvs.contains_key(&uuid))?;
     for spec in &mut specs {
-        spec.read_only |= desired.wanted.get(&spec.uuid).is_some_and(|mode| mode.read_only);
+        spec.read_only |= desired.requested_lvs.get(&spec.uuid).is_some_and(|mode| mode.read_only);
     }
     specs.iter().try_for_each(|spec| check_extents_in_bounds(&desired, spec))?;
     let is_other = |(uuid, old): (&Uuid, &OpenPv)| {
@@ -235,13 +235,14 @@ pub(crate) fn exchange<T>(
         next.is_none_or(|next| !clvm_map::is_same(&next.device, &old.device)).then_some(*uuid)
     };
     let changed: Vec<Uuid> = group.pvs.iter().filter_map(is_other).collect();
-    let (mut suspended, mut paused) = suspend(&group.parts, &specs, (&changed, &origins(&desired.text)))?;
+    let (mut suspended, mut paused) = suspend(&group.objects, &specs, (&changed, &origins(&desired.text)))?;
     let is_left = |uuid: Uuid| !specs.iter().any(|spec| spec.uuid == uuid);
-    let gone: Vec<Arc<MappedVolume>> = (group.parts.nodes.iter())
+    let gone: Vec<Arc<MappedVolume>> = (group.objects.nodes.iter())
         .filter(|node| is_left(node.spec.uuid))
         .flat_map(|node| [Arc::clone(&node.outer), Arc::clone(&node.base)])
         .collect();
-    let GroupBuilder { parts, pending, .. } = GroupBuilder::make(specs, &group.parts, &desired.pvs)?;
+    let GroupBuilder { objects: parts, pending, .. } =
+        GroupBuilder::create_objects(specs, &group.objects, &desired.pvs)?;
     pending.iter().rev().try_for_each(|(volume, _)| suspended.add(volume))?;
     if pending.iter().any(|(volume, table)| !volume.leaving(table).is_empty()) {
         let message =
@@ -258,14 +259,15 @@ pub(crate) fn exchange<T>(
     // Anything that still has a removed volume open now sees an empty device.
     gone.iter().for_each(|volume| volume.exchange(nothing.clone()));
     paused.0.clear();
-    (group.text, group.pvs, group.wanted, group.parts) = (desired.text, desired.pvs, desired.wanted, parts);
+    (group.text, group.pvs, group.requested_lvs, group.objects) =
+        (desired.text, desired.pvs, desired.requested_lvs, parts);
     // Changing a pool waits for a commit in progress, which may be queued at a suspended volume below the pool. Thin volumes stay
     // suspended, because a snapshot of one needs it idle.
-    suspended.resume_all_but_thin(&group.parts);
-    keep(group, resync_thread);
-    for pool in &group.parts.pools {
+    suspended.resume_all_but_thin(&group.objects);
+    start_resync_workers(group, resync_thread);
+    for pool in &group.objects.pools {
         // A failure is retried, and is reported to anything that needs the result.
-        if let Err(e) = pool.tell(&group.text) {
+        if let Err(e) = pool.process_messages(&group.text) {
             tracing::error!(vg = %group.text.name, error = %e, "cannot update the thin pool");
         }
     }
@@ -284,15 +286,15 @@ fn rates(vg: &VolumeGroup, lv: Uuid) -> ResyncRates {
     let of = |rate: fn(&Raid) -> Option<u32>| raid.and_then(rate).filter(|kib| *kib > 0).map(bytes);
     let default = ResyncRates::default();
     ResyncRates {
-        least: of(|raid| raid.min_recovery_rate).unwrap_or(default.least),
-        most: of(|raid| raid.max_recovery_rate),
+        min: of(|raid| raid.min_recovery_rate).unwrap_or(default.min),
+        max: of(|raid| raid.max_recovery_rate),
     }
 }
 
 /// Starts the resync workers that are needed: for every raid, and for the first unfinished segment of each move.
-pub(crate) fn keep(group: &ActiveGroup, resync_thread: &ResyncThread) {
+pub(crate) fn start_resync_workers(group: &ActiveGroup, resync_thread: &ResyncThread) {
     let mut moves: Vec<Uuid> = Vec::new();
-    for images in &group.parts.images {
+    for images in &group.objects.images {
         images.copies.set_rates(rates(&group.text, images.lv));
         if images.is_moving() {
             if moves.contains(&images.lv) || images.copies.progress().is_done() {
@@ -300,7 +302,7 @@ pub(crate) fn keep(group: &ActiveGroup, resync_thread: &ResyncThread) {
             }
             moves.push(images.lv);
         }
-        if let Err(e) = images.keep(resync_thread) {
+        if let Err(e) = images.start_resync(resync_thread) {
             tracing::error!(vg = %group.text.name, error = %e, "cannot resync mirrored images");
         }
     }

@@ -48,7 +48,7 @@ pub(crate) struct ActivePool {
     /// The metadata volume and the data volume.
     volumes: [Arc<MappedVolume>; 2],
     /// A counter of the events that may have unmapped or shared chunks.
-    losses: Arc<AtomicU64>,
+    unmap_generation: Arc<AtomicU64>,
 }
 
 /// One thread's blocking access to both volumes of a pool.
@@ -99,7 +99,7 @@ impl ActivePool {
         let [metadata, data] = volumes.clone().map(|volume| volume as Arc<dyn BlockDevice>);
         let pool = Pool::open(metadata, data, of.options, &mut |request| handles.perform_io(request));
         let pool = pool.map_err(|e| VolumeError::new(format!("cannot open the thin pool: {e}")))?;
-        Ok(Arc::new(ActivePool { lv, of, pool, volumes, losses: Arc::default() }))
+        Ok(Arc::new(ActivePool { lv, of, pool, volumes, unmap_generation: Arc::default() }))
     }
 
     fn with_pool_io<T>(
@@ -115,7 +115,7 @@ impl ActivePool {
     /// Wraps a thin volume so that its completed writes survive this process, for users that outlive it.
     pub fn durable_thin_device(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
         let chunk_bytes = u64::from(self.of.options.chunk_sectors) * 512;
-        Arc::new(DurableThin::new(thin, chunk_bytes, Arc::clone(&self.losses)))
+        Arc::new(DurableThin::new(thin, chunk_bytes, Arc::clone(&self.unmap_generation)))
     }
 
     /// Describes what happens to writes to unallocated chunks when the pool is full.
@@ -144,11 +144,11 @@ impl ActivePool {
     }
 
     /// Processes the pool's messages in the VG metadata, unless that has already been done.
-    pub fn tell(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
+    pub fn process_messages(&self, vg: &VolumeGroup) -> Result<(), VolumeError> {
         let Some((lv, pool)) = find_pool_in_vg(vg, self.lv) else { return Ok(()) };
         // Pick up the current size, so that usage is reported against it.
         self.with_pool_io(Pool::grow)?;
-        let found = self.pool.figures().transaction_id;
+        let found = self.pool.status().transaction_id;
         let wanted = pool.transaction_id;
         let is_next = !pool.messages.is_empty() && found + 1 == wanted;
         if found != wanted && !is_next {
@@ -161,14 +161,14 @@ impl ActivePool {
         if pool.messages.is_empty() {
             return Ok(());
         }
-        self.losses.fetch_add(1, Ordering::SeqCst);
+        self.unmap_generation.fetch_add(1, Ordering::SeqCst);
         let result = self.with_pool_io(|in_use, io| {
             for message in &pool.messages {
                 let known = in_use.volumes(io)?;
                 let has = |device: u32| known.iter().any(|(volume, _)| *volume == device);
                 match message {
                     ThinMessage::Delete(device) if has(*device) => {
-                        in_use.tell(PoolMessage::Delete(*device), io)?;
+                        in_use.execute_message(PoolMessage::Delete(*device), io)?;
                     }
                     ThinMessage::Delete(_) => {}
                     ThinMessage::Create(name) => {
@@ -181,23 +181,23 @@ impl ActivePool {
                             Some(origin) => PoolMessage::CreateSnap { volume, origin: origin.device_id },
                             None => PoolMessage::CreateThin(volume),
                         };
-                        in_use.tell(message, io)?;
+                        in_use.execute_message(message, io)?;
                     }
                 }
             }
             if is_next {
-                in_use.tell(PoolMessage::SetTransactionId { old: found, new: wanted }, io)
+                in_use.execute_message(PoolMessage::SetTransactionId { old: found, new: wanted }, io)
             } else {
                 Ok(())
             }
         });
-        self.losses.fetch_add(1, Ordering::SeqCst);
+        self.unmap_generation.fetch_add(1, Ordering::SeqCst);
         result
     }
 
     /// Whether the pool has processed all of its messages in the VG metadata.
-    pub fn is_told(&self, vg: &VolumeGroup) -> bool {
-        let transaction_id = self.pool.figures().transaction_id;
+    pub fn has_processed_messages(&self, vg: &VolumeGroup) -> bool {
+        let transaction_id = self.pool.status().transaction_id;
         find_pool_in_vg(vg, self.lv)
             .is_none_or(|(_, pool)| pool.messages.is_empty() || pool.transaction_id == transaction_id)
     }

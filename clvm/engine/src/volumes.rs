@@ -47,14 +47,14 @@ pub trait VolumeHost: Send + Sync {
     ///
     /// # Errors
     /// The node is in a cluster, but the engine has not joined.
-    fn meet(&self, timeout: Duration) -> Result<bool, JoinError>;
+    fn wait_for_join(&self, timeout: Duration) -> Result<bool, JoinError>;
     /// Takes an exclusive cluster-wide reservation, waiting up to `timeout`. Does nothing if this node already holds it.
     ///
     /// # Errors
     /// Another node holds it. The message names the holder, for example `in use on node 2`.
     fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError>;
     /// Releases a reservation.
-    fn give_back(&self, name: &str);
+    fn release_reservation(&self, name: &str);
     /// Describes the users of the device called `name`.
     fn users(&self, name: &str) -> Vec<String>;
     /// Returns the users of many volumes, by device name. The node daemon implements this in linear time.
@@ -70,11 +70,11 @@ pub trait VolumeHost: Send + Sync {
         Vec::new()
     }
     /// Announces that the device called `name` is about to be removed, so that idle holders release it.
-    fn let_go(&self, name: &str);
+    fn device_removing(&self, name: &str);
     /// Announces that the device called `name` exists, so that anything waiting for it can open it.
-    fn came(&self, name: &str);
+    fn device_added(&self, name: &str);
     /// Announces that an unused device has been removed.
-    fn went(&self, name: &str);
+    fn device_removed(&self, name: &str);
     /// Announces that a device has been renamed, so that its users adopt the new name.
     fn renamed(&self, old: &str, new: &str);
 }
@@ -85,9 +85,9 @@ pub struct ReplicatedDevice {
     /// The device's name.
     pub name: String,
     /// Its backing files and devices. A write to one of them would bypass replication.
-    pub below: Vec<String>,
+    pub backing_devices: Vec<String>,
     /// Why scans must currently skip the device.
-    pub passed_over: Option<String>,
+    pub skip_reason: Option<String>,
 }
 
 /// The volume engine of a node.
@@ -95,19 +95,19 @@ pub struct VolumeEngine {
     pub(crate) root: Root,
     pub(crate) devices: PvDevices,
     pub(crate) resync_thread: ResyncThread,
-    pub(crate) around: Arc<dyn VolumeHost>,
+    pub(crate) host: Arc<dyn VolumeHost>,
     /// Serializes changes. Queries are answered while it is held.
     pub(crate) changes: ChangeLock,
     pub(crate) groups: Mutex<Vec<ActiveGroup>>,
     /// The VGs with volumes that are waiting to be reactivated.
-    pub(crate) awaited: Mutex<Vec<PersistedGroup>>,
+    pub(crate) awaiting_reactivation: Mutex<Vec<PersistedGroup>>,
     /// The other nodes, while this node is a cluster member.
-    pub(crate) others: Mutex<Option<Arc<dyn PeerNodes>>>,
-    pub(crate) held: Mutex<RemoteSuspension>,
+    pub(crate) peer_nodes: Mutex<Option<Arc<dyn PeerNodes>>>,
+    pub(crate) remote_suspension: Mutex<RemoteSuspension>,
     pub(crate) remote_suspend_probe: health::Probe,
     /// The reservations that another node holds for volumes that are active here: the volume, and a message that names the
     /// holder.
-    pub(crate) contested: Mutex<BTreeMap<String, (String, String)>>,
+    pub(crate) reservation_conflicts: Mutex<BTreeMap<String, (String, String)>>,
     /// The autoextend policies from the last read of lvm.conf.
     pub(crate) policies: Mutex<AutoextendPolicies>,
     pub(crate) started: Mutex<BootActivatedGroups>,
@@ -130,14 +130,14 @@ impl VolumeEngine {
             root,
             devices: PvDevices::new(registry, Arc::clone(&host)),
             resync_thread: ResyncThread::default(),
-            around: host,
+            host,
             changes: ChangeLock::new(),
             groups: Mutex::default(),
-            awaited: Mutex::default(),
-            others: Mutex::default(),
-            held: Mutex::default(),
-            remote_suspend_probe: probes::held(),
-            contested: Mutex::default(),
+            awaiting_reactivation: Mutex::default(),
+            peer_nodes: Mutex::default(),
+            remote_suspension: Mutex::default(),
+            remote_suspend_probe: probes::suspension_probe(),
+            reservation_conflicts: Mutex::default(),
             policies: Mutex::default(),
             copies: BackupTable::default(),
             saves: Mutex::default(),
@@ -147,7 +147,7 @@ impl VolumeEngine {
     /// Handles [`api::ListDevices`].
     pub fn devices(&self) -> Vec<api::CandidateDevice> {
         let groups = lock(&self.groups).clone();
-        let ours = groups.iter().flat_map(|group| &group.parts.nodes).map(|node| Arc::clone(&node.outer));
+        let ours = groups.iter().flat_map(|group| &group.objects.nodes).map(|node| Arc::clone(&node.outer));
         self.devices.list(ours.map(|volume| volume as Arc<dyn BlockDevice>))
     }
 
@@ -163,7 +163,7 @@ impl VolumeEngine {
     /// Whether no volume is active or waiting to be reactivated.
     pub fn is_idle(&self) -> bool {
         let has_groups = !lock(&self.groups).is_empty();
-        !has_groups && lock(&self.awaited).iter().all(|persisted| persisted.volumes.is_empty())
+        !has_groups && lock(&self.awaiting_reactivation).iter().all(|persisted| persisted.volumes.is_empty())
     }
 
     /// Handles [`api::ReadDevice`].
@@ -198,13 +198,14 @@ impl VolumeEngine {
         let _guard = self.changes.lock();
         let known = lock(&self.groups).iter().find(|group| group.text.name == request.group).cloned();
         let names = self.names(known.as_ref().map(|group| group.text.uuid), &request.devices)?;
-        let scan = self.devices.look(names.values());
+        let scan = self.devices.scan(names.values());
         let vg = self.current_vg_metadata(&scan, &request.group, known.as_ref())?;
         crate::clustered::check_devices(&vg, &names)?;
-        if let Some(known) = known.as_ref().filter(|_| request.share == ClusterActivation::Same) {
+        if let Some(known) = known.as_ref().filter(|_| request.cluster_activation == ClusterActivation::Same)
+        {
             self.check_refresh(known, &vg, &scan)?;
         }
-        let exclusive = request.share == ClusterActivation::Exclusive;
+        let exclusive = request.cluster_activation == ClusterActivation::Exclusive;
         let mode = ActivationMode {
             partial: request.partial,
             degraded: request.degraded,
@@ -213,8 +214,8 @@ impl VolumeEngine {
         };
         let (read_only, visible) = (self.read_only(request, &vg)?, vg.visible());
         let mut new = Vec::new();
-        let is_present = |uuid: Uuid| scan.place(uuid).is_some();
-        let mut wanted = known.as_ref().map(|group| group.wanted.clone()).unwrap_or_default();
+        let is_present = |uuid: Uuid| scan.device_index(uuid).is_some();
+        let mut wanted = known.as_ref().map(|group| group.requested_lvs.clone()).unwrap_or_default();
         for name in &request.volumes {
             let at = vg.lvs.iter().position(|lv| lv.name == *name);
             let at = at.ok_or_else(|| clvm_volume::VgChangeError::NoLv(name.clone(), vg.name.clone()))?;
@@ -224,7 +225,7 @@ impl VolumeEngine {
                 return Err(VolumeError::new(message));
             }
             let (uuid, is_listed) = (vg.lvs[at].uuid, read_only.contains(name));
-            if request.share == ClusterActivation::Same {
+            if request.cluster_activation == ClusterActivation::Same {
                 wanted.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
@@ -244,20 +245,26 @@ impl VolumeEngine {
         }
         check_not_mapped(&vg, &new, &is_present)?;
         // Weaken a lock only after the activation has succeeded, because another node could prevent restoring it.
-        let was_active = |uuid: &Uuid| known.as_ref().is_some_and(|group| group.wanted.contains_key(uuid));
+        let was_active =
+            |uuid: &Uuid| known.as_ref().is_some_and(|group| group.requested_lvs.contains_key(uuid));
         let (weakened, new): (Vec<Uuid>, Vec<Uuid>) =
             new.iter().partition(|uuid| !exclusive && was_active(uuid));
         let previous_locks = self.claim(&vg, &new, exclusive)?;
         let pool_of = |name: &String| Some(mapping::volume(&vg, name).ok()?.table);
         let tables: Vec<_> = request.volumes.iter().filter_map(pool_of).flatten().collect();
-        let pvs = match request.share {
+        let pvs = match request.cluster_activation {
             ClusterActivation::Same => self.reopen((&vg, known.as_ref()), &scan, &wanted),
             _ => self.open((&vg, known.as_ref()), &scan, &wanted),
         };
-        let result =
-            pvs.and_then(|pvs| self.turn(known, DesiredGroup { text: vg.clone(), pvs, wanted }, || Ok(())));
+        let result = pvs.and_then(|pvs| {
+            self.apply_desired(
+                known,
+                DesiredGroup { text: vg.clone(), pvs, requested_lvs: wanted },
+                || Ok(()),
+            )
+        });
         if result.is_err() {
-            self.give_back(&vg, &previous_locks);
+            self.restore_lock_modes(&vg, &previous_locks);
         }
         result?;
         self.mark_activation_decided(&vg);
@@ -273,9 +280,9 @@ impl VolumeEngine {
         scan: &ScanResult,
     ) -> Result<(), VolumeError> {
         let Err(refused) = self.check_same_disks(known, scan) else { return Ok(()) };
-        let open = self.devices.look(known.pvs.values().map(|pv| &pv.name));
+        let open = self.devices.scan(known.pvs.values().map(|pv| &pv.name));
         let is_on = |scan: &ScanResult, uuid: Uuid, pv: &OpenPv| {
-            scan.place(uuid).map(|at| self.devices.is_same_disk(pv, &*scan.devices[at]))
+            scan.device_index(uuid).map(|at| self.devices.is_same_disk(pv, &*scan.devices[at]))
         };
         let leaves_working_disk = |(uuid, pv): (&Uuid, &OpenPv)| {
             is_on(scan, *uuid, pv) == Some(false) && is_on(&open, *uuid, pv) == Some(true)
@@ -319,8 +326,8 @@ impl VolumeEngine {
         for table in tables {
             let mapping::MappingTarget::Thin(thin) = &table.target else { continue };
             let pool = group.text.lv(&thin.pool).map(|lv| lv.uuid);
-            if let Some(pool) = group.parts.pools.iter().find(|known| Some(known.lv) == pool) {
-                pool.tell(&group.text)?;
+            if let Some(pool) = group.objects.pools.iter().find(|known| Some(known.lv) == pool) {
+                pool.process_messages(&group.text)?;
             }
         }
         Ok(())
@@ -333,7 +340,7 @@ impl VolumeEngine {
         name: &str,
         known: Option<&ActiveGroup>,
     ) -> Result<VolumeGroup, VolumeError> {
-        let found: Vec<_> = scan.named(name).collect();
+        let found: Vec<_> = scan.groups_named(name).collect();
         let found = match (&found[..], known) {
             ([one], _) => *one,
             ([], _) => {
@@ -361,7 +368,7 @@ impl VolumeEngine {
         let _guard = self.changes.lock();
         let mut deactivated = Vec::new();
         // Cancel the pending reactivation of these volumes.
-        lock(&self.awaited).retain_mut(|persisted| {
+        lock(&self.awaiting_reactivation).retain_mut(|persisted| {
             let is_selected = |name: &String| request.volumes.is_empty() || request.volumes.contains(name);
             persisted.volumes.retain(|volume| {
                 let stays = persisted.name != request.group || !is_selected(&volume.name);
@@ -377,8 +384,8 @@ impl VolumeEngine {
             self.save();
             return Ok(deactivated);
         };
-        let before = group.wanted.clone();
-        if request.is_lost && self.deactivate_if_not_owned(&group)? {
+        let before = group.requested_lvs.clone();
+        if request.is_vg_inaccessible && self.deactivate_if_not_owned(&group)? {
             deactivated.extend(before.keys().filter_map(|uuid| group.device_name(*uuid)));
             return Ok(deactivated);
         }
@@ -391,11 +398,13 @@ impl VolumeEngine {
         let gone = before.keys().filter(|uuid| !wanted.contains_key(*uuid));
         deactivated.extend(gone.filter_map(|uuid| group.device_name(*uuid)));
         let (vg, pvs) = (group.text.clone(), group.pvs.clone());
-        self.turn(Some(group), DesiredGroup { text: vg, pvs, wanted }, || Ok(deactivated))
+        self.apply_desired(Some(group), DesiredGroup { text: vg, pvs, requested_lvs: wanted }, || {
+            Ok(deactivated)
+        })
     }
 
     /// Switches a VG to the desired state, and updates its devices in the registry. The caller must serialize changes.
-    pub(crate) fn turn<T>(
+    pub(crate) fn apply_desired<T>(
         &self,
         known: Option<ActiveGroup>,
         desired: DesiredGroup,
@@ -403,8 +412,12 @@ impl VolumeEngine {
     ) -> Result<T, VolumeError> {
         let mut group = known.unwrap_or_else(|| ActiveGroup::new(desired.text.clone()));
         let before = devices_of(&group);
-        let deactivated: Vec<Uuid> =
-            group.wanted.keys().copied().filter(|uuid| !desired.wanted.contains_key(uuid)).collect();
+        let deactivated: Vec<Uuid> = group
+            .requested_lvs
+            .keys()
+            .copied()
+            .filter(|uuid| !desired.requested_lvs.contains_key(uuid))
+            .collect();
         self.copies.invalidate_before_change(&group, &desired, &|name| self.users(name).is_empty());
         self.check_unused(&group, &deactivated)?;
         let (old, vg) = (group.pvs.clone(), group.text.clone());
@@ -413,34 +426,35 @@ impl VolumeEngine {
         let result = exchange(&mut group, desired, &self.resync_thread, write)?;
         self.release(&vg, &deactivated);
         let after = devices_of(&group);
-        if group.wanted.is_empty() {
+        if group.requested_lvs.is_empty() {
             group.pvs.clear();
         }
         let open_pvs = group.pvs.clone();
         {
             let mut groups = lock(&self.groups);
             groups.retain(|other| other.text.uuid != uuid);
-            if !group.wanted.is_empty() {
+            if !group.requested_lvs.is_empty() {
                 groups.push(group);
             }
         }
         self.register(&before, &after);
-        self.devices
-            .put_away(old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv));
+        self.devices.flush_and_release(
+            old.into_iter().filter(|(uuid, _)| !open_pvs.contains_key(uuid)).map(|(_, pv)| pv),
+        );
         self.save();
         Ok(result)
     }
 
     /// Removes a VG whose volumes have been fenced.
-    pub(crate) fn forget(&self, group: &ActiveGroup) {
+    pub(crate) fn remove_fenced_vg(&self, group: &ActiveGroup) {
         lock(&self.groups).retain(|other| other.text.uuid != group.text.uuid);
-        for images in &group.parts.images {
-            if let Some(resync) = images.kept() {
-                if images.is_moving() { drop(resync.halt()) } else { resync.put_away(&images.copies) }
+        for images in &group.objects.images {
+            if let Some(resync) = images.resync_handle() {
+                if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.copies) }
             }
         }
         self.register(&devices_of(group), &BTreeMap::new());
-        self.devices.put_away(group.pvs.values().cloned());
+        self.devices.flush_and_release(group.pvs.values().cloned());
     }
 
     fn register(
@@ -461,7 +475,7 @@ impl VolumeEngine {
             };
             match after.iter().find(is_it) {
                 Some((new, _)) => moved.push((name, new)),
-                None => self.around.went(name),
+                None => self.host.device_removed(name),
             }
         }
         for (name, device) in after.iter().filter(|(name, device)| !is_in(before, name, device)) {
@@ -470,9 +484,9 @@ impl VolumeEngine {
                 continue;
             }
             if let Some((old, _)) = moved.iter().find(|(_, new)| *new == name) {
-                self.around.renamed(old, name);
+                self.host.renamed(old, name);
             }
-            self.around.came(name);
+            self.host.device_added(name);
         }
     }
 
@@ -481,10 +495,10 @@ impl VolumeEngine {
         let end = Instant::now() + CLOSE_TIMEOUT;
         loop {
             let used = deactivated.iter().find_map(|uuid| {
-                let (name, node) = (group.device_name(*uuid)?, group.parts.node(*uuid)?);
+                let (name, node) = (group.device_name(*uuid)?, group.objects.node(*uuid)?);
                 let user = self.users(&name).into_iter().next();
                 if user.is_none() {
-                    self.around.let_go(&name);
+                    self.host.device_removing(&name);
                 }
                 let open = node.outer.is_open().then(|| "an open handle".to_owned());
                 Some((name, user.or(open)?))
@@ -500,7 +514,7 @@ impl VolumeEngine {
     /// Describes the users of the device called `name`.
     pub(crate) fn users(&self, name: &str) -> Vec<String> {
         let above = groups_by_pv(&lock(&self.groups)).remove(name).unwrap_or_default();
-        [above, self.around.users(name)].concat()
+        [above, self.host.users(name)].concat()
     }
 
     /// Returns the device names of the active volumes that are stacked on the device called `name`.
@@ -508,7 +522,7 @@ impl VolumeEngine {
         let mut found = Vec::new();
         for group in lock(&self.groups).iter() {
             let Some((pv, _)) = group.pvs.iter().find(|(_, pv)| pv.name == name) else { continue };
-            let names = group.parts.nodes.iter().map(|node| &node.spec.name);
+            let names = group.objects.nodes.iter().map(|node| &node.spec.name);
             let on_it = names.filter(|lv| mapping::pvs(&group.text, lv).contains(pv));
             found.extend(on_it.map(|lv| format!("/dev/{}/{lv}", group.text.name)));
         }
@@ -524,15 +538,16 @@ impl VolumeEngine {
             false => "autoextend is off".to_owned(),
         };
         let names: Vec<String> = groups.iter().flat_map(|group| devices_of(group).into_keys()).collect();
-        let users = [groups_by_pv(&groups), self.around.users_of_all(&names)];
+        let users = [groups_by_pv(&groups), self.host.users_of_all(&names)];
         let users =
             |name: &str| users.iter().filter_map(|users| users.get(name)).flatten().cloned().collect();
         let mut all: Vec<ActiveVolume> = groups.iter().flat_map(|group| group.list(users)).collect();
-        let contested: HashMap<String, String> = lock(&self.contested).values().cloned().collect();
+        let contested: HashMap<String, String> =
+            lock(&self.reservation_conflicts).values().cloned().collect();
         for one in &mut all {
             if let Some(message) = contested.get(&format!("{}/{}", one.group, one.name)) {
-                one.trouble = Some(message.clone());
-                one.health_problem_kind = Some(api::ProblemKind::Contested);
+                one.problem = Some(message.clone());
+                one.health_problem_kind = Some(api::ProblemKind::ReservationConflict);
             }
         }
         // Only pools report metadata usage.
@@ -543,10 +558,10 @@ impl VolumeEngine {
     }
 
     /// Handles [`api::ListUnderlyingDevices`].
-    pub fn below(&self, group: &str, volume: &str) -> Option<Vec<String>> {
+    pub fn underlying_devices(&self, group: &str, volume: &str) -> Option<Vec<String>> {
         let groups = lock(&self.groups);
         let group = groups.iter().find(|known| known.text.name == group)?;
-        group.parts.node(group.text.lv(volume)?.uuid)?;
+        group.objects.node(group.text.lv(volume)?.uuid)?;
         let pvs = mapping::pvs(&group.text, volume);
         let mut names: Vec<String> =
             pvs.iter().filter_map(|pv| Some(group.pvs.get(pv)?.name.clone())).collect();
@@ -560,18 +575,18 @@ impl VolumeEngine {
         groups
             .iter()
             .flat_map(|group| devices_of(group).into_keys())
-            .for_each(|name| self.around.came(&name));
+            .for_each(|name| self.host.device_added(&name));
     }
 
     /// Returns the volumes that were active under the previous daemon and are not active yet: the device name and the reason.
-    pub fn awaited(&self) -> Vec<(String, String)> {
-        let awaited = lock(&self.awaited);
+    pub fn awaiting_reactivation(&self) -> Vec<(String, String)> {
+        let awaited = lock(&self.awaiting_reactivation);
         let volumes = awaited
             .iter()
             .flat_map(|persisted| persisted.volumes.iter().map(move |volume| (persisted, volume)));
         volumes
             .map(|(persisted, volume)| {
-                (format!("/dev/{}/{}", persisted.name, volume.name), persisted.why.clone())
+                (format!("/dev/{}/{}", persisted.name, volume.name), persisted.reason.clone())
             })
             .collect()
     }
@@ -580,7 +595,7 @@ impl VolumeEngine {
         // Read the state under this lock, so that an older state never overwrites a newer one.
         let _guard = lock(&self.saves);
         let groups: Vec<PersistedGroup> = lock(&self.groups).iter().map(PersistedGroup::of).collect();
-        let awaited = lock(&self.awaited).clone();
+        let awaited = lock(&self.awaiting_reactivation).clone();
         if let Err(e) = persisted::save(&self.root, groups, &awaited) {
             tracing::error!(error = %e, "cannot save the list of active volumes; a restarted daemon will not reactivate them");
         }
@@ -592,12 +607,12 @@ impl VolumeEngine {
         let _guard = self.changes.lock();
         let groups = std::mem::take(&mut *lock(&self.groups));
         for group in &groups {
-            for images in &group.parts.images {
-                if let Some(resync) = images.kept() {
-                    if images.is_moving() { drop(resync.halt()) } else { resync.put_away(&images.copies) }
+            for images in &group.objects.images {
+                if let Some(resync) = images.resync_handle() {
+                    if images.is_moving() { drop(resync.halt()) } else { resync.mark_clean(&images.copies) }
                 }
             }
-            for pool in &group.parts.pools {
+            for pool in &group.objects.pools {
                 if let Err(e) = pool.commit() {
                     tracing::error!(vg = %group.text.name, error = %e, "cannot commit the thin pool at shutdown");
                 }
@@ -607,15 +622,15 @@ impl VolumeEngine {
         let pvs: Vec<OpenPv> = groups.iter().flat_map(|group| group.pvs.values().cloned()).collect();
         drop(groups);
         self.resync_thread.stop();
-        self.devices.put_away(pvs.into_iter());
+        self.devices.flush_and_release(pvs.into_iter());
     }
 }
 
 /// Returns a VG's user-visible devices, by name.
 fn devices_of(group: &ActiveGroup) -> BTreeMap<String, Arc<dyn BlockDevice>> {
     let has_device = |node: &&ActiveLv| {
-        group.wanted.contains_key(&node.spec.uuid)
-            && !matches!(node.spec.parts.first(), Some((_, SegmentSpec::Pool(_))))
+        group.requested_lvs.contains_key(&node.spec.uuid)
+            && !matches!(node.spec.segments.first(), Some((_, SegmentSpec::Pool(_))))
     };
     let device = |node: &ActiveLv| {
         (
@@ -623,7 +638,7 @@ fn devices_of(group: &ActiveGroup) -> BTreeMap<String, Arc<dyn BlockDevice>> {
             Arc::clone(&node.outer) as Arc<dyn BlockDevice>,
         )
     };
-    group.parts.nodes.iter().filter(has_device).map(device).collect()
+    group.objects.nodes.iter().filter(has_device).map(device).collect()
 }
 
 /// Returns the VGs as users of their PVs, by device name.

@@ -8,11 +8,11 @@ pub struct CommandCase {
     /// The setup commands that run after [`COMMON_SETUP`].
     pub before: &'static [&'static str],
     /// A disk that was missing during the last setup command.
-    pub away: Option<usize>,
+    pub missing_disk: Option<usize>,
     /// The command that the power failure interrupts.
-    pub line: &'static str,
+    pub command_line: &'static str,
     /// The number of valid intermediate states. Only commands that copy data have any.
-    pub between: usize,
+    pub intermediate_states: usize,
 }
 
 impl CommandCase {
@@ -21,7 +21,7 @@ impl CommandCase {
         let Some((last, others)) = self.before.split_last() else { return first.to_vec() };
         let old = host.after(first.to_vec(), others);
         let mut disks = host.after(old.clone(), &[*last]);
-        if let Some(away) = self.away {
+        if let Some(away) = self.missing_disk {
             disks[away] = old[away].clone();
         }
         disks
@@ -64,75 +64,75 @@ pub const READ_ONLY_COMMANDS: &[&str] = &[
     "vgscan",
 ];
 
-const fn line(line: &'static str) -> CommandCase {
+const fn without_setup(line: &'static str) -> CommandCase {
     after(&[], line)
 }
 
 const fn after(before: &'static [&'static str], line: &'static str) -> CommandCase {
-    CommandCase { before, away: None, line, between: 0 }
+    CommandCase { before, missing_disk: None, command_line: line, intermediate_states: 0 }
 }
 
 /// All test cases.
 pub const COMMAND_CASES: &[CommandCase] = &[
-    line("pvcreate %4"),
-    line("pvcreate -ff -y %3"),
-    line("pvremove %3"),
-    line("pvchange -xn %1"),
-    line("pvchange --addtag fast %0"),
-    line("pvchange --metadataignore y %0"),
+    without_setup("pvcreate %4"),
+    without_setup("pvcreate -ff -y %3"),
+    without_setup("pvremove %3"),
+    without_setup("pvchange -xn %1"),
+    without_setup("pvchange --addtag fast %0"),
+    without_setup("pvchange --metadataignore y %0"),
     after(
         &["pvchange --metadataignore y %0", "vgchange --addtag later vg"],
         "pvchange --metadataignore n %0",
     ),
-    line("pvresize -y --setphysicalvolumesize 20m %2"),
+    without_setup("pvresize -y --setphysicalvolumesize 20m %2"),
     after(&["pvresize -y --setphysicalvolumesize 20m %2"], "pvresize %2"),
-    line("pvresize -y --setphysicalvolumesize 20m %3"),
+    without_setup("pvresize -y --setphysicalvolumesize 20m %3"),
     after(TWO_AREAS, "pvresize -y --setphysicalvolumesize 16m %4"),
     after(TWO_AREAS, "pvresize %4"),
-    CommandCase { between: 1, ..line("pvmove %0 %2") },
+    CommandCase { intermediate_states: 1, ..without_setup("pvmove %0 %2") },
     after(&["pvmove %0 %2"], "vgreduce vg %0"),
-    line("vgcreate other %3"),
-    line("vgcreate other %3 %4"),
-    line("vgextend vg %3"),
-    line("vgextend vg %3 %4"),
-    line("vgreduce vg %2"),
-    line("vgreduce -a vg"),
+    without_setup("vgcreate other %3"),
+    without_setup("vgcreate other %3 %4"),
+    without_setup("vgextend vg %3"),
+    without_setup("vgextend vg %3 %4"),
+    without_setup("vgreduce vg %2"),
+    without_setup("vgreduce -a vg"),
     after(&["pvchange --metadataignore y %0", "pvchange --metadataignore y %1"], "vgreduce vg %2"),
-    line("vgrename vg other"),
-    line("vgchange --addtag now vg"),
-    line("vgchange -s 32k vg"),
-    line("vgexport vg"),
+    without_setup("vgrename vg other"),
+    without_setup("vgchange --addtag now vg"),
+    without_setup("vgchange -s 32k vg"),
+    without_setup("vgexport vg"),
     after(&["vgexport vg"], "vgimport vg"),
-    line("vgremove -f vg"),
-    CommandCase { away: Some(1), ..after(&["vgchange --addtag now vg"], "vgck --updatemetadata vg") },
-    CommandCase { away: Some(2), ..after(&["vgreduce vg %2"], "vgck --updatemetadata vg") },
+    without_setup("vgremove -f vg"),
+    CommandCase { missing_disk: Some(1), ..after(&["vgchange --addtag now vg"], "vgck --updatemetadata vg") },
+    CommandCase { missing_disk: Some(2), ..after(&["vgreduce vg %2"], "vgck --updatemetadata vg") },
     after(&["vgcfgbackup -f %file vg", "lvremove -f vg/two"], "vgcfgrestore -f %file vg"),
     after(&["vgcfgbackup -f %file vg", "vgreduce vg %2"], "vgcfgrestore -f %file vg"),
     after(&["vgcfgbackup -f %file vg", "vgextend vg %3"], "vgcfgrestore -f %file vg"),
     after(&["vgcfgbackup -f %file vg", "vgremove -f vg"], "vgcfgrestore -f %file vg"),
     after(&["vgcfgbackup -f %file vg", "vgremove -f vg", "vgcreate vg %0 %1 %2"], "vgcfgrestore -f %file vg"),
     after(&["vgcfgbackup -f %file vg", "vgremove -f vg", "vgcreate vg %0 %3"], "vgcfgrestore -f %file vg"),
-    line("lvcreate -an -l 3 -n new vg"),
-    line("lvcreate -an -l 4 -i 2 -n new vg"),
-    line("lvcreate -an -l 3 --type raid1 -n new vg"),
-    line("lvcreate -an -l 3 -s -n new vg/two"),
-    line("lvcreate -an -l 8 -T vg/pool"),
-    line("lvcreate -an -l 8 -V 1m -T vg/pool -n thin"),
+    without_setup("lvcreate -an -l 3 -n new vg"),
+    without_setup("lvcreate -an -l 4 -i 2 -n new vg"),
+    without_setup("lvcreate -an -l 3 --type raid1 -n new vg"),
+    without_setup("lvcreate -an -l 3 -s -n new vg/two"),
+    without_setup("lvcreate -an -l 8 -T vg/pool"),
+    without_setup("lvcreate -an -l 8 -V 1m -T vg/pool -n thin"),
     after(POOL_SETUP, "lvcreate -an -V 2m --thinpool vg/pool -n new"),
     after(POOL_SETUP, "lvcreate -an -s -n new vg/thin"),
-    line("lvextend -l +5 vg/two"),
-    line("lvreduce -f -l -2 vg/two"),
-    line("lvresize -l 9 vg/two"),
+    without_setup("lvextend -l +5 vg/two"),
+    without_setup("lvreduce -f -l -2 vg/two"),
+    without_setup("lvresize -l 9 vg/two"),
     after(POOL_SETUP, "lvextend -l +5 vg/pool"),
-    line("lvrename vg two three"),
-    line("lvchange -pr vg/two"),
-    line("lvchange --addtag a vg/lin vg/two"),
-    line("lvconvert -y -m1 vg/lin"),
+    without_setup("lvrename vg two three"),
+    without_setup("lvchange -pr vg/two"),
+    without_setup("lvchange --addtag a vg/lin vg/two"),
+    without_setup("lvconvert -y -m1 vg/lin"),
     after(&["lvconvert -y -m1 vg/lin"], "lvconvert -y -m0 vg/lin"),
-    line("lvconvert --merge vg/snap"),
-    line("lvremove -f vg/two"),
-    line("lvremove -f vg/snap"),
-    line("lvremove -f vg"),
+    without_setup("lvconvert --merge vg/snap"),
+    without_setup("lvremove -f vg/two"),
+    without_setup("lvremove -f vg/snap"),
+    without_setup("lvremove -f vg"),
     after(POOL_SETUP, "lvremove -f vg/thin"),
     after(POOL_SETUP, "lvremove -f vg/pool"),
 ];

@@ -19,7 +19,7 @@ pub struct DiskImage {
 
 impl DiskImage {
     /// Returns the written sectors with their numbers.
-    pub fn written(&self) -> impl Iterator<Item = (u64, &[u8])> {
+    pub fn written_sectors(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.sectors.iter().map(|(number, bytes)| (*number, &**bytes))
     }
 
@@ -29,7 +29,7 @@ impl DiskImage {
     }
 
     /// Writes a sector.
-    pub fn put(&mut self, number: u64, bytes: &Sector) {
+    pub fn write_sector(&mut self, number: u64, bytes: &Sector) {
         self.sectors.insert(number, bytes.clone());
     }
 
@@ -109,7 +109,7 @@ impl Device for RecordingDisk {
         whole[start..start + bytes.len()].copy_from_slice(bytes);
         let sectors: Vec<(u64, Sector)> =
             (first..last).zip(whole.chunks(SECTOR as usize).map(Sector::from)).collect();
-        sectors.iter().for_each(|(number, bytes)| image.put(*number, bytes));
+        sectors.iter().for_each(|(number, bytes)| image.write_sector(*number, bytes));
         disk_set.events.push(DiskEvent::Write(self.index, sectors));
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use clvm_metadata::VolumeGroup;
 use clvm_store::scanner::DEVICE_SCAN_TIMEOUT;
-use clvm_store::{Device, ScanResult, look};
+use clvm_store::{Device, ScanResult, scan_selected};
 use tool::Terminal;
 use world::TestDir;
 
@@ -23,7 +23,7 @@ pub struct CommandOutcome {
     /// The exit code.
     pub code: i32,
     /// Standard output, followed by standard error.
-    pub said: String,
+    pub output: String,
     /// The disks afterwards.
     pub disks: Vec<DiskImage>,
     /// The writes and flushes that the command issued.
@@ -36,7 +36,7 @@ impl SimHost {
         let test_dir = TestDir::new();
         let disk = |number| {
             // The contents are in memory. The files exist only so that scans find the disks.
-            let path = test_dir.put(&format!("disks/{number}"), "");
+            let path = test_dir.write_file(&format!("disks/{number}"), "");
             let file = std::fs::File::options().write(true).open(&path);
             file.and_then(|file| file.set_len(size_bytes))
                 .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
@@ -47,7 +47,7 @@ impl SimHost {
             "devices {{ scan = [ \"{}\" ] }}\nbackup {{ backup = 0 archive = 0 }}\n",
             test_dir.path("disks").display()
         );
-        test_dir.put("/etc/lvm/lvm.conf", conf);
+        test_dir.write_file("/etc/lvm/lvm.conf", conf);
         SimHost { test_dir, names, size_bytes }
     }
 
@@ -84,28 +84,37 @@ impl SimHost {
         let (code, out, err) =
             Terminal::capture(self.test_dir.root(), "", |t| clvm_ctl::run_on(&open, &words, t));
         let disk_set = std::mem::take(&mut *disk_set.lock().unwrap_or_else(PoisonError::into_inner));
-        CommandOutcome { code, said: format!("{out}{err}"), disks: disk_set.images, events: disk_set.events }
+        CommandOutcome {
+            code,
+            output: format!("{out}{err}"),
+            disks: disk_set.images,
+            events: disk_set.events,
+        }
     }
 
     /// Runs command lines that must all succeed, and returns the resulting disks.
     pub fn after(&self, disks: Vec<DiskImage>, lines: &[&str]) -> Vec<DiskImage> {
         lines.iter().fold(disks, |disks, line| {
             let ran = self.run(&disks, line);
-            assert_eq!(ran.code, 0, "{line}: {}", ran.said);
+            assert_eq!(ran.code, 0, "{line}: {}", ran.output);
             ran.disks
         })
     }
 
     /// Scans the disks.
-    pub fn look(&self, disks: &[DiskImage]) -> ScanResult {
+    pub fn scan(&self, disks: &[DiskImage]) -> ScanResult {
         let disk_set = Arc::new(Mutex::new(DiskSet { images: disks.to_vec(), events: Vec::new() }));
-        look((0..disks.len()).map(|index| self.disk(&disk_set, index)).collect(), DEVICE_SCAN_TIMEOUT)
+        scan_selected(
+            (0..disks.len()).map(|index| self.disk(&disk_set, index)).collect(),
+            DEVICE_SCAN_TIMEOUT,
+        )
     }
 }
 
 /// Returns the VGs that a scan found, sorted by name.
 pub fn groups(looked: &ScanResult) -> Vec<VolumeGroup> {
-    let mut groups: Vec<VolumeGroup> = looked.survey.groups.iter().map(|found| found.group.clone()).collect();
+    let mut groups: Vec<VolumeGroup> =
+        looked.assembled.groups.iter().map(|found| found.group.clone()).collect();
     groups.sort_by(|one, other| (&one.name, one.uuid.as_bytes()).cmp(&(&other.name, other.uuid.as_bytes())));
     groups
 }

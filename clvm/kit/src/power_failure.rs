@@ -11,13 +11,13 @@ const RANDOM_SUBSETS: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SurvivingWrites {
     /// None of them.
-    Nothing,
+    None,
     /// All of them.
     Everything,
     /// Only the last one, because disks reorder writes.
     Last,
     /// A random subset of the sectors.
-    Some,
+    RandomSubset,
 }
 
 /// Simulates a power failure after each write in `events`. `check` receives the number of the write, which unflushed writes
@@ -35,7 +35,10 @@ pub fn power_cuts(
         let (disk, sectors) = match event {
             DiskEvent::Write(disk, sectors) => (*disk, sectors),
             DiskEvent::Flush(disk) => {
-                unflushed.iter().filter(|one| one.0 == *disk).for_each(|(at, n, b)| durable[*at].put(*n, b));
+                unflushed
+                    .iter()
+                    .filter(|one| one.0 == *disk)
+                    .for_each(|(at, n, b)| durable[*at].write_sector(*n, b));
                 unflushed.retain(|one| one.0 != *disk);
                 continue;
             }
@@ -45,17 +48,18 @@ pub fn power_cuts(
         let mut cut = |left: SurvivingWrites, survives: &mut dyn FnMut(usize) -> bool| {
             let mut images = durable.clone();
             let survivors = unflushed.iter().enumerate().filter(|(at, _)| survives(*at));
-            survivors.for_each(|(_, (disk, number, bytes))| images[*disk].put(*number, bytes));
+            survivors.for_each(|(_, (disk, number, bytes))| images[*disk].write_sector(*number, bytes));
             check(number, left, &images);
         };
-        cut(SurvivingWrites::Nothing, &mut |_| false);
+        cut(SurvivingWrites::None, &mut |_| false);
         cut(SurvivingWrites::Everything, &mut |_| true);
         if older > 0 {
             cut(SurvivingWrites::Last, &mut |at| at >= older);
         }
         if unflushed.len() > 1 {
-            (0..RANDOM_SUBSETS)
-                .for_each(|_| cut(SurvivingWrites::Some, &mut |_| random.next_u64().is_multiple_of(2)));
+            (0..RANDOM_SUBSETS).for_each(|_| {
+                cut(SurvivingWrites::RandomSubset, &mut |_| random.next_u64().is_multiple_of(2))
+            });
         }
         number += 1;
     }
@@ -80,21 +84,22 @@ mod tests {
             &events,
             &mut SeededRandom::new(1),
             |at, left, images| {
-                let bytes =
-                    |image: &DiskImage| image.written().map(|(_, bytes)| bytes[0]).collect::<Vec<_>>();
-                if left != SurvivingWrites::Some {
+                let bytes = |image: &DiskImage| {
+                    image.written_sectors().map(|(_, bytes)| bytes[0]).collect::<Vec<_>>()
+                };
+                if left != SurvivingWrites::RandomSubset {
                     seen.push((at, left, bytes(&images[0]), bytes(&images[1])));
                 }
             },
         );
-        use SurvivingWrites::{Everything, Last, Nothing};
+        use SurvivingWrites::{Everything, Last, None};
         let expected = [
-            (0, Nothing, vec![], vec![]),
+            (0, None, vec![], vec![]),
             (0, Everything, vec![1], vec![]),
-            (1, Nothing, vec![], vec![]),
+            (1, None, vec![], vec![]),
             (1, Everything, vec![1], vec![2]),
             (1, Last, vec![], vec![2]),
-            (2, Nothing, vec![1], vec![]),
+            (2, None, vec![1], vec![]),
             (2, Everything, vec![1, 3], vec![2]),
             (2, Last, vec![1, 3], vec![]),
         ];

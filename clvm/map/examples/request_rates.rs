@@ -21,7 +21,7 @@ impl CompletionHandler for Sink {
 }
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
-fn spent() -> u64 {
+fn thread_cpu_ns() -> u64 {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
@@ -31,7 +31,7 @@ fn measure(what: &str, device: &dyn BlockDevice) {
     let channel = device.open(&context).expect("a channel");
     let sink = Rc::new(Sink::default());
     let mut bufs: Bufs = std::iter::once(context.pool.get(512)).collect();
-    let began = spent();
+    let began = thread_cpu_ns();
     for round in 0..ROUNDS {
         let mut request = Request::read(round * 4096 % SIZE, bufs);
         request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);
@@ -39,7 +39,7 @@ fn measure(what: &str, device: &dyn BlockDevice) {
         context.completions.run();
         bufs = sink.0.take().expect("the request has completed").bufs;
     }
-    println!("{what:28} {:5} ns", (spent() - began) / ROUNDS);
+    println!("{what:28} {:5} ns", (thread_cpu_ns() - began) / ROUNDS);
 }
 
 fn main() {

@@ -56,7 +56,7 @@ impl CurrentTable {
 /// One thread's channel to one underlying device.
 pub(crate) struct TargetChannel {
     channel: Rc<dyn Channel>,
-    marks: Arc<FlushTracker>,
+    flush_tracker: Arc<FlushTracker>,
 }
 
 impl TargetChannel {
@@ -69,7 +69,7 @@ impl TargetChannel {
 
     /// Submits a flush if the device has unflushed writes. Otherwise returns the request.
     pub fn flush(self: &Rc<Self>, mut request: Request) -> Option<Request> {
-        let Some(began) = self.marks.begin() else { return Some(request) };
+        let Some(began) = self.flush_tracker.begin_flush() else { return Some(request) };
         request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, began);
         self.channel.submit(request);
         None
@@ -81,13 +81,13 @@ impl CompletionHandler for TargetChannel {
         let mut result = request.result;
         if request.op == Op::Flush {
             if result.is_ok() {
-                self.marks.flushed(token);
+                self.flush_tracker.record_flush(token);
             }
             return request.complete(result);
         }
         // A failed write may have been applied in part.
         if changes(request.op) && !(request.op == Op::Write { fua: true } && result.is_ok()) {
-            self.marks.written();
+            self.flush_tracker.record_write();
         }
         if let (Op::Discard | Op::Map, Err(IoError { kind: IoErrorKind::Unsupported, .. })) =
             (request.op, result)
@@ -122,7 +122,7 @@ impl TableView {
         // Read the number first. A newer table under an older number only causes another reload.
         let number = current.number();
         let table = current.table();
-        let targets = table.below.iter().map(|_| OnceCell::new()).collect();
+        let targets = table.targets.iter().map(|_| OnceCell::new()).collect();
         let guard = current.guard.lock().unwrap_or_else(PoisonError::into_inner).clone();
         TableView { number, table, target_channels: targets, guard }
     }
@@ -133,12 +133,14 @@ impl TableView {
         target: usize,
         context: &ChannelContext,
     ) -> Result<&Rc<TargetChannel>, IoError> {
-        let (known, below) = (&self.target_channels[target], &self.table.below[target]);
+        let (known, below) = (&self.target_channels[target], &self.table.targets[target]);
         if let Some(target) = known.get() {
             return Ok(target);
         }
         let channel = below.device.open(context)?;
-        Ok(known.get_or_init(|| Rc::new(TargetChannel { channel, marks: Arc::clone(&below.marks) })))
+        Ok(known.get_or_init(|| {
+            Rc::new(TargetChannel { channel, flush_tracker: Arc::clone(&below.flush_tracker) })
+        }))
     }
 }
 
@@ -160,7 +162,7 @@ impl TableChannel {
         let channel =
             Rc::new(TableChannel { current, context: context.clone(), view, waiting: RefCell::default() });
         let called = Rc::downgrade(&channel);
-        context.calls.add(called);
+        context.notifications.add(called);
         Ok(channel)
     }
 
@@ -175,14 +177,18 @@ impl TableChannel {
     /// Passes a write on if the guard admits it. Otherwise queues it until the guard calls back.
     #[cold]
     fn submit_through_guard(&self, view: &Rc<TableView>, request: Request, mut bytes: Range<u64>) {
-        if view.guard.as_ref().is_none_or(|guard| guard.admits(&mut bytes, &self.context.calls.caller())) {
-            return self.pass(view, request);
+        if view
+            .guard
+            .as_ref()
+            .is_none_or(|guard| guard.admits(&mut bytes, &self.context.notifications.notifier()))
+        {
+            return self.dispatch(view, request);
         }
         self.waiting.borrow_mut().push((request, bytes));
     }
 
     /// Submits a request to the one target that covers all of it, or else splits it.
-    fn pass(&self, view: &Rc<TableView>, mut request: Request) {
+    fn dispatch(&self, view: &Rc<TableView>, mut request: Request) {
         let result = match view.table.contiguous_target(request.offset, request.len) {
             Some((RangeTarget::Device(target), below)) => match view.target_index(target, &self.context) {
                 Ok(target) => return target.submit(request, below),
@@ -199,7 +205,7 @@ impl TableChannel {
 /// The volume's gate calls this when it reopens. An idle channel then releases the old table, and the disks that the volume no
 /// longer uses.
 impl Notifiable for TableChannel {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         if self.current.number() != self.view.borrow().number {
             self.reload_table();
         }
@@ -232,7 +238,7 @@ impl Channel for TableChannel {
                 let bytes = request.offset..request.offset + request.len;
                 self.submit_through_guard(&view, request, bytes);
             }
-            Ok(()) => self.pass(&view, request),
+            Ok(()) => self.dispatch(&view, request),
             Err(e) => self.context.completions.push(request, Err(e)),
         }
     }

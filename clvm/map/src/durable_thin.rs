@@ -20,8 +20,8 @@ use crate::mirror::RegionBitmap;
 /// A thin-provisioned device whose writes complete only once their mappings are persisted.
 #[derive(Debug)]
 pub struct DurableThin {
-    below: Arc<dyn BlockDevice>,
-    known: Arc<PersistedChunks>,
+    lower: Arc<dyn BlockDevice>,
+    persisted: Arc<PersistedChunks>,
 }
 
 #[derive(Debug)]
@@ -48,8 +48,8 @@ impl DurableThin {
         let persisted =
             Mutex::new((unmap_generation.load(Ordering::SeqCst), RegionBitmap::new(chunks, false)));
         DurableThin {
-            below,
-            known: Arc::new(PersistedChunks {
+            lower: below,
+            persisted: Arc::new(PersistedChunks {
                 chunk_bytes: chunk_bytes.max(1),
                 chunks,
                 unmap_generation,
@@ -82,7 +82,7 @@ impl PersistedChunks {
     }
 
     /// Marks a request's chunks as persisted, unless the counter has changed from `unmap_generation`.
-    fn settle(&self, request: &Request, unmap_generation: u64) {
+    fn mark_persisted(&self, request: &Request, unmap_generation: u64) {
         let mut persisted = self.persisted_bitmap();
         if persisted.0 == unmap_generation {
             let chunks = self.chunks(request).filter_map(|chunk| u32::try_from(chunk).ok());
@@ -93,28 +93,28 @@ impl PersistedChunks {
 
 impl BlockDevice for DurableThin {
     fn geometry(&self) -> Geometry {
-        self.below.geometry()
+        self.lower.geometry()
     }
 
     fn features(&self) -> Features {
-        self.below.features()
+        self.lower.features()
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let below = self.below.open(context)?;
+        let below = self.lower.open(context)?;
         Ok(Rc::new(DurableThinChannel(Rc::new_cyclic(|me| Inner {
             me: RcWeak::clone(me),
-            below,
-            known: Arc::clone(&self.known),
+            lower: below,
+            persisted: Arc::clone(&self.persisted),
             completions: context.completions.clone(),
             waiting: RefCell::default(),
-            flushed: RefCell::default(),
+            flushing_writes: RefCell::default(),
             is_flushing: Cell::default(),
         }))))
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.below.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.lower.watch_size(watcher);
     }
 }
 
@@ -122,13 +122,13 @@ struct DurableThinChannel(Rc<Inner>);
 
 struct Inner {
     me: RcWeak<Inner>,
-    below: Rc<dyn Channel>,
-    known: Arc<PersistedChunks>,
+    lower: Rc<dyn Channel>,
+    persisted: Arc<PersistedChunks>,
     completions: CompletionQueue,
     /// Finished writes that wait for the next flush, each with the value of `unmap_generation` at its submission.
     waiting: RefCell<Vec<(u64, Request)>>,
     /// The writes that the flush in flight covers.
-    flushed: RefCell<Vec<(u64, Request)>>,
+    flushing_writes: RefCell<Vec<(u64, Request)>>,
     is_flushing: Cell<bool>,
 }
 
@@ -140,19 +140,19 @@ impl Channel for DurableThinChannel {
     fn submit(&self, mut request: Request) {
         match request.op {
             Op::Write { .. } => {
-                let unmap_generation = self.0.known.unmap_generation.load(Ordering::SeqCst);
+                let unmap_generation = self.0.persisted.unmap_generation.load(Ordering::SeqCst);
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, unmap_generation);
             }
             // Zeroing may unmap chunks, and the old data must not reappear.
             Op::WriteZeroes { .. } => {
-                self.0.known.unmap_generation.fetch_add(1, Ordering::SeqCst);
+                self.0.persisted.unmap_generation.fetch_add(1, Ordering::SeqCst);
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, ZEROES_TOKEN);
             }
             // A discard unmaps its chunks.
-            Op::Discard => _ = self.0.known.unmap_generation.fetch_add(1, Ordering::SeqCst),
+            Op::Discard => _ = self.0.persisted.unmap_generation.fetch_add(1, Ordering::SeqCst),
             Op::Read | Op::Flush | Op::Map => {}
         }
-        self.0.below.submit(request);
+        self.0.lower.submit(request);
     }
 }
 
@@ -162,19 +162,19 @@ impl Inner {
         if self.waiting.borrow().is_empty() || self.is_flushing.replace(true) {
             return;
         }
-        self.flushed.swap(&self.waiting);
+        self.flushing_writes.swap(&self.waiting);
         let mut flush = Request::flush();
         flush.push_frame(me, FLUSH_TOKEN);
-        self.below.submit(flush);
+        self.lower.submit(flush);
     }
 }
 
 impl CompletionHandler for Inner {
     fn complete(&self, token: u64, request: Request) {
         if token == FLUSH_TOKEN {
-            for (unmap_generation, write) in self.flushed.take() {
+            for (unmap_generation, write) in self.flushing_writes.take() {
                 if request.result.is_ok() {
-                    self.known.settle(&write, unmap_generation);
+                    self.persisted.mark_persisted(&write, unmap_generation);
                 }
                 self.completions.push(write, request.result);
             }
@@ -183,7 +183,9 @@ impl CompletionHandler for Inner {
         }
         let result = request.result;
         let is_durable = request.op == (Op::Write { fua: true });
-        if result.is_err() || is_durable || (token != ZEROES_TOKEN && self.known.is_mapping_durable(&request))
+        if result.is_err()
+            || is_durable
+            || (token != ZEROES_TOKEN && self.persisted.is_mapping_durable(&request))
         {
             return request.complete(result);
         }
@@ -203,6 +205,10 @@ impl Drop for DurableThinChannel {
 impl Drop for Inner {
     /// Abandons the waiting requests, because their thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
-        self.waiting.take().into_iter().chain(self.flushed.take()).for_each(|(_, request)| request.abandon());
+        self.waiting
+            .take()
+            .into_iter()
+            .chain(self.flushing_writes.take())
+            .for_each(|(_, request)| request.abandon());
     }
 }

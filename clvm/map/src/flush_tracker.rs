@@ -22,7 +22,7 @@ impl Default for FlushTracker {
 
 impl FlushTracker {
     /// Records a finished write. Call this before completing the write.
-    pub fn written(&self) {
+    pub fn record_write(&self) {
         let now = self.now.load(SeqCst);
         if self.written.load(SeqCst) < now {
             self.written.fetch_max(now, SeqCst);
@@ -30,18 +30,18 @@ impl FlushTracker {
     }
 
     /// Whether there are unflushed writes.
-    pub fn is_due(&self) -> bool {
+    pub fn needs_flush(&self) -> bool {
         self.written.load(SeqCst) > self.flushed.load(SeqCst)
     }
 
     /// Starts a flush. Returns its start time, or `None` if there is nothing to flush.
-    pub fn begin(&self) -> Option<u64> {
+    pub fn begin_flush(&self) -> Option<u64> {
         let began = self.now.fetch_add(1, SeqCst);
-        self.is_due().then_some(began)
+        self.needs_flush().then_some(began)
     }
 
     /// Records that the flush that started at `began` has succeeded.
-    pub fn flushed(&self, began: u64) {
+    pub fn record_flush(&self, began: u64) {
         self.flushed.fetch_max(began, SeqCst);
     }
 }
@@ -53,14 +53,14 @@ mod tests {
     #[test]
     fn flush_covers_only_writes_completed_before_it_began() {
         let tracker = FlushTracker::default();
-        assert_eq!(tracker.begin(), None);
-        tracker.written();
-        let first = tracker.begin().unwrap();
-        assert!(tracker.begin().is_some(), "the first flush has not finished");
-        tracker.written();
-        tracker.flushed(first);
-        let second = tracker.begin().unwrap();
-        tracker.flushed(second);
-        assert!(!tracker.is_due() && tracker.begin().is_none());
+        assert_eq!(tracker.begin_flush(), None);
+        tracker.record_write();
+        let first = tracker.begin_flush().unwrap();
+        assert!(tracker.begin_flush().is_some(), "the first flush has not finished");
+        tracker.record_write();
+        tracker.record_flush(first);
+        let second = tracker.begin_flush().unwrap();
+        tracker.record_flush(second);
+        assert!(!tracker.needs_flush() && tracker.begin_flush().is_none());
     }
 }

@@ -41,7 +41,7 @@ pub fn fuzz(input: &[u8]) {
         progress.images.contains(&ImageState::InSync) && progress.stale <= progress.regions,
         "{progress:?}"
     );
-    assert!(progress.share() <= 10_000, "{progress:?}");
+    assert!(progress.sync_progress() <= 10_000, "{progress:?}");
 }
 
 #[cfg(test)]

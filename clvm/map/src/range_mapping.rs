@@ -10,7 +10,7 @@ use crate::table::{IndexedSegment, IndexedTarget, MappingTable};
 pub(crate) struct TargetRange {
     pub to: RangeTarget,
     /// The offset on the target.
-    pub below: u64,
+    pub target_offset: u64,
     pub len: u64,
     /// The offset of the first run in the request. `first` is its length.
     at: u64,
@@ -35,23 +35,23 @@ pub(crate) struct ContiguousRun {
     /// The offset in the request.
     pub at: u64,
     /// The offset in the piece.
-    pub within: u64,
+    pub piece_offset: u64,
     pub len: u64,
 }
 
 impl TargetRange {
-    fn whole(to: RangeTarget, below: u64, at: u64, len: u64) -> TargetRange {
-        TargetRange { to, below, len, at, first: len, next: 0, chunk: 0, stride: 0 }
+    fn contiguous(to: RangeTarget, below: u64, at: u64, len: u64) -> TargetRange {
+        TargetRange { to, target_offset: below, len, at, first: len, next: 0, chunk: 0, stride: 0 }
     }
 
     pub fn runs(self) -> impl Iterator<Item = ContiguousRun> {
-        let mut next = Some(ContiguousRun { at: self.at, within: 0, len: self.first });
+        let mut next = Some(ContiguousRun { at: self.at, piece_offset: 0, len: self.first });
         let mut after = self.next;
         std::iter::from_fn(move || {
             let run = next?;
-            let within = run.within + run.len;
+            let within = run.piece_offset + run.len;
             let len = self.chunk.min(self.len - within);
-            next = (len > 0).then_some(ContiguousRun { at: after, within, len });
+            next = (len > 0).then_some(ContiguousRun { at: after, piece_offset: within, len });
             after += self.stride;
             Some(run)
         })
@@ -60,19 +60,19 @@ impl TargetRange {
 
 impl MappingTable {
     /// Returns the segment that contains `offset`.
-    pub(crate) fn part(&self, offset: u64) -> Option<&IndexedSegment> {
-        let after = self.parts.partition_point(|part| part.start <= offset);
-        self.parts.get(after.checked_sub(1)?).filter(|part| offset - part.start < part.bytes)
+    pub(crate) fn segment_at(&self, offset: u64) -> Option<&IndexedSegment> {
+        let after = self.segments.partition_point(|part| part.start <= offset);
+        self.segments.get(after.checked_sub(1)?).filter(|part| offset - part.start < part.bytes)
     }
 
     /// Returns the target and the offset on it, if the whole range is contiguous on one target.
     pub(crate) fn contiguous_target(&self, offset: u64, len: u64) -> Option<(RangeTarget, u64)> {
-        let part = self.part(offset)?;
+        let part = self.segment_at(offset)?;
         let within = offset - part.start;
         if len > part.bytes - within {
             return None;
         }
-        match &part.place {
+        match &part.target {
             IndexedTarget::Linear { target_index: device, offset } => {
                 Some((RangeTarget::Device(*device), offset + within))
             }
@@ -91,13 +91,13 @@ impl MappingTable {
     pub(crate) fn pieces(&self, offset: u64, len: u64) -> Vec<TargetRange> {
         let mut pieces = Vec::new();
         let end = offset + len;
-        let first = self.parts.partition_point(|part| part.start + part.bytes <= offset);
-        for part in self.parts[first..].iter().take_while(|part| part.start < end) {
+        let first = self.segments.partition_point(|part| part.start + part.bytes <= offset);
+        for part in self.segments[first..].iter().take_while(|part| part.start < end) {
             let (from, to) = (offset.max(part.start), end.min(part.start + part.bytes));
             let (at, within) = (from - offset, from - part.start);
-            match &part.place {
+            match &part.target {
                 IndexedTarget::Linear { target_index: device, offset } => {
-                    pieces.push(TargetRange::whole(
+                    pieces.push(TargetRange::contiguous(
                         RangeTarget::Device(*device),
                         offset + within,
                         at,
@@ -110,8 +110,12 @@ impl MappingTable {
                         |(n, stripe): (usize, &_)| stripe_piece(*chunk, stripes.len(), n, *stripe, range, at);
                     pieces.extend(stripes.iter().enumerate().filter_map(of_stripe));
                 }
-                IndexedTarget::Error => pieces.push(TargetRange::whole(RangeTarget::Error, 0, at, to - from)),
-                IndexedTarget::Zero => pieces.push(TargetRange::whole(RangeTarget::Zero, 0, at, to - from)),
+                IndexedTarget::Error => {
+                    pieces.push(TargetRange::contiguous(RangeTarget::Error, 0, at, to - from))
+                }
+                IndexedTarget::Zero => {
+                    pieces.push(TargetRange::contiguous(RangeTarget::Zero, 0, at, to - from))
+                }
             }
         }
         pieces
@@ -140,7 +144,7 @@ fn stripe_piece(
     let run = end.min((first + 1) * chunk) - start;
     Some(TargetRange {
         to: RangeTarget::Device(device),
-        below: below(start, first),
+        target_offset: below(start, first),
         len: below(end, last) - below(start, first),
         at: at + (start - from),
         first: run,

@@ -13,16 +13,16 @@ const MAP_BYTES_MAX: u64 = 64 << 20;
 
 /// A split request that is waiting for its pieces.
 pub(crate) struct SplitRequest {
-    whole: RefCell<Option<Request>>,
+    parent: RefCell<Option<Request>>,
     pieces: Vec<TargetRange>,
-    left: Cell<usize>,
+    remaining: Cell<usize>,
     result: Cell<Result<(), IoError>>,
 }
 
 impl SplitRequest {
     fn new(whole: Request, pieces: Vec<TargetRange>, left: usize) -> Rc<SplitRequest> {
         let (whole, left) = (RefCell::new(Some(whole)), Cell::new(left));
-        Rc::new(SplitRequest { whole, pieces, left, result: Cell::new(Ok(())) })
+        Rc::new(SplitRequest { parent: whole, pieces, remaining: left, result: Cell::new(Ok(())) })
     }
 
     /// Splits a request and submits its pieces.
@@ -32,13 +32,13 @@ impl SplitRequest {
         let pieces = view.table.pieces(offset, len);
         let join = SplitRequest::new(whole, pieces.clone(), pieces.len());
         for (number, piece) in pieces.into_iter().enumerate() {
-            let mut request = Request::new(op, piece.below, piece.len);
+            let mut request = Request::new(op, piece.target_offset, piece.len);
             match op {
                 Op::Read => request.bufs = Bufs::from_iter([context.pool.get(piece.len as usize)]),
                 Op::Write { .. } => {
                     let mut buf = context.pool.get(piece.len as usize);
-                    if let Some(whole) = &*join.whole.borrow() {
-                        between(&whole.bufs, piece, |user_slice, piece_range| {
+                    if let Some(whole) = &*join.parent.borrow() {
+                        for_each_slice(&whole.bufs, piece, |user_slice, piece_range| {
                             buf[piece_range].copy_from_slice(user_slice);
                         });
                     }
@@ -50,7 +50,7 @@ impl SplitRequest {
             let result = match piece.to {
                 RangeTarget::Device(target) => match view.target_index(target, context) {
                     Ok(target) => {
-                        target.submit(request, piece.below);
+                        target.submit(request, piece.target_offset);
                         continue;
                     }
                     Err(e) => Err(e),
@@ -63,8 +63,8 @@ impl SplitRequest {
 
     /// Flushes each device that has unflushed writes.
     pub fn flush(view: &TableView, context: &ChannelContext, whole: Request) {
-        let due = |target: &usize| view.table.below[*target].marks.is_due();
-        let targets: Vec<usize> = (0..view.table.below.len()).filter(due).collect();
+        let due = |target: &usize| view.table.targets[*target].flush_tracker.needs_flush();
+        let targets: Vec<usize> = (0..view.table.targets.len()).filter(due).collect();
         let completions = &context.completions;
         match targets[..] {
             [] => completions.push(whole, Ok(())),
@@ -95,8 +95,8 @@ impl SplitRequest {
     }
 
     /// Copies a piece's data or extents into the whole request.
-    fn take(&self, piece: TargetRange, part: &mut Request) {
-        let mut whole = self.whole.borrow_mut();
+    fn merge_piece(&self, piece: TargetRange, part: &mut Request) {
+        let mut whole = self.parent.borrow_mut();
         let Some(whole) = &mut *whole else { return };
         match part.op {
             Op::Read => {
@@ -107,7 +107,9 @@ impl SplitRequest {
             }
             Op::Map => {
                 let start = whole.offset;
-                whole.extents.extend(found(piece, part).map(|e| Extent { offset: start + e.offset, ..e }));
+                whole
+                    .extents
+                    .extend(translate_extents(piece, part).map(|e| Extent { offset: start + e.offset, ..e }));
             }
             _ => {}
         }
@@ -117,21 +119,21 @@ impl SplitRequest {
 impl CompletionHandler for SplitRequest {
     fn complete(&self, token: u64, mut part: Request) {
         match (part.result, self.pieces.get(token as usize)) {
-            (Ok(()), Some(piece)) => self.take(*piece, &mut part),
+            (Ok(()), Some(piece)) => self.merge_piece(*piece, &mut part),
             (Ok(()), None) => {}
             (Err(e), piece) => {
-                let start = self.whole.borrow().as_ref().map(|whole| whole.offset);
+                let start = self.parent.borrow().as_ref().map(|whole| whole.offset);
                 let at = piece.zip(start).and_then(|(piece, start)| Some(start + piece.runs().next()?.at));
                 if self.result.get().is_ok() {
                     self.result.set(Err(IoError { offset: at, ..e }));
                 }
             }
         }
-        self.left.set(self.left.get() - 1);
-        if self.left.get() > 0 {
+        self.remaining.set(self.remaining.get() - 1);
+        if self.remaining.get() > 0 {
             return;
         }
-        let Some(mut whole) = self.whole.take() else { return };
+        let Some(mut whole) = self.parent.take() else { return };
         if whole.op == Op::Map {
             complete_map(&mut whole);
         }
@@ -142,17 +144,18 @@ impl CompletionHandler for SplitRequest {
 impl Drop for SplitRequest {
     /// Abandons the request, because its thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
-        if let Some(whole) = self.whole.take() {
+        if let Some(whole) = self.parent.take() {
             whole.abandon();
         }
     }
 }
 
 /// Calls `each` for every slice of the whole request's buffers that belongs to `piece`, with the slice's range within the piece.
-fn between(bufs: &Bufs, piece: TargetRange, mut each: impl FnMut(&[u8], std::ops::Range<usize>)) {
+fn for_each_slice(bufs: &Bufs, piece: TargetRange, mut each: impl FnMut(&[u8], std::ops::Range<usize>)) {
     let (mut number, mut start) = (0, 0);
     for run in piece.runs() {
-        let (mut at, mut within, end) = (run.at as usize, run.within as usize, (run.at + run.len) as usize);
+        let (mut at, mut within, end) =
+            (run.at as usize, run.piece_offset as usize, (run.at + run.len) as usize);
         while at < end {
             let Some(buf) = bufs.get(number) else { return };
             if at >= start + buf.len() {
@@ -173,7 +176,8 @@ fn for_each_buf_range_mut(
 ) {
     let (mut number, mut start) = (0, 0);
     for run in piece.runs() {
-        let (mut at, mut within, end) = (run.at as usize, run.within as usize, (run.at + run.len) as usize);
+        let (mut at, mut within, end) =
+            (run.at as usize, run.piece_offset as usize, (run.at + run.len) as usize);
         while at < end {
             let Some(buf) = bufs.get_mut(number) else { return };
             if at >= start + buf.len() {
@@ -188,11 +192,12 @@ fn for_each_buf_range_mut(
 }
 
 /// Translates the extents that a piece found to offsets within the whole request.
-fn found(piece: TargetRange, part: &Request) -> impl Iterator<Item = Extent> {
+fn translate_extents(piece: TargetRange, part: &Request) -> impl Iterator<Item = Extent> {
     let mut extents = part.extents.iter().peekable();
     let mut all = Vec::new();
     for run in piece.runs() {
-        let (first, end) = (piece.below + run.within, piece.below + run.within + run.len);
+        let (first, end) =
+            (piece.target_offset + run.piece_offset, piece.target_offset + run.piece_offset + run.len);
         while let Some(extent) = extents.peek() {
             let (from, to) = (extent.offset.max(first), (extent.offset + extent.len).min(end));
             if from < to {

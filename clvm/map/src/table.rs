@@ -55,12 +55,12 @@ pub enum TableError {
     #[error("the mapping table exceeds the limits of a volume")]
     TooLarge,
     /// A segment extends beyond the end of its device.
-    #[error("a segment needs {needed} bytes of a device that has only {there} bytes")]
+    #[error("a segment needs {needed} bytes of a device that has only {device_bytes} bytes")]
     Short {
         /// The end of the segment on the device.
         needed: u64,
         /// The device's size.
-        there: u64,
+        device_bytes: u64,
     },
     /// A segment is empty, has no stripes, or is not a whole number of chunks or blocks.
     #[error(
@@ -87,7 +87,7 @@ pub(crate) enum IndexedTarget {
 pub(crate) struct IndexedSegment {
     pub start: u64,
     pub bytes: u64,
-    pub place: IndexedTarget,
+    pub target: IndexedTarget,
 }
 
 /// A device of a table.
@@ -95,14 +95,14 @@ pub(crate) struct IndexedSegment {
 pub(crate) struct TargetDevice {
     pub device: Arc<dyn BlockDevice>,
     /// Tracks the device's unflushed writes.
-    pub marks: Arc<FlushTracker>,
+    pub flush_tracker: Arc<FlushTracker>,
 }
 
 /// A volume's mapping table. Its segments follow each other without gaps.
 #[derive(Clone, Debug)]
 pub struct MappingTable {
-    pub(crate) parts: Vec<IndexedSegment>,
-    pub(crate) below: Vec<TargetDevice>,
+    pub(crate) segments: Vec<IndexedSegment>,
+    pub(crate) targets: Vec<TargetDevice>,
     pub(crate) geometry: Geometry,
     pub(crate) read_only: bool,
 }
@@ -137,17 +137,17 @@ impl MappingTable {
             return Err(TableError::TooLarge);
         }
         let mut table =
-            MappingTable { parts: Vec::new(), below: Vec::new(), geometry: EMPTY_GEOMETRY, read_only };
+            MappingTable { segments: Vec::new(), targets: Vec::new(), geometry: EMPTY_GEOMETRY, read_only };
         let mut start = 0u64;
         for part in parts {
-            let target = table.place(start, part, sizes)?;
-            table.parts.push(IndexedSegment { start, bytes: part.bytes, place: target });
+            let target = table.index_target(start, part, sizes)?;
+            table.segments.push(IndexedSegment { start, bytes: part.bytes, target });
             start = start.checked_add(part.bytes).ok_or(TableError::TooLarge)?;
         }
         table.geometry = table.geometry_of(start);
         let block = u64::from(table.geometry.logical_block_bytes);
         match table
-            .parts
+            .segments
             .iter()
             .find(|part| !part.bytes.is_multiple_of(block) || !part.is_block_aligned(block))
         {
@@ -156,7 +156,7 @@ impl MappingTable {
         }
     }
 
-    fn place(
+    fn index_target(
         &mut self,
         start: u64,
         part: &TableSegment,
@@ -200,15 +200,15 @@ impl MappingTable {
         if needed > size {
             return Err(TableError::Short { needed, there: size });
         }
-        if let Some(index) = self.below.iter().position(|below| is_same(&below.device, &at.device)) {
+        if let Some(index) = self.targets.iter().position(|below| is_same(&below.device, &at.device)) {
             return Ok(index);
         }
-        self.below.push(TargetDevice { device: Arc::clone(&at.device), marks: Arc::default() });
-        Ok(self.below.len() - 1)
+        self.targets.push(TargetDevice { device: Arc::clone(&at.device), flush_tracker: Arc::default() });
+        Ok(self.targets.len() - 1)
     }
 
     fn geometry_of(&self, size_bytes: u64) -> Geometry {
-        let all = || self.below.iter().map(|below| below.device.geometry());
+        let all = || self.targets.iter().map(|below| below.device.geometry());
         let logical = all().map(|g| g.logical_block_bytes).max().unwrap_or(BLOCK_BYTES);
         Geometry {
             size_bytes,
@@ -221,7 +221,7 @@ impl MappingTable {
 
     /// Returns the features that the underlying devices currently support.
     pub(crate) fn features(&self) -> Features {
-        let all: Vec<Features> = self.below.iter().map(|below| below.device.features()).collect();
+        let all: Vec<Features> = self.targets.iter().map(|below| below.device.features()).collect();
         let any = |has: fn(&Features) -> bool| all.iter().any(has);
         Features {
             read_only: self.read_only || any(|f| f.read_only),
@@ -235,9 +235,9 @@ impl MappingTable {
 
     /// Whether both tables map all requests identically.
     pub fn is_same(&self, other: &MappingTable) -> bool {
-        let devices = |table: &MappingTable| table.below.len();
-        let mut pairs = self.below.iter().zip(&other.below);
-        self.parts == other.parts
+        let devices = |table: &MappingTable| table.targets.len();
+        let mut pairs = self.targets.iter().zip(&other.targets);
+        self.segments == other.segments
             && (self.read_only, self.geometry, devices(self))
                 == (other.read_only, other.geometry, devices(other))
             && pairs.all(|(one, other)| is_same(&one.device, &other.device))
@@ -250,7 +250,7 @@ impl MappingTable {
 
     /// Returns the underlying devices.
     pub fn devices(&self) -> impl Iterator<Item = &Arc<dyn BlockDevice>> {
-        self.below.iter().map(|below| &below.device)
+        self.targets.iter().map(|below| &below.device)
     }
 }
 
@@ -265,7 +265,7 @@ const EMPTY_GEOMETRY: Geometry = Geometry {
 
 impl IndexedSegment {
     fn is_block_aligned(&self, block: u64) -> bool {
-        match &self.place {
+        match &self.target {
             IndexedTarget::Linear { offset, .. } => offset.is_multiple_of(block),
             IndexedTarget::Striped { chunk, stripes } => {
                 chunk.is_multiple_of(block) && stripes.iter().all(|(_, offset)| offset.is_multiple_of(block))

@@ -36,9 +36,9 @@ pub enum TableMismatch {
 pub struct MappedVolume {
     gate: Arc<Gate>,
     gated: GatedDevice,
-    parts: Arc<UngatedVolume>,
+    ungated: Arc<UngatedVolume>,
     /// The gate's epoch, which is incremented on each state change.
-    turns: Mutex<u64>,
+    epoch: Mutex<u64>,
 }
 
 impl fmt::Debug for MappedVolume {
@@ -56,29 +56,29 @@ impl MappedVolume {
         });
         let gate = Arc::new(Gate::new(FencedReads::Refused));
         let gated = GatedDevice::new(Arc::clone(&parts) as Arc<dyn BlockDevice>, Arc::clone(&gate));
-        Arc::new(MappedVolume { gate, gated, parts, turns: Mutex::default() })
+        Arc::new(MappedVolume { gate, gated, ungated: parts, epoch: Mutex::default() })
     }
 
     /// Queues all new requests. `on_drained` is called, on any thread, once the earlier requests have drained.
     pub fn suspend(&self, on_drained: impl FnOnce() + Send + 'static) {
-        self.turn(|epoch| GateState::Frozen { epoch });
+        self.transition(|epoch| GateState::Frozen { epoch });
         self.gate.when_drained(on_drained);
     }
 
     /// Resumes the queued requests and admits new ones.
     pub fn resume(&self) {
-        self.turn(|epoch| GateState::Open { epoch });
+        self.transition(|epoch| GateState::Open { epoch });
     }
 
     /// Permanently fails all requests on the open handles. Once `on_drained` is called, no I/O is in flight, and others may use the
     /// underlying devices.
     pub fn fence(&self, on_drained: impl FnOnce() + Send + 'static) {
-        self.turn(|epoch| GateState::Fenced { epoch });
+        self.transition(|epoch| GateState::Fenced { epoch });
         self.gate.when_drained(on_drained);
     }
 
-    fn turn(&self, to: impl FnOnce(u64) -> GateState) {
-        let mut epoch = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+    fn transition(&self, to: impl FnOnce(u64) -> GateState) {
+        let mut epoch = self.epoch.lock().unwrap_or_else(PoisonError::into_inner);
         *epoch += 1;
         let moved = self.gate.set(to(*epoch));
         debug_assert!(moved, "gate epochs must increase");
@@ -95,48 +95,49 @@ impl MappedVolume {
 
     /// Returns the devices that `table` no longer uses and that still have unflushed writes from this volume.
     pub fn leaving(&self, table: &MappingTable) -> Vec<Arc<dyn BlockDevice>> {
-        let now = self.parts.current.table();
+        let now = self.ungated.current.table();
         let leaves = |below: &&crate::table::TargetDevice| {
-            below.marks.is_due() && !table.below.iter().any(|next| is_same(&next.device, &below.device))
+            below.flush_tracker.needs_flush()
+                && !table.targets.iter().any(|next| is_same(&next.device, &below.device))
         };
-        now.below.iter().filter(leaves).map(|below| Arc::clone(&below.device)).collect()
+        now.targets.iter().filter(leaves).map(|below| Arc::clone(&below.device)).collect()
     }
 
     /// Swaps the table of a suspended volume. Watchers are notified of a size change.
     pub fn exchange(&self, mut table: MappingTable) {
-        let now = self.parts.current.table();
-        for below in &mut table.below {
-            if let Some(known) = now.below.iter().find(|known| is_same(&known.device, &below.device)) {
-                below.marks = Arc::clone(&known.marks);
+        let now = self.ungated.current.table();
+        for below in &mut table.targets {
+            if let Some(known) = now.targets.iter().find(|known| is_same(&known.device, &below.device)) {
+                below.flush_tracker = Arc::clone(&known.flush_tracker);
             }
         }
         let (before, after) = (now.geometry, table.geometry);
-        self.parts.current.replace(table);
+        self.ungated.current.replace(table);
         if before != after {
-            self.parts.watchers.notify(after);
+            self.ungated.watchers.notify(after);
         }
     }
 
     /// Sets a guard that is consulted before each write, whichever table is in use. It is certain to see all writes only if the
     /// volume is suspended during this call. A guard that is removed must wake its waiters.
     pub fn set_guard(&self, guard: Option<Arc<dyn WriteGuard>>) {
-        self.parts.current.set_guard(guard);
+        self.ungated.current.set_guard(guard);
     }
 
     /// Returns the volume without its gate. A guard uses it to read the data that a write is waiting for, because a suspension
     /// waits for that write.
     pub fn ungated(&self) -> Arc<dyn BlockDevice> {
-        Arc::clone(&self.parts) as Arc<dyn BlockDevice>
+        Arc::clone(&self.ungated) as Arc<dyn BlockDevice>
     }
 
     /// Whether the volume is open.
     pub fn is_open(&self) -> bool {
-        Arc::strong_count(&self.parts.current) > 1
+        Arc::strong_count(&self.ungated.current) > 1
     }
 
     /// Returns the current table.
     pub fn table(&self) -> Arc<MappingTable> {
-        self.parts.current.table()
+        self.ungated.current.table()
     }
 }
 
@@ -153,16 +154,16 @@ impl BlockDevice for MappedVolume {
         self.gated.open(context)
     }
 
-    fn lost(&self) -> Option<IoError> {
-        self.gated.lost()
+    fn write_loss(&self) -> Option<IoError> {
+        self.gated.write_loss()
     }
 
     fn accept_loss(&self) {
         self.gated.accept_loss();
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.gated.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.gated.watch_size(watcher);
     }
 }
 
@@ -186,15 +187,15 @@ impl BlockDevice for UngatedVolume {
         Ok(TableChannel::open(&self.current, context)?)
     }
 
-    fn lost(&self) -> Option<IoError> {
-        self.current.table().devices().find_map(|device| device.lost())
+    fn write_loss(&self) -> Option<IoError> {
+        self.current.table().devices().find_map(|device| device.write_loss())
     }
 
     fn accept_loss(&self) {
         self.current.table().devices().for_each(|device| device.accept_loss());
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.watchers.add(watcher);
     }
 }

@@ -32,7 +32,7 @@ fn group() -> VolumeGroup {
 }
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
-fn spent() -> u64 {
+fn thread_cpu_ns() -> u64 {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
@@ -41,9 +41,9 @@ fn spent() -> u64 {
 fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
     let mut sum = 0;
     for _ in 0..ROUNDS {
-        let began = spent();
+        let began = thread_cpu_ns();
         let made = run();
-        sum += spent() - began;
+        sum += thread_cpu_ns() - began;
         drop(made);
     }
     println!("{what:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
@@ -51,7 +51,8 @@ fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
 
 fn main() {
     let (group, made) = (group(), CreationInfo::default());
-    let target = CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, kept: None };
+    let target =
+        CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, protected_text: None };
     let text = text_for(&group, &made, &[target]);
     println!("{LVS} LVs, {} bytes", text.len());
     measure("read: text to types, checked", || VolumeGroup::parse(&text).expect("a group"));

@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use thiserror::Error;
 
-use crate::bytes::{array_at, put, u32_at, u64_at};
+use crate::bytes::{array_at, put_bytes, u32_at, u64_at};
 use crate::crc::checksum;
 use crate::label::Area;
 use crate::{SECTOR_BYTES, Sector};
@@ -56,30 +56,30 @@ pub enum AreaError {
     #[error("metadata area header lacks the LVM2 magic number")]
     Magic,
     /// A header field has the wrong value.
-    #[error("metadata area header has {what} {found:#x}, expected {expected:#x}")]
+    #[error("metadata area header has {field} {actual:#x}, expected {expected:#x}")]
     Header {
         /// The name of the field.
-        what: &'static str,
+        field: &'static str,
         /// The actual value.
-        found: u64,
+        actual: u64,
         /// The expected value.
         expected: u64,
     },
     /// The text's location is outside the ring buffer.
-    #[error("metadata text of {} bytes at offset {} is outside the ring buffer ({ring} bytes at offset {SECTOR_BYTES})", place.bytes, place.offset)]
+    #[error("metadata text of {} bytes at offset {} is outside the ring buffer ({ring} bytes at offset {SECTOR_BYTES})", location.bytes, location.offset)]
     Outside {
         /// The location from the header.
-        place: TextLocation,
+        location: TextLocation,
         /// The size of the ring buffer.
         ring: u64,
     },
     /// The text was overwritten or only partly written.
-    #[error("metadata text at offset {} has checksum {found:#x}, expected {:#x}", place.offset, place.checksum)]
+    #[error("metadata text at offset {} has checksum {actual:#x}, expected {:#x}", location.offset, location.checksum)]
     Text {
         /// The location and checksum from the header.
-        place: TextLocation,
+        location: TextLocation,
         /// The checksum of the data on disk.
-        found: u32,
+        actual: u32,
     },
 }
 
@@ -112,20 +112,21 @@ impl AreaHeader {
     /// Encodes this header for `area`.
     pub fn encode(&self, area: &Area) -> Sector {
         let mut bytes = [0; SECTOR_BYTES as usize];
-        put(&mut bytes, 4, MAGIC);
-        put(&mut bytes, 20, &VERSION.to_le_bytes());
-        put(&mut bytes, 24, &area.offset.to_le_bytes());
-        put(&mut bytes, 32, &area.bytes.to_le_bytes());
+        put_bytes(&mut bytes, 4, MAGIC);
+        put_bytes(&mut bytes, 20, &VERSION.to_le_bytes());
+        put_bytes(&mut bytes, 24, &area.offset.to_le_bytes());
+        put_bytes(&mut bytes, 32, &area.bytes.to_le_bytes());
         for (number, location) in [self.committed, self.precommitted].into_iter().enumerate() {
             if let Some(location) = location {
-                let at = put(&mut bytes, SLOTS_AT + number * SLOT_BYTES, &location.offset.to_le_bytes());
-                let at = put(&mut bytes, at, &location.bytes.to_le_bytes());
-                put(&mut bytes, at, &location.checksum.to_le_bytes());
+                let at =
+                    put_bytes(&mut bytes, SLOTS_AT + number * SLOT_BYTES, &location.offset.to_le_bytes());
+                let at = put_bytes(&mut bytes, at, &location.bytes.to_le_bytes());
+                put_bytes(&mut bytes, at, &location.checksum.to_le_bytes());
             }
         }
-        put(&mut bytes, SLOTS_AT + 20, &(if self.is_ignored { FLAG_IGNORED } else { 0 }).to_le_bytes());
+        put_bytes(&mut bytes, SLOTS_AT + 20, &(if self.is_ignored { FLAG_IGNORED } else { 0 }).to_le_bytes());
         let sum = checksum(&bytes[4..]);
-        put(&mut bytes, 0, &sum.to_le_bytes());
+        put_bytes(&mut bytes, 0, &sum.to_le_bytes());
         bytes
     }
 }
@@ -143,7 +144,7 @@ fn slot(bytes: &Sector, number: usize) -> Option<TextLocation> {
 impl TextLocation {
     /// Returns the text's byte ranges on the device. The second range is empty unless the text wraps around to the start of the
     /// ring.
-    pub fn parts(&self, area: &Area) -> Result<[Range<u64>; 2], AreaError> {
+    pub fn byte_ranges(&self, area: &Area) -> Result<[Range<u64>; 2], AreaError> {
         let ring = area.bytes.saturating_sub(SECTOR_BYTES);
         let is_in_data_area = (SECTOR_BYTES..area.bytes).contains(&self.offset);
         if !is_in_data_area || self.bytes > ring.min(TEXT_BYTES_MAX) {
@@ -181,7 +182,7 @@ impl TextLocation {
     /// Whether two texts share a sector.
     pub(crate) fn shares_sector_with(&self, other: &TextLocation, area: &Area) -> bool {
         let sectors = |location: &TextLocation| {
-            let parts = location.parts(area).unwrap_or([0..u64::MAX, 0..0]);
+            let parts = location.byte_ranges(area).unwrap_or([0..u64::MAX, 0..0]);
             parts.map(|part| part.start / SECTOR_BYTES..part.end.div_ceil(SECTOR_BYTES))
         };
         let (own_sectors, other_sectors) = (sectors(self), sectors(other));
@@ -222,7 +223,7 @@ mod tests {
         let (mut before, mut wraps) = (None, 0);
         for len in (0..500).map(|i| 1 + i * 37 % max_bytes) {
             let location = TextLocation::after(before, &area, (len, 0));
-            let parts = location.parts(&area).unwrap();
+            let parts = location.byte_ranges(&area).unwrap();
             assert_eq!(parts.iter().map(|p| p.end - p.start).sum::<u64>(), len);
             assert!(parts.iter().all(|p| p.start >= 4608 && p.end <= 4096 + 16 * 512));
             wraps += u32::from(!parts[1].is_empty());
@@ -239,7 +240,10 @@ mod tests {
     fn text_locations_outside_ring_buffer_are_rejected() {
         for (offset, bytes) in [(511, 10), (1_044_480, 1), (512, 1_043_969), (u64::MAX, 5), (512, u64::MAX)] {
             let location = TextLocation { offset, bytes, checksum: 0 };
-            assert!(matches!(location.parts(&AREA), Err(AreaError::Outside { .. })), "{offset} {bytes}");
+            assert!(
+                matches!(location.byte_ranges(&AREA), Err(AreaError::Outside { .. })),
+                "{offset} {bytes}"
+            );
         }
         let text = b"abc\0";
         let location = TextLocation::after(None, &AREA, (4, checksum(text)));

@@ -21,7 +21,7 @@ pub struct AssembledGroup {
     /// The current metadata.
     pub group: VolumeGroup,
     /// The creator information of that metadata.
-    pub made: CreationInfo,
+    pub creation_info: CreationInfo,
     /// The metadata text as it was read.
     pub text: Arc<str>,
     /// The problems with the copies.
@@ -43,14 +43,14 @@ pub struct AreaFinding {
     /// The affected area.
     pub at: AreaRef,
     /// The problem.
-    pub what: AreaFault,
+    pub fault: AreaFault,
 }
 
 /// The kind of problem in an [`AreaFinding`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AreaFault {
     /// The area or its text is unreadable or corrupt.
-    Damaged(AreaCorruption),
+    Corrupt(AreaCorruption),
     /// The text has a valid checksum, but invalid contents.
     InvalidText(TextError),
     /// The PV was missing when the VG was changed.
@@ -77,7 +77,7 @@ pub enum AreaFault {
 impl fmt::Display for AreaFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            AreaFault::Damaged(corruption) => write!(f, "{corruption}"),
+            AreaFault::Corrupt(corruption) => write!(f, "{corruption}"),
             AreaFault::InvalidText(error) => write!(f, "invalid metadata text: {error}"),
             AreaFault::Stale { seqno, newest } => {
                 write!(f, "stale metadata with seqno {seqno}; the newest is {newest}")
@@ -99,7 +99,7 @@ pub struct AssembledGroups {
     /// The VGs, in the order in which they were found.
     pub groups: Vec<AssembledGroup>,
     /// Problems with areas whose VG is unknown.
-    pub lost: Vec<AreaFinding>,
+    pub orphan_findings: Vec<AreaFinding>,
 }
 
 type ParsedGroup = Result<(VolumeGroup, CreationInfo), TextError>;
@@ -116,7 +116,7 @@ struct CandidateText {
 impl AssembledGroups {
     /// Assembles the VGs from the scans of `devices`. A device that is not a PV is `None`, so that indices are preserved.
     pub fn of(devices: &[Option<FoundPv>]) -> AssembledGroups {
-        let (candidates, parsed, mut corrupt) = gather(devices);
+        let (candidates, parsed, mut corrupt) = collect_texts(devices);
         let mut by_group: Vec<(Uuid, Vec<&CandidateText>)> = Vec::new();
         for candidate in &candidates {
             match &parsed[candidate.parsed] {
@@ -126,7 +126,7 @@ impl AssembledGroups {
                 },
                 Err(error) if candidate.is_committed => {
                     corrupt
-                        .push(AreaFinding { at: candidate.at, what: AreaFault::InvalidText(error.clone()) });
+                        .push(AreaFinding { at: candidate.at, fault: AreaFault::InvalidText(error.clone()) });
                 }
                 Err(_) => {}
             }
@@ -136,25 +136,25 @@ impl AssembledGroups {
         let mut parsed: Vec<_> = parsed.into_iter().map(Result::ok).collect();
         let groups = chosen.into_iter().filter_map(|(newest, findings)| {
             let (group, creation_info) = parsed[newest.parsed].take()?;
-            Some(AssembledGroup { group, made: creation_info, text: newest.text.clone(), findings })
+            Some(AssembledGroup { group, creation_info, text: newest.text.clone(), findings })
         });
-        let mut assembled = AssembledGroups { groups: groups.collect(), lost: Vec::new() };
+        let mut assembled = AssembledGroups { groups: groups.collect(), orphan_findings: Vec::new() };
         for finding in corrupt {
             let uuid = devices[finding.at.device].as_ref().map(|pv| pv.label.uuid);
             let owner =
                 assembled.groups.iter_mut().find(|g| g.group.pvs.iter().any(|pv| Some(pv.uuid) == uuid));
-            owner.map_or(&mut assembled.lost, |owner| &mut owner.findings).push(finding);
+            owner.map_or(&mut assembled.orphan_findings, |owner| &mut owner.findings).push(finding);
         }
         assembled
     }
 }
 
 /// Collects all intact texts, parsing each distinct text once, and the corrupt areas.
-fn gather(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>, Vec<AreaFinding>) {
+fn collect_texts(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>, Vec<AreaFinding>) {
     let (mut candidates, mut parsed, mut corrupt) = (Vec::new(), Vec::new(), Vec::new());
     let mut parsed_index: HashMap<(u32, u64), usize> = HashMap::new();
     let mut take = |at: AreaRef, copy: &TextCopy, is_committed: bool| {
-        let location = copy.place;
+        let location = copy.location;
         let text = copy.text.clone();
         let parsed = *parsed_index.entry((location.checksum, location.bytes)).or_insert_with(|| {
             parsed.push(VolumeGroup::parse(&text));
@@ -166,7 +166,7 @@ fn gather(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>,
         for (area, found) in found.iter().flat_map(|found| &found.areas).enumerate() {
             let at = AreaRef { device, area };
             let mut report = |corruption: &AreaCorruption| {
-                corrupt.push(AreaFinding { at, what: AreaFault::Damaged(corruption.clone()) });
+                corrupt.push(AreaFinding { at, fault: AreaFault::Corrupt(corruption.clone()) });
             };
             match &found.header {
                 Ok(header) if header.is_ignored => continue,
@@ -197,8 +197,9 @@ fn choose<'c>(
     let of_area = |at: AreaRef| devices[at.device].as_ref().and_then(|pv| pv.areas.get(at.area));
     // A precommitted text in an area without a committed one belongs to a VG whose creation was interrupted, so it does not
     // count.
-    let is_fallback =
-        |c: &CandidateText| of_area(c.at).is_some_and(|area| area.kept().is_some_and(|k| k.text == c.text));
+    let is_fallback = |c: &CandidateText| {
+        of_area(c.at).is_some_and(|area| area.protected_text().is_some_and(|k| k.text == c.text))
+    };
     let copies =
         |c: &CandidateText| candidates.iter().filter(|o| o.is_committed && o.parsed == c.parsed).count();
     let committed = candidates.iter().filter(|c| c.is_committed);
@@ -216,7 +217,7 @@ fn choose<'c>(
             true if seqno == group.seqno => AreaFault::Conflict { seqno },
             true => AreaFault::Stale { seqno, newest: group.seqno },
         };
-        findings.push(AreaFinding { at: candidate.at, what });
+        findings.push(AreaFinding { at: candidate.at, fault: what });
     }
     Some((newest, findings))
 }
@@ -230,10 +231,10 @@ impl AssembledGroup {
     /// Returns the areas of PVs that were removed from this VG while they were missing. Wiping them ([`crate::commit::wipe`])
     /// frees those PVs.
     pub fn removed_pv_areas(&self, devices: &[Option<FoundPv>]) -> Vec<CommitTarget> {
-        let removed = self.findings.iter().filter(|finding| finding.what == AreaFault::RemovedPv);
+        let removed = self.findings.iter().filter(|finding| finding.fault == AreaFault::RemovedPv);
         let area = |finding: &AreaFinding| {
             let found = devices.get(finding.at.device)?.as_ref()?.areas.get(finding.at.area)?;
-            Some(CommitTarget { device: finding.at.device, area: found.area, kept: None })
+            Some(CommitTarget { device: finding.at.device, area: found.area, protected_text: None })
         };
         removed.filter_map(area).collect()
     }
@@ -270,7 +271,7 @@ pub fn targets(group: &VolumeGroup, devices: &[Option<FoundPv>]) -> Vec<CommitTa
         targets.extend(found.areas.iter().filter(is_used).map(|found| CommitTarget {
             device,
             area: found.area,
-            kept: found.kept().map(|copy| copy.place),
+            protected_text: found.protected_text().map(|copy| copy.location),
         }));
     }
     targets

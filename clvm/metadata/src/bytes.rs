@@ -16,7 +16,7 @@ pub(crate) fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 /// Writes `value` at `at`, and returns the offset after it.
-pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) -> usize {
+pub(crate) fn put_bytes(bytes: &mut [u8], at: usize, value: &[u8]) -> usize {
     let end = at + value.len();
     bytes[at..end].copy_from_slice(value);
     end

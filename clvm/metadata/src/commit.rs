@@ -38,7 +38,7 @@ pub struct CommitTarget {
     /// The area's location on the device.
     pub area: Area,
     /// The old text, which must stay intact until the new one is committed.
-    pub kept: Option<TextLocation>,
+    pub protected_text: Option<TextLocation>,
 }
 
 /// Why a text cannot be committed.
@@ -46,7 +46,7 @@ pub struct CommitTarget {
 pub enum CommitPlanError {
     /// The text is too large.
     #[error(
-        "metadata too large: it needs {bytes} bytes, but a metadata area of {area_bytes} bytes holds at most {most}"
+        "metadata too large: it needs {bytes} bytes, but a metadata area of {area_bytes} bytes holds at most {max_bytes}"
     )]
     TooLarge {
         /// The size of the text.
@@ -54,7 +54,7 @@ pub enum CommitPlanError {
         /// The size of the area.
         area_bytes: u64,
         /// The largest text that would fit.
-        most: u64,
+        max_bytes: u64,
     },
     /// None of the VG's present PVs has a metadata area in use.
     #[error("no metadata area to write to")]
@@ -115,7 +115,7 @@ pub fn text_for(group: &VolumeGroup, creation_info: &CreationInfo, targets: &[Co
     if fill_percent(text.len() as u64 + 1, targets) < 100 {
         text
     } else {
-        group.print(&creation_info.brief(), TextFormat::Disk)
+        group.print(&creation_info.time_only(), TextFormat::Disk)
     }
 }
 
@@ -137,11 +137,13 @@ impl MetadataCommit {
         Arc::make_mut(&mut sectors)[..text.len()].copy_from_slice(text.as_bytes());
         let sum = checksum(&sectors[..bytes]);
         let placed = |target: CommitTarget| {
-            let location = TextLocation::after(target.kept, &target.area, (bytes as u64, sum));
+            let location = TextLocation::after(target.protected_text, &target.area, (bytes as u64, sum));
             let max_bytes = text_bytes_max(target.area.bytes);
-            let is_smaller = target.kept.is_some_and(|previous| location.bytes < previous.bytes);
-            let fits = location.parts(&target.area).is_ok()
-                && !target.kept.is_some_and(|previous| previous.shares_sector_with(&location, &target.area));
+            let is_smaller = target.protected_text.is_some_and(|previous| location.bytes < previous.bytes);
+            let fits = location.byte_ranges(&target.area).is_ok()
+                && !target
+                    .protected_text
+                    .is_some_and(|previous| previous.shares_sector_with(&location, &target.area));
             if (location.bytes <= max_bytes || is_smaller) && fits {
                 return Ok((target, location));
             }
@@ -180,7 +182,7 @@ impl MetadataCommit {
     ///
     /// # Errors
     /// No other area remains.
-    pub fn lose(&mut self, device: usize) -> Result<(), CommitPlanError> {
+    pub fn drop_device(&mut self, device: usize) -> Result<(), CommitPlanError> {
         self.targets.retain(|(target, _)| target.device != device);
         if self.targets.is_empty() { Err(CommitPlanError::NoArea) } else { Ok(()) }
     }
@@ -225,7 +227,7 @@ impl MetadataCommit {
         name: impl Fn(Option<TextLocation>, TextLocation) -> (Option<TextLocation>, Option<TextLocation>),
     ) -> Vec<MetadataWrite> {
         let write = |&(target, location): &(CommitTarget, TextLocation)| {
-            let (committed, precommitted) = name(target.kept, location);
+            let (committed, precommitted) = name(target.protected_text, location);
             header(&target, AreaHeader { committed, precommitted, is_ignored: false })
         };
         self.targets.iter().map(write).collect()

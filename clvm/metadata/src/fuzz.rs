@@ -33,16 +33,19 @@ pub fn fuzz(input: &[u8]) {
         assert_eq!(again, Ok(printed), "a group changed");
     }
     scan(input);
-    let mut disk = sealed(input);
+    let mut disk = checksummed_pv(input);
     let found = vec![scan(&disk)];
     let survey = AssembledGroups::of(&found);
     let Some(first) = survey.groups.first() else { return };
     let mut next = first.group.clone();
     next.seqno = next.seqno.wrapping_add(1);
     // Normalize the order with a round trip, because hidden LVs are written last.
-    let Ok((next, _)) = VolumeGroup::parse(&next.print(&first.made, TextFormat::Disk)) else { return };
+    let Ok((next, _)) = VolumeGroup::parse(&next.print(&first.creation_info, TextFormat::Disk)) else {
+        return;
+    };
     let targets = targets(&next, &found);
-    let Ok(mut commit) = MetadataCommit::new(&text_for(&next, &first.made, &targets), targets) else {
+    let Ok(mut commit) = MetadataCommit::new(&text_for(&next, &first.creation_info, &targets), targets)
+    else {
         return;
     };
     for _ in 0..3 {
@@ -57,21 +60,21 @@ pub fn fuzz(input: &[u8]) {
 
 fn scan(disk: &[u8]) -> Option<FoundPv> {
     let mut scan = DeviceScan::default();
-    while let Some(wanted) = scan.wanted() {
+    while let Some(wanted) = scan.next_range() {
         scan.read(disk.get(wanted.start as usize..wanted.end as usize));
     }
     scan.finish().ok()
 }
 
 /// Builds a PV with valid checksums. The first input byte selects the text's offset.
-fn sealed(input: &[u8]) -> Vec<u8> {
+fn checksummed_pv(input: &[u8]) -> Vec<u8> {
     let mut disk = vec![0; AREA.end() as usize];
     let (sector, text) =
         input.split_first().map_or((1, input), |(first, text)| (1 + u64::from(first % 63), text));
     let text: Arc<[u8]> = text.iter().copied().take(16_000).chain([0]).collect();
     let location =
         TextLocation { offset: sector * SECTOR_BYTES, bytes: text.len() as u64, checksum: checksum(&text) };
-    let Ok(parts) = location.parts(&AREA) else { return disk };
+    let Ok(parts) = location.byte_ranges(&AREA) else { return disk };
     let mut rest = &text[..];
     for part in parts {
         let (now, later) = rest.split_at((part.end - part.start) as usize);

@@ -8,7 +8,7 @@
 
 use thiserror::Error;
 
-use crate::bytes::{array_at, put, u32_at, u64_at};
+use crate::bytes::{array_at, put_bytes, u32_at, u64_at};
 use crate::crc::checksum;
 use crate::uuid::{Uuid, UuidError};
 use crate::{SECTOR_BYTES, Sector};
@@ -108,12 +108,14 @@ impl Default for PvLayout {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PvLayoutError {
     /// The device has no space left for data.
-    #[error("a device of {found} bytes is too small: {least} bytes are needed in addition to the data area")]
+    #[error(
+        "a device of {actual} bytes is too small: {required} bytes are needed in addition to the data area"
+    )]
     DeviceSize {
         /// The size of the device.
-        found: u64,
+        actual: u64,
         /// The size that the other areas need.
-        least: u64,
+        required: u64,
     },
     /// The metadata area is too small for a VG.
     #[error("a metadata area of {0} bytes is too small: the minimum is {METADATA_BYTES_MIN}")]
@@ -134,36 +136,36 @@ pub enum PvLayoutError {
 pub enum LabelError {
     /// No sector looks like a label.
     #[error("no LVM2 label in the first {LABEL_SECTORS_MAX} sectors")]
-    None,
+    NotFound,
     /// The label was written for another sector, or is torn or corrupt.
-    #[error("the label in sector {sector} has {what} {found:#x}, expected {expected:#x}")]
+    #[error("the label in sector {sector} has {field} {actual:#x}, expected {expected:#x}")]
     Mismatch {
         /// The sector that holds the label.
         sector: u64,
         /// The name of the field.
-        what: &'static str,
+        field: &'static str,
         /// The actual value.
-        found: u64,
+        actual: u64,
         /// The expected value.
         expected: u64,
     },
     /// The PV's UUID is invalid.
-    #[error("the label in sector {sector} has an invalid PV UUID: {why}")]
+    #[error("the label in sector {sector} has an invalid PV UUID: {error}")]
     Uuid {
         /// The sector that holds the label.
         sector: u64,
         /// What is wrong with the UUID.
-        why: UuidError,
+        error: UuidError,
     },
     /// A list of areas is unterminated or too long.
-    #[error("the label in sector {sector} has more than {most} {what} areas")]
+    #[error("the label in sector {sector} has more than {max} {area_kind} areas")]
     Areas {
         /// The sector that holds the label.
         sector: u64,
         /// The kind of area.
-        what: &'static str,
+        area_kind: &'static str,
         /// The maximum number.
-        most: usize,
+        max: usize,
     },
     /// A metadata area has an invalid offset or size.
     #[error(
@@ -257,11 +259,11 @@ impl Label {
     /// # Errors
     /// There is no valid label. If several are corrupt, the error describes the first.
     pub fn find(start: &[u8]) -> Result<Label, LabelError> {
-        let mut first_error = LabelError::None;
+        let mut first_error = LabelError::NotFound;
         let sectors = start.as_chunks::<{ SECTOR_BYTES as usize }>().0;
         for (number, sector) in (0..LABEL_SECTORS_MAX).zip(sectors) {
             match Label::decode(sector, number) {
-                Err(error) if first_error == LabelError::None => first_error = error,
+                Err(error) if first_error == LabelError::NotFound => first_error = error,
                 Err(_) => {}
                 found => return found,
             }
@@ -272,7 +274,7 @@ impl Label {
     /// Decodes the label in sector `number`.
     pub fn decode(bytes: &Sector, number: u64) -> Result<Label, LabelError> {
         if array_at(bytes, 0) != *LABEL_ID || array_at(bytes, 24) != *LABEL_TYPE {
-            return Err(LabelError::None);
+            return Err(LabelError::NotFound);
         }
         let fields = [
             ("checksum", u32_at(bytes, CHECKSUM_AT).into(), checksum(&bytes[CHECKSUM_AT + 4..]).into()),
@@ -311,25 +313,25 @@ impl Label {
     /// Encodes the label. Areas beyond the limits are omitted.
     pub fn encode(&self) -> Sector {
         let mut bytes = [0; SECTOR_BYTES as usize];
-        put(&mut bytes, 0, LABEL_ID);
-        put(&mut bytes, 8, &self.sector.to_le_bytes());
-        put(&mut bytes, 20, &(HEADER_BYTES as u32).to_le_bytes());
-        put(&mut bytes, 24, LABEL_TYPE);
-        let at = put(&mut bytes, HEADER_BYTES, self.uuid.as_bytes());
-        let at = put(&mut bytes, at, &self.device_bytes.to_le_bytes());
+        put_bytes(&mut bytes, 0, LABEL_ID);
+        put_bytes(&mut bytes, 8, &self.sector.to_le_bytes());
+        put_bytes(&mut bytes, 20, &(HEADER_BYTES as u32).to_le_bytes());
+        put_bytes(&mut bytes, 24, LABEL_TYPE);
+        let at = put_bytes(&mut bytes, HEADER_BYTES, self.uuid.as_bytes());
+        let at = put_bytes(&mut bytes, at, &self.device_bytes.to_le_bytes());
         let at = write_area_list(&mut bytes, at, &self.data, DATA_AREAS_MAX);
         let at = write_area_list(&mut bytes, at, &self.metadata, METADATA_AREAS_MAX);
         if let Some(extension) = &self.extension {
-            let at = put(&mut bytes, at, &extension.version.to_le_bytes());
-            let at = put(&mut bytes, at, &extension.flags.to_le_bytes());
+            let at = put_bytes(&mut bytes, at, &extension.version.to_le_bytes());
+            let at = put_bytes(&mut bytes, at, &extension.flags.to_le_bytes());
             write_area_list(&mut bytes, at, &extension.bootloader, DATA_AREAS_MAX);
         }
         let sum = checksum(&bytes[CHECKSUM_AT + 4..]);
-        put(&mut bytes, CHECKSUM_AT, &sum.to_le_bytes());
+        put_bytes(&mut bytes, CHECKSUM_AT, &sum.to_le_bytes());
         bytes
     }
 
-    /// Whether the PV belongs to a VG, even if its metadata cannot be found. Returns `None` if the label is too old to record
+    /// Whether the PV belongs to a VG, even if its metadata cannot be found. Returns `NotFound` if the label is too old to record
     /// that.
     pub fn is_used(&self) -> Option<bool> {
         self.extension
@@ -384,8 +386,8 @@ impl AreaListReader<'_> {
 /// Writes a list of areas, and returns the offset after its terminator.
 fn write_area_list(bytes: &mut Sector, at: usize, areas: &[Area], max_areas: usize) -> usize {
     let end = areas.iter().take(max_areas).fold(at, |at, area| {
-        let at = put(bytes, at, &area.offset.to_le_bytes());
-        put(bytes, at, &area.bytes.to_le_bytes())
+        let at = put_bytes(bytes, at, &area.offset.to_le_bytes());
+        put_bytes(bytes, at, &area.bytes.to_le_bytes())
     });
     end + 16
 }
@@ -410,9 +412,9 @@ mod tests {
         }
     }
 
-    fn sealed(mut bytes: Sector) -> Sector {
+    fn with_checksum(mut bytes: Sector) -> Sector {
         let sum = checksum(&bytes[20..]);
-        put(&mut bytes, CHECKSUM_AT, &sum.to_le_bytes());
+        put_bytes(&mut bytes, CHECKSUM_AT, &sum.to_le_bytes());
         bytes
     }
 
@@ -427,7 +429,7 @@ mod tests {
         let mut start = vec![0; 2048];
         start[512..1024].copy_from_slice(&bytes);
         assert_eq!(Label::find(&start), Ok(label()));
-        assert_eq!(Label::find(&start[..1000]), Err(LabelError::None));
+        assert_eq!(Label::find(&start[..1000]), Err(LabelError::NotFound));
     }
 
     #[test]
@@ -435,8 +437,8 @@ mod tests {
         let good = label().encode();
         let error_after = |at: usize, value: &[u8]| {
             let mut bytes = good;
-            put(&mut bytes, at, value);
-            Label::decode(&sealed(bytes), 1).unwrap_err().to_string()
+            put_bytes(&mut bytes, at, value);
+            Label::decode(&with_checksum(bytes), 1).unwrap_err().to_string()
         };
         assert_eq!(error_after(8, &[2]), "the label in sector 1 has sector 0x2, expected 0x1");
         assert_eq!(

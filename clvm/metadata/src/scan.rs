@@ -36,7 +36,7 @@ pub struct FoundArea {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TextCopy {
     /// The text's location.
-    pub place: TextLocation,
+    pub location: TextLocation,
     /// The text, without its NUL.
     pub text: Arc<str>,
 }
@@ -55,7 +55,7 @@ pub enum AreaCorruption {
 impl FoundArea {
     /// Returns the text that must stay intact until a new one is committed. That is the committed text or, if it is corrupt, an
     /// intact precommitted one.
-    pub fn kept(&self) -> Option<&TextCopy> {
+    pub fn protected_text(&self) -> Option<&TextCopy> {
         let is_intact =
             |copy: &'_ Option<Result<TextCopy, AreaCorruption>>| copy.as_ref().is_some_and(Result::is_ok);
         let copy = match &self.committed {
@@ -80,44 +80,44 @@ enum NextRead {
     Header(usize),
     /// A text: the area's index, whether the text is the committed one, its location, and the bytes read so far.
     Text(usize, bool, TextLocation, Vec<u8>),
-    Nothing,
+    Done,
 }
 
 /// The state machine that scans one device.
 #[derive(Clone, Debug)]
 pub struct DeviceScan {
-    want: NextRead,
-    found: Result<FoundPv, LabelError>,
+    next_read: NextRead,
+    result: Result<FoundPv, LabelError>,
 }
 
 impl Default for DeviceScan {
     fn default() -> DeviceScan {
-        DeviceScan { want: NextRead::Label, found: Err(LabelError::None) }
+        DeviceScan { next_read: NextRead::Label, result: Err(LabelError::NotFound) }
     }
 }
 
 impl DeviceScan {
     /// Returns the next byte range to read, or `None` when the scan is complete.
-    pub fn wanted(&self) -> Option<Range<u64>> {
-        let areas = self.found.as_ref().map_or(&[][..], |found| &found.areas);
-        match &self.want {
+    pub fn next_range(&self) -> Option<Range<u64>> {
+        let areas = self.result.as_ref().map_or(&[][..], |found| &found.areas);
+        match &self.next_read {
             NextRead::Label => Some(0..LABEL_SECTORS_MAX * SECTOR_BYTES),
             NextRead::Header(at) => {
                 areas.get(*at).map(|found| found.area.offset..found.area.offset + SECTOR_BYTES)
             }
             NextRead::Text(at, _, location, read) => {
-                let [first, second] = location.parts(&areas.get(*at)?.area).ok()?;
+                let [first, second] = location.byte_ranges(&areas.get(*at)?.area).ok()?;
                 Some(if read.is_empty() { first } else { second })
             }
-            NextRead::Nothing => None,
+            NextRead::Done => None,
         }
     }
 
     /// Supplies the requested bytes, or `None` if the read failed.
     pub fn read(&mut self, bytes: Option<&[u8]>) {
-        match (std::mem::replace(&mut self.want, NextRead::Nothing), &mut self.found) {
+        match (std::mem::replace(&mut self.next_read, NextRead::Done), &mut self.result) {
             (NextRead::Label, _) => {
-                self.found = Label::find(bytes.unwrap_or_default()).map(|label| {
+                self.result = Label::find(bytes.unwrap_or_default()).map(|label| {
                     let area = |&area| FoundArea {
                         area,
                         header: Err(AreaCorruption::Unreadable),
@@ -126,7 +126,7 @@ impl DeviceScan {
                     };
                     FoundPv { areas: label.metadata.iter().map(area).collect(), label }
                 });
-                self.want = NextRead::Header(0);
+                self.next_read = NextRead::Header(0);
             }
             (NextRead::Header(at), Ok(found)) => {
                 let Some(area) = found.areas.get_mut(at) else { return };
@@ -144,7 +144,7 @@ impl DeviceScan {
                 }
                 let is_complete = text.len() as u64 == location.bytes;
                 if bytes.is_some_and(|bytes| !bytes.is_empty()) && !is_complete {
-                    self.want = NextRead::Text(at, is_committed, location, before);
+                    self.next_read = NextRead::Text(at, is_committed, location, before);
                     return;
                 }
                 let checked = if is_complete {
@@ -152,24 +152,24 @@ impl DeviceScan {
                 } else {
                     Err(AreaCorruption::Unreadable)
                 };
-                let copy = checked.map(|text| TextCopy { place: location, text: to_utf8_lossy(text) });
+                let copy = checked.map(|text| TextCopy { location, text: to_utf8_lossy(text) });
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(copy);
                 self.request_next_read(at, is_committed);
             }
-            (_, Err(_)) | (NextRead::Nothing, _) => {}
+            (_, Err(_)) | (NextRead::Done, _) => {}
         }
     }
 
     /// Requests a text of an area, or moves on if there is none or its location is invalid.
     fn request_metadata_text(&mut self, at: usize, is_committed: bool) {
-        let Ok(found) = &mut self.found else { return };
+        let Ok(found) = &mut self.result else { return };
         let Some(area) = found.areas.get_mut(at) else { return };
         let header = area.header.as_ref().ok().copied().unwrap_or_default();
         let location = if is_committed { header.committed } else { header.precommitted };
         let Some(location) = location else { return self.request_next_read(at, is_committed) };
-        match location.parts(&area.area) {
-            Ok(_) => self.want = NextRead::Text(at, is_committed, location, Vec::new()),
+        match location.byte_ranges(&area.area) {
+            Ok(_) => self.next_read = NextRead::Text(at, is_committed, location, Vec::new()),
             Err(error) => {
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(Err(error.into()));
@@ -182,7 +182,7 @@ impl DeviceScan {
         if was_committed {
             self.request_metadata_text(at, false);
         } else {
-            self.want = NextRead::Header(at + 1);
+            self.next_read = NextRead::Header(at + 1);
         }
     }
 
@@ -191,6 +191,6 @@ impl DeviceScan {
     /// # Errors
     /// The device is not a PV.
     pub fn finish(self) -> Result<FoundPv, LabelError> {
-        self.found
+        self.result
     }
 }

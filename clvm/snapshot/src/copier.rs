@@ -18,7 +18,7 @@ use crate::exception_table::ExceptionPlan;
 use crate::store::{CopyAdmission, CowStore};
 
 /// The maximum size of one request.
-const PART_BYTES: u64 = 1 << 20;
+const REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// The completion token of requests that do not carry chunk data.
 const NON_DATA_TOKEN: u64 = u64::MAX;
 
@@ -43,9 +43,9 @@ pub(crate) enum CopyCause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CopyStart {
     /// A copy is in progress, and the owner will be notified.
-    Waits,
+    InProgress,
     /// Another thread has already copied the chunks.
-    Settled,
+    AlreadyCopied,
     /// The copy is impossible, and the owner has been told why.
     Failed,
 }
@@ -58,9 +58,9 @@ pub(crate) struct Copier {
     origin: Rc<dyn Channel>,
     device: Rc<dyn Channel>,
     pool: Pool,
-    caller: ChannelNotifier,
+    notifier: ChannelNotifier,
     owner: Weak<dyn CopyListener>,
-    work: RefCell<Option<CopyJob>>,
+    job: RefCell<Option<CopyJob>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,26 +73,26 @@ enum CopyStep {
 
 /// A run of chunks that is contiguous both on the origin and in the store.
 struct CopyRun {
-    old: u64,
+    origin_chunk: u64,
     new: u64,
     chunks: u64,
 }
 
 struct CopyJob {
     plan: Option<ExceptionPlan>,
-    parts: Vec<CopyRun>,
+    runs: Vec<CopyRun>,
     step: CopyStep,
     open: usize,
     /// The chunk that could not be read from the origin, and the error.
-    unread: Option<(u64, IoError)>,
+    read_error: Option<(u64, IoError)>,
     /// The error from the store, if it failed.
-    broken: Option<IoError>,
+    store_error: Option<IoError>,
 }
 
 /// What follows the end of a step.
 enum StepOutcome {
     Send(Vec<(u64, Request)>),
-    Settled,
+    Done,
     Failed(u64, IoError),
 }
 
@@ -101,7 +101,7 @@ pub(crate) struct CopierResources {
     pub origin: Rc<dyn Channel>,
     pub device: Rc<dyn Channel>,
     pub pool: Pool,
-    pub caller: ChannelNotifier,
+    pub notifier: ChannelNotifier,
 }
 
 impl Copier {
@@ -111,7 +111,7 @@ impl Copier {
         resources: CopierResources,
         owner: Weak<dyn CopyListener>,
     ) -> Rc<Copier> {
-        let CopierResources { origin, device, pool, caller } = resources;
+        let CopierResources { origin, device, pool, notifier: caller } = resources;
         let work = RefCell::default();
         Rc::new_cyclic(|me| Copier {
             me: Weak::clone(me),
@@ -120,69 +120,86 @@ impl Copier {
             origin,
             device,
             pool,
-            caller,
+            notifier: caller,
             owner,
-            work,
+            job: work,
         })
     }
 
     /// Starts copying some of these chunks, unless a copy is already in progress.
     pub fn start(&self, wanted: impl Iterator<Item = Range<u64>> + Clone) -> CopyStart {
-        if self.work.borrow().is_some() {
-            return CopyStart::Waits;
+        if self.job.borrow().is_some() {
+            return CopyStart::InProgress;
         }
-        match self.store.begin(wanted.clone(), &self.caller) {
-            CopyAdmission::Wait => CopyStart::Waits,
-            CopyAdmission::Settled => CopyStart::Settled,
+        match self.store.begin_copy(wanted.clone(), &self.notifier) {
+            CopyAdmission::Wait => CopyStart::InProgress,
+            CopyAdmission::AlreadyCopied => CopyStart::AlreadyCopied,
             CopyAdmission::Copy(plan) => {
                 let (work, sends) = self.copy(plan);
-                *self.work.borrow_mut() = Some(work);
+                *self.job.borrow_mut() = Some(work);
                 self.send(sends);
-                CopyStart::Waits
+                CopyStart::InProgress
             }
             CopyAdmission::Full if self.cause == CopyCause::Snapshot => {
-                self.store.end(None);
+                self.store.end_copy(None);
                 let first = wanted.into_iter().find_map(|range| self.store.missing(range.start, range.end));
                 self.fail(first.unwrap_or(0), IoErrorKind::NoSpace.into());
                 CopyStart::Failed
             }
             CopyAdmission::Full => {
                 let (plan, parts, unread, broken) = (None, Vec::new(), None, None);
-                let mut work = CopyJob { plan, parts, step: CopyStep::Copy, open: 0, unread, broken };
+                let mut work = CopyJob {
+                    plan,
+                    runs: parts,
+                    step: CopyStep::Copy,
+                    open: 0,
+                    read_error: unread,
+                    store_error: broken,
+                };
                 let sends = self.invalidate(&mut work, IoErrorKind::NoSpace.into());
-                *self.work.borrow_mut() = Some(work);
+                *self.job.borrow_mut() = Some(work);
                 self.send(sends);
-                CopyStart::Waits
+                CopyStart::InProgress
             }
         }
     }
 
     fn copy(&self, mut plan: ExceptionPlan) -> (CopyJob, Vec<(u64, Request)>) {
         let chunk = self.store.chunk_bytes;
-        let most = (PART_BYTES / chunk).max(1);
+        let most = (REQUEST_BYTES_MAX / chunk).max(1);
         let mut parts: Vec<CopyRun> = Vec::new();
         for &(old, new) in &plan.pairs {
             match parts.last_mut() {
                 Some(last)
-                    if (last.old + last.chunks, last.new + last.chunks) == (old, new)
+                    if (last.origin_chunk + last.chunks, last.new + last.chunks) == (old, new)
                         && last.chunks < most =>
                 {
                     last.chunks += 1;
                 }
-                _ => parts.push(CopyRun { old, new, chunks: 1 }),
+                _ => parts.push(CopyRun { origin_chunk: old, new, chunks: 1 }),
             }
         }
-        let later = std::mem::take(&mut plan.later);
+        let later = std::mem::take(&mut plan.unlinked_areas);
         let areas = later.iter().map(|(at, bytes)| (NON_DATA_TOKEN, write(*at, bytes, false)));
         let reads = parts.iter().enumerate().map(|(index, part)| {
-            let start = part.old * chunk;
+            let start = part.origin_chunk * chunk;
             let len = (part.chunks * chunk).min(self.store.size_bytes - start);
             (index as u64, Request::read(start, Bufs::from_iter([self.pool.get(len as usize)])))
         });
         let sends: Vec<_> = areas.chain(reads).collect();
-        plan.later = later;
+        plan.unlinked_areas = later;
         let (open, unread, broken) = (sends.len(), None, None);
-        (CopyJob { plan: Some(plan), parts, step: CopyStep::Copy, open, unread, broken }, sends)
+        (
+            CopyJob {
+                plan: Some(plan),
+                runs: parts,
+                step: CopyStep::Copy,
+                open,
+                read_error: unread,
+                store_error: broken,
+            },
+            sends,
+        )
     }
 
     fn send(&self, sends: Vec<(u64, Request)>) {
@@ -208,18 +225,18 @@ impl Copier {
     fn next(&self, work: &mut CopyJob, result: Result<(), IoError>) -> StepOutcome {
         if let CopyStep::Invalidate(error) = work.step {
             self.store.invalidate(error, result.is_ok());
-            return StepOutcome::Settled;
+            return StepOutcome::Done;
         }
-        match (work.broken, work.unread) {
+        match (work.store_error, work.read_error) {
             (Some(error), _) => return StepOutcome::Send(self.invalidate(work, error)),
             (None, Some((chunk, error))) if self.cause == CopyCause::Snapshot => {
-                self.store.end(None);
+                self.store.end_copy(None);
                 return StepOutcome::Failed(chunk, error);
             }
             (None, Some((_, error))) => return StepOutcome::Send(self.invalidate(work, error)),
             (None, None) => {}
         }
-        let Some(plan) = &work.plan else { return StepOutcome::Settled };
+        let Some(plan) = &work.plan else { return StepOutcome::Done };
         work.open = 1;
         match work.step {
             CopyStep::Copy => {
@@ -231,8 +248,8 @@ impl Copier {
                 StepOutcome::Send(vec![(NON_DATA_TOKEN, write(plan.now.0, &plan.now.1, true))])
             }
             CopyStep::Commit | CopyStep::Invalidate(_) => {
-                self.store.end(work.plan.take());
-                StepOutcome::Settled
+                self.store.end_copy(work.plan.take());
+                StepOutcome::Done
             }
         }
     }
@@ -244,17 +261,19 @@ fn write(offset: u64, bytes: &[u8], fua: bool) -> Request {
 
 impl CompletionHandler for Copier {
     fn complete(&self, token: u64, request: Request) {
-        let mut slot = self.work.borrow_mut();
+        let mut slot = self.job.borrow_mut();
         let Some(work) = &mut *slot else { return };
-        let (result, part) = (request.result, work.parts.get(token as usize));
+        let (result, part) = (request.result, work.runs.get(token as usize));
         match (result, part) {
             (Ok(()), Some(part)) if request.op == Op::Read => {
                 let content = Request::write(part.new * self.store.chunk_bytes, request.bufs, false);
                 drop(slot);
                 return self.send(vec![(token, content)]);
             }
-            (Err(error), Some(part)) if request.op == Op::Read => work.unread = Some((part.old, error)),
-            (Err(error), _) => work.broken = Some(error),
+            (Err(error), Some(part)) if request.op == Op::Read => {
+                work.read_error = Some((part.origin_chunk, error))
+            }
+            (Err(error), _) => work.store_error = Some(error),
             (Ok(()), _) => {}
         }
         work.open -= 1;
@@ -266,7 +285,7 @@ impl CompletionHandler for Copier {
                 drop(slot);
                 return self.send(sends);
             }
-            StepOutcome::Settled => *slot = None,
+            StepOutcome::Done => *slot = None,
             StepOutcome::Failed(chunk, error) => {
                 *slot = None;
                 drop(slot);
@@ -282,7 +301,7 @@ impl CompletionHandler for Copier {
 
 impl Drop for Copier {
     fn drop(&mut self) {
-        if self.work.take().is_some() {
+        if self.job.take().is_some() {
             self.store.abort_on_thread_exit();
         }
     }

@@ -19,7 +19,7 @@ use crate::store::CowStore;
 /// One thread's copy-on-write gate.
 pub(crate) struct CowGate {
     copiers: Vec<Rc<Copier>>,
-    below: Rc<dyn Channel>,
+    lower: Rc<dyn Channel>,
     completions: CompletionQueue,
     waiting: RefCell<VecDeque<WaitingWrite>>,
 }
@@ -36,7 +36,7 @@ fn chunks(store: &CowStore, bytes: Range<u64>) -> Range<u64> {
 }
 
 impl CowGate {
-    /// Creates a gate in front of `below`. Chunks to copy are read from `origin`.
+    /// Creates a gate in front of `lower`. Chunks to copy are read from `origin`.
     pub fn new(
         stores: &[Arc<CowStore>],
         cause: CopyCause,
@@ -47,20 +47,20 @@ impl CowGate {
         let devices = devices?;
         let gate = Rc::new_cyclic(|me: &Weak<CowGate>| {
             let copier = |(store, device): (&Arc<CowStore>, Rc<dyn Channel>)| {
-                let (pool, caller) = (context.pool.clone(), context.calls.caller());
-                let resources = CopierResources { origin: Rc::clone(origin), device, pool, caller };
+                let (pool, caller) = (context.pool.clone(), context.notifications.notifier());
+                let resources = CopierResources { origin: Rc::clone(origin), device, pool, notifier: caller };
                 let owner: Weak<CowGate> = Weak::clone(me);
                 Copier::new(Arc::clone(store), cause, resources, owner)
             };
             CowGate {
                 copiers: stores.iter().zip(devices).map(copier).collect(),
-                below,
+                lower: below,
                 completions: context.completions.clone(),
                 waiting: RefCell::default(),
             }
         });
         let called = Rc::downgrade(&gate);
-        context.calls.add(called);
+        context.notifications.add(called);
         Ok(gate)
     }
 
@@ -89,7 +89,7 @@ impl CowGate {
             }
             let wanted: Vec<Range<u64>> = waiting.iter().map(|write| write.next..write.end).collect();
             drop(waiting);
-            ready.into_iter().for_each(|request| self.below.submit(request));
+            ready.into_iter().for_each(|request| self.lower.submit(request));
             if wanted.is_empty() {
                 return;
             }
@@ -110,7 +110,7 @@ impl Channel for CowGate {
         let (start, Some(end)) = (request.offset, request.end()) else {
             return self.completions.push(request, Err(IoErrorKind::OutOfRange.into()));
         };
-        let Some(next) = self.missing(start, end) else { return self.below.submit(request) };
+        let Some(next) = self.missing(start, end) else { return self.lower.submit(request) };
         self.waiting.borrow_mut().push_back(WaitingWrite { request, next: next.max(start), end });
         self.advance();
     }
@@ -135,7 +135,7 @@ impl CopyListener for CowGate {
 }
 
 impl Notifiable for CowGate {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         if !self.waiting.borrow().is_empty() {
             self.advance();
         }

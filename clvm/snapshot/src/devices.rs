@@ -17,60 +17,60 @@ use crate::store::CowStore;
 /// A volume with snapshots. Data is copied to their stores before it is overwritten.
 #[derive(Debug)]
 pub struct OriginDevice {
-    below: Arc<dyn BlockDevice>,
+    lower: Arc<dyn BlockDevice>,
     stores: Vec<Arc<CowStore>>,
 }
 
 impl OriginDevice {
     /// Creates an origin on `below`, with the stores of all its snapshots.
     pub fn new(below: Arc<dyn BlockDevice>, stores: Vec<Arc<CowStore>>) -> OriginDevice {
-        OriginDevice { below, stores }
+        OriginDevice { lower: below, stores }
     }
 }
 
 impl BlockDevice for OriginDevice {
     fn geometry(&self) -> Geometry {
-        self.below.geometry()
+        self.lower.geometry()
     }
 
     /// An origin does not discard, as in device-mapper: one `fstrim` would copy all free space to the stores and invalidate them.
     fn features(&self) -> Features {
-        Features { discard: false, discard_zeroes: false, ..self.below.features() }
+        Features { discard: false, discard_zeroes: false, ..self.lower.features() }
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let below = self.below.open(context)?;
+        let below = self.lower.open(context)?;
         let gate = CowGate::new(&self.stores, CopyCause::Origin, (&below, Rc::clone(&below)), context)?;
-        Ok(Rc::new(OriginChannel { below, cow_gate: gate, completions: context.completions.clone() }))
+        Ok(Rc::new(OriginChannel { lower: below, cow_gate: gate, completions: context.completions.clone() }))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
-        self.below.refresh()
+        self.lower.refresh()
     }
 
     fn common(&self) -> Option<SharedDiskInfo> {
-        self.below.common()
+        self.lower.common()
     }
 
-    fn lost(&self) -> Option<IoError> {
-        self.below.lost()
+    fn write_loss(&self) -> Option<IoError> {
+        self.lower.write_loss()
     }
 
     fn accept_loss(&self) {
-        self.below.accept_loss();
+        self.lower.accept_loss();
     }
 
-    fn put_away(&self, limit: Duration) {
-        self.below.put_away(limit);
+    fn flush_and_release(&self, limit: Duration) {
+        self.lower.flush_and_release(limit);
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.below.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.lower.watch_size(watcher);
     }
 }
 
 struct OriginChannel {
-    below: Rc<dyn Channel>,
+    lower: Rc<dyn Channel>,
     cow_gate: Rc<CowGate>,
     completions: CompletionQueue,
 }
@@ -78,7 +78,7 @@ struct OriginChannel {
 impl Channel for OriginChannel {
     fn submit(&self, request: Request) {
         match request.op {
-            Op::Read | Op::Flush | Op::Map => self.below.submit(request),
+            Op::Read | Op::Flush | Op::Map => self.lower.submit(request),
             // A discard is only a hint. Users that opened the volume before its first snapshot still send discards.
             Op::Discard => self.completions.push(request, Ok(())),
             Op::Write { .. } | Op::WriteZeroes { .. } => self.cow_gate.submit(request),
@@ -140,7 +140,7 @@ impl BlockDevice for SnapshotDevice {
     }
 
     /// Does nothing, because a snapshot never changes size.
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
 struct SnapshotChannel {

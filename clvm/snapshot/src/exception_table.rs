@@ -42,7 +42,7 @@ pub(crate) struct ExceptionPlan {
     /// Pairs of origin and store chunk numbers.
     pub pairs: Vec<(u64, u64)>,
     /// The areas that are written along with the data. No reader reaches them yet.
-    pub later: Vec<(u64, Vec<u8>)>,
+    pub unlinked_areas: Vec<(u64, Vec<u8>)>,
     /// The area whose write commits the plan.
     pub now: (u64, Vec<u8>),
     next_free: u64,
@@ -75,7 +75,7 @@ impl ExceptionTable {
         }
         self.area.copy_from_slice(bytes);
         for at in 0..self.exceptions_per_area() {
-            let (old, new) = pair(&self.area, at);
+            let (old, new) = read_exception(&self.area, at);
             if new == 0 {
                 // Clear the rest of the area: it may hold the remains of a torn write, which must not reappear.
                 self.area[(at * EXCEPTION_BYTES) as usize..].fill(0);
@@ -178,7 +178,7 @@ impl ExceptionTable {
         let offset_of = |index: usize| self.location(first + index as u64) * self.chunk_bytes;
         let mut areas = areas.into_iter().enumerate().map(|(index, bytes)| (offset_of(index), bytes));
         let now = areas.next()?;
-        Some(ExceptionPlan { pairs, later: areas.collect(), now, next_free })
+        Some(ExceptionPlan { pairs, unlinked_areas: areas.collect(), now, next_free })
     }
 
     /// Applies a plan that is now on stable storage.
@@ -186,7 +186,7 @@ impl ExceptionTable {
         plan.pairs.iter().for_each(|&(old, new)| self.insert(old, new));
         self.count += plan.pairs.len() as u64;
         self.next_free = plan.next_free;
-        self.area = plan.later.into_iter().next_back().unwrap_or(plan.now).1;
+        self.area = plan.unlinked_areas.into_iter().next_back().unwrap_or(plan.now).1;
     }
 
     /// Returns the bytes in use, and how many of them are metadata.
@@ -198,7 +198,7 @@ impl ExceptionTable {
     /// Returns the byte offset of the area with the last exception, if that area is not the one in memory.
     pub fn last_area(&self) -> Option<u64> {
         let is_before = self.count > 0 && self.count.is_multiple_of(self.exceptions_per_area());
-        let is_here = pair(&self.area, self.exceptions_per_area() - 1).1 != 0;
+        let is_here = read_exception(&self.area, self.exceptions_per_area() - 1).1 != 0;
         (is_before && !is_here)
             .then(|| self.location(self.count / self.exceptions_per_area() - 1) * self.chunk_bytes)
     }
@@ -206,7 +206,7 @@ impl ExceptionTable {
     /// Loads the area that [`ExceptionTable::last_area`] asked for. Returns whether it matches the table.
     pub fn load_last_area(&mut self, bytes: &[u8]) -> bool {
         let is_known = |at| {
-            let (old, new) = pair(bytes, at);
+            let (old, new) = read_exception(bytes, at);
             self.find(old).0 == Some(new)
         };
         let matches = bytes.len() == self.area.len() && (0..self.exceptions_per_area()).all(is_known);
@@ -219,10 +219,10 @@ impl ExceptionTable {
     /// Returns the last contiguous run of at most `most` exceptions: its first origin chunk, first store chunk and length.
     pub fn last_run(&self, most: u64) -> Option<(u64, u64, u64)> {
         let in_area = (self.count.checked_sub(1)?) % self.exceptions_per_area() + 1;
-        let (mut old, mut new) = pair(&self.area, in_area - 1);
+        let (mut old, mut new) = read_exception(&self.area, in_area - 1);
         let mut len = 1;
         while len < most.min(in_area) {
-            let before = pair(&self.area, in_area - 1 - len);
+            let before = read_exception(&self.area, in_area - 1 - len);
             if (before.0.wrapping_add(1), before.1.wrapping_add(1)) != (old, new) {
                 break;
             }
@@ -254,7 +254,7 @@ impl ExceptionTable {
     }
 }
 
-fn pair(area: &[u8], at: u64) -> (u64, u64) {
+fn read_exception(area: &[u8], at: u64) -> (u64, u64) {
     let word = |from: usize| {
         area.get(from..from + 8).and_then(|word| word.try_into().ok()).map_or(0, u64::from_le_bytes)
     };
@@ -270,10 +270,10 @@ mod tests {
     fn full_metadata_area_is_written_after_its_successor() {
         let mut table = ExceptionTable::new(4096);
         let plan = table.plan(1000..1300, 1000).unwrap();
-        assert_eq!((plan.now.0, plan.later.len(), plan.pairs.len()), (4096, 1, 300));
-        assert_eq!(plan.later[0].0, 258 * 4096);
+        assert_eq!((plan.now.0, plan.unlinked_areas.len(), plan.pairs.len()), (4096, 1, 300));
+        assert_eq!(plan.unlinked_areas[0].0, 258 * 4096);
         assert_eq!((plan.pairs[255].1, plan.pairs[256].1), (257, 259), "a metadata area separates them");
-        let (now, later) = (plan.now.1.clone(), plan.later[0].1.clone());
+        let (now, later) = (plan.now.1.clone(), plan.unlinked_areas[0].1.clone());
         table.adopt(plan);
         assert_eq!(table.runs.len(), 2);
         assert_eq!(

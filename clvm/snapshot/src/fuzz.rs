@@ -27,14 +27,14 @@ pub fn fuzz(input: &[u8]) {
     };
     let device = Arc::new(MemoryDevice::new(SIZE, SECTOR_BYTES as u32));
     let Ok(store) = CowStore::open(device, SIZE, 8, &mut io) else { return };
-    let figures = store.figures();
+    let figures = store.usage();
     assert!(figures.metadata_bytes <= figures.used_bytes, "{figures:?}");
     let pieces = store.pieces(0, SIZE);
     assert_eq!(pieces.is_ok(), figures.health == StoreValidity::Valid, "{figures:?}");
     let mut next = 0;
     for piece in pieces.unwrap_or_default() {
         assert!(piece.at == next && piece.len > 0, "{piece:?} after {next}");
-        assert!(piece.place.is_none_or(|place| place + piece.len <= SIZE), "{piece:?}");
+        assert!(piece.store_offset.is_none_or(|place| place + piece.len <= SIZE), "{piece:?}");
         next += piece.len;
     }
     // Remove all exceptions, as a merge does.

@@ -35,16 +35,16 @@ pub enum CowStoreError {
     #[error("the store is too small: {0} bytes is less than four chunks")]
     Small(u64),
     /// An exception is invalid: no kernel would write it.
-    #[error("exception {index} maps origin chunk {old} to store chunk {new}, which is {what}")]
+    #[error("exception {index} maps origin chunk {origin_chunk} to store chunk {new}, which is {problem}")]
     Exception {
         /// The exception's index.
         index: u64,
         /// The chunk number on the origin.
-        old: u64,
+        origin_chunk: u64,
         /// The chunk number in the store.
         new: u64,
         /// What is wrong with it.
-        what: &'static str,
+        problem: &'static str,
     },
     /// The store could not be read or written.
     #[error("{0}")]

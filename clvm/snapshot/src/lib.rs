@@ -20,7 +20,7 @@
 //! 4. To merge, replace the origin with [`MergingOrigin::new`] on top of an [`OriginDevice`] for the other snapshots, and call
 //!    [`MergingOrigin::start`]. Once it reports success, put the origin back and remove the store. A merge must run on a reactor thread
 //!    that stays alive.
-//! 5. [`CowStore::figures`] reports how full a store is and whether it is still valid. Stores and origins may grow at any time.
+//! 5. [`CowStore::usage`] reports how full a store is and whether it is still valid. Stores and origins may grow at any time.
 //!
 //! Invariants, which the tests check against disks that lose and tear writes:
 //! 1. A chunk is overwritten only after its old contents, and then its exception, are on stable storage in the store. In a torn

@@ -13,7 +13,7 @@ pub(crate) struct MergeRangeLock(Mutex<RangeLockState>);
 #[derive(Debug, Default)]
 struct RangeLockState {
     /// The range that is being merged.
-    held: Range<u64>,
+    locked: Range<u64>,
     /// The user writes in flight.
     changes: Slab<Range<u64>>,
     waiting: Vec<ChannelNotifier>,
@@ -29,9 +29,9 @@ impl MergeRangeLock {
     }
 
     /// Registers a write. Returns `None` if it overlaps the range being merged, and calls `caller` once that range is released.
-    pub fn enter(&self, bytes: Range<u64>, caller: &ChannelNotifier) -> Option<usize> {
+    pub fn begin_write(&self, bytes: Range<u64>, caller: &ChannelNotifier) -> Option<usize> {
         let mut state = self.now();
-        if ranges_overlap(&state.held, &bytes) {
+        if ranges_overlap(&state.locked, &bytes) {
             state.waiting.push(caller.clone());
             return None;
         }
@@ -39,20 +39,20 @@ impl MergeRangeLock {
     }
 
     /// Unregisters a finished write.
-    pub fn leave(&self, change: usize) {
+    pub fn end_write(&self, change: usize) {
         let mut state = self.now();
         let bytes = state.changes.try_remove(change);
-        let awaited = bytes.is_some_and(|bytes| ranges_overlap(&state.held, &bytes));
+        let awaited = bytes.is_some_and(|bytes| ranges_overlap(&state.locked, &bytes));
         let waiting = if awaited { std::mem::take(&mut state.waiting) } else { Vec::new() };
         drop(state);
-        waiting.iter().for_each(ChannelNotifier::call);
+        waiting.iter().for_each(ChannelNotifier::notify);
     }
 
     /// Locks this range against new writes. Returns whether no write to it is in flight. If one is, `caller` is called when that
     /// may have changed.
-    pub fn hold(&self, bytes: &Range<u64>, caller: &ChannelNotifier) -> bool {
+    pub fn lock_range(&self, bytes: &Range<u64>, caller: &ChannelNotifier) -> bool {
         let mut state = self.now();
-        state.held = bytes.clone();
+        state.locked = bytes.clone();
         let is_free = !state.changes.iter().any(|(_, change)| ranges_overlap(change, bytes));
         if !is_free {
             state.waiting.push(caller.clone());
@@ -61,11 +61,11 @@ impl MergeRangeLock {
     }
 
     /// Releases the locked range, and wakes the waiting writes.
-    pub fn let_go(&self) {
+    pub fn unlock_range(&self) {
         let mut state = self.now();
-        state.held = 0..0;
+        state.locked = 0..0;
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
-        waiting.iter().for_each(ChannelNotifier::call);
+        waiting.iter().for_each(ChannelNotifier::notify);
     }
 }

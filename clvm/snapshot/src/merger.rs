@@ -37,7 +37,7 @@ struct Inner {
     origin: Rc<dyn Channel>,
     device: Rc<dyn Channel>,
     pool: Pool,
-    caller: ChannelNotifier,
+    notifier: ChannelNotifier,
     run: Cell<Option<ExceptionRun>>,
     step: Cell<MergeStep>,
     is_stopped: Cell<bool>,
@@ -47,7 +47,7 @@ struct Inner {
 /// A run of exceptions that is contiguous both on the origin and in the store.
 #[derive(Clone, Copy)]
 struct ExceptionRun {
-    old: u64,
+    origin_chunk: u64,
     new: u64,
     chunks: u64,
 }
@@ -57,7 +57,7 @@ enum MergeStep {
     /// Reading the area that holds the last exceptions.
     ReadArea,
     /// Waiting for in-flight writes to the range of the next exceptions.
-    Hold,
+    DrainWrites,
     Read,
     Write,
     Flush,
@@ -78,14 +78,14 @@ impl Merger {
             origin,
             device,
             pool: context.pool.clone(),
-            caller: context.calls.caller(),
+            notifier: context.notifications.notifier(),
             run: Cell::default(),
             step: Cell::new(MergeStep::ReadArea),
             is_stopped: Cell::new(false),
             on_done: RefCell::new(Some(callback)),
         });
         let called = Rc::downgrade(&inner);
-        context.calls.add(called);
+        context.notifications.add(called);
         inner.choose();
         Ok(Merger(inner))
     }
@@ -107,7 +107,7 @@ impl Inner {
         }
     }
 
-    fn end(&self, result: Result<(), IoError>) {
+    fn finish(&self, result: Result<(), IoError>) {
         if let Some(callback) = self.on_done.take() {
             callback(result);
         }
@@ -122,26 +122,27 @@ impl Inner {
         }
         let most = (STEP_BYTES / size).max(1);
         let run = self.store.with_table(|table| table.last_run(most));
-        let run = run.map(|(old, new, chunks)| ExceptionRun { old, new, chunks });
+        let run = run.map(|(old, new, chunks)| ExceptionRun { origin_chunk: old, new, chunks });
         self.run.set(run);
         match run {
-            Some(run) => self.hold(run),
+            Some(run) => self.lock_and_read(run),
             None => {
-                self.range_lock.let_go();
-                self.end(Ok(()));
+                self.range_lock.unlock_range();
+                self.finish(Ok(()));
             }
         }
     }
 
     fn bytes(&self, run: ExceptionRun) -> Range<u64> {
         let (size, all) = (self.store.chunk_bytes, self.store.size_bytes);
-        (run.old.saturating_mul(size)).min(all)..(run.old + run.chunks).saturating_mul(size).min(all)
+        (run.origin_chunk.saturating_mul(size)).min(all)
+            ..(run.origin_chunk + run.chunks).saturating_mul(size).min(all)
     }
 
-    fn hold(&self, run: ExceptionRun) {
-        self.step.set(MergeStep::Hold);
+    fn lock_and_read(&self, run: ExceptionRun) {
+        self.step.set(MergeStep::DrainWrites);
         let bytes = self.bytes(run);
-        if !self.range_lock.hold(&bytes, &self.caller) {
+        if !self.range_lock.lock_range(&bytes, &self.notifier) {
             return;
         }
         let len = bytes.end - bytes.start;
@@ -163,7 +164,7 @@ impl Inner {
 impl CompletionHandler for Inner {
     fn complete(&self, _: u64, request: Request) {
         if let Err(error) = request.result {
-            return self.end(Err(error));
+            return self.finish(Err(error));
         }
         if self.is_stopped.get() && self.step.get() != MergeStep::Commit {
             return;
@@ -171,7 +172,7 @@ impl CompletionHandler for Inner {
         let Some(run) = self.run.get().filter(|_| self.step.get() != MergeStep::ReadArea) else {
             let area = request.bufs.first().map_or(&[][..], |buf| buf);
             if !self.store.with_table(|table| table.load_last_area(area)) {
-                return self.end(Err(IoErrorKind::Medium.into()));
+                return self.finish(Err(IoErrorKind::Medium.into()));
             }
             return self.choose();
         };
@@ -184,21 +185,22 @@ impl CompletionHandler for Inner {
             MergeStep::Flush => self.commit(run),
             MergeStep::Commit => {
                 self.store.with_table(|table| table.remove_last(run.chunks));
-                self.range_lock.let_go();
+                self.range_lock.unlock_range();
                 if !self.is_stopped.get() {
                     self.choose();
                 }
             }
-            MergeStep::ReadArea | MergeStep::Hold => self.end(Err(IoErrorKind::Other.into())),
+            MergeStep::ReadArea | MergeStep::DrainWrites => self.finish(Err(IoErrorKind::Other.into())),
         }
     }
 }
 
 impl Notifiable for Inner {
-    fn called(self: Rc<Self>) {
-        if let (MergeStep::Hold, Some(run), false) = (self.step.get(), self.run.get(), self.is_stopped.get())
+    fn on_notify(self: Rc<Self>) {
+        if let (MergeStep::DrainWrites, Some(run), false) =
+            (self.step.get(), self.run.get(), self.is_stopped.get())
         {
-            self.hold(run);
+            self.lock_and_read(run);
         }
     }
 }

@@ -34,7 +34,7 @@ impl MergingOrigin {
     pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<CowStore>) -> Result<MergingOrigin, IoError> {
         match store.health() {
             StoreValidity::Valid => Ok(MergingOrigin { origin, store, range_lock: Arc::default() }),
-            StoreValidity::Invalid { why: error, .. } => Err(error.unwrap_or(IoErrorKind::Medium.into())),
+            StoreValidity::Invalid { cause: error, .. } => Err(error.unwrap_or(IoErrorKind::Medium.into())),
         }
     }
 
@@ -72,12 +72,12 @@ impl BlockDevice for MergingOrigin {
             origin,
             device,
             range_lock: Arc::clone(&self.range_lock),
-            caller: context.calls.caller(),
+            caller: context.notifications.notifier(),
             completions: context.completions.clone(),
             waiting: RefCell::default(),
         });
         let called = Rc::downgrade(&inner);
-        context.calls.add(called);
+        context.notifications.add(called);
         Ok(Rc::new(MergingChannel(inner)))
     }
 
@@ -85,8 +85,8 @@ impl BlockDevice for MergingOrigin {
         self.origin.refresh()
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.origin.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.origin.watch_size(watcher);
     }
 }
 
@@ -133,7 +133,7 @@ impl Inner {
         let (Some(end), Some(me)) = (request.end(), self.me.upgrade()) else {
             return self.completions.push(request, Err(IoErrorKind::OutOfRange.into()));
         };
-        match self.range_lock.enter(request.offset..end, &self.caller) {
+        match self.range_lock.begin_write(request.offset..end, &self.caller) {
             Some(change) => {
                 request.push_frame(me, change as u64);
                 self.pieces.submit(request);
@@ -147,7 +147,7 @@ impl CompletionHandler for Inner {
     fn complete(&self, token: u64, request: Request) {
         let result = request.result;
         if token != STORE_FLUSH_TOKEN {
-            self.range_lock.leave(token as usize);
+            self.range_lock.end_write(token as usize);
         } else if result.is_ok() {
             return self.origin.submit(request);
         }
@@ -156,7 +156,7 @@ impl CompletionHandler for Inner {
 }
 
 impl Notifiable for Inner {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         self.waiting.take().into_iter().for_each(|request| self.change(request));
     }
 }

@@ -63,31 +63,31 @@ impl RemapChannel {
         })
     }
 
-    fn whole(&self, piece: MappedRange, mut request: Request) {
+    fn submit_whole(&self, piece: MappedRange, mut request: Request) {
         let Some(me) = self.me.upgrade() else { return };
-        let kind = if piece.place.is_some() { FROM_STORE } else { FROM_ORIGIN };
+        let kind = if piece.store_offset.is_some() { FROM_STORE } else { FROM_ORIGIN };
         request.push_frame(me, request.offset | kind);
-        if let Some(store_offset) = piece.place {
+        if let Some(store_offset) = piece.store_offset {
             request.offset = store_offset;
             return self.device.submit(request);
         }
         self.origin.submit(request);
     }
 
-    fn parts(&self, pieces: &[MappedRange], request: Request) {
+    fn submit_split(&self, pieces: &[MappedRange], request: Request) {
         // Count one extra part, so that the request cannot complete while parts are still being submitted.
         let key = self.split.borrow_mut().insert(SplitRequest { request, open: 1, result: Ok(()) });
-        pieces.iter().for_each(|piece| self.part(key, *piece));
+        pieces.iter().for_each(|piece| self.submit_part(key, *piece));
         self.part_done(key, Ok(()));
     }
 
-    fn part(&self, key: usize, piece: MappedRange) {
+    fn submit_part(&self, key: usize, piece: MappedRange) {
         let Some(pieces) = self.me.upgrade() else { return };
         let mut split = self.split.borrow_mut();
         let Some(one) = split.get_mut(key) else { return };
         one.open += 1;
         let (op, skip) = (one.request.op, piece.at - one.request.offset);
-        let offset = piece.place.unwrap_or(piece.at);
+        let offset = piece.store_offset.unwrap_or(piece.at);
         let mut part = Request::new(op, offset, piece.len);
         if matches!(op, Op::Read | Op::Write { .. }) {
             let mut buf = self.pool.get(piece.len as usize);
@@ -100,7 +100,7 @@ impl RemapChannel {
         }
         drop(split);
         part.push_frame(Rc::new(PartCompletion { pieces, key, piece }), 0);
-        if piece.place.is_some() { self.device.submit(part) } else { self.origin.submit(part) }
+        if piece.store_offset.is_some() { self.device.submit(part) } else { self.origin.submit(part) }
     }
 
     fn part_done(&self, key: usize, result: Result<(), IoError>) {
@@ -117,7 +117,7 @@ impl RemapChannel {
 
     /// Whether this range still maps to the origin, as it did when the read started.
     fn still_maps_to_origin(&self, offset: u64, len: u64) -> bool {
-        let all_on_origin = |pieces: &[MappedRange]| pieces.iter().all(|piece| piece.place.is_none());
+        let all_on_origin = |pieces: &[MappedRange]| pieces.iter().all(|piece| piece.store_offset.is_none());
         !self.is_snapshot || self.store.pieces(offset, len).is_ok_and(|pieces| all_on_origin(&pieces))
     }
 }
@@ -148,13 +148,13 @@ impl Channel for RemapChannel {
                 [] => self.completions.push(request, Ok(())),
                 _ if self.is_snapshot
                     && request.op != Op::Read
-                    && pieces.iter().any(|piece| piece.place.is_none()) =>
+                    && pieces.iter().any(|piece| piece.store_offset.is_none()) =>
                 {
                     // The caller must have copied these chunks first. A snapshot never writes to the origin.
                     self.completions.push(request, Err(IoErrorKind::Other.into()));
                 }
-                [piece] => self.whole(piece, request),
-                _ => self.parts(&pieces, request),
+                [piece] => self.submit_whole(piece, request),
+                _ => self.submit_split(&pieces, request),
             },
         }
     }
@@ -178,9 +178,9 @@ impl CompletionHandler for PartCompletion {
     fn complete(&self, _: u64, mut request: Request) {
         let PartCompletion { pieces, key, piece } = self;
         if request.op == Op::Read {
-            if piece.place.is_none() && !pieces.still_maps_to_origin(piece.at, piece.len) {
+            if piece.store_offset.is_none() && !pieces.still_maps_to_origin(piece.at, piece.len) {
                 match pieces.store.pieces(piece.at, piece.len) {
-                    Ok(again) => again.iter().for_each(|piece| pieces.part(*key, *piece)),
+                    Ok(again) => again.iter().for_each(|piece| pieces.submit_part(*key, *piece)),
                     Err(error) => return pieces.part_done(*key, Err(error)),
                 }
                 return pieces.part_done(*key, Ok(()));

@@ -43,10 +43,10 @@ pub enum StoreValidity {
     /// The snapshot has lost data, and reads fail.
     Invalid {
         /// The cause, or `None` if the store was already invalid when it was opened.
-        why: Option<IoError>,
+        cause: Option<IoError>,
         /// Whether the store's header records this. If not, the caller must record it, or the store would later be treated as
         /// valid.
-        is_noted: bool,
+        is_persisted: bool,
     },
 }
 
@@ -72,7 +72,7 @@ impl CowUsage {
         if self.used_bytes == self.metadata_bytes || self.total_bytes == 0 {
             return 0;
         }
-        base::share(self.used_bytes, self.total_bytes)
+        base::basis_points(self.used_bytes, self.total_bytes)
     }
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct MappedRange {
     pub at: u64,
     pub len: u64,
     /// The offset in the store, or `None` if the range is on the origin.
-    pub place: Option<u64>,
+    pub store_offset: Option<u64>,
 }
 
 /// The outcome of a request to copy.
@@ -91,14 +91,14 @@ pub(crate) enum CopyAdmission {
     /// Another thread is copying, and will notify the caller when it has finished.
     Wait,
     /// No chunk needs copying any more.
-    Settled,
+    AlreadyCopied,
     /// The store has no free space.
     Full,
 }
 
 impl fmt::Debug for CowStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Store({:?}, {:?})", self.device, self.figures())
+        write!(f, "Store({:?}, {:?})", self.device, self.usage())
     }
 }
 
@@ -152,7 +152,7 @@ impl CowStore {
     }
 
     /// Returns the store's usage.
-    pub fn figures(&self) -> CowUsage {
+    pub fn usage(&self) -> CowUsage {
         let total_bytes = self.device.geometry().size_bytes;
         let state = self.read();
         let (used_bytes, metadata_bytes) = state.table.used();
@@ -193,15 +193,15 @@ impl CowStore {
             let (location, until) = state.table.find(chunk);
             let to = until.saturating_mul(self.chunk_bytes).min(end);
             let location = location.map(|location| location * self.chunk_bytes + at % self.chunk_bytes);
-            pieces.push(MappedRange { at, len: to - at, place: location });
+            pieces.push(MappedRange { at, len: to - at, store_offset: location });
             at = to;
         }
         Ok(pieces)
     }
 
-    /// Plans the copy of one batch of the `wanted` chunks. After a plan or a full store, the caller must call [`CowStore::end`] or
+    /// Plans the copy of one batch of the `wanted` chunks. After a plan or a full store, the caller must call [`CowStore::end_copy`] or
     /// [`CowStore::invalidate`]. If another thread is copying, `caller` is called when it has finished.
-    pub(crate) fn begin(
+    pub(crate) fn begin_copy(
         &self,
         wanted: impl Iterator<Item = Range<u64>>,
         caller: &ChannelNotifier,
@@ -210,7 +210,7 @@ impl CowStore {
         let most = (BATCH_BYTES / self.chunk_bytes).max(1) as usize;
         let mut state = self.write();
         if state.health != StoreValidity::Valid {
-            return CopyAdmission::Settled;
+            return CopyAdmission::AlreadyCopied;
         }
         if state.is_copying {
             self.waiting().push(caller.clone());
@@ -229,7 +229,7 @@ impl CowStore {
             }
         }
         if missing.is_empty() {
-            return CopyAdmission::Settled;
+            return CopyAdmission::AlreadyCopied;
         }
         state.is_copying = true;
         match state.table.plan(missing.into_iter(), total) {
@@ -239,7 +239,7 @@ impl CowStore {
     }
 
     /// Ends a copy that has completed, or that was abandoned without changing the on-disk state.
-    pub(crate) fn end(&self, done: Option<ExceptionPlan>) {
+    pub(crate) fn end_copy(&self, done: Option<ExceptionPlan>) {
         let mut state = self.write();
         if let Some(plan) = done {
             state.table.adopt(plan);
@@ -263,7 +263,7 @@ impl CowStore {
     /// Records that the copying thread has exited in the middle of a copy.
     pub(crate) fn abort_on_thread_exit(&self) {
         self.write().is_in_doubt = true;
-        self.end(None);
+        self.end_copy(None);
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<ChannelNotifier>> {
@@ -272,7 +272,7 @@ impl CowStore {
 
     fn notify_all_waiters(&self) {
         let waiting = std::mem::take(&mut *self.waiting());
-        waiting.iter().for_each(ChannelNotifier::call);
+        waiting.iter().for_each(ChannelNotifier::notify);
     }
 
     /// Gives a merge access to the exception table.

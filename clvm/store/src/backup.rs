@@ -50,7 +50,7 @@ pub struct ArchiveFile {
 #[derive(Clone, Copy, Debug)]
 pub struct BackupCreator<'a> {
     /// The creator information for the text. Its description is replaced.
-    pub made: &'a CreationInfo,
+    pub creation_info: &'a CreationInfo,
     /// The host's time zone.
     pub local: LocalTime,
     /// The command line.
@@ -90,7 +90,7 @@ impl MetadataBackups {
         let name = ArchiveId { number, random: random.next_u64() as u32 >> 1 };
         state::write_durably(&dir.join(name.file(&group.name)), text.as_bytes(), 0o600)?;
         queues.push(&group.name, name)?;
-        let oldest = stamp.made.time.saturating_sub(self.retain_days * DAY_SECONDS);
+        let oldest = stamp.creation_info.time.saturating_sub(self.retain_days * DAY_SECONDS);
         queues.expire(&group.name, self.retain_min, oldest)?;
         queues.close()
     }
@@ -110,7 +110,7 @@ impl MetadataBackups {
     ///
     /// # Errors
     /// The file could not be removed.
-    pub fn forget(&self, group: &str) -> io::Result<()> {
+    pub fn remove_backup(&self, group: &str) -> io::Result<()> {
         match self.backup.as_ref().map(|dir| fs::remove_file(dir.join(group))) {
             Some(Err(e)) if e.kind() != io::ErrorKind::NotFound => Err(e),
             _ => Ok(()),
@@ -131,7 +131,7 @@ impl MetadataBackups {
 
 fn text(group: &VolumeGroup, stamp: &BackupCreator<'_>, when: &str) -> String {
     let description = format!("Created *{when}* executing '{}'", stamp.command);
-    group.print(&CreationInfo { description, ..stamp.made.clone() }, TextFormat::Backup(stamp.local))
+    group.print(&CreationInfo { description, ..stamp.creation_info.clone() }, TextFormat::Backup(stamp.local))
 }
 
 fn make_dir(dir: &Path) -> io::Result<()> {
@@ -344,7 +344,7 @@ mod tests {
     use base::random::SeededRandom;
 
     use super::*;
-    use crate::tests::{Disks, made};
+    use crate::tests::{Disks, sample_creation_info};
 
     fn archived(conf: &LvmConf) -> Vec<u32> {
         let mut all: Vec<u32> = entries(&conf.path("backup/archive_dir"))
@@ -364,8 +364,9 @@ mod tests {
             .unwrap();
         let backups = MetadataBackups::of(&conf).unwrap();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-        let made = CreationInfo { time: now, ..made() };
-        let stamp = BackupCreator { made: &made, local: LocalTime::default(), command: "lvcreate -l1 vg_x" };
+        let made = CreationInfo { time: now, ..sample_creation_info() };
+        let stamp =
+            BackupCreator { creation_info: &made, local: LocalTime::default(), command: "lvcreate -l1 vg_x" };
         let mut random = SeededRandom::new(1);
         for _ in 0..6 {
             backups.before(&group, &stamp, &mut random).unwrap();
@@ -386,8 +387,8 @@ mod tests {
         let all = list(&conf, Some("vg_x")).unwrap();
         assert_eq!(all.last().unwrap().description, "Created *after* executing 'lvcreate -l1 vg_x'");
         assert_eq!(read(&all.last().unwrap().path).unwrap().0, group);
-        backups.forget("vg_x").unwrap();
-        backups.forget("vg_x").unwrap();
+        backups.remove_backup("vg_x").unwrap();
+        backups.remove_backup("vg_x").unwrap();
         assert!(!conf.path("backup/backup_dir").join("vg_x").exists());
     }
 

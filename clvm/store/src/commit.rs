@@ -40,11 +40,11 @@ pub enum CommitError {
     Text(#[from] TextError),
     /// The text belongs to another VG, or its seqno is not newer.
     #[error(
-        "the metadata is for VG {found} with seqno {seqno}, expected VG {expected} with a seqno above {from}"
+        "the metadata is for VG {actual} with seqno {seqno}, expected VG {expected} with a seqno above {from}"
     )]
     Other {
         /// The UUID in the text.
-        found: Uuid,
+        actual: Uuid,
         /// The seqno in the text.
         seqno: u32,
         /// The expected UUID.
@@ -53,19 +53,19 @@ pub enum CommitError {
         from: u32,
     },
     /// Another change was committed first.
-    #[error("the VG has seqno {found}, but the change is based on seqno {from}; reread the metadata")]
+    #[error("the VG has seqno {actual}, but the change is based on seqno {from}; reread the metadata")]
     Stale {
         /// The seqno on disk, or 0 if the VG does not exist.
-        found: u32,
+        actual: u32,
         /// The seqno that the change is based on.
         from: u32,
     },
     /// A PV to be added belongs to another VG.
     #[error("PV {0} belongs to volume group {1}")]
-    Taken(String, String),
+    PvInOtherVg(String, String),
     /// A PV to be added is no longer on its device.
     #[error("PV {0} was changed or removed by another command")]
-    Gone(String),
+    PvNotFound(String),
     /// The text does not fit, or there is no metadata area to write to.
     #[error(transparent)]
     Refused(#[from] CommitPlanError),
@@ -116,10 +116,10 @@ pub fn commit_group(
     let left = |next: Option<&VolumeGroup>| -> Vec<usize> {
         let is_left = |uuid: Uuid| next.is_none_or(|next| !next.pvs.iter().any(|pv| pv.uuid == uuid));
         let pvs = current.iter().flat_map(|current| &current.group.pvs);
-        pvs.filter(|pv| is_left(pv.uuid)).filter_map(|pv| scan.place(pv.uuid)).collect()
+        pvs.filter(|pv| is_left(pv.uuid)).filter_map(|pv| scan.device_index(pv.uuid)).collect()
     };
     let Some(next) = next else { return free(scan, &left(None)) };
-    let targets = targets(next, &scan.found);
+    let targets = targets(next, &scan.pvs);
     let mut warnings = CommitWarnings::new();
     let percent = fill_percent(text.len() as u64 + 1, &targets);
     if percent >= FILL_WARNING_PERCENT {
@@ -129,7 +129,7 @@ pub fn commit_group(
         ));
     }
     write_metadata(scan, text, targets, &mut warnings)?;
-    let joined = next.pvs.iter().filter_map(|pv| scan.place(pv.uuid));
+    let joined = next.pvs.iter().filter_map(|pv| scan.device_index(pv.uuid));
     for at in joined {
         mark(scan, at, true, &mut warnings);
     }
@@ -163,14 +163,14 @@ pub fn check(
     }
     for pv in &next.pvs {
         if let Some(owner) = scan.owner(pv.uuid).filter(|owner| owner.uuid != uuid) {
-            return Err(CommitError::Taken(pv.device.clone(), owner.name.clone()));
+            return Err(CommitError::PvInOtherVg(pv.device.clone(), owner.name.clone()));
         }
         let is_member = current.is_some_and(|current| current.pvs.iter().any(|old| old.uuid == pv.uuid));
-        if !is_member && !pv.flags.has(&Flags::MISSING) && scan.place(pv.uuid).is_none() {
-            return Err(CommitError::Gone(pv.device.clone()));
+        if !is_member && !pv.flags.has(&Flags::MISSING) && scan.device_index(pv.uuid).is_none() {
+            return Err(CommitError::PvNotFound(pv.device.clone()));
         }
     }
-    MetadataCommit::new(text, targets(next, &scan.found))?;
+    MetadataCommit::new(text, targets(next, &scan.pvs))?;
     Ok(())
 }
 
@@ -190,7 +190,7 @@ fn write_metadata(
         }
         for (device, source) in write_all(scan, &writes) {
             let name = scan.devices[device].name().to_owned();
-            if commit.lose(device).is_err() {
+            if commit.drop_device(device).is_err() {
                 return Err(if is_last {
                     CommitError::InDoubt { device: name, source }
                 } else {
@@ -239,8 +239,10 @@ fn free(scan: &ScanResult, removed: &[usize]) -> Result<CommitWarnings, CommitEr
     // Update the labels first: a PV that is marked as in use but has no metadata cannot be reused.
     removed.iter().for_each(|at| mark(scan, *at, false, &mut warnings));
     let areas = |at: &usize| {
-        let found = scan.found[*at].iter().flat_map(|found| &found.areas);
-        found.map(|found| CommitTarget { device: *at, area: found.area, kept: None }).collect::<Vec<_>>()
+        let found = scan.pvs[*at].iter().flat_map(|found| &found.areas);
+        found
+            .map(|found| CommitTarget { device: *at, area: found.area, protected_text: None })
+            .collect::<Vec<_>>()
     };
     let targets: Vec<CommitTarget> = removed.iter().flat_map(areas).collect();
     let mut failed = write_all(scan, &wipe(&targets));
@@ -257,7 +259,7 @@ fn free(scan: &ScanResult, removed: &[usize]) -> Result<CommitWarnings, CommitEr
 
 /// Updates the in-use flag in a PV's label. A failure is only a warning: the VG is valid without it, and the next change retries.
 fn mark(scan: &ScanResult, at: usize, is_used: bool, warnings: &mut CommitWarnings) {
-    let Some(FoundPv { label, .. }) = &scan.found[at] else { return };
+    let Some(FoundPv { label, .. }) = &scan.pvs[at] else { return };
     if label.is_used() == Some(is_used) {
         return;
     }
@@ -280,7 +282,7 @@ fn mark(scan: &ScanResult, at: usize, is_used: bool, warnings: &mut CommitWarnin
 pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError> {
     let Some(found) = scan.group(uuid) else { return Ok(Vec::new()) };
     let mut written = Vec::new();
-    if let Some(mut commit) = found.repair(&scan.found)? {
+    if let Some(mut commit) = found.repair(&scan.pvs)? {
         loop {
             let writes = commit.next_step();
             if writes.is_empty() {
@@ -288,7 +290,7 @@ pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError>
             }
             written.extend(writes.iter().map(|write| write.device));
             for (device, source) in write_all(scan, &writes) {
-                if commit.lose(device).is_err() {
+                if commit.drop_device(device).is_err() {
                     let device = scan.devices[device].name().to_owned();
                     return Err(CommitError::InDoubt { device, source });
                 }
@@ -296,7 +298,7 @@ pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError>
         }
     }
     let removed_pvs: Vec<usize> =
-        found.removed_pv_areas(&scan.found).iter().map(|target| target.device).collect();
+        found.removed_pv_areas(&scan.pvs).iter().map(|target| target.device).collect();
     free(scan, &removed_pvs)?;
     written.extend(removed_pvs);
     written.sort_unstable();
@@ -310,7 +312,7 @@ pub fn repair(scan: &ScanResult, uuid: Uuid) -> Result<Vec<String>, CommitError>
 /// A write failed.
 pub fn ignore(scan: &ScanResult, at: usize, is_ignored: bool) -> io::Result<()> {
     let device = &scan.devices[at];
-    for found in scan.found[at].iter().flat_map(|pv| &pv.areas) {
+    for found in scan.pvs[at].iter().flat_map(|pv| &pv.areas) {
         if let Ok(header) = &found.header {
             let header = AreaHeader { is_ignored, ..*header };
             device.write(found.area.offset, &header.encode(&found.area))?;
@@ -320,7 +322,7 @@ pub fn ignore(scan: &ScanResult, at: usize, is_ignored: bool) -> io::Result<()> 
 }
 
 /// Whether no PV of the VG is marked as missing.
-pub fn is_whole(group: &VolumeGroup) -> bool {
+pub fn has_all_pvs(group: &VolumeGroup) -> bool {
     !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING))
 }
 
@@ -358,13 +360,13 @@ mod tests {
         let pvs = disks.pvs();
         let group = disks.group_of("vgx", &pvs);
         let next = reduce_group(&group, &pvs[0].device).unwrap();
-        let mut scan = disks.look();
+        let mut scan = disks.scan();
         scan.devices[0] = std::sync::Arc::new(Failed);
         let warnings =
             commit(&scan, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text(&next) })
                 .unwrap();
         assert!(warnings.iter().any(|warning| warning.contains("pvremove")), "{warnings:?}");
-        assert_eq!(disks.look().group(group.uuid).unwrap().group.seqno, next.seqno);
+        assert_eq!(disks.scan().group(group.uuid).unwrap().group.seqno, next.seqno);
     }
 
     #[test]
@@ -373,38 +375,41 @@ mod tests {
         let pvs = disks.pvs();
         let group = disks.group_of("vgx", &pvs[..2]);
         let used = |scan: &ScanResult| -> Vec<bool> {
-            scan.found.iter().flatten().map(|pv| pv.label.is_used() == Some(true)).collect()
+            scan.pvs.iter().flatten().map(|pv| pv.label.is_used() == Some(true)).collect()
         };
-        assert_eq!(used(&disks.look()), [true, true, false]);
+        assert_eq!(used(&disks.scan()), [true, true, false]);
         let more = extend_group(&group, &pvs[2..]).unwrap();
         disks.commit(&group, &more).unwrap();
-        assert_eq!(used(&disks.look()), [true; 3]);
+        assert_eq!(used(&disks.scan()), [true; 3]);
         let stale = disks.commit(&group, &more).unwrap_err().to_string();
         assert_eq!(stale, "the VG has seqno 2, but the change is based on seqno 1; reread the metadata");
         let less = reduce_group(&more, &pvs[0].device).unwrap();
         disks.commit(&more, &less).unwrap();
-        let scan = disks.look();
+        let scan = disks.scan();
         assert_eq!(used(&scan), [false, true, true]);
-        assert!(scan.survey.groups[0].findings.is_empty(), "{:?}", scan.survey.groups[0].findings);
+        assert!(scan.assembled.groups[0].findings.is_empty(), "{:?}", scan.assembled.groups[0].findings);
         let taken = disks.new_group("vgy", &pvs[1..2]);
         let change = MetadataChange { uuid: taken.uuid, from: 0, text: &text(&taken) };
-        assert!(matches!(commit(&disks.look(), &change), Err(CommitError::Taken(..))));
-        commit(&disks.look(), &MetadataChange { uuid: less.uuid, from: less.seqno, text: "" }).unwrap();
-        let scan = disks.look();
-        assert_eq!((used(&scan), scan.survey.groups.len()), (vec![false; 3], 0));
+        assert!(matches!(commit(&disks.scan(), &change), Err(CommitError::PvInOtherVg(..))));
+        commit(&disks.scan(), &MetadataChange { uuid: less.uuid, from: less.seqno, text: "" }).unwrap();
+        let scan = disks.scan();
+        assert_eq!((used(&scan), scan.assembled.groups.len()), (vec![false; 3], 0));
     }
 
     #[test]
     fn commit_rejects_invalid_or_out_of_sequence_metadata() {
         let disks = Disks::new(&[16]);
         let group = disks.group("vgx");
-        let scan = disks.look();
+        let scan = disks.scan();
         let same = text(&group);
         let change = MetadataChange { uuid: group.uuid, from: 1, text: &same };
         assert!(matches!(commit(&scan, &change), Err(CommitError::Other { .. })));
         assert!(matches!(commit(&scan, &MetadataChange { text: "x", ..change }), Err(CommitError::Text(_))));
-        assert_eq!(disks.look().survey.groups[0].group, group);
-        assert_eq!(disks.look().survey.groups[0].made, CreationInfo { ..crate::tests::made() });
+        assert_eq!(disks.scan().assembled.groups[0].group, group);
+        assert_eq!(
+            disks.scan().assembled.groups[0].creation_info,
+            CreationInfo { ..crate::tests::sample_creation_info() }
+        );
         assert!(repair(&scan, group.uuid).unwrap().is_empty());
     }
 
@@ -417,9 +422,9 @@ mod tests {
         let next = clvm_volume::group::tag_group(&group, &["one"], &[]).unwrap();
         disks.commit(&group, &next).unwrap();
         std::fs::write(&stale_path, old).unwrap();
-        let scan = disks.look();
-        assert_eq!(scan.survey.groups[0].findings.len(), 1);
+        let scan = disks.scan();
+        assert_eq!(scan.assembled.groups[0].findings.len(), 1);
         assert_eq!(repair(&scan, group.uuid).unwrap(), [stale_path]);
-        assert!(disks.look().survey.groups[0].findings.is_empty());
+        assert!(disks.scan().assembled.groups[0].findings.is_empty());
     }
 }

@@ -57,7 +57,7 @@ pub trait Device: Send + Sync {
     /// The flush failed, and the on-disk state is unknown.
     fn flush(&self) -> io::Result<()>;
     /// Arranges for the process to be able to exit although this device hangs.
-    fn leave(&self) {}
+    fn abandon(&self) {}
 }
 
 impl fmt::Debug for dyn Device {
@@ -133,7 +133,7 @@ impl FileDevice {
     }
 
     /// Drops cached pages, because another host may have written to a shared disk since the kernel read them.
-    fn forget_pages(&self, file: &File, offset: u64, bytes: usize) {
+    fn drop_cached_pages(&self, file: &File, offset: u64, bytes: usize) {
         if self.is_block() {
             let start = offset - offset % PAGE_BYTES;
             let len = std::num::NonZeroU64::new((offset - start + bytes as u64).next_multiple_of(PAGE_BYTES));
@@ -154,13 +154,13 @@ impl Device for FileDevice {
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         let file = self.reader()?;
-        self.forget_pages(&file, offset, bytes.len());
+        self.drop_cached_pages(&file, offset, bytes.len());
         file.read_exact_at(bytes, offset)
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         // A partial page write reads the page first, so that must be fresh too.
-        self.forget_pages(&*self.reader()?, offset, bytes.len());
+        self.drop_cached_pages(&*self.reader()?, offset, bytes.len());
         if offset.saturating_add(bytes.len() as u64) > self.size_bytes {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "write beyond the end of the device"));
         }
@@ -191,7 +191,7 @@ impl Device for FileDevice {
 
     /// The last close of a block device waits for pending reads and cannot be interrupted. A helper process therefore keeps the
     /// device open until this process has exited.
-    fn leave(&self) {
+    fn abandon(&self) {
         let reader = lock(&self.handles).reader.clone();
         let Some(Ok(file)) = reader.map(|file| file.try_clone()) else { return };
         if self.is_block() {
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn file_device_rejects_io_past_its_end() {
         let test_dir = world::TestDir::new();
-        let path = test_dir.put("disk", vec![7; 8192]);
+        let path = test_dir.write_file("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
         assert_eq!((device.size_bytes(), device.name()), (8192, path.to_str().unwrap()));
         device.write(512, &[1; 512]).unwrap();
@@ -250,19 +250,19 @@ mod tests {
     #[test]
     fn closed_device_is_reopened_only_if_path_is_same_file() {
         let test_dir = world::TestDir::new();
-        let path = test_dir.put("disk", vec![7; 8192]);
+        let path = test_dir.write_file("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
         device.close();
         device.write(0, &[1; 512]).unwrap();
         device.close();
-        std::fs::rename(test_dir.put("other", vec![7; 8192]), &path).unwrap();
+        std::fs::rename(test_dir.write_file("other", vec![7; 8192]), &path).unwrap();
         assert!(device.write(0, &[1; 512]).is_err());
     }
 
     #[test]
     fn device_is_not_opened_for_writing_until_first_write() {
         let test_dir = world::TestDir::new();
-        let path = test_dir.put("disk", vec![7; 8192]);
+        let path = test_dir.write_file("disk", vec![7; 8192]);
         let is_writer = |entry: &std::fs::DirEntry| {
             let info = format!("/proc/self/fdinfo/{}", entry.file_name().display());
             let flags = std::fs::read_to_string(info).unwrap_or_default();

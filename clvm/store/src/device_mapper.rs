@@ -99,7 +99,7 @@ mod tests {
             group = create(&group, &request, &mut context).unwrap();
         }
         let id = [group.uuid, group.lvs[0].uuid].map(|uuid| uuid.to_string().replace('-', "")).concat();
-        disks.test_dir.put("block/dm-0/dm/uuid", format!("LVM-{id}-real\n"));
+        disks.test_dir.write_file("block/dm-0/dm/uuid", format!("LVM-{id}-real\n"));
         let mapped = DeviceMapperLvs::read_from(&disks.test_dir.path("block"));
         let is_outdated = |next: &VolumeGroup| mapped.dm_volume_outdated_by(&group, Some(next)).is_some();
         for (index, expected) in [(0, true), (1, false)] {

@@ -66,7 +66,7 @@ pub struct PvCandidate {
 ///
 /// # Errors
 /// A filter is invalid.
-pub fn places(
+pub fn list_candidates(
     conf: &LvmConf,
     only: &[String],
     below: &UnderlyingDevices,
@@ -76,7 +76,7 @@ pub fn places(
         DeviceFilter::new("devices/preferred_names", &as_patterns(&conf.list("devices/preferred_names")))?;
     let mut found = BTreeMap::new();
     for dir in conf.list("devices/scan") {
-        gather(Path::new(&dir), dir.starts_with("/dev"), 0, &mut found);
+        collect_devices(Path::new(&dir), dir.starts_with("/dev"), 0, &mut found);
     }
     let mut candidates: Vec<PvCandidate> = Vec::new();
     let mut found: Vec<(DiskIdentity, Vec<String>)> = found.into_iter().collect();
@@ -119,7 +119,7 @@ fn as_patterns(names: &[String]) -> Vec<String> {
     patterns
 }
 
-fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<DiskIdentity, Vec<String>>) {
+fn collect_devices(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<DiskIdentity, Vec<String>>) {
     if depth > DEPTH_MAX || (is_dev && SKIPPED_DIRECTORIES.iter().any(|other| dir == Path::new(other))) {
         return;
     }
@@ -128,7 +128,7 @@ fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<DiskIdent
         let path = entry.path();
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
-            gather(&path, is_dev, depth + 1, found);
+            collect_devices(&path, is_dev, depth + 1, found);
             continue;
         }
         let Ok(metadata) = fs::metadata(&path) else { continue };
@@ -189,9 +189,9 @@ mod tests {
     #[test]
     fn scan_finds_files_in_directory_by_preferred_name() {
         let test_dir = world::TestDir::new();
-        let b = test_dir.put("disks/b", "x");
-        let a = test_dir.put("disks/deep/a", "x");
-        test_dir.put("disks/empty", "");
+        let b = test_dir.write_file("disks/b", "x");
+        let a = test_dir.write_file("disks/deep/a", "x");
+        test_dir.write_file("disks/empty", "");
         std::os::unix::fs::symlink(&b, test_dir.path("disks/0")).unwrap();
         let dir = test_dir.path("disks");
         let conf = |more: &str| {
@@ -199,7 +199,7 @@ mod tests {
             LvmConf::read(test_dir.root(), None, &[&text]).unwrap()
         };
         let paths = |conf: &LvmConf, only: &[String]| -> Vec<PathBuf> {
-            places(conf, only, &UnderlyingDevices::default())
+            list_candidates(conf, only, &UnderlyingDevices::default())
                 .unwrap()
                 .into_iter()
                 .map(|candidate| candidate.path)
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(paths(&conf("filter=[\"r|/a$|\"]"), &[]), std::slice::from_ref(&b));
         assert_eq!(paths(&conf(""), &[a.to_string_lossy().into_owned()]), std::slice::from_ref(&a));
         let link = test_dir.path("disks/0").to_string_lossy().into_owned();
-        let others = places(&conf(""), &[], &UnderlyingDevices::new(vec![link])).unwrap();
+        let others = list_candidates(&conf(""), &[], &UnderlyingDevices::new(vec![link])).unwrap();
         assert_eq!(
             others.iter().map(|candidate| &candidate.path).collect::<Vec<_>>(),
             [&a],

@@ -44,4 +44,4 @@ pub mod zeroing;
 pub use conf::LvmConf;
 pub use device::{Device, FileDevice, is_used, open};
 pub use identity::DiskIdentity;
-pub use scanner::{ScanResult, look};
+pub use scanner::{ScanResult, scan_selected};

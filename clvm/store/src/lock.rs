@@ -31,7 +31,7 @@ pub enum VgLockMode {
 pub enum LockError {
     /// Another process holds the lock.
     #[error("{} is locked by {}{}", path.display(), named(holders), waited(*limit))]
-    Taken {
+    Busy {
         /// The lock file.
         path: PathBuf,
         /// The processes that hold it, as far as they are visible.
@@ -60,7 +60,7 @@ pub struct LockHolder {
     pub age: Option<u64>,
 }
 
-fn named(holders: &[LockHolder]) -> String {
+fn describe_holders(holders: &[LockHolder]) -> String {
     let one = |LockHolder { pid, command, age }: &LockHolder| {
         let age = age.map_or_else(String::new, |age| format!(", running for {age} s"));
         format!("process {pid} ({command}){age}")
@@ -72,7 +72,7 @@ fn named(holders: &[LockHolder]) -> String {
     }
 }
 
-fn waited(timeout: Duration) -> String {
+fn wait_suffix(timeout: Duration) -> String {
     if timeout.is_zero() { String::new() } else { format!("; waited {} s", timeout.as_secs()) }
 }
 
@@ -115,7 +115,7 @@ pub fn global_path(conf: &LvmConf) -> PathBuf {
 ///
 /// # Errors
 /// The wait timed out, or the file cannot be created.
-pub fn take(path: &Path, mode: VgLockMode, timeout: Duration) -> Result<VgLock, LockError> {
+pub fn acquire(path: &Path, mode: VgLockMode, timeout: Duration) -> Result<VgLock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     path.parent().map_or(Ok(()), state::make_dir).map_err(failed)?;
     let deadline = Instant::now() + timeout;
@@ -136,10 +136,10 @@ pub fn take(path: &Path, mode: VgLockMode, timeout: Duration) -> Result<VgLock, 
 
 fn with_holders_of(error: LockError, path: &Path) -> LockError {
     match error {
-        LockError::Taken { holders, limit: timeout, .. } => {
+        LockError::Busy { holders, limit: timeout, .. } => {
             let real = File::open(path).map(|file| self::holders(&file)).unwrap_or_default();
             let holders = if real.is_empty() { holders } else { real };
-            LockError::Taken { path: path.to_owned(), holders, limit: timeout }
+            LockError::Busy { path: path.to_owned(), holders, limit: timeout }
         }
         other => other,
     }
@@ -157,7 +157,7 @@ fn wait(
         let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path).map_err(failed)?;
         let file = lock(file, operation, deadline).map_err(|refused| match refused {
-            Ok(file) => LockError::Taken { path: path.to_owned(), holders: holders(&file), limit: timeout },
+            Ok(file) => LockError::Busy { path: path.to_owned(), holders: holders(&file), limit: timeout },
             Err(source) => failed(source),
         })?;
         // The previous holder may have removed the file.
@@ -199,7 +199,7 @@ fn lock(file: File, operation: FlockOperation, deadline: Instant) -> Result<File
 }
 
 /// Returns a process's age, from field 22 of proc_pid_stat(5) and from proc_uptime(5).
-fn age(pid: u32) -> Option<u64> {
+fn process_age(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The command name before the fields may contain any character.
     let ticks: u64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
@@ -231,7 +231,7 @@ fn holders(file: &File) -> Vec<LockHolder> {
             .take(8)
             .map(|argument| String::from_utf8_lossy(argument).into_owned())
             .collect();
-        LockHolder { pid, command: arguments.join(" "), age: age(pid) }
+        LockHolder { pid, command: arguments.join(" "), age: process_age(pid) }
     };
     pids.into_iter().map(command).collect()
 }
@@ -246,13 +246,13 @@ mod tests {
         let path = test_dir.path("run/lock/lvm/V_vgx");
         let now = Duration::ZERO;
         let readers =
-            [take(&path, VgLockMode::Read, now).unwrap(), take(&path, VgLockMode::Read, now).unwrap()];
-        let message = take(&path, VgLockMode::Write, now).unwrap_err().to_string();
+            [acquire(&path, VgLockMode::Read, now).unwrap(), acquire(&path, VgLockMode::Read, now).unwrap()];
+        let message = acquire(&path, VgLockMode::Write, now).unwrap_err().to_string();
         let pid = format!("V_vgx is locked by process {} (", std::process::id());
         assert!(message.contains(&pid) && message.contains("), running for "), "{message}");
         drop(readers);
-        let writer = take(&path, VgLockMode::Write, now).unwrap();
-        assert!(matches!(take(&path, VgLockMode::Read, now), Err(LockError::Taken { .. })));
+        let writer = acquire(&path, VgLockMode::Write, now).unwrap();
+        assert!(matches!(acquire(&path, VgLockMode::Read, now), Err(LockError::Busy { .. })));
         drop(writer);
         assert_eq!(
             std::fs::read_dir(path.parent().unwrap()).unwrap().count(),
@@ -265,10 +265,10 @@ mod tests {
     fn waiter_acquires_lock_after_release() {
         let test_dir = world::TestDir::new();
         let path = test_dir.path("V_vgx");
-        let first = take(&path, VgLockMode::Write, Duration::ZERO).unwrap();
+        let first = acquire(&path, VgLockMode::Write, Duration::ZERO).unwrap();
         let waiter = {
             let path = path.clone();
-            std::thread::spawn(move || take(&path, VgLockMode::Write, LOCK_TIMEOUT).is_ok())
+            std::thread::spawn(move || acquire(&path, VgLockMode::Write, LOCK_TIMEOUT).is_ok())
         };
         drop(first);
         assert!(waiter.join().unwrap());

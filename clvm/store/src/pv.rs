@@ -84,7 +84,7 @@ pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result
         device.flush()?;
         // Fill the area before the label points to it, because lvm2 cannot fill an empty second area.
         if let Some(Ok(copy)) = &old.committed {
-            let target = CommitTarget { device: 0, area: *new, kept: None };
+            let target = CommitTarget { device: 0, area: *new, protected_text: None };
             let mut commit = MetadataCommit::new(&copy.text, vec![target]).map_err(io::Error::other)?;
             while commit.phase() != CommitPhase::Done {
                 commit.next_step().iter().try_for_each(|write| device.write(write.offset, &write.bytes))?;
@@ -117,9 +117,9 @@ mod tests {
     #[test]
     fn removed_pv_is_not_found_by_scan() {
         let disks = Disks::new(&[16]);
-        assert!(disks.look().found[0].is_some());
+        assert!(disks.scan().pvs[0].is_some());
         super::remove(&*disks.devices()[0]).unwrap();
-        let scan = disks.look();
-        assert!(scan.found[0].is_none() && scan.remarks.is_empty());
+        let scan = disks.scan();
+        assert!(scan.pvs[0].is_none() && scan.warnings.is_empty());
     }
 }

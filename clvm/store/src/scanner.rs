@@ -31,11 +31,11 @@ pub struct ScanResult {
     /// All scanned devices.
     pub devices: Vec<Arc<dyn Device>>,
     /// The PV on each device, by device index. Of several PVs with the same UUID, only the chosen one is included.
-    pub found: Vec<Option<FoundPv>>,
+    pub pvs: Vec<Option<FoundPv>>,
     /// The VGs. Missing PVs have [`Flags::MISSING`], and all others have their current device names.
-    pub survey: AssembledGroups,
+    pub assembled: AssembledGroups,
     /// The problems that the scan found.
-    pub remarks: Vec<ScanWarning>,
+    pub warnings: Vec<ScanWarning>,
     /// Devices with a PV that another device has too.
     pub duplicates: Vec<DuplicatePv>,
     /// The names of devices that the devices file excludes. They are not in `devices`.
@@ -97,12 +97,12 @@ impl ScanRules {
     }
 }
 
-/// A problem in [`ScanResult::remarks`].
+/// A problem in [`ScanResult::warnings`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScanWarning {
     /// The device did not respond in time.
     #[error("Device {0} did not answer within {1} s and was skipped.")]
-    Silent(String, u64),
+    TimedOut(String, u64),
     /// The device's first sectors cannot be read.
     #[error("Device {0} cannot be read: {1}.")]
     Unreadable(String, String),
@@ -133,7 +133,7 @@ enum ScanEvent {
 }
 
 /// Scans devices that have already been selected.
-pub fn look(devices: Vec<Arc<dyn Device>>, timeout: Duration) -> ScanResult {
+pub fn scan_selected(devices: Vec<Arc<dyn Device>>, timeout: Duration) -> ScanResult {
     scan_with_rules(devices, timeout, &ScanRules::default())
 }
 
@@ -162,11 +162,11 @@ pub fn scan_with_rules(
         if matches!(result, Some(Ok(_))) && listed.as_ref().is_some_and(|listed| !listed[at]) {
             scanned.unlisted.push(device.name().to_owned());
         } else {
-            scanned.take(device, result, timeout);
+            scanned.add_device(device, result, timeout);
         }
     }
     scanned.deduplicate_pvs(&rules.in_use);
-    scanned.survey = AssembledGroups::of(&scanned.found);
+    scanned.assembled = AssembledGroups::of(&scanned.pvs);
     scanned.assign_pv_devices();
     scanned
 }
@@ -253,7 +253,7 @@ fn scan_unless_raid_member(device: &dyn Device, arrays: ArrayChecks) -> DeviceSc
     let found = scan(device)?;
     // A PV stays usable if its last sectors are bad, or if the user may read only metadata.
     let is_member = |pv: &FoundPv| array_member(device, &pv.label, arrays).is_ok_and(|name| name.is_some());
-    Ok(if found.as_ref().is_ok_and(is_member) { Err(LabelError::None) } else { found })
+    Ok(if found.as_ref().is_ok_and(is_member) { Err(LabelError::NotFound) } else { found })
 }
 
 /// Scans one device.
@@ -262,7 +262,7 @@ fn scan_unless_raid_member(device: &dyn Device, arrays: ArrayChecks) -> DeviceSc
 /// The first sectors cannot be read. Other read errors are recorded with the affected areas.
 pub fn scan(device: &dyn Device) -> DeviceScanResult {
     let mut scan = DeviceScan::default();
-    while let Some(Range { start, end }) = scan.wanted() {
+    while let Some(Range { start, end }) = scan.next_range() {
         // A device may be smaller than its label says, or too small for a label.
         let is_in_range = end <= device.size_bytes();
         let mut bytes = vec![0; if is_in_range { (end - start) as usize } else { 0 }];
@@ -275,26 +275,26 @@ pub fn scan(device: &dyn Device) -> DeviceScanResult {
 }
 
 impl ScanResult {
-    fn take(&mut self, device: Arc<dyn Device>, result: Option<DeviceScanResult>, timeout: Duration) {
+    fn add_device(&mut self, device: Arc<dyn Device>, result: Option<DeviceScanResult>, timeout: Duration) {
         let (name, mut found) = (|| device.name().to_owned(), None);
         match result {
             Some(Ok(Ok(pv))) => found = Some(pv),
-            Some(Ok(Err(LabelError::None))) => {}
-            Some(Ok(Err(error))) => self.remarks.push(ScanWarning::Label(name(), error)),
+            Some(Ok(Err(LabelError::NotFound))) => {}
+            Some(Ok(Err(error))) => self.warnings.push(ScanWarning::Label(name(), error)),
             Some(Err(error)) if error.get_ref().is_some_and(|cause| cause.is::<NoScanThread>()) => {
-                self.remarks.push(ScanWarning::NotScanned(name()));
+                self.warnings.push(ScanWarning::NotScanned(name()));
             }
-            Some(Err(error)) => self.remarks.push(ScanWarning::Unreadable(name(), error.to_string())),
-            None => self.remarks.push(ScanWarning::Silent(name(), timeout.as_secs())),
+            Some(Err(error)) => self.warnings.push(ScanWarning::Unreadable(name(), error.to_string())),
+            None => self.warnings.push(ScanWarning::TimedOut(name(), timeout.as_secs())),
         }
-        self.found.push(found);
+        self.pvs.push(found);
         self.devices.push(device);
     }
 
-    /// Leaves one device for each PV in `found`, and records the others.
+    /// Leaves one device for each PV in `pvs`, and records the others.
     fn deduplicate_pvs(&mut self, in_use: &BTreeMap<Uuid, String>) {
         let mut by_pv: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
-        for (at, found) in self.found.iter().enumerate() {
+        for (at, found) in self.pvs.iter().enumerate() {
             found.iter().for_each(|pv| by_pv.entry(pv.label.uuid).or_default().push(at));
         }
         for (uuid, mut others) in by_pv.into_iter().filter(|(_, all)| all.len() > 1) {
@@ -303,11 +303,11 @@ impl ScanResult {
             let first = others.remove(0);
             for at in others {
                 let is_same_disk = self.is_same_disk(first, at);
-                let Some(FoundPv { label, .. }) = self.found[at].take().filter(|_| !is_same_disk) else {
+                let Some(FoundPv { label, .. }) = self.pvs[at].take().filter(|_| !is_same_disk) else {
                     continue;
                 };
                 let [chosen, ignored] = [first, at].map(|at| self.devices[at].name().to_owned());
-                self.remarks.push(ScanWarning::Duplicate(ignored.clone(), uuid, chosen.clone()));
+                self.warnings.push(ScanWarning::Duplicate(ignored.clone(), uuid, chosen.clone()));
                 self.duplicates.push(DuplicatePv { label, ignored, chosen, is_in_use: used == Some(first) });
             }
         }
@@ -316,7 +316,7 @@ impl ScanResult {
     /// Whether two devices with one PV are paths to the same disk: they have one WWID, or `other` is the backing store of a
     /// target from which the node daemon has imported `first`.
     fn is_same_disk(&self, first: usize, other: usize) -> bool {
-        let is_identical = self.found[first] == self.found[other];
+        let is_identical = self.pvs[first] == self.pvs[other];
         let (first, other) = (&self.devices[first], &self.devices[other]);
         let is_path = || first.identity().zip(other.identity()).is_some_and(|(a, b)| a.is_path_to(b));
         is_identical && (is_path() || first.layer() > other.layer() && other.is_claimed())
@@ -331,14 +331,14 @@ impl ScanResult {
     pub fn label(&self, at: usize) -> Option<&Label> {
         let duplicate =
             || self.duplicates.iter().find(|duplicate| duplicate.ignored == self.devices[at].name());
-        self.found[at].as_ref().map(|found| &found.label).or_else(|| Some(&duplicate()?.label))
+        self.pvs[at].as_ref().map(|found| &found.label).or_else(|| Some(&duplicate()?.label))
     }
 
     fn assign_pv_devices(&mut self) {
         let index_entry = |(at, pv): (usize, &Option<FoundPv>)| Some((pv.as_ref()?.label.uuid, at));
         let device_indices: HashMap<Uuid, usize> =
-            self.found.iter().enumerate().filter_map(index_entry).collect();
-        for pv in self.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs) {
+            self.pvs.iter().enumerate().filter_map(index_entry).collect();
+        for pv in self.assembled.groups.iter_mut().flat_map(|found| &mut found.group.pvs) {
             match device_indices.get(&pv.uuid) {
                 Some(at) => self.devices[*at].name().clone_into(&mut pv.device),
                 None => pv.flags.set(&Flags::MISSING, true),
@@ -347,13 +347,13 @@ impl ScanResult {
     }
 
     /// Returns the VGs with this name. There can be several if disks from two hosts were brought together.
-    pub fn named<'l>(&'l self, name: &'l str) -> impl Iterator<Item = &'l AssembledGroup> {
-        self.survey.groups.iter().filter(move |found| found.group.name == name)
+    pub fn groups_named<'l>(&'l self, name: &'l str) -> impl Iterator<Item = &'l AssembledGroup> {
+        self.assembled.groups.iter().filter(move |found| found.group.name == name)
     }
 
     /// Returns the VG with this UUID.
     pub fn group(&self, uuid: Uuid) -> Option<&AssembledGroup> {
-        self.survey.groups.iter().find(|found| found.group.uuid == uuid)
+        self.assembled.groups.iter().find(|found| found.group.uuid == uuid)
     }
 
     /// The index of a device, by any of its names.
@@ -365,13 +365,13 @@ impl ScanResult {
     }
 
     /// Returns the index of the device that holds a PV.
-    pub fn place(&self, pv: Uuid) -> Option<usize> {
-        self.found.iter().position(|found| found.as_ref().is_some_and(|found| found.label.uuid == pv))
+    pub fn device_index(&self, pv: Uuid) -> Option<usize> {
+        self.pvs.iter().position(|found| found.as_ref().is_some_and(|found| found.label.uuid == pv))
     }
 
     /// Returns the VG that a PV belongs to.
     pub fn owner(&self, pv: Uuid) -> Option<&VolumeGroup> {
-        let groups = self.survey.groups.iter().map(|found| &found.group);
+        let groups = self.assembled.groups.iter().map(|found| &found.group);
         groups.into_iter().find(|group| group.pvs.iter().any(|other| other.uuid == pv))
     }
 }
@@ -414,13 +414,13 @@ mod tests {
         for _ in 0..CONCURRENT_SCANS_MAX + 3 {
             devices.insert(0, Arc::new(Hangs));
         }
-        let scanned = look(devices, Duration::from_millis(300));
-        assert_eq!(scanned.remarks.len(), CONCURRENT_SCANS_MAX + 3);
+        let scanned = scan_selected(devices, Duration::from_millis(300));
+        assert_eq!(scanned.warnings.len(), CONCURRENT_SCANS_MAX + 3);
         assert_eq!(
-            scanned.remarks[0].to_string(),
+            scanned.warnings[0].to_string(),
             "Device /dev/hangs did not answer within 0 s and was skipped."
         );
-        assert_eq!(scanned.named("vgx").count(), 1);
+        assert_eq!(scanned.groups_named("vgx").count(), 1);
     }
 
     #[test]
@@ -433,9 +433,9 @@ mod tests {
         });
         let mut scanned = ScanResult::default();
         for (device, result) in devices.into_iter().zip(results) {
-            scanned.take(device, result, timeout);
+            scanned.add_device(device, result, timeout);
         }
-        assert!(matches!(&scanned.remarks[..], [ScanWarning::Silent(..), ScanWarning::NotScanned(_)]));
+        assert!(matches!(&scanned.warnings[..], [ScanWarning::TimedOut(..), ScanWarning::NotScanned(_)]));
     }
 
     #[test]
@@ -447,11 +447,11 @@ mod tests {
         let mut devices = disks.devices();
         devices.truncate(1);
         devices.push(crate::open(&copy).unwrap());
-        let scanned = look(devices, DEVICE_SCAN_TIMEOUT);
+        let scanned = scan_selected(devices, DEVICE_SCAN_TIMEOUT);
         assert!(
-            matches!(&scanned.remarks[..], [ScanWarning::Duplicate(name, ..)] if name.ends_with("/copy"))
+            matches!(&scanned.warnings[..], [ScanWarning::Duplicate(name, ..)] if name.ends_with("/copy"))
         );
-        let group = &scanned.named("vgx").next().unwrap().group;
+        let group = &scanned.groups_named("vgx").next().unwrap().group;
         assert_eq!(group.pvs[0].device, scanned.devices[0].name());
         assert!(!group.pvs[0].flags.has(&Flags::MISSING) && group.pvs[1].flags.has(&Flags::MISSING));
         assert_eq!(scanned.owner(group.pvs[1].uuid).unwrap().name, "vgx");

@@ -22,7 +22,7 @@ pub fn system_id(conf: &LvmConf, root: &Root) -> Option<String> {
 }
 
 /// Whether this host may use VGs with the system ID `owner`.
-pub fn is_own(conf: &LvmConf, root: &Root, owner: &str) -> bool {
+pub fn is_local_system_id(conf: &LvmConf, root: &Root, owner: &str) -> bool {
     let own = system_id(conf, root);
     own.is_some_and(|own| own == owner || conf.list("local/extra_system_ids").iter().any(|id| id == owner))
 }

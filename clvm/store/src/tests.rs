@@ -13,7 +13,7 @@ use clvm_volume::group::{CreateGroup, NewPv, create_group};
 use world::TestDir;
 
 use crate::commit::{CommitError, MetadataChange, commit};
-use crate::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, look};
+use crate::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, scan_selected};
 use crate::{Device, open};
 
 pub const MIB: u64 = 1 << 20;
@@ -23,13 +23,13 @@ pub struct Disks {
     count: usize,
 }
 
-pub fn made() -> CreationInfo {
+pub fn sample_creation_info() -> CreationInfo {
     CreationInfo { by: "Plinth".into(), host: "node1".into(), ..CreationInfo::default() }
         .at(1_800_000_000, LocalTime::default())
 }
 
 pub fn text(group: &VolumeGroup) -> String {
-    group.print(&made(), TextFormat::Disk)
+    group.print(&sample_creation_info(), TextFormat::Disk)
 }
 
 impl Disks {
@@ -38,7 +38,7 @@ impl Disks {
         let disks = Disks { test_dir: TestDir::new(), count: sizes.len() };
         let mut random = SeededRandom::new(5);
         for (number, mib) in sizes.iter().enumerate() {
-            let path = disks.test_dir.put(&format!("disk{number}"), "");
+            let path = disks.test_dir.write_file(&format!("disk{number}"), "");
             File::options().write(true).open(&path).unwrap().set_len(mib * MIB).unwrap();
             crate::pv::create(&*open(&path).unwrap(), Uuid::random(&mut random), None, &PvLayout::default())
                 .unwrap();
@@ -50,13 +50,13 @@ impl Disks {
         (0..self.count).map(|n| open(&self.test_dir.path(&format!("disk{n}"))).unwrap()).collect()
     }
 
-    pub fn look(&self) -> ScanResult {
-        look(self.devices(), DEVICE_SCAN_TIMEOUT)
+    pub fn scan(&self) -> ScanResult {
+        scan_selected(self.devices(), DEVICE_SCAN_TIMEOUT)
     }
 
     pub fn pvs(&self) -> Vec<NewPv> {
-        let looked = self.look();
-        let named = looked.devices.iter().zip(&looked.found);
+        let looked = self.scan();
+        let named = looked.devices.iter().zip(&looked.pvs);
         named.map(|(device, pv)| NewPv::of(&pv.as_ref().unwrap().label, device.name())).collect()
     }
 
@@ -68,7 +68,7 @@ impl Disks {
 
     pub fn group_of(&self, name: &str, pvs: &[NewPv]) -> VolumeGroup {
         let group = self.new_group(name, pvs);
-        commit(&self.look(), &MetadataChange { uuid: group.uuid, from: 0, text: &text(&group) }).unwrap();
+        commit(&self.scan(), &MetadataChange { uuid: group.uuid, from: 0, text: &text(&group) }).unwrap();
         group
     }
 
@@ -77,6 +77,6 @@ impl Disks {
     }
 
     pub fn commit(&self, old: &VolumeGroup, next: &VolumeGroup) -> Result<Vec<String>, CommitError> {
-        commit(&self.look(), &MetadataChange { uuid: old.uuid, from: old.seqno, text: &text(next) })
+        commit(&self.scan(), &MetadataChange { uuid: old.uuid, from: old.seqno, text: &text(next) })
     }
 }

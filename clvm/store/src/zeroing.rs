@@ -47,7 +47,7 @@ pub fn zero_stripe_starts(scan: &ScanResult, next: &VolumeGroup, names: &[String
             let SegmentArea::Pv { pv, extent } = part else { continue };
             let pv = &next.pvs[*pv];
             let offset = pv.pe_start * SECTOR_BYTES + u64::from(*extent) * extent_bytes;
-            let written = match scan.place(pv.uuid).map(|at| &scan.devices[at]) {
+            let written = match scan.device_index(pv.uuid).map(|at| &scan.devices[at]) {
                 Some(device) => device.write(offset, &zeroes).and_then(|()| device.flush()),
                 None => Err(io::Error::new(io::ErrorKind::NotFound, "the PV is missing")),
             };

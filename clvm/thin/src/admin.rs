@@ -59,7 +59,7 @@ pub enum PoolMessage {
     /// Advance the transaction ID.
     SetTransactionId {
         /// The expected current ID.
-        old: u64,
+        expected: u64,
         /// The new ID.
         new: u64,
     },
@@ -103,7 +103,7 @@ fn load(superblock: &Superblock, io: &mut PoolIoFn<'_>) -> Result<BlockManager, 
                     blocks.load(at, kind, bytes)?;
                 }
             }
-            Err(MetadataError::Damaged(corruption)) => return Err(corruption.into()),
+            Err(MetadataError::Corrupt(corruption)) => return Err(corruption.into()),
             Err(MetadataError::Full) => return Err(IoError::new(IoErrorKind::NoSpace).into()),
         }
     }
@@ -145,8 +145,8 @@ impl Pool {
         }
         let pool = Arc::new(Pool::new((metadata, data), options, PoolState::new(blocks)));
         let watcher: Weak<Pool> = Arc::downgrade(&pool);
-        pool.data.watch(watcher.clone());
-        pool.metadata.watch(watcher);
+        pool.data.watch_size(watcher.clone());
+        pool.metadata.watch_size(watcher);
         if pool.read().read_only.is_none() {
             pool.grow(io).and_then(|()| pool.commit(io)).map_err(|failure| match failure {
                 PoolMessageError::Io(error) => error,
@@ -234,7 +234,11 @@ impl Pool {
     ///
     /// # Errors
     /// See [`PoolMessageError`]. Nothing was changed.
-    pub fn tell(&self, message: PoolMessage, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
+    pub fn execute_message(
+        &self,
+        message: PoolMessage,
+        io: &mut PoolIoFn<'_>,
+    ) -> Result<(), PoolMessageError> {
         // Commit the state that the message starts from, so that it can be replayed after a crash.
         self.commit(io)?;
         // Deleting a volume needs its whole mapping tree in memory.
@@ -250,7 +254,9 @@ impl Pool {
                 PoolMessage::CreateThin(volume) => change.create_thin(volume),
                 PoolMessage::CreateSnap { volume, origin } => change.create_snap(volume, origin),
                 PoolMessage::Delete(volume) => change.delete(volume),
-                PoolMessage::SetTransactionId { old, new } => Ok(change.set_transaction_id(old, new)),
+                PoolMessage::SetTransactionId { expected: old, new } => {
+                    Ok(change.set_transaction_id(old, new))
+                }
             })?;
             Ok(done.map_err(PoolMessageError::Refused))
         });
@@ -269,7 +275,7 @@ impl Pool {
             let from = all.last().map_or(0, |(volume, _)| volume + 1);
             let next = self.until_done(io, |pool| {
                 let state = pool.read();
-                state.looked(next_volume(&state.blocks, from))
+                state.read_step_result(next_volume(&state.blocks, from))
             })?;
             match next {
                 Some(next) => all.push(next),

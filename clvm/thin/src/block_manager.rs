@@ -24,13 +24,13 @@ pub(crate) enum MetadataError {
     /// No metadata block is free.
     Full,
     /// The metadata is corrupt.
-    Damaged(PoolCorruption),
+    Corrupt(PoolCorruption),
 }
 
 pub(crate) type MetadataResult<T> = Result<T, MetadataError>;
 
 pub(crate) fn corruption_error<T>(block: u64, what: &'static str) -> MetadataResult<T> {
-    Err(MetadataError::Damaged(PoolCorruption { block, what }))
+    Err(MetadataError::Corrupt(PoolCorruption { block, problem: what }))
 }
 
 /// A source of metadata blocks.
@@ -318,7 +318,7 @@ impl MetadataUpdate<'_> {
     }
 
     /// Allocates a block with these contents.
-    pub fn make(&mut self, kind: BlockKind, bytes: Arc<BlockBytes>) -> MetadataResult<u64> {
+    pub fn new_block(&mut self, kind: BlockKind, bytes: Arc<BlockBytes>) -> MetadataResult<u64> {
         let total = self.base.total();
         if self.free == 0 || (!self.is_commit && self.free <= self.base.reserve()) {
             return Err(MetadataError::Full);
@@ -335,7 +335,7 @@ impl MetadataUpdate<'_> {
     }
 
     /// Whether this transaction created the block and it is not shared, so that it may be modified in place.
-    pub fn is_own(&self, at: u64) -> MetadataResult<bool> {
+    pub fn is_shadowed(&self, at: u64) -> MetadataResult<bool> {
         let is_fresh = self.new_blocks_by_number.contains_key(&at) || self.base.fresh.contains(&at);
         Ok(is_fresh && self.count(at)? == 1)
     }

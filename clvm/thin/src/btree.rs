@@ -19,7 +19,7 @@ const MISSING_MAX: usize = 1024;
 /// What a tree's values hold references to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ValueReferences {
-    Nothing,
+    None,
     /// Data blocks.
     Data,
     /// Roots of [`MAPPING_TREE`].
@@ -30,19 +30,19 @@ enum ValueReferences {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BtreeKind {
     value_bytes: u8,
-    holds: ValueReferences,
+    references: ValueReferences,
 }
 
 /// One volume's mappings, from block to data block and timestamp.
-pub(crate) const MAPPING_TREE: BtreeKind = BtreeKind { value_bytes: 8, holds: ValueReferences::Data };
+pub(crate) const MAPPING_TREE: BtreeKind = BtreeKind { value_bytes: 8, references: ValueReferences::Data };
 /// The mapping tree of each volume.
-pub(crate) const VOLUMES_TREE: BtreeKind = BtreeKind { value_bytes: 8, holds: ValueReferences::Trees };
+pub(crate) const VOLUMES_TREE: BtreeKind = BtreeKind { value_bytes: 8, references: ValueReferences::Trees };
 /// The details of each volume.
-pub(crate) const DETAILS_TREE: BtreeKind = BtreeKind { value_bytes: 24, holds: ValueReferences::Nothing };
+pub(crate) const DETAILS_TREE: BtreeKind = BtreeKind { value_bytes: 24, references: ValueReferences::None };
 /// The index entries of the data space map's bitmaps.
-pub(crate) const BITMAPS_TREE: BtreeKind = BtreeKind { value_bytes: 16, holds: ValueReferences::Nothing };
+pub(crate) const BITMAPS_TREE: BtreeKind = BtreeKind { value_bytes: 16, references: ValueReferences::None };
 /// The reference counts that are larger than two.
-pub(crate) const REFCOUNT_TREE: BtreeKind = BtreeKind { value_bytes: 4, holds: ValueReferences::Nothing };
+pub(crate) const REFCOUNT_TREE: BtreeKind = BtreeKind { value_bytes: 4, references: ValueReferences::None };
 
 impl BtreeKind {
     fn kind(self) -> BlockKind {
@@ -62,7 +62,7 @@ impl BtreeKind {
             if node.is_leaf() {
                 return Ok(node.search(key).ok().map(|entry| node.value(entry)));
             }
-            at = node.word(node.child(key));
+            at = node.value_u64(node.child(key));
         }
         corruption_error(root, "B-tree exceeds the maximum depth")
     }
@@ -99,7 +99,7 @@ impl BtreeKind {
                 break;
             }
             self.check_child_key_range(view, node, entry)?;
-            if let Some(found) = self.next_at(view, node.word(entry), range.clone(), depth - 1)? {
+            if let Some(found) = self.next_at(view, node.value_u64(entry), range.clone(), depth - 1)? {
                 return Ok(Some(found));
             }
         }
@@ -107,14 +107,14 @@ impl BtreeKind {
     }
 
     /// Creates an empty tree.
-    pub fn make(self, change: &mut MetadataUpdate<'_>) -> MetadataResult<u64> {
-        self.make_node(change, true)
+    pub fn create(self, change: &mut MetadataUpdate<'_>) -> MetadataResult<u64> {
+        self.new_node(change, true)
     }
 
-    fn make_node(self, change: &mut MetadataUpdate<'_>, is_leaf: bool) -> MetadataResult<u64> {
+    fn new_node(self, change: &mut MetadataUpdate<'_>, is_leaf: bool) -> MetadataResult<u64> {
         let mut bytes = Arc::new([0; BLOCK_BYTES]);
         BtreeNodeMut(Arc::make_mut(&mut bytes)).clear(is_leaf, self.value_bytes.into());
-        change.make(self.kind(), bytes)
+        change.new_block(self.kind(), bytes)
     }
 
     fn edit<'c>(self, change: &'c mut MetadataUpdate<'_>, at: u64) -> MetadataResult<BtreeNodeMut<'c>> {
@@ -122,12 +122,12 @@ impl BtreeKind {
     }
 
     /// Returns a node that may be modified, copying it first if necessary.
-    fn own(self, change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
-        if change.is_own(at)? {
+    fn shadow(self, change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
+        if change.is_shadowed(at)? {
             return Ok(at);
         }
         let bytes: BlockBytes = *self.node(change, at)?.0;
-        let copy = change.make(self.kind(), Arc::new(bytes))?;
+        let copy = change.new_block(self.kind(), Arc::new(bytes))?;
         if change.release(at)? > 0 {
             // The original and the copy now both reference the children.
             self.for_each_reference(&bytes, &mut |holds, word| match holds {
@@ -146,11 +146,13 @@ impl BtreeKind {
     ) -> MetadataResult<()> {
         let node = BtreeNode(bytes);
         for entry in 0..node.len() {
-            match self.holds {
-                _ if !node.is_leaf() => each(ValueReferences::Nothing, node.word(entry))?,
-                ValueReferences::Nothing => return Ok(()),
-                ValueReferences::Data => each(ValueReferences::Data, mapping::unpack(node.word(entry)).0)?,
-                ValueReferences::Trees => each(ValueReferences::Trees, node.word(entry))?,
+            match self.references {
+                _ if !node.is_leaf() => each(ValueReferences::None, node.value_u64(entry))?,
+                ValueReferences::None => return Ok(()),
+                ValueReferences::Data => {
+                    each(ValueReferences::Data, mapping::unpack(node.value_u64(entry)).0)?
+                }
+                ValueReferences::Trees => each(ValueReferences::Trees, node.value_u64(entry))?,
             }
         }
         Ok(())
@@ -164,10 +166,10 @@ impl BtreeKind {
         key: u64,
         value: &[u8],
     ) -> MetadataResult<u64> {
-        let mut root = self.own(change, root)?;
+        let mut root = self.shadow(change, root)?;
         let node = self.node(change, root)?;
         if node.len() == node.max() {
-            let (first, above) = (node.key(0), self.make_node(change, false)?);
+            let (first, above) = (node.key(0), self.new_node(change, false)?);
             self.edit(change, above)?.insert(0, first, &root.to_le_bytes());
             self.split(change, above, 0)?;
             root = above;
@@ -194,14 +196,14 @@ impl BtreeKind {
                 self.split(change, at, entry)?;
                 entry = self.node(change, at)?.child(key);
             }
-            at = self.node(change, at)?.word(entry);
+            at = self.node(change, at)?.value_u64(entry);
         }
         corruption_error(root, "B-tree exceeds the maximum depth")
     }
 
     fn shadow_child(self, change: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
-        let old = self.node(change, at)?.word(entry);
-        let new = self.own(change, old)?;
+        let old = self.node(change, at)?.value_u64(entry);
+        let new = self.shadow(change, old)?;
         if new != old {
             self.edit(change, at)?.set_value(entry, &new.to_le_bytes());
         }
@@ -210,18 +212,18 @@ impl BtreeKind {
 
     /// Splits a full, unshared node whose parent has a free slot.
     fn split(self, change: &mut MetadataUpdate<'_>, above: u64, entry: usize) -> MetadataResult<()> {
-        let left = self.node(change, above)?.word(entry);
+        let left = self.node(change, above)?.value_u64(entry);
         let node = self.node(change, left)?;
         let (half, is_leaf) = (node.len() / 2, node.is_leaf());
-        let right = self.make_node(change, is_leaf)?;
-        self.share(change, left, right, half)?;
+        let right = self.new_node(change, is_leaf)?;
+        self.redistribute(change, left, right, half)?;
         let first = self.node(change, right)?.key(0);
         self.edit(change, above)?.insert(entry + 1, first, &right.to_le_bytes());
         Ok(())
     }
 
     /// Redistributes the entries of two unshared siblings, so that the left one has `count` and the right one the rest.
-    fn share(
+    fn redistribute(
         self,
         change: &mut MetadataUpdate<'_>,
         left: u64,
@@ -229,14 +231,14 @@ impl BtreeKind {
         count: usize,
     ) -> MetadataResult<()> {
         let mut other: BlockBytes = *self.node(change, right)?.0;
-        self.edit(change, left)?.share(&mut BtreeNodeMut(&mut other), count);
+        self.edit(change, left)?.redistribute(&mut BtreeNodeMut(&mut other), count);
         *self.edit(change, right)?.0 = other;
         Ok(())
     }
 
     /// Removes an existing key, and returns the tree's new root.
     pub fn remove(self, change: &mut MetadataUpdate<'_>, root: u64, key: u64) -> MetadataResult<u64> {
-        let mut root = self.own(change, root)?;
+        let mut root = self.shadow(change, root)?;
         let mut at = root;
         for _ in 0..DEPTH_MAX {
             let node = self.node(change, at)?;
@@ -253,7 +255,7 @@ impl BtreeKind {
                 self.rebalance(change, at, entry)?;
             }
             let node = self.node(change, at)?;
-            let below = node.word(node.child(key));
+            let below = node.value_u64(node.child(key));
             if at == root && node.len() == 1 {
                 // A root with a single child is redundant.
                 change.release(root)?;
@@ -275,11 +277,11 @@ impl BtreeKind {
             return corruption_error(above, "child nodes have different depths");
         }
         if total <= one.max() {
-            self.share(change, left, right, total)?;
+            self.redistribute(change, left, right, total)?;
             self.edit(change, above)?.remove(first + 1);
             return change.release(right).map(drop);
         }
-        self.share(change, left, right, total / 2)?;
+        self.redistribute(change, left, right, total / 2)?;
         let key = self.node(change, right)?.key(0);
         self.edit(change, above)?.set_key(first + 1, key);
         Ok(())
@@ -288,7 +290,7 @@ impl BtreeKind {
     /// Drops one reference to the tree. The last one frees all of it.
     pub fn release(self, change: &mut MetadataUpdate<'_>, root: u64) -> MetadataResult<()> {
         let mut missing = HashSet::new();
-        self.gather(change, root, DEPTH_MAX, &mut missing)?;
+        self.collect_unread_blocks(change, root, DEPTH_MAX, &mut missing)?;
         if !missing.is_empty() {
             return Err(MetadataError::Missing(missing.into_iter().collect()));
         }
@@ -297,7 +299,7 @@ impl BtreeKind {
 
     /// Collects the blocks that must be read before the tree can be freed. They are requested together, because a step restarts
     /// after each read.
-    fn gather(
+    fn collect_unread_blocks(
         self,
         change: &MetadataUpdate<'_>,
         at: u64,
@@ -319,13 +321,13 @@ impl BtreeKind {
             Err(error) => return note(Err(error)),
         };
         if node.is_leaf() {
-            let is_data = self.holds == ValueReferences::Data;
+            let is_data = self.references == ValueReferences::Data;
             return (0..node.len()).filter(|_| is_data).try_for_each(|entry| {
                 note(
                     data_space_map::count(
                         change,
                         &change.superblock.data,
-                        mapping::unpack(node.word(entry)).0,
+                        mapping::unpack(node.value_u64(entry)).0,
                     )
                     .map(drop),
                 )
@@ -335,14 +337,14 @@ impl BtreeKind {
             return corruption_error(at, "B-tree exceeds the maximum depth");
         }
         for entry in 0..node.len() {
-            if change.count(node.word(entry))? != 1 {
+            if change.count(node.value_u64(entry))? != 1 {
                 continue;
             }
             match self.check_child_key_range(change, node, entry) {
                 Err(MetadataError::Missing(blocks)) => missing.extend(blocks),
                 checked => {
                     checked?;
-                    self.gather(change, node.word(entry), depth - 1, missing)?;
+                    self.collect_unread_blocks(change, node.value_u64(entry), depth - 1, missing)?;
                 }
             }
         }
@@ -357,14 +359,14 @@ impl BtreeKind {
         node: BtreeNode<'_>,
         entry: usize,
     ) -> MetadataResult<()> {
-        let below = self.node(view, node.word(entry))?;
+        let below = self.node(view, node.value_u64(entry))?;
         let until = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };
         let is_valid =
             below.len() > 0 && below.key(0) >= node.key(entry) && below.key(below.len() - 1) < until;
         if is_valid {
             Ok(())
         } else {
-            corruption_error(node.word(entry), "keys are outside the parent's key range")
+            corruption_error(node.value_u64(entry), "keys are outside the parent's key range")
         }
     }
 
@@ -378,7 +380,7 @@ impl BtreeKind {
         let bytes: BlockBytes = *self.node(change, at)?.0;
         change.release(at)?;
         self.for_each_reference(&bytes, &mut |holds, word| match holds {
-            ValueReferences::Nothing => self.release_subtree(change, word, depth - 1),
+            ValueReferences::None => self.release_subtree(change, word, depth - 1),
             ValueReferences::Data => data_space_map::release(change, word),
             ValueReferences::Trees => MAPPING_TREE.release(change, word),
         })

@@ -11,7 +11,7 @@ const LEAF: u32 = 2;
 pub(crate) struct BtreeNode<'a>(pub &'a BlockBytes);
 
 /// Returns the maximum number of entries in a node. The minimum is a third of that.
-fn room(value_bytes: usize) -> usize {
+fn node_capacity(value_bytes: usize) -> usize {
     (BLOCK_BYTES - HEADER_BYTES) / (8 + value_bytes) / 3 * 3
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn check(bytes: &BlockBytes, value_bytes: usize) -> Result<(), &'stat
     if node.value_bytes() != if flags == LEAF { value_bytes } else { 8 } {
         return Err("wrong value size for this B-tree");
     }
-    if node.max() != room(node.value_bytes()) {
+    if node.max() != node_capacity(node.value_bytes()) {
         return Err("wrong maximum number of entries");
     }
     if node.len() > node.max() || (flags == INTERNAL && node.len() == 0) {
@@ -64,7 +64,7 @@ impl<'a> BtreeNode<'a> {
     }
 
     /// Returns a child's block number, or an eight-byte value.
-    pub fn word(self, at: usize) -> u64 {
+    pub fn value_u64(self, at: usize) -> u64 {
         u64_at(self.value(at), 0)
     }
 
@@ -96,12 +96,12 @@ impl BtreeNodeMut<'_> {
     pub fn clear(&mut self, is_leaf: bool, value_bytes: usize) {
         let value_bytes = if is_leaf { value_bytes } else { 8 };
         self.0.fill(0);
-        self.put(4, if is_leaf { LEAF } else { INTERNAL });
-        self.put(20, room(value_bytes) as u32);
-        self.put(24, value_bytes as u32);
+        self.put_u32(4, if is_leaf { LEAF } else { INTERNAL });
+        self.put_u32(20, node_capacity(value_bytes) as u32);
+        self.put_u32(24, value_bytes as u32);
     }
 
-    fn put(&mut self, at: usize, word: u32) {
+    fn put_u32(&mut self, at: usize, word: u32) {
         self.0[at..at + 4].copy_from_slice(&word.to_le_bytes());
     }
 
@@ -123,7 +123,7 @@ impl BtreeNodeMut<'_> {
         let (keys, values) = (HEADER_BYTES, HEADER_BYTES + max * 8);
         self.0.copy_within(keys + at * 8..keys + len * 8, keys + (at + 1) * 8);
         self.0.copy_within(values + at * size..values + len * size, values + (at + 1) * size);
-        self.put(16, len as u32 + 1);
+        self.put_u32(16, len as u32 + 1);
         self.set_key(at, key);
         self.set_value(at, value);
     }
@@ -134,11 +134,11 @@ impl BtreeNodeMut<'_> {
         let (keys, values) = (HEADER_BYTES, HEADER_BYTES + max * 8);
         self.0.copy_within(keys + (at + 1) * 8..keys + len * 8, keys + at * 8);
         self.0.copy_within(values + (at + 1) * size..values + len * size, values + at * size);
-        self.put(16, len as u32 - 1);
+        self.put_u32(16, len as u32 - 1);
     }
 
     /// Redistributes entries between this node and its right sibling, so that this node has `left` of them.
-    pub fn share(&mut self, other: &mut BtreeNodeMut<'_>, left: usize) {
+    pub fn redistribute(&mut self, other: &mut BtreeNodeMut<'_>, left: usize) {
         while BtreeNode(self.0).len() > left {
             let last = BtreeNode(self.0).len() - 1;
             let (key, value) = (BtreeNode(self.0).key(last), BtreeNode(self.0).value(last).to_vec());

@@ -39,17 +39,17 @@ pub(crate) struct Inner {
     pub data: Rc<dyn Channel>,
     pub metadata: Rc<dyn Channel>,
     pub buffers: Buffers,
-    pub caller: ChannelNotifier,
+    pub notifier: ChannelNotifier,
     pub completions: CompletionQueue,
     pub splits: RefCell<Slab<SplitRequest>>,
-    pub asked: RefCell<Slab<IoPurpose>>,
+    pub pending_io: RefCell<Slab<IoPurpose>>,
     pub jobs: RefCell<VecDeque<MetadataJob>>,
     /// Jobs that continue in the thread's next loop iteration.
     pub yielded_jobs: RefCell<Vec<MetadataJob>>,
     pub committer: Committer,
     /// The number of metadata block reads in flight.
     pub reading: Cell<usize>,
-    pub unread: Cell<Option<IoError>>,
+    pub read_error: Cell<Option<IoError>>,
     pub is_listening: Cell<bool>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct RequestPart {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockFill {
     pub part: RequestPart,
-    pub place: PendingMapping,
+    pub mapping: PendingMapping,
     pub phase: usize,
     /// The number of bytes of the block that have been filled.
     pub done: u64,
@@ -123,24 +123,24 @@ impl Inner {
             data,
             metadata,
             buffers: context.pool.clone(),
-            caller: context.calls.caller(),
+            notifier: context.notifications.notifier(),
             completions: context.completions.clone(),
             splits: RefCell::default(),
-            asked: RefCell::default(),
+            pending_io: RefCell::default(),
             jobs: RefCell::default(),
             yielded_jobs: RefCell::default(),
             committer: Committer::default(),
             reading: Cell::new(0),
-            unread: Cell::new(None),
+            read_error: Cell::new(None),
             is_listening: Cell::new(false),
         });
         let called = Rc::downgrade(&inner);
-        context.calls.add(called);
+        context.notifications.add(called);
         Ok(inner)
     }
 
     /// Handles a read or write, on the fast path if possible.
-    pub fn pass(&self, mut request: Request) {
+    pub fn dispatch(&self, mut request: Request) {
         let is_fua = request.op == Op::Write { fua: true };
         let writes = request.op != Op::Read;
         let range = request.offset..request.offset + request.len;
@@ -169,7 +169,7 @@ impl Inner {
             let mut at = from;
             while at < to {
                 let len = (chunk - at % chunk).min(to - at);
-                self.begin(split, MetadataJob::Part(RequestPart { split, at, len }));
+                self.queue_job(split, MetadataJob::Part(RequestPart { split, at, len }));
                 at += len;
             }
         };
@@ -181,25 +181,25 @@ impl Inner {
             Op::WriteZeroes { .. } if first < last => {
                 parts(start, first);
                 parts(last, end);
-                self.begin(split, unmap);
+                self.queue_job(split, unmap);
             }
             Op::WriteZeroes { .. } => parts(start, end),
-            Op::Discard if first < last => self.begin(split, unmap),
+            Op::Discard if first < last => self.queue_job(split, unmap),
             Op::Discard => {}
-            Op::Map => self.begin(split, MetadataJob::Extents { split, next: start }),
-            Op::Flush => self.begin(split, MetadataJob::Commit { split }),
+            Op::Map => self.queue_job(split, MetadataJob::Extents { split, next: start }),
+            Op::Flush => self.queue_job(split, MetadataJob::Commit { split }),
         }
         self.part_done(split, Ok(()));
         self.advance();
     }
 
-    fn begin(&self, split: usize, job: MetadataJob) {
-        self.more(split);
+    fn queue_job(&self, split: usize, job: MetadataJob) {
+        self.add_pending_op(split);
         self.jobs.borrow_mut().push_back(job);
     }
 
     /// Adds one more operation that must finish before the request completes.
-    fn more(&self, split: usize) {
+    fn add_pending_op(&self, split: usize) {
         if let Some(split) = self.splits.borrow_mut().get_mut(split) {
             split.open += 1;
         }
@@ -241,7 +241,7 @@ impl Inner {
                     self.listen();
                     // The request completes only after the commit that it triggered, so that its thread cannot go idle before
                     // then.
-                    self.more(job.split());
+                    self.add_pending_op(job.split());
                     let started = self.committer.start(self, job.split());
                     if started != Ok(true) {
                         self.part_done(job.split(), Ok(()));
@@ -251,7 +251,7 @@ impl Inner {
                         Err(WaitReason::Missing(blocks)) => self.wait_for_blocks(job, blocks, &mut later),
                         Ok(false) => {
                             // Another thread has already committed.
-                            self.caller.call();
+                            self.notifier.notify();
                             later.push_back(job);
                         }
                         _ => later.push_back(job),
@@ -260,7 +260,7 @@ impl Inner {
                 Err(WaitReason::Wakeup) => later.push_back(job),
             }
         }
-        self.unread.set(None);
+        self.read_error.set(None);
         self.jobs.borrow_mut().append(&mut later);
     }
 
@@ -271,7 +271,7 @@ impl Inner {
         blocks: Vec<(u64, BlockKind)>,
         later: &mut VecDeque<MetadataJob>,
     ) {
-        if let Some(error) = self.unread.get() {
+        if let Some(error) = self.read_error.get() {
             return self.fail(job, error);
         }
         blocks.into_iter().for_each(|(at, kind)| self.fetch(at, kind));
@@ -281,13 +281,13 @@ impl Inner {
     /// Registers for a wakeup when another thread changes the pool.
     pub fn listen(&self) {
         if !self.is_listening.replace(true) {
-            self.pool.wait(&self.caller);
+            self.pool.wait(&self.notifier);
         }
     }
 
     pub fn fail(&self, job: MetadataJob, error: IoError) {
         if let MetadataJob::Map(fill) = job {
-            self.pool.write().give_back(&fill.place);
+            self.pool.write().release_reserved(&fill.mapping);
             self.pool.notify_all_waiters();
         }
         self.part_done(job.split(), Err(error));
@@ -296,7 +296,7 @@ impl Inner {
     /// Starts reading a metadata block.
     fn fetch(&self, at: u64, kind: BlockKind) {
         let is_requested = |(_, purpose): (usize, &IoPurpose)| matches!(purpose, IoPurpose::Block { at: other, .. } if *other == at);
-        if self.asked.borrow().iter().any(is_requested) {
+        if self.pending_io.borrow().iter().any(is_requested) {
             return;
         }
         self.reading.set(self.reading.get() + 1);
@@ -307,7 +307,7 @@ impl Inner {
     }
 
     pub fn send(&self, to: &Rc<dyn Channel>, purpose: IoPurpose, mut request: Request) {
-        let token = self.asked.borrow_mut().insert(purpose);
+        let token = self.pending_io.borrow_mut().insert(purpose);
         if let Some(me) = self.me.upgrade() {
             request.push_frame(me, (token as u64) << LOW_BITS);
             to.submit(request);
@@ -323,7 +323,7 @@ impl Inner {
         match job {
             MetadataJob::Part(part) => self.step_part(part),
             MetadataJob::Map(fill) => {
-                self.pool.write().map(&fill.place)?;
+                self.pool.write().map(&fill.mapping)?;
                 self.pool.notify_all_waiters();
                 self.part_done(fill.part.split, Ok(()));
                 Ok(())
@@ -333,7 +333,7 @@ impl Inner {
                 if let Some(next) = rest {
                     // Yield, because the thread has other users to serve.
                     self.yielded_jobs.borrow_mut().push(MetadataJob::Unmap { split, next, end });
-                    self.caller.call();
+                    self.notifier.notify();
                     return Ok(());
                 }
                 self.part_done(split, Ok(()));

@@ -44,7 +44,7 @@ enum CommitStep {
     Discards,
     /// The commit failed, so set `needs_check` in the superblock.
     SetNeedsCheck,
-    Over,
+    Finished,
 }
 
 impl Committer {
@@ -64,7 +64,7 @@ impl Committer {
     }
 
     /// Handles the completion of one of the commit's requests.
-    pub fn answered(&self, inner: &Inner, result: Result<(), IoError>) {
+    pub fn on_completion(&self, inner: &Inner, result: Result<(), IoError>) {
         let mut slot = self.0.borrow_mut();
         let Some(work) = &mut *slot else { return };
         work.open -= 1;
@@ -80,7 +80,7 @@ impl Committer {
     }
 
     /// Rechecks whether the requests that the commit is draining have finished.
-    pub fn look(&self, inner: &Inner) {
+    pub fn check_drained(&self, inner: &Inner) {
         if self.0.borrow().as_ref().is_some_and(|work| work.step == CommitStep::Drain) {
             self.next(inner);
         }
@@ -105,7 +105,7 @@ impl Committer {
             let (step, open) = (work.step, requests.len());
             work.open = open;
             drop(slot);
-            if step == CommitStep::Over {
+            if step == CommitStep::Finished {
                 break;
             }
             let to = if step == CommitStep::Discards { &inner.data } else { &inner.metadata };
@@ -131,7 +131,7 @@ impl Committer {
 impl CommitJob {
     fn after(&self) -> CommitStep {
         match self.step {
-            CommitStep::Discards | CommitStep::SetNeedsCheck | CommitStep::Over => CommitStep::Over,
+            CommitStep::Discards | CommitStep::SetNeedsCheck | CommitStep::Finished => CommitStep::Finished,
             _ if self.result.is_err() => CommitStep::SetNeedsCheck,
             CommitStep::Data => CommitStep::Blocks,
             CommitStep::Blocks => CommitStep::Metadata,
@@ -144,7 +144,7 @@ impl CommitJob {
     fn requests(&self, pool: &Pool) -> Vec<Request> {
         let first = |bytes: &[u8]| vec![Request::write(0, Bufs::from_iter([Buf::copy_of(bytes)]), true)];
         match self.step {
-            CommitStep::Data | CommitStep::Drain | CommitStep::Over => Vec::new(),
+            CommitStep::Data | CommitStep::Drain | CommitStep::Finished => Vec::new(),
             CommitStep::Blocks => self.writes(),
             CommitStep::Metadata => vec![Request::flush()],
             CommitStep::WriteSuperblock => first(&self.commit.first[..]),

@@ -74,19 +74,19 @@ pub(crate) fn count(view: &impl BlockSource, map: &SpaceMap, at: u64) -> Metadat
 }
 
 /// Returns a bitmap that may be modified, copying it first if necessary.
-fn own(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
-    if change.is_own(at)? {
+fn shadow_bitmap(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<u64> {
+    if change.is_shadowed(at)? {
         return Ok(at);
     }
     let bytes: BlockBytes = *change.block(at, BlockKind::Bitmap)?;
     change.release(at)?;
-    change.make(BlockKind::Bitmap, Arc::new(bytes))
+    change.new_block(BlockKind::Bitmap, Arc::new(bytes))
 }
 
 fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> MetadataResult<()> {
     let (bitmap, index) = (at / BITMAP_ENTRIES, at % BITMAP_ENTRIES);
     let mut entry = entry(change, &change.superblock.data, bitmap)?;
-    let block = own(change, entry.block)?;
+    let block = shadow_bitmap(change, entry.block)?;
     set_bits(change.edit(block, BlockKind::Bitmap)?, index, new);
     if new > 2 {
         change.superblock.data.counts =
@@ -112,7 +112,7 @@ fn set(change: &mut MetadataUpdate<'_>, at: u64, old: u32, new: u32) -> Metadata
 }
 
 /// Allocates a free data block.
-pub(crate) fn take(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
+pub(crate) fn allocate_block(change: &mut MetadataUpdate<'_>, at: u64) -> MetadataResult<()> {
     match count(change, &change.superblock.data, at)? {
         0 => set(change, at, 0, 1),
         _ => corruption_error(change.superblock.data.bitmaps, "a data block that should be free is in use"),
@@ -177,7 +177,7 @@ pub(crate) fn find_free(
 pub(crate) fn grow(change: &mut MetadataUpdate<'_>, blocks: u64) -> MetadataResult<()> {
     let known = change.superblock.data.blocks.div_ceil(BITMAP_ENTRIES);
     for bitmap in known..blocks.div_ceil(BITMAP_ENTRIES) {
-        let block = change.make(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
+        let block = change.new_block(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
         let entry = IndexEntry { block, free: BITMAP_ENTRIES as u32, first_free: 0 };
         change.superblock.data.bitmaps =
             BITMAPS_TREE.insert(change, change.superblock.data.bitmaps, bitmap, &entry.encode())?;

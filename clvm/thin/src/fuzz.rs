@@ -50,12 +50,12 @@ fn exercise(pool: &Pool, io: &mut PoolIoFn<'_>) {
 }
 
 /// Builds a valid pool with volumes that share blocks.
-fn sound() -> Vec<u8> {
+fn valid_pool_image() -> Vec<u8> {
     let metadata = RefCell::new(vec![0; BLOCKS * BLOCK_BYTES]);
     if let Some(pool) = open(&metadata) {
         let mut io = io(&metadata);
         for message in [PoolMessage::CreateThin(1), PoolMessage::CreateThin(2)] {
-            drop(pool.tell(message, &mut io));
+            drop(pool.execute_message(message, &mut io));
         }
         for block in 0..300 {
             if let Ok(Some(place)) = pool.until_done(&mut io, |pool| pool.write().reserve(1, block)) {
@@ -63,7 +63,7 @@ fn sound() -> Vec<u8> {
             }
         }
         for volume in 3..7 {
-            drop(pool.tell(PoolMessage::CreateSnap { volume, origin: 1 }, &mut io));
+            drop(pool.execute_message(PoolMessage::CreateSnap { volume, origin: 1 }, &mut io));
             exercise(&pool, &mut io);
         }
         drop(pool.commit(&mut io));
@@ -90,8 +90,8 @@ fn kind(at: u64, bytes: &BlockBytes) -> Option<BlockKind> {
 /// # Panics
 /// A data block beyond the device was allocated, or the committed metadata cannot be opened.
 pub fn fuzz(input: &[u8]) {
-    static SOUND: OnceLock<Vec<u8>> = OnceLock::new();
-    let mut bytes = SOUND.get_or_init(sound).clone();
+    static VALID_POOL_IMAGE: OnceLock<Vec<u8>> = OnceLock::new();
+    let mut bytes = VALID_POOL_IMAGE.get_or_init(valid_pool_image).clone();
     for patch in input.chunks_exact(8) {
         let (block, offset) =
             (usize::from(patch[0]) % BLOCKS, usize::from(u16::from_le_bytes([patch[1], patch[2]])));
@@ -109,7 +109,7 @@ pub fn fuzz(input: &[u8]) {
     for message in
         [PoolMessage::CreateSnap { volume: 9, origin: 3 }, PoolMessage::Delete(4), PoolMessage::Delete(1)]
     {
-        drop(pool.tell(message, &mut io));
+        drop(pool.execute_message(message, &mut io));
     }
     exercise(&pool, &mut io);
     if pool.commit(&mut io).is_ok() {

@@ -29,13 +29,13 @@ pub(crate) enum BlockKind {
 /// Corruption in the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "metadata block {block}: {what}; run thin_check for details, and thin_repair to rebuild the metadata"
+    "metadata block {block}: {problem}; run thin_check for details, and thin_repair to rebuild the metadata"
 )]
 pub struct PoolCorruption {
     /// The block in which the corruption was found.
     pub block: u64,
     /// What is wrong.
-    pub what: &'static str,
+    pub problem: &'static str,
 }
 
 impl BlockKind {
@@ -48,29 +48,28 @@ impl BlockKind {
         }
     }
 
-    fn sum(self, bytes: &BlockBytes) -> u32 {
+    fn checksum(self, bytes: &BlockBytes) -> u32 {
         !crc32c::crc32c(&bytes[4..]) ^ self.salt()
     }
 
     /// Sets a block's number and checksum before it is written.
     pub fn seal(self, block: u64, bytes: &mut BlockBytes) {
         bytes[8..16].copy_from_slice(&block.to_le_bytes());
-        let sum = self.sum(bytes);
+        let sum = self.checksum(bytes);
         bytes[..4].copy_from_slice(&sum.to_le_bytes());
     }
 
     /// Verifies a block's checksum, number and structure for this kind.
     pub fn check(self, block: u64, bytes: &BlockBytes) -> Result<(), PoolCorruption> {
-        if u32_at(bytes, 0) != self.sum(bytes) {
-            return Err(PoolCorruption { block, what: "checksum mismatch" });
+        if u32_at(bytes, 0) != self.checksum(bytes) {
+            return Err(PoolCorruption { block, problem: "checksum mismatch" });
         }
         if u64_at(bytes, 8) != block {
-            return Err(PoolCorruption { block, what: "block number mismatch" });
+            return Err(PoolCorruption { block, problem: "block number mismatch" });
         }
         match self {
-            BlockKind::Node(value_bytes) => {
-                btree_node::check(bytes, value_bytes.into()).map_err(|what| PoolCorruption { block, what })
-            }
+            BlockKind::Node(value_bytes) => btree_node::check(bytes, value_bytes.into())
+                .map_err(|what| PoolCorruption { block, problem: what }),
             _ => Ok(()),
         }
     }
@@ -134,7 +133,7 @@ pub(crate) struct Superblock {
     pub chunk_sectors: u32,
     pub metadata_blocks: u64,
     /// Feature flags that older programs may ignore.
-    pub compatible: u32,
+    pub compat_flags: u32,
     /// Feature flags that restrict older programs to reading.
     pub ro_compat_flags: u32,
 }
@@ -144,26 +143,26 @@ pub(crate) struct Superblock {
 pub enum PoolOpenError {
     /// The metadata is corrupt.
     #[error("{0}")]
-    Damaged(#[from] PoolCorruption),
+    Corrupt(#[from] PoolCorruption),
     /// The device holds another format, or an unsupported version.
-    #[error("{what} is {found}, expected {right}")]
+    #[error("{field} is {actual}, expected {supported}")]
     Unsupported {
         /// The name of the field.
-        what: &'static str,
+        field: &'static str,
         /// The actual value.
-        found: u64,
+        actual: u64,
         /// The supported values.
-        right: &'static str,
+        supported: &'static str,
     },
     /// A device is too small.
-    #[error("the {what} device has {found} bytes, but needs {wanted}")]
+    #[error("the {device} device has {actual} bytes, but needs {required}")]
     Small {
         /// The device: metadata or data.
-        what: &'static str,
+        device: &'static str,
         /// Its size.
-        found: u64,
+        actual: u64,
         /// The size that is needed.
-        wanted: u64,
+        required: u64,
     },
     /// The metadata could not be read or written.
     #[error("{0}")]
@@ -213,7 +212,7 @@ impl Superblock {
             details: u64_at(bytes, 328),
             chunk_sectors: chunk,
             metadata_blocks: u64_at(bytes, 344),
-            compatible: u32_at(bytes, 352),
+            compat_flags: u32_at(bytes, 352),
             ro_compat_flags: u32_at(bytes, 356),
         }))
     }
@@ -233,7 +232,7 @@ impl Superblock {
         put(336, &self.chunk_sectors.to_le_bytes());
         put(340, &(BLOCK_BYTES as u32 / 512).to_le_bytes());
         put(344, &self.metadata_blocks.to_le_bytes());
-        put(352, &self.compatible.to_le_bytes());
+        put(352, &self.compat_flags.to_le_bytes());
         put(356, &self.ro_compat_flags.to_le_bytes());
         self.data.encode(&mut bytes[64..96]);
         self.metadata.encode(&mut bytes[192..224]);

@@ -11,12 +11,12 @@
 //!    pool does blocking I/O through a function that performs a [`PoolIoRequest`]: a metadata read or write, a flush, a data discard, or a
 //!    one-millisecond pause while another thread is working.
 //! 2. Call [`ThinVolume::new`] for each volume, with its device ID in the pool and its size from the VG.
-//! 3. Call [`Pool::tell`] for each message in the VG metadata. A message is either on stable storage when the call returns, or
+//! 3. Call [`Pool::execute_message`] for each message in the VG metadata. A message is either on stable storage when the call returns, or
 //!    has had no effect. Before [`PoolMessage::CreateSnap`], freeze the origin's gate and let it drain, because the message is
 //!    refused while requests are in flight.
 //! 4. Call [`Pool::tick`] every second, which times out writes that are waiting for space. Call [`Pool::commit`] periodically, so
 //!    that a crash loses only the last few seconds of unflushed writes, and once more before releasing the devices.
-//! 5. The devices may grow at any time. The pool picks up the new space when it needs it, or at [`Pool::grow`]. [`Pool::figures`]
+//! 5. The devices may grow at any time. The pool picks up the new space when it needs it, or at [`Pool::grow`]. [`Pool::status`]
 //!    reports how full both devices are, and why the metadata has become read-only.
 //!
 //! Invariants, which the tests check against disks that lose and tear writes:

@@ -49,10 +49,10 @@ pub enum MessageRefusal {
     #[error("thin device ID {0} exceeds the maximum of {TIME_MAX}")]
     Number(u32),
     /// Another writer has changed the transaction ID.
-    #[error("the pool's transaction ID is {found}, expected {expected}")]
+    #[error("the pool's transaction ID is {actual}, expected {expected}")]
     Transaction {
         /// The actual ID.
-        found: u64,
+        actual: u64,
         /// The expected ID.
         expected: u64,
     },
@@ -189,7 +189,7 @@ impl MetadataUpdate<'_> {
     pub fn map(&mut self, volume: u32, block: u64, data: u64) -> MetadataResult<bool> {
         let Some(mut details) = details(self, self.superblock.details, volume)? else { return Ok(false) };
         let time = self.superblock.time;
-        data_space_map::take(self, data)?;
+        data_space_map::allocate_block(self, data)?;
         let mut old = None;
         self.with_root(volume, |change, root| {
             old = MAPPING_TREE.find(change, root, block)?.map(|value| unpack(u64_at(value, 0)).0);
@@ -255,7 +255,7 @@ impl MetadataUpdate<'_> {
         if let Err(refused) = self.check_new_device_id(volume)? {
             return Ok(Err(refused));
         }
-        let root = MAPPING_TREE.make(self)?;
+        let root = MAPPING_TREE.create(self)?;
         self.insert_thin_device(volume, root, 0).map(Ok)
     }
 

@@ -16,7 +16,7 @@ const INDEX_HEADER_BYTES: usize = 16;
 
 impl MetadataUpdate<'_> {
     /// Writes the reference counts of all metadata blocks into the metadata space map.
-    pub fn settle(&mut self) -> MetadataResult<()> {
+    pub fn write_refcounts(&mut self) -> MetadataResult<()> {
         self.is_commit = true;
         for (at, before) in self.changed_counts() {
             let (now, counts) = (self.count(at)?, self.superblock.metadata.counts);
@@ -33,7 +33,7 @@ impl MetadataUpdate<'_> {
         if old_index != 0 {
             self.release(old_index)?;
         }
-        self.superblock.metadata.bitmaps = self.make(BlockKind::Index, Arc::new(*index))?;
+        self.superblock.metadata.bitmaps = self.new_block(BlockKind::Index, Arc::new(*index))?;
         // Relocating a bitmap changes counts, which may change another bitmap.
         let mut moved = BTreeSet::new();
         loop {
@@ -47,7 +47,7 @@ impl MetadataUpdate<'_> {
             if *location != 0 {
                 self.release(*location)?;
             }
-            *location = self.make(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
+            *location = self.new_block(BlockKind::Bitmap, Arc::new([0; BLOCK_BYTES]))?;
         }
         for bitmap in moved {
             let entry = &mut bitmaps[bitmap as usize];
@@ -97,17 +97,17 @@ pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<Block
         details: 0,
         chunk_sectors,
         metadata_blocks: total,
-        compatible: 0,
+        compat_flags: 0,
         ro_compat_flags: 0,
     };
     let mut blocks = BlockManager::new(superblock, vec![0; total as usize], Vec::new());
     let mut change = blocks.change();
     change.reserve_superblock()?;
-    change.superblock.data.bitmaps = BITMAPS_TREE.make(&mut change)?;
-    change.superblock.data.counts = REFCOUNT_TREE.make(&mut change)?;
-    change.superblock.metadata.counts = REFCOUNT_TREE.make(&mut change)?;
-    change.superblock.mappings = VOLUMES_TREE.make(&mut change)?;
-    change.superblock.details = DETAILS_TREE.make(&mut change)?;
+    change.superblock.data.bitmaps = BITMAPS_TREE.create(&mut change)?;
+    change.superblock.data.counts = REFCOUNT_TREE.create(&mut change)?;
+    change.superblock.metadata.counts = REFCOUNT_TREE.create(&mut change)?;
+    change.superblock.mappings = VOLUMES_TREE.create(&mut change)?;
+    change.superblock.details = DETAILS_TREE.create(&mut change)?;
     change.finish();
     Ok(blocks)
 }

@@ -83,13 +83,13 @@ pub struct Pool {
     /// Threads with requests that wait for another thread, or for space.
     waiting: Mutex<Vec<ChannelNotifier>>,
     /// A commit is waiting for requests to drain.
-    is_awaited: AtomicBool,
+    is_draining: AtomicBool,
     in_flight_counts: Mutex<Vec<(u32, Weak<InFlightCounts>)>>,
 }
 
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Pool({:?})", self.figures())
+        write!(f, "Pool({:?})", self.status())
     }
 }
 
@@ -111,7 +111,7 @@ impl Pool {
             chunk_bytes: u64::from(state.blocks.superblock.chunk_sectors) * 512,
             state: RwLock::new(state),
             waiting: Mutex::default(),
-            is_awaited: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
             in_flight_counts: Mutex::default(),
         }
     }
@@ -125,8 +125,8 @@ impl Pool {
     }
 
     /// Returns the pool's usage and status.
-    pub fn figures(&self) -> PoolStatus {
-        self.read().figures()
+    pub fn status(&self) -> PoolStatus {
+        self.read().status()
     }
 
     /// Registers `caller` for a wakeup at the next change.
@@ -137,7 +137,7 @@ impl Pool {
     /// Wakes all waiting threads.
     pub(crate) fn notify_all_waiters(&self) {
         let waiting = std::mem::take(&mut *lock(&self.waiting));
-        waiting.iter().for_each(ChannelNotifier::call);
+        waiting.iter().for_each(ChannelNotifier::notify);
     }
 
     /// Creates and registers the in-flight counters of a channel to `volume`.
@@ -163,19 +163,19 @@ impl Pool {
 
     /// Records that a request of this phase has finished.
     pub(crate) fn complete_in_flight(&self, in_flight_counts: &InFlightCounts, phase: usize) {
-        if in_flight_counts.end(phase) && self.is_awaited.load(Ordering::SeqCst) {
+        if in_flight_counts.end(phase) && self.is_draining.load(Ordering::SeqCst) {
             self.notify_all_waiters();
         }
     }
 
     /// Whether all requests of this phase have finished. If not, waiters are woken when they have.
     pub(crate) fn is_phase_drained(&self, phase: usize) -> bool {
-        self.is_awaited.store(true, Ordering::SeqCst);
+        self.is_draining.store(true, Ordering::SeqCst);
         let is_drained = lock(&self.in_flight_counts)
             .iter()
             .filter_map(|(_, in_flight_counts)| in_flight_counts.upgrade())
             .all(|in_flight_counts| in_flight_counts.is_phase_drained(phase));
-        self.is_awaited.store(!is_drained, Ordering::SeqCst);
+        self.is_draining.store(!is_drained, Ordering::SeqCst);
         is_drained
     }
 
@@ -272,7 +272,7 @@ impl Pool {
             return Ok(());
         }
         state.blocks.load(at, kind, bytes).map_err(|corruption| {
-            state.read_only = Some(ReadOnlyCause::Damaged(corruption));
+            state.read_only = Some(ReadOnlyCause::Corrupt(corruption));
             IoErrorKind::Medium.into()
         })
     }

@@ -14,7 +14,7 @@ use crate::pool::BlockLookup;
 use crate::state::WaitReason;
 
 /// The maximum size of one request that fills a block.
-const PIECE_BYTES: u64 = 1 << 20;
+const FILL_REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// The maximum number of extents in one reply.
 const EXTENTS_MAX: usize = 1024;
 
@@ -42,7 +42,7 @@ impl Inner {
         let (chunk, op) = (self.pool.chunk_bytes, self.op(part.split));
         let (block, within) = (part.at / chunk, part.at % chunk);
         match self.pool.locate(self.volume, block, op != Op::Read, &self.in_flight_counts)? {
-            BlockLookup::At(data, phase) => self.part(part, phase, op, data + within),
+            BlockLookup::At(data, phase) => self.submit_part(part, phase, op, data + within),
             BlockLookup::Unmapped if op == Op::Read => {
                 let mut zeroes = vec![0; part.len as usize];
                 self.copy(part.split, part.at, &mut zeroes, |user_buf, part_buf| {
@@ -54,7 +54,7 @@ impl Inner {
             BlockLookup::Unmapped if !matches!(op, Op::Write { .. }) => self.part_done(part.split, Ok(())),
             BlockLookup::Unmapped | BlockLookup::Shared => {
                 match self.pool.reserve(self.volume, block, &self.in_flight_counts)? {
-                    Some((pending, phase)) => self.fill(BlockFill { part, place: pending, phase, done: 0 }),
+                    Some((pending, phase)) => self.fill(BlockFill { part, mapping: pending, phase, done: 0 }),
                     None => self.jobs.borrow_mut().push_back(MetadataJob::Part(part)),
                 }
             }
@@ -62,7 +62,7 @@ impl Inner {
         Ok(())
     }
 
-    fn part(&self, part: RequestPart, phase: usize, op: Op, at: u64) {
+    fn submit_part(&self, part: RequestPart, phase: usize, op: Op, at: u64) {
         // Drop FUA, because a commit follows in that case.
         let op = if let Op::Write { .. } = op { Op::Write { fua: false } } else { op };
         let mut request = Request::new(op, at, part.len);
@@ -80,11 +80,11 @@ impl Inner {
 
     /// Fills the next piece of a new block, including the user's data.
     fn fill(&self, fill: BlockFill) {
-        let BlockFill { part, place: pending, done: start, .. } = fill;
+        let BlockFill { part, mapping: pending, done: start, .. } = fill;
         let chunk = self.pool.chunk_bytes;
-        let end = (start + PIECE_BYTES).min(chunk);
+        let end = (start + FILL_REQUEST_BYTES_MAX).min(chunk);
         let within = part.at % chunk;
-        if pending.old.is_none() && !self.pool.options.zero_new_blocks {
+        if pending.old_block.is_none() && !self.pool.options.zero_new_blocks {
             // Zeroing is disabled, so the rest of the block is left as it is.
             let mut buf = self.buffers.get(part.len as usize);
             self.copy(part.split, part.at, &mut buf, |user_buf, part_buf| part_buf.copy_from_slice(user_buf));
@@ -97,7 +97,7 @@ impl Inner {
         }
         let is_all_new = within <= start && within + part.len >= end;
         let mut buf = self.buffers.get((end - start) as usize);
-        match pending.old {
+        match pending.old_block {
             Some(old) if !is_all_new => {
                 let read = Request::read(old * chunk + start, Bufs::from_iter([buf]));
                 return self.send(&self.data, IoPurpose::Fill(fill), read);
@@ -109,7 +109,7 @@ impl Inner {
     }
 
     fn write_piece(&self, fill: BlockFill, mut bufs: Bufs) {
-        let BlockFill { part, place: pending, done: start, .. } = fill;
+        let BlockFill { part, mapping: pending, done: start, .. } = fill;
         let chunk = self.pool.chunk_bytes;
         let len: usize = bufs.iter().map(|buf| buf.len()).sum();
         let within = part.at % chunk;
@@ -130,10 +130,10 @@ impl Inner {
         self.send(&self.data, IoPurpose::Fill(fill), write);
     }
 
-    fn filled(&self, mut fill: BlockFill, request: Request) {
+    fn on_fill_completion(&self, mut fill: BlockFill, request: Request) {
         if let Err(error) = request.result {
             self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);
-            self.pool.write().give_back(&fill.place);
+            self.pool.write().release_reserved(&fill.mapping);
             self.pool.notify_all_waiters();
             return self.part_done(fill.part.split, Err(error));
         }
@@ -163,7 +163,7 @@ impl Inner {
         while next < end && extents.len() < EXTENTS_MAX {
             let found = MappingView::new(&state.blocks, self.volume)
                 .and_then(|view| view.map(|view| view.next(next / chunk..end.div_ceil(chunk))).transpose());
-            let found = state.looked(found)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))?;
+            let found = state.read_step_result(found)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))?;
             let start = found.map_or(end, |(block, _)| (block * chunk).max(next));
             let until = found.map_or(end, |(block, _)| ((block + 1) * chunk).min(end));
             for (at, to, state) in [(next, start, ExtentState::Hole), (start, until, ExtentState::Mapped)] {
@@ -201,7 +201,9 @@ impl CompletionHandler for Inner {
             let result = with_volume_offset(request.result, request.offset);
             return request.complete(result);
         }
-        let Some(purpose) = self.asked.borrow_mut().try_remove((token >> LOW_BITS) as usize) else { return };
+        let Some(purpose) = self.pending_io.borrow_mut().try_remove((token >> LOW_BITS) as usize) else {
+            return;
+        };
         match purpose {
             IoPurpose::Part(part, phase) => {
                 self.pool.complete_in_flight(&self.in_flight_counts, phase);
@@ -213,7 +215,7 @@ impl CompletionHandler for Inner {
                 }
                 self.part_done(part.split, with_volume_offset(request.result, part.at));
             }
-            IoPurpose::Fill(fill) => self.filled(fill, request),
+            IoPurpose::Fill(fill) => self.on_fill_completion(fill, request),
             IoPurpose::Block { at, kind, generation } => {
                 self.reading.set(self.reading.get() - 1);
                 let bytes: Option<&BlockBytes> =
@@ -223,25 +225,25 @@ impl CompletionHandler for Inner {
                     (result, _) => result.and(Err(IoErrorKind::Medium.into())),
                 };
                 if let Err(error) = loaded {
-                    self.unread.set(Some(error));
+                    self.read_error.set(Some(error));
                 }
                 if self.reading.get() > 0 {
                     return;
                 }
             }
             IoPurpose::Flush { split } => self.part_done(split, request.result),
-            IoPurpose::Commit => self.committer.answered(self, request.result),
+            IoPurpose::Commit => self.committer.on_completion(self, request.result),
         }
         self.advance();
     }
 }
 
 impl Notifiable for Inner {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         self.is_listening.set(false);
         let yielded_jobs = self.yielded_jobs.take();
         self.jobs.borrow_mut().extend(yielded_jobs);
-        self.committer.look(&self);
+        self.committer.check_drained(&self);
         self.advance();
     }
 }
@@ -249,10 +251,10 @@ impl Notifiable for Inner {
 impl Drop for Inner {
     /// Abandons this channel's unfinished work when its thread exits, so that other threads can continue.
     fn drop(&mut self) {
-        for (_, purpose) in self.asked.take() {
+        for (_, purpose) in self.pending_io.take() {
             if let IoPurpose::Fill(fill) = purpose {
                 self.pool.complete_in_flight(&self.in_flight_counts, fill.phase);
-                self.pool.write().forget(&fill.place);
+                self.pool.write().abandon_reserved(&fill.mapping);
             }
         }
         self.committer.abort_on_thread_exit(&self.pool);

@@ -27,7 +27,7 @@ pub enum ReadOnlyCause {
     NeedsCheck,
     /// The metadata is corrupt.
     #[error("{0}")]
-    Damaged(PoolCorruption),
+    Corrupt(PoolCorruption),
     /// A write or flush of the metadata or of the data failed.
     #[error("the pool metadata could not be written: {0}")]
     Io(IoError),
@@ -56,7 +56,7 @@ pub(crate) struct PoolState {
     /// The data blocks that are being filled and will then be mapped.
     reserved: HashSet<u64>,
     /// The volume blocks that are getting a new data block.
-    moving: HashSet<(u32, u64)>,
+    provisioning: HashSet<(u32, u64)>,
     /// The data blocks freed since the last commit. They may still have requests in flight, and the last commit may still use
     /// them.
     pub freed: BlockRangeSet,
@@ -108,7 +108,7 @@ pub(crate) struct PendingMapping {
     /// The new data block.
     pub data: u64,
     /// The data block that holds the current contents, if any.
-    pub old: Option<u64>,
+    pub old_block: Option<u64>,
 }
 
 /// The writes of a commit. The data is flushed first, then `blocks` are written, and the superblock last.
@@ -132,7 +132,7 @@ impl PoolState {
         PoolState {
             blocks,
             reserved: HashSet::new(),
-            moving: HashSet::new(),
+            provisioning: HashSet::new(),
             freed: BlockRangeSet::default(),
             changed: HashSet::new(),
             cursor: 0,
@@ -145,7 +145,7 @@ impl PoolState {
         }
     }
 
-    pub fn figures(&self) -> PoolStatus {
+    pub fn status(&self) -> PoolStatus {
         let superblock = &self.blocks.superblock;
         PoolStatus {
             transaction_id: superblock.transaction_id,
@@ -157,17 +157,17 @@ impl PoolState {
     }
 
     /// Converts the result of a read-only step.
-    pub fn looked<T>(&self, step: MetadataResult<T>) -> StepResult<T> {
+    pub fn read_step_result<T>(&self, step: MetadataResult<T>) -> StepResult<T> {
         step.map_err(|error| match error {
             MetadataError::Missing(blocks) => WaitReason::Missing(blocks),
-            MetadataError::Full | MetadataError::Damaged(_) => WaitReason::Failed(IoErrorKind::Medium),
+            MetadataError::Full | MetadataError::Corrupt(_) => WaitReason::Failed(IoErrorKind::Medium),
         })
     }
 
     pub fn find(&self, volume: u32, block: u64) -> StepResult<Option<BlockMapping>> {
         let step = MappingView::new(&self.blocks, volume)
             .and_then(|view| view.map(|view| view.find(block)).transpose());
-        self.looked(step)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))
+        self.read_step_result(step)?.ok_or(WaitReason::Failed(IoErrorKind::Gone))
     }
 
     /// Changes the metadata in one step.
@@ -198,8 +198,8 @@ impl PoolState {
                 self.read_only = Some(ReadOnlyCause::Full);
                 Err(WaitReason::Failed(IoErrorKind::NoSpace))
             }
-            Err(MetadataError::Damaged(corruption)) => {
-                self.read_only = Some(ReadOnlyCause::Damaged(corruption));
+            Err(MetadataError::Corrupt(corruption)) => {
+                self.read_only = Some(ReadOnlyCause::Corrupt(corruption));
                 Err(WaitReason::Failed(IoErrorKind::Medium))
             }
         }
@@ -219,14 +219,15 @@ impl PoolState {
                 IoErrorKind::ReadOnly
             }));
         }
-        if self.moving.contains(&(volume, block)) {
+        if self.provisioning.contains(&(volume, block)) {
             return Err(WaitReason::Wakeup);
         }
         let is_taken = |at: u64| self.reserved.contains(&at) || self.freed.contains(at);
         let map = &self.blocks.superblock.data;
-        let mut found = self.looked(data_space_map::find_free(&self.blocks, map, self.cursor, is_taken))?;
+        let mut found =
+            self.read_step_result(data_space_map::find_free(&self.blocks, map, self.cursor, is_taken))?;
         if found.is_none() {
-            found = self.looked(data_space_map::find_free(&self.blocks, map, 0, is_taken))?;
+            found = self.read_step_result(data_space_map::find_free(&self.blocks, map, 0, is_taken))?;
         }
         let Some(data) = found else {
             if !self.freed.is_empty() {
@@ -244,8 +245,8 @@ impl PoolState {
         self.cursor = data + 1;
         self.no_space_timer = None;
         self.reserved.insert(data);
-        self.moving.insert((volume, block));
-        Ok(Some(PendingMapping { volume, block, data, old }))
+        self.provisioning.insert((volume, block));
+        Ok(Some(PendingMapping { volume, block, data, old_block: old }))
     }
 
     /// Maps a filled data block into its volume.
@@ -255,14 +256,14 @@ impl PoolState {
             self.changed.insert(pending.volume);
         }
         if !matches!(done, Err(WaitReason::Missing(_) | WaitReason::Wakeup | WaitReason::Commit)) {
-            self.give_back(pending);
+            self.release_reserved(pending);
         }
         if done? { Ok(()) } else { Err(WaitReason::Failed(IoErrorKind::Gone)) }
     }
 
     /// Removes a batch of a volume's mappings. Returns where to continue, or `None` if the range is done.
     pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> StepResult<Option<u64>> {
-        if self.moving.iter().any(|(of, block)| *of == volume && blocks.contains(block)) {
+        if self.provisioning.iter().any(|(of, block)| *of == volume && blocks.contains(block)) {
             // Wait for the block that is being filled, or it would be mapped again with its old contents.
             return Err(WaitReason::Wakeup);
         }
@@ -272,14 +273,14 @@ impl PoolState {
     }
 
     /// Releases the reservation of a block that was not mapped.
-    pub fn give_back(&mut self, pending: &PendingMapping) {
+    pub fn release_reserved(&mut self, pending: &PendingMapping) {
         self.reserved.remove(&pending.data);
-        self.moving.remove(&(pending.volume, pending.block));
+        self.provisioning.remove(&(pending.volume, pending.block));
     }
 
     /// Abandons a block whose filling may still be in flight. It stays reserved, so that it is never reused.
-    pub fn forget(&mut self, pending: &PendingMapping) {
-        self.moving.remove(&(pending.volume, pending.block));
+    pub fn abandon_reserved(&mut self, pending: &PendingMapping) {
+        self.provisioning.remove(&(pending.volume, pending.block));
     }
 
     /// Whether all of a volume's mappings are committed.
@@ -299,15 +300,15 @@ impl PoolState {
             Some(_) => return Err(WaitReason::Failed(IoErrorKind::ReadOnly)),
         }
         let mut change = self.blocks.change();
-        match change.settle() {
+        match change.write_refcounts() {
             Ok(()) => drop(change.finish()),
             Err(MetadataError::Missing(blocks)) => return Err(WaitReason::Missing(blocks)),
             Err(MetadataError::Full) => {
                 self.read_only = Some(ReadOnlyCause::Io(IoErrorKind::NoSpace.into()));
                 return Err(WaitReason::Failed(IoErrorKind::NoSpace));
             }
-            Err(MetadataError::Damaged(corruption)) => {
-                self.read_only = Some(ReadOnlyCause::Damaged(corruption));
+            Err(MetadataError::Corrupt(corruption)) => {
+                self.read_only = Some(ReadOnlyCause::Corrupt(corruption));
                 return Err(WaitReason::Failed(IoErrorKind::Medium));
             }
         }

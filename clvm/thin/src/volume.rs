@@ -57,7 +57,7 @@ impl BlockDevice for ThinVolume {
     }
 
     /// Does nothing, because this device never changes size.
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
 struct ThinChannel {
@@ -72,7 +72,7 @@ impl Channel for ThinChannel {
             return self.inner.completions.push(request, Err(error));
         }
         match request.op {
-            Op::Read | Op::Write { .. } => self.inner.pass(request),
+            Op::Read | Op::Write { .. } => self.inner.dispatch(request),
             Op::Discard if !self.features.discard => {
                 self.inner.completions.push(request, Err(IoErrorKind::Unsupported.into()));
             }

@@ -16,7 +16,7 @@ const LVS: usize = 10_000;
 const ROUNDS: u32 = 100;
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
-fn spent() -> u64 {
+fn thread_cpu_ns() -> u64 {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel with schedstat");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
@@ -25,9 +25,9 @@ fn spent() -> u64 {
 fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
     let mut sum = 0;
     for _ in 0..ROUNDS {
-        let began = spent();
+        let began = thread_cpu_ns();
         let made = run();
-        sum += spent() - began;
+        sum += thread_cpu_ns() - began;
         drop(made);
     }
     println!("{what:<40} {:>6.1} ms", sum as f64 / f64::from(ROUNDS) / 1e6);
@@ -41,7 +41,7 @@ fn full(context: &mut ChangeContext<'_>) -> ChangeResult {
     for number in 0..LVS {
         let mut lv = one.clone();
         (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(context.entropy));
-        for part in lv.segments[0].parts_mut() {
+        for part in lv.segments[0].areas_mut() {
             if let clvm_metadata::vg::SegmentArea::Pv { extent, .. } = part {
                 *extent = number as u32 * 20;
             }
@@ -67,7 +67,8 @@ fn main() {
         extend(&group, &request, &mut context).expect("enough free space")
     });
     measure("lvremove: the next group", || remove(&group, "volume-05000").expect("the LV can be removed"));
-    let target = CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, kept: None };
+    let target =
+        CommitTarget { device: 0, area: Area { offset: 4096, bytes: 16 << 20 }, protected_text: None };
     measure("lvcreate, and its commit", || {
         let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(5)), &mut context)
             .expect("enough free space");

@@ -39,7 +39,7 @@ pub(crate) struct AllocationRequest<'g> {
     /// The existing legs of an LV that is being extended, if it has the same number of legs.
     pub before: Option<Vec<LegLocation>>,
     /// Allocating fewer extents is acceptable.
-    pub is_at_most: bool,
+    pub allows_fewer: bool,
 }
 
 /// The location of an existing leg.
@@ -67,7 +67,7 @@ struct FreeArea {
     start: u32,
     count: u32,
     /// The extents that remain after tentative reservations.
-    left: u32,
+    remaining: u32,
 }
 
 /// A candidate area, and how many extents would be taken from it.
@@ -79,7 +79,7 @@ struct CandidateArea {
 }
 
 struct Allocator<'w> {
-    wanted: &'w AllocationRequest<'w>,
+    request: &'w AllocationRequest<'w>,
     /// Tells whether two PVs are at the same site. `None` if no sites are configured.
     is_same_site: Option<&'w dyn Fn(usize, usize) -> bool>,
     /// The free areas of each PV, largest first.
@@ -103,7 +103,7 @@ pub(crate) fn allocate(
             .zip(&mut ids)
             .map(|(free, id)| {
                 let count = free.end - free.start;
-                FreeArea { id, start: free.start, count, left: count }
+                FreeArea { id, start: free.start, count, remaining: count }
             })
             .collect();
         areas.sort_by_key(|area| std::cmp::Reverse(area.count));
@@ -112,13 +112,8 @@ pub(crate) fn allocate(
     let pvs = choice.pvs.iter().map(|(pv, ranges)| (*pv, areas(*pv, ranges))).collect();
     let same_site = |one, other| choice.is_same_site(group, one, other);
     let is_same_site = (!choice.sites.is_empty()).then_some(&same_site as &dyn Fn(usize, usize) -> bool);
-    let mut allocator = Allocator {
-        wanted: request,
-        is_same_site,
-        pvs,
-        allocated_areas: Vec::new(),
-        missing: request.extents,
-    };
+    let mut allocator =
+        Allocator { request, is_same_site, pvs, allocated_areas: Vec::new(), missing: request.extents };
     allocator.run()?;
     Ok(allocator.allocated_areas)
 }
@@ -132,32 +127,33 @@ fn insert(areas: &mut Vec<FreeArea>, area: FreeArea, size: u32) -> usize {
 
 impl Allocator<'_> {
     fn run(&mut self) -> Result<(), VgChangeError> {
-        let policy = self.wanted.policy;
+        let policy = self.request.policy;
         for current_policy in Allocation::ALL {
             if current_policy > policy || self.missing == 0 {
                 break;
             }
             let free: u64 = self.pvs.iter().flat_map(|(_, areas)| areas).map(|p| u64::from(p.count)).sum();
-            let needed = u64::from(self.missing) * self.wanted.legs as u64 / u64::from(self.wanted.multiple);
-            if needed > free && !self.wanted.is_at_most {
+            let needed =
+                u64::from(self.missing) * self.request.legs as u64 / u64::from(self.request.multiple);
+            if needed > free && !self.request.allows_fewer {
                 return Err(VgChangeError::NotEnough(needed, free));
             }
             match current_policy {
                 Allocation::Contiguous => drop(self.contiguous()),
                 Allocation::Cling => self.cling(),
                 Allocation::ClingByTags => self.cling_by_tags(),
-                Allocation::Normal => self.normal(),
-                _ => while self.missing > 0 && self.anywhere() {},
+                Allocation::Normal => self.allocate_normal(),
+                _ => while self.missing > 0 && self.allocate_anywhere() {},
             }
         }
-        let name = self.wanted.name.to_owned();
+        let name = self.request.name.to_owned();
         let kind = if policy == Allocation::Contiguous { "contiguous " } else { "" };
         match self.missing {
             0 => Ok(()),
-            _ if self.wanted.is_at_most && !self.allocated_areas.is_empty() => Ok(()),
-            _ if self.wanted.is_at_most => Err(VgChangeError::NoneSuitable(kind, name)),
+            _ if self.request.allows_fewer && !self.allocated_areas.is_empty() => Ok(()),
+            _ if self.request.allows_fewer => Err(VgChangeError::NoSuitableExtents(kind, name)),
             missing => {
-                let more = u64::from(missing) * self.wanted.legs as u64 / u64::from(self.wanted.multiple);
+                let more = u64::from(missing) * self.request.legs as u64 / u64::from(self.request.multiple);
                 Err(VgChangeError::Unsuitable(kind, name, more))
             }
         }
@@ -165,23 +161,23 @@ impl Allocator<'_> {
 
     /// Returns the number of extents that each leg still needs.
     fn needed(&self) -> u32 {
-        self.missing / self.wanted.multiple
+        self.missing / self.request.multiple
     }
 
     fn contiguous(&mut self) -> bool {
-        let request = self.wanted;
+        let request = self.request;
         let candidates = match &request.before {
             Some(_) => self.positional(None),
             None => {
                 self.select_area_per_pv(None, request.policy == Allocation::Contiguous, self.is_same_site)
             }
         };
-        self.take(candidates)
+        self.allocate_from(candidates)
     }
 
     /// Allocates the largest area on each leg's own PV. If not every leg has one, uses areas on the PVs of any leg.
     fn cling(&mut self) {
-        let request = self.wanted;
+        let request = self.request;
         let mut is_by_leg = true;
         while self.missing > 0 {
             let candidates = if is_by_leg {
@@ -194,7 +190,7 @@ impl Allocator<'_> {
             } else {
                 self.select_area_per_pv(Some(&first_pvs(request)), false, None)
             };
-            if !self.take(candidates) {
+            if !self.allocate_from(candidates) {
                 if !is_by_leg || request.before.is_none() {
                     return;
                 }
@@ -205,27 +201,27 @@ impl Allocator<'_> {
 
     /// Allocates the largest area on a PV at each leg's site.
     fn cling_by_tags(&mut self) {
-        let (Some(is_same_site), Some(before)) = (self.is_same_site, &self.wanted.before) else { return };
+        let (Some(is_same_site), Some(before)) = (self.is_same_site, &self.request.before) else { return };
         while self.missing > 0 {
             let candidates =
                 self.positional(Some(&|leg: usize, pv: usize| is_same_site(before[leg].first, pv)));
-            if !self.take(candidates) {
+            if !self.allocate_from(candidates) {
                 return;
             }
         }
     }
 
     /// Allocates on any PVs, preferring those already used as long as they have free areas.
-    fn normal(&mut self) {
+    fn allocate_normal(&mut self) {
         let mut is_near = true;
         while self.missing > 0 {
             let near: Option<Vec<usize>> = is_near.then(|| {
                 let allocated =
                     self.allocated_areas.iter().flat_map(|allocated| allocated.at.iter().map(|(pv, _)| *pv));
-                first_pvs(self.wanted).into_iter().chain(allocated).collect()
+                first_pvs(self.request).into_iter().chain(allocated).collect()
             });
             let candidates = self.select_area_per_pv(near.as_deref(), false, None);
-            let was_taken = self.take(candidates);
+            let was_taken = self.allocate_from(candidates);
             if !was_taken && !is_near {
                 return;
             }
@@ -237,8 +233,8 @@ impl Allocator<'_> {
     /// serves one leg. Returns areas for all legs, or none.
     fn positional(&mut self, is_near: Option<&dyn Fn(usize, usize) -> bool>) -> Vec<CandidateArea> {
         self.clear_tentative_areas();
-        let before = self.wanted.before.as_deref().unwrap_or_default();
-        let mut legs: Vec<Option<CandidateArea>> = vec![None; self.wanted.legs];
+        let before = self.request.before.as_deref().unwrap_or_default();
+        let mut legs: Vec<Option<CandidateArea>> = vec![None; self.request.legs];
         for (pv, areas) in &self.pvs {
             let max_areas = if is_near.is_some() { 1 } else { areas.len() };
             let found = areas.iter().take(max_areas).find_map(|area| {
@@ -265,17 +261,17 @@ impl Allocator<'_> {
         is_same_site: Option<&dyn Fn(usize, usize) -> bool>,
     ) -> Vec<CandidateArea> {
         self.clear_tentative_areas();
-        let (needed, missing, multiple) = (self.needed(), self.missing, self.wanted.multiple);
-        let before = self.wanted.before.as_deref().unwrap_or_default();
+        let (needed, missing, multiple) = (self.needed(), self.missing, self.request.multiple);
+        let before = self.request.before.as_deref().unwrap_or_default();
         let mut candidates = Vec::new();
         for (pv, areas) in &mut self.pvs {
             let (mut best, mut at) = (None, 0);
             while let Some(area) = areas.get(at) {
-                if area.left == 0 {
+                if area.remaining == 0 {
                     at += 1;
                     continue;
                 }
-                let is_large_enough = u64::from(area.left) * u64::from(multiple) >= u64::from(missing);
+                let is_large_enough = u64::from(area.remaining) * u64::from(multiple) >= u64::from(missing);
                 let is_suitable = match near {
                     Some(near) => {
                         near.contains(pv) || before.iter().any(|location| location.end == (*pv, area.start))
@@ -285,7 +281,7 @@ impl Allocator<'_> {
                 if !is_suitable {
                     break;
                 }
-                best = Some(CandidateArea { pv: *pv, id: area.id, count: area.left.min(needed) });
+                best = Some(CandidateArea { pv: *pv, id: area.id, count: area.remaining.min(needed) });
                 at = reserve_tentatively(areas, at, needed);
             }
             candidates.extend(best);
@@ -298,30 +294,34 @@ impl Allocator<'_> {
                 }
             }
         }
-        if candidates.len() < self.wanted.legs {
+        if candidates.len() < self.request.legs {
             return Vec::new();
         }
-        candidates.truncate(self.wanted.legs);
+        candidates.truncate(self.request.legs);
         candidates
     }
 
     /// Collects areas until there are enough for all legs. One area may serve several legs.
-    fn anywhere(&mut self) -> bool {
+    fn allocate_anywhere(&mut self) -> bool {
         self.clear_tentative_areas();
-        let (needed, legs) = (self.needed(), self.wanted.legs);
+        let (needed, legs) = (self.needed(), self.request.legs);
         let mut candidates = Vec::new();
         loop {
             let before = candidates.len();
             for (pv, areas) in &mut self.pvs {
                 let mut at = 0;
                 while let Some(area) = areas.get(at) {
-                    if area.left == 0 {
+                    if area.remaining == 0 {
                         at += 1;
                         continue;
                     }
                     // Areas beyond the number of legs are examined, but not reserved.
                     let reserved = if candidates.len() < legs { needed } else { 0 };
-                    candidates.push(CandidateArea { pv: *pv, id: area.id, count: area.left.min(reserved) });
+                    candidates.push(CandidateArea {
+                        pv: *pv,
+                        id: area.id,
+                        count: area.remaining.min(reserved),
+                    });
                     at = reserve_tentatively(areas, at, reserved);
                 }
                 if candidates.len() >= legs {
@@ -337,7 +337,7 @@ impl Allocator<'_> {
         }
         candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.count));
         candidates.truncate(legs);
-        self.take(candidates)
+        self.allocate_from(candidates)
     }
 
     /// Cancels all tentative reservations, keeping the order that they have left.
@@ -345,18 +345,18 @@ impl Allocator<'_> {
         for (_, areas) in &mut self.pvs {
             let mut at = 0;
             while let Some(&area) = areas.get(at) {
-                if area.left == area.count {
+                if area.remaining == area.count {
                     at += 1;
                     continue;
                 }
                 areas.remove(at);
-                at = 1 + insert(areas, FreeArea { left: area.count, ..area }, area.count);
+                at = 1 + insert(areas, FreeArea { remaining: area.count, ..area }, area.count);
             }
         }
     }
 
     /// Allocates to each leg as much as the smallest selected area has. Returns whether anything was allocated.
-    fn take(&mut self, candidates: Vec<CandidateArea>) -> bool {
+    fn allocate_from(&mut self, candidates: Vec<CandidateArea>) -> bool {
         let count = candidates.iter().map(|candidate| candidate.count).min().unwrap_or(0).min(self.needed());
         if count == 0 {
             return false;
@@ -369,10 +369,14 @@ impl Allocator<'_> {
             at.push((pv, area.start));
             let left = area.count.saturating_sub(count);
             if left > 0 {
-                insert(areas, FreeArea { start: area.start + count, count: left, left, ..area }, left);
+                insert(
+                    areas,
+                    FreeArea { start: area.start + count, count: left, remaining: left, ..area },
+                    left,
+                );
             }
         }
-        self.missing -= count * self.wanted.multiple;
+        self.missing -= count * self.request.multiple;
         self.allocated_areas.push(AllocatedAreas { count, at });
         true
     }
@@ -386,12 +390,12 @@ fn first_pvs(request: &AllocationRequest<'_>) -> Vec<usize> {
 /// Tentatively reserves `needed` extents of an area, and returns the index of the next area to examine.
 fn reserve_tentatively(areas: &mut Vec<FreeArea>, at: usize, needed: u32) -> usize {
     let area = &mut areas[at];
-    area.left -= area.left.min(needed);
-    if area.left == 0 {
+    area.remaining -= area.remaining.min(needed);
+    if area.remaining == 0 {
         return at + 1;
     }
     let area = areas.remove(at);
-    1 + insert(areas, area, area.left)
+    1 + insert(areas, area, area.remaining)
 }
 
 /// Returns the locations of an LV's legs.
@@ -404,8 +408,8 @@ pub(crate) fn leg_locations(group: &VolumeGroup, lv: &LogicalVolume) -> Option<V
     let pv = |part: &SegmentArea| {
         if let SegmentArea::Pv { pv, extent } = part { Some((*pv, *extent)) } else { None }
     };
-    let count = last.part_extents();
-    let (first, last) = (first.parts(), last.parts());
+    let count = last.area_extents();
+    let (first, last) = (first.areas(), last.areas());
     let location = |(leg, part): (usize, &SegmentArea)| {
         let (pv_of_end, extent) = pv(part)?;
         // If the LV started with fewer legs, the other legs have no PV to cling to.

@@ -72,7 +72,7 @@ impl<'g> LvAttributes<'g> {
         let own_target = descriptor.map_or('-', |descriptor| descriptor.target_letter);
         let uses = self.uses(lv);
         let is_pvmove = lv.flags.has(&Flags::PVMOVE);
-        let policy = letter(lv.allocation.unwrap_or(Allocation::Inherit));
+        let policy = policy_letter(lv.allocation.unwrap_or(Allocation::Inherit));
         let policy = if lv.flags.has(&Flags::LOCKED) { policy.to_ascii_uppercase() } else { policy };
         let access = match () {
             () if is_pvmove => '-',
@@ -183,7 +183,7 @@ fn texts<'e>(entry: &'e Entry<'static>) -> Vec<(&'e str, &'e str)> {
     values.iter().filter_map(text).collect()
 }
 
-fn letter(policy: Allocation) -> char {
+fn policy_letter(policy: Allocation) -> char {
     match policy {
         Allocation::Contiguous => 'c',
         Allocation::Cling => 'l',
@@ -204,7 +204,7 @@ pub fn group(group: &VolumeGroup) -> String {
         either(flags.has(&Flags::RESIZEABLE), 'z'),
         either(flags.has(&Flags::EXPORTED), 'x'),
         either(group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)), 'p'),
-        letter(group.allocation.unwrap_or(Allocation::Normal)),
+        policy_letter(group.allocation.unwrap_or(Allocation::Normal)),
         if flags.has(&Flags::CLUSTERED) { 'c' } else { either(is_locked, 's') },
     ];
     letters.into_iter().collect()

@@ -24,7 +24,7 @@ impl<'a> ChangeContext<'a> {
         ChangeContext { entropy, time, host, notices: Vec::new() }
     }
 
-    pub(crate) fn say(&mut self, notice: String) {
+    pub(crate) fn add_notice(&mut self, notice: String) {
         self.notices.push(notice);
     }
 

@@ -66,7 +66,7 @@ fn add(
     next.lvs.push(metadata.clone());
     let mut image = context.new_lv(format!("{name}_rimage_{number}"), Flags::READ.with(&Flags::WRITE));
     image.flags.set(&Flags::REBUILD, true);
-    let grow = GrowRequest { lv: &image, extents, legs: 1, is_striped: true, is_at_most: false };
+    let grow = GrowRequest { lv: &image, extents, legs: 1, is_striped: true, allows_fewer: false };
     let allocated = grow.allocate(&next, &choice)?;
     append(&mut image, allocated, 0);
     let mut raid = raid;
@@ -114,7 +114,7 @@ fn metadata(
 ) -> Result<LogicalVolume, VgChangeError> {
     let mut lv = context.new_lv(format!("{name}_rmeta_{number}"), Flags::READ.with(&Flags::WRITE));
     let extents = metadata_extents(group, extents, region_size);
-    let grow = GrowRequest { lv: &lv, extents, legs: 1, is_striped: true, is_at_most: false };
+    let grow = GrowRequest { lv: &lv, extents, legs: 1, is_striped: true, allows_fewer: false };
     let allocated = grow.allocate(group, choice)?;
     append(&mut lv, allocated, 0);
     Ok(lv)
@@ -127,14 +127,14 @@ fn set_segment(group: &mut VolumeGroup, name: &str, extents: u32, raid: Raid) {
 }
 
 /// Whether all or part of an image is on a missing PV.
-fn is_lost(group: &VolumeGroup, image: &str) -> bool {
+fn is_on_missing_pv(group: &VolumeGroup, image: &str) -> bool {
     let pvs = pvs(group, image);
     pvs.is_empty() || pvs.iter().any(|&pv| group.pvs.get(pv).is_none_or(|pv| pv.flags.has(&Flags::MISSING)))
 }
 
 /// Whether an image has all data, according to the VG metadata.
-fn is_whole(group: &VolumeGroup, image: &str) -> bool {
-    group.lv(image).is_some_and(|lv| !lv.flags.has(&Flags::REBUILD)) && !is_lost(group, image)
+fn is_image_complete(group: &VolumeGroup, image: &str) -> bool {
+    group.lv(image).is_some_and(|lv| !lv.flags.has(&Flags::REBUILD)) && !is_on_missing_pv(group, image)
 }
 
 /// Returns the positions of a raid1's images that do not have all data.
@@ -142,7 +142,7 @@ pub fn incomplete_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
     match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) => {
             let legs = raid.legs.iter().enumerate();
-            legs.filter(|(_, leg)| !is_whole(group, &leg.image)).map(|(at, _)| at).collect()
+            legs.filter(|(_, leg)| !is_image_complete(group, &leg.image)).map(|(at, _)| at).collect()
         }
         _ => Vec::new(),
     }
@@ -162,11 +162,11 @@ pub fn repair(
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return Err(kind(lv));
     };
-    let count = raid.legs.iter().filter(|leg| is_lost(group, &leg.image)).count();
+    let count = raid.legs.iter().filter(|leg| is_on_missing_pv(group, &leg.image)).count();
     let mut repaired = next_of_partial(group)?;
     for _ in 0..count {
         repaired = add(repaired.clone(), &repaired, (name, choice), context)?;
-        repaired = take(repaired.clone(), &repaired, name, &[])?;
+        repaired = remove_one_image(repaired.clone(), &repaired, name, &[])?;
     }
     Ok((repaired, count))
 }
@@ -186,7 +186,7 @@ pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> Chang
 /// See [`remove_image`].
 pub fn remove_image_on(group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     // A missing disk is a common reason for this change.
-    take(next_of_partial(group)?, group, name, on)
+    remove_one_image(next_of_partial(group)?, group, name, on)
 }
 
 /// Whether a raid has data of an image on the PV.
@@ -207,7 +207,8 @@ pub fn images<'g>(group: &'g VolumeGroup, name: &str) -> Vec<&'g str> {
 /// The metadata lags behind the running raid: it records a finished rebuild late, and never records a failed image.
 pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -> VolumeGroup {
     let mut next = group.clone();
-    for (at, image) in images(group, name).into_iter().enumerate().filter(|(_, image)| !is_lost(group, image))
+    for (at, image) in
+        images(group, name).into_iter().enumerate().filter(|(_, image)| !is_on_missing_pv(group, image))
     {
         if let Some(image) = next.lv_mut(image) {
             image.flags.set(&Flags::REBUILD, !current.contains(&at));
@@ -216,7 +217,7 @@ pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -
     next
 }
 
-fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
+fn remove_one_image(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) -> ChangeResult {
     let lv = find(group, name)?;
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return Err(kind(lv));
@@ -226,14 +227,15 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) ->
     }
     let is_on_pvs = |leg: &RaidLeg| on.is_empty() || pvs(group, &leg.image).iter().any(|pv| on.contains(pv));
     let candidates = || raid.legs.iter().enumerate().rev().filter(|(_, leg)| is_on_pvs(leg));
-    let incomplete = candidates().find(|(_, leg)| is_lost(group, &leg.image));
-    let incomplete = incomplete.or_else(|| candidates().find(|(_, leg)| !is_whole(group, &leg.image)));
+    let incomplete = candidates().find(|(_, leg)| is_on_missing_pv(group, &leg.image));
+    let incomplete =
+        incomplete.or_else(|| candidates().find(|(_, leg)| !is_image_complete(group, &leg.image)));
     let (removed, _) = incomplete
         .or_else(|| candidates().next())
         .ok_or_else(|| VgChangeError::NoImageOnPvs(name.to_owned()))?;
     let mut raid = raid.clone();
     let removed = raid.legs.remove(removed);
-    if !raid.legs.iter().any(|leg| is_whole(group, &leg.image)) {
+    if !raid.legs.iter().any(|leg| is_image_complete(group, &leg.image)) {
         return Err(VgChangeError::LastImage(name.to_owned()));
     }
     let names = |leg: RaidLeg| leg.metadata.into_iter().chain([leg.image]);
@@ -297,7 +299,7 @@ pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
 pub fn snapshot_merged(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next(group)?;
     match crate::snapshot::snapshot_of_cow_store(group, name) {
-        Some(snapshot) if snapshot.is_merging => crate::remove::remove_one(&mut next, name)?,
+        Some(snapshot) if snapshot.is_merging => crate::remove::remove_with_sub_lvs(&mut next, name)?,
         _ => return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone())),
     }
     done(next)

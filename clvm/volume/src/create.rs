@@ -99,7 +99,7 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
             // Like lvm2, limit a percentage to the free extents, although the LV uses none.
             let free = u32::try_from(PvSelection::all(group).free(&crate::extent_map::ExtentMap::of(group)))
                 .unwrap_or(u32::MAX);
-            let extents = if request.size.is_at_most() && free > 0 { extents.min(free) } else { extents };
+            let extents = if request.size.allows_fewer() && free > 0 { extents.min(free) } else { extents };
             lv.segments = vec![Segment::new(0, extents, SegmentKind::Other(kind.to_owned()))];
             next.lvs.push(lv);
         }
@@ -111,7 +111,7 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
                 extents,
                 legs: stripes,
                 is_striped: true,
-                is_at_most: request.size.is_at_most(),
+                allows_fewer: request.size.allows_fewer(),
             };
             let allocated = grow.allocate(&next, &request.choice)?;
             append(&mut lv, allocated, stripe_size);
@@ -123,7 +123,7 @@ pub fn create(group: &VolumeGroup, request: &CreateLv<'_>, context: &mut ChangeC
             }
             lv.flags.set(&Flags::NOTSYNCED, is_synced);
             let region_size = region_size_for(group, extents, region_size.unwrap_or(REGION_SIZE));
-            let is_at_most = request.size.is_at_most();
+            let is_at_most = request.size.allows_fewer();
             // A percentage of the free extents covers all images together.
             let extents = if is_at_most { extents / images as u32 } else { extents };
             raid1(&mut next, lv, extents, images, region_size, &request.choice, is_at_most, context)?;
@@ -178,7 +178,7 @@ pub(crate) fn round(
     let rounded = extents.checked_next_multiple_of(stripes).ok_or_else(|| {
         VgChangeError::TooLarge(shown(extents), display_size(group.extent_size.into()), shown(u32::MAX))
     })?;
-    context.say(format!(
+    context.add_notice(format!(
         "Rounding size {} ({extents} extents) up to stripe boundary size {} ({rounded} extents).",
         shown(extents),
         shown(rounded)
@@ -194,7 +194,7 @@ pub(crate) struct GrowRequest<'l> {
     pub legs: usize,
     /// The legs are stripes that share the extents, rather than images that each hold all of them.
     pub is_striped: bool,
-    pub is_at_most: bool,
+    pub allows_fewer: bool,
 }
 
 impl GrowRequest<'_> {
@@ -204,7 +204,7 @@ impl GrowRequest<'_> {
         choice: &PvSelection,
     ) -> Result<Vec<AllocatedAreas>, VgChangeError> {
         let free: u64 = PvSelection::all(group).free(&crate::extent_map::ExtentMap::of(group));
-        if self.lv.segments.is_empty() && free < self.extents.into() && !self.is_at_most {
+        if self.lv.segments.is_empty() && free < self.extents.into() && !self.allows_fewer {
             return Err(VgChangeError::GroupFull(group.name.clone(), free, self.extents.into()));
         }
         let policy = self.lv.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
@@ -215,7 +215,7 @@ impl GrowRequest<'_> {
             extents: self.extents,
             policy: if policy == Allocation::Inherit { Allocation::Normal } else { policy },
             before: leg_locations(group, self.lv).filter(|leg_locations| leg_locations.len() == self.legs),
-            is_at_most: self.is_at_most,
+            allows_fewer: self.allows_fewer,
         };
         allocate(group, choice, &request)
     }
@@ -250,7 +250,7 @@ fn is_contiguous_with(first: &Segment, second: &Segment) -> bool {
     let (SegmentKind::Striped(one), SegmentKind::Striped(other)) = (&first.kind, &second.kind) else {
         return false;
     };
-    let count = first.part_extents();
+    let count = first.area_extents();
     let is_next = |(one, other): (&SegmentArea, &SegmentArea)| match (one, other) {
         (SegmentArea::Pv { pv, extent }, SegmentArea::Pv { pv: next, extent: at }) => {
             pv == next && extent + count == *at
@@ -298,7 +298,7 @@ fn raid1(
 ) -> Result<(), VgChangeError> {
     let metadata = metadata_extents(group, extents, region_size);
     let extents = if is_at_most { extents } else { extents.saturating_add(metadata) };
-    let grow = GrowRequest { lv: &lv, extents, legs: images, is_striped: false, is_at_most };
+    let grow = GrowRequest { lv: &lv, extents, legs: images, is_striped: false, allows_fewer: is_at_most };
     let allocated = grow.allocate(group, choice)?;
     let mut legs = Vec::with_capacity(images);
     let mut parts = Vec::with_capacity(2 * images);

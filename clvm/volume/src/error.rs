@@ -42,7 +42,7 @@ pub enum VgChangeError {
     ReservedPrefix(&'static str),
     /// The name contains a string that is reserved for sub-LVs.
     #[error("Names including \"{0}\" are reserved. Please choose a different LV name.")]
-    ReservedPart(&'static str),
+    ReservedSubstring(&'static str),
     /// The LV name is already in use.
     #[error("Logical Volume \"{0}\" already exists in volume group \"{1}\"")]
     Exists(String, String),
@@ -87,7 +87,7 @@ pub enum VgChangeError {
     Unsuitable(&'static str, String, u64),
     /// No suitable extents were found, although any number would have been enough.
     #[error("Insufficient suitable {0}allocatable extents found for logical volume {1}.")]
-    NoneSuitable(&'static str, String),
+    NoSuitableExtents(&'static str, String),
     /// The VG has reached its limit on the number of LVs.
     #[error("Maximum number of logical volumes ({0}) reached in volume group {1}")]
     MaxLv(u32, String),
@@ -224,7 +224,7 @@ pub enum VgChangeError {
     PvAllocated(String, u32, u32),
     /// A PV has allocated extents beyond its new end. The fields are the PV and the new extent count.
     #[error("{0}: cannot resize to {1} extents as later ones are allocated.")]
-    PvLaterAllocated(String, u32),
+    PvAllocatedPastEnd(String, u32),
     /// The extent size is zero.
     #[error("Physical extent size may not be zero")]
     ExtentSizeZero,

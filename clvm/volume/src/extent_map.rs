@@ -78,9 +78,9 @@ impl ExtentMap {
 
 /// Calls `visit` with the PV, the first extent and the extent count of each stripe or image that is on a PV.
 pub(crate) fn for_each_pv(segment: &Segment, mut visit: impl FnMut(usize, u32, u32)) {
-    for part in segment.parts() {
+    for part in segment.areas() {
         if let SegmentArea::Pv { pv, extent } = part {
-            visit(*pv, *extent, segment.part_extents());
+            visit(*pv, *extent, segment.area_extents());
         }
     }
     // In an unrecognized type, a list like ["pv0", 5] also refers to extents. Assume the worst case, the segment's whole length.

@@ -7,7 +7,7 @@ use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
 use crate::change_context::{done, next, next_of_partial};
 use crate::extent_map::{ExtentMap, for_each_pv};
 use crate::names::check_tag;
-use crate::remove::{dependents, remove_one};
+use crate::remove::{dependents, remove_with_sub_lvs};
 use crate::{ChangeContext, ChangeResult, VgChangeError, display_size};
 
 /// The maximum number of PVs in a VG.
@@ -182,7 +182,7 @@ fn find(group: &VolumeGroup, pv: &str) -> Result<usize, VgChangeError> {
 /// Removes PVs without allocated extents from a VG, and renumbers the references to the others.
 fn remove_pvs(group: &mut VolumeGroup, removed: &[usize]) {
     let moved = |pv: usize| pv - removed.iter().filter(|removed| **removed < pv).count();
-    for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
+    for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::areas_mut) {
         if let SegmentArea::Pv { pv, .. } = part {
             *pv = moved(*pv);
         }
@@ -271,16 +271,18 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
     }
     let lost = unreadable(group, &partial_lvs);
     let is_lost = |name: &str| lost.contains(&name);
-    for lv in partial_lvs.iter().filter(|lv| is_lost(&lv.name) && !is_part(group, &lv.name)) {
+    for lv in partial_lvs.iter().filter(|lv| is_lost(&lv.name) && !is_sub_lv(group, &lv.name)) {
         for removed in dependents(&next, &lv.name).iter().chain([&lv.name]) {
-            remove_one(&mut next, removed)?;
+            remove_with_sub_lvs(&mut next, removed)?;
         }
     }
     for segment in partial_lvs.iter().filter(|lv| !is_lost(&lv.name)).flat_map(|lv| &lv.segments) {
         let SegmentKind::Raid(raid) = &segment.kind else { continue };
         for leg in &raid.legs {
             let parts = leg.metadata.iter().chain([&leg.image]);
-            parts.filter(|part| is_lost(part) || is_lost(&leg.image)).for_each(|part| lose(&mut next, part));
+            parts
+                .filter(|part| is_lost(part) || is_lost(&leg.image))
+                .for_each(|part| replace_with_error_segment(&mut next, part));
         }
     }
     remove_pvs(&mut next, &missing);
@@ -313,7 +315,7 @@ fn unreadable<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g
 }
 
 /// Whether an LV is a sub-LV of another, and so is removed along with it.
-fn is_part(group: &VolumeGroup, name: &str) -> bool {
+fn is_sub_lv(group: &VolumeGroup, name: &str) -> bool {
     let mut found = false;
     for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
         let descriptor = segment.descriptor();
@@ -325,7 +327,7 @@ fn is_part(group: &VolumeGroup, name: &str) -> bool {
 }
 
 /// Replaces a lost raid image with an error segment, so that the raid still records the missing image and can be repaired.
-fn lose(group: &mut VolumeGroup, name: &str) {
+fn replace_with_error_segment(group: &mut VolumeGroup, name: &str) {
     let Some(lv) = group.lv_mut(name) else { return };
     let extents = lv.extents();
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Other("error".to_owned()))];
@@ -480,7 +482,7 @@ pub fn resize_pv(group: &VolumeGroup, pv: &str, dev_size: u64, end: u64) -> Chan
         return Err(VgChangeError::PvAllocated(device, count, used));
     }
     if space.used(at).iter().any(|used| used.start + used.count > count) {
-        return Err(VgChangeError::PvLaterAllocated(device, count));
+        return Err(VgChangeError::PvAllocatedPastEnd(device, count));
     }
     (next.pvs[at].dev_size, next.pvs[at].pe_count) = (dev_size, count);
     done(next)

@@ -21,7 +21,7 @@ pub struct LvMapping {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LvSnapshotRole {
     /// The volume is neither a snapshot nor an origin.
-    Plain,
+    None,
     /// An origin. Before a block is overwritten, its old contents are copied to each of these snapshots' stores.
     Origin(Vec<Snapshot>),
     /// A snapshot. The table maps its store, and users see the origin overlaid with the store's exceptions.
@@ -135,7 +135,7 @@ pub fn volume(group: &VolumeGroup, name: &str) -> Result<LvMapping, VgChangeErro
         crate::snapshot::all(group).filter(|s| s.origin == name).cloned().collect();
     let role = match crate::snapshot::snapshot_of_cow_store(group, name) {
         Some(snapshot) => LvSnapshotRole::Store(snapshot.clone()),
-        None if snapshots.is_empty() => LvSnapshotRole::Plain,
+        None if snapshots.is_empty() => LvSnapshotRole::None,
         None => LvSnapshotRole::Origin(snapshots),
     };
     Ok(LvMapping { table, role })

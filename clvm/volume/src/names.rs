@@ -32,7 +32,7 @@ pub fn check_lv_name(name: &str) -> Result<(), VgChangeError> {
         return Err(VgChangeError::ReservedPrefix(prefix));
     }
     match RESERVED_SUBSTRINGS.into_iter().find(|part| name.contains(part)) {
-        Some(part) => Err(VgChangeError::ReservedPart(part)),
+        Some(part) => Err(VgChangeError::ReservedSubstring(part)),
         None => Ok(()),
     }
 }
@@ -45,7 +45,7 @@ pub(crate) fn check_tag(tag: &str) -> Result<(), VgChangeError> {
 }
 
 /// Returns `prefix` followed by the number after the highest one that the VG's LVs use with it.
-pub(crate) fn numbered(group: &VolumeGroup, prefix: &str) -> String {
+pub(crate) fn next_numbered_name(group: &VolumeGroup, prefix: &str) -> String {
     let number = |name: &str| {
         let digits = name.strip_prefix(prefix)?;
         let end = digits.find(|c: char| !c.is_ascii_digit()).unwrap_or(digits.len());
@@ -62,7 +62,7 @@ pub(crate) fn numbered(group: &VolumeGroup, prefix: &str) -> String {
 
 /// Validates the requested name of a new LV, or generates one.
 pub(crate) fn name_for(group: &VolumeGroup, requested: Option<&str>) -> Result<String, VgChangeError> {
-    let Some(name) = requested else { return Ok(numbered(group, "lvol")) };
+    let Some(name) = requested else { return Ok(next_numbered_name(group, "lvol")) };
     check_lv_name(name)?;
     if group.lv(name).is_some() {
         return Err(VgChangeError::Exists(name.to_owned(), group.name.clone()));

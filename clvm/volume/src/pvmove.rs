@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Each step is one commit. Between commits, a mirror writes to both the source and the destination, so that either outcome is
-//! correct at any moment. After a crash, the metadata shows which moves were in progress ([`moves`]), and copying restarts at the
+//! correct at any moment. After a crash, the metadata shows which moves were in progress ([`active_moves`]), and copying restarts at the
 //! first piece that was not moved. lvm2 can continue a move that Plinth started, and vice versa.
 
 use std::ops::Range;
@@ -19,7 +19,7 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use crate::allocate::{AllocationRequest, allocate};
 use crate::change_context::{done, next, next_of_partial};
 use crate::create::merge;
-use crate::names::numbered;
+use crate::names::next_numbered_name;
 use crate::pv_selection::PvSelection;
 use crate::{ChangeContext, ChangeResult, VgChangeError};
 
@@ -51,14 +51,14 @@ pub struct ActiveMove {
     /// The total number of extents to move.
     pub extents: u32,
     /// The number of extents that have been moved.
-    pub moved: u32,
+    pub moved_extents: u32,
 }
 
 /// Returns the moves in progress.
-pub fn moves(group: &VolumeGroup) -> Vec<ActiveMove> {
+pub fn active_moves(group: &VolumeGroup) -> Vec<ActiveMove> {
     let of_lv = |lv: &LogicalVolume| {
         let image = |number: usize| {
-            let parts = lv.segments.iter().filter_map(move |segment| segment.parts().get(number));
+            let parts = lv.segments.iter().filter_map(move |segment| segment.areas().get(number));
             let uuid = |part: &SegmentArea| {
                 if let SegmentArea::Pv { pv, .. } = part { Some(group.pvs[*pv].uuid) } else { None }
             };
@@ -69,7 +69,13 @@ pub fn moves(group: &VolumeGroup) -> Vec<ActiveMove> {
         to.dedup();
         let moved =
             lv.segments.iter().filter(|segment| is_moved(segment)).map(|segment| segment.extent_count).sum();
-        Some(ActiveMove { name: lv.name.clone(), from: *image(0).first()?, to, extents: lv.extents(), moved })
+        Some(ActiveMove {
+            name: lv.name.clone(),
+            from: *image(0).first()?,
+            to,
+            extents: lv.extents(),
+            moved_extents: moved,
+        })
     };
     group.lvs.iter().filter(|lv| lv.flags.has(&Flags::PVMOVE)).filter_map(of_lv).collect()
 }
@@ -97,7 +103,7 @@ pub fn leftover_pvmove_lv(group: &VolumeGroup) -> Option<&str> {
 ///
 /// # Errors
 /// The VG cannot be changed.
-pub fn tidy(group: &VolumeGroup) -> ChangeResult {
+pub fn remove_leftover_lv(group: &VolumeGroup) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     next.lvs.retain(|lv| Some(lv.name.as_str()) != leftover_pvmove_lv(group));
     done(next)
@@ -113,7 +119,7 @@ pub fn is_moving(group: &VolumeGroup, name: &str) -> bool {
 struct MovedArea {
     lv: usize,
     segment: usize,
-    part: usize,
+    area_index: usize,
     extent: u32,
     count: u32,
 }
@@ -122,7 +128,7 @@ struct MovedArea {
 ///
 /// # Errors
 /// There is nothing to move, or not enough free space.
-pub fn begin(
+pub fn start_move(
     group: &VolumeGroup,
     request: &PvMoveRequest<'_>,
     context: &mut ChangeContext<'_>,
@@ -137,14 +143,14 @@ pub fn begin(
         Some(name) => Some(lv_with_sub_lvs(group, name)),
     };
     let is_selected = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
-    ranges.iter().for_each(|range| split_at_ends(&mut next, *from, range));
+    ranges.iter().for_each(|range| split_at_boundaries(&mut next, *from, range));
     let policy = request.allocation.or(group.allocation).unwrap_or(Allocation::Normal);
     let choice = request.choice.clone().without(&sibling_image_pvs(group, *from));
     let choice = match policy {
         Allocation::Anywhere => choice.without_extents(*from, ranges),
         _ => choice.without(&[*from]),
     };
-    let name = numbered(group, "pvmove");
+    let name = next_numbered_name(group, "pvmove");
     let allocated = loop {
         let pieces = pieces(&next, *from, ranges, is_selected);
         let extents = pieces.iter().map(|piece| piece.count).sum();
@@ -158,7 +164,7 @@ pub fn begin(
             extents,
             policy,
             before: None,
-            is_at_most: false,
+            allows_fewer: false,
         };
         let allocated = allocate(&next, &choice, &allocation_request)?;
         if !split_at_bounds(&mut next, &pieces, allocated.iter().map(|allocated| allocated.count)) {
@@ -180,7 +186,7 @@ pub fn begin(
         moving.segments.push(Segment::new(start, piece.count, SegmentKind::Mirror(mirror)));
         let lv = &mut next.lvs[piece.lv];
         lv.flags.set(&Flags::LOCKED, true);
-        lv.segments[piece.segment].parts_mut()[piece.part] =
+        lv.segments[piece.segment].areas_mut()[piece.area_index] =
             SegmentArea::Lv { name: name.clone(), extent: start };
         start += piece.count;
         destination = if left > piece.count {
@@ -251,13 +257,13 @@ fn pieces(
         group.lvs.iter().enumerate().filter(|(_, lv)| !lv.flags.has(&Flags::LOCKED) && is_selected(lv))
     {
         for (segment_at, segment) in lv.segments.iter().enumerate() {
-            for (part, on) in segment.parts().iter().enumerate() {
+            for (part, on) in segment.areas().iter().enumerate() {
                 if let SegmentArea::Pv { pv, extent } = on
                     && *pv == from
                     && ranges.iter().any(|range| range.contains(extent))
                 {
-                    let (extent, count) = (*extent, segment.part_extents());
-                    pieces.push(MovedArea { lv: at, segment: segment_at, part, extent, count });
+                    let (extent, count) = (*extent, segment.area_extents());
+                    pieces.push(MovedArea { lv: at, segment: segment_at, area_index: part, extent, count });
                 }
             }
         }
@@ -268,7 +274,7 @@ fn pieces(
 /// Splits a segment so that the first half has `count` extents in each stripe.
 fn split(lv: &mut LogicalVolume, at: usize, count: u32) {
     let segment = &lv.segments[at];
-    let whole = segment.part_extents();
+    let whole = segment.area_extents();
     if count == 0 || count >= whole {
         return;
     }
@@ -276,7 +282,7 @@ fn split(lv: &mut LogicalVolume, at: usize, count: u32) {
     first.extent_count = segment.extent_count / whole * count;
     second.start_extent += first.extent_count;
     second.extent_count -= first.extent_count;
-    for part in second.parts_mut() {
+    for part in second.areas_mut() {
         let (SegmentArea::Pv { extent, .. } | SegmentArea::Lv { extent, .. }) = part;
         *extent += count;
     }
@@ -284,12 +290,12 @@ fn split(lv: &mut LogicalVolume, at: usize, count: u32) {
 }
 
 /// Splits the segments on a PV at the boundaries of `range`.
-fn split_at_ends(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
+fn split_at_boundaries(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
     for lv in group.lvs.iter_mut().filter(|lv| !lv.flags.has(&Flags::LOCKED)) {
         let mut at = 0;
         while let Some(segment) = lv.segments.get(at) {
-            let count = segment.part_extents();
-            let inside = segment.parts().iter().find_map(|part| {
+            let count = segment.area_extents();
+            let inside = segment.areas().iter().find_map(|part| {
                 let SegmentArea::Pv { pv, extent } = part else { return None };
                 let bound = [range.start, range.end].into_iter().find(|b| extent < b && *b < extent + count);
                 bound.filter(|_| *pv == from).map(|bound| bound - extent)
@@ -335,7 +341,7 @@ pub(crate) fn is_moved(segment: &Segment) -> bool {
 ///
 /// # Errors
 /// The move or the piece does not exist.
-pub fn moved(group: &VolumeGroup, name: &str, piece: usize) -> ChangeResult {
+pub fn mark_segment_moved(group: &VolumeGroup, name: &str, piece: usize) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     let no_lv = || VgChangeError::NoLv(name.to_owned(), group.name.clone());
     let segment = next.lv_mut(name).and_then(|lv| lv.segments.get_mut(piece)).ok_or_else(no_lv)?;
@@ -353,7 +359,7 @@ pub fn moved(group: &VolumeGroup, name: &str, piece: usize) -> ChangeResult {
 /// # Errors
 /// The move does not exist.
 pub fn finish(group: &VolumeGroup, name: &str) -> ChangeResult {
-    end(group, name, |_| 1)
+    finish_move(group, name, |_| 1)
 }
 
 /// Aborts a move, at any time. Pieces that have not been moved stay on the source.
@@ -361,16 +367,16 @@ pub fn finish(group: &VolumeGroup, name: &str) -> ChangeResult {
 /// # Errors
 /// The move does not exist.
 pub fn abort(group: &VolumeGroup, name: &str) -> ChangeResult {
-    end(group, name, |segment| usize::from(is_moved(segment)))
+    finish_move(group, name, |segment| usize::from(is_moved(segment)))
 }
 
-fn end(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> ChangeResult {
+fn finish_move(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> ChangeResult {
     let mut next = next_of_partial(group)?;
     let at = next.lvs.iter().position(|lv| lv.name == name && lv.flags.has(&Flags::PVMOVE));
     let moving = next.lvs.remove(at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?);
     for lv in &mut next.lvs {
         let mut was_moving = false;
-        for part in lv.segments.iter_mut().flat_map(Segment::parts_mut) {
+        for part in lv.segments.iter_mut().flat_map(Segment::areas_mut) {
             let SegmentArea::Lv { name: on, extent } = part else { continue };
             if on != name {
                 continue;
@@ -379,7 +385,7 @@ fn end(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> Ch
             let segment = moving.segments.iter().rfind(|segment| segment.start_extent <= *extent);
             let Some(segment) = segment else { continue };
             // In older VGs, lvm2 leaves linear pieces, which have only one part.
-            let destination = segment.parts().get(image(segment)).or(segment.parts().first());
+            let destination = segment.areas().get(image(segment)).or(segment.areas().first());
             if let Some(SegmentArea::Pv { pv, extent: first }) = destination {
                 *part = SegmentArea::Pv { pv: *pv, extent: first + (*extent - segment.start_extent) };
             }

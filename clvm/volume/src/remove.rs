@@ -27,7 +27,7 @@ pub fn remove(group: &VolumeGroup, name: &str) -> ChangeResult {
         return Err(VgChangeError::Locked("remove", name.to_owned()));
     }
     for removed in dependents(group, name).iter().map(String::as_str).chain([name]) {
-        remove_one(&mut next, removed)?;
+        remove_with_sub_lvs(&mut next, removed)?;
     }
     let has_pool = next.lvs.iter().any(is_pool);
     if !has_pool && name != SPARE_LV_NAME {
@@ -66,20 +66,20 @@ pub fn dependents(group: &VolumeGroup, name: &str) -> Vec<String> {
 }
 
 /// Whether all of an LV's segment types are understood, so that removing it neither leaves nor loses anything.
-pub(crate) fn is_known(lv: &LogicalVolume) -> bool {
+pub(crate) fn has_known_segment_types(lv: &LogicalVolume) -> bool {
     lv.segments.iter().all(|segment| {
         !matches!(segment.kind, SegmentKind::Other(_)) || segment.descriptor().support == SegmentSupport::Full
     })
 }
 
 /// Removes an LV and its sub-LVs.
-pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), VgChangeError> {
+pub(crate) fn remove_with_sub_lvs(group: &mut VolumeGroup, name: &str) -> Result<(), VgChangeError> {
     let Some(at) = group.lvs.iter().position(|lv| lv.name == name) else { return Ok(()) };
     let lv = &group.lvs[at];
     if lv.flags.has(&Flags::LOCKED) {
         return Err(VgChangeError::Locked("remove", name.to_owned()));
     }
-    if !is_known(lv) || crate::unsupported::is_referenced(group, name) {
+    if !has_known_segment_types(lv) || crate::unsupported::is_referenced(group, name) {
         return Err(VgChangeError::Unknown(group.name.clone()));
     }
     let lv = group.lvs.remove(at);
@@ -100,7 +100,7 @@ pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), VgCh
     group.lvs.retain(|other| !names(other));
     parts.sort_unstable();
     parts.dedup();
-    parts.iter().try_for_each(|part| remove_one(group, part))
+    parts.iter().try_for_each(|part| remove_with_sub_lvs(group, part))
 }
 
 /// Queues the deletion of a thin device in its pool. Snapshots of the volume remain, without an origin.

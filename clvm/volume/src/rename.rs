@@ -6,7 +6,7 @@ use clvm_metadata::vg::{Flags, check_name};
 
 use crate::change_context::{done, next_of_exported, next_of_partial};
 use crate::names::check_lv_name;
-use crate::remove::is_known;
+use crate::remove::has_known_segment_types;
 use crate::{ChangeResult, VgChangeError};
 
 /// `vgrename`: renames a VG.
@@ -45,7 +45,7 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> ChangeResult {
         return Err(VgChangeError::Locked("rename", old.to_owned()));
     }
     let mut names = vec![(old.to_owned(), new.to_owned())];
-    names.extend(parts(group, old).into_iter().map(|part| {
+    names.extend(prefixed_sub_lvs(group, old).into_iter().map(|part| {
         let renamed = format!("{new}{}", &part[old.len()..]);
         (part, renamed)
     }));
@@ -64,14 +64,14 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> ChangeResult {
         rename(&mut lv.name);
     }
     is_safe &= next.unknown.iter_mut().all(|unknown| rename_in(&mut unknown.entry, &renamed));
-    if !is_safe || !is_known(&group.lvs[at]) {
+    if !is_safe || !has_known_segment_types(&group.lvs[at]) {
         return Err(VgChangeError::Unknown(group.name.clone()));
     }
     done(next)
 }
 
 /// Returns the sub-LVs whose names start with the LV's own, such as `r1_rimage_0` for `r1`.
-fn parts(group: &VolumeGroup, name: &str) -> Vec<String> {
+fn prefixed_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
     let (mut found, mut rest) = (Vec::new(), vec![name.to_owned()]);
     while let Some(upper) = rest.pop() {
         let Some(lv) = group.lv(&upper) else { continue };

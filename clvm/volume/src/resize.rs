@@ -44,7 +44,7 @@ fn extent_holding_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g Logic
 
 /// Returns the number of physical extents that an LV uses, including all images and their metadata. A percentage of the VG refers
 /// to this number.
-fn taken(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
+fn physical_extents_used(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return lv.extents();
     };
@@ -62,16 +62,16 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
     let (old, requested) = (lv.extents(), request.size.new_extents(group, &request.choice, context)?);
     let more = match request.is_added {
         true => requested,
-        false if request.size.is_at_most() => requested.saturating_sub(taken(group, lv)),
+        false if request.size.allows_fewer() => requested.saturating_sub(physical_extents_used(group, lv)),
         false => requested.saturating_sub(old),
     };
     if more == 0 {
         let requested = match lv.segments.first().map(|segment| &segment.kind) {
             // A percentage covers all images together.
-            Some(SegmentKind::Raid(raid)) if request.size.is_at_most() => {
+            Some(SegmentKind::Raid(raid)) if request.size.allows_fewer() => {
                 (requested / raid.legs.len().max(1) as u32).min(old)
             }
-            _ => whole_stripes(lv, requested),
+            _ => round_up_to_stripes(lv, requested),
         };
         return Err(if requested == old {
             VgChangeError::SameSize(requested, old)
@@ -104,11 +104,16 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
             if needed(old + more) > needed(old) {
                 return Err(VgChangeError::Kind(name, "raid1 whose metadata would have to grow".to_owned()));
             }
-            let is_at_most = request.size.is_at_most();
+            let is_at_most = request.size.allows_fewer();
             // A percentage of the free extents covers all images together.
             let more = if is_at_most { more / raid.legs.len() as u32 } else { more };
-            let grow =
-                GrowRequest { lv: &lv, extents: more, legs: raid.legs.len(), is_striped: false, is_at_most };
+            let grow = GrowRequest {
+                lv: &lv,
+                extents: more,
+                legs: raid.legs.len(),
+                is_striped: false,
+                allows_fewer: is_at_most,
+            };
             let allocated = grow.allocate(&next, &request.choice)?;
             for (leg, raid_leg) in raid.legs.iter().enumerate() {
                 let Some(image) = next.lv_mut(&raid_leg.image) else { continue };
@@ -129,9 +134,14 @@ pub fn extend(group: &VolumeGroup, request: &ExtendLv<'_>, context: &mut ChangeC
                 return Err(VgChangeError::StripeSize(display_size(stripe_size.into())));
             }
             let more = round(group, more, stripes, context)?;
-            let is_at_most = request.size.is_at_most();
-            let grow =
-                GrowRequest { lv: &lv, extents: more, legs: stripes.max(1), is_striped: true, is_at_most };
+            let is_at_most = request.size.allows_fewer();
+            let grow = GrowRequest {
+                lv: &lv,
+                extents: more,
+                legs: stripes.max(1),
+                is_striped: true,
+                allows_fewer: is_at_most,
+            };
             let allocated = grow.allocate(&next, &request.choice)?;
             append(&mut lv, allocated, stripe_size);
         }
@@ -165,7 +175,7 @@ fn limit_store(
         return Ok(more);
     }
     let size = display_size(u64::from(max_extents) * u64::from(group.extent_size));
-    context.say(format!("Reached maximum COW size {size} ({max_extents} extents)."));
+    context.add_notice(format!("Reached maximum COW size {size} ({max_extents} extents)."));
     if max_extents > old { Ok(max_extents - old) } else { Err(VgChangeError::LargestStore(old)) }
 }
 
@@ -189,7 +199,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         _ if extents == old => return Err(VgChangeError::SameSize(extents, old)),
         _ if extents > old => {
             let stripes =
-                lv.segments.last().map_or(1, |segment| segment.extent_count / segment.part_extents().max(1));
+                lv.segments.last().map_or(1, |segment| segment.extent_count / segment.area_extents().max(1));
             let more = (extents - old).checked_next_multiple_of(stripes.max(1)).unwrap_or(0);
             return Err(VgChangeError::NotSmaller(old.saturating_add(more), old));
         }
@@ -225,10 +235,10 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
     };
     for image in images {
         if let Some(image) = next.lv_mut(&image) {
-            cut(image, extents);
+            truncate_lv(image, extents);
         }
     }
-    cut(&mut lv, extents);
+    truncate_lv(&mut lv, extents);
     if lv.extents() == old {
         return Err(VgChangeError::SameSize(old, old));
     }
@@ -236,8 +246,8 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
 }
 
 /// Truncates an LV to `extents`, rounded up so that all stripes keep the same length.
-fn cut(lv: &mut LogicalVolume, extents: u32) {
-    let extents = whole_stripes(lv, extents);
+fn truncate_lv(lv: &mut LogicalVolume, extents: u32) {
+    let extents = round_up_to_stripes(lv, extents);
     lv.segments.retain(|segment| segment.start_extent < extents);
     if let Some(last) = lv.segments.last_mut() {
         last.extent_count = last.extent_count.min(extents - last.start_extent);
@@ -245,7 +255,7 @@ fn cut(lv: &mut LogicalVolume, extents: u32) {
 }
 
 /// Returns the size that an LV gets if it is truncated to `extents`, rounded up to whole stripes.
-fn whole_stripes(lv: &LogicalVolume, extents: u32) -> u32 {
+fn round_up_to_stripes(lv: &LogicalVolume, extents: u32) -> u32 {
     let Some(last) = lv.segments.iter().rfind(|segment| segment.start_extent < extents) else {
         return extents;
     };

@@ -23,7 +23,7 @@ pub enum SizeSpec {
 
 impl SizeSpec {
     /// Whether allocating fewer extents is acceptable.
-    pub(crate) fn is_at_most(self) -> bool {
+    pub(crate) fn allows_fewer(self) -> bool {
         matches!(self, SizeSpec::PercentFree(_) | SizeSpec::PercentPvs(_) | SizeSpec::PercentGroup(_))
     }
 
@@ -65,7 +65,7 @@ impl SizeSpec {
                 let extents = sectors.div_ceil(size);
                 if !sectors.is_multiple_of(size) {
                     let rounded = display_size(extents.saturating_mul(size));
-                    context.say(format!("Rounding up size to full physical extent {rounded}"));
+                    context.add_notice(format!("Rounding up size to full physical extent {rounded}"));
                 }
                 extents
             }

@@ -5,7 +5,7 @@ use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{done, next};
 use crate::create::{GrowRequest, append, new_name};
-use crate::names::numbered;
+use crate::names::next_numbered_name;
 use crate::pv_selection::PvSelection;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
 
@@ -81,7 +81,7 @@ pub fn create_snapshot(
     let max_extents = store_extents_max(group, origin.extents(), chunk);
     let mut extents = request.size.extents(group, &request.choice, context)?;
     if extents > max_extents {
-        context.say(format!(
+        context.add_notice(format!(
             "Reducing COW size {extents} extents down to maximum usable size {max_extents} extents."
         ));
         extents = max_extents;
@@ -94,12 +94,12 @@ pub fn create_snapshot(
     let mut flags = Flags::READ.with(&Flags::WRITE);
     flags.set(&Flags::WRITE, !request.is_read_only);
     let mut store = context.new_lv(name, flags);
-    let is_at_most = request.size.is_at_most();
-    let grow = GrowRequest { lv: &store, extents, legs: 1, is_striped: true, is_at_most };
+    let is_at_most = request.size.allows_fewer();
+    let grow = GrowRequest { lv: &store, extents, legs: 1, is_striped: true, allows_fewer: is_at_most };
     let allocated = grow.allocate(&next, &request.choice)?;
     append(&mut store, allocated, 0);
     let flags = Flags::READ.with(&Flags::WRITE).with(&Flags::VISIBLE);
-    let mut link_lv = context.new_lv(numbered(&next, "snapshot"), flags);
+    let mut link_lv = context.new_lv(next_numbered_name(&next, "snapshot"), flags);
     let snapshot = Snapshot {
         chunk_size: chunk,
         origin: origin.name.clone(),

@@ -1,7 +1,7 @@
 //! Thin pools and thin volumes.
 //!
 //! A pool has its own on-disk state, with a transaction ID that the VG metadata records too. A change is first written to the VG,
-//! as messages with the next ID. The pool then processes them, and finally [`told`] removes them from the VG. After a crash in
+//! as messages with the next ID. The pool then processes them, and finally [`clear_pool_messages`] removes them from the VG. After a crash in
 //! between, the pool is either one ID behind, in which case the messages say what it lacks, or has already processed them.
 
 use std::ops::Range;
@@ -106,7 +106,7 @@ pub fn create_pool_with(
     let mut part =
         |group: &mut VolumeGroup, name: String, (extents, legs), choice: &PvSelection, is_at_most| {
             let mut lv = context.new_lv(name, hidden.clone());
-            let grow = GrowRequest { lv: &lv, extents, legs, is_striped: true, is_at_most };
+            let grow = GrowRequest { lv: &lv, extents, legs, is_striped: true, allows_fewer: is_at_most };
             let allocated = grow.allocate(group, choice)?;
             append(&mut lv, allocated, stripe_size);
             group.lvs.push(lv.clone());
@@ -117,7 +117,7 @@ pub fn create_pool_with(
         part(&mut next, SPARE_LV_NAME.to_owned(), (metadata_extents, 1), &request.choice, false)?;
     }
     // If the data may take all remaining space, allocate the metadata first.
-    let is_at_most = request.size.is_at_most();
+    let is_at_most = request.size.allows_fewer();
     let (data_name, metadata_name) = (format!("{name}_tdata"), format!("{name}_tmeta"));
     let (data, metadata) = if is_at_most {
         let metadata = part(&mut next, metadata_name, (metadata_extents, 1), &request.choice, false)?;
@@ -286,7 +286,7 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
     let no_origin = || VgChangeError::NoOrigin(format!("{}/{name}", group.name));
     let origin = thin(group, name).and_then(|thin| thin.origin.as_deref()).ok_or_else(no_origin)?;
     let origin_index = group.lvs.iter().position(|lv| lv.name == origin).ok_or_else(no_origin)?;
-    crate::remove::remove_one(&mut next, origin)?;
+    crate::remove::remove_with_sub_lvs(&mut next, origin)?;
     let snapshot = next.lvs.iter().position(|lv| lv.name == name).ok_or_else(no_origin)?;
     let segments = next.lvs.remove(snapshot).segments;
     for segment in next.lvs.iter_mut().flat_map(|lv| &mut lv.segments) {
@@ -305,7 +305,7 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> ChangeResult {
 ///
 /// # Errors
 /// The pool does not exist.
-pub fn told(group: &VolumeGroup, pool: &str) -> ChangeResult {
+pub fn clear_pool_messages(group: &VolumeGroup, pool: &str) -> ChangeResult {
     let mut next = next(group)?;
     pool_mut(&mut next, pool)?.messages.clear();
     Ok(next)

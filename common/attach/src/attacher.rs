@@ -55,12 +55,12 @@ pub trait AttachedDevice: fmt::Debug + Send {
     /// Resumes serving requests with `device`.
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError>;
     /// Whether another program has removed the kernel's block device.
-    fn is_gone(&self) -> bool;
+    fn is_removed(&self) -> bool;
     /// Detaches the device from the kernel. Without `force`, an error leaves it unchanged. `timeout` applies to the final
     /// flush.
     fn detach(&mut self, force: bool, timeout: Duration) -> Result<(), AttachError>;
     /// Completes the requests in flight, waiting no later than `deadline`, and leaves the rest to the next daemon.
-    fn leave(&mut self, deadline: Instant);
+    fn hand_over(&mut self, deadline: Instant);
 }
 
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl AttacherShared {
         crate::namespace::pin()?;
         // Memory reclaim may have to write to one of our devices, so the thread that serves them must not wait for reclaim.
         let flusher =
-            reactor.ask(REACTOR_JOB_TIMEOUT, |_| rustix::process::configure_io_flusher_behavior(true));
+            reactor.call(REACTOR_JOB_TIMEOUT, |_| rustix::process::configure_io_flusher_behavior(true));
         if let Err(e) = flusher.map_err(io::Error::other)? {
             tracing::info!(error = %e, "cannot mark the reactor thread as an I/O flusher; attached devices may stall under memory pressure");
         }
@@ -125,7 +125,7 @@ impl AttacherShared {
             }
         }
         // Descriptors without a record belong to an attach that was abandoned early, so nothing depends on them.
-        inherited.keys().for_each(|key| resources.holder.forget(key));
+        inherited.keys().for_each(|key| resources.holder.release(key));
         Ok(AttacherShared {
             reactor: reactor.clone(),
             resources,
@@ -176,12 +176,12 @@ impl AttacherShared {
         options: AttachOptions,
     ) -> Result<Attachment, AttachError> {
         debug_assert!(
-            !self.reactor.is_here(),
+            !self.reactor.is_current(),
             "attach called on the reactor thread, which must serve the kernel's requests to the device"
         );
         let mut claim = self.claim(name, CLAIM_TIMEOUT)?;
         let block = device.geometry().logical_block_bytes;
-        if let Some(live) = claim.live.as_mut().filter(|live| live.is_gone()) {
+        if let Some(live) = claim.live.as_mut().filter(|live| live.is_removed()) {
             tracing::warn!(device = %name, "the block device was removed by another program; creating a new one");
             live.detach(true, FINAL_FLUSH_TIMEOUT)?;
             claim.live = None;
@@ -226,7 +226,7 @@ impl AttacherShared {
         if !force {
             unused(&**live, UDEV_PROBE_GRACE)?;
         }
-        live.detach(force, FINAL_FLUSH_TIMEOUT).map_err(|e| e.about(name))?;
+        live.detach(force, FINAL_FLUSH_TIMEOUT).map_err(|e| e.with_name(name))?;
         claim.live = None;
         Ok(())
     }
@@ -246,7 +246,7 @@ impl AttacherShared {
         let deadline = Instant::now() + timeout;
         let mut claim = self.claim(name, timeout)?;
         let Some(live) = &mut claim.live else { return Err(AttachError::NotAttached(name.to_owned())) };
-        live.leave(deadline);
+        live.hand_over(deadline);
         Ok(())
     }
 
@@ -267,7 +267,7 @@ impl AttacherShared {
             if detached {
                 claim.live = None;
             } else {
-                live.leave(deadline);
+                live.hand_over(deadline);
             }
         }
         self.lock().stopping = true;

@@ -33,7 +33,7 @@ pub use links::DiskLinks;
 pub use manager::{AttachmentError, AttachmentManager, ForceDetachError};
 #[cfg(feature = "fuzzing")]
 pub use nbd::fuzz_nbd;
-pub use probe::shell_word;
+pub use probe::shell_quote;
 
 /// The mechanism that presents a device to the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ pub struct Attachment {
 }
 
 /// Lists the attachments from the records kept for the next daemon. While no daemon is running, their I/O waits.
-pub fn left(root: &Root) -> Vec<Attachment> {
+pub fn orphaned_attachments(root: &Root) -> Vec<Attachment> {
     let records = record::AttachmentRecord::load_all(&root.join(attacher::DIR)).unwrap_or_default();
     let to_attachment = |record: record::AttachmentRecord| {
         let (name, backend, read_only) = (record.name, record.backend, record.read_only);
@@ -120,10 +120,10 @@ pub enum AttachError {
     #[error("{0}")]
     Unsupported(String),
     /// A system call failed.
-    #[error("cannot {what}: {source}")]
+    #[error("cannot {operation}: {source}")]
     System {
         /// The operation that failed.
-        what: String,
+        operation: String,
         /// The underlying error.
         source: io::Error,
     },
@@ -135,7 +135,7 @@ impl AttachError {
     }
 
     /// Fills in the attachment's name, which only the caller knows.
-    fn about(self, name: &str) -> AttachError {
+    fn with_name(self, name: &str) -> AttachError {
         match self {
             AttachError::Busy { path, by, .. } => AttachError::Busy { name: name.to_owned(), path, by },
             other => other,
@@ -192,7 +192,7 @@ impl Attacher {
 
     /// Describes how `name` is used, as the end of a sentence: "is mounted at /mnt". Returns `None` if it is unused or not
     /// attached.
-    pub fn in_use(&self, name: &str) -> Option<String> {
+    pub fn describe_usage(&self, name: &str) -> Option<String> {
         let path = self.0.list().into_iter().find(|a| a.name == name)?.path;
         usage::of(&path).map(|by| by.to_string())
     }

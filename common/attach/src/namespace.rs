@@ -49,7 +49,7 @@ pub fn orphaned(dir: &Path) -> Vec<String> {
     let Some(others) = other_namespaces() else { return Vec::new() };
     let own = usage::own_mounts();
     let is_orphaned = |device: &Path| {
-        let points = usage::places(device);
+        let points = usage::mount_points(device);
         let numbers: Vec<_> =
             own.iter().filter(|mount| points.contains(&mount.at)).map(|mount| mount.number).collect();
         let has_mount = |process: &PathBuf| {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use block::{
     BlockDevice, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, IoErrorKind, Op,
     Request, ResizeWatcher,
@@ -51,29 +51,29 @@ impl Channel for FenceReportingChannel {
 }
 
 /// Quotes `name` for use in a command that the operator may paste into a shell.
-pub fn shell_word(name: &str) -> String {
+pub fn shell_quote(name: &str) -> String {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:,+@=".contains(c));
     if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', "'\\''")) }
 }
 
 /// Wraps the device called `name` so that a probe monitors the kernel's requests to it.
-pub fn watch(device: &Arc<dyn BlockDevice>, name: &str) -> Arc<dyn BlockDevice> {
+pub fn with_probe(device: &Arc<dyn BlockDevice>, name: &str) -> Arc<dyn BlockDevice> {
     Arc::new(ProbedDevice { device: Arc::clone(device), name: name.to_owned() })
 }
 
 impl BlockDevice for ProbedDevice {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let name = shown(&self.name);
+        let name = escape_unprintable(&self.name);
         let subject = ProbeSubject {
             name: format!("the attached device {name}"),
             scope: FailureScope::Device(self.name.clone()),
             stall_timeout: STALL_TIMEOUT,
             remedy: format!(
                 "repair the underlying storage, or fail its users' requests with `plinth detach --force {}`",
-                shell_word(&name)
+                shell_quote(&name)
             ),
         };
-        let quoted = shell_word(&name);
+        let quoted = shell_quote(&name);
         let report = FenceReport {
             probe: Probe::new(ProbeSubject { scope: FailureScope::Report, ..subject.clone() }),
             failure: format!(
@@ -98,8 +98,8 @@ impl BlockDevice for ProbedDevice {
         self.device.refresh()
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.device.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.device.watch_size(watcher);
     }
 }
 
@@ -107,7 +107,7 @@ impl BlockDevice for ProbedDevice {
 fn kernel_request_is_reported_pending_until_it_completes() -> Result<(), IoError> {
     let device: Arc<dyn BlockDevice> = Arc::new(block::MemoryDevice::new(1 << 20, 512));
     let context = ChannelContext::in_memory_only();
-    let channel = watch(&device, "probed").open(&context)?;
+    let channel = with_probe(&device, "probed").open(&context)?;
     let is_waiting = || {
         let is_ours =
             |reading: &&health::ProbeReading| reading.subject.scope == FailureScope::Device("probed".into());
@@ -125,7 +125,7 @@ fn fenced_channel_is_reported_until_it_is_closed() -> Result<(), IoError> {
     let gate = Arc::new(block::Gate::new(block::FencedReads::Served));
     let device = block::GatedDevice::new(Arc::new(block::MemoryDevice::new(1 << 20, 512)), Arc::clone(&gate));
     let context = ChannelContext::in_memory_only();
-    let channel = watch(&(Arc::new(device) as Arc<dyn BlockDevice>), "gated").open(&context)?;
+    let channel = with_probe(&(Arc::new(device) as Arc<dyn BlockDevice>), "gated").open(&context)?;
     let is_reported =
         || health::verdict().problems().any(|problem| problem.to_string().contains("`plinth attach gated`"));
     let write = || {

@@ -59,7 +59,7 @@ impl ResizeThread {
             device: Arc::downgrade(device),
         });
         let weak: std::sync::Weak<SizeWatcher> = Arc::downgrade(&watcher);
-        device.watch(weak);
+        device.watch_size(weak);
         watcher
     }
 }

@@ -14,7 +14,7 @@ pub enum DeviceUsage {
     /// The device is mounted at this path.
     Mounted(String),
     /// Another block device is stacked on the device.
-    Held(PathBuf),
+    HasHolder(PathBuf),
     /// Swap space.
     Swap,
     /// A process has the device open, possibly only briefly.
@@ -30,7 +30,7 @@ impl fmt::Display for DeviceUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             DeviceUsage::Mounted(at) => write!(f, "is mounted at {at}"),
-            DeviceUsage::Held(by) => write!(f, "is held by {}", by.display()),
+            DeviceUsage::HasHolder(by) => write!(f, "is held by {}", by.display()),
             DeviceUsage::Swap => f.write_str("is in use as swap space"),
             DeviceUsage::Open { pid, name } => write!(f, "is held open by process {pid} ({name})"),
         }
@@ -40,7 +40,7 @@ impl fmt::Display for DeviceUsage {
 /// Returns how `device` (such as `/dev/loop3`) or one of its partitions is used.
 pub fn of(device: &Path) -> Option<DeviceUsage> {
     let parts = PartitionPaths::of(device);
-    mounted(&parts).or_else(|| held(&parts)).or_else(|| swapped(&parts)).or_else(|| open(&parts))
+    mounted(&parts).or_else(|| find_holder(&parts)).or_else(|| swapped(&parts)).or_else(|| open(&parts))
 }
 
 /// Returns the usage of many devices, reading the mount table and all processes' open files only once.
@@ -59,12 +59,12 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
         let number = format!("{}:{}", mount.number.0, mount.number.1);
         if let Some(index) = by_number.get(number.as_str()).or_else(|| by_path.get(Path::new(&mount.source)))
         {
-            let at = base::text::shown(&mount.at.to_string_lossy()).to_string();
+            let at = base::text::escape_unprintable(&mount.at.to_string_lossy()).to_string();
             usages[*index].get_or_insert(DeviceUsage::Mounted(at));
         }
     }
     for (usage, parts) in usages.iter_mut().zip(&all).filter(|(usage, _)| usage.is_none()) {
-        *usage = held(parts).or_else(|| swapped(parts));
+        *usage = find_holder(parts).or_else(|| swapped(parts));
     }
     if usages.iter().any(Option::is_none) {
         for process in Process::all() {
@@ -92,7 +92,7 @@ pub(crate) fn own_mounts() -> Vec<service::mounts::MountEntry> {
 }
 
 /// Returns the mount points of `device` and its partitions.
-pub fn places(device: &Path) -> Vec<PathBuf> {
+pub fn mount_points(device: &Path) -> Vec<PathBuf> {
     mounts(&PartitionPaths::of(device)).collect()
 }
 
@@ -126,14 +126,16 @@ fn mounts(parts: &PartitionPaths) -> impl Iterator<Item = PathBuf> {
 }
 
 fn mounted(parts: &PartitionPaths) -> Option<DeviceUsage> {
-    mounts(parts).next().map(|at| DeviceUsage::Mounted(base::text::shown(&at.to_string_lossy()).to_string()))
+    mounts(parts)
+        .next()
+        .map(|at| DeviceUsage::Mounted(base::text::escape_unprintable(&at.to_string_lossy()).to_string()))
 }
 
-fn held(parts: &PartitionPaths) -> Option<DeviceUsage> {
+fn find_holder(parts: &PartitionPaths) -> Option<DeviceUsage> {
     parts.0.values().find_map(|part| {
         let dir = Path::new("/sys/class/block").join(part.file_name()?).join("holders");
         let holder = fs::read_dir(dir).ok()?.flatten().next()?.file_name();
-        Some(DeviceUsage::Held(Path::new("/dev").join(holder)))
+        Some(DeviceUsage::HasHolder(Path::new("/dev").join(holder)))
     })
 }
 

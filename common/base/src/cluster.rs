@@ -112,7 +112,7 @@ pub struct QuorumInput<'a> {
     /// The nodes that announced their departure.
     pub left_cleanly: &'a [NodeId],
     /// The quorum state that each participant reported.
-    pub known: &'a [(NodeId, Vec<u8>)],
+    pub reported_states: &'a [(NodeId, Vec<u8>)],
     /// Whether any member comes from a quorate view. If not, all members have just started.
     pub continues: bool,
 }

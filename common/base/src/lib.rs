@@ -20,12 +20,12 @@ pub mod stored;
 pub mod text;
 pub mod time;
 
-pub use boolean::switch;
+pub use boolean::parse_bool;
 pub use cluster::{Epoch, Incarnation, NODES_MAX, NodeId, ViewId};
 pub use histogram::Histogram;
 pub use incarnation::{INCARNATION_FENCED, INCARNATION_KEY, NodeIncarnation, ParseIncarnationError};
 pub use lock::lock;
-pub use percent::share;
+pub use percent::basis_points;
 pub use random::Entropy;
 pub use root::Root;
 pub use spelling::nearest;

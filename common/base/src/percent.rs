@@ -5,7 +5,7 @@ pub const HUNDRED_PERCENT: u32 = 10_000;
 
 /// Returns `part` as a fraction of `whole` in hundredths of a percent, as LVM2 prints it. The result is rounded, but is 0% or
 /// 100% only if that is exact. If `whole` is 0, the result is 100%.
-pub fn share(part: u64, whole: u64) -> u32 {
+pub fn basis_points(part: u64, whole: u64) -> u32 {
     if part >= whole {
         return HUNDRED_PERCENT;
     }
@@ -20,15 +20,18 @@ pub fn share(part: u64, whole: u64) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::share;
+    use super::basis_points;
 
     #[test]
     fn percentage_never_rounds_to_zero_or_full() {
-        assert_eq!([share(0, 7), share(7, 7), share(8, 7), share(0, 0)], [0, 10_000, 10_000, 10_000]);
-        assert_eq!([share(2, 3), share(1, 3), share(1, 16)], [6667, 3333, 625]);
-        assert_eq!([share(1, 1 << 40), share((1 << 40) - 1, 1 << 40)], [1, 9999]);
+        assert_eq!(
+            [basis_points(0, 7), basis_points(7, 7), basis_points(8, 7), basis_points(0, 0)],
+            [0, 10_000, 10_000, 10_000]
+        );
+        assert_eq!([basis_points(2, 3), basis_points(1, 3), basis_points(1, 16)], [6667, 3333, 625]);
+        assert_eq!([basis_points(1, 1 << 40), basis_points((1 << 40) - 1, 1 << 40)], [1, 9999]);
         // Values that lvm2 printed for snapshot stores and volumes.
-        assert_eq!([share(43, 2560), share(10, 64), share(100, 128)], [168, 1562, 7812]);
-        assert_eq!(share(u64::MAX - 1, u64::MAX), 9999);
+        assert_eq!([basis_points(43, 2560), basis_points(10, 64), basis_points(100, 128)], [168, 1562, 7812]);
+        assert_eq!(basis_points(u64::MAX - 1, u64::MAX), 9999);
     }
 }

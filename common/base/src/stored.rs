@@ -46,7 +46,7 @@ pub enum DecodeError {
         /// The file's version.
         version: u64,
         /// The newest version that this release supports.
-        known: u32,
+        max_supported: u32,
     },
     /// The content is invalid.
     Content(String),
@@ -59,7 +59,7 @@ impl fmt::Display for DecodeError {
                 f,
                 "checksum mismatch: the file is corrupt (if you edited it by hand, remove its last line)"
             ),
-            DecodeError::Newer { version, known } => {
+            DecodeError::Newer { version, max_supported: known } => {
                 write!(
                     f,
                     "the file was written by a newer release (version {version}; this release supports up to {known})"

@@ -23,7 +23,7 @@ pub fn is_nonprinting(c: char) -> bool {
 }
 
 /// Escapes the non-printing characters in `text`, so that it stays on one line.
-pub fn shown(text: &str) -> Cow<'_, str> {
+pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     if !text.contains(is_nonprinting) {
         return Cow::Borrowed(text);
     }
@@ -53,9 +53,9 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped() {
-        assert!(matches!(shown("VM (1) \u{e4}\\"), Cow::Borrowed("VM (1) \u{e4}\\")));
+        assert!(matches!(escape_unprintable("VM (1) \u{e4}\\"), Cow::Borrowed("VM (1) \u{e4}\\")));
         assert_eq!(
-            shown("x\nTarget 7: y\u{1b}[31m\u{9b}\u{202e}"),
+            escape_unprintable("x\nTarget 7: y\u{1b}[31m\u{9b}\u{202e}"),
             "x\\nTarget 7: y\\u{1b}[31m\\u{9b}\\u{202e}"
         );
     }

@@ -44,7 +44,7 @@ impl AbortableChannel {
 
     /// Abandons the channel: all requests fail, including those in flight. A write in flight comes back without its buffers. The
     /// device stays open until it has completed its requests.
-    pub fn cut(&self) {
+    pub fn abort(&self) {
         self.is_aborted.set(true);
         let mut requests = self.out.requests.borrow_mut();
         if !requests.is_empty() {
@@ -149,7 +149,7 @@ mod tests {
         stuck.0.borrow_mut().remove(0).complete(Ok(()));
         queue.run();
         assert_eq!(completed.0.take(), [(0, 512, Ok(()))]);
-        channel.cut();
+        channel.abort();
         submit(3, Request::flush());
         queue.run();
         let gone = || Err(IoErrorKind::Gone.into());

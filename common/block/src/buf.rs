@@ -82,7 +82,7 @@ impl Buf {
     }
 
     /// Detaches the buffer from its pool, so that it can move to another thread. No data is copied.
-    pub fn loosen(mut self) -> DetachedBuf {
+    pub fn detach(mut self) -> DetachedBuf {
         if let Some(owner) = self.owner.take() {
             owner.used.set(owner.used.get().saturating_sub(self.pages.len() * PAGE_BYTES));
         }
@@ -99,7 +99,7 @@ pub struct DetachedBuf {
 
 impl DetachedBuf {
     /// Assigns the buffer to `pool`, preserving its view.
-    pub fn settle(self, pool: &Pool) -> Buf {
+    pub fn attach(self, pool: &Pool) -> Buf {
         pool.0.used.set(pool.0.used.get() + self.pages.len() * PAGE_BYTES);
         Buf { pages: self.pages, start: self.start, len: self.len, owner: Some(Rc::clone(&pool.0)) }
     }
@@ -200,12 +200,12 @@ impl Pool {
         self.0.used.set(self.0.used.get() + pages * PAGE_BYTES);
         let memory =
             if size_class < SIZE_CLASSES { self.0.free.borrow_mut()[size_class].pop() } else { None };
-        let pages = memory.unwrap_or_else(|| self.more(pages));
+        let pages = memory.unwrap_or_else(|| self.allocate_pages(pages));
         Buf { pages, start: 0, len, owner: Some(Rc::clone(&self.0)) }
     }
 
     #[cold]
-    fn more(&self, pages: usize) -> Pages {
+    fn allocate_pages(&self, pages: usize) -> Pages {
         let reserve = self.0.reserve.get().filter(|_| pages >= RESERVED_PAGES_MIN);
         let reserved = reserve.and_then(|reserve| reserve.take(pages.trailing_zeros() as usize));
         reserved.unwrap_or_else(|| Pages::new(pages))
@@ -295,10 +295,10 @@ mod tests {
         let mut b = pool.get(5000);
         b.fill(7);
         b.narrow(100..300);
-        let detached = b.loosen();
+        let detached = b.detach();
         assert_eq!(pool.used_bytes(), 0);
         let detached = std::thread::scope(|s| s.spawn(move || detached).join()).unwrap();
-        let b = detached.settle(&pool);
+        let b = detached.attach(&pool);
         assert_eq!((b.len(), b[0], pool.used_bytes()), (200, 7, 8192));
     }
 

@@ -55,9 +55,9 @@ pub struct SharedDiskInfo {
     /// The disk's unique name, which is the same on all of these nodes.
     pub name: String,
     /// This node's index among those nodes, starting at 0.
-    pub place: u16,
+    pub node_index: u16,
     /// Whether the nodes serve the disk concurrently.
-    pub at_once: bool,
+    pub is_concurrent: bool,
 }
 
 /// A block device, shared between threads.
@@ -77,18 +77,18 @@ pub trait BlockDevice: Send + Sync + fmt::Debug {
         None
     }
     /// If data was lost, returns the error with which flushes fail until the data is rewritten or the loss is accepted.
-    fn lost(&self) -> Option<IoError> {
+    fn write_loss(&self) -> Option<IoError> {
         None
     }
     /// Acknowledges a data loss and accepts the device's current content.
     fn accept_loss(&self) {}
     /// Releases the caller's use of the device. If that closes the device, flushes it and waits at most `limit`. The next user
-    /// learns of any data that could not be written through [`BlockDevice::lost`].
-    fn put_away(&self, limit: Duration) {
+    /// learns of any data that could not be written through [`BlockDevice::write_loss`].
+    fn flush_and_release(&self, limit: Duration) {
         let _ = limit;
     }
     /// Notifies `watcher` of every later size change. The device keeps only a weak reference.
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>);
 }
 
 /// One thread's handle to a device.
@@ -97,7 +97,7 @@ pub trait Channel {
     fn submit(&self, request: Request);
     /// Cancels the request whose last frame has `token`, if it has not started (for example, because it is waiting at a gate). A
     /// request that has started completes normally.
-    fn recall(&self, token: u64) {
+    fn cancel(&self, token: u64) {
         let _ = token;
     }
     /// The fast path: reads synchronously if that needs no waiting. After `None`, the caller must submit a request, which also
@@ -121,7 +121,7 @@ pub struct ChannelContext {
     /// The pool from which layers allocate their own buffers.
     pub pool: Pool,
     /// Lets other threads notify the channels. The thread handles notifications when it wakes.
-    pub calls: NotifyReceiver,
+    pub notifications: NotifyReceiver,
     /// The thread's ring or simulator, for devices that need one.
     pub host: Option<Rc<dyn Any>>,
 }
@@ -132,7 +132,7 @@ impl ChannelContext {
         ChannelContext {
             completions: CompletionQueue::default(),
             pool: Pool::default(),
-            calls: NotifyReceiver::default(),
+            notifications: NotifyReceiver::default(),
             host: None,
         }
     }

@@ -13,7 +13,7 @@ pub enum FastRead {
     /// The data is all zeroes.
     Zeroes,
     /// The device's own pages, for a zero-copy send.
-    Lent(PageLoan),
+    ZeroCopy(PageLoan),
 }
 
 /// An opaque reference to the device's own pages. The ring of the channel's thread can send them once. Until the peer has

@@ -148,7 +148,7 @@ impl BlockDevice for MemoryDevice {
         }))
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.0.watchers.add(watcher);
     }
 }

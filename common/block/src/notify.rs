@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// A channel that other threads can notify.
 pub trait Notifiable {
     /// Checks for new events after a notification. Runs on the channel's own thread.
-    fn called(self: Rc<Self>);
+    fn on_notify(self: Rc<Self>);
 
     /// Reports that the thread will handle no notifications until its next request for the channel.
-    fn rests(&self) {}
+    fn on_pause(&self) {}
 }
 
 struct NotifyState {
@@ -26,7 +26,7 @@ pub struct ChannelNotifier(Arc<NotifyState>);
 
 impl ChannelNotifier {
     /// Asynchronously makes every channel of the thread check for new events.
-    pub fn call(&self) {
+    pub fn notify(&self) {
         if !self.0.pending.swap(true, Ordering::AcqRel) {
             (self.0.wake)();
         }
@@ -42,7 +42,7 @@ impl fmt::Debug for ChannelNotifier {
 /// The receiving side of a thread's notifications. Clones share the same state.
 #[derive(Clone)]
 pub struct NotifyReceiver {
-    caller: ChannelNotifier,
+    notifier: ChannelNotifier,
     channels: Rc<RefCell<Vec<Weak<dyn Notifiable>>>>,
 }
 
@@ -54,15 +54,15 @@ impl Default for NotifyReceiver {
 }
 
 impl NotifyReceiver {
-    /// Creates the receiving side. `wake` must make the thread call [`NotifyReceiver::answer`] soon.
+    /// Creates the receiving side. `wake` must make the thread call [`NotifyReceiver::dispatch`] soon.
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         let state = NotifyState { pending: AtomicBool::new(false), wake: Box::new(wake) };
-        NotifyReceiver { caller: ChannelNotifier(Arc::new(state)), channels: Rc::default() }
+        NotifyReceiver { notifier: ChannelNotifier(Arc::new(state)), channels: Rc::default() }
     }
 
     /// Returns the handle with which other threads notify this one.
-    pub fn caller(&self) -> ChannelNotifier {
-        self.caller.clone()
+    pub fn notifier(&self) -> ChannelNotifier {
+        self.notifier.clone()
     }
 
     /// Registers `channel` for notifications until it is dropped.
@@ -74,8 +74,8 @@ impl NotifyReceiver {
 
     /// Declares that the thread will handle no notifications until its next request, so that others need not wait for its
     /// channels.
-    pub fn rest(&self) {
-        self.all().iter().for_each(|c| c.rests());
+    pub fn pause(&self) {
+        self.all().iter().for_each(|c| c.on_pause());
     }
 
     fn all(&self) -> Vec<Rc<dyn Notifiable>> {
@@ -83,10 +83,10 @@ impl NotifyReceiver {
     }
 
     /// Runs the channels' handlers, if a notification is pending.
-    pub fn answer(&self) {
-        if !self.caller.0.pending.swap(false, Ordering::AcqRel) {
+    pub fn dispatch(&self) {
+        if !self.notifier.0.pending.swap(false, Ordering::AcqRel) {
             return;
         }
-        self.all().into_iter().for_each(|c| c.called());
+        self.all().into_iter().for_each(|c| c.on_notify());
     }
 }

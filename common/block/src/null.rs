@@ -42,7 +42,7 @@ impl BlockDevice for NullDevice {
         }))
     }
 
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
 struct NullChannel {

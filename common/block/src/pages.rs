@@ -115,9 +115,10 @@ mod tests {
 
     #[test]
     fn large_buffers_use_reserve_and_return_from_any_thread() {
-        static IS_SPENT: AtomicBool = AtomicBool::new(false);
+        static IS_EXHAUSTED: AtomicBool = AtomicBool::new(false);
         static RESERVE: PageReserve = PageReserve::new(|| {
-            let pages = Page::new_vec_zeroed(256).ok().filter(|_| !IS_SPENT.swap(true, Ordering::Relaxed))?;
+            let pages =
+                Page::new_vec_zeroed(256).ok().filter(|_| !IS_EXHAUSTED.swap(true, Ordering::Relaxed))?;
             let bytes = pages.leak().as_mut_bytes();
             bytes.fill(7);
             Some(bytes)
@@ -129,7 +130,7 @@ mod tests {
         let of_reserve = |bufs: &[Buf]| bufs.iter().filter(|buf| buf.iter().all(|&byte| byte == 7)).count();
         let bufs: Vec<Buf> = (0..6).map(|_| pool.get(256 << 10)).collect();
         assert_eq!((of_reserve(&bufs), pool.used_bytes()), (4, 6 << 18));
-        let detached: Vec<_> = bufs.into_iter().map(Buf::loosen).collect();
+        let detached: Vec<_> = bufs.into_iter().map(Buf::detach).collect();
         std::thread::scope(|scope| scope.spawn(move || drop(detached)).join()).unwrap();
         let bufs: Vec<Buf> = (0..6).map(|_| pool.get(256 << 10)).collect();
         assert_eq!(of_reserve(&bufs), 4);

@@ -42,7 +42,7 @@ pub enum Segment {
         len: u32,
     },
     /// The next bytes of `loans[index]`.
-    Lent {
+    ZeroCopy {
         /// The index into `loans`.
         index: u32,
         /// The length in bytes.
@@ -75,7 +75,7 @@ impl TxBatch {
                 &self.bufs[index as usize][start as usize..(start + len) as usize]
             }
             Segment::Zeroes { len } => &ZEROES[..len as usize],
-            Segment::Lent { .. } => &[],
+            Segment::ZeroCopy { .. } => &[],
         }
     }
 
@@ -122,19 +122,19 @@ impl TxBatch {
 
     /// Appends the next `len` bytes of the last entry in `loans`.
     pub fn append_borrowed(&mut self, len: usize) {
-        self.segments.push(Segment::Lent { index: self.loans.len() as u32 - 1, len: len as u32 });
+        self.segments.push(Segment::ZeroCopy { index: self.loans.len() as u32 - 1, len: len as u32 });
         self.total += len;
     }
 
     /// Removes the first `n` bytes from the segments, after they have been sent.
-    pub fn cut(&mut self, n: usize) {
+    pub fn advance(&mut self, n: usize) {
         let n = n.min(self.total);
         let mut left = n;
         let mut sent_segments = 0;
         for s in &mut self.segments {
             let (start, len) = match s {
                 Segment::Header { start, len } | Segment::Buf { start, len, .. } => (Some(start), len),
-                Segment::Zeroes { len } | Segment::Lent { len, .. } => (None, len),
+                Segment::Zeroes { len } | Segment::ZeroCopy { len, .. } => (None, len),
             };
             if left < *len as usize {
                 start.into_iter().for_each(|start| *start += left as u32);
@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(make().segments.len(), 4, "adjacent header segments must be merged");
         for cut in 0..=15 {
             let mut batch = make();
-            batch.cut(cut);
+            batch.advance(cut);
             assert_eq!(wire(&batch), b"headerayl\0\0tail"[cut..]);
         }
         let mut batch = make();

@@ -26,12 +26,12 @@ pub enum CallError {
         r#source: io::Error,
     },
     /// No line of the reply arrived in time.
-    #[error("the node daemon did not answer `{op}` within {} s", waited.as_secs())]
+    #[error("the node daemon did not answer `{op}` within {} s", timeout.as_secs())]
     TimedOut {
         /// The requested operation.
         op: String,
         /// The timeout that expired.
-        waited: Duration,
+        timeout: Duration,
     },
     /// The connection broke, or the reply is invalid.
     #[error("cannot get a reply to `{op}` from the node daemon: {source}")]

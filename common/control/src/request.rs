@@ -53,7 +53,7 @@ impl<'a> ControlRequest<'a> {
     }
 
     /// Sends a progress report to the client.
-    pub fn tell(&mut self, report: impl Serialize) {
+    pub fn report_progress(&mut self, report: impl Serialize) {
         (self.progress)(json!(report));
     }
 

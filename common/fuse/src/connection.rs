@@ -56,12 +56,12 @@ impl Connection {
     }
 
     /// Creates the reply for a request that was just read.
-    pub(crate) fn begin(&self, unique: u64) -> Reply {
+    pub(crate) fn new_reply(&self, unique: u64) -> Reply {
         self.0.in_flight.set(self.in_flight() + 1);
         self.reply(unique)
     }
 
-    /// Recreates a reply that [`Reply::later`] deferred.
+    /// Recreates a reply that [`Reply::defer`] deferred.
     pub fn reply(&self, unique: u64) -> Reply {
         Reply { connection: self.clone(), unique: Some(unique) }
     }
@@ -90,7 +90,7 @@ pub struct Reply {
 impl Reply {
     /// Defers the reply and returns its ID, from which [`Connection::reply`] recreates it. A block request can carry the ID as
     /// its frame's token.
-    pub fn later(mut self) -> u64 {
+    pub fn defer(mut self) -> u64 {
         self.unique.take().unwrap_or_default()
     }
 
@@ -169,7 +169,7 @@ impl Reply {
     }
 
     /// Replies with directory entries.
-    pub fn folder(self, entries: &DirentBuffer) {
+    pub fn directory_entries(self, entries: &DirentBuffer) {
         self.bytes(entries.bytes());
     }
 

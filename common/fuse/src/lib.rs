@@ -1,7 +1,7 @@
 //! File systems in user space: the kernel's FUSE protocol, and a server loop that runs on a reactor ([`reactor::ReactorThread`]).
 //!
 //! ```text
-//!   a file on the mount ── kernel ── /dev/fuse ──▶ FuseServer ── wire::parse ──▶ FileSystem::call(request, reply)
+//!   a file on the mount ── kernel ── /dev/fuse ──▶ FuseServer ── wire::parse ──▶ FileSystem::handle_request(request, reply)
 //!                                        ▲                                              │ immediately, or on completion
 //!                                        └──────────── Connection ◀── Reply ◀───────────┘
 //! ```

@@ -23,10 +23,10 @@ pub struct DetachedMount {
 
 /// An error while mounting.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {what}: {source}")]
+#[error("cannot {step}: {source}")]
 pub struct MountError {
     /// The step that failed.
-    pub what: &'static str,
+    pub step: &'static str,
     /// The underlying error.
     pub source: io::Error,
 }
@@ -49,7 +49,7 @@ pub fn mount_as(
     options: &[&str],
     attributes: MountAttrFlags,
 ) -> Result<DetachedMount, MountError> {
-    let failed = |what| move |source| MountError { what, source };
+    let failed = |what| move |source| MountError { step: what, source };
     let fuse = open().map_err(failed("open /dev/fuse (is the fuse module loaded?)"))?;
     let mounted = || -> io::Result<OwnedFd> {
         let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;

@@ -9,9 +9,9 @@ use zerocopy::IntoBytes;
 
 use crate::wire::OutHeader;
 
-fn forget(fuse: impl AsFd, node: u64, offset: i64, len: i64) -> Result<bool, Errno> {
+fn invalidate_inode(fuse: impl AsFd, node: u64, offset: i64, len: i64) -> Result<bool, Errno> {
     let payload = [node as i64, offset, len];
-    send_notification(fuse, OutHeader::forget(payload.as_bytes().len()), payload.as_bytes())
+    send_notification(fuse, OutHeader::invalidate_inode(payload.as_bytes().len()), payload.as_bytes())
 }
 
 fn send_notification(fuse: impl AsFd, header: OutHeader, payload: &[u8]) -> Result<bool, Errno> {
@@ -24,21 +24,21 @@ fn send_notification(fuse: impl AsFd, header: OutHeader, payload: &[u8]) -> Resu
 
 /// Invalidates the node's attributes and ACLs, without waiting for any request. Returns false if the kernel does not know the
 /// node.
-pub fn forget_attributes(fuse: impl AsFd, node: u64) -> Result<bool, Errno> {
-    forget(fuse, node, -1, 0)
+pub fn invalidate_attributes(fuse: impl AsFd, node: u64) -> Result<bool, Errno> {
+    invalidate_inode(fuse, node, -1, 0)
 }
 
 /// Invalidates the attributes and the cached pages of `bytes`. Dirty pages are written first. This waits for requests and cannot
 /// be killed meanwhile, so the process that serves them must not call it.
-pub fn forget_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bool, Errno> {
+pub fn invalidate_pages(fuse: impl AsFd, node: u64, bytes: &Range<u64>) -> Result<bool, Errno> {
     let Ok(offset) = i64::try_from(bytes.start) else { return Ok(true) };
-    forget(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))
+    invalidate_inode(fuse, node, offset, i64::try_from(bytes.end).map_or(0, |end| end - offset))
 }
 
 /// Raises the node's size to at least `size`. Returns false if the kernel does not know the node.
 ///
 /// FUSE_NOTIFY_STORE is the only notification that sets a size. It does so before it copies its data, so the data here are one
-/// unreadable byte, and no page changes. Afterwards the kernel waits for the lock of the last page, as in [`forget_pages`].
+/// unreadable byte, and no page changes. Afterwards the kernel waits for the lock of the last page, as in [`invalidate_pages`].
 pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
     let Some(last) = size.checked_sub(1) else { return Ok(true) };
     let store = [[node, last].as_bytes(), [1u32, 0].as_bytes()].concat();
@@ -51,7 +51,7 @@ pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
 }
 
 /// Invalidates a directory entry and all unused entries below it. This waits for the directory's lock, and therefore for
-/// requests, as [`forget_pages`] does.
+/// requests, as [`invalidate_pages`] does.
 pub fn inval_entry(fuse: impl AsFd, parent: u64, name: &[u8]) -> Result<bool, Errno> {
     let payload = [parent.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
     send_notification(fuse, OutHeader::inval_entry(payload.len()), &payload)

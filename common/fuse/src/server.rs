@@ -57,10 +57,10 @@ pub trait FileSystem {
     }
 
     /// Called after FUSE_INIT, with the capabilities that the kernel offered.
-    fn begun(&self, _: &KernelOffer) {}
+    fn on_init(&self, _: &KernelOffer) {}
 
     /// Handles a request and replies, now or later. Unimplemented operations must get ENOSYS.
-    fn call(&self, request: &Request<'_>, reply: Reply);
+    fn handle_request(&self, request: &Request<'_>, reply: Reply);
 
     /// Handles a write request. The file system may keep `data`.
     fn write(&self, _request: &Request<'_>, _range: Range, _data: Bufs, reply: Reply) {
@@ -78,7 +78,7 @@ pub trait FileSystem {
 pub struct FuseServer {
     context: Rc<ReactorContext>,
     token_range: u8,
-    served: Slab<Rc<ServedFileSystem>>,
+    file_systems: Slab<Rc<ServedFileSystem>>,
     ready: ReadyConnections,
     receive_buffers: ReceiveBuffers,
     /// The number of connections so far.
@@ -112,7 +112,7 @@ impl FuseServer {
         FuseServer {
             context: Rc::clone(context),
             token_range,
-            served: Slab::new(),
+            file_systems: Slab::new(),
             ready: ReadyConnections::default(),
             receive_buffers: ReceiveBuffers::new(context.ring().pool()),
             count: 0,
@@ -128,7 +128,7 @@ impl FuseServer {
         make: impl FnOnce(&Rc<Ring>, &Connection) -> Result<Rc<dyn FileSystem>, E>,
     ) -> Result<(), E> {
         let ring = self.context.ring();
-        let entry = self.served.vacant_entry();
+        let entry = self.file_systems.vacant_entry();
         let key = entry.key();
         let connection = Connection::new(Arc::clone(&fuse), key, Rc::clone(&self.ready));
         let file_system = make(ring, &connection)?;
@@ -149,7 +149,7 @@ impl FuseServer {
     /// Stops reading from `fuse`. The file system is dropped, unless it keeps itself alive until its last reply. Unread requests
     /// stay in the kernel for the next daemon.
     pub fn retire(&mut self, fuse: &Arc<OwnedFd>) {
-        self.served.retain(|_, s| !Arc::ptr_eq(s.connection.fuse(), fuse));
+        self.file_systems.retain(|_, s| !Arc::ptr_eq(s.connection.fuse(), fuse));
     }
 
     fn serve(&mut self, served: &ServedFileSystem) -> ReadOutcome {
@@ -173,16 +173,17 @@ impl FuseServer {
                 let head = self.receive_buffers.head;
                 match parse(&head, total) {
                     Ok(request @ Request { operation: Operation::Write(range), .. }) => {
-                        let data = self.receive_buffers.take(range.len as usize, self.context.ring().pool());
-                        served.file_system.write(&request, range, data, connection.begin(request.unique));
+                        let data =
+                            self.receive_buffers.take_data(range.len as usize, self.context.ring().pool());
+                        served.file_system.write(&request, range, data, connection.new_reply(request.unique));
                     }
                     Ok(_) => {}
                     Err(e) => tracing::error!("{e}"),
                 }
                 continue;
             }
-            match parse(&self.receive_buffers.whole(total), total) {
-                Ok(request) => call(served, &request),
+            match parse(&self.receive_buffers.contiguous(total), total) {
+                Ok(request) => dispatch_request(served, &request),
                 Err(e) => tracing::error!("{e}"),
             }
         }
@@ -190,19 +191,19 @@ impl FuseServer {
     }
 }
 
-fn call(served: &ServedFileSystem, request: &Request<'_>) {
+fn dispatch_request(served: &ServedFileSystem, request: &Request<'_>) {
     let file_system = &served.file_system;
     match request.operation {
         Operation::Forget { lookups } => file_system.forget(request.node, lookups),
-        Operation::ForgetAll(nodes) => nodes.for_each(|(node, lookups)| file_system.forget(node, lookups)),
+        Operation::BatchForget(nodes) => nodes.for_each(|(node, lookups)| file_system.forget(node, lookups)),
         Operation::Interrupt { unique } => file_system.interrupt(unique),
         Operation::Destroy => {}
         Operation::Init(offer) => {
-            let reply = served.connection.begin(request.unique);
-            match offer.answer(IN_FLIGHT_MAX as u16, file_system.features()) {
+            let reply = served.connection.new_reply(request.unique);
+            match offer.negotiate(IN_FLIGHT_MAX as u16, file_system.features()) {
                 Some(init_out) => {
                     reply.bytes(init_out.as_bytes());
-                    file_system.begun(&offer);
+                    file_system.on_init(&offer);
                 }
                 None => {
                     tracing::error!(?offer, "this kernel's FUSE is too old");
@@ -210,7 +211,7 @@ fn call(served: &ServedFileSystem, request: &Request<'_>) {
                 }
             }
         }
-        _ => file_system.call(request, served.connection.begin(request.unique)),
+        _ => file_system.handle_request(request, served.connection.new_reply(request.unique)),
     }
 }
 
@@ -219,18 +220,18 @@ impl Handler for FuseServer {
         let Event::Ready { token } = event else { return };
         let (key, number) = (token as u32 as usize, (token >> 32) as u32);
         // The slot may have been reused while the ring was still polling the previous connection's file.
-        if self.served.get(key).is_some_and(|s| s.number == number) {
+        if self.file_systems.get(key).is_some_and(|s| s.number == number) {
             self.ready.borrow_mut().push(key);
         }
     }
 
-    fn turn(&mut self, _: Mono) -> bool {
+    fn poll(&mut self, _: Mono) -> bool {
         if self.ready.borrow().is_empty() {
             return false;
         }
         let ready = std::mem::take(&mut *self.ready.borrow_mut());
         for key in ready {
-            let Some(served) = self.served.get(key).cloned() else { continue };
+            let Some(served) = self.file_systems.get(key).cloned() else { continue };
             match self.serve(&served) {
                 ReadOutcome::More => self.ready.borrow_mut().push(key),
                 ReadOutcome::Empty => {
@@ -239,7 +240,7 @@ impl Handler for FuseServer {
                     self.context.ring().ready(&served.handle, token);
                 }
                 ReadOutcome::Full => served.connection.pause_until_reply(),
-                ReadOutcome::Ended => drop(self.served.try_remove(key)),
+                ReadOutcome::Ended => drop(self.file_systems.try_remove(key)),
             }
         }
         true
@@ -269,7 +270,7 @@ impl ReceiveBuffers {
     }
 
     /// Returns the whole request as one contiguous slice.
-    fn whole(&self, total: usize) -> Cow<'_, [u8]> {
+    fn contiguous(&self, total: usize) -> Cow<'_, [u8]> {
         if total <= HEAD_BYTES {
             return Cow::Borrowed(&self.head[..total]);
         }
@@ -283,7 +284,7 @@ impl ReceiveBuffers {
     }
 
     /// Takes the buffers that hold the first `len` bytes of data, and replaces them with new ones.
-    fn take(&mut self, mut len: usize, pool: &Pool) -> Bufs {
+    fn take_data(&mut self, mut len: usize, pool: &Pool) -> Bufs {
         let mut taken = Bufs::new();
         for (buf, size) in self.bufs.iter_mut().zip(RECEIVE_BUFFER_SIZES) {
             if len == 0 {

@@ -25,7 +25,7 @@ use rustix::fs::{FlockOperation, XattrFlags, flock, getxattr, setxattr, statvfs}
 type OpResult = Result<OpReply, i32>;
 
 enum OpReply {
-    Nothing,
+    Empty,
     Entry(u64),
     Bytes(Vec<u8>),
 }
@@ -38,7 +38,7 @@ struct Node {
     bytes: Vec<u8>,
     /// The entries of a directory.
     entries: BTreeMap<Vec<u8>, u64>,
-    notes: BTreeMap<Vec<u8>, Vec<u8>>,
+    xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 #[derive(Default)]
@@ -121,16 +121,16 @@ impl TreeState {
             }
             Operation::Readlink => return Ok(OpReply::Bytes(self.node(node)?.bytes.clone())),
             Operation::Setxattr { name, value, .. } => {
-                self.node(node)?.notes.insert(name.to_vec(), value.to_vec());
+                self.node(node)?.xattrs.insert(name.to_vec(), value.to_vec());
             }
             Operation::Getxattr { name, .. } => {
-                let note = self.node(node)?.notes.get(name).cloned();
+                let note = self.node(node)?.xattrs.get(name).cloned();
                 return note.map(OpReply::Bytes).ok_or(libc::ENODATA);
             }
             Operation::Flush { .. } | Operation::Releasedir { .. } | Operation::Fsync { .. } => {}
             _ => return Err(libc::ENOSYS),
         }
-        Ok(OpReply::Nothing)
+        Ok(OpReply::Empty)
     }
 }
 
@@ -181,7 +181,7 @@ impl FileSystem for Tree {
         feature::FLOCK_LOCKS | feature::READDIRPLUS
     }
 
-    fn call(&self, request: &Request<'_>, reply: Reply) {
+    fn handle_request(&self, request: &Request<'_>, reply: Reply) {
         let node = request.node;
         match request.operation {
             Operation::Getattr => reply.attributes(&self.state.borrow().attributes(node), Duration::ZERO),
@@ -206,8 +206,8 @@ impl FileSystem for Tree {
                 let from = bytes.len().min(range.offset as usize);
                 reply.bytes(&bytes[from..bytes.len().min(from + range.len as usize)]);
             }
-            Operation::Readdir { range, plus } => reply.folder(&self.entries(node, range, plus)),
-            Operation::Setlk { lock, wait } => self.lock(reply.later(), &lock, wait),
+            Operation::Readdir { range, plus } => reply.directory_entries(&self.entries(node, range, plus)),
+            Operation::Setlk { lock, wait } => self.lock(reply.defer(), &lock, wait),
             Operation::Release { unlock, .. } => {
                 if unlock.is_some() && self.state.borrow().locked == unlock {
                     self.unlock();
@@ -220,7 +220,7 @@ impl FileSystem for Tree {
             operation => {
                 let mut state = self.state.borrow_mut();
                 match state.change_names(node, &operation) {
-                    Ok(OpReply::Nothing) => reply.done(),
+                    Ok(OpReply::Empty) => reply.done(),
                     Ok(OpReply::Entry(found)) => reply.entry(&state.entry(found)),
                     Ok(OpReply::Bytes(bytes)) => match operation {
                         Operation::Getxattr { size: 0, .. } => reply.size(bytes.len() as u32),
@@ -257,7 +257,7 @@ fn files_directories_links_and_locks_work_needs_root() {
         .unwrap();
     let mounted = mount("tree", libc::S_IFDIR | 0o755, &["default_permissions"]).unwrap();
     let fuse = Arc::clone(&mounted.fuse);
-    let added = server.ask(Duration::from_secs(9), move |server| {
+    let added = server.call(Duration::from_secs(9), move |server| {
         server.add(fuse, false, |_, connection| {
             let root = Node { mode: libc::S_IFDIR | 0o755, ..Node::default() };
             let state =

@@ -22,7 +22,7 @@ impl CompletionHandler for Pending {
 
 impl Channel for ProbedChannel {
     fn submit(&self, mut request: Request) {
-        request.push_frame(Rc::new(Pending { _in_flight: self.1.begin() }), 0);
+        request.push_frame(Rc::new(Pending { _in_flight: self.1.track_request() }), 0);
         self.0.submit(request);
     }
 }

@@ -84,7 +84,7 @@ impl Probe {
     }
 
     /// Counts one request as unanswered until the result is dropped.
-    pub fn begin(&self) -> InFlight {
+    pub fn track_request(&self) -> InFlight {
         let mut state = lock(&self.0.state);
         let number = state.next_request;
         state.next_request += 1;
@@ -110,7 +110,7 @@ impl Probe {
     }
 }
 
-/// An unanswered request; see [`Probe::begin`].
+/// An unanswered request; see [`Probe::track_request`].
 #[derive(Debug)]
 #[must_use = "the request counts as answered when this is dropped"]
 pub struct InFlight {
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn oldest_request_stalls_its_device_until_it_is_answered() {
         let (stalling, _idle) = (probe("a"), probe("b"));
-        let (first, second) = (stalling.begin(), stalling.begin());
+        let (first, second) = (stalling.track_request(), stalling.track_request());
         assert!(verdict().device_problem("a").is_none());
         let later = Instant::now() + 2 * TIMEOUT;
         drop(second);

@@ -85,7 +85,7 @@ impl RtnetlinkSocket {
     pub fn route(&self, ip: IpAddr) -> io::Result<Route> {
         let mut header = [0; HEADER_BYTES];
         header[1] = bits(ip);
-        let replies = self.0.ask(libc::RTM_GETROUTE, 0, &address_request(header, RTA_DST, ip))?;
+        let replies = self.0.request(libc::RTM_GETROUTE, 0, &address_request(header, RTA_DST, ip))?;
         let none = || io::Error::from_raw_os_error(libc::ENETUNREACH);
         let reply = replies.first().ok_or_else(none)?;
         let is_local = match reply.body.get(7) {
@@ -112,7 +112,7 @@ impl RtnetlinkSocket {
 
     /// Returns the entry for `ip` on `link`, if the kernel has one.
     pub fn neighbour(&self, link: u32, ip: IpAddr) -> io::Result<Option<Neighbour>> {
-        match self.0.ask(libc::RTM_GETNEIGH, 0, &neighbour_request(link, ip, 0)) {
+        match self.0.request(libc::RTM_GETNEIGH, 0, &neighbour_request(link, ip, 0)) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(None),
             replies => Ok(replies?.iter().find_map(Neighbour::of)),
         }
@@ -124,6 +124,6 @@ impl RtnetlinkSocket {
         if self.neighbour(link, ip)?.is_some_and(|known| known.is_confirmed) {
             return Ok(());
         }
-        self.0.ask(libc::RTM_NEWNEIGH, flag::CREATE, &neighbour_request(link, ip, NTF_USE)).map(drop)
+        self.0.request(libc::RTM_NEWNEIGH, flag::CREATE, &neighbour_request(link, ip, NTF_USE)).map(drop)
     }
 }

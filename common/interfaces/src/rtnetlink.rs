@@ -144,7 +144,7 @@ impl RtnetlinkSocket {
     pub fn link(&self, index: u32) -> io::Result<Link> {
         let mut body = [0; LINK_BYTES];
         body[4..8].copy_from_slice(&index.to_ne_bytes());
-        let found = self.0.ask(libc::RTM_GETLINK, 0, &body)?.iter().find_map(Link::of);
+        let found = self.0.request(libc::RTM_GETLINK, 0, &body)?.iter().find_map(Link::of);
         found.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
     }
 
@@ -155,7 +155,12 @@ impl RtnetlinkSocket {
 
     /// Adds the address, or updates its lifetimes. Duplicate address detection is disabled, because it would take a second and
     /// find the node that has just died.
-    pub fn put(&self, address: &Address, valid_s: u32, preferred_lifetime_s: u32) -> io::Result<()> {
+    pub fn add_or_update_address(
+        &self,
+        address: &Address,
+        valid_s: u32,
+        preferred_lifetime_s: u32,
+    ) -> io::Result<()> {
         let flags = if address.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 }
             | if address.adds_prefix_route { 0 } else { libc::IFA_F_NOPREFIXROUTE };
         let lifetimes = [preferred_lifetime_s.min(valid_s), valid_s, 0, 0].map(u32::to_ne_bytes).concat();
@@ -166,12 +171,12 @@ impl RtnetlinkSocket {
         if let Some(label) = &address.label {
             more = more.text(IFA_LABEL, label);
         }
-        self.0.ask(libc::RTM_NEWADDR, flag::CREATE | flag::REPLACE, &address.body(more)).map(drop)
+        self.0.request(libc::RTM_NEWADDR, flag::CREATE | flag::REPLACE, &address.body(more)).map(drop)
     }
 
     /// Removes the address, if it exists.
     pub fn remove(&self, address: &Address) -> io::Result<()> {
-        match self.0.ask(libc::RTM_DELADDR, 0, &address.body(Attributes::new())) {
+        match self.0.request(libc::RTM_DELADDR, 0, &address.body(Attributes::new())) {
             Err(e) if matches!(e.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV)) => Ok(()),
             done => done.map(drop),
         }

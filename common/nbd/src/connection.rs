@@ -40,17 +40,17 @@ enum ConnectionError {
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionStatus {
     /// Why there is no connection.
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
     pub has_timed_out: bool,
     pub is_slow: bool,
-    pub overtaken: Option<u64>,
+    pub stale_overwrite: Option<u64>,
 }
 
 #[derive(Debug)]
 pub(crate) struct ConnectionShared {
     pub name: String,
     pub address: ExportAddress,
-    pub losses: Arc<WriteLossTracker>,
+    pub loss_tracker: Arc<WriteLossTracker>,
     pub status: Mutex<ConnectionStatus>,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct ConnectionDriver {
     close_by: Mono,
     has_sent_disconnect: bool,
     /// Local copies of the values published in `ConnectionStatus`.
-    overtaken: Option<u64>,
+    stale_overwrite: Option<u64>,
     is_slow: bool,
     _lifetime_guard: Box<dyn Send>,
 }
@@ -108,11 +108,11 @@ impl ConnectionDriver {
             next_connect_at: Mono::NEVER,
             close_by: Mono::NEVER,
             has_sent_disconnect: false,
-            overtaken: None,
+            stale_overwrite: None,
             is_slow: false,
             _lifetime_guard: lifetime_guard,
         };
-        driver.take(socket);
+        driver.adopt_socket(socket);
         driver
     }
 
@@ -120,7 +120,7 @@ impl ConnectionDriver {
         ReactorContext::token(self.token_range, self.epoch)
     }
 
-    fn take(&mut self, socket: OwnedFd) {
+    fn adopt_socket(&mut self, socket: OwnedFd) {
         let socket = Handle::new(&self.ring, socket);
         self.ring.receive(
             &socket,
@@ -132,7 +132,7 @@ impl ConnectionDriver {
 
     fn disconnect(&mut self) {
         if let Some(socket) = self.socket.take() {
-            net::cut(&*socket);
+            net::abort_connection(&*socket);
             self.ring.cancel(&socket);
         }
         (self.epoch, self.batch) = (self.epoch + 1, None);
@@ -149,26 +149,26 @@ impl ConnectionDriver {
     fn schedule_reconnect(&mut self, now: Mono, error: &ConnectionError) {
         let reason = error.to_string();
         self.next_connect_at = now + RECONNECT_DELAY;
-        if self.shared.status().trouble.as_ref() != Some(&reason) {
+        if self.shared.status().problem.as_ref() != Some(&reason) {
             tracing::warn!(device = %self.shared.name, error = %reason, "no connection to the NBD server; reconnecting");
         }
-        self.shared.status().trouble = Some(reason);
+        self.shared.status().problem = Some(reason);
     }
 
-    fn call(&mut self, now: Mono) {
+    fn start_connect(&mut self, now: Mono) {
         self.next_connect_at = Mono::NEVER;
         let (me, shared) = (self.me.clone(), Arc::clone(&self.shared));
         let body = move || {
             let called = handshake::connect(&shared.address);
             // The message is not delivered if the device has been closed in the meantime.
-            let _ = me.tell(|driver| driver.called(called));
+            let _ = me.post(|driver| driver.on_connect_result(called));
         };
         if let Err(e) = task::detach("nbd-call", body) {
             self.schedule_reconnect(now, &e.into());
         }
     }
 
-    fn called(&mut self, called: io::Result<(OwnedFd, Export)>) {
+    fn on_connect_result(&mut self, called: io::Result<(OwnedFd, Export)>) {
         let now = clock::now();
         let accepted = called.map_err(ConnectionError::Io).and_then(|(socket, export)| {
             self.client.connected(now, &export)?;
@@ -176,9 +176,9 @@ impl ConnectionDriver {
         });
         match accepted {
             Ok(socket) => {
-                self.take(socket);
+                self.adopt_socket(socket);
                 let mut status = self.shared.status();
-                (status.trouble, status.has_timed_out) = (None, false);
+                (status.problem, status.has_timed_out) = (None, false);
                 tracing::info!(device = %self.shared.name, "reconnected to the NBD server");
             }
             Err(error) => self.schedule_reconnect(now, &error),
@@ -193,15 +193,15 @@ impl ConnectionDriver {
             tracing::error!(device = %name, error = %reason, "the NBD server has not flushed acknowledged writes; writes since the last flush may be lost, and flushes fail until \
                  the data is rewritten or the loss is accepted");
             // `WriteLossTracker` learns of a loss through a failed flush.
-            let _ = self.shared.losses.flush(|| Err(reason), || Some(reason));
+            let _ = self.shared.loss_tracker.flush(|| Err(reason), || Some(reason));
         }
-        let overtaken = self.client.overtaken();
-        if overtaken != self.overtaken {
-            if let (None, Some(at)) = (self.overtaken, overtaken) {
+        let overtaken = self.client.stale_overwrite();
+        if overtaken != self.stale_overwrite {
+            if let (None, Some(at)) = (self.stale_overwrite, overtaken) {
                 tracing::error!(device = %name, offset = at, "the NBD server applied a stale write from a broken connection over a newer write");
             }
-            self.overtaken = overtaken;
-            self.shared.status().overtaken = overtaken;
+            self.stale_overwrite = overtaken;
+            self.shared.status().stale_overwrite = overtaken;
         }
     }
 
@@ -218,7 +218,7 @@ impl ConnectionDriver {
 
     fn send(&mut self, now: Mono) {
         let is_closing = self.close_by != Mono::NEVER;
-        let is_settled = is_closing && self.client.settle();
+        let is_settled = is_closing && self.client.flush_all();
         let token = self.token();
         let (Some(socket), Some(batch)) = (&self.socket, &mut self.batch) else { return };
         if self.has_sent_disconnect {
@@ -252,7 +252,7 @@ impl ConnectionDriver {
                 self.ring.receive(&socket, self.token(), batch);
             }
             Event::Sent { token, mut batch, result } if token == self.epoch => {
-                batch.cut(result?);
+                batch.advance(result?);
                 if batch.total > 0 {
                     self.ring.send(&socket, self.token(), batch);
                 } else {
@@ -275,7 +275,7 @@ impl reactor::Handler for ConnectionDriver {
         self.publish();
     }
 
-    fn turn(&mut self, now: Mono) -> bool {
+    fn poll(&mut self, now: Mono) -> bool {
         self.inbox.refresh.borrow_mut().clear();
         for (_, request) in self.inbox.requests.borrow_mut().drain(..) {
             self.client.submit(now, request);
@@ -285,7 +285,7 @@ impl reactor::Handler for ConnectionDriver {
             if let Err(error) = self.client.tick(now) {
                 self.on_connection_lost(now, &error.into());
             }
-            self.is_slow = self.client.waited(now) >= SLOW_REPLY_THRESHOLD;
+            self.is_slow = self.client.oldest_command_age(now) >= SLOW_REPLY_THRESHOLD;
             let mut status = self.shared.status();
             (status.has_timed_out, status.is_slow) = (self.client.has_timed_out(now), self.is_slow);
             drop(status);
@@ -294,9 +294,9 @@ impl reactor::Handler for ConnectionDriver {
         self.send(now);
         if self.close_by != Mono::NEVER && (now >= self.close_by || self.socket.is_none()) {
             (self.close_by, self.next_connect_at) = (Mono::NEVER, Mono::NEVER);
-            self.me.home().stop();
+            self.me.reactor().stop();
         } else if now >= self.next_connect_at {
-            self.call(now);
+            self.start_connect(now);
         }
         !self.ring.completions().is_empty()
     }
@@ -313,7 +313,7 @@ impl Drop for ConnectionDriver {
         self.port.close();
         self.disconnect();
         self.inbox.requests.borrow_mut().drain(..).for_each(|(_, request)| self.client.submit(now, request));
-        self.client.end(now);
+        self.client.shut_down(now);
         self.publish();
     }
 }

@@ -37,8 +37,12 @@ impl Device {
         let (socket, export) = handshake::connect(&address)?;
         let reactor = ReactorThread::start("nbd")?;
         let served = ServedDevice::new(name, &reactor, export.geometry(), export.features());
-        let shared =
-            Arc::new(ConnectionShared { name: name.to_owned(), address, losses, status: Mutex::default() });
+        let shared = Arc::new(ConnectionShared {
+            name: name.to_owned(),
+            address,
+            loss_tracker: losses,
+            status: Mutex::default(),
+        });
         let (driver_shared, driver_served) = (Arc::clone(&shared), Arc::clone(&served));
         let driver = reactor.install(REACTOR_START_TIMEOUT, move |context, token_range| {
             Ok(ConnectionDriver::new(
@@ -52,10 +56,10 @@ impl Device {
     }
 
     /// Explains why requests are waiting or failing, if they are.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         let seconds = self.shared.address.timeout.as_secs();
         let status = self.shared.status();
-        match (&status.trouble, status.overtaken) {
+        match (&status.problem, status.stale_overwrite) {
             (Some(reason), _) if status.has_timed_out => Some(format!("{reason}; requests fail until it is back")),
             (Some(reason), _) => Some(format!("{reason}; requests wait for up to {seconds} s")),
             (None, _) if status.is_slow => Some(format!("the server is not responding; requests wait for up to {seconds} s")),
@@ -63,7 +67,7 @@ impl Device {
                 "the server applied a stale write from a broken connection over a newer write, at byte {at}; flushes fail until that \
                  data is rewritten"
             )),
-            (None, None) => self.shared.losses.pending().map(|reason| {
+            (None, None) => self.shared.loss_tracker.pending().map(|reason| {
                 format!("writes may have been lost ({reason}); flushes fail until the data is rewritten or the loss is accepted")
             }),
         }
@@ -72,7 +76,7 @@ impl Device {
     /// Flushes and disconnects asynchronously. Later requests fail.
     pub fn close(&self) {
         // If the message cannot be delivered, the driver has already stopped.
-        let _ = self.driver.tell(ConnectionDriver::close);
+        let _ = self.driver.post(ConnectionDriver::close);
     }
 }
 
@@ -94,24 +98,26 @@ impl BlockDevice for Device {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         // The driver reports losses itself. A flush that failed for lack of a server has lost nothing.
         let no_writeback_error = Box::new(|| None);
-        Ok(self.shared.losses.guard(
+        Ok(self.shared.loss_tracker.guard(
             self.served.open(context)?,
             self.features().volatile_cache,
             Some(no_writeback_error),
         ))
     }
 
-    fn lost(&self) -> Option<IoError> {
-        let overtaken = self.shared.status().overtaken;
-        overtaken.map(|at| IoError::at(IoErrorKind::Medium, at)).or_else(|| self.shared.losses.pending())
+    fn write_loss(&self) -> Option<IoError> {
+        let overtaken = self.shared.status().stale_overwrite;
+        overtaken
+            .map(|at| IoError::at(IoErrorKind::Medium, at))
+            .or_else(|| self.shared.loss_tracker.pending())
     }
 
     fn accept_loss(&self) {
-        self.shared.losses.accept();
+        self.shared.loss_tracker.accept();
         // If the driver has stopped, it has no state to clear.
-        let _ = self.driver.ask(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
+        let _ = self.driver.call(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
     }
 
     /// An export's size never changes while it is open.
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }

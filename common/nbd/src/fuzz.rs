@@ -57,6 +57,6 @@ pub fn fuzz_server(input: &[u8]) {
             assert_eq!(client.connected(now, &export), Ok(()));
         }
     }
-    client.end(now);
+    client.shut_down(now);
     assert_eq!(completions.run(), count);
 }

@@ -90,7 +90,7 @@ impl Export {
     }
 
     /// Explains why `now` cannot replace this export, if it cannot.
-    pub(crate) fn difference(&self, now: &Export) -> Option<ClientError> {
+    pub(crate) fn incompatibility(&self, now: &Export) -> Option<ClientError> {
         let used = self.flags & (Export::FUA | Export::TRIM | Export::WRITE_ZEROES);
         if now.bytes != self.bytes {
             Some(ClientError::SizeChanged { old: self.bytes, new: now.bytes })
@@ -118,7 +118,7 @@ impl Export {
             None
         };
         if let Some(violation) = violation {
-            return Err(wrong(format!(
+            return Err(protocol_error(format!(
                 "unsupported block sizes: the server reports a minimum of {minimum}, a maximum of {maximum} and a preferred size of \
                  {preferred} bytes; {violation}"
             )));
@@ -127,86 +127,86 @@ impl Export {
     }
 }
 
-fn wrong(reason: impl Into<String>) -> io::Error {
+fn protocol_error(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
-fn take<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     stream.read_exact(&mut bytes).map(|()| bytes)
 }
 
-fn ask(stream: &mut impl Write, option: u32, data: &[u8]) -> io::Result<()> {
+fn send_option(stream: &mut impl Write, option: u32, data: &[u8]) -> io::Result<()> {
     stream.write_all(
         &[b"IHAVEOPT", &option.to_be_bytes()[..], &(data.len() as u32).to_be_bytes(), data].concat(),
     )
 }
 
 fn size_and_flags(stream: &mut impl Read) -> io::Result<Export> {
-    let (bytes, flags) = (u64::from_be_bytes(take(stream)?), u16::from_be_bytes(take(stream)?));
+    let (bytes, flags) = (u64::from_be_bytes(read_array(stream)?), u16::from_be_bytes(read_array(stream)?));
     if i64::try_from(bytes).is_err() {
-        return Err(wrong(format!("the server reports an invalid export size of {bytes} bytes")));
+        return Err(protocol_error(format!("the server reports an invalid export size of {bytes} bytes")));
     }
     Ok(Export::new(bytes, flags))
 }
 
 /// Negotiates until the transmission phase of the export called `name` begins.
 pub fn handshake(stream: &mut (impl Read + Write), name: &str) -> io::Result<Export> {
-    if take(stream)? != *b"NBDMAGIC" {
-        return Err(wrong("the peer is not an NBD server"));
+    if read_array(stream)? != *b"NBDMAGIC" {
+        return Err(protocol_error("the peer is not an NBD server"));
     }
-    let is_newstyle = take(stream)? == *b"IHAVEOPT";
-    let offered = u16::from_be_bytes(take(stream)?);
+    let is_newstyle = read_array(stream)? == *b"IHAVEOPT";
+    let offered = u16::from_be_bytes(read_array(stream)?);
     if !is_newstyle || offered & FIXED_NEWSTYLE == 0 {
-        return Err(wrong("the server does not support fixed newstyle negotiation"));
+        return Err(protocol_error("the server does not support fixed newstyle negotiation"));
     }
     stream.write_all(&u32::from(offered & (FIXED_NEWSTYLE | NO_ZEROES)).to_be_bytes())?;
-    if let Some(export) = go(stream, name)? {
+    if let Some(export) = negotiate_opt_go(stream, name)? {
         return Ok(export);
     }
-    ask(stream, OPT_EXPORT_NAME, name.as_bytes())?;
+    send_option(stream, OPT_EXPORT_NAME, name.as_bytes())?;
     let export = size_and_flags(stream)?;
     if offered & NO_ZEROES == 0 {
-        take::<124>(stream)?;
+        read_array::<124>(stream)?;
     }
     Ok(export)
 }
 
 /// Negotiates with NBD_OPT_GO. Returns `None` if the server does not support that option.
-fn go(stream: &mut (impl Read + Write), name: &str) -> io::Result<Option<Export>> {
+fn negotiate_opt_go(stream: &mut (impl Read + Write), name: &str) -> io::Result<Option<Export>> {
     let length = (name.len() as u32).to_be_bytes();
-    ask(
+    send_option(
         stream,
         OPT_GO,
         &[&length, name.as_bytes(), &1u16.to_be_bytes(), &INFO_BLOCK_SIZE.to_be_bytes()].concat(),
     )?;
     let (mut export, mut sizes) = (None, None);
     for _ in 0..REPLIES_MAX {
-        let magic = u64::from_be_bytes(take(stream)?);
-        let [option, kind, len] = numbers(stream)?;
+        let magic = u64::from_be_bytes(read_array(stream)?);
+        let [option, kind, len] = read_three_u32s(stream)?;
         if magic != REPLY_MAGIC || option != OPT_GO || len > REPLY_BYTES_MAX {
-            return Err(wrong("the server sent an invalid reply to NBD_OPT_GO"));
+            return Err(protocol_error("the server sent an invalid reply to NBD_OPT_GO"));
         }
         let mut data = vec![0; len as usize];
         stream.read_exact(&mut data)?;
         match (kind, data.split_first_chunk().map(|(info, rest)| (u16::from_be_bytes(*info), rest))) {
             (REP_ACK, _) => {
                 let export: Export =
-                    export.ok_or_else(|| wrong("the server did not report the export's size"))?;
+                    export.ok_or_else(|| protocol_error("the server did not report the export's size"))?;
                 return sizes.map_or(Ok(export), |sizes| export.constrained(sizes)).map(Some);
             }
             (REP_INFO, Some((INFO_EXPORT, mut rest))) => export = Some(size_and_flags(&mut rest)?),
-            (REP_INFO, Some((INFO_BLOCK_SIZE, mut rest))) => sizes = Some(numbers(&mut rest)?),
+            (REP_INFO, Some((INFO_BLOCK_SIZE, mut rest))) => sizes = Some(read_three_u32s(&mut rest)?),
             (REP_INFO, Some(_)) => {}
             (error, _) if error == REP_ERROR | 1 => return Ok(None),
             (error, _) => return Err(refusal(error, name, &data)),
         }
     }
-    Err(wrong("the server sent too many replies to NBD_OPT_GO"))
+    Err(protocol_error("the server sent too many replies to NBD_OPT_GO"))
 }
 
-fn numbers(stream: &mut impl Read) -> io::Result<[u32; 3]> {
-    Ok([take(stream)?, take(stream)?, take(stream)?].map(u32::from_be_bytes))
+fn read_three_u32s(stream: &mut impl Read) -> io::Result<[u32; 3]> {
+    Ok([read_array(stream)?, read_array(stream)?, read_array(stream)?].map(u32::from_be_bytes))
 }
 
 fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
@@ -219,7 +219,7 @@ fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
     };
     let server_message: String =
         String::from_utf8_lossy(message).chars().filter(|c| !c.is_control()).take(200).collect();
-    wrong(if server_message.is_empty() {
+    protocol_error(if server_message.is_empty() {
         reason
     } else {
         format!("{reason} (server message: {server_message})")
@@ -230,7 +230,7 @@ fn refusal(kind: u32, name: &str, message: &[u8]) -> io::Error {
 struct DeadlineSocket(OwnedFd, Instant);
 
 impl DeadlineSocket {
-    fn within(
+    fn with_deadline(
         &self,
         direction: Timeout,
         call: impl FnOnce() -> rustix::io::Result<usize>,
@@ -251,8 +251,8 @@ impl DeadlineSocket {
 
 impl Read for DeadlineSocket {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        match self.within(Timeout::Recv, || rustix::io::read(&self.0, bytes))? {
-            0 => Err(wrong("the server closed the connection during the handshake")),
+        match self.with_deadline(Timeout::Recv, || rustix::io::read(&self.0, bytes))? {
+            0 => Err(protocol_error("the server closed the connection during the handshake")),
             n => Ok(n),
         }
     }
@@ -260,7 +260,9 @@ impl Read for DeadlineSocket {
 
 impl Write for DeadlineSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.within(Timeout::Send, || rustix::net::send(&self.0, bytes, rustix::net::SendFlags::NOSIGNAL))
+        self.with_deadline(Timeout::Send, || {
+            rustix::net::send(&self.0, bytes, rustix::net::SendFlags::NOSIGNAL)
+        })
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -13,7 +13,7 @@ const IN_DOUBT_BYTES_MAX: u64 = 128 << 20;
 const IN_DOUBT_WRITES_MAX: usize = 1024;
 
 struct InDoubtWrite {
-    old: DataChange,
+    change: DataChange,
     /// Maps the offset of each sector with newer data to the cookie of the first read that must see that data.
     newer: BTreeMap<u64, u64>,
 }
@@ -22,7 +22,7 @@ struct InDoubtWrite {
 pub(crate) struct InDoubtWrites {
     all: VecDeque<InDoubtWrite>,
     /// The offsets of the sectors that a stale write has overwritten.
-    overtaken: BTreeSet<u64>,
+    stale_overwrites: BTreeSet<u64>,
 }
 
 /// Returns the data that a change leaves in a sector. Servers zero trimmed ranges.
@@ -32,8 +32,9 @@ fn sector(content: &ChangeContent, at: u64) -> &[u8] {
 
 impl InDoubtWrites {
     pub fn add(&mut self, old: DataChange) {
-        self.all.push_back(InDoubtWrite { old, newer: BTreeMap::new() });
-        let cost = |all: &VecDeque<InDoubtWrite>| all.iter().map(|d| d.old.end - d.old.start).sum::<u64>();
+        self.all.push_back(InDoubtWrite { change: old, newer: BTreeMap::new() });
+        let cost =
+            |all: &VecDeque<InDoubtWrite>| all.iter().map(|d| d.change.end - d.change.start).sum::<u64>();
         while self.all.len() > IN_DOUBT_WRITES_MAX || cost(&self.all) > IN_DOUBT_BYTES_MAX {
             self.all.pop_front();
         }
@@ -50,8 +51,8 @@ impl InDoubtWrites {
 
     /// Records a completed change, which reads from `cookie` on must see.
     pub fn on_change_completed(&mut self, change: &DataChange, cookie: u64) {
-        self.overtaken.retain(|at| !(change.start..change.end).contains(at));
-        for InDoubtWrite { old, newer } in &mut self.all {
+        self.stale_overwrites.retain(|at| !(change.start..change.end).contains(at));
+        for InDoubtWrite { change: old, newer } in &mut self.all {
             for at in (old.start.max(change.start)..old.end.min(change.end)).step_by(SECTOR as usize) {
                 if matches!(change.content, ChangeContent::Trim)
                     || sector(&change.content, at) == sector(&old.content, at)
@@ -66,19 +67,19 @@ impl InDoubtWrites {
 
     /// Whether data read from this range must be checked.
     pub fn watches(&self, start: u64, end: u64) -> bool {
-        self.overtaken.range(start..end).next().is_some()
+        self.stale_overwrites.range(start..end).next().is_some()
             || self.all.iter().any(|write| write.newer.range(start..end).next().is_some())
     }
 
     /// Checks the data that the read with `cookie` returned at `start`. Returns the offset of the first overtaken sector.
     pub fn check_read(&mut self, start: u64, bytes: &[u8], cookie: u64) -> Option<u64> {
         let end = start + bytes.len() as u64;
-        for InDoubtWrite { old, newer } in &self.all {
+        for InDoubtWrite { change: old, newer } in &self.all {
             let is_old = |at: u64| bytes[(at - start) as usize..].starts_with(sector(&old.content, at));
             let found = newer.range(start..end).filter(|(at, since)| cookie >= **since && is_old(**at));
-            self.overtaken.extend(found.map(|(at, _)| *at));
+            self.stale_overwrites.extend(found.map(|(at, _)| *at));
         }
-        self.overtaken.range(start..end).next().copied()
+        self.stale_overwrites.range(start..end).next().copied()
     }
 
     /// Returns the first monitored range at or after `from`, at most `bytes` long.
@@ -94,17 +95,17 @@ impl InDoubtWrites {
     }
 
     /// Stops monitoring, because no more writes from old connections are expected.
-    pub fn end(&mut self) {
+    pub fn stop_monitoring(&mut self) {
         self.all.clear();
     }
 
-    pub fn overtaken(&self) -> Option<u64> {
-        self.overtaken.first().copied()
+    pub fn first_stale_overwrite(&self) -> Option<u64> {
+        self.stale_overwrites.first().copied()
     }
 
     /// Accepts the current content of the overtaken sectors.
     pub fn accept(&mut self) {
-        let overtaken = std::mem::take(&mut self.overtaken);
+        let overtaken = std::mem::take(&mut self.stale_overwrites);
         self.all.iter_mut().for_each(|write| write.newer.retain(|at, _| !overtaken.contains(at)));
     }
 }

@@ -22,7 +22,7 @@ pub(crate) struct UnflushedWrites {
 
 impl UnflushedWrites {
     /// Records that the server has acknowledged `change`. Unless it is `durable`, the server may still lose it.
-    pub fn note(&mut self, change: DataChange, durable: bool) {
+    pub fn record(&mut self, change: DataChange, durable: bool) {
         let (start, end) = (change.start, change.end);
         while let Some(at) = self.last_overlapping(start, end) {
             let Some((old, mark)) = self.pieces.remove(&at) else { break };
@@ -49,7 +49,7 @@ impl UnflushedWrites {
     }
 
     /// Discards the writes that a flush with `mark` covers.
-    pub fn forget(&mut self, mark: u64) {
+    pub fn discard_flushed(&mut self, mark: u64) {
         if mark > self.flushed {
             self.flushed = mark;
             self.pieces.retain(|_, (_, own)| *own > mark);

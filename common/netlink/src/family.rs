@@ -24,7 +24,7 @@ impl Family {
     /// Looks up the family called `name`, to be used with protocol `version`. Fails with `NotFound` if the driver is not loaded.
     pub fn open(name: &str, version: u8) -> io::Result<Family> {
         let controller = Family { socket: Socket::open(Protocol::Generic)?, id: CONTROLLER, version: 1 };
-        let replies = controller.ask(GET_FAMILY, &Attributes::new().text(FAMILY_NAME, name))?;
+        let replies = controller.request(GET_FAMILY, &Attributes::new().text(FAMILY_NAME, name))?;
         let id = replies.iter().find_map(|reply| Family::fields(reply).u16(FAMILY_ID));
         let id = id.ok_or_else(|| {
             io::Error::other(format!("the kernel's reply lacks the ID of the generic netlink family {name}"))
@@ -37,8 +37,8 @@ impl Family {
     }
 
     /// Sends a command and waits for its acknowledgment. Returns the replies that preceded it.
-    pub fn ask(&self, command: u8, attributes: &Attributes) -> io::Result<Vec<Message>> {
-        self.socket.ask(self.id, 0, &self.body(command, attributes))
+    pub fn request(&self, command: u8, attributes: &Attributes) -> io::Result<Vec<Message>> {
+        self.socket.request(self.id, 0, &self.body(command, attributes))
     }
 
     /// Sends `command` as a dump request and returns all replies.

@@ -25,7 +25,7 @@ impl Message {
     }
 
     /// Parses the first message in `bytes`, and advances `bytes` past it.
-    pub fn take(bytes: &mut &[u8]) -> Option<Message> {
+    pub fn parse_next(bytes: &mut &[u8]) -> Option<Message> {
         let len = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
         let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
         let flags = u16::from_ne_bytes(*bytes.get(6..)?.first_chunk()?);
@@ -62,8 +62,8 @@ mod tests {
         let two = Message { body: Vec::new(), ..one.clone() };
         let bytes = [one.to_bytes(), two.to_bytes()].concat();
         let mut rest = &bytes[..];
-        assert_eq!([Message::take(&mut rest), Message::take(&mut rest)], [Some(one), Some(two)]);
-        assert_eq!(Message::take(&mut rest), None);
+        assert_eq!([Message::parse_next(&mut rest), Message::parse_next(&mut rest)], [Some(one), Some(two)]);
+        assert_eq!(Message::parse_next(&mut rest), None);
     }
 
     proptest! {
@@ -71,7 +71,7 @@ mod tests {
         fn parsing_arbitrary_messages_terminates(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let mut rest = &bytes[..];
             let mut before = rest.len();
-            while Message::take(&mut rest).is_some() {
+            while Message::parse_next(&mut rest).is_some() {
                 prop_assert!(rest.len() < before);
                 before = rest.len();
             }

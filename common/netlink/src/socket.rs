@@ -78,7 +78,7 @@ impl Socket {
 
     /// Sends a request of type `kind` with `body`, and waits for its acknowledgment. Returns the replies that preceded it, or the
     /// kernel's errno. `flags` adds [`flag`]s to REQUEST and ACK.
-    pub fn ask(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Message>> {
+    pub fn request(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<Vec<Message>> {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
         let flags = flags | flag::REQUEST | flag::ACK;
         let request = Message { kind, flags, sequence, body: body.to_vec() };
@@ -97,7 +97,7 @@ impl Socket {
                 )));
             }
             let mut rest = &buffer[..n];
-            while let Some(message) = Message::take(&mut rest) {
+            while let Some(message) = Message::parse_next(&mut rest) {
                 // Skip replies to an earlier, abandoned request.
                 if message.sequence != sequence {
                     continue;
@@ -120,7 +120,7 @@ impl Socket {
     /// Returns a consistent snapshot of all objects of `kind` that `body` selects.
     pub fn dump(&self, kind: u16, body: &[u8]) -> io::Result<Vec<Message>> {
         for _ in 0..DUMP_ATTEMPTS_MAX {
-            let all = self.ask(kind, flag::DUMP, body)?;
+            let all = self.request(kind, flag::DUMP, body)?;
             if all.iter().all(|message| message.flags & flag::DUMP_INTR == 0) {
                 return Ok(all);
             }
@@ -146,9 +146,9 @@ mod tests {
         assert!(all.iter().any(|m| name(m).as_deref() == Some("lo")), "{all:?}");
         let mut first = [0; LINK_BYTES];
         first[4] = 1;
-        let one = route.ask(RTM_GETLINK, 0, &first).unwrap();
+        let one = route.request(RTM_GETLINK, 0, &first).unwrap();
         assert_eq!(one.iter().map(name).collect::<Vec<_>>(), [Some("lo".to_owned())]);
         first[4..8].copy_from_slice(&i32::MAX.to_ne_bytes());
-        assert_eq!(route.ask(RTM_GETLINK, 0, &first).unwrap_err().raw_os_error(), Some(libc::ENODEV));
+        assert_eq!(route.request(RTM_GETLINK, 0, &first).unwrap_err().raw_os_error(), Some(libc::ENODEV));
     }
 }

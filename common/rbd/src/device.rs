@@ -21,7 +21,7 @@ const REACTOR_START_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Device {
     served: Arc<ServedDevice>,
-    home: ReactorThread,
+    reactor: ReactorThread,
     timeout: Duration,
     health: Arc<Mutex<ImageHealth>>,
     is_closed: Arc<AtomicBool>,
@@ -53,7 +53,7 @@ impl Device {
         let served = ServedDevice::new(name, &home, geometry, features);
         let device = Device {
             served,
-            home,
+            reactor: home,
             timeout,
             health: Arc::default(),
             is_closed: Arc::default(),
@@ -61,11 +61,11 @@ impl Device {
         };
         let (image_and_served, published_health) =
             ((Arc::clone(&image), Arc::clone(&device.served)), Arc::clone(&device.health));
-        device.home.install(REACTOR_START_TIMEOUT, move |context, _| {
+        device.reactor.install(REACTOR_START_TIMEOUT, move |context, _| {
             Ok(RbdDriver::new(context.ring(), image_and_served, timeout, published_health))
         })?;
         let (served, home, is_closed) =
-            (Arc::clone(&device.served), device.home.clone(), Arc::clone(&device.is_closed));
+            (Arc::clone(&device.served), device.reactor.clone(), Arc::clone(&device.is_closed));
         task::detach("rbd-keeper", move || {
             track_image_size(&image, &served, &wakeups, &is_closed);
             home.join();
@@ -80,8 +80,8 @@ impl Device {
     }
 
     /// Explains why requests are waiting or failing, if they are.
-    pub fn trouble(&self) -> Option<String> {
-        self.health().trouble(self.timeout)
+    pub fn problem(&self) -> Option<String> {
+        self.health().problem(self.timeout)
     }
 
     /// Whether the cluster permanently rejects this client. The client does not reconnect automatically, because Ceph uses the
@@ -93,7 +93,7 @@ impl Device {
     /// Closes the image and releases its lock, asynchronously. Requests fail.
     pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
-        self.home.stop();
+        self.reactor.stop();
         let _ = self.control_waker.try_send(());
     }
 }
@@ -132,11 +132,11 @@ impl BlockDevice for Device {
         Ok(self.geometry())
     }
 
-    fn lost(&self) -> Option<IoError> {
+    fn write_loss(&self) -> Option<IoError> {
         self.is_blocklisted().then_some(IoErrorKind::Fenced.into())
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.served.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.served.watch_size(watcher);
     }
 }

@@ -11,8 +11,8 @@ use reactor::{DeviceInbox, Event, Handler, LocalChannel, Mailbox, Ring, ServedDe
 
 use crate::sys::{Image, ImageOp};
 
-/// The maximum number of requests in flight in librbd (`CALLS_MAX`), and queued for it (`WAITING_MAX`).
-const CALLS_MAX: usize = 256;
+/// The maximum number of requests in flight in librbd (`IN_FLIGHT_MAX`), and queued for it (`WAITING_MAX`).
+const IN_FLIGHT_MAX: usize = 256;
 const WAITING_MAX: usize = 65536;
 /// The maximum size of a discard or write-zeroes call, because librbd issues a request for every object in the range
 /// concurrently.
@@ -41,7 +41,7 @@ struct PendingRequest {
     since: Mono,
     /// The lengths of the request's buffers, which librbd holds.
     lengths: Vec<usize>,
-    written: Option<Arc<Vec<DetachedBuf>>>,
+    write_buffers: Option<Arc<Vec<DetachedBuf>>>,
     /// The completed bytes of a discard or write-zeroes range.
     done: u64,
 }
@@ -53,7 +53,7 @@ pub(crate) struct RbdDriver {
     ring: Rc<Ring>,
     inbox: Rc<DeviceInbox>,
     port: Rc<LocalChannel>,
-    back: Mailbox<(u64, ImageOp, isize)>,
+    completions: Mailbox<(u64, ImageOp, isize)>,
     waiting: VecDeque<(Request, Mono)>,
     /// The jobs by sequence number, and therefore oldest first.
     jobs: BTreeMap<u64, PendingRequest>,
@@ -88,7 +88,7 @@ impl RbdDriver {
         ring.set_busy_polling(false);
         RbdDriver {
             port: LocalChannel::open(&served, 0, &inbox, ring),
-            back: Mailbox::new(ring, CALLS_MAX),
+            completions: Mailbox::new(ring, IN_FLIGHT_MAX),
             ring: Rc::clone(ring),
             image,
             served,
@@ -110,7 +110,7 @@ impl RbdDriver {
         }
         self.health = health;
         *self.published_health.lock().unwrap_or_else(PoisonError::into_inner) = health;
-        match health.trouble(self.timeout) {
+        match health.problem(self.timeout) {
             Some(trouble) => {
                 tracing::warn!(device = %self.served.name(), reason = %trouble, "the Ceph image is unhealthy");
             }
@@ -118,7 +118,7 @@ impl RbdDriver {
         }
     }
 
-    fn take(&mut self, now: Mono, mut request: Request) {
+    fn enqueue(&mut self, now: Mono, mut request: Request) {
         let result = match self.health {
             ImageHealth::Blocklisted => Err(IoErrorKind::Fenced.into()),
             ImageHealth::Stalled => Err(IoErrorKind::TimedOut.into()),
@@ -135,18 +135,18 @@ impl RbdDriver {
     }
 
     fn start(&mut self, number: u64, mut job: PendingRequest) {
-        let bufs: Vec<DetachedBuf> = job.request.bufs.drain(..).map(Buf::loosen).collect();
+        let bufs: Vec<DetachedBuf> = job.request.bufs.drain(..).map(Buf::detach).collect();
         job.lengths = bufs.iter().map(|buf| buf.len()).collect();
         let len = (job.request.len - job.done).min(RANGE_BYTES_MAX);
         let call = match job.request.op {
             Op::Read => ImageOp::Read(bufs),
             // Without a cache, every write has FUA semantics.
-            Op::Write { .. } => ImageOp::Write(Arc::clone(job.written.insert(Arc::new(bufs)))),
+            Op::Write { .. } => ImageOp::Write(Arc::clone(job.write_buffers.insert(Arc::new(bufs)))),
             Op::Discard => ImageOp::Discard(len),
             Op::WriteZeroes { unmap } => ImageOp::Zeroes { len, unmap },
             Op::Flush | Op::Map => ImageOp::Flush,
         };
-        let (sender, offset) = (self.back.post(), job.request.offset + job.done);
+        let (sender, offset) = (self.completions.sender(), job.request.offset + job.done);
         self.jobs.insert(number, job);
         // The mailbox has space for all calls. Sending fails only after the device is closed.
         self.image.start(
@@ -190,9 +190,10 @@ impl RbdDriver {
 
     /// Completes a request with its buffers, or with replacements if librbd still holds them.
     fn finish(&self, job: PendingRequest, read: Option<Vec<DetachedBuf>>, result: Result<(), IoError>) {
-        let (PendingRequest { mut request, lengths, written, .. }, pool) = (job, self.ring.pool());
+        let (PendingRequest { mut request, lengths, write_buffers: written, .. }, pool) =
+            (job, self.ring.pool());
         request.bufs = match (read, written.map(Arc::try_unwrap)) {
-            (Some(bufs), _) | (_, Some(Ok(bufs))) => bufs.into_iter().map(|buf| buf.settle(pool)).collect(),
+            (Some(bufs), _) | (_, Some(Ok(bufs))) => bufs.into_iter().map(|buf| buf.attach(pool)).collect(),
             (_, Some(Err(bufs))) => bufs.iter().map(|buf| Buf::copy_of(buf)).collect(),
             (None, None) => lengths.into_iter().map(Buf::zeroed).collect(),
         };
@@ -209,7 +210,7 @@ impl RbdDriver {
 }
 
 impl ImageHealth {
-    pub fn trouble(self, timeout: Duration) -> Option<String> {
+    pub fn problem(self, timeout: Duration) -> Option<String> {
         Some(match self {
             ImageHealth::Healthy => return None,
             ImageHealth::Slow => format!(
@@ -228,8 +229,8 @@ impl ImageHealth {
 impl Handler for RbdDriver {
     fn event(&mut self, _: Mono, _: Event) {}
 
-    fn turn(&mut self, now: Mono) -> bool {
-        while let Some((number, call, code)) = self.back.take() {
+    fn poll(&mut self, now: Mono) -> bool {
+        while let Some((number, call, code)) = self.completions.try_recv() {
             self.ended(number, call, code);
         }
         let waited = self.jobs.first_key_value().map_or(Duration::ZERO, |(_, job)| now.since(job.since));
@@ -244,15 +245,15 @@ impl Handler for RbdDriver {
             _ => ImageHealth::Stalled,
         });
         for (_, request) in self.inbox.requests.take() {
-            self.take(now, request);
+            self.enqueue(now, request);
         }
-        while self.jobs.len() < CALLS_MAX
+        while self.jobs.len() < IN_FLIGHT_MAX
             && let Some((request, since)) = self.waiting.pop_front()
         {
             self.number += 1;
             self.start(
                 self.number,
-                PendingRequest { request, since, lengths: Vec::new(), written: None, done: 0 },
+                PendingRequest { request, since, lengths: Vec::new(), write_buffers: None, done: 0 },
             );
         }
         self.tick_at = if self.jobs.is_empty() { Mono::NEVER } else { now + TICK_INTERVAL };

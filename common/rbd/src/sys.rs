@@ -129,14 +129,14 @@ pub(crate) type CompletionCallback = Box<dyn FnOnce(ImageOp, isize) + Send>;
 /// Everything that librbd may access until the call completes.
 struct InFlightOp {
     f: &'static Functions,
-    call: ImageOp,
+    op: ImageOp,
     vectors: Vec<libc::iovec>,
     done: CompletionCallback,
 }
 
 extern "C" fn completed(completion: Handle, in_flight: *mut c_void) {
     // SAFETY: this is the box that `start` leaked, and librbd invokes the callback only once.
-    let InFlightOp { f, call, done, .. } = *unsafe { Box::from_raw(in_flight.cast::<InFlightOp>()) };
+    let InFlightOp { f, op: call, done, .. } = *unsafe { Box::from_raw(in_flight.cast::<InFlightOp>()) };
     // SAFETY: the completion is valid until it is released, which its callback is allowed to do.
     let result = unsafe {
         let result = (f.rbd_aio_get_return_value)(completion);
@@ -265,7 +265,7 @@ impl Image {
             _ => Vec::new(),
         };
         let (f, image, mut completion) = (self.f, self.image, null_mut());
-        let in_flight = Box::into_raw(Box::new(InFlightOp { f, call, vectors, done }));
+        let in_flight = Box::into_raw(Box::new(InFlightOp { f, op: call, vectors, done }));
         // SAFETY: the box owns the iovecs and their buffers until `completed` takes it, and is not accessed here once a call has
         // started. librbd only reads the buffers of a write. A rejected call has no callback, so this function still owns the
         // box.
@@ -273,7 +273,7 @@ impl Image {
             let mut code = (f.rbd_aio_create_completion)(in_flight.cast(), completed, &raw mut completion);
             if code >= 0 {
                 let (all, count) = ((*in_flight).vectors.as_ptr(), (*in_flight).vectors.len() as c_int);
-                code = match (*in_flight).call {
+                code = match (*in_flight).op {
                     ImageOp::Read(_) => (f.rbd_aio_readv)(image, all, count, offset, completion),
                     ImageOp::Write(_) => (f.rbd_aio_writev)(image, all, count, offset, completion),
                     ImageOp::Discard(len) => (f.rbd_aio_discard)(image, offset, len, completion),
@@ -288,7 +288,7 @@ impl Image {
                 }
             }
             if code < 0 {
-                let InFlightOp { call, done, .. } = *Box::from_raw(in_flight);
+                let InFlightOp { op: call, done, .. } = *Box::from_raw(in_flight);
                 done(call, code as isize);
             }
         }

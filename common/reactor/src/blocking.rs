@@ -34,7 +34,7 @@ impl BlockingDevice {
         let ring = Ring::new()?;
         ring.set_busy_polling(false);
         let channel = device.open(&ring.channel_context()).map_err(io::Error::other)?;
-        ring.rest();
+        ring.pause_notifications();
         Ok(BlockingDevice { ring, device, channel, sink: Rc::default() })
     }
 
@@ -67,7 +67,7 @@ impl BlockingDevice {
 
     fn run(&self, request: Request) -> Result<Request, IoError> {
         let done = self.wait_for(request);
-        self.ring.rest();
+        self.ring.pause_notifications();
         done
     }
 
@@ -81,7 +81,7 @@ impl BlockingDevice {
             }
             let later = clock::now() + std::time::Duration::from_secs(1);
             self.ring
-                .turn(later)
+                .submit_and_wait(later)
                 .map_err(|e| IoError { errno: e.raw_os_error(), ..IoError::new(IoErrorKind::Other) })?;
             while self.ring.next_event().is_some() {}
         }

@@ -27,7 +27,7 @@ impl Handle {
     }
 
     /// Returns the descriptor, for moving it to another thread's ring.
-    pub fn share(&self) -> Arc<OwnedFd> {
+    pub fn shared_fd(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.fd)
     }
 

@@ -13,9 +13,9 @@ const HUGE_PAGES_MAX: usize = 64;
 pub(crate) static RESERVE: PageReserve = PageReserve::new(grow);
 
 fn grow() -> Option<&'static mut [u8]> {
-    static TAKEN: AtomicUsize = AtomicUsize::new(0);
+    static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
     let one_more = |taken| (taken < HUGE_PAGES_MAX).then_some(taken + 1);
-    TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+    ALLOCATED.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: the mapping is new, zeroed and never unmapped. At twice the size, it contains an aligned huge page. The rest is
     // never accessed.

@@ -89,12 +89,12 @@ impl<T> Mailbox<T> {
         Mailbox(Arc::new(MailboxShared {
             queue: Mutex::new(Some(VecDeque::new())),
             capacity,
-            wake: Arc::clone(ring.wake()),
+            wake: Arc::clone(ring.wake_fd()),
         }))
     }
 
     /// Returns a sender for this mailbox.
-    pub fn post(&self) -> MailboxSender<T> {
+    pub fn sender(&self) -> MailboxSender<T> {
         MailboxSender(Arc::clone(&self.0))
     }
 
@@ -104,7 +104,7 @@ impl<T> Mailbox<T> {
     }
 
     /// Takes the oldest message.
-    pub fn take(&self) -> Option<T> {
+    pub fn try_recv(&self) -> Option<T> {
         self.0.lock().as_mut()?.pop_front()
     }
 }
@@ -117,11 +117,11 @@ impl<T> MailboxSender<T> {
 
     /// Queues a message and wakes the receiver.
     pub fn send(&self, message: T) -> Result<(), MailboxFull<T>> {
-        self.send_within(self.0.capacity, message)
+        self.send_with_capacity(self.0.capacity, message)
     }
 
     /// Like [`MailboxSender::send`], with `capacity` instead of the mailbox's own limit.
-    pub(crate) fn send_within(&self, capacity: usize, message: T) -> Result<(), MailboxFull<T>> {
+    pub(crate) fn send_with_capacity(&self, capacity: usize, message: T) -> Result<(), MailboxFull<T>> {
         {
             let mut queue = self.0.lock();
             match queue.as_mut().filter(|q| q.len() < capacity) {

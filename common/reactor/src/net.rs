@@ -29,7 +29,11 @@ pub fn listen(address: SocketAddr, shared: bool) -> io::Result<OwnedFd> {
 
 /// Creates a TCP socket that a ring can connect to `address`. It is optionally bound to the address `local` and to the interface
 /// `device` (SO_BINDTODEVICE).
-pub fn caller(address: SocketAddr, local: Option<SocketAddr>, device: Option<&str>) -> io::Result<OwnedFd> {
+pub fn client_socket(
+    address: SocketAddr,
+    local: Option<SocketAddr>,
+    device: Option<&str>,
+) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let fd = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     if let Some(device) = device {
@@ -84,7 +88,7 @@ pub fn shutdown(socket: impl AsFd) {
 /// Aborts a connection whose stream may end at any point, so that undelivered data never reaches the peer. If everything was
 /// acknowledged, the stream ends gracefully, otherwise with a reset. Without this, the kernel would keep sending for minutes, and
 /// a stale write could overwrite a newer one made over another path.
-pub fn cut(socket: impl AsFd) {
+pub fn abort_connection(socket: impl AsFd) {
     if unacknowledged(socket.as_fd()) == 0 {
         // The peer may still read what it has received. If this fails, the connection ends with a reset.
         let _ = sockopt::set_socket_linger(&socket, None);

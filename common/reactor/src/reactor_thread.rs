@@ -4,8 +4,8 @@
 //!            ┌─────────────────────── ReactorThread: one thread, one ring ──────────────┐
 //!   sockets ─┤ event in token range n ──▶ handler n                                     │
 //!   files   ─┤ completed block requests ──▶ their frames                                │
-//!   jobs    ─┤ ReactorThread::run, HandlerRef::tell/ask ──▶ run on this thread          │
-//!            │ then each handler's `turn`, in installation order, until all are idle    │
+//!   jobs    ─┤ ReactorThread::run, HandlerRef::post/ask ──▶ run on this thread          │
+//!            │ then each handler's `poll`, in installation order, until all are idle    │
 //!            └──────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
@@ -44,8 +44,8 @@ pub trait Handler: Any {
     /// waiting.
     fn event(&mut self, now: Mono, event: Event);
     /// Does pending work, after all events have been delivered. Returns true if there was any.
-    fn turn(&mut self, now: Mono) -> bool;
-    /// Returns the latest time at which `turn` must be called again.
+    fn poll(&mut self, now: Mono) -> bool;
+    /// Returns the latest time at which `poll` must be called again.
     fn deadline(&self) -> Mono;
 }
 
@@ -73,7 +73,7 @@ impl fmt::Debug for ReactorThread {
 
 /// The reactor's resources, available to handlers and jobs on its thread.
 pub struct ReactorContext {
-    home: ReactorThread,
+    reactor: ReactorThread,
     ring: Rc<Ring>,
     handler_slots: RefCell<Vec<HandlerSlot>>,
     pub(crate) relay_table: RelayTable,
@@ -100,10 +100,10 @@ impl ReactorThread {
         let thread_name: Arc<str> = name.into();
         let join_handle = SharedJoinHandle::default();
         let thread_handle = Arc::clone(&join_handle);
-        let body = move || match make(thread_name, thread_handle) {
+        let body = move || match build_reactor(thread_name, thread_handle) {
             Ok((context, jobs, relay_mailbox)) => {
-                let _ = sender.send(Ok(context.home.clone()));
-                context.work(&jobs, &relay_mailbox);
+                let _ = sender.send(Ok(context.reactor.clone()));
+                context.run_loop(&jobs, &relay_mailbox);
             }
             Err(e) => drop(sender.send(Err(e))),
         };
@@ -122,16 +122,16 @@ impl ReactorThread {
     /// number of such jobs.
     pub fn run_cleanup(&self, job: impl FnOnce(&Rc<ReactorContext>) + Send + 'static) {
         // This fails only if the thread has exited, and then nothing is left to clean up.
-        let _ = self.jobs.send_within(usize::MAX, Box::new(job));
+        let _ = self.jobs.send_with_capacity(usize::MAX, Box::new(job));
     }
 
     /// Runs `job` on the reactor and waits up to `timeout` for its result. The reactor's own thread must not call this.
-    pub fn ask<T: Send + 'static>(
+    pub fn call<T: Send + 'static>(
         &self,
         timeout: Duration,
         job: impl FnOnce(&Rc<ReactorContext>) -> T + Send + 'static,
     ) -> Result<T, ReactorCallError> {
-        debug_assert!(!self.is_here(), "a reactor thread must not wait for itself");
+        debug_assert!(!self.is_current(), "a reactor thread must not wait for itself");
         let (reply_sender, reply) = sync_channel(1);
         let mut request: ReactorJob =
             Box::new(move |context: &Rc<ReactorContext>| drop(reply_sender.send(job(context))));
@@ -159,18 +159,18 @@ impl ReactorThread {
         make: impl FnOnce(&Rc<ReactorContext>, u8) -> io::Result<R> + Send + 'static,
     ) -> io::Result<HandlerRef<R>> {
         let reactor = self.clone();
-        let installed = self.ask(timeout, move |context| {
+        let installed = self.call(timeout, move |context| {
             let token_range = context.alloc_token_range()?;
             let handler = Rc::new(RefCell::new(make(context, token_range)?));
             context.handler_slots.borrow_mut()[usize::from(token_range)] = Some(handler);
             io::Result::Ok(token_range)
         });
         let token_range = installed.map_err(io::Error::other)??;
-        Ok(HandlerRef { home: reactor, lane: token_range, of: PhantomData })
+        Ok(HandlerRef { reactor, token_range, of: PhantomData })
     }
 
     /// Whether the caller is running on the reactor's thread.
-    pub fn is_here(&self) -> bool {
+    pub fn is_current(&self) -> bool {
         std::thread::current().id() == self.thread
     }
 
@@ -195,15 +195,20 @@ impl ReactorThread {
 
 type ReactorParts = (Rc<ReactorContext>, Mailbox<ReactorJob>, Mailbox<RelayMessage>);
 
-fn make(name: Arc<str>, join_handle: SharedJoinHandle) -> io::Result<ReactorParts> {
+fn build_reactor(name: Arc<str>, join_handle: SharedJoinHandle) -> io::Result<ReactorParts> {
     let ring = Ring::new()?;
     let jobs = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
     let relay_mailbox = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
     let thread = std::thread::current().id();
-    let reactor =
-        ReactorThread { jobs: jobs.post(), relay_mailbox: relay_mailbox.post(), thread, name, join_handle };
+    let reactor = ReactorThread {
+        jobs: jobs.sender(),
+        relay_mailbox: relay_mailbox.sender(),
+        thread,
+        name,
+        join_handle,
+    };
     let context = ReactorContext {
-        home: reactor,
+        reactor,
         ring,
         handler_slots: RefCell::default(),
         relay_table: RelayTable::default(),
@@ -220,8 +225,8 @@ impl ReactorContext {
     }
 
     /// Returns a handle to this reactor.
-    pub fn home(&self) -> &ReactorThread {
-        &self.home
+    pub fn reactor(&self) -> &ReactorThread {
+        &self.reactor
     }
 
     /// Tags `token`, which must be below 2^56, with `token_range`.
@@ -232,7 +237,7 @@ impl ReactorContext {
 
     /// Returns a reference to the handler of `token_range`, which must be an `R`. A handler passes this to the threads that it starts.
     pub fn handler_ref<R: Handler>(&self, token_range: u8) -> HandlerRef<R> {
-        HandlerRef { home: self.home.clone(), lane: token_range, of: PhantomData }
+        HandlerRef { reactor: self.reactor.clone(), token_range, of: PhantomData }
     }
 
     fn alloc_token_range(&self) -> io::Result<u8> {
@@ -251,11 +256,11 @@ impl ReactorContext {
         self.handler_slots.borrow().get(token_range).cloned().flatten()
     }
 
-    fn work(self: &Rc<Self>, jobs: &Mailbox<ReactorJob>, relay_mailbox: &Mailbox<RelayMessage>) {
+    fn run_loop(self: &Rc<Self>, jobs: &Mailbox<ReactorJob>, relay_mailbox: &Mailbox<RelayMessage>) {
         let mut now = clock::now();
         while !self.stopping.get() {
-            if let Err(e) = self.ring.turn(self.deadline(now)) {
-                tracing::error!(thread = %self.home.name, error = %e, "io_uring failed");
+            if let Err(e) = self.ring.submit_and_wait(self.deadline(now)) {
+                tracing::error!(thread = %self.reactor.name, error = %e, "io_uring failed");
                 std::thread::sleep(Duration::from_millis(100));
             }
             now = clock::now();
@@ -286,17 +291,17 @@ impl ReactorContext {
             self.event(now, event);
         }
         if self.has_messages.take() {
-            while let Some(job) = jobs.take() {
+            while let Some(job) = jobs.try_recv() {
                 any = true;
                 job(self);
             }
-            while let Some(message) = relay_mailbox.take() {
+            while let Some(message) = relay_mailbox.try_recv() {
                 any = true;
                 self.relay_table.handle_message(self, message);
             }
         }
         any |= self.ring.complete() > 0;
-        self.for_each_handler(|handler| any |= handler.turn(now));
+        self.for_each_handler(|handler| any |= handler.poll(now));
         any
     }
 
@@ -333,52 +338,54 @@ impl ReactorContext {
 
 /// A reference to a handler, usable from any thread.
 pub struct HandlerRef<R> {
-    home: ReactorThread,
-    lane: u8,
+    reactor: ReactorThread,
+    token_range: u8,
     of: PhantomData<fn(R)>,
 }
 
 impl<R> Clone for HandlerRef<R> {
     fn clone(&self) -> Self {
-        HandlerRef { home: self.home.clone(), lane: self.lane, of: PhantomData }
+        HandlerRef { reactor: self.reactor.clone(), token_range: self.token_range, of: PhantomData }
     }
 }
 
 impl<R> fmt::Debug for HandlerRef<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "HandlerRef({:?}, token range {})", self.home, self.lane)
+        write!(f, "HandlerRef({:?}, token range {})", self.reactor, self.token_range)
     }
 }
 
 impl<R: Handler> HandlerRef<R> {
     /// Returns the handler's reactor.
-    pub fn home(&self) -> &ReactorThread {
-        &self.home
+    pub fn reactor(&self) -> &ReactorThread {
+        &self.reactor
     }
 
     /// Queues `job` to run with the handler. Returns false if the thread has exited or its mailbox is full.
     #[must_use]
-    pub fn tell(&self, job: impl FnOnce(&mut R) + Send + 'static) -> bool {
-        let token_range = self.lane;
-        self.home.run(move |context| {
+    pub fn post(&self, job: impl FnOnce(&mut R) + Send + 'static) -> bool {
+        let token_range = self.token_range;
+        self.reactor.run(move |context| {
             with(context, token_range, job);
         })
     }
 
     /// Runs `job` with the handler and waits up to `timeout` for its result.
-    pub fn ask<T: Send + 'static>(
+    pub fn call<T: Send + 'static>(
         &self,
         timeout: Duration,
         job: impl FnOnce(&mut R) -> T + Send + 'static,
     ) -> Result<T, ReactorCallError> {
-        let token_range = self.lane;
-        self.home.ask(timeout, move |context| with(context, token_range, job))?.ok_or(ReactorCallError::Gone)
+        let token_range = self.token_range;
+        self.reactor
+            .call(timeout, move |context| with(context, token_range, job))?
+            .ok_or(ReactorCallError::Gone)
     }
 
     /// Removes the handler and drops it on its reactor's thread.
     pub fn remove(&self, timeout: Duration) -> Result<(), ReactorCallError> {
-        let token_range = usize::from(self.lane);
-        self.home.ask(timeout, move |context| {
+        let token_range = usize::from(self.token_range);
+        self.reactor.call(timeout, move |context| {
             let removed = context.handler_slots.borrow_mut().get_mut(token_range).and_then(Option::take);
             drop(removed);
         })

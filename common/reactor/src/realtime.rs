@@ -15,7 +15,7 @@ const STACK_BYTES: usize = 256 << 10;
 
 /// Gives the calling thread real-time priority. Threads and programs that it starts get ordinary priority. If that is refused,
 /// returns the error and falls back to the highest ordinary priority, if permitted.
-pub fn hurry() -> io::Result<()> {
+pub fn set_realtime_priority() -> io::Result<()> {
     prefault_stack();
     let Err(refused) = schedule(libc::SCHED_RR, PRIORITY) else { return Ok(()) };
     schedule(libc::SCHED_OTHER, 0)?;
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn realtime_priority_is_not_inherited_by_new_threads() {
-        let body = || match hurry() {
+        let body = || match set_realtime_priority() {
             Ok(()) => {
                 assert_eq!(policy() & !libc::SCHED_RESET_ON_FORK, libc::SCHED_RR);
                 assert_eq!(std::thread::spawn(policy).join().unwrap(), libc::SCHED_OTHER);

@@ -28,7 +28,7 @@ pub(crate) enum RelayMessage {
     /// Opens a channel for another thread.
     Open { channel_id: u64, device: Arc<dyn BlockDevice> },
     /// Submits a request on the relayed channel `channel_id`.
-    Request { channel_id: u64, op: Op, offset: u64, len: u64, bufs: DetachedBufs, back: ReturnPath },
+    Request { channel_id: u64, op: Op, offset: u64, len: u64, bufs: DetachedBufs, return_path: ReturnPath },
     /// Closes a relayed channel.
     Close { channel_id: u64 },
 }
@@ -36,18 +36,18 @@ pub(crate) enum RelayMessage {
 /// The return path for a request's result. If it is dropped unused, the request fails with `Gone`.
 pub(crate) struct ReturnPath {
     key: u64,
-    post: Option<MailboxSender<OffloadResult>>,
+    sender: Option<MailboxSender<OffloadResult>>,
 }
 
 impl ReturnPath {
     fn send(mut self, mut request: Request) {
-        let bufs = std::mem::take(&mut request.bufs).into_iter().map(block::Buf::loosen).collect();
+        let bufs = std::mem::take(&mut request.bufs).into_iter().map(block::Buf::detach).collect();
         let extents = std::mem::take(&mut request.extents);
-        self.tell(bufs, extents, request.result);
+        self.send_result(bufs, extents, request.result);
     }
 
-    fn tell(&mut self, bufs: DetachedBufs, extents: Vec<Extent>, result: Result<(), IoError>) {
-        if let Some(post) = self.post.take() {
+    fn send_result(&mut self, bufs: DetachedBufs, extents: Vec<Extent>, result: Result<(), IoError>) {
+        if let Some(post) = self.sender.take() {
             // Sending fails only if the other thread is gone, and then no completion handler is left to run.
             let _ = post.send(OffloadResult { key: self.key, bufs, extents, result });
         }
@@ -56,7 +56,7 @@ impl ReturnPath {
 
 impl Drop for ReturnPath {
     fn drop(&mut self) {
-        self.tell(DetachedBufs::new(), Vec::new(), Err(IoErrorKind::Gone.into()));
+        self.send_result(DetachedBufs::new(), Vec::new(), Err(IoErrorKind::Gone.into()));
     }
 }
 
@@ -92,10 +92,10 @@ impl RelayTable {
             RelayMessage::Close { channel_id } => {
                 self.open.borrow_mut().remove(&channel_id);
             }
-            RelayMessage::Request { channel_id, op, offset, len, bufs, back } => {
+            RelayMessage::Request { channel_id, op, offset, len, bufs, return_path: back } => {
                 let mut request = Request::new(op, offset, len);
                 let pool = context.ring().pool();
-                request.bufs.extend(bufs.into_iter().map(|b| b.settle(pool)));
+                request.bufs.extend(bufs.into_iter().map(|b| b.attach(pool)));
                 let channel = self.open.borrow().get(&channel_id).cloned();
                 match channel.unwrap_or(Err(IoErrorKind::Gone.into())) {
                     Ok(channel) => {
@@ -119,12 +119,12 @@ impl RelayTable {
 
 struct RelayChannel {
     channel_id: u64,
-    home: ReactorThread,
+    reactor: ReactorThread,
     ring: Weak<Ring>,
 }
 
 /// Opens a channel on the calling thread to `device`, which can itself open channels only on `reactor`. Such a device's
-/// [`BlockDevice::open`] calls this if [`ReactorThread::is_here`] is false. The context's host must be a [`Ring`].
+/// [`BlockDevice::open`] calls this if [`ReactorThread::is_current`] is false. The context's host must be a [`Ring`].
 pub fn relay(
     device: Arc<dyn BlockDevice>,
     reactor: &ReactorThread,
@@ -134,7 +134,7 @@ pub fn relay(
     let ring = context.host::<Ring>().ok_or(IoErrorKind::Unsupported)?;
     let channel_id = NEXT_CHANNEL_ID.fetch_add(1, Ordering::Relaxed);
     reactor.relay_mailbox().send(RelayMessage::Open { channel_id, device }).map_err(|_| IoErrorKind::Gone)?;
-    Ok(Rc::new(RelayChannel { channel_id, home: reactor.clone(), ring: Rc::downgrade(&ring) }))
+    Ok(Rc::new(RelayChannel { channel_id, reactor: reactor.clone(), ring: Rc::downgrade(&ring) }))
 }
 
 impl Channel for RelayChannel {
@@ -145,7 +145,7 @@ impl Channel for RelayChannel {
             return;
         };
         let (op, offset, len) = (request.op, request.offset, request.len);
-        let bufs: DetachedBufs = request.bufs.drain(..).map(block::Buf::loosen).collect();
+        let bufs: DetachedBufs = request.bufs.drain(..).map(block::Buf::detach).collect();
         let (key, post) = (ring.park(request), ring.offloaded());
         let message = RelayMessage::Request {
             channel_id: self.channel_id,
@@ -153,16 +153,16 @@ impl Channel for RelayChannel {
             offset,
             len,
             bufs,
-            back: ReturnPath { key, post },
+            back: ReturnPath { key, sender: post },
         };
         // An undelivered message is dropped, and dropping its `ReturnPath` fails the request.
-        let _ = self.home.relay_mailbox().send(message);
+        let _ = self.reactor.relay_mailbox().send(message);
     }
 }
 
 impl Drop for RelayChannel {
     fn drop(&mut self) {
         // A reactor that accepts no messages will soon drop its channels anyway.
-        let _ = self.home.relay_mailbox().send(RelayMessage::Close { channel_id: self.channel_id });
+        let _ = self.reactor.relay_mailbox().send(RelayMessage::Close { channel_id: self.channel_id });
     }
 }

@@ -142,10 +142,10 @@ pub struct Ring {
     wake: Arc<WakeFd>,
     // Boxed, because the kernel keeps a header's address while its slot may move in the table.
     #[allow(clippy::vec_box)]
-    spare: RefCell<Vec<Box<Message>>>,
+    spare_messages: RefCell<Vec<Box<Message>>>,
     average_idle_ns: Cell<u64>,
-    waits: Cell<u32>,
-    spins: Cell<bool>,
+    wait_count: Cell<u32>,
+    may_spin: Cell<bool>,
     offloaded: RefCell<Option<Mailbox<OffloadResult>>>,
     parked: RefCell<Slab<block::Request>>,
     /// The plain writes of this loop iteration.
@@ -176,7 +176,7 @@ impl Ring {
         let context = ChannelContext {
             completions: CompletionQueue::default(),
             pool: Pool::default(),
-            calls: NotifyReceiver::new(move || called.notify()),
+            notifications: NotifyReceiver::new(move || called.notify()),
             host: None,
         };
         let this = Rc::new(Ring {
@@ -187,10 +187,10 @@ impl Ring {
             context,
             files,
             wake,
-            spare: RefCell::default(),
+            spare_messages: RefCell::default(),
             average_idle_ns: Cell::new(u64::MAX),
-            waits: Cell::default(),
-            spins: Cell::new(true),
+            wait_count: Cell::default(),
+            may_spin: Cell::new(true),
             offloaded: RefCell::default(),
             parked: RefCell::default(),
             queued: RefCell::default(),
@@ -234,17 +234,17 @@ impl Ring {
     }
 
     /// Declares that the thread's loop will not run until its next request, so that others need not wait for its channels.
-    pub(crate) fn rest(&self) {
-        self.context.calls.rest();
+    pub(crate) fn pause_notifications(&self) {
+        self.context.notifications.pause();
     }
 
     /// Sets whether the thread may spin before it sleeps. By default, it may.
     pub fn set_busy_polling(&self, spins: bool) {
-        self.spins.set(spins);
+        self.may_spin.set(spins);
     }
 
     /// Returns the total time that the thread has waited for work, spinning or asleep.
-    pub fn waited(&self) -> Duration {
+    pub fn total_idle_time(&self) -> Duration {
         Duration::from_nanos(self.total_idle_ns.get())
     }
 
@@ -252,7 +252,7 @@ impl Ring {
         &self.files
     }
 
-    pub(crate) fn wake(&self) -> &Arc<WakeFd> {
+    pub(crate) fn wake_fd(&self) -> &Arc<WakeFd> {
         &self.wake
     }
 
@@ -304,7 +304,7 @@ impl Ring {
         };
         let mut message = self.message();
         message.vectors.extend([vector(direct), vector(&batch.staging)]);
-        message.seal();
+        message.link_iovecs();
         let header: *mut libc::msghdr = &raw mut message.header;
         let entry = opcode::RecvMsg::new(fd, header).build().flags(flags);
         self.push(entry, Slot::Receive { token, batch, message: Some(message), _handle: Rc::clone(handle) });
@@ -317,7 +317,7 @@ impl Ring {
         }
         let mut message = self.message();
         message.vectors.extend(batch.segments.iter().map(|&segment| vector(batch.bytes(segment))));
-        message.seal();
+        message.link_iovecs();
         let header: *const libc::msghdr = &raw const message.header;
         let (fd, flags) = target(handle);
         let entry = opcode::SendMsg::new(fd, header).flags(libc::MSG_NOSIGNAL as u32).build().flags(flags);
@@ -363,7 +363,7 @@ impl Ring {
 
     /// Returns the sender for [`OffloadResult`] results.
     pub(crate) fn offloaded(&self) -> Option<crate::MailboxSender<OffloadResult>> {
-        self.offloaded.borrow().as_ref().map(Mailbox::post)
+        self.offloaded.borrow().as_ref().map(Mailbox::sender)
     }
 
     /// Completes a parked request.
@@ -371,7 +371,7 @@ impl Ring {
         let parked = self.parked.borrow_mut().try_remove(done.key as usize);
         let Some(mut request) = parked else { return };
         request.extents = done.extents;
-        request.bufs.extend(done.bufs.into_iter().map(|b| b.settle(&self.context.pool)));
+        request.bufs.extend(done.bufs.into_iter().map(|b| b.attach(&self.context.pool)));
         self.context.completions.push(request, done.result);
     }
 
@@ -438,7 +438,7 @@ impl Ring {
 
     /// Submits queued operations, waits for a completion or until `until`, and reaps the completions. Does not wait if completed
     /// block requests or events are already pending.
-    pub fn turn(&self, until: Mono) -> io::Result<()> {
+    pub fn submit_and_wait(&self, until: Mono) -> io::Result<()> {
         if !self.queued.borrow().is_empty() {
             self.dispatch_queued_writes();
         }
@@ -458,10 +458,10 @@ impl Ring {
 
     fn wait(&self, until: Mono) -> io::Result<()> {
         let began = clock::now();
-        self.waits.set(self.waits.get().wrapping_add(1));
+        self.wait_count.set(self.wait_count.get().wrapping_add(1));
         let tries = self.average_idle_ns.get() < SPIN_NS_MAX * 3
-            && self.waits.get().is_multiple_of(SPIN_RETRY_PERIOD);
-        if self.spins.get() && (self.average_idle_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
+            && self.wait_count.get().is_multiple_of(SPIN_RETRY_PERIOD);
+        if self.may_spin.get() && (self.average_idle_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
             self.average_idle_ns.set(self.average_idle_ns.get().min(SPIN_NS_MAX - 1));
             self.record_idle_period(clock::now().since(began));
             return Ok(());
@@ -584,7 +584,7 @@ impl Ring {
                 self.wake.clear();
                 self.arm_wake();
                 self.take_offloaded();
-                self.context.calls.answer();
+                self.context.notifications.dispatch();
                 self.events.borrow_mut().push_back(Event::Woken);
             }
             Slot::Cancel { .. } => {}
@@ -594,7 +594,7 @@ impl Ring {
     fn take_offloaded(&self) {
         let mailbox = self.offloaded.borrow();
         let Some(mailbox) = mailbox.as_ref() else { return };
-        while let Some(done) = mailbox.take() {
+        while let Some(done) = mailbox.try_recv() {
             self.complete_parked(done);
         }
     }
@@ -640,12 +640,12 @@ impl Ring {
     }
 
     fn message(&self) -> Box<Message> {
-        self.spare.borrow_mut().pop().unwrap_or_else(Message::new)
+        self.spare_messages.borrow_mut().pop().unwrap_or_else(Message::new)
     }
 
     fn recycle(&self, message: Option<Box<Message>>) {
         if let Some(mut m) = message {
-            let mut spare = self.spare.borrow_mut();
+            let mut spare = self.spare_messages.borrow_mut();
             if spare.len() < SPARE_MESSAGES_MAX {
                 m.vectors.clear();
                 spare.push(m);

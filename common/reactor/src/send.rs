@@ -12,17 +12,17 @@ use crate::zero_copy::LoanedPipe;
 
 /// Sends as much as fits in the socket's buffer, and returns the number of bytes sent.
 pub(crate) fn now(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io::Result<usize> {
-    let is_plain = |segment: &Segment| !matches!(segment, Segment::Lent { .. });
+    let is_plain = |segment: &Segment| !matches!(segment, Segment::ZeroCopy { .. });
     let mut all = 0;
     for run in batch.segments.chunk_by(|one, next| is_plain(one) && is_plain(next)) {
         message.vectors.clear();
-        let (len, sent) = if let [Segment::Lent { index, len }] = *run {
+        let (len, sent) = if let [Segment::ZeroCopy { index, len }] = *run {
             let len = len as usize;
-            (len, lent(socket, batch.loans[index as usize].holder(), len, all + len < batch.total))
+            (len, send_zero_copy(socket, batch.loans[index as usize].holder(), len, all + len < batch.total))
         } else {
             message.vectors.extend(run.iter().map(|&segment| vector(batch.bytes(segment))));
             let len = message.vectors.iter().map(|vector| vector.iov_len).sum();
-            (len, plain(socket, message, all + len < batch.total))
+            (len, send_copied(socket, message, all + len < batch.total))
         };
         match sent {
             Ok(n) if n == len => all += n,
@@ -34,8 +34,8 @@ pub(crate) fn now(socket: &Handle, batch: &TxBatch, message: &mut Message) -> io
     Ok(all)
 }
 
-fn plain(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Errno> {
-    message.seal();
+fn send_copied(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Errno> {
+    message.link_iovecs();
     let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT | if more { libc::MSG_MORE } else { 0 };
     // SAFETY: the header points to the iovecs, and they point into a batch whose borrow outlives this call.
     let sent = unsafe { libc::sendmsg(socket.raw(), &raw const message.header, flags) };
@@ -43,7 +43,12 @@ fn plain(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Er
     usize::try_from(sent).map_err(failed)
 }
 
-fn lent(socket: &Handle, loan: Option<&LoanedPipe>, len: usize, more: bool) -> Result<usize, Errno> {
+fn send_zero_copy(
+    socket: &Handle,
+    loan: Option<&LoanedPipe>,
+    len: usize,
+    more: bool,
+) -> Result<usize, Errno> {
     if !socket.has_set_nonblocking.replace(true) {
         // A splice has no flag that makes the socket non-blocking. The ring's operations still wait as before.
         rustix::io::ioctl_fionbio(socket, true)?;

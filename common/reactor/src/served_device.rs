@@ -36,7 +36,7 @@ pub struct LocalChannel {
     key: u32,
     inbox: Rc<DeviceInbox>,
     completions: CompletionQueue,
-    gone: Cell<bool>,
+    is_gone: Cell<bool>,
 }
 
 thread_local! {
@@ -52,7 +52,7 @@ impl LocalChannel {
             key,
             inbox: Rc::clone(inbox),
             completions: ring.completions().clone(),
-            gone: Cell::new(false),
+            is_gone: Cell::new(false),
         });
         PORTS.with_borrow_mut(|ports| ports.insert(device.number, Rc::clone(&port)));
         port
@@ -60,7 +60,7 @@ impl LocalChannel {
 
     /// Closes the port, so that later requests fail.
     pub fn close(&self) {
-        self.gone.set(true);
+        self.is_gone.set(true);
         // An exiting thread may already have dropped its ports.
         let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&self.number));
     }
@@ -68,7 +68,7 @@ impl LocalChannel {
 
 impl Channel for LocalChannel {
     fn submit(&self, request: Request) {
-        if self.gone.get() {
+        if self.is_gone.get() {
             self.completions.push(request, Err(IoErrorKind::Gone.into()));
         } else {
             self.inbox.requests.borrow_mut().push_back((self.key, request));
@@ -81,7 +81,7 @@ pub struct ServedDevice {
     me: Weak<ServedDevice>,
     number: u64,
     name: String,
-    home: ReactorThread,
+    reactor: ReactorThread,
     properties: RwLock<(Geometry, Features)>,
     watchers: ResizeWatchers,
 }
@@ -100,12 +100,12 @@ impl ServedDevice {
         geometry: Geometry,
         features: Features,
     ) -> Arc<ServedDevice> {
-        static NUMBERS: AtomicU64 = AtomicU64::new(1);
+        static NEXT_DEVICE_ID: AtomicU64 = AtomicU64::new(1);
         Arc::new_cyclic(|me| ServedDevice {
             me: Weak::clone(me),
-            number: NUMBERS.fetch_add(1, Ordering::Relaxed),
+            number: NEXT_DEVICE_ID.fetch_add(1, Ordering::Relaxed),
             name: name.to_owned(),
-            home: reactor.clone(),
+            reactor: reactor.clone(),
             properties: RwLock::new((geometry, features)),
             watchers: ResizeWatchers::default(),
         })
@@ -146,9 +146,9 @@ impl BlockDevice for ServedDevice {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        if !self.home.is_here() {
+        if !self.reactor.is_current() {
             let me = self.me.upgrade().ok_or(IoErrorKind::Gone)?;
-            return relay(me, &self.home, context);
+            return relay(me, &self.reactor, context);
         }
         let port = ServedDevice::port(self.number).ok_or(IoErrorKind::Gone)?;
         Ok(port)
@@ -157,7 +157,7 @@ impl BlockDevice for ServedDevice {
     /// Asks the handler to reread the size, and returns the last known geometry. The watchers receive the result.
     fn refresh(&self) -> Result<Geometry, IoError> {
         let number = self.number;
-        let queued = self.home.run(move |_| {
+        let queued = self.reactor.run(move |_| {
             if let Some(port) = ServedDevice::port(number) {
                 port.inbox.refresh.borrow_mut().push(port.key);
             }
@@ -165,7 +165,7 @@ impl BlockDevice for ServedDevice {
         if queued { Ok(self.geometry()) } else { Err(IoErrorKind::Gone.into()) }
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.watchers.add(watcher);
     }
 }

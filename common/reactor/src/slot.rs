@@ -20,7 +20,7 @@ impl Message {
     }
 
     /// Points the header at the iovecs. Call this after the last change to `vectors`.
-    pub fn seal(&mut self) {
+    pub fn link_iovecs(&mut self) {
         self.header.msg_iov = self.vectors.as_mut_ptr();
         self.header.msg_iovlen = self.vectors.len() as _;
     }

@@ -34,8 +34,8 @@ pub(crate) struct PipePool {
 /// The pipe that holds the pages of a [`PageLoan`].
 pub(crate) struct LoanedPipe {
     pipe: Option<Pipe>,
-    left: Cell<usize>,
-    home: Rc<PipePool>,
+    remaining: Cell<usize>,
+    pool: Rc<PipePool>,
 }
 
 impl PipePool {
@@ -44,7 +44,7 @@ impl PipePool {
         if offset as usize % PAGE_BYTES + len > PIPE_BYTES {
             return None;
         }
-        self.filled(len, |pipe| splice(file, Some(&mut offset), pipe, None, len, SpliceFlags::NONBLOCK))
+        self.fill_pipe(len, |pipe| splice(file, Some(&mut offset), pipe, None, len, SpliceFlags::NONBLOCK))
     }
 
     pub fn zero_copy_zeroes(self: &Rc<Self>, len: usize) -> Option<PageLoan> {
@@ -57,10 +57,10 @@ impl PipePool {
         let piece = |at: usize| IoSliceRaw::from_slice(&ZEROES.0[..(len - at).min(ZEROES.0.len())]);
         let pieces: SmallVec<[_; 16]> = (0..len).step_by(ZEROES.0.len()).map(piece).collect();
         // SAFETY: this is the pipe's write end, so the memory is only read, and it never changes.
-        self.filled(len, |pipe| unsafe { vmsplice(pipe, &pieces, SpliceFlags::NONBLOCK) })
+        self.fill_pipe(len, |pipe| unsafe { vmsplice(pipe, &pieces, SpliceFlags::NONBLOCK) })
     }
 
-    fn filled(
+    fn fill_pipe(
         self: &Rc<Self>,
         len: usize,
         fill: impl FnOnce(&OwnedFd) -> Result<usize, Errno>,
@@ -82,27 +82,27 @@ impl PipePool {
             return None;
         }
         self.out.set(self.out.get() + 1);
-        Some(PageLoan::new(LoanedPipe { pipe: Some(pipe), left: Cell::new(len), home: Rc::clone(self) }))
+        Some(PageLoan::new(LoanedPipe { pipe: Some(pipe), remaining: Cell::new(len), pool: Rc::clone(self) }))
     }
 }
 
 impl LoanedPipe {
     /// Splices up to `len` of the next bytes into a socket.
     pub fn send(&self, socket: BorrowedFd<'_>, len: usize, more: bool) -> Result<usize, Errno> {
-        let pipe = self.pipe.as_ref().filter(|_| len <= self.left.get()).ok_or(Errno::INVAL)?;
+        let pipe = self.pipe.as_ref().filter(|_| len <= self.remaining.get()).ok_or(Errno::INVAL)?;
         let flags = SpliceFlags::NONBLOCK | if more { SpliceFlags::MORE } else { SpliceFlags::empty() };
         let sent = splice(&pipe.from, None, socket, None, len, flags)?;
-        self.left.set(self.left.get() - sent);
+        self.remaining.set(self.remaining.get() - sent);
         Ok(sent)
     }
 }
 
 impl Drop for LoanedPipe {
     fn drop(&mut self) {
-        self.home.out.set(self.home.out.get() - 1);
-        let mut spare = self.home.spare.borrow_mut();
+        self.pool.out.set(self.pool.out.get() - 1);
+        let mut spare = self.pool.spare.borrow_mut();
         // A pipe that still contains data must not be reused, or the data would leak to another user.
-        if self.left.get() == 0 && spare.len() < SPARE_PIPES_MAX {
+        if self.remaining.get() == 0 && spare.len() < SPARE_PIPES_MAX {
             spare.extend(self.pipe.take());
         }
     }

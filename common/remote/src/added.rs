@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use task::StopSignal;
 
 use crate::RemoteDisk;
-use crate::api::{LIST_UNREAD, RemoteSummary};
+use crate::api::{LIST_UNREADABLE, RemoteSummary};
 use crate::name::{is_name, is_same};
 use crate::table;
 
@@ -142,7 +142,7 @@ impl AddedDisks {
             RemoteSummary {
                 added: added.contains(&name),
                 size_bytes: view.as_ref().map(|view| view.size_bytes),
-                error: view.map_or_else(closed, |view| view.trouble),
+                error: view.map_or_else(closed, |view| view.problem),
                 users: host.disk_users(&name),
                 name,
             }
@@ -164,7 +164,7 @@ impl AddedDisks {
         let mut persisted = lock(&self.persisted);
         let unread = || {
             Failure::new(
-                LIST_UNREAD,
+                LIST_UNREADABLE,
                 format!("{REMOTES_FILE} has not been loaded; see `plinth status` for the reason"),
             )
         };

@@ -13,7 +13,7 @@ control::operations! {
 }
 
 /// The list of added disks could not be read, so it cannot be changed.
-pub const LIST_UNREAD: FailureKind = FailureKind::new("remote");
+pub const LIST_UNREADABLE: FailureKind = FailureKind::new("remote");
 
 /// A remote disk that is open, or should be.
 #[derive(Clone, Debug, Serialize, Deserialize)]

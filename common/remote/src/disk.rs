@@ -30,7 +30,7 @@ enum Backend {
 pub struct RemoteDisk {
     me: Weak<RemoteDisk>,
     backend: Backend,
-    about: String,
+    description: String,
     names: Mutex<Vec<String>>,
 }
 
@@ -40,11 +40,13 @@ pub struct RemoteDiskStatus {
     /// The names by which the disk was opened, oldest first.
     pub names: Vec<String>,
     /// A description for people.
-    pub about: String,
+    #[serde(rename = "about")]
+    pub description: String,
     /// The size in bytes.
     pub size_bytes: u64,
     /// The reason why requests are waiting or failing, if they are.
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub problem: Option<String>,
 }
 
 /// A channel that keeps its disk open, as a file's channel does.
@@ -73,7 +75,12 @@ impl RemoteDisk {
             RemoteAddress::Rbd(address) => Backend::Rbd(rbd::Device::connect(name, address, lifetime_guard)?),
         };
         let names = Mutex::new(vec![name.to_owned()]);
-        Ok(Arc::new_cyclic(|me| RemoteDisk { me: Weak::clone(me), backend, about: address.about(), names }))
+        Ok(Arc::new_cyclic(|me| RemoteDisk {
+            me: Weak::clone(me),
+            backend,
+            description: address.description(),
+            names,
+        }))
     }
 
     fn device(&self) -> &dyn BlockDevice {
@@ -83,7 +90,7 @@ impl RemoteDisk {
         }
     }
 
-    pub(crate) fn call(&self, name: &str) {
+    pub(crate) fn add_name(&self, name: &str) {
         let mut names = lock(&self.names);
         if names.len() < NAMES_MAX && names.iter().all(|known| known != name) {
             names.push(name.to_owned());
@@ -96,18 +103,23 @@ impl RemoteDisk {
     }
 
     /// Whether the server permanently rejects this client. Opening the name again creates a new connection.
-    pub fn is_over(&self) -> bool {
+    pub fn is_permanently_rejected(&self) -> bool {
         matches!(&self.backend, Backend::Rbd(device) if device.is_blocklisted())
     }
 
     /// Returns the disk's status.
     pub fn view(&self) -> RemoteDiskStatus {
         let trouble = match &self.backend {
-            Backend::Nbd(device) => device.trouble(),
-            Backend::Rbd(device) => device.trouble(),
+            Backend::Nbd(device) => device.problem(),
+            Backend::Rbd(device) => device.problem(),
         };
         let names = lock(&self.names).clone();
-        RemoteDiskStatus { names, about: self.about.clone(), size_bytes: self.geometry().size_bytes, trouble }
+        RemoteDiskStatus {
+            names,
+            description: self.description.clone(),
+            size_bytes: self.geometry().size_bytes,
+            problem: trouble,
+        }
     }
 
     pub(crate) fn close(&self) {
@@ -136,17 +148,17 @@ impl BlockDevice for RemoteDisk {
         self.device().refresh()
     }
 
-    fn lost(&self) -> Option<IoError> {
-        self.device().lost()
+    fn write_loss(&self) -> Option<IoError> {
+        self.device().write_loss()
     }
 
     fn accept_loss(&self) {
         self.device().accept_loss();
     }
 
-    fn put_away(&self, limit: Duration) {
+    fn flush_and_release(&self, limit: Duration) {
         let Some(disk) = self.me.upgrade().filter(|disk| disk.features().volatile_cache) else { return };
-        if disk.view().trouble.is_some() {
+        if disk.view().problem.is_some() {
             // A flush would keep the disk open while its server is unreachable. Closing it records any loss.
             return;
         }
@@ -162,7 +174,7 @@ impl BlockDevice for RemoteDisk {
         }
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.device().watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.device().watch_size(watcher);
     }
 }

@@ -24,4 +24,6 @@ pub use error::{NotShareable, RemoteError, RemoteErrorReason};
 #[cfg(feature = "fuzzing")]
 pub use name::fuzz_name;
 pub use name::{check, check_shared, common_name, is_name, is_same};
-pub use table::{CLOSE_TIMEOUT, OPEN_TIMEOUT, aliases, all, close_all, find, hurry, open, wait_closed};
+pub use table::{
+    CLOSE_TIMEOUT, OPEN_TIMEOUT, aliases, all, close_all, close_unhealthy_disks, find, open, wait_closed,
+};

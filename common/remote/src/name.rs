@@ -93,7 +93,7 @@ impl RemoteAddress {
     }
 
     /// Describes the disk for people.
-    pub fn about(&self) -> String {
+    pub fn description(&self) -> String {
         match self {
             RemoteAddress::Nbd(address) => format!("an export of the NBD server at {}", address.server),
             RemoteAddress::Rbd(rbd::ImageAddress { snapshot, pool, cluster, id, .. }) => {

@@ -21,7 +21,7 @@ pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long opens fail immediately after a server has timed out. A daemon with many disks on that server thus waits only once at
 /// startup.
 const FAIL_FAST_WINDOW: Duration = Duration::from_secs(3);
-/// The grace period after [`hurry`], in which sessions are closed and a server may still return.
+/// The grace period after [`close_unhealthy_disks`], in which sessions are closed and a server may still return.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// The maximum number of remote disks, each of which has its own threads.
 const DISKS_MAX: usize = 256;
@@ -39,8 +39,8 @@ struct DiskEntry {
     open: Weak<RemoteDisk>,
     /// Kept alive by the waiters and the opening thread. A disk that opens after all waiters have timed out is closed again.
     attempt: Weak<OpenOutcome>,
-    end: Arc<WaitCell<()>>,
-    losses: Arc<WriteLossTracker>,
+    closed: Arc<WaitCell<()>>,
+    loss_tracker: Arc<WriteLossTracker>,
     timed_out_at: Option<Instant>,
 }
 
@@ -78,18 +78,18 @@ impl DiskEntry {
     }
 
     fn is_needed(&self) -> bool {
-        !self.end.is_set()
+        !self.closed.is_set()
             || self.attempt.strong_count() > 0
-            || self.losses.pending().is_some()
+            || self.loss_tracker.pending().is_some()
             || self.recently_unresponsive()
     }
 
-    fn begin(&mut self, name: &str, address: RemoteAddress) -> io::Result<Arc<OpenOutcome>> {
+    fn start_open(&mut self, name: &str, address: RemoteAddress) -> io::Result<Arc<OpenOutcome>> {
         let (outcome, end) = (WaitCell::new(None), WaitCell::new(None));
         // A previous instance that is still open has been blocklisted by its cluster, so there is no need to wait for it.
-        let previous = (self.open.strong_count() == 0).then(|| Arc::clone(&self.end));
+        let previous = (self.open.strong_count() == 0).then(|| Arc::clone(&self.closed));
         let (name, losses, shared_outcome) =
-            (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
+            (name.to_owned(), Arc::clone(&self.loss_tracker), Arc::clone(&outcome));
         let lifetime_guard = Box::new(ThreadExitGuard(Arc::clone(&end)));
         task::detach("remote-open", move || {
             while previous.as_ref().is_some_and(|previous| previous.wait(OPEN_TIMEOUT).is_none()) {}
@@ -101,7 +101,7 @@ impl DiskEntry {
             }
             shared_outcome.set(opened.map_err(|e| RemoteErrorReason::Io(e.into())));
         })?;
-        (self.open, self.attempt, self.end) = (Weak::new(), Arc::downgrade(&outcome), end);
+        (self.open, self.attempt, self.closed) = (Weak::new(), Arc::downgrade(&outcome), end);
         Ok(outcome)
     }
 }
@@ -113,8 +113,10 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
     let mut table = lock(&TABLE);
     table.retain(DiskEntry::is_needed);
     let known = table.iter().position(|entry| entry.disk == key);
-    if let Some(disk) = known.and_then(|at| table[at].open.upgrade()).filter(|disk| !disk.is_over()) {
-        disk.call(name);
+    if let Some(disk) =
+        known.and_then(|at| table[at].open.upgrade()).filter(|disk| !disk.is_permanently_rejected())
+    {
+        disk.add_name(name);
         return Ok(disk);
     }
     if table.iter().any(|entry| entry.disk.shares_server_with(&key) && entry.recently_unresponsive()) {
@@ -130,20 +132,20 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
             disk: key.clone(),
             open,
             attempt,
-            end,
-            losses: Arc::default(),
+            closed: end,
+            loss_tracker: Arc::default(),
             timed_out_at: None,
         });
     }
     let outcome = match table[at].attempt.upgrade().filter(|outcome| !outcome.is_set()) {
         Some(outcome) => outcome,
-        None => table[at].begin(name, address).map_err(|e| failed(RemoteErrorReason::Io(e.into())))?,
+        None => table[at].start_open(name, address).map_err(|e| failed(RemoteErrorReason::Io(e.into())))?,
     };
     drop(table);
     let timed_out = Err(RemoteErrorReason::TimedOut(OPEN_TIMEOUT.as_secs()));
     let reason = match outcome.wait(OPEN_TIMEOUT).unwrap_or(timed_out) {
         Ok(disk) => {
-            disk.call(name);
+            disk.add_name(name);
             return Ok(disk);
         }
         Err(failure) => failure,
@@ -175,11 +177,11 @@ pub fn all() -> Vec<Arc<RemoteDisk>> {
 
 /// Speeds up shutdown by closing unhealthy disks, so that nothing waits for their requests. Call it only once the disks' users
 /// can no longer see errors.
-pub fn hurry() {
+pub fn close_unhealthy_disks() {
     let body = || {
         std::thread::sleep(SHUTDOWN_GRACE);
-        while lock(&TABLE).iter().any(|entry| !entry.end.is_set()) {
-            all().iter().filter(|disk| disk.view().trouble.is_some()).for_each(|disk| disk.close());
+        while lock(&TABLE).iter().any(|entry| !entry.closed.is_set()) {
+            all().iter().filter(|disk| disk.view().problem.is_some()).for_each(|disk| disk.close());
             std::thread::sleep(SHUTDOWN_GRACE / 8);
         }
     };
@@ -207,7 +209,8 @@ fn wait_for(limit: Duration, is_closing: fn(&DiskEntry) -> bool) {
     let is_awaited = |entry: &&DiskEntry| {
         is_closing(entry) && entry.attempt.upgrade().is_none_or(|outcome| outcome.is_set())
     };
-    let ends: Vec<_> = lock(&TABLE).iter().filter(is_awaited).map(|entry| Arc::clone(&entry.end)).collect();
+    let ends: Vec<_> =
+        lock(&TABLE).iter().filter(is_awaited).map(|entry| Arc::clone(&entry.closed)).collect();
     if ends.iter().any(|end| end.wait(until.saturating_duration_since(Instant::now())).is_none()) {
         tracing::warn!(timeout_s = limit.as_secs(), "timed out waiting for a remote disk to close");
     }

@@ -12,7 +12,7 @@ use rustix::fs::FlockOperation;
 pub enum LockError {
     /// Another process holds the lock.
     #[error("{} is locked by {}", path.display(), describe_holder(*holder))]
-    Taken {
+    Busy {
         /// The file.
         path: PathBuf,
         /// The ID of the process that holds the lock, if known.
@@ -40,7 +40,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 
 /// Locks the file at `path`, creating it and its directories if necessary. The lock is released when the file is closed or the
 /// process exits.
-pub fn take(path: &Path) -> Result<File, LockError> {
+pub fn acquire(path: &Path) -> Result<File, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     path.parent().map_or(Ok(()), state::make_dir).map_err(failed)?;
     loop {
@@ -50,7 +50,7 @@ pub fn take(path: &Path) -> Result<File, LockError> {
             Ok(()) if !is_at(&file, path) => {}
             Ok(()) => return Ok(file),
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                return Err(LockError::Taken { path: path.to_owned(), holder: holder(&file) });
+                return Err(LockError::Busy { path: path.to_owned(), holder: holder(&file) });
             }
             Err(e) => return Err(failed(e.into())),
         }
@@ -94,17 +94,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/lock");
         let mode = || std::fs::metadata(&path).unwrap().mode() & 0o777;
-        let first = take(&path).unwrap();
+        let first = acquire(&path).unwrap();
         assert_eq!(mode(), 0o600);
-        let refused = take(&path).unwrap_err().to_string();
+        let refused = acquire(&path).unwrap_err().to_string();
         assert!(
             refused.contains(&format!("run/lock is locked by process {} (", std::process::id())),
             "{refused}"
         );
         drop(first);
         std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-        let _second = take(&path).unwrap();
+        let _second = acquire(&path).unwrap();
         assert_eq!(mode(), 0o600);
-        assert!(matches!(take(&path.join("below")), Err(LockError::Io { .. })));
+        assert!(matches!(acquire(&path.join("below")), Err(LockError::Io { .. })));
     }
 }

@@ -25,7 +25,7 @@ static LOG_QUEUE: OnceLock<LogQueue> = OnceLock::new();
 /// Whether the lines go to standard error.
 static IN_FOREGROUND: AtomicBool = AtomicBool::new(false);
 /// Whether a background daemon still logs to its caller's standard error, because syslog is unavailable.
-static CALLER_READS: AtomicBool = AtomicBool::new(false);
+static LOGS_TO_CALLER: AtomicBool = AtomicBool::new(false);
 
 /// How long an exiting process waits for its last lines to be written.
 const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Starts logging to syslog for the background daemon `name`. If syslog is unavailable, lines go to the caller until the daemon
 /// is ready, and later lines wait for syslog.
 pub(crate) fn init_daemon_logging(name: &str, debug: bool) {
-    CALLER_READS.store(!Syslog::is_listening(), Ordering::Release);
+    LOGS_TO_CALLER.store(!Syslog::is_listening(), Ordering::Release);
     init_log_output(level(debug), BackgroundSink(Syslog::new(name)), None);
 }
 
@@ -61,7 +61,7 @@ fn init_log_output(level: LevelFilter, out: impl LogSink, terminal: Option<bool>
     }
     let lines = match LogQueue::start(out) {
         Ok(lines) => lines,
-        Err(e) => return complain(&format!("logging is disabled: cannot start the log thread: {e}")),
+        Err(e) => return print_stderr(&format!("logging is disabled: cannot start the log thread: {e}")),
     };
     let (filter, handle) = reload::Layer::new(level);
     let layer = tracing_subscriber::fmt::layer()
@@ -84,7 +84,7 @@ pub fn flush() {
 }
 
 /// Prints `text` on standard error, after any lines logged there. It waits no longer for the reader than flushing the log does.
-pub fn complain(text: &str) {
+pub fn print_stderr(text: &str) {
     match LOG_QUEUE.get() {
         Some(lines) if IN_FOREGROUND.load(Ordering::Acquire) => lines.push(format!("{text}\n").into_bytes()),
         // If the message cannot be written, the exit code is enough.
@@ -95,19 +95,19 @@ pub fn complain(text: &str) {
 
 /// Logs the fatal error of a background daemon, whose caller may no longer see its output.
 pub(crate) fn log_fatal_error(error: &anyhow::Error) {
-    if !CALLER_READS.load(Ordering::Acquire) {
+    if !LOGS_TO_CALLER.load(Ordering::Acquire) {
         tracing::error!("{error:#}");
     }
 }
 
 /// Stops sending a background daemon's lines to its caller.
 pub(crate) fn stop_logging_to_caller() {
-    if CALLER_READS.load(Ordering::Acquire) {
+    if LOGS_TO_CALLER.load(Ordering::Acquire) {
         tracing::warn!(
             "no syslog daemon is listening on /dev/log; logging resumes when one starts (use --foreground to log to standard error)"
         );
         flush();
-        CALLER_READS.store(false, Ordering::Release);
+        LOGS_TO_CALLER.store(false, Ordering::Release);
     }
 }
 
@@ -157,7 +157,7 @@ impl LogSink for BackgroundSink {
     fn write(&mut self, line: &[u8]) {
         // Remove the space that follows the empty timestamp.
         let line = line.trim_ascii_start();
-        if CALLER_READS.load(Ordering::Acquire) {
+        if LOGS_TO_CALLER.load(Ordering::Acquire) {
             StandardError.write(line);
         } else {
             self.0.write(line);

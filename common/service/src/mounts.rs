@@ -34,7 +34,7 @@ fn unescaped(field: &[u8]) -> PathBuf {
 }
 
 /// Parses a mountinfo table. Paths may contain arbitrary bytes.
-pub fn places(mountinfo: &[u8]) -> Vec<MountEntry> {
+pub fn parse_mountinfo(mountinfo: &[u8]) -> Vec<MountEntry> {
     let parse_line = |line: &[u8]| {
         let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
         let (major, minor) = std::str::from_utf8(fields.get(2)?).ok()?.split_once(':')?;
@@ -58,12 +58,12 @@ pub fn all() -> std::io::Result<Vec<MountEntry>> {
 
 /// Returns the mounts of the process whose /proc directory is `process`.
 pub fn of_process(process: &Path) -> std::io::Result<Vec<MountEntry>> {
-    std::fs::read(process.join("mountinfo")).map(|table| places(&table))
+    std::fs::read(process.join("mountinfo")).map(|table| parse_mountinfo(&table))
 }
 
 #[test]
 fn non_utf8_mount_point_does_not_hide_mounts() {
-    let all = places(
+    let all = parse_mountinfo(
         b"1 0 8:1 / /m\xe4rz rw - ext4 /dev/sda1 rw\n7 1 7:3 / /a\\040b rw shared:4 - xfs /dev/loop3 rw\n",
     );
     assert_eq!(

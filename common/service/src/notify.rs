@@ -25,11 +25,11 @@ pub fn status(text: &str) {
 }
 
 /// Sends a watchdog heartbeat. Call it more often than [`watchdog_interval`].
-pub fn alive() {
+pub fn watchdog_heartbeat() {
     notify_supervisor("WATCHDOG=1");
 }
 
-/// Returns how long the supervisor waits for [`alive`] before it considers the daemon stuck, or `None` if its watchdog is off.
+/// Returns how long the supervisor waits for [`watchdog_heartbeat`] before it considers the daemon stuck, or `None` if its watchdog is off.
 pub fn watchdog_interval() -> Option<Duration> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     if number("WATCHDOG_PID").is_some_and(|pid| pid != u64::from(std::process::id())) {

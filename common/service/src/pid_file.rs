@@ -18,7 +18,7 @@ pub struct PidFile {
 pub enum PidFileError {
     /// Another daemon holds the lock.
     #[error("another daemon is already running{}: it holds the lock on {}", pid_text(*pid), path.display())]
-    Taken {
+    AlreadyRunning {
         /// The file.
         path: PathBuf,
         /// The other daemon's process ID, if known.
@@ -35,9 +35,9 @@ fn pid_text(pid: Option<u32>) -> String {
 
 impl PidFile {
     /// Locks the file at `path` and writes the process ID to it. Creates its directories if necessary.
-    pub fn take(path: &Path) -> Result<PidFile, PidFileError> {
-        let mut file = lock::take(path).map_err(|e| match e {
-            LockError::Taken { path, holder } => PidFileError::Taken { path, pid: holder },
+    pub fn acquire(path: &Path) -> Result<PidFile, PidFileError> {
+        let mut file = lock::acquire(path).map_err(|e| match e {
+            LockError::Busy { path, holder } => PidFileError::AlreadyRunning { path, pid: holder },
             LockError::Io { .. } => PidFileError::Lock(e),
         })?;
         let written = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
@@ -62,13 +62,13 @@ mod tests {
     fn pid_file_is_exclusive_and_stale_file_is_taken_over() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/x.pid");
-        let first = PidFile::take(&path).unwrap();
-        let refused = PidFile::take(&path).unwrap_err().to_string();
+        let first = PidFile::acquire(&path).unwrap();
+        let refused = PidFile::acquire(&path).unwrap_err().to_string();
         assert!(refused.contains(&format!("(pid {})", std::process::id())), "{refused}");
         drop(first);
         assert!(!path.exists());
         std::fs::write(&path, "4000000 and a rest\n").unwrap();
-        let second = PidFile::take(&path).unwrap();
+        let second = PidFile::acquire(&path).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), format!("{}\n", std::process::id()));
         drop(second);
     }

@@ -184,7 +184,7 @@ fn kill(mut child: Child) -> io::Result<()> {
     }
     child.kill()?;
     wait_while(&mut child, Instant::now() + KILL_TIMEOUT, || true)?;
-    leave(child);
+    abandon_child(child);
     Ok(())
 }
 
@@ -193,11 +193,11 @@ fn pid(child: &Child) -> Option<Pid> {
 }
 
 /// Stops waiting for a child, which may be stuck in the kernel. The first call after its exit reaps it.
-pub fn leave(mut child: Child) {
-    static LEFT: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
+pub fn abandon_child(mut child: Child) {
+    static ABANDONED_CHILDREN: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
     let has_exited = matches!(child.try_wait(), Ok(Some(_)));
-    let mut left = LEFT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut left = ABANDONED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
     left.extend(pid(&child).filter(|_| !has_exited));
     left.retain(|&pid| matches!(waitpid(Some(pid), WaitOptions::NOHANG), Ok(None)));
 }

@@ -31,7 +31,7 @@ pub struct ShutdownSender(SyncSender<ShutdownReason>);
 
 impl ShutdownSender {
     /// Requests a shutdown. If there are several requests, the first one counts.
-    pub fn end(&self, reason: ShutdownReason) {
+    pub fn request_shutdown(&self, reason: ShutdownReason) {
         // If the queue is full, the daemon is already shutting down.
         let _ = self.0.try_send(reason);
     }
@@ -46,7 +46,7 @@ impl Default for ShutdownReceiver {
 
 impl ShutdownReceiver {
     /// Returns a handle with which a subsystem can shut the daemon down.
-    pub fn teller(&self) -> ShutdownSender {
+    pub fn sender(&self) -> ShutdownSender {
         ShutdownSender(self.sender.clone())
     }
 
@@ -66,7 +66,7 @@ impl ShutdownReceiver {
     pub fn serve_signals(&self, mut reread: impl FnMut() + Send + 'static) -> io::Result<()> {
         let ignored = [SIGUSR1, SIGUSR2].into_iter().chain(libc::SIGRTMIN()..=libc::SIGRTMIN() + 4);
         let mut signals = Signals::new(ignored.chain([SIGTERM, SIGINT, SIGHUP]))?;
-        let teller = self.teller();
+        let teller = self.sender();
         let body = move || {
             let mut is_shutting_down = false;
             for number in signals.forever() {
@@ -87,7 +87,7 @@ impl ShutdownReceiver {
                     std::process::exit(128 + number);
                 }
                 is_shutting_down = true;
-                teller.end(ShutdownReason::Signal(number));
+                teller.request_shutdown(ShutdownReason::Signal(number));
             }
         };
         task::detach("signals", body)

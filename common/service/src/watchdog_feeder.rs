@@ -42,7 +42,7 @@ impl WatchdogFeeder {
         });
         let (disarm, disarmed) = sync_channel(1);
         let task = task::spawn("hw-watchdog", move || feed(watchdog, &disarmed))?;
-        Ok(WatchdogFeeder { disarm, task, startup: Some(startup.begin()) })
+        Ok(WatchdogFeeder { disarm, task, startup: Some(startup.track_request()) })
     }
 
     /// Records that the daemon has started, which ends the startup timeout.

@@ -27,18 +27,18 @@ const BYTES_MAX: u64 = 256 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     /// A file system operation failed.
-    #[error("cannot {what} {}: {source}", path.display())]
+    #[error("cannot {operation} {}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
         /// The operation that failed.
-        what: &'static str,
+        operation: &'static str,
         /// The underlying error.
         source: io::Error,
     },
     /// The file's content is invalid. The file was left unchanged.
     #[error("{}: {damage}", path.display())]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// What is wrong.
@@ -51,7 +51,7 @@ impl StateError {
     pub fn io(&self) -> Option<&io::Error> {
         match self {
             StateError::Io { source, .. } => Some(source),
-            StateError::Damaged { .. } => None,
+            StateError::Corrupt { .. } => None,
         }
     }
 }
@@ -73,7 +73,7 @@ pub fn read<T: Stored>(path: &Path) -> Result<Option<T>, StateError> {
     };
     let mut bytes = Vec::new();
     file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| io("read", e))?;
-    from_bytes(&bytes).map(Some).map_err(|damage| StateError::Damaged { path: path.to_owned(), damage })
+    from_bytes(&bytes).map(Some).map_err(|damage| StateError::Corrupt { path: path.to_owned(), damage })
 }
 
 /// Durably replaces the file's content with `value`. Creates its directory if necessary.

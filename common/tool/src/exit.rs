@@ -21,7 +21,7 @@ impl ExitError {
     }
 
     /// Creates an error without a message, for a failure that has already been reported.
-    pub fn said(code: i32) -> ExitError {
+    pub fn already_reported(code: i32) -> ExitError {
         ExitError::new(code, "")
     }
 

@@ -5,7 +5,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HasArg {
     /// The option takes no argument.
-    Nothing,
+    NoArgument,
     /// The option requires an argument.
     Argument,
     /// The option takes an optional argument, which must be joined to it.
@@ -18,7 +18,7 @@ pub struct LongOption {
     /// The name, without the leading dashes.
     pub name: &'static str,
     /// Whether the option takes an argument.
-    pub takes: HasArg,
+    pub has_arg: HasArg,
     /// The character that identifies the option in the result.
     pub code: char,
 }
@@ -26,12 +26,12 @@ pub struct LongOption {
 impl LongOption {
     /// Creates an option without an argument.
     pub const fn flag(name: &'static str, code: char) -> LongOption {
-        LongOption { name, takes: HasArg::Nothing, code }
+        LongOption { name, has_arg: HasArg::NoArgument, code }
     }
 
     /// Creates an option that requires an argument.
     pub const fn value(name: &'static str, code: char) -> LongOption {
-        LongOption { name, takes: HasArg::Argument, code }
+        LongOption { name, has_arg: HasArg::Argument, code }
     }
 }
 
@@ -47,14 +47,14 @@ pub struct OptionSpec {
     pub long: &'static [LongOption],
     /// Long options that cannot be abbreviated. These are the options that the stock tool lacks, so that its abbreviations keep
     /// their meaning.
-    pub whole: &'static [LongOption],
+    pub exact_only: &'static [LongOption],
 }
 
 impl OptionSpec {
     /// Creates a grammar with short options and `--json`, which the stock tools lack.
     pub const fn short(short: &'static str) -> OptionSpec {
-        const WHOLE: &[LongOption] = &[LongOption::flag("json", JSON)];
-        OptionSpec { short, long: &[], whole: WHOLE }
+        const EXACT_ONLY: &[LongOption] = &[LongOption::flag("json", JSON)];
+        OptionSpec { short, long: &[], exact_only: EXACT_ONLY }
     }
 }
 
@@ -64,7 +64,7 @@ pub enum ParsedOption {
     /// An option, with its argument if it takes one.
     Option(char, Option<String>),
     /// An invalid option, with the message that the C library prints.
-    Bad(String),
+    Invalid(String),
 }
 
 /// Options in their order, then operands.
@@ -108,28 +108,30 @@ fn long_option(
         None => (text, None),
     };
     let candidates: Vec<_> = grammar.long.iter().filter(|l| l.name.starts_with(name)).collect();
-    let found = match candidates.iter().copied().chain(grammar.whole).find(|l| l.name == name) {
+    let found = match candidates.iter().copied().chain(grammar.exact_only).find(|l| l.name == name) {
         Some(exact) => exact,
         None => match candidates.as_slice() {
             [one] => one,
-            [] => return ParsedOption::Bad(format!("{program}: unrecognized option '--{text}'")),
+            [] => return ParsedOption::Invalid(format!("{program}: unrecognized option '--{text}'")),
             several => {
                 let names: String = several.iter().map(|l| format!(" '--{}'", l.name)).collect();
-                return ParsedOption::Bad(format!(
+                return ParsedOption::Invalid(format!(
                     "{program}: option '--{text}' is ambiguous; possibilities:{names}"
                 ));
             }
         },
     };
-    match (found.takes, value) {
-        (HasArg::Nothing | HasArg::Optional, None) => ParsedOption::Option(found.code, None),
-        (HasArg::Nothing, Some(_)) => {
-            ParsedOption::Bad(format!("{program}: option '--{}' doesn't allow an argument", found.name))
+    match (found.has_arg, value) {
+        (HasArg::NoArgument | HasArg::Optional, None) => ParsedOption::Option(found.code, None),
+        (HasArg::NoArgument, Some(_)) => {
+            ParsedOption::Invalid(format!("{program}: option '--{}' doesn't allow an argument", found.name))
         }
         (HasArg::Argument | HasArg::Optional, Some(value)) => ParsedOption::Option(found.code, Some(value)),
         (HasArg::Argument, None) => match next() {
             Some(value) => ParsedOption::Option(found.code, Some(value)),
-            None => ParsedOption::Bad(format!("{program}: option '--{}' requires an argument", found.name)),
+            None => {
+                ParsedOption::Invalid(format!("{program}: option '--{}' requires an argument", found.name))
+            }
         },
     }
 }
@@ -146,7 +148,7 @@ fn cluster_options(
     while let Some(c) = chars.next() {
         let Some(at) = grammar.short.find(c).filter(|_| c != ':') else {
             *bad_short_option = Some(c);
-            items.push(ParsedOption::Bad(format!("{program}: invalid option -- '{c}'")));
+            items.push(ParsedOption::Invalid(format!("{program}: invalid option -- '{c}'")));
             continue;
         };
         let after = grammar.short.get(at + c.len_utf8()..).unwrap_or_default();
@@ -164,7 +166,7 @@ fn cluster_options(
             Some(value) => ParsedOption::Option(c, Some(value)),
             None => {
                 *bad_short_option = Some(c);
-                ParsedOption::Bad(format!("{program}: option requires an argument -- '{c}'"))
+                ParsedOption::Invalid(format!("{program}: option requires an argument -- '{c}'"))
             }
         });
         return;
@@ -178,13 +180,13 @@ mod tests {
     const GRAMMAR: OptionSpec = OptionSpec {
         short: "dt:F:o::",
         long: &[
-            LongOption { name: "debug", takes: HasArg::Nothing, code: 'd' },
-            LongOption { name: "device-type", takes: HasArg::Argument, code: 'Y' },
-            LongOption { name: "tid", takes: HasArg::Argument, code: 't' },
-            LongOption { name: "params", takes: HasArg::Argument, code: 'P' },
-            LongOption { name: "maybe", takes: HasArg::Optional, code: 'M' },
+            LongOption { name: "debug", has_arg: HasArg::NoArgument, code: 'd' },
+            LongOption { name: "device-type", has_arg: HasArg::Argument, code: 'Y' },
+            LongOption { name: "tid", has_arg: HasArg::Argument, code: 't' },
+            LongOption { name: "params", has_arg: HasArg::Argument, code: 'P' },
+            LongOption { name: "maybe", has_arg: HasArg::Optional, code: 'M' },
         ],
-        whole: &[LongOption { name: "parade", takes: HasArg::Nothing, code: 'X' }],
+        exact_only: &[LongOption { name: "parade", has_arg: HasArg::NoArgument, code: 'X' }],
     };
 
     fn read(line: &str) -> GetoptResult {
@@ -232,7 +234,7 @@ mod tests {
             ("p -:", "p: invalid option -- ':'"),
             ("p -F", "p: option requires an argument -- 'F'"),
         ] {
-            assert_eq!(read(line).items, [ParsedOption::Bad(message.to_owned())], "{line}");
+            assert_eq!(read(line).items, [ParsedOption::Invalid(message.to_owned())], "{line}");
         }
     }
 }

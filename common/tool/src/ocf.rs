@@ -40,13 +40,13 @@ pub struct AgentParameter {
     /// The default value, or `None` if the parameter is required.
     default: Option<&'static str>,
     is_unique: bool,
-    about: &'static str,
+    description: &'static str,
 }
 
 impl AgentParameter {
     /// Creates a string parameter.
     pub const fn text(name: &'static str, default: &'static str, about: &'static str) -> AgentParameter {
-        AgentParameter { name, kind: "string", default: Some(default), is_unique: false, about }
+        AgentParameter { name, kind: "string", default: Some(default), is_unique: false, description: about }
     }
 
     /// Creates a required string parameter.
@@ -113,7 +113,7 @@ fn escaped(text: &str) -> String {
 
 impl AgentMetadata {
     /// The value of a parameter, or its default.
-    pub fn given(&self, t: &Terminal<'_>, name: &str) -> String {
+    pub fn parameter_value(&self, t: &Terminal<'_>, name: &str) -> String {
         let default = self.parameters.iter().find(|parameter| parameter.name == name).and_then(|p| p.default);
         t.variable(&format!("OCF_RESKEY_{name}")).or(default).unwrap_or_default().to_owned()
     }
@@ -136,7 +136,7 @@ impl AgentMetadata {
                 Ok(OcfCode::Success)
             }
             "" => {
-                t.complain(self.usage);
+                t.print_stderr(self.usage);
                 Ok(OcfCode::Arguments)
             }
             action => act(action, t),
@@ -145,7 +145,7 @@ impl AgentMetadata {
             // Pacemaker shows the text after this prefix with the failed action.
             let prefix = t.variable("OCF_EXIT_REASON_PREFIX").unwrap_or("ocf-exit-reason:").to_owned();
             if !reason.is_empty() {
-                t.complain(&format!("{prefix}{reason}\n"));
+                t.print_stderr(&format!("{prefix}{reason}\n"));
             }
             code
         }) as i32
@@ -159,7 +159,7 @@ impl AgentMetadata {
             escaped(self.long),
             escaped(self.short)
         );
-        for AgentParameter { name, kind, default, is_unique, about } in self.parameters {
+        for AgentParameter { name, kind, default, is_unique, description: about } in self.parameters {
             let unique = if *is_unique { " unique=\"1\"" } else { "" };
             let required = if default.is_none() { " required=\"1\"" } else { "" };
             let about = escaped(about);

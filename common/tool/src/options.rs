@@ -23,8 +23,8 @@ impl ParsedArgs {
                 ParsedOption::Option(letter, value) => {
                     given.options.push((letter, value.unwrap_or_default()));
                 }
-                ParsedOption::Bad(message) => {
-                    t.complain(&format!("{message}\n"));
+                ParsedOption::Invalid(message) => {
+                    t.print_stderr(&format!("{message}\n"));
                     return None;
                 }
             }
@@ -49,7 +49,7 @@ impl ParsedArgs {
 pub fn arguments<T: clap::Parser>(args: &[String], t: &mut Terminal<'_>) -> Result<T, i32> {
     T::try_parse_from(args).map_err(|e| {
         if e.use_stderr() {
-            t.complain(&e.to_string());
+            t.print_stderr(&e.to_string());
             return 2;
         }
         t.print(&e.to_string());

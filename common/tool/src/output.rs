@@ -14,16 +14,16 @@ pub struct CheckedStdout;
 
 impl Write for CheckedStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        kept(io::stdout().write(bytes))
+        record_print_error(io::stdout().write(bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        kept(io::stdout().flush())
+        record_print_error(io::stdout().flush())
     }
 }
 
 /// Records the error from output that was printed by other means.
-pub fn kept<T>(printed: io::Result<T>) -> io::Result<T> {
+pub fn record_print_error<T>(printed: io::Result<T>) -> io::Result<T> {
     printed.inspect_err(|e| {
         let (kind, code) = (e.kind(), e.raw_os_error());
         if kind != io::ErrorKind::Interrupted {
@@ -39,7 +39,7 @@ pub fn print(text: fmt::Arguments<'_>) {
 }
 
 /// Prints to standard error. Write errors are ignored, because they cannot be reported anywhere.
-pub fn complain(text: fmt::Arguments<'_>) {
+pub fn print_stderr(text: fmt::Arguments<'_>) {
     let _ = io::stderr().write_fmt(text);
 }
 
@@ -63,7 +63,7 @@ pub fn finish(code: i32) -> i32 {
     let _ = CheckedStdout.flush();
     match STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner).take() {
         Some(e) if e.kind() != io::ErrorKind::BrokenPipe => {
-            complain(format_args!("could not write the output: {e}\n"));
+            print_stderr(format_args!("could not write the output: {e}\n"));
             if code == 0 { 1 } else { code }
         }
         _ => code,
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn full_disk_is_an_error_but_closed_pipe_is_not() {
-        let fail_with = |code| kept::<()>(Err(io::Error::from_raw_os_error(code))).unwrap_err();
+        let fail_with = |code| record_print_error::<()>(Err(io::Error::from_raw_os_error(code))).unwrap_err();
         assert_eq!((finish(0), finish(3)), (0, 3));
         fail_with(rustix::io::Errno::NOSPC.raw_os_error());
         fail_with(rustix::io::Errno::PIPE.raw_os_error());

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Debug)]
 pub struct Table<const N: usize> {
     rows: Vec<[String; N]>,
-    right: [bool; N],
+    right_aligned: [bool; N],
     indent: usize,
     gap: usize,
 }
@@ -14,7 +14,7 @@ pub struct Table<const N: usize> {
 impl<const N: usize> Default for Table<N> {
     /// Creates a table without a heading, and with two spaces between columns.
     fn default() -> Self {
-        Table { rows: Vec::new(), right: [false; N], indent: 0, gap: 2 }
+        Table { rows: Vec::new(), right_aligned: [false; N], indent: 0, gap: 2 }
     }
 }
 
@@ -26,8 +26,8 @@ impl<const N: usize> Table<N> {
 
     /// Right-aligns `column`, counted from 0.
     #[must_use]
-    pub fn right(mut self, column: usize) -> Self {
-        self.right[column] = true;
+    pub fn align_right(mut self, column: usize) -> Self {
+        self.right_aligned[column] = true;
         self
     }
 
@@ -65,8 +65,11 @@ impl<const N: usize> fmt::Display for Table<N> {
                 if column > 0 {
                     line.push_str(&" ".repeat(self.gap));
                 }
-                let cell =
-                    if self.right[column] { format!("{cell:>width$}") } else { format!("{cell:width$}") };
+                let cell = if self.right_aligned[column] {
+                    format!("{cell:>width$}")
+                } else {
+                    format!("{cell:width$}")
+                };
                 line.push_str(&cell);
             }
             writeln!(f, "{}", line.trim_end())?;
@@ -84,7 +87,7 @@ mod tests {
         let mut table = Table::new(["A", "B"]);
         table.extend([["long", ""], ["\u{e4}", "y"]].map(|r| r.map(str::to_owned)));
         assert_eq!(table.to_string(), "A     B\nlong\n\u{e4}     y\n");
-        let mut table = Table::new(["PV", "PSize", ""]).right(1).indent(2).gap(1);
+        let mut table = Table::new(["PV", "PSize", ""]).align_right(1).indent(2).gap(1);
         table.row(["/dev/sdb".into(), "4.00g".into(), "a".into()]);
         table.row(["/dev/sdc".into(), "16.00g".into(), String::new()]);
         assert_eq!(table.to_string(), "  PV        PSize\n  /dev/sdb  4.00g a\n  /dev/sdc 16.00g\n");

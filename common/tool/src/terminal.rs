@@ -86,7 +86,7 @@ impl Terminal<'_> {
     }
 
     /// Prints to standard error, after flushing standard output.
-    pub fn complain(&mut self, text: &str) {
+    pub fn print_stderr(&mut self, text: &str) {
         let _ = self.out.flush();
         let _ = self.err.write_all(text.as_bytes());
     }
@@ -99,10 +99,10 @@ impl Terminal<'_> {
     }
 
     /// Returns the exit code of the command `name`, after printing its error message, if any.
-    pub fn end(&mut self, name: &str, result: Result<i32, ExitError>) -> i32 {
+    pub fn finish(&mut self, name: &str, result: Result<i32, ExitError>) -> i32 {
         result.unwrap_or_else(|error| {
             if !error.message.is_empty() {
-                self.complain(&format!("{name}: {}\n", error.message));
+                self.print_stderr(&format!("{name}: {}\n", error.message));
             }
             error.code
         })
@@ -110,7 +110,7 @@ impl Terminal<'_> {
 
     /// Prompts with `prompt` and returns the trimmed reply, which is cut off at a length limit. Returns `None` if it cannot be
     /// read as text.
-    pub fn answer(&mut self, prompt: &str) -> Option<String> {
+    pub fn prompt(&mut self, prompt: &str) -> Option<String> {
         self.print(prompt);
         let _ = self.out.flush();
         let mut line = String::new();
@@ -131,12 +131,14 @@ mod tests {
     #[test]
     fn terminal_captures_input_output_and_exit_code() {
         let captured = Terminal::capture(&Root::new("/r"), " yes \n", |t| {
-            assert_eq!(t.answer("Sure? ").as_deref(), Some("yes"));
+            assert_eq!(t.prompt("Sure? ").as_deref(), Some("yes"));
             t.json(&[1]).unwrap();
-            t.end("tool", Err(ExitError::new(3, "no")))
+            t.finish("tool", Err(ExitError::new(3, "no")))
         });
         assert_eq!(captured, (3, "Sure? [\n  1\n]\n".into(), "tool: no\n".into()));
-        let silent = Terminal::capture(&Root::new("/r"), "", |t| t.end("tool", Err(ExitError::said(2))));
+        let silent = Terminal::capture(&Root::new("/r"), "", |t| {
+            t.finish("tool", Err(ExitError::already_reported(2)))
+        });
         assert_eq!(silent, (2, String::new(), String::new()));
     }
 }

@@ -36,12 +36,12 @@ pub struct OpenFiles {
 
 impl OpenFiles {
     /// Scans all processes except those in `except`.
-    pub fn look(except: &[u32]) -> OpenFiles {
+    pub fn scan(except: &[u32]) -> OpenFiles {
         let mut users = OpenFiles { except: except.to_vec(), open: HashMap::new() };
         // Mount IDs are unique on the host. A process shows only the mounts below its root, and a kernel thread may show none.
         let mut table = Mounts::new();
         for process in Process::all().filter(|process| !except.contains(&process.0)) {
-            let (pid, dir) = (process.0, process.live_thread().folder());
+            let (pid, dir) = (process.0, process.live_thread().proc_directory());
             let mut is_known = false;
             for file in process.files() {
                 // Sockets, pipes and similar files have no path.
@@ -67,7 +67,7 @@ impl OpenFiles {
         let identity = of_path(path)?;
         self.open.get(&identity)?;
         // Scan again, because a new file may have reused the inode number of a file that was open during the first scan.
-        let users = OpenFiles::look(&self.except);
+        let users = OpenFiles::scan(&self.except);
         let pid = users.open.get(&identity)?;
         Some(format!("process {}", Process(*pid)))
     }
@@ -116,9 +116,9 @@ mod tests {
         let open = fs::File::open(&file).unwrap();
         let mut holder = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();
         let pid = holder.id();
-        let users = OpenFiles::look(&[]);
+        let users = OpenFiles::scan(&[]);
         let found = [&file, &link, &other, &"/nosuch".to_owned()].map(|path| users.of(path));
-        let without = OpenFiles::look(&[pid, std::process::id()]).of(&file);
+        let without = OpenFiles::scan(&[pid, std::process::id()]).of(&file);
         holder.kill().unwrap();
         holder.wait().unwrap();
         let held = Some(format!("process {pid} (sleep)"));

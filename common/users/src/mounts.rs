@@ -22,7 +22,7 @@ pub fn users_of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<P
     let is_bound =
         |link: &Path| !sockets.is_empty() && fs::read_link(link).is_ok_and(|to| sockets.contains(&to));
     let uses = |process: &Process| {
-        let dir = process.live_thread().folder();
+        let dir = process.live_thread().proc_directory();
         let directories = process.threads().flat_map(|thread| ["cwd", "root"].map(|name| thread.join(name)));
         let is_mapped = |(number, range): (_, String)| {
             whole == Some(number)

@@ -11,7 +11,7 @@ pub struct Process(pub u32);
 
 impl fmt::Display for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.0, base::text::shown(&self.name()))
+        write!(f, "{} ({})", self.0, base::text::escape_unprintable(&self.name()))
     }
 }
 
@@ -28,33 +28,33 @@ impl Process {
     /// Returns this process and its ancestors, up to init.
     pub fn ancestry() -> impl Iterator<Item = Process> {
         std::iter::successors(Some(Process(std::process::id())), |child| {
-            let stat = fs::read(child.folder().join("stat")).ok()?;
+            let stat = fs::read(child.proc_directory().join("stat")).ok()?;
             let stat = String::from_utf8_lossy(&stat);
             stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok().filter(|pid| *pid != 0).map(Process)
         })
     }
 
     /// Returns the process's directory in /proc.
-    pub fn folder(self) -> PathBuf {
+    pub fn proc_directory(self) -> PathBuf {
         format!("/proc/{}", self.0).into()
     }
 
     /// Returns the process's command name.
     pub fn name(self) -> String {
-        String::from_utf8_lossy(&fs::read(self.folder().join("comm")).unwrap_or_default())
+        String::from_utf8_lossy(&fs::read(self.proc_directory().join("comm")).unwrap_or_default())
             .trim_end()
             .to_owned()
     }
 
     /// Returns the /proc directories of the threads. Each thread can have its own working and root directory.
     pub(crate) fn threads(self) -> impl Iterator<Item = PathBuf> {
-        entries(&self.folder().join("task"))
+        entries(&self.proc_directory().join("task"))
     }
 
     /// Returns this process, or a running thread if the main thread has exited and no longer shows anything in /proc.
     pub(crate) fn live_thread(self) -> Process {
         let is_alive = |dir: &PathBuf| fs::read_link(dir.join("root")).is_ok();
-        if is_alive(&self.folder()) {
+        if is_alive(&self.proc_directory()) {
             return self;
         }
         let other = self.threads().find(is_alive);
@@ -63,7 +63,7 @@ impl Process {
 
     /// Returns the /proc links to the process's open files.
     pub fn files(self) -> impl Iterator<Item = PathBuf> {
-        entries(&self.live_thread().folder().join("fd"))
+        entries(&self.live_thread().proc_directory().join("fd"))
     }
 
     /// Sends a signal. Errors are ignored, because the process may have exited since it was found.

@@ -13,38 +13,38 @@ use crate::RandomExt;
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkConditions {
     /// The minimum latency of a datagram.
-    pub least: Duration,
+    pub min_latency: Duration,
     /// The maximum normal latency.
-    pub most: Duration,
+    pub max_latency: Duration,
     /// The maximum additional latency of a delayed datagram.
     pub lateness: Duration,
     /// The number of datagrams lost, per thousand.
-    pub lost: u64,
+    pub loss_per_mille: u64,
     /// The number of datagrams delayed, per thousand.
-    pub late: u64,
+    pub delay_per_mille: u64,
     /// The number of datagrams duplicated, per thousand. The duplicate is delayed.
-    pub twice: u64,
+    pub duplicate_per_mille: u64,
 }
 
 impl NetworkConditions {
     /// A network without loss, delay or duplication.
-    pub const CALM: NetworkConditions = NetworkConditions {
-        least: Duration::from_micros(50),
-        most: Duration::from_micros(250),
+    pub const RELIABLE: NetworkConditions = NetworkConditions {
+        min_latency: Duration::from_micros(50),
+        max_latency: Duration::from_micros(250),
         lateness: Duration::ZERO,
-        lost: 0,
-        late: 0,
-        twice: 0,
+        loss_per_mille: 0,
+        delay_per_mille: 0,
+        duplicate_per_mille: 0,
     };
 
     /// A network that loses `lost` datagrams per thousand, delays as many, and duplicates a third as many.
     pub const fn noisy(lost: u64) -> NetworkConditions {
         NetworkConditions {
-            lost,
-            late: lost,
-            twice: lost / 3,
+            loss_per_mille: lost,
+            delay_per_mille: lost,
+            duplicate_per_mille: lost / 3,
             lateness: Duration::from_millis(20),
-            ..NetworkConditions::CALM
+            ..NetworkConditions::RELIABLE
         }
     }
 }
@@ -87,7 +87,7 @@ impl DatagramNetwork {
     }
 
     /// Returns the delays after which a datagram that is sent now arrives. There may be zero, one or two.
-    pub fn carry(
+    pub fn delivery_delays(
         &self,
         now: Mono,
         from: NodeId,
@@ -95,7 +95,14 @@ impl DatagramNetwork {
         path: usize,
         random: &mut impl Entropy,
     ) -> Vec<Duration> {
-        let NetworkConditions { least, most, lateness, lost, late, twice } = self.weather;
+        let NetworkConditions {
+            min_latency: least,
+            max_latency: most,
+            lateness,
+            loss_per_mille: lost,
+            delay_per_mille: late,
+            duplicate_per_mille: twice,
+        } = self.weather;
         let flap = self.flaps.get(&(from.min(to), from.max(to)));
         let is_down = |&(since, every): &(Mono, Duration)| {
             (now.since(since).as_nanos() / every.as_nanos()).is_multiple_of(2)
@@ -163,19 +170,23 @@ mod tests {
     fn loss_delay_and_duplication_rates_match_configuration() {
         let (net, mut random) =
             (DatagramNetwork::new(1, NetworkConditions::noisy(150)), SeededRandom::new(1));
-        let all: Vec<_> = (0..10_000).map(|_| net.carry(at(0), A, B, 0, &mut random)).collect();
+        let all: Vec<_> = (0..10_000).map(|_| net.delivery_delays(at(0), A, B, 0, &mut random)).collect();
         let count = |is: &dyn Fn(&[Duration]) -> bool| all.iter().filter(|a| is(a)).count();
         assert!((1400..1600).contains(&count(&|a| a.is_empty())));
-        assert!((1350..1600).contains(&count(&|a| a.len() == 1 && a[0] > NetworkConditions::CALM.most)));
+        assert!(
+            (1350..1600)
+                .contains(&count(&|a| a.len() == 1 && a[0] > NetworkConditions::RELIABLE.max_latency))
+        );
         assert!((400..600).contains(&count(&|a| a.len() == 2)));
     }
 
     #[test]
     fn cut_affects_only_one_direction_and_path() {
-        let (mut net, mut random) = (DatagramNetwork::new(2, NetworkConditions::CALM), SeededRandom::new(1));
+        let (mut net, mut random) =
+            (DatagramNetwork::new(2, NetworkConditions::RELIABLE), SeededRandom::new(1));
         let passes = |net: &DatagramNetwork, random: &mut SeededRandom| {
             [(A, B, 0), (A, B, 1), (B, A, 0)]
-                .map(|(from, to, path)| !net.carry(at(9), from, to, path, random).is_empty())
+                .map(|(from, to, path)| !net.delivery_delays(at(9), from, to, path, random).is_empty())
         };
         net.cut_path(at(1), A, B, 0);
         assert_eq!((passes(&net, &mut random), net.cut_since(A, B)), ([false, true, true], None));
@@ -186,13 +197,13 @@ mod tests {
         net.restore();
         net.flap(at(0), B, A, Duration::from_millis(4));
         let open: Vec<u64> =
-            (0..16).filter(|&ms| !net.carry(at(ms), A, B, 0, &mut random).is_empty()).collect();
+            (0..16).filter(|&ms| !net.delivery_delays(at(ms), A, B, 0, &mut random).is_empty()).collect();
         assert_eq!(open, [4, 5, 6, 7, 12, 13, 14, 15]);
     }
 
     #[test]
     fn address_maps_back_to_its_node() {
-        let net = DatagramNetwork::new(3, NetworkConditions::CALM);
+        let net = DatagramNetwork::new(3, NetworkConditions::RELIABLE);
         assert_eq!(net.addresses(B).len(), 3);
         assert!(net.addresses(B).into_iter().all(|address| DatagramNetwork::owner(address) == Some(B)));
     }

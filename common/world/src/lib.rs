@@ -47,7 +47,7 @@
 //!                 }
 //!             }
 //!             TimelineStep::Event(_) => client.has_reply = true,
-//!             TimelineStep::Over => panic!("no reply within a second"),
+//!             TimelineStep::Finished => panic!("no reply within a second"),
 //!         }
 //!     }
 //! });

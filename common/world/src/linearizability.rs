@@ -22,7 +22,7 @@ struct RegisterValue {
     last_begin: u64,
     /// The time at which the write was acknowledged.
     acknowledged_at: u64,
-    is_seen: bool,
+    is_observed: bool,
     /// Whether the write is durable, for example because a later flush has completed.
     is_durable: bool,
     /// Whether the value reads as zeroes.
@@ -35,7 +35,7 @@ const INITIAL_VALUE: RegisterValue = RegisterValue {
     first_end: 0,
     last_begin: 0,
     acknowledged_at: 0,
-    is_seen: true,
+    is_observed: true,
     is_durable: true,
     is_hole: false,
 };
@@ -63,7 +63,7 @@ impl BlockRegister {
             is_hole,
             ..INITIAL_VALUE
         };
-        self.values.insert(value, RegisterValue { is_seen: false, is_durable: false, ..value_of });
+        self.values.insert(value, RegisterValue { is_observed: false, is_durable: false, ..value_of });
     }
 
     /// Records that the write of `value` succeeded, and whether it is already durable.
@@ -71,13 +71,13 @@ impl BlockRegister {
         if let Some(value) = self.values.get_mut(&value) {
             value.first_end = value.first_end.min(now);
             value.acknowledged_at = value.acknowledged_at.min(now);
-            value.is_seen = true;
+            value.is_observed = true;
             value.is_durable |= is_durable;
         }
     }
 
     /// Records the success of a flush that started at `began`.
-    pub fn flushed(&mut self, began: u64) {
+    pub fn record_flush(&mut self, began: u64) {
         self.values.values_mut().for_each(|value| value.is_durable |= value.acknowledged_at < began);
     }
 
@@ -107,14 +107,14 @@ impl BlockRegister {
         {
             of.first_end = of.first_end.min(now);
             of.last_begin = of.last_begin.max(begin);
-            of.is_seen = true;
+            of.is_observed = true;
         }
         Ok(())
     }
 
     /// Checks that a single order explains all recorded operations.
     pub fn check(&self) -> Result<(), String> {
-        let seen: Vec<_> = self.values.iter().filter(|(_, v)| v.is_seen && !v.is_hole).collect();
+        let seen: Vec<_> = self.values.iter().filter(|(_, v)| v.is_observed && !v.is_hole).collect();
         for (name, a) in &seen {
             if a.first_end >= a.last_begin {
                 continue;
@@ -185,7 +185,7 @@ mod tests {
         block.record_write_start(1, 1, false);
         block.record_write_success(1, 2, false);
         assert_eq!((block.survives(0), block.is_older(0, 1)), (Ok(()), true));
-        block.flushed(3);
+        block.record_flush(3);
         assert!(block.survives(0).is_err() && block.survives(1).is_ok());
         block.record_write_start(4, 4, true);
         assert_eq!(

@@ -32,17 +32,17 @@ pub type ShrinkableField<A> = fn(&mut A) -> &mut u32;
 struct Shrinker<A, F, R> {
     best: Vec<A>,
     failure: F,
-    tries: u32,
+    tries_left: u32,
     run: R,
 }
 
 impl<A: Clone, F, R: FnMut(&Schedule<A>) -> Option<F>> Shrinker<A, F, R> {
     /// Whether these faults also cause the failure. If so, they become the best schedule so far.
     fn attempt(&mut self, faults: Vec<A>) -> bool {
-        if self.tries == 0 {
+        if self.tries_left == 0 {
             return false;
         }
-        self.tries -= 1;
+        self.tries_left -= 1;
         let schedule = Schedule(faults);
         let Some(failure) = (self.run)(&schedule) else { return false };
         (self.best, self.failure) = (schedule.0, failure);
@@ -94,7 +94,7 @@ impl<A: Clone> Schedule<A> {
         tries: u32,
         run: impl FnMut(&Schedule<A>) -> Option<F>,
     ) -> (Self, F) {
-        let mut search = Shrinker { best: self.0, failure, tries, run };
+        let mut search = Shrinker { best: self.0, failure, tries_left: tries, run };
         loop {
             let left = search.best.len();
             search.remove_faults();

@@ -38,7 +38,7 @@ pub enum Arrival {
     /// Received data.
     Bytes(Vec<u8>),
     /// The link has closed in both directions.
-    End,
+    Closed,
 }
 
 /// The latency and capacity of links.
@@ -77,7 +77,7 @@ struct Pipe {
     last: Mono,
     bytes: usize,
     /// Whether the pipe accepts no more data.
-    shut: bool,
+    is_closed: bool,
     /// Whether delivery is stalled. Sent data is queued, up to the window size.
     stopped: bool,
 }
@@ -123,16 +123,16 @@ impl StreamNetwork {
     }
 
     /// Returns the number of bytes that `from` may send now.
-    pub fn room(&self, link: LinkId, from: LinkSide) -> usize {
+    pub fn send_capacity(&self, link: LinkId, from: LinkSide) -> usize {
         self.links.get(&link).map_or(0, |l| {
             let pipe = &l.to[from.other().index()];
-            if pipe.shut { 0 } else { self.config.window.saturating_sub(pipe.bytes) }
+            if pipe.is_closed { 0 } else { self.config.window.saturating_sub(pipe.bytes) }
         })
     }
 
     /// Sends as much of `bytes` as fits in the window, and returns the number of bytes sent.
     pub fn send(&mut self, now: Mono, link: LinkId, from: LinkSide, bytes: &[u8]) -> usize {
-        let n = bytes.len().min(self.room(link, from));
+        let n = bytes.len().min(self.send_capacity(link, from));
         let (config, random) = (self.config, &mut self.random);
         let Some(l) = self.links.get_mut(&link) else { return 0 };
         let pipe = &mut l.to[from.other().index()];
@@ -155,7 +155,7 @@ impl StreamNetwork {
     }
 
     /// Flips a bit in one of every `one_in` later fragments towards the callee. 0 disables this.
-    pub fn flip(&mut self, link: LinkId, one_in: u64) {
+    pub fn set_bit_flip_rate(&mut self, link: LinkId, one_in: u64) {
         if let Some(l) = self.links.get_mut(&link) {
             l.flip_one_in = one_in;
         }
@@ -171,7 +171,7 @@ impl StreamNetwork {
         self.flipped.contains(&link)
     }
 
-    /// Stalls delivery to `towards` until [`StreamNetwork::go`]. Neither side is notified.
+    /// Stalls delivery to `towards` until [`StreamNetwork::resume`]. Neither side is notified.
     pub fn stop(&mut self, link: LinkId, towards: LinkSide) {
         if let Some(l) = self.links.get_mut(&link) {
             l.to[towards.index()].stopped = true;
@@ -179,7 +179,7 @@ impl StreamNetwork {
     }
 
     /// Resumes delivery on a stalled link.
-    pub fn go(&mut self, link: LinkId) {
+    pub fn resume(&mut self, link: LinkId) {
         if let Some(l) = self.links.get_mut(&link) {
             l.to.iter_mut().for_each(|p| p.stopped = false);
         }
@@ -191,18 +191,18 @@ impl StreamNetwork {
         let at = now + delay(&self.config, &mut self.random);
         let Some(l) = self.links.get_mut(&link) else { return };
         let pipe = &mut l.to[side.other().index()];
-        if !pipe.shut {
-            pipe.shut = true;
+        if !pipe.is_closed {
+            pipe.is_closed = true;
             if pipe.stopped {
                 pipe.pieces.clear();
             }
             let at = pipe.last.max(at);
-            pipe.pieces.push_back((at, Arrival::End));
+            pipe.pieces.push_back((at, Arrival::Closed));
         }
         let back = &mut l.to[side.index()];
-        back.shut = true;
+        back.is_closed = true;
         back.pieces.clear();
-        self.tidy(link);
+        self.remove_if_closed(link);
     }
 
     /// Breaks the link. Bytes in flight are lost, and each side sees the close at its own given time.
@@ -210,12 +210,12 @@ impl StreamNetwork {
         let Some(l) = self.links.get_mut(&link) else { return };
         for (pipe, at) in l.to.iter_mut().zip([caller_notified_at, callee_notified_at]) {
             pipe.pieces.clear();
-            if !pipe.shut {
-                pipe.shut = true;
-                pipe.pieces.push_back((at, Arrival::End));
+            if !pipe.is_closed {
+                pipe.is_closed = true;
+                pipe.pieces.push_back((at, Arrival::Closed));
             }
         }
-        self.tidy(link);
+        self.remove_if_closed(link);
     }
 
     /// Whether a link exists.
@@ -250,12 +250,12 @@ impl StreamNetwork {
             }
             visited.push(id);
         }
-        visited.into_iter().for_each(|id| self.tidy(id));
+        visited.into_iter().for_each(|id| self.remove_if_closed(id));
         out
     }
 
-    fn tidy(&mut self, id: LinkId) {
-        if self.links.get(&id).is_some_and(|l| l.to.iter().all(|p| p.shut && p.pieces.is_empty())) {
+    fn remove_if_closed(&mut self, id: LinkId) {
+        if self.links.get(&id).is_some_and(|l| l.to.iter().all(|p| p.is_closed && p.pieces.is_empty())) {
             self.links.remove(&id);
         }
     }
@@ -305,8 +305,8 @@ mod tests {
             let all = net.arrivals(Mono::from_nanos(u64::MAX - 1));
             let bytes = all.iter().any(|a| matches!(a.2, Arrival::Bytes(_)));
             assert_eq!(bytes, !cut);
-            assert!(all.contains(&(link, LinkSide::Callee, Arrival::End)));
-            assert_eq!(net.room(link, LinkSide::Caller), 0);
+            assert!(all.contains(&(link, LinkSide::Callee, Arrival::Closed)));
+            assert_eq!(net.send_capacity(link, LinkSide::Caller), 0);
         }
     }
 
@@ -324,8 +324,8 @@ mod tests {
             if reset {
                 net.close(Mono::ZERO, link, LinkSide::Caller);
             }
-            net.go(link);
-            let expected = if reset { Arrival::End } else { Arrival::Bytes(vec![1, 2, 3]) };
+            net.resume(link);
+            let expected = if reset { Arrival::Closed } else { Arrival::Bytes(vec![1, 2, 3]) };
             assert_eq!(net.arrivals(late), [(link, LinkSide::Callee, expected)]);
         }
     }
@@ -335,8 +335,8 @@ mod tests {
         let mut net = StreamNetwork::new(StreamConfig { window: 10, ..StreamConfig::default() }, 5);
         let link = net.connect();
         assert_eq!(net.send(Mono::ZERO, link, LinkSide::Callee, &[0; 64]), 10);
-        assert_eq!(net.room(link, LinkSide::Callee), 0);
+        assert_eq!(net.send_capacity(link, LinkSide::Callee), 0);
         net.arrivals(Mono::from_nanos(u64::MAX - 1));
-        assert_eq!(net.room(link, LinkSide::Callee), 10);
+        assert_eq!(net.send_capacity(link, LinkSide::Callee), 10);
     }
 }

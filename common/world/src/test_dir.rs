@@ -41,7 +41,7 @@ impl TestDir {
     }
 
     /// Writes a file, creating its parent directories.
-    pub fn put(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+    pub fn write_file(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
         let created = std::fs::create_dir_all(path.parent().unwrap_or(self.dir()));
         created
@@ -58,7 +58,7 @@ impl TestDir {
 
     /// Writes an executable shell script. If another thread forks at the same time, the new script may be busy (ETXTBSY).
     pub fn program(&self, name: &str, script: &str) -> PathBuf {
-        let path = self.put(name, format!("#!/bin/sh\n{script}\n"));
+        let path = self.write_file(name, format!("#!/bin/sh\n{script}\n"));
         let mode = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(&path, mode).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
         path
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn files_are_created_inside_directory_and_removed_on_drop() {
         let dir = TestDir::new();
-        let path = dir.put("/etc/plinth/a.conf", "x = 1");
+        let path = dir.write_file("/etc/plinth/a.conf", "x = 1");
         assert_eq!(path, dir.dir().join("etc/plinth/a.conf"));
         assert_eq!(dir.text("etc/plinth/a.conf"), "x = 1");
         assert!(dir.program("agent", "exit 3").metadata().is_ok_and(|m| m.permissions().mode() & 0o111 != 0));

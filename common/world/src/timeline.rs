@@ -23,7 +23,7 @@ pub enum TimelineStep<E> {
     /// The given deadline has been reached, so a state machine's timer is due.
     Deadline,
     /// The given end time has been reached, with nothing left to do before it.
-    Over,
+    Finished,
 }
 
 /// A virtual clock with a queue of events. State machines keep their own deadlines, and the simulation passes the earliest one to
@@ -33,7 +33,7 @@ pub struct Timeline<E> {
     now: Mono,
     planned: BTreeMap<Timer, E>,
     order: u64,
-    turns: u32,
+    steps_at_instant: u32,
 }
 
 impl<E> Default for Timeline<E> {
@@ -45,7 +45,7 @@ impl<E> Default for Timeline<E> {
 impl<E> Timeline<E> {
     /// Creates an empty timeline that starts at `now`.
     pub fn starting(now: Mono) -> Self {
-        Timeline { now, planned: BTreeMap::new(), order: 0, turns: 0 }
+        Timeline { now, planned: BTreeMap::new(), order: 0, steps_at_instant: 0 }
     }
 
     /// Returns the current simulation time.
@@ -96,10 +96,10 @@ impl<E> Timeline<E> {
         let event = self.next_due();
         let next = event.min(deadline);
         if next > until || next == Mono::NEVER {
-            self.go(until);
-            return TimelineStep::Over;
+            self.advance_to(until);
+            return TimelineStep::Finished;
         }
-        self.go(next);
+        self.advance_to(next);
         match self.planned.first_entry() {
             Some(first) if event <= deadline => TimelineStep::Event(first.remove()),
             _ => TimelineStep::Deadline,
@@ -108,15 +108,15 @@ impl<E> Timeline<E> {
 
     /// Advances the time to `to`, for simulations that determine their next step themselves. [`Timeline::take_due`] then returns
     /// the due events.
-    pub fn go(&mut self, to: Mono) {
-        self.turns = if to > self.now { 0 } else { self.turns + 1 };
-        assert!(self.turns < STEPS_PER_INSTANT_MAX, "time is not advancing at {:?}", self.now);
+    pub fn advance_to(&mut self, to: Mono) {
+        self.steps_at_instant = if to > self.now { 0 } else { self.steps_at_instant + 1 };
+        assert!(self.steps_at_instant < STEPS_PER_INSTANT_MAX, "time is not advancing at {:?}", self.now);
         self.now = self.now.max(to);
     }
 
     /// Returns the number of steps since time last advanced.
-    pub fn turns(&self) -> u32 {
-        self.turns
+    pub fn steps_at_instant(&self) -> u32 {
+        self.steps_at_instant
     }
 
     /// Takes the next event that is due.
@@ -144,9 +144,9 @@ mod tests {
         assert_eq!((time.next(at(10), at(30)), time.now()), (TimelineStep::Event("a"), at(10)));
         assert_eq!(time.next(at(10), at(30)), TimelineStep::Event("b"));
         assert_eq!((time.next(at(12), at(30)), time.now()), (TimelineStep::Deadline, at(12)));
-        assert_eq!((time.next(Mono::NEVER, at(19)), time.now()), (TimelineStep::Over, at(19)));
+        assert_eq!((time.next(Mono::NEVER, at(19)), time.now()), (TimelineStep::Finished, at(19)));
         assert_eq!(time.next(Mono::NEVER, at(20)), TimelineStep::Event("c"));
-        assert_eq!((time.next(Mono::NEVER, at(30)), time.now()), (TimelineStep::Over, at(30)));
+        assert_eq!((time.next(Mono::NEVER, at(30)), time.now()), (TimelineStep::Finished, at(30)));
         // An event that was scheduled for the past happens now.
         time.at(at(1), "late");
         assert_eq!((time.take_due(), time.take_due(), time.now()), (Some("late"), None, at(30)));

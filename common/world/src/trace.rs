@@ -9,7 +9,7 @@ use base::Mono;
 pub enum TraceMode {
     /// No text is generated.
     #[default]
-    None,
+    Off,
     /// The text is printed immediately.
     Print,
     /// The text is kept for a report.
@@ -19,7 +19,7 @@ pub enum TraceMode {
 impl From<bool> for TraceMode {
     /// Prints the text if `print` is true, and otherwise generates none.
     fn from(print: bool) -> Self {
-        if print { TraceMode::Print } else { TraceMode::None }
+        if print { TraceMode::Print } else { TraceMode::Off }
     }
 }
 
@@ -44,19 +44,19 @@ impl Trace {
     }
 
     /// Records an event. `what` is its name, and `numbers` distinguish it from other events with that name.
-    pub fn note(&mut self, now: Mono, what: &'static str, numbers: &[u64]) {
+    pub fn record(&mut self, now: Mono, what: &'static str, numbers: &[u64]) {
         self.events += 1;
         self.mix(now.as_nanos());
         what.bytes().for_each(|b| self.mix(u64::from(b)));
         numbers.iter().for_each(|&n| self.mix(n));
-        self.say(now, format_args!("{what} {numbers:?}"));
+        self.log(now, format_args!("{what} {numbers:?}"));
     }
 
     /// Adds a line of text, which does not affect the hash.
-    pub fn say(&mut self, now: Mono, text: fmt::Arguments<'_>) {
+    pub fn log(&mut self, now: Mono, text: fmt::Arguments<'_>) {
         let line = || format!("{:>12.6} {text}", now.as_nanos() as f64 / 1e9);
         match self.mode {
-            TraceMode::None => {}
+            TraceMode::Off => {}
             TraceMode::Print => println!("{}", line()),
             TraceMode::Keep => self.lines.push(line()),
         }
@@ -91,13 +91,13 @@ mod tests {
     fn hash_depends_on_events_but_not_on_trace_mode() {
         let run = |mode, n| {
             let mut trace = Trace::new(mode);
-            trace.note(Mono::from_nanos(1_500_000_000), "crash", &[n, 7]);
-            trace.say(Mono::from_nanos(2_000_000_000), format_args!("node {n} is gone"));
+            trace.record(Mono::from_nanos(1_500_000_000), "crash", &[n, 7]);
+            trace.log(Mono::from_nanos(2_000_000_000), format_args!("node {n} is gone"));
             (trace.hash(), trace.events(), trace.last(5).to_vec())
         };
         let (hash, events, lines) = run(TraceMode::Keep, 1);
         assert_eq!(lines, ["    1.500000 crash [1, 7]", "    2.000000 node 1 is gone"]);
-        assert_eq!(run(TraceMode::None, 1), (hash, events, vec![]));
-        assert_ne!(run(TraceMode::None, 2).0, hash);
+        assert_eq!(run(TraceMode::Off, 1), (hash, events, vec![]));
+        assert_ne!(run(TraceMode::Off, 2).0, hash);
     }
 }

@@ -27,7 +27,7 @@ struct FoundEntries {
 impl Checker<'_> {
     /// Lists the leaves in a hashed directory's table, each with its first slot and its number of slots.
     fn table(&mut self, at: u64) -> Result<Vec<(u64, u32, u32)>, FsReadError> {
-        let table = self.files.content(at);
+        let table = self.files.read_all(at);
         let table = self.record_corruption(table)?.unwrap_or_default();
         let mut leaves: Vec<(u64, u32, u32)> = Vec::new();
         for (place, leaf) in (0..).zip(pointers(&table)) {
@@ -40,7 +40,7 @@ impl Checker<'_> {
     }
 
     /// Claims the leaves of a hashed directory, and returns their number.
-    pub fn leaves(&mut self, at: u64, dinode: &Dinode) -> Result<u64, FsReadError> {
+    pub fn claim_leaves(&mut self, at: u64, dinode: &Dinode) -> Result<u64, FsReadError> {
         if !dinode.has(DinodeFlags::EXHASH) {
             return Ok(0);
         }
@@ -63,7 +63,7 @@ impl Checker<'_> {
                     let expected = format!(
                         "must match the leaf's {pointers} hash table slots, starting at slot {place}"
                     );
-                    self.fault(next, "lf_depth", head.depth.into(), expected);
+                    self.report_fault(next, "lf_depth", head.depth.into(), expected);
                 }
                 next = head.next;
             }
@@ -78,7 +78,7 @@ impl Checker<'_> {
             let dinode = Dinode::read(&block);
             let mut found = FoundEntries::default();
             if dinode.has(DinodeFlags::EXHASH) {
-                self.hashed(at, parent, &dinode, &mut found)?;
+                self.check_hashed_directory(at, parent, &dinode, &mut found)?;
             } else {
                 self.names(
                     at,
@@ -90,19 +90,24 @@ impl Checker<'_> {
                 )?;
             }
             if found.entries != dinode.entries {
-                self.fault(at, "di_entries", dinode.entries.into(), format!("must be {}", found.entries));
+                self.report_fault(
+                    at,
+                    "di_entries",
+                    dinode.entries.into(),
+                    format!("must be {}", found.entries),
+                );
             }
             for name in [&b"."[..], b".."] {
                 if !found.names.contains(name) {
                     let expected = format!("must be 1 for \"{}\"", String::from_utf8_lossy(name));
-                    self.fault(at, "the directory entry count", 0, expected);
+                    self.report_fault(at, "the directory entry count", 0, expected);
                 }
             }
         }
         Ok(())
     }
 
-    fn hashed(
+    fn check_hashed_directory(
         &mut self,
         at: u64,
         parent: u64,
@@ -124,7 +129,7 @@ impl Checker<'_> {
                 self.names(at, parent, &DirentBlock { at: next, prefix }, &block, Leaf::BYTES, found)?;
                 let here = found.entries - before;
                 if here != u32::from(head.entries) {
-                    self.fault(next, "lf_entries", head.entries.into(), format!("must be {here}"));
+                    self.report_fault(next, "lf_entries", head.entries.into(), format!("must be {here}"));
                 }
                 next = head.next;
             }
@@ -150,7 +155,7 @@ impl Checker<'_> {
                         let name = String::from_utf8_lossy(entry.name);
                         let expected =
                             format!("belongs to a duplicate directory entry: {}", name.escape_debug());
-                        self.fault(place.at, "the name hash", entry.dirent.hash.into(), expected);
+                        self.report_fault(place.at, "the name hash", entry.dirent.hash.into(), expected);
                     }
                 }
                 Ok(_) => {}
@@ -173,10 +178,10 @@ impl Checker<'_> {
         let dirent = entry.dirent;
         let (hash, (prefix, bits)) = (dirents::hash(entry.name), place.prefix);
         if dirent.hash != hash {
-            self.fault(place.at, "de_hash", dirent.hash.into(), format!("must be {hash}"));
+            self.report_fault(place.at, "de_hash", dirent.hash.into(), format!("must be {hash}"));
         } else if bits > 0 && hash >> (32 - u32::from(bits)) != prefix {
             let expected = format!("must start with the leaf's {bits}-bit prefix {prefix:#x}");
-            self.fault(place.at, "de_hash", hash.into(), expected);
+            self.report_fault(place.at, "de_hash", hash.into(), expected);
         }
         let dot_target = match entry.name {
             b"." => Some(directory),
@@ -186,11 +191,11 @@ impl Checker<'_> {
         if let Some(expected) = dot_target.filter(|expected| *expected != dirent.inum.addr) {
             let name = String::from_utf8_lossy(entry.name);
             let expected = format!("must be {expected} for {name} in the directory at block {directory}");
-            self.fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
+            self.report_fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
             return Ok(());
         }
         if entry.name.contains(&b'/') || entry.name.contains(&0) {
-            self.fault(
+            self.report_fault(
                 place.at,
                 "the name hash",
                 hash.into(),
@@ -198,10 +203,10 @@ impl Checker<'_> {
             );
         }
         let kind = InodeType::ALL.into_iter().find(|kind| *kind as u16 == dirent.kind);
-        self.reach(place.at, dirent.inum, kind, directory)?;
+        self.visit_entry(place.at, dirent.inum, kind, directory)?;
         if dot_target.is_none() && self.has_other_parent(directory, dirent.inum.addr, kind) {
             let expected = "must not be a second link to a directory";
-            self.fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
+            self.report_fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
         }
         if let Some(visited) = self.inodes.get_mut(&dirent.inum.addr) {
             visited.names += 1;

@@ -18,10 +18,10 @@ impl Checker<'_> {
         match marked {
             MarkResult::New => {}
             MarkResult::Duplicate => {
-                self.fault(from, field, at, "must not point to a block that has another owner");
+                self.report_fault(from, field, at, "must not point to a block that has another owner");
             }
             MarkResult::Outside => {
-                self.fault(from, field, at, "must point to a block within a resource group");
+                self.report_fault(from, field, at, "must point to a block within a resource group");
             }
         }
         marked == MarkResult::New
@@ -29,7 +29,7 @@ impl Checker<'_> {
 
     /// Follows a directory entry in block `from`, and checks its inode on the first visit. `parent` is the directory that holds
     /// the entry.
-    pub fn reach(
+    pub fn visit_entry(
         &mut self,
         from: u64,
         inum: Inum,
@@ -42,12 +42,12 @@ impl Checker<'_> {
         let Some(visited) = self.inodes.get(&inum.addr).copied() else { return Ok(()) };
         if visited.formal != inum.formal {
             let expected = format!("must be {}, as in the inode at block {}", visited.formal, inum.addr);
-            self.fault(from, "de_inum.no_formal_ino", inum.formal, expected);
+            self.report_fault(from, "de_inum.no_formal_ino", inum.formal, expected);
         }
         if visited.kind != kind {
             let expected =
                 format!("must match the type of the inode at block {}: {:?}", inum.addr, visited.kind);
-            self.fault(from, "de_type", kind.map_or(0, |kind| kind as u64), expected);
+            self.report_fault(from, "de_type", kind.map_or(0, |kind| kind as u64), expected);
         }
         Ok(())
     }
@@ -55,7 +55,7 @@ impl Checker<'_> {
     /// Checks an inode that has not been visited yet.
     pub fn inode(&mut self, at: u64, inum: Inum, state: BlockState, parent: u64) -> Result<(), FsReadError> {
         if at == 0 || at >= self.blocks {
-            self.fault(parent, "de_inum.no_addr", at, "must point to a block within the file system");
+            self.report_fault(parent, "de_inum.no_addr", at, "must point to a block within the file system");
             return Ok(());
         }
         let block = self.files.block(at)?;
@@ -78,13 +78,13 @@ impl Checker<'_> {
         if !is_usable {
             return Ok(());
         }
-        let mut blocks = 1 + self.content(at, &dinode, &block)? + self.attributes(at, &dinode)?;
+        let mut blocks = 1 + self.claim_file_blocks(at, &dinode, &block)? + self.attributes(at, &dinode)?;
         if dinode.is_directory() {
             self.directories.push((at, parent));
-            blocks += self.leaves(at, &dinode)?;
+            blocks += self.claim_leaves(at, &dinode)?;
         }
         if dinode.blocks != blocks {
-            self.fault(at, "di_blocks", dinode.blocks, format!("must be {blocks}"));
+            self.report_fault(at, "di_blocks", dinode.blocks, format!("must be {blocks}"));
         }
         if !dinode.has(DinodeFlags::SYSTEM) {
             *self.report.usage.entry(Owner::User(dinode.uid)).or_default() += blocks;
@@ -97,24 +97,24 @@ impl Checker<'_> {
     fn fields(&mut self, at: u64, inum: Inum, dinode: &Dinode) {
         for (field, goal) in [("di_goal_meta", dinode.goal_meta), ("di_goal_data", dinode.goal_data)] {
             if goal == 0 || goal >= self.blocks {
-                self.fault(at, field, goal, format!("must be 1 to {}", self.blocks - 1));
+                self.report_fault(at, field, goal, format!("must be 1 to {}", self.blocks - 1));
             }
         }
         let next_generation = self.map.generation(at);
         if dinode.generation != 0 && dinode.generation >= next_generation {
             let expected =
                 format!("must be less than {next_generation}, the next generation of its resource group");
-            self.fault(at, "di_generation", dinode.generation, expected);
+            self.report_fault(at, "di_generation", dinode.generation, expected);
         }
         // Kernels record the payload format only for linear directories, so 0 is accepted too.
         let payload = match Some(inum) {
-            rindex if rindex == self.own.rindex => 1100,
-            quota if quota == self.own.quota => 1500,
+            rindex if rindex == self.system_inodes.rindex => 1100,
+            quota if quota == self.system_inodes.quota => 1500,
             _ if dinode.is_directory() => 1200,
             _ => 0,
         };
         if dinode.payload_format != payload && dinode.payload_format != 0 {
-            self.fault(
+            self.report_fault(
                 at,
                 "di_payload_format",
                 dinode.payload_format.into(),
@@ -124,7 +124,7 @@ impl Checker<'_> {
     }
 
     /// Claims an inode's data blocks and indirect blocks, and returns their number.
-    fn content(&mut self, at: u64, dinode: &Dinode, block: &[u8]) -> Result<u64, FsReadError> {
+    fn claim_file_blocks(&mut self, at: u64, dinode: &Dinode, block: &[u8]) -> Result<u64, FsReadError> {
         if dinode.is_stuffed() {
             return Ok(0);
         }

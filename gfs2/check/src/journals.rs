@@ -11,7 +11,7 @@ const SECTOR: usize = 512;
 
 impl Checker<'_> {
     pub fn journals(&mut self) -> Result<(), FsReadError> {
-        let Some(jindex) = self.own.jindex else { return Ok(()) };
+        let Some(jindex) = self.system_inodes.jindex else { return Ok(()) };
         let names = self.files.names(jindex.addr);
         for (name, inum) in self.record_corruption(names)?.unwrap_or_default() {
             let jid =
@@ -79,7 +79,7 @@ pub fn check_journal_headers(
             block: journal.blocks[pair[1].0 as usize],
             field: "lh_sequence",
             found: pair[1].1,
-            right: expected,
+            expected,
         });
     }
     if head.flags & log::CLEAN == 0 {
@@ -87,12 +87,7 @@ pub fn check_journal_headers(
         let expected = format!(
             "must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place; replay it"
         );
-        journal_faults.push(FieldFault {
-            block: at,
-            field: "lh_flags",
-            found: head.flags.into(),
-            right: expected,
-        });
+        journal_faults.push(FieldFault { block: at, field: "lh_flags", found: head.flags.into(), expected });
     }
     Ok((head, journal_faults))
 }

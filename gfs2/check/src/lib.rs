@@ -37,7 +37,7 @@ pub struct CheckReport {
     /// The faults found, up to [`FAULTS_MAX`].
     pub faults: Vec<FieldFault>,
     /// The number of faults beyond that limit.
-    pub more: u64,
+    pub omitted_faults: u64,
     /// The number of inodes.
     pub inodes: u64,
     /// Unlinked inodes that are still allocated. The next mount frees them.
@@ -58,7 +58,7 @@ impl CheckReport {
         for fault in faults {
             match self.faults.len() < FAULTS_MAX {
                 true => self.faults.push(fault),
-                false => self.more += 1,
+                false => self.omitted_faults += 1,
             }
         }
     }

@@ -17,7 +17,7 @@ fn new_file_systems_pass_check() {
         plan.write(&mut disk, &mut |_| ()).unwrap();
         let report = check(&mut disk).unwrap();
         assert_eq!(report.faults, [], "block size {block_bytes}, {journals} journals");
-        assert_eq!((report.more, report.dirty.len(), report.unlinked.len()), (0, 0, 0));
+        assert_eq!((report.omitted_faults, report.dirty.len(), report.unlinked.len()), (0, 0, 0));
         assert_eq!(report.inodes, u64::from(journals) * 4 + 8);
     }
 }

@@ -7,19 +7,23 @@ use crate::walk::Checker;
 
 impl Checker<'_> {
     /// Reads a file that must be exactly `size` bytes long.
-    fn fixed(&mut self, inum: Option<Inum>, size: usize) -> Result<Option<Vec<u8>>, FsReadError> {
+    fn read_fixed_size_file(
+        &mut self,
+        inum: Option<Inum>,
+        size: usize,
+    ) -> Result<Option<Vec<u8>>, FsReadError> {
         let Some(inum) = inum else { return Ok(None) };
-        let content = self.files.content(inum.addr);
+        let content = self.files.read_all(inum.addr);
         let Some(content) = self.record_corruption(content)? else { return Ok(None) };
         if content.len() != size {
-            self.fault(inum.addr, "di_size", content.len() as u64, format!("must be {size}"));
+            self.report_fault(inum.addr, "di_size", content.len() as u64, format!("must be {size}"));
             return Ok(None);
         }
         Ok(Some(content))
     }
 
     fn per_node(&mut self) -> Result<Vec<(String, Inum)>, FsReadError> {
-        let Some(per_node) = self.own.per_node else { return Ok(Vec::new()) };
+        let Some(per_node) = self.system_inodes.per_node else { return Ok(Vec::new()) };
         let names = self.files.names(per_node.addr);
         let names = self.record_corruption(names)?.unwrap_or_default();
         Ok(names
@@ -28,19 +32,19 @@ impl Checker<'_> {
             .collect())
     }
 
-    pub fn totals(&mut self) -> Result<(), FsReadError> {
-        let mut sums = match self.fixed(self.own.statfs, StatfsChange::BYTES)? {
+    pub fn check_totals(&mut self) -> Result<(), FsReadError> {
+        let mut sums = match self.read_fixed_size_file(self.system_inodes.statfs, StatfsChange::BYTES)? {
             Some(content) => StatfsChange::read(&content),
             None => return Ok(()),
         };
         let mut ranges = Vec::new();
         for (name, inum) in self.per_node()? {
             if name.starts_with("statfs_change")
-                && let Some(content) = self.fixed(Some(inum), StatfsChange::BYTES)?
+                && let Some(content) = self.read_fixed_size_file(Some(inum), StatfsChange::BYTES)?
             {
                 sums = sums.plus(StatfsChange::read(&content));
             } else if name.starts_with("inum_range")
-                && let Some(content) = self.fixed(Some(inum), InumRange::BYTES)?
+                && let Some(content) = self.read_fixed_size_file(Some(inum), InumRange::BYTES)?
             {
                 ranges.push((inum.addr, InumRange::read(&content)));
             } else if name.starts_with("quota_change") {
@@ -48,7 +52,7 @@ impl Checker<'_> {
             }
         }
         let (total, free, dinodes) = self.map.totals;
-        let statfs = self.own.statfs.map_or(0, |inum| inum.addr);
+        let statfs = self.system_inodes.statfs.map_or(0, |inum| inum.addr);
         for (field, found, expected) in [
             ("sc_total", sums.total, total),
             ("sc_free", sums.free, free),
@@ -58,35 +62,35 @@ impl Checker<'_> {
                 let expected = format!(
                     "must be {expected}, including the nodes' local changes, to match the resource groups"
                 );
-                self.fault(statfs, field, found as u64, expected);
+                self.report_fault(statfs, field, found as u64, expected);
             }
         }
-        self.numbers(&ranges)?;
-        if let Some(quota) = self.own.quota {
+        self.check_inum_ranges(&ranges)?;
+        if let Some(quota) = self.system_inodes.quota {
             let (dinode, _) = match self.files.dinode_of_any_size(quota.addr) {
                 Ok(found) => found,
                 Err(error) => return self.record_corruption(Err::<(), _>(error)).map(drop),
             };
             if !dinode.size.is_multiple_of(Quota::BYTES as u64) {
                 let expected = format!("must be a multiple of {}", Quota::BYTES);
-                self.fault(quota.addr, "di_size", dinode.size, expected);
+                self.report_fault(quota.addr, "di_size", dinode.size, expected);
             }
         }
         Ok(())
     }
 
     /// Checks that the inode numbers still to be assigned are not in use.
-    fn numbers(&mut self, ranges: &[(u64, InumRange)]) -> Result<(), FsReadError> {
-        let next = match self.fixed(self.own.inum, 8)? {
+    fn check_inum_ranges(&mut self, ranges: &[(u64, InumRange)]) -> Result<(), FsReadError> {
+        let next = match self.read_fixed_size_file(self.system_inodes.inum, 8)? {
             Some(content) => content.first_chunk().map_or(0, |next| u64::from_be_bytes(*next)),
             None => return Ok(()),
         };
-        let at = self.own.inum.map_or(0, |inum| inum.addr);
+        let at = self.system_inodes.inum.map_or(0, |inum| inum.addr);
         let numbered =
             self.inodes.values().filter(|visited| visited.is_from_inum_file()).map(|visited| visited.formal);
         let used = numbered.max().unwrap_or(0);
         if next <= used {
-            self.fault(
+            self.report_fault(
                 at,
                 "the next inode number",
                 next,
@@ -101,7 +105,7 @@ impl Checker<'_> {
             if end > limit {
                 let expected =
                     format!("must start a range that ends at or before {limit}, where the next range starts");
-                self.fault(*at, "ir_start", range.start, expected);
+                self.report_fault(*at, "ir_start", range.start, expected);
             }
             let taken = self
                 .inodes
@@ -110,7 +114,7 @@ impl Checker<'_> {
             if let Some(visited) = taken {
                 let expected =
                     format!("must be greater than {}, which is already assigned to an inode", visited.formal);
-                self.fault(*at, "ir_start", range.start, expected);
+                self.report_fault(*at, "ir_start", range.start, expected);
             }
         }
         Ok(())
@@ -123,7 +127,7 @@ impl Checker<'_> {
         let blocks = self.files.blocks(&dinode, &block, geometry.bytes());
         for at in self.record_corruption(blocks)?.unwrap_or_default() {
             if at == 0 {
-                self.fault(
+                self.report_fault(
                     inum.addr,
                     "a pointer",
                     0,

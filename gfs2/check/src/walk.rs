@@ -45,7 +45,7 @@ pub struct Checker<'a> {
     pub superblock: Superblock,
     /// The size of the device in blocks.
     pub blocks: u64,
-    pub own: SystemInodes,
+    pub system_inodes: SystemInodes,
     pub map: AllocationMap,
     pub inodes: HashMap<u64, VisitedInode>,
     /// Directories whose entries have yet to be checked, each with its parent.
@@ -71,7 +71,7 @@ impl<'a> Checker<'a> {
             files: FileReader { disk, geometry },
             superblock,
             blocks,
-            own: SystemInodes::default(),
+            system_inodes: SystemInodes::default(),
             map: AllocationMap::default(),
             inodes: HashMap::new(),
             directories: Vec::new(),
@@ -79,20 +79,20 @@ impl<'a> Checker<'a> {
         })
     }
 
-    pub fn fault(&mut self, block: u64, field: &'static str, found: u64, expected: impl Into<String>) {
-        self.report.add([FieldFault { block, field, found, right: expected.into() }]);
+    pub fn report_fault(&mut self, block: u64, field: &'static str, found: u64, expected: impl Into<String>) {
+        self.report.add([FieldFault { block, field, found, expected: expected.into() }]);
     }
 
     /// Records corruption or a missing file as a fault. Passes I/O errors on.
     pub fn record_corruption<T>(&mut self, result: Result<T, FsReadError>) -> Result<Option<T>, FsReadError> {
         match result {
             Ok(value) => Ok(Some(value)),
-            Err(FsReadError::Damaged(fault)) => {
+            Err(FsReadError::Corrupt(fault)) => {
                 self.report.add([fault]);
                 Ok(None)
             }
             Err(FsReadError::Missing { name, directory }) => {
-                self.fault(directory, "the directory entry count", 0, format!("must be 1 for {name}"));
+                self.report_fault(directory, "the directory entry count", 0, format!("must be 1 for {name}"));
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -104,14 +104,14 @@ impl<'a> Checker<'a> {
         self.groups()?;
         let (master, root) = (self.superblock.master, self.superblock.root);
         for inum in [master, root] {
-            self.reach(self.superblock.block(), inum, Some(InodeType::Directory), inum.addr)?;
+            self.visit_entry(self.superblock.block(), inum, Some(InodeType::Directory), inum.addr)?;
         }
         self.directories()?;
         self.visit_unreferenced()?;
         self.links();
         let differences: Vec<FieldFault> = self.map.differences().take(crate::FAULTS_MAX).collect();
         self.report.add(differences);
-        self.totals()?;
+        self.check_totals()?;
         self.journals()?;
         self.report.inodes = self.inodes.len() as u64;
         Ok(self.report)
@@ -122,7 +122,7 @@ impl<'a> Checker<'a> {
         let names = self.record_corruption(names)?.unwrap_or_default();
         let find =
             |name: &str| names.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, inum)| *inum);
-        self.own = SystemInodes {
+        self.system_inodes = SystemInodes {
             jindex: find("jindex"),
             per_node: find("per_node"),
             inum: find("inum"),
@@ -133,19 +133,19 @@ impl<'a> Checker<'a> {
         for name in ["jindex", "per_node", "inum", "statfs", "rindex", "quota"] {
             if find(name).is_none() {
                 let expected = format!("must be 1 for {name} in the master directory");
-                self.fault(self.superblock.master.addr, "the directory entry count", 0, expected);
+                self.report_fault(self.superblock.master.addr, "the directory entry count", 0, expected);
             }
         }
         Ok(())
     }
 
     fn groups(&mut self) -> Result<(), FsReadError> {
-        let Some(rindex) = self.own.rindex else { return Ok(()) };
-        let content = self.files.content(rindex.addr);
+        let Some(rindex) = self.system_inodes.rindex else { return Ok(()) };
+        let content = self.files.read_all(rindex.addr);
         let content = self.record_corruption(content)?.unwrap_or_default();
         if content.is_empty() || content.len() % Index::BYTES != 0 {
             let expected = format!("must be a multiple of {} in the resource group index", Index::BYTES);
-            self.fault(rindex.addr, "di_size", content.len() as u64, expected);
+            self.report_fault(rindex.addr, "di_size", content.len() as u64, expected);
         }
         let mut groups: Vec<Index> = content.chunks_exact(Index::BYTES).map(Index::read).collect();
         groups.sort_by_key(|group| group.addr);
@@ -192,7 +192,7 @@ impl<'a> Checker<'a> {
             )?;
             match is_unlinked {
                 true => self.report.unlinked.push(at),
-                false => self.fault(at, "the number of links to the inode", 0, "must be at least 1"),
+                false => self.report_fault(at, "the number of links to the inode", 0, "must be at least 1"),
             }
             // An unlinked directory contains only "." and "..".
             self.directories.retain(|(directory, _)| !is_unlinked || *directory != at);
@@ -206,7 +206,7 @@ impl<'a> Checker<'a> {
         let mut formal: Vec<(u64, u64)> = Vec::with_capacity(self.inodes.len());
         for (at, visited) in &self.inodes {
             let mut faults = BlockFaults::of(*at);
-            faults.equal("di_nlink", visited.links, visited.names);
+            faults.expect_equal("di_nlink", visited.links, visited.names);
             link_faults.extend(faults.list());
             if visited.is_from_inum_file() {
                 formal.push((visited.formal, *at));
@@ -218,7 +218,7 @@ impl<'a> Checker<'a> {
                 block: pair[1].1,
                 field: "di_num.no_formal_ino",
                 found: pair[1].0,
-                right: format!("must differ from that of the inode at block {}", pair[0].1),
+                expected: format!("must differ from that of the inode at block {}", pair[0].1),
             });
         }
         link_faults.sort_by_key(|fault| fault.block);

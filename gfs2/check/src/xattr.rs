@@ -13,7 +13,7 @@ impl Checker<'_> {
         let first = dinode.attributes;
         if first == 0 {
             if dinode.has(DinodeFlags::EA_INDIRECT) {
-                self.fault(
+                self.report_fault(
                     at,
                     "di_eattr",
                     0,
@@ -60,11 +60,16 @@ impl Checker<'_> {
             };
             let length = u64::from(entry.attribute.value_len);
             if length > xattr::VALUE_BYTES_MAX as u64 {
-                self.fault(at, "ea_data_len", length, format!("must be at most {}", xattr::VALUE_BYTES_MAX));
+                self.report_fault(
+                    at,
+                    "ea_data_len",
+                    length,
+                    format!("must be at most {}", xattr::VALUE_BYTES_MAX),
+                );
             }
             let blocks = entry.blocks().count() as u64;
             if blocks > 0 && blocks != length.div_ceil(bytes_per_block) {
-                self.fault(
+                self.report_fault(
                     at,
                     "ea_num_ptrs",
                     blocks,

@@ -167,7 +167,7 @@ impl LocalAccounting {
         let mut blocks: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
         for number in &touched {
             let mut block = vec![0; geometry.block_bytes];
-            MetaType::QuotaChange.begin(&mut block);
+            MetaType::QuotaChange.write_header(&mut block);
             blocks.insert(*number, block);
         }
         for (owner, (slot, change)) in &self.quotas {

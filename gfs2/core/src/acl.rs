@@ -26,7 +26,8 @@ struct Acl(Vec<u8>);
 impl Acl {
     fn new(value: &[u8]) -> OpResult<Acl> {
         let acl = Acl(value.to_vec());
-        let is_valid = value.starts_with(&VERSION) && value.len() % 8 == 4 && acl.places().is_some();
+        let is_valid =
+            value.starts_with(&VERSION) && value.len() % 8 == 4 && acl.mode_permission_offsets().is_some();
         if is_valid { Ok(acl) } else { Err(UserError::Invalid.into()) }
     }
 
@@ -38,7 +39,7 @@ impl Acl {
     }
 
     /// The offsets of the permissions that the mode mirrors: owner, group class and others.
-    fn places(&self) -> Option<[usize; 3]> {
+    fn mode_permission_offsets(&self) -> Option<[usize; 3]> {
         let find = |tag: u16| {
             let position =
                 self.0.get(4..)?.chunks_exact(8).position(|entry| entry[..2] == tag.to_le_bytes())?;
@@ -48,20 +49,20 @@ impl Acl {
     }
 
     fn permissions(&self) -> u32 {
-        self.places()
+        self.mode_permission_offsets()
             .into_iter()
             .flatten()
             .fold(0, |all, position| all << 3 | u32::from(self.0[position] & 7))
     }
 
     fn permit(&mut self, mode: u32) {
-        for (position, shift) in self.places().into_iter().flatten().zip([6, 3, 0]) {
+        for (position, shift) in self.mode_permission_offsets().into_iter().flatten().zip([6, 3, 0]) {
             self.0[position] = (mode >> shift & 7) as u8;
         }
     }
 
     /// Whether the mode alone can express this ACL.
-    fn is_plain(&self) -> bool {
+    fn is_mode_equivalent(&self) -> bool {
         self.0.len() == 4 + 3 * 8
     }
 }
@@ -83,7 +84,7 @@ pub fn create(
         xattr::set(change, inode.inum.addr, DEFAULT_ACL, &acl.0, XattrPrecondition::Any)?;
     }
     acl.permit(inode.mode);
-    if !acl.is_plain() {
+    if !acl.is_mode_equivalent() {
         xattr::set(change, inode.inum.addr, ACCESS_ACL, &acl.0, XattrPrecondition::Any)?;
     }
     change.inode(inode.inum.addr)
@@ -92,7 +93,7 @@ pub fn create(
 /// Sets an inode's [`ACCESS_ACL`] ACL and updates the mode to match. Clears the mode bits in `cleared_bits`.
 pub fn set_access_acl(change: &mut FsChange<'_>, at: u64, value: &[u8], cleared_bits: u32) -> OpResult<()> {
     let acl = Acl::new(value)?;
-    if !acl.is_plain() {
+    if !acl.is_mode_equivalent() {
         xattr::set(change, at, ACCESS_ACL, value, XattrPrecondition::Any)?;
     } else if Acl::of(change, at, ACCESS_ACL)?.is_some() {
         xattr::remove(change, at, ACCESS_ACL)?;

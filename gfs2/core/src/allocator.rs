@@ -18,7 +18,7 @@ use gfs2_ondisk::{Dinode, DinodeFlags, MetaType};
 use crate::change::{FsChange, WriteSource};
 use crate::error::{OpError, OpResult, UserError};
 use crate::glock::{Glock, GlockMode};
-use crate::view::{BlockView, damaged};
+use crate::view::{BlockView, corruption_error};
 
 /// What is known about a resource group without reading its blocks.
 #[derive(Clone, Debug)]
@@ -27,9 +27,9 @@ struct GroupSummary {
     /// The number of free blocks according to the header, or `None` if unknown.
     free: Option<u32>,
     /// How many of the free blocks become usable only after the next commit.
-    held: u32,
+    pending_free: u32,
     /// The value of the loss counter when another node took the group. 0 if no node has taken it since this node acquired it.
-    lost: u64,
+    stolen_at: u64,
     spare: BTreeSet<u64>,
     /// The size of the last batch of spare blocks.
     spare_batch_size: u32,
@@ -37,7 +37,14 @@ struct GroupSummary {
 
 impl GroupSummary {
     fn new(index: Index) -> GroupSummary {
-        GroupSummary { index, free: None, held: 0, lost: 0, spare: BTreeSet::new(), spare_batch_size: 0 }
+        GroupSummary {
+            index,
+            free: None,
+            pending_free: 0,
+            stolen_at: 0,
+            spare: BTreeSet::new(),
+            spare_batch_size: 0,
+        }
     }
 }
 
@@ -56,10 +63,10 @@ pub struct ResourceGroups {
     /// The group at which the search starts for the next directory that may be placed anywhere.
     next: usize,
     /// This node's share of the groups.
-    own: Range<usize>,
-    losses: u64,
+    preferred: Range<usize>,
+    steal_count: u64,
     /// New spare blocks whose glocks have not been requested yet.
-    pub ahead: Vec<u64>,
+    pub glocks_to_prefetch: Vec<u64>,
 }
 
 /// The size of the first batch of spare blocks. Each further batch is twice as large.
@@ -75,7 +82,13 @@ impl ResourceGroups {
         let first = if list.len() >= 2 * journals { journals } else { 0 };
         let begin = |jid: usize| first + (list.len() - first) * jid / journals.max(1);
         let own = begin(jid)..begin(jid + 1).max(begin(jid) + 1);
-        ResourceGroups { next: own.start, own, losses: 0, list, ahead: Vec::new() }
+        ResourceGroups {
+            next: own.start,
+            preferred: own,
+            steal_count: 0,
+            list,
+            glocks_to_prefetch: Vec::new(),
+        }
     }
 
     /// Appends a group.
@@ -101,70 +114,73 @@ impl ResourceGroups {
         self.list.get_mut(number).filter(|summary| at < summary.index.end())
     }
 
-    pub fn hold(&mut self, at: u64) {
+    pub fn add_pending_free(&mut self, at: u64) {
         if let Some(summary) = self.of(at) {
-            summary.held += 1;
+            summary.pending_free += 1;
         }
     }
 
     pub fn release(&mut self, at: u64) {
         if let Some(summary) = self.of(at) {
-            summary.held = summary.held.saturating_sub(1);
+            summary.pending_free = summary.pending_free.saturating_sub(1);
         }
     }
 
     /// Records the free count from a modified group header.
-    pub fn look(&mut self, at: u64, block: &Arc<[u8]>) {
+    pub fn update_free_count(&mut self, at: u64, block: &Arc<[u8]>) {
         if let Some(summary) = self.of(at).filter(|summary| summary.index.addr == at) {
             summary.free = Some(Group::read(block).free);
         }
     }
 
     /// The group whose data area contains the block.
-    pub fn around(&self, at: u64) -> Option<Index> {
+    pub fn containing(&self, at: u64) -> Option<Index> {
         self.index(self.number(at)).filter(|index| (index.data0..index.end()).contains(&at)).copied()
     }
 
     /// Records that this node has been granted a group's glock.
     pub fn granted(&mut self, at: u64) {
-        self.of(at).into_iter().for_each(|summary| (summary.free, summary.lost) = (None, 0));
+        self.of(at).into_iter().for_each(|summary| (summary.free, summary.stolen_at) = (None, 0));
     }
 
     /// Records that another node wants a group's glock.
-    pub fn lost(&mut self, at: u64) {
-        self.losses += 1;
-        let losses = self.losses;
+    pub fn mark_contended(&mut self, at: u64) {
+        self.steal_count += 1;
+        let losses = self.steal_count;
         self.of(at).into_iter().for_each(|summary| {
-            (summary.lost, summary.spare_batch_size) = (losses, 0);
+            (summary.stolen_at, summary.spare_batch_size) = (losses, 0);
             summary.spare.clear();
         });
     }
 
     /// Forgets which groups are full, because another node may have freed blocks in them.
-    pub fn doubt(&mut self) {
+    pub fn forget_full_groups(&mut self) {
         self.list.iter_mut().for_each(|summary| summary.free = None);
     }
 }
 
 impl FsChange<'_> {
     fn group(&self, at: u64) -> OpResult<Index> {
-        let index = self.fs.groups.around(at);
-        index.ok_or_else(|| damaged(at, "a pointer", at, "must point to a block within a resource group"))
+        let index = self.fs.groups.containing(at);
+        index.ok_or_else(|| {
+            corruption_error(at, "a pointer", at, "must point to a block within a resource group")
+        })
     }
 
-    fn is_held(&self, at: u64) -> bool {
-        self.freed.contains(&at) || self.fs.store.held.contains_key(&at)
+    fn is_pending_free(&self, at: u64) -> bool {
+        self.freed.contains(&at) || self.fs.store.pending_free.contains_key(&at)
     }
 
     /// The order in which groups are tried if the goal's group has no space.
     fn order(&self, first: usize) -> Vec<usize> {
         let (groups, count) = (&self.fs.groups, self.fs.groups.len());
         let is_shared = self.fs.options.is_shared;
-        let from = if is_shared && !groups.own.contains(&first) { groups.own.start } else { first };
+        let from =
+            if is_shared && !groups.preferred.contains(&first) { groups.preferred.start } else { first };
         let mut all: Vec<usize> = (from..from + count).map(|number| number % count).collect();
         all.retain(|number| groups.list[*number].free != Some(0));
         if is_shared {
-            all.sort_by_key(|number| (!self.is_available(*number), groups.list[*number].lost));
+            all.sort_by_key(|number| (!self.is_available(*number), groups.list[*number].stolen_at));
         }
         all
     }
@@ -172,8 +188,8 @@ impl FsChange<'_> {
     /// Whether this node can allocate from a group without contending with another node, as far as it knows.
     fn is_available(&self, number: usize) -> bool {
         self.fs.groups.list.get(number).is_some_and(|summary| {
-            self.fs.right(Glock::Group(summary.index.addr)) == Some(GlockMode::Exclusive)
-                || summary.lost == 0 && self.fs.groups.own.contains(&number)
+            self.fs.granted_mode(Glock::Group(summary.index.addr)) == Some(GlockMode::Exclusive)
+                || summary.stolen_at == 0 && self.fs.groups.preferred.contains(&number)
         })
     }
 
@@ -201,7 +217,7 @@ impl FsChange<'_> {
         want: AllocationKind,
         is_waiting: &mut bool,
     ) -> OpResult<Option<(Index, u64, u32)>> {
-        let GroupSummary { index, free, held, .. } = self.fs.groups.list[number];
+        let GroupSummary { index, free, pending_free: held, .. } = self.fs.groups.list[number];
         if free == Some(0) {
             return Ok(None);
         }
@@ -229,7 +245,7 @@ impl FsChange<'_> {
         };
         let expected = "must match the number of free blocks in the bitmap";
         let (at, count) =
-            found.ok_or_else(|| damaged(index.addr, "rg_free", header.free.into(), expected))?;
+            found.ok_or_else(|| corruption_error(index.addr, "rg_free", header.free.into(), expected))?;
         Ok(Some((index, at, count)))
     }
 
@@ -255,7 +271,7 @@ impl FsChange<'_> {
         {
             (from, left) = (at + u64::from(count), left - count);
             self.fs.groups.list[number].spare.extend(at..from);
-            self.fs.groups.ahead.extend((at..from).filter(|_| self.fs.options.is_shared));
+            self.fs.groups.glocks_to_prefetch.extend((at..from).filter(|_| self.fs.options.is_shared));
         }
         Ok(())
     }
@@ -275,7 +291,7 @@ impl FsChange<'_> {
     /// Allocates up to `want` contiguous blocks.
     pub(crate) fn allocate(&mut self, goal: u64, want: u32, state: BlockState) -> OpResult<(u64, u32)> {
         let (index, at, count) = self.find(goal, AllocationKind::Blocks(want))?;
-        self.take(&index, at, count, state)?;
+        self.claim_blocks(&index, at, count, state)?;
         Ok((at, count))
     }
 
@@ -288,10 +304,10 @@ impl FsChange<'_> {
     ) -> OpResult<Option<(u64, u32)>> {
         let geometry = self.geometry();
         let Range { start: mut at, end: to } = range;
-        while let Some((block, slot)) = index.place(geometry, at).filter(|_| at < to) {
+        while let Some((block, slot)) = index.bitmap_position(geometry, at).filter(|_| at < to) {
             let part = (block - index.addr) as u32;
             let kind = if part == 0 { MetaType::Group } else { MetaType::Bitmap };
-            let (first, count) = index.part(geometry, part);
+            let (first, count) = index.bitmap_range(geometry, part);
             let bitmap = resource_group::bitmap(self.metadata(index.addr, block, kind)?, part == 0);
             let end = u64::from(count).min(to - first) as u32;
             let mut slot = slot;
@@ -299,7 +315,7 @@ impl FsChange<'_> {
                 let is_available = |slot: &u32| {
                     let at = first + u64::from(*slot);
                     resource_group::state(bitmap, *slot) == BlockState::Free
-                        && !self.is_held(at)
+                        && !self.is_pending_free(at)
                         && !excluded.contains(&at)
                 };
                 let count =
@@ -325,10 +341,10 @@ impl FsChange<'_> {
         let geometry = self.geometry();
         let mut before = None;
         let (mut at, end) = (at, at + u64::from(count));
-        while let Some((block, first)) = index.place(geometry, at).filter(|_| at < end) {
+        while let Some((block, first)) = index.bitmap_position(geometry, at).filter(|_| at < end) {
             let is_first = block == index.addr;
             let kind = if is_first { MetaType::Group } else { MetaType::Bitmap };
-            let (_, slots) = index.part(geometry, (block - index.addr) as u32);
+            let (_, slots) = index.bitmap_range(geometry, (block - index.addr) as u32);
             let last = u64::from(slots).min(u64::from(first) + end - at) as u32;
             let bitmap = resource_group::bitmap_mut(self.edit_metadata(index.addr, block, kind)?, is_first);
             before = Some(resource_group::state(bitmap, first));
@@ -338,16 +354,16 @@ impl FsChange<'_> {
         Ok(before)
     }
 
-    fn take(&mut self, index: &Index, at: u64, count: u32, state: BlockState) -> OpResult<()> {
+    fn claim_blocks(&mut self, index: &Index, at: u64, count: u32, state: BlockState) -> OpResult<()> {
         self.mark(index, at, count, state)?;
         let is_inode = state == BlockState::Dinode;
         let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
         let mut header = Group::read(block);
         header.free = header.free.saturating_sub(count);
         header.dinodes = header.dinodes.saturating_add(is_inode.into());
-        header.seal(block);
-        self.totals.free -= i64::from(count);
-        self.totals.dinodes += i64::from(is_inode);
+        header.write_with_checksum(block);
+        self.statfs_change.free -= i64::from(count);
+        self.statfs_change.dinodes += i64::from(is_inode);
         Ok(())
     }
 
@@ -357,7 +373,7 @@ impl FsChange<'_> {
         let before = self.mark(&index, at, 1, BlockState::Free)?;
         let is_inode = matches!(before, Some(BlockState::Dinode | BlockState::Unlinked));
         if before == Some(BlockState::Free) {
-            return Err(damaged(
+            return Err(corruption_error(
                 at,
                 "the state in the bitmap",
                 0,
@@ -369,9 +385,9 @@ impl FsChange<'_> {
         header.free = header.free.saturating_add(1);
         header.dinodes = header.dinodes.saturating_sub(is_inode.into());
         header.flags &= !resource_group::TRIMMED;
-        header.seal(block);
-        self.totals.free += 1;
-        self.totals.dinodes -= i64::from(is_inode);
+        header.write_with_checksum(block);
+        self.statfs_change.free += 1;
+        self.statfs_change.dinodes -= i64::from(is_inode);
         self.freed.insert(at);
         Ok(())
     }
@@ -381,7 +397,7 @@ impl FsChange<'_> {
     pub fn trim(&mut self, from: u64, end: u64, min_blocks: u64) -> OpResult<(u64, Option<u64>)> {
         let number = self.fs.groups.number(from);
         let Some(index) = self.fs.groups.index(number).copied() else { return Ok((0, None)) };
-        self.own(Glock::Group(index.addr))?;
+        self.require_exclusive(Glock::Group(index.addr))?;
         let (mut at, last, bytes) = (from.max(index.data0), end.min(index.end()), self.geometry().bytes());
         let mut runs: Vec<Range<u64>> = Vec::new();
         while runs.len() < TRIMMED_MAX
@@ -398,8 +414,9 @@ impl FsChange<'_> {
             _ => self.fs.groups.index(number + 1).map(|next| next.addr).filter(|next| *next < end),
         };
         runs.retain(|run| run.end - run.start >= min_blocks);
-        runs.iter()
-            .for_each(|run| self.put(run.start * bytes, WriteSource::Nothing((run.end - run.start) * bytes)));
+        runs.iter().for_each(|run| {
+            self.queue_write(run.start * bytes, WriteSource::Discard((run.end - run.start) * bytes))
+        });
         Ok((runs.iter().map(|run| run.end - run.start).sum(), next))
     }
 
@@ -414,33 +431,33 @@ impl FsChange<'_> {
         let root = self.fs.system.superblock.root.addr;
         let is_top_directory = parent.inum.addr == root || parent.has(DinodeFlags::TOP_DIRECTORY);
         let goal = if is_directory && is_top_directory {
-            self.spread(parent)?
+            self.pick_emptiest_group(parent)?
         } else {
             parent.goal_data.max(parent.inum.addr)
         };
         let (index, at, _) = self.find(goal, AllocationKind::Inode)?;
         self.fs.require(Glock::Inode(at), GlockMode::Exclusive, GlockMode::Exclusive)?;
-        self.take(&index, at, 1, BlockState::Dinode)?;
+        self.claim_blocks(&index, at, 1, BlockState::Dinode)?;
         let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
         let mut header = Group::read(block);
         let generation = header.generation.max(1);
         header.generation = generation.wrapping_add(1);
-        header.seal(block);
+        header.write_with_checksum(block);
         Ok((at, generation))
     }
 
     /// Samples a few groups, and returns the first data block of the one with the most free space.
-    fn spread(&mut self, parent: &Dinode) -> OpResult<u64> {
-        const TRIED: usize = 4;
+    fn pick_emptiest_group(&mut self, parent: &Dinode) -> OpResult<u64> {
+        const GROUPS_SAMPLED: usize = 4;
         let count = self.fs.groups.len();
         if self.fs.options.is_shared {
             // Comparing groups would require their glocks. The choice must also stay the same when the operation is retried.
-            let own = self.fs.groups.own.clone();
+            let own = self.fs.groups.preferred.clone();
             let number = own.start + parent.entries as usize % own.len();
             return Ok(self.fs.groups.index(number % count.max(1)).map_or(0, |index| index.data0));
         }
         let (mut best, next) = ((0, 0), self.fs.groups.next);
-        for number in (next..next + TRIED.min(count)).map(|number| number % count) {
+        for number in (next..next + GROUPS_SAMPLED.min(count)).map(|number| number % count) {
             let Some(index) = self.fs.groups.index(number).copied() else { continue };
             let header = Group::read(self.metadata(index.addr, index.addr, MetaType::Group)?);
             if header.free > best.0 {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::error::{OpError, OpResult};
 use crate::glock::{Glock, IntMap};
-use crate::view::damaged;
+use crate::view::corruption_error;
 
 /// The maximum number of buffers kept for reuse.
 const UNUSED_MAX: usize = 64;
@@ -16,7 +16,7 @@ const UNUSED_MAX: usize = 64;
 pub enum BlockClass {
     Metadata,
     /// Data of a file with journaled data.
-    Content,
+    JournaledData,
 }
 
 /// The newest committed copy of a block that has not been written in place yet.
@@ -65,7 +65,7 @@ pub struct BlockCache {
     pub committing: IntMap<u64, Arc<[u8]>>,
     pub live: BTreeMap<u64, CommittedBlock>,
     /// Freed blocks, each with the number of the commit that frees it. That commit may not have started yet.
-    pub held: BTreeMap<u64, u64>,
+    pub pending_free: BTreeMap<u64, u64>,
 }
 
 impl BlockCache {
@@ -85,7 +85,7 @@ impl BlockCache {
             revokes: BTreeSet::new(),
             committing: IntMap::default(),
             live: BTreeMap::new(),
-            held: BTreeMap::new(),
+            pending_free: BTreeMap::new(),
         }
     }
 
@@ -108,7 +108,7 @@ impl BlockCache {
                 Ok(&cached.bytes)
             }
             _ if at > 0 && at < self.blocks => Err(OpError::Missing(vec![(owner, at)])),
-            _ => Err(damaged(at, "a pointer", at, "must point to a block within the file system")),
+            _ => Err(corruption_error(at, "a pointer", at, "must point to a block within the file system")),
         }
     }
 
@@ -177,7 +177,7 @@ impl BlockCache {
     }
 
     /// Evicts the least recently used clean blocks if the cache is too large.
-    pub fn tidy(&mut self) {
+    pub fn evict(&mut self) {
         if self.cached.len() <= self.eviction_threshold {
             return;
         }
@@ -192,7 +192,7 @@ impl BlockCache {
     }
 
     /// Drops the cached blocks of a glock, because another node may change them.
-    pub fn forget(&mut self, owner: Glock) {
+    pub fn invalidate(&mut self, owner: Glock) {
         let mut all: Vec<u64> = self.owned.range((owner, 0)..=(owner, u64::MAX)).map(|(_, at)| *at).collect();
         if let Glock::Inode(at) = owner {
             all.extend(self.cached.get(&at).filter(|cached| cached.owner == owner).map(|_| at));
@@ -202,12 +202,12 @@ impl BlockCache {
         self.expected.values_mut().filter(|glock| **glock == Some(owner)).for_each(|glock| *glock = None);
     }
 
-    pub fn put(&mut self, owner: Glock, at: u64, bytes: Arc<[u8]>, class: BlockClass) {
+    pub fn insert_dirty(&mut self, owner: Glock, at: u64, bytes: Arc<[u8]>, class: BlockClass) {
         self.insert(owner, at, bytes);
         self.outdate(at);
         let before = self.pending.insert(at, class);
-        self.pending_data_blocks += usize::from(class == BlockClass::Content);
-        self.pending_data_blocks -= usize::from(before == Some(BlockClass::Content));
+        self.pending_data_blocks += usize::from(class == BlockClass::JournaledData);
+        self.pending_data_blocks -= usize::from(before == Some(BlockClass::JournaledData));
     }
 
     /// Records that commit `number` frees the block.
@@ -215,11 +215,11 @@ impl BlockCache {
         self.remove(at);
         self.outdate(at);
         let before = self.pending.remove(&at);
-        self.pending_data_blocks -= usize::from(before == Some(BlockClass::Content));
+        self.pending_data_blocks -= usize::from(before == Some(BlockClass::JournaledData));
         if self.live.contains_key(&at) || self.committing.contains_key(&at) {
             self.revokes.insert(at);
         }
-        self.held.insert(at, number);
+        self.pending_free.insert(at, number);
     }
 
     /// The number of cached blocks.

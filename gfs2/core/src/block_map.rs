@@ -8,7 +8,7 @@ use gfs2_ondisk::{Dinode, Geometry, HEADER_BYTES, HEIGHT_MAX, MetaType};
 use crate::block_cache::BlockClass;
 use crate::change::{FsChange, WriteSource};
 use crate::error::{OpResult, UserError};
-use crate::view::{BlockView, damaged, gather};
+use crate::view::{BlockView, corruption_error, require_blocks};
 
 /// The number of indirect blocks that are read together.
 const INDIRECT_READ_BATCH: usize = 32;
@@ -31,7 +31,7 @@ impl Extent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JournalingMode {
     /// Written in place, without the journal.
-    Plain,
+    Unjournaled,
     /// Written through the journal.
     Journaled,
     /// A directory's hash table, whose blocks are metadata with headers.
@@ -43,7 +43,7 @@ impl JournalingMode {
         match inode.has(gfs2_ondisk::DinodeFlags::JDATA) {
             _ if inode.is_directory() => JournalingMode::Table,
             true => JournalingMode::Journaled,
-            false => JournalingMode::Plain,
+            false => JournalingMode::Unjournaled,
         }
     }
 
@@ -67,7 +67,7 @@ fn span(geometry: Geometry, level: u16) -> u64 {
 }
 
 /// The byte offset of the pointer at `level` on the path to data block `index`.
-fn place(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
+fn pointer_offset(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
     let place = index / span(geometry, level);
     let is_top_level = level + 1 == inode.height;
     let place = if is_top_level { place } else { place % geometry.pointers() as u64 };
@@ -77,14 +77,14 @@ fn place(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
 /// Maps data block `index` of an inode that is not stuffed.
 pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent> {
     let geometry = view.geometry();
-    if index >= geometry.reach(inode.height) {
+    if index >= geometry.blocks_at_height(inode.height) {
         return Ok(Extent { block: None, count: u64::MAX - index });
     }
     let mut at = inode.inum.addr;
     for level in (0..inode.height).rev() {
         let kind = if level + 1 == inode.height { MetaType::Dinode } else { MetaType::Indirect };
         let block = view.metadata(inode.inum.addr, at, kind)?;
-        let place = place(geometry, inode, level, index);
+        let place = pointer_offset(geometry, inode, level, index);
         at = pointer(block, place);
         let run = |next: &dyn Fn(u64) -> u64| {
             let more = (place..block.len() - 7).step_by(8).zip(0..);
@@ -99,7 +99,12 @@ pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent
         }
         let blocks = view.file_system().system.blocks;
         if at >= blocks {
-            return Err(damaged(at, "a pointer", at, "must point to a block within the file system"));
+            return Err(corruption_error(
+                at,
+                "a pointer",
+                at,
+                "must point to a block within the file system",
+            ));
         }
         if level == 0 {
             return Ok(Extent {
@@ -134,7 +139,7 @@ impl FsChange<'_> {
     /// Allocates one metadata block for an inode.
     pub(crate) fn allocate_metadata_block(&mut self, inode: &mut Dinode, kind: MetaType) -> OpResult<u64> {
         let (at, _) = self.allocate_for_inode(inode, 1)?;
-        self.make(inode.inum.addr, at, kind)?;
+        self.init_metadata(inode.inum.addr, at, kind)?;
         Ok(at)
     }
 
@@ -151,11 +156,13 @@ impl FsChange<'_> {
         bytes[..size].copy_from_slice(&content[..size]);
         let (at, _) = self.allocate_for_inode(inode, 1)?;
         match JournalingMode::of(inode) {
-            JournalingMode::Plain => self.put(at * self.geometry().bytes(), WriteSource::Bytes(bytes)),
-            JournalingMode::Journaled => self.add_block_with(addr, at, bytes, BlockClass::Content)?,
+            JournalingMode::Unjournaled => {
+                self.queue_write(at * self.geometry().bytes(), WriteSource::Bytes(bytes))
+            }
+            JournalingMode::Journaled => self.add_block_with(addr, at, bytes, BlockClass::JournaledData)?,
             JournalingMode::Table => {
                 let len = size.min(bytes.len() - HEADER_BYTES);
-                self.make(addr, at, MetaType::Table)?[HEADER_BYTES..HEADER_BYTES + len]
+                self.init_metadata(addr, at, MetaType::Table)?[HEADER_BYTES..HEADER_BYTES + len]
                     .copy_from_slice(&content[..len]);
             }
         }
@@ -190,12 +197,12 @@ impl FsChange<'_> {
         want: u32,
     ) -> OpResult<MappedRun> {
         let geometry = self.geometry();
-        while index >= geometry.reach(inode.height) {
+        while index >= geometry.blocks_at_height(inode.height) {
             self.grow(inode)?;
         }
         let mut at = inode.inum.addr;
         for level in (1..inode.height).rev() {
-            let place = place(geometry, inode, level, index);
+            let place = pointer_offset(geometry, inode, level, index);
             let next = pointer(self.block(inode.inum.addr, at)?, place);
             if next != 0 {
                 self.metadata(inode.inum.addr, next, MetaType::Indirect)?;
@@ -212,7 +219,7 @@ impl FsChange<'_> {
             return Ok(MappedRun { block, count: want, is_new: false });
         }
         let (block, count) = self.allocate_for_inode(inode, want as u32)?;
-        let place = place(geometry, inode, 0, index);
+        let place = pointer_offset(geometry, inode, 0, index);
         let pointers = self.edit(inode.inum.addr, at, BlockClass::Metadata)?;
         for number in 0..count as usize {
             set_pointer(pointers, place + number * 8, block + number as u64);
@@ -251,7 +258,7 @@ impl FsChange<'_> {
         let to = range.end.saturating_sub(first).div_ceil(span).min(pointers.len() as u64) as usize;
         if level > 0 {
             let mapped = pointers[from..to.max(from)].iter().copied().filter(|to| *to != 0);
-            gather(self, inode.inum.addr, &mapped.take(INDIRECT_READ_BATCH).collect::<Vec<_>>())?;
+            require_blocks(self, inode.inum.addr, &mapped.take(INDIRECT_READ_BATCH).collect::<Vec<_>>())?;
         }
         let mut rest = pointers.iter().filter(|to| **to != 0).count();
         for (place, below) in

@@ -26,7 +26,7 @@ pub enum BlockingOpError {
     Refused(#[from] UserError),
     /// The file system is corrupt.
     #[error("{0}; run fsck.gfs2")]
-    Damaged(FieldFault),
+    Corrupt(FieldFault),
 }
 
 /// A file system mounted on a synchronous disk.
@@ -52,7 +52,7 @@ impl<D: Disk> BlockingMount<D> {
         for (jid, _) in replayed.iter().filter(|(jid, _)| *jid != options.jid && !options.is_read_only) {
             match mount.until_done(|change| quota::merge_departed_node(change, *jid)) {
                 Err(BlockingOpError::Io(e)) => return Err(MountError::Read(e.into())),
-                Err(BlockingOpError::Damaged(fault)) => return Err(MountError::Read(fault.into())),
+                Err(BlockingOpError::Corrupt(fault)) => return Err(MountError::Read(fault.into())),
                 // If there is no space to merge the changes, they stay in that node's files.
                 Ok(()) | Err(BlockingOpError::Refused(_)) => {}
             }
@@ -82,17 +82,17 @@ impl<D: Disk> BlockingMount<D> {
     }
 
     /// Runs a read-only operation.
-    pub fn look<T>(
+    pub fn run_read_only<T>(
         &mut self,
         operation: impl Fn(&dyn BlockView) -> OpResult<T>,
     ) -> Result<T, BlockingOpError> {
         loop {
-            match self.fs.look(&operation) {
+            match self.fs.with_view(&operation) {
                 Ok(value) => {
-                    self.fs.tidy();
+                    self.fs.shrink_cache();
                     return Ok(value);
                 }
-                Err(error) => self.heed(error)?,
+                Err(error) => self.resolve_error(error)?,
             }
         }
     }
@@ -112,12 +112,12 @@ impl<D: Disk> BlockingMount<D> {
             });
             match done {
                 Ok((value, puts)) => {
-                    puts.into_iter().try_for_each(|put| self.put(put, buffer))?;
-                    self.fs.tidy();
-                    if self.fs.wants_commit() {
+                    puts.into_iter().try_for_each(|put| self.write_data(put, buffer))?;
+                    self.fs.shrink_cache();
+                    if self.fs.is_commit_due() {
                         self.sync()?;
                     }
-                    if self.fs.wants_checkpoint() {
+                    if self.fs.is_checkpoint_due() {
                         self.free_journal_space()?;
                     }
                     return Ok(value);
@@ -126,23 +126,23 @@ impl<D: Disk> BlockingMount<D> {
                 Err(OpError::Commit) if has_committed => return Err(UserError::NoSpace.into()),
                 Err(error) => {
                     has_committed |= error == OpError::Commit;
-                    self.heed(error)?;
+                    self.resolve_error(error)?;
                 }
             }
         }
     }
 
-    fn heed(&mut self, error: OpError) -> Result<(), BlockingOpError> {
+    fn resolve_error(&mut self, error: OpError) -> Result<(), BlockingOpError> {
         match error {
             OpError::Missing(blocks) => self.load(&blocks),
             // There is no lock manager.
             OpError::Lock(..) => Err(UserError::Unsupported.into()),
             OpError::Commit => self.free_journal_space(),
-            OpError::Truncating(at) => self.until_done(|change| file_data::go_on(change, at)),
-            OpError::Gap(at, until) => self.until_done(|change| file_data::zero_gap(change, at, until)),
-            OpError::Quotas => self.until_done(quota::fold),
+            OpError::Truncating(at) => self.until_done(|change| file_data::continue_truncate(change, at)),
+            OpError::ZeroGap(at, until) => self.until_done(|change| file_data::zero_gap(change, at, until)),
+            OpError::Quotas => self.until_done(quota::merge_changes),
             OpError::Refused(refused) => Err(refused.into()),
-            OpError::Damaged(fault) => Err(BlockingOpError::Damaged(fault)),
+            OpError::Corrupt(fault) => Err(BlockingOpError::Corrupt(fault)),
         }
     }
 
@@ -155,12 +155,12 @@ impl<D: Disk> BlockingMount<D> {
         Ok(())
     }
 
-    fn put(&mut self, put: DataWrite, buffer: &[u8]) -> Result<(), BlockingOpError> {
+    fn write_data(&mut self, put: DataWrite, buffer: &[u8]) -> Result<(), BlockingOpError> {
         match put.source {
-            WriteSource::Given(range) => self.disk.write(put.at, &buffer[range])?,
+            WriteSource::CallerBuffer(range) => self.disk.write(put.at, &buffer[range])?,
             WriteSource::Bytes(bytes) => self.disk.write(put.at, &bytes)?,
             // `Disk` has no discard operation.
-            WriteSource::Nothing(_) => {}
+            WriteSource::Discard(_) => {}
             WriteSource::Zeroes(len) => {
                 let zeroes = vec![0; ZERO_WRITE_BYTES.min(len as usize)];
                 let mut done = 0;
@@ -226,7 +226,7 @@ impl<D: Disk> BlockingMount<D> {
     pub fn reap(&mut self) -> Result<u64, BlockingOpError> {
         let mut freed = 0;
         for number in 0..self.fs.system().groups.len() {
-            for at in self.look(|view| crate::orphans::unlinked(view, number))? {
+            for at in self.run_read_only(|view| crate::orphans::unlinked(view, number))? {
                 self.until_done(|change| crate::orphans::reap(change, at))?;
                 freed += 1;
             }
@@ -241,7 +241,7 @@ impl<D: Disk> BlockingMount<D> {
 
     /// Reads up to `len` bytes of a file.
     pub fn read(&mut self, at: u64, offset: u64, len: usize) -> Result<Vec<u8>, BlockingOpError> {
-        let pieces = self.look(|view| file_data::read(view, at, offset, len as u64))?;
+        let pieces = self.run_read_only(|view| file_data::read(view, at, offset, len as u64))?;
         let mut out = Vec::new();
         for piece in pieces {
             let start = out.len();
@@ -268,17 +268,17 @@ impl<D: Disk> BlockingMount<D> {
     }
 
     /// Checkpoints everything and marks the journal as clean.
-    fn settle(&mut self) -> Result<(), BlockingOpError> {
-        self.until_done(quota::fold)?;
+    fn checkpoint_and_mark_clean(&mut self) -> Result<(), BlockingOpError> {
+        self.until_done(quota::merge_changes)?;
         self.change(&[], quota::merge_statfs_changes)?;
         // Both merges modify blocks of their own.
         self.free_journal_space()?;
-        self.commit(CommitReason::End)
+        self.commit(CommitReason::Unmount)
     }
 
     /// Refuses changes until `thaw` is called. Until then, the disk is in the same state as after an unmount, and can be copied.
     pub fn freeze(&mut self) -> Result<(), BlockingOpError> {
-        self.settle()?;
+        self.checkpoint_and_mark_clean()?;
         self.fs.freeze(true);
         Ok(())
     }
@@ -296,7 +296,7 @@ impl<D: Disk> BlockingMount<D> {
             match self.fs.grow(self.now, blocks) {
                 Ok(true) => return Ok(self.fs.system().groups.len() - before),
                 Ok(false) => {}
-                Err(error) => self.heed(error)?,
+                Err(error) => self.resolve_error(error)?,
             }
         }
     }
@@ -316,7 +316,7 @@ impl<D: Disk> BlockingMount<D> {
     pub fn close(mut self) -> Result<D, BlockingOpError> {
         self.thaw();
         if !self.fs.options().is_read_only {
-            self.settle()?;
+            self.checkpoint_and_mark_clean()?;
         }
         Ok(self.disk)
     }

@@ -23,13 +23,13 @@ const ZEROED_MAX: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteSource {
     /// This range of the caller's buffer.
-    Given(Range<usize>),
+    CallerBuffer(Range<usize>),
     /// This many zero bytes.
     Zeroes(u64),
     /// Bytes that the operation produced itself.
     Bytes(Vec<u8>),
     /// This many unused bytes, which are discarded.
-    Nothing(u64),
+    Discard(u64),
 }
 
 /// A write of file data to the disk.
@@ -49,11 +49,11 @@ pub struct FsChange<'a> {
     pub now: Timestamp,
     /// The caller is exempt from quota limits.
     pub is_privileged: bool,
-    made: IntMap<u64, (Arc<[u8]>, BlockClass, Glock)>,
+    modified: IntMap<u64, (Arc<[u8]>, BlockClass, Glock)>,
     /// The glocks that protect the modified blocks.
-    owners: Vec<Glock>,
+    glocks: Vec<Glock>,
     pub(crate) freed: BTreeSet<u64>,
-    pub(crate) totals: StatfsChange,
+    pub(crate) statfs_change: StatfsChange,
     pub(crate) quotas: BTreeMap<Owner, i64>,
     puts: Vec<DataWrite>,
     /// A new entry for [`FileSystem::zeroed`].
@@ -67,13 +67,13 @@ impl BlockView for FsChange<'_> {
 
     fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>> {
         self.fs.require(owner, GlockMode::Shared, wanted)?;
-        match self.made.get(&at) {
+        match self.modified.get(&at) {
             Some((block, ..)) => Ok(block),
             None => self.fs.store.block(owner, at),
         }
     }
 
-    fn wants(&self) -> GlockMode {
+    fn requested_mode(&self) -> GlockMode {
         GlockMode::Exclusive
     }
 }
@@ -84,10 +84,10 @@ impl<'a> FsChange<'a> {
             fs,
             now,
             is_privileged: false,
-            made: IntMap::default(),
-            owners: Vec::new(),
+            modified: IntMap::default(),
+            glocks: Vec::new(),
             freed: BTreeSet::new(),
-            totals: StatfsChange::default(),
+            statfs_change: StatfsChange::default(),
             quotas: BTreeMap::new(),
             puts: Vec::new(),
             zeroed: None,
@@ -96,7 +96,17 @@ impl<'a> FsChange<'a> {
 
     /// Applies the change if the journal has space for it. Returns the data writes to perform.
     pub(crate) fn finish(self) -> OpResult<Vec<DataWrite>> {
-        let FsChange { fs, made, owners, freed, totals, quotas, puts, zeroed, .. } = self;
+        let FsChange {
+            fs,
+            modified: made,
+            glocks: owners,
+            freed,
+            statfs_change: totals,
+            quotas,
+            puts,
+            zeroed,
+            ..
+        } = self;
         let (mut metadata, mut content) = fs.pending_blocks();
         for (at, (_, class, _)) in &made {
             if !fs.store.pending.contains_key(at) {
@@ -108,7 +118,7 @@ impl<'a> FsChange<'a> {
         if !fs.accounts.has_quota_change_slots(&quotas) {
             return Err(OpError::Quotas);
         }
-        if !fs.has_room(metadata + quotas.len(), content, revokes) {
+        if !fs.has_journal_space(metadata + quotas.len(), content, revokes) {
             return Err(OpError::Commit);
         }
         fs.accounts.count(totals, quotas);
@@ -119,13 +129,13 @@ impl<'a> FsChange<'a> {
         let number = fs.log.next();
         for at in freed {
             fs.store.free(at, number);
-            fs.groups.hold(at);
+            fs.groups.add_pending_free(at);
         }
         for (at, (bytes, class, owner)) in made {
             if owner == Glock::Group(at) {
-                fs.groups.look(at, &bytes);
+                fs.groups.update_free_count(at, &bytes);
             }
-            fs.store.put(owner, at, bytes, class);
+            fs.store.insert_dirty(owner, at, bytes, class);
         }
         // Do not use the next transaction's number: if nothing has changed, that commit may never happen.
         let newest = fs.newest();
@@ -135,31 +145,31 @@ impl<'a> FsChange<'a> {
 
     /// Whether the change has reached its recommended size. An operation that can continue in another change should do so.
     pub(crate) fn is_large(&self) -> bool {
-        self.made.len() > self.fs.log.len() / 8
+        self.modified.len() > self.fs.log.len() / 8
     }
 
     /// Whether the change allocates or frees blocks.
     pub fn changes_allocation(&self) -> bool {
-        self.totals.free != 0 || !self.freed.is_empty()
+        self.statfs_change.free != 0 || !self.freed.is_empty()
     }
 
     /// Whether the change has modified the block.
     pub(crate) fn has(&self, at: u64) -> bool {
-        self.made.contains_key(&at)
+        self.modified.contains_key(&at)
     }
 
     /// Declares that something protected by glock `owner` is about to change, which requires the glock in exclusive mode.
-    pub fn own(&mut self, owner: Glock) -> OpResult<()> {
-        if self.fs.options.is_shared && !self.owners.contains(&owner) {
+    pub fn require_exclusive(&mut self, owner: Glock) -> OpResult<()> {
+        if self.fs.options.is_shared && !self.glocks.contains(&owner) {
             self.fs.require(owner, GlockMode::Exclusive, GlockMode::Exclusive)?;
-            self.owners.push(owner);
+            self.glocks.push(owner);
         }
         Ok(())
     }
 
     fn edit_owned(&mut self, owner: Glock, at: u64, class: BlockClass) -> OpResult<&mut [u8]> {
-        self.own(owner)?;
-        let made = match self.made.entry(at) {
+        self.require_exclusive(owner)?;
+        let made = match self.modified.entry(at) {
             Entry::Occupied(made) => made.into_mut(),
             Entry::Vacant(vacant) => vacant.insert((self.fs.store.copy(owner, at)?, class, owner)),
         };
@@ -178,11 +188,11 @@ impl<'a> FsChange<'a> {
     }
 
     /// Initializes a metadata block at a newly allocated address.
-    pub(crate) fn make(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
+    pub(crate) fn init_metadata(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
         let block = std::iter::repeat_n(0, self.geometry().block_bytes).collect();
-        self.made.insert(at, (block, BlockClass::Metadata, owner(of, kind)));
+        self.modified.insert(at, (block, BlockClass::Metadata, owner(of, kind)));
         let block = self.edit_owned(owner(of, kind), at, BlockClass::Metadata)?;
-        kind.begin(block);
+        kind.write_header(block);
         Ok(block)
     }
 
@@ -194,21 +204,21 @@ impl<'a> FsChange<'a> {
         block: Vec<u8>,
         class: BlockClass,
     ) -> OpResult<()> {
-        self.made.insert(at, (block.into(), class, Glock::Inode(inode)));
-        self.own(Glock::Inode(inode))
+        self.modified.insert(at, (block.into(), class, Glock::Inode(inode)));
+        self.require_exclusive(Glock::Inode(inode))
     }
 
     /// Writes an inode's fields into its block.
-    pub(crate) fn put_inode(&mut self, inode: &Dinode) -> OpResult<()> {
+    pub(crate) fn write_inode(&mut self, inode: &Dinode) -> OpResult<()> {
         inode.write(self.edit(inode.inum.addr, inode.inum.addr, BlockClass::Metadata)?);
         Ok(())
     }
 
     /// Queues a data write.
-    pub(crate) fn put(&mut self, at: u64, source: WriteSource) {
+    pub(crate) fn queue_write(&mut self, at: u64, source: WriteSource) {
         let is_empty = match &source {
-            WriteSource::Given(range) => range.is_empty(),
-            WriteSource::Zeroes(len) | WriteSource::Nothing(len) => *len == 0,
+            WriteSource::CallerBuffer(range) => range.is_empty(),
+            WriteSource::Zeroes(len) | WriteSource::Discard(len) => *len == 0,
             WriteSource::Bytes(bytes) => bytes.is_empty(),
         };
         if !is_empty {
@@ -218,9 +228,9 @@ impl<'a> FsChange<'a> {
 
     /// Frees a block of an inode.
     pub(crate) fn free_inode_block(&mut self, inode: &mut Dinode, at: u64) -> OpResult<()> {
-        self.own(Glock::Inode(inode.inum.addr))?;
+        self.require_exclusive(Glock::Inode(inode.inum.addr))?;
         self.free(at)?;
-        self.made.remove(&at);
+        self.modified.remove(&at);
         inode.blocks = inode.blocks.saturating_sub(1);
         self.charge(inode, -1)
     }

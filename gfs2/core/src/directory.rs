@@ -7,7 +7,7 @@ use crate::block_cache::BlockClass;
 use crate::change::FsChange;
 use crate::error::{OpResult, UserError};
 use crate::file_data::read_bytes;
-use crate::view::{BlockView, damaged};
+use crate::view::{BlockView, corruption_error};
 
 /// The maximum length of a leaf chain. Leaves are chained only when the hash table cannot grow.
 const CHAIN_MAX: usize = 4096;
@@ -57,7 +57,7 @@ pub(crate) fn chain(view: &dyn BlockView, inode: u64, first: u64) -> OpResult<Ve
     let (mut all, mut next) = (Vec::new(), first);
     while next != 0 || all.is_empty() {
         if all.len() >= CHAIN_MAX {
-            return Err(damaged(
+            return Err(corruption_error(
                 next,
                 "lf_next",
                 next,
@@ -72,7 +72,9 @@ pub(crate) fn chain(view: &dyn BlockView, inode: u64, first: u64) -> OpResult<Ve
 
 fn kind(entry: &ParsedDirent<'_>, block: u64) -> OpResult<InodeType> {
     let found = InodeType::ALL.into_iter().find(|kind| *kind as u16 == entry.dirent.kind);
-    found.ok_or_else(|| damaged(block, "de_type", entry.dirent.kind.into(), "must be a valid file type"))
+    found.ok_or_else(|| {
+        corruption_error(block, "de_type", entry.dirent.kind.into(), "must be a valid file type")
+    })
 }
 
 /// The blocks that may hold an entry with this hash, and the offset of the first record in each.
@@ -174,7 +176,7 @@ pub(crate) fn add(
 ) -> OpResult<()> {
     let (hash, addr) = (dirents::hash(name), inode.inum.addr);
     while !inode.has(DinodeFlags::EXHASH) {
-        if dirents::has_room(change.block(addr, addr)?, Dinode::BYTES, name.len()) {
+        if dirents::has_space(change.block(addr, addr)?, Dinode::BYTES, name.len()) {
             dirents::insert(change.edit(addr, addr, BlockClass::Metadata)?, Dinode::BYTES, inum, kind, name);
             inode.entries = inode.entries.saturating_add(1);
             return Ok(());

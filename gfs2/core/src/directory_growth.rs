@@ -8,7 +8,7 @@ use crate::change::FsChange;
 use crate::directory::{chain, index, leaf};
 use crate::error::OpResult;
 use crate::file_data::{read_bytes, write_bytes};
-use crate::view::{BlockView, gather};
+use crate::view::{BlockView, require_blocks};
 
 /// `GFS2_DIR_MAX_DEPTH`
 const DEPTH_MAX: u16 = 17;
@@ -87,7 +87,7 @@ impl FsChange<'_> {
             let first = leaf(self, inode, index(inode, hash))?;
             let leaves = chain(self, inode.inum.addr, first)?;
             for at in &leaves {
-                if dirents::has_room(self.block(inode.inum.addr, *at)?, Leaf::BYTES, name_len) {
+                if dirents::has_space(self.block(inode.inum.addr, *at)?, Leaf::BYTES, name_len) {
                     return Ok(*at);
                 }
             }
@@ -143,7 +143,7 @@ impl FsChange<'_> {
             }
         }
         leaves.retain(|(leaf, ..)| *leaf != 0);
-        gather(
+        require_blocks(
             self,
             inode.inum.addr,
             &leaves.iter().take(LEAVES_MAX).map(|(leaf, ..)| *leaf).collect::<Vec<_>>(),

@@ -84,13 +84,13 @@ pub enum OpError {
     /// Call [`crate::file_data::go_on`] until this file's truncation has finished. It still has blocks past its end.
     Truncating(u64),
     /// Call [`crate::file_data::zero_gap`] for this file and offset until it finishes. The file has many blocks past its end.
-    Gap(u64, u64),
+    ZeroGap(u64, u64),
     /// Call [`crate::quota::fold`] until it finishes. The node cannot hold any more unmerged quota changes.
     Quotas,
     /// The operation is not possible.
     Refused(UserError),
     /// The on-disk structures are corrupt.
-    Damaged(FieldFault),
+    Corrupt(FieldFault),
 }
 
 /// The result of an operation or of a part of one.
@@ -104,6 +104,6 @@ impl From<UserError> for OpError {
 
 impl From<FieldFault> for OpError {
     fn from(fault: FieldFault) -> Self {
-        OpError::Damaged(fault)
+        OpError::Corrupt(fault)
     }
 }

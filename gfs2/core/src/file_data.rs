@@ -9,7 +9,7 @@ use crate::block_map::{self, JournalingMode};
 use crate::change::{FsChange, WriteSource};
 use crate::error::{OpError, OpResult, UserError};
 use crate::glock::Glock;
-use crate::view::{BlockView, Timestamp, damaged};
+use crate::view::{BlockView, Timestamp, corruption_error};
 
 /// The maximum number of blocks that one change allocates to a file or frees from it. This bounds the journal space that the
 /// change needs.
@@ -168,7 +168,9 @@ pub(crate) fn write_bytes(
         let now = (bytes_per_block as usize - within).min(bytes.len() - done);
         let run = change.map_or_allocate(inode, at / bytes_per_block, 1)?;
         let block = match (payload, run.is_new) {
-            (JournalingMode::Table, true) => change.make(inode.inum.addr, run.block, MetaType::Table)?,
+            (JournalingMode::Table, true) => {
+                change.init_metadata(inode.inum.addr, run.block, MetaType::Table)?
+            }
             (JournalingMode::Table, false) => {
                 change.edit_metadata(inode.inum.addr, run.block, MetaType::Table)?
             }
@@ -177,11 +179,11 @@ pub(crate) fn write_bytes(
                     inode.inum.addr,
                     run.block,
                     vec![0; geometry.block_bytes],
-                    BlockClass::Content,
+                    BlockClass::JournaledData,
                 )?;
-                change.edit(inode.inum.addr, run.block, BlockClass::Content)?
+                change.edit(inode.inum.addr, run.block, BlockClass::JournaledData)?
             }
-            (_, false) => change.edit(inode.inum.addr, run.block, BlockClass::Content)?,
+            (_, false) => change.edit(inode.inum.addr, run.block, BlockClass::JournaledData)?,
         };
         block[header + within..header + within + now].copy_from_slice(&bytes[done..done + now]);
         done += now;
@@ -250,7 +252,7 @@ pub fn write_from(
         inode.size = inode.size.max(offset + len as u64);
     }
     touch(&mut inode, change.now);
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     Ok(len)
 }
 
@@ -262,7 +264,7 @@ fn fill_gap(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64) -> OpRes
         let until = if inode.is_stuffed() { offset } else { offset.min(end_of_block) };
         zero(change, inode, inode.size, until)?;
         if !zero_gap(change, inode.inum.addr, offset)? {
-            return Err(OpError::Gap(inode.inum.addr, offset));
+            return Err(OpError::ZeroGap(inode.inum.addr, offset));
         }
     }
     Ok(())
@@ -274,7 +276,7 @@ pub fn zero_gap(change: &mut FsChange<'_>, at: u64, until: u64) -> OpResult<bool
     let zeroed_until = change.fs.zeroed.get(&at).copied().unwrap_or(0);
     let mut next = zeroed_until.max(inode.size.next_multiple_of(bytes));
     // Journaled data is committed together with the size, so it leaves no stale bytes.
-    let is_plain = !inode.is_stuffed() && JournalingMode::of(&inode) == JournalingMode::Plain;
+    let is_plain = !inode.is_stuffed() && JournalingMode::of(&inode) == JournalingMode::Unjournaled;
     for _ in 0..EXTENTS_MAX {
         if next >= until {
             break;
@@ -286,8 +288,8 @@ pub fn zero_gap(change: &mut FsChange<'_>, at: u64, until: u64) -> OpResult<bool
         };
         let end = (next / bytes).saturating_add(extent.count).saturating_mul(bytes).min(until);
         if let Some(block) = extent.block {
-            change.own(Glock::Inode(at))?;
-            change.put(block * bytes + next % bytes, WriteSource::Zeroes(end - next));
+            change.require_exclusive(Glock::Inode(at))?;
+            change.queue_write(block * bytes + next % bytes, WriteSource::Zeroes(end - next));
         }
         next = end;
         change.zeroed = Some((at, next));
@@ -311,10 +313,11 @@ fn zero(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpResu
     match inode.has(DinodeFlags::JDATA) {
         true => {
             let start = (from % bytes) as usize;
-            change.edit(inode.inum.addr, block, BlockClass::Content)?[start..start + (to - from) as usize]
+            change.edit(inode.inum.addr, block, BlockClass::JournaledData)?
+                [start..start + (to - from) as usize]
                 .fill(0);
         }
-        false => change.put(block * bytes + from % bytes, WriteSource::Zeroes(to - from)),
+        false => change.queue_write(block * bytes + from % bytes, WriteSource::Zeroes(to - from)),
     }
     Ok(())
 }
@@ -332,10 +335,10 @@ fn write_unjournaled(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64,
         let now = (run.count * bytes - within).min(len - done);
         let start = run.block * bytes;
         if run.is_new {
-            change.put(start, WriteSource::Zeroes(within));
-            change.put(start + within + now, WriteSource::Zeroes(run.count * bytes - within - now));
+            change.queue_write(start, WriteSource::Zeroes(within));
+            change.queue_write(start + within + now, WriteSource::Zeroes(run.count * bytes - within - now));
         }
-        change.put(start + within, WriteSource::Given(done as usize..(done + now) as usize));
+        change.queue_write(start + within, WriteSource::CallerBuffer(done as usize..(done + now) as usize));
         done += now;
     }
     Ok(done)
@@ -364,10 +367,10 @@ pub fn allocate(
         let run = change.map_or_allocate(&mut inode, index, want)?;
         if run.is_new && inode.has(DinodeFlags::JDATA) {
             for block in run.block..run.block + run.count {
-                change.add_block_with(at, block, vec![0; geometry.block_bytes], BlockClass::Content)?;
+                change.add_block_with(at, block, vec![0; geometry.block_bytes], BlockClass::JournaledData)?;
             }
         } else if run.is_new {
-            change.put(run.block * bytes, WriteSource::Zeroes(run.count * bytes));
+            change.queue_write(run.block * bytes, WriteSource::Zeroes(run.count * bytes));
         }
         (index, left) = (index + run.count, left.saturating_sub(run.count));
     }
@@ -376,7 +379,7 @@ pub fn allocate(
         inode.size = inode.size.max(done);
     }
     touch(&mut inode, change.now);
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     Ok((done < end).then_some(done))
 }
 
@@ -395,11 +398,11 @@ pub fn punch(change: &mut FsChange<'_>, at: u64, offset: u64, len: u64) -> OpRes
         is_done = change.prune(&mut inode, &(first..last), &mut { BLOCKS_MAX })?;
     }
     touch(&mut inode, change.now);
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     Ok(is_done)
 }
 
-/// Sets the size of a file. If it returns false, call [`go_on`] until that returns true.
+/// Sets the size of a file. If it returns false, call [`continue_truncate`] until that returns true.
 pub fn truncate(change: &mut FsChange<'_>, at: u64, size: u64) -> OpResult<bool> {
     let mut inode = writable(change, at, Some(size))?;
     let geometry = change.geometry();
@@ -420,16 +423,16 @@ pub fn truncate(change: &mut FsChange<'_>, at: u64, size: u64) -> OpResult<bool>
     inode.size = size;
     touch(&mut inode, change.now);
     if !is_shrinking || inode.is_stuffed() {
-        change.put_inode(&inode)?;
+        change.write_inode(&inode)?;
         return Ok(true);
     }
     inode.flags |= DinodeFlags::TRUNCATING;
-    change.put_inode(&inode)?;
-    go_on(change, at)
+    change.write_inode(&inode)?;
+    continue_truncate(change, at)
 }
 
 /// Continues a truncation, including one that a crash interrupted. Returns true when finished.
-pub fn go_on(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
+pub fn continue_truncate(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
     let mut inode = change.inode(at)?;
     if !inode.has(DinodeFlags::TRUNCATING) {
         return Ok(true);
@@ -443,7 +446,7 @@ pub fn go_on(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
             (inode.goal_meta, inode.goal_data) = (at, at);
         }
     }
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     Ok(is_done)
 }
 
@@ -476,7 +479,7 @@ pub fn set(change: &mut FsChange<'_>, at: u64, settings: &InodeAttributes) -> Op
     let (uid, gid) = (settings.uid.unwrap_or(inode.uid), settings.gid.unwrap_or(inode.gid));
     if (uid, gid) != (inode.uid, inode.gid) {
         let blocks = i64::try_from(inode.blocks)
-            .map_err(|_| damaged(at, "di_blocks", inode.blocks, "is too large"))?;
+            .map_err(|_| corruption_error(at, "di_blocks", inode.blocks, "is too large"))?;
         change.charge(&inode, -blocks)?;
         (inode.uid, inode.gid) = (uid, gid);
         change.charge(&inode, blocks)?;
@@ -491,7 +494,7 @@ pub fn set(change: &mut FsChange<'_>, at: u64, settings: &InodeAttributes) -> Op
         (inode.mtime, inode.mtime_ns) = (seconds, nanoseconds);
     }
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     Ok(inode)
 }
 
@@ -518,7 +521,7 @@ pub fn set_flags(change: &mut FsChange<'_>, at: u64, flags: u32) -> OpResult<()>
     }
     inode.flags ^= other;
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
-    change.put_inode(&inode)
+    change.write_inode(&inode)
 }
 
 /// The inode's address and formal number, for use in a file handle.

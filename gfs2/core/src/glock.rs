@@ -36,7 +36,7 @@ pub enum Glock {
 
 impl Glock {
     /// The glock's type and number, as the kernel defines them.
-    pub fn numbers(self) -> (u32, u64) {
+    pub fn type_and_number(self) -> (u32, u64) {
         match self {
             Glock::Live => (1, 1),
             Glock::Freeze => (1, 2),
@@ -53,14 +53,14 @@ impl Glock {
 
     /// The glock's resource name in the lock manager.
     pub fn name(self) -> String {
-        let (kind, number) = self.numbers();
+        let (kind, number) = self.type_and_number();
         format!("{kind:8x}{number:16x}")
     }
 }
 
 impl fmt::Display for Glock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, number) = self.numbers();
+        let (kind, number) = self.type_and_number();
         write!(f, "{kind}/{number:x}")
     }
 }
@@ -112,7 +112,7 @@ pub type IntMap<K, V> = HashMap<K, V, BuildHasherDefault<IntHasher>>;
 
 impl FileSystem {
     /// The mode in which operations may use a glock. Always exclusive if the file system is not shared.
-    pub fn right(&self, glock: Glock) -> Option<GlockMode> {
+    pub fn granted_mode(&self, glock: Glock) -> Option<GlockMode> {
         if !self.options.is_shared {
             return Some(GlockMode::Exclusive);
         }
@@ -122,8 +122,8 @@ impl FileSystem {
     }
 
     /// Takes the list of glocks that upcoming new inodes will need.
-    pub fn take_ahead(&mut self) -> Vec<Glock> {
-        self.groups.ahead.drain(..).map(Glock::Inode).collect()
+    pub fn take_prefetch_glocks(&mut self) -> Vec<Glock> {
+        self.groups.glocks_to_prefetch.drain(..).map(Glock::Inode).collect()
     }
 
     /// A counter that changes whenever an operation asks for the glock.
@@ -133,7 +133,7 @@ impl FileSystem {
 
     /// If the glock is not held in mode `needed`, stops the operation and requests mode `wanted`.
     pub(crate) fn require(&self, glock: Glock, needed: GlockMode, wanted: GlockMode) -> OpResult<()> {
-        if self.right(glock) >= Some(needed) { Ok(()) } else { Err(OpError::Lock(glock, wanted)) }
+        if self.granted_mode(glock) >= Some(needed) { Ok(()) } else { Err(OpError::Lock(glock, wanted)) }
     }
 
     /// Lets operations use a glock. `era` must change if the glock's inode may have been freed since the previous grant.
@@ -150,12 +150,12 @@ impl FileSystem {
         self.grants.get(&glock).map_or(0, |grant| grant.era)
     }
 
-    /// Limits operations to `mode`. The glock may be demoted only after [`FileSystem::settled`] has reached
+    /// Limits operations to `mode`. The glock may be demoted only after [`FileSystem::last_checkpointed`] has reached
     /// [`FileSystem::dirtied`]: a block must be live in at most one journal.
     pub fn restrict(&mut self, glock: Glock, mode: Option<GlockMode>) {
         self.grants.entry(glock).and_modify(|grant| grant.mode = mode);
         if let Glock::Group(at) = glock {
-            self.groups.lost(at);
+            self.groups.mark_contended(at);
         }
     }
 
@@ -165,9 +165,9 @@ impl FileSystem {
     }
 
     /// Forgets a glock and drops its cached blocks, because other nodes may now change them.
-    pub fn give_up(&mut self, glock: Glock) {
+    pub fn release_glock(&mut self, glock: Glock) {
         self.grants.remove(&glock);
-        self.store.forget(glock);
+        self.store.invalidate(glock);
     }
 
     pub(crate) fn dirty(&mut self, glock: Glock, commit: u64) {

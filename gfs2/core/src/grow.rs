@@ -60,7 +60,7 @@ impl FileSystem {
 
 fn add_group(change: &mut FsChange<'_>, last: &Index, index: &Index) -> OpResult<()> {
     for part in 1..index.length {
-        change.make(index.addr, index.addr + u64::from(part), MetaType::Bitmap)?;
+        change.init_metadata(index.addr, index.addr + u64::from(part), MetaType::Bitmap)?;
     }
     let header = Group {
         free: index.data,
@@ -69,18 +69,18 @@ fn add_group(change: &mut FsChange<'_>, last: &Index, index: &Index) -> OpResult
         bitmap_bytes: index.bitmap_bytes,
         ..Group::default()
     };
-    header.seal(change.make(index.addr, index.addr, MetaType::Group)?);
+    header.write_with_checksum(change.init_metadata(index.addr, index.addr, MetaType::Group)?);
     let before = change.edit_metadata(last.addr, last.addr, MetaType::Group)?;
     let skip = (index.addr - last.addr) as u32;
-    Group { skip, ..Group::read(before) }.seal(before);
+    Group { skip, ..Group::read(before) }.write_with_checksum(before);
     let mut rindex = change.inode(change.file_system().system.rindex.addr)?;
     let mut entry = [0; Index::BYTES];
     index.write(&mut entry);
     let end = rindex.size;
     write_bytes(change, &mut rindex, end, &entry)?;
-    change.put_inode(&rindex)?;
-    change.totals.total += i64::from(index.data);
-    change.totals.free += i64::from(index.data);
+    change.write_inode(&rindex)?;
+    change.statfs_change.total += i64::from(index.data);
+    change.statfs_change.free += i64::from(index.data);
     Ok(())
 }
 
@@ -102,7 +102,7 @@ pub fn free_partial_journal(change: &mut FsChange<'_>) -> OpResult<bool> {
             // Remove the name last, because the inode could not be found again without it.
             let mut inode = change.inode(inum.addr)?;
             let is_empty = file_data::empty(change, &mut inode)?;
-            change.put_inode(&inode)?;
+            change.write_inode(&inode)?;
             if !is_empty {
                 return Ok(false);
             }
@@ -144,12 +144,12 @@ pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
             ..LogHeader::default()
         };
         let mut block = vec![0; geometry.block_bytes];
-        header.seal(&mut block);
+        header.write_with_checksums(&mut block);
         content.extend(block);
     }
-    change.put(run.block * geometry.bytes(), WriteSource::Bytes(content));
+    change.queue_write(run.block * geometry.bytes(), WriteSource::Bytes(content));
     inode.size = (first + run.count) * geometry.bytes();
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     Ok(inode.size >= bytes)
 }
 
@@ -157,7 +157,7 @@ fn create_system_file(change: &mut FsChange<'_>, directory: u64, name: &str, siz
     let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
     let flags = DinodeFlags::SYSTEM | DinodeFlags::JDATA;
     let inode = namespace::create_with(change, directory, name.as_bytes(), &new, flags)?;
-    change.put_inode(&Dinode { size: size as u64, ..inode })
+    change.write_inode(&Dinode { size: size as u64, ..inode })
 }
 
 /// Creates the per-node files for the new journal and gives the journal its final name. Returns its ID.
@@ -179,15 +179,15 @@ pub fn finish_journal(change: &mut FsChange<'_>) -> OpResult<usize> {
         let run = change.map_or_allocate(&mut quota, next, left as u32)?;
         for at in run.block..run.block + run.count {
             let mut block = vec![0; geometry.block_bytes];
-            MetaType::QuotaChange.begin(&mut block);
+            MetaType::QuotaChange.write_header(&mut block);
             QuotaChange::default().write(&mut block[gfs2_ondisk::HEADER_BYTES..]);
             change.add_block_with(quota.inum.addr, at, block, BlockClass::Metadata)?;
         }
         next += run.count;
     }
     quota.size = QUOTA_CHANGE_BYTES;
-    change.put_inode(&quota)?;
+    change.write_inode(&quota)?;
     let name = format!("journal{jid}").into_bytes();
-    namespace::rename(change, (jindex, NEW_JOURNAL_NAME), (jindex, &name), RenameMode::Refuse)?;
+    namespace::rename(change, (jindex, NEW_JOURNAL_NAME), (jindex, &name), RenameMode::NoReplace)?;
     Ok(jid)
 }

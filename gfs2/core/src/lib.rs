@@ -11,7 +11,7 @@
 //! # How an engine uses this
 //! 1. [`BlockingMount::open`] finds the file system, replays its journals and takes one of them. [`BlockingMount`] performs the steps below
 //!    synchronously on one [`Disk`]. gfs2/node performs the same steps with a [`FileSystem`].
-//! 2. [`FileSystem::look`] and [`FileSystem::change`] run an operation: a function from [`file_data`], [`namespace`], [`directory`] or
+//! 2. [`FileSystem::with_view`] and [`FileSystem::change`] run an operation: a function from [`file_data`], [`namespace`], [`directory`] or
 //!    [`xattr`]. If the operation cannot finish, [`OpError`] says what must happen before it is retried.
 //! 3. A change returns its data writes ([`DataWrite`]). They must complete before the next commit starts, and before those blocks are
 //!    read.

@@ -44,7 +44,7 @@ pub enum CommitReason {
     /// Journal space must be freed, even if nothing has changed.
     FreeSpace,
     /// The file system is being unmounted. The header marks the journal as clean if nothing needs replay.
-    End,
+    Unmount,
 }
 
 /// A commit in flight.
@@ -54,7 +54,7 @@ struct InFlightCommit {
     first: u32,
     tail: u32,
     /// The last commit that a replay from `tail` would not include.
-    settled: u64,
+    checkpointed: u64,
     revokes: Vec<u64>,
 }
 
@@ -73,7 +73,7 @@ pub struct JournalLog {
     /// The last commit that is on stable storage.
     done: u64,
     /// The last commit that has been written in place and that no replay would include.
-    settled: u64,
+    checkpointed: u64,
     in_flight: Option<InFlightCommit>,
     /// For each commit that is not fully checkpointed: its first journal block, and the number of blocks still to write in place.
     commits: BTreeMap<u64, (u32, usize)>,
@@ -92,7 +92,7 @@ impl JournalLog {
             tail: last.blkno,
             number: 0,
             done: 0,
-            settled: 0,
+            checkpointed: 0,
             in_flight: None,
             commits: BTreeMap::new(),
             checkpoint: Vec::new(),
@@ -114,7 +114,7 @@ impl JournalLog {
     }
 
     /// Records that one block of `commit` no longer needs to be written in place.
-    fn settle(&mut self, commit: u64) {
+    fn mark_block_checkpointed(&mut self, commit: u64) {
         if let Some((_, count)) = self.commits.get_mut(&commit) {
             *count -= 1;
             if *count == 0 {
@@ -132,18 +132,18 @@ impl FileSystem {
     }
 
     /// Whether the journal has space for a commit of this size.
-    pub(crate) fn has_room(&self, metadata: usize, content: usize, revokes: usize) -> bool {
+    pub(crate) fn has_journal_space(&self, metadata: usize, content: usize, revokes: usize) -> bool {
         let needed = needed(self.system.geometry, metadata + 1, content, revokes);
         self.log.used() + needed + RESERVED_BLOCKS <= self.log.journal.len() as usize
     }
 
     /// Whether enough has changed to start a commit without a request.
-    pub fn wants_commit(&self) -> bool {
+    pub fn is_commit_due(&self) -> bool {
         self.store.pending.len() > self.log.journal.len() as usize / 8
     }
 
     /// Whether a checkpoint is due.
-    pub fn wants_checkpoint(&self) -> bool {
+    pub fn is_checkpoint_due(&self) -> bool {
         self.log.used() > self.log.journal.len() as usize / 2
     }
 
@@ -163,8 +163,8 @@ impl FileSystem {
     }
 
     /// The last commit up to which the journal has nothing to replay.
-    pub fn settled(&self) -> u64 {
-        self.log.settled
+    pub fn last_checkpointed(&self) -> u64 {
+        self.log.checkpointed
     }
 
     /// Whether the journal is marked clean and nothing is pending.
@@ -173,7 +173,7 @@ impl FileSystem {
     }
 
     /// The used and total numbers of journal blocks.
-    pub fn journal_use(&self) -> (usize, usize) {
+    pub fn journal_usage(&self) -> (usize, usize) {
         (self.log.used(), self.log.len())
     }
 
@@ -182,14 +182,14 @@ impl FileSystem {
         let is_needed = match commit_reason {
             CommitReason::Changes => self.is_changed(),
             CommitReason::FreeSpace => self.is_changed() || self.log.used() > 1,
-            CommitReason::End => true,
+            CommitReason::Unmount => true,
         };
         if !is_needed || self.log.in_flight.is_some() {
             return None;
         }
         let geometry = self.system.geometry;
         for (at, bytes) in self.accounts.blocks(geometry) {
-            self.store.put(Glock::Journal(self.options.jid as u32), at, bytes, BlockClass::Metadata);
+            self.store.insert_dirty(Glock::Journal(self.options.jid as u32), at, bytes, BlockClass::Metadata);
         }
         let mut transaction = Transaction::default();
         self.store.pending_data_blocks = 0;
@@ -198,7 +198,7 @@ impl FileSystem {
             self.store.committing.insert(at, Arc::clone(&bytes));
             match class {
                 BlockClass::Metadata => transaction.metadata.push((at, bytes)),
-                BlockClass::Content => transaction.content.push((at, bytes)),
+                BlockClass::JournaledData => transaction.data_blocks.push((at, bytes)),
             }
         }
         transaction.revokes = std::mem::take(&mut self.store.revokes).into_iter().collect();
@@ -216,15 +216,17 @@ impl FileSystem {
         let settled =
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         // A clean header would prevent the replay of blocks that are still live.
-        let commit_reason = if commit_reason == CommitReason::End && !(is_empty && log.commits.is_empty()) {
+        let commit_reason = if commit_reason == CommitReason::Unmount && !(is_empty && log.commits.is_empty())
+        {
             CommitReason::FreeSpace
         } else {
             commit_reason
         };
         let revokes = transaction.revokes;
-        log.in_flight = Some(InFlightCommit { number: log.number, first, tail, settled, revokes });
+        log.in_flight =
+            Some(InFlightCommit { number: log.number, first, tail, checkpointed: settled, revokes });
         let mut freed: Vec<Range<u64>> = Vec::new();
-        for (at, _) in self.store.held.iter().filter(|(_, number)| **number == log.number) {
+        for (at, _) in self.store.pending_free.iter().filter(|(_, number)| **number == log.number) {
             match freed.last_mut().filter(|run| run.end == *at) {
                 Some(run) => run.end += 1,
                 None => freed.push(*at..at + 1),
@@ -240,7 +242,7 @@ impl FileSystem {
         let reason = match commit_reason {
             CommitReason::Changes => log::NORMAL | log::SYNC,
             CommitReason::FreeSpace => log::NORMAL,
-            CommitReason::End => log::CLEAN | log::SHUTDOWN,
+            CommitReason::Unmount => log::CLEAN | log::SHUTDOWN,
         };
         log.last = LogHeader {
             sequence: log.last.sequence.wrapping_add(1),
@@ -260,13 +262,15 @@ impl FileSystem {
         };
         log.head = log.journal.after(log.head);
         let mut bytes = vec![0; self.system.geometry.block_bytes];
-        log.last.seal(&mut bytes);
+        log.last.write_with_checksums(&mut bytes);
         BlockWrite { block, bytes: bytes.into() }
     }
 
     /// Records that the commit in flight has reached stable storage.
     pub fn committed(&mut self) {
-        let Some(InFlightCommit { number, first, tail, settled, revokes }) = self.log.in_flight.take() else {
+        let Some(InFlightCommit { number, first, tail, checkpointed: settled, revokes }) =
+            self.log.in_flight.take()
+        else {
             return;
         };
         let committing = std::mem::take(&mut self.store.committing);
@@ -275,15 +279,15 @@ impl FileSystem {
         }
         for (at, bytes) in committing {
             if let Some(old) = self.store.live.insert(at, CommittedBlock { bytes, commit: number }) {
-                self.log.settle(old.commit);
+                self.log.mark_block_checkpointed(old.commit);
             }
         }
         for at in revokes {
             if let Some(old) = self.store.live.remove(&at) {
-                self.log.settle(old.commit);
+                self.log.mark_block_checkpointed(old.commit);
             }
         }
-        (self.log.tail, self.log.done, self.log.settled) = (tail, number, settled);
+        (self.log.tail, self.log.done, self.log.checkpointed) = (tail, number, settled);
         self.release();
     }
 
@@ -303,7 +307,7 @@ impl FileSystem {
         for (at, commit) in std::mem::take(&mut self.log.checkpoint) {
             if self.store.live.get(&at).is_some_and(|live| live.commit == commit) {
                 self.store.live.remove(&at);
-                self.log.settle(commit);
+                self.log.mark_block_checkpointed(commit);
             }
         }
         self.release();
@@ -315,7 +319,7 @@ impl FileSystem {
         if self.log.checkpoint.is_empty() {
             let done = self.log.done;
             let groups = &mut self.groups;
-            self.store.held.retain(|at, number| {
+            self.store.pending_free.retain(|at, number| {
                 let stays = *number > done;
                 if !stays {
                     groups.release(*at);

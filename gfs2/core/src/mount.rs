@@ -115,7 +115,7 @@ impl FileSystem {
                 replayed.extend(done.map(|done| (jid, done)));
             }
         }
-        Ok((FileSystem::take(disk, options)?, replayed))
+        Ok((FileSystem::with_clean_journal(disk, options)?, replayed))
     }
 
     /// Finds the file system and checks that it may be mounted, as far as that is possible before journal replay.
@@ -129,7 +129,7 @@ impl FileSystem {
     }
 
     /// Takes over a journal that needs no replay.
-    pub fn take(disk: &mut dyn Disk, options: FsOptions) -> Result<FileSystem, MountError> {
+    pub fn with_clean_journal(disk: &mut dyn Disk, options: FsOptions) -> Result<FileSystem, MountError> {
         let system = SystemFiles::find(disk)?;
         if options.jid >= system.journals.len() {
             return Err(MountError::NoJournal { jid: options.jid, journals: system.journals.len() });
@@ -150,12 +150,12 @@ impl FileSystem {
             log: JournalLog::new(journal, last),
             accounts,
             options,
-            ..FileSystem::watch(system, options)
+            ..FileSystem::spectator(system, options)
         })
     }
 
     /// Opens the file system read-only and without a journal, as a spectator.
-    pub fn watch(system: SystemFiles, options: FsOptions) -> FileSystem {
+    pub fn spectator(system: SystemFiles, options: FsOptions) -> FileSystem {
         let geometry = system.geometry;
         let last = LogHeader { flags: log::CLEAN, ..LogHeader::default() };
         let cached = (options.cached_bytes / geometry.block_bytes).max(CACHED_MIN);
@@ -210,7 +210,7 @@ impl FileSystem {
     }
 
     /// Runs a read-only operation.
-    pub fn look<T>(&self, operation: impl FnOnce(&dyn BlockView) -> OpResult<T>) -> OpResult<T> {
+    pub fn with_view<T>(&self, operation: impl FnOnce(&dyn BlockView) -> OpResult<T>) -> OpResult<T> {
         if self.is_withdrawn {
             return Err(UserError::Withdrawn.into());
         }
@@ -240,8 +240,8 @@ impl FileSystem {
 
     /// Shrinks the cache to [`FsOptions::cached_bytes`]. Call it only between operations, because a retried operation needs all of
     /// its missing blocks at once.
-    pub fn tidy(&mut self) {
-        self.store.tidy();
+    pub fn shrink_cache(&mut self) {
+        self.store.evict();
     }
 
     /// Records that a missing block is about to be read. Returns false if a read of it is already in flight.
@@ -266,7 +266,7 @@ impl FileSystem {
 
     /// Makes the allocator recheck full groups before it reports ENOSPC, because other nodes may have freed blocks.
     pub fn recheck_full_groups(&mut self) {
-        self.groups.doubt();
+        self.groups.forget_full_groups();
     }
 
     /// Forgets which ranges past the end of files are zeroed, because a node may have failed in the middle of a write.

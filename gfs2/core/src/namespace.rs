@@ -8,7 +8,7 @@ use crate::change::FsChange;
 use crate::directory::{self, directory};
 use crate::error::{OpResult, UserError};
 use crate::file_data::touch;
-use crate::view::{BlockView, SharedModeView, damaged};
+use crate::view::{BlockView, SharedModeView, corruption_error};
 
 /// The maximum depth of a directory below the root. A greater depth is treated as a cycle.
 const LEVELS_MAX: usize = 1 << 20;
@@ -107,7 +107,7 @@ pub(crate) fn create_with(
     touch(&mut inode, change.now);
     (inode.atime, inode.atime_ns) = (inode.mtime, inode.mtime_ns);
     change.charge(&inode, 1)?;
-    let block = change.make(addr, addr, MetaType::Dinode)?;
+    let block = change.init_metadata(addr, addr, MetaType::Dinode)?;
     if is_directory {
         dirents::clear(block, Dinode::BYTES);
         dirents::insert(block, Dinode::BYTES, inum, InodeType::Directory, b".");
@@ -117,10 +117,10 @@ pub(crate) fn create_with(
     } else {
         block[Dinode::BYTES..Dinode::BYTES + new.target.len()].copy_from_slice(&new.target);
     }
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     directory::add(change, &mut parent, name, inum, kind)?;
     touch(&mut parent, change.now);
-    change.put_inode(&parent)?;
+    change.write_inode(&parent)?;
     Ok(inode)
 }
 
@@ -140,10 +140,10 @@ pub fn link(change: &mut FsChange<'_>, at: u64, name: &[u8], inode: u64) -> OpRe
     }
     increment_link_count(&mut inode)?;
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
-    change.put_inode(&inode)?;
+    change.write_inode(&inode)?;
     directory::add(change, &mut parent, name, inode.inum, kind)?;
     touch(&mut parent, change.now);
-    change.put_inode(&parent)?;
+    change.write_inode(&parent)?;
     Ok(inode)
 }
 
@@ -155,7 +155,7 @@ fn drop_link(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<Option<u
     }
     inode.links = if inode.is_directory() { 0 } else { inode.links.saturating_sub(1) };
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
-    change.put_inode(inode)?;
+    change.write_inode(inode)?;
     if inode.links > 0 {
         return Ok(None);
     }
@@ -163,12 +163,12 @@ fn drop_link(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<Option<u
     Ok(Some(inode.inum.addr))
 }
 
-fn found(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Dinode> {
+fn lookup_inode(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Dinode> {
     let (inum, _) = directory::lookup(view, at, name)?.ok_or(UserError::NotFound)?;
     let inode = view.inode(inum.addr)?;
     if inode.inum != inum {
         let expected = "must match the inode's formal number";
-        return Err(damaged(at, "de_inum.no_formal_ino", inum.formal, expected));
+        return Err(corruption_error(at, "de_inum.no_formal_ino", inum.formal, expected));
     }
     Ok(inode)
 }
@@ -176,7 +176,7 @@ fn found(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Dinode> {
 /// Removes a non-directory or, if `is_directory` is set, an empty directory. Returns the inode if that was its last link.
 pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8], is_directory: bool) -> OpResult<Option<u64>> {
     let mut parent = open(change, at, name, true)?;
-    let mut inode = found(change, at, name)?;
+    let mut inode = lookup_inode(change, at, name)?;
     match (inode.is_directory(), is_directory) {
         (true, false) => return Err(UserError::IsDirectory.into()),
         (false, true) => return Err(UserError::NotDirectory.into()),
@@ -186,7 +186,7 @@ pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8], is_directory: boo
     directory::remove(change, &mut parent, name)?;
     parent.links = parent.links.saturating_sub(is_directory.into());
     touch(&mut parent, change.now);
-    change.put_inode(&parent)?;
+    change.write_inode(&parent)?;
     drop_link(change, &mut inode)
 }
 
@@ -196,7 +196,7 @@ pub enum RenameMode {
     /// The existing entry is replaced.
     Replace,
     /// The rename fails.
-    Refuse,
+    NoReplace,
     /// The two entries are swapped.
     Exchange,
 }
@@ -215,7 +215,7 @@ fn check_no_rename_loop(view: &dyn BlockView, moved: u64, into: u64) -> OpResult
         let (parent, _) = directory::lookup(view, at, b"..")?.ok_or(UserError::NotFound)?;
         at = parent.addr;
     }
-    Err(damaged(
+    Err(corruption_error(
         into,
         "the number of paths to the root directory",
         0,
@@ -224,13 +224,13 @@ fn check_no_rename_loop(view: &dyn BlockView, moved: u64, into: u64) -> OpResult
 }
 
 /// Updates a moved inode's ctime and, for a directory, its ".." entry.
-fn settle(change: &mut FsChange<'_>, inode: &Dinode, parent: &Dinode) -> OpResult<()> {
+fn update_moved_inode(change: &mut FsChange<'_>, inode: &Dinode, parent: &Dinode) -> OpResult<()> {
     if inode.is_directory() {
         directory::replace(change, inode, b"..", parent.inum, InodeType::Directory)?;
     }
     let mut inode = change.inode(inode.inum.addr)?;
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
-    change.put_inode(&inode)
+    change.write_inode(&inode)
 }
 
 /// Renames an entry. Returns the replaced inode if it lost its last link.
@@ -242,7 +242,7 @@ pub fn rename(
 ) -> OpResult<Option<u64>> {
     open(change, from, old, true)?;
     open(change, to, new, false)?;
-    let inode = found(change, from, old)?;
+    let inode = lookup_inode(change, from, old)?;
     let kind = inode.kind().ok_or(UserError::Invalid)?;
     if inode.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) {
         return Err(UserError::Immutable.into());
@@ -251,8 +251,8 @@ pub fn rename(
         check_no_rename_loop(&SharedModeView(change), inode.inum.addr, to)?;
     }
     let existing = match directory::lookup(change, to, new)? {
-        Some(_) if mode == RenameMode::Refuse => return Err(UserError::Exists.into()),
-        Some(_) => Some(found(change, to, new)?),
+        Some(_) if mode == RenameMode::NoReplace => return Err(UserError::Exists.into()),
+        Some(_) => Some(lookup_inode(change, to, new)?),
         None if mode == RenameMode::Exchange => return Err(UserError::NotFound.into()),
         None => None,
     };
@@ -276,34 +276,34 @@ pub fn rename(
             let mut parent = change.inode(to)?;
             directory::replace(change, &parent, new, inode.inum, kind)?;
             parent.links = parent.links.saturating_sub(existing.is_directory().into());
-            change.put_inode(&parent)?;
+            change.write_inode(&parent)?;
             unlinked = drop_link(change, &mut existing)?;
         }
         None => {
             let mut parent = change.inode(to)?;
             directory::add(change, &mut parent, new, inode.inum, kind)?;
-            change.put_inode(&parent)?;
+            change.write_inode(&parent)?;
         }
     }
     let mut parent = change.inode(from)?;
     directory::remove(change, &mut parent, old)?;
-    change.put_inode(&parent)?;
-    moved(change, &inode, from, to)?;
+    change.write_inode(&parent)?;
+    account_move(change, &inode, from, to)?;
     Ok(unlinked)
 }
 
 /// Updates link counts and times in both directories and in the inode after a move.
-fn moved(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpResult<()> {
+fn account_move(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpResult<()> {
     let moves = u32::from(inode.is_directory() && from != to);
     let mut parent = change.inode(from)?;
     parent.links = parent.links.saturating_sub(moves);
     touch(&mut parent, change.now);
-    change.put_inode(&parent)?;
+    change.write_inode(&parent)?;
     let mut parent = change.inode(to)?;
     parent.links = parent.links.saturating_add(moves);
     touch(&mut parent, change.now);
-    change.put_inode(&parent)?;
-    settle(change, inode, &parent)
+    change.write_inode(&parent)?;
+    update_moved_inode(change, inode, &parent)
 }
 
 fn exchange(
@@ -322,8 +322,8 @@ fn exchange(
         let parent = change.inode(at)?;
         directory::replace(change, &parent, name, inode.inum, kind)?;
     }
-    moved(change, inode, from, to)?;
-    moved(change, existing, to, from)
+    account_move(change, inode, from, to)?;
+    account_move(change, existing, to, from)
 }
 
 /// Whether an inode has lost its last link.

@@ -6,7 +6,7 @@ use gfs2_ondisk::{DinodeFlags, MetaType};
 use crate::change::FsChange;
 use crate::error::{OpResult, UserError};
 use crate::namespace::is_unlinked;
-use crate::view::{BlockView, damaged};
+use crate::view::{BlockView, corruption_error};
 use crate::{file_data, xattr};
 
 /// Frees all or part of an unlinked inode, and returns true when nothing is left. The caller must know that no node has the inode
@@ -25,7 +25,7 @@ pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
     }
     match is_done {
         true if inode.blocks != 1 => {
-            return Err(damaged(
+            return Err(corruption_error(
                 at,
                 "di_blocks",
                 inode.blocks,
@@ -33,7 +33,7 @@ pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
             ));
         }
         true => change.free_inode_block(&mut inode, at)?,
-        false => change.put_inode(&inode)?,
+        false => change.write_inode(&inode)?,
     }
     Ok(is_done)
 }
@@ -53,8 +53,8 @@ pub fn unlinked(view: &dyn BlockView, number: usize) -> OpResult<Vec<u64>> {
 /// Whether the bitmap marks the block as an inode. The block itself proves nothing: a freed dinode looks unchanged, and file data
 /// can look like a dinode.
 pub fn is_inode(view: &dyn BlockView, at: u64) -> OpResult<bool> {
-    let Some(index) = view.file_system().groups.around(at) else { return Ok(false) };
-    let Some((block, slot)) = index.place(view.geometry(), at) else { return Ok(false) };
+    let Some(index) = view.file_system().groups.containing(at) else { return Ok(false) };
+    let Some((block, slot)) = index.bitmap_position(view.geometry(), at) else { return Ok(false) };
     let is_first = block == index.addr;
     let bytes =
         view.metadata(index.addr, block, if is_first { MetaType::Group } else { MetaType::Bitmap })?;

@@ -7,7 +7,7 @@ use crate::block_map;
 use crate::change::FsChange;
 use crate::error::{OpResult, UserError};
 use crate::file_data::{read_bytes, write_bytes};
-use crate::view::{BlockView, gather};
+use crate::view::{BlockView, require_blocks};
 
 /// The maximum number of owners that one change merges into the quota file.
 const OWNERS_MAX: usize = 64;
@@ -21,19 +21,19 @@ pub type QuotaRecords = Vec<(Owner, Quota)>;
 
 fn record(view: &dyn BlockView, owner: Owner) -> OpResult<Quota> {
     let file = view.inode(view.file_system().system.quota.addr)?;
-    let end = owner.place() + Quota::BYTES as u64;
+    let end = owner.record_offset() + Quota::BYTES as u64;
     if end > file.size {
         return Ok(Quota::default());
     }
-    Ok(Quota::read(&read_bytes(view, &file, owner.place(), Quota::BYTES)?))
+    Ok(Quota::read(&read_bytes(view, &file, owner.record_offset(), Quota::BYTES)?))
 }
 
 fn write(change: &mut FsChange<'_>, owner: Owner, quota: &Quota) -> OpResult<()> {
     let mut file = change.inode(change.file_system().system.quota.addr)?;
     let mut bytes = [0; Quota::BYTES];
     quota.write(&mut bytes);
-    write_bytes(change, &mut file, owner.place(), &bytes)?;
-    change.put_inode(&file)
+    write_bytes(change, &mut file, owner.record_offset(), &bytes)?;
+    change.write_inode(&file)
 }
 
 /// An owner's limits and usage, including this node's unmerged changes.
@@ -72,7 +72,7 @@ pub fn list(view: &dyn BlockView, from: u64) -> OpResult<(QuotaRecords, Option<u
 }
 
 /// Merges this node's quota changes into the shared quota file. Returns true when finished.
-pub fn fold(change: &mut FsChange<'_>) -> OpResult<bool> {
+pub fn merge_changes(change: &mut FsChange<'_>) -> OpResult<bool> {
     let changes = change.fs.accounts.quotas();
     for (owner, blocks) in changes.iter().take(OWNERS_MAX) {
         let quota = record(change, *owner)?;
@@ -83,24 +83,24 @@ pub fn fold(change: &mut FsChange<'_>) -> OpResult<bool> {
     Ok(changes.len() <= OWNERS_MAX)
 }
 
-fn totals(view: &dyn BlockView) -> OpResult<StatfsChange> {
+fn read_statfs(view: &dyn BlockView) -> OpResult<StatfsChange> {
     let at = view.file_system().system.statfs.addr;
     Ok(StatfsChange::read(&view.metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]))
 }
 
 /// The numbers of data blocks, free blocks and inodes, as far as this node knows.
 pub fn statfs(view: &dyn BlockView) -> OpResult<StatfsChange> {
-    Ok(totals(view)?.plus(view.file_system().accounts.local()))
+    Ok(read_statfs(view)?.plus(view.file_system().accounts.local()))
 }
 
 /// Merges this node's statfs changes into the shared statfs file.
 pub fn merge_statfs_changes(change: &mut FsChange<'_>) -> OpResult<()> {
     let local = change.file_system().accounts.local();
-    let all = totals(change)?.plus(local);
+    let all = read_statfs(change)?.plus(local);
     let at = change.file_system().system.statfs.addr;
     all.write(&mut change.edit_metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     let [total, free, dinodes] = [local.total, local.free, local.dinodes].map(i64::wrapping_neg);
-    change.totals = change.totals.plus(StatfsChange { total, free, dinodes });
+    change.statfs_change = change.statfs_change.plus(StatfsChange { total, free, dinodes });
     Ok(())
 }
 
@@ -118,7 +118,7 @@ pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bo
     }
     let mut left = OWNERS_MAX;
     for batch in blocks.chunks(QUOTA_READ_BATCH) {
-        gather(change, file.inum.addr, batch)?;
+        require_blocks(change, file.inum.addr, batch)?;
     }
     for block in blocks {
         let records =
@@ -140,7 +140,7 @@ pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bo
     }
     let local = StatfsChange::read(&change.metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     if local != StatfsChange::default() {
-        let all = totals(change)?.plus(local);
+        let all = read_statfs(change)?.plus(local);
         all.write(&mut change.edit_metadata(master, master, MetaType::Dinode)?[Dinode::BYTES..]);
         StatfsChange::default().write(&mut change.edit_metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);
     }

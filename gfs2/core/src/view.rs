@@ -21,13 +21,13 @@ pub trait BlockView {
     fn owned(&self, owner: Glock, at: u64, wanted: GlockMode) -> OpResult<&Arc<[u8]>>;
 
     /// The mode in which missing glocks are requested.
-    fn wants(&self) -> GlockMode {
+    fn requested_mode(&self) -> GlockMode {
         GlockMode::Shared
     }
 
     /// Returns a block of the inode at `inode`.
     fn block(&self, inode: u64, at: u64) -> OpResult<&Arc<[u8]>> {
-        self.owned(Glock::Inode(inode), at, self.wants())
+        self.owned(Glock::Inode(inode), at, self.requested_mode())
     }
 
     /// The block size and the sizes derived from it.
@@ -37,7 +37,7 @@ pub trait BlockView {
 
     /// Returns a block of the inode or resource group at `of`, and checks that it is of this kind.
     fn metadata(&self, of: u64, at: u64, kind: MetaType) -> OpResult<&[u8]> {
-        let block = self.owned(owner(of, kind), at, self.wants())?;
+        let block = self.owned(owner(of, kind), at, self.requested_mode())?;
         if kind.is(block) { Ok(block) } else { Err(wrong_metatype_error(at, kind, block)) }
     }
 
@@ -57,16 +57,16 @@ pub(crate) fn owner(of: u64, kind: MetaType) -> Glock {
 fn wrong_metatype_error(at: u64, kind: MetaType, block: &[u8]) -> OpError {
     match kind.check(at, block).first() {
         Err(fault) => fault.into(),
-        Ok(()) => damaged(at, "mh_type", 0, "must be the expected metadata type"),
+        Ok(()) => corruption_error(at, "mh_type", 0, "must be the expected metadata type"),
     }
 }
 
-pub(crate) fn damaged(block: u64, field: &'static str, found: u64, expected: &str) -> OpError {
-    OpError::Damaged(FieldFault { block, field, found, right: expected.into() })
+pub(crate) fn corruption_error(block: u64, field: &'static str, found: u64, expected: &str) -> OpError {
+    OpError::Corrupt(FieldFault { block, field, found, expected: expected.into() })
 }
 
 /// Requests all missing blocks of `blocks` at once. Otherwise the operation would be retried once per block.
-pub(crate) fn gather(view: &dyn BlockView, inode: u64, blocks: &[u64]) -> OpResult<()> {
+pub(crate) fn require_blocks(view: &dyn BlockView, inode: u64, blocks: &[u64]) -> OpResult<()> {
     let mut missing = Vec::new();
     for at in blocks {
         match view.block(inode, *at) {

@@ -6,7 +6,7 @@ use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, MetaType};
 use crate::block_cache::BlockClass;
 use crate::change::FsChange;
 use crate::error::{OpResult, UserError};
-use crate::view::{BlockView, damaged, gather};
+use crate::view::{BlockView, corruption_error, require_blocks};
 
 /// The precondition of a `setxattr` call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,9 +14,9 @@ pub enum XattrPrecondition {
     /// The attribute may or may not exist.
     Any,
     /// The attribute must not exist.
-    None,
+    Absent,
     /// The attribute must exist.
-    Some,
+    Present,
 }
 
 fn format(view: &dyn BlockView) -> u32 {
@@ -76,15 +76,15 @@ fn value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -
     }
     let length = entry.attribute.value_len as usize;
     if length > VALUE_BYTES_MAX {
-        return Err(damaged(block, "ea_data_len", length as u64, "must be at most 65536"));
+        return Err(corruption_error(block, "ea_data_len", length as u64, "must be at most 65536"));
     }
-    gather(view, inode, &entry.blocks().collect::<Vec<_>>())?;
+    require_blocks(view, inode, &entry.blocks().collect::<Vec<_>>())?;
     let mut value = Vec::with_capacity(length);
     for at in entry.blocks() {
         value.extend_from_slice(&view.metadata(inode, at, MetaType::AttributeData)?[HEADER_BYTES..]);
     }
     if value.len() < length {
-        return Err(damaged(
+        return Err(corruption_error(
             block,
             "ea_num_ptrs",
             entry.attribute.pointers.into(),
@@ -116,7 +116,12 @@ pub fn list(view: &dyn BlockView, at: u64) -> OpResult<Vec<Vec<u8>>> {
 }
 
 /// Removes an attribute and frees the blocks of its value. Returns whether the attribute existed.
-fn take(change: &mut FsChange<'_>, inode: &mut Dinode, space: XattrNamespace, name: &[u8]) -> OpResult<bool> {
+fn remove_entry(
+    change: &mut FsChange<'_>,
+    inode: &mut Dinode,
+    space: XattrNamespace,
+    name: &[u8],
+) -> OpResult<bool> {
     let found = search(change, inode, |block, found, entry| {
         let is_match = found == space && entry.name == name;
         Ok(is_match.then(|| (block, entry.at, entry.blocks().collect::<Vec<u64>>())))
@@ -130,19 +135,19 @@ fn take(change: &mut FsChange<'_>, inode: &mut Dinode, space: XattrNamespace, na
     Ok(true)
 }
 
-fn touch(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<()> {
+fn update_ctime(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<()> {
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
-    change.put_inode(inode)
+    change.write_inode(inode)
 }
 
 /// Removes an attribute.
 pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8]) -> OpResult<()> {
     let (space, name) = split(change, name)?;
     let mut inode = mutable_inode(change, at)?;
-    if !take(change, &mut inode, space, name)? {
+    if !remove_entry(change, &mut inode, space, name)? {
         return Err(UserError::NoAttribute.into());
     }
-    touch(change, &mut inode)
+    update_ctime(change, &mut inode)
 }
 
 fn mutable_inode(view: &dyn BlockView, at: u64) -> OpResult<Dinode> {
@@ -164,9 +169,9 @@ pub fn set(
         return Err(UserError::ValueTooLarge.into());
     }
     let mut inode = mutable_inode(change, at)?;
-    match (take(change, &mut inode, space, name)?, expect) {
-        (true, XattrPrecondition::None) => return Err(UserError::Exists.into()),
-        (false, XattrPrecondition::Some) => return Err(UserError::NoAttribute.into()),
+    match (remove_entry(change, &mut inode, space, name)?, expect) {
+        (true, XattrPrecondition::Absent) => return Err(UserError::Exists.into()),
+        (false, XattrPrecondition::Present) => return Err(UserError::NoAttribute.into()),
         _ => {}
     }
     let geometry = change.geometry();
@@ -184,12 +189,12 @@ pub fn set(
         true => XattrStorage::Stuffed(value),
         false => XattrStorage::Blocks(value.len() as u32, &values),
     };
-    place(change, &mut inode, space, name, content)?;
-    touch(change, &mut inode)
+    insert_entry(change, &mut inode, space, name, content)?;
+    update_ctime(change, &mut inode)
 }
 
 /// Inserts an attribute, allocating a new block if necessary.
-fn place(
+fn insert_entry(
     change: &mut FsChange<'_>,
     inode: &mut Dinode,
     space: XattrNamespace,

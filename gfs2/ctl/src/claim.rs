@@ -25,9 +25,9 @@ pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> anyhow::
         Err(e) => bail!("{e}"),
     };
     if !was_checked && text(&superblock.lock_protocol).ends_with("_dlm") && root.join(CLUSTER_CONF).exists() {
-        tool::output::complain(format_args!(
+        tool::output::print_stderr(format_args!(
             "Warning: cannot check whether other nodes have {} mounted: this node has not joined its cluster, or its daemon is outdated\n",
-            base::text::shown(&request.device)
+            base::text::escape_unprintable(&request.device)
         ));
     }
     claim.transpose().context("cannot take over the claim from the node daemon")

@@ -68,7 +68,7 @@ pub fn check_table(table: &str) -> anyhow::Result<()> {
 
 /// The grammar of a command that has no JSON output, and so rejects `--json`.
 pub const fn without_json(letters: &'static str) -> OptionSpec {
-    OptionSpec { whole: &[], ..OptionSpec::short(letters) }
+    OptionSpec { exact_only: &[], ..OptionSpec::short(letters) }
 }
 
 /// A size in MiB, with an optional unit such as `M` or `G`.
@@ -98,17 +98,17 @@ pub fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> tool::ExitError {
 }
 
 /// Ends a command like gfs2-utils does: prints the error message without the command's name in front.
-pub fn end(t: &mut tool::Terminal<'_>, done: Result<i32, tool::ExitError>) -> i32 {
+pub fn finish_command(t: &mut tool::Terminal<'_>, done: Result<i32, tool::ExitError>) -> i32 {
     done.unwrap_or_else(|error| {
         if !error.message.is_empty() {
-            t.complain(&format!("{}\n", error.message));
+            t.print_stderr(&format!("{}\n", error.message));
         }
         error.code
     })
 }
 
 /// Asks until the answer is yes or no. Returns `None` at the end of input.
-pub fn is_sure(t: &mut tool::Terminal<'_>, prompt: &str) -> Option<bool> {
+pub fn confirm(t: &mut tool::Terminal<'_>, prompt: &str) -> Option<bool> {
     loop {
         t.print(prompt);
         _ = t.out.flush();
@@ -116,7 +116,7 @@ pub fn is_sure(t: &mut tool::Terminal<'_>, prompt: &str) -> Option<bool> {
             t.print("\n");
             return None;
         }
-        match t.answer("")?.to_ascii_lowercase().as_str() {
+        match t.prompt("")?.to_ascii_lowercase().as_str() {
             "y" | "yes" => return Some(true),
             "n" | "no" => return Some(false),
             _ => {}

@@ -13,7 +13,7 @@ use anyhow::anyhow;
 use attach::api::{DeviceView, ListDevices};
 use base::Root;
 use block::{IoError, IoErrorKind};
-use clvm_engine::api::{self, DeviceRange, PIECE_BYTES_MAX};
+use clvm_engine::api::{self, DEVICE_IO_BYTES_MAX, DeviceRange};
 use clvm_engine::hex_encoding;
 use control::{CallError, ControlClient};
 use gfs2_fs::api::ToolClaim;
@@ -43,21 +43,21 @@ pub struct DeviceOpenError {
     /// The device is in use.
     pub is_busy: bool,
     /// The message, without the device's name.
-    pub why: String,
+    pub reason: String,
 }
 
 impl DeviceOpenError {
     fn busy(usage: &str) -> DeviceOpenError {
         DeviceOpenError {
             is_busy: true,
-            why: format!(
+            reason: format!(
                 "Device or resource busy: {usage}; unmount it on all nodes and stop anything else that uses it"
             ),
         }
     }
 
     fn other(reason: impl Into<String>) -> DeviceOpenError {
-        DeviceOpenError { is_busy: false, why: reason.into() }
+        DeviceOpenError { is_busy: false, reason: reason.into() }
     }
 }
 
@@ -69,7 +69,7 @@ impl From<io::Error> for DeviceOpenError {
 }
 
 /// Whether `name` refers to `device`.
-fn is_named(device: &DeviceView, name: &str) -> bool {
+fn matches_name(device: &DeviceView, name: &str) -> bool {
     let real = fs::canonicalize(name).ok();
     device.name == name
         || device.aliases.iter().any(|alias| alias == name)
@@ -86,12 +86,12 @@ enum DeviceBackend {
 
 /// An open device, with the locks and the cluster claim that its access mode requires.
 pub struct ToolDevice {
-    way: DeviceBackend,
+    backend: DeviceBackend,
     size_bytes: u64,
     sector_bytes: u32,
     /// The daemon's error message for the last failed request.
-    said: Option<String>,
-    /// Declared after `way`, so that the device is closed before other nodes are admitted.
+    last_daemon_error: Option<String>,
+    /// Declared after `backend`, so that the device is closed before other nodes are admitted.
     claim: Option<ToolClaim>,
 }
 
@@ -105,7 +105,7 @@ impl ToolDevice {
         }
         // No node can have mounted a device without a readable superblock, and fsck.gfs2 may have to rebuild it.
         if device.read(SUPERBLOCK_AT, &mut bytes).is_ok() && MetaType::Superblock.is(&bytes) {
-            let name = match &device.way {
+            let name = match &device.backend {
                 DeviceBackend::Daemon(_, name) => name.clone(),
                 _ => {
                     fs::canonicalize(name).map_or_else(|_| name.to_owned(), |path| path.display().to_string())
@@ -114,7 +114,7 @@ impl ToolDevice {
             let claim = crate::claim::acquire(root, name, &Superblock::read(&bytes));
             device.claim = claim.map_err(|reason| DeviceOpenError {
                 is_busy: true,
-                why: format!("Device or resource busy: {reason:#}"),
+                reason: format!("Device or resource busy: {reason:#}"),
             })?;
         }
         Ok(device)
@@ -123,7 +123,7 @@ impl ToolDevice {
     /// Checks only the users on this node.
     fn open_local(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
         let known = match tool::query::<ListDevices>(root) {
-            Ok(all) => all.into_iter().find(|known| is_named(known, name)),
+            Ok(all) => all.into_iter().find(|known| matches_name(known, name)),
             Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
             Err(call_error) => {
                 return Err(DeviceOpenError::other(format!(
@@ -152,10 +152,10 @@ impl ToolDevice {
             ControlClient::connect(root).map_err(|error| DeviceOpenError::other(error.to_string()))?;
         let backend = DeviceBackend::Daemon(client, known.name);
         Ok(ToolDevice {
-            way: backend,
+            backend,
             size_bytes: known.size_bytes,
             sector_bytes: known.block_bytes,
-            said: None,
+            last_daemon_error: None,
             claim: None,
         })
     }
@@ -203,10 +203,10 @@ impl ToolDevice {
         let size_bytes = file.seek(SeekFrom::End(0))?;
         if !is_block {
             return Ok(ToolDevice {
-                way: DeviceBackend::File(file),
+                backend: DeviceBackend::File(file),
                 size_bytes,
                 sector_bytes: 1,
-                said: None,
+                last_daemon_error: None,
                 claim: None,
             });
         }
@@ -215,10 +215,10 @@ impl ToolDevice {
         let own = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
         let queue = own.join(if own.join("partition").exists() { "../queue" } else { "queue" });
         Ok(ToolDevice {
-            way: DeviceBackend::Direct(file, queue),
+            backend: DeviceBackend::Direct(file, queue),
             size_bytes,
             sector_bytes,
-            said: None,
+            last_daemon_error: None,
             claim: None,
         })
     }
@@ -229,7 +229,7 @@ impl ToolDevice {
     }
 
     fn queue(&self, name: &str) -> Option<u64> {
-        let DeviceBackend::Direct(_, queue) = &self.way else { return None };
+        let DeviceBackend::Direct(_, queue) = &self.backend else { return None };
         fs::read_to_string(queue.join(name)).ok()?.trim().parse().ok()
     }
 
@@ -246,7 +246,9 @@ impl ToolDevice {
 
     /// Discards the first `bytes` bytes.
     pub fn discard(&mut self, bytes: u64) -> io::Result<()> {
-        let DeviceBackend::Direct(file, _) = &self.way else { return Err(io::ErrorKind::Unsupported.into()) };
+        let DeviceBackend::Direct(file, _) = &self.backend else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
         let bytes = bytes - bytes % u64::from(self.sector_bytes);
         Ok(rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes)?)
     }
@@ -261,18 +263,18 @@ impl ToolDevice {
 
     /// Formats `error` together with the node daemon's message, if any.
     pub fn explain(&self, error: &dyn std::fmt::Display) -> String {
-        self.said
+        self.last_daemon_error
             .as_ref()
             .map_or_else(|| error.to_string(), |daemon_error| format!("{error}: {daemon_error}"))
     }
 
-    fn within(&self, at: u64, bytes: usize) -> Result<(), IoError> {
+    fn check_bounds(&self, at: u64, bytes: usize) -> Result<(), IoError> {
         let is_covered_by = at.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
         if is_covered_by { Ok(()) } else { Err(IoError::at(IoErrorKind::OutOfRange, at)) }
     }
 
     fn refused(&mut self, at: u64, daemon_error: String) -> IoError {
-        self.said = Some(daemon_error);
+        self.last_daemon_error = Some(daemon_error);
         IoError::at(IoErrorKind::Other, at)
     }
 }
@@ -355,8 +357,8 @@ impl Disk for ToolDevice {
     }
 
     fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
-        self.within(at, bytes.len())?;
-        let daemon_error = match &mut self.way {
+        self.check_bounds(at, bytes.len())?;
+        let daemon_error = match &mut self.backend {
             DeviceBackend::File(file) => return file.read_exact_at(bytes, at).map_err(failed(at)),
             DeviceBackend::Direct(file, _) => {
                 let read =
@@ -368,7 +370,7 @@ impl Disk for ToolDevice {
                 return read.map_err(failed(at));
             }
             DeviceBackend::Daemon(client, name) => {
-                bytes.chunks_mut(PIECE_BYTES_MAX as usize).try_for_each(|part| {
+                bytes.chunks_mut(DEVICE_IO_BYTES_MAX as usize).try_for_each(|part| {
                     let wanted = DeviceRange {
                         device: name.clone(),
                         offset: at,
@@ -389,13 +391,13 @@ impl Disk for ToolDevice {
     }
 
     fn write(&mut self, mut at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        self.within(at, bytes.len())?;
+        self.check_bounds(at, bytes.len())?;
         if self.claim.as_ref().is_some_and(|claim| !claim.is_held()) {
             let reason =
                 "this node has left its cluster, so other nodes may use the device; run the command again";
             return Err(self.refused(at, reason.into()));
         }
-        let daemon_error = match &mut self.way {
+        let daemon_error = match &mut self.backend {
             DeviceBackend::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
             DeviceBackend::Direct(file, _) => {
                 let written =
@@ -409,7 +411,7 @@ impl Disk for ToolDevice {
                 return written.map_err(failed(at));
             }
             DeviceBackend::Daemon(client, name) => {
-                bytes.chunks(PIECE_BYTES_MAX as usize).try_for_each(|part| {
+                bytes.chunks(DEVICE_IO_BYTES_MAX as usize).try_for_each(|part| {
                     let piece = DeviceRange {
                         device: name.clone(),
                         offset: at,
@@ -428,7 +430,7 @@ impl Disk for ToolDevice {
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
-        match &self.way {
+        match &self.backend {
             DeviceBackend::File(file) | DeviceBackend::Direct(file, _) => file.sync_data().map_err(failed(0)),
             // The daemon's writes are already durable.
             DeviceBackend::Daemon(..) => Ok(()),

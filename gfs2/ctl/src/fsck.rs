@@ -69,7 +69,7 @@ fn name_of(pass: RepairPass) -> (&'static str, &'static str) {
     match pass {
         RepairPass::Replay => ("Checking journals", "journals"),
         RepairPass::Groups => ("Validating resource group index", "resource groups"),
-        RepairPass::Survey => ("Collecting references", "inodes"),
+        RepairPass::Scan => ("Collecting references", "inodes"),
         RepairPass::Inodes => ("Checking inodes and their blocks", "inodes"),
         RepairPass::Directories => ("Checking directories", "directories"),
         RepairPass::System => ("Checking system files, lost inodes and link counts", "steps"),
@@ -79,18 +79,18 @@ fn name_of(pass: RepairPass) -> (&'static str, &'static str) {
 }
 
 impl TerminalPrompter<'_, '_> {
-    fn say(&mut self, text: &str) {
+    fn print(&mut self, text: &str) {
         self.bar.take().map(Progress::done);
         if !self.is_quiet {
             self.t.print(text);
         }
     }
 
-    fn note(&mut self, finding: &Finding, is_repaired: bool) {
+    fn record_finding(&mut self, finding: &Finding, is_repaired: bool) {
         let Finding { fault, remedy, is_risky } = finding;
         if self.listed.len() < JSON_FINDINGS_MAX {
             self.listed.push(json!({
-                "block": fault.block, "field": fault.field, "found": fault.found, "right": fault.right,
+                "block": fault.block, "field": fault.field, "found": fault.found, "right": fault.expected,
                 "remedy": remedy, "risky": is_risky, "repaired": is_repaired,
             }));
         }
@@ -102,19 +102,19 @@ impl TerminalPrompter<'_, '_> {
             .take()
             .filter(|(pass, _)| self.is_verbose && !matches!(pass, RepairPass::System | RepairPass::Verify))
         {
-            self.say(&format!("  {all} {}\n", name_of(pass).1));
+            self.print(&format!("  {all} {}\n", name_of(pass).1));
         }
         self.bar.take().map(Progress::done);
     }
 }
 
 impl RepairPrompter for TerminalPrompter<'_, '_> {
-    fn ask(&mut self, finding: &Finding) -> RepairDecision {
+    fn prompt(&mut self, finding: &Finding) -> RepairDecision {
         let Finding { fault, remedy, is_risky } = finding;
         let decision = match self.repair_mode {
             RepairMode::Ask => {
                 self.bar.take().map(Progress::done);
-                match cli_common::is_sure(self.t, &format!("{fault}.\n  {remedy}? (y/n) ")) {
+                match cli_common::confirm(self.t, &format!("{fault}.\n  {remedy}? (y/n) ")) {
                     Some(true) => RepairDecision::Yes,
                     Some(false) => RepairDecision::No,
                     None => RepairDecision::Stop,
@@ -122,34 +122,34 @@ impl RepairPrompter for TerminalPrompter<'_, '_> {
             }
             RepairMode::Preen if *is_risky => {
                 self.bar.take().map(Progress::done);
-                self.t.complain(&format!("{fault}.\n  {remedy}: requires confirmation.\n"));
+                self.t.print_stderr(&format!("{fault}.\n  {remedy}: requires confirmation.\n"));
                 RepairDecision::Stop
             }
             _ => {
-                self.say(&format!("{fault}.\n  {remedy}: yes\n"));
+                self.print(&format!("{fault}.\n  {remedy}: yes\n"));
                 RepairDecision::Yes
             }
         };
         self.has_declined |= decision == RepairDecision::No;
-        self.note(finding, decision == RepairDecision::Yes);
+        self.record_finding(finding, decision == RepairDecision::Yes);
         decision
     }
 
-    fn tell(&mut self, finding: &Finding) {
+    fn report(&mut self, finding: &Finding) {
         if std::mem::take(&mut self.has_declined) {
-            self.say(
+            self.print(
                 "The remaining repairs may depend on one that was declined, so they are only reported.\n",
             );
         }
-        self.say(&format!("{}.\n  {}: not done\n", finding.fault, finding.remedy));
-        self.note(finding, false);
+        self.print(&format!("{}.\n  {}: not done\n", finding.fault, finding.remedy));
+        self.record_finding(finding, false);
     }
 
     fn progress(&mut self, pass: RepairPass, done: u64, all: u64) {
         let (title, unit) = name_of(pass);
         if self.pass.is_none_or(|(before, _)| before != pass) {
             self.end_pass();
-            self.say(&format!("{title}.\n"));
+            self.print(&format!("{title}.\n"));
         }
         self.pass = Some((pass, all));
         if done.is_multiple_of(64) {
@@ -165,7 +165,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some(given) => check(&args[0], &given, t),
         None => Err(ExitError::new(USAGE, "Please use '-h' for help.")),
     };
-    cli_common::end(t, done)
+    cli_common::finish_command(t, done)
 }
 
 fn repair_mode(given: &ParsedArgs) -> Result<RepairMode, ExitError> {
@@ -215,7 +215,7 @@ fn open(root: &base::Root, name: &str, access: DeviceAccess) -> Result<ToolDevic
     let mut device = ToolDevice::open(root, name, access).map_err(|error| {
         ExitError::new(
             if error.is_busy { ERROR } else { USAGE },
-            format!("Unable to open device: {name}\n{}", error.why),
+            format!("Unable to open device: {name}\n{}", error.reason),
         )
     })?;
     let signatures =
@@ -255,7 +255,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         bar: None,
         has_declined: false,
     };
-    prompter.say("Initializing fsck\n");
+    prompter.print("Initializing fsck\n");
     let root = prompter.t.root.clone();
     if repair_mode == RepairMode::Preen
         && !given.has('f')
@@ -281,12 +281,12 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     prompter.end_pass();
     let protocol = SystemFiles::superblock(&mut device).map(|(superblock, ..)| superblock.lock_protocol);
     if repair_mode != RepairMode::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
-        prompter.t.complain(&format!(
+        prompter.t.print_stderr(&format!(
             "{name} is only partly repaired, and cannot be mounted until fsck.gfs2 has completed all repairs.\n"
         ));
     }
     let result = match &done {
-        Ok(outcome) => Ok(conclude(&mut prompter, name, outcome)),
+        Ok(outcome) => Ok(print_summary(&mut prompter, name, outcome)),
         Err(RepairError::Stopped) if repair_mode == RepairMode::Preen => {
             Err(ExitError::new(UNCORRECTED, format!("{name}: run fsck.gfs2 without -a or -p")))
         }
@@ -297,7 +297,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         let outcome = done.ok();
         prompter.t.json(&json!({
             "device": name, "exit_code": result.as_ref().map_or_else(|error| error.code, |code| *code), "checked": outcome.is_some(),
-            "repaired": outcome.map(|outcome| outcome.repaired), "left": outcome.map(|outcome| outcome.left),
+            "repaired": outcome.map(|outcome| outcome.repaired), "left": outcome.map(|outcome| outcome.unrepaired),
             "blocks": outcome.map(|outcome| outcome.totals.total), "free_blocks": outcome.map(|outcome| outcome.totals.free),
             "inodes": outcome.map(|outcome| outcome.totals.dinodes), "findings": prompter.listed,
         }))?;
@@ -305,13 +305,13 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     result
 }
 
-fn conclude(prompter: &mut TerminalPrompter<'_, '_>, name: &str, outcome: &RepairOutcome) -> i32 {
-    let RepairOutcome { repaired, left, totals, .. } = *outcome;
+fn print_summary(prompter: &mut TerminalPrompter<'_, '_>, name: &str, outcome: &RepairOutcome) -> i32 {
+    let RepairOutcome { repaired, unrepaired: left, totals, .. } = *outcome;
     let (inodes, used, total) = (totals.dinodes, totals.total - totals.free, totals.total);
-    prompter.say(&format!(
+    prompter.print(&format!(
         "{name}: {inodes} inodes, {used} of {total} blocks in use; {repaired} repaired, {left} left\n"
     ));
-    prompter.say("fsck.gfs2 complete\n");
+    prompter.print("fsck.gfs2 complete\n");
     match (left, repaired) {
         (0, 0) => 0,
         (0, _) => CORRECTED,

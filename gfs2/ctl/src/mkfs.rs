@@ -49,7 +49,7 @@ const EXTENDED_HELP: &str = "Extended options:
   format=N     Format version: 1801, or 1802, which supports trusted.* attributes (default: 1802)
 ";
 
-fn refuse<T>(message: impl Into<String>) -> Result<T, ExitError> {
+fn fail_with<T>(message: impl Into<String>) -> Result<T, ExitError> {
     Err(ExitError::new(FAILED, message))
 }
 
@@ -62,10 +62,10 @@ struct MkfsArgs {
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
-        Some(given) => make(&given, t),
-        None => refuse("Please use '-h' for help."),
+        Some(given) => run_mkfs(&given, t),
+        None => fail_with("Please use '-h' for help."),
     };
-    cli_common::end(t, done)
+    cli_common::finish_command(t, done)
 }
 
 fn number(
@@ -77,9 +77,10 @@ fn number(
     let Some(text) = given.option(letter) else { return Ok(None) };
     let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
     match number.filter(|number| (range.0..=range.1).contains(number)) {
-        None => {
-            refuse(format!("{heading}\n-{letter} must be between {} and {}, not {text}.", range.0, range.1))
-        }
+        None => fail_with(format!(
+            "{heading}\n-{letter} must be between {} and {}, not {text}.",
+            range.0, range.1
+        )),
         number => Ok(number),
     }
 }
@@ -97,28 +98,28 @@ fn extended(given: &ParsedArgs, args: &mut MkfsArgs) -> Result<(), ExitError> {
         };
         match (key, value) {
             ("sunit" | "swidth" | "align" | "format", "") => {
-                return refuse(format!("Missing argument to '{key}'"));
+                return fail_with(format!("Missing argument to '{key}'"));
             }
             ("sunit", _) => unit = Some(bytes()?),
             ("swidth", _) => width = Some(bytes()?),
             ("align", "0" | "1") => args.is_aligned = value == "1",
-            ("align", _) => return refuse("Option 'align' must be either 1 or 0"),
+            ("align", _) => return fail_with("Option 'align' must be either 1 or 0"),
             ("format", "1801") => args.options.format = FORMAT_OLD,
             ("format", "1802") => args.options.format = FORMAT_XATTR,
             ("format", _) => {
-                return refuse(format!(
+                return fail_with(format!(
                     "Invalid filesystem format: {value}\nSupported formats are 1801 and 1802."
                 ));
             }
             _ => {
-                return refuse(format!(
+                return fail_with(format!(
                     "Invalid extended option (specified with -o): '{key}'\nUse -o help to list the extended options."
                 ));
             }
         }
     }
     if unit.is_some() != width.is_some() {
-        return refuse("Stripe unit and stripe width must be specified together");
+        return fail_with("Stripe unit and stripe width must be specified together");
     }
     args.stripe_bytes = unit.zip(width);
     Ok(())
@@ -130,10 +131,10 @@ fn parse_args(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
     let options = &mut args.options;
     let blocks = given.operands.get(1).map(|blocks| blocks.parse());
     if given.operands.len() > 2 || blocks.as_ref().is_some_and(Result::is_err) {
-        return refuse("More than one device specified (try -h for help)");
+        return fail_with("More than one device specified (try -h for help)");
     }
     if given.operands.is_empty() {
-        return refuse("No device specified. Use -h for help");
+        return fail_with("No device specified. Use -h for help");
     }
     options.blocks = blocks.and_then(Result::ok);
     options.lock_protocol = given.option('p').unwrap_or("lock_dlm").into();
@@ -141,7 +142,7 @@ fn parse_args(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
     options.lock_table = given.option('t').unwrap_or_default().into();
     match (options.lock_table.as_str(), options.lock_protocol.as_str()) {
         ("", "lock_dlm") => {
-            return refuse(
+            return fail_with(
                 "No lock table specified.\nUse -t CLUSTER:NAME for a cluster, or -p lock_nolock for a single node.",
             );
         }
@@ -163,18 +164,18 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
     let page = rustix::param::page_size() as u32;
     let block = given.option('b').map_or(Some(4096), |bytes| bytes.parse().ok());
     let Some(geometry) = block.filter(|bytes| *bytes <= page).and_then(Geometry::new) else {
-        return refuse(format!("Block size must be a power of two between 512 and {page}"));
+        return fail_with(format!("Block size must be a power of two between 512 and {page}"));
     };
     let (block, sector) = (geometry.bytes(), u64::from(device.sector_bytes()));
     if block < sector {
-        return refuse(format!(
+        return fail_with(format!(
             "Error: Block size {block} is less than minimum logical block size ({sector})."
         ));
     }
     options.block_bytes = block as u32;
     options.uuid = match given.option('U') {
         Some(text) => cli_common::uuid(text)
-            .or_else(|cause| refuse(format!("Failed to parse UUID option.\n{cause:#}")))?,
+            .or_else(|cause| fail_with(format!("Failed to parse UUID option.\n{cause:#}")))?,
         None => {
             let mut uuid = [0; 16];
             SystemEntropy.fill(&mut uuid);
@@ -186,7 +187,7 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
     let device_blocks = device.size_bytes() / block;
     let blocks = options.blocks.unwrap_or(device_blocks);
     if blocks > device_blocks {
-        return refuse(format!(
+        return fail_with(format!(
             "Specified size is bigger than the device.Device size: {}",
             size(device_blocks, block)
         ));
@@ -195,18 +196,18 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
     let max_journal_mib = (blocks_per_journal * block / 2) >> 20;
     match options.journal_mib {
         None if blocks_per_journal < BLOCKS_MIN => {
-            return refuse(format!(
+            return fail_with(format!(
                 "gfs2 will not fit on this device.\nThe device has {blocks_per_journal} blocks per journal, but needs {BLOCKS_MIN}."
             ));
         }
         Some(mib) if mib > max_journal_mib && max_journal_mib >= 8 => {
             let journals = options.journals;
-            return refuse(format!(
+            return fail_with(format!(
                 "gfs2 will not fit on this device.\nMaximum size for {journals} journals on this device is {max_journal_mib}MB."
             ));
         }
         Some(mib) if mib > max_journal_mib => {
-            return refuse(
+            return fail_with(
                 "gfs2 will not fit on this device.\nJournals may use at most half of the device, and each needs at least 8 MiB.",
             );
         }
@@ -214,10 +215,10 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
     }
     match stripe_bytes {
         Some((unit, _)) if unit == 0 || !unit.is_multiple_of(block) => {
-            return refuse(format!("Stripe unit ({unit}) must be a multiple of block size ({block})"));
+            return fail_with(format!("Stripe unit ({unit}) must be a multiple of block size ({block})"));
         }
         Some((unit, width)) if !width.is_multiple_of(unit) => {
-            return refuse(format!("Stripe width ({width}) must be a multiple of stripe unit ({unit})"));
+            return fail_with(format!("Stripe width ({width}) must be a multiple of stripe unit ({unit})"));
         }
         _ => {}
     }
@@ -228,7 +229,7 @@ fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsP
     options.now = tool::time::now() as i64;
     options.sequence = SystemEntropy.below(1 << 32) + 1;
     MkfsPlan::new(device.size_bytes(), options)
-        .or_else(|cause| refuse(format!("gfs2 will not fit on this device.\n{cause}")))
+        .or_else(|cause| fail_with(format!("gfs2 will not fit on this device.\n{cause}")))
 }
 
 fn size(blocks: u64, block_bytes: u64) -> String {
@@ -236,7 +237,7 @@ fn size(blocks: u64, block_bytes: u64) -> String {
 }
 
 /// A line that describes what the device appears to contain. Empty if no signature is recognized.
-fn content(device: &mut ToolDevice) -> anyhow::Result<String> {
+fn describe_content(device: &mut ToolDevice) -> anyhow::Result<String> {
     Ok(match device.signatures()?.last().copied() {
         Some(name @ ("dos" | "gpt")) => format!("It appears to contain a partition table ({name}).\n"),
         Some(name) => format!("It appears to contain an existing filesystem ({name})\n"),
@@ -244,7 +245,7 @@ fn content(device: &mut ToolDevice) -> anyhow::Result<String> {
     })
 }
 
-fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+fn run_mkfs(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let info_texts = [(given.has('h'), HELP.into()), (given.has('V'), cli_common::version("mkfs.gfs2"))];
     let mut info_texts =
         info_texts.into_iter().chain([(given.option('o') == Some("help"), EXTENDED_HELP.into())]);
@@ -255,11 +256,12 @@ fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let args = parse_args(given)?;
     let name = &given.operands[0];
     let opened = ToolDevice::open(&t.root, name, DeviceAccess::Change);
-    let mut device = opened.map_err(|open_error| ExitError::new(1, format!("{name}: {}", open_error.why)))?;
+    let mut device =
+        opened.map_err(|open_error| ExitError::new(1, format!("{name}: {}", open_error.reason)))?;
     // With `--json`, standard output carries only the summary.
     let warn =
-        |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.complain(text) } else { t.print(text) };
-    warn(t, &content(&mut device).or_else(|cause| refuse(format!("{name}: {cause:#}")))?);
+        |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.print_stderr(text) } else { t.print(text) };
+    warn(t, &describe_content(&mut device).or_else(|cause| fail_with(format!("{name}: {cause:#}")))?);
     let plan = plan(given, args, &device)?;
     if given.has('D') {
         warn(t, &planned(&plan));
@@ -270,8 +272,8 @@ fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         warn(t, &format!("{name} is a symbolic link to {real}\n"));
     }
     warn(t, &format!("This will destroy any data on {}\n", real.as_ref().unwrap_or(name)));
-    if !given.has('O') && cli_common::is_sure(t, "Are you sure you want to proceed? [y/n] ") != Some(true) {
-        return Err(ExitError::said(FAILED));
+    if !given.has('O') && cli_common::confirm(t, "Are you sure you want to proceed? [y/n] ") != Some(true) {
+        return Err(ExitError::already_reported(FAILED));
     }
     let is_quiet = given.has('q') || given.has(JSON);
     let say = |t: &mut Terminal<'_>, text: &str| t.print(if is_quiet { "" } else { text });
@@ -288,7 +290,7 @@ fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     });
     bar.done();
     if let Err(error) = written {
-        return refuse(format!(
+        return fail_with(format!(
             "{name}: {}; the device now has no valid file system",
             device.explain(&error)
         ));

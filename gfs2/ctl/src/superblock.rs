@@ -22,7 +22,7 @@ impl OpenSuperblock {
     pub fn open(t: &Terminal<'_>, name: &str, access: DeviceAccess) -> anyhow::Result<OpenSuperblock> {
         let opened = ToolDevice::open(&t.root, name, access);
         let mut device =
-            opened.map_err(|open_error| anyhow!("Unable to open device {name}: {}", open_error.why))?;
+            opened.map_err(|open_error| anyhow!("Unable to open device {name}: {}", open_error.reason))?;
         let mut bytes = [0; 512];
         if device.size_bytes() >= SUPERBLOCK_AT + 512 {
             device
@@ -58,7 +58,7 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
         [name, field, value] if field != "all" => (name, field.as_str(), Some(value.as_str())),
         _ => return Err(USAGE.into()),
     };
-    if field != "all" && shown(&Superblock::default(), field).is_none() {
+    if field != "all" && format_field(&Superblock::default(), field).is_none() {
         return Err(format!("unknown field {field}\n{USAGE}").into());
     }
     let mut opened = OpenSuperblock::open(
@@ -67,7 +67,7 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
         if value.is_some() { DeviceAccess::Change } else { DeviceAccess::Inspect },
     )
     .map_err(cli_common::exit_with(1))?;
-    let Some(before) = shown(&opened.superblock, field) else {
+    let Some(before) = format_field(&opened.superblock, field) else {
         t.print(&all(&opened.superblock));
         return Ok(());
     };
@@ -79,18 +79,18 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
     let prompt =
         "You shouldn't change any of these values if the filesystem is mounted.\n\nAre you sure? [y/n] ";
     if !is_sure {
-        if cli_common::is_sure(t, prompt) != Some(true) {
+        if cli_common::confirm(t, prompt) != Some(true) {
             return Err("aborted".into());
         }
         t.print("\n");
     }
     opened.write().map_err(cli_common::exit_with(1))?;
-    let after = shown(&opened.superblock, field).unwrap_or_default();
+    let after = format_field(&opened.superblock, field).unwrap_or_default();
     t.print(&format!("current {before}\nnew {after}\nDone\n"));
     Ok(())
 }
 
-fn shown(superblock: &Superblock, field: &str) -> Option<String> {
+fn format_field(superblock: &Superblock, field: &str) -> Option<String> {
     Some(match field {
         "proto" => format!("lock protocol name = {:?}", text(&superblock.lock_protocol)),
         "table" => format!("lock table name = {:?}", text(&superblock.lock_table)),

@@ -33,12 +33,12 @@ Options:
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
         Some(given) => tune(&given, t),
-        None => Err(ExitError::said(USAGE)),
+        None => Err(ExitError::already_reported(USAGE)),
     };
     if done.as_ref().is_err_and(|error| error.code == USAGE) {
         t.print(SYNOPSIS);
     }
-    cli_common::end(t, done)
+    cli_common::finish_command(t, done)
 }
 
 fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {

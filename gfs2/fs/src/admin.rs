@@ -62,11 +62,11 @@ fn glock(view: &GlockView) -> api::GlockInfo {
     api::GlockInfo {
         name: view.glock.to_string(),
         state: view.held.map_or_else(|| "UN".into(), |(mode, _)| name(mode)),
-        seconds: view.asked.or(view.held).map_or(0.0, |(_, since)| since.as_secs_f64()),
-        target: view.asked.map(|(mode, _)| name(mode)),
-        demote: view.wanted.map(name),
+        seconds: view.requested.or(view.held).map_or(0.0, |(_, since)| since.as_secs_f64()),
+        target: view.requested.map(|(mode, _)| name(mode)),
+        demote: view.demote_request.map(name),
         waiters: view.waiters,
-        moves: view.moves,
+        releases: view.releases,
     }
 }
 
@@ -87,32 +87,35 @@ async fn walk(
     Ok(())
 }
 
-fn why(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, AdminError> {
-    let position = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
+fn path_lock_info(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, AdminError> {
+    let position = Arc::new(Mutex::new((0, mounted.with_node(Node::root)?)));
     let (shared, components) = (Arc::clone(&position), names.to_vec());
     if let Ok(Err(e)) =
-        mounted.begin(async move |node| walk(node, components, shared).await).recv_timeout(PATH_WALK_TIMEOUT)
+        mounted.spawn(async move |node| walk(node, components, shared).await).recv_timeout(PATH_WALK_TIMEOUT)
     {
         return Err(AdminError::PathLookup(names.join("/"), e));
     }
     let (count, file) = *position.lock().unwrap_or_else(PoisonError::into_inner);
     let (local_glocks, waits_for) =
-        mounted.look(move |node| (node.glocks(|view| view.glock == file.glock()), node.waits_for()))?;
+        mounted.with_node(move |node| (node.glocks(|view| view.glock == file.glock()), node.blocked_by()))?;
     let unknown =
         || api::GlockInfo { name: file.glock().to_string(), state: "UN".into(), ..api::GlockInfo::default() };
-    let cluster = mounted.lockspace.as_ref().map(|space| space.locks.why(&space.name, &file.glock().name()));
+    let cluster = mounted
+        .lockspace
+        .as_ref()
+        .map(|space| space.locks.explain_contention(&space.name, &file.glock().name()));
     Ok(api::PathLockInfo {
         path: format!("/{}", names[..count].join("/")),
         glock: local_glocks.first().map_or_else(unknown, glock),
         cluster: cluster.transpose()?,
-        waits_for,
+        blocked_by: waits_for,
     })
 }
 
 fn grow(mounted: &MountHandle, report: &mut dyn FnMut(u64)) -> Result<(u64, u64), AdminError> {
     let device = mounted.device().ok_or(NodeCallError::Unmounted)?;
     let size = device.refresh()?.size_bytes;
-    let bytes = mounted.look(|node| node.system(|system| system.geometry.bytes()))?;
+    let bytes = mounted.with_node(|node| node.system(|system| system.geometry.bytes()))?;
     let done = Arc::new(AtomicU64::new(0));
     let shared = Arc::clone(&done);
     let mut report_progress = || report(done.load(Ordering::Relaxed) * bytes);
@@ -148,7 +151,7 @@ fn freeze(mounted: &Arc<MountHandle>, report_progress: &mut dyn FnMut()) -> Resu
     let body = move || {
         std::thread::sleep(FREEZE_CONFIRM_TIMEOUT);
         let is_unconfirmed = mounted.state().freezes == count;
-        if is_unconfirmed && mounted.look(Node::thaw) == Ok(true) {
+        if is_unconfirmed && mounted.with_node(Node::thaw) == Ok(true) {
             tracing::warn!(path = %mounted.options.path, "GFS2: thawed the file system because its freeze was not confirmed in time");
         }
     };
@@ -166,9 +169,9 @@ pub fn run(
     let report_progress = &mut || report(0);
     match command {
         AdminCommand::Freeze => freeze(mounted, report_progress).map(|()| Value::Null),
-        AdminCommand::StayFrozen => {
+        AdminCommand::ConfirmFreeze => {
             mounted.state().freezes += 1;
-            let is_frozen = mounted.look(|node| node.status().is_frozen)?;
+            let is_frozen = mounted.with_node(|node| node.status().is_frozen)?;
             if is_frozen { Ok(Value::Null) } else { Err(AdminError::Thawed) }
         }
         AdminCommand::Measure => {
@@ -178,12 +181,12 @@ pub fn run(
         }
         AdminCommand::SetAccessTimes { times, is_read_only } => {
             let atime = if is_read_only { Atime::Never } else { atime(times.noatime, times.strictatime) };
-            mounted.look(move |node| node.set_atime(atime, times.nodiratime))?;
+            mounted.with_node(move |node| node.set_atime(atime, times.nodiratime))?;
             mounted.state().access_times = Some(times);
             Ok(Value::Null)
         }
         AdminCommand::Await => Ok(wait_until_closed(mounted, report_progress).map(|()| Value::Null)?),
-        AdminCommand::ExplainPath(names) => why(mounted, &names).map(|info| json!(info)),
+        AdminCommand::ExplainPath(names) => path_lock_info(mounted, &names).map(|info| json!(info)),
         command => Ok(mounted.run(report_progress, async move |node| on_node(node, command).await)?),
     }
 }
@@ -197,7 +200,7 @@ async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError>
                 tracing::warn!(error = %e, "GFS2: cannot commit before the requested withdraw");
             }
             node.withdraw("withdrawing from cluster at user's request");
-            node.left().await;
+            node.wait_until_left().await;
         }
         AdminCommand::Sync => {
             write_back_unless_frozen(node).await?;
@@ -230,15 +233,15 @@ async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError>
         }
         AdminCommand::SetQuotas(mode) => node.set_quotas(quotas(mode)),
         AdminCommand::Glocks => {
-            let mut all = node.glocks(|view| view.held.is_some() || view.asked.is_some());
-            all.sort_by_key(|view| view.asked.is_none() && view.wanted.is_none());
+            let mut all = node.glocks(|view| view.held.is_some() || view.requested.is_some());
+            all.sort_by_key(|view| view.requested.is_none() && view.demote_request.is_none());
             return Ok(json!(all.iter().take(GLOCKS_MAX).map(glock).collect::<Vec<_>>()));
         }
         AdminCommand::Grow
         | AdminCommand::Await
         | AdminCommand::ExplainPath(_)
         | AdminCommand::Freeze
-        | AdminCommand::StayFrozen
+        | AdminCommand::ConfirmFreeze
         | AdminCommand::Measure
         | AdminCommand::SetAccessTimes { .. } => {
             return Err(UserError::Invalid.into());

@@ -99,7 +99,8 @@ pub struct AccessTimes {
 #[serde(rename_all = "snake_case")]
 pub enum MountProgress {
     /// The request is waiting, with the reason if one is known.
-    Waits(Option<String>),
+    #[serde(rename = "waits")]
+    Waiting(Option<String>),
     /// The file system is ready for the FUSE connection.
     Ready {
         /// The socket to which the FUSE connection must be sent.
@@ -127,9 +128,11 @@ pub struct MountStatus {
     /// The name of a [`MountState`], for display. Use [`MountStatus::mount_state`] to branch on it.
     pub state: String,
     /// The reason for a withdraw.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub withdraw_reason: Option<String>,
     /// What blocks new glock grants, if anything.
-    pub waits_for: Option<String>,
+    #[serde(rename = "waits_for")]
+    pub blocked_by: Option<String>,
     /// The first corruption that did not withdraw the mount.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub corruption: Option<String>,
@@ -233,7 +236,8 @@ pub struct MountStatistics {
     /// The median and 99th percentile of glock wait time, in microseconds.
     pub lock_wait_us: (u64, u64),
     /// How often a glock was released.
-    pub lock_moves: u64,
+    #[serde(rename = "lock_moves")]
+    pub lock_releases: u64,
     /// The number of journals replayed.
     pub replays: u64,
 }
@@ -273,7 +277,8 @@ pub struct GlockInfo {
     /// The number of requests that wait for the glock.
     pub waiters: u32,
     /// How often this node has released the glock.
-    pub moves: u32,
+    #[serde(rename = "moves")]
+    pub releases: u32,
 }
 
 /// The holders and waiters of a path's glock.
@@ -285,19 +290,21 @@ pub struct PathLockInfo {
     pub glock: GlockInfo,
     /// The lock manager's view. `None` if the mount does not use one.
     pub cluster: Option<ha_locks::api::ResourceContention>,
-    /// What blocks new glock grants, as in [`MountStatus::waits_for`].
-    pub waits_for: Option<String>,
+    /// What blocks new glock grants, as in [`MountStatus::blocked_by`].
+    #[serde(rename = "waits_for")]
+    pub blocked_by: Option<String>,
 }
 
 /// An administrative request for a mount. Replies are empty unless the variant says what it returns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdminCommand {
-    /// Freezes the file system, and replies when all nodes have stopped. They thaw automatically unless [`AdminCommand::StayFrozen`]
+    /// Freezes the file system, and replies when all nodes have stopped. They thaw automatically unless [`AdminCommand::ConfirmFreeze`]
     /// follows, because the caller may have gone.
     Freeze,
     /// Confirms a freeze, so that it lasts until a thaw.
-    StayFrozen,
+    #[serde(rename = "stay_frozen")]
+    ConfirmFreeze,
     /// Rereads the size of the device.
     Measure,
     /// Thaws the file system. Returns whether it was frozen.

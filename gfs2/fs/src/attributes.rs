@@ -12,7 +12,7 @@ use gfs2_ondisk::Dinode;
 
 use crate::caller::CallingProcess;
 use crate::convert::{self, LONG_CACHE_TIMEOUT};
-use crate::dispatch::{Dispatcher, done, end};
+use crate::dispatch::{Dispatcher, done, send_result};
 
 /// Replies to getxattr or listxattr. A `size` of 0 asks only for the length.
 fn reply_sized(reply: Reply, size: u32, bytes: &[u8]) {
@@ -35,18 +35,22 @@ impl Dispatcher {
         let [atime, mtime] = times.map(|when| convert::time(when, now));
         let settings =
             InodeAttributes { mode: changes.mode, uid: changes.uid, gid: changes.gid, atime, mtime };
-        let (size, takes_privileges) = (changes.size, changes.takes_privileges);
+        let (size, takes_privileges) = (changes.size, changes.kill_suidgid);
         self.node
-            .set(file, &SetattrRequest { settings, size, has_explicit_times, takes_privileges }, &caller)
+            .set(
+                file,
+                &SetattrRequest { settings, size, has_explicit_times, clears_set_id: takes_privileges },
+                &caller,
+            )
             .await
     }
 
     pub fn dispatch_attribute_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
-        let (file, uid) = (self.numbers.file(request.node), request.uid);
-        let (numbers, caller) = (self.numbers, CallingProcess::of(request));
+        let (file, uid) = (self.attr_converter.file(request.node), request.uid);
+        let (numbers, caller) = (self.attr_converter, CallingProcess::of(request));
         match request.operation {
             Operation::Getattr => self.task(async move |c| {
-                end(reply, c.getattr(file, caller.pid).await, |reply, (inode, may_cache)| {
+                send_result(reply, c.getattr(file, caller.pid).await, |reply, (inode, may_cache)| {
                     let valid = if may_cache { c.host.attribute_timeout() } else { Duration::ZERO };
                     reply.attributes(&numbers.attributes(&inode), valid);
                 });
@@ -54,22 +58,26 @@ impl Dispatcher {
             Operation::Setattr(changes) => self.task(async move |c| {
                 // The kernel applies this reply even if an invalidation overtakes it.
                 let valid = if c.is_shared() { Duration::ZERO } else { LONG_CACHE_TIMEOUT };
-                end(reply, c.set(file, &changes, caller).await, |r, inode| {
+                send_result(reply, c.set(file, &changes, caller).await, |r, inode| {
                     r.attributes(&numbers.attributes(&inode), valid);
                 });
             }),
             Operation::Readlink => {
-                self.task(async move |c| end(reply, c.node.read_link(file).await, |r, to| r.bytes(&to)));
+                self.task(async move |c| {
+                    send_result(reply, c.node.read_link(file).await, |r, to| r.bytes(&to))
+                });
             }
             Operation::Statfs => self.task(async move |c| c.statfs(reply).await),
             Operation::Getxattr { name, size } => {
                 let name = name.to_vec();
                 self.task(async move |c| {
-                    end(reply, c.node.attribute(file, &name).await, |r, value| reply_sized(r, size, &value));
+                    send_result(reply, c.node.attribute(file, &name).await, |r, value| {
+                        reply_sized(r, size, &value)
+                    });
                 });
             }
             Operation::Listxattr { size } => self.task(async move |c| {
-                end(reply, c.node.attributes(file).await, |reply, names| {
+                send_result(reply, c.node.attributes(file).await, |reply, names| {
                     let visible = names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
                     reply_sized(
                         reply,
@@ -80,8 +88,8 @@ impl Dispatcher {
             }),
             Operation::Setxattr { name, value, flags } => {
                 let expect = match flags as i32 {
-                    libc::XATTR_CREATE => XattrPrecondition::None,
-                    libc::XATTR_REPLACE => XattrPrecondition::Some,
+                    libc::XATTR_CREATE => XattrPrecondition::Absent,
+                    libc::XATTR_REPLACE => XattrPrecondition::Present,
                     _ => XattrPrecondition::Any,
                 };
                 let (name, value) = (name.to_vec(), value.to_vec());
@@ -104,7 +112,7 @@ impl Dispatcher {
     /// Handles FITRIM. Replies with the start offset, the number of bytes discarded and the minimum length.
     async fn trim(&self, [start, len, min_len]: [u64; 3], reply: Reply) {
         let trimmed = self.node.trim(start..start.saturating_add(len), min_len).await;
-        end(reply, trimmed, |reply, len| {
+        send_result(reply, trimmed, |reply, len| {
             reply.ioctl([start, len, min_len].map(u64::to_ne_bytes).as_flattened());
         });
     }
@@ -125,7 +133,7 @@ impl Dispatcher {
         const SET_FLAGS: u32 = libc::FS_IOC_SETFLAGS as u32;
         const SET_XFLAGS: u32 = 0x401c_5820;
         let flags_set = |reply: Reply, ()| {
-            self.host.forget_attributes(file);
+            self.host.invalidate_attributes(file);
             reply.ioctl(&[]);
         };
         match (command & 0xffff, input.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))) {
@@ -138,7 +146,7 @@ impl Dispatcher {
                 _ => reply.error(libc::EINVAL),
             },
             (get @ (GET_FLAGS | GET_XFLAGS), _) if size >= 4 => {
-                end(reply, self.node.stat(file).await, |reply, inode| {
+                send_result(reply, self.node.stat(file).await, |reply, inode| {
                     let (flags, mut output) = (convert::flags(&inode), vec![0; size.min(64) as usize]);
                     output[..4]
                         .copy_from_slice(&if get == GET_FLAGS { flags.0 } else { flags.1 }.to_ne_bytes());
@@ -148,14 +156,14 @@ impl Dispatcher {
             (_, Some(flags)) if command == SET_FLAGS => {
                 let set =
                     self.node.update_flags(file, |inode| convert::to_dinode_flags(inode, flags), &caller);
-                end(reply, set.await, flags_set);
+                send_result(reply, set.await, flags_set);
             }
             (_, Some(xflags)) if command == SET_XFLAGS => {
                 // GFS2 has no extent size hints and no project IDs. The third field is read-only.
                 let is_plain = [1, 3, 4].iter().all(|field| input.as_chunks().0.get(*field) == Some(&[0; 4]));
                 let flags =
                     |inode: &Dinode| convert::dinode_flags_from_xflags(inode, xflags).filter(|_| is_plain);
-                end(reply, self.node.update_flags(file, flags, &caller).await, flags_set);
+                send_result(reply, self.node.update_flags(file, flags, &caller).await, flags_set);
             }
             _ => reply.error(libc::ENOTTY),
         }

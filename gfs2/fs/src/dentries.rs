@@ -25,7 +25,7 @@ pub struct DentryTracker {
 
 impl DentryTracker {
     /// Records where the kernel now has a directory.
-    pub fn put(&mut self, file: FileId, location: DentryLocation) {
+    pub fn record_location(&mut self, file: FileId, location: DentryLocation) {
         self.remove(file);
         if let Some(other) = self.at.insert(location.clone(), file) {
             self.of.remove(&other);
@@ -42,7 +42,7 @@ impl DentryTracker {
         let [moved, other] = [&from, &to].map(|location| self.at.get(location).copied());
         for (file, location) in [(other, is_exchange.then_some(from)), (moved, Some(to))] {
             match (file, location) {
-                (Some(file), Some(location)) => self.put(file, location),
+                (Some(file), Some(location)) => self.record_location(file, location),
                 (Some(file), None) => _ = self.remove(file),
                 _ => {}
             }
@@ -50,18 +50,19 @@ impl DentryTracker {
     }
 
     /// Whether the kernel may have the directory under a parent other than `parent`.
-    pub fn is_elsewhere(&self, file: FileId, parent: FileId) -> bool {
-        self.of.get(&file).is_some_and(|location| location.0 != parent) || self.leaves(file).is_some()
+    pub fn has_other_parent(&self, file: FileId, parent: FileId) -> bool {
+        self.of.get(&file).is_some_and(|location| location.0 != parent)
+            || self.invalidating_parent(file).is_some()
     }
 
     /// Starts invalidation call `number`, and returns the dentry to invalidate. Returns `None` if an invalidation is already in
     /// flight.
-    pub fn leave(&mut self, file: FileId, number: u64) -> Option<DentryLocation> {
+    pub fn start_invalidation(&mut self, file: FileId, number: u64) -> Option<DentryLocation> {
         self.remove(file).inspect(|location| _ = self.leaving.insert(file, (number, location.0)))
     }
 
     /// The old parent of a directory whose dentry is being invalidated.
-    pub fn leaves(&self, file: FileId) -> Option<FileId> {
+    pub fn invalidating_parent(&self, file: FileId) -> Option<FileId> {
         self.leaving.get(&file).map(|(_, parent)| *parent)
     }
 
@@ -70,7 +71,7 @@ impl DentryTracker {
         self.leaving.values().any(|(_, old_parent)| *old_parent == parent)
     }
 
-    pub fn left(&mut self, number: u64) {
+    pub fn finish_invalidation(&mut self, number: u64) {
         self.leaving.retain(|_, (call, _)| *call != number);
     }
 }
@@ -83,15 +84,19 @@ mod tests {
     fn invalidation_skips_dentry_reused_by_another_directory() {
         let [a, b, x, y] = [1, 2, 3, 4].map(FileId);
         let (mut tracker, name) = (DentryTracker::default(), |parent| (parent, b"name".to_vec()));
-        tracker.put(x, name(a));
-        tracker.put(y, name(b));
+        tracker.record_location(x, name(a));
+        tracker.record_location(y, name(b));
         tracker.renamed(name(a), name(b), true);
-        assert!(tracker.is_elsewhere(x, a) && !tracker.is_elsewhere(x, b) && !tracker.is_elsewhere(y, a));
-        tracker.put(y, name(b));
-        assert_eq!(tracker.leave(x, 7), None);
-        assert_eq!(tracker.leave(y, 8), Some(name(b)));
-        assert!(tracker.is_elsewhere(y, a));
-        tracker.left(8);
-        assert!(!tracker.is_elsewhere(y, a));
+        assert!(
+            tracker.has_other_parent(x, a)
+                && !tracker.has_other_parent(x, b)
+                && !tracker.has_other_parent(y, a)
+        );
+        tracker.record_location(y, name(b));
+        assert_eq!(tracker.start_invalidation(x, 7), None);
+        assert_eq!(tracker.start_invalidation(y, 8), Some(name(b)));
+        assert!(tracker.has_other_parent(y, a));
+        tracker.finish_invalidation(8);
+        assert!(!tracker.has_other_parent(y, a));
     }
 }

@@ -49,13 +49,13 @@ pub enum DeviceSharing {
     /// Anyone. The caller only inspects the device.
     Unknown,
     /// Nobody.
-    None,
+    Exclusive,
     /// Other nodes.
     Nodes,
 }
 
 /// Reads a sysfs attribute of a block device.
-fn about(path: &Path, name: &str) -> Option<String> {
+fn sysfs_attribute(path: &Path, name: &str) -> Option<String> {
     let device =
         std::fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_block_device())?.rdev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
@@ -70,14 +70,16 @@ fn about(path: &Path, name: &str) -> Option<String> {
 /// The backing file of a loop device whose offset is 0.
 fn loop_backing_file(path: &Path) -> Option<PathBuf> {
     let file = PathBuf::from(
-        about(path, "loop/backing_file").filter(|_| about(path, "loop/offset").as_deref() == Some("0"))?,
+        sysfs_attribute(path, "loop/backing_file")
+            .filter(|_| sysfs_attribute(path, "loop/offset").as_deref() == Some("0"))?,
     );
     Some(file).filter(|file| file.is_file())
 }
 
 /// The backing file of an autoclear loop device, such as mount(8) creates for a file. The file itself is mounted instead.
 pub fn autoclear_backing_file(path: &Path) -> Option<PathBuf> {
-    let is_autoclear = about(path, "loop/autoclear")? == "1" && about(path, "loop/sizelimit")? == "0";
+    let is_autoclear =
+        sysfs_attribute(path, "loop/autoclear")? == "1" && sysfs_attribute(path, "loop/sizelimit")? == "0";
     loop_backing_file(path).filter(|_| is_autoclear)
 }
 
@@ -85,7 +87,7 @@ pub fn autoclear_backing_file(path: &Path) -> Option<PathBuf> {
 pub fn is_protected(path: &str) -> bool {
     let is_on_read_only_fs =
         || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
-    about(Path::new(path), "ro").map_or_else(is_on_read_only_fs, |is_protected| is_protected == "1")
+    sysfs_attribute(Path::new(path), "ro").map_or_else(is_on_read_only_fs, |is_protected| is_protected == "1")
 }
 
 /// Opens a file or a kernel block device. The returned `File` holds a lock that keeps out mkfs.gfs2 and fsck.gfs2.
@@ -111,7 +113,7 @@ pub fn open(
         .map_err(failed)?;
     let locked = backing_file.or(Some(file).filter(|_| sharing == DeviceSharing::Nodes));
     let operation = match sharing {
-        DeviceSharing::None if !is_read_only => FlockOperation::NonBlockingLockExclusive,
+        DeviceSharing::Exclusive if !is_read_only => FlockOperation::NonBlockingLockExclusive,
         _ => FlockOperation::NonBlockingLockShared,
     };
     if locked.as_ref().is_some_and(|file| rustix::fs::flock(file, operation).is_err()) {
@@ -119,10 +121,10 @@ pub fn open(
     }
     let options = FileOptions {
         // Writes by other nodes do not update this host's page cache.
-        direct: is_block && sharing != DeviceSharing::None,
+        direct: is_block && sharing != DeviceSharing::Exclusive,
         read_only: is_read_only,
         block_bytes: sector,
-        exclusive: sharing == DeviceSharing::None,
+        exclusive: sharing == DeviceSharing::Exclusive,
         ..FileOptions::default()
     };
     let device =
@@ -130,7 +132,7 @@ pub fn open(
     Ok((Arc::new(device), locked))
 }
 
-/// A blocking disk for jobs. `may_write` says whether a write is allowed now, or returns `None` if writes will never be allowed
+/// A blocking disk for jobs. `may_write` says whether a write is allowed now, or returns `Exclusive` if writes will never be allowed
 /// again.
 pub struct BlockingDisk<F> {
     device: BlockingDevice,

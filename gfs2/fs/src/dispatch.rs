@@ -37,7 +37,7 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Dispatcher {
     pub node: Rc<Node>,
     pub host: Rc<ReactorHost>,
-    pub numbers: AttrConverter,
+    pub attr_converter: AttrConverter,
     /// The cluster handles fcntl(2) and flock(2) locks, instead of the kernel.
     pub has_locks: bool,
     pub can_discard: bool,
@@ -60,7 +60,7 @@ impl Drop for FuseAdapter {
 }
 
 /// Calls `on_success` with the value, or replies with the errno of the error.
-pub fn end<T>(reply: Reply, result: Result<T, NodeError>, on_success: impl FnOnce(Reply, T)) {
+pub fn send_result<T>(reply: Reply, result: Result<T, NodeError>, on_success: impl FnOnce(Reply, T)) {
     match result {
         Ok(value) => on_success(reply, value),
         Err(e) => reply.error(errno(&e)),
@@ -68,7 +68,7 @@ pub fn end<T>(reply: Reply, result: Result<T, NodeError>, on_success: impl FnOnc
 }
 
 pub fn done<T>(reply: Reply, result: Result<T, NodeError>) {
-    end(reply, result, |reply, _| reply.done());
+    send_result(reply, result, |reply, _| reply.done());
 }
 
 impl Dispatcher {
@@ -93,7 +93,7 @@ impl Dispatcher {
     }
 
     /// Cancels an interrupted request only if its process is killed, because programs do not expect EINTR from a file system.
-    async fn watch(&self, unique: u64) {
+    async fn cancel_if_killed(&self, unique: u64) {
         while let Some((task, process)) = { self.waiting.borrow().get(&unique).copied() } {
             if process.is_killed() {
                 return self.node.kill(task);
@@ -104,18 +104,18 @@ impl Dispatcher {
         }
     }
 
-    fn make(
+    fn create_inode(
         self: &Rc<Self>,
         request: &Request<'_>,
         name: &[u8],
         (new, umask): (NewInode, u32),
         reply: Reply,
     ) {
-        let (directory, name) = (self.numbers.file(request.node), name.to_vec());
+        let (directory, name) = (self.attr_converter.file(request.node), name.to_vec());
         let create_request =
             CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
         self.task(async move |c| {
-            end(reply, c.node.create(directory, &name, &create_request).await, |r, found| {
+            send_result(reply, c.node.create(directory, &name, &create_request).await, |r, found| {
                 r.entry(&c.entry(directory, &name, &found));
             });
         });
@@ -126,27 +126,30 @@ impl Dispatcher {
         found.inode.is_directory() && self.is_shared() && name != b"." && name != b".."
     }
 
-    fn is_elsewhere(&self, directory: FileId, name: &[u8], found: &LookupResult) -> bool {
+    fn has_other_parent(&self, directory: FileId, name: &[u8], found: &LookupResult) -> bool {
         self.is_movable_directory(name, found)
-            && self.host.places.borrow().is_elsewhere(FileId::of(found.inode.inum), directory)
+            && self.host.dentries.borrow().has_other_parent(FileId::of(found.inode.inum), directory)
     }
 
     /// Builds the entry for a reply, and records the location of a directory.
     fn entry(&self, directory: FileId, name: &[u8], found: &LookupResult) -> Entry {
         if self.is_movable_directory(name, found) {
-            self.host.places.borrow_mut().put(FileId::of(found.inode.inum), (directory, name.to_vec()));
+            self.host
+                .dentries
+                .borrow_mut()
+                .record_location(FileId::of(found.inode.inum), (directory, name.to_vec()));
         }
         self.plain_entry(found)
     }
 
     pub fn plain_entry(&self, found: &LookupResult) -> Entry {
-        self.numbers.entry(found, self.host.attribute_timeout())
+        self.attr_converter.entry(found, self.host.attribute_timeout())
     }
 
     fn forget(&self, file: FileId, lookups: u64) {
         self.node.forget(file, lookups);
-        if self.is_shared() && !self.node.is_known(file) {
-            self.host.places.borrow_mut().remove(file);
+        if self.is_shared() && !self.node.is_referenced(file) {
+            self.host.dentries.borrow_mut().remove(file);
         }
     }
 
@@ -156,14 +159,14 @@ impl Dispatcher {
         is_pending: impl Fn(&DentryTracker) -> bool,
     ) -> Result<(), NodeError> {
         let end = clock::now() + limit;
-        while is_pending(&self.host.places.borrow()) && clock::now() < end {
+        while is_pending(&self.host.dentries.borrow()) && clock::now() < end {
             self.node.sleep(DENTRY_POLL_INTERVAL).await?;
         }
         Ok(())
     }
 
     pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
-        if self.host.places.borrow().is_invalidating_dentry(file) {
+        if self.host.dentries.borrow().is_invalidating_dentry(file) {
             self.wait_while(OLD_PARENT_TIMEOUT, |dentries| dentries.is_invalidating_dentry(file)).await?;
         }
         self.node.getattr(file, thread).await
@@ -172,14 +175,15 @@ impl Dispatcher {
     async fn find(&self, directory: FileId, name: &[u8]) -> Result<Option<LookupResult>, NodeError> {
         let Some(found) = self.node.lookup(directory, name).await? else { return Ok(None) };
         let file = FileId::of(found.inode.inum);
-        if self.is_elsewhere(directory, name, &found) {
+        if self.has_other_parent(directory, name, &found) {
             self.host.invalidate_dir_entry(file);
             self.forget(file, 1);
-            self.wait_while(NEW_NAME_TIMEOUT, |dentries| dentries.leaves(file).is_some()).await?;
-            if let Some(parent) = self.host.places.borrow().leaves(file) {
-                self.host.forget_attributes(parent);
+            self.wait_while(NEW_NAME_TIMEOUT, |dentries| dentries.invalidating_parent(file).is_some())
+                .await?;
+            if let Some(parent) = self.host.dentries.borrow().invalidating_parent(file) {
+                self.host.invalidate_attributes(parent);
             }
-        } else if self.host.places.borrow().is_invalidating_dentry(file) {
+        } else if self.host.dentries.borrow().is_invalidating_dentry(file) {
             self.forget(file, 1);
             self.wait_while(OLD_PARENT_TIMEOUT, |dentries| dentries.is_invalidating_dentry(file)).await?;
         } else {
@@ -189,7 +193,7 @@ impl Dispatcher {
     }
 
     async fn lookup(&self, directory: FileId, name: &[u8], reply: Reply) {
-        end(reply, self.find(directory, name).await, |reply, found| match found {
+        send_result(reply, self.find(directory, name).await, |reply, found| match found {
             Some(found) => reply.entry(&self.entry(directory, name, &found)),
             None if self.is_shared() => reply.error(libc::ENOENT),
             None => reply.entry(&Entry { valid: LONG_CACHE_TIMEOUT, ..Entry::default() }),
@@ -198,7 +202,7 @@ impl Dispatcher {
 
     async fn list(&self, directory: FileId, range: Range, plus: bool, reply: Reply) {
         let wanted = (range.len / ENTRY_BYTES[usize::from(plus)]).max(1) as usize;
-        end(reply, self.node.list(directory, range.offset, wanted, plus).await, |reply, names| {
+        send_result(reply, self.node.list(directory, range.offset, wanted, plus).await, |reply, names| {
             if range.flags & libc::O_NOATIME as u32 == 0 {
                 self.node.touch_atime(directory);
             }
@@ -210,7 +214,7 @@ impl Dispatcher {
                     ..Attributes::default()
                 };
                 let found = inode.map(|inode| self.node.listed(directory, inode));
-                let reported = found.filter(|found| !self.is_elsewhere(directory, &dirent.name, found));
+                let reported = found.filter(|found| !self.has_other_parent(directory, &dirent.name, found));
                 let entry = reported
                     .map_or(Entry { attributes, ..Entry::default() }, |reported| self.plain_entry(&reported));
                 let fits = buffer.push(&dirent.name, dirent.cookie, &entry);
@@ -223,14 +227,14 @@ impl Dispatcher {
                     break;
                 }
             }
-            reply.folder(&buffer);
+            reply.directory_entries(&buffer);
         });
     }
 
     pub async fn statfs(&self, reply: Reply) {
-        end(reply, self.node.statfs().await, |reply, totals| {
+        send_result(reply, self.node.statfs().await, |reply, totals| {
             let [blocks, inodes] = [totals.total, totals.dinodes].map(|count| count.max(0) as u64);
-            let (free, bytes) = ((totals.free.max(0) as u64).min(blocks), self.numbers.block_bytes);
+            let (free, bytes) = ((totals.free.max(0) as u64).min(blocks), self.attr_converter.block_bytes);
             let space = StatfsOut {
                 blocks,
                 bfree: free,
@@ -248,7 +252,7 @@ impl Dispatcher {
         /// __FMODE_EXEC
         const EXECUTES: u32 = 0x20;
         let check = |node, wanted| {
-            self.node.recheck_access(self.numbers.file(node), &CallingProcess::of(request), wanted)
+            self.node.recheck_access(self.attr_converter.file(node), &CallingProcess::of(request), wanted)
         };
         let wanted = match request.operation {
             Operation::Open { flags } if flags & EXECUTES != 0 => AccessMask::EXECUTE,
@@ -286,7 +290,7 @@ impl Dispatcher {
     }
 
     fn dispatch_namespace_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
-        let (file, uid) = (self.numbers.file(request.node), request.uid);
+        let (file, uid) = (self.attr_converter.file(request.node), request.uid);
         match request.operation {
             Operation::Lookup { name } => {
                 let name = name.to_vec();
@@ -295,10 +299,10 @@ impl Dispatcher {
             Operation::Symlink { name, target } => {
                 let new =
                     NewInode { mode: libc::S_IFLNK | 0o777, target: target.to_vec(), ..NewInode::default() };
-                self.make(request, name, (new, 0), reply);
+                self.create_inode(request, name, (new, 0), reply);
             }
             Operation::Mknod { name, mode, rdev, umask } => {
-                self.make(
+                self.create_inode(
                     request,
                     name,
                     (NewInode { mode, device: convert::device(rdev), ..NewInode::default() }, umask),
@@ -306,7 +310,7 @@ impl Dispatcher {
                 );
             }
             Operation::Mkdir { name, mode, umask } => {
-                self.make(
+                self.create_inode(
                     request,
                     name,
                     (NewInode { mode: libc::S_IFDIR | mode & 0o7777, ..NewInode::default() }, umask),
@@ -321,15 +325,15 @@ impl Dispatcher {
             Operation::Rename { name, to, new_name, flags } => {
                 let rename_mode = match flags {
                     0 => RenameMode::Replace,
-                    libc::RENAME_NOREPLACE => RenameMode::Refuse,
+                    libc::RENAME_NOREPLACE => RenameMode::NoReplace,
                     libc::RENAME_EXCHANGE => RenameMode::Exchange,
                     _ => return reply.error(libc::EINVAL),
                 };
-                let (old, to, new) = (name.to_vec(), self.numbers.file(to), new_name.to_vec());
+                let (old, to, new) = (name.to_vec(), self.attr_converter.file(to), new_name.to_vec());
                 self.task(async move |c| {
                     let renamed = c.node.rename((file, &old), (to, &new), rename_mode, uid).await;
                     if renamed.is_ok() {
-                        c.host.places.borrow_mut().renamed(
+                        c.host.dentries.borrow_mut().renamed(
                             (file, old),
                             (to, new),
                             flags == libc::RENAME_EXCHANGE,
@@ -339,9 +343,9 @@ impl Dispatcher {
                 });
             }
             Operation::Link { of, name } => {
-                let (of, name) = (self.numbers.file(of), name.to_vec());
+                let (of, name) = (self.attr_converter.file(of), name.to_vec());
                 self.task(async move |c| {
-                    end(reply, c.node.link(file, &name, of, uid).await, |r, found| {
+                    send_result(reply, c.node.link(file, &name, of, uid).await, |r, found| {
                         r.entry(&c.plain_entry(&found));
                     });
                 });
@@ -368,7 +372,7 @@ impl fuse::FileSystem for FuseAdapter {
         more.into_iter().filter(|(is_wanted, _)| *is_wanted).fold(always, |all, (_, more)| all | more)
     }
 
-    fn begun(&self, offer: &KernelOffer) {
+    fn on_init(&self, offer: &KernelOffer) {
         let can_map = offer.has(feature::DIRECT_IO_ALLOW_MMAP);
         self.0.host.can_map_uncached.set(can_map && self.0.is_shared());
         if self.0.is_shared() && !can_map {
@@ -382,7 +386,7 @@ impl fuse::FileSystem for FuseAdapter {
         IN_FLIGHT_MAX
     }
 
-    fn call(&self, request: &Request<'_>, reply: Reply) {
+    fn handle_request(&self, request: &Request<'_>, reply: Reply) {
         if let Err(e) = self.0.recheck_access(request) {
             return reply.error(errno(&e));
         }
@@ -394,16 +398,16 @@ impl fuse::FileSystem for FuseAdapter {
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let (node, thread) = (request.node, request.pid);
         self.0.current_request.set(Some((request.unique, CallingProcess::of(request))));
-        self.0.task(async move |c| c.write(c.numbers.file(node), range, data, thread, reply).await);
+        self.0.task(async move |c| c.write(c.attr_converter.file(node), range, data, thread, reply).await);
     }
 
     fn forget(&self, node: u64, lookups: u64) {
-        self.0.forget(self.0.numbers.file(node), lookups);
+        self.0.forget(self.0.attr_converter.file(node), lookups);
     }
 
     fn interrupt(&self, unique: u64) {
         let dispatcher = Rc::clone(&self.0);
         dispatcher.node.interrupt(unique);
-        self.0.node.spawn(async move { dispatcher.watch(unique).await });
+        self.0.node.spawn(async move { dispatcher.cancel_if_killed(unique).await });
     }
 }

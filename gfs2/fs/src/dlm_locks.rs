@@ -34,8 +34,8 @@ fn mode(mode: Option<GlockMode>) -> ha_dlm::Mode {
 #[derive(Clone, Copy, Debug)]
 enum OnCompletion {
     Granted(Glock, GlockMode),
-    Gone(Glock),
-    Nothing,
+    Dropped(Glock),
+    Ignore,
 }
 
 #[derive(Debug, Default)]
@@ -53,10 +53,10 @@ pub struct DlmGlocks {
     token: u64,
     retries: Vec<LockSessionRequest>,
     lock_retry_at: Mono,
-    asks: Vec<LockSessionRequest>,
+    outgoing: Vec<LockSessionRequest>,
 }
 
-fn is_kept(glock: Glock) -> bool {
+fn has_value_block(glock: Glock) -> bool {
     matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners)
 }
 
@@ -68,7 +68,7 @@ fn lock_of(request: &LockSessionRequest) -> Option<LockId> {
 }
 
 impl DlmGlocks {
-    fn begin(&mut self, on_completion: OnCompletion, make: impl FnOnce(u64) -> LockSessionRequest) {
+    fn submit(&mut self, on_completion: OnCompletion, make: impl FnOnce(u64) -> LockSessionRequest) {
         self.token = self.token % TOKEN_MAX + 1;
         let request = make(self.token);
         self.open.insert(self.token, (request, on_completion));
@@ -77,12 +77,12 @@ impl DlmGlocks {
             Some((lock, None)) => _ = self.busy.insert(lock, VecDeque::new()),
             None => {}
         }
-        self.asks.push(request);
+        self.outgoing.push(request);
     }
 
     fn unlock(&mut self, lock: LockId, on_completion: OnCompletion) {
         self.glocks.remove(&lock);
-        self.begin(on_completion, |token| LockSessionRequest::Unlock {
+        self.submit(on_completion, |token| LockSessionRequest::Unlock {
             lock,
             flags: Flags::NONE,
             token,
@@ -91,9 +91,9 @@ impl DlmGlocks {
     }
 
     /// Handles a request from the node. Returns an event if the result is known immediately.
-    pub fn wish(&mut self, request: GlockRequest) -> Option<NodeEvent> {
+    pub fn handle_request(&mut self, request: GlockRequest) -> Option<NodeEvent> {
         match request {
-            GlockRequest::Get(glock, wanted) | GlockRequest::Try(glock, wanted) => {
+            GlockRequest::Acquire(glock, wanted) | GlockRequest::Try(glock, wanted) => {
                 let flags = if matches!(request, GlockRequest::Try(..)) {
                     Flags::VALBLK | Flags::NOQUEUE
                 } else {
@@ -101,9 +101,9 @@ impl DlmGlocks {
                 };
                 let (on_completion, mode) = (OnCompletion::Granted(glock, wanted), mode(Some(wanted)));
                 if let Some(&(lock, true)) = self.locks.get(&glock) {
-                    let flags = if is_kept(glock) { Flags::VALBLK } else { flags };
+                    let flags = if has_value_block(glock) { Flags::VALBLK } else { flags };
                     self.upgrades.insert(lock, false);
-                    self.begin(on_completion, |token| LockSessionRequest::Convert {
+                    self.submit(on_completion, |token| LockSessionRequest::Convert {
                         lock,
                         mode,
                         flags,
@@ -112,14 +112,14 @@ impl DlmGlocks {
                     });
                 } else {
                     let name = ResourceName::new(glock.name().as_bytes())?;
-                    self.begin(on_completion, |token| LockSessionRequest::Lock { name, mode, flags, token });
+                    self.submit(on_completion, |token| LockSessionRequest::Lock { name, mode, flags, token });
                 }
             }
             GlockRequest::Lower(glock, to, value) => {
                 let (lock, is_held) = self.locks.get_mut(&glock)?;
                 *is_held = to.is_some();
                 let (lock, flags) = (*lock, Flags::VALBLK);
-                self.begin(OnCompletion::Nothing, |token| LockSessionRequest::Convert {
+                self.submit(OnCompletion::Ignore, |token| LockSessionRequest::Convert {
                     lock,
                     mode: mode(to),
                     flags,
@@ -128,26 +128,26 @@ impl DlmGlocks {
                 });
             }
             GlockRequest::Drop(glock) => match self.locks.remove(&glock) {
-                Some((lock, _)) => self.unlock(lock, OnCompletion::Gone(glock)),
-                None => return Some(NodeEvent::Gone(glock)),
+                Some((lock, _)) => self.unlock(lock, OnCompletion::Dropped(glock)),
+                None => return Some(NodeEvent::Dropped(glock)),
             },
         }
         None
     }
 
     /// Handles an event from the lock manager.
-    pub fn hear(&mut self, now: Mono, event: LockSessionEvent) -> Option<NodeEvent> {
+    pub fn handle_event(&mut self, now: Mono, event: LockSessionEvent) -> Option<NodeEvent> {
         match event {
-            LockSessionEvent::Waits { .. } => None,
+            LockSessionEvent::Pending { .. } => None,
             LockSessionEvent::Done(Completion { status: LockStatus::Lost, .. }) | LockSessionEvent::Lost => {
-                Some(NodeEvent::Lost)
+                Some(NodeEvent::GlocksLost)
             }
             LockSessionEvent::Done(
                 done @ Completion { status: LockStatus::Deadlock | LockStatus::Cancelled, lock, .. },
             ) if self.upgrades.contains_key(&lock) => {
-                self.end(&Completion { status: LockStatus::Again, ..done })
+                self.handle_completion(&Completion { status: LockStatus::WouldBlock, ..done })
             }
-            LockSessionEvent::Refused { token, why: LockRefusal::NoQuorum | LockRefusal::Full }
+            LockSessionEvent::Refused { token, reason: LockRefusal::NoQuorum | LockRefusal::Full }
             | LockSessionEvent::Done(Completion {
                 token,
                 status: LockStatus::Full | LockStatus::Deadlock | LockStatus::Cancelled,
@@ -157,34 +157,35 @@ impl DlmGlocks {
                 self.lock_retry_at = now + RETRY_DELAY;
                 None
             }
-            LockSessionEvent::Refused { why: refusal, .. } => {
+            LockSessionEvent::Refused { reason: refusal, .. } => {
                 if refusal != LockRefusal::NoMember {
                     tracing::error!(error = %refusal, "the lock manager refused a glock request");
                 }
-                Some(NodeEvent::Lost)
+                Some(NodeEvent::GlocksLost)
             }
-            LockSessionEvent::Done(done) => self.end(&done),
+            LockSessionEvent::Done(done) => self.handle_completion(&done),
             LockSessionEvent::Blocks { lock, mode, .. } => {
                 let glock = *self.glocks.get(&lock)?;
                 if let Some(is_blocking) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex) {
                     *is_blocking = true;
                     // This has no effect if the upgrade is still queued behind an earlier request.
-                    self.asks.push(LockSessionRequest::Cancel { lock });
+                    self.outgoing.push(LockSessionRequest::Cancel { lock });
                 }
                 let wanted = if mode == ha_dlm::Mode::Pr { GlockMode::Shared } else { GlockMode::Exclusive };
-                (self.locks.get(&glock) == Some(&(lock, true))).then_some(NodeEvent::Wanted(glock, wanted))
+                (self.locks.get(&glock) == Some(&(lock, true)))
+                    .then_some(NodeEvent::DemoteRequested(glock, wanted))
             }
             LockSessionEvent::AwaitingFence(nodes) => Some(NodeEvent::AwaitingFence(nodes)),
-            LockSessionEvent::Harmless(node) => Some(NodeEvent::Harmless(node)),
-            LockSessionEvent::Said(node, bytes) => Some(NodeEvent::Said(node, bytes)),
+            LockSessionEvent::Fenced(node) => Some(NodeEvent::Fenced(node)),
+            LockSessionEvent::Broadcast(node, bytes) => Some(NodeEvent::Broadcast(node, bytes)),
         }
     }
 
-    fn end(&mut self, done: &Completion) -> Option<NodeEvent> {
+    fn handle_completion(&mut self, done: &Completion) -> Option<NodeEvent> {
         let (request, on_completion) = self.open.remove(&done.token)?;
         if let Some(lock) = lock_of(&request) {
             match self.busy.get_mut(&lock).and_then(VecDeque::pop_front) {
-                Some(next) => self.asks.push(next),
+                Some(next) => self.outgoing.push(next),
                 None => _ = self.busy.remove(&lock),
             }
         }
@@ -192,7 +193,7 @@ impl DlmGlocks {
             self.upgrades.remove(&done.lock);
         }
         match on_completion {
-            OnCompletion::Granted(glock, _) if done.status == LockStatus::Again => {
+            OnCompletion::Granted(glock, _) if done.status == LockStatus::WouldBlock => {
                 Some(NodeEvent::Busy(glock))
             }
             OnCompletion::Granted(glock, mode) => {
@@ -200,21 +201,21 @@ impl DlmGlocks {
                 if let Some((old, _)) =
                     self.locks.insert(glock, (done.lock, true)).filter(|old| old.0 != done.lock)
                 {
-                    self.unlock(old, OnCompletion::Nothing);
+                    self.unlock(old, OnCompletion::Ignore);
                 }
-                Some(NodeEvent::Granted(glock, mode, done.value.filter(|_| !done.is_value_lost)))
+                Some(NodeEvent::Granted(glock, mode, done.value.filter(|_| !done.is_value_invalid)))
             }
-            OnCompletion::Gone(glock) => Some(NodeEvent::Gone(glock)),
-            OnCompletion::Nothing => None,
+            OnCompletion::Dropped(glock) => Some(NodeEvent::Dropped(glock)),
+            OnCompletion::Ignore => None,
         }
     }
 
     /// Takes the requests that must be sent to the lock manager now.
-    pub fn take(&mut self, now: Mono) -> Vec<LockSessionRequest> {
+    pub fn take_requests(&mut self, now: Mono) -> Vec<LockSessionRequest> {
         if self.deadline() <= now {
-            self.asks.append(&mut self.retries);
+            self.outgoing.append(&mut self.retries);
         }
-        for request in &mut self.asks {
+        for request in &mut self.outgoing {
             match request {
                 LockSessionRequest::Convert { lock, mode: ha_dlm::Mode::Ex, flags, .. }
                     if self.upgrades.get(lock) == Some(&true) =>
@@ -224,7 +225,7 @@ impl DlmGlocks {
                 _ => {}
             }
         }
-        std::mem::take(&mut self.asks)
+        std::mem::take(&mut self.outgoing)
     }
 
     pub fn deadline(&self) -> Mono {
@@ -239,7 +240,7 @@ mod tests {
     const GLOCK: Glock = Glock::Inode(0x8117);
     const NOW: Mono = Mono::ZERO;
 
-    fn end(
+    fn complete_request(
         locks: &mut DlmGlocks,
         request: LockSessionRequest,
         id: u64,
@@ -260,14 +261,14 @@ mod tests {
             mode: None,
             is_demoted,
             is_alternate_mode,
-            is_value_lost,
+            is_value_invalid: is_value_lost,
             value,
         };
-        locks.hear(NOW, LockSessionEvent::Done(done))
+        locks.handle_event(NOW, LockSessionEvent::Done(done))
     }
 
     fn only(locks: &mut DlmGlocks, now: Mono) -> LockSessionRequest {
-        let requests = locks.take(now);
+        let requests = locks.take_requests(now);
         assert_eq!(requests.len(), 1, "{requests:?}");
         requests[0]
     }
@@ -275,52 +276,67 @@ mod tests {
     #[test]
     fn waiting_conversion_uses_new_lock_and_retains_value_block() {
         let mut locks = DlmGlocks::default();
-        locks.wish(GlockRequest::Get(GLOCK, GlockMode::Exclusive));
+        locks.handle_request(GlockRequest::Acquire(GLOCK, GlockMode::Exclusive));
         let first = only(&mut locks, NOW);
         assert!(
             matches!(first, LockSessionRequest::Lock { name, .. } if name.as_bytes() == b"       2            8117")
         );
         assert_eq!(
-            end(&mut locks, first, 1, LockStatus::Granted),
+            complete_request(&mut locks, first, 1, LockStatus::Granted),
             Some(NodeEvent::Granted(GLOCK, GlockMode::Exclusive, Some([7; 32])))
         );
         let blocks = || LockSessionEvent::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex };
-        assert_eq!(locks.hear(NOW, blocks()), Some(NodeEvent::Wanted(GLOCK, GlockMode::Exclusive)));
-        locks.wish(GlockRequest::Lower(GLOCK, None, None));
+        assert_eq!(
+            locks.handle_event(NOW, blocks()),
+            Some(NodeEvent::DemoteRequested(GLOCK, GlockMode::Exclusive))
+        );
+        locks.handle_request(GlockRequest::Lower(GLOCK, None, None));
         let lower = only(&mut locks, NOW);
-        assert_eq!(locks.hear(NOW, blocks()), None, "the lock is already being released");
-        locks.wish(GlockRequest::Get(GLOCK, GlockMode::Shared));
+        assert_eq!(locks.handle_event(NOW, blocks()), None, "the lock is already being released");
+        locks.handle_request(GlockRequest::Acquire(GLOCK, GlockMode::Shared));
         let second = only(&mut locks, NOW);
         assert!(matches!(second, LockSessionRequest::Lock { .. }));
-        end(&mut locks, second, 2, LockStatus::Granted);
-        assert!(locks.take(NOW).is_empty(), "the old lock still has a request in flight");
-        assert_eq!(end(&mut locks, lower, 1, LockStatus::Granted), None);
+        complete_request(&mut locks, second, 2, LockStatus::Granted);
+        assert!(locks.take_requests(NOW).is_empty(), "the old lock still has a request in flight");
+        assert_eq!(complete_request(&mut locks, lower, 1, LockStatus::Granted), None);
         assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Unlock { lock: LockId(1), .. }));
     }
 
     #[test]
     fn try_upgrade_is_cancelled_when_it_blocks_another_lock() {
         let mut locks = DlmGlocks::default();
-        locks.wish(GlockRequest::Get(GLOCK, GlockMode::Shared));
+        locks.handle_request(GlockRequest::Acquire(GLOCK, GlockMode::Shared));
         let first = only(&mut locks, NOW);
-        end(&mut locks, first, 1, LockStatus::Granted);
-        locks.wish(GlockRequest::Try(GLOCK, GlockMode::Exclusive));
+        complete_request(&mut locks, first, 1, LockStatus::Granted);
+        locks.handle_request(GlockRequest::Try(GLOCK, GlockMode::Exclusive));
         let upgrade = only(&mut locks, NOW);
         assert!(matches!(upgrade, LockSessionRequest::Convert { flags: Flags::VALBLK, .. }));
-        locks.hear(NOW, LockSessionEvent::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex });
+        locks.handle_event(
+            NOW,
+            LockSessionEvent::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex },
+        );
         assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Cancel { lock: LockId(1) }));
-        assert_eq!(end(&mut locks, upgrade, 1, LockStatus::Cancelled), Some(NodeEvent::Busy(GLOCK)));
+        assert_eq!(
+            complete_request(&mut locks, upgrade, 1, LockStatus::Cancelled),
+            Some(NodeEvent::Busy(GLOCK))
+        );
     }
 
     #[test]
     fn request_refused_without_quorum_is_retried() {
         let mut locks = DlmGlocks::default();
-        locks.wish(GlockRequest::Try(GLOCK, GlockMode::Shared));
+        locks.handle_request(GlockRequest::Try(GLOCK, GlockMode::Shared));
         only(&mut locks, NOW);
-        assert_eq!(locks.hear(NOW, LockSessionEvent::Refused { token: 1, why: LockRefusal::NoQuorum }), None);
-        assert!(locks.take(NOW).is_empty());
+        assert_eq!(
+            locks.handle_event(NOW, LockSessionEvent::Refused { token: 1, why: LockRefusal::NoQuorum }),
+            None
+        );
+        assert!(locks.take_requests(NOW).is_empty());
         let retry = only(&mut locks, NOW + RETRY_DELAY);
-        assert_eq!(end(&mut locks, retry, 1, LockStatus::Again), Some(NodeEvent::Busy(GLOCK)));
-        assert_eq!(locks.wish(GlockRequest::Drop(GLOCK)), Some(NodeEvent::Gone(GLOCK)));
+        assert_eq!(
+            complete_request(&mut locks, retry, 1, LockStatus::WouldBlock),
+            Some(NodeEvent::Busy(GLOCK))
+        );
+        assert_eq!(locks.handle_request(GlockRequest::Drop(GLOCK)), Some(NodeEvent::Dropped(GLOCK)));
     }
 }

@@ -31,46 +31,46 @@ const CALL_CHECKS_MAX: usize = 64;
 /// A message from another thread to the node.
 pub enum NodeMessage {
     FromLockManager(LockSessionEvent),
-    Told(NodeEvent),
+    Event(NodeEvent),
     /// The mount must withdraw, for this reason.
-    Broken(String),
+    Withdraw(String),
 }
 
 /// The node's message queue. It holds at most one reply per request of the node, and one message from each other node.
 #[derive(Clone)]
 pub struct Inbox {
     queue: Arc<Mutex<Vec<NodeMessage>>>,
-    home: ReactorThread,
+    reactor: ReactorThread,
     /// The node has lost its glocks.
-    is_lost: Arc<AtomicBool>,
+    has_lost_glocks: Arc<AtomicBool>,
 }
 
 impl Inbox {
     pub fn new(home: ReactorThread) -> Inbox {
-        Inbox { queue: Arc::default(), home, is_lost: Arc::default() }
+        Inbox { queue: Arc::default(), reactor: home, has_lost_glocks: Arc::default() }
     }
 
-    pub fn put(&self, messages: impl IntoIterator<Item = NodeMessage>) {
+    pub fn push(&self, messages: impl IntoIterator<Item = NodeMessage>) {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         let was_empty = queue.is_empty();
         queue.extend(messages);
         drop(queue);
         // Wake the thread. If its reactor's queue is full, it is already awake.
-        let _ = was_empty && self.home.run(|_| ());
+        let _ = was_empty && self.reactor.run(|_| ());
     }
 
-    pub fn hear(&self, events: &[LockSessionEvent]) {
-        self.is_lost.fetch_or(events.contains(&LockSessionEvent::Lost), Ordering::AcqRel);
-        self.put(
+    pub fn push_lock_events(&self, events: &[LockSessionEvent]) {
+        self.has_lost_glocks.fetch_or(events.contains(&LockSessionEvent::Lost), Ordering::AcqRel);
+        self.push(
             events
                 .iter()
-                .filter(|one| !matches!(one, LockSessionEvent::Waits { .. }))
+                .filter(|one| !matches!(one, LockSessionEvent::Pending { .. }))
                 .cloned()
                 .map(NodeMessage::FromLockManager),
         );
     }
 
-    fn take(&self) -> Vec<NodeMessage> {
+    fn take_all(&self) -> Vec<NodeMessage> {
         std::mem::take(&mut *self.queue.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -85,14 +85,14 @@ pub struct ReactorHost {
     /// The prefix of log lines.
     pub name: String,
     device: Arc<dyn BlockDevice>,
-    numbers: AttrConverter,
+    attr_converter: AttrConverter,
     pub inbox: Inbox,
     session: RefCell<Option<Arc<Session>>>,
     locks: RefCell<DlmGlocks>,
     /// Events for the node that originate on this thread.
-    told: RefCell<VecDeque<NodeEvent>>,
+    local_events: RefCell<VecDeque<NodeEvent>>,
     pub kernel: RefCell<Option<KernelHandles>>,
-    pub places: RefCell<DentryTracker>,
+    pub dentries: RefCell<DentryTracker>,
     /// Numbers the requests to invalidate a directory entry.
     names: Cell<u64>,
     /// The kernel can map files that bypass its page cache.
@@ -103,7 +103,7 @@ pub struct ReactorHost {
     /// Checks in flight whether a write call has returned.
     call_checks: RefCell<VecDeque<(WriteCall, Receiver<bool>)>>,
     /// The end of the lease as of the last loop iteration, while the lease is valid.
-    lease_end: Cell<Option<Mono>>,
+    lease_expiry: Cell<Option<Mono>>,
 }
 
 impl ReactorHost {
@@ -119,34 +119,35 @@ impl ReactorHost {
         ReactorHost {
             name,
             device,
-            numbers,
+            attr_converter: numbers,
             inbox,
             session,
             locks,
-            told,
+            local_events: told,
             kernel,
-            places: RefCell::default(),
+            dentries: RefCell::default(),
             names: Cell::default(),
             can_map_uncached: Cell::default(),
             writeback: RefCell::default(),
             requests: InFlight::default(),
             read_inspections: InFlight::default(),
             call_checks: RefCell::default(),
-            lease_end: Cell::default(),
+            lease_expiry: Cell::default(),
         }
     }
 
     /// For how long the kernel may cache attributes. A node can be fenced once its lease has expired, even while its daemon is frozen.
     pub fn attribute_timeout(&self) -> Duration {
         self.session.borrow().as_ref().map_or(LONG_CACHE_TIMEOUT, |session| {
-            session.acts_until().since(clock::now()).min(LONG_CACHE_TIMEOUT)
+            session.lease_expiry().since(clock::now()).min(LONG_CACHE_TIMEOUT)
         })
     }
 
     /// Whether the lease has expired since the last call.
     fn has_lease_expired(&self, now: Mono) -> bool {
-        let end = self.session.borrow().as_ref().map(|session| session.acts_until()).filter(|end| now < *end);
-        self.lease_end.replace(end).is_some() && end.is_none()
+        let end =
+            self.session.borrow().as_ref().map(|session| session.lease_expiry()).filter(|end| now < *end);
+        self.lease_expiry.replace(end).is_some() && end.is_none()
     }
 
     pub fn report_lost_writeback(&self, file: FileId, error: &NodeError) {
@@ -155,7 +156,7 @@ impl ReactorHost {
 
     fn resize(&self, number: u64, send: impl FnOnce(&Invalidator) -> std::io::Result<()>) {
         if self.kernel.borrow().as_ref().is_none_or(|kernel| send(&kernel.invalidator).is_err()) {
-            self.told.borrow_mut().push_back(NodeEvent::Resized(number, false));
+            self.local_events.borrow_mut().push_back(NodeEvent::Resized(number, false));
         }
     }
 
@@ -164,22 +165,22 @@ impl ReactorHost {
         let (number, kernel) =
             (self.names.replace(self.names.get() + 1) | INVALIDATE_ENTRY_BIT, self.kernel.borrow());
         if let Some(invalidator) = kernel.as_ref().map(|kernel| &kernel.invalidator)
-            && let Some((parent, name)) = self.places.borrow_mut().leave(file, number)
+            && let Some((parent, name)) = self.dentries.borrow_mut().start_invalidation(file, number)
         {
             // If the helper has died, its reader thread reports that.
-            let _ = invalidator.inval_entry(number, self.numbers.node(parent), &name);
+            let _ = invalidator.inval_entry(number, self.attr_converter.node(parent), &name);
         }
     }
 
     fn with_session(&self, call: impl FnOnce(&Session) -> Result<(), ha_locks::LockManagerError>) {
         if self.session.borrow().as_deref().is_none_or(|session| call(session).is_err()) {
-            self.told.borrow_mut().push_back(NodeEvent::Lost);
+            self.local_events.borrow_mut().push_back(NodeEvent::GlocksLost);
         }
     }
 
     /// Submits the lock requests of this loop iteration as one batch.
     fn submit(&self, now: Mono) {
-        let requests = self.locks.borrow_mut().take(now);
+        let requests = self.locks.borrow_mut().take_requests(now);
         if !requests.is_empty() {
             self.with_session(|session| session.submit(requests));
         }
@@ -196,18 +197,19 @@ impl gfs2_node::NodeHost for ReactorHost {
         Timestamp(since.as_secs() as i64, since.subsec_nanos())
     }
 
-    fn may_act(&self) -> bool {
-        let has_lease = |session: &Arc<Session>| clock::now() < session.acts_until();
-        !self.inbox.is_lost.load(Ordering::Acquire) && self.session.borrow().as_ref().is_some_and(has_lease)
+    fn has_lease(&self) -> bool {
+        let has_lease = |session: &Arc<Session>| clock::now() < session.lease_expiry();
+        !self.inbox.has_lost_glocks.load(Ordering::Acquire)
+            && self.session.borrow().as_ref().is_some_and(has_lease)
     }
 
-    fn ask(&self, request: GlockRequest) {
-        self.told.borrow_mut().extend(self.locks.borrow_mut().wish(request));
+    fn request_glock(&self, request: GlockRequest) {
+        self.local_events.borrow_mut().extend(self.locks.borrow_mut().handle_request(request));
     }
 
-    fn say(&self, bytes: Vec<u8>) {
+    fn broadcast(&self, bytes: Vec<u8>) {
         self.submit(clock::now());
-        self.with_session(|session| session.say(bytes));
+        self.with_session(|session| session.broadcast(bytes));
     }
 
     fn leave(&self) {
@@ -224,8 +226,8 @@ impl gfs2_node::NodeHost for ReactorHost {
         let name = self.name.clone();
         let body = move || {
             let may_write = || {
-                let has_lease = session.as_ref().is_none_or(|session| clock::now() < session.acts_until());
-                (!inbox.is_lost.load(Ordering::Acquire)).then_some(has_lease)
+                let has_lease = session.as_ref().is_none_or(|session| clock::now() < session.lease_expiry());
+                (!inbox.has_lost_glocks.load(Ordering::Acquire)).then_some(has_lease)
             };
             // Another node may have added groups to a device that has grown.
             let opened = device
@@ -237,33 +239,34 @@ impl gfs2_node::NodeHost for ReactorHost {
                 Err(e) => tracing::error!(error = %e, "{name}: cannot open the device for a disk job"),
             }
             drop(session);
-            inbox.put([NodeMessage::Told(NodeEvent::Done(number))]);
+            inbox.push([NodeMessage::Event(NodeEvent::Done(number))]);
         };
         if let Err(e) = task::detach("gfs2-job", body) {
             tracing::error!(error = %e, "{}: cannot start a thread for a disk job", self.name);
-            self.told.borrow_mut().push_back(NodeEvent::Done(number));
+            self.local_events.borrow_mut().push_back(NodeEvent::Done(number));
         }
     }
 
-    fn forget_attributes(&self, file: FileId) -> bool {
-        let forget =
-            |kernel: &KernelHandles| fuse::notify::forget_attributes(&kernel.fuse, self.numbers.node(file));
+    fn invalidate_attributes(&self, file: FileId) -> bool {
+        let forget = |kernel: &KernelHandles| {
+            fuse::notify::invalidate_attributes(&kernel.fuse, self.attr_converter.node(file))
+        };
         // A connection that has ended has nothing to invalidate.
         self.kernel.borrow().as_ref().is_none_or(|kernel| forget(kernel).unwrap_or(true))
     }
 
-    fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
-        writeback::note_eviction(file);
+    fn invalidate_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
+        writeback::record_eviction(file);
         let kernel = self.kernel.borrow();
         match kernel.as_ref().map(|kernel| &kernel.invalidator) {
             // If the helper has died, its reader thread reports that.
-            Some(invalidator) => _ = invalidator.forget(number, self.numbers.node(file), &ranges),
-            None => self.told.borrow_mut().push_back(NodeEvent::PagesInvalidated(number)),
+            Some(invalidator) => _ = invalidator.inval_pages(number, self.attr_converter.node(file), &ranges),
+            None => self.local_events.borrow_mut().push_back(NodeEvent::PagesInvalidated(number)),
         }
     }
 
     fn grow_size(&self, number: u64, file: FileId, size: u64) {
-        self.resize(number, |helper| helper.grow(number, self.numbers.node(file), size));
+        self.resize(number, |helper| helper.grow(number, self.attr_converter.node(file), size));
     }
 
     fn reload_size(&self, number: u64, file: FileId, thread: u32) {
@@ -297,27 +300,27 @@ impl gfs2_node::NodeHost for ReactorHost {
 pub struct NodeRunner {
     pub node: Rc<Node>,
     pub host: Rc<ReactorHost>,
-    pub calls: Rc<crate::dispatch::Dispatcher>,
+    pub dispatcher: Rc<crate::dispatch::Dispatcher>,
 }
 
 impl Handler for NodeRunner {
     fn event(&mut self, _: Mono, _: Event) {}
 
-    fn turn(&mut self, now: Mono) -> bool {
-        let messages = self.host.inbox.take();
+    fn poll(&mut self, now: Mono) -> bool {
+        let messages = self.host.inbox.take_all();
         let mut any = !messages.is_empty();
         for message in messages {
             let event = match message {
                 NodeMessage::FromLockManager(lock_event) => {
-                    self.host.locks.borrow_mut().hear(now, lock_event)
+                    self.host.locks.borrow_mut().handle_event(now, lock_event)
                 }
-                NodeMessage::Told(NodeEvent::PagesInvalidated(number))
+                NodeMessage::Event(NodeEvent::PagesInvalidated(number))
                     if number & INVALIDATE_ENTRY_BIT != 0 =>
                 {
-                    self.host.places.borrow_mut().left(number);
+                    self.host.dentries.borrow_mut().finish_invalidation(number);
                     None
                 }
-                NodeMessage::Told(NodeEvent::PagesInvalidated(number))
+                NodeMessage::Event(NodeEvent::PagesInvalidated(number))
                     if number & (GROW_BIT | RELOAD_BIT) != 0 =>
                 {
                     Some(NodeEvent::Resized(
@@ -325,16 +328,16 @@ impl Handler for NodeRunner {
                         number & FAILED_BIT == 0,
                     ))
                 }
-                NodeMessage::Told(event) => Some(event),
-                NodeMessage::Broken(reason) => {
+                NodeMessage::Event(event) => Some(event),
+                NodeMessage::Withdraw(reason) => {
                     self.node.withdraw(&reason);
                     None
                 }
             };
-            event.into_iter().for_each(|event| self.node.hear(event));
+            event.into_iter().for_each(|event| self.node.handle_event(event));
         }
-        for event in self.host.told.take() {
-            self.node.hear(event);
+        for event in self.host.local_events.take() {
+            self.node.handle_event(event);
         }
         if self.host.has_lease_expired(now) {
             self.node.lease_expired();
@@ -342,12 +345,12 @@ impl Handler for NodeRunner {
         self.host.writeback.borrow_mut().expire(now);
         any |= self.node.run();
         self.host.submit(now);
-        any || !self.host.told.borrow().is_empty()
+        any || !self.host.local_events.borrow().is_empty()
     }
 
     fn deadline(&self) -> Mono {
         let host_deadline =
-            self.host.lease_end.get().unwrap_or(Mono::NEVER).min(self.host.writeback.borrow().deadline());
+            self.host.lease_expiry.get().unwrap_or(Mono::NEVER).min(self.host.writeback.borrow().deadline());
         self.node.deadline().min(self.host.locks.borrow().deadline()).min(host_deadline)
     }
 }

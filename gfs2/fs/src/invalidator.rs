@@ -43,7 +43,7 @@ fn receive(socket: impl AsFd, bytes: &mut [u8]) -> Option<Vec<u64>> {
     Some(bytes[..len].as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect())
 }
 
-fn say(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
+fn send_packet(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
     let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
     retry_on_intr(|| send(&socket, &bytes, SendFlags::NOSIGNAL))?;
     Ok(())
@@ -82,7 +82,7 @@ impl Invalidator {
         Ok(Invalidator(daemon_end))
     }
 
-    pub fn forget(&self, number: u64, node: u64, ranges: &[Range<u64>]) -> io::Result<()> {
+    pub fn inval_pages(&self, number: u64, node: u64, ranges: &[Range<u64>]) -> io::Result<()> {
         let mut words = vec![number, node];
         words.extend(ranges.iter().flat_map(|range| [range.start, range.end]));
         if words.len() > WORDS_MAX {
@@ -90,19 +90,19 @@ impl Invalidator {
             words.truncate(WORDS_MAX);
             words[WORDS_MAX - 1] = u64::MAX;
         }
-        say(&self.0, &words)
+        send_packet(&self.0, &words)
     }
 
     pub fn grow(&self, number: u64, node: u64, size: u64) -> io::Result<()> {
-        say(&self.0, &[number | GROW_BIT, node, size])
+        send_packet(&self.0, &[number | GROW_BIT, node, size])
     }
 
     pub fn reload(&self, number: u64, inode: u64, thread: u32) -> io::Result<()> {
-        say(&self.0, &[number | RELOAD_BIT, inode, thread.into()])
+        send_packet(&self.0, &[number | RELOAD_BIT, inode, thread.into()])
     }
 
     pub fn inval_entry(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
-        say(
+        send_packet(
             &self.0,
             &[number, node].into_iter().chain(name.iter().copied().map(u64::from)).collect::<Vec<_>>(),
         )
@@ -125,8 +125,8 @@ struct InvalidationQueue {
 
 /// Invalidates pages. On failure it shuts down the reply socket, which withdraws the mount, because stale pages could otherwise
 /// be read after their glock is released.
-fn forget_pages(node: u64, bytes: &Range<u64>) {
-    match fuse::notify::forget_pages(stdout(), node, bytes) {
+fn invalidate_pages(node: u64, bytes: &Range<u64>) {
+    match fuse::notify::invalidate_pages(stdout(), node, bytes) {
         // Kernels return these errors for a connection that has ended, and therefore has no pages.
         Ok(_) | Err(Errno::NODEV | Errno::INVAL | Errno::PERM) => {}
         Err(e) => {
@@ -139,7 +139,8 @@ fn forget_pages(node: u64, bytes: &Range<u64>) {
 
 fn perform(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
     // If the daemon has gone, the main thread ends the process.
-    let reply = |is_done: bool| _ = say(stdin(), &[if is_done { number } else { number | FAILED_BIT }]);
+    let reply =
+        |is_done: bool| _ = send_packet(stdin(), &[if is_done { number } else { number | FAILED_BIT }]);
     match *payload {
         [size] if number & GROW_BIT != 0 => resize::grow(node, size, reply),
         [thread] if number & RELOAD_BIT != 0 => reply(resize::reload(device, node, thread as u32)),
@@ -151,14 +152,14 @@ fn perform(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
         }
         _ => {
             for [start, end] in payload.as_chunks().0 {
-                forget_pages(node, &(*start..*end));
+                invalidate_pages(node, &(*start..*end));
             }
             reply(true);
         }
     }
 }
 
-fn work((pending, work_available): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
+fn run_worker((pending, work_available): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
     loop {
         let all = pending.lock().unwrap_or_else(PoisonError::into_inner);
         let mut all = work_available
@@ -176,7 +177,7 @@ fn work((pending, work_available): &(Mutex<InvalidationQueue>, Condvar), device:
 
 /// Aborts the connection if the daemon is a zombie. A process whose main thread has exited keeps its files open until its last
 /// thread exits.
-fn watch(daemon: u32, number: DeviceNumber) {
+fn abort_if_zombie(daemon: u32, number: DeviceNumber) {
     let state = || {
         Some(
             std::fs::read_to_string(format!("/proc/{daemon}/stat"))
@@ -208,7 +209,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         return 2;
     };
     let daemon = std::os::unix::process::parent_id();
-    if let Err(e) = task::detach("gfs2-watch", move || watch(daemon, (major, minor))) {
+    if let Err(e) = task::detach("gfs2-watch", move || abort_if_zombie(daemon, (major, minor))) {
         eprintln!("{COMMAND}: cannot start a thread: {e}");
         return 1;
     }
@@ -219,8 +220,9 @@ pub fn main(arguments: &[OsString]) -> i32 {
         pending.waiting.push_back(words);
         if pending.busy + pending.waiting.len() > pending.threads && pending.threads < THREADS_MAX {
             let queue = Arc::clone(&shared);
-            let thread =
-                std::thread::Builder::new().stack_size(128 << 10).spawn(move || work(&queue, (major, minor)));
+            let thread = std::thread::Builder::new()
+                .stack_size(128 << 10)
+                .spawn(move || run_worker(&queue, (major, minor)));
             pending.threads += usize::from(thread.is_ok());
         }
         shared.1.notify_one();

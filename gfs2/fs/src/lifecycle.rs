@@ -53,7 +53,7 @@ pub enum MountPhase {
     Mounted,
     Unmounting,
     /// Closed, with the error from closing, if any.
-    Over(Option<NodeCallError>),
+    Closed(Option<NodeCallError>),
 }
 
 #[derive(Default)]
@@ -178,7 +178,7 @@ impl MountHandle {
         let open = |Lockspace { locks, name }: &Lockspace| {
             let inbox = inbox.clone();
             locks
-                .open(name, MASTER_IGNORED_DIGITS, move |events, _| inbox.hear(events))
+                .open(name, MASTER_IGNORED_DIGITS, move |events, _| inbox.push_lock_events(events))
                 .map_err(|e| MountSetupError::Lockspace(name.clone(), e))
         };
         let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| reactor_thread.stop())?;
@@ -204,7 +204,7 @@ impl MountHandle {
             let dispatcher = Rc::new(Dispatcher {
                 node: Rc::clone(&node),
                 host: Rc::clone(&host),
-                numbers,
+                attr_converter: numbers,
                 has_locks,
                 can_discard,
                 handles,
@@ -212,7 +212,7 @@ impl MountHandle {
                 current_request,
                 waiting,
             });
-            Ok(NodeRunner { node, host, calls: dispatcher })
+            Ok(NodeRunner { node, host, dispatcher })
         });
         let runner = runner.inspect_err(|_| reactor_thread.stop())?;
         let state = Mutex::new(LifecycleState {
@@ -240,10 +240,10 @@ impl MountHandle {
         let on_loss: LossHandler = Arc::new(move || {
             let withdraw = async |node: &Node| {
                 node.withdraw("this node was evicted from its cluster, so other nodes may use the device");
-                node.left().await;
+                node.wait_until_left().await;
             };
             // If the thread has gone, it cannot write either.
-            let _ = weak.upgrade().map(|mounted| mounted.begin(withdraw).recv());
+            let _ = weak.upgrade().map(|mounted| mounted.spawn(withdraw).recv());
         });
         // A mount with glocks learns of the loss from its own session.
         if self.lockspace.is_none() {
@@ -251,7 +251,7 @@ impl MountHandle {
         }
         self.state().claim = Some(claim);
         // A withdrawn mount may be unable to answer challenges, which would keep all other nodes from mounting.
-        let (me, left) = (Arc::clone(self), self.begin(async |node| node.left().await));
+        let (me, left) = (Arc::clone(self), self.spawn(async |node| node.wait_until_left().await));
         task::detach("gfs2-release", move || {
             let has_left = left.recv().is_ok();
             let mut state = me.state();
@@ -275,8 +275,8 @@ impl MountHandle {
         }
         let check =
             async move |node: &Node| (node.withdrawn(), scans_glocks.then(|| node.longest_glock_wait()));
-        let unanswered = probes.mount.begin();
-        let Ok((withdrawn, longest_wait)) = self.begin(check).recv() else {
+        let unanswered = probes.mount.track_request();
+        let Ok((withdrawn, longest_wait)) = self.spawn(check).recv() else {
             let is_mounted = self.state().phase == MountPhase::Mounted;
             let failure =
                 is_mounted.then(|| probes::withdrawn(&self.options, "the mount's thread has exited"));
@@ -287,9 +287,9 @@ impl MountHandle {
             probes.glocks.set_oldest(wait.and_then(|wait| Instant::now().checked_sub(wait)));
         }
         let withdrawn = withdrawn.map(|reason| probes::withdrawn(&self.options, &reason));
-        probes
-            .mount
-            .set_failure(withdrawn.or_else(|| (!is_same_device()).then(|| probes::replaced(&self.options))));
+        probes.mount.set_failure(
+            withdrawn.or_else(|| (!is_same_device()).then(|| probes::device_replaced_message(&self.options))),
+        );
     }
 
     /// Makes the kernel write back the dirty pages of shared mappings. Returns false if that does not finish within `limit`.
@@ -298,7 +298,7 @@ impl MountHandle {
             node.thaw();
             node.write_back_mappings().await
         };
-        self.state().phase != MountPhase::Mounted || self.begin(write_back).recv_timeout(limit).is_ok()
+        self.state().phase != MountPhase::Mounted || self.spawn(write_back).recv_timeout(limit).is_ok()
     }
 
     fn free_blocks(&self) -> Option<u64> {
@@ -309,7 +309,7 @@ impl MountHandle {
         let pending = state.free_blocks.1.take();
         drop(state);
         let request = pending.unwrap_or_else(|| {
-            self.begin(async |node| node.statfs().await.ok().map(|totals| totals.free.max(0) as u64))
+            self.spawn(async |node| node.statfs().await.ok().map(|totals| totals.free.max(0) as u64))
         });
         let result = request.recv_timeout(STATFS_TIMEOUT);
         let cached = &mut self.state().free_blocks;
@@ -330,13 +330,13 @@ impl MountHandle {
     }
 
     /// Runs `work` as a task of the node. Returns the channel that receives the result.
-    pub fn begin<T: Send + 'static>(
+    pub fn spawn<T: Send + 'static>(
         &self,
         work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (sender, receiver) = sync_channel(1);
         // If the thread has gone, the sender is dropped, which the receiver sees.
-        let _ = self.runner.tell(move |runner| {
+        let _ = self.runner.post(move |runner| {
             let node = Rc::clone(&runner.node);
             // The caller may have stopped waiting.
             runner.node.spawn(async move { _ = sender.try_send(work(&node).await) });
@@ -344,13 +344,13 @@ impl MountHandle {
         receiver
     }
 
-    /// Like `begin`, but waits for the result. Calls `report_progress` periodically while it waits.
+    /// Like `spawn`, but waits for the result. Calls `report_progress` periodically while it waits.
     pub fn run<T: Send + 'static>(
         &self,
         report_progress: &mut dyn FnMut(),
         work: impl AsyncFnOnce(&Node) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeCallError> {
-        let receiver = self.begin(work);
+        let receiver = self.spawn(work);
         loop {
             match receiver.recv_timeout(PROGRESS_INTERVAL) {
                 Ok(done) => return Ok(done?),
@@ -361,12 +361,12 @@ impl MountHandle {
     }
 
     /// Runs `look` on the node's thread, and returns its result.
-    pub fn look<T: Send + 'static>(
+    pub fn with_node<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, NodeCallError> {
         self.runner
-            .ask(REACTOR_CALL_TIMEOUT, move |runner| look(&runner.node))
+            .call(REACTOR_CALL_TIMEOUT, move |runner| look(&runner.node))
             .map_err(NodeCallError::Reactor)
     }
 
@@ -375,19 +375,20 @@ impl MountHandle {
         let (fuse, me) = (Arc::new(fuse), Arc::clone(self));
         let inbox = self
             .runner
-            .ask(REACTOR_CALL_TIMEOUT, |runner| runner.host.inbox.clone())
+            .call(REACTOR_CALL_TIMEOUT, |runner| runner.host.inbox.clone())
             .map_err(io::Error::other)?;
         let on_reply = move |number: Option<u64>| {
-            let gone =
-                || NodeMessage::Broken("the helper process that invalidates cached pages has exited".into());
-            inbox.put([
-                number.map_or_else(gone, |number| NodeMessage::Told(NodeEvent::PagesInvalidated(number)))
-            ]);
+            let gone = || {
+                NodeMessage::Withdraw("the helper process that invalidates cached pages has exited".into())
+            };
+            inbox
+                .push([number
+                    .map_or_else(gone, |number| NodeMessage::Event(NodeEvent::PagesInvalidated(number)))]);
         };
         let invalidator = Invalidator::start(&fuse, number, on_reply)?;
         let server = self
             .runner
-            .home()
+            .reactor()
             .install(REACTOR_CALL_TIMEOUT, |context, tokens| Ok(fuse::FuseServer::new(context, tokens)))?;
         let mut state = self.state();
         (state.phase, state.number, state.fuse) =
@@ -396,41 +397,41 @@ impl MountHandle {
         let add = move |runner: &mut NodeRunner| {
             runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), invalidator }));
             PENDING_ADAPTER
-                .set(Some(FuseAdapter(Rc::clone(&runner.calls), Some(Box::new(move || me.close())))));
-            server.tell(move |server| {
+                .set(Some(FuseAdapter(Rc::clone(&runner.dispatcher), Some(Box::new(move || me.close())))));
+            server.post(move |server| {
                 if let Some(adapter) = PENDING_ADAPTER.take() {
                     let Ok(()) =
                         server.add::<std::convert::Infallible>(fuse, false, |_, _| Ok(Rc::new(adapter)));
                 }
             })
         };
-        let is_added = self.runner.ask(REACTOR_CALL_TIMEOUT, add).map_err(io::Error::other)?;
+        let is_added = self.runner.call(REACTOR_CALL_TIMEOUT, add).map_err(io::Error::other)?;
         if is_added { Ok(()) } else { Err(io::Error::other("the mount's thread is not responding")) }
     }
 
     /// Closes the file system on a separate thread. Remaining users of the mount get errors from now on.
     pub fn close(self: &Arc<Self>) {
         let mut state = self.state();
-        if matches!(state.phase, MountPhase::Unmounting | MountPhase::Over(_)) {
+        if matches!(state.phase, MountPhase::Unmounting | MountPhase::Closed(_)) {
             return;
         }
         state.phase = MountPhase::Unmounting;
         let (fuse, me) = (state.fuse.take(), Arc::clone(self));
         drop(state);
-        if let Err(e) = task::detach("gfs2-unmount", move || me.end(fuse)) {
+        if let Err(e) = task::detach("gfs2-unmount", move || me.tear_down(fuse)) {
             tracing::error!(device = %self.options.device, error = %e, "GFS2: cannot start a thread to close the file system");
         }
     }
 
-    fn end(&self, fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>) {
+    fn tear_down(&self, fuse: Option<(Arc<OwnedFd>, HandlerRef<fuse::FuseServer>)>) {
         if let Some((fuse, server)) = fuse {
             // If the thread has gone, it no longer reads requests anyway.
-            let _ = server.ask(REACTOR_CALL_TIMEOUT, move |server| server.retire(&fuse));
+            let _ = server.call(REACTOR_CALL_TIMEOUT, move |server| server.retire(&fuse));
         }
-        let was_withdrawn = self.look(|node| node.status().withdrawn.is_some()).unwrap_or(true);
+        let was_withdrawn = self.with_node(|node| node.status().withdrawn.is_some()).unwrap_or(true);
         let closed = self.run(&mut || (), async |node| node.close().await);
-        self.runner.home().stop();
-        self.runner.home().join();
+        self.runner.reactor().stop();
+        self.runner.reactor().join();
         let mut state = self.state();
         let memberships = (state.claim.take(), state.lockspace_user.take());
         drop(state);
@@ -438,24 +439,25 @@ impl MountHandle {
         let (device, failed) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
         drop(device);
         tracing::info!(device = %self.options.device, "GFS2: unmounted");
-        self.state().phase = MountPhase::Over(failed);
+        self.state().phase = MountPhase::Closed(failed);
         self.ended.notify_all();
     }
 
     /// Waits until the file system is closed, and returns the result of closing it. Returns `None` if `limit` expires first.
     pub fn wait_until_closed(&self, limit: Duration) -> Option<Result<(), NodeCallError>> {
-        let is_open = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Over(_));
+        let is_open = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Closed(_));
         let (state, _) = self
             .ended
             .wait_timeout_while(self.state(), limit, is_open)
             .unwrap_or_else(PoisonError::into_inner);
-        let MountPhase::Over(failed) = &state.phase else { return None };
+        let MountPhase::Closed(failed) = &state.phase else { return None };
         Some(failed.clone().map_or(Ok(()), Err))
     }
 
     /// The mount's current status.
     pub fn view(&self) -> api::MountStatus {
-        let reported = self.runner.ask(REACTOR_CALL_TIMEOUT, |runner| view(&runner.node, &runner.calls));
+        let reported =
+            self.runner.call(REACTOR_CALL_TIMEOUT, |runner| view(&runner.node, &runner.dispatcher));
         let free_blocks = self.free_blocks();
         let (state, mut view) =
             (self.state(), api::MountStatus { free_blocks, ..reported.unwrap_or_default() });
@@ -491,9 +493,9 @@ fn view(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
         commits: own.commits,
         checkpoints: own.checkpoints,
         lock_requests: own.requests,
-        lock_waits: own.waits.count(),
-        lock_wait_us: usual(&own.waits),
-        lock_moves: own.moves,
+        lock_waits: own.wait_times.count(),
+        lock_wait_us: usual(&own.wait_times),
+        lock_releases: own.releases,
         replays: own.replays,
     };
     let state = match (&status.withdrawn, status.is_frozen) {
@@ -507,8 +509,8 @@ fn view(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
     node.system(|system| api::MountStatus {
         options: MountRequest { quota: quota.unwrap_or_default(), ..MountRequest::default() },
         state: state.name().into(),
-        why: status.withdrawn.clone(),
-        waits_for: status.waits_for.clone(),
+        withdraw_reason: status.withdrawn.clone(),
+        blocked_by: status.blocked_by.clone(),
         corruption: own.corruption.clone(),
         superblock: api::SuperblockInfo {
             lockproto: text(&system.superblock.lock_protocol),

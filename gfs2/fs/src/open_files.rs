@@ -10,7 +10,7 @@ use gfs2_node::{
 };
 use gfs2_ondisk::DinodeFlags;
 
-use crate::dispatch::{Dispatcher, done, end};
+use crate::dispatch::{Dispatcher, done, send_result};
 
 /// Bits in a file handle. `HANDLE_MAPPABLE`: the file can be mapped for writing. `HANDLE_PRIVILEGED`: root opened it.
 pub const HANDLE_MAPPABLE: u64 = 1;
@@ -98,7 +98,7 @@ impl Dispatcher {
             NodeError::Refused(UserError::Exists) if !has(flags, libc::O_EXCL) => UserError::Stale.into(),
             e => e,
         });
-        end(reply, created, |reply, found| {
+        send_result(reply, created, |reply, found| {
             let opened = self.open_reply(flags, request.new.uid);
             self.node.opened(FileId::of(found.inode.inum), opened.handle & HANDLE_MAPPABLE != 0);
             self.node.record_opener_thread(FileId::of(found.inode.inum), thread);
@@ -117,9 +117,9 @@ impl Dispatcher {
         // The kernel leaves clearing setuid and setgid to the file system, and does not flag the request as it does for a write.
         if uid != 0 && self.node.stat(file).await?.mode & (libc::S_ISUID | libc::S_ISGID) != 0 {
             self.node
-                .set(file, &SetattrRequest { takes_privileges: true, ..SetattrRequest::default() }, &Root)
+                .set(file, &SetattrRequest { clears_set_id: true, ..SetattrRequest::default() }, &Root)
                 .await?;
-            self.host.forget_attributes(file);
+            self.host.invalidate_attributes(file);
         }
         match mode as i32 & !libc::FALLOC_FL_KEEP_SIZE {
             0 => {}
@@ -140,12 +140,17 @@ impl Dispatcher {
     }
 
     pub fn dispatch_file_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
-        let (file, Request { uid, gid, pid, unique, .. }) = (self.numbers.file(request.node), *request);
+        let (file, Request { uid, gid, pid, unique, .. }) =
+            (self.attr_converter.file(request.node), *request);
         match request.operation {
             Operation::Open { flags } => self.task(async move |c| {
-                end(reply, c.open(file, flags, c.open_reply(flags, uid), pid).await, |reply, opened| {
-                    reply.opened(&opened);
-                });
+                send_result(
+                    reply,
+                    c.open(file, flags, c.open_reply(flags, uid), pid).await,
+                    |reply, opened| {
+                        reply.opened(&opened);
+                    },
+                );
             }),
             Operation::Create { name, flags, mode, umask } => {
                 let (name, create_request) = (
@@ -181,13 +186,13 @@ impl Dispatcher {
                     let allocated = c.fallocate(file, (offset, len), mode, uid).await;
                     // The kernel assumes that a failed call has changed nothing.
                     if allocated.is_err() {
-                        c.host.forget_attributes(file);
+                        c.host.invalidate_attributes(file);
                     }
                     done(reply, allocated);
                 });
             }
             Operation::Lseek { offset, whence, .. } => self.task(async move |c| {
-                end(
+                send_result(
                     reply,
                     c.node.seek(file, offset, whence as i32 == libc::SEEK_DATA).await,
                     |reply, found| match found {
@@ -197,7 +202,7 @@ impl Dispatcher {
                 );
             }),
             Operation::Getlk(lock) => self.task(async move |c| {
-                end(reply, c.node.test_lock(file, &range(&lock)).await, |reply, found| {
+                send_result(reply, c.node.test_lock(file, &range(&lock)).await, |reply, found| {
                     let kind = found.map_or(libc::F_UNLCK, |found| {
                         if found.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK }
                     });

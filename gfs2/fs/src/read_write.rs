@@ -7,7 +7,7 @@ use fuse::wire::Range;
 use gfs2_node::{FileId, NodeError, PageFault, Placement, ReadChunk, UserError, WriteCall, WriteOptions};
 use reactor::clock;
 
-use crate::dispatch::{Dispatcher, end};
+use crate::dispatch::{Dispatcher, send_result};
 use crate::open_files::{HANDLE_MAPPABLE, HANDLE_PRIVILEGED, has};
 use crate::read_buffer::{self, ReadDestination, UncachedRead};
 use crate::syscall_inspect::{self, ASYNC_BLOCK_TIMEOUT, SYNC_BLOCK_TIMEOUT, in_background};
@@ -23,22 +23,22 @@ fn concatenate(chunks: &[ReadChunk]) -> Vec<u8> {
 impl Dispatcher {
     pub async fn read(&self, file: FileId, range: Range, thread: u32, reply: Reply) {
         let arrival = clock::now();
-        let read = match range.how & Range::DIRECT {
+        let read = match range.io_flags & Range::DIRECT {
             0 => self.read_pages(file, range, thread).await,
             _ => self.read_direct(file, range, thread).await,
         };
-        self.note_completion(arrival);
+        self.record_completion(arrival);
         if read.is_ok() && !has(range.flags, libc::O_NOATIME) {
             self.node.touch_atime(file);
         }
-        end(reply, read, |reply, chunks| match chunks.len() {
+        send_result(reply, read, |reply, chunks| match chunks.len() {
             ..=REPLY_BUFFERS_MAX => reply.pieces(&chunks, chunks.iter().map(|chunk| chunk.len()).sum()),
             _ => reply.bytes(&concatenate(&chunks)),
         });
     }
 
-    fn note_completion(&self, arrival: Mono) {
-        self.host.writeback.borrow_mut().note_request(arrival, clock::now(), self.host.requests.count());
+    fn record_completion(&self, arrival: Mono) {
+        self.host.writeback.borrow_mut().record_request(arrival, clock::now(), self.host.requests.count());
     }
 
     async fn read_pages(&self, file: FileId, range: Range, thread: u32) -> Result<Vec<ReadChunk>, NodeError> {
@@ -126,19 +126,19 @@ impl Dispatcher {
 
     pub async fn write(&self, file: FileId, range: Range, data: Bufs, thread: u32, reply: Reply) {
         let arrival = clock::now();
-        let (is_mapped, appends) = (range.how & Range::MAPPED != 0, has(range.flags, libc::O_APPEND));
+        let (is_mapped, appends) = (range.io_flags & Range::MAPPED != 0, has(range.flags, libc::O_APPEND));
         let mut options = WriteOptions {
             appends: appends && !is_mapped && self.is_shared(),
-            is_cached: range.how & Range::DIRECT == 0,
+            is_cached: range.io_flags & Range::DIRECT == 0,
             is_mapped,
-            takes_privileges: range.how & Range::TAKES_PRIVILEGES != 0,
+            clears_set_id: range.io_flags & Range::KILL_SUIDGID != 0,
             is_privileged: range.handle & HANDLE_PRIVILEGED != 0,
             call: None,
         };
         if is_mapped {
-            writeback::note_writeback(file, clock::now());
+            writeback::record_writeback(file, clock::now());
             if self.node.is_evicting_pages(file) {
-                writeback::note_eviction(file);
+                writeback::record_eviction(file);
             }
         } else {
             self.node.record_opener_thread(file, thread);
@@ -163,13 +163,13 @@ impl Dispatcher {
             Ok(written)
         };
         let written = written.await;
-        self.note_completion(arrival);
+        self.record_completion(arrival);
         match &written {
             // The withdraw is reported separately.
             Err(NodeError::Refused(UserError::Withdrawn)) => {}
             Err(e) if is_mapped => self.host.report_lost_writeback(file, e),
             _ => {}
         }
-        end(reply, written, |reply, written| reply.written(written as u32));
+        send_result(reply, written, |reply, written| reply.written(written as u32));
     }
 }

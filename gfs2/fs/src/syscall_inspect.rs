@@ -165,7 +165,7 @@ impl Syscall {
         match self.number {
             libc::SYS_io_submit | libc::SYS_io_uring_enter => Placement::Unknown,
             _ if flags & libc::RWF_APPEND as u64 != 0 || has_append_flag && flags & NO_APPEND == 0 => {
-                Placement::End
+                Placement::Append
             }
             _ => Placement::Offset,
         }
@@ -241,11 +241,11 @@ mod tests {
                 .unwrap()
                 .placement(appends)
         };
-        assert_eq!(placement(libc::SYS_pwritev2, 0x10, false), Placement::End);
+        assert_eq!(placement(libc::SYS_pwritev2, 0x10, false), Placement::Append);
         assert_eq!(placement(libc::SYS_pwritev2, 0x20, true), Placement::Offset);
-        assert_eq!(placement(379, 0x10, false), Placement::End);
+        assert_eq!(placement(379, 0x10, false), Placement::Append);
         assert_eq!(placement(libc::SYS_pwrite64, 0x10, false), Placement::Offset);
-        assert_eq!(placement(libc::SYS_write, 0x20, true), Placement::End);
+        assert_eq!(placement(libc::SYS_write, 0x20, true), Placement::Append);
         assert_eq!(placement(libc::SYS_io_submit, 0, false), Placement::Unknown);
         assert_eq!(Syscall::parse("running\n"), None);
     }

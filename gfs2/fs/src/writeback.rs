@@ -68,15 +68,15 @@ pub fn devices() -> Vec<DeviceNumber> {
 }
 
 /// Records that a modified page of `file` is written back.
-pub fn note_writeback(file: FileId, now: Mono) {
+pub fn record_writeback(file: FileId, now: Mono) {
     let mut mappings = lock(&MAPPINGS);
     mappings.last_writeback = Some(now);
-    mappings.pages.note_writeback(file.block(), now);
+    mappings.pages.record_writeback(file.block(), now);
 }
 
 /// Records that the kernel drops the pages of `file`.
-pub fn note_eviction(file: FileId) {
-    lock(&MAPPINGS).pages.note_eviction(file.block());
+pub fn record_eviction(file: FileId) {
+    lock(&MAPPINGS).pages.record_eviction(file.block());
 }
 
 /// The inodes that may have lost the pinned buffer of an asynchronous read that was queued at `queued`.
@@ -105,7 +105,7 @@ impl RecentPages {
         }
     }
 
-    fn note_writeback(&mut self, inode: u64, now: Mono) {
+    fn record_writeback(&mut self, inode: u64, now: Mono) {
         if now.since(self.last_pruned_at) >= PIN_TIME_MAX {
             for times in [&mut self.writebacks, &mut self.evictions] {
                 times.retain(|_, at| *at + HISTORY_RETENTION >= now);
@@ -115,7 +115,7 @@ impl RecentPages {
         self.writebacks.insert(inode, now);
     }
 
-    fn note_eviction(&mut self, inode: u64) {
+    fn record_eviction(&mut self, inode: u64) {
         if let Some(written) = self.writebacks.remove(&inode) {
             self.evictions.insert(inode, written);
             self.last_eviction = self.last_eviction.max(written);
@@ -148,7 +148,7 @@ pub struct WritebackMonitor {
 
 impl WritebackMonitor {
     /// Records how long a READ or WRITE has taken, and how many requests are `in_flight` as it completes.
-    pub fn note_request(&mut self, arrival: Mono, now: Mono, in_flight: usize) {
+    pub fn record_request(&mut self, arrival: Mono, now: Mono, in_flight: usize) {
         if in_flight >= QUEUE_FULL {
             self.last_full = Some(now);
         }
@@ -228,10 +228,10 @@ mod tests {
     fn buffer_is_at_risk_only_if_an_eviction_follows_a_recent_writeback() {
         let at = |seconds| Mono::ZERO + Duration::from_secs(seconds);
         let mut pages = RecentPages::new();
-        pages.note_writeback(1, at(95));
-        pages.note_eviction(2);
-        [2, 3, 4].into_iter().for_each(|inode| pages.note_writeback(inode, at(100)));
-        [1, 4, 5].into_iter().for_each(|inode| pages.note_eviction(inode));
+        pages.record_writeback(1, at(95));
+        pages.record_eviction(2);
+        [2, 3, 4].into_iter().for_each(|inode| pages.record_writeback(inode, at(100)));
+        [1, 4, 5].into_iter().for_each(|inode| pages.record_eviction(inode));
         assert_eq!(pages.evicted_inodes(at(100)), [4]);
         assert!(pages.evicted_inodes(at(102)).is_empty());
     }
@@ -240,11 +240,11 @@ mod tests {
     fn read_that_follows_a_stall_may_have_been_queued_since_its_start() {
         let at = |millis| Mono::ZERO + Duration::from_millis(millis);
         let mut mount = WritebackMonitor::default();
-        mount.note_request(at(0), at(1000), 1);
-        mount.note_request(at(1000), at(1100), 256);
+        mount.record_request(at(0), at(1000), 1);
+        mount.record_request(at(1000), at(1100), 256);
         assert_eq!(mount.queued_since(at(1200)), at(1200));
-        mount.note_request(at(2000), at(9000), 256);
-        mount.note_request(at(9100), at(12_000), 256);
+        mount.record_request(at(2000), at(9000), 256);
+        mount.record_request(at(9100), at(12_000), 256);
         assert_eq!(mount.queued_since(at(12_100)), at(2000));
         assert_eq!(mount.queued_since(at(13_000)), at(13_000));
     }

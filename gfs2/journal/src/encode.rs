@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gfs2_ondisk::log::{CONTENT, Descriptor, METADATA, REVOKES};
+use gfs2_ondisk::log::{Descriptor, JDATA, METADATA, REVOKES};
 use gfs2_ondisk::{Geometry, HEADER_BYTES, MAGIC, MetaType};
 
 /// Blocks that change atomically.
@@ -11,7 +11,7 @@ pub struct Transaction {
     /// Metadata blocks, each with its target address.
     pub metadata: Vec<(u64, Arc<[u8]>)>,
     /// Journaled data blocks, each with its target address.
-    pub content: Vec<(u64, Arc<[u8]>)>,
+    pub data_blocks: Vec<(u64, Arc<[u8]>)>,
     /// Blocks whose older copies must not be replayed.
     pub revokes: Vec<u64>,
 }
@@ -21,7 +21,7 @@ pub fn needed(geometry: Geometry, metadata: usize, content: usize, revokes: usiz
     let described = |count: usize, kind| count + count.div_ceil(Descriptor::entries_max(kind, geometry));
     let more = revokes.saturating_sub(Descriptor::entries_max(REVOKES, geometry));
     described(metadata, METADATA)
-        + described(content, CONTENT)
+        + described(content, JDATA)
         + usize::from(revokes > 0)
         + more.div_ceil(Descriptor::revokes_per_continuation(geometry))
         + 1
@@ -31,7 +31,7 @@ impl Transaction {
     /// The journal blocks that precede the transaction's header, in order.
     pub fn encode(&self, geometry: Geometry) -> Vec<Arc<[u8]>> {
         let mut out = Vec::new();
-        for (kind, copies) in [(CONTENT, &self.content), (METADATA, &self.metadata)] {
+        for (kind, copies) in [(JDATA, &self.data_blocks), (METADATA, &self.metadata)] {
             for copies in copies.chunks(Descriptor::entries_max(kind, geometry)) {
                 describe(geometry, kind, copies, &mut out);
             }
@@ -48,13 +48,13 @@ impl Transaction {
         let more = more.chunks(Descriptor::revokes_per_continuation(geometry));
         let length = 1 + more.len() as u32;
         let mut block = vec![0; geometry.block_bytes];
-        MetaType::LogDescriptor.begin(&mut block);
+        MetaType::LogDescriptor.write_header(&mut block);
         Descriptor { kind: REVOKES, length, count: self.revokes.len() as u32 }.write(&mut block);
         list(&mut block[Descriptor::BYTES..], now);
         out.push(block.into());
         for revokes in more {
             let mut block = vec![0; geometry.block_bytes];
-            MetaType::LogBlock.begin(&mut block);
+            MetaType::LogBlock.write_header(&mut block);
             list(&mut block[HEADER_BYTES..], revokes);
             out.push(block.into());
         }
@@ -69,15 +69,15 @@ fn list(slot: &mut [u8], numbers: &[u64]) {
 
 fn describe(geometry: Geometry, kind: u32, copies: &[(u64, Arc<[u8]>)], out: &mut Vec<Arc<[u8]>>) {
     let mut block = vec![0; geometry.block_bytes];
-    MetaType::LogDescriptor.begin(&mut block);
+    MetaType::LogDescriptor.write_header(&mut block);
     let count = copies.len() as u32;
     Descriptor { kind, length: count + 1, count }.write(&mut block);
     let slot = out.len();
     let mut entries = Vec::new();
     for (target, bytes) in copies {
         entries.push(*target);
-        let is_escaped = kind == CONTENT && bytes.starts_with(&MAGIC.to_be_bytes());
-        if kind == CONTENT {
+        let is_escaped = kind == JDATA && bytes.starts_with(&MAGIC.to_be_bytes());
+        if kind == JDATA {
             entries.push(is_escaped.into());
         }
         // Escape data that starts with the magic number, which could be mistaken for a log header.

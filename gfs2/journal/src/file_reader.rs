@@ -16,7 +16,7 @@ pub enum FsReadError {
     Io(#[from] IoError),
     /// An on-disk structure is corrupt.
     #[error("{0}")]
-    Damaged(#[from] FieldFault),
+    Corrupt(#[from] FieldFault),
     /// A system directory lacks a required entry.
     #[error(
         "{name} is missing from the directory at block {directory}: the file system is corrupt; run fsck.gfs2 to recreate it"
@@ -60,7 +60,7 @@ impl FileReader<'_> {
         let expected = || format!("must be at most {SYSTEM_BYTES_MAX} for a system file");
         if !is_short {
             return Err(
-                FieldFault { block: at, field: "di_size", found: dinode.size, right: expected() }.into()
+                FieldFault { block: at, field: "di_size", found: dinode.size, expected: expected() }.into()
             );
         }
         Ok((dinode, block))
@@ -96,7 +96,7 @@ impl FileReader<'_> {
     }
 
     /// Reads a whole file. Strips the block headers of a directory's hash table.
-    pub fn content(&mut self, at: u64) -> Result<Vec<u8>, FsReadError> {
+    pub fn read_all(&mut self, at: u64) -> Result<Vec<u8>, FsReadError> {
         let (dinode, block) = self.dinode(at)?;
         let size = dinode.size as usize;
         if dinode.is_stuffed() {
@@ -124,7 +124,7 @@ impl FileReader<'_> {
             collect(at, &block, Dinode::BYTES, &mut names)?;
             return Ok(names);
         }
-        let table = self.content(at)?;
+        let table = self.read_all(at)?;
         let mut leaves: Vec<u64> = pointers(&table).collect();
         leaves.dedup();
         // Bound the walk. Chains are short, because they start only after the table has reached its full size.

@@ -8,7 +8,7 @@ use gfs2_ondisk::{Disk, FieldFault, Geometry, MetaType};
 use crate::file_reader::{FileReader, FsReadError};
 
 /// The maximum number of contiguous bytes per disk request.
-pub(crate) const PIECE_BYTES: usize = 1 << 20;
+pub(crate) const IO_BYTES_MAX: usize = 1 << 20;
 
 /// The location of a journal on the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,19 +26,20 @@ impl JournalLocation {
         let (dinode, block) = files.dinode(addr)?;
         let expected = || "must be a whole number of blocks between 8 MiB and 1 GiB".to_owned();
         if dinode.size < 8 << 20 || !dinode.size.is_multiple_of(geometry.bytes()) || dinode.is_stuffed() {
-            let fault = FieldFault { block: addr, field: "di_size", found: dinode.size, right: expected() };
+            let fault =
+                FieldFault { block: addr, field: "di_size", found: dinode.size, expected: expected() };
             return Err(fault.into());
         }
         let blocks = files.blocks(&dinode, &block, geometry.bytes())?;
         if let Some(hole) = blocks.iter().position(|block| *block == 0) {
             let expected =
                 format!("must point to a block, because a journal cannot have holes (journal block {hole})");
-            return Err(FieldFault { block: addr, field: "a pointer", found: 0, right: expected }.into());
+            return Err(FieldFault { block: addr, field: "a pointer", found: 0, expected }.into());
         }
         let end = disk.size_bytes() / geometry.bytes();
         if let Some(found) = blocks.iter().copied().find(|block| *block >= end) {
             let expected = format!("must point to a block within the file system, which ends at block {end}");
-            return Err(FieldFault { block: addr, field: "a pointer", found, right: expected }.into());
+            return Err(FieldFault { block: addr, field: "a pointer", found, expected }.into());
         }
         Ok(JournalLocation { addr, blocks })
     }
@@ -71,8 +72,8 @@ impl JournalLocation {
         geometry: Geometry,
         mut each: impl FnMut(u32, &[u8]),
     ) -> Result<(), FsReadError> {
-        let max_blocks = PIECE_BYTES / geometry.block_bytes;
-        let mut bytes = vec![0; PIECE_BYTES];
+        let max_blocks = IO_BYTES_MAX / geometry.block_bytes;
+        let mut bytes = vec![0; IO_BYTES_MAX];
         let mut from = 0;
         while from < self.blocks.len() {
             let run =
@@ -105,8 +106,7 @@ impl JournalLocation {
         }
         let expected =
             "must refer to a journal with a valid log header; run fsck.gfs2 to recreate the journal".into();
-        Err(FieldFault { block: self.addr, field: "di_num.no_addr", found: self.addr, right: expected }
-            .into())
+        Err(FieldFault { block: self.addr, field: "di_num.no_addr", found: self.addr, expected }.into())
     }
 }
 
@@ -123,7 +123,7 @@ pub(crate) fn write_header(
     let header =
         LogHeader { sequence: header.sequence.wrapping_add(1), addr, journal: journal.addr, ..header };
     let mut block = vec![0; geometry.block_bytes];
-    header.seal(&mut block);
+    header.write_with_checksums(&mut block);
     disk.flush()?;
     disk.write(addr * geometry.bytes(), &block)?;
     disk.flush()?;

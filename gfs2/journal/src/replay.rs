@@ -7,7 +7,7 @@ use gfs2_ondisk::{Dinode, Disk, FieldFault, MAGIC, MetaType, StatfsChange};
 
 use crate::encode::Transaction;
 use crate::file_reader::{FileReader, FsReadError};
-use crate::head::{JournalLocation, PIECE_BYTES, write_clean, write_header};
+use crate::head::{IO_BYTES_MAX, JournalLocation, write_clean, write_header};
 use crate::system_files::SystemFiles;
 
 /// Replay statistics, counted as the kernel does.
@@ -16,7 +16,7 @@ pub struct ReplayStats {
     /// The number of logged blocks that were not revoked.
     pub blocks: u32,
     /// The number of logged blocks.
-    pub found: u32,
+    pub logged_blocks: u32,
     /// The number of blocks that have a revoke.
     pub revokes: u32,
 }
@@ -43,9 +43,15 @@ impl JournalScan<'_> {
         self.journal.read(self.disk, self.system.geometry, blkno)
     }
 
-    fn fault(&self, distance: u32, field: &'static str, found: u64, expected: &str) -> FsReadError {
+    fn corruption_error(
+        &self,
+        distance: u32,
+        field: &'static str,
+        found: u64,
+        expected: &str,
+    ) -> FsReadError {
         let block = self.journal.blocks[((self.tail + distance) % self.journal.len()) as usize];
-        FieldFault { block, field, found, right: expected.into() }.into()
+        FieldFault { block, field, found, expected: expected.into() }.into()
     }
 
     fn live(&mut self, end: u32) -> Result<ActiveRegion, FsReadError> {
@@ -61,25 +67,30 @@ impl JournalScan<'_> {
             if !MetaType::LogDescriptor.is(&block) {
                 let expected =
                     "must be 8 (log header) or 9 (log descriptor) in the active region of a journal";
-                return Err(self.fault(at, "mh_type", descriptor_type(&block), expected));
+                return Err(self.corruption_error(at, "mh_type", descriptor_type(&block), expected));
             }
             if descriptor.length == 0 || descriptor.length > end - at {
                 let expected = "must not extend past the transaction's header";
-                return Err(self.fault(at, "ld_length", descriptor.length.into(), expected));
+                return Err(self.corruption_error(at, "ld_length", descriptor.length.into(), expected));
             }
             match descriptor.kind {
                 log::REVOKES => self.revokes(at, &descriptor, &block, &mut live)?,
-                log::METADATA | log::CONTENT => {
+                log::METADATA | log::JDATA => {
                     let max_entries = Descriptor::entries_max(descriptor.kind, self.system.geometry);
                     if descriptor.count as usize > max_entries.min(descriptor.length as usize - 1) {
                         let expected = "must not exceed the number of blocks that follow";
-                        return Err(self.fault(at, "ld_data1", descriptor.count.into(), expected));
+                        return Err(self.corruption_error(at, "ld_data1", descriptor.count.into(), expected));
                     }
                     for index in 0..descriptor.count {
                         let target = descriptor.entry(&block, index as usize);
                         if target == 0 || target >= self.system.blocks {
                             let expected = "must be a block within the file system";
-                            return Err(self.fault(at, "the target of a logged block", target, expected));
+                            return Err(self.corruption_error(
+                                at,
+                                "the target of a logged block",
+                                target,
+                                expected,
+                            ));
                         }
                         let is_escaped = descriptor.is_escaped(&block, index as usize);
                         live.copies.push((at + 1 + index, target, is_escaped));
@@ -87,7 +98,7 @@ impl JournalScan<'_> {
                 }
                 other => {
                     let expected = "must be 300 (metadata), 301 (revokes) or 302 (journaled data)";
-                    return Err(self.fault(at, "ld_type", other.into(), expected));
+                    return Err(self.corruption_error(at, "ld_type", other.into(), expected));
                 }
             }
             at += descriptor.length;
@@ -108,7 +119,7 @@ impl JournalScan<'_> {
         let capacity =
             first + (descriptor.length as usize - 1) * Descriptor::revokes_per_continuation(geometry);
         if left > capacity {
-            return Err(self.fault(
+            return Err(self.corruption_error(
                 at,
                 "ld_data1",
                 left as u64,
@@ -187,7 +198,7 @@ fn copy(
     let mut replayed = ReplayStats { revokes: live.revoked.len() as u32, ..ReplayStats::default() };
     let mut last = BTreeMap::new();
     for (distance, target, is_escaped) in live.copies {
-        replayed.found += 1;
+        replayed.logged_blocks += 1;
         if live.revoked.get(&target).is_none_or(|revoked| *revoked < distance) {
             replayed.blocks += 1;
             last.insert(target, (distance, is_escaped));
@@ -197,7 +208,7 @@ fn copy(
     let (mut first, mut run) = (0, Vec::new());
     for (target, (distance, is_escaped)) in last {
         if !run.is_empty()
-            && (first + run.len() as u64 / geometry.bytes() != target || run.len() >= PIECE_BYTES)
+            && (first + run.len() as u64 / geometry.bytes() != target || run.len() >= IO_BYTES_MAX)
         {
             walk.disk.write(first * geometry.bytes(), &std::mem::take(&mut run))?;
         }

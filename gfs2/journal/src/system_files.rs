@@ -62,7 +62,7 @@ impl SystemFiles {
             block,
             field: "sb_bsize",
             found: superblock.block_bytes.into(),
-            right: "must be a power of two".into(),
+            expected: "must be a power of two".into(),
         };
         Ok((superblock, superblock.geometry().ok_or(invalid_size)?, blocks))
     }
@@ -86,28 +86,28 @@ impl SystemFiles {
         let (superblock, geometry, blocks) = SystemFiles::superblock(disk)?;
         let mut files = FileReader { disk, geometry };
         let master = SystemDirectory::read(&mut files, superblock.master.addr)?;
-        let jindex = SystemDirectory::read(&mut files, master.get("jindex")?.addr)?;
+        let jindex = SystemDirectory::read(&mut files, master.lookup("jindex")?.addr)?;
         let count = jindex.names.iter().filter(|(name, _)| name.starts_with(b"journal")).count();
         let journals =
-            (0..count).map(|jid| jindex.get(&format!("journal{jid}"))).collect::<Result<_, _>>()?;
+            (0..count).map(|jid| jindex.lookup(&format!("journal{jid}"))).collect::<Result<_, _>>()?;
         let mut system = SystemFiles {
             superblock,
             geometry,
             blocks,
             journals,
             nodes: Vec::new(),
-            inum: master.get("inum")?,
-            statfs: master.get("statfs")?,
-            rindex: master.get("rindex")?,
-            quota: master.get("quota")?,
+            inum: master.lookup("inum")?,
+            statfs: master.lookup("statfs")?,
+            rindex: master.lookup("rindex")?,
+            quota: master.lookup("quota")?,
             groups: Vec::new(),
         };
-        let nodes = SystemDirectory::read(&mut files, master.get("per_node")?.addr).and_then(|per_node| {
+        let nodes = SystemDirectory::read(&mut files, master.lookup("per_node")?.addr).and_then(|per_node| {
             let node = |jid: usize| {
                 Ok(PerNodeFiles {
-                    inum_range: per_node.get(&format!("inum_range{jid}"))?,
-                    statfs_change: per_node.get(&format!("statfs_change{jid}"))?,
-                    quota_change: per_node.get(&format!("quota_change{jid}"))?,
+                    inum_range: per_node.lookup(&format!("inum_range{jid}"))?,
+                    statfs_change: per_node.lookup(&format!("statfs_change{jid}"))?,
+                    quota_change: per_node.lookup(&format!("quota_change{jid}"))?,
                 })
             };
             (0..count).map(node).collect()
@@ -121,7 +121,7 @@ impl SystemFiles {
 
     /// Reads the resource group index, sorts it, and checks that no groups overlap.
     fn index(&self, files: &mut FileReader<'_>) -> Result<Vec<Index>, FsReadError> {
-        let content = files.content(self.rindex.addr)?;
+        let content = files.read_all(self.rindex.addr)?;
         let mut groups: Vec<Index> = content.chunks_exact(Index::BYTES).map(Index::read).collect();
         groups.sort_by_key(|group| group.addr);
         let mut end = 0;
@@ -130,7 +130,7 @@ impl SystemFiles {
             if group.addr < end {
                 let expected = format!("must be at least {end}, where the previous resource group ends");
                 let block = self.rindex.addr;
-                return Err(FieldFault { block, field: "ri_addr", found: group.addr, right: expected }.into());
+                return Err(FieldFault { block, field: "ri_addr", found: group.addr, expected }.into());
             }
             end = group.end();
         }
@@ -148,7 +148,7 @@ impl SystemDirectory {
         Ok(SystemDirectory { at, names: files.names(at)? })
     }
 
-    fn get(&self, name: &str) -> Result<Inum, FsReadError> {
+    fn lookup(&self, name: &str) -> Result<Inum, FsReadError> {
         let found = self.names.iter().find(|(found, _)| found == name.as_bytes());
         found
             .map(|(_, inum)| *inum)

@@ -38,7 +38,7 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("bitmap: used as free", |d| { let at = d.owned(None).at; d.state(at, BlockState::Free) }),
     ("bitmap: inode as free", |d| { let at = d.inode(|_| true); d.state(at, BlockState::Free) }),
     ("bitmap: free as anything", |d| { let state = d.pick(&[BlockState::Used, BlockState::Unlinked, BlockState::Dinode]); let at = d.specimen.system.groups.last().map_or(0, Index::end) - 9; d.state(at, state) }),
-    ("statfs totals", |d| { let at = d.inside(d.specimen.system.statfs) + 8 * d.random.below(3); d.put(at, &77u64.to_be_bytes()) }),
+    ("statfs totals", |d| { let at = d.inode_body_offset(d.specimen.system.statfs) + 8 * d.random.below(3); d.write_at(at, &77u64.to_be_bytes()) }),
     ("di_nlink", |d| { let links = d.pick(&[0, 77]); d.dinode(|_| true, |i| i.links = links); }),
     ("di_blocks", |d| { d.dinode(|_| true, |i| i.blocks += 9); }),
     ("di_entries", |d| { d.dinode(Dinode::is_directory, |i| i.entries += 1); }),
@@ -59,7 +59,7 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("a group's copies of the index", |d| match d.random.below(3) { 0 => d.group(true, |g| g.data0 += 1), 1 => d.group(true, |g| g.data -= 4), _ => d.group(true, |g| g.bitmap_bytes += 1) }),
     ("rg_flags", |d| d.group(true, |g| g.flags = 0x4000)),
     ("rg_igeneration", |d| { let at = d.inode(|i| i.generation > 1); let index = d.group_of(at); d.change_group(index, true, |g| g.generation = 1) }),
-    ("inum too low", |d| d.put(d.inside(d.specimen.system.inum), &3u64.to_be_bytes())),
+    ("inum too low", |d| d.write_at(d.inode_body_offset(d.specimen.system.inum), &3u64.to_be_bytes())),
     ("di_size of a directory", |d| { d.dinode(Dinode::is_directory, |i| i.size += 8); }),
     ("di_payload_format", |d| { d.dinode(|_| true, |i| i.payload_format = 77); }),
     ("di_goal_data", |d| { d.dinode(|_| true, |i| i.goal_data = 0); }),
@@ -72,23 +72,23 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("an interrupted check", |d| d.superblock(|s| s.lock_protocol[..4].copy_from_slice(b"fsck"))),
     ("sb_bsize", |d| { let bytes = d.pick(&[0, 2048, 77]); d.superblock(|s| s.block_bytes = bytes) }),
     ("sb_master_dir and sb_root_dir", |d| { let at = d.inode(|i| i.is_directory() && i.generation > 0); d.superblock(|s| (s.master.addr, s.root.addr) = (5, at)) }),
-    ("no superblock", |d| { d.zero(d.specimen.system.superblock.block()); d.put(SUPERBLOCK_AT + 96, b"lock_nolock") }),
+    ("no superblock", |d| { d.zero(d.specimen.system.superblock.block()); d.write_at(SUPERBLOCK_AT + 96, b"lock_nolock") }),
     ("mh_magic", |d| d.corrupt_random_header(0)),
     ("mh_type", |d| d.corrupt_random_header(4)),
-    ("a field of the index", |d| { let number = d.random.below(d.specimen.system.groups.len() as u64); let field = d.pick(Index::FIELDS); d.flip(d.inside(d.specimen.system.rindex) + number * 96, field) }),
+    ("a field of the index", |d| { let number = d.random.below(d.specimen.system.groups.len() as u64); let field = d.pick(Index::FIELDS); d.flip_bit(d.inode_body_offset(d.specimen.system.rindex) + number * 96, field) }),
     ("every third header of a group", CorruptedImage::zero_every_third_rgrp),
     ("no index", CorruptedImage::zero_rindex),
     ("every third header, and no index", |d| { d.zero_every_third_rgrp(); d.zero_rindex() }),
     ("a lost system file", |d| { let s = &d.specimen.system; let at = d.pick(&[s.inum, s.statfs, s.rindex, s.quota, s.nodes[0].inum_range, s.nodes[0].statfs_change, s.nodes[0].quota_change]).addr; d.zero(at) }),
     ("a lost journal", |d| d.zero(d.specimen.system.journals[0].addr)),
-    ("a hole in a journal", |d| { let (at, _) = d.specimen.pointers(d.specimen.system.journals[0].addr, Dinode::BYTES)[1]; d.put(at, &[0; 8]) }),
+    ("a hole in a journal", |d| { let (at, _) = d.specimen.pointers(d.specimen.system.journals[0].addr, Dinode::BYTES)[1]; d.write_at(at, &[0; 8]) }),
     ("a lost master directory", |d| d.zero(d.specimen.system.superblock.master.addr)),
-    ("a lost root", |d| { let at = d.specimen.system.superblock.root.addr; d.zero(at); d.lose(at) }),
+    ("a lost root", |d| { let at = d.specimen.system.superblock.root.addr; d.zero(at); d.mark_lost(at) }),
     ("a block of quota changes", |d| { let at = d.specimen.system.nodes[0].quota_change.addr + 40; d.zero(at) }),
     ("qu_value", CorruptedImage::quota),
-    ("ir_start", |d| d.put(d.inside(d.specimen.system.nodes[0].inum_range), &[2u64.to_be_bytes(), 50u64.to_be_bytes()].concat())),
-    ("a lost inode", |d| { let at = d.inode(|i| i.generation > 0); d.garbage(at); d.lose(at) }),
-    ("a lost hashed directory", |d| { let at = d.inode(|i| i.has(DinodeFlags::EXHASH)); d.zero(at); d.lose(at) }),
+    ("ir_start", |d| d.write_at(d.inode_body_offset(d.specimen.system.nodes[0].inum_range), &[2u64.to_be_bytes(), 50u64.to_be_bytes()].concat())),
+    ("a lost inode", |d| { let at = d.inode(|i| i.generation > 0); d.garbage(at); d.mark_lost(at) }),
+    ("a lost hashed directory", |d| { let at = d.inode(|i| i.has(DinodeFlags::EXHASH)); d.zero(at); d.mark_lost(at) }),
     ("di_mode", |d| { d.dinode(|_| true, |i| i.mode &= 0o7777); }),
     ("di_num.no_addr", |d| { d.dinode(|i| i.generation > 0, |i| i.inum.addr += 1); }),
     ("di_height", |d| { let more = d.pick(&[1, 40]); d.dinode(|i| i.height > 0 && !i.is_directory(), |i| i.height += more); }),
@@ -96,22 +96,22 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("di_flags", |d| { d.dinode(|_| true, |i| i.flags ^= DinodeFlags::EXHASH); }),
     ("an out-of-range pointer", |d| { let kind = d.pick(&[None, Some(MetaType::Indirect)]); let block = d.owned(kind); let to = d.pick(&[3, u64::MAX]); d.point(block, to) }),
     ("a lost indirect block", |d| { let block = d.owned(Some(MetaType::Indirect)); d.garbage(block.at); d.touched.push(block.inode) }),
-    ("a data block with two owners", |d| d.share(None, None)),
-    ("an indirect block with two owners", |d| d.share(Some(MetaType::Indirect), Some(MetaType::Indirect))),
-    ("a data pointer to metadata", |d| { let kind = d.pick(&[MetaType::Indirect, MetaType::Leaf, MetaType::Attributes]); d.share(None, Some(kind)) }),
+    ("a data block with two owners", |d| d.cross_link(None, None)),
+    ("an indirect block with two owners", |d| d.cross_link(Some(MetaType::Indirect), Some(MetaType::Indirect))),
+    ("a data pointer to metadata", |d| { let kind = d.pick(&[MetaType::Indirect, MetaType::Leaf, MetaType::Attributes]); d.cross_link(None, Some(kind)) }),
     ("a data pointer to an inode", |d| { let (block, to) = (d.owned(None), d.inode(|_| true)); d.point(block, to) }),
-    ("a pointer of a table", |d| { let (leaf, to) = (d.owned(Some(MetaType::Leaf)), d.pick(&[0, 5, 1 << 40])); d.put(leaf.pointer, &u64::to_be_bytes(to)) }),
-    ("a pointer to another directory's leaf", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.put(leaf.pointer, &other.at.to_be_bytes()) }),
-    ("a broken table, and another directory's leaf marked free", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.put(leaf.pointer, &[0xee; 8]); d.state(other.at, BlockState::Free) }),
-    ("a lost table", |d| { let at = d.inode(|i| i.has(DinodeFlags::EXHASH)); d.put(d.inside(Inum { formal: 0, addr: at }), &[0; 512]) }),
+    ("a pointer of a table", |d| { let (leaf, to) = (d.owned(Some(MetaType::Leaf)), d.pick(&[0, 5, 1 << 40])); d.write_at(leaf.pointer, &u64::to_be_bytes(to)) }),
+    ("a pointer to another directory's leaf", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.write_at(leaf.pointer, &other.at.to_be_bytes()) }),
+    ("a broken table, and another directory's leaf marked free", |d| { let (leaf, other) = d.two(Some(MetaType::Leaf), Some(MetaType::Leaf)); d.write_at(leaf.pointer, &[0xee; 8]); d.state(other.at, BlockState::Free) }),
+    ("a lost table", |d| { let at = d.inode(|i| i.has(DinodeFlags::EXHASH)); d.write_at(d.inode_body_offset(Inum { formal: 0, addr: at }), &[0; 512]) }),
     ("a lost leaf", |d| { let leaf = d.owned(Some(MetaType::Leaf)); d.garbage(leaf.at); d.renamed.push(leaf.inode) }),
-    ("a field of a leaf", |d| { let (leaf, field) = (d.owned(Some(MetaType::Leaf)), d.pick(&Leaf::FIELDS[..4])); d.flip(leaf.at * d.bytes(), field) }),
+    ("a field of a leaf", |d| { let (leaf, field) = (d.owned(Some(MetaType::Leaf)), d.pick(&Leaf::FIELDS[..4])); d.flip_bit(leaf.at * d.bytes(), field) }),
     ("de_name_len", |d| { let length = d.pick(&[0, 250]); d.dirent(|e| e.name_len = length); }),
     ("de_inum.no_addr", |d| { let at = d.dirent(|e| e.inum.addr = 1 << 33); d.renamed.push(at) }),
-    ("a wrong ..", |d| { let (at, to) = (d.named("all/deep/level-0"), d.named("top-1")); d.rename(at, b"..", to) }),
+    ("a wrong ..", |d| { let (at, to) = (d.inode_at_path("all/deep/level-0"), d.inode_at_path("top-1")); d.rename(at, b"..", to) }),
     ("a directory cycle", CorruptedImage::create_cycle),
     ("di_eattr", |d| { let at = d.dinode(|i| !i.is_directory(), |i| i.attributes = 17); d.touched.push(at) }),
-    ("a record of attributes", |d| { let block = d.owned(Some(MetaType::Attributes)); d.put(block.at * d.bytes() + HEADER_BYTES as u64, &[0xff; 4]); d.touched.push(block.inode) }),
+    ("a record of attributes", |d| { let block = d.owned(Some(MetaType::Attributes)); d.write_at(block.at * d.bytes() + HEADER_BYTES as u64, &[0xff; 4]); d.touched.push(block.inode) }),
     ("a lost value", |d| { let block = d.owned(Some(MetaType::AttributeData)); d.zero(block.at); d.touched.push(block.inode) }),
     ("an unlinked inode", CorruptedImage::unlinked),
     ("an interrupted truncation", |d| { let size = d.pick(&[0, 5000]); let at = d.dinode(|i| i.blocks > 50 && !i.is_directory(), |i| (i.size, i.flags) = (size, i.flags | DinodeFlags::TRUNCATING)); d.touched.push(at) }),
@@ -156,7 +156,7 @@ impl CorruptedImage {
         all[self.random.below(all.len() as u64) as usize]
     }
 
-    fn put(&mut self, at: u64, bytes: &[u8]) {
+    fn write_at(&mut self, at: u64, bytes: &[u8]) {
         self.disk.write(at, bytes).expect("in-memory writes cannot fail");
     }
 
@@ -164,7 +164,7 @@ impl CorruptedImage {
         let mut block = vec![0; self.bytes() as usize];
         self.disk.read(at * self.bytes(), &mut block).expect("in-memory reads cannot fail");
         change(&mut block);
-        self.put(at * self.bytes(), &block);
+        self.write_at(at * self.bytes(), &block);
     }
 
     fn zero(&mut self, at: u64) {
@@ -177,18 +177,18 @@ impl CorruptedImage {
     }
 
     /// Flips one bit in a field of the structure at byte `at`.
-    fn flip(&mut self, at: u64, field: Field) {
+    fn flip_bit(&mut self, at: u64, field: Field) {
         let (byte, bytes) = (at + (field.at + field.bytes - 1) as u64, self.bytes());
         let bit = 1 << self.random.below(8);
         self.edit(byte / bytes, |block| block[(byte % bytes) as usize] ^= bit);
     }
 
     /// The disk offset of the first byte after an inode's fields.
-    fn inside(&self, inum: Inum) -> u64 {
+    fn inode_body_offset(&self, inum: Inum) -> u64 {
         inum.addr * self.bytes() + Dinode::BYTES as u64
     }
 
-    fn lose(&mut self, at: u64) {
+    fn mark_lost(&mut self, at: u64) {
         self.touched.push(at);
         self.renamed.push(at);
     }
@@ -203,7 +203,7 @@ impl CorruptedImage {
         self.pick(&all)
     }
 
-    fn named(&self, path: &str) -> u64 {
+    fn inode_at_path(&self, path: &str) -> u64 {
         self.specimen
             .lines
             .iter()
@@ -249,11 +249,11 @@ impl CorruptedImage {
     }
 
     fn point(&mut self, block: OwnedBlock, to: u64) {
-        self.put(block.pointer, &to.to_be_bytes());
+        self.write_at(block.pointer, &to.to_be_bytes());
         self.touched.push(block.inode);
     }
 
-    fn share(&mut self, instead: Option<MetaType>, kind: Option<MetaType>) {
+    fn cross_link(&mut self, instead: Option<MetaType>, kind: Option<MetaType>) {
         let (block, other) = self.two(instead, kind);
         self.point(block, other.at);
     }
@@ -272,7 +272,7 @@ impl CorruptedImage {
             MetaType::Group => self.pick(&self.specimen.system.groups).data0 - 1,
             _ => self.owned(Some(kind)).at,
         };
-        self.flip(block * self.bytes(), Field { name: "", at, bytes: 4 });
+        self.flip_bit(block * self.bytes(), Field { name: "", at, bytes: 4 });
     }
 
     fn superblock(&mut self, change: impl FnOnce(&mut Superblock)) {
@@ -300,14 +300,15 @@ impl CorruptedImage {
         self.edit(index.addr, |block| {
             let mut header = Group::read(block);
             change(&mut header);
-            if is_sealed { header.seal(block) } else { header.write(block) }
+            if is_sealed { header.write_with_checksum(block) } else { header.write(block) }
         });
     }
 
     fn state(&mut self, at: u64, state: BlockState) {
         let index = self.group_of(at);
-        let (part, slot) =
-            index.place(self.specimen.system.geometry, at).expect("the block is in this resource group");
+        let (part, slot) = index
+            .bitmap_position(self.specimen.system.geometry, at)
+            .expect("the block is in this resource group");
         self.edit(part, |block| {
             resource_group::set_state(resource_group::bitmap_mut(block, part == index.addr), slot, state);
         });
@@ -340,7 +341,7 @@ impl CorruptedImage {
         self.edit(at, |block| {
             let mut header = LogHeader::read(block);
             change(&mut header);
-            if is_sealed { header.seal(block) } else { header.write(block) }
+            if is_sealed { header.write_with_checksums(block) } else { header.write(block) }
         });
     }
 
@@ -385,7 +386,7 @@ impl CorruptedImage {
     /// Creates a cycle: a directory whose only entry is in one of its descendants.
     fn create_cycle(&mut self) {
         let [deep, top, below, bottom] = ["", "/level-0", "/level-0/level-1", "/level-0/level-1/level-2"]
-            .map(|path| self.named(&format!("all/deep{path}")));
+            .map(|path| self.inode_at_path(&format!("all/deep{path}")));
         self.rename(deep, b"level-0", 0);
         self.rename(top, b"..", below);
         self.rename(below, b"level-2", top);
@@ -393,7 +394,7 @@ impl CorruptedImage {
     }
 
     fn unlinked(&mut self) {
-        let (directory, at) = (self.named("all/sizes"), self.named("all/sizes/size-3000000"));
+        let (directory, at) = (self.inode_at_path("all/sizes"), self.inode_at_path("all/sizes/size-3000000"));
         self.rename(directory, b"size-3000000", 0);
         self.edit(directory, |block| {
             Dinode { entries: Dinode::read(block).entries - 1, ..Dinode::read(block) }.write(block);
@@ -408,8 +409,8 @@ impl CorruptedImage {
         let mut files = gfs2_journal::FileReader { disk: &mut disk, geometry: system.geometry };
         let (dinode, block) = files.dinode(system.quota.addr).expect("the fixture has a quota file");
         let blocks = files.blocks(&dinode, &block, self.bytes()).expect("the quota file is readable");
-        let byte = Owner::User(1000).place() + 16;
-        self.put(
+        let byte = Owner::User(1000).record_offset() + 16;
+        self.write_at(
             blocks[(byte / self.bytes()) as usize] * self.bytes() + byte % self.bytes(),
             &4999u64.to_be_bytes(),
         );

@@ -12,7 +12,7 @@ use gfs2_make::{MkfsOptions as Wishes, MkfsPlan};
 use gfs2_ondisk::{Dinode, Disk, HEADER_BYTES, Leaf, MetaType, Overlay, Owner, xattr};
 use gfs2_repair::{Finding, RepairDecision, RepairError, RepairOutcome, RepairPass, RepairPrompter};
 
-use crate::{CorruptedImage, FileDisk, ListingLine, fill, tree};
+use crate::{CorruptedImage, FileDisk, ListingLine, fill, list_tree};
 
 const SIZE: u64 = 200 << 20;
 
@@ -61,12 +61,12 @@ impl Disk for &FsFixture {
 struct AcceptAll(Vec<Finding>);
 
 impl RepairPrompter for AcceptAll {
-    fn ask(&mut self, finding: &Finding) -> RepairDecision {
-        self.tell(finding);
+    fn prompt(&mut self, finding: &Finding) -> RepairDecision {
+        self.report(finding);
         RepairDecision::Yes
     }
 
-    fn tell(&mut self, finding: &Finding) {
+    fn report(&mut self, finding: &Finding) {
         self.0.push(finding.clone());
     }
 
@@ -74,7 +74,7 @@ impl RepairPrompter for AcceptAll {
 }
 
 /// Runs the equivalent of `fsck.gfs2 -y`, or `-n` if `is_dry_run` is set. Returns the outcome and the findings.
-pub fn mend(disk: &mut dyn Disk, is_dry_run: bool) -> Result<(RepairOutcome, Vec<Finding>), RepairError> {
+pub fn run_fsck(disk: &mut dyn Disk, is_dry_run: bool) -> Result<(RepairOutcome, Vec<Finding>), RepairError> {
     let mut prompter = AcceptAll(Vec::new());
     let options = gfs2_repair::RepairOptions { is_dry_run, now: (99, 0), uuid: [9; 16] };
     Ok((gfs2_repair::repair(disk, options, &mut prompter)?, prompter.0))
@@ -82,7 +82,7 @@ pub fn mend(disk: &mut dyn Disk, is_dry_run: bool) -> Result<(RepairOutcome, Vec
 
 fn lines(disk: impl Disk) -> Result<Vec<ListingLine>> {
     let (mut mount, _) = BlockingMount::open(Overlay::new(disk), FsOptions::default(), Timestamp(10, 10))?;
-    Ok(tree(&mut mount)?)
+    Ok(list_tree(&mut mount)?)
 }
 
 /// The attributes of an inode that a repair must preserve. The internal layout of a directory may change.
@@ -103,10 +103,10 @@ impl FsFixture {
     pub fn get(is_small: bool) -> &'static FsFixture {
         static BOTH: [OnceLock<FsFixture>; 2] = [OnceLock::new(), OnceLock::new()];
         BOTH[usize::from(is_small)]
-            .get_or_init(|| FsFixture::make(is_small).expect("cannot build the fixture"))
+            .get_or_init(|| FsFixture::build(is_small).expect("cannot build the fixture"))
     }
 
-    fn make(is_small: bool) -> Result<FsFixture> {
+    fn build(is_small: bool) -> Result<FsFixture> {
         let (block_bytes, journals, names) = if is_small { (1024, 1, 700) } else { (4096, 2, 300) };
         let mut disk = (SIZE, SparseBytes::default());
         let options =
@@ -119,12 +119,14 @@ impl FsFixture {
         )?;
         fill(&mut mount, b"all", names)?;
         // Shrink the large files, because all data is read after each repair.
-        for line in tree(&mut mount)?.iter().filter(|line| (200_000..=3_000_000).contains(&line.inode.size)) {
+        for line in
+            list_tree(&mut mount)?.iter().filter(|line| (200_000..=3_000_000).contains(&line.inode.size))
+        {
             let at = line.inode.inum.addr;
             mount.change(&[], |change| {
                 gfs2_core::file_data::truncate(change, at, 210_000.min(line.inode.size))
             })?;
-            mount.until_done(|change| gfs2_core::file_data::go_on(change, at))?;
+            mount.until_done(|change| gfs2_core::file_data::continue_truncate(change, at))?;
         }
         let root = mount.file_system().system().superblock.root.addr;
         let new = |mode| gfs2_core::namespace::NewInode { mode, ..Default::default() };
@@ -223,9 +225,9 @@ impl FsFixture {
 
     /// Checks that `disk`, the repaired copy of `corrupted`, is consistent and still has everything that the corruption
     /// did not touch.
-    pub fn judge(&self, disk: &mut dyn Disk, corrupted: &CorruptedImage) -> Result<()> {
-        let (again, findings) = mend(disk, true)?;
-        ensure!(again.left == 0, "a second pass found {findings:#?}");
+    pub fn verify_repair(&self, disk: &mut dyn Disk, corrupted: &CorruptedImage) -> Result<()> {
+        let (again, findings) = run_fsck(disk, true)?;
+        ensure!(again.unrepaired == 0, "a second pass found {findings:#?}");
         let after = lines(disk)?;
         let by_path: BTreeMap<&str, &ListingLine> =
             after.iter().map(|line| (line.path.as_str(), line)).collect();

@@ -83,12 +83,12 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
     let mut todo = vec![root];
     for _ in 0..VISITED_INODES_MAX {
         let Some(at) = todo.pop() else { break };
-        for name in mount.look(|view| xattr::list(view, at)).unwrap_or_default().iter().take(9) {
-            drop(mount.look(|view| xattr::get(view, at, name)));
+        for name in mount.run_read_only(|view| xattr::list(view, at)).unwrap_or_default().iter().take(9) {
+            drop(mount.run_read_only(|view| xattr::get(view, at, name)));
         }
-        let Ok(inode) = mount.look(|view| file_data::stat(view, at, None)) else { continue };
+        let Ok(inode) = mount.run_read_only(|view| file_data::stat(view, at, None)) else { continue };
         if inode.is_directory() {
-            let found = mount.look(|view| directory::read(view, at, 0, 20)).unwrap_or_default();
+            let found = mount.run_read_only(|view| directory::read(view, at, 0, 20)).unwrap_or_default();
             let found = found.iter().filter(|named| named.name != b"." && named.name != b"..");
             todo.extend(found.take(20).map(|named| named.inum.addr));
             let new = NewInode { mode: 0o100_600, ..NewInode::default() };
@@ -96,7 +96,7 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
             continue;
         }
         drop(mount.read(at, inode.size / 2, 5000));
-        drop(mount.look(|view| file_data::seek(view, at, 9, false)));
+        drop(mount.run_read_only(|view| file_data::seek(view, at, 9, false)));
         if inode.kind() == Some(InodeType::File) {
             drop(mount.write(at, inode.size / 3, &[5; 3000]));
             drop(
@@ -107,7 +107,7 @@ fn exercise<D: Disk>(mount: &mut BlockingMount<D>) -> Result<(), BlockingOpError
             drop(mount.change(&[], |change| file_data::truncate(change, at, inode.size / 4)));
         }
     }
-    for named in mount.look(|view| directory::read(view, root, 0, 20))? {
+    for named in mount.run_read_only(|view| directory::read(view, root, 0, 20))? {
         let is_directory = named.kind == InodeType::Directory;
         let gone = mount.change(&[], |change| namespace::remove(change, root, &named.name, is_directory));
         drop(gone.and_then(|gone| mount.release(gone)));
@@ -135,7 +135,7 @@ pub fn fuzz(input: &[u8]) {
     if input.first().is_some_and(|byte| byte & 3 == 1) {
         drop(gfs2_check::check(&mut disk));
     } else if input.first().is_some_and(|byte| byte & 3 == 3) {
-        drop(crate::mend(&mut disk, input.get(1).is_some_and(|byte| byte & 0x80 != 0)));
+        drop(crate::run_fsck(&mut disk, input.get(1).is_some_and(|byte| byte & 0x80 != 0)));
     } else if let Ok((mut mount, _)) = BlockingMount::open(disk, options(), Timestamp(10, 10)) {
         drop(exercise(&mut mount));
         drop(mount.close());

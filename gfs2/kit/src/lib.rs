@@ -14,7 +14,7 @@ mod tests;
 
 pub use corruption::CorruptedImage;
 pub use disk::FileDisk;
-pub use fixture::{FsFixture, mend};
+pub use fixture::{FsFixture, run_fsck};
 pub use fuzz::fuzz;
-pub use listing::{ListingLine, tree};
+pub use listing::{ListingLine, list_tree};
 pub use populate::fill;

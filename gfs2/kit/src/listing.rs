@@ -8,7 +8,7 @@ use md5::{Digest, Md5};
 
 /// The digest of a file up to this size covers all bytes. For larger files, it covers only non-zero data.
 const FULL_DIGEST_BYTES_MAX: u64 = 64 << 20;
-const PIECE_BYTES: u64 = 4096;
+const CHUNK_BYTES: u64 = 4096;
 /// Attribute values up to this size are printed in full.
 const SHOWN_VALUE_BYTES_MAX: usize = 64;
 
@@ -23,12 +23,12 @@ pub struct ListingLine {
     pub blocks: u64,
     /// The MD5 digest of a file's data. Above 64 MiB, it covers only non-zero data.
     pub digest: String,
-    more: String,
+    extra_fields: String,
 }
 
 impl fmt::Display for ListingLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ListingLine { path, inode, blocks, digest, more } = self;
+        let ListingLine { path, inode, blocks, digest, extra_fields: more } = self;
         let Dinode { inum, mode, links, uid, gid, size, mtime, mtime_ns, .. } = inode;
         let addr = inum.addr;
         write!(
@@ -71,28 +71,32 @@ fn digest<D: Disk>(mount: &mut BlockingMount<D>, inode: &Dinode) -> Result<Strin
         return Ok(hex(&sum.finalize()));
     }
     let mut next = 0;
-    while let Some(data) = mount.look(|view| file_data::seek(view, at, next, true))? {
-        let end = mount.look(|view| file_data::seek(view, at, data, false))?.unwrap_or(size);
-        next = data / PIECE_BYTES * PIECE_BYTES;
+    while let Some(data) = mount.run_read_only(|view| file_data::seek(view, at, next, true))? {
+        let end = mount.run_read_only(|view| file_data::seek(view, at, data, false))?.unwrap_or(size);
+        next = data / CHUNK_BYTES * CHUNK_BYTES;
         while next < end {
-            let bytes = mount.read(at, next, PIECE_BYTES as usize)?;
+            let bytes = mount.read(at, next, CHUNK_BYTES as usize)?;
             if bytes.iter().any(|byte| *byte != 0) {
                 sum.update(next.to_be_bytes());
                 sum.update(&bytes);
             }
-            next += PIECE_BYTES;
+            next += CHUNK_BYTES;
         }
     }
     Ok(format!("s:{}", hex(&sum.finalize())))
 }
 
-fn line<D: Disk>(mount: &mut BlockingMount<D>, at: u64, path: &[u8]) -> Result<ListingLine, BlockingOpError> {
-    let inode = mount.look(|view| view.inode(at))?;
+fn listing_line<D: Disk>(
+    mount: &mut BlockingMount<D>,
+    at: u64,
+    path: &[u8],
+) -> Result<ListingLine, BlockingOpError> {
+    let inode = mount.run_read_only(|view| view.inode(at))?;
     let (mut more, mut sum) = (String::new(), "-".to_owned());
     match inode.kind() {
         Some(InodeType::File) => sum = digest(mount, &inode)?,
         Some(InodeType::Link) => {
-            let target = mount.look(|view| file_data::read_link(view, at))?;
+            let target = mount.run_read_only(|view| file_data::read_link(view, at))?;
             let _ = write!(more, " target={}", escaped(&target));
         }
         Some(InodeType::Character | InodeType::Block) => {
@@ -100,10 +104,10 @@ fn line<D: Disk>(mount: &mut BlockingMount<D>, at: u64, path: &[u8]) -> Result<L
         }
         _ => {}
     }
-    let mut names = mount.look(|view| xattr::list(view, at))?;
+    let mut names = mount.run_read_only(|view| xattr::list(view, at))?;
     names.sort();
     for name in names {
-        let value = mount.look(|view| xattr::get(view, at, &name))?;
+        let value = mount.run_read_only(|view| xattr::get(view, at, &name))?;
         let shown = match value.len() {
             0..=SHOWN_VALUE_BYTES_MAX => hex(&value),
             len => format!("md5:{}:{len}", hex(&Md5::digest(&value))),
@@ -111,25 +115,25 @@ fn line<D: Disk>(mount: &mut BlockingMount<D>, at: u64, path: &[u8]) -> Result<L
         let _ = write!(more, " {}={shown}", escaped(&name));
     }
     let blocks = inode.blocks * mount.file_system().system().geometry.bytes() / 512;
-    Ok(ListingLine { path: escaped(path), inode, blocks, digest: sum, more })
+    Ok(ListingLine { path: escaped(path), inode, blocks, digest: sum, extra_fields: more })
 }
 
 /// Lists all paths of a file system.
-pub fn tree<D: Disk>(mount: &mut BlockingMount<D>) -> Result<Vec<ListingLine>, BlockingOpError> {
+pub fn list_tree<D: Disk>(mount: &mut BlockingMount<D>) -> Result<Vec<ListingLine>, BlockingOpError> {
     let root = mount.file_system().system().superblock.root.addr;
-    let mut lines = vec![line(mount, root, b".")?];
+    let mut lines = vec![listing_line(mount, root, b".")?];
     let mut todo = vec![(root, Vec::new())];
     while let Some((at, path)) = todo.pop() {
         let mut cookie = 0;
         loop {
-            let names = mount.look(|view| directory::read(view, at, cookie, 1000))?;
+            let names = mount.run_read_only(|view| directory::read(view, at, cookie, 1000))?;
             let Some(last) = names.last() else { break };
             cookie = last.cookie;
             for named in names.iter().filter(|named| named.name != b"." && named.name != b"..") {
                 let mut path: Vec<u8> = path.clone();
                 path.extend(if path.is_empty() { &b""[..] } else { b"/" });
                 path.extend(&named.name);
-                lines.push(line(mount, named.inum.addr, &path)?);
+                lines.push(listing_line(mount, named.inum.addr, &path)?);
                 if named.kind == InodeType::Directory {
                     todo.push((named.inum.addr, path));
                 }

@@ -19,17 +19,17 @@ struct TreeBuilder<'a, D> {
 }
 
 impl<D: Disk> TreeBuilder<'_, D> {
-    fn make(&mut self, at: u64, name: &str, new: &NewInode) -> Result<u64, BlockingOpError> {
+    fn create_inode(&mut self, at: u64, name: &str, new: &NewInode) -> Result<u64, BlockingOpError> {
         self.mount.now.1 = (self.mount.now.1 + 1000) % 1_000_000_000;
         Ok(self.mount.change(&[], |change| namespace::create(change, at, name.as_bytes(), new))?.inum.addr)
     }
 
     fn directory(&mut self, at: u64, name: &str) -> Result<u64, BlockingOpError> {
-        self.make(at, name, &NewInode { mode: DIRECTORY, ..NewInode::default() })
+        self.create_inode(at, name, &NewInode { mode: DIRECTORY, ..NewInode::default() })
     }
 
     fn file(&mut self, at: u64, name: &str, offset: u64, len: usize) -> Result<u64, BlockingOpError> {
-        let file = self.make(at, name, &NewInode { mode: FILE, ..NewInode::default() })?;
+        let file = self.create_inode(at, name, &NewInode { mode: FILE, ..NewInode::default() })?;
         self.mount.write(file, offset, &pattern(name, len))?;
         Ok(file)
     }
@@ -44,7 +44,7 @@ impl<D: Disk> TreeBuilder<'_, D> {
         }
         let heights = self.directory(top, "heights")?;
         for height in 1..6 {
-            let end = geometry.reach(height).saturating_mul(bytes).min(i64::MAX as u64 / 2);
+            let end = geometry.blocks_at_height(height).saturating_mul(bytes).min(i64::MAX as u64 / 2);
             self.file(heights, &format!("last-of-{height}"), end - 100, 100)?;
             self.file(heights, &format!("first-above-{height}"), end, 100)?;
         }
@@ -52,13 +52,14 @@ impl<D: Disk> TreeBuilder<'_, D> {
         for (number, size) in [0, 5000, 400_000].into_iter().enumerate() {
             let file = self.file(cut, &format!("cut-{number}"), 0, 900_000)?;
             self.mount.change(&[], |change| file_data::truncate(change, file, size))?;
-            self.mount.until_done(|change| file_data::go_on(change, file))?;
+            self.mount.until_done(|change| file_data::continue_truncate(change, file))?;
         }
         let punched = self.file(cut, "punched", 0, 900_000)?;
         self.mount.until_done(|change| file_data::punch(change, punched, 100_001, 500_000))?;
         let reserved = self.file(cut, "reserved", 0, 10)?;
         self.mount.change(&[], |change| file_data::allocate(change, reserved, 0, 300_000, true))?;
-        let journaled = self.make(cut, "journaled", &NewInode { mode: FILE, ..NewInode::default() })?;
+        let journaled =
+            self.create_inode(cut, "journaled", &NewInode { mode: FILE, ..NewInode::default() })?;
         self.mount.change(&[], |change| file_data::set_flags(change, journaled, DinodeFlags::JDATA))?;
         // Start the second block with the magic number, so that it looks like metadata.
         let mut content = pattern("journaled", 300_000);
@@ -90,11 +91,15 @@ impl<D: Disk> TreeBuilder<'_, D> {
     fn create_special_files(&mut self, top: u64) -> Result<(), BlockingOpError> {
         let special = self.directory(top, "special")?;
         let target = pattern("target", 200);
-        self.make(special, "link", &NewInode { mode: 0o120_777, target, ..NewInode::default() })?;
-        self.make(special, "fifo", &NewInode { mode: 0o10_600, ..NewInode::default() })?;
-        self.make(special, "device", &NewInode { mode: 0o60_600, device: (8, 17), ..NewInode::default() })?;
+        self.create_inode(special, "link", &NewInode { mode: 0o120_777, target, ..NewInode::default() })?;
+        self.create_inode(special, "fifo", &NewInode { mode: 0o10_600, ..NewInode::default() })?;
+        self.create_inode(
+            special,
+            "device",
+            &NewInode { mode: 0o60_600, device: (8, 17), ..NewInode::default() },
+        )?;
         let owned = NewInode { mode: 0o100_640, uid: 1000, gid: 70_000, ..NewInode::default() };
-        let owned = self.make(special, "owned", &owned)?;
+        let owned = self.create_inode(special, "owned", &owned)?;
         self.mount.write(owned, 0, &pattern("owned", 50_000))?;
         let format = self.mount.file_system().system().superblock.format;
         let max = if self.mount.file_system().system().geometry.block_bytes > 512 { 65536 } else { 20_000 };

@@ -9,28 +9,32 @@ use gfs2_ondisk::resource_group::{Group, NO_ALLOCATION};
 use gfs2_ondisk::{Disk, MetaType, Overlay, SUPERBLOCK_AT};
 use gfs2_repair::RepairError;
 
-use crate::{CorruptedImage, FsFixture, mend};
+use crate::{CorruptedImage, FsFixture, run_fsck};
 
 fn seeds(usual: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     number("SEED").map_or(0..number("SEEDS").unwrap_or(usual), |seed| seed..seed + 1)
 }
 
-fn repaired(mut corrupted: CorruptedImage, is_rehearsed: bool) -> Result<()> {
-    let held = corrupted.disk.held_bytes();
-    let rehearsed =
-        is_rehearsed.then(|| mend(&mut RecordingDisk::new(&mut corrupted.disk, true), true)).transpose()?;
-    ensure!(corrupted.disk.held_bytes() == held, "the dry run wrote to the disk");
-    let (outcome, findings) = mend(&mut corrupted.disk, false)?;
-    ensure!(outcome.repaired > 0 && outcome.left == 0 && !outcome.is_marked, "{outcome:?} {findings:#?}");
+fn check_repair(mut corrupted: CorruptedImage, is_rehearsed: bool) -> Result<()> {
+    let held = corrupted.disk.buffered_bytes();
+    let rehearsed = is_rehearsed
+        .then(|| run_fsck(&mut RecordingDisk::new(&mut corrupted.disk, true), true))
+        .transpose()?;
+    ensure!(corrupted.disk.buffered_bytes() == held, "the dry run wrote to the disk");
+    let (outcome, findings) = run_fsck(&mut corrupted.disk, false)?;
     ensure!(
-        rehearsed.is_none_or(|(dry, _)| dry.left == outcome.repaired),
+        outcome.repaired > 0 && outcome.unrepaired == 0 && !outcome.has_fsck_marker,
+        "{outcome:?} {findings:#?}"
+    );
+    ensure!(
+        rehearsed.is_none_or(|(dry, _)| dry.unrepaired == outcome.repaired),
         "the dry run's findings differ from the repairs"
     );
     let mut disk = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.specimen));
     corrupted
         .specimen
-        .judge(&mut disk, &corrupted)
+        .verify_repair(&mut disk, &corrupted)
         .with_context(|| format!("after {:#?}", &findings[..findings.len().min(4)]))
 }
 
@@ -38,7 +42,7 @@ fn repaired(mut corrupted: CorruptedImage, is_rehearsed: bool) -> Result<()> {
 fn clean_file_system_is_not_modified() {
     for is_small in [false, true] {
         // A fixture rejects writes.
-        assert_eq!(mend(&mut FsFixture::get(is_small), false).unwrap().1, []);
+        assert_eq!(run_fsck(&mut FsFixture::get(is_small), false).unwrap().1, []);
     }
 }
 
@@ -47,7 +51,7 @@ fn every_corruption_is_detected_and_repaired() {
     let failed = |seed| {
         let corrupted = CorruptedImage::new(seed);
         let name = corrupted.name;
-        repaired(corrupted, seed % 10 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
+        check_repair(corrupted, seed % 10 == 0).err().map(|error| format!("seed {seed}, {name}: {error:#}"))
     };
     let failures: Vec<String> = seeds(200).filter_map(failed).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -66,8 +70,8 @@ fn repair_does_not_allocate_blocks_wrongly_marked_free() {
             let bytes = corrupted.specimen.system.geometry.bytes();
             corrupted.disk.write(index.addr * bytes + 128, &vec![0; bytes as usize - 128]).unwrap();
         }
-        let (outcome, _) = mend(&mut corrupted.disk, false).unwrap();
-        assert_eq!(outcome.left, 0);
+        let (outcome, _) = run_fsck(&mut corrupted.disk, false).unwrap();
+        assert_eq!(outcome.unrepaired, 0);
         let mut before = corrupted.specimen;
         let mut changed = 0;
         for leaf in corrupted.specimen.owned.iter().filter(|block| block.kind == Some(MetaType::Leaf)) {
@@ -93,7 +97,7 @@ fn resource_groups_are_recovered_without_index_and_headers() {
             for index in groups.iter().skip(first).step_by(step) {
                 corrupted.disk.write(index.addr * bytes, &vec![0; bytes as usize]).unwrap();
             }
-            repaired(corrupted, false)
+            check_repair(corrupted, false)
                 .unwrap_or_else(|error| panic!("{bytes}: first group {first}, step {step}: {error:#}"));
         }
     }
@@ -116,9 +120,9 @@ fn truncated_device_is_refused() {
             Ok(())
         }
     }
-    let failure = mend(&mut Short(FsFixture::get(false)), false).unwrap_err();
+    let failure = run_fsck(&mut Short(FsFixture::get(false)), false).unwrap_err();
     assert!(
-        matches!(&failure, RepairError::Unrepairable(fault) if fault.right.contains("smaller")),
+        matches!(&failure, RepairError::Unrepairable(fault) if fault.expected.contains("smaller")),
         "{failure}"
     );
 }
@@ -128,11 +132,11 @@ fn repair_without_free_space_reports_it_and_stays_mountable() {
     let mut corrupted = CorruptedImage::by_name("de_inum.no_addr", false, 1);
     for index in &corrupted.specimen.system.groups {
         let mut block = corrupted.specimen.block(index.addr);
-        Group { flags: NO_ALLOCATION, ..Group::read(&block) }.seal(&mut block);
+        Group { flags: NO_ALLOCATION, ..Group::read(&block) }.write_with_checksum(&mut block);
         corrupted.disk.write(index.addr * 4096, &block).unwrap();
     }
-    let (outcome, findings) = mend(&mut corrupted.disk, false).unwrap();
-    assert_eq!((outcome.left, outcome.is_marked), (1, false));
+    let (outcome, findings) = run_fsck(&mut corrupted.disk, false).unwrap();
+    assert_eq!((outcome.unrepaired, outcome.has_fsck_marker), (1, false));
     assert!(findings.iter().any(|finding| finding.remedy.starts_with("Remove files")), "{findings:#?}");
     let faults = gfs2_check::check(&mut corrupted.disk).unwrap().faults;
     assert!(
@@ -148,14 +152,14 @@ fn journal_is_replayed_before_repair() {
         BlockingMount::open(Overlay::new(FsFixture::get(false)), options, Timestamp(11, 0)).unwrap();
     crate::fill(&mut mount, b"later", 30).unwrap();
     mount.sync().unwrap();
-    let before = crate::tree(&mut mount).unwrap();
+    let before = crate::list_tree(&mut mount).unwrap();
     let mut disk = mount.abandon();
     for is_dry_run in [true, false] {
-        let (_, findings) = mend(&mut disk, is_dry_run).unwrap();
+        let (_, findings) = run_fsck(&mut disk, is_dry_run).unwrap();
         assert_eq!(findings.iter().map(|finding| finding.remedy).collect::<Vec<_>>(), ["Replay the journal"]);
     }
     let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(12, 0)).unwrap();
-    assert_eq!(crate::tree(&mut mount).unwrap(), before);
+    assert_eq!(crate::list_tree(&mut mount).unwrap(), before);
 }
 
 /// Records each write with the number of flushes before it.
@@ -209,7 +213,7 @@ fn repair_survives_power_cut_at_every_write() {
             .map_or_else(|| CorruptedImage::new(seed), |name| CorruptedImage::by_name(name, false, seed));
         let mut broken = std::mem::replace(&mut corrupted.disk, Overlay::new(corrupted.specimen));
         let mut recorder = RecordingDisk::new(&mut broken, false);
-        mend(&mut recorder, false).unwrap();
+        run_fsck(&mut recorder, false).unwrap();
         let (writes, mut random) = (recorder.writes, SeededRandom::new(seed));
         for last in 0..writes.len() - 1 {
             let what = format!("seed {seed}, {}: write {last} of {}", corrupted.name, writes.len());
@@ -222,11 +226,11 @@ fn repair_survives_power_cut_at_every_write() {
             let mut protocol = [0; 5];
             disk.read(SUPERBLOCK_AT + 96, &mut protocol).unwrap();
             assert_eq!(&protocol, b"fsck_", "{what}");
-            let (outcome, findings) = mend(&mut disk, false).unwrap();
-            assert_eq!(outcome.left, 0, "{what}: {findings:#?}");
+            let (outcome, findings) = run_fsck(&mut disk, false).unwrap();
+            assert_eq!(outcome.unrepaired, 0, "{what}: {findings:#?}");
             corrupted
                 .specimen
-                .judge(&mut disk, &corrupted)
+                .verify_repair(&mut disk, &corrupted)
                 .unwrap_or_else(|error| panic!("{what}: {error:#}"));
         }
     }
@@ -262,10 +266,10 @@ fn single_run_repairs_random_corruption() {
             )
             .unwrap();
         }
-        let done = mend(&mut disk, false)
-            .and_then(|(first, findings)| Ok((first, findings, mend(&mut disk, true)?.1)));
+        let done = run_fsck(&mut disk, false)
+            .and_then(|(first, findings)| Ok((first, findings, run_fsck(&mut disk, true)?.1)));
         match done {
-            Ok((first, _, again)) if first.left == 0 && again.is_empty() => None,
+            Ok((first, _, again)) if first.unrepaired == 0 && again.is_empty() => None,
             Ok((first, findings, again)) => {
                 Some(format!("seed {seed}: {first:?} {:?}, then {:?}", findings.last(), again.first()))
             }

@@ -125,7 +125,7 @@ fn checker_detects_faults_that_fsck_gfs2_misses() {
         (fields, report.dirty)
     };
     let mut dirty = vec![0; 4096];
-    LogHeader { flags: 2, ..head }.seal(&mut dirty);
+    LogHeader { flags: 2, ..head }.write_with_checksums(&mut dirty);
     assert_eq!(found(head.addr * 4096, &dirty), (vec!["lh_flags"], vec![0]));
     // The previous log header shows that the journal needs replay.
     assert_eq!(found(head.addr * 4096, &[0xa5; 4096]), (vec!["lh_flags"], vec![0]));

@@ -21,7 +21,7 @@ pub fn linear(block: &mut [u8], names: &DirEntries) -> bool {
 }
 
 /// Distributes the entries over leaves.
-pub fn hashed(geometry: Geometry, directory: Inum, names: &DirEntries) -> HashedDirectory {
+pub fn build_hashed(geometry: Geometry, directory: Inum, names: &DirEntries) -> HashedDirectory {
     let depth = geometry.table_pointers().trailing_zeros() as u16;
     let mut leaves: Vec<(u16, Vec<u8>)> = Vec::new();
     let mut left = vec![(0u32, 0u16)];
@@ -29,7 +29,7 @@ pub fn hashed(geometry: Geometry, directory: Inum, names: &DirEntries) -> Hashed
         let is_here =
             |name: &str| bits == 0 || dirents::hash(name.as_bytes()) >> (32 - u32::from(bits)) == prefix;
         let mut leaf = vec![0; geometry.block_bytes];
-        MetaType::Leaf.begin(&mut leaf);
+        MetaType::Leaf.write_header(&mut leaf);
         dirents::clear(&mut leaf, Leaf::BYTES);
         let mut here = names.iter().filter(|(name, ..)| is_here(name));
         let fits = here

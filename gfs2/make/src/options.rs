@@ -65,14 +65,14 @@ impl Default for MkfsOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MkfsError {
     /// A number is out of its range.
-    #[error("invalid {what}: {found}; expected {right}")]
+    #[error("invalid {parameter}: {value}; expected {allowed}")]
     Range {
         /// The parameter.
-        what: &'static str,
+        parameter: &'static str,
         /// The given value.
-        found: u64,
+        value: u64,
         /// The allowed values.
-        right: String,
+        allowed: String,
     },
     /// The lock protocol is unknown.
     #[error("unknown lock protocol {0:?}: use lock_dlm for a cluster, or lock_nolock for a single node")]
@@ -85,11 +85,11 @@ pub enum MkfsError {
     Table(String),
     /// The device is too small.
     #[error(
-        "the device has {found} blocks of {block_bytes} bytes; with {journals} journals of {journal_mib} MiB, at least {needed} are needed"
+        "the device has {available} blocks of {block_bytes} bytes; with {journals} journals of {journal_mib} MiB, at least {needed} are needed"
     )]
     Small {
         /// The number of available blocks.
-        found: u64,
+        available: u64,
         /// The block size in bytes.
         block_bytes: u32,
         /// The number of journals.
@@ -101,7 +101,7 @@ pub enum MkfsError {
     },
 }
 
-fn within(what: &'static str, found: u64, min: u64, max: u64) -> Result<(), MkfsError> {
+fn check_range(what: &'static str, found: u64, min: u64, max: u64) -> Result<(), MkfsError> {
     let expected = || format!("{min} to {max}");
     if (min..=max).contains(&found) {
         Ok(())
@@ -118,14 +118,14 @@ impl MkfsOptions {
             found: self.block_bytes.into(),
             right: "a power of two from 512 to 65536 (most kernels support up to 4096)".into(),
         })?;
-        within("number of journals", self.journals.into(), 1, JOURNALS_MAX.into())?;
-        self.journal_mib.map_or(Ok(()), |mib| within("journal size in MiB", mib, 8, 1024))?;
-        self.group_mib.map_or(Ok(()), |mib| within("resource group size in MiB", mib, 32, 2048))?;
-        within("quota change file size in MiB", self.quota_change_mib, 1, 64)?;
-        within("format", self.format.into(), FORMAT_OLD.into(), FORMAT_XATTR.into())?;
+        check_range("number of journals", self.journals.into(), 1, JOURNALS_MAX.into())?;
+        self.journal_mib.map_or(Ok(()), |mib| check_range("journal size in MiB", mib, 8, 1024))?;
+        self.group_mib.map_or(Ok(()), |mib| check_range("resource group size in MiB", mib, 32, 2048))?;
+        check_range("quota change file size in MiB", self.quota_change_mib, 1, 64)?;
+        check_range("format", self.format.into(), FORMAT_OLD.into(), FORMAT_XATTR.into())?;
         if let Some((unit, width)) = self.stripe {
-            within("stripe unit in blocks", unit, 1, STRIPE_BYTES_MAX / geometry.bytes())?;
-            within("stripe width in blocks", width, unit, STRIPE_BYTES_MAX / geometry.bytes())?;
+            check_range("stripe unit in blocks", unit, 1, STRIPE_BYTES_MAX / geometry.bytes())?;
+            check_range("stripe width in blocks", width, unit, STRIPE_BYTES_MAX / geometry.bytes())?;
         }
         if !LOCK_PROTOCOLS.contains(&self.lock_protocol.as_str()) {
             return Err(MkfsError::Protocol(self.lock_protocol.clone()));

@@ -14,7 +14,7 @@ const MIB: u64 = 1 << 20;
 const GROUP_MIB: u64 = 256;
 const GROUP_MIB_MAX: u64 = 2048;
 /// Above this number of groups, the default group size is increased.
-const GROUPS_MANY: u64 = 10_000;
+const GROUP_COUNT_THRESHOLD: u64 = 10_000;
 
 /// A run of blocks to write.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub(crate) enum PlannedWrite {
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedGroup {
     pub index: Index,
-    pub runs: Vec<(u64, u64, BlockState)>,
+    pub extents: Vec<(u64, u64, BlockState)>,
 }
 
 /// The layout of a new file system, ready to be written.
@@ -88,7 +88,7 @@ impl MkfsPlan {
             formal: 0,
             options,
         };
-        plan.place_groups()?;
+        plan.lay_out_groups()?;
         plan.fill()?;
         Ok(plan)
     }
@@ -114,7 +114,7 @@ impl MkfsPlan {
         self.journal_mib * MIB / self.geometry.bytes()
     }
 
-    fn place_groups(&mut self) -> Result<(), MkfsError> {
+    fn lay_out_groups(&mut self) -> Result<(), MkfsError> {
         let geometry = self.geometry;
         let stripe = self.options.stripe;
         let aligned = |size: u64| stripe.map_or(size, |(unit, width)| size.next_multiple_of(width) + unit);
@@ -130,13 +130,13 @@ impl MkfsPlan {
             let index = Index::plan(geometry, at, size as u32).filter(|index| index.data >= journal);
             let index = index.filter(|index| index.end() <= self.blocks).ok_or_else(|| self.small())?;
             at += size;
-            self.groups.push(PlannedGroup { index, runs: Vec::new() });
+            self.groups.push(PlannedGroup { index, extents: Vec::new() });
         }
         let rest = self.blocks.saturating_sub(at);
         let mut mib = self.options.group_mib.unwrap_or(GROUP_MIB);
         while self.options.group_mib.is_none()
             && mib < GROUP_MIB_MAX
-            && rest / (mib * MIB / geometry.bytes()) > GROUPS_MANY
+            && rest / (mib * MIB / geometry.bytes()) > GROUP_COUNT_THRESHOLD
         {
             mib *= 2;
         }
@@ -152,7 +152,7 @@ impl MkfsPlan {
                 Some((unit, width)) => size.saturating_sub(unit) / width * width + unit,
             };
             let index = u32::try_from(size).ok().and_then(|size| Index::plan(geometry, at, size));
-            self.groups.push(PlannedGroup { index: index.ok_or_else(|| self.small())?, runs: Vec::new() });
+            self.groups.push(PlannedGroup { index: index.ok_or_else(|| self.small())?, extents: Vec::new() });
             at += size;
         }
         self.blocks = self.groups.last().map_or(0, |last| last.index.end());
@@ -160,8 +160,8 @@ impl MkfsPlan {
     }
 
     /// Allocates a run of blocks whose first block gets `state`.
-    fn take(&mut self, blocks: u64, state: BlockState) -> Result<u64, MkfsError> {
-        while let Some(PlannedGroup { index, runs }) = self.groups.get_mut(self.group) {
+    fn allocate(&mut self, blocks: u64, state: BlockState) -> Result<u64, MkfsError> {
+        while let Some(PlannedGroup { index, extents: runs }) = self.groups.get_mut(self.group) {
             let next = runs.last().map_or(index.data0, |(first, count, _)| first + count);
             if next + blocks <= index.end() {
                 runs.push((next, blocks, state));
@@ -196,23 +196,23 @@ impl MkfsPlan {
         }
     }
 
-    fn put_dinode(&mut self, dinode: &Dinode, fill: impl FnOnce(&mut [u8])) {
+    fn add_dinode(&mut self, dinode: &Dinode, fill: impl FnOnce(&mut [u8])) {
         let mut block = vec![0; self.geometry.block_bytes];
-        MetaType::Dinode.begin(&mut block);
+        MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
         fill(&mut block);
         self.pieces.push(PlannedWrite::Block(dinode.inum.addr, block));
     }
 
     /// Allocates a file and its pointer tree. The caller adds the data blocks, which the returned tree locates.
-    fn tree(
+    fn allocate_file(
         &mut self,
         inode: &InodeTemplate,
         size: u64,
         content: u64,
     ) -> Result<(Inum, PointerTree), MkfsError> {
         let blocks = PointerTree::new(self.geometry, 0, content).blocks();
-        let addr = self.take(blocks, BlockState::Dinode)?;
+        let addr = self.allocate(blocks, BlockState::Dinode)?;
         let inum = self.inum(addr);
         let tree = PointerTree::new(self.geometry, addr, content);
         let dinode = Dinode {
@@ -221,7 +221,7 @@ impl MkfsPlan {
             goal_data: addr + blocks - 1,
             ..self.dinode(inum, inode, size, blocks)
         };
-        self.put_dinode(&dinode, |block| tree.point(block));
+        self.add_dinode(&dinode, |block| tree.point(block));
         for (at, block) in (addr + 1..).zip(tree.pointers(self.geometry)) {
             self.pieces.push(PlannedWrite::Block(at, block));
         }
@@ -231,18 +231,18 @@ impl MkfsPlan {
     fn file(&mut self, inode: &InodeTemplate, content: &[u8]) -> Result<Inum, MkfsError> {
         let (size, each) = (content.len() as u64, self.geometry.block_bytes);
         if size > self.geometry.stuffed_bytes() {
-            let (inum, tree) = self.tree(inode, size, size.div_ceil(each as u64))?;
-            for (at, part) in (tree.content()..).zip(content.chunks(each)) {
+            let (inum, tree) = self.allocate_file(inode, size, size.div_ceil(each as u64))?;
+            for (at, part) in (tree.first_data_block()..).zip(content.chunks(each)) {
                 let mut block = part.to_vec();
                 block.resize(each, 0);
                 self.pieces.push(PlannedWrite::Block(at, block));
             }
             return Ok(inum);
         }
-        let addr = self.take(1, BlockState::Dinode)?;
+        let addr = self.allocate(1, BlockState::Dinode)?;
         let inum = self.inum(addr);
         let dinode = self.dinode(inum, inode, size, 1);
-        self.put_dinode(&dinode, |block| {
+        self.add_dinode(&dinode, |block| {
             block[Dinode::BYTES..Dinode::BYTES + content.len()].copy_from_slice(content);
         });
         Ok(inum)
@@ -274,14 +274,14 @@ impl MkfsPlan {
             ..self.dinode(inum, &inode, self.geometry.stuffed_bytes(), 1)
         };
         let mut block = vec![0; self.geometry.block_bytes];
-        MetaType::Dinode.begin(&mut block);
+        MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
         if directory::linear(&mut block, &all) {
             self.pieces.push(PlannedWrite::Block(inum.addr, block));
             return Ok(());
         }
-        let hashed = directory::hashed(self.geometry, inum, &all);
-        let first = self.take(hashed.leaves.len() as u64, BlockState::Used)?;
+        let hashed = directory::build_hashed(self.geometry, inum, &all);
+        let first = self.allocate(hashed.leaves.len() as u64, BlockState::Used)?;
         let table: Vec<u8> =
             hashed.table.iter().flat_map(|leaf| (first + *leaf as u64).to_be_bytes()).collect();
         let mut dinode = Dinode {
@@ -297,17 +297,17 @@ impl MkfsPlan {
         if dinode.size > self.geometry.stuffed_bytes() {
             // The blocks of a hash table have headers.
             let parts = table.chunks(self.geometry.bytes_after_header() as usize);
-            let at = self.take(parts.len() as u64, BlockState::Used)?;
+            let at = self.allocate(parts.len() as u64, BlockState::Used)?;
             (dinode.height, dinode.blocks) = (1, dinode.blocks + parts.len() as u64);
             content = (at..at + parts.len() as u64).flat_map(u64::to_be_bytes).collect();
             for (at, part) in (at..).zip(parts) {
                 let mut block = vec![0; self.geometry.block_bytes];
-                MetaType::Table.begin(&mut block);
+                MetaType::Table.write_header(&mut block);
                 block[HEADER_BYTES..HEADER_BYTES + part.len()].copy_from_slice(part);
                 self.pieces.push(PlannedWrite::Block(at, block));
             }
         }
-        self.put_dinode(&dinode, |block| {
+        self.add_dinode(&dinode, |block| {
             block[Dinode::BYTES..Dinode::BYTES + content.len()].copy_from_slice(&content);
         });
         Ok(())
@@ -319,11 +319,11 @@ impl MkfsPlan {
         let is_journal = InodeTemplate { flags: DinodeFlags::SYSTEM, ..SYSTEM_FILE };
         let mut trees = Vec::new();
         for _ in 0..journals {
-            trees.push(self.tree(&is_journal, self.journal_mib * MIB, self.journal_blocks())?);
+            trees.push(self.allocate_file(&is_journal, self.journal_mib * MIB, self.journal_blocks())?);
         }
         self.group = journals;
         let place = |plan: &mut MkfsPlan| {
-            let addr = plan.take(1, BlockState::Dinode)?;
+            let addr = plan.allocate(1, BlockState::Dinode)?;
             Ok::<_, MkfsError>(plan.inum(addr))
         };
         let (master, jindex, per_node) = (place(self)?, place(self)?, place(self)?);
@@ -333,10 +333,14 @@ impl MkfsPlan {
             let statfs = self.file(&SYSTEM_FILE, &[0; StatfsChange::BYTES])?;
             let (size, content) = (self.options.quota_change_mib * MIB, self.options.quota_change_mib * MIB);
             let content = content / self.geometry.bytes();
-            let (quota, changes) = self.tree(&is_journal, size, content)?;
-            self.pieces.push(PlannedWrite::Headers(changes.content(), content, MetaType::QuotaChange));
+            let (quota, changes) = self.allocate_file(&is_journal, size, content)?;
+            self.pieces.push(PlannedWrite::Headers(
+                changes.first_data_block(),
+                content,
+                MetaType::QuotaChange,
+            ));
             self.pieces.push(PlannedWrite::Journal {
-                first: tree.content(),
+                first: tree.first_data_block(),
                 blocks: self.journal_blocks(),
                 inode: journal.addr,
                 statfs: statfs.addr,
@@ -384,7 +388,7 @@ impl MkfsPlan {
 
     fn stuffed(&mut self, inum: Inum, content: &[u8]) {
         let dinode = self.dinode(inum, &SYSTEM_FILE, content.len() as u64, 1);
-        self.put_dinode(&dinode, |block| {
+        self.add_dinode(&dinode, |block| {
             block[Dinode::BYTES..Dinode::BYTES + content.len()].copy_from_slice(content);
         });
     }
@@ -399,7 +403,7 @@ impl MkfsPlan {
 
     fn totals(&self) -> StatfsChange {
         let mut all = StatfsChange::default();
-        for PlannedGroup { index, runs } in &self.groups {
+        for PlannedGroup { index, extents: runs } in &self.groups {
             let used: u64 = runs.iter().map(|(_, count, _)| count).sum();
             all.total += i64::from(index.data);
             all.free += i64::from(index.data) - used as i64;

@@ -30,13 +30,13 @@ impl PointerTree {
     }
 
     /// The first data block.
-    pub fn content(&self) -> u64 {
+    pub fn first_data_block(&self) -> u64 {
         self.first + self.blocks() - self.levels.last().copied().unwrap_or(0)
     }
 
     /// The last indirect block, or the dinode if there is none.
     pub fn last_pointers(&self) -> u64 {
-        self.content() - 1
+        self.first_data_block() - 1
     }
 
     /// Writes the pointers of the dinode into its block.
@@ -55,7 +55,7 @@ impl PointerTree {
         }
         parts.into_iter().map(move |(first, count)| {
             let mut block = vec![0; geometry.block_bytes];
-            MetaType::Indirect.begin(&mut block);
+            MetaType::Indirect.write_header(&mut block);
             list(&mut block[HEADER_BYTES..], first, count);
             block
         })

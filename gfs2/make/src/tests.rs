@@ -6,7 +6,7 @@ use crate::{MkfsError, MkfsOptions, MkfsPlan, MkfsProgress};
 
 const MIB: u64 = 1 << 20;
 
-fn made(mib: u64, options: MkfsOptions) -> ((u64, SparseBytes), MkfsPlan) {
+fn make_fs(mib: u64, options: MkfsOptions) -> ((u64, SparseBytes), MkfsPlan) {
     let mut disk = (mib * MIB, SparseBytes::default());
     let plan = MkfsPlan::new(disk.0, options).unwrap();
     let mut last = None;
@@ -19,7 +19,7 @@ fn made(mib: u64, options: MkfsOptions) -> ((u64, SparseBytes), MkfsPlan) {
 #[test]
 fn new_file_system_matches_its_plan() {
     for (block_bytes, journals) in [(512, 3), (1024, 2), (4096, 1), (4096, 30), (65536, 2)] {
-        let (mut disk, plan) = made(400, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() });
+        let (mut disk, plan) = make_fs(400, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() });
         let system = SystemFiles::find(&mut disk).unwrap();
         assert!(system.groups.iter().copied().eq(plan.groups()));
         assert_eq!(system.superblock, plan.superblock);
@@ -37,7 +37,7 @@ fn new_file_system_matches_its_plan() {
 fn resource_groups_start_on_successive_stripe_units() {
     let options =
         MkfsOptions { journals: 2, group_mib: Some(32), stripe: Some((16, 64)), ..MkfsOptions::default() };
-    let (mut disk, plan) = made(200, options);
+    let (mut disk, plan) = make_fs(200, options);
     let starts: Vec<u64> = plan.groups().map(|group| group.addr % 64).collect();
     assert_eq!(starts, [32, 48, 0, 16, 32, 48, 0, 16]);
     assert!(SystemFiles::find(&mut disk).unwrap().groups.into_iter().eq(plan.groups()));

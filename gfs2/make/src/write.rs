@@ -8,7 +8,7 @@ use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT};
 use crate::plan::{MkfsPlan, PlannedGroup, PlannedWrite};
 
 /// The maximum number of bytes per write.
-const PIECE_BYTES: usize = 1 << 20;
+const IO_BYTES_MAX: usize = 1 << 20;
 
 /// The current phase, with the numbers of finished and total items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,8 +27,8 @@ struct CoalescingWriter<'a> {
 }
 
 impl CoalescingWriter<'_> {
-    fn put(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
-        if at != self.at + self.bytes.len() as u64 || self.bytes.len() >= PIECE_BYTES {
+    fn write_block(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
+        if at != self.at + self.bytes.len() as u64 || self.bytes.len() >= IO_BYTES_MAX {
             self.finish()?;
             self.at = at;
         }
@@ -59,7 +59,7 @@ impl MkfsPlan {
         let mut writer = CoalescingWriter { disk, at: 0, bytes: Vec::new() };
         for (number, piece) in self.pieces.iter().enumerate() {
             on_progress(MkfsProgress::Files(number, self.pieces.len()));
-            self.write_piece(&mut writer, piece)?;
+            self.write_planned(&mut writer, piece)?;
         }
         for number in 0..self.groups.len() {
             on_progress(MkfsProgress::Groups(number, self.groups.len()));
@@ -68,20 +68,20 @@ impl MkfsPlan {
         writer.finish()?;
         disk.flush()?;
         let mut block = vec![0; self.geometry.block_bytes];
-        MetaType::Superblock.begin(&mut block);
+        MetaType::Superblock.write_header(&mut block);
         self.superblock.write(&mut block);
         disk.write(SUPERBLOCK_AT, &block)?;
         disk.flush()
     }
 
-    fn write_piece(&self, writer: &mut CoalescingWriter<'_>, piece: &PlannedWrite) -> Result<(), IoError> {
+    fn write_planned(&self, writer: &mut CoalescingWriter<'_>, piece: &PlannedWrite) -> Result<(), IoError> {
         let bytes = self.geometry.bytes();
         match piece {
-            PlannedWrite::Block(at, block) => writer.put(at * bytes, block)?,
+            PlannedWrite::Block(at, block) => writer.write_block(at * bytes, block)?,
             PlannedWrite::Headers(first, count, kind) => {
                 let mut block = vec![0; self.geometry.block_bytes];
-                kind.begin(&mut block);
-                (*first..first + count).try_for_each(|at| writer.put(at * bytes, &block))?;
+                kind.write_header(&mut block);
+                (*first..first + count).try_for_each(|at| writer.write_block(at * bytes, &block))?;
             }
             PlannedWrite::Journal { first, blocks, inode, statfs, quota } => {
                 let mut block = vec![0; self.geometry.block_bytes];
@@ -98,8 +98,8 @@ impl MkfsPlan {
                         quota: *quota,
                         ..LogHeader::default()
                     };
-                    header.seal(&mut block);
-                    writer.put((first + blkno) * bytes, &block)?;
+                    header.write_with_checksums(&mut block);
+                    writer.write_block((first + blkno) * bytes, &block)?;
                 }
             }
         }
@@ -107,7 +107,7 @@ impl MkfsPlan {
     }
 
     fn write_group(&self, writer: &mut CoalescingWriter<'_>, number: usize) -> Result<(), IoError> {
-        let PlannedGroup { index, runs } = &self.groups[number];
+        let PlannedGroup { index, extents: runs } = &self.groups[number];
         let next = self.groups.get(number + 1).map_or(0, |next| next.index.addr - index.addr);
         let used: u64 = runs.iter().map(|(_, count, _)| count).sum();
         let header = Group {
@@ -121,8 +121,8 @@ impl MkfsPlan {
         };
         for part in 0..index.length {
             let mut block = vec![0; self.geometry.block_bytes];
-            if part == 0 { MetaType::Group } else { MetaType::Bitmap }.begin(&mut block);
-            let (first, count) = index.part(self.geometry, part);
+            if part == 0 { MetaType::Group } else { MetaType::Bitmap }.write_header(&mut block);
+            let (first, count) = index.bitmap_range(self.geometry, part);
             let bitmap = resource_group::bitmap_mut(&mut block, part == 0);
             for (start, blocks, state) in runs {
                 for at in (*start).max(first)..(start + blocks).min(first + u64::from(count)) {
@@ -131,9 +131,9 @@ impl MkfsPlan {
                 }
             }
             if part == 0 {
-                header.seal(&mut block);
+                header.write_with_checksum(&mut block);
             }
-            writer.put((index.addr + u64::from(part)) * self.geometry.bytes(), &block)?;
+            writer.write_block((index.addr + u64::from(part)) * self.geometry.bytes(), &block)?;
         }
         Ok(())
     }

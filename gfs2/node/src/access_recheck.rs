@@ -12,7 +12,7 @@ use gfs2_ondisk::Dinode;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
 use crate::permissions::{Caller, Capability};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// For how long after a change requests are checked again. It bounds how long a caller may stall between two requests of one call.
 const RECHECK_PERIOD: Duration = Duration::from_secs(60);
@@ -90,7 +90,7 @@ impl Node {
     /// Records attributes that are about to be sent in a reply which the kernel may discard.
     pub(crate) fn report(&self, inode: &Dinode) {
         if self.is_shared() {
-            self.known(FileId::of(inode.inum), |known| {
+            self.update_referenced(FileId::of(inode.inum), |known| {
                 known.size.report(inode.size);
                 known.access.report(inode, self.host.now());
             });
@@ -104,11 +104,11 @@ impl Node {
         caller: &dyn Caller,
         wanted: AccessMask,
     ) -> Result<(), NodeError> {
-        if caller.uid() == 0 || !holds(SafetyRule::RecheckAccess) {
+        if caller.uid() == 0 || !is_enforced(SafetyRule::RecheckAccess) {
             return Ok(());
         }
         let now = self.host.now();
-        let changed = self.known(file, |known| {
+        let changed = self.update_referenced(file, |known| {
             known.access.changed.take_if(|changed| now.since(changed.reported) > RECHECK_PERIOD);
             known.access.changed.as_deref().map(|changed| (*changed, known.access.has_acl))
         });
@@ -117,7 +117,7 @@ impl Node {
         let may_run_as_old_owner = changed.was_set_id
             && wanted == AccessMask::EXECUTE
             && self.is_contended(file.glock(), now)
-            && self.peek(file.glock(), |entry| entry.moves.1 >= changed.reported);
+            && self.peek(file.glock(), |entry| entry.migrations.1 >= changed.reported);
         if may_run_as_old_owner || !is_permitted(&changed.inode, has_acl, caller, wanted) {
             return Err(UserError::AccessDenied.into());
         }

@@ -20,7 +20,7 @@ const QUOTA_WARNINGS_MAX: usize = 64;
 
 impl Node {
     pub(crate) async fn merge_quota_changes(&self) -> Result<(), NodeError> {
-        self.until_done(OpContext::OWN, quota::fold).await
+        self.until_done(OpContext::INTERNAL, quota::merge_changes).await
     }
 
     /// Logs an exceeded warning level or limit. Called after each attempt of a change.
@@ -69,7 +69,7 @@ impl Node {
             }
             if totals && now.since(totals_at) >= self.settings.statfs_quantum {
                 totals_at = now;
-                report(1, self.change(OpContext::OWN, quota::merge_statfs_changes).await);
+                report(1, self.change(OpContext::INTERNAL, quota::merge_statfs_changes).await);
             }
         }
     }
@@ -105,7 +105,7 @@ impl Node {
             }
         };
         while let Some((glock, mode)) =
-            self.attempt(OpContext { launders: Some(Glock::Freeze), ..OpContext::OWN }, once).await?
+            self.attempt(OpContext { launders: Some(Glock::Freeze), ..OpContext::INTERNAL }, once).await?
         {
             while !self
                 .before(WaitTopic::Glock(glock), self.host.now() + RECOVERY_POLL_INTERVAL, || {
@@ -128,7 +128,7 @@ impl Node {
             self.merge_quota_changes().await?;
         }
         if self.fs.borrow().has_unmerged_changes().0 {
-            self.change(OpContext::OWN, quota::merge_statfs_changes).await?;
+            self.change(OpContext::INTERNAL, quota::merge_statfs_changes).await?;
         }
         Ok(())
     }

@@ -25,7 +25,7 @@ impl Node {
         }
         // Merge what users changed in the meantime. No other task can run between this and the freeze.
         if !self.is_frozen.get() && self.fs.borrow().has_unmerged_changes().0 {
-            self.begin(OpContext::OWN, quota::merge_statfs_changes).await?;
+            self.start_change(OpContext::INTERNAL, quota::merge_statfs_changes).await?;
         }
         if self.is_frozen.replace(true) {
             return Err(NodeError::Other(
@@ -39,7 +39,7 @@ impl Node {
             self.acquire(&mut PinnedGlocks::new(self), Glock::Freeze, GlockMode::Exclusive, None).await?;
             // A node that shared the glock may have failed, and its journal may still need replay.
             if !is_blocked() {
-                self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
+                self.entry(Glock::Freeze, |entry| entry.is_sticky = self.is_frozen.get());
                 break;
             }
             self.until(WaitTopic::State, || !is_blocked()).await?;
@@ -51,7 +51,7 @@ impl Node {
     pub fn thaw(&self) -> bool {
         self.fs.borrow_mut().freeze(false);
         if self.is_shared() {
-            self.entry(Glock::Freeze, |entry| entry.is_kept = false);
+            self.entry(Glock::Freeze, |entry| entry.is_sticky = false);
         }
         self.tasks.wake(WaitTopic::Glock(Glock::Freeze));
         self.tasks.wake(WaitTopic::State);
@@ -76,7 +76,7 @@ impl Node {
             .await?;
             self.recovery.borrow_mut().grows = true;
             let done = work.await;
-            let settled = self.settle_all().await;
+            let settled = self.checkpoint_all().await;
             self.recovery.borrow_mut().grows = false;
             self.tasks.wake(WaitTopic::State);
             settled?;
@@ -93,7 +93,7 @@ impl Node {
         let end = || self.fs.borrow().system().groups.last().map_or(0, |last| last.end());
         let work = async {
             let before = end();
-            while !self.attempt(OpContext::OWN, |fs| fs.grow(self.host.time(), blocks)).await? {
+            while !self.attempt(OpContext::INTERNAL, |fs| fs.grow(self.host.time(), blocks)).await? {
                 self.changed();
                 report(end());
             }
@@ -106,15 +106,15 @@ impl Node {
     /// Adds a journal of `bytes` bytes, and returns its ID.
     pub async fn add_journal(&self, bytes: u64) -> Result<usize, NodeError> {
         let work = async {
-            self.until_done(OpContext::OWN, grow::free_partial_journal).await?;
-            self.change(OpContext::OWN, grow::begin_journal).await?;
-            self.until_done(OpContext::OWN, |change| grow::fill_journal(change, bytes)).await?;
-            self.change(OpContext::OWN, grow::finish_journal).await
+            self.until_done(OpContext::INTERNAL, grow::free_partial_journal).await?;
+            self.change(OpContext::INTERNAL, grow::begin_journal).await?;
+            self.until_done(OpContext::INTERNAL, |change| grow::fill_journal(change, bytes)).await?;
+            self.change(OpContext::INTERNAL, grow::finish_journal).await
         };
         let added = async {
             let added = work.await;
             if added.is_err() {
-                self.until_done(OpContext::OWN, grow::free_partial_journal).await?;
+                self.until_done(OpContext::INTERNAL, grow::free_partial_journal).await?;
             }
             added
         };
@@ -134,8 +134,8 @@ impl Node {
             let trim = |change: &mut FsChange<'_>| {
                 change.trim(from, bytes.end / block_bytes, min_bytes.div_ceil(block_bytes))
             };
-            let ((count, more), puts, _) = self.begin(OpContext::default(), trim).await?;
-            self.put(puts, &mut block::Bufs::new(), false).await?;
+            let ((count, more), puts, _) = self.start_change(OpContext::default(), trim).await?;
+            self.write_data(puts, &mut block::Bufs::new(), false).await?;
             self.tasks.cancel_state.set(CancelState::Open);
             (next, blocks) = (more, blocks + count);
         }
@@ -144,7 +144,7 @@ impl Node {
 
     /// The size of each journal in bytes.
     pub async fn journals(&self) -> Result<Vec<u64>, NodeError> {
-        self.look(|view| {
+        self.with_view(|view| {
             view.file_system().system().journals.iter().map(|j| Ok(view.inode(j.addr)?.size)).collect()
         })
         .await
@@ -152,7 +152,7 @@ impl Node {
 
     /// An owner's usage and limits, in blocks.
     pub async fn quota(&self, owner: Owner) -> Result<Quota, NodeError> {
-        self.look(|view| quota::of(view, owner)).await
+        self.with_view(|view| quota::of(view, owner)).await
     }
 
     /// The usage and limits of all owners that have either.
@@ -160,7 +160,7 @@ impl Node {
         self.merge_quota_and_statfs().await?;
         let (mut all, mut next) = (BTreeMap::new(), Some(0));
         while let Some(from) = next {
-            let (found, more) = self.look(|view| quota::list(view, from)).await?;
+            let (found, more) = self.with_view(|view| quota::list(view, from)).await?;
             all.extend(found);
             next = more;
         }
@@ -179,7 +179,7 @@ impl Node {
             quota::set(change, owner, limit.unwrap_or(old.limit), warn.unwrap_or(old.warn))?;
             value.map_or(Ok(()), |value| quota::set_value(change, owner, value as i64))
         };
-        self.change(OpContext::OWN, set).await?;
+        self.change(OpContext::INTERNAL, set).await?;
         self.commit().await
     }
 
@@ -214,7 +214,7 @@ impl Node {
                         .map(|(inum, _)| view.inode(inum.addr))
                         .transpose()
                 };
-                let inode = if inode.is_some() { *inode } else { self.look(find).await? };
+                let inode = if inode.is_some() { *inode } else { self.with_view(find).await? };
                 if inode.as_ref().is_some_and(&mut count) && entry.kind == InodeType::Directory {
                     directories.push((FileId::of(entry.inum), 0));
                 }

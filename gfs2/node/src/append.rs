@@ -12,7 +12,7 @@ use gfs2_core::{Glock, UserError};
 use crate::executor::WaitTopic;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::write::WriteOptions;
 
 /// A direct write of fewer bytes than this cannot fill a request, so it ends its system call.
@@ -39,7 +39,7 @@ pub enum Placement {
     /// At the offset of the request.
     Offset,
     /// At the end of the file.
-    End,
+    Append,
     /// The host cannot tell, as with io_uring and AIO.
     Unknown,
 }
@@ -56,7 +56,7 @@ pub(crate) struct GlockHold<'a>(&'a Node, FileId);
 
 impl Drop for GlockHold<'_> {
     fn drop(&mut self) {
-        self.0.known(self.1, |known| known.holds = known.holds.saturating_sub(1));
+        self.0.update_referenced(self.1, |known| known.glock_holds = known.glock_holds.saturating_sub(1));
         self.0.tasks.wake(WaitTopic::Glock(self.1.glock()));
     }
 }
@@ -67,13 +67,13 @@ fn may_continue(len: u64, options: &WriteOptions) -> bool {
 
 impl Node {
     pub(crate) fn hold_glock(&self, file: FileId) -> GlockHold<'_> {
-        self.known(file, |known| known.holds += 1);
+        self.update_referenced(file, |known| known.glock_holds += 1);
         GlockHold(self, file)
     }
 
     /// Whether [`WriteOptions::call`] matters for this request: it may begin or continue an append of several requests.
     pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), options: &WriteOptions) -> bool {
-        let matters = self.known(file, |known| {
+        let matters = self.update_referenced(file, |known| {
             let extends = options.appends || offset.saturating_add(len) > known.size.low;
             known.open_call.is_some()
                 || may_continue(len, options) && (extends || known.size.may_be_stale_end(offset))
@@ -84,9 +84,9 @@ impl Node {
     /// Lets the next request of an open call pass. A new call waits if the glock is about to go to another node.
     pub(crate) async fn admit_write(&self, file: FileId, call: Option<WriteCall>) -> Result<(), NodeError> {
         let (topic, is_due) =
-            (WaitTopic::Glock(file.glock()), || self.peek(file.glock(), |entry| entry.is_due));
+            (WaitTopic::Glock(file.glock()), || self.peek(file.glock(), |entry| entry.is_hold_expired));
         let is_late = is_due();
-        let continues = self.known(file, |known| {
+        let continues = self.update_referenced(file, |known| {
             known
                 .open_call
                 .take_if(|open| Some(open.call) != call || open.late_requests >= LATE_REQUESTS_MAX);
@@ -100,9 +100,9 @@ impl Node {
     }
 
     /// Records that a request of `len` bytes was written, and that its call may send another one.
-    pub(crate) fn note_write_call(&self, file: FileId, len: u64, options: &WriteOptions) {
-        let call = options.call.filter(|_| may_continue(len, options) && holds(SafetyRule::HoldAppend));
-        self.known(file, |known| {
+    pub(crate) fn record_write_call(&self, file: FileId, len: u64, options: &WriteOptions) {
+        let call = options.call.filter(|_| may_continue(len, options) && is_enforced(SafetyRule::HoldAppend));
+        self.update_referenced(file, |known| {
             let late_requests = known.open_call.map_or(0, |open| open.late_requests);
             known.open_call = call.map(|call| OpenCall { call, late_requests });
         });
@@ -111,14 +111,16 @@ impl Node {
     /// Whether the kernel is writing back and dropping pages of the file, for example because its glock goes to another node.
     pub fn is_evicting_pages(&self, file: FileId) -> bool {
         self.peek(file.glock(), |entry| entry.launders)
-            || self.files.borrow().passes.values().any(|of| *of == file)
+            || self.files.borrow().invalidations.values().any(|of| *of == file)
     }
 
     /// Whether a request or an open call still needs the glock.
     pub(crate) fn is_glock_held(&self, glock: Glock) -> bool {
         let Glock::Inode(at) = glock else { return false };
         let files = self.files.borrow().at(at);
-        files.into_iter().any(|file| self.known(file, |k| k.holds > 0 || k.open_call.is_some()) == Some(true))
+        files.into_iter().any(|file| {
+            self.update_referenced(file, |k| k.glock_holds > 0 || k.open_call.is_some()) == Some(true)
+        })
     }
 
     /// Waits until no request and no open call needs the glock; returns false after a timeout.
@@ -128,19 +130,23 @@ impl Node {
         while self.is_glock_held(glock) {
             let (files, mut requests) = (self.files.borrow().at(at), 0);
             for file in &files {
-                let Some((holds, Some(open))) = self.known(*file, |k| (k.holds, k.open_call)) else {
+                let Some((holds, Some(open))) =
+                    self.update_referenced(*file, |k| (k.glock_holds, k.open_call))
+                else {
                     continue;
                 };
                 requests += open.late_requests;
                 if holds == 0 && self.host.has_returned(open.call) {
-                    self.known(*file, |known| known.open_call = None);
+                    self.update_referenced(*file, |known| known.open_call = None);
                 }
             }
             let now = self.host.now();
             if progress < Some(requests) {
                 (deadline, progress) = (now + HOLD_TIMEOUT, Some(requests));
             } else if now >= deadline {
-                files.into_iter().for_each(|file| _ = self.known(file, |known| known.open_call = None));
+                files
+                    .into_iter()
+                    .for_each(|file| _ = self.update_referenced(file, |known| known.open_call = None));
                 return Ok(false);
             }
             self.before(WaitTopic::Glock(glock), now + POLL_INTERVAL, || !self.is_glock_held(glock)).await?;

@@ -61,8 +61,8 @@ struct WriteRun {
 
 fn len(put: &DataWrite) -> u64 {
     match &put.source {
-        WriteSource::Given(range) => range.len() as u64,
-        WriteSource::Zeroes(len) | WriteSource::Nothing(len) => *len,
+        WriteSource::CallerBuffer(range) => range.len() as u64,
+        WriteSource::Zeroes(len) | WriteSource::Discard(len) => *len,
         WriteSource::Bytes(bytes) => bytes.len() as u64,
     }
 }
@@ -106,17 +106,17 @@ impl Node {
             all.all.insert(all.next, (ranges, writes));
             all.next
         };
-        self.wait(WaitTopic::Content, || self.in_flight_ranges.borrow().is_free(sequence)).await;
+        self.wait(WaitTopic::DataIo, || self.in_flight_ranges.borrow().is_free(sequence)).await;
         let value = work.await;
         self.in_flight_ranges.borrow_mut().all.remove(&sequence);
-        self.tasks.wake(WaitTopic::Content);
+        self.tasks.wake(WaitTopic::DataIo);
         value
     }
 
     /// Returns when the data I/O of all operations so far has completed.
     pub(crate) async fn await_data_io(&self) -> Result<(), NodeError> {
         let last = self.in_flight_ranges.borrow().next;
-        self.until(WaitTopic::Content, || self.in_flight_ranges.borrow().all.range(..=last).next().is_none())
+        self.until(WaitTopic::DataIo, || self.in_flight_ranges.borrow().all.range(..=last).next().is_none())
             .await
     }
 
@@ -152,7 +152,7 @@ impl Node {
         Ok(pieces.into_iter().filter_map(chunk).collect())
     }
 
-    fn runs(&self, puts: Vec<DataWrite>) -> Vec<WriteRun> {
+    fn coalesce_writes(&self, puts: Vec<DataWrite>) -> Vec<WriteRun> {
         let mut puts: Vec<(usize, DataWrite)> = puts.into_iter().enumerate().collect();
         puts.sort_by_key(|(_, put)| put.at);
         let mut runs: Vec<(Range<u64>, Vec<_>)> = Vec::new();
@@ -183,7 +183,7 @@ impl Node {
 
     /// Performs the data writes of a change. Takes `data` if all of it goes into one request. `is_new` means that the file did
     /// not have these bytes before.
-    pub(crate) async fn put(
+    pub(crate) async fn write_data(
         &self,
         puts: Vec<DataWrite>,
         data: &mut Bufs,
@@ -192,7 +192,7 @@ impl Node {
         if puts.is_empty() {
             return Ok(());
         }
-        let runs = self.runs(puts);
+        let runs = self.coalesce_writes(puts);
         let ranges = runs.iter().map(|run| run.span.clone()).collect();
         let work = async {
             let written = self.write_runs(runs, data).await;
@@ -215,8 +215,8 @@ impl Node {
                 [DataWrite { source: WriteSource::Zeroes(len), .. }] if *len == bytes => {
                     Request::new(Op::WriteZeroes { unmap: false }, at, bytes)
                 }
-                [DataWrite { source: WriteSource::Nothing(_), .. }] => Request::new(Op::Discard, at, bytes),
-                [DataWrite { source: WriteSource::Given(range), .. }]
+                [DataWrite { source: WriteSource::Discard(_), .. }] => Request::new(Op::Discard, at, bytes),
+                [DataWrite { source: WriteSource::CallerBuffer(range), .. }]
                     if is_one && is_aligned && range.len() == all && all as u64 == bytes =>
                 {
                     Request::write(at, std::mem::take(data), false)
@@ -249,8 +249,8 @@ impl Node {
         for put in &run.puts {
             let to = &mut buf[(put.at - run.span.start) as usize..][..len(put) as usize];
             match &put.source {
-                WriteSource::Given(range) => copy_out(data, range.start, to),
-                WriteSource::Zeroes(_) | WriteSource::Nothing(_) => to.fill(0),
+                WriteSource::CallerBuffer(range) => copy_out(data, range.start, to),
+                WriteSource::Zeroes(_) | WriteSource::Discard(_) => to.fill(0),
                 WriteSource::Bytes(bytes) => to.copy_from_slice(bytes),
             }
         }

@@ -13,7 +13,7 @@ use crate::glocks::{GlockEntry, is_cached};
 use crate::inode_table::FileId;
 use crate::invalidate::DENTRY_EXPIRY;
 use crate::node::{Node, NodeError};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// A glock that is unused for this long counts as idle.
 const GLOCK_IDLE_TIME: Duration = Duration::from_micros(500);
@@ -29,14 +29,14 @@ const CONCURRENT_DROPS_MAX: usize = 1024;
 
 impl Node {
     /// Starts a demotion, because another node is waiting for the glock.
-    pub(crate) fn wanted(&self, glock: Glock, mode: GlockMode) {
+    pub(crate) fn handle_demote_request(&self, glock: Glock, mode: GlockMode) {
         if !self.peek(glock, |entry| entry.held.is_some_and(|held| held.max(mode) == GlockMode::Exclusive)) {
             return;
         }
         let has_task = self.entry(glock, |entry| {
             // No new directory entry is cached from now on.
             entry.dentry_lease_until = entry.dentry_lease_until.min(self.host.now() + DENTRY_EXPIRY);
-            entry.wanted = entry.wanted.max(Some(mode));
+            entry.demote_request = entry.demote_request.max(Some(mode));
             let needs_task = is_cached(glock) || glock == Glock::Live;
             std::mem::replace(&mut entry.has_task, needs_task) || !needs_task
         });
@@ -57,16 +57,22 @@ impl Node {
 
     /// Releases a glock as if another node wanted it.
     pub(crate) async fn force_demote(&self, glock: Glock) -> Result<(), NodeError> {
-        self.wanted(glock, GlockMode::Exclusive);
+        self.handle_demote_request(glock, GlockMode::Exclusive);
         self.until(WaitTopic::Glock(glock), || !self.peek(glock, |entry| entry.has_task)).await
     }
 
     /// Lets operations keep using a wanted glock until it is idle or its hold time expires, and at least until its cached
     /// directory entries expire.
     async fn await_idle_or_hold_expiry(&self, glock: Glock) -> Result<(), NodeError> {
-        let (topic, is_due) = (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_due));
-        let GlockEntry { since, hold, waited, wanted, dentry_lease_until, .. } =
-            self.peek(glock, GlockEntry::clone);
+        let (topic, is_due) = (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_hold_expired));
+        let GlockEntry {
+            since,
+            min_hold_time: hold,
+            last_wait: waited,
+            demote_request: wanted,
+            dentry_lease_until,
+            ..
+        } = self.peek(glock, GlockEntry::clone);
         if wanted == Some(GlockMode::Exclusive) {
             self.before(topic, dentry_lease_until, is_due).await?;
         }
@@ -86,18 +92,18 @@ impl Node {
 
     async fn run_demotion(&self, glock: Glock) -> Result<(), NodeError> {
         let topic = WaitTopic::Glock(glock);
-        while self.peek(glock, |entry| entry.wanted.is_some()) {
-            self.until(topic, || !self.peek(glock, |entry| entry.is_kept)).await?;
+        while self.peek(glock, |entry| entry.demote_request.is_some()) {
+            self.until(topic, || !self.peek(glock, |entry| entry.is_sticky)).await?;
             // A glock that is waiting for a replay has not been used yet, so give it a chance.
             let is_usable = || self.peek(glock, |entry| entry.is_usable);
             self.before(topic, self.host.now() + HOLD_TIME_MAX, is_usable).await?;
             self.await_idle_or_hold_expiry(glock).await?;
-            self.entry(glock, |entry| entry.is_due = true);
+            self.entry(glock, |entry| entry.is_hold_expired = true);
             self.before(topic, self.host.now() + PIN_TIMEOUT, || self.peek(glock, |e| e.pins == 0)).await?;
             self.await_release(glock).await?;
             let started_at = self.host.now();
             let to = self.peek(glock, |entry| {
-                entry.wanted.filter(|mode| *mode == GlockMode::Shared && entry.is_usable)
+                entry.demote_request.filter(|mode| *mode == GlockMode::Shared && entry.is_usable)
             });
             self.fs.borrow_mut().restrict(glock, to);
             if self.entry(glock, |entry| std::mem::replace(&mut entry.is_usable, to.is_some())) {
@@ -107,8 +113,8 @@ impl Node {
                 (self.host.now(), self.peek(glock, |entry| entry.dentry_lease_until));
             if to.is_none() {
                 self.before(WaitTopic::Time, dentry_lease_until, || false).await?;
-                if holds(SafetyRule::DropBlocks) {
-                    self.fs.borrow_mut().give_up(glock);
+                if is_enforced(SafetyRule::DropBlocks) {
+                    self.fs.borrow_mut().release_glock(glock);
                 }
             }
             let value = self.unique_glock_value();
@@ -116,14 +122,15 @@ impl Node {
                 if entry.held == Some(GlockMode::Exclusive) {
                     entry.value.get_or_insert(value);
                 }
-                (entry.is_due, entry.moves) = (false, (entry.moves.0.saturating_add(1), now));
-                entry.hold = (now.since(started_at) * 2).min(HOLD_TIME_MAX);
+                (entry.is_hold_expired, entry.migrations) =
+                    (false, (entry.migrations.0.saturating_add(1), now));
+                entry.min_hold_time = (now.since(started_at) * 2).min(HOLD_TIME_MAX);
             });
             self.demote_glock(glock, to);
             if let (Glock::Inode(at), None) = (glock, to) {
-                self.watch_size(at);
+                self.schedule_size_update(at);
             }
-            self.counts.borrow_mut().moves += 1;
+            self.counts.borrow_mut().releases += 1;
             self.tasks.wake(topic);
         }
         Ok(())
@@ -131,7 +138,7 @@ impl Node {
 
     /// Returns at a moment when nothing prevents the release of a glock whose hold time has expired.
     async fn await_release(&self, glock: Glock) -> Result<(), NodeError> {
-        let is_free = || self.peek(glock, |entry| entry.asked.is_none() && !entry.is_kept);
+        let is_free = || self.peek(glock, |entry| entry.requested.is_none() && !entry.is_sticky);
         loop {
             self.until(WaitTopic::Glock(glock), is_free).await?;
             if !self.await_glock_holds(glock).await? {
@@ -148,7 +155,7 @@ impl Node {
         match glock {
             // After a thaw, this node continues to make changes.
             Glock::Freeze if to.is_some() => return Ok(()),
-            Glock::Freeze if holds(SafetyRule::FreezeAll) => {
+            Glock::Freeze if is_enforced(SafetyRule::FreezeAll) => {
                 self.merge_before_freeze().await?;
                 return self.clean_journal().await;
             }
@@ -165,13 +172,17 @@ impl Node {
             _ => {}
         }
         let dirtied = self.fs.borrow().dirtied(glock);
-        if holds(SafetyRule::WriteBack) { self.settle(dirtied).await } else { self.commit().await }
+        if is_enforced(SafetyRule::WriteBack) {
+            self.checkpoint_through(dirtied).await
+        } else {
+            self.commit().await
+        }
     }
 
     /// Drops the oldest glocks if there are too many.
     pub(crate) fn shrink(&self) {
         let glocks = &mut *self.glocks.borrow_mut();
-        if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.shrinks, true) {
+        if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.is_shrinking, true) {
             return;
         }
         let droppable =
@@ -181,7 +192,7 @@ impl Node {
         all.truncate(glocks.all.len() - self.settings.glocks / 8 * 7);
         self.start(async move |node| {
             for batch in all.chunks(CONCURRENT_DROPS_MAX) {
-                batch.iter().for_each(|(_, glock)| node.wanted(*glock, GlockMode::Exclusive));
+                batch.iter().for_each(|(_, glock)| node.handle_demote_request(*glock, GlockMode::Exclusive));
                 for (_, glock) in batch {
                     if node
                         .until(WaitTopic::Glock(*glock), || !node.peek(*glock, |e| e.has_task))
@@ -190,12 +201,12 @@ impl Node {
                     {
                         return;
                     }
-                    if node.peek(*glock, |e: &GlockEntry| e.held.is_none() && e.asked.is_none()) {
+                    if node.peek(*glock, |e: &GlockEntry| e.held.is_none() && e.requested.is_none()) {
                         node.drop_glock(*glock);
                     }
                 }
             }
-            node.glocks.borrow_mut().shrinks = false;
+            node.glocks.borrow_mut().is_shrinking = false;
         });
     }
 }

@@ -31,7 +31,7 @@ impl DiskCompletions {
         DiskCompletions { tasks, ended: RefCell::default(), out: Cell::new(0) }
     }
 
-    pub fn end(&self, number: u64, request: Option<Request>) {
+    pub fn record_completion(&self, number: u64, request: Option<Request>) {
         self.ended.borrow_mut().insert(number, request);
         self.out.set(self.out.get() - 1);
         self.tasks.wake(WaitTopic::Number(number));
@@ -43,7 +43,7 @@ impl DiskCompletions {
 
 impl CompletionHandler for DiskCompletions {
     fn complete(&self, token: u64, request: Request) {
-        self.end(token, Some(request));
+        self.record_completion(token, Some(request));
     }
 }
 

@@ -19,10 +19,10 @@ pub(crate) enum WaitTopic {
     Number(u64),
     Block(u64),
     Glock(Glock),
-    Content,
+    DataIo,
     Journal,
     /// There is work for the journal's background task.
-    Chores,
+    JournalWork,
     Orphans,
     Ranges(u64),
     LockMessages,
@@ -64,7 +64,7 @@ impl Executor {
         number
     }
 
-    pub fn is_there(&self, number: u64) -> bool {
+    pub fn has_task(&self, number: u64) -> bool {
         self.all.borrow().contains_key(&number)
     }
 

@@ -15,7 +15,7 @@ use crate::host::LogLevel;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The first byte of every message.
 const VERSION: u8 = 1;
@@ -56,9 +56,11 @@ enum FileLockMessage {
     /// All of the sender's locks on these files.
     Has(u64, Vec<(u64, Vec<RangeLock>)>),
     /// The sender no longer holds any locks.
-    Leaves,
+    #[serde(rename = "Leaves")]
+    ReleasedAll,
     /// The sender has unmounted, and has left unmerged statfs or quota changes, or orphans.
-    Chores,
+    #[serde(rename = "Chores")]
+    CleanupNeeded,
 }
 
 /// The next part of a file's long list. It follows an empty [`FileLockMessage::Has`] in the same message, where older releases ignore it.
@@ -87,17 +89,17 @@ fn placeholders(ranges: &[RangeLock]) -> impl Iterator<Item = RangeLock> {
 }
 
 /// The part of `ranges` that begins at `offset`.
-fn part(ranges: &[RangeLock], offset: usize) -> Vec<RangeLock> {
+fn ranges_from(ranges: &[RangeLock], offset: usize) -> Vec<RangeLock> {
     let (part, rest) = ranges[offset..].split_at(MESSAGE_RANGES_MAX.min(ranges.len() - offset));
     part.iter().copied().chain(placeholders(rest)).collect()
 }
 
 #[derive(Debug, Default)]
 struct FileLocks {
-    own: Vec<RangeLock>,
+    local: Vec<RangeLock>,
     /// This node's locks as last published.
-    told: Vec<RangeLock>,
-    others: BTreeMap<NodeId, Vec<RangeLock>>,
+    published: Vec<RangeLock>,
+    remote: BTreeMap<NodeId, Vec<RangeLock>>,
 }
 
 #[derive(Debug, Default)]
@@ -107,7 +109,7 @@ pub(crate) struct FileLockTable {
     unpublished: BTreeSet<FileId>,
     /// The number of this node's last message, and of the last one that was delivered back to it.
     last_sent: u64,
-    heard: u64,
+    last_delivered: u64,
     /// Waiting requests, each with whether it was interrupted.
     waiting: BTreeMap<u64, (FileId, bool)>,
 }
@@ -125,8 +127,8 @@ impl RangeLock {
 
 impl FileLocks {
     fn conflict(&self, wanted: &RangeLock) -> Option<RangeLock> {
-        let own = self.own.iter().find(|own| !own.is_of(&wanted.holder) && own.excludes(wanted)).copied();
-        let other = || self.others.values().flatten().find(|other| other.excludes(wanted));
+        let own = self.local.iter().find(|own| !own.is_of(&wanted.holder) && own.excludes(wanted)).copied();
+        let other = || self.remote.values().flatten().find(|other| other.excludes(wanted));
         own.or_else(|| {
             other().map(|other| RangeLock { holder: FileLockHolder { pid: 0, ..other.holder }, ..*other })
         })
@@ -135,7 +137,7 @@ impl FileLocks {
     /// This node's locks after the holder has unlocked `range` or, if `takes` is set, has locked it.
     fn after(&self, range: &RangeLock, takes: bool) -> Vec<RangeLock> {
         let (mut all, mut new) = (Vec::new(), *range);
-        for old in &self.own {
+        for old in &self.local {
             let touches =
                 old.start <= range.end.saturating_add(1) && range.start <= old.end.saturating_add(1);
             if !old.is_of(&range.holder) || !touches {
@@ -163,16 +165,16 @@ impl FileLockTable {
         let (mut files, mut continuations, mut count) = (Vec::new(), Vec::new(), 0);
         while let Some(file) = (count < MESSAGE_RANGES_MAX).then(|| self.unpublished.pop_first()).flatten() {
             let locks = self.files.entry(file).or_default();
-            locks.told.clone_from(&locks.own);
-            count += locks.own.len() + 1;
-            files.push((file.0, part(&locks.own, 0)));
-            let offsets = (0..locks.own.len()).step_by(MESSAGE_RANGES_MAX).skip(1);
+            locks.published.clone_from(&locks.local);
+            count += locks.local.len() + 1;
+            files.push((file.0, ranges_from(&locks.local, 0)));
+            let offsets = (0..locks.local.len()).step_by(MESSAGE_RANGES_MAX).skip(1);
             continuations.extend(offsets.map(|offset| Continuation {
                 file: file.0,
                 offset,
-                ranges: part(&locks.own, offset),
+                ranges: ranges_from(&locks.local, offset),
             }));
-            self.tidy(file);
+            self.remove_if_empty(file);
         }
         self.last_sent += 1;
         let mut messages = vec![(self.last_sent, encode(&FileLockMessage::Has(self.last_sent, files)))];
@@ -194,18 +196,18 @@ impl FileLockTable {
         continuation: Option<Continuation>,
     ) {
         for (file, locks) in files {
-            let others = &mut self.files.entry(FileId(file)).or_default().others;
+            let others = &mut self.files.entry(FileId(file)).or_default().remote;
             if locks.is_empty() {
                 others.remove(&from)
             } else {
                 others.insert(from, locks)
             };
-            self.tidy(FileId(file));
+            self.remove_if_empty(FileId(file));
         }
         // A node that missed the first part gets the whole list again at its roll call.
         if let Some(Continuation { file, offset, ranges }) = continuation
             && let Some(known) =
-                self.files.get_mut(&FileId(file)).and_then(|locks| locks.others.get_mut(&from))
+                self.files.get_mut(&FileId(file)).and_then(|locks| locks.remote.get_mut(&from))
             && offset <= known.len().min(RANGES_MAX)
         {
             known.truncate(offset);
@@ -213,8 +215,11 @@ impl FileLockTable {
         }
     }
 
-    fn tidy(&mut self, file: FileId) {
-        if self.files.get(&file).is_some_and(|l| l.own.is_empty() && l.told.is_empty() && l.others.is_empty())
+    fn remove_if_empty(&mut self, file: FileId) {
+        if self
+            .files
+            .get(&file)
+            .is_some_and(|l| l.local.is_empty() && l.published.is_empty() && l.remote.is_empty())
         {
             self.files.remove(&file);
         }
@@ -241,8 +246,12 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 pub fn fuzz(bytes: &[u8]) {
     if let Some((FileLockMessage::Has(_, files), _)) = decode(&[&[VERSION], bytes].concat()) {
         for (_, own) in files {
-            let locks = FileLocks { own, ..FileLocks::default() };
-            locks.own.iter().take(8).for_each(|range| _ = (locks.conflict(range), locks.after(range, true)));
+            let locks = FileLocks { local: own, ..FileLocks::default() };
+            locks
+                .local
+                .iter()
+                .take(8)
+                .for_each(|range| _ = (locks.conflict(range), locks.after(range, true)));
         }
     }
 }
@@ -253,7 +262,7 @@ impl Node {
         let glock = Glock::Ranges(file.0);
         let missing_glock = || OpError::Lock(glock, GlockMode::Exclusive);
         self.attempt(OpContext::default(), |fs| {
-            fs.right(glock).filter(|mode| *mode == GlockMode::Exclusive).ok_or_else(missing_glock)
+            fs.granted_mode(glock).filter(|mode| *mode == GlockMode::Exclusive).ok_or_else(missing_glock)
         })
         .await
         .map(drop)
@@ -270,15 +279,16 @@ impl Node {
         let fits = own.len() <= RANGES_MAX;
         // Locks keep their order, so this finds every published lock that was released or changed.
         let mut remaining = own.iter();
-        let has_released = fits && !locks.told.iter().all(|published| remaining.any(|own| own == published));
+        let has_released =
+            fits && !locks.published.iter().all(|published| remaining.any(|own| own == published));
         if fits {
-            locks.own = own;
+            locks.local = own;
         }
         if has_released {
             ranges.unpublished.insert(file);
             self.tasks.wake(WaitTopic::LockMessages);
         }
-        ranges.tidy(file);
+        ranges.remove_if_empty(file);
         self.tasks.wake(WaitTopic::Ranges(file.0));
         if fits { Ok(()) } else { Err(NodeError::TooManyLocks) }
     }
@@ -342,7 +352,7 @@ impl Node {
     pub async fn unlock_handle(&self, file: FileId, handle: u64) -> Result<(), NodeError> {
         let uses_handle = |own: &RangeLock| own.holder.handle == handle;
         self.release_range_locks(file, uses_handle, |locks| {
-            locks.own.iter().filter(|own| !uses_handle(own)).copied().collect()
+            locks.local.iter().filter(|own| !uses_handle(own)).copied().collect()
         })
         .await
     }
@@ -353,7 +363,7 @@ impl Node {
         concerns: impl Fn(&RangeLock) -> bool,
         change: impl FnOnce(&FileLocks) -> Vec<RangeLock>,
     ) -> Result<(), NodeError> {
-        if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own.iter().any(concerns)) {
+        if !self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.local.iter().any(concerns)) {
             return Ok(());
         }
         // Take the glock, so that any later requester learns of the release first.
@@ -370,17 +380,18 @@ impl Node {
         })
         .await?;
         let last_sent = self.ranges.borrow().last_sent;
-        self.until(WaitTopic::LockMessages, || self.ranges.borrow().heard >= last_sent).await
+        self.until(WaitTopic::LockMessages, || self.ranges.borrow().last_delivered >= last_sent).await
     }
 
     pub(crate) async fn publish_before_demote(&self, file: FileId) -> Result<(), NodeError> {
-        let differs = self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own != locks.told);
-        self.publish(differs.then_some(file).filter(|_| holds(SafetyRule::Publish)).as_slice()).await
+        let differs =
+            self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.local != locks.published);
+        self.publish(differs.then_some(file).filter(|_| is_enforced(SafetyRule::Publish)).as_slice()).await
     }
 
     /// Publishes all locks again, for a node that has just joined.
     pub(crate) async fn republish_locks(&self) -> Result<(), NodeError> {
-        let published = |(file, locks): (&FileId, &FileLocks)| (!locks.told.is_empty()).then_some(*file);
+        let published = |(file, locks): (&FileId, &FileLocks)| (!locks.published.is_empty()).then_some(*file);
         let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(published).collect();
         self.publish(&files).await
     }
@@ -392,33 +403,33 @@ impl Node {
             let messages = self.ranges.borrow_mut().next_messages();
             self.tasks.wake(WaitTopic::LockMessages);
             for (number, bytes) in messages {
-                self.host.say(bytes);
-                self.until(WaitTopic::LockMessages, || self.ranges.borrow().heard >= number).await?;
+                self.host.broadcast(bytes);
+                self.until(WaitTopic::LockMessages, || self.ranges.borrow().last_delivered >= number).await?;
             }
         }
     }
 
-    fn say(&self, message: &FileLockMessage) {
-        self.host.say(encode(message));
+    fn broadcast(&self, message: &FileLockMessage) {
+        self.host.broadcast(encode(message));
     }
 
     /// Announces that this node's locks have ended.
     pub(crate) fn announce_leaving(&self) {
         if self.ranges.borrow().last_sent > 0 {
-            self.say(&FileLockMessage::Leaves);
+            self.broadcast(&FileLockMessage::ReleasedAll);
         }
     }
 
     pub(crate) fn announce_pending_cleanup(&self) {
-        self.say(&FileLockMessage::Chores);
+        self.broadcast(&FileLockMessage::CleanupNeeded);
     }
 
-    pub(crate) fn heard(&self, from: NodeId, bytes: &[u8]) {
+    pub(crate) fn handle_broadcast(&self, from: NodeId, bytes: &[u8]) {
         match decode(bytes) {
             // Other sessions of the lockspace begin their messages this way.
             Some((FileLockMessage::Has(0, _), _)) => {}
             Some((FileLockMessage::Has(number, _), _)) if Some(from) == self.settings.node => {
-                self.ranges.borrow_mut().heard = number;
+                self.ranges.borrow_mut().last_delivered = number;
                 self.tasks.wake(WaitTopic::LockMessages);
             }
             Some((FileLockMessage::Has(_, files), continuation)) => {
@@ -427,8 +438,8 @@ impl Node {
                 changed.for_each(|file| self.tasks.wake(WaitTopic::Ranges(file)));
                 self.ranges.borrow_mut().receive(from, files, continuation);
             }
-            Some((FileLockMessage::Leaves, _)) => self.drop_node_range_locks(from),
-            Some((FileLockMessage::Chores, _)) => self.schedule_node_cleanup(),
+            Some((FileLockMessage::ReleasedAll, _)) => self.drop_node_range_locks(from),
+            Some((FileLockMessage::CleanupNeeded, _)) => self.schedule_node_cleanup(),
             None => {
                 self.log(
                     LogLevel::Error,
@@ -440,9 +451,9 @@ impl Node {
 
     pub(crate) fn drop_node_range_locks(&self, node: NodeId) {
         let ranges = &mut *self.ranges.borrow_mut();
-        let had = |(file, locks): (&FileId, &mut FileLocks)| locks.others.remove(&node).map(|_| *file);
+        let had = |(file, locks): (&FileId, &mut FileLocks)| locks.remote.remove(&node).map(|_| *file);
         for file in ranges.files.iter_mut().filter_map(had).collect::<Vec<_>>() {
-            ranges.tidy(file);
+            ranges.remove_if_empty(file);
             self.tasks.wake(WaitTopic::Ranges(file.0));
         }
     }
@@ -468,7 +479,7 @@ mod tests {
     fn long_list_is_published_in_parts_that_never_hide_a_lock() {
         let (mut sender, mut receiver) = (FileLockTable::default(), FileLockTable::default());
         let own: Vec<RangeLock> = (0..5000).map(record).collect();
-        sender.files.entry(FILE).or_default().own.clone_from(&own);
+        sender.files.entry(FILE).or_default().local.clone_from(&own);
         sender.unpublished.insert(FILE);
         for (_, bytes) in sender.next_messages() {
             assert!(bytes.len() < 64 << 10);
@@ -484,6 +495,6 @@ mod tests {
                 [0, 1023, 1024, 3000, 4999].iter().all(|n| receiver.conflict(FILE, &record(*n)).is_some())
             );
         }
-        assert!(receiver.files[&FILE].others[&NodeId(1)] == own);
+        assert!(receiver.files[&FILE].remote[&NodeId(1)] == own);
     }
 }

@@ -30,7 +30,7 @@ pub struct SetattrRequest {
     /// A timestamp is set to an explicit value, rather than to the current time.
     pub has_explicit_times: bool,
     /// The file loses its set-ID bits.
-    pub takes_privileges: bool,
+    pub clears_set_id: bool,
 }
 
 /// Removes the capabilities of a modified file and, with `with_bits`, its set-ID bits. Returns whether the mode changed.
@@ -61,17 +61,18 @@ pub(crate) fn remove_privileges(
 impl Node {
     /// Reads a file's inode.
     pub async fn stat(&self, file: FileId) -> Result<Dinode, NodeError> {
-        self.look(|view| self.inode(view, file)).await
+        self.with_view(|view| self.inode(view, file)).await
     }
 
     /// The block and inode totals, including the changes that other nodes have merged so far.
     pub async fn statfs(&self) -> Result<StatfsChange, NodeError> {
-        self.look(quota::statfs).await
+        self.with_view(quota::statfs).await
     }
 
     /// The target of a symbolic link.
     pub async fn read_link(&self, file: FileId) -> Result<Vec<u8>, NodeError> {
-        self.look(|view| self.inode(view, file).and_then(|_| file_data::read_link(view, file.block()))).await
+        self.with_view(|view| self.inode(view, file).and_then(|_| file_data::read_link(view, file.block())))
+            .await
     }
 
     /// Updates atime, but only if that takes no glock from another node and needs no waiting.
@@ -81,7 +82,7 @@ impl Node {
         {
             return;
         }
-        let Ok(inode) = self.fs.borrow().look(|view| self.inode(view, file)) else { return };
+        let Ok(inode) = self.fs.borrow().with_view(|view| self.inode(view, file)) else { return };
         if inode.is_directory() && of_directories == Atime::Never {
             return;
         }
@@ -96,8 +97,8 @@ impl Node {
 
     /// Requires an exclusive glock if the file can be mapped for writing, because its cached pages can become dirty at any time.
     pub(crate) fn mapped(&self, view: &dyn BlockView, file: FileId) -> OpResult<()> {
-        let lacks_glock = view.file_system().right(file.glock()) != Some(GlockMode::Exclusive);
-        if lacks_glock && self.known(file, |known| known.writable_map_opens > 0) == Some(true) {
+        let lacks_glock = view.file_system().granted_mode(file.glock()) != Some(GlockMode::Exclusive);
+        if lacks_glock && self.update_referenced(file, |known| known.writable_map_opens > 0) == Some(true) {
             return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
         }
         Ok(())
@@ -105,15 +106,20 @@ impl Node {
 
     /// Opens a file. `maps` allows writable mappings. The file is not freed until [`Node::release`], even if it is unlinked.
     pub async fn open(&self, file: FileId, maps: bool) -> Result<Dinode, NodeError> {
-        let opened = self.look(|view| {
-            let has_pages = self.known(file, |known| known.has_pages || !known.held.is_empty()) == Some(true);
-            if maps && has_pages && view.file_system().right(file.glock()) != Some(GlockMode::Exclusive) {
+        let opened = self.with_view(|view| {
+            let has_pages = self
+                .update_referenced(file, |known| known.has_pages || !known.locked_pages.is_empty())
+                == Some(true);
+            if maps
+                && has_pages
+                && view.file_system().granted_mode(file.glock()) != Some(GlockMode::Exclusive)
+            {
                 return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
             }
             let inode = self.inode(view, file)?;
             // The kernel used a cached entry that another node has since removed. ESTALE makes it repeat the lookup.
             let is_late = inode.links == 0
-                && self.known(file, |known| known.may_reopen || known.opens > 0) != Some(true);
+                && self.update_referenced(file, |known| known.may_reopen || known.opens > 0) != Some(true);
             if is_late { Err(UserError::Stale.into()) } else { Ok(inode) }
         });
         let inode = opened.await?;
@@ -127,7 +133,7 @@ impl Node {
 
     /// Records that a file is open. Used directly for a file that was just created.
     pub fn opened(&self, file: FileId, maps: bool) {
-        self.known(file, |known| {
+        self.update_referenced(file, |known| {
             (known.opens, known.writable_map_opens) =
                 (known.opens + 1, known.writable_map_opens + u32::from(maps));
         });
@@ -135,7 +141,7 @@ impl Node {
 
     /// Closes a file. `maps` must be the same as when it was opened.
     pub fn release(&self, file: FileId, maps: bool) {
-        let left = self.known(file, |known| {
+        let left = self.update_referenced(file, |known| {
             known.opens = known.opens.saturating_sub(1);
             known.writable_map_opens = known.writable_map_opens.saturating_sub(maps.into());
             (known.opens, known.writable_map_opens)
@@ -167,7 +173,7 @@ impl Node {
                 Ok((inode, file_data::read(view, file.block(), offset, len)?))
             };
             let (inode, pieces) =
-                if is_cached { self.with_kernel_size(find).await? } else { self.look(find).await? };
+                if is_cached { self.with_kernel_size(find).await? } else { self.with_view(find).await? };
             if is_cached {
                 // A short read reduces the kernel's size.
                 self.kernel_size(file, |size| size.report(inode.size));
@@ -193,15 +199,15 @@ impl Node {
         let has_new_owner = Cell::new(false);
         let is_done = self.change(context, |change| {
             let inode = self.inode(change, file)?;
-            let settings = &self.judge(caller, &inode, changes)?;
+            let settings = &self.check_setattr(caller, &inode, changes)?;
             let changes_owner = settings.uid.is_some() || settings.gid.is_some();
             if inode.has(DinodeFlags::APPEND_ONLY)
                 && (changes_owner || settings.mode.is_some() || changes.has_explicit_times)
             {
                 return Err(UserError::Immutable.into());
             }
-            if changes_owner || changes.size.is_some() || changes.takes_privileges {
-                remove_privileges(change, &inode, changes.takes_privileges)?;
+            if changes_owner || changes.size.is_some() || changes.clears_set_id {
+                remove_privileges(change, &inode, changes.clears_set_id)?;
             }
             let is_done = changes.size.map_or(Ok(true), |size| file_data::truncate(change, at, size))?;
             let set = file_data::set(change, at, settings)?;
@@ -212,13 +218,13 @@ impl Node {
             Ok(is_done)
         });
         if !is_done.await? {
-            self.go_on(context, at, None).await?;
+            self.finish_resize(context, at, None).await?;
         }
         if has_new_owner.get() {
             self.await_owner_cache_expiry(file).await?;
         }
         let inode = self.stat(file).await?;
-        self.known(file, |known| {
+        self.update_referenced(file, |known| {
             known.access.set(&inode);
             if changes.size.is_some() {
                 known.size.truncate(inode.size);
@@ -261,7 +267,7 @@ impl Node {
 
     /// Finds the next data or the next hole.
     pub async fn seek(&self, file: FileId, offset: u64, is_data: bool) -> Result<Option<u64>, NodeError> {
-        self.look(|view| {
+        self.with_view(|view| {
             self.inode(view, file).and_then(|_| file_data::seek(view, file.block(), offset, is_data))
         })
         .await

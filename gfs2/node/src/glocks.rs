@@ -10,7 +10,7 @@ use gfs2_core::{FileSystem, Glock, GlockMode, IntMap, OpResult};
 use crate::executor::WaitTopic;
 use crate::host::{GlockRequest, GlockValue, LogLevel};
 use crate::node::{Node, NodeError};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// A wait longer than this is logged.
 const SLOW_WAIT_THRESHOLD: Duration = Duration::from_secs(10);
@@ -24,17 +24,17 @@ pub(crate) struct GlockEntry {
     /// Operations may use the glock, because no journal has any of its blocks to replay.
     pub is_usable: bool,
     /// The pending request's mode, and when it was sent.
-    pub asked: Option<(GlockMode, Mono)>,
+    pub requested: Option<(GlockMode, Mono)>,
     /// The mode that another node is waiting for.
-    pub wanted: Option<GlockMode>,
+    pub demote_request: Option<GlockMode>,
     /// A task is handling the demotion.
     pub has_task: bool,
     /// The hold time has expired. Operations that have not started must wait for the next grant.
-    pub is_due: bool,
+    pub is_hold_expired: bool,
     /// The kernel is writing back the file's pages before the glock is released.
     pub launders: bool,
     /// The glock is kept even if another node wants it.
-    pub is_kept: bool,
+    pub is_sticky: bool,
     /// The number of operations that have the glock and are waiting for something else.
     pub pins: u32,
     /// The number of operations that are waiting for the glock.
@@ -45,10 +45,10 @@ pub(crate) struct GlockEntry {
     pub since: Mono,
     /// The minimum hold time while the glock is in use is the larger of these: twice the duration of its last release, and the
     /// wait for it.
-    pub hold: Duration,
-    pub waited: Duration,
+    pub min_hold_time: Duration,
+    pub last_wait: Duration,
     /// How often the glock has moved to another node, and when it last did.
-    pub moves: (u32, Mono),
+    pub migrations: (u32, Mono),
     /// Until when the kernel may use cached entries of this directory.
     pub dentry_lease_until: Mono,
     pub value: Option<GlockValue>,
@@ -60,7 +60,7 @@ pub(crate) struct GlockEntry {
 pub(crate) struct GlockTable {
     pub all: IntMap<Glock, GlockEntry>,
     /// A task is dropping glocks because there are too many.
-    pub shrinks: bool,
+    pub is_shrinking: bool,
 }
 
 /// Whether the glock stays cached after use, until another node wants it. Other glocks are acquired and released explicitly.
@@ -81,7 +81,9 @@ impl<'a> PinnedGlocks<'a> {
 
     pub fn add(&mut self, glock: Glock) {
         let mut glocks = self.node.glocks.borrow_mut();
-        if let Some(entry) = glocks.all.get_mut(&glock).filter(|e| !e.is_due && !self.all.contains(&glock)) {
+        if let Some(entry) =
+            glocks.all.get_mut(&glock).filter(|e| !e.is_hold_expired && !self.all.contains(&glock))
+        {
             entry.pins += 1;
             self.all.push(glock);
         }
@@ -122,25 +124,35 @@ impl Node {
         }
     }
 
-    fn ask(&self, glock: Glock, mode: GlockMode, make_request: fn(Glock, GlockMode) -> GlockRequest) {
-        self.entry(glock, |entry| entry.asked = Some((mode, self.host.now())));
+    fn request_glock(
+        &self,
+        glock: Glock,
+        mode: GlockMode,
+        make_request: fn(Glock, GlockMode) -> GlockRequest,
+    ) {
+        self.entry(glock, |entry| entry.requested = Some((mode, self.host.now())));
         self.counts.borrow_mut().requests += 1;
-        self.host.ask(make_request(glock, mode));
+        self.host.request_glock(make_request(glock, mode));
     }
 
     /// Requests a glock, unless a request is in flight or the glock is being demoted. Returns whether operations can use it now.
     pub(crate) fn request(&self, glock: Glock, mode: GlockMode) -> bool {
-        let GlockEntry { held, asked, is_usable, is_due, .. } = self.peek(glock, GlockEntry::clone);
+        let GlockEntry { held, requested: asked, is_usable, is_hold_expired: is_due, .. } =
+            self.peek(glock, GlockEntry::clone);
         if held < Some(mode) && asked.is_none() && !is_due {
             // Upgrade with a try request, because two nodes that both waited while holding the glock shared would deadlock.
-            self.ask(glock, mode, if held.is_some() { GlockRequest::Try } else { GlockRequest::Get });
+            self.request_glock(
+                glock,
+                mode,
+                if held.is_some() { GlockRequest::Try } else { GlockRequest::Acquire },
+            );
         }
         held >= Some(mode) && is_usable && !is_due
     }
 
     /// Prefetches the glocks that the next new inodes will need.
     pub(crate) fn prefetch_spare_glocks(&self) {
-        let spares = self.fs.borrow_mut().take_ahead();
+        let spares = self.fs.borrow_mut().take_prefetch_glocks();
         for glock in spares.iter().filter(|glock| self.peek(**glock, |entry| entry.held.is_none())) {
             self.request(*glock, GlockMode::Exclusive);
         }
@@ -152,7 +164,8 @@ impl Node {
     /// Whether another node wants the glock, or wanted it recently.
     pub(crate) fn is_contended(&self, glock: Glock, now: Mono) -> bool {
         self.peek(glock, |entry| {
-            entry.wanted.is_some() || entry.moves.0 > 0 && now.since(entry.moves.1) < CONTENTION_WINDOW
+            entry.demote_request.is_some()
+                || entry.migrations.0 > 0 && now.since(entry.migrations.1) < CONTENTION_WINDOW
         })
     }
 
@@ -176,7 +189,7 @@ impl Node {
             self.before(WaitTopic::Glock(glock), started_at + SLOW_WAIT_THRESHOLD, is_ready).await;
         if waited == Ok(false) {
             let cause =
-                self.waits_for().unwrap_or_else(|| "run `gfs2_tool glock why` to see its holder".into());
+                self.blocked_by().unwrap_or_else(|| "run `gfs2_tool glock why` to see its holder".into());
             self.log(
                 LogLevel::Warning,
                 format!("still waiting for glock {glock} after {} s: {cause}", SLOW_WAIT_THRESHOLD.as_secs()),
@@ -184,7 +197,7 @@ impl Node {
             waited = self.before(WaitTopic::Glock(glock), Mono::NEVER, is_ready).await;
         }
         self.entry(glock, |entry| entry.waiters -= 1);
-        self.counts.borrow_mut().waits.record(self.host.now().since(started_at));
+        self.counts.borrow_mut().wait_times.record(self.host.now().since(started_at));
         pins.add(glock);
         self.shrink();
         waited.map(drop)
@@ -200,7 +213,7 @@ impl Node {
         let Some(glock) = glock.filter(|glock| self.peek(*glock, |entry| entry.launders)) else {
             return once(fs);
         };
-        let before = fs.right(glock);
+        let before = fs.granted_mode(glock);
         fs.grant(glock, GlockMode::Exclusive, fs.era(glock));
         let done = once(fs);
         fs.restrict(glock, before);
@@ -216,14 +229,14 @@ impl Node {
                 }
                 entry.value = value;
             }
-            entry.waited = entry.asked.map_or(Duration::ZERO, |(_, since)| now.since(since));
-            (entry.held, entry.asked, entry.since) = (Some(mode), None, now);
+            entry.last_wait = entry.requested.map_or(Duration::ZERO, |(_, since)| now.since(since));
+            (entry.held, entry.requested, entry.since) = (Some(mode), None, now);
             entry.is_usable
         });
         if has_it
             || !self.recovery.borrow().blocks_grants()
             || matches!(glock, Glock::Ranges(_))
-            || !holds(SafetyRule::Barrier)
+            || !is_enforced(SafetyRule::Barrier)
         {
             self.admit(glock);
         }
@@ -242,49 +255,50 @@ impl Node {
 
     pub(crate) fn refused(&self, glock: Glock) {
         let is_shared = self.entry(glock, |entry| {
-            entry.asked = None;
+            entry.requested = None;
             entry.held.is_some()
         });
         if is_shared && is_cached(glock) {
-            self.entry(glock, |entry| entry.is_due = true);
-            self.wanted(glock, GlockMode::Exclusive);
+            self.entry(glock, |entry| entry.is_hold_expired = true);
+            self.handle_demote_request(glock, GlockMode::Exclusive);
         }
         self.tasks.wake(WaitTopic::Glock(glock));
     }
 
-    pub(crate) fn gone(&self, glock: Glock) {
+    pub(crate) fn handle_glock_dropped(&self, glock: Glock) {
         let mut glocks = self.glocks.borrow_mut();
         let Some(entry) = glocks.all.get_mut(&glock) else { return };
         entry.drops = entry.drops.saturating_sub(1);
         let is_idle = entry.drops + entry.pins + entry.waiters == 0 && !entry.has_task;
-        if is_idle && entry.held.is_none() && entry.asked.is_none() {
+        if is_idle && entry.held.is_none() && entry.requested.is_none() {
             glocks.all.remove(&glock);
         }
         self.tasks.wake(WaitTopic::Glock(glock));
     }
 
     /// Acquires an uncached glock, by waiting or by a try request as `make_request` says. Returns whether it is held.
-    pub(crate) async fn take(
+    pub(crate) async fn acquire_glock(
         &self,
         glock: Glock,
         mode: GlockMode,
         make_request: fn(Glock, GlockMode) -> GlockRequest,
     ) -> Result<bool, NodeError> {
-        self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
+        self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.requested.is_none())).await?;
         if self.peek(glock, |entry| entry.held < Some(mode)) {
-            self.ask(glock, mode, make_request);
-            self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
+            self.request_glock(glock, mode, make_request);
+            self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.requested.is_none()))
+                .await?;
         }
         let has_it = self.peek(glock, |entry| entry.held >= Some(mode));
         if !has_it {
-            self.gone(glock);
+            self.handle_glock_dropped(glock);
         }
         Ok(has_it)
     }
 
     /// Requests an uncached glock, even if the mount is withdrawn.
     pub(crate) fn request_uncached(&self, glock: Glock, mode: GlockMode) {
-        self.ask(glock, mode, GlockRequest::Get);
+        self.request_glock(glock, mode, GlockRequest::Acquire);
     }
 
     /// Demotes a glock at the lock manager.
@@ -292,22 +306,22 @@ impl Node {
         let value = self.entry(glock, |entry| {
             let was_exclusive = entry.held == Some(GlockMode::Exclusive);
             entry.held = to;
-            entry.wanted.take_if(|wanted| {
-                to.is_none() || *wanted == GlockMode::Shared || !holds(SafetyRule::KeepRequest)
+            entry.demote_request.take_if(|wanted| {
+                to.is_none() || *wanted == GlockMode::Shared || !is_enforced(SafetyRule::KeepDemoteRequest)
             });
             entry.is_usable &= to.is_some();
             entry.value.filter(|_| was_exclusive)
         });
-        self.host.ask(GlockRequest::Lower(glock, to, value));
+        self.host.request_glock(GlockRequest::Lower(glock, to, value));
     }
 
     /// Unlocks a glock completely, without keeping an NL lock for its value.
     pub(crate) fn drop_glock(&self, glock: Glock) {
         self.entry(glock, |entry| {
-            (entry.held, entry.wanted, entry.value, entry.is_usable) = (None, None, None, false);
+            (entry.held, entry.demote_request, entry.value, entry.is_usable) = (None, None, None, false);
             entry.drops += 1;
         });
-        self.host.ask(GlockRequest::Drop(glock));
+        self.host.request_glock(GlockRequest::Drop(glock));
     }
 
     /// Like `drop_glock`, but returns only when other nodes can acquire the glock.
@@ -318,7 +332,7 @@ impl Node {
 
     /// Changes the value of an exclusively held glock whose inode was freed, so that nodes that knew the inode check the bitmap.
     pub(crate) fn mark_freed_in_lvb(&self, glock: Glock) {
-        if self.is_shared() && holds(SafetyRule::SignalFreed) {
+        if self.is_shared() && is_enforced(SafetyRule::SignalFreed) {
             let (value, era) = (self.unique_glock_value(), self.number());
             self.entry(glock, |entry| (entry.value, entry.era) = (Some(value), era));
             self.admit(glock);

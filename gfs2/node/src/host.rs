@@ -15,18 +15,18 @@ pub type GlockValue = [u8; 32];
 /// Work that does blocking disk I/O, such as a journal replay.
 pub type DiskJob = Box<dyn FnOnce(&mut dyn Disk) + Send>;
 
-/// A request to the lock manager. Each glock has at most one [`GlockRequest::Get`] or [`GlockRequest::Try`] in flight.
+/// A request to the lock manager. Each glock has at most one [`GlockRequest::Acquire`] or [`GlockRequest::Try`] in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GlockRequest {
     /// Waits for a glock that this node does not hold. The reply is [`NodeEvent::Granted`].
-    Get(Glock, GlockMode),
+    Acquire(Glock, GlockMode),
     /// Acquires or upgrades a glock if no other node blocks it. The reply is [`NodeEvent::Granted`] or [`NodeEvent::Busy`]. For an upgrade,
     /// the host may wait as long as no other node wants the glock exclusively.
     Try(Glock, GlockMode),
     /// Demotes a glock. An exclusive holder also passes the new value. Even after a demotion to `None`, the node keeps the value
     /// from being lost.
     Lower(Glock, Option<GlockMode>, Option<GlockValue>),
-    /// Unlocks a glock completely. The reply is [`NodeEvent::Gone`].
+    /// Unlocks a glock completely. The reply is [`NodeEvent::Dropped`].
     Drop(Glock),
 }
 
@@ -38,17 +38,17 @@ pub enum NodeEvent {
     /// A try request was refused.
     Busy(Glock),
     /// A glock was dropped, and other nodes can acquire it.
-    Gone(Glock),
+    Dropped(Glock),
     /// Another node is waiting for a glock in this mode.
-    Wanted(Glock, GlockMode),
+    DemoteRequested(Glock, GlockMode),
     /// These nodes have failed and are not fenced yet. Reported before any reply that depends on their failure.
     AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Reported before any of its glocks is granted.
-    Harmless(NodeId),
+    Fenced(NodeId),
     /// A node's broadcast. Delivered before any grant of a glock that the sender released after it received the broadcast itself.
-    Said(NodeId, Vec<u8>),
+    Broadcast(NodeId, Vec<u8>),
     /// This node has lost all of its glocks.
-    Lost,
+    GlocksLost,
     /// The job with this number has finished.
     Done(u64),
     /// The page invalidation with this number has finished.
@@ -73,21 +73,21 @@ pub trait NodeHost {
     /// The time of day.
     fn time(&self) -> Timestamp;
     /// Whether this node holds a valid lease, so that no other node can have its glocks.
-    fn may_act(&self) -> bool;
+    fn has_lease(&self) -> bool;
     /// Sends a request to the lock manager.
-    fn ask(&self, request: GlockRequest);
+    fn request_glock(&self, request: GlockRequest);
     /// Broadcasts a message to all nodes, including this one.
-    fn say(&self, bytes: Vec<u8>);
+    fn broadcast(&self, bytes: Vec<u8>);
     /// Releases all glocks, because this node has finished with the file system.
     fn leave(&self);
     /// Runs a job on a disk that accepts writes only while this node holds a valid lease.
     fn start(&self, number: u64, job: DiskJob);
     /// Invalidates the kernel's cached attributes of a file. Returns false if the kernel does not know the file, or does not know
     /// it yet.
-    fn forget_attributes(&self, file: FileId) -> bool;
+    fn invalidate_attributes(&self, file: FileId) -> bool;
     /// Makes the kernel write back and drop these ranges of a file. The invalidation waits for pages whose requests are still in
     /// flight.
-    fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>);
+    fn invalidate_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>);
     /// Raises the kernel's size of a file to at least `size`. This waits for no request.
     fn grow_size(&self, number: u64, file: FileId, size: u64);
     /// Makes the kernel request a file's attributes until it applies a reply. This is the only way to reduce its size, and it

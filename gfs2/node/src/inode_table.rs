@@ -53,7 +53,7 @@ pub(crate) struct ReferencedInode {
     /// The era of its glock in which the file was last verified to exist.
     pub checked: Option<u64>,
     /// The file has been freed.
-    pub is_gone: bool,
+    pub is_freed: bool,
     /// The file may be unlinked.
     pub is_orphan: bool,
     /// This node removed the last link and has held the glock since, so no node has started to free the file.
@@ -61,28 +61,28 @@ pub(crate) struct ReferencedInode {
     /// No other node can have the file open, because this node created it and has held its glock since.
     pub is_private: bool,
     /// The glock of the directory whose entry for this file the kernel last cached, and when it did.
-    pub lent: Option<(Glock, Mono)>,
+    pub dentry_lease: Option<(Glock, Mono)>,
     pub opens: u32,
     /// How many of the opens allow writable mappings.
     pub writable_map_opens: u32,
     /// The kernel may have cached pages of the file.
     pub has_pages: bool,
     /// Pages that the kernel has locked for requests, by request number.
-    pub held: Vec<(u64, Range<u64>)>,
+    pub locked_pages: Vec<(u64, Range<u64>)>,
     /// Bytes that uncached writes have changed while the kernel may still have older pages of them, by request number.
     pub bypassed: Vec<(u64, Range<u64>)>,
     pub size: KernelSize,
     pub access: ReportedAccess,
     /// Requests that keep the glock on this node.
-    pub holds: u32,
+    pub glock_holds: u32,
     pub open_call: Option<OpenCall>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct InodeTable {
-    pub known: BTreeMap<FileId, ReferencedInode>,
+    pub referenced: BTreeMap<FileId, ReferencedInode>,
     /// Page invalidations in flight, by number, each with its file.
-    pub passes: BTreeMap<u64, FileId>,
+    pub invalidations: BTreeMap<u64, FileId>,
     /// Size notifications in flight, by number, with their outcome once it is known.
     pub resizes: BTreeMap<u64, Option<bool>>,
     /// Blocks of holes that the kernel has cached and that a mapping may have dirtied.
@@ -92,7 +92,7 @@ pub(crate) struct InodeTable {
 impl InodeTable {
     /// All known files whose dinode is, or was, in block `at`.
     pub fn at(&self, at: u64) -> Vec<FileId> {
-        self.known.range(FileId(at << 16)..=FileId(at << 16 | 0xffff)).map(|(file, _)| *file).collect()
+        self.referenced.range(FileId(at << 16)..=FileId(at << 16 | 0xffff)).map(|(file, _)| *file).collect()
     }
 }
 
@@ -103,14 +103,18 @@ impl Node {
     }
 
     /// Modifies the state of a file, if the kernel references it.
-    pub(crate) fn known<T>(&self, file: FileId, change: impl FnOnce(&mut ReferencedInode) -> T) -> Option<T> {
-        self.files.borrow_mut().known.get_mut(&file).map(change)
+    pub(crate) fn update_referenced<T>(
+        &self,
+        file: FileId,
+        change: impl FnOnce(&mut ReferencedInode) -> T,
+    ) -> Option<T> {
+        self.files.borrow_mut().referenced.get_mut(&file).map(change)
     }
 
     pub(crate) fn files_where(&self, is_wanted: impl Fn(&ReferencedInode) -> bool) -> Vec<FileId> {
         self.files
             .borrow()
-            .known
+            .referenced
             .iter()
             .filter(|(_, known)| is_wanted(known))
             .map(|(file, _)| *file)
@@ -122,12 +126,13 @@ impl Node {
     pub(crate) fn inode(&self, view: &dyn BlockView, file: FileId) -> OpResult<Dinode> {
         let (fs, at) = (view.file_system(), file.block());
         let stale = OpError::Refused(UserError::Stale);
-        let (checked, is_gone) = self.known(file, |known| (known.checked, known.is_gone)).unwrap_or_default();
+        let (checked, is_gone) =
+            self.update_referenced(file, |known| (known.checked, known.is_freed)).unwrap_or_default();
         if is_gone || checked.is_none() && at >= fs.system().blocks {
             return Err(stale);
         }
-        if fs.right(file.glock()).is_none() {
-            return Err(OpError::Lock(file.glock(), view.wants()));
+        if fs.granted_mode(file.glock()).is_none() {
+            return Err(OpError::Lock(file.glock(), view.requested_mode()));
         }
         let era = fs.era(file.glock());
         if checked == Some(era) || file == FileId::of(fs.system().superblock.root) {
@@ -135,16 +140,16 @@ impl Node {
         }
         let inode = if orphans::is_inode(&SharedModeView(view), at)? { Some(view.inode(at)?) } else { None };
         let inode = inode.filter(|inode| FileId::of(inode.inum) == file && !inode.has(DinodeFlags::SYSTEM));
-        self.known(file, |known| (known.checked, known.is_gone) = (Some(era), inode.is_none()));
+        self.update_referenced(file, |known| (known.checked, known.is_freed) = (Some(era), inode.is_none()));
         inode.ok_or(stale)
     }
 
     /// Adds a kernel reference to an inode that is about to be sent in a reply. This node must hold its glock.
-    pub(crate) fn meet(&self, inode: Dinode, lease: Option<Duration>) -> LookupResult {
+    pub(crate) fn add_reference(&self, inode: Dinode, lease: Option<Duration>) -> LookupResult {
         let file = FileId::of(inode.inum);
         let era = self.fs.borrow().era(file.glock());
         let mut files = self.files.borrow_mut();
-        let known = files.known.entry(file).or_insert_with(|| {
+        let known = files.referenced.entry(file).or_insert_with(|| {
             let mut known =
                 ReferencedInode { size: KernelSize::new(inode.size), ..ReferencedInode::default() };
             known.access.set(&inode);
@@ -153,7 +158,7 @@ impl Node {
         if inode.has(DinodeFlags::TRUNCATING) && known.checked != Some(era) && !self.settings.is_read_only {
             self.resume_truncate(file);
         }
-        (known.lookups, known.checked, known.is_gone) = (known.lookups + 1, Some(era), false);
+        (known.lookups, known.checked, known.is_freed) = (known.lookups + 1, Some(era), false);
         drop(files);
         self.report(&inode);
         LookupResult { inode, lease }
@@ -166,9 +171,10 @@ impl Node {
         self.start(async move |node| {
             let step = |change: &mut gfs2_core::FsChange<'_>| match node.inode(change, file) {
                 Err(OpError::Refused(UserError::Stale)) => Ok(true),
-                inode => inode.and_then(|_| gfs2_core::file_data::go_on(change, file.block())),
+                inode => inode.and_then(|_| gfs2_core::file_data::continue_truncate(change, file.block())),
             };
-            let finished = node.until_done(OpContext { is_peer_cleanup: true, ..OpContext::OWN }, step).await;
+            let finished =
+                node.until_done(OpContext { is_peer_cleanup: true, ..OpContext::INTERNAL }, step).await;
             if let (Err(e), Ok(())) = (finished, node.check_mounted()) {
                 node.log(LogLevel::Warning, format!("cannot finish truncating inode {}: {e}", file.block()));
             }
@@ -178,21 +184,21 @@ impl Node {
     }
 
     /// Whether the kernel references a file.
-    pub fn is_known(&self, file: FileId) -> bool {
-        self.known(file, |_| ()).is_some()
+    pub fn is_referenced(&self, file: FileId) -> bool {
+        self.update_referenced(file, |_| ()).is_some()
     }
 
     /// Drops `lookups` of the kernel's references to a file.
     pub fn forget(&self, file: FileId, lookups: u64) {
-        let is_unreferenced = self.known(file, |known| {
+        let is_unreferenced = self.update_referenced(file, |known| {
             known.lookups = known.lookups.saturating_sub(lookups);
             known.lookups == 0
         });
         if is_unreferenced != Some(true) || file == self.root() {
             return;
         }
-        let known = self.files.borrow_mut().known.remove(&file);
-        if let Some(known) = known.filter(|known| known.is_orphan && !known.is_gone) {
+        let known = self.files.borrow_mut().referenced.remove(&file);
+        if let Some(known) = known.filter(|known| known.is_orphan && !known.is_freed) {
             self.orphan(file, known.is_private);
         }
     }

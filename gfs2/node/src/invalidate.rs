@@ -15,7 +15,7 @@ use gfs2_ondisk::Dinode;
 use crate::executor::WaitTopic;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// How long the kernel may cache a directory entry.
 const DENTRY_LEASE: Duration = Duration::from_millis(25);
@@ -32,7 +32,7 @@ const PAGE: u64 = 4096;
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 
 /// The parts of `bytes` outside of these ranges.
-fn around(bytes: &Range<u64>, mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
+fn subtract_ranges(bytes: &Range<u64>, mut held: Vec<Range<u64>>) -> Vec<Range<u64>> {
     held.sort_by_key(|range| range.start);
     let (mut free, mut next) = (Vec::new(), bytes.start);
     for range in held {
@@ -77,7 +77,7 @@ impl Node {
             let (dentry_lease_until, soon) =
                 (self.peek(from.glock(), |entry| entry.dentry_lease_until), self.host.now() + DENTRY_EXPIRY);
             self.entry(to.glock(), |entry| {
-                entry.dentry_lease_until = entry.dentry_lease_until.max(if entry.wanted.is_some() {
+                entry.dentry_lease_until = entry.dentry_lease_until.max(if entry.demote_request.is_some() {
                     dentry_lease_until.min(soon)
                 } else {
                     dentry_lease_until
@@ -90,10 +90,12 @@ impl Node {
     /// timeout started late because its process was not scheduled. Returns true only once, and not for a later lookup, whose
     /// result is not cached.
     pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
-        let Some(Some((directory, since))) = self.known(file, |known| known.lent) else { return false };
-        let has_moved = self.peek(directory, |entry| entry.moves.0 > 0 && entry.moves.1 >= since);
+        let Some(Some((directory, since))) = self.update_referenced(file, |known| known.dentry_lease) else {
+            return false;
+        };
+        let has_moved = self.peek(directory, |entry| entry.migrations.0 > 0 && entry.migrations.1 >= since);
         let may_be_stale = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
-        self.known(file, |known| known.lent.take_if(|_| may_be_stale));
+        self.update_referenced(file, |known| known.dentry_lease.take_if(|_| may_be_stale));
         may_be_stale
     }
 
@@ -101,9 +103,13 @@ impl Node {
     /// this node got the glock have expired, or once no other node caches entries. So only the first of many changes waits,
     /// briefly, and none waits for a failed node.
     pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
-        let is_private = self.known(file, |known| known.is_private) == Some(true);
+        let is_private = self.update_referenced(file, |known| known.is_private) == Some(true);
         let expires_at = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
-        if self.is_shared() && !is_private && self.host.now() < expires_at && holds(SafetyRule::AwaitOwner) {
+        if self.is_shared()
+            && !is_private
+            && self.host.now() < expires_at
+            && is_enforced(SafetyRule::AwaitOwner)
+        {
             self.before(WaitTopic::Glock(Glock::Owners), expires_at, || {
                 self.request(Glock::Owners, GlockMode::Exclusive)
             })
@@ -120,30 +126,30 @@ impl Node {
         work: impl Future<Output = T>,
     ) -> T {
         let (number, pages) = (self.number(), pages_of(bytes));
-        self.known(file, |known| known.held.push((number, pages)));
+        self.update_referenced(file, |known| known.locked_pages.push((number, pages)));
         let value = work.await;
-        self.known(file, |known| {
-            known.held.retain(|(other, _)| *other != number);
+        self.update_referenced(file, |known| {
+            known.locked_pages.retain(|(other, _)| *other != number);
             known.has_pages = true;
         });
         value
     }
 
     /// Starts a page invalidation, and returns the number with which its completion is reported.
-    pub(crate) fn pass(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
+    pub(crate) fn start_invalidation(&self, file: FileId, ranges: Vec<Range<u64>>) -> u64 {
         let number = self.number();
-        self.files.borrow_mut().passes.insert(number, file);
-        self.host.forget_pages(number, file, ranges);
+        self.files.borrow_mut().invalidations.insert(number, file);
+        self.host.invalidate_pages(number, file, ranges);
         number
     }
 
     /// Starts an invalidation of all pages of a file, without waiting for it.
     pub(crate) fn start_page_invalidation(&self, file: FileId) -> u64 {
-        self.pass(file, std::iter::once(WHOLE_FILE).collect())
+        self.start_invalidation(file, std::iter::once(WHOLE_FILE).collect())
     }
 
     pub(crate) fn pages_invalidated(&self, number: u64) {
-        if let Some(file) = self.files.borrow_mut().passes.remove(&number) {
+        if let Some(file) = self.files.borrow_mut().invalidations.remove(&number) {
             self.tasks.wake(WaitTopic::Glock(file.glock()));
         }
     }
@@ -156,10 +162,11 @@ impl Node {
     ) -> Result<(), NodeError> {
         let glock = Glock::Inode(at);
         let files = self.files.borrow().at(at);
-        for file in files.into_iter().filter(|_| holds(SafetyRule::InvalidatePages)) {
-            self.known(file, |known| known.is_private = false);
+        for file in files.into_iter().filter(|_| is_enforced(SafetyRule::InvalidatePages)) {
+            self.update_referenced(file, |known| known.is_private = false);
             // A mapped page can become dirty without any request to the file system.
-            let may_be_dirty = self.known(file, |known| known.writable_map_opens > 0) == Some(true);
+            let may_be_dirty =
+                self.update_referenced(file, |known| known.writable_map_opens > 0) == Some(true);
             if to.is_none() || may_be_dirty {
                 self.entry(glock, |entry| entry.launders = entry.held == Some(GlockMode::Exclusive));
                 self.tasks.wake(WaitTopic::Glock(glock));
@@ -170,7 +177,7 @@ impl Node {
             }
             // The reply that introduces the file to the kernel may not have reached the calling process yet.
             for _ in (0..UNKNOWN_FILE_RETRIES_MAX).filter(|_| to.is_none()) {
-                if self.known(file, |_| ()).is_none() || self.host.forget_attributes(file) {
+                if self.update_referenced(file, |_| ()).is_none() || self.host.invalidate_attributes(file) {
                     break;
                 }
                 self.sleep(INVALIDATE_RETRY_DELAY).await?;
@@ -180,7 +187,7 @@ impl Node {
     }
 
     async fn invalidate_cached_pages(&self, file: FileId) -> Result<(), NodeError> {
-        if self.known(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
+        if self.update_referenced(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
             return Ok(());
         }
         self.files.borrow_mut().cached_hole_blocks.remove(&file);
@@ -204,21 +211,23 @@ impl Node {
     /// Like `drop_pages`, for the pages that contain `bytes`.
     pub(crate) async fn drop_range(&self, file: FileId, bytes: Range<u64>) -> Result<(), NodeError> {
         let bytes = pages_of(bytes);
-        let (mut invalidations, mut skipped) = (vec![self.pass(file, vec![bytes.clone()])], Vec::new());
+        let (mut invalidations, mut skipped) =
+            (vec![self.start_invalidation(file, vec![bytes.clone()])], Vec::new());
         loop {
             let is_finished =
-                || invalidations.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
+                || invalidations.iter().any(|pass| !self.files.borrow().invalidations.contains_key(pass));
             if self
                 .before(WaitTopic::Glock(file.glock()), self.host.now() + INVALIDATE_RETRY_DELAY, is_finished)
                 .await?
             {
                 return Ok(());
             }
-            let held = self.known(file, |known| known.held.clone()).unwrap_or_default();
-            if held.iter().any(|one| !skipped.contains(one)) && holds(SafetyRule::PassHeldPages) {
-                invalidations.push(
-                    self.pass(file, around(&bytes, held.iter().map(|(_, pages)| pages.clone()).collect())),
-                );
+            let held = self.update_referenced(file, |known| known.locked_pages.clone()).unwrap_or_default();
+            if held.iter().any(|one| !skipped.contains(one)) && is_enforced(SafetyRule::SkipLockedPages) {
+                invalidations.push(self.start_invalidation(
+                    file,
+                    subtract_ranges(&bytes, held.iter().map(|(_, pages)| pages.clone()).collect()),
+                ));
                 skipped = held;
             }
         }

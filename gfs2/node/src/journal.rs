@@ -6,14 +6,14 @@ use gfs2_core::{CommitReason, JournalCommit};
 
 use crate::executor::WaitTopic;
 use crate::node::{Node, NodeError};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 #[derive(Debug, Default)]
 pub(crate) struct JournalState {
     commits: Cell<bool>,
     checkpoints: Cell<bool>,
     /// The last commit that contains more than the timestamps of overwritten data.
-    shape: Cell<u64>,
+    last_structural_commit: Cell<u64>,
     /// The journal's background task knows that there are changes.
     is_timed: Cell<bool>,
 }
@@ -22,19 +22,19 @@ impl Node {
     /// Wakes the journal's background task if necessary. Call it after each change.
     pub(crate) fn changed(&self) {
         let fs = self.fs.borrow();
-        if !self.journal.is_timed.replace(true) || fs.wants_commit() || fs.wants_checkpoint() {
-            self.tasks.wake(WaitTopic::Chores);
+        if !self.journal.is_timed.replace(true) || fs.is_commit_due() || fs.is_checkpoint_due() {
+            self.tasks.wake(WaitTopic::JournalWork);
         }
     }
 
     /// Records a change that is needed to find file data again, so that fdatasync must commit it.
     pub(crate) fn mark_datasync_needed(&self) {
-        self.journal.shape.set(self.fs.borrow().newest());
+        self.journal.last_structural_commit.set(self.fs.borrow().newest());
     }
 
     /// Runs `work` with `flag` set, which excludes other work of the same kind. Withdraws on failure, because the state of the
     /// disk is then unknown.
-    async fn alone(
+    async fn run_exclusively(
         &self,
         flag: &Cell<bool>,
         work: impl Future<Output = Result<(), NodeError>>,
@@ -61,10 +61,10 @@ impl Node {
             let Some(JournalCommit { blocks, header, freed }) = begun else { return Ok(()) };
             if !blocks.is_empty() {
                 self.write_blocks(&blocks, false).await?;
-                if holds(SafetyRule::DataFirst) {
+                if is_enforced(SafetyRule::DataFirst) {
                     self.await_data_io().await?;
                 }
-                if holds(SafetyRule::FlushFirst) {
+                if is_enforced(SafetyRule::FlushFirst) {
                     self.flush().await?;
                 }
             }
@@ -76,7 +76,7 @@ impl Node {
             self.counts.borrow_mut().commits += 1;
             Ok(())
         };
-        self.alone(&self.journal.commits, work).await
+        self.run_exclusively(&self.journal.commits, work).await
     }
 
     async fn commit_to(&self, number: u64) -> Result<(), NodeError> {
@@ -91,7 +91,7 @@ impl Node {
 
     /// Like `commit`, but may omit the timestamps of overwritten data, as fdatasync does.
     pub async fn commit_datasync(&self) -> Result<(), NodeError> {
-        let (datasync_commit, done) = (self.journal.shape.get(), self.fs.borrow().done());
+        let (datasync_commit, done) = (self.journal.last_structural_commit.get(), self.fs.borrow().done());
         if done < datasync_commit {
             return self.commit().await;
         }
@@ -99,8 +99,8 @@ impl Node {
     }
 
     /// Returns when commit `number` has been written in place and no replay would include it.
-    pub(crate) async fn settle(&self, number: u64) -> Result<(), NodeError> {
-        let is_done = || self.fs.borrow().settled() >= number;
+    pub(crate) async fn checkpoint_through(&self, number: u64) -> Result<(), NodeError> {
+        let is_done = || self.fs.borrow().last_checkpointed() >= number;
         while !is_done() {
             self.commit_to(number).await?;
             self.until(WaitTopic::Journal, || is_done() || !self.journal.checkpoints.get()).await?;
@@ -117,8 +117,8 @@ impl Node {
                 }
                 Ok(())
             };
-            self.alone(&self.journal.checkpoints, work).await?;
-            if !holds(SafetyRule::MoveTail) && !self.fs.borrow().wants_checkpoint() {
+            self.run_exclusively(&self.journal.checkpoints, work).await?;
+            if !is_enforced(SafetyRule::MoveTail) && !self.fs.borrow().is_checkpoint_due() {
                 break;
             }
             self.commit_unless_done(CommitReason::FreeSpace, is_done).await?;
@@ -126,17 +126,17 @@ impl Node {
         self.check_mounted()
     }
 
-    pub(crate) async fn settle_all(&self) -> Result<(), NodeError> {
+    pub(crate) async fn checkpoint_all(&self) -> Result<(), NodeError> {
         let newest = self.fs.borrow().newest();
-        self.settle(newest).await
+        self.checkpoint_through(newest).await
     }
 
     /// Marks the journal as clean. Nothing may change in the meantime.
     pub(crate) async fn clean_journal(&self) -> Result<(), NodeError> {
         let is_clean = || self.fs.borrow().is_clean();
         while !is_clean() {
-            self.settle_all().await?;
-            self.commit_unless_done(CommitReason::End, is_clean).await?;
+            self.checkpoint_all().await?;
+            self.commit_unless_done(CommitReason::Unmount, is_clean).await?;
         }
         self.check_mounted()
     }
@@ -144,17 +144,17 @@ impl Node {
     /// The journal's background task. It commits periodically, and checkpoints when the file system is idle so that glocks can be
     /// released without delay.
     pub(crate) async fn run_journal_task(&self) -> Result<(), NodeError> {
-        let is_due = || self.fs.borrow().wants_commit() || self.fs.borrow().wants_checkpoint();
+        let is_due = || self.fs.borrow().is_commit_due() || self.fs.borrow().is_checkpoint_due();
         loop {
-            self.until(WaitTopic::Chores, || self.journal.is_timed.get()).await?;
+            self.until(WaitTopic::JournalWork, || self.journal.is_timed.get()).await?;
             let before = self.fs.borrow().done();
-            self.before(WaitTopic::Chores, self.host.now() + self.settings.commit, is_due).await?;
+            self.before(WaitTopic::JournalWork, self.host.now() + self.settings.commit, is_due).await?;
             let is_idle = self.fs.borrow().newest() == before;
             if is_idle {
                 self.journal.is_timed.set(false);
             }
-            if is_idle || self.fs.borrow().wants_checkpoint() {
-                self.settle_all().await?;
+            if is_idle || self.fs.borrow().is_checkpoint_due() {
+                self.checkpoint_all().await?;
             } else {
                 self.commit().await?;
             }

@@ -18,7 +18,7 @@ use gfs2_ondisk::{Dinode, InodeType};
 use crate::executor::WaitTopic;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// How long after losing the glock of an open file the node fetches the size again. Each fetch costs the writer a journal flush.
 const REFRESH_DELAY: Duration = Duration::from_millis(25);
@@ -37,14 +37,14 @@ pub(crate) struct KernelSize {
     /// The file's size when the node last held its glock.
     actual: u64,
     /// Counts the times that `actual` decreased.
-    shrinks: u64,
+    shrink_count: u64,
     /// If the next write may carry an outdated `i_size` as its offset: the lowest such offset.
     stale_floor: Option<u64>,
     /// Earlier sizes that the kernel may have had, and until when a write may carry them as its offset.
     former_sizes: VecDeque<(u64, Mono)>,
     is_refresh_scheduled: bool,
     /// A thread that recently had a descriptor of the file.
-    user: u32,
+    recent_thread: u32,
 }
 
 impl KernelSize {
@@ -56,13 +56,13 @@ impl KernelSize {
     pub fn observe(&mut self, size: u64) {
         if size != self.actual {
             self.stale_floor = Some(self.stale_floor.unwrap_or(size).min(self.low).min(size));
-            self.shrinks += u64::from(size < self.actual);
-            self.remember(self.actual);
+            self.shrink_count += u64::from(size < self.actual);
+            self.record_size(self.actual);
             self.actual = size;
         }
     }
 
-    fn remember(&mut self, size: u64) {
+    fn record_size(&mut self, size: u64) {
         self.former_sizes.retain(|(other, _)| *other != size);
         self.former_sizes.truncate(FORMER_SIZES_MAX - 1);
         self.former_sizes.push_front((size, Mono::NEVER));
@@ -70,7 +70,7 @@ impl KernelSize {
 
     /// The kernel has applied this size. Only writes that are already in flight can carry a smaller one.
     fn confirm(&mut self, size: u64, now: Mono) {
-        self.remember(self.low);
+        self.record_size(self.low);
         self.low = self.low.max(size);
         self.former_sizes.retain_mut(|(former_size, until)| {
             if *former_size < size {
@@ -126,12 +126,12 @@ impl Node {
         file: FileId,
         change: impl FnOnce(&mut KernelSize) -> T,
     ) -> Option<T> {
-        self.known(file, |known| change(&mut known.size))
+        self.update_referenced(file, |known| change(&mut known.size))
     }
 
     /// Records a thread that has a descriptor of the file. The host needs one to reduce the kernel's size.
     pub fn record_opener_thread(&self, file: FileId, thread: u32) {
-        self.kernel_size(file, |size| size.user = thread);
+        self.kernel_size(file, |size| size.recent_thread = thread);
     }
 
     /// The attributes for a GETATTR reply to `thread`, and whether the kernel may cache them.
@@ -140,8 +140,9 @@ impl Node {
     pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
         let inode = self.stat(file).await?;
         self.report(&inode);
-        let is_open = self.known(file, |known| known.opens > 0) == Some(true);
-        let has_waited = is_open && holds(SafetyRule::PushSize) && self.push_size(&inode, thread).await?;
+        let is_open = self.update_referenced(file, |known| known.opens > 0) == Some(true);
+        let has_waited =
+            is_open && is_enforced(SafetyRule::PushSize) && self.push_size(&inode, thread).await?;
         Ok((inode, !has_waited))
     }
 
@@ -166,13 +167,13 @@ impl Node {
         let file = FileId::of(inode.inum);
         let has_grown = self.grow_kernel_size(inode).await?;
         let is_file = self.is_shared() && inode.kind() == Some(InodeType::File);
-        let too_large =
-            self.kernel_size(file, |size| (size.high > size.actual).then_some((size.shrinks, size.high)));
+        let too_large = self
+            .kernel_size(file, |size| (size.high > size.actual).then_some((size.shrink_count, size.high)));
         let Some(before) = too_large.flatten().filter(|_| is_file) else { return Ok(has_grown) };
         if self.notify(file, |number| self.host.reload_size(number, file, thread)).await? {
             self.kernel_size(file, |size| {
                 // A write or a truncate in the meantime makes the result inconclusive.
-                if (size.shrinks, size.high) == before {
+                if (size.shrink_count, size.high) == before {
                     size.high = size.actual.min(size.high).max(size.low);
                 }
             });
@@ -190,18 +191,18 @@ impl Node {
         let lags = |size: &mut KernelSize| {
             size.observe(inode.size);
             size.high = size.high.max(inode.size);
-            (size.low < inode.size).then_some(size.shrinks)
+            (size.low < inode.size).then_some(size.shrink_count)
         };
         let Some(shrinks) = self.kernel_size(file, lags).flatten() else { return Ok(false) };
         // The invalidation keeps a reply that is still in flight from restoring an older size.
-        if !self.host.forget_attributes(file) {
+        if !self.host.invalidate_attributes(file) {
             return Ok(false);
         }
         let _hold = self.hold_glock(file);
         let is_done = self.notify(file, |number| self.host.grow_size(number, file, inode.size)).await?;
         self.kernel_size(file, |size| {
             size.high = size.high.max(inode.size);
-            if is_done && size.shrinks == shrinks {
+            if is_done && size.shrink_count == shrinks {
                 size.confirm(inode.size, self.host.now());
             }
         });
@@ -215,8 +216,8 @@ impl Node {
         look: impl Fn(&dyn BlockView) -> OpResult<(Dinode, T)>,
     ) -> Result<(Dinode, T), NodeError> {
         loop {
-            let (inode, value) = self.look(&look).await?;
-            if !holds(SafetyRule::SizeBeforePages) || !self.grow_kernel_size(&inode).await? {
+            let (inode, value) = self.with_view(&look).await?;
+            if !is_enforced(SafetyRule::SizeBeforePages) || !self.grow_kernel_size(&inode).await? {
                 return Ok((inode, value));
             }
         }
@@ -230,7 +231,7 @@ impl Node {
         let outcome = || self.files.borrow().resizes.get(&number).copied().flatten();
         let waited = self.until(WaitTopic::Number(number), || outcome().is_some()).await;
         let outcome = self.files.borrow_mut().resizes.remove(&number).flatten();
-        waited.map(|()| outcome == Some(true) && self.is_known(file))
+        waited.map(|()| outcome == Some(true) && self.is_referenced(file))
     }
 
     pub(crate) fn resized(&self, number: u64, is_done: bool) {
@@ -241,10 +242,10 @@ impl Node {
     }
 
     /// Schedules a size update for the open files in that block, whose glock has just gone to another node.
-    pub(crate) fn watch_size(&self, at: u64) {
+    pub(crate) fn schedule_size_update(&self, at: u64) {
         let files = self.files.borrow().at(at);
-        for file in files.into_iter().filter(|_| holds(SafetyRule::WatchSize)) {
-            let is_needed = self.known(file, |known| {
+        for file in files.into_iter().filter(|_| is_enforced(SafetyRule::TrackSize)) {
+            let is_needed = self.update_referenced(file, |known| {
                 known.opens > 0 && !std::mem::replace(&mut known.size.is_refresh_scheduled, true)
             });
             if is_needed == Some(true) {
@@ -256,9 +257,9 @@ impl Node {
 
     async fn refresh_size(&self, file: FileId) -> Result<(), NodeError> {
         self.sleep(REFRESH_DELAY).await?;
-        let user = self.known(file, |known| {
+        let user = self.update_referenced(file, |known| {
             known.size.is_refresh_scheduled = false;
-            (known.opens > 0).then_some(known.size.user)
+            (known.opens > 0).then_some(known.size.recent_thread)
         });
         match user.flatten() {
             Some(thread) => self.sync_size(file, thread).await,

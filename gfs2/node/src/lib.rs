@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   users ─▶ Node::lookup, write, ... ─▶ gfs2_core ─ needs a block ─▶ block::Channel
-//!                    ▲                       └────── needs a glock ─▶ NodeHost::ask ─▶ Node::hear
-//!                    └─ NodeHost::forget_pages ◀─ another node wants a glock: stop users, clear it from the journal, drop caches
+//!                    ▲                       └────── needs a glock ─▶ NodeHost::request_glock ─▶ Node::deliver_next_packet
+//!                    └─ NodeHost::invalidate_pages ◀─ another node wants a glock: stop users, clear it from the journal, drop caches
 //! ```
 //!
 //! Every activity is a future. [`Node::run`] polls all of them on one thread, in an order that depends only on the node's inputs.

@@ -52,7 +52,7 @@ impl Node {
         is_read_call: impl AsyncFnOnce() -> bool,
     ) -> Result<(), NodeError> {
         self.with_locked_pages(file, fault.offset..fault.offset.saturating_add(fault.len), async {
-            let (holes, available) = self.look(|view| self.holes_and_space(view, file, fault)).await?;
+            let (holes, available) = self.with_view(|view| self.holes_and_space(view, file, fault)).await?;
             if holes == 0 {
                 return Ok(());
             }

@@ -8,7 +8,7 @@ use crate::executor::WaitTopic;
 use crate::host::{GlockRequest, LogLevel};
 use crate::inode_table::ReferencedInode;
 use crate::node::{MountState, Node, NodeError};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// How often to try if all journals are taken. Another node may briefly hold the journal of a failed node.
 const JOURNAL_TRIES: u32 = 4;
@@ -27,8 +27,8 @@ impl Node {
     pub async fn mount(&self) -> Result<(), NodeError> {
         let mounted = self.begin_mount().await;
         if let Err(e) = &mounted {
-            self.end(MountState::Withdrawn(e.to_string()));
-            self.left().await;
+            self.terminate(MountState::Withdrawn(e.to_string()));
+            self.wait_until_left().await;
         }
         mounted
     }
@@ -36,7 +36,7 @@ impl Node {
     async fn begin_mount(&self) -> Result<(), NodeError> {
         self.files
             .borrow_mut()
-            .known
+            .referenced
             .insert(self.root(), ReferencedInode { lookups: 1, ..ReferencedInode::default() });
         if self.is_shared() {
             self.check_lockspace_uuid().await?;
@@ -67,8 +67,9 @@ impl Node {
         let jid = self.recovery.borrow().jid;
         if let Some(jid) = jid {
             let options = self.settings.options(jid);
-            let taken =
-                self.with_control_glock(self.job(move |disk| FileSystem::take(disk, options))).await?;
+            let taken = self
+                .with_control_glock(self.job(move |disk| FileSystem::with_clean_journal(disk, options)))
+                .await?;
             *self.fs.borrow_mut() = taken.map_err(|e: MountError| NodeError::Other(e.to_string()))?;
             self.log(LogLevel::Info, format!("jid={jid}, already locked for use"));
             self.start(async |node| node.withdraw_on_error(node.run_journal_task().await));
@@ -97,11 +98,11 @@ impl Node {
                 let mut is_free = [false; 2];
                 for (glock, is_free) in glocks.into_iter().zip(&mut is_free) {
                     self.release_glock(glock).await?;
-                    *is_free = self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?;
+                    *is_free = self.acquire_glock(glock, GlockMode::Exclusive, GlockRequest::Try).await?;
                     self.release_glock(glock).await?;
                 }
                 for glock in glocks.into_iter().filter(|_| is_free != [false, true]) {
-                    self.take(glock, GlockMode::Shared, GlockRequest::Get).await?;
+                    self.acquire_glock(glock, GlockMode::Shared, GlockRequest::Acquire).await?;
                 }
                 Ok(true)
             };
@@ -166,17 +167,17 @@ impl Node {
                 LogLevel::Error,
                 "about to withdraw this file system; unmount it on this node and mount it again",
             );
-            self.end(MountState::Withdrawn(reason.to_owned()));
+            self.terminate(MountState::Withdrawn(reason.to_owned()));
         }
     }
 
-    pub(crate) fn lost(&self) {
-        self.recovery.borrow_mut().is_lost = true;
+    pub(crate) fn handle_glocks_lost(&self) {
+        self.recovery.borrow_mut().has_lost_glocks = true;
         self.withdraw("this node has lost its cluster membership and all of its glocks");
         self.tasks.wake_all();
     }
 
-    fn end(&self, state: MountState) {
+    fn terminate(&self, state: MountState) {
         if self.check_mounted().is_err() {
             return;
         }
@@ -185,15 +186,15 @@ impl Node {
         self.fs.borrow_mut().withdraw();
         self.tasks.wake_all();
         let files: Vec<_> =
-            self.files.borrow().known.iter().map(|(file, known)| (*file, known.has_pages)).collect();
+            self.files.borrow().referenced.iter().map(|(file, known)| (*file, known.has_pages)).collect();
         for (file, has_pages) in files.into_iter().filter(|_| !is_clean) {
-            if self.host.forget_attributes(file) && has_pages {
+            if self.host.invalidate_attributes(file) && has_pages {
                 self.start_page_invalidation(file);
             }
         }
         self.start(async move |node| {
             node.wait(WaitTopic::Number(0), || node.disk_completions.out.get() == 0).await;
-            if node.is_shared() && !is_clean && holds(SafetyRule::RollCall) {
+            if node.is_shared() && !is_clean && is_enforced(SafetyRule::ReplayOnWithdraw) {
                 node.hand_over_journals().await;
             } else if node.is_shared() && node.recovery.borrow().skips_peer_cleanup {
                 node.drop_journals().await;
@@ -209,8 +210,8 @@ impl Node {
     }
 
     async fn await_glock_reply(&self, glock: Glock) {
-        let is_idle = || self.peek(glock, |entry| entry.asked.is_none() && entry.drops == 0);
-        self.wait(WaitTopic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
+        let is_idle = || self.peek(glock, |entry| entry.requested.is_none() && entry.drops == 0);
+        self.wait(WaitTopic::Glock(glock), || self.recovery.borrow().has_lost_glocks || is_idle()).await;
     }
 
     async fn drop_glock_and_wait(&self, glock: Glock) {
@@ -241,7 +242,7 @@ impl Node {
     }
 
     /// Returns when the node has finished with the disk and the lock manager.
-    pub async fn left(&self) {
+    pub async fn wait_until_left(&self) {
         self.wait(WaitTopic::State, || self.recovery.borrow().has_left).await;
     }
 
@@ -250,7 +251,7 @@ impl Node {
         let open: Vec<_> = self
             .files
             .borrow()
-            .known
+            .referenced
             .iter()
             .filter(|(_, known)| known.opens > 0)
             .map(|(file, _)| *file)
@@ -260,7 +261,7 @@ impl Node {
                 files.iter().map(|file| (*file, self.start_page_invalidation(*file))).collect();
             for (file, invalidation) in invalidations {
                 self.until(WaitTopic::Glock(file.glock()), || {
-                    !self.files.borrow().passes.contains_key(&invalidation)
+                    !self.files.borrow().invalidations.contains_key(&invalidation)
                 })
                 .await?;
             }
@@ -272,19 +273,19 @@ impl Node {
     pub async fn close(&self) -> Result<(), NodeError> {
         let closed = self.flush_for_unmount().await;
         match &closed {
-            Ok(()) => self.end(MountState::Closed),
+            Ok(()) => self.terminate(MountState::Closed),
             Err(e) => self.withdraw(&e.to_string()),
         }
-        self.left().await;
+        self.wait_until_left().await;
         closed
     }
 
     async fn flush_for_unmount(&self) -> Result<(), NodeError> {
         self.thaw();
-        let known = std::mem::take(&mut self.files.borrow_mut().known);
+        let known = std::mem::take(&mut self.files.borrow_mut().referenced);
         for (file, known) in known {
             self.closed(file);
-            if known.is_orphan && !known.is_gone {
+            if known.is_orphan && !known.is_freed {
                 self.orphan(file, known.is_private);
             }
         }
@@ -292,7 +293,7 @@ impl Node {
         self.commit().await?;
         // Leave work that could wait for a fence or a thaw to other nodes. They find it in the bitmaps and in this node's files.
         let could_block = || {
-            let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.moves.0 > 0);
+            let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.migrations.0 > 0);
             !self.recovery.borrow().awaiting_fence.is_empty() || is_frozen && self.fs.borrow().is_clean()
         };
         if !could_block() {
@@ -308,14 +309,17 @@ impl Node {
         self.fs.borrow_mut().freeze(true);
         self.clean_journal().await?;
         let is_free = self.is_shared()
-            && self.peek(Glock::Control, |entry| entry.held.is_none() && entry.asked.is_none());
+            && self.peek(Glock::Control, |entry| entry.held.is_none() && entry.requested.is_none());
         let is_done = || {
             let has_unmerged_changes = self.fs.borrow().has_unmerged_changes() != (false, false);
             !has_unmerged_changes
                 && self.orphans.are_all_freed()
                 && !self.recovery.borrow().has_pending_cleanup()
         };
-        if is_free && is_done() && self.take(Glock::Control, GlockMode::Exclusive, GlockRequest::Try).await? {
+        if is_free
+            && is_done()
+            && self.acquire_glock(Glock::Control, GlockMode::Exclusive, GlockRequest::Try).await?
+        {
             // Record that the journal is clean, so that other nodes need not read it.
             let note = async {
                 self.set_journal_needs_check(jid, !is_done());

@@ -12,7 +12,7 @@ use crate::executor::WaitTopic;
 use crate::inode_table::{FileId, LookupResult};
 use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// How long a listing waits for the glocks of its files. The attributes of a file whose glock is late need a separate request.
 const READDIR_GLOCK_TIMEOUT: Duration = Duration::from_millis(20);
@@ -40,10 +40,10 @@ pub struct CreateRequest {
 pub type ReaddirEntry = (DirEntry, Option<Dinode>);
 
 /// Reads the inode that a directory entry refers to, and checks its formal number.
-fn named(view: &dyn BlockView, directory: u64, inum: Inum) -> OpResult<Dinode> {
+fn read_entry_inode(view: &dyn BlockView, directory: u64, inum: Inum) -> OpResult<Dinode> {
     let inode = view.inode(inum.addr)?;
     let (field, right) = ("de_inum.no_formal_ino", "must match the inode's formal number");
-    let fault = || FieldFault { block: directory, field, found: inum.formal, right: right.into() };
+    let fault = || FieldFault { block: directory, field, found: inum.formal, expected: right.into() };
     if inode.inum == inum { Ok(inode) } else { Err(fault().into()) }
 }
 
@@ -54,10 +54,10 @@ fn by(uid: u32) -> OpContext {
 impl Node {
     /// Looks up a name. `.` finds a file by its ID alone, as NFS file handles require.
     pub async fn lookup(&self, directory: FileId, name: &[u8]) -> Result<Option<LookupResult>, NodeError> {
-        let found = self.look(|view| {
+        let found = self.with_view(|view| {
             let parent = self.inode(view, directory)?;
             if name == b"." {
-                let is_known = self.known(directory, |_| ()).is_some();
+                let is_known = self.update_referenced(directory, |_| ()).is_some();
                 return if parent.links > 0 || is_known {
                     Ok(Some(parent))
                 } else {
@@ -65,7 +65,7 @@ impl Node {
                 };
             }
             let found = directory::lookup(view, directory.block(), name)?;
-            found.map(|(inum, _)| named(view, directory.block(), inum)).transpose()
+            found.map(|(inum, _)| read_entry_inode(view, directory.block(), inum)).transpose()
         });
         Ok(found.await?.map(|inode| self.listed(directory, inode)))
     }
@@ -97,7 +97,7 @@ impl Node {
             )
         });
         let found = self.listed(directory, created.await?);
-        self.known(FileId::of(found.inode.inum), |known| known.is_private = true);
+        self.update_referenced(FileId::of(found.inode.inum), |known| known.is_private = true);
         self.commit_new_entry(found).await
     }
 
@@ -145,7 +145,9 @@ impl Node {
         let unlinked =
             self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
         if let Some(file) = unlinked.await?.map(|inode| FileId::of(inode.inum))
-            && self.known(file, |known| (known.is_orphan, known.may_reopen) = (true, true)).is_none()
+            && self
+                .update_referenced(file, |known| (known.is_orphan, known.may_reopen) = (true, true))
+                .is_none()
         {
             self.orphan(file, false);
         }
@@ -174,8 +176,9 @@ impl Node {
     /// Prefetches the glocks of `count` files that are likely to be removed next: those listed after `name`, and then those
     /// before it.
     fn prefetch_unlink_glocks(&self, directory: FileId, name: &[u8], count: usize) {
-        let read =
-            |cookie| self.fs.borrow().look(|view| directory::read(view, directory.block(), cookie, count));
+        let read = |cookie| {
+            self.fs.borrow().with_view(|view| directory::read(view, directory.block(), cookie, count))
+        };
         // Skip directory blocks that are not cached.
         let mut names = read(u64::from(dirents::hash(name)) << 16).unwrap_or_default();
         if names.len() < count {
@@ -203,7 +206,7 @@ impl Node {
             self.inode(change, from)?;
             self.inode(change, to)?;
             let unlinked = namespace::rename(change, (from.block(), old), (to.block(), new), mode)?;
-            if holds(SafetyRule::MoveLeases) {
+            if is_enforced(SafetyRule::MoveLeases) {
                 self.transfer_dentry_leases(from, to);
             }
             if mode == RenameMode::Exchange {
@@ -228,12 +231,14 @@ impl Node {
             self.inode(view, directory)?;
             directory::read(view, directory.block(), cookie, wanted)
         };
-        let mut names = self.look(read).await?;
+        let mut names = self.with_view(read).await?;
         if plus && self.prefetch_inodes(&names).await? {
-            names = self.look(read).await?;
+            names = self.with_view(read).await?;
         }
         let fs = self.fs.borrow();
-        let inode = |dirent: &DirEntry| fs.look(|view| named(view, directory.block(), dirent.inum)).ok();
+        let inode = |dirent: &DirEntry| {
+            fs.with_view(|view| read_entry_inode(view, directory.block(), dirent.inum)).ok()
+        };
         let is_own = |dirent: &DirEntry| plus && dirent.name != b"." && dirent.name != b"..";
         Ok(names
             .into_iter()
@@ -244,16 +249,16 @@ impl Node {
 
     /// Records that the kernel is about to receive an inode through an entry of `directory`.
     pub fn listed(&self, directory: FileId, inode: Dinode) -> LookupResult {
-        let found = self.meet(inode, self.lease(directory, &inode));
+        let found = self.add_reference(inode, self.lease(directory, &inode));
         let lent = (found.lease > Some(Duration::ZERO)).then(|| (directory.glock(), self.host.now()));
-        self.known(FileId::of(inode.inum), |known| known.lent = lent);
+        self.update_referenced(FileId::of(inode.inum), |known| known.dentry_lease = lent);
         found
     }
 
     /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
     async fn prefetch_inodes(&self, names: &[DirEntry]) -> Result<bool, NodeError> {
         let inodes = || names.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
-        let lacks_glock = |at: &u64| self.fs.borrow().right(Glock::Inode(*at)).is_none();
+        let lacks_glock = |at: &u64| self.fs.borrow().granted_mode(Glock::Inode(*at)).is_none();
         let requested: Vec<Glock> = inodes().filter(lacks_glock).map(Glock::Inode).collect();
         requested.iter().for_each(|glock| _ = self.request(*glock, GlockMode::Shared));
         let limit = self.host.now() + READDIR_GLOCK_TIMEOUT;
@@ -263,7 +268,7 @@ impl Node {
         }
         self.shrink();
         let missing =
-            inodes().filter_map(|at| match self.fs.borrow().look(|view| view.block(at, at).map(drop)) {
+            inodes().filter_map(|at| match self.fs.borrow().with_view(|view| view.block(at, at).map(drop)) {
                 Err(OpError::Missing(blocks)) => Some(blocks),
                 _ => None,
             });

@@ -22,7 +22,7 @@ use crate::journal::JournalState;
 use crate::namespace::RemovalStreak;
 use crate::orphans::Orphans;
 use crate::recovery::Recovery;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::status::NodeStatistics;
 
 /// How often a suspended node checks whether its lease is valid again.
@@ -114,7 +114,7 @@ pub enum NodeError {
     Io(#[from] IoError),
     /// The file system is corrupt.
     #[error("{0}; run fsck.gfs2")]
-    Damaged(#[from] FieldFault),
+    Corrupt(#[from] FieldFault),
     /// EAGAIN
     #[error("the lock is held by another owner")]
     Busy,
@@ -166,7 +166,7 @@ pub struct Node {
     pub(crate) removal_streak: Cell<RemovalStreak>,
     /// When a quota message was last logged, by owner and by whether it concerned the limit or the warning level.
     pub(crate) warned: RefCell<BTreeMap<(Owner, bool), Mono>>,
-    numbers: Cell<u64>,
+    last_number: Cell<u64>,
 }
 
 impl Node {
@@ -185,7 +185,7 @@ impl Node {
             channel,
             pool,
             sector: sector.into(),
-            fs: RefCell::new(FileSystem::watch(system, settings.options(0))),
+            fs: RefCell::new(FileSystem::spectator(system, settings.options(0))),
             settings,
             disk_completions: Rc::new(DiskCompletions::new(Rc::clone(&tasks))),
             tasks,
@@ -203,7 +203,7 @@ impl Node {
             is_discard_failing: Cell::new(false),
             removal_streak: Cell::default(),
             warned: RefCell::default(),
-            numbers: Cell::new(0),
+            last_number: Cell::new(0),
         });
         node.set_atime(atime, skips_directories);
         node
@@ -222,7 +222,7 @@ impl Node {
 
     /// Whether a task is still running.
     pub fn has_task(&self, task: u64) -> bool {
-        self.tasks.is_there(task)
+        self.tasks.has_task(task)
     }
 
     /// Stops a task from waiting for a glock, a thaw or quorum, unless it has already changed something. Its operation fails with
@@ -262,28 +262,28 @@ impl Node {
     }
 
     /// Handles an event from the host.
-    pub fn hear(&self, event: NodeEvent) {
+    pub fn handle_event(&self, event: NodeEvent) {
         match event {
             NodeEvent::Granted(glock, mode, value) => self.granted(glock, mode, value),
             NodeEvent::Busy(glock) => self.refused(glock),
-            NodeEvent::Gone(glock) => self.gone(glock),
-            NodeEvent::Wanted(glock, mode) => self.wanted(glock, mode),
+            NodeEvent::Dropped(glock) => self.handle_glock_dropped(glock),
+            NodeEvent::DemoteRequested(glock, mode) => self.handle_demote_request(glock, mode),
             NodeEvent::AwaitingFence(nodes) => self.awaiting_fence(nodes),
-            NodeEvent::Harmless(node) => {
+            NodeEvent::Fenced(node) => {
                 self.drop_node_range_locks(node);
-                self.doubt();
+                self.schedule_recovery();
             }
-            NodeEvent::Said(node, bytes) => self.heard(node, &bytes),
-            NodeEvent::Lost => self.lost(),
-            NodeEvent::Done(number) => self.disk_completions.end(number, None),
+            NodeEvent::Broadcast(node, bytes) => self.handle_broadcast(node, &bytes),
+            NodeEvent::GlocksLost => self.handle_glocks_lost(),
+            NodeEvent::Done(number) => self.disk_completions.record_completion(number, None),
             NodeEvent::PagesInvalidated(number) => self.pages_invalidated(number),
             NodeEvent::Resized(number, is_done) => self.resized(number, is_done),
         }
     }
 
     pub(crate) fn number(&self) -> u64 {
-        self.numbers.set(self.numbers.get() + 1);
-        self.numbers.get()
+        self.last_number.set(self.last_number.get() + 1);
+        self.last_number.get()
     }
 
     pub(crate) fn is_shared(&self) -> bool {
@@ -333,12 +333,12 @@ impl Node {
     }
 
     pub(crate) fn is_suspended(&self) -> bool {
-        self.is_shared() && !self.host.may_act() && holds(SafetyRule::Lease)
+        self.is_shared() && !self.host.has_lease() && is_enforced(SafetyRule::Lease)
     }
 
     /// Whether operations currently have the glock in exclusive mode.
     pub(crate) fn holds_glock_exclusively(&self, glock: Glock) -> bool {
-        self.fs.borrow().right(glock) == Some(GlockMode::Exclusive)
+        self.fs.borrow().granted_mode(glock) == Some(GlockMode::Exclusive)
     }
 }
 

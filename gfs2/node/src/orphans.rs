@@ -17,7 +17,7 @@ use crate::host::{GlockRequest, LogLevel};
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The maximum number of inodes that are being freed. Further removals wait.
 const FREEING_MAX: usize = 1024;
@@ -29,14 +29,14 @@ const GROUPS_PER_SWEEP: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct Orphans {
     /// The orphans that a task is handling.
-    taken: RefCell<BTreeSet<FileId>>,
+    in_progress: RefCell<BTreeSet<FileId>>,
     /// How many of them are not waiting for another node to close the file.
     pub freeing: Cell<usize>,
 }
 
 impl Orphans {
     pub fn are_all_freed(&self) -> bool {
-        self.taken.borrow().is_empty()
+        self.in_progress.borrow().is_empty()
     }
 }
 
@@ -76,11 +76,11 @@ impl Node {
 
     /// Frees a file that this node's kernel no longer references, if it is unlinked, once no node has it open.
     pub(crate) fn orphan(&self, file: FileId, is_private: bool) {
-        self.start_freeing_orphan(OpContext::OWN, file, is_private);
+        self.start_freeing_orphan(OpContext::INTERNAL, file, is_private);
     }
 
     fn start_freeing_orphan(&self, context: OpContext, file: FileId, is_private: bool) {
-        if self.settings.is_read_only || !self.orphans.taken.borrow_mut().insert(file) {
+        if self.settings.is_read_only || !self.orphans.in_progress.borrow_mut().insert(file) {
             return;
         }
         self.adjust_freeing_count(1);
@@ -89,7 +89,7 @@ impl Node {
                 Ok(()) | Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)) => {}
                 Err(e) => node.log(LogLevel::Error, format!("cannot free inode {}: {e}", file.block())),
             }
-            node.orphans.taken.borrow_mut().remove(&file);
+            node.orphans.in_progress.borrow_mut().remove(&file);
             node.adjust_freeing_count(-1);
         });
     }
@@ -102,15 +102,15 @@ impl Node {
             // Take the inode's glock first. A node that has the file open takes `Open` as it releases that glock, and no node can
             // open the file afterwards.
             let is_wanted = |change: &mut FsChange<'_>| {
-                change.own(file.glock())?;
+                change.require_exclusive(file.glock())?;
                 Ok(self.inode(change, file)?.links > 0)
             };
             if self.change(context, is_wanted).await? {
                 return Ok(());
             }
-            if !self.take(open, GlockMode::Exclusive, GlockRequest::Try).await? {
+            if !self.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Try).await? {
                 self.adjust_freeing_count(-1);
-                let taken = self.take(open, GlockMode::Exclusive, GlockRequest::Get).await;
+                let taken = self.acquire_glock(open, GlockMode::Exclusive, GlockRequest::Acquire).await;
                 self.adjust_freeing_count(1);
                 taken?;
             }
@@ -118,7 +118,7 @@ impl Node {
         }
         loop {
             let step = |change: &mut FsChange<'_>| {
-                let is_known = self.known(file, |known| known.is_orphan = true).is_some();
+                let is_known = self.update_referenced(file, |known| known.is_orphan = true).is_some();
                 let is_wanted = is_known || self.inode(change, file)?.links > 0;
                 if is_wanted { Ok(None) } else { orphans::reap(change, file.block()).map(Some) }
             };
@@ -134,10 +134,12 @@ impl Node {
     /// Takes `Open` for the open files at block `at`, before the inode's glock is released.
     pub(crate) async fn take_open_glock(&self, at: u64) -> Result<(), NodeError> {
         let files = self.files.borrow().at(at);
-        files.iter().for_each(|file| _ = self.known(*file, |known| known.may_reopen = false));
-        let is_open = |file| self.known(file, |known| known.opens > 0 && !known.is_gone) == Some(true);
-        for file in files.into_iter().filter(|file| is_open(*file) && holds(SafetyRule::TakeOpenGlock)) {
-            self.take(Glock::Open(file.0), GlockMode::Shared, GlockRequest::Get).await?;
+        files.iter().for_each(|file| _ = self.update_referenced(*file, |known| known.may_reopen = false));
+        let is_open =
+            |file| self.update_referenced(file, |known| known.opens > 0 && !known.is_freed) == Some(true);
+        for file in files.into_iter().filter(|file| is_open(*file) && is_enforced(SafetyRule::TakeOpenGlock))
+        {
+            self.acquire_glock(Glock::Open(file.0), GlockMode::Shared, GlockRequest::Acquire).await?;
             if !is_open(file) {
                 self.closed(file);
             }
@@ -148,13 +150,13 @@ impl Node {
     /// Releases `Open`, because this node no longer has the file open.
     pub(crate) fn closed(&self, file: FileId) {
         let open = Glock::Open(file.0);
-        let (held, wanted) = self.peek(open, |entry| (entry.held, entry.wanted));
+        let (held, wanted) = self.peek(open, |entry| (entry.held, entry.demote_request));
         if held != Some(GlockMode::Shared) {
             return;
         }
         self.drop_glock(open);
         // The waiting node could fail before it has freed the file, so treat the file as an orphan here too.
-        if wanted.is_some() && self.known(file, |known| known.is_orphan = true).is_none() {
+        if wanted.is_some() && self.update_referenced(file, |known| known.is_orphan = true).is_none() {
             self.orphan(file, false);
         }
     }
@@ -175,14 +177,14 @@ impl Node {
                     true => view.inode(at).map(Some),
                     false => Ok(None),
                 };
-                let inode = match self.look(look).await {
-                    Err(NodeError::Damaged(_)) => None,
+                let inode = match self.with_view(look).await {
+                    Err(NodeError::Corrupt(_)) => None,
                     inode => inode?,
                 };
                 let Some(inode) = inode.filter(|inode| inode.links == 0) else { continue };
-                if self.known(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
+                if self.update_referenced(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
                     self.start_freeing_orphan(
-                        OpContext { is_peer_cleanup: true, ..OpContext::OWN },
+                        OpContext { is_peer_cleanup: true, ..OpContext::INTERNAL },
                         FileId::of(inode.inum),
                         false,
                     );

@@ -90,7 +90,7 @@ impl Node {
     }
 
     /// Checks `changes` by the rules of chown(2), chmod(2) and utimensat(2), and returns the settings to apply.
-    pub(crate) fn judge(
+    pub(crate) fn check_setattr(
         &self,
         caller: &dyn Caller,
         inode: &Dinode,

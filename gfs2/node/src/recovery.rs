@@ -20,7 +20,7 @@ use crate::executor::WaitTopic;
 use crate::host::{GlockRequest, GlockValue, LogLevel};
 use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The first byte of Control's value. One bit follows for each journal, as far as they fit.
 const VERSION: u8 = 1;
@@ -44,7 +44,7 @@ pub(crate) struct Recovery {
     /// The journal that is being recovered.
     pub recovering_journal: Option<usize>,
     /// A journal was examined. Even if it was clean, its node may have had files open.
-    has_looked: bool,
+    has_examined_journal: bool,
     /// The number of tasks that clean up after other nodes.
     cleanup_task_count: u32,
     /// This node is unmounting, and leaves cleanup work to the others.
@@ -52,7 +52,7 @@ pub(crate) struct Recovery {
     /// The ID of this node's journal.
     pub jid: Option<usize>,
     /// The node has lost all of its glocks.
-    pub is_lost: bool,
+    pub has_lost_glocks: bool,
     /// The node has released all glocks, and has nothing in flight.
     pub has_left: bool,
 }
@@ -85,7 +85,7 @@ fn examine_journal(
     let Some(node) = system.nodes.get(jid) else { return Ok((replayed, true)) };
     let mut files = FileReader { disk, geometry: system.geometry };
     let totals = StatfsChange::read(&files.dinode(node.statfs_change.addr)?.1[Dinode::BYTES..]);
-    let changes = files.content(node.quota_change.addr)?;
+    let changes = files.read_all(node.quota_change.addr)?;
     let mut records =
         changes.chunks_exact(system.geometry.block_bytes).flat_map(quota::recorded_quota_changes);
     Ok((replayed, totals != StatfsChange::default() || records.next().is_some()))
@@ -100,13 +100,13 @@ impl From<FsReadError> for NodeError {
     fn from(error: FsReadError) -> NodeError {
         match error {
             FsReadError::Io(e) => e.into(),
-            FsReadError::Damaged(fault) => fault.into(),
+            FsReadError::Corrupt(fault) => fault.into(),
             missing @ FsReadError::Missing { .. } => NodeError::Other(missing.to_string()),
         }
     }
 }
 
-fn place(jid: usize) -> (usize, u8) {
+fn journal_bit(jid: usize) -> (usize, u8) {
     (1 + jid / 8, 1 << (jid % 8))
 }
 
@@ -122,7 +122,7 @@ impl Node {
     }
 
     /// Blocks new grants and schedules a round, because a journal may have lost its node.
-    pub(crate) fn doubt(&self) {
+    pub(crate) fn schedule_recovery(&self) {
         let recovery = &mut *self.recovery.borrow_mut();
         if !recovery.blocks_grants() {
             recovery.since = self.host.now();
@@ -141,7 +141,7 @@ impl Node {
             return work.await;
         }
         self.recovery.borrow_mut().control_lock_users += 1;
-        self.take(Glock::Control, GlockMode::Exclusive, GlockRequest::Get).await?;
+        self.acquire_glock(Glock::Control, GlockMode::Exclusive, GlockRequest::Acquire).await?;
         let value = work.await;
         self.recovery.borrow_mut().control_lock_users -= 1;
         if self.recovery.borrow().control_lock_users == 0 && self.check_mounted().is_ok() {
@@ -151,7 +151,7 @@ impl Node {
     }
 
     fn journal_may_need_check(&self, jid: usize) -> bool {
-        let (byte, bit) = place(jid);
+        let (byte, bit) = journal_bit(jid);
         let value = self.peek(Glock::Control, |entry| entry.value).filter(|value| value[0] == VERSION);
         value.and_then(|value| value.get(byte).copied()).is_none_or(|bits| bits & bit != 0)
     }
@@ -160,7 +160,7 @@ impl Node {
     pub(crate) fn set_journal_needs_check(&self, jid: usize, needs_check: bool) {
         let mut all: GlockValue = [u8::MAX; 32];
         all[0] = VERSION;
-        let (byte, bit) = place(jid);
+        let (byte, bit) = journal_bit(jid);
         self.entry(Glock::Control, |entry| {
             let value = entry.value.insert(entry.value.filter(|value| value[0] == VERSION).unwrap_or(all));
             value
@@ -173,7 +173,8 @@ impl Node {
     pub(crate) async fn try_lock_journal(&self, jid: usize) -> Result<bool, NodeError> {
         let glock = Glock::Journal(jid as u32);
         let is_held = self.peek(glock, |entry| entry.held.is_some());
-        Ok(!self.is_shared() || !is_held && self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
+        Ok(!self.is_shared()
+            || !is_held && self.acquire_glock(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
     }
 
     /// Picks up groups and journals that other nodes have added.
@@ -204,7 +205,7 @@ impl Node {
         self.recovery.borrow_mut().recovering_journal = None;
         let (replayed, has_unmerged_changes) =
             outcome?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
-        if let Some(ReplayStats { blocks, found, revokes }) = replayed {
+        if let Some(ReplayStats { blocks, logged_blocks: found, revokes }) = replayed {
             let ms = self.host.now().since(started_at).as_millis();
             self.log(LogLevel::Info, format!("jid={jid}: Replayed {blocks} of {found} blocks"));
             self.log(LogLevel::Info, format!("jid={jid}: Found {revokes} revoke tags"));
@@ -238,7 +239,7 @@ impl Node {
             if needs_cleanup || !self.settings.is_spectator {
                 self.set_journal_needs_check(jid, needs_cleanup);
             }
-            self.recovery.borrow_mut().has_looked |= !checks_all && !self.settings.is_spectator;
+            self.recovery.borrow_mut().has_examined_journal |= !checks_all && !self.settings.is_spectator;
             is_complete &= !(needs_cleanup && self.settings.is_spectator);
             if needs_cleanup && !self.settings.is_spectator {
                 locked_journals.push(jid);
@@ -274,7 +275,7 @@ impl Node {
         self.start(async |node| {
             if node.until(WaitTopic::State, || node.recovery.borrow().awaiting_fence.is_empty()).await.is_ok()
             {
-                node.doubt();
+                node.schedule_recovery();
             }
         });
     }
@@ -282,8 +283,10 @@ impl Node {
     /// Merges the statfs and quota changes of departed nodes, and frees the unlinked files that they had open.
     async fn clean_up_departed_nodes(&self, journals: Vec<usize>) -> Result<(), NodeError> {
         for jid in journals {
-            if holds(SafetyRule::MergeDepartedChanges) {
-                match self.until_done(OpContext::OWN, |change| quota::merge_departed_node(change, jid)).await
+            if is_enforced(SafetyRule::MergeDepartedChanges) {
+                match self
+                    .until_done(OpContext::INTERNAL, |change| quota::merge_departed_node(change, jid))
+                    .await
                 {
                     Err(NodeError::Refused(e)) => {
                         self.log(LogLevel::Warning, format!("jid={jid}: cannot merge the statfs and quota changes; they remain in the journal's per-node files: {e}"));
@@ -292,7 +295,7 @@ impl Node {
                 }
             }
             // Checkpoint and release these files, because the journal's next owner reads them without their glocks.
-            self.settle_all().await?;
+            self.checkpoint_all().await?;
             let files = self.fs.borrow().system().nodes[jid];
             self.force_demote(Glock::Inode(files.statfs_change.addr)).await?;
             self.force_demote(Glock::Inode(files.quota_change.addr)).await?;
@@ -309,7 +312,7 @@ impl Node {
     ) -> Result<(), NodeError> {
         loop {
             let is_steady_state = |r: &Recovery| {
-                !r.has_round && (r.awaiting_fence.is_empty() || !holds(SafetyRule::AwaitFence))
+                !r.has_round && (r.awaiting_fence.is_empty() || !is_enforced(SafetyRule::AwaitFence))
             };
             self.until(WaitTopic::State, || is_steady_state(&self.recovery.borrow())).await?;
             self.recovery.borrow_mut().has_round = true;
@@ -320,7 +323,7 @@ impl Node {
             if !is_done? {
                 self.sleep(std::time::Duration::from_secs(1)).await?;
             } else if self.recovery.borrow().unfenced_report_count == unfenced_report_count
-                || !holds(SafetyRule::AwaitFence)
+                || !is_enforced(SafetyRule::AwaitFence)
             {
                 return Ok(());
             }
@@ -338,7 +341,7 @@ impl Node {
             self.until(WaitTopic::Glock(Glock::Live), shares).await?;
             let round = async || {
                 let Some(locked_journals) = self.round(false).await? else { return Ok(false) };
-                if std::mem::take(&mut self.recovery.borrow_mut().has_looked) {
+                if std::mem::take(&mut self.recovery.borrow_mut().has_examined_journal) {
                     self.start_cleanup(locked_journals);
                 }
                 Ok(true)
@@ -351,7 +354,7 @@ impl Node {
                     .borrow()
                     .all
                     .iter()
-                    .filter(|(_, e)| !e.is_usable && !e.is_due)
+                    .filter(|(_, e)| !e.is_usable && !e.is_hold_expired)
                     .map(|(g, _)| *g)
                     .collect::<Vec<_>>();
                 glocks.into_iter().for_each(|glock| self.admit(glock));
@@ -366,12 +369,12 @@ impl Node {
         if !self.is_shared() {
             return Ok(());
         }
-        let is_idle = || self.peek(Glock::Live, |entry| !entry.has_task && entry.asked.is_none());
+        let is_idle = || self.peek(Glock::Live, |entry| !entry.has_task && entry.requested.is_none());
         self.until(WaitTopic::Glock(Glock::Live), is_idle).await?;
         // Another node's roll call may be served before this one.
-        self.doubt();
+        self.schedule_recovery();
         self.drop_glock(Glock::Live);
-        self.take(Glock::Live, GlockMode::Exclusive, GlockRequest::Get).await?;
+        self.acquire_glock(Glock::Live, GlockMode::Exclusive, GlockRequest::Acquire).await?;
         if self.peek(Glock::Live, |entry| entry.held == Some(GlockMode::Exclusive)) {
             self.demote_glock(Glock::Live, Some(GlockMode::Shared));
         }
@@ -379,11 +382,11 @@ impl Node {
     }
 
     pub(crate) async fn ack_recovery_barrier(&self) -> Result<(), NodeError> {
-        while self.peek(Glock::Live, |entry| entry.wanted.is_some()) {
-            self.doubt();
+        while self.peek(Glock::Live, |entry| entry.demote_request.is_some()) {
+            self.schedule_recovery();
             self.republish_locks().await?;
             self.drop_glock(Glock::Live);
-            self.take(Glock::Live, GlockMode::Shared, GlockRequest::Get).await?;
+            self.acquire_glock(Glock::Live, GlockMode::Shared, GlockRequest::Acquire).await?;
         }
         Ok(())
     }

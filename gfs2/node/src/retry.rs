@@ -26,7 +26,7 @@ pub(crate) struct OpContext {
     /// The caller is exempt from quota limits.
     pub is_privileged: bool,
     /// The node runs the operation for itself, and other tasks may be waiting for it.
-    pub is_own: bool,
+    pub is_internal: bool,
     /// The kernel is writing back pages of this glock's file, possibly because the glock is about to be released.
     pub launders: Option<Glock>,
     pub is_change: bool,
@@ -35,9 +35,9 @@ pub(crate) struct OpContext {
 }
 
 impl OpContext {
-    pub const OWN: OpContext = OpContext {
+    pub const INTERNAL: OpContext = OpContext {
         is_privileged: true,
-        is_own: true,
+        is_internal: true,
         launders: None,
         is_change: true,
         is_peer_cleanup: false,
@@ -51,7 +51,7 @@ struct RetryState<'a> {
     no_space_retries: u32,
     reads: u32,
     /// The operation has already waited for space that is about to be freed.
-    has_looked: bool,
+    has_waited_for_space: bool,
 }
 
 impl Node {
@@ -66,7 +66,7 @@ impl Node {
             pins: PinnedGlocks::new(self),
             no_space_retries: 0,
             reads: 0,
-            has_looked: context.is_own,
+            has_waited_for_space: context.is_internal,
         };
         loop {
             self.check_mounted()?;
@@ -82,7 +82,7 @@ impl Node {
                 }
                 match done {
                     Ok(value) => {
-                        self.fs.borrow_mut().tidy();
+                        self.fs.borrow_mut().shrink_cache();
                         return Ok(value);
                     }
                     Err(OpError::Refused(refused))
@@ -94,12 +94,16 @@ impl Node {
                 }
             }
             // Box the slow path. Most operations lack nothing, so their futures stay small.
-            Box::pin(self.heed(&mut attempt, stop)).await?;
+            Box::pin(self.prepare_retry(&mut attempt, stop)).await?;
         }
     }
 
     /// Fetches what an operation lacks. `None` means that the node has no valid lease.
-    async fn heed(&self, attempt: &mut RetryState<'_>, stop: Option<OpError>) -> Result<(), NodeError> {
+    async fn prepare_retry(
+        &self,
+        attempt: &mut RetryState<'_>,
+        stop: Option<OpError>,
+    ) -> Result<(), NodeError> {
         let (context, pins) = (attempt.op_context, &mut attempt.pins);
         let Some(stop) = stop else { return self.sleep(LEASE_POLL_INTERVAL).await };
         match stop {
@@ -107,7 +111,7 @@ impl Node {
                 let (block, right) = (blocks.first().map_or(0, |b| b.1), "must belong to only one inode");
                 Err(self.handle_corruption(
                     context,
-                    FieldFault { block, field: "a pointer", found: block, right: right.into() },
+                    FieldFault { block, field: "a pointer", found: block, expected: right.into() },
                 ))
             }
             OpError::Missing(blocks) => {
@@ -116,7 +120,7 @@ impl Node {
                 self.load(&blocks).await
             }
             OpError::Lock(glock, _)
-                if context.is_change && !context.is_own && self.should_await_quota_glock(glock) =>
+                if context.is_change && !context.is_internal && self.should_await_quota_glock(glock) =>
             {
                 self.await_quota_file(pins, glock).await
             }
@@ -126,25 +130,25 @@ impl Node {
             }
             OpError::Commit => {
                 attempt.no_space_retries += 1;
-                self.settle_all().await
+                self.checkpoint_all().await
             }
-            OpError::Truncating(at) => self.go_on(context, at, None).await,
-            OpError::Gap(at, until) => self.go_on(context, at, Some(until)).await,
+            OpError::Truncating(at) => self.finish_resize(context, at, None).await,
+            OpError::ZeroGap(at, until) => self.finish_resize(context, at, Some(until)).await,
             OpError::Quotas => self.merge_quota_changes().await,
             OpError::Refused(UserError::Frozen) => {
                 pins.clear();
                 self.until(WaitTopic::State, || !self.is_frozen.get() || self.is_killed()).await
             }
             // Removed files may be about to free space, on this node or on another.
-            OpError::Refused(UserError::NoSpace | UserError::Quota) if !attempt.has_looked => {
-                attempt.has_looked = true;
+            OpError::Refused(UserError::NoSpace | UserError::Quota) if !attempt.has_waited_for_space => {
+                attempt.has_waited_for_space = true;
                 pins.clear();
                 self.await_orphans_freed().await?;
                 self.fs.borrow_mut().recheck_full_groups();
                 Ok(())
             }
             OpError::Refused(refused) => Err(refused.into()),
-            OpError::Damaged(fault) => Err(self.handle_corruption(context, fault)),
+            OpError::Corrupt(fault) => Err(self.handle_corruption(context, fault)),
         }
     }
 
@@ -186,20 +190,20 @@ impl Node {
     }
 
     /// Runs a read-only operation.
-    pub(crate) async fn look<T>(
+    pub(crate) async fn with_view<T>(
         &self,
         operation: impl Fn(&dyn BlockView) -> OpResult<T>,
     ) -> Result<T, NodeError> {
-        self.attempt(OpContext::default(), |fs| fs.look(&operation)).await
+        self.attempt(OpContext::default(), |fs| fs.with_view(&operation)).await
     }
 
     /// Runs a modifying operation. Also returns the data writes to perform, and whether blocks were allocated or freed.
-    pub(crate) async fn begin<T>(
+    pub(crate) async fn start_change<T>(
         &self,
         context: OpContext,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
     ) -> Result<(T, Vec<DataWrite>, bool), NodeError> {
-        if self.settings.is_read_only && !context.is_own {
+        if self.settings.is_read_only && !context.is_internal {
             return Err(UserError::ReadOnly.into());
         }
         let once = |fs: &mut FileSystem| {
@@ -220,9 +224,9 @@ impl Node {
         context: OpContext,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
     ) -> Result<T, NodeError> {
-        let (value, puts, _) = self.begin(context, operation).await?;
+        let (value, puts, _) = self.start_change(context, operation).await?;
         self.mark_datasync_needed();
-        self.put(puts, &mut block::Bufs::new(), true).await?;
+        self.write_data(puts, &mut block::Bufs::new(), true).await?;
         Ok(value)
     }
 
@@ -240,15 +244,20 @@ impl Node {
     }
 
     /// Finishes a file's truncation or, with `gap`, zeroes its gap up to that offset. Stops if the file is freed in the meantime.
-    pub(crate) async fn go_on(&self, context: OpContext, at: u64, gap: Option<u64>) -> Result<(), NodeError> {
+    pub(crate) async fn finish_resize(
+        &self,
+        context: OpContext,
+        at: u64,
+        gap: Option<u64>,
+    ) -> Result<(), NodeError> {
         let era = self.fs.borrow().era(Glock::Inode(at));
         self.until_done(context, |change| {
-            change.own(Glock::Inode(at))?;
+            change.require_exclusive(Glock::Inode(at))?;
             let is_sure = change.file_system().era(Glock::Inode(at)) == era;
             match gap {
                 _ if !is_sure && !gfs2_core::orphans::is_inode(change, at)? => Ok(true),
                 Some(until) => file_data::zero_gap(change, at, until),
-                None => file_data::go_on(change, at),
+                None => file_data::continue_truncate(change, at),
             }
         })
         .await

@@ -13,7 +13,7 @@ pub(crate) enum SafetyRule {
     /// The kernel's attributes and pages are invalidated too.
     InvalidatePages,
     /// Invalidation skips the pages of requests that are waiting for the glock.
-    PassHeldPages,
+    SkipLockedPages,
     /// Grants wait for the replay of journals.
     Barrier,
     /// A journal that appears taken is tried again if its lock's master may have been waiting for a fence.
@@ -31,11 +31,11 @@ pub(crate) enum SafetyRule {
     /// The statfs and quota changes of a departed node are merged.
     MergeDepartedChanges,
     /// A node that withdraws makes the others replay its journal.
-    RollCall,
+    ReplayOnWithdraw,
     /// A freeze reaches all nodes.
     FreezeAll,
     /// Another node's request is not lost while a glock is being demoted.
-    KeepRequest,
+    KeepDemoteRequest,
     /// Byte-range locks are published before their glock is released.
     Publish,
     /// A change of a file's owner does not complete while another node's kernel can still use the old owner.
@@ -47,7 +47,7 @@ pub(crate) enum SafetyRule {
     /// The kernel has a file's size before it gets a page of it.
     SizeBeforePages,
     /// The size of an open file follows other nodes' writes without a request.
-    WatchSize,
+    TrackSize,
     /// The glock stays until the system call of an append has returned.
     HoldAppend,
     /// A write whose offset may be an outdated end of file is checked for `RWF_APPEND`.
@@ -64,7 +64,7 @@ thread_local! {
 }
 
 #[cfg(test)]
-pub(crate) fn holds(rule: SafetyRule) -> bool {
+pub(crate) fn is_enforced(rule: SafetyRule) -> bool {
     BROKEN.get() != Some(rule)
 }
 

@@ -21,11 +21,11 @@ pub struct NodeStatistics {
     /// The number of requests to the lock manager.
     pub requests: u64,
     /// How often a glock was released.
-    pub moves: u64,
+    pub releases: u64,
     /// The number of journals replayed.
     pub replays: u64,
     /// How long operations waited for glocks.
-    pub waits: Histogram,
+    pub wait_times: Histogram,
     /// The first corruption that did not withdraw the mount.
     pub corruption: Option<String>,
 }
@@ -38,13 +38,13 @@ pub struct GlockView {
     /// The mode that the node holds, and for how long it has held it.
     pub held: Option<(GlockMode, Duration)>,
     /// The mode that the node is waiting for, and for how long it has waited.
-    pub asked: Option<(GlockMode, Duration)>,
+    pub requested: Option<(GlockMode, Duration)>,
     /// The mode that another node is waiting for.
-    pub wanted: Option<GlockMode>,
+    pub demote_request: Option<GlockMode>,
     /// The number of operations that are waiting for the glock.
     pub waiters: u32,
     /// How often the node has released the glock.
-    pub moves: u32,
+    pub releases: u32,
 }
 
 /// The status of a mount.
@@ -59,7 +59,7 @@ pub struct NodeStatus {
     /// This node has frozen the file system.
     pub is_frozen: bool,
     /// What blocks new glock grants, if anything.
-    pub waits_for: Option<String>,
+    pub blocked_by: Option<String>,
     /// The quota mode.
     pub quotas: QuotaMode,
     /// The number of glocks that the node tracks.
@@ -79,14 +79,14 @@ impl Node {
     }
 
     /// What blocks requested glocks, other than their current holders.
-    pub fn waits_for(&self) -> Option<String> {
+    pub fn blocked_by(&self) -> Option<String> {
         let (recovery, now) = (self.recovery.borrow(), self.host.now());
         let describe = |(node, since): &(_, _)| {
             format!("node {node}, which failed {} s ago", now.since(*since).as_secs())
         };
         let unfenced: Vec<String> = recovery.awaiting_fence.iter().map(describe).collect();
         Some(match recovery.recovering_journal {
-            _ if self.is_shared() && self.check_mounted().is_ok() && !self.host.may_act() => {
+            _ if self.is_shared() && self.check_mounted().is_ok() && !self.host.has_lease() => {
                 "quorum: this node has no valid lease (`cman_tool status`)".into()
             }
             _ if !unfenced.is_empty() => {
@@ -119,7 +119,7 @@ impl Node {
         let glocks = self.glocks.borrow();
         let awaited =
             glocks.all.iter().filter(|(glock, entry)| entry.waiters > 0 && **glock != Glock::Freeze);
-        awaited.filter_map(|(_, entry)| entry.asked).map(|(_, since)| self.host.now().since(since)).max()
+        awaited.filter_map(|(_, entry)| entry.requested).map(|(_, since)| self.host.now().since(since)).max()
     }
 
     /// The mount's current status.
@@ -127,14 +127,17 @@ impl Node {
         let (fs, files) = (self.fs.borrow(), self.files.borrow());
         NodeStatus {
             jid: self.recovery.borrow().jid,
-            journal: fs.journal_use(),
+            journal: fs.journal_usage(),
             withdrawn: self.withdrawn(),
             is_frozen: self.is_frozen.get(),
-            waits_for: self.waits_for(),
+            blocked_by: self.blocked_by(),
             quotas: fs.options().quotas,
             glocks: self.glocks.borrow().all.len(),
             cached: fs.cached(),
-            files: (files.known.len(), files.known.values().map(|known| u64::from(known.opens)).sum()),
+            files: (
+                files.referenced.len(),
+                files.referenced.values().map(|known| u64::from(known.opens)).sum(),
+            ),
             counts: self.counts.borrow().clone(),
         }
     }
@@ -145,10 +148,10 @@ impl Node {
         let view = |(glock, entry): (&Glock, &GlockEntry)| GlockView {
             glock: *glock,
             held: entry.held.map(|mode| (mode, now.since(entry.since))),
-            asked: entry.asked.map(|(mode, since)| (mode, now.since(since))),
-            wanted: entry.wanted,
+            requested: entry.requested.map(|(mode, since)| (mode, now.since(since))),
+            demote_request: entry.demote_request,
             waiters: entry.waiters,
-            moves: entry.moves.0,
+            releases: entry.migrations.0,
         };
         let mut all: Vec<GlockView> = self.glocks.borrow().all.iter().map(view).filter(predicate).collect();
         all.sort_by_key(|view| view.glock);

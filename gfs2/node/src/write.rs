@@ -12,7 +12,7 @@ use crate::files::remove_privileges;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The options of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct WriteOptions {
     /// The write is the writeback of mapped pages.
     pub is_mapped: bool,
     /// The file loses its set-ID bits.
-    pub takes_privileges: bool,
+    pub clears_set_id: bool,
     /// The caller is exempt from quota limits.
     pub is_privileged: bool,
     /// The system call that the request belongs to, if [`Node::needs_write_call`].
@@ -42,7 +42,7 @@ struct RemainingWrite {
     len: usize,
     /// The largest transaction to try. It shrinks when space runs out.
     transaction_size_max: usize,
-    how: WriteOptions,
+    options: WriteOptions,
     /// The caller has confirmed `how.appends`.
     is_placed: bool,
 }
@@ -60,7 +60,7 @@ struct WrittenRange {
     at: u64,
     len: usize,
     grows: bool,
-    has_lost_privileges: bool,
+    has_cleared_set_id: bool,
     /// The inode afterwards.
     inode: Dinode,
 }
@@ -95,7 +95,7 @@ impl Node {
         data: Bufs,
         how: WriteOptions,
     ) -> Result<usize, NodeError> {
-        let placement = if how.appends { Placement::End } else { Placement::Offset };
+        let placement = if how.appends { Placement::Append } else { Placement::Offset };
         self.write_with_placement(file, offset, data, how, async || placement).await
     }
 
@@ -110,10 +110,18 @@ impl Node {
         placement: impl AsyncFn() -> Placement,
     ) -> Result<usize, NodeError> {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
-        let is_placed = how.is_mapped || !self.is_shared() || !holds(SafetyRule::CheckPlacement);
+        let is_placed = how.is_mapped || !self.is_shared() || !is_enforced(SafetyRule::CheckPlacement);
         let number = self.number();
-        let remainder =
-            RemainingWrite { file, number, offset, data, len, transaction_size_max: len, how, is_placed };
+        let remainder = RemainingWrite {
+            file,
+            number,
+            offset,
+            data,
+            len,
+            transaction_size_max: len,
+            options: how,
+            is_placed,
+        };
         let work = async {
             let summary = self.write_all(remainder, placement).await;
             self.drop_bypassed_pages(file, number).await?;
@@ -138,7 +146,7 @@ impl Node {
         if how.is_mapped && matches!(summary, Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)))
         {
             // Reads must not return data that the disk does not have.
-            self.pass(file, std::iter::once(offset..end).collect());
+            self.start_invalidation(file, std::iter::once(offset..end).collect());
         }
         let summary = summary?;
         // The page has content by now, so a glock release in the meantime must wait for it.
@@ -153,7 +161,7 @@ impl Node {
         mut rest: RemainingWrite,
         placement: impl AsyncFn() -> Placement,
     ) -> Result<WriteSummary, NodeError> {
-        let (file, how, len) = (rest.file, rest.how, rest.len);
+        let (file, how, len) = (rest.file, rest.options, rest.len);
         let (first_offset, arrival) = (rest.offset, self.host.now());
         let was_end =
             self.kernel_size(file, |size| size.size_may_have_been(first_offset, arrival)) == Some(true);
@@ -163,17 +171,17 @@ impl Node {
         let launders = how.is_mapped.then(|| file.glock());
         let context = OpContext { is_privileged: how.is_privileged, launders, ..OpContext::default() };
         // The next request of an open call may wait for blocks before its first transaction.
-        let continues =
-            how.call.is_some() && self.known(file, |known| known.open_call.is_some()) == Some(true);
+        let continues = how.call.is_some()
+            && self.update_referenced(file, |known| known.open_call.is_some()) == Some(true);
         let (mut summary, mut hold, mut last) =
             (WriteSummary::default(), continues.then(|| self.hold_glock(file)), None);
         while rest.len > 0 {
             let (written, puts, moves) =
-                match self.begin(context, |change| self.write_step(change, &rest)).await {
+                match self.start_change(context, |change| self.write_step(change, &rest)).await {
                     Ok((WriteOutcome::Written(written), puts, moves)) => (written, puts, moves),
                     Ok((WriteOutcome::Ambiguous, ..)) => {
                         let is_at_assumed_end = was_end && rest.offset == first_offset;
-                        self.place(&mut rest, placement().await, is_at_assumed_end).await?;
+                        self.apply_placement(&mut rest, placement().await, is_at_assumed_end).await?;
                         continue;
                     }
                     Ok((WriteOutcome::Skipped(bytes), ..)) => {
@@ -192,17 +200,17 @@ impl Node {
                     Err(NodeError::Refused(_)) if summary.len > 0 && !how.is_mapped => break,
                     Err(e) => return Err(e),
                 };
-            if self.is_shared() && (rest.how.appends || how.call.is_some()) {
+            if self.is_shared() && (rest.options.appends || how.call.is_some()) {
                 hold.get_or_insert_with(|| self.hold_glock(file));
-                self.note_write_call(file, len as u64, &how);
+                self.record_write_call(file, len as u64, &how);
             }
-            self.note_written(&rest, &written, &mut summary);
+            self.record_written(&rest, &written, &mut summary);
             if written.grows || moves || puts.is_empty() {
                 self.mark_datasync_needed();
             }
-            self.put(puts, &mut rest.data, moves || written.grows).await?;
-            if written.has_lost_privileges {
-                self.host.forget_attributes(file);
+            self.write_data(puts, &mut rest.data, moves || written.grows).await?;
+            if written.has_cleared_set_id {
+                self.host.invalidate_attributes(file);
             }
             rest.advance(written.len);
             last = Some(written.inode);
@@ -213,7 +221,7 @@ impl Node {
         Ok(summary)
     }
 
-    async fn place(
+    async fn apply_placement(
         &self,
         rest: &mut RemainingWrite,
         placement: Placement,
@@ -221,9 +229,9 @@ impl Node {
     ) -> Result<(), NodeError> {
         rest.is_placed = true;
         match placement {
-            Placement::Offset => rest.how.appends = false,
-            Placement::End => rest.how.appends = true,
-            Placement::Unknown if is_at_assumed_end && !rest.how.appends => {
+            Placement::Offset => rest.options.appends = false,
+            Placement::Append => rest.options.appends = true,
+            Placement::Unknown if is_at_assumed_end && !rest.options.appends => {
                 self.refuse_blind_overwrite(rest.file, rest.offset, rest.len as u64).await?;
             }
             Placement::Unknown => {}
@@ -232,7 +240,7 @@ impl Node {
     }
 
     fn write_step(&self, change: &mut FsChange<'_>, rest: &RemainingWrite) -> OpResult<WriteOutcome> {
-        let (inode, how) = (self.inode(change, rest.file)?, &rest.how);
+        let (inode, how) = (self.inode(change, rest.file)?, &rest.options);
         let may_be_stale_end = self.kernel_size(rest.file, |size| {
             size.observe(inode.size);
             size.may_be_stale_end(rest.offset)
@@ -249,7 +257,7 @@ impl Node {
                 part => len = (part.end - at) as usize,
             }
         }
-        let has_lost_privileges = !how.is_mapped && remove_privileges(change, &inode, how.takes_privileges)?;
+        let has_lost_privileges = !how.is_mapped && remove_privileges(change, &inode, how.clears_set_id)?;
         let first = |len| {
             let mut bytes = vec![0; len];
             copy_out(&rest.data, 0, &mut bytes);
@@ -257,7 +265,13 @@ impl Node {
         };
         let len = file_data::write_from(change, rest.file.block(), at, len, first)?;
         let (grows, inode) = (at + len as u64 > inode.size, change.inode(rest.file.block())?);
-        Ok(WriteOutcome::Written(WrittenRange { at, len, grows, has_lost_privileges, inode }))
+        Ok(WriteOutcome::Written(WrittenRange {
+            at,
+            len,
+            grows,
+            has_cleared_set_id: has_lost_privileges,
+            inode,
+        }))
     }
 
     /// The first part of a writeback that may be written. It is not empty unless it starts later than `bytes`.
@@ -267,8 +281,8 @@ impl Node {
             return bytes.end..bytes.end;
         }
         let mut part = bytes.start..bytes.end.min(inode.size);
-        self.known(FileId::of(inode.inum), |known| {
-            for (_, newer) in known.bypassed.iter().filter(|_| holds(SafetyRule::MaskWriteback)) {
+        self.update_referenced(FileId::of(inode.inum), |known| {
+            for (_, newer) in known.bypassed.iter().filter(|_| is_enforced(SafetyRule::MaskWriteback)) {
                 if newer.contains(&bytes.start) {
                     part.start = newer.end.min(bytes.end);
                 } else if newer.start > bytes.start {
@@ -281,10 +295,10 @@ impl Node {
 
     /// Drops the pages that an uncached write has outdated. The kernel does that before the write, but a fault can load them again.
     async fn drop_bypassed_pages(&self, file: FileId, number: u64) -> Result<(), NodeError> {
-        let bypassed = self.known(file, |known| {
+        let bypassed = self.update_referenced(file, |known| {
             let own = known.bypassed.iter().filter(|(of, _)| *of == number).map(|(_, bytes)| bytes.clone());
             let all = own.reduce(|all, bytes| all.start.min(bytes.start)..all.end.max(bytes.end));
-            all.filter(|_| known.has_pages || !known.held.is_empty())
+            all.filter(|_| known.has_pages || !known.locked_pages.is_empty())
         });
         let dropped = async {
             let Some(bytes) = bypassed.flatten() else { return Ok(()) };
@@ -292,14 +306,14 @@ impl Node {
             self.drop_range(file, bytes).await
         };
         let dropped = dropped.await;
-        self.known(file, |known| known.bypassed.retain(|(of, _)| *of != number));
+        self.update_referenced(file, |known| known.bypassed.retain(|(of, _)| *of != number));
         dropped
     }
 
-    fn note_written(&self, rest: &RemainingWrite, written: &WrittenRange, summary: &mut WriteSummary) {
-        let (how, is_elsewhere) = (&rest.how, written.at != rest.offset);
+    fn record_written(&self, rest: &RemainingWrite, written: &WrittenRange, summary: &mut WriteSummary) {
+        let (how, is_elsewhere) = (&rest.options, written.at != rest.offset);
         let end = rest.offset.saturating_add(written.len as u64);
-        self.known(rest.file, |known| {
+        self.update_referenced(rest.file, |known| {
             if !how.is_mapped {
                 known.size.extend(end, written.inode.size);
             }

@@ -27,16 +27,17 @@ impl Node {
         self.require_xattr_support(name)?;
         let get =
             |view: &dyn BlockView| self.inode(view, file).and_then(|_| xattr::get(view, file.block(), name));
-        let value = self.look(get).await;
+        let value = self.with_view(get).await;
         if name == acl::ACCESS_ACL {
-            self.known(file, |known| known.access.has_acl = value.is_ok());
+            self.update_referenced(file, |known| known.access.has_acl = value.is_ok());
         }
         value
     }
 
     /// The names of all attributes of a file.
     pub async fn attributes(&self, file: FileId) -> Result<Vec<Vec<u8>>, NodeError> {
-        let names = self.look(|view| self.inode(view, file).and_then(|_| xattr::list(view, file.block())));
+        let names =
+            self.with_view(|view| self.inode(view, file).and_then(|_| xattr::list(view, file.block())));
         Ok(names.await?.into_iter().filter(|name| self.is_xattr_supported(name)).collect())
     }
 

@@ -158,18 +158,18 @@ impl Dinode {
         if !MetaType::Dinode.is(block) {
             return MetaType::Dinode.check(at, block);
         }
-        faults.equal("di_num.no_addr", self.inum.addr, at);
+        faults.expect_equal("di_num.no_addr", self.inum.addr, at);
         faults.rule("di_mode", self.mode, self.kind().is_some(), || {
             "must specify a regular file, directory, symbolic link or special file".into()
         });
-        faults.within("di_height", self.height, 0..=HEIGHT_MAX.into());
-        faults.within("di_size", self.size, 0..=i64::MAX as u64);
+        faults.expect_in_range("di_height", self.height, 0..=HEIGHT_MAX.into());
+        faults.expect_in_range("di_size", self.size, 0..=i64::MAX as u64);
         if self.is_directory() && self.has(DinodeFlags::EXHASH) {
-            faults.within("di_depth", self.depth, 1..=17);
-            faults.equal("di_size", self.size, 8u64 << self.depth.min(17));
+            faults.expect_in_range("di_depth", self.depth, 1..=17);
+            faults.expect_equal("di_size", self.size, 8u64 << self.depth.min(17));
         }
         if self.height == 0 && (self.kind() != Some(InodeType::File) || !self.has(DinodeFlags::TRUNCATING)) {
-            faults.within("di_size", self.size, 0..=geometry.stuffed_bytes());
+            faults.expect_in_range("di_size", self.size, 0..=geometry.stuffed_bytes());
         }
         faults
     }
@@ -192,25 +192,25 @@ impl Dinode {
             ("di_mtime_nsec", self.mtime_ns),
             ("di_ctime_nsec", self.ctime_ns),
         ] {
-            faults.within(field, nanoseconds, 0..=999_999_999);
+            faults.expect_in_range(field, nanoseconds, 0..=999_999_999);
         }
-        faults.within("di_blocks", self.blocks, 1..=blocks);
-        faults.within("di_eattr", self.attributes, 0..=blocks.saturating_sub(1));
+        faults.expect_in_range("di_blocks", self.blocks, 1..=blocks);
+        faults.expect_in_range("di_eattr", self.attributes, 0..=blocks.saturating_sub(1));
         let is_device = matches!(self.kind(), Some(InodeType::Character | InodeType::Block));
         if !is_device {
-            faults.equal("di_major", self.major, 0u32);
-            faults.equal("di_minor", self.minor, 0u32);
+            faults.expect_equal("di_major", self.major, 0u32);
+            faults.expect_equal("di_minor", self.minor, 0u32);
         }
         if self.is_directory() {
             if !self.has(DinodeFlags::EXHASH) {
-                faults.equal("di_payload_format", self.payload_format, 1200u32);
-                faults.equal("di_size", self.size, geometry.stuffed_bytes());
-                faults.equal("di_depth", self.depth, 0u32);
-                faults.equal("di_height", self.height, 0u32);
+                faults.expect_equal("di_payload_format", self.payload_format, 1200u32);
+                faults.expect_equal("di_size", self.size, geometry.stuffed_bytes());
+                faults.expect_equal("di_depth", self.depth, 0u32);
+                faults.expect_equal("di_height", self.height, 0u32);
             }
         } else {
-            faults.equal("di_entries", self.entries, 0u32);
-            faults.equal("di_depth", self.depth, 0u32);
+            faults.expect_equal("di_entries", self.entries, 0u32);
+            faults.expect_equal("di_depth", self.depth, 0u32);
             faults.rule("di_flags", self.flags, !self.has(DinodeFlags::EXHASH), || {
                 "must not have the hashed directory flag (2) set on a non-directory".into()
             });
@@ -225,7 +225,7 @@ pub fn height_for(geometry: Geometry, bytes: u64, bytes_per_block: u64) -> u16 {
         return 0;
     }
     let blocks = bytes.div_ceil(bytes_per_block);
-    (1..HEIGHT_MAX).find(|height| geometry.reach(*height) >= blocks).unwrap_or(HEIGHT_MAX)
+    (1..HEIGHT_MAX).find(|height| geometry.blocks_at_height(*height) >= blocks).unwrap_or(HEIGHT_MAX)
 }
 
 record! {
@@ -254,10 +254,10 @@ impl Leaf {
     /// Checks a leaf of a directory whose table uses `depth` bits. `blocks` is the size of the device in blocks.
     pub fn check(&self, at: u64, block: &[u8], depth: u16, blocks: u64) -> BlockFaults {
         let mut faults = MetaType::Leaf.check(at, block);
-        faults.within("lf_depth", self.depth, 0..=depth.into());
-        faults.equal("lf_dirent_format", self.dirent_format, 1200u32);
-        faults.within("lf_next", self.next, 0..=blocks.saturating_sub(1));
-        faults.within("lf_nsec", self.changed_ns, 0..=999_999_999);
+        faults.expect_in_range("lf_depth", self.depth, 0..=depth.into());
+        faults.expect_equal("lf_dirent_format", self.dirent_format, 1200u32);
+        faults.expect_in_range("lf_next", self.next, 0..=blocks.saturating_sub(1));
+        faults.expect_in_range("lf_nsec", self.changed_ns, 0..=999_999_999);
         faults
     }
 }

@@ -97,7 +97,7 @@ impl<'a> Iterator for DirentIter<'a> {
             self.next = at + length;
             return Some(Ok(entry));
         };
-        Some(Err(self.end(error)))
+        Some(Err(self.stop_with_fault(error)))
     }
 }
 
@@ -111,7 +111,7 @@ enum DirentError {
 
 impl DirentIter<'_> {
     #[cold]
-    fn end(&mut self, error: DirentError) -> FieldFault {
+    fn stop_with_fault(&mut self, error: DirentError) -> FieldFault {
         let at = std::mem::replace(&mut self.next, self.block.len());
         let Dirent { record_len, name_len, inum, .. } = Dirent::read(&self.block[at..]);
         let (field, found, expected) = match error {
@@ -129,7 +129,7 @@ impl DirentIter<'_> {
                 format!("must be 1 to {}", usize::from(record_len) - Dirent::BYTES),
             ),
         };
-        FieldFault { block: self.number, field, found, right: format!("{expected} (record at byte {at})") }
+        FieldFault { block: self.number, field, found, expected: format!("{expected} (record at byte {at})") }
     }
 }
 
@@ -141,7 +141,7 @@ pub fn clear(block: &mut [u8], start: usize) {
 }
 
 /// Whether a block of valid records has space for a name of `name_len` bytes.
-pub fn has_room(block: &[u8], start: usize, name_len: usize) -> bool {
+pub fn has_space(block: &[u8], start: usize, name_len: usize) -> bool {
     let needed = needed(name_len);
     entries(0, block, start)
         .flatten()

@@ -39,34 +39,34 @@ const PAGE: usize = 512;
 /// A disk that keeps its writes in memory, to preview the effect of a change.
 #[derive(Debug)]
 pub struct Overlay<D> {
-    below: D,
+    inner: D,
     pages: BTreeMap<u64, Box<[u8; PAGE]>>,
 }
 
 impl<D: Disk> Overlay<D> {
     /// Creates an overlay on `below`, which is never modified.
     pub fn new(below: D) -> Self {
-        Overlay { below, pages: BTreeMap::new() }
+        Overlay { inner: below, pages: BTreeMap::new() }
     }
 
     /// The underlying disk, without the overlay's writes.
-    pub fn below(&mut self) -> &mut D {
-        &mut self.below
+    pub fn inner_mut(&mut self) -> &mut D {
+        &mut self.inner
     }
 
     /// The number of bytes held in memory.
-    pub fn held_bytes(&self) -> u64 {
+    pub fn buffered_bytes(&self) -> u64 {
         (self.pages.len() * PAGE) as u64
     }
 }
 
 impl<D: Disk> Disk for Overlay<D> {
     fn size_bytes(&self) -> u64 {
-        self.below.size_bytes()
+        self.inner.size_bytes()
     }
 
     fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
-        self.below.read(at, bytes)?;
+        self.inner.read(at, bytes)?;
         let end = at + bytes.len() as u64;
         for (page, content) in self.pages.range(at / PAGE as u64..end.div_ceil(PAGE as u64)) {
             let start = page * PAGE as u64;
@@ -84,7 +84,7 @@ impl<D: Disk> Disk for Overlay<D> {
             let (now, rest) = bytes.split_at(bytes.len().min(PAGE - within));
             if !self.pages.contains_key(&page) {
                 let mut content = Box::new([0; PAGE]);
-                self.below.read(page * PAGE as u64, &mut content[..])?;
+                self.inner.read(page * PAGE as u64, &mut content[..])?;
                 self.pages.insert(page, content);
             }
             if let Some(content) = self.pages.get_mut(&page) {
@@ -107,13 +107,13 @@ impl Disk for (u64, SparseBytes) {
     }
 
     fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
-        within(self.0, at, bytes.len())?;
+        check_bounds(self.0, at, bytes.len())?;
         self.1.read(at, bytes);
         Ok(())
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        within(self.0, at, bytes.len())?;
+        check_bounds(self.0, at, bytes.len())?;
         self.1.write(at, bytes);
         Ok(())
     }
@@ -123,7 +123,7 @@ impl Disk for (u64, SparseBytes) {
     }
 }
 
-fn within(size: u64, at: u64, len: usize) -> Result<(), IoError> {
+fn check_bounds(size: u64, at: u64, len: usize) -> Result<(), IoError> {
     match at.checked_add(len as u64) {
         Some(end) if end <= size => Ok(()),
         _ => Err(IoError::at(IoErrorKind::OutOfRange, at)),

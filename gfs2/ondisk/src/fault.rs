@@ -13,12 +13,12 @@ pub struct FieldFault {
     /// The value found.
     pub found: u64,
     /// The expected value, as a phrase that continues after "it".
-    pub right: String,
+    pub expected: String,
 }
 
 impl fmt::Display for FieldFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "block {}: {} is {}; it {}", self.block, self.field, self.found, self.right)
+        write!(f, "block {}: {} is {}; it {}", self.block, self.field, self.found, self.expected)
     }
 }
 
@@ -38,13 +38,18 @@ impl BlockFaults {
     }
 
     /// Adds a fault unless the field equals `expected`.
-    pub fn equal(&mut self, field: &'static str, found: impl Into<u64>, expected: impl Into<u64>) {
+    pub fn expect_equal(&mut self, field: &'static str, found: impl Into<u64>, expected: impl Into<u64>) {
         let (found, expected) = (found.into(), expected.into());
         self.rule(field, found, found == expected, || format!("must be {expected}"));
     }
 
     /// Adds a fault unless the field is in `range`.
-    pub fn within(&mut self, field: &'static str, found: impl Into<u64>, range: RangeInclusive<u64>) {
+    pub fn expect_in_range(
+        &mut self,
+        field: &'static str,
+        found: impl Into<u64>,
+        range: RangeInclusive<u64>,
+    ) {
         let found = found.into();
         self.rule(field, found, range.contains(&found), || {
             format!("must be {} to {}", range.start(), range.end())
@@ -60,7 +65,12 @@ impl BlockFaults {
         expected: impl FnOnce() -> String,
     ) {
         if !holds {
-            self.list.push(FieldFault { block: self.block, field, found: found.into(), right: expected() });
+            self.list.push(FieldFault {
+                block: self.block,
+                field,
+                found: found.into(),
+                expected: expected(),
+            });
         }
     }
 

@@ -80,7 +80,7 @@ pub fn fuzz(input: &[u8]) {
     if index.check(1, geometry, BLOCKS).first().is_ok() {
         for at in index.data0..index.end() {
             let (part, position) =
-                index.place(geometry, at).expect("every block of the group has a bitmap slot");
+                index.bitmap_position(geometry, at).expect("every block of the group has a bitmap slot");
             assert!(part < index.data0 && (position as usize) < BLOCK * 4);
         }
     }
@@ -97,7 +97,7 @@ pub fn fuzz(input: &[u8]) {
         (MetaType::Attributes, HEADER_BYTES),
     ] {
         let mut block = block;
-        kind.begin(&mut block);
+        kind.write_header(&mut block);
         if kind == MetaType::Attributes { values(&mut block) } else { names(&mut block, start) }
     }
 }

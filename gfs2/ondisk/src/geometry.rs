@@ -51,7 +51,7 @@ impl Geometry {
     }
 
     /// The number of data blocks that a tree of this height covers. Saturates at `u64::MAX`.
-    pub fn reach(self, height: u16) -> u64 {
+    pub fn blocks_at_height(self, height: u16) -> u64 {
         match height {
             0 => 0,
             _ => (1..height).fold(self.dinode_pointers() as u64, |blocks, _| {

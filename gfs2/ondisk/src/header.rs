@@ -76,7 +76,7 @@ impl MetaType {
     }
 
     /// Writes a header of this type, and leaves the rest of the block unchanged.
-    pub fn begin(self, block: &mut [u8]) {
+    pub fn write_header(self, block: &mut [u8]) {
         MAGIC.write(block, 0);
         (self as u32).write(block, 4);
         0u64.write(block, 8);
@@ -87,9 +87,9 @@ impl MetaType {
     /// Checks that `block`, the content of block `at`, has a header of this type.
     pub fn check(self, at: u64, block: &[u8]) -> BlockFaults {
         let mut faults = BlockFaults::of(at);
-        faults.equal("mh_magic", u32::read(block, 0), MAGIC);
-        faults.equal("mh_type", u32::read(block, 4), self as u32);
-        faults.equal("mh_format", u32::read(block, 16), self.format());
+        faults.expect_equal("mh_magic", u32::read(block, 0), MAGIC);
+        faults.expect_equal("mh_type", u32::read(block, 4), self as u32);
+        faults.expect_equal("mh_format", u32::read(block, 16), self.format());
         faults
     }
 

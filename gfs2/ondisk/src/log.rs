@@ -61,18 +61,18 @@ pub const RECOVERY: u32 = 0x20;
 pub const USERSPACE: u32 = 0x8000_0000;
 
 impl LogHeader {
-    fn sums(block: &[u8]) -> (u32, u32) {
+    fn checksums(block: &[u8]) -> (u32, u32) {
         let mut first: [u8; 48] = FieldCodec::read(block, 0);
         0u32.write(&mut first, 44);
         (crc32(&first), !crc32c::crc32c(block.get(52..).unwrap_or_default()))
     }
 
     /// Overwrites all of `block` with this header and its checksums.
-    pub fn seal(&self, block: &mut [u8]) {
+    pub fn write_with_checksums(&self, block: &mut [u8]) {
         block.fill(0);
-        MetaType::LogHeader.begin(block);
+        MetaType::LogHeader.write_header(block);
         self.write(block);
-        let (hash, crc) = LogHeader::sums(block);
+        let (hash, crc) = LogHeader::checksums(block);
         hash.write(block, 44);
         crc.write(block, 48);
     }
@@ -80,13 +80,13 @@ impl LogHeader {
     /// Checks the header in `block`, which is block `at` of the file system and position `blkno` in a journal of `blocks` blocks.
     pub fn check(&self, at: u64, block: &[u8], blkno: u32, blocks: u32) -> BlockFaults {
         let mut faults = MetaType::LogHeader.check(at, block);
-        let (hash, crc) = LogHeader::sums(block);
-        faults.equal("lh_blkno", self.blkno, blkno);
-        faults.equal("lh_hash", self.hash, hash);
+        let (hash, crc) = LogHeader::checksums(block);
+        faults.expect_equal("lh_blkno", self.blkno, blkno);
+        faults.expect_equal("lh_hash", self.hash, hash);
         if self.crc != 0 {
-            faults.equal("lh_crc", self.crc, crc);
+            faults.expect_equal("lh_crc", self.crc, crc);
         }
-        faults.within("lh_tail", self.tail, 0..=u64::from(blocks.saturating_sub(1)));
+        faults.expect_in_range("lh_tail", self.tail, 0..=u64::from(blocks.saturating_sub(1)));
         faults
     }
 }
@@ -94,7 +94,7 @@ impl LogHeader {
 record! {
     /// Describes the blocks that follow it in the journal.
     Descriptor, 72 {
-        /// One of [`METADATA`], [`REVOKES`] and [`CONTENT`].
+        /// One of [`METADATA`], [`REVOKES`] and [`JDATA`].
         kind: u32 = 24 "ld_type";
         /// The number of blocks up to the next descriptor or header, including this one.
         length: u32 = 28 "ld_length";
@@ -109,12 +109,12 @@ pub const METADATA: u32 = 300;
 pub const REVOKES: u32 = 301;
 /// Copies of data blocks. Each entry is a target address and an escape flag, which means that the copy's first word was the magic
 /// number and is omitted.
-pub const CONTENT: u32 = 302;
+pub const JDATA: u32 = 302;
 
 impl Descriptor {
     /// The number of entries that fit in a descriptor block of this kind.
     pub fn entries_max(kind: u32, geometry: Geometry) -> usize {
-        (geometry.block_bytes - Descriptor::BYTES) / if kind == CONTENT { 16 } else { 8 }
+        (geometry.block_bytes - Descriptor::BYTES) / if kind == JDATA { 16 } else { 8 }
     }
 
     /// The number of revokes that fit in each continuation block.
@@ -124,11 +124,11 @@ impl Descriptor {
 
     /// Entry `index` in the descriptor's block.
     pub fn entry(&self, block: &[u8], index: usize) -> u64 {
-        FieldCodec::read(block, Descriptor::BYTES + index * if self.kind == CONTENT { 16 } else { 8 })
+        FieldCodec::read(block, Descriptor::BYTES + index * if self.kind == JDATA { 16 } else { 8 })
     }
 
     /// Whether the first word of copy `index` was the magic number.
     pub fn is_escaped(&self, block: &[u8], index: usize) -> bool {
-        self.kind == CONTENT && u64::read(block, Descriptor::BYTES + index * 16 + 8) != 0
+        self.kind == JDATA && u64::read(block, Descriptor::BYTES + index * 16 + 8) != 0
     }
 }

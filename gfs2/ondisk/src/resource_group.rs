@@ -156,7 +156,7 @@ impl Index {
     }
 
     /// Locates the state of `block`: the address of the bitmap block, and the entry's index in it.
-    pub fn place(&self, geometry: Geometry, block: u64) -> Option<(u64, u32)> {
+    pub fn bitmap_position(&self, geometry: Geometry, block: u64) -> Option<(u64, u32)> {
         let index = u32::try_from(block.checked_sub(self.data0)?).ok().filter(|index| *index < self.data)?;
         let first = geometry.bitmap_blocks(true);
         Some(match index.checked_sub(first) {
@@ -169,7 +169,7 @@ impl Index {
     }
 
     /// The data blocks that the group's bitmap block number `part` describes: the first one, and their count.
-    pub fn part(&self, geometry: Geometry, part: u32) -> (u64, u32) {
+    pub fn bitmap_range(&self, geometry: Geometry, part: u32) -> (u64, u32) {
         let (first, others) = (geometry.bitmap_blocks(true), geometry.bitmap_blocks(false));
         let (skip, capacity) = match part {
             0 => (0, first),
@@ -180,7 +180,7 @@ impl Index {
 
     /// The unlinked inodes in one bitmap block.
     pub fn unlinked(&self, geometry: Geometry, part: u32, block: &[u8]) -> Vec<u64> {
-        let (first, count) = self.part(geometry, part);
+        let (first, count) = self.bitmap_range(geometry, part);
         let next = |from| find_unlinked(bitmap(block, part == 0), from, count);
         std::iter::successors(next(0), |last| next(last + 1)).map(|slot| first + u64::from(slot)).collect()
     }
@@ -196,11 +196,11 @@ impl Index {
         let capacity = u64::from(geometry.bitmap_blocks(true))
             + u64::from(geometry.bitmap_blocks(false)) * u64::from(self.length.saturating_sub(1));
         let after = crate::SUPERBLOCK_AT / geometry.bytes() + 1;
-        faults.within("ri_addr", self.addr, after..=blocks.saturating_sub(2).max(after));
-        faults.within("ri_length", self.length, 1..=blocks.min(u32::MAX.into()));
-        faults.equal("ri_data0", self.data0, self.addr.saturating_add(self.length.into()));
-        faults.within("ri_data", self.data, 1..=capacity.min(blocks));
-        faults.equal("ri_bitbytes", self.bitmap_bytes, self.data.div_ceil(4));
+        faults.expect_in_range("ri_addr", self.addr, after..=blocks.saturating_sub(2).max(after));
+        faults.expect_in_range("ri_length", self.length, 1..=blocks.min(u32::MAX.into()));
+        faults.expect_equal("ri_data0", self.data0, self.addr.saturating_add(self.length.into()));
+        faults.expect_in_range("ri_data", self.data, 1..=capacity.min(blocks));
+        faults.expect_equal("ri_bitbytes", self.bitmap_bytes, self.data.div_ceil(4));
         faults.rule("ri_data", self.data, self.end() <= blocks, || {
             format!("must not extend past the end of the device at block {blocks}")
         });
@@ -210,16 +210,16 @@ impl Index {
 
 impl Group {
     /// The checksum of the header in `block`.
-    pub fn sum(block: &[u8]) -> u32 {
+    pub fn checksum(block: &[u8]) -> u32 {
         let mut header: [u8; Group::BYTES] = FieldCodec::read(block, 0);
         0u32.write(&mut header, 64);
         crc32(&header)
     }
 
     /// Writes the header with its checksum.
-    pub fn seal(&self, block: &mut [u8]) {
+    pub fn write_with_checksum(&self, block: &mut [u8]) {
         self.write(block);
-        Group::sum(block).write(block, 64);
+        Group::checksum(block).write(block, 64);
     }
 
     /// Checks the header in `block` against its rindex entry `index`, and against the address of the next group.
@@ -228,14 +228,14 @@ impl Group {
         if faults.clone().first().is_err() {
             return faults;
         }
-        faults.equal("rg_crc", self.crc, Group::sum(block));
+        faults.expect_equal("rg_crc", self.crc, Group::checksum(block));
         faults.rule("rg_flags", self.flags, self.flags & !FLAGS_KNOWN == 0, || {
             format!("must not have bits set outside {FLAGS_KNOWN:#x}")
         });
-        faults.equal("rg_data0", self.data0, index.data0);
-        faults.equal("rg_data", self.data, index.data);
-        faults.equal("rg_bitbytes", self.bitmap_bytes, index.bitmap_bytes);
-        faults.equal("rg_skip", self.skip, next.map_or(0, |next| next.wrapping_sub(index.addr)));
+        faults.expect_equal("rg_data0", self.data0, index.data0);
+        faults.expect_equal("rg_data", self.data, index.data);
+        faults.expect_equal("rg_bitbytes", self.bitmap_bytes, index.bitmap_bytes);
+        faults.expect_equal("rg_skip", self.skip, next.map_or(0, |next| next.wrapping_sub(index.addr)));
         faults
     }
 }

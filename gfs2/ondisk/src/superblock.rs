@@ -68,13 +68,13 @@ impl Superblock {
     pub fn check(&self, bytes: &[u8], blocks: u64) -> BlockFaults {
         let at = self.block();
         let mut faults = MetaType::Superblock.check(at, bytes);
-        faults.within("sb_fs_format", self.format, FORMAT_OLD.into()..=FORMAT_XATTR.into());
-        faults.equal("sb_multihost_format", self.multihost_format, MULTIHOST_FORMAT);
+        faults.expect_in_range("sb_fs_format", self.format, FORMAT_OLD.into()..=FORMAT_XATTR.into());
+        faults.expect_equal("sb_multihost_format", self.multihost_format, MULTIHOST_FORMAT);
         faults.rule("sb_bsize", self.block_bytes, self.geometry().is_some(), || {
             "must be a power of two from 512 to 65536".into()
         });
         if self.geometry().is_some() {
-            faults.equal("sb_bsize_shift", self.block_shift, self.block_bytes.trailing_zeros());
+            faults.expect_equal("sb_bsize_shift", self.block_shift, self.block_bytes.trailing_zeros());
         }
         for (field, inum) in [("sb_master_dir", self.master), ("sb_root_dir", self.root)] {
             faults.rule(field, inum.addr, inum.addr > at && inum.addr < blocks && inum.formal > 0, || {

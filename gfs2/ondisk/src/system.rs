@@ -71,7 +71,7 @@ pub enum Owner {
 
 impl Owner {
     /// The byte offset of the owner's record in `quota`.
-    pub fn place(self) -> u64 {
+    pub fn record_offset(self) -> u64 {
         let number = match self {
             Owner::User(id) => 2 * u64::from(id),
             Owner::Group(id) => 2 * u64::from(id) + 1,

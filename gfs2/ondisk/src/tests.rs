@@ -15,7 +15,7 @@ fn geometry_matches_documented_gfs2_sizes() {
     assert_eq!((GEOMETRY.dinode_pointers(), GEOMETRY.pointers()), (483, 509));
     assert_eq!(GEOMETRY.table_pointers(), 256);
     assert_eq!(Descriptor::entries_max(log::METADATA, GEOMETRY), 503);
-    assert_eq!(Descriptor::entries_max(log::CONTENT, GEOMETRY), 251);
+    assert_eq!(Descriptor::entries_max(log::JDATA, GEOMETRY), 251);
     for (height, bytes) in [(1, 1_978_368), (2, 1_978_368 * 509), (5, 1_978_368 * 509u64.pow(4))] {
         assert_eq!(height_for(GEOMETRY, bytes, 4096), height);
         assert_eq!(height_for(GEOMETRY, bytes + 1, 4096), height + 1);
@@ -176,14 +176,14 @@ proptest! {
         prop_assert_eq!(index.check(1, geometry, index.end()).list(), vec![]);
         let mut expected = index.data0;
         for part in 0..index.length {
-            let (first, count) = index.part(geometry, part);
+            let (first, count) = index.bitmap_range(geometry, part);
             prop_assert_eq!((first, count > 0), (expected, true));
-            prop_assert_eq!(index.place(geometry, first), Some((addr + u64::from(part), 0)));
-            prop_assert_eq!(index.place(geometry, first + u64::from(count) - 1), Some((addr + u64::from(part), count - 1)));
+            prop_assert_eq!(index.bitmap_position(geometry, first), Some((addr + u64::from(part), 0)));
+            prop_assert_eq!(index.bitmap_position(geometry, first + u64::from(count) - 1), Some((addr + u64::from(part), count - 1)));
             expected += u64::from(count);
         }
         prop_assert_eq!(expected, index.end());
-        prop_assert_eq!(index.place(geometry, index.end()), None);
+        prop_assert_eq!(index.bitmap_position(geometry, index.end()), None);
     }
 
     #[test]
@@ -196,7 +196,7 @@ proptest! {
 fn log_header_checksums_detect_corruption() {
     let mut block = vec![0; 4096];
     let header = LogHeader { sequence: 7, tail: 3, blkno: 9, seconds: 5, ..LogHeader::default() };
-    header.seal(&mut block);
+    header.write_with_checksums(&mut block);
     assert_eq!(LogHeader::read(&block).check(1, &block, 9, 20).list(), []);
     for (at, field) in [(30, "lh_hash"), (100, "lh_crc"), (4000, "lh_crc"), (40, "lh_blkno")] {
         let mut block = block.clone();

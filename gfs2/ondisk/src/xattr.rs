@@ -79,18 +79,18 @@ pub struct XattrEntry<'a> {
     /// The name, without the namespace's prefix.
     pub name: &'a [u8],
     /// The value, or the pointers to its blocks.
-    rest: &'a [u8],
+    payload: &'a [u8],
 }
 
 impl<'a> XattrEntry<'a> {
     /// The value, if it is in the record.
     pub fn value(&self) -> Option<&'a [u8]> {
-        (self.attribute.pointers == 0).then_some(self.rest)
+        (self.attribute.pointers == 0).then_some(self.payload)
     }
 
     /// The blocks that hold the value. Empty if the value is in the record.
     pub fn blocks(&self) -> impl Iterator<Item = u64> + 'a {
-        let rest = if self.attribute.pointers == 0 { &[][..] } else { self.rest };
+        let rest = if self.attribute.pointers == 0 { &[][..] } else { self.payload };
         rest.chunks_exact(8).map(|pointer| u64::read(pointer, 0))
     }
 
@@ -139,7 +139,7 @@ impl<'a> Iterator for XattrEntries<'a> {
                 block: self.number,
                 field,
                 found,
-                right: format!("{expected} (record at byte {at})"),
+                expected: format!("{expected} (record at byte {at})"),
             }))
         };
         self.next = self.block.len();
@@ -177,7 +177,7 @@ impl<'a> Iterator for XattrEntries<'a> {
             }
         };
         self.next = at + length;
-        Some(Ok(XattrEntry { at, attribute, space, name, rest: content }))
+        Some(Ok(XattrEntry { at, attribute, space, name, payload: content }))
     }
 }
 

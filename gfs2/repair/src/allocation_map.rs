@@ -15,14 +15,14 @@ pub struct GroupBitmaps {
     pub allows_allocation: bool,
     /// Blocks whose bitmap block is lost. They count as free in `found`.
     pub unknown: Vec<Range<u64>>,
-    pub found: Vec<u8>,
-    pub seen: Vec<u8>,
-    pub kept: Vec<u8>,
+    pub on_disk: Vec<u8>,
+    pub claimed: Vec<u8>,
+    pub in_use: Vec<u8>,
 }
 
 #[derive(Default)]
 pub struct AllocationMap {
-    pub parts: Vec<GroupBitmaps>,
+    pub groups: Vec<GroupBitmaps>,
     /// Where the next allocation starts: the round, the group, and the index in it.
     cursor: (u8, usize, u32),
     /// A referenced block that lies where a group's header was guessed to be.
@@ -30,21 +30,21 @@ pub struct AllocationMap {
 }
 
 impl AllocationMap {
-    fn place(&self, at: u64) -> Option<(usize, u32)> {
-        let number = self.parts.partition_point(|part| part.index.data0 <= at).checked_sub(1)?;
-        let index = &self.parts[number].index;
+    fn locate(&self, at: u64) -> Option<(usize, u32)> {
+        let number = self.groups.partition_point(|part| part.index.data0 <= at).checked_sub(1)?;
+        let index = &self.groups[number].index;
         (at < index.end()).then(|| (number, (at - index.data0) as u32))
     }
 
-    pub fn part(&self, at: u64) -> Option<&GroupBitmaps> {
-        self.place(at).map(|(number, _)| &self.parts[number])
+    pub fn group_of(&self, at: u64) -> Option<&GroupBitmaps> {
+        self.locate(at).map(|(number, _)| &self.groups[number])
     }
 
     /// Whether a referenced block lies in a group's data area.
-    pub fn holds(&mut self, at: u64) -> bool {
-        let is_held = self.place(at).is_some();
+    pub fn check_in_data_area(&mut self, at: u64) -> bool {
+        let is_held = self.locate(at).is_some();
         if !is_held {
-            let next = self.parts.get(self.parts.partition_point(|part| part.index.data0 <= at));
+            let next = self.groups.get(self.groups.partition_point(|part| part.index.data0 <= at));
             if next.is_some_and(|part| part.is_guessed && part.index.addr <= at) {
                 self.misplaced = Some(at);
             }
@@ -52,40 +52,40 @@ impl AllocationMap {
         is_held
     }
 
-    pub fn found(&self, at: u64) -> Option<BlockState> {
-        self.place(at).map(|(number, slot)| resource_group::state(&self.parts[number].found, slot))
+    pub fn on_disk_state(&self, at: u64) -> Option<BlockState> {
+        self.locate(at).map(|(number, slot)| resource_group::state(&self.groups[number].on_disk, slot))
     }
 
-    pub fn is_seen(&self, at: u64) -> bool {
-        self.place(at).is_some_and(|(number, slot)| {
-            resource_group::state(&self.parts[number].seen, slot) != BlockState::Free
+    pub fn is_claimed(&self, at: u64) -> bool {
+        self.locate(at).is_some_and(|(number, slot)| {
+            resource_group::state(&self.groups[number].claimed, slot) != BlockState::Free
         })
     }
 
-    pub fn is_kept(&self, at: u64) -> bool {
-        self.place(at).is_some_and(|(number, slot)| {
-            resource_group::state(&self.parts[number].kept, slot) != BlockState::Free
+    pub fn is_in_use(&self, at: u64) -> bool {
+        self.locate(at).is_some_and(|(number, slot)| {
+            resource_group::state(&self.groups[number].in_use, slot) != BlockState::Free
         })
     }
 
     /// Claims a block. Returns whether this is its first claim.
-    pub fn see(&mut self, at: u64) -> bool {
-        let Some((number, slot)) = self.place(at) else { return true };
-        let seen = &mut self.parts[number].seen;
+    pub fn claim(&mut self, at: u64) -> bool {
+        let Some((number, slot)) = self.locate(at) else { return true };
+        let seen = &mut self.groups[number].claimed;
         let is_new = resource_group::state(seen, slot) == BlockState::Free;
         resource_group::set_state(seen, slot, BlockState::Used);
         is_new
     }
 
-    pub fn keep(&mut self, at: u64, state: BlockState) {
-        if let Some((number, slot)) = self.place(at) {
-            resource_group::set_state(&mut self.parts[number].kept, slot, state);
+    pub fn mark_in_use(&mut self, at: u64, state: BlockState) {
+        if let Some((number, slot)) = self.locate(at) {
+            resource_group::set_state(&mut self.groups[number].in_use, slot, state);
         }
     }
 
     /// The unclaimed blocks of a group whose on-disk state is one of `states`.
-    pub fn unseen(&self, number: usize, states: &[BlockState]) -> Vec<u64> {
-        let GroupBitmaps { index, found, seen, .. } = &self.parts[number];
+    pub fn unclaimed(&self, number: usize, states: &[BlockState]) -> Vec<u64> {
+        let GroupBitmaps { index, on_disk: found, claimed: seen, .. } = &self.groups[number];
         let bytes = (0u32..).zip(found).filter(|(_, byte)| **byte != 0);
         let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
         let is_match = |slot: &u32| {
@@ -101,30 +101,30 @@ impl AllocationMap {
         let mut taken = Vec::new();
         while (taken.len() as u64) < count {
             let (round, number, from) = self.cursor;
-            let Some(part) = self.parts.get_mut(number) else {
+            let Some(part) = self.groups.get_mut(number) else {
                 if round == 0 {
                     self.cursor = (1, 0, 0);
                     continue;
                 }
-                for (number, slot) in taken.iter().filter_map(|at| self.place(*at)).collect::<Vec<_>>() {
-                    resource_group::set_state(&mut self.parts[number].seen, slot, BlockState::Free);
+                for (number, slot) in taken.iter().filter_map(|at| self.locate(*at)).collect::<Vec<_>>() {
+                    resource_group::set_state(&mut self.groups[number].claimed, slot, BlockState::Free);
                 }
                 self.cursor = before;
                 return Err(RepairError::Full(count));
             };
-            let Some(slot) = resource_group::find_free(&part.seen, from, part.index.data)
+            let Some(slot) = resource_group::find_free(&part.claimed, from, part.index.data)
                 .filter(|_| part.allows_allocation)
             else {
                 self.cursor = (round, number + 1, 0);
                 continue;
             };
             self.cursor.2 = slot + 1;
-            if round > 0 || resource_group::state(&part.found, slot) == BlockState::Free {
-                resource_group::set_state(&mut part.seen, slot, BlockState::Used);
+            if round > 0 || resource_group::state(&part.on_disk, slot) == BlockState::Free {
+                resource_group::set_state(&mut part.claimed, slot, BlockState::Used);
                 taken.push(part.index.data0 + u64::from(slot));
             }
         }
-        taken.iter().for_each(|at| self.keep(*at, BlockState::Used));
+        taken.iter().for_each(|at| self.mark_in_use(*at, BlockState::Used));
         Ok(taken)
     }
 }

@@ -35,7 +35,7 @@ impl<'a> RepairDisk<'a> {
     }
 
     pub fn is_overlay_full(&self) -> bool {
-        self.disk.held_bytes() > OVERLAY_BYTES_MAX
+        self.disk.buffered_bytes() > OVERLAY_BYTES_MAX
     }
 
     pub fn empty(&self) -> Vec<u8> {
@@ -56,7 +56,7 @@ impl<'a> RepairDisk<'a> {
     }
 
     /// Writes a block that is in use, and may point to new ones.
-    pub fn put(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
+    pub fn write_block(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
         if self.has_unflushed_new_blocks {
             self.flush()?;
         }
@@ -66,12 +66,12 @@ impl<'a> RepairDisk<'a> {
     /// Replaces the lock protocol's prefix `from` with `to`, always on the real disk.
     pub fn mark(&mut self, from: &[u8], to: &[u8]) -> Result<(), IoError> {
         let mut sector = [0; 512];
-        self.disk.below().read(SUPERBLOCK_AT, &mut sector)?;
+        self.disk.inner_mut().read(SUPERBLOCK_AT, &mut sector)?;
         if sector[PROTOCOL_AT..].starts_with(from) {
             sector[PROTOCOL_AT..PROTOCOL_AT + to.len()].copy_from_slice(to);
             self.flush()?;
-            self.disk.below().write(SUPERBLOCK_AT, &sector)?;
-            self.disk.below().flush()?;
+            self.disk.inner_mut().write(SUPERBLOCK_AT, &sector)?;
+            self.disk.inner_mut().flush()?;
         }
         Ok(())
     }
@@ -92,14 +92,14 @@ impl Disk for RepairDisk<'_> {
             true => self.disk.write(at, bytes),
             false => {
                 self.is_unflushed = true;
-                self.disk.below().write(at, bytes)
+                self.disk.inner_mut().write(at, bytes)
             }
         }
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
         if self.is_unflushed {
-            self.disk.below().flush()?;
+            self.disk.inner_mut().flush()?;
         }
         (self.has_unflushed_new_blocks, self.is_unflushed) = (false, false);
         Ok(())

@@ -9,7 +9,7 @@ use crate::read_directory::{RecoveredDirectory, RecoveredEntry};
 use crate::run::{RepairResult, RepairRun, fault};
 use crate::{RepairError, RepairPass};
 
-fn shown(name: &[u8]) -> String {
+fn quote_name(name: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(name))
 }
 
@@ -43,10 +43,10 @@ impl RepairRun<'_> {
         }
         for at in self.directories() {
             let directory = self.directory(at)?;
-            for block in directory.blocks.iter().filter(|_| !directory.is_broken) {
-                if self.shared.0.contains(block) && !self.held.contains_key(block) {
-                    self.held.insert(*block, at);
-                    self.map.keep(*block, BlockState::Used);
+            for block in directory.blocks.iter().filter(|_| !directory.needs_rebuild) {
+                if self.shared.0.contains(block) && !self.directory_owners.contains_key(block) {
+                    self.directory_owners.insert(*block, at);
+                    self.map.mark_in_use(*block, BlockState::Used);
                 }
             }
         }
@@ -67,10 +67,10 @@ impl RepairRun<'_> {
         let mut directory = self.directory(at)?;
         let before = self.outcome;
         for block in directory.blocks.clone() {
-            if self.is_own(at, block) {
-                self.map.keep(block, BlockState::Used);
-            } else if !directory.is_broken {
-                directory.broken(fault(
+            if self.owns_block(at, block) {
+                self.map.mark_in_use(block, BlockState::Used);
+            } else if !directory.needs_rebuild {
+                directory.mark_for_rebuild(fault(
                     at,
                     "a pointer",
                     block,
@@ -79,7 +79,7 @@ impl RepairRun<'_> {
             }
         }
         for problem in std::mem::take(&mut directory.faults) {
-            match directory.is_broken {
+            match directory.needs_rebuild {
                 true => {
                     self.offer_risky_repair(problem, "Rebuild the directory from the recoverable entries")?;
                 }
@@ -94,7 +94,8 @@ impl RepairRun<'_> {
             let is_kept = match taken.get(&name.name) {
                 Some(first) if *first == name.inum && name.is_salvaged => false,
                 Some(_) => {
-                    let expected = format!("belongs to a duplicate directory entry: {}", shown(&name.name));
+                    let expected =
+                        format!("belongs to a duplicate directory entry: {}", quote_name(&name.name));
                     self.offer_risky_repair(
                         fault(name.entry_block, "de_inum.no_addr", name.inum.addr, expected),
                         "Remove the entry",
@@ -113,7 +114,7 @@ impl RepairRun<'_> {
         }
         for dots in [&b"."[..], b".."].into_iter().filter(|dots| !taken.contains_key(*dots)) {
             self.offer_required_repair(
-                fault(at, "the directory entry count", 0u64, format!("must be 1 for {}", shown(dots))),
+                fault(at, "the directory entry count", 0u64, format!("must be 1 for {}", quote_name(dots))),
                 "Add the entry",
             )?;
             directory.add(dots, self.dots(at, dots).unwrap_or(self.inum(at)), InodeType::Directory);
@@ -145,7 +146,7 @@ impl RepairRun<'_> {
 
     /// Corrects a directory entry. Returns whether it is kept.
     fn repair_dirent(&mut self, directory: u64, name: &mut RecoveredEntry) -> RepairResult<bool> {
-        let (entry_block, at, text) = (name.entry_block, name.inum.addr, shown(&name.name));
+        let (entry_block, at, text) = (name.entry_block, name.inum.addr, quote_name(&name.name));
         let (inum, kind) = if name.name == b"." || name.name == b".." {
             (self.dots(directory, &name.name).unwrap_or(name.inum), InodeType::Directory)
         } else {

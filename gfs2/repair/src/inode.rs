@@ -72,7 +72,11 @@ fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<InodeType>) -> Ino
 impl RepairRun<'_> {
     /// Whether the block lies in a group's data area or, before the groups are known, on the device.
     pub fn is_in_data_area(&mut self, at: u64) -> bool {
-        if self.map.parts.is_empty() { at > self.first() && at < self.blocks } else { self.map.holds(at) }
+        if self.map.groups.is_empty() {
+            at > self.first() && at < self.blocks
+        } else {
+            self.map.check_in_data_area(at)
+        }
     }
 
     /// The live inode at `at`, if there is one. `named` is the formal number and type from a directory entry.
@@ -82,8 +86,10 @@ impl RepairRun<'_> {
         }
         let block = self.store.block(at)?;
         let raw = Dinode::read(&block);
-        let is_marked =
-            self.map.found(at).is_none_or(|state| matches!(state, BlockState::Dinode | BlockState::Unlinked));
+        let is_marked = self
+            .map
+            .on_disk_state(at)
+            .is_none_or(|state| matches!(state, BlockState::Dinode | BlockState::Unlinked));
         let is_named = named.is_some_and(|(formal, _)| formal == raw.inum.formal);
         let signs = [MetaType::Dinode.is(&block), raw.inum.addr == at];
         let is_alive = match (is_marked, named) {
@@ -97,7 +103,8 @@ impl RepairRun<'_> {
         }
         let named_kind =
             named.and_then(|(_, kind)| InodeType::ALL.into_iter().find(|summary| *summary as u16 == kind));
-        let (formal, generation) = self.numbers(at, &raw, named.map_or(0, |(formal, _)| formal));
+        let (formal, generation) =
+            self.correct_inode_numbers(at, &raw, named.map_or(0, |(formal, _)| formal));
         let mut summary = InodeSummary {
             formal,
             generation,
@@ -120,7 +127,7 @@ impl RepairRun<'_> {
     }
 
     /// The inode's correct formal number and generation.
-    fn numbers(&self, at: u64, raw: &Dinode, named: u64) -> (u64, u64) {
+    fn correct_inode_numbers(&self, at: u64, raw: &Dinode, named: u64) -> (u64, u64) {
         let is_possible = |number: &u64| (1..NUMBER_MAX).contains(number);
         let formal = if named == raw.generation {
             [named, raw.inum.formal, 1]
@@ -129,7 +136,7 @@ impl RepairRun<'_> {
         };
         let formal = formal.into_iter().find(is_possible).unwrap_or(1);
         let next_generation =
-            self.map.part(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
+            self.map.group_of(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
         (
             formal,
             if raw.generation == 0 || raw.generation < next_generation { raw.generation } else { formal },
@@ -146,7 +153,7 @@ impl RepairRun<'_> {
             [raw.height, min_height].into_iter().chain(0..=HEIGHT_MAX).filter(|height| *height <= HEIGHT_MAX)
         {
             let mut walk = TreeWalk::new(WalkMode::Count);
-            self.content(&mut walk, at, height, &mut block.to_vec())?;
+            self.walk_tree(&mut walk, at, height, &mut block.to_vec())?;
             self.attributes(&mut walk, at, &mut { *raw })?;
             if walk.blocks + 1 == raw.blocks && !walk.has_skipped_pointers {
                 return Ok(height);
@@ -158,7 +165,7 @@ impl RepairRun<'_> {
     /// Corrects all fields that do not depend on another block.
     fn normalize_dinode(&self, at: u64, raw: &Dinode, block: &[u8], summary: &InodeSummary) -> Dinode {
         let stuffed = self.geometry.stuffed_bytes();
-        let end = self.map.parts.last().map_or(self.blocks, |last| last.index.end());
+        let end = self.map.groups.last().map_or(self.blocks, |last| last.index.end());
         let goal =
             |goal: u64| if goal > self.first() && goal <= end && goal < self.blocks { goal } else { at };
         let nanoseconds = |found: u32| if found < 1_000_000_000 { found } else { 0 };
@@ -217,7 +224,7 @@ impl RepairRun<'_> {
     }
 
     /// Whether a leaf claims to belong to another hashed directory.
-    pub fn is_foreign(&mut self, leaf: &Leaf, directory: u64) -> RepairResult<bool> {
+    pub fn is_foreign_leaf(&mut self, leaf: &Leaf, directory: u64) -> RepairResult<bool> {
         if leaf.inode == directory || leaf.inode == 0 || leaf.inode >= self.blocks {
             return Ok(false);
         }
@@ -240,10 +247,10 @@ impl RepairRun<'_> {
         let mut block = self.store.block(at)?;
         let mut dinode = Dinode::read(&block);
         change(&mut dinode, &mut block[Dinode::BYTES..]);
-        self.put_inode(&dinode, block)
+        self.write_inode(&dinode, block)
     }
 
-    pub fn put_inode(&mut self, dinode: &Dinode, mut block: Vec<u8>) -> RepairResult {
+    pub fn write_inode(&mut self, dinode: &Dinode, mut block: Vec<u8>) -> RepairResult {
         let at = dinode.inum.addr;
         if Dinode::read(&block).blocks != dinode.blocks {
             self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
@@ -252,9 +259,9 @@ impl RepairRun<'_> {
             (summary.blocks, summary.height, summary.links) = (dinode.blocks, dinode.height, dinode.links);
             summary.is_system = dinode.has(DinodeFlags::SYSTEM);
         });
-        MetaType::Dinode.begin(&mut block);
+        MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
-        Ok(self.store.put(at, &block)?)
+        Ok(self.store.write_block(at, &block)?)
     }
 
     pub fn repair_inodes(&mut self) -> RepairResult {
@@ -269,7 +276,7 @@ impl RepairRun<'_> {
 
     fn repair_inode(&mut self, at: u64, summary: InodeSummary) -> RepairResult {
         let LoadedInode { mut dinode, mut block, .. } = self.inode(at, summary)?;
-        self.map.keep(at, BlockState::Dinode);
+        self.map.mark_in_use(at, BlockState::Dinode);
         let before = self.outcome;
         let mut faults = MetaType::Dinode.check(at, &block).list();
         let mut expected = block.clone();
@@ -287,15 +294,15 @@ impl RepairRun<'_> {
                     fault(at, "di_flags", dinode.flags, "indicates an interrupted truncation"),
                     "Complete the truncation",
                 )?;
-                walk.end = Some(dinode.size.div_ceil(self.geometry.bytes()));
+                walk.truncate_at = Some(dinode.size.div_ceil(self.geometry.bytes()));
             }
-            self.content(&mut walk, at, dinode.height, &mut block)?;
+            self.walk_tree(&mut walk, at, dinode.height, &mut block)?;
             dinode.flags &= !DinodeFlags::TRUNCATING;
             if is_truncating && dinode.size == 0 {
                 dinode.height = 0;
             }
             if dinode.size > i64::MAX as u64 {
-                let size = walk.reached.saturating_mul(self.geometry.bytes()).min(i64::MAX as u64);
+                let size = walk.mapped_end.saturating_mul(self.geometry.bytes()).min(i64::MAX as u64);
                 self.offer_required_repair(
                     fault(at, "di_size", dinode.size, format!("must be {size}, where the file's blocks end")),
                     "Correct the value",
@@ -310,6 +317,6 @@ impl RepairRun<'_> {
             }
             dinode.blocks = walk.blocks + 1;
         }
-        if self.outcome != before { self.put_inode(&dinode, block) } else { Ok(()) }
+        if self.outcome != before { self.write_inode(&dinode, block) } else { Ok(()) }
     }
 }

@@ -15,11 +15,11 @@ const MIB: u64 = 1 << 20;
 const BYTES_MIN: u64 = 8 * MIB;
 
 /// Returns corruption as a value, so that only I/O errors end the run.
-fn heed<T>(at: u64, done: Result<T, FsReadError>) -> RepairResult<Result<T, FieldFault>> {
+fn split_corruption<T>(at: u64, done: Result<T, FsReadError>) -> RepairResult<Result<T, FieldFault>> {
     match done {
         Ok(value) => Ok(Ok(value)),
         Err(FsReadError::Io(error)) => Err(error.into()),
-        Err(FsReadError::Damaged(problem)) => Ok(Err(problem)),
+        Err(FsReadError::Corrupt(problem)) => Ok(Err(problem)),
         Err(other) => Ok(Err(fault(at, "the directory entry count", 0u64, other.to_string()))),
     }
 }
@@ -44,10 +44,11 @@ impl RepairRun<'_> {
 
     /// The journal with these blocks, if they can form a valid one.
     fn journal(&self, addr: u64, walk: &TreeWalk) -> Option<JournalLocation> {
-        let bytes = walk.content.len() as u64 * self.geometry.bytes();
-        let is_whole = walk.blocks_before_first_hole() == walk.content.len()
+        let bytes = walk.mapped_blocks.len() as u64 * self.geometry.bytes();
+        let is_whole = walk.blocks_before_first_hole() == walk.mapped_blocks.len()
             && (BYTES_MIN..=SYSTEM_BYTES_MAX).contains(&bytes);
-        is_whole.then(|| JournalLocation { addr, blocks: walk.content.iter().map(|(_, at)| *at).collect() })
+        is_whole
+            .then(|| JournalLocation { addr, blocks: walk.mapped_blocks.iter().map(|(_, at)| *at).collect() })
     }
 
     /// The system information that a replay needs. If a statfs file is corrupt, the replay skips the totals, which are recomputed
@@ -94,7 +95,9 @@ impl RepairRun<'_> {
             let walk = self.list(&inode.dinode, &inode.block)?;
             // A journal that cannot be replayed is reported later, when it can be rewritten.
             let Some(journal) = self.journal(at, &walk) else { continue };
-            let Ok(head) = heed(at, journal.head(&mut self.store, self.geometry))? else { continue };
+            let Ok(head) = split_corruption(at, journal.head(&mut self.store, self.geometry))? else {
+                continue;
+            };
             if head.flags & log::CLEAN == 0 {
                 let expected = format!(
                     "must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place"
@@ -105,7 +108,7 @@ impl RepairRun<'_> {
                 )?;
                 let system = self.system_info_for_replay(jid)?;
                 let done = gfs2_journal::replay(&mut self.store, &system, &journal, jid, self.options.now);
-                if let Err(problem) = heed(at, done)? {
+                if let Err(problem) = split_corruption(at, done)? {
                     self.offer_risky_repair(problem, "Continue without the journal's contents")?;
                 }
             }
@@ -125,23 +128,23 @@ impl RepairRun<'_> {
                 && *size < self.blocks * bytes / 2
         };
         // mkfs makes the first group just as large as a journal needs.
-        let first = self.map.parts.first().map_or(1, |part| u64::from(part.index.data) * bytes);
+        let first = self.map.groups.first().map_or(1, |part| u64::from(part.index.data) * bytes);
         let fresh = peer_size.unwrap_or((1 << first.ilog2()).clamp(BYTES_MIN, 128 * MIB));
         let size = match &whole {
             Some(journal) if dinode.size == u64::from(journal.len()) * bytes => dinode.size,
-            _ => [dinode.size, walk.reached.saturating_mul(bytes)]
+            _ => [dinode.size, walk.mapped_end.saturating_mul(bytes)]
                 .into_iter()
                 .find(is_possible)
                 .unwrap_or(fresh),
         };
         let checked = whole
             .map(|journal| gfs2_check::check_journal_headers(&mut self.store, self.geometry, &journal, jid));
-        let (head, mut faults) = match checked.map(|checked| heed(at, checked)).transpose()? {
+        let (head, mut faults) = match checked.map(|checked| split_corruption(at, checked)).transpose()? {
             Some(Ok((head, faults))) => (Some(head), faults),
             Some(Err(problem)) => (None, vec![problem]),
             None => (None, Vec::new()),
         };
-        let count = walk.content.len() as u64;
+        let count = walk.mapped_blocks.len() as u64;
         if dinode.size != size || count * bytes != size || walk.blocks_before_first_hole() as u64 != count {
             let expected =
                 format!("must be {size} for journal {jid}, without holes; the journal has {count} blocks");
@@ -157,7 +160,7 @@ impl RepairRun<'_> {
         }
         // Make every new header newer than all old ones, so that a partly rewritten journal is clean too.
         let mut newest = 0;
-        for (_, part) in walk.content.iter().filter(|_| head.is_none()) {
+        for (_, part) in walk.mapped_blocks.iter().filter(|_| head.is_none()) {
             let old = self.store.block(*part)?;
             let sequence = gfs2_ondisk::MetaType::LogHeader.is(&old).then(|| LogHeader::read(&old).sequence);
             newest = sequence
@@ -178,7 +181,7 @@ impl RepairRun<'_> {
                 journal: at,
                 ..LogHeader::default()
             }
-            .seal(block);
+            .write_with_checksums(block);
         })?;
         Ok(size)
     }

@@ -85,7 +85,7 @@ pub enum RepairPass {
     /// Locates and reads the resource groups.
     Groups,
     /// Gathers all references.
-    Survey,
+    Scan,
     /// Repairs inode fields, pointers and attributes.
     Inodes,
     /// Repairs hash tables, leaves and directory entries.
@@ -101,9 +101,9 @@ pub enum RepairPass {
 /// Decides on each repair, and receives progress reports.
 pub trait RepairPrompter {
     /// Decides whether to repair a finding.
-    fn ask(&mut self, finding: &Finding) -> RepairDecision;
+    fn prompt(&mut self, finding: &Finding) -> RepairDecision;
     /// Reports a finding that will not be repaired.
-    fn tell(&mut self, finding: &Finding);
+    fn report(&mut self, finding: &Finding);
     /// Reports that `done` of about `all` items of a pass are finished.
     fn progress(&mut self, pass: RepairPass, done: u64, all: u64);
 }
@@ -114,11 +114,11 @@ pub struct RepairOutcome {
     /// The number of findings that were repaired.
     pub repaired: u64,
     /// The number of findings that were not repaired.
-    pub left: u64,
+    pub unrepaired: u64,
     /// The block and inode totals with all repairs applied.
     pub totals: StatfsChange,
     /// The lock protocol still starts with `fsck_`, because repairs have begun and the bitmaps do not reflect them.
-    pub is_marked: bool,
+    pub has_fsck_marker: bool,
 }
 
 /// Why a run ended early.

@@ -11,8 +11,8 @@ use crate::run::{RepairResult, RepairRun, fault};
 impl RepairRun<'_> {
     /// Reports the unlinked inodes. The survey did not claim their blocks, so the new bitmaps will mark those as free.
     pub fn free_unlinked(&mut self) -> RepairResult {
-        for number in 0..self.map.parts.len() {
-            for at in self.map.unseen(number, &[BlockState::Dinode, BlockState::Unlinked]) {
+        for number in 0..self.map.groups.len() {
+            for at in self.map.unclaimed(number, &[BlockState::Dinode, BlockState::Unlinked]) {
                 let block = self.store.block(at)?;
                 let dinode = Dinode::read(&block);
                 if MetaType::Dinode.is(&block) && dinode.inum.addr == at {
@@ -29,7 +29,7 @@ impl RepairRun<'_> {
     }
 
     /// Inodes that should have a directory entry, but have none.
-    pub fn lost(&self) -> Vec<u64> {
+    pub fn unlinked_inodes(&self) -> Vec<u64> {
         self.inodes
             .iter()
             .filter(|(at, summary)| summary.names == 0 && !self.is_master_or_root(**at))
@@ -42,7 +42,7 @@ impl RepairRun<'_> {
         let block = self.store.block(at)?;
         let dinode = Dinode::read(&block);
         let is_index = dinode.payload_format == RINDEX_FORMAT
-            || dinode.size == (self.map.parts.len() * Index::BYTES) as u64;
+            || dinode.size == (self.map.groups.len() * Index::BYTES) as u64;
         let is_computed = dinode.size <= StatfsChange::BYTES as u64 || is_index;
         if !dinode.has(DinodeFlags::SYSTEM) || dinode.is_directory() || dinode.attributes != 0 || !is_computed
         {
@@ -53,16 +53,19 @@ impl RepairRun<'_> {
             "Free the inode",
         )?;
         let walk = self.list(&dinode, &block)?;
-        let content = walk.content.iter().map(|(_, to)| to);
-        content.chain(&walk.indirect).chain([&at]).for_each(|freed| self.map.keep(*freed, BlockState::Free));
-        self.put_inode(&Dinode { links: 0, ..dinode }, block)?;
+        let content = walk.mapped_blocks.iter().map(|(_, to)| to);
+        content
+            .chain(&walk.indirect)
+            .chain([&at])
+            .for_each(|freed| self.map.mark_in_use(*freed, BlockState::Free));
+        self.write_inode(&Dinode { links: 0, ..dinode }, block)?;
         self.inodes.remove(&at);
         Ok(true)
     }
 
     pub fn link_into_lost_found(&mut self) -> RepairResult {
         let mut lost = Vec::new();
-        for at in self.lost() {
+        for at in self.unlinked_inodes() {
             if !self.discard(at)? {
                 self.offer_required_repair(
                     fault(at, "the number of links to the inode", 0u64, "must be at least 1"),

@@ -25,7 +25,7 @@ pub enum WalkMode {
     /// Also records the addresses of the blocks.
     List,
     /// Claims the blocks.
-    Survey,
+    Scan,
     /// Asks about faults, writes repairs, and marks the blocks as kept.
     Repair,
 }
@@ -33,16 +33,16 @@ pub enum WalkMode {
 pub struct TreeWalk {
     pub mode: WalkMode,
     /// Data from this logical block on is discarded.
-    pub end: Option<u64>,
+    pub truncate_at: Option<u64>,
     /// The metadata blocks visited so far. None may be reachable twice.
     visited: HashSet<u64>,
     pub blocks: u64,
     /// The logical block after the last mapped one.
-    pub reached: u64,
+    pub mapped_end: u64,
     /// The walk had to skip something.
     pub has_skipped_pointers: bool,
     /// For [`WalkMode::List`]: the data blocks with their logical positions, and the indirect blocks.
-    pub content: Vec<(u64, u64)>,
+    pub mapped_blocks: Vec<(u64, u64)>,
     pub indirect: Vec<u64>,
 }
 
@@ -51,19 +51,22 @@ impl TreeWalk {
         let (content, indirect) = (Vec::new(), Vec::new());
         TreeWalk {
             mode,
-            end: None,
+            truncate_at: None,
             visited: HashSet::new(),
             blocks: 0,
-            reached: 0,
+            mapped_end: 0,
             has_skipped_pointers: false,
-            content,
+            mapped_blocks: content,
             indirect,
         }
     }
 
     /// The number of data blocks before the first hole.
     pub fn blocks_before_first_hole(&self) -> usize {
-        (0..).zip(&self.content).take_while(|(wanted, (logical_block, _))| wanted == logical_block).count()
+        (0..)
+            .zip(&self.mapped_blocks)
+            .take_while(|(wanted, (logical_block, _))| wanted == logical_block)
+            .count()
     }
 }
 
@@ -79,8 +82,8 @@ impl RepairRun<'_> {
         if walk.mode == WalkMode::Repair { self.offer_risky_repair(problem, remedy) } else { Ok(()) }
     }
 
-    pub fn see(&mut self, at: u64) -> RepairResult {
-        if !self.map.see(at) {
+    pub fn claim_block(&mut self, at: u64) -> RepairResult {
+        if !self.map.claim(at) {
             self.shared.0.insert(at);
             self.shared.1 += 1;
         }
@@ -118,7 +121,7 @@ impl RepairRun<'_> {
         let faults = kind.check(to, &block).list();
         let is_changed = !faults.is_empty();
         if is_changed {
-            kind.begin(&mut block);
+            kind.write_header(&mut block);
             walk.has_skipped_pointers = true;
             if walk.mode == WalkMode::Repair {
                 self.offer_field_repairs(faults)?;
@@ -129,7 +132,7 @@ impl RepairRun<'_> {
 
     /// Claims block `at`, which block `from` points to, for the inode. `changed` is the corrected content, if it differs. Returns
     /// the block's new address, or 0 if it is discarded.
-    pub fn take(
+    pub fn claim_for_inode(
         &mut self,
         walk: &mut TreeWalk,
         from: u64,
@@ -139,13 +142,13 @@ impl RepairRun<'_> {
         walk.blocks += 1;
         match walk.mode {
             WalkMode::Count | WalkMode::List => return Ok(at),
-            WalkMode::Survey => return self.see(at).map(|()| at),
+            WalkMode::Scan => return self.claim_block(at).map(|()| at),
             WalkMode::Repair => {}
         }
-        let is_taken = self.map.is_kept(at);
+        let is_taken = self.map.is_in_use(at);
         if !is_taken && (changed.is_none() || !self.shared.0.contains(&at)) {
-            self.map.keep(at, BlockState::Used);
-            changed.map_or(Ok(()), |block| self.store.put(at, block))?;
+            self.map.mark_in_use(at, BlockState::Used);
+            changed.map_or(Ok(()), |block| self.store.write_block(at, block))?;
             return Ok(at);
         }
         let problem = fault(from, "a pointer", at, "must not point to a block that has another owner");
@@ -169,7 +172,7 @@ impl RepairRun<'_> {
     }
 
     /// Walks the pointer tree of the inode in `block`, which is block `at`.
-    pub fn content(&mut self, walk: &mut TreeWalk, at: u64, height: u16, block: &mut [u8]) -> RepairResult {
+    pub fn walk_tree(&mut self, walk: &mut TreeWalk, at: u64, height: u16, block: &mut [u8]) -> RepairResult {
         if height > 0 {
             self.branches(walk, at, &mut block[Dinode::BYTES..], height - 1, 0)?;
         }
@@ -179,7 +182,7 @@ impl RepairRun<'_> {
     /// Lists the blocks of an inode.
     pub fn list(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult<TreeWalk> {
         let mut walk = TreeWalk::new(WalkMode::List);
-        self.content(&mut walk, dinode.inum.addr, dinode.height, &mut block.to_vec())?;
+        self.walk_tree(&mut walk, dinode.inum.addr, dinode.height, &mut block.to_vec())?;
         Ok(walk)
     }
 
@@ -202,8 +205,8 @@ impl RepairRun<'_> {
             }
             let logical_block = first.saturating_add(number.saturating_mul(span));
             let new = match below {
-                _ if walk.end.is_some_and(|end| logical_block >= end) => 0,
-                0 => self.leaf_of_tree(walk, from, to, logical_block)?,
+                _ if walk.truncate_at.is_some_and(|end| logical_block >= end) => 0,
+                0 => self.visit_data_block(walk, from, to, logical_block)?,
                 _ => self.branch(walk, from, to, below - 1, logical_block)?,
             };
             is_changed |= new != to;
@@ -233,10 +236,10 @@ impl RepairRun<'_> {
         if walk.mode == WalkMode::List {
             walk.indirect.push(to);
         }
-        self.take(walk, from, to, is_changed.then_some(&block))
+        self.claim_for_inode(walk, from, to, is_changed.then_some(&block))
     }
 
-    fn leaf_of_tree(
+    fn visit_data_block(
         &mut self,
         walk: &mut TreeWalk,
         from: u64,
@@ -245,7 +248,7 @@ impl RepairRun<'_> {
     ) -> RepairResult<u64> {
         let is_foreign = walk.mode == WalkMode::Repair
             && self.shared.0.contains(&to)
-            && (self.inodes.contains_key(&to) || self.held.contains_key(&to));
+            && (self.inodes.contains_key(&to) || self.directory_owners.contains_key(&to));
         if is_foreign || !self.is_in_data_area(to) {
             let expected = if is_foreign {
                 "must not point to an inode or a directory block"
@@ -260,10 +263,10 @@ impl RepairRun<'_> {
                 )
                 .map(|()| 0);
         }
-        walk.reached = logical_block.saturating_add(1);
+        walk.mapped_end = logical_block.saturating_add(1);
         if walk.mode == WalkMode::List {
-            walk.content.push((logical_block, to));
+            walk.mapped_blocks.push((logical_block, to));
         }
-        self.take(walk, from, to, None)
+        self.claim_for_inode(walk, from, to, None)
     }
 }

@@ -23,7 +23,7 @@ impl RepairRun<'_> {
         let mut pending = UnmergedChanges::new();
         for file in &system.quota_changes {
             let block = self.store.block(*file)?;
-            for (_, at) in self.list(&Dinode::read(&block), &block)?.content {
+            for (_, at) in self.list(&Dinode::read(&block), &block)?.mapped_blocks {
                 let block = self.store.block(at)?;
                 let offsets =
                     (at * self.geometry.bytes() + HEADER_BYTES as u64..).step_by(QuotaChange::BYTES);
@@ -46,7 +46,7 @@ impl RepairRun<'_> {
         let Some(file) = system.quota else { return Ok(()) };
         let block = self.store.block(file)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
-        let blocks: BTreeMap<u64, u64> = self.list(&dinode, &block)?.content.into_iter().collect();
+        let blocks: BTreeMap<u64, u64> = self.list(&dinode, &block)?.mapped_blocks.into_iter().collect();
         // Maps a file offset to a disk offset.
         let disk_offset = |byte: u64| match dinode.is_stuffed() {
             true => Some(file * bytes + Dinode::BYTES as u64 + byte),

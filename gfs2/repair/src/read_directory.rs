@@ -38,7 +38,7 @@ pub struct RecoveredDirectory {
     /// Blocks whose entries must be rewritten.
     pub dirty: BTreeSet<u64>,
     /// The directory must be rebuilt.
-    pub is_broken: bool,
+    pub needs_rebuild: bool,
 }
 
 pub fn prefix(hash: u32, bits: u16) -> u32 {
@@ -104,16 +104,16 @@ impl RecoveredDirectory {
         });
     }
 
-    fn note(&mut self, entry_block: u64, problem: FieldFault) {
+    fn record_fault(&mut self, entry_block: u64, problem: FieldFault) {
         self.dirty.insert(entry_block);
         if self.faults.len() < FAULTS_MAX {
             self.faults.push(problem);
         }
     }
 
-    pub fn broken(&mut self, problem: FieldFault) {
-        self.is_broken = true;
-        self.note(self.at(), problem);
+    pub fn mark_for_rebuild(&mut self, problem: FieldFault) {
+        self.needs_rebuild = true;
+        self.record_fault(self.at(), problem);
     }
 
     /// Collects the entries of block `entry_block` from byte `start` on, and returns their number. `expected` is the count that the
@@ -124,7 +124,7 @@ impl RecoveredDirectory {
             let entry = match entry {
                 Ok(entry) => entry,
                 Err(problem) => {
-                    self.note(entry_block, problem);
+                    self.record_fault(entry_block, problem);
                     suspect = Some(next);
                     break;
                 }
@@ -136,7 +136,7 @@ impl RecoveredDirectory {
             let mut name = &entry.name[..entry.name.len().min(NAME_BYTES_MAX)];
             let hash = dirents::hash(name);
             if hash != entry.dirent.hash || name != entry.name {
-                self.note(
+                self.record_fault(
                     entry_block,
                     fault(
                         entry_block,
@@ -156,7 +156,7 @@ impl RecoveredDirectory {
             if chained.len() + more.len() != expected {
                 more = suspect.map_or_else(Vec::new, |at| salvage(block, at, suspect, true));
             } else if let Some((at, _)) = more.first().filter(|_| suspect.is_none()) {
-                self.note(
+                self.record_fault(
                     entry_block,
                     fault(
                         entry_block,
@@ -177,7 +177,7 @@ impl RecoveredDirectory {
             let plain: Vec<u8> =
                 name.iter().map(|byte| if [b'/', 0].contains(byte) { b'_' } else { *byte }).collect();
             if plain != name {
-                self.note(
+                self.record_fault(
                     entry_block,
                     fault(entry_block, "the name hash", dirent.hash, "belongs to a name that contains a slash or a NUL byte, which will be replaced with _"),
                 );
@@ -220,7 +220,7 @@ impl RepairRun<'_> {
             leaves,
             faults,
             dirty: BTreeSet::new(),
-            is_broken: false,
+            needs_rebuild: false,
         };
         if !dinode.has(DinodeFlags::EXHASH) {
             let block = directory.block.clone();
@@ -240,7 +240,7 @@ impl RepairRun<'_> {
             }
             slot += run.len();
         }
-        if directory.is_broken {
+        if directory.needs_rebuild {
             for leaf in self.orphaned_leaves.get(&at).cloned().unwrap_or_default() {
                 self.salvage_orphaned_leaf(&mut directory, leaf)?;
             }
@@ -262,7 +262,7 @@ impl RepairRun<'_> {
         let (at, dinode) = (directory.at(), directory.dinode);
         for problem in dinode.check_structure(at, &directory.block, self.geometry).list() {
             if problem.field.starts_with("di_") {
-                directory.broken(problem);
+                directory.mark_for_rebuild(problem);
             }
         }
         let mut table: Vec<u64> = Vec::new();
@@ -271,24 +271,30 @@ impl RepairRun<'_> {
         } else {
             let walk = self.list(&dinode, &directory.block)?;
             let each = self.geometry.bytes_after_header();
-            let count = walk.content.len();
+            let count = walk.mapped_blocks.len();
             if walk.has_skipped_pointers
                 || walk.blocks_before_first_hole() != count
                 || count as u64 != dinode.size.div_ceil(each)
             {
                 let expected =
                     format!("must be {}, without holes or invalid pointers", dinode.size.div_ceil(each));
-                directory.broken(fault(at, "the number of hash table blocks", count as u64, expected));
+                directory.mark_for_rebuild(fault(
+                    at,
+                    "the number of hash table blocks",
+                    count as u64,
+                    expected,
+                ));
             }
             directory.blocks.extend(walk.indirect);
-            for (_, part) in walk.content.into_iter().take((8u64 << DEPTH_MAX).div_ceil(each) as usize) {
+            for (_, part) in walk.mapped_blocks.into_iter().take((8u64 << DEPTH_MAX).div_ceil(each) as usize)
+            {
                 let block = self.store.block(part)?;
                 MetaType::Table
                     .check(part, &block)
                     .list()
                     .into_iter()
                     .take(1)
-                    .for_each(|problem| directory.broken(problem));
+                    .for_each(|problem| directory.mark_for_rebuild(problem));
                 if resembles(MetaType::Table, &block) {
                     directory.blocks.push(part);
                     table.extend(pointers(&block[HEADER_BYTES..]));
@@ -297,7 +303,7 @@ impl RepairRun<'_> {
                 }
             }
         }
-        if !directory.is_broken {
+        if !directory.needs_rebuild {
             table.truncate(1 << dinode.depth);
         }
         Ok(table)
@@ -315,10 +321,10 @@ impl RepairRun<'_> {
         let is_new = self.is_in_data_area(at) && visited.insert(at);
         let block = if is_new { self.store.block(at)? } else { self.store.empty() };
         let head = Leaf::read(&block);
-        if !resembles(MetaType::Leaf, &block) || self.is_foreign(&head, directory.at())? {
+        if !resembles(MetaType::Leaf, &block) || self.is_foreign_leaf(&head, directory.at())? {
             let field = if from == directory.at() { "a pointer to a leaf" } else { "lf_next" };
-            if !directory.is_broken {
-                directory.broken(fault(
+            if !directory.needs_rebuild {
+                directory.mark_for_rebuild(fault(
                     from,
                     field,
                     at,
@@ -330,8 +336,8 @@ impl RepairRun<'_> {
         let depth = directory.dinode.depth.min(DEPTH_MAX);
         let bits = head.depth.min(depth);
         let wanted = 1 << (depth - bits);
-        if !directory.is_broken && (head.depth > depth || count != wanted || slot % wanted != 0) {
-            directory.broken(fault(
+        if !directory.needs_rebuild && (head.depth > depth || count != wanted || slot % wanted != 0) {
+            directory.mark_for_rebuild(fault(
                 at,
                 "lf_depth",
                 head.depth,
@@ -341,16 +347,17 @@ impl RepairRun<'_> {
         head.check(at, &block, u16::MAX, u64::MAX)
             .list()
             .into_iter()
-            .for_each(|problem| directory.note(at, problem));
+            .for_each(|problem| directory.record_fault(at, problem));
         let (before, first) = (directory.names.len(), (slot / wanted) as u32);
         let here = directory.records(at, &block, Leaf::BYTES, head.entries.into());
         if here != usize::from(head.entries) {
-            directory.note(at, fault(at, "lf_entries", head.entries, format!("must be {here}")));
+            directory.record_fault(at, fault(at, "lf_entries", head.entries, format!("must be {here}")));
         }
         let mut hashes = directory.names[before..].iter().map(|name| dirents::hash(&name.name));
-        if let Some(hash) = hashes.find(|hash| prefix(*hash, bits) != first).filter(|_| !directory.is_broken)
+        if let Some(hash) =
+            hashes.find(|hash| prefix(*hash, bits) != first).filter(|_| !directory.needs_rebuild)
         {
-            directory.broken(fault(
+            directory.mark_for_rebuild(fault(
                 at,
                 "the name hash",
                 hash,

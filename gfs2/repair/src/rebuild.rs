@@ -7,7 +7,7 @@ use gfs2_ondisk::{Dinode, DinodeFlags, HEADER_BYTES, InodeType, Inum, Leaf, Meta
 
 use crate::inode::{DIRENT_FORMAT, InodeSummary};
 use crate::read_directory::{DEPTH_MAX, RecoveredDirectory, RecoveredEntry, prefix};
-use crate::run::{PIECE_BYTES, RepairResult, RepairRun};
+use crate::run::{IO_BYTES_MAX, RepairResult, RepairRun};
 
 /// Writes the entries from byte `start` on. Returns false if they do not fit.
 fn fill(block: &mut [u8], start: usize, names: &[&RecoveredEntry]) -> bool {
@@ -68,7 +68,7 @@ impl RepairRun<'_> {
             let above = spare.split_off(spare.len() - level.len().div_ceil(self.geometry.pointers()));
             for (at, part) in above.iter().zip(level.chunks(self.geometry.pointers())) {
                 let mut new = self.store.empty();
-                MetaType::Indirect.begin(&mut new);
+                MetaType::Indirect.write_header(&mut new);
                 list(&mut new[HEADER_BYTES..], part);
                 self.store.write_new_blocks(*at, &new)?;
             }
@@ -84,20 +84,20 @@ impl RepairRun<'_> {
     }
 
     /// Whether a directory may use the block, because the block is unshared or was assigned to it.
-    pub fn is_own(&self, directory: u64, block: u64) -> bool {
-        !self.shared.0.contains(&block) || self.held.get(&block) == Some(&directory)
+    pub fn owns_block(&self, directory: u64, block: u64) -> bool {
+        !self.shared.0.contains(&block) || self.directory_owners.get(&block) == Some(&directory)
     }
 
     pub fn write_directory(&mut self, mut directory: RecoveredDirectory) -> RepairResult {
         let at = directory.at();
         directory.names.sort_by_key(|name| (name.name != b".", name.name != b".."));
         directory.dinode.entries = directory.names.len() as u32;
-        if !directory.is_broken
+        if !directory.needs_rebuild
             && directory.dinode.has(DinodeFlags::EXHASH)
             && self.write_leaves(&mut directory)?
         {
             let blocks = self.overhead(at) + directory.blocks.len() as u64;
-            return self.put_inode(&Dinode { blocks, ..directory.dinode }, directory.block);
+            return self.write_inode(&Dinode { blocks, ..directory.dinode }, directory.block);
         }
         let RecoveredDirectory { mut dinode, mut block, names, blocks: old, .. } = directory;
         let mut names: Vec<&RecoveredEntry> = names.iter().collect();
@@ -111,12 +111,12 @@ impl RepairRun<'_> {
             blocks += self.write_exhash_directory(&names, &mut dinode, &mut block)?;
         }
         for freed in old {
-            if self.is_own(at, freed) {
-                self.map.keep(freed, BlockState::Free);
+            if self.owns_block(at, freed) {
+                self.map.mark_in_use(freed, BlockState::Free);
             }
         }
         self.orphaned_leaves.remove(&at);
-        self.put_inode(&Dinode { blocks, ..dinode }, block)
+        self.write_inode(&Dinode { blocks, ..dinode }, block)
     }
 
     /// Rewrites the changed leaves. Returns false if the new entries do not fit in them.
@@ -144,12 +144,12 @@ impl RepairRun<'_> {
         for (entry_block, names) in by_block {
             let mut block = self.store.block(entry_block)?;
             let old = Leaf::read(&block);
-            MetaType::Leaf.begin(&mut block);
+            MetaType::Leaf.write_header(&mut block);
             let changed_ns = old.changed_ns % 1_000_000_000;
             Leaf { entries: names.len() as u16, dirent_format: DIRENT_FORMAT, changed_ns, ..old }
                 .write(&mut block);
             fill(&mut block, Leaf::BYTES, &names);
-            self.store.put(entry_block, &block)?;
+            self.store.write_block(entry_block, &block)?;
         }
         Ok(true)
     }
@@ -176,7 +176,7 @@ impl RepairRun<'_> {
             table.resize(table.len() + (1 << (depth - bits)), addrs[0]);
             for (number, names) in chain.into_iter().enumerate() {
                 let mut leaf = self.store.empty();
-                MetaType::Leaf.begin(&mut leaf);
+                MetaType::Leaf.write_header(&mut leaf);
                 let head = Leaf {
                     depth: bits,
                     entries: names.len() as u16,
@@ -207,7 +207,7 @@ impl RepairRun<'_> {
         let addrs = spare.split_off(spare.len() - parts);
         for (at, part) in addrs.iter().zip(table.chunks(self.geometry.pointers())) {
             let mut new = self.store.empty();
-            MetaType::Table.begin(&mut new);
+            MetaType::Table.write_header(&mut new);
             list(&mut new[HEADER_BYTES..], part);
             self.store.write_new_blocks(*at, &new)?;
         }
@@ -232,7 +232,8 @@ impl RepairRun<'_> {
             size.div_ceil(self.geometry.bytes()) as usize
         };
         let mut addrs = vec![0; count];
-        let (stay, go): (Vec<_>, Vec<_>) = old.content.iter().partition(|(slot, _)| *slot < count as u64);
+        let (stay, go): (Vec<_>, Vec<_>) =
+            old.mapped_blocks.iter().partition(|(slot, _)| *slot < count as u64);
         stay.iter().for_each(|(slot, to)| addrs[*slot as usize] = *to);
         let is_same = stay.len() == count && go.is_empty() && count > 0;
         let indirect = if is_same { old.indirect.len() } else { self.indirect_blocks_for(count) };
@@ -242,7 +243,7 @@ impl RepairRun<'_> {
         addrs.iter_mut().filter(|to| **to == 0).zip(&mut new).for_each(|(slot, to)| *slot = to);
         let (each, mut slot) = (self.geometry.block_bytes, 0);
         let written = if self.store.is_dry_run && size >= 8 << 20 { &[][..] } else { &addrs };
-        for run in written.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(PIECE_BYTES / each)) {
+        for run in written.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(IO_BYTES_MAX / each)) {
             let mut piece = vec![0; run.len() * each];
             for (to, part) in run.iter().zip(piece.chunks_exact_mut(each)) {
                 content(slot, *to, part);
@@ -261,19 +262,21 @@ impl RepairRun<'_> {
             go.iter()
                 .map(|(_, to)| to)
                 .chain(&old.indirect)
-                .for_each(|freed| self.map.keep(*freed, BlockState::Free));
+                .for_each(|freed| self.map.mark_in_use(*freed, BlockState::Free));
         }
         let blocks = self.overhead(at) + (count + indirect) as u64;
-        self.put_inode(&Dinode { size, blocks, ..dinode }, block)
+        self.write_inode(&Dinode { size, blocks, ..dinode }, block)
     }
 
     /// Creates an inode without a directory entry: an empty file, or a directory in `parent`. A `parent` of 0 makes the directory
     /// its own parent.
     pub fn create(&mut self, mode: u32, flags: u32, parent: u64) -> RepairResult<Inum> {
         let at = self.map.allocate(1)?[0];
-        self.map.keep(at, BlockState::Dinode);
-        let index =
-            self.map.part(at).map(|part| (part.generation.unwrap_or(0), part.index.data0..part.index.end()));
+        self.map.mark_in_use(at, BlockState::Dinode);
+        let index = self
+            .map
+            .group_of(at)
+            .map(|part| (part.generation.unwrap_or(0), part.index.data0..part.index.end()));
         let (next_generation, range) = index.unwrap_or((0, 0..0));
         let generation = self
             .inodes
@@ -313,7 +316,7 @@ impl RepairRun<'_> {
                 b"..",
             );
         }
-        MetaType::Dinode.begin(&mut block);
+        MetaType::Dinode.write_header(&mut block);
         dinode.write(&mut block);
         self.store.write_new_blocks(at, &block)?;
         let summary = InodeSummary {

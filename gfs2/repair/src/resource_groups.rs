@@ -54,13 +54,13 @@ impl GroupLayout {
     }
 }
 
-fn is_whole(block: &[u8]) -> bool {
-    MetaType::Group.is(block) && Group::read(block).crc == Group::sum(block)
+fn is_header_intact(block: &[u8]) -> bool {
+    MetaType::Group.is(block) && Group::read(block).crc == Group::checksum(block)
 }
 
 /// The group that an intact header in block `addr` describes. A copy of a header at another address is ignored.
-fn described(geometry: Geometry, addr: u64, block: &[u8]) -> Option<LocatedGroup> {
-    let header = is_whole(block).then(|| Group::read(block))?;
+fn group_from_header(geometry: Geometry, addr: u64, block: &[u8]) -> Option<LocatedGroup> {
+    let header = is_header_intact(block).then(|| Group::read(block))?;
     let length = u32::try_from(header.data0.checked_sub(addr)?).ok()?;
     let index =
         Index { addr, length, data0: header.data0, data: header.data, bitmap_bytes: header.bitmap_bytes };
@@ -91,11 +91,15 @@ impl RepairRun<'_> {
         if addr <= self.first() || addr >= self.blocks {
             return Ok(None);
         }
-        Ok(described(self.geometry, addr, &self.store.block(addr)?))
+        Ok(group_from_header(self.geometry, addr, &self.store.block(addr)?))
     }
 
     /// Adds a group that was found by its header, and the groups that its `rg_skip` chain leads to.
-    fn follow(&mut self, layout: &mut GroupLayout, mut next: Option<LocatedGroup>) -> RepairResult {
+    fn follow_skip_chain(
+        &mut self,
+        layout: &mut GroupLayout,
+        mut next: Option<LocatedGroup>,
+    ) -> RepairResult {
         while let Some(group) = next.filter(|group| group.index.end() <= self.blocks && layout.add(*group)) {
             next = self.header_at(group.next.unwrap_or(0))?;
         }
@@ -140,7 +144,7 @@ impl RepairRun<'_> {
         for next in layout.0.values().filter_map(|group| group.next).collect::<Vec<_>>() {
             if !layout.0.contains_key(&next) {
                 let header = self.header_at(next)?;
-                self.follow(layout, header)?;
+                self.follow_skip_chain(layout, header)?;
             }
         }
         Ok(is_complete && layout.0.len() == entries.len())
@@ -185,12 +189,12 @@ impl RepairRun<'_> {
                 None => {
                     let until = end.min(start + 2 * GROUP_BYTES_MAX / geometry.bytes());
                     self.scan(start, until, |at, block| {
-                        described(geometry, at, block).filter(|group| group.index.end() <= end)
+                        group_from_header(geometry, at, block).filter(|group| group.index.end() <= end)
                     })?
                 }
             };
             from = if found.is_some() { start } else { end };
-            self.follow(layout, found)?;
+            self.follow_skip_chain(layout, found)?;
         }
         Ok(())
     }
@@ -304,10 +308,12 @@ impl RepairRun<'_> {
             self.progress(RepairPass::Groups, parts.len(), count);
             parts.push(self.read_group(group)?);
         }
-        let inodes: u64 =
-            parts.iter().map(|part| u64::from(resource_group::count(&part.found, part.index.data)[3])).sum();
+        let inodes: u64 = parts
+            .iter()
+            .map(|part| u64::from(resource_group::count(&part.on_disk, part.index.data)[3]))
+            .sum();
         crate::run::require_memory(map_bytes, inodes * INODE_BYTES)?;
-        self.map.parts = parts;
+        self.map.groups = parts;
         if count == 0 { Err(RepairError::NoFileSystem) } else { Ok(()) }
     }
 
@@ -319,7 +325,7 @@ impl RepairRun<'_> {
         let (mut found, mut unknown, mut header) = (Vec::with_capacity(bytes), Vec::new(), None);
         self.scan(index.addr, index.data0, |at, block| {
             let is_first = at == index.addr;
-            let (first, count) = index.part(geometry, (at - index.addr) as u32);
+            let (first, count) = index.bitmap_range(geometry, (at - index.addr) as u32);
             let length = count.div_ceil(4) as usize;
             if resembles(if is_first { MetaType::Group } else { MetaType::Bitmap }, block) {
                 found.extend(resource_group::bitmap(block, is_first).iter().take(length));
@@ -327,7 +333,7 @@ impl RepairRun<'_> {
                 found.resize(found.len() + length, 0);
                 unknown.push(first..first + u64::from(count));
             }
-            if is_first && is_whole(block) {
+            if is_first && is_header_intact(block) {
                 header = Some(Group::read(block));
             }
             None::<()>
@@ -338,9 +344,9 @@ impl RepairRun<'_> {
             generation: header.map(|header| header.generation),
             allows_allocation: header.is_none_or(|header| header.flags & NO_ALLOCATION == 0),
             unknown,
-            found,
-            seen: vec![0; bytes],
-            kept: vec![0; bytes],
+            on_disk: found,
+            claimed: vec![0; bytes],
+            in_use: vec![0; bytes],
         })
     }
 }

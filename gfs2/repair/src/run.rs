@@ -16,10 +16,10 @@ use crate::{
 pub type RepairResult<T = ()> = Result<T, RepairError>;
 
 /// The maximum number of contiguous bytes per disk request.
-pub const PIECE_BYTES: usize = 1 << 20;
+pub const IO_BYTES_MAX: usize = 1 << 20;
 
 /// Memory for buffers and small tables.
-const SPARE_BYTES: u64 = 8 << 20;
+const OVERHEAD_BYTES: u64 = 8 << 20;
 
 pub struct RepairRun<'a> {
     pub store: RepairDisk<'a>,
@@ -36,7 +36,7 @@ pub struct RepairRun<'a> {
     /// The blocks that were claimed more than once, and the number of extra claims.
     pub shared: (HashSet<u64>, usize),
     /// The multiply claimed blocks that a directory keeps, each with that directory.
-    pub held: HashMap<u64, u64>,
+    pub directory_owners: HashMap<u64, u64>,
     /// Leaves that no hash table points to, by the directory that they claim to belong to.
     pub orphaned_leaves: HashMap<u64, Vec<u64>>,
     /// The owners whose block usage a repair has changed.
@@ -50,7 +50,7 @@ pub fn fault(
     found: impl Into<u64>,
     expected: impl Into<String>,
 ) -> FieldFault {
-    FieldFault { block, field, found: found.into(), right: expected.into() }
+    FieldFault { block, field, found: found.into(), expected: expected.into() }
 }
 
 pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
@@ -80,9 +80,9 @@ pub fn differences(at: u64, fields: &[Field], found: &[u8], expected: &[u8]) -> 
 /// Fails unless `more` bytes can be allocated in addition to the `used` ones. A failed allocation later would abort the process.
 pub fn require_memory(used: u64, more: u64) -> RepairResult {
     let mut trial = Vec::<u8>::new();
-    let reserved = trial.try_reserve_exact(usize::try_from(more + SPARE_BYTES).unwrap_or(usize::MAX));
+    let reserved = trial.try_reserve_exact(usize::try_from(more + OVERHEAD_BYTES).unwrap_or(usize::MAX));
     std::hint::black_box(&trial);
-    reserved.map_err(|_| RepairError::OutOfMemory(used + more + SPARE_BYTES))
+    reserved.map_err(|_| RepairError::OutOfMemory(used + more + OVERHEAD_BYTES))
 }
 
 impl<'a> RepairRun<'a> {
@@ -103,7 +103,7 @@ impl<'a> RepairRun<'a> {
             map: AllocationMap::default(),
             inodes: BTreeMap::new(),
             shared: Default::default(),
-            held: HashMap::new(),
+            directory_owners: HashMap::new(),
             orphaned_leaves: HashMap::new(),
             touched: BTreeSet::new(),
             outcome: RepairOutcome::default(),
@@ -118,13 +118,13 @@ impl<'a> RepairRun<'a> {
             _ => {}
         }
         self.store.flush()?;
-        self.outcome.is_marked = self.store.has_unrecorded_blocks
+        self.outcome.has_fsck_marker = self.store.has_unrecorded_blocks
             || self.was_repair_interrupted && (done.is_err() || self.store.is_dry_run);
-        if self.outcome.repaired > 0 && !self.outcome.is_marked {
+        if self.outcome.repaired > 0 && !self.outcome.has_fsck_marker {
             self.store.mark(FSCK_PREFIX, LOCK_PREFIX)?;
         }
         done?;
-        if self.outcome.left == 0 {
+        if self.outcome.unrepaired == 0 {
             self.verify()?;
         }
         Ok(self.outcome)
@@ -135,7 +135,7 @@ impl<'a> RepairRun<'a> {
         self.replay()?;
         self.load_groups()?;
         self.find_root()?;
-        self.survey()?;
+        self.scan_references()?;
         self.repair_superblock()?;
         self.free_unlinked()?;
         self.claim_directory_blocks()?;
@@ -161,7 +161,7 @@ impl<'a> RepairRun<'a> {
         let faults = match gfs2_check::check(&mut self.store) {
             Ok(report) => report.faults,
             Err(FsReadError::Io(error)) => return Err(error.into()),
-            Err(FsReadError::Damaged(fault)) => vec![fault],
+            Err(FsReadError::Corrupt(fault)) => vec![fault],
             Err(missing) => {
                 vec![fault(self.superblock.block(), "the directory entry count", 0u64, missing.to_string())]
             }
@@ -175,16 +175,16 @@ impl<'a> RepairRun<'a> {
     }
 
     /// Asks the prompter, and returns whether the repair is to be written to the disk.
-    fn ask(&mut self, finding: &Finding) -> RepairResult<bool> {
+    fn confirm_repair(&mut self, finding: &Finding) -> RepairResult<bool> {
         let decision = if self.store.is_dry_run {
-            self.prompter.tell(finding);
+            self.prompter.report(finding);
             RepairDecision::No
         } else {
-            self.prompter.ask(finding)
+            self.prompter.prompt(finding)
         };
         match decision {
             RepairDecision::Stop => return Err(RepairError::Stopped),
-            RepairDecision::No => self.outcome.left += 1,
+            RepairDecision::No => self.outcome.unrepaired += 1,
             RepairDecision::Yes => {
                 if self.outcome.repaired == 0 {
                     self.store.mark(LOCK_PREFIX, FSCK_PREFIX)?;
@@ -197,13 +197,13 @@ impl<'a> RepairRun<'a> {
 
     /// Asks about a repair that the caller makes in any case. After a refusal, it is made in memory.
     pub fn offer_required_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
-        self.store.is_dry_run |= !self.ask(&Finding { fault, remedy, is_risky: false })?;
+        self.store.is_dry_run |= !self.confirm_repair(&Finding { fault, remedy, is_risky: false })?;
         Ok(())
     }
 
     /// Like `offer_required_repair`, for a repair that discards something.
     pub fn offer_risky_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
-        self.store.is_dry_run |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
+        self.store.is_dry_run |= !self.confirm_repair(&Finding { fault, remedy, is_risky: true })?;
         Ok(())
     }
 
@@ -214,12 +214,12 @@ impl<'a> RepairRun<'a> {
 
     /// Asks about a count that nothing depends on. Returns whether to correct it.
     pub fn offer(&mut self, fault: FieldFault) -> RepairResult<bool> {
-        self.ask(&Finding { fault, remedy: "Correct the value", is_risky: false })
+        self.confirm_repair(&Finding { fault, remedy: "Correct the value", is_risky: false })
     }
 
     pub fn report_unrepaired(&mut self, fault: FieldFault, remedy: &'static str) {
-        self.outcome.left += 1;
-        self.prompter.tell(&Finding { fault, remedy, is_risky: false });
+        self.outcome.unrepaired += 1;
+        self.prompter.report(&Finding { fault, remedy, is_risky: false });
     }
 
     /// Reports that the repair at block `at` ran out of space, and lets the run continue.
@@ -243,9 +243,9 @@ impl<'a> RepairRun<'a> {
         mut each: impl FnMut(u64, &[u8]) -> Option<T>,
     ) -> RepairResult<Option<T>> {
         let bytes = self.geometry.block_bytes;
-        let mut piece = vec![0; PIECE_BYTES.min(end.saturating_sub(from).min(1 << 20) as usize * bytes)];
-        for first in (from..end).step_by(PIECE_BYTES / bytes) {
-            let count = (end - first).min((PIECE_BYTES / bytes) as u64) as usize;
+        let mut piece = vec![0; IO_BYTES_MAX.min(end.saturating_sub(from).min(1 << 20) as usize * bytes)];
+        for first in (from..end).step_by(IO_BYTES_MAX / bytes) {
+            let count = (end - first).min((IO_BYTES_MAX / bytes) as u64) as usize;
             self.store.read(first * self.geometry.bytes(), &mut piece[..count * bytes])?;
             let mut blocks = (first..).zip(piece[..count * bytes].chunks_exact(bytes));
             if let Some(found) = blocks.find_map(|(at, block)| each(at, block)) {

@@ -8,7 +8,7 @@ use gfs2_ondisk::{
 
 use crate::RepairError;
 use crate::disk_writer::FSCK_PREFIX;
-use crate::run::{PIECE_BYTES, RepairResult, RepairRun, differences, fault, resembles};
+use crate::run::{IO_BYTES_MAX, RepairResult, RepairRun, differences, fault, resembles};
 
 /// How far to search for an inode that reveals the block size. The first journal's inode is near the start.
 const SEARCHED_BYTES_MAX: u64 = 64 << 20;
@@ -39,8 +39,8 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
         }
     }
     let end = size.min(SEARCHED_BYTES_MAX);
-    for first in (SUPERBLOCK_AT..end).step_by(PIECE_BYTES) {
-        let mut piece = vec![0; (end - first).min(PIECE_BYTES as u64) as usize];
+    for first in (SUPERBLOCK_AT..end).step_by(IO_BYTES_MAX) {
+        let mut piece = vec![0; (end - first).min(IO_BYTES_MAX as u64) as usize];
         disk.read(first, &mut piece)?;
         let mut sectors = (first..).step_by(512).zip(piece.chunks_exact(512));
         if let Some(geometry) = sectors.find_map(|(offset, sector)| block_size_from_dinode(offset, sector)) {
@@ -64,7 +64,7 @@ impl RepairRun<'_> {
     }
 
     /// If there is a directory at `at`, returns whether it is its own parent and whether it is a system directory.
-    fn top(&mut self, at: u64) -> RepairResult<Option<(bool, bool)>> {
+    fn probe_directory(&mut self, at: u64) -> RepairResult<Option<(bool, bool)>> {
         let Some(directory) = self.peek_directory(at)? else { return Ok(None) };
         let marks = [
             directory.dinode.has(DinodeFlags::SYSTEM),
@@ -79,16 +79,16 @@ impl RepairRun<'_> {
     /// Finds the master or root directory: the one in the superblock, or a better candidate from the bitmaps. Returns 0 if there
     /// is none.
     fn find_master_or_root(&mut self, named: u64, is_master: bool) -> RepairResult<u64> {
-        let candidate = self.top(named)?;
+        let candidate = self.probe_directory(named)?;
         if candidate == Some((true, is_master)) {
             return Ok(named);
         }
-        if self.map.parts.is_empty() {
+        if self.map.groups.is_empty() {
             self.read_groups(&[], None)?;
         }
-        for number in 0..self.map.parts.len() {
-            for at in self.map.unseen(number, &[BlockState::Dinode]) {
-                if self.top(at)? == Some((true, is_master)) {
+        for number in 0..self.map.groups.len() {
+            for at in self.map.unclaimed(number, &[BlockState::Dinode]) {
+                if self.probe_directory(at)? == Some((true, is_master)) {
                     return Ok(at);
                 }
             }
@@ -98,7 +98,7 @@ impl RepairRun<'_> {
 
     pub fn find_master(&mut self) -> RepairResult {
         self.superblock.master.addr = self.find_master_or_root(self.superblock.master.addr, true)?;
-        self.map.parts.clear();
+        self.map.groups.clear();
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl RepairRun<'_> {
                 "must be 1; use tunegfs2 to set the lock table of a new superblock",
             );
             self.offer_risky_repair(problem, "Create a new superblock")?;
-            return self.put_superblock();
+            return self.write_superblock();
         }
         let mut expected = found.clone();
         // A missing directory is reported later, when one can be created.
@@ -183,19 +183,19 @@ impl RepairRun<'_> {
                 _ => {}
             }
         }
-        if self.outcome != before { self.put_superblock() } else { Ok(()) }
+        if self.outcome != before { self.write_superblock() } else { Ok(()) }
     }
 
-    pub fn put_superblock(&mut self) -> RepairResult {
+    pub fn write_superblock(&mut self) -> RepairResult {
         let mut block = self.store.block(self.first())?;
         if !resembles(MetaType::Superblock, &block) {
             block.fill(0);
         }
         let mut marked = self.superblock;
         marked.lock_protocol[..FSCK_PREFIX.len()].copy_from_slice(FSCK_PREFIX);
-        MetaType::Superblock.begin(&mut block);
+        MetaType::Superblock.write_header(&mut block);
         marked.write(&mut block);
-        self.store.put(self.first(), &block)?;
+        self.store.write_block(self.first(), &block)?;
         Ok(self.store.flush()?)
     }
 }

@@ -29,7 +29,7 @@ struct Survey {
     /// Directories whose entries have yet to be read.
     todo: Vec<u64>,
     /// Directories that must be rebuilt.
-    broken: Vec<u64>,
+    to_rebuild: Vec<u64>,
     /// Some directory entries may be lost.
     may_have_lost_entries: bool,
     extra_links: Vec<DirectoryLink>,
@@ -38,11 +38,11 @@ struct Survey {
 }
 
 impl RepairRun<'_> {
-    pub fn survey(&mut self) -> RepairResult {
+    pub fn scan_references(&mut self) -> RepairResult {
         let inodes = |part: &crate::allocation_map::GroupBitmaps| {
-            gfs2_ondisk::resource_group::count(&part.found, part.index.data)[3] as usize
+            gfs2_ondisk::resource_group::count(&part.on_disk, part.index.data)[3] as usize
         };
-        let mut survey = Survey { expected: self.map.parts.iter().map(inodes).sum(), ..Survey::default() };
+        let mut survey = Survey { expected: self.map.groups.iter().map(inodes).sum(), ..Survey::default() };
         for top in [self.superblock.master, self.superblock.root] {
             let formal = if self.is_in_data_area(top.addr) {
                 Dinode::read(&self.store.block(top.addr)?).inum.formal
@@ -51,7 +51,7 @@ impl RepairRun<'_> {
             };
             let inode = self.inode_at(top.addr, Some((formal, InodeType::Directory as u16)))?;
             survey.may_have_lost_entries |= inode.is_none();
-            self.enter(&mut survey, inode)?;
+            self.scan_inode(&mut survey, inode)?;
         }
         for top in [&mut self.superblock.master, &mut self.superblock.root] {
             if self.inodes.get(&top.addr).is_none_or(|summary| summary.kind != InodeType::Directory) {
@@ -59,8 +59,8 @@ impl RepairRun<'_> {
             }
         }
         self.drain(&mut survey)?;
-        for number in 0..self.map.parts.len() {
-            for at in self.map.unseen(number, &[BlockState::Dinode, BlockState::Unlinked]) {
+        for number in 0..self.map.groups.len() {
+            for at in self.map.unclaimed(number, &[BlockState::Dinode, BlockState::Unlinked]) {
                 self.visit_unreferenced(&mut survey, at)?;
             }
         }
@@ -85,22 +85,22 @@ impl RepairRun<'_> {
     fn visit_unreferenced(&mut self, survey: &mut Survey, at: u64) -> RepairResult {
         if !self.inodes.contains_key(&at) {
             let inode = self.inode_at(at, None)?;
-            self.enter(survey, inode)?;
+            self.scan_inode(survey, inode)?;
         }
         self.drain(survey)
     }
 
-    fn enter(&mut self, survey: &mut Survey, inode: Option<LoadedInode>) -> RepairResult {
+    fn scan_inode(&mut self, survey: &mut Survey, inode: Option<LoadedInode>) -> RepairResult {
         let Some(LoadedInode { summary, mut dinode, mut block }) = inode else { return Ok(()) };
         let at = dinode.inum.addr;
-        self.progress(RepairPass::Survey, self.inodes.len(), survey.expected);
+        self.progress(RepairPass::Scan, self.inodes.len(), survey.expected);
         self.inodes.insert(at, summary);
-        self.see(at)?;
-        let mut walk = TreeWalk::new(WalkMode::Survey);
+        self.claim_block(at)?;
+        let mut walk = TreeWalk::new(WalkMode::Scan);
         self.attributes(&mut walk, at, &mut dinode)?;
         match summary.kind {
             InodeType::Directory => survey.todo.push(at),
-            _ => self.content(&mut walk, at, dinode.height, &mut block)?,
+            _ => self.walk_tree(&mut walk, at, dinode.height, &mut block)?,
         }
         Ok(())
     }
@@ -108,15 +108,15 @@ impl RepairRun<'_> {
     fn drain(&mut self, survey: &mut Survey) -> RepairResult {
         while let Some(at) = survey.todo.pop() {
             let directory = self.directory(at)?;
-            directory.blocks.iter().try_for_each(|block| self.see(*block))?;
+            directory.blocks.iter().try_for_each(|block| self.claim_block(*block))?;
             survey.may_have_lost_entries |= !directory.faults.is_empty();
-            survey.broken.extend(directory.is_broken.then_some(at));
-            directory.names.iter().try_for_each(|name| self.reach(survey, at, name))?;
+            survey.to_rebuild.extend(directory.needs_rebuild.then_some(at));
+            directory.names.iter().try_for_each(|name| self.scan_entry(survey, at, name))?;
         }
         Ok(())
     }
 
-    fn reach(&mut self, survey: &mut Survey, directory: u64, name: &RecoveredEntry) -> RepairResult {
+    fn scan_entry(&mut self, survey: &mut Survey, directory: u64, name: &RecoveredEntry) -> RepairResult {
         let at = name.inum.addr;
         match &name.name[..] {
             b"." => return Ok(()),
@@ -129,7 +129,7 @@ impl RepairRun<'_> {
         let is_new = !self.inodes.contains_key(&at);
         if is_new {
             let inode = self.inode_at(at, Some((name.inum.formal, name.kind)))?;
-            self.enter(survey, inode)?;
+            self.scan_inode(survey, inode)?;
         }
         let Some(summary) = self.inodes.get_mut(&at) else {
             survey.may_have_lost_entries = true;
@@ -158,9 +158,9 @@ impl RepairRun<'_> {
     /// Examines unclaimed blocks for leaves that name their directory, and for inodes whose bitmap is lost.
     fn scan_unclaimed_blocks(&mut self, survey: &mut Survey) -> RepairResult {
         let mut leaves: HashMap<u64, Vec<u64>> = HashMap::new();
-        for number in 0..self.map.parts.len() {
+        for number in 0..self.map.groups.len() {
             let mut others = Vec::new();
-            for range in self.map.parts[number].unknown.clone() {
+            for range in self.map.groups[number].unknown.clone() {
                 self.scan(range.start, range.end, |at, block| {
                     others.extend(
                         matches!(MetaType::of(block), Some(MetaType::Dinode | MetaType::Leaf)).then_some(at),
@@ -168,11 +168,11 @@ impl RepairRun<'_> {
                     None::<()>
                 })?;
             }
-            for at in others.iter().filter(|at| !self.map.is_seen(**at)).copied().collect::<Vec<_>>() {
+            for at in others.iter().filter(|at| !self.map.is_claimed(**at)).copied().collect::<Vec<_>>() {
                 self.visit_unreferenced(survey, at)?;
             }
-            if !survey.broken.is_empty() {
-                others.extend(self.map.unseen(number, &[BlockState::Used]));
+            if !survey.to_rebuild.is_empty() {
+                others.extend(self.map.unclaimed(number, &[BlockState::Used]));
             }
             for at in others {
                 let block = self.store.block(at)?;
@@ -181,14 +181,14 @@ impl RepairRun<'_> {
                 }
             }
         }
-        while let Some(at) = survey.broken.pop() {
+        while let Some(at) = survey.to_rebuild.pop() {
             let mut own = leaves.remove(&at).unwrap_or_default();
-            own.retain(|leaf| self.map.see(*leaf));
+            own.retain(|leaf| self.map.claim(*leaf));
             let mut directory = self.directory(at)?;
             directory.names.clear();
             own.iter().try_for_each(|leaf| self.salvage_orphaned_leaf(&mut directory, *leaf))?;
             self.orphaned_leaves.insert(at, own);
-            directory.names.iter().try_for_each(|name| self.reach(survey, at, name))?;
+            directory.names.iter().try_for_each(|name| self.scan_entry(survey, at, name))?;
             self.drain(survey)?;
         }
         Ok(())

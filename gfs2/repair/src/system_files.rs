@@ -55,7 +55,7 @@ impl RepairRun<'_> {
             return Ok(block[Dinode::BYTES..].iter().take(size).copied().collect());
         }
         let (mut bytes, each) = (vec![0; size], self.geometry.block_bytes);
-        for (slot, at) in self.list(dinode, block)?.content {
+        for (slot, at) in self.list(dinode, block)?.mapped_blocks {
             if let Some(part) = bytes.chunks_mut(each).nth(slot as usize) {
                 part.copy_from_slice(&self.store.block(at)?[..part.len()]);
             }
@@ -74,7 +74,7 @@ impl RepairRun<'_> {
                 )?;
                 let inum = self.create(0o40_755, flags | DinodeFlags::JDATA, 0)?;
                 *if is_master { &mut self.superblock.master } else { &mut self.superblock.root } = inum;
-                self.put_superblock()?;
+                self.write_superblock()?;
             }
         }
         Ok(())
@@ -84,15 +84,15 @@ impl RepairRun<'_> {
         let master = self.superblock.master.addr;
         self.repair_system_flags(master, None)?;
         self.prune(master, &MASTER_ENTRIES.map(String::from))?;
-        let jindex = self.own(master, "jindex", SystemFileRole::Journals)?;
-        let per_node = self.own(master, "per_node", SystemFileRole::PerNode)?;
+        let jindex = self.repair_system_file(master, "jindex", SystemFileRole::Journals)?;
+        let per_node = self.repair_system_file(master, "per_node", SystemFileRole::PerNode)?;
         let mut system = SystemInodes {
-            inum: self.own(master, "inum", SystemFileRole::Small(8))?,
-            statfs: self.own(master, "statfs", SystemFileRole::Small(StatfsChange::BYTES))?,
-            quota: self.own(master, "quota", SystemFileRole::Quota)?,
+            inum: self.repair_system_file(master, "inum", SystemFileRole::Small(8))?,
+            statfs: self.repair_system_file(master, "statfs", SystemFileRole::Small(StatfsChange::BYTES))?,
+            quota: self.repair_system_file(master, "quota", SystemFileRole::Quota)?,
             ..SystemInodes::default()
         };
-        self.own(master, "rindex", SystemFileRole::Rindex)?;
+        self.repair_system_file(master, "rindex", SystemFileRole::Rindex)?;
         let (Some(jindex), Some(per_node)) = (jindex, per_node) else { return Ok(system) };
         let (journals, others) = (self.directory(jindex)?.names.len(), self.directory(per_node)?.names.len());
         let count = journals.saturating_sub(2).max(others.saturating_sub(1) / 3).clamp(1, JOURNALS_MAX);
@@ -105,22 +105,24 @@ impl RepairRun<'_> {
         self.prune(per_node, &numbered(&PER_NODE_ENTRIES))?;
         let mut size = None;
         for jid in 0..count {
-            system.inum_ranges.extend(self.own(
+            system.inum_ranges.extend(self.repair_system_file(
                 per_node,
                 &format!("inum_range{jid}"),
                 SystemFileRole::Small(InumRange::BYTES),
             )?);
-            system.statfs_changes.extend(self.own(
+            system.statfs_changes.extend(self.repair_system_file(
                 per_node,
                 &format!("statfs_change{jid}"),
                 SystemFileRole::Small(StatfsChange::BYTES),
             )?);
-            system.quota_changes.extend(self.own(
+            system.quota_changes.extend(self.repair_system_file(
                 per_node,
                 &format!("quota_change{jid}"),
                 SystemFileRole::QuotaChange,
             )?);
-            if let Some(at) = self.own(jindex, &format!("journal{jid}"), SystemFileRole::Journal)? {
+            if let Some(at) =
+                self.repair_system_file(jindex, &format!("journal{jid}"), SystemFileRole::Journal)?
+            {
                 let done = self.repair_journal(at, jid, size);
                 size = self.tolerate_no_space(at, done)?.or(size);
             }
@@ -150,8 +152,13 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    fn own(&mut self, directory: u64, name: &str, role: SystemFileRole) -> RepairResult<Option<u64>> {
-        let done = self.named(directory, name, role).and_then(|at| {
+    fn repair_system_file(
+        &mut self,
+        directory: u64,
+        name: &str,
+        role: SystemFileRole,
+    ) -> RepairResult<Option<u64>> {
+        let done = self.find_or_create_system_inode(directory, name, role).and_then(|at| {
             self.repair_system_flags(at, Some(role))?;
             self.repair_system_content(at, role).map(|()| at)
         });
@@ -159,7 +166,12 @@ impl RepairRun<'_> {
     }
 
     /// The inode for a system file's name: the one that has the name, a lost inode that fits, or a new one.
-    fn named(&mut self, directory: u64, name: &str, role: SystemFileRole) -> RepairResult<u64> {
+    fn find_or_create_system_inode(
+        &mut self,
+        directory: u64,
+        name: &str,
+        role: SystemFileRole,
+    ) -> RepairResult<u64> {
         let kind = if matches!(role, SystemFileRole::Journals | SystemFileRole::PerNode) {
             InodeType::Directory
         } else {
@@ -172,10 +184,10 @@ impl RepairRun<'_> {
             return Ok(at);
         }
         let mut spare = None;
-        for at in self.lost() {
+        for at in self.unlinked_inodes() {
             if spare.is_none()
                 && self.inodes.get(&at).is_some_and(|summary| summary.is_system && summary.kind == kind)
-                && self.fits(at, role)?
+                && self.matches_role(at, role)?
             {
                 spare = Some(at);
             }
@@ -216,19 +228,19 @@ impl RepairRun<'_> {
     }
 
     /// Whether a lost inode looks like a system file with this role.
-    fn fits(&mut self, at: u64, role: SystemFileRole) -> RepairResult<bool> {
+    fn matches_role(&mut self, at: u64, role: SystemFileRole) -> RepairResult<bool> {
         let block = self.store.block(at)?;
         let dinode = Dinode::read(&block);
         let begins = |run: &mut Self, start: &str| {
             Ok(run.directory(at)?.names.iter().any(|name| name.name.starts_with(start.as_bytes())))
         };
         let is_index = dinode.payload_format == RINDEX_FORMAT
-            || dinode.size == (self.map.parts.len() * Index::BYTES) as u64;
+            || dinode.size == (self.map.groups.len() * Index::BYTES) as u64;
         match role {
             SystemFileRole::Journals => begins(self, "journal"),
             SystemFileRole::PerNode => begins(self, "inum_range"),
             SystemFileRole::Journal | SystemFileRole::QuotaChange => {
-                let first = self.list(&dinode, &block)?.content.first().map(|(_, at)| *at);
+                let first = self.list(&dinode, &block)?.mapped_blocks.first().map(|(_, at)| *at);
                 let Some(first) = first.filter(|_| !dinode.has(DinodeFlags::JDATA)) else { return Ok(false) };
                 let is_changes = MetaType::QuotaChange.is(&self.store.block(first)?);
                 Ok(if role == SystemFileRole::Journal {
@@ -265,7 +277,7 @@ impl RepairRun<'_> {
             return Ok(());
         }
         self.offer_field_repairs(differences(at, Dinode::FIELDS, &found, &expected))?;
-        self.put_inode(&dinode, found)
+        self.write_inode(&dinode, found)
     }
 
     fn repair_system_content(&mut self, at: u64, role: SystemFileRole) -> RepairResult {
@@ -310,10 +322,10 @@ impl RepairRun<'_> {
 
     fn repair_rindex(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
         let at = dinode.inum.addr;
-        let mut expected = vec![0; self.map.parts.len() * Index::BYTES];
+        let mut expected = vec![0; self.map.groups.len() * Index::BYTES];
         expected
             .chunks_exact_mut(Index::BYTES)
-            .zip(&self.map.parts)
+            .zip(&self.map.groups)
             .for_each(|(slot, part)| part.index.write(slot));
         let found = self.bytes(dinode, block, expected.len() as u64)?;
         let entries = found.chunks_exact(Index::BYTES).zip(expected.chunks_exact(Index::BYTES));
@@ -323,19 +335,19 @@ impl RepairRun<'_> {
                 at,
                 problem.field,
                 problem.found,
-                format!("{} for resource group {number}", problem.right),
+                format!("{} for resource group {number}", problem.expected),
             ))
         });
         let size = fault(
             at,
             "di_size",
             dinode.size,
-            format!("must be {} for {} resource groups", expected.len(), self.map.parts.len()),
+            format!("must be {} for {} resource groups", expected.len(), self.map.groups.len()),
         );
         let Some(problem) = (dinode.size != expected.len() as u64).then_some(size).or(first) else {
             return Ok(());
         };
-        match self.map.parts.iter().any(|part| part.is_guessed) {
+        match self.map.groups.iter().any(|part| part.is_guessed) {
             true => self.offer_risky_repair(
                 problem,
                 "Rebuild the index from the resource group headers, inferring the locations of lost ones",
@@ -353,16 +365,16 @@ impl RepairRun<'_> {
     fn repair_quota_change(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
         let (at, bytes) = (dinode.inum.addr, self.geometry.bytes());
         let walk = self.list(dinode, block)?;
-        let size = (walk.reached.saturating_mul(bytes)).clamp(MIB, 64 * MIB).next_multiple_of(MIB);
+        let size = (walk.mapped_end.saturating_mul(bytes)).clamp(MIB, 64 * MIB).next_multiple_of(MIB);
         let mut problem = (dinode.size != size || walk.blocks_before_first_hole() as u64 * bytes != size)
             .then(|| fault(at, "di_size", dinode.size, format!("must be {size}, without holes")));
-        for (_, part) in &walk.content {
+        for (_, part) in &walk.mapped_blocks {
             if problem.is_none() {
                 problem = MetaType::QuotaChange.check(*part, &self.store.block(*part)?).first().err();
             }
         }
         let Some(problem) = problem else { return Ok(()) };
         self.offer_required_repair(problem, "Rewrite the node's quota change file")?;
-        self.rebuild_system_file(at, size, &|_, _, block| MetaType::QuotaChange.begin(block))
+        self.rebuild_system_file(at, size, &|_, _, block| MetaType::QuotaChange.write_header(block))
     }
 }

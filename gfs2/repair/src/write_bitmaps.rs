@@ -11,7 +11,9 @@ use crate::run::{RepairResult, RepairRun, differences, fault, resembles};
 const FLAGS_KNOWN: u32 = 0x1f;
 
 /// A fault for the first block with a wrong state, which also counts the others.
-fn bitmap_state_fault(GroupBitmaps { index, found, kept, .. }: &GroupBitmaps) -> Option<FieldFault> {
+fn bitmap_state_fault(
+    GroupBitmaps { index, on_disk: found, in_use: kept, .. }: &GroupBitmaps,
+) -> Option<FieldFault> {
     let bytes = (0u32..).zip(found.iter().zip(kept)).filter(|(_, (found, kept))| found != kept);
     let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
     let mut slots =
@@ -39,8 +41,8 @@ impl RepairRun<'_> {
     pub fn repair_bitmaps(&mut self) -> RepairResult {
         // Flush first, so that nothing on the disk points to a block when it becomes free.
         self.store.flush()?;
-        for number in 0..self.map.parts.len() {
-            self.progress(RepairPass::Bitmaps, number, self.map.parts.len());
+        for number in 0..self.map.groups.len() {
+            self.progress(RepairPass::Bitmaps, number, self.map.groups.len());
             self.repair_resource_group(number)?;
         }
         self.store.flush()?;
@@ -50,7 +52,7 @@ impl RepairRun<'_> {
 
     /// The correct header of a group whose current header is `old`.
     fn header(&self, number: usize, old: &Group) -> Group {
-        let GroupBitmaps { index, generation, kept, .. } = &self.map.parts[number];
+        let GroupBitmaps { index, generation, in_use: kept, .. } = &self.map.groups[number];
         let [free, _, _, dinodes] = resource_group::count(kept, index.data);
         let used = self
             .inodes
@@ -64,7 +66,7 @@ impl RepairRun<'_> {
             flags: if is_trusted { old.flags } else { 0 },
             free,
             dinodes,
-            skip: self.map.parts.get(number + 1).map_or(0, |next| (next.index.addr - index.addr) as u32),
+            skip: self.map.groups.get(number + 1).map_or(0, |next| (next.index.addr - index.addr) as u32),
             generation: if used == 0 { given } else { given.max(used + 1) },
             data0: index.data0,
             data: index.data,
@@ -74,8 +76,8 @@ impl RepairRun<'_> {
     }
 
     fn repair_resource_group(&mut self, number: usize) -> RepairResult {
-        let index: Index = self.map.parts[number].index;
-        let states = bitmap_state_fault(&self.map.parts[number]);
+        let index: Index = self.map.groups[number].index;
+        let states = bitmap_state_fault(&self.map.groups[number]);
         let is_changed = states.is_some();
         if let Some(problem) = states {
             self.offer_required_repair(
@@ -92,12 +94,12 @@ impl RepairRun<'_> {
             let mut faults = kind.check(at, &found).list();
             let mut block = if is_present { found.clone() } else { self.store.empty() };
             if !faults.is_empty() {
-                kind.begin(&mut block);
+                kind.write_header(&mut block);
             }
-            let length = index.part(self.geometry, part).1.div_ceil(4) as usize;
+            let length = index.bitmap_range(self.geometry, part).1.div_ceil(4) as usize;
             if is_changed || !is_present {
                 resource_group::bitmap_mut(&mut block, part == 0)[..length]
-                    .copy_from_slice(&self.map.parts[number].kept[done..done + length]);
+                    .copy_from_slice(&self.map.groups[number].in_use[done..done + length]);
             }
             done += length;
             if part == 0 {
@@ -114,11 +116,11 @@ impl RepairRun<'_> {
                         .into_iter()
                         .filter(|problem| !follows(problem)),
                 );
-                if faults.is_empty() && old.crc != Group::sum(&found) {
-                    faults.push(fault(at, "rg_crc", old.crc, format!("must be {}", Group::sum(&found))));
+                if faults.is_empty() && old.crc != Group::checksum(&found) {
+                    faults.push(fault(at, "rg_crc", old.crc, format!("must be {}", Group::checksum(&found))));
                 }
                 header.flags &= if is_changed { !TRIMMED } else { u32::MAX };
-                header.seal(&mut block);
+                header.write_with_checksum(&mut block);
             }
             match faults.first().filter(|_| !is_present) {
                 Some(first) => {
@@ -127,7 +129,7 @@ impl RepairRun<'_> {
                 None => self.offer_field_repairs(faults)?,
             }
             if block != found && !self.store.is_dry_run {
-                self.store.put(at, &block)?;
+                self.store.write_block(at, &block)?;
             }
         }
         Ok(())

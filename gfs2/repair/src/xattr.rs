@@ -76,7 +76,7 @@ impl RepairRun<'_> {
         is_changed |= new != old;
         block[HEADER_BYTES..]
             .copy_from_slice(&new.iter().flat_map(|to| to.to_be_bytes()).collect::<Vec<_>>());
-        self.take(walk, from, at, is_changed.then_some(&block))
+        self.claim_for_inode(walk, from, at, is_changed.then_some(&block))
     }
 
     fn attribute_block(
@@ -138,7 +138,7 @@ impl RepairRun<'_> {
                 xattr::insert(&mut new, FORMAT_XATTR, space, entry.name, content);
             }
         }
-        self.take(walk, from, at, is_changed.then_some(&new))
+        self.claim_for_inode(walk, from, at, is_changed.then_some(&new))
     }
 
     /// Claims the blocks of a value, if the value is complete.
@@ -178,7 +178,7 @@ impl RepairRun<'_> {
         }
         found
             .into_iter()
-            .map(|(to, block)| self.take(walk, at, to, block.as_deref()))
+            .map(|(to, block)| self.claim_for_inode(walk, at, to, block.as_deref()))
             .collect::<RepairResult<_>>()
             .map(Ok)
     }

@@ -50,23 +50,23 @@ pub(crate) struct Diagnostics {
     problems: Vec<(usize, String)>,
     /// The [`Diagnostic::summary`] of each message that has one.
     summaries: BTreeMap<String, String>,
-    more: bool,
+    is_truncated: bool,
     notes: Vec<(usize, String)>,
     warnings: Vec<(usize, String)>,
     /// The names of attributes that have an invalid number somewhere in the file.
-    spoiled: BTreeSet<String>,
+    invalid_attributes: BTreeSet<String>,
 }
 
 impl Diagnostics {
     /// Whether any of these numeric attributes is invalid somewhere. If so, checks that combine their values are meaningless.
-    pub fn spoiled(&self, names: &[&str]) -> bool {
-        names.iter().any(|name| self.spoiled.contains(*name))
+    pub fn is_any_invalid(&self, names: &[&str]) -> bool {
+        names.iter().any(|name| self.invalid_attributes.contains(*name))
     }
 
     /// Records an error at byte offset `at`.
     pub fn problem(&mut self, at: usize, message: impl Into<String>) {
-        self.more |= self.problems.len() >= PROBLEMS_MAX;
-        if !self.more {
+        self.is_truncated |= self.problems.len() >= PROBLEMS_MAX;
+        if !self.is_truncated {
             self.problems.push((at, message.into()));
         }
     }
@@ -75,7 +75,7 @@ impl Diagnostics {
     pub fn problem_with_list(&mut self, at: usize, summary: String, accepted: &str) {
         let message = format!("{summary}{accepted}");
         self.problem(at, &message);
-        if !self.more {
+        if !self.is_truncated {
             self.summaries.insert(message, summary);
         }
     }
@@ -119,7 +119,7 @@ impl Diagnostics {
         if self.problems.is_empty() {
             return Ok((locate(self.notes), locate(self.warnings)));
         }
-        if self.more {
+        if self.is_truncated {
             self.problems.push((text.len(), "too many problems; the rest are not shown".into()));
         }
         Err(locate(self.problems))
@@ -165,7 +165,7 @@ impl Diagnostics {
         let value = node.attribute(name)?;
         let number = digits(value.trim()).filter(|n| range.contains(n));
         if number.is_none() {
-            self.spoiled.insert(name.to_owned());
+            self.invalid_attributes.insert(name.to_owned());
             let (from, to) = range.into_inner();
             let message = format!("{name} is {}; expected a number from {from} to {to}", quote_value(value));
             self.problem(attribute_offset(node, name), message);

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use roxmltree::{Document, Node};
 
-use crate::xml::{elements, escape, is_name, is_text, named, open};
+use crate::xml::{children_named, elements, escape, is_name, is_text, open};
 use crate::{Diagnostic, Parameters};
 
 /// Why an edit was rejected. The messages follow ccs_tool's.
@@ -40,7 +40,7 @@ pub enum EditError {
 
 impl EditError {
     /// Formats the error message for the file at `path`.
-    pub fn said(&self, path: &str) -> String {
+    pub fn message(&self, path: &str) -> String {
         match self {
             EditError::Malformed(problem) => {
                 format!("Error: unable to parse requested configuration file {path}: {problem}")
@@ -62,7 +62,7 @@ impl EditError {
 
 impl std::fmt::Display for EditError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.said("cluster.conf"))
+        f.write_str(&self.message("cluster.conf"))
     }
 }
 
@@ -171,11 +171,11 @@ pub fn add_node(text: &str, node: &NewNode) -> Result<String, EditError> {
     texts(parameters.into_iter().flatten().map(|(_, value)| Some(value.as_str())))?;
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
-    if named(nodes, "clusternode").any(|n| n.attribute("name") == Some(&node.name)) {
+    if children_named(nodes, "clusternode").any(|n| n.attribute("name") == Some(&node.name)) {
         return Err(EditError::NodeExists(node.name.clone()));
     }
     let id = |n: Node| n.attribute("nodeid").and_then(|id| id.trim().parse().ok());
-    if named(nodes, "clusternode").any(|n| id(n) == Some(node.id)) {
+    if children_named(nodes, "clusternode").any(|n| id(n) == Some(node.id)) {
         return Err(EditError::IdInUse(node.id));
     }
     if let Some(device) = device.filter(|d| fence_device(&document, d).is_none()) {
@@ -191,9 +191,9 @@ pub fn add_node_ids(text: &str, first: u32) -> Result<(String, Vec<(String, u32)
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
     let id = |n: Node| n.attribute("nodeid").and_then(|id| id.trim().parse::<u32>().ok());
-    let taken: BTreeSet<u32> = named(nodes, "clusternode").filter_map(id).collect();
+    let taken: BTreeSet<u32> = children_named(nodes, "clusternode").filter_map(id).collect();
     let free = (first.max(1)..=i32::MAX as u32).filter(|id| !taken.contains(id));
-    let without = named(nodes, "clusternode").filter(|n| !n.has_attribute("nodeid"));
+    let without = children_named(nodes, "clusternode").filter(|n| !n.has_attribute("nodeid"));
     let (mut edits, mut given) = (vec![next_version(&document)?], Vec::new());
     for (node, id) in without.zip(free) {
         let name = node.attribute_node("name").ok_or_else(|| EditError::NoNode(String::new()))?;
@@ -207,7 +207,7 @@ pub fn add_node_ids(text: &str, first: u32) -> Result<(String, Vec<(String, u32)
 pub fn delete_node(text: &str, name: &str) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
-    let node = named(nodes, "clusternode").find(|n| n.attribute("name") == Some(name));
+    let node = children_named(nodes, "clusternode").find(|n| n.attribute("name") == Some(name));
     let node = node.ok_or_else(|| EditError::NoNode(name.to_owned()))?;
     Ok(apply(text, vec![next_version(&document)?, removal(text, node)]))
 }
@@ -216,7 +216,7 @@ pub fn delete_node(text: &str, name: &str) -> Result<String, EditError> {
 pub fn set_votes(text: &str, name: &str, votes: u32, taken: u64) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
-    let node = named(nodes, "clusternode").find(|n| n.attribute("name") == Some(name));
+    let node = children_named(nodes, "clusternode").find(|n| n.attribute("name") == Some(name));
     let node = node.ok_or_else(|| EditError::NoNode(name.to_owned()))?;
     let edit = match (node.attribute_node("votes"), node.attribute_node("name")) {
         (Some(old), _) => (old.range_value(), votes.to_string()),
@@ -278,7 +278,7 @@ pub(crate) fn section<'a, 'i>(
 
 fn fence_device<'a, 'i>(document: &'a Document<'i>, name: &str) -> Option<Node<'a, 'i>> {
     let devices = section(document, "fencedevices").ok()?;
-    named(devices, "fencedevice").find(|d| d.attribute("name") == Some(name))
+    children_named(devices, "fencedevice").find(|d| d.attribute("name") == Some(name))
 }
 
 /// Formats each parameter as ` key="value"`.

@@ -22,7 +22,7 @@ enum Encoding {
 }
 
 impl Encoding {
-    fn named(name: &str) -> Option<Encoding> {
+    fn from_name(name: &str) -> Option<Encoding> {
         let plain: String = name.chars().filter(|c| !"-_ ".contains(*c)).collect();
         match plain.to_ascii_lowercase().as_str() {
             "utf8" | "usascii" | "ascii" => Some(Encoding::Utf8),
@@ -34,7 +34,7 @@ impl Encoding {
     }
 
     /// Decodes one byte of a single-byte encoding.
-    fn letter(self, byte: u8) -> char {
+    fn decode_byte(self, byte: u8) -> char {
         let own = match self {
             Encoding::Latin9 => LATIN_9.iter().find(|(b, _)| *b == byte).map(|(_, c)| *c),
             Encoding::Windows if (0x80..0xa0).contains(&byte) => {
@@ -58,10 +58,12 @@ pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
         _ => {}
     }
     let declared = declaration(bytes).and_then(|at| std::str::from_utf8(bytes.get(at)?).ok());
-    let encoding = declared.map_or(Some(Encoding::Utf8), Encoding::named);
+    let encoding = declared.map_or(Some(Encoding::Utf8), Encoding::from_name);
     match encoding {
         Some(Encoding::Utf8) => utf8(bytes, declared.is_some()),
-        Some(other) => Ok(with_utf8_declaration(&bytes.iter().map(|&b| other.letter(b)).collect::<String>())),
+        Some(other) => {
+            Ok(with_utf8_declaration(&bytes.iter().map(|&b| other.decode_byte(b)).collect::<String>()))
+        }
         // The encoding is unknown, but the file is pure ASCII.
         None if bytes.is_ascii() => Ok(with_utf8_declaration(&String::from_utf8_lossy(bytes))),
         None => {

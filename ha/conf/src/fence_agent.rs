@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use roxmltree::Node;
 
-use crate::xml::{is_name, named, open};
+use crate::xml::{children_named, is_name, open};
 use crate::{Diagnostic, Parameters};
 
 /// The maximum size of an agent's input.
@@ -135,7 +135,7 @@ pub fn outcome(action: FenceAction, code: Option<i32>) -> FenceOutcome {
 }
 
 /// Sanitizes an agent's output or other untrusted text: joins it into one line and removes terminal control sequences.
-pub fn plain(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut chars = text.trim().chars().peekable();
     while let Some(c) = chars.next() {
@@ -218,11 +218,11 @@ impl FenceAgentMetadata {
                 "invalid agent metadata: expected the root element resource-agent".into(),
             ));
         }
-        let list = |section, item| named(root, section).flat_map(move |s| named(s, item));
+        let list = |section, item| children_named(root, section).flat_map(move |s| children_named(s, item));
         Ok(FenceAgentMetadata {
             name: value(root, "name"),
             short: value(root, "shortdesc"),
-            long: said(root, "longdesc"),
+            long: child_text(root, "longdesc"),
             parameters: list("parameters", "parameter").map(parameter).collect(),
             actions: list("actions", "action").map(action).collect(),
         })
@@ -234,7 +234,7 @@ impl FenceAgentMetadata {
 
     /// Whether the agent cuts off a node's storage access instead of its power. Such agents have no reboot action
     /// (FenceAgentAPI.md). The node unfences itself when it returns.
-    pub fn cuts_off(&self) -> bool {
+    pub fn is_fabric_agent(&self) -> bool {
         self.has("off") && !self.has("reboot")
     }
 
@@ -246,7 +246,7 @@ impl FenceAgentMetadata {
     /// Whether the agent does fabric fencing: it cuts a node off and must later unfence it. An agent without `on` does neither.
     /// For example, fence_kdump only detects that a node has crashed.
     pub fn is_fabric(&self) -> bool {
-        self.cuts_off() && self.has("on")
+        self.is_fabric_agent() && self.has("on")
     }
 
     /// Returns the required parameters that `given` lacks.
@@ -264,8 +264,8 @@ fn value(node: Node, name: &str) -> String {
 }
 
 /// Returns the text of the first child element called `name`.
-fn said(node: Node, name: &str) -> String {
-    named(node, name).next().and_then(|n| n.text()).unwrap_or_default().trim().to_owned()
+fn child_text(node: Node, name: &str) -> String {
+    children_named(node, name).next().and_then(|n| n.text()).unwrap_or_default().trim().to_owned()
 }
 
 fn is_true(node: Node, name: &str) -> bool {
@@ -273,15 +273,19 @@ fn is_true(node: Node, name: &str) -> bool {
 }
 
 fn parameter(node: Node) -> FenceAgentParameter {
-    let content = named(node, "content").next();
+    let content = children_named(node, "content").next();
     let of_content = |name| content.and_then(|c| c.attribute(name)).map(str::to_owned);
     FenceAgentParameter {
         name: value(node, "name"),
         required: is_true(node, "required"),
         kind: of_content("type").unwrap_or_else(|| "string".into()),
         default: of_content("default"),
-        options: content.into_iter().flat_map(|c| named(c, "option")).map(|o| value(o, "value")).collect(),
-        short: said(node, "shortdesc"),
+        options: content
+            .into_iter()
+            .flat_map(|c| children_named(c, "option"))
+            .map(|o| value(o, "value"))
+            .collect(),
+        short: child_text(node, "shortdesc"),
         obsoletes: node.attribute("obsoletes").map(str::to_owned),
         deprecated: is_true(node, "deprecated"),
     }

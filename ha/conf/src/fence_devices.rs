@@ -6,8 +6,10 @@ use roxmltree::Node as Xml;
 
 use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::fence_agent::{FenceAgentMetadata, FenceAgentParameter};
-use crate::fence_request::{BUILT_IN, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, cuts_off};
-use crate::xml::{named, open};
+use crate::fence_request::{
+    BUILT_IN, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, is_storage_fence_agent,
+};
+use crate::xml::{children_named, open};
 use crate::{ClusterConf, ClusterNode, Diagnostic, MethodDevice, Parameters, read};
 
 /// Attributes that are either not passed to agents or passed to every agent.
@@ -20,9 +22,9 @@ const LEGACY_PARAMETER_NAMES: [(&str, &str); 4] =
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentProbe {
     /// The agent returned this metadata.
-    Told(FenceAgentMetadata),
+    Metadata(FenceAgentMetadata),
     /// The agent exists, but its metadata is unavailable.
-    Silent,
+    NoMetadata,
     /// The agent cannot be run, for this reason.
     Missing(String),
 }
@@ -30,7 +32,7 @@ pub enum AgentProbe {
 /// Checks a node's fence methods and unfence devices.
 pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
     let mut names = BTreeSet::new();
-    let methods = named(xml, "fence").flat_map(|f| named(f, "method"));
+    let methods = children_named(xml, "fence").flat_map(|f| children_named(f, "method"));
     for (method, read) in methods.zip(&node.methods) {
         let name = method.attribute("name").unwrap_or_default();
         if !names.insert(name) {
@@ -39,7 +41,7 @@ pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, 
                 format!("duplicate method {} for this node", quote_value(name)),
             );
         }
-        let devices: Vec<Xml> = named(method, "device").collect();
+        let devices: Vec<Xml> = children_named(method, "device").collect();
         if devices.is_empty() {
             diagnostics.warn(start(method), "a method without a device can never fence");
         } else if devices.iter().all(|d| action(*d, conf).is_some_and(|a| is_non_fencing_action(&a))) {
@@ -47,7 +49,7 @@ pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, 
         }
         devices.iter().zip(&read.devices).for_each(|(xml, read)| device(diagnostics, *xml, read, conf));
     }
-    let unfence_devices = named(xml, "unfence").flat_map(|u| named(u, "device"));
+    let unfence_devices = children_named(xml, "unfence").flat_map(|u| children_named(u, "device"));
     unfence_devices.zip(&node.unfence).for_each(|(xml, read)| device(diagnostics, xml, read, conf));
     for device in node.methods.iter().flat_map(|method| &method.devices) {
         if let Err(error) = conf.check_key(node, device) {
@@ -56,7 +58,7 @@ pub(crate) fn node(diagnostics: &mut Diagnostics, xml: Xml, node: &ClusterNode, 
     }
     warn_missing_unfence(diagnostics, xml, node, |d| {
         let agent = conf.parameters(d).map(|p| agent_name(&p).to_owned()).ok()?;
-        (cuts_off(&agent) && agent != STORAGE_AGENT).then_some(agent)
+        (is_storage_fence_agent(&agent) && agent != STORAGE_AGENT).then_some(agent)
     });
 }
 
@@ -121,7 +123,7 @@ pub(crate) fn unused(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterCon
     let of_methods =
         conf.nodes.iter().flat_map(|n| n.methods.iter().flat_map(|m| &m.devices).chain(&n.unfence));
     let used: BTreeSet<&str> = of_methods.map(|d| d.name.as_str()).collect();
-    for device in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
+    for device in children_named(root, "fencedevices").flat_map(|s| children_named(s, "fencedevice")) {
         let name = device.attribute("name").unwrap_or_default();
         if !used.contains(name) {
             diagnostics.note(
@@ -159,7 +161,7 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
     let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
     let (conf, root, mut diagnostics) = (reading.conf, document.root_element(), Diagnostics::default());
     let mut devices: BTreeMap<String, AgentProbe> = BTreeMap::new();
-    for xml in named(root, "fencedevices").flat_map(|s| named(s, "fencedevice")) {
+    for xml in children_named(root, "fencedevices").flat_map(|s| children_named(s, "fencedevice")) {
         let device = MethodDevice {
             name: xml.attribute("name").unwrap_or_default().into(),
             parameters: Parameters::new(),
@@ -171,26 +173,29 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
                 diagnostics
                     .warn(attribute_offset(xml, "agent"), format!("this device can never fence: {error}"));
             }
-            AgentProbe::Told(metadata) => {
+            AgentProbe::Metadata(metadata) => {
                 warn_unknown_parameters(&mut diagnostics, xml, agent_name(&parameters), metadata);
             }
-            AgentProbe::Silent => {}
+            AgentProbe::NoMetadata => {}
         }
     }
-    let nodes = named(root, "clusternodes").flat_map(|s| named(s, "clusternode"));
+    let nodes = children_named(root, "clusternodes").flat_map(|s| children_named(s, "clusternode"));
     for (xml, node) in nodes.zip(&conf.nodes) {
         warn_missing_unfence(&mut diagnostics, xml, node, |device| {
-            let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { return None };
+            let Some(AgentProbe::Metadata(metadata)) = devices.get(&device.name) else { return None };
             let agent = conf.parameters(device).map(|p| agent_name(&p).to_owned()).ok()?;
             // Agents that are recognized by name have already been reported.
-            (metadata.is_fabric() && !cuts_off(&agent)).then_some(agent)
+            (metadata.is_fabric() && !is_storage_fence_agent(&agent)).then_some(agent)
         });
-        let methods = named(xml, "fence").flat_map(|f| named(f, "method")).flat_map(|m| named(m, "device"));
+        let methods = children_named(xml, "fence")
+            .flat_map(|f| children_named(f, "method"))
+            .flat_map(|m| children_named(m, "device"));
         let all = methods.zip(node.methods.iter().flat_map(|m| &m.devices));
-        let unfence_devices = named(xml, "unfence").flat_map(|u| named(u, "device")).zip(&node.unfence);
+        let unfence_devices =
+            children_named(xml, "unfence").flat_map(|u| children_named(u, "device")).zip(&node.unfence);
         for (xml, device) in all.chain(unfence_devices) {
             let Ok(parameters) = conf.parameters(device) else { continue };
-            let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { continue };
+            let Some(AgentProbe::Metadata(metadata)) = devices.get(&device.name) else { continue };
             warn_unknown_parameters(&mut diagnostics, xml, agent_name(&parameters), metadata);
             let missing = metadata.missing(&parameters);
             if !missing.is_empty() {
@@ -212,7 +217,9 @@ pub fn check_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Agen
 pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
     let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
     let (conf, mut diagnostics) = (reading.conf, Diagnostics::default());
-    for xml in named(document.root_element(), "fencedevices").flat_map(|s| named(s, "fencedevice")) {
+    for xml in
+        children_named(document.root_element(), "fencedevices").flat_map(|s| children_named(s, "fencedevice"))
+    {
         let name = xml.attribute("name").unwrap_or_default();
         let nodes = conf.nodes.iter().filter(|node| conf.declared_kind(node, name).is_none());
         let entries = nodes.flat_map(|node| &node.methods).flat_map(|method| &method.devices);
@@ -221,11 +228,14 @@ pub fn unknown_agents(text: &str, mut probe_agent: impl FnMut(&Parameters) -> Ag
         let Some(request) = requests.find(|request| request.action.is_none()) else { continue };
         let agent = agent_name(&request.parameters);
         let is_unknown = |probe| match probe {
-            AgentProbe::Told(metadata) => !metadata.can_reboot() && !metadata.cuts_off(),
-            AgentProbe::Silent => true,
+            AgentProbe::Metadata(metadata) => !metadata.can_reboot() && !metadata.is_fabric_agent(),
+            AgentProbe::NoMetadata => true,
             AgentProbe::Missing(_) => false,
         };
-        if !cuts_off(agent) && agent != MANUAL_AGENT && is_unknown(probe_agent(&request.parameters)) {
+        if !is_storage_fence_agent(agent)
+            && agent != MANUAL_AGENT
+            && is_unknown(probe_agent(&request.parameters))
+        {
             let message = format!(
                 "{agent} has no metadata that lists its actions, so a node that it fences is not turned on again; set action=\"reboot\" if it controls \
                  power, or add an <unfence> entry to each node if it does not"

@@ -18,7 +18,7 @@ pub const MANUAL_AGENT: &str = "fence_manual";
 pub(crate) struct BuiltInFenceAgent {
     pub(crate) name: &'static str,
     /// Whether the agent cuts off a node's storage access instead of its power.
-    cuts_off: bool,
+    is_storage_fencing: bool,
     /// The agent's parameters, and whether each is required.
     pub(crate) parameters: &'static [(&'static str, bool)],
 }
@@ -27,13 +27,13 @@ pub(crate) struct BuiltInFenceAgent {
 pub(crate) const BUILT_IN: [BuiltInFenceAgent; 2] = [
     BuiltInFenceAgent {
         name: STORAGE_AGENT,
-        cuts_off: true,
+        is_storage_fencing: true,
         parameters: &[("ipaddr", true), ("initiator", false)],
     },
     // Includes the parameters of the RHCS program, which is run for kernel disks.
     BuiltInFenceAgent {
         name: SCSI_AGENT,
-        cuts_off: true,
+        is_storage_fencing: true,
         parameters: &[
             ("devices", false),
             ("key", false),
@@ -78,7 +78,7 @@ pub struct FenceDeviceRequest {
     /// The agent's timeout.
     pub limit: Duration,
     /// The part of the timeout that comes from parameters in cluster.conf.
-    pub more: Duration,
+    pub configured_extra_timeout: Duration,
 }
 
 /// How a device fences a node.
@@ -104,9 +104,9 @@ pub fn is_valid_agent_name(agent: &str) -> bool {
 }
 
 /// Whether `agent` cuts off a node's storage access instead of its power.
-pub fn cuts_off(agent: &str) -> bool {
+pub fn is_storage_fence_agent(agent: &str) -> bool {
     FABRIC_AGENTS.contains(&agent)
-        || BUILT_IN.iter().any(|built_in| built_in.cuts_off && built_in.name == agent)
+        || BUILT_IN.iter().any(|built_in| built_in.is_storage_fencing && built_in.name == agent)
 }
 
 /// Whether `agent` is a standard path, as in an RHCS file, of an agent that is built into the daemon.
@@ -162,7 +162,7 @@ impl ClusterConf {
     fn assumed_power_agent(&self, device: &MethodDevice) -> Option<String> {
         let mut parameters = self.parameters(device).ok()?;
         let name = agent_name(&parameters);
-        if cuts_off(name) || name == MANUAL_AGENT { None } else { parameters.remove("agent") }
+        if is_storage_fence_agent(name) || name == MANUAL_AGENT { None } else { parameters.remove("agent") }
     }
 
     /// Merges a fence device's parameters with the node-specific ones, which take precedence.
@@ -193,7 +193,7 @@ impl ClusterConf {
             None | Some("") => None,
             Some("off" | "disable") => Some(FenceAction::Off),
             Some("on" | "enable") => Some(FenceAction::On),
-            Some("reboot") if cuts_off(agent_name(&parameters)) => {
+            Some("reboot") if is_storage_fence_agent(agent_name(&parameters)) => {
                 return Err(FenceDeviceError::FabricReboot(name.clone()));
             }
             Some("reboot") => Some(FenceAction::Reboot),
@@ -215,6 +215,12 @@ impl ClusterConf {
         } else {
             AGENT_TIMEOUT + more
         };
-        Ok(FenceDeviceRequest { parameters, action, delay: Duration::from_secs(delay.into()), limit, more })
+        Ok(FenceDeviceRequest {
+            parameters,
+            action,
+            delay: Duration::from_secs(delay.into()),
+            limit,
+            configured_extra_timeout: more,
+        })
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use roxmltree::Node;
 
 use crate::edit::{EditError, section};
-use crate::xml::{named, open};
+use crate::xml::{children_named, open};
 use crate::{ClusterConf, Diagnostic, parse};
 
 /// Formats the output of `ccs_tool lsnode`. `verbose` corresponds to `-v`.
@@ -16,14 +16,16 @@ pub fn list_nodes(text: &str, verbose: bool) -> Result<String, EditError> {
     let mut out =
         format!("\nCluster name: {}, config_version: {}\n\n", of_root("name"), of_root("config_version"));
     let nodes = section(&document, "clusternodes")?;
-    let multicast = named(root, "cman").next().and_then(|c| named(c, "multicast").next()?.attribute("addr"));
+    let multicast = children_named(root, "cman")
+        .next()
+        .and_then(|c| children_named(c, "multicast").next()?.attribute("addr"));
     if let Some(address) = multicast {
         let _ = writeln!(out, "Multicast address for cluster: {address}\n");
     }
     out += "Nodename                        Votes Nodeid Fencetype\n";
-    for node in named(nodes, "clusternode") {
-        let fence = named(node, "fence").next().and_then(|f| named(f, "method").next());
-        let device = fence.and_then(|m| named(m, "device").next());
+    for node in children_named(nodes, "clusternode") {
+        let fence = children_named(node, "fence").next().and_then(|f| children_named(f, "method").next());
+        let device = fence.and_then(|m| children_named(m, "device").next());
         let _ = writeln!(
             out,
             "{:<32} {:>3}  {:>3}    {}",
@@ -35,7 +37,7 @@ pub fn list_nodes(text: &str, verbose: bool) -> Result<String, EditError> {
         if !verbose {
             continue;
         }
-        if let Some(other) = named(node, "altname").next() {
+        if let Some(other) = children_named(node, "altname").next() {
             let _ = write!(out, " altname name={}", other.attribute("name").unwrap_or_default());
             let more = properties(other, "", &[]);
             out += if more.is_empty() { "\n" } else { &more };
@@ -50,7 +52,7 @@ pub fn list_nodes(text: &str, verbose: bool) -> Result<String, EditError> {
 pub fn list_fences(text: &str, verbose: bool) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let mut out = "Name             Agent\n".to_owned();
-    for device in named(section(&document, "fencedevices")?, "fencedevice") {
+    for device in children_named(section(&document, "fencedevices")?, "fencedevice") {
         let value = |name| device.attribute(name).unwrap_or_default();
         let _ = writeln!(out, "{:<16} {}", value("name"), value("agent"));
         if verbose {

@@ -117,7 +117,7 @@ impl Timers {
     }
 
     /// Returns a message if `keepalive` exceeds that longest interval.
-    pub fn keepalive_note(&self) -> Option<String> {
+    pub fn keepalive_warning(&self) -> Option<String> {
         let (dead, max_interval) = (self.dead_after(), self.keepalive_max());
         let keepalive = self.keepalive.filter(|&keepalive| keepalive > max_interval)?;
         Some(format!(
@@ -310,13 +310,13 @@ impl ClusterConf {
     }
 
     /// Looks up a node by name or address.
-    pub fn node_named(&self, name: &str) -> Option<&ClusterNode> {
+    pub fn node_by_name(&self, name: &str) -> Option<&ClusterNode> {
         self.nodes.iter().find(|n| n.name == name || n.alternatives.iter().any(|a| a == name))
     }
 
     /// Looks up a node by host name. The domain may be omitted if the result is unambiguous.
     pub fn node_of_host(&self, host: &str) -> Option<&ClusterNode> {
-        self.node_named(host).or_else(|| {
+        self.node_by_name(host).or_else(|| {
             let mut matching = self.nodes.iter().filter(|node| {
                 is_same_host(&node.name, host)
                     || node.alternatives.iter().any(|name| is_same_host(name, host))

@@ -8,7 +8,7 @@ use roxmltree::Node as Xml;
 use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::model::{INTERVALS_MAX, TOKEN_DEFAULT_MS};
 use crate::schema::{CLUSTER, ElementRule, ElementSchema};
-use crate::xml::{elements, named, open, part};
+use crate::xml::{child_with_attribute, children_named, elements, open};
 use crate::{
     ClusterConf, ClusterNode, Cman, Diagnostic, FenceDaemon, Heuristic, Method, MethodDevice, Parameters,
     Quorumd, Timers, validate,
@@ -54,7 +54,7 @@ pub fn read(text: &str) -> Result<ParsedConf, Vec<Diagnostic>> {
 /// Checks all element and attribute names in `node` against the schema. Recurses no deeper than the schema.
 fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
     let element_name = schema.name;
-    if matches!(schema.rule, ElementRule::Foreign | ElementRule::Unused(_)) {
+    if matches!(schema.rule, ElementRule::Delegated | ElementRule::Unused(_)) {
         return;
     }
     if let Some(namespace) = node.namespaces().next() {
@@ -78,7 +78,7 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
         }
         let known = schema.read.iter().chain(schema.unused.iter().flat_map(|(_, names)| names.iter()));
         let hint = diagnostics.hint(a.name(), known.copied());
-        match schema.others.filter(|_| hint.is_empty()) {
+        match schema.other_attributes_note.filter(|_| hint.is_empty()) {
             Some(reason) => diagnostics.note(at, format!("{} has no effect: {reason}", a.name())),
             None => diagnostics
                 .problem(at, format!("{element_name} has no attribute {}{hint}", quote_value(a.name()))),
@@ -105,11 +105,11 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
             continue;
         };
         match inner.rule {
-            ElementRule::Once | ElementRule::Foreign if !seen.insert((inner.name, "")) => {
+            ElementRule::AtMostOnce | ElementRule::Delegated if !seen.insert((inner.name, "")) => {
                 diagnostics
                     .problem(start(child), format!("duplicate {name} element; merge it into the first one"));
             }
-            ElementRule::Parts => {
+            ElementRule::Merged => {
                 for a in child.attributes().filter(|a| !seen.insert((inner.name, a.name()))) {
                     let message =
                         format!("duplicate attribute {}: another {name} element already sets it", a.name());
@@ -126,7 +126,7 @@ fn check(diagnostics: &mut Diagnostics, node: Xml, schema: &ElementSchema) {
 }
 
 fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf {
-    let section = |name| named(root, name).next();
+    let section = |name| children_named(root, name).next();
     let mut conf = ClusterConf {
         name: diagnostics.required(root, "name").unwrap_or_default().to_owned(),
         version: diagnostics.number(root, "config_version", 1..=NUMBER_MAX).unwrap_or_default().into(),
@@ -137,14 +137,14 @@ fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf 
             .problem(start(root), "cluster requires config_version=\"1\"; increase it with each change");
     }
     conf.cman = cman(diagnostics, root);
-    let multicast = named(root, "cman").find_map(|c| named(c, "multicast").next());
+    let multicast = children_named(root, "cman").find_map(|c| children_named(c, "multicast").next());
     conf.multicast = multicast.and_then(|m| diagnostics.optional(m, "addr")).map(str::to_owned);
     conf.timers = timers(diagnostics, root);
     conf.fence_daemon = fence_daemon(diagnostics, root);
-    for node in section("clusternodes").into_iter().flat_map(|s| named(s, "clusternode")) {
+    for node in section("clusternodes").into_iter().flat_map(|s| children_named(s, "clusternode")) {
         conf.nodes.push(cluster_node(diagnostics, node));
     }
-    for device in section("fencedevices").into_iter().flat_map(|s| named(s, "fencedevice")) {
+    for device in section("fencedevices").into_iter().flat_map(|s| children_named(s, "fencedevice")) {
         diagnostics.required(device, "agent");
         let read = fence_device(diagnostics, device);
         if conf.devices.insert(read.name.clone(), read.parameters).is_some() && !read.name.is_empty() {
@@ -163,7 +163,7 @@ fn cluster(diagnostics: &mut Diagnostics, root: Xml, text: &str) -> ClusterConf 
 }
 
 fn cman(diagnostics: &mut Diagnostics, root: Xml) -> Cman {
-    let of = |name| part(root, "cman", name);
+    let of = |name| child_with_attribute(root, "cman", name);
     if let Some((cman, which)) =
         of("auto_tie_breaker_node").map(|c| (c, c.attribute("auto_tie_breaker_node").unwrap_or_default()))
         && which != "lowest"
@@ -190,9 +190,11 @@ fn cman(diagnostics: &mut Diagnostics, root: Xml) -> Cman {
 }
 
 fn timers(diagnostics: &mut Diagnostics, root: Xml) -> Timers {
-    let mut ms = |name| part(root, "totem", name).and_then(|t| diagnostics.number(t, name, 1..=NUMBER_MAX));
+    let mut ms = |name| {
+        child_with_attribute(root, "totem", name).and_then(|t| diagnostics.number(t, name, 1..=NUMBER_MAX))
+    };
     let (token, consensus, join) = (ms("token"), ms("consensus"), ms("join"));
-    let heartbeat = named(root, "heartbeat").next();
+    let heartbeat = children_named(root, "heartbeat").next();
     let mut time = |name| heartbeat.and_then(|h| diagnostics.time(h, name));
     Timers {
         token,
@@ -207,7 +209,7 @@ fn timers(diagnostics: &mut Diagnostics, root: Xml) -> Timers {
 
 fn fence_daemon(diagnostics: &mut Diagnostics, root: Xml) -> FenceDaemon {
     let default = FenceDaemon::default();
-    let of = |name| part(root, "fence_daemon", name);
+    let of = |name| child_with_attribute(root, "fence_daemon", name);
     let mut seconds = |name| of(name).and_then(|d| diagnostics.number(d, name, 0..=NUMBER_MAX));
     let is_forever = of("post_join_delay").is_some_and(|d| d.attribute("post_join_delay") == Some("-1"));
     let post_join_delay = if is_forever { Some(FenceDaemon::FOREVER) } else { seconds("post_join_delay") };
@@ -235,15 +237,15 @@ fn cluster_node(diagnostics: &mut Diagnostics, node: Xml) -> ClusterNode {
         diagnostics.required(node, "name").unwrap_or_default(),
     );
     read.votes = diagnostics.number(node, "votes", 0..=VOTES_MAX).unwrap_or(1);
-    for name in named(node, "altname") {
+    for name in children_named(node, "altname") {
         read.alternatives.extend(diagnostics.required(name, "name").map(str::to_owned));
     }
-    for method in named(node, "fence").next().into_iter().flat_map(|f| named(f, "method")) {
+    for method in children_named(node, "fence").next().into_iter().flat_map(|f| children_named(f, "method")) {
         let name = diagnostics.required(method, "name").unwrap_or_default().to_owned();
-        let devices = named(method, "device").map(|d| fence_device(diagnostics, d)).collect();
+        let devices = children_named(method, "device").map(|d| fence_device(diagnostics, d)).collect();
         read.methods.push(Method { name, devices });
     }
-    let unfence = named(node, "unfence").next();
+    let unfence = children_named(node, "unfence").next();
     read.unfence = unfence.into_iter().flat_map(elements).map(|d| fence_device(diagnostics, d)).collect();
     read
 }
@@ -268,7 +270,7 @@ fn quorumd(diagnostics: &mut Diagnostics, disk: Xml, token_ms: u32, nodes: usize
     let defaults = Quorumd::timed(interval, tko.unwrap_or_else(|| Quorumd::default_tko(interval, token_ms)));
     let tolerance_s = interval * defaults.tko.saturating_sub(1);
     let heuristics: Vec<_> =
-        named(disk, "heuristic").map(|h| heuristic(diagnostics, h, tolerance_s)).collect();
+        children_named(disk, "heuristic").map(|h| heuristic(diagnostics, h, tolerance_s)).collect();
     let votes = diagnostics.number(disk, "votes", 0..=VOTES_MAX);
     // Like qdiskd, raise a value that is too small to the minimum that works.
     let mut intervals = |name, default: u32, min: u32, max: u32| {

@@ -10,7 +10,7 @@
 //! the data. The data is big-endian, except for the incarnation, which is in host byte order (little-endian here).
 //!
 //! A slot proves that its node is alive only if it is intact, belongs to that node, and has been rewritten since it was last read
-//! ([`beat`]). A torn slot, a stale slot that reappears, and a slot that is read for the first time prove nothing.
+//! ([`slot_liveness`]). A torn slot, a stale slot that reappears, and a slot that is read for the first time prove nothing.
 
 use std::time::Duration;
 
@@ -90,14 +90,14 @@ pub enum BlockError {
     Data,
     /// The block is intact, but does not have the expected content.
     #[error("the block has unexpected content")]
-    Foreign,
+    UnexpectedContent,
     /// The block is another node's slot.
     #[error("the block is the slot of node {0}")]
     OtherNode(NodeId),
 }
 
 /// Builds an on-disk block: the shared header, the data, and zero padding to the end of the sector.
-fn seal(layout: Layout, view: u64, written_s: u64, data: &[u8]) -> Vec<u8> {
+fn encode_block(layout: Layout, view: u64, written_s: u64, data: &[u8]) -> Vec<u8> {
     let mut block = Vec::with_capacity(layout.sector());
     block.extend(SHARED_MAGIC.to_le_bytes());
     block.extend([0; 4]);
@@ -115,7 +115,7 @@ fn seal(layout: Layout, view: u64, written_s: u64, data: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies a block's checksums, and returns its view field and its data.
-fn unseal(block: &[u8]) -> Result<(u64, FieldReader<'_>), BlockError> {
+fn decode_block(block: &[u8]) -> Result<(u64, FieldReader<'_>), BlockError> {
     let (shared, data) = block.split_first_chunk::<SHARED_BYTES>().ok_or(BlockError::Short)?;
     if shared.iter().all(|b| *b == 0) {
         return Err(BlockError::Blank);
@@ -140,7 +140,7 @@ struct FieldReader<'a>(&'a [u8]);
 
 impl FieldReader<'_> {
     fn take<const N: usize>(&mut self) -> Result<[u8; N], BlockError> {
-        let (field, rest) = self.0.split_first_chunk::<N>().ok_or(BlockError::Foreign)?;
+        let (field, rest) = self.0.split_first_chunk::<N>().ok_or(BlockError::UnexpectedContent)?;
         self.0 = rest;
         Ok(*field)
     }
@@ -213,14 +213,14 @@ impl Header {
         put_text::<LABEL_FIELD>(&mut data, &self.label);
         data.extend(self.sector.unwrap_or(0).to_be_bytes());
         data.extend([0; 4]);
-        seal(layout, 0, self.created_s, &data)
+        encode_block(layout, 0, self.created_s, &data)
     }
 
     /// Reads the block at [`Layout::header`].
     pub fn decode(block: &[u8]) -> Result<Header, BlockError> {
-        let (_, mut data) = unseal(block)?;
+        let (_, mut data) = decode_block(block)?;
         if data.be32()? != HEADER_MAGIC {
-            return Err(BlockError::Foreign);
+            return Err(BlockError::UnexpectedContent);
         }
         let version = data.be32()?;
         let created_s = data.be64()?;
@@ -230,7 +230,7 @@ impl Header {
     }
 
     /// Whether the disk was formatted for this sector size. If not, the slots may be at other offsets, so the disk is not used.
-    pub fn fits(&self, layout: Layout) -> bool {
+    pub fn matches_layout(&self, layout: Layout) -> bool {
         self.sector.is_none_or(|sector| sector == layout.sector)
     }
 
@@ -423,26 +423,30 @@ impl StatusBlock {
         data.extend(self.argument.to_be_bytes());
         data.extend(self.online.0.to_le_bytes());
         data.extend(self.members.0.to_le_bytes());
-        seal(layout, self.writes, self.written_s, &data)
+        encode_block(layout, self.writes, self.written_s, &data)
     }
 
     /// Reads the block at [`Layout::slot`] of `node`.
     pub fn decode(node: NodeId, block: &[u8]) -> Result<StatusBlock, BlockError> {
-        let (writes, mut data) = unseal(block)?;
+        let (writes, mut data) = decode_block(block)?;
         if data.be32()? != STATUS_MAGIC {
-            return Err(BlockError::Foreign);
+            return Err(BlockError::UnexpectedContent);
         }
         let updated_by = NodeId(data.be32()?);
         let written_s = data.be64()?;
         let of = NodeId(data.be32()?);
         data.be32()?;
         let [state, _] = data.take()?;
-        let state =
-            SlotState::ALL.into_iter().find(|(code, ..)| *code == state).ok_or(BlockError::Foreign)?.1;
+        let state = SlotState::ALL
+            .into_iter()
+            .find(|(code, ..)| *code == state)
+            .ok_or(BlockError::UnexpectedContent)?
+            .1;
         let (flags, score, score_max) = (data.be16()?, data.be16()?, data.be16()?);
         let (cycle_average, cycle_last) = (data.duration()?, data.duration()?);
         let incarnation = u64::from_le_bytes(data.take()?);
-        let message = *ElectionMessage::ALL.get(usize::from(data.be16()?)).ok_or(BlockError::Foreign)?;
+        let message =
+            *ElectionMessage::ALL.get(usize::from(data.be16()?)).ok_or(BlockError::UnexpectedContent)?;
         let (sequence, argument) = (data.be16()?, data.be32()?);
         let (online, members) = (u64::from_le_bytes(data.take()?), u64::from_le_bytes(data.take()?));
         if of != node {
@@ -497,26 +501,26 @@ pub enum SlotLiveness {
     /// The node has written the slot since the previous read.
     Alive,
     /// No heartbeat: the slot is torn, unchanged or stale.
-    Silent,
+    NoHeartbeat,
     /// The slot is seen for the first time, or has a new incarnation. The next read shows whether the node is alive.
     New,
 }
 
 /// Compares a slot with its last intact content.
-pub fn beat(before: Option<&StatusBlock>, now: &Result<StatusBlock, BlockError>) -> SlotLiveness {
-    let Ok(now) = now else { return SlotLiveness::Silent };
+pub fn slot_liveness(before: Option<&StatusBlock>, now: &Result<StatusBlock, BlockError>) -> SlotLiveness {
+    let Ok(now) = now else { return SlotLiveness::NoHeartbeat };
     match before {
         None => SlotLiveness::New,
         // A stale slot from an earlier incarnation has reappeared.
         Some(before) if before.incarnation > now.incarnation && before.written_s >= now.written_s => {
-            SlotLiveness::Silent
+            SlotLiveness::NoHeartbeat
         }
         Some(before) if before.incarnation != now.incarnation => SlotLiveness::New,
         // A node that evicts another also writes the victim's slot.
-        Some(_) if now.updated_by != now.node => SlotLiveness::Silent,
+        Some(_) if now.updated_by != now.node => SlotLiveness::NoHeartbeat,
         Some(before) if (now.writes, now.written_s) > (before.writes, before.written_s) => {
             SlotLiveness::Alive
         }
-        Some(_) => SlotLiveness::Silent,
+        Some(_) => SlotLiveness::NoHeartbeat,
     }
 }

@@ -35,7 +35,7 @@ pub struct QdiskRecord {
 impl QdiskRecord {
     /// Writes the record to the first or second position in a slot's block. Does nothing if the block is too small or the payload
     /// is too large.
-    pub fn put(&self, block: &mut [u8], second: bool) {
+    pub fn write_to(&self, block: &mut [u8], second: bool) {
         let mut tail = Vec::with_capacity(RECORD_BYTES);
         tail.extend(self.disk_created_s.to_le_bytes());
         tail.extend(self.order.to_le_bytes());
@@ -93,18 +93,18 @@ mod tests {
     fn newer_record_wins_and_torn_record_is_ignored() {
         let mut block = vec![0; BLOCK_BYTES];
         assert_eq!(QdiskRecord::find(&block, 7), None);
-        memory(1).put(&mut block, false);
-        memory(2).put(&mut block, true);
+        memory(1).write_to(&mut block, false);
+        memory(2).write_to(&mut block, true);
         assert_eq!(QdiskRecord::find(&block, 7), Some((memory(2), true)));
         assert_eq!(QdiskRecord::find(&block, 8), None, "a record of another disk is ignored");
         block[2304 + 50] ^= 1;
         assert_eq!(QdiskRecord::find(&block, 7), Some((memory(1), false)));
         let mut longest = QdiskRecord { bytes: vec![9; RECORD_PAYLOAD_MAX], ..memory(3) };
-        longest.put(&mut block, true);
+        longest.write_to(&mut block, true);
         assert_eq!(QdiskRecord::find(&block, 7), Some((longest.clone(), true)));
         longest.bytes.push(9);
         longest.order = 4;
-        longest.put(&mut block, false);
+        longest.write_to(&mut block, false);
         assert_eq!(QdiskRecord::find(&block, 7).unwrap().0.order, 3, "an oversized record is not written");
         for length in 0..600 {
             assert_eq!(QdiskRecord::find(&vec![0xff; length], 7), None);

@@ -21,9 +21,9 @@ impl ReservationKeys {
     /// Whether `next` would fence `node` with a different key from those that it has registered.
     pub fn fence_key_differs(&self, next: &ClusterConf, node: NodeId) -> bool {
         let Some(node) = next.node(node) else { return false };
-        let mut keys = next.keys(node.unfence.iter());
+        let mut keys = next.keys_by_device(node.unfence.iter());
         if keys.is_empty() {
-            keys = next.keys(node.methods.iter().flat_map(|method| &method.devices));
+            keys = next.keys_by_device(node.methods.iter().flat_map(|method| &method.devices));
         }
         keys.iter().any(|(name, key)| match self.0.get(name) {
             Some(registered) => registered != key,
@@ -36,7 +36,7 @@ impl ReservationKeys {
 impl ClusterConf {
     /// The keys that the `unfence` devices of `node` register, if there are any.
     pub fn reservation_keys(&self, node: NodeId) -> Option<ReservationKeys> {
-        let keys = self.keys(self.node(node)?.unfence.iter());
+        let keys = self.keys_by_device(self.node(node)?.unfence.iter());
         (!keys.is_empty()).then_some(ReservationKeys(keys))
     }
 
@@ -63,7 +63,7 @@ impl ClusterConf {
             let devices = node.unfence.iter().chain(node.methods.iter().flat_map(|method| &method.devices));
             let given = |key| match key {
                 ReservationKey::Default { .. } => None,
-                ReservationKey::Given(digits) => Some(digits),
+                ReservationKey::Explicit(digits) => Some(digits),
             };
             let mut keys: BTreeSet<_> = devices.filter_map(|device| self.key(device)).map(given).collect();
             if keys.is_empty() {
@@ -85,7 +85,10 @@ impl ClusterConf {
             && self.nodes.iter().zip(&other.nodes).all(is_same)
     }
 
-    fn keys<'a>(&self, devices: impl Iterator<Item = &'a MethodDevice>) -> BTreeMap<String, ReservationKey> {
+    fn keys_by_device<'a>(
+        &self,
+        devices: impl Iterator<Item = &'a MethodDevice>,
+    ) -> BTreeMap<String, ReservationKey> {
         devices.filter_map(|device| Some((device.name.clone(), self.key(device)?))).collect()
     }
 
@@ -116,7 +119,7 @@ impl ClusterConf {
         let shares_it = |other: &&ClusterNode| {
             let mut own = other.unfence.iter().filter(|own| own.name == *name);
             other.id != node.id
-                && matches!(key, ReservationKey::Given(_))
+                && matches!(key, ReservationKey::Explicit(_))
                 && own.any(|own| self.key(own).as_ref() == Some(&key))
         };
         match self.nodes.iter().find(shares_it) {
@@ -143,7 +146,7 @@ impl ClusterConf {
         let digits =
             |key: &String| key.trim().trim_start_matches("0x").trim_start_matches('0').to_lowercase();
         Some(parameters.get("key").map_or(ReservationKey::Default { cluster_id: self.cluster_id() }, |key| {
-            ReservationKey::Given(digits(key))
+            ReservationKey::Explicit(digits(key))
         }))
     }
 }
@@ -154,5 +157,5 @@ enum ReservationKey {
     Default {
         cluster_id: u16,
     },
-    Given(String),
+    Explicit(String),
 }

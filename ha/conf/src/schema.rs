@@ -9,7 +9,7 @@ pub(crate) struct ElementSchema {
     /// Attributes without effect, and why.
     pub unused: &'static [(&'static str, &'static [&'static str])],
     /// If set, all other attributes are accepted, and have no effect for this reason.
-    pub others: Option<&'static str>,
+    pub other_attributes_note: Option<&'static str>,
     /// The permitted child elements.
     pub children: &'static [&'static ElementSchema],
     /// How often the element may occur, and how it is checked.
@@ -20,25 +20,25 @@ pub(crate) struct ElementSchema {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ElementRule {
     /// At most once.
-    Once,
+    AtMostOnce,
     /// Several times, with different attributes. The occurrences are merged, as in RHCS.
-    Parts,
+    Merged,
     /// Any number of times.
-    Many,
+    Repeated,
     /// Any number of times, with arbitrary attributes, which are fence agent parameters.
     Agent,
     /// The element and its content have no effect, for this reason.
     Unused(&'static str),
     /// Another parser handles the element, so its content is not checked.
-    Foreign,
+    Delegated,
 }
 
 const fn element(name: &'static str, read: &'static [&'static str], rule: ElementRule) -> ElementSchema {
-    ElementSchema { name, read, unused: &[], others: None, children: &[], rule }
+    ElementSchema { name, read, unused: &[], other_attributes_note: None, children: &[], rule }
 }
 
-const fn once(name: &'static str, read: &'static [&'static str]) -> ElementSchema {
-    element(name, read, ElementRule::Once)
+const fn single_element(name: &'static str, read: &'static [&'static str]) -> ElementSchema {
+    element(name, read, ElementRule::AtMostOnce)
 }
 
 const fn unused(name: &'static str, reason: &'static str) -> ElementSchema {
@@ -86,7 +86,7 @@ pub(crate) static CLUSTER: ElementSchema = ElementSchema {
         &AISEXEC,
         &EVENT,
     ],
-    ..once("cluster", &["name", "config_version"])
+    ..single_element("cluster", &["name", "config_version"])
 };
 
 static CMAN: ElementSchema = ElementSchema {
@@ -116,12 +116,12 @@ static CMAN: ElementSchema = ElementSchema {
         ("totem's token sets when a node is declared dead", &["deadnode_timeout", "hello_timer"]),
     ],
     children: &[&MULTICAST, &ALTMULTICAST],
-    ..element("cman", &[], ElementRule::Parts)
+    ..element("cman", &[], ElementRule::Merged)
 };
 
 static MULTICAST: ElementSchema = ElementSchema {
     unused: &[(UNICAST_NOTE, &["interface", "ttl"]), (PORT_NOTE, &["port"])],
-    ..once("multicast", &["addr"])
+    ..single_element("multicast", &["addr"])
 };
 
 static ALTMULTICAST: ElementSchema = unused("altmulticast", UNICAST_NOTE);
@@ -140,14 +140,15 @@ static TOTEM_SECTION: ElementSchema = ElementSchema {
         (TOTEM_NOTE, &["seqno_unchanged_const", "threads", "token_retransmit", "version", "vsftype"]),
         (TOTEM_NOTE, &["token_retransmits_before_loss_const", "window_size"]),
     ],
-    others: Some(TOTEM_NOTE),
+    other_attributes_note: Some(TOTEM_NOTE),
     children: &[&INTERFACE],
-    ..element("totem", &["token", "consensus", "join"], ElementRule::Parts)
+    ..element("totem", &["token", "consensus", "join"], ElementRule::Merged)
 };
 
 static INTERFACE: ElementSchema = unused("interface", "the addresses are taken from clusternode and altname");
 
-static HEARTBEAT: ElementSchema = once("heartbeat", &["keepalive", "warntime", "deadtime", "initdead"]);
+static HEARTBEAT: ElementSchema =
+    single_element("heartbeat", &["keepalive", "warntime", "deadtime", "initdead"]);
 
 pub(crate) static QUORUMD: ElementSchema = ElementSchema {
     read: &[
@@ -171,44 +172,46 @@ pub(crate) static QUORUMD: ElementSchema = ElementSchema {
         (IO_TIMEOUT_NOTE, &["io_timeout", "max_error_cycles", "paranoid"]),
     ],
     children: &[&HEURISTIC],
-    ..once("quorumd", &[])
+    ..single_element("quorumd", &[])
 };
 
 static HEURISTIC: ElementSchema =
-    element("heuristic", &["program", "score", "interval", "tko"], ElementRule::Many);
+    element("heuristic", &["program", "score", "interval", "tko"], ElementRule::Repeated);
 
 static FENCE_DAEMON: ElementSchema = ElementSchema {
     read: &["post_join_delay", "post_fail_delay", "override_time", "clean_start", "skip_undefined"],
     unused: &[("fence_ack_manual contacts the node daemon directly", &["override_path"])],
-    ..element("fence_daemon", &[], ElementRule::Parts)
+    ..element("fence_daemon", &[], ElementRule::Merged)
 };
 
-static CLUSTERNODES: ElementSchema = ElementSchema { children: &[&CLUSTERNODE], ..once("clusternodes", &[]) };
+static CLUSTERNODES: ElementSchema =
+    ElementSchema { children: &[&CLUSTERNODE], ..single_element("clusternodes", &[]) };
 
 static CLUSTERNODE: ElementSchema = ElementSchema {
     unused: &[("locks are distributed evenly across the nodes", &["weight"])],
     children: &[&ALTNAME, &NODE_MULTICAST, &FENCE, &UNFENCE],
-    ..element("clusternode", &["name", "nodeid", "votes"], ElementRule::Many)
+    ..element("clusternode", &["name", "nodeid", "votes"], ElementRule::Repeated)
 };
 
 static ALTNAME: ElementSchema = ElementSchema {
     unused: &[(UNICAST_NOTE, &["mcast", "ttl"]), (PORT_NOTE, &["port"])],
-    ..element("altname", &["name"], ElementRule::Many)
+    ..element("altname", &["name"], ElementRule::Repeated)
 };
 
 static NODE_MULTICAST: ElementSchema = unused("multicast", UNICAST_NOTE);
 
-static FENCE: ElementSchema = ElementSchema { children: &[&METHOD], ..once("fence", &[]) };
+static FENCE: ElementSchema = ElementSchema { children: &[&METHOD], ..single_element("fence", &[]) };
 
 static METHOD: ElementSchema =
-    ElementSchema { children: &[&DEVICE], ..element("method", &["name"], ElementRule::Many) };
+    ElementSchema { children: &[&DEVICE], ..element("method", &["name"], ElementRule::Repeated) };
 
-static UNFENCE: ElementSchema = ElementSchema { children: &[&DEVICE], ..once("unfence", &[]) };
+static UNFENCE: ElementSchema = ElementSchema { children: &[&DEVICE], ..single_element("unfence", &[]) };
 
 static DEVICE: ElementSchema = element("device", &["name"], ElementRule::Agent);
 
-static FENCEDEVICES: ElementSchema = ElementSchema { children: &[&FENCEDEVICE], ..once("fencedevices", &[]) };
+static FENCEDEVICES: ElementSchema =
+    ElementSchema { children: &[&FENCEDEVICE], ..single_element("fencedevices", &[]) };
 
 static FENCEDEVICE: ElementSchema = element("fencedevice", &["name", "agent"], ElementRule::Agent);
 
-static RM: ElementSchema = element("rm", &[], ElementRule::Foreign);
+static RM: ElementSchema = element("rm", &[], ElementRule::Delegated);

@@ -9,7 +9,7 @@ use roxmltree::Node as Xml;
 use crate::diagnostics::{Diagnostics, attribute_offset, quote_value, start};
 use crate::qdisk::{LABEL_BYTES_MAX, SLOTS};
 use crate::schema::QUORUMD;
-use crate::xml::{named, part};
+use crate::xml::{child_with_attribute, children_named};
 use crate::{ClusterConf, Quorumd, fence_devices};
 
 /// The maximum length of a cluster name. cman stores 16 bytes, including the terminating NUL.
@@ -20,7 +20,7 @@ const HOST_BYTES_MAX: usize = 255;
 const HEURISTICS_MAX: usize = 10;
 
 pub(crate) fn check(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
-    let section = |name| named(root, name).next();
+    let section = |name| children_named(root, name).next();
     name(diagnostics, root, &conf.name);
     match section("clusternodes") {
         Some(nodes) => cluster_nodes(diagnostics, nodes, conf),
@@ -30,7 +30,7 @@ pub(crate) fn check(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf
     fence_devices::unused(diagnostics, root, conf);
     votes(diagnostics, root, conf);
     two_nodes(diagnostics, root, conf);
-    tie_breakers(diagnostics, root, conf);
+    check_quorum_options(diagnostics, root, conf);
     if let (Some(disk), Some(read)) = (section("quorumd"), &conf.quorumd) {
         if read.witness.is_some() {
             witness(diagnostics, disk, conf, read);
@@ -61,7 +61,7 @@ fn name(diagnostics: &mut Diagnostics, root: Xml, name: &str) {
 }
 
 fn cluster_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf) {
-    let nodes: Vec<Xml> = named(section, "clusternode").collect();
+    let nodes: Vec<Xml> = children_named(section, "clusternode").collect();
     if nodes.is_empty() {
         diagnostics.problem(start(section), "a cluster requires at least one clusternode");
     }
@@ -78,7 +78,8 @@ fn cluster_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf
         if node.id.0 > 0 && ids.insert(node.id, &node.name).is_some() {
             diagnostics.problem(attribute_offset(*xml, "nodeid"), format!("duplicate nodeid {}", node.id));
         }
-        let aliases = named(*xml, "altname").map(|a| (attribute_offset(a, "name"), a.attribute("name")));
+        let aliases =
+            children_named(*xml, "altname").map(|a| (attribute_offset(a, "name"), a.attribute("name")));
         for (at, name) in
             std::iter::once((attribute_offset(*xml, "name"), xml.attribute("name"))).chain(aliases)
         {
@@ -96,13 +97,13 @@ fn cluster_nodes(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf
 
 /// Returns the byte offset of an attribute in a section.
 fn section_attribute_offset(root: Xml, section: &str, name: &str) -> usize {
-    part(root, section, name).map_or_else(|| start(root), |s| attribute_offset(s, name))
+    child_with_attribute(root, section, name).map_or_else(|| start(root), |s| attribute_offset(s, name))
 }
 
 /// Checks `expected_votes`. Too few would let both halves of a cluster continue, and too many would make quorum impossible.
 fn votes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     let Some(expected) = conf.cman.expected_votes.filter(|_| !conf.cman.two_node) else { return };
-    if diagnostics.spoiled(&["votes"]) {
+    if diagnostics.is_any_invalid(&["votes"]) {
         return;
     }
     let (at, all) = (section_attribute_offset(root, "cman", "expected_votes"), conf.all_votes());
@@ -156,7 +157,7 @@ fn two_nodes(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
 }
 
 /// Checks which quorum options may be combined, according to votequorum(5).
-fn tie_breakers(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
+fn check_quorum_options(diagnostics: &mut Diagnostics, root: Xml, conf: &ClusterConf) {
     let set = &conf.cman;
     let odd = conf.nodes.len() % 2 == 1;
     if set.last_man_standing {
@@ -200,7 +201,7 @@ fn witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read
                 format!("witness is {}; expected HOST, HOST:PORT or [IPV6]:PORT", quote_value(server)),
             );
         }
-        Some((host, _)) if conf.node_named(host).is_some() => {
+        Some((host, _)) if conf.node_by_name(host).is_some() => {
             diagnostics.problem(
                 at,
                 format!(
@@ -217,7 +218,7 @@ fn witness(diagnostics: &mut Diagnostics, section: Xml, conf: &ClusterConf, read
             format!("{} applies only to a quorum disk, and cannot be combined with witness", other.name());
         diagnostics.problem(other.range().start, message);
     }
-    if let Some(heuristic) = named(section, "heuristic").next() {
+    if let Some(heuristic) = children_named(section, "heuristic").next() {
         diagnostics.problem(
             start(heuristic),
             "heuristics apply only to a quorum disk, and cannot be combined with witness",
@@ -265,7 +266,7 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
             format!("too many heuristics ({}); the maximum is {HEURISTICS_MAX}", read.heuristics.len());
         diagnostics.problem(start(disk), message);
     }
-    if read.min_score.is_some_and(|needed| needed > sum) && !diagnostics.spoiled(&["score"]) {
+    if read.min_score.is_some_and(|needed| needed > sum) && !diagnostics.is_any_invalid(&["score"]) {
         diagnostics.problem(
             at("min_score"),
             format!("no node can reach min_score: the highest possible score is {sum}"),
@@ -276,7 +277,7 @@ fn quorum_disk(diagnostics: &mut Diagnostics, disk: Xml, conf: &ClusterConf, rea
 /// Checks the timings of qdisk(5), 3.3.1. Plinth does not require a new master to be elected within the token timeout, because
 /// nodes that need the disk's votes wait for them.
 fn timings(diagnostics: &mut Diagnostics, root: Xml, disk: Xml, conf: &ClusterConf, read: &Quorumd) {
-    if diagnostics.spoiled(&["interval", "tko", "tko_up", "upgrade_wait", "master_wait", "token"]) {
+    if diagnostics.is_any_invalid(&["interval", "tko", "tko_up", "upgrade_wait", "master_wait", "token"]) {
         return;
     }
     for (name, value) in [("master_wait", read.master_wait), ("upgrade_wait", read.upgrade_wait)] {
@@ -313,7 +314,7 @@ fn heartbeats(diagnostics: &mut Diagnostics, heartbeat: Xml, conf: &ClusterConf)
     less("keepalive", t.keepalive, "deadtime", t.deadtime);
     less("warntime", t.warntime, "deadtime", t.deadtime);
     if let Some(message) =
-        t.keepalive_note().filter(|_| t.deadtime.is_none_or(|dead| t.keepalive < Some(dead)))
+        t.keepalive_warning().filter(|_| t.deadtime.is_none_or(|dead| t.keepalive < Some(dead)))
     {
         diagnostics.note(attribute_offset(heartbeat, "keepalive"), message);
     }

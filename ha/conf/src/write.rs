@@ -52,7 +52,7 @@ fn flag(value: Option<bool>) -> Option<String> {
 }
 
 /// Formats `name="value"` for each attribute that has a value.
-fn given(all: &[(&str, Option<String>)]) -> String {
+fn format_set_attributes(all: &[(&str, Option<String>)]) -> String {
     let one =
         |(name, value): &(&str, Option<String>)| Some(format!(" {name}=\"{}\"", escape(value.as_ref()?)));
     all.iter().filter_map(one).collect()
@@ -60,7 +60,7 @@ fn given(all: &[(&str, Option<String>)]) -> String {
 
 /// Writes an element, unless it has no attributes.
 fn element(out: &mut String, name: &str, all: &[(&str, Option<String>)]) {
-    let attributes = given(all);
+    let attributes = format_set_attributes(all);
     if !attributes.is_empty() {
         let _ = writeln!(out, "  <{name}{attributes}/>");
     }
@@ -69,7 +69,7 @@ fn element(out: &mut String, name: &str, all: &[(&str, Option<String>)]) {
 fn cman(out: &mut String, conf: &ClusterConf) {
     let set = &conf.cman;
     let on = |value: bool| flag(value.then_some(true));
-    let attributes = given(&[
+    let attributes = format_set_attributes(&[
         ("expected_votes", text(set.expected_votes)),
         ("two_node", on(set.two_node)),
         ("wait_for_all", flag(set.wait_for_all)),
@@ -112,7 +112,7 @@ fn quorumd(out: &mut String, disk: &Quorumd) {
         element(out, "quorumd", &[("witness", disk.witness.clone()), ("votes", text(disk.votes))]);
         return;
     }
-    let attributes = given(&[
+    let attributes = format_set_attributes(&[
         ("label", disk.label.clone()),
         ("device", disk.device.clone()),
         ("interval", text(Some(disk.interval))),

@@ -65,13 +65,20 @@ pub(crate) fn elements<'a, 'i>(node: Node<'a, 'i>) -> impl Iterator<Item = Node<
 }
 
 /// Returns the child elements of `node` that are called `name`.
-pub(crate) fn named<'a, 'i>(node: Node<'a, 'i>, name: &'a str) -> impl Iterator<Item = Node<'a, 'i>> {
+pub(crate) fn children_named<'a, 'i>(
+    node: Node<'a, 'i>,
+    name: &'a str,
+) -> impl Iterator<Item = Node<'a, 'i>> {
     elements(node).filter(move |n| n.tag_name().name() == name)
 }
 
 /// Returns the first child called `name` that has the given attribute.
-pub(crate) fn part<'a, 'i>(node: Node<'a, 'i>, name: &'a str, attribute: &str) -> Option<Node<'a, 'i>> {
-    named(node, name).find(|n| n.has_attribute(attribute))
+pub(crate) fn child_with_attribute<'a, 'i>(
+    node: Node<'a, 'i>,
+    name: &'a str,
+    attribute: &str,
+) -> Option<Node<'a, 'i>> {
+    children_named(node, name).find(|n| n.has_attribute(attribute))
 }
 
 /// Escapes `value` for use between double quotes.

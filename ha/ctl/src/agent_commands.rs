@@ -50,7 +50,7 @@ Options:
 
 const ATTRIBUTE_GRAMMAR: OptionSpec = OptionSpec {
     long: &[
-        LongOption { name: "promotion", takes: HasArg::Optional, code: 'p' },
+        LongOption { name: "promotion", has_arg: HasArg::Optional, code: 'p' },
         LongOption::value("resource", 'r'),
         LongOption::value("name", 'n'),
         LongOption::value("attr-name", 'n'),
@@ -99,7 +99,7 @@ fn run(
         return 0;
     }
     let done = handler(&given, t);
-    t.end(&args[0], done.map(|()| 0))
+    t.finish(&args[0], done.map(|()| 0))
 }
 
 pub fn crm_attribute(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -123,7 +123,7 @@ fn failed(e: &control::CallError) -> ExitError {
     ExitError::new(if daemon_client::is_not_in_cluster(e) { EXIT_NOT_CONNECTED } else { 1 }, e.to_string())
 }
 
-fn own(cluster: &ClusterStatus) -> Result<&NodeStatus, ExitError> {
+fn local_node_status(cluster: &ClusterStatus) -> Result<&NodeStatus, ExitError> {
     let found = cluster.nodes.iter().find(|node| node.id == cluster.me);
     found.ok_or_else(|| ExitError::new(EXIT_NO_SUCH_OBJECT, "this node is not in cluster.conf"))
 }
@@ -161,7 +161,7 @@ fn attribute(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> 
     };
     if let Some(wanted) = given.option('N').or(given.option('U')) {
         let cluster = daemon_client::cluster(&t.root).map_err(|e| failed(&e))?;
-        let local_name = &own(&cluster)?.name;
+        let local_name = &local_node_status(&cluster)?.name;
         if !base::text::same_name(local_name, wanted) {
             return Err(ExitError::new(
                 EXIT_UNIMPLEMENTED,
@@ -208,7 +208,7 @@ fn node(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         format!("{} {} {}", node.id.0, node.name, if is_member(node) { "member" } else { "lost" })
     };
     let all: Vec<String> = match letter {
-        'n' => vec![own(&cluster)?.name.clone()],
+        'n' => vec![local_node_status(&cluster)?.name.clone()],
         'i' => vec![cluster.me.0.to_string()],
         'q' => vec![u8::from(cluster.quorum.quorate).to_string()],
         'l' => cluster.nodes.iter().map(line).collect(),

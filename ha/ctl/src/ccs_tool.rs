@@ -42,7 +42,7 @@ impl From<EditError> for CcsToolError {
 
 /// A subcommand's parsed arguments.
 struct SubcommandArgs {
-    line: tool::ParsedArgs,
+    parsed: tool::ParsedArgs,
     config: PathBuf,
     output: Option<String>,
 }
@@ -51,16 +51,16 @@ impl SubcommandArgs {
     fn number(&self, letter: char) -> Result<Option<u32>, CcsToolError> {
         let bad =
             |text: &str| CcsToolError::Prefixed(format!("argument to {letter} ({text}) is not an integer"));
-        self.line.option(letter).map(|text| text.parse().map_err(|_| bad(text))).transpose()
+        self.parsed.option(letter).map(|text| text.parse().map_err(|_| bad(text))).transpose()
     }
 
-    fn word(&self, at: usize) -> Result<&str, CcsToolError> {
-        self.line.operands.get(at).map(String::as_str).ok_or(CcsToolError::Usage)
+    fn operand(&self, at: usize) -> Result<&str, CcsToolError> {
+        self.parsed.operands.get(at).map(String::as_str).ok_or(CcsToolError::Usage)
     }
 
     /// Parses the operands from index `from` on as `option=value` pairs.
     fn parameters(&self, from: usize) -> Result<Parameters, CcsToolError> {
-        Ok(ha_conf::options(self.line.operands.iter().skip(from).map(String::as_str))?)
+        Ok(ha_conf::options(self.parsed.operands.iter().skip(from).map(String::as_str))?)
     }
 }
 
@@ -226,28 +226,28 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some(name) => name,
     };
     let Some(command) = COMMANDS.iter().find(|c| c.name == name) else {
-        t.complain(&format!("Unknown command, {name}.\nTry 'ccs_tool help' for help.\n"));
+        t.print_stderr(&format!("Unknown command, {name}.\nTry 'ccs_tool help' for help.\n"));
         return 1;
     };
     let args: Vec<String> = rest.into_iter().cloned().collect();
-    match given(&args, command, t).and_then(|given| (command.run)(&given, t)) {
+    match parse_subcommand_args(&args, command, t).and_then(|given| (command.run)(&given, t)) {
         Ok(()) => 0,
         Err(CcsToolError::Usage) => {
-            t.complain(&format!("Usage: ccs_tool {} {}", command.name, command.usage));
+            t.print_stderr(&format!("Usage: ccs_tool {} {}", command.name, command.usage));
             i32::from(!args.iter().any(|a| a == "-h" || a == "--help"))
         }
         Err(CcsToolError::Prefixed(reason)) => {
-            t.complain(&format!("ccs_tool: {reason}\n"));
+            t.print_stderr(&format!("ccs_tool: {reason}\n"));
             1
         }
         Err(CcsToolError::Unprefixed(reason)) => {
-            t.complain(&format!("{reason}\n"));
+            t.print_stderr(&format!("{reason}\n"));
             1
         }
     }
 }
 
-fn given(
+fn parse_subcommand_args(
     args: &[String],
     command: &CcsSubcommand,
     t: &mut Terminal<'_>,
@@ -261,8 +261,8 @@ fn given(
                 line.options.push((letter, value.unwrap_or_default()));
             }
             ParsedOption::Option(..) => return Err(CcsToolError::Usage),
-            ParsedOption::Bad(message) => {
-                t.complain(&format!("{message}\n"));
+            ParsedOption::Invalid(message) => {
+                t.print_stderr(&format!("{message}\n"));
                 return Err(CcsToolError::Usage);
             }
         }
@@ -272,7 +272,7 @@ fn given(
     }
     let config = line.option('c').map_or_else(|| t.root.join(CONFIG_PATH), PathBuf::from);
     let output = line.option('o').map(str::to_owned);
-    Ok(SubcommandArgs { line, config, output })
+    Ok(SubcommandArgs { parsed: line, config, output })
 }
 
 fn list(
@@ -281,18 +281,18 @@ fn list(
     text: fn(&str, bool) -> Result<String, EditError>,
 ) -> Result<(), CcsToolError> {
     let conf = read(&given.config)?;
-    if given.line.has(JSON) {
+    if given.parsed.has(JSON) {
         let conf = ha_conf::parse(&conf)
             .map_err(|p| CcsToolError::Prefixed(UpdateError::Problems(p).to_string()))?;
         return t.json(&conf).map_err(|e| CcsToolError::Prefixed(e.to_string()));
     }
-    let shown = text(&conf, given.line.has('v')).map_err(|e| said(given, &e))?;
+    let shown = text(&conf, given.parsed.has('v')).map_err(|e| from_edit_error(given, &e))?;
     t.print(&shown);
     Ok(())
 }
 
-fn said(given: &SubcommandArgs, e: &EditError) -> CcsToolError {
-    CcsToolError::Prefixed(e.said(&given.config.display().to_string()))
+fn from_edit_error(given: &SubcommandArgs, e: &EditError) -> CcsToolError {
+    CcsToolError::Prefixed(e.message(&given.config.display().to_string()))
 }
 
 /// Reads the file, applies `change`, and writes the result to the requested output.
@@ -303,7 +303,7 @@ fn edit(
 ) -> Result<(), CcsToolError> {
     let _lock = lock(&given.config)?;
     let text = read(&given.config)?;
-    let text = change(&text).map_err(|e| said(given, &e))?;
+    let text = change(&text).map_err(|e| from_edit_error(given, &e))?;
     match given.output.as_deref() {
         Some("-") => t.print(&text),
         Some(path) => replace_with_backup(Path::new(path), &text)?,
@@ -320,7 +320,7 @@ fn remind_to_update(given: &SubcommandArgs, t: &mut Terminal<'_>) {
     if given.config == t.root.join(CONFIG_PATH)
         && let Ok(cluster) = cluster(&t.root)
     {
-        t.complain(&format!(
+        t.print_stderr(&format!(
             "The cluster is still using version {}; run `ccs_tool update` to apply this file.\n",
             cluster.config_version
         ));
@@ -329,18 +329,18 @@ fn remind_to_update(given: &SubcommandArgs, t: &mut Terminal<'_>) {
 
 fn create(given: &SubcommandArgs, _: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let skeleton = Skeleton {
-        name: given.word(0)?.to_owned(),
-        two_node: given.line.has('2'),
+        name: given.operand(0)?.to_owned(),
+        two_node: given.parsed.has('2'),
         nodes: given.number('n')?.unwrap_or(0),
-        agent: given.line.option('f').map(str::to_owned),
+        agent: given.parsed.option('f').map(str::to_owned),
     };
     Ok(install(&given.config, &ha_conf::create(&skeleton)?)?)
 }
 
 fn add_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let name = given.word(0)?.to_owned();
+    let name = given.operand(0)?.to_owned();
     let parameters = given.parameters(1)?;
-    let device = given.line.option('f').map(str::to_owned);
+    let device = given.parsed.option('f').map(str::to_owned);
     if device.is_none() && !parameters.is_empty() {
         return Err(CcsToolError::Prefixed("fence options require -f to name the fence device".into()));
     }
@@ -348,7 +348,7 @@ fn add_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolE
         name,
         id: given.number('n')?.ok_or_else(|| CcsToolError::Prefixed("nodeid not specified\n".into()))?,
         votes: given.number('v')?.unwrap_or(1),
-        alternative: given.line.option('a').map(str::to_owned),
+        alternative: given.parsed.option('a').map(str::to_owned),
         fence: device.map(|d| (d, parameters)),
     };
     edit(given, t, |text| ha_conf::add_node(text, &node))
@@ -362,24 +362,24 @@ fn add_node_ids(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
         ids = given;
         Ok(after)
     })?;
-    let reported = ids.iter().filter(|_| given.line.has('v'));
-    reported.for_each(|(name, id)| t.complain(&format!("Node {name} now has id {id}\n")));
+    let reported = ids.iter().filter(|_| given.parsed.has('v'));
+    reported.for_each(|(name, id)| t.print_stderr(&format!("Node {name} now has id {id}\n")));
     Ok(())
 }
 
 fn delete_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let name = given.word(0)?;
+    let name = given.operand(0)?;
     edit(given, t, |text| ha_conf::delete_node(text, name))
 }
 
 fn add_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let (name, agent) = (given.word(0)?, given.word(1)?);
+    let (name, agent) = (given.operand(0)?, given.operand(1)?);
     let parameters = given.parameters(2)?;
     edit(given, t, |text| ha_conf::add_fence(text, name, agent, &parameters))
 }
 
 fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
-    let name = given.word(0)?;
+    let name = given.operand(0)?;
     let mut users = Vec::new();
     edit(given, t, |text| {
         let after = ha_conf::delete_fence(text, name)?;
@@ -388,7 +388,7 @@ fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
     })?;
     if !users.is_empty() {
         let users = users.join(", ");
-        t.complain(&format!(
+        t.print_stderr(&format!(
             "These nodes still use {name}, and `ccs_tool update` will reject the file until you change them: {users}\n"
         ));
     }
@@ -397,7 +397,7 @@ fn delete_fence(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsT
 
 fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
     let installed = t.root.join(CONFIG_PATH);
-    let path = given.line.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
+    let path = given.parsed.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
     let failed =
         |reason: String| CcsToolError::Unprefixed(format!("{reason}\n\nFailed to update config file."));
     let text = read(&path).map_err(|e| failed(e.to_string()))?;
@@ -424,9 +424,9 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
 
 /// Reports that every member has the new configuration.
 pub fn print_report(done: &ConfigureReply, t: &mut Terminal<'_>) {
-    let ConfigureReply { from, to, later } = done;
+    let ConfigureReply { from, to, deferred: later } = done;
     t.print(&format!("Config file updated from version {from} to {to}\n\nUpdate complete.\n"));
-    later.iter().for_each(|line| t.complain(&format!("Note: {line}\n")));
+    later.iter().for_each(|line| t.print_stderr(&format!("Note: {line}\n")));
 }
 
 /// Handles `update` when no cluster runs on this node: checks the file as the cluster would, and installs it locally.
@@ -444,13 +444,13 @@ fn update_locally(
         std::fs::canonicalize(a).ok().is_some_and(|a| std::fs::canonicalize(b).ok() == Some(a))
     };
     if same(installed, path) {
-        t.complain(&format!("{}: valid; {copy_hint}\n", path.display()));
+        t.print_stderr(&format!("{}: valid; {copy_hint}\n", path.display()));
         return Ok(());
     }
     if !installed.exists() {
         state::write_durably(installed, text.as_bytes(), CONFIG_FILE_MODE)
             .map_err(|e| CcsToolError::Unprefixed(format!("{}: {e}", installed.display())))?;
-        t.complain(&format!("{}: installed; {copy_hint}\n", installed.display()));
+        t.print_stderr(&format!("{}: installed; {copy_hint}\n", installed.display()));
         return Ok(());
     }
     let current = read(installed).map_err(|e| CcsToolError::Unprefixed(e.to_string()))?;
@@ -460,6 +460,6 @@ fn update_locally(
     let update = ha_conf::update(&current, text).map_err(|e| CcsToolError::Unprefixed(e.to_string()))?;
     replace_with_backup(installed, text)?;
     t.print(&format!("{update}\n"));
-    t.complain(&format!("{}: {copy_hint}\n", installed.display()));
+    t.print_stderr(&format!("{}: {copy_hint}\n", installed.display()));
     Ok(())
 }

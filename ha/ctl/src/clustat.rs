@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use ha_manager::api::{NodeState, ServiceStatus};
 use ha_node::api::{ClusterStatus, MembershipState, NodeStanding, NodeStatus, QuorumDeviceStatus};
 use tool::getopt::{JSON, OptionSpec};
@@ -55,7 +55,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         let cluster = match daemon_client::cluster(&t.root) {
             Ok(cluster) => cluster,
             Err(e) => {
-                t.complain(&format!("Could not connect to CMAN: {}\n", daemon_client::perror_text(&e)));
+                t.print_stderr(&format!("Could not connect to CMAN: {}\n", daemon_client::perror_text(&e)));
                 return 1;
             }
         };
@@ -165,9 +165,12 @@ fn rows<'a>(c: &'a ClusterStatus, snapshot: &ServiceSnapshot) -> Vec<MemberRow<'
 
 /// Fetches the service status. The result is empty if the daemon runs no services or the request fails.
 fn services(t: &mut Terminal<'_>) -> ServiceSnapshot {
-    ServiceSnapshot::call(&t.root).unwrap_or_else(|e| {
+    ServiceSnapshot::fetch(&t.root).unwrap_or_else(|e| {
         if !daemon_client::is_not_in_cluster(&e) {
-            t.complain(&format!("Service information unavailable: {}\n", shown(&e.to_string())));
+            t.print_stderr(&format!(
+                "Service information unavailable: {}\n",
+                escape_unprintable(&e.to_string())
+            ));
         }
         ServiceSnapshot::default()
     })
@@ -190,7 +193,7 @@ fn show(options: &ClustatOptions, cluster: &ClusterStatus, t: &mut Terminal<'_>)
     let groups: Vec<ClustatServiceRow> =
         services.iter().map(|status| ClustatServiceRow::of(&snapshot, status)).collect();
     if let Some(name) = service.filter(|_| groups.is_empty()) {
-        t.complain(&match snapshot.service(name) {
+        t.print_stderr(&match snapshot.service(name) {
             Some(_) => format!("Service states unavailable: {}\n", snapshot.notices().join("; ")),
             None => format!("clustat: unknown service {name:?}\n"),
         });
@@ -213,7 +216,7 @@ fn show(options: &ClustatOptions, cluster: &ClusterStatus, t: &mut Terminal<'_>)
     }
     if show_all {
         // Notices go to stderr, because scripts search stdout for service names.
-        snapshot.notices().iter().for_each(|notice| t.complain(&format!("Notice: {notice}\n")));
+        snapshot.notices().iter().for_each(|notice| t.print_stderr(&format!("Notice: {notice}\n")));
         let now = time::ctime(time::now());
         t.print(&format!("Cluster Status for {} @ {now}\n", cluster.name));
         let state = if cluster.quorum.quorate { "Quorate" } else { "Inquorate" };
@@ -259,7 +262,7 @@ fn xml(
     let mut text = String::from("<?xml version=\"1.0\"?>\n<clustat version=\"4.1.1\">\n");
     if show_all {
         let name = escape(&c.name);
-        let quorate = u8::from(c.quorum.quorate && c.way == MembershipState::Member);
+        let quorate = u8::from(c.quorum.quorate && c.state == MembershipState::Member);
         let member = quorate & u8::from(rows.into_iter().flatten().any(|row| row.local && row.manager));
         let _ = write!(
             text,

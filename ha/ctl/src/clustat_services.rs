@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use ha_manager::api::{ServiceState, ServiceStatus};
 use tool::time;
 
@@ -57,22 +57,28 @@ impl<'a> ClustatServiceRow<'a> {
 
     fn owner(&self) -> String {
         let is_owned = !self.is_idle() && !self.service_status.owners.is_empty();
-        if is_owned { shown(&self.service_status.owners.join(",")).into_owned() } else { "none".into() }
+        if is_owned {
+            escape_unprintable(&self.service_status.owners.join(",")).into_owned()
+        } else {
+            "none".into()
+        }
     }
 
     fn last_owner(&self) -> String {
         // An idle service that still has owners failed on those nodes, or was lost with them.
         let stale_owners = (self.is_idle() && !self.service_status.owners.is_empty())
             .then(|| self.service_status.owners.join(","));
-        shown(stale_owners.as_deref().or(self.service_status.last_owner.as_deref()).unwrap_or("none"))
-            .into_owned()
+        escape_unprintable(
+            stale_owners.as_deref().or(self.service_status.last_owner.as_deref()).unwrap_or("none"),
+        )
+        .into_owned()
     }
 
     fn bits(&self) -> u8 {
         self.flags.iter().map(|flag| flag.0).sum()
     }
 
-    fn words(&self, separator: &str) -> String {
+    fn join_flags(&self, separator: &str) -> String {
         self.flags.iter().map(|flag| flag.2).collect::<Vec<_>>().join(separator)
     }
 
@@ -80,8 +86,8 @@ impl<'a> ClustatServiceRow<'a> {
         let owner = if self.is_idle() { format!("({})", self.last_owner()) } else { self.owner() };
         let letters: String = self.flags.iter().map(|flag| flag.1).collect();
         let flags = if letters.is_empty() { letters } else { format!("[{letters}]") };
-        let (word, w) = (self.service_status.state.word(), STATE_WIDTH - flags.len());
-        [shown(&self.service_status.name).into_owned(), owner, format!("{word:w$}{flags}")]
+        let (word, w) = (self.service_status.state.as_str(), STATE_WIDTH - flags.len());
+        [escape_unprintable(&self.service_status.name).into_owned(), owner, format!("{word:w$}{flags}")]
     }
 }
 
@@ -104,9 +110,9 @@ pub fn list(groups: &[ClustatServiceRow]) -> String {
 pub fn long(groups: &[ClustatServiceRow]) -> String {
     let mut text = String::from("Service Information\n------- -----------\n\n");
     for group in groups {
-        let (number, word) = (number(group.service_status.state), group.service_status.state.word());
-        let flags = if group.flags.is_empty() { "none".into() } else { group.words(", ") };
-        let _ = writeln!(text, "Service Name      : {}", shown(&group.service_status.name));
+        let (number, word) = (number(group.service_status.state), group.service_status.state.as_str());
+        let flags = if group.flags.is_empty() { "none".into() } else { group.join_flags(", ") };
+        let _ = writeln!(text, "Service Name      : {}", escape_unprintable(&group.service_status.name));
         for (what, value) in [
             ("Current State", format!("{word} ({number})")),
             ("Flags", format!("{flags} ({})", group.bits())),
@@ -124,13 +130,13 @@ pub fn long(groups: &[ClustatServiceRow]) -> String {
 /// Formats the services for `-x`.
 pub fn xml(groups: &[ClustatServiceRow]) -> String {
     let line = |group: &ClustatServiceRow| {
-        let (number, word) = (number(group.service_status.state), group.service_status.state.word());
+        let (number, word) = (number(group.service_status.state), group.service_status.state.as_str());
         let element = Element::new("group")
             .with("name", &group.service_status.name)
             .with("state", number)
             .with("state_str", word)
             .with("flags", group.bits())
-            .with("flags_str", group.words(" "))
+            .with("flags_str", group.join_flags(" "))
             .with("owner", group.owner())
             .with("last_owner", group.last_owner())
             .with("restarts", group.service_status.restarts)

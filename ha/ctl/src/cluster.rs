@@ -74,7 +74,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         ClusterCommand::Status => status(arguments.json, t),
         ClusterCommand::Explain { node } => explain(node, arguments.json, t).map(|()| 0),
     };
-    t.end("plinth cluster", result)
+    t.finish("plinth cluster", result)
 }
 
 /// Converts a failed request into the command's exit code and message.
@@ -128,7 +128,7 @@ fn init(
     let text = initial_conf(name, nodes, witness).map_err(|e| ExitError::new(1, format!("{e:#}")))?;
     let path = t.root.join(CONFIG_PATH);
     conf_file::install(&path, &text)?;
-    let key = match keygen::make(&t.root, false) {
+    let key = match keygen::generate_key(&t.root, false) {
         Ok(key) => Some(key),
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => None,
         Err(e) => return Err(format!("{}: {e}", t.root.join(keygen::KEY_PATH).display()).into()),
@@ -163,12 +163,12 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         && cluster_status
             .nodes
             .iter()
-            .all(|n| n.standing == NodeStanding::Member && n.paths.iter().all(|p| p.works));
+            .all(|n| n.standing == NodeStanding::Member && n.paths.iter().all(|p| p.is_up));
     Ok(if is_healthy { 0 } else { EXIT_DEGRADED })
 }
 
 fn status_text(c: &ClusterStatus, domain: &FenceDomain) -> String {
-    let transition = match c.way {
+    let transition = match c.state {
         MembershipState::Joining => ", this node is joining",
         MembershipState::Member => "",
         MembershipState::Leaving => ", this node is leaving",
@@ -181,7 +181,7 @@ fn status_text(c: &ClusterStatus, domain: &FenceDomain) -> String {
         c.name,
         c.config_version,
         c.generation,
-        c.quorum.why,
+        c.quorum.reason,
         budget.detection_ms.saturating_add(budget.agreement_ms),
         budget.post_fail_delay_ms
     );
@@ -193,11 +193,11 @@ fn status_text(c: &ClusterStatus, domain: &FenceDomain) -> String {
                 n.joined_unix.map_or_else(|| "member".into(), |s| format!("member since {}", time::iso(s)))
             }
             NodeStanding::Stale => "must discard stale state".into(),
-            NodeStanding::Away => "away".to_owned(),
+            NodeStanding::Absent => "away".to_owned(),
         };
         let local_marker = if n.id == c.me { ", this node" } else { "" };
         let _ = writeln!(text, "  {:>2} {:width$}  votes {}, {state}{local_marker}", n.id, n.name, n.votes);
-        let failed_paths = n.paths.iter().filter(|p| !p.works && n.standing != NodeStanding::Away);
+        let failed_paths = n.paths.iter().filter(|p| !p.is_up && n.standing != NodeStanding::Absent);
         failed_paths.for_each(|p| text.push_str(&format!("       cannot reach {}\n", p.address)));
     }
     if let Some(disk) = &c.disk {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::text::{same_name, shown};
+use base::text::{escape_unprintable, same_name};
 use control::CallError;
 use ha_conf::rm::Role;
 use ha_manager::api::{AdminRefusal, AdminRequest, ManagerStatus, ServiceState, ServiceStatus};
@@ -82,7 +82,7 @@ const ACTIONS: [(char, &str); 9] = [
 
 /// One invocation of the command.
 struct ClusvcadmInvocation<'a, 't> {
-    given: ParsedArgs,
+    args: ParsedArgs,
     t: &'a mut Terminal<'t>,
 }
 
@@ -105,7 +105,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     if given.has('F') && (given.has('m') || given.has('n')) {
-        t.complain("Cannot use '-F' with '-n' or '-m'\n");
+        t.print_stderr("Cannot use '-F' with '-n' or '-m'\n");
         return 1;
     }
     let commands: Vec<_> =
@@ -113,18 +113,18 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let ([(letter, name)], []) = (&commands[..], &given.operands[..]) else {
         match given.operands.first() {
             Some(operand) => {
-                t.complain(&format!(
+                t.print_stderr(&format!(
                     "clusvcadm: unexpected argument {operand:?}; use -m to specify a node\n"
                 ));
             }
-            None if commands.len() > 1 => t.complain("clusvcadm: specify only one command\n"),
+            None if commands.len() > 1 => t.print_stderr("clusvcadm: specify only one command\n"),
             None => {}
         }
         t.print(USAGE);
         return 1;
     };
-    let mut call = ClusvcadmInvocation { given, t };
-    let snapshot = match ServiceSnapshot::call(&call.t.root) {
+    let mut call = ClusvcadmInvocation { args: given, t };
+    let snapshot = match ServiceSnapshot::fetch(&call.t.root) {
         Ok(snapshot) => snapshot,
         Err(e) => return call.fail_with("Could not connect to cluster service", &e.to_string()),
     };
@@ -136,7 +136,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 impl ClusvcadmInvocation<'_, '_> {
     fn print_progress(&mut self, text: &str) {
-        if !self.given.has('q') && !self.given.has(JSON) {
+        if !self.args.has('q') && !self.args.has(JSON) {
             self.t.print(text);
             let _ = self.t.out.flush();
         }
@@ -149,11 +149,13 @@ impl ClusvcadmInvocation<'_, '_> {
         reasons: &[String],
         mut all: serde_json::Value,
     ) -> i32 {
-        if self.given.has(JSON) {
+        if self.args.has(JSON) {
             (all["code"], all["result"], all["reasons"]) = (code.into(), result.into(), reasons.into());
             return self.t.json(&all).map_or(1, |()| code);
         }
-        reasons.iter().for_each(|reason| self.t.complain(&format!("clusvcadm: {}\n", shown(reason))));
+        reasons
+            .iter()
+            .for_each(|reason| self.t.print_stderr(&format!("clusvcadm: {}\n", escape_unprintable(reason))));
         code
     }
 
@@ -162,14 +164,14 @@ impl ClusvcadmInvocation<'_, '_> {
         self.finish(RgmanagerResult(1, message), &[reason.to_owned()], json!({}))
     }
 
-    fn wish(&self, request: &AdminRequest) -> Result<ManagerStatus, CallError> {
+    fn send_admin_request(&self, request: &AdminRequest) -> Result<ManagerStatus, CallError> {
         tool::request::<Administer>(&self.t.root, request, PROGRESS_TIMEOUT)
     }
 
     fn lock(&mut self, before: ManagerStatus, letter: char) -> i32 {
         let (after, failed) = match letter {
-            'l' => (self.wish(&AdminRequest::Lock), "Lock operation failed"),
-            'u' => (self.wish(&AdminRequest::Unlock), "Unlock operation failed"),
+            'l' => (self.send_admin_request(&AdminRequest::Lock), "Lock operation failed"),
+            'u' => (self.send_admin_request(&AdminRequest::Unlock), "Unlock operation failed"),
             _ => (Ok(before), "Query operation failed"),
         };
         match after {
@@ -188,26 +190,26 @@ impl ClusvcadmInvocation<'_, '_> {
 
     /// Resolves `-m` to a node. It accepts the full name, a prefix, or the name with a domain that cluster.conf omits.
     fn member(&mut self, snapshot: &ServiceSnapshot) -> Result<Option<String>, i32> {
-        let Some(name) = self.given.option('m').or(self.given.option('n')).map(str::to_owned) else {
+        let Some(name) = self.args.option('m').or(self.args.option('n')).map(str::to_owned) else {
             return Ok(None);
         };
         let all: Vec<&str> = snapshot.status.nodes.iter().map(|node| node.name.as_str()).collect();
         if let Some(found) = all.iter().find(|other| same_name(other, &name)) {
             return Ok(Some((*found).to_owned()));
         }
-        self.print_progress(&format!("'{}' not in membership list\n", shown(&name)));
+        self.print_progress(&format!("'{}' not in membership list\n", escape_unprintable(&name)));
         let is_close_match = |other: &&&str| {
             (!name.is_empty() && other.starts_with(&name)) || name.split('.').next() == Some(other)
         };
         let message = match all.iter().filter(is_close_match).collect::<Vec<_>>()[..] {
             [found] => {
-                self.print_progress(&format!("Closest match: '{}'\n", shown(found)));
+                self.print_progress(&format!("Closest match: '{}'\n", escape_unprintable(found)));
                 return Ok(Some((*found).to_owned()));
             }
             [] => "No matches",
             _ => "More than one possible match",
         };
-        self.print_progress(&format!("{message} for '{}' found\n", shown(&name)));
+        self.print_progress(&format!("{message} for '{}' found\n", escape_unprintable(&name)));
         Err(self.finish(
             RgmanagerResult(1, NO_NODE.1),
             &[format!("known nodes: {}", all.join(", "))],
@@ -233,9 +235,9 @@ impl ClusvcadmInvocation<'_, '_> {
             (_, None) => format!("Local machine {verb} {name}"),
             (_, Some(node)) => format!("Member {node} {verb} {name}"),
         };
-        self.print_progress(&format!("{}...", shown(&progress)));
+        self.print_progress(&format!("{}...", escape_unprintable(&progress)));
         let (before, previous) = (active_nodes(&snapshot, &name), snapshot.status.failures.clone());
-        let (outcome, reasons) = match self.carry_out(&snapshot, letter, &name, node.clone()) {
+        let (outcome, reasons) = match self.execute(&snapshot, letter, &name, node.clone()) {
             Ok(status) => {
                 snapshot.status = status;
                 let outcome = evaluate_outcome(&snapshot, letter, &name, &before);
@@ -253,14 +255,14 @@ impl ClusvcadmInvocation<'_, '_> {
             let warning = if node.is_some_and(|node| !now.contains(&node)) { "Warning: " } else { "" };
             self.print_progress(&format!(
                 "{warning}{} is now running on {}\n",
-                shown(&name),
-                shown(&now.join(", "))
+                escape_unprintable(&name),
+                escape_unprintable(&now.join(", "))
             ));
         }
         self.finish(outcome, &reasons, json!({ "service": snapshot.service(&name) }))
     }
 
-    fn carry_out(
+    fn execute(
         &self,
         snapshot: &ServiceSnapshot,
         letter: char,
@@ -269,15 +271,15 @@ impl ClusvcadmInvocation<'_, '_> {
     ) -> Result<ManagerStatus, (RgmanagerResult, Vec<String>)> {
         let service = name.to_owned();
         let reply = match letter {
-            'e' if node.is_none() && !self.given.has('F') => self.enable_preferring_local(snapshot, service),
-            'e' => self.wish(&AdminRequest::Enable { service, node }),
-            'd' => self.wish(&AdminRequest::Disable { service }),
-            's' => self.wish(&AdminRequest::Stop { service }),
-            'r' => self.wish(&AdminRequest::Move { service, node }),
-            'R' => self.wish(&AdminRequest::Restart { resource: service }),
-            'Z' => self.wish(&AdminRequest::Freeze { service }),
-            'U' => self.wish(&AdminRequest::Unfreeze { service }),
-            'c' => self.wish(&AdminRequest::Cleanup { resource: Some(service), node }),
+            'e' if node.is_none() && !self.args.has('F') => self.enable_preferring_local(snapshot, service),
+            'e' => self.send_admin_request(&AdminRequest::Enable { service, node }),
+            'd' => self.send_admin_request(&AdminRequest::Disable { service }),
+            's' => self.send_admin_request(&AdminRequest::Stop { service }),
+            'r' => self.send_admin_request(&AdminRequest::Move { service, node }),
+            'R' => self.send_admin_request(&AdminRequest::Restart { resource: service }),
+            'Z' => self.send_admin_request(&AdminRequest::Freeze { service }),
+            'U' => self.send_admin_request(&AdminRequest::Unfreeze { service }),
+            'c' => self.send_admin_request(&AdminRequest::Cleanup { resource: Some(service), node }),
             _ => {
                 return Err((
                     INVALID_OPERATION,
@@ -305,17 +307,20 @@ impl ClusvcadmInvocation<'_, '_> {
         snapshot: &ServiceSnapshot,
         service: String,
     ) -> Result<ManagerStatus, CallError> {
-        if snapshot.rm.named(&service).is_some_and(|all| snapshot.rm.service_of(all.start).tree.is_some())
+        if snapshot
+            .rm
+            .resources_by_name(&service)
+            .is_some_and(|all| snapshot.rm.service_of(all.start).tree.is_some())
             && snapshot.service(&service).is_some_and(|status| status.owners.is_empty())
         {
             let me = daemon_client::cluster(&self.t.root)?.me;
             let node = snapshot.status.nodes.iter().find(|node| node.id == me).map(|node| node.name.clone());
-            match self.wish(&AdminRequest::Enable { service: service.clone(), node }) {
+            match self.send_admin_request(&AdminRequest::Enable { service: service.clone(), node }) {
                 Err(e) if matches!(result_of(&e), NOT_RUNNABLE | NO_NODE) => {}
                 reply => return reply,
             }
         }
-        self.wish(&AdminRequest::Enable { service, node: None })
+        self.send_admin_request(&AdminRequest::Enable { service, node: None })
     }
 }
 
@@ -330,7 +335,8 @@ fn result_of(e: &CallError) -> RgmanagerResult {
 /// The nodes on which the service runs. For a promotable clone, only the nodes on which it is promoted, if there are any.
 fn active_nodes(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
     let Some(service) = snapshot.service(name) else { return Vec::new() };
-    let first = snapshot.rm.named(&service.name).map(|all| &snapshot.rm.resources[all.start].name);
+    let first =
+        snapshot.rm.resources_by_name(&service.name).map(|all| &snapshot.rm.resources[all.start].name);
     let promoted = snapshot
         .status
         .instances
@@ -370,9 +376,9 @@ fn evaluate_outcome(
 /// Collects the known reasons why the service is not in the requested state.
 fn reasons(snapshot: &ServiceSnapshot, name: &str) -> Vec<String> {
     let Some(service) = snapshot.service(name) else { return Vec::new() };
-    let own = snapshot.rm.named(&service.name).map_or(&[][..], |all| &snapshot.rm.resources[all]);
+    let own = snapshot.rm.resources_by_name(&service.name).map_or(&[][..], |all| &snapshot.rm.resources[all]);
     let failures = snapshot.status.failures.iter().filter(|one| own.iter().any(|r| r.name == one.resource));
-    let (name, state) = (&service.name, service.state.word());
+    let (name, state) = (&service.name, service.state.as_str());
     let last = format!("{name} is {state}; run `plinth service explain {name}` for the reason");
     failures.map(mon::failure).chain(snapshot.notices()).chain([last]).collect()
 }

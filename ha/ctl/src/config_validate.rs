@@ -40,7 +40,7 @@ impl ValidatedConfig {
     pub fn print_report(&self, path: &Path, t: &mut Terminal<'_>) {
         let mut all: Vec<&Diagnostic> = self.notes.iter().chain(&self.warnings).collect();
         all.sort();
-        all.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
+        all.iter().for_each(|problem| t.print_stderr(&format!("{}: {problem}\n", path.display())));
     }
 }
 
@@ -63,7 +63,7 @@ pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result
     }
     match validated {
         Err(problems) => {
-            problems.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
+            problems.iter().for_each(|problem| t.print_stderr(&format!("{}: {problem}\n", path.display())));
         }
         Ok(validated) => {
             validated.print_report(&path, t);
@@ -114,7 +114,7 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let Some(given) = ParsedArgs::read(args, &OptionSpec::short("t:hVnC:f:l:rR:ovqu"), t) else {
-        t.complain(USAGE);
+        t.print_stderr(USAGE);
         return EXIT_UNUSABLE;
     };
     if given.has('h') || given.has('V') {
@@ -128,20 +128,20 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let text = match read(&path) {
         Ok(text) => text,
         Err(error) => {
-            t.complain(&format!("{error}\nUnable to get the configuration\n"));
+            t.print_stderr(&format!("{error}\nUnable to get the configuration\n"));
             return EXIT_UNUSABLE;
         }
     };
     match validate_conf_text(&text) {
         Err(problems) => {
-            problems.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
+            problems.iter().for_each(|problem| t.print_stderr(&format!("{}: {problem}\n", path.display())));
             t.print("Configuration fails to validate\n");
             EXIT_INVALID
         }
         Ok(validated) => {
             let old = given.option('R').and_then(|v| v.parse::<u64>().ok()).unwrap_or(0);
             if old > 0 && validated.conf.version <= old {
-                t.complain("Error: Configuration version is older than running config!\n");
+                t.print_stderr("Error: Configuration version is older than running config!\n");
                 return EXIT_OLD_VERSION;
             }
             if !quiet {

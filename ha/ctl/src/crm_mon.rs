@@ -67,11 +67,11 @@ enum CrmMonFormat {
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else {
-        t.complain("Run crm_mon --help for a list of options\n");
+        t.print_stderr("Run crm_mon --help for a list of options\n");
         return EXIT_USAGE;
     };
     let done = monitor(&given, &args.join(" "), t);
-    t.end("crm_mon", done.map(|()| 0))
+    t.finish("crm_mon", done.map(|()| 0))
 }
 
 fn monitor(given: &ParsedArgs, request: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -102,10 +102,10 @@ fn monitor(given: &ParsedArgs, request: &str, t: &mut Terminal<'_>) -> Result<()
         watch(layout, refresh_interval, t);
         return Ok(());
     }
-    let snapshot = match ServiceSnapshot::ask(&t.root) {
+    let snapshot = match ServiceSnapshot::fetch_for_command(&t.root) {
         Err(error) if format == CrmMonFormat::Xml => {
             t.print(&mon::failed_xml(&error, request));
-            return Err(ExitError::said(error.code));
+            return Err(ExitError::already_reported(error.code));
         }
         snapshot => snapshot?,
     };
@@ -121,7 +121,7 @@ fn monitor(given: &ParsedArgs, request: &str, t: &mut Terminal<'_>) -> Result<()
 /// Refreshes the display until the output is closed. It keeps running if the daemon stops.
 fn watch(layout: MonitorLayout, refresh_interval: Duration, t: &mut Terminal<'_>) {
     loop {
-        let text = match ServiceSnapshot::ask(&t.root) {
+        let text = match ServiceSnapshot::fetch_for_command(&t.root) {
             Ok(snapshot) => mon::text(&snapshot, layout),
             Err(error) => format!("{error}\nWaiting until the cluster is available on this node ...\n"),
         };

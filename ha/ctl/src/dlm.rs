@@ -53,10 +53,10 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let result = match arguments.command {
         DlmCommand::Status => status(arguments.json, t),
-        DlmCommand::Why { name, lockspace } => why(&lockspace, &name, arguments.json, t),
+        DlmCommand::Why { name, lockspace } => explain_lock(&lockspace, &name, arguments.json, t),
         DlmCommand::Explain { lockspace } => explain(lockspace.as_deref(), arguments.json, t),
     };
-    t.end("plinth dlm", result.map(|()| 0))
+    t.finish("plinth dlm", result.map(|()| 0))
 }
 
 fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -76,7 +76,7 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             members.join(", "),
             space.locks,
             space.resources,
-            space.own_locks
+            space.local_locks
         );
         if !space.is_joined {
             line += "; not usable yet: the other nodes have not reported their locks";
@@ -90,7 +90,7 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn explain_lock(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let query = LockQuery { lockspace: lockspace.to_owned(), name: name.to_owned() };
     let contention: ResourceContention =
         tool::request::<api::ExplainContention>(&t.root, &query, LONG_REQUEST_TIMEOUT)
@@ -117,47 +117,51 @@ fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Resu
     if all.is_empty() {
         t.print(NO_LOCKSPACE_ON_ANY_NODE);
     }
-    all.iter().for_each(|space| t.print(&explained(space, tool::time::now())));
+    all.iter().for_each(|space| t.print(&format_lockspace_waits(space, tool::time::now())));
     Ok(())
 }
 
-fn explained(space: &LockspaceWaits, now: u64) -> String {
+fn format_lockspace_waits(space: &LockspaceWaits, now: u64) -> String {
     let mut lines: Vec<String> =
-        space.waits_for.iter().map(|blocker| format!("Recovery is waiting for {blocker}.")).collect();
-    lines.extend(space.silent.iter().map(|node| {
+        space.recovery_blockers.iter().map(|blocker| format!("Recovery is waiting for {blocker}.")).collect();
+    lines.extend(space.unresponsive.iter().map(|node| {
         format!("Node {node} is not responding, so the resources that it masters are not shown.")
     }));
     for (name, contention) in &space.contended {
-        lines.push(format!("{}:", plain(name)));
+        lines.push(format!("{}:", sanitize_name(name)));
         lines.extend(text(name, contention).lines().map(|line| format!("  {line}")));
     }
-    if space.more > 0 {
-        lines.push(format!("{} more resources have waiters.", space.more));
+    if space.omitted > 0 {
+        lines.push(format!("{} more resources have waiters.", space.omitted));
     }
     if lines.is_empty() {
         lines.push("No requests are waiting.".into());
     }
     for line in &space.deadlocks {
-        lines.push(format!("{} ago: {}.", age(now.saturating_sub(line.unix) as f64), plain(&line.text)));
+        lines.push(format!(
+            "{} ago: {}.",
+            format_age(now.saturating_sub(line.unix) as f64),
+            sanitize_name(&line.text)
+        ));
     }
     let lines: String = lines.iter().map(|line| format!("  {line}\n")).collect();
-    format!("Lockspace {}:\n{lines}", plain(&space.lockspace))
+    format!("Lockspace {}:\n{lines}", sanitize_name(&space.lockspace))
 }
 
 /// Replaces control characters, because names are arbitrary, untrusted bytes.
-fn plain(name: &str) -> String {
+fn sanitize_name(name: &str) -> String {
     name.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
 fn describe_party(party: &LockParty) -> String {
     let command = if party.command.is_empty() { String::new() } else { format!(" ({})", party.command) };
-    let unfenced = if party.is_lost { ", which has failed and is not fenced yet" } else { "" };
+    let unfenced = if party.is_awaiting_fence { ", which has failed and is not fenced yet" } else { "" };
     let orphan = if party.is_orphan { " (orphaned: the process has exited)" } else { "" };
     format!("process {}{command} on node {}{unfenced}{orphan}", party.pid, party.node)
 }
 
 /// Formats a duration, such as `3.5 s`, `12 min` or `5 h`.
-fn age(seconds: f64) -> String {
+fn format_age(seconds: f64) -> String {
     match seconds {
         ..120.0 => format!("{seconds:.1} s"),
         ..7200.0 => format!("{:.0} min", seconds / 60.0),
@@ -168,14 +172,14 @@ fn age(seconds: f64) -> String {
 /// Describes a resource's holders and waiters in sentences.
 fn text(name: &str, contention: &ResourceContention) -> String {
     let mut text = String::new();
-    let name = plain(name);
-    let age = |party: &LockParty| age(party.seconds);
+    let name = sanitize_name(name);
+    let age = |party: &LockParty| format_age(party.seconds);
     for party in &contention.holders {
         let mode = party.mode.map_or("", |mode| mode.name());
         let _ = writeln!(text, "{name} is held as {mode} by {}, for {}.", describe_party(party), age(party));
     }
     for party in &contention.waiters {
-        let mode = party.wanted.map_or("", |mode| mode.name());
+        let mode = party.requested.map_or("", |mode| mode.name());
         let _ = writeln!(
             text,
             "{name} is requested as {mode} by {}, waiting for {}.",
@@ -183,10 +187,10 @@ fn text(name: &str, contention: &ResourceContention) -> String {
             age(party)
         );
     }
-    if contention.more > 0 {
-        let _ = writeln!(text, "{} more holders or waiters are not shown.", contention.more);
+    if contention.omitted > 0 {
+        let _ = writeln!(text, "{} more holders or waiters are not shown.", contention.omitted);
     }
-    for blocker in &contention.waits_for {
+    for blocker in &contention.blockers {
         let _ = writeln!(text, "Grants are blocked pending {blocker}.");
     }
     if contention.is_partial {
@@ -218,18 +222,18 @@ mod tests {
             command: "backup".into(),
             lock: 1,
             mode,
-            wanted,
+            requested: wanted,
             seconds: 90.0,
-            is_lost: node == 2,
+            is_awaiting_fence: node == 2,
             is_orphan: false,
         };
         let mut contention = ResourceContention {
             master: 1,
             holders: vec![party(2, Some(Mode::Ex), None)],
             waiters: vec![party(3, None, Some(Mode::Pr))],
-            waits_for: vec!["the fencing of node 2".into()],
+            blockers: vec!["the fencing of node 2".into()],
             is_partial: false,
-            more: 0,
+            omitted: 0,
         };
         let output = text("vg0", &contention);
         for part in [
@@ -241,12 +245,12 @@ mod tests {
             assert!(output.contains(part), "{output}");
         }
         let mut space = LockspaceWaits { lockspace: "clvmd".into(), ..LockspaceWaits::default() };
-        assert_eq!(explained(&space, 100), "Lockspace clvmd:\n  No requests are waiting.\n");
-        space.waits_for.clone_from(&contention.waits_for);
-        (space.contended, space.silent) = (vec![("vg0".into(), contention.clone())], vec![4]);
+        assert_eq!(format_lockspace_waits(&space, 100), "Lockspace clvmd:\n  No requests are waiting.\n");
+        space.recovery_blockers.clone_from(&contention.blockers);
+        (space.contended, space.unresponsive) = (vec![("vg0".into(), contention.clone())], vec![4]);
         space.deadlocks =
             vec![api::EventLogEntry { unix: 97, lockspace: "clvmd".into(), text: "deadlock: a\nb".into() }];
-        let output = explained(&space, 100);
+        let output = format_lockspace_waits(&space, 100);
         for part in [
             "\n  Recovery is waiting for the fencing of node 2.\n  Node 4 is not responding",
             "\n  vg0:\n    vg0 is held as EX by process 7",
@@ -256,7 +260,7 @@ mod tests {
         }
         contention.holders.clear();
         assert!(text("vg0", &contention).starts_with("vg0 is requested as PR by process 7"));
-        contention = ResourceContention { waiters: Vec::new(), waits_for: Vec::new(), ..contention };
+        contention = ResourceContention { waiters: Vec::new(), blockers: Vec::new(), ..contention };
         assert!(text("vg0", &contention).starts_with("vg0 has no holders or waiters"));
         let partial = text("vg0", &ResourceContention { is_partial: true, ..contention });
         assert!(partial.starts_with("Its master, node 1, is not responding"), "{partial}");

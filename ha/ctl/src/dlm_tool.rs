@@ -47,7 +47,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let Some(given) = ParsedArgs::read(args, &OptionSpec::short("MhVnm:e:f:vwsp:"), t) else {
-        t.complain("Please use '-h' for usage.\n");
+        t.print_stderr("Please use '-h' for usage.\n");
         return 1;
     };
     if given.has('h') || given.has('V') {
@@ -79,7 +79,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         ),
         Some(word) => Err(format!("unknown command {word}").into()),
     };
-    t.end("dlm_tool", result.map(|()| 0))
+    t.finish("dlm_tool", result.map(|()| 0))
 }
 
 /// Prints a command's data as JSON, in the form in which the daemon returns it.
@@ -100,7 +100,7 @@ fn as_json(
             .and_then(|mut client| client.call(api::ReadEventLog::NAME, &(), LONG_REQUEST_TIMEOUT))
             .map_err(|e| e.to_string())?,
         _ => {
-            let (mut all, me) = (known(name.ok_or(NO_NAME)?, t)?, me(t)?);
+            let (mut all, me) = (fetch_locks(name.ok_or(NO_NAME)?, t)?, me(t)?);
             all.retain(|lock| command == "lockdebug" || with_others || lock.party.node == me);
             json!(all)
         }
@@ -150,7 +150,7 @@ fn text(s: &LockspaceStatus) -> String {
     );
     let mut text = format!(
         "name          {}\nid            {:#010x}\nflags         {flags}\nchange        {change}\nmembers       {members}\n",
-        shown(&s.name),
+        escape_name(&s.name),
         s.id
     );
     let waits_for = match () {
@@ -180,7 +180,7 @@ fn nodes(s: &LockspaceStatus) -> String {
 }
 
 /// Escapes a name so that, in quotes, it stays one word on one line.
-fn shown(name: &str) -> String {
+fn escape_name(name: &str) -> String {
     let one = |c: char| {
         if c.is_control() || matches!(c, '"' | '\\') { c.escape_default().to_string() } else { c.into() }
     };
@@ -221,10 +221,10 @@ fn print_event_log(t: &mut Terminal<'_>) -> Result<(), ExitError> {
 /// Formats a log entry: the Unix timestamp, the lockspace if there is one, and the message.
 fn format_event(line: &EventLogEntry) -> String {
     let separator = if line.lockspace.is_empty() { "" } else { " " };
-    format!("{} {}{separator}{}\n", line.unix, shown(&line.lockspace), shown(&line.text))
+    format!("{} {}{separator}{}\n", line.unix, escape_name(&line.lockspace), escape_name(&line.text))
 }
 
-fn known(name: &str, t: &Terminal<'_>) -> Result<Vec<DumpedLock>, ExitError> {
+fn fetch_locks(name: &str, t: &Terminal<'_>) -> Result<Vec<DumpedLock>, ExitError> {
     let query = LockQuery { lockspace: name.to_owned(), name: String::new() };
     tool::request::<api::DumpLocks>(&t.root, &query, LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string().into())
 }
@@ -239,7 +239,7 @@ fn number(lock: &DumpedLock) -> u32 {
 }
 
 /// Formats a lock as `id 00000001 gr EX rq IV pid 7 master 2 "name"`. As in the kernel, master 0 means this node.
-fn line(lock: &DumpedLock, me: u32) -> String {
+fn format_lock(lock: &DumpedLock, me: u32) -> String {
     let mode = |mode: Option<ha_dlm::Mode>| mode.map_or("IV", |mode| mode.name());
     let party = &lock.party;
     let location = match (party.node == me, lock.master == me) {
@@ -251,16 +251,16 @@ fn line(lock: &DumpedLock, me: u32) -> String {
         "id {:08x} gr {} rq {} pid {} {location} \"{}\"\n",
         number(lock),
         mode(party.mode),
-        mode(party.wanted),
+        mode(party.requested),
         party.pid,
-        shown(&lock.name)
+        escape_name(&lock.name)
     )
 }
 
 fn dump(name: &str, with_others: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let (all, me) = (known(name, t)?, me(t)?);
+    let (all, me) = (fetch_locks(name, t)?, me(t)?);
     let shown = all.iter().filter(|lock| with_others || lock.party.node == me);
-    t.print(&shown.map(|lock| line(lock, me)).collect::<String>());
+    t.print(&shown.map(|lock| format_lock(lock, me)).collect::<String>());
     Ok(())
 }
 
@@ -268,7 +268,7 @@ fn dump(name: &str, with_others: bool, t: &mut Terminal<'_>) -> Result<(), ExitE
 fn entry(lock: &DumpedLock, me: u32, with_process: bool) -> String {
     let party = &lock.party;
     let held = party.mode.map_or("--", |mode| mode.name());
-    let wanted = party.wanted.map_or("    ".to_owned(), |mode| format!("({})", mode.name()));
+    let wanted = party.requested.map_or("    ".to_owned(), |mode| format!("({})", mode.name()));
     let location = match (party.node == me, lock.master == me) {
         (true, true) => " ".repeat(20),
         (true, false) => format!("Master: {:3} {:08x}", lock.master, number(lock)),
@@ -279,13 +279,13 @@ fn entry(lock: &DumpedLock, me: u32, with_process: bool) -> String {
 }
 
 fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let (mut all, me) = (known(name, t)?, me(t)?);
+    let (mut all, me) = (fetch_locks(name, t)?, me(t)?);
     all.sort_by(|a, b| a.name.cmp(&b.name));
     let mut text = String::new();
     for locks in all.chunk_by(|a, b| a.name == b.name) {
         let (name, master) = (&locks[0].name, locks[0].master);
         let master = if master == me { "Master".to_owned() } else { format!("Master:{master}") };
-        let _ = write!(text, "\nResource len {:2}  \"{}\"\n{master:16} \n", name.len(), shown(name));
+        let _ = write!(text, "\nResource len {:2}  \"{}\"\n{master:16} \n", name.len(), escape_name(name));
         let mut queue = |title: &str, is_in: fn(&DumpedLock) -> bool| {
             let lines: String =
                 locks.iter().filter(|lock| is_in(lock)).map(|lock| entry(lock, me, with_processes)).collect();
@@ -293,9 +293,9 @@ fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> 
                 let _ = write!(text, "{title}\n{lines}");
             }
         };
-        queue("Granted", |lock| lock.party.wanted.is_none());
-        queue("Convert", |lock| lock.party.wanted.is_some() && lock.party.mode.is_some());
-        queue("Waiting", |lock| lock.party.wanted.is_some() && lock.party.mode.is_none());
+        queue("Granted", |lock| lock.party.requested.is_none());
+        queue("Convert", |lock| lock.party.requested.is_some() && lock.party.mode.is_some());
+        queue("Waiting", |lock| lock.party.requested.is_some() && lock.party.mode.is_none());
     }
     t.print(&format!("{text}\n"));
     Ok(())
@@ -312,7 +312,10 @@ fn join_lockspace(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Joining lockspace \"{name}\" permission 600 \n"));
     // Ignore errors here, because the join request reports them next.
     if let Some(cluster) = daemon_client::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
-        t.complain(&format!("dlm_tool: no quorum: {}; waiting for up to a minute\n", cluster.quorum.why));
+        t.print_stderr(&format!(
+            "dlm_tool: no quorum: {}; waiting for up to a minute\n",
+            cluster.quorum.reason
+        ));
     }
     order::<api::JoinLockspace>(name, t)?;
     t.print("done\n");
@@ -342,9 +345,9 @@ mod tests {
             command,
             lock: 0xd_0000_0002,
             mode,
-            wanted,
+            requested: wanted,
             seconds: 1.0,
-            is_lost,
+            is_awaiting_fence: is_lost,
             is_orphan,
         };
         DumpedLock { name: name.into(), master, party }
@@ -352,12 +355,12 @@ mod tests {
 
     #[test]
     fn lock_listing_uses_stock_format() {
-        assert_eq!(line(&lock("a", 1, 1, None), 1), "id 00000002 gr EX rq IV pid 7 master 0 \"a\"\n");
+        assert_eq!(format_lock(&lock("a", 1, 1, None), 1), "id 00000002 gr EX rq IV pid 7 master 0 \"a\"\n");
         assert_eq!(
-            line(&lock("a", 1, 3, Some(Mode::Pr)), 1),
+            format_lock(&lock("a", 1, 3, Some(Mode::Pr)), 1),
             "id 00000002 gr IV rq PR pid 7 master 3 \"a\"\n"
         );
-        assert_eq!(line(&lock("a", 2, 1, None), 1), "id 00000002 gr EX rq IV pid 7 MSTCPY 2 \"a\"\n");
+        assert_eq!(format_lock(&lock("a", 2, 1, None), 1), "id 00000002 gr EX rq IV pid 7 MSTCPY 2 \"a\"\n");
         assert_eq!(
             entry(&lock("a", 2, 1, Some(Mode::Pr)), 1, true),
             "00000002 -- (PR) Remote:   2 00000002 pid 7\n"
@@ -366,7 +369,7 @@ mod tests {
             format_event(&EventLogEntry { unix: 5, lockspace: lockspace.into(), text: "a\nb".into() })
         };
         assert_eq!([formatted("clvmd"), formatted("")], ["5 clvmd a\\nb\n", "5 a\\nb\n"]);
-        let forged = line(&lock("a\"\nid 1\u{1b}[31m", 1, 1, None), 1);
+        let forged = format_lock(&lock("a\"\nid 1\u{1b}[31m", 1, 1, None), 1);
         assert!(forged.lines().count() == 1 && forged.ends_with("\"a\\\"\\nid 1\\u{1b}[31m\"\n"), "{forged}");
     }
 
@@ -384,7 +387,7 @@ mod tests {
             changes: (1, 1),
             fencing: vec![],
             locks: 0,
-            own_locks: 0,
+            local_locks: 0,
             resources: 0,
         };
         let expected = "name          lvm_global\nid            0x12aabd2d\nflags         0x00000000 \n\

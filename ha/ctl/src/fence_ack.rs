@@ -29,7 +29,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 1;
     };
-    let answer = t.answer(&format!(
+    let answer = t.prompt(&format!(
         "About to override fencing for {node}.\nImproper use of this command can cause severe file system damage.\n\n\
          Continue [NO/absolutely]? "
     ));
@@ -45,7 +45,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(e) => {
             let reason =
                 if is_not_in_cluster(&e) { "this node is not in a cluster".into() } else { e.to_string() };
-            t.end("fence_ack_manual", Err(reason.into()))
+            t.finish("fence_ack_manual", Err(reason.into()))
         }
     }
 }

@@ -33,13 +33,13 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(code) => return code,
     };
     if !arguments.drill {
-        t.complain(
+        t.print_stderr(
             "plinth fence: use --drill to test all fence devices, or run `fence_node NODE` to fence a node\n",
         );
         return 2;
     }
     let done = drill(arguments.json, t);
-    t.end("plinth fence", done)
+    t.finish("plinth fence", done)
 }
 
 fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {

@@ -37,7 +37,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let Some(given) = ParsedArgs::read(args, &OptionSpec::short("UvhV"), t) else {
-        t.complain("Please use '-h' for usage.\n");
+        t.print_stderr("Please use '-h' for usage.\n");
         return 1;
     };
     if given.has('h') || given.has('V') {
@@ -48,9 +48,9 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let result = match given.operands.as_slice() {
         [_, more, ..] => Err(anyhow!("unknown option {more}")),
         [] if !given.has('U') => Err(anyhow!("no node name specified")),
-        names => work(names.first().map(String::as_str), given.has('U'), given.has('v'), t),
+        names => fence_or_unfence(names.first().map(String::as_str), given.has('U'), given.has('v'), t),
     };
-    t.end("fence_node", result.map_err(|e| format!("{e:#}").into()))
+    t.finish("fence_node", result.map_err(|e| format!("{e:#}").into()))
 }
 
 fn unreachable(e: &CallError) -> anyhow::Error {
@@ -63,17 +63,17 @@ fn find<'a>(c: &'a ClusterStatus, name: Option<&str>) -> Result<&'a NodeStatus> 
     found.with_context(|| format!("{} is not in cluster.conf", name.unwrap_or("this node")))
 }
 
-fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) -> Result<i32> {
+fn fence_or_unfence(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) -> Result<i32> {
     let cluster_status = cluster(&t.root).map_err(|e| unreachable(&e))?;
     let node = find(&cluster_status, name)?;
     let (action, defined) =
         if unfence { ("unfence", node.unfence) } else { ("fence", !node.methods.is_empty()) };
     if !defined {
-        t.complain(&format!("{action} {} undefined\n", node.name));
+        t.print_stderr(&format!("{action} {} undefined\n", node.name));
         return Ok(EXIT_NO_METHOD);
     }
     let success = if unfence { wait_until_unfenced(node, t)? } else { fence(node, verbose, t)? };
-    t.complain(&format!("{action} {} {}\n", node.name, if success { "success" } else { "failed" }));
+    t.print_stderr(&format!("{action} {} {}\n", node.name, if success { "success" } else { "failed" }));
     Ok(i32::from(!success))
 }
 
@@ -106,10 +106,10 @@ fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool>
         let after = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
         if let Some(record) = after.filter(|r| Some(r) != before.as_ref()) {
             if verbose && record.proof == FenceProof::Returned {
-                t.complain(&format!("fence {} averted because {}\n", node.name, record.by));
+                t.print_stderr(&format!("fence {} averted because {}\n", node.name, record.by));
             } else if verbose {
-                let result = record.why.as_deref().unwrap_or("success");
-                t.complain(&format!("fence {} by {} result: {result}\n", node.name, record.by));
+                let result = record.error.as_deref().unwrap_or("success");
+                t.print_stderr(&format!("fence {} by {} result: {result}\n", node.name, record.by));
             }
             return Ok(record.success);
         }

@@ -37,7 +37,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let Some(given) = ParsedArgs::read(args, &OptionSpec::short("nt:q:m:wVh"), t) else {
-        t.complain("Please use '-h' for usage.\n");
+        t.print_stderr("Please use '-h' for usage.\n");
         return 1;
     };
     if given.has('h') || given.has('V') {
@@ -57,7 +57,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some(word) => Err(format!("unknown option {word}\n").into()),
         None => Err("no operation specified\n".into()),
     };
-    t.end("fence_tool", result.map(|()| 0))
+    t.finish("fence_tool", result.map(|()| 0))
 }
 
 /// Whether this node is in the fence domain. Fails if it is not in a cluster.

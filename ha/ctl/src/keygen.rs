@@ -34,15 +34,15 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     if !given.operands.is_empty() {
-        t.complain(USAGE);
+        t.print_stderr(USAGE);
         return 2;
     }
-    match make(&t.root, given.has('f')) {
+    match generate_key(&t.root, given.has('f')) {
         Ok(path) if given.has(JSON) => t.json(&serde_json::json!({ "key": path })).map_or(1, |()| 0),
         Ok(path) => {
             t.print(&format!("{}\n", path.display()));
             if given.has('f') && crate::daemon_client::cluster(&t.root).is_ok() {
-                t.complain(
+                t.print_stderr(
                     "plinth keygen: the running cluster still uses the old key. Stop plinthd on all nodes before you start any node \
                      with the new key. Otherwise the nodes cannot communicate, and one side will fence the other.\n",
                 );
@@ -51,21 +51,21 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
             let path = t.root.join(KEY_PATH);
-            t.complain(&format!(
+            t.print_stderr(&format!(
                 "plinth keygen: {} already exists; use --force to replace it, and then copy the new key to the other nodes\n",
                 path.display()
             ));
             1
         }
         Err(e) => {
-            t.complain(&format!("plinth keygen: {}: {e}\n", t.root.join(KEY_PATH).display()));
+            t.print_stderr(&format!("plinth keygen: {}: {e}\n", t.root.join(KEY_PATH).display()));
             1
         }
     }
 }
 
 /// Generates a key. Fails if one exists, unless `replace` is set.
-pub fn make(root: &Root, replace: bool) -> io::Result<PathBuf> {
+pub fn generate_key(root: &Root, replace: bool) -> io::Result<PathBuf> {
     let path = root.join(KEY_PATH);
     let mut key = [0; KEY_BYTES];
     getrandom::fill(&mut key).map_err(io::Error::other)?;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use base::NodeId;
-use ha_conf::qdisk::{Header, LABEL_BYTES_MAX, SLOTS, SlotLiveness, SlotState, StatusBlock, beat};
+use ha_conf::qdisk::{Header, LABEL_BYTES_MAX, SLOTS, SlotLiveness, SlotState, StatusBlock, slot_liveness};
 use ha_engine::{QuorumDevice, block_devices};
 use serde::Serialize;
 use tool::getopt::{JSON, OptionSpec};
@@ -38,7 +38,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let Some(given) = ParsedArgs::read(args, &OptionSpec::short("Ldf:c:l:h"), t) else {
-        t.complain(USAGE);
+        t.print_stderr(USAGE);
         return 1;
     };
     let as_json = given.has(JSON);
@@ -58,10 +58,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print(USAGE);
             1
         }
-        (Some(device), Some(label)) => make(Path::new(device), label, t).unwrap_or_else(|error| {
-            t.complain(&format!("mkqdisk: {error:#}\n"));
-            EXIT_FAILED
-        }),
+        (Some(device), Some(label)) => {
+            create_quorum_disk(Path::new(device), label, t).unwrap_or_else(|error| {
+                t.print_stderr(&format!("mkqdisk: {error:#}\n"));
+                EXIT_FAILED
+            })
+        }
         _ => {
             t.print("Both a device and a label are required\n");
             1
@@ -88,7 +90,7 @@ impl OpenQuorumDisk {
     }
 
     /// Returns a node that is currently using the disk, if there is one.
-    fn user(&self) -> Option<NodeId> {
+    fn active_node(&self) -> Option<NodeId> {
         let is_running = |s: &StatusBlock| {
             matches!(s.state, SlotState::Initializing | SlotState::Running | SlotState::Master)
         };
@@ -107,7 +109,7 @@ impl OpenQuorumDisk {
             std::thread::sleep(POLL_INTERVAL);
             for (old, new) in before.iter().zip(self.slots()) {
                 if let (Some(old), Some(new)) = (old, new)
-                    && beat(Some(old), &Ok(new.clone())) != SlotLiveness::Silent
+                    && slot_liveness(Some(old), &Ok(new.clone())) != SlotLiveness::NoHeartbeat
                 {
                     return Some(new.node);
                 }
@@ -121,7 +123,7 @@ fn nodes() -> impl Iterator<Item = NodeId> {
     (1..=SLOTS as u32).map(NodeId)
 }
 
-fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
+fn create_quorum_disk(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
     let shown = path.display();
     if label.is_empty() || label.len() > LABEL_BYTES_MAX || label.chars().any(char::is_control) {
         bail!("invalid label: expected 1 to {LABEL_BYTES_MAX} bytes and no control characters");
@@ -132,14 +134,14 @@ fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
         bail!("{shown} is too small: it has {size} bytes, but a quorum disk needs {}", disk.0.layout.bytes());
     }
     if let Ok(header) = disk.0.header()
-        && let Some(node) = disk.user()
+        && let Some(node) = disk.active_node()
     {
         bail!(
             "{shown} is in use as quorum disk '{}' of a running cluster: node {node} is writing to it",
             header.label
         );
     }
-    let answer = t.answer(&format!(
+    let answer = t.prompt(&format!(
         "Writing new quorum disk label '{label}' to {shown}.\n\
          WARNING: About to destroy all data on {shown}; proceed [N/y] ? "
     ));
@@ -195,7 +197,7 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
             Err(error) => {
                 // When scanning all devices, stay quiet: every host has some that cannot be opened.
                 if nodes || !operands.is_empty() {
-                    t.complain(&format!("mkqdisk: {error:#}\n"));
+                    t.print_stderr(&format!("mkqdisk: {error:#}\n"));
                 }
                 continue;
             }
@@ -218,7 +220,7 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
     let code = if found.is_empty() { EXIT_FAILED } else { 0 };
     if found.is_empty() {
         let label = label.map_or(String::new(), |label| format!(" with the label '{label}'"));
-        t.complain(&format!("mkqdisk: no quorum disk{label} found (devices scanned: {scanned})\n"));
+        t.print_stderr(&format!("mkqdisk: no quorum disk{label} found (devices scanned: {scanned})\n"));
     }
     if as_json { t.json(&found).map_or(1, |()| code) } else { code }
 }

@@ -66,12 +66,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         Err(code) => return code,
     };
-    t.end("rg_test", result.map(|()| 0))
+    t.finish("rg_test", result.map(|()| 0))
 }
 
 fn show(operands: &RgTestOperands, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     if !as_json {
-        t.complain("Running in test mode.\n");
+        t.print_stderr("Running in test mode.\n");
     }
     let (rm, mut all) = services(&operands.file, as_json, t)?;
     let (Some(operation), Some(kind), Some(name)) = (operands.operation, &operands.kind, &operands.name)
@@ -113,7 +113,7 @@ fn label(rm: &Rm, resource: &Resource) -> String {
 fn listing(rm: &Rm) -> String {
     let sections: [(&str, String); 3] = [
         ("Resources List", rm.definitions.iter().map(definition).collect()),
-        ("Resource Tree", rm.services.iter().map(|service| tree(rm, service)).collect()),
+        ("Resource Tree", rm.services.iter().map(|service| format_service_tree(rm, service)).collect()),
         ("Failover Domains", rm.domains.iter().map(|each| domain(rm, each)).collect()),
     ];
     sections
@@ -126,7 +126,7 @@ fn listing(rm: &Rm) -> String {
 fn definition(definition: &ResourceDefinition) -> String {
     let ResourceDefinition { element, kind, attributes, uses, .. } = definition;
     let mut text = format!("Resource type: {element}{}\n", if definition.inline { " [INLINE]" } else { "" });
-    if kind.once {
+    if kind.is_single_use {
         text += &format!("Instances: {uses}/1\n");
     }
     text += &format!("Agent: {element}.sh\nAttributes:\n");
@@ -160,7 +160,7 @@ fn block(title: &str, attributes: &[(String, String)], inner: &str) -> String {
     format!("{title} {{\n{attributes}{inner}}}\n")
 }
 
-fn tree(rm: &Rm, service: &Service) -> String {
+fn format_service_tree(rm: &Rm, service: &Service) -> String {
     if service.tree.is_some() {
         return branch(rm, service.resources.clone());
     }

@@ -75,23 +75,27 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             print_report(&path, &name, &without, json, t)
         }
         ServiceCommand::Explain { name, config: None, without } => {
-            ask(&ExplainRequest { service: name, without }, json, t)
+            explain_from_daemon(&ExplainRequest { service: name, without }, json, t)
         }
         ServiceCommand::Plan { config } => preview(config.as_deref(), json, t),
         ServiceCommand::Detach { cancel } => detach(!cancel, json, t),
         ServiceCommand::Halt => halt(json, t),
         ServiceCommand::Resume => {
-            wish(&AdminRequest::Resume, "Services can start again.\n", json, t).map(drop)
+            send_admin_request(&AdminRequest::Resume, "Services can start again.\n", json, t).map(drop)
         }
         ServiceCommand::Release { node } => {
             let line = format!("Confirmed that no services are running on {node}.\n");
-            wish(&AdminRequest::Release { node }, &line, json, t).map(drop)
+            send_admin_request(&AdminRequest::Release { node }, &line, json, t).map(drop)
         }
     };
-    t.end("plinth service", done.map(|()| 0))
+    t.finish("plinth service", done.map(|()| 0))
 }
 
-fn ask(request: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn explain_from_daemon(
+    request: &ExplainRequest,
+    as_json: bool,
+    t: &mut Terminal<'_>,
+) -> Result<(), ExitError> {
     let explained = tool::request::<Explain>(&t.root, request, SHORT_REQUEST_TIMEOUT).map_err(|e| {
         let hint = if crate::daemon_client::is_not_in_cluster(&e) {
             "; `--config FILE` works without a cluster"
@@ -104,7 +108,7 @@ fn ask(request: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<
 }
 
 fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let preview = PreviewRequest { text: path.map(read).transpose()?, wish: None };
+    let preview = PreviewRequest { text: path.map(read).transpose()?, request: None };
     let steps: Vec<Vec<String>> = tool::request::<Preview>(&t.root, &preview, SHORT_REQUEST_TIMEOUT)?;
     if as_json {
         return Ok(t.json(&json!({ "steps": steps }))?);
@@ -117,9 +121,9 @@ fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(
 }
 
 fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    tool::request::<Detach>(&t.root, &DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT)?;
+    tool::request::<Detach>(&t.root, &DetachRequest { detach: wanted }, SHORT_REQUEST_TIMEOUT)?;
     if as_json {
-        return Ok(t.json(&DetachRequest { wanted })?);
+        return Ok(t.json(&DetachRequest { detach: wanted })?);
     }
     let effect = if wanted {
         "will keep running, unmonitored until the daemon starts again"
@@ -130,7 +134,7 @@ fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitE
     Ok(())
 }
 
-fn wish(
+fn send_admin_request(
     wish: &AdminRequest,
     line: &str,
     as_json: bool,
@@ -146,7 +150,7 @@ fn wish(
 }
 
 fn halt(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let status = wish(
+    let status = send_admin_request(
         &AdminRequest::Halt,
         "No service will start until you run `plinth service resume`.\n",
         as_json,
@@ -173,7 +177,7 @@ fn print_report(
 ) -> Result<(), ExitError> {
     let (rm, all) = services(path, as_json, t)?;
     let service = find(&rm, name)?;
-    let mut state = PlannerState { stays_put: true, ..PlannerState::empty(&rm) };
+    let mut state = PlannerState { skip_rebalancing: true, ..PlannerState::empty(&rm) };
     if !without.is_empty() {
         state = simulate_node_failure(&rm, &state, without)?;
     }
@@ -187,7 +191,7 @@ fn print_report(
             explain(&rm, &simulate_node_failure(&rm, &state, std::slice::from_ref(node))?, service),
         ));
     }
-    show(&ExplainReply { explanation, deaths, budget: None }, all, as_json, t)
+    show(&ExplainReply { explanation, failover_plans: deaths, budget: None }, all, as_json, t)
 }
 
 fn show(
@@ -196,7 +200,7 @@ fn show(
     as_json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
-    let ExplainReply { explanation, deaths, budget } = explained;
+    let ExplainReply { explanation, failover_plans: deaths, budget } = explained;
     if as_json {
         all["explanation"] = json!(explanation);
         all["budget"] = json!(budget);
@@ -233,10 +237,10 @@ fn show(
 /// Simulates carrying out the plan for `state`, followed by the failure of `nodes`.
 fn simulate_node_failure(rm: &Rm, state: &PlannerState, nodes: &[String]) -> Result<PlannerState, ExitError> {
     let mut after = state.clone();
-    after.carry_out(&plan(rm, state));
+    after.apply_plan(&plan(rm, state));
     for name in nodes {
         let host = rm.host(name).ok_or_else(|| unknown_node_message(rm, name))?;
-        after.lost(rm.hosts[host].id);
+        after.mark_awaiting_fence(rm.hosts[host].id);
     }
     Ok(after)
 }
@@ -252,15 +256,15 @@ pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm,
     if !as_json {
         let mut all: Vec<&Diagnostic> = problems.iter().chain(&notes).chain(&warnings).collect();
         all.sort();
-        all.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
+        all.iter().for_each(|problem| t.print_stderr(&format!("{}: {problem}\n", path.display())));
     } else if rm.is_none() {
         t.json(&found)?;
     }
-    Ok((rm.ok_or(ExitError::said(1))?, found))
+    Ok((rm.ok_or(ExitError::already_reported(1))?, found))
 }
 
 /// The index of the service that is named `name` or contains a resource of that name.
 pub fn find(rm: &Rm, name: &str) -> Result<usize, ExitError> {
-    let service = rm.named(name).map(|resources| rm.resources[resources.start].service);
+    let service = rm.resources_by_name(name).map(|resources| rm.resources[resources.start].service);
     service.ok_or_else(|| unknown_service_message(rm, name).into())
 }

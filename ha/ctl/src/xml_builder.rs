@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display};
 
-use base::text::shown;
+use base::text::escape_unprintable;
 
 /// An XML element with its attributes and content.
 pub struct Element {
@@ -14,7 +14,7 @@ pub struct Element {
 
 /// Escapes arbitrary text for use as an attribute value or element content.
 pub fn escape(text: &str) -> String {
-    let text = shown(text).replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}");
+    let text = escape_unprintable(text).replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}");
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 

@@ -28,11 +28,11 @@ fn incarnation_of(node: NodeId) -> NodeIncarnation {
 /// The total order that all groups share.
 #[derive(Default)]
 struct TotalOrder {
-    place: u64,
+    position: u64,
     groups: BTreeMap<String, BTreeMap<NodeId, Sender<GroupEvent>>>,
     /// The nodes that are lost but have not been notified.
-    lost: Vec<(NodeId, Sender<GroupEvent>)>,
-    feared: BTreeSet<NodeId>,
+    evicted: Vec<(NodeId, Sender<GroupEvent>)>,
+    awaiting_fence: BTreeSet<NodeId>,
 }
 
 impl TotalOrder {
@@ -43,13 +43,19 @@ impl TotalOrder {
         }
     }
 
-    fn regroup(&mut self, group: &str, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
-        self.place += 1;
+    fn publish_membership(&mut self, group: &str, joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
+        self.position += 1;
         let all = self.groups[group].keys().copied().collect();
-        let feared = self.feared.iter().copied().map(incarnation_of).collect();
+        let feared = self.awaiting_fence.iter().copied().map(incarnation_of).collect();
         self.publish(
             group,
-            &GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }),
+            &GroupEvent::Members(GroupMembers {
+                position: self.position,
+                all,
+                joined,
+                left,
+                awaiting_fence: feared,
+            }),
         );
     }
 }
@@ -64,14 +70,14 @@ struct Node {
 struct MockGroupMember {
     me: NodeId,
     group: String,
-    news: Mutex<Receiver<GroupEvent>>,
+    events: Mutex<Receiver<GroupEvent>>,
     order: Arc<Mutex<TotalOrder>>,
     has_released: Arc<AtomicBool>,
 }
 
 impl GroupMember for MockGroupMember {
     fn next(&self, timeout: Duration) -> Option<GroupEvent> {
-        let event = lock(&self.news).recv_timeout(timeout).ok();
+        let event = lock(&self.events).recv_timeout(timeout).ok();
         if matches!(event, Some(GroupEvent::Active { .. })) {
             // On a loaded machine, activation can arrive well after the join. Every test gets that gap.
             std::thread::sleep(Duration::from_millis(20));
@@ -91,7 +97,7 @@ impl GroupMember for MockGroupMember {
         self.has_released.store(true, Ordering::Release);
     }
 
-    fn acts_until(&self) -> Mono {
+    fn lease_expiry(&self) -> Mono {
         if lock(&self.order).groups[&self.group].contains_key(&self.me) { Mono::NEVER } else { Mono::ZERO }
     }
 }
@@ -104,7 +110,7 @@ impl Cluster for Node {
     fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, ClusterError> {
         let (me, (sender, event), mut order) = (self.me, channel(), lock(&self.order));
         order.groups.entry(group.to_owned()).or_default().insert(me, sender.clone());
-        order.regroup(group, vec![incarnation_of(me)], Vec::new());
+        order.publish_membership(group, vec![incarnation_of(me)], Vec::new());
         sender
             .send(GroupEvent::Active { life: incarnation_of(me), epoch: Epoch(1) })
             .map_err(|_| ClusterError::Exiting)?;
@@ -112,7 +118,7 @@ impl Cluster for Node {
         Ok(Arc::new(MockGroupMember {
             me,
             group: group.to_owned(),
-            news: Mutex::new(event),
+            events: Mutex::new(event),
             order,
             has_released,
         }))
@@ -121,7 +127,7 @@ impl Cluster for Node {
     fn terms(&self, peer: NodeId) -> Result<HandshakeParams, ClusterError> {
         Ok(HandshakeParams {
             key: ClusterKey([1; 32]),
-            own: NodeIdentity { life: incarnation_of(self.me), name: format!("node{}", self.me) },
+            local: NodeIdentity { incarnation: incarnation_of(self.me), name: format!("node{}", self.me) },
             peer: (peer, format!("node{peer}")),
             ended: None,
             ciphers: Cipher::preferred_on_this_host().to_vec(),
@@ -166,18 +172,18 @@ impl Nodes {
     /// Makes the others continue without `node`, which is not notified.
     pub fn lose(&self, node: u32) {
         let (node, mut order) = (NodeId(node), lock(&self.order));
-        order.feared.insert(node);
+        order.awaiting_fence.insert(node);
         for group in order.groups.keys().cloned().collect::<Vec<_>>() {
             if let Some(member) = order.groups.get_mut(&group).and_then(|all| all.remove(&node)) {
-                order.lost.push((node, member));
-                order.regroup(&group, Vec::new(), vec![node]);
+                order.evicted.push((node, member));
+                order.publish_membership(&group, Vec::new(), vec![node]);
             }
         }
     }
 
     /// Notifies a lost node of its eviction.
     pub fn evict(&self, node: u32) {
-        for (_, member) in lock(&self.order).lost.iter().filter(|(lost, _)| lost.0 == node) {
+        for (_, member) in lock(&self.order).evicted.iter().filter(|(lost, _)| lost.0 == node) {
             drop(
                 member
                     .send(GroupEvent::Evicted { why: "the other nodes continued without this node".into() }),
@@ -193,10 +199,10 @@ impl Nodes {
     /// Reports that a lost node is fenced.
     pub fn fence(&self, node: u32) {
         let mut order = lock(&self.order);
-        order.feared.remove(&NodeId(node));
+        order.awaiting_fence.remove(&NodeId(node));
         order
             .groups
             .keys()
-            .for_each(|group| order.publish(group, &GroupEvent::Harmless(incarnation_of(NodeId(node)))));
+            .for_each(|group| order.publish(group, &GroupEvent::Fenced(incarnation_of(NodeId(node)))));
     }
 }

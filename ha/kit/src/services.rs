@@ -21,7 +21,7 @@ pub struct ServiceMix {
     /// Whether to use rgmanager's syntax as well as Pacemaker's.
     pub trees: bool,
     /// Whether to use settings that leave resources untouched: maintenance, `is-managed`, `block` and `freeze`.
-    pub holds: bool,
+    pub unmanaged_settings: bool,
 }
 
 /// A generated service.
@@ -54,17 +54,17 @@ pub fn random(seed: u64, mix: ServiceMix) -> String {
     let policy = [
         if is_opt_in { " symmetric-cluster=\"0\"".to_owned() } else { String::new() },
         w.maybe(2, "resource-stickiness", &["1", "100", "INFINITY"]),
-        w.maybe(2, "no-quorum-policy", &policies[..4 + usize::from(mix.holds)]),
+        w.maybe(2, "no-quorum-policy", &policies[..4 + usize::from(mix.unmanaged_settings)]),
         w.maybe(6, "start-failure-is-fatal", &["0"]),
-        w.hold(20, "maintenance-mode", "1"),
+        w.maybe_unmanaged_setting(20, "maintenance-mode", "1"),
     ];
-    w.line(format!("<rm{}>", policy.concat()));
+    w.push_line(format!("<rm{}>", policy.concat()));
     for node in 1..=mix.nodes {
-        let state = w.maybe(12, "standby", &["1"]) + &w.hold(10, "maintenance", "1");
-        w.line(format!("<node name=\"n{node}\"{state}/>"));
+        let state = w.maybe(12, "standby", &["1"]) + &w.maybe_unmanaged_setting(10, "maintenance", "1");
+        w.push_line(format!("<node name=\"n{node}\"{state}/>"));
     }
     for index in 0..mix.services {
-        if mix.trees && w.one_in(2) { w.tree(index) } else { w.pacemaker(index) }
+        if mix.trees && w.one_in(2) { w.add_resource_tree(index) } else { w.pacemaker(index) }
     }
     w.constraints(is_opt_in);
     cluster(mix.nodes, &(w.text + "</rm>"))
@@ -88,21 +88,21 @@ impl ConfGenerator {
         }
     }
 
-    fn hold(&mut self, times: usize, name: &str, value: &str) -> String {
-        if self.mix.holds { self.maybe(times, name, &[value]) } else { String::new() }
+    fn maybe_unmanaged_setting(&mut self, times: usize, name: &str, value: &str) -> String {
+        if self.mix.unmanaged_settings { self.maybe(times, name, &[value]) } else { String::new() }
     }
 
-    fn line(&mut self, line: String) {
+    fn push_line(&mut self, line: String) {
         self.text.extend([line, "\n".to_owned()]);
     }
 
-    fn tree(&mut self, index: usize) {
+    fn add_resource_tree(&mut self, index: usize) {
         let flags = ["ordered", "restricted", "nofailback"].map(|flag| self.maybe(2, flag, &["1"])).concat();
-        self.line(format!("<failoverdomains><failoverdomain name=\"d{index}\"{flags}>"));
+        self.push_line(format!("<failoverdomains><failoverdomain name=\"d{index}\"{flags}>"));
         for node in 1..=self.mix.nodes {
             if !self.one_in(3) {
                 let priority = self.maybe(1, "priority", &["1", "2", "3", "100", "0"]);
-                self.line(format!("<failoverdomainnode name=\"n{node}\"{priority}/>"));
+                self.push_line(format!("<failoverdomainnode name=\"n{node}\"{priority}/>"));
             }
         }
         let mut attributes = [
@@ -119,9 +119,11 @@ impl ConfGenerator {
             attributes += &format!(" depend=\"{}\"", self.services[first].names[0]);
             attributes += &self.maybe(2, "depend_mode", &["hard", "soft"]);
         }
-        self.line(format!("</failoverdomain></failoverdomains>\n<service name=\"s{index}\"{attributes}>"));
+        self.push_line(format!(
+            "</failoverdomain></failoverdomains>\n<service name=\"s{index}\"{attributes}>"
+        ));
         self.branches(2);
-        self.line("</service>".into());
+        self.push_line("</service>".into());
         self.services
             .push(GeneratedService { names: vec![format!("service:s{index}")], is_promotable: false });
     }
@@ -138,10 +140,10 @@ impl ConfGenerator {
             };
             let subtree = self.maybe(4, "__independent_subtree", &["1", "2"])
                 + &self.maybe(4, "__max_restarts", &["1"]);
-            self.line(format!("<{element} {attributes}{subtree}>"));
+            self.push_line(format!("<{element} {attributes}{subtree}>"));
             let below = if self.one_in(2) { depth - 1 } else { 0 };
             self.branches(below);
-            self.line(format!("</{element}>"));
+            self.push_line(format!("</{element}>"));
         }
     }
 
@@ -162,18 +164,18 @@ impl ConfGenerator {
                     String::new()
                 },
             ];
-            self.line(format!("<clone id=\"c{index}\"{}>", attributes.concat()));
+            self.push_line(format!("<clone id=\"c{index}\"{}>", attributes.concat()));
             names.push(format!("c{index}"));
         }
         if is_group {
-            self.line(format!("<group id=\"g{index}\"{}>", std::mem::take(&mut priority)));
+            self.push_line(format!("<group id=\"g{index}\"{}>", std::mem::take(&mut priority)));
             names.push(format!("g{index}"));
         }
         for member in 0..if is_group { 2 + self.below(2) } else { 1 } {
             names.push(format!("p{index}-{member}"));
             self.primitive(&format!("id=\"p{index}-{member}\"{priority}"), is_promotable);
         }
-        self.line(format!(
+        self.push_line(format!(
             "{}{}",
             if is_group { "</group>" } else { "" },
             if is_clone { "</clone>" } else { "" }
@@ -189,22 +191,22 @@ impl ConfGenerator {
             self.maybe(3, "migration-threshold", &["1", "2"]),
             self.maybe(3, "failure-timeout", &["10s"]),
             self.maybe(25, "target-role", &["Stopped"]),
-            self.hold(15, "is-managed", "0"),
+            self.maybe_unmanaged_setting(15, "is-managed", "0"),
         ];
         let policies = ["restart", "ignore", "stop", "standby", "fence", "block"];
-        let on_fail = self.maybe(3, "on-fail", &policies[..5 + usize::from(self.mix.holds)]);
+        let on_fail = self.maybe(3, "on-fail", &policies[..5 + usize::from(self.mix.unmanaged_settings)]);
         let mut ops = format!("<op name=\"monitor\" interval=\"10s\"{on_fail}/>");
-        ops += &format!("<op name=\"stop\"{}/>", self.hold(6, "on-fail", "block"));
+        ops += &format!("<op name=\"stop\"{}/>", self.maybe_unmanaged_setting(6, "on-fail", "block"));
         if is_promotable {
             let on_fail = self.maybe(2, "on-fail", &["demote"]);
             ops += &format!("<op name=\"monitor\" interval=\"9s\" role=\"Promoted\"{on_fail}/>");
         }
-        self.line(format!("<primitive {id}{}>{ops}</primitive>", attributes.concat()));
+        self.push_line(format!("<primitive {id}{}>{ops}</primitive>", attributes.concat()));
     }
 
     /// Returns an attribute that refers to `service`, or occasionally to one of its members, possibly followed by an attribute
     /// for the promoted role.
-    fn side(&mut self, service: usize, name: &str, role: &str, promoted: &str) -> String {
+    fn constraint_operand(&mut self, service: usize, name: &str, role: &str, promoted: &str) -> String {
         let member = if self.one_in(5) { self.below(self.services[service].names.len()) } else { 0 };
         let role = if self.services[service].is_promotable {
             self.maybe(2, role, &[promoted])
@@ -218,15 +220,17 @@ impl ConfGenerator {
         let count = self.services.len();
         for service in 0..count {
             for _ in 0..self.below(3) + if is_opt_in { 2 } else { 0 } {
-                let (side, node) =
-                    (self.side(service, "rsc", "role", "Promoted"), 1 + self.below(self.mix.nodes));
+                let (side, node) = (
+                    self.constraint_operand(service, "rsc", "role", "Promoted"),
+                    1 + self.below(self.mix.nodes),
+                );
                 let points = (1 + self.below(300)).to_string();
                 let score = self.maybe(
                     1,
                     "score",
                     &[&points, &points, &points, &points, "-50", "INFINITY", "-INFINITY"],
                 );
-                self.line(format!("<location{side} node=\"n{node}\"{score}/>"));
+                self.push_line(format!("<location{side} node=\"n{node}\"{score}/>"));
             }
         }
         // Colocations use a different ordering of the services than order constraints do, and neither forms a cycle.
@@ -235,19 +239,19 @@ impl ConfGenerator {
         for later in 1..count {
             while self.one_in(3) {
                 let with = shuffled[self.below(later)];
-                let sides = self.side(shuffled[later], "rsc", "rsc-role", "Promoted")
-                    + &self.side(with, "with-rsc", "with-rsc-role", "Promoted");
+                let sides = self.constraint_operand(shuffled[later], "rsc", "rsc-role", "Promoted")
+                    + &self.constraint_operand(with, "with-rsc", "with-rsc-role", "Promoted");
                 let score =
                     self.maybe(1, "score", &["INFINITY", "INFINITY", "INFINITY", "-INFINITY", "500", "-70"]);
-                self.line(format!("<colocation{sides}{score}/>"));
+                self.push_line(format!("<colocation{sides}{score}/>"));
             }
             while self.one_in(4) {
                 let first = self.below(later);
-                let sides = self.side(first, "first", "first-action", "promote")
-                    + &self.side(later, "then", "then-action", "promote");
+                let sides = self.constraint_operand(first, "first", "first-action", "promote")
+                    + &self.constraint_operand(later, "then", "then-action", "promote");
                 let kind =
                     self.maybe(4, "kind", &["Optional", "Serialize"]) + &self.maybe(6, "symmetrical", &["0"]);
-                self.line(format!("<order{sides}{kind}/>"));
+                self.push_line(format!("<order{sides}{kind}/>"));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Applies an agent's metadata to a primitive: validates its parameters and derives its default operations.
 
 use ha_agents::OcfMetadata;
-use ha_conf::draft::{Draft, Element, within};
+use ha_conf::draft::{Draft, Element, nested_resources};
 use ha_conf::rm::duration_ms;
 
 use crate::arguments::{NameValuePairs, parameters, role, value_of};
@@ -28,7 +28,7 @@ pub fn parameter_errors(
 ) -> ParameterProblems {
     let Some(primitive) = conf.resource(id) else { return ParameterProblems::default() };
     let (own, mut found) = (parameters(primitive), ParameterProblems::default());
-    let same_kind = within(conf.rm())
+    let same_kind = nested_resources(conf.rm())
         .into_iter()
         .filter(|other| other.id() != id && other.get("agent") == primitive.get("agent"));
     let others: Vec<(&str, NameValuePairs)> =

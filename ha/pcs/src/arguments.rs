@@ -33,7 +33,7 @@ pub fn value_of<'a>(pairs: &'a NameValuePairs, name: &str) -> Option<&'a str> {
 }
 
 /// Removes the pair with this name, and returns its value.
-pub fn take(pairs: &mut NameValuePairs, name: &str) -> Option<String> {
+pub fn take_pair(pairs: &mut NameValuePairs, name: &str) -> Option<String> {
     Some(pairs.remove(pairs.iter().position(|(own, _)| own == name)?).1)
 }
 
@@ -66,19 +66,20 @@ pub fn meta(resource: &Element) -> NameValuePairs {
 }
 
 pub fn parameters(primitive: &Element) -> NameValuePairs {
-    primitive.named("params").flat_map(|params| attributes(params, &[])).collect()
+    primitive.children_named("params").flat_map(|params| attributes(params, &[])).collect()
 }
 
 /// Changes the parameters of a primitive.
 pub fn assign_parameters(primitive: &mut Element, pairs: &NameValuePairs) -> Result {
-    if primitive.named("params").next().is_none() && pairs.iter().any(|(_, value)| !value.is_empty()) {
+    if primitive.children_named("params").next().is_none() && pairs.iter().any(|(_, value)| !value.is_empty())
+    {
         primitive.insert(0, Element::new("params"));
     }
     primitive
         .children_mut()
         .filter(|child| child.tag() == "params")
         .try_for_each(|params| assign(params, pairs, &[]))?;
-    primitive.take(|child| child.tag() == "params" && child.attributes().next().is_none());
+    primitive.remove_children(|child| child.tag() == "params" && child.attributes().next().is_none());
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! One attempt to run a command on one text of cluster.conf. It has no side effects, so it can be retried.
 
-use ha_conf::draft::{Draft, Element, within};
+use ha_conf::draft::{Draft, Element, nested_resources};
 use ha_conf::{Diagnostic, PROBLEMS_MAX};
 use serde_json::{Map, Value};
 
@@ -15,7 +15,7 @@ pub struct CommandReport {
     /// `out` is meant to be read back, so its control characters are sanitised only for a terminal.
     pub is_exact: bool,
     /// The messages for standard error.
-    pub remarks: Vec<MessageLevel>,
+    pub messages: Vec<MessageLevel>,
     /// The JSON output, which replaces `out` if JSON is requested.
     pub json: Map<String, Value>,
 }
@@ -29,20 +29,20 @@ pub enum MessageLevel {
 }
 
 impl CommandReport {
-    pub fn line(&mut self, line: impl AsRef<str>) {
+    pub fn add_line(&mut self, line: impl AsRef<str>) {
         self.out.extend([line.as_ref(), "\n"]);
     }
 
     pub fn add_message(&mut self, what: impl Into<String>) {
-        self.remarks.push(MessageLevel::Plain(what.into()));
+        self.messages.push(MessageLevel::Plain(what.into()));
     }
 
     pub fn warn(&mut self, what: impl Into<String>) {
-        self.remarks.push(MessageLevel::Warning(what.into()));
+        self.messages.push(MessageLevel::Warning(what.into()));
     }
 
     pub fn warn_omitted(&mut self, what: impl Into<String>) {
-        self.remarks.push(MessageLevel::Omitted(what.into()));
+        self.messages.push(MessageLevel::Omitted(what.into()));
     }
 
     pub fn add_result(&mut self, name: &str, value: Value) {
@@ -52,7 +52,7 @@ impl CommandReport {
     pub fn append(&mut self, other: CommandReport) {
         self.out += &other.out;
         self.is_exact |= other.is_exact;
-        self.remarks.extend(other.remarks);
+        self.messages.extend(other.messages);
         self.json.extend(other.json);
     }
 }
@@ -71,7 +71,7 @@ pub enum ExpectedState {
 
 pub struct CommandAttempt<'a> {
     pub conf: Draft,
-    pub around: &'a dyn HostInfo,
+    pub host: &'a dyn HostInfo,
     /// Override the objections that come from agents.
     pub force: bool,
     pub report: CommandReport,
@@ -102,19 +102,14 @@ impl CommandAttempt<'_> {
                 return AttemptResult { report: CommandReport::default(), expected: Vec::new(), next };
             }
         };
-        let mut attempt = CommandAttempt {
-            conf,
-            around: host,
-            force,
-            report: CommandReport::default(),
-            expected: Vec::new(),
-        };
+        let mut attempt =
+            CommandAttempt { conf, host, force, report: CommandReport::default(), expected: Vec::new() };
         let next = command(&mut attempt).and_then(|()| attempt.finalize(text, taken));
         if next.is_err() {
             // The command failed, so its messages about completed steps are no longer true.
             attempt
                 .report
-                .remarks
+                .messages
                 .retain(|remark| matches!(remark, MessageLevel::Warning(_) | MessageLevel::Omitted(_)));
             attempt.report.json.clear();
         }
@@ -130,7 +125,7 @@ impl CommandAttempt<'_> {
         let text = self.conf.text()?;
         let (mut known, found) = (findings(before).unwrap_or_default(), findings(&text));
         let found = found.map_err(|problems| {
-            self.report.remarks.clear();
+            self.report.messages.clear();
             let old = findings(before).err().unwrap_or_default();
             let describe = |problem: Diagnostic| match old.iter().find(|old| old.message == problem.message) {
                 Some(old) => format!("cluster.conf already has this error: {old}"),
@@ -216,7 +211,7 @@ impl CommandAttempt<'_> {
 
     /// The IDs of a resource and of all resources inside it.
     pub fn self_and_descendants(&self, id: &str) -> Vec<String> {
-        let inner = self.conf.resource(id).map(within).unwrap_or_default();
+        let inner = self.conf.resource(id).map(nested_resources).unwrap_or_default();
         std::iter::once(id).chain(inner.iter().map(|inner| inner.id())).map(Into::into).collect()
     }
 }

@@ -9,7 +9,7 @@ use ha_engine::operations::{AcknowledgeFence, FenceNode, GetFenceStatus};
 use ha_node::api::{FenceDomain, NodeRequest};
 use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 
-use crate::arguments::{NameValuePairs, assign, attributes, take, value_of};
+use crate::arguments::{NameValuePairs, assign, attributes, take_pair, value_of};
 use crate::attempt::CommandAttempt;
 use crate::error::{NOT_RUNNING, Result, plural, quoted, refuse, refuse_all};
 use crate::live_cluster::DEFAULT_WAIT_TIMEOUT;
@@ -85,7 +85,7 @@ impl CommandAttempt<'_> {
         mut meta: NameValuePairs,
         has_ops: bool,
     ) -> Result {
-        let unfences = match take(&mut meta, "provides").as_deref() {
+        let unfences = match take_pair(&mut meta, "provides").as_deref() {
             None | Some("") => false,
             Some("unfencing") => true,
             Some(other) => {
@@ -107,7 +107,7 @@ impl CommandAttempt<'_> {
     /// `unfences` means that the device is also used for unfencing.
     fn set_device(&mut self, name: &str, agent: &str, mut given: NameValuePairs, unfences: bool) -> Result {
         let (hosts, delays) = (self.hosts(name, &mut given)?, self.delays(name, &mut given)?);
-        let action = take(&mut given, "pcmk_reboot_action");
+        let action = take_pair(&mut given, "pcmk_reboot_action");
         given.extend(action.map(|action| ("action".into(), action)));
         for (ignored, _) in given.extract_if(.., |(name, _)| name.starts_with("pcmk_")) {
             self.report.warn_omitted(format!(
@@ -118,9 +118,9 @@ impl CommandAttempt<'_> {
         device.set("agent", agent);
         assign(device, &given, &["name", "agent"])?;
         let mut errors = Vec::new();
-        let metadata = match self.around.fence_agent(agent) {
-            AgentProbe::Told(metadata) => Some(metadata),
-            AgentProbe::Silent => None,
+        let metadata = match self.host.fence_agent(agent) {
+            AgentProbe::Metadata(metadata) => Some(metadata),
+            AgentProbe::NoMetadata => None,
             AgentProbe::Missing(reason) => {
                 self.report_forceable(
                     format!(
@@ -165,7 +165,7 @@ impl CommandAttempt<'_> {
         let begins_unfencing = unfences && !self.conf.unfences(name);
         for node in self.node_names() {
             let Some(wanted) = value_of(hosts, &node) else {
-                self.conf.spare(&node, name);
+                self.conf.remove_device_from_node(&node, name);
                 continue;
             };
             let uses = self.conf.fenced_by(name).into_iter().find(|(own, _)| *own == node);
@@ -197,7 +197,7 @@ impl CommandAttempt<'_> {
 
     /// If `pcmk_delay_base` has changed, returns its per-node delays. A delay for all nodes stays in `given`.
     fn delays(&self, name: &str, given: &mut NameValuePairs) -> Result<Option<NameValuePairs>> {
-        let Some(time) = take(given, PCMK_DELAY_BASE) else { return Ok(None) };
+        let Some(time) = take_pair(given, PCMK_DELAY_BASE) else { return Ok(None) };
         if value_of(&parameters(&self.conf, name), PCMK_DELAY_BASE) == Some(&time) {
             return Ok(None);
         }
@@ -240,8 +240,8 @@ impl CommandAttempt<'_> {
     /// Returns the nodes that the device should fence, each with its port, if any. If `pcmk_host_list` or `pcmk_host_map` is not
     /// given, it keeps its value.
     fn hosts(&self, name: &str, given: &mut NameValuePairs) -> Result<NameValuePairs> {
-        let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take(given, name));
-        take(given, "pcmk_host_check");
+        let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take_pair(given, name));
+        take_pair(given, "pcmk_host_check");
         let all: NameValuePairs = self.node_names().into_iter().map(|node| (node, String::new())).collect();
         let now = fenced_hosts(&self.conf, name);
         if list.is_none() && map.is_none() {
@@ -348,7 +348,10 @@ impl Session<'_, '_> {
                     return Ok(());
                 }
                 Some(record) => {
-                    return refuse(format!("unable to fence '{name}': {}", record.why.unwrap_or(record.by)));
+                    return refuse(format!(
+                        "unable to fence '{name}': {}",
+                        record.error.unwrap_or(record.by)
+                    ));
                 }
                 None => std::thread::sleep(POLL_INTERVAL),
             }
@@ -362,7 +365,7 @@ impl Session<'_, '_> {
     pub fn confirm_unless_forced(&mut self, prompt: &str) -> Result {
         self.require_live_cluster()?;
         let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
-        if self.mode.force || self.t.answer(&format!("{prompt} [y/N] ")).is_some_and(is_yes) {
+        if self.mode.force || self.t.prompt(&format!("{prompt} [y/N] ")).is_some_and(is_yes) {
             Ok(())
         } else {
             refuse("Canceled")

@@ -35,7 +35,7 @@ pub trait HostInfo {
     /// Returns the status of the services, or `None` if no running cluster uses the configuration being changed.
     fn status(&self) -> Result<Option<ManagerStatus>, CallError>;
     /// The name of this node in that cluster.
-    fn own_node(&self) -> Option<String>;
+    fn local_node(&self) -> Option<String>;
     /// Reads a file that the command line names.
     fn read(&self, path: &str) -> Result<String>;
     /// The current time, in seconds since 1970.
@@ -100,7 +100,7 @@ impl HostInfo for LocalHost {
         }
     }
 
-    fn own_node(&self) -> Option<String> {
+    fn local_node(&self) -> Option<String> {
         let cluster: ClusterStatus = self.is_live.then(|| {
             tool::request::<GetClusterStatus>(&self.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()
         })??;
@@ -140,14 +140,14 @@ impl HostInfo for MockHost<'_> {
     }
 
     fn fence_agent(&self, _: &str) -> AgentProbe {
-        AgentProbe::Silent
+        AgentProbe::NoMetadata
     }
 
     fn status(&self) -> Result<Option<ManagerStatus>, CallError> {
         Ok(None)
     }
 
-    fn own_node(&self) -> Option<String> {
+    fn local_node(&self) -> Option<String> {
         None
     }
 
@@ -180,7 +180,7 @@ impl HostInfo for FenceAgentsOnly<'_> {
         Ok(None)
     }
 
-    fn own_node(&self) -> Option<String> {
+    fn local_node(&self) -> Option<String> {
         None
     }
 

@@ -44,7 +44,7 @@ pub fn crm(args: &[OsString]) -> i32 {
 ///
 /// Every agent is assumed to exist, and every file that the line names contains `file`.
 #[cfg(feature = "fuzzing")]
-pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> {
+pub fn apply_offline(line: &str, text: &str, file: &str) -> Option<(String, String)> {
     let words = arguments::script(line).ok()?.into_iter().next()?.1;
     let result = CommandAttempt::attempt(text, 0, &host_info::MockHost { file }, true, &|attempt| {
         dry_run_command_line(attempt, &words)
@@ -54,8 +54,8 @@ pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> 
 
 fn dry_run_command_line(attempt: &mut CommandAttempt, words: &[String]) -> error::Result {
     match words.split_first() {
-        Some((tool, rest)) if tool == "pcs" => pcs::rehearse(attempt, rest),
-        Some((tool, rest)) if tool == "crm" => crm::rehearse(attempt, rest),
+        Some((tool, rest)) if tool == "pcs" => pcs::run_offline(attempt, rest),
+        Some((tool, rest)) if tool == "crm" => crm::run_offline(attempt, rest),
         _ => Err(error::Error::Usage),
     }
 }
@@ -74,7 +74,7 @@ pub fn apply(
     });
     let next = result.next?.map_or_else(|| text.to_owned(), |(next, _)| next);
     let warning = |remark| if let MessageLevel::Omitted(text) = remark { Some(text) } else { None };
-    Ok((next, result.report.remarks.into_iter().filter_map(warning).collect()))
+    Ok((next, result.report.messages.into_iter().filter_map(warning).collect()))
 }
 
 /// Splits a script into commands, each with its line number.

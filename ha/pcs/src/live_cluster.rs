@@ -24,13 +24,13 @@ pub const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The instances of a resource, or of the resources inside it, in any state.
 pub fn instances<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<&'a InstanceStatus> {
-    let own = &rm.resources[rm.named(id).unwrap_or_default()];
+    let own = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
     status.instances.iter().filter(|instance| own.iter().any(|r| r.name == instance.resource)).collect()
 }
 
 /// The nodes on which all enabled parts of the resource run, each with its role.
 fn active_locations<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Role)> {
-    let own = &rm.resources[rm.named(id).unwrap_or_default()];
+    let own = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
     let last = own.iter().take_while(|resource| !resource.meta.stopped).last().or(own.last());
     let running = status
         .instances
@@ -42,7 +42,7 @@ fn active_locations<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'
 /// Describes where a resource runs, such as `resource 'a' is running on node 'n1'`.
 fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
     let active_locations = active_locations(rm, status, id);
-    let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
+    let clone = rm.resources_by_name(id).and_then(|own| rm.service_of(own.start).clone);
     let plain =
         if clone.is_some_and(|clone| clone.promoted_max.is_some()) { "unpromoted" } else { "running" };
     let on = |(role, word): (Role, &str)| {
@@ -84,7 +84,7 @@ impl Session<'_, '_> {
         if !is_running {
             return refuse(NOT_RUNNING);
         }
-        ServiceSnapshot::ask(&self.t.root).map_err(|error| match error.code {
+        ServiceSnapshot::fetch_for_command(&self.t.root).map_err(|error| match error.code {
             ha_ctl::mon::EXIT_NOT_CONNECTED => format!("{NOT_RUNNING}: {}", error.message).into(),
             _ => error.message.into(),
         })
@@ -124,10 +124,12 @@ impl Session<'_, '_> {
     pub fn show_resources(&mut self, id: Option<&str>, inactive: bool) -> Result {
         let (_, mut snapshot) = self.snapshot_or_idle()?;
         let own = id
-            .map(|id| snapshot.rm.named(id).ok_or_else(|| format!("resource '{id}' does not exist")))
+            .map(|id| {
+                snapshot.rm.resources_by_name(id).ok_or_else(|| format!("resource '{id}' does not exist"))
+            })
             .transpose()?;
         let only = own.as_ref().map(|own| snapshot.rm.resources[own.start].service);
-        self.report.line(match ha_ctl::mon::resources(&snapshot, inactive, own).trim_end() {
+        self.report.add_line(match ha_ctl::mon::resources(&snapshot, inactive, own).trim_end() {
             "" if snapshot.rm.services.is_empty() => "NO resources configured",
             "" => "No active resources",
             lines => lines,
@@ -150,10 +152,10 @@ impl Session<'_, '_> {
         let active_locations = active_locations(&rm, &status, id);
         for (node, role) in &active_locations {
             let role = if *role == Role::Promoted { " Promoted" } else { "" };
-            self.report.line(format!("resource {id} is running on: {node}{role}"));
+            self.report.add_line(format!("resource {id} is running on: {node}{role}"));
         }
         if active_locations.is_empty() {
-            self.report.line(format!("resource {id} is NOT running"));
+            self.report.add_line(format!("resource {id} is NOT running"));
         }
         self.report.add_result(
             "nodes",
@@ -163,7 +165,7 @@ impl Session<'_, '_> {
     }
 
     /// Waits until the cluster has finished all actions that follow from `config_version`.
-    pub fn settle(&mut self, config_version: u64, limit: Duration) -> Result<ManagerStatus> {
+    pub fn wait_until_settled(&mut self, config_version: u64, limit: Duration) -> Result<ManagerStatus> {
         self.flush();
         let begin = Instant::now();
         loop {
@@ -179,7 +181,7 @@ impl Session<'_, '_> {
                 let busy = status.instances.iter().filter_map(|instance| {
                     Some(format!(
                         "{} of {} on {} is in progress",
-                        instance.under_way?.word(),
+                        instance.in_flight?.as_str(),
                         instance.resource,
                         instance.node
                     ))
@@ -200,7 +202,7 @@ impl Session<'_, '_> {
             ha_conf::rm::read(text).map_err(diagnostics_to_error)?.rm,
         );
         self.report.add_message("Waiting for the cluster to apply configuration changes...");
-        let status = self.settle(version, limit)?;
+        let status = self.wait_until_settled(version, limit)?;
         self.check_expected(&rm, &status, expected)
     }
 
@@ -235,13 +237,16 @@ impl Session<'_, '_> {
 
     /// Lists a resource's failures and the reasons for the cluster's decisions, one per line.
     fn reasons(&self, rm: &Rm, status: &ManagerStatus, id: &str) -> String {
-        let own = &rm.resources[rm.named(id).unwrap_or_default()];
+        let own = &rm.resources[rm.resources_by_name(id).unwrap_or_default()];
         let mut lines = Vec::new();
         for failure in status.failures.iter().filter(|failure| own.iter().any(|r| r.name == failure.resource))
         {
-            let reason = if failure.reason.is_empty() { failure.code.words() } else { &failure.reason };
-            let (what, resource, node) = (failure.operation.word(), &failure.resource, &failure.node);
-            lines.push(format!("{what} of {resource} failed on {node}: {}", base::text::shown(reason)));
+            let reason = if failure.reason.is_empty() { failure.code.description() } else { &failure.reason };
+            let (what, resource, node) = (failure.operation.as_str(), &failure.resource, &failure.node);
+            lines.push(format!(
+                "{what} of {resource} failed on {node}: {}",
+                base::text::escape_unprintable(reason)
+            ));
         }
         lines.extend(status.notices.iter().cloned());
         match tool::request::<Explain>(
@@ -256,9 +261,9 @@ impl Session<'_, '_> {
     }
 
     /// Sends a request, and returns the status once the cluster has finished all resulting actions. Returns `None` for a dry run.
-    fn wish(&mut self, wish: AdminRequest) -> Result<Option<ManagerStatus>> {
+    fn send_admin_request(&mut self, wish: AdminRequest) -> Result<Option<ManagerStatus>> {
         if self.mode.dry_run {
-            return self.show_steps(&PreviewRequest { text: None, wish: Some(wish) }).map(|()| None);
+            return self.show_steps(&PreviewRequest { text: None, request: Some(wish) }).map(|()| None);
         }
         self.flush();
         match tool::request::<Administer>(&self.t.root, &wish, self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT))
@@ -281,7 +286,7 @@ impl Session<'_, '_> {
         node: Option<&str>,
     ) -> Result<(ServiceSnapshot, Option<String>)> {
         let snapshot = self.live_snapshot()?;
-        if let Some(id) = id.filter(|id| snapshot.rm.named(id).is_none()) {
+        if let Some(id) = id.filter(|id| snapshot.rm.resources_by_name(id).is_none()) {
             return refuse(format!("resource '{id}' does not exist"));
         }
         let host = |name| snapshot.rm.host(name).ok_or_else(|| format!("node '{name}' does not exist"));
@@ -293,14 +298,16 @@ impl Session<'_, '_> {
     pub fn relocate(&mut self, id: &str, node: Option<&str>, promoted: bool) -> Result {
         let (ServiceSnapshot { rm, status: before, .. }, node) =
             self.snapshot_for_resource(Some(id), node)?;
-        let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
+        let clone = rm.resources_by_name(id).and_then(|own| rm.service_of(own.start).clone);
         let promotes = clone.is_some_and(|clone| clone.promoted_max.is_some());
         if promoted != promotes {
             return refuse(
                 "--promoted is required for a promotable clone, and is not allowed for other resources",
             );
         }
-        let Some(status) = self.wish(AdminRequest::Move { service: id.into(), node: node.clone() })? else {
+        let Some(status) =
+            self.send_admin_request(AdminRequest::Move { service: id.into(), node: node.clone() })?
+        else {
             return Ok(());
         };
         let stayed =
@@ -317,7 +324,9 @@ impl Session<'_, '_> {
 
     pub fn restart(&mut self, id: &str) -> Result {
         let (ServiceSnapshot { rm, .. }, _) = self.snapshot_for_resource(Some(id), None)?;
-        let Some(status) = self.wish(AdminRequest::Restart { resource: id.into() })? else { return Ok(()) };
+        let Some(status) = self.send_admin_request(AdminRequest::Restart { resource: id.into() })? else {
+            return Ok(());
+        };
         self.check_expected(&rm, &status, &[(id.into(), ExpectedState::Running)])?;
         self.report.add_message(format!("{id} successfully restarted"));
         Ok(())
@@ -327,14 +336,14 @@ impl Session<'_, '_> {
     pub fn cleanup(&mut self, id: Option<&str>, node: Option<&str>) -> Result {
         let (ServiceSnapshot { rm, status: before, .. }, node) = self.snapshot_for_resource(id, node)?;
         let wish = AdminRequest::Cleanup { resource: id.map(Into::into), node: node.clone() };
-        let Some(status) = self.wish(wish)? else { return Ok(()) };
-        self.report.line(format!(
+        let Some(status) = self.send_admin_request(wish)? else { return Ok(()) };
+        self.report.add_line(format!(
             "Cleaned up {} on {}",
             id.unwrap_or("all resources"),
             node.as_deref().unwrap_or("all nodes")
         ));
         let has_failed = |name: &str| {
-            let own = &rm.resources[rm.named(name).unwrap_or_default()];
+            let own = &rm.resources[rm.resources_by_name(name).unwrap_or_default()];
             before.failures.iter().any(|failure| own.iter().any(|r| r.name == failure.resource))
         };
         let failed = rm.services.iter().map(|service| service.name.as_str()).filter(|name| has_failed(name));
@@ -346,7 +355,7 @@ impl Session<'_, '_> {
                 String::new()
             };
             let summary = location_text(&rm, &status, id) + &reason;
-            self.report.line(&summary);
+            self.report.add_line(&summary);
             self.report.json.entry("resources").or_insert(json!({}))[id] = json!(summary);
         }
         self.report.add_result("status", json!(status));

@@ -19,7 +19,7 @@ const HOSTNAME_PATH: &str = "/proc/sys/kernel/hostname";
 const START_COMMAND: [&str; 3] = ["pcs", "cluster", "start"];
 
 /// Returns the selected nodes other than this node: the members if `are_members` is set, otherwise the non-members.
-fn others<'a>(
+fn selected_remote_nodes<'a>(
     cluster: &'a ClusterStatus,
     named: &[String],
     all: bool,
@@ -56,7 +56,8 @@ impl Session<'_, '_> {
         let (begin, limit) = (Instant::now(), self.mode.wait.unwrap_or_default());
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
         // Only warn, because these nodes may be starting, or may be members that this node has not contacted yet.
-        for failed in self.run_on_nodes(&others(&cluster, named, all, false)?, &START_COMMAND) {
+        for failed in self.run_on_nodes(&selected_remote_nodes(&cluster, named, all, false)?, &START_COMMAND)
+        {
             self.report.warn(format!(
                 "{failed}; wait for that node to start automatically, or run `pcs cluster start` on it"
             ));
@@ -66,14 +67,14 @@ impl Session<'_, '_> {
         }
         loop {
             let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
-            let missing = others(&cluster, named, all, false)?;
+            let missing = selected_remote_nodes(&cluster, named, all, false)?;
             let advice = format!("{} not in the cluster", quoted(missing.clone()));
             // The service manager starts after the node has joined.
-            let is_ready = cluster.way == MembershipState::Member
+            let is_ready = cluster.state == MembershipState::Member
                 && tool::request::<GetStatus>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT).is_ok();
             if is_ready && missing.is_empty() {
                 if cluster.quorum.quorate {
-                    self.settle(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
+                    self.wait_until_settled(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
                 }
                 self.report.add_message("Started");
                 return Ok(());
@@ -81,7 +82,7 @@ impl Session<'_, '_> {
             if begin.elapsed() >= limit {
                 return refuse(format!(
                     "waiting timeout: {}",
-                    if missing.is_empty() { &cluster.quorum.why } else { &advice }
+                    if missing.is_empty() { &cluster.quorum.reason } else { &advice }
                 ));
             }
             self.flush();
@@ -95,7 +96,7 @@ impl Session<'_, '_> {
         let own =
             read(&self.t.root.join(ha_engine::NODE_NAME_PATH)).or_else(|| read(Path::new(HOSTNAME_PATH)));
         let Ok(conf) = ha_conf::parse(&self.text()?) else { return Ok(false) };
-        if let Some(name) = named.iter().find(|name| conf.node_named(name).is_none()) {
+        if let Some(name) = named.iter().find(|name| conf.node_by_name(name).is_none()) {
             return refuse(format!("node '{name}' does not exist"));
         }
         let own = conf.node_of_host(own.unwrap_or_default().trim());
@@ -111,7 +112,7 @@ impl Session<'_, '_> {
             self.report.add_message(NOT_RUNNING);
             return Ok(());
         };
-        let others = others(&cluster, named, all, true)?;
+        let others = selected_remote_nodes(&cluster, named, all, true)?;
         let Some(own) = cluster.nodes.iter().find(|node| node.id == cluster.me) else {
             return refuse(NOT_RUNNING);
         };

@@ -1,6 +1,6 @@
 //! Moves and bans that are implemented as constraints, and helpers for enabling and managing resources.
 
-use ha_conf::draft::{Element, is_clone, within};
+use ha_conf::draft::{Element, is_clone, nested_resources};
 use serde_json::json;
 
 use crate::attempt::{CommandAttempt, ExpectedState};
@@ -52,7 +52,7 @@ impl CommandAttempt<'_> {
         if let Some(node) = request.node {
             return self.node(node);
         }
-        let status = self.around.status()?.unwrap_or_default();
+        let status = self.host.status()?.unwrap_or_default();
         let rm = ha_conf::rm::read(&self.conf.text()?).map(|reading| reading.rm).unwrap_or_default();
         let all = crate::live_cluster::instances(&rm, &status, request.id);
         let matching = all
@@ -71,7 +71,7 @@ impl CommandAttempt<'_> {
         let mut location = Element::new("location").with("id", id).with("rsc", request.id);
         location.set("role", if request.promoted { "Promoted" } else { "Started" });
         location = location.with("node", node).with("score", score);
-        if let Some(end) = request.lifetime.map(|seconds| self.around.now().saturating_add(seconds)) {
+        if let Some(end) = request.lifetime.map(|seconds| self.host.now().saturating_add(seconds)) {
             location.set("expires", &end.to_string());
             self.report.add_message(format!("Migration will take effect until: {}", tool::time::iso(end)));
         }
@@ -116,7 +116,7 @@ impl CommandAttempt<'_> {
     /// Removes the constraints that moves and bans have left, and returns their IDs.
     pub fn clear(&mut self, request: MoveRequest, only_expired: bool) -> Result<Vec<String>> {
         self.check_move_request(request)?;
-        let (node, now) = (request.node.map(|node| self.node(node)).transpose()?, self.around.now());
+        let (node, now) = (request.node.map(|node| self.node(node)).transpose()?, self.host.now());
         let short = |name: &'_ str| name.rsplit(':').next().unwrap_or_default().to_owned();
         self.expect(request.id, ExpectedState::Anything);
         Ok(self.conf.remove_constraints(|id, location| {
@@ -132,7 +132,7 @@ impl CommandAttempt<'_> {
     /// attribute allows it.
     pub fn warn_of_blocking_relatives(&mut self, id: &str, name: &str, value: &[&str]) {
         let path = self.conf.path_to_resource(id);
-        let inner = path.last().map(|own| within(own)).unwrap_or_default();
+        let inner = path.last().map(|own| nested_resources(own)).unwrap_or_default();
         let is_blocking =
             |other: &&Element| value.iter().any(|value| other.text(name).trim().eq_ignore_ascii_case(value));
         let others = path.into_iter().chain(inner).filter(is_blocking);

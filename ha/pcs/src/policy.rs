@@ -16,7 +16,7 @@ impl CommandAttempt<'_> {
     }
 
     pub fn op_defaults(&self) -> NameValuePairs {
-        self.conf.rm().named("op-defaults").flat_map(|defaults| attributes(defaults, &[])).collect()
+        self.conf.rm().children_named("op-defaults").flat_map(|defaults| attributes(defaults, &[])).collect()
     }
 
     /// The default values of the properties.
@@ -71,8 +71,8 @@ impl CommandAttempt<'_> {
     }
 
     /// The node that the command runs on.
-    pub fn own_node(&self) -> Result<String> {
-        self.around.own_node().ok_or_else(|| {
+    pub fn local_node(&self) -> Result<String> {
+        self.host.local_node().ok_or_else(|| {
             "specify a node: the local node's name is known only in a running cluster".to_owned().into()
         })
     }

@@ -49,12 +49,12 @@ pub struct Session<'a, 't> {
     pub report: CommandReport,
     message_prefixes: MessagePrefixes,
     /// Number of remarks that have already been printed.
-    printed_remarks: usize,
+    printed_messages: usize,
 }
 
 impl<'a, 't> Session<'a, 't> {
     pub fn new(t: &'a mut Terminal<'t>, mode: CommonOptions, message_prefixes: MessagePrefixes) -> Self {
-        Session { t, mode, report: CommandReport::default(), message_prefixes, printed_remarks: 0 }
+        Session { t, mode, report: CommandReport::default(), message_prefixes, printed_messages: 0 }
     }
 
     /// Prints the output so far, unless the output format is JSON.
@@ -62,22 +62,22 @@ impl<'a, 't> Session<'a, 't> {
         if self.mode.json {
             return;
         }
-        for remark in &self.report.remarks[self.printed_remarks..] {
-            self.t.complain(&sanitize(&match remark {
+        for remark in &self.report.messages[self.printed_messages..] {
+            self.t.print_stderr(&sanitize(&match remark {
                 MessageLevel::Plain(text) => format!("{}{text}\n", self.message_prefixes.plain),
                 MessageLevel::Warning(text) | MessageLevel::Omitted(text) => {
                     format!("{}{text}\n", self.message_prefixes.warning)
                 }
             }));
         }
-        self.printed_remarks = self.report.remarks.len();
+        self.printed_messages = self.report.messages.len();
         let out = std::mem::take(&mut self.report.out);
         let is_exact = std::mem::take(&mut self.report.is_exact) && !std::io::stdout().is_terminal();
         self.t.print(&if is_exact { out } else { sanitize(&out) });
     }
 
     /// Prints the remaining output, and returns the exit code.
-    pub fn end(mut self, done: &Result, usage: &str) -> i32 {
+    pub fn finish(mut self, done: &Result, usage: &str) -> i32 {
         self.flush();
         let errors = match done {
             Ok(()) => &[][..],
@@ -85,9 +85,9 @@ impl<'a, 't> Session<'a, 't> {
             Err(error) => &error.messages(),
         };
         let begin = if *done == Err(Error::Usage) { "" } else { self.message_prefixes.error };
-        errors.iter().for_each(|error| self.t.complain(&sanitize(&format!("{begin}{error}\n"))));
+        errors.iter().for_each(|error| self.t.print_stderr(&sanitize(&format!("{begin}{error}\n"))));
         if self.mode.json {
-            let CommandReport { remarks, mut json, .. } = self.report;
+            let CommandReport { messages: remarks, mut json, .. } = self.report;
             let (mut messages, mut warnings) = (Vec::new(), Vec::new());
             for remark in remarks {
                 match remark {
@@ -249,7 +249,7 @@ impl<'a, 't> Session<'a, 't> {
             if self.mode.dry_run {
                 self.report.append(report);
                 self.show_change(&before, &text);
-                return self.show_steps(&PreviewRequest { text: Some(text), wish: None });
+                return self.show_steps(&PreviewRequest { text: Some(text), request: None });
             }
             match tool::request::<ConfigureCluster>(
                 &self.t.root,
@@ -258,7 +258,7 @@ impl<'a, 't> Session<'a, 't> {
             ) {
                 Ok(done) => {
                     self.report.append(report);
-                    done.later.into_iter().for_each(|note| self.report.warn(note));
+                    done.deferred.into_iter().for_each(|note| self.report.warn(note));
                     self.report.add_result("config_version", json!(version));
                     return self.await_expected(&text, &expected);
                 }
@@ -283,8 +283,8 @@ impl<'a, 't> Session<'a, 't> {
         let [removed, added] = [(before, after), (after, before)].map(|(one, other)| {
             Vec::from_iter(lines_missing_from(one, other).iter().map(|line| tool::secret::hidden(line)))
         });
-        removed.iter().for_each(|line| self.report.line(format!("-{line}")));
-        added.iter().for_each(|line| self.report.line(format!("+{line}")));
+        removed.iter().for_each(|line| self.report.add_line(format!("-{line}")));
+        added.iter().for_each(|line| self.report.add_line(format!("+{line}")));
         self.report.add_result("removed", json!(removed));
         self.report.add_result("added", json!(added));
         self.report.add_message("Dry run: nothing was changed.");
@@ -293,9 +293,13 @@ impl<'a, 't> Session<'a, 't> {
     /// Prints the steps that the cluster would take.
     pub fn show_steps(&mut self, preview: &PreviewRequest) -> Result {
         let steps: Vec<Vec<String>> = tool::request::<Preview>(&self.t.root, preview, LONG_REQUEST_TIMEOUT)?;
-        self.report.line(if steps.is_empty() { "Nothing would be started or stopped." } else { "Steps:" });
+        self.report.add_line(if steps.is_empty() {
+            "Nothing would be started or stopped."
+        } else {
+            "Steps:"
+        });
         for (number, concurrent) in steps.iter().enumerate() {
-            concurrent.iter().for_each(|step| self.report.line(format!("{:3}. {step}", number + 1)));
+            concurrent.iter().for_each(|step| self.report.add_line(format!("{:3}. {step}", number + 1)));
         }
         self.report.add_result("steps", json!(steps));
         Ok(())
@@ -317,7 +321,8 @@ pub fn write(path: &Path, text: &str) -> Result {
 
 /// Makes all control characters except tabs and line endings safe to print.
 fn sanitize(text: &str) -> String {
-    let line = |line: &str| line.split('\t').map(base::text::shown).collect::<Vec<_>>().join("\t");
+    let line =
+        |line: &str| line.split('\t').map(base::text::escape_unprintable).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 

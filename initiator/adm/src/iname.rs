@@ -15,7 +15,7 @@ const GRAMMAR: OptionSpec = OptionSpec {
         LongOption::value("prefix", 'p'),
         LongOption::flag("generate-iname-prefix", 'g'),
     ],
-    whole: &[],
+    exact_only: &[],
 };
 
 /// Runs `iscsi-iname` and returns its exit code.
@@ -25,17 +25,17 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     for item in parsed.items {
         match item {
             ParsedOption::Option('p', Some(text)) if text.len() <= PREFIX_BYTES_MAX => prefix = text,
-            ParsedOption::Option('p', _) => return wrong(t, "error: prefix too long\n"),
+            ParsedOption::Option('p', _) => return usage_error(t, "error: prefix too long\n"),
             ParsedOption::Option('g', _) => line_prefix = "InitiatorName=",
             ParsedOption::Option(..) => {
                 usage(t);
                 return 0;
             }
-            ParsedOption::Bad(message) => return wrong(t, &format!("{message}\n")),
+            ParsedOption::Invalid(message) => return usage_error(t, &format!("{message}\n")),
         }
     }
     if !parsed.operands.is_empty() {
-        return wrong(t, "unknown argument(s)\n");
+        return usage_error(t, "unknown argument(s)\n");
     }
     match new_name(&prefix) {
         Ok(name) => {
@@ -43,7 +43,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             0
         }
         Err(e) => {
-            t.complain(&format!("iscsi-iname: cannot get random bytes: {e}\n"));
+            t.print_stderr(&format!("iscsi-iname: cannot get random bytes: {e}\n"));
             1
         }
     }
@@ -56,14 +56,14 @@ pub(crate) fn new_name(prefix: &str) -> std::io::Result<String> {
     Ok(format!("{prefix}:{}", base::hex::encode(&random)))
 }
 
-fn wrong(t: &mut Terminal<'_>, text: &str) -> i32 {
-    t.complain(text);
+fn usage_error(t: &mut Terminal<'_>, text: &str) -> i32 {
+    t.print_stderr(text);
     usage(t);
     1
 }
 
 fn usage(t: &mut Terminal<'_>) {
-    t.complain(&format!(
+    t.print_stderr(&format!(
         "Usage: iscsi-iname [OPTIONS]\nWhere OPTIONS are from:\n    \
          -p/--prefix <prefix>          -- set IQN prefix [{PREFIX}]\n    \
          -g/--generate-iname-prefix    -- generate the InitiatorName= prefix\n\

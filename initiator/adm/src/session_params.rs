@@ -94,12 +94,12 @@ fn common(
         );
         return Err(AdmError::new(AdmExitCode::NoTransport, text));
     }
-    let initiator = iface.initiator.given().or(names.name.given()).ok_or_else(|| {
+    let initiator = iface.initiator.non_empty().or(names.name.non_empty()).ok_or_else(|| {
         AdmError::invalid(
             "/etc/iscsi/initiatorname.iscsi has no InitiatorName; generate one with iscsi-iname",
         )
     })?;
-    let source = match iface.ipaddress.given().filter(|a| *a != "default") {
+    let source = match iface.ipaddress.non_empty().filter(|a| *a != "default") {
         None => None,
         Some(address) => Some(address.parse::<IpAddr>().map_err(|_| {
             AdmError::invalid(format!(
@@ -123,10 +123,10 @@ fn common(
 /// Finds the iface's network device, by name or by hardware address.
 fn device(iface: &IfaceRecord) -> Result<Option<String>, AdmError> {
     let named = |text: &str| text != "default";
-    if let Some(name) = iface.device.given().filter(|n| named(n)) {
+    if let Some(name) = iface.device.non_empty().filter(|n| named(n)) {
         return Ok(Some(name.to_owned()));
     }
-    let Some(address) = iface.hwaddress.given().filter(|a| named(a)) else { return Ok(None) };
+    let Some(address) = iface.hwaddress.non_empty().filter(|a| named(a)) else { return Ok(None) };
     let has = |device: &Path| {
         let device_address = std::fs::read_to_string(device.join("address")).unwrap_or_default();
         device_address.trim().eq_ignore_ascii_case(address)

@@ -85,7 +85,9 @@ impl RecordSessionKey {
             db.nodes(Some(&self.target))?
         };
         let names = db.initiator()?.unwrap_or_default();
-        let Some(stored) = nodes.good.iter().find(|stored| self.names(&stored.node)) else { return Ok(None) };
+        let Some(stored) = nodes.readable.iter().find(|stored| self.names(&stored.node)) else {
+            return Ok(None);
+        };
         let sessions = session_params::sessions(&stored.node, &names)?;
         let this = sessions.into_iter().find(|connect| RecordSessionKey::of(connect).as_ref() == Some(self));
         Ok(this.map(|connect| LoginParams::of(&stored.node, connect)))
@@ -94,13 +96,13 @@ impl RecordSessionKey {
 
 /// Returns every node record below `root` whose startup is `automatic` or `onboot`, or that is listed in `also`. Broken records
 /// are included with their errors, because they may have been meant to start. An error result concerns the whole database.
-pub fn wanted(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecord>, AdmError> {
+pub fn startup_records(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecord>, AdmError> {
     let db = Database::new(root);
     let nodes = {
         let _lock = db.lock()?;
         db.nodes(None)?
     };
-    let broken = nodes.broken.into_iter().map(|b| StartupRecord {
+    let broken = nodes.unreadable.into_iter().map(|b| StartupRecord {
         record: b.path.display().to_string(),
         leading: false,
         logins: Err(b.error.into()),
@@ -108,7 +110,7 @@ pub fn wanted(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecor
     let starts = |n: &NodeRecord| n.starts(Startup::Automatic) || n.starts(Startup::OnBoot);
     let is_selected = |n: &NodeRecord| starts(n) || also.iter().any(|key| key.names(n));
     let good: Vec<_> =
-        crate::db::drop_untagged_duplicates(nodes.good).into_iter().filter(is_selected).collect();
+        crate::db::drop_untagged_duplicates(nodes.readable).into_iter().filter(is_selected).collect();
     let mut wanted: Vec<_> = broken.collect();
     if good.is_empty() {
         return Ok(wanted);
@@ -135,7 +137,8 @@ pub fn recorded_targets(root: &Root) -> Result<Vec<String>, AdmError> {
     let db = Database::new(root);
     let _lock = db.lock()?;
     let records = db.nodes(None)?;
-    let (good, broken) = (crate::db::drop_untagged_duplicates(records.good), records.broken.into_iter());
+    let (good, broken) =
+        (crate::db::drop_untagged_duplicates(records.readable), records.unreadable.into_iter());
     Ok(good.iter().map(|node| node.name.to_string()).chain(broken.map(|record| record.target)).collect())
 }
 

@@ -99,11 +99,11 @@ impl CopyArgs {
         let (mut at, mut saved, mut zero_bytes) = (start, start, 0);
         while let Some(piece) = reader.next().with_context(reading)? {
             let len = piece.len();
-            let piece = take(&mut hash, piece);
+            let piece = hash_chunk(&mut hash, piece);
             let zeroes = matches!(piece, ContentChunk::Hole(_));
             zero_bytes += if zeroes { len } else { 0 };
             if !(zeroes && to.empty) {
-                writer.put(at, piece).with_context(writing)?;
+                writer.submit_write(at, piece).with_context(writing)?;
             }
             at += len;
             progress.at(at);
@@ -134,7 +134,7 @@ impl CopyArgs {
 }
 
 /// Adds `piece` to the checksum and returns it. Data that is all zero is returned as a hole.
-fn take(hash: &mut Sha256, piece: ContentChunk) -> ContentChunk {
+fn hash_chunk(hash: &mut Sha256, piece: ContentChunk) -> ContentChunk {
     match piece {
         ContentChunk::Data(buf) => {
             hash.update(&buf);
@@ -166,7 +166,7 @@ pub fn checksum(of: &OpenEndpoint, size: u64, flow: IoOptions, progress: &Progre
     let (mut hash, mut at) = (Sha256::default(), 0);
     while let Some(piece) = reader.next().with_context(reading)? {
         at += piece.len();
-        take(&mut hash, piece);
+        hash_chunk(&mut hash, piece);
         progress.at(at);
     }
     Ok(hash.finish())

@@ -72,7 +72,7 @@ impl LoginOptions {
             Some(name) => Some(name.clone()),
             None => {
                 let names = initiator_adm::db::Database::new(root).initiator()?;
-                names.and_then(|n| n.name.given().map(str::to_owned))
+                names.and_then(|n| n.name.non_empty().map(str::to_owned))
             }
         };
         let (account, target_account) = self.accounts(url)?;
@@ -205,7 +205,7 @@ impl LunSessions {
             }
         };
         let session = initiator.sessions()?.into_iter().find(|s| s.sid == sid);
-        let units = session.map(|s| s.units).unwrap_or_default();
+        let units = session.map(|s| s.luns).unwrap_or_default();
         let unit = units.iter().find(|u| u.lun == url.lun);
         let device = unit.and_then(|u| u.device.as_ref());
         let device = device.and_then(|name| Some((name, self.registry.get(name)?)));

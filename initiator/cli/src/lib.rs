@@ -7,7 +7,7 @@ macro_rules! println {
     ($($text:tt)*) => { ::tool::output::print(format_args!("{}\n", format_args!($($text)*))) };
 }
 macro_rules! eprintln {
-    ($($text:tt)*) => { ::tool::output::complain(format_args!("{}\n", format_args!($($text)*))) };
+    ($($text:tt)*) => { ::tool::output::print_stderr(format_args!("{}\n", format_args!($($text)*))) };
 }
 
 mod bench;

@@ -1,7 +1,7 @@
 //! Sequential device I/O on one thread, with several requests in flight.
 //!
 //! ```text
-//!   PipelinedReader::next ◀─ in order ─ window of reads ◀── IoPipeline (the thread's ring) ──▶ writes in flight ◀─ PipelinedWriter::put
+//!   PipelinedReader::next ◀─ in order ─ window of reads ◀── IoPipeline (the thread's ring) ──▶ writes in flight ◀─ PipelinedWriter::submit_write
 //! ```
 //!
 //! The reader and the writer each drive the shared ring while they wait, so reads continue while a write is pending.
@@ -37,11 +37,11 @@ impl IoPipeline {
     }
 
     /// Waits for completions and dispatches them.
-    fn turn(&self) -> Result<(), IoError> {
+    fn poll_completions(&self) -> Result<(), IoError> {
         if self.0.completions().run() > 0 {
             return Ok(());
         }
-        let turned = self.0.turn(clock::now() + Duration::from_secs(1));
+        let turned = self.0.submit_and_wait(clock::now() + Duration::from_secs(1));
         turned.map_err(|e| IoError { errno: e.raw_os_error(), ..IoErrorKind::Other.into() })?;
         while self.0.next_event().is_some() {}
         self.0.completions().run();
@@ -132,7 +132,7 @@ impl PipelinedReader {
                 }
                 Some(ReadSlot::Pending) => {
                     self.window.push_front(ReadSlot::Pending);
-                    self.pipeline.turn()?;
+                    self.pipeline.poll_completions()?;
                 }
                 None => return Ok(None),
             }
@@ -180,7 +180,7 @@ impl PipelinedReader {
             let at = self.completed.0.borrow().iter().position(|(t, _)| *t == token);
             match at.and_then(|at| self.completed.0.borrow_mut().remove(at)) {
                 Some((_, done)) => break done,
-                None => self.pipeline.turn()?,
+                None => self.pipeline.poll_completions()?,
             }
         };
         // Accept the reply only if its extents start at `next` and are contiguous.
@@ -215,7 +215,7 @@ impl Drop for PipelinedReader {
     fn drop(&mut self) {
         while self.window.iter().any(|slot| matches!(slot, ReadSlot::Pending)) {
             self.sort();
-            if self.pipeline.turn().is_err() {
+            if self.pipeline.poll_completions().is_err() {
                 return;
             }
             self.sort();
@@ -255,16 +255,16 @@ impl PipelinedWriter {
     }
 
     /// Submits a write of `piece` at `offset`. An error may belong to an earlier piece.
-    pub fn put(&mut self, offset: u64, piece: ContentChunk) -> Result<(), IoError> {
+    pub fn submit_write(&mut self, offset: u64, piece: ContentChunk) -> Result<(), IoError> {
         match piece {
             ContentChunk::Data(buf) => {
                 self.submit(Request::write(offset, std::iter::once(buf).collect(), false))
             }
-            ContentChunk::Hole(len) => self.put_zeroes(offset, len),
+            ContentChunk::Hole(len) => self.submit_zeroes(offset, len),
         }
     }
 
-    fn put_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
+    fn submit_zeroes(&mut self, offset: u64, len: u64) -> Result<(), IoError> {
         if self.zeroes {
             return self.submit(Request::new(Op::WriteZeroes { unmap: true }, offset, len));
         }
@@ -308,12 +308,12 @@ impl PipelinedWriter {
             }
             for (offset, len) in unsupported {
                 self.zeroes = false;
-                self.put_zeroes(offset, len)?;
+                self.submit_zeroes(offset, len)?;
             }
             if self.in_flight <= max_in_flight {
                 return Ok(());
             }
-            self.pipeline.turn()?;
+            self.pipeline.poll_completions()?;
         }
     }
 
@@ -331,7 +331,7 @@ impl Drop for PipelinedWriter {
             while self.completed.0.borrow_mut().pop_front().is_some() {
                 self.in_flight -= 1;
             }
-            if self.in_flight > 0 && self.pipeline.turn().is_err() {
+            if self.in_flight > 0 && self.pipeline.poll_completions().is_err() {
                 return;
             }
         }

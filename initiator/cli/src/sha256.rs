@@ -12,15 +12,15 @@ const INITIAL_HASH: [u32; 8] =
 /// The hash state for the data so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sha256 {
-    words: [u32; 8],
+    state: [u32; 8],
     len: u64,
     /// The data after the last complete block, in the first `len % BLOCK` bytes.
-    rest: [u8; BLOCK],
+    pending: [u8; BLOCK],
 }
 
 impl Default for Sha256 {
     fn default() -> Self {
-        Sha256 { words: INITIAL_HASH, len: 0, rest: [0; BLOCK] }
+        Sha256 { state: INITIAL_HASH, len: 0, pending: [0; BLOCK] }
     }
 }
 
@@ -35,16 +35,16 @@ impl Sha256 {
         self.len += bytes.len() as u64;
         if filled > 0 {
             let (first, others) = bytes.split_at(bytes.len().min(BLOCK - filled));
-            self.rest[filled..filled + first.len()].copy_from_slice(first);
+            self.pending[filled..filled + first.len()].copy_from_slice(first);
             if filled + first.len() < BLOCK {
                 return;
             }
-            compress256(&mut self.words, &[self.rest]);
+            compress256(&mut self.state, &[self.pending]);
             bytes = others;
         }
         let (blocks, rest) = bytes.as_chunks::<BLOCK>();
-        compress256(&mut self.words, blocks);
-        self.rest[..rest.len()].copy_from_slice(rest);
+        compress256(&mut self.state, blocks);
+        self.pending[..rest.len()].copy_from_slice(rest);
     }
 
     /// Returns the digest as hex digits.
@@ -55,14 +55,14 @@ impl Sha256 {
         self.update(&[0x80]);
         self.update(&[0; BLOCK][..zeroes]);
         self.update(&bits.to_be_bytes());
-        hex::encode(&self.words.map(u32::to_be_bytes).concat())
+        hex::encode(&self.state.map(u32::to_be_bytes).concat())
     }
 
     /// Serializes the intermediate hash value and the bytes after the last complete block. The caller must save the length
     /// separately.
     pub fn serialize_hash_state(&self) -> String {
-        let words = self.words.map(u32::to_be_bytes).concat();
-        hex::encode(&[&words, &self.rest[..self.partial_block_len()]].concat())
+        let words = self.state.map(u32::to_be_bytes).concat();
+        hex::encode(&[&words, &self.pending[..self.partial_block_len()]].concat())
     }
 
     /// Restores the state after `len` bytes. Returns `None` if `saved` is not a valid state for that length.
@@ -85,9 +85,9 @@ impl Sha256 {
 
     fn from_state_parts(words: &[u8], len: u64, after: &[u8], word: fn([u8; 4]) -> u32) -> Option<Sha256> {
         let mut hash = Sha256 { len, ..Sha256::default() };
-        hash.rest.get_mut(..after.len())?.copy_from_slice(after);
+        hash.pending.get_mut(..after.len())?.copy_from_slice(after);
         let (chunks, []) = words.as_chunks() else { return None };
-        hash.words.iter_mut().zip(chunks).for_each(|(to, from)| *to = word(*from));
+        hash.state.iter_mut().zip(chunks).for_each(|(to, from)| *to = word(*from));
         (after.len() == hash.partial_block_len()).then_some(hash)
     }
 }

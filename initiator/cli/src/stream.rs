@@ -80,7 +80,7 @@ impl Sink {
     }
 
     /// Writes bytes `from..to` of `piece`.
-    fn put(&mut self, piece: &ContentChunk, from: u64, to: u64) -> io::Result<()> {
+    fn write_range(&mut self, piece: &ContentChunk, from: u64, to: u64) -> io::Result<()> {
         match (self, piece) {
             (Sink::File { file, .. }, ContentChunk::Data(buf)) => {
                 file.write_all(&buf[from as usize..to as usize])
@@ -131,7 +131,7 @@ impl ReadArgs {
         let mut at = low;
         while let Some(piece) = reader.next().with_context(reading)? {
             let (first, last) = (start.max(at) - at, end.min(at + piece.len()) - at);
-            sink.put(&piece, first, last).context("writing the output")?;
+            sink.write_range(&piece, first, last).context("writing the output")?;
             at += piece.len();
             progress.at(at.min(end).saturating_sub(start));
         }
@@ -194,7 +194,7 @@ impl WriteArgs {
                 buf = pad_with_existing_data(&pipeline, &to, &buf, at, block).with_context(writing)?;
             }
             if len > 0 {
-                writer.put(at, ContentChunk::Data(buf)).with_context(writing)?;
+                writer.submit_write(at, ContentChunk::Data(buf)).with_context(writing)?;
             }
             at += len as u64;
             progress.at(at - start);

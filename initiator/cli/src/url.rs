@@ -46,13 +46,13 @@ impl fmt::Display for Url {
 
 /// The error for an invalid URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what}; expected iscsi://[user[%password]@]host[:port]/iqn.../lun")]
+#[error("{message}; expected iscsi://[user[%password]@]host[:port]/iqn.../lun")]
 pub struct UrlError {
-    what: String,
+    message: String,
 }
 
 fn url_error<T>(what: impl Into<String>) -> Result<T, UrlError> {
-    Err(UrlError { what: what.into() })
+    Err(UrlError { message: what.into() })
 }
 
 /// Whether `text` starts with the iSCSI URL scheme.

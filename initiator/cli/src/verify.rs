@@ -83,8 +83,8 @@ impl VerifyArgs {
             let [a, b] = &mut sides;
             let len = a.ready()?.min(b.ready()?);
             ensure!(len > 0, "{} or {} ended unexpectedly at byte {at}", one.name, other.name);
-            let (left, right) = (a.take(len), b.take(len));
-            if let Some(first) = difference(left, right) {
+            let (left, right) = (a.consume(len), b.consume(len));
+            if let Some(first) = first_difference(left, right) {
                 bail!("{} and {} differ at byte {}", one.name, other.name, at + first);
             }
             match left {
@@ -102,8 +102,8 @@ impl VerifyArgs {
 struct ComparedDevice<'a> {
     reader: PipelinedReader,
     name: &'a str,
-    piece: ContentChunk,
-    /// The number of bytes of `piece` that have been compared.
+    chunk: ContentChunk,
+    /// The number of bytes of `chunk` that have been compared.
     used: u64,
 }
 
@@ -111,23 +111,23 @@ impl<'a> ComparedDevice<'a> {
     fn new(pipeline: &Rc<IoPipeline>, of: &'a OpenEndpoint, size: u64, flow: IoOptions) -> Result<Self> {
         let reader = PipelinedReader::new(pipeline, &of.device, (0, size), flow.depth());
         let reader = reader.with_context(|| format!("reading {}", of.name))?;
-        Ok(ComparedDevice { reader, name: &of.name, piece: ContentChunk::Hole(0), used: 0 })
+        Ok(ComparedDevice { reader, name: &of.name, chunk: ContentChunk::Hole(0), used: 0 })
     }
 
     /// The number of bytes available in the current piece, or 0 at the end.
     fn ready(&mut self) -> Result<u64> {
-        if self.used == self.piece.len() {
+        if self.used == self.chunk.len() {
             let next = self.reader.next().with_context(|| format!("reading {}", self.name))?;
-            (self.piece, self.used) = (next.unwrap_or(ContentChunk::Hole(0)), 0);
+            (self.chunk, self.used) = (next.unwrap_or(ContentChunk::Hole(0)), 0);
         }
-        Ok(self.piece.len() - self.used)
+        Ok(self.chunk.len() - self.used)
     }
 
     /// Takes the next `len` bytes, which must be available. `None` means that they are a hole.
-    fn take(&mut self, len: u64) -> Option<&[u8]> {
+    fn consume(&mut self, len: u64) -> Option<&[u8]> {
         let from = self.used as usize;
         self.used += len;
-        match &self.piece {
+        match &self.chunk {
             ContentChunk::Data(buf) => buf.get(from..from + len as usize),
             ContentChunk::Hole(_) => None,
         }
@@ -135,7 +135,7 @@ impl<'a> ComparedDevice<'a> {
 }
 
 /// The offset of the first difference. A `None` argument stands for zeroes.
-fn difference(a: Option<&[u8]>, b: Option<&[u8]>) -> Option<u64> {
+fn first_difference(a: Option<&[u8]>, b: Option<&[u8]>) -> Option<u64> {
     let first = match (a, b) {
         (Some(a), Some(b)) if a == b => None,
         (Some(a), Some(b)) => a.iter().zip(b).position(|(a, b)| a != b),
@@ -152,12 +152,12 @@ mod tests {
     #[test]
     fn difference_finds_the_first_differing_byte() {
         let mut data = vec![0u8; 100];
-        assert_eq!(difference(Some(&data), None), None);
-        assert_eq!(difference(None, None), None);
+        assert_eq!(first_difference(Some(&data), None), None);
+        assert_eq!(first_difference(None, None), None);
         data[70] = 1;
-        assert_eq!(difference(None, Some(&data)), Some(70));
-        assert_eq!(difference(Some(&data), Some(&data)), None);
-        assert_eq!(difference(Some(&[0; 100]), Some(&data)), Some(70));
+        assert_eq!(first_difference(None, Some(&data)), Some(70));
+        assert_eq!(first_difference(Some(&data), Some(&data)), None);
+        assert_eq!(first_difference(Some(&[0; 100]), Some(&data)), Some(70));
         for at in [0, 15, 16, 99] {
             let mut one = vec![0u8; 100];
             assert!(is_zero(&one));

@@ -65,7 +65,7 @@ pub struct UnitInfo {
     /// LUN has no distinguishing identifier, and such a path is never combined with another.
     pub designator: String,
     /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name.
-    pub is_named: bool,
+    pub is_name_derived: bool,
     /// The T10 vendor, without padding.
     pub vendor: String,
     /// The product identification, without padding.
@@ -106,7 +106,7 @@ impl UnitInfo {
             _ if self.designator.starts_with('2') => self.designator.get(1..7),
             _ => None,
         };
-        self.is_named || company.is_some_and(|c| c != "000000")
+        self.is_name_derived || company.is_some_and(|c| c != "000000")
     }
 }
 
@@ -196,7 +196,7 @@ pub enum ResetOutcome {
     /// The target rejected the reset.
     Refused,
     /// No response arrived.
-    Lost,
+    NoResponse,
 }
 
 /// A path's status, for management commands.

@@ -60,9 +60,9 @@ enum ProbeScope {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeFailure {
     /// No logical unit exists at this LUN.
-    Absent,
+    NoLun,
     /// The session was lost.
-    Lost,
+    SessionLost,
     /// Any other failure, with a message.
     Refused(String),
 }
@@ -95,7 +95,7 @@ pub(crate) struct LunProbe {
     not_before: Mono,
     retries: u32,
     failure: Option<ProbeFailure>,
-    seen: ProbeAttentions,
+    attentions: ProbeAttentions,
     inquiry: Inquiry,
     pages: Vec<u8>,
     serial: String,
@@ -120,7 +120,7 @@ impl LunProbe {
             not_before: Mono::ZERO,
             retries: 0,
             failure: None,
-            seen: ProbeAttentions::default(),
+            attentions: ProbeAttentions::default(),
             inquiry: Inquiry::default(),
             pages: Vec::new(),
             serial: String::new(),
@@ -165,7 +165,7 @@ impl LunProbe {
         if self.out || self.is_finished() || cx.now < self.not_before {
             return None;
         }
-        let (cdb, allocation) = self.ask();
+        let (cdb, allocation) = self.next_command();
         self.out = true;
         let data = match allocation {
             0 => CommandData::None,
@@ -174,7 +174,7 @@ impl LunProbe {
         Some(Command { lun: self.lun, cdb, data, timeout: PROBE_COMMAND_TIMEOUT })
     }
 
-    fn ask(&self) -> (Cdb, u16) {
+    fn next_command(&self) -> (Cdb, u16) {
         let page = |p| (cdb::inquiry(Some(p), PAGE_MAX), PAGE_MAX);
         match self.step {
             // Request only the 36 bytes that every device has, because some devices fail on more.
@@ -202,15 +202,17 @@ impl LunProbe {
             return;
         }
         match &completed.outcome {
-            CommandOutcome::Lost { .. } => self.failure = Some(ProbeFailure::Lost),
+            CommandOutcome::ConnectionLost { .. } => self.failure = Some(ProbeFailure::SessionLost),
             CommandOutcome::Aborted => self.pause(cx, BUSY_RETRY_DELAY, "the command was aborted by a reset"),
             CommandOutcome::TimedOut => self.pause(cx, Duration::ZERO, "the command timed out"),
-            CommandOutcome::Answered { status: Status::Good, .. } => self.good(&completed.received()),
-            CommandOutcome::Answered { status: Status::CheckCondition, sense, .. } => {
+            CommandOutcome::Completed { status: Status::Good, .. } => {
+                self.on_good_status(&completed.received())
+            }
+            CommandOutcome::Completed { status: Status::CheckCondition, sense, .. } => {
                 self.refused(cx, Sense::parse(sense), &completed.received());
             }
-            CommandOutcome::Answered { status: Status::ReservationConflict, .. } => self.skip(),
-            CommandOutcome::Answered { status, .. } => {
+            CommandOutcome::Completed { status: Status::ReservationConflict, .. } => self.skip(),
+            CommandOutcome::Completed { status, .. } => {
                 self.pause(cx, BUSY_RETRY_DELAY, &format!("the LUN returned status {status:?}"));
             }
         }
@@ -228,10 +230,10 @@ impl LunProbe {
 
     fn refused(&mut self, cx: &DiskContext<'_>, sense: Sense, data: &[u8]) {
         match sense.key {
-            SenseKey::RecoveredError | SenseKey::NoSense if !sense.deferred => self.good(data),
+            SenseKey::RecoveredError | SenseKey::NoSense if !sense.deferred => self.on_good_status(data),
             SenseKey::UnitAttention => {
-                self.seen.reset |= sense.code() == 0x29;
-                self.seen.luns |= sense.asc == 0x3f0e;
+                self.attentions.reset |= sense.code() == 0x29;
+                self.attentions.luns |= sense.asc == 0x3f0e;
                 self.retries += 1;
                 if self.retries > RETRIES_MAX {
                     let reason = format!("too many unit attentions; the last was {sense}");
@@ -253,7 +255,7 @@ impl LunProbe {
                 _ => self.skip(),
             },
             SenseKey::AbortedCommand => self.pause(cx, BUSY_RETRY_DELAY, &sense.to_string()),
-            SenseKey::IllegalRequest if sense.code() == 0x25 => self.failure = Some(ProbeFailure::Absent),
+            SenseKey::IllegalRequest if sense.code() == 0x25 => self.failure = Some(ProbeFailure::NoLun),
             _ if self.step == ProbeStep::Inquiry || self.step == ProbeStep::Capacity10 => {
                 self.failure = Some(ProbeFailure::Refused(format!("{:?}: {sense}", self.step)));
             }
@@ -272,11 +274,11 @@ impl LunProbe {
         };
     }
 
-    fn good(&mut self, b: &[u8]) {
+    fn on_good_status(&mut self, b: &[u8]) {
         match self.step {
             ProbeStep::Inquiry => match parameter_data::inquiry(b) {
                 Some(i) if i.qualifier == 0 && i.device_type != 0x1f => self.inquiry = i,
-                Some(_) => self.failure = Some(ProbeFailure::Absent),
+                Some(_) => self.failure = Some(ProbeFailure::NoLun),
                 None => {
                     self.failure = Some(ProbeFailure::Refused("INQUIRY returned no usable data".into()));
                 }
@@ -348,8 +350,8 @@ impl LunProbe {
     }
 
     /// Returns the unit attentions that the probe received.
-    pub(crate) fn seen(&self) -> ProbeAttentions {
-        self.seen
+    pub(crate) fn attentions(&self) -> ProbeAttentions {
+        self.attentions
     }
 
     /// The access state that was found.
@@ -378,7 +380,8 @@ impl LunProbe {
             lun: self.lun,
             device_type: self.inquiry.device_type,
             designator,
-            is_named: self.identification.is_named && !initiator_scsi::designator::counts(&self.serial),
+            is_name_derived: self.identification.is_name_derived
+                && !initiator_scsi::designator::counts(&self.serial),
             vendor: self.inquiry.vendor.clone(),
             product: self.inquiry.product.clone(),
             revision: self.inquiry.revision.clone(),

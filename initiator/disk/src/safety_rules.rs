@@ -14,9 +14,9 @@ pub(crate) enum SafetyRule {
     /// Newer writes wait for older writes that are being replayed.
     WaitForReplays,
     /// Acknowledged writes are retained until a flush covers them.
-    KeepWrites,
+    RetainWrites,
     /// Durable writes are also retained if older writes are.
-    KeepDurable,
+    RetainDurable,
     /// A flush covers only the writes that were acknowledged before it was sent.
     CoverAcknowledged,
     /// A LUN reset counts as a cache loss.
@@ -50,8 +50,8 @@ impl SafetyRule {
         SafetyRule::WaitForStaleWrites,
         SafetyRule::OutliveLogins,
         SafetyRule::WaitForReplays,
-        SafetyRule::KeepWrites,
-        SafetyRule::KeepDurable,
+        SafetyRule::RetainWrites,
+        SafetyRule::RetainDurable,
         SafetyRule::CoverAcknowledged,
         SafetyRule::LossByReset,
         SafetyRule::LossByLogin,
@@ -74,7 +74,7 @@ thread_local! {
 
 /// Whether the rule holds.
 #[cfg(test)]
-pub(crate) fn holds(rule: SafetyRule) -> bool {
+pub(crate) fn is_enforced(rule: SafetyRule) -> bool {
     DISABLED_RULE.get() != Some(rule)
 }
 

@@ -16,7 +16,7 @@ use crate::{DiskContext, UnitInfo};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanResult {
     /// Every LUN that responded.
-    pub units: Vec<UnitInfo>,
+    pub luns: Vec<UnitInfo>,
     /// The LUN fields of the LUNs whose probe failed, with the reason.
     pub failed: Vec<(u64, String)>,
     /// The LUN fields of the LUNs that reported a power-on or reset during the scan. They report it only once, so a disk that
@@ -66,8 +66,8 @@ pub struct LunScan {
     luns: VecDeque<u64>,
     probe: Option<LunProbe>,
     listed: bool,
-    end: Option<Result<ScanResult, ScanError>>,
-    found: ScanResult,
+    outcome: Option<Result<ScanResult, ScanError>>,
+    partial_result: ScanResult,
 }
 
 impl Default for LunScan {
@@ -87,8 +87,8 @@ impl LunScan {
             luns: VecDeque::new(),
             probe: None,
             listed: false,
-            end: None,
-            found: ScanResult::default(),
+            outcome: None,
+            partial_result: ScanResult::default(),
         }
     }
 
@@ -98,7 +98,7 @@ impl LunScan {
         if let Some(probe) = &mut self.probe {
             return probe.poll(cx);
         }
-        if self.listed || self.out || self.end.is_some() || cx.now < self.not_before {
+        if self.listed || self.out || self.outcome.is_some() || cx.now < self.not_before {
             return None;
         }
         self.out = true;
@@ -129,28 +129,28 @@ impl LunScan {
     pub fn next_deadline(&self) -> Mono {
         match &self.probe {
             Some(probe) => probe.deadline(),
-            None if self.listed || self.out || self.end.is_some() => Mono::NEVER,
+            None if self.listed || self.out || self.outcome.is_some() => Mono::NEVER,
             None => self.not_before,
         }
     }
 
     fn list(&mut self, cx: &DiskContext<'_>, completed: &CompletedCommand) {
         let (status, sense) = match &completed.outcome {
-            CommandOutcome::Lost { .. } => return self.fail(ScanError::SessionLost),
+            CommandOutcome::ConnectionLost { .. } => return self.fail(ScanError::SessionLost),
             CommandOutcome::Aborted => return self.requeue(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Aborted),
             CommandOutcome::TimedOut => return self.fail(ScanError::TimedOut),
-            CommandOutcome::Answered { status, sense, .. } => (*status, Sense::parse(sense)),
+            CommandOutcome::Completed { status, sense, .. } => (*status, Sense::parse(sense)),
         };
         match (status, sense.key) {
             (Status::Good, _) => match parameter_data::luns(&completed.received()) {
                 Some((_, all)) if all > self.list_bytes && self.list_bytes < LIST_BYTES_MAX => {
                     self.list_bytes = all.min(LIST_BYTES_MAX);
                 }
-                Some((luns, _)) => self.begin(luns),
+                Some((luns, _)) => self.start_probing(luns),
                 None => self.fail(ScanError::EmptyReply),
             },
             // Devices older than SPC-3 need not support the command. They have one LUN.
-            (Status::CheckCondition, SenseKey::IllegalRequest) => self.begin(vec![0]),
+            (Status::CheckCondition, SenseKey::IllegalRequest) => self.start_probing(vec![0]),
             (Status::CheckCondition, SenseKey::UnitAttention) => {
                 self.requeue(cx, Duration::ZERO, ScanError::Sense(sense));
             }
@@ -168,10 +168,10 @@ impl LunScan {
     }
 
     fn fail(&mut self, error: ScanError) {
-        self.end = Some(Err(error));
+        self.outcome = Some(Err(error));
     }
 
-    fn begin(&mut self, mut luns: Vec<u64>) {
+    fn start_probing(&mut self, mut luns: Vec<u64>) {
         self.listed = true;
         // Well-known logical units (SAM-5 4.7.5: address method 11b with C1h, ...) are not disks.
         luns.retain(|l| l >> 62 != 3);
@@ -179,33 +179,33 @@ impl LunScan {
         luns.dedup();
         luns.truncate(LUNS_PER_TARGET_MAX);
         self.luns = luns.into();
-        self.next_unit();
+        self.probe_next_lun();
     }
 
-    fn next_unit(&mut self) {
+    fn probe_next_lun(&mut self) {
         self.probe = self.luns.pop_front().map(LunProbe::new);
         if self.probe.is_none() {
-            self.end = Some(Ok(std::mem::take(&mut self.found)));
+            self.outcome = Some(Ok(std::mem::take(&mut self.partial_result)));
         }
     }
 
     fn probed(&mut self) {
         let Some(probe) = self.probe.take() else { return };
         let lun = probe.lun();
-        if probe.seen().reset {
-            self.found.reset.push(lun);
+        if probe.attentions().reset {
+            self.partial_result.reset.push(lun);
         }
         match probe.result() {
-            Ok(info) => self.found.units.push(info),
-            Err(ProbeFailure::Absent) => {}
-            Err(ProbeFailure::Lost) => return self.fail(ScanError::SessionLost),
-            Err(ProbeFailure::Refused(reason)) => self.found.failed.push((lun, reason)),
+            Ok(info) => self.partial_result.luns.push(info),
+            Err(ProbeFailure::NoLun) => {}
+            Err(ProbeFailure::SessionLost) => return self.fail(ScanError::SessionLost),
+            Err(ProbeFailure::Refused(reason)) => self.partial_result.failed.push((lun, reason)),
         }
-        self.next_unit();
+        self.probe_next_lun();
     }
 
     /// Takes the result once the scan has finished: the LUNs found, or the reason why the target could not list them.
     pub fn finish(&mut self) -> Option<Result<ScanResult, ScanError>> {
-        self.end.take()
+        self.outcome.take()
     }
 }

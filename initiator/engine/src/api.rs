@@ -210,7 +210,8 @@ pub struct SessionView {
     /// The cluster node's incarnation that the session declared, as `CLUSTER/NODE/INCARNATION/EPOCH`. If `None`, the session
     /// belongs to no cluster, and storage fencing cannot cut it off.
     #[serde(default)]
-    pub life: Option<String>,
+    #[serde(rename = "life")]
+    pub incarnation: Option<String>,
     /// The host of the current portal, which differs from the configured one after a redirection.
     pub current_host: String,
     /// The current portal's port.
@@ -228,11 +229,13 @@ pub struct SessionView {
     /// The negotiated keys, by name.
     pub negotiated: Vec<(String, String)>,
     /// The session's LUNs.
-    pub units: Vec<UnitView>,
+    #[serde(rename = "units")]
+    pub luns: Vec<UnitView>,
     /// The counters, with the names and order of `iscsiadm --stats`.
     pub stats: Vec<(String, u64)>,
     /// The reason why the session is not logged in, if it is not.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub down_reason: Option<String>,
     /// Whether every LUN has answered the latest scan. Valid only within the daemon that has the session.
     #[serde(skip)]
     pub is_scanned: bool,

@@ -11,7 +11,7 @@ use crate::DiskChange;
 #[derive(Debug, Default)]
 pub(crate) struct ChangeFeed {
     queue: Mutex<ChangeQueue>,
-    more: Condvar,
+    not_empty: Condvar,
     /// The IDs of the current disks.
     pub disk_ids: Mutex<Arc<BTreeSet<u64>>>,
 }
@@ -38,21 +38,21 @@ impl ChangeFeed {
     /// Adds a change.
     pub fn push(&self, change: DiskChange) {
         let mut queue = self.lock();
-        if let DiskChange::Went { device: removed, .. } = &change {
-            let added = |c: &DiskChange| matches!(c, DiskChange::Came { device, .. } if device == removed);
+        if let DiskChange::Removed { device: removed, .. } = &change {
+            let added = |c: &DiskChange| matches!(c, DiskChange::Added { device, .. } if device == removed);
             if let Some(at) = queue.changes.iter().position(added) {
                 queue.changes.remove(at);
                 return;
             }
         }
         queue.changes.push_back(change);
-        self.more.notify_one();
+        self.not_empty.notify_one();
     }
 
     /// Ends the thread after the last change.
     pub fn close(&self) {
         self.lock().closed = true;
-        self.more.notify_one();
+        self.not_empty.notify_one();
     }
 
     fn next(&self) -> Option<DiskChange> {
@@ -64,7 +64,7 @@ impl ChangeFeed {
             if queue.closed {
                 return None;
             }
-            queue = self.more.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue = self.not_empty.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -80,8 +80,8 @@ mod tests {
     #[test]
     fn changes_are_delivered_in_order_and_coalesced() {
         let feed = ChangeFeed::default();
-        let added = |d: &str| DiskChange::Came { device: d.into(), sid: 1 };
-        let removed = |d: &str| DiskChange::Went { device: d.into(), fenced: false };
+        let added = |d: &str| DiskChange::Added { device: d.into(), sid: 1 };
+        let removed = |d: &str| DiskChange::Removed { device: d.into(), fenced: false };
         for change in [removed("a"), added("a"), added("b"), removed("a"), added("a"), removed("b")] {
             feed.push(change);
         }

@@ -35,7 +35,7 @@ pub(crate) fn session_config(connect: &ConnectParams, isid: Isid) -> Result<Sess
         initiator: connect.initiator.clone(),
         alias: connect.alias.clone(),
         purpose,
-        life: None,
+        incarnation: None,
         isid,
         portal: portal(connect)?,
         credentials: credentials(connect)?,
@@ -125,7 +125,7 @@ fn timeouts(limits: &SessionLimits) -> SessionTimeouts {
         ping_interval: s(limits.noop_out_interval),
         ping: at_least_one(limits.noop_out_timeout),
         abort: at_least_one(limits.abort_timeout),
-        unit_reset: at_least_one(limits.lu_reset_timeout),
+        lun_reset: at_least_one(limits.lu_reset_timeout),
         target_reset: at_least_one(limits.tgt_reset_timeout),
         replacement: u32::try_from(limits.replacement_timeout).map_or(Duration::MAX, s),
         ..SessionTimeouts::default()

@@ -25,7 +25,7 @@ use crate::sessions::SessionLun;
 const DEVICE_TYPE_DISK: u8 = 0;
 
 /// The maximum number of remembered LUNs whose disks were removed with stale writes. Beyond it, the oldest is forgotten.
-const STALE_UNITS_MAX: usize = 4096;
+const STALE_LUNS_MAX: usize = 4096;
 
 /// The prefixes of stock tgt's default designators, which are followed by the target and LUN numbers.
 const TGT_DESIGNATOR_PREFIXES: [&str; 2] = ["360000000000000000e", "1IET     0"];
@@ -35,7 +35,7 @@ const TGT_DESIGNATOR_PREFIXES: [&str; 2] = ["360000000000000000e", "1IET     0"]
 pub(crate) struct DiskIdentity {
     designator: String,
     /// The target, if the designator is unique only within it.
-    within: Option<String>,
+    target_scope: Option<String>,
     /// The cluster node start that the disk's sessions belong to, as an incarnation with epoch 0. Other sessions get a separate
     /// disk, so that they never carry a fenced incarnation's writes.
     start: Option<NodeIncarnation>,
@@ -48,11 +48,11 @@ impl DiskIdentity {
         }
         let within = (!info.is_globally_unique()).then(|| target.to_owned());
         let start = incarnation.map(|incarnation| NodeIncarnation { epoch: Epoch(0), ..incarnation.clone() });
-        Some(DiskIdentity { designator: info.designator.clone(), within, start })
+        Some(DiskIdentity { designator: info.designator.clone(), target_scope: within, start })
     }
 
-    fn unit(&self) -> String {
-        format!("{}\n{}", self.designator, self.within.as_deref().unwrap_or_default())
+    fn lun_key(&self) -> String {
+        format!("{}\n{}", self.designator, self.target_scope.as_deref().unwrap_or_default())
     }
 
     /// Returns the disk's name in the registry. It is udev's name, plus the target if the designator is one that every tgt host
@@ -60,7 +60,7 @@ impl DiskIdentity {
     fn name(&self) -> String {
         let id = file_name(&self.designator);
         let is_tgt_default = TGT_DESIGNATOR_PREFIXES.iter().any(|prefix| self.designator.starts_with(prefix));
-        match self.within.as_ref().filter(|_| is_tgt_default) {
+        match self.target_scope.as_ref().filter(|_| is_tgt_default) {
             None => format!("/dev/disk/by-id/scsi-{id}"),
             Some(target) => format!("/dev/disk/by-id/scsi-{id}-{target}"),
         }
@@ -74,7 +74,7 @@ fn disk_id(unit: &str) -> u64 {
 
 /// A LUN that may still execute writes of a disk that has been removed.
 pub(crate) struct StaleUnit {
-    unit: String,
+    lun_key: String,
     pub target: String,
 }
 
@@ -93,13 +93,13 @@ pub(crate) struct PathEntry {
 /// A disk's state machine and its registered block device.
 pub(crate) struct DiskEntry {
     pub state_machine: Disk,
-    pub called: bool,
+    pub needs_poll: bool,
     /// Whether the incarnation that the disk belonged to was fenced or has ended.
     pub fenced: bool,
     /// See [`DiskView::id`].
     id: u64,
     /// The LUN's identity, independent of the incarnation.
-    unit: String,
+    lun_key: String,
     /// The target at which the disk was first found.
     target: String,
     device: Arc<ServedDevice>,
@@ -126,7 +126,7 @@ impl InitiatorEngine {
     pub fn with_path(&mut self, path: u32, call: impl FnOnce(&mut Disk, &mut DiskContext<'_>, PathId)) {
         let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { return };
         let Some(entry) = self.disks.get_mut(disk as usize) else { return };
-        if !std::mem::replace(&mut entry.called, true) {
+        if !std::mem::replace(&mut entry.needs_poll, true) {
             self.disks_to_poll.push(disk);
         }
         call(
@@ -140,7 +140,7 @@ impl InitiatorEngine {
     pub fn run_disk_actions(&mut self, key: u32) -> bool {
         let mut any = false;
         if let Some(entry) = self.disks.get_mut(key as usize) {
-            entry.called = false;
+            entry.needs_poll = false;
         }
         while let Some(action) = self.disks.get_mut(key as usize).and_then(|d| d.state_machine.poll_action())
         {
@@ -148,7 +148,7 @@ impl InitiatorEngine {
             self.disk_action(key, action);
         }
         if let Some(entry) = self.disks.get(key as usize) {
-            self.due = self.due.min(entry.state_machine.next_deadline());
+            self.next_deadline = self.next_deadline.min(entry.state_machine.next_deadline());
         }
         any
     }
@@ -214,15 +214,14 @@ impl InitiatorEngine {
         let same = |old: &UnitInfo, new: &UnitInfo| {
             old.lun == new.lun && old.device_type == new.device_type && old.designator == new.designator
         };
-        let is_still_present = |u: &SessionLun| {
-            is_unresponsive(u.info.lun) || scanned.units.iter().any(|new| same(&u.info, new))
-        };
+        let is_still_present =
+            |u: &SessionLun| is_unresponsive(u.info.lun) || scanned.luns.iter().any(|new| same(&u.info, new));
         let (mut units, removed): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut entry.units).into_iter().partition(is_still_present);
+            std::mem::take(&mut entry.luns).into_iter().partition(is_still_present);
         for unit in removed {
-            self.remove_unit(&unit);
+            self.remove_lun(&unit);
         }
-        for info in scanned.units {
+        for info in scanned.luns {
             match units.iter_mut().find(|u| u.info.lun == info.lun) {
                 Some(unit) => {
                     unit.info = info;
@@ -245,7 +244,7 @@ impl InitiatorEngine {
             self.inherited.remove(target);
         }
         if let Some(entry) = self.sessions.get_mut(session as usize) {
-            (entry.units, entry.is_scanned) = (units, scanned.failed.is_empty());
+            (entry.luns, entry.is_scanned) = (units, scanned.failed.is_empty());
         }
     }
 
@@ -254,14 +253,14 @@ impl InitiatorEngine {
         let affected = self.paths.iter().filter(|(_, p)| p.session == session && luns.contains(&p.lun));
         let disks: Vec<u32> = affected.map(|(_, p)| p.disk).collect();
         for disk in disks {
-            with_disk!(self, disk, unit_reset);
+            with_disk!(self, disk, on_lun_reset);
         }
     }
 
     /// Whether a session's disks have adopted the sizes that its last scan found.
     pub fn disk_sizes_are_current(&self, session: u32) -> bool {
         let Some(entry) = self.sessions.get(session as usize) else { return true };
-        entry.units.iter().all(|unit| {
+        entry.luns.iter().all(|unit| {
             let path = unit.path.and_then(|p| self.paths.get(p as usize));
             let disk = path.and_then(|p| self.disks.get(p.disk as usize));
             // A standby path reports no size.
@@ -280,7 +279,7 @@ impl InitiatorEngine {
     }
 
     /// Handles the removal of a LUN or its session. The path is removed after its last command.
-    pub fn remove_unit(&mut self, unit: &SessionLun) {
+    pub fn remove_lun(&mut self, unit: &SessionLun) {
         let Some(path) = unit.path else { return };
         let Some(p) = self.paths.get_mut(path as usize) else { return };
         p.leaving = true;
@@ -295,7 +294,7 @@ impl InitiatorEngine {
 
     fn add_path(&mut self, session: u32, sid: u32, connect: &ConnectParams, info: &UnitInfo) -> u32 {
         let target = connect.target.as_deref().unwrap_or_default();
-        let incarnation = self.sessions.get(session as usize).and_then(|s| s.life.as_ref());
+        let incarnation = self.sessions.get(session as usize).and_then(|s| s.incarnation.as_ref());
         let identity = DiskIdentity::of(info, target, incarnation);
         let known = identity.as_ref().and_then(|id| self.identities.get(id)).copied();
         let alias = by_path(connect, info.lun);
@@ -323,10 +322,10 @@ impl InitiatorEngine {
 
     /// Whether an earlier disk for this LUN, or an earlier process, left writes that `target` may still execute.
     fn has_stale_writes(&mut self, disk: u32, target: &str) -> bool {
-        let unit = &self.disks[disk as usize].unit;
-        let before = self.stale_units.len();
-        self.stale_units.retain(|h| h.unit != *unit);
-        self.stale_units.len() < before || self.inherited.contains(target)
+        let unit = &self.disks[disk as usize].lun_key;
+        let before = self.stale_luns.len();
+        self.stale_luns.retain(|h| h.lun_key != *unit);
+        self.stale_luns.len() < before || self.inherited.contains(target)
     }
 
     fn add_disk(
@@ -354,32 +353,32 @@ impl InitiatorEngine {
             size_bytes = info.geometry.size_bytes,
             "found a disk"
         );
-        let unit = identity.as_ref().map_or_else(|| alias.to_owned(), DiskIdentity::unit);
+        let unit = identity.as_ref().map_or_else(|| alias.to_owned(), DiskIdentity::lun_key);
         // A LUN without a designator is recognized by its address, whichever portal a node uses.
         let address = format!("{}\n{}", connect.target.as_deref().unwrap_or_default(), info.lun);
         let id = disk_id(if identity.is_some() { &unit } else { &address });
         if let Some(identity) = identity {
             self.identities.insert(identity, vacant);
         }
-        Arc::make_mut(&mut lock(&self.feed.disk_ids)).insert(id);
+        Arc::make_mut(&mut lock(&self.change_feed.disk_ids)).insert(id);
         self.disks.insert(DiskEntry {
             state_machine: Disk::new(info.clone(), config),
-            called: false,
+            needs_poll: false,
             fenced: false,
             id,
-            unit,
+            lun_key: unit,
             target: connect.target.clone().unwrap_or_default(),
             device,
             port,
         });
-        self.feed.push(DiskChange::Came { device: name, sid });
+        self.change_feed.push(DiskChange::Added { device: name, sid });
         vacant
     }
 
     /// Registers a disk under the first free name: its by-id name, its by-path name, or its by-path name with the session ID.
     fn register(&self, by_id: Option<&str>, by_path: &str, sid: u32, info: &UnitInfo) -> Arc<ServedDevice> {
         let by_session = format!("{by_path}-session{sid}");
-        let make = |name: &str| ServedDevice::new(name, self.me.home(), info.geometry, info.features);
+        let make = |name: &str| ServedDevice::new(name, self.me.reactor(), info.geometry, info.features);
         for name in by_id.into_iter().chain([by_path, &by_session]) {
             let device = make(name);
             if self.registry.insert(name, Arc::clone(&device) as Arc<dyn BlockDevice>).is_ok() {
@@ -447,22 +446,22 @@ impl InitiatorEngine {
         let entry = self.disks.remove(disk as usize);
         let fenced = entry.fenced;
         if entry.state_machine.has_stale_writes() {
-            self.stale_units.truncate(STALE_UNITS_MAX - 1);
-            self.stale_units.push_front(StaleUnit { unit: entry.unit.clone(), target });
+            self.stale_luns.truncate(STALE_LUNS_MAX - 1);
+            self.stale_luns.push_front(StaleUnit { lun_key: entry.lun_key.clone(), target });
         }
         if self.disks.iter().all(|(_, other)| other.id != entry.id) {
-            Arc::make_mut(&mut lock(&self.feed.disk_ids)).remove(&entry.id);
+            Arc::make_mut(&mut lock(&self.change_feed.disk_ids)).remove(&entry.id);
         }
         self.identities.retain(|_, known| *known != disk);
         // Ignore the response to any reset that this disk requested.
         self.resets.iter_mut().filter(|(_, r)| r.0 == disk).for_each(|(_, r)| r.0 = u32::MAX);
-        self.feed.push(DiskChange::Went { device: name, fenced });
+        self.change_feed.push(DiskChange::Removed { device: name, fenced });
     }
 
     /// Sends a LOGICAL UNIT RESET that a disk requested.
     fn reset(&mut self, disk: u32, path: PathId, lun: u64, token: u64) {
         let Some(session) = self.paths.get(path.0 as usize).map(|p| p.session) else {
-            with_disk!(self, disk, reset_done, token, ResetOutcome::Lost);
+            with_disk!(self, disk, reset_done, token, ResetOutcome::NoResponse);
             return;
         };
         let sid = self.sessions.get(session as usize).map_or(0, |s| s.sid);
@@ -481,7 +480,7 @@ impl InitiatorEngine {
         let end = match response {
             Some(TmfResponse::Complete) => ResetOutcome::Done,
             Some(_) => ResetOutcome::Refused,
-            None => ResetOutcome::Lost,
+            None => ResetOutcome::NoResponse,
         };
         let name = self.disks.get(disk as usize).map(|d| d.device.name());
         match (name, response) {
@@ -504,7 +503,7 @@ impl InitiatorEngine {
     }
 
     /// Returns the status of a session's LUNs.
-    pub fn unit_views(&self, session: u32) -> Vec<UnitView> {
+    pub fn lun_views(&self, session: u32) -> Vec<UnitView> {
         let Some(entry) = self.sessions.get(session as usize) else { return Vec::new() };
         let state = match (entry.up, entry.is_recovery_timed_out) {
             (true, _) => "running",
@@ -526,7 +525,7 @@ impl InitiatorEngine {
                 state: state.to_owned(),
             }
         };
-        entry.units.iter().map(view).collect()
+        entry.luns.iter().map(view).collect()
     }
 
     /// Returns the status of every disk.

@@ -47,7 +47,7 @@ pub(crate) struct InitiatorEngine {
     pub entropy: SystemEntropy,
     pub now: Mono,
     pub registry: Arc<Registry>,
-    pub feed: Arc<ChangeFeed>,
+    pub change_feed: Arc<ChangeFeed>,
 
     pub sessions: Slab<SessionEntry>,
     pub last_sid: Sid,
@@ -65,7 +65,7 @@ pub(crate) struct InitiatorEngine {
     /// The targets that may still execute an earlier process's writes. Each stays listed until its LUNs have disks.
     pub inherited: BTreeSet<String>,
     /// The LUNs that may still execute the writes of removed disks.
-    pub stale_units: VecDeque<StaleUnit>,
+    pub stale_luns: VecDeque<StaleUnit>,
     pub inbox: Rc<DeviceInbox>,
     pub scans: u64,
 
@@ -78,7 +78,7 @@ pub(crate) struct InitiatorEngine {
     pub transmit: Vec<u32>,
     pub rearm: Vec<u32>,
     /// The earliest deadline of any state machine.
-    pub due: Mono,
+    pub next_deadline: Mono,
 }
 
 /// Calls a method on the state machine of session `$key`, and marks it as called.
@@ -86,7 +86,7 @@ macro_rules! with_session {
     ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
         let key = $key;
         $self.sessions.get_mut(key as usize).map(|entry| {
-            if !std::mem::replace(&mut entry.called, true) {
+            if !std::mem::replace(&mut entry.needs_poll, true) {
                 $self.sessions_to_poll.push(key);
             }
             let mut cx = initiator_session::SessionContext {
@@ -105,7 +105,7 @@ macro_rules! with_disk {
     ($self:ident, $key:expr, $method:ident $(, $arg:expr)*) => {{
         let key = $key;
         if let Some(entry) = $self.disks.get_mut(key as usize) {
-            if !std::mem::replace(&mut entry.called, true) {
+            if !std::mem::replace(&mut entry.needs_poll, true) {
                 $self.disks_to_poll.push(key);
             }
             let mut cx = initiator_disk::DiskContext { now: $self.now, pool: $self.ring.pool() };
@@ -129,7 +129,7 @@ impl InitiatorEngine {
             entropy: SystemEntropy,
             now: reactor::clock::now(),
             registry,
-            feed,
+            change_feed: feed,
             sessions: Slab::new(),
             last_sid: 0,
             ended: None,
@@ -141,7 +141,7 @@ impl InitiatorEngine {
             identities: HashMap::new(),
             resets: Slab::new(),
             inherited: BTreeSet::new(),
-            stale_units: VecDeque::new(),
+            stale_luns: VecDeque::new(),
             inbox: Rc::default(),
             scans: 0,
             events: Vec::new(),
@@ -149,7 +149,7 @@ impl InitiatorEngine {
             disks_to_poll: Vec::new(),
             transmit: Vec::new(),
             rearm: Vec::new(),
-            due: Mono::NEVER,
+            next_deadline: Mono::NEVER,
         }
     }
 
@@ -177,7 +177,7 @@ impl InitiatorEngine {
         }
     }
 
-    fn take_requests(&mut self) -> bool {
+    fn process_requests(&mut self) -> bool {
         let mut any = false;
         loop {
             // The queue must not stay borrowed while a state machine runs.
@@ -194,7 +194,7 @@ impl InitiatorEngine {
     }
 
     /// Runs the actions of every state machine that was called. Returns false if there were none.
-    fn settle(&mut self) -> bool {
+    fn run_pending_actions(&mut self) -> bool {
         let mut any = false;
         loop {
             if let Some(key) = self.sessions_to_poll.pop() {
@@ -208,7 +208,7 @@ impl InitiatorEngine {
     }
 
     fn tick(&mut self) {
-        self.due = Mono::NEVER;
+        self.next_deadline = Mono::NEVER;
         let keys: Vec<u32> = self.sessions.iter().map(|(key, _)| key as u32).collect();
         for key in keys {
             with_session!(self, key, tick);
@@ -232,7 +232,7 @@ impl Handler for InitiatorEngine {
         self.events.push(event);
     }
 
-    fn turn(&mut self, now: Mono) -> bool {
+    fn poll(&mut self, now: Mono) -> bool {
         self.now = now;
         let mut any = !self.events.is_empty();
         let mut events = std::mem::take(&mut self.events);
@@ -240,19 +240,19 @@ impl Handler for InitiatorEngine {
             self.socket_event(event);
         }
         self.events = events;
-        any |= self.take_requests();
-        if self.due <= now {
+        any |= self.process_requests();
+        if self.next_deadline <= now {
             self.tick();
         }
-        any |= self.settle();
+        any |= self.run_pending_actions();
         while self.arm_and_send() {
-            any |= self.settle();
+            any |= self.run_pending_actions();
         }
         any
     }
 
     fn deadline(&self) -> Mono {
-        self.due
+        self.next_deadline
     }
 }
 
@@ -262,8 +262,8 @@ impl Drop for InitiatorEngine {
         let keys: Vec<u32> = self.disks.iter().map(|(key, _)| key as u32).collect();
         keys.into_iter().for_each(|key| self.retire(key));
         for (_, socket) in &self.sockets {
-            socket.cut(&self.ring);
+            socket.abort(&self.ring);
         }
-        self.feed.close();
+        self.change_feed.close();
     }
 }

@@ -36,14 +36,14 @@ const LOGIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskChange {
     /// A disk was added to the registry.
-    Came {
+    Added {
         /// The disk's name in the registry.
         device: String,
         /// The session through which the disk was found.
         sid: Sid,
     },
     /// A disk was removed from the registry, because its last path was logged out.
-    Went {
+    Removed {
         /// The disk's former name.
         device: String,
         /// Whether the node's incarnation that the disk belonged to has ended. Its remaining users get errors permanently.
@@ -52,7 +52,7 @@ pub enum DiskChange {
     /// A target rejects this node because its incarnation was fenced. All sessions of that incarnation have ended or are ending.
     Fenced {
         /// The latest incarnation that any of those sessions used.
-        life: NodeIncarnation,
+        incarnation: NodeIncarnation,
     },
 }
 
@@ -61,7 +61,7 @@ pub enum DiskChange {
 pub struct Initiator {
     engine: HandlerRef<InitiatorEngine>,
     markers: LoginMarkers,
-    feed: Arc<ChangeFeed>,
+    change_feed: Arc<ChangeFeed>,
 }
 
 fn failed(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
@@ -98,22 +98,22 @@ impl Initiator {
         if engine.is_err() {
             feed.close();
         }
-        Ok(Initiator { engine: engine?, markers: LoginMarkers::default(), feed })
+        Ok(Initiator { engine: engine?, markers: LoginMarkers::default(), change_feed: feed })
     }
 
     /// Persists which targets have sessions, below `root`. If an earlier process was killed, its targets may still execute its
     /// writes, so their LUNs are reset before anything newer is written. Call this before the first login.
-    pub fn remember(&mut self, root: &Root) -> Result<(), InitiatorError> {
+    pub fn enable_login_markers(&mut self, root: &Root) -> Result<(), InitiatorError> {
         let (markers, leftover_targets) = LoginMarkers::open(root);
         self.markers = markers;
-        self.ask(move |engine| engine.inherited = leftover_targets)
+        self.call_engine(move |engine| engine.inherited = leftover_targets)
     }
 
-    fn ask<T: Send + 'static>(
+    fn call_engine<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut InitiatorEngine) -> T + Send + 'static,
     ) -> Result<T, InitiatorError> {
-        let result = self.engine.ask(ENGINE_REPLY_TIMEOUT, move |engine| {
+        let result = self.engine.call(ENGINE_REPLY_TIMEOUT, move |engine| {
             engine.refresh_now();
             job(engine)
         });
@@ -140,7 +140,7 @@ impl Initiator {
         let limit = initial_login_time_limit(&connect) + seconds(connect.limits.logout_timeout);
         let portal = format!("{},{}", connect.host, connect.port);
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.ask(move |engine| engine.discover(connect, config, reply_tx))?;
+        self.call_engine(move |engine| engine.discover(connect, config, reply_tx))?;
         wait(&reply_rx, limit).unwrap_or_else(|| {
             Err(failed(
                 InitiatorErrorKind::PduTimeout,
@@ -164,24 +164,23 @@ impl Initiator {
         if connect.target.is_none() {
             return Err(failed(InitiatorErrorKind::Invalid, "a login requires a target name"));
         }
-        let config =
-            SessionConfig { life: incarnation, ..config::session_config(connect, config::isid(connect))? };
+        let config = SessionConfig { incarnation, ..config::session_config(connect, config::isid(connect))? };
         Self::check_host(connect)?;
         let limit = initial_login_time_limit(connect) + SCAN_TIMEOUT + ENGINE_REPLY_TIMEOUT;
         let (reply_tx, reply_rx) = sync_channel(1);
         let given = connect.clone();
-        let mut markers = self.markers.hold();
-        markers.put(connect.target.as_deref().unwrap_or_default());
-        let sid = self.ask(move |engine| engine.login(given, config, reply_tx))??;
+        let mut markers = self.markers.lock();
+        markers.create(connect.target.as_deref().unwrap_or_default());
+        let sid = self.call_engine(move |engine| engine.login(given, config, reply_tx))??;
         drop(markers);
         if let Some(result) = wait(&reply_rx, limit) {
             if result.is_err() {
                 // No session was established, so nothing was written. A leftover marker would cause a needless reset.
-                drop(self.forget(connect.target.clone()));
+                drop(self.remove_login_marker(connect.target.clone()));
             }
             return result;
         }
-        if self.ask(move |engine| engine.stop_waiting(sid))? {
+        if self.call_engine(move |engine| engine.stop_waiting(sid))? {
             tracing::warn!(session = sid, timeout = ?SCAN_TIMEOUT, "logged in, but the LUN scan timed out");
             return Ok(sid);
         }
@@ -195,7 +194,7 @@ impl Initiator {
     /// Logs out, whatever the session's state is. Its disks' requests fail if they have no other path.
     pub fn logout(&self, sid: Sid) -> Result<(), InitiatorError> {
         let (reply_tx, reply_rx) = sync_channel(1);
-        let (limit, target) = self.ask(move |engine| {
+        let (limit, target) = self.call_engine(move |engine| {
             let key = engine.session_of(sid)?;
             let connect = &engine.sessions[key as usize].connect;
             let (limit, target) = (seconds(connect.limits.logout_timeout), connect.target.clone());
@@ -207,16 +206,16 @@ impl Initiator {
                 format!("logout of session {sid} timed out after {:?}", limit + ENGINE_REPLY_TIMEOUT),
             ))
         })?;
-        self.forget(target)
+        self.remove_login_marker(target)
     }
 
     /// Removes a target's marker, if the target has no sessions and no stale writes left.
-    fn forget(&self, target: Option<String>) -> Result<(), InitiatorError> {
+    fn remove_login_marker(&self, target: Option<String>) -> Result<(), InitiatorError> {
         let Some(target) = target else { return Ok(()) };
-        let mut markers = self.markers.hold();
+        let mut markers = self.markers.lock();
         let name = target.clone();
-        if self.ask(move |engine| engine.is_target_unused(&name))? {
-            markers.take(&target);
+        if self.call_engine(move |engine| engine.is_target_unused(&name))? {
+            markers.remove(&target);
         }
         Ok(())
     }
@@ -226,7 +225,7 @@ impl Initiator {
     /// session has still not ended, so that its target may still execute its commands.
     pub fn end_incarnations(&self, last: &NodeIncarnation) -> Result<bool, InitiatorError> {
         let last = last.clone();
-        let ending = self.ask(move |engine| engine.end_incarnations(&last))?;
+        let ending = self.call_engine(move |engine| engine.end_incarnations(&last))?;
         let end = Instant::now() + INCARNATION_END_TIMEOUT;
         let mut all = true;
         for reply_rx in ending {
@@ -239,7 +238,7 @@ impl Initiator {
     pub fn command(&self, sid: Sid, lun: u32, raw: RawCommand) -> Result<RawResponse, InitiatorError> {
         let limit = raw.limit.min(COMMAND_TIMEOUT_MAX);
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.ask(move |engine| engine.raw(sid, lun, &raw, reply_tx))??;
+        self.call_engine(move |engine| engine.raw(sid, lun, &raw, reply_tx))??;
         // Allow extra time, because a command that times out is aborted first.
         wait(&reply_rx, limit + ENGINE_REPLY_TIMEOUT).unwrap_or_else(|| {
             Err(failed(
@@ -252,7 +251,7 @@ impl Initiator {
     /// Rescans a session for new and removed LUNs, and for changed sizes.
     pub fn rescan(&self, sid: Sid) -> Result<(), InitiatorError> {
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.ask(move |engine| {
+        self.call_engine(move |engine| {
             let key = engine.session_of(sid)?;
             engine.scan(key, Some(reply_tx));
             Ok(())
@@ -266,7 +265,7 @@ impl Initiator {
         let known = move |engine: &mut InitiatorEngine| {
             engine.session_of(sid).map_or(true, |key| engine.disk_sizes_are_current(key))
         };
-        while !self.ask(known)? && Instant::now() < end {
+        while !self.call_engine(known)? && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(2));
         }
         Ok(())
@@ -274,7 +273,7 @@ impl Initiator {
 
     /// Returns a session's parameters, including its secrets, or `None` if there is no such session.
     pub fn session_connect_params(&self, sid: Sid) -> Result<Option<ConnectParams>, InitiatorError> {
-        self.ask(move |engine| {
+        self.call_engine(move |engine| {
             let key = engine.session_of(sid).ok()?;
             engine.sessions.get(key as usize).map(|s| s.connect.clone())
         })
@@ -282,23 +281,23 @@ impl Initiator {
 
     /// Returns the status of every session.
     pub fn sessions(&self) -> Result<Vec<SessionView>, InitiatorError> {
-        self.ask(|engine| engine.session_views())
+        self.call_engine(|engine| engine.session_views())
     }
 
     /// Returns the status of every disk and its paths.
     pub fn disks(&self) -> Result<Vec<DiskView>, InitiatorError> {
-        self.ask(|engine| engine.disk_views())
+        self.call_engine(|engine| engine.disk_views())
     }
 
     /// The [IDs](DiskView::id) of all disks. Does not block, and returns the same allocation until they change.
     pub fn disk_ids(&self) -> Arc<std::collections::BTreeSet<u64>> {
-        Arc::clone(&base::lock(&self.feed.disk_ids))
+        Arc::clone(&base::lock(&self.change_feed.disk_ids))
     }
 
     /// Logs out of all sessions, waiting at most `limit`, and stops the engine.
     pub fn stop(&self, limit: Duration) {
         let end = Instant::now() + limit;
-        let result = self.ask(|engine| {
+        let result = self.call_engine(|engine| {
             let mut waiting = Vec::new();
             for (sid, target) in engine.sids() {
                 let (reply_tx, reply_rx) = sync_channel(1);
@@ -315,7 +314,7 @@ impl Initiator {
         for (sid, target, reply_rx) in waiting {
             match wait(&reply_rx, end.saturating_duration_since(Instant::now())) {
                 // A leftover marker would cause a needless reset of the target's LUNs.
-                Some(_) => drop(self.forget(target)),
+                Some(_) => drop(self.remove_login_marker(target)),
                 None => {
                     tracing::warn!(
                         session = sid,

@@ -1,7 +1,7 @@
 //! Ends a cluster node's incarnation: its sessions, its disks and all of their requests.
 //!
 //! ```text
-//!   a target rejects the incarnation's login ─┬▶ requests fail ─▶ sessions log out ─▶ disks are removed (DiskChange::Went, fenced)
+//!   a target rejects the incarnation's login ─┬▶ requests fail ─▶ sessions log out ─▶ disks are removed (DiskChange::Removed, fenced)
 //!   the node discards its state ──────────────┘                                       └─▶ DiskChange::Fenced, if a target said so
 //! ```
 //!
@@ -44,7 +44,7 @@ impl InitiatorEngine {
             (&l.cluster, l.node, l.incarnation)
                 == (&incarnation.cluster, incarnation.node, incarnation.incarnation)
         };
-        let all = self.sessions.iter().filter_map(|(_, s)| s.life.as_ref()).filter(same);
+        let all = self.sessions.iter().filter_map(|(_, s)| s.incarnation.as_ref()).filter(same);
         let last = all.max_by_key(|l| l.epoch).unwrap_or(incarnation).clone();
         tracing::error!(
             %incarnation,
@@ -52,15 +52,17 @@ impl InitiatorEngine {
              will get I/O errors"
         );
         self.end_incarnations(&last);
-        self.feed.push(DiskChange::Fenced { life: last });
+        self.change_feed.push(DiskChange::Fenced { life: last });
     }
 
     /// Ends every session of an incarnation up to `last`, and blocks further logins as those incarnations. Returns one receiver
     /// per session, which is notified when that session has ended.
     pub fn end_incarnations(&mut self, last: &NodeIncarnation) -> Vec<Receiver<Result<(), InitiatorError>>> {
         self.ended = Some(last.clone());
-        let ended =
-            self.sessions.iter().filter(|(_, s)| s.life.as_ref().is_some_and(|l| l.is_covered_by(last)));
+        let ended = self
+            .sessions
+            .iter()
+            .filter(|(_, s)| s.incarnation.as_ref().is_some_and(|l| l.is_covered_by(last)));
         let ended: Vec<u32> = ended.map(|(key, _)| key as u32).collect();
         ended.into_iter().map(|key| self.end_session(key)).collect()
     }
@@ -69,7 +71,7 @@ impl InitiatorEngine {
         let (reply_tx, reply_rx) = sync_channel(1);
         let Some(entry) = self.sessions.get_mut(key as usize) else { return reply_rx };
         entry.logout.push(reply_tx);
-        let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
+        let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
         for path in paths {
             let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { continue };
             // The next incarnation gets a new disk, even if this one takes a while to disappear.

@@ -32,7 +32,7 @@ pub(crate) struct LoginMarkers(Option<Arc<MarkerDirectory>>);
 struct MarkerDirectory {
     dir: PathBuf,
     /// The targets that have a marker.
-    marked: Mutex<BTreeSet<String>>,
+    marked_targets: Mutex<BTreeSet<String>>,
 }
 
 /// A lock on the markers. While it is held, no login or logout can change them.
@@ -55,20 +55,25 @@ impl LoginMarkers {
         };
         let leftover: BTreeSet<String> = files.filter_map(|file| read(&file.path())).collect();
         (
-            LoginMarkers(Some(Arc::new(MarkerDirectory { dir, marked: Mutex::new(leftover.clone()) }))),
+            LoginMarkers(Some(Arc::new(MarkerDirectory {
+                dir,
+                marked_targets: Mutex::new(leftover.clone()),
+            }))),
             leftover,
         )
     }
 
-    pub fn hold(&self) -> MarkersGuard<'_> {
+    pub fn lock(&self) -> MarkersGuard<'_> {
         let directory = self.0.as_deref();
-        MarkersGuard(directory.map(|p| (&*p.dir, p.marked.lock().unwrap_or_else(PoisonError::into_inner))))
+        MarkersGuard(
+            directory.map(|p| (&*p.dir, p.marked_targets.lock().unwrap_or_else(PoisonError::into_inner))),
+        )
     }
 }
 
 impl MarkersGuard<'_> {
     /// Creates the marker for `target`, before a session to it starts.
-    pub fn put(&mut self, target: &str) {
+    pub fn create(&mut self, target: &str) {
         let Some((dir, marked)) = &mut self.0 else { return };
         if marked.contains(target) {
             return;
@@ -87,7 +92,7 @@ impl MarkersGuard<'_> {
     }
 
     /// Removes the marker for `target`, which must have no sessions or stale writes left.
-    pub fn take(&mut self, target: &str) {
+    pub fn remove(&mut self, target: &str) {
         let Some((dir, marked)) = &mut self.0 else { return };
         if !marked.contains(target) {
             return;
@@ -117,13 +122,13 @@ mod tests {
         let (markers, leftover) = open();
         assert!(leftover.is_empty());
         for target in ["iqn.2001-04.com.example:a", "iqn.2001-04.com.example:b/../c"] {
-            markers.hold().put(target);
+            markers.lock().create(target);
         }
-        markers.hold().take("iqn.2001-04.com.example:a");
-        markers.hold().take("iqn.2001-04.com.example:never");
+        markers.lock().remove("iqn.2001-04.com.example:a");
+        markers.lock().remove("iqn.2001-04.com.example:never");
         let (markers, leftover) = open();
         assert_eq!(leftover.into_iter().collect::<Vec<_>>(), ["iqn.2001-04.com.example:b/../c"]);
-        markers.hold().take("iqn.2001-04.com.example:b/../c");
+        markers.lock().remove("iqn.2001-04.com.example:b/../c");
         assert!(open().1.is_empty());
     }
 }

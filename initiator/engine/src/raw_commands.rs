@@ -25,7 +25,7 @@ pub struct RawCommand {
     /// The data to send. If it is empty, the command may receive data.
     pub out: Vec<u8>,
     /// The size of the receive buffer in bytes.
-    pub room: usize,
+    pub data_in_len: usize,
     /// The timeout, which is capped at one minute.
     pub limit: Duration,
 }
@@ -61,7 +61,7 @@ impl InitiatorEngine {
                 format!("session {sid} is not currently logged in"),
             ));
         }
-        if raw.out.len().max(raw.room) > BYTES_MAX {
+        if raw.out.len().max(raw.data_in_len) > BYTES_MAX {
             let message = format!("the command's data exceeds the limit of {BYTES_MAX} bytes");
             return Err(failed(InitiatorErrorKind::Invalid, message));
         }
@@ -70,13 +70,13 @@ impl InitiatorEngine {
             let message = format!("too many raw SCSI commands in flight (limit {COMMANDS_MAX})");
             return Err(failed(InitiatorErrorKind::Other, message));
         }
-        let units = &self.sessions[session as usize].units;
+        let units = &self.sessions[session as usize].luns;
         let unit = units.iter().find(|u| iscsi::lun::decode(u.info.lun) == Ok(lun));
         let Some(lun) = unit.map(|u| u.info.lun) else {
             return Err(failed(InitiatorErrorKind::Invalid, format!("session {sid} has no LUN {lun}")));
         };
         let pool = self.ring.pool();
-        let data = match (raw.out.is_empty(), raw.room) {
+        let data = match (raw.out.is_empty(), raw.data_in_len) {
             (true, 0) => CommandData::None,
             (true, len) => CommandData::In(std::iter::once(pool.get(len)).collect()),
             (false, _) => CommandData::Out(std::iter::once(block::Buf::copy_of(&raw.out)).collect()),
@@ -95,14 +95,14 @@ impl InitiatorEngine {
         completed: &CompletedCommand,
     ) {
         let result = match &completed.outcome {
-            CommandOutcome::Answered { status, sense, .. } => {
+            CommandOutcome::Completed { status, sense, .. } => {
                 let sense = Sense::parse(sense);
                 if *status == Status::CheckCondition && sense.key == SenseKey::UnitAttention {
                     self.attention(session, lun, &sense);
                 }
                 Ok(RawResponse { status: *status, sense, data: completed.received() })
             }
-            CommandOutcome::Lost { .. } => {
+            CommandOutcome::ConnectionLost { .. } => {
                 Err(failed(InitiatorErrorKind::Transport, "the session was lost".into()))
             }
             CommandOutcome::Aborted => {
@@ -121,7 +121,7 @@ impl InitiatorEngine {
         let path = self.paths.iter().find(|(_, p)| p.session == session && p.lun == lun);
         let Some(disk) = path.map(|(_, p)| p.disk) else { return };
         if sense.code() == ASC_RESET {
-            with_disk!(self, disk, unit_reset);
+            with_disk!(self, disk, on_lun_reset);
         } else {
             with_disk!(self, disk, refresh);
         }

@@ -36,7 +36,7 @@ type LookupResult = Result<Vec<SocketAddr>, LookupError>;
 struct LookupPermit;
 
 impl LookupPermit {
-    fn take() -> Option<LookupPermit> {
+    fn try_acquire() -> Option<LookupPermit> {
         let more = |n| (n < LOOKUPS_MAX).then_some(n + 1);
         LOOKUPS.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).ok().map(|_| LookupPermit)
     }
@@ -49,8 +49,8 @@ impl Drop for LookupPermit {
 }
 
 /// Resolves `host`, and passes at least one address or an error to `on_result`.
-pub(crate) fn look_up(host: String, port: u16, on_result: impl FnOnce(LookupResult) + Send + 'static) {
-    let Some(permit) = LookupPermit::take() else {
+pub(crate) fn resolve_async(host: String, port: u16, on_result: impl FnOnce(LookupResult) + Send + 'static) {
+    let Some(permit) = LookupPermit::try_acquire() else {
         on_result(Err(LookupError::Busy));
         return;
     };
@@ -72,7 +72,7 @@ pub(crate) fn look_up(host: String, port: u16, on_result: impl FnOnce(LookupResu
 /// Resolves `host` synchronously, waiting at most `limit`.
 pub(crate) fn resolve_with_timeout(host: &str, port: u16, limit: Duration) -> LookupResult {
     let (result_tx, result_rx) = sync_channel(1);
-    look_up(host.to_owned(), port, move |found| drop(result_tx.send(found)));
+    resolve_async(host.to_owned(), port, move |found| drop(result_tx.send(found)));
     result_rx
         .recv_timeout(limit)
         .unwrap_or_else(|_| Err(LookupError::TimedOut { host: host.to_owned(), limit }))
@@ -89,7 +89,7 @@ mod tests {
         assert!(found.iter().all(|a| a.ip().is_loopback() && a.port() == 3260), "{found:?}");
         let error = resolve_with_timeout("no-such-host.invalid", 3260, limit).unwrap_err();
         assert!(error.to_string().contains("no-such-host.invalid"), "{error}");
-        let all: Vec<LookupPermit> = std::iter::from_fn(LookupPermit::take).collect();
+        let all: Vec<LookupPermit> = std::iter::from_fn(LookupPermit::try_acquire).collect();
         let refused = resolve_with_timeout("localhost", 3260, limit);
         assert!(
             matches!(refused, Err(LookupError::Busy)),

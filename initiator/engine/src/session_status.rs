@@ -22,7 +22,7 @@ impl InitiatorEngine {
             is_scanned: entry.is_scanned,
             sid: entry.sid,
             connect: without_secrets(&entry.connect),
-            life: entry.life.as_ref().map(ToString::to_string),
+            incarnation: entry.incarnation.as_ref().map(ToString::to_string),
             current_host: host_text(&info.current.host),
             current_port: info.current.port,
             group: info.portal_group.map_or(entry.connect.group, i32::from),
@@ -32,9 +32,9 @@ impl InitiatorEngine {
             internal_state: if info.state == InitiatorSessionState::Failed { "REOPEN" } else { "NO CHANGE" }
                 .to_owned(),
             negotiated: negotiated(&info),
-            units: self.unit_views(key),
+            luns: self.lun_views(key),
             stats: stats(&info.stats, entry.timed_out),
-            why: info.why,
+            down_reason: info.down_reason,
         }
     }
 }
@@ -55,7 +55,7 @@ fn connection_state(state: InitiatorSessionState, entry: &SessionEntry) -> &'sta
         InitiatorSessionState::Ended => "FREE",
         // The session is between attempts, logging in on a socket, or still connecting.
         InitiatorSessionState::Free | InitiatorSessionState::Failed if entry.sockets.is_empty() => "FREE",
-        InitiatorSessionState::Free | InitiatorSessionState::Failed if entry.reached => "IN LOGIN",
+        InitiatorSessionState::Free | InitiatorSessionState::Failed if entry.tcp_connected => "IN LOGIN",
         InitiatorSessionState::Free | InitiatorSessionState::Failed => "TRANSPORT WAIT",
     }
 }

@@ -43,9 +43,9 @@ pub(crate) struct SessionEntry {
     pub sid: Sid,
     pub connect: ConnectParams,
     /// The cluster node incarnation that the session declared, or `None` outside a cluster.
-    pub life: Option<NodeIncarnation>,
+    pub incarnation: Option<NodeIncarnation>,
     pub state_machine: Session,
-    pub called: bool,
+    pub needs_poll: bool,
     pub sockets: SmallVec<[(ConnId, u32); 2]>,
     /// Whether the session is in the full feature phase.
     pub up: bool,
@@ -55,10 +55,10 @@ pub(crate) struct SessionEntry {
     /// The number of connection attempts since the session was last up.
     pub attempts: u32,
     /// Whether the last attempt established a TCP connection.
-    pub reached: bool,
+    pub tcp_connected: bool,
     /// The number of commands that timed out and were aborted.
     pub timed_out: u64,
-    pub units: Vec<SessionLun>,
+    pub luns: Vec<SessionLun>,
     /// Whether every LUN has answered the latest scan.
     pub is_scanned: bool,
     pub scan: Option<Box<ActiveScan>>,
@@ -97,22 +97,22 @@ fn error(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError
 impl InitiatorEngine {
     fn add_session(&mut self, sid: Sid, connect: ConnectParams, config: SessionConfig) -> u32 {
         let mut cx = SessionContext { now: self.now, pool: self.ring.pool(), entropy: &mut self.entropy };
-        let incarnation = config.life.clone();
+        let incarnation = config.incarnation.clone();
         let state_machine = Session::new(&mut cx, config);
         let key = self.sessions.insert(SessionEntry {
             sid,
             connect,
-            life: incarnation,
+            incarnation,
             state_machine,
-            called: true,
+            needs_poll: true,
             sockets: SmallVec::new(),
             up: false,
             was_up: false,
             is_recovery_timed_out: false,
             attempts: 0,
-            reached: false,
+            tcp_connected: false,
             timed_out: 0,
-            units: Vec::new(),
+            luns: Vec::new(),
             is_scanned: false,
             scan: None,
             rescan_waiters: None,
@@ -133,7 +133,7 @@ impl InitiatorEngine {
         config: SessionConfig,
         reply_tx: ReplySender<Sid>,
     ) -> Result<Sid, InitiatorError> {
-        self.reject_ended_incarnation(config.life.as_ref())?;
+        self.reject_ended_incarnation(config.incarnation.as_ref())?;
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
             return Err(error(InitiatorErrorKind::Other, "the maximum number of sessions has been reached"));
         }
@@ -195,7 +195,7 @@ impl InitiatorEngine {
     pub fn run_session_actions(&mut self, key: u32) -> bool {
         let mut any = false;
         if let Some(entry) = self.sessions.get_mut(key as usize) {
-            entry.called = false;
+            entry.needs_poll = false;
         }
         while let Some(action) =
             self.sessions.get_mut(key as usize).and_then(|s| s.state_machine.poll_action())
@@ -205,7 +205,8 @@ impl InitiatorEngine {
         }
         self.drive_scan(key);
         if let Some(entry) = self.sessions.get(key as usize) {
-            self.due = self.due.min(entry.state_machine.next_deadline()).min(entry.login_deadline);
+            self.next_deadline =
+                self.next_deadline.min(entry.state_machine.next_deadline()).min(entry.login_deadline);
         }
         any
     }
@@ -227,10 +228,10 @@ impl InitiatorEngine {
             SessionAction::Close(conn) => self.close(key, conn),
             SessionAction::Managed { token, response } => self.managed(token, response),
             SessionAction::Up => self.session_up(key),
-            SessionAction::Down { why: reason } => self.session_down(key, &reason),
+            SessionAction::Down { reason } => self.session_down(key, &reason),
             SessionAction::ReplacementTimedOut => self.on_replacement_timeout(key),
             SessionAction::Discovered(response) => self.discovered(key, response),
-            SessionAction::UnitEvent { lun, sense } => self.unit_event(key, lun, &sense),
+            SessionAction::LunEvent { lun, sense } => self.on_lun_event(key, lun, &sense),
             SessionAction::Ended(end) => self.session_ended(key, &end),
         }
     }
@@ -259,7 +260,7 @@ impl InitiatorEngine {
         if entry.login.is_some() {
             entry.login_deadline = self.now + SCAN_TIMEOUT;
         }
-        let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
+        let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
         for path in paths {
             self.with_path(path, |disk, cx, path| disk.path_up(cx, path));
         }
@@ -275,7 +276,7 @@ impl InitiatorEngine {
         if let Some(old) = entry.scan.take() {
             entry.rescan_waiters.get_or_insert_default().extend(old.waiters);
         }
-        let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
+        let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
         for path in paths {
             self.with_path(path, |disk, cx, path| disk.path_down(cx, path));
         }
@@ -286,7 +287,7 @@ impl InitiatorEngine {
         let after = entry.connect.limits.replacement_timeout;
         tracing::error!("session{}: session recovery timed out after {after} secs", entry.sid);
         entry.is_recovery_timed_out = true;
-        let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
+        let paths: Vec<u32> = entry.luns.iter().filter_map(|u| u.path).collect();
         for path in paths {
             self.with_path(path, |disk, cx, path| disk.path_failed(cx, path));
         }
@@ -302,8 +303,8 @@ impl InitiatorEngine {
             self.fenced(incarnation);
         }
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
-        for unit in std::mem::take(&mut entry.units) {
-            self.remove_unit(&unit);
+        for unit in std::mem::take(&mut entry.luns) {
+            self.remove_lun(&unit);
         }
         // Complete the commands that disks submitted before they learned that the session had ended.
         while let Some(action) =
@@ -331,13 +332,13 @@ impl InitiatorEngine {
                 }
             );
         }
-        entry.tell(end);
+        entry.notify_waiters(end);
     }
 
     fn discovered(&mut self, key: u32, response: Discovered) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let Some((_, found)) = &mut entry.discovery else { return };
-        for invalid_entry in &response.left_out {
+        for invalid_entry in &response.skipped {
             tracing::warn!(
                 portal = %entry.connect.host,
                 error = %invalid_entry,
@@ -381,7 +382,7 @@ impl InitiatorEngine {
         all.extend(waiters);
         self.scans += 1;
         entry.scan = Some(Box::new(ActiveScan { number: self.scans, scan: LunScan::new(), waiters: all }));
-        if !std::mem::replace(&mut entry.called, true) {
+        if !std::mem::replace(&mut entry.needs_poll, true) {
             self.sessions_to_poll.push(key);
         }
     }
@@ -396,7 +397,7 @@ impl InitiatorEngine {
             return;
         }
         let Some(result) = scanning.scan.finish() else {
-            self.due = self.due.min(scanning.scan.next_deadline());
+            self.next_deadline = self.next_deadline.min(scanning.scan.next_deadline());
             return;
         };
         let waiters = entry.scan.take().map(|s| s.waiters).unwrap_or_default();
@@ -440,7 +441,7 @@ impl InitiatorEngine {
 
     /// Handles an asynchronous message about a LUN (RFC 7143 11.9.1). Its next command would report the same event as a unit
     /// attention, but that may take a long time.
-    fn unit_event(&mut self, key: u32, lun: u64, sense: &[u8]) {
+    fn on_lun_event(&mut self, key: u32, lun: u64, sense: &[u8]) {
         let Some(entry) = self.sessions.get(key as usize) else { return };
         tracing::info!(
             session = entry.sid,
@@ -448,7 +449,7 @@ impl InitiatorEngine {
             sense = %format_args!("{sense:02x?}"),
             "the target reported an asynchronous SCSI event"
         );
-        let unit = entry.units.iter().find(|u| u.info.lun == lun);
+        let unit = entry.luns.iter().find(|u| u.info.lun == lun);
         if let Some(path) = unit.and_then(|u| u.path) {
             let disk = self.paths[path as usize].disk;
             with_disk!(self, disk, refresh);
@@ -474,7 +475,7 @@ impl InitiatorEngine {
     pub fn is_target_unused(&self, target: &str) -> bool {
         let is_target = |other: Option<&str>| other == Some(target);
         !self.sessions.iter().any(|(_, s)| is_target(s.connect.target.as_deref()))
-            && !self.stale_units.iter().any(|h| is_target(Some(&h.target)))
+            && !self.stale_luns.iter().any(|h| is_target(Some(&h.target)))
             && !self.inherited.contains(target)
     }
 }
@@ -504,10 +505,10 @@ impl SessionEntry {
     }
 
     /// Reports the session's end to all waiters.
-    fn tell(self, end: &SessionEndReason) {
+    fn notify_waiters(self, end: &SessionEndReason) {
         let failed = match (self.refused.clone(), end) {
             (Some(refused), _) => refused,
-            (None, SessionEndReason::Failed(failure)) => login_error(failure, self.reached),
+            (None, SessionEndReason::Failed(failure)) => login_error(failure, self.tcp_connected),
             (None, other) => {
                 error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), to_description(other)))
             }
@@ -553,7 +554,7 @@ fn to_description(end: &SessionEndReason) -> String {
 fn login_error(failure: &LoginFailure, reached: bool) -> InitiatorError {
     let kind = match failure {
         LoginFailure::Connect { .. } => InitiatorErrorKind::TransportTimeout,
-        LoginFailure::Lost => InitiatorErrorKind::Transport,
+        LoginFailure::ConnectionLost => InitiatorErrorKind::Transport,
         LoginFailure::TimedOut if reached => InitiatorErrorKind::PduTimeout,
         LoginFailure::TimedOut => InitiatorErrorKind::TransportTimeout,
         LoginFailure::Refused(LoginStatus::AuthenticationFailure | LoginStatus::AuthorizationFailure) => {
@@ -577,7 +578,7 @@ mod tests {
         let connect = LoginFailure::Connect { portal: "10.0.0.1:3260".into(), why: "refused".into() };
         for (failure, reached, kind) in [
             (connect, false, InitiatorErrorKind::TransportTimeout),
-            (LoginFailure::Lost, true, InitiatorErrorKind::Transport),
+            (LoginFailure::ConnectionLost, true, InitiatorErrorKind::Transport),
             (LoginFailure::TimedOut, false, InitiatorErrorKind::TransportTimeout),
             (LoginFailure::TimedOut, true, InitiatorErrorKind::PduTimeout),
             (

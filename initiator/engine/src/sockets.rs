@@ -16,7 +16,7 @@ use iscsi::address::{Host, TargetAddress};
 use reactor::{Event, Handle, ReactorContext, Ring, net};
 
 use crate::event_loop::{InitiatorEngine, with_session};
-use crate::resolve::{LookupError, look_up};
+use crate::resolve::{LookupError, resolve_async};
 
 /// The maximum number of segments per send.
 const SEGMENTS_MAX: usize = 512;
@@ -55,10 +55,10 @@ pub(crate) struct SessionSocket {
 
 impl SessionSocket {
     /// Aborts the connection or the connection attempt, which completes the operations in flight.
-    pub fn cut(&self, ring: &Ring) {
+    pub fn abort(&self, ring: &Ring) {
         match (&self.stage, &self.handle) {
             (SocketState::Dialing(..), Some(handle)) => ring.cancel(handle),
-            (_, Some(handle)) => net::cut(&**handle),
+            (_, Some(handle)) => net::abort_connection(&**handle),
             (_, None) => {}
         }
     }
@@ -83,17 +83,17 @@ impl InitiatorEngine {
         if let Some(entry) = self.sessions.get_mut(session as usize) {
             entry.sockets.push((id, slot));
             entry.attempts += 1;
-            entry.reached = false;
+            entry.tcp_connected = false;
         }
         match &to.host {
-            Host::Ip(ip) => self.found(slot, serial, Ok(vec![SocketAddr::new(*ip, to.port)])),
+            Host::Ip(ip) => self.on_resolved(slot, serial, Ok(vec![SocketAddr::new(*ip, to.port)])),
             Host::Domain(name) => {
                 let me = self.me.clone();
-                look_up(name.clone(), to.port, move |found| {
+                resolve_async(name.clone(), to.port, move |found| {
                     // If the engine has stopped, there is nothing to connect.
-                    let _ = me.tell(move |engine| {
+                    let _ = me.post(move |engine| {
                         engine.refresh_now();
-                        engine.found(slot, serial, found);
+                        engine.on_resolved(slot, serial, found);
                     });
                 });
             }
@@ -101,7 +101,7 @@ impl InitiatorEngine {
     }
 
     /// Handles the result of a name lookup.
-    fn found(&mut self, slot: u32, serial: u32, found: Result<Vec<SocketAddr>, LookupError>) {
+    fn on_resolved(&mut self, slot: u32, serial: u32, found: Result<Vec<SocketAddr>, LookupError>) {
         let Some(socket) = self.sockets.get_mut(slot as usize).filter(|s| s.serial == serial) else {
             return;
         };
@@ -129,7 +129,7 @@ impl InitiatorEngine {
             socket.peer = Some(address);
             let Some(entry) = self.sessions.get(socket.session as usize) else { return };
             let connect = &entry.connect;
-            match caller(address, connect.source, connect.device.as_deref()) {
+            match client_socket(address, connect.source, connect.device.as_deref()) {
                 Ok(fd) => {
                     let unacked_timeout = connect.limits.noop_out_interval + connect.limits.noop_out_timeout;
                     let pinged = connect.limits.noop_out_interval > 0;
@@ -148,7 +148,7 @@ impl InitiatorEngine {
                     } else {
                         self.now + login / (left.len() as u32 + 2)
                     };
-                    self.due = self.due.min(*until);
+                    self.next_deadline = self.next_deadline.min(*until);
                     self.socket_serial = self.socket_serial.wrapping_add(1);
                     socket.serial = self.socket_serial;
                     let handle = Handle::new(&self.ring, fd);
@@ -171,7 +171,7 @@ impl InitiatorEngine {
         for (slot, socket) in &self.sockets {
             match socket.stage {
                 SocketState::Dialing(_, until) if until <= self.now => expired.push(slot as u32),
-                SocketState::Dialing(_, until) => self.due = self.due.min(until),
+                SocketState::Dialing(_, until) => self.next_deadline = self.next_deadline.min(until),
                 _ => {}
             }
         }
@@ -224,7 +224,7 @@ impl InitiatorEngine {
         socket.stage = SocketState::Open;
         let (session, id) = (socket.session, socket.id);
         if let Some(entry) = self.sessions.get_mut(session as usize) {
-            entry.reached = true;
+            entry.tcp_connected = true;
         }
         with_session!(self, session, connected, id);
         self.rearm.push(slot);
@@ -234,13 +234,13 @@ impl InitiatorEngine {
     pub fn close(&mut self, session: u32, id: ConnId) {
         let Some(slot) = self.slot_index_of(session, id) else { return };
         let Some(socket) = self.sockets.get_mut(slot as usize) else { return };
-        socket.cut(&self.ring);
+        socket.abort(&self.ring);
         socket.stage = SocketState::Closed;
-        self.forget(slot);
+        self.release_socket(slot);
     }
 
     /// Drops a closed socket, once it has no operation in flight.
-    fn forget(&mut self, slot: u32) {
+    fn release_socket(&mut self, slot: u32) {
         let is_finished =
             |s: &SessionSocket| matches!(s.stage, SocketState::Closed) && !s.receiving && !s.sending;
         if self.sockets.get(slot as usize).is_some_and(is_finished) {
@@ -257,10 +257,10 @@ impl InitiatorEngine {
             if let Some(socket) = self.sockets.get_mut(slot as usize) {
                 socket.orphan = true;
                 if !matches!(socket.stage, SocketState::Closed) {
-                    socket.cut(&self.ring);
+                    socket.abort(&self.ring);
                     socket.stage = SocketState::Closed;
                 }
-                self.forget(slot);
+                self.release_socket(slot);
             }
         }
     }
@@ -285,7 +285,7 @@ impl InitiatorEngine {
         if open {
             self.rearm.push(slot);
         }
-        self.forget(slot);
+        self.release_socket(slot);
     }
 
     fn sent(&mut self, slot: u32, batch: TxBatch, result: io::Result<usize>) {
@@ -300,7 +300,7 @@ impl InitiatorEngine {
             }
             with_session!(self, session, tx_done, id, batch, result.unwrap_or(0));
         }
-        self.forget(slot);
+        self.release_socket(slot);
     }
 
     /// Starts receives and sends pending data. Returns false if there was nothing to do.
@@ -353,11 +353,15 @@ fn token(token_range: u8, slot: u32, serial: u32) -> u64 {
     ReactorContext::token(token_range, u64::from(serial) << SLOT_BITS | u64::from(slot))
 }
 
-fn caller(to: SocketAddr, source: Option<IpAddr>, device: Option<&str>) -> io::Result<std::os::fd::OwnedFd> {
+fn client_socket(
+    to: SocketAddr,
+    source: Option<IpAddr>,
+    device: Option<&str>,
+) -> io::Result<std::os::fd::OwnedFd> {
     if let Some(source) = source.filter(|s| s.is_ipv4() != to.is_ipv4()) {
         return Err(io::Error::other(format!(
             "the iface's address {source} and the portal are in different address families"
         )));
     }
-    net::caller(to, source.map(|ip| SocketAddr::new(ip, 0)), device)
+    net::client_socket(to, source.map(|ip| SocketAddr::new(ip, 0)), device)
 }

@@ -38,7 +38,7 @@ struct PendingLogin {
     attempts: u32,
     last_error: Option<String>,
     /// Whether a worker is currently trying it.
-    trying: bool,
+    in_progress: bool,
 }
 
 impl PendingLogin {
@@ -71,7 +71,7 @@ impl AutoLogin {
         let login = Arc::new(login);
         for _ in 0..WORKERS {
             let (startup, login) = (startup.clone(), Arc::clone(&login));
-            task::detach("startup", move || startup.work(&*login))?;
+            task::detach("startup", move || startup.run_worker(&*login))?;
         }
         Ok(startup)
     }
@@ -96,7 +96,7 @@ impl AutoLogin {
                 retry_delay: RETRY_DELAY_BOUNDS.0,
                 attempts: 0,
                 last_error: None,
-                trying: false,
+                in_progress: false,
             });
         }
         self.0.1.notify_all();
@@ -147,25 +147,27 @@ impl AutoLogin {
         self.0.1.notify_all();
     }
 
-    fn work(&self, login: &dyn Fn(&DesiredSession) -> Result<(), InitiatorError>) {
-        while let Some((id, desired)) = self.take() {
+    fn run_worker(&self, login: &dyn Fn(&DesiredSession) -> Result<(), InitiatorError>) {
+        while let Some((id, desired)) = self.claim_next_login() {
             let result = login(&desired);
             self.finish(id, result);
         }
     }
 
     /// Waits for the next login that is due, and marks it as in progress. Returns `None` after `stop`.
-    fn take(&self) -> Option<(u64, DesiredSession)> {
+    fn claim_next_login(&self) -> Option<(u64, DesiredSession)> {
         let mut list = self.list();
         while !list.stopped {
             let now = Instant::now();
-            let free = |w: &&PendingLogin| !w.trying && !list.waiting.iter().any(|o| o.trying && o.shares(w));
+            let free = |w: &&PendingLogin| {
+                !w.in_progress && !list.waiting.iter().any(|o| o.in_progress && o.shares(w))
+            };
             let due = list.waiting.iter().filter(free).min_by_key(|w| w.next).map(|w| (w.id, w.next));
             let wait = match due {
                 Some((id, next)) if next <= now => {
                     let found = list.waiting.iter_mut().find(|w| w.id == id);
                     let found = found.map(|w| {
-                        w.trying = true;
+                        w.in_progress = true;
                         (id, w.desired.clone())
                     });
                     return found;
@@ -195,7 +197,7 @@ impl AutoLogin {
         }
         waiting.last_error = Some(error.message);
         waiting.attempts += 1;
-        waiting.trying = false;
+        waiting.in_progress = false;
         waiting.next = Instant::now() + waiting.retry_delay;
         waiting.retry_delay = (waiting.retry_delay * 2).min(RETRY_DELAY_BOUNDS.1);
         self.0.1.notify_all();

@@ -35,7 +35,7 @@ pub struct NotRunning;
 /// The running initiator, if there is one.
 #[derive(Default)]
 pub struct RunningInitiator {
-    parts: OnceLock<(Arc<SessionManager>, AutoLogin)>,
+    components: OnceLock<(Arc<SessionManager>, AutoLogin)>,
     /// Errors from the records of automatic sessions.
     problems: Mutex<Vec<String>>,
     /// Whether the last status query failed. Only the first of consecutive failures is logged.
@@ -48,7 +48,7 @@ impl RunningInitiator {
         let sessions = SessionManager::start(node).context("cannot start the initiator")?;
         let manager = Arc::clone(&sessions);
         let auto_login = AutoLogin::start(move |desired| manager.login_at_start(desired))?;
-        let is_first = self.parts.set((sessions, auto_login)).is_ok();
+        let is_first = self.components.set((sessions, auto_login)).is_ok();
         anyhow::ensure!(is_first, "the initiator is already running");
         Ok(())
     }
@@ -65,7 +65,8 @@ impl RunningInitiator {
 
     /// Handles a request for one of [`initiator_adm::operations`].
     pub fn serve(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
-        let (sessions, auto_login) = self.parts.get().ok_or_else(|| Failure::new(NO_ENGINE, NotRunning))?;
+        let (sessions, auto_login) =
+            self.components.get().ok_or_else(|| Failure::new(NO_ENGINE, NotRunning))?;
         let engine = sessions.engine();
         match request.op {
             Discover::NAME => {
@@ -99,11 +100,11 @@ impl RunningInitiator {
     }
 
     fn sessions(&self) -> Option<&SessionManager> {
-        self.parts.get().map(|(sessions, _)| &**sessions)
+        self.components.get().map(|(sessions, _)| &**sessions)
     }
 
     fn auto_login(&self) -> Option<&AutoLogin> {
-        self.parts.get().map(|(_, auto_login)| auto_login)
+        self.components.get().map(|(_, auto_login)| auto_login)
     }
 
     /// Returns the engine.
@@ -128,7 +129,7 @@ impl RunningInitiator {
     }
 
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
-    pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), EndIncarnationError> {
+    pub fn end_incarnations(&self, last: &NodeIncarnation) -> Result<(), EndIncarnationError> {
         if let Some(auto_login) = self.auto_login() {
             auto_login.set_desired(Vec::new());
         }
@@ -148,7 +149,7 @@ impl RunningInitiator {
     fn automatic_sessions(&self, root: &Root) -> Vec<DesiredSession> {
         let mut problems = Vec::new();
         let persisted = self.sessions().map(SessionManager::persisted_sessions).unwrap_or_default();
-        let records = initiator_adm::startup::wanted(root, &persisted).unwrap_or_else(|e| {
+        let records = initiator_adm::startup::startup_records(root, &persisted).unwrap_or_else(|e| {
             problems.push(format!("automatic login: cannot read the node records: {e}"));
             Vec::new()
         });

@@ -31,7 +31,7 @@ struct WriteError(StateError);
 /// The list, and whether the file is up to date.
 struct CachedSessions {
     current: PersistedSessions,
-    is_written: bool,
+    is_persisted: bool,
 }
 
 /// The persisted list of sessions.
@@ -52,7 +52,7 @@ impl SessionStore {
             None
         });
         let current = list.unwrap_or_default();
-        SessionStore { file, list: Mutex::new(CachedSessions { current, is_written: true }) }
+        SessionStore { file, list: Mutex::new(CachedSessions { current, is_persisted: true }) }
     }
 
     pub fn keys(&self) -> Vec<RecordSessionKey> {
@@ -87,7 +87,7 @@ impl SessionStore {
         let mut list = lock(&self.list);
         let before = list.current.sessions.clone();
         change(&mut list.current.sessions);
-        list.is_written &= list.current.sessions == before;
+        list.is_persisted &= list.current.sessions == before;
         if let Err(e) = list.write(&self.file) {
             tracing::error!("{e}");
         }
@@ -96,9 +96,9 @@ impl SessionStore {
 
 impl CachedSessions {
     fn write(&mut self, file: &Path) -> Result<(), WriteError> {
-        if !self.is_written {
+        if !self.is_persisted {
             state::write(file, &self.current, 0o600).map_err(WriteError)?;
-            self.is_written = true;
+            self.is_persisted = true;
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(names(), ["iqn.b"]);
         store.clear();
         assert!(names().is_empty());
-        dir.put("run/plinth/sessions.json", "{broken");
+        dir.write_file("run/plinth/sessions.json", "{broken");
         assert!(names().is_empty());
         // A failed write is reported, and is retried until it succeeds.
         let file = dir.path("run/plinth/sessions.json");

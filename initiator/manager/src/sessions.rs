@@ -87,10 +87,10 @@ impl SessionManager {
         let membership = Arc::clone(&services);
         let mut initiator = Initiator::start(&reactor, registry, move |change| match change {
             // Handle this directly, so that it does not queue behind disks that are being attached.
-            DiskChange::Fenced { life: incarnation } => membership.report_fenced(&incarnation),
+            DiskChange::Fenced { incarnation } => membership.report_fenced(&incarnation),
             change => enqueue(&sender, change),
         })?;
-        initiator.remember(&root).map_err(std::io::Error::other)?;
+        initiator.enable_login_markers(&root).map_err(std::io::Error::other)?;
         let sessions = Arc::new(SessionManager {
             initiator,
             store: SessionStore::open(&root),
@@ -318,14 +318,14 @@ impl SessionManager {
 
     fn handle_disk_change(&self, change: DiskChange) {
         match change {
-            DiskChange::Came { device, sid } => {
+            DiskChange::Added { device, sid } => {
                 if let Some(Err(e)) = self.offer(&device, sid) {
                     tracing::error!(%device, error = %e, "cannot attach the disk");
                 }
             }
             // A failure is logged, and keeps the node from reporting that it has released everything.
-            DiskChange::Went { fenced: true, .. } => drop(self.attachments.detach_removed()),
-            DiskChange::Went { device, fenced: false } => {
+            DiskChange::Removed { fenced: true, .. } => drop(self.attachments.detach_removed()),
+            DiskChange::Removed { device, fenced: false } => {
                 // A different disk may appear under the same name.
                 for policy in self.policies().values_mut() {
                     policy.attached.remove(&device);
@@ -360,7 +360,7 @@ impl SessionManager {
 pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<String> {
     let lost = sessions.iter().filter(|s| !s.is_logged_in()).map(|s| {
         let target = s.connect.target.as_deref().unwrap_or("a discovery portal");
-        let reason = s.why.as_deref().unwrap_or("reason unknown");
+        let reason = s.down_reason.as_deref().unwrap_or("reason unknown");
         format!("session {} to {target} is {}: {reason}", s.sid, s.session_state)
     });
     let paths = disks.iter().filter_map(|d| {

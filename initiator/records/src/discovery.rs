@@ -47,9 +47,9 @@ impl Default for DiscoveryRecord {
 
 static SEND_TARGETS: &[RecordField<DiscoveryRecord>] = fields! { DiscoveryRecord;
     "discovery.startup" => startup, Open;
-    "discovery.type" => method, Fixed;
-    "discovery.sendtargets.address" => address, Fixed;
-    "discovery.sendtargets.port" => port, Fixed;
+    "discovery.type" => method, Immutable;
+    "discovery.sendtargets.address" => address, Immutable;
+    "discovery.sendtargets.port" => port, Immutable;
     "discovery.sendtargets.auth.authmethod" => auth.authmethod, Open;
     "discovery.sendtargets.auth.username" => auth.username, Open;
     "discovery.sendtargets.auth.password" => auth.password, Secret;
@@ -70,9 +70,9 @@ static SEND_TARGETS: &[RecordField<DiscoveryRecord>] = fields! { DiscoveryRecord
 /// open-iscsi writes the address of an iSNS server under SendTargets' keys.
 static ISNS: &[RecordField<DiscoveryRecord>] = fields! { DiscoveryRecord;
     "discovery.startup" => startup, Open;
-    "discovery.type" => method, Fixed;
-    "discovery.sendtargets.address" => address, Fixed;
-    "discovery.sendtargets.port" => port, Fixed;
+    "discovery.type" => method, Immutable;
+    "discovery.sendtargets.address" => address, Immutable;
+    "discovery.sendtargets.port" => port, Immutable;
     "discovery.isns.use_discoveryd" => use_discoveryd, Open;
     "discovery.isns.discoveryd_poll_inval" => discoveryd_poll_inval, Open;
 };

@@ -8,13 +8,13 @@ pub enum KeyAttribute {
     /// The key is shown and can be changed.
     Open,
     /// The key identifies the record, so it cannot be changed.
-    Fixed,
+    Immutable,
     /// The value is shown as asterisks.
     Secret,
     /// The key is neither written nor shown.
     Hidden,
     /// A Plinth extension. It is written as a comment, and shown only if it differs from the default.
-    Own,
+    Extension,
     /// The key applies only to IPv4 interfaces.
     V4,
     /// The key applies only to IPv6 interfaces.

@@ -92,7 +92,7 @@ pub struct IfaceRecord {
 
 /// Every key, in the order of interface records.
 pub static FIELDS: &[RecordField<IfaceRecord>] = fields! { IfaceRecord;
-    "iface.iscsi_ifacename" => name, Fixed;
+    "iface.iscsi_ifacename" => name, Immutable;
     "iface.net_ifacename" => device, Open;
     "iface.ipaddress" => ipaddress, Open;
     "iface.prefix_len" => prefix_len, Open;
@@ -182,7 +182,7 @@ impl IfaceRecord {
     }
 
     /// Returns the [`DEFAULT`] interface.
-    pub fn usual() -> IfaceRecord {
+    pub fn default_iface() -> IfaceRecord {
         IfaceRecord::named(BoundedString::literal(DEFAULT))
     }
 

@@ -9,12 +9,12 @@ pub const VALUE_BYTES_MAX: usize = 255;
 
 /// An error in a line. The caller prefixes it with the file's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {what}")]
+#[error("line {line}: {message}")]
 pub struct LineError {
     /// The line number, starting at 1.
     pub line: usize,
     /// What is wrong, and how to correct it.
-    pub what: String,
+    pub message: String,
 }
 
 /// A line with a key and a value.
@@ -31,7 +31,7 @@ pub struct KeyValueLine<'a> {
 impl KeyValueLine<'_> {
     /// Creates an error for this line.
     pub fn error(&self, what: impl Into<String>) -> LineError {
-        LineError { line: self.number, what: what.into() }
+        LineError { line: self.number, message: what.into() }
     }
 }
 
@@ -65,7 +65,7 @@ pub fn lines<'a>(
                 let excerpt: String = public.chars().take(40).collect();
                 Some(Err(LineError {
                     line: number,
-                    what: format!("{excerpt:?} {what}; expected `key = value`"),
+                    message: format!("{excerpt:?} {what}; expected `key = value`"),
                 }))
             }
         }

@@ -117,7 +117,7 @@ impl Default for NodeRecord {
             tpgt: GROUP_UNKNOWN,
             startup: Startup::Manual,
             leading_login: Switch::No,
-            iface: IfaceRecord::usual(),
+            iface: IfaceRecord::default_iface(),
             discovery_address: BoundedString::default(),
             discovery_port: 0,
             discovery_type: Origin::Static,
@@ -185,17 +185,17 @@ impl Default for ConnectionSettings {
 
 /// The keys that precede the interface's keys.
 static FIELDS_BEFORE_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
-    "node.name" => name, Fixed;
-    "node.tpgt" => tpgt, Fixed;
+    "node.name" => name, Immutable;
+    "node.tpgt" => tpgt, Immutable;
     "node.startup" => startup, Open;
     "node.leading_login" => leading_login, Open;
 };
 
 /// The keys that follow the interface's keys.
 static FIELDS_AFTER_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
-    "node.discovery_address" => discovery_address, Fixed;
-    "node.discovery_port" => discovery_port, Fixed;
-    "node.discovery_type" => discovery_type, Fixed;
+    "node.discovery_address" => discovery_address, Immutable;
+    "node.discovery_port" => discovery_port, Immutable;
+    "node.discovery_type" => discovery_type, Immutable;
     "node.session.initial_cmdsn" => session.initial_cmdsn, Open;
     "node.session.initial_login_retry_max" => session.initial_login_retry_max, Open;
     "node.session.xmit_thread_priority" => session.xmit_thread_priority, Open;
@@ -227,8 +227,8 @@ static FIELDS_AFTER_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.session.iscsi.ERL" => session.erl, Open;
     "node.session.scan" => session.scan, Open;
     "node.session.reopen_max" => session.reopen_max, Open;
-    "node.conn[0].address" => conn.address, Fixed;
-    "node.conn[0].port" => conn.port, Fixed;
+    "node.conn[0].address" => conn.address, Immutable;
+    "node.conn[0].port" => conn.port, Immutable;
     "node.conn[0].startup" => conn.startup, Open;
     "node.conn[0].tcp.window_size" => conn.window_size, Open;
     "node.conn[0].tcp.type_of_service" => conn.type_of_service, Open;
@@ -243,12 +243,12 @@ static FIELDS_AFTER_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.conn[0].iscsi.DataDigest" => conn.data_digest, Open;
     "node.conn[0].iscsi.IFMarker" => conn.ifmarker, Open;
     "node.conn[0].iscsi.OFMarker" => conn.ofmarker, Open;
-    "node.plinth.attach" => plinth.attach, Own;
-    "node.plinth.shared" => plinth.shared, Own;
+    "node.plinth.attach" => plinth.attach, Extension;
+    "node.plinth.shared" => plinth.shared, Extension;
 };
 
 impl NodeRecord {
-    fn around<'a>(&'a self, iface: Vec<RecordEntry<'a>>) -> Vec<RecordEntry<'a>> {
+    fn entries_with_iface<'a>(&'a self, iface: Vec<RecordEntry<'a>>) -> Vec<RecordEntry<'a>> {
         let own =
             |fields: &'static [RecordField<NodeRecord>]| fields.iter().map(|f| RecordEntry::of(f, self));
         own(FIELDS_BEFORE_IFACE).chain(iface).chain(own(FIELDS_AFTER_IFACE)).collect()
@@ -262,11 +262,11 @@ impl NodeRecord {
 
 impl Record for NodeRecord {
     fn entries(&self) -> Vec<RecordEntry<'_>> {
-        self.around(self.iface.entries_in_node())
+        self.entries_with_iface(self.iface.entries_in_node())
     }
 
-    fn shown(&self) -> Vec<RecordEntry<'_>> {
-        self.around(self.iface.entries())
+    fn display_entries(&self) -> Vec<RecordEntry<'_>> {
+        self.entries_with_iface(self.iface.entries())
     }
 
     fn value_mut(&mut self, key: &str) -> Option<(KeyAttribute, &mut dyn RecordValue)> {

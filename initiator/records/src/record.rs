@@ -34,7 +34,7 @@ pub enum SetError {
     Unknown(String),
     /// The key identifies the record.
     #[error("Cannot modify {0}. It is used to look up the record and cannot be changed.")]
-    Fixed(String),
+    Immutable(String),
     /// The value is invalid for this key.
     #[error("unknown value format '{value}' for parameter name '{key}': expected {expected}")]
     Value {
@@ -59,7 +59,7 @@ pub trait Record: Default {
     /// Returns all entries, in file order.
     fn entries(&self) -> Vec<RecordEntry<'_>>;
     /// Returns all entries, in the order in which `iscsiadm` shows them.
-    fn shown(&self) -> Vec<RecordEntry<'_>> {
+    fn display_entries(&self) -> Vec<RecordEntry<'_>> {
         self.entries()
     }
     /// Returns a key's value for modification.
@@ -94,8 +94,10 @@ pub trait Record: Default {
                 text.push_str(&format!("{before}{key} = {value}\n"));
             }
         };
-        for entry in
-            self.entries().iter().filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Own))
+        for entry in self
+            .entries()
+            .iter()
+            .filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Extension))
         {
             line(&mut text, "", entry.key, &entry.value.text());
         }
@@ -103,20 +105,20 @@ pub trait Record: Default {
             line(&mut text, if key.starts_with(PLINTH_KEY_PREFIX) { "# " } else { "" }, key, value);
         }
         // Write these as comments, because open-iscsi rejects the whole database if it finds an unknown key.
-        for (key, value) in self.own() {
+        for (key, value) in self.extension_entries() {
             line(&mut text, "# ", key, &value);
         }
         text + "# END RECORD\n"
     }
 
     /// Returns Plinth's own keys whose values differ from the default.
-    fn own(&self) -> Vec<(&'static str, String)> {
+    fn extension_entries(&self) -> Vec<(&'static str, String)> {
         let default = Self::default();
         let default = default.entries();
         let is_default = |e: &RecordEntry<'_>, text: &str| {
             default.iter().any(|d| d.key == e.key && d.value.text() == text)
         };
-        let own = self.entries().into_iter().filter(|e| e.mark == KeyAttribute::Own);
+        let own = self.entries().into_iter().filter(|e| e.mark == KeyAttribute::Extension);
         own.map(|e| (e.key, e.value.text(), e))
             .filter(|(_, t, e)| !is_default(e, t))
             .map(|(k, t, _)| (k, t))
@@ -126,15 +128,17 @@ pub trait Record: Default {
     /// The keys and values that `iscsiadm` shows.
     fn show_pairs(&self, show: ShowOptions) -> Vec<(&str, String)> {
         let mut pairs: Vec<(&str, String)> = Vec::new();
-        for entry in
-            self.shown().iter().filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Own))
+        for entry in self
+            .display_entries()
+            .iter()
+            .filter(|e| !matches!(e.mark, KeyAttribute::Hidden | KeyAttribute::Extension))
         {
             let value = entry.value.text();
             let stars = entry.mark == KeyAttribute::Secret && !show.secrets && !value.is_empty();
             pairs.push((entry.key, if stars { "********".to_owned() } else { value }));
         }
         pairs.extend(self.unknown().iter().map(|(key, value)| (key.as_str(), value.clone())));
-        pairs.extend(self.own());
+        pairs.extend(self.extension_entries());
         pairs
     }
 
@@ -153,7 +157,7 @@ pub trait Record: Default {
         let has = self.entries().iter().any(|e| e.key == key);
         match self.value_mut(key).filter(|_| has) {
             None => Err(SetError::Unknown(key.to_owned())),
-            Some((KeyAttribute::Fixed, _)) => Err(SetError::Fixed(key.to_owned())),
+            Some((KeyAttribute::Immutable, _)) => Err(SetError::Immutable(key.to_owned())),
             Some((attribute, field)) => field.set(value).map_err(|expected| SetError::Value {
                 key: key.to_owned(),
                 value: if attribute == KeyAttribute::Secret { "********" } else { value }.to_owned(),

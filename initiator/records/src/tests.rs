@@ -8,7 +8,7 @@ use crate::value::RecordValue;
 use crate::{DiscoveryRecord, IfaceRecord, InitiatorName, IscsidConf, NodeRecord};
 
 /// Sets `value` to the first candidate derived from `seed` that it accepts.
-fn some_value(value: &mut dyn RecordValue, seed: u32) -> bool {
+fn set_arbitrary_value(value: &mut dyn RecordValue, seed: u32) -> bool {
     let candidates = [
         seed.to_string(),
         (seed % 200).to_string(),
@@ -21,7 +21,7 @@ fn some_value(value: &mut dyn RecordValue, seed: u32) -> bool {
     (0..candidates.len()).any(|i| value.set(&candidates[(first + i) % candidates.len()]).is_ok())
 }
 
-fn filled<R: Record>(seeds: &[u32]) -> R {
+fn arbitrary_record<R: Record>(seeds: &[u32]) -> R {
     let mut record = R::default();
     let keys: Vec<_> = record.entries().iter().map(|e| (e.key, e.mark)).collect();
     for ((key, _), seed) in keys.iter().filter(|k| k.1 != KeyAttribute::Hidden).zip(seeds.iter().cycle()) {
@@ -29,14 +29,14 @@ fn filled<R: Record>(seeds: &[u32]) -> R {
             continue;
         }
         let (_, value) = record.value_mut(key).unwrap();
-        some_value(value, *seed);
+        set_arbitrary_value(value, *seed);
     }
     record.unknown_mut().push(("node.later".into(), "x = y".into()));
     record
 }
 
 fn round<R: Record + PartialEq + std::fmt::Debug>(seeds: &[u32]) {
-    let record = filled::<R>(seeds);
+    let record = arbitrary_record::<R>(seeds);
     let text = record.write();
     let read = R::parse(&text).unwrap();
     assert_eq!(read.write(), text);
@@ -96,7 +96,7 @@ fn plinth_settings_are_written_as_comments_only_if_set() {
 #[test]
 fn record_changes_are_validated_and_passwords_are_masked() {
     let mut node = NodeRecord::default();
-    assert!(matches!(node.change("node.name", "x"), Err(SetError::Fixed(_))));
+    assert!(matches!(node.change("node.name", "x"), Err(SetError::Immutable(_))));
     assert!(matches!(node.change("node.nothing", "x"), Err(SetError::Unknown(_))));
     assert!(matches!(node.change("iface.ipv6_router", "x"), Err(SetError::Unknown(_))));
     assert!(matches!(node.change("node.startup", "x"), Err(SetError::Value { .. })));

@@ -46,7 +46,7 @@ impl<const MAX: usize> BoundedString<MAX> {
     }
 
     /// Returns the text, or `None` if it is empty.
-    pub fn given(&self) -> Option<&str> {
+    pub fn non_empty(&self) -> Option<&str> {
         Some(self.0.as_str()).filter(|t| !t.is_empty())
     }
 }

@@ -8,7 +8,7 @@ pub(crate) fn u8_at(b: &[u8], at: usize) -> Option<u8> {
 
 /// Returns a page up to the end given by its length field, which has `width` bytes at `at` and counts the bytes that follow it.
 /// If less data was received, the page ends there.
-pub(crate) fn counted(b: &[u8], at: usize, width: usize) -> Option<&[u8]> {
+pub(crate) fn length_prefixed(b: &[u8], at: usize, width: usize) -> Option<&[u8]> {
     let n = match width {
         1 => usize::from(u8_at(b, at)?),
         2 => usize::from(be16(b, at)?),

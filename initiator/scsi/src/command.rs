@@ -97,7 +97,7 @@ impl Status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandOutcome {
     /// The LUN responded.
-    Answered {
+    Completed {
         /// The SCSI status.
         status: Status,
         /// The raw sense data (SPC-4 4.5), or empty if there was none.
@@ -108,7 +108,7 @@ pub enum CommandOutcome {
     /// The session lost its connection before a response arrived. The target may still execute the command, even after the
     /// session has recovered. A login should terminate the tasks of the session that it replaces (RFC 7143 6.3.5), but not every
     /// target does so.
-    Lost {
+    ConnectionLost {
         /// Whether any part of the command was sent, so that the LUN may have executed it.
         sent: bool,
     },
@@ -131,7 +131,7 @@ pub struct CompletedCommand {
 impl CompletedCommand {
     /// Returns a contiguous copy of the received data. It is meant for parameter data, which is short.
     pub fn received(&self) -> Vec<u8> {
-        let CommandOutcome::Answered { received, .. } = self.outcome else { return Vec::new() };
+        let CommandOutcome::Completed { received, .. } = self.outcome else { return Vec::new() };
         let mut data = self.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat();
         data.truncate(received as usize);
         data

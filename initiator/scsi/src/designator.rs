@@ -21,7 +21,7 @@ fn naa_of(id: &[u8]) -> [u8; 16] {
 }
 
 /// Whether `naa` is derived from the LUN's T10 designator, and that designator is not a mere counter.
-pub(crate) fn is_named(naa: &[u8], t10: &[u8]) -> bool {
+pub(crate) fn is_name_derived(naa: &[u8], t10: &[u8]) -> bool {
     // The vendor comes first (SPC-4 7.8.6.4).
     let Some(id) = t10.get(8..).filter(|id| !id.is_empty()) else { return false };
     naa == naa_of(id) && !counts(&String::from_utf8_lossy(id))
@@ -47,10 +47,10 @@ mod tests {
     fn naa_derived_from_scsi_id_matches_plinth_target() {
         let hex = |naa: [u8; 16]| base::hex::encode(&naa);
         assert_eq!(hex(naa_of(b"SAMEID1")), "60000000a9b9730f897e093482c6815d");
-        let named = |id: &str| is_named(&naa_of(id.as_bytes()), format!("IET     {id}").as_bytes());
+        let named = |id: &str| is_name_derived(&naa_of(id.as_bytes()), format!("IET     {id}").as_bytes());
         assert!(named("SAMEID1") && named("IET     0123456789abcdef"));
         assert!(!named("IET     00010001") && !named("") && !named("12"));
-        assert!(!is_named(&naa_of(b"SAMEID1"), b"IET     SAMEID2"));
+        assert!(!is_name_derived(&naa_of(b"SAMEID1"), b"IET     SAMEID2"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Parsers for the parameter data that devices return, other than vital product data.
 
-use crate::big_endian::{be16, be32, be64, counted, text, u8_at};
+use crate::big_endian::{be16, be32, be64, length_prefixed, text, u8_at};
 
 /// Standard INQUIRY data (SPC-4 6.6.2).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,7 +81,7 @@ pub struct ModeParameters {
 
 /// Parses the caching page from MODE SENSE(6) data, or from MODE SENSE(10) data if `ten` is set.
 pub fn modes(b: &[u8], ten: bool) -> Option<ModeParameters> {
-    let b = if ten { counted(b, 0, 2)? } else { counted(b, 0, 1)? };
+    let b = if ten { length_prefixed(b, 0, 2)? } else { length_prefixed(b, 0, 1)? };
     let (specific, descriptors, header) = if ten {
         (u8_at(b, 3)?, usize::from(be16(b, 6)?), 8)
     } else {
@@ -130,7 +130,7 @@ pub struct PortGroup {
 /// Reads REPORT TARGET PORT GROUPS data in the length-only header format.
 pub fn port_groups(b: &[u8]) -> Vec<PortGroup> {
     let mut found = Vec::new();
-    let mut rest = counted(b, 0, 4).and_then(|b| b.get(4..)).unwrap_or(&[]);
+    let mut rest = length_prefixed(b, 0, 4).and_then(|b| b.get(4..)).unwrap_or(&[]);
     while let (Some(id), Some(state), Some(ports)) = (be16(rest, 2), u8_at(rest, 0), u8_at(rest, 7)) {
         found.push(PortGroup { id, state: state & 0x0f });
         rest = rest.get(8 + 4 * usize::from(ports)..).unwrap_or(&[]);
@@ -151,7 +151,7 @@ pub struct BlockStatus {
 
 /// Reads GET LBA STATUS data (SBC-3 5.6.2).
 pub fn block_statuses(b: &[u8]) -> Vec<BlockStatus> {
-    let list = counted(b, 0, 4).and_then(|b| b.get(8..)).unwrap_or(&[]);
+    let list = length_prefixed(b, 0, 4).and_then(|b| b.get(8..)).unwrap_or(&[]);
     let one = |d: &[u8]| {
         // 0 is mapped or unknown. 1 (deallocated) and 2 (anchored) hold no data.
         Some(BlockStatus {
@@ -164,7 +164,7 @@ pub fn block_statuses(b: &[u8]) -> Vec<BlockStatus> {
 }
 
 /// Parses READ KEYS data into the keys, and the size that the complete list needs (SPC-4 6.15.2).
-pub fn keys(b: &[u8]) -> Option<(Vec<u64>, usize)> {
+pub fn parse_read_keys(b: &[u8]) -> Option<(Vec<u64>, usize)> {
     let all = (be32(b, 4)? as usize).saturating_add(8);
     let list = b.get(8..all.min(b.len())).unwrap_or(&[]);
     Some((list.chunks_exact(8).filter_map(|c| be64(c, 0)).collect(), all))
@@ -196,10 +196,10 @@ mod tests {
     #[test]
     fn read_keys_and_read_reservation_data_are_parsed() {
         let mut b = vec![0, 0, 0, 9, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 0];
-        assert_eq!(keys(&b), Some((vec![1, 256], 24)));
+        assert_eq!(parse_read_keys(&b), Some((vec![1, 256], 24)));
         b[7] = 24;
-        assert_eq!(keys(&b), Some((vec![1, 256], 32)), "the key list is truncated");
-        assert_eq!(keys(&b[..7]), None);
+        assert_eq!(parse_read_keys(&b), Some((vec![1, 256], 32)), "the key list is truncated");
+        assert_eq!(parse_read_keys(&b[..7]), None);
         b[21] = 0x05;
         assert_eq!(reservation(&b), Some(Some(Reservation { key: 1, kind: 5 })));
         assert_eq!((reservation(&[0; 8]), reservation(&b[..20])), (Some(None), None));

@@ -67,7 +67,7 @@ impl Sense {
     pub fn parse(b: &[u8]) -> Sense {
         let code = u8_at(b, 0).unwrap_or(0) & 0x7f;
         match code {
-            0x70 | 0x71 => fixed(b, code == 0x71),
+            0x70 | 0x71 => parse_fixed_format(b, code == 0x71),
             0x72 | 0x73 => descriptor_format(b, code == 0x73),
             _ => Sense::default(),
         }
@@ -84,7 +84,7 @@ fn key(b: &[u8], at: usize) -> SenseKey {
 }
 
 /// Parses the fixed format (SPC-4 4.5.3).
-fn fixed(b: &[u8], deferred: bool) -> Sense {
+fn parse_fixed_format(b: &[u8], deferred: bool) -> Sense {
     let valid = b[0] & 0x80 != 0;
     // The ADDITIONAL SENSE LENGTH may be too short to include the code.
     let has_code = u8_at(b, 7).unwrap_or(0) >= 6;

@@ -1,14 +1,14 @@
 //! Parsers for vital product data pages (SPC-4 7.8, SBC-3 6.6). A field that a page is too short for is zero, because arrays that
 //! implement older standards send shorter pages.
 
-use crate::big_endian::{be16, be32, be64, counted, text, u8_at};
+use crate::big_endian::{be16, be32, be64, length_prefixed, text, u8_at};
 
 /// Returns the parameter data of page `code`, or `None` if `b` is another page, which some devices return.
 fn page(b: &[u8], code: u8) -> Option<&[u8]> {
     if u8_at(b, 1)? != code {
         return None;
     }
-    counted(b, 2, 2)?.get(4..)
+    length_prefixed(b, 2, 2)?.get(4..)
 }
 
 /// Returns the pages that the LUN supports (00h).
@@ -27,7 +27,7 @@ pub struct Identification {
     /// The LUN's best designator in the format of udev's `scsi_id`, or empty if there is none.
     pub designator: String,
     /// Whether the designator, although it has no IEEE company ID, is derived from this LUN's unique name ([`crate::designator`]).
-    pub is_named: bool,
+    pub is_name_derived: bool,
     /// The target port group of the port that answered.
     pub port_group: Option<u16>,
 }
@@ -104,7 +104,7 @@ pub fn identification(b: &[u8], vendor: &str, product: &str) -> Identification {
         }
         rest = &tail[len..];
     }
-    found.is_named = crate::designator::is_named(naa, t10);
+    found.is_name_derived = crate::designator::is_name_derived(naa, t10);
     found
 }
 

@@ -41,7 +41,8 @@ fn run(write: bool) -> Duration {
     let mut idle: Vec<block::Bufs> =
         (0..DEPTH).map(|_| std::iter::once(Buf::zeroed(BYTES)).collect()).collect();
     let (mut stat_sn, mut cmd_sn) = (p.stat_sn, 1u32);
-    let mut response = wire(&ResponsePdu::DataIn(data_in(Tag(0), p.numbers(0), 0, 0, Some(0))), &payload);
+    let mut response =
+        wire(&ResponsePdu::DataIn(data_in(Tag(0), p.sequence_numbers(0), 0, 0, Some(0))), &payload);
     if write {
         // Turn it into a SCSI Response, whose fields are at the same offsets as in Data-In.
         response[0] = 0x21;

@@ -30,7 +30,7 @@ struct Talk {
     sockets: BTreeMap<ConnId, (TcpStream, Option<RxBatch>)>,
     done: BTreeMap<u64, CompletedCommand>,
     up: bool,
-    end: Option<SessionEndReason>,
+    end_reason: Option<SessionEndReason>,
 }
 
 macro_rules! call {
@@ -69,7 +69,7 @@ fn main() {
         initiator: "iqn.2026-11.plinth:talk".into(),
         alias: None,
         purpose,
-        life: None,
+        incarnation: None,
         isid: Isid([0x80, 9, 9, 9, 0, 0]),
         portal: TargetAddress::parse(&args[0]).unwrap(),
         credentials,
@@ -83,7 +83,7 @@ fn main() {
     let session =
         Session::new(&mut SessionContext { now: Mono::ZERO, pool: &pool, entropy: &mut random }, config);
     let (start, sockets, done) = (Instant::now(), BTreeMap::new(), BTreeMap::new());
-    let mut t = Talk { session, pool, random, start, sockets, done, up: false, end: None };
+    let mut t = Talk { session, pool, random, start, sockets, done, up: false, end_reason: None };
     if let Some(lun) = args.get(2) {
         t.until(|t| t.up);
         println!("{:#?}", t.session.info());
@@ -94,19 +94,19 @@ fn main() {
         println!("{} connections, {:?}", t.session.info().connections.len(), t.session.info().stats);
         call!(t, logout);
     }
-    t.until(|t| t.end.is_some());
-    println!("{:?}", t.end);
+    t.until(|t| t.end_reason.is_some());
+    println!("{:?}", t.end_reason);
 }
 
 impl Talk {
     fn until(&mut self, over: impl Fn(&Talk) -> bool) {
         while !over(self) {
-            assert!(self.end.is_none() || over(self), "{:?}", self.end);
-            self.turn();
+            assert!(self.end_reason.is_none() || over(self), "{:?}", self.end_reason);
+            self.poll_once();
         }
     }
 
-    fn turn(&mut self) {
+    fn poll_once(&mut self) {
         call!(self, tick);
         while let Some(action) = self.session.poll_action() {
             match action {
@@ -127,7 +127,7 @@ impl Talk {
                 }
                 SessionAction::Completed { token, completed } => drop(self.done.insert(token, completed)),
                 SessionAction::Up => self.up = true,
-                SessionAction::Ended(end) => self.end = Some(end),
+                SessionAction::Ended(end) => self.end_reason = Some(end),
                 other => println!("{other:?}"),
             }
         }
@@ -224,7 +224,7 @@ impl Talk {
             });
             for c in self.run(writes.collect(), lun) {
                 assert!(
-                    matches!(c.outcome, CommandOutcome::Answered { status: Status::Good, .. }),
+                    matches!(c.outcome, CommandOutcome::Completed { status: Status::Good, .. }),
                     "{:?}",
                     c.outcome
                 );
@@ -234,7 +234,7 @@ impl Talk {
                 (i, rw(0x28, i as u32 * blocks, blocks as u16), CommandData::In(bufs))
             });
             for (i, c) in self.run(reads.collect(), lun).into_iter().enumerate() {
-                let CommandOutcome::Answered { status: Status::Good, received, .. } = c.outcome else {
+                let CommandOutcome::Completed { status: Status::Good, received, .. } = c.outcome else {
                     panic!("{:?}", c.outcome)
                 };
                 assert!(received as usize == bytes && c.bufs[0][..] == content(i as u64)[..], "read {i}");

@@ -64,7 +64,7 @@ pub struct SessionTimeouts {
     /// `node.session.err_timeo.abort_timeout`.
     pub abort: Duration,
     /// `node.session.err_timeo.lu_reset_timeout`.
-    pub unit_reset: Duration,
+    pub lun_reset: Duration,
     /// `node.session.err_timeo.tgt_reset_timeout`.
     pub target_reset: Duration,
     /// `node.session.timeo.replacement_timeout`: a session that is down this long reports [`SessionAction::ReplacementTimedOut`], but
@@ -84,7 +84,7 @@ impl Default for SessionTimeouts {
             ping_interval: s(5),
             ping: s(5),
             abort: s(15),
-            unit_reset: s(30),
+            lun_reset: s(30),
             target_reset: s(30),
             replacement: s(120),
             retry: (Duration::from_millis(100), s(5)),
@@ -103,7 +103,7 @@ pub struct SessionConfig {
     pub purpose: SessionPurpose,
     /// The incarnation of the cluster node that the session belongs to, or `None` outside a cluster. Every login declares it, so
     /// that the target can reject the session once the node is fenced ([`LoginFailure::Fenced`]).
-    pub life: Option<NodeIncarnation>,
+    pub incarnation: Option<NodeIncarnation>,
     /// The ISID. It stays the same across reconnects and initiator restarts, so that a login reinstates the lost session and
     /// reservations are kept (RFC 7143 6.3.5, 4.4.3.1).
     pub isid: Isid,
@@ -162,14 +162,14 @@ pub enum SessionAction {
     /// machine tries to reconnect.
     Down {
         /// The reason, for the log.
-        why: String,
+        reason: String,
     },
     /// The session has been down for the replacement timeout. It keeps reconnecting, unless its configuration says otherwise.
     ReplacementTimedOut,
     /// The targets that a discovery found.
     Discovered(SendTargetsResponse),
     /// An asynchronous message with sense data about one of the target's LUNs (RFC 7143 11.9.1 event 0).
-    UnitEvent {
+    LunEvent {
         /// The 8-byte LUN field.
         lun: u64,
         /// Sense data.
@@ -196,16 +196,16 @@ pub enum SessionEndReason {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoginFailure {
     /// No connection could be established.
-    #[error("cannot connect to {portal}: {why}")]
+    #[error("cannot connect to {portal}: {error}")]
     Connect {
         /// The portal.
         portal: String,
         /// The system's error message.
-        why: String,
+        error: String,
     },
     /// The connection was lost during the login.
     #[error("the connection was lost during the login")]
-    Lost,
+    ConnectionLost,
     /// The login timed out.
     #[error("the login timed out")]
     TimedOut,
@@ -288,5 +288,5 @@ pub struct SessionStatus {
     /// Commands in flight.
     pub commands: u32,
     /// The reason why the session is not logged in, if it is not: the connection loss, or the last failed login.
-    pub why: Option<String>,
+    pub down_reason: Option<String>,
 }

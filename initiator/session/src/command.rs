@@ -28,7 +28,7 @@ impl Session {
         let up = self.stage == SessionPhase::Up
             || (self.stage == SessionPhase::LoggingOut && !self.is_local_logout);
         if !up {
-            self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs());
+            self.complete(token, CommandOutcome::ConnectionLost { sent: false }, command.data.into_bufs());
             return;
         }
         let deadline = cx.now + command.timeout;
@@ -61,7 +61,7 @@ impl Session {
     fn start(&mut self, token: u64, command: Command, deadline: base::Mono) {
         let full = self.conns.iter_mut().filter(|c| c.phase == ConnectionPhase::Full);
         let Some(conn) = full.min_by_key(|c| c.tasks) else {
-            self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs());
+            self.complete(token, CommandOutcome::ConnectionLost { sent: false }, command.data.into_bufs());
             return;
         };
         match Task::new(token, command, conn.id, self.cmd_sn, deadline) {
@@ -77,7 +77,11 @@ impl Session {
             }
             // The data is too large for the 32-bit ExpectedDataTransferLength. No caller requests that much.
             Err(command) => {
-                self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs());
+                self.complete(
+                    token,
+                    CommandOutcome::ConnectionLost { sent: false },
+                    command.data.into_bufs(),
+                );
             }
         }
     }
@@ -90,7 +94,7 @@ impl Session {
 
     /// Records a command's outcome. It completes now, or when its last buffer is returned.
     #[inline]
-    pub(crate) fn settle(&mut self, itt: Tag, outcome: CommandOutcome) {
+    pub(crate) fn record_outcome(&mut self, itt: Tag, outcome: CommandOutcome) {
         let Some(task) = self.tasks.live(itt) else { return };
         let (conn, has_all_buffers) = (task.conn, task.lent == 0);
         task.outcome = Some(outcome);
@@ -106,10 +110,10 @@ impl Session {
     #[inline]
     pub(crate) fn finish(&mut self, itt: Tag) {
         let Some(mut task) = self.tasks.remove(itt) else { return };
-        let outcome = task.outcome.take().unwrap_or(CommandOutcome::Lost { sent: true });
+        let outcome = task.outcome.take().unwrap_or(CommandOutcome::ConnectionLost { sent: true });
         self.complete(task.token, outcome, task.into_bufs());
         if self.tasks.is_empty() {
-            self.idle();
+            self.run_idle_steps();
         }
     }
 
@@ -163,7 +167,10 @@ impl Session {
         if let Some(status) = p.status {
             self.advance_stat_sn(index, p.sn.stat_sn)?;
             let status = Status::from_code(status);
-            self.settle(p.itt, CommandOutcome::Answered { status, sense: SmallVec::new(), received });
+            self.record_outcome(
+                p.itt,
+                CommandOutcome::Completed { status, sense: SmallVec::new(), received },
+            );
         }
         self.update_cmd_window(p.sn)
     }
@@ -179,13 +186,13 @@ impl Session {
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "a SCSI Response")?;
         if p.response != ScsiResponseCode::Completed {
-            self.settle(p.itt, CommandOutcome::Lost { sent: true });
+            self.record_outcome(p.itt, CommandOutcome::ConnectionLost { sent: true });
             return Ok(());
         }
         let received = if task.direction == Direction::In { task.contiguous_end } else { 0 };
         let status = Status::from_code(p.status);
         let sense = SmallVec::from_slice(sense_of(data)?);
-        self.settle(p.itt, CommandOutcome::Answered { status, sense, received });
+        self.record_outcome(p.itt, CommandOutcome::Completed { status, sense, received });
         Ok(())
     }
 

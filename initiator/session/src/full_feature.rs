@@ -197,7 +197,7 @@ impl Session {
                 let Some(sense) = data.get(2..2 + len).filter(|s| !s.is_empty()) else {
                     return Err("a SCSI event without sense data".into());
                 };
-                self.actions.push_back(SessionAction::UnitEvent { lun: p.lun, sense: sense.to_vec() });
+                self.actions.push_back(SessionAction::LunEvent { lun: p.lun, sense: sense.to_vec() });
             }
             AsyncEvent::LogoutRequest => {
                 // Allow half of the time for the commands in flight, and half for the logout.
@@ -220,7 +220,7 @@ impl Session {
             AsyncEvent::TasksTerminated if self.params.task_reporting == TaskReporting::FastAbort => {
                 // RFC 7143 4.2.3.4: the commands that had reached the target are terminated, and the target waits for an
                 // acknowledgment.
-                self.end_tasks(cx, Some(p.lun), p.sn.exp_cmd_sn);
+                self.complete_terminated_tasks(cx, Some(p.lun), p.sn.exp_cmd_sn);
                 let conn = self.conns[index].id;
                 self.nop_out(conn, Tag::RESERVED, Tag::RESERVED, 0);
             }

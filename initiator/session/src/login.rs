@@ -33,17 +33,17 @@ pub(crate) struct LoginState {
     pub sha256: bool,
     stage: LoginStage,
     /// The stage to which the last request asked to transit.
-    asked: Option<LoginStage>,
+    requested_stage: Option<LoginStage>,
     incoming: TextAccumulator,
     outgoing: OutgoingText,
     /// Whether the request that ends the current text asks to transit to the next stage.
     ready: bool,
-    offered: bool,
+    has_offered_keys: bool,
     exchanges: u32,
     itt: Tag,
     tsih: u16,
     /// The incarnation that was declared to the target.
-    life: Option<NodeIncarnation>,
+    incarnation: Option<NodeIncarnation>,
 }
 
 /// The next step after a Login Response.
@@ -53,7 +53,7 @@ pub(crate) enum LoginStep {
     /// The connection is in the full feature phase.
     Done,
     /// The target redirects to this address, permanently if the flag is set.
-    Moved(TargetAddress, bool),
+    Redirect(TargetAddress, bool),
 }
 
 fn protocol(reason: impl std::fmt::Display) -> LoginFailure {
@@ -91,7 +91,7 @@ impl LoginState {
             }
             SessionPurpose::Discovery => (SessionType::Discovery, "Discovery"),
         };
-        let incarnation = config.life.clone().filter(|_| session_type == SessionType::Normal);
+        let incarnation = config.incarnation.clone().filter(|_| session_type == SessionType::Normal);
         if let Some(incarnation) = &incarnation {
             out.pair(INCARNATION_KEY, incarnation);
         }
@@ -107,16 +107,16 @@ impl LoginState {
             authenticated: false,
             sha256: false,
             stage: LoginStage::Security,
-            asked: None,
+            requested_stage: None,
             incoming: TextAccumulator::new(TextLimits::NEGOTIATION),
             outgoing: out.finish(),
             // Without credentials, the first request may already ask to transit.
             ready: credentials.initiator.is_none(),
-            offered: false,
+            has_offered_keys: false,
             exchanges: 0,
             itt,
             tsih: join.map_or(0, |(_, tsih)| tsih),
-            life: incarnation,
+            incarnation,
         })
     }
 
@@ -132,11 +132,11 @@ impl LoginState {
             LoginStage::Security => LoginStage::Operational,
             _ => LoginStage::FullFeature,
         };
-        self.asked = (self.ready && !continues && self.incoming.is_empty()).then_some(next);
+        self.requested_stage = (self.ready && !continues && self.incoming.is_empty()).then_some(next);
         let pdu = LoginRequest {
             continues,
             stage: self.stage,
-            transit: self.asked,
+            transit: self.requested_stage,
             version_max: VERSION,
             version_min: VERSION,
             isid: config.isid.0,
@@ -162,17 +162,17 @@ impl LoginState {
         }
         match p.status.class() {
             0 => {}
-            1 => return moved(p.status, data),
+            1 => return parse_redirect(p.status, data),
             _ => return Err(self.refused(p.status, data)),
         }
         self.exchanges += 1;
         if self.exchanges > LOGIN_EXCHANGES_MAX {
             return Err(protocol(format!("the login took more than {LOGIN_EXCHANGES_MAX} exchanges")));
         }
-        if p.stage != self.stage || p.transit.is_some_and(|next| self.asked != Some(next)) {
+        if p.stage != self.stage || p.transit.is_some_and(|next| self.requested_stage != Some(next)) {
             return Err(protocol(format!(
                 "a Login Response moves from stage {:?} to {:?}, but the request was from {:?} to {:?}",
-                p.stage, p.transit, self.stage, self.asked
+                p.stage, p.transit, self.stage, self.requested_stage
             )));
         }
         if p.version_active != VERSION {
@@ -191,7 +191,7 @@ impl LoginState {
         self.receive_login_text(cx, &text, &mut out)?;
         if let Some(next) = p.transit {
             // Any further keys from the target are unknown here. They can no longer be answered, and need no answer.
-            if !self.authenticated || !self.negotiator.is_settled() {
+            if !self.authenticated || !self.negotiator.is_complete() {
                 return Err(protocol("a login stage ended before all proposed keys were answered"));
             }
             if next == LoginStage::FullFeature {
@@ -200,8 +200,8 @@ impl LoginState {
             }
             self.stage = next;
         }
-        if self.stage == LoginStage::Operational && !self.offered {
-            self.offered = true;
+        if self.stage == LoginStage::Operational && !self.has_offered_keys {
+            self.has_offered_keys = true;
             self.ready = true;
             self.negotiator.offer(&mut out);
         }
@@ -213,7 +213,7 @@ impl LoginState {
     fn refused(&self, status: LoginStatus, data: &[u8]) -> LoginFailure {
         let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
         let fenced = text.is_ok_and(|text| text.get(INCARNATION_KEY) == Some(INCARNATION_FENCED));
-        match &self.life {
+        match &self.incarnation {
             Some(incarnation) if fenced && status == LoginStatus::AuthorizationFailure => {
                 LoginFailure::Fenced(incarnation.clone())
             }
@@ -245,7 +245,7 @@ impl LoginState {
 }
 
 /// Parses a redirection (RFC 7143 11.13.5 class 1, 13.8).
-fn moved(status: LoginStatus, data: &[u8]) -> Result<LoginStep, LoginFailure> {
+fn parse_redirect(status: LoginStatus, data: &[u8]) -> Result<LoginStep, LoginFailure> {
     let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::TargetRecords)
         .map_err(protocol)?;
     let Some(address) = text.get(Key::TargetAddress.name()) else {
@@ -254,8 +254,8 @@ fn moved(status: LoginStatus, data: &[u8]) -> Result<LoginStep, LoginFailure> {
     let address = TargetAddress::parse(address)
         .map_err(|e| protocol(format!("invalid TargetAddress={address}: {e}")))?;
     match status {
-        LoginStatus::MovedTemporarily => Ok(LoginStep::Moved(address, false)),
-        LoginStatus::MovedPermanently => Ok(LoginStep::Moved(address, true)),
+        LoginStatus::MovedTemporarily => Ok(LoginStep::Redirect(address, false)),
+        LoginStatus::MovedPermanently => Ok(LoginStep::Redirect(address, true)),
         other => Err(LoginFailure::Refused(other)),
     }
 }
@@ -318,7 +318,7 @@ impl Session {
         c.exp_stat_sn = p.sn.stat_sn.next();
         match login.response(cx, p, data) {
             Ok(LoginStep::Send) => self.login_request(conn),
-            Ok(LoginStep::Moved(to, permanent)) => self.redirected(cx, conn, to, permanent),
+            Ok(LoginStep::Redirect(to, permanent)) => self.redirected(cx, conn, to, permanent),
             Ok(LoginStep::Done) => {
                 let negotiator = login.negotiator();
                 let declared = negotiator.declared();

@@ -42,7 +42,7 @@ impl Session {
 
     /// Reports that the socket failed. [`SessionAction::Close`] follows.
     pub fn conn_failed(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, reason: &str) {
-        self.conn_lost(cx, conn, reason, LoginFailure::Lost);
+        self.on_connection_lost(cx, conn, reason, LoginFailure::ConnectionLost);
     }
 
     /// Closes a connection.
@@ -90,7 +90,7 @@ impl Session {
         self.redirects = 0;
         self.replacement_at = Mono::NEVER;
         self.is_ended_by_target = false;
-        self.why = None;
+        self.down_reason = None;
         self.up_since = cx.now;
         if self.is_discovery() {
             self.discover(cx, conn);
@@ -154,7 +154,7 @@ impl Session {
         self.reap();
         if matches!(failure, LoginFailure::Fenced(_)) {
             // Whichever connection received this, no login of this incarnation will ever be admitted again.
-            self.why = Some(failure.to_string());
+            self.down_reason = Some(failure.to_string());
             self.finish_all(SessionEndReason::Failed(failure));
             return;
         }
@@ -167,7 +167,7 @@ impl Session {
             return;
         }
         let is_retryable = match &failure {
-            LoginFailure::Connect { .. } | LoginFailure::Lost | LoginFailure::TimedOut => true,
+            LoginFailure::Connect { .. } | LoginFailure::ConnectionLost | LoginFailure::TimedOut => true,
             LoginFailure::Refused(status) => status.class() == 3,
             LoginFailure::Auth(_) | LoginFailure::Protocol(_) | LoginFailure::Fenced(_) => false,
         };
@@ -183,7 +183,7 @@ impl Session {
         }
         self.attempts += 1;
         let is_target_removed = failure == LoginFailure::Refused(LoginStatus::TargetRemoved);
-        self.why = Some(failure.to_string());
+        self.down_reason = Some(failure.to_string());
         if self.was_up && is_target_removed {
             let end = if self.is_ended_by_target {
                 SessionEndReason::Dropped
@@ -236,7 +236,7 @@ impl Session {
 
     /// Handles a failed connection, or a protocol violation on it. `in_login` is the failure to report before the full feature
     /// phase.
-    pub(crate) fn conn_lost(
+    pub(crate) fn on_connection_lost(
         &mut self,
         cx: &mut SessionContext<'_>,
         conn: ConnId,
@@ -254,14 +254,14 @@ impl Session {
             SessionPhase::LoggingOut if self.is_local_logout => {
                 self.finish_all(SessionEndReason::LogoutTimedOut);
             }
-            _ => self.session_lost(cx, reason.to_owned()),
+            _ => self.on_session_lost(cx, reason.to_owned()),
         }
     }
 
     /// Handles the loss of the session, and starts its recovery.
-    pub(crate) fn session_lost(&mut self, cx: &mut SessionContext<'_>, reason: String) {
+    pub(crate) fn on_session_lost(&mut self, cx: &mut SessionContext<'_>, reason: String) {
         if self.is_discovery() {
-            self.discovery_lost(cx, LoginFailure::Lost);
+            self.on_discovery_interrupted(cx, LoginFailure::ConnectionLost);
             return;
         }
         if cx.now.since(self.up_since) > HEALTHY_UPTIME.min(self.config.timeouts.retry.1) {
@@ -271,14 +271,14 @@ impl Session {
         }
         self.close_all();
         self.actions.push_back(SessionAction::Down { why: reason.clone() });
-        self.why = Some(reason);
+        self.down_reason = Some(reason);
         self.drop_commands();
         self.replacement_at = cx.now + self.config.timeouts.replacement;
         self.pause(cx);
     }
 
     /// Retries an interrupted discovery like an initial login.
-    pub(crate) fn discovery_lost(&mut self, cx: &mut SessionContext<'_>, failure: LoginFailure) {
+    pub(crate) fn on_discovery_interrupted(&mut self, cx: &mut SessionContext<'_>, failure: LoginFailure) {
         self.close_all();
         self.drop_commands();
         self.attempts += 1;
@@ -293,11 +293,11 @@ impl Session {
     fn drop_commands(&mut self) {
         let tags: Vec<_> = self.tasks.iter().map(|(tag, task)| (tag, task.sent)).collect();
         for (tag, sent) in tags {
-            self.settle(tag, CommandOutcome::Lost { sent });
+            self.record_outcome(tag, CommandOutcome::ConnectionLost { sent });
         }
         for w in std::mem::take(&mut self.waiting) {
             let completed = CompletedCommand {
-                outcome: CommandOutcome::Lost { sent: false },
+                outcome: CommandOutcome::ConnectionLost { sent: false },
                 bufs: w.command.data.into_bufs(),
             };
             self.actions.push_back(SessionAction::Completed { token: w.token, completed });
@@ -322,16 +322,16 @@ impl Session {
         self.replacement_at = Mono::NEVER;
         self.close_all();
         self.drop_commands();
-        self.end = Some(end);
-        self.idle();
+        self.end_reason = Some(end);
+        self.run_idle_steps();
     }
 
     /// Runs the steps that wait until no command is in flight or has buffers with the engine.
-    pub(crate) fn idle(&mut self) {
+    pub(crate) fn run_idle_steps(&mut self) {
         if !self.tasks.is_empty() {
             return;
         }
-        if let Some(end) = self.end.take() {
+        if let Some(end) = self.end_reason.take() {
             self.actions.push_back(SessionAction::Ended(end));
         }
         if let Some(deadline) = &mut self.requested_logout_deadline {
@@ -384,7 +384,7 @@ impl Session {
             self.finish_all(SessionEndReason::LoggedOut);
         } else {
             self.wait_until = cx.now + Duration::from_secs(p.time2wait.into()).min(TIME2WAIT_MAX);
-            self.session_lost(cx, "logged out at the target's request".into());
+            self.on_session_lost(cx, "logged out at the target's request".into());
         }
         Ok(())
     }

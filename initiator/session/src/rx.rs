@@ -53,7 +53,7 @@ pub(crate) struct Rx {
     stage: RxStage,
     frame: Option<(SegmentLengths, ResponsePdu)>,
     sink: SegmentSink,
-    left: u32,
+    remaining: u32,
     crc: Crc32c,
     gathered: Vec<u8>,
 }
@@ -68,15 +68,15 @@ impl Session {
         let rx = &mut c.rx;
         let mut direct = None;
         if let (RxStage::Data, SegmentSink::Task { itt, at }) = (rx.stage, rx.sink)
-            && rx.left >= DIRECT_MIN
+            && rx.remaining >= DIRECT_MIN
             && let Some(task) = self.tasks.live(itt)
-            && let Some((buf, lent_id)) = task.lend_rx_buffer(at, rx.left, DIRECT_MIN)
+            && let Some((buf, lent_id)) = task.lend_rx_buffer(at, rx.remaining, DIRECT_MIN)
         {
             rx.direct = Some((itt, lent_id));
             direct = Some(buf);
         }
         rx.out = true;
-        let staging = rx.staging.room(cx.pool, direct.is_some());
+        let staging = rx.staging.lend_free_space(cx.pool, direct.is_some());
         Some(RxBatch { direct, staging })
     }
 
@@ -97,15 +97,20 @@ impl Session {
             self.reap();
             return;
         }
-        c.rx.staging.give_back(batch.staging, staged, is_staging_only);
+        c.rx.staging.return_buffer(batch.staging, staged, is_staging_only);
         if n == 0 {
-            self.conn_lost(cx, conn, "the target closed the connection", LoginFailure::Lost);
+            self.on_connection_lost(
+                cx,
+                conn,
+                "the target closed the connection",
+                LoginFailure::ConnectionLost,
+            );
             return;
         }
         c.last_rx = cx.now;
         self.stats.rx_bytes += n as u64;
         if let Err(reason) = self.pump(cx, conn) {
-            self.conn_lost(cx, conn, &reason, LoginFailure::Protocol(reason.clone().into_owned()));
+            self.on_connection_lost(cx, conn, &reason, LoginFailure::Protocol(reason.clone().into_owned()));
         }
     }
 
@@ -118,7 +123,7 @@ impl Session {
         if c.params.data_digest == DigestKind::Crc32c {
             rx.crc.update(&buf[..got]);
         }
-        rx.left = rx.left.saturating_sub(got as u32);
+        rx.remaining = rx.remaining.saturating_sub(got as u32);
         if let SegmentSink::Task { at, .. } = &mut rx.sink {
             *at += got as u32;
         }
@@ -174,7 +179,7 @@ impl Session {
             .into());
         }
         rx.staging.consume(BHS_LEN + digest);
-        rx.left = frame.data_len;
+        rx.remaining = frame.data_len;
         rx.crc = Crc32c::new();
         rx.gathered.clear();
         rx.sink = SegmentSink::Gather;
@@ -198,7 +203,7 @@ impl Session {
         let conn = &mut self.conns[index];
         let rx = &mut conn.rx;
         let bytes = rx.staging.bytes();
-        let n = bytes.len().min(rx.left as usize);
+        let n = bytes.len().min(rx.remaining as usize);
         if n > 0 {
             let bytes = &bytes[..n];
             if conn.params.data_digest == DigestKind::Crc32c && conn.phase == ConnectionPhase::Full {
@@ -214,12 +219,12 @@ impl Session {
                 }
             }
             rx.staging.consume(n);
-            rx.left -= n as u32;
+            rx.remaining -= n as u32;
         }
-        if rx.left == 0 {
+        if rx.remaining == 0 {
             rx.stage = RxStage::Trailer;
         }
-        rx.left == 0
+        rx.remaining == 0
     }
 
     #[inline]

@@ -99,16 +99,16 @@ pub struct Session {
     /// Whether this side requested the logout, which then ends the session.
     pub(crate) is_local_logout: bool,
     pub(crate) logout_deadline: Mono,
-    pub(crate) end: Option<SessionEndReason>,
+    pub(crate) end_reason: Option<SessionEndReason>,
     /// The reason why the session is not logged in.
-    pub(crate) why: Option<String>,
+    pub(crate) down_reason: Option<String>,
 
     /// Whether the last connection attempt has a shorter timeout than a login.
-    is_brief: bool,
+    has_short_connect_timeout: bool,
     next_conn: u32,
     next_cid: u16,
     next_job: u16,
-    spare: Vec<TxBatch>,
+    spare_batches: Vec<TxBatch>,
 }
 
 impl Session {
@@ -143,7 +143,7 @@ impl Session {
             attempts: 0,
             redirects: 0,
             lost_at: None,
-            is_brief: false,
+            has_short_connect_timeout: false,
             retry_at: Mono::NEVER,
             wait_until: Mono::ZERO,
             replacement_at: Mono::NEVER,
@@ -152,12 +152,12 @@ impl Session {
             is_ended_by_target: false,
             is_local_logout: false,
             logout_deadline: Mono::NEVER,
-            end: None,
-            why: None,
+            end_reason: None,
+            down_reason: None,
             next_conn: 0,
             next_cid: 0,
             next_job: 0,
-            spare: Vec::new(),
+            spare_batches: Vec::new(),
         };
         session.open(cx, true);
         session
@@ -176,7 +176,7 @@ impl Session {
             .filter(|_| leading)
             .map(|since| (since / 8).max(self.config.timeouts.retry.0 / 2));
         let deadline = cx.now + brief.map_or(login, |brief| brief.min(login));
-        self.is_brief = brief.is_some();
+        self.has_short_connect_timeout = brief.is_some();
         self.conns.push(Conn::new(id, self.next_cid, leading, deadline));
         self.actions.push_back(SessionAction::Connect { conn: id, to: self.current.clone() });
     }
@@ -189,7 +189,7 @@ impl Session {
 
     /// Reports that the connection requested by [`SessionAction::Connect`] is established.
     pub fn connected(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
-        if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && self.is_brief) {
+        if let Some(c) = self.conns.iter_mut().find(|c| c.id == conn && self.has_short_connect_timeout) {
             c.login_deadline = cx.now + self.config.timeouts.login;
         }
         self.begin_login(cx, conn);
@@ -209,10 +209,10 @@ impl Session {
         if !matches!(c.phase, ConnectionPhase::Login | ConnectionPhase::Full) {
             return None;
         }
-        let spare = &mut self.spare;
+        let spare = &mut self.spare_batches;
         let make = || spare.pop().unwrap_or_default();
         let limits = (max_segments, max_bytes);
-        let batch = c.tx.gather(&mut self.tasks, make, c.exp_stat_sn, c.format, limits);
+        let batch = c.tx.next_batch(&mut self.tasks, make, c.exp_stat_sn, c.format, limits);
         self.stats.scsi_cmd_pdus += std::mem::take(&mut c.tx.commands);
         self.stats.dataout_pdus += std::mem::take(&mut c.tx.data_outs);
         batch
@@ -254,8 +254,8 @@ impl Session {
             }
         }
         batch.reset();
-        if self.spare.len() < SPARE_BATCHES {
-            self.spare.push(batch);
+        if self.spare_batches.len() < SPARE_BATCHES {
+            self.spare_batches.push(batch);
         }
     }
 
@@ -310,7 +310,7 @@ impl Session {
             connections: full.map(|c| (c.id, c.params.clone())).collect(),
             stats: self.stats,
             commands: (self.tasks.len() + self.waiting.len()) as u32,
-            why: self.why.clone(),
+            down_reason: self.down_reason.clone(),
         }
     }
 }

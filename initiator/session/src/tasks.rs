@@ -84,7 +84,7 @@ pub(crate) struct Task {
     /// may request.
     pub contiguous_end: u32,
     /// The ranges received beyond a gap.
-    ahead: Vec<(u32, u32)>,
+    out_of_order_ranges: Vec<(u32, u32)>,
     /// The number of outstanding R2Ts.
     pub r2ts: u16,
     /// Set once the command has ended and is only waiting for its buffers.
@@ -130,7 +130,7 @@ impl Task {
             sent: false,
             data_sn: Serial(0),
             contiguous_end: 0,
-            ahead: Vec::new(),
+            out_of_order_ranges: Vec::new(),
             r2ts: 0,
             outcome: None,
         })
@@ -221,16 +221,18 @@ impl Task {
     pub fn record_data_in_range(&mut self, from: u32, to: u32) -> bool {
         if from == self.contiguous_end {
             self.contiguous_end = to;
-            while let Some(i) = self.ahead.iter().position(|p| p.0 == self.contiguous_end) {
-                self.contiguous_end = self.ahead.swap_remove(i).1;
+            while let Some(i) = self.out_of_order_ranges.iter().position(|p| p.0 == self.contiguous_end) {
+                self.contiguous_end = self.out_of_order_ranges.swap_remove(i).1;
             }
-            return self.ahead.is_empty() || self.ahead.iter().all(|p| p.0 > self.contiguous_end);
+            return self.out_of_order_ranges.is_empty()
+                || self.out_of_order_ranges.iter().all(|p| p.0 > self.contiguous_end);
         }
-        let is_disjoint = from > self.contiguous_end && self.ahead.iter().all(|p| to <= p.0 || p.1 <= from);
+        let is_disjoint =
+            from > self.contiguous_end && self.out_of_order_ranges.iter().all(|p| to <= p.0 || p.1 <= from);
         if from < to {
-            self.ahead.push((from, to));
+            self.out_of_order_ranges.push((from, to));
         }
-        is_disjoint && self.ahead.len() <= PIECES_MAX
+        is_disjoint && self.out_of_order_ranges.len() <= PIECES_MAX
     }
 }
 

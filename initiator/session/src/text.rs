@@ -32,7 +32,7 @@ impl Session {
     pub(crate) fn discover(&mut self, cx: &mut SessionContext<'_>, conn: ConnId) {
         let mut out = TextWriter::new();
         out.pair(Key::SendTargets.name(), "All");
-        self.ask(cx, conn, true, &out);
+        self.start_text_exchange(cx, conn, true, &out);
     }
 
     /// Handles a negotiation request (RFC 7143 11.9.1 event 4). This side has nothing to change, so it restates the current
@@ -44,10 +44,16 @@ impl Session {
         let conn = self.conns[index].id;
         let mut out = TextWriter::new();
         out.pair(Key::MaxRecvDataSegmentLength.name(), self.conns[index].params.max_recv_len);
-        self.ask(cx, conn, false, &out);
+        self.start_text_exchange(cx, conn, false, &out);
     }
 
-    fn ask(&mut self, cx: &mut SessionContext<'_>, conn: ConnId, discovery: bool, text: &TextWriter) {
+    fn start_text_exchange(
+        &mut self,
+        cx: &mut SessionContext<'_>,
+        conn: ConnId,
+        discovery: bool,
+        text: &TextWriter,
+    ) {
         let itt = TagUse::Text.tag(self.next_job());
         let limits = if discovery { TextLimits::DISCOVERY } else { TextLimits::NEGOTIATION };
         self.exchange = Some(TextExchange {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Returns a connection's next deadline.
-fn conn_due(c: &Conn, times: &SessionTimeouts) -> Mono {
+fn connection_deadline(c: &Conn, times: &SessionTimeouts) -> Mono {
     match (c.phase, c.ping) {
         (ConnectionPhase::Opening | ConnectionPhase::Login, _) => c.login_deadline,
         // Any input proves that the target is alive. Until the ping is in the socket, so does any send progress, because much
@@ -42,7 +42,7 @@ impl Session {
         if let Some(exchange) = &self.exchange {
             due = due.min(exchange.deadline);
         }
-        self.conns.iter().map(|c| conn_due(c, &self.config.timeouts)).fold(due, Mono::min)
+        self.conns.iter().map(|c| connection_deadline(c, &self.config.timeouts)).fold(due, Mono::min)
     }
 
     /// Runs the timers that are due.
@@ -55,7 +55,7 @@ impl Session {
                 self.finish_all(SessionEndReason::LogoutTimedOut);
                 return;
             }
-            self.session_lost(cx, "the logout that the target requested timed out".into());
+            self.on_session_lost(cx, "the logout that the target requested timed out".into());
         }
         if self.replacement_at <= cx.now {
             self.replacement_at = Mono::NEVER;
@@ -76,20 +76,20 @@ impl Session {
         }
         if self.exchange.as_ref().is_some_and(|e| e.deadline <= cx.now) {
             if self.is_discovery() {
-                self.discovery_lost(cx, LoginFailure::TimedOut);
+                self.on_discovery_interrupted(cx, LoginFailure::TimedOut);
             } else {
-                self.session_lost(cx, "a text request timed out".into());
+                self.on_session_lost(cx, "a text request timed out".into());
             }
         }
         if self.tmf.is_some_and(|e| e.deadline <= cx.now)
             && let Err(reason) = self.on_tmf_timeout(cx)
         {
-            self.session_lost(cx, reason.into_owned());
+            self.on_session_lost(cx, reason.into_owned());
         }
         if self.check_at <= cx.now {
             self.check_command_timeouts(cx);
         }
-        let due = self.conns.iter().filter(|c| conn_due(c, &self.config.timeouts) <= cx.now);
+        let due = self.conns.iter().filter(|c| connection_deadline(c, &self.config.timeouts) <= cx.now);
         for id in due.map(|c| c.id).collect::<Vec<_>>() {
             self.conn_tick(cx, id);
         }
@@ -103,7 +103,7 @@ impl Session {
             }
             (ConnectionPhase::Full, Some(_)) => {
                 let reason = format!("no reply to a ping (NOP-Out) within {:?}", self.config.timeouts.ping);
-                self.conn_lost(cx, id, &reason, LoginFailure::TimedOut);
+                self.on_connection_lost(cx, id, &reason, LoginFailure::TimedOut);
             }
             (ConnectionPhase::Full, None) => {
                 let itt = TagUse::Ping.tag(self.next_job());

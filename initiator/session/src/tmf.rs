@@ -40,7 +40,7 @@ pub(crate) struct QueuedTmf {
 /// A task management function in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SentTmf {
-    what: QueuedTmf,
+    request: QueuedTmf,
     itt: Tag,
     cmd_sn: Serial,
     sent: Mono,
@@ -78,7 +78,7 @@ impl Session {
     fn run(&mut self, cx: &mut SessionContext<'_>, what: QueuedTmf) {
         let times = &self.config.timeouts;
         let time = match what.function {
-            TmfFunction::LogicalUnitReset => times.unit_reset,
+            TmfFunction::LogicalUnitReset => times.lun_reset,
             TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset => times.target_reset,
             _ => times.abort,
         };
@@ -108,7 +108,8 @@ impl Session {
             exp_data_sn: Serial(0),
         };
         self.stats.tmf_cmd_pdus += 1;
-        self.tmf = Some(SentTmf { what, itt, cmd_sn: self.cmd_sn, sent: cx.now, deadline: cx.now + time });
+        self.tmf =
+            Some(SentTmf { request: what, itt, cmd_sn: self.cmd_sn, sent: cx.now, deadline: cx.now + time });
         self.send(conn, &RequestPdu::Tmf(pdu), Vec::new());
     }
 
@@ -151,7 +152,7 @@ impl Session {
         }
         // Ignore a late response to a function that has timed out.
         let Some(tmf) = self.tmf.take_if(|e| e.itt == itt) else { return Ok(()) };
-        match tmf.what.origin {
+        match tmf.request.origin {
             TmfOrigin::Caller(token) => {
                 if response == TmfResponse::Complete {
                     self.ended_by(cx, &tmf);
@@ -159,7 +160,7 @@ impl Session {
                 self.actions.push_back(SessionAction::Managed { token, response: Some(response) });
             }
             TmfOrigin::CommandTimeout(late) => {
-                let is_terminated = match tmf.what.function {
+                let is_terminated = match tmf.request.function {
                     TmfFunction::AbortTask => {
                         matches!(response, TmfResponse::Complete | TmfResponse::NoTask)
                     }
@@ -168,12 +169,12 @@ impl Session {
                     }
                     _ => response == TmfResponse::Complete,
                 };
-                if is_terminated && tmf.what.function == TmfFunction::AbortTask {
-                    self.settle(late, CommandOutcome::TimedOut);
+                if is_terminated && tmf.request.function == TmfFunction::AbortTask {
+                    self.record_outcome(late, CommandOutcome::TimedOut);
                 } else if is_terminated {
                     self.ended_by(cx, &tmf);
                 } else {
-                    return self.escalate(cx, tmf.what);
+                    return self.escalate(cx, tmf.request);
                 }
             }
         }
@@ -184,7 +185,7 @@ impl Session {
     /// Handles the timeout of a task management function.
     pub(crate) fn on_tmf_timeout(&mut self, cx: &mut SessionContext<'_>) -> Result<(), DropReason> {
         let Some(tmf) = self.tmf.take() else { return Ok(()) };
-        match tmf.what.origin {
+        match tmf.request.origin {
             TmfOrigin::Caller(token) => {
                 self.actions.push_back(SessionAction::Managed { token, response: None });
                 // Keep the session if other PDUs have arrived, because the target may only be waiting for its own disk.
@@ -192,9 +193,9 @@ impl Session {
                     self.next_tmf(cx);
                     return Ok(());
                 }
-                Err(format!("task management function {:?} timed out", tmf.what.function).into())
+                Err(format!("task management function {:?} timed out", tmf.request.function).into())
             }
-            TmfOrigin::CommandTimeout(_) => self.escalate(cx, tmf.what),
+            TmfOrigin::CommandTimeout(_) => self.escalate(cx, tmf.request),
         }
     }
 
@@ -218,30 +219,35 @@ impl Session {
 
     /// Completes the commands that a function terminated.
     fn ended_by(&mut self, cx: &SessionContext<'_>, tmf: &SentTmf) {
-        let lun = match tmf.what.function {
+        let lun = match tmf.request.function {
             TmfFunction::AbortTaskSet | TmfFunction::ClearTaskSet | TmfFunction::LogicalUnitReset => {
-                Some(tmf.what.lun)
+                Some(tmf.request.lun)
             }
             TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset | TmfFunction::ItNexusReset => None,
             _ => return,
         };
-        self.end_tasks(cx, lun, tmf.cmd_sn);
+        self.complete_terminated_tasks(cx, lun, tmf.cmd_sn);
     }
 
     /// Completes the commands before `cmd_sn`, on one LUN or on all, which were terminated without a response.
-    pub(crate) fn end_tasks(&mut self, cx: &SessionContext<'_>, lun: Option<u64>, cmd_sn: Serial) {
+    pub(crate) fn complete_terminated_tasks(
+        &mut self,
+        cx: &SessionContext<'_>,
+        lun: Option<u64>,
+        cmd_sn: Serial,
+    ) {
         let affected = self.tasks.iter().filter(|(_, t)| {
             t.outcome.is_none() && lun.is_none_or(|lun| lun == t.lun) && t.cmd_sn.precedes(cmd_sn)
         });
         let terminated: Vec<_> = affected.map(|(itt, t)| (itt, t.deadline <= cx.now)).collect();
         for (itt, late) in terminated {
-            self.settle(itt, if late { CommandOutcome::TimedOut } else { CommandOutcome::Aborted });
+            self.record_outcome(itt, if late { CommandOutcome::TimedOut } else { CommandOutcome::Aborted });
         }
     }
 
     /// Fails all pending functions, because the session was lost.
     pub(crate) fn drop_tmfs(&mut self) {
-        let current = self.tmf.take().map(|e| e.what);
+        let current = self.tmf.take().map(|e| e.request);
         for what in current.into_iter().chain(std::mem::take(&mut self.tmfs)) {
             if let TmfOrigin::Caller(token) = what.origin {
                 self.actions.push_back(SessionAction::Managed { token, response: None });

@@ -91,7 +91,7 @@ struct LentBuffer {
 pub(crate) struct Tx {
     queue: VecDeque<TxItem>,
     solicited: VecDeque<Burst>,
-    rest: Option<TxBatch>,
+    unsent_remainder: Option<TxBatch>,
     pub out: bool,
     /// The owner of each of the batch's buffers, in the same order.
     lent: Vec<LentBuffer>,
@@ -127,18 +127,18 @@ impl Tx {
     /// Whether a batch can be built now.
     #[inline]
     pub fn ready(&self) -> bool {
-        !self.out && (self.rest.is_some() || !self.is_empty())
+        !self.out && (self.unsent_remainder.is_some() || !self.is_empty())
     }
 
     /// Discards everything that the engine has not taken. Returns any partly sent batch.
     pub fn abandon(&mut self) -> Option<TxBatch> {
         self.queue.clear();
         self.solicited.clear();
-        self.rest.take()
+        self.unsent_remainder.take()
     }
 
     /// Returns the next batch. A new one is built in the batch from `spare`.
-    pub fn gather(
+    pub fn next_batch(
         &mut self,
         tasks: &mut TaskTable,
         spare: impl FnOnce() -> TxBatch,
@@ -149,7 +149,7 @@ impl Tx {
         if self.out {
             return None;
         }
-        if let Some(rest) = self.rest.take() {
+        if let Some(rest) = self.unsent_remainder.take() {
             self.out = true;
             return Some(rest);
         }
@@ -159,11 +159,11 @@ impl Tx {
         let mut batch = spare();
         while !batch.is_full(limits) && !self.is_empty() {
             if let Some(next) = self.queue.pop_front() {
-                self.put(&mut batch, tasks, next, exp_stat_sn, format);
+                self.encode_item(&mut batch, tasks, next, exp_stat_sn, format);
             }
             if !batch.is_full(limits)
                 && let Some(burst) = self.solicited.pop_front()
-                && let Some(rest) = self.put_data_out(&mut batch, tasks, burst, exp_stat_sn, format)
+                && let Some(rest) = self.encode_data_out(&mut batch, tasks, burst, exp_stat_sn, format)
             {
                 self.solicited.push_front(rest);
             }
@@ -176,7 +176,7 @@ impl Tx {
     }
 
     #[inline]
-    fn put(
+    fn encode_item(
         &mut self,
         batch: &mut TxBatch,
         tasks: &mut TaskTable,
@@ -186,9 +186,9 @@ impl Tx {
     ) {
         let more = match next {
             TxItem::Command(itt) => {
-                tasks.live(itt).and_then(|task| self.put_command(batch, itt, task, exp_stat_sn, format))
+                tasks.live(itt).and_then(|task| self.encode_command(batch, itt, task, exp_stat_sn, format))
             }
-            TxItem::Unsolicited(burst) => self.put_data_out(batch, tasks, burst, exp_stat_sn, format),
+            TxItem::Unsolicited(burst) => self.encode_data_out(batch, tasks, burst, exp_stat_sn, format),
             TxItem::Pdu { mut bhs, data } => {
                 if bhs[0] & 0x3f == Opcode::NopOut as u8 {
                     let is_ping_reply = bhs[16..20] == [0xff; 4];
@@ -209,7 +209,7 @@ impl Tx {
 
     /// Encodes a SCSI Command PDU (RFC 7143 11.3). Returns the unsolicited data that must follow it.
     #[inline]
-    fn put_command(
+    fn encode_command(
         &mut self,
         batch: &mut TxBatch,
         itt: Tag,
@@ -241,7 +241,7 @@ impl Tx {
         task.sent = true;
         self.commands += 1;
         if write {
-            self.put_task_data(batch, itt, task, 0, immediate, format.data_digest);
+            self.append_task_data(batch, itt, task, 0, immediate, format.data_digest);
             task.contiguous_end = unsolicited;
         }
         let more = unsolicited > immediate;
@@ -249,7 +249,7 @@ impl Tx {
     }
 
     /// Encodes the next Data-Out PDU of a sequence (RFC 7143 11.7). Returns the rest of the sequence.
-    fn put_data_out(
+    fn encode_data_out(
         &mut self,
         batch: &mut TxBatch,
         tasks: &mut TaskTable,
@@ -274,7 +274,7 @@ impl Tx {
         let mut bhs = [0; 48];
         pdu.encode(&mut bhs);
         batch.put_header(&bhs, format.header_digest);
-        self.put_task_data(batch, burst.itt, task, burst.at, len, format.data_digest);
+        self.append_task_data(batch, burst.itt, task, burst.at, len, format.data_digest);
         self.data_outs += 1;
         if is_final && !burst.ttt.is_reserved() {
             task.r2ts = task.r2ts.saturating_sub(1);
@@ -284,7 +284,7 @@ impl Tx {
 
     /// Appends a data segment from the command's own buffers.
     #[inline]
-    fn put_task_data(
+    fn append_task_data(
         &mut self,
         batch: &mut TxBatch,
         itt: Tag,
@@ -321,8 +321,8 @@ impl Tx {
         if n >= batch.total {
             return Some(batch);
         }
-        batch.cut(n);
-        self.rest = Some(batch);
+        batch.advance(n);
+        self.unsent_remainder = Some(batch);
         None
     }
 
@@ -346,6 +346,8 @@ impl Tx {
 
 impl Drop for Tx {
     fn drop(&mut self) {
-        debug_assert!(self.lent.is_empty() || self.out || self.rest.is_some() || std::thread::panicking());
+        debug_assert!(
+            self.lent.is_empty() || self.out || self.unsent_remainder.is_some() || std::thread::panicking()
+        );
     }
 }

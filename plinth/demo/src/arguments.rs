@@ -108,7 +108,7 @@ impl Arguments {
         quickstart::directory(self.dir.clone())
     }
 
-    pub fn shape(&self) -> Option<ClusterParams> {
+    pub fn cluster_params(&self) -> Option<ClusterParams> {
         self.cluster.map(|nodes| ClusterParams { nodes, token_ms: self.token })
     }
 }

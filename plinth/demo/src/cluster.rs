@@ -23,13 +23,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 const LOG_LINES: usize = 15;
 
 struct Demo {
-    folder: DemoDir,
+    directory: DemoDir,
     /// `None` once shutdown has begun.
-    room: Mutex<Option<Rack>>,
+    rack: Mutex<Option<Rack>>,
     settings: SiteSettings,
     is_bare: bool,
     is_ready: AtomicBool,
-    teller: ShutdownSender,
+    shutdown_sender: ShutdownSender,
 }
 
 /// How much progress output to print.
@@ -44,23 +44,20 @@ enum ProgressFormat {
 pub fn run(folder: &DemoDir, params: ClusterParams, arguments: &Arguments) -> Result<()> {
     crate::requirements::all()?;
     let shutdown = ShutdownReceiver::default();
-    let hangup_sender = shutdown.teller();
-    shutdown.serve_signals(move || hangup_sender.end(ShutdownReason::Request))?;
+    let hangup_sender = shutdown.sender();
+    shutdown.serve_signals(move || hangup_sender.request_shutdown(ShutdownReason::Request))?;
     let progress_format = match (arguments.json, arguments.quiet) {
         (true, _) => ProgressFormat::Json,
         (_, true) => ProgressFormat::Titles,
         _ => ProgressFormat::Commands,
     };
-    let locked_dir = folder.take()?;
+    let locked_dir = folder.create_and_lock()?;
     let result = Rack::new(folder, params).and_then(|room| {
         let settings = SiteSettings::of(params, room.switch.subnet, &password()?);
         let (room, is_ready) = (Mutex::new(Some(room)), AtomicBool::new(false));
-        let (folder, is_bare, teller) = (folder.clone(), arguments.bare, shutdown.teller());
-        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).run_until_shutdown(
-            params,
-            progress_format,
-            &shutdown,
-        )
+        let (folder, is_bare, teller) = (folder.clone(), arguments.bare, shutdown.sender());
+        Arc::new(Demo { directory: folder, rack: room, settings, is_bare, is_ready, shutdown_sender: teller })
+            .run_until_shutdown(params, progress_format, &shutdown)
     });
     result.and(locked_dir.remove())?;
     if progress_format != ProgressFormat::Json {
@@ -80,25 +77,25 @@ impl Demo {
         progress_format: ProgressFormat,
         shutdown: &ShutdownReceiver,
     ) -> Result<()> {
-        let (_open, socket) = self.folder.socket()?;
+        let (_open, socket) = self.directory.socket()?;
         let _server = ControlServer::bind(&socket, Arc::clone(&self) as _)
             .context("cannot create the demo's control socket")?;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 if let Err(e) = self.build(params, progress_format) {
-                    self.teller.end(ShutdownReason::Failed(format!("{e:#}")));
+                    self.shutdown_sender.request_shutdown(ShutdownReason::Failed(format!("{e:#}")));
                 }
             });
             let result = shutdown.wait();
             // Powering off a machine also ends any step that is running on it.
-            let room = self.room.lock().unwrap_or_else(PoisonError::into_inner).take();
-            result.and(room.map_or(Ok(()), Rack::end))
+            let room = self.rack.lock().unwrap_or_else(PoisonError::into_inner).take();
+            result.and(room.map_or(Ok(()), Rack::shut_down))
         })
     }
 
     fn with<T>(&self, work: impl FnOnce(&mut Rack) -> Result<T>) -> Result<T> {
         work(
-            self.room
+            self.rack
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .as_mut()
@@ -118,43 +115,41 @@ impl Demo {
                 started_at.elapsed().as_secs()
             ),
         };
-        let names: Vec<String> = params.machines().into_iter().map(|(name, _)| name).collect();
+        let names: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
         title(0, &format!("Start the machines and connect them to a switch: {}", names.join(", ")));
         names.iter().try_for_each(|name| self.with(|room| room.power_on(name)).map(drop))?;
         for (number, step) in (1..).zip(&steps) {
             title(number, step.title);
             if progress_format == ProgressFormat::Commands {
-                say!("{}", crate::script::shown(step, &self.settings));
+                say!("{}", crate::script::format_step(step, &self.settings));
             }
-            self.take(step).with_context(|| format!("step {} ({}) failed", number + 1, step.title))?;
+            self.run_step(step).with_context(|| format!("step {} ({}) failed", number + 1, step.title))?;
         }
         self.is_ready.store(true, Ordering::Release);
         let overview = self.overview()?;
         match progress_format {
             ProgressFormat::Json => say!("{}", serde_json::to_string(&overview)?),
-            _ => say!("{}", welcome(&overview, &self.folder.command(), started_at.elapsed())),
+            _ => say!("{}", welcome_message(&overview, &self.directory.command(), started_at.elapsed())),
         }
         Ok(())
     }
 
-    fn machine_handle(&self, name: &str) -> Result<MachineHandle> {
-        self.with(|room| room.machine(name)?.machine_handle().with_context(|| format!("{name} is off")))
+    fn host_handle(&self, name: &str) -> Result<MachineHandle> {
+        self.with(|room| room.host(name)?.host_handle().with_context(|| format!("{name} is off")))
     }
 
     /// Runs a step on all of its machines concurrently.
-    fn take(&self, step: &Step) -> Result<()> {
-        let (argv, input) = match &step.work {
+    fn run_step(&self, step: &Step) -> Result<()> {
+        let (argv, input) = match &step.action {
             StepAction::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
             StepAction::Copy { from, file, to } => (
                 plan::receiver(to),
-                self.machine_handle(from)?.run(&["cat", file], &[], COMMAND_TIMEOUT)?.success()?,
+                self.host_handle(from)?.run(&["cat", file], &[], COMMAND_TIMEOUT)?.success()?,
             ),
         };
         let on = |name: &String| {
-            let result = self
-                .machine_handle(name)?
-                .run(&argv, &input, STEP_TIMEOUT)
-                .and_then(|output| output.success());
+            let result =
+                self.host_handle(name)?.run(&argv, &input, STEP_TIMEOUT).and_then(|output| output.success());
             result.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
         };
         std::thread::scope(|scope| {
@@ -165,7 +160,7 @@ impl Demo {
 
     /// The tail of a machine's log, for an error message, because the file is removed when the demo ends.
     fn log(&self, name: &str) -> String {
-        let path = self.folder.root(name).join(init::LOG.trim_start_matches('/'));
+        let path = self.directory.root(name).join(init::LOG.trim_start_matches('/'));
         let Ok(log) = std::fs::read_to_string(path) else { return String::new() };
         let lines: Vec<&str> = log.lines().collect();
         format!("\nLast lines of its log:\n{}", lines[lines.len().saturating_sub(LOG_LINES)..].join("\n"))
@@ -180,12 +175,12 @@ impl Demo {
                 address: room.switch.subnet.address(plan::SITE_OCTET),
                 user: plan::USER.into(),
                 password: self.settings.fill("@PASSWORD@"),
-                machines: room.machines(),
+                hosts: room.hosts(),
             })
         })
     }
 
-    fn switch(&self, what: MachineAction, name: &str) -> Result<MachineInfo> {
+    fn control_host(&self, what: MachineAction, name: &str) -> Result<MachineInfo> {
         ensure!(
             self.is_ready.load(Ordering::Acquire),
             "the demo is not ready yet; use `status --wait` to wait for it"
@@ -201,7 +196,7 @@ impl Demo {
                 started.with_context(|| format!("{name} is on, but its {} failed", plan::RC_LOCAL))?;
             }
         }
-        self.with(|room| room.machine(name))
+        self.with(|room| room.host(name))
     }
 }
 
@@ -217,11 +212,10 @@ impl ControlHandler for Demo {
         let mut request = ControlRequest::new(op, body, progress);
         match op {
             GetOverview::NAME => request.serve::<GetOverview>(|(), _| self.overview().map_err(failed)),
-            SwitchMachine::NAME => {
-                request.serve::<SwitchMachine>(|(action, name), _| self.switch(action, &name).map_err(failed))
-            }
+            SwitchMachine::NAME => request
+                .serve::<SwitchMachine>(|(action, name), _| self.control_host(action, &name).map_err(failed)),
             StopDemo::NAME => request.serve::<StopDemo>(|(), _| {
-                self.teller.end(ShutdownReason::Request);
+                self.shutdown_sender.request_shutdown(ShutdownReason::Request);
                 Ok(())
             }),
             _ => Err(Failure::new(FAILED, format!("the running demo does not support the operation `{op}`"))),
@@ -229,7 +223,7 @@ impl ControlHandler for Demo {
     }
 }
 
-fn welcome(overview: &Overview, demo: &str, elapsed: Duration) -> String {
+fn welcome_message(overview: &Overview, demo: &str, elapsed: Duration) -> String {
     let (what, examples): (_, &[_]) = match overview.bare {
         true => (
             "The machines are",

@@ -52,8 +52,8 @@ pub fn overview(folder: &DemoDir) -> Result<Overview> {
 
 /// Replaces this process with a command that runs on the machine `name`.
 pub fn on(folder: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible> {
-    let machines = overview(folder)?.machines;
-    let handle = machines[protocol::find(machines.iter(), name)?].machine_handle();
+    let machines = overview(folder)?.hosts;
+    let handle = machines[protocol::find(machines.iter(), name)?].host_handle();
     let off = || format!("{name} is off; power it on with `{} start {name}`", folder.command());
     let mut command = handle.with_context(off)?.command();
     command.envs(FORWARDED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
@@ -64,12 +64,12 @@ pub fn on(folder: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible>
     Err(command.exec()).context("cannot run nsenter")
 }
 
-pub fn switch(folder: &DemoDir, action: MachineAction, name: &str, json: bool) -> Result<()> {
+pub fn control_host(folder: &DemoDir, action: MachineAction, name: &str, json: bool) -> Result<()> {
     let machine = request::<SwitchMachine>(folder, &(action, name.to_owned()))?;
     match action {
         _ if json => say!("{}", serde_json::to_string_pretty(&machine)?),
         MachineAction::Kill => say!("{name} is off."),
-        MachineAction::Start if machine.cut => {
+        MachineAction::Start if machine.is_unplugged => {
             say!("{name} is on, but its network cable is still unplugged.");
         }
         MachineAction::Start => say!("{name} is on."),
@@ -86,9 +86,9 @@ pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
         match request::<StopDemo>(folder, &()) {
             Err(e) if !existed || !is_no_demo_error(&e) => return Err(e),
             _ if !folder.is_used() => break,
-            _ if !folder.is_held() => {
+            _ if !folder.is_locked() => {
                 // Take the directory first, because the demo may have cleaned up since the check.
-                folder.take()?.remove()?;
+                folder.create_and_lock()?.remove()?;
                 break;
             }
             _ => {

@@ -21,19 +21,19 @@ const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub struct DemoDir {
     dir: PathBuf,
-    own: PathBuf,
+    cluster_dir: PathBuf,
 }
 
 /// This process's exclusive hold on the directory.
 #[derive(Debug)]
 pub struct LockedDemoDir {
-    folder: DemoDir,
+    directory: DemoDir,
     _lock: File,
 }
 
 impl DemoDir {
     pub fn of(dir: &Path) -> DemoDir {
-        DemoDir { dir: dir.to_owned(), own: dir.join("cluster") }
+        DemoDir { dir: dir.to_owned(), cluster_dir: dir.join("cluster") }
     }
 
     /// The command line with which the user addresses the demo in this directory.
@@ -52,56 +52,57 @@ impl DemoDir {
 
     /// A machine's root directory.
     pub fn root(&self, machine: &str) -> PathBuf {
-        self.own.join(machine)
+        self.cluster_dir.join(machine)
     }
 
     /// The file that receives the output of a machine's init. It stays locked while any process of the machine runs.
     pub fn console(&self, machine: &str) -> PathBuf {
-        self.own.join(format!("{machine}.{CONSOLE}"))
+        self.cluster_dir.join(format!("{machine}.{CONSOLE}"))
     }
 
     /// The path of the control socket, valid while the returned file is open. It goes through /proc because the real path may be
     /// too long for a socket.
     pub fn socket(&self) -> io::Result<(File, PathBuf)> {
-        let folder = File::open(&self.own)?;
+        let folder = File::open(&self.cluster_dir)?;
         let path = format!("/proc/self/fd/{}/control", folder.as_raw_fd());
         Ok((folder, path.into()))
     }
 
     /// Whether a demo was started here and has not cleaned up.
     pub fn is_used(&self) -> bool {
-        self.own.join(LOCK).exists()
+        self.cluster_dir.join(LOCK).exists()
     }
 
     /// Whether that demo's process is still running.
-    pub fn is_held(&self) -> bool {
-        File::open(self.own.join(LOCK)).is_ok_and(|file| file.try_lock_shared().is_err())
+    pub fn is_locked(&self) -> bool {
+        File::open(self.cluster_dir.join(LOCK)).is_ok_and(|file| file.try_lock_shared().is_err())
     }
 
     /// Creates and locks the directory, and removes anything that a killed demo left in it.
-    pub fn take(&self) -> Result<LockedDemoDir> {
-        let path = self.own.display();
+    pub fn create_and_lock(&self) -> Result<LockedDemoDir> {
+        let path = self.cluster_dir.display();
         fs::create_dir_all(&self.dir).with_context(|| self.dir.display().to_string())?;
-        match fs::DirBuilder::new().mode(0o700).create(&self.own) {
+        match fs::DirBuilder::new().mode(0o700).create(&self.cluster_dir) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
                 // Anyone who can write to the directory controls what the machines run.
-                let metadata = self.own.symlink_metadata().with_context(|| path.to_string())?;
+                let metadata = self.cluster_dir.symlink_metadata().with_context(|| path.to_string())?;
                 let is_ours = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
                 ensure!(
                     is_ours,
                     "{path} is a link or a file, or belongs to another user; choose another --dir"
                 );
-                let is_empty = fs::read_dir(&self.own).with_context(|| path.to_string())?.next().is_none();
+                let is_empty =
+                    fs::read_dir(&self.cluster_dir).with_context(|| path.to_string())?.next().is_none();
                 ensure!(
                     is_empty || self.is_used(),
                     "{path} already exists and is not a demo directory; choose another --dir"
                 );
-                fs::set_permissions(&self.own, PermissionsExt::from_mode(0o700))?;
+                fs::set_permissions(&self.cluster_dir, PermissionsExt::from_mode(0o700))?;
             }
             result => result.with_context(|| path.to_string())?,
         }
-        let lock = match lock::take(&self.own.join(LOCK)) {
-            Err(LockError::Taken { .. }) => bail!(
+        let lock = match lock::acquire(&self.cluster_dir.join(LOCK)) {
+            Err(LockError::Busy { .. }) => bail!(
                 "a demo is already running in {}; stop it with `{} stop`, or use another --dir to start a second one",
                 self.dir.display(),
                 self.command()
@@ -109,21 +110,21 @@ impl DemoDir {
             taken => taken?,
         };
         self.empty()?;
-        Ok(LockedDemoDir { folder: self.clone(), _lock: lock })
+        Ok(LockedDemoDir { directory: self.clone(), _lock: lock })
     }
 
     /// Removes the directories unless they contain other files.
     pub fn remove_if_empty(&self) {
-        let _ = (fs::remove_dir(&self.own), fs::remove_dir(&self.dir));
+        let _ = (fs::remove_dir(&self.cluster_dir), fs::remove_dir(&self.dir));
     }
 
     fn empty(&self) -> Result<()> {
-        let entries = fs::read_dir(&self.own)?.map(|entry| Ok(entry?.path()));
+        let entries = fs::read_dir(&self.cluster_dir)?.map(|entry| Ok(entry?.path()));
         let entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;
         let deadline = Instant::now() + POWER_OFF_TIMEOUT;
         for console in entries.iter().filter(|path| path.extension().is_some_and(|end| end == CONSOLE)) {
-            while let Err(e) = lock::take(console) {
-                let should_retry = matches!(e, LockError::Taken { .. }) && Instant::now() < deadline;
+            while let Err(e) = lock::acquire(console) {
+                let should_retry = matches!(e, LockError::Busy { .. }) && Instant::now() < deadline;
                 ensure!(should_retry, "a demo machine did not power off: {e}");
                 std::thread::sleep(Duration::from_millis(20));
             }
@@ -140,9 +141,9 @@ impl DemoDir {
 impl LockedDemoDir {
     /// Removes all of the demo's files.
     pub fn remove(self) -> Result<()> {
-        self.folder.empty()?;
-        fs::remove_file(self.folder.own.join(LOCK))?;
-        self.folder.remove_if_empty();
+        self.directory.empty()?;
+        fs::remove_file(self.directory.cluster_dir.join(LOCK))?;
+        self.directory.remove_if_empty();
         Ok(())
     }
 }
@@ -156,12 +157,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (demo_dir, other) = (DemoDir::of(dir.path()), dir.path().join("other"));
         fs::create_dir(&other).unwrap();
-        std::os::unix::fs::symlink(&other, &demo_dir.own).unwrap();
-        assert!(demo_dir.take().unwrap_err().to_string().contains("is a link"));
-        fs::remove_file(&demo_dir.own).unwrap();
-        fs::rename(&other, &demo_dir.own).unwrap();
-        fs::set_permissions(&demo_dir.own, PermissionsExt::from_mode(0o777)).unwrap();
-        let _taken = demo_dir.take().unwrap();
-        assert_eq!(demo_dir.own.metadata().unwrap().mode() & 0o777, 0o700);
+        std::os::unix::fs::symlink(&other, &demo_dir.cluster_dir).unwrap();
+        assert!(demo_dir.create_and_lock().unwrap_err().to_string().contains("is a link"));
+        fs::remove_file(&demo_dir.cluster_dir).unwrap();
+        fs::rename(&other, &demo_dir.cluster_dir).unwrap();
+        fs::set_permissions(&demo_dir.cluster_dir, PermissionsExt::from_mode(0o777)).unwrap();
+        let _taken = demo_dir.create_and_lock().unwrap();
+        assert_eq!(demo_dir.cluster_dir.metadata().unwrap().mode() & 0o777, 0o700);
     }
 }

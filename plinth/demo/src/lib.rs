@@ -47,12 +47,12 @@ pub fn main(argv: &[OsString]) -> i32 {
     let arguments = match Arguments::try_parse_from(argv).and_then(Arguments::checked) {
         Ok(arguments) => arguments,
         Err(e) => {
-            let _ = tool::output::kept(e.print());
+            let _ = tool::output::record_print_error(e.print());
             return e.exit_code();
         }
     };
     run(&arguments, argv).unwrap_or_else(|e| {
-        tool::output::complain(format_args!("plinth demo: {e:#}\n"));
+        tool::output::print_stderr(format_args!("plinth demo: {e:#}\n"));
         e.downcast_ref::<tool::ExitError>().map_or(1, |exit| exit.code)
     })
 }
@@ -60,19 +60,25 @@ pub fn main(argv: &[OsString]) -> i32 {
 fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
     let (dir, json) = (arguments.dir(), arguments.json);
     let folder = DemoDir::of(&dir);
-    match (&arguments.verb, arguments.shape()) {
+    match (&arguments.verb, arguments.cluster_params()) {
         (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::quoted_current_exe())?,
         (None, Some(params)) => match &arguments.print {
             Some(file) => script::print(params, file)?,
             None => cluster::run(&folder, params, arguments)?,
         },
         (Some(DemoCommand::On { node, command }), _) => match commands::on(&folder, node, command)? {},
-        (Some(DemoCommand::Kill { node }), _) => commands::switch(&folder, MachineAction::Kill, node, json)?,
-        (Some(DemoCommand::Start { node }), _) => {
-            commands::switch(&folder, MachineAction::Start, node, json)?;
+        (Some(DemoCommand::Kill { node }), _) => {
+            commands::control_host(&folder, MachineAction::Kill, node, json)?
         }
-        (Some(DemoCommand::Cut { node }), _) => commands::switch(&folder, MachineAction::Cut, node, json)?,
-        (Some(DemoCommand::Heal { node }), _) => commands::switch(&folder, MachineAction::Heal, node, json)?,
+        (Some(DemoCommand::Start { node }), _) => {
+            commands::control_host(&folder, MachineAction::Start, node, json)?;
+        }
+        (Some(DemoCommand::Cut { node }), _) => {
+            commands::control_host(&folder, MachineAction::Cut, node, json)?
+        }
+        (Some(DemoCommand::Heal { node }), _) => {
+            commands::control_host(&folder, MachineAction::Heal, node, json)?
+        }
         (Some(DemoCommand::Load(options)), _) => return load::run(&folder, options, json),
         (Some(DemoCommand::Status { wait }), _) => return status::run(&folder, *wait, json),
         (Some(DemoCommand::Stop), _) => commands::stop(&folder, json)?,

@@ -42,13 +42,15 @@ pub struct LoadOptions {
 struct LoadStats {
     requests: u64,
     /// The number of requests that needed more than one connection.
-    sent_again: u64,
+    #[serde(rename = "sent_again")]
+    retried: u64,
     errors: u64,
     /// The longest period in which no request succeeded.
     longest_stall_ms: u128,
     /// The duration of the slowest request.
     slowest_ms: u128,
-    answered_by: BTreeMap<String, u64>,
+    #[serde(rename = "answered_by")]
+    served_by: BTreeMap<String, u64>,
     error_kinds: BTreeMap<String, u64>,
     #[serde(skip)]
     ended: u64,
@@ -60,20 +62,20 @@ struct LoadStats {
 /// The result of one request.
 struct RequestResult {
     node: io::Result<String>,
-    tries: u32,
+    attempts: u32,
     took: Duration,
 }
 
 impl LoadStats {
     fn count(&mut self, result: RequestResult, now: Duration) {
         self.ended += 1;
-        self.sent_again += u64::from(result.tries > 1);
+        self.retried += u64::from(result.attempts > 1);
         self.slowest_ms = self.slowest_ms.max(result.took.as_millis());
         self.update_longest_stall(now);
         let (names, name) = match result.node {
             Ok(node) => {
                 self.last = now;
-                (&mut self.answered_by, node)
+                (&mut self.served_by, node)
             }
             Err(e) => {
                 self.errors += 1;
@@ -96,11 +98,11 @@ impl LoadStats {
             "requests       {}\nsent again     {}\nerrors         {}{kinds}\nlongest stall  {} ms\n\
              slowest        {} ms\nanswered by    {}",
             self.requests,
-            self.sent_again,
+            self.retried,
             self.errors,
             self.longest_stall_ms,
             self.slowest_ms,
-            since(&self.answered_by, &BTreeMap::new())
+            since(&self.served_by, &BTreeMap::new())
         )
     }
 }
@@ -120,7 +122,7 @@ fn node_of(bytes: &[u8]) -> io::Result<String> {
     };
     let header = |name: &str| {
         let found = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
-        Some(base::text::shown(&String::from_utf8_lossy(found.value)).into_owned())
+        Some(base::text::escape_unprintable(&String::from_utf8_lossy(found.value)).into_owned())
     };
     let node = header(NODE_HEADER).unwrap_or_else(|| "another server".into());
     match (response.code.unwrap_or(0), header("content-length").and_then(|n| n.parse::<usize>().ok())) {
@@ -130,7 +132,7 @@ fn node_of(bytes: &[u8]) -> io::Result<String> {
     }
 }
 
-fn get(site: SocketAddr) -> io::Result<String> {
+fn http_get(site: SocketAddr) -> io::Result<String> {
     let mut server = TcpStream::connect_timeout(&site, RESPONSE_TIMEOUT)?;
     server.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     server.write_all(format!("GET / HTTP/1.1\r\nHost: {site}\r\nConnection: close\r\n\r\n").as_bytes())?;
@@ -145,7 +147,7 @@ fn request_with_retries(site: SocketAddr, retry_timeout: Duration) -> RequestRes
     let (started_at, mut tries) = (Instant::now(), 0);
     loop {
         tries += 1;
-        let node = get(site);
+        let node = http_get(site);
         let retryable = [
             ErrorKind::TimedOut,
             ErrorKind::ConnectionReset,
@@ -155,7 +157,7 @@ fn request_with_retries(site: SocketAddr, retry_timeout: Duration) -> RequestRes
         if !node.as_ref().is_err_and(|e| retryable.contains(&e.kind()))
             || started_at.elapsed() >= retry_timeout
         {
-            return RequestResult { node, tries, took: started_at.elapsed() };
+            return RequestResult { node, attempts: tries, took: started_at.elapsed() };
         }
         // Pace the retries, in case the server resets every connection.
         std::thread::sleep((RESPONSE_TIMEOUT / 10 * tries).saturating_sub(started_at.elapsed()));
@@ -165,8 +167,8 @@ fn request_with_retries(site: SocketAddr, retry_timeout: Duration) -> RequestRes
 /// Returns a flag that Ctrl-C sets.
 fn interrupt_flag() -> Result<Arc<AtomicBool>> {
     let (shutdown, should_stop) = (ShutdownReceiver::default(), Arc::new(AtomicBool::new(false)));
-    let (hangup_sender, set) = (shutdown.teller(), Arc::clone(&should_stop));
-    shutdown.serve_signals(move || hangup_sender.end(ShutdownReason::Request))?;
+    let (hangup_sender, set) = (shutdown.sender(), Arc::clone(&should_stop));
+    shutdown.serve_signals(move || hangup_sender.request_shutdown(ShutdownReason::Request))?;
     task::detach("interrupt", move || set.store(shutdown.wait().is_ok(), Ordering::Release))?;
     Ok(should_stop)
 }
@@ -196,7 +198,7 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
             };
             if let Err(e) = sent {
                 now.count(
-                    RequestResult { node: Err(e), tries: 0, took: Duration::ZERO },
+                    RequestResult { node: Err(e), attempts: 0, took: Duration::ZERO },
                     started_at.elapsed(),
                 );
             }
@@ -206,16 +208,16 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
             );
             if number % rate == 0 {
                 let now = locked();
-                let (waiting, nodes) = (now.requests - now.ended, since(&now.answered_by, &before));
+                let (waiting, nodes) = (now.requests - now.ended, since(&now.served_by, &before));
                 let line =
                     format!("{:>4} s  {waiting:>3} waiting  {} errors  {nodes}", number / rate, now.errors);
-                before = now.answered_by.clone();
+                before = now.served_by.clone();
                 drop(now);
                 if !json {
                     say!("{line}");
                 }
                 // Stop when the demo has ended, because its address may then belong to another host.
-                should_stop.fetch_or(!folder.is_held(), Ordering::AcqRel);
+                should_stop.fetch_or(!folder.is_locked(), Ordering::AcqRel);
             }
             if should_stop.load(Ordering::Acquire) || tool::output::is_stdout_closed() {
                 break;
@@ -247,8 +249,11 @@ mod tests {
         let mut stats = LoadStats::default();
         for (node, tries, at) in [(Some("web1"), 1, 100), (None, 1, 900), (Some("web2"), 3, 2100)] {
             let node = node.map(str::to_owned).ok_or_else(|| ErrorKind::ConnectionRefused.into());
-            stats.count(RequestResult { node, tries, took: Duration::ZERO }, Duration::from_millis(at));
+            stats.count(
+                RequestResult { node, attempts: tries, took: Duration::ZERO },
+                Duration::from_millis(at),
+            );
         }
-        assert_eq!((stats.longest_stall_ms, stats.errors, stats.sent_again), (2000, 1, 1));
+        assert_eq!((stats.longest_stall_ms, stats.errors, stats.retried), (2000, 1, 1));
     }
 }

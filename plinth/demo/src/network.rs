@@ -49,7 +49,7 @@ fn free(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
 
 fn routes() -> Result<Vec<String>> {
     let output = process::run(
-        process::plain("ip").args("-4 -json route show table all".split(' ')),
+        process::clean_command("ip").args("-4 -json route show table all".split(' ')),
         &[],
         COMMAND_TIMEOUT,
     );
@@ -68,7 +68,7 @@ pub fn ip(mut command: Command, lines: &str) -> Result<()> {
 /// The bridge that connects the machines and the host.
 #[derive(Debug)]
 pub struct Switch {
-    keeper: ChildGuard,
+    namespace_holder: ChildGuard,
     pub subnet: Subnet,
     /// The host's end of its veth pair.
     pub interface: String,
@@ -76,19 +76,26 @@ pub struct Switch {
 
 impl Switch {
     pub fn start() -> Result<Switch> {
-        let mut keeper =
-            ChildGuard::start(process::plain("unshare").args(["--net", "sh", "-c", "echo; exec cat"]))?;
-        ensure!(keeper.line().is_some(), "cannot create a network namespace; a container must be privileged");
+        let mut keeper = ChildGuard::start(process::clean_command("unshare").args([
+            "--net",
+            "sh",
+            "-c",
+            "echo; exec cat",
+        ]))?;
+        ensure!(
+            keeper.read_line().is_some(),
+            "cannot create a network namespace; a container must be privileged"
+        );
         // If several demos start concurrently, only one can create the interface that belongs to a subnet.
         for (interface, subnet) in free(&routes()?) {
             let cable = format!("link add {interface} type veth peer name host netns {}", keeper.id());
-            match ip(process::plain("ip"), &cable) {
+            match ip(process::clean_command("ip"), &cable) {
                 Err(e) if format!("{e:#}").contains("File exists") => continue,
                 result => result?,
             }
             let address = format!("address add {}/24 dev {interface}", subnet.address(HOST_OCTET));
-            ip(process::plain("ip"), &format!("{address}\nlink set {interface} up"))?;
-            let switch = Switch { keeper, subnet, interface };
+            ip(process::clean_command("ip"), &format!("{address}\nlink set {interface} up"))?;
+            let switch = Switch { namespace_holder: keeper, subnet, interface };
             switch.ip("link add switch up type bridge\nlink set host master switch up")?;
             return Ok(switch);
         }
@@ -98,8 +105,8 @@ impl Switch {
     }
 
     fn ip(&self, lines: &str) -> Result<()> {
-        let mut command = process::plain("nsenter");
-        command.args(["--net", "--target", &self.keeper.id().to_string(), "ip"]);
+        let mut command = process::clean_command("nsenter");
+        command.args(["--net", "--target", &self.namespace_holder.id().to_string(), "ip"]);
         ip(command, lines)
     }
 
@@ -121,8 +128,8 @@ impl Switch {
     }
 
     /// Deletes the host's interface explicitly, because the kernel would only remove it after a delay.
-    pub fn end(self) -> Result<()> {
-        self.disconnect("host").and(self.keeper.end())
+    pub fn shut_down(self) -> Result<()> {
+        self.disconnect("host").and(self.namespace_holder.shut_down())
     }
 }
 

@@ -31,7 +31,7 @@ pub struct ClusterParams {
 
 impl ClusterParams {
     /// Each machine's name and last address byte, starting with the storage machine.
-    pub fn machines(self) -> Vec<(String, u8)> {
+    pub fn hosts(self) -> Vec<(String, u8)> {
         [("san1".into(), STORAGE_OCTET)]
             .into_iter()
             .chain(self.names().into_iter().zip(STORAGE_OCTET + 1..))
@@ -64,10 +64,8 @@ pub struct SiteSettings(pub Vec<(String, String)>);
 
 impl SiteSettings {
     pub fn of(params: ClusterParams, subnet: Subnet, password: &str) -> SiteSettings {
-        let all = params
-            .machines()
-            .into_iter()
-            .chain([("site".into(), SITE_OCTET), ("source".into(), SOURCE_OCTET)]);
+        let all =
+            params.hosts().into_iter().chain([("site".into(), SITE_OCTET), ("source".into(), SOURCE_OCTET)]);
         let all = all.map(|(name, last)| (name.to_uppercase(), subnet.address(last).to_string()));
         SiteSettings(all.chain([("PASSWORD".into(), password.into())]).collect())
     }
@@ -81,7 +79,7 @@ impl SiteSettings {
 pub struct Step {
     pub title: &'static str,
     pub on: Vec<String>,
-    pub work: StepAction,
+    pub action: StepAction,
 }
 
 #[derive(Debug)]
@@ -107,12 +105,12 @@ pub fn steps(params: ClusterParams) -> Vec<Step> {
     let step = |title, on: &[String], text: &str| Step {
         title,
         on: on.to_vec(),
-        work: StepAction::Commands(text.into()),
+        action: StepAction::Commands(text.into()),
     };
     let key = |title, on: &[String], to| Step {
         title,
         on: on.to_vec(),
-        work: StepAction::Copy { from: "web1", file: "/etc/cluster/key", to },
+        action: StepAction::Copy { from: "web1", file: "/etc/cluster/key", to },
     };
     let disk = format!("/dev/disk/by-path/ip-@SAN1@:3260-iscsi-{TARGET}-lun");
     let volume = format!(

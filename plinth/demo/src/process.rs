@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use service::program::{leave, run_while, scratch, wait_while};
+use service::program::{abandon_child, run_while, scratch, wait_while};
 
 /// The search path for programs, on the host and on the machines.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/sbin:/usr/sbin:/usr/bin:/bin";
@@ -17,7 +17,7 @@ const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Builds a command with a clean environment. It stays in the terminal's process group.
-pub fn plain(program: &str) -> Command {
+pub fn clean_command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", PATH);
     command
@@ -50,14 +50,14 @@ pub fn run(command: &mut Command, input: &[u8], timeout: Duration) -> Result<Com
     command.process_group(0).stdin(stdin).stdout(out.try_clone()?).stderr(err.try_clone()?);
     let exit = run_while(command, Instant::now() + timeout, || true);
     let exit = exit.with_context(|| format!("cannot run {}", command.get_program().display()))?;
-    let (out, err) = (content(out)?, String::from_utf8_lossy(&content(err)?).into_owned());
+    let (out, err) = (read_output(out)?, String::from_utf8_lossy(&read_output(err)?).into_owned());
     let Some(status) = exit else {
         bail!("timed out after {} s\n{}{err}", timeout.as_secs(), String::from_utf8_lossy(&out));
     };
     Ok(CommandOutput { code: status.code(), out, err })
 }
 
-fn content(mut file: File) -> Result<Vec<u8>> {
+fn read_output(mut file: File) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.rewind()?;
     file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
@@ -81,7 +81,7 @@ impl ChildGuard {
     }
 
     /// Reads the next line of output, or returns `None` if the process has exited.
-    pub fn line(&mut self) -> Option<String> {
+    pub fn read_line(&mut self) -> Option<String> {
         (&mut self.stdout_reader).lines().next()?.ok()
     }
 
@@ -99,13 +99,13 @@ impl ChildGuard {
     }
 
     /// Shuts the process down and waits for it to exit.
-    pub fn end(mut self) -> Result<()> {
+    pub fn shut_down(mut self) -> Result<()> {
         self.unplug();
         match wait_while(&mut self.child, Instant::now() + COMMAND_TIMEOUT, || true)? {
             Some(status) => ensure!(status.success(), "the process ended with {status}"),
             None => {
                 let id = self.id();
-                leave(self.child);
+                abandon_child(self.child);
                 bail!("process {id} did not exit within {} s", COMMAND_TIMEOUT.as_secs());
             }
         }

@@ -42,7 +42,8 @@ pub struct Overview {
     /// The user name for the web UI.
     pub user: String,
     pub password: String,
-    pub machines: Vec<MachineInfo>,
+    #[serde(rename = "machines")]
+    pub hosts: Vec<MachineInfo>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -52,13 +53,14 @@ pub struct MachineInfo {
     /// The PID of the machine's init on the host, or `None` while it is off.
     pub pid: Option<u32>,
     /// Whether its network cable is unplugged.
-    pub cut: bool,
+    #[serde(rename = "cut")]
+    pub is_unplugged: bool,
     pub page: String,
     pub metrics: SocketAddr,
 }
 
 impl MachineInfo {
-    pub fn machine_handle(&self) -> Option<MachineHandle> {
+    pub fn host_handle(&self) -> Option<MachineHandle> {
         self.pid.map(MachineHandle)
     }
 }

@@ -14,10 +14,10 @@ use crate::protocol::{self, MachineInfo};
 /// All machines of a demo and their switch.
 #[derive(Debug)]
 pub struct Rack {
-    folder: DemoDir,
+    directory: DemoDir,
     program: PathBuf,
     pub switch: Switch,
-    machines: Vec<(MachineInfo, Option<ChildGuard>)>,
+    hosts: Vec<(MachineInfo, Option<ChildGuard>)>,
 }
 
 impl Rack {
@@ -29,42 +29,41 @@ impl Rack {
             let address = switch.subnet.address(last);
             let (page, metrics) =
                 (format!("https://{address}:{WEB_UI_PORT}/"), (address, METRICS_PORT).into());
-            (MachineInfo { name, address, pid: None, cut: false, page, metrics }, None)
+            (MachineInfo { name, address, pid: None, is_unplugged: false, page, metrics }, None)
         };
-        let machines = params.machines().into_iter().map(machine).collect();
-        Ok(Rack { folder: folder.clone(), program, switch, machines })
+        let machines = params.hosts().into_iter().map(machine).collect();
+        Ok(Rack { directory: folder.clone(), program, switch, hosts: machines })
     }
 
-    pub fn machines(&mut self) -> Vec<MachineInfo> {
-        for (machine, power) in &mut self.machines {
+    pub fn hosts(&mut self) -> Vec<MachineInfo> {
+        for (machine, power) in &mut self.hosts {
             // The machine's init was killed externally.
             if power.take_if(|power| !power.is_running()).is_some() {
                 machine.pid = None;
             }
         }
-        self.machines.iter().map(|(machine, _)| machine.clone()).collect()
+        self.hosts.iter().map(|(machine, _)| machine.clone()).collect()
     }
 
     fn find(&mut self, name: &str) -> Result<usize> {
-        protocol::find(self.machines().iter(), name)
+        protocol::find(self.hosts().iter(), name)
     }
 
-    pub fn machine(&mut self, name: &str) -> Result<MachineInfo> {
-        self.find(name).map(|index| self.machines[index].0.clone())
+    pub fn host(&mut self, name: &str) -> Result<MachineInfo> {
+        self.find(name).map(|index| self.hosts[index].0.clone())
     }
 
     /// Boots a machine and brings up its network.
     pub fn power_on(&mut self, name: &str) -> Result<MachineHandle> {
         let index = self.find(name)?;
-        ensure!(self.machines[index].1.is_none(), "{name} is already on");
-        let (power, handle) = machine::boot(&self.folder, name, &self.program)?;
-        let hosts: String =
-            self.machines.iter().map(|(m, _)| format!("{} {}\n", m.address, m.name)).collect();
-        let file = self.folder.root(name).join("etc/hosts");
+        ensure!(self.hosts[index].1.is_none(), "{name} is already on");
+        let (power, handle) = machine::boot(&self.directory, name, &self.program)?;
+        let hosts: String = self.hosts.iter().map(|(m, _)| format!("{} {}\n", m.address, m.name)).collect();
+        let file = self.directory.root(name).join("etc/hosts");
         if !file.is_symlink() && !file.exists() {
             std::fs::write(&file, format!("127.0.0.1 localhost\n{hosts}"))?;
         }
-        let (machine, powered) = &mut self.machines[index];
+        let (machine, powered) = &mut self.hosts[index];
         self.switch.connect(name, machine.address, handle.0)?;
         let mut ip = handle.command();
         ip.arg("ip");
@@ -72,48 +71,48 @@ impl Rack {
             ip,
             &format!("link set lo up\naddress add {}/24 dev eth0\nlink set eth0 up", machine.address),
         )?;
-        self.switch.plug(name, !machine.cut)?;
+        self.switch.plug(name, !machine.is_unplugged)?;
         (machine.pid, *powered) = (Some(handle.0), Some(power));
         Ok(handle)
     }
 
     pub fn power_off(&mut self, name: &str) -> Result<()> {
         let index = self.find(name)?;
-        let (machine, power) = &mut self.machines[index];
+        let (machine, power) = &mut self.hosts[index];
         let power = power.take().with_context(|| format!("{name} is already off"))?;
         machine.pid = None;
         // Disconnect first. Otherwise, the machine's network stack would tell its peers that its connections have closed.
         let disconnected = self.switch.disconnect(name);
-        disconnected.and(self.shut_down_machine(name, power))
+        disconnected.and(self.shut_down_host(name, power))
     }
 
-    fn shut_down_machine(&self, name: &str, power: ChildGuard) -> Result<()> {
-        let console_output = || std::fs::read_to_string(self.folder.console(name)).unwrap_or_default();
+    fn shut_down_host(&self, name: &str, power: ChildGuard) -> Result<()> {
+        let console_output = || std::fs::read_to_string(self.directory.console(name)).unwrap_or_default();
         power
-            .end()
+            .shut_down()
             .with_context(|| format!("{name} did not power off cleanly: {}", console_output().trim_end()))
     }
 
     pub fn plug(&mut self, name: &str, is_plugged_in: bool) -> Result<()> {
         let index = self.find(name)?;
-        let (machine, power) = &mut self.machines[index];
+        let (machine, power) = &mut self.hosts[index];
         ensure!(
-            machine.cut == is_plugged_in,
+            machine.is_unplugged == is_plugged_in,
             "{name}'s network cable is already {}",
             if is_plugged_in { "plugged in" } else { "unplugged" }
         );
         if power.is_some() {
             self.switch.plug(name, is_plugged_in)?;
         }
-        machine.cut = !is_plugged_in;
+        machine.is_unplugged = !is_plugged_in;
         Ok(())
     }
 
     /// Powers off all machines concurrently.
-    pub fn end(mut self) -> Result<()> {
-        self.machines.iter_mut().filter_map(|(_, power)| power.as_mut()).for_each(ChildGuard::unplug);
-        let on = std::mem::take(&mut self.machines).into_iter();
-        let ends = on.filter_map(|(machine, power)| Some(self.shut_down_machine(&machine.name, power?)));
-        ends.fold(Ok(()), Result::and).and(self.switch.end())
+    pub fn shut_down(mut self) -> Result<()> {
+        self.hosts.iter_mut().filter_map(|(_, power)| power.as_mut()).for_each(ChildGuard::unplug);
+        let on = std::mem::take(&mut self.hosts).into_iter();
+        let ends = on.filter_map(|(machine, power)| Some(self.shut_down_host(&machine.name, power?)));
+        ends.fold(Ok(()), Result::and).and(self.switch.shut_down())
     }
 }

@@ -9,8 +9,8 @@ use crate::network::Subnet;
 use crate::plan::{self, ClusterParams, SiteSettings, Step, StepAction};
 
 /// Formats a step as the commands that a user would type.
-pub fn shown(step: &Step, settings: &SiteSettings) -> String {
-    let text = match &step.work {
+pub fn format_step(step: &Step, settings: &SiteSettings) -> String {
+    let text = match &step.action {
         StepAction::Commands(text) => settings.fill(text),
         StepAction::Copy { from, file, to } => {
             format!("ssh {from} cat {file} | {}", plan::receiver(to).join(" "))
@@ -21,7 +21,7 @@ pub fn shown(step: &Step, settings: &SiteSettings) -> String {
 }
 
 fn head(params: ClusterParams, settings: &SiteSettings) -> String {
-    let machines: Vec<String> = params.machines().into_iter().map(|(name, _)| name).collect();
+    let machines: Vec<String> = params.hosts().into_iter().map(|(name, _)| name).collect();
     let values: String =
         settings.0.iter().map(|(name, value)| format!("{name}=${{{name}:-{value}}}\n")).collect();
     let names = settings.0.iter().map(|(name, _)| name).filter(|name| *name != "PASSWORD");
@@ -61,7 +61,7 @@ fn script(params: ClusterParams) -> String {
     let variable = |name: &str| format!("${{{}}}", if name == "PASSWORD" { "QUOTED_PASSWORD" } else { name });
     let variables = SiteSettings(settings.0.iter().map(|(name, _)| (name.clone(), variable(name))).collect());
     let mut script = head(params, &settings);
-    for Step { title, on, work } in plan::steps(params) {
+    for Step { title, on, action: work } in plan::steps(params) {
         let on = on.join(" ");
         script += &format!("\necho {}\n", tool::output::escape_for_shell(&format!("== {title}")));
         script += &match work {
@@ -145,7 +145,7 @@ mod tests {
             let (settings, mut expected) = (SiteSettings::of(params, Subnet::FIRST, "secret"), String::new());
             for step in plan::steps(params) {
                 expected += &format!("== {}\n", step.title);
-                if let StepAction::Commands(text) = &step.work {
+                if let StepAction::Commands(text) = &step.action {
                     expected
                         .extend(step.on.iter().map(|name| format!("on {name}\n{}\n", settings.fill(text))));
                 }

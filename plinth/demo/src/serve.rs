@@ -37,19 +37,19 @@ pub struct ServeOptions {
 }
 
 struct Site {
-    folder: PathBuf,
+    directory: PathBuf,
     node: String,
 }
 
 impl Site {
     /// Returns a file's content type and content. Neither `..` nor a symlink can escape the directory.
     fn read(&self, name: &str) -> io::Result<(&'static str, Vec<u8>)> {
-        let mut path = self.folder.join(name);
+        let mut path = self.directory.join(name);
         if path.is_dir() {
             path.push("index.html");
         }
         let path = path.canonicalize()?;
-        if !path.starts_with(&self.folder) || !path.metadata()?.is_file() {
+        if !path.starts_with(&self.directory) || !path.metadata()?.is_file() {
             return Err(ErrorKind::NotFound.into());
         }
         let mut bytes = Vec::new();
@@ -70,7 +70,7 @@ impl Site {
     }
 }
 
-async fn answer(State(site): State<Arc<Site>>, name: Option<extract::Path<String>>) -> Response {
+async fn handle_request(State(site): State<Arc<Site>>, name: Option<extract::Path<String>>) -> Response {
     let (name, node) = (name.map(|name| name.0).unwrap_or_default(), site.node.clone());
     let read = tokio::task::spawn_blocking(move || site.read(&name)).await;
     let (status, (kind, body)) = match read.unwrap_or_else(|e| Err(io::Error::other(e))) {
@@ -94,7 +94,7 @@ async fn answer(State(site): State<Arc<Site>>, name: Option<extract::Path<String
 
 fn site(folder: &Path) -> Result<Site> {
     let node = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    Ok(Site { folder: folder.canonicalize().with_context(|| folder.display().to_string())?, node })
+    Ok(Site { directory: folder.canonicalize().with_context(|| folder.display().to_string())?, node })
 }
 
 /// Runs until a signal stops it.
@@ -106,8 +106,8 @@ pub fn run(options: &ServeOptions, argv: &[OsString]) -> Result<()> {
         debug: false,
     };
     service::run(start_options, |service| {
-        let _pid_file = options.pid_file.as_deref().map(PidFile::take).transpose()?;
-        let routes = Router::new().route("/", get(answer)).route("/{*name}", get(answer));
+        let _pid_file = options.pid_file.as_deref().map(PidFile::acquire).transpose()?;
+        let routes = Router::new().route("/", get(handle_request)).route("/{*name}", get(handle_request));
         let routes = routes.with_state(Arc::new(site(&options.folder)?));
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().max_blocking_threads(READERS_MAX).build()?.block_on(async {

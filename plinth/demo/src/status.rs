@@ -24,7 +24,7 @@ struct DemoStatus {
     /// Each problem starts with its machine's name.
     problems: Vec<String>,
     #[serde(skip)]
-    seen: Vec<MachineStatus>,
+    host_statuses: Vec<MachineStatus>,
 }
 
 /// The status of one machine.
@@ -48,10 +48,10 @@ fn degraded(handle: MachineHandle) -> Result<Vec<String>> {
     Ok(node.degraded)
 }
 
-fn look(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
+fn probe_host(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
     let mut seen = MachineStatus::default();
-    seen.problems.extend(machine.cut.then(|| "network cable is unplugged".into()));
-    let Some(handle) = machine.machine_handle() else {
+    seen.problems.extend(machine.is_unplugged.then(|| "network cable is unplugged".into()));
+    let Some(handle) = machine.host_handle() else {
         seen.problems.push("powered off".into());
         return seen;
     };
@@ -74,15 +74,16 @@ fn look(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
     seen
 }
 
-fn gather(folder: &DemoDir) -> Result<DemoStatus> {
+fn collect_status(folder: &DemoDir) -> Result<DemoStatus> {
     let overview = commands::overview(folder)?;
     let seen: Vec<MachineStatus> = std::thread::scope(|scope| {
-        let all: Vec<_> = overview.machines.iter().map(|one| scope.spawn(|| look(&overview, one))).collect();
+        let all: Vec<_> =
+            overview.hosts.iter().map(|one| scope.spawn(|| probe_host(&overview, one))).collect();
         all.into_iter().map(|one| one.join().ok()).collect::<Option<_>>()
     })
     .context("a thread panicked")?;
     let (mut directors, mut problems) = (Vec::new(), Vec::new());
-    for (machine, seen) in overview.machines.iter().zip(&seen) {
+    for (machine, seen) in overview.hosts.iter().zip(&seen) {
         directors.extend(seen.is_director.then(|| machine.name.clone()));
         problems.extend(seen.problems.iter().map(|problem| format!("{}: {problem}", machine.name)));
     }
@@ -91,14 +92,14 @@ fn gather(folder: &DemoDir) -> Result<DemoStatus> {
     } else if !overview.bare && directors.is_empty() {
         problems.push(format!("demo: no node has the address {}", overview.address));
     }
-    Ok(DemoStatus { overview, directors, problems, seen })
+    Ok(DemoStatus { overview, directors, problems, host_statuses: seen })
 }
 
 /// Prints the status. With `wait`, it also waits for a demo that is still starting.
 pub fn run(folder: &DemoDir, wait: Option<u32>, json: bool) -> Result<i32> {
     let deadline = Instant::now() + Duration::from_secs(wait.unwrap_or(0).into());
     let status = loop {
-        match gather(folder) {
+        match collect_status(folder) {
             status if Instant::now() >= deadline => break status?,
             Ok(status) if status.problems.is_empty() => break status,
             Err(e) if !commands::is_no_demo_error(&e) => return Err(e),
@@ -115,7 +116,8 @@ pub fn url_list(overview: &Overview) -> String {
         return String::new();
     }
     // Skip the storage machine: its web UI shows only itself, whereas the nodes' UIs show all machines.
-    let reachable = overview.machines.iter().skip(1).rfind(|machine| machine.pid.is_some() && !machine.cut);
+    let reachable =
+        overview.hosts.iter().skip(1).rfind(|machine| machine.pid.is_some() && !machine.is_unplugged);
     let page = reachable.map(|machine| {
         let Overview { user, password, .. } = overview;
         format!("  web UI     {}   user {user}, password {password}\n", machine.page)
@@ -125,12 +127,12 @@ pub fn url_list(overview: &Overview) -> String {
 
 fn text(status: &DemoStatus) -> String {
     let mut table = tool::Table::new(["MACHINE", "ADDRESS", "POWER", "CABLE", "MOUNTED", ""]);
-    for (machine, seen) in status.overview.machines.iter().zip(&status.seen) {
+    for (machine, seen) in status.overview.hosts.iter().zip(&status.host_statuses) {
         table.row([
             machine.name.clone(),
             machine.address.to_string(),
             if machine.pid.is_some() { "on" } else { "off" }.into(),
-            if machine.cut { "out" } else { "in" }.into(),
+            if machine.is_unplugged { "out" } else { "in" }.into(),
             seen.mounted.join(" "),
             if seen.is_director { "load balancer" } else { "" }.into(),
         ]);

@@ -2,7 +2,7 @@
 //! never writes to disks.
 
 use control::{Done, GetStatus};
-use replicator_conf::options::{OptionSection, idle};
+use replicator_conf::options::{OptionSection, ignored_reason};
 use replicator_conf::{
     Configuration, LocalHost, MetaDisk, ParsedConfig, ResourceSection, TransportFamily, VolumeSection, dump,
     dump_resource,
@@ -39,7 +39,7 @@ pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
     };
     warnings.iter().for_each(|warning| plan.changed(warning.to_string()));
     if configuration.resources.is_empty() {
-        return plan.carried(format!("{} defines no resources", given.join(", ")));
+        return plan.note_imported(format!("{} defines no resources", given.join(", ")));
     }
     let local_sections =
         local_host_sections(configuration.clone(), host_info.variables.get("__DRBD_NODE__").cloned());
@@ -49,9 +49,9 @@ pub fn plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
     for resource in &configuration.resources {
         let name = &resource.name;
         if let Some(reason) = unsupported_reason(resource) {
-            plan.lost(format!(
+            plan.note_not_imported(format!(
                 "resource {name} ({}): {reason}; keep it on the kernel's DRBD, in a separate file",
-                resource.place
+                resource.location
             ));
             continue;
         }
@@ -84,7 +84,8 @@ fn merged_config(
             let (new, old) = (&alone.configuration, &present.configuration);
             let is_present = |r: &ResourceSection| {
                 old.resource(&r.name).is_some_and(|old| {
-                    plain(&dump_resource(old, &ANONYMOUS_NODE)) == plain(&dump_resource(r, &ANONYMOUS_NODE))
+                    strip_comments(&dump_resource(old, &ANONYMOUS_NODE))
+                        == strip_comments(&dump_resource(r, &ANONYMOUS_NODE))
                 })
             };
             let common = |c: &Configuration| {
@@ -99,7 +100,7 @@ fn merged_config(
             if old.resources.is_empty() { alone } else { read_files(root, &[&main_name, given].concat())? }
         }
     };
-    let text = plain(&dump(&parsed.configuration, &ANONYMOUS_NODE));
+    let text = strip_comments(&dump(&parsed.configuration, &ANONYMOUS_NODE));
     let source = replicator_conf::SourceFile { name: "the new drbd.conf".into(), text: text.clone() };
     replicator_conf::read(source, &mut |_, _| Ok(Vec::new()))
         .map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())?;
@@ -109,7 +110,7 @@ fn merged_config(
 }
 
 /// Strips the comments from a dump. They only say where each part came from and which host it is for.
-fn plain(dumped: &str) -> String {
+fn strip_comments(dumped: &str) -> String {
     dumped.lines().filter(|line| !line.starts_with('#')).flat_map(|line| [line, "\n"]).collect()
 }
 
@@ -132,11 +133,14 @@ fn unsupported_reason(resource: &ResourceSection) -> Option<String> {
 fn options(configuration: &Configuration, resource: &ResourceSection, plan: &mut ImportPlan) {
     let name = &resource.name;
     let addresses: Vec<String> = resource.hosts.iter().map(|host| host.address.to_string()).collect();
-    plan.carried(format!("resource {name}, between {}", addresses.join(" and ")));
+    plan.note_imported(format!("resource {name}, between {}", addresses.join(" and ")));
     let settings = [OptionSection::Net, OptionSection::Disk, OptionSection::Options]
         .map(|section| configuration.settings(resource, section));
-    let unused = settings.iter().flatten().filter(|setting| idle(setting.option).is_some());
-    plan.idle(&format!("resource {name}: ignored options"), unused.map(|setting| setting.option.name));
+    let unused = settings.iter().flatten().filter(|setting| ignored_reason(setting.option).is_some());
+    plan.note_no_effect(
+        &format!("resource {name}: ignored options"),
+        unused.map(|setting| setting.option.name),
+    );
     for handler in configuration.settings(resource, OptionSection::Handlers) {
         if let Some(program) =
             FOREIGN_CLUSTER_HANDLERS.iter().find(|program| handler.value.contains(**program))
@@ -144,7 +148,7 @@ fn options(configuration: &Configuration, resource: &ResourceSection, plan: &mut
             plan.changed(format!(
                 "{}: {program} works only with its own cluster manager. Remove the handler once the nodes form a Plinth cluster, which \
                  fences automatically",
-                handler.place
+                handler.location
             ));
         }
     }
@@ -160,14 +164,14 @@ fn is_listed(host_info: &HostInfo, file: &str, minor: u32) -> bool {
 fn metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: &mut ImportPlan) {
     let (disk, location) = match &volume.meta_disk {
         MetaDisk::Internal => (&volume.disk, MetadataLocation::Internal),
-        MetaDisk::Whole(disk) => (disk, MetadataLocation::Flexible),
+        MetaDisk::Dedicated(disk) => (disk, MetadataLocation::Flexible),
         MetaDisk::Indexed(disk, index) => (disk, MetadataLocation::Indexed(*index)),
     };
     let (minor, what) = (volume.device.minor, format!("{resource}/{} on {disk}", volume.number));
     if is_listed(host_info, "/run/plinth/proc/drbd", minor)
         && tool::query::<GetStatus<Done>>(&host_info.root).is_ok()
     {
-        return plan.carried(format!("{what}: already served by Plinth"));
+        return plan.note_imported(format!("{what}: already served by Plinth"));
     }
     // The DRBD 9 module lists no devices in /proc/drbd, so also check sysfs.
     let in_kernel = is_listed(host_info, "/proc/drbd", minor)
@@ -175,21 +179,24 @@ fn metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: 
     let (block, bytes) = match superblock_at(disk, location) {
         Ok(found) => found,
         Err(reason) => {
-            return plan.lost(format!("{resource}/{}: cannot read the metadata: {reason}", volume.number));
+            return plan.note_not_imported(format!(
+                "{resource}/{}: cannot read the metadata: {reason}",
+                volume.number
+            ));
         }
     };
     match Superblock::decode(&block, location, bytes) {
-        Err(SuperblockError::Magic(MAGIC_V09)) => plan.lost(format!(
+        Err(SuperblockError::Magic(MAGIC_V09)) => plan.note_not_imported(format!(
             "{what}: the metadata is in DRBD 9 format (v09), but Plinth reads v08. With the resource down on both nodes, the stock \
              `drbdmeta {minor} v08 {disk} {location} create-md` offers to convert two-node metadata; back it up with dump-md first"
         )),
-        Err(SuperblockError::Magic(_)) => plan.lost(format!(
+        Err(SuperblockError::Magic(_)) => plan.note_not_imported(format!(
             "{what}: no metadata found. If the disk has grown, run `drbdadm check-resize {resource}` to locate it; if the disk is new, \
              run `drbdadm create-md {resource}`"
         )),
-        Err(e) => plan.lost(format!("{what}: {e}")),
+        Err(e) => plan.note_not_imported(format!("{what}: {e}")),
         Ok((superblock, _)) if in_kernel => {
-            plan.carried(format!("{what}: metadata v08, generation {:016X}", superblock.current));
+            plan.note_imported(format!("{what}: metadata v08, generation {:016X}", superblock.current));
             plan.add_todo(format!("{what} is IN USE by the kernel's DRBD: take it down there before you bring it up in Plinth"));
         }
         Ok((superblock, _)) => state(&what, &superblock, plan),
@@ -198,7 +205,7 @@ fn metadata(resource: &str, volume: &VolumeSection, host_info: &HostInfo, plan: 
 
 fn state(what: &str, superblock: &Superblock, plan: &mut ImportPlan) {
     let state = superblock.disk_state();
-    plan.carried(format!("{what}: metadata v08, {state}, generation {:016X}", superblock.current));
+    plan.note_imported(format!("{what}: metadata v08, {state}, generation {:016X}", superblock.current));
     let has = |flag| superblock.flags.has(flag);
     if superblock.is_attached || has(SuperblockFlags::PRIMARY) || has(SuperblockFlags::CRASHED_PRIMARY) {
         plan.changed(format!(

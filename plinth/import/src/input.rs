@@ -40,7 +40,7 @@ pub enum InputKind {
 }
 
 impl InputKind {
-    pub fn about(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             InputKind::Lio => "LIO configuration",
             InputKind::TargetsConf => "tgt configuration",
@@ -98,7 +98,7 @@ fn is_crm_syntax(text: &str) -> bool {
 
 /// Whether `text` contains only what a stock `tgt-admin --dump` writes.
 fn is_dump(text: &str) -> bool {
-    const WORDS: [&str; 7] = [
+    const TGT_KEYWORDS: [&str; 7] = [
         "default-driver",
         "driver",
         "<target",
@@ -109,7 +109,7 @@ fn is_dump(text: &str) -> bool {
     ];
     let is_dumped = |line: &str| {
         line.ends_with(crate::targets::NO_PASSWORD)
-            || line.split_whitespace().next().is_none_or(|word| WORDS.contains(&word))
+            || line.split_whitespace().next().is_none_or(|word| TGT_KEYWORDS.contains(&word))
     };
     text.trim_start().starts_with("default-driver") && text.lines().map(str::trim).all(is_dumped)
 }
@@ -204,7 +204,11 @@ pub fn decoded(bytes: &[u8]) -> String {
 }
 
 /// Returns the input of the given kind, and reports an error if there are several.
-pub fn one<'a>(inputs: &'a [InputFile], kind: InputKind, plan: &mut ImportPlan) -> Option<&'a InputFile> {
+pub fn single_of_kind<'a>(
+    inputs: &'a [InputFile],
+    kind: InputKind,
+    plan: &mut ImportPlan,
+) -> Option<&'a InputFile> {
     let mut all = inputs.iter().filter(|input| input.kind == kind);
     let first = all.next()?;
     if let Some(second) = all.next() {
@@ -212,13 +216,13 @@ pub fn one<'a>(inputs: &'a [InputFile], kind: InputKind, plan: &mut ImportPlan) 
             "{} and {} are the same kind of input ({}); specify only one",
             first.name,
             second.name,
-            kind.about()
+            kind.description()
         ));
     }
     Some(first)
 }
 
-pub fn named(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
+pub fn read_inputs(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
     let mut all: Vec<InputFile> = Vec::new();
     for path in paths {
         match InputFile::read(path) {
@@ -264,7 +268,7 @@ pub fn find(host_info: &HostInfo, plan: &mut ImportPlan) -> Vec<InputFile> {
     older.extend(first(&CIB).map(|path| (path, InputKind::Cib)));
     if let Some(path) = first(&[ha_ctl::conf_file::CONFIG_PATH]) {
         let what = format!("{} exists, so these files are read only if you specify them", path.display());
-        plan.idle(&what, older.drain(..).map(|(path, _)| path.display().to_string()));
+        plan.note_no_effect(&what, older.drain(..).map(|(path, _)| path.display().to_string()));
         found.push((path, InputKind::ClusterConf));
     }
     let mut all = Vec::new();
@@ -301,7 +305,7 @@ fn running_tgtd(host_info: &HostInfo) -> Option<InputFile> {
     Some(InputFile { path: PathBuf::new(), name: "the running tgtd".into(), kind: InputKind::TgtShow, text })
 }
 
-pub fn nothing_found(root: &Root) -> String {
+pub fn nothing_found_message(root: &Root) -> String {
     let locations = [
         &LIO[..],
         &[TARGETS_CONF, "/etc/drbd.conf", ha_ctl::conf_file::CONFIG_PATH],

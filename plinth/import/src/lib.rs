@@ -80,7 +80,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match tool::arguments(args, t) {
         Ok(arguments) => {
             let result = import(&arguments, t);
-            t.end("plinth import", result)
+            t.finish("plinth import", result)
         }
         Err(code) => code,
     }
@@ -92,10 +92,10 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
     let mut plan = ImportPlan::default();
     let inputs = match arguments.files.is_empty() {
         true => input::find(&host_info, &mut plan),
-        false => input::named(&arguments.files, &mut plan),
+        false => input::read_inputs(&arguments.files, &mut plan),
     };
     if inputs.is_empty() && plan.notes.is_empty() {
-        return Err(input::nothing_found(&host_info.root).into());
+        return Err(input::nothing_found_message(&host_info.root).into());
     }
     build_plan(&inputs, &host_info, &mut plan);
     if !arguments.json {
@@ -104,7 +104,7 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
     let can_write = !plan.has(NoteLevel::Error) && !plan.files.is_empty() && !arguments.dry_run;
     let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
     let writes = can_write
-        && (arguments.yes || !arguments.json && t.answer("Write these files? [y/N] ").is_some_and(is_yes));
+        && (arguments.yes || !arguments.json && t.prompt("Write these files? [y/N] ").is_some_and(is_yes));
     let applied = if writes { apply::apply(&mut plan.files) } else { Ok(()) };
     match arguments.json {
         true => t.json(&report::json(&plan, applied.as_ref().err()))?,
@@ -114,7 +114,7 @@ fn import(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, ExitError>
     if plan.has(NoteLevel::Error) || (can_write && !writes && !arguments.json) {
         return Ok(1);
     }
-    Ok(if plan.has(NoteLevel::Lost) { EXIT_INCOMPLETE } else { 0 })
+    Ok(if plan.has(NoteLevel::NotImported) { EXIT_INCOMPLETE } else { 0 })
 }
 
 fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan) {
@@ -128,7 +128,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
 /// For the fuzzer: returns the files, with their paths, that importing `texts` on an empty host would create, and the report.
 /// File kinds that can include other files are skipped.
 #[cfg(feature = "fuzzing")]
-pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
+pub fn preview_import(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let root = Root::new("/nonexistent");
     let host_info = HostInfo { root, variables: BTreeMap::new(), is_real: false, trusts_dump: false };
     let inputs = texts.iter().filter_map(|bytes| InputFile::of("/nonexistent/given".as_ref(), bytes).ok());

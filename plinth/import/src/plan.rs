@@ -15,9 +15,11 @@ const NOTES_MAX: usize = 2000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoteLevel {
-    Carried,
+    #[serde(rename = "carried")]
+    Imported,
     Changed,
-    Lost,
+    #[serde(rename = "lost")]
+    NotImported,
     ToDo,
     /// An error prevents all writes.
     Error,
@@ -50,7 +52,7 @@ impl ImportPlan {
     pub fn note(&mut self, level: NoteLevel, text: &str) {
         let count = &mut self.counts[level as usize];
         let text = match *count {
-            0..NOTES_MAX => base::text::shown(&tool::secret::hidden(text)).into_owned(),
+            0..NOTES_MAX => base::text::escape_unprintable(&tool::secret::hidden(text)).into_owned(),
             _ => "further notes are omitted".into(),
         };
         if self.seen_notes.insert((level, text.clone())) {
@@ -59,16 +61,16 @@ impl ImportPlan {
         }
     }
 
-    pub fn carried(&mut self, text: impl AsRef<str>) {
-        self.note(NoteLevel::Carried, text.as_ref());
+    pub fn note_imported(&mut self, text: impl AsRef<str>) {
+        self.note(NoteLevel::Imported, text.as_ref());
     }
 
     pub fn changed(&mut self, text: impl AsRef<str>) {
         self.note(NoteLevel::Changed, text.as_ref());
     }
 
-    pub fn lost(&mut self, text: impl AsRef<str>) {
-        self.note(NoteLevel::Lost, text.as_ref());
+    pub fn note_not_imported(&mut self, text: impl AsRef<str>) {
+        self.note(NoteLevel::NotImported, text.as_ref());
     }
 
     pub fn add_todo(&mut self, text: impl AsRef<str>) {
@@ -85,7 +87,7 @@ impl ImportPlan {
     }
 
     /// Adds one note that lists all `names` that have no effect, unless there are none.
-    pub fn idle<T: AsRef<str>>(&mut self, what: &str, names: impl IntoIterator<Item = T>) {
+    pub fn note_no_effect<T: AsRef<str>>(&mut self, what: &str, names: impl IntoIterator<Item = T>) {
         let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
         if !names.is_empty() {
             self.changed(format!("{what}: {}", Vec::from_iter(names).join(", ")));

@@ -13,29 +13,29 @@ const VERSION: u32 = 1;
 const CONTEXT: usize = 2;
 
 const TITLES: [(NoteLevel, &str); 5] = [
-    (NoteLevel::Carried, "Imported"),
+    (NoteLevel::Imported, "Imported"),
     (NoteLevel::Changed, "Behaves differently in Plinth"),
-    (NoteLevel::Lost, "NOT imported"),
+    (NoteLevel::NotImported, "NOT imported"),
     (NoteLevel::ToDo, "To do, in this order"),
     (NoteLevel::Error, "Errors"),
 ];
 
-fn notes(plan: &ImportPlan, level: NoteLevel) -> Vec<&str> {
+fn notes_at_level(plan: &ImportPlan, level: NoteLevel) -> Vec<&str> {
     plan.notes.iter().filter(|(note_level, _)| *note_level == level).map(|(_, text)| text.as_str()).collect()
 }
 
 pub fn text(plan: &ImportPlan) -> String {
     let mut out = String::new();
     for (name, kind) in &plan.read {
-        out += &format!("Read {}: {}\n", base::text::shown(name), kind.about());
+        out += &format!("Read {}: {}\n", base::text::escape_unprintable(name), kind.description());
     }
     for file in &plan.files {
         let action = if file.before.is_some() { "Changes" } else { "Creates" };
         out += &format!("\n{action} {}:\n", file.path.display());
-        out.extend(difference(file).iter().map(|line| format!("  {line}\n")));
+        out.extend(format_diff(file).iter().map(|line| format!("  {line}\n")));
     }
     for (level, title) in TITLES {
-        let notes = notes(plan, level);
+        let notes = notes_at_level(plan, level);
         if !notes.is_empty() {
             out += &format!("\n{title}:\n");
             out.extend(notes.iter().map(|note| format!("  - {note}\n")));
@@ -62,26 +62,26 @@ pub fn json(plan: &ImportPlan, failure: Option<&anyhow::Error>) -> Value {
     let file = |file: &PlannedFile| {
         json!({
             "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": tool::secret::hidden(&file.text),
-            "difference": difference(file), "written": file.is_written, "kept": file.backup_path.as_ref().map(|backup| backup.to_string_lossy()),
+            "difference": format_diff(file), "written": file.is_written, "kept": file.backup_path.as_ref().map(|backup| backup.to_string_lossy()),
         })
     };
     let failure = failure.map(|error| format!("{error:#}"));
-    let mut errors = notes(plan, NoteLevel::Error);
+    let mut errors = notes_at_level(plan, NoteLevel::Error);
     errors.extend(failure.as_deref());
     json!({
         "version": VERSION,
         "read": plan.read.iter().map(|(name, kind)| json!({ "name": name, "kind": kind })).collect::<Value>(),
         "files": plan.files.iter().map(file).collect::<Value>(),
-        "carried": notes(plan, NoteLevel::Carried),
-        "changed": notes(plan, NoteLevel::Changed),
-        "lost": notes(plan, NoteLevel::Lost),
-        "to_do": notes(plan, NoteLevel::ToDo),
+        "carried": notes_at_level(plan, NoteLevel::Imported),
+        "changed": notes_at_level(plan, NoteLevel::Changed),
+        "lost": notes_at_level(plan, NoteLevel::NotImported),
+        "to_do": notes_at_level(plan, NoteLevel::ToDo),
         "errors": errors,
     })
 }
 
 /// The removed and added lines, with some context.
-fn difference(file: &PlannedFile) -> Vec<String> {
+fn format_diff(file: &PlannedFile) -> Vec<String> {
     let old = tool::secret::hidden(&file.before.as_deref().map(input::decoded).unwrap_or_default());
     let new = tool::secret::hidden(&file.text);
     let diff_lines = diff_lines(&old.lines().collect::<Vec<_>>(), &new.lines().collect::<Vec<_>>());
@@ -96,7 +96,11 @@ fn difference(file: &PlannedFile) -> Vec<String> {
             .skip(at.saturating_sub(CONTEXT))
             .any(|(mark, _)| *mark != ' ')
         {
-            out.push(format!("{mark} {}", base::text::shown(&line.replace('\t', "    "))).trim_end().into());
+            out.push(
+                format!("{mark} {}", base::text::escape_unprintable(&line.replace('\t', "    ")))
+                    .trim_end()
+                    .into(),
+            );
         } else if out.last().is_none_or(|last| last != "...") {
             out.push("...".into());
         }

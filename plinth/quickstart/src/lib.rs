@@ -77,10 +77,10 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
         spin: true,
         root: Root::new(&dir),
         registry: Arc::default(),
-        home: None,
+        reactor: None,
         services: std::sync::Arc::default(),
     };
-    let daemon = TargetDaemon::start(options, shutdown.teller())?;
+    let daemon = TargetDaemon::start(options, shutdown.sender())?;
     shutdown.serve_signals(|| ())?;
     let admin =
         Command::new(std::env::current_exe().context("cannot find the path of the running executable")?)
@@ -94,7 +94,7 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
         daemon.stop();
         bail!("tgt-admin could not apply {} ({admin})", conf.display());
     }
-    tool::output::print(format_args!("{}\n", welcome(portal, &disk, &dir, mib, full_program)));
+    tool::output::print(format_args!("{}\n", welcome_message(portal, &disk, &dir, mib, full_program)));
     let result = shutdown.wait();
     daemon.stop();
     result
@@ -121,7 +121,7 @@ fn free_port(requested: Option<u16>) -> Result<u16> {
     Ok(bound.local_addr()?.port())
 }
 
-fn welcome(portal: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str) -> String {
+fn welcome_message(portal: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str) -> String {
     let root = format!("PLINTH_ROOT={}", escape_for_shell(&dir.to_string_lossy()));
     let program = quoted_current_exe();
     format!(

@@ -29,7 +29,7 @@ fn main() -> ExitCode {
         Some("tgtadm") => target_ctl::tgtadm(&arguments[1..]),
         Some("tgt-admin") => target_ctl::tgt_admin(&arguments[1..]),
         _ if arguments.iter().any(|argument| argument.as_encoded_bytes().starts_with(b"--cluster")) => {
-            tool::output::complain(format_args!(
+            tool::output::print_stderr(format_args!(
                 "cargo demo: this builds only the iSCSI target; as root, run: {FULL_PROGRAM} demo --cluster\n"
             ));
             2
@@ -44,7 +44,7 @@ fn demo(Arguments { dir, target }: Arguments) -> i32 {
     match plinth_quickstart::run(&plinth_quickstart::directory(dir), &target, FULL_PROGRAM) {
         Ok(()) => 0,
         Err(error) => {
-            tool::output::complain(format_args!("cargo demo: {error:#}\n"));
+            tool::output::print_stderr(format_args!("cargo demo: {error:#}\n"));
             1
         }
     }

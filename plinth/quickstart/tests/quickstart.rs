@@ -23,7 +23,7 @@ fn serves_its_disk_and_keeps_the_data_across_restarts() -> Result<()> {
             .background(&log)?;
         let portal = until(DEFAULT_TIMEOUT, "the demo's welcome text", || {
             let output = fs::read_to_string(&log)?;
-            ensure!(demo.runs(), "the demo exited:\n{output}");
+            ensure!(demo.is_running(), "the demo exited:\n{output}");
             let complete = output.contains("Ctrl-C");
             Ok(output
                 .lines()

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use attach::api::{DeviceView, ListDevices};
-use base::text::shown;
+use base::text::escape_unprintable;
 use clap::Parser;
 use tool::{Table, size};
 
@@ -46,7 +46,10 @@ fn rows_of(d: &DeviceView) -> Vec<[String; 4]> {
     let device_row = [d.name.clone(), size, d.block_bytes.to_string(), users.join(", ")];
     let aliases =
         aliases.iter().map(|name| [format!("  {name}"), String::new(), String::new(), String::new()]);
-    std::iter::once(device_row).chain(aliases).map(|row| row.map(|cell| shown(&cell).into_owned())).collect()
+    std::iter::once(device_row)
+        .chain(aliases)
+        .map(|row| row.map(|cell| escape_unprintable(&cell).into_owned()))
+        .collect()
 }
 
 #[cfg(test)]

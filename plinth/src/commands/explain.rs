@@ -60,7 +60,7 @@ fn explain(
     let attachment = status.attachments.iter().find(|a| a.name == device || a.path == path);
     let name = attachment.map_or(device, |a| a.name.as_str());
     let disk = status.disks.iter().find(|d| d.matches_name(name));
-    let volumes = VolumeStatus::lines_about(active, name);
+    let volumes = VolumeStatus::status_lines(active, name);
     let mut lines = Vec::new();
     if let Some(a) = attachment {
         lines.push(format!("{} is {}", a.path.display(), a.name));
@@ -81,9 +81,9 @@ fn explain(
     if let Some(disk) =
         status.remotes.iter().find(|r| r.names.iter().any(|alias| remote::is_same(alias, name)))
     {
-        lines.push(format!("{name} ({}) is {}", size::text(disk.size_bytes), disk.about));
+        lines.push(format!("{name} ({}) is {}", size::text(disk.size_bytes), disk.description));
         lines.push(
-            disk.trouble.as_ref().map_or("The disk is available.".into(), |reason| {
+            disk.problem.as_ref().map_or("The disk is available.".into(), |reason| {
                 format!("The disk is unavailable: {reason}.")
             }),
         );
@@ -138,8 +138,10 @@ fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
     let mut max_timeout: Option<i32> = Some(0);
     for p in &disk.paths {
         let session = sessions.iter().find(|s| s.sid == p.sid);
-        let reason =
-            session.and_then(|s| s.why.as_deref()).map(|reason| format!(": {reason}")).unwrap_or_default();
+        let reason = session
+            .and_then(|s| s.down_reason.as_deref())
+            .map(|reason| format!(": {reason}"))
+            .unwrap_or_default();
         lines.push(format!("  path {} (session {}, LUN {}): {}{reason}", p.portal, p.sid, p.lun, p.state));
         let limit = session.map_or(0, |s| s.connect.limits.replacement_timeout);
         max_timeout = max_timeout.filter(|_| limit >= 0).map(|l| l.max(limit));
@@ -234,7 +236,7 @@ mod tests {
         );
         let reason = "the storage refuses this node".to_owned();
         let evicted =
-            Some(EvictionRecord { life: "c/1/3/7".into(), unix: 0, why: reason, has_rejoined: true });
+            Some(EvictionRecord { incarnation: "c/1/3/7".into(), unix: 0, reason, has_rejoined: true });
         let lines =
             explain_device(&DaemonStatus { evicted, ..status(disk("active")) }, "/dev/loop8").unwrap();
         assert!(

@@ -71,7 +71,7 @@ impl Arguments {
         if !self.attach && crate::node::cluster::is_configured(&self.common.root()) {
             match self.common.cluster()? {
                 None => return Ok(Some("this node is not in a cluster".into())),
-                Some(cluster) if !cluster.quorum.quorate => return Ok(Some(cluster.quorum.why)),
+                Some(cluster) if !cluster.quorum.quorate => return Ok(Some(cluster.quorum.reason)),
                 Some(_) => {}
             }
         }

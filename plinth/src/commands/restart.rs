@@ -49,7 +49,8 @@ struct Arguments {
 #[derive(Debug, Default, Serialize)]
 struct RestartReport {
     /// What a restart would disrupt, each with a remedy.
-    obstacles: Vec<String>,
+    #[serde(rename = "obstacles")]
+    blockers: Vec<String>,
     restarted: bool,
     /// The problems that remain after the restart.
     degraded: Vec<String>,
@@ -59,9 +60,9 @@ struct RestartReport {
 pub fn main(arguments: &[OsString]) -> i32 {
     let mut report = RestartReport::default();
     let code = command("restart", arguments, |a: Arguments| {
-        let node = NodeSnapshot::ask(&a.common)?;
-        report.obstacles = node.obstacles(&a.common)?;
-        if report.obstacles.is_empty() && !a.check {
+        let node = NodeSnapshot::query(&a.common)?;
+        report.blockers = node.restart_blockers(&a.common)?;
+        if report.blockers.is_empty() && !a.check {
             node.restart(&a.common)?;
             report.degraded = node.wait_for_node_recovery(&a)?;
             report.restarted = true;
@@ -73,13 +74,13 @@ pub fn main(arguments: &[OsString]) -> i32 {
             if !report.degraded.is_empty() {
                 println!("Problems\n  {}", report.degraded.join("\n  "));
             }
-        } else if report.obstacles.is_empty() {
+        } else if report.blockers.is_empty() {
             println!("Nothing blocks a restart.");
         }
-        if report.obstacles.is_empty() {
+        if report.blockers.is_empty() {
             return Ok(());
         }
-        let text = format!("plinthd was not restarted, because:\n  {}", report.obstacles.join("\n  "));
+        let text = format!("plinthd was not restarted, because:\n  {}", report.blockers.join("\n  "));
         Err(CallError::Refused(Failure::new(Failure::BUSY, text)).into())
     });
     if code == 0 && !report.degraded.is_empty() { EXIT_DEGRADED } else { code }
@@ -93,11 +94,11 @@ struct NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    fn ask(common: &CommonArgs) -> Result<NodeSnapshot, CallError> {
+    fn query(common: &CommonArgs) -> Result<NodeSnapshot, CallError> {
         Ok(NodeSnapshot { status: common.query::<GetStatus>()?, cluster: common.cluster()? })
     }
 
-    fn obstacles(&self, common: &CommonArgs) -> Result<Vec<String>> {
+    fn restart_blockers(&self, common: &CommonArgs) -> Result<Vec<String>> {
         let mounts: Vec<gfs2_fs::api::MountStatus> = common.query::<ListMounts>()?;
         let mount_obstacle = |m: &gfs2_fs::api::MountStatus| {
             format!("the GFS2 file system at {} would stop with the daemon: unmount it first", m.options.path)
@@ -116,7 +117,7 @@ impl NodeSnapshot {
             Some(format!("{path} {usage}, and {reason}: unmount it or move its service first"))
         }));
         let Some(cluster) = &self.cluster else { return Ok(all) };
-        all.extend(quorum_lost(cluster));
+        all.extend(quorum_loss_warning(cluster));
         all.extend(services_blocking_restart(common, cluster)?);
         // Skip this check if a GFS2 is mounted, because it has too many locks to scan.
         if mounts.is_empty() {
@@ -129,7 +130,7 @@ impl NodeSnapshot {
         let lockspaces: Vec<LockspaceStatus> =
             common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
         let mut all = BTreeSet::new();
-        for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.own_locks > 0) {
+        for lockspace in lockspaces.into_iter().filter(|lockspace| lockspace.local_locks > 0) {
             let query = LockQuery { lockspace: lockspace.name, name: String::new() };
             let locks: Vec<DumpedLock> = common.request::<DumpLocks>(&query, SHORT_REQUEST_TIMEOUT)?;
             let client_locks = locks.into_iter().filter(|DumpedLock { party, .. }| {
@@ -150,7 +151,8 @@ impl NodeSnapshot {
              service detach` if it runs services, stop it, and start it again",
             self.status.pid
         );
-        let detach = |wanted| common.request::<Detach>(&DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT);
+        let detach =
+            |wanted| common.request::<Detach>(&DetachRequest { detach: wanted }, SHORT_REQUEST_TIMEOUT);
         let has_services = match &self.cluster {
             Some(cluster) => !local_service_instances(common, cluster)?.is_empty(),
             None => false,
@@ -172,10 +174,11 @@ impl NodeSnapshot {
     fn wait_for_node_recovery(&self, a: &Arguments) -> Result<Vec<String>> {
         let is_quorate =
             |node: &NodeSnapshot| node.cluster.as_ref().is_some_and(|cluster| cluster.quorum.quorate);
-        let sessions = |node: &NodeSnapshot| node.status.sessions.iter().filter(|s| s.why.is_none()).count();
+        let sessions =
+            |node: &NodeSnapshot| node.status.sessions.iter().filter(|s| s.down_reason.is_none()).count();
         let (started, mut reported) = (Instant::now(), Vec::new());
         loop {
-            let current = NodeSnapshot::ask(&a.common).context("cannot query the restarted daemon")?;
+            let current = NodeSnapshot::query(&a.common).context("cannot query the restarted daemon")?;
             let mut problems = current.status.degraded.clone();
             let is_recovering =
                 (is_quorate(self) && !is_quorate(&current)) || sessions(&current) < sessions(self);
@@ -198,7 +201,7 @@ impl NodeSnapshot {
     }
 }
 
-fn quorum_lost(cluster: &ClusterStatus) -> Option<String> {
+fn quorum_loss_warning(cluster: &ClusterStatus) -> Option<String> {
     let members = || cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
     let own_votes = members().find(|node| node.id == cluster.me)?.votes;
     let (remaining, needed) = (cluster.quorum.total.saturating_sub(own_votes), cluster.quorum.quorum);
@@ -229,14 +232,14 @@ fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Re
     };
     let is_target =
         |name: &str| parsed.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET_AGENT);
-    let blocking_entries = |services::InstanceStatus { resource, under_way, .. }| match under_way {
+    let blocking_entries = |services::InstanceStatus { resource, in_flight: under_way, .. }| match under_way {
         _ if is_target(&resource) => Some(format!(
             "target {resource} is a service that would stop with the daemon: move it to another node first"
         )),
         None | Some(Operation::Monitor) => None,
         Some(operation) => Some(format!(
             "the {} operation on {resource} is in progress: wait for it to finish",
-            operation.word()
+            operation.as_str()
         )),
     };
     Ok(instances.into_iter().filter_map(blocking_entries).collect())

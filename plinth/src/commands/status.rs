@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use clap::Parser;
 use tool::output::{self, CheckedStdout};
 use tool::size;
@@ -73,32 +73,33 @@ pub(super) fn evicted_text(evicted: &EvictionRecord) -> String {
     };
     format!(
         "This node was evicted from its cluster {ago} ago: {}. Its previous sessions and disks were released. {state}.",
-        evicted.why
+        evicted.reason
     )
 }
 
 fn show(s: &DaemonStatus) -> String {
     let up = duration_text(s.uptime_s);
-    let mut text = format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, shown(&s.root));
+    let mut text =
+        format!("plinthd {}, pid {}, root {}, up {up}\n", s.version, s.pid, escape_unprintable(&s.root));
     if super::restart::is_outdated(s.pid) {
         text.push_str("The executable was replaced after the daemon started. Run `plinth restart` to use the new one.\n");
     }
     for e in &s.engines {
-        let state = match &e.why {
+        let state = match &e.down_reason {
             None => "running".to_owned(),
-            Some(reason) => format!("not running ({})", shown(reason)),
+            Some(reason) => format!("not running ({})", escape_unprintable(reason)),
         };
         text.push_str(&format!("  {:<10} {state}\n", e.engine));
     }
     if let Some(evicted) = &s.evicted {
-        text.push_str(&format!("\n{}\n", shown(&evicted_text(evicted))));
+        text.push_str(&format!("\n{}\n", escape_unprintable(&evicted_text(evicted))));
     }
     if let Some(target) = &s.target {
         text.push_str(&format!("\nTarget at {}\n", target.portals.join(", ")));
         for t in &target.targets {
-            text.push_str(&format!("  {} (sessions: {})\n", shown(&t.name), t.sessions));
+            text.push_str(&format!("  {} (sessions: {})\n", escape_unprintable(&t.name), t.sessions));
             for u in &t.units {
-                let path = shown(u.path.as_deref().unwrap_or("no medium"));
+                let path = escape_unprintable(u.path.as_deref().unwrap_or("no medium"));
                 text.push_str(&format!("    LUN {} {} {path}\n", u.lun, size::text(u.size_bytes)));
             }
         }
@@ -136,7 +137,7 @@ fn show(s: &DaemonStatus) -> String {
 fn section<T>(text: &mut String, title: &str, rows: &[T], line: impl Fn(&T) -> String) {
     if !rows.is_empty() {
         text.push_str(&format!("\n{title}\n"));
-        rows.iter().for_each(|r| text.push_str(&format!("  {}\n", shown(&line(r)))));
+        rows.iter().for_each(|r| text.push_str(&format!("  {}\n", escape_unprintable(&line(r)))));
     }
 }
 

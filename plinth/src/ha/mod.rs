@@ -25,7 +25,7 @@ impl DaemonQueries for ControlSocket {
         let engines = status.engines.into_iter().map(|e| EngineFacts {
             name: e.engine,
             is_running: e.running,
-            reason: e.why,
+            reason: e.down_reason,
         });
         let witnessed = status.witness.into_iter().flat_map(|witness| witness.clusters);
         Ok(DaemonFacts {

@@ -34,7 +34,7 @@ impl Subsystem for Attachments {
         "attachments"
     }
 
-    fn is_vital(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
@@ -42,7 +42,7 @@ impl Subsystem for Attachments {
         let started = context.state::<AttachmentsState>();
         if started.0.get().is_none() {
             let attached =
-                AttachmentManager::start(&context.home, &context.root, Arc::clone(&context.registry))
+                AttachmentManager::start(&context.reactor, &context.root, Arc::clone(&context.registry))
                     .context("cannot take over the existing attachments")?;
             let attached = Arc::new(attached);
             attached.watch_files()?;

@@ -32,7 +32,7 @@ pub struct NodeContext {
     /// The command-line settings.
     pub settings: NodeSettings,
     /// The reactor that the initiator and the attached devices share.
-    pub home: ReactorThread,
+    pub reactor: ReactorThread,
     /// The device registry. Providers insert their devices, and users look them up by name.
     pub registry: Arc<Registry>,
     /// For each subsystem that should be running but is not, the reason.
@@ -47,7 +47,7 @@ impl NodeContext {
         Ok(NodeContext {
             root,
             settings,
-            home: ReactorThread::start("node")?,
+            reactor: ReactorThread::start("node")?,
             registry: Arc::default(),
             stopped: Mutex::default(),
             states: Mutex::default(),

@@ -50,7 +50,7 @@ impl Daemon {
     /// Starts the daemon. `listener` is the control socket if a supervisor created it.
     pub fn start(options: DaemonOptions, listener: Option<UnixListener>) -> Result<Daemon> {
         let DaemonOptions { root, engines, pid_file, metrics, view_group, settings } = options;
-        let pid_file = PidFile::take(&pid_file.unwrap_or_else(|| root.join(PID_FILE)))?;
+        let pid_file = PidFile::acquire(&pid_file.unwrap_or_else(|| root.join(PID_FILE)))?;
         let subsystems = Subsystems::start(root.clone(), settings, engines)?;
         let handler = Arc::new(ControlDispatcher(Arc::downgrade(&subsystems)));
         let server = match listener {

@@ -9,11 +9,11 @@ use super::context::NodeContext;
 use super::locks;
 
 /// See [`LockService::acquire_exclusive`].
-pub fn take(context: &Arc<NodeContext>, name: &str, timeout: Duration) -> Result<(), ExclusiveLockError> {
+pub fn acquire(context: &Arc<NodeContext>, name: &str, timeout: Duration) -> Result<(), ExclusiveLockError> {
     context.state::<LockService>().acquire_exclusive(&locks::host(context), name, timeout)
 }
 
 /// See [`LockService::release_exclusive`].
-pub fn give_back(context: &Arc<NodeContext>, name: &str) {
+pub fn release(context: &Arc<NodeContext>, name: &str) {
     context.state::<LockService>().release_exclusive(&locks::host(context), name);
 }

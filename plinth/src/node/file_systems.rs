@@ -50,7 +50,9 @@ impl MountHost for MountEnvironment<'_> {
         let reason = match cluster::membership_status(self.0) {
             MembershipStatus::Out => return ClusterState::Outside,
             MembershipStatus::NoQuorum(reason) => reason,
-            MembershipStatus::Waits => "this node has not been admitted to its cluster yet".into(),
+            MembershipStatus::AwaitingAdmission => {
+                "this node has not been admitted to its cluster yet".into()
+            }
             MembershipStatus::In => match self.locks() {
                 Ok((locks, cluster)) => return ClusterState::Member { locks, cluster },
                 Err(failure) => failure.message,
@@ -73,12 +75,12 @@ impl MountHost for MountEnvironment<'_> {
         })
     }
 
-    fn folder(&self) -> PathBuf {
+    fn socket_directory(&self) -> PathBuf {
         self.0.root.join("/run/plinth/gfs2")
     }
 }
 
-fn line(mount: &api::MountStatus) -> String {
+fn format_mount(mount: &api::MountStatus) -> String {
     let jid = mount.jid.map(|jid| format!(", journal {jid}")).unwrap_or_default();
     format!("{} at {}, {}{jid}", mount.options.device, mount.options.path, mount.state)
 }
@@ -116,14 +118,14 @@ impl Subsystem for FileSystems {
         let mounts = context.state::<MountManager>();
         let list = mounts.list();
         let mut failures = mounts.failures(&context.root, &list);
-        failures.retain(|failure| !problems.lost.contains(failure));
-        problems.lost.extend(failures);
+        failures.retain(|failure| !problems.failures.contains(failure));
+        problems.failures.extend(failures);
         for mount in list {
-            status.sections.entry("File systems".into()).or_default().push(line(&mount));
+            status.sections.entry("File systems".into()).or_default().push(format_mount(&mount));
             let path = &mount.options.path;
             problems.missing.extend(
                 mount
-                    .waits_for
+                    .blocked_by
                     .map(|blocker| format!("the GFS2 file system at {path} is waiting for {blocker}")),
             );
             problems.missing.extend(mount.corruption.map(|fault| {
@@ -139,14 +141,14 @@ impl Subsystem for FileSystems {
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         type Of = fn(&api::MountStatus) -> u64;
         let gauges: [(&str, &str, Of); 7] = [
-            ("withdrawn", "Whether the mount is withdrawn", |m| m.why.is_some().into()),
+            ("withdrawn", "Whether the mount is withdrawn", |m| m.withdraw_reason.is_some().into()),
             ("frozen", "Whether this node has frozen the file system", |m| {
                 (m.mount_state() == Some(api::MountState::Frozen)).into()
             }),
             (
                 "waiting",
                 "Whether new glock requests are waiting for fencing, journal replay, a thaw or quorum",
-                |m| m.waits_for.is_some().into(),
+                |m| m.blocked_by.is_some().into(),
             ),
             ("glocks", "Glocks tracked by this node", |m| m.glocks as u64),
             ("cached_blocks", "Cached metadata blocks", |m| m.cached_blocks as u64),
@@ -159,7 +161,7 @@ impl Subsystem for FileSystems {
             ("commits", "Transactions", |m| m.counts.commits),
             ("lock_requests", "Requests to the lock manager", |m| m.counts.lock_requests),
             ("lock_waits", "Number of times that a request waited for a glock", |m| m.counts.lock_waits),
-            ("lock_moves", "Glocks released", |m| m.counts.lock_moves),
+            ("lock_moves", "Glocks released", |m| m.counts.lock_releases),
             ("replays", "Journals replayed", |m| m.counts.replays),
         ];
         let mounts = context.state::<MountManager>().list();

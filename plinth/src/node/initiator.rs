@@ -37,10 +37,14 @@ impl Subsystem for Initiator {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         let is_enabled_by = |root: &Root| root.join(INITIATOR_NAME_FILE).exists();
-        Some(EnablingConfig { about: "The iSCSI initiator", is_enabled_by, advice: configuration_advice() })
+        Some(EnablingConfig {
+            description: "The iSCSI initiator",
+            is_enabled_by,
+            advice: configuration_advice(),
+        })
     }
 
-    fn is_vital(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
@@ -58,7 +62,7 @@ impl Subsystem for Initiator {
         };
         context.state::<RunningInitiator>().start(NodeResources {
             root: context.root.clone(),
-            reactor: context.home.clone(),
+            reactor: context.reactor.clone(),
             registry: Arc::clone(&context.registry),
             services: Arc::new(services),
             attachments: Box::new(Attachments(attached)),
@@ -92,7 +96,7 @@ impl Subsystem for Initiator {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let running = context.state::<RunningInitiator>();
         let (sessions, disks) = running.views();
-        problems.lost.extend(degraded(&sessions, &disks));
+        problems.failures.extend(degraded(&sessions, &disks));
         problems.missing.extend(running.problems());
         status.sessions = sessions.iter().map(summarize_session).collect();
         status.disks = disks;
@@ -147,7 +151,7 @@ impl NodeServices for Services {
     }
 
     fn disk_added(&self, device: &str) {
-        self.target.came(&names_of(&self.registry, device));
+        self.target.on_device_added(&names_of(&self.registry, device));
     }
 
     fn user_of(&self, device: &str) -> Option<String> {
@@ -164,15 +168,15 @@ impl DiskAttachments for Attachments {
     }
 
     fn attach(&self, device: &str) -> Result<Attachment, AttachmentFailure> {
-        Ok(self.0.provide(device)?)
+        Ok(self.0.ensure_attached(device)?)
     }
 
     fn resume(&self, device: &str) -> Option<Attachment> {
-        self.0.came(device)
+        self.0.on_device_added(device)
     }
 
     fn in_use(&self, device: &str) -> Option<String> {
-        self.0.in_use(device)
+        self.0.describe_usage(device)
     }
 
     fn flush(&self, attachments: &[Attachment], timeout: Duration) -> Vec<String> {
@@ -193,7 +197,7 @@ impl DiskAttachments for Attachments {
     }
 
     fn disk_removed(&self, device: &str) {
-        self.0.went(device);
+        self.0.on_device_removed(device);
     }
 
     fn detach_removed(&self) -> Result<(), AttachmentFailure> {
@@ -215,8 +219,8 @@ fn summarize_session(s: &SessionView) -> SessionSummary {
         target: s.connect.target.clone().unwrap_or_default(),
         portal: format!("{}:{}", s.current_host, s.current_port),
         state: s.session_state.clone(),
-        life: s.life.clone(),
-        why: s.why.clone(),
-        disks: s.units.iter().filter(|u| u.device.is_some()).count(),
+        incarnation: s.incarnation.clone(),
+        down_reason: s.down_reason.clone(),
+        disks: s.luns.iter().filter(|u| u.device.is_some()).count(),
     }
 }

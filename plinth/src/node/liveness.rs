@@ -32,10 +32,10 @@ pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
     });
     let context = Arc::downgrade(context);
     let body = move || {
-        while let Some(reactor) = context.upgrade().map(|context| context.home.clone()) {
-            let ping = probe.begin();
+        while let Some(reactor) = context.upgrade().map(|context| context.reactor.clone()) {
+            let ping = probe.track_request();
             // Any other error means that the thread has ended with the daemon.
-            while let Err(ReactorCallError::TimedOut) = reactor.ask(REACTOR_STALL_TIMEOUT, |_| ()) {}
+            while let Err(ReactorCallError::TimedOut) = reactor.call(REACTOR_STALL_TIMEOUT, |_| ()) {}
             drop((ping, reactor));
             std::thread::sleep(PING_INTERVAL);
         }
@@ -54,7 +54,7 @@ pub struct StatusCollectors {
 
 impl StatusCollectors {
     /// Whether the last request timed out.
-    pub fn is_stuck(&self) -> bool {
+    pub fn has_timed_out(&self) -> bool {
         !lock(&self.timed_out_step).is_empty()
     }
 
@@ -64,7 +64,7 @@ impl StatusCollectors {
         timeout: Duration,
         collect: impl FnOnce(&dyn Fn(&'static str)) -> T + Send + 'static,
     ) -> Result<T, &'static str> {
-        if Arc::strong_count(&self.running) > COLLECTORS_MAX && self.is_stuck() {
+        if Arc::strong_count(&self.running) > COLLECTORS_MAX && self.has_timed_out() {
             return Err(*lock(&self.timed_out_step));
         }
         let (running, step) = (Arc::clone(&self.running), Arc::new(Mutex::new("status")));

@@ -43,7 +43,7 @@ impl LockHost for NodeLockHost {
         match self.context.upgrade().map(|context| cluster::membership_status(&context)) {
             None | Some(MembershipStatus::Out) => QuorumState::Outside,
             Some(MembershipStatus::NoQuorum(reason)) => QuorumState::Inquorate(reason),
-            Some(MembershipStatus::Waits) => QuorumState::AwaitingAdmission,
+            Some(MembershipStatus::AwaitingAdmission) => QuorumState::AwaitingAdmission,
             Some(MembershipStatus::In) => QuorumState::Member,
         }
     }

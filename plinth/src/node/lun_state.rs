@@ -74,15 +74,15 @@ impl LedgerGroupMember for GroupMembership {
         self.0.released();
     }
 
-    fn acts_until(&self) -> Mono {
-        self.0.acts_until()
+    fn lease_expiry(&self) -> Mono {
+        self.0.lease_expiry()
     }
 }
 
 type LunStoreState = OnceLock<Arc<LedgerStore>>;
 
 /// Returns the node's LUN state store, creating it on first use.
-pub fn keeper(context: &Arc<NodeContext>) -> Arc<LedgerStore> {
+pub fn ledger_store(context: &Arc<NodeContext>) -> Arc<LedgerStore> {
     let link = || Box::new(LunClusterLink(Arc::downgrade(context), context.root.clone()));
     Arc::clone(context.state::<LunStoreState>().get_or_init(|| LedgerStore::new(&context.root, link())))
 }
@@ -93,10 +93,10 @@ impl Subsystem for LunStateStore {
     }
 
     fn prepare(&self, context: &Arc<NodeContext>) {
-        let store = keeper(context);
-        context
-            .state::<Membership>()
-            .follow(move || store.came().unwrap_or_else(|error| tracing::error!("{error}")));
+        let store = ledger_store(context);
+        context.state::<Membership>().subscribe(move || {
+            store.notify_cluster_joined().unwrap_or_else(|error| tracing::error!("{error}"))
+        });
     }
 
     fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
@@ -120,7 +120,7 @@ impl Subsystem for LunStateStore {
         context: &Arc<NodeContext>,
         request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
-        let store = keeper(context);
+        let store = ledger_store(context);
         match request.op {
             ListUnits::NAME => request.serve::<ListUnits>(|(), _| {
                 store.report().ok_or_else(|| Failure::new(NOT_JOINED, LedgerStoreError::NoCluster))
@@ -129,7 +129,7 @@ impl Subsystem for LunStateStore {
                 request.serve::<AcceptUnitState>(|(), _| Ok(store.accept().map(|()| Done {})?))
             }
             ForgetUnit::NAME => {
-                request.serve::<ForgetUnit>(|name, _| Ok(store.forget(&name).map(|()| Done {})?))
+                request.serve::<ForgetUnit>(|name, _| Ok(store.delete_state(&name).map(|()| Done {})?))
             }
             _ => Err(request.unknown()),
         }
@@ -140,9 +140,13 @@ impl Subsystem for LunStateStore {
             return;
         };
         let unserved_problem = |unit: &target_cluster::UnitReport| {
-            Some(format!("clustered LUN {} is not served on this node: {}", unit.name, unit.waits.as_ref()?))
+            Some(format!(
+                "clustered LUN {} is not served on this node: {}",
+                unit.name,
+                unit.wait_reason.as_ref()?
+            ))
         };
-        problems.missing.extend(report.units.iter().filter_map(unserved_problem).chain(report.trouble));
+        problems.missing.extend(report.units.iter().filter_map(unserved_problem).chain(report.persist_error));
         problems.missing.extend(report.units.iter().filter_map(target_cluster::UnitReport::delay));
     }
 

@@ -130,7 +130,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     match service::run(start_options, |service| run(service, parsed)) {
         Ok(()) => 0,
         Err(e) => {
-            service::logging::complain(&format!("plinthd: {e:#}"));
+            service::logging::print_stderr(&format!("plinthd: {e:#}"));
             1
         }
     }

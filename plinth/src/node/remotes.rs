@@ -56,13 +56,13 @@ impl DiskHost for NodeContext {
 
     fn keep_registered(&self, name: &str) {
         if let Some(manager) = attachments::attached(self) {
-            manager.leave(name);
+            manager.keep_registered(name);
         }
     }
 
     fn disk_opened(&self, name: &str) {
         if let Some(manager) = attachments::attached(self) {
-            manager.came(name);
+            manager.on_device_added(name);
         }
     }
 }
@@ -108,8 +108,8 @@ impl Subsystem for Remotes {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         for disk in remote::all() {
             let view = disk.view();
-            problems.lost.extend(
-                view.trouble.iter().map(|reason| {
+            problems.failures.extend(
+                view.problem.iter().map(|reason| {
                     problems.subjects.device(&disk.name(), format!("{}: {reason}", disk.name()))
                 }),
             );
@@ -124,7 +124,7 @@ impl Subsystem for Remotes {
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let missing = context.state::<AddedDisks>().missing().into_keys().map(|name| (name, 0));
         let mut all: BTreeMap<String, i64> = missing.collect();
-        all.extend(remote::all().iter().map(|disk| (disk.name(), i64::from(disk.view().trouble.is_none()))));
+        all.extend(remote::all().iter().map(|disk| (disk.name(), i64::from(disk.view().problem.is_none()))));
         if all.is_empty() {
             return Ok(());
         }

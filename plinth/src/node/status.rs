@@ -56,7 +56,7 @@ pub struct DaemonStatus {
 #[derive(Debug, Default)]
 pub struct Problems {
     /// Things that worked and have failed.
-    pub lost: Vec<String>,
+    pub failures: Vec<String>,
     /// Things that the configuration requires but that have not appeared yet.
     pub missing: Vec<String>,
     /// Things whose backing device is missing.
@@ -68,7 +68,7 @@ pub struct Problems {
 impl Problems {
     /// All problems, in order.
     pub fn into_lines(self) -> impl Iterator<Item = String> {
-        self.lost.into_iter().chain(self.missing).chain(self.without_device)
+        self.failures.into_iter().chain(self.missing).chain(self.without_device)
     }
 }
 
@@ -110,11 +110,13 @@ impl ProblemSubjects {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionRecord {
     /// The incarnation that ended, as `CLUSTER/NODE/INCARNATION/EPOCH`.
-    pub life: String,
+    #[serde(rename = "life")]
+    pub incarnation: String,
     /// The time, as a Unix timestamp.
     pub unix: u64,
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// Whether the node has rejoined its cluster.
     #[serde(rename = "back")]
     pub has_rejoined: bool,
@@ -150,7 +152,8 @@ pub struct EngineView {
     /// Whether it is running.
     pub running: bool,
     /// Why it is not running, and how to start it.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub down_reason: Option<String>,
 }
 
 /// The summary of a session.
@@ -166,9 +169,11 @@ pub struct SessionSummary {
     pub state: String,
     /// The incarnation that owns the session, or `None` if the node was not in a cluster.
     #[serde(default)]
-    pub life: Option<String>,
+    #[serde(rename = "life")]
+    pub incarnation: Option<String>,
     /// Why the session is not logged in.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub down_reason: Option<String>,
     /// The number of disks.
     pub disks: usize,
 }

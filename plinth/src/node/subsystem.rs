@@ -24,7 +24,7 @@ pub trait Subsystem: Sync {
 
     /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried on SIGHUP, so that their failure
     /// does not make the storage unavailable.
-    fn is_vital(&self) -> bool {
+    fn is_required(&self) -> bool {
         false
     }
 
@@ -90,7 +90,7 @@ pub trait Subsystem: Sync {
 /// The configuration that enables an optional subsystem.
 pub struct EnablingConfig {
     /// A description of the subsystem for users.
-    pub about: &'static str,
+    pub description: &'static str,
     /// Whether the files under a root enable it.
     pub is_enabled_by: fn(&Root) -> bool,
     /// Advice on how to enable it.

@@ -60,7 +60,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 /// The values of `--engines`.
 pub fn engines() -> PossibleValuesParser {
     let value = |subsystem: &&dyn Subsystem| {
-        Some(PossibleValue::new(subsystem.name()).help(subsystem.configuration()?.about))
+        Some(PossibleValue::new(subsystem.name()).help(subsystem.configuration()?.description))
     };
     SUBSYSTEMS.iter().filter_map(value).collect::<Vec<_>>().into()
 }
@@ -102,7 +102,7 @@ fn collect_status(
             stopped.iter().find(|(name, _)| *name == subsystem.name()).map(|(_, reason)| reason.clone());
         let reason = reason.unwrap_or_else(|| format!("not configured: {}", configuration.advice));
         let reason = (!running).then_some(reason);
-        status.engines.push(EngineView { engine: subsystem.name().into(), running, why: reason });
+        status.engines.push(EngineView { engine: subsystem.name().into(), running, down_reason: reason });
     }
     let stopped =
         stopped.iter().map(|(name, reason)| format!("the {name} subsystem is not running: {reason}"));
@@ -150,7 +150,7 @@ impl Subsystems {
         for subsystem in SUBSYSTEMS.iter().filter(|subsystem| self.should_run(**subsystem)) {
             match subsystem.start(&self.context) {
                 Ok(()) => self.context.set_running(subsystem.name()),
-                Err(e) if first && subsystem.is_vital() => return Err(e),
+                Err(e) if first && subsystem.is_required() => return Err(e),
                 Err(e) => {
                     tracing::error!(subsystem = subsystem.name(), error = %format_args!("{e:#}"), "cannot start subsystem");
                     self.context.set_stopped(subsystem.name(), format!("{e:#}"));
@@ -233,7 +233,7 @@ impl Subsystems {
 
     /// Checks that the node's reactor still responds.
     pub fn is_alive(&self, limit: Duration) -> Result<(), reactor::ReactorCallError> {
-        self.context.home.ask(limit, |_| ())
+        self.context.reactor.call(limit, |_| ())
     }
 
     /// The metrics of all subsystems.
@@ -252,7 +252,7 @@ impl Subsystems {
         for subsystem in SUBSYSTEMS {
             let subsystems = Arc::downgrade(self);
             let metrics = fn_collector(move |encoder| match subsystems.upgrade() {
-                Some(subsystems) if !subsystems.collectors.is_stuck() => {
+                Some(subsystems) if !subsystems.collectors.has_timed_out() => {
                     subsystem.metrics(&subsystems.context, encoder)
                 }
                 _ => Ok(()),
@@ -270,7 +270,7 @@ impl Subsystems {
         service::host_shutdown::unmount(|| {
             // Skip attachments that are waiting for their device, because the unmount would hang.
             let disks = attached.list().into_iter().filter(|disk| !disk.waiting);
-            disks.flat_map(|disk| attach::usage::places(&disk.path)).collect()
+            disks.flat_map(|disk| attach::usage::mount_points(&disk.path)).collect()
         });
     }
 
@@ -282,7 +282,7 @@ impl Subsystems {
             subsystem.stop(&self.context, limit / STOP_TIMEOUT_DIVISOR);
         }
         report_stage("the node's main I/O thread".into());
-        self.context.home.stop();
+        self.context.reactor.stop();
     }
 }
 
@@ -299,7 +299,7 @@ mod tests {
             };
             SUBSYSTEMS.iter().filter(is_enabled).map(|subsystem| subsystem.name()).collect::<Vec<_>>()
         };
-        let write = |path: &str| dir.put(path, "");
+        let write = |path: &str| dir.write_file(path, "");
         assert!(configured().is_empty());
         write("/etc/iscsi/initiatorname.iscsi");
         assert_eq!(configured(), ["initiator"]);

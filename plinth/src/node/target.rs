@@ -56,17 +56,17 @@ impl RunningTarget {
     }
 
     /// Reports that the device with these names has appeared, so that LUNs which were missing it open it.
-    pub fn came(&self, names: &[String]) {
+    pub fn on_device_added(&self, names: &[String]) {
         if let Some(daemon) = self.handle() {
             names.iter().for_each(|name| daemon.on_device_available(name));
         }
     }
 
     /// Reports that the device `name` has appeared, or has changed in a way that initiators can see.
-    pub fn follow(&self, name: &str) {
+    pub fn on_device_changed(&self, name: &str) {
         if let Some(daemon) = self.handle() {
             daemon.on_device_available(name);
-            daemon.follow(name);
+            daemon.sync_with_device(name);
         }
     }
 
@@ -90,7 +90,7 @@ impl Subsystem for Target {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
-            about: "The iSCSI target",
+            description: "The iSCSI target",
             is_enabled_by: |root| {
                 root.join(TARGETS_CONF).exists() || ConfigStore::default_path(root, 0).exists()
             },
@@ -98,7 +98,7 @@ impl Subsystem for Target {
         })
     }
 
-    fn is_vital(&self) -> bool {
+    fn is_required(&self) -> bool {
         true
     }
 
@@ -153,7 +153,7 @@ impl Subsystem for Target {
 
     fn stop(&self, context: &NodeContext, _limit: Duration) {
         // Attached devices have been left to the next daemon, and sessions end next, so I/O errors no longer reach any client.
-        remote::hurry();
+        remote::close_unhealthy_disks();
         if let Some(daemon) = context.state::<RunningTarget>().take() {
             daemon.stop();
         }
@@ -176,11 +176,14 @@ impl Target {
             spin: true,
             root: context.root.clone(),
             registry: Arc::clone(&context.registry),
-            home: Some(context.home.clone()),
+            reactor: Some(context.reactor.clone()),
             services: context.state(),
         };
-        let daemon =
-            TargetDaemon::start_in(Some(super::lun_state::keeper(context)), options, shutdown.teller())?;
+        let daemon = TargetDaemon::start_in(
+            Some(super::lun_state::ledger_store(context)),
+            options,
+            shutdown.sender(),
+        )?;
         let (name, context) = (self.name(), Arc::downgrade(context));
         let body = move || {
             let reason = match shutdown.wait() {
@@ -235,8 +238,8 @@ mod tests {
     #[derive(Debug)]
     struct Slow {
         device: NullDevice,
-        hold: Mutex<()>,
-        holds: AtomicBool,
+        gate: Mutex<()>,
+        is_blocked: AtomicBool,
     }
 
     impl BlockDevice for Slow {
@@ -251,13 +254,13 @@ mod tests {
         }
         fn refresh(&self) -> Result<Geometry, IoError> {
             if std::thread::current().name() == Some("change") {
-                self.holds.store(true, Ordering::Release);
-                drop(lock(&self.hold));
+                self.is_blocked.store(true, Ordering::Release);
+                drop(lock(&self.gate));
             }
             Ok(self.geometry())
         }
-        fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-            self.device.watch(watcher);
+        fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+            self.device.watch_size(watcher);
         }
     }
 
@@ -269,7 +272,7 @@ mod tests {
             NodeSettings { iscsi: format!("portal=127.0.0.1:{port}"), threads: 1, ..NodeSettings::default() };
         let context = Arc::new(NodeContext::new(dir.root().clone(), settings).unwrap());
         let device = NullDevice::new(1 << 20, 512);
-        let slow = Arc::new(Slow { device, hold: Mutex::default(), holds: AtomicBool::new(false) });
+        let slow = Arc::new(Slow { device, gate: Mutex::default(), is_blocked: AtomicBool::new(false) });
         context.registry.insert("slow", Arc::clone(&slow) as _).unwrap();
         Target.start(&context).unwrap();
         let running = context.state::<RunningTarget>();
@@ -280,11 +283,11 @@ mod tests {
         };
         apply_request(Mode::Target, Op::New, 0, "targetname=iqn.2026-01.com.example:t");
         apply_request(Mode::Device, Op::New, 1, "path=slow");
-        let hold = lock(&slow.hold);
+        let hold = lock(&slow.gate);
         std::thread::scope(|s| {
             let change = || apply_request(Mode::Device, Op::Update, 1, "readonly=1");
             std::thread::Builder::new().name("change".into()).spawn_scoped(s, change).unwrap();
-            while !slow.holds.load(Ordering::Acquire) {
+            while !slow.is_blocked.load(Ordering::Acquire) {
                 std::thread::yield_now();
             }
             let query_status =

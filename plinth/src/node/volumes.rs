@@ -38,17 +38,17 @@ impl VolumeHost for VolumeEnvironment {
         Ok(replicator_ctl::local_backing_disks(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root)?)
     }
 
-    fn meet(&self, timeout: Duration) -> Result<bool, JoinError> {
+    fn wait_for_join(&self, timeout: Duration) -> Result<bool, JoinError> {
         self.0.upgrade().ok_or(JoinError::ShuttingDown)?.state::<VolumeService>().wait_for_cluster(timeout)
     }
 
     fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {
-        self.0.upgrade().map_or(Ok(()), |context| Ok(exclusive_locks::take(&context, name, timeout)?))
+        self.0.upgrade().map_or(Ok(()), |context| Ok(exclusive_locks::acquire(&context, name, timeout)?))
     }
 
-    fn give_back(&self, name: &str) {
+    fn release_reservation(&self, name: &str) {
         if let Some(context) = self.0.upgrade() {
-            exclusive_locks::give_back(&context, name);
+            exclusive_locks::release(&context, name);
         }
     }
 
@@ -59,7 +59,7 @@ impl VolumeHost for VolumeEnvironment {
         if let Some(attached) = attachments::attached(&context) {
             let attachments = attached.list().into_iter().filter(|entry| entry.name == name);
             let used = attachments.filter_map(|entry| {
-                let usage = attached.in_use(name)?;
+                let usage = attached.describe_usage(name)?;
                 Some(format!("{}, which {usage}", entry.path.display()))
             });
             users.extend(used);
@@ -78,7 +78,7 @@ impl VolumeHost for VolumeEnvironment {
         };
         let mut users: HashMap<String, Vec<String>> = names.iter().map(in_daemon).collect();
         for replica in replicas::stacked(&context) {
-            for disk in &replica.below {
+            for disk in &replica.backing_devices {
                 if let Some(users) = users.get_mut(disk).filter(|users| !users.contains(&replica.name)) {
                     users.push(replica.name.clone());
                 }
@@ -99,7 +99,7 @@ impl VolumeHost for VolumeEnvironment {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         // While the daemon starts, the previous daemon's attachments are still in the kernel.
         let all = attachments::attached(&context)
-            .map_or_else(|| attach::left(&context.root), |attached| attached.list());
+            .map_or_else(|| attach::orphaned_attachments(&context.root), |attached| attached.list());
         all.into_iter().map(|entry| (entry.name, entry.path)).collect()
     }
 
@@ -117,7 +117,7 @@ impl VolumeHost for VolumeEnvironment {
     }
 
     /// Detaches the volume's block device, so that an unused attachment does not block a change.
-    fn let_go(&self, name: &str) {
+    fn device_removing(&self, name: &str) {
         let attached = self.0.upgrade().and_then(|context| attachments::attached(&context));
         if let Some(attached) = attached.filter(|a| a.list().iter().any(|entry| entry.name == name))
             && let Err(e) = attached.detach(name, false)
@@ -126,18 +126,18 @@ impl VolumeHost for VolumeEnvironment {
         }
     }
 
-    fn came(&self, name: &str) {
+    fn device_added(&self, name: &str) {
         let Some(context) = self.0.upgrade() else { return };
-        context.state::<target::RunningTarget>().came(&names_of(&context.registry, name));
+        context.state::<target::RunningTarget>().on_device_added(&names_of(&context.registry, name));
         if let Some(attached) = attachments::attached(&context) {
-            attached.came(name);
+            attached.on_device_added(name);
         }
     }
 
-    fn went(&self, name: &str) {
+    fn device_removed(&self, name: &str) {
         let attached = self.0.upgrade().and_then(|context| attachments::attached(&context));
         if let Some(attached) = attached {
-            attached.went(name);
+            attached.on_device_removed(name);
         }
     }
 
@@ -154,7 +154,7 @@ impl ClusterHost for VolumeEnvironment {
         match self.0.upgrade().map(|context| cluster::membership_status(&context)) {
             None | Some(MembershipStatus::Out) => ClusterMembership::NoCluster,
             Some(MembershipStatus::NoQuorum(reason)) => ClusterMembership::NoQuorum(reason),
-            Some(MembershipStatus::Waits | MembershipStatus::In) => ClusterMembership::Quorate,
+            Some(MembershipStatus::AwaitingAdmission | MembershipStatus::In) => ClusterMembership::Quorate,
         }
     }
 
@@ -194,7 +194,7 @@ impl Subsystem for LogicalVolumes {
         context.state::<VolumeService>().prepare(engine);
         // This also covers a cluster whose cluster.conf is created after the daemon has started.
         let node = Arc::downgrade(context);
-        context.state::<Membership>().follow(move || {
+        context.state::<Membership>().subscribe(move || {
             if let Some(Err(e)) = node.upgrade().map(|context| join(&context)) {
                 tracing::error!(error = %e, "cannot use clustered volumes");
             }
@@ -229,7 +229,7 @@ impl Subsystem for LogicalVolumes {
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(engine) = running(context) else { return };
-        let VolumeStatus { volumes, backups, degraded, awaited } =
+        let VolumeStatus { volumes, backups, degraded, awaiting_reactivation: awaited } =
             VolumeStatus::of(&engine, &context.registry);
         for (title, lines) in [("Backups", backups), ("Volumes", volumes)] {
             if !lines.is_empty() {
@@ -237,7 +237,7 @@ impl Subsystem for LogicalVolumes {
             }
         }
         let mut about_device = |(path, message): (String, String)| problems.subjects.device(&path, message);
-        problems.lost.extend(degraded.into_iter().map(&mut about_device));
+        problems.failures.extend(degraded.into_iter().map(&mut about_device));
         problems.missing.extend(awaited.into_iter().map(about_device));
     }
 
@@ -270,7 +270,7 @@ impl Subsystem for LogicalVolumes {
             "Metadata usage of a thin pool, from 0 to 1",
             rows(|a| a.metadata),
         )?;
-        let degraded = all.iter().map(|active| (labels(active), i64::from(active.trouble.is_some())));
+        let degraded = all.iter().map(|active| (labels(active), i64::from(active.problem.is_some())));
         gauge(to, "volume_degraded", "Whether the volume is degraded or has another problem", degraded)
     }
 

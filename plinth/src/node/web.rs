@@ -28,7 +28,7 @@ type WebState = Mutex<Option<WebServer>>;
 fn targets(running: &RunningTarget) -> Vec<ServedTarget> {
     let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
     let mut activity = running.activity_monitor().map(|monitor| monitor.activity()).unwrap_or_default();
-    let services = running.handle().map(|daemon| daemon.served()).unwrap_or_default();
+    let services = running.handle().map(|daemon| daemon.service_targets()).unwrap_or_default();
     // A target that is a cluster service is reachable only at its own portals, if it has any.
     let portals = |name: &str| {
         let service_portals = services

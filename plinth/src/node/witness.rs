@@ -79,7 +79,7 @@ impl Subsystem for Witness {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
-            about: "Witness and storage fencing service for clusters",
+            description: "Witness and storage fencing service for clusters",
             is_enabled_by: is_configured,
             advice: format!("copy a cluster's {KEY_PATH} to {KEYS_DIR}/CLUSTER"),
         })
@@ -104,7 +104,7 @@ impl Subsystem for Witness {
         let service = lock(&state);
         status.witness = view(&service);
         problems
-            .lost
+            .failures
             .extend(service.problems().iter().map(|p| format!("the witness cannot serve a cluster: {p}")));
     }
 
@@ -134,7 +134,8 @@ mod tests {
     #[test]
     fn cluster_is_served_only_while_its_key_exists() {
         let dir = world::TestDir::new();
-        let put = |name: &str| dir.put(&format!("{KEYS_DIR}/{name}"), "a key of thirty-two bytes for it");
+        let put =
+            |name: &str| dir.write_file(&format!("{KEYS_DIR}/{name}"), "a key of thirty-two bytes for it");
         put("one");
         let settings =
             NodeSettings { witness: Some("127.0.0.1:0".parse().unwrap()), ..NodeSettings::default() };

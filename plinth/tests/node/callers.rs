@@ -50,7 +50,7 @@ fn background_daemon_closes_inherited_descriptors() {
     // inherited descriptor.
     let line = "cd \"$PLINTH_ROOT\"; exec 9>caller; flock 9; output=$(node 2>&1); echo \"$? $output\"";
     let done = shell(&rig, &format!("{line}; exec 9>&-; flock -n caller echo free; plinth status"));
-    end(&rig);
+    stop_daemon(&rig);
     let output = text(&done);
     assert!(
         done.status.success() && output.starts_with('0') && output.contains("free\n"),
@@ -66,7 +66,7 @@ fn background_daemon_closes_inherited_descriptors() {
 }
 
 /// Stops a daemon that runs in the background.
-fn end(rig: &Rig) {
+fn stop_daemon(rig: &Rig) {
     let pid = std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap();
     tool("kill", &[pid.trim()]);
     let program = Path::new("/proc").join(pid.trim()).join("exe");
@@ -96,7 +96,7 @@ fn daemon_files_are_not_writable_by_others_with_any_umask_needs_root() {
     let line = format!("umask 0; node && plinth attach {image} && plinth detach {image}");
     let done = shell(&rig, &line);
     let found = writable_by_others(rig.root.dir());
-    end(&rig);
+    stop_daemon(&rig);
     assert!(done.status.success(), "{}", text(&done));
     assert_eq!(found, Vec::<String>::new());
 }
@@ -135,7 +135,7 @@ fn view_group_has_read_only_access_needs_root() {
         "{}",
         text(&refused)
     );
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]
@@ -153,6 +153,6 @@ fn stalled_log_reader_does_not_block_the_daemon() {
     for _ in 0..2000 {
         let _: serde_json::Value = client.call("attachments", &(), limit).unwrap();
     }
-    assert_eq!(rig.end("TERM"), Some(0));
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0));
     drop(reader);
 }

@@ -83,5 +83,5 @@ fn single_node_cluster_supports_metrics_drill_and_explain() {
         output.contains("This node has quorum: 1 of 1 votes") && output.contains("no member would be left"),
         "{output}"
     );
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }

@@ -49,7 +49,7 @@ fn file_can_be_attached_and_back_a_lun_concurrently_needs_root() {
     assert!(refused.status.code() == Some(28) && text(&refused).contains("read-only"), "{}", text(&refused));
     rig.run(&["detach", read_only.trim()]);
     assert_eq!(rig.json(&["status"])["attachments"].as_array().unwrap().len(), 0);
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn mounted_iscsi_disk_recovers_after_daemon_is_killed_needs_root() {
     assert!(busy.status.code() == Some(28) && text(&busy).contains("is mounted at"), "{}", text(&busy));
 
     // The file system blocks while no daemon is running, and resumes on the next daemon's session.
-    host.end("KILL");
+    host.stop_with_signal("KILL");
     host.start(&[]);
     wait_for_value("the disk", || {
         let status = host.json(&["status"]);
@@ -114,9 +114,9 @@ fn mounted_iscsi_disk_recovers_after_daemon_is_killed_needs_root() {
     drop(open);
     host.run(&["iscsiadm", "-m", "node", "-T", IQN, "--logout"]);
     assert_eq!(host.json(&["status"])["attachments"].as_array().unwrap().len(), 0);
-    assert_eq!(host.end("TERM"), Some(0), "{}", host.log());
+    assert_eq!(host.stop_with_signal("TERM"), Some(0), "{}", host.log());
     host.start(&[]);
     assert_eq!(host.json(&["status"])["sessions"], serde_json::json!([]), "a logout must survive a restart");
-    assert_eq!(host.end("TERM"), Some(0), "{}", host.log());
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(host.stop_with_signal("TERM"), Some(0), "{}", host.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }

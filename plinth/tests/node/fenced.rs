@@ -126,7 +126,7 @@ fn evicted_node_releases_its_disks_and_logs_in_again_needs_root() {
         "{output}"
     );
     for mut rig in [three, two, one, storage] {
-        assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+        assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
     }
 }
 
@@ -157,6 +157,6 @@ fn storage_rejects_writes_from_a_fenced_node_needs_root() {
     assert_eq!(content(), fenced, "a fenced incarnation wrote to the disk: {status}");
     wait_for_members(&one, 3);
     for mut rig in [three, two, one, storage] {
-        assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+        assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
     }
 }

@@ -34,7 +34,7 @@ fn portal_that_another_program_has_is_reported_with_its_repair() {
     let portal = format!("127.0.0.1:{}", testkit::ports::reserve_port());
     rig.start(&["--engines", "target"]);
     rig.run(&["tgtadm", "--mode", "portal", "--op", "new", "--param", &format!("portal={portal}")]);
-    rig.end("TERM");
+    rig.stop_with_signal("TERM");
     let other_program = wait_for_value("the port", || TcpListener::bind(&portal).ok());
     rig.start(&["--engines", "target"]);
     let problem = problems(&rig).pop().unwrap();

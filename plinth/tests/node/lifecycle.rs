@@ -33,10 +33,10 @@ fn daemon_starts_stops_and_restarts_after_a_kill() {
     assert!(!refused.status.success() && !text(&refused).is_empty());
 
     // Killing the daemon releases its lock, and the next daemon replaces the leftover files.
-    rig.end("KILL");
+    rig.stop_with_signal("KILL");
     assert!(exists(&rig.at("run/plinth/control")));
     rig.start(&[]);
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
     assert!(!exists(&rig.at("run/plinth/control")) && !exists(&rig.at("run/plinth/plinthd.pid")));
 }
 
@@ -68,14 +68,14 @@ fn subsystems_start_when_their_config_appears() {
         (rig.json(&["status"])["target"]["targets"][0]["tid"] == 1).then_some(())
     });
     // If a backing file is missing at startup, its LUN uses it again once it reappears.
-    rig.end("KILL");
+    rig.stop_with_signal("KILL");
     std::fs::rename(&image, rig.at("away.img")).unwrap();
     rig.start(&[]);
     let missing = || rig.json(&["status"])["target"]["targets"][0]["units"][0]["missing"].as_bool();
     assert_eq!(missing(), Some(true));
     std::fs::rename(rig.at("away.img"), &image).unwrap();
     wait_for_value("the LUN to come online", || (missing() == Some(false)).then_some(()));
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]

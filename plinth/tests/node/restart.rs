@@ -61,7 +61,7 @@ fn open_disk_or_held_lock_blocks_restart_needs_root() {
         rig.try_run(&["restart", "--check"]).status.success().then_some(())
     });
     assert_output(&rig, &["restart"], 1, "is not managed by systemd");
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]
@@ -97,5 +97,5 @@ fn provide_waits_for_a_volume_and_activates_it_needs_root() {
     assert!(names.contains("/dev/my-vg/db") && !names.contains("/dev/my-vg/other"), "{names}");
     let device = rig.run(&["provide", "--attach", "/dev/my-vg/other"]);
     assert_eq!(rig.run(&["attach", "/dev/my-vg/other"]), device);
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }

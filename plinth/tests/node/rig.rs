@@ -51,7 +51,7 @@ impl Rig {
 
     /// Writes a file under the root directory.
     pub fn write(&self, path: &str, text: &str) {
-        self.root.put(path, text);
+        self.root.write_file(path, text);
     }
 
     /// Resolves a path under the root directory.
@@ -117,7 +117,7 @@ impl Rig {
     }
 
     /// Stops the daemon with a signal (`TERM`, `KILL`) and returns its exit code.
-    pub fn end(&mut self, signal: &str) -> Option<i32> {
+    pub fn stop_with_signal(&mut self, signal: &str) -> Option<i32> {
         let mut daemon = self.daemon.take().unwrap();
         tool("kill", &[&format!("-{signal}"), &daemon.id().to_string()]);
         daemon.wait().unwrap().code()

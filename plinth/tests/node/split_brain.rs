@@ -12,7 +12,7 @@ use crate::rig::{Rig, mount_point, text, tool, unmount};
 const MIB: u64 = 1 << 20;
 
 /// Starts two connected nodes with the same file system on both disks.
-fn pair() -> [Rig; 2] {
+fn connected_pair() -> [Rig; 2] {
     let ports = [reserve_port(), reserve_port()];
     let mut rigs = [Rig::new(), Rig::new()];
     rigs[1].host = "bob";
@@ -99,7 +99,7 @@ fn snapshots(rig: &Rig) -> Vec<Value> {
 
 #[test]
 fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
-    let [alice, mut bob] = pair();
+    let [alice, mut bob] = connected_pair();
     write_while_disconnected(&alice, "invoices", &vec![1; 3 << 20]);
     write_while_disconnected(&bob, "orders", &vec![2; 5 << 20]);
 
@@ -130,7 +130,7 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     let in_use = std::fs::File::open(&device).unwrap();
     let before = checksum(&device);
     for signal in ["TERM", "KILL"] {
-        bob.end(signal);
+        bob.stop_with_signal(signal);
         bob.start(&[]);
         assert_eq!(checksum(&device), before, "after {signal}");
     }
@@ -159,7 +159,7 @@ fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
 
 #[test]
 fn resync_continues_and_reports_gaps_if_snapshot_is_full_needs_root() {
-    let [alice, bob] = pair();
+    let [alice, bob] = connected_pair();
     write_while_disconnected(&alice, "invoices", &vec![1; 20 << 20]);
     write_while_disconnected(&bob, "orders", &vec![2; 20 << 20]);
     let dir = bob.at("var/lib/plinth/kept");

@@ -36,7 +36,7 @@ fn file_system_stays_mounted_through_pvmove_and_daemon_kill_needs_root() {
     assert!(!busy.status.success() && text(&busy).contains("is mounted at"), "{}", text(&busy));
 
     rig.run(&["pvmove", "-b", &disks[0], &disks[1]]);
-    rig.end("KILL");
+    rig.stop_with_signal("KILL");
     rig.start(&["--engines", "target"]);
     let left = || rig.run(&["pvs", "--noheadings", "-o", "pv_used", &disks[0]]);
     wait_for_value("the resumed move to finish", || (left().trim() == "0").then_some(()));
@@ -53,7 +53,7 @@ fn file_system_stays_mounted_through_pvmove_and_daemon_kill_needs_root() {
     // A volume that is attached but unused does not block deactivation.
     rig.run(&["lvchange", "-an", "vgx/data"]);
     assert_eq!(rig.json(&["status"])["attachments"].as_array().unwrap().len(), 0);
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn idle_volume_attached_by_mapper_name_releases_moved_pv_needs_root() {
     assert_eq!(deps(), "1 dependencies\t: (b)\n");
     wait_for_value("the old disk to be unlocked", || is_free().then_some(()));
     rig.run(&["detach", "/dev/mapper/vgx-at--rest"]);
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 /// Detaches a loop device when the test ends.
@@ -116,7 +116,7 @@ fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetu
     let is_free = || rig.try_run(&["attach", &disk.0]).status.success();
     wait_for_value("the PV is closed", || is_free().then_some(()));
     check(&disk.0, FIRST_EXTENT);
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn lun_reopens_its_volume_after_restart() {
     let busy = rig.try_run(&["vgchange", "-an", "vgx"]);
     assert!(!busy.status.success() && text(&busy).contains(&format!("{IQN} LUN 1")), "{}", text(&busy));
     for signal in ["KILL", "TERM"] {
-        rig.end(signal);
+        rig.stop_with_signal(signal);
         rig.start(&["--engines", "target"]);
         let unit = || rig.json(&["status"])["target"]["targets"][0]["units"][0].clone();
         wait_for_value("the LUN to come online", || (unit()["missing"] == false).then_some(()));
@@ -151,7 +151,7 @@ fn lun_reopens_its_volume_after_restart() {
     rig.run(&["tgtadm", "--mode", "logicalunit", "--op", "delete", "--tid", "1", "--lun", "1"]);
     rig.run(&["lvremove", "-y", "vgx/unit"]);
     assert_eq!(rig.json(&["status"])["more"]["Volumes"], serde_json::Value::Null);
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }
 
 #[test]
@@ -189,5 +189,5 @@ fn gfs2_tools_work_on_attached_or_detached_unused_volume_needs_root() {
     rig.run(&unit);
     let busy = rig.try_run(&["mkfs.gfs2", "-O", "-t", "c:f", "/dev/vgx/shared"]);
     assert!(!busy.status.success() && text(&busy).contains(&format!("{IQN} LUN 1")), "{}", text(&busy));
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }

@@ -66,7 +66,7 @@ impl San {
             rig.write("/etc/cluster/key", &key);
             rig.write("/etc/drbd.conf", &drbd);
         }
-        let disk = san.rigs[2].root.put("/lun", vec![7; 1 << 20]);
+        let disk = san.rigs[2].root.write_file("/lun", vec![7; 1 << 20]);
         let disk = disk.display();
         san.rigs[2].write("/etc/cluster/keys/page", &key);
         let target = format!(
@@ -100,7 +100,7 @@ fn owner(all: &Value) -> Option<&str> {
 }
 
 /// Plans and confirms an action, then waits for it to finish. Returns the plan and the job.
-fn act(ann: &Browser, action: &Value) -> (Value, Value) {
+fn run_action(ann: &Browser, action: &Value) -> (Value, Value) {
     let plan = ann.post("plan", action).json();
     let token = json!({ "token": plan["token"] });
     let id = ann.post("confirm", &token).json()["id"].clone();
@@ -110,7 +110,7 @@ fn act(ann: &Browser, action: &Value) -> (Value, Value) {
 }
 
 fn act_successfully(ann: &Browser, action: &Value) -> Value {
-    let (plan, job) = act(ann, action);
+    let (plan, job) = run_action(ann, action);
     assert_eq!(job["state"], "done", "{job}");
     plan
 }
@@ -218,7 +218,7 @@ fn check_actions(san: &San, ann: &Browser) {
     let verify = json!({ "kind": "verify", "machine": B, "resource": "r0" });
     let mut disk = std::fs::File::options().write(true).open(san.rigs[0].at("disk")).unwrap();
     disk.write_all(b"rot").and_then(|()| disk.sync_all()).unwrap();
-    let (_, job) = act(ann, &verify);
+    let (_, job) = run_action(ann, &verify);
     assert!(
         job["state"] == "failed" && job["result"].as_str().unwrap().starts_with("4.0 KiB out of sync"),
         "{job}"
@@ -246,7 +246,7 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     holders.iter_mut().for_each(|holder| drop(holder.stdin.take()));
     holders.iter_mut().for_each(|holder| drop(holder.wait()));
 
-    san.rigs[1].end("KILL");
+    san.rigs[1].stop_with_signal("KILL");
     let all = ann.until("overview", |all| {
         all["machines"][1]["state"] == "fenced"
             && all["machines"][1]["silent"].is_string()
@@ -256,8 +256,8 @@ fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
         all["replicas"][0]["sides"][1].is_null() && all["cluster"]["budget"]["fence_ms"].is_u64(),
         "{all}"
     );
-    san.rigs[2].end("KILL");
-    assert_eq!(san.rigs[0].end("TERM"), Some(0));
+    san.rigs[2].stop_with_signal("KILL");
+    assert_eq!(san.rigs[0].stop_with_signal("TERM"), Some(0));
     san.start(0);
     let ann = san.login(0);
     let all = ann.until("overview", |all| all["cluster"]["quorate"] == false);
@@ -290,5 +290,5 @@ fn web_ui_bind_failure_leaves_the_node_running() {
         rig.signal("HUP");
         rig.try_run(&["web"]).status.success().then_some(())
     });
-    assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());
+    assert_eq!(rig.stop_with_signal("TERM"), Some(0), "{}", rig.log());
 }

@@ -67,7 +67,7 @@ impl Jobs {
     }
 }
 
-fn ask<O: Operation>(cache: &StatusCache, request: &O::Request) -> Result<O::Reply> {
+fn call_daemon<O: Operation>(cache: &StatusCache, request: &O::Request) -> Result<O::Reply> {
     tool::request::<O>(&cache.options.root, request, tool::SHORT_REQUEST_TIMEOUT).map_err(Error::msg)
 }
 
@@ -83,12 +83,12 @@ fn command(action: &Action) -> Vec<&str> {
 
 /// Plans `action` against the current state, without changing anything.
 pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
-    app.peers.watch().await;
+    app.peers.register_viewer().await;
     let (all, cache, action) = (overview::of(&app.peers.snapshots()), Arc::clone(&app.cache), action.clone());
     let work = move || {
         let stall_reason = cache.unresponsive_subsystems().remove(pollers::SERVICES);
         let plan = match (&action, stall_reason) {
-            (Action::Verify { machine: host, resource }, _) => plan_verify(&all, host, resource),
+            (Action::Verify { host, resource }, _) => plan_verify(&all, host, resource),
             (Action::Drill, _) => plan_drill(&all),
             (_, Some(reason)) => Err(Error::msg(reason)),
             (Action::Move { service, to }, _) => plan_move(&cache, &all, service, to),
@@ -106,7 +106,7 @@ fn check_node(all: &Overview, name: &str) -> Result<()> {
 }
 
 fn steps(cache: &StatusCache, preview: &PreviewRequest) -> Result<Vec<String>> {
-    let waves: Vec<Vec<String>> = ask::<Preview>(cache, preview)?;
+    let waves: Vec<Vec<String>> = call_daemon::<Preview>(cache, preview)?;
     Ok(waves.iter().map(|wave| wave.join(", ")).collect())
 }
 
@@ -116,9 +116,9 @@ fn plan_move(cache: &StatusCache, all: &Overview, service: &str, to: &str) -> Re
         bail!("the cluster has no service {service:?}");
     }
     let request = AdminRequest::Move { service: service.to_owned(), node: Some(to.to_owned()) };
-    let steps = steps(cache, &PreviewRequest { text: None, wish: Some(request) })?;
+    let steps = steps(cache, &PreviewRequest { text: None, request: Some(request) })?;
     let mut warnings = vec!["The service is unavailable until it has started on the new node.".to_owned()];
-    let rm = ha_conf::rm::read(&ask::<GetOutline>(cache, &())?).map(|reading| reading.rm);
+    let rm = ha_conf::rm::read(&call_daemon::<GetOutline>(cache, &())?).map(|reading| reading.rm);
     if rm.iter().flat_map(|rm| &rm.services).any(|known| known.name == service && known.tree.is_none()) {
         warnings.push(format!(
             "The move leaves no constraint: if the service's scores prefer another node to {to}, it moves back."
@@ -132,14 +132,14 @@ fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Resu
     if !all.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
         bail!("cannot change the cluster configuration without quorum");
     }
-    let text: String = ask::<GetConfiguration>(cache, &())?;
+    let text: String = call_daemon::<GetConfiguration>(cache, &())?;
     let mut draft = Draft::open(&text).map_err(Error::msg)?;
     if draft.is_node_in_mode(node, "standby") == on {
         bail!("{node} is {}", if on { "already drained" } else { "not drained" });
     }
     draft.set_node_mode(node, "standby", on);
     let service_steps =
-        steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), wish: None })?;
+        steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), request: None })?;
     let (title, first) = match on {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
         false => {
@@ -197,9 +197,9 @@ fn plan_drill(all: &Overview) -> Result<Plan> {
     Ok(Plan { title: format!("Fence drill from {}", all.machine), steps, warnings, ..Plan::default() })
 }
 
-fn note(cache: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
+fn record_job_event(cache: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
     let text = format!("{}: {what}", job.title);
-    tracing::info!(user = %job.user, action = %base::text::shown(&text), "web UI action");
+    tracing::info!(user = %job.user, action = %base::text::escape_unprintable(&text), "web UI action");
     cache.timeline.add([Event {
         at_ms: now_ms(),
         user: Some(job.user.clone()),
@@ -208,7 +208,7 @@ fn note(cache: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
 }
 
 /// Starts the action that `user` confirmed, unless its plan has changed since.
-pub async fn begin(
+pub async fn start_action(
     app: &Arc<AppState>,
     action: Action,
     confirmed: &Plan,
@@ -221,7 +221,7 @@ pub async fn begin(
         ));
     }
     let job = app.jobs.add(user, &confirmed.title)?;
-    note(&app.cache, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
+    record_job_event(&app.cache, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
     let (app, started) = (Arc::clone(app), job.clone());
     tokio::spawn(async move {
         let result = execute(&app, action).await;
@@ -230,7 +230,7 @@ pub async fn begin(
             Err(_) => (JobState::Failed, HealthLevel::Bad, "failed"),
         };
         let result = result.unwrap_or_else(|error| format!("{error:#}"));
-        note(
+        record_job_event(
             &app.cache,
             &job,
             level,
@@ -244,7 +244,7 @@ pub async fn begin(
 }
 
 async fn execute(app: &AppState, action: Action) -> Result<String> {
-    if let Action::Verify { machine: host, resource } = &action {
+    if let Action::Verify { host, resource } = &action {
         return verify(app, host, resource).await;
     }
     let cache = Arc::clone(&app.cache);
@@ -261,7 +261,7 @@ async fn execute(app: &AppState, action: Action) -> Result<String> {
     .await
 }
 
-fn settled(cache: &StatusCache) -> Result<ManagerStatus> {
+fn wait_until_settled(cache: &StatusCache) -> Result<ManagerStatus> {
     let wait = WaitRequest { config_version: 0, limit_ms: ACTION_TIMEOUT.as_millis() as u64 };
     tool::request::<WaitUntilSettled>(
         &cache.options.root,
@@ -273,14 +273,14 @@ fn settled(cache: &StatusCache) -> Result<ManagerStatus> {
 
 /// Checks that the service runs on `to`, because the command succeeds if any node has taken it.
 fn check_service_moved(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
-    let status = settled(cache)?;
+    let status = wait_until_settled(cache)?;
     let service = status
         .services
         .iter()
         .find(|service| service.name == name)
         .with_context(|| format!("{name} no longer exists."))?;
     let owners = if service.owners.is_empty() { "no node".to_owned() } else { service.owners.join(", ") };
-    let text = format!("{name} is {} on {owners}.", service.state.word());
+    let text = format!("{name} is {} on {owners}.", service.state.as_str());
     if service.state == ServiceState::Started && service.owners.iter().any(|owner| owner == to) {
         Ok(text)
     } else {
@@ -289,7 +289,7 @@ fn check_service_moved(cache: &StatusCache, name: &str, to: &str) -> Result<Stri
 }
 
 fn check_node_drained(cache: &StatusCache, node: &str) -> Result<String> {
-    let status = settled(cache)?;
+    let status = wait_until_settled(cache)?;
     let remaining = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
     match remaining.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {
         [] => Ok(format!("{node} is in standby and runs no services.")),
@@ -299,13 +299,13 @@ fn check_node_drained(cache: &StatusCache, node: &str) -> Result<String> {
 
 async fn verify(app: &AppState, host: &str, resource: &str) -> Result<String> {
     app.peers
-        .ask::<()>(host, PeerRequest::Verify(resource.to_owned()))
+        .request::<()>(host, PeerRequest::Verify(resource.to_owned()))
         .await
         .map_err(|error| Error::msg(error.into_error_message()))?;
     let mut missed_polls = 0;
     loop {
         tokio::time::sleep(VERIFY_POLL_INTERVAL).await;
-        match app.peers.ask::<Option<u64>>(host, PeerRequest::Verified(resource.to_owned())).await {
+        match app.peers.request::<Option<u64>>(host, PeerRequest::Verified(resource.to_owned())).await {
             Ok(None) => missed_polls = 0,
             Ok(Some(0)) => return Ok("The verify has finished. No blocks are out of sync.".into()),
             Ok(Some(bytes)) => {

@@ -48,7 +48,8 @@ pub enum HealthLevel {
 pub struct ExplainTopic {
     pub kind: TopicKind,
     /// The host to query.
-    pub machine: String,
+    #[serde(rename = "machine")]
+    pub host: String,
     #[serde(default)]
     pub name: String,
 }
@@ -58,7 +59,8 @@ pub struct ExplainTopic {
 pub enum TopicKind {
     /// The overall status of a host.
     #[default]
-    Machine,
+    #[serde(rename = "machine")]
+    Host,
     Cluster,
     Node,
     Service,
@@ -75,10 +77,21 @@ pub enum TopicKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Action {
-    Move { service: String, to: String },
-    Drain { node: String },
-    Undrain { node: String },
-    Verify { machine: String, resource: String },
+    Move {
+        service: String,
+        to: String,
+    },
+    Drain {
+        node: String,
+    },
+    Undrain {
+        node: String,
+    },
+    Verify {
+        #[serde(rename = "machine")]
+        host: String,
+        resource: String,
+    },
     Drill,
 }
 

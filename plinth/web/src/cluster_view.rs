@@ -91,7 +91,7 @@ pub fn cluster(view: &ClusterFacts, me: &str) -> Cluster {
 }
 
 /// A node's state name, its level, and the problem to report, if any.
-fn standing(
+fn node_health(
     facts: &NodeFacts,
     view: &ClusterFacts,
     node: &NodeStatus,
@@ -108,15 +108,15 @@ fn standing(
             && facts.last_joined.get(&node.id).is_none_or(|last_joined| *last_joined <= record.unix)
     });
     let (state_name, level, text) = match node.standing {
-        _ if node.id == view.cluster.me && view.cluster.way == MembershipState::Joining => {
+        _ if node.id == view.cluster.me && view.cluster.state == MembershipState::Joining => {
             ("joining", HealthLevel::Warn, "is looking for the other nodes")
         }
         NodeStanding::Member => return ("member", HealthLevel::Ok, None),
         NodeStanding::Stale => {
             ("stale", HealthLevel::Warn, "has returned with stale state, and will rejoin after discarding it")
         }
-        NodeStanding::Away if is_fenced => ("fenced", HealthLevel::Bad, "was fenced and has not rejoined"),
-        NodeStanding::Away => ("away", HealthLevel::Bad, "is not in the cluster"),
+        NodeStanding::Absent if is_fenced => ("fenced", HealthLevel::Bad, "was fenced and has not rejoined"),
+        NodeStanding::Absent => ("away", HealthLevel::Bad, "is not in the cluster"),
     };
     (state_name, level, Some((HealthLevel::Warn, format!("{name} {text}"))))
 }
@@ -133,13 +133,13 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
     if !view.cluster.quorum.quorate {
         problems.push(problem(
             HealthLevel::Bad,
-            format!("no quorum: {}", view.cluster.quorum.why),
+            format!("no quorum: {}", view.cluster.quorum.reason),
             TopicKind::Cluster,
             "",
         ));
     }
     for node in &view.cluster.nodes {
-        let (state, level, report) = standing(facts, view, node);
+        let (state, level, report) = node_health(facts, view, node);
         problems.extend(report.map(|(level, text)| problem(level, text, TopicKind::Node, &node.name)));
         let others = member_votes(view).iter().sum::<u32>().saturating_sub(node.votes);
         let is_master = view.cluster.disk.as_ref().is_some_and(|disk| disk.master == Some(node.id));
@@ -159,7 +159,7 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
             round_trip_us: node
                 .paths
                 .iter()
-                .filter(|path| path.works)
+                .filter(|path| path.is_up)
                 .filter_map(|path| path.round_trip_us)
                 .min(),
             fence_methods: node.methods.clone(),
@@ -190,7 +190,7 @@ fn level(state: ServiceState) -> HealthLevel {
 pub fn state(status: &ManagerStatus, service: &ServiceStatus) -> (&'static str, HealthLevel) {
     match service.state {
         ServiceState::Stopped if status.coordinator.is_none() => (UNKNOWN, HealthLevel::Warn),
-        state => (state.word(), level(state)),
+        state => (state.as_str(), level(state)),
     }
 }
 
@@ -209,7 +209,7 @@ pub fn failure(failure: &FailureStatus) -> String {
 
 fn placements(
     status: &ManagerStatus,
-    ExplainReply { explanation, deaths, .. }: &ExplainReply,
+    ExplainReply { explanation, failover_plans: deaths, .. }: &ExplainReply,
 ) -> Vec<Placement> {
     let is_online =
         |name: &str| status.nodes.iter().any(|node| node.name == name && node.state == NodeState::Online);
@@ -223,7 +223,7 @@ fn placements(
         let allowed = is_online(name) && (candidate.score >= Score::ZERO || follows);
         let terms =
             candidate.terms.iter().filter(|term| term.counted && (allowed || term.score < Score::ZERO));
-        let reasons = terms.map(|term| term.why.as_str()).collect::<Vec<_>>().join("; ");
+        let reasons = terms.map(|term| term.reason.as_str()).collect::<Vec<_>>().join("; ");
         let why = if allowed && follows {
             "can move there together with the resources that it depends on".to_owned()
         } else if reasons.is_empty() {
@@ -246,7 +246,8 @@ pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
     let one = |service: &ServiceStatus| {
         let (state_name, level) = state(status, service);
         let explained = facts.placements.get(&service.name);
-        let is_own = |failed: &&FailureStatus| facts.owners.get(&failed.resource) == Some(&service.name);
+        let is_own =
+            |failed: &&FailureStatus| facts.service_by_resource.get(&failed.resource) == Some(&service.name);
         let budget = explained.and_then(|explained| explained.budget);
         Service {
             name: service.name.clone(),
@@ -272,7 +273,7 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
         command: party.command.clone(),
         mode: mode.unwrap_or_default(),
         seconds: party.seconds,
-        lost: party.is_lost,
+        lost: party.is_awaiting_fence,
     };
     let all =
         facts.locks.iter().flat_map(|space| space.contended.iter().map(move |one| (&space.lockspace, one)));
@@ -281,7 +282,7 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
             lockspace: lockspace.clone(),
             resource: resource.clone(),
             level: match why.waiters.iter().any(|waiter| waiter.seconds > LONG_WAIT_S) {
-                _ if why.holders.iter().any(|holder| holder.is_lost) => HealthLevel::Bad,
+                _ if why.holders.iter().any(|holder| holder.is_awaiting_fence) => HealthLevel::Bad,
                 true => HealthLevel::Warn,
                 false => HealthLevel::Ok,
             },
@@ -293,7 +294,7 @@ pub fn lock_waits(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> Vec<LockW
             waiters: why
                 .waiters
                 .iter()
-                .map(|one| party(one, one.wanted.map(|mode| format!("{mode:?}").to_uppercase())))
+                .map(|one| party(one, one.requested.map(|mode| format!("{mode:?}").to_uppercase())))
                 .collect(),
             explain: topic(TopicKind::Locks, me, lockspace),
         };

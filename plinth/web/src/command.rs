@@ -69,7 +69,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some(Command::Users) => list(json, t),
         Some(Command::Remove { user }) => remove(&user, json, t),
     };
-    t.end("plinth web", result.map(|()| 0))
+    t.finish("plinth web", result.map(|()| 0))
 }
 
 fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -92,7 +92,7 @@ fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn rights(view_only: bool) -> &'static str {
+fn role_name(view_only: bool) -> &'static str {
     if view_only { "view-only" } else { "admin" }
 }
 
@@ -104,7 +104,7 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         return Ok(t.json(&users.iter().map(one).collect::<Vec<_>>())?);
     }
     let mut table = Table::new(["USER", "ACCESS"]);
-    table.extend(users.iter().map(|(name, user)| [name.clone(), rights(user.view_only).to_owned()]));
+    table.extend(users.iter().map(|(name, user)| [name.clone(), role_name(user.view_only).to_owned()]));
     t.print(&if users.is_empty() { NO_USER.into() } else { table.to_string() });
     Ok(())
 }
@@ -126,24 +126,24 @@ fn passwd(
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
     users::check_name(user)?;
-    let password = if stdin { line(t)? } else { ask(t)? };
+    let password = if stdin { read_password_line(t)? } else { prompt_password(t)? };
     let view_only = users::set(&t.root, user, &password, view_only)?;
     if as_json {
         return Ok(t.json(&json!({ "user": user, "view_only": view_only }))?);
     }
-    t.print(&format!("{user} has {} access to the web UI on this host.\n", rights(view_only)));
+    t.print(&format!("{user} has {} access to the web UI on this host.\n", role_name(view_only)));
     Ok(())
 }
 
 /// Reads one line. Spaces are not trimmed, because they are part of the password.
-fn line(t: &mut Terminal<'_>) -> Result<String, ExitError> {
+fn read_password_line(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     let mut line = String::new();
     let read = Read::take(&mut *t.input, PASSWORD_BYTES_MAX as u64 + 2).read_line(&mut line);
     read.map_err(|e| format!("cannot read the password: {e}"))?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn ask(t: &mut Terminal<'_>) -> Result<String, ExitError> {
+fn prompt_password(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     if !std::io::stdin().is_terminal() {
         return Err(
             "cannot prompt for the password: standard input is not a terminal; use --stdin to read the password from it".into()
@@ -156,9 +156,9 @@ fn ask(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     };
     stty("-echo")?;
     let [first, second] = ["Password: ", "Retype password: "].map(|prompt| {
-        t.complain(prompt);
-        let shell_quoted = line(t);
-        t.complain("\n");
+        t.print_stderr(prompt);
+        let shell_quoted = read_password_line(t);
+        t.print_stderr("\n");
         shell_quoted
     });
     stty("echo")?;

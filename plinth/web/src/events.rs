@@ -53,7 +53,11 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
         match quorum.quorate {
             true => emit(EventKind::View, HealthLevel::Ok, format!("quorum reached with {names}")),
             false => {
-                emit(EventKind::View, HealthLevel::Bad, format!("quorum lost for {names}: {}", quorum.why));
+                emit(
+                    EventKind::View,
+                    HealthLevel::Bad,
+                    format!("quorum lost for {names}: {}", quorum.reason),
+                );
             }
         }
     }
@@ -83,7 +87,7 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
             }
             (false, _) => (
                 HealthLevel::Bad,
-                format!("{node} could not be fenced: {by}: {}", record.why.as_deref().unwrap_or("?")),
+                format!("{node} could not be fenced: {by}: {}", record.error.as_deref().unwrap_or("?")),
             ),
         };
         emit(EventKind::Fence, level, text);
@@ -167,7 +171,7 @@ pub fn mounts(before: &[MountStatus], now: &[MountStatus]) -> Vec<Event> {
     for mount in now {
         let old = find(before, mount).map(|at| &before[at]);
         if old.is_none_or(|old| old.state != mount.state) {
-            match &mount.why {
+            match &mount.withdraw_reason {
                 Some(reason) => emit(mount, HealthLevel::Bad, format!("is {}: {reason}", mount.state)),
                 None => emit(
                     mount,

@@ -17,7 +17,7 @@ const TEXT_CHARS_MAX: usize = 100_000;
 /// The command for a topic, and the subsystem that it queries.
 fn command(ExplainTopic { kind, name, .. }: &ExplainTopic) -> (Vec<&str>, &'static str) {
     match kind {
-        TopicKind::Machine => (vec!["plinth", "status"], pollers::STATUS),
+        TopicKind::Host => (vec!["plinth", "status"], pollers::STATUS),
         TopicKind::Cluster => (vec!["plinth", "cluster", "explain"], pollers::CLUSTER),
         TopicKind::Node => (vec!["plinth", "cluster", "explain", name], pollers::CLUSTER),
         TopicKind::Service => (vec!["plinth", "service", "explain", name], pollers::SERVICES),
@@ -62,8 +62,8 @@ fn filter_by_target(output: &str, name: &str) -> String {
 }
 
 pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explanation> {
-    if topic.name.starts_with('-') || !HostReport::of(cache, &topic.machine).has(&topic) {
-        bail!("{} has no object of this kind named {:?}", topic.machine, topic.name);
+    if topic.name.starts_with('-') || !HostReport::of(cache, &topic.host).has(&topic) {
+        bail!("{} has no object of this kind named {:?}", topic.host, topic.name);
     }
     // If the poller's request is already blocked, another request would block too.
     let block_reason =
@@ -85,7 +85,7 @@ pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explan
             output
         };
         let text = output.chars().take(TEXT_CHARS_MAX).collect();
-        Ok(Explanation { machine: topic.machine.clone(), command: shell_quoted(&argv), text })
+        Ok(Explanation { machine: topic.host.clone(), command: shell_quoted(&argv), text })
     })
     .await
 }

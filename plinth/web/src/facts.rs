@@ -22,7 +22,7 @@ pub struct NodeFacts {
     /// A `config_version`, and the nodes that it puts in standby.
     pub drained: (u64, Vec<String>),
     /// The service of each resource.
-    pub owners: BTreeMap<String, String>,
+    pub service_by_resource: BTreeMap<String, String>,
     pub placements: BTreeMap<String, ha_manager::api::ExplainReply>,
     pub locks: Vec<ha_locks::api::LockspaceWaits>,
     pub replicas: Vec<replicator_engine::api::ResourceStatus>,
@@ -40,7 +40,7 @@ impl NodeFacts {
     pub fn disk_read_block_reason(&self) -> Option<String> {
         let unreachable_disk =
             self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));
-        let suspended = self.replicas.iter().flat_map(|r| &r.volumes).find(|volume| volume.waits());
+        let suspended = self.replicas.iter().flat_map(|r| &r.volumes).find(|volume| volume.is_io_suspended());
         let device = unreachable_disk.map(|disk| &disk.device).or(suspended.map(|volume| &volume.device))?;
         Some(format!("I/O to {device} is blocked"))
     }

@@ -132,7 +132,7 @@ fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(),
     Ok(())
 }
 
-pub async fn around(State(is_encrypted): State<bool>, request: Request, next: Next) -> Response {
+pub async fn security_middleware(State(is_encrypted): State<bool>, request: Request, next: Next) -> Response {
     let mut response = match check(request.method(), request.headers(), is_encrypted) {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),

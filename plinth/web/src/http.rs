@@ -37,20 +37,20 @@ pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, app: Arc<App
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Some(permit) = limiter.take(from.ip()) else { continue };
+        let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
         let _ = socket.set_nodelay(true);
         let (tls, router) = (tls.clone(), router.clone());
         tokio::spawn(async move {
             let _permit = permit;
-            let Some(tls) = tls else { return talk(socket, from, router).await };
+            let Some(tls) = tls else { return serve_http_connection(socket, from, router).await };
             if let Ok(Ok(stream)) = timeout(CLIENT_TIMEOUT, tls.accept(socket)).await {
-                talk(stream, from, router).await;
+                serve_http_connection(stream, from, router).await;
             }
         });
     }
 }
 
-async fn talk(
+async fn serve_http_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     from: SocketAddr,
     router: Router,

@@ -102,7 +102,7 @@ pub struct WebEndpoint {
 pub struct WebServer {
     cache: Arc<StatusCache>,
     listening: WebEndpoint,
-    _end: tokio::sync::oneshot::Sender<()>,
+    _shutdown: tokio::sync::oneshot::Sender<()>,
 }
 
 /// Parses `ADDRESS:PORT`, or a bare `PORT`, which means loopback.
@@ -140,7 +140,7 @@ impl WebServer {
             runtime.spawn(peer_server::serve(Arc::clone(&cache)));
         }
         let (end, ended) = tokio::sync::oneshot::channel();
-        let server = WebServer { cache, listening: WebEndpoint { url, fingerprint }, _end: end };
+        let server = WebServer { cache, listening: WebEndpoint { url, fingerprint }, _shutdown: end };
         let body = move || {
             service::panics::isolate_thread();
             let _ = runtime.block_on(ended);
@@ -158,13 +158,13 @@ impl WebServer {
 
     /// Problems with the server itself.
     pub fn problems(&self) -> Vec<String> {
-        lock(&self.cache.own_problems).values().cloned().collect()
+        lock(&self.cache.local_problems).values().cloned().collect()
     }
 }
 
 impl Drop for WebServer {
     fn drop(&mut self) {
-        self.cache.end();
+        self.cache.shut_down();
     }
 }
 

@@ -52,7 +52,7 @@ pub fn of(snapshots: &[HostSnapshot]) -> Overview {
     all.volume_groups = groups.into_iter().map(|group| group.group).collect();
     all.replicas.iter_mut().for_each(|replica| replica.sides.sort_by(|a, b| a.machine.cmp(&b.machine)));
     all.file_systems.iter_mut().for_each(|system| system.mounts.sort_by(|a, b| a.machine.cmp(&b.machine)));
-    all.problems.extend(troubles(&all));
+    all.problems.extend(collect_problems(&all));
     for snapshot in snapshots {
         snapshot
             .received_report()
@@ -83,7 +83,7 @@ fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
             Some(Err(_)) => ("silent", HealthLevel::Warn),
             _ => ("up", HealthLevel::Ok),
         };
-        let (role, explain) = (snapshot.role.name().into(), topic(TopicKind::Machine, name, ""));
+        let (role, explain) = (snapshot.role.name().into(), topic(TopicKind::Host, name, ""));
         if is_node {
             let text = format!("{name} is not in the cluster");
             all.problems.push(Problem { level, machines: Vec::new(), text, explain: Some(explain.clone()) });
@@ -176,7 +176,7 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<IdentifiedGroup>, report: Ho
 }
 
 /// The problems with storage, locks, services and load balancers. Lesser degradations are in each host's own status lines.
-fn troubles(all: &Overview) -> Vec<Problem> {
+fn collect_problems(all: &Overview) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add_problem = |level, machine: Option<&String>, explain: &ExplainTopic, text| {
         problems.push(Problem {
@@ -284,7 +284,7 @@ fn add_host_problem(all: &mut Overview, machine: &str, line: &str) {
             level: HealthLevel::Warn,
             machines: vec![machine.to_owned()],
             text: line.to_owned(),
-            explain: Some(topic(TopicKind::Machine, machine, "")),
+            explain: Some(topic(TopicKind::Host, machine, "")),
         }),
     }
 }

@@ -27,7 +27,12 @@ const BYTES_MAX: usize = 8 << 20;
 #[serde(rename_all = "snake_case")]
 pub enum PeerRequest {
     /// Returns a [`ReportReply`]. `clock_ms` and `mark` come from the previous reply.
-    Report { called: String, clock_ms: Option<u64>, mark: Option<u64> },
+    Report {
+        #[serde(rename = "called")]
+        host_name: String,
+        clock_ms: Option<u64>,
+        mark: Option<u64>,
+    },
     /// Returns a [`crate::api::Explanation`].
     Explain(ExplainTopic),
     /// Starts an online verify of a resource.
@@ -125,7 +130,7 @@ impl FramedSocket {
             let mut chunk = [0; 8192];
             match self.stream.try_read(&mut chunk) {
                 Ok(0) => return Err(PeerError::Closed),
-                Ok(count) => self.frames.put(&chunk[..count]),
+                Ok(count) => self.frames.push_bytes(&chunk[..count]),
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
                 Err(e) => return Err(e.into()),
             }
@@ -140,13 +145,17 @@ pub struct PeerChannel {
 }
 
 impl PeerChannel {
-    pub async fn call(to: SocketAddr, cluster: &str, keys: &ClusterKeys) -> Result<PeerChannel, PeerError> {
+    pub async fn connect(
+        to: SocketAddr,
+        cluster: &str,
+        keys: &ClusterKeys,
+    ) -> Result<PeerChannel, PeerError> {
         let key = keys.get(cluster).ok_or_else(|| PeerError::NoLocalKey { cluster: cluster.to_owned() })?;
         let mut socket = FramedSocket::new(TcpStream::connect(to).await.map_err(|e| match e.kind() {
             ErrorKind::ConnectionRefused => PeerError::NotListening,
             _ => e.into(),
         })?);
-        let (handshake, hello) = ClientHandshake::begin(cluster, key, &mut SystemEntropy)?;
+        let (handshake, hello) = ClientHandshake::initiate(cluster, key, &mut SystemEntropy)?;
         socket.write(&hello).await?;
         let cipher = handshake.finish(&socket.read(first).await?).map_err(|error| match error {
             ChannelError::UnknownCluster(_) => PeerError::NoRemoteKey { cluster: cluster.to_owned() },
@@ -157,7 +166,7 @@ impl PeerChannel {
 
     /// Accepts a connection, and returns the cluster whose key the caller used. The caller is authenticated only by its first
     /// message, because the greeting could be a replay.
-    pub async fn answer(stream: TcpStream, keys: &ClusterKeys) -> Result<(PeerChannel, String), PeerError> {
+    pub async fn accept(stream: TcpStream, keys: &ClusterKeys) -> Result<(PeerChannel, String), PeerError> {
         let mut socket = FramedSocket::new(stream);
         let hello = socket.read(first).await?;
         match accept(&hello, keys, &mut SystemEntropy) {

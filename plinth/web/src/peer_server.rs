@@ -37,11 +37,11 @@ const OVERLAP_MS: u64 = 1000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Requester {
     /// This host itself, or a node of its cluster.
-    Own,
+    SameCluster,
     /// A cluster that this host serves, while the host is not in a cluster itself.
-    Served,
+    ServedCluster,
     /// A cluster that this host serves in addition to its own. It learns nothing about the host's own cluster.
-    Guest,
+    GuestCluster,
 }
 
 /// The cluster keys, and the name of this host's own cluster.
@@ -107,7 +107,7 @@ pub async fn serve(cache: Arc<StatusCache>) {
             sleep(http::ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Some(permit) = limiter.take(from.ip()) else { continue };
+        let Some(permit) = limiter.try_acquire(from.ip()) else { continue };
         let (cache, rings) = (Arc::clone(&cache), Arc::clone(&rings));
         tokio::spawn(async move {
             let _permit = permit;
@@ -122,7 +122,7 @@ async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &K
     let timed_out = |_| anyhow!("timed out waiting for the peer");
     let first = rings.now(cache).await;
     let (mut channel, cluster) =
-        timeout(PEER_TIMEOUT, PeerChannel::answer(stream, &first.0)).await.map_err(timed_out)??;
+        timeout(PEER_TIMEOUT, PeerChannel::accept(stream, &first.0)).await.map_err(timed_out)??;
     let key = |ring: &Keyring| ring.0.get(&cluster).map(|key| key.0);
     loop {
         let request: Value = timeout(PEER_TIMEOUT, channel.receive()).await.map_err(timed_out)??;
@@ -133,12 +133,12 @@ async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &K
             bail!("the peer's key for cluster {cluster} is no longer valid");
         }
         let requester = match &ring.1 {
-            Some(own) if *own == cluster => Requester::Own,
-            Some(_) => Requester::Guest,
-            None => Requester::Served,
+            Some(own) if *own == cluster => Requester::SameCluster,
+            Some(_) => Requester::GuestCluster,
+            None => Requester::ServedCluster,
         };
         let answer = match serde_json::from_value(request) {
-            Ok(request) => answer(cache, requester, request).await,
+            Ok(request) => handle_request(cache, requester, request).await,
             Err(e) => Err(anyhow!(
                 "the peer's plinthd {} does not support this request: {e}",
                 env!("CARGO_PKG_VERSION")
@@ -154,21 +154,27 @@ fn value(content: impl Serialize) -> Result<Value> {
     Ok(serde_json::to_value(content)?)
 }
 
-pub async fn answer(cache: &Arc<StatusCache>, requester: Requester, request: PeerRequest) -> Result<Value> {
-    cache.wake(ViewerPresence::Elsewhere);
+pub async fn handle_request(
+    cache: &Arc<StatusCache>,
+    requester: Requester,
+    request: PeerRequest,
+) -> Result<Value> {
+    cache.register_viewer(ViewerPresence::Remote);
     cache.wait_for_fresh_status().await;
     let own = Arc::clone(cache);
     match request {
-        PeerRequest::Report { called, clock_ms, mark } => {
+        PeerRequest::Report { host_name: called, clock_ms, mark } => {
             value(build_report(cache, requester, &called, clock_ms, mark))
         }
-        PeerRequest::Explain(topic) if requester != Requester::Guest || topic.kind == TopicKind::Target => {
+        PeerRequest::Explain(topic)
+            if requester != Requester::GuestCluster || topic.kind == TopicKind::Target =>
+        {
             value(explain::run(cache, topic).await?)
         }
-        PeerRequest::Verify(resource) if requester == Requester::Own => {
+        PeerRequest::Verify(resource) if requester == Requester::SameCluster => {
             value(run_blocking(move || verify(&own, &resource)).await?)
         }
-        PeerRequest::Verified(resource) if requester == Requester::Own => {
+        PeerRequest::Verified(resource) if requester == Requester::SameCluster => {
             value(run_blocking(move || verified(&own, &resource)).await?)
         }
         _ => Err(anyhow!("this host is not a node of that cluster; use its own web UI instead")),
@@ -187,10 +193,10 @@ fn build_report(
     let (mark, mut events) = cache.timeline.since(mark);
     let mut traces = lock(&cache.history).since(from_ms);
     let mut report = HostReport::of(cache, called);
-    if requester == Requester::Guest {
+    if requester == Requester::GuestCluster {
         report = report.redact_for_guests();
         traces.retain(|trace| trace.kind == history::TARGET);
-        events.iter_mut().for_each(|all| all.retain(|event| event.kind == EventKind::Daemon.word()));
+        events.iter_mut().for_each(|all| all.retain(|event| event.kind == EventKind::Daemon.name()));
     }
     ReportReply { report, clock_ms, traces, mark, events }
 }

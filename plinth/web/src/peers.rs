@@ -46,7 +46,7 @@ struct ConfiguredHost {
 struct Roster {
     cluster: String,
     keys: ClusterKeys,
-    machines: Vec<ConfiguredHost>,
+    hosts: Vec<ConfiguredHost>,
     /// This node's name, as far as the files determine it.
     me: Option<String>,
 }
@@ -78,7 +78,7 @@ impl Roster {
         let named = std::fs::read_to_string(root.join(ha_engine::NODE_NAME_PATH));
         let me = conf.node_of_host(named.as_deref().map_or(host, str::trim)).map(|node| node.name.clone());
         let keys = ha_engine::read_key(root).map(|key| (conf.name.clone(), key)).into_iter().collect();
-        Roster { cluster: conf.name, keys, machines, me }
+        Roster { cluster: conf.name, keys, hosts: machines, me }
     }
 }
 
@@ -99,7 +99,7 @@ pub struct Peers {
     /// When cluster.conf was last read. The lock is held during the read.
     read: tokio::sync::Mutex<Option<Instant>>,
     roster: Mutex<Arc<Roster>>,
-    heard: Mutex<BTreeMap<String, PeerData>>,
+    peer_data: Mutex<BTreeMap<String, PeerData>>,
 }
 
 impl Peers {
@@ -108,7 +108,7 @@ impl Peers {
             cache,
             read: tokio::sync::Mutex::default(),
             roster: Mutex::default(),
-            heard: Mutex::default(),
+            peer_data: Mutex::default(),
         }
     }
 
@@ -116,18 +116,18 @@ impl Peers {
         Arc::clone(&lock(&self.roster))
     }
 
-    fn others(&self) -> Vec<ConfiguredHost> {
+    fn other_hosts(&self) -> Vec<ConfiguredHost> {
         let me = self.cache.name();
-        self.roster().machines.iter().filter(|peer| peer.name != me).cloned().collect()
+        self.roster().hosts.iter().filter(|peer| peer.name != me).cloned().collect()
     }
 
     /// Registers a viewer. Starts polling all hosts, and waits briefly for those that were not being polled.
-    pub async fn watch(self: &Arc<Self>) {
-        self.cache.wake(ViewerPresence::Here);
-        self.reread().await;
-        let others = self.others();
+    pub async fn register_viewer(self: &Arc<Self>) {
+        self.cache.register_viewer(ViewerPresence::Local);
+        self.reload_roster().await;
+        let others = self.other_hosts();
         {
-            let mut heard = lock(&self.heard);
+            let mut heard = lock(&self.peer_data);
             heard.retain(|name, heard| {
                 heard.polling_since.is_some() || others.iter().any(|other| other.name == *name)
             });
@@ -135,7 +135,7 @@ impl Peers {
                 let heard = heard.entry(other.name.clone()).or_default();
                 if heard.polling_since.is_none() {
                     heard.polling_since = Some(Instant::now());
-                    tokio::spawn(Arc::clone(self).follow(other));
+                    tokio::spawn(Arc::clone(self).poll_peer(other));
                 }
             }
         }
@@ -144,12 +144,12 @@ impl Peers {
             heard.report.is_none()
                 && heard.polling_since.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
         };
-        while lock(&self.heard).values().any(is_due) {
+        while lock(&self.peer_data).values().any(is_due) {
             sleep(FRESH_POLL_INTERVAL).await;
         }
     }
 
-    async fn reread(&self) {
+    async fn reload_roster(&self) {
         let mut read = self.read.lock().await;
         if read.is_some_and(|read| read.elapsed() < 2 * POLL_INTERVAL) {
             return;
@@ -165,7 +165,7 @@ impl Peers {
         *read = Some(Instant::now());
     }
 
-    async fn call(&self, peer: &ConfiguredHost) -> Result<PeerChannel> {
+    async fn connect(&self, peer: &ConfiguredHost) -> Result<PeerChannel> {
         let (roster, port) = (self.roster(), self.cache.options.peers.map_or(PEERS_PORT, |at| at.port()));
         let mut error = anyhow!("{} has no address", peer.name);
         for host in peer.hosts.clone() {
@@ -175,7 +175,9 @@ impl Peers {
             for address in
                 addresses.map_err(|e| error = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {
-                match within(PEER_TIMEOUT, PeerChannel::call(address, &roster.cluster, &roster.keys)).await {
+                match with_timeout(PEER_TIMEOUT, PeerChannel::connect(address, &roster.cluster, &roster.keys))
+                    .await
+                {
                     Ok(channel) => return Ok(channel),
                     Err(e) => error = Error::new(e).context(address),
                 }
@@ -184,31 +186,31 @@ impl Peers {
         Err(error)
     }
 
-    async fn follow(self: Arc<Self>, peer: ConfiguredHost) {
+    async fn poll_peer(self: Arc<Self>, peer: ConfiguredHost) {
         let mut open = None;
-        while self.cache.interest() == ViewerPresence::Here && self.others().contains(&peer) {
-            let known = lock(&self.heard).get(&peer.name).map(|heard| (heard.clock_ms, heard.mark));
+        while self.cache.interest() == ViewerPresence::Local && self.other_hosts().contains(&peer) {
+            let known = lock(&self.peer_data).get(&peer.name).map(|heard| (heard.clock_ms, heard.mark));
             let (clock_ms, mark) = known.unwrap_or_default();
             let request = PeerRequest::Report { called: peer.name.clone(), clock_ms, mark };
             let reply = async {
                 let mut channel = match open.take() {
                     Some(channel) => channel,
-                    None => self.call(&peer).await?,
+                    None => self.connect(&peer).await?,
                 };
-                let reply = within(PEER_TIMEOUT, exchange(&mut channel, &request)).await?;
+                let reply = with_timeout(PEER_TIMEOUT, exchange(&mut channel, &request)).await?;
                 open = Some(channel);
                 anyhow::Ok(reply?)
             };
             let reply = reply.await;
-            self.take(&peer, reply);
+            self.record_reply(&peer, reply);
             sleep(POLL_INTERVAL).await;
         }
-        if let Some(heard) = lock(&self.heard).get_mut(&peer.name) {
+        if let Some(heard) = lock(&self.peer_data).get_mut(&peer.name) {
             (heard.polling_since, heard.report) = (None, None);
         }
     }
 
-    fn take(&self, peer: &ConfiguredHost, reply: Result<ReportReply>) {
+    fn record_reply(&self, peer: &ConfiguredHost, reply: Result<ReportReply>) {
         let reply = reply.and_then(|reply| match &reply.report.node {
             Some(other) if peer.is_node && *other != peer.name => {
                 Err(anyhow!("the reply came from {other} instead"))
@@ -219,7 +221,7 @@ impl Peers {
             }
             _ => Ok(reply),
         });
-        let mut all = lock(&self.heard);
+        let mut all = lock(&self.peer_data);
         let Some(heard) = all.get_mut(&peer.name) else { return };
         heard.report =
             Some(reply.map_err(Arc::new).map(|ReportReply { report, clock_ms, traces, mark, events }| {
@@ -234,7 +236,7 @@ impl Peers {
 
     /// Calls `what` with each other host's data. A host that has two names in cluster.conf counts once.
     fn each<T>(&self, mut what: impl FnMut(&ConfiguredHost, &PeerData) -> T) -> Vec<T> {
-        let (others, all, no_data) = (self.others(), lock(&self.heard), PeerData::default());
+        let (others, all, no_data) = (self.other_hosts(), lock(&self.peer_data), PeerData::default());
         let mut seen = vec![self.cache.instance.as_str()];
         let mut found = Vec::new();
         for other in &others {
@@ -275,21 +277,23 @@ impl Peers {
     }
 
     /// Sends a request to a host, which may be this one.
-    pub async fn ask<T: DeserializeOwned>(
+    pub async fn request<T: DeserializeOwned>(
         self: &Arc<Self>,
         name: &str,
         request: PeerRequest,
     ) -> Result<T, ApiError> {
-        self.watch().await;
+        self.register_viewer().await;
         let answer = if name == self.cache.name() {
-            peer_server::answer(&self.cache, Requester::Own, request).await.map_err(PeerRefusal::from)
+            peer_server::handle_request(&self.cache, Requester::SameCluster, request)
+                .await
+                .map_err(PeerRefusal::from)
         } else {
-            let peer = self.others().into_iter().find(|peer| peer.name == name);
+            let peer = self.other_hosts().into_iter().find(|peer| peer.name == name);
             let peer = peer.ok_or_else(|| ApiError::NotFound(format!("unknown host {name:?}")))?;
             let pending_reply = async {
-                let mut channel = self.call(&peer).await?;
+                let mut channel = self.connect(&peer).await?;
                 let time_limit = explain::COMMAND_TIMEOUT + PEER_TIMEOUT;
-                anyhow::Ok(within(time_limit, exchange::<Value>(&mut channel, &request)).await?)
+                anyhow::Ok(with_timeout(time_limit, exchange::<Value>(&mut channel, &request)).await?)
             };
             pending_reply
                 .await
@@ -308,7 +312,7 @@ async fn exchange<T: DeserializeOwned>(
     channel.receive().await
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     time_limit: Duration,
     work: impl Future<Output = Result<T, PeerError>>,
 ) -> Result<T, PeerError> {

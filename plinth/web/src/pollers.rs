@@ -72,7 +72,7 @@ struct PollerState {
     next: Option<u64>,
     /// The state on which the cached replies are based, and when each expires.
     cache_fingerprint: String,
-    due: BTreeMap<String, Instant>,
+    next_poll_at: BTreeMap<String, Instant>,
     failures: u32,
     problem: Option<Arc<anyhow::Error>>,
 }
@@ -82,7 +82,7 @@ struct Poller {
     /// The minimum level of interest at which it polls.
     from: ViewerPresence,
     /// The poll interval in seconds while there are no viewers.
-    idle_s: u32,
+    idle_interval_s: u32,
     run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 }
 
@@ -91,7 +91,7 @@ const fn always(
     idle_s: u32,
     run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 ) -> Poller {
-    Poller { subsystem, from: ViewerPresence::Nobody, idle_s, run_poll }
+    Poller { subsystem, from: ViewerPresence::Nobody, idle_interval_s: idle_s, run_poll }
 }
 
 const fn when(
@@ -99,7 +99,7 @@ const fn when(
     subsystem: &'static str,
     run_poll: fn(&StatusCache, &mut PollerState) -> PollResult,
 ) -> Poller {
-    Poller { subsystem, from, idle_s: 3600, run_poll }
+    Poller { subsystem, from, idle_interval_s: 3600, run_poll }
 }
 
 static POLLERS: [Poller; 11] = [
@@ -110,11 +110,11 @@ static POLLERS: [Poller; 11] = [
     always(TARGETS, 6, targets),
     always("imported disks", 6, disks),
     always(BALANCERS, 6, balancers),
-    when(ViewerPresence::Elsewhere, STATUS, status),
-    when(ViewerPresence::Elsewhere, VOLUMES, volumes),
+    when(ViewerPresence::Remote, STATUS, status),
+    when(ViewerPresence::Remote, VOLUMES, volumes),
     // These replies are the same on every node, so only the node with the viewer polls them.
-    when(ViewerPresence::Here, "service placement", placements),
-    when(ViewerPresence::Here, LOCKS, locks),
+    when(ViewerPresence::Local, "service placement", placements),
+    when(ViewerPresence::Local, LOCKS, locks),
 ];
 
 pub fn start(cache: &Arc<StatusCache>) -> io::Result<()> {
@@ -128,7 +128,7 @@ impl Poller {
     fn run(&self, cache: &StatusCache) {
         let mut state = PollerState::default();
         loop {
-            let mut period = SECOND * self.idle_s;
+            let mut period = SECOND * self.idle_interval_s;
             let wake_count = cache.run_poll(self.subsystem, |interest| {
                 if interest < self.from {
                     return Ok(());
@@ -210,7 +210,7 @@ fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
         };
         let mut facts = lock(&cache.facts);
         facts.drained = (draft.version(), drained.collect());
-        facts.owners = rm.resources.iter().enumerate().map(owner).collect();
+        facts.service_by_resource = rm.resources.iter().enumerate().map(owner).collect();
     }
     let mut facts = lock(&cache.facts);
     if let (Some(before), Some(now)) = (&facts.services, &now) {
@@ -227,7 +227,7 @@ fn placements(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         format!("{:?}", (status.config_version, &status.nodes, owners, status.failures.len()));
     if state.cache_fingerprint != cache_fingerprint {
         state.cache_fingerprint = cache_fingerprint;
-        state.due.clear();
+        state.next_poll_at.clear();
         // Do not load the service manager during a failover.
         if !status.settled {
             return Ok(());
@@ -237,8 +237,8 @@ fn placements(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         .placements
         .retain(|name, _| status.services.iter().any(|service| service.name == *name));
     let mut due: Vec<&ServiceStatus> = status.services.iter().collect();
-    due.retain(|service| state.due.get(&service.name).is_none_or(|due| *due <= Instant::now()));
-    due.sort_by_key(|service| state.due.get(&service.name).copied());
+    due.retain(|service| state.next_poll_at.get(&service.name).is_none_or(|due| *due <= Instant::now()));
+    due.sort_by_key(|service| state.next_poll_at.get(&service.name).copied());
     for ServiceStatus { name, .. } in due.into_iter().take(PLACEMENTS_MAX) {
         // This fails without quorum, which the cluster's state already shows.
         let explained =
@@ -247,7 +247,7 @@ fn placements(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         match explained {
             Ok(Some(explained)) => {
                 facts.placements.insert(name.clone(), explained);
-                state.due.insert(name.clone(), Instant::now() + REFRESH_INTERVAL);
+                state.next_poll_at.insert(name.clone(), Instant::now() + REFRESH_INTERVAL);
             }
             _ => drop(facts.placements.remove(name)),
         }
@@ -293,7 +293,7 @@ fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
         facts.active = active;
         facts.disk_read_block_reason()
     };
-    let is_due = state.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
+    let is_due = state.next_poll_at.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
     if block_reason.is_none()
         && (is_due || (state.cache_fingerprint != cache_fingerprint && state.failures == 0))
     {
@@ -301,7 +301,7 @@ fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
             volume_groups::read(cache).map(|groups| lock(&cache.facts).groups = groups).err().map(Arc::new);
         state.failures = if state.problem.is_some() { (state.failures + 1).min(16) } else { 0 };
         state.cache_fingerprint = cache_fingerprint;
-        state.due.insert(
+        state.next_poll_at.insert(
             VOLUMES.into(),
             Instant::now() + (REFRESH_INTERVAL * (1 << state.failures)).min(BACKOFF_MAX),
         );

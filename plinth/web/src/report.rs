@@ -46,7 +46,7 @@ pub struct ClusterReport {
 }
 
 pub fn topic(kind: TopicKind, machine: &str, name: &str) -> ExplainTopic {
-    ExplainTopic { kind, machine: machine.to_owned(), name: name.to_owned() }
+    ExplainTopic { kind, host: machine.to_owned(), name: name.to_owned() }
 }
 
 impl HostReport {
@@ -106,6 +106,6 @@ impl HostReport {
             .chain(self.disks.iter().map(|disk| &disk.explain))
             .chain(self.balancers.iter().map(|balancer| &balancer.explain));
         // These topics take no name. A lock wait has often ended by the time it is requested.
-        matches!(requested.kind, TopicKind::Machine | TopicKind::Locks) || all.any(|known| known == requested)
+        matches!(requested.kind, TopicKind::Host | TopicKind::Locks) || all.any(|known| known == requested)
     }
 }

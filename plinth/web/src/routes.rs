@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, Method, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
-use base::text::shown;
+use base::text::escape_unprintable;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
@@ -75,7 +75,8 @@ pub fn router(app: Arc<AppState>) -> Router {
         .route("/explain", post(explain))
         .route("/plan", post(plan))
         .route("/confirm", post(confirm));
-    let guard = middleware::from_fn_with_state(is_encrypted(app.cache.options.address), guard::around);
+    let guard =
+        middleware::from_fn_with_state(is_encrypted(app.cache.options.address), guard::security_middleware);
     Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(app)
 }
 
@@ -99,7 +100,7 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
         if run_blocking(move || users::read(&root)).await.map_err(user_store_error)?.get(&caller.name)
             != Some(&caller.user)
         {
-            lock(&app.sessions).end(&caller.token);
+            lock(&app.sessions).remove(&caller.token);
             return Err(ApiError::Login("the user was changed or removed; log in again"));
         }
         let csrf = guard::text(&parts.headers, CSRF_HEADER).unwrap_or_default();
@@ -112,7 +113,7 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
     }
 }
 
-fn may_act(caller: &AuthenticatedUser) -> Result<(), ApiError> {
+fn require_admin(caller: &AuthenticatedUser) -> Result<(), ApiError> {
     if caller.user.view_only { Err(ApiError::Forbidden("this user has view-only access")) } else { Ok(()) }
 }
 
@@ -129,7 +130,7 @@ async fn login(
     request_body: Body,
 ) -> RouteResult {
     let LoginCredentials { user: name, password } = body(request_body).await?;
-    lock(&app.logins).begin(from, Instant::now()).map_err(ApiError::Throttled)?;
+    lock(&app.logins).begin_attempt(from, Instant::now()).map_err(ApiError::Throttled)?;
     let permit = Arc::clone(&app.hashing).acquire_owned().await;
     let (root, login_name) = (app.cache.options.root.clone(), name.clone());
     let admit = move || {
@@ -142,8 +143,8 @@ async fn login(
         return Err(ApiError::Login("incorrect user name or password"));
     };
     lock(&app.logins).record_login_success(from);
-    let caller = lock(&app.sessions).begin(&name, user, Instant::now())?;
-    tracing::info!(user = %shown(&name), client = %from, "web UI login succeeded");
+    let caller = lock(&app.sessions).create(&name, user, Instant::now())?;
+    tracing::info!(user = %escape_unprintable(&name), client = %from, "web UI login succeeded");
     Ok((app.cookie(&headers).set(Some(&caller.token)), app.session(caller)).into_response())
 }
 
@@ -152,34 +153,34 @@ async fn session(State(app): AppStateExtractor, caller: AuthenticatedUser) -> Re
 }
 
 async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, headers: HeaderMap) -> Response {
-    lock(&app.sessions).end(&caller.token);
+    lock(&app.sessions).remove(&caller.token);
     (app.cookie(&headers).set(None), json(&serde_json::json!({}))).into_response()
 }
 
 async fn overview(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
-    app.peers.watch().await;
+    app.peers.register_viewer().await;
     json(&api::Overview { jobs: app.jobs.list(), ..overview::of(&app.peers.snapshots()) })
 }
 
 async fn history(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
-    app.peers.watch().await;
+    app.peers.register_viewer().await;
     json(&app.peers.history())
 }
 
 async fn events(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
-    app.peers.watch().await;
+    app.peers.register_viewer().await;
     json(&app.peers.events())
 }
 
 async fn explain(State(app): AppStateExtractor, _: AuthenticatedUser, request_body: Body) -> RouteResult {
     let topic: ExplainTopic = body(request_body).await?;
-    let machine = topic.machine.clone();
-    let explanation: api::Explanation = app.peers.ask(&machine, PeerRequest::Explain(topic)).await?;
+    let machine = topic.host.clone();
+    let explanation: api::Explanation = app.peers.request(&machine, PeerRequest::Explain(topic)).await?;
     Ok(json(&explanation))
 }
 
 async fn plan(State(app): AppStateExtractor, caller: AuthenticatedUser, request_body: Body) -> RouteResult {
-    may_act(&caller)?;
+    require_admin(&caller)?;
     let action: Action = body(request_body).await?;
     let plan = actions::plan(&app, &action).await?;
     Ok(json(&lock(&app.sessions).offer(&caller, action, plan, Instant::now())?))
@@ -191,11 +192,11 @@ async fn confirm(
     Extension(from): Extension<IpAddr>,
     request_body: Body,
 ) -> RouteResult {
-    may_act(&caller)?;
+    require_admin(&caller)?;
     let Confirm { token } = body(request_body).await?;
     let offered = lock(&app.sessions).redeem(&caller, &token, Instant::now());
     let unknown_plan =
         || ApiError::Refused("this plan has already been run or has expired; request a new plan".into());
     let (action, plan) = offered.ok_or_else(unknown_plan)?;
-    Ok(json(&actions::begin(&app, action, &plan, &caller.name, from).await?))
+    Ok(json(&actions::start_action(&app, action, &plan, &caller.name, from).await?))
 }

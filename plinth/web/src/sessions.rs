@@ -29,7 +29,7 @@ pub struct AuthenticatedUser {
 }
 
 struct LoginSession {
-    who: AuthenticatedUser,
+    user: AuthenticatedUser,
     began: Instant,
     used: Instant,
     plans: VecDeque<(Instant, Action, Plan)>,
@@ -45,15 +45,15 @@ impl LoginSessions {
         });
     }
 
-    pub fn begin(&mut self, name: &str, user: User, now: Instant) -> io::Result<AuthenticatedUser> {
+    pub fn create(&mut self, name: &str, user: User, now: Instant) -> io::Result<AuthenticatedUser> {
         self.expire(now);
-        let own = || self.0.values().filter(|session| session.who.name == name);
+        let own = || self.0.values().filter(|session| session.user.name == name);
         let oldest = own().min_by_key(|session| session.used).filter(|_| own().count() >= SESSIONS_MAX);
-        if let Some(token) = oldest.map(|session| session.who.token.clone()) {
-            self.end(&token);
+        if let Some(token) = oldest.map(|session| session.user.token.clone()) {
+            self.remove(&token);
         }
         let who = AuthenticatedUser { token: token()?, name: name.to_owned(), user, csrf: token()? };
-        let session = LoginSession { who: who.clone(), began: now, used: now, plans: VecDeque::new() };
+        let session = LoginSession { user: who.clone(), began: now, used: now, plans: VecDeque::new() };
         self.0.insert(who.token.clone(), session);
         Ok(who)
     }
@@ -62,10 +62,10 @@ impl LoginSessions {
         self.expire(now);
         let session = self.0.get_mut(token)?;
         session.used = now;
-        Some(session.who.clone())
+        Some(session.user.clone())
     }
 
-    pub fn end(&mut self, token: &str) {
+    pub fn remove(&mut self, token: &str) {
         self.0.remove(token);
     }
 
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn sessions_expire_when_idle_or_old_and_are_limited_per_user() {
         let (mut sessions, start) = (LoginSessions::default(), Instant::now());
-        let [idle, busy] = [(); 2].map(|()| sessions.begin("ann", user(), start).unwrap().token);
+        let [idle, busy] = [(); 2].map(|()| sessions.create("ann", user(), start).unwrap().token);
         let mut now = start;
         while now - start < SESSION_AGE_MAX {
             assert!(sessions.find(&busy, now).is_some());
@@ -113,8 +113,8 @@ mod tests {
             assert!(now - start != SESSION_IDLE_TIMEOUT || sessions.find(&idle, now).is_none());
         }
         assert!(sessions.find(&busy, now).is_none());
-        let bob = sessions.begin("bob", user(), now).unwrap();
-        (0..100).for_each(|_| drop(sessions.begin("ann", user(), now + SESSION_IDLE_TIMEOUT / 2)));
+        let bob = sessions.create("bob", user(), now).unwrap();
+        (0..100).for_each(|_| drop(sessions.create("ann", user(), now + SESSION_IDLE_TIMEOUT / 2)));
         assert_eq!(sessions.0.len(), SESSIONS_MAX + 1);
         assert!(sessions.find(&bob.token, now).is_some());
     }
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn plan_token_expires() {
         let (mut sessions, now) = (LoginSessions::default(), Instant::now());
-        let who = sessions.begin("ann", user(), now).unwrap();
+        let who = sessions.create("ann", user(), now).unwrap();
         let [one, two] = [(); 2].map(|()| sessions.offer(&who, Action::Drill, Plan::default(), now).unwrap());
         assert!(sessions.redeem(&who, &one.token, now + PLAN_AGE_MAX / 2).is_some());
         assert!(sessions.redeem(&who, &two.token, now + PLAN_AGE_MAX).is_none());

@@ -35,8 +35,8 @@ const OUTPUT_BYTES_MAX: usize = 4 << 20;
 pub enum ViewerPresence {
     Nobody,
     /// A browser is viewing another host's web UI.
-    Elsewhere,
-    Here,
+    Remote,
+    Local,
 }
 
 #[derive(Default)]
@@ -44,7 +44,7 @@ struct PollRecord {
     /// When the poller's outstanding request began.
     began: Option<Instant>,
     /// The value of `interest_increases` at the start of its last completed poll.
-    answered: Option<u64>,
+    completed_generation: Option<u64>,
     problem: Option<String>,
 }
 
@@ -53,9 +53,9 @@ struct PollingState {
     until: BTreeMap<ViewerPresence, Instant>,
     /// How often the level of interest has risen, and when it last did.
     interest_increases: u64,
-    woken: Option<Instant>,
+    woken_at: Option<Instant>,
     poll_records: BTreeMap<&'static str, PollRecord>,
-    is_over: bool,
+    is_shut_down: bool,
 }
 
 impl PollingState {
@@ -68,7 +68,9 @@ impl PollingState {
     }
 
     fn is_behind(&self) -> bool {
-        self.poll_records.values().any(|run_poll| run_poll.answered != Some(self.interest_increases))
+        self.poll_records
+            .values()
+            .any(|run_poll| run_poll.completed_generation != Some(self.interest_increases))
     }
 }
 
@@ -80,9 +82,9 @@ pub struct StatusCache {
     pub facts: Mutex<NodeFacts>,
     pub history: Mutex<History>,
     pub timeline: Arc<Timeline>,
-    pub own_problems: Mutex<BTreeMap<&'static str, String>>,
+    pub local_problems: Mutex<BTreeMap<&'static str, String>>,
     pub explain_permits: Arc<Semaphore>,
-    watch: Mutex<PollingState>,
+    polling: Mutex<PollingState>,
     changed: Condvar,
 }
 
@@ -104,9 +106,9 @@ impl StatusCache {
             facts: Mutex::default(),
             history: Mutex::default(),
             timeline,
-            own_problems: Mutex::default(),
+            local_problems: Mutex::default(),
             explain_permits: Arc::new(Semaphore::new(EXPLAIN_COMMANDS_MAX)),
-            watch: Mutex::default(),
+            polling: Mutex::default(),
             changed: Condvar::new(),
         })
     }
@@ -144,7 +146,7 @@ impl StatusCache {
 
     /// Sets or clears a problem with the server itself. A new problem is logged once.
     pub fn set_problem(&self, key: &'static str, problem: Option<String>) {
-        let mut all = lock(&self.own_problems);
+        let mut all = lock(&self.local_problems);
         let Some(problem) = problem else { return drop(all.remove(key)) };
         if all.insert(key, problem.clone()).as_ref() != Some(&problem) {
             tracing::error!("web: {problem}");
@@ -152,30 +154,30 @@ impl StatusCache {
     }
 
     pub fn interest(&self) -> ViewerPresence {
-        lock(&self.watch).interest()
+        lock(&self.polling).interest()
     }
 
     /// Records that there is a viewer, and wakes the pollers if the level of interest rises.
-    pub fn wake(&self, interest: ViewerPresence) {
-        let mut watch = lock(&self.watch);
+    pub fn register_viewer(&self, interest: ViewerPresence) {
+        let mut watch = lock(&self.polling);
         if watch.interest() < interest {
             watch.interest_increases += 1;
-            watch.woken = Some(Instant::now());
+            watch.woken_at = Some(Instant::now());
             self.changed.notify_all();
         }
         watch.until.insert(interest, Instant::now() + VIEWER_TIMEOUT);
     }
 
-    /// Whether any data is still older than the last [`StatusCache::wake`].
+    /// Whether any data is still older than the last [`StatusCache::register_viewer`].
     pub fn is_behind(&self) -> bool {
-        lock(&self.watch).is_behind()
+        lock(&self.polling).is_behind()
     }
 
-    /// Waits briefly for data that is newer than the last [`StatusCache::wake`].
+    /// Waits briefly for data that is newer than the last [`StatusCache::register_viewer`].
     pub async fn wait_for_fresh_status(&self) {
         let is_due = || {
-            let watch = lock(&self.watch);
-            watch.woken.is_some_and(|woken| woken.elapsed() < FRESH_DATA_TIMEOUT) && watch.is_behind()
+            let watch = lock(&self.polling);
+            watch.woken_at.is_some_and(|woken| woken.elapsed() < FRESH_DATA_TIMEOUT) && watch.is_behind()
         };
         while is_due() {
             tokio::time::sleep(FRESH_POLL_INTERVAL).await;
@@ -189,14 +191,14 @@ impl StatusCache {
         run_poll: impl FnOnce(ViewerPresence) -> Result<(), E>,
     ) -> u64 {
         let (interest, wake_count) = {
-            let mut watch = lock(&self.watch);
+            let mut watch = lock(&self.polling);
             watch.poll_records.entry(subsystem).or_default().began = Some(Instant::now());
             (watch.interest(), watch.interest_increases)
         };
         let problem = run_poll(interest).err().map(|error| error.to_string());
-        lock(&self.watch)
+        lock(&self.polling)
             .poll_records
-            .insert(subsystem, PollRecord { began: None, answered: Some(wake_count), problem });
+            .insert(subsystem, PollRecord { began: None, completed_generation: Some(wake_count), problem });
         wake_count
     }
 
@@ -205,14 +207,15 @@ impl StatusCache {
     pub fn wait_for_next_poll(&self, wake_count: u64, period: Duration) -> bool {
         let period = (period.as_millis() as u64).max(1);
         let pause = Duration::from_millis(period - now_ms() % period);
-        let is_quiet = |watch: &mut PollingState| !watch.is_over && watch.interest_increases == wake_count;
-        let waited = self.changed.wait_timeout_while(lock(&self.watch), pause, is_quiet);
-        !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
+        let is_quiet =
+            |watch: &mut PollingState| !watch.is_shut_down && watch.interest_increases == wake_count;
+        let waited = self.changed.wait_timeout_while(lock(&self.polling), pause, is_quiet);
+        !waited.unwrap_or_else(PoisonError::into_inner).0.is_shut_down
     }
 
     /// The subsystems that do not respond, each with a message.
     pub fn unresponsive_subsystems(&self) -> BTreeMap<&'static str, String> {
-        let watch = lock(&self.watch);
+        let watch = lock(&self.polling);
         let why = |(&subsystem, run_poll): (&&'static str, &PollRecord)| {
             let stuck =
                 run_poll.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);
@@ -224,8 +227,8 @@ impl StatusCache {
         watch.poll_records.iter().filter_map(why).collect()
     }
 
-    pub fn end(&self) {
-        lock(&self.watch).is_over = true;
+    pub fn shut_down(&self) {
+        lock(&self.polling).is_shut_down = true;
         self.changed.notify_all();
         self.timeline.add([event(EventKind::Daemon, HealthLevel::Warn, "plinthd stopped".into())]);
         self.timeline.close();

@@ -16,7 +16,7 @@ pub fn is_verifying(volume: &VolumeStatus) -> bool {
     matches!(volume.state.connection, ConnectionState::VerifyS | ConnectionState::VerifyT)
 }
 
-fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> ReplicaSide {
+fn replica_side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> ReplicaSide {
     let state = &volume.state;
     let up_to_date_disks =
         [state.disk, state.peer_disk].iter().filter(|disk| **disk == DiskState::UpToDate).count();
@@ -24,7 +24,7 @@ fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> ReplicaSi
     ReplicaSide {
         machine: me.to_owned(),
         level: match up_to_date_disks {
-            _ if volume.waits() => HealthLevel::Bad,
+            _ if volume.is_io_suspended() => HealthLevel::Bad,
             0 => HealthLevel::Bad,
             2 if is_connected && volume.out_of_sync_bytes == Some(0) => HealthLevel::Ok,
             _ => HealthLevel::Warn,
@@ -35,7 +35,7 @@ fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> ReplicaSi
         connection: state.connection.to_string(),
         peer_role: state.peer.to_string(),
         peer_disk: state.peer_disk.to_string(),
-        suspended: volume.waits(),
+        suspended: volume.is_io_suspended(),
         out_of_sync_bytes: volume.out_of_sync_bytes,
         progress: volume.progress.map(|progress| Progress {
             what: if is_verifying(volume) { "verify" } else { "resync" }.into(),
@@ -49,7 +49,7 @@ fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> ReplicaSi
 
 pub fn replicas(facts: &NodeFacts, me: &str) -> Vec<Replica> {
     let one = |(resource, volume): (&ResourceStatus, &VolumeStatus)| {
-        let side = side(resource, volume, me);
+        let side = replica_side(resource, volume, me);
         Replica {
             resource: resource.name.clone(),
             volume: volume.number.into(),
@@ -75,7 +75,7 @@ pub fn groups(facts: &NodeFacts, me: &str) -> Vec<IdentifiedGroup> {
             volume.full = active.data.map(to_ratio);
             volume.copied = active.sync.map(to_ratio).filter(|copied| *copied < 1.0);
             group.level =
-                group.level.max(if active.trouble.is_some() { HealthLevel::Warn } else { HealthLevel::Ok });
+                group.level.max(if active.problem.is_some() { HealthLevel::Warn } else { HealthLevel::Ok });
         }
     }
     groups
@@ -88,8 +88,10 @@ pub fn file_system_name(mount: &MountStatus) -> String {
 
 pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
     let one = |mount: &MountStatus| {
-        let why =
-            mount.why.clone().or_else(|| mount.waits_for.as_ref().map(|what| format!("waiting for {what}")));
+        let why = mount
+            .withdraw_reason
+            .clone()
+            .or_else(|| mount.blocked_by.as_ref().map(|what| format!("waiting for {what}")));
         let why =
             why.or_else(|| mount.corruption.as_ref().map(|fault| format!("corruption detected: {fault}")));
         let level = match (&why, mount.mount_state()) {
@@ -159,7 +161,7 @@ pub fn disks(facts: &NodeFacts, me: &str) -> Vec<Disk> {
 }
 
 pub fn is_up(server: &ServerReport) -> bool {
-    !matches!(server.standing, RealServerState::Down | RealServerState::Unchecked)
+    !matches!(server.state, RealServerState::Down | RealServerState::Unchecked)
 }
 
 pub fn balancers(facts: &NodeFacts, me: &str) -> Vec<Balancer> {

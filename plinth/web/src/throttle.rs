@@ -16,7 +16,7 @@ const FAILURE_EXPIRY: Duration = Duration::from_secs(900);
 const CLIENTS_MAX: usize = 4096;
 
 /// The key that identifies a client. One host has all loopback addresses, and may have a whole IPv6 /64.
-fn caller(address: IpAddr) -> IpAddr {
+fn client_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -31,10 +31,10 @@ pub struct LoginThrottle(HashMap<IpAddr, (u32, Instant)>);
 impl LoginThrottle {
     /// Counts an attempt as failed before it is checked, so that concurrent attempts gain nothing. If the client is throttled,
     /// returns how long it must wait.
-    pub fn begin(&mut self, from: IpAddr, now: Instant) -> Result<(), Duration> {
+    pub fn begin_attempt(&mut self, from: IpAddr, now: Instant) -> Result<(), Duration> {
         self.0.retain(|_, (_, last)| now - *last < FAILURE_EXPIRY);
-        let has_capacity = self.0.len() < CLIENTS_MAX || self.0.contains_key(&caller(from));
-        let key = if has_capacity { caller(from) } else { Ipv4Addr::UNSPECIFIED.into() };
+        let has_capacity = self.0.len() < CLIENTS_MAX || self.0.contains_key(&client_key(from));
+        let key = if has_capacity { client_key(from) } else { Ipv4Addr::UNSPECIFIED.into() };
         let (failures, last) = self.0.entry(key).or_insert((0, now));
         if let Some(excess) = failures.checked_sub(FAILURES_BEFORE_DELAY) {
             let free_at = *last + Duration::from_secs(2 << excess.min(16)).min(LOGIN_DELAY_MAX);
@@ -49,7 +49,7 @@ impl LoginThrottle {
     /// Takes back one attempt after a successful login. Earlier failures still count, so knowing one password gives no extra
     /// guesses at another.
     pub fn record_login_success(&mut self, from: IpAddr) {
-        if let Some((failures, _)) = self.0.get_mut(&caller(from)) {
+        if let Some((failures, _)) = self.0.get_mut(&client_key(from)) {
             *failures = failures.saturating_sub(1);
         }
     }
@@ -57,7 +57,7 @@ impl LoginThrottle {
 
 /// Counts the open connections, in total and per client.
 pub struct ConnectionLimiter {
-    taken: Arc<Mutex<Vec<IpAddr>>>,
+    active_clients: Arc<Mutex<Vec<IpAddr>>>,
     total_connections_max: usize,
     per_client_max: usize,
 }
@@ -67,19 +67,19 @@ pub struct ConnectionPermit(Arc<Mutex<Vec<IpAddr>>>, IpAddr);
 
 impl ConnectionLimiter {
     pub fn new(total_connections_max: usize, per_client_max: usize) -> ConnectionLimiter {
-        ConnectionLimiter { taken: Arc::default(), total_connections_max, per_client_max }
+        ConnectionLimiter { active_clients: Arc::default(), total_connections_max, per_client_max }
     }
 
     /// Returns `None` if the total or the per-client limit is reached.
-    pub fn take(&self, from: IpAddr) -> Option<ConnectionPermit> {
-        let (from, mut taken) = (caller(from), lock(&self.taken));
+    pub fn try_acquire(&self, from: IpAddr) -> Option<ConnectionPermit> {
+        let (from, mut taken) = (client_key(from), lock(&self.active_clients));
         if taken.len() >= self.total_connections_max
             || taken.iter().filter(|other| **other == from).count() >= self.per_client_max
         {
             return None;
         }
         taken.push(from);
-        Some(ConnectionPermit(Arc::clone(&self.taken), from))
+        Some(ConnectionPermit(Arc::clone(&self.active_clients), from))
     }
 }
 
@@ -103,24 +103,28 @@ mod tests {
     #[test]
     fn failed_logins_back_off_exponentially_per_client() {
         let (mut logins, mut now) = (LoginThrottle::default(), Instant::now());
-        (0..FAILURES_BEFORE_DELAY).for_each(|n| logins.begin(ip(&format!("2001:db8::{n}")), now).unwrap());
+        (0..FAILURES_BEFORE_DELAY)
+            .for_each(|n| logins.begin_attempt(ip(&format!("2001:db8::{n}")), now).unwrap());
         let from = ip("2001:db8::99");
         for seconds in [2, 4, 8, 16, 32, 64, 128, 256, 300, 300] {
-            assert_eq!(logins.begin(from, now), Err(Duration::from_secs(seconds)));
+            assert_eq!(logins.begin_attempt(from, now), Err(Duration::from_secs(seconds)));
             now += Duration::from_secs(seconds);
-            logins.begin(from, now).unwrap();
+            logins.begin_attempt(from, now).unwrap();
         }
-        logins.begin(ip("2001:db8:1::1"), now).unwrap();
+        logins.begin_attempt(ip("2001:db8:1::1"), now).unwrap();
         logins.record_login_success(from);
-        assert!(logins.begin(from, now).is_err(), "a successful login must not clear earlier failures");
-        (0..FAILURES_BEFORE_DELAY).for_each(|_| logins.begin(from, now + FAILURE_EXPIRY).unwrap());
+        assert!(
+            logins.begin_attempt(from, now).is_err(),
+            "a successful login must not clear earlier failures"
+        );
+        (0..FAILURES_BEFORE_DELAY).for_each(|_| logins.begin_attempt(from, now + FAILURE_EXPIRY).unwrap());
     }
 
     #[test]
     fn successful_logins_are_not_throttled() {
         let (mut logins, now) = (LoginThrottle::default(), Instant::now());
         for _ in 0..50 {
-            logins.begin(ip("::1"), now).unwrap();
+            logins.begin_attempt(ip("::1"), now).unwrap();
             logins.record_login_success(ip("::1"));
         }
     }
@@ -128,10 +132,10 @@ mod tests {
     #[test]
     fn connections_are_limited_per_client_and_in_total() {
         let limiter = ConnectionLimiter::new(3, 2);
-        let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| limiter.take(ip(from)));
-        let others = ["192.0.2.1", "192.0.2.2"].map(|from| limiter.take(ip(from)));
+        let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| limiter.try_acquire(ip(from)));
+        let others = ["192.0.2.1", "192.0.2.2"].map(|from| limiter.try_acquire(ip(from)));
         assert!(matches!((&own, &others), ([Some(_), Some(_), None], [Some(_), None])));
         drop(own);
-        assert!(limiter.take(ip("192.0.2.2")).is_some());
+        assert!(limiter.try_acquire(ip("192.0.2.2")).is_some());
     }
 }

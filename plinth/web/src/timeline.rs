@@ -39,7 +39,7 @@ const KINDS: [&str; 9] =
     ["daemon", "action", "view", "fence", "session", "replica", "file_system", "service", "balancer"];
 
 impl EventKind {
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         KINDS[self as usize]
     }
 }
@@ -47,7 +47,7 @@ impl EventKind {
 /// Creates an event, with its time rounded down to the second. Events that the pollers see together can be ordered only by their
 /// kind.
 pub fn event(kind: EventKind, level: HealthLevel, text: String) -> Event {
-    Event { at_ms: now_ms() / 1000 * 1000, kind: kind.word().into(), level, text, ..Event::default() }
+    Event { at_ms: now_ms() / 1000 * 1000, kind: kind.name().into(), level, text, ..Event::default() }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -64,9 +64,9 @@ struct TimelineState {
     events: Vec<Event>,
     /// A version that changes whenever the events change, and also across daemon restarts.
     mark: u64,
-    written: u64,
+    persisted_mark: u64,
     problem: Option<String>,
-    is_over: bool,
+    is_closed: bool,
 }
 
 pub struct Timeline {
@@ -88,7 +88,13 @@ fn read(path: &Path) -> Vec<Event> {
 impl Timeline {
     pub fn open(path: PathBuf) -> io::Result<Arc<Timeline>> {
         let mark = now_ms() << 10;
-        let inner = TimelineState { events: read(&path), mark, written: mark, problem: None, is_over: false };
+        let inner = TimelineState {
+            events: read(&path),
+            mark,
+            persisted_mark: mark,
+            problem: None,
+            is_closed: false,
+        };
         let timeline = Arc::new(Timeline { inner: Mutex::new(inner), changed: Condvar::new() });
         let writer = Arc::clone(&timeline);
         task::detach("web-timeline", move || writer.write(&path))?;
@@ -129,9 +135,9 @@ impl Timeline {
     /// Stops the writer, and waits briefly for its final write.
     pub fn close(&self) {
         let mut inner = lock(&self.inner);
-        inner.is_over = true;
+        inner.is_closed = true;
         self.changed.notify_all();
-        drop(self.wait(inner, 3 * WRITE_INTERVAL, |inner| inner.written != inner.mark));
+        drop(self.wait(inner, 3 * WRITE_INTERVAL, |inner| inner.persisted_mark != inner.mark));
     }
 
     fn wait<'t>(
@@ -145,10 +151,11 @@ impl Timeline {
 
     fn write(&self, path: &Path) {
         let mut inner = lock(&self.inner);
-        while !inner.is_over || inner.written != inner.mark {
-            inner =
-                self.wait(inner, 60 * WRITE_INTERVAL, |inner| inner.written == inner.mark && !inner.is_over);
-            if inner.written == inner.mark && inner.problem.is_none() {
+        while !inner.is_closed || inner.persisted_mark != inner.mark {
+            inner = self.wait(inner, 60 * WRITE_INTERVAL, |inner| {
+                inner.persisted_mark == inner.mark && !inner.is_closed
+            });
+            if inner.persisted_mark == inner.mark && inner.problem.is_none() {
                 continue;
             }
             let (persisted, mark) = (PersistedEvents { events: inner.events.clone() }, inner.mark);
@@ -159,9 +166,9 @@ impl Timeline {
             if let (None, Some(problem)) = (&inner.problem, &problem) {
                 tracing::error!("web: {problem}");
             }
-            (inner.written, inner.problem) = (mark, problem);
+            (inner.persisted_mark, inner.problem) = (mark, problem);
             self.changed.notify_all();
-            inner = self.wait(inner, WRITE_INTERVAL, |inner| !inner.is_over);
+            inner = self.wait(inner, WRITE_INTERVAL, |inner| !inner.is_closed);
         }
     }
 }
@@ -173,7 +180,7 @@ pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
     let mut seen: HashMap<String, Vec<u64>> = HashMap::new();
     for (machine, events) in hosts {
         let is_common = |e: &Event| {
-            [EventKind::View, EventKind::Fence, EventKind::Service].iter().any(|k| k.word() == e.kind)
+            [EventKind::View, EventKind::Fence, EventKind::Service].iter().any(|k| k.name() == e.kind)
         };
         let is_duplicate = |e: &Event| {
             seen.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= MERGE_WINDOW_MS))

@@ -27,7 +27,7 @@ pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
         certificate = root.join(STATE_DIR).join(SELF_SIGNED_FILE);
         key.clone_from(&certificate);
         if !certificate.exists() {
-            make(&certificate, address).with_context(|| certificate.display().to_string())?;
+            generate_certificate(&certificate, address).with_context(|| certificate.display().to_string())?;
         }
     }
     let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(&certificate).and_then(Iterator::collect);
@@ -49,7 +49,7 @@ pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
     Ok((Arc::new(config).into(), fingerprint.join(":")))
 }
 
-fn make(path: &Path, address: IpAddr) -> Result<()> {
+fn generate_certificate(path: &Path, address: IpAddr) -> Result<()> {
     let host = host_name();
     let mut names = vec![host.clone(), "localhost".into()];
     names.retain(|name| name.is_ascii());

@@ -45,8 +45,8 @@ pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>> {
 fn change(root: &Root, edit: impl FnOnce(&mut BTreeMap<String, User>) -> Result<()>) -> Result<()> {
     let started_at = Instant::now();
     let _lock = loop {
-        match service::lock::take(&root.join(LOCK)) {
-            Err(LockError::Taken { .. }) if started_at.elapsed() < LOCK_TIMEOUT => {
+        match service::lock::acquire(&root.join(LOCK)) {
+            Err(LockError::Busy { .. }) if started_at.elapsed() < LOCK_TIMEOUT => {
                 std::thread::sleep(tool::POLL_INTERVAL);
             }
             taken => break taken.map_err(Error::msg)?,

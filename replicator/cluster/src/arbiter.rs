@@ -19,9 +19,9 @@ pub struct ReplicaArbiter {
     rules: ArbitrationRules,
     /// Resources that are waiting for a verdict.
     awaiting_verdict: BTreeSet<String>,
-    /// When this node lost its lease. `gave_up` records whether it has demoted since.
+    /// When this node lost its lease. `has_demoted` records whether it has demoted since.
     suspended: Option<Mono>,
-    gave_up: bool,
+    has_demoted: bool,
     /// The cluster has two nodes and no third vote. See [`ReplicaArbiter::set_two_node`].
     two_node: bool,
     /// Time of the last check.
@@ -43,7 +43,7 @@ impl ReplicaArbiter {
 
     /// When this node lost its lease, if it still has to demote for that reason.
     fn demotion_pending_since(&self) -> Option<Mono> {
-        self.suspended.filter(|_| !self.gave_up && !self.two_node)
+        self.suspended.filter(|_| !self.has_demoted && !self.two_node)
     }
 
     /// Registers a resource whose peer is the node `peer`.
@@ -54,8 +54,8 @@ impl ReplicaArbiter {
     }
 
     /// Handles a group event and returns the resulting actions.
-    pub fn hear(&mut self, now: Mono, event: &GroupEvent) -> Vec<ArbiterAction> {
-        let actions = self.rules.hear(event);
+    pub fn on_group_event(&mut self, now: Mono, event: &GroupEvent) -> Vec<ArbiterAction> {
+        let actions = self.rules.on_group_event(event);
         self.count(now);
         actions
     }
@@ -70,20 +70,20 @@ impl ReplicaArbiter {
     }
 
     /// Demotes all resources because this node is stopping. Other nodes may continue without it.
-    pub fn give_up(&self, reason: &str) -> Vec<ArbiterAction> {
-        self.rules.give_up(reason)
+    pub fn demote_all(&self, reason: &str) -> Vec<ArbiterAction> {
+        self.rules.demote_all(reason)
     }
 
     fn count(&mut self, now: Mono) {
-        if self.rules.acts() {
-            (self.suspended, self.gave_up) = (None, false);
+        if self.rules.has_lease() {
+            (self.suspended, self.has_demoted) = (None, false);
         } else if self.suspended.is_none() && self.has_resources() {
             (self.suspended, self.last_check) = (Some(now), now);
         }
     }
 
     /// When to call [`ReplicaArbiter::tick`].
-    pub fn due(&self) -> Mono {
+    pub fn next_deadline(&self) -> Mono {
         let is_waiting = !self.awaiting_verdict.is_empty() || self.demotion_pending_since().is_some();
         if is_waiting { self.last_check + RESEND_DELAY } else { Mono::NEVER }
     }
@@ -93,7 +93,7 @@ impl ReplicaArbiter {
         self.last_check = now;
         self.awaiting_verdict.retain(|resource| is_waiting(resource));
         if self.demotion_pending_since().is_some_and(|since| now.since(since) > NO_QUORUM_TIMEOUT) {
-            self.gave_up = true;
+            self.has_demoted = true;
             return self.rules.withdraw("this node holds no valid lease: its partition has no quorum");
         }
         self.awaiting_verdict.iter().flat_map(|resource| self.rules.report_peer_lost(resource)).collect()
@@ -115,25 +115,25 @@ mod tests {
     fn prolonged_suspension_withdraws_the_node_once() {
         let mut arbiter = ReplicaArbiter::default();
         assert_eq!(
-            (arbiter.due(), arbiter.register_resource(at(0), "r0", NodeId(2))),
+            (arbiter.next_deadline(), arbiter.register_resource(at(0), "r0", NodeId(2))),
             (Mono::NEVER, Vec::new())
         );
-        assert_eq!((arbiter.due(), arbiter.tick(at(3), |_| true)), (at(1), Vec::new()));
+        assert_eq!((arbiter.next_deadline(), arbiter.tick(at(3), |_| true)), (at(1), Vec::new()));
         let actions = arbiter.tick(at(4), |_| true);
         assert!(
             matches!(&actions[..], [ArbiterAction::DeliverVerdict(_, ClusterVerdict::Withdraw(_))]),
             "{actions:?}"
         );
-        assert_eq!(arbiter.due(), Mono::NEVER);
+        assert_eq!(arbiter.next_deadline(), Mono::NEVER);
         let incarnation = NodeIncarnation {
             cluster: "c".into(),
             node: NodeId(1),
             incarnation: Incarnation(1),
             epoch: Epoch(1),
         };
-        arbiter.hear(at(5), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
-        arbiter.hear(at(6), &GroupEvent::Suspended);
-        assert_eq!(arbiter.due(), at(7));
+        arbiter.on_group_event(at(5), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
+        arbiter.on_group_event(at(6), &GroupEvent::Suspended);
+        assert_eq!(arbiter.next_deadline(), at(7));
     }
 
     #[test]
@@ -141,13 +141,13 @@ mod tests {
         let mut arbiter = ReplicaArbiter::default();
         arbiter.register_resource(at(0), "r0", NodeId(2));
         arbiter.set_two_node(true);
-        arbiter.hear(at(1), &GroupEvent::Suspended);
-        assert_eq!((arbiter.due(), arbiter.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
-        let actions = arbiter.hear(at(101), &GroupEvent::Evicted { why: "fenced".into() });
+        arbiter.on_group_event(at(1), &GroupEvent::Suspended);
+        assert_eq!((arbiter.next_deadline(), arbiter.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
+        let actions = arbiter.on_group_event(at(101), &GroupEvent::Evicted { why: "fenced".into() });
         assert!(
             matches!(
                 &actions[..],
-                [ArbiterAction::DeliverVerdict(_, ClusterVerdict::GiveUp(_)), ArbiterAction::Release]
+                [ArbiterAction::DeliverVerdict(_, ClusterVerdict::Demote(_)), ArbiterAction::Release]
             ),
             "{actions:?}"
         );
@@ -163,12 +163,12 @@ mod tests {
             incarnation: Incarnation(1),
             epoch: Epoch(1),
         };
-        arbiter.hear(at(0), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
+        arbiter.on_group_event(at(0), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
         assert_eq!(
             arbiter.report_peer_lost(at(1), "r0"),
-            [ArbiterAction::DeliverVerdict("r0".into(), ClusterVerdict::Harmless)]
+            [ArbiterAction::DeliverVerdict("r0".into(), ClusterVerdict::Fenced)]
         );
-        assert_eq!((arbiter.due(), arbiter.tick(at(2), |_| true).len()), (at(2), 1));
-        assert_eq!((arbiter.tick(at(3), |_| false), arbiter.due()), (Vec::new(), Mono::NEVER));
+        assert_eq!((arbiter.next_deadline(), arbiter.tick(at(2), |_| true).len()), (at(2), 1));
+        assert_eq!((arbiter.tick(at(3), |_| false), arbiter.next_deadline()), (Vec::new(), Mono::NEVER));
     }
 }

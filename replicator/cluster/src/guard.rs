@@ -22,9 +22,9 @@ pub enum GuardStep {
     /// Close the connection or stop connecting, for the given reason.
     Disconnect(String),
     /// The peer is fenced: the state machine continues without it.
-    GoOn,
+    Continue,
     /// Fail all pending requests, including held replies, and demote the volumes.
-    GiveUp(String),
+    Demote(String),
 }
 
 /// The cluster-related state of one resource.
@@ -37,14 +37,14 @@ pub struct ResourceGuard {
     /// Whether the last connection allowed two primaries. Used while disconnected.
     pub two_primaries: bool,
     may_connect: bool,
-    is_harmless: bool,
-    /// Set from a `Withdraw` verdict until a `PeerIsMember` or `GiveUp`. The value is whether all volumes were UpToDate at the
+    is_peer_fenced: bool,
+    /// Set from a `Withdraw` verdict until a `PeerIsMember` or `Demote`. The value is whether all volumes were UpToDate at the
     /// withdrawal.
     withdrawn: Option<bool>,
     /// Volumes to promote again.
     volumes_to_repromote: BTreeSet<u16>,
     /// Finished requests whose results must not be reported yet.
-    held: VecDeque<HeldReply>,
+    held_replies: VecDeque<HeldReply>,
     steps: VecDeque<GuardStep>,
 }
 
@@ -55,32 +55,32 @@ impl ResourceGuard {
     }
 
     /// Whether the cluster knows that no other node uses the data.
-    pub fn is_harmless(&self) -> bool {
-        self.is_harmless
+    pub fn is_peer_fenced(&self) -> bool {
+        self.is_peer_fenced
     }
 
     /// Records a verdict. Steps are queued only if the resource `is_guarded` already.
     pub fn apply_verdict(&mut self, verdict: ClusterVerdict, is_guarded: bool) {
         // This also applies to a connection that is being established.
         self.may_connect = verdict == ClusterVerdict::PeerIsMember;
-        self.is_harmless = verdict == ClusterVerdict::Harmless;
+        self.is_peer_fenced = verdict == ClusterVerdict::Fenced;
         self.withdrawn = match verdict {
             ClusterVerdict::Withdraw(_) => self.withdrawn.or(Some(false)),
-            ClusterVerdict::Apart | ClusterVerdict::Harmless => self.withdrawn,
-            ClusterVerdict::PeerIsMember | ClusterVerdict::GiveUp(_) => None,
+            ClusterVerdict::StayDisconnected | ClusterVerdict::Fenced => self.withdrawn,
+            ClusterVerdict::PeerIsMember | ClusterVerdict::Demote(_) => None,
         };
         let steps = match verdict {
-            ClusterVerdict::Apart => {
+            ClusterVerdict::StayDisconnected => {
                 vec![GuardStep::Disconnect("the peer is not a cluster member".to_owned())]
             }
-            ClusterVerdict::Harmless => {
+            ClusterVerdict::Fenced => {
                 vec![
                     GuardStep::Disconnect("the peer was fenced or has left the cluster".to_owned()),
-                    GuardStep::GoOn,
+                    GuardStep::Continue,
                 ]
             }
-            ClusterVerdict::GiveUp(reason) | ClusterVerdict::Withdraw(reason) => {
-                vec![GuardStep::Disconnect(reason.clone()), GuardStep::GiveUp(reason)]
+            ClusterVerdict::Demote(reason) | ClusterVerdict::Withdraw(reason) => {
+                vec![GuardStep::Disconnect(reason.clone()), GuardStep::Demote(reason)]
             }
             ClusterVerdict::PeerIsMember => Vec::new(),
         };
@@ -93,10 +93,10 @@ impl ResourceGuard {
         match &step {
             // A node that was up to date when it withdrew still is: the peer could have continued only after this node's eviction
             // or consent.
-            GuardStep::GoOn if self.withdrawn.take() != Some(true) && !continues_alone(states) => {
+            GuardStep::Continue if self.withdrawn.take() != Some(true) && !continues_alone(states) => {
                 return self.step(states);
             }
-            GuardStep::GiveUp(_) => {
+            GuardStep::Demote(_) => {
                 let all_up_to_date = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
                 self.withdrawn = self.withdrawn.map(|before| before || all_up_to_date);
                 let primaries = states.iter().filter(|(_, state)| state.role == Role::Primary);
@@ -108,22 +108,22 @@ impl ResourceGuard {
     }
 
     /// Returns the reply if it may be delivered now, and otherwise holds it. Errors are never held, because they promise nothing.
-    pub fn answer(
+    pub fn deliver_or_hold(
         &mut self,
         request: Request,
         result: Result<(), IoError>,
         has_lease: bool,
     ) -> Option<HeldReply> {
-        if result.is_err() || self.held.is_empty() && has_lease {
+        if result.is_err() || self.held_replies.is_empty() && has_lease {
             return Some((request, result));
         }
-        self.held.push_back((request, result));
+        self.held_replies.push_back((request, result));
         None
     }
 
     /// Takes the held replies, so that the caller can deliver or fail them.
     pub fn take_held_replies(&mut self) -> VecDeque<HeldReply> {
-        std::mem::take(&mut self.held)
+        std::mem::take(&mut self.held_replies)
     }
 
     /// Sets whether to promote a volume as soon as that is allowed.
@@ -151,15 +151,15 @@ impl ResourceGuard {
     }
 
     /// Whether any reply or promotion is pending.
-    pub fn waits(&self) -> bool {
-        !(self.held.is_empty() && self.volumes_to_repromote.is_empty())
+    pub fn has_pending(&self) -> bool {
+        !(self.held_replies.is_empty() && self.volumes_to_repromote.is_empty())
     }
 }
 
 impl Drop for ResourceGuard {
     /// Abandons the held requests. The thread is stopping, so their submitters are gone too.
     fn drop(&mut self) {
-        self.held.drain(..).for_each(|(request, _)| request.abandon());
+        self.held_replies.drain(..).for_each(|(request, _)| request.abandon());
     }
 }
 
@@ -204,17 +204,17 @@ mod tests {
         guard.apply_verdict(ClusterVerdict::PeerIsMember, true);
         assert!(!guard.may_connect(&[(0, AWAITING_VERDICT)]));
         assert!(guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..AWAITING_VERDICT })]));
-        guard.apply_verdict(ClusterVerdict::Apart, true);
+        guard.apply_verdict(ClusterVerdict::StayDisconnected, true);
         assert!(!guard.may_connect(&[(0, ReplicaState { suspended_fencing: false, ..AWAITING_VERDICT })]));
     }
 
     #[test]
     fn demoted_node_is_promoted_again_once_in_sync() {
         let mut guard = ResourceGuard::default();
-        guard.apply_verdict(ClusterVerdict::GiveUp("why".into()), true);
+        guard.apply_verdict(ClusterVerdict::Demote("why".into()), true);
         assert!(matches!(guard.step(&[(0, AWAITING_VERDICT)]), Some(GuardStep::Disconnect(_))));
-        assert!(matches!(guard.step(&[(0, AWAITING_VERDICT)]), Some(GuardStep::GiveUp(_))));
-        assert_eq!((guard.step(&[(0, AWAITING_VERDICT)]), guard.waits()), (None, true));
+        assert!(matches!(guard.step(&[(0, AWAITING_VERDICT)]), Some(GuardStep::Demote(_))));
+        assert_eq!((guard.step(&[(0, AWAITING_VERDICT)]), guard.has_pending()), (None, true));
         let disconnected = ReplicaState { role: Secondary, disk: DiskState::Consistent, ..AWAITING_VERDICT };
         assert!(guard.promotable_volumes(&[(0, disconnected)]).is_empty());
         let (connection, peer_disk) = (Conn::Connected, DiskState::UpToDate);
@@ -227,7 +227,10 @@ mod tests {
         };
         assert_eq!(guard.promotable_volumes(&[(0, in_sync)]), [0]);
         assert_eq!(
-            (guard.promotable_volumes(&[(0, ReplicaState { role: Primary, ..in_sync })]), guard.waits()),
+            (
+                guard.promotable_volumes(&[(0, ReplicaState { role: Primary, ..in_sync })]),
+                guard.has_pending()
+            ),
             (vec![], false)
         );
     }
@@ -236,10 +239,10 @@ mod tests {
     fn only_up_to_date_disk_resumes_without_its_peer() {
         for (disk, continues_alone) in [(DiskState::UpToDate, true), (DiskState::Consistent, false)] {
             let mut guard = ResourceGuard::default();
-            guard.apply_verdict(ClusterVerdict::Harmless, true);
+            guard.apply_verdict(ClusterVerdict::Fenced, true);
             let states = [(0, ReplicaState { disk, ..AWAITING_VERDICT })];
             assert!(matches!(guard.step(&states), Some(GuardStep::Disconnect(_))));
-            assert_eq!(guard.step(&states), continues_alone.then_some(GuardStep::GoOn));
+            assert_eq!(guard.step(&states), continues_alone.then_some(GuardStep::Continue));
         }
     }
 
@@ -252,9 +255,9 @@ mod tests {
             ..AWAITING_VERDICT
         };
         for (before, between, continues_alone) in [
-            (AWAITING_VERDICT, ClusterVerdict::Apart, true),
-            (consistent, ClusterVerdict::Apart, false),
-            (AWAITING_VERDICT, ClusterVerdict::GiveUp("evicted".into()), false),
+            (AWAITING_VERDICT, ClusterVerdict::StayDisconnected, true),
+            (consistent, ClusterVerdict::StayDisconnected, false),
+            (AWAITING_VERDICT, ClusterVerdict::Demote("evicted".into()), false),
             (AWAITING_VERDICT, ClusterVerdict::PeerIsMember, false),
         ] {
             let mut guard = ResourceGuard::default();
@@ -264,11 +267,11 @@ mod tests {
             };
             assert!(matches!(
                 steps(ClusterVerdict::Withdraw("no quorum".into()), before)[..],
-                [_, GuardStep::GiveUp(_)]
+                [_, GuardStep::Demote(_)]
             ));
             steps(between.clone(), consistent);
             assert_eq!(
-                steps(ClusterVerdict::Harmless, consistent).contains(&GuardStep::GoOn),
+                steps(ClusterVerdict::Fenced, consistent).contains(&GuardStep::Continue),
                 continues_alone,
                 "{between:?}"
             );
@@ -278,11 +281,13 @@ mod tests {
     #[test]
     fn completions_are_held_in_order_until_the_lease_is_valid() {
         let mut guard = ResourceGuard::default();
-        assert!(guard.answer(Request::flush(), Ok(()), false).is_none());
+        assert!(guard.deliver_or_hold(Request::flush(), Ok(()), false).is_none());
         // Queued behind the earlier reply.
-        assert!(guard.answer(Request::flush(), Ok(()), true).is_none());
-        assert!(guard.answer(Request::flush(), Err(block::IoErrorKind::Medium.into()), false).is_some());
+        assert!(guard.deliver_or_hold(Request::flush(), Ok(()), true).is_none());
+        assert!(
+            guard.deliver_or_hold(Request::flush(), Err(block::IoErrorKind::Medium.into()), false).is_some()
+        );
         assert_eq!(guard.take_held_replies().len(), 2);
-        assert!(guard.answer(Request::flush(), Ok(()), true).is_some());
+        assert!(guard.deliver_or_hold(Request::flush(), Ok(()), true).is_some());
     }
 }

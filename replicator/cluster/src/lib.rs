@@ -22,11 +22,11 @@ pub enum ClusterVerdict {
     /// The peer is a member, so the nodes may connect.
     PeerIsMember,
     /// The nodes must not connect, because the peer is not a member or it is still undecided which node continues.
-    Apart,
+    StayDisconnected,
     /// The peer no longer uses its data, so this node continues without it.
-    Harmless,
+    Fenced,
     /// This node must demote, because others may continue without it. Carries the reason.
-    GiveUp(String),
-    /// This node must demote because it lacks quorum. No other node has continued without it, unless [`ClusterVerdict::GiveUp`] follows.
+    Demote(String),
+    /// This node must demote because it lacks quorum. No other node has continued without it, unless [`ClusterVerdict::Demote`] follows.
     Withdraw(String),
 }

@@ -19,7 +19,7 @@ pub enum ArbiterAction {
     /// Deliver a verdict to a resource.
     DeliverVerdict(String, ClusterVerdict),
     /// Send a message to the group.
-    Say(Vec<u8>),
+    Broadcast(Vec<u8>),
     /// Report that all state from before the eviction has been released.
     Release,
 }
@@ -41,9 +41,9 @@ pub struct ArbitrationRules {
     me: Option<NodeId>,
     members: BTreeSet<NodeId>,
     /// Failed nodes that may still be writing.
-    feared: BTreeSet<NodeId>,
+    awaiting_fence: BTreeSet<NodeId>,
     /// This node holds a valid lease.
-    acts: bool,
+    has_lease: bool,
     resources: BTreeMap<String, ArbitratedResource>,
 }
 
@@ -53,8 +53,8 @@ fn message(kind: u8, resource: &str) -> Vec<u8> {
 
 impl ArbitrationRules {
     /// Whether this node holds a valid lease, according to the latest event.
-    pub fn acts(&self) -> bool {
-        self.acts
+    pub fn has_lease(&self) -> bool {
+        self.has_lease
     }
 
     /// Whether any resource is registered.
@@ -65,39 +65,40 @@ impl ArbitrationRules {
     /// Registers a resource whose peer is the node `peer`.
     pub fn register_resource(&mut self, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
         self.resources.insert(resource.to_owned(), ArbitratedResource { peer, claim: None });
-        if self.acts { vec![self.word(resource, peer)] } else { Vec::new() }
+        if self.has_lease { vec![self.verdict_for(resource, peer)] } else { Vec::new() }
     }
 
-    fn word(&self, resource: &str, peer: NodeId) -> ArbiterAction {
-        let verdict = match (self.members.contains(&peer), self.feared.contains(&peer)) {
+    fn verdict_for(&self, resource: &str, peer: NodeId) -> ArbiterAction {
+        let verdict = match (self.members.contains(&peer), self.awaiting_fence.contains(&peer)) {
             (true, _) => ClusterVerdict::PeerIsMember,
-            (false, true) => ClusterVerdict::Apart,
-            (false, false) => ClusterVerdict::Harmless,
+            (false, true) => ClusterVerdict::StayDisconnected,
+            (false, false) => ClusterVerdict::Fenced,
         };
         ArbiterAction::DeliverVerdict(resource.to_owned(), verdict)
     }
 
     /// Returns no verdicts while this node has no lease. All of them are delivered once it has one.
-    fn words(&self, peer_filter: impl Fn(NodeId) -> bool) -> Vec<ArbiterAction> {
-        let affected = self.resources.iter().filter(|(_, resource)| self.acts && peer_filter(resource.peer));
-        affected.map(|(name, resource)| self.word(name, resource.peer)).collect()
+    fn verdicts(&self, peer_filter: impl Fn(NodeId) -> bool) -> Vec<ArbiterAction> {
+        let affected =
+            self.resources.iter().filter(|(_, resource)| self.has_lease && peer_filter(resource.peer));
+        affected.map(|(name, resource)| self.verdict_for(name, resource.peer)).collect()
     }
 
     /// Handles a resource that is waiting for a verdict. If its peer is still a member, only the replication link has failed.
     pub fn report_peer_lost(&self, resource: &str) -> Vec<ArbiterAction> {
         match self.resources.get(resource) {
-            Some(entry) if self.acts && self.members.contains(&entry.peer) => {
-                vec![ArbiterAction::Say(message(MSG_PEER_LOST, resource))]
+            Some(entry) if self.has_lease && self.members.contains(&entry.peer) => {
+                vec![ArbiterAction::Broadcast(message(MSG_PEER_LOST, resource))]
             }
-            Some(entry) if self.acts => vec![self.word(resource, entry.peer)],
+            Some(entry) if self.has_lease => vec![self.verdict_for(resource, entry.peer)],
             _ => Vec::new(),
         }
     }
 
     /// Demotes all resources, because others may continue without this node.
-    pub fn give_up(&self, reason: &str) -> Vec<ArbiterAction> {
+    pub fn demote_all(&self, reason: &str) -> Vec<ArbiterAction> {
         let deliver = |name: &String| {
-            ArbiterAction::DeliverVerdict(name.clone(), ClusterVerdict::GiveUp(reason.to_owned()))
+            ArbiterAction::DeliverVerdict(name.clone(), ClusterVerdict::Demote(reason.to_owned()))
         };
         self.resources.keys().map(deliver).collect()
     }
@@ -113,51 +114,56 @@ impl ArbitrationRules {
     }
 
     /// Handles a group event and returns the resulting actions.
-    pub fn hear(&mut self, event: &GroupEvent) -> Vec<ArbiterAction> {
+    pub fn on_group_event(&mut self, event: &GroupEvent) -> Vec<ArbiterAction> {
         match event {
-            GroupEvent::Active { life: incarnation, .. } => {
+            GroupEvent::Active { incarnation, .. } => {
                 self.me = Some(incarnation.node);
                 // This event repeats with each view. A decision in progress continues.
-                if std::mem::replace(&mut self.acts, true) { Vec::new() } else { self.words(|_| true) }
+                if std::mem::replace(&mut self.has_lease, true) {
+                    Vec::new()
+                } else {
+                    self.verdicts(|_| true)
+                }
             }
             GroupEvent::Suspended => {
-                self.acts = false;
+                self.has_lease = false;
                 Vec::new()
             }
             GroupEvent::Members(members) => {
                 let before = std::mem::take(&mut self.members);
                 self.members = members.all.iter().copied().collect();
-                self.feared = members.feared.iter().map(|incarnation| incarnation.node).collect();
+                self.awaiting_fence =
+                    members.awaiting_fence.iter().map(|incarnation| incarnation.node).collect();
                 // A node that left may still write until it is reported as fenced.
-                self.feared.extend(members.left.iter().filter(|id| !self.members.contains(id)));
+                self.awaiting_fence.extend(members.left.iter().filter(|id| !self.members.contains(id)));
                 let joined: Vec<NodeId> = members.joined.iter().map(|incarnation| incarnation.node).collect();
                 let has_changed =
                     |id: NodeId| joined.contains(&id) || before.contains(&id) != self.members.contains(&id);
                 for resource in self.resources.values_mut().filter(|r| has_changed(r.peer)) {
                     resource.claim = None;
                 }
-                self.words(has_changed)
+                self.verdicts(has_changed)
             }
-            GroupEvent::Harmless(incarnation) => {
-                self.feared.remove(&incarnation.node);
+            GroupEvent::Fenced(incarnation) => {
+                self.awaiting_fence.remove(&incarnation.node);
                 let is_back = self.members.contains(&incarnation.node);
-                self.words(|id| id == incarnation.node && !is_back)
+                self.verdicts(|id| id == incarnation.node && !is_back)
             }
-            GroupEvent::Evicted { why: reason } => {
-                (self.acts, self.members) = (false, BTreeSet::new());
-                let mut actions = self.give_up(reason);
+            GroupEvent::Evicted { reason } => {
+                (self.has_lease, self.members) = (false, BTreeSet::new());
+                let mut actions = self.demote_all(reason);
                 actions.push(ArbiterAction::Release);
                 actions
             }
-            GroupEvent::Ended { why: reason } => {
-                (self.acts, self.members) = (false, BTreeSet::new());
-                self.give_up(reason)
+            GroupEvent::Ended { reason } => {
+                (self.has_lease, self.members) = (false, BTreeSet::new());
+                self.demote_all(reason)
             }
-            GroupEvent::Message { from, bytes } => self.said(*from, bytes),
+            GroupEvent::Message { from, bytes } => self.on_message(*from, bytes),
         }
     }
 
-    fn said(&mut self, from: NodeId, bytes: &[u8]) -> Vec<ArbiterAction> {
+    fn on_message(&mut self, from: NodeId, bytes: &[u8]) -> Vec<ArbiterAction> {
         let Some((&kind, name)) = bytes.split_first() else { return Vec::new() };
         let Ok(name) = std::str::from_utf8(name) else { return Vec::new() };
         let is_local = self.me == Some(from);
@@ -173,12 +179,12 @@ impl ArbitrationRules {
                 }
                 let reason = "the replication link failed, and the peer continues alone";
                 vec![
-                    deliver(ClusterVerdict::GiveUp(reason.to_owned())),
-                    ArbiterAction::Say(message(MSG_YIELDED, name)),
+                    deliver(ClusterVerdict::Demote(reason.to_owned())),
+                    ArbiterAction::Broadcast(message(MSG_YIELDED, name)),
                 ]
             }
             MSG_YIELDED if resource.claim.take().is_some_and(|claim| claim != from) => {
-                let peer_fenced = (!is_local).then(|| deliver(ClusterVerdict::Harmless));
+                let peer_fenced = (!is_local).then(|| deliver(ClusterVerdict::Fenced));
                 peer_fenced.into_iter().chain([deliver(ClusterVerdict::PeerIsMember)]).collect()
             }
             _ => Vec::new(),
@@ -196,65 +202,75 @@ mod tests {
     const ALICE: NodeId = NodeId(1);
     const BOB: NodeId = NodeId(2);
 
-    fn life(node: NodeId) -> NodeIncarnation {
+    fn incarnation_of(node: NodeId) -> NodeIncarnation {
         NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
     }
 
     fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeId]) -> GroupEvent {
-        let incarnations = |ids: &[NodeId]| ids.iter().map(|&id| life(id)).collect();
+        let incarnations = |ids: &[NodeId]| ids.iter().map(|&id| incarnation_of(id)).collect();
         GroupEvent::Members(GroupMembers {
-            place: 1,
+            position: 1,
             all: all.to_vec(),
             joined: incarnations(joined),
             left: left.to_vec(),
-            feared: incarnations(feared),
+            awaiting_fence: incarnations(feared),
         })
     }
 
-    fn tell(verdict: ClusterVerdict) -> ArbiterAction {
+    fn deliver_verdict(verdict: ClusterVerdict) -> ArbiterAction {
         ArbiterAction::DeliverVerdict("r0".into(), verdict)
     }
 
     /// Both nodes are connected members.
-    fn together() -> [ArbitrationRules; 2] {
+    fn connected_pair() -> [ArbitrationRules; 2] {
         [(ALICE, BOB), (BOB, ALICE)].map(|(me, peer)| {
             let mut arbiter = ArbitrationRules::default();
             assert_eq!(arbiter.register_resource("r0", peer), []);
-            arbiter.hear(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
-            let actions = arbiter.hear(&GroupEvent::Active { life: life(me), epoch: Epoch(1) });
-            assert_eq!(actions, [tell(ClusterVerdict::PeerIsMember)]);
+            arbiter.on_group_event(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
+            let actions =
+                arbiter.on_group_event(&GroupEvent::Active { life: incarnation_of(me), epoch: Epoch(1) });
+            assert_eq!(actions, [deliver_verdict(ClusterVerdict::PeerIsMember)]);
             arbiter
         })
     }
 
     #[test]
     fn resource_waits_until_the_failed_peer_is_fenced() {
-        let [mut alice, _] = together();
-        assert_eq!(alice.hear(&members(&[ALICE], &[], &[BOB], &[BOB])), [tell(ClusterVerdict::Apart)]);
-        assert_eq!(alice.report_peer_lost("r0"), [tell(ClusterVerdict::Apart)]);
-        assert_eq!(alice.hear(&GroupEvent::Harmless(life(BOB))), [tell(ClusterVerdict::Harmless)]);
+        let [mut alice, _] = connected_pair();
         assert_eq!(
-            alice.hear(&members(&[ALICE, BOB], &[BOB], &[], &[])),
-            [tell(ClusterVerdict::PeerIsMember)]
+            alice.on_group_event(&members(&[ALICE], &[], &[BOB], &[BOB])),
+            [deliver_verdict(ClusterVerdict::StayDisconnected)]
         );
-        assert_eq!(alice.hear(&GroupEvent::Suspended), []);
+        assert_eq!(alice.report_peer_lost("r0"), [deliver_verdict(ClusterVerdict::StayDisconnected)]);
+        assert_eq!(
+            alice.on_group_event(&GroupEvent::Fenced(incarnation_of(BOB))),
+            [deliver_verdict(ClusterVerdict::Fenced)]
+        );
+        assert_eq!(
+            alice.on_group_event(&members(&[ALICE, BOB], &[BOB], &[], &[])),
+            [deliver_verdict(ClusterVerdict::PeerIsMember)]
+        );
+        assert_eq!(alice.on_group_event(&GroupEvent::Suspended), []);
         assert_eq!(alice.report_peer_lost("r0"), [], "a node without a lease must send nothing");
     }
 
     #[test]
     fn evicted_node_demotes_before_releasing_the_group() {
-        let [_, mut bob] = together();
-        let actions = bob.hear(&GroupEvent::Evicted { why: "the other nodes continued".into() });
+        let [_, mut bob] = connected_pair();
+        let actions = bob.on_group_event(&GroupEvent::Evicted { why: "the other nodes continued".into() });
         assert_eq!(
             actions,
-            [tell(ClusterVerdict::GiveUp("the other nodes continued".into())), ArbiterAction::Release]
+            [
+                deliver_verdict(ClusterVerdict::Demote("the other nodes continued".into())),
+                ArbiterAction::Release
+            ]
         );
-        assert!(!bob.acts());
+        assert!(!bob.has_lease());
     }
 
     #[test]
     fn exactly_one_member_continues_after_replication_link_fails() {
-        let mut both = together();
+        let mut both = connected_pair();
         let reports = both.each_ref().map(|arbiter| arbiter.report_peer_lost("r0"));
         let (mut queue, mut verdicts) = (Vec::new(), [Vec::new(), Vec::new()]);
         // Both nodes report the failure, Bob first.
@@ -262,10 +278,12 @@ mod tests {
             queue.extend(actions.into_iter().map(|action| (from, action)));
         }
         let mut at = 0;
-        while let Some((from, ArbiterAction::Say(bytes))) = queue.get(at).cloned() {
+        while let Some((from, ArbiterAction::Broadcast(bytes))) = queue.get(at).cloned() {
             at += 1;
             for (index, arbiter) in both.iter_mut().enumerate() {
-                for action in arbiter.hear(&GroupEvent::Message { from, bytes: bytes.clone().into() }) {
+                for action in
+                    arbiter.on_group_event(&GroupEvent::Message { from, bytes: bytes.clone().into() })
+                {
                     match action {
                         ArbiterAction::DeliverVerdict(_, verdict) => verdicts[index].push(verdict),
                         broadcast => queue.push(([ALICE, BOB][index], broadcast)),
@@ -274,20 +292,23 @@ mod tests {
             }
         }
         assert!(
-            matches!(verdicts[0][..], [ClusterVerdict::GiveUp(_), ClusterVerdict::PeerIsMember]),
+            matches!(verdicts[0][..], [ClusterVerdict::Demote(_), ClusterVerdict::PeerIsMember]),
             "{verdicts:?}"
         );
-        assert_eq!(verdicts[1], [ClusterVerdict::Harmless, ClusterVerdict::PeerIsMember]);
+        assert_eq!(verdicts[1], [ClusterVerdict::Fenced, ClusterVerdict::PeerIsMember]);
         assert!(both.iter().all(|arbiter| arbiter.resources["r0"].claim.is_none()));
     }
 
     #[test]
     fn malformed_or_unrelated_messages_are_ignored() {
-        let [mut alice, _] = together();
+        let [mut alice, _] = connected_pair();
         for bytes in [&b""[..], b"l", b"lr1", b"gr0", b"x", &[b'l', 0xff]] {
             let bytes = bytes.to_vec().into();
-            assert_eq!(alice.hear(&GroupEvent::Message { from: BOB, bytes }), []);
+            assert_eq!(alice.on_group_event(&GroupEvent::Message { from: BOB, bytes }), []);
         }
-        assert_eq!(alice.hear(&GroupEvent::Message { from: NodeId(3), bytes: b"lr0".to_vec().into() }), []);
+        assert_eq!(
+            alice.on_group_event(&GroupEvent::Message { from: NodeId(3), bytes: b"lr0".to_vec().into() }),
+            []
+        );
     }
 }

@@ -23,16 +23,16 @@ pub struct SourceLocation {
 
 impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", base::text::shown(&self.file), self.line)
+        write!(f, "{}:{}", base::text::escape_unprintable(&self.file), self.line)
     }
 }
 
 /// An error, or a warning about something that has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {message}")]
+#[error("{location}: {message}")]
 pub struct ConfigDiagnostic {
     /// The location.
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     /// What is wrong, and what was expected.
     pub message: String,
 }
@@ -76,7 +76,7 @@ impl DiagnosticSink {
 }
 
 fn push(list: &mut Vec<ConfigDiagnostic>, place: &SourceLocation, message: String) {
-    let problem = ConfigDiagnostic { place: place.clone(), message };
+    let problem = ConfigDiagnostic { location: place.clone(), message };
     if !list.contains(&problem) {
         list.push(problem);
     }
@@ -85,7 +85,7 @@ fn push(list: &mut Vec<ConfigDiagnostic>, place: &SourceLocation, message: Strin
 /// A value in quotes, shortened, on one line.
 ///
 /// Text after `shared-secret` is cut off, because a string without a closing quote can include the statements that follow it.
-pub(crate) fn shown(value: &str) -> String {
+pub(crate) fn quote_for_display(value: &str) -> String {
     let secret = value.split_once(SECRET_KEYWORD).map(|(_, after)| after).filter(|after| !is_word(after));
     let public = secret.and_then(|secret| value.strip_suffix(secret)).unwrap_or(value);
     let mut chars = public.chars();
@@ -93,5 +93,5 @@ pub(crate) fn shown(value: &str) -> String {
     if chars.next().is_some() || public.len() < value.len() {
         head.push_str("...");
     }
-    format!("'{}'", base::text::shown(&head))
+    format!("'{}'", base::text::escape_unprintable(&head))
 }

@@ -35,11 +35,11 @@ pub fn quoted(text: &str) -> String {
 /// Prints the whole configuration, with the status of `node` in each resource.
 pub fn dump(configuration: &Configuration, node: &LocalHost<'_>) -> String {
     let mut out = ConfigPrinter::default();
-    out.line(format_args!("# {}", base::text::shown(&configuration.file)));
+    out.write_line(format_args!("# {}", base::text::escape_unprintable(&configuration.file)));
     out.global(&configuration.global);
     if let Some(common) = &configuration.common {
         out.block(format_args!("common"), |out| out.sections(common));
-        out.line(format_args!(""));
+        out.write_line(format_args!(""));
     }
     for resource in &configuration.resources {
         out.resource(resource, node);
@@ -61,23 +61,23 @@ struct ConfigPrinter {
 }
 
 impl ConfigPrinter {
-    fn line(&mut self, line: fmt::Arguments<'_>) {
+    fn write_line(&mut self, line: fmt::Arguments<'_>) {
         let indent = if line.as_str() == Some("") { 0 } else { self.indent };
         let _ = writeln!(self.text, "{:indent$}{line}", "");
     }
 
     fn block(&mut self, head: fmt::Arguments<'_>, inside: impl FnOnce(&mut Self)) {
-        self.line(format_args!("{head} {{"));
+        self.write_line(format_args!("{head} {{"));
         self.indent += 4;
         inside(self);
         self.indent -= 4;
-        self.line(format_args!("}}"));
+        self.write_line(format_args!("}}"));
     }
 
     /// Prints a name, padded to the value column, and its value.
     fn aligned(&mut self, name: &str, value: fmt::Arguments<'_>) {
         let width = VALUE_COLUMN.saturating_sub(self.indent);
-        self.line(format_args!("{name:width$} {value};"));
+        self.write_line(format_args!("{name:width$} {value};"));
     }
 
     fn global(&mut self, global: &GlobalSection) {
@@ -92,7 +92,7 @@ impl ConfigPrinter {
         }
         self.block(format_args!("global"), |out| {
             if global.disable_ip_verification {
-                out.line(format_args!("disable-ip-verification;"));
+                out.write_line(format_args!("disable-ip-verification;"));
             }
             let usage = usage_count.map(|yes| if yes { "yes" } else { "no" });
             let timeout = |seconds: u16, usual: u16| Some(seconds.to_string()).filter(|_| seconds != usual);
@@ -106,27 +106,27 @@ impl ConfigPrinter {
             ];
             for (name, value) in lines {
                 if let Some(value) = value {
-                    out.line(format_args!("{name} {value};"));
+                    out.write_line(format_args!("{name} {value};"));
                 }
             }
         });
-        self.line(format_args!(""));
+        self.write_line(format_args!(""));
     }
 
     fn resource(&mut self, resource: &ResourceSection, node: &LocalHost<'_>) {
         let ignored = if node.host(resource).is_some() { "not ignored" } else { "ignored" };
         let stacked = if node.is_stacked(resource) { "stacked" } else { "not stacked" };
         let name = quoted(&resource.name);
-        self.line(format_args!(
+        self.write_line(format_args!(
             "# resource {name} on {}: {ignored}, {stacked}",
-            base::text::shown(node.name)
+            base::text::escape_unprintable(node.name)
         ));
-        self.line(format_args!("# defined at {}", resource.place));
+        self.write_line(format_args!("# defined at {}", resource.location));
         self.block(format_args!("resource {name}"), |out| {
             resource.hosts.iter().for_each(|host| out.host(host));
             out.sections(&resource.sections);
         });
-        self.line(format_args!(""));
+        self.write_line(format_args!(""));
     }
 
     fn sections(&mut self, sections: &OptionSections) {
@@ -145,10 +145,10 @@ impl ConfigPrinter {
                 out.settings(settings);
                 if section == OptionSection::Startup {
                     if sections.stacked_timeouts {
-                        out.line(format_args!("stacked-timeouts;"));
+                        out.write_line(format_args!("stacked-timeouts;"));
                     }
                     if !names.is_empty() {
-                        out.line(format_args!("become-primary-on {};", list(names)));
+                        out.write_line(format_args!("become-primary-on {};", list(names)));
                     }
                 }
                 if section == OptionSection::Proxy {
@@ -167,7 +167,7 @@ impl ConfigPrinter {
     fn plugins(&mut self, plugins: &[String]) {
         if !plugins.is_empty() {
             self.block(format_args!("plugin"), |out| {
-                plugins.iter().for_each(|plugin| out.line(format_args!("{plugin};")));
+                plugins.iter().for_each(|plugin| out.write_line(format_args!("{plugin};")));
             });
         }
     }
@@ -180,7 +180,7 @@ impl ConfigPrinter {
         };
         self.block(format_args!("{head}"), |out| {
             if let HostIdentity::Stacked { names, .. } = &host.identity {
-                out.line(format_args!("# on {} ", list(names)));
+                out.write_line(format_args!("# on {} ", list(names)));
             }
             let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
             for volume in &host.volumes {
@@ -192,10 +192,10 @@ impl ConfigPrinter {
                 }
             }
             if host.identity != HostIdentity::Address {
-                out.line(format_args!("{:NAME_WIDTH_MIN$} {};", "address", host.address));
+                out.write_line(format_args!("{:NAME_WIDTH_MIN$} {};", "address", host.address));
             }
             if let Some(address) = &host.alternate_link_address {
-                out.line(format_args!("{:NAME_WIDTH_MIN$} {address};", "alternate-link-address"));
+                out.write_line(format_args!("{:NAME_WIDTH_MIN$} {address};", "alternate-link-address"));
             }
             if let Some(proxy) = &host.proxy {
                 out.proxy(proxy);
@@ -215,19 +215,19 @@ impl ConfigPrinter {
         self.aligned("disk", format_args!("{:>3}", quoted(&volume.disk)));
         match &volume.meta_disk {
             MetaDisk::Internal => self.aligned("meta-disk", format_args!("internal")),
-            MetaDisk::Whole(disk) => {
-                self.line(format_args!("{:NAME_WIDTH_MIN$} {};", "meta-disk", quoted(disk)));
+            MetaDisk::Dedicated(disk) => {
+                self.write_line(format_args!("{:NAME_WIDTH_MIN$} {};", "meta-disk", quoted(disk)));
             }
             MetaDisk::Indexed(disk, index) => {
-                self.line(format_args!("{:NAME_WIDTH_MIN$} {} [{index}];", "meta-disk", quoted(disk)));
+                self.write_line(format_args!("{:NAME_WIDTH_MIN$} {} [{index}];", "meta-disk", quoted(disk)));
             }
         }
     }
 
     fn proxy(&mut self, proxy: &HostProxy) {
         self.block(format_args!("proxy on {}", list(&proxy.names)), |out| {
-            out.line(format_args!("{:NAME_WIDTH_MIN$} {};", "inside", proxy.inside));
-            out.line(format_args!("{:NAME_WIDTH_MIN$} {};", "outside", proxy.outside));
+            out.write_line(format_args!("{:NAME_WIDTH_MIN$} {};", "inside", proxy.inside));
+            out.write_line(format_args!("{:NAME_WIDTH_MIN$} {};", "outside", proxy.outside));
             if !proxy.options.is_empty() || !proxy.plugins.is_empty() {
                 out.block(format_args!("options"), |out| {
                     out.settings(&proxy.options);

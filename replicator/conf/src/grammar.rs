@@ -38,17 +38,17 @@ pub(crate) enum Token<'t> {
 
 type Parsed<'t, T> = IResult<&'t str, T>;
 
-fn is_plain(c: char) -> bool {
+fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || "._/-".contains(c)
 }
 
 /// Whether `text` is valid without quotes.
 pub(crate) fn is_word(text: &str) -> bool {
-    !text.is_empty() && text.chars().all(is_plain)
+    !text.is_empty() && text.chars().all(is_word_char)
 }
 
 /// White space and comments.
-pub(crate) fn blanks(text: &str) -> Parsed<'_, &str> {
+pub(crate) fn whitespace_and_comments(text: &str) -> Parsed<'_, &str> {
     recognize(many0_count(alt((multispace1, comment)))).parse(text)
 }
 
@@ -59,7 +59,7 @@ fn comment(text: &str) -> Parsed<'_, &str> {
 /// Parses the next token. Fails only at the end of the input.
 pub(crate) fn token(text: &str) -> Parsed<'_, Token<'_>> {
     alt((
-        map(terminated(take_while1(is_plain), peek(end)), Token::Word),
+        map(terminated(take_while1(is_word_char), peek(word_boundary)), Token::Word),
         map(quoted, Token::Quoted),
         map(inet6, Token::Inet6),
         map(one_of("{};:[]"), Token::Mark),
@@ -73,7 +73,7 @@ pub(crate) fn token(text: &str) -> Parsed<'_, Token<'_>> {
 }
 
 /// Matches what may directly follow a word.
-fn end(text: &str) -> Parsed<'_, ()> {
+fn word_boundary(text: &str) -> Parsed<'_, ()> {
     alt((value((), eof), value((), satisfy(|c| c.is_whitespace() || "{};:[]\"#".contains(c))))).parse(text)
 }
 
@@ -99,7 +99,7 @@ fn unescape(text: &str) -> Cow<'_, str> {
 fn inet6(text: &str) -> Parsed<'_, &str> {
     let address =
         verify(take_while1(|c: char| c.is_ascii_hexdigit() || ":.".contains(c)), |a: &str| a.contains(':'));
-    let zone = preceded(char('%'), take_while1(is_plain));
+    let zone = preceded(char('%'), take_while1(is_word_char));
     delimited(char('['), recognize(pair(address, opt(zone))), char(']')).parse(text)
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn skipped(text: &str) -> Parsed<'_, &str> {
 
 /// `skip` at the beginning of a statement.
 pub(crate) fn skip(text: &str) -> Parsed<'_, &str> {
-    verify(take_while1(is_plain), |word: &str| word == "skip").parse(text)
+    verify(take_while1(is_word_char), |word: &str| word == "skip").parse(text)
 }
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
     fn tokens(mut text: &str) -> Vec<Token<'_>> {
         let mut all = Vec::new();
         loop {
-            text = blanks(text).unwrap().0;
+            text = whitespace_and_comments(text).unwrap().0;
             if text.is_empty() {
                 return all;
             }

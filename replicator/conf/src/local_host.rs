@@ -17,7 +17,7 @@ pub struct LocalHost<'n> {
 pub enum PeerLookupError {
     /// The resource has only one host.
     #[error("resource {0} has no second host")]
-    Alone(String),
+    SingleHost(String),
     /// The resource has several other hosts.
     #[error("resource {0} has several other hosts; select one with --peer NAME")]
     AmbiguousPeer(String),
@@ -59,7 +59,7 @@ impl LocalHost<'_> {
             .collect();
         let name = || resource.name.clone();
         match (others.as_slice(), wanted) {
-            ([], _) => Err(PeerLookupError::Alone(name())),
+            ([], _) => Err(PeerLookupError::SingleHost(name())),
             ([one], _) => Ok(one),
             (_, None) => Err(PeerLookupError::AmbiguousPeer(name())),
             (several, Some(wanted)) => {

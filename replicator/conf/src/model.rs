@@ -64,7 +64,7 @@ pub struct Setting {
     /// Its value; `yes` or `no` for a boolean option.
     pub value: String,
     /// Where it is set.
-    pub place: SourceLocation,
+    pub location: SourceLocation,
 }
 
 /// Options of one section, in the file's order.
@@ -125,7 +125,7 @@ pub struct ResourceSection {
     /// Its name.
     pub name: String,
     /// Where its definition starts.
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     /// Its options.
     pub sections: OptionSections,
     /// Its nodes.
@@ -138,7 +138,7 @@ pub struct HostSection {
     /// How the host is identified.
     pub identity: HostIdentity,
     /// Where the section starts.
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     /// The address on which it listens.
     pub address: HostAddress,
     /// Parsed and printed, but otherwise unused.
@@ -266,7 +266,8 @@ pub enum MetaDisk {
     /// At the end of the disk.
     Internal,
     /// On a dedicated disk.
-    Whole(String),
+    #[serde(rename = "Whole")]
+    Dedicated(String),
     /// In a numbered 128 MiB slot of a disk.
     Indexed(String, u32),
 }

@@ -11,11 +11,14 @@ pub struct ReplicatorReply {
     /// The exit code of drbdsetup; 0 is success.
     pub code: u8,
     /// The normal output.
-    pub said: String,
+    #[serde(rename = "said")]
+    pub stdout: String,
     /// The error output.
-    pub complaint: String,
+    #[serde(rename = "complaint")]
+    pub stderr: String,
     /// The node does not have the requested device, so tools may access its disk directly.
-    pub absent: bool,
+    #[serde(rename = "absent")]
+    pub is_device_absent: bool,
     /// The cause of a failure, if the daemon itself reacts to it. It is not sent to clients.
     #[serde(skip)]
     pub cause: Option<FailureCause>,

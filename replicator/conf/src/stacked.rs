@@ -26,7 +26,7 @@ pub(crate) fn resolve_lower_devices(
             && !lowers.contains_key(lower)
         {
             let found = configuration.resource(lower).filter(|resource| !resource.is_stacked());
-            lowers.insert(lower.clone(), found.and_then(|resource| known(resource, node)));
+            lowers.insert(lower.clone(), found.and_then(|resource| lower_resource(resource, node)));
         }
     }
     for resource in &mut configuration.resources {
@@ -34,7 +34,7 @@ pub(crate) fn resolve_lower_devices(
             let HostIdentity::Stacked { lower, names } = &mut host.identity else { continue };
             let mut problem = |message: String| {
                 if let Some(findings) = findings.as_deref_mut() {
-                    findings.problem(&host.place, message);
+                    findings.problem(&host.location, message);
                 }
             };
             let Some(Some(below)) = lowers.get(lower) else {
@@ -62,7 +62,7 @@ pub(crate) fn resolve_lower_devices(
     }
 }
 
-fn known(resource: &ResourceSection, node: &str) -> Option<LowerResource> {
+fn lower_resource(resource: &ResourceSection, node: &str) -> Option<LowerResource> {
     let local = resource.hosts.iter().find(|host| host.matches_name(node));
     let host: &HostSection = local.or(resource.hosts.first())?;
     let names = resource.hosts.iter().flat_map(|host| match &host.identity {

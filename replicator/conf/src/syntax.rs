@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::diagnostics::{DiagnosticSink, SECRET_KEYWORD, SourceLocation, shown};
+use crate::diagnostics::{DiagnosticSink, SECRET_KEYWORD, SourceLocation, quote_for_display};
 use crate::grammar::{self, Token};
 
 /// Maximum nesting depth of blocks.
@@ -21,7 +21,7 @@ pub(crate) struct StatementWord {
 /// The lexical form of a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WordKind {
-    Plain,
+    Unquoted,
     Quoted,
     Inet6,
     Mark,
@@ -34,8 +34,8 @@ impl StatementWord {
     }
 
     /// Returns the word in quotes for a diagnostic, or a description if it may be part of the shared secret.
-    pub fn shown(&self) -> String {
-        if self.is_secret { "the shared secret".into() } else { shown(&self.text) }
+    pub fn display_text(&self) -> String {
+        if self.is_secret { "the shared secret".into() } else { quote_for_display(&self.text) }
     }
 }
 
@@ -54,7 +54,7 @@ impl Statement {
     }
 
     /// The words after the first.
-    pub fn rest(&self) -> &[StatementWord] {
+    pub fn arguments(&self) -> &[StatementWord] {
         self.words.get(1..).unwrap_or_default()
     }
 
@@ -67,7 +67,7 @@ impl Statement {
 /// A block that is not closed yet.
 struct OpenBlock {
     words: Vec<StatementWord>,
-    inside: Vec<Statement>,
+    statements: Vec<Statement>,
 }
 
 /// Parses the text of a file. Invalid parts are reported and omitted.
@@ -90,13 +90,14 @@ struct StatementParser<'r> {
 
 impl StatementParser<'_> {
     fn read(&mut self, text: &str) {
-        let mut rest = self.pass(text, grammar::blanks(text).map_or(text, |done| done.0));
+        let mut rest =
+            self.advance_line(text, grammar::whitespace_and_comments(text).map_or(text, |done| done.0));
         while !rest.is_empty() && !self.findings.is_full() {
             if self.words.is_empty()
                 && let Ok((after, _)) = grammar::skip(rest)
             {
                 match grammar::skipped(after) {
-                    Ok((after_block, _)) => rest = self.pass(rest, after_block),
+                    Ok((after_block, _)) => rest = self.advance_line(rest, after_block),
                     Err(_) => {
                         self.problem("skip must be followed by a block with balanced braces");
                         return;
@@ -105,14 +106,15 @@ impl StatementParser<'_> {
             } else {
                 let Ok((after, token)) = grammar::token(rest) else { return };
                 self.token(token);
-                rest = self.pass(rest, after);
+                rest = self.advance_line(rest, after);
             }
-            rest = self.pass(rest, grammar::blanks(rest).map_or(rest, |done| done.0));
+            rest =
+                self.advance_line(rest, grammar::whitespace_and_comments(rest).map_or(rest, |done| done.0));
         }
     }
 
     /// Advances the line number over the text between `from` and `to`.
-    fn pass<'t>(&mut self, from: &str, to: &'t str) -> &'t str {
+    fn advance_line<'t>(&mut self, from: &str, to: &'t str) -> &'t str {
         let passed = from.get(..from.len() - to.len()).unwrap_or_default();
         let lines = passed.bytes().filter(|b| *b == b'\n').count();
         self.line = self.line.saturating_add(u32::try_from(lines).unwrap_or(u32::MAX));
@@ -129,13 +131,13 @@ impl StatementParser<'_> {
 
     fn token(&mut self, token: Token<'_>) {
         match token {
-            Token::Word(text) => self.word(text, WordKind::Plain),
-            Token::Quoted(text) => self.word(&text, WordKind::Quoted),
-            Token::Inet6(text) => self.word(text, WordKind::Inet6),
-            Token::Mark(';') => self.end(),
+            Token::Word(text) => self.push_word(text, WordKind::Unquoted),
+            Token::Quoted(text) => self.push_word(&text, WordKind::Quoted),
+            Token::Inet6(text) => self.push_word(text, WordKind::Inet6),
+            Token::Mark(';') => self.end_statement(),
             Token::Mark('{') => self.begin_block(),
             Token::Mark('}') => self.end_block(),
-            Token::Mark(mark) => self.word(mark.encode_utf8(&mut [0; 4]), WordKind::Mark),
+            Token::Mark(mark) => self.push_word(mark.encode_utf8(&mut [0; 4]), WordKind::Mark),
             Token::Open(text) => {
                 self.malformed_word(text, "has no closing quote; a string must end on the same line");
             }
@@ -146,61 +148,61 @@ impl StatementParser<'_> {
         }
     }
 
-    fn next_word(&self, text: &str, kind: WordKind) -> StatementWord {
+    fn make_word(&self, text: &str, kind: WordKind) -> StatementWord {
         // After a misplaced quote, the keyword can be inside the previous word.
         let is_secret =
             self.words.last().is_some_and(|last| last.is_secret || last.text.contains(SECRET_KEYWORD));
         StatementWord { text: text.to_owned(), kind, line: self.line, is_secret }
     }
 
-    fn word(&mut self, text: &str, kind: WordKind) {
-        let word = self.next_word(text, kind);
+    fn push_word(&mut self, text: &str, kind: WordKind) {
+        let word = self.make_word(text, kind);
         self.words.push(word);
     }
 
     /// Reports a malformed word, and continues as if it had been quoted correctly.
     fn malformed_word(&mut self, text: &str, reason: &str) {
-        let word = self.next_word(text, WordKind::Quoted);
-        self.problem(format!("{} {reason}", word.shown()));
+        let word = self.make_word(text, WordKind::Quoted);
+        self.problem(format!("{} {reason}", word.display_text()));
         self.words.push(word);
     }
 
-    fn inside(&mut self) -> &mut Vec<Statement> {
-        self.open.last_mut().map_or(&mut self.done, |frame| &mut frame.inside)
+    fn current_statements(&mut self) -> &mut Vec<Statement> {
+        self.open.last_mut().map_or(&mut self.done, |frame| &mut frame.statements)
     }
 
-    fn end(&mut self) {
+    fn end_statement(&mut self) {
         let words = std::mem::take(&mut self.words);
         if words.is_empty() {
             return self.problem("unexpected ';' without a statement");
         }
-        self.inside().push(Statement { words, block: None });
+        self.current_statements().push(Statement { words, block: None });
     }
 
     fn begin_block(&mut self) {
         if self.words.is_empty() {
             self.problem("missing keyword before '{'");
-            self.word("", WordKind::Mark);
+            self.push_word("", WordKind::Mark);
         }
         if self.open.len() == DEPTH_MAX {
             self.problem("blocks are nested too deeply");
         }
         let words = std::mem::take(&mut self.words);
-        self.open.push(OpenBlock { words, inside: Vec::new() });
+        self.open.push(OpenBlock { words, statements: Vec::new() });
     }
 
     fn end_block(&mut self) {
         if let Some(last) = self.words.last().cloned() {
-            self.problem_at(last.line, format!("missing ';' after {}", last.shown()));
-            self.end();
+            self.problem_at(last.line, format!("missing ';' after {}", last.display_text()));
+            self.end_statement();
         }
-        let Some(OpenBlock { words, inside }) = self.open.pop() else {
+        let Some(OpenBlock { words, statements: inside }) = self.open.pop() else {
             return self.problem("unexpected '}' without an open block");
         };
         // Drop blocks nested deeper than any valid syntax, to avoid deep recursion later.
         let block = if self.open.len() < DEPTH_MAX { inside } else { Vec::new() };
         if words.iter().any(|word| !word.text.is_empty()) {
-            self.inside().push(Statement { words, block: Some(block) });
+            self.current_statements().push(Statement { words, block: Some(block) });
         }
     }
 
@@ -211,7 +213,7 @@ impl StatementParser<'_> {
         if let Some(last) = self.words.last().cloned() {
             self.problem_at(
                 last.line,
-                format!("unexpected end of file after {}; expected ';' or a block", last.shown()),
+                format!("unexpected end of file after {}; expected ';' or a block", last.display_text()),
             );
         }
         if let Some(frame) = self.open.last() {
@@ -220,9 +222,9 @@ impl StatementParser<'_> {
             self.problem_at(line, message);
         }
         // Keep the contents of unclosed blocks, so that they are still checked.
-        while let Some(OpenBlock { words, inside }) = self.open.pop() {
+        while let Some(OpenBlock { words, statements: inside }) = self.open.pop() {
             if self.open.len() < DEPTH_MAX && !words.is_empty() {
-                self.inside().push(Statement { words, block: Some(inside) });
+                self.current_statements().push(Statement { words, block: Some(inside) });
             }
         }
         self.done
@@ -248,7 +250,7 @@ mod tests {
         assert_eq!(all.iter().map(Statement::name).collect::<Vec<_>>(), ["global", "resource"]);
         let inside = all[1].block.as_ref().unwrap();
         assert_eq!(inside.iter().map(|s| (s.name(), s.line())).collect::<Vec<_>>(), [("net", 3), ("y", 4)]);
-        assert_eq!(inside[1].rest()[0].kind, WordKind::Quoted);
+        assert_eq!(inside[1].arguments()[0].kind, WordKind::Quoted);
     }
 
     #[test]

@@ -19,7 +19,7 @@ fn problems(text: &str) -> Vec<String> {
 }
 
 /// Returns a resource with two hosts, with `more` inserted in its body.
-fn pair(name: &str, number: u16, more: &str) -> String {
+fn two_host_resource(name: &str, number: u16, more: &str) -> String {
     format!(
         "resource {name} {{ device minor {number}; disk /dev/sd{number}; meta-disk internal; {more}\n\
          on alice {{ address 10.1.1.31:{port}; }} on bob {{ address 10.1.1.32:{port}; }} }}\n",
@@ -34,8 +34,12 @@ fn warnings(text: &str) -> Vec<String> {
 #[test]
 fn options_are_inherited_from_common() {
     let text = "common { protocol B; disk { resync-rate 10M; al-extents 200; } }\n".to_owned()
-        + &pair("a", 0, "net { timeout 30; after-sb-0pri discard-node-bob; } disk { al-extents 300; }")
-        + &pair("b", 1, "disk { resync-after a; } syncer { rate 1M; verify-alg md5; }");
+        + &two_host_resource(
+            "a",
+            0,
+            "net { timeout 30; after-sb-0pri discard-node-bob; } disk { al-extents 300; }",
+        )
+        + &two_host_resource("b", 1, "disk { resync-after a; } syncer { rate 1M; verify-alg md5; }");
     let all = reading(&text).unwrap().configuration;
     let (a, b) = (all.resource("a").unwrap(), all.resource("b").unwrap());
     let (alice, bob) = (&a.hosts[0], &a.hosts[1]);
@@ -110,7 +114,7 @@ fn misplaced_keywords_are_reported() {
         ),
         ("disk { resync-after r; }", "/f:1: resync-after r: circular dependency; r would wait for itself"),
     ] {
-        let found = problems(&pair("r", 0, inside));
+        let found = problems(&two_host_resource("r", 0, inside));
         assert!(found.contains(&expected.to_owned()), "{inside}: {found:#?}");
     }
 }
@@ -171,7 +175,7 @@ fn resources_cannot_share_minors_disks_or_addresses() {
 
 #[test]
 fn harmless_drbd_9_keywords_are_accepted_with_a_warning() {
-    let text = pair("r", 0, "options { auto-promote no; } connection-mesh { hosts alice bob; }")
+    let text = two_host_resource("r", 0, "options { auto-promote no; } connection-mesh { hosts alice bob; }")
         .replace("on alice {", "on alice { node-id 0;");
     let found = warnings(&text);
     assert_eq!(found.len(), 3, "{found:?}");
@@ -196,7 +200,7 @@ fn each_file_is_included_only_once() {
     });
     let all = read.unwrap().configuration;
     assert_eq!(all.resources.len(), 1);
-    assert_eq!(all.resources[0].place.to_string(), "/etc/d/a.res:3");
+    assert_eq!(all.resources[0].location.to_string(), "/etc/d/a.res:3");
     assert_eq!(included, ["/etc/drbd.conf: d/*.res", "/etc/d/a.res: a.res", "/etc/drbd.conf: x"]);
     assert_eq!(problems("include x;"), ["/f:1: include x: no x"]);
 }
@@ -226,12 +230,12 @@ fn dump_round_trips_through_the_parser() {
     let text =
         "\u{feff}global { usage-count no; }\r\ncommon { handlers { fence-peer \"/x \\\"y\\\"\"; } }\r\n"
             .to_owned()
-            + &pair(
+            + &two_host_resource(
                 "\"a b\"",
                 0,
                 "net { allow-two-primaries; no-tcp-cork; } startup { become-primary-on both; }",
             )
-            + &pair("b", 1, "")
+            + &two_host_resource("b", 1, "")
                 .replace("on bob { address 10.1.1.32:7790; }", "floating ipv6 [fd00::1]:7790;");
     let all = reading(&text).unwrap().configuration;
     let node = LocalHost { name: "alice", has_address: NO_LOCAL_ADDRESS };
@@ -268,7 +272,7 @@ proptest! {
 
     #[test]
     fn quoted_strings_round_trip(text in "[^\\n]{0,20}") {
-        let all = reading(&pair("r", 0, &format!("handlers {{ pri-lost {}; }}", quoted(&text)))).unwrap().configuration;
+        let all = reading(&two_host_resource("r", 0, &format!("handlers {{ pri-lost {}; }}", quoted(&text)))).unwrap().configuration;
         prop_assert_eq!(all.handler(&all.resources[0], "pri-lost"), Some(text));
     }
 }

@@ -19,9 +19,9 @@ pub(crate) fn check(configuration: &Configuration, findings: &mut DiagnosticSink
     let mut taken = ExclusiveItems::default();
     let mut names = BTreeMap::new();
     for resource in &configuration.resources {
-        if let Some(first) = names.insert(&resource.name, &resource.place) {
+        if let Some(first) = names.insert(&resource.name, &resource.location) {
             findings.problem(
-                &resource.place,
+                &resource.location,
                 format!("duplicate resource {}; first defined at {first}", resource.name),
             );
         }
@@ -40,13 +40,13 @@ struct ExclusiveItems<'c>(BTreeMap<(String, String), ItemOwner<'c>>);
 #[derive(Clone, Copy)]
 struct ItemOwner<'c> {
     resource: &'c str,
-    place: &'c SourceLocation,
+    location: &'c SourceLocation,
     /// Other owners may use other parts of the item.
     shares: bool,
 }
 
 impl<'c> ExclusiveItems<'c> {
-    fn take(&mut self, host: &str, what: String, owner: ItemOwner<'c>, findings: &mut DiagnosticSink) {
+    fn claim(&mut self, host: &str, what: String, owner: ItemOwner<'c>, findings: &mut DiagnosticSink) {
         let key = (host.to_owned(), what);
         let Some(first) = self.0.get(&key) else {
             self.0.insert(key, owner);
@@ -55,7 +55,7 @@ impl<'c> ExclusiveItems<'c> {
         if first.shares && owner.shares {
             return;
         }
-        let (what, place, other) = (&key.1, first.place, first.resource);
+        let (what, place, other) = (&key.1, first.location, first.resource);
         let on = if host.is_empty() { String::new() } else { format!(" on {host}") };
         let message = match owner.resource {
             resource if resource == other => format!("resource {resource} uses {what}{on} twice"),
@@ -63,13 +63,13 @@ impl<'c> ExclusiveItems<'c> {
                 "resource {resource} cannot use {what}{on}: it is already used by resource {other} at {place}"
             ),
         };
-        findings.problem(owner.place, message);
+        findings.problem(owner.location, message);
     }
 
     fn resource(&mut self, resource: &'c ResourceSection, findings: &mut DiagnosticSink) {
         let mut hosts: BTreeMap<&str, &SourceLocation> = BTreeMap::new();
         for host in &resource.hosts {
-            let owner = ItemOwner { resource: &resource.name, place: &host.place, shares: false };
+            let owner = ItemOwner { resource: &resource.name, location: &host.location, shares: false };
             let names: Vec<&str> = match &host.identity {
                 HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
                     names.iter().map(String::as_str).collect()
@@ -77,12 +77,12 @@ impl<'c> ExclusiveItems<'c> {
                 HostIdentity::Address => vec![&host.address.ip],
             };
             for name in names {
-                if let Some(first) = hosts.insert(name, &host.place) {
+                if let Some(first) = hosts.insert(name, &host.location) {
                     let message = format!(
                         "duplicate host {name} in resource {}; first defined at {first}",
                         resource.name
                     );
-                    findings.problem(&host.place, message);
+                    findings.problem(&host.location, message);
                     continue;
                 }
                 self.volumes(name, host, owner, findings);
@@ -90,7 +90,7 @@ impl<'c> ExclusiveItems<'c> {
             let address = &host.address;
             // With a proxy, every resource uses the loopback address.
             if !address.ip.starts_with("127.") && address.ip != "::1" {
-                self.take("", format!("the address {address}"), owner, findings);
+                self.claim("", format!("the address {address}"), owner, findings);
             }
         }
     }
@@ -103,19 +103,19 @@ impl<'c> ExclusiveItems<'c> {
         findings: &mut DiagnosticSink,
     ) {
         for volume in &host.volumes {
-            self.take(name, format!("minor {}", volume.device.minor), owner, findings);
-            self.take(name, format!("the disk {}", volume.disk), owner, findings);
+            self.claim(name, format!("minor {}", volume.device.minor), owner, findings);
+            self.claim(name, format!("the disk {}", volume.disk), owner, findings);
             match &volume.meta_disk {
                 MetaDisk::Internal => {}
-                MetaDisk::Whole(disk) => self.take(name, format!("the disk {disk}"), owner, findings),
+                MetaDisk::Dedicated(disk) => self.claim(name, format!("the disk {disk}"), owner, findings),
                 MetaDisk::Indexed(disk, index) => {
-                    self.take(
+                    self.claim(
                         name,
                         format!("the disk {disk}"),
                         ItemOwner { shares: true, ..owner },
                         findings,
                     );
-                    self.take(name, format!("metadata slot {index} of {disk}"), owner, findings);
+                    self.claim(name, format!("metadata slot {index} of {disk}"), owner, findings);
                 }
             }
         }
@@ -134,14 +134,14 @@ fn startup(configuration: &Configuration, resource: &ResourceSection, findings: 
                 "resource {} has become-primary-on both, which requires allow-two-primaries in the net section",
                 resource.name
             );
-            findings.problem(&resource.place, message);
+            findings.problem(&resource.location, message);
         }
         return;
     }
     for name in own.iter().filter(|name| !resource.hosts.iter().any(|host| host.matches_name(name))) {
         let hint = findings.hint(name, names_of(resource).into_iter());
         findings.problem(
-            &resource.place,
+            &resource.location,
             format!("become-primary-on {name}: resource {} has no such host{hint}", resource.name),
         );
     }
@@ -172,14 +172,14 @@ fn net(configuration: &Configuration, resource: &ResourceSection, findings: &mut
     {
         let message = format!(
             "resource {} sets allow-two-primaries, which requires protocol C, but {} sets protocol {}",
-            resource.name, protocol.place, protocol.value
+            resource.name, protocol.location, protocol.value
         );
-        findings.problem(&two.place, message);
+        findings.problem(&two.location, message);
     }
     if let Some(secret) = last("shared-secret")
         && last("cram-hmac-alg").is_none()
     {
-        findings.warn(&secret.place, "shared-secret has no effect without cram-hmac-alg");
+        findings.warn(&secret.location, "shared-secret has no effect without cram-hmac-alg");
     }
     if let Some(after) = last("after-sb-0pri")
         && let Some(name) = after.value.strip_prefix("discard-node-")
@@ -187,7 +187,7 @@ fn net(configuration: &Configuration, resource: &ResourceSection, findings: &mut
     {
         let hint = findings.hint(name, names_of(resource).into_iter());
         findings.problem(
-            &after.place,
+            &after.location,
             format!("{}: resource {} has no host {name}{hint}", after.value, resource.name),
         );
     }
@@ -216,14 +216,14 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
                     let message = format!(
                         "resync-after {after}: {after} has several volumes; specify one, such as {after}/{first}"
                     );
-                    findings.problem(&setting.place, message);
+                    findings.problem(&setting.location, message);
                 }
                 _ if !volumes
                     .iter()
                     .any(|volume| number.is_none_or(|number| number == volume.number.to_string())) =>
                 {
                     let message = format!("resync-after {after} has no effect: no such volume");
-                    findings.warn(&setting.place, message);
+                    findings.warn(&setting.location, message);
                 }
                 // A volume may wait for another volume of the same resource.
                 Some(_) if name == resource.name => {}
@@ -241,7 +241,7 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
         while let Some((next, setting)) = waits.get(at).filter(|_| !done.contains(at)) {
             if !chain.insert(at) {
                 findings.problem(
-                    &setting.place,
+                    &setting.location,
                     format!(
                         "resync-after {}: circular dependency; {at} would wait for itself",
                         setting.value
@@ -265,11 +265,11 @@ fn proxy(resource: &ResourceSection, findings: &mut DiagnosticSink) {
             "resource {} has a proxy on only one side; configure it on both sides or on neither",
             resource.name
         );
-        findings.problem(&resource.place, message);
+        findings.problem(&resource.location, message);
     }
     let message = format!(
         "resource {} uses DRBD Proxy, which is a separate product and must be running",
         resource.name
     );
-    findings.warn(&resource.place, message);
+    findings.warn(&resource.location, message);
 }

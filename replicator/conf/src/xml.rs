@@ -54,17 +54,17 @@ struct XmlPrinter {
 }
 
 impl XmlPrinter {
-    fn line(&mut self, line: fmt::Arguments<'_>) {
+    fn write_line(&mut self, line: fmt::Arguments<'_>) {
         let indent = self.indent;
         let _ = writeln!(self.text, "{:indent$}{line}", "");
     }
 
     fn element(&mut self, head: fmt::Arguments<'_>, name: &str, inside: impl FnOnce(&mut Self)) {
-        self.line(format_args!("<{head}>"));
+        self.write_line(format_args!("<{head}>"));
         self.indent += 4;
         inside(self);
         self.indent -= 4;
-        self.line(format_args!("</{name}>"));
+        self.write_line(format_args!("</{name}>"));
     }
 
     fn global(&mut self, global: &GlobalSection) {
@@ -74,19 +74,19 @@ impl XmlPrinter {
         }
         self.element(format_args!("global"), "global", |out| {
             if global.disable_ip_verification {
-                out.line(format_args!("<disable-ip-verification/>"));
+                out.write_line(format_args!("<disable-ip-verification/>"));
             }
             if let Some(count) = global.minor_count {
-                out.line(format_args!("<minor-count count=\"{count}\"/>"));
+                out.write_line(format_args!("<minor-count count=\"{count}\"/>"));
             }
             if refresh != 1 {
-                out.line(format_args!("<dialog-refresh refresh=\"{refresh}\"/>"));
+                out.write_line(format_args!("<dialog-refresh refresh=\"{refresh}\"/>"));
             }
         });
     }
 
     fn resource(&mut self, resource: &ResourceSection) {
-        let (name, place) = (escaped(&resource.name), resource.place.to_string());
+        let (name, place) = (escaped(&resource.name), resource.location.to_string());
         let head = format!("resource name=\"{name}\" conf-file-line=\"{}\"", escaped(&place));
         self.element(format_args!("{head}"), "resource", |out| {
             resource.hosts.iter().for_each(|host| out.host(host));
@@ -107,7 +107,7 @@ impl XmlPrinter {
             self.section(section.name(), |out| {
                 out.settings(settings);
                 if stacked {
-                    out.line(format_args!("<option name=\"stacked-timeouts\"/>"));
+                    out.write_line(format_args!("<option name=\"stacked-timeouts\"/>"));
                 }
                 if !names.is_empty() {
                     out.option("become-primary-on", &names.join(" "));
@@ -126,15 +126,15 @@ impl XmlPrinter {
     }
 
     fn option(&mut self, name: &str, value: &str) {
-        self.line(format_args!("<option name=\"{name}\" value=\"{}\"/>", escaped(value)));
+        self.write_line(format_args!("<option name=\"{name}\" value=\"{}\"/>", escaped(value)));
     }
 
     fn plugins(&mut self, plugins: &[String]) {
         if !plugins.is_empty() {
             self.section("plugin", |out| {
-                plugins
-                    .iter()
-                    .for_each(|plugin| out.line(format_args!("<option name=\"{}\"/>", escaped(plugin))));
+                plugins.iter().for_each(|plugin| {
+                    out.write_line(format_args!("<option name=\"{}\"/>", escaped(plugin)))
+                });
             });
         }
     }
@@ -157,7 +157,7 @@ impl XmlPrinter {
 
     fn address(&mut self, name: &str, address: &HostAddress) {
         let HostAddress { family, ip, port } = address;
-        self.line(format_args!(
+        self.write_line(format_args!(
             "<{name} family=\"{}\" port=\"{port}\">{}</{name}>",
             family.name(),
             escaped(ip)
@@ -170,13 +170,22 @@ impl XmlPrinter {
                 out.section("disk", |out| out.settings(&volume.disk_options));
             }
             let name = volume.device.name.as_deref().unwrap_or_default();
-            out.line(format_args!("<device minor=\"{}\">{}</device>", volume.device.minor, escaped(name)));
-            out.line(format_args!("<disk>{}</disk>", escaped(&volume.disk)));
+            out.write_line(format_args!(
+                "<device minor=\"{}\">{}</device>",
+                volume.device.minor,
+                escaped(name)
+            ));
+            out.write_line(format_args!("<disk>{}</disk>", escaped(&volume.disk)));
             match &volume.meta_disk {
-                MetaDisk::Internal => out.line(format_args!("<meta-disk>internal</meta-disk>")),
-                MetaDisk::Whole(disk) => out.line(format_args!("<meta-disk>{}</meta-disk>", escaped(disk))),
+                MetaDisk::Internal => out.write_line(format_args!("<meta-disk>internal</meta-disk>")),
+                MetaDisk::Dedicated(disk) => {
+                    out.write_line(format_args!("<meta-disk>{}</meta-disk>", escaped(disk)))
+                }
                 MetaDisk::Indexed(disk, index) => {
-                    out.line(format_args!("<meta-disk index=\"{index}\">{}</meta-disk>", escaped(disk)));
+                    out.write_line(format_args!(
+                        "<meta-disk index=\"{index}\">{}</meta-disk>",
+                        escaped(disk)
+                    ));
                 }
             }
         });

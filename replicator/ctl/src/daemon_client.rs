@@ -60,16 +60,16 @@ fn ignores_missing_object(request: &ReplicatorRequest) -> bool {
 }
 
 /// Sends `request` and prints the node's output.
-pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+pub fn send_and_print(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     let reply = tool::request::<op::Request>(&t.root, request, LONG_REQUEST_TIMEOUT)?;
-    t.print(&reply.said);
+    t.print(&reply.stdout);
     match reply.code {
         0 => Ok(()),
-        _ if reply.absent && ignores_missing_object(request) => Ok(()),
+        _ if reply.is_device_absent && ignores_missing_object(request) => Ok(()),
         code => Err(RequestFailure {
-            stop: ExitError::new(code.into(), reply.complaint.trim_end()),
+            stop: ExitError::new(code.into(), reply.stderr.trim_end()),
             from_daemon: true,
-            disk_is_unattached: reply.absent,
+            disk_is_unattached: reply.is_device_absent,
         }),
     }
 }
@@ -89,7 +89,7 @@ pub fn view(t: &Terminal<'_>) -> Result<Vec<api::ResourceStatus>, CallError> {
 }
 
 /// The full current state, as events.
-pub fn news(t: &Terminal<'_>) -> Result<api::EventBatch, CallError> {
+pub fn current_events(t: &Terminal<'_>) -> Result<api::EventBatch, CallError> {
     query::<op::Events>(t, &api::EventsRequest::default(), SHORT_REQUEST_TIMEOUT)
 }
 
@@ -128,6 +128,6 @@ pub fn record_device_size(minor: u32, t: &mut Terminal<'_>) -> Result<(), Reques
 }
 
 /// The node's persisted configuration.
-pub fn kept(t: &Terminal<'_>) -> Result<PersistedConfig, CallError> {
+pub fn persisted_config(t: &Terminal<'_>) -> Result<PersistedConfig, CallError> {
     tool::request::<op::Configuration>(&t.root, &(), SHORT_REQUEST_TIMEOUT)
 }

@@ -47,7 +47,7 @@ pub fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
 /// # Errors
 /// The record cannot be written.
 pub fn save_last_known_size(root: &Root, minor: u32, disk: &str, bytes: u64) -> std::io::Result<()> {
-    drbdmeta::Minor::from(minor).keep(root, disk, bytes)
+    drbdmeta::Minor::from(minor).store_size(root, disk, bytes)
 }
 
 /// `drbdmeta`

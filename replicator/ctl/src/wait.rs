@@ -17,7 +17,7 @@ pub struct PeerWaitOptions {
     pub minor: u32,
     /// Also wait until both nodes have the same data.
     pub sync: bool,
-    pub usual: u32,
+    pub default_timeout: u32,
     /// The timeout if the peer was already absent before the restart.
     pub degraded: u32,
     /// The timeout if the peer's data is outdated.
@@ -35,14 +35,14 @@ impl PeerWaitOptions {
             (own, other) => own.min(other),
         };
         let seconds = match peer {
-            LastPeerState::There => self.usual,
-            LastPeerState::Away => shorter(self.degraded, self.usual),
-            LastPeerState::Outdated => shorter(self.outdated, shorter(self.degraded, self.usual)),
+            LastPeerState::Connected => self.default_timeout,
+            LastPeerState::Disconnected => shorter(self.degraded, self.default_timeout),
+            LastPeerState::Outdated => shorter(self.outdated, shorter(self.degraded, self.default_timeout)),
         };
         (seconds > 0).then(|| Duration::from_secs(seconds.into()))
     }
 
-    fn is_over(&self, volume: &VolumeStatus) -> bool {
+    fn is_wait_finished(&self, volume: &VolumeStatus) -> bool {
         let state = volume.state.connection;
         match state {
             Conn::StandAlone => !self.after_split_brain,
@@ -56,16 +56,16 @@ impl PeerWaitOptions {
         let began = Instant::now();
         loop {
             // Get the event position first, so that no later change is missed.
-            let next = daemon_client::news(t)?.next;
+            let next = daemon_client::current_events(t)?.next;
             let all = daemon_client::view(t)?;
             let (_, volume) = daemon_client::find(&all, self.minor)?;
-            if self.is_over(volume) {
+            if self.is_wait_finished(volume) {
                 return Ok(());
             }
             let limit = self.limit(volume.last_peer_state);
             let left = limit.map(|limit| limit.saturating_sub(began.elapsed()));
             if left == Some(Duration::ZERO) {
-                return Err(ExitError::said(EXIT_TIMEOUT).into());
+                return Err(ExitError::already_reported(EXIT_TIMEOUT).into());
             }
             daemon_client::poll_events_since(t, next, left)?;
         }
@@ -78,14 +78,15 @@ mod tests {
 
     #[test]
     fn degraded_cluster_uses_the_shorter_wait_timeout() {
-        let wait = PeerWaitOptions { usual: 30, degraded: 10, outdated: 20, ..PeerWaitOptions::default() };
+        let wait =
+            PeerWaitOptions { default_timeout: 30, degraded: 10, outdated: 20, ..PeerWaitOptions::default() };
         let seconds = |wait: PeerWaitOptions, peer| wait.limit(peer).map(|limit| limit.as_secs());
-        assert_eq!(seconds(wait, LastPeerState::There), Some(30));
-        assert_eq!(seconds(wait, LastPeerState::Away), Some(10));
+        assert_eq!(seconds(wait, LastPeerState::Connected), Some(30));
+        assert_eq!(seconds(wait, LastPeerState::Disconnected), Some(10));
         assert_eq!(seconds(wait, LastPeerState::Outdated), Some(10));
-        let wait = PeerWaitOptions { usual: 0, degraded: 10, ..PeerWaitOptions::default() };
+        let wait = PeerWaitOptions { default_timeout: 0, degraded: 10, ..PeerWaitOptions::default() };
         assert_eq!(
-            [LastPeerState::There, LastPeerState::Outdated].map(|peer| seconds(wait, peer)),
+            [LastPeerState::Connected, LastPeerState::Outdated].map(|peer| seconds(wait, peer)),
             [None, Some(10)]
         );
     }

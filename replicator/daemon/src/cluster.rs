@@ -101,7 +101,7 @@ impl ClusterInterface for ReplicaClusterLink {
         local: &HostAddress,
         peer: &HostAddress,
     ) -> Result<EncryptionMode, ClusterError> {
-        let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Plain) };
+        let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Unencrypted) };
         let params = self.peers.terms(resource, local, node)?;
         let allowed = self.peers.allows_plaintext(&params.peer.1);
         Ok(if allowed {
@@ -115,12 +115,12 @@ impl ClusterInterface for ReplicaClusterLink {
         self.peers.ended(node)
     }
 
-    fn may_act(&self) -> bool {
+    fn has_lease(&self) -> bool {
         let group = self.group.read().unwrap_or_else(PoisonError::into_inner);
-        group.as_ref().is_some_and(|group| group.may_act())
+        group.as_ref().is_some_and(|group| group.has_lease())
     }
 
-    fn hear(&self, event: ReplicaEvent) {
+    fn report_event(&self, event: ReplicaEvent) {
         self.send(WorkerInput::Replica(event));
     }
 }
@@ -200,7 +200,8 @@ impl ClusterWorker {
                 group = self.join();
             }
             let retry_delay = if needed && group.is_none() { JOIN_RETRY_DELAY } else { Duration::MAX };
-            let input = inputs.recv_timeout(retry_delay.min(self.arbiter.due().since(clock::now())));
+            let input =
+                inputs.recv_timeout(retry_delay.min(self.arbiter.next_deadline().since(clock::now())));
             let now = clock::now();
             let actions = match input {
                 Ok(WorkerInput::Group(event)) => {
@@ -208,7 +209,7 @@ impl ClusterWorker {
                     if event == GroupEvent::Suspended {
                         self.arbiter.set_two_node(self.link.peers.is_two_node());
                     }
-                    let actions = self.arbiter.hear(now, &event);
+                    let actions = self.arbiter.on_group_event(now, &event);
                     if matches!(event, GroupEvent::Ended { .. }) {
                         self.execute(group.as_deref(), actions);
                         self.link.set_group(None);
@@ -222,12 +223,12 @@ impl ClusterWorker {
                 Ok(WorkerInput::PeerFound(resource, peer)) => {
                     self.arbiter.register_resource(now, &resource, peer)
                 }
-                Err(RecvTimeoutError::Timeout) if self.arbiter.due() <= now => {
+                Err(RecvTimeoutError::Timeout) if self.arbiter.next_deadline() <= now => {
                     self.arbiter.tick(now, |resource| self.replicator.awaits_cluster_verdict(resource))
                 }
                 Err(RecvTimeoutError::Timeout) => Vec::new(),
                 Ok(WorkerInput::Stop) | Err(RecvTimeoutError::Disconnected) => {
-                    let actions = self.arbiter.give_up("the daemon is stopping");
+                    let actions = self.arbiter.demote_all("the daemon is stopping");
                     self.execute(group.as_deref(), actions);
                     return self.link.set_group(None);
                 }
@@ -257,13 +258,13 @@ impl ClusterWorker {
                 (ArbiterAction::DeliverVerdict(resource, verdict), _) => {
                     self.replicator.apply_verdict(&resource, &verdict);
                 }
-                (ArbiterAction::Say(message), Some(group)) => {
+                (ArbiterAction::Broadcast(message), Some(group)) => {
                     if let Err(e) = group.send(&message, SEND_TIMEOUT) {
                         tracing::warn!(error = %e, "cannot send a replica arbitration message to the cluster; retrying");
                     }
                 }
                 (ArbiterAction::Release, Some(group)) => group.released(),
-                (ArbiterAction::Say(_) | ArbiterAction::Release, None) => {}
+                (ArbiterAction::Broadcast(_) | ArbiterAction::Release, None) => {}
             }
         }
     }
@@ -271,16 +272,16 @@ impl ClusterWorker {
     fn handle_replica_event(&mut self, event: ReplicaEvent) -> Vec<ArbiterAction> {
         match event {
             ReplicaEvent::Encrypted { peer } => self.link.peers.revoke_plaintext(peer),
-            ReplicaEvent::Apart { resource } => {
+            ReplicaEvent::PeerLost { resource } => {
                 if self.replicator.awaits_cluster_verdict(&resource) {
                     return self.arbiter.report_peer_lost(clock::now(), &resource);
                 }
             }
             ReplicaEvent::DiskFailed { minor } => {
-                self.replicator.forget_disk(minor);
+                self.replicator.remove_persisted_disk(minor);
                 self.config_saver.push(());
             }
-            ReplicaEvent::Came { minor } => self.users.push(DeviceEvent::Appeared { minor }),
+            ReplicaEvent::DeviceReady { minor } => self.users.push(DeviceEvent::Appeared { minor }),
             ReplicaEvent::Changed { device } => self.users.push(DeviceEvent::Changed(device)),
             ReplicaEvent::Opened { device } => self.users.push(DeviceEvent::Opened(device)),
             ReplicaEvent::Closed { device } => self.users.push(DeviceEvent::Closed(device)),

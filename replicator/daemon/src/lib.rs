@@ -32,4 +32,4 @@ pub mod status;
 pub use host::{DeviceUsers, Evicted, HostError, IncarnationSource, ReplicaHost};
 pub use manager::{ReplicaManager, is_configured, start};
 pub use peers::PeerError;
-pub use requests::{OPERATIONS, READ_ONLY_OPERATIONS, call, serve};
+pub use requests::{OPERATIONS, READ_ONLY_OPERATIONS, handle_request, serve};

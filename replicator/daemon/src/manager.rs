@@ -66,7 +66,7 @@ impl ReplicaManager {
 
     /// The replicator's configuration. Empty if it is not running.
     pub fn config(&self) -> PersistedConfig {
-        self.replicator().map(|replicator| replicator.kept()).unwrap_or_default()
+        self.replicator().map(|replicator| replicator.persisted_config()).unwrap_or_default()
     }
 
     /// The names of the replicated devices whose backing disk is `name`.
@@ -116,7 +116,7 @@ impl ReplicaManager {
         // Stop the cluster worker first, because it needs the replicator to demote the clustered devices.
         cluster_worker.into_iter().for_each(ClusterWorkerHandle::stop);
         if let Some(replicator) = replicator {
-            replicator.stand_down(timeout / 2);
+            replicator.disconnect_for_shutdown(timeout / 2);
         }
     }
 }

@@ -46,11 +46,12 @@ pub fn start(
 
 /// Notifies the users that are waiting for a device that now has its disk, or for that disk's divergence snapshots.
 pub fn disk_appeared(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
-    let snapshots = replicator.list_divergence_snapshots().map(|list| list.versions).unwrap_or_else(|e| {
+    let snapshots = replicator.list_divergence_snapshots().map(|list| list.snapshots).unwrap_or_else(|e| {
         tracing::warn!(minor, error = %e, "cannot notify the users of the device's divergence snapshots");
         Vec::new()
     });
-    let is_readable = |snapshot: &api::DivergenceSnapshot| snapshot.disk.is_some() || snapshot.is_cut_off;
+    let is_readable =
+        |snapshot: &api::DivergenceSnapshot| snapshot.disk.is_some() || snapshot.is_copy_stopped;
     let readable = snapshots.into_iter().filter(is_readable).map(|snapshot| snapshot.device);
     for device in iter::once(format!("/dev/drbd{minor}")).chain(readable) {
         host.device_appeared(&device);

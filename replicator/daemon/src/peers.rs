@@ -53,7 +53,7 @@ pub struct PeerResolver {
     root: Root,
     incarnation: IncarnationSource,
     /// The last peer address and node found for each resource.
-    known: Mutex<BTreeMap<String, (HostAddress, NodeId)>>,
+    last_resolved: Mutex<BTreeMap<String, (HostAddress, NodeId)>>,
     /// The latest incarnation of each node that has ended.
     ended: Mutex<BTreeMap<NodeId, NodeIncarnation>>,
     /// The peers outside this cluster for which a warning has been logged.
@@ -65,7 +65,7 @@ impl PeerResolver {
         PeerResolver {
             root: root.clone(),
             incarnation,
-            known: Mutex::default(),
+            last_resolved: Mutex::default(),
             ended: Mutex::default(),
             foreign_peers: Mutex::default(),
         }
@@ -80,7 +80,7 @@ impl PeerResolver {
         }
         let conf = ha_engine::configured(&self.root)?;
         let cached =
-            lock(&self.known).get(resource).filter(|(address, _)| address == peer).map(|(_, id)| *id);
+            lock(&self.last_resolved).get(resource).filter(|(address, _)| address == peer).map(|(_, id)| *id);
         let found = match self.find_node_by_name(&conf, resource, peer) {
             Some(node) => Some(node),
             // Keep an earlier result as long as the files do not contradict it.
@@ -90,18 +90,18 @@ impl PeerResolver {
             },
         };
         let Some(node) = found else {
-            lock(&self.known).remove(resource);
+            lock(&self.last_resolved).remove(resource);
             self.warn_about_foreign_peer(resource, peer);
             return Ok(None);
         };
         lock(&self.foreign_peers).remove(resource);
-        lock(&self.known).insert(resource.to_owned(), (peer.clone(), node));
+        lock(&self.last_resolved).insert(resource.to_owned(), (peer.clone(), node));
         Ok(Some((node, cached != Some(node))))
     }
 
     /// Whether [`PeerResolver::find`] has found a node at this address.
     pub fn is_known_peer(&self, resource: &str, peer: &HostAddress) -> bool {
-        lock(&self.known).get(resource).is_some_and(|(address, _)| address == peer)
+        lock(&self.last_resolved).get(resource).is_some_and(|(address, _)| address == peer)
     }
 
     /// Whether cluster.conf sets `two_node`.
@@ -132,7 +132,7 @@ impl PeerResolver {
         let [names, others] = replicator_ctl::host_names(&self.root, resource, host_address);
         let node = names.iter().find_map(|name| conf.node_of_host(name))?;
         // Reject an ambiguous match: `db` may be this cluster's db.north, while its replica is on db.south.
-        let is_exact = names.iter().any(|name| conf.node_named(name) == Some(node));
+        let is_exact = names.iter().any(|name| conf.node_by_name(name) == Some(node));
         let is_other = others.iter().any(|name| conf.node_of_host(name) == Some(node));
         (is_exact || !is_other).then_some(node.id)
     }
@@ -167,7 +167,7 @@ impl PeerResolver {
         };
         Ok(HandshakeParams {
             key,
-            own: NodeIdentity { name: name(own.node), life: own },
+            local: NodeIdentity { name: name(own.node), incarnation: own },
             peer: (peer, name(peer)),
             ended: self.ended(peer),
             ciphers: Cipher::preferred_on_this_host().to_vec(),
@@ -217,7 +217,7 @@ impl PeerResolver {
     /// Records the ended incarnations that a cluster event implies.
     pub fn handle_group_event(&self, event: &GroupEvent) {
         match event {
-            GroupEvent::Harmless(fenced) => self.record_ended(fenced.clone()),
+            GroupEvent::Fenced(fenced) => self.record_ended(fenced.clone()),
             // If a node joins as a new incarnation, all of its earlier ones have ended.
             GroupEvent::Members(members) => members.joined.iter().for_each(|joined| {
                 let incarnation = Incarnation(joined.incarnation.0.saturating_sub(1));
@@ -324,7 +324,7 @@ mod tests {
         configure(&root, ["alice", "bob"]);
         assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), false)));
         let params = peers.terms("r0", &local, NodeId(2)).unwrap();
-        assert_eq!((params.own.to_string(), params.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
+        assert_eq!((params.local.to_string(), params.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
         assert_eq!((params.key.0, params.ended), ([7; 32], None));
         write(&root, ha_engine::KEY_PATH, &[8; 32]);
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().key.0, [8; 32]);
@@ -344,7 +344,7 @@ mod tests {
             peers.terms("r0", &local, NodeId(2)).is_err_and(|error| error.to_string().contains("evicted"))
         );
         *lock(&membership) = MembershipState::Member("c/1/4/12");
-        assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().own.to_string(), "alice (c/1/4/12)");
+        assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().local.to_string(), "alice (c/1/4/12)");
         // A broken file must not result in an unencrypted connection.
         write(&root, ha_engine::KEY_PATH, &[8; 31]);
         assert!(peers.terms("r0", &local, NodeId(2)).is_err());
@@ -358,18 +358,18 @@ mod tests {
         let (peers, _) = resolver(&Root::new(directory.path()));
         let has_ended =
             |text: &str| lock(&peers.ended).get(&NodeId(2)).map(ToString::to_string).as_deref() == Some(text);
-        peers.handle_group_event(&GroupEvent::Harmless("c/2/4/9".parse().unwrap()));
+        peers.handle_group_event(&GroupEvent::Fenced("c/2/4/9".parse().unwrap()));
         assert!(has_ended("c/2/4/9"));
         let joined = vec!["c/2/5/12".parse().unwrap()];
         peers.handle_group_event(&GroupEvent::Members(GroupMembers {
-            place: 1,
+            position: 1,
             all: vec![NodeId(2)],
             joined,
             left: vec![],
-            feared: vec![],
+            awaiting_fence: vec![],
         }));
         assert!(has_ended(&format!("c/2/4/{}", u64::MAX)));
-        peers.handle_group_event(&GroupEvent::Harmless("c/2/4/11".parse().unwrap()));
+        peers.handle_group_event(&GroupEvent::Fenced("c/2/4/11".parse().unwrap()));
         assert!(!has_ended("c/2/4/11"), "an earlier incarnation must be ignored");
     }
 }

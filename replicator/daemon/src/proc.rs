@@ -22,7 +22,7 @@ const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 pub fn publish(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
     let path = root.join(FILE);
     path.parent().map_or(Ok(()), state::make_dir)?;
-    let (replicator, events) = (Arc::downgrade(replicator), replicator.news());
+    let (replicator, events) = (Arc::downgrade(replicator), replicator.event_log());
     let body = move || {
         let mut last = String::new();
         loop {

@@ -45,7 +45,7 @@ pub fn serve(host: &Arc<dyn ReplicaHost>, request: &mut ControlRequest<'_>) -> R
     match request.op {
         op::Request::NAME => request.serve::<op::Request>(|body, request| {
             services::guard_promotion(&**host, &body).map_err(failure)?;
-            call(host, &body, request.pid)
+            handle_request(host, &body, request.pid)
         }),
         op::View::NAME => request.serve::<op::View>(|(), _| replicas.view().ok_or_else(timeout)),
         op::Events::NAME => request.serve::<op::Events>(|body, _| events(replicas.replicator(), body)),
@@ -65,7 +65,7 @@ pub fn serve(host: &Arc<dyn ReplicaHost>, request: &mut ControlRequest<'_>) -> R
 }
 
 /// Performs a request from the process `pid`.
-pub fn call(
+pub fn handle_request(
     host: &Arc<dyn ReplicaHost>,
     request: &ReplicatorRequest,
     pid: i32,
@@ -128,9 +128,9 @@ fn reject_demotion_if_open(
                 format!("{minor}: State change failed: (-12) Device is held open by someone\n{usage}\n");
             return Some(ReplicatorReply {
                 code: 11,
-                said: String::new(),
-                complaint: message,
-                absent: false,
+                stdout: String::new(),
+                stderr: message,
+                is_device_absent: false,
                 cause: None,
             });
         }
@@ -154,7 +154,7 @@ fn detach_before_down(host: &dyn ReplicaHost, replicator: &Replicator, request: 
 fn diff(replicator: Option<Arc<Replicator>>, request: &DiffRequest) -> Result<Vec<DivergedWrites>, Failure> {
     let replicator = replicator
         .ok_or_else(|| failure("this node has no resources; run `drbdadm up all` to create them"))?;
-    replicator.written(request).map_err(failure)
+    replicator.local_diverged_writes(request).map_err(failure)
 }
 
 fn events(replicator: Option<Arc<Replicator>>, request: EventsRequest) -> Result<EventBatch, Failure> {
@@ -163,7 +163,7 @@ fn events(replicator: Option<Arc<Replicator>>, request: EventsRequest) -> Result
         return state.ok_or_else(timeout);
     };
     // Keep only the event log, so that a waiting listener does not delay the replicator's shutdown.
-    let log = replicator.map(|r| r.news());
+    let log = replicator.map(|r| r.event_log());
     let poll_timeout = Duration::from_millis(request.wait_ms).min(api::EVENTS_POLL_TIMEOUT);
     match log {
         Some(log) => Ok(log.read(next, poll_timeout)),
@@ -177,7 +177,7 @@ fn events(replicator: Option<Arc<Replicator>>, request: EventsRequest) -> Result
 /// Deletes a divergence snapshot, unless it is in use.
 fn delete_divergence_snapshot(host: &dyn ReplicaHost, id: u32) -> Result<(), Failure> {
     let replicator = host.replicas().replicator().ok_or_else(|| failure(DivergenceError::NoCatalog))?;
-    let snapshots = replicator.list_divergence_snapshots().map_err(failure)?.versions;
+    let snapshots = replicator.list_divergence_snapshots().map_err(failure)?.snapshots;
     if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.id == id) {
         let name = &snapshot.device;
         if host.is_attached(name) {

@@ -18,7 +18,7 @@ use crate::status::state_of;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AwaitedResult {
     /// The result of an administrative action on a volume.
-    Wish(u16),
+    AdminAction(u16),
     /// The detach of a disk.
     Detached(u16),
     /// The flush of a disk.
@@ -26,7 +26,7 @@ pub(crate) enum AwaitedResult {
     /// A connection to the peer.
     Connected,
     /// The end of the connection.
-    Parted,
+    Disconnected,
 }
 
 /// Whether a node that is returning as primary must consult its peer.
@@ -41,7 +41,7 @@ pub(crate) enum PeerConsultation {
 }
 
 impl ReplicationEngine {
-    pub fn later(
+    pub fn add_waiter(
         &mut self,
         key: u32,
         awaited: AwaitedResult,
@@ -60,7 +60,7 @@ impl ReplicationEngine {
     }
 
     /// Replies to all callers that are waiting for `completed`.
-    pub fn answer(&mut self, key: u32, completed: AwaitedResult, reply: &DeferredReply) {
+    pub fn reply_to_waiters(&mut self, key: u32, completed: AwaitedResult, reply: &DeferredReply) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         resource.waiters.retain(|(awaited, waiter)| {
             if *awaited == completed {
@@ -90,7 +90,7 @@ impl ReplicationEngine {
             }
             PeerConsultation::ConnectionNotStarted => self.now + FIRST_CONNECT_TIMEOUT,
         };
-        self.machine(key, |m, cx| m.wish(cx, number, AdminAction::Return(due)));
+        self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::Repromote(due)));
         Ok(())
     }
 
@@ -103,7 +103,7 @@ impl ReplicationEngine {
         result: Result<(), StateChangeReply>,
     ) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let state = resource.machine.state(number);
+        let state = resource.state_machine.state(number);
         let is_disconnected = state.is_some_and(|s| s.connection < ConnectionState::Connected);
         let consistent = state.is_some_and(|s| s.disk == DiskState::Consistent);
         let is_peer_unknown = match result {
@@ -114,28 +114,28 @@ impl ReplicationEngine {
         let guarded = resource.is_guarded();
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let (may_fence, is_forced) = (std::mem::take(&mut volume.may_fence), volume.is_forced && !guarded);
-        if result.is_err() && !self.is_awaited(key, AwaitedResult::Wish(number)) {
+        if result.is_err() && !self.is_awaited(key, AwaitedResult::AdminAction(number)) {
             // A detach was refused, because the data needs this disk.
             return self.complete_admin_action(key, AwaitedResult::Detached(number), minor, result);
         }
         if !is_peer_unknown || !may_fence {
-            return self.complete_admin_action(key, AwaitedResult::Wish(number), minor, result);
+            return self.complete_admin_action(key, AwaitedResult::AdminAction(number), minor, result);
         }
         self.outdate_peer(key, minor, move |engine, is_fenced| {
             if is_fenced {
-                return engine.machine(key, |m, cx| m.promote(cx, number, is_forced));
+                return engine.with_state_machine(key, |m, cx| m.promote(cx, number, is_forced));
             }
             if is_forced {
                 tracing::warn!("block drbd{minor}: Forced into split brain situation!");
-                engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
-                return engine.machine(key, |m, cx| m.promote(cx, number, true));
+                engine.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
+                return engine.with_state_machine(key, |m, cx| m.promote(cx, number, true));
             }
-            let state = engine.resources.get(key as usize).and_then(|r| r.machine.state(number));
+            let state = engine.resources.get(key as usize).and_then(|r| r.state_machine.state(number));
             if state.is_some_and(|state| state.disk == DiskState::Outdated) {
                 // The refusal follows once the metadata records that the disk is outdated.
-                return engine.machine(key, |m, cx| m.promote(cx, number, false));
+                return engine.with_state_machine(key, |m, cx| m.promote(cx, number, false));
             }
-            engine.complete_admin_action(key, AwaitedResult::Wish(number), minor, result);
+            engine.complete_admin_action(key, AwaitedResult::AdminAction(number), minor, result);
         });
     }
 
@@ -148,13 +148,13 @@ impl ReplicationEngine {
         result: Result<(), StateChangeReply>,
     ) {
         let reply = match result {
-            Ok(()) => DeferredReply::Over(ok(String::new())),
+            Ok(()) => DeferredReply::Done(ok(String::new())),
             Err(StateChangeReply::IN_TRANSIENT_STATE | StateChangeReply::CONCURRENT_CHANGE) => {
-                DeferredReply::Again
+                DeferredReply::Retry
             }
-            Err(refusal) => DeferredReply::Over(state_refused(minor, refusal).answer()),
+            Err(refusal) => DeferredReply::Done(state_refused(minor, refusal).to_reply()),
         };
-        self.answer(key, completed, &reply);
+        self.reply_to_waiters(key, completed, &reply);
     }
 
     /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. A node that has just started could
@@ -179,19 +179,19 @@ impl ReplicationEngine {
     pub fn device(&mut self, minor: u32, action: &DeviceAction) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         if matches!(action, DeviceAction::Primary { .. }) && !self.has_peer_responded(key) {
-            return Ok(RequestOutcome::Again);
+            return Ok(RequestOutcome::Retry);
         }
         let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
         let state = state_of(resource, number);
         let no_change = Ok(RequestOutcome::Done(ok(String::new())));
         let admin_action = match *action {
             DeviceAction::WaitConnect { .. } => {
-                let (sender, receiver) = self.later(key, AwaitedResult::Connected);
+                let (sender, receiver) = self.add_waiter(key, AwaitedResult::Connected);
                 if state.connection >= ConnectionState::Connected {
                     // Already connected.
-                    let _ = sender.try_send(DeferredReply::Over(ok(String::new())));
+                    let _ = sender.try_send(DeferredReply::Done(ok(String::new())));
                 }
-                return Ok(RequestOutcome::Later(receiver));
+                return Ok(RequestOutcome::Deferred(receiver));
             }
             DeviceAction::Primary { .. } if state.role == Role::Primary => return no_change,
             DeviceAction::Primary { .. }
@@ -204,7 +204,7 @@ impl ReplicationEngine {
                 return no_change;
             }
             DeviceAction::Primary { force: false } if self.must_wait_for_peer(key, number) => {
-                return Ok(RequestOutcome::Again);
+                return Ok(RequestOutcome::Retry);
             }
             DeviceAction::Primary { .. } | DeviceAction::Secondary => None,
             DeviceAction::PauseSync if state.paused_by_user => {
@@ -224,10 +224,12 @@ impl ReplicationEngine {
                 Some(AdminAction::Verify(start_sector..stop_sector))
             }
             DeviceAction::NewCurrentUuid { clear_bitmap } => {
-                let uuids = resource.machine.uuids(number);
+                let uuids = resource.state_machine.uuids(number);
                 let is_new = uuids.is_some_and(|own| own.current.is_same(Uuid::JUST_CREATED));
                 match state.connection {
-                    ConnectionState::Connected if clear_bitmap && is_new => Some(AdminAction::DisksAreEqual),
+                    ConnectionState::Connected if clear_bitmap && is_new => {
+                        Some(AdminAction::SkipInitialSync)
+                    }
                     ConnectionState::StandAlone => Some(AdminAction::NewGeneration { clear_bitmap }),
                     // Data that has been replicated before is known to be equal only after a resync.
                     _ => return Err(RequestRefusal::new(151, "Need to be StandAlone".into()).at(minor)),
@@ -237,10 +239,10 @@ impl ReplicationEngine {
             // Read-only requests are handled elsewhere.
             _ => return Err(RequestRefusal::new(162, "Invalid configuration request".into()).at(minor)),
         };
-        if self.is_awaited(key, AwaitedResult::Wish(number)) {
-            return Ok(RequestOutcome::Again);
+        if self.is_awaited(key, AwaitedResult::AdminAction(number)) {
+            return Ok(RequestOutcome::Retry);
         }
-        let (_, receiver) = self.later(key, AwaitedResult::Wish(number));
+        let (_, receiver) = self.add_waiter(key, AwaitedResult::AdminAction(number));
         let force = matches!(action, DeviceAction::Primary { force: true });
         let promotes = matches!(action, DeviceAction::Primary { .. });
         if let Some(volume) = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number)) {
@@ -252,16 +254,16 @@ impl ReplicationEngine {
         if force {
             self.force(key);
         }
-        self.machine(key, |m, cx| match admin_action {
-            Some(admin_action) => m.wish(cx, number, admin_action),
+        self.with_state_machine(key, |m, cx| match admin_action {
+            Some(admin_action) => m.run_admin_action(cx, number, admin_action),
             None if promotes => m.promote(cx, number, force),
             None => m.demote(cx, number),
         });
-        Ok(RequestOutcome::Later(receiver))
+        Ok(RequestOutcome::Deferred(receiver))
     }
 }
 
 /// Wraps a final reply for a waiting caller.
-pub(crate) fn over(reply: ReplicatorReply) -> DeferredReply {
-    DeferredReply::Over(reply)
+pub(crate) fn final_reply(reply: ReplicatorReply) -> DeferredReply {
+    DeferredReply::Done(reply)
 }

@@ -67,8 +67,9 @@ pub struct ConnectionStatus {
     /// The connection state, at most [`ConnectionState::Connected`].
     pub state: ConnectionState,
     /// Why the last attempt failed or the last connection ended.
-    pub complaint: Option<String>,
-    /// The class of `complaint`. The previous release does not send it.
+    #[serde(rename = "complaint")]
+    pub last_error: Option<String>,
+    /// The class of `last_error`. The previous release does not send it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "complaint_kind")]
     pub disconnect_kind: Option<DisconnectKind>,
@@ -133,13 +134,15 @@ pub struct VolumeStatus {
     /// The volume was primary before its daemon restarted. It becomes primary again once the peer confirms that it has not taken
     /// over. I/O waits until then.
     #[serde(default)]
-    pub asks_to_return: bool,
+    #[serde(rename = "asks_to_return")]
+    pub is_resuming_primary: bool,
     /// The callers that have suspended I/O (`suspend-io`).
     #[serde(default)]
     pub suspensions: Vec<SuspensionStatus>,
     /// An administrator declared both disks identical, and they have not been compared since.
     #[serde(default)]
-    pub is_uncompared: bool,
+    #[serde(rename = "is_uncompared")]
+    pub is_unverified: bool,
     /// For how long the oldest request to its disk has waited, if the disk is stalled.
     #[serde(default)]
     pub disk_stalled_seconds: Option<u64>,
@@ -180,7 +183,8 @@ pub struct DualPrimaryStatus {
     /// When it expires unless both nodes become primary first; `None` once they have.
     pub until: Option<u64>,
     /// One node is secondary again, so the allowance is ending.
-    pub is_over: bool,
+    #[serde(rename = "is_over")]
+    pub is_expiring: bool,
 }
 
 /// The peer's last known state, which determines how long an init script waits for it.
@@ -189,9 +193,11 @@ pub struct DualPrimaryStatus {
 pub enum LastPeerState {
     /// Connected, or unknown.
     #[default]
-    There,
+    #[serde(rename = "there")]
+    Connected,
     /// Disconnected.
-    Away,
+    #[serde(rename = "away")]
+    Disconnected,
     /// Known to have outdated data.
     Outdated,
 }
@@ -232,7 +238,8 @@ pub struct SyncProgress {
     /// The total amount to process.
     pub total_bytes: u64,
     /// The amount remaining.
-    pub left_bytes: u64,
+    #[serde(rename = "left_bytes")]
+    pub remaining_bytes: u64,
     /// Seconds since it began.
     pub seconds: f64,
     /// The recent speed.
@@ -247,12 +254,12 @@ impl SyncProgress {
         if self.total_bytes == 0 {
             return 1.0;
         }
-        self.total_bytes.saturating_sub(self.left_bytes) as f64 / self.total_bytes as f64
+        self.total_bytes.saturating_sub(self.remaining_bytes) as f64 / self.total_bytes as f64
     }
 
     /// The remaining time at the current speed; `None` if there is no progress.
     pub fn seconds_left(&self) -> Option<f64> {
-        (self.bytes_per_second > 0.0).then(|| self.left_bytes as f64 / self.bytes_per_second)
+        (self.bytes_per_second > 0.0).then(|| self.remaining_bytes as f64 / self.bytes_per_second)
     }
 }
 
@@ -292,13 +299,13 @@ pub struct EventLine {
 
 impl ResourceStatus {
     /// Whether both nodes are connected and have the same data, and no I/O is waiting.
-    pub fn is_well(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         let is_well = |v: &VolumeStatus| {
             let ReplicaState { connection, disk, peer_disk, .. } = v.state;
             connection == ConnectionState::Connected
                 && (disk, peer_disk) == (DiskState::UpToDate, DiskState::UpToDate)
                 && v.out_of_sync_bytes == Some(0)
-                && !v.waits()
+                && !v.is_io_suspended()
                 && v.disk_stalled_seconds.is_none()
         };
         !self.volumes.is_empty() && self.volumes.iter().all(is_well)
@@ -325,7 +332,7 @@ impl ResourceStatus {
 
 impl VolumeStatus {
     /// Whether application I/O is suspended.
-    pub fn waits(&self) -> bool {
+    pub fn is_io_suspended(&self) -> bool {
         self.state.suspended || self.state.suspended_no_data || self.state.suspended_fencing
     }
 }
@@ -351,7 +358,8 @@ pub struct DivergedWrites {
     /// The local data generation, in hexadecimal.
     pub generation: String,
     /// The last common generation. All zeroes if the peer has missed nothing.
-    pub parted_from: String,
+    #[serde(rename = "parted_from")]
+    pub common_generation: String,
     /// The total amount written, rounded to 4 KiB blocks.
     pub bytes: u64,
     /// The written ranges up to `listed_to`, in order.
@@ -375,7 +383,8 @@ pub struct DeviceRange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DivergenceSnapshots {
     /// The snapshots, oldest first.
-    pub versions: Vec<DivergenceSnapshot>,
+    #[serde(rename = "versions")]
+    pub snapshots: Vec<DivergenceSnapshot>,
     /// What could not be retained since the daemon started, and why.
     pub problems: Vec<String>,
     /// The entries of `problems` that concern one resource. Absent if there are no problems, and in the previous release's replies.
@@ -408,7 +417,8 @@ pub struct DivergenceSnapshot {
     /// When it was taken, in Unix time.
     pub taken_at: u64,
     /// How much of it the peer never had, that is, what was written here since the nodes diverged.
-    pub own_bytes: u64,
+    #[serde(rename = "own_bytes")]
+    pub diverged_bytes: u64,
     /// The device's size.
     pub size_bytes: u64,
     /// How much has been overwritten since then and was copied first.
@@ -416,9 +426,11 @@ pub struct DivergenceSnapshot {
     /// How much was overwritten and could not be copied.
     pub missing_bytes: u64,
     /// Copying has stopped, so everything that was not copied by then is missing.
-    pub is_cut_off: bool,
+    #[serde(rename = "is_cut_off")]
+    pub is_copy_stopped: bool,
     /// Nothing is missing.
-    pub is_whole: bool,
+    #[serde(rename = "is_whole")]
+    pub is_complete: bool,
     /// The disk that holds the unchanged data; `None` if it has not been attached since the daemon started.
     pub disk: Option<String>,
     /// The device's current disk, if that is a different disk or its metadata does not refer to this snapshot.

@@ -47,8 +47,9 @@ impl OpenedDisk {
         let blocking = BlockingDevice::open(Arc::clone(&self.device));
         let blocking = blocking.map_err(|e| RequestRefusal::new(118, format!("{path}: {e}")))?;
         if self.file.is_some() || !is_volume(path) {
-            local_disk::reset_errors(&*self.device, self.file.as_ref(), &blocking).map_err(broken(path))?;
-        } else if let Some(error) = self.device.lost() {
+            local_disk::reset_errors(&*self.device, self.file.as_ref(), &blocking)
+                .map_err(io_refusal(path))?;
+        } else if let Some(error) = self.device.write_loss() {
             // Resetting a logical volume would hide the loss from the other volumes on its disks.
             let message = format!(
                 "{path}: an underlying physical volume lost writes ({error}); check the other volumes on it, then restart plinthd"
@@ -89,7 +90,7 @@ fn open(registry: &Registry, path: &str, location: MetadataLocation) -> Result<O
     Ok(OpenedDisk { device: Arc::new(file.clone()), file: Some(file) })
 }
 
-fn broken(path: &str) -> impl Fn(IoError) -> RequestRefusal + '_ {
+fn io_refusal(path: &str) -> impl Fn(IoError) -> RequestRefusal + '_ {
     move |e| RequestRefusal::new(118, format!("{path}: {e}"))
 }
 
@@ -107,7 +108,7 @@ pub(crate) fn prepare(
     }
     let (meta_path, location) = match meta {
         MetaDisk::Internal => (path, MetadataLocation::Internal),
-        MetaDisk::Whole(path) => (path.as_str(), MetadataLocation::Flexible),
+        MetaDisk::Dedicated(path) => (path.as_str(), MetadataLocation::Flexible),
         MetaDisk::Indexed(path, index) => (path.as_str(), MetadataLocation::Indexed(*index)),
     };
     let metadata = if meta_path == path {
@@ -116,7 +117,7 @@ pub(crate) fn prepare(
         data.reset(path)?;
         open(registry, meta_path, location)?
     };
-    let io_failure = broken(meta_path);
+    let io_failure = io_refusal(meta_path);
     let (blocking, metadata) = (metadata.reset(meta_path)?, metadata.device);
     let device_bytes = blocking.geometry().size_bytes;
     let data_bytes = disk.geometry().size_bytes;
@@ -125,8 +126,8 @@ pub(crate) fn prepare(
     let log = blocking.read(layout.log, layout.log_bytes() as usize).map_err(&io_failure)?;
     let recovery = change::recover(&found, &layout, &replay(log.chunks(BLOCK_BYTES as usize)));
     let recovery = recovery.map_err(|e| RequestRefusal::new(119, format!("{meta_path}: {e}")))?;
-    if !recovery.marked.is_empty() {
-        let kib = recovery.marked.len() as u64 * 4096;
+    if !recovery.marked_extents.is_empty() {
+        let kib = recovery.marked_extents.len() as u64 * 4096;
         tracing::info!("{path}: Marked additional {kib} KB as out-of-sync based on AL.");
     }
     recovery.steps.into_iter().try_for_each(|step| execute_step(&blocking, step)).map_err(&io_failure)?;
@@ -164,7 +165,7 @@ fn read_superblock(
     // The superblock's offset does not depend on the size of the log.
     let found = MetadataLayout::new(location, device_bytes, LogStripes::default());
     let offset = found.map_err(|e| no_metadata(path, &e.to_string()))?.superblock;
-    let block = device.read(offset, BLOCK_BYTES as usize).map_err(broken(path))?;
+    let block = device.read(offset, BLOCK_BYTES as usize).map_err(io_refusal(path))?;
     Superblock::decode(&block, location, device_bytes).map_err(|e| no_metadata(path, &e.to_string()))
 }
 
@@ -193,7 +194,7 @@ pub(crate) fn move_to_end(
     if *meta != MetaDisk::Internal {
         return Ok(());
     }
-    let io_failure = broken(path);
+    let io_failure = io_refusal(path);
     let device = BlockingDevice::open(open(registry, path, MetadataLocation::Internal)?.device);
     let device = device.map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))?;
     let (found, layout) = read_superblock(&device, path, MetadataLocation::Internal, old_bytes)?;

@@ -18,7 +18,7 @@ const ITERATION_BUDGET_BYTES: u64 = 512 << 10;
 pub(crate) struct BulkReadQueue {
     waiting: VecDeque<(Rc<AbortableChannel>, Request)>,
     /// The last loop iteration that submitted a batch.
-    turn: Option<Mono>,
+    last_submit_at: Option<Mono>,
 }
 
 impl BulkReadQueue {
@@ -30,8 +30,8 @@ impl BulkReadQueue {
     }
 
     /// Submits the batch for the loop iteration that started at `now`. Returns whether anything was submitted.
-    pub fn turn(&mut self, now: Mono) -> bool {
-        if self.waiting.is_empty() || self.turn.replace(now) == Some(now) {
+    pub fn submit_batch(&mut self, now: Mono) -> bool {
+        if self.waiting.is_empty() || self.last_submit_at.replace(now) == Some(now) {
             return false;
         }
         let mut bytes = 0;

@@ -1,8 +1,8 @@
 //! Resources whose peer is a node of the same cluster. If the nodes lose contact, the cluster decides which one continues.
 //!
 //! ```text
-//!   connection lost ─▶ requests wait ─▶ ReplicaEvent::Apart ─▶ the cluster ─┬─▶ ClusterVerdict::Harmless ─▶ they resume without the peer
-//!                                                                           └─▶ ClusterVerdict::GiveUp ───▶ they fail, the I/O gate closes
+//!   connection lost ─▶ requests wait ─▶ ReplicaEvent::PeerLost ─▶ the cluster ─┬─▶ ClusterVerdict::Fenced ─▶ they resume without the peer
+//!                                                                           └─▶ ClusterVerdict::Demote ───▶ they fail, the I/O gate closes
 //!   the peer is a member ─▶ ClusterVerdict::PeerIsMember ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
 //! ```
 //!
@@ -49,16 +49,16 @@ pub trait ClusterInterface: Send + Sync {
     fn ended(&self, node: NodeId) -> Option<NodeIncarnation>;
     /// Whether this node holds a valid lease, and so may complete requests for a guarded resource. Called for each request; does
     /// not block.
-    fn may_act(&self) -> bool;
+    fn has_lease(&self) -> bool;
     /// Reports an event to the cluster. Does not block.
-    fn hear(&self, event: ReplicaEvent);
+    fn report_event(&self, event: ReplicaEvent);
 }
 
 /// Whether a connection is encrypted.
 #[derive(Clone, Debug)]
 pub enum EncryptionMode {
     /// Plain DRBD, because the peer is not a node of this cluster.
-    Plain,
+    Unencrypted,
     /// Only encrypted, with these parameters.
     Encrypted(HandshakeParams),
     /// Plain DRBD, which an administrator has allowed for a node that cannot encrypt yet. Encrypted with these parameters as soon
@@ -69,7 +69,7 @@ pub enum EncryptionMode {
 impl EncryptionMode {
     /// Whether the peer is a node of this node's cluster.
     pub fn is_cluster_peer(&self) -> bool {
-        !matches!(self, EncryptionMode::Plain)
+        !matches!(self, EncryptionMode::Unencrypted)
     }
 }
 
@@ -96,25 +96,25 @@ impl ClusterInterface for () {
         _: &HostAddress,
         _: &HostAddress,
     ) -> Result<EncryptionMode, ClusterError> {
-        Ok(EncryptionMode::Plain)
+        Ok(EncryptionMode::Unencrypted)
     }
 
     fn ended(&self, _: NodeId) -> Option<NodeIncarnation> {
         None
     }
 
-    fn may_act(&self) -> bool {
+    fn has_lease(&self) -> bool {
         true
     }
 
-    fn hear(&self, _: ReplicaEvent) {}
+    fn report_event(&self, _: ReplicaEvent) {}
 }
 
 /// An event that the replicator reports to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaEvent {
     /// This node is primary and has lost its peer. I/O waits for a [`ClusterVerdict`].
-    Apart {
+    PeerLost {
         /// The resource's name.
         resource: String,
     },
@@ -129,7 +129,7 @@ pub enum ReplicaEvent {
         device: String,
     },
     /// The device now has a size, so users that wait for it can open it.
-    Came {
+    DeviceReady {
         /// Its minor number.
         minor: u32,
     },
@@ -178,14 +178,15 @@ impl EngineResource {
         ends.sort_unstable();
         Some(SharedDiskInfo {
             name: format!("drbd {}/{volume} {} {}", self.name, ends[0], ends[1]),
-            place: u16::from(connection.local != ends[0]),
-            at_once: connection.options.allow_two_primaries,
+            node_index: u16::from(connection.local != ends[0]),
+            is_concurrent: connection.options.allow_two_primaries,
         })
     }
 
     /// A guarded device's I/O gate is open only while this node is primary.
     fn may_open_gate(&self, volume: u16) -> bool {
-        !self.is_guarded() || self.machine.state(volume).is_some_and(|state| state.role == Role::Primary)
+        !self.is_guarded()
+            || self.state_machine.state(volume).is_some_and(|state| state.role == Role::Primary)
     }
 
     fn has_gate_to_open(&self) -> bool {
@@ -197,7 +198,7 @@ impl EngineResource {
     }
 
     fn states(&self) -> Vec<(u16, ReplicaState)> {
-        self.volumes.keys().filter_map(|&number| Some((number, self.machine.state(number)?))).collect()
+        self.volumes.keys().filter_map(|&number| Some((number, self.state_machine.state(number)?))).collect()
     }
 }
 
@@ -217,7 +218,7 @@ impl ReplicationEngine {
         }
         if resource.is_guarded() && !primary {
             // The state from this node's last run may be stale.
-            self.machine(key, replicator_peer::ReplicatedResource::give_up);
+            self.with_state_machine(key, replicator_peer::ReplicatedResource::force_demote);
         }
         self.update_io_gates(key);
     }
@@ -235,37 +236,37 @@ impl ReplicationEngine {
             let gate_changed = volume.volume_gate.set_open(open);
             let device = volume.device.name().to_owned();
             match (gate_changed, open) {
-                (true, true) => self.cluster.hear(ReplicaEvent::Opened { device }),
-                (true, false) => self.cluster.hear(ReplicaEvent::Closed { device }),
-                (false, _) if identity_changed => self.cluster.hear(ReplicaEvent::Changed { device }),
+                (true, true) => self.cluster.report_event(ReplicaEvent::Opened { device }),
+                (true, false) => self.cluster.report_event(ReplicaEvent::Closed { device }),
+                (false, _) if identity_changed => self.cluster.report_event(ReplicaEvent::Changed { device }),
                 (false, _) => {}
             }
         }
         if resource.has_gate_to_open() {
-            self.due = self.due.min(self.now + CLUSTER_POLL_INTERVAL);
+            self.next_deadline = self.next_deadline.min(self.now + CLUSTER_POLL_INTERVAL);
         }
     }
 
     /// Passes an application request to the state machine. A request that passed the I/O gate just before it closed fails as
     /// fenced, like all later ones. A "read-only" or medium error would not tell an initiator that another path leads to the
     /// data.
-    pub fn take_request(&mut self, key: u32, volume: u16, request: Request) {
+    pub fn submit_user_request(&mut self, key: u32, volume: u16, request: Request) {
         match self.volume(key, volume).filter(|volume| volume.volume_gate.is_open()) {
-            Some(volume) => volume.read_path.begins(&request),
+            Some(volume) => volume.read_path.on_request_start(&request),
             None => return self.ring.completions().push(request, Err(IoErrorKind::Fenced.into())),
         }
-        self.machine(key, |m, cx| m.submit(cx, volume, request));
+        self.with_state_machine(key, |m, cx| m.submit(cx, volume, request));
     }
 
     /// Completes an application request, or holds it until its result may be reported.
     pub fn complete_user_request(&mut self, key: u32, request: Request, result: Result<(), IoError>) {
         let reply = match self.resources.get_mut(key as usize).filter(|r| r.is_guarded()) {
-            Some(resource) => resource.guard.answer(request, result, self.cluster.may_act()),
+            Some(resource) => resource.guard.deliver_or_hold(request, result, self.cluster.has_lease()),
             None => Some((request, result)),
         };
         match reply {
             Some((request, result)) => self.ring.completions().push(request, result),
-            None => self.due = self.now,
+            None => self.next_deadline = self.now,
         }
     }
 
@@ -282,22 +283,22 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let is_guarded = resource.is_guarded();
         resource.guard.apply_verdict(verdict, is_guarded);
-        self.due = self.now;
+        self.next_deadline = self.now;
         while let Some(resource) = self.resources.get_mut(key as usize) {
             let states = resource.states();
             match resource.guard.step(&states) {
                 Some(GuardStep::Disconnect(reason)) => self.disconnect_until_allowed(key, &reason),
-                Some(GuardStep::GoOn) => {
+                Some(GuardStep::Continue) => {
                     tracing::warn!(resource = %resource.name, "continuing without the peer, as decided by the cluster");
-                    self.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
+                    self.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
-                Some(GuardStep::GiveUp(reason)) => {
+                Some(GuardStep::Demote(reason)) => {
                     if states.iter().any(|(_, state)| state.role == Role::Primary) {
                         tracing::warn!(resource = %resource.name, %reason, "demoting temporarily");
                     }
                     self.fail_held_replies(key, IoErrorKind::Fenced);
-                    self.machine(key, replicator_peer::ReplicatedResource::give_up);
-                    self.settle(key);
+                    self.with_state_machine(key, replicator_peer::ReplicatedResource::force_demote);
+                    self.drain_outputs(key);
                 }
                 None => return,
             }
@@ -314,14 +315,14 @@ impl ReplicationEngine {
         if let Some(connection) = connection.filter(|c| c.listener.is_some()) {
             connection.stage = ConnectionStage::Waiting(now);
         }
-        self.due = now;
-        self.settle(key);
+        self.next_deadline = now;
+        self.drain_outputs(key);
     }
 
     /// Lets an administrator force this node's data into use, if the cluster knows that the peer's copy is not in use.
     pub fn force(&mut self, key: u32) {
-        if self.resources.get(key as usize).is_some_and(|r| r.is_guarded() && r.guard.is_harmless()) {
-            self.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
+        if self.resources.get(key as usize).is_some_and(|r| r.is_guarded() && r.guard.is_peer_fenced()) {
+            self.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
         }
     }
 
@@ -330,7 +331,7 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let wanted = wanted && resource.is_guarded();
         resource.guard.set_repromote(volume, wanted);
-        self.due = self.now;
+        self.next_deadline = self.now;
     }
 
     /// Records what the cluster's configuration says about a resource that is about to connect. An existing connection is left
@@ -353,7 +354,7 @@ impl ReplicationEngine {
         // The peer may not follow the cluster's verdicts yet, but does once it has reconnected. That matters if it is primary, or
         // if the nodes connected before cluster.conf named them.
         let reconnects = !resource.is_guarded()
-            && resource.machine.is_connected()
+            && resource.state_machine.is_connected()
             && (is_peer_primary || !resource.guard.has_peer);
         // Two primaries without fencing would diverge while they reconnect.
         let diverges = reconnects && resource.is_primary() && is_peer_primary;
@@ -381,26 +382,26 @@ impl ReplicationEngine {
         if is_guarded != was_guarded {
             resource.configure();
             let writes_alone =
-                resource.guard.is_service && resource.is_primary() && !resource.machine.is_connected();
+                resource.guard.is_service && resource.is_primary() && !resource.state_machine.is_connected();
             let connection = resource.states().first().map(|(_, state)| state.connection);
             if is_guarded && replicator_cluster::awaits_cluster_verdict(&resource.states()) {
                 // I/O was suspended before the resource was guarded, so the cluster has not been asked yet.
-                self.cluster.hear(ReplicaEvent::Apart { resource: resource.name.clone() });
+                self.cluster.report_event(ReplicaEvent::PeerLost { resource: resource.name.clone() });
             }
             self.refresh_now();
             self.guard(key);
             if let Some(connection) = connection.filter(|_| writes_alone) {
                 // Applies the new policy as if the link had just failed, so that the peer learns that it has missed writes.
-                self.machine(key, |machine, cx| machine.disconnected(cx, connection));
+                self.with_state_machine(key, |machine, cx| machine.disconnected(cx, connection));
             }
-            self.called.push(key);
+            self.resources_to_poll.push(key);
         }
         is_guarded
     }
 
     /// Releases held replies, opens gates and promotes volumes as far as allowed. Returns the next deadline.
     pub fn poll_guard(&mut self, key: u32) -> Mono {
-        let (now, has_lease) = (self.now, self.cluster.may_act());
+        let (now, has_lease) = (self.now, self.cluster.has_lease());
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let mut ready = Vec::new();
         if has_lease {
@@ -411,12 +412,12 @@ impl ReplicationEngine {
             ready = resource.guard.promotable_volumes(&states);
         }
         let opens = resource.has_gate_to_open();
-        let is_pending = resource.guard.waits() || opens;
+        let is_pending = resource.guard.has_pending() || opens;
         if opens {
             self.update_io_gates(key);
         }
         for number in ready {
-            self.machine(key, |m, cx| m.promote(cx, number, false));
+            self.with_state_machine(key, |m, cx| m.promote(cx, number, false));
         }
         if is_pending { now + CLUSTER_POLL_INTERVAL } else { Mono::NEVER }
     }

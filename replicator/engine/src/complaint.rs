@@ -38,7 +38,7 @@ impl From<&str> for DisconnectCause {
 impl From<HandshakeFailure> for DisconnectCause {
     fn from(failure: HandshakeFailure) -> DisconnectCause {
         let kind = match failure {
-            HandshakeFailure::Closed(_) | HandshakeFailure::Silent(_) => DisconnectKind::Inconclusive,
+            HandshakeFailure::Closed(_) | HandshakeFailure::Timeout(_) => DisconnectKind::Inconclusive,
             _ => DisconnectKind::Other,
         };
         DisconnectCause { kind, text: failure.to_string() }
@@ -53,7 +53,7 @@ mod tests {
     fn handshake_failure_is_inconclusive_unless_the_peer_replied() {
         let kind = |failure| DisconnectCause::from(failure).kind;
         assert_eq!(kind(HandshakeFailure::Closed("features")), DisconnectKind::Inconclusive);
-        assert_eq!(kind(HandshakeFailure::Silent("features")), DisconnectKind::Inconclusive);
+        assert_eq!(kind(HandshakeFailure::Timeout("features")), DisconnectKind::Inconclusive);
         assert_eq!(kind(HandshakeFailure::PeerRequiresSecret), DisconnectKind::Other);
     }
 }

@@ -34,7 +34,8 @@ pub struct ConfigDelta {
     appended: Vec<ReplicatorRequest>,
     disk_bytes: Vec<(u32, u64)>,
     suspensions: Option<Vec<(u32, Suspensions)>>,
-    loans: Option<BTreeMap<String, DualPrimaryGrant>>,
+    #[serde(rename = "loans")]
+    dual_primary_grants: Option<BTreeMap<String, DualPrimaryGrant>>,
 }
 
 impl Stored for ConfigDelta {
@@ -46,7 +47,8 @@ impl ConfigDelta {
         let mut change = ConfigDelta {
             suspensions: (old.suspensions != new.suspensions)
                 .then(|| new.suspensions.clone().into_iter().collect()),
-            loans: (old.loans != new.loans).then(|| new.loans.clone()),
+            dual_primary_grants: (old.dual_primary_grants != new.dual_primary_grants)
+                .then(|| new.dual_primary_grants.clone()),
             ..ConfigDelta::default()
         };
         if old.disk_bytes != new.disk_bytes {
@@ -83,8 +85,8 @@ impl ConfigDelta {
         if let Some(suspensions) = &self.suspensions {
             config.suspensions = suspensions.iter().cloned().collect();
         }
-        if let Some(loans) = &self.loans {
-            config.loans.clone_from(loans);
+        if let Some(loans) = &self.dual_primary_grants {
+            config.dual_primary_grants.clone_from(loans);
         }
     }
 }
@@ -221,7 +223,7 @@ mod tests {
         let (mut config, mut journal, mut rewrites) =
             (PersistedConfig::default(), ConfigJournal::default(), 0);
         for (step, request) in up.chain(later).enumerate() {
-            config.note(&request);
+            config.record_request(&request);
             config.disk_bytes.insert(step as u32 / 3, step as u64);
             journal.save(&root, &mut journal.changes_since_save(&config)).unwrap();
             rewrites += usize::from(step >= 120 && journal.journal_bytes == 0);

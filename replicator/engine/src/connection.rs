@@ -43,13 +43,13 @@ pub(crate) struct EstablishedLink {
     pub meta: SocketId,
     pub sends: WireFormat,
     /// The peer ends a temporary allowance for two primaries automatically.
-    pub lends: bool,
+    pub peer_expires_grants: bool,
     /// The cipher of both sockets.
     pub cipher: Option<Cipher>,
     /// When the pending liveness check started.
-    pub asked: Option<Mono>,
+    pub liveness_check_since: Option<Mono>,
     /// When the peer was last heard on the meta socket. `pinged` is when the outstanding ping was sent.
-    heard: Mono,
+    last_received_at: Mono,
     pinged: Option<Mono>,
 }
 
@@ -83,15 +83,15 @@ pub(crate) struct PeerConnection {
     /// A temporary allowance for two primaries, for a migration.
     pub temporary_grant: Option<DualPrimaryGrant>,
     /// Connections from the peer that arrived while no handshake was in progress.
-    pub callers: Vec<SocketId>,
+    pub pending_incoming: Vec<SocketId>,
     /// Why the last attempt failed or the last connection ended.
-    pub complaint: Option<DisconnectCause>,
+    pub last_error: Option<DisconnectCause>,
     /// The failure reasons that have been logged, so that each appears only once.
-    pub said: Vec<String>,
+    pub logged_errors: Vec<String>,
     /// The encryption parameters, if the peer is a node of the cluster.
     pub terms: Option<HandshakeParams>,
     /// The serial number of the latest query to the cluster.
-    pub asked: u32,
+    pub query_serial: u32,
     /// The peer is a cluster node, but an administrator temporarily allows plain DRBD.
     pub allows_plain_drbd: bool,
     /// That peer turned out to support encryption, so the next attempt is encrypted.
@@ -121,11 +121,11 @@ impl PeerConnection {
             tentative: false,
             stage,
             listener: None,
-            callers: Vec::new(),
-            complaint: None,
-            said: Vec::new(),
+            pending_incoming: Vec::new(),
+            last_error: None,
+            logged_errors: Vec::new(),
             terms: None,
-            asked: 0,
+            query_serial: 0,
             allows_plain_drbd: false,
             peer_encrypts: false,
             failed_auth_attempts: 0,
@@ -134,7 +134,7 @@ impl PeerConnection {
     }
 
     /// Starts connecting.
-    pub fn begin(&mut self, now: Mono) {
+    pub fn start_connecting(&mut self, now: Mono) {
         (self.stage, self.waiting_for_peer_since) = (ConnectionStage::Waiting(now), Some(now));
     }
 
@@ -144,7 +144,7 @@ impl PeerConnection {
         self.waiting_for_peer_since.filter(|_| tries).map(|since| since + FIRST_CONNECT_TIMEOUT)
     }
 
-    pub fn line(&self) -> Option<&EstablishedLink> {
+    pub fn established_link(&self) -> Option<&EstablishedLink> {
         if let ConnectionStage::Established(link) = &self.stage { Some(link) } else { None }
     }
 
@@ -172,7 +172,7 @@ impl PeerConnection {
         let ping_timeout = self.ping_timeout();
         let check = Duration::from_millis(u64::from(net.socket_check_timeout_tenths) * 100);
         Ok(HandshakeConfig {
-            offer: FeatureOffer::OURS,
+            offer: FeatureOffer::LOCAL,
             settings: self.settings()?,
             secret,
             ping_timeout,
@@ -199,7 +199,7 @@ impl PeerConnection {
     }
 
     /// Adopts options that the peer's administrator changed for both nodes.
-    fn follow(&mut self, now: Mono, settings: &ProtocolSettings) {
+    fn adopt_peer_settings(&mut self, now: Mono, settings: &ProtocolSettings) {
         let net = &mut self.options;
         net.protocol = match settings.protocol {
             Protocol::A => options::Protocol::A,
@@ -295,11 +295,11 @@ impl ReplicationEngine {
             return;
         }
         if !may_connect {
-            connection.complaint = Some("the cluster has not admitted the peer yet".into());
+            connection.last_error = Some("the cluster has not admitted the peer yet".into());
             connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(200));
             return;
         }
-        if !resource.machine.can_connect() {
+        if !resource.state_machine.can_connect() {
             connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(20));
             return;
         }
@@ -315,7 +315,7 @@ impl ReplicationEngine {
         let mut incoming = Vec::new();
         match connection.config() {
             Ok(config) => {
-                incoming = std::mem::take(&mut connection.callers);
+                incoming = std::mem::take(&mut connection.pending_incoming);
                 connection.stage = ConnectionStage::Handshaking(Box::new(Handshake::new(now, config)));
             }
             Err(reason) => {
@@ -345,7 +345,7 @@ impl ReplicationEngine {
         self.deliver_buffered_plaintext(key);
         if let Some(handshake) = self.handshake(key) {
             let due = handshake.next_deadline();
-            self.due = self.due.min(due);
+            self.next_deadline = self.next_deadline.min(due);
         }
     }
 
@@ -363,7 +363,7 @@ impl ReplicationEngine {
     }
 
     pub fn handshake_recv_capacity(&mut self, key: u32, conn: SocketId) -> usize {
-        self.handshake(key).map_or(0, |handshake| handshake.room(conn))
+        self.handshake(key).map_or(0, |handshake| handshake.bytes_to_read(conn))
     }
 
     fn run_handshake_action(&mut self, key: u32, action: HandshakeAction) {
@@ -405,29 +405,30 @@ impl ReplicationEngine {
         next: AfterFailure,
     ) {
         let now = self.now;
-        self.complain(key, reason);
+        self.record_connection_error(key, reason);
         self.close_auth_handshakes(key);
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         connection.stage = match next {
-            AfterFailure::TryAgain(after) => ConnectionStage::Waiting(now + after),
+            AfterFailure::Retry(after) => ConnectionStage::Waiting(now + after),
             AfterFailure::StandAlone => ConnectionStage::StandAlone,
         };
-        self.due = now;
+        self.next_deadline = now;
     }
 
     fn handle_link_up(&mut self, key: u32, connected: &NegotiatedSockets) {
         let now = self.now;
-        let NegotiatedSockets { data, meta, agreed, sends, receives, resolves_conflicts, peer } = connected;
+        let NegotiatedSockets { data, meta, negotiated: agreed, sends, receives, resolves_conflicts, peer } =
+            connected;
         self.close_auth_handshakes(key);
-        let seal = self.socket(*data).and_then(|socket| socket.seal.as_ref());
-        let (cipher, node) = (seal.map(|seal| seal.cipher), seal.map(|seal| seal.peer.life.node));
+        let seal = self.socket(*data).and_then(|socket| socket.cipher.as_ref());
+        let (cipher, node) = (seal.map(|seal| seal.cipher), seal.map(|seal| seal.peer.incarnation.node));
         let encryption_note =
             seal.map_or(String::new(), |s| format!(", encrypted with {}, peer {}", s.cipher, s.peer));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        connection.complaint = None;
-        connection.said.clear();
+        connection.last_error = None;
+        connection.logged_errors.clear();
         connection.failed_auth_attempts = 0;
         let both_have = |feature| agreed.plinth.is_some_and(|offer| offer.features.has(feature));
         let expires_grants = both_have(PlinthFeatures::LENDS);
@@ -435,10 +436,10 @@ impl ReplicationEngine {
             data: *data,
             meta: *meta,
             sends: *sends,
-            lends: expires_grants,
+            peer_expires_grants: expires_grants,
             cipher,
-            asked: None,
-            heard: now,
+            liveness_check_since: None,
+            last_received_at: now,
             pinged: None,
         };
         (connection.stage, connection.waiting_for_peer_since) = (ConnectionStage::Established(link), None);
@@ -447,7 +448,7 @@ impl ReplicationEngine {
         let reports_outdated_reason = both_have(PlinthFeatures::KNOWS_WHY);
         let agreement = ConnectionParameters {
             dialect: *sends,
-            decides: *resolves_conflicts,
+            resolves_conflicts: *resolves_conflicts,
             protocol: peer.protocol,
             two_primaries: peer.two_primaries && connection.options.allow_two_primaries,
             policies: SplitBrainPolicies {
@@ -477,17 +478,17 @@ impl ReplicationEngine {
         let param = connection.sync_param();
         let peer_dropped_grant = connection.temporary_grant.is_some() && !peer.two_primaries;
         if let Some(peer) = node {
-            self.cluster.hear(ReplicaEvent::Encrypted { peer });
+            self.cluster.report_event(ReplicaEvent::Encrypted { peer });
         }
-        self.talk(*data, Side::Data, *receives);
-        self.talk(*meta, Side::Meta, *receives);
+        self.start_packet_mode(*data, Side::Data, *receives);
+        self.start_packet_mode(*meta, Side::Meta, *receives);
         if let Ok(param) = param {
-            self.say(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
+            self.send_data_packet(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
         }
         if peer_dropped_grant {
             self.end_dual_primary_grant(key, "the peer no longer allows two primaries");
         }
-        self.machine(key, |machine, cx| machine.connected(cx, agreement));
+        self.with_state_machine(key, |machine, cx| machine.connected(cx, agreement));
         // Later packets from the peer may already be buffered.
         for conn in [*data, *meta] {
             self.decrypt_received(key, conn);
@@ -511,7 +512,7 @@ impl ReplicationEngine {
         let reason = reason.into();
         tracing::info!("drbd {}: Connection closed: {}", resource.name, reason.text);
         connection.discard_my_data = false;
-        connection.complaint = Some(reason);
+        connection.last_error = Some(reason);
         // Retry promptly after a loss. A peer that refuses is retried later.
         connection.stage = if stay_standalone {
             ConnectionStage::StandAlone
@@ -521,11 +522,11 @@ impl ReplicationEngine {
         self.close(data);
         self.close(meta);
         let state = if stay_standalone { State::StandAlone } else { State::WFConnection };
-        self.machine(key, |machine, cx| machine.disconnected(cx, state));
-        self.due = now;
-        if self.is_awaited(key, AwaitedResult::Parted) {
+        self.with_state_machine(key, |machine, cx| machine.disconnected(cx, state));
+        self.next_deadline = now;
+        if self.is_awaited(key, AwaitedResult::Disconnected) {
             // A disconnect was requested, so do not reconnect, whatever closed the connection.
-            self.part(key);
+            self.close_connection(key);
         }
     }
 
@@ -541,13 +542,13 @@ impl ReplicationEngine {
                 (DisconnectCause { kind: DisconnectKind::SplitBrain, text: refusal.to_string() }, true)
             }
             DisconnectReason::Refused(refusal) => (refusal.to_string().into(), true),
-            DisconnectReason::TooSmall(message) => (message.as_str().into(), true),
+            DisconnectReason::PeerDiskTooSmall(message) => (message.as_str().into(), true),
             DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".into(), true),
-            DisconnectReason::Broken(message) => (message.as_str().into(), false),
+            DisconnectReason::ProtocolViolation(message) => (message.as_str().into(), false),
             DisconnectReason::Congested => {
                 ("writes exceed the link's bandwidth (on-congestion disconnect)".into(), true)
             }
-            DisconnectReason::Asked => (DisconnectCause::requested(), true),
+            DisconnectReason::Requested => (DisconnectCause::requested(), true),
             // The node that requested the dry run closes the connection.
             DisconnectReason::Tentative if !self.is_tentative(key) => return,
             DisconnectReason::Tentative => ("dry run finished".into(), true),
@@ -556,7 +557,7 @@ impl ReplicationEngine {
     }
 
     /// Applies a change that the peer's administrator made for both nodes.
-    fn follow(&mut self, key: u32, change: impl FnOnce(&mut PeerConnection)) {
+    fn apply_peer_change(&mut self, key: u32, change: impl FnOnce(&mut PeerConnection)) {
         if let Some(resource) = self.resources.get_mut(key as usize)
             && let Some(connection) = &mut resource.connection
         {
@@ -576,22 +577,24 @@ impl ReplicationEngine {
                 Ok(None) => return,
                 Ok(Some((_, Packet::Data(DataPacket::ProtocolUpdate(settings), _)))) => {
                     let now = self.now;
-                    self.follow(key, |connection| connection.follow(now, &settings));
+                    self.apply_peer_change(key, |connection| connection.adopt_peer_settings(now, &settings));
                     self.update_io_gates(key);
                     self.persist_dual_primary_grant(key);
-                    self.due = now;
+                    self.next_deadline = now;
                 }
                 Ok(Some((_, Packet::Data(DataPacket::SyncParam(param), _)))) => {
-                    self.follow(key, |connection| {
+                    self.apply_peer_change(key, |connection| {
                         param.verify.as_str().clone_into(&mut connection.options.verify_alg);
                         param.csums.as_str().clone_into(&mut connection.options.csums_alg);
                     });
                 }
                 Ok(Some((volume, Packet::Data(packet, payload)))) => {
                     self.count(key, volume, |counters| counters.received_bytes += bytes(&payload));
-                    self.machine(key, |machine, cx| machine.received(cx, volume, &packet, payload));
+                    self.with_state_machine(key, |machine, cx| {
+                        machine.received(cx, volume, &packet, payload)
+                    });
                 }
-                Ok(Some((volume, Packet::Meta(packet)))) => self.answered(key, volume, &packet),
+                Ok(Some((volume, Packet::Meta(packet)))) => self.on_meta_packet(key, volume, &packet),
                 Err(reason) => {
                     tracing::error!(error = %reason, "invalid data received from the DRBD peer");
                     return self.handle_link_lost(key, reason.to_string());
@@ -600,15 +603,17 @@ impl ReplicationEngine {
         }
     }
 
-    fn answered(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
+    fn on_meta_packet(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
         let now = self.now;
         if let Some(link) = self.established_link_mut(key) {
-            link.heard = now;
+            link.last_received_at = now;
             link.pinged = None;
         }
         match packet {
             MetaPacket::Ping => self.reply(key, 0, &MetaPacket::PingAck),
-            packet => self.machine(key, |machine, cx| machine.answered(cx, volume, packet)),
+            packet => {
+                self.with_state_machine(key, |machine, cx| machine.handle_meta_packet(cx, volume, packet))
+            }
         }
     }
 
@@ -618,11 +623,11 @@ impl ReplicationEngine {
     }
 
     /// Sends a packet on the data socket.
-    pub fn say(&mut self, key: u32, volume: u16, packet: &DataPacket, payload: block::Bufs) {
+    pub fn send_data_packet(&mut self, key: u32, volume: u16, packet: &DataPacket, payload: block::Bufs) {
         let Some(link) = self.established_link_mut(key) else { return };
         let (conn, format) = (link.data, link.sends);
         let Some(socket) = self.socket(conn) else { return };
-        if let Err(reason) = socket.writer.put(&format, volume, packet, payload) {
+        if let Err(reason) = socket.writer.queue_data_packet(&format, volume, packet, payload) {
             return self.handle_link_lost(key, reason.to_string());
         }
         self.unsent.push(conn);
@@ -643,12 +648,14 @@ impl ReplicationEngine {
     pub fn has_peer_responded(&mut self, key: u32) -> bool {
         let now = self.now;
         let Some(link) = self.established_link_mut(key) else { return true };
-        if let Some(started) = link.asked.filter(|started| now < *started + LIVENESS_CHECK_TIMEOUT) {
-            let has_responded = link.heard > started;
-            link.asked = link.asked.filter(|_| !has_responded);
+        if let Some(started) =
+            link.liveness_check_since.filter(|started| now < *started + LIVENESS_CHECK_TIMEOUT)
+        {
+            let has_responded = link.last_received_at > started;
+            link.liveness_check_since = link.liveness_check_since.filter(|_| !has_responded);
             return has_responded;
         }
-        link.asked = Some(now);
+        link.liveness_check_since = Some(now);
         self.ping(key);
         false
     }
@@ -659,12 +666,12 @@ impl ReplicationEngine {
         if let Some(link) = self.established_link_mut(key).filter(|link| link.pinged.is_none()) {
             link.pinged = Some(now);
             self.reply(key, 0, &MetaPacket::Ping);
-            self.due = now;
+            self.next_deadline = now;
         }
     }
 
     /// Runs a connection's timers and returns the next deadline.
-    pub fn tend(&mut self, key: u32) -> Mono {
+    pub fn run_connection_timers(&mut self, key: u32) -> Mono {
         let now = self.now;
         let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut())
         else {
@@ -696,11 +703,11 @@ impl ReplicationEngine {
                     now + Duration::from_millis(1)
                 }
                 Some(since) => since + ping_timeout,
-                None if now >= link.heard + ping_int => {
+                None if now >= link.last_received_at + ping_int => {
                     self.ping(key);
                     now + ping_timeout
                 }
-                None => link.heard + ping_int,
+                None => link.last_received_at + ping_int,
             },
         }
     }

@@ -59,7 +59,7 @@ impl DiskPolicy {
 pub(crate) struct DiskProgress {
     probe: Probe,
     /// Full rounds that its oldest request has waited.
-    waited: u64,
+    rounds_waited: u64,
     /// The same for reads on the fast path.
     read_wait_rounds: u64,
     /// The round in which the peer was asked to agree to a detach.
@@ -78,12 +78,18 @@ impl DiskProgress {
                 "check the disk and its connection; run `plinth replica explain {resource}` to see how to continue without it"
             ),
         });
-        DiskProgress { probe, waited: 0, read_wait_rounds: 0, timed_out_round: None, first_write_round: None }
+        DiskProgress {
+            probe,
+            rounds_waited: 0,
+            read_wait_rounds: 0,
+            timed_out_round: None,
+            first_write_round: None,
+        }
     }
 
     /// How long the disk has been stalled, if it is.
     pub fn stalled_seconds(&self) -> Option<u64> {
-        Some(self.waited).filter(|waited| *waited >= STALL_ROUNDS)
+        Some(self.rounds_waited).filter(|waited| *waited >= STALL_ROUNDS)
     }
 
     pub fn has_timed_out(&self) -> bool {
@@ -94,7 +100,7 @@ impl DiskProgress {
 /// The engine-wide state of the disk watch.
 pub(crate) struct DiskWatch {
     pub round: u64,
-    pub due: Mono,
+    pub next_check_at: Mono,
     /// Detached disks that may still have requests in flight, by path. Each channel exists until its disk has completed all of
     /// them.
     abandoned: Vec<(String, LocalWeak<dyn Channel>)>,
@@ -102,13 +108,13 @@ pub(crate) struct DiskWatch {
 
 impl Default for DiskWatch {
     fn default() -> Self {
-        DiskWatch { round: 0, due: Mono::NEVER, abandoned: Vec::new() }
+        DiskWatch { round: 0, next_check_at: Mono::NEVER, abandoned: Vec::new() }
     }
 }
 
 impl DiskWatch {
     pub fn attached(&mut self, now: Mono) {
-        self.due = self.due.min(now + DISK_WATCH_INTERVAL);
+        self.next_check_at = self.next_check_at.min(now + DISK_WATCH_INTERVAL);
     }
 
     pub fn detached(&mut self, channels: Vec<(String, LocalWeak<dyn Channel>)>) {
@@ -122,15 +128,18 @@ impl ReplicationEngine {
     /// data.
     pub fn may_attach(&mut self, minor: u32, disk: &str) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
-        let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
+        let state = self.resources.get(key as usize).and_then(|r| r.state_machine.state(number));
         if state.is_some_and(|state| state.disk > DiskState::Failed) {
             return Err(RequestRefusal::already_attached_error().at(minor));
         }
         let is_detaching = self.volume(key, number).is_some_and(|volume| volume.disk.is_some());
-        let is_busy =
-            self.watch.abandoned.iter().any(|(path, channel)| path == disk && channel.strong_count() > 0);
+        let is_busy = self
+            .disk_watch
+            .abandoned
+            .iter()
+            .any(|(path, channel)| path == disk && channel.strong_count() > 0);
         Ok(if is_detaching || is_busy {
-            RequestOutcome::Again
+            RequestOutcome::Retry
         } else {
             RequestOutcome::Done(ok(String::new()))
         })
@@ -138,7 +147,7 @@ impl ReplicationEngine {
 
     /// Runs one round.
     pub fn watch_disks(&mut self) {
-        let round = self.watch.round;
+        let round = self.disk_watch.round;
         let mut waited: BTreeMap<(u32, u16), u64> = BTreeMap::new();
         for (key, resource) in &self.resources {
             let attached = resource.volumes.values().filter(|volume| volume.disk.is_some());
@@ -149,17 +158,19 @@ impl ReplicationEngine {
                 .entry((io.resource, io.volume))
                 .and_modify(|longest| *longest = (round - io.round).max(*longest));
         }
-        self.watch.round += 1;
-        self.watch.due = if waited.is_empty() { Mono::NEVER } else { self.now + DISK_WATCH_INTERVAL };
+        self.disk_watch.round += 1;
+        self.disk_watch.next_check_at =
+            if waited.is_empty() { Mono::NEVER } else { self.now + DISK_WATCH_INTERVAL };
         for ((key, number), waited) in waited {
             self.watch_disk(key, number, waited);
         }
     }
 
     fn watch_disk(&mut self, key: u32, number: u16, waited: u64) {
-        let round = self.watch.round;
+        let round = self.disk_watch.round;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let (Some(state), Some(volume)) = (resource.machine.state(number), resource.volumes.get_mut(&number))
+        let (Some(state), Some(volume)) =
+            (resource.state_machine.state(number), resource.volumes.get_mut(&number))
         else {
             return;
         };
@@ -167,27 +178,27 @@ impl ReplicationEngine {
         let progress = &mut disk.progress;
         progress.read_wait_rounds =
             if volume.read_path.has_old_reads() { progress.read_wait_rounds + 1 } else { 0 };
-        progress.waited = waited.max(progress.read_wait_rounds);
+        progress.rounds_waited = waited.max(progress.read_wait_rounds);
         progress.timed_out_round.take_if(|requested_round| round - *requested_round > AGREEMENT_ROUNDS);
-        let age = Some(Duration::from_secs(progress.waited)).filter(|age| !age.is_zero());
+        let age = Some(Duration::from_secs(progress.rounds_waited)).filter(|age| !age.is_zero());
         progress.probe.set_oldest(age.and_then(|age| Instant::now().checked_sub(age)));
         let peer_has_data =
             state.connection >= ConnectionState::Connected && state.peer_disk == DiskState::UpToDate;
         let minor = volume.minor;
-        if progress.waited < DiskPolicy::of(&volume.options).timeout_rounds {
+        if progress.rounds_waited < DiskPolicy::of(&volume.options).timeout_rounds {
             if progress.first_write_round.is_some_and(|since| round - since >= REVISION_ROUNDS) {
-                self.machine(key, |m, cx| m.rewrite_superblock(cx, number));
+                self.with_state_machine(key, |m, cx| m.rewrite_superblock(cx, number));
             }
         } else if state.disk == DiskState::Diskless || state.disk == DiskState::Failed && peer_has_data {
             self.abandon_hung_disk(minor);
         } else if peer_has_data {
             if progress.timed_out_round.replace(round).is_none() {
                 tracing::error!(
-                    minor, disk = %disk.path, waited_seconds = progress.waited,
+                    minor, disk = %disk.path, waited_seconds = progress.rounds_waited,
                     "disk-timeout expired; detaching the unresponsive disk, because the peer is up to date"
                 );
             }
-            self.machine(key, |m, cx| m.detach(cx, number, false));
+            self.with_state_machine(key, |m, cx| m.detach(cx, number, false));
         }
     }
 
@@ -202,7 +213,7 @@ impl ReplicationEngine {
             }
         }
         for (key, number) in written {
-            self.machine(key, |m, cx| m.rewrite_superblock(cx, number));
+            self.with_state_machine(key, |m, cx| m.rewrite_superblock(cx, number));
         }
     }
 }

@@ -37,7 +37,7 @@ pub struct DualPrimaryGrant {
     is_used: bool,
     /// When one of them stopped being primary.
     #[serde(skip)]
-    over: Option<Mono>,
+    demoted_at: Option<Mono>,
 }
 
 /// The roles of both nodes.
@@ -52,17 +52,17 @@ enum PairRoles {
 impl DualPrimaryGrant {
     fn new(now: Mono) -> DualPrimaryGrant {
         let until = (now + UNUSED_GRANT_TIMEOUT).as_nanos();
-        DualPrimaryGrant { at: unix_us() / 1_000_000, until, is_used: false, over: None }
+        DualPrimaryGrant { at: unix_us() / 1_000_000, until, is_used: false, demoted_at: None }
     }
 
     /// Updates the allowance, and returns the reason if it ends now.
-    fn look(&mut self, now: Mono, roles: PairRoles) -> Option<&'static str> {
+    fn update(&mut self, now: Mono, roles: PairRoles) -> Option<&'static str> {
         match roles {
             // An absent node may be a primary whose daemon is restarting, however long that takes.
-            PairRoles::Unknown => self.over = None,
-            PairRoles::BothPrimary => (self.is_used, self.over) = (true, None),
+            PairRoles::Unknown => self.demoted_at = None,
+            PairRoles::BothPrimary => (self.is_used, self.demoted_at) = (true, None),
             PairRoles::Other if self.is_used => {
-                let since = *self.over.get_or_insert(now);
+                let since = *self.demoted_at.get_or_insert(now);
                 return (now >= since + RESTART_GRACE_PERIOD)
                     .then_some("both nodes were primary, and one has been demoted");
             }
@@ -73,8 +73,8 @@ impl DualPrimaryGrant {
         None
     }
 
-    fn due(&self) -> Mono {
-        match self.over {
+    fn next_deadline(&self) -> Mono {
+        match self.demoted_at {
             Some(since) => since + RESTART_GRACE_PERIOD,
             None if self.is_used => Mono::NEVER,
             None => Mono::from_nanos(self.until),
@@ -84,13 +84,13 @@ impl DualPrimaryGrant {
     /// The allowance as shown in the status.
     pub(crate) fn view(&self) -> api::DualPrimaryStatus {
         let until = (!self.is_used).then(|| self.at + UNUSED_GRANT_TIMEOUT.as_secs());
-        api::DualPrimaryStatus { since: self.at, until, is_over: self.over.is_some() }
+        api::DualPrimaryStatus { since: self.at, until, is_expiring: self.demoted_at.is_some() }
     }
 }
 
 /// Whether an option change allows two primaries only temporarily. `is_permanent` is whether drbd.conf or `connect` already allows
 /// them.
-pub(crate) fn lends(changes: &OptionChanges, is_permanent: bool, allowed: bool) -> bool {
+pub(crate) fn is_temporary_grant(changes: &OptionChanges, is_permanent: bool, allowed: bool) -> bool {
     let is_named = changes.settings.iter().any(|(name, _)| name == TWO_PRIMARIES_OPTION);
     // With --set-defaults, the change is the file's complete configuration.
     allowed && !is_permanent && is_named && !changes.set_defaults
@@ -98,9 +98,9 @@ pub(crate) fn lends(changes: &OptionChanges, is_permanent: bool, allowed: bool) 
 
 impl PeerConnection {
     /// Updates the allowance after a local administrator changed the options.
-    pub fn lend(&mut self, now: Mono, changes: &OptionChanges) {
+    pub fn update_dual_primary_grant(&mut self, now: Mono, changes: &OptionChanges) {
         let allowed = self.options.allow_two_primaries;
-        if lends(changes, self.allows_two_primaries, allowed) {
+        if is_temporary_grant(changes, self.allows_two_primaries, allowed) {
             self.temporary_grant = Some(DualPrimaryGrant::new(now));
         } else if !allowed || changes.set_defaults {
             (self.allows_two_primaries, self.temporary_grant) = (allowed, None);
@@ -109,7 +109,7 @@ impl PeerConnection {
 
     /// Updates the allowance after the peer's administrator changed the options.
     pub fn apply_peer_grant(&mut self, now: Mono, settings: &ProtocolSettings) {
-        let peer_expires_grants = self.line().is_some_and(|link| link.lends);
+        let peer_expires_grants = self.established_link().is_some_and(|link| link.peer_expires_grants);
         let is_temporary = settings.flags.has(ConnectFlags::LENT);
         if !settings.two_primaries || peer_expires_grants && !is_temporary {
             self.temporary_grant = None;
@@ -121,10 +121,11 @@ impl PeerConnection {
 
 impl EngineResource {
     fn roles(&self) -> PairRoles {
-        let states: Vec<_> = self.volumes.keys().filter_map(|&number| self.machine.state(number)).collect();
+        let states: Vec<_> =
+            self.volumes.keys().filter_map(|&number| self.state_machine.state(number)).collect();
         let is_both = |state: &ReplicaState| (state.role, state.peer) == (Role::Primary, Role::Primary);
         let is_connected = |state: &ReplicaState| state.connection >= ConnectionState::Connected;
-        if self.machine.is_returning() || !states.iter().all(is_connected) {
+        if self.state_machine.is_repromoting() || !states.iter().all(is_connected) {
             return PairRoles::Unknown;
         }
         if states.iter().any(is_both) { PairRoles::BothPrimary } else { PairRoles::Other }
@@ -134,7 +135,7 @@ impl EngineResource {
     /// primary.
     pub fn is_grant_in_grace_period(&self) -> bool {
         let grant = self.connection.as_ref().and_then(|connection| connection.temporary_grant.as_ref());
-        grant.is_some_and(|grant| grant.over.is_some())
+        grant.is_some_and(|grant| grant.demoted_at.is_some())
     }
 }
 
@@ -148,8 +149,8 @@ impl ReplicationEngine {
             return Mono::NEVER;
         };
         let before = grant.clone();
-        let reason = grant.look(now, roles);
-        let (due, is_changed) = (grant.due(), *grant != before);
+        let reason = grant.update(now, roles);
+        let (due, is_changed) = (grant.next_deadline(), *grant != before);
         if let Some(reason) = reason {
             self.end_dual_primary_grant(key, reason);
             return Mono::NEVER;
@@ -166,14 +167,19 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         (connection.temporary_grant, connection.options.allow_two_primaries) = (None, false);
-        let must_notify_peer = connection.line().is_some_and(|link| !link.lends);
+        let must_notify_peer = connection.established_link().is_some_and(|link| !link.peer_expires_grants);
         let settings = connection.settings().ok().filter(|_| must_notify_peer);
         resource.configure();
         tracing::info!(resource = %resource.name, %reason, "the temporary allowance for two primaries from net-options has ended");
         self.update_negotiated_params(key);
         self.update_io_gates(key);
         if let Some(settings) = settings {
-            self.say(key, 0, &DataPacket::ProtocolUpdate(Box::new(settings)), block::Bufs::new());
+            self.send_data_packet(
+                key,
+                0,
+                &DataPacket::ProtocolUpdate(Box::new(settings)),
+                block::Bufs::new(),
+            );
         }
         self.persist_dual_primary_grant(key);
     }
@@ -182,7 +188,7 @@ impl ReplicationEngine {
     pub fn persist_dual_primary_grant(&self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let grant = resource.connection.as_ref().and_then(|connection| connection.temporary_grant.clone());
-        let all = &mut self.kept().loans;
+        let all = &mut self.persisted_config().dual_primary_grants;
         match grant {
             Some(grant) => drop(all.insert(resource.name.clone(), grant)),
             None => drop(all.remove(&resource.name)),
@@ -201,27 +207,27 @@ mod tests {
     #[test]
     fn grant_ends_after_one_of_two_primaries_is_demoted() {
         let mut grant = DualPrimaryGrant::new(at(0));
-        assert_eq!((grant.look(at(1), PairRoles::Other), grant.due()), (None, at(600)));
-        assert_eq!(grant.look(at(2), PairRoles::BothPrimary), None);
+        assert_eq!((grant.update(at(1), PairRoles::Other), grant.next_deadline()), (None, at(600)));
+        assert_eq!(grant.update(at(2), PairRoles::BothPrimary), None);
         // The allowance lasts however long the migration takes, even if a node is lost meanwhile.
-        assert_eq!((grant.look(at(9000), PairRoles::Unknown), grant.due()), (None, Mono::NEVER));
-        assert_eq!((grant.look(at(9001), PairRoles::Other), grant.due()), (None, at(9006)));
-        assert!(grant.view().is_over);
+        assert_eq!((grant.update(at(9000), PairRoles::Unknown), grant.next_deadline()), (None, Mono::NEVER));
+        assert_eq!((grant.update(at(9001), PairRoles::Other), grant.next_deadline()), (None, at(9006)));
+        assert!(grant.view().is_expiring);
         // The node's daemon had only restarted.
-        assert_eq!(grant.look(at(9002), PairRoles::BothPrimary), None);
-        assert!(!grant.view().is_over);
-        assert_eq!(grant.look(at(9010), PairRoles::Other), None);
-        assert_eq!(grant.look(at(9011), PairRoles::Unknown), None);
-        assert_eq!(grant.look(at(9099), PairRoles::Other), None);
-        assert!(grant.look(at(9104), PairRoles::Other).is_some());
+        assert_eq!(grant.update(at(9002), PairRoles::BothPrimary), None);
+        assert!(!grant.view().is_expiring);
+        assert_eq!(grant.update(at(9010), PairRoles::Other), None);
+        assert_eq!(grant.update(at(9011), PairRoles::Unknown), None);
+        assert_eq!(grant.update(at(9099), PairRoles::Other), None);
+        assert!(grant.update(at(9104), PairRoles::Other).is_some());
     }
 
     #[test]
     fn unused_grant_expires_only_while_the_peer_state_is_known() {
         let mut grant = DualPrimaryGrant::new(at(0));
-        assert_eq!(grant.look(at(599), PairRoles::Other), None);
-        assert_eq!(grant.look(at(700), PairRoles::Unknown), None);
-        assert!(grant.look(at(701), PairRoles::Other).is_some());
+        assert_eq!(grant.update(at(599), PairRoles::Other), None);
+        assert_eq!(grant.update(at(700), PairRoles::Unknown), None);
+        assert!(grant.update(at(701), PairRoles::Other).is_some());
     }
 
     #[test]
@@ -230,13 +236,16 @@ mod tests {
             set_defaults,
             settings: vec![(name.into(), "yes".into())],
         };
-        assert!(lends(&changes(false, TWO_PRIMARIES_OPTION), false, true));
+        assert!(is_temporary_grant(&changes(false, TWO_PRIMARIES_OPTION), false, true));
         assert!(
-            !lends(&changes(false, TWO_PRIMARIES_OPTION), true, true),
+            !is_temporary_grant(&changes(false, TWO_PRIMARIES_OPTION), true, true),
             "drbd.conf already allows two primaries"
         );
-        assert!(!lends(&changes(true, TWO_PRIMARIES_OPTION), false, true), "adjust");
-        assert!(!lends(&changes(false, TWO_PRIMARIES_OPTION), false, false), "the option was set to no");
-        assert!(!lends(&changes(false, "always-asbp"), false, true));
+        assert!(!is_temporary_grant(&changes(true, TWO_PRIMARIES_OPTION), false, true), "adjust");
+        assert!(
+            !is_temporary_grant(&changes(false, TWO_PRIMARIES_OPTION), false, false),
+            "the option was set to no"
+        );
+        assert!(!is_temporary_grant(&changes(false, "always-asbp"), false, true));
     }
 }

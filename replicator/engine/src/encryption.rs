@@ -10,7 +10,7 @@ use std::time::Duration;
 use base::Mono;
 use ha_stream::{
     Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdentity, Opener, Sealer,
-    SecureStreamError, StreamHandshake, is_sealed,
+    SecureStreamError, StreamHandshake, is_encrypted,
 };
 use reactor::SystemEntropy;
 use replicator_peer::handshake::{AfterFailure, SocketId};
@@ -33,19 +33,19 @@ const PEER_ENCRYPTS_MESSAGE: &str = "the peer encrypts its connections because i
 pub(crate) struct AuthHandshake {
     stream_auth: StreamHandshake,
     /// This node initiated the connection.
-    calls: bool,
+    is_outgoing: bool,
     until: Mono,
 }
 
 impl AuthHandshake {
     /// The number of bytes expected next.
-    pub fn room(&self) -> usize {
-        self.stream_auth.room()
+    pub fn expected_bytes(&self) -> usize {
+        self.stream_auth.bytes_needed()
     }
 
     /// Whether this node initiated the connection.
-    pub fn calls(&self) -> bool {
-        self.calls
+    pub fn is_outgoing(&self) -> bool {
+        self.is_outgoing
     }
 }
 
@@ -66,12 +66,12 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         let (name, ends) = (resource.name.clone(), connection.addresses.clone());
-        connection.asked = number;
+        connection.query_serial = number;
         let body = move || {
             let found = cluster.encryption_mode(&name, &ends.0, &ends.1);
             let is_service = cluster.is_service(&name);
             // If the engine is gone, nothing is waiting for the result.
-            let _ = me.tell(move |engine: &mut ReplicationEngine| {
+            let _ = me.post(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
                 engine.handle_encryption_mode(key, number, found, is_service);
             });
@@ -91,16 +91,18 @@ impl ReplicationEngine {
     ) {
         let now = self.now;
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
-        if is_service && connection.is_some_and(|c| c.asked == number) {
+        if is_service && connection.is_some_and(|c| c.query_serial == number) {
             self.update_guard(key, |guard| guard.is_service = true);
         }
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let Some(connection) = resource.connection.as_mut().filter(|c| c.asked == number) else { return };
+        let Some(connection) = resource.connection.as_mut().filter(|c| c.query_serial == number) else {
+            return;
+        };
         match (&connection.stage, found) {
             (ConnectionStage::Handshaking(_), found) => self.refresh_encryption_mode(key, found),
             (ConnectionStage::ResolvingPeer, Err(reason)) => {
                 connection.stage = ConnectionStage::Waiting(now + connection.pause());
-                self.complain(key, reason.to_string());
+                self.record_connection_error(key, reason.to_string());
             }
             (ConnectionStage::ResolvingPeer, Ok(mode))
                 if mode.is_cluster_peer() != resource.guard.has_peer =>
@@ -108,7 +110,7 @@ impl ReplicationEngine {
                 // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
                 connection.stage = ConnectionStage::Waiting(now);
                 self.update_guard(key, |guard| guard.has_peer = mode.is_cluster_peer());
-                self.due = now;
+                self.next_deadline = now;
             }
             (ConnectionStage::ResolvingPeer, Ok(mode)) => {
                 // The peer's claim in the previous attempt is valid for one attempt only, because it may have been forged.
@@ -116,7 +118,7 @@ impl ReplicationEngine {
                 connection.allows_plain_drbd =
                     matches!(mode, EncryptionMode::PlainUntilPeerEncrypts(_)) && !encrypts;
                 connection.terms = match mode {
-                    EncryptionMode::Plain => None,
+                    EncryptionMode::Unencrypted => None,
                     EncryptionMode::PlainUntilPeerEncrypts(_) if !encrypts => None,
                     EncryptionMode::PlainUntilPeerEncrypts(params) | EncryptionMode::Encrypted(params) => {
                         Some(params)
@@ -135,7 +137,7 @@ impl ReplicationEngine {
         let Some(connection) = &mut resource.connection else { return };
         let retry_delay = connection.pause();
         let (reason, retry_delay) = match (found, &mut connection.terms) {
-            (Ok(EncryptionMode::Plain), None) if !resource.guard.has_peer => return,
+            (Ok(EncryptionMode::Unencrypted), None) if !resource.guard.has_peer => return,
             (Ok(EncryptionMode::PlainUntilPeerEncrypts(_)), None) if connection.allows_plain_drbd => return,
             (Ok(EncryptionMode::Encrypted(new)), Some(params)) => return *params = new,
             (Ok(EncryptionMode::PlainUntilPeerEncrypts(new)), Some(params))
@@ -150,7 +152,7 @@ impl ReplicationEngine {
             (Err(reason), _) => (reason.to_string(), retry_delay),
         };
         self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
-        self.handle_attempt_failed(key, reason, AfterFailure::TryAgain(retry_delay));
+        self.handle_attempt_failed(key, reason, AfterFailure::Retry(retry_delay));
     }
 
     /// The current encryption parameters for the peer; `None` for plain DRBD.
@@ -166,10 +168,10 @@ impl ReplicationEngine {
             self.drive_handshake(key, |handshake, now, _| handshake.handle_accepted(now, conn));
             return self.arm(conn);
         };
-        let outgoing = self.pending_auth_handshakes(key).filter(|(_, auth)| auth.calls).count();
+        let outgoing = self.pending_auth_handshakes(key).filter(|(_, auth)| auth.is_outgoing).count();
         let incoming = self.pending_auth_handshakes(key).count() - outgoing;
         // If both nodes connect at the same time, the connection from the lower node ID wins.
-        if incoming >= INCOMING_SOCKETS_MAX || outgoing > 0 && params.own.life.node < params.peer.0 {
+        if incoming >= INCOMING_SOCKETS_MAX || outgoing > 0 && params.local.incarnation.node < params.peer.0 {
             return self.close(conn);
         }
         self.begin_authentication(key, conn, StreamHandshake::listen(), false);
@@ -177,7 +179,7 @@ impl ReplicationEngine {
     }
 
     /// Handles an established outgoing connection.
-    pub fn reached(&mut self, key: u32, conn: SocketId) {
+    pub fn on_connected(&mut self, key: u32, conn: SocketId) {
         match self.terms(key) {
             None => {
                 self.drive_handshake(key, |handshake, now, entropy| {
@@ -185,12 +187,12 @@ impl ReplicationEngine {
                 });
             }
             Some(params) => {
-                let Some((stream_handshake, first)) = StreamHandshake::call(&params, &mut SystemEntropy)
+                let Some((stream_handshake, first)) = StreamHandshake::initiate(&params, &mut SystemEntropy)
                 else {
                     return self.handle_outgoing_failure(key, conn);
                 };
                 self.begin_authentication(key, conn, stream_handshake, true);
-                self.put(conn, &first);
+                self.send_raw(conn, &first);
             }
         }
         self.arm(conn);
@@ -218,17 +220,17 @@ impl ReplicationEngine {
     ) {
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
         let until = self.now + connection.map_or_else(Default::default, |c| c.ping_timeout() * 4);
-        self.due = self.due.min(until);
+        self.next_deadline = self.next_deadline.min(until);
         if let Some(socket) = self.socket(conn) {
             socket.usage = SocketPurpose::Authenticating(Box::new(AuthHandshake {
                 stream_auth: stream_handshake,
-                calls: is_outgoing,
+                is_outgoing,
                 until,
             }));
         }
     }
 
-    fn put(&mut self, conn: SocketId, bytes: &[u8]) {
+    fn send_raw(&mut self, conn: SocketId, bytes: &[u8]) {
         if let Some(socket) = self.socket(conn) {
             socket.writer.queue_raw_bytes(bytes);
         }
@@ -249,7 +251,7 @@ impl ReplicationEngine {
         let now = self.now;
         let expired = self.pending_auth_handshakes(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
         for conn in expired.collect::<Vec<_>>() {
-            self.gone(key, conn);
+            self.on_socket_closed(key, conn);
         }
         self.pending_auth_handshakes(key).map(|(_, i)| i.until).min().unwrap_or(Mono::NEVER)
     }
@@ -261,23 +263,23 @@ impl ReplicationEngine {
     }
 
     /// Processes bytes received during an authentication handshake.
-    pub fn meet(&mut self, key: u32, conn: SocketId, bytes: &[u8]) {
+    pub fn on_auth_bytes(&mut self, key: u32, conn: SocketId, bytes: &[u8]) {
         let Some(params) = self.terms(key) else { return self.close(conn) };
         let Some(PeerSocket { usage: SocketPurpose::Authenticating(auth), .. }) = self.socket(conn) else {
             return;
         };
-        let is_outgoing = auth.calls;
+        let is_outgoing = auth.is_outgoing;
         match auth.stream_auth.received(&params, &mut SystemEntropy, bytes) {
-            HandshakeStep::More => {}
-            HandshakeStep::Send(reply) => self.put(conn, &reply),
-            HandshakeStep::Met(stream) => self.met(key, conn, *stream, is_outgoing),
+            HandshakeStep::NeedInput => {}
+            HandshakeStep::Send(reply) => self.send_raw(conn, &reply),
+            HandshakeStep::Established(stream) => self.on_authenticated(key, conn, *stream, is_outgoing),
             HandshakeStep::Failed(error, last) => {
-                self.complain(key, error.to_string());
+                self.record_connection_error(key, error.to_string());
                 if let Some(socket) = self.socket(conn) {
                     // The socket no longer counts as a pending authentication.
                     socket.usage = SocketPurpose::Handshaking;
                 }
-                self.put(conn, &last);
+                self.send_raw(conn, &last);
                 self.finish(conn);
                 if is_outgoing {
                     let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
@@ -288,14 +290,14 @@ impl ReplicationEngine {
         }
     }
 
-    fn met(&mut self, key: u32, conn: SocketId, stream: EstablishedStream, is_outgoing: bool) {
+    fn on_authenticated(&mut self, key: u32, conn: SocketId, stream: EstablishedStream, is_outgoing: bool) {
         if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut()) {
             connection.failed_auth_attempts = 0;
         }
         let EstablishedStream { peer, cipher, sealer, opener } = stream;
         if let Some(socket) = self.socket(conn) {
             socket.usage = SocketPurpose::Handshaking;
-            socket.seal = Some(Box::new(SocketCipher { sealer, opener, cipher, peer }));
+            socket.cipher = Some(Box::new(SocketCipher { sealer, opener, cipher, peer }));
         }
         if !self.is_handshake_active(key) {
             return self.close(conn);
@@ -322,9 +324,10 @@ impl ReplicationEngine {
             connection.failed_auth_attempts += 1;
             let message = SecureStreamError::ClosedWithoutReply(params.peer.1.clone()).to_string();
             // Any other recorded reason is more informative.
-            if connection.failed_auth_attempts > 1 && connection.said.iter().all(|logged| *logged == message)
+            if connection.failed_auth_attempts > 1
+                && connection.logged_errors.iter().all(|logged| *logged == message)
             {
-                self.complain(key, message);
+                self.record_connection_error(key, message);
             }
         }
         self.handle_outgoing_failure(key, conn);
@@ -335,16 +338,16 @@ impl ReplicationEngine {
         loop {
             let wanted = self.handshake_recv_capacity(key, conn);
             let pool = self.ring.pool().clone();
-            let Some(PeerSocket { usage, seal: Some(seal), .. }) = self.socket(conn) else { return };
+            let Some(PeerSocket { usage, cipher: Some(seal), .. }) = self.socket(conn) else { return };
             let mut plaintext = vec![0; wanted];
             let read = if let SocketPurpose::Established(reader) = usage {
-                let mut batch = reader.room(&pool);
+                let mut batch = reader.receive_buffers(&pool);
                 // Payloads go directly into their final buffer.
                 let read = match &mut batch.direct {
                     Some(direct) => seal.opener.read(direct),
                     None => seal.opener.read(&mut batch.staging),
                 };
-                reader.filled(batch, read.as_ref().map_or(0, |count| *count));
+                reader.on_received(batch, read.as_ref().map_or(0, |count| *count));
                 read
             } else {
                 seal.opener.read(&mut plaintext)
@@ -367,8 +370,8 @@ impl ReplicationEngine {
                     return self.handle_link_lost(key, error.to_string());
                 }
                 Err(error) => {
-                    self.complain(key, error.to_string());
-                    return self.gone(key, conn);
+                    self.record_connection_error(key, error.to_string());
+                    return self.on_socket_closed(key, conn);
                 }
             }
         }
@@ -377,7 +380,7 @@ impl ReplicationEngine {
     /// Delivers buffered data of encrypted connections that the handshake did not want until now.
     pub fn deliver_buffered_plaintext(&mut self, key: u32) {
         let is_in_handshake = |s: &PeerSocket| {
-            s.resource == key && s.seal.is_some() && matches!(s.usage, SocketPurpose::Handshaking)
+            s.resource == key && s.cipher.is_some() && matches!(s.usage, SocketPurpose::Handshaking)
         };
         let all = self.sockets.iter().filter(|(_, s)| is_in_handshake(s)).map(|(index, s)| s.conn(index));
         for conn in all.collect::<Vec<_>>() {
@@ -391,7 +394,7 @@ impl ReplicationEngine {
     /// Whether a plain connection starts like an encrypted one. If so, the attempt ends and both nodes know why. If plain
     /// connections were allowed only until the peer can encrypt, the next attempt is encrypted.
     pub fn detect_encrypted_peer(&mut self, key: u32, first: &[u8]) -> bool {
-        if !is_sealed(first) || self.terms(key).is_some() || !self.is_handshake_active(key) {
+        if !is_encrypted(first) || self.terms(key).is_some() || !self.is_handshake_active(key) {
             return false;
         }
         self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
@@ -403,19 +406,21 @@ impl ReplicationEngine {
         } else {
             (PEER_ENCRYPTS_MESSAGE, connection.pause())
         };
-        self.handle_attempt_failed(key, reason, AfterFailure::TryAgain(retry_delay));
+        self.handle_attempt_failed(key, reason, AfterFailure::Retry(retry_delay));
         true
     }
 
     /// Records why there is no connection. Each reason is logged once until the next connection.
-    pub fn complain(&mut self, key: u32, reason: impl Into<DisconnectCause>) {
+    pub fn record_connection_error(&mut self, key: u32, reason: impl Into<DisconnectCause>) {
         let reason = reason.into();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        if !connection.said.contains(&reason.text) && connection.said.len() < LOGGED_REASONS_MAX {
+        if !connection.logged_errors.contains(&reason.text)
+            && connection.logged_errors.len() < LOGGED_REASONS_MAX
+        {
             tracing::warn!(resource = %resource.name, reason = %reason.text, "cannot connect to the peer");
-            connection.said.push(reason.text.clone());
+            connection.logged_errors.push(reason.text.clone());
         }
-        connection.complaint = Some(reason);
+        connection.last_error = Some(reason);
     }
 }

@@ -48,12 +48,12 @@ impl CompletionHandler for DiskCompletions {
 
 /// All resources, sockets and disk requests of the replicator.
 pub(crate) struct ReplicationEngine {
-    pub lane: u8,
+    pub token_range: u8,
     pub me: HandlerRef<ReplicationEngine>,
     pub ring: Rc<Ring>,
     pub now: Mono,
     pub registry: Arc<Registry>,
-    pub helper: HandlerRunner,
+    pub handler_runner: HandlerRunner,
     pub cluster: Arc<dyn ClusterInterface>,
     pub resources: Slab<EngineResource>,
     /// The resource and volume of each exported device.
@@ -61,16 +61,16 @@ pub(crate) struct ReplicationEngine {
     pub sockets: Slab<PeerSocket>,
     pub serial: u32,
     pub ios: Slab<DiskIo>,
-    pub watch: DiskWatch,
+    pub disk_watch: DiskWatch,
     pub revisions: Arc<RevisionStore>,
-    pub answers: Rc<DiskCompletions>,
+    pub disk_completions: Rc<DiskCompletions>,
     pub inbox: Rc<DeviceInbox>,
     /// Resources whose state machine was called and may have output.
-    pub called: Vec<u32>,
+    pub resources_to_poll: Vec<u32>,
     /// Sockets with something to send.
     pub unsent: Vec<SocketId>,
     /// Sockets that are not read while their resource is busy.
-    pub held: Vec<SocketId>,
+    pub paused_sockets: Vec<SocketId>,
     pub bulk: BulkReadQueue,
     pub grown: PeerGrowthSender,
     /// Options without effect that have already been logged.
@@ -80,14 +80,14 @@ pub(crate) struct ReplicationEngine {
     /// At least one device has used `resync-after`.
     pub has_resync_order: bool,
     events: Vec<Event>,
-    pub due: Mono,
+    pub next_deadline: Mono,
     /// Each resource's state as last reported to event listeners.
-    pub told: BTreeMap<String, api::ResourceStatus>,
-    pub news: Arc<EventLog>,
+    pub reported_status: BTreeMap<String, api::ResourceStatus>,
+    pub event_log: Arc<EventLog>,
     /// The configuration that the next process restores.
     pub next: Arc<Mutex<PersistedConfig>>,
     /// The store of divergence snapshots.
-    pub shelf: Option<Arc<SnapshotCatalog>>,
+    pub snapshot_catalog: Option<Arc<SnapshotCatalog>>,
 }
 
 impl ReplicationEngine {
@@ -101,56 +101,56 @@ impl ReplicationEngine {
         (persisted_config, revisions): (Arc<Mutex<PersistedConfig>>, Arc<RevisionStore>),
     ) -> ReplicationEngine {
         ReplicationEngine {
-            lane: token_range,
+            token_range,
             me: context.handler_ref(token_range),
             ring: Rc::clone(context.ring()),
             now: reactor::clock::now(),
             registry,
-            helper: handler_runner,
+            handler_runner,
             cluster,
             resources: Slab::new(),
             devices: Slab::new(),
             sockets: Slab::new(),
             serial: 0,
             ios: Slab::new(),
-            watch: DiskWatch::default(),
+            disk_watch: DiskWatch::default(),
             revisions,
-            answers: Rc::default(),
+            disk_completions: Rc::default(),
             inbox: Rc::default(),
-            called: Vec::new(),
+            resources_to_poll: Vec::new(),
             unsent: Vec::new(),
-            held: Vec::new(),
+            paused_sockets: Vec::new(),
             bulk: BulkReadQueue::default(),
             grown: growth_sender,
             logged_ineffective_options: BTreeSet::new(),
             needs_resync_order_check: false,
             has_resync_order: false,
             events: Vec::new(),
-            due: Mono::NEVER,
-            told: BTreeMap::new(),
-            news: event_log,
+            next_deadline: Mono::NEVER,
+            reported_status: BTreeMap::new(),
+            event_log,
             next: persisted_config,
-            shelf: None,
+            snapshot_catalog: None,
         }
     }
 
     /// Updates `now` for a call between loop iterations, which would otherwise see the time of the last iteration.
     pub fn refresh_now(&mut self) {
         self.now = reactor::clock::now();
-        self.due = self.now;
+        self.next_deadline = self.now;
     }
 
-    pub fn kept(&self) -> MutexGuard<'_, PersistedConfig> {
+    pub fn persisted_config(&self) -> MutexGuard<'_, PersistedConfig> {
         self.next.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take_requests(&mut self) -> bool {
+    fn process_requests(&mut self) -> bool {
         let mut any = false;
         loop {
             let Some((device, request)) = self.inbox.requests.borrow_mut().pop_front() else { return any };
             any = true;
             match self.devices.get(device as usize) {
-                Some(&(resource, volume)) => self.take_request(resource, volume, request),
+                Some(&(resource, volume)) => self.submit_user_request(resource, volume, request),
                 None => self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into())),
             }
         }
@@ -159,20 +159,22 @@ impl ReplicationEngine {
     fn run_engine_timers(&mut self) {
         let keys: Vec<u32> = self.resources.iter().map(|(key, _)| key as u32).collect();
         for &key in &keys {
-            let due = self.resources.get(key as usize).and_then(|r| r.machine.due());
+            let due = self.resources.get(key as usize).and_then(|r| r.state_machine.next_deadline());
             if due.is_some_and(|due| due <= self.now) {
-                self.machine(key, replicator_peer::ReplicatedResource::tick);
+                self.with_state_machine(key, replicator_peer::ReplicatedResource::tick);
             }
         }
-        self.due = keys.into_iter().map(|key| self.next_due(key)).min().unwrap_or(Mono::NEVER);
+        self.next_deadline =
+            keys.into_iter().map(|key| self.run_resource_timers(key)).min().unwrap_or(Mono::NEVER);
         self.emit_state_changes();
     }
 
     /// Runs the due timers of a resource's guard and connection, and returns the resource's next deadline.
-    fn next_due(&mut self, key: u32) -> Mono {
-        let earliest = self.poll_guard(key).min(self.tend(key));
+    fn run_resource_timers(&mut self, key: u32) -> Mono {
+        let earliest = self.poll_guard(key).min(self.run_connection_timers(key));
         let earliest = earliest.min(self.expire_suspensions(key)).min(self.poll_dual_primary_grant(key));
-        let state_machine_due = self.resources.get(key as usize).and_then(|r| r.machine.due());
+        let state_machine_due =
+            self.resources.get(key as usize).and_then(|r| r.state_machine.next_deadline());
         earliest.min(state_machine_due.unwrap_or(Mono::NEVER))
     }
 }
@@ -184,39 +186,39 @@ impl Handler for ReplicationEngine {
         }
     }
 
-    fn turn(&mut self, now: Mono) -> bool {
+    fn poll(&mut self, now: Mono) -> bool {
         self.now = now;
         let mut any = !self.events.is_empty();
         for event in std::mem::take(&mut self.events) {
             self.socket_event(event);
         }
-        any |= self.take_requests();
+        any |= self.process_requests();
         any |= self.process_completions();
-        if self.watch.due <= now {
+        if self.disk_watch.next_check_at <= now {
             self.watch_disks();
         }
-        if self.due <= now {
+        if self.next_deadline <= now {
             self.run_engine_timers();
         }
-        while let Some(key) = self.called.pop() {
+        while let Some(key) = self.resources_to_poll.pop() {
             any = true;
-            self.settle(key);
-            if self.called.is_empty() && std::mem::take(&mut self.needs_resync_order_check) {
+            self.drain_outputs(key);
+            if self.resources_to_poll.is_empty() && std::mem::take(&mut self.needs_resync_order_check) {
                 self.order_resyncs();
             }
         }
-        for conn in std::mem::take(&mut self.held) {
+        for conn in std::mem::take(&mut self.paused_sockets) {
             self.arm(conn);
         }
         while let Some(conn) = self.unsent.pop() {
             any = true;
             self.transmit(conn);
         }
-        any | self.bulk.turn(now)
+        any | self.bulk.submit_batch(now)
     }
 
     fn deadline(&self) -> Mono {
-        self.due.min(self.bulk.deadline()).min(self.watch.due)
+        self.next_deadline.min(self.bulk.deadline()).min(self.disk_watch.next_check_at)
     }
 }
 

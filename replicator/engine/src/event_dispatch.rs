@@ -6,7 +6,7 @@ use replicator_peer::VolumeEvent;
 use replicator_peer::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict};
 use replicator_wire::{ConnectionState, DiskState, ReplicaState};
 
-use crate::admin_actions::{AwaitedResult, over};
+use crate::admin_actions::{AwaitedResult, final_reply};
 use crate::cluster::ReplicaEvent;
 use crate::engine::ReplicationEngine;
 use crate::requests::ok;
@@ -15,13 +15,13 @@ use crate::sync_progress::SyncSpeedMeter;
 
 impl ReplicationEngine {
     /// Handles an event of a volume.
-    pub fn happened(&mut self, key: u32, number: u16, event: VolumeEvent) {
+    pub fn on_volume_event(&mut self, key: u32, number: u16, event: VolumeEvent) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let minor = volume.minor;
         match event {
             VolumeEvent::State { old, new } => {
-                volume.told = new;
+                volume.reported_state = new;
                 if old.connection < ConnectionState::Connected && new.connection >= ConnectionState::Connected
                 {
                     resource.since = self.now;
@@ -33,7 +33,7 @@ impl ReplicationEngine {
                 if new.connection < ConnectionState::Connected {
                     volume.speed_meter = None;
                 }
-                self.note(key);
+                self.report_changes(key);
                 self.run_state_change_handlers(minor, &old, &new);
                 if new.role != old.role {
                     self.update_io_gates(key);
@@ -48,12 +48,12 @@ impl ReplicationEngine {
                     self.abandon_hung_disk(minor);
                 }
                 if new.connection >= ConnectionState::Connected {
-                    self.answer(key, AwaitedResult::Connected, &over(ok(String::new())));
+                    self.reply_to_waiters(key, AwaitedResult::Connected, &final_reply(ok(String::new())));
                 }
                 let due = self.poll_dual_primary_grant(key);
-                self.due = self.due.min(due);
+                self.next_deadline = self.next_deadline.min(due);
             }
-            VolumeEvent::Met(decision) => {
+            VolumeEvent::HandshakeDecided(decision) => {
                 tracing::info!(
                     "block drbd{minor}: uuid_compare() by rule {}: {:?}",
                     decision.comparison.rule,
@@ -65,7 +65,7 @@ impl ReplicationEngine {
             VolumeEvent::DryRunDecided(decision) => {
                 tracing::info!("block drbd{minor}: dry-run connect: {}", describe_dry_run(&decision));
             }
-            VolumeEvent::Answered(result) => self.complete_or_fence_peer(key, (number, minor), result),
+            VolumeEvent::AdminResult(result) => self.complete_or_fence_peer(key, (number, minor), result),
             VolumeEvent::Returned { as_primary: true } => tracing::info!(minor, "restored the primary role"),
             VolumeEvent::Returned { as_primary: false } => {
                 tracing::error!(
@@ -74,21 +74,21 @@ impl ReplicationEngine {
                 );
             }
             // The connection closes next, and the caller gets its reply then.
-            VolumeEvent::Parted(Ok(())) => {}
-            VolumeEvent::PeerReturns => {
+            VolumeEvent::DisconnectResult(Ok(())) => {}
+            VolumeEvent::PeerRestarting => {
                 if let Some(connection) = &mut resource.connection {
                     connection.waiting_for_peer_since = Some(self.now);
                 }
             }
-            VolumeEvent::Parted(refused) => {
-                self.complete_admin_action(key, AwaitedResult::Parted, minor, refused);
+            VolumeEvent::DisconnectResult(refused) => {
+                self.complete_admin_action(key, AwaitedResult::Disconnected, minor, refused);
             }
             VolumeEvent::Grew { sectors } => {
                 tracing::info!("block drbd{minor}: size = {} KB ({sectors} sectors)", sectors / 2);
                 self.update_device(key, number);
-                self.note(key);
+                self.report_changes(key);
             }
-            VolumeEvent::PeerGrew => self.grown.tell(minor),
+            VolumeEvent::PeerGrew => self.grown.notify(minor),
             VolumeEvent::Limited { sectors } => {
                 tracing::info!("block drbd{minor}: Peer sets u_size to {sectors} sectors");
                 volume.options.size_sectors = sectors;
@@ -109,8 +109,8 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let (Some(volume), Some(geometry), Some(features)) = (
             resource.volumes.get(&number),
-            resource.machine.geometry(number),
-            resource.machine.features(number),
+            resource.state_machine.geometry(number),
+            resource.state_machine.features(number),
         ) else {
             return;
         };
@@ -118,10 +118,10 @@ impl ReplicationEngine {
         let features_changed = volume.device.features() != features;
         volume.device.update(geometry, features);
         if has_appeared {
-            self.cluster.hear(ReplicaEvent::Came { minor: volume.minor });
+            self.cluster.report_event(ReplicaEvent::DeviceReady { minor: volume.minor });
         }
         if features_changed {
-            self.cluster.hear(ReplicaEvent::Changed { device: volume.device.name().to_owned() });
+            self.cluster.report_event(ReplicaEvent::Changed { device: volume.device.name().to_owned() });
         }
     }
 
@@ -138,7 +138,7 @@ impl ReplicationEngine {
                     blocks * 4
                 );
                 if blocks * 4096 >= volume.device.geometry().size_bytes {
-                    self.machine(key, |m, cx| m.record_full_sync(cx, number));
+                    self.with_state_machine(key, |m, cx| m.record_full_sync(cx, number));
                 }
             }
             VolumeEvent::ResyncFinished { as_target } => {
@@ -148,11 +148,11 @@ impl ReplicationEngine {
                     self.spawn_handler("after-resync-target", minor);
                 }
             }
-            VolumeEvent::ResyncFailed { blocks, again: None } => {
+            VolumeEvent::ResyncFailed { blocks, retry_delay: None } => {
                 volume.speed_meter = None;
                 tracing::error!("block drbd{minor}: Resync ended: {blocks} failed blocks");
             }
-            VolumeEvent::ResyncFailed { blocks, again: Some(retry_delay) } => tracing::error!(
+            VolumeEvent::ResyncFailed { blocks, retry_delay: Some(retry_delay) } => tracing::error!(
                 minor,
                 failed_blocks = *blocks,
                 retry_in_seconds = retry_delay.as_secs(),
@@ -187,13 +187,13 @@ impl ReplicationEngine {
             }
             VolumeEvent::DiskFailed => {
                 tracing::error!("block drbd{minor}: Local IO failed: detaching the disk");
-                self.cluster.hear(ReplicaEvent::DiskFailed { minor });
+                self.cluster.report_event(ReplicaEvent::DiskFailed { minor });
                 self.report_io_error(key, number);
             }
             VolumeEvent::Detached => {
                 volume.read_path.set_disk(None);
-                self.watch.detached(volume.disk.take().map(DiskChannels::close).unwrap_or_default());
-                self.answer(key, AwaitedResult::Detached(number), &over(ok(String::new())));
+                self.disk_watch.detached(volume.disk.take().map(DiskChannels::close).unwrap_or_default());
+                self.reply_to_waiters(key, AwaitedResult::Detached(number), &final_reply(ok(String::new())));
             }
             _ => {}
         }

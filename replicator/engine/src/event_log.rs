@@ -14,14 +14,14 @@ struct RetainedEvents {
     events: VecDeque<EventLine>,
     /// The number of the first retained event.
     first: u64,
-    is_over: bool,
+    is_closed: bool,
 }
 
 /// A bounded log of events that readers can wait on.
 #[derive(Debug, Default)]
 pub struct EventLog {
-    told: Mutex<RetainedEvents>,
-    woken: Condvar,
+    retained: Mutex<RetainedEvents>,
+    changed: Condvar,
 }
 
 /// Microseconds since 1970.
@@ -34,45 +34,45 @@ impl EventLog {
     /// Creates a log whose numbers start above the previous process's, so that its listeners notice the restart.
     pub fn new() -> EventLog {
         let retained = RetainedEvents { first: unix_us(), ..RetainedEvents::default() };
-        EventLog { told: Mutex::new(retained), woken: Condvar::new() }
+        EventLog { retained: Mutex::new(retained), changed: Condvar::new() }
     }
 
-    fn told(&self) -> MutexGuard<'_, RetainedEvents> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_retained(&self) -> MutexGuard<'_, RetainedEvents> {
+        self.retained.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn tell(&self, events: Vec<EventLine>) {
+    pub(crate) fn append(&self, events: Vec<EventLine>) {
         if events.is_empty() {
             return;
         }
-        let mut retained = self.told();
+        let mut retained = self.lock_retained();
         retained.events.extend(events);
         while retained.events.len() > EVENTS_MAX {
             retained.events.pop_front();
             retained.first += 1;
         }
         drop(retained);
-        self.woken.notify_all();
+        self.changed.notify_all();
     }
 
     /// Closes the log and wakes all readers.
-    pub(crate) fn end(&self) {
-        self.told().is_over = true;
-        self.woken.notify_all();
+    pub(crate) fn close(&self) {
+        self.lock_retained().is_closed = true;
+        self.changed.notify_all();
     }
 
     /// The number that the next event gets.
     pub fn next(&self) -> u64 {
-        let retained = self.told();
+        let retained = self.lock_retained();
         retained.first + retained.events.len() as u64
     }
 
     /// Returns the events from number `next` on. If there are none, waits for at most `timeout`.
     pub fn read(&self, next: u64, timeout: Duration) -> EventBatch {
         let is_idle = |retained: &mut RetainedEvents| {
-            !retained.is_over && retained.first + retained.events.len() as u64 <= next
+            !retained.is_closed && retained.first + retained.events.len() as u64 <= next
         };
-        let waited = self.woken.wait_timeout_while(self.told(), timeout, is_idle);
+        let waited = self.changed.wait_timeout_while(self.lock_retained(), timeout, is_idle);
         let (retained, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let end = retained.first + retained.events.len() as u64;
         // A number from an earlier process may be beyond the end.
@@ -103,12 +103,12 @@ mod tests {
     #[test]
     fn each_reader_receives_every_event_once() {
         let log = EventLog::default();
-        log.tell(vec![event("a"), event("b")]);
+        log.append(vec![event("a"), event("b")]);
         let first = log.read(0, Duration::ZERO);
         assert_eq!((texts(&first), first.next), (vec!["a", "b"], 2));
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| log.read(2, Duration::from_secs(60)));
-            log.tell(vec![event("c")]);
+            log.append(vec![event("c")]);
             assert_eq!(texts(&reader.join().unwrap()), ["c"]);
         });
         assert_eq!(texts(&log.read(1, Duration::ZERO)), ["b", "c"]);
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn slow_reader_is_told_to_resynchronize() {
         let log = EventLog::default();
-        log.tell((0..=EVENTS_MAX).map(|n| event(&n.to_string())).collect());
+        log.append((0..=EVENTS_MAX).map(|n| event(&n.to_string())).collect());
         let batch = log.read(0, Duration::ZERO);
         assert!(batch.is_reset && batch.events.is_empty() && batch.next == EVENTS_MAX as u64 + 1);
         assert!(log.read(batch.next + 7, Duration::ZERO).is_reset);
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn read_does_not_block_after_shutdown() {
         let log = EventLog::default();
-        log.end();
+        log.close();
         assert_eq!(log.read(0, Duration::from_secs(60)), EventBatch::default());
     }
 }

@@ -39,7 +39,7 @@ struct PartialPacket {
     packet: DataPacket,
     digest: Vec<u8>,
     payload: Buf,
-    got: usize,
+    received: usize,
 }
 
 /// The result of parsing a packet's header.
@@ -47,7 +47,7 @@ enum HeaderProgress {
     /// The header is incomplete.
     No,
     /// A meta packet, which has no payload.
-    Whole(u16, MetaPacket),
+    Meta(u16, MetaPacket),
     Data(PartialPacket),
 }
 
@@ -75,7 +75,7 @@ impl PacketReader {
     }
 
     /// Returns the buffers for the next receive.
-    pub fn room(&mut self, pool: &Pool) -> RxBatch {
+    pub fn receive_buffers(&mut self, pool: &Pool) -> RxBatch {
         let mut staging = self.staging.take().unwrap_or_else(|| pool.get(STAGING_BYTES));
         if self.start > 0 {
             staging.copy_within(self.start..self.end, 0);
@@ -83,25 +83,25 @@ impl PacketReader {
         }
         staging.narrow(self.end..STAGING_BYTES);
         let direct =
-            self.open.as_mut().filter(|partial| partial.got < partial.payload.len()).map(|partial| {
+            self.open.as_mut().filter(|partial| partial.received < partial.payload.len()).map(|partial| {
                 let mut payload = std::mem::replace(&mut partial.payload, Buf::zeroed(0));
-                payload.advance(partial.got);
+                payload.advance(partial.received);
                 payload
             });
         RxBatch { direct, staging }
     }
 
     /// Takes the buffers back, after `bytes` were received into them.
-    pub fn filled(&mut self, batch: RxBatch, bytes: usize) {
+    pub fn on_received(&mut self, batch: RxBatch, bytes: usize) {
         let RxBatch { direct, mut staging } = batch;
         let mut rest = bytes;
         if let (Some(mut payload), Some(partial)) = (direct, &mut self.open) {
             let taken = rest.min(payload.len());
-            let len = partial.got + payload.len();
+            let len = partial.received + payload.len();
             payload.widen();
             payload.truncate(len);
             partial.payload = payload;
-            partial.got += taken;
+            partial.received += taken;
             rest -= taken;
         }
         staging.widen();
@@ -113,22 +113,22 @@ impl PacketReader {
     /// The next complete packet, with its volume number.
     pub fn next(&mut self, pool: &Pool) -> Result<Option<(u16, Packet)>, StreamError> {
         if self.open.is_none() {
-            match self.begin(pool)? {
+            match self.decode_header(pool)? {
                 HeaderProgress::No => return Ok(None),
-                HeaderProgress::Whole(volume, meta_packet) => {
+                HeaderProgress::Meta(volume, meta_packet) => {
                     return Ok(Some((volume, Packet::Meta(meta_packet))));
                 }
                 HeaderProgress::Data(partial) => self.open = Some(partial),
             }
         }
         if let (Some(partial), Some(staging)) = (&mut self.open, &self.staging) {
-            let take = (self.end - self.start).min(partial.payload.len() - partial.got);
+            let take = (self.end - self.start).min(partial.payload.len() - partial.received);
             let staged = &staging[self.start..self.start + take];
-            partial.payload[partial.got..partial.got + take].copy_from_slice(staged);
-            partial.got += take;
+            partial.payload[partial.received..partial.received + take].copy_from_slice(staged);
+            partial.received += take;
             self.start += take;
         }
-        let Some(partial) = self.open.take_if(|partial| partial.got == partial.payload.len()) else {
+        let Some(partial) = self.open.take_if(|partial| partial.received == partial.payload.len()) else {
             return Ok(None);
         };
         if !partial.digest.is_empty() && !self.is_digest_valid(&partial) {
@@ -144,7 +144,7 @@ impl PacketReader {
         Ok(Some((partial.frame.volume, Packet::Data(partial.packet, payload))))
     }
 
-    fn begin(&mut self, pool: &Pool) -> Result<HeaderProgress, StreamError> {
+    fn decode_header(&mut self, pool: &Pool) -> Result<HeaderProgress, StreamError> {
         let Some(staging) = &self.staging else { return Ok(HeaderProgress::No) };
         let bytes = &staging[self.start..self.end];
         let Some((header, rest)) = bytes.split_at_checked(self.dialect.header_len()) else {
@@ -154,16 +154,16 @@ impl PacketReader {
         let Some((head, _)) = rest.split_at_checked(frame.head_len()) else { return Ok(HeaderProgress::No) };
         let len = header.len() + head.len();
         let begun = if self.socket == SocketKind::Meta {
-            HeaderProgress::Whole(frame.volume, MetaPacket::decode(&frame, head)?)
+            HeaderProgress::Meta(frame.volume, MetaPacket::decode(&frame, head)?)
         } else {
             let packet = DataPacket::decode(&self.dialect, &frame, head)?;
-            let digest = head[frame.fixed as usize..].to_vec();
+            let digest = head[frame.fixed_len as usize..].to_vec();
             HeaderProgress::Data(PartialPacket {
                 frame,
                 packet,
                 digest,
                 payload: pool.get(frame.payload as usize),
-                got: 0,
+                received: 0,
             })
         };
         self.start += len;
@@ -182,7 +182,7 @@ impl PacketReader {
     /// Whether a large payload is being received directly into its buffer.
     #[cfg(test)]
     fn is_direct(&self) -> bool {
-        self.open.as_ref().is_some_and(|partial| partial.payload.len() - partial.got >= 16 << 10)
+        self.open.as_ref().is_some_and(|partial| partial.payload.len() - partial.received >= 16 << 10)
     }
 }
 
@@ -192,14 +192,14 @@ pub struct PacketWriter {
     /// The last batch still accepts packets.
     waiting: VecDeque<TxBatch>,
     /// An empty batch for reuse.
-    spare: Vec<TxBatch>,
+    spare_batches: Vec<TxBatch>,
     head: PacketHead,
 }
 
 impl PacketWriter {
     fn open(&mut self) -> &mut TxBatch {
         if self.waiting.back().is_none_or(|batch| batch.is_full(SEND_MAX)) {
-            let batch = self.spare.pop().unwrap_or_default();
+            let batch = self.spare_batches.pop().unwrap_or_default();
             self.waiting.push_back(batch);
         }
         let last = self.waiting.len() - 1;
@@ -212,7 +212,7 @@ impl PacketWriter {
     }
 
     /// Queues a packet for the data socket.
-    pub fn put(
+    pub fn queue_data_packet(
         &mut self,
         format: &WireFormat,
         volume: u16,
@@ -275,9 +275,9 @@ impl PacketWriter {
 
     /// Recycles a batch that has been sent.
     pub fn sent(&mut self, mut batch: TxBatch) {
-        if self.spare.is_empty() {
+        if self.spare_batches.is_empty() {
             batch.reset();
-            self.spare.push(batch);
+            self.spare_batches.push(batch);
         }
     }
 }
@@ -329,7 +329,7 @@ mod tests {
                 Bufs::from_iter([Buf::copy_of(&vec![sector as u8; bytes as usize])])
             };
             let packet = if bytes == 0 { DataPacket::UnplugRemote } else { write(sector, bytes) };
-            writer.put(&dialect(), 3, &packet, payload).unwrap();
+            writer.queue_data_packet(&dialect(), 3, &packet, payload).unwrap();
         }
         let stream = wire(&mut writer);
         for piece in [1_usize, 7, 4096, 65_536, 3 << 20] {
@@ -338,7 +338,7 @@ mod tests {
             // Feeding the whole stream one byte at a time would take too long.
             let end = if piece < 100 { 6000 } else { stream.len() };
             while at < end {
-                let mut buffers = reader.room(&pool);
+                let mut buffers = reader.receive_buffers(&pool);
                 let mut rest = &stream[at..end.min(at + piece)];
                 let mut put = |buf: &mut [u8]| {
                     let n = buf.len().min(rest.len());
@@ -347,7 +347,7 @@ mod tests {
                     n
                 };
                 let n = buffers.direct.as_mut().map_or(0, |buf| put(buf)) + put(&mut buffers.staging);
-                reader.filled(buffers, n);
+                reader.on_received(buffers, n);
                 at += n;
                 while let Some((volume, packet)) = reader.next(&pool).unwrap() {
                     assert_eq!(volume, 3);
@@ -368,13 +368,15 @@ mod tests {
     fn corrupted_payload_fails_the_integrity_check() {
         let pool = Pool::default();
         let mut writer = PacketWriter::default();
-        writer.put(&dialect(), 0, &write(8, 512), Bufs::from_iter([Buf::copy_of(&[7; 512])])).unwrap();
+        writer
+            .queue_data_packet(&dialect(), 0, &write(8, 512), Bufs::from_iter([Buf::copy_of(&[7; 512])]))
+            .unwrap();
         let mut stream = wire(&mut writer);
         *stream.last_mut().unwrap() ^= 1;
         let mut reader = PacketReader::new(SocketKind::Data, dialect());
-        let mut buffers = reader.room(&pool);
+        let mut buffers = reader.receive_buffers(&pool);
         buffers.staging[..stream.len()].copy_from_slice(&stream);
-        reader.filled(buffers, stream.len());
+        reader.on_received(buffers, stream.len());
         let error = reader.next(&pool).unwrap_err().to_string();
         assert_eq!(error, "Digest integrity check FAILED: 512 bytes at sector 8");
     }

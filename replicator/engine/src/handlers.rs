@@ -46,7 +46,7 @@ impl FencePeerResult {
 
 impl EngineResource {
     fn disk_states(&self) -> Vec<DiskState> {
-        self.volumes.keys().filter_map(|&number| Some(self.machine.state(number)?.disk)).collect()
+        self.volumes.keys().filter_map(|&number| Some(self.state_machine.state(number)?.disk)).collect()
     }
 }
 
@@ -79,7 +79,7 @@ impl ReplicationEngine {
         then: impl FnOnce(&mut ReplicationEngine, Option<i32>) + Send + 'static,
     ) {
         let (run_handler, me, event_log) =
-            (Arc::clone(&self.helper), self.me.clone(), Arc::clone(&self.news));
+            (Arc::clone(&self.handler_runner), self.me.clone(), Arc::clone(&self.event_log));
         // The minor may have been deleted while an earlier handler ran. The handler still runs, but emits no events.
         let subject = self.find_minor(minor).ok().and_then(|(key, number)| {
             self.resources.get(key as usize).map(|r| (r.name.clone(), (number, minor)))
@@ -88,7 +88,7 @@ impl ReplicationEngine {
         let finish = Arc::new(move |code| {
             let Some(then) = base::lock(&then).take() else { return };
             // Nothing is waiting if the engine has stopped.
-            let _ = me.tell(move |engine: &mut ReplicationEngine| {
+            let _ = me.post(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
                 then(engine, code);
             });
@@ -96,11 +96,11 @@ impl ReplicationEngine {
         let fail = Arc::clone(&finish);
         let body = move || {
             if let Some((resource, volume)) = &subject {
-                event_log.tell(vec![show::call(resource, *volume, name, unix_us())]);
+                event_log.append(vec![show::handler_call_event(resource, *volume, name, unix_us())]);
             }
             let code = run_handler(name, minor);
             if let Some((resource, volume)) = &subject {
-                event_log.tell(vec![show::response(resource, *volume, name, code, unix_us())]);
+                event_log.append(vec![show::response(resource, *volume, name, code, unix_us())]);
             }
             match code {
                 Some(0) => {}
@@ -133,7 +133,7 @@ impl ReplicationEngine {
         }
         self.outdate_peer(key, minor, move |engine, is_fenced| {
             let state = engine.find_minor(minor).ok().and_then(|(key, number)| {
-                engine.resources.get(key as usize).and_then(|r| r.machine.state(number))
+                engine.resources.get(key as usize).and_then(|r| r.state_machine.state(number))
             });
             // A peer that has reconnected in the meantime needs no fencing.
             let is_disconnected = state.is_none_or(|state| state.connection < ConnectionState::Connected);
@@ -159,7 +159,9 @@ impl ReplicationEngine {
         let guarded = self.resources.get(key as usize).filter(|r| r.is_guarded()).map(|r| r.name.clone());
         let is_unguarded = guarded.is_none();
         let since = self.resources.get(key as usize).map(|r| r.since);
-        guarded.into_iter().for_each(|resource| self.cluster.hear(ReplicaEvent::Apart { resource }));
+        guarded
+            .into_iter()
+            .for_each(|resource| self.cluster.report_event(ReplicaEvent::PeerLost { resource }));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         if resource.disk_states().iter().all(|disk| *disk < DiskState::Consistent) {
             // The peer may have the only usable data.
@@ -179,10 +181,10 @@ impl ReplicationEngine {
             match fenced {
                 _ if !decides => {}
                 FencePeerResult::PeerIsInconsistent => {
-                    engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_inconsistent);
+                    engine.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_inconsistent);
                 }
                 FencePeerResult::PeerIsOutdated => {
-                    engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
+                    engine.with_state_machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
                 FencePeerResult::Unknown => tracing::warn!(
                     resource = %resource.name,
@@ -191,7 +193,7 @@ impl ReplicationEngine {
                 ),
                 FencePeerResult::PeerIsPrimary => {
                     tracing::warn!("drbd {}: Peer is primary, outdating myself.", resource.name);
-                    engine.machine(key, replicator_peer::ReplicatedResource::outdate_self);
+                    engine.with_state_machine(key, replicator_peer::ReplicatedResource::outdate_self);
                 }
                 FencePeerResult::Failed => {}
             }
@@ -217,7 +219,7 @@ impl ReplicationEngine {
         };
         let is_in_sync = |volume: &u16| {
             resource
-                .machine
+                .state_machine
                 .state(*volume)
                 .is_some_and(|s| (s.disk, s.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate))
         };
@@ -239,7 +241,7 @@ impl ReplicationEngine {
             let me = engine.me.clone();
             let retry = move || {
                 std::thread::sleep(HANDLER_RETRY_DELAY);
-                let _ = me.tell(move |engine: &mut ReplicationEngine| {
+                let _ = me.post(move |engine: &mut ReplicationEngine| {
                     engine.refresh_now();
                     engine.unfence_peer(key, minor);
                 });
@@ -260,13 +262,13 @@ impl ReplicationEngine {
             *creation = StoreCreation::Awaited;
             return;
         }
-        let state = self.resources.get(key as usize).and_then(|r| r.machine.state(volume));
+        let state = self.resources.get(key as usize).and_then(|r| r.state_machine.state(volume));
         let is_source = state.is_some_and(|s| s.disk == DiskState::UpToDate);
         let name = if is_source { "before-resync-source" } else { "before-resync-target" };
         self.help(name, minor, move |engine, code| {
             // As in DRBD, exit code 3 on the source means that the tools do not know this handler.
             if code == Some(0) || is_source && code == Some(3) {
-                return engine.machine(key, |m, cx| m.allow_resync_start(cx, volume));
+                return engine.with_state_machine(key, |m, cx| m.allow_resync_start(cx, volume));
             }
             let exit_code = code.map_or("nothing".to_owned(), |code| code.to_string());
             engine.close_peer_link(

@@ -15,7 +15,7 @@ pub(crate) struct GatedVolume {
     gate: Arc<Gate>,
     gated: GatedDevice,
     /// Counts the openings and closings, because the gate requires a higher epoch for each.
-    turns: Mutex<u64>,
+    epoch: Mutex<u64>,
     /// Requests that passed before the gate closed may still be in transit from another thread.
     has_requests_in_transit: Arc<AtomicBool>,
     is_guarded: AtomicBool,
@@ -29,7 +29,7 @@ impl GatedVolume {
         Arc::new(GatedVolume {
             gated: GatedDevice::new(device, Arc::clone(&gate)),
             gate,
-            turns: Mutex::default(),
+            epoch: Mutex::default(),
             has_requests_in_transit: Arc::default(),
             is_guarded: AtomicBool::new(false),
             common: Mutex::default(),
@@ -52,7 +52,7 @@ impl GatedVolume {
     /// Opens or closes the gate, and returns whether its state changed. The gate stays closed until all earlier requests have
     /// failed, because one of them could overwrite newer data. Handles from before a close stay invalid.
     pub fn set_open(&self, open: bool) -> bool {
-        let mut transitions = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut transitions = self.epoch.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_open() == open || open && self.has_requests_in_transit.load(Ordering::Acquire) {
             return false;
         }
@@ -91,7 +91,7 @@ impl BlockDevice for GatedVolume {
         self.common.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.gated.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.gated.watch_size(watcher);
     }
 }

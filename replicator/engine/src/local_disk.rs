@@ -47,7 +47,9 @@ pub fn open(
             None => FileDevice::open(path, options.clone()),
         };
         match opened {
-            Err(FileError::BlockSize { own, .. }) if own > options.block_bytes => options.block_bytes = own,
+            Err(FileError::BlockSize { device_block_bytes: own, .. }) if own > options.block_bytes => {
+                options.block_bytes = own
+            }
             Err(FileError::InUse { .. }) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
             result => return result,
         }

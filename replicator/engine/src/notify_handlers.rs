@@ -45,7 +45,7 @@ fn handlers_for_decision(decision: &SyncDecision, net: &NetOptions) -> Vec<&'sta
     }
     match decision.verdict {
         Err(ConnectRefusal::SplitBrain) => names.push("split-brain"),
-        Err(ConnectRefusal::PrimaryWouldLose) => {
+        Err(ConnectRefusal::LocalPrimaryHasOlderData) => {
             let calls = net.after_sb_1pri == AfterSb1Pri::CallPriLostAfterSb
                 || net.after_sb_2pri == AfterSb2Pri::CallPriLostAfterSb;
             if decision.split_brain_resolution == Some(SplitBrainResolution::Automatically) && calls {
@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn split_brain_outcome_selects_the_notify_handlers() {
-        let comparison = GenerationComparison { relation: GenerationRelation::Split, rule: 100, own: None };
+        let comparison =
+            GenerationComparison { relation: GenerationRelation::Split, rule: 100, corrected_local: None };
         let names = |verdict, split_brain_resolution, net: &NetOptions| {
             handlers_for_decision(&SyncDecision { comparison, verdict, split_brain_resolution }, net)
         };
@@ -84,7 +85,7 @@ mod tests {
             rr_conflict: RrConflict::CallPriLost,
             ..NetOptions::default()
         };
-        let loses = Err(ConnectRefusal::PrimaryWouldLose);
+        let loses = Err(ConnectRefusal::LocalPrimaryHasOlderData);
         assert_eq!(
             names(loses, split_brain_resolution, &calls),
             ["initial-split-brain", "pri-lost-after-sb", "split-brain"]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use replicator_conf::HostAddress;
 use replicator_conf::options::{
     DiskOptions, Fencing as Wanted, NetOptions, OnCongestion, OnNoDataAccessible, OptionSpec, Protocol,
-    ResourceOptions, idle,
+    ResourceOptions, ignored_reason,
 };
 use replicator_conf::request::{OptionChanges, ReplicatorRequest};
 use replicator_peer::epochs::WriteOrdering;
@@ -142,7 +142,7 @@ fn congestion(net: &NetOptions) -> Option<CongestionPolicy> {
     Some(CongestionPolicy { bytes: sectors * 512, extents, disconnects })
 }
 
-fn wrong(reason: impl std::fmt::Display) -> RequestRefusal {
+fn invalid_option(reason: impl std::fmt::Display) -> RequestRefusal {
     RequestRefusal::new(162, reason.to_string())
 }
 
@@ -150,7 +150,7 @@ impl ReplicationEngine {
     /// Logs once for each configured option that has no effect.
     pub fn log_ineffective_options(&mut self, object: &str, set: Vec<(&'static OptionSpec, String)>) {
         for (option, value) in set {
-            if let Some(reason) = idle(option)
+            if let Some(reason) = ignored_reason(option)
                 && self.logged_ineffective_options.insert((object.to_owned(), option.name))
             {
                 tracing::info!(%object, option = %option.name, %value, %reason, "option has no effect");
@@ -174,7 +174,7 @@ impl ReplicationEngine {
         );
         self.needs_resync_order_check = true;
         self.has_resync_order |= options.resync_after.is_some();
-        self.called.push(key);
+        self.resources_to_poll.push(key);
         Ok((key, number))
     }
 
@@ -186,7 +186,7 @@ impl ReplicationEngine {
             return Err(RequestRefusal::new(138, "Device does not have a disk-config".into()).at(minor));
         }
         let mut options = volume.options.clone();
-        options.apply(changes).map_err(|e| wrong(e).at(minor))?;
+        options.apply(changes).map_err(|e| invalid_option(e).at(minor))?;
         if options.al_extents != volume.options.al_extents {
             tracing::warn!(minor, al_extents = %options.al_extents, "the new al-extents takes effect at the next attach");
         }
@@ -207,7 +207,7 @@ impl ReplicationEngine {
     ) -> Result<(), RequestRefusal> {
         let key = self.find(name)?;
         let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
-        resource.options.apply(changes).map_err(wrong)?;
+        resource.options.apply(changes).map_err(invalid_option)?;
         resource.configure();
         let set = resource.options.differences_from(&ResourceOptions::default());
         self.log_ineffective_options(&format!("drbd {name}"), set);
@@ -226,11 +226,11 @@ impl ReplicationEngine {
         let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
         let Some(connection) = &mut resource.connection else { return Err(RequestRefusal::minor()) };
         let mut options = connection.options.clone();
-        options.apply(changes).map_err(wrong)?;
+        options.apply(changes).map_err(invalid_option)?;
         check_protocol(&options)?;
         check_algorithms(&options, &connection.options)?;
         let old = std::mem::replace(&mut connection.options, options);
-        let is_connected = connection.line().is_some();
+        let is_connected = connection.established_link().is_some();
         let fixed = |o: &NetOptions| (o.data_integrity_alg.clone(), o.cram_hmac_alg.clone());
         if is_connected && fixed(&old) != fixed(&connection.options) {
             connection.options = old;
@@ -238,15 +238,20 @@ impl ReplicationEngine {
                      disconnect first";
             return Err(RequestRefusal::new(162, message.into()));
         }
-        connection.lend(now, changes);
+        connection.update_dual_primary_grant(now, changes);
         let (settings, param) = (connection.settings()?, connection.sync_param()?);
         let (name, set) =
             (format!("drbd {}", resource.name), connection.options.differences_from(&NetOptions::default()));
         resource.configure();
         self.log_ineffective_options(&name, set);
         if is_connected {
-            self.say(key, 0, &DataPacket::ProtocolUpdate(Box::new(settings)), block::Bufs::new());
-            self.say(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
+            self.send_data_packet(
+                key,
+                0,
+                &DataPacket::ProtocolUpdate(Box::new(settings)),
+                block::Bufs::new(),
+            );
+            self.send_data_packet(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
             self.update_negotiated_params(key);
         }
         self.update_io_gates(key);
@@ -263,7 +268,7 @@ impl ReplicationEngine {
         let algorithm = |name: &str| Algorithm::from_name(name);
         let csums = algorithm(&connection.options.csums_alg);
         let verify = algorithm(&connection.options.verify_alg);
-        resource.machine.update_negotiated_params(protocol, two_primaries, policies, (csums, verify));
+        resource.state_machine.update_negotiated_params(protocol, two_primaries, policies, (csums, verify));
     }
 }
 
@@ -272,7 +277,7 @@ impl EngineResource {
     pub fn configure(&mut self) {
         let guarded = self.is_guarded();
         let net = self.connection.as_ref().map(|c| &c.options);
-        self.machine.set_peer_request_timeout(net.and_then(request_timeout));
+        self.state_machine.set_peer_request_timeout(net.and_then(request_timeout));
         for volume in self.volumes.values_mut() {
             let mut config = volume_config(volume.number, &volume.options, &self.options, net);
             if guarded {
@@ -280,7 +285,7 @@ impl EngineResource {
                 config.rules.fencing = FencingPolicy::ResourceAndStonith;
             }
             volume.write_ordering = write_ordering_name(config.ordering);
-            self.machine.configure(config);
+            self.state_machine.configure(config);
         }
     }
 }
@@ -317,7 +322,7 @@ mod tests {
     /// Distinct sample values of an option.
     fn values(kind: OptionKind) -> Vec<String> {
         match kind {
-            OptionKind::Switch { .. } => vec!["yes".into(), "no".into()],
+            OptionKind::Boolean { .. } => vec!["yes".into(), "no".into()],
             OptionKind::Number { min, max, .. } => vec![min.to_string(), max.to_string()],
             OptionKind::Choice(choices) => choices.iter().map(ToString::to_string).collect(),
             OptionKind::Text(_) => vec!["md5".into(), "sha1".into(), "a".into()],
@@ -341,7 +346,7 @@ mod tests {
                 let with = |value: &String| effect(&[&secret, *context, &[(option.name, value)]].concat());
                 values.iter().any(|value| with(value) != with(&values[0]))
             });
-            assert_eq!(has_effect, idle(option).is_none(), "{}", option.name);
+            assert_eq!(has_effect, ignored_reason(option).is_none(), "{}", option.name);
         }
     }
 

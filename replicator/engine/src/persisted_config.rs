@@ -9,7 +9,7 @@ use state::{StateError, Stored};
 use std::collections::BTreeMap;
 use std::iter;
 
-use crate::dual_primary_grant::{DualPrimaryGrant, lends};
+use crate::dual_primary_grant::{DualPrimaryGrant, is_temporary_grant};
 use crate::suspensions::Suspensions;
 
 /// The persisted configuration. The next process restores the resources from it, `drbdsetup show` prints it, and `drbdadm adjust`
@@ -27,14 +27,16 @@ pub struct PersistedConfig {
     pub suspensions: BTreeMap<u32, Suspensions>,
     /// Resources that temporarily allow two primaries, regardless of their connection options.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub loans: BTreeMap<String, DualPrimaryGrant>,
+    #[serde(rename = "loans")]
+    pub dual_primary_grants: BTreeMap<String, DualPrimaryGrant>,
 }
 
 /// The contents of the state file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StateFileContents {
-    kept: PersistedConfig,
+    #[serde(rename = "kept")]
+    config: PersistedConfig,
 }
 
 impl Stored for StateFileContents {
@@ -72,7 +74,7 @@ impl PersistedConfig {
     /// # Errors
     /// The state cannot be read.
     pub fn load(root: &Root) -> Result<Option<PersistedConfig>, StateError> {
-        let Some(StateFileContents { kept: mut config }) = state::read(&root.join(PersistedConfig::FILE))?
+        let Some(StateFileContents { config: mut config }) = state::read(&root.join(PersistedConfig::FILE))?
         else {
             return Ok(None);
         };
@@ -86,15 +88,15 @@ impl PersistedConfig {
     /// The file cannot be written.
     pub fn save(self, root: &Root) -> Result<(), StateError> {
         // The file may contain a shared secret.
-        state::write(&root.join(PersistedConfig::FILE), &StateFileContents { kept: self }, 0o600)
+        state::write(&root.join(PersistedConfig::FILE), &StateFileContents { config: self }, 0o600)
     }
 
     /// The files or devices below a replicated device: its disk and its external metadata.
-    pub fn below(&self, wanted: u32) -> Vec<String> {
+    pub fn backing_paths(&self, wanted: u32) -> Vec<String> {
         let Some((disk, meta_disk, _)) = self.disk(wanted) else { return Vec::new() };
         let external = match meta_disk {
             MetaDisk::Internal => None,
-            MetaDisk::Whole(path) | MetaDisk::Indexed(path, _) => Some(path.clone()),
+            MetaDisk::Dedicated(path) | MetaDisk::Indexed(path, _) => Some(path.clone()),
         };
         iter::once(disk.to_owned()).chain(external).collect()
     }
@@ -155,7 +157,7 @@ impl PersistedConfig {
 
     /// Whether `suspend-io` is in force for a device.
     pub fn is_suspended(&self, minor: u32) -> bool {
-        self.suspensions.get(&minor).is_some_and(Suspensions::hold)
+        self.suspensions.get(&minor).is_some_and(Suspensions::is_io_suspended)
     }
 
     /// The connection of a resource.
@@ -169,7 +171,7 @@ impl PersistedConfig {
     }
 
     /// Records a request that has succeeded.
-    pub(crate) fn note(&mut self, request: &ReplicatorRequest) {
+    pub(crate) fn record_request(&mut self, request: &ReplicatorRequest) {
         let all = &mut self.requests;
         match request {
             ReplicatorRequest::NewResource { resource, .. } => {
@@ -219,7 +221,7 @@ impl PersistedConfig {
             ReplicatorRequest::ResourceOptions { .. } | ReplicatorRequest::DiskOptions { .. } | ReplicatorRequest::NetOptions { .. } => {
                 all.iter_mut().for_each(|recorded| change(recorded, request));
             }
-            ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => self.forget(resource),
+            ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => self.remove_resource(resource),
             ReplicatorRequest::DelMinor { minor: deleted } => all.retain(|r| {
                 !matches!(r, ReplicatorRequest::NewMinor { minor, .. } | ReplicatorRequest::Attach { minor, .. } | ReplicatorRequest::Device { minor, .. }
                     if minor == deleted)
@@ -238,7 +240,7 @@ impl PersistedConfig {
     }
 
     /// Removes a resource and all requests for its devices.
-    fn forget(&mut self, name: &str) {
+    fn remove_resource(&mut self, name: &str) {
         let minors: Vec<u32> = self.volumes(name).iter().map(|volume| volume.minor).collect();
         self.requests.retain(|request| match request {
             ReplicatorRequest::NewResource { resource, .. } | ReplicatorRequest::Connect { resource, .. } => {
@@ -276,7 +278,8 @@ fn change(recorded: &mut ReplicatorRequest, update: &ReplicatorRequest) {
             let is_permanent = options.allow_two_primaries;
             let result = options.apply(changes);
             // A temporary allowance is not part of the configuration, because it expires automatically.
-            options.allow_two_primaries &= !lends(changes, is_permanent, options.allow_two_primaries);
+            options.allow_two_primaries &=
+                !is_temporary_grant(changes, is_permanent, options.allow_two_primaries);
             result
         }
         _ => Ok(()),

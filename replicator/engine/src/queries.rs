@@ -10,17 +10,17 @@ use crate::status::state_of;
 
 impl ReplicationEngine {
     /// Answers a read-only request. Returns `None` for any other request.
-    pub fn question(&mut self, request: &ReplicatorRequest) -> Option<ReplicatorReply> {
+    pub fn handle_query(&mut self, request: &ReplicatorRequest) -> Option<ReplicatorReply> {
         let output = match request {
             ReplicatorRequest::Status { resource: None } => Ok(self.status_of_all()),
             ReplicatorRequest::Status { resource: Some(name) } => self.status(name),
             ReplicatorRequest::Device { minor, action: DeviceAction::ShStatus } => {
                 Ok(self.format_sh_status(*minor))
             }
-            ReplicatorRequest::Device { minor, action } => self.about(*minor, action).transpose()?,
+            ReplicatorRequest::Device { minor, action } => self.query_device(*minor, action).transpose()?,
             _ => return None,
         };
-        Some(output.map_or_else(|refused| refused.answer(), ok))
+        Some(output.map_or_else(|refused| refused.to_reply(), ok))
     }
 
     fn status_of_all(&mut self) -> String {
@@ -42,7 +42,7 @@ impl ReplicationEngine {
         found.unwrap_or_else(|| show::shell_unconfigured(minor))
     }
 
-    fn about(&self, minor: u32, action: &DeviceAction) -> Result<Option<String>, RequestRefusal> {
+    fn query_device(&self, minor: u32, action: &DeviceAction) -> Result<Option<String>, RequestRefusal> {
         if !matches!(
             action,
             DeviceAction::Role
@@ -57,7 +57,7 @@ impl ReplicationEngine {
         let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
         let state = state_of(resource, number);
         let generations = || {
-            let uuids = resource.machine.uuids(number);
+            let uuids = resource.state_machine.uuids(number);
             uuids.ok_or_else(|| {
                 RequestRefusal::new(138, "Device does not have a disk-config".into()).at(minor)
             })

@@ -24,7 +24,7 @@ use slab::Slab;
 use crate::cluster::ClusterInterface;
 
 /// Writes are counted per piece of the device. Many pieces share a slot.
-const PIECE_BYTES: u64 = 64 << 10;
+const REGION_BYTES: u64 = 64 << 10;
 const SLOTS: u64 = 1024;
 /// A slot's upper half counts all writes ever started, and its lower half counts those in flight.
 const WRITE_STARTED_INCREMENT: u64 = 1 << 32;
@@ -43,7 +43,7 @@ struct FastPathShared {
     disk: Mutex<DiskReaders>,
     read_bytes: AtomicU64,
     /// Reads in flight, in two groups. New ones join the group `current_group`.
-    under_way: [AtomicU64; 2],
+    in_flight: [AtomicU64; 2],
     current_group: AtomicUsize,
 }
 
@@ -60,8 +60,8 @@ impl FastPathShared {
     }
 
     fn slots(&self, request: &Request) -> impl Iterator<Item = &AtomicU64> {
-        let first = request.offset / PIECE_BYTES;
-        let end = request.offset.saturating_add(request.len).div_ceil(PIECE_BYTES);
+        let first = request.offset / REGION_BYTES;
+        let end = request.offset.saturating_add(request.len).div_ceil(REGION_BYTES);
         (first..end.min(first + SLOTS)).map(|piece| &self.slots[(piece % SLOTS) as usize])
     }
 
@@ -80,13 +80,13 @@ impl FastPathShared {
 
 /// A device that serves reads on the fast path, and passes all other requests to the replicator.
 pub(crate) struct FastPathDevice {
-    served: Arc<ServedDevice>,
+    inner: Arc<ServedDevice>,
     shared: Arc<FastPathShared>,
 }
 
 impl std::fmt::Debug for FastPathDevice {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Shortcut({:?})", self.served)
+        write!(f, "Shortcut({:?})", self.inner)
     }
 }
 
@@ -102,10 +102,10 @@ impl FastPathDevice {
             disk_number: AtomicU64::new(0),
             disk: Mutex::default(),
             read_bytes: AtomicU64::new(0),
-            under_way: Default::default(),
+            in_flight: Default::default(),
             current_group: AtomicUsize::new(0),
         });
-        Arc::new(FastPathDevice { served, shared })
+        Arc::new(FastPathDevice { inner: served, shared })
     }
 
     /// Replaces or removes the disk. All threads release the previous one, even if it hangs.
@@ -114,7 +114,7 @@ impl FastPathDevice {
         let mut readers = self.shared.readers();
         readers.disk = disk;
         self.shared.disk_number.fetch_add(1, SeqCst);
-        readers.threads.iter().for_each(|(_, thread)| thread.call());
+        readers.threads.iter().for_each(|(_, thread)| thread.notify());
     }
 
     /// Allows fast-path reads of the first `bytes` bytes of the disk.
@@ -130,7 +130,7 @@ impl FastPathDevice {
     }
 
     /// Marks the start of a request: an application's, which lasts until it is completed, or one to the disk.
-    pub fn begins(&self, request: &Request) {
+    pub fn on_request_start(&self, request: &Request) {
         if changes_data(request) {
             self.shared
                 .slots(request)
@@ -138,21 +138,21 @@ impl FastPathDevice {
         }
     }
 
-    pub fn ends(&self, request: &Request) {
+    pub fn on_request_end(&self, request: &Request) {
         if changes_data(request) {
             self.shared.slots(request).for_each(|slot| _ = slot.fetch_sub(1, SeqCst));
         }
     }
 
     /// The number of fast-path reads in flight.
-    pub fn under_way(&self) -> u64 {
-        self.shared.under_way.iter().map(|group| group.load(Relaxed)).sum()
+    pub fn reads_in_flight(&self) -> u64 {
+        self.shared.in_flight.iter().map(|group| group.load(Relaxed)).sum()
     }
 
     /// Whether a read is in flight that began before the last call that returned false.
     pub fn has_old_reads(&self) -> bool {
         let old = self.shared.current_group.load(Relaxed) ^ 1;
-        let has_old = self.shared.under_way[old].load(Relaxed) > 0;
+        let has_old = self.shared.in_flight[old].load(Relaxed) > 0;
         if !has_old {
             self.shared.current_group.store(old, Relaxed);
         }
@@ -171,17 +171,17 @@ fn changes_data(request: &Request) -> bool {
 
 impl BlockDevice for FastPathDevice {
     fn geometry(&self) -> Geometry {
-        self.served.geometry()
+        self.inner.geometry()
     }
 
     fn features(&self) -> Features {
-        self.served.features()
+        self.inner.features()
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let replicator = self.served.open(context)?;
+        let replicator = self.inner.open(context)?;
         let reader = Rc::new(FastPathReader {
-            key: self.shared.readers().threads.insert(context.calls.caller()),
+            key: self.shared.readers().threads.insert(context.notifications.notifier()),
             shared: Arc::clone(&self.shared),
             context: context.clone(),
             replicator,
@@ -191,16 +191,16 @@ impl BlockDevice for FastPathDevice {
             reads: RefCell::default(),
         });
         let weak_reader = Rc::downgrade(&reader);
-        context.calls.add(weak_reader);
+        context.notifications.add(weak_reader);
         Ok(Rc::new(FastPathChannel(reader)))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
-        self.served.refresh()
+        self.inner.refresh()
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.served.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.inner.watch_size(watcher);
     }
 }
 
@@ -219,9 +219,9 @@ struct FastPathReader {
 }
 
 impl FastPathReader {
-    fn let_go(&self) {
+    fn release_disk(&self) {
         if let Some(disk) = self.disk.take() {
-            disk.cut();
+            disk.abort();
         }
     }
 
@@ -230,7 +230,7 @@ impl FastPathReader {
         if self.disk_number.get() != self.shared.disk_number.load(SeqCst)
             && !self.may_miss_notifications.get()
         {
-            self.let_go();
+            self.release_disk();
             let readers = self.shared.readers();
             self.disk_number.set(self.shared.disk_number.load(SeqCst));
             let disk = readers.disk.clone();
@@ -259,7 +259,7 @@ impl Channel for FastPathChannel {
         let group = reader.shared.current_group.load(Relaxed);
         let key = reader.reads.borrow_mut().insert((request, version, group));
         read.push_frame(Rc::<FastPathReader>::clone(reader), key as u64);
-        reader.shared.under_way[group].fetch_add(1, Relaxed);
+        reader.shared.in_flight[group].fetch_add(1, Relaxed);
         disk.submit(read);
     }
 }
@@ -271,9 +271,9 @@ impl CompletionHandler for FastPathReader {
         };
         request.bufs = read.bufs;
         let shared = &self.shared;
-        shared.under_way[group].fetch_sub(1, Relaxed);
+        shared.in_flight[group].fetch_sub(1, Relaxed);
         let is_valid = read.result.is_ok() && shared.version(&request) == Some(version);
-        if is_valid && (!shared.is_guarded.load(SeqCst) || shared.cluster.may_act()) {
+        if is_valid && (!shared.is_guarded.load(SeqCst) || shared.cluster.has_lease()) {
             shared.read_bytes.fetch_add(request.len, Relaxed);
             return request.complete(Ok(()));
         }
@@ -282,15 +282,15 @@ impl CompletionHandler for FastPathReader {
 }
 
 impl Notifiable for FastPathReader {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         if self.disk_number.get() != self.shared.disk_number.load(SeqCst) {
-            self.let_go();
+            self.release_disk();
         }
     }
 
-    fn rests(&self) {
+    fn on_pause(&self) {
         self.may_miss_notifications.set(true);
-        self.let_go();
+        self.release_disk();
     }
 }
 

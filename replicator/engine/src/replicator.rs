@@ -52,8 +52,8 @@ pub struct Replicator {
     pub(crate) engine: HandlerRef<ReplicationEngine>,
     cluster: Arc<dyn ClusterInterface>,
     pub(crate) registry: Arc<Registry>,
-    kept: Arc<Mutex<PersistedConfig>>,
-    news: Arc<EventLog>,
+    persisted: Arc<Mutex<PersistedConfig>>,
+    event_log: Arc<EventLog>,
     revisions: Arc<RevisionStore>,
     paths: Arc<OpenPaths>,
     pub(crate) peer_growth_events: PeerGrowthReceiver,
@@ -66,12 +66,12 @@ impl fmt::Debug for Replicator {
     }
 }
 
-fn silent() -> ReplicatorReply {
+fn timeout_reply() -> ReplicatorReply {
     ReplicatorReply {
         code: 20,
-        said: String::new(),
-        complaint: "timed out waiting for the replicator\n".into(),
-        absent: false,
+        stdout: String::new(),
+        stderr: "timed out waiting for the replicator\n".into(),
+        is_device_absent: false,
         cause: Some(FailureCause::Timeout),
     }
 }
@@ -83,7 +83,7 @@ fn hung_disk_reply(minor: u32) -> ReplicatorReply {
          continue without it\n",
         SLOW_OPERATION_TIMEOUT.as_secs()
     );
-    ReplicatorReply { complaint: message, ..silent() }
+    ReplicatorReply { stderr: message, ..timeout_reply() }
 }
 
 impl Replicator {
@@ -109,8 +109,8 @@ impl Replicator {
             engine,
             cluster,
             registry,
-            kept: config,
-            news: event_log,
+            persisted: config,
+            event_log,
             revisions,
             paths: OpenPaths::start()?,
             peer_growth_events,
@@ -156,18 +156,18 @@ impl Replicator {
                     engine.prepare_connection(&name, has_peer, is_service);
                 };
                 self.engine
-                    .ask(ENGINE_CALL_TIMEOUT, prepare)
-                    .map_or_else(|_| silent(), |()| self.ask(request))
+                    .call(ENGINE_CALL_TIMEOUT, prepare)
+                    .map_or_else(|_| timeout_reply(), |()| self.call_engine(request))
             }
             &ReplicatorRequest::Device {
                 minor,
                 action: DeviceAction::Resize { size_sectors, assume_peer_has_space, assume_clean },
             } => self.resize(minor, Some(size_sectors), assume_clean, assume_peer_has_space),
             &ReplicatorRequest::Detach { minor, force: true } => self.force_detach_disk(minor),
-            other => self.ask(other),
+            other => self.call_engine(other),
         };
         if reply.code == 0 {
-            self.persisted_config_mut().note(request);
+            self.persisted_config_mut().record_request(request);
         }
         // A rollback may follow immediately.
         if matches!(
@@ -181,9 +181,9 @@ impl Replicator {
         reply
     }
 
-    pub(crate) fn ask(&self, request: &ReplicatorRequest) -> ReplicatorReply {
+    pub(crate) fn call_engine(&self, request: &ReplicatorRequest) -> ReplicatorReply {
         let queued = request.clone();
-        self.wait(patience(request), move |engine| engine.call(&queued))
+        self.wait(reply_timeout(request), move |engine| engine.handle_request(&queued))
     }
 
     /// Runs `call` on the engine and waits for its reply. Retries while another operation conflicts.
@@ -195,30 +195,32 @@ impl Replicator {
         let deadline = Instant::now() + timeout;
         loop {
             let call = call.clone();
-            let result = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| {
+            let result = self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| {
                 let outcome = call(engine);
                 engine.emit_state_changes();
                 outcome
             });
             let deferred = match result {
-                Ok(RequestOutcome::Done(reply)) => DeferredReply::Over(reply),
-                Ok(RequestOutcome::Again) => DeferredReply::Again,
-                Ok(RequestOutcome::Later(receiver)) => {
+                Ok(RequestOutcome::Done(reply)) => DeferredReply::Done(reply),
+                Ok(RequestOutcome::Retry) => DeferredReply::Retry,
+                Ok(RequestOutcome::Deferred(receiver)) => {
                     let left = deadline.saturating_duration_since(Instant::now());
-                    receiver.recv_timeout(left).unwrap_or_else(|_| DeferredReply::Over(silent()))
+                    receiver.recv_timeout(left).unwrap_or_else(|_| DeferredReply::Done(timeout_reply()))
                 }
-                Err(_) => DeferredReply::Over(silent()),
+                Err(_) => DeferredReply::Done(timeout_reply()),
             };
             match deferred {
-                DeferredReply::Over(reply) => return reply,
-                DeferredReply::Again if Instant::now() >= deadline => return silent(),
-                DeferredReply::Again => std::thread::sleep(CONFLICT_RETRY_DELAY),
+                DeferredReply::Done(reply) => return reply,
+                DeferredReply::Retry if Instant::now() >= deadline => return timeout_reply(),
+                DeferredReply::Retry => std::thread::sleep(CONFLICT_RETRY_DELAY),
             }
         }
     }
 
     fn attach(&self, request: &ReplicatorRequest) -> ReplicatorReply {
-        let ReplicatorRequest::Attach { minor, disk, meta_disk, options } = request else { return silent() };
+        let ReplicatorRequest::Attach { minor, disk, meta_disk, options } = request else {
+            return timeout_reply();
+        };
         let (minor, path, options) = (*minor, disk.clone(), options.clone());
         let disk_path = disk.clone();
         match self.wait(KERNEL_RELEASE_TIMEOUT, move |engine| engine.may_attach(minor, &disk_path).into()) {
@@ -227,7 +229,7 @@ impl Replicator {
                 let message = format!(
                     "{disk} still has requests in flight from its previous use; attach it again when it responds"
                 );
-                return RequestRefusal::new(104, message).at(minor).answer();
+                return RequestRefusal::new(104, message).at(minor).to_reply();
             }
             refused => return refused,
         }
@@ -252,43 +254,44 @@ impl Replicator {
                 engine.attach(key, volume, path, &backing)
             };
             self.engine
-                .ask(ENGINE_CALL_TIMEOUT, attach)
+                .call(ENGINE_CALL_TIMEOUT, attach)
                 .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
         });
-        attached.map_or_else(|refused| refused.at(minor).answer(), |()| crate::requests::ok(String::new()))
+        attached.map_or_else(|refused| refused.at(minor).to_reply(), |()| crate::requests::ok(String::new()))
     }
 
     /// Forcibly detaches a device's disk. The detach is orderly if the disk responds promptly.
     fn force_detach_disk(&self, minor: u32) -> ReplicatorReply {
-        let forced = self.ask(&ReplicatorRequest::Detach { minor, force: true });
+        let forced = self.call_engine(&ReplicatorRequest::Detach { minor, force: true });
         let is_gone = || {
             let detach = ReplicatorRequest::Detach { minor, force: false };
-            self.wait(FORCED_DETACH_TIMEOUT, move |engine| engine.call(&detach)).cause
+            self.wait(FORCED_DETACH_TIMEOUT, move |engine| engine.handle_request(&detach)).cause
                 != Some(FailureCause::Timeout)
         };
         if forced.code != 0 || is_gone() {
             return forced;
         }
         // If the engine is gone, so is its use of the disk.
-        let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
+        let _ = self.engine.call(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
             engine.refresh_now();
             engine.abandon_hung_disk(minor);
         });
-        if is_gone() { forced } else { silent() }
+        if is_gone() { forced } else { timeout_reply() }
     }
 
     fn down(&self, name: &str) -> ReplicatorReply {
         let resource = name.to_owned();
-        let devices = match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.devices_of(&resource)) {
+        let devices = match self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| engine.devices_of(&resource))
+        {
             Ok(Ok((devices, _))) => devices,
-            Ok(Err(refused)) => return refused.answer(),
-            Err(_) => return silent(),
+            Ok(Err(refused)) => return refused.to_reply(),
+            Err(_) => return timeout_reply(),
         };
         let demote = |minor: &u32| {
-            self.ask(&ReplicatorRequest::Device { minor: *minor, action: DeviceAction::Secondary })
+            self.call_engine(&ReplicatorRequest::Device { minor: *minor, action: DeviceAction::Secondary })
         };
         let detach = |minor: &u32| {
-            let reply = self.ask(&ReplicatorRequest::Detach { minor: *minor, force: false });
+            let reply = self.call_engine(&ReplicatorRequest::Detach { minor: *minor, force: false });
             if reply.cause == Some(FailureCause::Timeout) {
                 return hung_disk_reply(*minor);
             }
@@ -297,7 +300,7 @@ impl Replicator {
         let name = name.to_owned();
         let leave = || {
             let name = name.clone();
-            self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.leave(&name))
+            self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.disconnect_for_down(&name))
         };
         let steps =
             devices.iter().map(demote).chain(std::iter::once_with(leave)).chain(devices.iter().map(detach));
@@ -307,30 +310,31 @@ impl Replicator {
             }
         }
         let forget = move |engine: &mut ReplicationEngine| {
-            let done = engine.forget(&name);
+            let done = engine.remove_resource(&name);
             engine.emit_state_changes();
             done
         };
-        match self.engine.ask(ENGINE_CALL_TIMEOUT, forget) {
+        match self.engine.call(ENGINE_CALL_TIMEOUT, forget) {
             Ok(Ok(())) => crate::requests::ok(String::new()),
-            Ok(Err(refused)) => refused.answer(),
-            Err(_) => silent(),
+            Ok(Err(refused)) => refused.to_reply(),
+            Err(_) => timeout_reply(),
         }
     }
 
     /// Disconnects gracefully from all peers, so that none of them suspends I/O or fences this node because the daemon stops.
-    pub fn stand_down(&self, timeout: Duration) {
+    pub fn disconnect_for_shutdown(&self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
-        let names: Vec<String> = self.kept().resources().map(|(name, _)| name.to_owned()).collect();
+        let names: Vec<String> =
+            self.persisted_config().resources().map(|(name, _)| name.to_owned()).collect();
         // If the engine does not reply, the calls below report that.
-        let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, ReplicationEngine::bump_disk_revisions);
+        let _ = self.engine.call(ENGINE_CALL_TIMEOUT, ReplicationEngine::bump_disk_revisions);
         for name in names {
             let left = deadline.saturating_duration_since(Instant::now());
             let resource = name.clone();
-            let reply = self.wait(left, move |engine| engine.stand_down(&resource));
+            let reply = self.wait(left, move |engine| engine.disconnect_for_shutdown(&resource));
             if reply.code != 0 {
                 tracing::warn!(
-                    resource = %name, error = %reply.complaint.trim(),
+                    resource = %name, error = %reply.stderr.trim(),
                     "cannot notify the peer that this node is stopping"
                 );
             }
@@ -344,12 +348,12 @@ impl Replicator {
             engine.refresh_now();
             engine.view()
         };
-        self.engine.ask(ENGINE_CALL_TIMEOUT, view).ok()
+        self.engine.call(ENGINE_CALL_TIMEOUT, view).ok()
     }
 
     /// The event log.
-    pub fn news(&self) -> Arc<EventLog> {
-        Arc::clone(&self.news)
+    pub fn event_log(&self) -> Arc<EventLog> {
+        Arc::clone(&self.event_log)
     }
 
     /// The full current state as events, with the position of the events that follow.
@@ -357,9 +361,9 @@ impl Replicator {
         let begin = |engine: &mut ReplicationEngine| {
             engine.refresh_now();
             engine.emit_state_changes();
-            (engine.news.next(), engine.told.values().cloned().collect::<Vec<_>>())
+            (engine.event_log.next(), engine.reported_status.values().cloned().collect::<Vec<_>>())
         };
-        let (next, all) = self.engine.ask(ENGINE_CALL_TIMEOUT, begin).ok()?;
+        let (next, all) = self.engine.call(ENGINE_CALL_TIMEOUT, begin).ok()?;
         let at_us = unix_us();
         let events = all.iter().flat_map(|resource| show::exists(resource, at_us)).collect();
         Some(api::EventBatch { next, is_reset: true, events })
@@ -368,11 +372,11 @@ impl Replicator {
     // The configuration that outlives this process.
 
     pub(crate) fn persisted_config_mut(&self) -> MutexGuard<'_, PersistedConfig> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.persisted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A copy of the persisted configuration.
-    pub fn kept(&self) -> PersistedConfig {
+    pub fn persisted_config(&self) -> PersistedConfig {
         self.persisted_config_mut().clone()
     }
 
@@ -382,8 +386,8 @@ impl Replicator {
     }
 
     /// Prevents the next process from attaching a device's disk.
-    pub fn forget_disk(&self, minor: u32) {
-        self.persisted_config_mut().note(&ReplicatorRequest::Detach { minor, force: true });
+    pub fn remove_persisted_disk(&self, minor: u32) {
+        self.persisted_config_mut().record_request(&ReplicatorRequest::Detach { minor, force: true });
     }
 
     /// Delivers a cluster verdict to a resource and waits until it has been applied. There is no timeout, because others rely on
@@ -396,7 +400,7 @@ impl Replicator {
         };
         loop {
             let (apply, verdict) = (apply.clone(), verdict.clone());
-            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| apply(engine, verdict)) {
+            match self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| apply(engine, verdict)) {
                 // An engine that is gone completes no more requests.
                 Ok(_) | Err(ReactorCallError::Gone) => return,
                 Err(ReactorCallError::TimedOut) => {
@@ -410,7 +414,7 @@ impl Replicator {
     /// Returns `None` if the engine does not reply in time.
     pub fn mark_as_service(&self, resource: &str, has_peer: bool) -> Option<ServiceFencing> {
         let name = resource.to_owned();
-        self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.mark_as_service(&name, has_peer)).ok()
+        self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| engine.mark_as_service(&name, has_peer)).ok()
     }
 
     /// Whether a resource is waiting for a cluster verdict and has the data to continue. There is no timeout, because either
@@ -418,7 +422,7 @@ impl Replicator {
     pub fn awaits_cluster_verdict(&self, resource: &str) -> bool {
         loop {
             let name = resource.to_owned();
-            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.awaits_cluster_verdict(&name)) {
+            match self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| engine.awaits_cluster_verdict(&name)) {
                 Ok(is_waiting) => return is_waiting,
                 Err(ReactorCallError::Gone) => return false,
                 Err(ReactorCallError::TimedOut) => {
@@ -450,13 +454,13 @@ impl Replicator {
             own.disk_bytes.clone_from(&config.disk_bytes);
             // The engine picks these up when it creates the device and the connection.
             own.suspensions.clone_from(&config.suspensions);
-            own.loans.clone_from(&config.loans);
+            own.dual_primary_grants.clone_from(&config.dual_primary_grants);
         }
         let repromote = |minor: u32, peer| {
             let call = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
-            self.engine.ask(ENGINE_CALL_TIMEOUT, call).map_or_else(
-                |_| silent(),
-                |done| done.map_or_else(|e| e.answer(), |()| crate::requests::ok(String::new())),
+            self.engine.call(ENGINE_CALL_TIMEOUT, call).map_or_else(
+                |_| timeout_reply(),
+                |done| done.map_or_else(|e| e.to_reply(), |()| crate::requests::ok(String::new())),
             )
         };
         // If the cluster decides which node continues, neither becomes primary before both have the same data.
@@ -465,14 +469,15 @@ impl Replicator {
                 volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
             };
             config.connection(resource).is_some_and(|connection| {
-                let two = connection.options.allow_two_primaries || config.loans.contains_key(resource);
+                let two = connection.options.allow_two_primaries
+                    || config.dual_primary_grants.contains_key(resource);
                 (two || config.volumes(resource).iter().any(fences) || self.cluster.is_service(resource))
                     && self.cluster.has_peer(resource, connection.peer)
             })
         };
         let replay = |request: &ReplicatorRequest| match request {
             ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
-                self.persisted_config_mut().note(request);
+                self.persisted_config_mut().record_request(request);
                 repromote(*minor, PeerConsultation::ConnectionPending)
             }
             ReplicatorRequest::NewMinor { resource, minor, .. } => {
@@ -494,8 +499,8 @@ impl Replicator {
                 if reply.cause != Some(FailureCause::AddressUnavailable) {
                     return reply;
                 }
-                tracing::warn!(%resource, error = %reply.complaint.trim(), "cannot restore the connection; retrying");
-                self.persisted_config_mut().note(request);
+                tracing::warn!(%resource, error = %reply.stderr.trim(), "cannot restore the connection; retrying");
+                self.persisted_config_mut().record_request(request);
                 self.retry_in_background(
                     format!("address of resource {resource}"),
                     request.clone(),
@@ -506,7 +511,7 @@ impl Replicator {
             ReplicatorRequest::Attach { minor, disk, meta_disk, .. } => {
                 let disks = match meta_disk {
                     MetaDisk::Internal => [disk, disk],
-                    MetaDisk::Whole(other) | MetaDisk::Indexed(other, _) => [disk, other],
+                    MetaDisk::Dedicated(other) | MetaDisk::Indexed(other, _) => [disk, other],
                 };
                 // The subsystems that provide such disks start after this one, so waiting here is pointless.
                 if disks.iter().any(|disk| remote::is_name(disk) || backing::is_volume(disk)) {
@@ -523,7 +528,7 @@ impl Replicator {
         };
         let (last, first): (Vec<_>, Vec<_>) = config.requests.iter().partition(promotes);
         let replies = first.into_iter().chain(last).map(replay);
-        replies.filter(|reply| reply.code != 0).map(|reply| reply.complaint.trim().to_owned()).collect()
+        replies.filter(|reply| reply.code != 0).map(|reply| reply.stderr.trim().to_owned()).collect()
     }
 }
 
@@ -535,11 +540,17 @@ impl Replicator {
         for (name, _) in config.resources() {
             let is_identified = |PersistedConnection { local, peer, .. }| {
                 self.cluster.has_peer(name, peer)
-                    || matches!(self.cluster.encryption_mode(name, local, peer), Ok(EncryptionMode::Plain))
+                    || matches!(
+                        self.cluster.encryption_mode(name, local, peer),
+                        Ok(EncryptionMode::Unencrypted)
+                    )
             };
             if self.cluster.is_service(name) && !config.connection(name).is_some_and(is_identified) {
                 for PersistedVolume { minor, .. } in config.volumes(name) {
-                    demoted.note(&ReplicatorRequest::Device { minor, action: DeviceAction::Secondary });
+                    demoted.record_request(&ReplicatorRequest::Device {
+                        minor,
+                        action: DeviceAction::Secondary,
+                    });
                 }
             }
         }
@@ -552,8 +563,8 @@ impl Replicator {
         if reply.cause != Some(FailureCause::DiskUnavailable) {
             return reply;
         }
-        tracing::warn!(minor, error = %reply.complaint.trim(), "cannot reattach the disk; retrying");
-        self.persisted_config_mut().note(request);
+        tracing::warn!(minor, error = %reply.stderr.trim(), "cannot reattach the disk; retrying");
+        self.persisted_config_mut().record_request(request);
         self.retry_in_background(
             format!("disk of minor {minor}"),
             request.clone(),
@@ -585,7 +596,7 @@ impl Replicator {
                 }
                 if reply.cause != Some(cause) && reply.cause != Some(FailureCause::Timeout) {
                     return tracing::error!(
-                        %object, error = %reply.complaint.trim(),
+                        %object, error = %reply.stderr.trim(),
                         "cannot restore the connection or disk, and will not retry; fix the cause and run `drbdadm adjust`"
                     );
                 }
@@ -602,11 +613,11 @@ impl Replicator {
 
 impl Drop for Replicator {
     fn drop(&mut self) {
-        self.news.end();
+        self.event_log.close();
     }
 }
 
-fn patience(request: &ReplicatorRequest) -> Duration {
+fn reply_timeout(request: &ReplicatorRequest) -> Duration {
     match request {
         ReplicatorRequest::Device {
             action: DeviceAction::WaitConnect { timeout_seconds: 0, .. }, ..

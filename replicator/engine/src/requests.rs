@@ -22,15 +22,15 @@ use crate::resource::{EngineResource, EngineVolume};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestRefusal {
     /// The affected object, or `??` in the cases in which DRBD prints that.
-    what: String,
+    subject: String,
     number: i32,
     exit: u8,
-    words: String,
+    message: String,
 }
 
 impl RequestRefusal {
     pub fn new(number: i32, message: String) -> RequestRefusal {
-        RequestRefusal { what: "??".into(), number, exit: 10, words: message }
+        RequestRefusal { subject: "??".into(), number, exit: 10, message }
     }
 
     pub fn minor() -> RequestRefusal {
@@ -42,19 +42,19 @@ impl RequestRefusal {
     }
 
     pub fn of(self, what: impl fmt::Display) -> RequestRefusal {
-        RequestRefusal { what: what.to_string(), ..self }
+        RequestRefusal { subject: what.to_string(), ..self }
     }
 
     /// The error that `status` reports for an unknown resource.
     pub fn status_unknown_resource(name: &str) -> RequestRefusal {
-        RequestRefusal { what: name.to_owned(), number: 0, exit: 10, words: "No such resource".into() }
+        RequestRefusal { subject: name.to_owned(), number: 0, exit: 10, message: "No such resource".into() }
     }
 
     pub fn at(self, minor: u32) -> RequestRefusal {
         self.of(minor)
     }
 
-    pub fn answer(&self) -> ReplicatorReply {
+    pub fn to_reply(&self) -> ReplicatorReply {
         // The device or its resource does not exist.
         let absent = matches!(self.number, 127 | 158);
         let cause = match self.number {
@@ -64,9 +64,9 @@ impl RequestRefusal {
         };
         ReplicatorReply {
             code: self.exit,
-            said: String::new(),
-            complaint: format!("{self}\n"),
-            absent,
+            stdout: String::new(),
+            stderr: format!("{self}\n"),
+            is_device_absent: absent,
             cause,
         }
     }
@@ -75,11 +75,11 @@ impl RequestRefusal {
 impl fmt::Display for RequestRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.number {
-            0 => return write!(f, "{}: {}", self.what, self.words),
+            0 => return write!(f, "{}: {}", self.subject, self.message),
             1.. => "Failure",
             _ => "State change failed",
         };
-        write!(f, "{}: {kind}: ({}) {}", self.what, self.number, self.words)
+        write!(f, "{}: {kind}: ({}) {}", self.subject, self.number, self.message)
     }
 }
 
@@ -102,38 +102,38 @@ pub(crate) fn state_refused(minor: u32, reply: StateChangeReply) -> RequestRefus
         StateChangeReply::CONCURRENT_CHANGE => (11, "Concurrent state changes detected and aborted"),
         _ => (11, "State change was refused by peer node"),
     };
-    RequestRefusal { what: minor.to_string(), number: reply.0, exit, words: message.into() }
+    RequestRefusal { subject: minor.to_string(), number: reply.0, exit, message: message.into() }
 }
 
 pub(crate) fn ok(output: String) -> ReplicatorReply {
-    ReplicatorReply { code: 0, said: output, complaint: String::new(), absent: false, cause: None }
+    ReplicatorReply { code: 0, stdout: output, stderr: String::new(), is_device_absent: false, cause: None }
 }
 
 /// The outcome of a request: a reply, or a channel on which to wait for one.
 pub(crate) enum RequestOutcome {
     Done(ReplicatorReply),
-    Later(Receiver<DeferredReply>),
+    Deferred(Receiver<DeferredReply>),
     /// Another change is in progress, so the caller must retry.
-    Again,
+    Retry,
 }
 
 /// The reply to a waiting caller.
 #[derive(Clone, Debug)]
 pub(crate) enum DeferredReply {
-    Over(ReplicatorReply),
+    Done(ReplicatorReply),
     /// A concurrent change interfered, so the caller must retry.
-    Again,
+    Retry,
 }
 
 impl From<Result<RequestOutcome, RequestRefusal>> for RequestOutcome {
     fn from(result: Result<RequestOutcome, RequestRefusal>) -> RequestOutcome {
-        result.unwrap_or_else(|refused| RequestOutcome::Done(refused.answer()))
+        result.unwrap_or_else(|refused| RequestOutcome::Done(refused.to_reply()))
     }
 }
 
 impl From<Result<String, RequestRefusal>> for RequestOutcome {
     fn from(result: Result<String, RequestRefusal>) -> RequestOutcome {
-        RequestOutcome::Done(result.map_or_else(|refused| refused.answer(), ok))
+        RequestOutcome::Done(result.map_or_else(|refused| refused.to_reply(), ok))
     }
 }
 
@@ -160,9 +160,9 @@ impl ReplicationEngine {
     }
 
     /// Executes a request that does not need to open a disk.
-    pub fn call(&mut self, request: &ReplicatorRequest) -> RequestOutcome {
+    pub fn handle_request(&mut self, request: &ReplicatorRequest) -> RequestOutcome {
         self.refresh_now();
-        if let Some(reply) = self.question(request) {
+        if let Some(reply) = self.handle_query(request) {
             return RequestOutcome::Done(reply);
         }
         match request {
@@ -194,7 +194,7 @@ impl ReplicationEngine {
             ReplicatorRequest::Attach { .. }
             | ReplicatorRequest::Down { .. }
             | ReplicatorRequest::Status { .. } => RequestOutcome::Done(
-                RequestRefusal::new(162, "Invalid configuration request".into()).answer(),
+                RequestRefusal::new(162, "Invalid configuration request".into()).to_reply(),
             ),
         }
     }
@@ -205,7 +205,7 @@ impl ReplicationEngine {
         }
         self.resources.insert(EngineResource {
             name: name.to_owned(),
-            machine: replicator_peer::ReplicatedResource::new(),
+            state_machine: replicator_peer::ReplicatedResource::new(),
             volumes: std::collections::BTreeMap::new(),
             connection: None,
             waiters: Vec::new(),
@@ -233,15 +233,15 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else {
             return Err(RequestRefusal::minor());
         };
-        resource.machine.add(volume_config(number, &DiskOptions::default(), &resource.options, None));
-        let state_machine = &resource.machine;
+        resource.state_machine.add(volume_config(number, &DiskOptions::default(), &resource.options, None));
+        let state_machine = &resource.state_machine;
         let (Some(geometry), Some(features)) =
             (state_machine.geometry(number), state_machine.features(number))
         else {
             return Err(RequestRefusal::minor());
         };
         let path = format!("/dev/drbd{minor}");
-        let device = ServedDevice::new(&path, self.me.home(), geometry, features);
+        let device = ServedDevice::new(&path, self.me.reactor(), geometry, features);
         let index = self.devices.insert((key, number)) as u32;
         let port = LocalChannel::open(&device, index, &self.inbox, &self.ring);
         let fast_path = FastPathDevice::new(Arc::clone(&device), Arc::clone(&self.cluster));
@@ -280,7 +280,12 @@ impl ReplicationEngine {
             options.differences_from(&NetOptions::default()),
         );
         // An allowance for two primaries that the previous process had. A disconnect removes it.
-        let grant = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);
+        let grant = self
+            .persisted_config()
+            .dual_primary_grants
+            .get(name)
+            .cloned()
+            .filter(|_| !options.allow_two_primaries);
         let Some(resource) = self.resources.get_mut(key as usize) else {
             return Err(RequestRefusal::minor());
         };
@@ -306,13 +311,13 @@ impl ReplicationEngine {
             let reason = format!("Local address {local}: {e}");
             if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut())
             {
-                connection.complaint = Some(reason.clone().into());
+                connection.last_error = Some(reason.clone().into());
             }
             RequestRefusal::new(102, reason)
         })?;
         if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut()) {
             connection.listener = Some(listener);
-            connection.begin(now);
+            connection.start_connecting(now);
         }
         Ok(String::new())
     }
@@ -324,7 +329,7 @@ mod tests {
 
     #[test]
     fn failure_cause_follows_the_error_number() {
-        let cause = |number| RequestRefusal::new(number, "Failure: (104)".into()).answer().cause;
+        let cause = |number| RequestRefusal::new(number, "Failure: (104)".into()).to_reply().cause;
         assert_eq!(cause(102), Some(FailureCause::AddressUnavailable));
         assert_eq!(cause(104), Some(FailureCause::DiskUnavailable));
         assert_eq!(cause(130), None);

@@ -47,7 +47,7 @@ struct ResizeParameters {
 pub(crate) struct PeerGrowthSender(Sender<u32>);
 
 impl PeerGrowthSender {
-    pub fn tell(&self, minor: u32) {
+    pub fn notify(&self, minor: u32) {
         // The receiver is gone during shutdown.
         let _ = self.0.send(minor);
     }
@@ -66,7 +66,7 @@ impl ReplicationEngine {
     pub fn limit(&mut self, minor: u32, sectors: u64) -> Result<(), RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
-        let device = resource.machine.geometry(number).map_or(0, |geometry| geometry.size_bytes / 512);
+        let device = resource.state_machine.geometry(number).map_or(0, |geometry| geometry.size_bytes / 512);
         let volume = resource.volumes.get_mut(&number).ok_or_else(RequestRefusal::minor)?;
         let capacity = volume.disk.as_ref().map_or(u64::MAX, |disk| disk.data_sectors);
         if sectors > capacity {
@@ -80,14 +80,14 @@ impl ReplicationEngine {
         }
         volume.options.size_sectors = sectors;
         resource.configure();
-        self.machine(key, |m, cx| m.wish(cx, number, AdminAction::LimitSize));
+        self.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, AdminAction::LimitSize));
         Ok(())
     }
 }
 
 impl Replicator {
     /// Grows a device on this node whenever its peer's disk has grown, for as long as the replicator exists. Calls `save_config` each
-    /// time, because [`Replicator::kept`] then has the new location of the metadata.
+    /// time, because [`Replicator::persisted_config`] then has the new location of the metadata.
     pub fn follow_peer_resizes(
         self: &Arc<Self>,
         save_config: impl Fn() + Send + 'static,
@@ -101,7 +101,7 @@ impl Replicator {
                 let reply = me.resize(minor, None, false, false);
                 save_config();
                 if reply.code != 0 {
-                    tracing::warn!(minor, error = %reply.complaint.trim(), "cannot resize the device after the peer's disk grew");
+                    tracing::warn!(minor, error = %reply.stderr.trim(), "cannot resize the device after the peer's disk grew");
                 }
             }
         };
@@ -141,18 +141,18 @@ impl Replicator {
                 true => self.submit_admin_action(minor, AdminAction::PeerHasSpace),
                 false => Ok(()),
             })
-            .map_or_else(|refused| refused.at(minor).answer(), |()| ok(String::new()))
+            .map_or_else(|refused| refused.at(minor).to_reply(), |()| ok(String::new()))
     }
 
     fn limit(&self, minor: u32, sectors: u64) -> Result<(), RequestRefusal> {
         let limit = move |engine: &mut ReplicationEngine| engine.limit(minor, sectors);
         self.engine
-            .ask(ENGINE_CALL_TIMEOUT, limit)
+            .call(ENGINE_CALL_TIMEOUT, limit)
             .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 
     fn apply_resize(&self, minor: u32, growth: ResizeParameters) -> Result<(), RequestRefusal> {
-        let config = self.kept();
+        let config = self.persisted_config();
         let find_volume = |name: &str| config.volumes(name).into_iter().find(|volume| volume.minor == minor);
         let found = config
             .resources()
@@ -190,13 +190,15 @@ impl Replicator {
         move_to_end: impl FnOnce() -> Result<(), RequestRefusal>,
     ) -> Result<(), RequestRefusal> {
         let resource_name = name.to_owned();
-        Self::done(&self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.stand_down(&resource_name)))?;
+        Self::done(
+            &self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.disconnect_for_shutdown(&resource_name)),
+        )?;
         // Force the detach regardless of the device's state, then wait for it to finish.
-        Self::done(&self.ask(&ReplicatorRequest::Detach { minor, force: true }))?;
-        Self::done(&self.ask(&ReplicatorRequest::Detach { minor, force: false }))?;
+        Self::done(&self.call_engine(&ReplicatorRequest::Detach { minor, force: true }))?;
+        Self::done(&self.call_engine(&ReplicatorRequest::Detach { minor, force: false }))?;
         let moved = move_to_end();
         // Restore the device even if the move failed.
-        self.persisted_config_mut().loans.clone_from(&config.loans);
+        self.persisted_config_mut().dual_primary_grants.clone_from(&config.dual_primary_grants);
         let to_replay = config.requests.iter().filter(|request| match request {
             ReplicatorRequest::Attach { minor: other_minor, .. } => *other_minor == minor,
             ReplicatorRequest::Connect { resource, .. } => resource == name,
@@ -219,7 +221,7 @@ impl Replicator {
                 && config.volumes(name).iter().any(|volume| volume.minor == minor)
             {
                 let schedule = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
-                if let Err(e) = self.engine.ask(ENGINE_CALL_TIMEOUT, schedule) {
+                if let Err(e) = self.engine.call(ENGINE_CALL_TIMEOUT, schedule) {
                     tracing::error!(minor, error = %e, "cannot schedule the promotion after the resize");
                 }
             }
@@ -229,19 +231,15 @@ impl Replicator {
     }
 
     fn done(reply: &ReplicatorReply) -> Result<(), RequestRefusal> {
-        if reply.code == 0 {
-            Ok(())
-        } else {
-            Err(RequestRefusal::new(130, reply.complaint.trim().to_owned()))
-        }
+        if reply.code == 0 { Ok(()) } else { Err(RequestRefusal::new(130, reply.stderr.trim().to_owned())) }
     }
 
     fn is_connected(&self, minor: u32) -> bool {
         let call = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor).ok()?;
-            engine.resources.get(key as usize)?.machine.state(number)
+            engine.resources.get(key as usize)?.state_machine.state(number)
         };
-        let state = self.engine.ask(ENGINE_CALL_TIMEOUT, call).ok().flatten();
+        let state = self.engine.call(ENGINE_CALL_TIMEOUT, call).ok().flatten();
         state.is_some_and(|state| state.connection >= ConnectionState::Connected)
     }
 
@@ -253,18 +251,18 @@ impl Replicator {
             volume.and_then(|v| v.disk.as_ref()).map(|disk| disk.bytes).ok_or_else(RequestRefusal::minor)
         };
         self.engine
-            .ask(ENGINE_CALL_TIMEOUT, bytes)
+            .call(ENGINE_CALL_TIMEOUT, bytes)
             .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 
     fn submit_admin_action(&self, minor: u32, action: AdminAction) -> Result<(), RequestRefusal> {
         let call = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor)?;
-            engine.machine(key, |m, cx| m.wish(cx, number, action));
+            engine.with_state_machine(key, |m, cx| m.run_admin_action(cx, number, action));
             Ok(())
         };
         self.engine
-            .ask(ENGINE_CALL_TIMEOUT, call)
+            .call(ENGINE_CALL_TIMEOUT, call)
             .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct DiskChannels {
     pub path: String,
     data: Rc<AbortableChannel>,
     /// The copy-on-write layer, through which `data` goes.
-    pub keeper: CowChannel,
+    pub cow: CowChannel,
     metadata: Rc<AbortableChannel>,
     layout: MetadataLayout,
     /// The disk's size when it was opened.
@@ -57,7 +57,7 @@ pub(crate) struct DiskChannels {
     /// The same image file without the page cache. Its channel is opened by the first verify.
     uncached: Option<(FileDevice, Option<Rc<AbortableChannel>>)>,
     /// The underlying channels of `data` and `metadata`.
-    below: [Weak<dyn Channel>; 2],
+    lower_channels: [Weak<dyn Channel>; 2],
     _open_path: Option<Arc<OpenPath>>,
 }
 
@@ -72,16 +72,16 @@ enum DiskRoute {
 
 impl DiskChannels {
     /// Fails all requests in flight.
-    pub fn let_go(&self) {
-        self.data.cut();
-        self.metadata.cut();
-        self.uncached.iter().filter_map(|(_, channel)| channel.as_ref()).for_each(|channel| channel.cut());
+    pub fn fail_in_flight(&self) {
+        self.data.abort();
+        self.metadata.abort();
+        self.uncached.iter().filter_map(|(_, channel)| channel.as_ref()).for_each(|channel| channel.abort());
     }
 
     /// Closes the disk. The returned channels exist until the disk has completed every request.
     pub fn close(self) -> Vec<(String, Weak<dyn Channel>)> {
-        self.let_go();
-        self.below.iter().map(|channel| (self.path.clone(), Weak::clone(channel))).collect()
+        self.fail_in_flight();
+        self.lower_channels.iter().map(|channel| (self.path.clone(), Weak::clone(channel))).collect()
     }
 
     pub fn configure(&self, policy: DiskPolicy) {
@@ -125,7 +125,7 @@ pub(crate) struct EngineVolume {
     /// The promotion is forced, whatever the handler's result.
     pub is_forced: bool,
     /// Its index in the engine's table of devices.
-    pub place: u32,
+    pub device_index: u32,
     pub done: VolumeCounters,
     pub write_ordering: &'static str,
     pub last_peer_state: LastPeerState,
@@ -135,7 +135,7 @@ pub(crate) struct EngineVolume {
     /// The callers that have suspended I/O.
     pub suspensions: Suspensions,
     /// The state as last reported to listeners.
-    pub told: ReplicaState,
+    pub reported_state: ReplicaState,
 }
 
 impl EngineVolume {
@@ -158,14 +158,14 @@ impl EngineVolume {
             options: DiskOptions::default(),
             may_fence: false,
             is_forced: false,
-            place: index,
+            device_index: index,
             done: VolumeCounters::default(),
             write_ordering: "flush",
             last_peer_state: LastPeerState::default(),
             speed_meter: None,
             store_creation: StoreCreation::default(),
             suspensions: Suspensions::default(),
-            told: UNCONFIGURED_STATE,
+            reported_state: UNCONFIGURED_STATE,
         }
     }
 }
@@ -180,7 +180,7 @@ impl Drop for EngineVolume {
 /// The engine's state for one resource.
 pub(crate) struct EngineResource {
     pub name: String,
-    pub machine: Machine,
+    pub state_machine: Machine,
     pub volumes: BTreeMap<u16, EngineVolume>,
     pub connection: Option<PeerConnection>,
     pub waiters: Vec<(AwaitedResult, SyncSender<DeferredReply>)>,
@@ -219,36 +219,38 @@ enum DiskIoPurpose {
 
 impl ReplicationEngine {
     /// Calls a resource's state machine and schedules the execution of its outputs.
-    pub fn machine(&mut self, key: u32, call: impl FnOnce(&mut Machine, &mut CallContext<'_>)) {
+    pub fn with_state_machine(&mut self, key: u32, call: impl FnOnce(&mut Machine, &mut CallContext<'_>)) {
         let pool = self.ring.pool().clone();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let mut cx = CallContext { now: self.now, entropy: &mut SystemEntropy, pool: &pool };
-        call(&mut resource.machine, &mut cx);
+        call(&mut resource.state_machine, &mut cx);
         // Update the read fast path before any output is executed.
         for volume in resource.volumes.values() {
-            volume.read_path.allow(resource.machine.fast_path_readable_bytes(volume.number));
+            volume.read_path.allow(resource.state_machine.fast_path_readable_bytes(volume.number));
         }
-        self.called.push(key);
+        self.resources_to_poll.push(key);
     }
 
     /// Executes a state machine's outputs until none is left.
-    pub fn settle(&mut self, key: u32) {
-        while let Some(output) = self.resources.get_mut(key as usize).and_then(|r| r.machine.poll_output()) {
+    pub fn drain_outputs(&mut self, key: u32) {
+        while let Some(output) =
+            self.resources.get_mut(key as usize).and_then(|r| r.state_machine.poll_output())
+        {
             self.execute_step(key, output);
         }
-        if let Some(due) = self.resources.get(key as usize).and_then(|r| r.machine.due()) {
-            self.due = self.due.min(due);
+        if let Some(due) = self.resources.get(key as usize).and_then(|r| r.state_machine.next_deadline()) {
+            self.next_deadline = self.next_deadline.min(due);
         }
     }
 
     fn execute_step(&mut self, key: u32, output: EngineAction) {
         match output {
             EngineAction::Disk { volume, token, request } => {
-                let (round, mut route) = (self.watch.round, DiskRoute::Data);
-                if let Some(EngineVolume { done, read_path: fast_path, disk, told: reported_state, .. }) =
+                let (round, mut route) = (self.disk_watch.round, DiskRoute::Data);
+                if let Some(EngineVolume { done, read_path: fast_path, disk, reported_state, .. }) =
                     self.volume(key, volume)
                 {
-                    fast_path.begins(&request);
+                    fast_path.on_request_start(&request);
                     match request.op {
                         Op::Read => done.read_bytes += request.len,
                         Op::Write { .. } => done.written_bytes += request.len,
@@ -288,15 +290,15 @@ impl ReplicationEngine {
             }
             EngineAction::Data { volume, packet, payload } => {
                 self.count(key, volume, |done| done.sent_bytes += bytes(&payload));
-                self.say(key, volume, &packet, payload);
+                self.send_data_packet(key, volume, &packet, payload);
             }
             EngineAction::Meta { volume, packet } => self.reply(key, volume, &packet),
             EngineAction::Finish { volume, request, result } => {
-                self.volume(key, volume).inspect(|volume| volume.read_path.ends(&request));
+                self.volume(key, volume).inspect(|volume| volume.read_path.on_request_end(&request));
                 self.complete_user_request(key, request, result);
             }
-            EngineAction::HangUp(reason) => self.close_for_reason(key, &reason),
-            EngineAction::Event { volume, event } => self.happened(key, volume, event),
+            EngineAction::Disconnect(reason) => self.close_for_reason(key, &reason),
+            EngineAction::Event { volume, event } => self.on_volume_event(key, volume, event),
         }
     }
 
@@ -346,11 +348,11 @@ impl ReplicationEngine {
             return Ok(RequestOutcome::Done(ok(String::new())));
         }
         if self.is_awaited(key, AwaitedResult::Flushed(number)) {
-            return Ok(RequestOutcome::Again);
+            return Ok(RequestOutcome::Retry);
         }
-        let (_, receiver) = self.later(key, AwaitedResult::Flushed(number));
+        let (_, receiver) = self.add_waiter(key, AwaitedResult::Flushed(number));
         self.submit_disk_request((key, number), DiskIoPurpose::Flush, DiskRoute::Data, Request::flush());
-        Ok(RequestOutcome::Later(receiver))
+        Ok(RequestOutcome::Deferred(receiver))
     }
 
     fn submit_disk_request(
@@ -360,8 +362,8 @@ impl ReplicationEngine {
         route: DiskRoute,
         mut request: Request,
     ) {
-        let io = self.ios.insert(DiskIo { resource, volume, round: self.watch.round, purpose });
-        request.push_frame(self.answers.clone(), io as u64);
+        let io = self.ios.insert(DiskIo { resource, volume, round: self.disk_watch.round, purpose });
+        request.push_frame(self.disk_completions.clone(), io as u64);
         let entry = self.resources.get_mut(resource as usize).and_then(|r| r.volumes.get_mut(&volume));
         let disk = entry.and_then(|entry| entry.disk.as_mut());
         let channel = disk.map(|disk| disk.channel(route, &request, || self.ring.channel_context()));
@@ -385,7 +387,7 @@ impl ReplicationEngine {
 
     /// Passes completed disk requests to the state machines. Returns whether there were any.
     pub fn process_completions(&mut self) -> bool {
-        let done = self.answers.take();
+        let done = self.disk_completions.take();
         let any = !done.is_empty();
         for (io, request) in done {
             let Some(DiskIo { resource, volume, purpose, .. }) = self.ios.try_remove(io as usize) else {
@@ -397,30 +399,34 @@ impl ReplicationEngine {
             match purpose {
                 DiskIoPurpose::Data(token) => {
                     let extent = Request::new(request.op, request.offset, request.len);
-                    self.machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
+                    self.with_state_machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
                     // Only after the state machine has seen the result, because an error must disable fast-path reads first.
-                    self.volume(resource, volume).inspect(|volume| volume.read_path.ends(&extent));
+                    self.volume(resource, volume).inspect(|volume| volume.read_path.on_request_end(&extent));
                 }
                 DiskIoPurpose::Superblock { number, revision } => {
                     let ok = request.result.is_ok();
                     if let Some(minor) =
                         self.volume(resource, volume).filter(|_| ok).map(|volume| volume.minor)
                     {
-                        self.revisions.note(minor, revision);
+                        self.revisions.record_persisted(minor, revision);
                     }
-                    self.machine(resource, |m, cx| m.superblock_saved(cx, volume, number, ok));
+                    self.with_state_machine(resource, |m, cx| m.superblock_saved(cx, volume, number, ok));
                 }
                 DiskIoPurpose::Metadata(id) => {
                     let bytes = request.bufs.first().map_or(&[][..], |buf| buf);
                     let bytes = request.result.is_ok().then_some(bytes);
-                    self.machine(resource, |m, cx| m.metadata_done(cx, volume, id, bytes));
+                    self.with_state_machine(resource, |m, cx| m.metadata_done(cx, volume, id, bytes));
                 }
                 DiskIoPurpose::Flush => {
                     let failed = |error| {
-                        RequestRefusal::new(118, format!("the disk could not be flushed: {error}")).answer()
+                        RequestRefusal::new(118, format!("the disk could not be flushed: {error}")).to_reply()
                     };
                     let reply = request.result.map_or_else(failed, |()| ok(String::new()));
-                    self.answer(resource, AwaitedResult::Flushed(volume), &DeferredReply::Over(reply));
+                    self.reply_to_waiters(
+                        resource,
+                        AwaitedResult::Flushed(volume),
+                        &DeferredReply::Done(reply),
+                    );
                 }
             }
         }
@@ -445,8 +451,8 @@ impl ReplicationEngine {
             CowChannel::new(SectorEmulator::wrap(data, geometry.logical_block_bytes, &context), &context);
         let data: Rc<dyn Channel> = Rc::new(cow_channel.clone());
         let name = self.resources.get(key as usize).map(|r| r.name.clone()).unwrap_or_default();
-        let (catalog, me) = (self.shelf.clone(), self.me.clone());
-        let device = self.resources.get_mut(key as usize).and_then(|r| r.machine.geometry(volume));
+        let (catalog, me) = (self.snapshot_catalog.clone(), self.me.clone());
+        let device = self.resources.get_mut(key as usize).and_then(|r| r.state_machine.geometry(volume));
         let device = device.map_or(0, |geometry| geometry.size_bytes / 512);
         let Some(entry) = self.volume(key, volume) else { return Err(RequestRefusal::minor()) };
         if entry.disk.is_some() {
@@ -462,9 +468,9 @@ impl ReplicationEngine {
         resize::check_disk_capacity(device, &backing.attachment)
             .map_err(|reason| RequestRefusal::new(111, format!("{path}: {reason}")))?;
         let disk = DiskChannels {
-            below: [Rc::downgrade(&data), Rc::downgrade(&metadata)],
+            lower_channels: [Rc::downgrade(&data), Rc::downgrade(&metadata)],
             data: AbortableChannel::new(data, context.completions.clone()),
-            keeper: cow_channel,
+            cow: cow_channel,
             metadata: AbortableChannel::new(metadata, context.completions.clone()),
             layout,
             bytes: geometry.size_bytes,
@@ -494,9 +500,9 @@ impl ReplicationEngine {
         if entry.last_peer_state == LastPeerState::Outdated {
             self.expect_unfencing(key);
         }
-        self.watch.attached(self.now);
+        self.disk_watch.attached(self.now);
         let mut result = Ok(());
-        self.machine(key, |m, cx| result = m.attach(cx, volume, backing.attachment));
+        self.with_state_machine(key, |m, cx| result = m.attach(cx, volume, backing.attachment));
         result.map_err(|e| RequestRefusal::new(122, e.to_string()))
     }
 }

@@ -26,7 +26,7 @@ impl ResyncOrderEntry {
 }
 
 /// Whether any direct or indirect predecessor holds up this device.
-fn waits(entries: &BTreeMap<u32, ResyncOrderEntry>, minor: u32) -> bool {
+fn is_blocked_by_predecessor(entries: &BTreeMap<u32, ResyncOrderEntry>, minor: u32) -> bool {
     let before = |minor: u32| entries.get(&minor).and_then(|entry| entry.after);
     let chain: Vec<u32> = std::iter::successors(before(minor), |&m| before(m)).take(entries.len()).collect();
     // In a cycle every device would wait forever, so none waits.
@@ -43,15 +43,17 @@ impl ReplicationEngine {
         let mut entries = BTreeMap::new();
         for (resource, r) in &self.resources {
             for (&volume, v) in &r.volumes {
-                let Some(state) = r.machine.state(volume) else { continue };
+                let Some(state) = r.state_machine.state(volume) else { continue };
                 let after = DiskPolicy::of(&v.options).resync_after;
                 entries.insert(v.minor, ResyncOrderEntry { resource: resource as u32, volume, after, state });
             }
         }
         for (&minor, entry) in &entries {
-            let waits = entry.after.is_some() && waits(&entries, minor);
+            let waits = entry.after.is_some() && is_blocked_by_predecessor(&entries, minor);
             if waits != entry.state.paused_after {
-                self.machine(entry.resource, |m, cx| m.set_resync_after_paused(cx, entry.volume, waits));
+                self.with_state_machine(entry.resource, |m, cx| {
+                    m.set_resync_after_paused(cx, entry.volume, waits)
+                });
             }
         }
     }
@@ -63,7 +65,7 @@ mod tests {
 
     use super::*;
 
-    fn places(all: &[(u32, Option<u32>, Conn)]) -> BTreeMap<u32, ResyncOrderEntry> {
+    fn order_entries(all: &[(u32, Option<u32>, Conn)]) -> BTreeMap<u32, ResyncOrderEntry> {
         let entry = |&(minor, after, connection)| {
             (
                 minor,
@@ -81,15 +83,16 @@ mod tests {
     #[test]
     fn resync_waits_for_all_transitive_dependencies() {
         let chain = |first| {
-            places(&[(0, None, first), (1, Some(0), Conn::Connected), (2, Some(1), Conn::SyncTarget)])
+            order_entries(&[(0, None, first), (1, Some(0), Conn::Connected), (2, Some(1), Conn::SyncTarget)])
         };
-        let waiting =
-            |entries: &BTreeMap<u32, ResyncOrderEntry>| [0, 1, 2].map(|minor| waits(entries, minor));
+        let waiting = |entries: &BTreeMap<u32, ResyncOrderEntry>| {
+            [0, 1, 2].map(|minor| is_blocked_by_predecessor(entries, minor))
+        };
         assert_eq!(waiting(&chain(Conn::SyncSource)), [false, true, true]);
         assert_eq!(waiting(&chain(Conn::Connected)), [false; 3]);
         // A dependency on a missing device, and a cycle.
-        assert!(!waits(&places(&[(1, Some(7), Conn::SyncTarget)]), 1));
-        let cycle = places(&[(0, Some(1), Conn::SyncSource), (1, Some(0), Conn::SyncSource)]);
-        assert!(!waits(&cycle, 0) && !waits(&cycle, 1));
+        assert!(!is_blocked_by_predecessor(&order_entries(&[(1, Some(7), Conn::SyncTarget)]), 1));
+        let cycle = order_entries(&[(0, Some(1), Conn::SyncSource), (1, Some(0), Conn::SyncSource)]);
+        assert!(!is_blocked_by_predecessor(&cycle, 0) && !is_blocked_by_predecessor(&cycle, 1));
     }
 }

@@ -62,7 +62,7 @@ impl RevisionStore {
     }
 
     /// Notes that a superblock with this revision is on stable storage. Does not block.
-    pub fn note(&self, minor: u32, revision: u64) {
+    pub fn record_persisted(&self, minor: u32, revision: u64) {
         let Some((_, wake)) = self.store.get() else { return };
         lock(&self.unsaved_revisions).insert(minor, revision);
         // If the channel is full, the thread has been woken already.

@@ -20,7 +20,7 @@ const WRITE_STEP: u64 = u64::MAX;
 /// A channel that accepts requests for any sectors of 512 bytes.
 pub(crate) struct SectorEmulator {
     me: Weak<SectorEmulator>,
-    below: Rc<dyn Channel>,
+    lower: Rc<dyn Channel>,
     sector_bytes: u64,
     context: ChannelContext,
     reads: RefCell<Slab<Request>>,
@@ -36,7 +36,7 @@ impl SectorEmulator {
         }
         Rc::new_cyclic(|me| SectorEmulator {
             me: Weak::clone(me),
-            below,
+            lower: below,
             sector_bytes: sector_bytes.into(),
             context: context.clone(),
             reads: RefCell::default(),
@@ -52,7 +52,7 @@ impl SectorEmulator {
         if let Some(me) = self.me.upgrade() {
             request.push_frame(me, token);
         }
-        self.below.submit(request);
+        self.lower.submit(request);
     }
 
     fn read(&self, bytes: &Range<u64>, token: u64) {
@@ -114,8 +114,8 @@ impl Channel for SectorEmulator {
     fn submit(&self, request: Request) {
         let bytes = request.offset..request.offset + request.len;
         match request.op {
-            _ if self.widen(&bytes) == bytes => self.below.submit(request),
-            Op::Flush | Op::Map | Op::Discard => self.below.submit(request),
+            _ if self.widen(&bytes) == bytes => self.lower.submit(request),
+            Op::Flush | Op::Map | Op::Discard => self.lower.submit(request),
             Op::Read => {
                 let token = self.reads.borrow_mut().insert(request);
                 self.read(&bytes, token as u64);

@@ -44,11 +44,11 @@ pub(crate) struct PeerSocket {
     handle: Rc<Handle>,
     pub writer: PacketWriter,
     /// The encryption state, if the connection is encrypted.
-    pub seal: Option<Box<SocketCipher>>,
+    pub cipher: Option<Box<SocketCipher>>,
     is_reading: bool,
     is_sending: bool,
     /// Close the socket once everything has been sent.
-    is_ending: bool,
+    close_after_send: bool,
     is_closed: bool,
 }
 
@@ -70,7 +70,7 @@ impl ReplicationEngine {
 
     pub fn dial(&mut self, resource: u32, local: SocketAddr, peer: SocketAddr) -> io::Result<SocketId> {
         // Bind to the configured address, on any port, because the peer identifies this node by it.
-        let fd = net::caller(peer, Some(SocketAddr::new(local.ip(), 0)), None)?;
+        let fd = net::client_socket(peer, Some(SocketAddr::new(local.ip(), 0)), None)?;
         let conn = self.add_socket(resource, fd, SocketPurpose::Dialing);
         let (token, handle) = (self.token(conn), self.handle(conn));
         handle.inspect(|handle| self.ring.connect(handle, token, peer));
@@ -85,10 +85,10 @@ impl ReplicationEngine {
             usage,
             handle: Handle::new(&self.ring, fd),
             writer: PacketWriter::default(),
-            seal: None,
+            cipher: None,
             is_reading: false,
             is_sending: false,
-            is_ending: false,
+            close_after_send: false,
             is_closed: false,
         };
         let index = self.sockets.insert(socket);
@@ -96,25 +96,25 @@ impl ReplicationEngine {
     }
 
     fn token(&self, conn: SocketId) -> u64 {
-        ReactorContext::token(self.lane, conn.0)
+        ReactorContext::token(self.token_range, conn.0)
     }
 
-    fn place(&self, conn: SocketId) -> Option<usize> {
+    fn socket_index(&self, conn: SocketId) -> Option<usize> {
         let index = (conn.0 & ((1 << SOCKET_INDEX_BITS) - 1)) as usize;
         let serial = (conn.0 >> SOCKET_INDEX_BITS) as u32;
         self.sockets.get(index).filter(|s| s.serial == serial && !s.is_closed).map(|_| index)
     }
 
     pub fn socket(&mut self, conn: SocketId) -> Option<&mut PeerSocket> {
-        self.place(conn).and_then(|index| self.sockets.get_mut(index))
+        self.socket_index(conn).and_then(|index| self.sockets.get_mut(index))
     }
 
     fn handle(&self, conn: SocketId) -> Option<Rc<Handle>> {
-        self.place(conn).and_then(|index| self.sockets.get(index)).map(|s| Rc::clone(&s.handle))
+        self.socket_index(conn).and_then(|index| self.sockets.get(index)).map(|s| Rc::clone(&s.handle))
     }
 
     /// Switches a socket to carrying packets.
-    pub fn talk(&mut self, conn: SocketId, side: Side, format: WireFormat) {
+    pub fn start_packet_mode(&mut self, conn: SocketId, side: Side, format: WireFormat) {
         if let Some(socket) = self.socket(conn) {
             socket.usage = SocketPurpose::Established(Box::new(PacketReader::new(side, format)));
         }
@@ -168,11 +168,12 @@ impl ReplicationEngine {
             matches!(c.stage, ConnectionStage::Waiting(_) | ConnectionStage::ResolvingPeer)
         };
         let Some(connection) = connection.filter(is_before_handshake) else { return false };
-        connection.callers.push(conn);
-        let oldest = (connection.callers.len() > INCOMING_SOCKETS_MAX).then(|| connection.callers.remove(0));
+        connection.pending_incoming.push(conn);
+        let oldest = (connection.pending_incoming.len() > INCOMING_SOCKETS_MAX)
+            .then(|| connection.pending_incoming.remove(0));
         if matches!(connection.stage, ConnectionStage::Waiting(_)) {
             connection.stage = ConnectionStage::Waiting(now);
-            self.due = now;
+            self.next_deadline = now;
         }
         oldest.into_iter().for_each(|conn| self.close(conn));
         true
@@ -184,7 +185,7 @@ impl ReplicationEngine {
         match result {
             Ok(()) => {
                 socket.usage = SocketPurpose::Handshaking;
-                self.reached(resource, conn);
+                self.on_connected(resource, conn);
             }
             Err(_) => self.handle_outgoing_failure(resource, conn),
         }
@@ -202,30 +203,30 @@ impl ReplicationEngine {
 
     /// Starts a receive on a socket, if its data is wanted.
     pub fn arm(&mut self, conn: SocketId) {
-        let Some(index) = self.place(conn) else { return };
+        let Some(index) = self.socket_index(conn) else { return };
         let token = self.token(conn);
         let Some(socket) = self.sockets.get(index).filter(|s| !s.is_reading) else { return };
         let (resource, handle) = (socket.resource, Rc::clone(&socket.handle));
-        let is_busy = |r: &crate::resource::EngineResource| r.machine.is_busy();
+        let is_busy = |r: &crate::resource::EngineResource| r.state_machine.is_busy();
         if matches!(&socket.usage, SocketPurpose::Established(reader) if reader.socket() == Side::Data)
             && self.resources.get(resource as usize).is_some_and(is_busy)
         {
             // Backpressure: further data waits in the peer's memory.
-            return self.held.push(conn);
+            return self.paused_sockets.push(conn);
         }
         let is_in_handshake = matches!(socket.usage, SocketPurpose::Handshaking);
         let capacity = if is_in_handshake { self.handshake_recv_capacity(resource, conn) } else { 0 };
         let Some(socket) = self.sockets.get_mut(index) else { return };
-        if let Some(seal) = &mut socket.seal {
+        if let Some(seal) = &mut socket.cipher {
             // Buffered data must be consumed first. This function is called again afterwards.
-            let Some(batch) = seal.opener.room() else { return };
+            let Some(batch) = seal.opener.lend_buffer() else { return };
             self.ring.receive(&handle, token, batch);
             socket.is_reading = true;
             return;
         }
         match &mut socket.usage {
             SocketPurpose::Established(reader) => {
-                let batch = reader.room(self.ring.pool());
+                let batch = reader.receive_buffers(self.ring.pool());
                 self.ring.receive(&handle, token, batch);
             }
             SocketPurpose::Handshaking if capacity > 0 => {
@@ -233,7 +234,7 @@ impl ReplicationEngine {
                 self.ring.receive(&handle, token, batch);
             }
             SocketPurpose::Authenticating(auth) => {
-                let staging = self.ring.pool().get(auth.room());
+                let staging = self.ring.pool().get(auth.expected_bytes());
                 self.ring.receive(&handle, token, RxBatch { direct: None, staging });
             }
             // Only watch for the connection to close.
@@ -256,7 +257,7 @@ impl ReplicationEngine {
         let mut first = [0_u8; 8];
         let peeked = rustix::net::recv(&*socket.handle, &mut first, peek);
         if matches!(peeked, Ok((_, 0))) || peeked.is_err_and(|e| e != rustix::io::Errno::AGAIN) {
-            return self.gone(resource, conn);
+            return self.on_socket_closed(resource, conn);
         }
         if peeked.is_ok_and(|(_, count)| self.detect_encrypted_peer(resource, &first[..count])) {
             return;
@@ -272,18 +273,18 @@ impl ReplicationEngine {
         socket.is_reading = false;
         let resource = socket.resource;
         let count = result.unwrap_or(0);
-        if let Some(seal) = &mut socket.seal {
-            seal.opener.filled(batch, count);
+        if let Some(seal) = &mut socket.cipher {
+            seal.opener.return_buffer(batch, count);
             if count == 0 {
-                return self.gone(resource, conn);
+                return self.on_socket_closed(resource, conn);
             }
             self.decrypt_received(resource, conn);
             return self.arm(conn);
         }
         match &mut socket.usage {
-            SocketPurpose::Established(reader) => reader.filled(batch, count),
+            SocketPurpose::Established(reader) => reader.on_received(batch, count),
             SocketPurpose::Authenticating(_) if count > 0 => {
-                self.meet(resource, conn, &batch.staging[..count]);
+                self.on_auth_bytes(resource, conn, &batch.staging[..count]);
                 return self.arm(conn);
             }
             _ if count > 0 => {
@@ -299,17 +300,17 @@ impl ReplicationEngine {
             _ => {}
         }
         if count == 0 {
-            return self.gone(resource, conn);
+            return self.on_socket_closed(resource, conn);
         }
         self.read(resource, conn);
         self.arm(conn);
     }
 
     /// Handles a connection that has ended.
-    pub fn gone(&mut self, resource: u32, conn: SocketId) {
+    pub fn on_socket_closed(&mut self, resource: u32, conn: SocketId) {
         let Some(socket) = self.socket(conn) else { return };
         if let SocketPurpose::Authenticating(auth) = &socket.usage {
-            let is_outgoing = auth.calls();
+            let is_outgoing = auth.is_outgoing();
             return self.handle_auth_aborted(resource, conn, is_outgoing);
         }
         let is_established = matches!(socket.usage, SocketPurpose::Established(_));
@@ -323,35 +324,35 @@ impl ReplicationEngine {
     /// Sends queued data.
     pub fn transmit(&mut self, conn: SocketId) {
         let token = self.token(conn);
-        let Some(index) = self.place(conn) else { return };
+        let Some(index) = self.socket_index(conn) else { return };
         let Some(socket) = self.sockets.get_mut(index).filter(|s| !s.is_sending) else { return };
         match socket.writer.next_batch() {
             Some(mut batch) => {
-                if let Some(seal) = &mut socket.seal
+                if let Some(seal) = &mut socket.cipher
                     && seal.sealer.seal(&mut batch).is_err()
                 {
                     let resource = socket.resource;
-                    return self.gone(resource, conn);
+                    return self.on_socket_closed(resource, conn);
                 }
                 socket.is_sending = true;
                 self.ring.send(&socket.handle, token, batch);
             }
-            None if socket.is_ending => self.close(conn),
+            None if socket.close_after_send => self.close(conn),
             None => {}
         }
     }
 
     fn sent(&mut self, conn: SocketId, mut batch: block::TxBatch, result: &io::Result<usize>) {
         let token = self.token(conn);
-        let Some(index) = self.place(conn) else { return };
+        let Some(index) = self.socket_index(conn) else { return };
         let Some(socket) = self.sockets.get_mut(index) else { return };
         socket.is_sending = false;
         let &Ok(count) = result else {
             let resource = socket.resource;
-            return self.gone(resource, conn);
+            return self.on_socket_closed(resource, conn);
         };
         if count < batch.total {
-            batch.cut(count);
+            batch.advance(count);
             socket.is_sending = true;
             return self.ring.send(&socket.handle, token, batch);
         }
@@ -362,14 +363,14 @@ impl ReplicationEngine {
     /// Closes a connection once everything has been sent.
     pub fn finish(&mut self, conn: SocketId) {
         if let Some(socket) = self.socket(conn) {
-            socket.is_ending = true;
+            socket.close_after_send = true;
         }
         self.transmit(conn);
     }
 
     /// Closes a connection immediately. Its operations in the kernel end on their own.
     pub fn close(&mut self, conn: SocketId) {
-        let Some(index) = self.place(conn) else { return };
+        let Some(index) = self.socket_index(conn) else { return };
         if let Some(mut socket) = self.sockets.try_remove(index) {
             socket.is_closed = true;
             match socket.usage {
@@ -379,7 +380,7 @@ impl ReplicationEngine {
                     net::shutdown(&*socket.handle);
                     self.ring.cancel(&socket.handle);
                 }
-                _ => net::cut(&*socket.handle),
+                _ => net::abort_connection(&*socket.handle),
             }
         }
     }

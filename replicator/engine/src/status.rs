@@ -15,7 +15,7 @@ use crate::sync_progress::SyncSpeedMeter;
 
 /// A volume's state. While it is not connected, the connection state comes from the resource's connection.
 pub(crate) fn state_of(resource: &EngineResource, volume: u16) -> ReplicaState {
-    with_connection(resource, resource.machine.state(volume).unwrap_or(UNCONFIGURED_STATE))
+    with_connection(resource, resource.state_machine.state(volume).unwrap_or(UNCONFIGURED_STATE))
 }
 
 fn with_connection(resource: &EngineResource, mut state: ReplicaState) -> ReplicaState {
@@ -31,8 +31,8 @@ pub(crate) fn last_peer_state(superblock: &Superblock) -> LastPeerState {
     let flags = superblock.flags;
     match (flags.has(SuperblockFlags::PEER_OUTDATED), flags.has(SuperblockFlags::CONNECTED)) {
         (true, _) => LastPeerState::Outdated,
-        (false, false) => LastPeerState::Away,
-        (false, true) => LastPeerState::There,
+        (false, false) => LastPeerState::Disconnected,
+        (false, true) => LastPeerState::Connected,
     }
 }
 
@@ -57,11 +57,11 @@ impl ReplicationEngine {
         let mut volumes = Vec::with_capacity(numbers.len());
         for (number, lower) in numbers.into_iter().zip(lower) {
             let state = state_of(resource, number);
-            let left = resource.machine.out_of_sync(number);
-            let size_bytes = resource.machine.geometry(number).map_or(0, |g| g.size_bytes);
-            let pending = resource.machine.pending(number);
-            let unverified = resource.machine.unverified(number);
-            let is_uncompared = resource.machine.is_uncompared(number);
+            let left = resource.state_machine.out_of_sync(number);
+            let size_bytes = resource.state_machine.geometry(number).map_or(0, |g| g.size_bytes);
+            let pending = resource.state_machine.pending(number);
+            let unverified = resource.state_machine.unverified(number);
+            let is_uncompared = resource.state_machine.is_uncompared(number);
             let Some(v) = resource.volumes.get_mut(&number) else { continue };
             if let (Some(blocks), None) = (unverified, &v.speed_meter) {
                 v.speed_meter = Some(SyncSpeedMeter::new(now, blocks));
@@ -69,12 +69,12 @@ impl ReplicationEngine {
             volumes.push(api::VolumeStatus {
                 state,
                 size_bytes,
-                is_uncompared,
+                is_unverified: is_uncompared,
                 out_of_sync_bytes: left.map(|blocks| blocks * 4096),
-                asks_to_return: resource.machine.asks_to_return(number),
+                is_resuming_primary: resource.state_machine.awaits_peer_to_repromote(number),
                 pending: api::PendingCounts {
-                    upper: pending.users + v.read_path.under_way(),
-                    lower: lower + v.read_path.under_way(),
+                    upper: pending.users + v.read_path.reads_in_flight(),
+                    lower: lower + v.read_path.reads_in_flight(),
                     peer: pending.peer,
                     unacknowledged: pending.unacked_peer_requests,
                 },
@@ -91,11 +91,11 @@ impl ReplicationEngine {
             peer: c.peer.to_string(),
             protocol: c.options.protocol.word().to_owned(),
             state: c.state(),
-            complaint: c.complaint.as_ref().map(|reason| reason.text.clone()),
-            disconnect_kind: c.complaint.as_ref().map(|reason| reason.kind),
-            encryption: c.line().and_then(|link| link.cipher).map(|cipher| cipher.to_string()),
-            congested: resource.machine.is_congested(),
-            epochs: resource.machine.epochs(),
+            last_error: c.last_error.as_ref().map(|reason| reason.text.clone()),
+            disconnect_kind: c.last_error.as_ref().map(|reason| reason.kind),
+            encryption: c.established_link().and_then(|link| link.cipher).map(|cipher| cipher.to_string()),
+            congested: resource.state_machine.is_congested(),
+            epochs: resource.state_machine.epochs(),
             dual_primary_grant_status: c.temporary_grant.as_ref().map(DualPrimaryGrant::view),
         });
         let (name, has_fenced) = (resource.name.clone(), resource.has_fenced);
@@ -104,24 +104,26 @@ impl ReplicationEngine {
 
     /// Reports a resource's changes since the last call. Uses the states that the state machine has reported, in order, although
     /// it may already be further ahead.
-    pub fn note(&mut self, key: u32) {
+    pub fn report_changes(&mut self, key: u32) {
         let Some(mut new) = self.build_resource_status(key) else { return };
         if let Some(resource) = self.resources.get(key as usize) {
             for v in &mut new.volumes {
-                let reported =
-                    resource.volumes.get(&v.number).map_or(UNCONFIGURED_STATE, |volume| volume.told);
+                let reported = resource
+                    .volumes
+                    .get(&v.number)
+                    .map_or(UNCONFIGURED_STATE, |volume| volume.reported_state);
                 v.state = with_connection(resource, reported);
             }
         }
-        let old = self.told.get(&new.name);
-        self.news.tell(show::changes(old, Some(&new), unix_us()));
-        self.told.insert(new.name.clone(), new);
+        let old = self.reported_status.get(&new.name);
+        self.event_log.append(show::changes(old, Some(&new), unix_us()));
+        self.reported_status.insert(new.name.clone(), new);
     }
 
     /// Reports that a resource was deleted.
     pub fn emit_resource_deleted(&mut self, name: &str) {
-        if let Some(old) = self.told.remove(name) {
-            self.news.tell(show::changes(Some(&old), None, unix_us()));
+        if let Some(old) = self.reported_status.remove(name) {
+            self.event_log.append(show::changes(Some(&old), None, unix_us()));
         }
     }
 
@@ -129,14 +131,14 @@ impl ReplicationEngine {
     pub fn emit_state_changes(&mut self) {
         let has_changed = |resource: &EngineResource| {
             let state = resource.connection.as_ref().map(|c| c.state());
-            self.told.get(&resource.name).is_none_or(|reported| {
+            self.reported_status.get(&resource.name).is_none_or(|reported| {
                 reported.connection.as_ref().map(|c| c.state) != state
                     || reported.volumes.len() != resource.volumes.len()
             })
         };
         let changed: Vec<u32> =
             self.resources.iter().filter(|(_, r)| has_changed(r)).map(|(key, _)| key as u32).collect();
-        changed.into_iter().for_each(|key| self.note(key));
+        changed.into_iter().for_each(|key| self.report_changes(key));
     }
 }
 
@@ -159,9 +161,9 @@ impl EngineVolume {
             },
             pending: api::PendingCounts::default(),
             progress: None,
-            asks_to_return: false,
+            is_resuming_primary: false,
             suspensions: self.suspensions.view(),
-            is_uncompared: false,
+            is_unverified: false,
             disk_stalled_seconds: self.disk.as_ref().and_then(|disk| disk.progress.stalled_seconds()),
         }
     }

@@ -98,11 +98,14 @@ impl CallingProcess {
 #[serde(rename_all = "kebab-case")]
 enum SuspensionStage {
     /// I/O is suspended for its caller.
-    Holds,
+    #[serde(rename = "holds")]
+    Active,
     /// It has expired, but I/O has stayed suspended for other callers.
-    Over,
+    #[serde(rename = "over")]
+    Expired,
     /// It has expired, and I/O has resumed.
-    Broken,
+    #[serde(rename = "broken")]
+    ExpiredAndResumed,
 }
 
 /// One caller's suspension of a device.
@@ -140,8 +143,8 @@ pub struct Suspensions(Vec<Suspension>);
 
 impl Suspensions {
     /// Whether I/O is suspended.
-    pub(crate) fn hold(&self) -> bool {
-        self.0.iter().any(|suspension| suspension.stage == SuspensionStage::Holds)
+    pub(crate) fn is_io_suspended(&self) -> bool {
+        self.0.iter().any(|suspension| suspension.stage == SuspensionStage::Active)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -149,17 +152,17 @@ impl Suspensions {
     }
 
     /// Drops suspensions that expired long ago.
-    fn forget(&mut self, now: Mono) {
+    fn prune_expired(&mut self, now: Mono) {
         self.0.retain(|suspension| {
-            suspension.stage == SuspensionStage::Holds || now < suspension.until() + EXPIRED_RETENTION
+            suspension.stage == SuspensionStage::Active || now < suspension.until() + EXPIRED_RETENTION
         });
     }
 
     /// Adds a suspension. Returns false if there are too many.
     fn add(&mut self, now: Mono, at: u64, by: CallingProcess) -> bool {
-        self.forget(now);
+        self.prune_expired(now);
         if self.0.len() >= SUSPENSIONS_MAX {
-            let Some(old) = self.0.iter().position(|suspension| suspension.stage != SuspensionStage::Holds)
+            let Some(old) = self.0.iter().position(|suspension| suspension.stage != SuspensionStage::Active)
             else {
                 return false;
             };
@@ -169,57 +172,57 @@ impl Suspensions {
             by,
             at,
             until: (now + SUSPENSION_TIMEOUT).as_nanos(),
-            stage: SuspensionStage::Holds,
+            stage: SuspensionStage::Active,
         });
         true
     }
 
     /// Marks expired suspensions as broken if no active one is left, because I/O then resumes.
-    fn look(&mut self) {
-        if !self.hold() {
-            let expired = self.0.iter_mut().filter(|suspension| suspension.stage == SuspensionStage::Over);
-            expired.for_each(|suspension| suspension.stage = SuspensionStage::Broken);
+    fn mark_resumed(&mut self) {
+        if !self.is_io_suspended() {
+            let expired = self.0.iter_mut().filter(|suspension| suspension.stage == SuspensionStage::Expired);
+            expired.for_each(|suspension| suspension.stage = SuspensionStage::ExpiredAndResumed);
         }
     }
 
     /// Expires the suspensions that are due, and returns them.
-    fn tend(&mut self, now: Mono) -> Vec<Suspension> {
+    fn expire_due(&mut self, now: Mono) -> Vec<Suspension> {
         let due = self
             .0
             .iter_mut()
-            .filter(|suspension| suspension.stage == SuspensionStage::Holds && suspension.until() <= now);
+            .filter(|suspension| suspension.stage == SuspensionStage::Active && suspension.until() <= now);
         let ended = due
             .map(|suspension| {
-                suspension.stage = SuspensionStage::Over;
+                suspension.stage = SuspensionStage::Expired;
                 suspension.clone()
             })
             .collect();
-        self.look();
+        self.mark_resumed();
         ended
     }
 
-    fn due(&self) -> Mono {
-        let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Holds);
+    fn next_deadline(&self) -> Mono {
+        let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Active);
         active.map(Suspension::until).min().unwrap_or(Mono::NEVER)
     }
 
     /// Removes the suspension of `by`. Returns a broken suspension if it was, or may have been, that caller's.
     fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
-        self.forget(now);
+        self.prune_expired(now);
         let nearest = self.0.iter().map(|suspension| suspension.by.shared_ancestor_count(by)).max()?;
         let mut own = (0..self.0.len()).filter(|&at| self.0[at].by.shared_ancestor_count(by) == nearest);
-        let broken = own.clone().find(|&at| self.0[at].stage == SuspensionStage::Broken);
-        let intact = own.find(|&at| self.0[at].stage != SuspensionStage::Broken);
+        let broken = own.clone().find(|&at| self.0[at].stage == SuspensionStage::ExpiredAndResumed);
+        let intact = own.find(|&at| self.0[at].stage != SuspensionStage::ExpiredAndResumed);
         let broken_suspension = broken.map(|at| self.0[at].clone());
         // If the match is ambiguous, keep the broken one, so that the other caller also gets the error.
         intact.or(broken).map(|at| self.0.remove(at));
-        self.look();
+        self.mark_resumed();
         broken_suspension
     }
 
     /// The active suspensions, as shown in the status.
     pub(crate) fn view(&self) -> Vec<api::SuspensionStatus> {
-        let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Holds);
+        let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Active);
         active.map(Suspension::view).collect()
     }
 }
@@ -229,12 +232,12 @@ impl ReplicationEngine {
     pub fn suspend(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
         self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
-        if self.is_awaited(key, AwaitedResult::Wish(number)) {
-            return Ok(RequestOutcome::Again);
+        if self.is_awaited(key, AwaitedResult::AdminAction(number)) {
+            return Ok(RequestOutcome::Retry);
         }
         let now = self.now;
         let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
-        let was_suspended = volume.suspensions.hold();
+        let was_suspended = volume.suspensions.is_io_suspended();
         if !volume.suspensions.add(now, unix_us() / 1_000_000, by.clone()) {
             let message =
                 format!("I/O is already suspended by {SUSPENSIONS_MAX} callers; run resume-io first");
@@ -255,16 +258,16 @@ impl ReplicationEngine {
     pub fn resume(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
         self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
-        if self.is_awaited(key, AwaitedResult::Wish(number)) {
-            return Ok(RequestOutcome::Again);
+        if self.is_awaited(key, AwaitedResult::AdminAction(number)) {
+            return Ok(RequestOutcome::Retry);
         }
         // First expire whatever is due.
         self.expire_suspensions(key);
         let now = self.now;
         let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
-        let was_active = volume.suspensions.hold();
+        let was_active = volume.suspensions.is_io_suspended();
         let broken = volume.suspensions.resume(now, by);
-        let active = volume.suspensions.hold();
+        let active = volume.suspensions.is_io_suspended();
         self.persist_suspensions(key, number);
         let outcome = if active {
             tracing::info!(minor, pid = by.pid, "resume-io received; I/O stays suspended for other callers");
@@ -275,7 +278,8 @@ impl ReplicationEngine {
             Ok(RequestOutcome::Done(ok(String::new())))
         };
         let Some(broken) = broken else { return outcome };
-        let state = self.resources.get(key as usize).and_then(|resource| resource.machine.state(number));
+        let state =
+            self.resources.get(key as usize).and_then(|resource| resource.state_machine.state(number));
         let note = match state {
             Some(state) if state.suspended_fencing || state.suspended_no_data => {
                 "; I/O is now suspended waiting for the peer or its data: run `resume-io` again to override that"
@@ -296,9 +300,10 @@ impl ReplicationEngine {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let mut ended = Vec::new();
-        for volume in resource.volumes.values_mut().filter(|volume| volume.suspensions.due() <= now) {
-            let expired = volume.suspensions.tend(now);
-            let note = if volume.suspensions.hold() {
+        for volume in resource.volumes.values_mut().filter(|volume| volume.suspensions.next_deadline() <= now)
+        {
+            let expired = volume.suspensions.expire_due(now);
+            let note = if volume.suspensions.is_io_suspended() {
                 "I/O stays suspended for other callers"
             } else {
                 "I/O resumes"
@@ -310,35 +315,40 @@ impl ReplicationEngine {
                     "suspend-io expired without resume-io"
                 );
             }
-            ended.push((volume.number, volume.suspensions.hold()));
+            ended.push((volume.number, volume.suspensions.is_io_suspended()));
         }
         for (number, active) in ended {
             self.persist_suspensions(key, number);
             if !active {
-                self.machine(key, |m, cx| m.hold(cx, number, false));
+                self.with_state_machine(key, |m, cx| m.set_user_suspended(cx, number, false));
             }
         }
         let volumes = self.resources.get(key as usize).map(|resource| resource.volumes.values());
-        volumes.into_iter().flatten().map(|volume| volume.suspensions.due()).min().unwrap_or(Mono::NEVER)
+        volumes
+            .into_iter()
+            .flatten()
+            .map(|volume| volume.suspensions.next_deadline())
+            .min()
+            .unwrap_or(Mono::NEVER)
     }
 
     /// Restores a recreated device's suspensions from the previous process.
     pub fn restore_suspensions(&mut self, key: u32, number: u16) {
         let Some(minor) = self.volume(key, number).map(|volume| volume.minor) else { return };
-        let Some(before) = self.kept().suspensions.get(&minor).cloned() else { return };
+        let Some(before) = self.persisted_config().suspensions.get(&minor).cloned() else { return };
         if let Some(volume) = self.volume(key, number) {
             volume.suspensions = before;
         }
         self.expire_suspensions(key);
-        if self.volume(key, number).is_some_and(|volume| volume.suspensions.hold()) {
-            self.machine(key, |m, cx| m.hold(cx, number, true));
+        if self.volume(key, number).is_some_and(|volume| volume.suspensions.is_io_suspended()) {
+            self.with_state_machine(key, |m, cx| m.set_user_suspended(cx, number, true));
         }
     }
 
     fn persist_suspensions(&self, key: u32, number: u16) {
         let volume = self.resources.get(key as usize).and_then(|resource| resource.volumes.get(&number));
         let Some(volume) = volume else { return };
-        let all = &mut self.kept().suspensions;
+        let all = &mut self.persisted_config().suspensions;
         if volume.suspensions.is_empty() {
             all.remove(&volume.minor);
         } else {
@@ -388,9 +398,9 @@ mod tests {
         let mut all = two(&first, &other);
         assert_eq!(all.resume(at(0), &caller(&[30, 10, 1])), None);
         // The other caller's suspension remains.
-        assert_eq!((all.hold(), all.view().len(), all.view()[0].since), (true, 1, 1010));
+        assert_eq!((all.is_io_suspended(), all.view().len(), all.view()[0].since), (true, 1, 1010));
         assert_eq!(all.resume(at(0), &caller(&[31, 11, 1])), None);
-        assert!(!all.hold() && all.is_empty());
+        assert!(!all.is_io_suspended() && all.is_empty());
         assert_eq!(all.resume(at(0), &first), None, "nothing is suspended");
     }
 
@@ -398,11 +408,11 @@ mod tests {
     fn only_the_caller_whose_suspension_expired_gets_an_error() {
         let (late, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
         let mut all = two(&late, &other);
-        assert_eq!(all.due(), at(25));
-        assert_eq!(all.tend(at(25)).len(), 1);
-        assert!(all.hold(), "the other caller's suspension must still hold");
+        assert_eq!(all.next_deadline(), at(25));
+        assert_eq!(all.expire_due(at(25)).len(), 1);
+        assert!(all.is_io_suspended(), "the other caller's suspension must still hold");
         assert_eq!(all.resume(at(0), &other), None);
-        assert!(!all.hold());
+        assert!(!all.is_io_suspended());
         // The other caller's next snapshot starts and ends before the late caller resumes.
         assert!(all.add(at(40), 1040, other.clone()));
         assert_eq!(all.resume(at(0), &other), None);
@@ -414,9 +424,9 @@ mod tests {
     fn late_resume_succeeds_if_io_stayed_suspended() {
         let (late, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
         let mut all = two(&late, &other);
-        assert_eq!(all.tend(at(30)).len(), 1);
+        assert_eq!(all.expire_due(at(30)).len(), 1);
         assert_eq!(all.resume(at(0), &late), None);
-        assert!(all.hold() && all.resume(at(0), &other).is_none() && !all.hold());
+        assert!(all.is_io_suspended() && all.resume(at(0), &other).is_none() && !all.is_io_suspended());
     }
 
     #[test]
@@ -424,15 +434,15 @@ mod tests {
         // Both came over ssh, so they share only the server and init.
         let (late, other) = (caller(&[20, 5, 1]), caller(&[21, 5, 1]));
         let mut all = Suspensions::default();
-        assert!(all.add(at(0), 1000, late) && all.tend(at(25)).len() == 1);
+        assert!(all.add(at(0), 1000, late) && all.expire_due(at(25)).len() == 1);
         assert!(all.add(at(30), 1030, other));
         assert!(all.resume(at(0), &caller(&[22, 5, 1])).is_some());
-        assert!(!all.hold(), "the resume must remove the active one of the two suspensions");
+        assert!(!all.is_io_suspended(), "the resume must remove the active one of the two suspensions");
         assert!(all.resume(at(0), &caller(&[23, 5, 1])).is_some());
         assert!(all.is_empty());
         // A caller that never resumes is forgotten, and then causes no errors.
         let mut all = Suspensions::default();
-        assert!(all.add(at(0), 1000, caller(&[20, 5, 1])) && all.tend(at(25)).len() == 1);
+        assert!(all.add(at(0), 1000, caller(&[20, 5, 1])) && all.expire_due(at(25)).len() == 1);
         assert!(all.add(at(625), 1625, caller(&[21, 5, 1])));
         assert_eq!(all.resume(at(626), &caller(&[22, 5, 1])), None);
     }
@@ -442,7 +452,7 @@ mod tests {
         let mut all = Suspensions::default();
         (0..SUSPENSIONS_MAX).for_each(|_| assert!(all.add(at(0), 0, caller(&[20, 1]))));
         assert!(!all.add(at(1), 0, caller(&[20, 1])));
-        assert_eq!(all.tend(at(25)).len(), SUSPENSIONS_MAX);
-        assert!(all.add(at(26), 0, caller(&[20, 1])) && all.hold());
+        assert_eq!(all.expire_due(at(25)).len(), SUSPENSIONS_MAX);
+        assert!(all.add(at(26), 0, caller(&[20, 1])) && all.is_io_suspended());
     }
 }

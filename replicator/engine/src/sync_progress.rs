@@ -43,7 +43,7 @@ impl SyncSpeedMeter {
         }
         SyncProgress {
             total_bytes: self.blocks * BLOCK_BYTES,
-            left_bytes: left * BLOCK_BYTES,
+            remaining_bytes: left * BLOCK_BYTES,
             seconds: now.since(self.began).as_secs_f64(),
             bytes_per_second: recent_speed,
             mean_bytes_per_second: speed((self.began, self.blocks)),

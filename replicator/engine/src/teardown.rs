@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use replicator_conf::HostAddress;
 use replicator_wire::{ConnectionState, DiskState, Role};
 
-use crate::admin_actions::{AwaitedResult, over};
+use crate::admin_actions::{AwaitedResult, final_reply};
 use crate::complaint::DisconnectCause;
 use crate::engine::ReplicationEngine;
 use crate::requests::{RequestOutcome, RequestRefusal, ok, socket_address};
@@ -31,75 +31,75 @@ impl ReplicationEngine {
     }
 
     /// Disconnects a resource that is being taken down.
-    pub fn leave(&mut self, name: &str) -> RequestOutcome {
+    pub fn disconnect_for_down(&mut self, name: &str) -> RequestOutcome {
         self.refresh_now();
         self.find(name).map(|key| self.disconnect_from_peer(key, false)).into()
     }
 
     /// Disconnects a resource because the daemon is stopping. The next daemon restores it.
-    pub fn stand_down(&mut self, name: &str) -> RequestOutcome {
+    pub fn disconnect_for_shutdown(&mut self, name: &str) -> RequestOutcome {
         self.refresh_now();
         let found = self.find(name);
         if let Ok(key) = found {
-            self.machine(key, replicator_peer::ReplicatedResource::stand_down);
-            if self.resources.get_mut(key as usize).is_some_and(|r| !r.machine.is_settled()) {
-                return RequestOutcome::Again;
+            self.with_state_machine(key, replicator_peer::ReplicatedResource::demote_for_restart);
+            if self.resources.get_mut(key as usize).is_some_and(|r| !r.state_machine.is_metadata_clean()) {
+                return RequestOutcome::Retry;
             }
         }
         found.map(|key| self.disconnect_from_peer(key, false)).into()
     }
 
     pub fn disconnect_from_peer(&mut self, key: u32, force: bool) -> RequestOutcome {
-        let is_connected = self.resources.get(key as usize).is_some_and(|r| r.machine.is_connected());
+        let is_connected = self.resources.get(key as usize).is_some_and(|r| r.state_machine.is_connected());
         if force || !is_connected {
-            self.part(key);
+            self.close_connection(key);
             return RequestOutcome::Done(ok(String::new()));
         }
-        if self.is_awaited(key, AwaitedResult::Parted) {
-            return RequestOutcome::Again;
+        if self.is_awaited(key, AwaitedResult::Disconnected) {
+            return RequestOutcome::Retry;
         }
-        let (_, receiver) = self.later(key, AwaitedResult::Parted);
-        self.machine(key, replicator_peer::ReplicatedResource::part);
-        RequestOutcome::Later(receiver)
+        let (_, receiver) = self.add_waiter(key, AwaitedResult::Disconnected);
+        self.with_state_machine(key, replicator_peer::ReplicatedResource::disconnect_gracefully);
+        RequestOutcome::Deferred(receiver)
     }
 
     /// Closes a resource's connection and aborts all connection attempts.
-    pub fn part(&mut self, key: u32) {
+    pub fn close_connection(&mut self, key: u32) {
         self.drive_handshake(key, |handshake, _, _| handshake.handle_disconnect());
         self.close_auth_handshakes(key);
         self.close_peer_link(key, DisconnectCause::requested(), true);
-        self.machine(key, |m, cx| m.disconnected(cx, ConnectionState::StandAlone));
+        self.with_state_machine(key, |m, cx| m.disconnected(cx, ConnectionState::StandAlone));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         if let Some(connection) = &resource.connection {
             resource.guard.two_primaries = connection.options.allow_two_primaries;
         }
-        let sockets = resource.connection.take().map(|c| c.listener.into_iter().chain(c.callers));
+        let sockets = resource.connection.take().map(|c| c.listener.into_iter().chain(c.pending_incoming));
         sockets.into_iter().flatten().for_each(|conn| self.close(conn));
         self.persist_dual_primary_grant(key);
-        self.answer(key, AwaitedResult::Parted, &over(ok(String::new())));
+        self.reply_to_waiters(key, AwaitedResult::Disconnected, &final_reply(ok(String::new())));
     }
 
     /// Detaches a device's disk. `force` does so even if the device cannot continue without the disk, or the disk has requests in
     /// flight.
     pub fn detach(&mut self, minor: u32, force: bool) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
-        let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
+        let state = self.resources.get(key as usize).and_then(|r| r.state_machine.state(number));
         if state.is_none_or(|s| s.disk == DiskState::Diskless) {
             return Ok(RequestOutcome::Done(ok(String::new())));
         }
         if self.is_awaited(key, AwaitedResult::Detached(number)) {
-            return Ok(RequestOutcome::Again);
+            return Ok(RequestOutcome::Retry);
         }
         if force {
-            self.machine(key, |m, cx| m.detach(cx, number, true));
+            self.with_state_machine(key, |m, cx| m.detach(cx, number, true));
             return Ok(RequestOutcome::Done(ok(String::new())));
         }
-        let (_, receiver) = self.later(key, AwaitedResult::Detached(number));
+        let (_, receiver) = self.add_waiter(key, AwaitedResult::Detached(number));
         // If a detach is already in progress, only wait for it.
         if state.is_some_and(|s| s.disk != DiskState::Failed) {
-            self.machine(key, |m, cx| m.detach(cx, number, false));
+            self.with_state_machine(key, |m, cx| m.detach(cx, number, false));
         }
-        Ok(RequestOutcome::Later(receiver))
+        Ok(RequestOutcome::Deferred(receiver))
     }
 
     /// Abandons a disk that hangs. Its requests fail, and late completions are ignored.
@@ -107,7 +107,7 @@ impl ReplicationEngine {
         let volume = self.find_minor(minor).ok().and_then(|(key, number)| self.volume(key, number));
         if let Some(disk) = volume.and_then(|volume| volume.disk.as_ref()) {
             tracing::error!(minor, disk = %disk.path, "abandoning the unresponsive disk and failing its requests in flight");
-            disk.let_go();
+            disk.fail_in_flight();
         }
     }
 
@@ -116,12 +116,12 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else {
             return Err(RequestRefusal::minor());
         };
-        let state = resource.machine.state(number);
-        let is_used = resource.machine.pending(number) != replicator_peer::InFlightCounts::default();
+        let state = resource.state_machine.state(number);
+        let is_used = resource.state_machine.pending(number) != replicator_peer::InFlightCounts::default();
         if is_used || state.is_some_and(|s| s.disk > DiskState::Diskless || s.role == Role::Primary) {
             return Err(RequestRefusal::new(160, "Minor still configured (down it first)".into()).of(minor));
         }
-        resource.machine.remove(number);
+        resource.state_machine.remove(number);
         if let Some(volume) = resource.volumes.remove(&number) {
             self.unregister_volume_device(&volume);
         }
@@ -130,9 +130,9 @@ impl ReplicationEngine {
 
     fn unregister_volume_device(&mut self, volume: &EngineVolume) {
         volume.port.close();
-        self.devices.try_remove(volume.place as usize);
+        self.devices.try_remove(volume.device_index as usize);
         self.registry.remove(volume.device.name());
-        self.kept().suspensions.remove(&volume.minor);
+        self.persisted_config().suspensions.remove(&volume.minor);
     }
 
     pub fn delete_resource(&mut self, name: &str) -> Result<String, RequestRefusal> {
@@ -141,13 +141,13 @@ impl ReplicationEngine {
             let message = "Resource still in use (delete all minors first)";
             return Err(RequestRefusal::new(159, message.into()).of(name));
         }
-        self.forget(name).map(|()| String::new())
+        self.remove_resource(name).map(|()| String::new())
     }
 
     /// Deletes a resource. Its disks must already be detached.
-    pub fn forget(&mut self, name: &str) -> Result<(), RequestRefusal> {
+    pub fn remove_resource(&mut self, name: &str) -> Result<(), RequestRefusal> {
         let key = self.find(name)?;
-        self.part(key);
+        self.close_connection(key);
         self.fail_held_replies(key, block::IoErrorKind::Gone);
         let Some(resource) = self.resources.try_remove(key as usize) else { return Ok(()) };
         resource.volumes.values().for_each(|volume| self.unregister_volume_device(volume));
@@ -158,8 +158,9 @@ impl ReplicationEngine {
     /// A resource's minor numbers, and whether any of its devices is primary.
     pub fn devices_of(&self, name: &str) -> Result<(Vec<u32>, bool), RequestRefusal> {
         let resource = self.resources.get(self.find(name)? as usize).ok_or_else(RequestRefusal::minor)?;
-        let primary =
-            |v: &EngineVolume| resource.machine.state(v.number).is_some_and(|s| s.role == Role::Primary);
+        let primary = |v: &EngineVolume| {
+            resource.state_machine.state(v.number).is_some_and(|s| s.role == Role::Primary)
+        };
         Ok((resource.volumes.values().map(|v| v.minor).collect(), resource.volumes.values().any(primary)))
     }
 }

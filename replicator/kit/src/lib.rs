@@ -83,7 +83,7 @@ pub struct SimReplica<L> {
     pub random: SeededRandom,
     pool: Pool,
     /// The deliberate faults, if any.
-    pub lies: Option<L>,
+    pub faults: Option<L>,
 }
 
 /// The layout of a disk's metadata.
@@ -107,7 +107,7 @@ fn run(disk: &FaultDevice, mut request: Request) -> Request {
 }
 
 /// Executes the steps of a metadata change.
-fn carry_out(disk: &FaultDevice, steps: Vec<MetadataStep>) {
+fn execute_steps(disk: &FaultDevice, steps: Vec<MetadataStep>) {
     let run = |request| run(disk, request);
     let write = |offset, bytes: &[u8]| {
         run(Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), false));
@@ -136,7 +136,7 @@ fn carry_out(disk: &FaultDevice, steps: Vec<MetadataStep>) {
 /// Creates new metadata.
 pub fn create(disk: &FaultDevice) {
     let layout = layout(disk);
-    carry_out(disk, change::create(&Superblock::default(), &layout, layout.data_sectors_max()));
+    execute_steps(disk, change::create(&Superblock::default(), &layout, layout.data_sectors_max()));
 }
 
 /// Reads the superblock of a detached disk. After a crash, first applies the activity log.
@@ -154,7 +154,7 @@ fn recover(disk: &FaultDevice) -> Superblock {
     let log = read(layout.log, layout.log_bytes());
     let recovery =
         change::recover(&superblock(), &layout, &replay(log.chunks(BLOCK_BYTES as usize))).unwrap();
-    carry_out(disk, recovery.steps);
+    execute_steps(disk, recovery.steps);
     superblock()
 }
 
@@ -171,7 +171,7 @@ impl<L: InjectedFaults> SimReplica<L> {
             purposes: Vec::new(),
             random: SeededRandom::new(seed),
             pool: Pool::default(),
-            lies: None,
+            faults: None,
             disk,
         };
         node.resource.add(config);
@@ -221,7 +221,7 @@ impl<L: InjectedFaults> SimReplica<L> {
                 }
                 EngineAction::Superblock { number, mut superblock, .. } => {
                     let layout = layout(&self.disk);
-                    self.lies.iter().for_each(|lies| lies.distort(&mut superblock));
+                    self.faults.iter().for_each(|lies| lies.distort(&mut superblock));
                     let block = Buf::copy_of(&superblock.encode(&layout));
                     let request = Request::write(layout.superblock, Bufs::from_iter([block]), true);
                     self.submit(DiskIoPurpose::Superblock(number), request);
@@ -239,7 +239,7 @@ impl<L: InjectedFaults> SimReplica<L> {
         request.push_frame(self.collector.clone(), self.purposes.len() as u64);
         self.purposes.push(purpose);
         let layout = layout(&self.disk);
-        if self.lies.as_ref().is_some_and(|lies| lies.skips(&self.resource, &layout, &request, is_data)) {
+        if self.faults.as_ref().is_some_and(|lies| lies.skips(&self.resource, &layout, &request, is_data)) {
             return request.complete(Ok(()));
         }
         self.channel.submit(request);
@@ -261,7 +261,7 @@ impl<L: InjectedFaults> SimReplica<L> {
         let old = layout(&self.disk);
         self.disk.resize(bytes);
         let (_, steps) = change::relocate(&superblock, &old, bytes).unwrap();
-        carry_out(&self.disk, steps);
+        execute_steps(&self.disk, steps);
     }
 
     /// Applies the activity log of a detached disk.
@@ -270,28 +270,28 @@ impl<L: InjectedFaults> SimReplica<L> {
     }
 
     /// The first eight bytes that a read at `offset` would return now.
-    pub fn shows(&self, offset: u64) -> u64 {
+    pub fn peek(&self, offset: u64) -> u64 {
         let mut bytes = [0; 8];
         self.disk.visible(offset, &mut bytes);
         u64::from_le_bytes(bytes)
     }
 
     /// The next deadline of the disk or the state machine.
-    pub fn next_due(&self) -> Option<Mono> {
-        self.disk.next_due().into_iter().chain(self.resource.due()).min()
+    pub fn next_deadline(&self) -> Option<Mono> {
+        self.disk.next_due().into_iter().chain(self.resource.next_deadline()).min()
     }
 
     /// Delivers the disk's completions up to `now`. Returns whether there were any.
     pub fn process_completions(&mut self, now: Mono) -> bool {
         self.disk.advance(now);
-        if self.resource.due().is_some_and(|due| due <= now) {
+        if self.resource.next_deadline().is_some_and(|due| due <= now) {
             self.call(now, |r, cx| r.tick(cx));
         }
         self.context.completions.run();
         let done = self.collector.take();
         let any = !done.is_empty();
         for (token, mut request) in done {
-            if self.lies.as_ref().is_some_and(InjectedFaults::hides_errors) {
+            if self.faults.as_ref().is_some_and(InjectedFaults::hides_errors) {
                 request.result = Ok(());
             }
             match self.purposes[token as usize] {
@@ -315,7 +315,7 @@ impl<L: InjectedFaults> SimReplica<L> {
 
     /// Simulates a power failure, in which the disk may lose unflushed writes.
     pub fn crash(&mut self) {
-        self.disk.crash(InFlightPolicy::Die);
+        self.disk.crash(InFlightPolicy::Drop);
         self.context.completions.abandon();
         self.resource = ReplicatedResource::new();
         self.collector.take().into_iter().for_each(|(_, request)| request.abandon());
@@ -340,7 +340,7 @@ impl<L: InjectedFaults> SimReplica<L> {
 }
 
 /// Returns a predicate for whether a detached disk's metadata marks a block as out of sync.
-pub fn marks(disk: &FaultDevice) -> impl Fn(u64) -> bool + use<> {
+pub fn out_of_sync_predicate(disk: &FaultDevice) -> impl Fn(u64) -> bool + use<> {
     let layout = layout(disk);
     let (mut block, mut bits) = (vec![0; BLOCK_BYTES as usize], vec![0; layout.bitmap_bytes as usize]);
     disk.medium(layout.superblock, &mut block);

@@ -88,7 +88,7 @@ fn to_description(flags: SuperblockFlags) -> String {
 
 impl Superblock {
     /// The generation identifiers with an explanation of each (`show-gi`).
-    pub fn explained(&self) -> impl fmt::Display + '_ {
+    pub fn display_explained(&self) -> impl fmt::Display + '_ {
         ExplainedGeneration(self)
     }
 

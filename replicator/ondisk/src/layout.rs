@@ -139,7 +139,7 @@ pub enum LayoutError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataLayout {
     /// The location of the metadata.
-    pub place: MetadataLocation,
+    pub location: MetadataLocation,
     /// The stripes of the activity log.
     pub stripes: LogStripes,
     /// The superblock, which is one block long.
@@ -186,7 +186,7 @@ impl MetadataLayout {
         let superblock = device_bytes / BLOCK_BYTES * BLOCK_BYTES - BLOCK_BYTES;
         let log = superblock - stripes.log_bytes();
         Ok(MetadataLayout {
-            place: MetadataLocation::Internal,
+            location: MetadataLocation::Internal,
             stripes,
             superblock,
             log,
@@ -215,7 +215,7 @@ impl MetadataLayout {
             return Err(LayoutError::TooSmall { bytes: device_bytes, needed });
         }
         Ok(MetadataLayout {
-            place: location,
+            location,
             stripes,
             superblock: begin,
             log: begin + BLOCK_BYTES,
@@ -228,7 +228,7 @@ impl MetadataLayout {
     /// The maximum size of the replicated data.
     pub fn data_sectors_max(&self) -> u64 {
         let covered = (self.bitmap_bytes * 8 * BLOCK_BYTES).min(DEVICE_BYTES_MAX) / SECTOR_BYTES;
-        if self.place == MetadataLocation::Internal { self.bitmap / SECTOR_BYTES } else { covered }
+        if self.location == MetadataLocation::Internal { self.bitmap / SECTOR_BYTES } else { covered }
     }
 
     /// The offset of an activity log transaction's block.
@@ -257,7 +257,7 @@ impl MetadataLayout {
 mod tests {
     use super::*;
 
-    fn places(location: MetadataLocation, bytes: u64) -> (u64, u64, u64, u32) {
+    fn layout_offsets(location: MetadataLocation, bytes: u64) -> (u64, u64, u64, u32) {
         let l = MetadataLayout::new(location, bytes, LogStripes::default()).unwrap();
         (l.superblock, l.log, l.bitmap, l.area_sectors)
     }
@@ -265,18 +265,24 @@ mod tests {
     #[test]
     fn internal_metadata_ends_at_last_whole_block() {
         let mib = 1 << 20;
-        assert_eq!(places(MetadataLocation::Internal, 64 * mib), (67104768, 67072000, 67067904, 80));
-        assert_eq!(places(MetadataLocation::Internal, 4 * mib + 3584), (4190208, 4157440, 4153344, 80));
-        assert_eq!(places(MetadataLocation::Internal, 128 * mib), (134213632, 134180864, 134176768, 80));
+        assert_eq!(layout_offsets(MetadataLocation::Internal, 64 * mib), (67104768, 67072000, 67067904, 80));
         assert_eq!(
-            places(MetadataLocation::Internal, 128 * mib + 512),
+            layout_offsets(MetadataLocation::Internal, 4 * mib + 3584),
+            (4190208, 4157440, 4153344, 80)
+        );
+        assert_eq!(
+            layout_offsets(MetadataLocation::Internal, 128 * mib),
+            (134213632, 134180864, 134176768, 80)
+        );
+        assert_eq!(
+            layout_offsets(MetadataLocation::Internal, 128 * mib + 512),
             (134213632, 134180864, 134172672, 88)
         );
         assert_eq!(
-            places(MetadataLocation::Internal, 1 << 40),
+            layout_offsets(MetadataLocation::Internal, 1 << 40),
             (1099511623680, 1099511590912, 1099478036480, 65608)
         );
-        assert_eq!(places(MetadataLocation::Internal, 69632), (65536, 32768, 28672, 80));
+        assert_eq!(layout_offsets(MetadataLocation::Internal, 69632), (65536, 32768, 28672, 80));
         let small = MetadataLayout::new(MetadataLocation::Internal, 69120, LogStripes::default());
         assert_eq!(small, Err(LayoutError::TooSmall { bytes: 69120, needed: 69632 }));
         assert!(
@@ -287,10 +293,10 @@ mod tests {
 
     #[test]
     fn external_metadata_starts_with_superblock() {
-        assert_eq!(places(MetadataLocation::Flexible, 1 << 20), (0, 4096, 36864, 2048));
-        assert_eq!(places(MetadataLocation::Flexible, 3 << 40), (0, 4096, 36864, 1 << 31));
+        assert_eq!(layout_offsets(MetadataLocation::Flexible, 1 << 20), (0, 4096, 36864, 2048));
+        assert_eq!(layout_offsets(MetadataLocation::Flexible, 3 << 40), (0, 4096, 36864, 1 << 31));
         assert_eq!(
-            places(MetadataLocation::Indexed(1), 400 << 20),
+            layout_offsets(MetadataLocation::Indexed(1), 400 << 20),
             (134217728, 134221824, 134254592, 262144)
         );
         assert!(

@@ -10,7 +10,7 @@
 //! to [`AttachedMetadata::done`]. No call blocks on the disk or on cache space. A bitmap page stays in memory while the log contains one
 //! of its extents, so [`AttachedMetadata::set`] and [`AttachedMetadata::clear`] need no reads for blocks that are being written.
 //!
-//! Before a detach or a demotion, call [`AttachedMetadata::settle`] until [`AttachedMetadata::is_settled`], and only then write the superblock
+//! Before a detach or a demotion, call [`AttachedMetadata::start_flush`] until [`AttachedMetadata::is_flushed`], and only then write the superblock
 //! that records the change. A device that grows is settled too. After [`crate::change::relocate`], its log is blank and a new
 //! `AttachedMetadata` takes over.
 
@@ -64,9 +64,9 @@ enum MetadataIoPurpose {
 struct TransactionPrerequisites {
     /// The pages of evicted extents, each with the version that must reach stable storage.
     leaving: Vec<(u32, BitmapVersion)>,
-    /// The pages of added extents. The first `held` of them are pinned.
+    /// The pages of added extents. The first `pinned_count` of them are pinned.
     joining: Vec<u32>,
-    held: usize,
+    pinned_count: usize,
 }
 
 /// The activity log and bitmap of an attached device.
@@ -106,12 +106,12 @@ impl AttachedMetadata {
     }
 
     /// Requests permission for the write `id` to these blocks.
-    pub fn begin(&mut self, id: u64, blocks: &Range<u64>) -> Result<BeginResult, LogError> {
+    pub fn begin_write(&mut self, id: u64, blocks: &Range<u64>) -> Result<BeginResult, LogError> {
         self.log.begin(id, ExtentRange::of(blocks))
     }
 
     /// Ends a write. Its data must be on stable storage, and either on the peer or marked with [`AttachedMetadata::set`].
-    pub fn end(&mut self, blocks: &Range<u64>) {
+    pub fn end_write(&mut self, blocks: &Range<u64>) {
         self.log.end(ExtentRange::of(blocks));
     }
 
@@ -141,13 +141,13 @@ impl AttachedMetadata {
     }
 
     /// Starts writing all changes that are only in memory.
-    pub fn settle(&mut self) {
+    pub fn start_flush(&mut self) {
         self.bitmap.write_all();
     }
 
     /// Whether no write is in flight and all changes are on stable storage.
-    pub fn is_settled(&self) -> bool {
-        !self.has_failed && self.log.is_quiet() && self.bitmap.is_clean()
+    pub fn is_flushed(&self) -> bool {
+        !self.has_failed && self.log.is_idle() && self.bitmap.is_clean()
     }
 
     /// Whether metadata I/O has failed. The disk must then be detached, and nothing more may be written to it.
@@ -189,7 +189,7 @@ impl AttachedMetadata {
         let Some(purpose) = self.in_flight.remove(&id) else { return };
         let Some(bytes) = result else { return self.fail() };
         match purpose {
-            MetadataIoPurpose::Transaction => self.log.written(Ok(())),
+            MetadataIoPurpose::Transaction => self.log.on_transaction_written(Ok(())),
             MetadataIoPurpose::Save(page) => self.bitmap.saved(page, Ok(())),
             MetadataIoPurpose::CountBits(first) => self.bitmap.count_read_done(first, Ok(bytes)),
             MetadataIoPurpose::Load(page) => match bytes.try_into() {
@@ -227,7 +227,8 @@ impl AttachedMetadata {
                     };
                     let leaving = leaving.into_iter().map(save).collect();
                     let joining = joining.into_iter().map(page_of).collect();
-                    self.pending_prerequisites = Some(TransactionPrerequisites { leaving, joining, held: 0 });
+                    self.pending_prerequisites =
+                        Some(TransactionPrerequisites { leaving, joining, pinned_count: 0 });
                 }
             }
         }
@@ -244,9 +245,9 @@ impl AttachedMetadata {
             }
             !is_saved
         });
-        while let Some(&page) = pending_prerequisites.joining.get(pending_prerequisites.held) {
-            match bitmap.hold(page) {
-                Ok(_) => pending_prerequisites.held += 1,
+        while let Some(&page) = pending_prerequisites.joining.get(pending_prerequisites.pinned_count) {
+            match bitmap.pin(page) {
+                Ok(_) => pending_prerequisites.pinned_count += 1,
                 Err(BitmapError::CacheFull) => return false,
                 Err(_) => {
                     self.fail();

@@ -52,10 +52,10 @@ impl SuperblockFlags {
     pub const LOG_DISABLED: SuperblockFlags = SuperblockFlags(1 << 8);
 
     /// An administrator declared both disks identical, and they have not been compared since. DRBD preserves unknown flags.
-    pub const UNCOMPARED: SuperblockFlags = SuperblockFlags(1 << 30);
+    pub const UNVERIFIED: SuperblockFlags = SuperblockFlags(1 << 30);
 
     /// A verify found differing blocks that have not been resynced since. DRBD preserves unknown flags.
-    pub const FOUND_DIFFERING: SuperblockFlags = SuperblockFlags(1 << 29);
+    pub const VERIFY_MISMATCH: SuperblockFlags = SuperblockFlags(1 << 29);
 
     /// The device's sector size in bytes, if it is not that of the disk.
     pub fn sector_bytes(self) -> Option<u32> {
@@ -145,11 +145,11 @@ pub enum SuperblockError {
     BytesPerBit(u32),
     /// A recorded size or offset does not match the layout.
     #[error(
-        "{what} is {found}, expected {expected}: the metadata was created for a different device size or location"
+        "{field} is {found}, expected {expected}: the metadata was created for a different device size or location"
     )]
     Misplaced {
         /// The field's name.
-        what: &'static str,
+        field: &'static str,
         /// The recorded value.
         found: i64,
         /// The expected value.
@@ -398,8 +398,8 @@ mod tests {
         assert_eq!(with(20, 8192), SuperblockError::BytesPerBit(8192));
         assert_eq!(with(22, 0), LayoutError::LogTooSmall.into());
         assert_eq!(with(22, u32::MAX), LayoutError::LogTooLarge.into());
-        assert!(matches!(with(22, 2), SuperblockError::Misplaced { what: "md_size_sect", .. }));
-        assert!(matches!(with(19, 0), SuperblockError::Misplaced { what: "bm_offset", found: 0, .. }));
+        assert!(matches!(with(22, 2), SuperblockError::Misplaced { field: "md_size_sect", .. }));
+        assert!(matches!(with(19, 0), SuperblockError::Misplaced { field: "bm_offset", found: 0, .. }));
         assert!(Superblock::decode(&[], MetadataLocation::Internal, 16 << 20).is_err());
         assert!(Superblock::decode(&block(CRASHED), MetadataLocation::Internal, 200 << 20).is_err());
     }
@@ -418,6 +418,6 @@ mod tests {
         let block = Superblock::default().encode(&layout);
         assert_eq!(Superblock::decode(&block, MetadataLocation::Flexible, 2 << 20).unwrap().1, layout);
         let (_, indexed) = Superblock::decode(&block, MetadataLocation::Indexed(0), 1 << 20).unwrap();
-        assert_eq!(indexed, MetadataLayout { place: MetadataLocation::Indexed(0), ..layout });
+        assert_eq!(indexed, MetadataLayout { location: MetadataLocation::Indexed(0), ..layout });
     }
 }

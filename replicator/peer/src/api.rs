@@ -113,7 +113,7 @@ pub struct ConnectionParameters {
     /// The packet format.
     pub dialect: WireFormat,
     /// This node resolves conflicts between concurrent writes.
-    pub decides: bool,
+    pub resolves_conflicts: bool,
     /// When a write completes.
     pub protocol: Protocol,
     /// Both nodes may be primary.
@@ -200,7 +200,7 @@ pub enum EngineAction {
         result: Result<(), IoError>,
     },
     /// Close both sockets.
-    HangUp(DisconnectReason),
+    Disconnect(DisconnectReason),
     /// An event for the log and for handlers.
     Event {
         /// The volume number.
@@ -216,15 +216,15 @@ pub enum DisconnectReason {
     /// The data cannot be reconciled. Retrying is pointless.
     Refused(ConnectRefusal),
     /// The peer violated the protocol. A retry may succeed.
-    Broken(String),
+    ProtocolViolation(String),
     /// Both nodes are primary, which is not allowed. Retrying is pointless.
     TwoPrimaries,
     /// The peer's disk is smaller than the device, or its sectors are too large. Retrying is pointless.
-    TooSmall(String),
+    PeerDiskTooSmall(String),
     /// The link is congested, and the policy is to disconnect instead of delaying writes.
     Congested,
     /// A disconnect was requested.
-    Asked,
+    Requested,
     /// The connection was a dry run.
     Tentative,
 }
@@ -240,18 +240,18 @@ pub enum VolumeEvent {
         new: ReplicaState,
     },
     /// The handshake reached this decision about the data.
-    Met(Box<SyncDecision>),
+    HandshakeDecided(Box<SyncDecision>),
     /// A dry run reached this decision, which is not acted on.
     DryRunDecided(Box<SyncDecision>),
     /// The peer was lost and must be fenced. Call [`crate::ReplicatedResource::mark_peer_fenced`] afterwards. I/O waits until then if the
     /// fencing policy requires it.
     FencePeer,
     /// The result of an administrative action.
-    Answered(Result<(), StateChangeReply>),
+    AdminResult(Result<(), StateChangeReply>),
     /// The peer has accepted or refused a graceful disconnect.
-    Parted(Result<(), StateChangeReply>),
+    DisconnectResult(Result<(), StateChangeReply>),
     /// The peer is a primary that is leaving briefly, because its daemon restarts or its disk grows.
-    PeerReturns,
+    PeerRestarting,
     /// A returning primary has regained its role, or the peer has taken over.
     Returned {
         /// This node is primary.
@@ -286,7 +286,7 @@ pub enum VolumeEvent {
         /// The number of missing blocks.
         blocks: u64,
         /// The delay before they are retried, or `None` if the resync has ended.
-        again: Option<Duration>,
+        retry_delay: Option<Duration>,
     },
     /// A verify found that sectors differ.
     Differs {

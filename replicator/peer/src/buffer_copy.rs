@@ -20,7 +20,7 @@ pub(crate) fn copy(pool: &Pool, from: &Bufs, offset: u64, len: u64) -> Bufs {
 }
 
 /// Copies `from` into `to` at `offset`.
-pub(crate) fn put(to: &mut Bufs, offset: u64, from: &Bufs) {
+pub(crate) fn copy_into(to: &mut Bufs, offset: u64, from: &Bufs) {
     let mut skip = offset as usize;
     let mut source = from.iter().flat_map(|buf| buf.iter().copied());
     for buf in to {
@@ -74,7 +74,7 @@ mod tests {
             }
         }
         let mut to = bufs(&[b"...", b"...", b"..."]);
-        put(&mut to, 2, &bufs(&[b"12", b"345"]));
+        copy_into(&mut to, 2, &bufs(&[b"12", b"345"]));
         assert_eq!(to.iter().flat_map(|b| b.to_vec()).collect::<Vec<_>>(), b"..12345..");
         assert!(!is_zero(&to) && is_zero(&bufs(&[&[0, 0], &[]])));
     }

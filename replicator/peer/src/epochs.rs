@@ -62,9 +62,9 @@ pub struct SentEpochs {
     epochs: VecDeque<OutgoingEpoch>,
     first: u64,
     /// The peer has answered a probe that followed the barriers of all epochs before this one.
-    passed: u64,
+    probed_up_to: u64,
     /// The same bound for the probe in flight.
-    asked: Option<u64>,
+    probing_up_to: Option<u64>,
 }
 
 impl SentEpochs {
@@ -86,7 +86,7 @@ impl SentEpochs {
 
     /// Records that a write of `epoch` has completed to the application, so later writes may depend on it. Returns the barrier to
     /// send, if any.
-    pub fn answered(&mut self, epoch: WriteEpoch) -> Option<BarrierId> {
+    pub fn record_completion(&mut self, epoch: WriteEpoch) -> Option<BarrierId> {
         (self.open() == Some(epoch)).then(|| self.close()).flatten()
     }
 
@@ -115,19 +115,19 @@ impl SentEpochs {
     pub fn needs_flush_probe(&mut self) -> bool {
         let closed = self.epochs.len().saturating_sub(1);
         let waits = |(n, epoch): (usize, &OutgoingEpoch)| {
-            epoch.expects_no_barrier_ack && self.first + n as u64 >= self.passed
+            epoch.expects_no_barrier_ack && self.first + n as u64 >= self.probed_up_to
         };
-        if self.asked.is_some() || !self.epochs.iter().take(closed).enumerate().any(waits) {
+        if self.probing_up_to.is_some() || !self.epochs.iter().take(closed).enumerate().any(waits) {
             return false;
         }
-        self.asked = Some(self.first + closed as u64);
+        self.probing_up_to = Some(self.first + closed as u64);
         true
     }
 
     /// Handles the reply to the probe. Returns false if none was outstanding.
     pub fn handle_flush_probe_reply(&mut self) -> bool {
-        let Some(passed) = self.asked.take() else { return false };
-        self.passed = passed;
+        let Some(passed) = self.probing_up_to.take() else { return false };
+        self.probed_up_to = passed;
         self.drop_ackless_epochs();
         true
     }
@@ -182,7 +182,7 @@ impl SentEpochs {
     fn drop_ackless_epochs(&mut self) {
         while self.epochs.len() > 1
             && (self.epochs[0].writes == 0
-                || self.epochs[0].expects_no_barrier_ack && self.first < self.passed)
+                || self.epochs[0].expects_no_barrier_ack && self.first < self.probed_up_to)
         {
             self.pop_oldest_epoch();
         }
@@ -238,7 +238,7 @@ impl ReceivedEpochs {
     }
 
     /// Records a finished write. `counts` is false if it was refused in favor of a conflicting write.
-    pub fn written(&mut self, epoch: WriteEpoch, counts: bool) {
+    pub fn record_write_done(&mut self, epoch: WriteEpoch, counts: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
             epoch.open = epoch.open.saturating_sub(1);
@@ -258,7 +258,7 @@ impl ReceivedEpochs {
     }
 
     /// Whether a write of `epoch` may start.
-    pub fn may_begin(&self, epoch: WriteEpoch, ordering: WriteOrdering) -> bool {
+    pub fn can_start_write(&self, epoch: WriteEpoch, ordering: WriteOrdering) -> bool {
         match ordering {
             WriteOrdering::None => true,
             WriteOrdering::Flush => epoch.0 <= self.first,
@@ -270,7 +270,7 @@ impl ReceivedEpochs {
     }
 
     /// Whether to flush the oldest epoch now. Call [`ReceivedEpochs::durable`] afterwards.
-    pub fn wants_flush(&mut self) -> bool {
+    pub fn should_flush(&mut self) -> bool {
         let ready = self.epochs.front().is_some_and(|e| e.barrier.is_some() && e.open == 0);
         ready && !std::mem::replace(&mut self.is_flushing, true)
     }
@@ -313,9 +313,9 @@ mod tests {
         let mut sent = SentEpochs::default();
         let (one, two) = (sent.write(4096), sent.write(4096));
         assert_eq!(one, two);
-        let barrier = sent.answered(two);
+        let barrier = sent.record_completion(two);
         assert_eq!(barrier, Some(ack(0, 0).barrier));
-        assert_eq!(sent.answered(one), None, "the epoch is already closed");
+        assert_eq!(sent.record_completion(one), None, "the epoch is already closed");
         let three = sent.write(4096);
         assert!(three > two && !sent.is_durable(two));
         assert!(sent.acked(ack(0, 1)).is_err() && sent.acked(ack(1, 1)).is_err());
@@ -329,27 +329,27 @@ mod tests {
         let (mut sent, mut received) = (SentEpochs::default(), ReceivedEpochs::default());
         let epoch = sent.write(4096);
         let peer_epoch = received.write();
-        received.written(peer_epoch, false);
-        let barrier = sent.answered(epoch).unwrap();
+        received.record_write_done(peer_epoch, false);
+        let barrier = sent.record_completion(epoch).unwrap();
         sent.remove_rejected_write(epoch, false);
         assert!(sent.is_durable(epoch));
         received.barrier(barrier);
-        assert!(!received.wants_flush());
+        assert!(!received.should_flush());
         // Both sides are in step again for the next epoch.
         let epoch = sent.write(4096);
         let peer_epoch = received.write();
-        assert!(received.may_begin(peer_epoch, WriteOrdering::Flush));
-        received.barrier(sent.answered(epoch).unwrap());
-        received.written(peer_epoch, true);
-        assert!(received.wants_flush());
+        assert!(received.can_start_write(peer_epoch, WriteOrdering::Flush));
+        received.barrier(sent.record_completion(epoch).unwrap());
+        received.record_write_done(peer_epoch, true);
+        assert!(received.should_flush());
         assert_eq!(sent.acked(received.durable().unwrap()), Ok(()));
     }
 
     /// An epoch of two writes. The peer refuses one and never acknowledges the epoch for the other.
-    fn mute(sent: &mut SentEpochs) -> WriteEpoch {
+    fn unacknowledged_epoch(sent: &mut SentEpochs) -> WriteEpoch {
         let epoch = sent.write(4096);
         sent.write(4096);
-        sent.answered(epoch).unwrap();
+        sent.record_completion(epoch).unwrap();
         sent.remove_rejected_write(epoch, true);
         epoch
     }
@@ -357,7 +357,7 @@ mod tests {
     #[test]
     fn later_barrier_ack_covers_epoch_that_gets_no_ack() {
         let mut sent = SentEpochs::default();
-        let ackless = mute(&mut sent);
+        let ackless = unacknowledged_epoch(&mut sent);
         assert!(!sent.is_durable(ackless) && sent.newest() == Some(ackless));
         let next = sent.write(4096);
         sent.close().unwrap();
@@ -376,9 +376,9 @@ mod tests {
         let mut sent = SentEpochs::default();
         let before = sent.write(4096);
         sent.close().unwrap();
-        let ackless = mute(&mut sent);
+        let ackless = unacknowledged_epoch(&mut sent);
         assert!(sent.needs_flush_probe() && !sent.needs_flush_probe());
-        let later = mute(&mut sent);
+        let later = unacknowledged_epoch(&mut sent);
         assert!(sent.handle_flush_probe_reply() && !sent.handle_flush_probe_reply());
         assert!(!sent.is_durable(before), "the earlier epoch still needs its own barrier ack");
         assert_eq!(sent.acked(ack(0, 1)), Ok(()));
@@ -394,14 +394,14 @@ mod tests {
         received.barrier(ack(0, 0).barrier);
         let c = received.write();
         let may = |r: &ReceivedEpochs| {
-            [WriteOrdering::Flush, WriteOrdering::Drain, WriteOrdering::None].map(|o| r.may_begin(c, o))
+            [WriteOrdering::Flush, WriteOrdering::Drain, WriteOrdering::None].map(|o| r.can_start_write(c, o))
         };
         assert_eq!((a, may(&received)), (b, [false, false, true]));
-        received.written(a, true);
-        assert!(!received.wants_flush());
-        received.written(b, true);
+        received.record_write_done(a, true);
+        assert!(!received.should_flush());
+        received.record_write_done(b, true);
         assert_eq!(may(&received), [false, true, true]);
-        assert!(received.wants_flush() && !received.wants_flush());
+        assert!(received.should_flush() && !received.should_flush());
         assert_eq!(received.durable(), Some(ack(0, 2)));
         assert_eq!(may(&received), [true, true, true]);
         assert_eq!(received.durable(), None);

@@ -50,7 +50,7 @@ pub struct NodeGenerations {
     /// It is primary now.
     pub primary: bool,
     /// It is the node that breaks ties.
-    pub decides: bool,
+    pub breaks_ties: bool,
 }
 
 /// The result of a comparison.
@@ -61,7 +61,7 @@ pub struct GenerationComparison {
     /// DRBD's number of the rule that decided.
     pub rule: u8,
     /// This node's corrected generations, if only one node saw the start or the end of a resync.
-    pub own: Option<Uuids>,
+    pub corrected_local: Option<Uuids>,
 }
 
 /// What the start of a resync adds to the generation that it starts from.
@@ -145,7 +145,7 @@ pub fn compare(
     rules: ComparisonRules,
 ) -> GenerationComparison {
     let (a, b) = (&own.uuids, &peer.uuids);
-    let is = |relation, rule| GenerationComparison { relation, rule, own: None };
+    let is = |relation, rule| GenerationComparison { relation, rule, corrected_local: None };
     let (newer, older) =
         (GenerationRelation::Newer { full: false }, GenerationRelation::Older { full: false });
     let fresh = |uuid: Uuid| uuid.is_same(Uuid::JUST_CREATED);
@@ -175,14 +175,16 @@ pub fn compare(
     if rules != ComparisonRules::Drbd {
         match (continued_after_resync(b, a), continued_after_resync(a, b)) {
             (true, false) => return is(older, 51),
-            (false, true) => return GenerationComparison { own: Some(rebased_on(b, *a)), ..is(newer, 71) },
+            (false, true) => {
+                return GenerationComparison { corrected_local: Some(rebased_on(b, *a)), ..is(newer, 71) };
+            }
             _ => {}
         }
     }
     match (missed_resync_start(b, a, rules), missed_resync_start(a, b, rules)) {
         (Some(_), None) => return is(older, 51),
         (None, Some(from)) => {
-            return GenerationComparison { own: Some(before_resync(*a, from)), ..is(newer, 71) };
+            return GenerationComparison { corrected_local: Some(before_resync(*a, from)), ..is(newer, 71) };
         }
         _ => {}
     }
@@ -213,14 +215,14 @@ fn compare_same_current(
     let (a, b) = (&own.uuids, &peer.uuids);
     let (newer, older) =
         (GenerationRelation::Newer { full: false }, GenerationRelation::Older { full: false });
-    let is = |relation, rule| GenerationComparison { relation, rule, own: None };
+    let is = |relation, rule| GenerationComparison { relation, rule, corrected_local: None };
     let is_marked = a.bits_set + b.bits_set > 0;
     let counts = rules == ComparisonRules::Drbd || is_marked && !own.crashed && !peer.crashed;
     match (a.bitmap.is_none(), b.bitmap.is_none()) {
         (false, true) if missed_resync_end(a, b) => {
             // The resync had finished, so only what happened since then matters.
             let relation = if counts { newer } else { compare_common_ancestor(own, peer, rules) };
-            GenerationComparison { own: Some(after_resync(*a)), ..is(relation, 34) }
+            GenerationComparison { corrected_local: Some(after_resync(*a)), ..is(relation, 34) }
         }
         (false, true) => is(newer, 36),
         (true, false) if missed_resync_end(b, a) => {
@@ -245,7 +247,7 @@ fn compare_one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Optio
     match (is_unchanged(own), is_unchanged(peer)) {
         (false, true) => Some(GenerationRelation::Newer { full: false }),
         (true, false) => Some(GenerationRelation::Older { full: false }),
-        (true, true) if own.decides => Some(GenerationRelation::Newer { full: false }),
+        (true, true) if own.breaks_ties => Some(GenerationRelation::Newer { full: false }),
         (true, true) => Some(GenerationRelation::Older { full: false }),
         (false, false) => None,
     }
@@ -277,7 +279,7 @@ fn compare_common_ancestor(
         // The primary is the source, because applications are using its data.
         (true, false) | (false, true) => source(own.primary),
         (false, false) if !crashed && is_found => GenerationRelation::Equal,
-        (false, false) if own.crashed == peer.crashed => source(!own.decides),
+        (false, false) if own.crashed == peer.crashed => source(!own.breaks_ties),
         // The node that crashed knows which blocks were in use.
         (false, false) => {
             source(own.crashed != matches!(rules, ComparisonRules::Plinth { survivor_has_all: true, .. }))
@@ -299,8 +301,10 @@ mod tests {
     #[test]
     fn plinth_rules_resync_from_crash_survivor_or_primary_with_dirty_bits() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
-        let (survivor, crashed) =
-            (side(0x1000, 0, [0; 2]), NodeGenerations { crashed: true, ..side(0x1000, 0, [0; 2]) });
+        let (survivor, crashed) = (
+            node_generations(0x1000, 0, [0; 2]),
+            NodeGenerations { crashed: true, ..node_generations(0x1000, 0, [0; 2]) },
+        );
         assert_eq!(compare(&survivor, &crashed, plinth).relation, NEWER);
         assert_eq!(
             compare(
@@ -317,18 +321,19 @@ mod tests {
         assert_eq!(compare(&marked, &survivor, ComparisonRules::Drbd).relation, GenerationRelation::Equal);
     }
 
-    fn side(current: u64, bitmap: u64, history: [u64; 2]) -> NodeGenerations {
+    fn node_generations(current: u64, bitmap: u64, history: [u64; 2]) -> NodeGenerations {
         NodeGenerations {
             uuids: uuids(current, bitmap, history),
             crashed: false,
             primary: false,
-            decides: false,
+            breaks_ties: false,
         }
     }
 
     /// Both sides' results for one pair.
     fn both(a: NodeGenerations, b: NodeGenerations) -> (GenerationRelation, u8, u8) {
-        let (a, b) = (NodeGenerations { decides: true, ..a }, NodeGenerations { decides: false, ..b });
+        let (a, b) =
+            (NodeGenerations { breaks_ties: true, ..a }, NodeGenerations { breaks_ties: false, ..b });
         for survivor_has_all in [false, true] {
             let rules = ComparisonRules::Plinth { survivor_has_all, reports_outdated_reason: true };
             assert_eq!(compare(&a, &b, rules).relation, compare(&b, &a, rules).relation.mirrored());
@@ -345,23 +350,33 @@ mod tests {
     #[test]
     fn uuid_comparison_matches_recorded_drbd_decisions() {
         // Two new disks, then a new disk against a used one.
-        assert_eq!(both(side(4, 0, [0; 2]), side(4, 0, [0; 2])), (GenerationRelation::Equal, 10, 10));
-        let used = side(0x933f_da54_2c51_5087, 4, [0; 2]);
-        assert_eq!(both(side(4, 0, [0; 2]), used), (GenerationRelation::Older { full: true }, 20, 30));
+        assert_eq!(
+            both(node_generations(4, 0, [0; 2]), node_generations(4, 0, [0; 2])),
+            (GenerationRelation::Equal, 10, 10)
+        );
+        let used = node_generations(0x933f_da54_2c51_5087, 4, [0; 2]);
+        assert_eq!(
+            both(node_generations(4, 0, [0; 2]), used),
+            (GenerationRelation::Older { full: true }, 20, 30)
+        );
         // The link failed during a write.
-        let continued_after_resync = side(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
-        assert_eq!(both(side(0x8569_12a1_4d9d_072e, 0, [0; 2]), continued_after_resync), (OLDER, 50, 70));
+        let continued_after_resync = node_generations(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
+        assert_eq!(
+            both(node_generations(0x8569_12a1_4d9d_072e, 0, [0; 2]), continued_after_resync),
+            (OLDER, 50, 70)
+        );
         // A primary crashed and is back.
-        let crashed = side(0x55a0_b823_59fe_3ae8, 0, [0x6e03_d148_ddd7_fe79, 0x6e02_d148_ddd7_fe79]);
+        let crashed =
+            node_generations(0x55a0_b823_59fe_3ae8, 0, [0x6e03_d148_ddd7_fe79, 0x6e02_d148_ddd7_fe79]);
         assert_eq!(both(NodeGenerations { crashed: true, ..crashed }, crashed), (NEWER, 40, 40));
         assert_eq!(both(crashed, crashed), (GenerationRelation::Equal, 40, 40));
         // Both nodes continued alone.
         let split = [0x55a1_b823_59fe_3ae9, 0x55a0_b823_59fe_3ae9];
-        let local = side(0xfe6a_24c1_04cc_8245, 0x2905_754e_a835_1415, split);
-        let remote = side(0x7587_6238_b311_9fe1, 0x2905_754e_a835_1414, split);
+        let local = node_generations(0xfe6a_24c1_04cc_8245, 0x2905_754e_a835_1415, split);
+        let remote = node_generations(0x7587_6238_b311_9fe1, 0x2905_754e_a835_1414, split);
         assert_eq!(both(local, remote), (GenerationRelation::Split, 90, 90));
         // Both were the first primary of a new device.
-        let first = |current| side(current, 4, [0; 2]);
+        let first = |current| node_generations(current, 4, [0; 2]);
         assert_eq!(
             both(first(0xfe6a_24c1_04cc_8245), first(0x7587_6238_b311_9fe1)),
             (GenerationRelation::SplitLongAgo, 90, 90)
@@ -371,11 +386,11 @@ mod tests {
     #[test]
     fn verify_mismatches_are_resynced_only_from_a_primary() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
-        let mut marked = side(0x1000, 0, [0; 2]);
+        let mut marked = node_generations(0x1000, 0, [0; 2]);
         marked.uuids.bits_set = 3;
         let left = marked;
         marked.uuids.flags = UuidFlags::FOUND_DIFFERING;
-        for (a, b) in [(marked, marked), (marked, side(0x1000, 0, [0; 2]))] {
+        for (a, b) in [(marked, marked), (marked, node_generations(0x1000, 0, [0; 2]))] {
             assert_eq!(
                 (both(a, b).0, compare(&a, &b, plinth).relation),
                 (GenerationRelation::Equal, GenerationRelation::Equal)
@@ -390,7 +405,7 @@ mod tests {
     fn secondary_without_writes_does_not_cause_split_brain() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
         let began = |current, bits_set| {
-            let mut side = side(current, 0x1000, [0; 2]);
+            let mut side = node_generations(current, 0x1000, [0; 2]);
             side.uuids.bits_set = bits_set;
             side
         };
@@ -419,49 +434,60 @@ mod tests {
     fn missed_resync_start_or_end_is_recognized() {
         let (old, older, new) = (0x8000_0000_0000_1000, 0x8000_0000_0000_2000, 0x8000_0000_0000_3000);
         // The source recorded the start, but the target never learned of it.
-        let source = side(new, old + RESYNC_STEP, [old, older]);
-        let target = side(old, 0, [older, 0]);
+        let source = node_generations(new, old + RESYNC_STEP, [old, older]);
+        let target = node_generations(old, 0, [older, 0]);
         assert_eq!(both(target, source), (OLDER, 51, 71));
         assert_eq!(
-            compare(&source, &target, ComparisonRules::Drbd).own,
+            compare(&source, &target, ComparisonRules::Drbd).corrected_local,
             Some(uuids(new, old, [older, older]))
         );
         // The target finished, but the source never learned of it.
-        let target = side(new, 0, [old + RESYNC_STEP, old]);
+        let target = node_generations(new, 0, [old + RESYNC_STEP, old]);
         assert_eq!(both(target, source), (OLDER, 35, 34));
         assert_eq!(
-            compare(&source, &target, ComparisonRules::Drbd).own,
+            compare(&source, &target, ComparisonRules::Drbd).corrected_local,
             Some(uuids(new, 0, [old + RESYNC_STEP, old]))
         );
         // The target has the new generation, and nothing of the resync in its history.
-        assert_eq!(both(side(new, 0, [0; 2]), source), (OLDER, 37, 36));
+        assert_eq!(both(node_generations(new, 0, [0; 2]), source), (OLDER, 37, 36));
     }
 
     #[test]
     fn source_with_new_generation_still_recognizes_its_resync_target() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: true };
         let (old, new, newest) = (0x8000_0000_0000_1000, 0x8000_0000_0000_3000, 0x8000_0000_0000_5000);
-        let source = side(newest, old + RESYNC_STEP, [new, old]);
+        let source = node_generations(newest, old + RESYNC_STEP, [new, old]);
         let compare_with = |target: NodeGenerations| {
             assert_eq!(compare(&target, &source, plinth).relation, OLDER);
-            let GenerationComparison { relation, own, .. } = compare(&source, &target, plinth);
+            let GenerationComparison { relation, corrected_local: own, .. } =
+                compare(&source, &target, plinth);
             (relation, own.map(|own| (own.bitmap.0, own.history[0].0)))
         };
         // The target had finished when the link failed, or never learned that a resync started.
         assert_eq!(
-            compare_with(side(new, 0, [old + RESYNC_STEP, old])),
+            compare_with(node_generations(new, 0, [old + RESYNC_STEP, old])),
             (NEWER, Some((new, old + RESYNC_STEP)))
         );
-        assert_eq!(compare_with(side(old, 0, [0; 2])), (NEWER, Some((old, new))));
+        assert_eq!(compare_with(node_generations(old, 0, [0; 2])), (NEWER, Some((old, new))));
     }
 
     #[test]
     fn unrelated_data_is_never_merged() {
-        let (a, b) = (side(0x1000, 0, [0x2000, 0]), side(0x3000, 0x4000, [0x5000, 0x6000]));
+        let (a, b) =
+            (node_generations(0x1000, 0, [0x2000, 0]), node_generations(0x3000, 0x4000, [0x5000, 0x6000]));
         assert_eq!(both(a, b), (GenerationRelation::Unrelated, 100, 100));
-        assert_eq!(both(a, side(0x3000, 0, [0x2000, 0])), (GenerationRelation::SplitLongAgo, 100, 100));
-        assert_eq!(both(a, side(0x3000, 0, [0x1000, 0])), (GenerationRelation::Older { full: true }, 60, 80));
-        assert_eq!(both(side(0, 0, [0; 2]), side(0, 0, [0; 2])).0, GenerationRelation::Unrelated);
+        assert_eq!(
+            both(a, node_generations(0x3000, 0, [0x2000, 0])),
+            (GenerationRelation::SplitLongAgo, 100, 100)
+        );
+        assert_eq!(
+            both(a, node_generations(0x3000, 0, [0x1000, 0])),
+            (GenerationRelation::Older { full: true }, 60, 80)
+        );
+        assert_eq!(
+            both(node_generations(0, 0, [0; 2]), node_generations(0, 0, [0; 2])).0,
+            GenerationRelation::Unrelated
+        );
     }
 
     /// Only a few generations, so that they often collide. Some are one resync step apart.
@@ -476,7 +502,7 @@ mod tests {
     fn any_node_generations() -> impl Strategy<Value = NodeGenerations> {
         let uuids = (any_uuid(), any_uuid(), [any_uuid(), any_uuid()]);
         (uuids, any::<bool>(), any::<bool>()).prop_map(|((current, bitmap, history), crashed, primary)| {
-            NodeGenerations { crashed, primary, ..side(current, bitmap, history) }
+            NodeGenerations { crashed, primary, ..node_generations(current, bitmap, history) }
         })
     }
 

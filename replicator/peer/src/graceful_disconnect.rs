@@ -34,8 +34,8 @@ impl DisconnectTerms {
 }
 
 impl ReplicatedResource {
-    /// Disconnects with the peer's consent. [`VolumeEvent::Parted`] follows, and [`DisconnectReason::Asked`] if the peer agreed.
-    pub fn part(&mut self, _: &mut CallContext<'_>) {
+    /// Disconnects with the peer's consent. [`VolumeEvent::DisconnectResult`] follows, and [`DisconnectReason::Requested`] if the peer agreed.
+    pub fn disconnect_gracefully(&mut self, _: &mut CallContext<'_>) {
         if !self.is_connected() {
             return self.emit_disconnect_result(Ok(()));
         }
@@ -61,7 +61,7 @@ impl ReplicatedResource {
         // data can be marked as outdated.
         self.commit_disconnect(DisconnectTerms { outdates_peer: false, ..terms });
         // Omit the role for a DRBD peer, which would take it as a promotion request.
-        let role = (self.is_returning() && !self.uses_drbd_rules()).then_some(Role::Primary);
+        let role = (self.is_repromoting() && !self.uses_drbd_rules()).then_some(Role::Primary);
         self.send_conn_state_request(StateChange { role, ..terms.change() });
     }
 
@@ -69,7 +69,11 @@ impl ReplicatedResource {
     fn send_conn_state_request(&mut self, change: StateChange) {
         let packet =
             if self.has_conn_state_packets() { DataPacket::ConnStChgReq } else { DataPacket::StateChgReq };
-        self.put(EngineAction::Data { volume: 0, packet: packet(change), payload: block::Bufs::new() });
+        self.push_action(EngineAction::Data {
+            volume: 0,
+            packet: packet(change),
+            payload: block::Bufs::new(),
+        });
     }
 
     fn send_conn_state_reply(&mut self, reply: StateChangeReply) {
@@ -78,7 +82,7 @@ impl ReplicatedResource {
         } else {
             MetaPacket::StateChgReply
         };
-        self.put(EngineAction::Meta { volume: 0, packet: packet(reply) });
+        self.push_action(EngineAction::Meta { volume: 0, packet: packet(reply) });
     }
 
     /// Whether a volume state change request from an old peer is really about disconnecting.
@@ -102,7 +106,7 @@ impl ReplicatedResource {
     }
 
     fn emit_disconnect_result(&mut self, reply: Result<(), StateChangeReply>) {
-        self.put(EngineAction::Event { volume: 0, event: VolumeEvent::Parted(reply) });
+        self.push_action(EngineAction::Event { volume: 0, event: VolumeEvent::DisconnectResult(reply) });
     }
 
     /// Handles the peer's reply to a disconnect request.
@@ -112,7 +116,7 @@ impl ReplicatedResource {
         }
         let Some(terms) = self.requested_disconnect.take() else {
             let reason = "received a reply to a connection state change that was not requested".to_owned();
-            return self.put(EngineAction::HangUp(DisconnectReason::Broken(reason)));
+            return self.push_action(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
         };
         if reply.is_granted() {
             // Check again, because the state may have changed in the meantime.
@@ -120,7 +124,7 @@ impl ReplicatedResource {
                 Ok(()) => {
                     self.commit_disconnect(terms);
                     self.emit_disconnect_result(Ok(()));
-                    self.put(EngineAction::HangUp(DisconnectReason::Asked));
+                    self.push_action(EngineAction::Disconnect(DisconnectReason::Requested));
                 }
                 Err(StateChangeReply::PRIMARY_NOP) if !terms.outdates_peer => {
                     self.send_disconnect_request(DisconnectTerms { outdates_peer: true, ..terms });
@@ -139,10 +143,10 @@ impl ReplicatedResource {
         }
         let cannot_outdate =
             fences || matches!(reply, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);
-        if cannot_outdate && self.lacks_a_disk() {
+        if cannot_outdate && self.has_diskless_volume() {
             // As in DRBD, a diskless node leaves without consent, and the primary fences it like any lost peer.
             self.emit_disconnect_result(Ok(()));
-            return self.put(EngineAction::HangUp(DisconnectReason::Asked));
+            return self.push_action(EngineAction::Disconnect(DisconnectReason::Requested));
         }
         self.emit_disconnect_result(Err(reply));
     }
@@ -164,7 +168,7 @@ impl ReplicatedResource {
         if reply.is_ok() {
             self.commit_disconnect(terms);
             if change.peer == Some(Role::Primary) {
-                self.put(EngineAction::Event { volume: 0, event: VolumeEvent::PeerReturns });
+                self.push_action(EngineAction::Event { volume: 0, event: VolumeEvent::PeerRestarting });
             }
         }
         self.send_conn_state_reply(reply.err().unwrap_or(StateChangeReply::GRANTED));

@@ -19,7 +19,7 @@ pub enum RangeLockKind {
     /// A write from the peer.
     PeerWrite,
     /// Newer data has been requested from the peer.
-    Asked,
+    Fetching,
     /// Resync data is being written, or read for the peer.
     Resync,
 }
@@ -33,8 +33,8 @@ impl RangeLockKind {
             (RangeLockKind::RemoteRead, RangeLockKind::PeerWrite) => false,
             (RangeLockKind::Yielding, RangeLockKind::PeerWrite) => false,
             // These are writes that the peer sent before it read the requested blocks.
-            (RangeLockKind::Asked, RangeLockKind::PeerWrite | RangeLockKind::Resync) => false,
-            (RangeLockKind::Asked, RangeLockKind::Read) => false,
+            (RangeLockKind::Fetching, RangeLockKind::PeerWrite | RangeLockKind::Resync) => false,
+            (RangeLockKind::Fetching, RangeLockKind::Read) => false,
             _ => true,
         }
     }
@@ -81,10 +81,10 @@ fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
 
 impl RangeLocks {
     /// Locks a range, or queues for it and returns false. In that case, [`RangeLocks::next_ready`] returns the token later.
-    pub fn take(&mut self, token: RangeLockToken, range: Range<u64>, usage: RangeLockKind) -> bool {
+    pub fn acquire(&mut self, token: RangeLockToken, range: Range<u64>, usage: RangeLockKind) -> bool {
         let behind = |w: &WaitingRange| overlap(&w.range, &range) && w.usage.precedes(usage);
         if self.is_free(&range, usage) && !self.waiting.iter().any(behind) {
-            self.hold(token, &range, usage);
+            self.grant(token, &range, usage);
             return true;
         }
         self.waiting.push_back(WaitingRange { token, range, usage });
@@ -123,7 +123,7 @@ impl RangeLocks {
                 && !self.waiting.iter().skip(i).any(yields)
         })?;
         let WaitingRange { token, range, usage } = self.waiting.remove(index)?;
-        self.hold(token, &range, usage);
+        self.grant(token, &range, usage);
         Some(token)
     }
 
@@ -149,7 +149,7 @@ impl RangeLocks {
         !self.holders(range).any(|(_, _, held)| held.excludes(usage))
     }
 
-    fn hold(&mut self, token: RangeLockToken, range: &Range<u64>, usage: RangeLockKind) {
+    fn grant(&mut self, token: RangeLockToken, range: &Range<u64>, usage: RangeLockKind) {
         self.longest = self.longest.max(range.end - range.start);
         self.held.insert((range.start, token), HeldRange { end: range.end, usage });
     }
@@ -164,13 +164,13 @@ mod tests {
     #[test]
     fn overlapping_locks_are_fifo_and_disjoint_locks_do_not_wait() {
         let mut ranges = RangeLocks::default();
-        assert!(ranges.take(RangeLockToken(1), 0..8, RangeLockKind::Write));
-        assert!(!ranges.take(RangeLockToken(2), 4..12, RangeLockKind::Write));
+        assert!(ranges.acquire(RangeLockToken(1), 0..8, RangeLockKind::Write));
+        assert!(!ranges.acquire(RangeLockToken(2), 4..12, RangeLockKind::Write));
         assert!(
-            !ranges.take(RangeLockToken(3), 10..20, RangeLockKind::Write),
+            !ranges.acquire(RangeLockToken(3), 10..20, RangeLockKind::Write),
             "must queue behind the second lock"
         );
-        assert!(ranges.take(RangeLockToken(4), 20..24, RangeLockKind::Write));
+        assert!(ranges.acquire(RangeLockToken(4), 20..24, RangeLockKind::Write));
         assert_eq!(ranges.next_ready(), None);
         ranges.release(RangeLockToken(1), 0);
         assert_eq!((ranges.next_ready(), ranges.next_ready()), (Some(RangeLockToken(2)), None));
@@ -181,9 +181,9 @@ mod tests {
     #[test]
     fn yielding_write_admits_only_the_peer_write() {
         let mut ranges = RangeLocks::default();
-        assert!(ranges.take(RangeLockToken(1), 0..8, RangeLockKind::Write));
-        assert!(!ranges.take(RangeLockToken(2), 0..8, RangeLockKind::PeerWrite));
-        assert!(!ranges.take(RangeLockToken(3), 0..8, RangeLockKind::Write));
+        assert!(ranges.acquire(RangeLockToken(1), 0..8, RangeLockKind::Write));
+        assert!(!ranges.acquire(RangeLockToken(2), 0..8, RangeLockKind::PeerWrite));
+        assert!(!ranges.acquire(RangeLockToken(3), 0..8, RangeLockKind::Write));
         ranges.change(RangeLockToken(1), 0, RangeLockKind::Yielding);
         assert_eq!((ranges.next_ready(), ranges.next_ready()), (Some(RangeLockToken(2)), None));
         ranges.release(RangeLockToken(2), 0);
@@ -200,7 +200,7 @@ mod tests {
             let mut ranges = RangeLocks::default();
             let mut all = Vec::new();
             for (number, (start, len, release)) in (0u64..).zip(steps) {
-                ranges.take(RangeLockToken(number), start..start + len, RangeLockKind::Write);
+                ranges.acquire(RangeLockToken(number), start..start + len, RangeLockKind::Write);
                 all.push((RangeLockToken(number), start));
                 if release {
                     let held: Vec<_> = ranges.holders(&(0..100)).collect();

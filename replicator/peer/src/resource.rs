@@ -37,9 +37,9 @@ const EPOCH_PROBE_ID: BlockId = BlockId::from_u64(0);
 #[derive(Default)]
 pub struct ReplicatedResource {
     volumes: BTreeMap<u16, ReplicatedVolume>,
-    line: Option<LinkState>,
+    link: Option<LinkState>,
     /// ko-count times timeout: how long the peer may leave all requests unanswered.
-    patience: Option<Duration>,
+    request_timeout: Option<Duration>,
     out: VecDeque<EngineAction>,
     /// The terms of a graceful disconnect, if one was agreed.
     pub(crate) disconnect_terms: Option<DisconnectTerms>,
@@ -79,10 +79,10 @@ impl ReplicatedResource {
 
     /// Sets how long a connected peer may leave all requests unanswered. `None` means no limit.
     pub fn set_peer_request_timeout(&mut self, timeout: Option<Duration>) {
-        self.patience = timeout;
+        self.request_timeout = timeout;
     }
 
-    pub(crate) fn put(&mut self, output: EngineAction) {
+    pub(crate) fn push_action(&mut self, output: EngineAction) {
         self.out.push_back(output);
     }
 
@@ -93,15 +93,15 @@ impl ReplicatedResource {
             outdates_local: before.outdates_local || terms.outdates_local,
             outdates_peer: before.outdates_peer || terms.outdates_peer,
         });
-        if let Some(link) = &mut self.line {
-            link.is_ending = true;
+        if let Some(link) = &mut self.link {
+            link.is_disconnecting = true;
         }
     }
 
     pub(crate) fn clear_disconnect_terms(&mut self) {
         self.disconnect_terms = None;
-        if let Some(link) = &mut self.line {
-            link.is_ending = false;
+        if let Some(link) = &mut self.link {
+            link.is_disconnecting = false;
         }
     }
 
@@ -120,7 +120,7 @@ impl ReplicatedResource {
     }
 
     /// Whether a volume has no disk that could be marked as outdated.
-    pub(crate) fn lacks_a_disk(&self) -> bool {
+    pub(crate) fn has_diskless_volume(&self) -> bool {
         self.volumes.values().any(|volume| volume.state().disk < DiskState::Inconsistent)
     }
 
@@ -128,12 +128,12 @@ impl ReplicatedResource {
 
     /// Whether the protocol has dedicated packets for connection state changes.
     pub(crate) fn has_conn_state_packets(&self) -> bool {
-        self.line.as_ref().is_none_or(|link| link.agreed.dialect.has_connection_changes())
+        self.link.as_ref().is_none_or(|link| link.parameters.dialect.has_connection_changes())
     }
 
     /// Whether the connection is established.
     pub fn is_connected(&self) -> bool {
-        self.line.is_some()
+        self.link.is_some()
     }
 
     /// A volume's state.
@@ -188,9 +188,9 @@ impl ReplicatedResource {
     }
 
     /// When to call [`ReplicatedResource::tick`].
-    pub fn due(&self) -> Option<Mono> {
+    pub fn next_deadline(&self) -> Option<Mono> {
         let request_deadline = self.peer_request_deadline();
-        self.volumes.values().filter_map(ReplicatedVolume::due).chain(request_deadline).min()
+        self.volumes.values().filter_map(ReplicatedVolume::next_deadline).chain(request_deadline).min()
     }
 
     /// A volume's sizes.
@@ -211,7 +211,7 @@ impl ReplicatedResource {
 
     /// Whether a connection may start, because everything that the handshake reports is known.
     pub fn can_connect(&mut self) -> bool {
-        self.line.is_none() && self.volumes.values_mut().all(ReplicatedVolume::is_ready_for_handshake)
+        self.link.is_none() && self.volumes.values_mut().all(ReplicatedVolume::is_ready_for_handshake)
     }
 
     /// Whether writes arrive faster than the link can carry them.
@@ -221,31 +221,31 @@ impl ReplicatedResource {
 
     /// The number of the peer's write epochs in flight.
     pub fn epochs(&self) -> usize {
-        self.line.as_ref().map_or(1, |link| link.received.unfinished())
+        self.link.as_ref().map_or(1, |link| link.received.unfinished())
     }
 
     /// Whether nothing is in flight.
-    pub fn is_quiet(&self) -> bool {
-        self.volumes.values().all(ReplicatedVolume::is_quiet) && self.out.is_empty()
+    pub fn is_idle(&self) -> bool {
+        self.volumes.values().all(ReplicatedVolume::is_idle) && self.out.is_empty()
     }
 
     /// Whether a volume was primary before its daemon restarted, and is waiting to consult its peer.
-    pub fn asks_to_return(&self, volume: u16) -> bool {
-        self.volumes.get(&volume).is_some_and(ReplicatedVolume::is_returning)
+    pub fn awaits_peer_to_repromote(&self, volume: u16) -> bool {
+        self.volumes.get(&volume).is_some_and(ReplicatedVolume::is_repromoting)
     }
 
     /// Whether this node is about to become primary again.
-    pub fn is_returning(&self) -> bool {
-        self.volumes.values().any(ReplicatedVolume::is_returning)
+    pub fn is_repromoting(&self) -> bool {
+        self.volumes.values().any(ReplicatedVolume::is_repromoting)
     }
 
     pub(crate) fn uses_drbd_rules(&self) -> bool {
-        self.line.as_ref().is_none_or(|link| link.agreed.policies.rules == ComparisonRules::Drbd)
+        self.link.as_ref().is_none_or(|link| link.parameters.policies.rules == ComparisonRules::Drbd)
     }
 
     /// Whether the metadata of all disks is up to date for a secondary, so that the daemon may stop.
-    pub fn is_settled(&mut self) -> bool {
-        self.volumes.values_mut().all(ReplicatedVolume::is_settled)
+    pub fn is_metadata_clean(&mut self) -> bool {
+        self.volumes.values_mut().all(ReplicatedVolume::is_metadata_clean)
     }
 
     /// A volume's requests in flight.
@@ -297,13 +297,13 @@ impl ReplicatedResource {
     }
 
     /// Performs an administrative action on a volume. [`crate::VolumeEvent::Answered`] follows.
-    pub fn wish(&mut self, cx: &mut CallContext<'_>, volume: u16, action: AdminAction) {
-        self.with(cx, volume, |v, env| v.wish(env, action));
+    pub fn run_admin_action(&mut self, cx: &mut CallContext<'_>, volume: u16, action: AdminAction) {
+        self.with(cx, volume, |v, env| v.run_admin_action(env, action));
     }
 
     /// Sets or clears a volume's user suspension, without an `Answered` event.
-    pub fn hold(&mut self, cx: &mut CallContext<'_>, volume: u16, suspended: bool) {
-        self.with(cx, volume, |v, env| v.hold(env, suspended));
+    pub fn set_user_suspended(&mut self, cx: &mut CallContext<'_>, volume: u16, suspended: bool) {
+        self.with(cx, volume, |v, env| v.set_user_suspended(env, suspended));
     }
 
     /// Records that all blocks of a volume are being copied, so it no longer matters whether the disks were identical.
@@ -317,8 +317,8 @@ impl ReplicatedResource {
     }
 
     /// Demotes this node while its daemon is down. Application requests wait for the next daemon.
-    pub fn stand_down(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, ReplicatedVolume::stand_down);
+    pub fn demote_for_restart(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, ReplicatedVolume::demote_for_restart);
     }
 
     /// Runs the due timers.
@@ -340,8 +340,8 @@ impl ReplicatedResource {
         policies: SplitBrainPolicies,
         (csums, verify): (Option<Algorithm>, Option<Algorithm>),
     ) {
-        if let Some(link) = &mut self.line {
-            let agreed = &mut link.agreed;
+        if let Some(link) = &mut self.link {
+            let agreed = &mut link.parameters;
             (agreed.protocol, agreed.two_primaries) = (protocol, two_primaries);
             (agreed.csums, agreed.verify) = (csums, verify);
             agreed.policies = SplitBrainPolicies { rules: agreed.policies.rules, ..policies };
@@ -352,18 +352,18 @@ impl ReplicatedResource {
 
     /// The handshake has succeeded with these parameters.
     pub fn connected(&mut self, cx: &mut CallContext<'_>, agreed: ConnectionParameters) {
-        self.line = Some(LinkState::new(agreed));
+        self.link = Some(LinkState::new(agreed));
         self.each(cx, |v, env| v.start_volume_handshake(env));
     }
 
     /// The connection was lost, or never existed. `connection` is the next state: StandAlone, or another attempt.
     pub fn disconnected(&mut self, cx: &mut CallContext<'_>, connection: Conn) {
-        let Some(link) = self.line.take() else {
+        let Some(link) = self.link.take() else {
             return self.each(cx, |v, env| v.set_unconnected_state(env, connection));
         };
         (self.requested_disconnect, self.is_cancelling_disconnect) = (None, false);
         let terms = self.disconnect_terms.take().unwrap_or_default();
-        self.each(cx, |v, env| v.lost(env, &link, connection, terms));
+        self.each(cx, |v, env| v.handle_connection_loss(env, &link, connection, terms));
     }
 
     /// The absent peer is fenced, so I/O continues without it.
@@ -388,8 +388,8 @@ impl ReplicatedResource {
 
     /// Demotes this node and fails its application requests, because others may continue without it. Call this only while
     /// disconnected.
-    pub fn give_up(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, ReplicatedVolume::give_up);
+    pub fn force_demote(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, ReplicatedVolume::force_demote);
     }
 
     /// Completes a disk request.
@@ -418,12 +418,12 @@ impl ReplicatedResource {
 
     /// Handles a packet from the data socket, with its payload.
     pub fn received(&mut self, cx: &mut CallContext<'_>, volume: u16, packet: &DataPacket, payload: Bufs) {
-        if self.line.is_none() {
+        if self.link.is_none() {
             return;
         }
         match packet {
             DataPacket::Barrier(id) => {
-                if let Some(link) = &mut self.line {
+                if let Some(link) = &mut self.link {
                     link.received.barrier(*id);
                 }
             }
@@ -439,16 +439,16 @@ impl ReplicatedResource {
             _ if !self.volumes.contains_key(&volume) => {
                 let reason =
                     format!("received a packet for volume {volume}, which is not configured on this node");
-                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
+                self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
             }
             packet => {
                 if matches!(packet, DataPacket::DataReply(_)) {
                     self.record_peer_reply(cx.now);
                 }
                 self.with(cx, volume, |v, env| dispatch_data_packet(v, env, packet, payload));
-                let tentative = self.line.as_ref().is_some_and(|link| link.agreed.tentative);
+                let tentative = self.link.as_ref().is_some_and(|link| link.parameters.tentative);
                 if tentative && self.volumes.values().all(ReplicatedVolume::has_finished_dry_run) {
-                    self.out.push_back(EngineAction::HangUp(DisconnectReason::Tentative));
+                    self.out.push_back(EngineAction::Disconnect(DisconnectReason::Tentative));
                 }
             }
         }
@@ -456,8 +456,8 @@ impl ReplicatedResource {
     }
 
     /// Handles a packet from the meta socket.
-    pub fn answered(&mut self, cx: &mut CallContext<'_>, volume: u16, packet: &MetaPacket) {
-        if self.line.is_none() {
+    pub fn handle_meta_packet(&mut self, cx: &mut CallContext<'_>, volume: u16, packet: &MetaPacket) {
+        if self.link.is_none() {
             return;
         }
         if !matches!(packet, MetaPacket::Ping | MetaPacket::PingAck) {
@@ -496,14 +496,14 @@ impl ReplicatedResource {
 
     /// Records that the peer answered a request.
     fn record_peer_reply(&mut self, now: Mono) {
-        if let Some(link) = &mut self.line {
-            link.heard = Some(now);
+        if let Some(link) = &mut self.link {
+            link.last_progress_at = Some(now);
         }
     }
 
     /// When the peer's request timeout expires.
     fn peer_request_deadline(&self) -> Option<Mono> {
-        Some(self.line.as_ref()?.heard? + self.patience?)
+        Some(self.link.as_ref()?.last_progress_at? + self.request_timeout?)
     }
 
     /// Checks the request timeout. A peer whose disk hangs still answers pings, but blocks all I/O on this node.
@@ -511,13 +511,13 @@ impl ReplicatedResource {
         if self.peer_request_deadline().is_none_or(|at| now < at) {
             return;
         }
-        let Some(link) = &mut self.line else { return };
-        link.heard = None;
+        let Some(link) = &mut self.link else { return };
+        link.last_progress_at = None;
         if link.sent.newest().is_some() || self.volumes.values().any(ReplicatedVolume::waits_for_peer) {
-            let seconds = self.patience.unwrap_or_default().as_secs();
+            let seconds = self.request_timeout.unwrap_or_default().as_secs();
             let reason =
                 format!("the peer did not reply to any request for {seconds} s (ko-count * timeout)");
-            self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
+            self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
         }
     }
 
@@ -531,7 +531,7 @@ impl ReplicatedResource {
         let (number, refuses) = (volume.config.number, volume.is_force_demoting());
         Some(call(
             volume,
-            &mut VolumeContext { cx, link: &mut self.line, out: &mut self.out, volume: number, refuses },
+            &mut VolumeContext { cx, link: &mut self.link, out: &mut self.out, volume: number, refuses },
         ))
     }
 
@@ -544,24 +544,26 @@ impl ReplicatedResource {
             let (number, refuses) = (volume.config.number, volume.is_force_demoting());
             call(
                 volume,
-                &mut VolumeContext { cx, link: &mut self.line, out: &mut self.out, volume: number, refuses },
+                &mut VolumeContext { cx, link: &mut self.link, out: &mut self.out, volume: number, refuses },
             );
         }
     }
 
     fn epoch_acked(&mut self, cx: &mut CallContext<'_>, ack: BarrierAck) {
-        let Some(link) = &mut self.line else { return };
+        let Some(link) = &mut self.link else { return };
         match link.sent.acked(ack) {
             Ok(()) => self.each(cx, ReplicatedVolume::handle_peer_epoch_durable),
             Err(error) => {
-                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(error.to_string())));
+                self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(
+                    error.to_string(),
+                )));
             }
         }
     }
 
     /// Sends a probe read if only its reply can show that the peer has flushed.
     fn send_flush_probe(&mut self) {
-        let (Some(link), Some(&volume)) = (&mut self.line, self.volumes.keys().next()) else { return };
+        let (Some(link), Some(&volume)) = (&mut self.link, self.volumes.keys().next()) else { return };
         if link.sent.needs_flush_probe()
             && let Some(extent) = Extent::new(0, 4096)
         {
@@ -571,21 +573,21 @@ impl ReplicatedResource {
     }
 
     fn complete_flush_probe(&mut self, cx: &mut CallContext<'_>) {
-        if self.line.as_mut().is_some_and(|link| link.sent.handle_flush_probe_reply()) {
+        if self.link.as_mut().is_some_and(|link| link.sent.handle_flush_probe_reply()) {
             return self.each(cx, ReplicatedVolume::handle_peer_epoch_durable);
         }
         let reason = "received a reply to a flush probe that was not sent".to_owned();
-        self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
+        self.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
     }
 
     /// Flushes the peer's epochs in order and acknowledges them.
     fn flush_and_ack_epochs(&mut self, cx: &mut CallContext<'_>) {
         self.send_flush_probe();
-        while let Some(link) = &mut self.line {
-            if link.received.wants_flush() {
+        while let Some(link) = &mut self.link {
+            if link.received.should_flush() {
                 self.each(cx, ReplicatedVolume::flush_for_peer);
             }
-            let Some(link) = &mut self.line else { return };
+            let Some(link) = &mut self.link else { return };
             if !link.received.is_flushing() || link.flushes > 0 {
                 return;
             }
@@ -650,9 +652,9 @@ fn dispatch_data_packet(
         DataPacket::Uuids(uuids) => v.handle_peer_uuids(env, uuids),
         DataPacket::State(state) => v.handle_peer_state(env, state),
         DataPacket::SyncUuid(uuid) => v.handle_sync_uuid(env, *uuid),
-        DataPacket::StateChgReq(change) => v.take_request(env, *change),
+        DataPacket::StateChgReq(change) => v.handle_state_change_request(env, *change),
         DataPacket::OutOfSync(extent) => v.handle_out_of_sync(env, *extent),
-        other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
+        other => env.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(format!(
             "unexpected packet on the data socket: {other:?}"
         )))),
     }
@@ -700,7 +702,7 @@ fn dispatch_meta_packet(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_
         }
         MetaPacket::StateChgReply(reply) => v.handle_negotiation_reply(env, *reply),
         MetaPacket::Ping | MetaPacket::PingAck | MetaPacket::DelayProbe(_) => {}
-        other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
+        other => env.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(format!(
             "unexpected packet on the meta socket: {other:?}"
         )))),
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use replicator_wire::Seq;
 
 /// Maximum number of sequence numbers received after a gap. No more can be in flight.
-const AHEAD_MAX: usize = 65_536;
+const OUT_OF_ORDER_MAX: usize = 65_536;
 
 /// The peer's sequence numbers that this node has seen.
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub struct SeenSequences {
     /// All numbers up to this one have been seen.
     contiguous_end: Seq,
     /// Later numbers that have been seen, without wraparound.
-    ahead: BTreeSet<u64>,
+    out_of_order: BTreeSet<u64>,
     /// `contiguous_end` without wraparound.
     count: u64,
 }
@@ -28,18 +28,18 @@ impl SeenSequences {
     ///
     /// # Errors
     /// Too many earlier numbers are missing.
-    pub fn take(&mut self, seq: Seq) -> Result<(), SequenceGapError> {
+    pub fn record(&mut self, seq: Seq) -> Result<(), SequenceGapError> {
         let distance = seq.0.wrapping_sub(self.contiguous_end.0);
         // A duplicate or an old number.
         if distance == 0 || distance > u32::MAX / 2 {
             return Ok(());
         }
-        if self.ahead.len() >= AHEAD_MAX {
+        if self.out_of_order.len() >= OUT_OF_ORDER_MAX {
             return Err(SequenceGapError(seq));
         }
-        self.ahead.insert(self.count + u64::from(distance));
-        while self.ahead.first() == Some(&(self.count + 1)) {
-            self.ahead.pop_first();
+        self.out_of_order.insert(self.count + u64::from(distance));
+        while self.out_of_order.first() == Some(&(self.count + 1)) {
+            self.out_of_order.pop_first();
             self.count += 1;
             self.contiguous_end = self.contiguous_end.next();
         }
@@ -60,11 +60,11 @@ mod tests {
     fn sequence_gap_blocks_until_filled() {
         let mut seen = SeenSequences::default();
         assert!(seen.has_all_before(Seq(1)) && !seen.has_all_before(Seq(2)));
-        seen.take(Seq(3)).unwrap();
-        seen.take(Seq(1)).unwrap();
+        seen.record(Seq(3)).unwrap();
+        seen.record(Seq(1)).unwrap();
         assert!(seen.has_all_before(Seq(2)) && !seen.has_all_before(Seq(4)));
-        seen.take(Seq(2)).unwrap();
-        seen.take(Seq(2)).unwrap();
+        seen.record(Seq(2)).unwrap();
+        seen.record(Seq(2)).unwrap();
         assert!(seen.has_all_before(Seq(4)) && !seen.has_all_before(Seq(5)));
     }
 
@@ -72,7 +72,7 @@ mod tests {
     fn sequence_numbers_wrap_around() {
         let mut seen = SeenSequences { contiguous_end: Seq(u32::MAX - 1), ..SeenSequences::default() };
         for seq in [Seq(0), Seq(u32::MAX), Seq(1)] {
-            seen.take(seq).unwrap();
+            seen.record(seq).unwrap();
         }
         assert!(seen.has_all_before(Seq(2)) && !seen.has_all_before(Seq(3)));
     }
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn out_of_order_sequence_numbers_are_bounded() {
         let mut seen = SeenSequences::default();
-        let refused = (0..).map(|n| Seq(2 + 2 * n)).find_map(|seq| seen.take(seq).err());
-        assert_eq!(refused, Some(SequenceGapError(Seq(2 + 2 * AHEAD_MAX as u32))));
+        let refused = (0..).map(|n| Seq(2 + 2 * n)).find_map(|seq| seen.record(seq).err());
+        assert_eq!(refused, Some(SequenceGapError(Seq(2 + 2 * OUT_OF_ORDER_MAX as u32))));
     }
 }

@@ -1,6 +1,6 @@
 //! What a state implies, and which states are allowed.
 //!
-//! A peer that runs DRBD 8.4 acts on our state word, so both must draw the same conclusions: see [`settle`]. A change that an
+//! A peer that runs DRBD 8.4 acts on our state word, so both must draw the same conclusions: see [`sanitize_state`]. A change that an
 //! administrator or the peer requests is validated by [`check`] first. A spontaneous change, such as a link or disk failure, is
 //! not.
 
@@ -57,29 +57,29 @@ pub const fn is_suspended(state: &ReplicaState) -> bool {
 /// The minimum and maximum states of the local and the peer's disk that a connection state allows.
 const fn bounds(connection: Conn) -> Option<[(Disk, Disk); 2]> {
     use Disk::{Consistent, Diskless, Inconsistent, Outdated, UpToDate};
-    const WHOLE: (Disk, Disk) = (UpToDate, UpToDate);
+    const ONLY_UP_TO_DATE: (Disk, Disk) = (UpToDate, UpToDate);
     match connection {
         Conn::WFBitMapT | Conn::PausedSyncT | Conn::StartingSyncT | Conn::WFSyncUUID | Conn::Behind => {
-            Some([(Inconsistent, Outdated), WHOLE])
+            Some([(Inconsistent, Outdated), ONLY_UP_TO_DATE])
         }
-        Conn::VerifyS | Conn::VerifyT => Some([WHOLE, WHOLE]),
+        Conn::VerifyS | Conn::VerifyT => Some([ONLY_UP_TO_DATE, ONLY_UP_TO_DATE]),
         Conn::Connected => Some([(Diskless, UpToDate), (Diskless, UpToDate)]),
         Conn::WFBitMapS | Conn::PausedSyncS | Conn::StartingSyncS | Conn::Ahead => {
-            Some([WHOLE, (Inconsistent, Consistent)])
+            Some([ONLY_UP_TO_DATE, (Inconsistent, Consistent)])
         }
-        Conn::SyncTarget => Some([(Inconsistent, Inconsistent), WHOLE]),
-        Conn::SyncSource => Some([WHOLE, (Inconsistent, Inconsistent)]),
+        Conn::SyncTarget => Some([(Inconsistent, Inconsistent), ONLY_UP_TO_DATE]),
+        Conn::SyncSource => Some([ONLY_UP_TO_DATE, (Inconsistent, Inconsistent)]),
         _ => None,
     }
 }
 
-fn within(state: Disk, (min, max): (Disk, Disk)) -> Disk {
+fn clamp_disk_state(state: Disk, (min, max): (Disk, Disk)) -> Disk {
     state.max(min).min(max)
 }
 
 /// Applies everything that a state implies.
 #[must_use]
-pub fn settle(mut state: ReplicaState, rules: &StateRules) -> ReplicaState {
+pub fn sanitize_state(mut state: ReplicaState, rules: &StateRules) -> ReplicaState {
     if state.connection < Conn::Connected {
         state.paused_by_peer = false;
         state.peer = Role::Unknown;
@@ -124,8 +124,8 @@ pub fn settle(mut state: ReplicaState, rules: &StateRules) -> ReplicaState {
         }
     }
     if let Some([own, peer]) = bounds(state.connection) {
-        state.disk = within(state.disk, own);
-        state.peer_disk = within(state.peer_disk, peer);
+        state.disk = clamp_disk_state(state.disk, own);
+        state.peer_disk = clamp_disk_state(state.peer_disk, peer);
     }
     let primary = state.role == Role::Primary;
     let peer_unseen = state.connection < Conn::Connected && state.peer_disk > Disk::Outdated;
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn settled_states_match_drbd_recordings() {
         let settled = |connection, disk, peer| {
-            let state = settle(connected(Role::Secondary, connection, disk, peer), &RULES);
+            let state = sanitize_state(connected(Role::Secondary, connection, disk, peer), &RULES);
             (state.connection, state.disk, state.peer_disk)
         };
         let (up_to_date, inconsistent) = (Disk::UpToDate, Disk::Inconsistent);
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn outdated_disk_stays_outdated_if_other_node_has_no_data() {
         for (disk, peer) in [(Disk::Outdated, Disk::Diskless), (Disk::Failed, Disk::Outdated)] {
-            let state = settle(connected(Role::Primary, Conn::Connected, disk, peer), &RULES);
+            let state = sanitize_state(connected(Role::Primary, Conn::Connected, disk, peer), &RULES);
             assert_eq!((state.disk, state.peer_disk), (disk, peer));
         }
     }
@@ -291,12 +291,12 @@ mod tests {
     fn peer_loss_suspends_primary_with_resource_and_stonith() {
         let rules = StateRules { fencing: FencingPolicy::ResourceAndStonith, ..RULES };
         let lost = ReplicaState { role: Role::Primary, disk: Disk::UpToDate, ..UNCONFIGURED_STATE };
-        assert!(is_suspended(&settle(lost, &rules)) && !is_suspended(&settle(lost, &RULES)));
+        assert!(is_suspended(&sanitize_state(lost, &rules)) && !is_suspended(&sanitize_state(lost, &RULES)));
         let outdated = ReplicaState { peer_disk: Disk::Outdated, ..lost };
-        assert!(!is_suspended(&settle(outdated, &rules)));
+        assert!(!is_suspended(&sanitize_state(outdated, &rules)));
         let inconsistent = ReplicaState { disk: Disk::Inconsistent, ..lost };
         assert!(
-            !is_suspended(&settle(inconsistent, &rules)),
+            !is_suspended(&sanitize_state(inconsistent, &rules)),
             "an inconsistent node must not fence the peer that has the data"
         );
         assert_eq!(check(&lost, &rules), Err(StateChangeReply::PRIMARY_NOP));
@@ -306,9 +306,9 @@ mod tests {
     #[test]
     fn resync_pauses_and_resumes() {
         let sync = connected(Role::Primary, Conn::SyncSource, Disk::UpToDate, Disk::Inconsistent);
-        let paused = settle(ReplicaState { paused_by_user: true, ..sync }, &RULES);
+        let paused = sanitize_state(ReplicaState { paused_by_user: true, ..sync }, &RULES);
         assert_eq!(paused.connection, Conn::PausedSyncS);
-        assert_eq!(settle(ReplicaState { paused_by_user: false, ..paused }, &RULES), sync);
+        assert_eq!(sanitize_state(ReplicaState { paused_by_user: false, ..paused }, &RULES), sync);
     }
 
     #[test]
@@ -345,8 +345,8 @@ mod tests {
             };
             let rules = StateRules { fencing, suspend_without_data: suspend, ..RULES };
             if let Ok(state) = ReplicaState::unpack(word) {
-                let once = settle(state, &rules);
-                prop_assert_eq!(settle(once, &rules), once);
+                let once = sanitize_state(state, &rules);
+                prop_assert_eq!(sanitize_state(once, &rules), once);
             }
         }
     }

@@ -13,13 +13,13 @@ use crate::generation::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeReport {
     /// Its generations and related flags.
-    pub side: NodeGenerations,
+    pub generations: NodeGenerations,
     /// Its disk state, independent of the peer.
     pub disk: DiskState,
     /// An administrator allowed its data to be discarded.
     pub discard: bool,
     /// The disk has just been attached, so the node's applications have been using the peer's data.
-    pub joins: bool,
+    pub is_newly_attached: bool,
 }
 
 /// The agreed split-brain policies, from this node's point of view.
@@ -83,10 +83,10 @@ pub enum ConnectRefusal {
     SplitBrain,
     /// This node is primary but has the older data.
     #[error("I shall become SyncTarget, but I am primary!")]
-    PrimaryWouldLose,
+    LocalPrimaryHasOlderData,
     /// The peer is primary but has the older data.
     #[error("the peer would become SyncTarget, but it is primary")]
-    PeerWouldLose,
+    PeerPrimaryHasOlderData,
     /// The newer generation's data is inconsistent, and so is the older one's.
     #[error("I shall become SyncSource, but I am inconsistent!")]
     NoSource,
@@ -136,7 +136,7 @@ impl SyncDecision {
 
 /// Decides for one volume.
 pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPolicies) -> SyncDecision {
-    let comparison = compare(&own.side, &peer.side, policies.rules);
+    let comparison = compare(&own.generations, &peer.generations, policies.rules);
     let done = |verdict, split_brain_resolution| SyncDecision { comparison, verdict, split_brain_resolution };
     let resync = |direction, full| Ok(SyncVerdict::Resync { direction, full });
     let mut split_brain_resolution = None;
@@ -176,16 +176,20 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
     if source.disk <= DiskState::Inconsistent {
         return done(Err(ConnectRefusal::NoSource), split_brain_resolution);
     }
-    if loser.side.primary && loser.disk >= DiskState::Consistent && !loser.joins && !policies.violently {
-        let idle = &source.side;
+    if loser.generations.primary
+        && loser.disk >= DiskState::Consistent
+        && !loser.is_newly_attached
+        && !policies.violently
+    {
+        let idle = &source.generations;
         let wrote_nothing = idle.uuids.bits_set == 0 && !idle.primary && !idle.crashed;
         if policies.rules != ComparisonRules::Drbd && matches!(comparison.rule, 50 | 70) && wrote_nothing {
             // The secondary started a new generation but wrote nothing, so it can follow the primary's data.
             return done(resync(direction.mirrored(), false), split_brain_resolution);
         }
         let refusal = match direction {
-            ResyncDirection::Source => ConnectRefusal::PeerWouldLose,
-            ResyncDirection::Target => ConnectRefusal::PrimaryWouldLose,
+            ResyncDirection::Source => ConnectRefusal::PeerPrimaryHasOlderData,
+            ResyncDirection::Target => ConnectRefusal::LocalPrimaryHasOlderData,
         };
         return done(Err(refusal), split_brain_resolution);
     }
@@ -217,8 +221,8 @@ fn decide_by_disk_failure(
     {
         return None;
     }
-    let failed = |one: &VolumeReport| one.disk == DiskState::Outdated && one.side.crashed;
-    let is_intact = |one: &VolumeReport| one.disk == DiskState::UpToDate && !one.side.crashed;
+    let failed = |one: &VolumeReport| one.disk == DiskState::Outdated && one.generations.crashed;
+    let is_intact = |one: &VolumeReport| one.disk == DiskState::UpToDate && !one.generations.crashed;
     if failed(own) && is_intact(peer) {
         Some(ResyncDirection::Target)
     } else if failed(peer) && is_intact(own) {
@@ -243,7 +247,7 @@ fn arbitrate(
     policies: &SplitBrainPolicies,
 ) -> Option<ResyncDirection> {
     let by_0pri_policy = || apply_after_sb_0pri(own, peer, policies.no_primary);
-    match (own.side.primary, peer.side.primary) {
+    match (own.generations.primary, peer.generations.primary) {
         (false, false) => by_0pri_policy(),
         (true, true) => match policies.two_primaries {
             AfterSb2pri::Disconnect => None,
@@ -268,9 +272,9 @@ fn apply_after_sb_0pri(
     policy: AfterSb0pri,
 ) -> Option<ResyncDirection> {
     use ResyncDirection::{Source, Target};
-    let (a, b) = (&own.side.uuids, &peer.side.uuids);
+    let (a, b) = (&own.generations.uuids, &peer.generations.uuids);
     // On a tie, the deciding node discards its data, as in DRBD.
-    let tie_break = || if own.side.decides { Target } else { Source };
+    let tie_break = || if own.generations.breaks_ties { Target } else { Source };
     let by_least_changes = || match a.bits_set.cmp(&b.bits_set) {
         std::cmp::Ordering::Less => Target,
         std::cmp::Ordering::Greater => Source,
@@ -307,7 +311,7 @@ mod tests {
 
     use super::*;
 
-    fn party(current: u64, bitmap: u64, bits_set: u64) -> VolumeReport {
+    fn volume_report(current: u64, bitmap: u64, bits_set: u64) -> VolumeReport {
         let uuids = Uuids {
             current: Uuid(current),
             bitmap: Uuid(bitmap),
@@ -315,8 +319,13 @@ mod tests {
             bits_set,
             ..Uuids::default()
         };
-        let side = NodeGenerations { uuids, crashed: false, primary: false, decides: false };
-        VolumeReport { side, disk: DiskState::UpToDate, discard: false, joins: false }
+        let side = NodeGenerations { uuids, crashed: false, primary: false, breaks_ties: false };
+        VolumeReport {
+            generations: side,
+            disk: DiskState::UpToDate,
+            discard: false,
+            is_newly_attached: false,
+        }
     }
 
     fn mirrored(policies: &SplitBrainPolicies) -> SplitBrainPolicies {
@@ -329,15 +338,15 @@ mod tests {
         b: VolumeReport,
         policies: &SplitBrainPolicies,
     ) -> Result<SyncVerdict, ConnectRefusal> {
-        let a = VolumeReport { side: NodeGenerations { decides: true, ..a.side }, ..a };
+        let a = VolumeReport { generations: NodeGenerations { breaks_ties: true, ..a.generations }, ..a };
         let local = decide(&a, &b, policies).verdict;
         let remote = decide(&b, &a, &mirrored(policies)).verdict;
         let expected = match local {
             Ok(SyncVerdict::Resync { direction, full }) => {
                 Ok(SyncVerdict::Resync { direction: direction.mirrored(), full })
             }
-            Err(ConnectRefusal::PrimaryWouldLose) => Err(ConnectRefusal::PeerWouldLose),
-            Err(ConnectRefusal::PeerWouldLose) => Err(ConnectRefusal::PrimaryWouldLose),
+            Err(ConnectRefusal::LocalPrimaryHasOlderData) => Err(ConnectRefusal::PeerPrimaryHasOlderData),
+            Err(ConnectRefusal::PeerPrimaryHasOlderData) => Err(ConnectRefusal::LocalPrimaryHasOlderData),
             other => other,
         };
         assert_eq!(remote, expected);
@@ -355,7 +364,7 @@ mod tests {
 
     #[test]
     fn split_brain_is_resolved_only_by_policy_or_discard_my_data() {
-        let (a, b) = (party(0x1000, 0x8001, 5), party(0x2000, 0x8000, 3));
+        let (a, b) = (volume_report(0x1000, 0x8001, 5), volume_report(0x2000, 0x8000, 3));
         let none = SplitBrainPolicies::default();
         assert_eq!(both(a, b, &none), Err(ConnectRefusal::SplitBrain));
         assert_eq!(both(a, VolumeReport { discard: true, ..b }, &none), resync(SOURCE));
@@ -370,7 +379,10 @@ mod tests {
         // A manually invalidated disk, and a node that merely missed some writes.
         let invalid = VolumeReport { disk: DiskState::Inconsistent, ..b };
         assert!(decide(&invalid, &a, &none).discards_local_data());
-        assert!(!decide(&party(0x1000, 0, 0), &party(0x3000, 0x1000, 3), &none).discards_local_data());
+        assert!(
+            !decide(&volume_report(0x1000, 0, 0), &volume_report(0x3000, 0x1000, 3), &none)
+                .discards_local_data()
+        );
         let with = |no_primary| SplitBrainPolicies { no_primary, ..none };
         for (policy, direction) in [
             (AfterSb0pri::DiscardYoungerPrimary, Some(SOURCE)),
@@ -383,16 +395,16 @@ mod tests {
             let expected = direction.map_or(Err(ConnectRefusal::SplitBrain), resync);
             assert_eq!(both(a, b, &with(policy)), expected, "{policy}");
         }
-        let idle = party(0x2000, 0x8000, 0);
+        let idle = volume_report(0x2000, 0x8000, 0);
         assert_eq!(both(a, idle, &with(AfterSb0pri::DiscardZeroChanges)), resync(SOURCE));
     }
 
     #[test]
     fn failed_disk_of_primary_is_resynced_from_peer() {
         let plinth = SplitBrainPolicies { rules: PLINTH, ..SplitBrainPolicies::default() };
-        let (a, b) = (party(0x1001, 0, 700), party(0x1000, 0, 0));
+        let (a, b) = (volume_report(0x1001, 0, 700), volume_report(0x1000, 0, 0));
         let old = |disk| VolumeReport {
-            side: NodeGenerations { crashed: true, primary: true, ..a.side },
+            generations: NodeGenerations { crashed: true, primary: true, ..a.generations },
             disk,
             ..a
         };
@@ -400,7 +412,7 @@ mod tests {
         assert_eq!(both(old(DiskState::UpToDate), b, &plinth), resync(SOURCE));
         // The survivor of the crash has every completed write.
         let alive = VolumeReport { disk: DiskState::Outdated, ..b };
-        let crashed = VolumeReport { side: NodeGenerations { crashed: true, ..a.side }, ..a };
+        let crashed = VolumeReport { generations: NodeGenerations { crashed: true, ..a.generations }, ..a };
         assert_eq!(both(crashed, alive, &plinth), resync(TARGET));
         // The previous release lacks this rule.
         let rules = ComparisonRules::Plinth { survivor_has_all: true, reports_outdated_reason: false };
@@ -412,8 +424,8 @@ mod tests {
 
     #[test]
     fn primary_data_is_not_discarded_implicitly() {
-        let (a, b) = (party(0x1000, 0x8001, 1), party(0x2000, 0x8000, 9));
-        let a = VolumeReport { side: NodeGenerations { primary: true, ..a.side }, ..a };
+        let (a, b) = (volume_report(0x1000, 0x8001, 1), volume_report(0x2000, 0x8000, 9));
+        let a = VolumeReport { generations: NodeGenerations { primary: true, ..a.generations }, ..a };
         let one = |one_primary| SplitBrainPolicies {
             one_primary,
             no_primary: AfterSb0pri::DiscardLeastChanges,
@@ -422,23 +434,26 @@ mod tests {
         assert_eq!(both(a, b, &one(AfterSb1pri::DiscardSecondary)), resync(SOURCE));
         assert_eq!(both(a, b, &one(AfterSb1pri::Consensus)), Err(ConnectRefusal::SplitBrain));
         let violently = one(AfterSb1pri::ViolentlyAs0p);
-        assert_eq!(both(a, b, &violently), Err(ConnectRefusal::PrimaryWouldLose));
+        assert_eq!(both(a, b, &violently), Err(ConnectRefusal::LocalPrimaryHasOlderData));
         assert_eq!(both(a, b, &SplitBrainPolicies { violently: true, ..violently }), resync(TARGET));
         // A primary with older data, without a split brain.
-        let newer = party(0x2000, 0x1000, 9);
-        assert_eq!(both(a, newer, &SplitBrainPolicies::default()), Err(ConnectRefusal::PrimaryWouldLose));
+        let newer = volume_report(0x2000, 0x1000, 9);
+        assert_eq!(
+            both(a, newer, &SplitBrainPolicies::default()),
+            Err(ConnectRefusal::LocalPrimaryHasOlderData)
+        );
         // The primary's applications are not using that data, because the disk was detached.
         assert_eq!(
-            both(VolumeReport { joins: true, ..a }, newer, &SplitBrainPolicies::default()),
+            both(VolumeReport { is_newly_attached: true, ..a }, newer, &SplitBrainPolicies::default()),
             resync(TARGET)
         );
     }
 
     #[test]
     fn inconsistent_disk_is_never_source_despite_newer_generation() {
-        let newer = VolumeReport { disk: DiskState::Inconsistent, ..party(0x2000, 0x1000, 9) };
-        assert_eq!(both(party(0x1000, 0, 0), newer, &SplitBrainPolicies::default()), resync(SOURCE));
-        let older = VolumeReport { disk: DiskState::Inconsistent, ..party(0x1000, 0, 0) };
+        let newer = VolumeReport { disk: DiskState::Inconsistent, ..volume_report(0x2000, 0x1000, 9) };
+        assert_eq!(both(volume_report(0x1000, 0, 0), newer, &SplitBrainPolicies::default()), resync(SOURCE));
+        let older = VolumeReport { disk: DiskState::Inconsistent, ..volume_report(0x1000, 0, 0) };
         assert_eq!(both(older, newer, &SplitBrainPolicies::default()), Err(ConnectRefusal::NoSource));
     }
 
@@ -452,9 +467,9 @@ mod tests {
         ];
         let marks = (any::<bool>(), any::<bool>(), any::<bool>());
         (uuid(), uuid(), 0u64..3, disk, marks).prop_map(|(current, bitmap, bits, disk, marks)| {
-            let party = party(current, bitmap, bits);
-            let side = NodeGenerations { crashed: marks.0, primary: marks.1, ..party.side };
-            VolumeReport { side, disk, discard: marks.2, joins: false }
+            let party = volume_report(current, bitmap, bits);
+            let side = NodeGenerations { crashed: marks.0, primary: marks.1, ..party.generations };
+            VolumeReport { generations: side, disk, discard: marks.2, is_newly_attached: false }
         })
     }
 

@@ -32,9 +32,9 @@ impl ChunkLocation {
 #[derive(Debug, Default)]
 pub struct ChunkMap {
     pages: BTreeMap<u32, Box<[u8]>>,
-    /// The number of chunks in the store. `lost` counts the lost ones.
+    /// The number of chunks in the store. `lost_chunks` counts the lost ones.
     stored: u64,
-    lost: u64,
+    lost_chunks: u64,
 }
 
 impl ChunkMap {
@@ -45,7 +45,7 @@ impl ChunkMap {
         }
         let pairs = || bytes.iter().flat_map(|byte| [0, 2, 4, 6].map(|shift| byte >> shift & 3));
         self.stored += pairs().filter(|pair| *pair == ChunkLocation::Store as u8).count() as u64;
-        self.lost += pairs().filter(|pair| *pair == ChunkLocation::Lost as u8).count() as u64;
+        self.lost_chunks += pairs().filter(|pair| *pair == ChunkLocation::Lost as u8).count() as u64;
         self.pages.insert(page, bytes.into());
     }
 
@@ -58,22 +58,22 @@ impl ChunkMap {
         ((within / 4) as usize, (within % 4) as u32 * 2)
     }
 
-    pub(crate) fn place(&self, chunk: u64) -> ChunkLocation {
+    pub(crate) fn location(&self, chunk: u64) -> ChunkLocation {
         let (byte, shift) = ChunkMap::at(chunk);
         let page = self.pages.get(&ChunkMap::page_of(chunk));
         page.map_or(ChunkLocation::Disk, |page| ChunkLocation::ALL[usize::from(page[byte] >> shift & 3)])
     }
 
     /// Records a chunk's new location. Only the first call for a chunk has an effect.
-    pub(crate) fn put(&mut self, chunk: u64, location: ChunkLocation) {
-        if self.place(chunk) != ChunkLocation::Disk {
+    pub(crate) fn set_location(&mut self, chunk: u64, location: ChunkLocation) {
+        if self.location(chunk) != ChunkLocation::Disk {
             return;
         }
         let (byte, shift) = ChunkMap::at(chunk);
         let blank = || vec![0; MAP_PAGE_BYTES as usize].into_boxed_slice();
         self.pages.entry(ChunkMap::page_of(chunk)).or_insert_with(blank)[byte] |= (location as u8) << shift;
         self.stored += u64::from(location == ChunkLocation::Store);
-        self.lost += u64::from(location == ChunkLocation::Lost);
+        self.lost_chunks += u64::from(location == ChunkLocation::Lost);
     }
 
     pub(crate) fn page(&self, page: u32) -> &[u8] {
@@ -89,7 +89,7 @@ impl ChunkMap {
         self.stored
     }
 
-    pub(crate) fn lost(&self) -> u64 {
-        self.lost
+    pub(crate) fn lost_chunks(&self) -> u64 {
+        self.lost_chunks
     }
 }

@@ -29,7 +29,7 @@ enum CopyStep {
     FlushMap,
     /// Records in the store that copying has stopped.
     Mark,
-    Over,
+    Done,
 }
 
 /// The state machine that copies one batch.
@@ -38,13 +38,13 @@ pub(crate) struct CopyBatch {
     /// The number of requests in flight.
     open: usize,
     chunks: Vec<(u64, ChunkLocation)>,
-    /// The bytes that the batch adds to the store. `room` is the limit.
+    /// The bytes that the batch adds to the store. `free_bytes` is the limit.
     stored: u64,
-    room: u64,
+    free_bytes: u64,
     /// Why a chunk could not be copied.
     pub copy_error: Option<IoError>,
     /// Why copying has stopped.
-    pub cut_off: Option<IoError>,
+    pub invalidation_error: Option<IoError>,
     /// The store has recorded that copying has stopped.
     pub is_recorded: bool,
 }
@@ -69,9 +69,9 @@ impl CopyBatch {
             open: requests.len(),
             chunks: chunks.into_iter().map(|chunk| (chunk, ChunkLocation::Lost)).collect(),
             stored: 0,
-            room: snapshot.room(),
+            free_bytes: snapshot.free_space(),
             copy_error: None,
-            cut_off: None,
+            invalidation_error: None,
             is_recorded: false,
         };
         (batch, requests)
@@ -84,12 +84,12 @@ impl CopyBatch {
     }
 
     /// Whether all its chunks may be overwritten.
-    pub fn is_over(&self) -> bool {
-        self.step == CopyStep::Over
+    pub fn is_done(&self) -> bool {
+        self.step == CopyStep::Done
     }
 
     /// Completes the request `index`, and returns the requests that follow.
-    pub fn answered(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> BatchRequests {
+    pub fn complete_request(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> BatchRequests {
         self.open -= 1;
         let failed = request.result.err();
         if self.step == CopyStep::Copy {
@@ -99,8 +99,8 @@ impl CopyBatch {
             }
         } else if self.step == CopyStep::Mark {
             self.is_recorded = failed.is_none();
-        } else if self.cut_off.is_none() {
-            self.cut_off = failed;
+        } else if self.invalidation_error.is_none() {
+            self.invalidation_error = failed;
         }
         if self.open > 0 {
             return BatchRequests::new();
@@ -127,7 +127,7 @@ impl CopyBatch {
             *location = ChunkLocation::Zeroes;
             return None;
         }
-        if self.stored + size > self.room {
+        if self.stored + size > self.free_bytes {
             self.copy_error.get_or_insert(IoErrorKind::NoSpace.into());
             return None;
         }
@@ -139,8 +139,8 @@ impl CopyBatch {
     fn next(&mut self, snapshot: &Snapshot) -> BatchRequests {
         let write =
             |at: u64, bytes: &[u8], fua| Request::write(at, Bufs::from_iter([Buf::copy_of(bytes)]), fua);
-        if self.cut_off.is_some() && self.step != CopyStep::Mark {
-            snapshot.cut_off();
+        if self.invalidation_error.is_some() && self.step != CopyStep::Mark {
+            snapshot.invalidate();
             self.step = CopyStep::Mark;
             return vec![(
                 0,
@@ -155,15 +155,15 @@ impl CopyBatch {
             }
             CopyStep::Copy | CopyStep::FlushData => {
                 self.step = CopyStep::WriteMap;
-                let pages = snapshot.note(&self.chunks).into_iter().enumerate();
+                let pages = snapshot.record_locations(&self.chunks).into_iter().enumerate();
                 pages.map(|(index, (at, bytes))| (index, IoTarget::Store, write(at, &bytes, false))).collect()
             }
             CopyStep::WriteMap => {
                 self.step = CopyStep::FlushMap;
                 vec![(0, IoTarget::Store, Request::flush())]
             }
-            CopyStep::FlushMap | CopyStep::Mark | CopyStep::Over => {
-                self.step = CopyStep::Over;
+            CopyStep::FlushMap | CopyStep::Mark | CopyStep::Done => {
+                self.step = CopyStep::Done;
                 BatchRequests::new()
             }
         }

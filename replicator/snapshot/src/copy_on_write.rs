@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Only one batch is in flight. Writes that arrive meanwhile share the next one, so a resync pays two flushes for several
-//! megabytes. A snapshot starts once no earlier write is in flight, and [`CowChannel::hold`] makes all later writes wait for that.
+//! megabytes. A snapshot starts once no earlier write is in flight, and [`CowChannel::suspend_writes`] makes all later writes wait for that.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -29,9 +29,9 @@ pub enum SnapshotEvent {
     /// The first failure to copy a chunk, because free space ran out or the disk or the store failed.
     CopyFailed(IoError),
     /// Copying has stopped, because the store cannot even record what is missing.
-    CutOff {
+    Invalidated {
         /// What went wrong.
-        why: IoError,
+        error: IoError,
         /// The store has recorded that copying stopped. If not, the caller must record it elsewhere, or the snapshot would later
         /// look complete.
         is_recorded: bool,
@@ -57,7 +57,7 @@ type EventCallback = Box<dyn Fn(SnapshotEvent)>;
 
 struct CowInner {
     me: Weak<CowInner>,
-    below: Rc<dyn Channel>,
+    lower: Rc<dyn Channel>,
     thread: WeakContext,
     /// The number of writes at the disk.
     writes_in_flight: Cell<usize>,
@@ -69,7 +69,7 @@ struct CowState {
     active: Option<ActiveSnapshot>,
     waiting: VecDeque<WaitingWrite>,
     /// Writes that arrived while a snapshot is about to start.
-    held: Option<VecDeque<Request>>,
+    suspended_writes: Option<VecDeque<Request>>,
     /// The snapshot, if any, to activate once earlier writes have drained. `None` until that is decided.
     next: Option<Option<ActiveSnapshot>>,
     batch: Option<CopyBatch>,
@@ -81,7 +81,7 @@ struct ActiveSnapshot {
     snapshot: Arc<Snapshot>,
     store: Rc<dyn Channel>,
     event_callback: EventCallback,
-    has_lost: bool,
+    has_lost_chunks: bool,
 }
 
 /// A waiting write. Its chunks before `next` need no more copying.
@@ -96,7 +96,7 @@ impl CowChannel {
     pub fn new(below: Rc<dyn Channel>, context: &ChannelContext) -> CowChannel {
         let inner = Rc::new_cyclic(|me| CowInner {
             me: Weak::clone(me),
-            below,
+            lower: below,
             thread: WeakContext::new(context),
             writes_in_flight: Cell::default(),
             now: RefCell::default(),
@@ -104,40 +104,40 @@ impl CowChannel {
         CowChannel(Rc::new(CowHandle(inner)))
     }
 
-    /// Holds all writes while a snapshot is created, until [`CowChannel::keep`] or [`CowChannel::go_on`].
-    pub fn hold(&self) {
-        self.0.now.borrow_mut().held.get_or_insert_default();
+    /// Holds all writes while a snapshot is created, until [`CowChannel::start_snapshot`] or [`CowChannel::resume_writes`].
+    pub fn suspend_writes(&self) {
+        self.0.now.borrow_mut().suspended_writes.get_or_insert_default();
     }
 
-    /// Preserves in `snapshot` the disk's contents from when [`CowChannel::hold`] was called, or else from now. The previously active
+    /// Preserves in `snapshot` the disk's contents from when [`CowChannel::suspend_writes`] was called, or else from now. The previously active
     /// snapshot then depends on this one.
     ///
     /// # Errors
     /// The store cannot be opened. Writes resume in that case.
-    pub fn keep(
+    pub fn start_snapshot(
         &self,
         snapshot: &Arc<Snapshot>,
         on_event: impl Fn(SnapshotEvent) + 'static,
     ) -> Result<(), IoError> {
-        let store = self.0.thread.open(&*snapshot.store).inspect_err(|_| self.go_on())?;
-        self.hold();
+        let store = self.0.thread.open(&*snapshot.store).inspect_err(|_| self.resume_writes())?;
+        self.suspend_writes();
         let (snapshot, on_event) = (Arc::clone(snapshot), Box::new(on_event));
         self.0.now.borrow_mut().next =
-            Some(Some(ActiveSnapshot { snapshot, store, event_callback: on_event, has_lost: false }));
+            Some(Some(ActiveSnapshot { snapshot, store, event_callback: on_event, has_lost_chunks: false }));
         self.0.advance();
         Ok(())
     }
 
-    /// Resumes writes after [`CowChannel::hold`] without a new snapshot.
-    pub fn go_on(&self) {
-        let held = self.0.now.borrow_mut().held.take();
-        held.into_iter().flatten().for_each(|request| self.0.take(request));
+    /// Resumes writes after [`CowChannel::suspend_writes`] without a new snapshot.
+    pub fn resume_writes(&self) {
+        let held = self.0.now.borrow_mut().suspended_writes.take();
+        held.into_iter().flatten().for_each(|request| self.0.submit_or_queue(request));
     }
 
     /// Stops copying for a deleted `snapshot`.
-    pub fn forget(&self, snapshot: &Arc<Snapshot>) {
+    pub fn remove_snapshot(&self, snapshot: &Arc<Snapshot>) {
         // Readers that still have it open must get errors, never newer data.
-        snapshot.cut_off();
+        snapshot.invalidate();
         let mut state = self.0.now.borrow_mut();
         let is_deleted = |active: &ActiveSnapshot| Arc::ptr_eq(&active.snapshot, snapshot);
         if state.next.as_ref().is_some_and(|next| next.as_ref().is_some_and(is_deleted)) {
@@ -155,9 +155,9 @@ impl CowChannel {
 impl Channel for CowChannel {
     fn submit(&self, request: Request) {
         if matches!(request.op, Op::Read | Op::Flush | Op::Map) {
-            return self.0.below.submit(request);
+            return self.0.lower.submit(request);
         }
-        self.0.take(request);
+        self.0.submit_or_queue(request);
     }
 }
 
@@ -168,8 +168,8 @@ impl WaitingWrite {
         WaitingWrite { next: request.offset / size, end, request }
     }
 
-    fn is_settled(&mut self, snapshot: &Snapshot) -> bool {
-        while self.next < self.end && snapshot.is_settled(self.next) {
+    fn is_unblocked(&mut self, snapshot: &Snapshot) -> bool {
+        while self.next < self.end && snapshot.can_overwrite(self.next) {
             self.next += 1;
         }
         self.next >= self.end
@@ -181,7 +181,7 @@ impl CowState {
     fn take_unblocked_writes(&mut self) -> Vec<Request> {
         let mut settled = Vec::new();
         for mut waiting in std::mem::take(&mut self.waiting) {
-            if self.active.as_ref().is_none_or(|active| waiting.is_settled(&active.snapshot)) {
+            if self.active.as_ref().is_none_or(|active| waiting.is_unblocked(&active.snapshot)) {
                 settled.push(waiting.request);
             } else {
                 self.waiting.push_back(waiting);
@@ -196,7 +196,7 @@ impl CowState {
         let max_chunks = CopyBatch::chunks_max(&active.snapshot);
         let mut chunks = BTreeSet::new();
         for waiting in &self.waiting {
-            let missing = (waiting.next..waiting.end).filter(|chunk| !active.snapshot.is_settled(*chunk));
+            let missing = (waiting.next..waiting.end).filter(|chunk| !active.snapshot.can_overwrite(*chunk));
             for chunk in missing {
                 if chunks.len() >= max_chunks {
                     break;
@@ -213,31 +213,31 @@ impl CowState {
 
 impl CowInner {
     /// Passes a write on, or queues it.
-    fn take(&self, request: Request) {
+    fn submit_or_queue(&self, request: Request) {
         let mut state = self.now.borrow_mut();
-        if let Some(held) = &mut state.held {
+        if let Some(held) = &mut state.suspended_writes {
             return held.push_back(request);
         }
         let Some(active) = &state.active else {
             drop(state);
-            return self.pass(request);
+            return self.forward_write(request);
         };
         let mut waiting = WaitingWrite::new(request, &active.snapshot);
         // For chunks of the current batch, the in-memory map may be ahead of stable storage.
         let is_in_batch = state.batch.as_ref().is_some_and(|batch| batch.has(waiting.next..waiting.end));
-        if !is_in_batch && waiting.is_settled(&active.snapshot) {
+        if !is_in_batch && waiting.is_unblocked(&active.snapshot) {
             drop(state);
-            return self.pass(waiting.request);
+            return self.forward_write(waiting.request);
         }
         state.waiting.push_back(waiting);
         drop(state);
         self.advance();
     }
 
-    fn pass(&self, mut request: Request) {
+    fn forward_write(&self, mut request: Request) {
         self.writes_in_flight.set(self.writes_in_flight.get() + 1);
         self.frame(&mut request, PASSTHROUGH_TOKEN);
-        self.below.submit(request);
+        self.lower.submit(request);
     }
 
     fn frame(&self, request: &mut Request, token: u64) {
@@ -256,7 +256,7 @@ impl CowInner {
         for (index, to, mut request) in requests {
             self.frame(&mut request, u64::from(serial) << 32 | index as u64);
             match to {
-                IoTarget::Disk => self.below.submit(request),
+                IoTarget::Disk => self.lower.submit(request),
                 IoTarget::Store => store.submit(request),
             }
         }
@@ -272,7 +272,7 @@ impl CowInner {
             let settled = state.take_unblocked_writes();
             if !settled.is_empty() {
                 drop(state);
-                settled.into_iter().for_each(|request| self.pass(request));
+                settled.into_iter().for_each(|request| self.forward_write(request));
                 continue;
             }
             if !state.waiting.is_empty() {
@@ -290,39 +290,39 @@ impl CowInner {
                 }
                 state.active = Some(next);
             }
-            let held = state.held.take();
+            let held = state.suspended_writes.take();
             drop(state);
-            held.into_iter().flatten().for_each(|request| self.take(request));
+            held.into_iter().flatten().for_each(|request| self.submit_or_queue(request));
         }
     }
 
     /// Completes a request of the batch.
-    fn answered(&self, token: u64, request: Request) {
+    fn complete_batch_request(&self, token: u64, request: Request) {
         let mut state = self.now.borrow_mut();
         let CowState { batch, active, serial, .. } = &mut *state;
         let (Some(current_batch), Some(active_snapshot)) = (&mut *batch, &mut *active) else { return };
         if u64::from(*serial) != token >> 32 {
             return;
         }
-        let requests = current_batch.answered(
+        let requests = current_batch.complete_request(
             (token & u64::from(u32::MAX)) as usize,
             request,
             &active_snapshot.snapshot,
         );
-        if !current_batch.is_over() {
+        if !current_batch.is_done() {
             drop(state);
             return self.send(requests);
         }
         let (copy_error, cut_off, is_recorded) =
-            (current_batch.copy_error, current_batch.cut_off, current_batch.is_recorded);
+            (current_batch.copy_error, current_batch.invalidation_error, current_batch.is_recorded);
         *batch = None;
-        if let Some(error) =
-            copy_error.filter(|_| !std::mem::replace(&mut active_snapshot.has_lost, copy_error.is_some()))
+        if let Some(error) = copy_error
+            .filter(|_| !std::mem::replace(&mut active_snapshot.has_lost_chunks, copy_error.is_some()))
         {
             (active_snapshot.event_callback)(SnapshotEvent::CopyFailed(error));
         }
         if let Some(error) = cut_off {
-            (active_snapshot.event_callback)(SnapshotEvent::CutOff { why: error, is_recorded });
+            (active_snapshot.event_callback)(SnapshotEvent::Invalidated { why: error, is_recorded });
             *active = None;
         }
         drop(state);
@@ -333,7 +333,7 @@ impl CowInner {
 impl CompletionHandler for CowInner {
     fn complete(&self, token: u64, request: Request) {
         if token != PASSTHROUGH_TOKEN {
-            return self.answered(token, request);
+            return self.complete_batch_request(token, request);
         }
         self.writes_in_flight.set(self.writes_in_flight.get() - 1);
         let result = request.result;
@@ -347,7 +347,7 @@ impl CompletionHandler for CowInner {
 impl Drop for CowHandle {
     /// Stops copying and fails all waiting writes.
     fn drop(&mut self) {
-        let CowState { waiting, held, .. } = self.now.take();
+        let CowState { waiting, suspended_writes: held, .. } = self.now.take();
         let waiting = waiting.into_iter().map(|waiting| waiting.request);
         for request in waiting.chain(held.into_iter().flatten()) {
             self.thread.context.completions.push(request, Err(IoErrorKind::Gone.into()));

@@ -38,7 +38,8 @@ pub struct SnapshotOrigin {
     /// When the snapshot was taken, in Unix time.
     pub taken_at: u64,
     /// How much of the data the peer never had.
-    pub own_bytes: u64,
+    #[serde(rename = "own_bytes")]
+    pub diverged_bytes: u64,
 }
 
 /// A store's header. It is written only once.
@@ -46,7 +47,8 @@ pub struct SnapshotOrigin {
 #[serde(deny_unknown_fields)]
 pub struct StoreHeader {
     /// The origin of the snapshot.
-    pub about: SnapshotOrigin,
+    #[serde(rename = "about")]
+    pub origin: SnapshotOrigin,
     /// How much of the disk the snapshot covers.
     pub size_bytes: u64,
     /// The disk's logical block size.
@@ -64,16 +66,16 @@ impl Stored for StoreHeader {
 pub enum StoreHeaderError {
     /// The header is corrupt.
     #[error("{0}")]
-    Damaged(DecodeError),
+    Corrupt(DecodeError),
     /// The header contains an invalid size.
-    #[error("invalid snapshot header: {what} is {found}, expected {right}")]
+    #[error("invalid snapshot header: {field} is {found}, expected {expected}")]
     Size {
         /// The field's name.
-        what: &'static str,
+        field: &'static str,
         /// Its value.
         found: u64,
         /// The valid values.
-        right: String,
+        expected: String,
     },
     /// The header is too large for its reserved space.
     #[error(
@@ -106,13 +108,13 @@ impl StoreHeader {
         while size_bytes.div_ceil(chunk_bytes) > CHUNKS_MAX {
             chunk_bytes *= 2;
         }
-        StoreHeader { about, size_bytes, block_bytes, chunk_bytes }
+        StoreHeader { origin: about, size_bytes, block_bytes, chunk_bytes }
     }
 
     /// Encodes the header, padded to [`HEADER_BYTES`].
     pub fn encode(&self) -> Result<Vec<u8>, StoreHeaderError> {
         let mut bytes = to_bytes(self).map_err(|e| {
-            StoreHeaderError::Damaged(DecodeError::Content(format!("cannot encode the snapshot header: {e}")))
+            StoreHeaderError::Corrupt(DecodeError::Content(format!("cannot encode the snapshot header: {e}")))
         })?;
         if bytes.len() > HEADER_BYTES as usize {
             return Err(StoreHeaderError::TooLong(bytes.len()));
@@ -124,7 +126,7 @@ impl StoreHeader {
     /// Reads what [`StoreHeader::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<StoreHeader, StoreHeaderError> {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        let header: StoreHeader = from_bytes(&bytes[..end]).map_err(StoreHeaderError::Damaged)?;
+        let header: StoreHeader = from_bytes(&bytes[..end]).map_err(StoreHeaderError::Corrupt)?;
         let invalid = |what, found, expected: &str| {
             Err(StoreHeaderError::Size { what, found, right: expected.to_owned() })
         };

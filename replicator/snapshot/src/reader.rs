@@ -45,7 +45,7 @@ impl SnapshotDevice {
 
 impl fmt::Debug for SnapshotDevice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SnapshotDevice({:?})", self.snapshot.header.about)
+        write!(f, "SnapshotDevice({:?})", self.snapshot.header.origin)
     }
 }
 
@@ -60,7 +60,7 @@ impl BlockDevice for SnapshotDevice {
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         // A snapshot that has stopped copying no longer reads from the disk.
-        let disk = match self.snapshot.figures().is_cut_off {
+        let disk = match self.snapshot.stats().is_invalidated {
             true => None,
             false => Some((self.disk)()?.open(context)?),
         };
@@ -75,7 +75,7 @@ impl BlockDevice for SnapshotDevice {
     }
 
     /// A snapshot's size never changes.
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
 struct SnapshotReader(Rc<ReaderInner>);
@@ -137,7 +137,7 @@ impl ReaderInner {
             ChunkSource::Disk => (self.disk.clone().ok_or(IoErrorKind::Gone.into()), at),
             ChunkSource::Store(snapshot) => (self.store(&snapshot), snapshot.layout.data + at),
             ChunkSource::Zeroes => {
-                self.put(key, at, &vec![0; len]);
+                self.copy_to_caller(key, at, &vec![0; len]);
                 self.part_done(key, Ok(()));
                 return to;
             }
@@ -158,7 +158,7 @@ impl ReaderInner {
     }
 
     fn store(&self, snapshot: &Snapshot) -> Result<Rc<dyn Channel>, IoError> {
-        let id = snapshot.header.about.id;
+        let id = snapshot.header.origin.id;
         if let Some(channel) = self.stores.borrow().get(&id) {
             return Ok(Rc::clone(channel));
         }
@@ -168,7 +168,7 @@ impl ReaderInner {
     }
 
     /// Copies bytes into the caller's buffers.
-    fn put(&self, key: usize, at: u64, mut bytes: &[u8]) {
+    fn copy_to_caller(&self, key: usize, at: u64, mut bytes: &[u8]) {
         let mut reads = self.reads.borrow_mut();
         let Some(read) = reads.get_mut(key) else { return };
         let mut skip = (at - read.request.offset) as usize;
@@ -211,7 +211,7 @@ impl CompletionHandler for ReadPart {
             return reader.part_done(key, Ok(()));
         }
         if request.result.is_ok() {
-            request.bufs.iter().for_each(|buf| reader.put(key, self.at, buf));
+            request.bufs.iter().for_each(|buf| reader.copy_to_caller(key, self.at, buf));
         }
         reader.part_done(key, request.result);
     }

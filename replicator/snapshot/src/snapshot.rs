@@ -19,20 +19,20 @@ pub struct Snapshot {
     pub layout: StoreLayout,
     /// The device that holds the store.
     pub store: Arc<dyn BlockDevice>,
-    room: Box<FreeSpaceFn>,
+    free_space_fn: Box<FreeSpaceFn>,
     state: Mutex<SnapshotState>,
 }
 
 struct SnapshotState {
     map: ChunkMap,
     /// The disk was written to without copying, so anything that is not in the store is unknown.
-    is_cut_off: bool,
+    is_invalidated: bool,
     newer: Option<Arc<Snapshot>>,
 }
 
 impl fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Snapshot({:?}, {:?})", self.header, self.figures())
+        write!(f, "Snapshot({:?}, {:?})", self.header, self.stats())
     }
 }
 
@@ -44,13 +44,13 @@ pub struct SnapshotStatistics {
     /// Bytes that were overwritten without a copy.
     pub lost_bytes: u64,
     /// The disk was written to without copying, so anything that is not in the store is unknown.
-    pub is_cut_off: bool,
+    pub is_invalidated: bool,
 }
 
 impl SnapshotStatistics {
     /// Whether everything can be read.
-    pub fn is_whole(&self) -> bool {
-        self.lost_bytes == 0 && !self.is_cut_off
+    pub fn is_intact(&self) -> bool {
+        self.lost_bytes == 0 && !self.is_invalidated
     }
 }
 
@@ -64,7 +64,7 @@ pub(crate) enum ChunkSource {
 }
 
 impl Snapshot {
-    /// Creates a snapshot from a new or loaded store. Set `is_cut_off` if the block at [`StoreLayout::invalidation_marker`] is not zero.
+    /// Creates a snapshot from a new or loaded store. Set `is_invalidated` if the block at [`StoreLayout::invalidation_marker`] is not zero.
     pub fn new(
         header: StoreHeader,
         (map, is_cut_off): (ChunkMap, bool),
@@ -72,58 +72,58 @@ impl Snapshot {
         free_space: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> Arc<Snapshot> {
         let layout = header.layout();
-        let state = Mutex::new(SnapshotState { map, is_cut_off, newer: None });
-        Arc::new(Snapshot { header, layout, store, room: Box::new(free_space), state })
+        let state = Mutex::new(SnapshotState { map, is_invalidated: is_cut_off, newer: None });
+        Arc::new(Snapshot { header, layout, store, free_space_fn: Box::new(free_space), state })
     }
 
     fn state(&self) -> MutexGuard<'_, SnapshotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn room(&self) -> u64 {
-        (self.room)()
+    pub(crate) fn free_space(&self) -> u64 {
+        (self.free_space_fn)()
     }
 
     /// The current statistics.
-    pub fn figures(&self) -> SnapshotStatistics {
+    pub fn stats(&self) -> SnapshotStatistics {
         let state = self.state();
         SnapshotStatistics {
             stored_bytes: state.map.stored() * self.header.chunk_bytes,
-            lost_bytes: state.map.lost() * self.header.chunk_bytes,
-            is_cut_off: state.is_cut_off,
+            lost_bytes: state.map.lost_chunks() * self.header.chunk_bytes,
+            is_invalidated: state.is_invalidated,
         }
     }
 
     /// Whether nothing has been overwritten, so that the snapshot equals the disk.
     pub fn is_untouched(&self) -> bool {
         let state = self.state();
-        !state.is_cut_off && state.newer.is_none() && state.map.is_empty()
+        !state.is_invalidated && state.newer.is_none() && state.map.is_empty()
     }
 
     /// Makes this snapshot depend on a newer one of the same disk, which receives all copies from now on.
     pub fn chain_to_newer(&self, newer: &Arc<Snapshot>) {
         let mut state = self.state();
         // A reattached disk continues with the snapshot that it had.
-        if !state.is_cut_off && !std::ptr::eq(self, Arc::as_ptr(newer)) {
+        if !state.is_invalidated && !std::ptr::eq(self, Arc::as_ptr(newer)) {
             state.newer = Some(Arc::clone(newer));
         }
     }
 
     /// Stops copying. Anything that is not in the store then reads as an error. The caller must persist this by writing a
     /// non-zero block to [`StoreLayout::invalidation_marker`].
-    pub fn cut_off(&self) {
-        self.state().is_cut_off = true;
+    pub fn invalidate(&self) {
+        self.state().is_invalidated = true;
     }
 
     /// Whether a chunk may be overwritten.
-    pub(crate) fn is_settled(&self, chunk: u64) -> bool {
-        self.state().map.place(chunk) != ChunkLocation::Disk
+    pub(crate) fn can_overwrite(&self, chunk: u64) -> bool {
+        self.state().map.location(chunk) != ChunkLocation::Disk
     }
 
     /// Records the new locations of chunks. Returns the changed map pages with their offsets in the store.
-    pub(crate) fn note(&self, locations: &[(u64, ChunkLocation)]) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn record_locations(&self, locations: &[(u64, ChunkLocation)]) -> Vec<(u64, Vec<u8>)> {
         let mut state = self.state();
-        locations.iter().for_each(|&(chunk, location)| state.map.put(chunk, location));
+        locations.iter().for_each(|&(chunk, location)| state.map.set_location(chunk, location));
         let mut pages: Vec<u32> = locations.iter().map(|&(chunk, _)| ChunkMap::page_of(chunk)).collect();
         pages.sort_unstable();
         pages.dedup();
@@ -140,11 +140,11 @@ impl Snapshot {
             let chunk = offset / size;
             end = end.min((chunk + 1) * size);
             let state = snapshot.state();
-            let source = match state.map.place(chunk) {
+            let source = match state.map.location(chunk) {
                 ChunkLocation::Store => ChunkSource::Store(Arc::clone(&snapshot)),
                 ChunkLocation::Zeroes => ChunkSource::Zeroes,
                 ChunkLocation::Lost => ChunkSource::Lost,
-                ChunkLocation::Disk if state.is_cut_off => ChunkSource::Lost,
+                ChunkLocation::Disk if state.is_invalidated => ChunkSource::Lost,
                 ChunkLocation::Disk => match &state.newer {
                     None => ChunkSource::Disk,
                     Some(newer) => {

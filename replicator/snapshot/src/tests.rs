@@ -23,7 +23,7 @@ const CHUNK: u64 = 8192;
 /// The token of a request that the test waits for synchronously.
 const SYNC_TOKEN: u64 = 7;
 
-fn about(id: u32) -> SnapshotOrigin {
+fn snapshot_origin(id: u32) -> SnapshotOrigin {
     SnapshotOrigin {
         id,
         resource: "r0".into(),
@@ -34,12 +34,12 @@ fn about(id: u32) -> SnapshotOrigin {
         snapshot_uuid: 0,
         generation: 0x1234,
         taken_at: 1_800_000_000,
-        own_bytes: 4096,
+        diverged_bytes: 4096,
     }
 }
 
 fn header(id: u32) -> StoreHeader {
-    StoreHeader { chunk_bytes: CHUNK, ..StoreHeader::new(about(id), SIZE - 512, 512) }
+    StoreHeader { chunk_bytes: CHUNK, ..StoreHeader::new(snapshot_origin(id), SIZE - 512, 512) }
 }
 
 /// Collects completed requests.
@@ -101,7 +101,7 @@ impl SimHost {
     }
 
     /// Runs one request to completion. Other requests may complete meanwhile.
-    fn ask(&mut self, channel: &dyn Channel, request: Request) -> Request {
+    fn run_request(&mut self, channel: &dyn Channel, request: Request) -> Request {
         self.submit(channel, SYNC_TOKEN, request);
         for _ in 0..100_000 {
             let found = self.completed.0.borrow().iter().position(|(token, _)| *token == SYNC_TOKEN);
@@ -115,18 +115,18 @@ impl SimHost {
 
     fn write(&mut self, channel: &dyn Channel, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
         let bufs = Bufs::from_iter([block::Buf::copy_of(bytes)]);
-        self.ask(channel, Request::write(offset, bufs, true)).result
+        self.run_request(channel, Request::write(offset, bufs, true)).result
     }
 
     fn read(&mut self, channel: &dyn Channel, offset: u64, len: u64) -> Result<Vec<u8>, IoError> {
         // Use two buffers, as real callers may.
         let half = (len / 1024 * 512) as usize;
         let bufs = Bufs::from_iter([half, len as usize - half].map(|n| self.context.pool.get(n)));
-        let done = self.ask(channel, Request::read(offset, bufs));
+        let done = self.run_request(channel, Request::read(offset, bufs));
         done.result.map(|()| done.bufs.iter().flat_map(|buf| buf.to_vec()).collect())
     }
 
-    fn make(&mut self, store: usize) -> Arc<Snapshot> {
+    fn create_snapshot(&mut self, store: usize) -> Arc<Snapshot> {
         let header = header(store as u32 + 1);
         let channel = block::BlockDevice::open(&self.stores[store], &self.context).unwrap();
         self.write(&*channel, 0, &header.encode().unwrap()).unwrap();
@@ -157,7 +157,7 @@ impl SimHost {
     }
 
     /// Reads a whole snapshot.
-    fn look(&mut self, snapshot: &Arc<Snapshot>) -> Result<Vec<u8>, IoError> {
+    fn read_snapshot(&mut self, snapshot: &Arc<Snapshot>) -> Result<Vec<u8>, IoError> {
         let disk = self.disk.clone();
         let device = SnapshotDevice::new(Arc::clone(snapshot), move || Ok(Arc::new(disk.clone())));
         let channel = block::BlockDevice::open(&device, &self.context).unwrap();
@@ -165,8 +165,8 @@ impl SimHost {
     }
 
     fn crash(&mut self) {
-        self.disk.crash(InFlightPolicy::Die);
-        self.stores.iter().for_each(|store| _ = store.crash(InFlightPolicy::Die));
+        self.disk.crash(InFlightPolicy::Drop);
+        self.stores.iter().for_each(|store| _ = store.crash(InFlightPolicy::Drop));
         self.context.completions.abandon();
         self.completed.0.take().into_iter().for_each(|(_, request)| request.abandon());
     }
@@ -209,10 +209,10 @@ fn snapshot_contents_survive_crashes() {
     each_seed(16, |seed| {
         let (mut host, mut random) = (SimHost::new(seed, 1), SeededRandom::new(seed));
         let before = fill(&mut host, &mut random);
-        let mut snapshot = host.make(0);
+        let mut snapshot = host.create_snapshot(0);
         for boot in 0..4 {
             let cow_channel = host.cow_channel();
-            cow_channel.keep(&snapshot, |event| panic!("{event:?}")).unwrap();
+            cow_channel.start_snapshot(&snapshot, |event| panic!("{event:?}")).unwrap();
             for _ in 0..random.next_u64() % 60 {
                 host.submit(&cow_channel, 0, change(&mut random));
                 (0..random.next_u64() % 30).for_each(|_| host.step());
@@ -220,15 +220,18 @@ fn snapshot_contents_survive_crashes() {
             if boot == 2 {
                 // The snapshot must also read correctly while writes are in flight.
                 let now = host.now;
-                assert!(host.look(&snapshot).is_ok_and(|found| found == before), "seed {seed} at {now:?}");
+                assert!(
+                    host.read_snapshot(&snapshot).is_ok_and(|found| found == before),
+                    "seed {seed} at {now:?}"
+                );
             }
             drop(cow_channel);
             host.crash();
             snapshot = host.load(0);
-            assert!(snapshot.figures().is_whole());
-            assert!(host.look(&snapshot).unwrap() == before, "seed {seed}, boot {boot}");
+            assert!(snapshot.stats().is_intact());
+            assert!(host.read_snapshot(&snapshot).unwrap() == before, "seed {seed}, boot {boot}");
         }
-        assert!(snapshot.figures().stored_bytes <= before.len() as u64 + CHUNK);
+        assert!(snapshot.stats().stored_bytes <= before.len() as u64 + CHUNK);
     });
 }
 
@@ -238,8 +241,8 @@ fn chained_snapshots_each_preserve_their_point_in_time() {
         let (mut host, mut random) = (SimHost::new(seed, 2), SeededRandom::new(seed));
         let first = fill(&mut host, &mut random);
         let cow_channel = host.cow_channel();
-        let one = host.make(0);
-        cow_channel.keep(&one, |event| panic!("{event:?}")).unwrap();
+        let one = host.create_snapshot(0);
+        cow_channel.start_snapshot(&one, |event| panic!("{event:?}")).unwrap();
         for _ in 0..20 {
             let (offset, bytes) = (random.next_u64() % 200 * 4096, random_bytes(&mut random, 4096));
             host.submit(
@@ -250,8 +253,8 @@ fn chained_snapshots_each_preserve_their_point_in_time() {
             host.step();
         }
         // Some of these writes are still in flight.
-        cow_channel.hold();
-        let two = host.make(1);
+        cow_channel.suspend_writes();
+        let two = host.create_snapshot(1);
         let mut later = Vec::new();
         for _ in 0..20 {
             later.push(change(&mut random));
@@ -264,12 +267,12 @@ fn chained_snapshots_each_preserve_their_point_in_time() {
         let disk = host.disk.clone();
         let channel = block::BlockDevice::open(&disk, &host.context).unwrap();
         let second = host.read(&*channel, 0, SIZE - 512).unwrap();
-        cow_channel.keep(&two, |event| panic!("{event:?}")).unwrap();
+        cow_channel.start_snapshot(&two, |event| panic!("{event:?}")).unwrap();
         host.wait(n);
-        assert!(host.look(&one).unwrap() == first, "seed {seed}");
-        assert!(host.look(&two).unwrap() == second, "seed {seed}");
-        cow_channel.forget(&one);
-        assert!(host.look(&two).unwrap() == second && host.look(&one).is_err());
+        assert!(host.read_snapshot(&one).unwrap() == first, "seed {seed}");
+        assert!(host.read_snapshot(&two).unwrap() == second, "seed {seed}");
+        cow_channel.remove_snapshot(&one);
+        assert!(host.read_snapshot(&two).unwrap() == second && host.read_snapshot(&one).is_err());
     });
 }
 
@@ -277,21 +280,22 @@ fn chained_snapshots_each_preserve_their_point_in_time() {
 fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
     let (mut host, mut random) = (SimHost::new(1, 1), SeededRandom::new(1));
     let before = fill(&mut host, &mut random);
-    let snapshot = host.make(0);
+    let snapshot = host.create_snapshot(0);
     let cow_channel = host.cow_channel();
     let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
     let event_callback = Rc::clone(&events);
-    cow_channel.keep(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    cow_channel.start_snapshot(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
     for chunk in 0..5 {
         host.free_bytes.store(if chunk < 3 { CHUNK } else { CHUNK - 1 }, Ordering::Relaxed);
         host.write(&cow_channel, chunk * CHUNK, &[0xee; 512]).unwrap();
     }
     assert_eq!(*events.borrow(), [SnapshotEvent::CopyFailed(IoErrorKind::NoSpace.into())]);
-    let figures = SnapshotStatistics { stored_bytes: 3 * CHUNK, lost_bytes: 2 * CHUNK, is_cut_off: false };
-    assert_eq!(snapshot.figures(), figures);
+    let figures =
+        SnapshotStatistics { stored_bytes: 3 * CHUNK, lost_bytes: 2 * CHUNK, is_invalidated: false };
+    assert_eq!(snapshot.stats(), figures);
     host.crash();
     let snapshot = host.load(0);
-    assert_eq!(snapshot.figures(), figures);
+    assert_eq!(snapshot.stats(), figures);
     let disk = host.disk.clone();
     let device = SnapshotDevice::new(snapshot, move || Ok(Arc::new(disk.clone())));
     let channel = block::BlockDevice::open(&device, &host.context).unwrap();
@@ -312,33 +316,39 @@ fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
 fn store_failure_invalidates_snapshot_persistently() {
     let (mut host, mut random) = (SimHost::new(2, 1), SeededRandom::new(2));
     fill(&mut host, &mut random);
-    let snapshot = host.make(0);
+    let snapshot = host.create_snapshot(0);
     let cow_channel = host.cow_channel();
     let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
     let event_callback = Rc::clone(&events);
-    cow_channel.keep(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    cow_channel.start_snapshot(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
     host.write(&cow_channel, 0, &[0xee; 512]).unwrap();
-    let fails = Fault::everywhere(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
+    let fails = Fault::whole_device(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium));
     host.stores[0].inject(fails.times(1));
     host.write(&cow_channel, CHUNK, &[0xee; 512]).unwrap();
     host.write(&cow_channel, 2 * CHUNK, &[0xee; 512]).unwrap();
-    assert!(matches!(events.borrow()[..], [SnapshotEvent::CutOff { is_recorded: true, .. }]), "{events:?}");
+    assert!(
+        matches!(events.borrow()[..], [SnapshotEvent::Invalidated { is_recorded: true, .. }]),
+        "{events:?}"
+    );
     host.crash();
     let snapshot = host.load(0);
-    assert!(!snapshot.figures().is_whole() && snapshot.figures().is_cut_off);
-    assert_eq!(host.look(&snapshot).unwrap_err().kind, IoErrorKind::Medium);
+    assert!(!snapshot.stats().is_intact() && snapshot.stats().is_invalidated);
+    assert_eq!(host.read_snapshot(&snapshot).unwrap_err().kind, IoErrorKind::Medium);
 }
 
 #[test]
 fn invalidation_that_cannot_be_persisted_is_reported_to_caller() {
     let mut host = SimHost::new(3, 1);
-    let (snapshot, cow_channel) = (host.make(0), host.cow_channel());
+    let (snapshot, cow_channel) = (host.create_snapshot(0), host.cow_channel());
     let events: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
     let event_callback = Rc::clone(&events);
-    cow_channel.keep(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
-    host.stores[0].inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
+    cow_channel.start_snapshot(&snapshot, move |event| event_callback.borrow_mut().push(event)).unwrap();
+    host.stores[0].inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
     host.write(&cow_channel, 0, &[0xee; 512]).unwrap();
-    assert!(matches!(events.borrow()[..], [SnapshotEvent::CutOff { is_recorded: false, .. }]), "{events:?}");
+    assert!(
+        matches!(events.borrow()[..], [SnapshotEvent::Invalidated { is_recorded: false, .. }]),
+        "{events:?}"
+    );
 }
 
 #[test]
@@ -360,9 +370,10 @@ fn invalid_store_header_is_rejected_with_expected_values() {
     let mut damaged = good.encode().unwrap();
     damaged[20] ^= 1;
     assert!(StoreHeader::decode(&damaged).unwrap_err().to_string().contains("checksum"));
-    let long = StoreHeader { about: SnapshotOrigin { disk: "x".repeat(20_000), ..about(1) }, ..good };
+    let long =
+        StoreHeader { origin: SnapshotOrigin { disk: "x".repeat(20_000), ..snapshot_origin(1) }, ..good };
     assert!(long.encode().unwrap_err().to_string().contains("path is too long"));
     // The largest permitted disk has a map of 64 MiB.
-    let huge = StoreHeader::new(about(1), 1 << 50, 512);
+    let huge = StoreHeader::new(snapshot_origin(1), 1 << 50, 512);
     assert!(u64::from(huge.layout().map_pages) * MAP_PAGE_BYTES <= 64 << 20);
 }

@@ -127,7 +127,7 @@ impl SharedSecret {
     ///
     /// # Errors
     /// The peer's challenge starts with this node's own.
-    pub fn answer(&self, own: &Challenge, peer: &Challenge) -> Result<Digest, AuthError> {
+    pub fn compute_response(&self, own: &Challenge, peer: &Challenge) -> Result<Digest, AuthError> {
         if peer.starts_with(own) {
             return Err(AuthError::Reflected);
         }
@@ -182,7 +182,7 @@ mod tests {
         for algorithm in Algorithm::ALL.into_iter().skip(1) {
             let secret = SharedSecret::new(algorithm.name(), "s").unwrap();
             let (a, b) = (Challenge::random(&mut random), Challenge::random(&mut random));
-            let response = secret.answer(&a, &b).unwrap();
+            let response = secret.compute_response(&a, &b).unwrap();
             assert_eq!(secret.check(&b, &response), Ok(()), "{algorithm}");
             assert_eq!(secret.check(&a, &response), Err(AuthError::Refused), "{algorithm}");
         }
@@ -193,9 +193,9 @@ mod tests {
         let mut random = SeededRandom::new(4);
         let secret = SharedSecret::new("md5", "secret").unwrap();
         let own = Challenge::random(&mut random);
-        assert_eq!(secret.answer(&own, &own), Err(AuthError::Reflected));
+        assert_eq!(secret.compute_response(&own, &own), Err(AuthError::Reflected));
         let longer = Challenge::new(&[&own[..], &[0; 8]].concat()).unwrap();
-        assert_eq!(secret.answer(&own, &longer), Err(AuthError::Reflected));
+        assert_eq!(secret.compute_response(&own, &longer), Err(AuthError::Reflected));
     }
 
     #[test]

@@ -22,13 +22,13 @@ impl fmt::Display for SocketKind {
 /// What a packet type requires beyond the lowest protocol version.
 #[derive(Clone, Copy)]
 enum PacketRequirement {
-    Nothing,
+    Unconditional,
     Version(u32, &'static str),
-    Below(u32, &'static str),
+    VersionBelow(u32, &'static str),
     Feature(Features, &'static str),
 }
 
-use PacketRequirement::{Below, Feature, Nothing, Version};
+use PacketRequirement::{Feature, Unconditional, Version, VersionBelow};
 
 macro_rules! commands {
     ($($variant:ident = $code:literal, $name:literal, $on:pat, $needs:expr;)*) => {
@@ -66,34 +66,34 @@ macro_rules! commands {
 }
 
 commands! {
-    Data = 0x00, "DATA", SocketKind::Data, Nothing;
-    DataReply = 0x01, "DATA_REPLY", SocketKind::Data, Nothing;
-    RsDataReply = 0x02, "RS_DATA_REPLY", SocketKind::Data, Nothing;
-    Barrier = 0x03, "BARRIER", SocketKind::Data, Nothing;
-    Bitmap = 0x04, "BITMAP", SocketKind::Data, Nothing;
-    UnplugRemote = 0x07, "UNPLUG_REMOTE", SocketKind::Data, Nothing;
-    DataRequest = 0x08, "DATA_REQUEST", SocketKind::Data, Nothing;
-    RsDataRequest = 0x09, "RS_DATA_REQUEST", SocketKind::Data, Nothing;
-    SyncParam = 0x0a, "SYNC_PARAM", SocketKind::Data, Below(89, "a version below 89 (later ones use SYNC_PARAM89)");
-    Protocol = 0x0b, "PROTOCOL", SocketKind::Data, Nothing;
-    Uuids = 0x0c, "UUIDS", SocketKind::Data, Nothing;
-    Sizes = 0x0d, "SIZES", SocketKind::Data, Nothing;
-    State = 0x0e, "STATE", SocketKind::Data, Nothing;
-    SyncUuid = 0x0f, "SYNC_UUID", SocketKind::Data, Nothing;
-    AuthChallenge = 0x10, "AUTH_CHALLENGE", SocketKind::Data, Nothing;
-    AuthResponse = 0x11, "AUTH_RESPONSE", SocketKind::Data, Nothing;
-    StateChgReq = 0x12, "STATE_CHG_REQ", SocketKind::Data, Nothing;
-    Ping = 0x13, "PING", SocketKind::Meta, Nothing;
-    PingAck = 0x14, "PING_ACK", SocketKind::Meta, Nothing;
-    RecvAck = 0x15, "RECV_ACK", SocketKind::Meta, Nothing;
-    WriteAck = 0x16, "WRITE_ACK", SocketKind::Meta, Nothing;
-    RsWriteAck = 0x17, "RS_WRITE_ACK", SocketKind::Meta, Nothing;
-    Superseded = 0x18, "SUPERSEDED", SocketKind::Meta, Nothing;
-    NegAck = 0x19, "NEG_ACK", SocketKind::Meta, Nothing;
-    NegDreply = 0x1a, "NEG_DREPLY", SocketKind::Meta, Nothing;
-    NegRsDreply = 0x1b, "NEG_RS_DREPLY", SocketKind::Meta, Nothing;
-    BarrierAck = 0x1c, "BARRIER_ACK", SocketKind::Meta, Nothing;
-    StateChgReply = 0x1d, "STATE_CHG_REPLY", SocketKind::Meta, Nothing;
+    Data = 0x00, "DATA", SocketKind::Data, Unconditional;
+    DataReply = 0x01, "DATA_REPLY", SocketKind::Data, Unconditional;
+    RsDataReply = 0x02, "RS_DATA_REPLY", SocketKind::Data, Unconditional;
+    Barrier = 0x03, "BARRIER", SocketKind::Data, Unconditional;
+    Bitmap = 0x04, "BITMAP", SocketKind::Data, Unconditional;
+    UnplugRemote = 0x07, "UNPLUG_REMOTE", SocketKind::Data, Unconditional;
+    DataRequest = 0x08, "DATA_REQUEST", SocketKind::Data, Unconditional;
+    RsDataRequest = 0x09, "RS_DATA_REQUEST", SocketKind::Data, Unconditional;
+    SyncParam = 0x0a, "SYNC_PARAM", SocketKind::Data, VersionBelow(89, "a version below 89 (later ones use SYNC_PARAM89)");
+    Protocol = 0x0b, "PROTOCOL", SocketKind::Data, Unconditional;
+    Uuids = 0x0c, "UUIDS", SocketKind::Data, Unconditional;
+    Sizes = 0x0d, "SIZES", SocketKind::Data, Unconditional;
+    State = 0x0e, "STATE", SocketKind::Data, Unconditional;
+    SyncUuid = 0x0f, "SYNC_UUID", SocketKind::Data, Unconditional;
+    AuthChallenge = 0x10, "AUTH_CHALLENGE", SocketKind::Data, Unconditional;
+    AuthResponse = 0x11, "AUTH_RESPONSE", SocketKind::Data, Unconditional;
+    StateChgReq = 0x12, "STATE_CHG_REQ", SocketKind::Data, Unconditional;
+    Ping = 0x13, "PING", SocketKind::Meta, Unconditional;
+    PingAck = 0x14, "PING_ACK", SocketKind::Meta, Unconditional;
+    RecvAck = 0x15, "RECV_ACK", SocketKind::Meta, Unconditional;
+    WriteAck = 0x16, "WRITE_ACK", SocketKind::Meta, Unconditional;
+    RsWriteAck = 0x17, "RS_WRITE_ACK", SocketKind::Meta, Unconditional;
+    Superseded = 0x18, "SUPERSEDED", SocketKind::Meta, Unconditional;
+    NegAck = 0x19, "NEG_ACK", SocketKind::Meta, Unconditional;
+    NegDreply = 0x1a, "NEG_DREPLY", SocketKind::Meta, Unconditional;
+    NegRsDreply = 0x1b, "NEG_RS_DREPLY", SocketKind::Meta, Unconditional;
+    BarrierAck = 0x1c, "BARRIER_ACK", SocketKind::Meta, Unconditional;
+    StateChgReply = 0x1d, "STATE_CHG_REPLY", SocketKind::Meta, Unconditional;
     OvRequest = 0x1e, "OV_REQUEST", SocketKind::Data, Version(88, "version 88");
     OvReply = 0x1f, "OV_REPLY", SocketKind::Data, Version(88, "version 88");
     OvResult = 0x20, "OV_RESULT", SocketKind::Meta, Version(88, "version 88");
@@ -125,9 +125,9 @@ impl Command {
     #[inline]
     pub(crate) fn check(self, dialect: &WireFormat) -> Result<(), WireError> {
         let (agreed, needs) = match self.needs() {
-            Nothing => return Ok(()),
+            Unconditional => return Ok(()),
             Version(first, needs) => (dialect.version.get() >= first, needs),
-            Below(end, needs) => (dialect.version.get() < end, needs),
+            VersionBelow(end, needs) => (dialect.version.get() < end, needs),
             Feature(feature, needs) => (dialect.features.has(feature), needs),
         };
         if agreed { Ok(()) } else { Err(WireError::NotNegotiated { command: self, needs }) }

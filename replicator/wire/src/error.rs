@@ -46,12 +46,12 @@ pub enum WireError {
         expected: &'static str,
     },
     /// A decoder was given more or fewer bytes than the header announced.
-    #[error("{command}: got {given} bytes, expected {expected}")]
+    #[error("{command}: got {actual} bytes, expected {expected}")]
     HeadLength {
         /// The packet.
         command: Command,
         /// The number of bytes given.
-        given: usize,
+        actual: usize,
         /// The number of bytes expected.
         expected: usize,
     },

@@ -11,21 +11,21 @@ pub const HEAD_BYTES_MAX: usize = HEADER_MAX + FIXED_BYTES_MAX + DIGEST_BYTES_MA
 /// Reads the fields of one packet.
 pub(crate) struct FieldReader<'a> {
     pub(crate) command: Command,
-    given: usize,
+    total_len: usize,
     rest: &'a [u8],
 }
 
 impl<'a> FieldReader<'a> {
     #[inline]
     pub(crate) fn new(command: Command, bytes: &'a [u8]) -> Self {
-        FieldReader { command, given: bytes.len(), rest: bytes }
+        FieldReader { command, total_len: bytes.len(), rest: bytes }
     }
 
     #[inline]
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let Some((bytes, rest)) = self.rest.split_first_chunk() else {
-            let expected = self.given - self.rest.len() + N;
-            return Err(WireError::HeadLength { command: self.command, given: self.given, expected });
+            let expected = self.total_len - self.rest.len() + N;
+            return Err(WireError::HeadLength { command: self.command, given: self.total_len, expected });
         };
         self.rest = rest;
         Ok(*bytes)
@@ -52,7 +52,7 @@ impl<'a> FieldReader<'a> {
     }
 
     /// An error for an invalid field.
-    pub(crate) fn bad(
+    pub(crate) fn invalid_field(
         &self,
         field: &'static str,
         value: impl Into<u64>,

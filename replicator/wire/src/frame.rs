@@ -19,7 +19,7 @@ pub struct Frame {
     /// The volume number. It is 0 for packets that concern the connection.
     pub volume: u16,
     /// The size of the fixed fields; at most [`FIXED_BYTES_MAX`].
-    pub fixed: u32,
+    pub fixed_len: u32,
     /// The size of the digest; at most [`DIGEST_BYTES_MAX`].
     pub digest: u32,
     /// The size of the data or bitmap; at most [`WireFormat::request_bytes_max`].
@@ -43,10 +43,10 @@ impl Frame {
         let command = Command::from_code(header.code, socket);
         let command = command.ok_or(WireError::Unknown { code: header.code, socket })?;
         command.check(dialect)?;
-        let parts = parts(command, dialect, header.len);
+        let parts = part_sizes(command, dialect, header.len);
         let length = |expected| WireError::Length { command, len: header.len, expected };
         let (fixed, digest, payload) = parts.map_err(length)?;
-        Ok(Frame { command, volume: header.volume, fixed, digest, payload })
+        Ok(Frame { command, volume: header.volume, fixed_len: fixed, digest, payload })
     }
 
     /// Splits the packet at the start of `bytes` into its frame, its head and the remaining bytes. `None` while the head is
@@ -67,12 +67,12 @@ impl Frame {
 
     /// The size of the fixed part and the digest, which is what [`crate::DataPacket::decode`] takes.
     pub const fn head_len(&self) -> usize {
-        (self.fixed + self.digest) as usize
+        (self.fixed_len + self.digest) as usize
     }
 
     /// The packet's size without the header.
     pub const fn len(&self) -> u32 {
-        self.fixed + self.digest + self.payload
+        self.fixed_len + self.digest + self.payload
     }
 
     /// Whether the packet consists only of its header.
@@ -82,7 +82,7 @@ impl Frame {
 
     /// The digest within `head`.
     pub fn digest_of<'a>(&self, head: &'a [u8]) -> &'a [u8] {
-        head.get(self.fixed as usize..self.head_len()).unwrap_or_default()
+        head.get(self.fixed_len as usize..self.head_len()).unwrap_or_default()
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn check_parts(
     (fixed, digest, payload): (u32, u32, u32),
 ) -> Result<u32, WireError> {
     let len = (fixed + digest).saturating_add(payload);
-    match parts(command, dialect, len) {
+    match part_sizes(command, dialect, len) {
         Ok(right) if right == (fixed, digest, payload) => Ok(len),
         Ok(_) => Err(WireError::Length { command, len, expected: "a different digest or payload size" }),
         Err(expected) => Err(WireError::Length { command, len, expected }),
@@ -125,7 +125,7 @@ fn with_data(len: u32, fixed: u32, dialect: &WireFormat, max: u32, expected: &'s
 }
 
 #[inline]
-fn parts(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
+fn part_sizes(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
     let version = dialect.version.get();
     let bitmap_max = dialect.bitmap_bytes_max() as u32;
     match command {
@@ -220,7 +220,7 @@ mod tests {
                     for len in lens {
                         let Ok(frame) = decode(&dialect, command, len) else { continue };
                         assert_eq!(frame.len(), len);
-                        assert!(frame.fixed as usize <= FIXED_BYTES_MAX && frame.digest <= 64);
+                        assert!(frame.fixed_len as usize <= FIXED_BYTES_MAX && frame.digest <= 64);
                         assert!(frame.payload <= dialect.request_bytes_max());
                     }
                 }
@@ -248,7 +248,7 @@ mod tests {
         let dialect =
             WireFormat::new(ProtocolVersion::MAX, Features::ALL).with_integrity(Some(Algorithm::Sha1));
         let frame = decode(&dialect, Command::Data, 24 + 20 + 4096).unwrap();
-        assert_eq!((frame.fixed, frame.digest, frame.payload), (24, 20, 4096));
+        assert_eq!((frame.fixed_len, frame.digest, frame.payload), (24, 20, 4096));
         assert!(decode(&dialect, Command::Data, 24 + 4096).is_err(), "no digest");
         let zeroes = decode(&dialect, Command::Zeroes, 28).unwrap();
         assert_eq!((zeroes.digest, zeroes.payload), (0, 0), "a packet without data has no digest");

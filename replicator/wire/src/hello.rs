@@ -39,21 +39,21 @@ pub struct NegotiatedFeatures {
 
 impl FeatureOffer {
     /// This implementation's offer.
-    pub const OURS: FeatureOffer = FeatureOffer {
+    pub const LOCAL: FeatureOffer = FeatureOffer {
         min: ProtocolVersion::MIN.get(),
         max: ProtocolVersion::MAX.get(),
         features: Features::ALL,
-        plinth: Some(PlinthOffer::OURS),
+        plinth: Some(PlinthOffer::LOCAL),
     };
 
     /// What this offer and the peer's have in common. `None` if they share no version.
-    pub fn agree(&self, peer: &FeatureOffer) -> Option<NegotiatedFeatures> {
-        let version = ProtocolVersion::agree(peer.min, peer.max)?;
+    pub fn negotiate(&self, peer: &FeatureOffer) -> Option<NegotiatedFeatures> {
+        let version = ProtocolVersion::negotiate(peer.min, peer.max)?;
         let version = if version.get() > self.max { ProtocolVersion::new(self.max)? } else { version };
         if version.get() < self.min || version.get() < peer.min {
             return None;
         }
-        let plinth = self.plinth.zip(peer.plinth).map(|(ours, theirs)| ours.agree(theirs));
+        let plinth = self.plinth.zip(peer.plinth).map(|(ours, theirs)| ours.negotiate(theirs));
         Some(NegotiatedFeatures { version, features: self.features & peer.features, plinth })
     }
 }
@@ -178,10 +178,13 @@ mod tests {
 
     #[test]
     fn feature_offer_identifies_plinth_peer() {
-        let ours = Hello::Features(FeatureOffer::OURS).encode();
-        assert_eq!(Hello::decode(&ours), Ok(Some((Hello::Features(FeatureOffer::OURS), 80))));
-        assert_eq!(FeatureOffer::OURS.agree(&FeatureOffer::OURS).unwrap().plinth, Some(PlinthOffer::OURS));
-        let stock = FeatureOffer::OURS.agree(&STOCK).unwrap();
+        let ours = Hello::Features(FeatureOffer::LOCAL).encode();
+        assert_eq!(Hello::decode(&ours), Ok(Some((Hello::Features(FeatureOffer::LOCAL), 80))));
+        assert_eq!(
+            FeatureOffer::LOCAL.negotiate(&FeatureOffer::LOCAL).unwrap().plinth,
+            Some(PlinthOffer::LOCAL)
+        );
+        let stock = FeatureOffer::LOCAL.negotiate(&STOCK).unwrap();
         assert_eq!(
             (stock.version, stock.features, stock.plinth),
             (ProtocolVersion::MAX, Features::ALL, None)
@@ -190,11 +193,11 @@ mod tests {
 
     #[test]
     fn narrowed_version_range_limits_negotiation() {
-        let old = FeatureOffer { max: 95, ..FeatureOffer::OURS };
-        assert_eq!(old.agree(&STOCK).unwrap().version.get(), 95);
-        assert_eq!(old.agree(&FeatureOffer { min: 96, ..STOCK }), None);
-        let new = FeatureOffer { min: 100, ..FeatureOffer::OURS };
-        assert_eq!(new.agree(&FeatureOffer { max: 99, ..STOCK }), None);
+        let old = FeatureOffer { max: 95, ..FeatureOffer::LOCAL };
+        assert_eq!(old.negotiate(&STOCK).unwrap().version.get(), 95);
+        assert_eq!(old.negotiate(&FeatureOffer { min: 96, ..STOCK }), None);
+        let new = FeatureOffer { min: 100, ..FeatureOffer::LOCAL };
+        assert_eq!(new.negotiate(&FeatureOffer { max: 99, ..STOCK }), None);
     }
 
     #[test]

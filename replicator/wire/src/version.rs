@@ -53,7 +53,7 @@ impl ProtocolVersion {
 
     /// The highest version that is also in the peer's range, or `None` if the ranges do not overlap. A peer whose maximum is 0
     /// supports only its minimum.
-    pub const fn agree(peer_min: u32, peer_max: u32) -> Option<ProtocolVersion> {
+    pub const fn negotiate(peer_min: u32, peer_max: u32) -> Option<ProtocolVersion> {
         let peer_max = if peer_max == 0 { peer_min } else { peer_max };
         if peer_min > ProtocolVersion::MAX.0 || peer_max < peer_min {
             return None;
@@ -112,11 +112,11 @@ impl PlinthOffer {
     const MAGIC: [u8; 4] = *b"PLTH";
 
     /// This implementation's offer.
-    pub const OURS: PlinthOffer = PlinthOffer { version: 1, features: PlinthFeatures::ALL };
+    pub const LOCAL: PlinthOffer = PlinthOffer { version: 1, features: PlinthFeatures::ALL };
 
     /// What both nodes support.
     #[must_use]
-    pub fn agree(self, peer: PlinthOffer) -> PlinthOffer {
+    pub fn negotiate(self, peer: PlinthOffer) -> PlinthOffer {
         PlinthOffer { version: self.version.min(peer.version), features: self.features & peer.features }
     }
 
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn highest_common_version_is_negotiated() {
-        let agree = |min, max| ProtocolVersion::agree(min, max).map(ProtocolVersion::get);
+        let agree = |min, max| ProtocolVersion::negotiate(min, max).map(ProtocolVersion::get);
         assert_eq!(agree(86, 101), Some(101));
         assert_eq!(agree(86, 121), Some(101), "DRBD 9");
         assert_eq!(agree(80, 94), Some(94));
@@ -157,12 +157,12 @@ mod tests {
 
     #[test]
     fn plinth_offer_round_trips_and_drbd_zeroes_decode_as_none() {
-        let bytes = PlinthOffer::OURS.encode();
+        let bytes = PlinthOffer::LOCAL.encode();
         assert_eq!(bytes, *b"PLTH\0\x01\0\0\0\0\0\0\0\0\0\x03");
-        assert_eq!(PlinthOffer::decode(bytes), Some(PlinthOffer::OURS));
+        assert_eq!(PlinthOffer::decode(bytes), Some(PlinthOffer::LOCAL));
         assert_eq!(PlinthOffer::decode([0; 16]), None);
         let newer = PlinthOffer { version: 3, features: PlinthFeatures::from_bits(0xff) };
-        assert_eq!(PlinthOffer::OURS.agree(newer), PlinthOffer::OURS);
+        assert_eq!(PlinthOffer::LOCAL.negotiate(newer), PlinthOffer::LOCAL);
     }
 
     #[test]

@@ -186,7 +186,7 @@ mod tests {
         WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL)
     }
 
-    fn written(version: u32, header: RawHeader) -> Vec<u8> {
+    fn encoded_header(version: u32, header: RawHeader) -> Vec<u8> {
         let mut out = [0xa5; HEADER_MAX];
         let len = dialect(version).write_header(header, &mut out).unwrap();
         out[..len].to_vec()
@@ -204,7 +204,7 @@ mod tests {
             (101, large, &[0x86, 0x20, 0xec, 0x20, 0, 0, 0, 0, 0, 1, 0, 24, 0, 0, 0, 0]),
         ];
         for (version, header, bytes) in cases {
-            assert_eq!(written(version, header), bytes, "version {version}");
+            assert_eq!(encoded_header(version, header), bytes, "version {version}");
             assert_eq!(dialect(version).read_header(bytes), Ok(header), "version {version}");
         }
     }
@@ -212,10 +212,10 @@ mod tests {
     #[test]
     fn headers_of_other_versions_are_refused() {
         let read = |version, bytes: &[u8]| dialect(version).read_header(bytes).unwrap_err().to_string();
-        let big = written(95, RawHeader { volume: 0, code: 0, len: 65_560 });
+        let big = encoded_header(95, RawHeader { volume: 0, code: 0, len: 65_560 });
         let refused = "invalid header magic 0x835a0000: expected 0x83740267 (header 80)";
         assert_eq!(read(94, &big), refused);
-        let mut last = written(101, RawHeader { volume: 3, code: 0, len: 4 });
+        let mut last = encoded_header(101, RawHeader { volume: 3, code: 0, len: 4 });
         last[15] = 1;
         assert_eq!(read(101, &last), "invalid header padding 0x00000001: expected 0");
         last[0] = 0;

@@ -127,15 +127,16 @@ impl FenceTable {
         let has_space = self.entries.len() < FENCED_NODES_MAX;
         match self.entries.iter_mut().find(|known| known.is_of(&entry.closed.cluster, entry.closed.node)) {
             Some(known) => {
-                let merged =
-                    Some(known.merged(entry)).filter(FenceEntry::is_valid).ok_or(LedgerError::Fences)?;
+                let merged = Some(known.merged(entry))
+                    .filter(FenceEntry::is_valid)
+                    .ok_or(LedgerError::FenceTableFull)?;
                 Ok(std::mem::replace(known, merged) != *known)
             }
             None if has_space && entry.is_valid() => {
                 self.entries.push(entry.clone());
                 Ok(true)
             }
-            None => Err(LedgerError::Fences),
+            None => Err(LedgerError::FenceTableFull),
         }
     }
 
@@ -185,7 +186,7 @@ struct PendingFenceChange {
     /// The fenced node, if it belongs to this cluster. Confirmation cannot wait for that node's LUNs, because the node counts as
     /// a failed, unfenced server until this very fence completes.
     fenced_member: Option<NodeId>,
-    told: ResultCallback,
+    on_result: ResultCallback,
 }
 
 /// One node's state in the fence protocol.
@@ -201,7 +202,7 @@ pub(crate) struct FenceReplicator {
     last_request: u64,
     pending: BTreeMap<u64, PendingFenceChange>,
     /// Confirmations that are sent once their revision is enforced.
-    due: VecDeque<(u64, NodeId, u64)>,
+    pending_confirmations: VecDeque<(u64, NodeId, u64)>,
 }
 
 impl FenceReplicator {
@@ -215,7 +216,7 @@ impl FenceReplicator {
             members: BTreeSet::new(),
             last_request: 0,
             pending: BTreeMap::new(),
-            due: VecDeque::new(),
+            pending_confirmations: VecDeque::new(),
         }
     }
 
@@ -245,7 +246,7 @@ impl FenceReplicator {
         for closed in target_fences {
             // The target persists a fence before this table does, so after a crash it may have a later one.
             let is_later = |known: &FenceEntry| match known.rejoined {
-                Some(rejoined_as) => closed.refuses(&closed.life(rejoined_as)),
+                Some(rejoined_as) => closed.refuses(&closed.node_incarnation(rejoined_as)),
                 None => known.closed.union(&closed) != known.closed,
             };
             if self.table.entry(&closed.cluster, closed.node).is_none_or(is_later) {
@@ -278,35 +279,40 @@ impl FenceReplicator {
         let is_own = self.own_cluster.as_ref() == Some(&entry.closed.cluster);
         let fenced_member = is_own.then_some(NodeId(entry.closed.node));
         let request = on_result.and_then(|on_result| {
-            self.request(PendingFenceChange { unconfirmed: None, fenced_member, told: on_result })
+            self.request(PendingFenceChange { unconfirmed: None, fenced_member, on_result })
         });
         self.send(&FenceMessage::Entry { entry, request }, outputs);
     }
 
     fn request(&mut self, pending: PendingFenceChange) -> Option<u64> {
         if self.members.is_empty() {
-            (pending.told)(Err(LedgerError::Again));
+            (pending.on_result)(Err(LedgerError::Retry));
             return None;
         }
         if self.pending.len() >= PENDING_MAX
             && let Some((_, oldest)) = self.pending.pop_first()
         {
-            (oldest.told)(Err(LedgerError::Again));
+            (oldest.on_result)(Err(LedgerError::Retry));
         }
         self.last_request += 1;
         self.pending.insert(self.last_request, pending);
         Some(self.last_request)
     }
 
-    pub fn hear(&mut self, me: NodeId, event: &GroupEvent, outputs: &mut VecDeque<LedgerAction>) {
+    pub fn handle_group_event(
+        &mut self,
+        me: NodeId,
+        event: &GroupEvent,
+        outputs: &mut VecDeque<LedgerAction>,
+    ) {
         match event {
-            GroupEvent::Active { life: incarnation, .. } => {
+            GroupEvent::Active { incarnation, .. } => {
                 self.own_cluster = Some(incarnation.cluster.clone());
             }
             GroupEvent::Members(members) => {
                 if self.members.is_empty() {
                     // A confirmation from an earlier membership of this node must not match a request of the current one.
-                    self.last_request = self.last_request.max(members.place << 24);
+                    self.last_request = self.last_request.max(members.position << 24);
                 }
                 self.members = members.all.iter().copied().collect();
                 for unconfirmed in
@@ -352,9 +358,9 @@ impl FenceReplicator {
                         );
                     }
                 }
-                self.due.extend(request.map(|request| (self.revision, from, request)));
-                if self.due.len() > PENDING_MAX {
-                    self.due.pop_front();
+                self.pending_confirmations.extend(request.map(|request| (self.revision, from, request)));
+                if self.pending_confirmations.len() > PENDING_MAX {
+                    self.pending_confirmations.pop_front();
                 }
             }
             FenceMessage::Enforced { origin, request } if origin == me.0 => {
@@ -371,22 +377,22 @@ impl FenceReplicator {
     }
 
     /// Fails all pending requests, because this node has left the group.
-    pub fn left(&mut self) {
+    pub fn handle_group_left(&mut self) {
         self.members.clear();
-        self.due.clear();
+        self.pending_confirmations.clear();
         std::mem::take(&mut self.pending)
             .into_values()
-            .for_each(|pending| (pending.told)(Err(LedgerError::Again)));
+            .for_each(|pending| (pending.on_result)(Err(LedgerError::Retry)));
     }
 
     /// Starts enforcement if needed, sends the confirmations that are due, and completes confirmed requests.
-    pub fn tend(&mut self, ledger: Option<&Ledger>, outputs: &mut VecDeque<LedgerAction>) {
+    pub fn advance(&mut self, ledger: Option<&Ledger>, outputs: &mut VecDeque<LedgerAction>) {
         if self.enforcing.is_none() && !self.is_enforced() {
             self.enforcing = Some(self.revision);
             outputs.push_back(LedgerAction::Enforce(self.table.clone()));
         }
-        while self.due.front().is_some_and(|due| due.0 <= self.enforced)
-            && let Some((_, origin, request)) = self.due.pop_front()
+        while self.pending_confirmations.front().is_some_and(|due| due.0 <= self.enforced)
+            && let Some((_, origin, request)) = self.pending_confirmations.pop_front()
         {
             self.send(&FenceMessage::Enforced { origin: origin.0, request }, outputs);
         }
@@ -394,7 +400,7 @@ impl FenceReplicator {
         let Some(ledger) = ledger.filter(|ledger| !self.pending.is_empty() && ledger.is_durable()) else {
             return;
         };
-        let lost = ledger.lost_servers();
+        let lost = ledger.unfenced_servers();
         let is_confirmed = |(_, pending): &(u64, PendingFenceChange)| {
             lost.iter().all(|&node| pending.fenced_member == Some(node))
                 && pending.unconfirmed.as_ref().is_some_and(|nodes| nodes.is_disjoint(&self.members))
@@ -402,6 +408,6 @@ impl FenceReplicator {
         let (confirmed, waiting): (BTreeMap<_, _>, _) =
             std::mem::take(&mut self.pending).into_iter().partition(is_confirmed);
         self.pending = waiting;
-        confirmed.into_values().for_each(|pending| (pending.told)(Ok(())));
+        confirmed.into_values().for_each(|pending| (pending.on_result)(Ok(())));
     }
 }

@@ -25,7 +25,7 @@ impl LunCluster for StubCluster {
         base::Mono::ZERO
     }
 
-    fn ask(&self, _: ClusterRequest) {}
+    fn submit(&self, _: ClusterRequest) {}
 }
 
 fn incarnation(node: u32) -> NodeIncarnation {
@@ -45,7 +45,7 @@ fn run(machine: &mut LedgerMachine, posted: &Mutex<Vec<LedgerEvent>>, event: Led
                         crate::fences::is_fence_message(&bytes) || LedgerMessage::decode(&bytes).is_some(),
                         "the state machine sent an invalid message"
                     );
-                    Some(LedgerEvent::News(GroupEvent::Message { from: NodeId(1), bytes: bytes.into() }))
+                    Some(LedgerEvent::Group(GroupEvent::Message { from: NodeId(1), bytes: bytes.into() }))
                 }
                 LedgerAction::Store(ledger) => {
                     assert_eq!(ledger.check(), Ok(()), "the state machine stored an invalid ledger");
@@ -56,8 +56,8 @@ fn run(machine: &mut LedgerMachine, posted: &Mutex<Vec<LedgerEvent>>, event: Led
                     Some(LedgerEvent::Enforced)
                 }
                 LedgerAction::Abort(seat, _, round) => Some(LedgerEvent::Done(seat, round)),
-                LedgerAction::Cut(_) => Some(LedgerEvent::Cut),
-                LedgerAction::Released | LedgerAction::Part => None,
+                LedgerAction::DropSessions(_) => Some(LedgerEvent::SessionsDropped),
+                LedgerAction::Released | LedgerAction::LeaveGroup => None,
             });
         }
         events.splice(0..0, next.into_iter().rev());
@@ -72,36 +72,43 @@ pub fn fuzz(data: &[u8]) {
     let to = Arc::clone(&posted);
     let post = move |event| to.lock().unwrap_or_else(PoisonError::into_inner).push(event);
     let mut machine = LedgerMachine::new(
-        ledger.map_or(LedgerFile::Missing, LedgerFile::Whole),
+        ledger.map_or(LedgerFile::Missing, LedgerFile::Valid),
         FenceTable::new(1),
         Arc::new(post),
     );
     machine.configure(NodeId(1), [NodeId(1)].into());
     let unit = LogicalUnit::controller(LuConfig::default());
-    unit.tie(Box::new(StubCluster), true);
+    unit.attach_to_cluster(Box::new(StubCluster), true);
     let (seat, is_served, told) = (LocalLunId(1), Arc::default(), Box::new(drop));
     run(
         &mut machine,
         &posted,
-        LedgerEvent::Open(OpenLunRequest { seat, name: "u".into(), is_shared: true, unit, is_served, told }),
+        LedgerEvent::Open(OpenLunRequest {
+            lun_id: seat,
+            name: "u".into(),
+            is_shared: true,
+            unit,
+            is_served,
+            on_result: told,
+        }),
     );
     let members = |place, all: &[u32], joined: &[u32], left: &[u32]| {
         let [all, left] = [all, left].map(|ids| ids.iter().copied().map(NodeId).collect());
         let joined = joined.iter().copied().map(incarnation).collect();
-        GroupEvent::Members(GroupMembers { place, all, joined, left, feared: Vec::new() })
+        GroupEvent::Members(GroupMembers { position: place, all, joined, left, awaiting_fence: Vec::new() })
     };
     // Either the other node joined first and this node has no ledger, or the other node joins second and is sent the ledger.
     if data.first().is_some_and(|kind| kind & 0x80 != 0) {
-        run(&mut machine, &posted, LedgerEvent::News(members(1, &[1, 2], &[1], &[])));
+        run(&mut machine, &posted, LedgerEvent::Group(members(1, &[1, 2], &[1], &[])));
     } else {
-        run(&mut machine, &posted, LedgerEvent::News(members(0, &[1], &[1], &[])));
-        run(&mut machine, &posted, LedgerEvent::News(members(1, &[1, 2], &[2], &[])));
+        run(&mut machine, &posted, LedgerEvent::Group(members(0, &[1], &[1], &[])));
+        run(&mut machine, &posted, LedgerEvent::Group(members(1, &[1, 2], &[2], &[])));
     }
     let fence = [&[2], data].concat();
     run(
         &mut machine,
         &posted,
-        LedgerEvent::News(GroupEvent::Message { from: NodeId(2), bytes: fence.into() }),
+        LedgerEvent::Group(GroupEvent::Message { from: NodeId(2), bytes: fence.into() }),
     );
     let mut rest = data;
     while let [kind, length, more @ ..] = rest {
@@ -113,12 +120,12 @@ pub fn fuzz(data: &[u8]) {
             0 => message(&[]),
             1 => message(&[1]),
             2 => members(2, &[1], &[], &[2]),
-            3 => GroupEvent::Harmless(incarnation(2)),
+            3 => GroupEvent::Fenced(incarnation(2)),
             4 => members(3, &[1, 2], &[2], &[]),
             // A message about the served LUN.
             _ => message(&[1, 5, 1, b'u', 0]),
         };
-        run(&mut machine, &posted, LedgerEvent::News(group_event));
+        run(&mut machine, &posted, LedgerEvent::Group(group_event));
     }
     machine.report();
 }

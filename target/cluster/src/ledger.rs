@@ -23,7 +23,7 @@ pub enum LedgerError {
     #[error(
         "node {0} already serves this LUN; two nodes can serve it concurrently only if both use shared=NAME"
     )]
-    Taken(NodeId),
+    AlreadyServed(NodeId),
     /// A LUN cannot be forgotten while it has a server.
     #[error("node {0} is serving this LUN")]
     InUse(NodeId),
@@ -35,13 +35,13 @@ pub enum LedgerError {
     Full,
     /// The table of fences is full.
     #[error("the cluster's table of fenced nodes or initiators is full")]
-    Fences,
+    FenceTableFull,
     /// The ledger has no LUN of that name.
     #[error("the cluster has no LUN with that name")]
     Unknown,
     /// A concurrent change came first. The operation can be retried.
     #[error("the cluster state is changing; try again")]
-    Again,
+    Retry,
 }
 
 /// A node that exports a LUN.
@@ -50,7 +50,8 @@ pub struct ServingNode {
     pub is_shared: bool,
     pub is_usable: bool,
     /// The node is no longer a member, but is not fenced yet and may still write.
-    pub is_lost: bool,
+    #[serde(rename = "is_lost")]
+    pub awaits_fence: bool,
 }
 
 /// A lock on a byte range, for an atomic write or as a barrier. See [`scsi::shared_writes`].
@@ -75,7 +76,8 @@ impl LedgerLock {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeRound {
     /// The servers that have not acknowledged the round.
-    pub waits: BTreeSet<NodeId>,
+    #[serde(rename = "waits")]
+    pub awaiting_ack: BTreeSet<NodeId>,
     /// The ledger version that all holders must persist. `None` for a lock, which does not affect the LUN's persisted state.
     pub stamp: Option<LedgerVersion>,
 }
@@ -100,31 +102,32 @@ impl LedgerUnit {
     /// Checks whether a node may become a server. Failed servers do not prevent this; the node waits for their fencing
     /// afterwards.
     pub fn admits(&self, node: NodeId, is_shared: bool) -> Result<(), LedgerError> {
-        let excludes = |id: NodeId, s: &ServingNode| id == node || !(s.is_lost || s.is_shared && is_shared);
+        let excludes =
+            |id: NodeId, s: &ServingNode| id == node || !(s.awaits_fence || s.is_shared && is_shared);
         if let Some((&id, _)) = self.servers.iter().find(|(id, server)| excludes(**id, server)) {
-            return Err(LedgerError::Taken(id));
+            return Err(LedgerError::AlreadyServed(id));
         }
-        if is_shared && self.place(node).is_none() && self.record.places.len() >= NODES_MAX {
+        if is_shared && self.node_index(node).is_none() && self.record.node_portal_groups.len() >= NODES_MAX {
             return Err(LedgerError::Full);
         }
-        self.has_room()
+        self.check_capacity()
     }
 
-    fn has_room(&self) -> Result<(), LedgerError> {
-        if self.rounds.len().max(self.locks.len()) < ROUNDS_MAX { Ok(()) } else { Err(LedgerError::Again) }
+    fn check_capacity(&self) -> Result<(), LedgerError> {
+        if self.rounds.len().max(self.locks.len()) < ROUNDS_MAX { Ok(()) } else { Err(LedgerError::Retry) }
     }
 
-    pub fn place(&self, node: NodeId) -> Option<usize> {
-        self.record.places.iter().position(|(id, _)| *id == node)
+    pub fn node_index(&self, node: NodeId) -> Option<usize> {
+        self.record.node_portal_groups.iter().position(|(id, _)| *id == node)
     }
 
     /// Each node's path to the LUN, ordered by the nodes' slots.
     pub fn paths(&self) -> Vec<NodePath> {
         let path = |(node, groups): &(NodeId, Vec<u16>)| NodePath {
             groups: groups.clone(),
-            is_usable: self.servers.get(node).is_some_and(|server| server.is_usable && !server.is_lost),
+            is_usable: self.servers.get(node).is_some_and(|server| server.is_usable && !server.awaits_fence),
         };
-        self.record.places.iter().map(path).collect()
+        self.record.node_portal_groups.iter().map(path).collect()
     }
 
     /// Whether the state that the servers have installed may still be rolled back, or may not have reached all of them.
@@ -135,9 +138,9 @@ impl LedgerUnit {
     fn set_path(&mut self, node: NodeId, path: &NodePath) {
         let Some(server) = self.servers.get_mut(&node).filter(|server| server.is_shared) else { return };
         server.is_usable = path.is_usable;
-        match self.record.places.iter_mut().find(|(id, _)| *id == node) {
+        match self.record.node_portal_groups.iter_mut().find(|(id, _)| *id == node) {
             Some((_, groups)) => groups.clone_from(&path.groups),
-            None => self.record.places.push((node, path.groups.clone())),
+            None => self.record.node_portal_groups.push((node, path.groups.clone())),
         }
     }
 
@@ -145,13 +148,13 @@ impl LedgerUnit {
     fn remove_server(&mut self, node: NodeId) -> bool {
         self.servers.remove(&node);
         self.unlock(|lock| lock.by == node);
-        self.rounds.values_mut().for_each(|round| round.waits.retain(|&id| id != node));
+        self.rounds.values_mut().for_each(|round| round.awaiting_ack.retain(|&id| id != node));
         self.reserver.take_if(|(id, _)| *id == node).is_some()
     }
 
     fn unlock(&mut self, should_unlock: impl Fn(&LedgerLock) -> bool) {
         for lock in self.locks.extract_if(.., |lock| should_unlock(lock)) {
-            self.rounds.get_mut(&lock.round).into_iter().for_each(|round| round.waits.clear());
+            self.rounds.get_mut(&lock.round).into_iter().for_each(|round| round.awaiting_ack.clear());
         }
     }
 
@@ -159,16 +162,18 @@ impl LedgerUnit {
     fn change(&mut self, from: NodeId, op: &UnitOperation, round: u64) -> Result<bool, LedgerError> {
         match op {
             UnitOperation::Open { is_shared, path } => {
-                self.servers
-                    .insert(from, ServingNode { is_shared: *is_shared, is_usable: true, is_lost: false });
+                self.servers.insert(
+                    from,
+                    ServingNode { is_shared: *is_shared, is_usable: true, awaits_fence: false },
+                );
                 self.set_path(from, path);
             }
-            UnitOperation::Change { base, .. } if *base != self.number => return Err(LedgerError::Again),
+            UnitOperation::Change { base, .. } if *base != self.number => return Err(LedgerError::Retry),
             UnitOperation::Change { registry, reserver, .. } => {
                 self.record.registry = registry.clone();
                 (self.reserver, self.number) = (reserver.map(|nexus| (from, nexus)), round);
             }
-            UnitOperation::Keep(settings) => self.record.settings = *settings,
+            UnitOperation::PersistSettings(settings) => self.record.settings = *settings,
             UnitOperation::Reset(settings) => {
                 (self.record.settings, self.reserver, self.number) = (*settings, None, round);
             }
@@ -183,9 +188,9 @@ impl LedgerUnit {
             UnitOperation::Unlock(number) => self.unlock(|lock| (lock.by, lock.number) == (from, *number)),
             UnitOperation::Path(path) => self.set_path(from, path),
             UnitOperation::Done(done) => {
-                self.rounds.get_mut(done).into_iter().for_each(|r| r.waits.retain(|&id| id != from));
+                self.rounds.get_mut(done).into_iter().for_each(|r| r.awaiting_ack.retain(|&id| id != from));
             }
-            UnitOperation::Close | UnitOperation::Release(_) | UnitOperation::Forget => {}
+            UnitOperation::Close | UnitOperation::Release(_) | UnitOperation::DeleteState => {}
         }
         Ok(begins_round(op))
     }
@@ -196,7 +201,7 @@ fn begins_round(op: &UnitOperation) -> bool {
         op,
         UnitOperation::Open { .. }
             | UnitOperation::Change { .. }
-            | UnitOperation::Keep(_)
+            | UnitOperation::PersistSettings(_)
             | UnitOperation::Reset(_)
             | UnitOperation::Clear
             | UnitOperation::Lock { .. }
@@ -228,7 +233,7 @@ impl Ledger {
         Ledger {
             stamp,
             ledger_holders: [(me, LedgerVersion::default())].into(),
-            joining: others.map(|&id| (id, (members.place, stamp))).collect(),
+            joining: others.map(|&id| (id, (members.position, stamp))).collect(),
             units: persisted.units.into_iter().map(unit).collect(),
             // Round numbers must not collide with those of an earlier ledger.
             round: stamp.era << 32,
@@ -247,7 +252,7 @@ impl Ledger {
     }
 
     /// The state to persist.
-    pub fn kept(&self) -> PersistedLedger {
+    pub fn to_persisted(&self) -> PersistedLedger {
         let non_empty = self.units.iter().filter(|(_, unit)| unit.record != PersistedUnit::default());
         PersistedLedger {
             stamp: self.stamp,
@@ -256,7 +261,7 @@ impl Ledger {
         }
     }
 
-    fn touch(&mut self) -> LedgerVersion {
+    fn bump_version(&mut self) -> LedgerVersion {
         self.stamp.count = self.stamp.count.saturating_add(1);
         self.stamp
     }
@@ -272,9 +277,9 @@ impl Ledger {
     }
 
     /// The nodes that left the group while serving a LUN, and are not fenced yet.
-    pub fn lost_servers(&self) -> BTreeSet<NodeId> {
+    pub fn unfenced_servers(&self) -> BTreeSet<NodeId> {
         let servers = self.units.values().flat_map(|unit| &unit.servers);
-        servers.filter(|(_, server)| server.is_lost).map(|(&node, _)| node).collect()
+        servers.filter(|(_, server)| server.awaits_fence).map(|(&node, _)| node).collect()
     }
 
     /// The ledger holders that have not yet persisted the version that a round of `unit` waits for.
@@ -285,26 +290,26 @@ impl Ledger {
 
     /// Applies a membership change.
     pub fn apply_membership(&mut self, members: &GroupMembers) {
-        let stamp = self.touch();
+        let stamp = self.bump_version();
         for node in &members.left {
             self.ledger_holders.remove(node);
             self.joining.remove(node);
             self.units
                 .values_mut()
                 .filter_map(|unit| unit.servers.get_mut(node))
-                .for_each(|s| s.is_lost = true);
+                .for_each(|s| s.awaits_fence = true);
         }
         for incarnation in &members.joined {
             // The node's earlier incarnations are fenced, or it would not have been admitted.
             self.ledger_holders.remove(&incarnation.node);
             self.remove_server(incarnation.node, |_| true);
-            self.joining.insert(incarnation.node, (members.place, stamp));
+            self.joining.insert(incarnation.node, (members.position, stamp));
         }
     }
 
     /// Records that a failed node has been fenced.
     pub fn mark_fenced(&mut self, node: NodeId) {
-        self.remove_server(node, |server| server.is_lost);
+        self.remove_server(node, |server| server.awaits_fence);
     }
 
     fn remove_server(&mut self, node: NodeId, should_remove: fn(&ServingNode) -> bool) {
@@ -318,13 +323,13 @@ impl Ledger {
     }
 
     /// The new members that are listed in the state files of all ledger holders.
-    pub fn newcomers(&self) -> JoiningMembers {
+    pub fn joining_members(&self) -> JoiningMembers {
         let named = self.joining.iter().filter(|(_, (_, since))| *since <= self.durable());
         named.map(|(&id, &(join_sequence, _))| (id, join_sequence)).collect()
     }
 
     /// Makes `newcomers` ledger holders, now that they have been sent the ledger.
-    pub fn informed(&mut self, newcomers: &JoiningMembers) {
+    pub fn promote_to_holders(&mut self, newcomers: &JoiningMembers) {
         for &(id, join_sequence) in newcomers {
             if self.joining.get(&id).is_some_and(|&(joined, _)| joined == join_sequence) {
                 self.joining.remove(&id);
@@ -349,7 +354,7 @@ impl Ledger {
 
     fn permits(&self, from: NodeId, name: &str, op: &UnitOperation) -> Result<(), LedgerError> {
         if !self.ledger_holders.contains_key(&from) {
-            return Err(LedgerError::Again);
+            return Err(LedgerError::Retry);
         }
         if let UnitOperation::Open { is_shared, .. } = op {
             return self.admits(name, from, *is_shared);
@@ -357,10 +362,10 @@ impl Ledger {
         let unit = self.units.get(name).ok_or(LedgerError::Unknown)?;
         let count = |unit: &LedgerUnit| unit.record.registry.keys().len();
         match op {
-            UnitOperation::Forget => {
+            UnitOperation::DeleteState => {
                 unit.servers.keys().next().map_or(Ok(()), |&id| Err(LedgerError::InUse(id)))
             }
-            _ if !unit.servers.contains_key(&from) => Err(LedgerError::Again),
+            _ if !unit.servers.contains_key(&from) => Err(LedgerError::Retry),
             UnitOperation::Change { registry, .. }
                 if registry.keys().len() > count(unit)
                     && self.units.values().map(count).sum::<usize>() - count(unit)
@@ -369,7 +374,7 @@ impl Ledger {
             {
                 Err(LedgerError::Full)
             }
-            _ if begins_round(op) => unit.has_room(),
+            _ if begins_round(op) => unit.check_capacity(),
             _ => Ok(()),
         }
     }
@@ -389,7 +394,7 @@ impl Ledger {
         // Skip the copy for the operations that every atomic write sends: they never change the record.
         let before = (!is_lock && !matches!(op, UnitOperation::Unlock(_) | UnitOperation::Done(_)))
             .then(|| unit.record.clone());
-        let has_round = if *op == UnitOperation::Forget {
+        let has_round = if *op == UnitOperation::DeleteState {
             unit.record = PersistedUnit::default();
             true
         } else {
@@ -400,17 +405,21 @@ impl Ledger {
         }
         if has_round {
             let waits = unit.servers.keys().copied().collect();
-            unit.rounds.insert(self.round, ChangeRound { waits, stamp: (!is_lock).then_some(unit.changed) });
+            unit.rounds.insert(
+                self.round,
+                ChangeRound { awaiting_ack: waits, stamp: (!is_lock).then_some(unit.changed) },
+            );
         }
         Ok(has_round.then_some(self.round))
     }
 
     /// Ends the LUN's rounds that have nothing left to wait for, and returns their numbers.
-    pub fn settle(&mut self, name: &str) -> Vec<u64> {
+    pub fn finish_rounds(&mut self, name: &str) -> Vec<u64> {
         let durable = self.durable();
         let Some(unit) = self.units.get_mut(name) else { return Vec::new() };
-        let is_finished =
-            |round: &ChangeRound| round.waits.is_empty() && round.stamp.is_none_or(|stamp| stamp <= durable);
+        let is_finished = |round: &ChangeRound| {
+            round.awaiting_ack.is_empty() && round.stamp.is_none_or(|stamp| stamp <= durable)
+        };
         let finished: Vec<u64> =
             unit.rounds.iter().filter(|(_, round)| is_finished(round)).map(|(&n, _)| n).collect();
         finished.iter().for_each(|number| drop(unit.rounds.remove(number)));

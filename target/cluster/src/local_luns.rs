@@ -23,22 +23,22 @@ pub struct LocalLunId(pub u64);
 /// A request for this node to serve a LUN.
 pub struct OpenLunRequest {
     /// The LUN's ID in events and outputs.
-    pub seat: LocalLunId,
+    pub lun_id: LocalLunId,
     /// The LUN's name in the cluster. It is unique among this node's LUNs.
     pub name: String,
     /// Whether other nodes may serve the LUN at the same time.
     pub is_shared: bool,
-    /// The logical unit, already connected to the cluster by [`LogicalUnit::tie`].
+    /// The logical unit, already connected to the cluster by [`LogicalUnit::cluster_link`].
     pub unit: Arc<LogicalUnit>,
     /// Set while the LUN has its cluster state and may respond to commands.
     pub is_served: Arc<AtomicBool>,
     /// Called once, when the LUN is served, has to wait, or is refused. A refused LUN also keeps waiting until it is closed.
-    pub told: ResultCallback,
+    pub on_result: ResultCallback,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LocalLunState {
-    Wanted,
+    Requested,
     /// The open request was sent in the message with this ID.
     OpenRequested(u64),
     /// The node is a server of the LUN, and waits for this round to finish.
@@ -51,16 +51,16 @@ pub(crate) struct LocalLun {
     pub is_shared: bool,
     pub unit: Arc<LogicalUnit>,
     is_served: Arc<AtomicBool>,
-    told: Option<ResultCallback>,
+    on_result: Option<ResultCallback>,
     pub stage: LocalLunState,
     /// The round number of the installed reservations.
     number: u64,
     /// The number of this LUN's reservation proposals that have not been delivered yet.
     proposals: usize,
     /// The range locks, by round.
-    holds: BTreeMap<u64, RangeGuard>,
+    range_guards: BTreeMap<u64, RangeGuard>,
     /// The path that was last reported to the other nodes. The next field has the paths last set in the logical unit.
-    said: Option<NodePath>,
+    reported_path: Option<NodePath>,
     paths: Vec<NodePath>,
     /// The round number of the reservation whose holder's nexus was reported as lost.
     released: Option<u64>,
@@ -72,7 +72,7 @@ impl LocalLun {
     }
 
     fn notify_result(&mut self, result: Result<(), LedgerError>) {
-        self.told.take().into_iter().for_each(|on_result| on_result(result));
+        self.on_result.take().into_iter().for_each(|on_result| on_result(result));
     }
 
     fn path(&self) -> NodePath {
@@ -88,20 +88,20 @@ impl LocalLun {
         change: Option<(ChangeCause, Option<NexusId>)>,
     ) -> Vec<NexusId> {
         let reserver = |(node, nexus)| {
-            if node == me { LegacyHolder::Here(NexusId(nexus)) } else { LegacyHolder::Elsewhere }
+            if node == me { LegacyHolder::Local(NexusId(nexus)) } else { LegacyHolder::Remote }
         };
         self.number = unit.number;
         self.unit.install(unit.number, (&unit.record.registry, unit.reserver.map(reserver)), change)
     }
 
     /// Queues for a lock's byte range. Returns true if the range is held now; otherwise [`LedgerEvent::Done`] follows.
-    fn hold(&mut self, lun_id: LocalLunId, lock: &LedgerLock, event_sender: &EventSender) -> bool {
+    fn lock_range(&mut self, lun_id: LocalLunId, lock: &LedgerLock, event_sender: &EventSender) -> bool {
         let waker = || -> Waker {
             let (event_sender, round) = (Arc::clone(event_sender), lock.round);
             Box::new(move || event_sender(LedgerEvent::Done(lun_id, round)))
         };
-        let (hold, is_held) = self.unit.hold(lock.start..lock.end, &waker);
-        self.holds.insert(lock.round, hold);
+        let (hold, is_held) = self.unit.lock_range(lock.start..lock.end, &waker);
+        self.range_guards.insert(lock.round, hold);
         is_held
     }
 }
@@ -119,9 +119,9 @@ impl Requester {
         match self {
             Requester::Administrator(on_result) => on_result(result),
             Requester::Task(on_verdict) | Requester::Proposer(_, _, on_verdict) => on_verdict(match result {
-                Ok(()) => ClusterVerdict::Agreed,
+                Ok(()) => ClusterVerdict::Committed,
                 Err(LedgerError::Full) => ClusterVerdict::Full,
-                Err(_) => ClusterVerdict::Again,
+                Err(_) => ClusterVerdict::Retry,
             }),
         }
     }
@@ -130,7 +130,7 @@ impl Requester {
 /// The state of all LUNs that this node serves or is waiting to serve.
 pub(crate) struct LocalLuns {
     pub me: NodeId,
-    post: EventSender,
+    event_sender: EventSender,
     pub outputs: VecDeque<LedgerAction>,
     pub locals: BTreeMap<LocalLunId, LocalLun>,
     ids_by_name: BTreeMap<String, LocalLunId>,
@@ -139,8 +139,8 @@ pub(crate) struct LocalLuns {
     sent: BTreeMap<u64, Requester>,
     /// Requesters whose message has started a round, by round number.
     waiting: BTreeMap<u64, Requester>,
-    /// The number of unfinished [`LedgerAction::Cut`] actions.
-    pub cuts: usize,
+    /// The number of unfinished [`LedgerAction::DropSessions`] actions.
+    pub pending_session_drops: usize,
     /// Set while the events received during a transfer are replayed, so the ledger is not current yet.
     pub is_catching_up: bool,
     /// Prevents LUNs from being opened until the target refuses all fenced nodes.
@@ -153,14 +153,14 @@ impl LocalLuns {
         let me = NodeId(0);
         LocalLuns {
             me,
-            post: event_sender,
+            event_sender,
             outputs,
             locals,
             ids_by_name,
             last_id: 0,
             sent,
             waiting,
-            cuts: 0,
+            pending_session_drops: 0,
             is_catching_up: false,
             awaits_fences: false,
         }
@@ -176,19 +176,19 @@ impl LocalLuns {
     }
 
     pub fn open(&mut self, request: OpenLunRequest, ledger: Option<&Ledger>) {
-        let OpenLunRequest { seat: lun_id, name, is_shared, unit, is_served, told: on_result } = request;
+        let OpenLunRequest { lun_id, name, is_shared, unit, is_served, on_result } = request;
         self.ids_by_name.insert(name.clone(), lun_id);
         let mut local = LocalLun {
             name,
             is_shared,
             unit,
             is_served,
-            told: Some(on_result),
-            stage: LocalLunState::Wanted,
+            on_result: Some(on_result),
+            stage: LocalLunState::Requested,
             number: 0,
             proposals: 0,
-            holds: BTreeMap::new(),
-            said: None,
+            range_guards: BTreeMap::new(),
+            reported_path: None,
             paths: Vec::new(),
             released: None,
         };
@@ -203,7 +203,8 @@ impl LocalLuns {
     fn request_open(&mut self, lun_id: LocalLunId) {
         let Some(local) = self.locals.get_mut(&lun_id).filter(|_| !self.awaits_fences) else { return };
         let (name, path) = (local.name.clone(), local.path());
-        (local.stage, local.said) = (LocalLunState::OpenRequested(self.last_id + 1), Some(path.clone()));
+        (local.stage, local.reported_path) =
+            (LocalLunState::OpenRequested(self.last_id + 1), Some(path.clone()));
         let op = UnitOperation::Open { is_shared: local.is_shared, path };
         self.send(&name, op, None);
     }
@@ -212,28 +213,28 @@ impl LocalLuns {
         let Some(local) = self.locals.remove(&lun_id) else { return on_result(Ok(())) };
         local.is_served.store(false, Ordering::Release);
         self.ids_by_name.remove(&local.name);
-        if local.stage == LocalLunState::Wanted {
+        if local.stage == LocalLunState::Requested {
             return on_result(Ok(()));
         }
         self.send(&local.name, UnitOperation::Close, Some(Requester::Administrator(on_result)));
     }
 
-    pub fn forget(&mut self, name: &str, on_result: ResultCallback) {
+    pub fn delete_state(&mut self, name: &str, on_result: ResultCallback) {
         if !crate::is_name(name) {
             return on_result(Err(LedgerError::Unknown));
         }
-        self.send(name, UnitOperation::Forget, Some(Requester::Administrator(on_result)));
+        self.send(name, UnitOperation::DeleteState, Some(Requester::Administrator(on_result)));
     }
 
-    pub fn wish(&mut self, lun_id: LocalLunId, request: ClusterRequest, ledger: Option<&Ledger>) {
+    pub fn handle_request(&mut self, lun_id: LocalLunId, request: ClusterRequest, ledger: Option<&Ledger>) {
         let Some(local) = self.locals.get_mut(&lun_id).filter(|local| local.is_server()) else {
             if let ClusterRequest::Reserve(_, on_verdict)
-            | ClusterRequest::Keep(on_verdict)
+            | ClusterRequest::PersistSettings(on_verdict)
             | ClusterRequest::Reset(on_verdict)
             | ClusterRequest::Clear(on_verdict)
             | ClusterRequest::Lock(_, _, on_verdict) = request
             {
-                on_verdict(ClusterVerdict::Again);
+                on_verdict(ClusterVerdict::Retry);
             }
             return;
         };
@@ -248,8 +249,8 @@ impl LocalLuns {
                 (op, Some(Requester::Proposer(lun_id, by, on_verdict)))
             }
             // Send the current settings, so that the last message carries the latest state.
-            ClusterRequest::Keep(on_verdict) => {
-                (UnitOperation::Keep(local.unit.settings()), Some(Requester::Task(on_verdict)))
+            ClusterRequest::PersistSettings(on_verdict) => {
+                (UnitOperation::PersistSettings(local.unit.settings()), Some(Requester::Task(on_verdict)))
             }
             ClusterRequest::Reset(on_verdict) => {
                 (UnitOperation::Reset(local.unit.settings()), Some(Requester::Task(on_verdict)))
@@ -260,15 +261,15 @@ impl LocalLuns {
                 Some(Requester::Task(on_verdict)),
             ),
             ClusterRequest::Unlock(number) => (UnitOperation::Unlock(number), None),
-            ClusterRequest::Look => {
+            ClusterRequest::Refresh => {
                 return ledger
                     .and_then(|ledger| ledger.units.get(&name))
                     .into_iter()
                     .for_each(|u| self.report_local_changes(lun_id, u));
             }
-            ClusterRequest::Cut => {
-                self.cuts += 1;
-                return self.outputs.push_back(LedgerAction::Cut(lun_id));
+            ClusterRequest::DropSessions => {
+                self.pending_session_drops += 1;
+                return self.outputs.push_back(LedgerAction::DropSessions(lun_id));
             }
         };
         self.send(&name, op, requester);
@@ -284,10 +285,10 @@ impl LocalLuns {
     fn report_local_changes(&mut self, lun_id: LocalLunId, unit: &LedgerUnit) {
         let Some(local) = self.locals.get_mut(&lun_id) else { return };
         let lost =
-            unit.reserver.filter(|&(node, nexus)| node == self.me && !local.unit.knows(NexusId(nexus)));
+            unit.reserver.filter(|&(node, nexus)| node == self.me && !local.unit.has_nexus(NexusId(nexus)));
         let release = lost.filter(|_| local.released.replace(unit.number) != Some(unit.number));
         let path = local.is_shared.then(|| local.path());
-        let path = path.filter(|path| local.said.replace(path.clone()).as_ref() != Some(path));
+        let path = path.filter(|path| local.reported_path.replace(path.clone()).as_ref() != Some(path));
         let name = local.name.clone();
         for op in release
             .map(|(_, nexus)| UnitOperation::Release(nexus))
@@ -328,23 +329,23 @@ impl LocalLuns {
         let opens = is_own && local.stage == LocalLunState::OpenRequested(id);
         let (Ok(Some(round)), Some(unit)) = (applied, ledger.units.get(name)) else {
             if opens {
-                local.stage = LocalLunState::Wanted;
+                local.stage = LocalLunState::Requested;
                 local.notify_result(applied.map(drop));
             }
             if !is_own && matches!(op, UnitOperation::Lock { .. }) {
-                local.unit.lock_was_refused();
+                local.unit.record_lock_refused();
             }
             return;
         };
         if opens {
             (local.stage, local.released) = (LocalLunState::Opening(round), None);
-            let slot = unit.place(self.me).filter(|_| local.is_shared).unwrap_or(0);
+            let slot = unit.node_index(self.me).filter(|_| local.is_shared).unwrap_or(0);
             local.unit.adopt(unit.record.settings, slot as u16);
             local.install(self.me, unit, None);
             for lock in unit.locks.iter().filter(|lock| !lock.is_poll()) {
-                local.hold(lun_id, lock, &self.post);
+                local.lock_range(lun_id, lock, &self.event_sender);
             }
-            if unit.servers.values().any(|server| server.is_lost) {
+            if unit.servers.values().any(|server| server.awaits_fence) {
                 local.notify_result(Ok(()));
             }
         }
@@ -369,10 +370,13 @@ impl LocalLuns {
                     local.unit.set_barriers();
                 }
                 // The reply goes through the event queue, so that it follows the requests for barriers.
-                return (self.post)(LedgerEvent::Done(lun_id, round));
+                return (self.event_sender)(LedgerEvent::Done(lun_id, round));
             }
             UnitOperation::Lock { .. }
-                if !unit.locks.last().is_some_and(|lock| local.hold(lun_id, lock, &self.post)) =>
+                if !unit
+                    .locks
+                    .last()
+                    .is_some_and(|lock| local.lock_range(lun_id, lock, &self.event_sender)) =>
             {
                 return;
             }
@@ -384,16 +388,16 @@ impl LocalLuns {
         }
     }
 
-    /// Calls [`LocalLuns::follow`] for all LUNs.
+    /// Calls [`LocalLuns::sync_with_ledger`] for all LUNs.
     pub fn reconcile_all_luns(&mut self, ledger: &mut Ledger) {
         let new = self.ids_by_name.keys().filter(|name| !ledger.units.contains_key(*name));
         let names: Vec<String> = ledger.units.keys().chain(new).cloned().collect();
-        names.iter().for_each(|name| self.follow(ledger, name));
+        names.iter().for_each(|name| self.sync_with_ledger(ledger, name));
     }
 
     /// Ends a LUN's finished rounds, and updates the local logical unit to match the ledger.
-    pub fn follow(&mut self, ledger: &mut Ledger, name: &str) {
-        let finished_rounds = ledger.settle(name);
+    pub fn sync_with_ledger(&mut self, ledger: &mut Ledger, name: &str) {
+        let finished_rounds = ledger.finish_rounds(name);
         if self.is_catching_up {
             return;
         }
@@ -409,8 +413,8 @@ impl LocalLuns {
     fn reconcile_local_lun(&mut self, lun_id: LocalLunId, ledger: &Ledger, finished_rounds: &[u64]) {
         let Some(local) = self.locals.get_mut(&lun_id) else { return };
         // If the opener still waits for a reply, send the request in any case, so that it gets the refusal.
-        if local.stage == LocalLunState::Wanted
-            && (local.told.is_some() || ledger.admits(&local.name, self.me, local.is_shared).is_ok())
+        if local.stage == LocalLunState::Requested
+            && (local.on_result.is_some() || ledger.admits(&local.name, self.me, local.is_shared).is_ok())
         {
             return self.request_open(lun_id);
         }
@@ -418,14 +422,16 @@ impl LocalLuns {
         if local.number != unit.number {
             local.install(self.me, unit, None);
         }
-        local.holds.retain(|round, _| unit.locks.binary_search_by_key(round, |lock| lock.round).is_ok());
+        local
+            .range_guards
+            .retain(|round, _| unit.locks.binary_search_by_key(round, |lock| lock.round).is_ok());
         let paths = unit.paths();
         if local.is_shared && paths != local.paths {
             local.unit.set_paths(&paths);
             local.paths = paths;
         }
         if local.proposals == 0 && !unit.is_unsettled() {
-            local.unit.settled();
+            local.unit.mark_committed();
         }
         if matches!(local.stage, LocalLunState::Opening(round) if finished_rounds.contains(&round)) {
             local.stage = LocalLunState::Served;
@@ -436,23 +442,23 @@ impl LocalLuns {
     }
 
     /// Stops all LUNs from responding, because other nodes may take them over.
-    pub fn cut_off_all(&mut self) {
+    pub fn stop_serving_all(&mut self) {
         for (&lun_id, local) in &mut self.locals {
             local.is_served.store(false, Ordering::Release);
             local.notify_result(Ok(()));
-            if std::mem::replace(&mut local.stage, LocalLunState::Wanted) == LocalLunState::Served {
-                self.cuts += 1;
-                self.outputs.push_back(LedgerAction::Cut(lun_id));
+            if std::mem::replace(&mut local.stage, LocalLunState::Requested) == LocalLunState::Served {
+                self.pending_session_drops += 1;
+                self.outputs.push_back(LedgerAction::DropSessions(lun_id));
             }
         }
     }
 
     /// Releases all locks and fails all pending requests, once the LUNs' tasks have ended.
-    pub fn give_up(&mut self) {
-        self.locals.values_mut().for_each(|local| (local.holds, local.proposals) = Default::default());
+    pub fn release_all(&mut self) {
+        self.locals.values_mut().for_each(|local| (local.range_guards, local.proposals) = Default::default());
         let requesters = std::mem::take(&mut self.sent)
             .into_values()
             .chain(std::mem::take(&mut self.waiting).into_values());
-        requesters.for_each(|requester| requester.notify_result(Err(LedgerError::Again)));
+        requesters.for_each(|requester| requester.notify_result(Err(LedgerError::Retry)));
     }
 }

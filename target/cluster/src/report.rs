@@ -21,7 +21,8 @@ pub struct LedgerReport {
     /// Whether `plinth unit accept` would resolve that.
     pub can_accept: bool,
     /// Why this node cannot persist the state. The driver fills this in.
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub persist_error: Option<String>,
     /// The members that have not confirmed a fence of this node's target yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fence_unconfirmed: Vec<u32>,
@@ -49,7 +50,8 @@ pub struct UnitReport {
     #[serde(rename = "unstored")]
     pub unpersisted_nodes: Vec<u32>,
     /// Why this node does not serve the LUN although it is configured here.
-    pub waits: Option<String>,
+    #[serde(rename = "waits")]
+    pub wait_reason: Option<String>,
     /// The nodes whose overdue answer delays this node's reads and writes of a shared LUN.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unresponsive: Vec<u32>,
@@ -86,7 +88,7 @@ fn nodes<'a>(ids: impl IntoIterator<Item = &'a NodeId>) -> String {
 fn unit_report(name: &str, unit: &LedgerUnit) -> UnitReport {
     let node = |(id, server): (&NodeId, &crate::ledger::ServingNode)| {
         let state = match server {
-            _ if server.is_lost => "lost",
+            _ if server.awaits_fence => "lost",
             _ if !server.is_shared => "alone",
             _ if server.is_usable => "shared",
             _ => "unavailable",
@@ -101,7 +103,7 @@ fn unit_report(name: &str, unit: &LedgerUnit) -> UnitReport {
         keys: registry.keys().map(|key| format!("{key:#x}")).collect(),
         reservation: registry.reservation(),
         unpersisted_nodes: Vec::new(),
-        waits: None,
+        wait_reason: None,
         unresponsive: Vec::new(),
     }
 }
@@ -127,7 +129,7 @@ impl LedgerMachine {
                 known.filter(|_| is_overdue).map(|unit| self.unresponsive(unit)).unwrap_or_default();
             UnitReport {
                 unpersisted_nodes,
-                waits: wait_reason,
+                wait_reason,
                 unresponsive,
                 ..unit_report(name, known.unwrap_or(&LedgerUnit::default()))
             }
@@ -144,7 +146,7 @@ impl LedgerMachine {
                 .collect(),
             fence_unconfirmed: self.fences.unconfirmed().iter().map(|id| id.0).collect(),
             unknown,
-            trouble: None,
+            persist_error: None,
         }
     }
 
@@ -153,7 +155,7 @@ impl LedgerMachine {
         let polls = unit.locks.iter().filter(|lock| lock.by == self.me && lock.is_poll());
         polls
             .filter_map(|lock| unit.rounds.get(&lock.round))
-            .flat_map(|round| &round.waits)
+            .flat_map(|round| &round.awaiting_ack)
             .map(|id| id.0)
             .collect()
     }
@@ -169,14 +171,14 @@ impl LedgerMachine {
                     nodes(&comparison.absent)
                 )
             }
-            Some(comparison) if !comparison.damaged.is_empty() => {
+            Some(comparison) if !comparison.corrupt.is_empty() => {
                 format!(
                     "the state file on {} is corrupt and may have held newer reservations; {advice}",
-                    nodes(&comparison.damaged)
+                    nodes(&comparison.corrupt)
                 )
             }
-            Some(_) if !self.membership.feared.is_empty() => {
-                format!("waiting for {} to be fenced", nodes(&self.membership.feared))
+            Some(_) if !self.membership.awaiting_fence.is_empty() => {
+                format!("waiting for {} to be fenced", nodes(&self.membership.awaiting_fence))
             }
             _ => "the other nodes have not sent the state to this node yet".into(),
         }
@@ -184,9 +186,10 @@ impl LedgerMachine {
 
     fn lun_wait_reason(&self, ledger: &Ledger, local: &LocalLun) -> String {
         let servers = ledger.units.get(&local.name).into_iter().flat_map(|unit| &unit.servers);
-        let failed: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
+        let failed: Vec<&NodeId> =
+            servers.filter(|(_, server)| server.awaits_fence).map(|(id, _)| id).collect();
         match (local.stage, ledger.admits(&local.name, self.me, local.is_shared)) {
-            (LocalLunState::Wanted, Err(refusal)) => refusal.to_string(),
+            (LocalLunState::Requested, Err(refusal)) => refusal.to_string(),
             _ if !self.fences.is_enforced() => {
                 "this node has not persisted the list of fenced nodes yet".into()
             }

@@ -20,7 +20,7 @@ use crate::wire::{
 };
 
 /// Maximum bytes of the ledger in one message.
-const PART_BYTES: usize = 96 * 1024;
+const CHUNK_BYTES: usize = 96 * 1024;
 /// Maximum bytes of a ledger transfer, including the events that arrive during it.
 const TRANSFER_BYTES_MAX: usize = 64 << 20;
 /// The minimum size that an event counts as toward that limit.
@@ -35,7 +35,7 @@ pub type EventSender = Arc<dyn Fn(LedgerEvent) + Send + Sync>;
 /// An input to the state machine.
 pub enum LedgerEvent {
     /// An event from the cluster group.
-    News(GroupEvent),
+    Group(GroupEvent),
     /// The state from [`LedgerAction::Store`] is durable.
     Stored,
     /// Start serving a LUN as soon as that is allowed.
@@ -46,10 +46,10 @@ pub enum LedgerEvent {
     LunRequest(LocalLunId, ClusterRequest),
     /// This node has finished its part of the given round.
     Done(LocalLunId, u64),
-    /// [`LedgerAction::Cut`] has finished.
-    Cut,
+    /// [`LedgerAction::DropSessions`] has finished.
+    SessionsDropped,
     /// Delete the persisted state of the named LUN.
-    Forget(String, ResultCallback),
+    DeleteState(String, ResultCallback),
     /// Use the latest state file among the current members, without waiting for absent nodes.
     Accept,
     /// This node's target has fenced or unfenced a node. The callback runs once every member has enforced the change.
@@ -71,13 +71,13 @@ pub enum LedgerAction {
     Enforce(FenceTable),
     /// Abort tasks of a LUN, and report [`LedgerEvent::Done`] with the given round once they have ended.
     Abort(LocalLunId, AbortScope, u64),
-    /// Drop the sessions that use a LUN without sending any response, and report [`LedgerEvent::Cut`] once none of its tasks is
+    /// Drop the sessions that use a LUN without sending any response, and report [`LedgerEvent::SessionsDropped`] once none of its tasks is
     /// running.
-    Cut(LocalLunId),
+    DropSessions(LocalLunId),
     /// Everything has been released after [`GroupEvent::Evicted`]: report that to the group.
     Released,
     /// Leave the group; everything has been released. The state machine can be reused for a later membership.
-    Part,
+    LeaveGroup,
 }
 
 /// An incoming ledger transfer.
@@ -86,7 +86,7 @@ struct LedgerTransfer {
     bytes: Vec<u8>,
     /// The events received since the offer.
     since: Vec<GroupEvent>,
-    weight: usize,
+    buffered_bytes: usize,
 }
 
 /// The state of one period of group membership.
@@ -95,7 +95,7 @@ pub(crate) struct MembershipState {
     pub members: Option<GroupMembers>,
     epoch: u64,
     /// Failed nodes that are not fenced yet and may still write.
-    pub feared: BTreeSet<NodeId>,
+    pub awaiting_fence: BTreeSet<NodeId>,
     pub ledger: Option<Ledger>,
     /// What the members without a ledger have reported about their state files since the last membership change.
     files: BTreeMap<NodeId, LedgerFileStatus>,
@@ -104,7 +104,7 @@ pub(crate) struct MembershipState {
     transfer: Option<LedgerTransfer>,
     is_offering_ledger: bool,
     /// The version that was last submitted for persisting.
-    written: Option<LedgerVersion>,
+    submitted_version: Option<LedgerVersion>,
 }
 
 impl MembershipState {
@@ -123,7 +123,7 @@ pub struct LedgerMachine {
     is_storing: bool,
     pub(crate) membership: MembershipState,
     /// Set when the membership has ended: the output to emit once all sessions have been dropped.
-    ending: Option<LedgerAction>,
+    final_action: Option<LedgerAction>,
     pub(crate) servers: LocalLuns,
     pub(crate) fences: FenceReplicator,
 }
@@ -134,7 +134,16 @@ impl LedgerMachine {
         let (configured, membership) = Default::default();
         let me = NodeId(0);
         let (servers, fences) = (LocalLuns::new(event_sender), FenceReplicator::new(fences));
-        LedgerMachine { me, configured, file, is_storing: false, membership, ending: None, servers, fences }
+        LedgerMachine {
+            me,
+            configured,
+            file,
+            is_storing: false,
+            membership,
+            final_action: None,
+            servers,
+            fences,
+        }
     }
 
     /// Sets this node's ID and the nodes in its cluster.conf. Call this before a membership's first event, and whenever they
@@ -175,66 +184,71 @@ impl LedgerMachine {
                 self.servers.awaits_fences = !self.fences.is_enforced();
                 self.membership.ledger.iter_mut().for_each(|ledger| self.servers.reconcile_all_luns(ledger));
             }
-            LedgerEvent::News(group_event) => self.hear(group_event),
+            LedgerEvent::Group(group_event) => self.handle_group_event(group_event),
             LedgerEvent::Stored => {
                 self.is_storing = false;
-                if let Some(stamp) = self.membership.written {
+                if let Some(stamp) = self.membership.submitted_version {
                     self.send(&LedgerMessage::Stored(stamp));
                 }
             }
             LedgerEvent::Open(request) => self.servers.open(request, ledger),
             LedgerEvent::Close(lun_id, on_result) => self.servers.close(lun_id, on_result),
-            LedgerEvent::LunRequest(lun_id, request) => self.servers.wish(lun_id, request, ledger),
+            LedgerEvent::LunRequest(lun_id, request) => self.servers.handle_request(lun_id, request, ledger),
             LedgerEvent::Done(lun_id, round) => self.servers.done(lun_id, round),
-            LedgerEvent::Cut => self.servers.cuts = self.servers.cuts.saturating_sub(1),
-            LedgerEvent::Forget(name, on_result) if ledger.is_some() => self.servers.forget(&name, on_result),
-            LedgerEvent::Forget(_, on_result) => on_result(Err(LedgerError::Again)),
+            LedgerEvent::SessionsDropped => {
+                self.servers.pending_session_drops = self.servers.pending_session_drops.saturating_sub(1)
+            }
+            LedgerEvent::DeleteState(name, on_result) if ledger.is_some() => {
+                self.servers.delete_state(&name, on_result)
+            }
+            LedgerEvent::DeleteState(_, on_result) => on_result(Err(LedgerError::Retry)),
             LedgerEvent::Accept => {
                 if let (Some(members), Some(_)) =
                     (&self.membership.members, self.membership.compare_state_files())
                 {
-                    self.send(&LedgerMessage::Accept { place: members.place });
+                    self.send(&LedgerMessage::Accept { place: members.position });
                 }
             }
         }
-        self.tend();
+        self.advance();
     }
 
     /// Leaves the group, because the driver cannot continue or the ledger cannot be obtained in this membership.
     pub fn leave(&mut self) {
-        self.give_up(LedgerAction::Part);
-        self.tend();
+        self.end_membership(LedgerAction::LeaveGroup);
+        self.advance();
     }
 
-    fn give_up(&mut self, final_action: LedgerAction) {
+    fn end_membership(&mut self, final_action: LedgerAction) {
         self.membership = MembershipState::default();
-        self.fences.left();
+        self.fences.handle_group_left();
         self.outputs().retain(|output| !matches!(output, LedgerAction::Send(_)));
-        self.servers.cut_off_all();
-        if self.ending != Some(LedgerAction::Part) {
-            self.ending = Some(final_action);
+        self.servers.stop_serving_all();
+        if self.final_action != Some(LedgerAction::LeaveGroup) {
+            self.final_action = Some(final_action);
         }
     }
 
-    fn hear(&mut self, event: GroupEvent) {
-        if self.ending.is_none() {
-            self.fences.hear(self.me, &event, &mut self.servers.outputs);
+    fn handle_group_event(&mut self, event: GroupEvent) {
+        if self.final_action.is_none() {
+            self.fences.handle_group_event(self.me, &event, &mut self.servers.outputs);
         }
         match &event {
-            GroupEvent::Evicted { .. } => return self.give_up(LedgerAction::Released),
-            GroupEvent::Ended { .. } => return self.give_up(LedgerAction::Part),
-            _ if self.ending.is_some() => return,
+            GroupEvent::Evicted { .. } => return self.end_membership(LedgerAction::Released),
+            GroupEvent::Ended { .. } => return self.end_membership(LedgerAction::LeaveGroup),
+            _ if self.final_action.is_some() => return,
             GroupEvent::Active { epoch, .. } => return self.membership.epoch = epoch.0,
             GroupEvent::Suspended => return,
             GroupEvent::Members(members) => {
                 let membership = &mut self.membership;
-                membership.feared = members.feared.iter().map(|incarnation| incarnation.node).collect();
+                membership.awaiting_fence =
+                    members.awaiting_fence.iter().map(|incarnation| incarnation.node).collect();
                 (membership.files, membership.has_sent_initial_state, membership.is_accepted) =
                     Default::default();
                 membership.transfer.take_if(|transfer| members.left.contains(&transfer.from));
                 membership.members = Some(members.clone());
             }
-            GroupEvent::Harmless(incarnation) => drop(self.membership.feared.remove(&incarnation.node)),
+            GroupEvent::Fenced(incarnation) => drop(self.membership.awaiting_fence.remove(&incarnation.node)),
             GroupEvent::Message { bytes, .. } if is_fence_message(bytes) => return,
             GroupEvent::Message { .. } => {}
         }
@@ -247,23 +261,29 @@ impl LedgerMachine {
 
     fn on_event_without_ledger(&mut self, event: GroupEvent) {
         let (me, membership) = (self.me, &mut self.membership);
-        let current_sequence = membership.members.as_ref().map(|members| members.place);
+        let current_sequence = membership.members.as_ref().map(|members| members.position);
         let mut weight = EVENT_BYTES_MIN;
         if let GroupEvent::Message { from, bytes } = &event {
             weight += bytes.len();
             match decode(*from, bytes) {
-                Some(LedgerMessage::Hello { place, have }) if current_sequence == Some(place) => {
+                Some(LedgerMessage::Hello { membership_seq: place, have })
+                    if current_sequence == Some(place) =>
+                {
                     drop(membership.files.insert(*from, have));
                 }
-                Some(LedgerMessage::Accept { place }) if current_sequence == Some(place) => {
+                Some(LedgerMessage::Accept { membership_seq: place }) if current_sequence == Some(place) => {
                     membership.is_accepted = true;
                 }
                 Some(LedgerMessage::Offer(to)) => {
-                    let transfer =
-                        LedgerTransfer { from: *from, bytes: Vec::new(), since: Vec::new(), weight: 0 };
+                    let transfer = LedgerTransfer {
+                        from: *from,
+                        bytes: Vec::new(),
+                        since: Vec::new(),
+                        buffered_bytes: 0,
+                    };
                     return membership.transfer = to.iter().any(|&(id, _)| id == me).then_some(transfer);
                 }
-                Some(LedgerMessage::Part { bytes, last }) => {
+                Some(LedgerMessage::Chunk { bytes, last }) => {
                     return self.receive_ledger_chunk(*from, &bytes, last);
                 }
                 _ => {}
@@ -271,7 +291,7 @@ impl LedgerMachine {
         }
         if let Some(transfer) = &mut membership.transfer {
             transfer.since.push(event);
-            transfer.weight += weight;
+            transfer.buffered_bytes += weight;
         }
     }
 
@@ -281,19 +301,19 @@ impl LedgerMachine {
             return;
         };
         transfer.bytes.extend_from_slice(bytes);
-        transfer.weight += bytes.len();
+        transfer.buffered_bytes += bytes.len();
         let Some(newcomers) = last else { return };
         let Some(transfer) = self.membership.transfer.take() else { return };
         let Some(ledger) = Ledger::decode(&transfer.bytes) else {
             tracing::error!(node = %from, "received invalid clustered LUN state; leaving the group");
-            return self.give_up(LedgerAction::Part);
+            return self.end_membership(LedgerAction::LeaveGroup);
         };
         self.membership.ledger = Some(ledger);
         self.servers.is_catching_up = true;
         transfer.since.iter().for_each(|event| self.apply_group_event(event));
         self.servers.is_catching_up = false;
         let Some(ledger) = &mut self.membership.ledger else { return };
-        ledger.informed(&newcomers);
+        ledger.promote_to_holders(&newcomers);
         if ledger.ledger_holders.contains_key(&self.me) {
             self.servers.reconcile_all_luns(ledger);
         } else {
@@ -307,7 +327,7 @@ impl LedgerMachine {
         let Some(ledger) = &mut self.membership.ledger else { return };
         match event {
             GroupEvent::Members(members) => ledger.apply_membership(members),
-            GroupEvent::Harmless(incarnation) => ledger.mark_fenced(incarnation.node),
+            GroupEvent::Fenced(incarnation) => ledger.mark_fenced(incarnation.node),
             GroupEvent::Message { from, bytes } => match decode(*from, bytes) {
                 Some(LedgerMessage::Unit { name, id, op }) => {
                     return self.apply_ledger_op(*from, &name, id, &op);
@@ -316,9 +336,9 @@ impl LedgerMachine {
                 Some(LedgerMessage::Offer(to)) if *from == self.me && self.membership.is_offering_ledger => {
                     return self.send_ledger(to);
                 }
-                Some(LedgerMessage::Part { last: Some(to), .. }) => {
+                Some(LedgerMessage::Chunk { last: Some(to), .. }) => {
                     self.membership.is_offering_ledger &= *from != self.me;
-                    ledger.informed(&to);
+                    ledger.promote_to_holders(&to);
                 }
                 _ => return,
             },
@@ -331,48 +351,53 @@ impl LedgerMachine {
         let Some(ledger) = &mut self.membership.ledger else { return };
         let applied = ledger.apply(from, name, op);
         self.servers.applied(ledger, (from, id), (name, op), applied);
-        self.servers.follow(ledger, name);
+        self.servers.sync_with_ledger(ledger, name);
     }
 
     fn send_ledger(&mut self, to: JoiningMembers) {
         let encoded =
             self.membership.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
-        let mut parts: Vec<&[u8]> = encoded.chunks(PART_BYTES).collect();
+        let mut parts: Vec<&[u8]> = encoded.chunks(CHUNK_BYTES).collect();
         let last = parts.pop().unwrap_or_default();
         parts
             .into_iter()
-            .for_each(|part| self.send(&LedgerMessage::Part { bytes: part.to_vec(), last: None }));
-        self.send(&LedgerMessage::Part { bytes: last.to_vec(), last: Some(to) });
+            .for_each(|part| self.send(&LedgerMessage::Chunk { bytes: part.to_vec(), last: None }));
+        self.send(&LedgerMessage::Chunk { bytes: last.to_vec(), last: Some(to) });
     }
 
     /// Starts whatever work the last event has made possible.
-    fn tend(&mut self) {
-        if self.membership.transfer.as_ref().is_some_and(|transfer| transfer.weight > TRANSFER_BYTES_MAX) {
+    fn advance(&mut self) {
+        if self
+            .membership
+            .transfer
+            .as_ref()
+            .is_some_and(|transfer| transfer.buffered_bytes > TRANSFER_BYTES_MAX)
+        {
             tracing::error!(
                 "too many changes arrived during the transfer of the clustered LUN state; leaving the group"
             );
-            self.give_up(LedgerAction::Part);
+            self.end_membership(LedgerAction::LeaveGroup);
         }
-        if self.servers.cuts == 0
-            && let Some(ending) = self.ending.take()
+        if self.servers.pending_session_drops == 0
+            && let Some(ending) = self.final_action.take()
         {
-            self.servers.give_up();
+            self.servers.release_all();
             self.outputs().push_back(ending);
         }
         if self.membership.ledger.is_none() {
             self.announce_state_file();
             self.resume();
         }
-        self.fences.tend(self.membership.ledger.as_ref(), &mut self.servers.outputs);
+        self.fences.advance(self.membership.ledger.as_ref(), &mut self.servers.outputs);
         let Some(ledger) = &self.membership.ledger else { return };
         let offers =
             !self.membership.is_offering_ledger && ledger.ledger_holders.keys().next() == Some(&self.me);
-        let newcomers = if offers { ledger.newcomers() } else { Vec::new() };
-        let may_store = self.membership.written.is_some() || self.fences.is_enforced();
-        if may_store && !self.is_storing && self.membership.written != Some(ledger.stamp) {
-            let persisted = ledger.kept();
-            (self.is_storing, self.membership.written, self.file) =
-                (true, Some(persisted.stamp), LedgerFile::Whole(persisted.clone()));
+        let newcomers = if offers { ledger.joining_members() } else { Vec::new() };
+        let may_store = self.membership.submitted_version.is_some() || self.fences.is_enforced();
+        if may_store && !self.is_storing && self.membership.submitted_version != Some(ledger.stamp) {
+            let persisted = ledger.to_persisted();
+            (self.is_storing, self.membership.submitted_version, self.file) =
+                (true, Some(persisted.stamp), LedgerFile::Valid(persisted.clone()));
             self.outputs().push_back(LedgerAction::Store(persisted));
         }
         if !newcomers.is_empty() {
@@ -393,12 +418,12 @@ impl LedgerMachine {
         };
         let have = match &self.file {
             LedgerFile::Missing => LedgerFileStatus::Missing(self.configured.clone()),
-            LedgerFile::Damaged => LedgerFileStatus::Damaged,
-            LedgerFile::Whole(persisted) => {
-                LedgerFileStatus::Whole(persisted.stamp, persisted.ledger_holders.clone())
+            LedgerFile::Corrupt => LedgerFileStatus::Corrupt,
+            LedgerFile::Valid(persisted) => {
+                LedgerFileStatus::Valid(persisted.stamp, persisted.ledger_holders.clone())
             }
         };
-        self.send(&LedgerMessage::Hello { place: members.place, have });
+        self.send(&LedgerMessage::Hello { place: members.position, have });
         self.membership.has_sent_initial_state = true;
     }
 
@@ -410,7 +435,7 @@ impl LedgerMachine {
         };
         // An unfenced failed node may still be serving a LUN, and the new ledger would not know.
         if comparison.latest != self.me
-            || !membership.feared.is_empty()
+            || !membership.awaiting_fence.is_empty()
             || !(comparison.is_certain() || membership.is_accepted)
         {
             return;
@@ -420,7 +445,7 @@ impl LedgerMachine {
                 "using this node's last persisted reservations for the clustered LUNs, as accepted by an administrator"
             );
         }
-        let persisted = if let LedgerFile::Whole(persisted) = &self.file {
+        let persisted = if let LedgerFile::Valid(persisted) = &self.file {
             persisted.clone()
         } else {
             PersistedLedger::default()

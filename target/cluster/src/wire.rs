@@ -62,12 +62,15 @@ pub struct PersistedUnit {
     pub registry: ReservationRegistry,
     pub settings: LunSettings,
     /// The nodes that have served the LUN as shared, and their portal groups. A node's index here determines its port numbers.
-    pub places: Vec<(NodeId, Vec<u16>)>,
+    #[serde(rename = "places")]
+    pub node_portal_groups: Vec<(NodeId, Vec<u16>)>,
 }
 
 impl PersistedUnit {
     pub fn check(&self) -> Result<(), InvalidUnit> {
-        if self.places.len() > NODES_MAX || self.places.iter().any(|(_, groups)| groups.len() > GROUPS_MAX) {
+        if self.node_portal_groups.len() > NODES_MAX
+            || self.node_portal_groups.iter().any(|(_, groups)| groups.len() > GROUPS_MAX)
+        {
             return Err(InvalidUnit::TooManyPorts);
         }
         Ok(self.registry.check()?)
@@ -111,9 +114,9 @@ pub enum LedgerFile {
     /// The file does not exist.
     Missing,
     /// The file exists but is unreadable.
-    Damaged,
+    Corrupt,
     /// The state that the node last persisted.
-    Whole(PersistedLedger),
+    Valid(PersistedLedger),
 }
 
 /// What a node reports about its state file.
@@ -121,8 +124,10 @@ pub enum LedgerFile {
 pub enum LedgerFileStatus {
     /// The node has no file. Any of these nodes from its cluster.conf may have one.
     Missing(BTreeSet<NodeId>),
-    Damaged,
-    Whole(LedgerVersion, BTreeSet<NodeId>),
+    #[serde(rename = "Damaged")]
+    Corrupt,
+    #[serde(rename = "Whole")]
+    Valid(LedgerVersion, BTreeSet<NodeId>),
 }
 
 /// Members that are sent the ledger, each with the sequence number of its join.
@@ -131,14 +136,22 @@ pub type JoiningMembers = Vec<(NodeId, u64)>;
 /// A message to the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LedgerMessage {
-    /// The sender has no ledger in the membership with sequence number `place`.
-    Hello { place: u64, have: LedgerFileStatus },
+    /// The sender has no ledger in the membership with sequence number `membership_seq`.
+    Hello {
+        #[serde(rename = "place")]
+        membership_seq: u64,
+        have: LedgerFileStatus,
+    },
     /// An administrator has decided not to wait for absent nodes.
-    Accept { place: u64 },
+    Accept {
+        #[serde(rename = "place")]
+        membership_seq: u64,
+    },
     /// Announces a transfer of the ledger as of this message.
     Offer(JoiningMembers),
     /// One chunk of the ledger. With the last chunk, the listed nodes become ledger holders.
-    Part { bytes: Vec<u8>, last: Option<JoiningMembers> },
+    #[serde(rename = "Part")]
+    Chunk { bytes: Vec<u8>, last: Option<JoiningMembers> },
     /// The sender has persisted this version.
     Stored(LedgerVersion),
     /// An operation on a LUN. The sender chooses `id`, to recognize its own message.
@@ -164,7 +177,8 @@ pub enum UnitOperation {
     },
     /// This nexus of the sender was lost.
     Release(u64),
-    Keep(LunSettings),
+    #[serde(rename = "Keep")]
+    PersistSettings(LunSettings),
     /// The LUN was reset, and now has these settings.
     Reset(LunSettings),
     /// The LUN's task set was cleared.
@@ -179,7 +193,8 @@ pub enum UnitOperation {
     /// The sender has finished its part of this round.
     Done(u64),
     /// Deletes the LUN's persisted state.
-    Forget,
+    #[serde(rename = "Forget")]
+    DeleteState,
 }
 
 impl UnitOperation {
@@ -214,10 +229,10 @@ impl LedgerMessage {
         let (message, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
         let is_self_consistent = match &message {
             LedgerMessage::Hello {
-                have: LedgerFileStatus::Missing(nodes) | LedgerFileStatus::Whole(_, nodes),
+                have: LedgerFileStatus::Missing(nodes) | LedgerFileStatus::Valid(_, nodes),
                 ..
             } => nodes.len() <= NODES_MAX,
-            LedgerMessage::Offer(to) | LedgerMessage::Part { last: Some(to), .. } => to.len() <= NODES_MAX,
+            LedgerMessage::Offer(to) | LedgerMessage::Chunk { last: Some(to), .. } => to.len() <= NODES_MAX,
             LedgerMessage::Unit { name, op, .. } => is_name(name) && op.is_self_consistent(),
             _ => true,
         };

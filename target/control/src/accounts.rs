@@ -57,7 +57,7 @@ impl AccountBindings {
     }
 
     /// Removes the bindings of a deleted account.
-    fn forget(&mut self, user: &str) {
+    fn remove_account(&mut self, user: &str) {
         let before = self.incoming.len();
         self.incoming.retain(|u| u != user);
         self.required |= before > 0 && self.incoming.is_empty();
@@ -131,7 +131,7 @@ impl ControlState {
         }
         if let Some(existing) = self.account(user) {
             // A batch repeats an account for each target that needs it.
-            let same = self.work.seen.is_some() && existing.password.0 == password;
+            let same = self.transaction.base_revision.is_some() && existing.password.0 == password;
             return if same { Ok(()) } else { Err(TgtError::UserExists.into()) };
         }
         if self.conf.accounts.len() >= ACCOUNTS_MAX {
@@ -155,16 +155,16 @@ impl ControlState {
     fn delete_account(&mut self, user: &str) -> Result<(), MgmtError> {
         let at = self.conf.accounts.iter().position(|a| a.user == user).ok_or(TgtError::NoUser)?;
         self.conf.accounts.remove(at);
-        self.conf.discovery.forget(user);
+        self.conf.discovery.remove_account(user);
         let bound: Vec<Tid> = self
             .conf
             .targets
             .values()
-            .filter(|t| t.served.is_none() && t.bindings.has(user))
+            .filter(|t| t.service.is_none() && t.bindings.has(user))
             .map(|t| t.tid)
             .collect();
         for tid in bound {
-            self.target_mut(tid)?.bindings.forget(user);
+            self.target_mut(tid)?.bindings.remove_account(user);
         }
         self.republish_for_account(user)
     }

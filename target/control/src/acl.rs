@@ -31,7 +31,7 @@ enum AddressMatcher {
     All,
     Network(IpAddr, u8),
     /// A rule that can never match. tgt accepts any text as a rule, and invalid text matches nothing.
-    Nobody,
+    Never,
 }
 
 impl Acl {
@@ -90,7 +90,7 @@ impl Acl {
 
 /// Whether `text` is an address rule that can match at all.
 pub fn is_address_rule(text: &str) -> bool {
-    AddressMatcher::parse(text) != AddressMatcher::Nobody
+    AddressMatcher::parse(text) != AddressMatcher::Never
 }
 
 impl AddressMatcher {
@@ -101,26 +101,26 @@ impl AddressMatcher {
         let (address, rest) = match text.strip_prefix('[') {
             Some(inner) => match inner.split_once(']') {
                 Some((address, rest)) => (address, rest),
-                None => return AddressMatcher::Nobody,
+                None => return AddressMatcher::Never,
             },
             None => match text.find('/') {
                 Some(at) => text.split_at(at),
                 None => (text, ""),
             },
         };
-        let Ok(address) = address.parse::<IpAddr>() else { return AddressMatcher::Nobody };
+        let Ok(address) = address.parse::<IpAddr>() else { return AddressMatcher::Never };
         let width: u8 = if address.is_ipv4() { 32 } else { 128 };
         let bits = match rest.strip_prefix('/') {
             None if rest.is_empty() => width,
             Some(bits) => match bits.parse::<u8>() {
                 Ok(bits) if bits <= width => bits,
-                _ => return AddressMatcher::Nobody,
+                _ => return AddressMatcher::Never,
             },
-            None => return AddressMatcher::Nobody,
+            None => return AddressMatcher::Never,
         };
         // Host bits are set, which is a typo. tgt never matches such an IPv4 rule, and neither do we.
         if value(address) & !mask(bits, width) != 0 {
-            return AddressMatcher::Nobody;
+            return AddressMatcher::Never;
         }
         AddressMatcher::Network(address, bits)
     }
@@ -128,7 +128,7 @@ impl AddressMatcher {
     fn admits(self, peer: IpAddr) -> bool {
         match self {
             AddressMatcher::All => true,
-            AddressMatcher::Nobody => false,
+            AddressMatcher::Never => false,
             AddressMatcher::Network(network, bits) => {
                 let peer = peer.to_canonical();
                 let width = if network.is_ipv4() { 32 } else { 128 };

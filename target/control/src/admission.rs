@@ -77,7 +77,7 @@ impl FencedNode {
     }
 
     /// The node's identity with the given incarnation number and epoch.
-    pub fn life(&self, (incarnation, epoch): (u64, u64)) -> NodeIncarnation {
+    pub fn node_incarnation(&self, (incarnation, epoch): (u64, u64)) -> NodeIncarnation {
         let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
         NodeIncarnation { cluster: self.cluster.clone(), node: NodeId(self.node), incarnation, epoch }
     }
@@ -95,7 +95,7 @@ impl FencedNode {
         });
         let known = self.last.iter().map(|&last| (last, false));
         let fence = |(last, any_start)| FenceParams {
-            last: self.life(last),
+            last: self.node_incarnation(last),
             any_start,
             initiators: initiators.clone(),
         };
@@ -110,7 +110,7 @@ const CLUSTER_NAME_BYTES_MAX: usize = 255;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FencedReason {
     /// This incarnation of a cluster node is fenced.
-    Life,
+    Incarnation,
     /// The initiator names no incarnation, and belongs to a fenced node.
     Initiator,
 }
@@ -131,7 +131,7 @@ struct NodeFence {
 pub struct AdmissionTable {
     nodes: BTreeMap<(String, NodeId), NodeFence>,
     /// The latest incarnation of each node that has logged in.
-    seen: BTreeMap<(String, NodeId), Incarnation>,
+    latest_incarnations: BTreeMap<(String, NodeId), Incarnation>,
 }
 
 /// One fence request.
@@ -190,7 +190,7 @@ impl NodeFence {
         fenced
             .last
             .iter()
-            .for_each(|&(incarnation, epoch)| self.refuse(Incarnation(incarnation), Epoch(epoch)));
+            .for_each(|&(incarnation, epoch)| self.fence(Incarnation(incarnation), Epoch(epoch)));
         self.any_start = self.any_start.max(fenced.any_start.map(Epoch));
         self.initiators.extend(fenced.initiators.iter().filter_map(|name| IscsiName::parse(name).ok()));
     }
@@ -199,10 +199,10 @@ impl NodeFence {
         self.initiators.clear();
         for (incarnation, epoch) in std::mem::take(&mut self.last) {
             let unknown = incarnation == UNKNOWN_INCARNATION && epoch < rejoined.epoch;
-            self.refuse(if unknown { rejoined.incarnation } else { incarnation }, epoch);
+            self.fence(if unknown { rejoined.incarnation } else { incarnation }, epoch);
         }
         if let Some(epoch) = self.any_start.take_if(|epoch| *epoch < rejoined.epoch) {
-            self.refuse(rejoined.incarnation, epoch);
+            self.fence(rejoined.incarnation, epoch);
         }
     }
 
@@ -216,7 +216,7 @@ impl NodeFence {
         }
     }
 
-    fn refuse(&mut self, incarnation: Incarnation, epoch: Epoch) {
+    fn fence(&mut self, incarnation: Incarnation, epoch: Epoch) {
         if self.last.iter().any(|&(i, e)| incarnation <= i && epoch <= e) {
             return;
         }
@@ -237,7 +237,7 @@ impl AdmissionTable {
         let last = &mut fence.last;
         let key = (last.cluster.clone(), last.node);
         if last.incarnation == UNKNOWN_INCARNATION
-            && let Some(&seen) = self.seen.get(&key)
+            && let Some(&seen) = self.latest_incarnations.get(&key)
         {
             last.incarnation = seen;
             fence.any_start = true;
@@ -250,7 +250,7 @@ impl AdmissionTable {
         {
             return Err(FenceTableError::InitiatorLimit);
         }
-        node.refuse(last.incarnation, last.epoch);
+        node.fence(last.incarnation, last.epoch);
         if fence.any_start {
             node.any_start = node.any_start.max(Some(last.epoch));
         }
@@ -284,11 +284,12 @@ impl AdmissionTable {
     /// Records that an incarnation was admitted. Returns true if it is later than any seen before.
     pub fn record_admitted(&mut self, login: &NodeIncarnation) -> bool {
         let key = (login.cluster.clone(), login.node);
-        if !self.seen.contains_key(&key) && self.seen.len() >= FENCED_NODES_MAX {
+        if !self.latest_incarnations.contains_key(&key) && self.latest_incarnations.len() >= FENCED_NODES_MAX
+        {
             // Without a record of the node, a fence of an unknown incarnation covers all of its incarnations.
             return false;
         }
-        let seen = self.seen.entry(key).or_insert(Incarnation(0));
+        let seen = self.latest_incarnations.entry(key).or_insert(Incarnation(0));
         let is_newer = login.incarnation > *seen;
         *seen = login.incarnation.max(*seen);
         is_newer
@@ -297,7 +298,7 @@ impl AdmissionTable {
     /// Checks whether a login is admitted.
     pub fn admits(&self, login: Option<&NodeIncarnation>, initiator: &IscsiName) -> Result<(), FencedReason> {
         match login {
-            Some(login) if self.refuses(login).is_some() => Err(FencedReason::Life),
+            Some(login) if self.refuses(login).is_some() => Err(FencedReason::Incarnation),
             None if self.nodes.values().any(|n| n.initiators.contains(initiator)) => {
                 Err(FencedReason::Initiator)
             }
@@ -312,12 +313,17 @@ impl AdmissionTable {
 
     /// Serializes the table with a checksum, because one corrupted digit could admit a fenced node.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let seen = self.seen.iter().map(|((cluster, node), i)| (cluster.clone(), node.0, i.0)).collect();
-        stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), seen }).unwrap_or_else(|error| {
-            debug_assert!(false, "the table has only strings and numbers: {error}");
-            tracing::error!(%error, "cannot serialize the table of fenced nodes");
-            Vec::new()
-        })
+        let seen = self
+            .latest_incarnations
+            .iter()
+            .map(|((cluster, node), i)| (cluster.clone(), node.0, i.0))
+            .collect();
+        stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), latest_incarnations: seen })
+            .unwrap_or_else(|error| {
+                debug_assert!(false, "the table has only strings and numbers: {error}");
+                tracing::error!(%error, "cannot serialize the table of fenced nodes");
+                Vec::new()
+            })
     }
 
     /// Parses the output of [`AdmissionTable::to_bytes`] from this release or an earlier one.
@@ -330,8 +336,11 @@ impl AdmissionTable {
             Ok::<_, FenceTableError>(((fenced.cluster, NodeId(fenced.node)), node))
         };
         let nodes = saved.fenced.into_iter().map(node).collect::<Result<_, _>>()?;
-        let seen = saved.seen.into_iter().map(|(cluster, node, i)| ((cluster, NodeId(node)), Incarnation(i)));
-        Ok(AdmissionTable { nodes, seen: seen.collect() })
+        let seen = saved
+            .latest_incarnations
+            .into_iter()
+            .map(|(cluster, node, i)| ((cluster, NodeId(node)), Incarnation(i)));
+        Ok(AdmissionTable { nodes, latest_incarnations: seen.collect() })
     }
 }
 
@@ -343,7 +352,8 @@ const UNKNOWN_INCARNATION: Incarnation = Incarnation(u64::MAX);
 struct SavedAdmissionTable {
     fenced: Vec<FencedNode>,
     /// Cluster, node, incarnation.
-    seen: Vec<(String, u32, u64)>,
+    #[serde(rename = "seen")]
+    latest_incarnations: Vec<(String, u32, u64)>,
 }
 
 impl Stored for SavedAdmissionTable {
@@ -403,7 +413,7 @@ mod tests {
             Ok(()),
             "a login that names an incarnation is judged only by it"
         );
-        assert_eq!(t.admits(Some(&incarnation("c/4/12/17")), &foreign), Err(FencedReason::Life));
+        assert_eq!(t.admits(Some(&incarnation("c/4/12/17")), &foreign), Err(FencedReason::Incarnation));
         t.open(&incarnation("c/5/1/20"));
         assert_eq!(
             t.admits(None, &foreign),
@@ -414,7 +424,7 @@ mod tests {
         assert_eq!(t.admits(None, &foreign), Ok(()));
         assert_eq!(
             t.admits(Some(&incarnation("c/4/12/17")), &foreign),
-            Err(FencedReason::Life),
+            Err(FencedReason::Incarnation),
             "a fenced incarnation stays refused"
         );
         assert!(FenceParams::new(&incarnation("c/4/12/17"), &["web\n1".to_owned()]).is_err());

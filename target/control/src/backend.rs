@@ -187,7 +187,7 @@ pub struct LunSpec {
     pub initiators: Option<String>,
     /// The LUN's target is a cluster service, so the LUN is not saved in any file.
     #[serde(skip)]
-    pub served: bool,
+    pub is_service: bool,
 }
 
 impl LunSpec {
@@ -234,13 +234,13 @@ impl LunSpec {
 
     /// Warnings about unknown bsopts entries. They are not errors, because tgt accepts anything.
     pub fn unknown_bsopts_warnings(&self) -> impl Iterator<Item = String> {
-        const WORDS: [&str; 2] = [ZERO_COPY, crate::config::ALLOW_IN_USE];
+        const KNOWN_OPTIONS: [&str; 2] = [ZERO_COPY, crate::config::ALLOW_IN_USE];
         let is_known = |word: &&str| {
-            WORDS.contains(word) || matches!(word.split_once('='), Some(("cluster" | "shared", _)))
+            KNOWN_OPTIONS.contains(word) || matches!(word.split_once('='), Some(("cluster" | "shared", _)))
         };
-        self.lun_bsopts().filter(move |word| !is_known(word)).map(|word| match base::nearest(word, WORDS) {
+        self.lun_bsopts().filter(move |word| !is_known(word)).map(|word| match base::nearest(word, KNOWN_OPTIONS) {
             Some(suggestion) => format!("unknown bsopts entry {word:?}; did you mean {suggestion}?"),
-            None => format!("unknown bsopts entry {word:?}: expected {}, cluster=NAME or shared=NAME, separated by colons", WORDS.join(", ")),
+            None => format!("unknown bsopts entry {word:?}: expected {}, cluster=NAME or shared=NAME, separated by colons", KNOWN_OPTIONS.join(", ")),
         })
     }
 
@@ -452,20 +452,23 @@ pub struct TargetSnapshot {
     /// The mappings of the LUNs that not all initiators see alike, by LUN.
     pub mappings: BTreeMap<u64, LunMapping>,
     /// Per-initiator accounts, which override `auth`.
-    pub own_auth: Vec<(String, AuthSnapshot)>,
+    pub initiator_auth: Vec<(String, AuthSnapshot)>,
     /// Set if the target is a cluster service. Such a target has no sessions while it is not `ready`.
-    pub served: Option<Arc<crate::service_targets::ServiceTarget>>,
+    pub service: Option<Arc<crate::service_targets::ServiceTarget>>,
 }
 
 impl TargetSnapshot {
     /// The authentication requirements for `initiator`.
     pub fn auth_for_initiator(&self, initiator: &str) -> &AuthSnapshot {
-        self.own_auth.iter().find(|(name, _)| same_name(name, initiator)).map_or(&self.auth, |(_, auth)| auth)
+        self.initiator_auth
+            .iter()
+            .find(|(name, _)| same_name(name, initiator))
+            .map_or(&self.auth, |(_, auth)| auth)
     }
 
     /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
     pub fn portals(&self) -> &[Portal] {
-        self.served.as_ref().map_or(self.params.portals(), |served| &served.portals)
+        self.service.as_ref().map_or(self.params.portals(), |served| &served.portals)
     }
 
     /// The LUNs that `initiator` sees. If two have the same number, the one with a mapping wins, so that a disk can replace the
@@ -476,7 +479,8 @@ impl TargetSnapshot {
         let mut visible = BTreeMap::new();
         for &(lun, handle) in mapped.into_iter().chain(plain) {
             let own = Some(MappedLun { lun, read_only: false });
-            if let Some(mapped_lun) = self.mappings.get(&lun).map_or(own, |mapping| mapping.sight(initiator))
+            if let Some(mapped_lun) =
+                self.mappings.get(&lun).map_or(own, |mapping| mapping.view_for(initiator))
             {
                 visible.entry(mapped_lun.lun).or_insert((handle, mapped_lun));
             }
@@ -591,7 +595,7 @@ pub trait Backend {
     fn close_portal(&mut self, address: SocketAddr) -> Result<(), MgmtError>;
 
     /// The addresses that the last successful [`Backend::open_portal`] left out because they are in use.
-    fn taken_portals(&self) -> &[SocketAddr] {
+    fn busy_portals(&self) -> &[SocketAddr] {
         &[]
     }
 

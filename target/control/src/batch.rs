@@ -27,7 +27,8 @@ const ROUNDS_MAX: usize = 8;
 #[serde(deny_unknown_fields)]
 pub struct Batch {
     /// The revision that the batch was planned against.
-    pub seen: u64,
+    #[serde(rename = "seen")]
+    pub base_revision: u64,
     /// The targets that targets.conf lists. They now belong to that file, and are deleted when it no longer lists them.
     pub listed: Vec<String>,
     /// Ends the sessions on these targets whose initiators may no longer log in.
@@ -40,7 +41,8 @@ pub struct Batch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchResult {
     /// The revision before the batch.
-    pub met: u64,
+    #[serde(rename = "met")]
+    pub previous_revision: u64,
     /// The revision after the batch.
     pub revision: u64,
     /// For each group, why it failed, or `None` if it succeeded.
@@ -48,7 +50,8 @@ pub struct BatchResult {
     /// Sessions whose initiators may no longer log in.
     pub excluded: Vec<ExcludedSession>,
     /// Warnings from the requests that succeeded.
-    pub remarks: Vec<String>,
+    #[serde(rename = "remarks")]
+    pub warnings: Vec<String>,
 }
 
 /// A failed group. None of its requests took effect.
@@ -109,13 +112,13 @@ impl ControlState {
     ) -> Result<BatchResult, MgmtError> {
         let met = self.revision;
         let before = self.published.clone();
-        self.work.seen = Some(batch.seen);
+        self.transaction.base_revision = Some(batch.base_revision);
         let done = self.change(backend, persist, |control, backend| {
             let done = control.groups(&batch.groups, backend);
             control.list(&batch.listed);
             Ok(done)
         });
-        self.work.seen = None;
+        self.transaction.base_revision = None;
         let (failed, warnings) = done?;
         let sessions = self.excluded(batch, &before, backend);
         let excluded = sessions.iter().map(|(target, session)| ExcludedSession {
@@ -129,7 +132,7 @@ impl ControlState {
         for (target, session) in sessions.iter().filter(|_| batch.force) {
             backend.drop_sessions(target.tid, Some(session.sid));
         }
-        Ok(BatchResult { met, revision: self.revision, failed, excluded, remarks: warnings })
+        Ok(BatchResult { previous_revision: met, revision: self.revision, failed, excluded, warnings })
     }
 
     /// Applies the groups. Returns why each failed group failed, and the warnings of the others.
@@ -171,7 +174,7 @@ impl ControlState {
         backend: &mut dyn Backend,
     ) -> Result<Vec<String>, FailedGroup> {
         let (mut current_index, mut texts) = (0, Vec::new());
-        let done = self.part(backend, |control, backend| {
+        let done = self.with_savepoint(backend, |control, backend| {
             for (at, request) in requests.iter().enumerate() {
                 current_index = at;
                 let mode = Mode::from_wire(request.mode).filter(|m| *m != Mode::Plinth);
@@ -200,7 +203,7 @@ impl ControlState {
     fn list(&mut self, names: &[String]) {
         let names: std::collections::BTreeSet<&str> = names.iter().map(String::as_str).collect();
         let new = |t: &&mut Arc<super::Target>| {
-            !t.from_file && t.served.is_none() && names.contains(t.name.as_str())
+            !t.from_file && t.service.is_none() && names.contains(t.name.as_str())
         };
         for target in self.conf.targets.values_mut().filter(new) {
             Arc::make_mut(target).from_file = true;
@@ -224,7 +227,7 @@ impl ControlState {
             let portals = new.params.portals();
             let changed = old.is_some_and(|old| {
                 revokes_credentials(&old.auth, &new.auth)
-                    || old.own_auth != new.own_auth
+                    || old.initiator_auth != new.initiator_auth
                     || old.acl != new.acl
                     || old.params.portals() != portals
             });
@@ -270,7 +273,7 @@ mod tests {
         MgmtRequest { tid, lun: 1, payload: payload.into(), ..MgmtRequest::new(mode, op) }
     }
 
-    fn make(tid: Tid, name: &str, path: &str) -> Vec<MgmtRequest> {
+    fn create_target_requests(tid: Tid, name: &str, path: &str) -> Vec<MgmtRequest> {
         vec![
             r(Mode::Target, Op::New, tid, &format!("targetname={name}")),
             r(Mode::Device, Op::New, tid, &format!("path={path}")),
@@ -288,7 +291,12 @@ mod tests {
         }
 
         fn batch(&mut self, groups: &[Vec<MgmtRequest>], force: bool) -> BatchResult {
-            let batch = Batch { seen: self.control.revision, force, groups: groups.to_vec(), listed: vec![] };
+            let batch = Batch {
+                base_revision: self.control.revision,
+                force,
+                groups: groups.to_vec(),
+                listed: vec![],
+            };
             let before = self.backend.published;
             let text = self.control.apply(&batch.request().unwrap(), &mut self.backend).response.unwrap();
             // A deleted target is unpublished first, so that its sessions cannot reach a new target with the same ID.
@@ -326,30 +334,38 @@ mod tests {
 
     #[test]
     fn failed_group_is_rolled_back_without_affecting_others() {
-        let mut d = Daemon::new(&[make(1, "iqn.a", "/a")]);
+        let mut d = Daemon::new(&[create_target_requests(1, "iqn.a", "/a")]);
         let units = d.backend.units.len();
-        let mut late = make(3, "iqn.c", "/c");
+        let mut late = create_target_requests(3, "iqn.c", "/c");
         late.push(r(Mode::Target, Op::Update, 3, "zork=1"));
-        let text = d.failures(&[make(2, "iqn.b", "/missing"), late, make(4, "iqn.d", "/d")]);
+        let text = d.failures(&[
+            create_target_requests(2, "iqn.b", "/missing"),
+            late,
+            create_target_requests(4, "iqn.d", "/d"),
+        ]);
         assert!(text.starts_with("0: /missing: No such file") && text.contains("1: zork=1"), "{text}");
         let expected = [("iqn.a", "/a"), ("iqn.d", "/d")].map(|(a, b)| (a.to_owned(), b.to_owned()));
         assert_eq!(d.paths(), expected);
         assert_eq!(d.backend.units.len(), units + 2);
         // A request for an ID that is in use must not affect the target that has it.
-        assert!(d.failures(&[make(1, "iqn.e", "/e")]).contains("tid 1 is already in use"));
+        assert!(d.failures(&[create_target_requests(1, "iqn.e", "/e")]).contains("tid 1 is already in use"));
         assert_eq!(d.paths(), expected);
     }
 
     #[test]
     fn batch_moves_disks_and_tids_between_targets() {
-        let mut d = Daemon::new(&[make(1, "iqn.a", "/a"), make(2, "iqn.b", "/b")]);
+        let mut d = Daemon::new(&[
+            create_target_requests(1, "iqn.a", "/a"),
+            create_target_requests(2, "iqn.b", "/b"),
+        ]);
         let unit = |op, tid, payload: &str| r(Mode::Device, op, tid, payload);
         // The first group needs the disk that the second one releases.
         let take = vec![unit(Op::Delete, 1, ""), unit(Op::New, 1, "path=/b")];
         let give = vec![unit(Op::Delete, 2, "")];
         assert_eq!(d.failures(&[take, give]), "");
         assert_eq!(d.paths(), [("iqn.a".into(), "/b".into()), ("iqn.b".into(), String::new())]);
-        let group = [vec![r(Mode::Target, Op::Delete, 1, "")], make(1, "iqn.c", "/b")].concat();
+        let group =
+            [vec![r(Mode::Target, Op::Delete, 1, "")], create_target_requests(1, "iqn.c", "/b")].concat();
         assert_eq!(d.failures(&[group]), "");
         assert_eq!(d.paths()[1], ("iqn.c".into(), "/b".into()));
         // A LUN that was closed early for a group that then failed is reopened.
@@ -365,7 +381,7 @@ mod tests {
     fn password_change_never_disables_authentication() {
         let account = |op, payload: &str| r(Mode::Account, op, 1, payload);
         let first = [account(Op::New, "user=joe,password=one"), account(Op::Bind, "user=joe")];
-        let mut d = Daemon::new(&[[make(1, "iqn.a", "/a"), first.to_vec()].concat()]);
+        let mut d = Daemon::new(&[[create_target_requests(1, "iqn.a", "/a"), first.to_vec()].concat()]);
         let change = [
             account(Op::Delete, "user=joe"),
             account(Op::New, "user=joe,password=two"),
@@ -397,7 +413,10 @@ mod tests {
             (vec![r(Mode::Target, Op::Update, 1, "MaxBurstLength=4096")], false),
         ] {
             for force in [false, true] {
-                let mut d = Daemon::new(&[make(1, "iqn.a", "/a"), make(2, "iqn.b", "/b")]);
+                let mut d = Daemon::new(&[
+                    create_target_requests(1, "iqn.a", "/a"),
+                    create_target_requests(2, "iqn.b", "/b"),
+                ]);
                 let address = "127.0.0.1".parse().unwrap();
                 let connections = vec![ConnectionView {
                     cid: 0,
@@ -426,15 +445,21 @@ mod tests {
 
     #[test]
     fn stale_batch_is_rejected_only_for_changed_targets() {
-        let mut d = Daemon::new(&[make(1, "iqn.a", "/a"), make(2, "iqn.b", "/b")]);
+        let mut d = Daemon::new(&[
+            create_target_requests(1, "iqn.a", "/a"),
+            create_target_requests(2, "iqn.b", "/b"),
+        ]);
         let seen = d.control.revision;
         let offline = |tid| vec![r(Mode::Target, Op::Update, tid, "state=offline")];
         assert_eq!(d.failures(&[offline(2)]), "");
         let groups = vec![offline(1), vec![r(Mode::Target, Op::Delete, 2, "")]];
-        let done =
-            d.control.batch(&Batch { seen, groups, ..Batch::default() }, &mut d.backend, &mut |_| Ok(()));
+        let done = d.control.batch(
+            &Batch { base_revision: seen, groups, ..Batch::default() },
+            &mut d.backend,
+            &mut |_| Ok(()),
+        );
         let done = done.unwrap();
-        assert!(done.met != seen && done.failed[0].is_none());
+        assert!(done.previous_revision != seen && done.failed[0].is_none());
         assert!(done.failed[1].as_ref().unwrap().detail.contains("target 2 was changed by another request"));
         assert_eq!(d.paths().len(), 2);
     }

@@ -17,7 +17,8 @@ pub struct StateDelta {
     #[serde(skip_serializing_if = "Option::is_none")]
     system: Option<SavedSystem>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    accounts_gone: Vec<String>,
+    #[serde(rename = "accounts_gone")]
+    removed_accounts: Vec<String>,
     /// Newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     accounts: Vec<Account>,
@@ -26,7 +27,8 @@ pub struct StateDelta {
     #[serde(skip_serializing_if = "Option::is_none")]
     portals: Option<Vec<Portal>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    targets_gone: Vec<Tid>,
+    #[serde(rename = "targets_gone")]
+    removed_targets: Vec<Tid>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     targets: Vec<TargetDelta>,
 }
@@ -41,7 +43,8 @@ impl Stored for StateDelta {
 struct TargetDelta {
     target: SavedTarget,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    luns_gone: Vec<u64>,
+    #[serde(rename = "luns_gone")]
+    removed_luns: Vec<u64>,
 }
 
 impl StateDelta {
@@ -52,7 +55,7 @@ impl StateDelta {
         let (accounts_gone, accounts) = accounts(&before.accounts, &after.accounts);
         let mut delta = StateDelta {
             system: (system != before.system.saved()).then_some(system),
-            accounts_gone,
+            removed_accounts: accounts_gone,
             accounts,
             discovery: (discovery != before.discovery.saved()).then_some(discovery),
             portals: (portals != before.saved_portals()).then_some(portals),
@@ -60,7 +63,7 @@ impl StateDelta {
         };
         // A target that was recreated with the same ID is a different target.
         let stays = |old: &Target| after.targets.get(&old.tid).is_some_and(|t| t.created == old.created);
-        delta.targets_gone = before.targets.values().filter(|t| !stays(t)).map(|t| t.tid).collect();
+        delta.removed_targets = before.targets.values().filter(|t| !stays(t)).map(|t| t.tid).collect();
         let mut changed: Vec<_> = after
             .targets
             .values()
@@ -79,7 +82,7 @@ impl StateDelta {
         if let Some(system) = self.system {
             state.system = system;
         }
-        state.accounts.retain(|a| !self.accounts_gone.contains(&a.user));
+        state.accounts.retain(|a| !self.removed_accounts.contains(&a.user));
         state.accounts.splice(0..0, self.accounts);
         if let Some(discovery) = self.discovery {
             state.discovery = discovery;
@@ -87,8 +90,8 @@ impl StateDelta {
         if let Some(portals) = self.portals {
             state.portals = portals;
         }
-        state.targets.retain(|t| !self.targets_gone.contains(&t.tid));
-        for TargetDelta { mut target, luns_gone } in self.targets {
+        state.targets.retain(|t| !self.removed_targets.contains(&t.tid));
+        for TargetDelta { mut target, removed_luns: luns_gone } in self.targets {
             match state.targets.iter_mut().find(|t| t.tid == target.tid) {
                 None => state.targets.push(target),
                 Some(old) => {
@@ -117,5 +120,8 @@ fn target(before: Option<&Arc<Target>>, after: &Target) -> TargetDelta {
     let changed = |(number, lun): &(&u64, &Arc<Lun>)| !old(number).is_some_and(|old| Arc::ptr_eq(old, lun));
     let luns = after.luns.iter().filter(changed).map(|(_, lun)| lun);
     let removed = before.into_iter().flat_map(|t| t.luns.keys()).filter(|lun| !after.luns.contains_key(lun));
-    TargetDelta { target: after.saved(ReadySelector::NextStart, luns), luns_gone: removed.copied().collect() }
+    TargetDelta {
+        target: after.saved(ReadySelector::NextStart, luns),
+        removed_luns: removed.copied().collect(),
+    }
 }

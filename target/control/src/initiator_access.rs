@@ -117,7 +117,7 @@ impl LunMapping {
     }
 
     /// How `initiator` sees the LUN. `None` if it is hidden.
-    pub fn sight(&self, initiator: &str) -> Option<MappedLun> {
+    pub fn view_for(&self, initiator: &str) -> Option<MappedLun> {
         let of = |wanted: &str| self.0.iter().find(|(name, _)| same_name(name, wanted));
         of(initiator).or_else(|| of(OTHER_INITIATORS)).and_then(|(_, mapped_lun)| *mapped_lun)
     }
@@ -145,12 +145,12 @@ mod tests {
     #[test]
     fn named_initiator_takes_precedence_over_wildcard() {
         let mapping = LunMapping::parse("*/ro iqn.a:1/0 iqn.a:2 iqn.a:3/none", 5).unwrap();
-        assert_eq!(mapping.sight("iqn.a:3"), None);
-        assert_eq!(mapping.sight("IQN.a:1"), Some(MappedLun { lun: 0, read_only: false }));
-        assert_eq!(mapping.sight("iqn.a:2"), Some(MappedLun { lun: 5, read_only: false }));
-        assert_eq!(mapping.sight("iqn.b"), Some(MappedLun { lun: 5, read_only: true }));
-        assert_eq!(LunMapping::parse("iqn.a:1", 5).unwrap().sight("iqn.b"), None);
-        assert_eq!(LunMapping::parse(NO_INITIATORS, 5).unwrap().sight(NO_INITIATORS), None);
+        assert_eq!(mapping.view_for("iqn.a:3"), None);
+        assert_eq!(mapping.view_for("IQN.a:1"), Some(MappedLun { lun: 0, read_only: false }));
+        assert_eq!(mapping.view_for("iqn.a:2"), Some(MappedLun { lun: 5, read_only: false }));
+        assert_eq!(mapping.view_for("iqn.b"), Some(MappedLun { lun: 5, read_only: true }));
+        assert_eq!(LunMapping::parse("iqn.a:1", 5).unwrap().view_for("iqn.b"), None);
+        assert_eq!(LunMapping::parse(NO_INITIATORS, 5).unwrap().view_for(NO_INITIATORS), None);
     }
 
     #[test]

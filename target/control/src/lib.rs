@@ -84,7 +84,7 @@ pub struct ControlState {
     pid: u32,
     conf: ControlConfig,
     /// The progress of the current change.
-    work: ConfigTransaction,
+    transaction: ConfigTransaction,
     /// Increases with every change. A plan made against an earlier revision may be stale.
     revision: u64,
     /// Whether the configuration survives a restart of the daemon.
@@ -139,7 +139,7 @@ struct Target {
     /// The target is or was in targets.conf, and is deleted once the file no longer lists it. Targets that tgtadm created stay.
     from_file: bool,
     /// Set if the target is a cluster service.
-    served: Option<Arc<service_targets::ServiceTarget>>,
+    service: Option<Arc<service_targets::ServiceTarget>>,
     ready: bool,
     /// The value of `ready` after a restart. Stopping the service takes the system and then all targets offline, but the next
     /// start must restore the earlier state.
@@ -195,7 +195,7 @@ impl ControlState {
                 hosts: Vec::new(),
                 created: 0,
             },
-            work: ConfigTransaction::default(),
+            transaction: ConfigTransaction::default(),
             revision: 0,
             persistent: false,
             debug: false,
@@ -315,7 +315,7 @@ impl ControlState {
     fn target_mut(&mut self, tid: Tid) -> Result<&mut Target, MgmtError> {
         let target = self.conf.targets.get_mut(&tid).ok_or_else(|| no_target(tid))?;
         service_targets::reject_service_target(target)?;
-        self.work.check_revision(target, self.revision)?;
+        self.transaction.check_revision(target, self.revision)?;
         let target = Arc::make_mut(target);
         target.changed = self.revision + 1;
         Ok(target)
@@ -356,10 +356,15 @@ impl ControlState {
             name: t.name.clone(),
             ready: t.ready,
             params: t.params.clone(),
-            auth: t.served.as_ref().map_or_else(|| self.auth(&t.bindings), |served| served.auth.clone()),
-            own_auth: t.params.per_initiator_accounts().iter().map(|own| self.own_auth(own)).collect(),
+            auth: t.service.as_ref().map_or_else(|| self.auth(&t.bindings), |served| served.auth.clone()),
+            initiator_auth: t
+                .params
+                .per_initiator_accounts()
+                .iter()
+                .map(|own| self.initiator_auth(own))
+                .collect(),
             mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.spec.mapping()?))).collect(),
-            served: t.served.clone(),
+            service: t.service.clone(),
             acl: Arc::new(t.acl.clone()),
             redirect: (!t.redirect.address.is_empty() && t.redirect.permanent.is_some())
                 .then(|| t.redirect.clone()),
@@ -368,7 +373,7 @@ impl ControlState {
     }
 
     /// An initiator's own authentication requirements. If its account does not exist, its logins are refused.
-    fn own_auth(&self, own: &initiator_access::InitiatorAccount) -> (String, AuthSnapshot) {
+    fn initiator_auth(&self, own: &initiator_access::InitiatorAccount) -> (String, AuthSnapshot) {
         let incoming = vec![own.incoming.clone()];
         (
             own.initiator.clone(),

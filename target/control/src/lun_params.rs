@@ -66,7 +66,7 @@ trait ParameterValue: Clone + Into<Json> {
 
 impl ParameterValue for bool {
     fn read(_: &ParameterKind, word: &str, value: &str) -> Result<Self, MgmtError> {
-        match base::switch(value) {
+        match base::parse_bool(value) {
             Some(on) => Ok(on),
             None if value.starts_with(|c: char| c.is_ascii_digit()) => Ok(atoi(value) != 0),
             None => Err(MgmtError::invalid(format!("{word}: expected 1, 0, yes or no"))),
@@ -98,7 +98,7 @@ impl ParameterValue for u64 {
 impl ParameterValue for String {
     fn read(kind: &ParameterKind, _: &str, value: &str) -> Result<Self, MgmtError> {
         match kind {
-            ParameterKind::Text(max) => Ok(cut(value, *max)),
+            ParameterKind::Text(max) => Ok(truncate_text(value, *max)),
             ParameterKind::Name(max) if value.len() > *max => {
                 Err(MgmtError::invalid(format!("{value}: too long; the limit is {max} characters")))
             }
@@ -107,7 +107,7 @@ impl ParameterValue for String {
     }
 }
 
-fn cut(text: &str, max: usize) -> String {
+fn truncate_text(text: &str, max: usize) -> String {
     let mut end = text.len().min(max);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -120,7 +120,7 @@ trait ParameterField<T> {
     /// `None` if the value was not set.
     fn value(&self) -> Option<T>;
 
-    fn put(&mut self, value: T);
+    fn store(&mut self, value: T);
 }
 
 impl<T: ParameterValue> ParameterField<T> for T {
@@ -128,7 +128,7 @@ impl<T: ParameterValue> ParameterField<T> for T {
         Some(self.clone())
     }
 
-    fn put(&mut self, value: T) {
+    fn store(&mut self, value: T) {
         *self = value;
     }
 }
@@ -138,7 +138,7 @@ impl<T: ParameterValue> ParameterField<T> for Option<T> {
         self.clone()
     }
 
-    fn put(&mut self, value: T) {
+    fn store(&mut self, value: T) {
         *self = Some(value);
     }
 }
@@ -169,7 +169,7 @@ macro_rules! parameters {
             /// Stores the new value in `spec`.
             fn put(&self, spec: &mut LunSpec) {
                 match self {
-                    $(Self::$change(value) => ParameterField::<$type>::put(&mut spec.$($field).+, value.clone()),)*
+                    $(Self::$change(value) => ParameterField::<$type>::store(&mut spec.$($field).+, value.clone()),)*
                     Self::ModePage(page) => {
                         spec.mode_pages.retain(|p| (p.page, p.subpage) != (page.page, page.subpage));
                         spec.mode_pages.push(page.clone());
@@ -314,12 +314,12 @@ impl LunParameter {
     }
 
     /// Stores a value in `spec`. If the value is invalid, `spec` is unchanged.
-    pub fn put(&self, spec: &mut LunSpec, value: &str) -> Result<(), MgmtError> {
+    pub fn store(&self, spec: &mut LunSpec, value: &str) -> Result<(), MgmtError> {
         self.change(&format!("{}={value}", self.name), value).map(|change| change.apply(spec))
     }
 
     /// Whether the value in `spec` is one that a request could have set.
-    pub(super) fn fits(&self, spec: &LunSpec) -> bool {
+    pub(super) fn is_valid(&self, spec: &LunSpec) -> bool {
         let Some(text) = self.text(spec) else { return true };
         match self.kind {
             ParameterKind::Number(max) => text.parse::<u32>().is_ok_and(|n| n <= max),
@@ -365,7 +365,7 @@ mod tests {
             let mut changed = spec.clone();
             change.apply(&mut changed);
             assert_eq!(parameter.text(&changed).as_deref(), Some(shown), "{}", parameter.name);
-            assert!(parameter.fits(&changed));
+            assert!(parameter.is_valid(&changed));
             change.inverse(&spec).iter().for_each(|c| c.apply(&mut changed));
             (changed.scsi_id_given, changed.scsi_sn_given) = (false, false);
             assert_eq!(changed, spec, "{}", parameter.name);
@@ -395,7 +395,7 @@ mod tests {
         for parameter in LUN_PARAMETERS {
             let mut spec = plain.clone();
             let value = if parameter.text(&plain).as_deref() == Some("1") { "0" } else { "1" };
-            parameter.put(&mut spec, value).unwrap();
+            parameter.store(&mut spec, value).unwrap();
             let changed = serde_json::to_value(&spec).unwrap();
             fields.retain(|name, value| changed[name] == *value);
         }

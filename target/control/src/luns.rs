@@ -170,10 +170,10 @@ pub(super) fn check_spec(spec: &LunSpec) -> Result<(), MgmtError> {
     if spec.lun >= LUNS_PER_TARGET_MAX as u64 {
         return Err(MgmtError::invalid("the LUN number is too high"));
     }
-    if let Some(parameter) = LUN_PARAMETERS.iter().find(|p| !p.fits(spec)) {
+    if let Some(parameter) = LUN_PARAMETERS.iter().find(|p| !p.is_valid(spec)) {
         return Err(MgmtError::invalid(format!("{} is out of range", parameter.name)));
     }
-    if spec.mode_pages.len() > MODE_PAGES_MAX || !spec.mode_pages.iter().all(ModePage::fits) {
+    if spec.mode_pages.len() > MODE_PAGES_MAX || !spec.mode_pages.iter().all(ModePage::is_within_limits) {
         return Err(MgmtError::invalid("a mode page is out of range"));
     }
     Ok(())

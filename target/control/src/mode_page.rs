@@ -39,7 +39,7 @@ impl ModePage {
     }
 
     /// Whether the page is within the limits that [`Self::parse`] enforces.
-    pub(super) fn fits(&self) -> bool {
+    pub(super) fn is_within_limits(&self) -> bool {
         self.page <= PAGE_MAX && self.data.len() <= BYTES_MAX
     }
 
@@ -50,7 +50,7 @@ impl ModePage {
 
     /// The caching page from `given`, or the default one, with the write cache set according to `on`.
     pub(super) fn write_cache(on: &str, given: &[ModePage]) -> Result<ModePage, MgmtError> {
-        let on = base::switch(on).ok_or_else(|| MgmtError::invalid("write-cache must be on or off"))?;
+        let on = base::parse_bool(on).ok_or_else(|| MgmtError::invalid("write-cache must be on or off"))?;
         let mut page =
             given.iter().find(|p| p.code() == (CACHING_PAGE, 0)).cloned().unwrap_or_else(Self::caching);
         if let Some(first) = page.data.first_mut() {

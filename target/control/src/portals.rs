@@ -82,7 +82,7 @@ impl ControlState {
             closed.retain(|portal| !opened.contains(&portal.address));
         }
         opened.into_iter().for_each(|address| self.conf.portals.insert(0, Portal { address, tag }));
-        for &address in backend.taken_portals() {
+        for &address in backend.busy_portals() {
             if self
                 .conf
                 .portals

@@ -113,12 +113,12 @@ fn is_false(flag: &bool) -> bool {
 pub enum RestoreError {
     /// The state is inconsistent.
     #[error("{0}")]
-    Content(String),
+    Inconsistent(String),
     /// The engine refused an operation that needs no device.
-    #[error("{what}: {refusal}")]
+    #[error("{object}: {refusal}")]
     Engine {
         /// The object that was being restored.
-        what: String,
+        object: String,
         /// The engine's error.
         refusal: MgmtError,
     },
@@ -204,7 +204,7 @@ impl ControlState {
         let mut users = BTreeSet::new();
         for account in &saved.accounts {
             if !users.insert(account.user.as_str()) {
-                return Err(RestoreError::Content(format!("duplicate account {}", account.user)));
+                return Err(RestoreError::Inconsistent(format!("duplicate account {}", account.user)));
             }
             self.conf.accounts.push(Arc::new(account.clone()));
         }
@@ -225,11 +225,11 @@ impl ControlState {
         let mut names = BTreeSet::new();
         for target in &saved.targets {
             if !names.insert(target.name.as_str()) {
-                return Err(RestoreError::Content(format!("duplicate target {}", target.name)));
+                return Err(RestoreError::Inconsistent(format!("duplicate target {}", target.name)));
             }
             self.restore_target(target, backend, &mut warnings)?;
         }
-        self.work = ConfigTransaction::default();
+        self.transaction = ConfigTransaction::default();
         self.publish(backend);
         Ok(warnings)
     }
@@ -240,8 +240,9 @@ impl ControlState {
         backend: &mut dyn Backend,
         warnings: &mut Vec<String>,
     ) -> Result<(), RestoreError> {
-        let invalid =
-            |reason: &str| RestoreError::Content(format!("target {} ({}): {reason}", saved.tid, saved.name));
+        let invalid = |reason: &str| {
+            RestoreError::Inconsistent(format!("target {} ({}): {reason}", saved.tid, saved.name))
+        };
         targets::check_target_name(&saved.name).map_err(|e| invalid(&e.detail))?;
         if saved.tid <= 0 || self.conf.targets.contains_key(&saved.tid) {
             return Err(invalid("the tid is a duplicate or not greater than 0"));
@@ -313,7 +314,7 @@ impl ControlState {
         for user in users {
             if !self.conf.accounts.iter().any(|a| a.user == *user) {
                 let reason = TgtError::NoUser;
-                return Err(RestoreError::Content(format!("{what}: {reason} {user}")));
+                return Err(RestoreError::Inconsistent(format!("{what}: {reason} {user}")));
             }
         }
         let required = saved.required && saved.incoming.is_empty();
@@ -341,7 +342,7 @@ impl ControlConfig {
         selector: ReadySelector,
         include_luns: impl Fn(&Target) -> bool,
     ) -> SavedState {
-        let mut targets: Vec<_> = self.targets.values().filter(|t| t.served.is_none()).collect();
+        let mut targets: Vec<_> = self.targets.values().filter(|t| t.service.is_none()).collect();
         targets.sort_by_key(|t| t.created);
         let all = |t: &&Arc<Target>| t.saved(selector, t.luns.values().filter(|_| include_luns(t)));
         SavedState {
@@ -381,7 +382,7 @@ impl Target {
             name: self.name.clone(),
             from_file: self.from_file,
             ready: if selector == ReadySelector::Now { self.ready } else { self.ready_after_restart },
-            params: self.params.given().map(|(k, v)| (k.to_owned(), v)).collect(),
+            params: self.params.explicit_settings().map(|(k, v)| (k.to_owned(), v)).collect(),
             nop_interval: self.params.nop_interval,
             nop_count: self.params.nop_count,
             bindings: self.bindings.saved(),

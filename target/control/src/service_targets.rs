@@ -82,7 +82,7 @@ impl ServiceTarget {
         target.bindings.incoming = self.auth.incoming.iter().map(|account| account.user.clone()).collect();
         target.bindings.outgoing = self.auth.outgoing.as_ref().map(|account| account.user.clone());
         (target.ready, target.ready_after_restart) = (false, false);
-        target.served = Some(Arc::new(self.clone()));
+        target.service = Some(Arc::new(self.clone()));
         Ok(())
     }
 }
@@ -117,7 +117,7 @@ pub fn service_lun_spec(
 }
 
 fn of_service(mut spec: LunSpec, target: &str) -> LunSpec {
-    spec.served = true;
+    spec.is_service = true;
     if !spec.scsi_sn_given {
         spec.scsi_sn = identity::of_service(target, spec.lun);
     }
@@ -133,9 +133,9 @@ pub enum ServiceTargetOp {
     /// Ensures that the target does not exist and its backing stores are released.
     NoTarget,
     /// Ensures that the target has this LUN, built by [`service_lun_spec`].
-    Unit(Box<LunSpec>),
+    EnsureLun(Box<LunSpec>),
     /// Ensures that the target has no LUN of this number, and that its backing store is released.
-    NoUnit(u64),
+    RemoveLun(u64),
     /// Allows initiators to log in.
     Open,
     /// Drops all sessions, and tells initiators that log in to retry later.
@@ -155,7 +155,7 @@ pub struct ServiceTargetView {
 
 /// Refuses a management request for a target that is a cluster service.
 pub(super) fn reject_service_target(target: &Target) -> Result<(), MgmtError> {
-    if target.served.is_none() {
+    if target.service.is_none() {
         return Ok(());
     }
     Err(MgmtError::invalid(format!("{} is a cluster service; change it in cluster.conf", target.name)))
@@ -163,11 +163,11 @@ pub(super) fn reject_service_target(target: &Target) -> Result<(), MgmtError> {
 
 impl ControlState {
     /// This daemon's targets that are cluster services.
-    pub fn served(&self) -> Vec<ServiceTargetView> {
+    pub fn service_targets(&self) -> Vec<ServiceTargetView> {
         let view = |target: &Arc<Target>| {
             let units = target.luns.range(1..).map(|(number, lun)| (*number, lun.spec.clone()));
             Some(ServiceTargetView {
-                target: target.served.clone()?,
+                target: target.service.clone()?,
                 is_open: target.ready,
                 units: units.collect(),
             })
@@ -182,11 +182,11 @@ impl ControlState {
         op: &ServiceTargetOp,
         backend: &mut dyn Backend,
     ) -> Result<(), MgmtError> {
-        let is_match = |t: &&Arc<Target>| t.served.is_some() && same_name(&t.name, name);
+        let is_match = |t: &&Arc<Target>| t.service.is_some() && same_name(&t.name, name);
         let existing = self.conf.targets.values().find(is_match).cloned();
         self.change(backend, &mut |_| Ok(()), |control, backend| match (op, existing.as_deref()) {
             (ServiceTargetOp::Target(desired), Some(target))
-                if target.served.as_deref() == Some(&**desired) =>
+                if target.service.as_deref() == Some(&**desired) =>
             {
                 Ok(())
             }
@@ -194,18 +194,20 @@ impl ControlState {
                 before.into_iter().for_each(|target| control.remove_service_target(target));
                 control.create_service_target(desired, backend)
             }
-            (ServiceTargetOp::NoTarget | ServiceTargetOp::NoUnit(_) | ServiceTargetOp::Closed, None) => {
+            (ServiceTargetOp::NoTarget | ServiceTargetOp::RemoveLun(_) | ServiceTargetOp::Closed, None) => {
                 Ok(())
             }
-            (ServiceTargetOp::Unit(_) | ServiceTargetOp::Open, None) => {
+            (ServiceTargetOp::EnsureLun(_) | ServiceTargetOp::Open, None) => {
                 Err(MgmtError::new(TgtError::NoTarget, format!("target {name} is not running on this node")))
             }
             (ServiceTargetOp::NoTarget, Some(target)) => {
                 control.remove_service_target(target);
                 Ok(())
             }
-            (ServiceTargetOp::Unit(spec), Some(target)) => control.add_service_lun(target, spec, backend),
-            (ServiceTargetOp::NoUnit(number), Some(target)) => {
+            (ServiceTargetOp::EnsureLun(spec), Some(target)) => {
+                control.add_service_lun(target, spec, backend)
+            }
+            (ServiceTargetOp::RemoveLun(number), Some(target)) => {
                 if let Some(lun) = target.luns.get(number).filter(|_| *number != 0) {
                     control.defer_close_unit(lun.handle);
                     control.update_service_target(target.tid, |target| drop(target.luns.remove(number)));
@@ -307,8 +309,10 @@ mod tests {
         ServiceTargetOp::Target(Box::new(ServiceTarget { addresses: vec!["ALL".into()], ..target }))
     }
 
-    fn unit(lun: u64, path: &str) -> ServiceTargetOp {
-        ServiceTargetOp::Unit(Box::new(service_lun_spec(NAME, lun, &format!("path={path}"), &[]).unwrap()))
+    fn ensure_lun(lun: u64, path: &str) -> ServiceTargetOp {
+        ServiceTargetOp::EnsureLun(Box::new(
+            service_lun_spec(NAME, lun, &format!("path={path}"), &[]).unwrap(),
+        ))
     }
 
     fn node(instance: u8, steps: &[ServiceTargetOp]) -> (ControlState, FakeBackend) {
@@ -323,8 +327,8 @@ mod tests {
             let of = |s: &LunSpec| (s.lun, (s.scsi_sn.clone(), s.scsi_id.clone(), s.identity));
             backend.units.values().map(of).collect::<BTreeMap<_, _>>()
         };
-        let one = ids(node(1, &[target(), unit(1, "/a"), unit(2, "/b"), unit(3, "/c")]));
-        let other = ids(node(2, &[target(), unit(3, "/z"), unit(1, "/x"), unit(2, "/y")]));
+        let one = ids(node(1, &[target(), ensure_lun(1, "/a"), ensure_lun(2, "/b"), ensure_lun(3, "/c")]));
+        let other = ids(node(2, &[target(), ensure_lun(3, "/z"), ensure_lun(1, "/x"), ensure_lun(2, "/y")]));
         assert_eq!(one, other);
         let serials: std::collections::BTreeSet<_> = one.values().map(|(serial, ..)| serial).collect();
         assert_eq!(serials.len(), 4, "expected the controller and three disks");
@@ -332,29 +336,32 @@ mod tests {
 
     #[test]
     fn service_target_operations_are_idempotent() {
-        let up = [target(), unit(1, "/a"), ServiceTargetOp::Open];
+        let up = [target(), ensure_lun(1, "/a"), ServiceTargetOp::Open];
         let (mut control, mut backend) = node(1, &up);
         let published = backend.published;
         up.iter().for_each(|step| control.serve(NAME, step, &mut backend).unwrap());
         assert_eq!((backend.published, backend.units.len()), (published, 2));
-        for invalid in [unit(1, "/b"), unit(2, "/missing")] {
+        for invalid in [ensure_lun(1, "/b"), ensure_lun(2, "/missing")] {
             assert!(control.serve(NAME, &invalid, &mut backend).is_err());
         }
-        assert!(control.served()[0].is_open && control.served()[0].units.len() == 1);
-        for step in [ServiceTargetOp::Closed, ServiceTargetOp::NoUnit(1), ServiceTargetOp::NoTarget]
+        assert!(control.service_targets()[0].is_open && control.service_targets()[0].units.len() == 1);
+        for step in [ServiceTargetOp::Closed, ServiceTargetOp::RemoveLun(1), ServiceTargetOp::NoTarget]
             .iter()
             .cycle()
             .take(6)
         {
             control.serve(NAME, step, &mut backend).unwrap();
         }
-        assert!(backend.units.is_empty() && control.served().is_empty());
-        assert_eq!(control.serve(NAME, &unit(1, "/a"), &mut backend).unwrap_err().error, TgtError::NoTarget);
+        assert!(backend.units.is_empty() && control.service_targets().is_empty());
+        assert_eq!(
+            control.serve(NAME, &ensure_lun(1, "/a"), &mut backend).unwrap_err().error,
+            TgtError::NoTarget
+        );
     }
 
     #[test]
     fn service_target_is_not_persisted_or_modifiable_by_tgtadm() {
-        let (mut control, mut backend) = node(1, &[target(), unit(1, "/a")]);
+        let (mut control, mut backend) = node(1, &[target(), ensure_lun(1, "/a")]);
         assert_eq!(control.saved_for_next_start(), ControlState::new([1; 16]).saved());
         let mut send = |mode, op, payload: &str| {
             let request =

@@ -212,7 +212,10 @@ fn lun_lines(parameters: &[LunParameter], spec: &LunSpec, info: &LunInfo) -> Vec
         ("Prevent removal", yes_no(info.prevent_removal).to_owned()),
         ("SWP", yes_no(info.swp).to_owned()),
         ("Backing store type", spec.store.name().to_owned()),
-        ("Backing store path", base::text::shown(spec.path.as_deref().unwrap_or("None")).into_owned()),
+        (
+            "Backing store path",
+            base::text::escape_unprintable(spec.path.as_deref().unwrap_or("None")).into_owned(),
+        ),
         ("Backing store flags", flags_text(spec.flags).to_owned()),
     ];
     let text = |parameter: &LunParameter| match parameter.value(spec) {

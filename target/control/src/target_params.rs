@@ -95,7 +95,7 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetParams {
     values: [u32; KEYS],
-    given: u32,
+    explicit_mask: u32,
     /// The original text and its parsed form.
     portals: (String, Vec<Portal>),
     accounts: (String, Vec<InitiatorAccount>),
@@ -110,7 +110,7 @@ impl TargetParams {
     pub fn new(nop_interval: i32, nop_count: i32) -> Self {
         let values = std::array::from_fn(|i| DEFINITIONS.get(i).map_or(0, |d| d.default));
         let (portals, accounts) = Default::default();
-        TargetParams { values, given: 0, portals, accounts, nop_interval, nop_count }
+        TargetParams { values, explicit_mask: 0, portals, accounts, nop_interval, nop_count }
     }
 
     /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
@@ -130,7 +130,7 @@ impl TargetParams {
 
     /// Whether the administrator set `key`. An unset key is printed with tgt's default, but the engine chooses its actual value.
     pub fn is_explicitly_set(&self, key: Key) -> bool {
-        self.given & (1 << key as usize) != 0
+        self.explicit_mask & (1 << key as usize) != 0
     }
 
     /// Sets the key called `name`, ignoring case. Returns false if the key is unknown or the value is invalid.
@@ -153,7 +153,7 @@ impl TargetParams {
         let index = d.key as usize;
         if let Some(slot) = self.values.get_mut(index) {
             *slot = value;
-            self.given |= 1 << index;
+            self.explicit_mask |= 1 << index;
         }
         true
     }
@@ -169,7 +169,7 @@ impl TargetParams {
     }
 
     /// The keys that were set, with their values as [`Self::set`] accepts them.
-    pub fn given(&self) -> impl Iterator<Item = (&'static str, String)> + '_ {
+    pub fn explicit_settings(&self) -> impl Iterator<Item = (&'static str, String)> + '_ {
         let portals = (!self.portals().is_empty())
             .then(|| (initiator_access::PORTALS_PARAMETER, self.portals.0.clone()));
         let accounts = (!self.per_initiator_accounts().is_empty())
@@ -253,7 +253,7 @@ mod tests {
         assert!(p.set("InitialR2T", "No") && !p.set("InitialR2T", "no"));
         assert!(p.set("HeaderDigest", "CRC32C,None") && !p.set("HeaderDigest", "MD5"));
         assert!(!p.set("NoSuchKey", "1"));
-        let given: Vec<_> = p.given().map(|(k, _)| k).collect();
+        let given: Vec<_> = p.explicit_settings().map(|(k, _)| k).collect();
         assert_eq!(
             given,
             [
@@ -265,7 +265,7 @@ mod tests {
             ]
         );
         let mut q = TargetParams::new(0, 0);
-        p.given().for_each(|(k, v)| assert!(q.set(k, &v), "{k}={v}"));
+        p.explicit_settings().for_each(|(k, v)| assert!(q.set(k, &v), "{k}={v}"));
         assert_eq!(p, q);
     }
 }

@@ -93,7 +93,7 @@ impl ControlState {
 
     fn delete_target(&mut self, tid: Tid, force: bool, backend: &dyn Backend) -> Result<(), MgmtError> {
         super::service_targets::reject_service_target(self.target(tid)?)?;
-        self.work.check_revision(self.target(tid)?, self.revision)?;
+        self.transaction.check_revision(self.target(tid)?, self.revision)?;
         let sessions = backend.sessions(tid).len();
         if sessions > 0 && !force {
             return Err(MgmtError::new(
@@ -265,7 +265,7 @@ impl Target {
             created: 0,
             changed: 0,
             from_file: false,
-            served: None,
+            service: None,
             ready: true,
             ready_after_restart: true,
             params,

@@ -65,22 +65,22 @@ enum DeferredStep {
 #[derive(Debug, Default)]
 pub(super) struct ConfigTransaction {
     done: Vec<UndoStep>,
-    later: Vec<Option<DeferredStep>>,
+    deferred: Vec<Option<DeferredStep>>,
     /// The revision that the requests were planned against, if they name one.
-    pub seen: Option<u64>,
+    pub base_revision: Option<u64>,
 }
 
 /// A savepoint for rollback.
 struct Savepoint {
     conf: ControlConfig,
     done: usize,
-    later: usize,
+    deferred_len: usize,
 }
 
 impl ConfigTransaction {
     /// Refuses a request that was planned against an earlier state of the target.
     pub fn check_revision(&self, target: &Target, revision: u64) -> Result<(), MgmtError> {
-        match self.seen {
+        match self.base_revision {
             Some(seen) if target.changed > seen && target.changed <= revision => Err(MgmtError::invalid(
                 format!("target {} was changed by another request in the meantime", target.tid),
             )),
@@ -125,14 +125,14 @@ impl ControlState {
         });
         match done {
             Ok((done, changed)) => {
-                self.settle(changed, backend);
+                self.finish_commit(changed, backend);
                 Ok(done)
             }
             Err(refusal) => {
                 let reopened = self.roll_back_to(savepoint, backend);
                 // This was the outermost rollback, so nothing is left to undo.
-                self.work.done.clear();
-                self.work.later.clear();
+                self.transaction.done.clear();
+                self.transaction.deferred.clear();
                 if reopened {
                     self.publish(backend);
                 }
@@ -142,7 +142,7 @@ impl ControlState {
     }
 
     /// Runs a part of a change that can fail without failing the rest.
-    pub(super) fn part<T>(
+    pub(super) fn with_savepoint<T>(
         &mut self,
         backend: &mut dyn Backend,
         work: impl FnOnce(&mut Self, &mut dyn Backend) -> Result<T, MgmtError>,
@@ -156,14 +156,18 @@ impl ControlState {
     }
 
     fn mark(&self) -> Savepoint {
-        Savepoint { conf: self.conf.clone(), done: self.work.done.len(), later: self.work.later.len() }
+        Savepoint {
+            conf: self.conf.clone(),
+            done: self.transaction.done.len(),
+            deferred_len: self.transaction.deferred.len(),
+        }
     }
 
     /// Commits a persisted change: publishes it for logins, and runs the deferred removals.
-    fn settle(&mut self, changed: bool, backend: &mut dyn Backend) {
-        self.work.done.clear();
+    fn finish_commit(&mut self, changed: bool, backend: &mut dyn Backend) {
+        self.transaction.done.clear();
         let mut ended = Vec::new();
-        for step in std::mem::take(&mut self.work.later).into_iter().flatten() {
+        for step in std::mem::take(&mut self.transaction.deferred).into_iter().flatten() {
             match step {
                 DeferredStep::CloseLun(unit) => close_unit(unit, backend),
                 DeferredStep::ClosePortal(portal) => close_portal(portal.address, backend),
@@ -189,8 +193,8 @@ impl ControlState {
 
     /// Rolls back to `savepoint`. Returns true if LUNs were reopened, which requires a new snapshot.
     fn roll_back_to(&mut self, savepoint: Savepoint, backend: &mut dyn Backend) -> bool {
-        let undo = self.work.done.split_off(savepoint.done);
-        self.work.later.truncate(savepoint.later);
+        let undo = self.transaction.done.split_off(savepoint.done);
+        self.transaction.deferred.truncate(savepoint.deferred_len);
         self.conf = savepoint.conf;
         let mut reopened = false;
         for done in undo.into_iter().rev() {
@@ -208,12 +212,12 @@ impl ControlState {
                     Some((tid, lun)) => {
                         let restored = self.reopen_unit(tid, lun, backend);
                         // A rollback to an earlier savepoint must also see that the LUN was closed.
-                        self.work.done.push(UndoStep::ClosedLun(unit));
-                        self.work.done.extend(restored.map(UndoStep::OpenedLun));
+                        self.transaction.done.push(UndoStep::ClosedLun(unit));
+                        self.transaction.done.extend(restored.map(UndoStep::OpenedLun));
                         reopened = true;
                     }
                     // An earlier, successful part of the change deleted the LUN.
-                    None => self.work.done.push(UndoStep::ClosedLun(unit)),
+                    None => self.transaction.done.push(UndoStep::ClosedLun(unit)),
                 },
                 UndoStep::ClosedPortal(portal) if self.conf.portals.contains(&portal) => {
                     let host = portal.address.ip().to_string();
@@ -222,7 +226,7 @@ impl ControlState {
                         tracing::error!(portal = %portal.address, error = %refusal, "could not reopen the portal");
                     }
                 }
-                UndoStep::ClosedPortal(portal) => self.work.done.push(UndoStep::ClosedPortal(portal)),
+                UndoStep::ClosedPortal(portal) => self.transaction.done.push(UndoStep::ClosedPortal(portal)),
             }
         }
         reopened
@@ -261,7 +265,7 @@ impl ControlState {
         let opened = opened.inspect_err(
             |failure| tracing::error!(lun = spec.lun, error = %failure.detail, "cannot open the LUN"),
         )?;
-        self.work.done.push(UndoStep::OpenedLun(opened));
+        self.transaction.done.push(UndoStep::OpenedLun(opened));
         Ok(opened)
     }
 
@@ -277,7 +281,7 @@ impl ControlState {
             let released = self.release_deferred_early(backend);
             if released { backend.open_portal(host, port, tag) } else { Err(refusal) }
         })?;
-        self.work.done.extend(opened.iter().map(|&address| UndoStep::OpenedPortal(address)));
+        self.transaction.done.extend(opened.iter().map(|&address| UndoStep::OpenedPortal(address)));
         Ok(opened)
     }
 
@@ -291,53 +295,53 @@ impl ControlState {
     ) -> Result<(), MgmtError> {
         backend.update_lun(unit, change, after)?;
         let inverse = change.inverse(before);
-        self.work.done.push(UndoStep::UpdatedLun(unit, inverse, Box::new(before.clone())));
+        self.transaction.done.push(UndoStep::UpdatedLun(unit, inverse, Box::new(before.clone())));
         Ok(())
     }
 
     pub(super) fn defer_close_unit(&mut self, unit: LunHandle) {
-        self.work.later.push(Some(DeferredStep::CloseLun(unit)));
+        self.transaction.deferred.push(Some(DeferredStep::CloseLun(unit)));
     }
 
     pub(super) fn defer_accept_loss(&mut self, unit: LunHandle) {
-        self.work.later.push(Some(DeferredStep::AcceptLoss(unit)));
+        self.transaction.deferred.push(Some(DeferredStep::AcceptLoss(unit)));
     }
 
     pub(super) fn defer_close_portal(&mut self, portal: Portal) {
-        self.work.later.push(Some(DeferredStep::ClosePortal(portal)));
+        self.transaction.deferred.push(Some(DeferredStep::ClosePortal(portal)));
     }
 
     /// Schedules the teardown of a target. The controller is closed last.
     pub(super) fn defer_target_teardown(&mut self, target: &Target) {
         let units = target.luns.values().rev().map(|l| l.handle).collect();
-        self.work.later.push(Some(DeferredStep::TearDownTarget(target.tid, units)));
+        self.transaction.deferred.push(Some(DeferredStep::TearDownTarget(target.tid, units)));
     }
 
     /// Performs the deferred steps now, as far as they can be undone. Returns false if there were none.
     fn release_deferred_early(&mut self, backend: &mut dyn Backend) -> bool {
-        let before = self.work.done.len();
-        for slot in &mut self.work.later {
+        let before = self.transaction.done.len();
+        for slot in &mut self.transaction.deferred {
             match slot {
                 Some(DeferredStep::CloseLun(unit)) => {
                     close_unit(*unit, backend);
-                    self.work.done.push(UndoStep::ClosedLun(*unit));
+                    self.transaction.done.push(UndoStep::ClosedLun(*unit));
                     *slot = None;
                 }
                 Some(DeferredStep::ClosePortal(portal)) => {
                     close_portal(portal.address, backend);
-                    self.work.done.push(UndoStep::ClosedPortal(*portal));
+                    self.transaction.done.push(UndoStep::ClosedPortal(*portal));
                     *slot = None;
                 }
                 Some(DeferredStep::TearDownTarget(_, units)) => {
                     for unit in std::mem::take(units) {
                         close_unit(unit, backend);
-                        self.work.done.push(UndoStep::ClosedLun(unit));
+                        self.transaction.done.push(UndoStep::ClosedLun(unit));
                     }
                 }
                 Some(DeferredStep::AcceptLoss(_)) | None => {}
             }
         }
-        self.work.done.len() > before
+        self.transaction.done.len() > before
     }
 }
 

@@ -11,22 +11,22 @@ use crate::{Terminal, version_text};
 use tool::getopt::{HasArg, LongOption, OptionSpec, ParsedOption, parse};
 
 const fn long(name: &'static str, code: char) -> LongOption {
-    LongOption { name, takes: HasArg::Argument, code }
+    LongOption { name, has_arg: HasArg::Argument, code }
 }
 
 const GRAMMAR: OptionSpec = OptionSpec {
     short: "ho:Y:b:s:t:f:",
     long: &[
-        LongOption { name: "help", takes: HasArg::Nothing, code: 'h' },
+        LongOption { name: "help", has_arg: HasArg::NoArgument, code: 'h' },
         long("op", 'o'),
         long("device-type", 'Y'),
         long("barcode", 'b'),
         long("size", 's'),
         long("type", 't'),
         long("file", 'f'),
-        LongOption { name: "thin-provisioning", takes: HasArg::Nothing, code: 'T' },
+        LongOption { name: "thin-provisioning", has_arg: HasArg::NoArgument, code: 'T' },
     ],
-    whole: &[],
+    exact_only: &[],
 };
 
 const MEGABYTE: u64 = 1 << 20;
@@ -80,9 +80,9 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
             EXIT_SIZE_ERROR
         }
         Err(EarlyExit(text, hint, code)) => {
-            terminal.complain(&format!("{text}\n"));
+            terminal.print_stderr(&format!("{text}\n"));
             if hint {
-                terminal.complain("Try `tgtimg --help' for more information.\n");
+                terminal.print_stderr("Try `tgtimg --help' for more information.\n");
             }
             code
         }
@@ -94,7 +94,7 @@ fn read(args: &[String]) -> Result<TgtimgOptions, EarlyExit> {
     let mut options = TgtimgOptions { device_type: "tape".to_owned(), ..TgtimgOptions::default() };
     for item in parsed.items {
         match item {
-            ParsedOption::Bad(message) => return Err(EarlyExit(message, true, EINVAL)),
+            ParsedOption::Invalid(message) => return Err(EarlyExit(message, true, EINVAL)),
             ParsedOption::Option(c, argument) => {
                 let argument = argument.unwrap_or_default();
                 match c {

@@ -39,7 +39,7 @@ pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth unit", args, |args, t| match arguments::<Arguments>(args, t) {
         Ok(arguments) => {
             let done = run(arguments, t);
-            t.end("plinth unit", done.map(|()| 0))
+            t.finish("plinth unit", done.map(|()| 0))
         }
         Err(code) => code,
     })
@@ -80,11 +80,13 @@ fn text(report: &LedgerReport) -> String {
             format!("{} is waiting for node {node} to store its latest change; run `plinth status` on that node for the cause\n", unit.name)
         }));
         notes.extend(
-            unit.waits.iter().map(|reason| format!("{} is not served on this node: {reason}\n", unit.name)),
+            unit.wait_reason
+                .iter()
+                .map(|reason| format!("{} is not served on this node: {reason}\n", unit.name)),
         );
         notes.extend(unit.delay().map(|delay| delay + "\n"));
     }
-    notes.extend(report.trouble.iter().map(|error| format!("{error}\n")));
+    notes.extend(report.persist_error.iter().map(|error| format!("{error}\n")));
     match &report.unknown {
         Some(reason) => format!("The cluster's stored LUN state is not available on this node: {reason}\n"),
         None => format!("{table}{notes}"),

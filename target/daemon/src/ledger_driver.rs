@@ -72,7 +72,7 @@ pub trait LedgerGroupMember: Send + Sync {
     /// Reports that everything has been released after an eviction.
     fn released(&self);
     /// When this node's lease expires.
-    fn acts_until(&self) -> Mono;
+    fn lease_expiry(&self) -> Mono;
 }
 
 /// Receives the result of [`LedgerStore::broadcast_fence`].
@@ -84,7 +84,7 @@ pub(crate) enum LunOperation {
     /// Abort these tasks.
     Abort(AbortScope),
     /// Drop the LUN's sessions without sending any PDU, and end all of its tasks.
-    Cut,
+    DropSessions,
 }
 
 /// A guard that reports an operation as finished when its last holder drops it.
@@ -93,7 +93,7 @@ pub(crate) struct CompletionGuard(Sender<DriverInput>, Mutex<Option<LedgerEvent>
 impl Drop for CompletionGuard {
     fn drop(&mut self) {
         if let Some(event) = lock(&self.1).take() {
-            put(&self.0, DriverInput::Event(event));
+            send_input(&self.0, DriverInput::Event(event));
         }
     }
 }
@@ -116,7 +116,7 @@ enum DriverInput {
     ClusterJoined,
 }
 
-fn put(inbox: &Sender<DriverInput>, input: DriverInput) {
+fn send_input(inbox: &Sender<DriverInput>, input: DriverInput) {
     // If the thread has exited, nobody is left to notify.
     let _ = inbox.send(input);
 }
@@ -150,7 +150,7 @@ impl fmt::Debug for LedgerStore {
 }
 
 impl LedgerStore {
-    /// Creates the store. No thread runs before [`LedgerStore::came`].
+    /// Creates the store. No thread runs before [`LedgerStore::notify_cluster_joined`].
     pub fn new(root: &Root, cluster: Box<dyn LedgerCluster>) -> Arc<LedgerStore> {
         let (inbox, inputs) = channel();
         let (member, until, is_lease_lost, names, next_lun_id) = Default::default();
@@ -173,7 +173,7 @@ impl LedgerStore {
     /// Reports that the node's target has started. It serves no clustered LUN until it refuses all fenced nodes.
     pub(crate) fn target_started(&self, admission: Admission) {
         self.fences.set_target(admission);
-        put(&self.inbox, DriverInput::TargetStarted);
+        send_input(&self.inbox, DriverInput::TargetStarted);
     }
 
     /// Sends a change of the target's fences to the other members. If another member can take over a LUN of this target, returns
@@ -185,17 +185,20 @@ impl LedgerStore {
         if !self.cluster.is_configured() {
             return Ok(None);
         }
-        self.came()?;
+        self.notify_cluster_joined()?;
         let (result_tx, confirmation) = sync_channel(1);
         let must_wait = if self.cluster.name().as_deref() == Some(change.cluster()) {
             // The group forms only after the cluster's startup fencing, which therefore cannot wait for it.
-            self.is_used() && self.may_act()
+            self.is_used() && self.has_lease()
         } else {
             self.is_used() || self.cluster.has_failover_target()
         };
         // The requester may have timed out.
         let on_result: ResultCallback = Box::new(move |result| result_tx.send(result).unwrap_or_default());
-        put(&self.inbox, DriverInput::Event(LedgerEvent::Fence(change, must_wait.then_some(on_result))));
+        send_input(
+            &self.inbox,
+            DriverInput::Event(LedgerEvent::Fence(change, must_wait.then_some(on_result))),
+        );
         Ok(must_wait.then_some(confirmation))
     }
 
@@ -220,12 +223,12 @@ impl LedgerStore {
     }
 
     /// Reports that the node has joined its cluster or is joining it, and starts the thread if necessary.
-    pub fn came(self: &Arc<Self>) -> Result<(), LedgerStoreError> {
+    pub fn notify_cluster_joined(self: &Arc<Self>) -> Result<(), LedgerStoreError> {
         if let Some(inputs) = lock(&self.inputs).take() {
             let ledger = Arc::clone(self);
             spawn("units", move || LedgerDriver::new(ledger).run(&inputs))?;
         }
-        put(&self.inbox, DriverInput::ClusterJoined);
+        send_input(&self.inbox, DriverInput::ClusterJoined);
         Ok(())
     }
 
@@ -235,7 +238,7 @@ impl LedgerStore {
             return None;
         }
         let (result_tx, result_rx) = sync_channel(1);
-        put(&self.inbox, DriverInput::Report(result_tx));
+        send_input(&self.inbox, DriverInput::Report(result_tx));
         result_rx.recv_timeout(CLUSTER_REPLY_TIMEOUT).ok()
     }
 
@@ -246,7 +249,7 @@ impl LedgerStore {
         if !first.can_accept {
             return Err(LedgerStoreError::NothingToAccept(first.unknown));
         }
-        put(&self.inbox, DriverInput::Event(LedgerEvent::Accept));
+        send_input(&self.inbox, DriverInput::Event(LedgerEvent::Accept));
         let began = Instant::now();
         while let Some(cause) = report()?.unknown {
             if began.elapsed() > CLUSTER_REPLY_TIMEOUT {
@@ -258,23 +261,28 @@ impl LedgerStore {
     }
 
     /// Deletes the cluster's state for a LUN that no node serves.
-    pub fn forget(&self, name: &str) -> Result<(), LedgerStoreError> {
+    pub fn delete_state(&self, name: &str) -> Result<(), LedgerStoreError> {
         if let Some(cause) = self.report().ok_or(LedgerStoreError::NoCluster)?.unknown {
             return Err(LedgerStoreError::StateUnknown(cause));
         }
-        match self.ask(|on_result| DriverInput::Event(LedgerEvent::Forget(name.to_owned(), on_result))) {
+        match self.request_and_wait(|on_result| {
+            DriverInput::Event(LedgerEvent::DeleteState(name.to_owned(), on_result))
+        }) {
             Some(result) => {
-                result.map_err(|refusal| LedgerStoreError::ForgetRefused(name.to_owned(), refusal))
+                result.map_err(|refusal| LedgerStoreError::DeleteRefused(name.to_owned(), refusal))
             }
-            None => Err(LedgerStoreError::ForgetPending(name.to_owned())),
+            None => Err(LedgerStoreError::DeletePending(name.to_owned())),
         }
     }
 
     /// Sends a request and waits for its result, or returns `None` if there is none yet. Does not wait without quorum.
-    fn ask(&self, input: impl FnOnce(ResultCallback) -> DriverInput) -> Option<Result<(), LedgerError>> {
+    fn request_and_wait(
+        &self,
+        input: impl FnOnce(ResultCallback) -> DriverInput,
+    ) -> Option<Result<(), LedgerError>> {
         let (result_tx, result_rx) = sync_channel(1);
         // The requester may have timed out.
-        put(&self.inbox, input(Box::new(move |result| result_tx.send(result).unwrap_or_default())));
+        send_input(&self.inbox, input(Box::new(move |result| result_tx.send(result).unwrap_or_default())));
         let is_member = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
         result_rx
             .recv_timeout(
@@ -283,13 +291,13 @@ impl LedgerStore {
             .ok()
     }
 
-    fn may_act(&self) -> bool {
+    fn has_lease(&self) -> bool {
         let now = reactor::clock::now().as_nanos();
         if now < self.until.load(Ordering::Acquire) {
             return true;
         }
         let member = self.member.read().unwrap_or_else(PoisonError::into_inner);
-        let until = member.as_ref().map_or(0, |member| member.acts_until().as_nanos());
+        let until = member.as_ref().map_or(0, |member| member.lease_expiry().as_nanos());
         self.until.store(until, Ordering::Release);
         now < until
     }
@@ -301,7 +309,7 @@ impl LedgerStore {
 
     /// Registers a new LUN, locally named `local_name`, as the clustered LUN `name`. If the cluster can decide immediately, the LUN is
     /// served or refused on return. Otherwise its commands wait.
-    pub(crate) fn tie(
+    pub(crate) fn register_lun(
         self: &Arc<Self>,
         (name, is_shared): (&str, bool),
         (unit, local_name): (&Arc<LogicalUnit>, String),
@@ -310,7 +318,7 @@ impl LedgerStore {
         if !self.cluster.is_configured() {
             return Err(LedgerStoreError::NoCluster);
         }
-        self.came()?;
+        self.notify_cluster_joined()?;
         match lock(&self.names).entry(name.to_owned()) {
             std::collections::btree_map::Entry::Occupied(other) => {
                 return Err(LedgerStoreError::NameInUse(other.get().clone()));
@@ -319,16 +327,12 @@ impl LedgerStore {
         };
         let (lun_id, is_served) =
             (LocalLunId(self.next_lun_id.fetch_add(1, Ordering::Relaxed)), Arc::<AtomicBool>::default());
-        let link =
-            || LedgerLink { keeper: Arc::clone(self), seat: lun_id, is_served: Arc::clone(&is_served) };
-        unit.tie(Box::new(link()), is_shared);
+        let link = || LedgerLink { store: Arc::clone(self), lun_id, is_served: Arc::clone(&is_served) };
+        unit.attach_to_cluster(Box::new(link()), is_shared);
         let registration = LunRegistration { link: link(), name: name.to_owned() };
         let (name, unit) = (name.to_owned(), Arc::clone(unit));
-        match self.ask(|on_result| {
-            DriverInput::Open(
-                OpenLunRequest { seat: lun_id, name, is_shared, unit, is_served, told: on_result },
-                engine,
-            )
+        match self.request_and_wait(|on_result| {
+            DriverInput::Open(OpenLunRequest { lun_id, name, is_shared, unit, is_served, on_result }, engine)
         }) {
             Some(Err(refusal)) => Err(LedgerStoreError::OpenRefused(refusal)),
             Some(Ok(())) | None => Ok(registration),
@@ -339,22 +343,22 @@ impl LedgerStore {
 /// A LUN's link to the store.
 #[derive(Debug)]
 struct LedgerLink {
-    keeper: Arc<LedgerStore>,
-    seat: LocalLunId,
+    store: Arc<LedgerStore>,
+    lun_id: LocalLunId,
     is_served: Arc<AtomicBool>,
 }
 
 impl scsi::cluster::LunCluster for LedgerLink {
     fn serves(&self) -> bool {
-        self.is_served.load(Ordering::Acquire) && self.keeper.may_act()
+        self.is_served.load(Ordering::Acquire) && self.store.has_lease()
     }
 
     fn now(&self) -> Mono {
         reactor::clock::now()
     }
 
-    fn ask(&self, request: ClusterRequest) {
-        put(&self.keeper.inbox, DriverInput::Event(LedgerEvent::LunRequest(self.seat, request)));
+    fn submit(&self, request: ClusterRequest) {
+        send_input(&self.store.inbox, DriverInput::Event(LedgerEvent::LunRequest(self.lun_id, request)));
     }
 }
 
@@ -367,15 +371,15 @@ pub(crate) struct LunRegistration {
 impl LunRegistration {
     /// Whether a session's commands would be answered, now or in a moment.
     pub fn accepts_logins(&self) -> bool {
-        self.link.is_served.load(Ordering::Acquire) && !self.link.keeper.is_lease_lost.load(Ordering::Acquire)
+        self.link.is_served.load(Ordering::Acquire) && !self.link.store.is_lease_lost.load(Ordering::Acquire)
     }
 }
 
 impl Drop for LunRegistration {
     fn drop(&mut self) {
-        let LedgerLink { keeper: ledger, seat: lun_id, .. } = &self.link;
+        let LedgerLink { store: ledger, lun_id, .. } = &self.link;
         // If no reply comes, the other nodes either get the message later or see this node fail.
-        ledger.ask(|on_result| DriverInput::Event(LedgerEvent::Close(*lun_id, on_result)));
+        ledger.request_and_wait(|on_result| DriverInput::Event(LedgerEvent::Close(*lun_id, on_result)));
         lock(&ledger.names).remove(&self.name);
     }
 }
@@ -389,22 +393,22 @@ enum OutgoingMessage {
 /// One period of group membership.
 struct MembershipPeriod {
     number: u64,
-    words: SyncSender<OutgoingMessage>,
+    outgoing: SyncSender<OutgoingMessage>,
     /// Holds one token for each of this membership's events in the inbox.
-    heard: Receiver<()>,
-    is_over: Arc<AtomicBool>,
+    event_credits: Receiver<()>,
+    has_ended: Arc<AtomicBool>,
 }
 
 /// The state of the "units" thread.
 struct LedgerDriver {
-    keeper: Arc<LedgerStore>,
+    store: Arc<LedgerStore>,
     machine: LedgerMachine,
     engines: BTreeMap<LocalLunId, OperationSink>,
     membership_period: Option<MembershipPeriod>,
     membership_count: u64,
     /// When to retry joining the group, or to end the sessions of a suspended node.
-    due: Option<Instant>,
-    trouble: Option<String>,
+    deadline: Option<Instant>,
+    persist_error: Option<String>,
     fence_error: Option<String>,
 }
 
@@ -418,50 +422,54 @@ impl LedgerDriver {
                 .map_err(|cause| format!("{}: {cause}", ledger.path.display()))
         };
         let file = match read.and_then(|persisted| persisted.map(check).transpose()) {
-            Ok(persisted) => persisted.map_or(LedgerFile::Missing, LedgerFile::Whole),
+            Ok(persisted) => persisted.map_or(LedgerFile::Missing, LedgerFile::Valid),
             Err(cause) => {
                 tracing::error!(
                     error = %cause,
                     "cannot read the clustered LUN state; getting it from the other nodes"
                 );
-                LedgerFile::Damaged
+                LedgerFile::Corrupt
             }
         };
         let inbox = ledger.inbox.clone();
         // Without its fences, this node's ledger must not count as the latest.
         let (file, fences) =
-            ledger.fences.read().map_or((LedgerFile::Damaged, FenceStore::empty()), |table| (file, table));
-        let machine =
-            LedgerMachine::new(file, fences, Arc::new(move |event| put(&inbox, DriverInput::Event(event))));
+            ledger.fences.read().map_or((LedgerFile::Corrupt, FenceStore::empty()), |table| (file, table));
+        let machine = LedgerMachine::new(
+            file,
+            fences,
+            Arc::new(move |event| send_input(&inbox, DriverInput::Event(event))),
+        );
         let (engines, membership_period, due, problem, fence_error) = Default::default();
         LedgerDriver {
-            keeper: ledger,
+            store: ledger,
             machine,
             engines,
             membership_period,
             membership_count: 0,
-            due,
-            trouble: problem,
+            deadline: due,
+            persist_error: problem,
             fence_error,
         }
     }
 
     fn run(mut self, inputs: &Receiver<DriverInput>) {
         loop {
-            let timeout = self.due.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
+            let timeout =
+                self.deadline.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()));
             match inputs.recv_timeout(timeout) {
-                Ok(input) => self.take(input),
+                Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) if self.membership_period.is_none() => self.join(),
-                Err(RecvTimeoutError::Timeout) => self.shut(),
+                Err(RecvTimeoutError::Timeout) => self.handle_lease_loss(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             while let Some(output) = self.machine.poll() {
-                self.carry_out(output);
+                self.execute_action(output);
             }
         }
     }
 
-    fn take(&mut self, input: DriverInput) {
+    fn handle_input(&mut self, input: DriverInput) {
         match input {
             DriverInput::Event(event) => {
                 if let LedgerEvent::Close(lun_id, _) = &event {
@@ -470,7 +478,7 @@ impl LedgerDriver {
                 self.machine.handle(event);
             }
             DriverInput::Open(request, engine) => {
-                self.engines.insert(request.seat, engine);
+                self.engines.insert(request.lun_id, engine);
                 self.machine.handle(LedgerEvent::Open(request));
             }
             DriverInput::FromMembership(number, _)
@@ -481,83 +489,82 @@ impl LedgerDriver {
             DriverInput::FromMembership(_, Some(group_event)) => {
                 self.membership_period
                     .iter()
-                    .for_each(|membership_period| _ = membership_period.heard.try_recv());
-                self.hear(group_event);
+                    .for_each(|membership_period| _ = membership_period.event_credits.try_recv());
+                self.handle_group_event(group_event);
             }
             DriverInput::FromMembership(_, None) => self.machine.leave(),
-            DriverInput::StoreFailure(problem) => self.trouble = problem,
+            DriverInput::StoreFailure(problem) => self.persist_error = problem,
             DriverInput::FenceFailure(problem) => self.fence_error = problem,
             DriverInput::TargetStarted => {
-                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.target_fences()));
+                self.machine.handle(LedgerEvent::TargetStarted(self.store.fences.target_fences()));
             }
             // The requester may have timed out.
             DriverInput::Report(result_tx) => {
-                let problem = self.trouble.clone().or_else(|| self.fence_error.clone());
-                drop(result_tx.send(LedgerReport { trouble: problem, ..self.machine.report() }));
+                let problem = self.persist_error.clone().or_else(|| self.fence_error.clone());
+                drop(result_tx.send(LedgerReport { persist_error: problem, ..self.machine.report() }));
             }
             DriverInput::ClusterJoined if self.membership_period.is_none() => self.join(),
             DriverInput::ClusterJoined => {}
         }
     }
 
-    fn hear(&mut self, event: GroupEvent) {
+    fn handle_group_event(&mut self, event: GroupEvent) {
         match &event {
             GroupEvent::Active { .. } => {
-                self.due = None;
-                self.keeper.is_lease_lost.store(false, Ordering::Release);
+                self.deadline = None;
+                self.store.is_lease_lost.store(false, Ordering::Release);
             }
             GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
-                self.keeper.until.store(0, Ordering::Release);
-                self.due = Some(Instant::now() + LEASE_LOSS_TIMEOUT);
+                self.store.until.store(0, Ordering::Release);
+                self.deadline = Some(Instant::now() + LEASE_LOSS_TIMEOUT);
             }
             // Nodes may have been added to cluster.conf.
             GroupEvent::Members(_) if !self.machine.has_ledger() => {
-                self.keeper.cluster.nodes().into_iter().for_each(|(me, all)| self.machine.configure(me, all));
+                self.store.cluster.nodes().into_iter().for_each(|(me, all)| self.machine.configure(me, all));
             }
             _ => {}
         }
-        self.machine.handle(LedgerEvent::News(event));
+        self.machine.handle(LedgerEvent::Group(event));
     }
 
-    fn shut(&mut self) {
-        self.due = None;
-        self.keeper.is_lease_lost.store(true, Ordering::Release);
+    fn handle_lease_loss(&mut self) {
+        self.deadline = None;
+        self.store.is_lease_lost.store(true, Ordering::Release);
         if !self.engines.is_empty() {
             tracing::warn!("this node holds no valid lease; closing the sessions on clustered LUNs");
         }
-        self.engines
-            .keys()
-            .for_each(|&lun_id| self.machine.handle(LedgerEvent::LunRequest(lun_id, ClusterRequest::Cut)));
+        self.engines.keys().for_each(|&lun_id| {
+            self.machine.handle(LedgerEvent::LunRequest(lun_id, ClusterRequest::DropSessions))
+        });
     }
 
     fn join(&mut self) {
-        self.due = self.enter().err().map(|cause| {
+        self.deadline = self.join_group().err().map(|cause| {
             tracing::debug!(error = %cause, "cannot join the group for clustered LUN state yet");
             Instant::now() + RETRY_DELAY
         });
     }
 
-    fn enter(&mut self) -> Result<(), LedgerStoreError> {
-        let (me, all) = self.keeper.cluster.nodes().map_err(LedgerStoreError::Cluster)?;
-        let member = self.keeper.cluster.join(target_cluster::GROUP).map_err(LedgerStoreError::Cluster)?;
+    fn join_group(&mut self) -> Result<(), LedgerStoreError> {
+        let (me, all) = self.store.cluster.nodes().map_err(LedgerStoreError::Cluster)?;
+        let member = self.store.cluster.join(target_cluster::GROUP).map_err(LedgerStoreError::Cluster)?;
         self.machine.configure(me, all);
         self.membership_count += 1;
         let (number, has_ended) = (self.membership_count, Arc::<AtomicBool>::default());
         let ((outgoing, outgoing_rx), (credits, heard)) =
             (sync_channel(QUEUED_MESSAGES_MAX), sync_channel(QUEUED_EVENTS_MAX));
-        let share = || (Arc::clone(&member), self.keeper.inbox.clone(), Arc::clone(&has_ended));
+        let share = || (Arc::clone(&member), self.store.inbox.clone(), Arc::clone(&has_ended));
         let (send_handles, receive_handles) = (share(), share());
         spawn("units-send", move || send_group_messages(number, &outgoing_rx, &send_handles))?;
         spawn("units-hear", move || listen(number, &credits, &receive_handles))?;
-        *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
-        self.membership_period =
-            Some(MembershipPeriod { number, words: outgoing, heard, is_over: has_ended });
+        *self.store.member.write().unwrap_or_else(PoisonError::into_inner) = Some(member);
+        self.membership_period = Some(MembershipPeriod { number, outgoing, event_credits: heard, has_ended });
         Ok(())
     }
 
-    fn say(&mut self, item: OutgoingMessage) {
+    fn send_to_group(&mut self, item: OutgoingMessage) {
         if let Some(Err(TrySendError::Full(_))) =
-            self.membership_period.as_ref().map(|membership_period| membership_period.words.try_send(item))
+            self.membership_period.as_ref().map(|membership_period| membership_period.outgoing.try_send(item))
         {
             tracing::error!(
                 queued_messages = QUEUED_MESSAGES_MAX,
@@ -567,41 +574,41 @@ impl LedgerDriver {
         }
     }
 
-    fn carry_out(&mut self, output: LedgerAction) {
+    fn execute_action(&mut self, output: LedgerAction) {
         let dispatch = |lun_id, operation, done_event| {
             let completion =
-                Arc::new(CompletionGuard(self.keeper.inbox.clone(), Mutex::new(Some(done_event))));
+                Arc::new(CompletionGuard(self.store.inbox.clone(), Mutex::new(Some(done_event))));
             self.engines.get(&lun_id).map(|engine| engine(operation, completion))
         };
         match output {
-            LedgerAction::Send(bytes) => self.say(OutgoingMessage::Message(bytes)),
-            LedgerAction::Released => self.say(OutgoingMessage::Released),
+            LedgerAction::Send(bytes) => self.send_to_group(OutgoingMessage::Message(bytes)),
+            LedgerAction::Released => self.send_to_group(OutgoingMessage::Released),
             LedgerAction::Abort(lun_id, victims, round) => {
                 dispatch(lun_id, LunOperation::Abort(victims), LedgerEvent::Done(lun_id, round));
             }
-            LedgerAction::Cut(lun_id) => {
-                dispatch(lun_id, LunOperation::Cut, LedgerEvent::Cut);
+            LedgerAction::DropSessions(lun_id) => {
+                dispatch(lun_id, LunOperation::DropSessions, LedgerEvent::SessionsDropped);
             }
             LedgerAction::Store(persisted) => {
-                let (ledger, persisted) = (Arc::clone(&self.keeper), Arc::new(persisted));
+                let (ledger, persisted) = (Arc::clone(&self.store), Arc::new(persisted));
                 let copy = Arc::clone(&persisted);
                 if spawn("units-store", move || store(&ledger, &copy)).is_err() {
-                    store(&self.keeper, &persisted);
+                    store(&self.store, &persisted);
                 }
             }
             LedgerAction::Enforce(table) => {
-                let (ledger, copy) = (Arc::clone(&self.keeper), table.clone());
+                let (ledger, copy) = (Arc::clone(&self.store), table.clone());
                 if spawn("units-fence", move || enforce(&ledger, &copy)).is_err() {
-                    enforce(&self.keeper, &table);
+                    enforce(&self.store, &table);
                 }
             }
-            LedgerAction::Part => {
+            LedgerAction::LeaveGroup => {
                 self.membership_period
                     .take()
                     .into_iter()
-                    .for_each(|membership_period| membership_period.is_over.store(true, Ordering::Release));
-                *self.keeper.member.write().unwrap_or_else(PoisonError::into_inner) = None;
-                self.due = Some(Instant::now() + RETRY_DELAY);
+                    .for_each(|membership_period| membership_period.has_ended.store(true, Ordering::Release));
+                *self.store.member.write().unwrap_or_else(PoisonError::into_inner) = None;
+                self.deadline = Some(Instant::now() + RETRY_DELAY);
             }
         }
     }
@@ -626,7 +633,7 @@ fn send_group_messages(
                         error = %e,
                         "cannot send to the group; no longer serving clustered LUNs on this node"
                     );
-                    return put(inbox, DriverInput::FromMembership(membership, None));
+                    return send_input(inbox, DriverInput::FromMembership(membership, None));
                 }
             },
         }
@@ -640,7 +647,7 @@ fn listen(membership: u64, credits: &SyncSender<()>, (member, inbox, has_ended):
         if credits.send(()).is_err() {
             return;
         }
-        put(inbox, DriverInput::FromMembership(membership, Some(event)));
+        send_input(inbox, DriverInput::FromMembership(membership, Some(event)));
         if is_last {
             return;
         }
@@ -655,12 +662,12 @@ fn enforce(ledger: &LedgerStore, table: &FenceTable) {
             let problem =
                 format!("{error}; fencing at the cluster's targets is blocked until this is resolved");
             tracing::error!("{problem}");
-            put(&ledger.inbox, DriverInput::FenceFailure(Some(problem)));
+            send_input(&ledger.inbox, DriverInput::FenceFailure(Some(problem)));
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    put(&ledger.inbox, DriverInput::FenceFailure(None));
-    put(&ledger.inbox, DriverInput::Event(LedgerEvent::Enforced));
+    send_input(&ledger.inbox, DriverInput::FenceFailure(None));
+    send_input(&ledger.inbox, DriverInput::Event(LedgerEvent::Enforced));
 }
 
 /// Retries until the file is written, and never reports failure instead. Until then, reservation changes wait on all nodes.
@@ -671,10 +678,10 @@ fn store(ledger: &LedgerStore, persisted: &PersistedLedger) {
             let problem =
                 format!("{e}; reservation changes in the cluster are blocked until this is resolved");
             tracing::error!("{problem}");
-            put(&ledger.inbox, DriverInput::StoreFailure(Some(problem)));
+            send_input(&ledger.inbox, DriverInput::StoreFailure(Some(problem)));
         }
         std::thread::sleep(RETRY_DELAY);
     }
-    put(&ledger.inbox, DriverInput::StoreFailure(None));
-    put(&ledger.inbox, DriverInput::Event(LedgerEvent::Stored));
+    send_input(&ledger.inbox, DriverInput::StoreFailure(None));
+    send_input(&ledger.inbox, DriverInput::Event(LedgerEvent::Stored));
 }

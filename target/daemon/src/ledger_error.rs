@@ -30,10 +30,10 @@ pub enum LedgerStoreError {
     AcceptPending(String),
     /// The cluster refused to delete the state of the named LUN.
     #[error("{0}: {1}")]
-    ForgetRefused(String, LedgerError),
+    DeleteRefused(String, LedgerError),
     /// The cluster has not confirmed the deletion of the named LUN in time.
     #[error("{0}: the other nodes have not confirmed the deletion yet; it may still complete")]
-    ForgetPending(String),
+    DeletePending(String),
     /// This other local LUN already has the cluster-wide name.
     #[error("this name is already used by {0}")]
     NameInUse(String),

@@ -40,7 +40,7 @@ impl MetricsRow {
         labels
     }
 
-    fn ways(&self) -> [(&'static str, &IoStats); 2] {
+    fn by_direction(&self) -> [(&'static str, &IoStats); 2] {
         [("read", &self.stats.read), ("write", &self.stats.write)]
     }
 }
@@ -88,7 +88,7 @@ impl UnitCollector {
 
 impl Collector for UnitCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        fences(&mut encoder, &self.0.admission())?;
+        encode_fence_metrics(&mut encoder, &self.0.admission())?;
         let sample = self.sample();
         gauge(&mut encoder, "sessions", "Number of initiator sessions", &sample.counts, |n| *n as i64)?;
         gauge(
@@ -104,7 +104,10 @@ impl Collector for UnitCollector {
     }
 }
 
-fn fences(encoder: &mut DescriptorEncoder<'_>, admission: &Admission) -> Result<(), fmt::Error> {
+fn encode_fence_metrics(
+    encoder: &mut DescriptorEncoder<'_>,
+    admission: &Admission,
+) -> Result<(), fmt::Error> {
     let incarnations: usize = admission.closed().iter().map(|c| c.last.len()).sum();
     let help = "Fenced incarnations of cluster nodes, counting only the latest ones";
     encoder
@@ -146,7 +149,7 @@ fn traffic(
     let (latency, help) = (name("latency_seconds"), format!("Latency from command to status, {scope}"));
     let mut metric = encoder.encode_descriptor(&latency, &help, None, MetricType::Histogram)?;
     for row in rows {
-        for (direction, stats) in row.ways() {
+        for (direction, stats) in row.by_direction() {
             let (sum, count, buckets) = histogram(&stats.latency);
             metric
                 .encode_family(&row.labels(direction))?
@@ -172,7 +175,7 @@ fn counter(
 ) -> Result<(), fmt::Error> {
     let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
     for row in rows {
-        for (direction, stats) in row.ways() {
+        for (direction, stats) in row.by_direction() {
             metric
                 .encode_family(&row.labels(direction))?
                 .encode_counter::<NoLabelSet, u64, f64>(&value(stats), None)?;

@@ -121,30 +121,30 @@ fn read_request(from: &mut impl Read) -> io::Result<MgmtRequest> {
 /// A stream with one deadline for the whole transfer, rather than a timeout for each read.
 struct DeadlineStream<'a> {
     stream: &'a UnixStream,
-    end: Instant,
+    deadline: Instant,
 }
 
 impl<'a> DeadlineStream<'a> {
     fn new(stream: &'a UnixStream, seconds: u64) -> Self {
-        DeadlineStream { stream, end: Instant::now() + Duration::from_secs(seconds) }
+        DeadlineStream { stream, deadline: Instant::now() + Duration::from_secs(seconds) }
     }
 
-    fn left(&self) -> io::Result<Option<Duration>> {
-        let left = self.end.saturating_duration_since(Instant::now());
+    fn remaining(&self) -> io::Result<Option<Duration>> {
+        let left = self.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(Some(left)) }
     }
 }
 
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        self.stream.set_read_timeout(self.left()?)?;
+        self.stream.set_read_timeout(self.remaining()?)?;
         self.stream.read(buf)
     }
 }
 
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        self.stream.set_write_timeout(self.left()?)?;
+        self.stream.set_write_timeout(self.remaining()?)?;
         self.stream.write(buf)
     }
 

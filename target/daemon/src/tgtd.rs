@@ -61,7 +61,7 @@ pub struct TgtdOptions {
     /// Devices that can back a LUN by name.
     pub registry: Arc<block::Registry>,
     /// The reactor that owns those devices, if there is one.
-    pub home: Option<reactor::ReactorThread>,
+    pub reactor: Option<reactor::ReactorThread>,
     /// The link to the node's cluster, for targets that are cluster services.
     pub services: Arc<ServiceTargets>,
 }
@@ -73,14 +73,14 @@ pub fn run(options: TgtdOptions, arguments: &[OsString]) -> Result<()> {
         StartOptions { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
     service::run(start_options, |service| {
         let shutdown = ShutdownReceiver::default();
-        let daemon = TargetDaemon::start(options, shutdown.teller())?;
+        let daemon = TargetDaemon::start(options, shutdown.sender())?;
         shutdown.serve_signals(|| {
             tracing::info!("ignoring SIGHUP; run `tgt-admin --update` to reload targets.conf");
         })?;
         service.ready();
         let result = shutdown.wait();
         notify::stopping();
-        remote::hurry();
+        remote::close_unhealthy_disks();
         daemon.stop();
         remote::close_all(remote::CLOSE_TIMEOUT);
         result
@@ -137,8 +137,8 @@ impl TargetDaemon {
             spin: options.spin,
             registry: Arc::clone(&options.registry),
             control_port: options.control_port,
-            home: options.home.clone(),
-            keeper: ledger,
+            reactor: options.reactor.clone(),
+            ledger_store: ledger,
             services: Arc::clone(&options.services),
         })
         .context("cannot start the target engine")?;
@@ -254,7 +254,7 @@ impl TargetHandle {
             return Ok(());
         }
         let listen = |manager: &ConfigManager, backend: &mut EngineBackend| {
-            let served = manager.control().served();
+            let served = manager.control().service_targets();
             backend.listen_for_services(
                 &served.iter().flat_map(|s| &s.target.portals).map(|p| p.address).collect::<Vec<_>>(),
             )
@@ -270,13 +270,13 @@ impl TargetHandle {
     }
 
     /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
-    pub fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
-        self.plane.upgrade().map_or(0, |plane| lock(&plane).backend.ask_away(connections))
+    pub fn request_logout(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
+        self.plane.upgrade().map_or(0, |plane| lock(&plane).backend.request_logout(connections))
     }
 
     /// The cluster services' targets that run on this node.
-    pub fn served(&self) -> Vec<ServiceTargetView> {
-        self.plane.upgrade().map(|plane| lock(&plane).manager.control().served()).unwrap_or_default()
+    pub fn service_targets(&self) -> Vec<ServiceTargetView> {
+        self.plane.upgrade().map(|plane| lock(&plane).manager.control().service_targets()).unwrap_or_default()
     }
 
     /// The management socket's path.
@@ -320,8 +320,8 @@ impl TargetHandle {
     }
 
     /// Updates the LUNs on the device called `name` after a change in how other nodes use it.
-    pub fn follow(&self, name: &str) {
-        self.plane.upgrade().iter().for_each(|plane| lock(plane).backend.follow(name));
+    pub fn sync_with_device(&self, name: &str) {
+        self.plane.upgrade().iter().for_each(|plane| lock(plane).backend.sync_with_device(name));
     }
 
     /// Reopens the device called `name` for all LUNs on it. Their sessions are dropped, which discards commands that initiators
@@ -378,14 +378,16 @@ fn serve_management(socket: MgmtSocket, plane: SharedControl, shutdown: Shutdown
             match socket.serve_one(&mut |request| apply(&plane, &request)) {
                 Ok(false) => failures = 0,
                 Ok(true) => {
-                    shutdown.end(ShutdownReason::Request);
+                    shutdown.request_shutdown(ShutdownReason::Request);
                     return;
                 }
                 Err(e) => {
                     failures += 1;
                     tracing::error!(error = %e, "cannot accept a client on the management socket");
                     if failures > 100 {
-                        shutdown.end(ShutdownReason::Failed(format!("the management socket failed: {e}")));
+                        shutdown.request_shutdown(ShutdownReason::Failed(format!(
+                            "the management socket failed: {e}"
+                        )));
                         return;
                     }
                     std::thread::sleep(Duration::from_millis(100));

@@ -171,7 +171,7 @@ pub enum AuthError {
     Unexpected(Key),
     /// A key has an invalid value.
     #[error("invalid value for {}: expected {expected}", key.name())]
-    BadValue {
+    InvalidValue {
         /// The key.
         key: Key,
         /// What was expected.
@@ -179,7 +179,7 @@ pub enum AuthError {
     },
     /// A step was attempted after authentication had ended.
     #[error("authentication has already ended")]
-    Over,
+    AlreadyFinished,
 }
 
 impl AuthError {
@@ -187,7 +187,7 @@ impl AuthError {
     pub const fn login_status(&self) -> LoginStatus {
         match self {
             AuthError::Missing(_) => LoginStatus::MissingParameter,
-            AuthError::Unexpected(_) | AuthError::BadValue { .. } | AuthError::Over => {
+            AuthError::Unexpected(_) | AuthError::InvalidValue { .. } | AuthError::AlreadyFinished => {
                 LoginStatus::InitiatorError
             }
             _ => LoginStatus::AuthenticationFailure,
@@ -255,17 +255,17 @@ impl<'k, 't> StepKeys<'k, 't> {
 
     fn binary(&self, key: Key) -> Result<Vec<u8>, AuthError> {
         let expected = "1 to 1024 bytes in hexadecimal (0x) or base64 (0b)";
-        value::binary(self.need(key)?, CHAP_BINARY_MAX).ok_or(AuthError::BadValue { key, expected })
+        value::binary(self.need(key)?, CHAP_BINARY_MAX).ok_or(AuthError::InvalidValue { key, expected })
     }
 
     fn identifier(&self) -> Result<u8, AuthError> {
         let number = value::number(self.need(Key::ChapI)?).and_then(|n| u8::try_from(n).ok());
-        number.ok_or(AuthError::BadValue { key: Key::ChapI, expected: "a number from 0 to 255" })
+        number.ok_or(AuthError::InvalidValue { key: Key::ChapI, expected: "a number from 0 to 255" })
     }
 }
 
 fn list_of(key: Key, text: &str) -> Result<impl Iterator<Item = &str> + Clone, AuthError> {
-    value::list(text).ok_or(AuthError::BadValue { key, expected: "a list" })
+    value::list(text).ok_or(AuthError::InvalidValue { key, expected: "a list" })
 }
 
 #[derive(Clone, Debug)]
@@ -329,7 +329,7 @@ impl TargetAuth {
             TargetAuthState::Method => self.choose_method(keys, out)?,
             TargetAuthState::Algorithm => self.choose_algorithm(keys, entropy, out)?,
             TargetAuthState::Challenge(challenge) => self.check(&challenge, keys, out)?,
-            TargetAuthState::Done | TargetAuthState::Failed => return Err(AuthError::Over),
+            TargetAuthState::Done | TargetAuthState::Failed => return Err(AuthError::AlreadyFinished),
         };
         self.state = next;
         Ok(if matches!(self.state, TargetAuthState::Done) {
@@ -482,9 +482,9 @@ impl InitiatorAuth {
     ) -> Result<AuthProgress, AuthError> {
         let next = match std::mem::replace(&mut self.state, InitiatorAuthState::Failed) {
             InitiatorAuthState::Method => self.receive_auth_method(keys, out)?,
-            InitiatorAuthState::Challenge => self.answer(keys, entropy, out)?,
+            InitiatorAuthState::Challenge => self.respond_to_challenge(keys, entropy, out)?,
             InitiatorAuthState::Proof(challenge) => self.check(&challenge, keys)?,
-            _ => return Err(AuthError::Over),
+            _ => return Err(AuthError::AlreadyFinished),
         };
         self.state = next;
         Ok(if matches!(self.state, InitiatorAuthState::Done) {
@@ -517,7 +517,7 @@ impl InitiatorAuth {
         }
     }
 
-    fn answer(
+    fn respond_to_challenge(
         &self,
         keys: &[(Key, &str)],
         entropy: &mut dyn Entropy,
@@ -549,7 +549,7 @@ impl InitiatorAuth {
         let keys = StepKeys::only(keys, &[Key::ChapN, Key::ChapR])?;
         let user = keys.need(Key::ChapN)?;
         let response = keys.binary(Key::ChapR)?;
-        let target = self.target.as_ref().ok_or(AuthError::Over)?;
+        let target = self.target.as_ref().ok_or(AuthError::AlreadyFinished)?;
         let known = target.user.as_bytes().ct_eq(user.as_bytes());
         if bool::from(known & challenge.is_matching_response(&target.secret, &response)) {
             Ok(InitiatorAuthState::Done)

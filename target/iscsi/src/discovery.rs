@@ -19,7 +19,7 @@ pub struct SendTargetsResponse {
     /// The targets whose records are usable.
     pub records: Vec<TargetRecord>,
     /// The invalid entries that were skipped. One invalid entry does not affect the others.
-    pub left_out: Vec<InvalidEntry>,
+    pub skipped: Vec<InvalidEntry>,
 }
 
 /// An invalid entry in a SendTargets response.
@@ -62,10 +62,10 @@ pub fn parse_records(text: &Text) -> SendTargetsResponse {
     for (key, value) in text.iter() {
         match key {
             "TargetName" => {
-                response.end(record.take());
+                response.finish_record(record.take());
                 match IscsiName::parse(value) {
                     Ok(name) => record = Some(PartialRecord { name, addresses: Vec::new(), any: false }),
-                    Err(e) => response.left_out.push(InvalidEntry::Name(value.to_owned(), e)),
+                    Err(e) => response.skipped.push(InvalidEntry::Name(value.to_owned(), e)),
                 }
             }
             "TargetAddress" => match (&mut record, TargetAddress::parse(value)) {
@@ -76,16 +76,16 @@ pub fn parse_records(text: &Text) -> SendTargetsResponse {
                 (Some(entry), Err(error)) => {
                     entry.any = true;
                     let (name, address) = (entry.name.clone(), value.to_owned());
-                    response.left_out.push(InvalidEntry::Address { name, address, error });
+                    response.skipped.push(InvalidEntry::Address { name, address, error });
                 }
                 // The addresses of a skipped name are skipped with it.
-                (None, _) if !response.left_out.is_empty() => {}
-                (None, _) => response.left_out.push(InvalidEntry::NoName(value.to_owned())),
+                (None, _) if !response.skipped.is_empty() => {}
+                (None, _) => response.skipped.push(InvalidEntry::NoName(value.to_owned())),
             },
             _ => {}
         }
     }
-    response.end(record);
+    response.finish_record(record);
     response
 }
 
@@ -98,7 +98,7 @@ struct PartialRecord {
 }
 
 impl SendTargetsResponse {
-    fn end(&mut self, entry: Option<PartialRecord>) {
+    fn finish_record(&mut self, entry: Option<PartialRecord>) {
         let Some(PartialRecord { name, addresses, any }) = entry else { return };
         if !addresses.is_empty() || !any {
             self.records.push(TargetRecord { name, addresses });
@@ -122,7 +122,7 @@ mod tests {
         let two = [address("10.0.0.1:3260,1"), address("[fe80::1]:3260,2")];
         write_record(&mut out, "iqn.2001-04.com.example:a", &two);
         write_record(&mut out, "iqn.2001-04.com.example:b", &[]);
-        let SendTargetsResponse { records, left_out } = parse_records(&text(out.as_bytes()));
+        let SendTargetsResponse { records, skipped: left_out } = parse_records(&text(out.as_bytes()));
         assert_eq!(left_out, []);
         assert_eq!(records.len(), 2);
         assert_eq!(records[0].addresses, two);
@@ -141,7 +141,7 @@ mod tests {
             let names: Vec<String> = response.records.iter().map(|r| r.name.to_string()).collect();
             assert_eq!(names.last().unwrap(), "iqn.2001-04.com.example:Good");
             assert_eq!(response.records.last().unwrap().addresses.len(), 1);
-            let errors: Vec<String> = response.left_out.iter().map(InvalidEntry::to_string).collect();
+            let errors: Vec<String> = response.skipped.iter().map(InvalidEntry::to_string).collect();
             assert!(errors.last().unwrap().contains("%enp0s9"), "{errors:?}");
             (names.len() - 1, errors.len() - 1)
         };

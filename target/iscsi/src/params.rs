@@ -335,7 +335,7 @@ pub const RECV_LEN_DEFAULT: u32 = 8192;
 /// [`Default`] gives a target's initial settings. They are more permissive than RFC 7143's defaults, so that the initiator's
 /// proposal decides. Any value that RFC 7143 allows can be set, as in tgt's configurations. The negotiation caps them at
 /// [`CONNECTIONS_PER_SESSION_MAX`] connections and [`RECV_DATA_SEGMENT_MAX`] bytes per data segment, and caps FirstBurstLength at
-/// MaxBurstLength (see [`NegotiationSettings::wanted`] and [`NegotiationSettings::recv_len`]).
+/// MaxBurstLength (see [`NegotiationSettings::effective_value`] and [`NegotiationSettings::recv_len`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NegotiationSettings {
     /// Numbers and booleans.
@@ -395,7 +395,7 @@ impl NegotiationSettings {
     }
 
     /// The value of `key` that is used in a negotiation, after capping.
-    pub fn wanted(&self, key: Key) -> Option<u32> {
+    pub fn effective_value(&self, key: Key) -> Option<u32> {
         let n = self.session.get(key)?;
         Some(match key {
             Key::MaxConnections => n.min(CONNECTIONS_PER_SESSION_MAX.into()),
@@ -513,11 +513,15 @@ mod tests {
             assert_eq!(settings.get(Key::parse(key).unwrap()).as_deref(), Some(text));
         }
         assert_eq!(NegotiationSettings::keys().count(), 16);
-        assert_eq!(settings.wanted(Key::MaxConnections), Some(8), "capped at the daemon's limit");
+        assert_eq!(settings.effective_value(Key::MaxConnections), Some(8), "capped at the daemon's limit");
         settings.set("MaxRecvDataSegmentLength", "1048576").unwrap();
         assert_eq!(settings.recv_len(), RECV_DATA_SEGMENT_MAX);
         settings.set("FirstBurstLength", "1048576").unwrap();
-        assert_eq!(settings.wanted(Key::FirstBurstLength), Some(262_144), "not above MaxBurstLength");
+        assert_eq!(
+            settings.effective_value(Key::FirstBurstLength),
+            Some(262_144),
+            "not above MaxBurstLength"
+        );
         let mut copy = NegotiationSettings::default();
         NegotiationSettings::keys()
             .for_each(|key| copy.set(key.name(), &settings.get(key).unwrap()).unwrap());

@@ -6,7 +6,7 @@
 use block::{Buf, PAGE_BYTES, Pool};
 
 /// The buffer size of a quiet connection, in bytes.
-const QUIET_BUFFER_BYTES: usize = PAGE_BYTES;
+const IDLE_BUFFER_BYTES: usize = PAGE_BYTES;
 /// The buffer size of a busy connection, in bytes.
 const BUSY_BUFFER_BYTES: usize = 64 * 1024;
 /// The number of consecutive small receives after which the buffer shrinks.
@@ -42,14 +42,11 @@ impl StagingBuffer {
         self.buf.as_ref().map_or(0, Buf::capacity)
     }
 
-    /// Lends out the free space for the next receive. Return it with [`StagingBuffer::give_back`].
-    pub fn room(&mut self, pool: &Pool, with_direct_buffer: bool) -> Buf {
+    /// Lends out the free space for the next receive. Return it with [`StagingBuffer::return_buffer`].
+    pub fn lend_free_space(&mut self, pool: &Pool, with_direct_buffer: bool) -> Buf {
         let buffered = self.end - self.start;
-        let capacity = if self.busy || buffered > QUIET_BUFFER_BYTES / 2 {
-            BUSY_BUFFER_BYTES
-        } else {
-            QUIET_BUFFER_BYTES
-        };
+        let capacity =
+            if self.busy || buffered > IDLE_BUFFER_BYTES / 2 { BUSY_BUFFER_BYTES } else { IDLE_BUFFER_BYTES };
         let mut buf = match self.buf.take() {
             Some(mut b) if b.capacity() == capacity || buffered > capacity => {
                 b.widen();
@@ -68,14 +65,14 @@ impl StagingBuffer {
             }
         };
         (self.start, self.end) = (0, buffered);
-        let end = if with_direct_buffer { buf.len().min(buffered + QUIET_BUFFER_BYTES) } else { buf.len() };
+        let end = if with_direct_buffer { buf.len().min(buffered + IDLE_BUFFER_BYTES) } else { buf.len() };
         buf.narrow(buffered..end);
         buf
     }
 
     /// Takes the buffer back with `n` received bytes. If `alone` is set, the receive used no other buffer, so `n` determines the
     /// next buffer's size.
-    pub fn give_back(&mut self, mut buf: Buf, n: usize, alone: bool) {
+    pub fn return_buffer(&mut self, mut buf: Buf, n: usize, alone: bool) {
         let space = buf.len();
         let n = n.min(space);
         if alone {
@@ -87,18 +84,18 @@ impl StagingBuffer {
     }
 
     /// Appends bytes that were received elsewhere. They must fit into a staging buffer.
-    pub fn put(&mut self, pool: &Pool, bytes: &[u8]) {
-        for piece in bytes.chunks(QUIET_BUFFER_BYTES / 2) {
-            let mut space = self.room(pool, false);
+    pub fn append(&mut self, pool: &Pool, bytes: &[u8]) {
+        for piece in bytes.chunks(IDLE_BUFFER_BYTES / 2) {
+            let mut space = self.lend_free_space(pool, false);
             space[..piece.len()].copy_from_slice(piece);
-            self.give_back(space, piece.len(), false);
+            self.return_buffer(space, piece.len(), false);
         }
     }
 
     fn adapt_to_receive_size(&mut self, n: usize, space: usize) {
         if n == space {
             (self.busy, self.small) = (true, 0);
-        } else if n < QUIET_BUFFER_BYTES / 2 {
+        } else if n < IDLE_BUFFER_BYTES / 2 {
             self.small = self.small.saturating_add(1);
             if self.small >= SMALL_RECEIVES {
                 self.busy = false;
@@ -120,14 +117,14 @@ mod tests {
         let (mut next_in, mut next_out) = (0u8, 0u8);
         let mut sizes = std::collections::BTreeSet::new();
         for round in 0..400usize {
-            let mut space = staging.room(&pool, round % 7 == 0);
+            let mut space = staging.lend_free_space(&pool, round % 7 == 0);
             assert!(!space.is_empty());
             let n = if round / 50 % 2 == 0 { space.len() } else { space.len().min(round % 90 + 1) };
             for b in &mut space[..n] {
                 *b = next_in;
                 next_in = next_in.wrapping_add(1);
             }
-            staging.give_back(space, n, round % 7 != 0);
+            staging.return_buffer(space, n, round % 7 != 0);
             sizes.insert(staging.held_bytes());
             let leave = staging.bytes().len().min(round % 48);
             let used = staging.bytes().len() - leave;
@@ -137,6 +134,6 @@ mod tests {
             }
             staging.consume(used);
         }
-        assert_eq!(sizes.into_iter().collect::<Vec<_>>(), [QUIET_BUFFER_BYTES, BUSY_BUFFER_BYTES]);
+        assert_eq!(sizes.into_iter().collect::<Vec<_>>(), [IDLE_BUFFER_BYTES, BUSY_BUFFER_BYTES]);
     }
 }

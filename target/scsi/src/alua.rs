@@ -136,7 +136,7 @@ impl Alua {
 
     /// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 and 4 of byte 5.
     pub(crate) fn tpgs(&self, config: &LuConfig) -> u8 {
-        u8::from(self.explicit && !config.at_once && !config.is_cluster_managed) << 5
+        u8::from(self.explicit && !config.is_shared && !config.is_cluster_managed) << 5
             | u8::from(self.implicit) << 4
     }
 
@@ -222,7 +222,7 @@ impl LogicalUnit {
             state.alua.add_group(g);
         }
         drop(state);
-        self.ask(crate::cluster::ClusterRequest::Look);
+        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
         self.advance_epoch();
     }
 

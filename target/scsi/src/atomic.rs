@@ -4,8 +4,8 @@
 use block::{Buf, Bufs, Pool};
 
 use crate::cdb::{be16, be64, u8_at};
-use crate::cluster::{ClusterRangeLock, ClusterVerdict, again};
-use crate::inquiry::atomic_unit;
+use crate::cluster::{ClusterRangeLock, ClusterVerdict, retry_later};
+use crate::inquiry::atomic_granularity;
 use crate::limits::ATOMIC_BLOCKS_MAX;
 use crate::logical_unit::AtomicWriteGuard;
 use crate::opcodes::{CommandEntry, MediumAccess, WRITES};
@@ -99,7 +99,7 @@ fn write_atomic(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Command
     if span.blocks > u64::from(ATOMIC_BLOCKS_MAX) {
         return Err(Sense::field(12).into());
     }
-    let multiple = u64::from(atomic_unit(call.unit(), &call.unit().lock()).max(1));
+    let multiple = u64::from(atomic_granularity(call.unit(), &call.unit().lock()).max(1));
     if !span.lba.is_multiple_of(multiple) {
         return Err(Sense::field(2).into());
     }
@@ -200,29 +200,29 @@ impl AtomicJob {
         }
         if call.unit().is_shared() {
             self.lock =
-                ClusterRangeLock::ask(call.unit(), self.range.start..self.range.end, (call.cx.waker)());
+                ClusterRangeLock::request(call.unit(), self.range.start..self.range.end, (call.cx.waker)());
         }
-        if self.lock.is_none() && call.hold(self.range, RangeAccess::Exclusive) {
-            self.begin(call)
+        if self.lock.is_none() && call.lock_range(self.range, RangeAccess::Exclusive) {
+            self.start_io(call)
         } else {
             TaskStep::Wait
         }
     }
 
-    fn woken(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
+    fn handle_wakeup(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
         match self.lock.as_ref().map(|lock| lock.pending_verdict.verdict()) {
-            Some(Some(ClusterVerdict::Agreed)) => self.begin(call),
-            Some(Some(ClusterVerdict::Again | ClusterVerdict::Full)) => {
+            Some(Some(ClusterVerdict::Committed)) => self.start_io(call),
+            Some(Some(ClusterVerdict::Retry | ClusterVerdict::Full)) => {
                 self.lock = None;
-                again(call.cx)
+                retry_later(call.cx)
             }
-            None if call.held.is_none() => self.acquire(call),
-            None if call.holds() => self.begin(call),
+            None if call.range_lock.is_none() => self.acquire(call),
+            None if call.is_range_locked() => self.start_io(call),
             None | Some(None) => TaskStep::Wait,
         }
     }
 
-    fn begin(&mut self, call: &CommandContext<'_>) -> TaskStep {
+    fn start_io(&mut self, call: &CommandContext<'_>) -> TaskStep {
         match std::mem::replace(&mut self.then, AtomicStep::Finish) {
             AtomicStep::Write(data) => self.write(call, data),
             then => {
@@ -250,7 +250,7 @@ impl CommandJob for AtomicJob {
                     AtomicStep::Finish => {
                         self.in_flight = None;
                         result.map_err(|e| Sense::from_io(&e, true, shift))?;
-                        Ok(TaskStep::Done(call.good()))
+                        Ok(TaskStep::Done(call.good_reply()))
                     }
                     AtomicStep::Compare { compare, write } => {
                         result.map_err(|e| Sense::from_io(&e, false, shift))?;
@@ -269,7 +269,7 @@ impl CommandJob for AtomicJob {
                     AtomicStep::Write(data) => Ok(self.write(call, data)),
                 }
             }
-            _ => Ok(self.woken(call)),
+            _ => Ok(self.handle_wakeup(call)),
         }
     }
 }

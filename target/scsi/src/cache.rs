@@ -67,10 +67,10 @@ struct SyncCacheJob {
 impl CommandJob for SyncCacheJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         match input {
-            TaskInput::Start if self.immediate => Ok(TaskStep::Reply(call.good())),
+            TaskInput::Start if self.immediate => Ok(TaskStep::Reply(call.good_reply())),
             TaskInput::Io { result: Err(e), .. } => Err(self.failed(call, e)),
             TaskInput::Io { .. } if self.immediate => Ok(TaskStep::Finished),
-            TaskInput::Io { .. } => Ok(TaskStep::Done(call.good())),
+            TaskInput::Io { .. } => Ok(TaskStep::Done(call.good_reply())),
             _ => Ok(TaskStep::Io { on: None, op: IoOp::Flush }),
         }
     }
@@ -102,7 +102,7 @@ fn prefetch(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandErro
     let status = if end == all.end { Status::ConditionMet } else { Status::Good };
     let immediate = flag(call.cdb(), 1, 1);
     Ok(HandlerOutcome::Job(Box::new(PrefetchJob {
-        left: ByteRange { start: all.start, end },
+        remaining: ByteRange { start: all.start, end },
         status,
         immediate,
     })))
@@ -110,7 +110,7 @@ fn prefetch(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandErro
 
 /// Reads the range so that the device caches it, and discards the data.
 struct PrefetchJob {
-    left: ByteRange,
+    remaining: ByteRange,
     status: Status,
     immediate: bool,
 }
@@ -124,18 +124,19 @@ impl CommandJob for PrefetchJob {
             }
             _ => {}
         }
-        if self.left.start >= self.left.end {
+        if self.remaining.start >= self.remaining.end {
             let done = if self.immediate { TaskStep::Finished } else { TaskStep::Done(self.reply(call)) };
             return Ok(done);
         }
-        let (offset, len) = (self.left.start, (self.left.end - self.left.start).min(CHUNK_BYTES));
-        self.left.start += len;
+        let (offset, len) =
+            (self.remaining.start, (self.remaining.end - self.remaining.start).min(CHUNK_BYTES));
+        self.remaining.start += len;
         Ok(TaskStep::Io { on: None, op: IoOp::Read { offset, len: len as u32 } })
     }
 }
 
 impl PrefetchJob {
     fn reply(&self, call: &CommandContext<'_>) -> ScsiReply {
-        ScsiReply { status: self.status, ..call.good() }
+        ScsiReply { status: self.status, ..call.good_reply() }
     }
 }

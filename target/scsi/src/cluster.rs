@@ -37,16 +37,16 @@ pub trait LunCluster: Send + Sync + std::fmt::Debug {
     /// The current time. Unlike [`StepContext::now`], it includes any time for which the calling thread has just been paused.
     fn now(&self) -> Mono;
     /// Submits a request. Its [`VerdictCallback`] is called once.
-    fn ask(&self, request: ClusterRequest);
+    fn submit(&self, request: ClusterRequest);
 }
 
 /// The result of a request to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterVerdict {
     /// All nodes have applied the request, and it survives any crash.
-    Agreed,
+    Committed,
     /// Another request came first, or the LUN is not served here. The request can be retried.
-    Again,
+    Retry,
     /// The cluster has no capacity for the request.
     Full,
 }
@@ -59,7 +59,7 @@ pub enum ClusterRequest {
     /// Change the reservations.
     Reserve(ReservationProposal, VerdictCallback),
     /// Persist [`LogicalUnit::settings`].
-    Keep(VerdictCallback),
+    PersistSettings(VerdictCallback),
     /// The LUN was reset on this node, and the other nodes must reset it too.
     Reset(VerdictCallback),
     /// The task set was cleared on this node, and the other nodes must clear it too.
@@ -69,9 +69,9 @@ pub enum ClusterRequest {
     /// Release a lock, whether or not it was granted.
     Unlock(u64),
     /// [`LogicalUnit::path`] may have changed, or a nexus was lost.
-    Look,
+    Refresh,
     /// The device was taken away from this node: drop the LUN's sessions without any response.
-    Cut,
+    DropSessions,
 }
 
 /// The LUN state that initiators have changed, apart from reservations.
@@ -109,14 +109,14 @@ pub(crate) struct ClusterLink {
 
 impl ClusterLink {
     /// Submits a request, whose verdict calls `wake`.
-    pub(crate) fn ask(
+    pub(crate) fn submit(
         &self,
         wake: Waker,
         request: impl FnOnce(VerdictCallback) -> ClusterRequest,
     ) -> PendingVerdict {
         let pending = PendingVerdict::default();
         let slot = Arc::clone(&pending.0);
-        self.cluster.ask(request(Box::new(move |verdict| {
+        self.cluster.submit(request(Box::new(move |verdict| {
             slot.get_or_init(|| verdict);
             wake();
         })));
@@ -131,7 +131,7 @@ impl ClusterLink {
     fn set_usable(&self, is_usable: bool) {
         if self.is_usable.load(Ordering::Acquire) != is_usable {
             self.is_usable.store(is_usable, Ordering::Release);
-            self.cluster.ask(ClusterRequest::Look);
+            self.cluster.submit(ClusterRequest::Refresh);
         }
     }
 }
@@ -154,7 +154,7 @@ pub(crate) enum ClusterWait {
     /// Waits until the cluster has persisted the task's change. `None` means that the request must be retried.
     Persisting(Option<PendingVerdict>),
     /// Waits for the session to be dropped.
-    Cut,
+    SessionDrop,
 }
 
 impl ClusterWait {
@@ -168,19 +168,21 @@ impl ClusterWait {
         let input = match wait.take().map(|wait| *wait) {
             None => input,
             Some(ClusterWait::Parked(input)) => input,
-            Some(ClusterWait::Cut) => return Err(ClusterWait::Cut.suspend(wait, TaskStep::Wait)),
-            Some(ClusterWait::Persisting(None)) => return Err(ClusterWait::keep(wait, link, cx)),
+            Some(ClusterWait::SessionDrop) => {
+                return Err(ClusterWait::SessionDrop.suspend(wait, TaskStep::Wait));
+            }
+            Some(ClusterWait::Persisting(None)) => return Err(ClusterWait::persist(wait, link, cx)),
             Some(ClusterWait::Persisting(Some(pending))) => match pending.verdict() {
                 None => return Err(ClusterWait::Persisting(Some(pending)).suspend(wait, TaskStep::Wait)),
-                Some(ClusterVerdict::Agreed) => TaskInput::Persisted(Ok(())),
+                Some(ClusterVerdict::Committed) => TaskInput::Persisted(Ok(())),
                 Some(ClusterVerdict::Full) => TaskInput::Persisted(Err(IoErrorKind::NoSpace.into())),
-                Some(ClusterVerdict::Again) => {
-                    return Err(ClusterWait::Persisting(None).suspend(wait, again(cx)));
+                Some(ClusterVerdict::Retry) => {
+                    return Err(ClusterWait::Persisting(None).suspend(wait, retry_later(cx)));
                 }
             },
         };
         if !link.cluster.serves() {
-            return Err(ClusterWait::Parked(input).suspend(wait, again(cx)));
+            return Err(ClusterWait::Parked(input).suspend(wait, retry_later(cx)));
         }
         match &input {
             TaskInput::Io { result: Ok(()), .. } => link.set_usable(true),
@@ -188,8 +190,8 @@ impl ClusterWait {
             // initiator stop using it.
             TaskInput::Io { result: Err(e), .. } if e.kind == IoErrorKind::Fenced => {
                 if !link.is_shared {
-                    link.cluster.ask(ClusterRequest::Cut);
-                    return Err(ClusterWait::Cut.suspend(wait, TaskStep::Wait));
+                    link.cluster.submit(ClusterRequest::DropSessions);
+                    return Err(ClusterWait::SessionDrop.suspend(wait, TaskStep::Wait));
                 }
                 link.set_usable(false);
             }
@@ -199,12 +201,12 @@ impl ClusterWait {
     }
 
     /// Replaces [`TaskStep::Persist`] for a clustered LUN.
-    pub(crate) fn keep(
+    pub(crate) fn persist(
         wait: &mut Option<Box<ClusterWait>>,
         link: &ClusterLink,
         cx: &StepContext<'_>,
     ) -> TaskStep {
-        ClusterWait::Persisting(Some(link.ask((cx.waker)(), ClusterRequest::Keep)))
+        ClusterWait::Persisting(Some(link.submit((cx.waker)(), ClusterRequest::PersistSettings)))
             .suspend(wait, TaskStep::Wait)
     }
 
@@ -215,7 +217,7 @@ impl ClusterWait {
 }
 
 /// Makes the task retry after a short pause.
-pub(crate) fn again(cx: &StepContext<'_>) -> TaskStep {
+pub(crate) fn retry_later(cx: &StepContext<'_>) -> TaskStep {
     TaskStep::Pause(cx.now + CLUSTER_POLL_INTERVAL)
 }
 
@@ -229,22 +231,22 @@ pub(crate) struct ClusterRangeLock {
 
 impl ClusterRangeLock {
     /// Requests the lock, whose verdict calls `wake`. Returns `None` if the LUN is not shared with other nodes.
-    pub(crate) fn ask(unit: &Arc<LogicalUnit>, bytes: std::ops::Range<u64>, wake: Waker) -> Option<Self> {
+    pub(crate) fn request(unit: &Arc<LogicalUnit>, bytes: std::ops::Range<u64>, wake: Waker) -> Option<Self> {
         let link = unit.shared_link()?;
         let number = link.next_lock();
-        let pending = link.ask(wake, |callback| ClusterRequest::Lock(number, bytes, callback));
+        let pending = link.submit(wake, |callback| ClusterRequest::Lock(number, bytes, callback));
         Some(ClusterRangeLock { unit: Arc::clone(unit), number, pending_verdict: pending })
     }
 
     /// Whether the cluster has refused the lock, which can be requested again.
     pub(crate) fn is_refused(&self) -> bool {
-        self.pending_verdict.verdict().is_some_and(|verdict| verdict != ClusterVerdict::Agreed)
+        self.pending_verdict.verdict().is_some_and(|verdict| verdict != ClusterVerdict::Committed)
     }
 }
 
 impl Drop for ClusterRangeLock {
     fn drop(&mut self) {
-        self.unit.ask(ClusterRequest::Unlock(self.number));
+        self.unit.submit_to_cluster(ClusterRequest::Unlock(self.number));
     }
 }
 
@@ -264,9 +266,9 @@ impl Drop for RangeGuard {
 
 impl LogicalUnit {
     /// Connects a new LUN to the cluster. `is_shared` means that other nodes serve it at the same time.
-    pub fn tie(&self, cluster: Box<dyn LunCluster>, is_shared: bool) {
+    pub fn attach_to_cluster(&self, cluster: Box<dyn LunCluster>, is_shared: bool) {
         let (locks, writes, polls) = Default::default();
-        self.tie.get_or_init(|| ClusterLink {
+        self.cluster_link.get_or_init(|| ClusterLink {
             cluster,
             is_shared,
             is_usable: true.into(),
@@ -276,19 +278,19 @@ impl LogicalUnit {
         });
         let state = &mut *self.lock();
         for config in [&mut state.config, &mut state.defaults] {
-            (config.is_cluster_managed, config.at_once, config.place) = (true, is_shared, 0);
+            (config.is_cluster_managed, config.is_shared, config.node_index) = (true, is_shared, 0);
         }
-        state.reservations.lock().tie();
+        state.reservations.lock().enable_clustering();
     }
 
     /// Whether the LUN's commands are currently executed.
     pub fn is_served(&self) -> bool {
-        self.tie.get().is_none_or(|link| link.cluster.serves())
+        self.cluster_link.get().is_none_or(|link| link.cluster.serves())
     }
 
     /// Whether the cluster persists the LUN's state.
     pub fn is_clustered(&self) -> bool {
-        self.tie.get().is_some()
+        self.cluster_link.get().is_some()
     }
 
     /// Whether other nodes serve the LUN at the same time.
@@ -299,12 +301,12 @@ impl LogicalUnit {
 
     #[inline]
     pub(crate) fn shared_link(&self) -> Option<&ClusterLink> {
-        self.tie.get().filter(|link| link.is_shared)
+        self.cluster_link.get().filter(|link| link.is_shared)
     }
 
     /// Submits a request to the LUN's cluster. Returns false if the LUN is not clustered.
-    pub fn ask(&self, request: ClusterRequest) -> bool {
-        self.tie.get().map(|link| link.cluster.ask(request)).is_some()
+    pub fn submit_to_cluster(&self, request: ClusterRequest) -> bool {
+        self.cluster_link.get().map(|link| link.cluster.submit(request)).is_some()
     }
 
     /// The state to persist, apart from reservations.
@@ -324,7 +326,7 @@ impl LogicalUnit {
     /// ports from those of other nodes.
     pub fn adopt(&self, settings: LunSettings, node_index: u16) {
         let mut state = self.lock();
-        state.defaults.place = node_index;
+        state.defaults.node_index = node_index;
         let configured = state.defaults.clone();
         state.config = LuConfig {
             write_cache: settings.write_cache.unwrap_or(configured.write_cache),
@@ -343,12 +345,12 @@ impl LogicalUnit {
 
     /// Reports that the LUN's device was reopened.
     pub fn device_reopened(&self) {
-        self.tie.get().into_iter().for_each(|link| link.set_usable(true));
+        self.cluster_link.get().into_iter().for_each(|link| link.set_usable(true));
     }
 
     /// This node's path to the LUN.
     pub fn path(&self) -> NodePath {
-        let is_usable = self.tie.get().is_none_or(|link| link.is_usable.load(Ordering::Acquire));
+        let is_usable = self.cluster_link.get().is_none_or(|link| link.is_usable.load(Ordering::Acquire));
         let state = self.lock();
         NodePath { groups: state.alua.groups(), is_usable: is_usable && state.loaded().is_ok() }
     }
@@ -371,13 +373,13 @@ impl LogicalUnit {
     }
 
     /// Whether the nexus is attached.
-    pub fn knows(&self, nexus: NexusId) -> bool {
+    pub fn has_nexus(&self, nexus: NexusId) -> bool {
         self.lock().nexuses.contains_key(&nexus)
     }
 
     /// Locks a byte range for an atomic write on any node. If the flag is false, writes are in flight in the range, and `waker`
     /// is called when they end.
-    pub fn hold(
+    pub fn lock_range(
         self: &Arc<Self>,
         bytes: std::ops::Range<u64>,
         waker: &dyn Fn() -> Waker,

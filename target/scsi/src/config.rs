@@ -80,11 +80,11 @@ pub struct LuConfig {
     /// Manually configured mode pages.
     pub mode_pages: Vec<ModePage>,
     /// Other nodes serve the disk at the same time. Commands whose effects those nodes would not see are unsupported.
-    pub at_once: bool,
+    pub is_shared: bool,
     /// The cluster persists the LUN's state ([`crate::LogicalUnit::tie`]).
     pub is_cluster_managed: bool,
     /// This node's index among the serving nodes, from 0. It gives the node's ports their own numbers.
-    pub place: u16,
+    pub node_index: u16,
 }
 
 impl Default for LuConfig {
@@ -114,9 +114,9 @@ impl Default for LuConfig {
             descriptor_sense: false,
             write_cache: true,
             mode_pages: Vec::new(),
-            at_once: false,
+            is_shared: false,
             is_cluster_managed: false,
-            place: 0,
+            node_index: 0,
         }
     }
 }
@@ -167,54 +167,54 @@ pub struct LuChange {
     /// Adds or replaces a mode page.
     pub mode_page: Option<ModePage>,
     /// Other nodes serve the disk at the same time.
-    pub at_once: Option<bool>,
+    pub is_shared: Option<bool>,
     /// This node's index among the serving nodes.
-    pub place: Option<u16>,
+    pub node_index: Option<u16>,
 }
 
 /// Why a configuration or a change to it is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A text does not fit its field.
-    #[error("{field} must be at most {max} printable ASCII characters, not {got:?}")]
+    #[error("{field} must be at most {max} printable ASCII characters, not {actual:?}")]
     Text {
         /// The field's name.
         field: &'static str,
         /// The maximum number of characters.
         max: usize,
         /// The given value.
-        got: String,
+        actual: String,
     },
     /// A number is out of its range.
-    #[error("{field} must be {expected}, not {got}")]
+    #[error("{field} must be {expected}, not {actual}")]
     Number {
         /// The field's name.
         field: &'static str,
         /// What was expected.
         expected: &'static str,
         /// The given value.
-        got: u64,
+        actual: u64,
     },
     /// The device does not support the setting.
     #[error("{0}")]
     Device(&'static str),
     /// A mode page that cannot be set.
-    #[error("invalid mode page {page:#04x}/{subpage:#04x}: {why}")]
+    #[error("invalid mode page {page:#04x}/{subpage:#04x}: {reason}")]
     ModePage {
         /// PAGE CODE.
         page: u8,
         /// SUBPAGE CODE.
         subpage: u8,
         /// The reason.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The text of a `mode_page` parameter cannot be parsed.
-    #[error("invalid mode page {text:?}: {why}")]
+    #[error("invalid mode page {text:?}: {reason}")]
     ModePageSyntax {
         /// The given text.
         text: String,
         /// The reason.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The persisted state cannot be parsed.
     #[error("cannot read the LUN's persistent state: {0}")]
@@ -237,12 +237,12 @@ impl LuConfig {
     /// The number by which initiators know a portal group, both as a target port and as a target port group. Two nodes that serve
     /// one disk use different numbers, although both call their first portal group 1.
     pub(crate) fn port_number(&self, portal_group: u16) -> u16 {
-        port_number(self.place, portal_group)
+        port_number(self.node_index, portal_group)
     }
 
     /// Whether other nodes write to the disk without sharing its locks and reservations.
     pub(crate) fn has_uncoordinated_writers(&self) -> bool {
-        self.at_once && !self.is_cluster_managed
+        self.is_shared && !self.is_cluster_managed
     }
 
     /// Whether all values fit their fields.
@@ -284,7 +284,7 @@ impl LuConfig {
         take!(optimal_transfer_len, thin, removable, online, read_only, swp, descriptor_sense, write_cache);
         take!(is_protected, omits_naa_name_string);
         if !self.is_cluster_managed {
-            take!(at_once, place);
+            take!(is_shared, node_index);
         }
         if change.lbppbe.is_some() {
             new.lbppbe = change.lbppbe;

@@ -97,9 +97,9 @@ impl CommandJob for SelfTest {
             }
             TaskInput::Io { result, .. } => {
                 result.map_err(|e| Sense::from_io(&e, true, shift))?;
-                Ok(TaskStep::Done(call.good()))
+                Ok(TaskStep::Done(call.good_reply()))
             }
-            _ => Ok(TaskStep::Done(call.good())),
+            _ => Ok(TaskStep::Done(call.good_reply())),
         }
     }
 }

@@ -38,14 +38,14 @@ pub fn blocks_of(cdb: &[u8; 16]) -> std::ops::Range<u64> {
 impl ItNexusLun {
     /// The byte range of a command, if it passes all checks and transfers exactly `len` bytes.
     #[inline]
-    fn plain(&self, write: bool, cdb: &[u8; 16], len: u32) -> Option<ByteRange> {
+    fn fast_path_range(&self, write: bool, cdb: &[u8; 16], len: u32) -> Option<ByteRange> {
         let (at, unit) = (&*self.attached, &*self.attached.unit);
         let &(_, refused) =
             FAST_PATH_OPCODES[usize::from(write)].iter().find(|(opcode, _)| *opcode == cdb[0])?;
         // A clustered LUN must check with the cluster before each step, so it never takes the fast path.
         if u128::from_le_bytes(*cdb) & refused != 0
             || !at.checks_passed_at(write, unit.epoch())
-            || unit.tie.get().is_some()
+            || unit.cluster_link.get().is_some()
         {
             return None;
         }
@@ -64,18 +64,18 @@ impl ItNexusLun {
         len: u32,
         lend: bool,
     ) -> Option<FastRead> {
-        let range = self.plain(false, cdb, len)?;
+        let range = self.fast_path_range(false, cdb, len)?;
         let (unit, host) = (&*self.attached.unit, self.attached.host);
         if self.attached.delays_read(range) {
             return None;
         }
         let seen = unit.atomic_ended();
         let found = device.read_now(range.start, len, lend && unit.lending().can_lend_to(host))?;
-        let may_send = !matches!(found, FastRead::Lent(_)) || unit.lending().lend(host, now);
+        let may_send = !matches!(found, FastRead::ZeroCopy(_)) || unit.lending().lend(host, now);
         (may_send && unit.atomic_begun() == seen).then_some(found)
     }
 
-    /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless the nexus [is alone](ItNexusLun::is_alone), the
+    /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless the nexus [is alone](ItNexusLun::is_sole_nexus), the
     /// write needs `is_alive` to confirm its initiator once the range is locked.
     pub fn try_fast_write(
         &self,
@@ -85,11 +85,12 @@ impl ItNexusLun {
         is_alive: impl FnOnce() -> bool,
     ) -> bool {
         let unit = &*self.attached.unit;
-        let range = u32::try_from(data.len()).ok().and_then(|len| self.plain(true, cdb, len));
+        let range = u32::try_from(data.len()).ok().and_then(|len| self.fast_path_range(true, cdb, len));
         let Some(range) = range.filter(|_| !has_fua_bit(cdb)) else { return false };
         let Some(ticket) = unit.ranges.try_write(range, self.attached.nexus.id) else { return false };
-        let is_written =
-            !unit.write_through() && (self.is_alone() || is_alive()) && device.write_now(range.start, data);
+        let is_written = !unit.write_through()
+            && (self.is_sole_nexus() || is_alive())
+            && device.write_now(range.start, data);
         unit.ranges.release(ticket);
         is_written
     }

@@ -40,7 +40,7 @@ impl FlushErrorCount {
 pub(crate) struct ReportedFlushErrors {
     reported_failures: AtomicU64,
     /// How many of them were reported in replies that are known to have arrived.
-    heard: AtomicU64,
+    delivered_failures: AtomicU64,
     /// The number of flushes that began since the last report.
     flushes: AtomicU32,
 }
@@ -50,7 +50,7 @@ impl ReportedFlushErrors {
     pub(crate) fn new(delivered: u64) -> Self {
         ReportedFlushErrors {
             reported_failures: AtomicU64::new(delivered),
-            heard: AtomicU64::new(delivered),
+            delivered_failures: AtomicU64::new(delivered),
             flushes: AtomicU32::new(0),
         }
     }
@@ -58,15 +58,15 @@ impl ReportedFlushErrors {
     /// Records the start of a flush. Returns the number of failures reported to the nexus so far.
     fn flush(&self) -> u64 {
         let reported = self.reported_failures.load(Ordering::Acquire);
-        if self.heard.load(Ordering::Relaxed) != reported
+        if self.delivered_failures.load(Ordering::Relaxed) != reported
             && self.flushes.fetch_add(1, Ordering::Relaxed) >= PIPELINED_FLUSHES_MAX
         {
-            self.arrived();
+            self.mark_delivered();
         }
         reported
     }
 
-    fn tell(&self, count: u64) {
+    fn record_reported(&self, count: u64) {
         if self.reported_failures.fetch_max(count, Ordering::AcqRel) < count {
             self.flushes.store(0, Ordering::Relaxed);
         }
@@ -76,17 +76,17 @@ impl ReportedFlushErrors {
     /// earlier failures stay unreported.
     fn report_newest_failure(&self, count: u64) {
         if self.reported_failures.load(Ordering::Acquire) == count - 1 {
-            self.tell(count);
+            self.record_reported(count);
         }
     }
 
     /// Records that all replies so far have arrived.
-    pub(crate) fn arrived(&self) {
-        self.heard.store(self.reported_failures.load(Ordering::Acquire), Ordering::Relaxed);
+    pub(crate) fn mark_delivered(&self) {
+        self.delivered_failures.store(self.reported_failures.load(Ordering::Acquire), Ordering::Relaxed);
     }
 
-    pub(crate) fn heard(&self) -> u64 {
-        self.heard.load(Ordering::Relaxed)
+    pub(crate) fn delivered_failures(&self) -> u64 {
+        self.delivered_failures.load(Ordering::Relaxed)
     }
 }
 
@@ -96,7 +96,7 @@ pub(crate) struct FlushErrorsByPort(HashMap<InitiatorPort, u64>);
 
 impl FlushErrorsByPort {
     /// Records that a nexus of `port`, which knows of `delivered` failures, has disconnected.
-    pub(crate) fn leave(&mut self, port: &InitiatorPort, delivered: u64) {
+    pub(crate) fn record_disconnect(&mut self, port: &InitiatorPort, delivered: u64) {
         if self.0.len() >= REGISTRATIONS_MAX && !self.0.contains_key(port) {
             // Evict the port that knows of the most failures, because it has the fewest left to be told.
             let Some(most) = self.0.iter().max_by_key(|e| *e.1).map(|e| e.0.clone()) else { return };
@@ -106,7 +106,7 @@ impl FlushErrorsByPort {
     }
 
     /// Returns how many of the LUN's failures a new nexus of `port` already knows of.
-    pub(crate) fn enter(&mut self, port: &InitiatorPort, count: u64) -> u64 {
+    pub(crate) fn record_connect(&mut self, port: &InitiatorPort, count: u64) -> u64 {
         self.0.remove(port).unwrap_or(count)
     }
 }
@@ -144,7 +144,7 @@ impl DurableOperation {
         let result = match (self, result) {
             (_, Err(e)) if e.kind == IoErrorKind::Unsupported => Err(e),
             (DurableOperation::Flush { .. }, Err(e)) => {
-                at.reported_failures.tell(failures.add());
+                at.reported_failures.record_reported(failures.add());
                 Err(e)
             }
             (DurableOperation::Write, Err(e)) => {
@@ -153,7 +153,7 @@ impl DurableOperation {
             }
             (DurableOperation::Flush { reported_failures: reported }, Ok(())) => {
                 let count = failures.count();
-                at.reported_failures.tell(count);
+                at.reported_failures.record_reported(count);
                 if reported == count { Ok(()) } else { Err(IoError::new(IoErrorKind::Medium)) }
             }
             (DurableOperation::Write, Ok(())) => Ok(()),

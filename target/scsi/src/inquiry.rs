@@ -55,7 +55,7 @@ fn device_type(kind: LuKind) -> u8 {
 }
 
 /// SAM-5, iSCSI, SPC-4 and for disks SBC-3, no version claimed (SPC-4 table 144).
-fn versions(kind: LuKind) -> &'static [u16] {
+fn version_descriptors(kind: LuKind) -> &'static [u16] {
     match kind {
         LuKind::Disk => &[0x00a0, 0x0960, 0x0460, 0x04c0],
         LuKind::Controller => &[0x00a0, 0x0960, 0x0460],
@@ -78,7 +78,7 @@ fn standard(kind: LuKind, state: &LogicalUnitState) -> Vec<u8> {
     b.ascii(&c.product, 16);
     b.ascii(&c.revision, 4);
     b.zeroes(58 - 36);
-    for v in versions(kind) {
+    for v in version_descriptors(kind) {
         b.u16(*v);
     }
     b.zeroes(96 - b.0.len());
@@ -230,8 +230,8 @@ fn block_limits(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterD
         return b.zeroes(20);
     }
     b.u32(ATOMIC_BLOCKS_MAX);
-    b.u32(atomic_unit(unit, state)); // ATOMIC ALIGNMENT
-    b.u32(atomic_unit(unit, state)); // ATOMIC TRANSFER LENGTH GRANULARITY
+    b.u32(atomic_granularity(unit, state)); // ATOMIC ALIGNMENT
+    b.u32(atomic_granularity(unit, state)); // ATOMIC TRANSFER LENGTH GRANULARITY
     b.u32(0); // no atomic boundaries
     b.u32(0);
 }
@@ -245,7 +245,7 @@ pub(crate) fn physical_exponent(unit: &LogicalUnit, state: &LogicalUnitState) ->
 }
 
 /// The granularity and alignment of atomic writes, in blocks: the physical block. 0 if there is no constraint.
-pub(crate) fn atomic_unit(unit: &LogicalUnit, state: &LogicalUnitState) -> u32 {
+pub(crate) fn atomic_granularity(unit: &LogicalUnit, state: &LogicalUnitState) -> u32 {
     match physical_exponent(unit, state) {
         // A physical block that exceeds the atomic write limit could not be written at all.
         n @ 1..=8 => 1 << n,

@@ -43,7 +43,7 @@ impl LogicalUnit {
         let mut attentions = UnitAttentionQueue::default();
         attentions.raise(Asc::RESET_OCCURRED);
         let mut state = self.lock();
-        let delivered = state.heard.enter(&nexus.initiator, self.failures.count());
+        let delivered = state.flush_errors_by_port.record_connect(&nexus.initiator, self.failures.count());
         let reported = Arc::new(ReportedFlushErrors::new(delivered));
         let entry = NexusEntry {
             port: Arc::clone(&nexus.initiator),
@@ -58,7 +58,7 @@ impl LogicalUnit {
         state.alua.add_group(nexus.target.portal_group);
         drop(state);
         self.advance_epoch();
-        self.ask(crate::cluster::ClusterRequest::Look);
+        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
         ItNexusLun { attached: Arc::new(AttachedNexus::new(Arc::clone(self), nexus.clone(), reported)) }
     }
 
@@ -75,7 +75,7 @@ impl LogicalUnit {
     /// Records that the nexus is logging out, so every reply sent to it has arrived.
     pub fn logged_out(&self, nexus: NexusId) {
         if let Some(entry) = self.lock().nexuses.get(&nexus) {
-            entry.reported_failures.arrived();
+            entry.reported_failures.mark_delivered();
         }
     }
 
@@ -83,14 +83,16 @@ impl LogicalUnit {
     pub fn detach(&self, nexus: NexusId) {
         let mut state = self.lock();
         if let Some(entry) = state.nexuses.remove(&nexus) {
-            state.heard.leave(&entry.port, entry.reported_failures.heard());
+            state
+                .flush_errors_by_port
+                .record_disconnect(&entry.port, entry.reported_failures.delivered_failures());
         }
         let reservations = Arc::clone(&state.reservations);
         state.copies.detach(nexus);
         drop(state);
         reservations.lock().detach(nexus);
         reservations.advance_epoch();
-        self.ask(crate::cluster::ClusterRequest::Look);
+        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
     }
 
     /// Changes a running LUN. If the change is refused, nothing changes. After turning the write cache off, the caller must flush
@@ -121,7 +123,7 @@ impl LogicalUnit {
         self.set_write_through(!new.write_cache);
         drop(state);
         self.advance_epoch();
-        self.ask(crate::cluster::ClusterRequest::Look);
+        self.submit_to_cluster(crate::cluster::ClusterRequest::Refresh);
         Ok(())
     }
 

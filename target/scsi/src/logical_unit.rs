@@ -38,7 +38,7 @@ pub struct LogicalUnit {
     pub(crate) ranges: Arc<RangeLock>,
     pub(crate) failures: FlushErrorCount,
     /// Set if the cluster persists the LUN's state.
-    pub(crate) tie: OnceLock<ClusterLink>,
+    pub(crate) cluster_link: OnceLock<ClusterLink>,
     pub(crate) state: Mutex<LogicalUnitState>,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct LogicalUnitState {
     pub(crate) alua: Alua,
     pub(crate) copies: CopyResults,
     /// The flush failures that disconnected ports know of.
-    pub(crate) heard: FlushErrorsByPort,
+    pub(crate) flush_errors_by_port: FlushErrorsByPort,
     /// The medium was ejected.
     pub(crate) ejected: bool,
 }
@@ -119,7 +119,7 @@ impl LogicalUnitState {
     }
 
     /// What REQUEST SENSE reports if no unit attention is pending.
-    pub(crate) fn condition(&self) -> Sense {
+    pub(crate) fn current_sense(&self) -> Sense {
         match self.ready() {
             Ok(()) => Sense::new(SenseKey::NoSense, Asc::NONE),
             Err(sense) => sense,
@@ -150,7 +150,12 @@ impl LogicalUnit {
     }
 
     /// Creates a LUN on the same device as `other`. An atomic write through either is atomic for the other too.
-    pub fn beside(other: &Self, config: LuConfig, geometry: Geometry, features: Features) -> Arc<Self> {
+    pub fn on_same_device(
+        other: &Self,
+        config: LuConfig,
+        geometry: Geometry,
+        features: Features,
+    ) -> Arc<Self> {
         LogicalUnit::with_shared_state(
             config,
             geometry,
@@ -185,7 +190,7 @@ impl LogicalUnit {
             atomics,
             ranges,
             failures: FlushErrorCount::default(),
-            tie: OnceLock::new(),
+            cluster_link: OnceLock::new(),
             state: Mutex::new(LogicalUnitState {
                 defaults: config.clone(),
                 config,
@@ -194,11 +199,11 @@ impl LogicalUnit {
                 reservations: Arc::clone(&reservations),
                 alua: Alua::default(),
                 copies: CopyResults::default(),
-                heard: FlushErrorsByPort::default(),
+                flush_errors_by_port: FlushErrorsByPort::default(),
                 ejected: false,
             }),
         });
-        reservations.enter(&unit);
+        reservations.add_lun(&unit);
         unit
     }
 

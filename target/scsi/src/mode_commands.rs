@@ -58,7 +58,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
     },
 ];
 
-fn wanted(state: &LogicalUnitState, page: u8, subpage: u8) -> Result<Vec<PageId>, Sense> {
+fn requested_pages(state: &LogicalUnitState, page: u8, subpage: u8) -> Result<Vec<PageId>, Sense> {
     let all = mode_pages::list(state);
     let ids: Vec<PageId> = match (page, subpage) {
         (0x3f, 0x00) => all.into_iter().filter(|id| id.1 == 0).collect(),
@@ -89,7 +89,7 @@ fn sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
     let allocation_len = if is_ten_byte { u32::from(be16(cdb, 7)) } else { u32::from(u8_at(cdb, 4)) };
     let unit = call.unit();
     let state = unit.lock();
-    let ids = wanted(&state, page, subpage)?;
+    let ids = requested_pages(&state, page, subpage)?;
     let descriptor = if disable_descriptor || unit.kind == LuKind::Controller {
         Vec::new()
     } else {
@@ -159,7 +159,7 @@ fn select(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
         let state = call.unit().lock();
         parse_list(call.unit(), &state, &list, is_ten_byte)?
     };
-    Ok(HandlerOutcome::Job(Box::new(ModeSelectJob { change, stage: ModeSelectStage::Hold })))
+    Ok(HandlerOutcome::Job(Box::new(ModeSelectJob { change, stage: ModeSelectStage::Lock })))
 }
 
 /// Parses the header, block descriptors and pages into one combined change.
@@ -243,7 +243,7 @@ struct ModeSelectJob {
 }
 
 enum ModeSelectStage {
-    Hold,
+    Lock,
     Flush,
 }
 
@@ -251,14 +251,14 @@ impl CommandJob for ModeSelectJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let disables_cache = self.change.write_cache == Some(false) && !call.unit().write_through();
         match (&self.stage, input) {
-            (ModeSelectStage::Hold, TaskInput::Start) if disables_cache => {
-                if !call.hold(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
+            (ModeSelectStage::Lock, TaskInput::Start) if disables_cache => {
+                if !call.lock_range(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
                     return Ok(TaskStep::Wait);
                 }
                 self.flush()
             }
-            (ModeSelectStage::Hold, TaskInput::Woken) => {
-                if !call.holds() {
+            (ModeSelectStage::Lock, TaskInput::Woken) => {
+                if !call.is_range_locked() {
                     return Ok(TaskStep::Wait);
                 }
                 self.flush()
@@ -268,16 +268,16 @@ impl CommandJob for ModeSelectJob {
             }
             (_, TaskInput::Persisted(result)) => {
                 result.map_err(|_| Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE))?;
-                Ok(TaskStep::Done(call.good()))
+                Ok(TaskStep::Done(call.good_reply()))
             }
             _ => {
                 call.unit().select(&self.change, call.at.nexus.id);
                 call.release_range();
                 // A clustered LUN persists the change, because to initiators a failover is not a power loss.
-                Ok(if call.unit().tie.get().is_some() {
+                Ok(if call.unit().cluster_link.get().is_some() {
                     TaskStep::Persist
                 } else {
-                    TaskStep::Done(call.good())
+                    TaskStep::Done(call.good_reply())
                 })
             }
         }

@@ -13,7 +13,7 @@ use crate::{LogicalUnit, Nexus};
 pub(crate) struct NexusCount(AtomicU64);
 
 impl NexusCount {
-    const ONE: u64 = 1 << 32 | 1;
+    const ONE_NEXUS: u64 = 1 << 32 | 1;
 }
 
 /// A nexus attached to a LUN, shared by the nexus's tasks.
@@ -27,7 +27,7 @@ pub(crate) struct AttachedNexus {
     pub(crate) reported_failures: Arc<ReportedFlushErrors>,
     pub(crate) host: InitiatorHostId,
     /// The disk's [`NexusCount`] after this nexus attached, if there was no other.
-    alone: Option<u64>,
+    count_if_sole: Option<u64>,
 }
 
 impl Drop for AttachedNexus {
@@ -40,21 +40,24 @@ impl AttachedNexus {
     pub(crate) fn new(unit: Arc<LogicalUnit>, nexus: Nexus, reported: Arc<ReportedFlushErrors>) -> Self {
         let clear = [AtomicU64::new(0), AtomicU64::new(0)];
         let host = InitiatorHostId::of(&nexus.initiator.name);
-        let count =
-            unit.nexus_count().0.fetch_add(NexusCount::ONE, Ordering::SeqCst).wrapping_add(NexusCount::ONE);
+        let count = unit
+            .nexus_count()
+            .0
+            .fetch_add(NexusCount::ONE_NEXUS, Ordering::SeqCst)
+            .wrapping_add(NexusCount::ONE_NEXUS);
         let alone = (count as u32 == 1).then_some(count);
-        AttachedNexus { unit, nexus, clear, reported_failures: reported, host, alone }
+        AttachedNexus { unit, nexus, clear, reported_failures: reported, host, count_if_sole: alone }
     }
 
     #[inline]
-    fn is_alone(&self) -> bool {
-        self.alone.is_some_and(|count| count == self.unit.nexus_count().0.load(Ordering::SeqCst))
+    fn is_sole_nexus(&self) -> bool {
+        self.count_if_sole.is_some_and(|count| count == self.unit.nexus_count().0.load(Ordering::SeqCst))
     }
 
     /// Whether a read of `range` has to wait for a write by another nexus.
     #[inline]
     pub(crate) fn delays_read(&self, range: ByteRange) -> bool {
-        !self.is_alone() && self.unit.ranges.delays_read(range, self.nexus.id)
+        !self.is_sole_nexus() && self.unit.ranges.delays_read(range, self.nexus.id)
     }
 
     /// Whether a command of this class passed every check at `epoch`.
@@ -83,8 +86,8 @@ impl ItNexusLun {
 
     /// Whether no other nexus has had access to the disk since this one attached, so that no takeover can have happened.
     #[inline]
-    pub fn is_alone(&self) -> bool {
-        self.attached.is_alone() && !self.unit().is_shared()
+    pub fn is_sole_nexus(&self) -> bool {
+        self.attached.is_sole_nexus() && !self.unit().is_shared()
     }
 
     /// The nexus.

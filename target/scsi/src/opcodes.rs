@@ -17,7 +17,7 @@ pub(crate) enum MediumAccess {
     /// Changes the medium or the LUN's state. Conflicts with any reservation of another nexus.
     Write,
     /// The handler checks for conflicts itself (persistent reservation commands, RESERVE, RELEASE).
-    Own,
+    CheckedByHandler,
 }
 
 /// A command's preconditions, and the conditions that it ignores.
@@ -95,9 +95,9 @@ impl CommandEntry {
                 config.has_uncoordinated_writers()
             }
             // Format state and mode parameters.
-            (0x04 | 0x48 | 0x15 | 0x55, _) => config.at_once,
+            (0x04 | 0x48 | 0x15 | 0x55, _) => config.is_shared,
             // Port states.
-            (0xa4, Some(0x0a)) => config.at_once || config.is_cluster_managed,
+            (0xa4, Some(0x0a)) => config.is_shared || config.is_cluster_managed,
             _ => false,
         }
     }

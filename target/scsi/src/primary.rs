@@ -53,7 +53,7 @@ fn request_sense(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
     let pending = state.nexuses.get_mut(&call.at.nexus.id).and_then(|n| n.attentions.take());
     let sense = match pending {
         Some(asc) => Sense::new(SenseKey::UnitAttention, asc),
-        None => state.condition(),
+        None => state.current_sense(),
     };
     Ok(HandlerOutcome::Data { bytes: sense.to_bytes(descriptor), allocation_len })
 }

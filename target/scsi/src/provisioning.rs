@@ -97,9 +97,9 @@ fn unmap(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
     let fill = if call.unit().features.discard_zeroes {
         FillContent::Zeroes { unmap: true }
     } else {
-        FillContent::Nothing
+        FillContent::Discard
     };
-    Ok(HandlerOutcome::Job(Box::new(FillJob { ranges, is_locked: false, fill, stage: FillStage::Work })))
+    Ok(HandlerOutcome::Job(Box::new(FillJob { ranges, is_locked: false, fill, stage: FillStage::Fill })))
 }
 
 /// SBC-3 5.44, 5.45.
@@ -142,7 +142,7 @@ fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
         ranges: vec![range],
         is_locked: false,
         fill,
-        stage: FillStage::Work,
+        stage: FillStage::Fill,
     })))
 }
 
@@ -150,7 +150,7 @@ fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
 const CHUNK_BYTES: u64 = 1 << 20;
 
 enum FillStage {
-    Work,
+    Fill,
     Flush,
 }
 
@@ -161,7 +161,7 @@ enum FillContent {
     /// This block, written as data.
     Pattern(Vec<u8>),
     /// Nothing: the ranges are discarded, and their content no longer matters.
-    Nothing,
+    Discard,
 }
 
 /// Fills ranges with the same content.
@@ -178,7 +178,7 @@ impl CommandJob for FillJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
         match input {
-            TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
+            TaskInput::Woken if !call.is_range_locked() => Ok(TaskStep::Wait),
             TaskInput::Io { result: Err(e), .. } => {
                 match self.fill {
                     // If the device has no write-zeroes operation, write the zeroes as data.
@@ -186,14 +186,14 @@ impl CommandJob for FillJob {
                         self.fill = FillContent::Pattern(vec![0; 1 << shift]);
                     }
                     // A device without discard may leave everything unchanged (SBC-3 4.7.3.4).
-                    FillContent::Nothing if e.kind == IoErrorKind::Unsupported => self.advance(),
+                    FillContent::Discard if e.kind == IoErrorKind::Unsupported => self.advance(),
                     _ => return Err(Sense::from_io(&e, true, shift).into()),
                 }
                 Ok(self.next(call, Bufs::new()))
             }
             TaskInput::Io { bufs, .. } => {
                 if matches!(self.stage, FillStage::Flush) {
-                    return Ok(TaskStep::Done(call.good()));
+                    return Ok(TaskStep::Done(call.good_reply()));
                 }
                 self.advance();
                 Ok(self.next(call, bufs))
@@ -205,14 +205,14 @@ impl CommandJob for FillJob {
 
 impl FillJob {
     /// The part of the last range that the next operation covers.
-    fn piece(&self) -> Option<ByteRange> {
+    fn next_chunk(&self) -> Option<ByteRange> {
         let r = *self.ranges.last()?;
         let len = if matches!(self.fill, FillContent::Pattern(_)) { CHUNK_BYTES } else { u64::MAX };
         Some(ByteRange { start: r.start, end: r.end.min(r.start.saturating_add(len)) })
     }
 
     fn advance(&mut self) {
-        let Some(done) = self.piece() else { return };
+        let Some(done) = self.next_chunk() else { return };
         if let Some(r) = self.ranges.last_mut() {
             r.start = done.end;
             if r.start >= r.end {
@@ -225,20 +225,20 @@ impl FillJob {
     fn next(&mut self, call: &mut CommandContext<'_>, mut bufs: Bufs) -> TaskStep {
         if let Some(&range) = self.ranges.last()
             && !std::mem::replace(&mut self.is_locked, true)
-            && !call.hold(range, RangeAccess::Write(call.nexus_id()))
+            && !call.lock_range(range, RangeAccess::Write(call.nexus_id()))
         {
             return TaskStep::Wait;
         }
-        let Some(piece) = self.piece() else {
+        let Some(piece) = self.next_chunk() else {
             if call.unit().write_through() {
                 self.stage = FillStage::Flush;
                 return TaskStep::Io { on: None, op: IoOp::Flush };
             }
-            return TaskStep::Done(call.good());
+            return TaskStep::Done(call.good_reply());
         };
         let len = piece.end - piece.start;
         let op = match &self.fill {
-            FillContent::Nothing => IoOp::Discard { offset: piece.start, len },
+            FillContent::Discard => IoOp::Discard { offset: piece.start, len },
             FillContent::Zeroes { unmap } => IoOp::WriteZeroes { offset: piece.start, len, unmap: *unmap },
             FillContent::Pattern(pattern) => {
                 if crate::read_write::total(&bufs) < len {
@@ -247,7 +247,7 @@ impl FillJob {
                     b.chunks_mut(pattern.len()).for_each(|c| c.copy_from_slice(&pattern[..c.len()]));
                     bufs.push(b);
                 }
-                crate::read_write::cut(&mut bufs, len);
+                crate::read_write::truncate_bufs(&mut bufs, len);
                 IoOp::Write { offset: piece.start, bufs, fua: false }
             }
         };
@@ -272,7 +272,7 @@ fn get_lba_status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comma
         end,
         window: INITIAL_MAP_BYTES,
         max: capacity.min(LBA_STATUS_DESCRIPTORS_MAX),
-        found: Vec::new(),
+        extents: Vec::new(),
         allocation_len,
     };
     if !unit.lock().config.thin || !unit.features.maps {
@@ -287,7 +287,7 @@ struct LbaStatusJob {
     end: u64,
     window: u64,
     max: usize,
-    found: Vec<Extent>,
+    extents: Vec<Extent>,
     allocation_len: u32,
 }
 
@@ -317,14 +317,14 @@ impl CommandJob for LbaStatusJob {
             }
         }
         // Collect one extent more than requested, because the last one may still grow.
-        if self.at < self.end && self.found.len() <= self.max {
+        if self.at < self.end && self.extents.len() <= self.max {
             let len = self.window.min(self.end - self.at);
             return Ok(TaskStep::Io { on: None, op: IoOp::Map { offset: self.at, len } });
         }
-        let found = std::mem::take(&mut self.found);
+        let found = std::mem::take(&mut self.extents);
         let reply = match self.finish(&found, shift) {
             HandlerOutcome::Data { bytes, allocation_len } => call.data(bytes, allocation_len),
-            _ => call.good(),
+            _ => call.good_reply(),
         };
         Ok(TaskStep::Done(reply))
     }
@@ -342,14 +342,14 @@ impl LbaStatusJob {
             start = start.next_multiple_of(block);
             end -= end % block;
         }
-        let from = self.found.last().map_or(start, |l| l.offset + l.len);
+        let from = self.extents.last().map_or(start, |l| l.offset + l.len);
         start = start.max(from);
         if start >= end {
             return;
         }
-        match self.found.last_mut() {
+        match self.extents.last_mut() {
             Some(last) if last.state == e.state => last.len = end - last.offset,
-            _ => self.found.push(Extent { offset: start, len: end - start, state: e.state }),
+            _ => self.extents.push(Extent { offset: start, len: end - start, state: e.state }),
         }
     }
 

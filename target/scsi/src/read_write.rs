@@ -144,7 +144,7 @@ pub(crate) fn take_blocks(call: &mut CommandContext<'_>, len: u64) -> Result<Buf
         return Err(Sense::illegal(Asc::INVALID_FIELD_IN_INFORMATION_UNIT).into());
     }
     let mut bufs = std::mem::take(&mut call.command.data_out);
-    cut(&mut bufs, len);
+    truncate_bufs(&mut bufs, len);
     Ok(bufs)
 }
 
@@ -163,7 +163,7 @@ pub(crate) fn total(bufs: &Bufs) -> u64 {
 }
 
 /// Keeps the first `len` bytes.
-pub(crate) fn cut(bufs: &mut Bufs, len: u64) {
+pub(crate) fn truncate_bufs(bufs: &mut Bufs, len: u64) {
     let mut left = len;
     bufs.retain(|b| {
         let keep = left.min(b.len() as u64);
@@ -184,7 +184,7 @@ enum TransferKind {
         /// Bytes that the CDB asks for.
         total: u64,
         /// The number of atomic writes that had ended when the read began.
-        seen: u64,
+        atomic_writes_ended: u64,
         locked: bool,
     },
     Write {
@@ -194,7 +194,7 @@ enum TransferKind {
 }
 
 fn read(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    let span = begin(call)?;
+    let span = parse_transfer(call)?;
     let whole = span.bytes(call.unit());
     let total = whole.end - whole.start;
     call.transfer_len = Some(total);
@@ -212,18 +212,18 @@ fn read(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
 }
 
 fn write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    let span = begin(call)?;
+    let span = parse_transfer(call)?;
     let mut range = span.bytes(call.unit());
     let fua = has_fua_bit(call.cdb());
     let bufs = take_blocks(call, range.end - range.start)?;
     if bufs.is_empty() {
-        return Ok(HandlerOutcome::Done(call.good()));
+        return Ok(HandlerOutcome::Done(call.good_reply()));
     }
     range.end = range.start + total(&bufs);
     Ok(HandlerOutcome::Transfer(ReadWriteTransfer { range, kind: TransferKind::Write { bufs, fua } }))
 }
 
-fn begin(call: &CommandContext<'_>) -> Result<LbaRange, Sense> {
+fn parse_transfer(call: &CommandContext<'_>) -> Result<LbaRange, Sense> {
     if !is_six_byte_cdb(call.cdb()) {
         check_no_protection(call.cdb())?;
     }
@@ -242,39 +242,39 @@ impl ReadWriteTransfer {
         input: TaskInput,
     ) -> Result<TaskStep, CommandError> {
         match &mut self.kind {
-            TransferKind::Read { total, seen, locked } => match input {
+            TransferKind::Read { total, atomic_writes_ended: seen, locked } => match input {
                 TaskInput::Io { result, bufs, .. } => {
                     result.map_err(|e| Sense::from_io(&e, false, call.unit().shift))?;
                     if !*locked && call.unit().atomic_begun() != *seen {
                         *locked = true;
-                        if !call.hold(self.range, RangeAccess::Read(call.nexus_id())) {
+                        if !call.lock_range(self.range, RangeAccess::Read(call.nexus_id())) {
                             return Ok(TaskStep::Wait);
                         }
                         return Ok(read_step(self.range));
                     }
                     let mut bufs = bufs;
-                    cut(&mut bufs, u64::from(call.command.expected_in).min(*total));
+                    truncate_bufs(&mut bufs, u64::from(call.command.expected_in).min(*total));
                     Ok(TaskStep::Done(data(bufs, *total)))
                 }
                 TaskInput::Start if call.at.delays_read(self.range) => {
                     *locked = true;
-                    let is_held = call.hold(self.range, RangeAccess::Read(call.nexus_id()));
+                    let is_held = call.lock_range(self.range, RangeAccess::Read(call.nexus_id()));
                     Ok(if is_held { read_step(self.range) } else { TaskStep::Wait })
                 }
-                TaskInput::Woken if *locked && !call.holds() => Ok(TaskStep::Wait),
+                TaskInput::Woken if *locked && !call.is_range_locked() => Ok(TaskStep::Wait),
                 _ => {
                     *seen = call.unit().atomic_ended();
                     Ok(read_step(self.range))
                 }
             },
             TransferKind::Write { bufs, fua } => match input {
-                TaskInput::Start if !call.hold(self.range, RangeAccess::Write(call.nexus_id())) => {
+                TaskInput::Start if !call.lock_range(self.range, RangeAccess::Write(call.nexus_id())) => {
                     Ok(TaskStep::Wait)
                 }
-                TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
+                TaskInput::Woken if !call.is_range_locked() => Ok(TaskStep::Wait),
                 TaskInput::Io { result, .. } => {
                     result.map_err(|e| Sense::from_io(&e, true, call.unit().shift))?;
-                    Ok(TaskStep::Done(call.good()))
+                    Ok(TaskStep::Done(call.good_reply()))
                 }
                 _ => {
                     let bufs = std::mem::take(bufs);

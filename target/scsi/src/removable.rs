@@ -26,7 +26,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
         service_action: None,
         name: "PREVENT ALLOW MEDIUM REMOVAL",
         usage: &[0x1e, 0, 0, 0, 0x03, 0x04],
-        access: MediumAccess::Own,
+        access: MediumAccess::CheckedByHandler,
         needs: DISK,
         seconds: 10,
         handler: prevent_allow,
@@ -99,7 +99,7 @@ impl CommandJob for StopUnitJob {
                 if self.eject {
                     call.unit().eject()?;
                 }
-                Ok(TaskStep::Done(call.good()))
+                Ok(TaskStep::Done(call.good_reply()))
             }
             _ => Ok(TaskStep::Io { on: None, op: IoOp::Flush }),
         }

@@ -52,7 +52,7 @@ fn operation_codes(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comm
             let found = opcodes::table()
                 .filter(is_supported)
                 .find(|e| exists && e.opcode == opcode && e.service_action == wanted);
-            one(found, timeouts)
+            one_command_data(found, timeouts)
         }
         _ => return Err(Sense::field_bit(2, 2).into()),
     };
@@ -85,7 +85,7 @@ fn all(entries: impl Iterator<Item = &'static CommandEntry>, timeouts: bool) -> 
     b.0
 }
 
-fn one(entry: Option<&CommandEntry>, timeouts: bool) -> Vec<u8> {
+fn one_command_data(entry: Option<&CommandEntry>, timeouts: bool) -> Vec<u8> {
     let mut b = ParameterDataBuilder::default();
     b.u8(0);
     let Some(e) = entry else {

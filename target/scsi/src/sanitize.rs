@@ -179,7 +179,7 @@ fn sanitize(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandErro
         BLOCK_ERASE | CRYPTOGRAPHIC_ERASE => vec![unmap_all(call.unit()), SanitizePass::ZeroMapped],
         _ => return exit_failure_mode(call.unit()),
     };
-    begin(call, SanitizeKind::Sanitize, passes, immediate, may_exit)
+    start_sanitize(call, SanitizeKind::Sanitize, passes, immediate, may_exit)
 }
 
 fn exit_failure_mode(unit: &LogicalUnit) -> Result<HandlerOutcome, CommandError> {
@@ -208,7 +208,7 @@ impl CommandJob for ClearFailureJob {
         match input {
             TaskInput::Persisted(result) => {
                 result.map_err(|_| Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE))?;
-                Ok(TaskStep::Done(call.good()))
+                Ok(TaskStep::Done(call.good_reply()))
             }
             _ => Ok(TaskStep::Persist),
         }
@@ -264,7 +264,7 @@ fn format(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
     }
     let thin = call.unit().lock().config.thin;
     let pass = if thin { unmap_all(call.unit()) } else { SanitizePass::Zero { unmap: false } };
-    begin(call, SanitizeKind::Format, vec![pass], immediate, false)
+    start_sanitize(call, SanitizeKind::Format, vec![pass], immediate, false)
 }
 
 /// The pass that frees all of a thin LUN's space.
@@ -273,7 +273,7 @@ fn unmap_all(unit: &LogicalUnit) -> SanitizePass {
     if discard && !discard_zeroes { SanitizePass::Discard } else { SanitizePass::Zero { unmap: true } }
 }
 
-fn begin(
+fn start_sanitize(
     call: &mut CommandContext<'_>,
     kind: SanitizeKind,
     passes: Vec<SanitizePass>,
@@ -310,7 +310,7 @@ fn begin(
         extents: Vec::new(),
         block: Vec::new(),
         immediate,
-        due: Mono::ZERO,
+        next_write_at: Mono::ZERO,
         stage: SanitizeStage::Confirm,
     };
     Ok(HandlerOutcome::Job(Box::new(work)))
@@ -334,7 +334,7 @@ enum SanitizeStage {
     /// Persisting the start of the operation.
     PersistStart,
     /// Waiting for the range lock.
-    Hold,
+    Lock,
     Map,
     Write,
     /// The next write is not due yet.
@@ -357,13 +357,13 @@ struct SanitizeGuard {
 
 impl SanitizeGuard {
     fn set(&self, activity: SanitizeState) {
-        self.tell(activity);
+        self.publish(activity);
         self.disk.advance_epoch();
         self.unit.advance_epoch();
     }
 
     /// Sets the activity without advancing the epoch, for updates that do not change which commands are allowed.
-    fn tell(&self, activity: SanitizeState) {
+    fn publish(&self, activity: SanitizeState) {
         *self.disk.activity_lock() = activity;
         let current = Arc::clone(&self.unit.lock().reservations);
         if !Arc::ptr_eq(&current, &self.disk) {
@@ -408,7 +408,7 @@ struct SanitizeJob {
     block: Vec<u8>,
     immediate: bool,
     /// When the next write is due.
-    due: Mono,
+    next_write_at: Mono,
     stage: SanitizeStage,
 }
 
@@ -428,13 +428,17 @@ impl CommandJob for SanitizeJob {
                 Ok(TaskStep::Persist)
             }
             (SanitizeStage::PersistStart, TaskInput::Persisted(Ok(()))) => {
-                self.stage = SanitizeStage::Hold;
-                if self.immediate { Ok(TaskStep::Reply(call.good())) } else { Ok(self.hold(call)) }
+                self.stage = SanitizeStage::Lock;
+                if self.immediate {
+                    Ok(TaskStep::Reply(call.good_reply()))
+                } else {
+                    Ok(self.lock_medium(call))
+                }
             }
             (SanitizeStage::PersistStart, TaskInput::Persisted(Err(_))) => Err(failed.into()),
-            (SanitizeStage::Hold, TaskInput::Replied) => Ok(self.hold(call)),
-            (SanitizeStage::Hold, _) if !call.holds() => Ok(TaskStep::Wait),
-            (SanitizeStage::Hold, _) => Ok(self.next(call, Bufs::new())),
+            (SanitizeStage::Lock, TaskInput::Replied) => Ok(self.lock_medium(call)),
+            (SanitizeStage::Lock, _) if !call.is_range_locked() => Ok(TaskStep::Wait),
+            (SanitizeStage::Lock, _) => Ok(self.next(call, Bufs::new())),
             (SanitizeStage::Clear, TaskInput::Persisted(result)) => {
                 // The operation is complete even if that cannot be persisted. At worst, a restart reports it as failed.
                 if result.is_err() {
@@ -442,7 +446,7 @@ impl CommandJob for SanitizeJob {
                         "could not write the completion of a sanitize operation to stable storage"
                     );
                 }
-                Ok(if self.immediate { TaskStep::Finished } else { TaskStep::Done(call.good()) })
+                Ok(if self.immediate { TaskStep::Finished } else { TaskStep::Done(call.good_reply()) })
             }
             (_, TaskInput::Io { result: Err(e), .. }) => {
                 let write = !matches!(self.stage, SanitizeStage::Map);
@@ -473,9 +477,9 @@ impl CommandJob for SanitizeJob {
             (_, TaskInput::Io { bufs, .. }) => {
                 let writes =
                     matches!(self.passes.last(), Some(SanitizePass::Pattern(_) | SanitizePass::ZeroMapped));
-                if writes && call.cx.now < self.due {
+                if writes && call.cx.now < self.next_write_at {
                     self.stage = SanitizeStage::Pause;
-                    return Ok(TaskStep::Pause(self.due));
+                    return Ok(TaskStep::Pause(self.next_write_at));
                 }
                 Ok(self.next(call, bufs))
             }
@@ -490,8 +494,8 @@ impl CommandJob for SanitizeJob {
 }
 
 impl SanitizeJob {
-    fn hold(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
-        if call.hold(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
+    fn lock_medium(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
+        if call.lock_range(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
             self.next(call, Bufs::new())
         } else {
             TaskStep::Wait
@@ -500,10 +504,10 @@ impl SanitizeJob {
 
     /// The next step: an operation of the current pass, the pass's flush, or the end of the work.
     fn next(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> TaskStep {
-        self.tell();
+        self.publish_progress();
         let (at, size) = (self.at, self.size);
         let op = match self.passes.last() {
-            None => return self.end(),
+            None => return self.complete(),
             Some(SanitizePass::Zero { unmap }) if at < size => {
                 self.stage = SanitizeStage::Write;
                 let len = (size - at).min(ZERO_CHUNK_BYTES);
@@ -562,27 +566,27 @@ impl SanitizeJob {
         self.stage = SanitizeStage::Write;
         let len = range.end - range.start;
         let duration = Duration::from_nanos(len * 1_000_000_000 / SANITIZE_BYTES_PER_SECOND_MAX);
-        self.due = self.due.max(call.cx.now) + duration;
+        self.next_write_at = self.next_write_at.max(call.cx.now) + duration;
         if crate::read_write::total(&bufs) < len {
             bufs.clear();
             let mut b = call.cx.pool.get(len as usize);
             b.chunks_mut(self.block.len()).for_each(|c| c.copy_from_slice(&self.block[..c.len()]));
             bufs.push(b);
         }
-        crate::read_write::cut(&mut bufs, len);
+        crate::read_write::truncate_bufs(&mut bufs, len);
         IoOp::Write { offset: range.start, bufs, fua: false }
     }
 
     /// Publishes the progress.
-    fn tell(&self) {
+    fn publish_progress(&self) {
         let done = (self.total - self.passes.len() as u64) * self.size + self.at;
         let all = (self.total * self.size).max(1);
         let fraction = (u128::from(done) * 65536 / u128::from(all)).min(65535) as u16;
         let (kind, may_exit) = (self.guard.kind, self.guard.may_exit);
-        self.guard.tell(SanitizeState::Running { kind, fraction, may_exit });
+        self.guard.publish(SanitizeState::Running { kind, fraction, may_exit });
     }
 
-    fn end(&mut self) -> TaskStep {
+    fn complete(&mut self) -> TaskStep {
         self.guard.ended = true;
         self.guard.set(SanitizeState::Idle);
         self.stage = SanitizeStage::Clear;

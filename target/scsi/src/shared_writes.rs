@@ -14,7 +14,7 @@ use std::time::Duration;
 use base::{Mono, lock};
 use slab::Slab;
 
-use crate::cluster::{ClusterRangeLock, ClusterRequest, ClusterVerdict, again};
+use crate::cluster::{ClusterRangeLock, ClusterRequest, ClusterVerdict, retry_later};
 use crate::{LogicalUnit, StepContext, TaskStep, Waker};
 
 /// After this long without a packet, an initiator may have been fenced.
@@ -34,7 +34,7 @@ pub const BARRIERS_MAX: usize = 200;
 struct WriteInFlight {
     bytes: Range<u64>,
     /// When the initiator was last known to be running.
-    heard: Mono,
+    last_seen: Mono,
     barrier: Option<Arc<ClusterRangeLock>>,
 }
 
@@ -55,7 +55,7 @@ impl WriteTable {
             Some(_) => {}
             None => self.barriers += 1,
         }
-        let request_lock = |bytes| ClusterRangeLock::ask(unit, bytes, Box::new(|| ())).map(Arc::new);
+        let request_lock = |bytes| ClusterRangeLock::request(unit, bytes, Box::new(|| ())).map(Arc::new);
         if self.barriers <= BARRIERS_MAX {
             write.barrier = request_lock(write.bytes.clone());
         } else {
@@ -93,16 +93,16 @@ impl Drop for SharedWrite {
 #[derive(Default)]
 pub(crate) struct PollState {
     /// The start of the latest successful poll, and of the pending one.
-    answered: Option<Mono>,
+    last_success: Option<Mono>,
     pending: Option<Mono>,
     /// Set if the pending poll may lack a barrier.
-    is_void: bool,
+    may_lack_barrier: bool,
     waiters: Vec<Waker>,
 }
 
 impl std::fmt::Debug for PollState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "PollState(answered {:?}, pending {:?})", self.answered, self.pending)
+        write!(f, "PollState(answered {:?}, pending {:?})", self.last_success, self.pending)
     }
 }
 
@@ -113,7 +113,7 @@ impl LogicalUnit {
     pub fn track_write(self: &Arc<Self>, bytes: Range<u64>, last_seen: Mono) -> Option<SharedWrite> {
         let key = lock(&self.shared_link()?.writes).writes.insert(WriteInFlight {
             bytes,
-            heard: last_seen,
+            last_seen,
             barrier: None,
         });
         Some(SharedWrite(Arc::clone(self), key))
@@ -124,15 +124,15 @@ impl LogicalUnit {
         let Some(link) = self.shared_link() else { return };
         let now = link.cluster.now();
         let mut table = lock(&link.writes);
-        let old = table.writes.iter().filter(|(_, write)| now.since(write.heard) >= SILENCE_MAX);
+        let old = table.writes.iter().filter(|(_, write)| now.since(write.last_seen) >= SILENCE_MAX);
         for key in old.map(|(key, _)| key).collect::<Vec<_>>() {
             table.set_barrier(self, key);
         }
     }
 
     /// Reports that the cluster has refused another node's lock, which may have been a barrier.
-    pub fn lock_was_refused(&self) {
-        self.shared_link().into_iter().for_each(|link| lock(&link.polls).is_void = true);
+    pub fn record_lock_refused(&self) {
+        self.shared_link().into_iter().for_each(|link| lock(&link.polls).may_lack_barrier = true);
     }
 
     /// How long the pending poll has been unanswered.
@@ -151,32 +151,32 @@ impl LogicalUnit {
         let now = link.cluster.now();
         let arrived = *arrived.get_or_insert(now);
         let mut polls = lock(&link.polls);
-        let age = polls.answered.map_or(Duration::MAX, |began| arrived.since(began));
+        let age = polls.last_success.map_or(Duration::MAX, |began| arrived.since(began));
         let step = if age < POLL_VALIDITY {
             None
         } else if polls.waiters.len() < WAITERS_MAX {
             polls.waiters.push((cx.waker)());
             Some(TaskStep::Wait)
         } else {
-            Some(again(cx))
+            Some(retry_later(cx))
         };
         if age >= POLL_VALIDITY / 2 && polls.pending.is_none() {
-            (polls.pending, polls.is_void) = (Some(now), false);
+            (polls.pending, polls.may_lack_barrier) = (Some(now), false);
             drop(polls);
             let (unit, number) = (Arc::clone(self), link.next_lock());
             let callback = Box::new(move |verdict| unit.end_poll(number, verdict));
-            link.cluster.ask(ClusterRequest::Lock(number, POLL_RANGE, callback));
+            link.cluster.submit(ClusterRequest::Lock(number, POLL_RANGE, callback));
         }
         step
     }
 
     fn end_poll(&self, number: u64, verdict: ClusterVerdict) {
         let Some(link) = self.shared_link() else { return };
-        link.cluster.ask(ClusterRequest::Unlock(number));
+        link.cluster.submit(ClusterRequest::Unlock(number));
         let mut polls = lock(&link.polls);
         let began = polls.pending.take();
-        if verdict == ClusterVerdict::Agreed && !polls.is_void {
-            polls.answered = began;
+        if verdict == ClusterVerdict::Committed && !polls.may_lack_barrier {
+            polls.last_success = began;
         }
         let waiters = std::mem::take(&mut polls.waiters);
         drop(polls);

@@ -33,7 +33,7 @@ pub(crate) struct CommandContext<'a> {
     pub(crate) prepared: &'a mut InventoryResults,
     pub(crate) cx: &'a StepContext<'a>,
     /// The range lock that the task holds or waits for. It is released when the task ends.
-    pub(crate) held: &'a mut Option<RangeLockTicket>,
+    pub(crate) range_lock: &'a mut Option<RangeLockTicket>,
     /// The command's transfer length, once known. Used for the residual if the command fails.
     pub(crate) transfer_len: Option<u64>,
 }
@@ -67,16 +67,16 @@ impl CommandContext<'_> {
 
     /// Requests a lock on the byte `range`. Returns true if it is granted immediately. Otherwise the caller must return
     /// [`TaskStep::Wait`].
-    pub(crate) fn hold(&mut self, range: ByteRange, access: RangeAccess) -> bool {
+    pub(crate) fn lock_range(&mut self, range: ByteRange, access: RangeAccess) -> bool {
         self.release_range();
         let (ticket, held) = self.at.unit.ranges.acquire(range, access, self.cx.waker);
-        *self.held = Some(ticket);
+        *self.range_lock = Some(ticket);
         held
     }
 
-    /// Whether the lock requested with [`CommandContext::hold`] has been granted.
-    pub(crate) fn holds(&self) -> bool {
-        self.held.is_some_and(|t| self.at.unit.ranges.granted(t))
+    /// Whether the lock requested with [`CommandContext::lock_range`] has been granted.
+    pub(crate) fn is_range_locked(&self) -> bool {
+        self.range_lock.is_some_and(|t| self.at.unit.ranges.granted(t))
     }
 
     /// GOOD with parameter data, truncated to the allocation length (SPC-4 4.2.5.6) and to what the initiator accepts.
@@ -88,14 +88,14 @@ impl CommandContext<'_> {
     }
 
     /// GOOD without data. The data that the command consumes counts as transferred.
-    pub(crate) fn good(&self) -> ScsiReply {
+    pub(crate) fn good_reply(&self) -> ScsiReply {
         let transfer_len = self.transfer_len.unwrap_or(0);
         ScsiReply { status: Status::Good, sense: None, data_in: DataIn::None, transfer_len }
     }
 
     /// Releases the range lock.
     pub(crate) fn release_range(&mut self) {
-        if let Some(ticket) = self.held.take() {
+        if let Some(ticket) = self.range_lock.take() {
             self.at.unit.ranges.release(ticket);
         }
     }
@@ -106,7 +106,7 @@ impl CommandContext<'_> {
 pub(crate) enum InventoryResults {
     /// The command needed no query.
     #[default]
-    Nothing,
+    None,
     /// The LUNs that the nexus may use.
     Luns(Vec<u64>),
     /// The parameter list of an EXTENDED COPY with its LUNs resolved, or why it is refused. `None` if the list is empty.
@@ -187,14 +187,14 @@ pub struct Task {
     at: Arc<AttachedNexus>,
     command: Command,
     prepared: InventoryResults,
-    held: Option<RangeLockTicket>,
+    range_lock: Option<RangeLockTicket>,
     stage: TaskStage,
     replied: bool,
     /// What the running operation forces to stable storage.
     durable_operation: Option<DurableOperation>,
     cluster_wait: Option<Box<ClusterWait>>,
     /// When the task first reached a shared LUN.
-    arrived: Option<Mono>,
+    arrived_at: Option<Mono>,
     transfer_len: Option<u64>,
 }
 
@@ -206,7 +206,7 @@ impl std::fmt::Debug for Task {
 
 impl Drop for Task {
     fn drop(&mut self) {
-        if let Some(ticket) = self.held.take() {
+        if let Some(ticket) = self.range_lock.take() {
             self.at.unit.ranges.release(ticket);
         }
     }
@@ -218,19 +218,19 @@ impl Task {
         let prepared = match command.cdb.first() {
             Some(0xa0) => InventoryResults::Luns(inventory.luns()),
             Some(0x83) => crate::copy::prepare(&command, inventory),
-            _ => InventoryResults::Nothing,
+            _ => InventoryResults::None,
         };
         let at = Arc::clone(&at.attached);
         Task {
             at,
             command,
             prepared,
-            held: None,
+            range_lock: None,
             stage: TaskStage::Start,
             replied: false,
             durable_operation: None,
             cluster_wait: None,
-            arrived: None,
+            arrived_at: None,
             transfer_len: None,
         }
     }
@@ -241,7 +241,7 @@ impl Task {
             None => input,
             Some(durable_operation) => durable_operation.account_result(&self.at, input),
         };
-        let input = match self.at.unit.tie.get() {
+        let input = match self.at.unit.cluster_link.get() {
             None => input,
             Some(link) => match ClusterWait::before(&mut self.cluster_wait, link, cx, input) {
                 Ok(input) => input,
@@ -259,14 +259,14 @@ impl Task {
             command: &mut self.command,
             prepared: &mut self.prepared,
             cx,
-            held: &mut self.held,
+            range_lock: &mut self.range_lock,
             transfer_len: self.transfer_len,
         };
         let result = advance(&mut self.stage, &mut call, input);
         self.transfer_len = call.transfer_len;
-        let step = self.settle(result);
-        if let (TaskStep::Persist, Some(link)) = (&step, self.at.unit.tie.get()) {
-            return ClusterWait::keep(&mut self.cluster_wait, link, cx);
+        let step = self.resolve_step(result);
+        if let (TaskStep::Persist, Some(link)) = (&step, self.at.unit.cluster_link.get()) {
+            return ClusterWait::persist(&mut self.cluster_wait, link, cx);
         }
         self.durable_operation = DurableOperation::of(&self.at, &step);
         step
@@ -284,7 +284,9 @@ impl Task {
             entry.needs.medium && matches!(entry.access, MediumAccess::Read | MediumAccess::Write)
         });
         let own = uses_medium.then_some(&self.at.unit);
-        own.into_iter().chain(self.prepared.units()).find_map(|unit| unit.await_poll(cx, &mut self.arrived))
+        own.into_iter()
+            .chain(self.prepared.units())
+            .find_map(|unit| unit.await_poll(cx, &mut self.arrived_at))
     }
 
     /// Reports the result of the operation of an aborted task, which is not stepped any more. A failed flush still affects the
@@ -318,7 +320,7 @@ impl Task {
             || self.prepared.units().any(|named| std::ptr::eq(&**named, unit))
     }
 
-    fn settle(&mut self, result: Result<TaskStep, CommandError>) -> TaskStep {
+    fn resolve_step(&mut self, result: Result<TaskStep, CommandError>) -> TaskStep {
         let step = match result {
             Ok(step) => step,
             Err(_) if self.replied => TaskStep::Finished,
@@ -335,7 +337,7 @@ impl Task {
             TaskStep::Reply(_) => self.replied = true,
             TaskStep::Done(_) | TaskStep::Finished => {
                 self.stage = TaskStage::Ended;
-                if let Some(ticket) = self.held.take() {
+                if let Some(ticket) = self.range_lock.take() {
                     self.at.unit.ranges.release(ticket);
                 }
             }
@@ -352,7 +354,7 @@ fn advance(
     input: TaskInput,
 ) -> Result<TaskStep, CommandError> {
     if matches!(stage, TaskStage::Start) {
-        *stage = match begin(call)? {
+        *stage = match dispatch_command(call)? {
             HandlerOutcome::Transfer(transfer) => TaskStage::Transfer(transfer),
             HandlerOutcome::Job(job) => TaskStage::Job(job),
             HandlerOutcome::Wait => return Ok(TaskStep::Wait),
@@ -375,7 +377,7 @@ fn continued(
     }
 }
 
-fn begin(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
+fn dispatch_command(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let entry = opcodes::find(&call.command.cdb);
     admit(call, entry)?;
     let Some(entry) = entry else { return Err(unknown(call.command.cdb.first().copied())) };
@@ -478,6 +480,6 @@ pub(crate) fn finish(outcome: HandlerOutcome, call: &CommandContext<'_>) -> Scsi
         HandlerOutcome::Good
         | HandlerOutcome::Wait
         | HandlerOutcome::Transfer(_)
-        | HandlerOutcome::Job(_) => call.good(),
+        | HandlerOutcome::Job(_) => call.good_reply(),
     }
 }

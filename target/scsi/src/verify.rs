@@ -74,7 +74,7 @@ fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
             let span = LbaRange::of(call.cdb());
             span.check(call.unit())?;
             call.transfer_len = Some(0);
-            (span, CompareMode::Nothing)
+            (span, CompareMode::ReadOnly)
         }
         1 => {
             let span = transfer_span(call)?;
@@ -92,7 +92,7 @@ fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
         return Ok(HandlerOutcome::Good);
     }
     let range = span.bytes(call.unit());
-    let lock = (!matches!(against, CompareMode::Nothing)).then_some(RangeAccess::Read(call.nexus_id()));
+    let lock = (!matches!(against, CompareMode::ReadOnly)).then_some(RangeAccess::Read(call.nexus_id()));
     Ok(HandlerOutcome::Job(Box::new(VerifyJob {
         range,
         at: range.start,
@@ -114,14 +114,14 @@ fn write_and_verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Com
         return Ok(HandlerOutcome::Good);
     }
     range.end = range.start + total(&data);
-    let (against, lock) = (CompareMode::Nothing, Some(RangeAccess::Write(call.nexus_id())));
-    let write = WriteState::Due { data, compare: check == 1 };
+    let (against, lock) = (CompareMode::ReadOnly, Some(RangeAccess::Write(call.nexus_id())));
+    let write = WriteState::Pending { data, compare: check == 1 };
     Ok(HandlerOutcome::Job(Box::new(VerifyJob { range, at: range.start, against, write, lock })))
 }
 
 enum CompareMode {
     /// The range only needs to be readable.
-    Nothing,
+    ReadOnly,
     /// The data that has not been compared yet.
     Data(Bufs),
     /// Every block must equal this one.
@@ -130,7 +130,7 @@ enum CompareMode {
 
 enum WriteState {
     No,
-    Due { data: Bufs, compare: bool },
+    Pending { data: Bufs, compare: bool },
     InFlight { compare: bool },
 }
 
@@ -147,10 +147,10 @@ impl CommandJob for VerifyJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
         match input {
-            TaskInput::Start if self.lock.is_some_and(|access| !call.hold(self.range, access)) => {
+            TaskInput::Start if self.lock.is_some_and(|access| !call.lock_range(self.range, access)) => {
                 Ok(TaskStep::Wait)
             }
-            TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
+            TaskInput::Woken if !call.is_range_locked() => Ok(TaskStep::Wait),
             TaskInput::Io { result, bufs, .. } => {
                 if let WriteState::InFlight { compare } = self.write {
                     result.map_err(|e| Sense::from_io(&e, true, shift))?;
@@ -163,17 +163,17 @@ impl CommandJob for VerifyJob {
                 result.map_err(|e| Sense::from_io(&e, false, shift))?;
                 self.at += total(&bufs);
                 self.compare(&bufs, call)?;
-                if self.at < self.range.end { Ok(self.read()) } else { Ok(TaskStep::Done(call.good())) }
+                if self.at < self.range.end { Ok(self.read()) } else { Ok(TaskStep::Done(call.good_reply())) }
             }
-            _ => Ok(self.begin()),
+            _ => Ok(self.start_io()),
         }
     }
 }
 
 impl VerifyJob {
-    fn begin(&mut self) -> TaskStep {
+    fn start_io(&mut self) -> TaskStep {
         match std::mem::replace(&mut self.write, WriteState::No) {
-            WriteState::Due { data, compare } => {
+            WriteState::Pending { data, compare } => {
                 self.write = WriteState::InFlight { compare };
                 TaskStep::Io { on: None, op: IoOp::Write { offset: self.range.start, bufs: data, fua: true } }
             }
@@ -189,7 +189,7 @@ impl VerifyJob {
     fn compare(&mut self, read: &Bufs, call: &CommandContext<'_>) -> Result<(), Sense> {
         let miscompare = Err(Sense::new(SenseKey::Miscompare, Asc::MISCOMPARE_DURING_VERIFY));
         match &mut self.against {
-            CompareMode::Nothing => Ok(()),
+            CompareMode::ReadOnly => Ok(()),
             CompareMode::Data(data) => {
                 if first_difference(data, read).is_some() {
                     return miscompare;

@@ -256,7 +256,7 @@ pub enum CloseMode {
     /// Notify the initiator that the session is dropped, and drop it.
     DropNow,
     /// Drop the session without sending anything, whether or not the peer is still reading.
-    Cut,
+    Drop,
 }
 
 /// An asynchronous message to the initiator (RFC 7143 11.9).
@@ -330,7 +330,7 @@ pub struct SessionInfo {
     /// InitiatorAlias, if one was declared.
     pub initiator_alias: Option<String>,
     /// The cluster node and incarnation that the session belongs to, if the initiator declared them.
-    pub life: Option<base::NodeIncarnation>,
+    pub incarnation: Option<base::NodeIncarnation>,
     /// The session's handle at the target.
     pub tsih: u16,
     /// The session's connections.
@@ -362,7 +362,7 @@ pub struct LoginInitiator {
     /// Initiator's name.
     pub initiator: IscsiName,
     /// The initiator's cluster node and incarnation, if it declares them.
-    pub life: Option<base::NodeIncarnation>,
+    pub incarnation: Option<base::NodeIncarnation>,
     /// The initiator's address.
     pub peer: SocketAddr,
     /// The local address that the initiator connected to.
@@ -458,7 +458,7 @@ pub enum LoginRefusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceScope {
     /// 0x0202, with [`base::INCARNATION_KEY`] set to [`base::INCARNATION_FENCED`]: this incarnation of a cluster node is fenced permanently.
-    Life,
+    Incarnation,
     /// 0x0301, so that the initiator retries: it is refused until its node rejoins the cluster.
     Initiator,
 }

@@ -42,7 +42,7 @@ impl SessionMachine {
             self.detach(cx, id, ending);
         }
         let Some(conn) = self.conns.get_mut(id) else { return };
-        let drains = matches!(ending, CloseReason::Clean | CloseReason::Protocol(_)) && !conn.tx.idle();
+        let drains = matches!(ending, CloseReason::Clean | CloseReason::Protocol(_)) && !conn.tx.is_idle();
         if drains {
             conn.close_by = conn.close_by.min(cx.now + Duration::from_secs(DRAIN_TIMEOUT_SECONDS));
             self.arm_conn(id);
@@ -85,7 +85,7 @@ impl SessionMachine {
                 && *c == id
             {
                 freed += data.len();
-                *held = OutOfOrderItem::Gone;
+                *held = OutOfOrderItem::Aborted;
             }
         }
         s.held_bytes -= freed;
@@ -196,7 +196,7 @@ impl SessionMachine {
 
     /// Closes a session.
     pub fn close_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, mode: CloseMode) {
-        if mode == CloseMode::Cut {
+        if mode == CloseMode::Drop {
             return self.abort_session(cx, id, "the session was dropped without notice");
         }
         let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != TargetSessionState::Ending) else {
@@ -207,7 +207,7 @@ impl SessionMachine {
                 s.close_by = s.close_by.min(cx.now + Duration::from_secs(u64::from(seconds)));
                 (AsyncCode::LogoutRequest, 0, seconds)
             }
-            CloseMode::DropNow | CloseMode::Cut => (AsyncCode::SessionDrop, s.info.params.time2wait, 0),
+            CloseMode::DropNow | CloseMode::Drop => (AsyncCode::SessionDrop, s.info.params.time2wait, 0),
         };
         let drop = mode == CloseMode::DropNow;
         let conns = s.conns.clone();
@@ -302,7 +302,7 @@ impl SessionMachine {
     }
 
     /// Handles a connection's expired deadline.
-    pub(crate) fn conn_due(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
+    pub(crate) fn handle_conn_deadline(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         if self.conn_deadline(id) > cx.now {
             return;
         }
@@ -351,7 +351,7 @@ impl SessionMachine {
         if s.recover_at <= cx.now {
             s.recover_at = Mono::NEVER;
             for task in
-                self.tasks_of(id, |t| t.state == TaskState::Gathering && t.write.has_outstanding_r2t())
+                self.tasks_of(id, |t| t.state == TaskState::ReceivingData && t.write.has_outstanding_r2t())
             {
                 let quiet = Duration::from_secs(RECOVERY_R2T_SECONDS);
                 let Some(t) = self.tasks.get_mut(task) else { continue };

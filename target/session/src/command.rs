@@ -82,7 +82,7 @@ impl SessionMachine {
         if s.tasks.contains_key(&pdu.itt.0) {
             self.tasks.remove(task_id);
             self.reject(id, &bhs, RejectReason::TaskInProgress);
-            self.consume(cx, session, pdu.cmd_sn, pdu.immediate, OutOfOrderItem::Gone);
+            self.consume(cx, session, pdu.cmd_sn, pdu.immediate, OutOfOrderItem::Aborted);
             return;
         }
         let Some(task) = self.tasks.get_mut(task_id) else { return };
@@ -98,7 +98,7 @@ impl SessionMachine {
         if pdu.immediate {
             s.immediate += 1;
             self.start_task(cx, task_id);
-        } else if admit == CmdSnVerdict::Due {
+        } else if admit == CmdSnVerdict::InOrder {
             s.exp_cmd_sn = s.exp_cmd_sn.next();
             self.start_task(cx, task_id);
             self.deliver_held(cx, session);
@@ -118,11 +118,11 @@ impl SessionMachine {
     ) {
         let Some(s) = self.sessions.get_mut(session) else { return };
         match s.admit(sn, immediate) {
-            CmdSnVerdict::Due if !immediate => {
+            CmdSnVerdict::InOrder if !immediate => {
                 s.exp_cmd_sn = s.exp_cmd_sn.next();
                 self.deliver_held(cx, session);
             }
-            CmdSnVerdict::Hold => {
+            CmdSnVerdict::OutOfOrder => {
                 if let OutOfOrderItem::Pdu(_, _, data) = &held {
                     s.held_bytes += data.len();
                 }
@@ -142,7 +142,7 @@ impl SessionMachine {
             match s.next_held() {
                 Some(OutOfOrderItem::Task(task)) => self.start_task(cx, task),
                 Some(OutOfOrderItem::Pdu(conn, request, data)) => self.deliver(cx, conn, request, data),
-                Some(OutOfOrderItem::Gone) => {}
+                Some(OutOfOrderItem::Aborted) => {}
                 None => break,
             }
         }
@@ -156,7 +156,7 @@ impl SessionMachine {
         if !task.immediate {
             s.active += 1;
         }
-        if s.order.enter(task) {
+        if s.order.admit(task) {
             self.enable_task(cx, id);
         } else {
             let session = task.session;
@@ -168,17 +168,17 @@ impl SessionMachine {
     pub(crate) fn enable_task(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
-        task.state = TaskState::Gathering;
+        task.state = TaskState::ReceivingData;
         let len = task.write.len();
         if len > 0 {
             let all = len as usize;
             task.since = cx.now;
             let fits_session =
                 s.waiting.is_empty() && s.write_bytes + all <= self.config.session_write_bytes_max;
-            if fits_session && self.room.is_free(all, &self.config) {
+            if fits_session && self.write_budget.is_free(all, &self.config) {
                 task.write.granted = len;
-                (task.budget, task.room) = (all, all);
-                self.room.reserve_bytes(s, all);
+                (task.budget, task.reserved_bytes) = (all, all);
+                self.write_budget.reserve_bytes(s, all);
             } else {
                 task.budget = task.write.unsolicited_len() as usize;
                 task.waits_for_buffer = true;
@@ -195,7 +195,9 @@ impl SessionMachine {
 
     /// Runs a command, fails it, or requests more data, depending on the state of its data.
     pub(crate) fn progress(&mut self, cx: &mut MachineContext<'_>, id: TaskId) {
-        let Some(task) = self.tasks.get_mut(id).filter(|t| t.state == TaskState::Gathering) else { return };
+        let Some(task) = self.tasks.get_mut(id).filter(|t| t.state == TaskState::ReceivingData) else {
+            return;
+        };
         if let Some(fault) = task.write.failed() {
             let reply = fault_reply(fault);
             task.state = TaskState::Executing;
@@ -227,10 +229,12 @@ impl SessionMachine {
         };
         let outstanding = u32::from(p.max_outstanding_r2t).min(OUTSTANDING_R2T_MAX);
         let mut sent = false;
-        while let Some((ttt, range)) = task.write.ask(p.max_burst_len, outstanding, |n| transfer_tag(id, n)) {
+        while let Some((ttt, range)) =
+            task.write.next_r2t(p.max_burst_len, outstanding, |n| transfer_tag(id, n))
+        {
             let mut bhs = [0; 48];
             r2t(task.lun, task.itt, ttt, range).encode(&mut bhs);
-            conn.tx.push(TxItem::whole(bhs, Payload::None, conn.stat_sn));
+            conn.tx.push(TxItem::single(bhs, Payload::None, conn.stat_sn));
             sent = true;
         }
         if sent {
@@ -249,14 +253,14 @@ impl SessionMachine {
         let Some(&task_id) = s.tasks.get(&pdu.itt.0) else { return };
         let Some(task) = self.tasks.get_mut(task_id) else { return };
         if task.conn != id
-            || !matches!(task.state, TaskState::Held | TaskState::Dormant | TaskState::Gathering)
+            || !matches!(task.state, TaskState::Held | TaskState::Dormant | TaskState::ReceivingData)
         {
             return;
         }
         if !pdu.ttt.is_reserved() && pdu.lun != task.lun {
-            task.write.fail(DataOutError::WrongAmount);
+            task.write.fail(DataOutError::LengthMismatch);
         }
-        if let DataOutHandling::Store(at) = task.write.begin(pdu, recovers) {
+        if let DataOutHandling::Store(at) = task.write.begin_data_out(pdu, recovers) {
             conn.rx.sink = SegmentSink::Task { task: task_id, at };
         }
     }
@@ -286,11 +290,11 @@ impl SessionMachine {
         if stored {
             s.info.stats.bytes_in += u64::from(pdu.data_len);
         } else if !intact {
-            task.write.lost(recovers);
+            task.write.record_loss(recovers);
         }
         task.last_data = cx.now;
         s.data_at = cx.now;
-        task.write.end(pdu, stored);
+        task.write.end_data_out(pdu, stored);
         self.progress(cx, task_id);
     }
 
@@ -348,11 +352,11 @@ impl SessionMachine {
             let plan = DataInPlan { itt: task.itt, total, max_burst, at: 0, end: total, data_sn: 0, status };
             let stat_sn = if status_in_data { conn.next_stat_sn() } else { conn.stat_sn };
             conn.tx.push(TxItem {
-                shape: TxItemKind::Data(plan),
+                kind: TxItemKind::Data(plan),
                 payload,
                 stat_sn,
-                keep: conn.retains_responses,
-                plain: false,
+                retain: conn.retains_responses,
+                skip_digests: false,
             });
         }
         if !status_in_data {
@@ -402,7 +406,7 @@ impl SessionMachine {
             TaskState::Arriving
             | TaskState::Held
             | TaskState::Dormant
-            | TaskState::Gathering
+            | TaskState::ReceivingData
             | TaskState::Replied => {
                 self.release_aborted(cx, id);
                 true
@@ -445,22 +449,22 @@ impl SessionMachine {
         } else if task.state == TaskState::Held {
             for (_, held) in &mut s.held {
                 if matches!(held, OutOfOrderItem::Task(t) if *t == id) {
-                    *held = OutOfOrderItem::Gone;
+                    *held = OutOfOrderItem::Aborted;
                 }
             }
         } else {
             s.active -= 1;
         }
         s.write_bytes -= task.budget;
-        self.room.give_back(s, task.room);
+        self.write_budget.release(s, task.reserved_bytes);
         if task.waits_for_buffer {
             s.waiting.retain(|t| *t != id);
         }
         let waits = !s.waiting.is_empty() && s.state == TargetSessionState::LoggedIn;
-        if s.order.leave(&task) {
+        if s.order.remove(&task) {
             self.arm_dormant_timer(cx.now, task.session);
         }
-        if waits || (task.room > 0 && self.room.has_waiters()) {
+        if waits || (task.reserved_bytes > 0 && self.write_budget.has_waiters()) {
             self.request_buffer_credit(cx, task.session);
         }
         self.on_task_ended(cx, task.session, id);
@@ -550,7 +554,7 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
         blocks_later_tasks: false,
         waits_for_buffer: false,
         budget: 0,
-        room: 0,
+        reserved_bytes: 0,
         since: base::Mono::ZERO,
         expected_in,
         expected_out,
@@ -567,7 +571,7 @@ fn accepts_immediate(s: &Session, pdu: &ScsiCommand, write: &mut WriteData) -> b
     if !s.info.params.immediate_data {
         write.fail(DataOutError::UnexpectedUnsolicited);
     } else if pdu.data_len > s.info.params.first_burst_len.min(pdu.expected_len) {
-        write.fail(DataOutError::WrongAmount);
+        write.fail(DataOutError::LengthMismatch);
     }
     write.healthy()
 }
@@ -578,7 +582,7 @@ fn fault_reply(fault: DataOutError) -> ScsiReply {
     const ILLEGAL_REQUEST: u8 = 0x05;
     let (key, asc, ascq) = match fault {
         DataOutError::UnexpectedUnsolicited => (ABORTED_COMMAND, 0x0c, 0x0c),
-        DataOutError::WrongAmount => (ABORTED_COMMAND, 0x0c, 0x0d),
+        DataOutError::LengthMismatch => (ABORTED_COMMAND, 0x0c, 0x0d),
         DataOutError::Lost => (ABORTED_COMMAND, 0x47, 0x05),
         // INVALID FIELD IN CDB; INVALID FIELD IN COMMAND INFORMATION UNIT.
         DataOutError::TooLong => (ILLEGAL_REQUEST, 0x24, 0x00),

@@ -66,7 +66,7 @@ pub(crate) struct Conn {
     pub ping_tag: u32,
     pub login_by: Mono,
     /// The connection's entry among the unauthenticated connections, while it is one.
-    pub stranger: Option<UnauthenticatedKey>,
+    pub unauthenticated_key: Option<UnauthenticatedKey>,
     pub close_by: Mono,
     /// The deadline of the timer that is currently armed for this connection.
     pub timer_at: Mono,
@@ -104,7 +104,7 @@ impl Conn {
             pings: 0,
             ping_tag: 0,
             login_by,
-            stranger: None,
+            unauthenticated_key: None,
             close_by: Mono::NEVER,
             timer_at: Mono::NEVER,
             announced: false,

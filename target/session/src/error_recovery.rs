@@ -84,14 +84,14 @@ impl SessionMachine {
     /// Resends responses with their original numbers.
     fn resend_status(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
-        let first = if pdu.begin == Serial(0) && pdu.run_len == 0 { conn.acked } else { pdu.begin };
+        let first = if pdu.beg_run == Serial(0) && pdu.run_len == 0 { conn.acked } else { pdu.beg_run };
         let last = if pdu.run_len == 0 { conn.stat_sn.minus(1) } else { first.plus(pdu.run_len - 1) };
         if !first.within(conn.acked, conn.stat_sn.minus(1)) || !last.within(first, conn.stat_sn.minus(1)) {
             return false;
         }
         let format = conn.format;
-        let carries_status = |o: &TxItem| match &o.shape {
-            TxItemKind::Whole(_) => true,
+        let carries_status = |o: &TxItem| match &o.kind {
+            TxItemKind::Single(_) => true,
             TxItemKind::Data(p) => p.status.is_some(),
         };
         let (resend, rest): (Vec<TxItem>, Vec<TxItem>) =
@@ -101,7 +101,7 @@ impl SessionMachine {
         let found = i32::try_from(resend.len()).unwrap_or(i32::MAX);
         for mut out in resend {
             conn.unacked_bytes -= out.payload.len();
-            if let TxItemKind::Data(plan) = &mut out.shape {
+            if let TxItemKind::Data(plan) = &mut out.kind {
                 // Only the last Data-In carries the status.
                 let n = segments_of(plan.total, format);
                 set_resend_range(plan, n - 1, 1, format);
@@ -116,15 +116,14 @@ impl SessionMachine {
     fn resend_data_in(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let format = conn.format;
-        let at =
-            conn.unacked.iter().position(|o| matches!(&o.shape, TxItemKind::Data(p) if p.itt == pdu.itt));
+        let at = conn.unacked.iter().position(|o| matches!(&o.kind, TxItemKind::Data(p) if p.itt == pdu.itt));
         let Some(mut out) = at.and_then(|at| conn.unacked.remove(at)) else { return false };
-        let TxItemKind::Data(plan) = &mut out.shape else { return false };
+        let TxItemKind::Data(plan) = &mut out.kind else { return false };
         let count = segments_of(plan.total, format);
-        let run = if pdu.run_len == 0 { count.saturating_sub(pdu.begin.0) } else { pdu.run_len };
-        let valid = run > 0 && u64::from(pdu.begin.0) + u64::from(run) <= u64::from(count);
+        let run = if pdu.run_len == 0 { count.saturating_sub(pdu.beg_run.0) } else { pdu.run_len };
+        let valid = run > 0 && u64::from(pdu.beg_run.0) + u64::from(run) <= u64::from(count);
         if valid {
-            set_resend_range(plan, pdu.begin.0, run, format);
+            set_resend_range(plan, pdu.beg_run.0, run, format);
             conn.unacked_bytes -= out.payload.len();
             conn.tx.push(out);
             self.announce(id);
@@ -139,11 +138,11 @@ impl SessionMachine {
         let Some(session) = self.conns.get(id).and_then(|c| c.session) else { return false };
         let task =
             self.sessions.get(session).and_then(|s| s.tasks.get(&pdu.itt.0)).and_then(|t| self.tasks.get(*t));
-        let Some(task) = task.filter(|t| t.conn == id && t.state == TaskState::Gathering) else {
+        let Some(task) = task.filter(|t| t.conn == id && t.state == TaskState::ReceivingData) else {
             return false;
         };
         let wanted = |sn: u32| {
-            sn.wrapping_sub(pdu.begin.0) < if pdu.run_len == 0 { u32::MAX / 2 } else { pdu.run_len }
+            sn.wrapping_sub(pdu.beg_run.0) < if pdu.run_len == 0 { u32::MAX / 2 } else { pdu.run_len }
         };
         let resend: Vec<ResponsePdu> = task
             .write
@@ -202,7 +201,7 @@ impl SessionMachine {
                 }
                 self.task_done(cx, task_id, *reply);
             }
-            (TaskState::Dormant | TaskState::Gathering, _) => {
+            (TaskState::Dormant | TaskState::ReceivingData, _) => {
                 if let Some(task) = self.tasks.get_mut(task_id) {
                     task.write.stop_waiting();
                     task.last_data = cx.now;
@@ -219,8 +218,8 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let format = conn.format;
         for mut out in orphans {
-            let carries_status = match &mut out.shape {
-                TxItemKind::Whole(_) => true,
+            let carries_status = match &mut out.kind {
+                TxItemKind::Single(_) => true,
                 TxItemKind::Data(plan) => {
                     let count = segments_of(plan.total, format);
                     // Always send the last PDU, because it carries the status.

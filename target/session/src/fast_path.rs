@@ -25,8 +25,8 @@ use crate::tx::{DataInPlan, Payload, TxItem, TxItemKind};
 /// Minimum Data-In size for a loan. Each lent segment costs two system calls, so smaller ones are cheaper to copy.
 const LENT_SEGMENT_MIN: u32 = 64 * 1024;
 /// Large copied reads are sent in groups of this many, up to the byte limit below. One send per read costs a quarter more.
-const GATHERED_READS: u32 = 4;
-const GATHERED_BYTES_MAX: u32 = 1 << 20;
+const BATCHED_READS: u32 = 4;
+const BATCHED_BYTES_MAX: u32 = 1 << 20;
 /// After this many consecutive commands have fallen back to the slow path, the rest of the receive skips the fast path.
 const DECLINED_MAX: u32 = 4;
 
@@ -48,7 +48,7 @@ pub trait FastPathUnits {
 /// The outcome for the next PDU.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FastPathOutcome {
-    Answered,
+    Completed,
     /// The PDU has not fully arrived yet.
     Missing,
     /// Enough data is queued for sending.
@@ -83,7 +83,7 @@ impl SessionMachine {
                 FastPathOutcome::Full => return true,
                 FastPathOutcome::Missing => return false,
                 FastPathOutcome::Declined => declined += 1,
-                FastPathOutcome::Other | FastPathOutcome::Answered => break,
+                FastPathOutcome::Other | FastPathOutcome::Completed => break,
             }
             loop {
                 if !self.step(cx, id) {
@@ -103,7 +103,7 @@ impl SessionMachine {
 fn is_steady_state(conn: &Conn, session: &Session) -> bool {
     (conn.phase, session.kind, session.state)
         == (ConnectionPhase::Full, SessionKind::Normal, TargetSessionState::LoggedIn)
-        && !conn.rx.hold
+        && !conn.rx.is_paused
         && !conn.retains_responses
         && session.conns.len() == 1
         && session.held.is_empty()
@@ -122,7 +122,7 @@ fn run(
 ) -> (FastPathOutcome, bool) {
     if !conn.rx.is_between_pdus() {
         return match conn.rx.request {
-            Some(RequestPdu::ScsiCommand(pdu)) if is_plain(&pdu) => {
+            Some(RequestPdu::ScsiCommand(pdu)) if is_simple_read_write(&pdu) => {
                 (defer_write_to_slow_path(conn, &pdu), false)
             }
             _ => (FastPathOutcome::Other, false),
@@ -130,14 +130,14 @@ fn run(
     }
     let mut any = false;
     loop {
-        match answer(conn, session, pool, units, bytes_max) {
-            FastPathOutcome::Answered => any = true,
+        match serve_next_command(conn, session, pool, units, bytes_max) {
+            FastPathOutcome::Completed => any = true,
             next => return (next, any),
         }
     }
 }
 
-fn is_plain(pdu: &ScsiCommand) -> bool {
+fn is_simple_read_write(pdu: &ScsiCommand) -> bool {
     let opcodes = if pdu.write { [0x2a, 0x8a, 0xaa] } else { [0x28, 0x88, 0xa8] };
     opcodes.contains(&pdu.cdb[0])
         && pdu.read != pdu.write
@@ -147,7 +147,7 @@ fn is_plain(pdu: &ScsiCommand) -> bool {
 }
 
 #[inline]
-fn answer(
+fn serve_next_command(
     conn: &mut Conn,
     session: &mut Session,
     pool: &Pool,
@@ -160,16 +160,16 @@ fn answer(
         return FastPathOutcome::Missing;
     };
     let Ok(RequestPdu::ScsiCommand(pdu)) = RequestPdu::parse(bhs) else { return FastPathOutcome::Other };
-    if !is_plain(&pdu)
+    if !is_simple_read_write(&pdu)
         || (format.header_digest && iscsi::digest::header(bhs, &[]) != bytes[BHS_LEN..head])
-        || session.admit(pdu.cmd_sn, false) != CmdSnVerdict::Due
+        || session.admit(pdu.cmd_sn, false) != CmdSnVerdict::InOrder
         || (!session.tasks.is_empty() && session.tasks.contains_key(&pdu.itt.0))
     {
         return FastPathOutcome::Other;
     }
     let len = pdu.expected_len;
     let gathered = if pdu.read && !conn.tx.ends_with_loan() {
-        len.saturating_mul(GATHERED_READS).min(GATHERED_BYTES_MAX)
+        len.saturating_mul(BATCHED_READS).min(BATCHED_BYTES_MAX)
     } else {
         0
     };
@@ -189,7 +189,7 @@ fn answer(
         if !units.write(session.id, pdu.lun, &pdu.cdb, data) {
             return defer_write_to_slow_path(conn, &pdu);
         }
-        TxItem::whole(good(&pdu), Payload::None, conn.next_stat_sn())
+        TxItem::single(good_response(&pdu), Payload::None, conn.next_stat_sn())
     } else {
         let overlaps = |(lun, written): &(u64, Range<u64>)| {
             let read = scsi::blocks_of(&pdu.cdb);
@@ -205,16 +205,16 @@ fn answer(
             Some(FastRead::Bytes(buf)) => copy(buf),
             Some(FastRead::Zeroes) if format.data_digest => copy(pool.get_zeroed(len as usize)),
             Some(FastRead::Zeroes) => Payload::Zeroes(len),
-            Some(FastRead::Lent(loan)) => Payload::Lent(Some(loan), len),
+            Some(FastRead::ZeroCopy(loan)) => Payload::Lent(Some(loan), len),
         };
         let (status, max_burst) = (Some((Status::Good as u8, Residual::None)), format.max_burst);
         let plan = DataInPlan { itt: pdu.itt, total: len, max_burst, at: 0, end: len, data_sn: 0, status };
         TxItem {
-            shape: TxItemKind::Data(plan),
+            kind: TxItemKind::Data(plan),
             payload,
             stat_sn: conn.next_stat_sn(),
-            keep: false,
-            plain: false,
+            retain: false,
+            skip_digests: false,
         }
     };
     conn.tx.push(out);
@@ -229,7 +229,7 @@ fn answer(
     stats.commands += 1;
     stats.responses += 1;
     stats.bytes_in += u64::from(pdu.data_len);
-    FastPathOutcome::Answered
+    FastPathOutcome::Completed
 }
 
 /// Leaves a write to the slow path, and records its blocks so that no read overtakes it.
@@ -241,7 +241,7 @@ fn defer_write_to_slow_path(conn: &mut Conn, pdu: &ScsiCommand) -> FastPathOutco
     FastPathOutcome::Declined
 }
 
-fn good(command: &ScsiCommand) -> iscsi::pdu::Bhs {
+fn good_response(command: &ScsiCommand) -> iscsi::pdu::Bhs {
     let pdu = ScsiResponse {
         response: ScsiResponseCode::Completed,
         status: Status::Good as u8,

@@ -95,14 +95,14 @@ impl SessionMachine {
         let Some((sn, immediate)) = cmd_sn(&request) else { return };
         match s.admit(sn, immediate) {
             CmdSnVerdict::Ignore => {}
-            CmdSnVerdict::Due => {
+            CmdSnVerdict::InOrder => {
                 if !immediate {
                     s.exp_cmd_sn = s.exp_cmd_sn.next();
                 }
                 self.deliver(cx, id, request, data);
                 self.deliver_held(cx, session);
             }
-            CmdSnVerdict::Hold if s.held_bytes + data.len() > HELD_BYTES_MAX => {
+            CmdSnVerdict::OutOfOrder if s.held_bytes + data.len() > HELD_BYTES_MAX => {
                 self.protocol_error(
                     cx,
                     id,
@@ -110,7 +110,7 @@ impl SessionMachine {
                     "too much data received ahead of its CmdSN",
                 );
             }
-            CmdSnVerdict::Hold => {
+            CmdSnVerdict::OutOfOrder => {
                 self.consume(cx, session, sn, immediate, OutOfOrderItem::Pdu(id, request, data));
             }
         }
@@ -204,7 +204,7 @@ impl SessionMachine {
 
     fn stop_reading(&mut self, id: ConnId) {
         if let Some(conn) = self.conns.get_mut(id) {
-            conn.rx.hold = true;
+            conn.rx.is_paused = true;
         }
     }
 

@@ -15,7 +15,7 @@
 //! [`SessionMachine::take_tx`] return through [`SessionMachine::rx_done`] and [`SessionMachine::tx_done`]. A command's data leaves with
 //! [`TargetAction::Execute`], and comes back in its [`scsi::ScsiReply`].
 //!
-//! An engine whose LUNs complete reads and writes synchronously uses the fast path: [`SessionMachine::rx_put`] and
+//! An engine whose LUNs complete reads and writes synchronously uses the fast path: [`SessionMachine::rx_store`] and
 //! [`SessionMachine::pump_fast_path`].
 //!
 //! Invariants:

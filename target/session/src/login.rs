@@ -53,15 +53,15 @@ pub(crate) struct LoginState {
     responses: u32,
     /// The number of responses that another thread has already sent.
     skip: u32,
-    answer: Option<OutgoingText>,
+    response: Option<OutgoingText>,
     /// Set once the names have been received.
-    pub who: Option<LoginInitiator>,
+    pub initiator: Option<LoginInitiator>,
     pub target: Option<Arc<TargetLogin>>,
     pub key: Option<Arc<SessionKey>>,
-    pub joins: Option<SessionId>,
-    leaves: Option<u32>,
+    pub joining_session: Option<SessionId>,
+    handover_thread: Option<u32>,
     /// Whether the final response waits for an old session or connection to end.
-    pub waits: bool,
+    pub is_waiting: bool,
     /// The text of the final response.
     pub last_text: Vec<u8>,
 }
@@ -80,13 +80,13 @@ impl LoginState {
             raw: Some(Vec::new()),
             responses: 0,
             skip: 0,
-            answer: None,
-            who: None,
+            response: None,
+            initiator: None,
             target: None,
             key: None,
-            joins: None,
-            leaves: None,
-            waits: false,
+            joining_session: None,
+            handover_thread: None,
+            is_waiting: false,
             last_text: Vec::new(),
         }
     }
@@ -102,8 +102,8 @@ impl LoginState {
     }
 
     /// Whether the login continues on another thread.
-    pub fn leaves(&self) -> bool {
-        self.leaves.is_some()
+    pub fn needs_handover(&self) -> bool {
+        self.handover_thread.is_some()
     }
 
     /// Takes the received bytes, and the number of responses sent.
@@ -142,12 +142,12 @@ impl SessionMachine {
                 conn.rx.sink = SegmentSink::Gather;
             }
             Ok(_) | Err(PduError::UnknownOpcode(_) | PduError::WrongDirection(_)) => {
-                self.refuse(cx, id, LoginStatus::InvalidDuringLogin, "expected a Login Request");
+                self.refuse_login(cx, id, LoginStatus::InvalidDuringLogin, "expected a Login Request");
             }
             Err(error @ PduError::Field { opcode: Opcode::LoginRequest, .. }) => {
-                self.refuse(cx, id, LoginStatus::InitiatorError, &error.to_string());
+                self.refuse_login(cx, id, LoginStatus::InitiatorError, &error.to_string());
             }
-            Err(error) => self.refuse(cx, id, LoginStatus::InvalidDuringLogin, &error.to_string()),
+            Err(error) => self.refuse_login(cx, id, LoginStatus::InvalidDuringLogin, &error.to_string()),
         }
     }
 
@@ -161,7 +161,7 @@ impl SessionMachine {
     ) {
         let RequestPdu::Login(pdu) = request else { return };
         if let Err((status, reason)) = self.login_request(cx, id, pdu, data) {
-            self.refuse(cx, id, status, &reason);
+            self.refuse_login(cx, id, status, &reason);
         }
     }
 
@@ -192,14 +192,14 @@ impl SessionMachine {
             raw.extend_from_slice(data);
             raw.resize(raw.len() + padding(data.len() as u32), 0);
         }
-        if login.answer.as_ref().is_some_and(|a| !a.is_done()) {
+        if login.response.as_ref().is_some_and(|a| !a.is_done()) {
             if !data.is_empty() || pdu.continues {
                 return refusal(
                     LoginStatus::InitiatorError,
                     "expected an empty Login Request while the response is incomplete",
                 );
             }
-            self.login_answer(cx, id, TextWriter::new());
+            self.send_login_response(cx, id, TextWriter::new());
             return Ok(());
         }
         let text = match login.text.push(data, pdu.continues, DuplicateKeyPolicy::Refused) {
@@ -207,7 +207,7 @@ impl SessionMachine {
             Err(error) => return refusal(LoginStatus::InitiatorError, error.to_string()),
         };
         match text {
-            None => self.login_answer(cx, id, TextWriter::new()),
+            None => self.send_login_response(cx, id, TextWriter::new()),
             Some(text) => self.login_text(cx, id, pdu, &text)?,
         }
         Ok(())
@@ -230,9 +230,9 @@ impl SessionMachine {
             return Ok(());
         };
         let Some(login) = conn.login.as_deref_mut() else { return Ok(()) };
-        if let Some(thread) = login.leaves {
-            conn.rx.hold = true;
-            if conn.tx.idle() {
+        if let Some(thread) = login.handover_thread {
+            conn.rx.is_paused = true;
+            if conn.tx.is_idle() {
                 self.actions.push_back(TargetAction::Handover { conn: id, thread });
             }
             return Ok(());
@@ -258,15 +258,15 @@ impl SessionMachine {
             login.negotiator.offer(&mut out);
         }
         login.stage = Some(pdu.stage);
-        self.login_answer(cx, id, out);
+        self.send_login_response(cx, id, out);
         Ok(())
     }
 
     /// Sends the next response with the new answers in `out`, and moves to the next stage if everything is ready.
-    fn login_answer(&mut self, cx: &mut MachineContext<'_>, id: ConnId, out: TextWriter) {
+    fn send_login_response(&mut self, cx: &mut MachineContext<'_>, id: ConnId, out: TextWriter) {
         let Some(login) = self.conns.get_mut(id).and_then(|c| c.login.as_deref_mut()) else { return };
         let Some(pdu) = login.last else { return };
-        let response = match &mut login.answer {
+        let response = match &mut login.response {
             Some(response) if !response.is_done() => response,
             slot => slot.insert(out.finish()),
         };
@@ -275,10 +275,10 @@ impl SessionMachine {
         let satisfied = login.auth.as_ref().is_some_and(TargetAuth::is_satisfied);
         let transit = pdu
             .transit
-            .filter(|_| !continues && satisfied && login.negotiator.is_settled() && !pdu.continues);
+            .filter(|_| !continues && satisfied && login.negotiator.is_complete() && !pdu.continues);
         match transit {
             Some(LoginStage::FullFeature) => {
-                login.answer = None;
+                login.response = None;
                 self.login_finish(cx, id, data);
             }
             _ => {
@@ -329,24 +329,24 @@ impl SessionMachine {
         let mut bhs: Bhs = [0; BHS_LEN];
         ResponsePdu::Login(pdu).encode(&mut bhs);
         let payload = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
-        let mut out = TxItem::whole(bhs, payload, conn.next_stat_sn());
-        out.plain = true;
+        let mut out = TxItem::single(bhs, payload, conn.next_stat_sn());
+        out.skip_digests = true;
         conn.tx.push(out);
         self.announce(id);
     }
 
     /// Ends a login with a status.
-    pub(crate) fn refuse(
+    pub(crate) fn refuse_login(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
         status: LoginStatus,
         reason: &str,
     ) {
-        self.refuse_with(cx, id, status, reason, &TextWriter::new());
+        self.refuse_login_with_text(cx, id, status, reason, &TextWriter::new());
     }
 
-    fn refuse_with(
+    fn refuse_login_with_text(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
@@ -356,7 +356,7 @@ impl SessionMachine {
     ) {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Login) else { return };
         let peer = conn.peer.peer;
-        let initiator = conn.login_mut().who.as_ref().map_or("", |w| w.initiator.as_str());
+        let initiator = conn.login_mut().initiator.as_ref().map_or("", |w| w.initiator.as_str());
         tracing::info!(%peer, initiator, status = status.text(), reason, "login refused");
         self.login_response(id, status, None, false, 0, text.as_bytes().to_vec());
         self.end_conn(cx, id, CloseReason::Protocol("login refused"));
@@ -366,9 +366,9 @@ impl SessionMachine {
     pub(crate) fn refuse_fenced(&mut self, cx: &mut MachineContext<'_>, id: ConnId, fenced: FenceScope) {
         let mut text = TextWriter::new();
         match fenced {
-            FenceScope::Life => {
+            FenceScope::Incarnation => {
                 text.pair(base::INCARNATION_KEY, base::INCARNATION_FENCED);
-                self.refuse_with(
+                self.refuse_login_with_text(
                     cx,
                     id,
                     LoginStatus::AuthorizationFailure,
@@ -377,7 +377,7 @@ impl SessionMachine {
                 );
             }
             FenceScope::Initiator => {
-                self.refuse_with(
+                self.refuse_login_with_text(
                     cx,
                     id,
                     LoginStatus::ServiceUnavailable,
@@ -399,12 +399,12 @@ impl SessionMachine {
         let mut text = TextWriter::new();
         text.pair("TargetAddress", to);
         let status = if permanent { LoginStatus::MovedPermanently } else { LoginStatus::MovedTemporarily };
-        self.refuse_with(cx, id, status, "redirected", &text);
+        self.refuse_login_with_text(cx, id, status, "redirected", &text);
     }
 
     /// Called when everything queued for a connection in its login has been sent.
     pub(crate) fn login_sent(&mut self, id: ConnId) {
-        let thread = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.leaves);
+        let thread = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.handover_thread);
         if let Some(thread) = thread {
             self.actions.push_back(TargetAction::Handover { conn: id, thread });
         }
@@ -413,7 +413,7 @@ impl SessionMachine {
     /// Marks the connection for handover to `thread`, which runs its session.
     pub(crate) fn hand_over_login(&mut self, id: ConnId, thread: u32) {
         if let Some(conn) = self.conns.get_mut(id) {
-            conn.login_mut().leaves = Some(thread);
+            conn.login_mut().handover_thread = Some(thread);
         }
     }
 
@@ -427,7 +427,7 @@ impl SessionMachine {
     ) {
         if let Some(conn) = self.conns.get_mut(id) {
             let login = conn.login_mut();
-            login.who = Some(initiator);
+            login.initiator = Some(initiator);
             login.policy = auth.clone();
             login.auth = Some(TargetAuth::new(auth.incoming, auth.outgoing, &auth.algorithms));
             login.negotiator.set_settings(settings);

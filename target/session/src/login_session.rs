@@ -46,7 +46,7 @@ impl SessionMachine {
         let identity = LoginInitiator {
             initiator: name,
             // An invalid value makes the negotiation fail later.
-            life: text.get(INCARNATION_KEY).and_then(|incarnation| incarnation.parse().ok()),
+            incarnation: text.get(INCARNATION_KEY).and_then(|incarnation| incarnation.parse().ok()),
             peer: conn.peer.peer,
             local: conn.peer.local,
             portal_group: conn.peer.portal_group,
@@ -88,7 +88,7 @@ impl SessionMachine {
         }
         let settings = restrict_settings(login.params.clone(), 2);
         self.set_identity(id, identity, login.auth.clone(), settings);
-        let joined = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.joins);
+        let joined = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.joining_session);
         let params = joined.and_then(|s| self.sessions.get(s)).map(|s| s.info.params.clone());
         if let Some(conn) = self.conns.get_mut(id) {
             let l = conn.login_mut();
@@ -144,7 +144,7 @@ impl SessionMachine {
         if pdu.tsih != 0 {
             self.may_join(session, pdu)?;
             if let Some(conn) = self.conns.get_mut(id) {
-                conn.login_mut().joins = Some(session);
+                conn.login_mut().joining_session = Some(session);
             }
         }
         Ok(())
@@ -177,21 +177,21 @@ impl SessionMachine {
     pub(crate) fn try_complete_login(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Login) else { return };
         let login = conn.login_mut();
-        login.waits = false;
-        let (kind, joins) = (login.negotiator.session_type(), login.joins);
+        login.is_waiting = false;
+        let (kind, joins) = (login.negotiator.session_type(), login.joining_session);
         // The first request selected the accounts, so a later one must not turn a target's login into a discovery session.
         if kind == SessionType::Discovery && login.target.is_some() {
             let reason = "SessionType=Discovery must be in the first login request";
-            return self.refuse(cx, id, LoginStatus::InitiatorError, reason);
+            return self.refuse_login(cx, id, LoginStatus::InitiatorError, reason);
         }
-        if let Some(identity) = &mut login.who {
-            identity.life.clone_from(&login.negotiator.declared().life);
+        if let Some(identity) = &mut login.initiator {
+            identity.incarnation.clone_from(&login.negotiator.declared().incarnation);
             if let Err(fenced) = cx.directory.admit(identity) {
                 return self.refuse_fenced(cx, id, fenced);
             }
         }
         if let Err((status, reason)) = self.recheck_admission(cx, id) {
-            return self.refuse(cx, id, status, &reason);
+            return self.refuse_login(cx, id, status, &reason);
         }
         if self.conns.get(id).is_none_or(|c| c.phase != ConnectionPhase::Login) {
             return;
@@ -205,14 +205,14 @@ impl SessionMachine {
             // The login is waiting, or has already continued because the old session or connection ended immediately.
             Ok(None) => {}
             Ok(Some(session)) => self.enter_full_feature(cx, id, session),
-            Err((status, reason)) => self.refuse(cx, id, status, &reason),
+            Err((status, reason)) => self.refuse_login(cx, id, status, &reason),
         }
     }
 
     /// Rechecks the rules that admitted this login. Revoking access ends existing sessions, but does not find logins in progress.
     fn recheck_admission(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Result<(), LoginRejection> {
         let Some(login) = self.conns.get(id).and_then(|c| c.login.as_deref()) else { return Ok(()) };
-        let Some(identity) = &login.who else { return Ok(()) };
+        let Some(identity) = &login.initiator else { return Ok(()) };
         let same = match &login.target {
             None => cx.directory.discovery_auth() == login.policy,
             Some(original) => match cx.directory.login(identity, &original.name) {
@@ -226,8 +226,8 @@ impl SessionMachine {
 
     fn suspend_login(&mut self, id: ConnId) {
         if let Some(conn) = self.conns.get_mut(id) {
-            conn.login_mut().waits = true;
-            conn.rx.hold = true;
+            conn.login_mut().is_waiting = true;
+            conn.rx.is_paused = true;
         }
     }
 
@@ -284,7 +284,7 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return Ok(None) };
         let peer = conn.peer;
         let login = conn.login_mut();
-        let key = match (key, &login.who) {
+        let key = match (key, &login.initiator) {
             (Some(key), _) => key,
             (None, Some(identity)) => Arc::new(SessionKey {
                 initiator: identity.initiator.clone(),
@@ -300,7 +300,7 @@ impl SessionMachine {
             tid: target.as_ref().map_or(0, |t| t.tid),
             key: Arc::clone(&key),
             initiator_alias: login.negotiator.declared().initiator_alias.clone(),
-            life: login.negotiator.declared().life.clone(),
+            incarnation: login.negotiator.declared().incarnation.clone(),
             tsih,
             connections: Vec::new(),
             params: login.negotiator.session().clone(),
@@ -331,8 +331,8 @@ impl SessionMachine {
         let Some(first) = self.conns.get_mut(id).and_then(|c| c.login_mut().first) else { return Ok(None) };
         self.may_join(session, &first)?;
         let Some(s) = self.sessions.get(session) else { return Ok(None) };
-        let identity = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.who.as_ref());
-        if identity.is_none_or(|w| w.life != s.info.life) {
+        let identity = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.initiator.as_ref());
+        if identity.is_none_or(|w| w.incarnation != s.info.incarnation) {
             let reason = "the session belongs to another incarnation of the initiator's node".to_owned();
             return Err((LoginStatus::CannotIncludeInSession, reason));
         }
@@ -401,7 +401,7 @@ impl SessionMachine {
 
     fn resume_reading(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
-        if std::mem::take(&mut conn.rx.hold) {
+        if std::mem::take(&mut conn.rx.is_paused) {
             self.pump(cx, id);
             self.resume(id);
         }

@@ -21,7 +21,7 @@ pub enum MigrationReadiness {
     /// The session can move now.
     Now,
     /// The session can move once its work in flight has ended, which needs no further input.
-    Soon,
+    AfterDrain,
     /// The session needs more input from its initiator first, or cannot move at all.
     No,
 }
@@ -68,12 +68,12 @@ impl SessionMachine {
             == (TargetSessionState::LoggedIn, ConnectionPhase::Full, Mono::NEVER)
             && (s.held.is_empty() && s.barriers.is_empty() && s.jobs.is_empty())
             && (s.successors.is_empty() && s.pending_connection_logins == 0)
-            && (conn.rx.is_between_pdus() && !conn.rx.out && !conn.rx.hold && conn.text.is_none())
+            && (conn.rx.is_between_pdus() && !conn.rx.out && !conn.rx.is_paused && conn.text.is_none())
             && s.tasks.values().copied().all(executes);
         let logs_in =
             |conn: &Conn| conn.login.as_ref().is_some_and(|login| login.key.as_ref() == Some(&s.info.key));
         match is_quiet {
-            true if !s.tasks.is_empty() || !conn.tx.idle() => MigrationReadiness::Soon,
+            true if !s.tasks.is_empty() || !conn.tx.is_idle() => MigrationReadiness::AfterDrain,
             true if !self.conns.iter().any(logs_in) => MigrationReadiness::Now,
             _ => MigrationReadiness::No,
         }
@@ -127,7 +127,7 @@ impl SessionMachine {
         self.by_key.insert(key, session);
         if let Some(conn) = self.conns.get_mut(conn) {
             conn.session = Some(session);
-            conn.rx.staging.put(cx.pool, &unread);
+            conn.rx.staging.append(cx.pool, &unread);
         }
         self.arm_conn(conn);
         (session, conn)

@@ -53,7 +53,7 @@ pub(crate) struct Rx {
     pub sink: SegmentSink,
     /// The command whose PDU is being received.
     pub arriving: Option<TaskId>,
-    left: u32,
+    remaining: u32,
     crc: Crc32c,
     gathered: Vec<u8>,
     /// The LUN fields and blocks of the writes in this receive that the fast path has left to tasks.
@@ -61,7 +61,7 @@ pub(crate) struct Rx {
     /// The engine was told to stop reading until a resume.
     pub paused: bool,
     /// Input must not be processed, because the login is waiting for something.
-    pub hold: bool,
+    pub is_paused: bool,
 }
 
 /// A header with a `Default`.
@@ -100,8 +100,8 @@ impl Rx {
     /// The command, offset and length for receiving the current data segment in place, if that is worthwhile.
     fn direct_receive_span(&self) -> Option<(TaskId, u32, u32)> {
         match (self.stage, self.sink) {
-            (RxStage::Data, SegmentSink::Task { task, at }) if self.left >= DIRECT_MIN => {
-                Some((task, at, self.left))
+            (RxStage::Data, SegmentSink::Task { task, at }) if self.remaining >= DIRECT_MIN => {
+                Some((task, at, self.remaining))
             }
             _ => None,
         }
@@ -121,7 +121,7 @@ impl SessionMachine {
         if conn.rx.out || conn.phase == ConnectionPhase::Closing {
             return None;
         }
-        if conn.rx.hold || conn.tx.queued_bytes() > limit {
+        if conn.rx.is_paused || conn.tx.queued_bytes() > limit {
             conn.rx.paused = true;
             return None;
         }
@@ -137,18 +137,18 @@ impl SessionMachine {
         });
         conn.rx.out = true;
         conn.rx.paused = false;
-        let staging = conn.rx.staging.room(cx.pool, direct.is_some());
+        let staging = conn.rx.staging.lend_free_space(cx.pool, direct.is_some());
         Some(RxBatch { direct, staging })
     }
 
     /// Returns a batch from [`SessionMachine::take_rx`] with `n` received bytes, and processes them. 0 means the end of the stream.
     pub fn rx_done(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: RxBatch, n: usize) {
-        self.rx_put(cx, id, batch, n);
+        self.rx_store(cx, id, batch, n);
         self.pump(cx, id);
     }
 
     /// Like `rx_done`, without processing the bytes. [`SessionMachine::pump_fast_path`] or [`SessionMachine::pump`] must follow.
-    pub fn rx_put(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: RxBatch, n: usize) {
+    pub fn rx_store(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: RxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut staged = n;
         let rx = &mut conn.rx;
@@ -161,15 +161,15 @@ impl SessionMachine {
                 rx.crc.update(&buf[..got]);
             }
             if let Some(task) = self.tasks.get_mut(task) {
-                task.write.give_back(at, buf);
+                task.write.return_buffer(at, buf);
             }
-            rx.left = rx.left.saturating_sub(got as u32);
+            rx.remaining = rx.remaining.saturating_sub(got as u32);
             rx.sink = SegmentSink::Task { task, at: at + got as u32 };
             staged -= got;
         }
-        rx.staging.give_back(batch.staging, staged, alone);
+        rx.staging.return_buffer(batch.staging, staged, alone);
         if n == 0 {
-            self.end_conn(cx, id, CloseReason::Lost);
+            self.end_conn(cx, id, CloseReason::ConnectionLost);
             return;
         }
         conn.last_rx = cx.now;
@@ -185,7 +185,7 @@ impl SessionMachine {
     #[inline]
     pub(crate) fn step(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
-        if conn.phase == ConnectionPhase::Closing || conn.rx.hold {
+        if conn.phase == ConnectionPhase::Closing || conn.rx.is_paused {
             return false;
         }
         match conn.rx.stage {
@@ -219,7 +219,7 @@ impl SessionMachine {
         rx.request = None;
         rx.sink = SegmentSink::Discard;
         rx.arriving = None;
-        rx.left = frame.data_len;
+        rx.remaining = frame.data_len;
         rx.crc = Crc32c::new();
         rx.gathered = Vec::new();
         if frame.data_len > conn.max_recv_segment {
@@ -246,7 +246,7 @@ impl SessionMachine {
         let digest = conn.format.data_digest;
         let rx = &mut conn.rx;
         let bytes = rx.staging.bytes();
-        let n = bytes.len().min(rx.left as usize);
+        let n = bytes.len().min(rx.remaining as usize);
         if n > 0 {
             let bytes = &bytes[..n];
             if digest {
@@ -263,12 +263,12 @@ impl SessionMachine {
                 SegmentSink::Discard => {}
             }
             rx.staging.consume(n);
-            rx.left -= n as u32;
+            rx.remaining -= n as u32;
         }
-        if rx.left == 0 {
+        if rx.remaining == 0 {
             rx.stage = RxStage::Trailer;
         }
-        rx.left == 0
+        rx.remaining == 0
     }
 
     fn on_trailer(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> bool {
@@ -312,7 +312,7 @@ impl SessionMachine {
         let limit = self.config.connection_tx_bytes_max / 2;
         if let Some(conn) = self.conns.get_mut(id)
             && conn.rx.paused
-            && !conn.rx.hold
+            && !conn.rx.is_paused
             && conn.tx.queued_bytes() <= limit
         {
             conn.rx.paused = false;

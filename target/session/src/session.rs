@@ -71,16 +71,16 @@ pub(crate) enum OutOfOrderItem {
     Task(TaskId),
     Pdu(ConnId, RequestPdu, Vec<u8>),
     /// The item was aborted, and only its number remains to be consumed.
-    Gone,
+    Aborted,
 }
 
 /// How a PDU is handled, according to its CmdSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CmdSnVerdict {
     /// The PDU is due.
-    Due,
+    InOrder,
     /// Earlier PDUs must arrive first.
-    Hold,
+    OutOfOrder,
     /// Outside the window, or a duplicate. RFC 7143 4.2.2.1 requires ignoring it silently.
     Ignore,
 }
@@ -107,7 +107,7 @@ pub(crate) struct Session {
     pub barriers: Vec<(ConnId, TmfRequest)>,
     pub write_bytes: usize,
     /// The thread's buffer space that is reserved for this session's commands.
-    pub room: usize,
+    pub reserved_bytes: usize,
     /// When write data last arrived.
     pub data_at: Mono,
     /// Commands whose R2Ts wait for buffer space.
@@ -155,7 +155,7 @@ impl Session {
             order: TaskOrder::default(),
             barriers: Vec::new(),
             write_bytes: 0,
-            room: 0,
+            reserved_bytes: 0,
             data_at: Mono::ZERO,
             waiting: VecDeque::new(),
             jobs: Vec::new(),
@@ -173,7 +173,7 @@ impl Session {
 
     /// The numbers that responses carry.
     #[inline]
-    pub fn numbers(&self) -> TargetSequenceNumbers {
+    pub fn sequence_numbers(&self) -> TargetSequenceNumbers {
         TargetSequenceNumbers {
             stat_sn: Serial(0),
             exp_cmd_sn: self.exp_cmd_sn,
@@ -189,15 +189,19 @@ impl Session {
     #[inline]
     pub fn admit(&self, cmd_sn: Serial, immediate: bool) -> CmdSnVerdict {
         if immediate {
-            return CmdSnVerdict::Due;
+            return CmdSnVerdict::InOrder;
         }
         if !cmd_sn.within(self.exp_cmd_sn, self.max_cmd_sn()) {
             return CmdSnVerdict::Ignore;
         }
         if cmd_sn == self.exp_cmd_sn {
-            return CmdSnVerdict::Due;
+            return CmdSnVerdict::InOrder;
         }
-        if self.held.iter().any(|(sn, _)| *sn == cmd_sn) { CmdSnVerdict::Ignore } else { CmdSnVerdict::Hold }
+        if self.held.iter().any(|(sn, _)| *sn == cmd_sn) {
+            CmdSnVerdict::Ignore
+        } else {
+            CmdSnVerdict::OutOfOrder
+        }
     }
 
     /// Takes the held item whose CmdSN is due, and counts that number as received.
@@ -235,7 +239,7 @@ mod tests {
             tid: 1,
             key: Arc::new(key),
             initiator_alias: None,
-            life: None,
+            incarnation: None,
             tsih: 1,
             connections: vec![],
             params: SessionParams::default(),
@@ -250,18 +254,18 @@ mod tests {
         let mut s = session(0xffff_fffe, 4);
         assert_eq!(s.max_cmd_sn(), Serial(1));
         assert_eq!(s.admit(Serial(0xffff_fffd), false), CmdSnVerdict::Ignore);
-        assert_eq!(s.admit(Serial(0xffff_fffe), false), CmdSnVerdict::Due);
-        assert_eq!(s.admit(Serial(0), false), CmdSnVerdict::Hold);
+        assert_eq!(s.admit(Serial(0xffff_fffe), false), CmdSnVerdict::InOrder);
+        assert_eq!(s.admit(Serial(0), false), CmdSnVerdict::OutOfOrder);
         assert_eq!(s.admit(Serial(2), false), CmdSnVerdict::Ignore);
-        assert_eq!(s.admit(Serial(77), true), CmdSnVerdict::Due);
-        s.held.push((Serial(0), OutOfOrderItem::Gone));
+        assert_eq!(s.admit(Serial(77), true), CmdSnVerdict::InOrder);
+        s.held.push((Serial(0), OutOfOrderItem::Aborted));
         assert_eq!(s.admit(Serial(0), false), CmdSnVerdict::Ignore, "a duplicate");
         s.exp_cmd_sn = s.exp_cmd_sn.next();
         s.active += 1;
         assert_eq!(s.max_cmd_sn(), Serial(1), "an arriving command does not move MaxCmdSN");
         assert!(s.next_held().is_none());
         s.exp_cmd_sn = s.exp_cmd_sn.next();
-        assert!(matches!(s.next_held(), Some(OutOfOrderItem::Gone)));
+        assert!(matches!(s.next_held(), Some(OutOfOrderItem::Aborted)));
         assert_eq!(s.exp_cmd_sn, Serial(1));
         s.active = 9;
         assert!(!s.max_cmd_sn().precedes(s.exp_cmd_sn.minus(1)), "the window is closed, not negative");

@@ -30,7 +30,7 @@ pub(crate) enum CloseReason {
     /// Logged out "for recovery", or replaced by a new connection of the same CID.
     Recovery,
     /// The socket failed or was closed by the peer.
-    Lost,
+    ConnectionLost,
     /// Dropped immediately.
     Dropped(&'static str),
     /// The peer violated the protocol, or was told that the connection ends. Queued data is still sent.
@@ -55,9 +55,9 @@ pub struct SessionMachine {
     pub(crate) jobs: SlotTable<TmfId, TmfJob>,
     pub(crate) by_key: HashMap<Arc<SessionKey>, SessionId>,
     pub(crate) unauthenticated_conns: UnauthenticatedConns,
-    pub(crate) room: WriteBufferBudget,
+    pub(crate) write_budget: WriteBufferBudget,
     timers: BinaryHeap<Reverse<(Mono, TimerKind)>>,
-    spare: Vec<TxBatch>,
+    spare_batches: Vec<TxBatch>,
 }
 
 impl SessionMachine {
@@ -72,9 +72,9 @@ impl SessionMachine {
             jobs: SlotTable::new(),
             by_key: HashMap::new(),
             unauthenticated_conns: UnauthenticatedConns::default(),
-            room: WriteBufferBudget::default(),
+            write_budget: WriteBufferBudget::default(),
             timers: BinaryHeap::new(),
-            spare: Vec::new(),
+            spare_batches: Vec::new(),
         }
     }
 
@@ -115,7 +115,7 @@ impl SessionMachine {
         let id = self.conns.insert_with(|_| Conn::new(peer, cx.now, login_by));
         let key = self.unauthenticated_conns.add(origin, id, cx.now);
         if let Some(conn) = self.conns.get_mut(id) {
-            conn.stranger = Some(key);
+            conn.unauthenticated_key = Some(key);
         }
         self.arm_conn(id);
         Ok(id)
@@ -148,7 +148,7 @@ impl SessionMachine {
     /// Removes a connection after [`TargetAction::Handover`]. Its ID becomes invalid.
     pub fn extract(&mut self, id: ConnId) -> Option<ConnectionHandover> {
         let conn = self.conns.get(id)?;
-        if conn.phase != ConnectionPhase::Login || !conn.login.as_ref().is_some_and(|l| l.leaves()) {
+        if conn.phase != ConnectionPhase::Login || !conn.login.as_ref().is_some_and(|l| l.needs_handover()) {
             return None;
         }
         self.untrack_unauthenticated(id);
@@ -161,14 +161,14 @@ impl SessionMachine {
 
     /// Stops counting a connection as unauthenticated, because it has logged in or ended.
     pub(crate) fn untrack_unauthenticated(&mut self, id: ConnId) {
-        if let Some(key) = self.conns.get_mut(id).and_then(|c| c.stranger.take()) {
+        if let Some(key) = self.conns.get_mut(id).and_then(|c| c.unauthenticated_key.take()) {
             self.unauthenticated_conns.remove(key);
         }
     }
 
     /// Reports that the socket has failed. [`TargetAction::Close`] follows.
     pub fn conn_failed(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
-        self.end_conn(cx, id, CloseReason::Lost);
+        self.end_conn(cx, id, CloseReason::ConnectionLost);
     }
 
     /// Drops a connection.
@@ -190,12 +190,12 @@ impl SessionMachine {
         conn.announced = false;
         let session = conn.session.and_then(|s| self.sessions.get_mut(s));
         let numbers = match &session {
-            Some(session) => session.numbers(),
+            Some(session) => session.sequence_numbers(),
             None => conn.login_numbers(),
         };
-        let spare = &mut self.spare;
+        let spare = &mut self.spare_batches;
         let make = || spare.pop().unwrap_or_default();
-        let batch = conn.tx.gather(make, numbers, conn.format, (max_segments, max_bytes))?;
+        let batch = conn.tx.build_batch(make, numbers, conn.format, (max_segments, max_bytes))?;
         if let Some(session) = session {
             session.info.stats.pdus_out += std::mem::take(&mut conn.tx.pdus);
             session.info.stats.bytes_out += std::mem::take(&mut conn.tx.data_bytes);
@@ -216,8 +216,8 @@ impl SessionMachine {
             *bytes += out.payload.len();
             unacked.push_back(out);
         });
-        self.spare.extend(spare.filter(|_| self.spare.len() < SPARE_BATCHES));
-        if conn.tx.idle() {
+        self.spare_batches.extend(spare.filter(|_| self.spare_batches.len() < SPARE_BATCHES));
+        if conn.tx.is_idle() {
             conn.tx.since = None;
         } else if n > 0 {
             conn.tx.since = Some(cx.now);
@@ -232,7 +232,7 @@ impl SessionMachine {
 
     fn after_send(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get(id) else { return };
-        if !conn.tx.idle() {
+        if !conn.tx.is_idle() {
             self.announce(id);
         } else if conn.phase == ConnectionPhase::Closing {
             self.close_now(cx, id);
@@ -248,8 +248,8 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut bhs: Bhs = [0; 48];
         pdu.encode(&mut bhs);
-        let mut out = TxItem::whole(bhs, payload, conn.next_stat_sn());
-        out.keep = conn.retains_responses;
+        let mut out = TxItem::single(bhs, payload, conn.next_stat_sn());
+        out.retain = conn.retains_responses;
         conn.tx.push(out);
         self.announce(id);
     }
@@ -259,7 +259,7 @@ impl SessionMachine {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut bhs: Bhs = [0; 48];
         pdu.encode(&mut bhs);
-        let out = TxItem::whole(bhs, payload, conn.stat_sn);
+        let out = TxItem::single(bhs, payload, conn.stat_sn);
         conn.tx.push(out);
         self.announce(id);
     }
@@ -338,7 +338,7 @@ impl SessionMachine {
                 TimerKind::Conn(id) => {
                     let Some(conn) = self.conns.get_mut(id).filter(|c| c.timer_at == at) else { continue };
                     conn.timer_at = Mono::NEVER;
-                    self.conn_due(cx, id);
+                    self.handle_conn_deadline(cx, id);
                     self.arm_conn(id);
                 }
                 TimerKind::Session(id) => {
@@ -348,7 +348,9 @@ impl SessionMachine {
                     self.arm_session(id);
                 }
                 TimerKind::Order(id) => self.enable_dormant_tasks(cx, id),
-                TimerKind::BufferStallCheck if self.room.look_at == at => self.on_stall_check_timer(cx),
+                TimerKind::BufferStallCheck if self.write_budget.next_stall_check == at => {
+                    self.on_stall_check_timer(cx)
+                }
                 TimerKind::BufferStallCheck => {}
             }
         }

@@ -23,7 +23,7 @@ pub(crate) enum TaskState {
     /// Waiting for other commands, whether or not the data is complete.
     Dormant,
     /// Data is still arriving.
-    Gathering,
+    ReceivingData,
     /// Running in the engine.
     Executing,
     /// Running in the engine, which was asked to abort it.
@@ -54,7 +54,7 @@ pub(crate) struct Task {
     /// The bytes that the task takes from the session's budget.
     pub budget: usize,
     /// The bytes of the thread's buffer space reserved for the task.
-    pub room: usize,
+    pub reserved_bytes: usize,
     /// When the task's data was requested or announced.
     pub since: base::Mono,
     /// The number of bytes that the initiator accepts.

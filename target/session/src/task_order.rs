@@ -33,7 +33,7 @@ impl TaskOrder {
 
     /// Adds a command whose CmdSN is due. Returns whether it starts immediately.
     #[inline]
-    pub fn enter(&mut self, task: &mut Task) -> bool {
+    pub fn admit(&mut self, task: &mut Task) -> bool {
         task.blocks_later_tasks =
             matches!(task.command.attribute, Attribute::Ordered | Attribute::HeadOfQueue);
         self.blocking_command_count += u32::from(task.blocks_later_tasks);
@@ -47,7 +47,7 @@ impl TaskOrder {
 
     /// Removes a command that has ended. Returns whether any commands are dormant.
     #[inline]
-    pub fn leave(&mut self, task: &Task) -> bool {
+    pub fn remove(&mut self, task: &Task) -> bool {
         self.blocking_command_count -= u32::from(task.blocks_later_tasks);
         if task.state == TaskState::Dormant {
             self.dormant.retain(|id| *id != task.id);

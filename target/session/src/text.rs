@@ -22,7 +22,7 @@ pub(crate) struct TextExchange {
     itt: Tag,
     ttt: Tag,
     incoming: TextAccumulator,
-    answer: Option<OutgoingText>,
+    response: Option<OutgoingText>,
 }
 
 impl SessionMachine {
@@ -38,7 +38,7 @@ impl SessionMachine {
         if pdu.ttt.is_reserved() {
             let ttt = conn.next_ping_tag();
             let incoming = TextAccumulator::new(TextLimits::NEGOTIATION);
-            conn.text = Some(Box::new(TextExchange { itt: pdu.itt, ttt, incoming, answer: None }));
+            conn.text = Some(Box::new(TextExchange { itt: pdu.itt, ttt, incoming, response: None }));
         }
         let same = |t: &&mut Box<TextExchange>| pdu.ttt.is_reserved() || (t.ttt, t.itt) == (pdu.ttt, pdu.itt);
         let Some(exchange) = conn.text.as_mut().filter(same) else {
@@ -50,7 +50,7 @@ impl SessionMachine {
             );
             return;
         };
-        if exchange.answer.is_some() {
+        if exchange.response.is_some() {
             if data.is_empty() && !pdu.continues {
                 self.text_response(id, pdu);
             } else {
@@ -74,7 +74,7 @@ impl SessionMachine {
         match response {
             Ok(response) => {
                 if let Some(exchange) = self.conns.get_mut(id).and_then(|c| c.text.as_mut()) {
-                    exchange.answer = Some(response.finish());
+                    exchange.response = Some(response.finish());
                 }
                 self.text_response(id, pdu);
             }
@@ -92,7 +92,7 @@ impl SessionMachine {
         let max = conn.format.max_segment;
         let Some(exchange) = &mut conn.text else { return };
         let ttt = exchange.ttt;
-        let (data, continues, is_final) = match &mut exchange.answer {
+        let (data, continues, is_final) = match &mut exchange.response {
             None => (Vec::new(), false, false),
             Some(outgoing) => {
                 let (piece, more) = outgoing.next_segment(max);
@@ -103,7 +103,7 @@ impl SessionMachine {
             conn.text = None;
         } else if !continues {
             // The initiator may send further requests in the same exchange.
-            exchange.answer = None;
+            exchange.response = None;
         }
         let data = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
         let response = TextResponse {
@@ -160,7 +160,7 @@ impl SessionMachine {
         };
         let initiator = LoginInitiator {
             initiator: s.info.key.initiator.clone(),
-            life: s.info.life.clone(),
+            incarnation: s.info.incarnation.clone(),
             peer: conn.peer.peer,
             local: conn.peer.local,
             portal_group: conn.peer.portal_group,

@@ -56,7 +56,7 @@ impl SessionMachine {
             return;
         }
         match pdu.function {
-            F::AbortTask => self.abort_one(cx, id, session, &pdu),
+            F::AbortTask => self.handle_abort_task(cx, id, session, &pdu),
             F::AbortTaskSet
             | F::ClearTaskSet
             | F::LogicalUnitReset
@@ -94,7 +94,13 @@ impl SessionMachine {
     }
 
     /// ABORT TASK (RFC 7143 11.5.1).
-    fn abort_one(&mut self, cx: &mut MachineContext<'_>, id: ConnId, session: SessionId, pdu: &TmfRequest) {
+    fn handle_abort_task(
+        &mut self,
+        cx: &mut MachineContext<'_>,
+        id: ConnId,
+        session: SessionId,
+        pdu: &TmfRequest,
+    ) {
         let Some(s) = self.sessions.get(session) else { return };
         let kind = TmfKind::Function { conn: id, itt: pdu.itt, cold: false };
         let found = s.tasks.get(&pdu.ref_itt.0).copied();
@@ -106,7 +112,7 @@ impl SessionMachine {
         let is_expected = sn.within(s.exp_cmd_sn, s.max_cmd_sn()) && sn.precedes(pdu.cmd_sn);
         if found.is_none() && is_expected {
             // The command is lost or late. Count its number as received, so that it is ignored as a duplicate if it arrives.
-            self.consume(cx, session, sn, false, OutOfOrderItem::Gone);
+            self.consume(cx, session, sn, false, OutOfOrderItem::Aborted);
             self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::Complete);
         } else {
             self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::NoTask);

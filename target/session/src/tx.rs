@@ -62,7 +62,7 @@ pub(crate) struct DataInPlan {
 #[derive(Debug)]
 pub(crate) enum TxItemKind {
     /// One PDU with all of the payload.
-    Whole(Bhs),
+    Single(Bhs),
     /// Data-In.
     Data(DataInPlan),
 }
@@ -70,34 +70,34 @@ pub(crate) enum TxItemKind {
 /// An entry of the queue.
 #[derive(Debug)]
 pub(crate) struct TxItem {
-    pub shape: TxItemKind,
+    pub kind: TxItemKind,
     pub payload: Payload,
     pub stat_sn: Serial,
     /// Retain the entry until its StatSN, or the command's status, is acknowledged.
-    pub keep: bool,
+    pub retain: bool,
     /// Send without digests, whatever was negotiated (Login Responses).
-    pub plain: bool,
+    pub skip_digests: bool,
 }
 
 impl TxItem {
-    pub fn whole(bhs: Bhs, payload: Payload, stat_sn: Serial) -> Self {
-        TxItem { shape: TxItemKind::Whole(bhs), payload, stat_sn, keep: false, plain: false }
+    pub fn single(bhs: Bhs, payload: Payload, stat_sn: Serial) -> Self {
+        TxItem { kind: TxItemKind::Single(bhs), payload, stat_sn, retain: false, skip_digests: false }
     }
 
     /// The tag of the command that a Data-In or SCSI Response answers.
     pub fn itt(&self) -> Option<Tag> {
-        match &self.shape {
+        match &self.kind {
             TxItemKind::Data(plan) => Some(plan.itt),
-            TxItemKind::Whole(bhs) if Opcode::of(bhs[0]) == Some(Opcode::ScsiResponse) => {
+            TxItemKind::Single(bhs) if Opcode::of(bhs[0]) == Some(Opcode::ScsiResponse) => {
                 Some(Tag(u32::from_be_bytes([bhs[16], bhs[17], bhs[18], bhs[19]])))
             }
-            TxItemKind::Whole(_) => None,
+            TxItemKind::Single(_) => None,
         }
     }
 
     fn cost(&self) -> usize {
-        match &self.shape {
-            TxItemKind::Whole(_) => 48 + self.payload.len(),
+        match &self.kind {
+            TxItemKind::Single(_) => 48 + self.payload.len(),
             TxItemKind::Data(p) => 48 + (p.end - p.at) as usize,
         }
     }
@@ -127,7 +127,7 @@ struct LentBuffer {
 pub(crate) struct Tx {
     queue: VecDeque<TxItem>,
     queued_bytes: usize,
-    rest: Option<TxBatch>,
+    unsent_batch: Option<TxBatch>,
     out: bool,
     /// Since when data has been waiting without any progress.
     pub since: Option<Mono>,
@@ -170,17 +170,17 @@ impl Tx {
     }
 
     /// Whether everything has been sent.
-    pub fn idle(&self) -> bool {
-        self.queue.is_empty() && self.rest.is_none() && !self.out
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.unsent_batch.is_none() && !self.out
     }
 
     /// Whether a batch can be built now.
     pub fn ready(&self) -> bool {
-        !self.out && (self.rest.is_some() || !self.queue.is_empty())
+        !self.out && (self.unsent_batch.is_some() || !self.queue.is_empty())
     }
 
     /// Builds the next batch in `spare`.
-    pub fn gather(
+    pub fn build_batch(
         &mut self,
         spare: impl FnOnce() -> TxBatch,
         numbers: TargetSequenceNumbers,
@@ -190,7 +190,7 @@ impl Tx {
         if self.out {
             return None;
         }
-        if let Some(rest) = self.rest.take() {
+        if let Some(rest) = self.unsent_batch.take() {
             self.out = true;
             return Some(rest);
         }
@@ -207,7 +207,7 @@ impl Tx {
                 break;
             }
             self.queued_bytes -= before;
-            if entry.keep {
+            if entry.retain {
                 self.retained.extend(queue.pop_front());
             } else {
                 queue.pop_front();
@@ -228,13 +228,13 @@ impl Tx {
         limits: (usize, usize),
     ) -> bool {
         let stat_sn = entry.stat_sn;
-        let plan = match &mut entry.shape {
-            TxItemKind::Whole(bhs) => {
+        let plan = match &mut entry.kind {
+            TxItemKind::Single(bhs) => {
                 TargetSequenceNumbers { stat_sn, ..numbers }.stamp(bhs);
                 set_data_len(bhs, entry.payload.len() as u32);
-                batch.put_header(bhs, format.header_digest && !entry.plain);
+                batch.put_header(bhs, format.header_digest && !entry.skip_digests);
                 if let Payload::Bytes(bytes) = &entry.payload {
-                    batch.put_data(bytes, format.data_digest && !entry.plain);
+                    batch.put_data(bytes, format.data_digest && !entry.skip_digests);
                 }
                 self.pdus += 1;
                 return true;
@@ -248,7 +248,7 @@ impl Tx {
             put_data_in(batch, plan, len, TargetSequenceNumbers { stat_sn, ..numbers }, format.header_digest);
             match &mut entry.payload {
                 Payload::Bufs(bufs) => {
-                    cursor.put(batch, bufs, len as usize, format.data_digest, &mut self.lent);
+                    cursor.append_to_batch(batch, bufs, len as usize, format.data_digest, &mut self.lent);
                 }
                 Payload::Bytes(bytes) => {
                     let at = plan.at as usize;
@@ -276,7 +276,7 @@ impl Tx {
                 break false;
             }
         };
-        if is_complete && !entry.keep {
+        if is_complete && !entry.retain {
             self.lent.truncate(first_lent);
         } else if is_complete {
             let owner = Some(self.retained.len() as u32);
@@ -290,8 +290,8 @@ impl Tx {
     pub fn done(&mut self, mut batch: TxBatch, n: usize, keep: impl FnMut(TxItem)) -> Option<TxBatch> {
         self.out = false;
         if n < batch.total {
-            batch.cut(n);
-            self.rest = Some(batch);
+            batch.advance(n);
+            self.unsent_batch = Some(batch);
             return None;
         }
         for l in self.lent.drain(..) {
@@ -382,7 +382,7 @@ impl ReplyCursor {
     }
 
     /// Appends the next `len` bytes to the batch, moving their buffers into it.
-    fn put(
+    fn append_to_batch(
         &mut self,
         batch: &mut TxBatch,
         bufs: &mut Bufs,

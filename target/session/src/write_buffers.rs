@@ -26,16 +26,16 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The thread's write buffer space, shared by all of its sessions.
 pub(crate) struct WriteBufferBudget {
     /// Bytes reserved for commands.
-    taken: usize,
+    reserved: usize,
     /// Sessions with commands that wait.
     waiting: Vec<SessionId>,
     serving: bool,
-    pub look_at: Mono,
+    pub next_stall_check: Mono,
 }
 
 impl Default for WriteBufferBudget {
     fn default() -> Self {
-        WriteBufferBudget { taken: 0, waiting: Vec::new(), serving: false, look_at: Mono::NEVER }
+        WriteBufferBudget { reserved: 0, waiting: Vec::new(), serving: false, next_stall_check: Mono::NEVER }
     }
 }
 
@@ -53,21 +53,21 @@ impl WriteBufferBudget {
     }
 
     fn fits(&self, len: usize, config: &MachineConfig) -> bool {
-        self.taken == 0 || self.taken + len <= config.write_bytes_max
+        self.reserved == 0 || self.reserved + len <= config.write_bytes_max
     }
 
     /// Reserves `len` bytes for a command of `session`.
     #[inline]
     pub fn reserve_bytes(&mut self, session: &mut Session, len: usize) {
-        session.room += len;
-        self.taken += len;
+        session.reserved_bytes += len;
+        self.reserved += len;
     }
 
     /// Releases `len` reserved bytes.
     #[inline]
-    pub fn give_back(&mut self, session: &mut Session, len: usize) {
-        session.room -= len;
-        self.taken -= len;
+    pub fn release(&mut self, session: &mut Session, len: usize) {
+        session.reserved_bytes -= len;
+        self.reserved -= len;
     }
 }
 
@@ -75,7 +75,7 @@ impl WriteBufferBudget {
 enum ReserveOutcome {
     Reserved(TaskId),
     /// Other sessions must release space first.
-    Waits,
+    Blocked,
     /// No command is waiting, or the session itself must release space first.
     None,
 }
@@ -83,29 +83,29 @@ enum ReserveOutcome {
 impl SessionMachine {
     /// Queues a session whose commands wait for buffer space, and grants what is available.
     pub(crate) fn request_buffer_credit(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
-        if !self.room.waiting.contains(&session) {
-            self.room.waiting.push(session);
+        if !self.write_budget.waiting.contains(&session) {
+            self.write_budget.waiting.push(session);
         }
         self.grant_buffer_credit(cx);
     }
 
     fn grant_buffer_credit(&mut self, cx: &mut MachineContext<'_>) {
-        if std::mem::replace(&mut self.room.serving, true) {
+        if std::mem::replace(&mut self.write_budget.serving, true) {
             return;
         }
         loop {
-            let held = |id: &SessionId| self.sessions.get(*id).map_or(0, |s| s.room);
-            let Some(least) = self.room.waiting.iter().copied().min_by_key(held) else { break };
+            let held = |id: &SessionId| self.sessions.get(*id).map_or(0, |s| s.reserved_bytes);
+            let Some(least) = self.write_budget.waiting.iter().copied().min_by_key(held) else { break };
             match self.reserve_for_next_task(cx.now, least) {
                 ReserveOutcome::Reserved(task) => self.progress(cx, task),
-                ReserveOutcome::None => self.room.waiting.retain(|id| *id != least),
-                ReserveOutcome::Waits => {
+                ReserveOutcome::None => self.write_budget.waiting.retain(|id| *id != least),
+                ReserveOutcome::Blocked => {
                     self.arm_stall_check(cx.now);
                     break;
                 }
             }
         }
-        self.room.serving = false;
+        self.write_budget.serving = false;
     }
 
     fn reserve_for_next_task(&mut self, now: Mono, session: SessionId) -> ReserveOutcome {
@@ -123,14 +123,14 @@ impl SessionMachine {
         if s.write_bytes + more > self.config.session_write_bytes_max {
             return ReserveOutcome::None;
         }
-        if !self.room.fits(len as usize, &self.config) {
-            return ReserveOutcome::Waits;
+        if !self.write_budget.fits(len as usize, &self.config) {
+            return ReserveOutcome::Blocked;
         }
         s.waiting.pop_front();
         s.write_bytes += more;
-        self.room.reserve_bytes(s, len as usize);
+        self.write_budget.reserve_bytes(s, len as usize);
         task.budget += more;
-        task.room = len as usize;
+        task.reserved_bytes = len as usize;
         task.since = now;
         task.waits_for_buffer = false;
         task.write.granted = len;
@@ -138,17 +138,17 @@ impl SessionMachine {
     }
 
     fn arm_stall_check(&mut self, now: Mono) {
-        if self.room.look_at == Mono::NEVER {
-            self.room.look_at = now + STALL_CHECK_INTERVAL;
-            self.add_timer(self.room.look_at, TimerKind::BufferStallCheck);
+        if self.write_budget.next_stall_check == Mono::NEVER {
+            self.write_budget.next_stall_check = now + STALL_CHECK_INTERVAL;
+            self.add_timer(self.write_budget.next_stall_check, TimerKind::BufferStallCheck);
         }
     }
 
     /// Closes stalled sessions that hold buffer space while others wait.
     pub(crate) fn on_stall_check_timer(&mut self, cx: &mut MachineContext<'_>) {
-        self.room.look_at = Mono::NEVER;
+        self.write_budget.next_stall_check = Mono::NEVER;
         self.grant_buffer_credit(cx);
-        while !self.room.waiting.is_empty() {
+        while !self.write_budget.waiting.is_empty() {
             let Some((session, _)) = self.longest_stalled_session(cx.now) else {
                 return self.arm_stall_check(cx.now);
             };
@@ -182,7 +182,7 @@ impl SessionMachine {
             .sessions
             .iter()
             .filter(|s| s.state != TargetSessionState::Ending)
-            .filter_map(|s| self.stuck(s));
+            .filter_map(|s| self.stall_info(s));
         let stuck = stuck
             .filter(|(since, ..)| now.since(*since) >= BUFFER_STALL_TIMEOUT)
             .min_by_key(|(since, ..)| *since);
@@ -190,12 +190,12 @@ impl SessionMachine {
     }
 
     /// If a session is not sending requested data or not reading its replies, returns since when, and the bytes that it holds.
-    fn stuck(&self, s: &Session) -> Option<(Mono, SessionId, usize)> {
+    fn stall_info(&self, s: &Session) -> Option<(Mono, SessionId, usize)> {
         let tasks = s.tasks.values().filter_map(|t| self.tasks.get(*t));
-        let silent = tasks.filter(|t| t.state == TaskState::Gathering && t.write.expects_data_out());
+        let silent = tasks.filter(|t| t.state == TaskState::ReceivingData && t.write.expects_data_out());
         let (mut since, mut held) = (None, 0);
         for task in silent {
-            held += task.room;
+            held += task.reserved_bytes;
             since = Some(since.map_or(task.since, |since: Mono| since.min(task.since)));
         }
         // Data for any command counts as progress, because the other commands wait their turn.

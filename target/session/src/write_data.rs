@@ -25,7 +25,7 @@ pub(crate) enum DataOutError {
     /// Unsolicited data that was not negotiated.
     UnexpectedUnsolicited,
     /// A different amount of data than agreed.
-    WrongAmount,
+    LengthMismatch,
     /// Data was lost or corrupted in transit.
     Lost,
     /// More than a command may carry.
@@ -37,7 +37,7 @@ pub(crate) enum DataOutError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DataOutState {
     Flowing,
-    Again,
+    Recovering,
     Failed(DataOutError),
 }
 
@@ -59,7 +59,7 @@ pub(crate) enum DataOutHandling {
     /// Discard the data, but process the end of the PDU.
     Discard,
     /// The PDU belongs to no open sequence.
-    Stray,
+    Unexpected,
 }
 
 /// The data that an R2T requests.
@@ -77,7 +77,7 @@ pub(crate) struct WriteData {
     chunks: Bufs,
     received: u32,
     unsolicited: Option<DataOutSequence>,
-    asked: SmallVec<[DataOutSequence; 2]>,
+    solicited: SmallVec<[DataOutSequence; 2]>,
     next: u32,
     r2t_sn: u32,
     flow: DataOutState,
@@ -106,7 +106,7 @@ impl WriteData {
             chunks: Bufs::new(),
             received: 0,
             unsolicited: open.then_some(sequence),
-            asked: SmallVec::new(),
+            solicited: SmallVec::new(),
             next: 0,
             r2t_sn: 0,
             flow: DataOutState::Flowing,
@@ -135,12 +135,12 @@ impl WriteData {
 
     /// Whether any R2T is still unanswered.
     pub fn has_outstanding_r2t(&self) -> bool {
-        !self.asked.is_empty()
+        !self.solicited.is_empty()
     }
 
     /// Whether the initiator still owes data, either announced as unsolicited or requested by an R2T.
     pub fn expects_data_out(&self) -> bool {
-        self.unsolicited.is_some() || !self.asked.is_empty()
+        self.unsolicited.is_some() || !self.solicited.is_empty()
     }
 
     pub fn fail(&mut self, fault: DataOutError) {
@@ -162,7 +162,9 @@ impl WriteData {
     /// The fault, once the transfer has failed and the initiator has stopped sending.
     pub fn failed(&self) -> Option<DataOutError> {
         match self.flow {
-            DataOutState::Failed(fault) if self.unsolicited.is_none() && self.asked.is_empty() => Some(fault),
+            DataOutState::Failed(fault) if self.unsolicited.is_none() && self.solicited.is_empty() => {
+                Some(fault)
+            }
             _ => None,
         }
     }
@@ -177,19 +179,19 @@ impl WriteData {
         if ttt.is_reserved() {
             self.unsolicited.as_mut()
         } else {
-            self.asked.iter_mut().find(|s| s.ttt == ttt)
+            self.solicited.iter_mut().find(|s| s.ttt == ttt)
         }
     }
 
     /// Decides from its header how to handle a Data-Out. `recovers` says whether the recovery level allows requesting lost data
     /// again.
-    pub fn begin(&mut self, pdu: &DataOut, recovers: bool) -> DataOutHandling {
+    pub fn begin_data_out(&mut self, pdu: &DataOut, recovers: bool) -> DataOutHandling {
         let (received, flow) = (self.received, self.flow);
         let Some(sequence) = self.find(pdu.ttt) else {
             if pdu.ttt.is_reserved() {
                 self.fail(DataOutError::UnexpectedUnsolicited);
             }
-            return DataOutHandling::Stray;
+            return DataOutHandling::Unexpected;
         };
         if flow != DataOutState::Flowing {
             return DataOutHandling::Discard;
@@ -198,14 +200,14 @@ impl WriteData {
         let solicited = !pdu.ttt.is_reserved();
         if pdu.data_sn != sequence.data_sn {
             // RFC 7143 7.9: a number out of order means that an earlier PDU was lost.
-            self.lost(recovers);
+            self.record_loss(recovers);
             return DataOutHandling::Discard;
         }
         if pdu.offset != received
             || end > u64::from(sequence.end)
             || (solicited && pdu.final_ && end != u64::from(sequence.end))
         {
-            self.fail(DataOutError::WrongAmount);
+            self.fail(DataOutError::LengthMismatch);
             return DataOutHandling::Discard;
         }
         sequence.data_sn = sequence.data_sn.next();
@@ -213,14 +215,15 @@ impl WriteData {
     }
 
     /// Records that data was lost or corrupted.
-    pub fn lost(&mut self, recovers: bool) {
+    pub fn record_loss(&mut self, recovers: bool) {
         if self.flow == DataOutState::Flowing {
-            self.flow = if recovers { DataOutState::Again } else { DataOutState::Failed(DataOutError::Lost) };
+            self.flow =
+                if recovers { DataOutState::Recovering } else { DataOutState::Failed(DataOutError::Lost) };
         }
     }
 
-    /// Handles the end of a Data-Out that [`WriteData::begin`] classified. `stored` says whether its data was stored.
-    pub fn end(&mut self, pdu: &DataOut, stored: bool) {
+    /// Handles the end of a Data-Out that [`WriteData::begin_data_out`] classified. `stored` says whether its data was stored.
+    pub fn end_data_out(&mut self, pdu: &DataOut, stored: bool) {
         if stored && self.flow == DataOutState::Flowing {
             self.received += pdu.data_len;
         }
@@ -231,29 +234,29 @@ impl WriteData {
                 self.unsolicited = None;
                 self.next = self.next.max(self.received);
             } else {
-                self.asked.retain(|s| s.ttt != pdu.ttt);
+                self.solicited.retain(|s| s.ttt != pdu.ttt);
             }
         }
-        self.settle();
+        self.resume_after_recovery();
     }
 
     /// Stops waiting for announced or requested data, in order to request it again or finally fail.
     pub fn stop_waiting(&mut self) {
-        self.lost(true);
+        self.record_loss(true);
         self.unsolicited = None;
-        self.asked.clear();
-        self.settle();
+        self.solicited.clear();
+        self.resume_after_recovery();
     }
 
-    fn settle(&mut self) {
-        if self.flow == DataOutState::Again && self.unsolicited.is_none() && self.asked.is_empty() {
+    fn resume_after_recovery(&mut self) {
+        if self.flow == DataOutState::Recovering && self.unsolicited.is_none() && self.solicited.is_empty() {
             self.flow = DataOutState::Flowing;
             self.next = self.received;
         }
     }
 
     /// The next R2T, if one may be sent now. `tag` derives its target transfer tag from its number.
-    pub fn ask(
+    pub fn next_r2t(
         &mut self,
         max_burst: u32,
         max_outstanding: u32,
@@ -263,14 +266,14 @@ impl WriteData {
         if self.flow != DataOutState::Flowing
             || self.unsolicited.is_some()
             || self.next >= end
-            || self.asked.len() >= max_outstanding as usize
+            || self.solicited.len() >= max_outstanding as usize
         {
             return None;
         }
         let range =
             R2tRange { r2t_sn: self.r2t_sn, offset: self.next, len: (end - self.next).min(max_burst) };
         let ttt = tag(range.r2t_sn);
-        self.asked.push(DataOutSequence {
+        self.solicited.push(DataOutSequence {
             ttt,
             start: range.offset,
             end: range.offset + range.len,
@@ -284,7 +287,7 @@ impl WriteData {
 
     /// The outstanding R2Ts.
     pub fn outstanding(&self) -> impl Iterator<Item = (Tag, R2tRange)> + '_ {
-        self.asked
+        self.solicited
             .iter()
             .map(|s| (s.ttt, R2tRange { r2t_sn: s.r2t_sn, offset: s.start, len: s.end - s.start }))
     }
@@ -347,7 +350,7 @@ impl WriteData {
     }
 
     /// Takes back the buffer that was lent for `at`.
-    pub fn give_back(&mut self, at: u32, mut buf: Buf) {
+    pub fn return_buffer(&mut self, at: u32, mut buf: Buf) {
         let (index, start, end) = self.chunk_of(at);
         if let Some(slot) = self.chunks.get_mut(index) {
             buf.widen();
@@ -380,8 +383,8 @@ mod tests {
     }
 
     fn feed(w: &mut WriteData, p: DataOut) -> DataOutHandling {
-        let handling = w.begin(&p, false);
-        w.end(&p, matches!(handling, DataOutHandling::Store(_)));
+        let handling = w.begin_data_out(&p, false);
+        w.end_data_out(&p, matches!(handling, DataOutHandling::Store(_)));
         handling
     }
 
@@ -390,12 +393,12 @@ mod tests {
         let mut w = WriteData::new(10_000, 3000, true);
         w.immediate(1000);
         w.granted = 10_000;
-        assert_eq!(w.ask(4000, 2, Tag), None, "unsolicited data is still coming");
+        assert_eq!(w.next_r2t(4000, 2, Tag), None, "unsolicited data is still coming");
         assert_eq!(feed(&mut w, pdu(Tag::RESERVED, 0, 1000, 1000, false)), DataOutHandling::Store(1000));
         assert_eq!(feed(&mut w, pdu(Tag::RESERVED, 1, 2000, 500, true)), DataOutHandling::Store(2000));
-        assert_eq!(w.ask(4000, 2, Tag), Some((Tag(0), R2tRange { r2t_sn: 0, offset: 2500, len: 4000 })));
-        assert_eq!(w.ask(4000, 2, Tag), Some((Tag(1), R2tRange { r2t_sn: 1, offset: 6500, len: 3500 })));
-        assert_eq!(w.ask(4000, 2, Tag), None);
+        assert_eq!(w.next_r2t(4000, 2, Tag), Some((Tag(0), R2tRange { r2t_sn: 0, offset: 2500, len: 4000 })));
+        assert_eq!(w.next_r2t(4000, 2, Tag), Some((Tag(1), R2tRange { r2t_sn: 1, offset: 6500, len: 3500 })));
+        assert_eq!(w.next_r2t(4000, 2, Tag), None);
         assert_eq!(feed(&mut w, pdu(Tag(0), 0, 2500, 4000, true)), DataOutHandling::Store(2500));
         assert!(!w.complete());
         assert_eq!(feed(&mut w, pdu(Tag(1), 0, 6500, 3500, true)), DataOutHandling::Store(6500));
@@ -407,15 +410,15 @@ mod tests {
         for (bad, fault) in [
             (pdu(Tag(0), 1, 0, 500, false), DataOutError::Lost),
             (pdu(Tag(0), 0xffff_ffff, 0, 500, false), DataOutError::Lost),
-            (pdu(Tag(0), 0, 1, 500, false), DataOutError::WrongAmount),
-            (pdu(Tag(0), 0, 0, 1001, false), DataOutError::WrongAmount),
-            (pdu(Tag(0), 0, 0, 999, true), DataOutError::WrongAmount),
-            (pdu(Tag(0), 0, u32::MAX, u32::MAX >> 8, false), DataOutError::WrongAmount),
+            (pdu(Tag(0), 0, 1, 500, false), DataOutError::LengthMismatch),
+            (pdu(Tag(0), 0, 0, 1001, false), DataOutError::LengthMismatch),
+            (pdu(Tag(0), 0, 0, 999, true), DataOutError::LengthMismatch),
+            (pdu(Tag(0), 0, u32::MAX, u32::MAX >> 8, false), DataOutError::LengthMismatch),
             (pdu(Tag::RESERVED, 0, 0, 10, false), DataOutError::UnexpectedUnsolicited),
         ] {
             let mut w = WriteData::new(1000, 0, false);
             w.granted = 1000;
-            assert!(w.ask(1000, 1, Tag).is_some());
+            assert!(w.next_r2t(1000, 1, Tag).is_some());
             assert!(!matches!(feed(&mut w, bad), DataOutHandling::Store(_)));
             if !bad.final_ {
                 assert_eq!(w.failed(), None, "the sequence has not ended");
@@ -430,17 +433,17 @@ mod tests {
     fn lost_data_is_requested_again_with_r2t() {
         let mut w = WriteData::new(3000, 0, false);
         w.granted = 3000;
-        assert!(w.ask(1000, 2, Tag).is_some() && w.ask(1000, 2, Tag).is_some());
+        assert!(w.next_r2t(1000, 2, Tag).is_some() && w.next_r2t(1000, 2, Tag).is_some());
         let p = pdu(Tag(0), 0, 0, 400, false);
-        assert_eq!(w.begin(&p, true), DataOutHandling::Store(0));
-        w.end(&p, true);
+        assert_eq!(w.begin_data_out(&p, true), DataOutHandling::Store(0));
+        w.end_data_out(&p, true);
         let p = pdu(Tag(0), 1, 400, 600, true);
-        assert_eq!(w.begin(&p, true), DataOutHandling::Store(400));
-        w.lost(true);
-        w.end(&p, false);
-        assert_eq!(w.ask(1000, 2, Tag), None, "the second sequence is still in flight");
+        assert_eq!(w.begin_data_out(&p, true), DataOutHandling::Store(400));
+        w.record_loss(true);
+        w.end_data_out(&p, false);
+        assert_eq!(w.next_r2t(1000, 2, Tag), None, "the second sequence is still in flight");
         assert_eq!(feed(&mut w, pdu(Tag(1), 0, 1000, 1000, true)), DataOutHandling::Discard);
-        assert_eq!(w.ask(1000, 2, Tag), Some((Tag(2), R2tRange { r2t_sn: 2, offset: 400, len: 1000 })));
+        assert_eq!(w.next_r2t(1000, 2, Tag), Some((Tag(2), R2tRange { r2t_sn: 2, offset: 400, len: 1000 })));
     }
 
     #[test]
@@ -453,7 +456,7 @@ mod tests {
         assert_eq!(w.chunks.len(), 1);
         let lent = w.lend(&pool, 100, len).unwrap();
         assert_eq!(lent.len(), FIRST_CHUNK_BYTES as usize - 100);
-        w.give_back(100, lent);
+        w.return_buffer(100, lent);
         for (i, part) in bytes.chunks(300_000).enumerate() {
             w.store(&pool, i as u32 * 300_000, part);
         }

@@ -86,7 +86,7 @@ impl BackingFiles {
         let dir = if store == BackingKind::Tmpfs { self.in_memory.path() } else { &self.on_disk };
         let path = dir.join(format!("{}-{unit}", store.name()));
         if !path.exists() {
-            self.make(&path, store, unit)?;
+            self.create_file(&path, store, unit)?;
         }
         // Read the file again, because the host may evict pages that have not been used for a while.
         match store {
@@ -97,7 +97,7 @@ impl BackingFiles {
         Ok(path)
     }
 
-    fn make(&self, path: &Path, store: BackingKind, unit: u32) -> Result<()> {
+    fn create_file(&self, path: &Path, store: BackingKind, unit: u32) -> Result<()> {
         let mib = if store == BackingKind::Null { 0 } else { self.size(unit) >> 20 };
         let chunk: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 23) as u8).collect();
         let mut file = File::create_new(path)?;

@@ -41,7 +41,7 @@ pub fn request(op: u8, tag: u32, offset: u64, len: u32) -> [u8; HEADER_BYTES] {
 }
 
 /// Reads the little-endian `u32` at offset `at` of a header.
-pub fn word(h: &[u8], at: usize) -> u32 {
+pub fn read_u32(h: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([h[at], h[at + 1], h[at + 2], h[at + 3]])
 }
 
@@ -204,8 +204,8 @@ impl BaselineServer {
         while connection.end - connection.start >= HEADER_BYTES {
             let at = connection.start;
             let h = &connection.rx[at..at + HEADER_BYTES];
-            let (op, tag, len) = (h[0], word(h, 4), word(h, 16) as usize);
-            let offset = u64::from(word(h, 8)) | u64::from(word(h, 12)) << 32;
+            let (op, tag, len) = (h[0], read_u32(h, 4), read_u32(h, 16) as usize);
+            let offset = u64::from(read_u32(h, 8)) | u64::from(read_u32(h, 12)) << 32;
             let body = if op == WRITE { len } else { 0 };
             if len > RX_BYTES / 4 {
                 bail!("a request of {len} bytes");

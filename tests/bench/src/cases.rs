@@ -17,7 +17,7 @@ pub enum LoadClient {
     /// libiscsi's `iscsi-perf`; reads only.
     IscsiPerf,
     /// The built-in load generator, with this number of sessions.
-    Ours(u32),
+    BuiltIn(u32),
 }
 
 /// One benchmark case, which is a row of the table.
@@ -36,9 +36,9 @@ pub struct BenchCase {
     /// Whether the target sends pages without copying them.
     pub zero_copy: bool,
     /// The first LUN.
-    pub unit: u32,
-    /// The number of LUNs, starting at `unit`, over which the sessions are spread.
-    pub units: u32,
+    pub first_lun: u32,
+    /// The number of LUNs, starting at `first_lun`, over which the sessions are spread.
+    pub lun_count: u32,
     /// How long the bare ring server may spin before it sleeps, as a latency-optimised target does.
     pub spin_us: u64,
 }
@@ -55,18 +55,18 @@ const fn case(name: &'static str, client: LoadClient, write: bool, bytes: u32, d
         store: BackingKind::Cache,
         reactors: 1,
         zero_copy: false,
-        unit,
-        units: 1,
+        first_lun: unit,
+        lun_count: 1,
         spin_us,
     }
 }
 
 const fn reads(name: &'static str, store: BackingKind, sessions: u32, bytes: u32, depth: u32) -> BenchCase {
-    BenchCase { store, ..case(name, LoadClient::Ours(sessions), false, bytes, depth) }
+    BenchCase { store, ..case(name, LoadClient::BuiltIn(sessions), false, bytes, depth) }
 }
 
 const fn writes(name: &'static str, store: BackingKind, sessions: u32, bytes: u32, depth: u32) -> BenchCase {
-    BenchCase { store, ..case(name, LoadClient::Ours(sessions), true, bytes, depth) }
+    BenchCase { store, ..case(name, LoadClient::BuiltIn(sessions), true, bytes, depth) }
 }
 
 const SMALL_IO_BYTES: u32 = 4 << 10;
@@ -85,8 +85,8 @@ pub const CASES: &[BenchCase] = &[
     // The LUN is as large as the 64 LUNs together, so that caches help both cases equally.
     reads("read-4k-64x4", Cache, 64, SMALL_IO_BYTES, 4),
     BenchCase {
-        unit: FIRST_SMALL_LUN,
-        units: 64,
+        first_lun: FIRST_SMALL_LUN,
+        lun_count: 64,
         ..reads("read-4k-64x4-64luns", Cache, 64, SMALL_IO_BYTES, 4)
     },
     writes("write-4k-qd32", Cache, 1, SMALL_IO_BYTES, 32),
@@ -111,7 +111,7 @@ pub const CASES: &[BenchCase] = &[
     },
     BenchCase { reactors: 2, ..reads("two-read-4k-8x32", Cache, 8, SMALL_IO_BYTES, 32) },
     BenchCase { reactors: 2, ..reads("two-null-4k-8x32", Null, 8, SMALL_IO_BYTES, 32) },
-    BenchCase { reactors: 2, units: 8, ..reads("two-null-4k-8x32-8luns", Null, 8, SMALL_IO_BYTES, 32) },
+    BenchCase { reactors: 2, lun_count: 8, ..reads("two-null-4k-8x32-8luns", Null, 8, SMALL_IO_BYTES, 32) },
 ];
 
 /// One measurement of a case on a server.
@@ -140,7 +140,7 @@ pub fn run(
 ) -> Result<Vec<CaseResult>> {
     let setup = TargetSetup {
         store: case.store,
-        units: case.unit + case.units - 1,
+        lun_count: case.first_lun + case.lun_count - 1,
         reactors: case.reactors,
         zero_copy: case.zero_copy,
     };
@@ -148,7 +148,7 @@ pub fn run(
         .iter()
         .copied()
         .filter(|kind| case.reactors == 1 || matches!(kind, ServerKind::Before | ServerKind::Plinth));
-    let LoadClient::Ours(sessions) = case.client else {
+    let LoadClient::BuiltIn(sessions) = case.client else {
         let one = |kind| {
             let server = RunningServer::target(kind, places, setup)?;
             let _profile = profile.then(|| PerfRecording::start(&server, time)).transpose()?;
@@ -158,13 +158,17 @@ pub fn run(
     };
     let start = |kind| -> Result<(LoadGenerator, RunningServer)> {
         let server = match kind {
-            ServerKind::Bare => {
-                RunningServer::bare(places, (case.store, bare_unit(case)), sessions as usize, case.spin_us)?
-            }
+            ServerKind::Bare => RunningServer::start_baseline(
+                places,
+                (case.store, baseline_lun(case)),
+                sessions as usize,
+                case.spin_us,
+            )?,
             _ => RunningServer::target(kind, places, setup)?,
         };
-        let unit =
-            |i: u32| if kind == ServerKind::Bare { bare_unit(case) } else { case.unit + i % case.units };
+        let unit = |i: u32| {
+            if kind == ServerKind::Bare { baseline_lun(case) } else { case.first_lun + i % case.lun_count }
+        };
         let sessions = (0..sessions).map(|i| server.session(i, unit(i), places));
         let mut load =
             LoadGenerator::new(sessions.collect::<Result<_>>()?, case.pattern, Duration::ZERO, server.pid())?;
@@ -188,7 +192,7 @@ pub fn run(
 }
 
 /// Returns the only LUN of the bare ring server. The large file replaces all the small ones.
-fn bare_unit(case: &BenchCase) -> u32 {
+fn baseline_lun(case: &BenchCase) -> u32 {
     if case.pattern.write { WRITE_LUN } else { READ_LUN }
 }
 
@@ -200,7 +204,7 @@ fn iscsi_perf(case: &BenchCase, server: &RunningServer, time: Duration) -> Resul
     if case.pattern.random {
         command.arg("-r");
     }
-    command.arg(server.url(case.unit)).stdin(Stdio::null());
+    command.arg(server.url(case.first_lun)).stdin(Stdio::null());
     let (before, children, start) = (cpu::process_time(server.pid())?, cpu::children_time()?, Instant::now());
     let out = command.output().context("start iscsi-perf (Debian's libiscsi-bin)")?;
     let (wall, after) = (start.elapsed(), cpu::process_time(server.pid())?);
@@ -227,23 +231,23 @@ pub struct IdleCost {
     /// The number of sessions.
     pub sessions: u32,
     /// The number of LUNs in the target.
-    pub units: u32,
+    pub lun_count: u32,
     /// CPU time per second, in microseconds.
     pub cpu_us_a_second: f64,
     /// Resident memory with the sessions logged in, in bytes.
-    pub resident: u64,
+    pub resident_bytes: u64,
     /// Resident memory before the logins, in bytes.
-    pub resident_before: u64,
+    pub resident_bytes_before: u64,
 }
 
 /// Logs in `count` sessions and measures the server while they are idle.
-pub fn idle(kind: ServerKind, places: &BenchPaths, count: u32, units: u32) -> Result<IdleCost> {
+pub fn measure_idle(kind: ServerKind, places: &BenchPaths, count: u32, units: u32) -> Result<IdleCost> {
     let server = RunningServer::target(
         kind,
         places,
-        TargetSetup { store: Cache, units, reactors: 1, zero_copy: false },
+        TargetSetup { store: Cache, lun_count: units, reactors: 1, zero_copy: false },
     )?;
-    let resident_before = cpu::resident(server.pid())?;
+    let resident_before = cpu::resident_bytes(server.pid())?;
     let sessions = (0..count)
         .map(|i| server.session(i, READ_LUN, places))
         .collect::<Result<Vec<_>>>()
@@ -253,9 +257,16 @@ pub fn idle(kind: ServerKind, places: &BenchPaths, count: u32, units: u32) -> Re
     std::thread::sleep(Duration::from_secs(3));
     let used = cpu::process_time(server.pid())? - before;
     let cpu_us_a_second = used.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64();
-    let resident = cpu::resident(server.pid())?;
+    let resident = cpu::resident_bytes(server.pid())?;
     drop(sessions);
-    Ok(IdleCost { kind, sessions: count, units, cpu_us_a_second, resident, resident_before })
+    Ok(IdleCost {
+        kind,
+        sessions: count,
+        lun_count: units,
+        cpu_us_a_second,
+        resident_bytes: resident,
+        resident_bytes_before: resident_before,
+    })
 }
 
 /// A `perf record` of a server. The report is printed on drop.

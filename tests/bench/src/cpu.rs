@@ -31,7 +31,7 @@ fn clock_time(clock: libc::clockid_t) -> Result<Duration> {
 }
 
 /// Resident memory of a process, in bytes.
-pub fn resident(pid: u32) -> Result<u64> {
+pub fn resident_bytes(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).context("no VmRSS")?;
     Ok(line.trim().trim_end_matches(" kB").trim().parse::<u64>()? * 1024)

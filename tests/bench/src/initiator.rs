@@ -29,7 +29,7 @@ pub fn run(places: &BenchPaths, plinth: &Path, time: Duration, rounds: u32) -> R
     let server = RunningServer::target(
         ServerKind::Plinth,
         places,
-        TargetSetup { store: BackingKind::Cache, units: 1, reactors: 1, zero_copy: false },
+        TargetSetup { store: BackingKind::Cache, lun_count: 1, reactors: 1, zero_copy: false },
     )?;
     let url = server.url(READ_LUN);
     cpu::pin(None, CLIENT_CORE)?;
@@ -52,7 +52,7 @@ pub fn run(places: &BenchPaths, plinth: &Path, time: Duration, rounds: u32) -> R
     println!(
         "\n| fio on ext4, 4 KiB, depth 32, direct | device | IOPS | machine's CPU us/IO |\n|---|---|---:|---:|"
     );
-    for device in [MountedDevice::plain(places)?, MountedDevice::attached(places)?] {
+    for device in [MountedDevice::on_loop_device(places)?, MountedDevice::attached(places)?] {
         device.measure(time)?;
     }
     Ok(())
@@ -138,7 +138,7 @@ impl MountedDevice {
     }
 
     /// Creates a loop device with direct I/O on a file.
-    fn plain(places: &BenchPaths) -> Result<Self> {
+    fn on_loop_device(places: &BenchPaths) -> Result<Self> {
         let dir = places.dir.join("plain");
         std::fs::create_dir_all(&dir)?;
         let file = dir.join("disk.img");

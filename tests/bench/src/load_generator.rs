@@ -108,7 +108,7 @@ struct LoadSession {
     /// Whether the receive in flight discards its data.
     dropping: bool,
     out: PendingOutput,
-    flying: PendingOutput,
+    in_flight: PendingOutput,
     sending: bool,
     message: VectoredMessage,
     free: Vec<u32>,
@@ -156,7 +156,7 @@ impl LoadGenerator {
             skip: 0,
             dropping: false,
             out: PendingOutput::default(),
-            flying: PendingOutput::default(),
+            in_flight: PendingOutput::default(),
             sending: false,
             message: VectoredMessage::default(),
             free: (0..pattern.depth).rev().collect(),
@@ -189,11 +189,11 @@ impl LoadGenerator {
 
     /// Warms up for `warm`, then measures for `time`. Outstanding replies are not processed until the next call.
     pub fn measure(&mut self, warm: Duration, time: Duration) -> Result<LoadResult> {
-        self.turns(Instant::now() + warm)?;
+        self.run_until(Instant::now() + warm)?;
         self.count = 0;
         self.latencies.fill(0);
         let (server, client, start) = (cpu::process_time(self.pid)?, cpu::thread_time()?, Instant::now());
-        self.turns(start + time)?;
+        self.run_until(start + time)?;
         let wall = start.elapsed();
         Ok(LoadResult {
             count: self.count,
@@ -215,7 +215,7 @@ impl LoadGenerator {
         found.unwrap_or(LATENCIES) as u32
     }
 
-    fn turns(&mut self, until: Instant) -> Result<()> {
+    fn run_until(&mut self, until: Instant) -> Result<()> {
         loop {
             self.ring.wait(Some(until))?;
             self.now = Instant::now();
@@ -227,7 +227,7 @@ impl LoadGenerator {
                 }
                 if send {
                     self.sessions[s].sending = false;
-                    self.sessions[s].flying.clear();
+                    self.sessions[s].in_flight.clear();
                 } else {
                     self.received(s, result as usize)?;
                     self.receive(s)?;
@@ -308,17 +308,17 @@ impl LoadGenerator {
         if session.out.is_empty() {
             return Ok(());
         }
-        std::mem::swap(&mut session.out, &mut session.flying);
+        std::mem::swap(&mut session.out, &mut session.in_flight);
         session.sending = true;
         session.message.clear();
         let mut from = 0;
-        for &(to, data) in &session.flying.pieces {
-            session.message.add(&session.flying.headers[from..to]);
+        for &(to, data) in &session.in_flight.pieces {
+            session.message.add(&session.in_flight.headers[from..to]);
             session.message.add(&self.data[..data]);
             from = to;
         }
-        if from < session.flying.headers.len() {
-            session.message.add(&session.flying.headers[from..]);
+        if from < session.in_flight.headers.len() {
+            session.message.add(&session.in_flight.headers[from..]);
         }
         if session.message.len() > 1024 {
             bail!("{} pieces in one send", session.message.len());

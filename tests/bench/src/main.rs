@@ -119,7 +119,7 @@ impl Arguments {
     }
 
     /// Returns the path of the Plinth binary.
-    fn ours(&self) -> Result<PathBuf> {
+    fn plinth_binary(&self) -> Result<PathBuf> {
         let beside = std::env::current_exe()?.with_file_name("plinth");
         let ours = self.plinth.clone().or(beside.exists().then_some(beside));
         // The path must be absolute, because the binary is also started from other directories.
@@ -127,13 +127,14 @@ impl Arguments {
         std::path::absolute(ours).context("--plinth")
     }
 
-    fn places(&self, dir: PathBuf) -> Result<BenchPaths> {
+    fn bench_paths(&self, dir: PathBuf) -> Result<BenchPaths> {
         let folder = self.tgtd.parent().context("--tgtd names no folder")?;
         let plain = |path: PathBuf| Program { path, first: Vec::new() };
         let part = |path: &PathBuf, name: &str| Program { path: path.clone(), first: vec![name.to_owned()] };
         let stock = (ServerKind::Tgt, (plain(self.tgtd.clone()), plain(folder.join("tgtadm"))));
         let ours =
-            [(ServerKind::Before, self.before.clone()), (ServerKind::Plinth, self.ours().ok())].into_iter();
+            [(ServerKind::Before, self.before.clone()), (ServerKind::Plinth, self.plinth_binary().ok())]
+                .into_iter();
         let ours =
             ours.filter_map(|(kind, path)| path.map(|p| (kind, (part(&p, "tgtd"), part(&p, "tgtadm")))));
         Ok(BenchPaths {
@@ -158,7 +159,7 @@ fn main() -> Result<()> {
     if let Some(BenchCommand::Cluster(wishes)) = &arguments.command {
         let needs = [("corosync", "corosync"), ("iproute2", "ip"), ("nftables", "nft")];
         interop::apt::require(&needs)?;
-        return cluster::run(wishes, &arguments.ours()?, dir.path());
+        return cluster::run(wishes, &arguments.plinth_binary()?, dir.path());
     }
     if let Some(BenchCommand::Failover(wishes)) = &arguments.command {
         return failover::run(wishes, dir.path());
@@ -176,11 +177,11 @@ fn main() -> Result<()> {
         interop::apt::require(&[("fio", "fio"), ("qemu-system-common", "qemu-storage-daemon")])?;
         return replica::run(dir.path(), Duration::from_secs(arguments.seconds), arguments.rounds, only);
     }
-    let places = arguments.places(dir.path().to_owned())?;
+    let places = arguments.bench_paths(dir.path().to_owned())?;
     if let Some(BenchCommand::Initiator) = &arguments.command {
         interop::apt::require(&[("libiscsi-bin", "iscsi-perf"), ("fio", "fio"), ("e2fsprogs", "mkfs.ext4")])?;
         let time = Duration::from_secs(arguments.seconds);
-        return initiator::run(&places, &arguments.ours()?, time, arguments.rounds);
+        return initiator::run(&places, &arguments.plinth_binary()?, time, arguments.rounds);
     }
     cpu::pin(None, CLIENT_CORE)?;
     raise_files_limit()?;
@@ -203,7 +204,7 @@ fn table(arguments: &Arguments, places: &BenchPaths) -> Result<()> {
     for &kind in kinds.iter().filter(|&&kind| kind != ServerKind::Bare && arguments.wants_case("idle")) {
         for units in [1, backing_files::LUN_COUNT] {
             eprintln!("1,000 idle sessions on {} with {units} units", kind.name());
-            match cases::idle(kind, places, 1000, units) {
+            match cases::measure_idle(kind, places, 1000, units) {
                 Ok(i) => idle.push(i),
                 Err(e) if kind == ServerKind::Tgt => eprintln!("1,000 sessions on tgt: {e:#}"),
                 Err(e) => return Err(e),

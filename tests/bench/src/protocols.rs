@@ -25,7 +25,7 @@ impl WireProtocol for BareProtocol {
     }
 
     fn reply(&mut self, _: &mut PendingOutput, header: &[u8; 48]) -> Result<(usize, Option<u32>)> {
-        Ok((baseline_server::word(header, 16) as usize, Some(baseline_server::word(header, 4))))
+        Ok((baseline_server::read_u32(header, 16) as usize, Some(baseline_server::read_u32(header, 4))))
     }
 }
 
@@ -128,7 +128,7 @@ impl IscsiProtocol {
             }
             self.exp_stat_sn = l.sn.stat_sn.next();
             self.max_cmd_sn = l.sn.max_cmd_sn;
-            self.take_keys(&data)?;
+            self.apply_login_keys(&data)?;
             if l.transit == Some(LoginStage::FullFeature) {
                 return Ok(());
             }
@@ -137,7 +137,7 @@ impl IscsiProtocol {
         bail!("the login to {target} does not end")
     }
 
-    fn take_keys(&mut self, data: &[u8]) -> Result<()> {
+    fn apply_login_keys(&mut self, data: &[u8]) -> Result<()> {
         for pair in data.split(|&b| b == 0).filter(|p| !p.is_empty()) {
             let pair = std::str::from_utf8(pair)?;
             let (key, value) = pair.split_once('=').with_context(|| format!("no '=' in {pair:?}"))?;
@@ -166,14 +166,14 @@ impl IscsiProtocol {
                 let (response, data) = receive(socket)?;
                 match response {
                     ResponsePdu::DataIn(d) => {
-                        self.numbers(&d.sn, d.status.is_some());
+                        self.update_sequence_numbers(&d.sn, d.status.is_some());
                         capacity = data.get(..12).map(<[u8]>::to_vec);
                         if d.status == Some(0) {
                             break;
                         }
                     }
                     ResponsePdu::Scsi(r) => {
-                        self.numbers(&r.sn, true);
+                        self.update_sequence_numbers(&r.sn, true);
                         if r.status != 0 {
                             capacity = None;
                         }
@@ -191,7 +191,7 @@ impl IscsiProtocol {
         bail!("the unit does not say its size")
     }
 
-    fn numbers(&mut self, sn: &iscsi::pdu::TargetSequenceNumbers, status: bool) {
+    fn update_sequence_numbers(&mut self, sn: &iscsi::pdu::TargetSequenceNumbers, status: bool) {
         if status {
             self.exp_stat_sn = sn.stat_sn.next();
         }
@@ -273,7 +273,7 @@ impl WireProtocol for IscsiProtocol {
         let data = frame.data_len as usize + frame.padding();
         match ResponsePdu::parse(header)? {
             ResponsePdu::DataIn(d) => {
-                self.numbers(&d.sn, d.status.is_some());
+                self.update_sequence_numbers(&d.sn, d.status.is_some());
                 match d.status {
                     None => Ok((data, None)),
                     Some(0) => Ok((data, Some(d.itt.0))),
@@ -281,19 +281,19 @@ impl WireProtocol for IscsiProtocol {
                 }
             }
             ResponsePdu::Scsi(r) => {
-                self.numbers(&r.sn, true);
+                self.update_sequence_numbers(&r.sn, true);
                 if r.status != 0 {
                     bail!("a command ended with status {:#04x}", r.status);
                 }
                 Ok((data, Some(r.itt.0)))
             }
             ResponsePdu::R2t(r) => {
-                self.numbers(&r.sn, false);
+                self.update_sequence_numbers(&r.sn, false);
                 self.data_out(out, r.itt, r.ttt, r.offset, r.desired_len);
                 Ok((data, None))
             }
             ResponsePdu::NopIn(n) => {
-                self.numbers(&n.sn, !n.itt.is_reserved());
+                self.update_sequence_numbers(&n.sn, !n.itt.is_reserved());
                 if !n.ttt.is_reserved() {
                     let mut bhs = [0; BHS_LEN];
                     NopOut {

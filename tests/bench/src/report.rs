@@ -81,7 +81,7 @@ pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
     let _ = writeln!(out, "|---|{}", "---:|".repeat(kinds.len() + 2));
     for case in CASES.iter().filter(|case| rows.iter().any(|row| row.case.name == case.name)) {
         let middle =
-            |kind, of: fn(&LoadResult) -> f64| median(turns(rows, case.name, kind).map(of).collect());
+            |kind, of: fn(&LoadResult) -> f64| median(case_results(rows, case.name, kind).map(of).collect());
         let _ = write!(out, "| {} |", case.name);
         for &kind in &kinds {
             let cell = middle(kind, LoadResult::iops).zip(middle(kind, LoadResult::cpu_us));
@@ -97,7 +97,7 @@ pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
             p99.map(|us| us.to_string()).unwrap_or_default()
         );
     }
-    let judged: String = GOALS.iter().filter_map(|bar| judge(rows, bar)).collect();
+    let judged: String = GOALS.iter().filter_map(|bar| evaluate_goal(rows, bar)).collect();
     if !judged.is_empty() {
         let _ = write!(
             out,
@@ -110,16 +110,16 @@ pub fn report(rows: &[CaseResult], idle: &[IdleCost]) -> String {
             "\n{} idle sessions on {} with {} units: {:.0} us CPU a second, {:.1} MiB resident ({:.1} MiB before them).",
             i.sessions,
             i.kind.name(),
-            i.units,
+            i.lun_count,
             i.cpu_us_a_second,
-            i.resident as f64 / 1_048_576.0,
-            i.resident_before as f64 / 1_048_576.0
+            i.resident_bytes as f64 / 1_048_576.0,
+            i.resident_bytes_before as f64 / 1_048_576.0
         );
     }
     out
 }
 
-fn turns<'a>(
+fn case_results<'a>(
     rows: &'a [CaseResult],
     case: &'a str,
     kind: ServerKind,
@@ -138,8 +138,11 @@ fn short(number: f64) -> String {
     format!("{number:.decimals$}")
 }
 
-fn judge(rows: &[CaseResult], (case, figure, other, its_case, enough): &PerformanceGoal) -> Option<String> {
-    let pairs = turns(rows, case, Plinth).zip(turns(rows, its_case.unwrap_or(case), *other));
+fn evaluate_goal(
+    rows: &[CaseResult],
+    (case, figure, other, its_case, enough): &PerformanceGoal,
+) -> Option<String> {
+    let pairs = case_results(rows, case, Plinth).zip(case_results(rows, its_case.unwrap_or(case), *other));
     let mut ratios: Vec<f64> = pairs.map(|(ours, theirs)| figure.of(ours) / figure.of(theirs)).collect();
     ratios.sort_by(f64::total_cmp);
     let [least, ratio, most] = [1, 2, 3].map(|quarters| ratios.get(ratios.len() * quarters / 4).copied());

@@ -85,7 +85,7 @@ pub struct TargetSetup {
     /// The backing store of the LUNs.
     pub store: BackingKind,
     /// The number of LUNs, which are numbered from 1.
-    pub units: u32,
+    pub lun_count: u32,
     /// The number of reactors. With more than one, the target also uses the client's core.
     pub reactors: u32,
     /// Whether Plinth's LUNs have `zero-copy` in their bsopts.
@@ -144,7 +144,7 @@ impl RunningServer {
         ];
         let own = own.iter().filter(|(is_on, _)| *is_on).map(|(_, word)| *word).collect::<Vec<_>>().join(":");
         let own: &[&str] = if own.is_empty() { &[] } else { &["--bsopts", &own] };
-        for lun in 1..=setup.units {
+        for lun in 1..=setup.lun_count {
             let (file, lun) = (places.files.of(setup.store, lun)?.display().to_string(), lun.to_string());
             let unit = ["logicalunit", "--op", "new", "--tid", "1", "--lun", &lun, "-b", &file];
             run(adm, &control, &[&lld[..], &unit[..], setup.store.options(), own].concat())?;
@@ -155,7 +155,7 @@ impl RunningServer {
     }
 
     /// Starts the bare ring server for `connections` connections.
-    pub fn bare(
+    pub fn start_baseline(
         places: &BenchPaths,
         (store, lun): (BackingKind, u32),
         connections: usize,
@@ -164,11 +164,11 @@ impl RunningServer {
         let start =
             |command: &mut Command| spawn_pinned(command.args(["--store", store.name()]), &[SERVER_CORE]);
         let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, testkit::ports::reserve_port()));
-        RunningServer::bare_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
+        RunningServer::start_baseline_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
     }
 
     /// Starts the bare ring server on `file`. `start` spawns the process and decides where it runs.
-    pub fn bare_on(
+    pub fn start_baseline_on(
         portal: SocketAddr,
         file: &Path,
         connections: usize,

@@ -33,21 +33,23 @@ pub fn search_path() -> std::ffi::OsString {
 
 /// Runs a command, which must succeed.
 pub fn run(command: &mut Command) -> Result<()> {
-    let status = command.status().map_err(|error| format!("cannot start {}: {error}", shown(command)))?;
-    if status.success() { Ok(()) } else { Err(format!("{}: {status}", shown(command)).into()) }
+    let status =
+        command.status().map_err(|error| format!("cannot start {}: {error}", format_command(command)))?;
+    if status.success() { Ok(()) } else { Err(format!("{}: {status}", format_command(command)).into()) }
 }
 
 /// Runs a command, which must succeed, and returns its standard output.
 pub fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().map_err(|error| format!("cannot start {}: {error}", shown(command)))?;
+    let output =
+        command.output().map_err(|error| format!("cannot start {}: {error}", format_command(command)))?;
     if !output.status.success() {
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        return Err(format!("{}: {}\n{text}", shown(command), output.status).into());
+        return Err(format!("{}: {}\n{text}", format_command(command), output.status).into());
     }
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn shown(command: &Command) -> String {
+fn format_command(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }

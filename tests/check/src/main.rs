@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     let names: Vec<&str> = arguments.iter().copied().filter(|argument| *argument != "--list").collect();
     match select(&names) {
         Ok(steps) if names.len() < arguments.len() => {
-            steps.iter().for_each(|step| println!("{:12} {}", step.name, step.about));
+            steps.iter().for_each(|step| println!("{:12} {}", step.name, step.description));
             ExitCode::SUCCESS
         }
         Ok(steps) => run(&steps),
@@ -76,7 +76,7 @@ fn run(steps: &[&Step]) -> ExitCode {
     }
     let (start, mut summary, mut status) = (Instant::now(), Vec::new(), ExitCode::SUCCESS);
     for step in steps {
-        println!("== {}: {}", step.name, step.about);
+        println!("== {}: {}", step.name, step.description);
         let step_start = Instant::now();
         let (verdict, detail) = match (step.run)() {
             Ok(detail) => ("ok", detail),

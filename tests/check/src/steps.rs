@@ -24,7 +24,7 @@ pub enum Level {
 
 pub struct Step {
     pub name: &'static str,
-    pub about: &'static str,
+    pub description: &'static str,
     pub levels: &'static [Level],
     /// Returns a remark for the summary.
     pub run: fn() -> Result<String>,
@@ -35,53 +35,68 @@ const QUICK_AND_ALL: &[Level] = &[Level::Quick, Level::All];
 const ALL_ONLY: &[Level] = &[Level::All];
 
 pub const STEPS: &[Step] = &[
-    Step { name: "format", about: "rustfmt", levels: QUICK_AND_ALL, run: || cargo("fmt --all --check") },
+    Step {
+        name: "format",
+        description: "rustfmt",
+        levels: QUICK_AND_ALL,
+        run: || cargo("fmt --all --check"),
+    },
     Step {
         name: "lint",
-        about: "clippy on all code, with warnings as errors",
+        description: "clippy on all code, with warnings as errors",
         levels: QUICK_AND_ALL,
         run: || cargo("clippy -q --locked --workspace --all-targets -- -D warnings"),
     },
     Step {
         name: "build",
-        about: "compile the tests",
+        description: "compile the tests",
         levels: &[Level::Quick, Level::Integration, Level::All],
         run: || cargo(BUILD),
     },
     Step {
         name: "tests",
-        about: "layer rules, unit and property tests, simulators, one smoke test per subsystem",
+        description: "layer rules, unit and property tests, simulators, one smoke test per subsystem",
         levels: QUICK_AND_ALL,
         run: tests,
     },
-    Step { name: "doctests", about: "examples in doc comments", levels: QUICK_AND_ALL, run: doctests },
+    Step { name: "doctests", description: "examples in doc comments", levels: QUICK_AND_ALL, run: doctests },
     Step {
         name: "suites",
-        about: "the most valuable interop and e2e cases, and a short fuzz run",
+        description: "the most valuable interop and e2e cases, and a short fuzz run",
         levels: &[Level::Integration],
         run: || suites("integration"),
     },
     Step {
         name: "suites",
-        about: "all interop and e2e cases, including those of the packages, and a short fuzz run",
+        description: "all interop and e2e cases, including those of the packages, and a short fuzz run",
         levels: ALL_ONLY,
         run: || suites("suites"),
     },
-    Step { name: "simulator", about: "200 fixed seeds and 100 new ones", levels: ALL_ONLY, run: simulator },
+    Step {
+        name: "simulator",
+        description: "200 fixed seeds and 100 new ones",
+        levels: ALL_ONLY,
+        run: simulator,
+    },
     Step {
         name: "product",
-        about: "clippy without the features of the tests, which finds test code left in the product",
+        description: "clippy without the features of the tests, which finds test code left in the product",
         levels: ALL_ONLY,
         run: || cargo("clippy -q --locked -p plinth -p plinth-quickstart -- -D warnings"),
     },
-    Step { name: "packages", about: "the release build as .deb and .rpm", levels: ALL_ONLY, run: packages },
+    Step {
+        name: "packages",
+        description: "the release build as .deb and .rpm",
+        levels: ALL_ONLY,
+        run: packages,
+    },
     Step {
         name: "deny",
-        about: "licenses, advisories and sources of dependencies",
+        description: "licenses, advisories and sources of dependencies",
         levels: ALL_ONLY,
         run: deny,
     },
-    Step { name: "doc", about: "rustdoc, with warnings as errors", levels: ALL_ONLY, run: doc },
+    Step { name: "doc", description: "rustdoc, with warnings as errors", levels: ALL_ONLY, run: doc },
 ];
 
 fn cargo(arguments: &str) -> Result<String> {

@@ -19,16 +19,19 @@ const OTHER_INITIATOR: &str = "iqn.2026-11.org.plinth.e2e:Other";
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::target::silent_connections_do_not_block_other_hosts", silent);
+    registry.add_on_two_hosts(
+        "e2e::target::silent_connections_do_not_block_other_hosts",
+        silent_connections_do_not_block,
+    );
     registry.add_on_two_hosts("e2e::target::stalled_writers_do_not_block_others", stopped_writers);
     registry.add_on_two_hosts("e2e::target::login_names_are_folded_hidden_and_escaped", names);
     registry.add_on_two_hosts("e2e::target::reservations_follow_the_disk", reservations);
     registry.add_on_two_hosts("e2e::target::lun_counters_outlive_sessions", counters);
 }
 
-fn silent(world: &TargetEnv) -> Result<()> {
+fn silent_connections_do_not_block(world: &TargetEnv) -> Result<()> {
     let _target = world.target("silent", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 64 * MIB, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let many = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 100;
         let _silent: Vec<TcpStream> = (0..many)
             .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET_SECOND_LINK), DEFAULT_TIMEOUT)?))
@@ -36,7 +39,7 @@ fn silent(world: &TargetEnv) -> Result<()> {
         for number in 0..20 {
             RawInitiator::login(portal(TARGET), 300 + number, IQN)
                 .context("from another address")?
-                .settle(1)?;
+                .clear_unit_attentions(1)?;
         }
         Ok(())
     })
@@ -44,7 +47,7 @@ fn silent(world: &TargetEnv) -> Result<()> {
 
 fn stopped_writers(world: &TargetEnv) -> Result<()> {
     let _target = world.target("stopped", &[portal(TARGET), portal(TARGET_SECOND_LINK)], 64 * MIB, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let data = vec![0x5a; 16 << 20];
         // Enough hosts to exceed the write buffer limits of all reactors together.
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -52,18 +55,18 @@ fn stopped_writers(world: &TargetEnv) -> Result<()> {
         let mut stopped = Vec::new();
         for number in 0..u32::try_from(hosts)? {
             let mut client = RawInitiator::login(portal(TARGET_SECOND_LINK), 400 + number, IQN)?;
-            client.settle(1)?;
+            client.clear_unit_attentions(1)?;
             for _ in 0..4 {
                 client.start(1, &rw(0x2a, 0, 32768, 0), &data, 0)?;
             }
             stopped.push(client);
         }
         let mut well_behaved = RawInitiator::login(portal(TARGET), 399, IQN)?;
-        well_behaved.settle(1)?;
+        well_behaved.clear_unit_attentions(1)?;
         well_behaved.read(1, 0, 512)?;
         well_behaved
             .write(1, 0, &data[..1 << 20])?
-            .good()
+            .expect_good()
             .context("a write while other writers are stalled")?;
         Ok(())
     })
@@ -94,7 +97,7 @@ fn names(world: &TargetEnv) -> Result<()> {
     target.add_target(2, OTHER_INITIATOR)?;
     let rule = ["--mode", "target", "--op", "bind", "--tid", "2", "-Q", "iqn.1998-01.com.vmware:ESX01"];
     target.admin(&rule)?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let status = |initiator: &str, target: &str| -> Result<[u8; 2]> {
             Ok(login(portal(TARGET), &[("InitiatorName", initiator), ("TargetName", target)])?.1)
         };
@@ -122,13 +125,13 @@ fn names(world: &TargetEnv) -> Result<()> {
 /// PERSISTENT RESERVE OUT.
 fn reserve(client: &mut RawInitiator, action: u8, kind: u8, old: u64, new: u64, flags: u8) -> Result<()> {
     let data = [&old.to_be_bytes()[..], &new.to_be_bytes(), &[0, 0, 0, 0, flags, 0, 0, 0]].concat();
-    client.command(1, &[0x5f, action, kind, 0, 0, 0, 0, 0, 24, 0], &data, 0)?.good().map(drop)
+    client.command(1, &[0x5f, action, kind, 0, 0, 0, 0, 0, 24, 0], &data, 0)?.expect_good().map(drop)
 }
 
 /// Registers with APTPL and takes a Write Exclusive reservation.
-fn hold(number: u32) -> Result<RawInitiator> {
+fn register_and_reserve(number: u32) -> Result<RawInitiator> {
     let mut client = RawInitiator::login(portal(TARGET), number, IQN)?;
-    client.settle(1)?;
+    client.clear_unit_attentions(1)?;
     reserve(&mut client, 0, 0, 0, 7, 1)?;
     reserve(&mut client, 1, 1, 7, 0, 0)?;
     Ok(client)
@@ -137,11 +140,11 @@ fn hold(number: u32) -> Result<RawInitiator> {
 /// Returns the status of a write from another initiator.
 fn write_by(number: u32, target: &str) -> Result<u8> {
     let mut client = RawInitiator::login(portal(TARGET), number, target)?;
-    client.settle(1)?;
+    client.clear_unit_attentions(1)?;
     Ok(client.write(1, 0, &[1; 512])?.status)
 }
 
-fn unit(target: &mut Target, tid: u32, path: &Path, params: &str) -> Result<()> {
+fn add_lun(target: &mut Target, tid: u32, path: &Path, params: &str) -> Result<()> {
     target
         .add_lun(tid, &Lun { number: 1, path: path.to_owned(), params: params.to_owned(), ..Lun::default() })
 }
@@ -155,8 +158,8 @@ fn reservations(world: &TargetEnv) -> Result<()> {
     let path = disk.to_str().context("non-UTF-8 path")?;
     target.admin(&[&second[..], &["new", "-b", path, "--bsopts", "allow-in-use"]].concat())?;
     target.admin(&[&second[..], &["update", "--params", same]].concat())?;
-    let mut holder = world.net.inside(|| hold(500))?;
-    world.net.inside(|| {
+    let mut holder = world.net.run_in_namespace(|| register_and_reserve(500))?;
+    world.net.run_in_namespace(|| {
         let (one, two) = (write_by(501, IQN)?, write_by(501, OTHER_INITIATOR)?);
         ensure!(
             one == RESERVATION_CONFLICT && two == RESERVATION_CONFLICT,
@@ -172,21 +175,24 @@ fn reservations(world: &TargetEnv) -> Result<()> {
     };
     delete(&mut target, "2")?;
     delete(&mut target, "1")?;
-    unit(&mut target, 1, &disk, same)?;
+    add_lun(&mut target, 1, &disk, same)?;
     ensure!(
-        world.net.inside(|| write_by(502, IQN))? == RESERVATION_CONFLICT,
+        world.net.run_in_namespace(|| write_by(502, IQN))? == RESERVATION_CONFLICT,
         "the recreated LUN lost its reservation"
     );
     delete(&mut target, "1")?;
     std::fs::remove_file(&disk)?;
     sparse_file(&disk, 64 * MIB)?;
-    unit(&mut target, 1, &disk, same)?;
-    ensure!(world.net.inside(|| write_by(503, IQN))? == 0, "a new disk has the reservations of the old one");
-    world.net.inside(|| hold(500))?;
+    add_lun(&mut target, 1, &disk, same)?;
+    ensure!(
+        world.net.run_in_namespace(|| write_by(503, IQN))? == 0,
+        "a new disk has the reservations of the old one"
+    );
+    world.net.run_in_namespace(|| register_and_reserve(500))?;
     // A corrupt reservation file takes only its own LUN offline.
     let other = world.scratch.join("reservations/lun2.img");
     sparse_file(&other, 64 * MIB)?;
-    unit(&mut target, 2, &other, "")?;
+    add_lun(&mut target, 2, &other, "")?;
     target.kill()?;
     let state_dir = world.scratch.join("reservations/root/var/lib/plinth/reservations");
     for file in std::fs::read_dir(&state_dir)? {
@@ -194,20 +200,23 @@ fn reservations(world: &TargetEnv) -> Result<()> {
     }
     target.restart()?;
     ensure!(
-        world.net.inside(|| write_by(504, OTHER_INITIATOR))? == 0,
+        world.net.run_in_namespace(|| write_by(504, OTHER_INITIATOR))? == 0,
         "a corrupt reservation file affected another LUN"
     );
     let log = std::fs::read_to_string(target.log())?;
     ensure!(log.contains("move the file away"), "the log does not explain why the LUN is offline");
-    ensure!(world.net.inside(|| write_by(505, IQN)).is_err(), "a LUN with unknown reservations is served");
+    ensure!(
+        world.net.run_in_namespace(|| write_by(505, IQN)).is_err(),
+        "a LUN with unknown reservations is served"
+    );
     Ok(())
 }
 
 fn counters(world: &TargetEnv) -> Result<()> {
     let target = world.target("counters", &[portal(TARGET)], 64 * MIB, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 600, IQN)?;
-        client.settle(1)?;
+        client.clear_unit_attentions(1)?;
         (0..50).try_for_each(|n| client.read(1, n * 8, 8).map(drop))
     })?;
     until(DEFAULT_TIMEOUT, "the session ends", || {

@@ -20,11 +20,14 @@ const FUA: u8 = 0x08;
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::target::full_disk_keeps_acknowledged_writes", full_for_many);
+    registry.add_on_two_hosts(
+        "e2e::target::full_disk_keeps_acknowledged_writes",
+        full_disk_keeps_acknowledged_writes,
+    );
     registry.add_on_two_hosts("e2e::target::flush_fails_until_lost_writes_are_repeated", full);
-    registry.add_on_two_hosts("e2e::target::hung_disk_blocks_only_its_luns", hangs);
+    registry.add_on_two_hosts("e2e::target::hung_disk_blocks_only_its_luns", hung_backing_store);
     registry.add_on_two_hosts("e2e::target::write_same_works_without_zero_range", zeroes);
-    registry.add_on_two_hosts("e2e::target::attaches_file_on_attached_device", on_itself);
+    registry.add_on_two_hosts("e2e::target::attaches_file_on_attached_device", self_backed_lun);
 }
 
 /// A loop device and its original request size limit. Dropping it restores the limit, because other tests reuse the device.
@@ -108,12 +111,12 @@ fn overcommitted_disk(
 }
 
 fn login(world: &TargetEnv, number: u32, luns: u8) -> Result<RawInitiator> {
-    let mut client = world.net.inside(|| RawInitiator::login(portal(TARGET), number, IQN))?;
-    (1..=luns).try_for_each(|lun| client.settle(lun))?;
+    let mut client = world.net.run_in_namespace(|| RawInitiator::login(portal(TARGET), number, IQN))?;
+    (1..=luns).try_for_each(|lun| client.clear_unit_attentions(lun))?;
     Ok(client)
 }
 
-fn full_for_many(world: &TargetEnv) -> Result<()> {
+fn full_disk_keeps_acknowledged_writes(world: &TargetEnv) -> Result<()> {
     let (device, file, _small) = overcommitted_disk(world, "full-for-many", 12)?;
     let _target = world.target_on("full-for-many", &[portal(TARGET)], &device.0, "")?;
     let mut clients = (0..8).map(|n| login(world, 400 + n, 1)).collect::<Result<Vec<_>>>()?;
@@ -151,7 +154,7 @@ fn full(world: &TargetEnv) -> Result<()> {
     let mut client = login(world, 410, 1)?;
     let data = vec![0x5a; MIB];
     let write_all = |client: &mut RawInitiator| -> Result<()> {
-        (0..16).try_for_each(|n| client.write(1, n * 2048, &data)?.good().map(drop))
+        (0..16).try_for_each(|n| client.write(1, n * 2048, &data)?.expect_good().map(drop))
     };
     let fails = |client: &mut RawInitiator, when: &str| -> Result<()> {
         ensure!(client.sync(1)?.status != 0, "a flush succeeded {when}");
@@ -164,15 +167,15 @@ fn full(world: &TargetEnv) -> Result<()> {
     for state in ["online=0", "online=1"] {
         target.admin(&[&update[..], &[state]].concat())?;
     }
-    client.settle(1)?;
-    client.sync(1)?.good().context("a flush after the LUN came back online")?;
+    client.clear_unit_attentions(1)?;
+    client.sync(1)?.expect_good().context("a flush after the LUN came back online")?;
 
     write_all(&mut client)?;
     fails(&mut client, "after writes were lost again")?;
     TestCommand::new("mount").args(["-o", "remount,size=64m"]).arg(small.at()).success()?;
     fails(&mut client, "with free space, but before the data was rewritten")?;
     write_all(&mut client)?;
-    client.sync(1)?.good().context("a flush after all data was rewritten")?;
+    client.sync(1)?.expect_good().context("a flush after all data was rewritten")?;
     let mut found = vec![0; 16 * MIB];
     File::open(&file)?.read_exact_at(&mut found, 0)?;
     ensure!(found.iter().all(|b| *b == 0x5a), "a flush succeeded, but data is missing");
@@ -180,7 +183,7 @@ fn full(world: &TargetEnv) -> Result<()> {
 }
 
 /// One reactor thread serves a file on a frozen file system, a loop device on that file system, and a healthy file.
-fn hangs(world: &TargetEnv) -> Result<()> {
+fn hung_backing_store(world: &TargetEnv) -> Result<()> {
     let dir = world.scratch.join("hangs");
     let memory = Tmpfs::mount(&dir.join("memory"), 128)?;
     let (image, healthy) = (memory.at().join("image"), memory.at().join("well"));
@@ -213,15 +216,15 @@ fn hangs(world: &TargetEnv) -> Result<()> {
         tags.push(stuck.start(lun, &rw(0x2a, n * 8, 8, flags), &block, 0)?);
     }
     for n in 0..20 {
-        client.write(3, n * 8, &block).context("a write while another disk hangs")?.good()?;
+        client.write(3, n * 8, &block).context("a write while another disk hangs")?.expect_good()?;
         ensure!(client.read(3, n * 8, 8)? == block, "data mismatch");
-        client.sync(3).context("a flush while another disk hangs")?.good()?;
+        client.sync(3).context("a flush while another disk hangs")?.expect_good()?;
     }
     freezer.thaw()?;
     for _ in 0..tags.len() {
         let response = stuck.receive().context("a write after the disk has recovered")?;
-        ensure!(response.head[3] == 0 && tags.contains(&response.get(16)), "{response:02x?}");
-        tags.retain(|tag| *tag != response.get(16));
+        ensure!(response.head[3] == 0 && tags.contains(&response.field_u32(16)), "{response:02x?}");
+        tags.retain(|tag| *tag != response.field_u32(16));
     }
     (0..24).try_for_each(|n| {
         let found = client.read(1 + (n % 2) as u8, n * 8, 8)?;
@@ -237,7 +240,7 @@ fn zeroes(world: &TargetEnv) -> Result<()> {
     let _target = world.target_on("zeroes-target", &[portal(TARGET)], &file, "")?;
     let mut client = login(world, 430, 1)?;
     // WRITE SAME(10) of 3 MiB at offset 1 MiB.
-    client.command(1, &rw(0x41, 2048, 6144, 0), &[0; 512], 0)?.good()?;
+    client.command(1, &rw(0x41, 2048, 6144, 0), &[0; 512], 0)?.expect_good()?;
     let found = std::fs::read(&file)?;
     let (head, rest) = found.split_at(MIB);
     ensure!(
@@ -248,7 +251,7 @@ fn zeroes(world: &TargetEnv) -> Result<()> {
 }
 
 /// The daemon must not deadlock on a device that it serves itself.
-fn on_itself(world: &TargetEnv) -> Result<()> {
+fn self_backed_lun(world: &TargetEnv) -> Result<()> {
     let node = world.node("on-itself")?;
     let attach = |path: &Path| -> Result<PathBuf> {
         let path = path.to_str().context("non-UTF-8 path")?;

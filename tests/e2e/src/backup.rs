@@ -49,15 +49,15 @@ impl BackupStream {
         Ok(BackupStream { command, pipe, log })
     }
 
-    fn has_more(&self, within_ms: i64) -> Result<bool> {
+    fn is_readable(&self, within_ms: i64) -> Result<bool> {
         let limit = Timespec { tv_sec: 0, tv_nsec: within_ms * 1_000_000 };
         Ok(poll(&mut [PollFd::new(&self.pipe, PollFlags::IN)], Some(&limit))? > 0)
     }
 
     /// Waits until the backup has captured its point in time and the image starts to arrive.
-    pub fn taken(mut self) -> Result<BackupStream> {
-        until(WAIT_TIMEOUT, "the image begins", || Ok(self.has_more(500)?.then_some(())))?;
-        ensure!(self.command.runs(), "the backup has ended: {}", fs::read_to_string(&self.log)?);
+    pub fn wait_for_snapshot(mut self) -> Result<BackupStream> {
+        until(WAIT_TIMEOUT, "the image begins", || Ok(self.is_readable(500)?.then_some(())))?;
+        ensure!(self.command.is_running(), "the backup has ended: {}", fs::read_to_string(&self.log)?);
         Ok(self)
     }
 
@@ -65,12 +65,12 @@ impl BackupStream {
     /// it.
     pub fn kill_at_freeze(self) -> Result<()> {
         let children = format!("/proc/{0}/task/{0}/children", self.command.pid());
-        while fs::read(&children)?.is_empty() && !self.has_more(1)? {}
+        while fs::read(&children)?.is_empty() && !self.is_readable(1)? {}
         Ok(())
     }
 
     /// Returns whether the backup succeeded, its log and its image.
-    fn end(mut self) -> Result<(bool, String, Vec<u8>)> {
+    fn finish(mut self) -> Result<(bool, String, Vec<u8>)> {
         let mut image = Vec::new();
         self.pipe.read_to_end(&mut image)?;
         let (status, _) = self.command.wait(WAIT_TIMEOUT)?;
@@ -78,14 +78,14 @@ impl BackupStream {
     }
 
     pub fn image(self) -> Result<Vec<u8>> {
-        let (succeeded, output, image) = self.end()?;
+        let (succeeded, output, image) = self.finish()?;
         ensure!(succeeded, "{output}");
         Ok(image)
     }
 
     /// Asserts that the backup fails with a message containing `expected`, and writes fewer than `bytes` bytes.
     pub fn fails(self, expected: &str, bytes: usize) -> Result<()> {
-        let (succeeded, output, image) = self.end()?;
+        let (succeeded, output, image) = self.finish()?;
         ensure!(!succeeded && output.contains(expected), "no failure with {expected:?}: {output}");
         ensure!(image.len() < bytes, "the image of a failed backup looks complete");
         Ok(())
@@ -196,7 +196,7 @@ fn file_system(world: &TargetEnv, kind: &str, (mib, check): (u32, &str)) -> Resu
     host.wait_for_cleanup()?;
     host.sh("echo unsynced > mnt/last")?;
 
-    let stream = host.stream("--description image.json mnt")?.taken()?;
+    let stream = host.stream("--description image.json mnt")?.wait_for_snapshot()?;
     host.sh("dd if=/dev/zero of=mnt/file bs=1M count=6 conv=notrunc,fsync && rm mnt/last && sync -f mnt")?;
     ensure!(host.ok("status")?.contains("% copied"), "the status does not show the backup");
     fs::write(host.dir.join("image"), stream.image()?)?;
@@ -212,7 +212,7 @@ fn file_system(world: &TargetEnv, kind: &str, (mib, check): (u32, &str)) -> Resu
 }
 
 /// Backs up a LUN while an initiator overwrites it, and while its volume is extended and snapshotted.
-fn unit(host: &BackupHost) -> Result<()> {
+fn backs_up_exported_lun(host: &BackupHost) -> Result<()> {
     for args in [
         "lvcreate -y -L 16M -n lun data",
         &format!("tgtadm --lld iscsi --mode target --op new --tid 1 -T {IQN}"),
@@ -224,7 +224,7 @@ fn unit(host: &BackupHost) -> Result<()> {
     host.sh("head -c 12M /dev/urandom > old && head -c 16M /dev/urandom > new && truncate -s 16M old")?;
     let write = |file: &str| host.ok(&format!("iscsi copy --verify {file} iscsi://127.0.0.1/{IQN}/1"));
     write("old")?;
-    let stream = host.stream("data/lun")?.taken()?;
+    let stream = host.stream("data/lun")?.wait_for_snapshot()?;
     host.refuses("backup data/lun second", "of this volume is already running")?;
     host.ok("lvextend -L +4M data/lun")?;
     host.ok("lvcreate -s -L 20M -n before data/lun")?;
@@ -235,7 +235,7 @@ fn unit(host: &BackupHost) -> Result<()> {
     );
     host.ok("lvremove -f data/before")?;
 
-    let stream = host.stream("--room 4M data/lun")?.taken()?;
+    let stream = host.stream("--room 4M data/lun")?.wait_for_snapshot()?;
     write("old")?;
     stream.fails("the snapshot store is full", 20 * MIB)?;
     host.ok("backup --verify --json data/lun image")?;
@@ -266,7 +266,7 @@ fn interrupted_restore(host: &BackupHost) -> Result<()> {
     host.sh("cmp -n 1M half /dev/zero && ! cmp -n 2M half /dev/zero").map(drop)
 }
 
-/// Checks the refusals, using the image created by [`unit`].
+/// Checks the refusals, using the image created by [`backs_up_exported_lun`].
 fn refusals(host: &BackupHost) -> Result<()> {
     let _small = Tmpfs::mount(&host.dir.join("small"), 1)?;
     host.ok("lvcreate -an -Zn -L 20M -n idle data")?;
@@ -320,7 +320,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     });
     registry.add_on_two_hosts("e2e::backup::exported_lun_and_refusals", |world| {
         let host = BackupHost::start(world, "backup-unit")?;
-        unit(&host).context("an exported LUN")?;
+        backs_up_exported_lun(&host).context("an exported LUN")?;
         refusals(&host)
     });
     registry.add_on_two_hosts("e2e::backup::mounted_xfs_is_restored", |world| {

@@ -50,7 +50,7 @@ fn names(world: &TargetEnv) -> Result<()> {
     node.kill()?;
     ensure!(link_target(&by_path).is_some(), "the link disappeared when the daemon was killed");
     node.launch()?;
-    node.session_again(IQN)?;
+    node.wait_for_restored_session(IQN)?;
     ensure!(link_target(&part).is_some(), "the restarted daemon removed the partition's link");
     node.logout(IQN, PORTAL)?;
     for name in printed.iter().map(Path::new).chain([&*part]) {

@@ -46,10 +46,10 @@ impl Random {
 
 /// Asserts that the daemon is alive, has not grown much, and serves a well-behaved initiator.
 fn healthy(target: &mut Target, initiator: u32, before_kib: u64) -> Result<()> {
-    ensure!(target.runs(), "the daemon died; its log:\n{}", interop::target::tail(&target.log(), 20));
+    ensure!(target.is_running(), "the daemon died; its log:\n{}", interop::target::tail(&target.log(), 20));
     let mut client =
         RawInitiator::login(portal(TARGET), initiator, IQN).context("a well-behaved initiator afterwards")?;
-    client.settle(1)?;
+    client.clear_unit_attentions(1)?;
     client.read(1, 0, 8)?;
     let after_kib = resident_kib(target.pid()?)?;
     ensure!(after_kib < before_kib + (32 << 10), "the daemon grew from {before_kib} to {after_kib} KiB");
@@ -59,7 +59,7 @@ fn healthy(target: &mut Target, initiator: u32, before_kib: u64) -> Result<()> {
 fn garbage(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("garbage", &[portal(TARGET)], 64 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut random = Random(0x5eed);
         for round in 0..300 {
             let mut client = RawInitiator::connect(portal(TARGET))?;
@@ -93,7 +93,7 @@ fn garbage(world: &TargetEnv) -> Result<()> {
 fn mutated(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("mutated", &[portal(TARGET)], 64 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut random = Random(0xfeed);
         for round in 0..400 {
             let mut client = RawInitiator::login(portal(TARGET), 40 + round % 8, IQN)?;
@@ -127,9 +127,9 @@ fn mutated(world: &TargetEnv) -> Result<()> {
 fn flood(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("flood", &[portal(TARGET)], 64 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut well_behaved = RawInitiator::login(portal(TARGET), 60, IQN)?;
-        well_behaved.settle(1)?;
+        well_behaved.clear_unit_attentions(1)?;
         let count = limits::CONNECTIONS_UNAUTHENTICATED_MAX + 300;
         let flood: Vec<TcpStream> = (0..count)
             .map(|_| Ok(TcpStream::connect_timeout(&portal(TARGET), DEFAULT_TIMEOUT)?))
@@ -169,11 +169,11 @@ fn read_on(client: &mut RawInitiator, count: u32) -> Result<()> {
 fn stops_reading(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("stops", &[portal(TARGET)], 256 << 20, "")?;
     let before = resident_kib(target.pid()?)?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut well_behaved = RawInitiator::login(portal(TARGET), 70, IQN)?;
-        well_behaved.settle(1)?;
+        well_behaved.clear_unit_attentions(1)?;
         let mut stuck = RawInitiator::login(portal(TARGET), 71, IQN)?;
-        stuck.settle(1)?;
+        stuck.clear_unit_attentions(1)?;
         // 64 reads of 256 KiB exceed the socket buffers.
         for number in 0..64 {
             stuck.start(1, &rw(0x28, number * 512, 512, 0), &[], 256 << 10)?;
@@ -194,7 +194,7 @@ fn stops_reading(world: &TargetEnv) -> Result<()> {
         drop(stuck);
         well_behaved.read(1, 0, 8).map(drop)
     })?;
-    world.net.inside(|| healthy(&mut target, 72, before + (32 << 10)))
+    world.net.run_in_namespace(|| healthy(&mut target, 72, before + (32 << 10)))
 }
 
 /// Returns the number of sessions that tgtadm shows.
@@ -207,15 +207,15 @@ fn connections(target: &Target) -> Result<usize> {
 /// One initiator issues large reads slowly. Both initiators must make progress independently.
 fn slow(world: &TargetEnv) -> Result<()> {
     let _target = world.target("slow", &[portal(TARGET)], 256 << 20, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut well_behaved = RawInitiator::login(portal(TARGET), 80, IQN)?;
-        well_behaved.settle(1)?;
+        well_behaved.clear_unit_attentions(1)?;
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| -> Result<()> {
             let hog = scope.spawn(|| -> Result<u32> {
                 world.net.initiator.enter()?;
                 let mut hog = RawInitiator::login(portal(TARGET), 81, IQN)?;
-                hog.settle(1)?;
+                hog.clear_unit_attentions(1)?;
                 let mut number = 0;
                 while number == 0 || !done.load(Ordering::Relaxed) {
                     hog.read(1, number % 900 * 512, 512)?;

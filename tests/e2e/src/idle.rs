@@ -22,9 +22,9 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 
 fn one_session(world: &TargetEnv) -> Result<()> {
     let target = world.target("idle", &[portal(TARGET)], 64 << 20, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 20, IQN)?;
-        client.settle(1)?;
+        client.clear_unit_attentions(1)?;
         for lba in 0..1000 {
             client.read(1, lba * 8, 8)?;
         }
@@ -39,11 +39,11 @@ fn one_session(world: &TargetEnv) -> Result<()> {
 
 fn many_sessions(world: &TargetEnv) -> Result<()> {
     let target = world.target("many", &[portal(TARGET)], 64 << 20, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut clients = Vec::new();
         for number in 0..1000 {
             let mut client = RawInitiator::login(portal(TARGET), 1000 + number, IQN)?;
-            client.settle(1)?;
+            client.clear_unit_attentions(1)?;
             clients.push(client);
         }
         std::thread::sleep(Duration::from_millis(500));

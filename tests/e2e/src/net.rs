@@ -30,7 +30,7 @@ pub struct TargetNetwork {
 
 impl TargetNetwork {
     /// Creates the namespaces. Requires root.
-    pub fn make() -> Result<Self> {
+    pub fn create() -> Result<Self> {
         let (target, initiator) = (Namespace::new("target")?, Namespace::new("initiator")?);
         target.connect("veth0", &initiator, "veth0", "")?;
         target.add_addresses("veth0", &["10.77.0.1/24", "10.77.0.3/24", "fd77::1/64"])?;
@@ -42,7 +42,7 @@ impl TargetNetwork {
     }
 
     /// Cuts or restores the link of [`TARGET_SECOND_LINK`]. While it is cut, packets are dropped silently.
-    pub fn side(&self, up: bool) -> Result<()> {
+    pub fn set_second_link(&self, up: bool) -> Result<()> {
         self.target.set_link("veth1", up)
     }
 
@@ -57,7 +57,7 @@ impl TargetNetwork {
     }
 
     /// Runs `work` on a thread in the initiators' namespace.
-    pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        self.initiator.inside(work)
+    pub fn run_in_namespace<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        self.initiator.run_inside(work)
     }
 }

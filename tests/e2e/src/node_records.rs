@@ -13,7 +13,7 @@ const PORTAL: &str = "10.77.0.1:3260";
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("e2e::initiator::resets_lun_after_daemon_crash", killed);
+    registry.add_on_two_hosts("e2e::initiator::resets_lun_after_daemon_crash", resets_lun_after_daemon_crash);
 }
 
 /// Returns the number of task management functions that the only session has sent.
@@ -23,7 +23,7 @@ fn functions(node: &Node) -> Result<u32> {
     line.context("no tmfcmd_pdus")?.parse().context("tmfcmd_pdus")
 }
 
-fn killed(world: &TargetEnv) -> Result<()> {
+fn resets_lun_after_daemon_crash(world: &TargetEnv) -> Result<()> {
     let _target = world.target("resets", &[portal(TARGET)], 64 * MIB, "")?;
     let mut node = world.node("resets")?;
     let mut pattern = Pattern::new(3);
@@ -32,7 +32,7 @@ fn killed(world: &TargetEnv) -> Result<()> {
     ensure!(functions(&node)? == 0, "the first session reset the LUN");
     node.kill()?;
     node.launch()?;
-    node.session_again(IQN)?;
+    node.wait_for_restored_session(IQN)?;
     pattern.write(&disk.device, 1)?;
     ensure!(functions(&node)? == 1, "the LUN was not reset exactly once before the first write");
     pattern.compare(&disk.device, 1)?;

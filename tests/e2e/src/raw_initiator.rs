@@ -48,7 +48,7 @@ impl Pdu {
     }
 
     /// Returns the 32-bit header field at offset `at`.
-    pub fn get(&self, at: usize) -> u32 {
+    pub fn field_u32(&self, at: usize) -> u32 {
         u32::from_be_bytes([self.head[at], self.head[at + 1], self.head[at + 2], self.head[at + 3]])
     }
 
@@ -82,7 +82,7 @@ pub struct CommandResult {
 
 impl CommandResult {
     /// Returns the data, or an error if the status is not GOOD.
-    pub fn good(self) -> Result<Vec<u8>> {
+    pub fn expect_good(self) -> Result<Vec<u8>> {
         ensure!(self.status == 0, "status {:#04x}, sense {:02x?}", self.status, self.sense);
         Ok(self.data)
     }
@@ -196,7 +196,7 @@ impl RawInitiator {
         let pdu = Pdu { head, data };
         // Every response except R2T and Data-In without status carries a StatSN that must be acknowledged.
         if pdu.opcode() != R2T && (pdu.opcode() != DATA_IN || head[1] & 1 != 0) {
-            self.stat_sn = pdu.get(24).wrapping_add(1);
+            self.stat_sn = pdu.field_u32(24).wrapping_add(1);
         }
         Ok(pdu)
     }
@@ -239,8 +239,8 @@ impl RawInitiator {
         loop {
             let pdu = self.receive()?;
             match pdu.opcode() {
-                DATA_IN if pdu.get(16) == tag => {
-                    let at = pdu.get(40) as usize;
+                DATA_IN if pdu.field_u32(16) == tag => {
+                    let at = pdu.field_u32(40) as usize;
                     let to = data
                         .get_mut(at..at + pdu.data.len())
                         .context("Data-In beyond the requested length")?;
@@ -249,8 +249,8 @@ impl RawInitiator {
                         return Ok(CommandResult { status: pdu.head[3], sense: None, data });
                     }
                 }
-                R2T if pdu.get(16) == tag => self.data_out(&pdu, out)?,
-                RESPONSE if pdu.get(16) == tag => {
+                R2T if pdu.field_u32(16) == tag => self.data_out(&pdu, out)?,
+                RESPONSE if pdu.field_u32(16) == tag => {
                     ensure!(pdu.head[2] == 0, "iSCSI response {:#04x}", pdu.head[2]);
                     // Fixed-format sense data (SPC-4 4.5.3) follows a two-byte length.
                     let sense = pdu.data.get(2..16).map(|s| (s[2] & 0xf, s[12], s[13]));
@@ -276,14 +276,16 @@ impl RawInitiator {
     }
 
     fn data_out(&mut self, r2t: &Pdu, out: &[u8]) -> Result<()> {
-        let (begin, length) = (r2t.get(40) as usize, r2t.get(44) as usize);
+        let (begin, length) = (r2t.field_u32(40) as usize, r2t.field_u32(44) as usize);
         let wanted = out.get(begin..begin + length).context("R2T beyond the command's data")?;
         let count = wanted.chunks(SEGMENT_BYTES).count();
         for (number, chunk) in wanted.chunks(SEGMENT_BYTES).enumerate() {
             let last = if number + 1 == count { 0x80 } else { 0 };
             let offset = u32::try_from(begin + number * SEGMENT_BYTES)?;
-            let mut pdu =
-                Pdu::new(DATA_OUT, last).set(16, r2t.get(16)).set(20, r2t.get(20)).set(28, self.stat_sn);
+            let mut pdu = Pdu::new(DATA_OUT, last)
+                .set(16, r2t.field_u32(16))
+                .set(20, r2t.field_u32(20))
+                .set(28, self.stat_sn);
             pdu = pdu.set(36, u32::try_from(number)?).set(40, offset);
             pdu.head[8..16].copy_from_slice(&r2t.head[8..16]);
             pdu.data = chunk.to_vec();
@@ -293,7 +295,7 @@ impl RawInitiator {
     }
 
     fn pong(&mut self, ping: &Pdu) -> Result<()> {
-        let tag = ping.get(20);
+        let tag = ping.field_u32(20);
         if tag == u32::MAX {
             return Ok(());
         }
@@ -305,7 +307,7 @@ impl RawInitiator {
 
     /// READ(10) of 512-byte blocks.
     pub fn read(&mut self, lun: u8, lba: u32, blocks: u16) -> Result<Vec<u8>> {
-        self.command(lun, &rw(0x28, lba, blocks, 0), &[], u32::from(blocks) * 512)?.good()
+        self.command(lun, &rw(0x28, lba, blocks, 0), &[], u32::from(blocks) * 512)?.expect_good()
     }
 
     /// WRITE(10) of 512-byte blocks.
@@ -319,7 +321,7 @@ impl RawInitiator {
     }
 
     /// Clears the unit attentions of a new session.
-    pub fn settle(&mut self, lun: u8) -> Result<()> {
+    pub fn clear_unit_attentions(&mut self, lun: u8) -> Result<()> {
         for _ in 0..8 {
             if self.command(lun, &[0; 6], &[], 0)?.status == 0 {
                 return Ok(());

@@ -19,7 +19,7 @@ const DISK_MIB: u64 = 96;
 
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
-    registry.add_on_two_hosts("smoke::replicator", moves);
+    registry.add_on_two_hosts("smoke::replicator", replicator_smoke_test);
     registry.add_on_two_hosts("e2e::replica::split_brain_needs_manual_recovery", split);
 }
 
@@ -31,7 +31,7 @@ struct ReplicaNode {
 }
 
 /// Starts both nodes.
-fn pair(world: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
+fn start_pair(world: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
     let hosts = [("alice", &world.net.target, "10.77.0.1"), ("bob", &world.net.initiator, "10.77.0.2")];
     let mut sides = Vec::new();
     for (host, namespace, _) in hosts {
@@ -51,7 +51,7 @@ fn pair(world: &TargetEnv, name: &str) -> Result<[ReplicaNode; 2]> {
         std::fs::write(root.join("etc/drbd.conf"), text)?;
         // The daemon's handlers also need to know the host name.
         let around = vec!["env".to_owned(), format!("__DRBD_NODE__={host}")];
-        let env = DaemonEnv { namespace: Some(namespace.name().to_owned()), around };
+        let env = DaemonEnv { namespace: Some(namespace.name().to_owned()), wrapper: around };
         let node = Node::start_in(&world.programs, &dir, env)?;
         sides.push(ReplicaNode { name: host, node, disk });
     }
@@ -70,7 +70,7 @@ impl ReplicaNode {
         Ok(output.stdout)
     }
 
-    fn begin(&self) -> Result<()> {
+    fn create_and_up(&self) -> Result<()> {
         self.ok("-- --force create-md r0")?;
         self.ok("up r0").map(drop)
     }
@@ -101,10 +101,10 @@ fn write(at: &Path, name: &str, byte: u8) -> Result<()> {
     Ok(file.sync_all()?)
 }
 
-fn moves(world: &TargetEnv) -> Result<()> {
-    let [alice, mut bob] = pair(world, "moves")?;
+fn replicator_smoke_test(world: &TargetEnv) -> Result<()> {
+    let [alice, mut bob] = start_pair(world, "moves")?;
     for side in [&alice, &bob] {
-        side.begin()?;
+        side.create_and_up()?;
     }
     alice.wait_for_status("peer-disk:Inconsistent")?;
     let status = alice.node.plinth(&["replica", "status", "--json"])?.output()?;
@@ -161,9 +161,9 @@ fn same(one: &ReplicaNode, other: &ReplicaNode) -> Result<()> {
 }
 
 fn split(world: &TargetEnv) -> Result<()> {
-    let [alice, bob] = pair(world, "split")?;
+    let [alice, bob] = start_pair(world, "split")?;
     for side in [&alice, &bob] {
-        side.begin()?;
+        side.create_and_up()?;
     }
     alice.wait_for_status("peer-disk:Inconsistent")?;
     alice.ok("-- --clear-bitmap new-current-uuid r0")?;

@@ -32,7 +32,7 @@ pub fn isolate_dev() -> Result<()> {
         mount -t overlay -o lowerdir=/dev,upperdir=/run/dev/upper,workdir=/run/dev/work overlay merged
         for below in pts shm; do mount --bind /dev/$below merged/$below; done
         mount --move merged /dev";
-    crate::cluster::own_mounts()?;
+    crate::cluster::unshare_mounts()?;
     TestCommand::new("sh")
         .args(["-ec", SCRIPT])
         .success()
@@ -46,7 +46,7 @@ impl TargetEnv {
         isolate_dev()?;
         Ok(Self {
             programs: Programs::locate(kind, scratch)?,
-            net: TargetNetwork::make()?,
+            net: TargetNetwork::create()?,
             scratch: scratch.to_owned(),
         })
     }

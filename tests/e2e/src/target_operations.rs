@@ -31,9 +31,9 @@ fn portals(world: &TargetEnv) -> Result<()> {
     for (number, at) in target.portals().iter().enumerate() {
         let listed = world.net.initiator.command("iscsi-ls").arg(format!("iscsi://{at}")).success()?;
         ensure!(listed.stdout.contains(&format!("Target:{IQN} Portal:{at},1")), "{at}: {}", listed.text());
-        world.net.inside(|| {
+        world.net.run_in_namespace(|| {
             let mut client = RawInitiator::login(*at, 100 + u32::try_from(number)?, IQN)?;
-            client.settle(1)?;
+            client.clear_unit_attentions(1)?;
             client.read(1, 0, 8).map(drop)
         })?;
     }
@@ -41,7 +41,7 @@ fn portals(world: &TargetEnv) -> Result<()> {
 }
 
 /// Returns the output of `tgtadm --op show` without the current sessions.
-fn shown(target: &Target) -> Result<String> {
+fn show_without_sessions(target: &Target) -> Result<String> {
     let output = target.admin_output(&["--mode", "target", "--op", "show"])?;
     ensure!(output.ok(), "{}", output.text());
     let mut lines: Vec<&str> = Vec::new();
@@ -96,11 +96,11 @@ fn configuration(world: &TargetEnv) -> Result<()> {
         "65536",
     ])?;
     let parameters = ["--mode", "target", "--op", "show", "--tid", "7"];
-    let before = (shown(&target)?, target.admin_output(&parameters)?.stdout);
+    let before = (show_without_sessions(&target)?, target.admin_output(&parameters)?.stdout);
     ensure!(before.0.contains("bob") && before.1.contains("MaxBurstLength=65536"), "{before:?}");
     target.kill()?;
     target.restart()?;
-    let after = (shown(&target)?, target.admin_output(&parameters)?.stdout);
+    let after = (show_without_sessions(&target)?, target.admin_output(&parameters)?.stdout);
     ensure!(before == after, "before:\n{}\n{}\nafter:\n{}\n{}", before.0, before.1, after.0, after.1);
     Ok(())
 }
@@ -116,15 +116,15 @@ fn synced(world: &TargetEnv) -> Result<()> {
     let mut from = 0;
     for round in 0..3 {
         let acknowledged = AtomicU32::new(from);
-        world.net.inside(|| {
+        world.net.run_in_namespace(|| {
             let mut client = RawInitiator::login(portal(TARGET), 200 + round, IQN)?;
-            client.settle(1)?;
+            client.clear_unit_attentions(1)?;
             std::thread::scope(|scope| {
                 let writer = scope.spawn(|| -> Result<()> {
                     // The loop is expected to fail when the target is killed.
                     for n in from.. {
-                        client.write(1, n * 8, &block(n))?.good()?;
-                        client.sync(1)?.good()?;
+                        client.write(1, n * 8, &block(n))?.expect_good()?;
+                        client.sync(1)?.expect_good()?;
                         acknowledged.store(n + 1, Ordering::SeqCst);
                     }
                     Ok(())
@@ -141,9 +141,9 @@ fn synced(world: &TargetEnv) -> Result<()> {
         let count = acknowledged.into_inner();
 
         target.restart()?;
-        world.net.inside(|| {
+        world.net.run_in_namespace(|| {
             let mut client = RawInitiator::login(portal(TARGET), 300 + round, IQN)?;
-            client.settle(1)?;
+            client.clear_unit_attentions(1)?;
             for n in 0..count {
                 ensure!(
                     client.read(1, n * 8, 8)? == block(n),
@@ -160,20 +160,20 @@ fn synced(world: &TargetEnv) -> Result<()> {
 /// After a restart, a login with the same initiator name and ISID finds the same data and LUN identity.
 fn resumes(world: &TargetEnv) -> Result<()> {
     let mut target = world.target("resumes", &[portal(TARGET)], 64 * MIB, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 7, IQN)?;
-        client.settle(1)?;
-        let before = client.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.good()?;
-        client.write(1, 0, &block(1))?.good()?;
+        client.clear_unit_attentions(1)?;
+        let before = client.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.expect_good()?;
+        client.write(1, 0, &block(1))?.expect_good()?;
         target.kill()?;
         ensure!(client.read(1, 0, 8).is_err(), "a read succeeded after the target was killed");
         target.restart()?;
         let mut again = until(DEFAULT_TIMEOUT, "logging in again", || {
             Ok(RawInitiator::login(portal(TARGET), 7, IQN).ok())
         })?;
-        again.settle(1)?;
+        again.clear_unit_attentions(1)?;
         ensure!(again.read(1, 0, 8)? == block(1), "data mismatch");
-        let after = again.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.good()?;
+        let after = again.command(1, &[0x12, 1, 0x83, 0, 255, 0], &[], 255)?.expect_good()?;
         ensure!(before == after, "the LUN's identity changed across the restart");
         Ok(())
     })
@@ -181,14 +181,15 @@ fn resumes(world: &TargetEnv) -> Result<()> {
 
 fn link(world: &TargetEnv) -> Result<()> {
     let _target = world.target("link", &[portal(TARGET)], 64 * MIB, "")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 8, IQN)?;
-        client.settle(1)?;
-        client.write(1, 0, &block(1))?.good()?;
+        client.clear_unit_attentions(1)?;
+        client.write(1, 0, &block(1))?.expect_good()?;
         world.net.link(false)?;
         std::thread::scope(|scope| -> Result<()> {
             // The write is sent while the link is down. TCP delivers it once the link is back.
-            let write = scope.spawn(|| -> Result<()> { client.write(1, 8, &block(2))?.good().map(drop) });
+            let write =
+                scope.spawn(|| -> Result<()> { client.write(1, 8, &block(2))?.expect_good().map(drop) });
             std::thread::sleep(Duration::from_secs(3));
             ensure!(!write.is_finished(), "a write completed while the link was down");
             world.net.link(true)?;
@@ -204,9 +205,9 @@ fn full_disk(world: &TargetEnv) -> Result<()> {
     let file = disk.at().join("lun.img");
     interop::target::sparse_file(&file, 64 * MIB)?;
     let _target = world.target_on("full", &[portal(TARGET)], &file, "thin_provisioning=1")?;
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 9, IQN)?;
-        client.settle(1)?;
+        client.clear_unit_attentions(1)?;
         let mut written = 0;
         let refused = loop {
             ensure!(u64::from(written) * 4096 < 64 * MIB, "64 MiB were written to a 16 MiB disk");
@@ -234,8 +235,11 @@ fn full_disk(world: &TargetEnv) -> Result<()> {
         list[1] = 22;
         list[3] = 16;
         list[16..20].copy_from_slice(&8192_u32.to_be_bytes());
-        client.command(1, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good()?;
-        client.write(1, written * 8, &block(written))?.good().context("a write after UNMAP freed space")?;
+        client.command(1, &[0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.expect_good()?;
+        client
+            .write(1, written * 8, &block(written))?
+            .expect_good()
+            .context("a write after UNMAP freed space")?;
         ensure!(client.read(1, written * 8, 8)? == block(written), "data mismatch");
         Ok(())
     })
@@ -244,9 +248,9 @@ fn full_disk(world: &TargetEnv) -> Result<()> {
 fn grows(world: &TargetEnv) -> Result<()> {
     let target = world.target("grows", &[portal(TARGET)], 64 * MIB, "")?;
     let file = world.scratch.join("grows/lun1.img");
-    world.net.inside(|| {
+    world.net.run_in_namespace(|| {
         let mut client = RawInitiator::login(portal(TARGET), 10, IQN)?;
-        client.settle(1)?;
+        client.clear_unit_attentions(1)?;
         ensure!(capacity(&mut client)? == 64 * MIB, "the initial capacity is not 64 MiB");
         std::fs::File::options().write(true).open(&file)?.set_len(96 * MIB)?;
         // SBC-3 4.10: UNIT ATTENTION, CAPACITY DATA HAS CHANGED.
@@ -257,7 +261,7 @@ fn grows(world: &TargetEnv) -> Result<()> {
         ensure!(sense == Some((6, 0x2a, 9)), "{sense:02x?} instead of CAPACITY DATA HAS CHANGED");
         ensure!(capacity(&mut client)? == 96 * MIB, "READ CAPACITY does not report the new size");
         let last = u32::try_from(96 * MIB / 512 - 8)?;
-        client.write(1, last, &block(5))?.good()?;
+        client.write(1, last, &block(5))?.expect_good()?;
         ensure!(client.read(1, last, 8)? == block(5), "data mismatch at the new end");
         let text = target.admin_output(&["--mode", "target", "--op", "show"])?.stdout;
         ensure!(text.contains("Size: 101 MB"), "tgtadm does not show the new size:\n{text}");
@@ -266,7 +270,7 @@ fn grows(world: &TargetEnv) -> Result<()> {
 }
 
 fn capacity(client: &mut RawInitiator) -> Result<u64> {
-    let data = client.command(1, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.good()?;
+    let data = client.command(1, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.expect_good()?;
     let Some((last, size)) = data.split_first_chunk::<4>() else { bail!("READ CAPACITY returned no data") };
     ensure!(size[..4] == 512_u32.to_be_bytes(), "unexpected block size");
     Ok((u64::from(u32::from_be_bytes(*last)) + 1) * 512)

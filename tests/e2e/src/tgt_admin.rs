@@ -25,18 +25,18 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 
 /// A target daemon that persists its configuration, and its root directory.
 struct AdminFixture<'a> {
-    world: &'a TargetEnv,
+    env: &'a TargetEnv,
     name: &'static str,
     target: Target,
 }
 
 impl<'a> AdminFixture<'a> {
     fn start(world: &'a TargetEnv, name: &'static str) -> Result<Self> {
-        Ok(AdminFixture { world, name, target: world.target(name, &[portal(TARGET)], 16 * MIB, "")? })
+        Ok(AdminFixture { env: world, name, target: world.target(name, &[portal(TARGET)], 16 * MIB, "")? })
     }
 
     fn file(&self, path: &str) -> std::path::PathBuf {
-        self.world.scratch.join(self.name).join(path)
+        self.env.scratch.join(self.name).join(path)
     }
 
     /// Builds a `tgt-admin` command with `args` that uses `conf` as its targets.conf.
@@ -44,7 +44,7 @@ impl<'a> AdminFixture<'a> {
         let file = self.file("targets.conf");
         std::fs::write(&file, conf)?;
         let control = self.target.control().to_string();
-        let run = TestCommand::new(self.world.programs.dir.join("tgt-admin")).args(["-C", &control, "-c"]);
+        let run = TestCommand::new(self.env.programs.dir.join("tgt-admin")).args(["-C", &control, "-c"]);
         Ok(self.target.environment(run.arg(file).args(args.split(' '))))
     }
 
@@ -53,7 +53,7 @@ impl<'a> AdminFixture<'a> {
     }
 
     fn login(&self, initiator: u32) -> Result<RawInitiator> {
-        self.world.net.inside(|| RawInitiator::login(portal(TARGET), initiator, IQN))
+        self.env.net.run_in_namespace(|| RawInitiator::login(portal(TARGET), initiator, IQN))
     }
 }
 
@@ -160,7 +160,7 @@ fn service(world: &TargetEnv) -> Result<()> {
         ensure!(ready.ok(), "{}", ready.text());
         let after = shown(&admin)?;
         ensure!(after == before, "before:\n{before}\nafter:\n{after}");
-        admin.login(1)?.settle(1)?;
+        admin.login(1)?.clear_unit_attentions(1)?;
     }
     Ok(())
 }
@@ -172,7 +172,7 @@ fn excluded(world: &TargetEnv) -> Result<()> {
         |from: &str| format!("<target {IQN}>\nbacking-store {disk}\ninitiator-address {from}\n</target>\n");
     admin.admin(&conf("10.77.0.2"), "--update ALL")?.success()?;
     let mut session = admin.login(1)?;
-    session.settle(1)?;
+    session.clear_unit_attentions(1)?;
     let output = admin.admin(&conf("10.77.0.3"), "--update ALL")?.success()?;
     ensure!(
         output.stderr.contains(&format!("10.77.0.2 to {IQN} is no longer permitted")),

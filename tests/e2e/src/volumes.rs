@@ -35,8 +35,9 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add_on_two_hosts("e2e::volumes::extend_snapshot_and_pvmove_under_load", move |world| {
         changes(world, seconds)
     });
-    registry
-        .add_on_two_hosts("e2e::volumes::pvmove_survives_daemon_kill", move |world| killed(world, seconds));
+    registry.add_on_two_hosts("e2e::volumes::pvmove_survives_daemon_kill", move |world| {
+        pvmove_survives_daemon_kill(world, seconds)
+    });
     registry.add_on_two_hosts("e2e::volumes::pool_and_snapshot_autoextend", grows);
     registry.add_on_two_hosts("e2e::volumes::scan_is_no_user_of_an_attached_volume", scanned);
     registry.add_on_two_hosts("smoke::volumes", copies);
@@ -105,7 +106,7 @@ impl StorageNode {
     }
 
     /// Waits until the volume is entirely on the given disk.
-    fn moved_to(&self, disk: usize) -> Result<()> {
+    fn wait_until_moved_to(&self, disk: usize) -> Result<()> {
         let mut last = None;
         let found = until(COMMAND_TIMEOUT, "the volume is on its new disk", || {
             let (used_disks, is_moving) = self.used_disks()?;
@@ -159,7 +160,7 @@ impl InitiatorNode {
     /// Stops the load and asserts that no I/O or verification failed. Then checks that the whole disk is usable.
     fn finish(self, load_seconds: u64, mib: u64) -> Result<()> {
         let InitiatorNode { node, disk, log, load } = self;
-        load.end_after(load_seconds)?;
+        load.stop_after(load_seconds)?;
         let errors = log.errors(&disk.device)?;
         ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
         let mut pattern = Pattern::new(1);
@@ -184,24 +185,24 @@ fn changes(world: &TargetEnv, load_seconds: u64) -> Result<()> {
         Ok((field(&storage, "before", "data_percent")?.parse::<f32>()? >= 10.0).then_some(()))
     })?;
     storage.ok("lvremove -f data/before")?;
-    user.load.goes_on()?;
+    user.load.assert_running()?;
     storage.ok(&format!("pvmove {}", storage.disks[0].display()))?;
-    storage.moved_to(1)?;
+    storage.wait_until_moved_to(1)?;
     user.finish(load_seconds, VOLUME_SIZES_MIB[1])
 }
 
-fn killed(world: &TargetEnv, load_seconds: u64) -> Result<()> {
+fn pvmove_survives_daemon_kill(world: &TargetEnv, load_seconds: u64) -> Result<()> {
     let mut storage = StorageNode::start(world, "volume-killed")?;
     let mut user = InitiatorNode::start(world, "volume-killed")?;
     let mut from = 0;
     for _ in 0..MOVE_ATTEMPTS {
-        user.load.goes_on()?;
+        user.load.assert_running()?;
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
         // This reads the on-disk metadata, which is the only state while the daemon is down.
         let (_, is_moving) = storage.used_disks()?;
         storage.node.launch()?;
-        storage.moved_to(1 - from)?;
+        storage.wait_until_moved_to(1 - from)?;
         from = 1 - from;
         if is_moving {
             return user.finish(load_seconds, VOLUME_SIZES_MIB[0]);

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, anyhow};
 
 /// A worker thread, which inherits the network namespace of the thread that starts it and stops on drop.
 pub struct Worker<T> {
-    ends: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<T>>>,
 }
 
@@ -23,14 +23,14 @@ impl<T: Send + 'static> Worker<T> {
             }
             Ok(state)
         });
-        Worker { ends, thread: Some(thread) }
+        Worker { stop_requested: ends, thread: Some(thread) }
     }
 }
 
 impl<T> Worker<T> {
     /// Stops the thread and returns its state.
     pub fn finish(&mut self) -> Result<T> {
-        self.ends.store(true, Ordering::Relaxed);
+        self.stop_requested.store(true, Ordering::Relaxed);
         self.thread
             .take()
             .context("the worker was already stopped")?

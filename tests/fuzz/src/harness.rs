@@ -13,7 +13,7 @@ use fuzz::FuzzTarget;
 
 static TARGET: OnceLock<FuzzTarget> = OnceLock::new();
 
-fn chosen() -> FuzzTarget {
+fn selected_target() -> FuzzTarget {
     let name = std::env::var("PLINTH_FUZZ_TARGET").unwrap_or_default();
     match fuzz::target(&name) {
         Some(target) => target,

@@ -24,7 +24,7 @@ pub struct FuzzTarget {
     /// The name used on the command line and in `corpus/`.
     pub name: &'static str,
     /// A description of the fuzzed input.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The maximum input size, in bytes.
     pub input_bytes_max: usize,
     /// Runs one input. A panic is a finding.
@@ -37,11 +37,11 @@ pub fn target(name: &str) -> Option<FuzzTarget> {
 }
 
 /// Returns this crate's directory in the source tree.
-pub fn home() -> &'static Path {
+pub fn crate_directory() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// Returns the directory of the seed inputs of `target`.
 pub fn seeds(target: &str) -> PathBuf {
-    home().join("corpus").join(target)
+    crate_directory().join("corpus").join(target)
 }

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Parser;
-use fuzz::{FuzzTarget, TARGETS, home, seeds};
+use fuzz::{FuzzTarget, TARGETS, crate_directory, seeds};
 
 /// Fuzzes every parser of bytes from the kernel, a network, a disk or a user's file.
 #[derive(Parser)]
@@ -63,19 +63,19 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<bool> {
     if args.list {
-        TARGETS.iter().for_each(|target| println!("{:8} {}", target.name, target.about));
+        TARGETS.iter().for_each(|target| println!("{:8} {}", target.name, target.description));
         return Ok(true);
     }
     if let Some(file) = &args.replay {
         let [name] = &args.target[..] else { bail!("--replay needs one --target") };
         let input = fs::read(file).with_context(|| format!("{}", file.display()))?;
-        (named(name)?.run)(&input);
+        (target_by_name(name)?.run)(&input);
         println!("{name}: nothing wrong with {}", file.display());
         return Ok(true);
     }
     let targets: Vec<FuzzTarget> = match &args.target[..] {
         [] => TARGETS.to_vec(),
-        names => names.iter().map(|name| named(name)).collect::<Result<_>>()?,
+        names => names.iter().map(|name| target_by_name(name)).collect::<Result<_>>()?,
     };
     let harness = build()?;
     let (mut passed, mut failed) = (0, 0);
@@ -91,7 +91,7 @@ fn run(args: &Args) -> Result<bool> {
     let work = || {
         let mut good = Vec::new();
         while let Some(target) = { next.lock().unwrap_or_else(PoisonError::into_inner).next() } {
-            good.push(judge(&harness, target, args.seconds, args.seed)?);
+            good.push(run_and_report(&harness, target, args.seconds, args.seed)?);
         }
         Ok::<_, anyhow::Error>(good)
     };
@@ -108,8 +108,8 @@ fn run(args: &Args) -> Result<bool> {
 }
 
 /// Runs `target` and prints the result. Returns true if nothing was found.
-fn judge(harness: &Path, target: &FuzzTarget, seconds: u64, seed: u32) -> Result<bool> {
-    println!("{}: {} for {seconds} s", target.name, target.about);
+fn run_and_report(harness: &Path, target: &FuzzTarget, seconds: u64, seed: u32) -> Result<bool> {
+    println!("{}: {} for {seconds} s", target.name, target.description);
     let Some((finding, log)) = fuzz_one(harness, target, seconds, seed)? else {
         println!("{}: nothing found", target.name);
         return Ok(true);
@@ -131,13 +131,13 @@ fn reason(log: &[String]) -> String {
     log.iter().skip(first.unwrap_or(0)).take(2).map(|line| line.trim()).collect::<Vec<_>>().join(" ")
 }
 
-fn named(name: &str) -> Result<FuzzTarget> {
+fn target_by_name(name: &str) -> Result<FuzzTarget> {
     let names: Vec<&str> = TARGETS.iter().map(|target| target.name).collect();
     fuzz::target(name).with_context(|| format!("no target {name}; there are {}", names.join(", ")))
 }
 
 fn repository() -> Result<&'static Path> {
-    home().ancestors().nth(2).context("tests/fuzz is two levels below the repository")
+    crate_directory().ancestors().nth(2).context("tests/fuzz is two levels below the repository")
 }
 
 /// Builds the harness in a separate build directory, because all of its code is instrumented.
@@ -180,7 +180,7 @@ fn fuzz_one(
     seed: u32,
 ) -> Result<Option<(PathBuf, Vec<String>)>> {
     let corpus = repository()?.join("build/fuzz/corpus").join(target.name);
-    let artifacts = home().join("artifacts").join(target.name);
+    let artifacts = crate_directory().join("artifacts").join(target.name);
     for dir in [&corpus, &artifacts] {
         fs::create_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
     }

@@ -22,7 +22,7 @@ const APT_LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 /// A package name, and the program name or absolute path that shows that it is installed.
 pub type RequiredPackage<'a> = (&'a str, &'a str);
 
-fn present(shown_by: &str) -> bool {
+fn is_installed(shown_by: &str) -> bool {
     if shown_by.starts_with('/') {
         std::path::Path::new(shown_by).exists()
     } else {
@@ -67,13 +67,13 @@ fn is_being_installed(needs: &[RequiredPackage<'_>]) -> Result<bool> {
 /// Ensures that all of `needs` are installed.
 pub fn require(needs: &[RequiredPackage<'_>]) -> Result<()> {
     if needs.is_empty()
-        || (needs.iter().all(|(_, shown_by)| present(shown_by)) && !is_being_installed(needs)?)
+        || (needs.iter().all(|(_, shown_by)| is_installed(shown_by)) && !is_being_installed(needs)?)
     {
         return Ok(());
     }
     let _lock = lock_apt()?;
     let missing: Vec<RequiredPackage<'_>> =
-        needs.iter().copied().filter(|(_, shown_by)| !present(shown_by)).collect();
+        needs.iter().copied().filter(|(_, shown_by)| !is_installed(shown_by)).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -88,7 +88,7 @@ pub fn require(needs: &[RequiredPackage<'_>]) -> Result<()> {
         bail!("missing packages: {}; cannot install them without apt-get", names.join(" "));
     }
     install(&names)?;
-    match missing.iter().find(|(_, shown_by)| !present(shown_by)) {
+    match missing.iter().find(|(_, shown_by)| !is_installed(shown_by)) {
         None => Ok(()),
         Some((package, shown_by)) => bail!("{package} was installed, but {shown_by} is still missing"),
     }

@@ -48,7 +48,7 @@ impl<'a> HaPair<'a> {
         dir: &Path,
         disks: [PathBuf; 2],
     ) -> Result<Self> {
-        star.lose(&[])?;
+        star.drop_traffic(&[])?;
         let start = |host: Host| {
             star.cable(host, true)?;
             Node::start(programs, &dir.join(host.0.to_string()), Some(&star.namespace(host)))
@@ -94,7 +94,7 @@ impl<'a> HaPair<'a> {
     }
 
     /// Like `init`, but the command must succeed. Returns its output.
-    pub fn made(&self, id: u8, more: &str) -> Result<String> {
+    pub fn init_ok(&self, id: u8, more: &str) -> Result<String> {
         let result = self.init(id, more)?;
         ensure!(result.ok(), "plinth ha init: {:?}\n{}\n{}", result.code, result.text(), self.logs());
         Ok(result.stdout)
@@ -117,13 +117,13 @@ impl<'a> HaPair<'a> {
     }
 
     /// Sends a control request to the daemon of node `id`.
-    pub fn ask(&self, id: u8, op: &str, body: &Value) -> Result<Value, control::CallError> {
+    pub fn request(&self, id: u8, op: &str, body: &Value) -> Result<Value, control::CallError> {
         control::ControlClient::connect(&Root::new(self.node(id).root()))?.call(op, body, EVENT_TIMEOUT)
     }
 
     /// Returns the node that runs the service according to node `id`, if the cluster has settled with `online` nodes.
     fn owner_by(&self, id: u8, online: usize) -> Option<u8> {
-        let status = self.ask(id, "services.status", &json!({})).ok()?;
+        let status = self.request(id, "services.status", &json!({})).ok()?;
         let nodes = status["nodes"].as_array()?.iter().filter(|node| node["state"] == "online");
         let service = status["services"].as_array()?.iter().find(|service| service["name"] == "san")?;
         let is_settled =
@@ -132,7 +132,7 @@ impl<'a> HaPair<'a> {
     }
 
     /// Waits until node `id` is the only node online and runs the service.
-    pub fn takes_over(&self, id: u8) -> Result<()> {
+    pub fn wait_for_takeover(&self, id: u8) -> Result<()> {
         let has = until(EVENT_TIMEOUT, "the other node runs the service", || {
             Ok(self.owner_by(id, 1).filter(|owner| *owner == id))
         });
@@ -140,11 +140,11 @@ impl<'a> HaPair<'a> {
     }
 
     /// Waits until both nodes are in sync and able to run the service. Returns the node that runs it.
-    pub fn well(&self) -> Result<u8> {
+    pub fn wait_until_healthy(&self) -> Result<u8> {
         let meets_min_score = |id: u8| {
             let score =
-                self.ask(id, "services.score", &json!({ "resource": "san-disk", "score": null })).ok();
-            let replicas = self.ask(id, "replicator.view", &json!(null)).ok();
+                self.request(id, "services.score", &json!({ "resource": "san-disk", "score": null })).ok();
+            let replicas = self.request(id, "replicator.view", &json!(null)).ok();
             let volume = replicas.as_ref().map(|all| &all[0]["volumes"][0]);
             score.is_some_and(|fitness| fitness["score"] == 10_000)
                 && volume
@@ -155,15 +155,16 @@ impl<'a> HaPair<'a> {
                 self.owner_by(2, 2) == Some(*owner) && meets_min_score(1) && meets_min_score(2)
             }))
         });
-        owner.with_context(|| format!("{:?}\n{}", self.ask(1, "services.status", &json!({})), self.logs()))
+        owner
+            .with_context(|| format!("{:?}\n{}", self.request(1, "services.status", &json!({})), self.logs()))
     }
 
     /// Moves the service and its disk's primary role to node `id`.
     pub fn move_to(&self, id: u8) -> Result<()> {
         let request =
             json!({ "move": { "service": "san-disk-clone", "node": Host(id).address().to_string() } });
-        self.ask(id, "services.wish", &request).with_context(|| self.logs())?;
-        ensure!(self.well()? == id, "the service has not moved to node {id}\n{}", self.logs());
+        self.request(id, "services.wish", &request).with_context(|| self.logs())?;
+        ensure!(self.wait_until_healthy()? == id, "the service has not moved to node {id}\n{}", self.logs());
         Ok(())
     }
 

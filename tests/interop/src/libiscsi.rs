@@ -32,8 +32,8 @@ pub fn register(suite: &mut Suite<'_>, kind: Implementation) {
     };
     suite.add("smoke::target", smoke).timeout(TIMEOUT);
     let mut round = CaseGroup::new(suite, "libiscsi", NEEDS);
-    round.add("iscsi_ls_lists_the_units", move || run(units));
-    round.add("unknown_target_or_unit_is_refused", move || run(absent));
+    round.add("iscsi_ls_lists_the_units", move || run(lists_luns));
+    round.add("unknown_target_or_unit_is_refused", move || run(unknown_target_or_lun_is_refused));
     round.add("chap_accepts_the_right_secret", move || run(|target| chap(target, "bob", SECRET, true)));
     round.add("chap_refuses_a_wrong_secret", move || {
         run(|target| chap(target, "bob", "not-the-right-secret", false))
@@ -85,7 +85,7 @@ fn discovery(target: &Target) -> Result<()> {
     Ok(())
 }
 
-fn units(target: &Target) -> Result<()> {
+fn lists_luns(target: &Target) -> Result<()> {
     let output =
         tool("iscsi-ls").args(["-s", &format!("iscsi://bob%{SECRET}@{}", target.portals()[0])]).output()?;
     expect_output(&output, "Type:DIRECT_ACCESS")?;
@@ -114,7 +114,7 @@ fn capacity(target: &Target) -> Result<()> {
     expect_output(&output, "LOGICAL BLOCK LENGTH IN BYTES:512")
 }
 
-fn absent(target: &Target) -> Result<()> {
+fn unknown_target_or_lun_is_refused(target: &Target) -> Result<()> {
     for url in [target.url(0, "iqn.2026-11.org.plinth.tools:none", 1), target.url(0, OPEN_IQN, 77)] {
         let output = tool("iscsi-readcapacity16").arg(&url).output()?;
         ensure!(!output.ok() && !output.timed_out, "{url}: {:?} {}", output.code, output.text());

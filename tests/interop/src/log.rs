@@ -22,11 +22,11 @@ pub fn now() -> Duration {
 /// Reads all lines of a log that have a timestamp.
 pub fn read(path: &Path) -> Result<Vec<LogLine>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(text.lines().filter_map(line).collect())
+    Ok(text.lines().filter_map(parse_log_line).collect())
 }
 
 /// Parses a line such as `2026-12-17T09:23:33.123456Z  INFO text`.
-pub fn line(text: &str) -> Option<LogLine> {
+pub fn parse_log_line(text: &str) -> Option<LogLine> {
     let (time, rest) = text.split_once(' ')?;
     let (_level, text) = rest.trim_start().split_once(' ')?;
     Some(LogLine { at: since_1970(time)?, text: text.to_owned() })

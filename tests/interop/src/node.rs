@@ -40,7 +40,7 @@ pub struct DaemonEnv {
     pub namespace: Option<String>,
     /// A wrapper command that changes the environment of the daemon only, and then execs the daemon's command line, which is
     /// appended.
-    pub around: Vec<String>,
+    pub wrapper: Vec<String>,
 }
 
 /// A daemon with its root.
@@ -95,10 +95,10 @@ impl Node {
 
     /// Builds a command that runs a Plinth tool, or any other program, with this daemon's root and network.
     pub fn command(&self, name: &str) -> TestCommand {
-        self.command_within(&[], name)
+        self.wrapped_command(&[], name)
     }
 
-    fn command_within(&self, around: &[String], name: &str) -> TestCommand {
+    fn wrapped_command(&self, around: &[String], name: &str) -> TestCommand {
         let ours = self.programs.dir.join(name);
         let program = if ours.exists() { ours } else { PathBuf::from(name) };
         // Use nsenter instead of `ip netns exec`, as for the target.
@@ -118,11 +118,11 @@ impl Node {
 
     /// Starts the daemon and waits until it accepts connections.
     pub fn launch(&mut self) -> Result<()> {
-        let daemon = self.command_within(&self.env.around, "plinthd").arg("--foreground");
+        let daemon = self.wrapped_command(&self.env.wrapper, "plinthd").arg("--foreground");
         let mut child = daemon.background(&self.log)?;
         let socket = self.root.join("run/plinth/control");
         let ready = until(COMMAND_TIMEOUT, "plinthd accepts connections", || {
-            ensure!(child.runs(), "plinthd exited during startup");
+            ensure!(child.is_running(), "plinthd exited during startup");
             Ok(std::os::unix::net::UnixStream::connect(&socket).ok().map(drop))
         });
         ready.with_context(|| format!("cannot start plinthd; its log:\n{}", tail(&self.log, 20)))?;
@@ -131,8 +131,8 @@ impl Node {
     }
 
     /// Whether the daemon still runs.
-    pub fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(ChildGuard::runs)
+    pub fn is_running(&mut self) -> bool {
+        self.child.as_mut().is_some_and(ChildGuard::is_running)
     }
 
     /// Kills the daemon with SIGKILL.
@@ -212,7 +212,7 @@ impl Node {
     }
 
     /// Waits until the previous daemon's session is restored, and returns its disks.
-    pub fn session_again(&self, iqn: &str) -> Result<Vec<AttachedDisk>> {
+    pub fn wait_for_restored_session(&self, iqn: &str) -> Result<Vec<AttachedDisk>> {
         until(Duration::from_secs(30), "the previous daemon's session", || {
             let disks: Vec<AttachedDisk> = self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect();
             Ok((!disks.is_empty()).then_some(disks))
@@ -239,11 +239,11 @@ impl Node {
         let devices = self.devices();
         for (device, _) in &devices {
             for _ in 0..mounts_of(device) {
-                quietly(TestCommand::new("umount").arg("-l").arg(device));
+                run_cleanup_command(TestCommand::new("umount").arg("-l").arg(device));
             }
         }
         if let Some(mut child) = self.child.take()
-            && child.runs()
+            && child.is_running()
         {
             // Wait for the daemon to exit. Anything that it does not release is removed below.
             let ended = terminate(&child).and_then(|()| child.wait(SHUTDOWN_TIMEOUT));
@@ -253,14 +253,16 @@ impl Node {
         }
         // Once the process that holds its descriptors is gone, the kernel aborts a FUSE connection and all its pending requests.
         for pid in holders(&self.root) {
-            quietly(TestCommand::new("kill").args(["-9", &pid.to_string()]));
+            run_cleanup_command(TestCommand::new("kill").args(["-9", &pid.to_string()]));
         }
         // Another test may have been given the same loop device since. The helper detaches it only if it still has this tag.
         for (device, id) in devices.iter().filter(|(device, _)| is_bound(device)) {
             match crate::target::our_binary()
                 .map(|binary| TestCommand::new(binary).args(["attach-helper", "loop-detach"]))
             {
-                Ok(detach) => quietly(detach.arg(device).args([&format!("plinth:{id}"), "force"])),
+                Ok(detach) => {
+                    run_cleanup_command(detach.arg(device).args([&format!("plinth:{id}"), "force"]))
+                }
                 Err(error) => eprintln!("cannot detach {}: {error:#}", device.display()),
             }
         }
@@ -298,7 +300,7 @@ pub(crate) fn terminate(child: &ChildGuard) -> Result<()> {
     Ok(rustix::process::kill_process(pid, rustix::process::Signal::TERM)?)
 }
 
-fn quietly(run: TestCommand) {
+fn run_cleanup_command(run: TestCommand) {
     if let Err(error) = run.success() {
         eprintln!("cleaning up: {error:#}");
     }

@@ -28,7 +28,7 @@ impl Chunk {
         Self { bytes, from }
     }
 
-    fn get(&mut self) -> &mut [u8] {
+    fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.bytes[self.from..][..CHUNK_BYTES]
     }
 }
@@ -44,7 +44,7 @@ impl Pattern {
     pub fn new(seed: u64) -> Self {
         let mut chunk = Chunk::new();
         let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        for word in chunk.get().chunks_exact_mut(8) {
+        for word in chunk.as_mut_slice().chunks_exact_mut(8) {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             word.copy_from_slice(&(state >> 11).to_le_bytes());
         }
@@ -54,11 +54,11 @@ impl Pattern {
     /// Returns the contents of chunk `number`.
     fn chunk(&mut self, number: u64) -> &mut [u8] {
         let first = number * (CHUNK_BYTES / BLOCK_BYTES) as u64;
-        for (block, at) in self.chunk.get().chunks_exact_mut(BLOCK_BYTES).zip(first..) {
+        for (block, at) in self.chunk.as_mut_slice().chunks_exact_mut(BLOCK_BYTES).zip(first..) {
             block[..8].copy_from_slice(&self.seed.to_le_bytes());
             block[8..16].copy_from_slice(&at.to_le_bytes());
         }
-        self.chunk.get()
+        self.chunk.as_mut_slice()
     }
 
     /// Writes the pattern to the first `mib` MiB of `device` and syncs it.
@@ -75,8 +75,8 @@ impl Pattern {
         let mut file = open(device, false)?;
         let mut read = Chunk::new();
         for number in 0..mib {
-            file.read_exact(read.get()).with_context(|| format!("reading MiB {number}"))?;
-            differs(self.chunk(number), read.get(), number)?;
+            file.read_exact(read.as_mut_slice()).with_context(|| format!("reading MiB {number}"))?;
+            differs(self.chunk(number), read.as_mut_slice(), number)?;
         }
         Ok(())
     }
@@ -103,8 +103,8 @@ pub fn zeroes(device: &Path, mib: u64) -> Result<()> {
     let mut file = open(device, false)?;
     let (none, mut read) = (vec![0; CHUNK_BYTES], Chunk::new());
     for number in 0..mib {
-        file.read_exact(read.get()).with_context(|| format!("reading MiB {number}"))?;
-        differs(&none, read.get(), number)?;
+        file.read_exact(read.as_mut_slice()).with_context(|| format!("reading MiB {number}"))?;
+        differs(&none, read.as_mut_slice(), number)?;
     }
     Ok(())
 }

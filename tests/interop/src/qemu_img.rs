@@ -29,8 +29,8 @@ pub fn register(suite: &mut Suite<'_>, target: Implementation) {
             let scratch = tempfile::tempdir()?;
             let rig = QemuImgFixture::start(target, scratch.path())?;
             step("info", || rig.info(number))?;
-            step("convert, compare, convert back, compare", || rig.there_and_back(number))?;
-            step("compare finds one changed byte", || rig.difference(number))?;
+            step("convert, compare, convert back, compare", || rig.round_trip(number))?;
+            step("compare finds one changed byte", || rig.detects_difference(number))?;
             if name == "thin" { step("convert a qcow2 image", || rig.qcow2()) } else { Ok(()) }
         });
     }
@@ -60,24 +60,24 @@ impl QemuImgFixture {
         Ok(Self { dir: dir.to_owned(), source, target })
     }
 
-    fn unit(&self, number: u64) -> String {
+    fn lun_url(&self, number: u64) -> String {
         self.target.url(0, IQN, number)
     }
 
     fn info(&self, number: u64) -> Result<()> {
-        let output = qemu_img(&["info", "-f", "raw", &self.unit(number)])?;
+        let output = qemu_img(&["info", "-f", "raw", &self.lun_url(number)])?;
         let wanted = format!("({SIZE_BYTES} bytes)");
         ensure!(output.ok() && output.stdout.contains(&wanted), "no {wanted}: {}", output.text());
         Ok(())
     }
 
-    fn there_and_back(&self, number: u64) -> Result<()> {
-        let unit = self.unit(number);
+    fn round_trip(&self, number: u64) -> Result<()> {
+        let unit = self.lun_url(number);
         let source = self.source.display().to_string();
         let back = self.dir.join(format!("back{number}.raw")).display().to_string();
-        good(&qemu_img(&["convert", "-n", "-f", "raw", "-O", "raw", &source, &unit])?)?;
-        good(&qemu_img(&["compare", "-f", "raw", "-F", "raw", &source, &unit])?)?;
-        good(&qemu_img(&["convert", "-f", "raw", "-O", "raw", &unit, &back])?)?;
+        ensure_success(&qemu_img(&["convert", "-n", "-f", "raw", "-O", "raw", &source, &unit])?)?;
+        ensure_success(&qemu_img(&["compare", "-f", "raw", "-F", "raw", &source, &unit])?)?;
+        ensure_success(&qemu_img(&["convert", "-f", "raw", "-O", "raw", &unit, &back])?)?;
         ensure!(
             std::fs::read(&source)? == std::fs::read(&back)?,
             "the data read back differs from the data written"
@@ -87,15 +87,15 @@ impl QemuImgFixture {
         Ok(())
     }
 
-    fn difference(&self, number: u64) -> Result<()> {
+    fn detects_difference(&self, number: u64) -> Result<()> {
         let other = self.dir.join(format!("other{number}.raw"));
         std::fs::copy(&self.source, &other)?;
         let mut file = std::fs::File::options().write(true).open(&other)?;
         file.seek(SeekFrom::Start(SIZE_BYTES / 2 + 12345))?;
         file.write_all(b"!")?;
         let source = self.source.display().to_string();
-        let unit = self.unit(number);
-        good(&qemu_img(&["convert", "-n", "-f", "raw", "-O", "raw", &source, &unit])?)?;
+        let unit = self.lun_url(number);
+        ensure_success(&qemu_img(&["convert", "-n", "-f", "raw", "-O", "raw", &source, &unit])?)?;
         let output = qemu_img(&["compare", "-f", "raw", "-F", "raw", &other.display().to_string(), &unit])?;
         ensure!(
             output.code == Some(1),
@@ -109,10 +109,10 @@ impl QemuImgFixture {
 
     fn qcow2(&self) -> Result<()> {
         let image = self.dir.join("source.qcow2").display().to_string();
-        let (source, unit) = (self.source.display().to_string(), self.unit(2));
-        good(&qemu_img(&["convert", "-f", "raw", "-O", "qcow2", &source, &image])?)?;
-        good(&qemu_img(&["convert", "-n", "-f", "qcow2", "-O", "raw", &image, &unit])?)?;
-        good(&qemu_img(&["compare", "-f", "qcow2", "-F", "raw", &image, &unit])?)
+        let (source, unit) = (self.source.display().to_string(), self.lun_url(2));
+        ensure_success(&qemu_img(&["convert", "-f", "raw", "-O", "qcow2", &source, &image])?)?;
+        ensure_success(&qemu_img(&["convert", "-n", "-f", "qcow2", "-O", "raw", &image, &unit])?)?;
+        ensure_success(&qemu_img(&["compare", "-f", "qcow2", "-F", "raw", &image, &unit])?)
     }
 }
 
@@ -120,7 +120,7 @@ fn qemu_img(args: &[&str]) -> Result<Output> {
     TestCommand::new("qemu-img").args(args).limit(Duration::from_secs(60)).output()
 }
 
-fn good(output: &Output) -> Result<()> {
+fn ensure_success(output: &Output) -> Result<()> {
     ensure!(output.ok(), "exit code {:?}: {}", output.code, output.text());
     Ok(())
 }

@@ -51,7 +51,7 @@ pub struct StarNetwork {
 
 impl StarNetwork {
     /// Creates a switch with hosts 1 to `members`, the storage host and the outside host.
-    pub fn make(members: u8) -> Result<Self> {
+    pub fn create(members: u8) -> Result<Self> {
         apt::require(&[("iproute2", "ip"), ("nftables", "nft")])?;
         let hosts = (1..=members).map(Host).chain([STORAGE, NON_MEMBER]);
         let hosts = hosts.map(|host| Ok((host, Namespace::new(&host.0.to_string())?)));
@@ -85,7 +85,7 @@ impl StarNetwork {
     }
 
     /// Drops all traffic from the first host of each pair to the second. Atomically replaces the previous set of pairs.
-    pub fn lose(&self, pairs: &[(Host, Host)]) -> Result<()> {
+    pub fn drop_traffic(&self, pairs: &[(Host, Host)]) -> Result<()> {
         let mut rules = String::from("flush set bridge switch lost");
         for (from, to) in pairs {
             let _ =
@@ -108,28 +108,32 @@ impl StarNetwork {
         self.switch.set_link(&host.port(), plugged)
     }
 
-    /// Adds a tap device `name` to the switch, for a guest that is started inside `at_switch`.
+    /// Adds a tap device `name` to the switch, for a guest that is started inside `run_in_switch_namespace`.
     pub fn tap(&self, name: &str) -> Result<()> {
         self.switch.ip(&format!("tuntap add {name} mode tap\nlink set {name} master switch up"))
     }
 
     /// Runs `work` on a thread in a host's network namespace.
-    pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        self.hosts[&host].inside(work)
+    pub fn run_in_namespace<T: Send>(
+        &self,
+        host: Host,
+        work: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
+        self.hosts[&host].run_inside(work)
     }
 
     /// Runs `work` on a thread in the switch's network namespace, through which all traffic passes.
-    pub fn at_switch<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        self.switch.inside(work)
+    pub fn run_in_switch_namespace<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        self.switch.run_inside(work)
     }
 }
 
 /// Returns all pairs between two groups, in both directions.
-pub fn between(some: &[Host], others: &[Host]) -> Vec<(Host, Host)> {
+pub fn pairs_between(some: &[Host], others: &[Host]) -> Vec<(Host, Host)> {
     some.iter().flat_map(|&a| others.iter().flat_map(move |&b| [(a, b), (b, a)])).collect()
 }
 
 /// Returns all pairs from a host in `from` to a host in `to`.
-pub fn one_way(from: &[Host], to: &[Host]) -> Vec<(Host, Host)> {
+pub fn one_way_pairs(from: &[Host], to: &[Host]) -> Vec<(Host, Host)> {
     from.iter().flat_map(|&a| to.iter().map(move |&b| (a, b))).collect()
 }

@@ -38,7 +38,7 @@ impl Programs {
         match kind {
             Implementation::Stock => {
                 apt::require(&[("tgt", "/usr/sbin/tgtd")])?;
-                Self::found(kind, PathBuf::from("/usr/sbin"))
+                Self::in_directory(kind, PathBuf::from("/usr/sbin"))
             }
             Implementation::Ours => Self::of(&our_binary()?, &scratch.join("bin")),
         }
@@ -48,10 +48,10 @@ impl Programs {
     pub fn of(binary: &Path, links: &Path) -> Result<Self> {
         std::fs::create_dir_all(links)?;
         TestCommand::new(binary).arg("links").arg(links).success().context("cannot create plinth's links")?;
-        Self::found(Implementation::Ours, links.to_owned())
+        Self::in_directory(Implementation::Ours, links.to_owned())
     }
 
-    fn found(kind: Implementation, dir: PathBuf) -> Result<Self> {
+    fn in_directory(kind: Implementation, dir: PathBuf) -> Result<Self> {
         for name in ["tgtd", "tgtadm"] {
             if !dir.join(name).exists() {
                 bail!("no {name} in {}", dir.display());
@@ -190,13 +190,13 @@ impl Target {
         let control = self.control.to_string();
         let mut run =
             run.args(["-f", "-C", &control, "--iscsi", &format!("portal={}", self.options.portals[0])]);
-        if self.keeps_configuration() {
+        if self.persists_configuration() {
             run = run.arg("--persist");
         }
         let run = run.args(&self.options.extra);
         let mut child = self.environment(run).background(&self.log())?;
         let ready = until(Duration::from_secs(15), "the daemon answers tgtadm", || {
-            if !child.runs() {
+            if !child.is_running() {
                 bail!("the daemon exited during startup; its log:\n{}", tail(&self.log(), 20));
             }
             let shown = self.admin_output(&["--mode", "system", "--op", "show"])?;
@@ -209,7 +209,7 @@ impl Target {
         Ok(())
     }
 
-    fn keeps_configuration(&self) -> bool {
+    fn persists_configuration(&self) -> bool {
         self.options.persist && self.programs.kind == Implementation::Ours
     }
 
@@ -257,8 +257,8 @@ impl Target {
     }
 
     /// Whether the daemon still runs.
-    pub fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(ChildGuard::runs)
+    pub fn is_running(&mut self) -> bool {
+        self.child.as_mut().is_some_and(ChildGuard::is_running)
     }
 
     /// Kills the daemon with SIGKILL.
@@ -275,7 +275,7 @@ impl Target {
             drop(child);
         }
         self.launch()?;
-        if !self.keeps_configuration() {
+        if !self.persists_configuration() {
             for args in std::mem::take(&mut self.recorded) {
                 self.admin(&args.iter().map(String::as_str).collect::<Vec<_>>())?;
             }

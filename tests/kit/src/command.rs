@@ -41,7 +41,7 @@ impl Output {
 /// A command to run.
 pub struct TestCommand {
     command: Command,
-    shown: String,
+    display_text: String,
     limit: Duration,
     input: String,
 }
@@ -52,7 +52,7 @@ impl TestCommand {
         let shown = program.as_ref().to_string_lossy().into_owned();
         let mut command = Command::new(program);
         command.stdin(Stdio::null());
-        Self { command, shown, limit: Duration::from_secs(30), input: String::new() }
+        Self { command, display_text: shown, limit: Duration::from_secs(30), input: String::new() }
     }
 
     /// Like [`TestCommand::new`], for a program that downloads packages. It runs on the host's network, because an isolated test has only
@@ -66,8 +66,8 @@ impl TestCommand {
 
     /// Adds an argument.
     pub fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
-        self.shown.push(' ');
-        self.shown.push_str(&arg.as_ref().to_string_lossy());
+        self.display_text.push(' ');
+        self.display_text.push_str(&arg.as_ref().to_string_lossy());
         self.command.arg(arg);
         self
     }
@@ -103,9 +103,9 @@ impl TestCommand {
 
     /// Runs the command. Returns its exit code and whether it timed out.
     fn finish(mut self) -> Result<(Option<i32>, bool)> {
-        let interrupted = InterruptibleWait::begin();
-        let ended = run_while(&mut self.command, Instant::now() + self.limit, || !interrupted.is_over());
-        let status = ended.with_context(|| format!("cannot start: {}", self.shown))?;
+        let interrupted = InterruptibleWait::start();
+        let ended = run_while(&mut self.command, Instant::now() + self.limit, || !interrupted.has_expired());
+        let status = ended.with_context(|| format!("cannot start: {}", self.display_text))?;
         Ok((status.and_then(|status| status.code()), status.is_none()))
     }
 
@@ -122,7 +122,7 @@ impl TestCommand {
 
     /// Runs the command to completion, and returns an error unless it exits with status 0.
     pub fn success(self) -> Result<Output> {
-        let (shown, limit) = (self.shown.clone(), self.limit);
+        let (shown, limit) = (self.display_text.clone(), self.limit);
         let output = self.output()?;
         if output.timed_out {
             bail!("{shown}: not done after {} s\n{}", limit.as_secs(), output.text());
@@ -148,7 +148,7 @@ impl TestCommand {
             .open(log)
             .with_context(|| format!("cannot open {}", log.display()))?;
         self.command.stdout(file.try_clone()?).stderr(file);
-        Ok(ChildGuard(self.command.spawn().with_context(|| format!("cannot start: {}", self.shown))?))
+        Ok(ChildGuard(self.command.spawn().with_context(|| format!("cannot start: {}", self.display_text))?))
     }
 }
 
@@ -166,8 +166,8 @@ impl ChildGuard {
     /// Waits for the process to exit. Kills it if `limit` expires or the test run is interrupted. Returns its status and whether
     /// it was killed.
     pub fn wait(&mut self, limit: Duration) -> Result<(ExitStatus, bool)> {
-        let interrupted = InterruptibleWait::begin();
-        match wait_while(&mut self.0, Instant::now() + limit, || !interrupted.is_over())? {
+        let interrupted = InterruptibleWait::start();
+        match wait_while(&mut self.0, Instant::now() + limit, || !interrupted.has_expired())? {
             Some(status) => Ok((status, false)),
             None => {
                 self.0.kill()?;
@@ -177,7 +177,7 @@ impl ChildGuard {
     }
 
     /// Whether the process is still running.
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         matches!(self.0.try_wait(), Ok(None))
     }
 
@@ -189,7 +189,7 @@ impl ChildGuard {
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        if self.runs() {
+        if self.is_running() {
             // Ignore errors: the process has already exited, or this process may not kill it.
             let _ = self.0.kill();
             let _ = self.0.wait();

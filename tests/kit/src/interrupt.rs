@@ -13,7 +13,7 @@ static INTERRUPTED_AT: OnceLock<Instant> = OnceLock::new();
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Starts handling the signals. A second signal exits the program immediately.
-pub fn catch() -> Result<()> {
+pub fn install_handler() -> Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let notice = move || {
         for _ in signals.forever() {
@@ -28,7 +28,7 @@ pub fn catch() -> Result<()> {
 }
 
 /// Whether the run has been interrupted.
-pub fn asked() -> bool {
+pub fn is_requested() -> bool {
     INTERRUPTED_AT.get().is_some()
 }
 
@@ -36,12 +36,12 @@ pub fn asked() -> bool {
 pub(crate) struct InterruptibleWait(bool);
 
 impl InterruptibleWait {
-    pub(crate) fn begin() -> Self {
-        Self(!asked())
+    pub(crate) fn start() -> Self {
+        Self(!is_requested())
     }
 
     /// Whether the wait must be aborted because the grace period has expired.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn has_expired(&self) -> bool {
         self.0 && INTERRUPTED_AT.get().is_some_and(|at| at.elapsed() > GRACE_PERIOD)
     }
 }

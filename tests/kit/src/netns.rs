@@ -45,7 +45,7 @@ impl Namespace {
     pub fn ip(&self, commands: &str) -> Result<()> {
         // `ip -n` would copy the mount table, which keeps file systems busy that other tests have just unmounted.
         let run = TestCommand::new("ip").args(["-batch", "-"]).input(&format!("{commands}\n"));
-        self.inside(|| run.success()).map(drop).with_context(|| format!("ip commands:\n{commands}"))
+        self.run_inside(|| run.success()).map(drop).with_context(|| format!("ip commands:\n{commands}"))
     }
 
     /// Runs a shell script in the namespace with `sh -e`, and returns its standard output.
@@ -59,8 +59,8 @@ impl Namespace {
     }
 
     /// Runs `work` on a thread in the namespace. Sockets and processes that it creates stay there.
-    pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        inside(&self.name, work)
+    pub fn run_inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        run_inside(&self.name, work)
     }
 
     /// Moves the calling thread into the namespace.
@@ -121,7 +121,7 @@ impl Drop for Namespace {
 }
 
 /// Runs `work` on a thread in the named namespace. A panic in `work` continues in the caller.
-pub fn inside<T: Send>(namespace: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub fn run_inside<T: Send>(namespace: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let result = std::thread::scope(|scope| scope.spawn(|| enter(namespace).and_then(|()| work())).join());
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -156,8 +156,8 @@ mod tests {
         two.add_addresses("eth0", &["10.77.0.2/24"])?;
         assert_eq!(one.sh("cat /sys/class/net/eth0/address")?, "02:00:00:00:00:01\n");
 
-        let listener = one.inside(|| Ok(TcpListener::bind("10.77.0.1:3260")?))?;
-        let client = two.inside(|| Ok(TcpStream::connect("10.77.0.1:3260")?))?;
+        let listener = one.run_inside(|| Ok(TcpListener::bind("10.77.0.1:3260")?))?;
+        let client = two.run_inside(|| Ok(TcpStream::connect("10.77.0.1:3260")?))?;
         assert_eq!(listener.accept()?.1, client.local_addr()?);
 
         let path = Path::new("/run/netns").join(two.name());

@@ -29,7 +29,7 @@ pub fn until<T>(timeout: Duration, what: &str, mut check: impl FnMut() -> Result
         if has_expired {
             bail!("timed out after {:.1} s waiting for: {what}", timeout.as_secs_f32());
         }
-        ensure!(!interrupt::asked(), "interrupted while waiting for: {what}");
+        ensure!(!interrupt::is_requested(), "interrupted while waiting for: {what}");
         std::thread::sleep(interval.max(started.elapsed().min(SLOW_CHECK_PAUSE_MAX)));
         interval = (interval * 2).min(POLL_INTERVAL_MAX);
     }

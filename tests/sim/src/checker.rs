@@ -45,8 +45,8 @@ enum CommandKind {
 
 struct TrackedCommand {
     initiator: usize,
-    unit: u32,
-    work: CommandKind,
+    lun: u32,
+    kind: CommandKind,
 }
 
 /// The expected persistent reservations.
@@ -110,7 +110,7 @@ pub struct CommandChecker {
     next: u64,
     reservations: Reservations,
     /// The model is known to match the LUN.
-    sure: bool,
+    is_model_certain: bool,
     /// Incremented whenever the reservations may change.
     version: u64,
     /// A reservation command is in flight.
@@ -122,7 +122,7 @@ pub struct CommandChecker {
     /// The disks may fail.
     pub errors_expected: bool,
     /// The number of commands with each outcome: GOOD, refused, failed and resolved.
-    pub ends: [u64; 4],
+    pub outcome_counts: [u64; 4],
 }
 
 impl CommandChecker {
@@ -133,19 +133,19 @@ impl CommandChecker {
             items: BTreeMap::new(),
             next: 0,
             reservations: Reservations { registered: vec![false; initiators], holder: None },
-            sure: true,
+            is_model_certain: true,
             version: 0,
             busy: false,
             keys_read: None,
             reading: false,
             errors_expected: false,
-            ends: [0; 4],
+            outcome_counts: [0; 4],
         }
     }
 
     fn item(&mut self, initiator: usize, unit: u32, work: CommandKind) -> u64 {
         self.next += 1;
-        self.items.insert(self.next, TrackedCommand { initiator, unit, work });
+        self.items.insert(self.next, TrackedCommand { initiator, lun: unit, kind: work });
         self.next
     }
 
@@ -158,7 +158,7 @@ impl CommandChecker {
         read: u32,
         data: Vec<u8>,
     ) -> CommandRequest {
-        CommandRequest { token: self.item(initiator, unit, work), unit, cdb, read, data }
+        CommandRequest { token: self.item(initiator, unit, work), lun: unit, cdb, read, data }
     }
 
     /// READ(16).
@@ -216,7 +216,7 @@ impl CommandChecker {
     }
 
     fn view(&self, initiator: usize, unit: u32) -> Option<(u64, bool)> {
-        (unit == RESERVED_LUN && self.sure && !self.busy)
+        (unit == RESERVED_LUN && self.is_model_certain && !self.busy)
             .then(|| (self.version, self.reservations.may_write(initiator)))
     }
 
@@ -226,7 +226,7 @@ impl CommandChecker {
             return None;
         }
         self.busy = true;
-        if !self.sure || random.below(3) == 0 {
+        if !self.is_model_certain || random.below(3) == 0 {
             return Some(self.read_keys(initiator));
         }
         let kind = if random.below(2) == 0 { 1 } else { 5 };
@@ -296,9 +296,9 @@ impl CommandChecker {
     }
 
     /// Checks the result of a command.
-    pub fn end(&mut self, token: u64, end: &CommandEnd) -> Result<Verdict, Failure> {
+    pub fn check_completion(&mut self, token: u64, end: &CommandEnd) -> Result<Verdict, Failure> {
         let Some(item) = self.items.remove(&token) else { fail!("command {token} completed twice") };
-        let TrackedCommand { initiator, unit, work } = item;
+        let TrackedCommand { initiator, lun: unit, kind: work } = item;
         let key = match end {
             CommandEnd::Status { status: 0x02, sense, .. } => sense_key(sense),
             _ => None,
@@ -320,12 +320,12 @@ impl CommandChecker {
                 )
             }
         };
-        self.ends[outcome as usize] += 1;
+        self.outcome_counts[outcome as usize] += 1;
         let conflict = matches!(end, CommandEnd::Status { status: 0x18, .. });
         match work {
-            CommandKind::Read(t) => self.end_read(initiator, unit, t, outcome, end)?,
+            CommandKind::Read(t) => self.check_read_completion(initiator, unit, t, outcome, end)?,
             CommandKind::Write { token, view } => {
-                self.end_write((initiator, unit), token, view, outcome, conflict)?;
+                self.check_write_completion((initiator, unit), token, view, outcome, conflict)?;
             }
             CommandKind::Flush(t) => {
                 let oracle = &mut self.oracles[unit as usize];
@@ -344,10 +344,12 @@ impl CommandChecker {
                     _ => Verdict::Unknown,
                 });
             }
-            CommandKind::Change(change) => self.end_change(initiator, change, outcome, conflict)?,
+            CommandKind::Change(change) => {
+                self.check_reservation_change(initiator, change, outcome, conflict)?
+            }
             CommandKind::ReadKeys => match (outcome, end) {
                 (Outcome::Good, CommandEnd::Status { data, .. }) => {
-                    self.keys_read = Some((initiator, keys(data)?));
+                    self.keys_read = Some((initiator, parse_keys(data)?));
                 }
                 _ => self.busy = false,
             },
@@ -356,14 +358,14 @@ impl CommandChecker {
                 self.reading = false;
                 self.busy = false;
                 if let (Outcome::Good, CommandEnd::Status { data, .. }) = (outcome, end) {
-                    self.read_back(&keys, data)?;
+                    self.check_reservation_state(&keys, data)?;
                 }
             }
         }
         Ok(Verdict::Fine)
     }
 
-    fn end_write(
+    fn check_write_completion(
         &mut self,
         (initiator, unit): (usize, u32),
         token: WriteToken,
@@ -387,7 +389,7 @@ impl CommandChecker {
         Ok(())
     }
 
-    fn end_read(
+    fn check_read_completion(
         &mut self,
         initiator: usize,
         unit: u32,
@@ -407,7 +409,7 @@ impl CommandChecker {
         }
     }
 
-    fn end_change(
+    fn check_reservation_change(
         &mut self,
         initiator: usize,
         change: ReservationChange,
@@ -422,12 +424,12 @@ impl CommandChecker {
                 fail!("initiator {initiator}: {change:?} was refused in state {:?}", self.reservations);
             }
             Outcome::Refused => {}
-            Outcome::Failed | Outcome::Resolved => self.sure = false,
+            Outcome::Failed | Outcome::Resolved => self.is_model_certain = false,
         }
         Ok(())
     }
 
-    fn read_back(&mut self, keys: &[u64], data: &[u8]) -> Result<(), Failure> {
+    fn check_reservation_state(&mut self, keys: &[u64], data: &[u8]) -> Result<(), Failure> {
         let mut found =
             Reservations { registered: vec![false; self.reservations.registered.len()], holder: None };
         for &k in keys {
@@ -443,11 +445,11 @@ impl CommandChecker {
             };
             found.holder = Some((who, data[21] & 0x0f));
         }
-        if self.sure && found != self.reservations {
+        if self.is_model_certain && found != self.reservations {
             fail!("reservations are {found:?}, expected {:?}", self.reservations);
         }
         self.reservations = found;
-        self.sure = true;
+        self.is_model_certain = true;
         self.version += 1;
         Ok(())
     }
@@ -472,9 +474,9 @@ impl CommandChecker {
 
     /// Records that the target was killed and forgot its failed flushes. Instead, the power-on unit attention tells every
     /// initiator that volatile caches may have lost their contents (SPC-4 5.8).
-    pub fn killed(&mut self) {
+    pub fn record_target_killed(&mut self) {
         if self.errors_expected {
-            self.oracles.iter_mut().for_each(Oracle::doubt);
+            self.oracles.iter_mut().for_each(Oracle::mark_all_in_doubt);
         }
     }
 
@@ -509,7 +511,7 @@ fn key(initiator: usize) -> u64 {
     0x504c_494e_0000_0001 + initiator as u64
 }
 
-fn keys(data: &[u8]) -> Result<Vec<u64>, Failure> {
+fn parse_keys(data: &[u8]) -> Result<Vec<u64>, Failure> {
     let Some(len) = data.get(4..8).map(|l| l.iter().fold(0, |n, &b| n << 8 | usize::from(b))) else {
         fail!("READ KEYS returned only {} bytes", data.len());
     };

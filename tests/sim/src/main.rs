@@ -59,7 +59,7 @@ struct Soak {
 type FirstFailure = Option<(u64, AnyScenario, Box<FailedSeed>)>;
 
 impl Soak {
-    fn world(&self, mut n: u64) -> Option<(AnyScenario, u64)> {
+    fn nth_run(&self, mut n: u64) -> Option<(AnyScenario, u64)> {
         for &(plan, seeds) in &self.plans {
             if n < seeds {
                 return Some((plan, self.start.wrapping_add(n)));
@@ -76,7 +76,7 @@ impl Soak {
         let total = Mutex::new(RunSummary::default());
         let work = || loop {
             let n = next.fetch_add(1, Relaxed);
-            let Some((plan, seed)) = self.world(n) else { return };
+            let Some((plan, seed)) = self.nth_run(n) else { return };
             if lock(&first).as_ref().is_some_and(|f| f.0 < n) {
                 return;
             }
@@ -119,7 +119,7 @@ impl Soak {
         if let Some(small) = shrink(plan, self.mutation, failed) {
             let left = small.schedule.0.len();
             println!("{left} of its {} faults are enough to reproduce it: {}", small.before, small.failure);
-            small.schedule.0.iter().for_each(|fault| println!("  {}", fault.words()));
+            small.schedule.0.iter().for_each(|fault| println!("  {}", fault.describe()));
             println!("replay: {command} --schedule '{}'", small.schedule);
         }
     }
@@ -147,7 +147,7 @@ fn mutation(name: &str) -> Result<AnyMutation> {
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     if arguments.list {
-        AnyScenario::all().for_each(|s| println!("{:20} {}", s.name(), s.about()));
+        AnyScenario::all().for_each(|s| println!("{:20} {}", s.name(), s.description()));
         return Ok(ExitCode::SUCCESS);
     }
     let start = match arguments.seed {
@@ -155,7 +155,7 @@ fn main() -> Result<ExitCode> {
         None => SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos() as u64 >> 8,
     };
     let seeds = |plan: AnyScenario| match arguments.scenario[..] {
-        [] => plan.share(arguments.seeds),
+        [] => plan.seed_count(arguments.seeds),
         _ => arguments.seeds,
     };
     let soak = Soak {
@@ -186,7 +186,7 @@ fn main() -> Result<ExitCode> {
     if total == 1 {
         println!("seed {start}: trace {:016x}, {} events", summary.hash, summary.events);
     }
-    let RunSummary { events, crashes, ends: [good, refused, failed, open], .. } = summary;
+    let RunSummary { events, crashes, outcome_counts: [good, refused, failed, open], .. } = summary;
     println!(
         "{total} simulations from seed {start}, {events} events, {crashes} crashes, {good} commands succeeded, {refused} refused, \
          {failed} failed, {open} without a response; all passed in {:.1} s",

@@ -14,7 +14,7 @@ pub struct RunSummary {
     /// The number of events.
     pub events: u64,
     /// The numbers of commands that completed with GOOD, were refused, failed, and got no response.
-    pub ends: [u64; 4],
+    pub outcome_counts: [u64; 4],
     /// The number of power losses and kills.
     pub crashes: u64,
     /// The number of links that were cut.
@@ -26,7 +26,7 @@ impl RunSummary {
     pub fn add(&mut self, other: &RunSummary) {
         self.hash = self.hash.wrapping_add(other.hash);
         self.events += other.events;
-        self.ends.iter_mut().zip(other.ends).for_each(|(a, b)| *a += b);
+        self.outcome_counts.iter_mut().zip(other.outcome_counts).for_each(|(a, b)| *a += b);
         self.crashes += other.crashes;
         self.cuts += other.cuts;
     }
@@ -70,7 +70,7 @@ impl AnyScenario {
 
     /// Returns this scenario's number of seeds when `seeds` are requested for all scenarios. Slow scenarios get fewer, so that
     /// each takes about the same time.
-    pub fn share(self, seeds: u64) -> u64 {
+    pub fn seed_count(self, seeds: u64) -> u64 {
         let one_in = match self {
             AnyScenario::Target(_) | AnyScenario::Lvs => 1,
             // No other scenario has a replicated device in a cluster.
@@ -83,12 +83,12 @@ impl AnyScenario {
     }
 
     /// Returns the scenario's description.
-    pub fn about(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             AnyScenario::Target(s) => s.about,
             AnyScenario::Host(s) => s.about,
-            AnyScenario::Cluster(s) => s.about,
-            AnyScenario::Lvs => lvs::ABOUT,
+            AnyScenario::Cluster(s) => s.description,
+            AnyScenario::Lvs => lvs::DESCRIPTION,
         }
     }
 }
@@ -137,7 +137,7 @@ pub struct FailedSeed {
     pub summary: RunSummary,
 }
 
-fn world(
+fn run_scenario(
     plan: AnyScenario,
     seed: u64,
     bug: Option<AnyMutation>,
@@ -166,7 +166,7 @@ fn world(
 }
 
 /// Runs one seed. A panic anywhere in the simulation also counts as a failure.
-pub fn one(
+pub fn run_seed(
     plan: AnyScenario,
     seed: u64,
     bug: Option<AnyMutation>,
@@ -184,7 +184,7 @@ pub fn scheduled(
     verbose: bool,
 ) -> Result<RunSummary, Box<FailedSeed>> {
     let failed = |failure, summary| Box::new(FailedSeed { seed, failure, summary });
-    match catch_panic(|| world(plan, seed, bug, schedule, verbose)) {
+    match catch_panic(|| run_scenario(plan, seed, bug, schedule, verbose)) {
         Ok(Ok(summary)) => Ok(summary),
         Ok(Err((failure, summary))) => Err(failed(failure, summary)),
         Err(message) => Err(failed(Failure(format!("panic: {message}")), RunSummary::default())),
@@ -197,5 +197,5 @@ pub fn first_failure(
     seeds: impl IntoIterator<Item = u64>,
     bug: Option<AnyMutation>,
 ) -> Option<Box<FailedSeed>> {
-    seeds.into_iter().find_map(|seed| one(plan, seed, bug, false).err())
+    seeds.into_iter().find_map(|seed| run_seed(plan, seed, bug, false).err())
 }

@@ -7,7 +7,7 @@ use crate::cluster::{ClusterSim, Schedule, ScheduledFault};
 use crate::run::{AnyMutation, AnyScenario, FailedSeed, scheduled};
 
 /// The maximum number of simulation runs for one minimization.
-const TRIES_MAX: u32 = 400;
+const RUNS_MAX: u32 = 400;
 
 /// A minimized schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub fn shrink(
     let (before, same) = (all.0.len(), kind(&failed.failure));
     // Shorten the pauses between faults first.
     let times: [ShrinkableField<ScheduledFault>; 2] = [|a| &mut a.after_ms, |a| &mut a.ms];
-    let (schedule, failure) = all.shrink(failed.failure.clone(), &times, TRIES_MAX, |schedule| {
+    let (schedule, failure) = all.shrink(failed.failure.clone(), &times, RUNS_MAX, |schedule| {
         let again = scheduled(plan, failed.seed, mutation, Some(schedule.clone()), false).err()?;
         Some(again.failure).filter(|failure| kind(failure) == same)
     });

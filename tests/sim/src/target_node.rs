@@ -21,7 +21,7 @@ pub struct TargetNode {
     config: TargetConfig,
     target: Option<Target>,
     /// When the node restarts, and the state that its own disk has persisted.
-    resting: Option<(Mono, Vec<Vec<u8>>)>,
+    pending_restart: Option<(Mono, Vec<Vec<u8>>)>,
     seed: u64,
     starts: u64,
 }
@@ -35,7 +35,7 @@ impl TargetNode {
         seed: u64,
     ) -> Result<TargetNode, Failure> {
         let target = Some(Target::start(now, &config, &disks, &[], seed)?);
-        Ok(TargetNode { disks, config, target, resting: None, seed, starts: 1 })
+        Ok(TargetNode { disks, config, target, pending_restart: None, seed, starts: 1 })
     }
 
     /// Returns the target, if it is running.
@@ -44,7 +44,7 @@ impl TargetNode {
     }
 
     /// Whether the target is running.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.target.is_some()
     }
 
@@ -54,7 +54,7 @@ impl TargetNode {
     }
 
     /// Fails if the target still holds tasks or buffers after the last logout.
-    pub fn check_over(&self) -> Result<(), Failure> {
+    pub fn check_no_leaks(&self) -> Result<(), Failure> {
         let Some(target) = &self.target else { fail!("the target is not running after the faults ended") };
         let (tasks, bytes) = (target.tasks(), target.used_bytes());
         if tasks > 0 || bytes > 0 {
@@ -64,10 +64,10 @@ impl TargetNode {
     }
 
     /// Returns when the next timer expires.
-    pub fn next_due(&self) -> Mono {
+    pub fn next_deadline(&self) -> Mono {
         let disks = self.disks.iter().filter_map(FaultDevice::next_due);
-        let target = self.target.iter().map(Target::next_due);
-        disks.chain(target).chain(self.resting.iter().map(|r| r.0)).min().unwrap_or(Mono::NEVER)
+        let target = self.target.iter().map(Target::next_deadline);
+        disks.chain(target).chain(self.pending_restart.iter().map(|r| r.0)).min().unwrap_or(Mono::NEVER)
     }
 
     /// Advances the disks and the target to `now`.
@@ -86,12 +86,12 @@ impl TargetNode {
     /// Crashes the target for `downtime`. With `power` its disks lose power too, and otherwise only the process dies.
     pub fn crash(&mut self, now: Mono, power: bool, downtime: Duration, trace: &mut Trace) {
         let Some(target) = self.target.take() else { return };
-        trace.note(now, "crash", &[u64::from(power)]);
+        trace.record(now, "crash", &[u64::from(power)]);
         if power {
-            self.resting = Some((now + downtime, target.kill()));
+            self.pending_restart = Some((now + downtime, target.kill()));
             for (unit, disk) in self.disks.iter().enumerate() {
-                let r = disk.crash(InFlightPolicy::Die);
-                trace.note(now, "lost", &[unit as u64, r.unflushed, r.kept, r.older]);
+                let r = disk.crash(InFlightPolicy::Drop);
+                trace.record(now, "lost", &[unit as u64, r.unflushed, r.persisted, r.older]);
             }
         } else {
             // I/O that the process has submitted to the kernel completes before the process is gone.
@@ -99,17 +99,17 @@ impl TargetNode {
                 d.clear_all();
                 d.release_all();
             });
-            self.resting = Some((now + downtime, target.kill()));
+            self.pending_restart = Some((now + downtime, target.kill()));
         }
     }
 
     /// Restarts the node if that is due, or now if `immediately` is set.
     pub fn restart(&mut self, now: Mono, immediately: bool, trace: &mut Trace) -> Result<bool, Failure> {
-        let Some((_, persisted)) = self.resting.take_if(|r| r.0 <= now || immediately) else {
+        let Some((_, persisted)) = self.pending_restart.take_if(|r| r.0 <= now || immediately) else {
             return Ok(false);
         };
         self.starts += 1;
-        trace.note(now, "start", &[self.starts]);
+        trace.record(now, "start", &[self.starts]);
         let seed = self.seed ^ self.starts << 48;
         self.target = Some(Target::start(now, &self.config, &self.disks, &persisted, seed)?);
         Ok(true)

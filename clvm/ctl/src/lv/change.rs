@@ -14,7 +14,7 @@ const ACTION_OPTIONS: [&str; 4] = ["activate", "refresh", "poll", "monitor"];
 
 /// `lvchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let given = &session.given;
+    let given = &session.args;
     if !changes_lv_metadata(given) && !given.has_any(&ACTION_OPTIONS)
         || (given.operands.is_empty() && !given.has("select"))
     {
@@ -22,19 +22,19 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     super::create::check_minor(session)?;
     super::each(session, false, |session, name, lvs| {
-        if session.given.has("resync") {
+        if session.args.has("resync") {
             return lvs.iter().try_for_each(|lv| {
-                let (_locks, inventory) = session.begin(&[name])?;
+                let (_locks, inventory) = session.lock_and_scan(&[name])?;
                 let group = session.group(&inventory, name)?;
                 super::resync::run(session, &inventory, group, lv)
             });
         }
-        let (_locks, inventory) = session.begin(&[name])?;
+        let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.group(&inventory, name)?;
-        if changes_lv_metadata(&session.given) {
+        if changes_lv_metadata(&session.args) {
             change(session, &inventory, group, lvs)?;
         }
-        if session.given.has("refresh") {
+        if session.args.has("refresh") {
             activate::refresh(session, &inventory, group, lvs)?;
         }
         match ActivateArg::of(session) {
@@ -53,7 +53,7 @@ fn change(
 ) -> CommandResult {
     let (mut next, mut changed, mut done) = (group.clone(), Vec::new(), Ok(()));
     for lv in lvs {
-        match one(session, &next, lv) {
+        match change_lv(session, &next, lv) {
             Ok(updated) => {
                 next = updated;
                 changed.push(lv);
@@ -63,20 +63,26 @@ fn change(
     }
     if !changed.is_empty() {
         session.commit(inventory, Some(group), Some(&next))?;
-        changed.iter().for_each(|lv| session.say(&format!("Logical volume {}/{lv} changed.", group.name)));
+        changed
+            .iter()
+            .for_each(|lv| session.print_message(&format!("Logical volume {}/{lv} changed.", group.name)));
     }
     done
 }
 
-fn one(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> CommandResult<VolumeGroup> {
-    let given = &session.given;
+fn change_lv(
+    session: &CommandSession<'_, '_>,
+    group: &VolumeGroup,
+    name: &str,
+) -> CommandResult<VolumeGroup> {
+    let given = &session.args;
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
     };
     // Call this even without tags, because it checks that the VG may be changed.
     let mut next = clvm_volume::group::tag_lv(group, name, &tags("addtag"), &tags("deltag"))?;
     let path = format!("{}/{name}", group.name);
-    let Some(lv) = next.lv_mut(name) else { return Err(CommandError::said(5)) };
+    let Some(lv) = next.lv_mut(name) else { return Err(CommandError::already_reported(5)) };
     check_kind(given, group, lv)?;
     if let Some(permission) = given.value("permission") {
         let is_writeable = permission == "rw";
@@ -96,7 +102,7 @@ fn one(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> Com
     }
     super::recovery_rate::set(given, lv, &path)?;
     if given.has("readahead") {
-        let wanted = super::create::read_ahead(given.value("readahead"))?;
+        let wanted = super::create::parse_read_ahead(given.value("readahead"))?;
         if lv.read_ahead == wanted {
             let shown = match wanted {
                 None => "auto".to_owned(),
@@ -112,11 +118,11 @@ fn one(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> Com
         ("setautoactivation", &Flags::NOAUTOACTIVATE, false),
         ("errorwhenfull", &Flags::ERROR_WHEN_FULL, true),
     ] {
-        if let Some(is_yes) = given.is_yes(option) {
+        if let Some(is_yes) = given.yes_no_value(option) {
             lv.flags.set(flag, is_yes == is_set_by_yes);
         }
     }
-    match given.is_yes("persistent") {
+    match given.yes_no_value("persistent") {
         Some(true) => {
             let minor = given
                 .number("minor")
@@ -134,7 +140,7 @@ fn one(session: &CommandSession<'_, '_>, group: &VolumeGroup, name: &str) -> Com
         lv.profile = None;
     }
     if let Some(SegmentKind::ThinPool(pool)) = lv.segments.first_mut().map(|segment| &mut segment.kind) {
-        if let Some(is_zeroed) = given.is_yes("zero") {
+        if let Some(is_zeroed) = given.yes_no_value("zero") {
             pool.zero_new_blocks = is_zeroed;
         }
         if let Some(discards) = given.value("discards") {

@@ -25,7 +25,7 @@ pub fn check_contents_fit(
 ) -> CommandResult {
     let path = format!("{}/{}", group.name, lv.name);
     let active = super::wipe::device(world, group, &lv.name).filter(|_| world.states.active(lv).is_some());
-    let offline = OfflineVolume { world, group, lv };
+    let offline = OfflineVolume { inventory: world, group, lv };
     let device: &dyn Device = match &active {
         Some(device) => device,
         None => &offline,
@@ -41,7 +41,7 @@ pub fn check_contents_fit(
     let found =
         found.map_err(|error| refuse(vec![format!("Cannot check {path} for a file system: {error}.")]))?;
     for signature in found {
-        let (name, size) = (signature.name, |bytes: u64| Units::usual().long(bytes / SECTOR_BYTES));
+        let (name, size) = (signature.name, |bytes: u64| Units::default_units().long(bytes / SECTOR_BYTES));
         let grown = if name == "xfs" { xfs_secondary_bytes(device, &head) } else { None };
         match declared_bytes(name, &head).map(|bytes| bytes.max(grown.unwrap_or(0))) {
             Some(bytes) if bytes <= new_bytes => {}
@@ -112,7 +112,7 @@ fn declared_bytes(signature: &str, head: &[u8]) -> Option<u64> {
 
 /// An inactive volume, read directly from its PVs.
 struct OfflineVolume<'w> {
-    world: &'w Inventory,
+    inventory: &'w Inventory,
     group: &'w VolumeGroup,
     lv: &'w LogicalVolume,
 }
@@ -139,7 +139,7 @@ impl OfflineVolume<'_> {
                     return None;
                 };
                 let pv = self.group.pvs.get(*pv)?;
-                let device = self.world.looked.devices.get(self.world.looked.place(pv.uuid)?)?;
+                let device = self.inventory.scan.devices.get(self.inventory.scan.device_index(pv.uuid)?)?;
                 let start = pv.pe_start * SECTOR_BYTES + bytes(*extent);
                 Some((&**device, start + number / count * stripe + inside, remaining.min(stripe - inside)))
             }

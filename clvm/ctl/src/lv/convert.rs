@@ -22,7 +22,7 @@ const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `lvconvert`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let given = &session.given;
+    let given = &session.args;
     if given.has_any(&["merge", "mergesnapshot", "mergethin"]) {
         return merge(session);
     }
@@ -47,9 +47,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// Changes the number of mirrors. `None` asks for a raid1 with any number of them.
 fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u32)>) -> CommandResult {
-    let operands = session.given.operands.clone();
-    let (group, name) = super::one(session, &operands[0])?;
-    let (_locks, inventory) = session.begin(&[&group])?;
+    let operands = session.args.operands.clone();
+    let (group, name) = super::parse_lv_operand(session, &operands[0])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&group])?;
     let group = session.group(&inventory, &group)?;
     let lv = crate::operands::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
@@ -73,14 +73,14 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
     };
     let other_type =
         lv.segments.iter().map(crate::inventory::type_name).find(|kind| !["linear", "raid1"].contains(kind));
-    if let Some(kind) = other_type.filter(|_| session.given.has("type")) {
+    if let Some(kind) = other_type.filter(|_| session.args.has("type")) {
         return Err(CommandError::failed(format!("Conversion of {path} from type {kind} is not supported.")));
     }
     if new > old {
         crate::validate::check_settings(session, "lvcreate of a raid1")?;
     }
     if new == old {
-        session.say(&format!("Logical volume {path} already has {} images.", old + 1));
+        session.print_message(&format!("Logical volume {path} already has {} images.", old + 1));
         return Ok(());
     }
     let prompt = format!(
@@ -106,7 +106,7 @@ fn images(session: &mut CommandSession<'_, '_>, requested: Option<(ValueSign, u3
         next = with_policy(session, &next, |group, context| add_image(group, &name, &choice, context))?;
     }
     session.commit(&inventory, Some(group), Some(&next))?;
-    session.say(&format!("Logical volume {path} successfully converted."));
+    session.print_message(&format!("Logical volume {path} successfully converted."));
     Ok(())
 }
 
@@ -115,7 +115,7 @@ fn with_live_state(inventory: &Inventory, group: &VolumeGroup, name: &str) -> Vo
     let Some(active) = group.lv(name).and_then(|lv| inventory.states.active(lv)) else {
         return group.clone();
     };
-    let is_healthy = active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none();
+    let is_healthy = active.sync == Some(base::percent::HUNDRED_PERCENT) && active.problem.is_none();
     let all = || (0..convert::images(group, name).len()).collect();
     match active.current_images.clone().or_else(|| is_healthy.then(all)) {
         Some(current) => with_current_images(group, name, &current),
@@ -169,7 +169,7 @@ fn without_images(
                 "Unable to extract an image of {path} while the RAID array is not in-sync: wait until Cpy%Sync is 100."
             )))
         }
-        Some(active) if active.trouble.is_some() && active.current_images.is_none() => {
+        Some(active) if active.problem.is_some() && active.current_images.is_none() => {
             Err(CommandError::failed(format!(
                 "Unable to extract an image of {path}: it is degraded, and this version of plinthd does not report which image failed. Restart plinthd."
             )))
@@ -180,14 +180,14 @@ fn without_images(
 
 /// Implements `--repair`.
 fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let operands = session.given.operands.clone();
-    let (group, name) = super::one(session, &operands[0])?;
-    let (_locks, inventory) = session.begin(&[&group])?;
+    let operands = session.args.operands.clone();
+    let (group, name) = super::parse_lv_operand(session, &operands[0])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&group])?;
     let group = session.group(&inventory, &group)?;
     let lv = crate::operands::lv(group, &name)?;
     let path = format!("{}/{name}", group.name);
     let prompt = "Attempt to replace failed RAID images (requires full device resync)? [y/n]: ";
-    if session.given.has("usepolicies") {
+    if session.args.has("usepolicies") {
         if session.conf.text("activation/raid_fault_policy") != "allocate" {
             session.warn(&format!("Use 'lvconvert --repair {path}' to replace failed device."));
             return Ok(());
@@ -204,16 +204,16 @@ fn repair_raid(session: &mut CommandSession<'_, '_>) -> CommandResult {
         Ok(next)
     })?;
     if replaced == 0 {
-        if let Some(problem) = inventory.states.active(lv).and_then(|active| active.trouble.as_ref()) {
+        if let Some(problem) = inventory.states.active(lv).and_then(|active| active.problem.as_ref()) {
             return Err(CommandError::failed(format!(
                 "Cannot repair {path}: {problem}, but no PV is missing. Drop the failed image with lvconvert -m-1 {path}, then add one with lvconvert -m+1 {path} PV."
             )));
         }
-        session.say(&format!("Nothing to repair: {path} has no missing devices."));
+        session.print_message(&format!("Nothing to repair: {path} has no missing devices."));
         return Ok(());
     }
     session.commit(&inventory, Some(group), Some(&next))?;
-    session.say(&format!("Faulty devices in {path} successfully replaced."));
+    session.print_message(&format!("Faulty devices in {path} successfully replaced."));
     Ok(())
 }
 
@@ -225,17 +225,17 @@ fn kind(images: u32) -> &'static str {
 fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, false, |session, name, lvs| {
         for lv in lvs {
-            let (locks, inventory) = session.begin(&[name])?;
+            let (locks, inventory) = session.lock_and_scan(&[name])?;
             let group = session.group(&inventory, name)?;
             merge_one_snapshot(session, &inventory, group, lv)?;
             // The daemon needs the locks to complete the merge.
             drop(locks);
             let origin = snapshot_of_cow_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
-            let is_watched = !session.given.has("background") && !session.is_test();
+            let is_watched = !session.args.has("background") && !session.is_test();
             if let Some(origin) =
                 origin.filter(|origin| is_watched && inventory.states.active(origin).is_some())
             {
-                watch(session, name, lv, &origin.name)?;
+                wait_for_merge(session, name, lv, &origin.name)?;
             }
         }
         Ok(())
@@ -244,18 +244,23 @@ fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// Reports a merge's progress until it completes. The command waits because programs reuse the snapshot's name and extents
 /// immediately afterwards.
-fn watch(session: &mut CommandSession<'_, '_>, group: &str, store: &str, origin: &str) -> CommandResult {
-    let interval = Duration::from_secs(session.given.number("interval").unwrap_or(15).max(1).into());
+fn wait_for_merge(
+    session: &mut CommandSession<'_, '_>,
+    group: &str,
+    store: &str,
+    origin: &str,
+) -> CommandResult {
+    let interval = Duration::from_secs(session.args.number("interval").unwrap_or(15).max(1).into());
     let path = format!("{group}/{origin}");
     let mut last_report: Option<Instant> = None;
     loop {
-        let inventory = session.look()?;
+        let inventory = session.scan_inventory()?;
         let group = session.group(&inventory, group)?;
         let Some(lv) = group
             .lv(store)
             .filter(|_| snapshot_of_cow_store(group, store).is_some_and(|snapshot| snapshot.is_merging))
         else {
-            session.say(&format!("{path}: Merged: 100.00%"));
+            session.print_message(&format!("{path}: Merged: 100.00%"));
             return Ok(());
         };
         let Some(active) = inventory.states.active(lv) else {
@@ -263,12 +268,12 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, store: &str, origin:
                 "{path} is no longer active. The merge will continue when it is next activated."
             )));
         };
-        if let Some(problem) = &active.trouble {
+        if let Some(problem) = &active.problem {
             return Err(CommandError::failed(format!("Cannot complete the merge into {path}: {problem}.")));
         }
         if last_report.is_none_or(|last_report| last_report.elapsed() >= interval) {
             let share = base::percent::HUNDRED_PERCENT.saturating_sub(active.data.unwrap_or(0));
-            session.say(&format!("{path}: Merged: {}.{:02}%", share / 100, share % 100));
+            session.print_message(&format!("{path}: Merged: {}.{:02}%", share / 100, share % 100));
             last_report = Some(Instant::now());
         }
         drop(inventory);
@@ -292,7 +297,7 @@ fn merge_one_snapshot(
     session.commit(inventory, Some(group), Some(&next))?;
     let is_active = group.lv(&origin).is_some_and(|lv| inventory.states.active(lv).is_some());
     let path = format!("{}/{name}", group.name);
-    session.say(&if is_active {
+    session.print_message(&if is_active {
         format!("Merging of volume {path} started.")
     } else {
         format!("Merging of snapshot {path} will occur on next activation of {}/{origin}.", group.name)
@@ -318,6 +323,6 @@ fn replace(
     let to_reactivate: Vec<String> = active.into_iter().filter(|name| now.lv(name).is_some()).collect();
     let done = activate::activate(session, inventory, now, &to_reactivate);
     changed?;
-    session.say(&format!("Volume {0}/{name} replaced origin {0}/{origin}.", group.name));
+    session.print_message(&format!("Volume {0}/{name} replaced origin {0}/{origin}.", group.name));
     done
 }

@@ -74,15 +74,15 @@ struct LvCreateArgs {
 
 /// `lvcreate`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let mut request = wish(session)?;
+    let mut request = parse_create_args(session)?;
     check(session, &request)?;
-    let (_locks, inventory) = session.begin(&[&request.group])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&request.group])?;
     let group = session.group(&inventory, &request.group)?;
     if request.kind == VolumeKind::ThinSnapshot {
         request.pool = Some(pool_of_origin(session, group, &request)?);
     }
     let is_skipped = is_skipped(session, &request);
-    let is_ignored = session.given.has("ignoreactivationskip");
+    let is_ignored = session.args.has("ignoreactivationskip");
     let is_active = ActivateArg::of(session) != Some(ActivateArg::Inactive) && (!is_skipped || is_ignored);
     if is_active {
         activate::check(&inventory, &format!("a new volume in VG {}", group.name))?;
@@ -91,8 +91,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         VolumeKind::PoolAndThin => new_pool(session, group, request.pool.as_deref(), &request)?,
         _ => group.clone(),
     };
-    let next = make(session, &next, &request)?;
-    let name = made(group, &next, &request);
+    let next = vg_with_new_lv(session, &next, &request)?;
+    let name = created_lv_name(group, &next, &request);
     let next = with_options(session, next, &name, is_skipped)?;
     let is_active = is_active
         && (ActivateArg::of(session) != Some(ActivateArg::Automatic)
@@ -107,14 +107,14 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         .for_each(|lv| super::thin_messages::print_max_pool_size(session, &next, &lv.name));
     session.commit(&inventory, Some(group), Some(&next))?;
     if has_device && !session.is_test() {
-        let inventory = session.again(inventory);
+        let inventory = session.rescan(inventory);
         finish(session, &inventory, &request.group, &name, to_wipe)?;
     }
     if can_be_zeroed && !(has_device && to_wipe.start) && !session.is_test() {
         session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", request.group));
     }
     super::thin_messages::warn_overprovisioned(session, &next, &name);
-    session.say(&format!("Logical volume \"{name}\" created."));
+    session.print_message(&format!("Logical volume \"{name}\" created."));
     Ok(())
 }
 
@@ -150,8 +150,8 @@ fn is_autoactivated(session: &CommandSession<'_, '_>, group: &VolumeGroup, name:
 
 /// Only an active, writable volume can be wiped. Otherwise the default is skipped, and an explicit request is refused.
 fn to_wipe(session: &CommandSession<'_, '_>, is_active: bool) -> CommandResult<WipeOptions> {
-    let given = &session.given;
-    let (zero, signatures) = (given.is_yes("zero"), given.is_yes("wipesignatures"));
+    let given = &session.args;
+    let (zero, signatures) = (given.yes_no_value("zero"), given.yes_no_value("wipesignatures"));
     if is_active && given.value("permission") != Some("r") {
         let start = zero != Some(false);
         let default = start && session.conf.is_on("allocation/wipe_signatures_when_zeroing_new_lvs");
@@ -202,8 +202,8 @@ fn finish(
     Err(error)
 }
 
-fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
-    let given = &session.given;
+fn parse_create_args(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
+    let given = &session.args;
     let operands = given.operands.clone();
     let has_size = given.has_any(&["size", "extents"]);
     let Some(kind) = VolumeKind::of(given) else {
@@ -240,7 +240,7 @@ fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
         Some((_, Some(name)) | (name, None)) => Some(name),
         None => None,
     };
-    let pool = match session.given.value("thinpool").map(split).transpose()? {
+    let pool = match session.args.value("thinpool").map(split).transpose()? {
         Some((other, Some(_))) if other != group => {
             return Err(
                 session.usage(format!("Inconsistent volume group names given: \"{other}\" and \"{group}\""))
@@ -273,7 +273,7 @@ fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
 
 /// Runs the checks that do not need the VG. They fail with lvm2's exit code for invalid arguments.
 fn check(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> CommandResult {
-    let given = session.given.clone();
+    let given = session.args.clone();
     if given.has("size") && given.has("extents") {
         return Err(session.usage("Please specify either size or extents (not both)."));
     }
@@ -327,7 +327,7 @@ fn check(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> Comman
 /// # Errors
 /// `--minor` would be ignored.
 pub fn check_minor(session: &CommandSession<'_, '_>) -> CommandResult {
-    if session.given.has("minor") && session.given.is_yes("persistent") != Some(true) {
+    if session.args.has("minor") && session.args.yes_no_value("persistent") != Some(true) {
         return Err(session.usage("--minor requires --persistent y."));
     }
     Ok(())
@@ -339,11 +339,11 @@ fn amount(
     group: &VolumeGroup,
     request: &LvCreateArgs,
 ) -> CommandResult<SizeSpec> {
-    if let Some(sectors) = session.given.sectors("size", 'm') {
+    if let Some(sectors) = session.args.sectors("size", 'm') {
         return Ok(SizeSpec::Sectors(sectors));
     }
-    let requested = options::extents(session.given.value("extents").unwrap_or_default())
-        .map_err(|_| CommandError::said(3))?;
+    let requested = options::extents(session.args.value("extents").unwrap_or_default())
+        .map_err(|_| CommandError::already_reported(3))?;
     Ok(match requested.percent_of {
         None => SizeSpec::Extents(requested.number),
         Some("FREE") => SizeSpec::PercentFree(requested.number),
@@ -364,26 +364,26 @@ fn amount(
 
 fn chunk(session: &CommandSession<'_, '_>, default: u32) -> u32 {
     session
-        .given
+        .args
         .sectors("chunksize", 'k')
         .map_or(default, |sectors| u32::try_from(sectors).unwrap_or(u32::MAX))
 }
 
-fn make(
+fn vg_with_new_lv(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     request: &LvCreateArgs,
 ) -> CommandResult<VolumeGroup> {
     let pvs: Vec<&str> = request.pvs.iter().map(String::as_str).collect();
     let name = request.name.as_deref();
-    let is_read_only = session.given.value("permission") == Some("r");
+    let is_read_only = session.args.value("permission") == Some("r");
     match request.kind {
         VolumeKind::Pool => new_pool(session, group, name, request),
         VolumeKind::Thin | VolumeKind::PoolAndThin | VolumeKind::ThinSnapshot => {
             let content = match &request.origin {
                 Some(origin) => ThinSource::Snapshot(origin),
                 None => {
-                    ThinSource::New(SizeSpec::Sectors(session.given.sectors("virtualsize", 'm').unwrap_or(0)))
+                    ThinSource::New(SizeSpec::Sectors(session.args.sectors("virtualsize", 'm').unwrap_or(0)))
                 }
             };
             let pool = request.pool.as_deref();
@@ -406,11 +406,11 @@ fn make(
             with_policy(session, group, |group, context| create_snapshot(group, &request, context))
         }
         VolumeKind::Virtual => {
-            let size = match session.given.sectors("virtualsize", 'm') {
+            let size = match session.args.sectors("virtualsize", 'm') {
                 Some(sectors) => SizeSpec::Sectors(sectors),
                 None => amount(session, group, request)?,
             };
-            let layout = LvLayout::Virtual(if session.given.value("type") == Some(ZERO_SEGMENT_TYPE) {
+            let layout = LvLayout::Virtual(if session.args.value("type") == Some(ZERO_SEGMENT_TYPE) {
                 ZERO_SEGMENT_TYPE
             } else {
                 ERROR_SEGMENT_TYPE
@@ -423,7 +423,7 @@ fn make(
             let size = amount(session, group, request)?;
             let layout = layout(session, request);
             let tags = session
-                .given
+                .args
                 .values("addtag")
                 .into_iter()
                 .map(|tag| tag.trim_start_matches('@').to_owned())
@@ -437,7 +437,7 @@ fn make(
 }
 
 fn layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> LvLayout {
-    let given = &session.given;
+    let given = &session.args;
     if request.kind == VolumeKind::Raid1 {
         let images = given.number("mirrors").unwrap_or(1) as usize + 1;
         let region_size =
@@ -450,14 +450,14 @@ fn layout(session: &mut CommandSession<'_, '_>, request: &LvCreateArgs) -> LvLay
 
 /// The number of stripes, and their size in sectors.
 fn stripes(session: &mut CommandSession<'_, '_>) -> (usize, u32) {
-    let stripes = session.given.number("stripes").unwrap_or(1) as usize;
+    let stripes = session.args.number("stripes").unwrap_or(1) as usize;
     if stripes < 2 {
         return (1, 0);
     }
     let size =
-        session.given.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
+        session.args.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(u32::MAX));
     if size.is_none() {
-        session.say("Using default stripesize 64.00 KiB.");
+        session.print_message("Using default stripesize 64.00 KiB.");
     }
     (stripes, size.unwrap_or(128))
 }
@@ -472,12 +472,12 @@ fn new_pool(
     let layout = PoolLayout {
         stripes,
         stripe_size,
-        has_spare: session.given.is_yes("poolmetadataspare") != Some(false),
+        has_spare: session.args.yes_no_value("poolmetadataspare") != Some(false),
     };
     let size = amount(session, group, request)?;
     let pvs: Vec<&str> = request.pvs.iter().map(String::as_str).collect();
     let choice = session.choice(group, &pvs)?;
-    let given = &session.given;
+    let given = &session.args;
     let discards = given
         .value("discards")
         .map_or_else(|| session.conf.text("allocation/thin_pool_discards"), str::to_owned);
@@ -494,10 +494,12 @@ fn new_pool(
         metadata_size: given.sectors("poolmetadatasize", 'm').map(SizeSpec::Sectors),
         chunk_size: chunk(session, default_chunk),
         discards,
-        zero_new_blocks: given.is_yes("zero").unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
+        zero_new_blocks: given
+            .yes_no_value("zero")
+            .unwrap_or(session.conf.is_on("allocation/thin_pool_zero")),
         choice,
     };
-    let fails_when_full = given.is_yes("errorwhenfull") == Some(true);
+    let fails_when_full = given.yes_no_value("errorwhenfull") == Some(true);
     let mut next =
         with_policy(session, group, |group, context| create_pool_with(group, &request, layout, context))?;
     for pool in next.lvs.iter_mut().filter(|lv| is_pool(lv) && group.lv(&lv.name).is_none()) {
@@ -511,7 +513,7 @@ fn is_pool(lv: &LogicalVolume) -> bool {
 }
 
 /// Returns the name of the new user-visible volume.
-fn made(old: &VolumeGroup, next: &VolumeGroup, request: &LvCreateArgs) -> String {
+fn created_lv_name(old: &VolumeGroup, next: &VolumeGroup, request: &LvCreateArgs) -> String {
     let visible = next.visible();
     let mut new =
         next.lvs.iter().zip(visible).filter(|(lv, is_visible)| *is_visible && old.lv(&lv.name).is_none());
@@ -523,7 +525,7 @@ fn made(old: &VolumeGroup, next: &VolumeGroup, request: &LvCreateArgs) -> String
 fn is_skipped(session: &CommandSession<'_, '_>, request: &LvCreateArgs) -> bool {
     let is_thin_snapshot = request.kind == VolumeKind::ThinSnapshot;
     let default = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
-    session.given.is_yes("setactivationskip").unwrap_or(default)
+    session.args.yes_no_value("setactivationskip").unwrap_or(default)
 }
 
 /// Applies the options that are common to all LV types.
@@ -533,13 +535,13 @@ fn with_options(
     name: &str,
     is_skipped: bool,
 ) -> CommandResult<VolumeGroup> {
-    let given = session.given.clone();
+    let given = session.args.clone();
     let missing = VgChangeError::NoLv(name.to_owned(), next.name.clone());
     let lv = next.lv_mut(name).ok_or(missing)?;
     lv.flags.set(&Flags::ACTIVATION_SKIP, is_skipped);
-    lv.flags.set(&Flags::NOAUTOACTIVATE, given.is_yes("setautoactivation") == Some(false));
+    lv.flags.set(&Flags::NOAUTOACTIVATE, given.yes_no_value("setautoactivation") == Some(false));
     lv.flags.set(&Flags::WRITE, given.value("permission") != Some("r"));
-    lv.read_ahead = read_ahead(given.value("readahead"))?;
+    lv.read_ahead = parse_read_ahead(given.value("readahead"))?;
     super::recovery_rate::set(&given, lv, name)?;
     for tag in given.values("addtag") {
         let tag = tag.trim_start_matches('@').to_owned();
@@ -547,7 +549,7 @@ fn with_options(
             lv.tags.push(tag);
         }
     }
-    if given.is_yes("persistent") == Some(true) {
+    if given.yes_no_value("persistent") == Some(true) {
         let minor = given
             .number("minor")
             .ok_or_else(|| session.usage("Please specify minor number with --minor when using -My."))?;
@@ -565,7 +567,7 @@ fn with_options(
 ///
 /// # Errors
 /// The value is invalid.
-pub fn read_ahead(text: Option<&str>) -> CommandResult<Option<i64>> {
+pub fn parse_read_ahead(text: Option<&str>) -> CommandResult<Option<i64>> {
     match text {
         None | Some("auto") => Ok(None),
         Some("none" | "0") => Ok(Some(-1)),

@@ -12,22 +12,22 @@ use crate::session::{CommandResult, CommandSession};
 
 /// `lvdisplay`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if session.given.has("columns") {
+    if session.args.has("columns") {
         return report::run(
             session,
-            if session.given.has("segments") { ReportKind::Segs } else { ReportKind::Lvs },
+            if session.args.has("segments") { ReportKind::Segs } else { ReportKind::Lvs },
         );
     }
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let views: Vec<VgView<'_>> = session.views(&inventory);
-    let has_hidden = session.given.has("all");
+    let has_hidden = session.args.has("all");
     let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
     for (view, lvs) in found {
         session.warn_missing_pvs(view.group);
         let row = ReportRow::of(&inventory, Some(view));
         let rows = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row }).collect();
-        for row in report::chosen(session, ReportKind::Lvs, rows)? {
-            if session.given.has("colon") { print_colon_format(session, &row) } else { full(session, &row) }
+        for row in report::select_rows(session, ReportKind::Lvs, rows)? {
+            if session.args.has("colon") { print_colon_format(session, &row) } else { full(session, &row) }
         }
     }
     done
@@ -35,13 +35,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 fn print_colon_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let (Some(view), Some(lv)) = (row.view, row.lv()) else { return };
-    let is_open = row.world.states.is_open(view.group, lv);
+    let is_open = row.inventory.states.is_open(view.group, lv);
     let access = 1 + 2 * i32::from(lv.flags.has(&Flags::WRITE));
-    let status = i32::from(row.world.states.active(lv).is_some());
+    let status = i32::from(row.inventory.states.active(lv).is_some());
     let (sectors, extents) = (view.sectors(lv.extents().into()), lv.extents());
     let open = i32::from(is_open);
     let read_ahead = lv.read_ahead.unwrap_or(-1);
-    session.say(&format!(
+    session.print_message(&format!(
         "/dev/{0}/{1}:{0}:{access}:{status}:-1:{open}:{sectors}:{extents}:-1:0:{read_ahead}:-1:-1",
         view.group.name, lv.name
     ));
@@ -77,13 +77,13 @@ pub fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         }
         _ => {}
     }
-    if !matches!(row.world.states.daemon, crate::daemon::DaemonState::NotQueried) {
-        let is_active = row.world.states.is_active(view.group, lv);
+    if !matches!(row.inventory.states.daemon, crate::daemon::DaemonState::NotQueried) {
+        let is_active = row.inventory.states.is_active(view.group, lv);
         lines.push(format!(
             "LV Status              {}",
             if is_active { "available" } else { "NOT available" }
         ));
-        if let Some(active) = row.world.states.active(lv) {
+        if let Some(active) = row.inventory.states.active(lv) {
             lines.push(format!("# open                 {}", active.users.len()));
         }
     }
@@ -106,8 +106,8 @@ pub fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         ),
         " ".to_owned(),
     ]);
-    session.say(&lines.join("\n"));
-    if session.given.has("maps") {
+    session.print_message(&lines.join("\n"));
+    if session.args.has("maps") {
         maps(session, view.group, lv);
     }
 }
@@ -119,7 +119,7 @@ fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalV
         lines.push(format!("Logical extents {} to {end}:", segment.start_extent));
         lines.push(format!("  Type\t\t{}", type_name(segment)));
         let area_lines = |part: &SegmentArea, indent: &str| {
-            let count = segment.part_extents();
+            let count = segment.area_extents();
             match part {
                 SegmentArea::Pv { pv, extent } => vec![
                     format!(
@@ -134,7 +134,7 @@ fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalV
                 ],
             }
         };
-        match segment.parts() {
+        match segment.areas() {
             [one] => lines.extend(area_lines(one, "  ")),
             parts => {
                 if let SegmentKind::Striped(striped) = &segment.kind {
@@ -151,5 +151,5 @@ fn maps(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalV
         lines.push(" ".to_owned());
     }
     lines.push(" ".to_owned());
-    session.say(&lines.join("\n"));
+    session.print_message(&lines.join("\n"));
 }

@@ -16,7 +16,7 @@ mod wipe;
 use clvm_metadata::vg::{Allocation, Flags};
 
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, lvs, plain, split};
+use crate::operands::{ResolvedOperands, lvs, split, strip_dev_prefix};
 use crate::report::{self, ReportKind};
 use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
@@ -35,7 +35,7 @@ pub fn names(
     for (view, lvs) in found {
         let row = report::row::ReportRow::of(inventory, Some(view));
         let rows = lvs.into_iter().map(|lv| report::row::ReportRow { lv: Some(lv), ..row }).collect();
-        let rows = report::chosen(session, ReportKind::Lvs, rows)?;
+        let rows = report::select_rows(session, ReportKind::Lvs, rows)?;
         let lvs: Vec<String> =
             rows.into_iter().filter_map(|row| row.lv()).map(|lv| lv.name.clone()).collect();
         if !lvs.is_empty() {
@@ -51,7 +51,7 @@ pub fn each(
     has_hidden: bool,
     mut change: impl FnMut(&mut CommandSession<'_, '_>, &str, &[String]) -> CommandResult,
 ) -> CommandResult {
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let (names, mut done) = names(session, &inventory, has_hidden)?;
     drop(inventory);
     for (group, lvs) in names {
@@ -67,7 +67,7 @@ pub fn each(
 ///
 /// # Errors
 /// The operand names only a VG.
-pub fn one(session: &CommandSession<'_, '_>, operand: &str) -> CommandResult<(String, String)> {
+pub fn parse_lv_operand(session: &CommandSession<'_, '_>, operand: &str) -> CommandResult<(String, String)> {
     match split(operand)? {
         (group, Some(lv)) if !lv.is_empty() => Ok((group, lv)),
         _ => Err(session.usage("Please specify a logical volume path.")),
@@ -76,12 +76,12 @@ pub fn one(session: &CommandSession<'_, '_>, operand: &str) -> CommandResult<(St
 
 /// `lvrename`
 pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let operands = session.given.operands.clone();
+    let operands = session.args.operands.clone();
     let (group, old, new) = match &operands[..] {
-        [group, old, new] => (plain(group), plain(old), plain(new)),
+        [group, old, new] => (strip_dev_prefix(group), strip_dev_prefix(old), strip_dev_prefix(new)),
         [old, new] => {
-            let (group, old) = one(session, old)?;
-            (group, old, plain(new))
+            let (group, old) = parse_lv_operand(session, old)?;
+            (group, old, strip_dev_prefix(new))
         }
         _ => return Err(session.syntax()),
     };
@@ -97,7 +97,7 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if let Err(refusal) = clvm_volume::check_lv_name(&new) {
         return Err(session.usage(refusal.to_string()));
     }
-    let (_locks, inventory) = session.begin(&[&group])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&group])?;
     let group = session.group(&inventory, &group)?;
     if group.lv(&old).is_none() {
         let message =
@@ -106,13 +106,13 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let next = clvm_volume::rename::rename(group, &old, &new)?;
     session.commit(&inventory, Some(group), Some(&next))?;
-    session.say(&format!("Renamed \"{old}\" to \"{new}\" in volume group \"{}\"", group.name));
+    session.print_message(&format!("Renamed \"{old}\" to \"{new}\" in volume group \"{}\"", group.name));
     Ok(())
 }
 
 /// `lvscan`
 pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     for view in session.views(&inventory) {
         let group = view.group;
         session.warn_missing_pvs(group);
@@ -122,7 +122,7 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
         for at in view.sort_in_lvm2_order((0..group.lvs.len()).collect()) {
             let (lv, is_visible) = (&group.lvs[at], view.visible[at]);
             let is_link = lv.segments.first().is_some_and(|segment| segment.descriptor().is_link);
-            if !is_visible && (is_link || !session.given.has("all")) {
+            if !is_visible && (is_link || !session.args.has("all")) {
                 continue;
             }
             let state = if inventory.states.is_active(group, lv) { "ACTIVE  " } else { "inactive" };
@@ -135,7 +135,10 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
             };
             let size = session.units.long(view.sectors(lv.extents().into()));
             let policy = lv.allocation.unwrap_or(Allocation::Inherit);
-            session.say(&format!("{state} {role} '/dev/{}/{}' [{size}] {policy}", group.name, lv.name));
+            session.print_message(&format!(
+                "{state} {role} '/dev/{}/{}' [{size}] {policy}",
+                group.name, lv.name
+            ));
         }
     }
     Ok(())

@@ -14,7 +14,7 @@ pub struct RemovalPlan {
     /// The VG without the removed LVs.
     pub next: VolumeGroup,
     /// The LVs to remove, in order of removal.
-    pub gone: Vec<String>,
+    pub lvs_to_remove: Vec<String>,
     /// The LVs to remove that are active.
     pub active: Vec<String>,
 }
@@ -22,7 +22,7 @@ pub struct RemovalPlan {
 /// `lvremove`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, false, |session, name, lvs| {
-        let (_locks, inventory) = session.begin(&[name])?;
+        let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.group(&inventory, name)?;
         let mut done = Ok(());
         let mut confirmed = Vec::new();
@@ -37,15 +37,15 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         let plan = plan_lv_removals(session, &inventory, group, &confirmed)?;
         // A volume that could not be removed was reported, and must also fail the command.
-        if !confirmed.iter().all(|lv| plan.gone.contains(lv)) {
-            done = Err(CommandError::said(5));
+        if !confirmed.iter().all(|lv| plan.lvs_to_remove.contains(lv)) {
+            done = Err(CommandError::already_reported(5));
         }
         session.check_change(&inventory, Some(group), Some(&plan.next))?;
         deactivate(session, &inventory, group, &plan.active)?;
         session.commit(&inventory, Some(group), Some(&plan.next))?;
-        plan.gone
+        plan.lvs_to_remove
             .iter()
-            .for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
+            .for_each(|lv| session.print_message(&format!("Logical volume \"{lv}\" successfully removed.")));
         done
     })
 }
@@ -58,7 +58,7 @@ fn confirm(
     name: &str,
 ) -> CommandResult {
     let lv = crate::operands::lv(group, name)?;
-    let is_forced = session.given.has("force");
+    let is_forced = session.args.has("force");
     let path = format!("{}/{name}", group.name);
     let dependents = dependents(group, name);
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
@@ -113,9 +113,9 @@ pub fn plan_lv_removals(
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult<RemovalPlan> {
-    let mut plan = RemovalPlan { next: group.clone(), gone: Vec::new(), active: Vec::new() };
+    let mut plan = RemovalPlan { next: group.clone(), lvs_to_remove: Vec::new(), active: Vec::new() };
     for name in lvs.iter().filter(|name| group.lv(name).is_some()) {
-        if plan.gone.contains(name) {
+        if plan.lvs_to_remove.contains(name) {
             continue;
         }
         let all: Vec<String> = dependents(&plan.next, name).into_iter().chain([name.clone()]).collect();
@@ -127,7 +127,7 @@ pub fn plan_lv_removals(
                     known.filter(|lv| inventory.states.active(lv).is_some()).map(|lv| lv.name.clone()),
                 );
                 plan.next = next;
-                plan.gone.extend(all);
+                plan.lvs_to_remove.extend(all);
             }
             Err(clvm_volume::VgChangeError::Locked(what, name)) => {
                 session.warn(&format!("Can't {what} locked logical volume {}/{name}.", group.name));
@@ -135,5 +135,9 @@ pub fn plan_lv_removals(
             Err(refusal) => drop(session.print_failure(refusal.into())),
         }
     }
-    if plan.gone.is_empty() && !lvs.is_empty() { Err(CommandError::said(5)) } else { Ok(plan) }
+    if plan.lvs_to_remove.is_empty() && !lvs.is_empty() {
+        Err(CommandError::already_reported(5))
+    } else {
+        Ok(plan)
+    }
 }

@@ -37,8 +37,8 @@ pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> CommandResult {
-    let operands = session.given.operands.clone();
-    let given = &session.given;
+    let operands = session.args.operands.clone();
+    let given = &session.args;
     let is_sized = given.has_any(&["size", "extents", "poolmetadatasize", "usepolicies"]);
     let Some(operand) = operands.first().filter(|_| is_sized || operands.len() > 1) else {
         return Err(session.syntax());
@@ -46,8 +46,8 @@ fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> Comm
     if given.has("size") && given.has("extents") {
         return Err(session.usage("Please specify either size or extents (not both)."));
     }
-    let (group, name) = super::one(session, operand)?;
-    let (_locks, inventory) = session.begin(&[&group])?;
+    let (group, name) = super::parse_lv_operand(session, operand)?;
+    let (_locks, inventory) = session.lock_and_scan(&[&group])?;
     let group = session.group(&inventory, &group)?;
     let missing =
         || CommandError::failed(format!("Logical volume {name} not found in volume group {}.", group.name));
@@ -61,11 +61,13 @@ fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> Comm
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
     // The volumes to resize: the named one, its pool metadata, or both.
     let mut targets = Vec::new();
-    if session.given.has_any(&["size", "extents"]) || !session.given.has("poolmetadatasize") {
-        let Some(request) = wish(session, &inventory, group, lv, sized(group, lv))? else { return Ok(()) };
+    if session.args.has_any(&["size", "extents"]) || !session.args.has("poolmetadatasize") {
+        let Some(request) = requested_resize(session, &inventory, group, lv, sized(group, lv))? else {
+            return Ok(());
+        };
         targets.push((name, request));
     }
-    if let Some(size) = session.given.value("poolmetadatasize") {
+    if let Some(size) = session.args.value("poolmetadatasize") {
         let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
         targets.push((
             pool_metadata(group, lv)?.name.clone(),
@@ -85,20 +87,20 @@ fn run(session: &mut CommandSession<'_, '_>, direction: ResizeDirection) -> Comm
         file_system.iter().try_for_each(|file_system| file_system.shrink(sectors))?;
     }
     session.commit(&inventory, Some(group), Some(&next))?;
-    let size = |extents: u32| Units::usual().long(u64::from(extents) * u64::from(group.extent_size));
+    let size = |extents: u32| Units::default_units().long(u64::from(extents) * u64::from(group.extent_size));
     for (name, _) in &targets {
         let (old, new) = (extents(group, name), extents(&next, name));
         let change = match new == old {
             true => format!("unchanged from {} ({old} extents)", size(old)),
             false => format!("changed from {} ({old} extents) to {} ({new} extents)", size(old), size(new)),
         };
-        session.say(&format!("Size of logical volume {}/{name} {change}.", group.name));
+        session.print_message(&format!("Size of logical volume {}/{name} {change}.", group.name));
     }
     let name = targets.first().map_or(&lv.name, |(name, _)| name);
     if !is_reduction {
         super::thin_messages::warn_overprovisioned(session, &next, name);
     }
-    session.say(&format!("Logical volume {}/{name} successfully resized.", group.name));
+    session.print_message(&format!("Logical volume {}/{name} successfully resized.", group.name));
     file_system.filter(|_| !is_reduction).map_or(Ok(()), |file_system| file_system.grow(sectors))
 }
 
@@ -117,18 +119,18 @@ enum FsPolicy {
 
 impl FsPolicy {
     fn of(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume) -> FsPolicy {
-        let policy = match (session.given.value("fs"), session.given.has("resizefs")) {
+        let policy = match (session.args.value("fs"), session.args.has("resizefs")) {
             (Some("resize" | "resize_fsadm"), _) | (_, true) => FsPolicy::Resize,
             (Some("ignore"), _) => FsPolicy::Ignore,
             _ => FsPolicy::CheckSize,
         };
         let is_store = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some();
         let kind = if is_store { "snapshot" } else { lv.segments.first().map_or("", Segment::type_name) };
-        if SegmentType::named(kind).resizes_file_system {
+        if SegmentType::by_name(kind).resizes_file_system {
             return policy;
         }
         if policy == FsPolicy::Resize {
-            session.say(&format!("Ignoring fs resizing options for LV type {kind}."));
+            session.print_message(&format!("Ignoring fs resizing options for LV type {kind}."));
         }
         FsPolicy::NotApplicable
     }
@@ -151,14 +153,14 @@ fn check_layout(session: &CommandSession<'_, '_>, group: &VolumeGroup, lv: &Logi
         })
     };
     if let Some(wanted) =
-        session.given.value("type").filter(|wanted| !has_type(lv, wanted) && !has_type(extended, wanted))
+        session.args.value("type").filter(|wanted| !has_type(lv, wanted) && !has_type(extended, wanted))
     {
         return Err(CommandError::failed(format!(
             "Cannot extend {path} with segment type {wanted}: the volume has a different type."
         )));
     }
     let mirrors = clvm_volume::convert::images(group, &extended.name).len().saturating_sub(1);
-    if session.given.value("mirrors").is_some_and(|wanted| wanted != mirrors.to_string()) {
+    if session.args.value("mirrors").is_some_and(|wanted| wanted != mirrors.to_string()) {
         return Err(CommandError::failed(format!(
             "Cannot vary number of mirrors in LV {path} while resizing it. Use lvconvert -m."
         )));
@@ -193,8 +195,8 @@ fn plan(
         return less(inventory, group, lv, (request.sign, requested), extents);
     }
     // If both sizes are given, --stripes applies only to the pool's data.
-    let is_second = session.given.has("poolmetadatasize")
-        && session.given.has_any(&["size", "extents"])
+    let is_second = session.args.has("poolmetadatasize")
+        && session.args.has_any(&["size", "extents"])
         && name.ends_with("_tmeta");
     let stripes = stripes(session, extended(group, lv)).filter(|_| !is_second);
     let request = ExtendLv {
@@ -213,9 +215,9 @@ fn plan(
 
 /// `--stripes` and `--stripesize`. Without either, the last segment is continued.
 fn stripes(session: &CommandSession<'_, '_>, lv: &LogicalVolume) -> Option<(usize, u32)> {
-    let size = session.given.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(0));
-    let existing = size.and(lv.segments.last()).map(|segment| segment.parts().len());
-    let count = session.given.number("stripes").map(|count| count as usize).or(existing)?;
+    let size = session.args.sectors("stripesize", 'k').map(|sectors| u32::try_from(sectors).unwrap_or(0));
+    let existing = size.and(lv.segments.last()).map(|segment| segment.areas().len());
+    let count = session.args.number("stripes").map(|count| count as usize).or(existing)?;
     Some((count, if count > 1 { size.unwrap_or(128) } else { 0 }))
 }
 
@@ -231,10 +233,10 @@ fn check_reduction(
     if policy == FsPolicy::CheckSize {
         super::check_size::check_contents_fit(inventory, group, lv, sectors * SECTOR_BYTES)?;
     }
-    if inventory.states.active(lv).is_none() || policy == FsPolicy::Resize || session.given.has("force") {
+    if inventory.states.active(lv).is_none() || policy == FsPolicy::Resize || session.args.has("force") {
         return Ok(());
     }
-    let (path, size) = (format!("{}/{}", group.name, lv.name), Units::usual().long(sectors));
+    let (path, size) = (format!("{}/{}", group.name, lv.name), Units::default_units().long(sectors));
     session.warn(&format!(
         "WARNING: Reducing active logical volume to {size}.\nTHIS MAY DESTROY YOUR DATA (filesystem etc.)"
     ));
@@ -260,7 +262,7 @@ fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> CommandResul
 }
 
 /// Rounds `amount / per_extent` so that the volume does not end up smaller than requested.
-fn whole_extents(sign: ValueSign, amount: u64, per_extent: u64) -> u32 {
+fn round_to_extents(sign: ValueSign, amount: u64, per_extent: u64) -> u32 {
     let count = if sign == ValueSign::Less { amount / per_extent } else { amount.div_ceil(per_extent) };
     u32::try_from(count).unwrap_or(u32::MAX)
 }
@@ -280,7 +282,7 @@ impl RequestedSize {
     ) -> CommandResult<u32> {
         match self.amount {
             SizeSpec::Extents(extents) => Ok(extents),
-            SizeSpec::Sectors(sectors) => Ok(whole_extents(self.sign, sectors, group.extent_size.into())),
+            SizeSpec::Sectors(sectors) => Ok(round_to_extents(self.sign, sectors, group.extent_size.into())),
             share => {
                 let all = session.plan(|context| share.new_extents(group, choice, context))?;
                 Ok(match lv.segments.first().map(|segment| &segment.kind) {
@@ -294,22 +296,22 @@ impl RequestedSize {
 }
 
 /// Returns the requested size change, or `None` if `--usepolicies` finds the usage within lvm.conf's threshold.
-fn wish(
+fn requested_resize(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,
     extents: u32,
 ) -> CommandResult<Option<RequestedSize>> {
-    let given = &session.given;
+    let given = &session.args;
     if let Some(size) = given.value("size") {
         let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
         return Ok(Some(RequestedSize { sign, amount: SizeSpec::Sectors(sectors) }));
     }
     if let Some(text) = given.value("extents") {
-        let requested = options::extents(text).map_err(|_| CommandError::said(3))?;
+        let requested = options::extents(text).map_err(|_| CommandError::already_reported(3))?;
         let of_extents = |extents: u32| {
-            SizeSpec::Extents(whole_extents(
+            SizeSpec::Extents(round_to_extents(
                 requested.sign,
                 u64::from(extents) * u64::from(requested.number),
                 100,
@@ -361,6 +363,6 @@ fn less(
     };
     crate::vg_commit::check_dm_extents_kept(inventory, group, lv)?;
     let active = inventory.states.active(lv);
-    let used = active.and_then(|active| active.held_bytes).map(|bytes| bytes.div_ceil(SECTOR_BYTES));
+    let used = active.and_then(|active| active.used_bytes).map(|bytes| bytes.div_ceil(SECTOR_BYTES));
     Ok(shrink(group, &lv.name, new, used)?)
 }

@@ -32,7 +32,7 @@ pub struct ResizableFs {
     /// The mount point.
     mounted: Option<PathBuf>,
     /// Skip the file system check before resizing.
-    is_unchecked: bool,
+    skips_fsck: bool,
     temp_attachment_root: Option<base::Root>,
     /// Kept until the file system's tools have finished.
     exclusive: Option<ExclusiveActivation>,
@@ -46,7 +46,7 @@ struct ExclusiveActivation {
 
 impl ExclusiveActivation {
     /// Fails if another node has the volume active, because that node may have the file system mounted.
-    fn take(
+    fn acquire(
         session: &CommandSession<'_, '_>,
         inventory: &Inventory,
         group: &VolumeGroup,
@@ -166,7 +166,7 @@ impl ResizableFs {
             name,
             mounted: mounted(&mounts, &attached.path),
             device: attached.path,
-            is_unchecked: session.given.has("nofsck"),
+            skips_fsck: session.args.has("nofsck"),
             temp_attachment_root: is_temporary.then(|| t.root.clone()),
             exclusive: None,
         };
@@ -179,7 +179,7 @@ impl ResizableFs {
             )));
         }
         found.kind = kind(&found.device, &path)?;
-        match (session.given.value("fsmode"), &found.mounted) {
+        match (session.args.value("fsmode"), &found.mounted) {
             (Some("offline"), Some(at)) => {
                 return Err(CommandError::failed(format!(
                     "{path} is mounted at {}. Unmount it to resize it with --fsmode offline.",
@@ -194,7 +194,7 @@ impl ResizableFs {
             _ => {}
         }
         if found.mounted.is_none() && clvm_engine::is_clustered(group) {
-            found.exclusive = Some(ExclusiveActivation::take(session, inventory, group, lv)?);
+            found.exclusive = Some(ExclusiveActivation::acquire(session, inventory, group, lv)?);
         }
         Ok(found)
     }
@@ -205,7 +205,7 @@ impl ResizableFs {
 
     /// Runs e2fsck, which an unmounted ext file system needs before a resize.
     fn check(&self) -> CommandResult {
-        if self.is_unchecked || self.mounted.is_some() {
+        if self.skips_fsck || self.mounted.is_some() {
             return Ok(());
         }
         // Exit code 1 means that errors were corrected.

@@ -33,7 +33,7 @@ pub fn run(
     if !inventory
         .states
         .active(lv)
-        .is_some_and(|active| active.sync == Some(base::percent::HUNDRED_PERCENT) && active.trouble.is_none())
+        .is_some_and(|active| active.sync == Some(base::percent::HUNDRED_PERCENT) && active.problem.is_none())
     {
         let reason = "otherwise its first image may be out of date";
         return Err(CommandError::failed(format!(
@@ -55,7 +55,7 @@ pub fn run(
     let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
     let logs = if session.is_test() { &[] } else { &logs[..] };
     let done = session.commit(inventory, Some(group), Some(&next)).and_then(|()| {
-        zero_stripe_starts(&inventory.looked, group, logs).map_err(|e| CommandError::failed(e.to_string()))
+        zero_stripe_starts(&inventory.scan, group, logs).map_err(|e| CommandError::failed(e.to_string()))
     });
     let reactivated = activate_as(session, inventory, group, &names, ClusterActivation::Exclusive);
     done.and(reactivated)

@@ -13,10 +13,10 @@ const CHUNKS_MAX: u64 = 255 * ((1 << 14) - 64) * 4096 / 64;
 /// Prints the maximum size of a pool with this chunk size.
 pub fn print_max_pool_size(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, pool: &str) {
     if let Some(SegmentKind::ThinPool(pool)) = kind(group, pool) {
-        let units = Units::usual();
+        let units = Units::default_units();
         let chunk = u64::from(pool.chunk_size);
         let (chunk, max_size) = (units.long(chunk), units.long(chunk * CHUNKS_MAX));
-        session.say(&format!(
+        session.print_message(&format!(
             "Thin pool volume with chunk size {chunk} can address at most {max_size} of data."
         ));
     }
@@ -65,7 +65,7 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
     } else {
         return;
     };
-    let units = Units::usual();
+    let units = Units::default_units();
     let size = if size == 0 { "no free space in volume group".to_owned() } else { units.long(size) };
     let is_pool =
         |lv: &&clvm_metadata::LogicalVolume| matches!(kind(group, &lv.name), Some(SegmentKind::ThinPool(_)));
@@ -79,16 +79,18 @@ pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &Volume
         units.long(virtual_size)
     ));
     if has_no_threshold || has_no_increment {
-        session.say("WARNING: You have not turned on protection against thin pools running out of space.");
+        session.print_message(
+            "WARNING: You have not turned on protection against thin pools running out of space.",
+        );
     }
     if has_no_threshold {
-        session.say(
+        session.print_message(
             "WARNING: Set activation/thin_pool_autoextend_threshold below 100 to trigger automatic extension of thin pools before they get \
              full.",
         );
     }
     if has_no_increment {
-        session.say(
+        session.print_message(
             "WARNING: Set activation/thin_pool_autoextend_percent above 0 to specify by how much to extend thin pools reaching the threshold.",
         );
     }

@@ -14,11 +14,11 @@ const ZEROED_BYTES: usize = 4096;
 
 /// The device of an active volume, if a node daemon runs.
 pub fn device(inventory: &Inventory, group: &VolumeGroup, name: &str) -> Option<DaemonDevice> {
-    let DaemonState::Runs(root) = &inventory.states.daemon else { return None };
+    let DaemonState::Running(root) = &inventory.states.daemon else { return None };
     let size_bytes = u64::from(group.lv(name)?.extents()) * u64::from(group.extent_size) * 512;
     let name = format!("/dev/{}/{name}", group.name);
     let device =
-        api::CandidateDevice { name, size_bytes, block_bytes: 512, passed_over: None, is_below: false };
+        api::CandidateDevice { name, size_bytes, block_bytes: 512, skip_reason: None, is_underlying: false };
     Some(DaemonDevice { device, root: root.clone() })
 }
 
@@ -60,7 +60,7 @@ pub fn wipe(
                     lines: vec![message, "Aborting. Failed to wipe start of new LV.".to_owned()],
                 });
             }
-            session.say(&format!("Wiping {} signature on {path}.", signature.name));
+            session.print_message(&format!("Wiping {} signature on {path}.", signature.name));
         }
         signatures::wipe(&device, &found).map_err(failed)?;
     }

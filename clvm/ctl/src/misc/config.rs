@@ -7,15 +7,17 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `lvmconfig`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let names = session.given.operands.clone();
-    if session.given.has("validate") {
+    let names = session.args.operands.clone();
+    if session.args.has("validate") {
         return validate(session);
     }
     let kind =
-        session.given.value("type").or(session.given.value("typeconfig")).unwrap_or("current").to_owned();
-    let kind = if session.given.has("list") { "list".to_owned() } else { kind };
+        session.args.value("type").or(session.args.value("typeconfig")).unwrap_or("current").to_owned();
+    let kind = if session.args.has("list") { "list".to_owned() } else { kind };
     let text = match kind.as_str() {
-        "current" | "diff" | "full" | "default" if !names.is_empty() => return named(session, &names, &kind),
+        "current" | "diff" | "full" | "default" if !names.is_empty() => {
+            return print_named_settings(session, &names, &kind);
+        }
         "current" | "diff" => current(session, kind == "diff"),
         "full" | "default" => complete(session, kind == "full"),
         "list" => {
@@ -36,7 +38,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// Prints the listing, or writes it to `--file`.
 fn output(session: &mut CommandSession<'_, '_>, text: &str) -> CommandResult {
-    match session.given.value("file") {
+    match session.args.value("file") {
         Some(file) => std::fs::write(file, text)
             .map_err(|e| CommandError::failed(format!("Failed to write {file}: {e}"))),
         None => {
@@ -47,10 +49,11 @@ fn output(session: &mut CommandSession<'_, '_>, text: &str) -> CommandResult {
 }
 
 fn validate(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let ineffective: Vec<String> = session.conf.idle().into_iter().map(str::to_owned).collect();
+    let ineffective: Vec<String> =
+        session.conf.ineffective_settings().into_iter().map(str::to_owned).collect();
     let unknown: Vec<String> = session.conf.unknown().into_iter().map(str::to_owned).collect();
     if !ineffective.is_empty() {
-        session.say(&format!("Settings that have no effect in Plinth: {}", ineffective.join(", ")));
+        session.print_message(&format!("Settings that have no effect in Plinth: {}", ineffective.join(", ")));
     }
     let unsupported = session.conf.unsupported();
     for (name, _, hint) in &unsupported {
@@ -62,7 +65,7 @@ fn validate(session: &mut CommandSession<'_, '_>) -> CommandResult {
         session.warn(&format!("Configuration setting \"{name}\" invalid. {reason}"));
     }
     if unknown.is_empty() && unsupported.is_empty() {
-        session.say("LVM configuration valid.");
+        session.print_message("LVM configuration valid.");
         return Ok(());
     }
     Err(CommandError::failed("LVM configuration invalid."))
@@ -77,7 +80,7 @@ fn value(value: &Value<'_>) -> String {
 }
 
 /// Formats a setting as `name=value`.
-fn line(name: &str, item: &Item<'_>, has_spaces: bool) -> String {
+fn format_setting(name: &str, item: &Item<'_>, has_spaces: bool) -> String {
     let equals = if has_spaces { " = " } else { "=" };
     let values = match item {
         Item::Value(one) => value(one),
@@ -92,8 +95,8 @@ fn line(name: &str, item: &Item<'_>, has_spaces: bool) -> String {
 }
 
 /// Prints the named settings or sections.
-fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> CommandResult {
-    let has_spaces = session.given.has("withspaces");
+fn print_named_settings(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> CommandResult {
+    let has_spaces = session.args.has("withspaces");
     let (mut text, mut done) = (String::new(), Ok(()));
     for name in names {
         let set = session.conf.set().iter().find(|(other, _)| other == name).map(|(_, item)| item.clone());
@@ -104,7 +107,7 @@ fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> 
         };
         let key = name.rsplit('/').next().unwrap_or(name);
         if let Some(item) = found {
-            let shown = line(key, &item, has_spaces);
+            let shown = format_setting(key, &item, has_spaces);
             text.push_str(&format!("{shown}\n"));
         } else if session.conf.sections().contains(name) {
             text.push_str(&section(session, name, kind == "diff"));
@@ -118,13 +121,13 @@ fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> 
 }
 
 fn section(session: &CommandSession<'_, '_>, name: &str, is_diff: bool) -> String {
-    let has_spaces = session.given.has("withspaces");
+    let has_spaces = session.args.has("withspaces");
     let prefix = format!("{name}/");
     let mut text = format!("{name} {{\n");
     for (set, item) in session.conf.set() {
         let Some(key) = set.strip_prefix(&prefix).filter(|key| !key.contains('/')) else { continue };
         if !is_diff || default(set).as_ref() != Some(item) {
-            text.push_str(&format!("\t{}\n", line(key, item, has_spaces)));
+            text.push_str(&format!("\t{}\n", format_setting(key, item, has_spaces)));
         }
     }
     text + "}\n"
@@ -142,7 +145,7 @@ fn current(session: &CommandSession<'_, '_>, is_diff: bool) -> String {
 
 /// Formats every setting that has a value.
 fn complete(session: &CommandSession<'_, '_>, is_full: bool) -> String {
-    let has_spaces = session.given.has("withspaces");
+    let has_spaces = session.args.has("withspaces");
     let mut text = String::new();
     for (section, keys) in all() {
         text.push_str(&format!("{section} {{\n"));
@@ -151,7 +154,7 @@ fn complete(session: &CommandSession<'_, '_>, is_full: bool) -> String {
             let item = if is_full { session.conf.get(&name) } else { default(&name) };
             if let Some(item) = item {
                 let mark = if is_full { "" } else { "# " };
-                text.push_str(&format!("\t{mark}{}\n", line(key, &item, has_spaces)));
+                text.push_str(&format!("\t{mark}{}\n", format_setting(key, &item, has_spaces)));
             }
         }
         text.push_str("}\n");

@@ -28,7 +28,7 @@ struct InfoQuery<'a> {
     volume: Option<&'a str>,
 }
 
-fn question(args: &[String]) -> Option<InfoQuery<'_>> {
+fn parse_info_query(args: &[String]) -> Option<InfoQuery<'_>> {
     let (mut remaining, mut select) = (args.iter().map(String::as_str), None);
     let [mut is_info, mut has_columns, mut is_bare] = [false; 3];
     while let Some(arg) = remaining.next() {
@@ -84,7 +84,7 @@ fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<St
 }
 
 /// Formats the columns: name, device numbers (none), state, open count, targets and events (not counted), UUID.
-fn line(volume: &ActiveVolume) -> String {
+fn format_info_row(volume: &ActiveVolume) -> String {
     let name = [&volume.group, &volume.name].map(|part| part.replace('-', "--")).join("-");
     let uuid = [&volume.group_uuid, &volume.uuid].map(|uuid| uuid.replace('-', "")).concat();
     format!("{name}:-1:-1:L---:{}:::LVM-{uuid}\n", volume.users.len())
@@ -109,16 +109,18 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         Err(reason) => return report_unknown_state(&reason.to_string(), t),
     }
-    let query = question(&args[1..]);
+    let query = parse_info_query(&args[1..]);
     if let Some(InfoQuery { group, volume }) = query {
         let active = match DaemonState::find(&t.root).map_err(|error| error.to_string()) {
-            Ok((DaemonState::Silent(reason), ..)) | Err(reason) => return report_unknown_state(&reason, t),
-            Ok((DaemonState::Runs(_), active, _)) => active,
-            Ok(_) => attach::left(&t.root).iter().filter_map(waiting).collect(),
+            Ok((DaemonState::Unresponsive(reason), ..)) | Err(reason) => {
+                return report_unknown_state(&reason, t);
+            }
+            Ok((DaemonState::Running(_), active, _)) => active,
+            Ok(_) => attach::orphaned_attachments(&t.root).iter().filter_map(waiting).collect(),
         };
         let is_selected =
             |found: &&ActiveVolume| found.group == group && volume.is_none_or(|name| found.name == name);
-        let lines: String = active.iter().filter(is_selected).map(line).collect();
+        let lines: String = active.iter().filter(is_selected).map(format_info_row).collect();
         if !lines.is_empty() {
             t.print(&lines);
             return 0;
@@ -131,7 +133,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match (path, query) {
         (Some(path), _) => {
             let error = Command::new(&path).args(&args[1..]).exec();
-            t.complain(&format!("dmsetup: {}: {error}\n", path.display()));
+            t.print_stderr(&format!("dmsetup: {}: {error}\n", path.display()));
             1
         }
         (None, Some(_)) => {
@@ -139,7 +141,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             0
         }
         (None, None) => {
-            t.complain(&format!(
+            t.print_stderr(&format!(
                 "dmsetup: unsupported call, and the host has no dmsetup to pass it to\n{USAGE}"
             ));
             1
@@ -149,7 +151,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 /// Reports that the daemon could not be queried, and returns the exit code.
 fn report_unknown_state(reason: &str, t: &mut Terminal<'_>) -> i32 {
-    t.complain(&format!("dmsetup: cannot determine which volumes are active: {reason}\n"));
+    t.print_stderr(&format!("dmsetup: cannot determine which volumes are active: {reason}\n"));
     unknown_state_code(t.variable(UNKNOWN_STATE_VARIABLE))
 }
 
@@ -180,10 +182,10 @@ mod tests {
     fn only_fully_supported_queries_are_handled() {
         let args = |line: &str| line.split(';').map(str::to_owned).collect::<Vec<_>>();
         let query_args = args("info;--noheadings;--noflush;-c;-S;vg_name='a-b' && lv_name=c");
-        assert_eq!(question(&query_args), Some(InfoQuery { group: "a-b", volume: Some("c") }));
+        assert_eq!(parse_info_query(&query_args), Some(InfoQuery { group: "a-b", volume: Some("c") }));
         for other in ["ls", "remove;a", "info;-c;-S;vg_name=a", "info;-c;--noheadings;-S;vg_name=a && open=0"]
         {
-            assert_eq!(question(&args(other)), None, "{other}");
+            assert_eq!(parse_info_query(&args(other)), None, "{other}");
         }
         for line in
             ["deps;-o;blkdevname;a--b-c", "deps;/dev/mapper/a--b-c;-odevname", "deps;-o;devname;/dev/a-b/c"]

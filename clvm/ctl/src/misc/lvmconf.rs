@@ -14,8 +14,8 @@ const LOCKING_TYPE_SETTING: &str = "global/locking_type";
 
 /// `lvmconf`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let is_local = session.given.has_any(&["disable-cluster", "enable-halvm", "disable-halvm"]);
-    let kind = match (session.given.has("enable-cluster"), is_local) {
+    let is_local = session.args.has_any(&["disable-cluster", "enable-halvm", "disable-halvm"]);
+    let kind = match (session.args.has("enable-cluster"), is_local) {
         (true, false) => 3,
         (false, true) => 1,
         _ => {
@@ -24,7 +24,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             ));
         }
     };
-    let path = session.given.value("file").map_or_else(|| session.conf.dir().join("lvm.conf"), PathBuf::from);
+    let path = session.args.value("file").map_or_else(|| session.conf.dir().join("lvm.conf"), PathBuf::from);
     let failed = |reason: &dyn std::fmt::Display| {
         CommandError::failed(format!("Cannot change {}: {reason}", path.display()))
     };
@@ -32,7 +32,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let real = path.canonicalize().unwrap_or_else(|_| path.clone());
     let (old, before) = match std::fs::read(&real).and_then(|text| Ok((text, Some(real.metadata()?)))) {
         // lvm.conf is optional, but a missing `--file` may be a typing error.
-        Err(e) if e.kind() == io::ErrorKind::NotFound && !session.given.has("file") => (Vec::new(), None),
+        Err(e) if e.kind() == io::ErrorKind::NotFound && !session.args.has("file") => (Vec::new(), None),
         read => read.map_err(|e| failed(&e))?,
     };
     let default_path = session.conf.dir().join("lvm.conf");

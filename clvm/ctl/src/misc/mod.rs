@@ -10,24 +10,24 @@ use crate::session::{CommandResult, CommandSession};
 /// `lvmdevices`
 pub fn devices(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let options = ["adddev", "deldev", "addpvid", "delpvid", "update", "check"];
-    if session.given.has_any(&options) {
+    if session.args.has_any(&options) {
         let message = "Cannot check or edit the devices file with this command. Use devices/filter and global_filter in lvm.conf to select \
                  devices.";
         return Err(crate::session::CommandError::failed(message));
     }
-    let inventory = session.look()?;
-    for (device, found) in inventory.looked.devices.iter().zip(&inventory.looked.found) {
+    let inventory = session.scan_inventory()?;
+    for (device, found) in inventory.scan.devices.iter().zip(&inventory.scan.pvs) {
         let Some(found) = found else { continue };
         let name = device.name();
-        session.say(&format!(
+        session.print_message(&format!(
             "Device {name} IDTYPE=devname IDNAME={name} DEVNAME={name} PVID={}",
-            plain(found.label.uuid)
+            undashed_uuid(found.label.uuid)
         ));
     }
     Ok(())
 }
 
-fn plain(uuid: clvm_metadata::Uuid) -> String {
+fn undashed_uuid(uuid: clvm_metadata::Uuid) -> String {
     String::from_utf8_lossy(uuid.as_bytes()).into_owned()
 }
 

@@ -12,7 +12,7 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 /// `lvm [COMMAND ARGUMENT...]`
 pub fn lvm(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.len() > 1 {
-        return one(&args[1..], t);
+        return run_command(&args[1..], t);
     }
     let mut last = 0;
     loop {
@@ -25,17 +25,17 @@ pub fn lvm(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print("\n");
             return last;
         }
-        let words = words(&line);
+        let words = split_args(&line);
         match words.first().map(String::as_str) {
             None => {}
             Some("quit" | "exit") => return last,
-            Some(_) => last = one(&words, t),
+            Some(_) => last = run_command(&words, t),
         }
     }
 }
 
 /// Splits a line into words like a shell. Quotes preserve whitespace.
-fn words(line: &str) -> Vec<String> {
+fn split_args(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for letter in line.trim_end_matches('\n').chars() {
         match (quote, letter) {
@@ -52,7 +52,7 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
+fn run_command(words: &[String], t: &mut Terminal<'_>) -> i32 {
     let name = words[0].as_str();
     match name {
         "version" | "--version" => t.print(&super::version(true)),
@@ -68,9 +68,9 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
         "help" | "--help" | "-h" if words.len() == 1 => {
             let mut text =
                 "  Available lvm commands:\n  Use 'lvm help <command>' for more information\n\n".to_owned();
-            COMMANDS
-                .iter()
-                .for_each(|command| text.push_str(&format!("  {:<15} {}\n", command.name, command.about)));
+            COMMANDS.iter().for_each(|command| {
+                text.push_str(&format!("  {:<15} {}\n", command.name, command.description))
+            });
             t.print(&text);
         }
         "help" => return dispatch::run(&[words[1].clone(), "--help".to_owned()], t),
@@ -88,7 +88,7 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         _ if crate::commands::find(name).is_some() => return dispatch::run(words, t),
         _ => {
-            t.complain("  No such command.  Try 'lvm help'.\n");
+            t.print_stderr("  No such command.  Try 'lvm help'.\n");
             return 2;
         }
     }
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn shell_splits_and_runs_input_lines() {
-        assert_eq!(words("lvs -S 'lv_name = a' \"\" b\n"), ["lvs", "-S", "lv_name = a", "", "b"]);
+        assert_eq!(split_args("lvs -S 'lv_name = a' \"\" b\n"), ["lvs", "-S", "lv_name = a", "", "b"]);
         let (code, out, err) =
             Terminal::capture(&Root::new("/nonexistent"), "formats\n\nzork\nquit\n", |t| {
                 lvm(&["lvm".into()], t)

@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArgumentType {
     /// No argument.
-    Nothing,
+    NoArgument,
     /// `y` or `n`
     YesNo,
     /// An unsigned integer.
@@ -37,9 +37,9 @@ pub enum ArgumentType {
 
 impl ArgumentType {
     /// Returns the argument's placeholder in the help text.
-    pub fn shown(self) -> &'static str {
+    pub fn placeholder(self) -> &'static str {
         match self {
-            ArgumentType::Nothing => "",
+            ArgumentType::NoArgument => "",
             ArgumentType::YesNo => " y|n",
             ArgumentType::Number => " Number",
             ArgumentType::SignedNumber => " [+|-]Number",

@@ -7,11 +7,11 @@ pub struct LvmCommand {
     /// The command's name, such as `pvs`.
     pub name: &'static str,
     /// A one-line description.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The usage synopsis. `|` separates forms of the command, and `/` separates alternative words.
     pub operands: &'static str,
     /// The minimum number of operands.
-    pub least: usize,
+    pub min_operands: usize,
     /// The keys of the command's options, in addition to [`COMMON_OPTIONS`].
     pub options: &'static str,
 }
@@ -23,7 +23,7 @@ pub const COMMON_OPTIONS: &str = "commandprofile config debug devices devicesfil
 impl LvmCommand {
     /// Whether the command has a single form, which is then shown after a syntax error.
     pub fn has_single_form(&self) -> bool {
-        !self.operands.contains('|') && !self.operands.starts_with('[') && self.least > 0
+        !self.operands.contains('|') && !self.operands.starts_with('[') && self.min_operands > 0
     }
 
     /// Returns the command's own options and the common options.

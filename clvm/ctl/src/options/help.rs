@@ -6,7 +6,7 @@ use super::table::{Opt, OptionSupport};
 
 /// Formats a command's description, usage and options.
 pub fn help(command: &LvmCommand) -> String {
-    let mut text = format!("  {} - {}\n\n", command.name, command.about);
+    let mut text = format!("  {} - {}\n\n", command.name, command.description);
     for operands in command.operands.split('|') {
         text.push_str(&format!("  {} {}\n", command.name, operands.replace('/', "|")));
     }
@@ -23,14 +23,14 @@ pub fn help(command: &LvmCommand) -> String {
                 }
                 // The table describes `--type` as the LV commands use it.
                 OptionSupport::Read(_) if command.name == "lvmconfig" && opt.key == "type" => {
-                    text.push_str(&format!("\t{:<44} Same as --typeconfig\n", shown(opt)));
+                    text.push_str(&format!("\t{:<44} Same as --typeconfig\n", option_usage(opt)));
                 }
                 OptionSupport::Read(about) | OptionSupport::Advisory(about) => {
-                    text.push_str(&format!("\t{:<44} {about}\n", shown(opt)));
+                    text.push_str(&format!("\t{:<44} {about}\n", option_usage(opt)));
                 }
-                OptionSupport::Harmless(_) => ignored.push(opt),
+                OptionSupport::Ignored(_) => ignored.push(opt),
                 OptionSupport::Only(values, _) => {
-                    text.push_str(&format!("\t{:<44} Only {} is supported\n", shown(opt), values[0]));
+                    text.push_str(&format!("\t{:<44} Only {} is supported\n", option_usage(opt), values[0]));
                 }
                 OptionSupport::Unsupported(_) => rejected.push(opt),
             }
@@ -45,7 +45,7 @@ pub fn help(command: &LvmCommand) -> String {
     text
 }
 
-fn shown(opt: &Opt) -> String {
-    let letter = opt.letter.map_or("   ".to_owned(), |letter| format!("-{letter}|"));
-    format!("[ {letter}--{}{} ]", opt.name(), opt.takes.shown())
+fn option_usage(opt: &Opt) -> String {
+    let letter = opt.short_name.map_or("   ".to_owned(), |letter| format!("-{letter}|"));
+    format!("[ {letter}--{}{} ]", opt.name(), opt.argument_type.placeholder())
 }

@@ -27,7 +27,9 @@ thread_local! {
 
 #[cfg(test)]
 fn record_read(name: &str, has_read_value: bool) {
-    if has_read_value || OPTIONS.iter().any(|opt| opt.key == name && opt.takes == ArgumentType::Nothing) {
+    if has_read_value
+        || OPTIONS.iter().any(|opt| opt.key == name && opt.argument_type == ArgumentType::NoArgument)
+    {
         READS.with_borrow_mut(|reads| reads.insert(name.to_owned()));
     }
 }
@@ -71,7 +73,7 @@ impl ParsedArgs {
     }
 
     /// Returns the value of a `y`/`n` option.
-    pub fn is_yes(&self, name: &str) -> Option<bool> {
+    pub fn yes_no_value(&self, name: &str) -> Option<bool> {
         self.value(name).map(|value| value == "y" || value == "1")
     }
 
@@ -107,14 +109,14 @@ impl GetoptSpec {
         for opt in command.all_options() {
             let number = OPTIONS.iter().position(|other| other.key == opt.key).unwrap_or(0) as u32;
             let code = char::from_u32(FIRST_LONG_OPTION_CODE + number).unwrap_or(' ');
-            built.long.push(match opt.takes {
-                ArgumentType::Nothing => LongOption::flag(opt.name(), code),
+            built.long.push(match opt.argument_type {
+                ArgumentType::NoArgument => LongOption::flag(opt.name(), code),
                 _ => LongOption::value(opt.name(), code),
             });
             built.options.push((code, opt));
-            if let Some(letter) = opt.letter {
+            if let Some(letter) = opt.short_name {
                 built.short.push(letter);
-                built.short.push_str(if opt.takes == ArgumentType::Nothing { "" } else { ":" });
+                built.short.push_str(if opt.argument_type == ArgumentType::NoArgument { "" } else { ":" });
                 built.options.push((letter, opt));
             }
         }
@@ -132,22 +134,22 @@ fn built(command: &LvmCommand) -> &'static GetoptSpec {
 /// Parses `args`, which start with the command's name. Prints the error and returns `None` if they are invalid.
 pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Option<ParsedArgs> {
     let built = built(command);
-    let grammar = OptionSpec { short: &built.short, long: &built.long, whole: &[] };
+    let grammar = OptionSpec { short: &built.short, long: &built.long, exact_only: &[] };
     let parsed = getopt::parse(&without_hyphens(args), &grammar);
     let mut given = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
     for item in parsed.items {
         match item {
-            ParsedOption::Bad(message) => {
-                t.complain(&format!("{message}\n  Error during parsing of command line.\n"));
+            ParsedOption::Invalid(message) => {
+                t.print_stderr(&format!("{message}\n  Error during parsing of command line.\n"));
                 return None;
             }
             ParsedOption::Option(code, value) => {
                 let Some((_, opt)) = built.options.iter().find(|(other, _)| *other == code) else { continue };
                 let value = value.unwrap_or_default();
-                if let Err(reason) = check(opt.takes, &value) {
+                if let Err(reason) = check(opt.argument_type, &value) {
                     let reason: String = reason.iter().map(|line| format!("  {line}\n")).collect();
                     let what = format!("  Invalid argument for --{}: {value}\n", opt.name());
-                    t.complain(&format!("{reason}{what}  Error during parsing of command line.\n"));
+                    t.print_stderr(&format!("{reason}{what}  Error during parsing of command line.\n"));
                     return None;
                 }
                 given.options.push((opt.key, value));
@@ -180,7 +182,7 @@ mod tests {
     use crate::commands::{COMMANDS, find};
     use crate::options::command::COMMON_OPTIONS;
 
-    fn said(line: &str) -> (Option<ParsedArgs>, String) {
+    fn parse_capturing_stderr(line: &str) -> (Option<ParsedArgs>, String) {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let mut given = None;
         let (_, _, err) = Terminal::capture(&Root::default(), "", |t| {
@@ -192,12 +194,13 @@ mod tests {
 
     #[test]
     fn options_are_parsed_per_command() {
-        let (given, _) = said("lvcreate -an -L4M -l 5 --add-tag a --addtag b -ndata vgx -- -x");
+        let (given, _) =
+            parse_capturing_stderr("lvcreate -an -L4M -l 5 --add-tag a --addtag b -ndata vgx -- -x");
         let given = given.unwrap();
         assert_eq!((given.value("activate"), given.sectors("size", 'm')), (Some("n"), Some(8192)));
         assert_eq!((given.values("addtag"), given.value("name")), (vec!["a", "b"], Some("data")));
         assert_eq!(given.operands, ["vgx", "-x"]);
-        assert!(said("pvs -a").0.unwrap().has("all"));
+        assert!(parse_capturing_stderr("pvs -a").0.unwrap().has("all"));
     }
 
     #[test]
@@ -212,7 +215,7 @@ mod tests {
             ("lvcreate -L x vgx", "  Size requires number argument.\n  Invalid argument for --size: x\n"),
             ("vgcreate --addtag a%b vgx", "  Invalid argument for --addtag: a%b\n"),
         ] {
-            let (given, err) = said(line);
+            let (given, err) = parse_capturing_stderr(line);
             assert!(given.is_none());
             assert_eq!(err, format!("{message}{end}"));
         }

@@ -11,7 +11,7 @@ pub enum OptionSupport {
     /// Implemented, with its help text. It only affects prompts, output or waiting, so modes without any of these accept it too.
     Advisory(&'static str),
     /// Accepted and ignored, with the reason why that is safe.
-    Harmless(&'static str),
+    Ignored(&'static str),
     /// Accepted only with values that request the existing behavior, with the reason.
     Only(&'static [&'static str], &'static str),
     /// Rejected, with a hint for the user.
@@ -28,9 +28,9 @@ pub struct Opt {
     /// The long name. A trailing `-` marks the variant that other commands accept without an argument.
     pub key: &'static str,
     /// The short name.
-    pub letter: Option<char>,
+    pub short_name: Option<char>,
     /// The type of the argument.
-    pub takes: ArgumentType,
+    pub argument_type: ArgumentType,
     /// Whether the option is implemented.
     pub support: OptionSupport,
 }
@@ -47,34 +47,34 @@ macro_rules! options {
         /// All options, sorted by name.
         pub const OPTIONS: &[Opt] = &[$(Opt {
             key: $key,
-            letter: if $letter == ' ' { None } else { Some($letter) },
-            takes: $takes,
+            short_name: if $letter == ' ' { None } else { Some($letter) },
+            argument_type: $takes,
             support: $support,
         }),*];
     };
 }
 
 options! {
-    "abort" ' ' Nothing, Read("Abort a move; extents that have not been moved stay on the source PV");
+    "abort" ' ' NoArgument, Read("Abort a move; extents that have not been moved stay on the source PV");
     "activate" 'a' Activation, Read("Activate (y), deactivate (n) or autoactivate (ay) LVs");
     "activationmode" ' ' OneOf(&["complete", "degraded", "partial"]), Read("Whether LVs with missing PVs are activated: complete, degraded or partial");
-    "activevolumegroups" 'A' Nothing, Read("Show only VGs with active LVs");
+    "activevolumegroups" 'A' NoArgument, Read("Show only VGs with active LVs");
     "adddev" ' ' Text, Unsupported("edit the devices file with lvm2 or an editor");
     "addpvid" ' ' Text, Unsupported("edit the devices file with lvm2 or an editor");
     "addtag" ' ' Tag, Read("Add a tag; may be repeated");
-    "aligned" ' ' Nothing, Read("Align the columns, even with --separator");
-    "all" 'a' Nothing, Read("Include all objects, even those that are normally omitted");
+    "aligned" ' ' NoArgument, Read("Align the columns, even with --separator");
+    "all" 'a' NoArgument, Read("Include all objects, even those that are normally omitted");
     "alloc" ' ' Policy, Read("Allocation policy: contiguous, cling, cling_by_tags, normal, anywhere or inherit");
     "allocatable" 'x' YesNo, Read("Whether new extents may be allocated on the PV");
-    "atomic" ' ' Nothing, Unsupported("after --abort, extents that were already moved stay on their destination");
+    "atomic" ' ' NoArgument, Unsupported("after --abort, extents that were already moved stay on their destination");
     "atversion" ' ' Text, Unsupported("settings cannot be filtered this way; name the sections that you want");
     "autoactivation" ' ' Text, Only(&["event"], "the only kind of autoactivation");
     "autobackup" 'A' YesNo, Read("Whether to back up the metadata after the change");
-    "background" 'b' Nothing, Advisory("Return immediately; the node daemon continues the operation");
-    "binary" ' ' Nothing, Read("Show yes/no fields as 1 and 0");
-    "blockdevice" 'b' Nothing, Harmless("lvm2 ignores it too");
+    "background" 'b' NoArgument, Advisory("Return immediately; the node daemon continues the operation");
+    "binary" ' ' NoArgument, Read("Show yes/no fields as 1 and 0");
+    "blockdevice" 'b' NoArgument, Ignored("lvm2 ignores it too");
     "bootloaderareasize" ' ' Size('m'), Read("Space to reserve for a bootloader before the first extent");
-    "cache" 'H' Nothing, NO_CACHE;
+    "cache" 'H' NoArgument, NO_CACHE;
     "cachedevice" ' ' Text, NO_CACHE;
     "cachemetadataformat" ' ' Text, NO_CACHE;
     "cachemode" ' ' Text, NO_CACHE;
@@ -83,13 +83,13 @@ options! {
     "cachesettings" ' ' Text, NO_CACHE;
     "cachesize" ' ' Size('m'), NO_CACHE;
     "cachevol" ' ' Text, NO_CACHE;
-    "cache-" ' ' Nothing, Read("Scan for PVs that have appeared or disappeared");
-    "check" ' ' Nothing, Unsupported("edit the devices file with lvm2 or an editor");
-    "checkcomplete" ' ' Nothing, Unsupported("use pvscan --cache -aay to activate complete groups");
+    "cache-" ' ' NoArgument, Read("Scan for PVs that have appeared or disappeared");
+    "check" ' ' NoArgument, Unsupported("edit the devices file with lvm2 or an editor");
+    "checkcomplete" ' ' NoArgument, Unsupported("use pvscan --cache -aay to activate complete groups");
     "chunksize" 'c' Size('k'), Read("Chunk size of a snapshot or thin pool");
     "clustered" 'c' YesNo, Read("Whether the VG is shared by the nodes of a cluster");
-    "colon" 'c' Nothing, Read("Print one colon-separated line for each object");
-    "columns" 'C' Nothing, Read("Print columns, like the report commands");
+    "colon" 'c' NoArgument, Read("Print one colon-separated line for each object");
+    "columns" 'C' NoArgument, Read("Print columns, like the report commands");
     "commandprofile" ' ' Text, Unsupported("profiles are not read; put the settings into lvm.conf or --config");
     "compression" ' ' YesNo, NO_VDO;
     "config" ' ' Text, Read("Settings that override lvm.conf");
@@ -97,64 +97,64 @@ options! {
     "contiguous" 'C' YesNo, Read("Whether to allocate contiguous extents");
     "dataalignment" ' ' Size('k'), Read("Align the first extent to a multiple of this size");
     "dataalignmentoffset" ' ' Size('k'), Read("Shift the first extent by this additional offset");
-    "debug" 'd' Nothing, Harmless("it only adds diagnostics");
+    "debug" 'd' NoArgument, Ignored("it only adds diagnostics");
     "deduplication" ' ' YesNo, NO_VDO;
     "deldev" ' ' Text, Unsupported("edit the devices file with lvm2 or an editor");
     "delpvid" ' ' Text, Unsupported("edit the devices file with lvm2 or an editor");
     "deltag" ' ' Tag, Read("Remove a tag; may be repeated");
-    "detachprofile" ' ' Nothing, Read("Detach the metadata profile");
+    "detachprofile" ' ' NoArgument, Read("Detach the metadata profile");
     "deviceidtype" ' ' Text, Unsupported("edit the devices file with lvm2 or an editor");
     "devices" ' ' Text, Read("Scan only these devices; may be repeated or a comma-separated list");
     "devicesfile" ' ' Text, Read("Use this devices file");
-    "disable-cluster" ' ' Nothing, Read("Set locking_type 1: clustered VGs are activated only by commands");
-    "disable-halvm" ' ' Nothing, Read("Set locking_type 1");
+    "disable-cluster" ' ' NoArgument, Read("Set locking_type 1: clustered VGs are activated only by commands");
+    "disable-halvm" ' ' NoArgument, Read("Set locking_type 1");
     "discards" ' ' Text, Read("How a thin pool handles discards: passdown, nopassdown or ignore");
     "driverloaded" ' ' YesNo, Read("With n, do not query the activation state or activate any LV");
     "dump" ' ' Text, Read("Data to dump: headers, metadata, metadata_all or metadata_search");
-    "enable-cluster" ' ' Nothing, Read("Set locking_type 3: clustered VGs are activated at boot");
-    "enable-halvm" ' ' Nothing, Read("Set locking_type 1, for VGs that fail over by tags or system IDs");
+    "enable-cluster" ' ' NoArgument, Read("Set locking_type 3: clustered VGs are activated at boot");
+    "enable-halvm" ' ' NoArgument, Read("Set locking_type 1, for VGs that fail over by tags or system IDs");
     "errorwhenfull" ' ' YesNo, Read("Whether writes fail immediately when the thin pool is full");
-    "exported" 'e' Nothing, Read("Show only the PVs of exported VGs");
+    "exported" 'e' NoArgument, Read("Show only the PVs of exported VGs");
     "extents" 'l' Extents, Read("Size in extents, or as a percentage of VG, FREE, PVS, LV or ORIGIN");
     "file" 'f' Text, Read("File to use instead of the default");
-    "force" 'f' Nothing, Advisory("Override safety checks; give it twice to override more");
-    "foreign" ' ' Nothing, Read("Include VGs that belong to other hosts");
+    "force" 'f' NoArgument, Advisory("Override safety checks; give it twice to override more");
+    "foreign" ' ' NoArgument, Read("Include VGs that belong to other hosts");
     "fs" ' ' OneOf(&["checksize", "ignore", "resize", "resize_fsadm"]), Read("How to treat the file system: checksize (default), resize or ignore");
     "fsmode" ' ' OneOf(&["manage", "nochange", "offline"]), Read("Whether the file system may be mounted to resize it: manage, nochange or offline");
-    "help" 'h' Nothing, Read("Print help");
-    "history" 'H' Nothing, Unsupported("removed volumes are not recorded; see vgcfgrestore --list");
-    "ignoreactivationskip" 'K' Nothing, Read("Also activate LVs that have the activation skip flag");
-    "ignoreadvanced" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
-    "ignorelocal" ' ' Nothing, Unsupported("settings cannot be filtered this way; name the sections that you want");
-    "ignorelockingfailure" ' ' Nothing, Harmless("a locking failure is still reported, and nothing is changed");
-    "ignoremonitoring" ' ' Nothing, Harmless("there is no dmeventd; activation/monitoring controls automatic extension");
-    "ignoreunsupported" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
+    "help" 'h' NoArgument, Read("Print help");
+    "history" 'H' NoArgument, Unsupported("removed volumes are not recorded; see vgcfgrestore --list");
+    "ignoreactivationskip" 'K' NoArgument, Read("Also activate LVs that have the activation skip flag");
+    "ignoreadvanced" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
+    "ignorelocal" ' ' NoArgument, Unsupported("settings cannot be filtered this way; name the sections that you want");
+    "ignorelockingfailure" ' ' NoArgument, Ignored("a locking failure is still reported, and nothing is changed");
+    "ignoremonitoring" ' ' NoArgument, Ignored("there is no dmeventd; activation/monitoring controls automatic extension");
+    "ignoreunsupported" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
     "interval" 'i' Number, Advisory("Interval between progress reports, in seconds");
-    "journal" ' ' Text, Harmless("it only adds diagnostics");
+    "journal" ' ' Text, Ignored("it only adds diagnostics");
     "labelsector" ' ' Number, Only(&["1"], "labels are written to sector 1");
-    "list" 'l' Nothing, Read("List the available metadata backups, or the names of all settings");
-    "listlvs" ' ' Nothing, Unsupported("use pvscan --cache -aay to activate complete groups");
-    "listvg" ' ' Nothing, Unsupported("use pvscan --cache -aay to activate complete groups");
-    "lockinglib" ' ' Text, Harmless("cluster locking is part of the node daemon");
-    "lockinglibdir" ' ' Text, Harmless("cluster locking is part of the node daemon");
-    "lockopt" ' ' Text, Harmless("locks are always taken and waited for");
-    "lockstart" ' ' Nothing, Read("Start the lockspace of a shared VG");
-    "lockstop" ' ' Nothing, Read("Stop the lockspace of a shared VG");
+    "list" 'l' NoArgument, Read("List the available metadata backups, or the names of all settings");
+    "listlvs" ' ' NoArgument, Unsupported("use pvscan --cache -aay to activate complete groups");
+    "listvg" ' ' NoArgument, Unsupported("use pvscan --cache -aay to activate complete groups");
+    "lockinglib" ' ' Text, Ignored("cluster locking is part of the node daemon");
+    "lockinglibdir" ' ' Text, Ignored("cluster locking is part of the node daemon");
+    "lockopt" ' ' Text, Ignored("locks are always taken and waited for");
+    "lockstart" ' ' NoArgument, Read("Start the lockspace of a shared VG");
+    "lockstop" ' ' NoArgument, Read("Stop the lockspace of a shared VG");
     "locktype" ' ' Text, Read("Lock type of the VG: none or dlm");
     "logicalvolume" 'l' Number, Read("Maximum number of LVs in the VG; 0 for no limit");
-    "logonly" ' ' Nothing, Unsupported("there is no command log report");
-    "longhelp" ' ' Nothing, Read("Print help");
+    "logonly" ' ' NoArgument, Unsupported("there is no command log report");
+    "longhelp" ' ' NoArgument, Read("Print help");
     "major" 'j' Number, Read("Major device number; with -My it is replaced by 0");
-    "majoritypvs" ' ' Nothing, Read("Change the VG only if more than half of its PVs are present");
-    "maps" 'm' Nothing, Read("Also show the mapping of extents");
+    "majoritypvs" ' ' NoArgument, Read("Change the VG only if more than half of its PVs are present");
+    "maps" 'm' NoArgument, Read("Also show the mapping of extents");
     "maxlogicalvolumes" 'l' Number, Read("Maximum number of LVs in the VG; 0 for no limit");
     "maxphysicalvolumes" 'p' Number, Read("Maximum number of PVs in the VG; 0 for no limit");
     "maxrecoveryrate" ' ' Size('k'), Read("Maximum resync rate of RAID images, in KiB/s; 0 for no limit");
-    "merge" ' ' Nothing, Read("Merge a snapshot into its origin");
-    "mergedconfig" ' ' Nothing, Harmless("settings are always shown merged");
-    "mergemirrors" ' ' Nothing, Unsupported("images cannot be split off; use a snapshot");
-    "mergesnapshot" ' ' Nothing, Read("Merge a snapshot into its origin");
-    "mergethin" ' ' Nothing, Read("Replace the origin with its thin snapshot");
+    "merge" ' ' NoArgument, Read("Merge a snapshot into its origin");
+    "mergedconfig" ' ' NoArgument, Ignored("settings are always shown merged");
+    "mergemirrors" ' ' NoArgument, Unsupported("images cannot be split off; use a snapshot");
+    "mergesnapshot" ' ' NoArgument, Read("Merge a snapshot into its origin");
+    "mergethin" ' ' NoArgument, Read("Replace the origin with its thin snapshot");
     "metadatacopies" ' ' Text, Read("Number of metadata areas on each PV");
     "metadataignore" ' ' YesNo, Read("Whether the PV's metadata areas are ignored");
     "metadataprofile" ' ' Text, Unsupported("profiles are not read; put the settings into lvm.conf or --config");
@@ -162,119 +162,119 @@ options! {
     "metadatatype" 'M' Text, Only(&["lvm2", "2"], "the only metadata format is lvm2");
     "minor" ' ' Number, Read("Persistent minor device number of the LV");
     "minrecoveryrate" ' ' Size('k'), Read("Minimum resync rate of RAID images during application I/O, in KiB/s");
-    "mirrorlog" ' ' OneOf(&["core", "disk", "mirrored"]), Harmless("each raid1 image has its own persistent log");
+    "mirrorlog" ' ' OneOf(&["core", "disk", "mirrored"]), Ignored("each raid1 image has its own persistent log");
     "mirrors" 'm' SignedNumber, Read("Number of images in addition to the first");
-    "mirrorservice" ' ' Nothing, Harmless("cluster locking is part of the node daemon");
-    "mirrorsonly" ' ' Nothing, Read("With --removemissing, remove missing images, but no volumes");
-    "mknodes" ' ' Nothing, Harmless("the node daemon manages device links without udev");
-    "monitor" ' ' YesNo, Harmless("there is no dmeventd; activation/monitoring controls automatic extension");
+    "mirrorservice" ' ' NoArgument, Ignored("cluster locking is part of the node daemon");
+    "mirrorsonly" ' ' NoArgument, Read("With --removemissing, remove missing images, but no volumes");
+    "mknodes" ' ' NoArgument, Ignored("the node daemon manages device links without udev");
+    "monitor" ' ' YesNo, Ignored("there is no dmeventd; activation/monitoring controls automatic extension");
     "name" 'n' Text, Read("Name of the LV; the default for a new LV is lvol and a number");
-    "nameprefixes" ' ' Nothing, Read("Print fields as NAME='value', for use in shell scripts");
-    "nofsck" 'n' Nothing, Read("With --resizefs, do not check the file system first");
-    "noheadings" ' ' Nothing, Read("Omit the column headings");
-    "nohints" ' ' Nothing, Harmless("there is no hints file");
-    "nohistory" ' ' Nothing, Harmless("removed volumes are never recorded");
-    "nolocking" ' ' Nothing, Advisory("Read without taking locks");
-    "norestorefile" ' ' Nothing, Read("Allow --uuid without --restorefile");
-    "nosuffix" ' ' Nothing, Read("Omit the unit suffix from sizes");
-    "nosync" ' ' Nothing, Read("Skip the initial sync, and assume that the images are identical");
-    "notifydbus" ' ' Nothing, Harmless("there is no D-Bus service");
-    "noudevsync" ' ' Nothing, Harmless("the node daemon manages device links without udev");
-    "novolumegroup" 'n' Nothing, Read("Show only PVs that are not in a VG");
+    "nameprefixes" ' ' NoArgument, Read("Print fields as NAME='value', for use in shell scripts");
+    "nofsck" 'n' NoArgument, Read("With --resizefs, do not check the file system first");
+    "noheadings" ' ' NoArgument, Read("Omit the column headings");
+    "nohints" ' ' NoArgument, Ignored("there is no hints file");
+    "nohistory" ' ' NoArgument, Ignored("removed volumes are never recorded");
+    "nolocking" ' ' NoArgument, Advisory("Read without taking locks");
+    "norestorefile" ' ' NoArgument, Read("Allow --uuid without --restorefile");
+    "nosuffix" ' ' NoArgument, Read("Omit the unit suffix from sizes");
+    "nosync" ' ' NoArgument, Read("Skip the initial sync, and assume that the images are identical");
+    "notifydbus" ' ' NoArgument, Ignored("there is no D-Bus service");
+    "noudevsync" ' ' NoArgument, Ignored("the node daemon manages device links without udev");
+    "novolumegroup" 'n' NoArgument, Read("Show only PVs that are not in a VG");
     "options" 'o' Text, Read("Fields to show; +FIELD adds one, -FIELD removes one, help lists all");
     "originname" ' ' Text, Unsupported("existing volumes cannot be converted to thin volumes or pools; use lvcreate -T");
-    "partial" 'P' Nothing, Read("Proceed even if PVs are missing");
+    "partial" 'P' NoArgument, Read("Proceed even if PVs are missing");
     "permission" 'p' Permission, Read("Access permission: rw or r");
     "persistent" 'M' YesNo, Read("Whether the LV has a persistent device number");
     "physicalextentsize" 's' Size('m'), Read("Size of a physical extent");
-    "poll" ' ' YesNo, Harmless("the node daemon always continues moves and merges");
+    "poll" ' ' YesNo, Ignored("the node daemon always continues moves and merges");
     "poolmetadata" ' ' Text, Unsupported("existing volumes cannot be converted to thin volumes or pools; use lvcreate -T");
     "poolmetadatasize" ' ' SignedSize, Read("Size of the thin pool's metadata volume");
     "poolmetadataspare" ' ' YesNo, Read("Whether to create a spare volume for repairing pool metadata");
     "profile" ' ' Text, Unsupported("profiles are not read; put the settings into lvm.conf or --config");
     "pvmetadatacopies" ' ' Text, Read("Number of metadata areas on each PV: 0, 1 or 2");
-    "quiet" 'q' Nothing, Advisory("Print less; give it twice to answer no to all prompts");
+    "quiet" 'q' NoArgument, Advisory("Print less; give it twice to answer no to all prompts");
     "raidintegrity" ' ' YesNo, Only(&["n", "0"], NO_INTEGRITY);
     "raidintegrityblocksize" ' ' Number, Unsupported(NO_INTEGRITY);
     "raidintegritymode" ' ' Text, Unsupported(NO_INTEGRITY);
     "readahead" 'r' Text, Read("Read-ahead: auto, none, or a number of sectors");
-    "readonly" ' ' Nothing, Read("Read without taking locks, and change nothing");
+    "readonly" ' ' NoArgument, Read("Read without taking locks, and change nothing");
     "rebuild" ' ' Text, Unsupported("RAID volumes cannot be scrubbed or rebuilt image by image; see lvchange --resync");
-    "refresh" ' ' Nothing, Read("Reload active LVs from the on-disk metadata");
+    "refresh" ' ' NoArgument, Read("Reload active LVs from the on-disk metadata");
     "regionsize" 'R' Size('m'), Read("Size of a RAID resync region");
-    "removemissing" ' ' Nothing, Read("Remove missing PVs from the VG; LVs on them are removed only with --force");
-    "repair" ' ' Nothing, Read("Repair as much as possible");
+    "removemissing" ' ' NoArgument, Read("Remove missing PVs from the VG; LVs on them are removed only with --force");
+    "repair" ' ' NoArgument, Read("Repair as much as possible");
     "repairtype" ' ' Text, Unsupported("use vgck --updatemetadata or vgcfgrestore");
     "replace" ' ' Text, Unsupported("add an image with lvconvert -m+1, then remove the old one with lvconvert -m-1 LV PV");
     "reportformat" ' ' OneOf(&["basic", "json", "json_std"]), Advisory("Output format: basic, json or json_std");
     "resizeable" 'x' YesNo, Read("Whether PVs may be added to and removed from the VG");
-    "resizefs" 'r' Nothing, Read("Resize the file system together with the LV");
+    "resizefs" 'r' NoArgument, Read("Resize the file system together with the LV");
     "restorefile" ' ' Text, Read("Metadata backup that contains the PV given by --uuid");
-    "restoremissing" ' ' Nothing, Read("Restore a missing PV that has returned with its data intact");
-    "resync" ' ' Nothing, Read("Resync all images from the first one");
-    "rows" ' ' Nothing, Read("Print columns as rows");
-    "segments" ' ' Nothing, Read("Print one line for each segment");
+    "restoremissing" ' ' NoArgument, Read("Restore a missing PV that has returned with its data intact");
+    "resync" ' ' NoArgument, Read("Resync all images from the first one");
+    "rows" ' ' NoArgument, Read("Print columns as rows");
+    "segments" ' ' NoArgument, Read("Print one line for each segment");
     "select" 'S' Text, Read("Select objects that match a condition, such as lv_size>1g; help shows the syntax");
     "separator" ' ' Text, Read("Column separator");
-    "services" ' ' Nothing, Harmless("cluster locking is part of the node daemon");
+    "services" ' ' NoArgument, Ignored("cluster locking is part of the node daemon");
     "setactivationskip" 'k' YesNo, Read("Whether activation skips the LV by default");
     "setautoactivation" ' ' YesNo, Read("Whether the LV or VG is activated at boot");
     "setphysicalvolumesize" ' ' Size('m'), Read("Size of the PV, overriding the size of the device");
     "settings" ' ' Text, Unsupported("use vgck --updatemetadata or vgcfgrestore");
-    "shared" ' ' Nothing, Read("Share the VG among several hosts, which coordinate through locks");
-    "short" 's' Nothing, Read("Use the short output format");
-    "showdeprecated" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
-    "showunsupported" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
+    "shared" ' ' NoArgument, Read("Share the VG among several hosts, which coordinate through locks");
+    "short" 's' NoArgument, Read("Use the short output format");
+    "showdeprecated" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
+    "showunsupported" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
     "sinceversion" ' ' Text, Unsupported("settings cannot be filtered this way; name the sections that you want");
     "size" 'L' SignedSize, Read("Size of the LV; with + or -, the amount to add or remove");
-    "snapshot" 's' Nothing, Read("Create a snapshot of an LV");
+    "snapshot" 's' NoArgument, Read("Create a snapshot of an LV");
     "sort" 'O' Text, Read("Fields to sort by; -FIELD reverses the order");
-    "splitcache" ' ' Nothing, NO_CACHE;
+    "splitcache" ' ' NoArgument, NO_CACHE;
     "splitmirrors" ' ' Number, Unsupported("images cannot be split off; use a snapshot");
-    "splitsnapshot" ' ' Nothing, Unsupported("a snapshot cannot be detached from its origin");
-    "startpoll" ' ' Nothing, Unsupported("the node daemon resumes conversions when the volume is activated");
-    "startstopservices" ' ' Nothing, Harmless("cluster locking is part of the node daemon");
+    "splitsnapshot" ' ' NoArgument, Unsupported("a snapshot cannot be detached from its origin");
+    "startpoll" ' ' NoArgument, Unsupported("the node daemon resumes conversions when the volume is activated");
+    "startstopservices" ' ' NoArgument, Ignored("cluster locking is part of the node daemon");
     "stripes" 'i' Number, Read("Number of stripes, each on a separate PV");
     "stripesize" 'I' Size('k'), Read("Amount of data written to one stripe before moving to the next");
-    "swapmetadata" ' ' Nothing, Unsupported("existing volumes cannot be converted to thin volumes or pools; use lvcreate -T");
+    "swapmetadata" ' ' NoArgument, Unsupported("existing volumes cannot be converted to thin volumes or pools; use lvcreate -T");
     "syncaction" ' ' Text, Unsupported("RAID volumes cannot be scrubbed or rebuilt image by image; see lvchange --resync");
-    "sysinit" ' ' Nothing, Harmless("a locking failure is still reported, and nothing is changed");
+    "sysinit" ' ' NoArgument, Ignored("a locking failure is still reported, and nothing is changed");
     "systemid" ' ' Text, Read("System ID of the only host that may use the VG");
-    "test" 't' Nothing, Read("Run in test mode, without making changes");
-    "thin" 'T' Nothing, Read("Create a thin pool or a thin volume");
+    "test" 't' NoArgument, Read("Run in test mode, without making changes");
+    "thin" 'T' NoArgument, Read("Create a thin pool or a thin volume");
     "thinpool" ' ' Text, Read("Name of the thin pool");
-    "trackchanges" ' ' Nothing, Unsupported("images cannot be split off; use a snapshot");
+    "trackchanges" ' ' NoArgument, Unsupported("images cannot be split off; use a snapshot");
     "type" ' ' Text, Read("Segment type: linear, striped, raid1, snapshot, thin-pool, thin, zero or error");
     "typeconfig" ' ' Text, Read("Settings to show: current, full, default, diff or list");
-    "udevoutput" ' ' Nothing, Unsupported("use pvscan --cache -aay to activate complete groups");
-    "unbuffered" ' ' Nothing, Read("Print each line immediately");
-    "uncache" ' ' Nothing, NO_CACHE;
-    "unconfigured" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
+    "udevoutput" ' ' NoArgument, Unsupported("use pvscan --cache -aay to activate complete groups");
+    "unbuffered" ' ' NoArgument, Read("Print each line immediately");
+    "uncache" ' ' NoArgument, NO_CACHE;
+    "unconfigured" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
     "units" ' ' Units, Read("Units for sizes: r, h, b, s, k, m, g, t, p or e; uppercase for powers of 1000");
-    "unquoted" ' ' Nothing, Read("Do not quote values");
-    "update" ' ' Nothing, Unsupported("edit the devices file with lvm2 or an editor");
-    "updatemetadata" ' ' Nothing, Read("Rewrite stale or corrupt copies of the metadata");
-    "usepolicies" ' ' Nothing, Read("Extend or repair according to the policies in lvm.conf");
+    "unquoted" ' ' NoArgument, Read("Do not quote values");
+    "update" ' ' NoArgument, Unsupported("edit the devices file with lvm2 or an editor");
+    "updatemetadata" ' ' NoArgument, Read("Rewrite stale or corrupt copies of the metadata");
+    "usepolicies" ' ' NoArgument, Read("Extend or repair according to the policies in lvm.conf");
     "uuid" 'u' Text, Read("UUID to use instead of a random one");
-    "uuid-" 'u' Nothing, Read("Show UUIDs, or generate a new one");
-    "validate" ' ' Nothing, Read("Report settings that are invalid or have no effect in Plinth");
-    "vdo" ' ' Nothing, NO_VDO;
+    "uuid-" 'u' NoArgument, Read("Show UUIDs, or generate a new one");
+    "validate" ' ' NoArgument, Read("Report settings that are invalid or have no effect in Plinth");
+    "vdo" ' ' NoArgument, NO_VDO;
     "vdopool" ' ' Text, NO_VDO;
     "vdosettings" ' ' Text, NO_VDO;
-    "verbose" 'v' Nothing, Advisory("Print more details");
-    "version" ' ' Nothing, Read("Print the emulated lvm2 version");
+    "verbose" 'v' NoArgument, Advisory("Print more details");
+    "version" ' ' NoArgument, Read("Print the emulated lvm2 version");
     "vgmetadatacopies" ' ' Copies, Read("Number of metadata areas to use in the VG");
-    "vgonline" ' ' Nothing, Unsupported("use pvscan --cache -aay to activate complete groups");
+    "vgonline" ' ' NoArgument, Unsupported("use pvscan --cache -aay to activate complete groups");
     "virtualsize" 'V' Size('m'), Read("Virtual size of a thin volume");
     "wipesignatures" 'W' YesNo, Read("Whether to wipe file system signatures");
-    "withcomments" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
-    "withgeneralpreamble" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
-    "withlocalpreamble" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
-    "withspaces" ' ' Nothing, Read("Print spaces around =");
-    "withsummary" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
-    "withversions" ' ' Nothing, Harmless("it only changes comments and the length of the listing");
+    "withcomments" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
+    "withgeneralpreamble" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
+    "withlocalpreamble" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
+    "withspaces" ' ' NoArgument, Read("Print spaces around =");
+    "withsummary" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
+    "withversions" ' ' NoArgument, Ignored("it only changes comments and the length of the listing");
     "writebehind" ' ' Number, Unsupported("all images of a RAID volume are treated alike");
     "writemostly" ' ' Text, Unsupported("all images of a RAID volume are treated alike");
-    "yes" 'y' Nothing, Advisory("Answer yes to all prompts");
+    "yes" 'y' NoArgument, Advisory("Answer yes to all prompts");
     "zero" 'Z' YesNo, Read("Whether to zero the start of the volume");
 }

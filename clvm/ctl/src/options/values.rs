@@ -33,7 +33,7 @@ pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
     let require = |is_valid: bool| if is_valid { Ok(()) } else { Err(Vec::new()) };
     match takes {
         // Units are validated later.
-        ArgumentType::Nothing | ArgumentType::Text | ArgumentType::Units => Ok(()),
+        ArgumentType::NoArgument | ArgumentType::Text | ArgumentType::Units => Ok(()),
         ArgumentType::OneOf(words) if words.contains(&text) => Ok(()),
         ArgumentType::OneOf(words) => Err(vec![format!("Expected one of: {}.", words.join(", "))]),
         ArgumentType::Copies => require(["all", "unmanaged"].contains(&text) || text.parse::<u32>().is_ok()),

@@ -9,22 +9,20 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let given = &session.given;
+    let given = &session.args;
     let has_names = !given.operands.is_empty() || given.has_any(&["all", "select"]);
     if !has_names || !given.has_any(&["allocatable", "uuid-", "addtag", "deltag", "metadataignore"]) {
         return Err(session.syntax());
     }
     let (mut changed, mut unchanged) = (0, 0);
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let views: Vec<VgView<'_>> = session.views(&inventory);
     let crate::operands::ResolvedOperands { found, mut done } =
         crate::operands::pvs(session, &inventory, &views, false);
-    let found = crate::report::chosen(session, crate::report::ReportKind::Pvs, found)?;
+    let found = crate::report::select_rows(session, crate::report::ReportKind::Pvs, found)?;
     let named = |row: &crate::report::row::ReportRow<'_>| match row.pv() {
         Some(pv) => (pv.device.clone(), row.group().map(|group| (group.name.clone(), pv.uuid))),
-        None => {
-            (row.device.map(|at| inventory.looked.devices[at].name().to_owned()).unwrap_or_default(), None)
-        }
+        None => (row.device.map(|at| inventory.scan.devices[at].name().to_owned()).unwrap_or_default(), None),
     };
     let pvs: Vec<_> = found.iter().map(named).collect();
     drop(found);
@@ -34,9 +32,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let changed_one = match pv {
             (pv, Some((group, uuid))) => {
                 session.selected = Some(SelectedObjects::Pv(group.clone(), uuid));
-                one(session, &pv, &group)
+                change_pv_in_vg(session, &pv, &group)
             }
-            (pv, None) => alone(session, &pv),
+            (pv, None) => change_orphan_pv(session, &pv),
         };
         match changed_one {
             Ok(true) => changed += 1,
@@ -48,7 +46,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
     }
     let plural = |count: usize| if count == 1 { "" } else { "s" };
-    session.say(&format!(
+    session.print_message(&format!(
         "{changed} physical volume{} changed / {unchanged} physical volume{} not changed",
         plural(changed),
         plural(unchanged)
@@ -57,39 +55,39 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 /// Changes an orphan PV. Only `--metadataignore` applies to it.
-fn alone(session: &mut CommandSession<'_, '_>, pv: &str) -> CommandResult<bool> {
-    let is_ignored = session.given.is_yes("metadataignore");
+fn change_orphan_pv(session: &mut CommandSession<'_, '_>, pv: &str) -> CommandResult<bool> {
+    let is_ignored = session.args.yes_no_value("metadataignore");
     let (Some(is_ignored), false) =
-        (is_ignored, session.given.has_any(&["allocatable", "uuid-", "addtag", "deltag"]))
+        (is_ignored, session.args.has_any(&["allocatable", "uuid-", "addtag", "deltag"]))
     else {
         return Err(CommandError::failed(
             "Cannot change these attributes of a PV that is not in a volume group. Add it to one first.",
         ));
     };
     let _lock = session.lock_global()?;
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     check_ignored(session, &inventory, pv, is_ignored)?;
     ignore(session, &inventory, pv, is_ignored)?;
-    session.say(&format!("Physical volume \"{pv}\" changed"));
+    session.print_message(&format!("Physical volume \"{pv}\" changed"));
     Ok(true)
 }
 
 /// Changes a PV in a VG. Returns whether anything changed.
-fn one(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandResult<bool> {
-    let (_locks, inventory) = session.begin(&[group])?;
+fn change_pv_in_vg(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandResult<bool> {
+    let (_locks, inventory) = session.lock_and_scan(&[group])?;
     let group = session.group(&inventory, group)?;
-    let given = session.given.clone();
+    let given = session.args.clone();
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
     };
     let mut next = tag_pv(group, pv, &tags("addtag"), &tags("deltag"))?;
-    if let Some(is_allocatable) = given.is_yes("allocatable") {
+    if let Some(is_allocatable) = given.yes_no_value("allocatable") {
         let was_allocatable =
             group.pvs.iter().any(|known| known.device == pv && known.flags.has(&Flags::ALLOCATABLE));
         if was_allocatable == is_allocatable {
             let state = if was_allocatable { "allocatable" } else { "unallocatable" };
             session.warn(&format!("Physical volume \"{pv}\" is already {state}."));
-            session.say(&format!("Physical volume {pv} not changed"));
+            session.print_message(&format!("Physical volume {pv} not changed"));
             return Ok(false);
         }
         next = allow(&next, pv, is_allocatable)?;
@@ -99,7 +97,7 @@ fn one(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandRe
             "Changing the UUID of a PV is not supported. Use pvcreate --uuid to create a PV with a given UUID.",
         ));
     }
-    let is_ignored = given.is_yes("metadataignore");
+    let is_ignored = given.yes_no_value("metadataignore");
     if let Some(is_ignored) = is_ignored {
         check_ignored(session, &inventory, pv, is_ignored)?;
     }
@@ -107,7 +105,7 @@ fn one(session: &mut CommandSession<'_, '_>, pv: &str, group: &str) -> CommandRe
     if let Some(is_ignored) = is_ignored {
         ignore(session, &inventory, pv, is_ignored)?;
     }
-    session.say(&format!("Physical volume \"{pv}\" changed"));
+    session.print_message(&format!("Physical volume \"{pv}\" changed"));
     Ok(true)
 }
 
@@ -118,11 +116,11 @@ fn check_ignored(
     pv: &str,
     is_ignored: bool,
 ) -> CommandResult {
-    let found = inventory.looked.device(pv).and_then(|at| Some((at, inventory.looked.found[at].as_ref()?)));
+    let found = inventory.scan.device(pv).and_then(|at| Some((at, inventory.scan.pvs[at].as_ref()?)));
     let Some((at, found)) = found else { return Ok(()) };
-    let group = inventory.looked.owner(found.label.uuid);
+    let group = inventory.scan.owner(found.label.uuid);
     let others =
-        group.into_iter().flat_map(|group| clvm_metadata::assemble::targets(group, &inventory.looked.found));
+        group.into_iter().flat_map(|group| clvm_metadata::assemble::targets(group, &inventory.scan.pvs));
     let is_used = found.areas.iter().any(|area| !area.header.as_ref().is_ok_and(|header| header.is_ignored));
     let message = if found.areas.is_empty() {
         format!("Physical volume \"{pv}\" has no metadata areas.")
@@ -137,7 +135,7 @@ fn check_ignored(
     } else {
         return Ok(());
     };
-    session.say(&format!("Physical volume {pv} not changed"));
+    session.print_message(&format!("Physical volume {pv} not changed"));
     Err(CommandError::failed(message))
 }
 
@@ -148,7 +146,8 @@ fn ignore(
     pv: &str,
     is_ignored: bool,
 ) -> CommandResult {
-    let Some(at) = inventory.looked.device(pv).filter(|_| !session.is_test()) else { return Ok(()) };
-    let fresh = clvm_store::look(inventory.looked.devices.clone(), clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
+    let Some(at) = inventory.scan.device(pv).filter(|_| !session.is_test()) else { return Ok(()) };
+    let fresh =
+        clvm_store::scan_selected(inventory.scan.devices.clone(), clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
     clvm_store::commit::ignore(&fresh, at, is_ignored).map_err(|e| CommandError::failed(format!("{pv}: {e}")))
 }

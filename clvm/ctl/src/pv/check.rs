@@ -9,30 +9,30 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 /// `pvck`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut done = Ok(());
-    for name in session.given.operands.clone() {
-        if let Err(error) = one(session, &name) {
+    for name in session.args.operands.clone() {
+        if let Err(error) = check_pv(session, &name) {
             done = Err(session.print_failure(error));
         }
     }
     done
 }
 
-fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    let inventory = session.look()?;
+fn check_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
+    let inventory = session.scan_inventory()?;
     let at = inventory
-        .looked
+        .scan
         .device(name)
         .ok_or_else(|| CommandError::failed(format!("Cannot access device {name}.")))?;
-    let device: &dyn Device = &*inventory.looked.devices[at];
+    let device: &dyn Device = &*inventory.scan.devices[at];
     let found =
         clvm_store::scanner::scan(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     let found = found.map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
-    if session.given.has("repair") {
+    if session.args.has("repair") {
         return Err(CommandError::failed(
             "pvck cannot repair metadata. Run vgck --updatemetadata VG to rewrite stale or corrupt copies.",
         ));
     }
-    match session.given.value("dump") {
+    match session.args.value("dump") {
         None => summary(session, name, &found),
         Some("headers") => headers(session, device, &found),
         Some("metadata") => metadata(session, &found),
@@ -46,10 +46,11 @@ fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
 
 /// Prints the label and the metadata areas, and reports any corruption.
 fn summary(session: &mut CommandSession<'_, '_>, name: &str, found: &FoundPv) -> CommandResult {
-    session.say(&format!("Found label on {name}, sector {}, type=LVM2 001", found.label.sector));
+    session.print_message(&format!("Found label on {name}, sector {}, type=LVM2 001", found.label.sector));
     let mut done = Ok(());
     for FoundArea { area, header, committed, .. } in &found.areas {
-        session.say(&format!("Found text metadata area: offset={}, size={}", area.offset, area.bytes));
+        session
+            .print_message(&format!("Found text metadata area: offset={}, size={}", area.offset, area.bytes));
         let corruption = header.as_ref().err().or(committed.as_ref().and_then(|copy| copy.as_ref().err()));
         if let Some(corruption) = corruption {
             done = Err(session.print_failure(CommandError::failed(format!(
@@ -145,32 +146,32 @@ fn headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
                 ))));
             }
             (Ok(_), Some(Ok(copy))) => {
-                lines.push(text_line(found, copy));
+                lines.push(describe_text_copy(found, copy));
             }
             (Ok(_), None) => {}
         }
     }
-    session.say(&lines.join("\n"));
+    session.print_message(&lines.join("\n"));
     done
 }
 
 /// Formats the location of a metadata text and the VG that it describes.
-fn text_line(found: &FoundArea, copy: &clvm_metadata::scan::TextCopy) -> String {
+fn describe_text_copy(found: &FoundArea, copy: &clvm_metadata::scan::TextCopy) -> String {
     let (name, seqno) = match clvm_metadata::VolumeGroup::parse(&copy.text) {
         Ok((group, _)) => (group.name, group.seqno),
         Err(e) => (format!("none: {e}"), 0),
     };
-    let (at, sum) = (found.area.offset + copy.place.offset, copy.place.checksum);
+    let (at, sum) = (found.area.offset + copy.location.offset, copy.location.checksum);
     format!("metadata text at {at} crc 0x{sum:x} # vgname {name} seqno {seqno}")
 }
 
 /// Implements `--dump metadata`.
 fn metadata(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> CommandResult {
-    let Some(found) = found.areas.iter().find(|area| area.kept().is_some()) else { return Ok(()) };
-    if let Some(copy) = found.kept() {
-        session.say(&text_line(found, copy));
-        session.say("---");
-        let file = session.given.value("file").map(str::to_owned);
+    let Some(found) = found.areas.iter().find(|area| area.protected_text().is_some()) else { return Ok(()) };
+    if let Some(copy) = found.protected_text() {
+        session.print_message(&describe_text_copy(found, copy));
+        session.print_message("---");
+        let file = session.args.value("file").map(str::to_owned);
         match file {
             Some(file) => {
                 std::fs::write(&file, &*copy.text)
@@ -178,7 +179,7 @@ fn metadata(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> CommandRes
             }
             None => session.t.print(&format!("{}\n", copy.text)),
         }
-        session.say("---");
+        session.print_message("---");
     }
     Ok(())
 }
@@ -187,8 +188,8 @@ fn metadata(session: &mut CommandSession<'_, '_>, found: &FoundPv) -> CommandRes
 fn history(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &FoundPv) -> CommandResult {
     for found in &found.areas {
         let Area { offset, bytes: size } = found.area;
-        if session.given.value("dump") == Some("metadata_search") {
-            session.say(&format!("Searching for metadata at offset {offset} size {size}"));
+        if session.args.value("dump") == Some("metadata_search") {
+            session.print_message(&format!("Searching for metadata at offset {offset} size {size}"));
         }
         let mut ring = vec![0; usize::try_from(size.min(64 << 20)).unwrap_or(0)];
         device
@@ -202,7 +203,7 @@ fn history(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
             let text = String::from_utf8_lossy(&rest[..end]);
             let Ok((group, _)) = clvm_metadata::VolumeGroup::parse(&text) else { continue };
             let sum = clvm_metadata::checksum(&rest[..=end]);
-            session.say(&format!(
+            session.print_message(&format!(
                 "metadata at {} length {} crc {sum:08x} vg {} seqno {} id {}",
                 offset + at as u64,
                 end + 1,

@@ -29,7 +29,7 @@ impl PvCreateOptions {
     /// # Errors
     /// The options are inconsistent.
     pub fn of(session: &CommandSession<'_, '_>) -> CommandResult<PvCreateOptions> {
-        let given = &session.given;
+        let given = &session.args;
         let bytes = |name: &str, default: char| given.sectors(name, default).map(|sectors| sectors * 512);
         let default = PvLayout::default();
         let copies = given.value("pvmetadatacopies").or(given.value("metadatacopies"));
@@ -83,9 +83,9 @@ impl PvCreateOptions {
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let options = PvCreateOptions::of(session)?;
     let _lock = session.lock_global()?;
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let (mut done, mut names) = (Ok(()), Vec::new());
-    for name in session.given.operands.clone() {
+    for name in session.args.operands.clone() {
         match check(session, &inventory, &name, &options) {
             Ok(()) if names.contains(&name) => {}
             Ok(()) => names.push(name),
@@ -104,13 +104,14 @@ fn check(
     name: &str,
     options: &PvCreateOptions,
 ) -> CommandResult {
-    let looked = &inventory.looked;
+    let looked = &inventory.scan;
     let at = looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
     let refused = |message: Option<String>| {
         let last = format!("{name}: physical volume not initialized.");
         Err(CommandError { code: 5, lines: message.into_iter().chain([last]).collect() })
     };
-    if let Some(other) = options.uuid.and_then(|uuid| looked.place(uuid)).filter(|other| *other != at) {
+    if let Some(other) = options.uuid.and_then(|uuid| looked.device_index(uuid)).filter(|other| *other != at)
+    {
         let uuid = options.uuid.unwrap_or(Uuid::NONE);
         return Err(CommandError::failed(format!(
             "UUID {uuid} already in use on \"{}\".",
@@ -118,7 +119,7 @@ fn check(
         )));
     }
     if let Some(owner) = owner_name(inventory, at) {
-        if session.given.count("force") < 2 {
+        if session.args.count("force") < 2 {
             return refused(Some(format!(
                 "Can't initialize physical volume \"{name}\" of volume group \"{owner}\" without -ff"
             )));
@@ -135,7 +136,7 @@ fn check(
     }
     let real = looked.devices[at].size_bytes();
     if let Some(bytes) = options.bytes.filter(|bytes| *bytes != real) {
-        let long = |bytes: u64| Units::usual().long(bytes / 512);
+        let long = |bytes: u64| Units::default_units().long(bytes / 512);
         let sizes = format!("device size {} does not match requested size {}", long(real), long(bytes));
         if !session.confirm(&format!("WARNING: {name}: {sizes}. Proceed? [y/n]: ")) {
             return refused(None);
@@ -151,17 +152,17 @@ pub const UNKNOWN_GROUP: &str = "[unknown]";
 /// Returns the name of the VG that owns the PV on a device. A label may be marked as in use even if no metadata of its VG is
 /// visible.
 pub fn owner_name(inventory: &Inventory, at: usize) -> Option<String> {
-    let label = inventory.looked.label(at)?;
-    let owner = inventory.looked.owner(label.uuid).map(|group| group.name.clone());
+    let label = inventory.scan.label(at)?;
+    let owner = inventory.scan.owner(label.uuid).map(|group| group.name.clone());
     owner.or_else(|| (label.is_used() == Some(true)).then(|| UNKNOWN_GROUP.to_owned()))
 }
 
 /// Refuses a PV that holds active volumes, even with `-ff`. An ignored duplicate holds none.
 fn check_inactive(inventory: &Inventory, at: usize) -> CommandResult {
-    let Some(pv) = inventory.looked.found[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
-    let Some(group) = inventory.looked.owner(pv) else { return Ok(()) };
-    let name = inventory.looked.devices[at].name();
-    if let DaemonState::Silent(reason) = &inventory.states.daemon {
+    let Some(pv) = inventory.scan.pvs[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
+    let Some(group) = inventory.scan.owner(pv) else { return Ok(()) };
+    let name = inventory.scan.devices[at].name();
+    if let DaemonState::Unresponsive(reason) = &inventory.states.daemon {
         return Err(CommandError::failed(format!("Cannot use {name}: its volumes may be in use: {reason}")));
     }
     let lvs_on_pv = || group.lvs.iter().filter(|lv| clvm_volume::mapping::pvs(group, &lv.name).contains(&pv));
@@ -181,7 +182,7 @@ fn check_inactive(inventory: &Inventory, at: usize) -> CommandResult {
 
 /// Refuses a device whose label has changed since the scan: a host that does not take the global lock may have written it.
 fn check_unchanged(inventory: &Inventory, at: usize) -> CommandResult {
-    let (device, scanned) = (&inventory.looked.devices[at], inventory.looked.label(at));
+    let (device, scanned) = (&inventory.scan.devices[at], inventory.scan.label(at));
     let name = device.name();
     let now = scanner::scan(&**device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?.ok();
     // The scan ignores the label on a RAID array member.
@@ -237,8 +238,8 @@ pub fn plan(
     let mut planned = Vec::new();
     for name in names {
         let at =
-            inventory.looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
-        let device = &*inventory.looked.devices[at];
+            inventory.scan.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
+        let device = &*inventory.scan.devices[at];
         let found = signatures::find(device).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
         // An existing PV label needs no wiping, because the new label overwrites it.
         let found: Vec<Signature> =
@@ -247,7 +248,7 @@ pub fn plan(
             let detected =
                 format!("{} signature detected on {name} at offset {}", signature.name, signature.offset);
             // lvm2 does not accept a partitioned disk, even with --force.
-            let is_forced = session.given.has("force") && !["dos", "gpt"].contains(&signature.name);
+            let is_forced = session.args.has("force") && !["dos", "gpt"].contains(&signature.name);
             if !is_forced && !session.confirm(&format!("WARNING: {detected}. Wipe it? [y/n]: ")) {
                 let lines = [
                     format!("Aborted wiping of {}.", signature.name),
@@ -299,18 +300,18 @@ pub fn write(
 ) -> CommandResult {
     planned.iter().try_for_each(|pv| check_unchanged(inventory, pv.at))?;
     for PlannedPv { at, label, wipe } in planned {
-        let device = &*inventory.looked.devices[*at];
+        let device = &*inventory.scan.devices[*at];
         let name = device.name();
         if !session.is_test() {
             wipe.iter().for_each(|signature| {
-                session.say(&format!("Wiping {} signature on {name}.", signature.name));
+                session.print_message(&format!("Wiping {} signature on {name}.", signature.name));
             });
             let written = signatures::wipe(device, wipe).and_then(|()| pv::write(device, label));
             written.map_err(|e| {
                 CommandError::failed(format!("Failed to write physical volume \"{name}\": {e}"))
             })?;
         }
-        session.say(&format!("Physical volume \"{name}\" successfully created."));
+        session.print_message(&format!("Physical volume \"{name}\" successfully created."));
     }
     Ok(())
 }
@@ -318,23 +319,23 @@ pub fn write(
 /// `pvremove`
 pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = session.lock_global()?;
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let mut done = Ok(());
-    for name in session.given.operands.clone() {
-        if let Err(error) = remove_one(session, &inventory, &name) {
+    for name in session.args.operands.clone() {
+        if let Err(error) = remove_pv(session, &inventory, &name) {
             done = Err(session.print_failure(error));
         }
     }
     done
 }
 
-fn remove_one(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name: &str) -> CommandResult {
-    let looked = &inventory.looked;
+fn remove_pv(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name: &str) -> CommandResult {
+    let looked = &inventory.scan;
     let at = looked.device(name).ok_or_else(|| CommandError::failed(inventory.no_device(name)))?;
     looked.label(at).ok_or_else(|| CommandError::failed(format!("No PV found on device {name}.")))?;
     if let Some(owner) = owner_name(inventory, at) {
         let last = format!("{name}: physical volume label not removed.");
-        if session.given.count("force") < 2 {
+        if session.args.count("force") < 2 {
             let lines = [
                 if owner == UNKNOWN_GROUP {
                     format!("PV {name} is used by a VG but its metadata is missing.")
@@ -360,6 +361,6 @@ fn remove_one(session: &mut CommandSession<'_, '_>, inventory: &Inventory, name:
     if !session.is_test() {
         pv::remove(&*looked.devices[at]).map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
     }
-    session.say(&format!("Labels on physical volume \"{name}\" successfully wiped."));
+    session.print_message(&format!("Labels on physical volume \"{name}\" successfully wiped."));
     Ok(())
 }

@@ -11,17 +11,17 @@ use crate::session::{CommandResult, CommandSession};
 
 /// `pvdisplay`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if session.given.has("columns") {
+    if session.args.has("columns") {
         return report::run(session, ReportKind::Pvs);
     }
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let views: Vec<VgView<'_>> = session.views(&inventory);
     views.iter().for_each(|view| session.warn_missing_pvs(view.group));
     let ResolvedOperands { found, done } = pvs(session, &inventory, &views, false);
-    for row in report::chosen(session, ReportKind::Pvs, found)? {
+    for row in report::select_rows(session, ReportKind::Pvs, found)? {
         match (row.view, row.pv) {
             (Some(view), Some(at)) => display_pv_in_vg(session, &row, view, at),
-            _ => alone(session, &row),
+            _ => display_orphan_pv(session, &row),
         }
     }
     done
@@ -32,13 +32,13 @@ fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, v
     let (name, group) = (&pv.device, &view.group.name);
     let (count, free) = (pv.pe_count, view.space.free_count(at));
     let size = view.group.extent_size;
-    if session.given.has("short") {
+    if session.args.has("short") {
         let line =
             format!("Device \"{name}\" has a capacity of {}", session.units.long(view.sectors(free.into())));
-        return session.say(&line);
+        return session.print_message(&line);
     }
-    if session.given.has("colon") {
-        return session.say(&format!(
+    if session.args.has("colon") {
+        return session.print_message(&format!(
             "{name}:{group}:{}:-1:8:8:-1:{}:{count}:{free}:{}:{}",
             pv.dev_size,
             size / 2,
@@ -74,8 +74,8 @@ fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, v
         format!("PV UUID               {}", pv.uuid),
         " ".to_owned(),
     ];
-    session.say(&lines.join("\n"));
-    if session.given.has("maps") {
+    session.print_message(&lines.join("\n"));
+    if session.args.has("maps") {
         let mut lines = vec!["--- Physical Segments ---".to_owned()];
         for row in segments(*row) {
             let (start, count) = row.extents.unwrap_or_default();
@@ -93,21 +93,21 @@ fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, v
             }
         }
         lines.push(" ".to_owned());
-        session.say(&lines.join("\n"));
+        session.print_message(&lines.join("\n"));
     }
 }
 
 /// Prints an orphan PV.
-fn alone(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
-    let Some((at, found)) = row.device.zip(row.found()) else { return };
-    let (name, sectors) = (row.world.looked.devices[at].name(), found.label.device_bytes / 512);
+fn display_orphan_pv(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
+    let Some((at, found)) = row.device.zip(row.scanned_pv()) else { return };
+    let (name, sectors) = (row.inventory.scan.devices[at].name(), found.label.device_bytes / 512);
     let size = session.units.long(sectors);
-    if session.given.has("short") {
-        return session.say(&format!("Device \"{name}\" has a capacity of {size}"));
+    if session.args.has("short") {
+        return session.print_message(&format!("Device \"{name}\" has a capacity of {size}"));
     }
-    session.say(&format!("\"{name}\" is a new physical volume of \"{size}\""));
-    if session.given.has("colon") {
-        return session.say(&format!("{name}::{sectors}:-1:0:0:-1:0:0:0:0:{}", found.label.uuid));
+    session.print_message(&format!("\"{name}\" is a new physical volume of \"{size}\""));
+    if session.args.has("colon") {
+        return session.print_message(&format!("{name}::{sectors}:-1:0:0:-1:0:0:0:0:{}", found.label.uuid));
     }
     let lines = [
         "--- NEW Physical volume ---".to_owned(),
@@ -122,8 +122,8 @@ fn alone(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         format!("PV UUID               {}", found.label.uuid),
         " ".to_owned(),
     ];
-    session.say(&lines.join("\n"));
-    if session.given.has("maps") {
-        session.say(" ");
+    session.print_message(&lines.join("\n"));
+    if session.args.has("maps") {
+        session.print_message(" ");
     }
 }

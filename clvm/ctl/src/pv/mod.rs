@@ -17,7 +17,7 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = session.lock_global()?;
     let (mut done, mut resized, mut not_resized) = (Ok(()), 0, 0);
-    for name in session.given.operands.clone() {
+    for name in session.args.operands.clone() {
         match resize_one_pv(session, &name) {
             Ok(ResizeOutcome::Resized) => resized += 1,
             // A device that does not exist counts as neither resized nor not resized.
@@ -31,7 +31,7 @@ pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
             }
         }
     }
-    session.say(&format!(
+    session.print_message(&format!(
         "{resized} physical volume(s) resized or updated / {not_resized} physical volume(s) not resized"
     ));
     done
@@ -44,22 +44,22 @@ enum ResizeOutcome {
 }
 
 fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult<ResizeOutcome> {
-    let inventory = session.look()?;
-    let label = inventory.looked.device(name).and_then(|at| inventory.looked.label(at));
-    let owner = label.and_then(|label| inventory.looked.owner(label.uuid)).map(|group| group.name.clone());
+    let inventory = session.scan_inventory()?;
+    let label = inventory.scan.device(name).and_then(|at| inventory.scan.label(at));
+    let owner = label.and_then(|label| inventory.scan.owner(label.uuid)).map(|group| group.name.clone());
     let (locks, inventory) = match &owner {
-        Some(owner) => session.begin(&[owner])?,
+        Some(owner) => session.lock_and_scan(&[owner])?,
         None => (CommandLocks::default(), inventory),
     };
     let group = owner.as_ref().map(|owner| session.group(&inventory, owner)).transpose()?;
     if group.is_some() {
         session.check_change(&inventory, group, group)?;
     }
-    let Some(at) = inventory.looked.device(name) else { return Ok(ResizeOutcome::DeviceNotFound) };
-    let found = inventory.looked.found[at].as_ref();
+    let Some(at) = inventory.scan.device(name) else { return Ok(ResizeOutcome::DeviceNotFound) };
+    let found = inventory.scan.pvs[at].as_ref();
     let found =
         found.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{name}\".")))?;
-    let real = inventory.looked.devices[at].size_bytes();
+    let real = inventory.scan.devices[at].size_bytes();
     let (metadata, lost): (Vec<_>, Vec<_>) = found.label.metadata.iter().partition(|area| area.end() <= real);
     if !lost.is_empty() && !metadata.is_empty() && !session.is_test() {
         // Drop the area beyond the device's end first, because no commit could write to it.
@@ -69,10 +69,10 @@ fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandRes
         drop((inventory, locks));
         return resize_one_pv(session, name);
     }
-    let requested = session.given.sectors("setphysicalvolumesize", 'm').map(|sectors| sectors * 512);
+    let requested = session.args.sectors("setphysicalvolumesize", 'm').map(|sectors| sectors * 512);
     let bytes = requested.unwrap_or(real);
     if bytes != real {
-        let long = |bytes: u64| crate::units::Units::usual().long(bytes / 512);
+        let long = |bytes: u64| crate::units::Units::default_units().long(bytes / 512);
         let comparison = if bytes < real { "less" } else { "greater" };
         let prompt = format!(
             "{name}: Requested size {} is {comparison} than real size {}. Proceed?  [y/n]: ",
@@ -97,18 +97,18 @@ fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandRes
         // Order the writes so that extents never overlap a metadata area, even after a power failure.
         if moves_away {
             write(session, &inventory, name, &label)?;
-            let inventory = session.look()?;
+            let inventory = session.scan_inventory()?;
             session.commit(&inventory, Some(group), Some(&next))?;
         } else {
             session.commit(&inventory, Some(group), Some(&next))?;
             // Rescan, so that the moved area gets the new metadata.
-            let fresh = moves.then(|| session.look()).transpose()?;
+            let fresh = moves.then(|| session.scan_inventory()).transpose()?;
             write(session, fresh.as_ref().unwrap_or(&inventory), name, &label)?;
         }
     } else {
         write(session, &inventory, name, &label)?;
     }
-    session.say(&format!("Physical volume \"{name}\" changed"));
+    session.print_message(&format!("Physical volume \"{name}\" changed"));
     Ok(ResizeOutcome::Resized)
 }
 
@@ -118,10 +118,10 @@ fn write(
     name: &str,
     label: &Label,
 ) -> CommandResult {
-    let Some(at) = inventory.looked.device(name).filter(|_| !session.is_test()) else { return Ok(()) };
-    let found = inventory.looked.found[at].as_ref();
+    let Some(at) = inventory.scan.device(name).filter(|_| !session.is_test()) else { return Ok(()) };
+    let found = inventory.scan.pvs[at].as_ref();
     let found =
         found.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{name}\".")))?;
-    clvm_store::pv::resize(&*inventory.looked.devices[at], found, label)
+    clvm_store::pv::resize(&*inventory.scan.devices[at], found, label)
         .map_err(|e| CommandError::failed(format!("{name}: {e}")))
 }

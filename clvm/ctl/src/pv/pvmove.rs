@@ -6,7 +6,9 @@ use clvm_engine::api::ClusterActivation;
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::pv_selection::parse_range;
-use clvm_volume::pvmove::{PvMoveRequest, abort, begin, finish, leftover_pvmove_lv, moves, tidy};
+use clvm_volume::pvmove::{
+    PvMoveRequest, abort, active_moves, finish, leftover_pvmove_lv, remove_leftover_lv, start_move,
+};
 
 use crate::activate::{activate_as, deactivate};
 use crate::daemon::DaemonState;
@@ -15,21 +17,20 @@ use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvmove`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let operands = session.given.operands.clone();
-    if session.given.has("abort") || operands.is_empty() {
-        return go_on(session, &operands);
+    let operands = session.args.operands.clone();
+    if session.args.has("abort") || operands.is_empty() {
+        return resume_or_abort(session, &operands);
     }
-    let inventory = session.look()?;
-    let (device, _) = source(&operands[0], |name| inventory.looked.device(name).is_some());
-    let at = inventory.looked.device(device);
+    let inventory = session.scan_inventory()?;
+    let (device, _) = source(&operands[0], |name| inventory.scan.device(name).is_some());
+    let at = inventory.scan.device(device);
     let at = at.ok_or_else(|| session.usage(format!("Cannot use {device}: device not found")))?;
-    let owner =
-        inventory.looked.found[at].as_ref().and_then(|found| inventory.looked.owner(found.label.uuid));
+    let owner = inventory.scan.pvs[at].as_ref().and_then(|found| inventory.scan.owner(found.label.uuid));
     let owner = owner
         .map(|group| group.name.clone())
         .ok_or_else(|| CommandError::failed("No extents available for allocation."))?;
     drop(inventory);
-    let (_locks, inventory) = session.begin(&[&owner])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&owner])?;
     let group = session.group(&inventory, &owner)?;
     if matches!(inventory.states.daemon, DaemonState::NotQueried) {
         return Err(CommandError::failed(
@@ -38,7 +39,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     if matches!(inventory.states.daemon, DaemonState::Absent) {
         // Without a daemon, no volume is being written, so the command can copy the extents itself.
-        return alone(session, &inventory, group, &operands);
+        return move_offline(session, &inventory, group, &operands);
     }
     let next = planned(session, group, &operands)?;
     let name = next
@@ -53,7 +54,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let users = visible_lvs_above(&next, &name);
     if users.is_empty() {
         // Only hidden volumes without users, such as the pool metadata spare. The daemon would never start this move.
-        return alone(session, &inventory, group, &operands);
+        return move_offline(session, &inventory, group, &operands);
     }
     // The daemon moves only active volumes, so activate the others temporarily.
     let inactive: Vec<String> = users
@@ -67,11 +68,11 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     committed?;
     drop(_locks);
-    if session.given.has("background") {
+    if session.args.has("background") {
         return Ok(());
     }
-    watch(session, &owner, &name, device)?;
-    let inventory = session.look()?;
+    wait_for_move(session, &owner, &name, device)?;
+    let inventory = session.scan_inventory()?;
     let group = session.group(&inventory, &owner)?;
     deactivate(session, &inventory, group, &inactive)
 }
@@ -125,7 +126,7 @@ fn planned(
         ranges.split(':').map(|range| parse_range(range, count)).collect::<Result<_, _>>()?
     };
     let pvs: Vec<&str> = operands[1..].iter().map(String::as_str).collect();
-    let lv = match session.given.value("name").map(crate::operands::split).transpose()? {
+    let lv = match session.args.value("name").map(crate::operands::split).transpose()? {
         Some((other, Some(_))) if other != group.name => {
             return Err(session.usage("Named LV and old PV must be in the same VG"));
         }
@@ -137,11 +138,11 @@ fn planned(
         choice: session.choice(group, &pvs)?,
         allocation: session.policy(),
     };
-    session.plan(|context| begin(group, &request, context))
+    session.plan(|context| start_move(group, &request, context))
 }
 
 /// Moves the extents without the daemon. The moved extents must not be in use.
-fn alone(
+fn move_offline(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
     group: &VolumeGroup,
@@ -155,10 +156,10 @@ fn alone(
     }
     // Commit the move first, which reserves the destination extents until it ends.
     session.commit(inventory, Some(group), Some(&next))?;
-    let fresh = session.read(inventory.looked.devices.clone());
+    let fresh = session.read(inventory.scan.devices.clone());
     let inventory = Inventory {
-        looked: fresh,
-        passed_over: Vec::new(),
+        scan: fresh,
+        skipped: Vec::new(),
         states: crate::inventory::ActivationStates::of(
             inventory.states.daemon.clone(),
             Vec::new(),
@@ -166,7 +167,7 @@ fn alone(
         ),
     };
     let moving = session.group(&inventory, &group.name)?;
-    let name = moves(moving).pop().map(|found| found.name).unwrap_or_default();
+    let name = active_moves(moving).pop().map(|found| found.name).unwrap_or_default();
     let copied = copy(session, &inventory, moving, &name, device);
     let end = if copied.is_ok() { finish(moving, &name)? } else { abort(moving, &name)? };
     session.commit(&inventory, Some(moving), Some(&end))?;
@@ -174,7 +175,7 @@ fn alone(
 }
 
 /// The number of bytes copied at a time.
-const PIECE_BYTES: u64 = 1 << 20;
+const COPY_CHUNK_BYTES: u64 = 1 << 20;
 
 fn copy(
     session: &mut CommandSession<'_, '_>,
@@ -190,25 +191,25 @@ fn copy(
     let locate = |part: &SegmentArea| match part {
         SegmentArea::Pv { pv, extent } => {
             let pv = group.pvs.get(*pv)?;
-            let at = inventory.looked.place(pv.uuid)?;
+            let at = inventory.scan.device_index(pv.uuid)?;
             Some((at, pv.pe_start * 512 + u64::from(*extent) * extent_bytes))
         }
         SegmentArea::Lv { .. } => None,
     };
     let mut done = 0;
     for segment in &lv.segments {
-        let parts: Vec<Option<(usize, u64)>> = segment.parts().iter().map(locate).collect();
+        let parts: Vec<Option<(usize, u64)>> = segment.areas().iter().map(locate).collect();
         let [Some((from, read_at)), Some((to, write_at))] = parts[..] else {
             return Err(CommandError::failed(format!(
                 "Cannot move {name}: a PV that holds its extents is missing."
             )));
         };
-        let (from, to) = (&inventory.looked.devices[from], &inventory.looked.devices[to]);
+        let (from, to) = (&inventory.scan.devices[from], &inventory.scan.devices[to]);
         let bytes = u64::from(segment.extent_count) * extent_bytes;
-        let mut buffer = vec![0; PIECE_BYTES as usize];
+        let mut buffer = vec![0; COPY_CHUNK_BYTES as usize];
         let mut at = 0;
         while at < bytes {
-            let piece = &mut buffer[..PIECE_BYTES.min(bytes - at) as usize];
+            let piece = &mut buffer[..COPY_CHUNK_BYTES.min(bytes - at) as usize];
             let moved = from.read(read_at + at, piece).and_then(|()| to.write(write_at + at, piece));
             moved.map_err(|e| {
                 CommandError::failed(format!("{device}: the extents could not be copied: {e}"))
@@ -217,32 +218,38 @@ fn copy(
         }
         to.flush().map_err(|e| CommandError::failed(format!("{}: {e}", to.name())))?;
         done += u64::from(segment.extent_count);
-        session.say(&moved(device, base::share(done, all)));
+        session.print_message(&format_progress(device, base::basis_points(done, all)));
     }
     Ok(())
 }
 
 /// Formats the progress of a move. `share` is in hundredths of a percent.
-fn moved(device: &str, share: u32) -> String {
+fn format_progress(device: &str, share: u32) -> String {
     format!("{device}: Moved: {}.{:02}%", share / 100, share % 100)
 }
 
 /// Reports the daemon's progress until the move has finished.
-fn watch(session: &mut CommandSession<'_, '_>, group: &str, name: &str, device: &str) -> CommandResult {
-    let seconds = session.given.number("interval").unwrap_or(15).max(1);
+fn wait_for_move(
+    session: &mut CommandSession<'_, '_>,
+    group: &str,
+    name: &str,
+    device: &str,
+) -> CommandResult {
+    let seconds = session.args.number("interval").unwrap_or(15).max(1);
     let (mut last, mut waited) = (None, u64::MAX);
     loop {
-        let inventory = session.look()?;
+        let inventory = session.scan_inventory()?;
         let group = session.group(&inventory, group)?;
-        let Some(found) = moves(group).into_iter().find(|found| found.name == name) else {
-            session.say(&moved(device, base::percent::HUNDRED_PERCENT));
+        let Some(found) = active_moves(group).into_iter().find(|found| found.name == name) else {
+            session.print_message(&format_progress(device, base::percent::HUNDRED_PERCENT));
             return Ok(());
         };
         let of_daemon =
             group.lv(name).and_then(|lv| inventory.states.active(lv)).and_then(|active| active.sync);
-        let percent = of_daemon.unwrap_or(base::share(found.moved.into(), found.extents.into()));
+        let percent =
+            of_daemon.unwrap_or(base::basis_points(found.moved_extents.into(), found.extents.into()));
         if waited >= u64::from(seconds) && last != Some(percent) {
-            session.say(&moved(device, percent));
+            session.print_message(&format_progress(device, percent));
             (last, waited) = (Some(percent), 0);
         }
         drop(inventory);
@@ -252,50 +259,49 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, name: &str, device: 
 }
 
 /// Handles `pvmove` without a PV, or with `--abort`: watches existing moves until they finish, or aborts them.
-fn go_on(session: &mut CommandSession<'_, '_>, operands: &[String]) -> CommandResult {
-    let inventory = session.look()?;
-    if let Some(unknown) = operands.iter().find(|name| inventory.looked.device(name).is_none()) {
+fn resume_or_abort(session: &mut CommandSession<'_, '_>, operands: &[String]) -> CommandResult {
+    let inventory = session.scan_inventory()?;
+    if let Some(unknown) = operands.iter().find(|name| inventory.scan.device(name).is_none()) {
         return Err(CommandError::failed(format!("Cannot use {unknown}: device not found")));
     }
-    let all = inventory
-        .looked
-        .survey
-        .groups
-        .iter()
-        .flat_map(|found| moves(&found.group).into_iter().map(|one| (found.group.name.clone(), one)));
+    let all =
+        inventory.scan.assembled.groups.iter().flat_map(|found| {
+            active_moves(&found.group).into_iter().map(|one| (found.group.name.clone(), one))
+        });
     let device = |uuid| {
         inventory
-            .looked
-            .place(uuid)
-            .map(|at| inventory.looked.devices[at].name().to_owned())
+            .scan
+            .device_index(uuid)
+            .map(|at| inventory.scan.devices[at].name().to_owned())
             .unwrap_or_default()
     };
     let all: Vec<(String, String, String)> =
         all.map(|(group, one)| (group, one.name, device(one.from))).collect();
-    let is_daemon_running = inventory.states.daemon.runs();
-    let groups = inventory.looked.survey.groups.iter().map(|found| &found.group);
+    let is_daemon_running = inventory.states.daemon.is_running();
+    let groups = inventory.scan.assembled.groups.iter().map(|found| &found.group);
     let with_leftovers = groups.filter(|group| operands.is_empty() && leftover_pvmove_lv(group).is_some());
     let with_leftovers: Vec<String> = with_leftovers.map(|group| group.name.clone()).collect();
     drop(inventory);
     for name in with_leftovers {
-        let (_locks, inventory) = session.begin(&[&name])?;
+        let (_locks, inventory) = session.lock_and_scan(&[&name])?;
         let group = session.group(&inventory, &name)?;
         if leftover_pvmove_lv(group).is_some() {
-            session.commit(&inventory, Some(group), Some(&tidy(group)?))?;
+            session.commit(&inventory, Some(group), Some(&remove_leftover_lv(group)?))?;
         }
     }
     for (group, name, device) in
         all.into_iter().filter(|(_, _, device)| operands.is_empty() || operands.contains(device))
     {
-        if session.given.has("abort") || !is_daemon_running {
+        if session.args.has("abort") || !is_daemon_running {
             // Without a daemon the move makes no progress. The next daemon restarts the copy.
-            if session.given.has("abort") {
-                let (_locks, inventory) = session.begin(&[&group])?;
+            if session.args.has("abort") {
+                let (_locks, inventory) = session.lock_and_scan(&[&group])?;
                 let group = session.group(&inventory, &group)?;
                 let next = abort(group, &name)?;
                 session.commit(&inventory, Some(group), Some(&next))?;
-                session
-                    .say(&format!("{device}: Move aborted. Extents that were not moved remain on this PV."));
+                session.print_message(&format!(
+                    "{device}: Move aborted. Extents that were not moved remain on this PV."
+                ));
             } else {
                 session.warn(&format!(
                     "{device}: The move is waiting for the node daemon. Use --abort to cancel it."
@@ -303,7 +309,7 @@ fn go_on(session: &mut CommandSession<'_, '_>, operands: &[String]) -> CommandRe
             }
             continue;
         }
-        watch(session, &group, &name, &device)?;
+        wait_for_move(session, &group, &name, &device)?;
     }
     Ok(())
 }

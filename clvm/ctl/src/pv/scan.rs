@@ -8,16 +8,16 @@ use crate::session::{CommandResult, CommandSession};
 
 /// `pvscan`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if session.given.has("cache-") {
+    if session.args.has("cache-") {
         return online(session);
     }
-    let (is_exported, only_orphans) = (session.given.has("exported"), session.given.has("novolumegroup"));
+    let (is_exported, only_orphans) = (session.args.has("exported"), session.args.has("novolumegroup"));
     if is_exported {
         session.warn("WARNING: only considering physical volumes of exported volume group(s)");
     } else if only_orphans {
         session.warn("WARNING: only considering physical volumes in no volume group");
     }
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let mut lines: Vec<(String, String, String, u64, u64)> = Vec::new();
     for view in session.views(&inventory) {
         let group = view.group;
@@ -33,19 +33,19 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let in_use = lines.len();
     let used: u64 = lines.iter().map(|line| line.3).sum();
-    for (device, found) in inventory.looked.devices.iter().zip(&inventory.looked.found) {
+    for (device, found) in inventory.scan.devices.iter().zip(&inventory.scan.pvs) {
         let Some(found) = found.as_ref().filter(|_| !is_exported) else { continue };
-        if inventory.looked.owner(found.label.uuid).is_none() {
+        if inventory.scan.owner(found.label.uuid).is_none() {
             let size = found.label.device_bytes / 512;
             lines.push((device.name().to_owned(), found.label.uuid.to_string(), String::new(), size, size));
         }
     }
     if lines.is_empty() {
-        session.say("No matching physical volumes found");
+        session.print_message("No matching physical volumes found");
         return Ok(());
     }
     // The minimum width is the length of #orphans_lvm2, lvm2's pseudo-VG for orphan PVs.
-    let names = inventory.looked.survey.groups.iter().map(|found| found.group.name.len());
+    let names = inventory.scan.assembled.groups.iter().map(|found| found.group.name.len());
     print(session, &lines, (in_use, used), names.max().unwrap_or(0).max(13) + 2);
     Ok(())
 }
@@ -57,7 +57,7 @@ fn print(
     group_width: usize,
 ) {
     let long = |sectors: u64| session.units.long(sectors);
-    let has_uuids = session.given.has("uuid-");
+    let has_uuids = session.args.has("uuid-");
     let longest = lines.iter().map(|line| line.0.len()).max().unwrap_or(0);
     let name = |line: &(String, String, String, u64, u64)| {
         if has_uuids { format!("{:<longest$} with UUID {}", line.0, line.1) } else { line.0.clone() }
@@ -66,7 +66,7 @@ fn print(
     let mut text = Vec::new();
     for line in lines {
         let (_, _, group, size, free) = line;
-        text.push(if session.given.has("short") {
+        text.push(if session.args.has("short") {
             line.0.clone()
         } else if group.is_empty() {
             format!("PV {:<width$}    {:<group_width$} lvm2 [{}]", name(line), "", long(*size))
@@ -88,7 +88,7 @@ fn print(
         long(used),
         long(all - used)
     ));
-    session.say(&text.join("\n"));
+    session.print_message(&text.join("\n"));
 }
 
 /// Implements `pvscan --cache`. There is no cache to update. With `-aay`, complete VGs are activated.
@@ -97,15 +97,14 @@ fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if wanted.is_some() && activate::ignores_events(session) {
         return Ok(());
     }
-    let operands = session.given.operands.clone();
-    let inventory = session.look()?;
-    for (device, found) in inventory.looked.devices.iter().zip(&inventory.looked.found) {
+    let operands = session.args.operands.clone();
+    let inventory = session.scan_inventory()?;
+    for (device, found) in inventory.scan.devices.iter().zip(&inventory.scan.pvs) {
         let Some(found) = found else { continue };
         if wanted.is_none() && (operands.is_empty() || operands.iter().any(|name| name == device.name())) {
             let pid = std::process::id();
-            let state =
-                if inventory.looked.owner(found.label.uuid).is_some() { "online" } else { "not used" };
-            session.say(&format!("pvscan[{pid}] PV {} {state}.", device.name()));
+            let state = if inventory.scan.owner(found.label.uuid).is_some() { "online" } else { "not used" };
+            session.print_message(&format!("pvscan[{pid}] PV {} {state}.", device.name()));
         }
     }
     let Some(wanted) = wanted else { return Ok(()) };
@@ -127,7 +126,7 @@ fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// Activates a VG after rereading it under its lock, because another host may own it by now.
 fn activate_group(session: &mut CommandSession<'_, '_>, name: &str, wanted: ActivateArg) -> CommandResult {
-    let (_locks, inventory) = session.begin(&[name])?;
+    let (_locks, inventory) = session.lock_and_scan(&[name])?;
     let group = session.group(&inventory, name)?;
     let visible = group.lvs.iter().zip(group.visible()).filter(|(_, is_visible)| *is_visible);
     let all: Vec<String> = visible.map(|(lv, _)| lv.name.clone()).collect();

@@ -26,7 +26,7 @@ pub fn rows<'v>(
     kind: ReportKind,
     about: ObjectType,
 ) -> ReportRows<'v> {
-    let has_all = session.given.has("all");
+    let has_all = session.args.has("all");
     let mut lines = Vec::new();
     views.iter().for_each(|view| warn_of_corruption(session, inventory, view));
     let done = match kind {
@@ -61,12 +61,12 @@ pub fn rows<'v>(
 /// Warns about disks with a corrupt copy of a VG's metadata, while another copy is still intact.
 fn warn_of_corruption(session: &mut CommandSession<'_, '_>, inventory: &Inventory, view: &VgView<'_>) {
     let name = &view.group.name;
-    for finding in inventory.looked.group(view.group.uuid).iter().flat_map(|found| &found.findings) {
-        if matches!(finding.what, AreaFault::Damaged(_) | AreaFault::InvalidText(_)) {
-            let device = inventory.looked.devices[finding.at.device].name();
+    for finding in inventory.scan.group(view.group.uuid).iter().flat_map(|found| &found.findings) {
+        if matches!(finding.fault, AreaFault::Corrupt(_) | AreaFault::InvalidText(_)) {
+            let device = inventory.scan.devices[finding.at.device].name();
             session.warn(&format!(
                 "WARNING: The metadata of VG {name} on {device} is corrupt: {}. To repair it, run: vgck --updatemetadata {name}",
-                finding.what
+                finding.fault
             ));
         }
     }

@@ -11,9 +11,9 @@ const SELECTED_FIELD: ReportField = ReportField {
     name: "selected",
     heading: "Selected",
     width: 0,
-    is_right: true,
-    about: ObjectType::Vg,
-    words: "Whether the row matches --select; with this field, all rows are shown",
+    is_right_aligned: true,
+    object_type: ObjectType::Vg,
+    help: "Whether the row matches --select; with this field, all rows are shown",
     value: |_| FieldValue::Blank,
 };
 
@@ -33,12 +33,15 @@ pub struct ReportSpec {
 ///
 /// # Errors
 /// A field name is unknown.
-pub fn wanted(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandResult<Option<ReportSpec>> {
+pub fn parse_report_spec(
+    session: &mut CommandSession<'_, '_>,
+    kind: ReportKind,
+) -> CommandResult<Option<ReportSpec>> {
     let mut names: Vec<String> = Vec::new();
-    let verbose = if session.given.has("verbose") { "_verbose" } else { "" };
+    let verbose = if session.args.has("verbose") { "_verbose" } else { "" };
     let setting = |what: &str| session.conf.text(&format!("report/{}_{what}", kind.name()));
     let defaults = setting(&format!("cols{verbose}"));
-    let (order, options) = (setting("sort"), session.given.values("options"));
+    let (order, options) = (setting("sort"), session.args.values("options"));
     let split =
         |text: &str| text.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect::<Vec<_>>();
     if options.first().is_none_or(|first| first.starts_with(['+', '-'])) {
@@ -54,7 +57,7 @@ pub fn wanted(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> Command
         }
     }
     if names.iter().any(|name| name == "help" || name == "?") {
-        session.t.complain(&help());
+        session.t.print_stderr(&help());
         return Ok(None);
     }
     let fields = |names: &[String]| -> CommandResult<Vec<&'static ReportField>> {
@@ -64,23 +67,23 @@ pub fn wanted(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> Command
     let removed = fields(&removed)?;
     let mut fields = fields(&names)?;
     fields.retain(|field| !removed.iter().any(|removed| removed.name == field.name));
-    let select = match session.given.value("select") {
+    let select = match session.args.value("select") {
         Some("help" | "?") => {
-            session.t.complain(&format!("{}{}", help(), SELECT_HELP));
+            session.t.print_stderr(&format!("{}{}", help(), SELECT_HELP));
             return Ok(None);
         }
         Some(text) => Some(
-            SelectExpr::parse(text, kind.usual(), session.local)
+            SelectExpr::parse(text, kind.field_prefix(), session.local)
                 .map_err(|lines| CommandError { code: 5, lines })?,
         ),
         None => None,
     };
-    let sort = session.given.values("sort");
+    let sort = session.args.values("sort");
     let order = if sort.is_empty() { order } else { sort.join(",") };
     let by = |name: &String| -> CommandResult<(&'static ReportField, bool)> {
         let is_descending = name.starts_with('-');
         let plain = name.trim_start_matches(['+', '-']);
-        let found = find(plain, kind.usual());
+        let found = find(plain, kind.field_prefix());
         found.map(|field| (field, is_descending)).ok_or_else(|| unknown("sort key", plain))
     };
     let order = split(&order).iter().map(by).collect::<CommandResult<Vec<_>>>()?;
@@ -100,11 +103,11 @@ fn columns(name: &str, kind: ReportKind) -> CommandResult<Vec<&'static ReportFie
     }
     let object_types =
         [ObjectType::Lv, ObjectType::Pv, ObjectType::Vg, ObjectType::Segment, ObjectType::PvSegment];
-    let wanted = if name == "all" { kind.about().all() } else { name };
+    let wanted = if name == "all" { kind.object_type().all() } else { name };
     if let Some(about) = object_types.into_iter().find(|about| about.all() == wanted) {
-        return Ok(all().filter(|field| field.about == about).collect());
+        return Ok(all().filter(|field| field.object_type == about).collect());
     }
-    match find(name, kind.usual()) {
+    match find(name, kind.field_prefix()) {
         Some(field) => Ok(vec![field]),
         None => Err(unknown("field", name)),
     }
@@ -118,15 +121,15 @@ pub fn help() -> String {
         let title = about.title();
         text.push_str(&format!("  {title}\n  {}\n", "-".repeat(title.len())));
         text.push_str(&format!("    {:<27} - {}\n", about.all(), "All fields in this section"));
-        for field in all().filter(|field| field.about == about) {
-            let description = if field.words.is_empty() { "Not supported by Plinth" } else { field.words };
+        for field in all().filter(|field| field.object_type == about) {
+            let description = if field.help.is_empty() { "Not supported by Plinth" } else { field.help };
             text.push_str(&format!("    {:<27} - {description}\n", field.name));
         }
         text.push_str("   \n");
     }
     text.push_str(&format!(
         "  Special Fields\n  --------------\n    {:<27} - {}\n   \n",
-        SELECTED_FIELD.name, SELECTED_FIELD.words
+        SELECTED_FIELD.name, SELECTED_FIELD.help
     ));
     text
 }

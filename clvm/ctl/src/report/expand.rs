@@ -10,10 +10,10 @@ pub fn expand(row: ReportRow<'_>, kind: ReportKind, about: ObjectType) -> Vec<Re
     match (kind, row.view) {
         (ReportKind::Vgs, Some(view)) => {
             let lvs = (0..view.group.lvs.len()).filter(|at| view.visible[*at]).collect();
-            of_group(row.world, view, about, view.sort_in_lvm2_order(lvs))
+            of_group(row.inventory, view, about, view.sort_in_lvm2_order(lvs))
         }
         (ReportKind::Lvs | ReportKind::Segs, Some(view)) => {
-            of_group(row.world, view, about, row.lv.into_iter().collect())
+            of_group(row.inventory, view, about, row.lv.into_iter().collect())
         }
         _ if about == ObjectType::PvSegment => segments(row),
         _ => vec![row],
@@ -42,7 +42,7 @@ pub fn of_group<'v>(
         ObjectType::Pv | ObjectType::PvSegment => {
             let of_pv = |(at, pv): (usize, &clvm_metadata::vg::PhysicalVolume)| ReportRow {
                 pv: Some(at),
-                device: inventory.looked.place(pv.uuid),
+                device: inventory.scan.device_index(pv.uuid),
                 ..row
             };
             let pvs = view.group.pvs.iter().enumerate().map(of_pv);

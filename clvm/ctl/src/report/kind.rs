@@ -42,7 +42,7 @@ impl ReportKind {
     }
 
     /// Returns the prefix that may be omitted from field names.
-    pub fn usual(self) -> &'static str {
+    pub fn field_prefix(self) -> &'static str {
         match self {
             ReportKind::Vgs => "vg_",
             ReportKind::Lvs | ReportKind::Segs => "lv_",
@@ -50,7 +50,7 @@ impl ReportKind {
         }
     }
 
-    pub fn about(self) -> ObjectType {
+    pub fn object_type(self) -> ObjectType {
         match self {
             ReportKind::Vgs => ObjectType::Vg,
             ReportKind::Lvs => ObjectType::Lv,
@@ -62,12 +62,13 @@ impl ReportKind {
 }
 
 /// Returns the object type of each row: the most specific type that any field needs.
-pub fn about(
+pub fn row_object_type(
     kind: ReportKind,
     fields: impl Iterator<Item = &'static ReportField>,
 ) -> CommandResult<ObjectType> {
-    let (name, mut object_types) = (kind.key(), fields.map(|field| field.about).collect::<Vec<ObjectType>>());
-    object_types.push(kind.about());
+    let (name, mut object_types) =
+        (kind.key(), fields.map(|field| field.object_type).collect::<Vec<ObjectType>>());
+    object_types.push(kind.object_type());
     let has = |about: ObjectType| object_types.contains(&about);
     let (is_pv, is_lv) =
         (has(ObjectType::Pv) || has(ObjectType::PvSegment), has(ObjectType::Lv) || has(ObjectType::Segment));

@@ -12,11 +12,11 @@ pub mod build_rows;
 mod columns;
 pub mod expand;
 
-use columns::{ReportSpec, wanted};
+use columns::{ReportSpec, parse_report_spec};
 use fields::ReportField;
-pub use filter::chosen;
+pub use filter::select_rows;
 pub use kind::ReportKind;
-use kind::about;
+use kind::row_object_type;
 use print::{ReportFormat, ReportPrinter};
 use row::ReportRow;
 use select::SelectExpr;
@@ -32,23 +32,23 @@ pub fn vgs(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// `lvs`
 pub fn lvs(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let kind = if session.given.has("segments") { ReportKind::Segs } else { ReportKind::Lvs };
+    let kind = if session.args.has("segments") { ReportKind::Segs } else { ReportKind::Lvs };
     run(session, kind)
 }
 
 /// `pvs`
 pub fn pvs(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let kind = if session.given.has("segments") { ReportKind::Pvsegs } else { ReportKind::Pvs };
+    let kind = if session.args.has("segments") { ReportKind::Pvsegs } else { ReportKind::Pvs };
     run(session, kind)
 }
 
 /// Prints a report on the objects that the operands name.
 pub fn run(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandResult {
-    let Some(spec) = wanted(session, kind)? else { return Ok(()) };
-    let inventory = session.look()?;
+    let Some(spec) = parse_report_spec(session, kind)? else { return Ok(()) };
+    let inventory = session.scan_inventory()?;
     let views: Vec<VgView<'_>> = session.views(&inventory);
     let selected = spec.select.iter().flat_map(SelectExpr::fields);
-    let about = about(kind, spec.fields.iter().copied().chain(selected))?;
+    let about = row_object_type(kind, spec.fields.iter().copied().chain(selected))?;
     let rows = build_rows::rows(session, &inventory, &views, kind, about);
     spec.select.iter().try_for_each(|select| select.check(&rows.lines))?;
     let text = table(session, &spec, kind, rows.lines);
@@ -63,10 +63,10 @@ fn table(
     kind: ReportKind,
     lines: Vec<ReportRow<'_>>,
 ) -> String {
-    let given = &session.given;
+    let given = &session.args;
     let is_on = |name: &str, setting: &str| given.has(name) || session.conf.is_on(setting);
     let mut lines = lines;
-    let is_selected = |row: &ReportRow<'_>| spec.select.as_ref().is_none_or(|select| select.holds(row));
+    let is_selected = |row: &ReportRow<'_>| spec.select.as_ref().is_none_or(|select| select.matches(row));
     lines.retain(|row| spec.shows_all || is_selected(row));
     let keys = |row: &ReportRow<'_>| {
         spec.order.iter().map(|(field, _)| (field.value)(row)).collect::<Vec<FieldValue>>()
@@ -138,7 +138,7 @@ impl CommandSession<'_, '_> {
     pub fn style(&self) -> ValueStyle {
         ValueStyle {
             units: self.units,
-            is_binary: self.given.has("binary") || self.conf.is_on("report/binary_values_as_numeric"),
+            is_binary: self.args.has("binary") || self.conf.is_on("report/binary_values_as_numeric"),
             local: self.local,
             time_format: self.conf.text("report/time_format"),
         }

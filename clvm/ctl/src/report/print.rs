@@ -13,7 +13,7 @@ pub enum ReportFormat {
     /// JSON. With `json`, all values are strings. With `json_std`, numbers and lists have their native types.
     Json {
         /// Whether the format is `json_std`.
-        is_plain: bool,
+        is_std: bool,
         /// The object type of the rows, such as `lv`.
         kind: &'static str,
     },
@@ -48,7 +48,7 @@ pub struct ReportPrinter<'p> {
 impl ReportPrinter<'_> {
     /// Formats the whole report.
     pub fn print(&self, lines: &[Vec<FieldValue>]) -> String {
-        if let ReportFormat::Json { is_plain, kind } = self.form {
+        if let ReportFormat::Json { is_std: is_plain, kind } = self.form {
             return self.json(lines, is_plain, kind);
         }
         if lines.is_empty() {
@@ -80,7 +80,7 @@ impl ReportPrinter<'_> {
             let own = if self.is_buffered { None } else { Some(self.widths(std::slice::from_ref(line))) };
             let columns = line.iter().zip(own.as_ref().unwrap_or(&whole)).zip(self.fields);
             let columns = columns.map(|((cell, width), field)| {
-                if field.is_right { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+                if field.is_right_aligned { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
             });
             self.joined(&columns.collect::<Vec<_>>())
         });
@@ -112,8 +112,11 @@ impl ReportPrinter<'_> {
     fn json(&self, lines: &[Vec<FieldValue>], is_plain: bool, kind: &str) -> String {
         let line = |line: &Vec<FieldValue>| {
             let pair = |(value, field): (&FieldValue, &&'static ReportField)| {
-                let value =
-                    if is_plain { self.plain(value, field) } else { Json::from(value.show(self.style)) };
+                let value = if is_plain {
+                    self.json_std_value(value, field)
+                } else {
+                    Json::from(value.show(self.style))
+                };
                 format!("\"{}\":{value}", field.name)
             };
             format!(
@@ -129,9 +132,9 @@ impl ReportPrinter<'_> {
     }
 
     /// Converts a value for `json_std`.
-    fn plain(&self, value: &FieldValue, field: &ReportField) -> Json {
+    fn json_std_value(&self, value: &FieldValue, field: &ReportField) -> Json {
         match value {
-            FieldValue::Blank if field.is_right => Json::Null,
+            FieldValue::Blank if field.is_right_aligned => Json::Null,
             FieldValue::Number(number) => Json::from(*number),
             FieldValue::List(words, _) => Json::from(words.clone()),
             FieldValue::Size(_) | FieldValue::Percent(_) | FieldValue::Is(_, _) => {

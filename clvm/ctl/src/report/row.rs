@@ -10,7 +10,7 @@ use crate::inventory::{Inventory, VgView};
 #[derive(Clone, Copy)]
 pub struct ReportRow<'v> {
     /// The state of the system.
-    pub world: &'v Inventory,
+    pub inventory: &'v Inventory,
     /// The VG.
     pub view: Option<&'v VgView<'v>>,
     /// The index of the LV in the VG.
@@ -28,7 +28,7 @@ pub struct ReportRow<'v> {
 impl<'v> ReportRow<'v> {
     /// Creates a row that refers to at most a VG.
     pub fn of(world: &'v Inventory, view: Option<&'v VgView<'v>>) -> ReportRow<'v> {
-        ReportRow { world, view, lv: None, segment: None, pv: None, device: None, extents: None }
+        ReportRow { inventory: world, view, lv: None, segment: None, pv: None, device: None, extents: None }
     }
 
     /// Returns the row's VG.
@@ -52,7 +52,7 @@ impl<'v> ReportRow<'v> {
     }
 
     /// Returns the scanned label and metadata areas of the row's device.
-    pub fn found(&self) -> Option<&'v FoundPv> {
-        self.world.looked.found.get(self.device?)?.as_ref()
+    pub fn scanned_pv(&self) -> Option<&'v FoundPv> {
+        self.inventory.scan.pvs.get(self.device?)?.as_ref()
     }
 }

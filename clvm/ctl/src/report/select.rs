@@ -27,14 +27,14 @@ const OPERATORS: [(&str, Operator); 12] = [
     ("=~", Operator::MatchesRegex(true)),
     ("!~", Operator::MatchesRegex(false)),
     ("!=", Operator::Is(false)),
-    (">=", Operator::AtLeast),
-    ("<=", Operator::AtMost),
+    (">=", Operator::GreaterOrEqual),
+    ("<=", Operator::LessOrEqual),
     ("=", Operator::Is(true)),
-    (">", Operator::More),
+    (">", Operator::Greater),
     ("<", Operator::Less),
-    ("since", Operator::AtLeast),
-    ("after", Operator::More),
-    ("until", Operator::AtMost),
+    ("since", Operator::GreaterOrEqual),
+    ("after", Operator::Greater),
+    ("until", Operator::LessOrEqual),
     ("before", Operator::Less),
 ];
 
@@ -42,10 +42,10 @@ const OPERATORS: [(&str, Operator); 12] = [
 enum Operator {
     Is(bool),
     MatchesRegex(bool),
-    More,
+    Greater,
     Less,
-    AtLeast,
-    AtMost,
+    GreaterOrEqual,
+    LessOrEqual,
 }
 
 /// The value that a field is compared with.
@@ -73,7 +73,7 @@ pub enum SelectExpr {
 struct SelectParser<'t> {
     text: &'t str,
     rest: &'t str,
-    usual: &'t str,
+    field_prefix: &'t str,
     local: LocalTime,
     depth: usize,
 }
@@ -87,7 +87,7 @@ impl SelectExpr {
     /// # Errors
     /// The selection is invalid. The messages are lvm2's.
     pub fn parse(text: &str, usual: &str, local: LocalTime) -> SelectResult<SelectExpr> {
-        let mut reader = SelectParser { text, rest: text, usual, local, depth: 0 };
+        let mut reader = SelectParser { text, rest: text, field_prefix: usual, local, depth: 0 };
         if text.trim().is_empty() {
             return Ok(SelectExpr::All(Vec::new()));
         }
@@ -135,7 +135,7 @@ impl SelectExpr {
     }
 
     /// Whether a row matches the selection.
-    pub fn holds(&self, row: &ReportRow<'_>) -> bool {
+    pub fn matches(&self, row: &ReportRow<'_>) -> bool {
         match self {
             SelectExpr::All(parts) => parts.iter().all(|part| part.holds(row)),
             SelectExpr::Any(parts) => parts.iter().any(|part| part.holds(row)),
@@ -143,7 +143,7 @@ impl SelectExpr {
             SelectExpr::Field(field, operator, wanted) => match ((field.value)(row), wanted) {
                 // An unknown number neither equals another number nor differs from it.
                 (FieldValue::Blank, SelectOperand::Text(text, _))
-                    if field.is_right && text.starts_with(|c: char| c.is_ascii_digit()) =>
+                    if field.is_right_aligned && text.starts_with(|c: char| c.is_ascii_digit()) =>
                 {
                     false
                 }
@@ -160,7 +160,7 @@ fn syntax_error_at(rest: &str) -> String {
 }
 
 impl<'t> SelectParser<'t> {
-    fn takes(&mut self, tokens: &[&str]) -> bool {
+    fn accept_token(&mut self, tokens: &[&str]) -> bool {
         let rest = self.rest.trim_start();
         let sign = tokens.iter().find(|sign| rest.starts_with(**sign));
         if let Some(sign) = sign {
@@ -169,37 +169,37 @@ impl<'t> SelectParser<'t> {
         sign.is_some()
     }
 
-    fn wrong<T>(&self, what: impl Into<String>) -> SelectResult<T> {
+    fn syntax_error<T>(&self, what: impl Into<String>) -> SelectResult<T> {
         Err(vec![what.into(), syntax_error_at(self.text), HELP.to_owned()])
     }
 
     fn any(&mut self) -> SelectResult<SelectExpr> {
         let mut parts = vec![self.all()?];
-        while self.takes(&["||", "#"]) {
+        while self.accept_token(&["||", "#"]) {
             parts.push(self.all()?);
         }
         Ok(if parts.len() == 1 { parts.remove(0) } else { SelectExpr::Any(parts) })
     }
 
     fn all(&mut self) -> SelectResult<SelectExpr> {
-        let mut parts = vec![self.one()?];
-        while self.takes(&["&&", ","]) {
-            parts.push(self.one()?);
+        let mut parts = vec![self.parse_term()?];
+        while self.accept_token(&["&&", ","]) {
+            parts.push(self.parse_term()?);
         }
         Ok(if parts.len() == 1 { parts.remove(0) } else { SelectExpr::All(parts) })
     }
 
-    fn one(&mut self) -> SelectResult<SelectExpr> {
+    fn parse_term(&mut self) -> SelectResult<SelectExpr> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return self.wrong("Selection conditions are nested too deeply.");
+            return self.syntax_error("Selection conditions are nested too deeply.");
         }
-        let select = if self.takes(&["!"]) {
-            SelectExpr::Not(Box::new(self.one()?))
-        } else if self.takes(&["("]) {
+        let select = if self.accept_token(&["!"]) {
+            SelectExpr::Not(Box::new(self.parse_term()?))
+        } else if self.accept_token(&["("]) {
             let inside = self.any()?;
-            if !self.takes(&[")"]) {
-                return self.wrong("Syntax error: right parenthesis not found");
+            if !self.accept_token(&[")"]) {
+                return self.syntax_error("Syntax error: right parenthesis not found");
             }
             inside
         } else {
@@ -214,29 +214,31 @@ impl<'t> SelectParser<'t> {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
         let end = rest.find(|c| !is_name_char(c)).unwrap_or(rest.len());
         let (name, rest) = rest.split_at(end);
-        let Some(field) = find(name, self.usual) else {
-            return self.wrong(format!("Unrecognised selection field: {name}"));
+        let Some(field) = find(name, self.field_prefix) else {
+            return self.syntax_error(format!("Unrecognised selection field: {name}"));
         };
-        if field.words.is_empty() {
-            return self.wrong(format!(
+        if field.help.is_empty() {
+            return self.syntax_error(format!(
                 "Selection field {} is not supported: Plinth does not know its value.",
                 field.name
             ));
         }
         let rest = rest.trim_start();
         let Some((sign, operator)) = OPERATORS.into_iter().find(|(sign, _)| rest.starts_with(sign)) else {
-            return self.wrong(format!("Unrecognised comparison operator: {rest}"));
+            return self.syntax_error(format!("Unrecognised comparison operator: {rest}"));
         };
         self.rest = rest[sign.len()..].trim_start();
         let wanted = if let Operator::MatchesRegex(_) = operator {
             let text = self.pattern(field)?;
             if text.is_empty() {
-                return self
-                    .wrong(format!("Regular expression expected for selection field {}.", field.name));
+                return self.syntax_error(format!(
+                    "Regular expression expected for selection field {}.",
+                    field.name
+                ));
             }
             match Regex::new(&text) {
                 Ok(regex) => SelectOperand::Regex(regex),
-                Err(e) => return self.wrong(format!("Invalid regular expression {text:?}: {e}")),
+                Err(e) => return self.syntax_error(format!("Invalid regular expression {text:?}: {e}")),
             }
         } else if let Some(end) = self.rest.chars().next().and_then(|c| match c {
             '[' => Some("]"),
@@ -245,11 +247,12 @@ impl<'t> SelectParser<'t> {
         }) {
             self.list(field, end)?
         } else {
-            let word = self.word(field)?;
+            let word = self.parse_value_token(field)?;
             match canonical(field, &word) {
                 Some(word) => SelectOperand::Text(word.to_owned(), self.local),
                 None => {
-                    return self.wrong(format!("Unknown value {word:?} for selection field {}.", field.name));
+                    return self
+                        .syntax_error(format!("Unknown value {word:?} for selection field {}.", field.name));
                 }
             }
         };
@@ -259,22 +262,23 @@ impl<'t> SelectParser<'t> {
     fn list(&mut self, field: &ReportField, end: &str) -> SelectResult<SelectOperand> {
         self.rest = &self.rest[1..];
         let (mut words, mut requires_all) = (Vec::new(), true);
-        while !self.takes(&[end]) {
+        while !self.accept_token(&[end]) {
             if !words.is_empty() {
-                let is_any = self.takes(&["||", "#"]);
-                if !is_any && !self.takes(&["&&", ","]) {
-                    return self.wrong(format!(
+                let is_any = self.accept_token(&["||", "#"]);
+                if !is_any && !self.accept_token(&["&&", ","]) {
+                    return self.syntax_error(format!(
                         "Failed to parse string list value for selection field {}.",
                         field.name
                     ));
                 }
                 if words.len() > 1 && requires_all == is_any {
-                    return self
-                        .wrong("Only one type of logical operator allowed in selection list at a time.");
+                    return self.syntax_error(
+                        "Only one type of logical operator allowed in selection list at a time.",
+                    );
                 }
                 requires_all &= !is_any;
             }
-            words.push(self.word(field)?);
+            words.push(self.parse_value_token(field)?);
         }
         let may_have_others = end == "}" && !words.is_empty();
         Ok(SelectOperand::List(words, requires_all, may_have_others))
@@ -284,7 +288,7 @@ impl<'t> SelectParser<'t> {
     fn pattern(&mut self, field: &ReportField) -> SelectResult<String> {
         let rest = self.rest.trim_start();
         if rest.starts_with(['"', '\'']) {
-            return self.word(field);
+            return self.parse_value_token(field);
         }
         let mut open = 0;
         let is_end = |(at, c): &(usize, char)| {
@@ -302,11 +306,11 @@ impl<'t> SelectParser<'t> {
     }
 
     /// Reads a quoted or unquoted value.
-    fn word(&mut self, field: &ReportField) -> SelectResult<String> {
+    fn parse_value_token(&mut self, field: &ReportField) -> SelectResult<String> {
         let rest = self.rest.trim_start();
         if let Some(quote) = rest.chars().next().filter(|c| *c == '"' || *c == '\'') {
             let Some(end) = rest[1..].find(quote) else {
-                return self.wrong(format!(
+                return self.syntax_error(format!(
                     "Missing end quote.\nFailed to parse string value for selection field {}.",
                     field.name
                 ));
@@ -316,8 +320,9 @@ impl<'t> SelectParser<'t> {
         }
         let end = rest.find(|c: char| c.is_whitespace() || "&|,#)]}".contains(c)).unwrap_or(rest.len());
         if end == 0 {
-            let kind = if field.is_right { "numeric" } else { "string" };
-            return self.wrong(format!("Failed to parse {kind} value for selection field {}.", field.name));
+            let kind = if field.is_right_aligned { "numeric" } else { "string" };
+            return self
+                .syntax_error(format!("Failed to parse {kind} value for selection field {}.", field.name));
         }
         self.rest = &rest[end..];
         Ok(rest[..end].to_owned())
@@ -395,9 +400,9 @@ fn mismatch(
             (!is_known).then_some("Failed to parse yes/no value")
         }
         (FieldValue::List(..), _)
-        | (FieldValue::Text(_) | FieldValue::Named(..), SelectOperand::Text(..)) => None,
+        | (FieldValue::Text(_) | FieldValue::LvName(..), SelectOperand::Text(..)) => None,
         // Reports show hidden volumes as `[name]`. lvm2 accepts that spelling, and it matches nothing.
-        (FieldValue::Text(_) | FieldValue::Named(..), SelectOperand::List(words, _, false))
+        (FieldValue::Text(_) | FieldValue::LvName(..), SelectOperand::List(words, _, false))
             if words.len() == 1 && operator == Operator::Is(true) =>
         {
             None
@@ -433,10 +438,10 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
             Operator::Is(is_match) => wanted.contains(&number) == is_match,
             // -1 stands for an undefined number, which is neither less nor greater than another.
             _ if number < 0.0 => false,
-            Operator::More => number > *wanted.end(),
+            Operator::Greater => number > *wanted.end(),
             Operator::Less => number < *wanted.start(),
-            Operator::AtLeast => number >= *wanted.start(),
-            Operator::AtMost => number <= *wanted.end(),
+            Operator::GreaterOrEqual => number >= *wanted.start(),
+            Operator::LessOrEqual => number <= *wanted.end(),
             Operator::MatchesRegex(_) => false,
         };
     }
@@ -466,8 +471,8 @@ fn range_of(value: &FieldValue, text: &str, local: LocalTime) -> Option<RangeInc
     let exact = match value {
         FieldValue::Time(_) => return period(text, local).map(|(first, last)| first as f64..=last as f64),
         FieldValue::Size(_) => size(),
-        FieldValue::Word(word, number) if *word == text => Some(*number as f64),
-        FieldValue::Word(..) => number().or_else(size),
+        FieldValue::NamedNumber(word, number) if *word == text => Some(*number as f64),
+        FieldValue::NamedNumber(..) => number().or_else(size),
         _ => number(),
     };
     exact.map(|number| number..=number)
@@ -514,7 +519,7 @@ fn epoch_seconds(parts: &[i64]) -> i64 {
 mod tests {
     use super::*;
 
-    fn holds(value: &FieldValue, condition: &str) -> bool {
+    fn value_matches(value: &FieldValue, condition: &str) -> bool {
         match SelectExpr::parse(&format!("lv_name{condition}"), "lv_", LocalTime::default()).unwrap() {
             SelectExpr::Field(_, operator, wanted) => compare(value, operator, &wanted),
             _ => panic!("{condition}"),
@@ -524,17 +529,26 @@ mod tests {
     #[test]
     fn values_are_compared_by_field_type() {
         let size = FieldValue::Size(16384);
-        assert!(["=8", "=8m", ">=8388608b", "<1g", "!=9"].iter().all(|c| holds(&size, c)));
-        assert!([">8", "=x", "<8m"].iter().all(|c| !holds(&size, c)));
+        assert!(["=8", "=8m", ">=8388608b", "<1g", "!=9"].iter().all(|c| value_matches(&size, c)));
+        assert!([">8", "=x", "<8m"].iter().all(|c| !value_matches(&size, c)));
         let tags = FieldValue::sorted(vec!["b".into(), "a".into()]);
-        assert!(["=a", "={a}", "=[a,b]", "={a||c}", "=~^b", "!=c", "!={c}"].iter().all(|c| holds(&tags, c)));
-        assert!(["=c", "=[a]", "={a,c}"].iter().all(|c| !holds(&tags, c)));
+        assert!(
+            ["=a", "={a}", "=[a,b]", "={a||c}", "=~^b", "!=c", "!={c}"]
+                .iter()
+                .all(|c| value_matches(&tags, c))
+        );
+        assert!(["=c", "=[a]", "={a,c}"].iter().all(|c| !value_matches(&tags, c)));
         let skip = FieldValue::Is(Some(true), "skip activation");
-        assert!(["=1", "=yes", "='skip activation'", "!=0"].iter().all(|c| holds(&skip, c)));
-        assert!(holds(&FieldValue::Is(None, ""), "=unknown") && holds(&FieldValue::Blank, "=\"\""));
+        assert!(["=1", "=yes", "='skip activation'", "!=0"].iter().all(|c| value_matches(&skip, c)));
+        assert!(
+            value_matches(&FieldValue::Is(None, ""), "=unknown")
+                && value_matches(&FieldValue::Blank, "=\"\"")
+        );
         let time = FieldValue::Time(1_797_863_967);
         assert!(
-            [" since '2026-12-21 14:39:27'", " before 2027", "=1797863967"].iter().all(|c| holds(&time, c))
+            [" since '2026-12-21 14:39:27'", " before 2027", "=1797863967"]
+                .iter()
+                .all(|c| value_matches(&time, c))
         );
     }
 
@@ -548,9 +562,9 @@ mod tests {
         assert_eq!([period("2026-13-01", utc), period("yesterday", utc)], [None, None]);
         let time = FieldValue::Time(1_797_863_967);
         assert!(
-            holds(&time, "=2026-12-21")
-                && holds(&time, " until 2026-12-21")
-                && !holds(&time, " after 2026-12-21")
+            value_matches(&time, "=2026-12-21")
+                && value_matches(&time, " until 2026-12-21")
+                && !value_matches(&time, " after 2026-12-21")
         );
     }
 

@@ -14,11 +14,11 @@ pub enum FieldValue {
     /// A string.
     Text(String),
     /// An LV name: the form to display, in brackets if the LV is hidden, and the plain name.
-    Named(String, String),
+    LvName(String, String),
     /// A number.
     Number(i64),
     /// A word that is displayed instead of a number.
-    Word(&'static str, i64),
+    NamedNumber(&'static str, i64),
     /// A size in sectors.
     Size(u64),
     /// Hundredths of a percent.
@@ -106,9 +106,9 @@ impl FieldValue {
     pub fn show(&self, style: &ValueStyle) -> String {
         match self {
             FieldValue::Blank => String::new(),
-            FieldValue::Text(text) | FieldValue::Named(text, _) => text.clone(),
+            FieldValue::Text(text) | FieldValue::LvName(text, _) => text.clone(),
             FieldValue::Number(number) => number.to_string(),
-            FieldValue::Word(word, _) => (*word).to_owned(),
+            FieldValue::NamedNumber(word, _) => (*word).to_owned(),
             FieldValue::Size(sectors) => style.units.short(*sectors),
             FieldValue::Percent(hundredths) => format!("{}.{:02}", hundredths / 100, hundredths % 100),
             FieldValue::Time(seconds) => time(*seconds, style),
@@ -126,7 +126,7 @@ impl FieldValue {
     /// Returns the value as a number, if it is numeric.
     pub fn as_number(&self) -> Option<f64> {
         match self {
-            FieldValue::Number(number) | FieldValue::Word(_, number) => Some(*number as f64),
+            FieldValue::Number(number) | FieldValue::NamedNumber(_, number) => Some(*number as f64),
             FieldValue::Size(sectors) => Some(*sectors as f64 * 512.0),
             FieldValue::Percent(hundredths) => Some(f64::from(*hundredths) / 100.0),
             FieldValue::Time(seconds) => Some(*seconds as f64),
@@ -137,8 +137,8 @@ impl FieldValue {
     /// Returns the value as text for sorting and selection.
     pub fn key(&self) -> String {
         match self {
-            FieldValue::Text(text) | FieldValue::Named(_, text) => text.clone(),
-            FieldValue::Is(Some(true), word) | FieldValue::Word(word, _) => (*word).to_owned(),
+            FieldValue::Text(text) | FieldValue::LvName(_, text) => text.clone(),
+            FieldValue::Is(Some(true), word) | FieldValue::NamedNumber(word, _) => (*word).to_owned(),
             FieldValue::Is(None, _) => "unknown".to_owned(),
             FieldValue::Number(number) => number.to_string(),
             FieldValue::List(words, separator) => words.join(&separator.to_string()),
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn times_follow_configured_format() {
         let shown = |format: &str| {
-            let (units, local) = (Units::usual(), LocalTime::default());
+            let (units, local) = (Units::default_units(), LocalTime::default());
             FieldValue::Time(1_797_863_855).show(&ValueStyle {
                 units,
                 is_binary: false,

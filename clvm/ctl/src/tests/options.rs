@@ -97,7 +97,7 @@ const NEEDS_STATE: [(&str, &str); 9] = [
 /// `line` with the option added.
 fn with_option(line: &str, key: &str, file: &str) -> String {
     let opt = OPTIONS.iter().find(|opt| opt.key == key).unwrap();
-    let value = match (key, opt.takes) {
+    let value = match (key, opt.argument_type) {
         ("minor" | "major", _) => "5 -My --minor 5",
         ("select", _) => "vg_name=vg",
         ("file", _) => file,
@@ -110,7 +110,7 @@ fn with_option(line: &str, key: &str, file: &str) -> String {
         ("type" | "typeconfig", _) if line.starts_with("lvmconfig") => "full",
         ("type", _) => "striped",
         ("activate", _) => "n",
-        (_, ArgumentType::Nothing) => "",
+        (_, ArgumentType::NoArgument) => "",
         (_, ArgumentType::YesNo) => "n",
         (_, ArgumentType::Number | ArgumentType::SignedNumber | ArgumentType::Copies) => "1",
         (_, ArgumentType::Size('k')) => "64",
@@ -220,7 +220,7 @@ fn command_lines_of_ansible_ganeti_and_the_resource_agents_are_accepted() {
     let conf = host.test_dir.text("/etc/lvm/lvm.conf");
     let common = "devices { issue_discards = 1 obtain_device_list_from_udev = 1 } global { use_lvmetad = 1 mirror_segtype_default = \"mirror\" }
                   activation { raid_fault_policy = \"warn\" udev_sync = 0 } dmeventd { } log { syslog = 1 }";
-    host.test_dir.put("/etc/lvm/lvm.conf", format!("{conf}{common}"));
+    host.test_dir.write_file("/etc/lvm/lvm.conf", format!("{conf}{common}"));
     for line in [
         "lvcreate -L4m -nnew -i1 vg %0",
         "lvcreate --yes -Wn -L4m -nnew -i2 vg %0 %1",

@@ -149,7 +149,7 @@ fn lvconvert_drops_the_named_images_and_never_the_last_current_one() {
     let synced = |name: &str| ActiveVolume { sync: Some(10_000), ..host.active("vg", name) };
     let degraded = ActiveVolume {
         current_images: Some(vec![1]),
-        trouble: Some("image 0 failed".into()),
+        problem: Some("image 0 failed".into()),
         ..synced("two")
     };
     let _server = host.daemon(vec![synced("three"), degraded]);

@@ -8,14 +8,14 @@ use clvm_metadata::vg::{CreationInfo, Flags, PhysicalVolume};
 use clvm_store::backup::{self, BackupCreator, MetadataBackups};
 
 use crate::inventory::Inventory;
-use crate::operands::plain;
+use crate::operands::strip_dev_prefix;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `vgcfgbackup`
 pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let (names, mut done) = super::names(session, &inventory)?;
-    let file = session.given.value("file").map(str::to_owned);
+    let file = session.args.value("file").map(str::to_owned);
     if names.len() > 1 && file.as_ref().is_some_and(|file| !file.contains("%s")) {
         return Err(CommandError::failed(
             "To back up several volume groups, include %s in the --file name. It is replaced by the VG name.",
@@ -24,9 +24,9 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
     for (name, uuid) in names {
         session.target_vg_uuid = Some(uuid);
         let group = session.group(&inventory, &name)?;
-        let creation = session.made();
-        let line = session.line.clone();
-        let creator = BackupCreator { made: &creation, local: session.local, command: &line };
+        let creation = session.creation_info();
+        let line = session.command_line.clone();
+        let creator = BackupCreator { creation_info: &creation, local: session.local, command: &line };
         let written = match &file {
             _ if session.is_test() => Ok(()),
             Some(file) => {
@@ -41,7 +41,7 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
             None => MetadataBackups::of(&session.conf)?.always(&session.conf).after(group, &creator),
         };
         match written {
-            Ok(()) => session.say(&format!("Volume group \"{name}\" successfully backed up.")),
+            Ok(()) => session.print_message(&format!("Volume group \"{name}\" successfully backed up.")),
             Err(e) => {
                 done = Err(session.print_failure(CommandError::failed(format!(
                     "Backup of volume group {name} failed: {e}"
@@ -54,11 +54,11 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
 
 /// `vgcfgrestore`
 pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let name = plain(&session.given.operands[0].clone());
-    if session.given.has("list") {
+    let name = strip_dev_prefix(&session.args.operands[0].clone());
+    if session.args.has("list") {
         return list(session, &name);
     }
-    let given = session.given.value("file").map(PathBuf::from);
+    let given = session.args.value("file").map(PathBuf::from);
     let path = given.unwrap_or_else(|| session.conf.path("backup/backup_dir").join(&name));
     let failed = |e: std::io::Error| CommandError {
         code: 5,
@@ -78,8 +78,8 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
         )));
     }
     let _global = session.lock_global()?;
-    let (_locks, inventory) = session.begin(&[&name])?;
-    let old = match inventory.looked.group(next.uuid) {
+    let (_locks, inventory) = session.lock_and_scan(&[&name])?;
+    let old = match inventory.scan.group(next.uuid) {
         Some(found) => Some(&found.group),
         None => find_recreated_vg(&inventory, &next)?,
     };
@@ -97,17 +97,17 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let has_pool =
         next.lvs.iter().flat_map(|lv| &lv.segments).any(|segment| segment.type_name() == "thin-pool");
-    if has_pool && !session.given.has("force") {
+    if has_pool && !session.args.has("force") {
         let message =
             format!("Consider using option --force to restore Volume Group {name} with thin volumes.");
         return Err(CommandError { code: 5, lines: vec![message, "Restore failed.".to_owned()] });
     }
     let mut lines = Vec::new();
     for pv in &mut next.pvs {
-        match inventory.looked.place(pv.uuid) {
+        match inventory.scan.device_index(pv.uuid) {
             Some(at) => {
                 pv.flags.set(&Flags::MISSING, false);
-                inventory.looked.devices[at].name().clone_into(&mut pv.device);
+                inventory.scan.devices[at].name().clone_into(&mut pv.device);
             }
             None => lines.push(format!("Couldn't find device with uuid {}.", pv.uuid)),
         }
@@ -123,7 +123,7 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
         next.uuid = old.uuid;
     }
     session.commit(&inventory, old, Some(&next))?;
-    session.say(&format!("Restored volume group {name}."));
+    session.print_message(&format!("Restored volume group {name}."));
     Ok(())
 }
 
@@ -133,8 +133,8 @@ fn find_recreated_vg<'w>(
     next: &VolumeGroup,
 ) -> CommandResult<Option<&'w VolumeGroup>> {
     let named: Vec<&'w VolumeGroup> = inventory
-        .looked
-        .survey
+        .scan
+        .assembled
         .groups
         .iter()
         .map(|found| &found.group)
@@ -163,11 +163,11 @@ fn list(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     }
     for found in all {
         let time = session.local.long(found.time);
-        session.say(" ");
-        session.say(&format!("File:\t\t{}", found.path.display()));
-        session.say(&format!("VG name:    \t{}", found.group));
-        session.say(&format!("Description:\t{}", found.description));
-        session.say(&format!("Backup Time:\t{time}"));
+        session.print_message(" ");
+        session.print_message(&format!("File:\t\t{}", found.path.display()));
+        session.print_message(&format!("VG name:    \t{}", found.group));
+        session.print_message(&format!("Description:\t{}", found.description));
+        session.print_message(&format!("Backup Time:\t{time}"));
         session.t.print("\n");
     }
     Ok(())

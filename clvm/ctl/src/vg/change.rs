@@ -17,23 +17,23 @@ const ACTION_OPTIONS: [&str; 6] = ["activate", "refresh", "poll", "monitor", "lo
 
 /// `vgchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if !changes_vg_metadata(&session.given) && !session.given.has_any(&ACTION_OPTIONS) {
+    if !changes_vg_metadata(&session.args) && !session.args.has_any(&ACTION_OPTIONS) {
         return Err(session.syntax());
     }
-    if session.given.has("autoactivation") && activate::ignores_events(session) {
+    if session.args.has("autoactivation") && activate::ignores_events(session) {
         return Ok(());
     }
-    super::each(session, one)
+    super::each(session, change_vg)
 }
 
-fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    if session.given.has_any(&["lockstart", "lockstop"]) {
+fn change_vg(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
+    if session.args.has_any(&["lockstart", "lockstop"]) {
         return lockspace(session, name);
     }
-    if !changes_vg_metadata(&session.given) {
+    if !changes_vg_metadata(&session.args) {
         return activate_all(session, name);
     }
-    let (_locks, inventory) = session.begin(&[name])?;
+    let (_locks, inventory) = session.lock_and_scan(&[name])?;
     let group = session.group(&inventory, name)?;
     let next = changed(session, &inventory, group)?;
     let becomes_foreign = next.system_id != group.system_id
@@ -43,7 +43,7 @@ fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
         check_inactive(&inventory, group, "its system ID or locking is changed")?;
     }
     session.commit(&inventory, Some(group), Some(&next))?;
-    session.say(&format!("Volume group \"{name}\" successfully changed"));
+    session.print_message(&format!("Volume group \"{name}\" successfully changed"));
     Ok(())
 }
 
@@ -58,30 +58,30 @@ fn check_inactive(inventory: &Inventory, group: &VolumeGroup, before: &str) -> C
 
 /// Joins or leaves the lockspace of a shared VG. A request to wait for a start in progress is also handled here.
 fn lockspace(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let group = session.group(&inventory, name)?;
     if group.lock_type.as_deref() != Some("dlm") {
         return Ok(());
     }
-    if session.given.has("lockstop") {
+    if session.args.has("lockstop") {
         check_inactive(&inventory, group, "its lockspace is stopped")?;
     }
     if session.is_test() {
         return Ok(());
     }
     let query = ha_locks::api::LockQuery { lockspace: format!("lvm_{name}"), name: String::new() };
-    let send = match session.given.has("lockstart") {
+    let send = match session.args.has("lockstart") {
         true => tool::request::<ha_locks::api::JoinLockspace>,
         false => tool::request::<ha_locks::api::LeaveLockspace>,
     };
     send(&session.t.root, &query, tool::LONG_REQUEST_TIMEOUT)?;
-    let what = if session.given.has("lockstart") { "started" } else { "stopped" };
-    session.say(&format!("VG {name} lockspace {what}"));
+    let what = if session.args.has("lockstart") { "started" } else { "stopped" };
+    session.print_message(&format!("VG {name} lockspace {what}"));
     Ok(())
 }
 
 fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
-    let (_locks, inventory) = session.begin(&[name])?;
+    let (_locks, inventory) = session.lock_and_scan(&[name])?;
     let group = session.group(&inventory, name)?;
     if group.flags.has(&Flags::EXPORTED) {
         return Err(CommandError::failed(format!("Volume group {name} is exported")));
@@ -89,7 +89,7 @@ fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResu
     let visible = group.visible();
     let all: Vec<String> =
         group.lvs.iter().zip(visible).filter(|(_, v)| *v).map(|(lv, _)| lv.name.clone()).collect();
-    if session.given.has("refresh") {
+    if session.args.has("refresh") {
         activate::refresh(session, &inventory, group, &all)?;
     }
     let wanted = ActivateArg::of(session);
@@ -98,10 +98,10 @@ fn activate_all(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResu
         None => return Ok(()),
     };
     // Count the volumes that the daemon now reports as active. Without a daemon there are none.
-    let now = session.look()?;
+    let now = session.scan_inventory()?;
     let active =
         group.lvs.iter().filter(|lv| all.contains(&lv.name) && now.states.active(lv).is_some()).count();
-    session.say(&format!("{active} logical volume(s) in volume group \"{name}\" now active"));
+    session.print_message(&format!("{active} logical volume(s) in volume group \"{name}\" now active"));
     done
 }
 
@@ -146,7 +146,7 @@ fn changed(
     inventory: &Inventory,
     group: &VolumeGroup,
 ) -> CommandResult<VolumeGroup> {
-    let given = session.given.clone();
+    let given = session.args.clone();
     let mut next = group.clone();
     check_allowed(&given, group)?;
     let tags = |name: &str| {
@@ -188,7 +188,7 @@ fn changed(
     if let Some(sectors) = given.sectors("physicalextentsize", 'm') {
         next = resize_extents(&next, u32::try_from(sectors).unwrap_or(0))?;
     }
-    if let Some(is_resizeable) = given.is_yes("resizeable") {
+    if let Some(is_resizeable) = given.yes_no_value("resizeable") {
         if group.flags.has(&Flags::RESIZEABLE) == is_resizeable {
             let negation = if is_resizeable { "" } else { "not " };
             return Err(CommandError::failed(format!(
@@ -201,7 +201,7 @@ fn changed(
     if let Some(policy) = given.value("alloc").and_then(|name| name.parse().ok()) {
         next = set_allocation(&next, policy)?;
     }
-    if let Some(is_automatic) = given.is_yes("setautoactivation") {
+    if let Some(is_automatic) = given.yes_no_value("setautoactivation") {
         next.flags.set(&Flags::NOAUTOACTIVATE, !is_automatic);
     }
     if let Some(copies) = given.value("vgmetadatacopies") {
@@ -215,7 +215,7 @@ fn changed(
     if let Some(id) = given.value("systemid") {
         next = change_system_id(session, group, &next, id)?;
     }
-    if let Some(is_clustered) = given.is_yes("clustered") {
+    if let Some(is_clustered) = given.yes_no_value("clustered") {
         next = set_clustered(&next, is_clustered)?;
     }
     if let Some(kind) = given.value("locktype") {
@@ -272,7 +272,7 @@ fn resize_extents(group: &VolumeGroup, size: u32) -> CommandResult<VolumeGroup> 
     for segment in next.lvs.iter_mut().flat_map(|lv| &mut lv.segments) {
         segment.start_extent = scaled(segment.start_extent);
         segment.extent_count = scaled(segment.extent_count);
-        for part in segment.parts_mut() {
+        for part in segment.areas_mut() {
             match part {
                 clvm_metadata::vg::SegmentArea::Pv { extent, .. }
                 | clvm_metadata::vg::SegmentArea::Lv { extent, .. } => {

@@ -7,15 +7,15 @@ use clvm_volume::group::{
 };
 
 use crate::inventory::Inventory;
-use crate::operands::plain;
+use crate::operands::strip_dev_prefix;
 use crate::pv::create::{self as pvcreate, PlannedPv, PvCreateOptions, UNKNOWN_GROUP, owner_name};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `vgcreate`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let name = plain(&session.given.operands[0].clone());
+    let name = strip_dev_prefix(&session.args.operands[0].clone());
     super::check_name(session, &name)?;
-    let given = &session.given;
+    let given = &session.args;
     let (extent_size, policy) = (given.sectors("physicalextentsize", 'm'), session.policy());
     if extent_size == Some(0) {
         return Err(session.usage("Physical extent size may not be zero"));
@@ -23,15 +23,15 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (max_lv, max_pv) = (given.number("maxlogicalvolumes"), given.number("maxphysicalvolumes"));
     let tags = given.values("addtag").into_iter().map(|tag| tag.trim_start_matches('@').to_owned()).collect();
     let (is_clustered, lock_type) =
-        (given.is_yes("clustered") == Some(true), given.value("locktype").map(str::to_owned));
+        (given.yes_no_value("clustered") == Some(true), given.value("locktype").map(str::to_owned));
     let (system_id, is_shared) = (given.value("systemid").map(str::to_owned), given.has("shared"));
-    let is_automatic = given.is_yes("setautoactivation") != Some(false);
+    let is_automatic = given.yes_no_value("setautoactivation") != Some(false);
     let default_extent_size = session
         .conf
         .number("allocation/physical_extent_size")
         .map_or(EXTENT_SIZE, |kib| u32::try_from(kib * 2).unwrap_or(EXTENT_SIZE));
     let _global = session.lock_global()?;
-    let (_locks, inventory) = session.begin(&[&name])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&name])?;
     check_unused_name(&inventory, &name)?;
     let (planned, pvs) = plan_pvs(session, &inventory)?;
     let options = CreateGroup {
@@ -60,12 +60,12 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     session.commit(&inventory, None, Some(&group))?;
     let kind = if is_clustered { "Clustered volume group" } else { "Volume group" };
     let owner = group.system_id.iter().map(|id| format!(" with system ID {id}")).collect::<String>();
-    session.say(&format!("{kind} \"{name}\" successfully created{owner}"));
+    session.print_message(&format!("{kind} \"{name}\" successfully created{owner}"));
     Ok(())
 }
 
 fn check_unused_name(inventory: &Inventory, name: &str) -> CommandResult {
-    match inventory.looked.named(name).next() {
+    match inventory.scan.groups_named(name).next() {
         Some(_) => Err(CommandError::failed(format!("A volume group called {name} already exists."))),
         None => Ok(()),
     }
@@ -101,19 +101,19 @@ fn plan_pvs(
     session: &mut CommandSession<'_, '_>,
     inventory: &Inventory,
 ) -> CommandResult<(Vec<PlannedPv>, Vec<NewPv>)> {
-    let mut names = session.given.operands[1..].to_vec();
+    let mut names = session.args.operands[1..].to_vec();
     let mut seen = std::collections::HashSet::new();
     names.retain(|name| seen.insert(name.clone()));
-    let missing: Vec<&String> = names.iter().filter(|name| inventory.looked.device(name).is_none()).collect();
+    let missing: Vec<&String> = names.iter().filter(|name| inventory.scan.device(name).is_none()).collect();
     if !missing.is_empty() {
         missing.iter().for_each(|name| session.warn(&inventory.no_device(name)));
         return Err(CommandError::failed("Command requires all devices to be found."));
     }
-    let devices: Vec<usize> = names.iter().filter_map(|name| inventory.looked.device(name)).collect();
+    let devices: Vec<usize> = names.iter().filter_map(|name| inventory.scan.device(name)).collect();
     let mut unlabeled = Vec::new();
     for (name, at) in names.iter().zip(&devices) {
         check_orphan(inventory, name, *at)?;
-        if inventory.looked.found[*at].is_none() {
+        if inventory.scan.pvs[*at].is_none() {
             unlabeled.push(name.clone());
         }
     }
@@ -121,7 +121,7 @@ fn plan_pvs(
     let planned = pvcreate::plan(session, inventory, &unlabeled, &options)?;
     let new = |(name, at): (&String, &usize)| {
         let planned = planned.iter().find(|pv| pv.at == *at).map(|pv| &pv.label);
-        Some(NewPv::of(planned.or(inventory.looked.label(*at))?, name))
+        Some(NewPv::of(planned.or(inventory.scan.label(*at))?, name))
     };
     let pvs = names.iter().zip(&devices).filter_map(new).collect();
     Ok((planned, pvs))
@@ -129,8 +129,8 @@ fn plan_pvs(
 
 /// Refuses a device that belongs to a VG, or whose PV also appears on another disk.
 fn check_orphan(inventory: &Inventory, name: &str, at: usize) -> CommandResult {
-    let uuid = inventory.looked.label(at).map(|label| label.uuid);
-    let duplicate = inventory.looked.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
+    let uuid = inventory.scan.label(at).map(|label| label.uuid);
+    let duplicate = inventory.scan.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
     let mut lines = match (owner_name(inventory, at), duplicate) {
         (None, None) => return Ok(()),
         (_, Some(duplicate)) => {
@@ -156,15 +156,15 @@ fn write_pvs(
     planned: &[PlannedPv],
 ) -> CommandResult<Inventory> {
     pvcreate::write(session, &inventory, planned)?;
-    Ok(if planned.is_empty() { inventory } else { session.again(inventory) })
+    Ok(if planned.is_empty() { inventory } else { session.rescan(inventory) })
 }
 
 /// `vgextend`
 pub fn extend(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let name = plain(&session.given.operands[0].clone());
+    let name = strip_dev_prefix(&session.args.operands[0].clone());
     let _global = session.lock_global()?;
-    let (_locks, inventory) = session.begin(&[&name])?;
-    if session.given.has("restoremissing") {
+    let (_locks, inventory) = session.lock_and_scan(&[&name])?;
+    if session.args.has("restoremissing") {
         return restore_missing(session, &inventory, &name);
     }
     let (planned, pvs) = plan_pvs(session, &inventory)?;
@@ -173,7 +173,7 @@ pub fn extend(session: &mut CommandSession<'_, '_>) -> CommandResult {
     session.check_change(&inventory, Some(&group), Some(&next))?;
     let inventory = write_pvs(session, inventory, &planned)?;
     session.commit(&inventory, Some(&group), Some(&next))?;
-    session.say(&format!("Volume group \"{name}\" successfully extended"));
+    session.print_message(&format!("Volume group \"{name}\" successfully extended"));
     Ok(())
 }
 
@@ -182,11 +182,11 @@ fn restore_missing(session: &mut CommandSession<'_, '_>, inventory: &Inventory, 
     let group = session.group(inventory, name)?;
     let mut next = group.clone();
     let mut count = 0;
-    for pv in &session.given.operands[1..] {
+    for pv in &session.args.operands[1..] {
         let has_returned = |known: &clvm_metadata::vg::PhysicalVolume| {
             known.device == *pv
                 && known.flags.has(&Flags::MISSING)
-                && inventory.looked.place(known.uuid).is_some()
+                && inventory.scan.device_index(known.uuid).is_some()
         };
         if group.pvs.iter().any(has_returned) {
             next = restore(&next, pv)?;
@@ -197,6 +197,6 @@ fn restore_missing(session: &mut CommandSession<'_, '_>, inventory: &Inventory, 
         return Err(CommandError::failed("No PV has been restored."));
     }
     session.commit(inventory, Some(group), Some(&next))?;
-    session.say(&format!("Volume group \"{name}\" successfully extended"));
+    session.print_message(&format!("Volume group \"{name}\" successfully extended"));
     Ok(())
 }

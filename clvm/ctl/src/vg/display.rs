@@ -11,23 +11,23 @@ use crate::session::{CommandResult, CommandSession};
 
 /// `vgdisplay`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if session.given.has("columns") {
+    if session.args.has("columns") {
         return report::run(session, ReportKind::Vgs);
     }
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let views: Vec<VgView<'_>> = session.views(&inventory);
     let ResolvedOperands { found, done } = groups(session, &views);
     let rows = found.into_iter().map(|view| ReportRow::of(&inventory, Some(view))).collect();
-    for row in report::chosen(session, ReportKind::Vgs, rows)? {
+    for row in report::select_rows(session, ReportKind::Vgs, rows)? {
         let Some(view) = row.view else { continue };
         session.warn_missing_pvs(view.group);
         let active = view.group.lvs.iter().filter(|lv| inventory.states.active(lv).is_some()).count();
-        if session.given.has("activevolumegroups") && active == 0 {
+        if session.args.has("activevolumegroups") && active == 0 {
             continue;
         }
-        if session.given.has("colon") {
+        if session.args.has("colon") {
             print_colon_format(session, view);
-        } else if session.given.has("short") {
+        } else if session.args.has("short") {
             let long = |extents: u64| session.units.long(view.sectors(extents));
             let (all, free) = (view.extents(), view.free());
             let line = format!(
@@ -37,7 +37,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 long(all - free),
                 long(free)
             );
-            session.say(&line);
+            session.print_message(&line);
         } else {
             full(session, &row);
         }
@@ -51,7 +51,7 @@ fn print_colon_format(session: &mut CommandSession<'_, '_>, view: &VgView<'_>) {
     let (lvs, pvs) = (view.visible.iter().filter(|v| **v).count(), group.pvs.len());
     let present = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
     let (all, free) = (view.extents(), view.free());
-    session.say(&format!(
+    session.print_message(&format!(
         "{}:{access}:772:-1:{}:{lvs}:0:-1:{}:{pvs}:{present}:{}:{}:{all}:{}:{free}:{}",
         group.name,
         group.max_lv,
@@ -73,7 +73,7 @@ fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let word = |flag: &Flags, yes: &str, no: &str| {
         if group.flags.has(flag) { yes.to_owned() } else { no.to_owned() }
     };
-    let open = group.lvs.iter().filter(|lv| row.world.states.is_open(group, lv)).count();
+    let open = group.lvs.iter().filter(|lv| row.inventory.states.is_open(group, lv)).count();
     let missing = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING)).count();
     let (all, free) = (view.extents(), view.free());
     let exported = if group.flags.has(&Flags::EXPORTED) { "exported/" } else { "" };
@@ -105,8 +105,8 @@ fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
         format!("VG UUID               {}", group.uuid),
         " ".to_owned(),
     ]);
-    session.say(&lines.join("\n"));
-    if !session.given.has("verbose") {
+    session.print_message(&lines.join("\n"));
+    if !session.args.has("verbose") {
         return;
     }
     for lv in view.sort_in_lvm2_order((0..group.lvs.len()).filter(|lv| view.visible[*lv]).collect()) {
@@ -123,5 +123,5 @@ fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
             " ".to_owned(),
         ]);
     }
-    session.say(&lines.join("\n"));
+    session.print_message(&lines.join("\n"));
 }

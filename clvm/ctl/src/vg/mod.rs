@@ -13,7 +13,7 @@ use clvm_volume::rename::rename_group;
 
 use crate::inaccessible_vgs;
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, groups, plain, vg_not_found};
+use crate::operands::{ResolvedOperands, groups, strip_dev_prefix, vg_not_found};
 use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
 /// Resolves the operands and `--select` to VG names and UUIDs, in order. The second value is an error if an operand was not
@@ -24,8 +24,8 @@ pub fn names(
 ) -> CommandResult<(Vec<(String, Uuid)>, CommandResult)> {
     let views: Vec<VgView<'_>> = session.views(inventory);
     let ResolvedOperands { found, mut done } = groups(session, &views);
-    if session.given.operands.is_empty()
-        && !session.given.has("select")
+    if session.args.operands.is_empty()
+        && !session.args.has("select")
         && inaccessible_vgs::is_leaving(session)
     {
         for name in inventory.states.groups() {
@@ -36,11 +36,13 @@ pub fn names(
     }
     let rows =
         found.into_iter().map(|view| crate::report::row::ReportRow::of(inventory, Some(view))).collect();
-    let rows = crate::report::chosen(session, crate::report::ReportKind::Vgs, rows)?;
+    let rows = crate::report::select_rows(session, crate::report::ReportKind::Vgs, rows)?;
     let groups = rows.into_iter().filter_map(|row| row.group());
     let groups: Vec<_> = groups.map(|group| (group.name.clone(), group.uuid)).collect();
     let is_ambiguous = |name: &String| groups.iter().filter(|(other, _)| other == name).count() > 1;
-    if let Some(name) = session.given.operands.iter().map(|operand| plain(operand)).find(is_ambiguous) {
+    if let Some(name) =
+        session.args.operands.iter().map(|operand| strip_dev_prefix(operand)).find(is_ambiguous)
+    {
         return Err(CommandError::failed(format!(
             "Multiple VGs found with the same name: {name}. Use --select vg_uuid=<uuid> in place of the VG name."
         )));
@@ -53,7 +55,7 @@ pub fn each(
     session: &mut CommandSession<'_, '_>,
     mut change: impl FnMut(&mut CommandSession<'_, '_>, &str) -> CommandResult,
 ) -> CommandResult {
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     let (names, mut done) = names(session, &inventory)?;
     drop(inventory);
     for (name, uuid) in names {
@@ -68,14 +70,14 @@ pub fn each(
 
 /// `vgrename`
 pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let [old, new] = &session.given.operands[..] else { return Err(session.syntax()) };
-    let (old, new) = (plain(old), plain(new));
+    let [old, new] = &session.args.operands[..] else { return Err(session.syntax()) };
+    let (old, new) = (strip_dev_prefix(old), strip_dev_prefix(new));
     check_name(session, &new).map_err(|error| CommandError { code: 5, lines: error.lines[..2].to_vec() })?;
     let old = match old.parse::<Uuid>() {
         Ok(uuid) => {
-            let inventory = session.look()?;
+            let inventory = session.scan_inventory()?;
             session.target_vg_uuid = Some(uuid);
-            inventory.looked.group(uuid).map_or(old, |found| found.group.name.clone())
+            inventory.scan.group(uuid).map_or(old, |found| found.group.name.clone())
         }
         Err(_) if old == new => {
             return Err(CommandError::failed("Old and new volume group names must differ"));
@@ -83,9 +85,9 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
         Err(_) => old,
     };
     let _global = session.lock_global()?;
-    let (_locks, inventory) = session.begin(&[&old, &new])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&old, &new])?;
     let group = session.group(&inventory, &old)?;
-    if inventory.looked.named(&new).next().is_some() {
+    if inventory.scan.groups_named(&new).next().is_some() {
         return Err(CommandError::failed(format!("New VG name \"{new}\" already exists")));
     }
     // Other nodes and device-mapper would keep using the old name.
@@ -102,7 +104,7 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let next = rename_group(group, &new)?;
     session.commit(&inventory, Some(group), Some(&next))?;
-    session.say(&format!("Volume group \"{}\" successfully renamed to \"{new}\"", group.name));
+    session.print_message(&format!("Volume group \"{}\" successfully renamed to \"{new}\"", group.name));
     Ok(())
 }
 
@@ -121,12 +123,12 @@ pub fn check_name(session: &CommandSession<'_, '_>, name: &str) -> CommandResult
 
 /// `vgscan`
 pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let inventory = session.look()?;
+    let inventory = session.scan_inventory()?;
     for view in session.views(&inventory) {
         session.warn_missing_pvs(view.group);
         let exported = if view.group.flags.has(&Flags::EXPORTED) { "exported " } else { "" };
         let name = &view.group.name;
-        session.say(&format!("Found {exported}volume group \"{name}\" using metadata type lvm2"));
+        session.print_message(&format!("Found {exported}volume group \"{name}\" using metadata type lvm2"));
     }
     Ok(())
 }
@@ -134,25 +136,25 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
 /// `vgck`
 pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
     each(session, |session, name| {
-        let (_locks, inventory) = session.begin(&[name])?;
+        let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.group(&inventory, name)?;
-        let Some(found) = inventory.looked.group(group.uuid) else { return Err(vg_not_found(session, name)) };
-        if session.given.has("updatemetadata") && !session.is_test() {
+        let Some(found) = inventory.scan.group(group.uuid) else { return Err(vg_not_found(session, name)) };
+        if session.args.has("updatemetadata") && !session.is_test() {
             session.check_change(&inventory, Some(group), Some(group))?;
-            let written = clvm_store::commit::repair(&inventory.looked, group.uuid);
+            let written = clvm_store::commit::repair(&inventory.scan, group.uuid);
             let written =
                 written.map_err(|e| CommandError::failed(format!("Failed to write VG {name}: {e}")))?;
-            written
-                .iter()
-                .for_each(|device| session.say(&format!("Updated the metadata of VG {name} on {device}.")));
+            written.iter().for_each(|device| {
+                session.print_message(&format!("Updated the metadata of VG {name} on {device}."))
+            });
             return Ok(());
         }
         for finding in &found.findings {
-            let device = inventory.looked.devices[finding.at.device].name();
+            let device = inventory.scan.devices[finding.at.device].name();
             session.warn(&format!(
                 "WARNING: VG {name}: {device}, metadata area {}: {}.",
                 finding.at.area + 1,
-                finding.what
+                finding.fault
             ));
         }
         let missing = group.pvs.iter().filter(|pv| pv.flags.has(&Flags::MISSING)).count();
@@ -162,7 +164,7 @@ pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
             )));
         }
         // A change that was interrupted before it took effect needs no repair.
-        if found.findings.iter().all(|finding| matches!(finding.what, AreaFault::Unfinished { .. })) {
+        if found.findings.iter().all(|finding| matches!(finding.fault, AreaFault::Unfinished { .. })) {
             return Ok(());
         }
         Err(CommandError::failed(format!(
@@ -181,11 +183,11 @@ fn mark_exported(group: &VolumeGroup, is_exported: bool) -> VolumeGroup {
 
 /// `vgexport`
 pub fn export(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if session.given.operands.is_empty() && !session.given.has_any(&["all", "select"]) {
+    if session.args.operands.is_empty() && !session.args.has_any(&["all", "select"]) {
         return Err(session.syntax());
     }
     each(session, |session, name| {
-        let (_locks, inventory) = session.begin(&[name])?;
+        let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.group(&inventory, name)?;
         if group.flags.has(&Flags::EXPORTED) {
             return Err(CommandError::failed(format!("Volume group {name} is exported")));
@@ -195,19 +197,19 @@ pub fn export(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         let next = VolumeGroup { system_id: None, ..mark_exported(group, true) };
         session.commit(&inventory, Some(group), Some(&next))?;
-        session.say(&format!("Volume group \"{name}\" successfully exported"));
+        session.print_message(&format!("Volume group \"{name}\" successfully exported"));
         Ok(())
     })
 }
 
 /// `vgimport`
 pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if session.given.operands.is_empty() && !session.given.has_any(&["all", "select"]) {
+    if session.args.operands.is_empty() && !session.args.has_any(&["all", "select"]) {
         return Err(session.syntax());
     }
-    let imports_all = session.given.has("all");
+    let imports_all = session.args.has("all");
     each(session, |session, name| {
-        let (_locks, inventory) = session.begin(&[name])?;
+        let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.group(&inventory, name)?;
         if !group.flags.has(&Flags::EXPORTED) {
             return if imports_all {
@@ -219,7 +221,7 @@ pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
         let system_id = session.system_id().filter(|_| !group.is_shared());
         let next = VolumeGroup { system_id, ..mark_exported(group, false) };
         session.commit(&inventory, Some(group), Some(&next))?;
-        session.say(&format!("Volume group \"{name}\" successfully imported"));
+        session.print_message(&format!("Volume group \"{name}\" successfully imported"));
         Ok(())
     })
 }

@@ -11,19 +11,19 @@ use clvm_volume::remove::dependents;
 
 use crate::activate::deactivate;
 use crate::inventory::Inventory;
-use crate::operands::plain;
+use crate::operands::strip_dev_prefix;
 use crate::session::{CommandError, CommandResult, CommandSession};
 use crate::vg_commit::check_dm_extents_kept;
 
 /// `vgreduce`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let name = plain(&session.given.operands[0].clone());
-    let pvs = session.given.operands[1..].to_vec();
-    let is_missing = session.given.has("removemissing");
-    if pvs.is_empty() && !is_missing && !session.given.has("all") {
+    let name = strip_dev_prefix(&session.args.operands[0].clone());
+    let pvs = session.args.operands[1..].to_vec();
+    let is_missing = session.args.has("removemissing");
+    if pvs.is_empty() && !is_missing && !session.args.has("all") {
         return Err(session.syntax());
     }
-    let (_locks, inventory) = session.begin(&[&name])?;
+    let (_locks, inventory) = session.lock_and_scan(&[&name])?;
     let group = session.group(&inventory, &name)?;
     if is_missing {
         return without_missing(session, &inventory, group);
@@ -37,7 +37,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             session.warn(&format!("Physical volume \"{}\" still in use", group.pvs[*at].device));
         });
         if free.is_empty() {
-            return Err(CommandError::said(5));
+            return Err(CommandError::already_reported(5));
         }
         let min_pvs = usize::from(used.is_empty());
         free.into_iter().skip(min_pvs).map(|at| group.pvs[at].device.clone()).collect()
@@ -64,7 +64,9 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         session.check_change(&inventory, Some(group), Some(&next))?;
         let inventory = ensure_metadata_area(session, inventory, &next)?;
         session.commit(&inventory, Some(&old), Some(&next))?;
-        removed.iter().for_each(|pv| session.say(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
+        removed
+            .iter()
+            .for_each(|pv| session.print_message(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
     }
     done
 }
@@ -77,10 +79,10 @@ fn without_missing(
 ) -> CommandResult {
     let name = &group.name;
     if !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
-        session.say(&format!("Volume group \"{name}\" is already consistent."));
+        session.print_message(&format!("Volume group \"{name}\" is already consistent."));
         return Ok(());
     }
-    let is_forced = session.given.has("force");
+    let is_forced = session.args.has("force");
     if !is_forced {
         for lv in partial(group) {
             session.warn(&format!("WARNING: Partial LV {} needs to be repaired or removed. ", lv.name));
@@ -88,17 +90,17 @@ fn without_missing(
     }
     let next = remove_missing(group, is_forced)?;
     let removed: Vec<&LogicalVolume> = visible(group).filter(|lv| next.lv(&lv.name).is_none()).collect();
-    if session.given.has("mirrorsonly") && !removed.is_empty() {
+    if session.args.has("mirrorsonly") && !removed.is_empty() {
         let lines = removed.iter().map(|lv| format!("Non-mirror-image LV {} found: can't remove.", lv.name));
         return Err(CommandError { code: 5, lines: lines.collect() });
     }
     session.check_change(inventory, Some(group), Some(&next))?;
     deactivate_for_removal(session, inventory, group, &removed)?;
     session.commit(inventory, Some(group), Some(&next))?;
-    removed
-        .iter()
-        .for_each(|lv| session.say(&format!("Logical volume \"{}\" successfully removed.", lv.name)));
-    session.say(&format!("Wrote out consistent volume group {name}."));
+    removed.iter().for_each(|lv| {
+        session.print_message(&format!("Logical volume \"{}\" successfully removed.", lv.name))
+    });
+    session.print_message(&format!("Wrote out consistent volume group {name}."));
     Ok(())
 }
 
@@ -125,24 +127,24 @@ fn ensure_metadata_area(
     inventory: Inventory,
     next: &VolumeGroup,
 ) -> CommandResult<Inventory> {
-    let looked = &inventory.looked;
-    if session.is_test() || !targets(next, &looked.found).is_empty() {
+    let looked = &inventory.scan;
+    if session.is_test() || !targets(next, &looked.pvs).is_empty() {
         return Ok(inventory);
     }
-    let has_area = |at: &usize| looked.found[*at].as_ref().is_some_and(|found| !found.areas.is_empty());
-    let Some(at) = next.pvs.iter().filter_map(|pv| looked.place(pv.uuid)).find(has_area) else {
+    let has_area = |at: &usize| looked.pvs[*at].as_ref().is_some_and(|found| !found.areas.is_empty());
+    let Some(at) = next.pvs.iter().filter_map(|pv| looked.device_index(pv.uuid)).find(has_area) else {
         return Ok(inventory);
     };
     let name = looked.devices[at].name();
     clvm_store::commit::ignore(looked, at, false)
         .map_err(|e| CommandError::failed(format!("{name}: {e}")))?;
-    Ok(session.again(inventory))
+    Ok(session.rescan(inventory))
 }
 
 /// `vgremove`
 pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     super::each(session, |session, name| {
-        let (_locks, inventory) = session.begin(&[name])?;
+        let (_locks, inventory) = session.lock_and_scan(&[name])?;
         let group = session.group(&inventory, name)?;
         if group.flags.has(&Flags::EXPORTED) {
             return Err(CommandError::failed(format!("Volume group {name} is exported")));
@@ -150,14 +152,14 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
         if !group.flags.has(&Flags::WRITE) {
             return Err(clvm_volume::VgChangeError::ReadOnly(name.to_owned()).into());
         }
-        let is_forced = session.given.has("force");
+        let is_forced = session.args.has("force");
         if !is_forced && group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
             let message = format!(
                 "Volume group \"{name}\" not removed: PVs are missing. See vgreduce --removemissing, or use --force."
             );
             return Err(CommandError::failed(message));
         }
-        if let Some(moving) = clvm_volume::pvmove::moves(group).first() {
+        if let Some(moving) = clvm_volume::pvmove::active_moves(group).first() {
             return Err(CommandError::failed(format!(
                 "Volume group \"{name}\" not removed: {} is in progress. See pvmove --abort.",
                 moving.name
@@ -182,8 +184,10 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
         session.check_change(&inventory, Some(group), None)?;
         deactivate_for_removal(session, &inventory, group, &lvs)?;
         session.commit(&inventory, Some(group), None)?;
-        names.iter().for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
-        session.say(&format!("Volume group \"{name}\" successfully removed"));
+        names
+            .iter()
+            .for_each(|lv| session.print_message(&format!("Logical volume \"{lv}\" successfully removed.")));
+        session.print_message(&format!("Volume group \"{name}\" successfully removed"));
         Ok(())
     })
 }

@@ -89,7 +89,7 @@ pub fn start(
         let body = move || {
             while let Ok(WorkerJob { epoch, position, task }) = work.recv() {
                 let Some((requester, task)) = task else {
-                    volumes.mark_holds_returned(position);
+                    volumes.mark_suspends_processed(position);
                     continue;
                 };
                 if epoch != link.epoch.load(Ordering::Acquire) {
@@ -125,7 +125,7 @@ pub fn start(
         boot_wakeups,
         link: Arc::clone(&link),
         volumes: Arc::clone(volumes),
-        machine: None,
+        membership: None,
         position: 0,
         outstanding: BTreeMap::new(),
         pending_reloads: BTreeSet::new(),
@@ -153,7 +153,7 @@ fn run_task(volumes: &VolumeEngine, position: u64, task: VolumeTask) -> Result<(
     match task {
         VolumeTask::Suspend { group, volumes: names } => {
             let names = names.iter().map(|name| uuid(name)).collect::<Result<Vec<Uuid>, VolumeError>>()?;
-            volumes.hold(uuid(&group)?, &names, position)
+            volumes.suspend_for_peer(uuid(&group)?, &names, position)
         }
         VolumeTask::Reload { group } => volumes.reload(uuid(&group)?, position),
         VolumeTask::Activate { group, volumes: names } => volumes.activate_for_peer(&group, &names),
@@ -166,7 +166,7 @@ struct SharedVolumesDriver {
     link: Arc<VolumeClusterLink>,
     volumes: Arc<VolumeEngine>,
     /// Set while this node is in the group.
-    machine: Option<(Broadcaster, Arc<Group>, NodeId)>,
+    membership: Option<(Broadcaster, Arc<Group>, NodeId)>,
     /// The position of the last task in the group's total order.
     position: u64,
     /// This node's outstanding requests, with their deadlines.
@@ -182,16 +182,16 @@ struct SharedVolumesDriver {
 impl SharedVolumesDriver {
     fn run(mut self, inputs: &Receiver<DriverInput>) {
         loop {
-            if self.machine.is_none() {
+            if self.membership.is_none() {
                 self.join();
             }
             let actions = match inputs.recv_timeout(JOIN_RETRY_DELAY) {
                 Ok(DriverInput::Event(event)) => self.handle_event(&event),
                 Ok(DriverInput::Request(task, reply_sender)) => self.request(&task, reply_sender),
                 Ok(DriverInput::Done(requester, result)) => self
-                    .machine
+                    .membership
                     .as_ref()
-                    .and_then(|(broadcaster, ..)| broadcaster.done(requester, result.map_err(|e| e.words)))
+                    .and_then(|(broadcaster, ..)| broadcaster.done(requester, result.map_err(|e| e.message)))
                     .into_iter()
                     .collect(),
                 Ok(DriverInput::Joined) | Err(RecvTimeoutError::Timeout) => Vec::new(),
@@ -199,7 +199,7 @@ impl SharedVolumesDriver {
             };
             self.perform(actions);
             self.fail_expired_requests();
-            if self.link.may_act() {
+            if self.link.has_lease() {
                 // One pending wakeup is enough.
                 let _ = self.boot_wakeups.try_send(());
             }
@@ -228,13 +228,13 @@ impl SharedVolumesDriver {
             return tracing::error!(error = %e, "cannot start the process group reader; shared volumes are unavailable");
         }
         let start = member.incarnation.0;
-        self.machine = Some((Broadcaster::new(member.node, start), Arc::clone(&group), member.node));
+        self.membership = Some((Broadcaster::new(member.node, start), Arc::clone(&group), member.node));
         self.link.set_group(Some(group));
     }
 
     fn handle_event(&mut self, event: &GroupEvent) -> Vec<BroadcastAction> {
-        let Some((broadcaster, group, me)) = &mut self.machine else { return Vec::new() };
-        let actions = broadcaster.hear(event);
+        let Some((broadcaster, group, me)) = &mut self.membership else { return Vec::new() };
+        let actions = broadcaster.handle_event(event);
         match event {
             GroupEvent::Members(members) => {
                 *lock(&self.link.nodes) = (me.0, members.all.iter().map(|node| node.0).collect());
@@ -261,7 +261,7 @@ impl SharedVolumesDriver {
                 // Release everything that this node holds before dropping the group.
                 self.perform(actions);
                 self.link.set_group(None);
-                self.machine = None;
+                self.membership = None;
                 return Vec::new();
             }
             _ => {}
@@ -271,10 +271,10 @@ impl SharedVolumesDriver {
 
     /// Sends the pending reloads, so that other nodes resume the volumes that were left suspended.
     fn send_pending_updates(&mut self) -> Vec<BroadcastAction> {
-        let Some((broadcaster, ..)) = &mut self.machine else { return Vec::new() };
+        let Some((broadcaster, ..)) = &mut self.membership else { return Vec::new() };
         let mut actions = Vec::new();
         self.pending_reloads.retain(|group| {
-            let request = broadcaster.ask(&VolumeTask::Reload { group: group.clone() });
+            let request = broadcaster.broadcast(&VolumeTask::Reload { group: group.clone() });
             request.map(|(_, action)| actions.push(action)).is_err()
         });
         actions
@@ -285,8 +285,8 @@ impl SharedVolumesDriver {
         task: &VolumeTask,
         reply_sender: SyncSender<Result<NodeErrors, RequestError>>,
     ) -> Vec<BroadcastAction> {
-        let request = match &mut self.machine {
-            Some((broadcaster, ..)) => broadcaster.ask(task).map_err(RequestError::Rejected),
+        let request = match &mut self.membership {
+            Some((broadcaster, ..)) => broadcaster.broadcast(task).map_err(RequestError::Rejected),
             None => Err(RequestError::NotJoined(JoinError::NoCluster)),
         };
         match request {
@@ -295,7 +295,7 @@ impl SharedVolumesDriver {
                 vec![action]
             }
             Err(reason) => {
-                if let (VolumeTask::Reload { group }, true) = (task, self.machine.is_some()) {
+                if let (VolumeTask::Reload { group }, true) = (task, self.membership.is_some()) {
                     self.pending_reloads.insert(group.clone());
                 }
                 // The requester is waiting for this reply.
@@ -308,7 +308,7 @@ impl SharedVolumesDriver {
     fn perform(&mut self, actions: Vec<BroadcastAction>) {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
-            let Some((broadcaster, group, me)) = &self.machine else { return };
+            let Some((broadcaster, group, me)) = &self.membership else { return };
             match action {
                 BroadcastAction::Send(message) => {
                     if let Err(e) = group.send(&message, SEND_TIMEOUT) {
@@ -320,13 +320,13 @@ impl SharedVolumesDriver {
                     actions.extend(broadcaster.done(requester, Ok(())));
                 }
                 BroadcastAction::RunTask(requester, task) => actions.extend(self.dispatch(requester, task)),
-                BroadcastAction::Answered(number, errors) => {
+                BroadcastAction::Completed(number, errors) => {
                     if let Some((reply_sender, _)) = self.outstanding.remove(&number) {
                         // The requester may have stopped waiting.
                         let _ = reply_sender.try_send(Ok(errors));
                     }
                 }
-                BroadcastAction::GiveUp(reason) => self.give_up(&reason),
+                BroadcastAction::ReleaseVolumes(reason) => self.release_volumes(&reason),
             }
         }
     }
@@ -349,18 +349,18 @@ impl SharedVolumesDriver {
             TrySendError::Disconnected(_) => "a volume worker thread has exited".to_owned(),
         };
         tracing::error!(error = %reason, "cannot queue a volume task from another node");
-        let (broadcaster, ..) = self.machine.as_ref()?;
+        let (broadcaster, ..) = self.membership.as_ref()?;
         broadcaster.done(requester?, Err(reason))
     }
 
     /// Stops using the volumes and releases their locks, so that other nodes can use them without this node.
-    fn give_up(&mut self, reason: &str) {
-        let Some((_, group, _)) = &self.machine else { return };
+    fn release_volumes(&mut self, reason: &str) {
+        let Some((_, group, _)) = &self.membership else { return };
         self.disconnect();
         self.link.epoch.fetch_add(1, Ordering::AcqRel);
         // The other nodes resume their volumes on their own once this node is fenced.
         self.pending_reloads.clear();
-        self.volumes.give_up(reason);
+        self.volumes.fence_clustered_volumes(reason);
         for claim in std::mem::take(&mut *lock(&self.link.claims)).into_values() {
             // If the lockspace is lost, its locks are already gone.
             if let Ok(manager) = self.link.manager() {
@@ -376,7 +376,7 @@ impl SharedVolumesDriver {
 
     /// Fails the requests whose deadline has passed, naming the nodes that have not replied.
     fn fail_expired_requests(&mut self) {
-        let Some((broadcaster, ..)) = &self.machine else { return };
+        let Some((broadcaster, ..)) = &self.membership else { return };
         let now = Instant::now();
         let expired: Vec<u64> =
             self.outstanding.iter().filter(|(_, (_, end))| *end <= now).map(|(number, _)| *number).collect();

@@ -99,15 +99,15 @@ impl VolumeClusterLink {
         *self.group.write().unwrap_or_else(PoisonError::into_inner) = group;
     }
 
-    pub fn may_act(&self) -> bool {
+    pub fn has_lease(&self) -> bool {
         let group = self.group.read().unwrap_or_else(PoisonError::into_inner);
-        group.as_ref().is_some_and(|group| group.may_act())
+        group.as_ref().is_some_and(|group| group.has_lease())
     }
 
     /// Whether the node holds a valid lease, after waiting out a brief suspension.
     pub fn wait_for_valid_lease(&self) -> bool {
         let started = Instant::now();
-        while !self.may_act() {
+        while !self.has_lease() {
             if started.elapsed() >= SUSPENSION_TIMEOUT {
                 return false;
             }

@@ -27,8 +27,10 @@ impl VolumeClusterLink {
         let manager = self.manager()?;
         let other_holders = || {
             let me = manager.me().0;
-            let mut holders =
-                manager.why(lockspace, name).map(|contention| contention.holders).unwrap_or_default();
+            let mut holders = manager
+                .explain_contention(lockspace, name)
+                .map(|contention| contention.holders)
+                .unwrap_or_default();
             holders.retain(|party| (party.node, Some(party.lock)) != (me, own));
             holders
         };
@@ -44,7 +46,7 @@ impl VolumeClusterLink {
             }
         };
         let result = match first {
-            Err(LockManagerError::Busy(_)) if other_holders().iter().any(|party| party.is_lost) => {
+            Err(LockManagerError::Busy(_)) if other_holders().iter().any(|party| party.is_awaiting_fence) => {
                 attempt(&manager, PEER_REPLY_TIMEOUT)
             }
             result => result,

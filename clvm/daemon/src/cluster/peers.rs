@@ -43,7 +43,7 @@ fn lock_names(group: &VolumeGroup, volume: Option<&LogicalVolume>) -> LockName {
 /// Adds the locked object to an error. Only the message of a busy lock, "in use on ...", continues a sentence.
 fn lock_error(object: &str, mut error: VolumeError) -> VolumeError {
     let link = if error.is_busy { "is" } else { "cannot be locked:" };
-    error.words = format!("{object} {link} {}", error.words);
+    error.message = format!("{object} {link} {}", error.message);
     error
 }
 
@@ -126,7 +126,7 @@ impl PeerNodes for ClusterPeers {
         }
     }
 
-    fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+    fn lock_for_change(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
         let (lockspace, _) = lock_names(group, None);
         let acquired = self.0.lock(&(lockspace, format!("C_{}", group.uuid)), Mode::Ex, PEER_REPLY_TIMEOUT);
         let acquired = acquired.map_err(|e| lock_error(&format!("VG {}", group.name), e))?;

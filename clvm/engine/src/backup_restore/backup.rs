@@ -29,16 +29,19 @@ const AREA_BYTES_MIN: u64 = 256 << 20;
 #[serde(rename_all = "snake_case")]
 pub enum MountScope {
     /// No node, because no file system is frozen.
-    Nowhere,
+    #[serde(rename = "nowhere")]
+    NoNode,
     /// Only this node, whose file system is frozen.
-    Here,
+    #[serde(rename = "here")]
+    ThisNode,
     /// Any node, because the file system is frozen on all nodes or the user asked for no freeze.
-    Anywhere,
+    #[serde(rename = "anywhere")]
+    AnyNode,
 }
 
-/// A backup in progress. [`BackupCoordinator::end`] must be called, even after a failure.
+/// A backup in progress. [`BackupCoordinator::finish`] must be called, even after a failure.
 pub struct BackupCoordinator<'a> {
-    turn: CopyLock<'a>,
+    copy_lock: CopyLock<'a>,
     lvm: &'a RunLvmFn<'a>,
     text: VolumeGroup,
     name: String,
@@ -61,7 +64,7 @@ impl<'a> BackupCoordinator<'a> {
         let copy_lock = CopyLock::of(volumes, &vg, name)?;
         let (id, was_active) = (SystemEntropy.next_u64(), volumes.vg_of_active_lv(copy_lock.lv).is_some());
         Ok(BackupCoordinator {
-            turn: copy_lock,
+            copy_lock,
             lvm,
             text: vg,
             name: name.to_owned(),
@@ -73,7 +76,7 @@ impl<'a> BackupCoordinator<'a> {
 
     /// Returns the volume's UUID.
     pub fn uuid(&self) -> Uuid {
-        self.turn.lv
+        self.copy_lock.lv
     }
 
     /// Does all the slow work before the snapshot is taken. `store_bytes` is the size of the snapshot store for all nodes
@@ -86,14 +89,14 @@ impl<'a> BackupCoordinator<'a> {
         store_bytes: Option<u64>,
         mounted: MountScope,
     ) -> Result<SnapshotLayout, VolumeError> {
-        let volumes = self.turn.volumes;
+        let volumes = self.copy_lock.volumes;
         if !self.was_active {
-            self.turn.activate(&self.text, &self.name, api::ClusterActivation::Local, self.lvm)?;
+            self.copy_lock.activate(&self.text, &self.name, api::ClusterActivation::Local, self.lvm)?;
         }
-        let device = volumes.devices.registry().get(&self.turn.device_name()?);
+        let device = volumes.devices.registry().get(&self.copy_lock.device_name()?);
         let size_bytes = device.map_or(0, |device| device.geometry().size_bytes);
         self.remove_snapshot_stores()?;
-        let nodes = self.turn.others.as_ref().map_or_else(|| vec![0], |peers| peers.nodes().1);
+        let nodes = self.copy_lock.peers.as_ref().map_or_else(|| vec![0], |peers| peers.nodes().1);
         // Allow for the records, which take a sixteenth of the store.
         let each = (size_bytes / AREA_SIZE_DIVISOR).max(AREA_BYTES_MIN).min(size_bytes + size_bytes / 8);
         let store = self.create_store(store_bytes, each.saturating_mul(nodes.len() as u64))?;
@@ -103,18 +106,18 @@ impl<'a> BackupCoordinator<'a> {
             nodes: nodes.clone(),
             may_be_mounted,
         };
-        volumes.step(self.turn.lv, &step(mounted != MountScope::Nowhere))?;
-        self.turn.there(step(mounted == MountScope::Anywhere))?;
-        let NodeArea { volume, room: store, layout, .. } = self.share()?;
+        volumes.step(self.copy_lock.lv, &step(mounted != MountScope::NoNode))?;
+        self.copy_lock.run_on_peers(step(mounted == MountScope::AnyNode))?;
+        let NodeArea { volume, cow_store: store, layout, .. } = self.node_area()?;
         let handles = SnapshotHandles::open(volume as Arc<dyn BlockDevice>, store.map(|(_, store)| store));
         let handles = handles.map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
         self.reader = Some((SavedChunkIndex::new(layout), handles));
         Ok(layout)
     }
 
-    fn share(&self) -> Result<NodeArea, VolumeError> {
-        let snapshot = self.turn.volumes.copies.get(self.turn.lv, self.id)?;
-        let share = snapshot.share();
+    fn node_area(&self) -> Result<NodeArea, VolumeError> {
+        let snapshot = self.copy_lock.volumes.copies.get(self.copy_lock.lv, self.id)?;
+        let share = snapshot.node_area();
         snapshot.check(0)?;
         share.ok_or_else(|| VolumeError::new("the volume was deactivated"))
     }
@@ -125,7 +128,7 @@ impl<'a> BackupCoordinator<'a> {
         requested_bytes: Option<u64>,
         default_bytes: u64,
     ) -> Result<Option<String>, VolumeError> {
-        let vg = self.turn.volumes.read_vg_by_name(&self.text.name)?;
+        let vg = self.copy_lock.volumes.read_vg_by_name(&self.text.name)?;
         let (space, extent_bytes) = (ExtentMap::of(&vg), u64::from(vg.extent_size) * 512);
         let usable = vg.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
         let free: u64 = usable.map(|(pv, _)| u64::from(space.free_count(pv))).sum();
@@ -135,22 +138,23 @@ impl<'a> BackupCoordinator<'a> {
             return Ok(None);
         }
         let (name, tag) =
-            (format!("backup_{:08x}", self.id as u32), format!("{STORE_TAG_PREFIX}{}", self.turn.lv));
+            (format!("backup_{:08x}", self.id as u32), format!("{STORE_TAG_PREFIX}{}", self.copy_lock.lv));
         let (extents, quiet) =
             (extents.to_string(), ["-an", "-Zn", "-Wn", "-An", "--setautoactivation", "n"]);
         let args =
             [&["lvcreate", "-l", &extents, "-n", &name, "--addtag", &tag, &vg.name], &quiet[..]].concat();
         (self.lvm)(&args)
-            .map_err(|e| VolumeError { words: format!("cannot create the snapshot store: {e}"), ..e })?;
+            .map_err(|e| VolumeError { message: format!("cannot create the snapshot store: {e}"), ..e })?;
         Ok(Some(name))
     }
 
     /// Removes this volume's snapshot stores, and the stores that failed nodes left behind for other volumes of the VG.
     fn remove_snapshot_stores(&self) -> Result<(), VolumeError> {
-        let volumes = self.turn.volumes;
+        let volumes = self.copy_lock.volumes;
         let vg = volumes.read_vg_by_name(&self.text.name)?;
         for (store, of) in vg.lvs.iter().filter_map(|lv| Some((lv, backup_source_uuid(lv)?))) {
-            let other = (of != self.turn.lv).then(|| CopyLock::take(volumes, &vg, of, Duration::ZERO));
+            let other =
+                (of != self.copy_lock.lv).then(|| CopyLock::acquire(volumes, &vg, of, Duration::ZERO));
             // The previous holder of the copy lock may have removed the store.
             if matches!(other, Some(Err(_)))
                 || other.is_some() && volumes.read_vg_by_name(&vg.name)?.lv(&store.name).is_none()
@@ -162,7 +166,7 @@ impl<'a> BackupCoordinator<'a> {
                 volumes: vec![store.name.clone()],
                 ..DeactivateRequest::default()
             };
-            if self.turn.others.is_some() {
+            if self.copy_lock.peers.is_some() {
                 volumes.deactivate_cluster_wide(&request)?;
             }
             (self.lvm)(&["lvremove", "-f", "-An", &format!("{}/{}", vg.name, store.name)])?;
@@ -175,18 +179,19 @@ impl<'a> BackupCoordinator<'a> {
     ///
     /// # Errors
     /// A node cannot start the snapshot.
-    pub fn take(&self) -> Result<(), VolumeError> {
-        let (copy_lock, group) = (&self.turn, self.text.uuid);
-        let _cluster_guard = copy_lock.others.as_ref().map(|peers| peers.alone(&self.text)).transpose()?;
+    pub fn take_snapshot(&self) -> Result<(), VolumeError> {
+        let (copy_lock, group) = (&self.copy_lock, self.text.uuid);
+        let _cluster_guard =
+            copy_lock.peers.as_ref().map(|peers| peers.lock_for_change(&self.text)).transpose()?;
         let begin = || {
             let _guard = copy_lock.volumes.changes.lock();
             let mut suspended = SuspendedVolumes::default();
-            suspended.add(&self.share()?.volume)?;
-            copy_lock.others.as_ref().map_or(Ok(()), |peers| peers.suspend(group, vec![copy_lock.lv]))?;
-            copy_lock.everywhere(BackupStep::Begin(self.id))
+            suspended.add(&self.node_area()?.volume)?;
+            copy_lock.peers.as_ref().map_or(Ok(()), |peers| peers.suspend(group, vec![copy_lock.lv]))?;
+            copy_lock.run_on_all_nodes(BackupStep::Begin(self.id))
         };
         let begun = begin();
-        let errors = copy_lock.others.as_ref().map(|peers| peers.reload(group)).unwrap_or_default();
+        let errors = copy_lock.peers.as_ref().map(|peers| peers.reload(group)).unwrap_or_default();
         begun.and(errors.first().map_or(Ok(()), |error| Err(VolumeError::new(error))))
     }
 
@@ -198,8 +203,9 @@ impl<'a> BackupCoordinator<'a> {
         self.check_local_snapshot(at)?;
         let (index, handles) =
             self.reader.as_mut().ok_or_else(|| VolumeError::new("the snapshot has not been taken yet"))?;
-        let read =
-            index.read(at, len, &mut |request| handles.volume(request), &mut |request| handles.room(request));
+        let read = index.read(at, len, &mut |request| handles.volume(request), &mut |request| {
+            handles.cow_store_io(request)
+        });
         read.map_err(|e| VolumeError::new(e.to_string()))
     }
 
@@ -208,7 +214,7 @@ impl<'a> BackupCoordinator<'a> {
     /// # Errors
     /// This node's part is invalid.
     pub fn check_local_snapshot(&self, done: u64) -> Result<(), VolumeError> {
-        self.turn.volumes.step(self.turn.lv, &BackupStep::Check { id: self.id, done })
+        self.copy_lock.volumes.step(self.copy_lock.lv, &BackupStep::Check { id: self.id, done })
     }
 
     /// Checks that the snapshot is still valid on all nodes.
@@ -216,21 +222,21 @@ impl<'a> BackupCoordinator<'a> {
     /// # Errors
     /// A node's part is invalid, or its state is unknown.
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
-        let all_nodes = self.turn.everywhere(BackupStep::Check { id: self.id, done });
+        let all_nodes = self.copy_lock.run_on_all_nodes(BackupStep::Check { id: self.id, done });
         // Check locally afterwards: a node that failed instead of replying has invalidated this node's part.
         self.check_local_snapshot(done).and(all_nodes)
     }
 
     /// Ends the backup and restores the previous state. Returns a warning for each step that failed.
-    pub fn end(mut self) -> Vec<String> {
+    pub fn finish(mut self) -> Vec<String> {
         self.reader = None;
-        let ended = self.turn.everywhere(BackupStep::End(self.id));
+        let ended = self.copy_lock.run_on_all_nodes(BackupStep::End(self.id));
         let removed = self.remove_snapshot_stores().map_err(|e| {
             format!("cannot remove the snapshot store, so it remains until the next backup: {e}")
         });
-        let deactivated = if self.was_active { Ok(()) } else { self.turn.deactivate() };
+        let deactivated = if self.was_active { Ok(()) } else { self.copy_lock.deactivate() };
         let deactivated = deactivated.map_err(|e| format!("cannot deactivate the volume on this node: {e}"));
-        [ended.map_err(|e| e.words), removed, deactivated].into_iter().filter_map(Result::err).collect()
+        [ended.map_err(|e| e.message), removed, deactivated].into_iter().filter_map(Result::err).collect()
     }
 }
 

@@ -31,10 +31,10 @@ pub(crate) fn backup_source_uuid(lv: &LogicalVolume) -> Option<Uuid> {
 pub(super) struct CopyLock<'a> {
     pub volumes: &'a VolumeEngine,
     pub lv: Uuid,
-    pub others: Option<Arc<dyn PeerNodes>>,
+    pub peers: Option<Arc<dyn PeerNodes>>,
 }
 
-fn right(lv: Uuid) -> String {
+fn reservation_name(lv: Uuid) -> String {
     format!("copy of {lv}")
 }
 
@@ -44,7 +44,7 @@ impl VolumeEngine {
         let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
         let scan =
             known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.scan_active_vg(known)))?;
-        if scan.named(group).next().is_none() {
+        if scan.groups_named(group).next().is_none() {
             return Err(VolumeError::new(format!(
                 "Volume group \"{group}\" not found; run `vgs` to list the volume groups"
             )));
@@ -60,18 +60,18 @@ impl<'a> CopyLock<'a> {
         if backup_source_uuid(lv).is_some() {
             return Err(VolumeError::new(format!("{}/{name} is the snapshot store of a backup", vg.name)));
         }
-        CopyLock::take(volumes, vg, lv.uuid, CLEANUP_TIMEOUT)
-            .map_err(|e| VolumeError { words: format!("{}/{name}: {e}", vg.name), ..e })
+        CopyLock::acquire(volumes, vg, lv.uuid, CLEANUP_TIMEOUT)
+            .map_err(|e| VolumeError { message: format!("{}/{name}: {e}", vg.name), ..e })
     }
 
-    pub fn take(
+    pub fn acquire(
         volumes: &'a VolumeEngine,
         vg: &VolumeGroup,
         lv: Uuid,
         timeout: Duration,
     ) -> Result<CopyLock<'a>, VolumeError> {
         let (peers, began) = (volumes.retry_after_join(|| volumes.peers_if_clustered(vg))?, Instant::now());
-        while !lock(&volumes.copies.own).insert(lv) {
+        while !lock(&volumes.copies.local_copies).insert(lv) {
             if began.elapsed() >= timeout {
                 return Err(VolumeError::busy(
                     "a backup or restore of this volume is already running on this node",
@@ -79,24 +79,24 @@ impl<'a> CopyLock<'a> {
             }
             std::thread::sleep(LOCK_POLL_INTERVAL);
         }
-        let copy_lock = CopyLock { volumes, lv, others: peers };
-        if copy_lock.others.is_some() {
-            let taken = volumes.around.reserve(&right(lv), timeout);
+        let copy_lock = CopyLock { volumes, lv, peers };
+        if copy_lock.peers.is_some() {
+            let taken = volumes.host.reserve(&reservation_name(lv), timeout);
             taken.map_err(|error| VolumeError::busy(format!("its backup and restore lock is {error}")))?;
         }
         Ok(copy_lock)
     }
 
     /// Runs a step on the other nodes.
-    pub fn there(&self, step: BackupStep) -> Result<(), VolumeError> {
-        let errors = self.others.as_ref().map(|peers| peers.step(self.lv, step)).unwrap_or_default();
+    pub fn run_on_peers(&self, step: BackupStep) -> Result<(), VolumeError> {
+        let errors = self.peers.as_ref().map(|peers| peers.step(self.lv, step)).unwrap_or_default();
         errors.first().map_or(Ok(()), |error| Err(VolumeError::new(error)))
     }
 
     /// Runs a step on all nodes.
-    pub fn everywhere(&self, step: BackupStep) -> Result<(), VolumeError> {
+    pub fn run_on_all_nodes(&self, step: BackupStep) -> Result<(), VolumeError> {
         self.volumes.step(self.lv, &step)?;
-        self.there(step)
+        self.run_on_peers(step)
     }
 
     /// Activates the volume on this node, regardless of its state on other nodes.
@@ -110,12 +110,12 @@ impl<'a> CopyLock<'a> {
         let volumes = self.volumes;
         match volumes.reactivation_request(self.lv) {
             Some(request) if is_clustered(vg) => {
-                volumes.activate(&ActivateRequest { share: mode, ..request })
+                volumes.activate(&ActivateRequest { cluster_activation: mode, ..request })
             }
             Some(_) => Ok(()),
             None if is_clustered(vg) => volumes.activate(&ActivateRequest {
                 volumes: vec![name.to_owned()],
-                share: mode,
+                cluster_activation: mode,
                 ..local_activation_request(&volumes.scan_all_devices()?, vg)?
             }),
             // Use lvchange, because it checks the VG's ownership.
@@ -142,9 +142,9 @@ impl<'a> CopyLock<'a> {
 
 impl Drop for CopyLock<'_> {
     fn drop(&mut self) {
-        if self.others.is_some() {
-            self.volumes.around.give_back(&right(self.lv));
+        if self.peers.is_some() {
+            self.volumes.host.release_reservation(&reservation_name(self.lv));
         }
-        lock(&self.volumes.copies.own).remove(&self.lv);
+        lock(&self.volumes.copies.local_copies).remove(&self.lv);
     }
 }

@@ -26,9 +26,9 @@ const SNAPSHOTS_MAX: usize = 64;
 pub(crate) struct BackupTable {
     snapshots: Mutex<BTreeMap<Uuid, Arc<BackupSnapshot>>>,
     /// The requests that reactivate the volumes which another node is restoring.
-    lent: Mutex<BTreeMap<Uuid, ActivateRequest>>,
+    pending_reactivations: Mutex<BTreeMap<Uuid, ActivateRequest>>,
     /// The volumes that this node is backing up or restoring.
-    pub(super) own: Mutex<BTreeSet<Uuid>>,
+    pub(super) local_copies: Mutex<BTreeSet<Uuid>>,
 }
 
 pub(super) fn by_uuid(vg: &VolumeGroup, lv: Uuid) -> Option<&LogicalVolume> {
@@ -72,8 +72,10 @@ impl BackupTable {
     /// wait for a suspended store would never complete.
     pub fn invalidate_before_suspend(&self, group: &ActiveGroup, volumes: &[Uuid]) {
         for snapshot in self.all().values() {
-            let Some((store, _)) = snapshot.share().and_then(|node_area| node_area.room) else { continue };
-            if group.wanted.contains_key(&store) && (volumes.is_empty() || volumes.contains(&store)) {
+            let Some((store, _)) = snapshot.node_area().and_then(|node_area| node_area.cow_store) else {
+                continue;
+            };
+            if group.requested_lvs.contains_key(&store) && (volumes.is_empty() || volumes.contains(&store)) {
                 snapshot.invalidate_snapshot("the snapshot store was moved or changed");
             }
         }
@@ -87,11 +89,12 @@ impl BackupTable {
         is_unused: &dyn Fn(&str) -> bool,
     ) {
         for (lv, snapshot) in self.all() {
-            let (was, is) = (group.wanted.contains_key(&lv), desired.wanted.contains_key(&lv));
+            let (was, is) = (group.requested_lvs.contains_key(&lv), desired.requested_lvs.contains_key(&lv));
             let extents = |vg| by_uuid(vg, lv).map(LogicalVolume::extents);
-            let store = snapshot.share().and_then(|node_area| node_area.room).map(|(store, _)| store);
+            let store =
+                snapshot.node_area().and_then(|node_area| node_area.cow_store).map(|(store, _)| store);
             let is_disturbed = |store: Uuid| {
-                !desired.wanted.contains_key(&store)
+                !desired.requested_lvs.contains_key(&store)
                     || by_uuid(&group.text, store) != by_uuid(&desired.text, store)
             };
             snapshot.invalidate_snapshot(match (was, is) {
@@ -110,7 +113,7 @@ impl BackupTable {
 impl VolumeEngine {
     /// Returns the VG of an active LV.
     pub(super) fn vg_of_active_lv(&self, lv: Uuid) -> Option<ActiveGroup> {
-        lock(&self.groups).iter().find(|group| group.wanted.contains_key(&lv)).cloned()
+        lock(&self.groups).iter().find(|group| group.requested_lvs.contains_key(&lv)).cloned()
     }
 
     /// Invalidates the clustered snapshots after a node, possibly this one, has joined or left. That node may have overwritten
@@ -122,8 +125,8 @@ impl VolumeEngine {
     /// Returns a status line for each backup for which this node maintains a snapshot.
     pub fn copies(&self) -> Vec<String> {
         let line = |(lv, snapshot): (Uuid, Arc<BackupSnapshot>)| {
-            let name = snapshot.share().and(self.vg_of_active_lv(lv))?.device_name(lv)?;
-            let (done, fill) = snapshot.figures();
+            let name = snapshot.node_area().and(self.vg_of_active_lv(lv))?.device_name(lv)?;
+            let (done, fill) = snapshot.progress_and_usage();
             Some(format!(
                 "{name}, {}% copied, this node's snapshot space is {}% full",
                 done / 100,
@@ -139,10 +142,10 @@ impl VolumeEngine {
     /// The backup or restore cannot continue.
     pub fn step(&self, lv: Uuid, step: &BackupStep) -> Result<(), VolumeError> {
         match step {
-            BackupStep::Prepare { id, room: store, nodes, may_be_mounted } => {
+            BackupStep::Prepare { id, cow_store: store, nodes, may_be_mounted } => {
                 self.prepare((lv, *id), store.as_deref(), nodes, *may_be_mounted)
             }
-            BackupStep::Begin(id) => self.copies.get(lv, *id)?.begin(),
+            BackupStep::Begin(id) => self.copies.get(lv, *id)?.start(),
             BackupStep::Check { id, done } => self.copies.get(lv, *id)?.check(*done),
             BackupStep::End(id) => {
                 self.copies
@@ -162,11 +165,11 @@ impl VolumeEngine {
             BackupStep::TakeOffline => {
                 let Some(request) = self.reactivation_request(lv) else { return Ok(()) };
                 self.deactivate_locally(&request.group, &request.volumes[0])?;
-                lock(&self.copies.lent).insert(lv, request);
+                lock(&self.copies.pending_reactivations).insert(lv, request);
                 Ok(())
             }
-            BackupStep::Return => {
-                let lent = lock(&self.copies.lent).remove(&lv);
+            BackupStep::ReturnToService => {
+                let lent = lock(&self.copies.pending_reactivations).remove(&lv);
                 lent.map_or(Ok(()), |request| self.activate(&request))
             }
         }
@@ -184,7 +187,8 @@ impl VolumeEngine {
 
     pub(super) fn deactivate_locally(&self, group: &str, volume: &str) -> Result<(), VolumeError> {
         let (group, volumes) = (group.to_owned(), vec![volume.to_owned()]);
-        self.deactivate(&DeactivateRequest { group, volumes, is_local: true, is_lost: false }).map(drop)
+        self.deactivate(&DeactivateRequest { group, volumes, is_local: true, is_vg_inaccessible: false })
+            .map(drop)
     }
 
     fn prepare(
@@ -202,7 +206,7 @@ impl VolumeEngine {
         drop(guard);
         let Some(group) = group else { return Ok(()) };
         let name = group.device_name(lv).unwrap_or_default();
-        if let Some(mount) = self.around.mounts(&name).first().filter(|_| !may_be_mounted) {
+        if let Some(mount) = self.host.mounts(&name).first().filter(|_| !may_be_mounted) {
             return Err(VolumeError::new(format!(
                 "this command cannot freeze {mount} on {name}: run it on the node where it is mounted, or use --no-freeze"
             )));
@@ -218,7 +222,7 @@ impl VolumeEngine {
         }
         let gone = || VolumeError::new("the volume was deactivated");
         let group = self.vg_of_active_lv(lv).ok_or_else(gone)?;
-        let device = |lv: Uuid| group.parts.node(lv).map(|node| (lv, Arc::clone(&node.outer)));
+        let device = |lv: Uuid| group.objects.node(lv).map(|node| (lv, Arc::clone(&node.outer)));
         let store = store
             .map(|store| group.text.lv(store).and_then(|store| device(store.uuid)).ok_or_else(gone))
             .transpose()?;
@@ -226,9 +230,9 @@ impl VolumeEngine {
         let layout = SnapshotLayout {
             snapshot: id,
             size_bytes: volume.geometry().size_bytes,
-            room_bytes: store.as_ref().map_or(0, |(_, store)| store.geometry().size_bytes),
+            store_bytes: store.as_ref().map_or(0, |(_, store)| store.geometry().size_bytes),
             areas: nodes.len() as u32,
         };
-        snapshot.prepare(NodeArea { volume, room: store, layout, area })
+        snapshot.prepare(NodeArea { volume, cow_store: store, layout, area })
     }
 }

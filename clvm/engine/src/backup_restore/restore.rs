@@ -11,9 +11,9 @@ use crate::api::{ActivateRequest, ClusterActivation};
 use crate::error::VolumeError;
 use crate::volumes::VolumeEngine;
 
-/// A restore in progress. Once [`RestoreCoordinator::borrow`] has been called, [`RestoreCoordinator::end`] must be called, even after a failure.
+/// A restore in progress. Once [`RestoreCoordinator::borrow`] has been called, [`RestoreCoordinator::finish`] must be called, even after a failure.
 pub struct RestoreCoordinator<'a> {
-    turn: CopyLock<'a>,
+    copy_lock: CopyLock<'a>,
     text: VolumeGroup,
     name: String,
     /// How the volume was active on this node before the restore.
@@ -27,7 +27,7 @@ impl<'a> RestoreCoordinator<'a> {
     ///
     /// # Errors
     /// The VG does not exist.
-    pub fn is_there(volumes: &VolumeEngine, (group, name): (&str, &str)) -> Result<bool, VolumeError> {
+    pub fn volume_exists(volumes: &VolumeEngine, (group, name): (&str, &str)) -> Result<bool, VolumeError> {
         Ok(volumes.read_vg_by_name(group)?.lv(name).is_some())
     }
 
@@ -53,9 +53,9 @@ impl<'a> RestoreCoordinator<'a> {
                  {group}/{name}`"
             )));
         }
-        copy_lock.everywhere(BackupStep::Unused).map_err(|e| VolumeError::busy(e.words))?;
+        copy_lock.run_on_all_nodes(BackupStep::Unused).map_err(|e| VolumeError::busy(e.message))?;
         let before = volumes.reactivation_request(copy_lock.lv);
-        Ok(RestoreCoordinator { turn: copy_lock, text: vg, name: name.to_owned(), before, hidden: None })
+        Ok(RestoreCoordinator { copy_lock, text: vg, name: name.to_owned(), before, hidden: None })
     }
 
     /// Takes the volume out of use on all nodes, and returns its device.
@@ -63,11 +63,11 @@ impl<'a> RestoreCoordinator<'a> {
     /// # Errors
     /// The volume has been opened in the meantime.
     pub fn borrow(&mut self, lvm: &RunLvmFn<'_>) -> Result<Arc<dyn BlockDevice>, VolumeError> {
-        let (volumes, lv) = (self.turn.volumes, self.turn.lv);
-        self.turn.there(BackupStep::TakeOffline).map_err(|e| VolumeError::busy(e.words))?;
-        self.turn.activate(&self.text, &self.name, ClusterActivation::Exclusive, lvm)?;
+        let (volumes, lv) = (self.copy_lock.volumes, self.copy_lock.lv);
+        self.copy_lock.run_on_peers(BackupStep::TakeOffline).map_err(|e| VolumeError::busy(e.message))?;
+        self.copy_lock.activate(&self.text, &self.name, ClusterActivation::Exclusive, lvm)?;
         let _guard = volumes.changes.lock();
-        let (name, gone) = (self.turn.device_name()?, || VolumeError::new("the volume was deactivated"));
+        let (name, gone) = (self.copy_lock.device_name()?, || VolumeError::new("the volume was deactivated"));
         let group = volumes.vg_of_active_lv(lv).ok_or_else(gone)?;
         volumes.check_unused(&group, &[lv])?;
         self.hidden = volumes.devices.registry().remove(&name);
@@ -77,18 +77,21 @@ impl<'a> RestoreCoordinator<'a> {
     }
 
     /// Reactivates the volume on the nodes that had it active. Returns a warning for each step that failed.
-    pub fn end(self) -> Vec<String> {
-        let (volumes, lv) = (self.turn.volumes, self.turn.lv);
+    pub fn finish(self) -> Vec<String> {
+        let (volumes, lv) = (self.copy_lock.volumes, self.copy_lock.lv);
         let guard = volumes.changes.lock();
         let name = volumes.vg_of_active_lv(lv).and_then(|group| group.device_name(lv));
         if let Some((name, device)) = name.zip(self.hidden) {
             // If the volume was renamed in the meantime, it is already in the registry.
             drop(volumes.devices.registry().insert(&name, device));
-            volumes.around.came(&name);
+            volumes.host.device_added(&name);
         }
         drop(guard);
-        let local = self.before.map_or_else(|| self.turn.deactivate(), |before| volumes.activate(&before));
-        let failed = [local, self.turn.there(BackupStep::Return)].into_iter().filter_map(Result::err);
+        let local =
+            self.before.map_or_else(|| self.copy_lock.deactivate(), |before| volumes.activate(&before));
+        let failed = [local, self.copy_lock.run_on_peers(BackupStep::ReturnToService)]
+            .into_iter()
+            .filter_map(Result::err);
         failed.map(|e| format!("cannot restore the volume's previous activation state: {e}")).collect()
     }
 }

@@ -24,7 +24,7 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A thread's handles to a volume and its snapshot store.
 pub(super) struct SnapshotHandles {
     volume: BlockingDevice,
-    room: Option<BlockingDevice>,
+    cow_store: Option<BlockingDevice>,
 }
 
 impl SnapshotHandles {
@@ -34,7 +34,7 @@ impl SnapshotHandles {
     ) -> std::io::Result<SnapshotHandles> {
         Ok(SnapshotHandles {
             volume: BlockingDevice::open(volume)?,
-            room: store.map(|store| BlockingDevice::open(store)).transpose()?,
+            cow_store: store.map(|store| BlockingDevice::open(store)).transpose()?,
         })
     }
 
@@ -42,8 +42,8 @@ impl SnapshotHandles {
         perform_io(&self.volume, request)
     }
 
-    pub fn room(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
-        perform_io(self.room.as_ref().ok_or(IoErrorKind::NoSpace)?, request)
+    pub fn cow_store_io(&self, request: StoreRequest<'_>) -> Result<Buf, IoError> {
+        perform_io(self.cow_store.as_ref().ok_or(IoErrorKind::NoSpace)?, request)
     }
 }
 
@@ -59,7 +59,7 @@ fn perform_io(device: &BlockingDevice, request: StoreRequest<'_>) -> Result<Buf,
 #[derive(Clone, Debug)]
 pub(super) struct NodeArea {
     pub volume: Arc<MappedVolume>,
-    pub room: Option<(Uuid, Arc<MappedVolume>)>,
+    pub cow_store: Option<(Uuid, Arc<MappedVolume>)>,
     pub layout: SnapshotLayout,
     pub area: u32,
 }
@@ -67,14 +67,14 @@ pub(super) struct NodeArea {
 #[derive(Debug, Default)]
 struct SnapshotState {
     /// `None` if the volume is not active on this node, or the snapshot is invalid.
-    share: Option<NodeArea>,
-    spoiled: Option<String>,
+    node_area: Option<NodeArea>,
+    invalid_reason: Option<String>,
     /// The chunks that the backup has not read yet.
     needed: Range<u64>,
-    kept: HashSet<u64>,
+    saved_chunks: HashSet<u64>,
     /// The chunks to save: at most [`BATCH_MAX`] for each waiting write.
-    wanted: BTreeSet<u64>,
-    callers: Vec<ChannelNotifier>,
+    chunks_to_save: BTreeSet<u64>,
+    waiters: Vec<ChannelNotifier>,
     busy_since: Option<Instant>,
     fill: u32,
     /// Stops when [`BackupSnapshot::invalidate_snapshot`] replaces this state.
@@ -88,37 +88,37 @@ pub(super) struct BackupSnapshot {
     /// Other nodes may use the volume.
     pub is_clustered: bool,
     state: Mutex<SnapshotState>,
-    work: Condvar,
+    work_available: Condvar,
 }
 
 impl BackupSnapshot {
     pub fn new(id: u64, is_clustered: bool) -> Arc<BackupSnapshot> {
-        Arc::new(BackupSnapshot { id, is_clustered, state: Mutex::default(), work: Condvar::new() })
+        Arc::new(BackupSnapshot { id, is_clustered, state: Mutex::default(), work_available: Condvar::new() })
     }
 
-    pub fn share(&self) -> Option<NodeArea> {
-        lock(&self.state).share.clone()
+    pub fn node_area(&self) -> Option<NodeArea> {
+        lock(&self.state).node_area.clone()
     }
 
     /// Returns how much of the volume has been read and how full this node's area is, in hundredths of a percent.
-    pub fn figures(&self) -> (u32, u32) {
+    pub fn progress_and_usage(&self) -> (u32, u32) {
         let state = lock(&self.state);
-        (base::share(state.needed.start, state.needed.end.max(1)), state.fill)
+        (base::basis_points(state.needed.start, state.needed.end.max(1)), state.fill)
     }
 
     /// Starts the copy thread and the stall watchdog.
     pub fn prepare(self: &Arc<Self>, node_area: NodeArea) -> Result<(), VolumeError> {
         let mut state = lock(&self.state);
-        if let Some(reason) = &state.spoiled {
+        if let Some(reason) = &state.invalid_reason {
             return Err(VolumeError::new(reason));
         }
         state.needed = 0..node_area.layout.size_bytes.div_ceil(CHUNK_BYTES);
-        state.share = Some(node_area.clone());
+        state.node_area = Some(node_area.clone());
         let me = Arc::clone(self);
-        let body = move || me.copy(&node_area).unwrap_or_else(|e| me.invalidate_snapshot(&e.words));
+        let body = move || me.copy(&node_area).unwrap_or_else(|e| me.invalidate_snapshot(&e.message));
         let me = Arc::clone(self);
         let check = move || {
-            me.spoil_if_stalled();
+            me.invalidate_if_stalled();
             ControlFlow::Continue(())
         };
         let watchdog = task::detach("volume-snapshot", body)
@@ -130,7 +130,7 @@ impl BackupSnapshot {
 
     /// Invalidates the snapshot if a copy stalls. This needs its own thread, because the copy thread and the reader may both hang
     /// on the same disk.
-    fn spoil_if_stalled(&self) {
+    fn invalidate_if_stalled(&self) {
         if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > COPY_STALL_TIMEOUT) {
             self.invalidate_snapshot(&format!(
                 "a disk did not respond for {} s while writes were waiting for it",
@@ -140,8 +140,8 @@ impl BackupSnapshot {
     }
 
     /// Starts preserving the volume's current contents. The volume must be suspended.
-    pub fn begin(self: &Arc<Self>) -> Result<(), VolumeError> {
-        if let Some(node_area) = &lock(&self.state).share {
+    pub fn start(self: &Arc<Self>) -> Result<(), VolumeError> {
+        if let Some(node_area) = &lock(&self.state).node_area {
             node_area.volume.set_guard(Some(Arc::clone(self) as Arc<dyn WriteGuard>));
         }
         self.check(0)
@@ -151,56 +151,61 @@ impl BackupSnapshot {
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
         let mut state = lock(&self.state);
         state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
-        state.spoiled.as_ref().map_or(Ok(()), |reason| Err(VolumeError::new(reason)))
+        state.invalid_reason.as_ref().map_or(Ok(()), |reason| Err(VolumeError::new(reason)))
     }
 
     /// Invalidates the snapshot: stops saving chunks and releases the waiting writes. Only the first reason is kept.
     pub fn invalidate_snapshot(&self, reason: &str) {
         let mut state = lock(&self.state);
-        if state.spoiled.is_some() {
+        if state.invalid_reason.is_some() {
             return;
         }
         let before = std::mem::replace(
             &mut *state,
-            SnapshotState { spoiled: Some(reason.to_owned()), ..SnapshotState::default() },
+            SnapshotState { invalid_reason: Some(reason.to_owned()), ..SnapshotState::default() },
         );
-        if let Some(node_area) = &before.share {
+        if let Some(node_area) = &before.node_area {
             node_area.volume.set_guard(None);
         }
         drop(state);
-        self.work.notify_all();
-        before.callers.iter().for_each(ChannelNotifier::call);
+        self.work_available.notify_all();
+        before.waiters.iter().for_each(ChannelNotifier::notify);
     }
 
     fn copy(&self, node_area: &NodeArea) -> Result<(), VolumeError> {
-        let store = node_area.room.as_ref().map(|(_, store)| Arc::clone(store));
+        let store = node_area.cow_store.as_ref().map(|(_, store)| Arc::clone(store));
         let handles = SnapshotHandles::open(node_area.volume.ungated(), store)
             .map_err(|e| VolumeError::new(format!("cannot open the volume: {e}")))?;
         let mut index = SavedChunkIndex::new(node_area.layout);
         while let Some(chunks) = self.next() {
-            let result =
-                index.keep(node_area.area, &chunks, &mut |request| handles.volume(request), &mut |request| {
-                    handles.room(request)
-                });
+            let result = index.save_chunks(
+                node_area.area,
+                &chunks,
+                &mut |request| handles.volume(request),
+                &mut |request| handles.cow_store_io(request),
+            );
             result.map_err(|e| VolumeError::new(e.to_string()))?;
             let mut state = lock(&self.state);
             (state.busy_since, state.fill) = (None, index.fill(node_area.area));
-            chunks.iter().for_each(|chunk| _ = state.wanted.remove(chunk));
-            state.kept.extend(chunks);
-            let callers = std::mem::take(&mut state.callers);
+            chunks.iter().for_each(|chunk| _ = state.chunks_to_save.remove(chunk));
+            state.saved_chunks.extend(chunks);
+            let callers = std::mem::take(&mut state.waiters);
             drop(state);
-            callers.iter().for_each(ChannelNotifier::call);
+            callers.iter().for_each(ChannelNotifier::notify);
         }
         Ok(())
     }
 
     /// Waits for chunks to save. Returns `None` once the snapshot has ended.
     fn next(&self) -> Option<Vec<u64>> {
-        let is_idle = |state: &mut SnapshotState| state.spoiled.is_none() && state.wanted.is_empty();
-        let mut state =
-            self.work.wait_while(lock(&self.state), is_idle).unwrap_or_else(PoisonError::into_inner);
-        state.busy_since = state.spoiled.is_none().then(Instant::now);
-        state.spoiled.is_none().then(|| state.wanted.iter().copied().take(BATCH_MAX).collect())
+        let is_idle =
+            |state: &mut SnapshotState| state.invalid_reason.is_none() && state.chunks_to_save.is_empty();
+        let mut state = self
+            .work_available
+            .wait_while(lock(&self.state), is_idle)
+            .unwrap_or_else(PoisonError::into_inner);
+        state.busy_since = state.invalid_reason.is_none().then(Instant::now);
+        state.invalid_reason.is_none().then(|| state.chunks_to_save.iter().copied().take(BATCH_MAX).collect())
     }
 }
 
@@ -209,12 +214,13 @@ impl WriteGuard for BackupSnapshot {
         let mut state = lock(&self.state);
         let Range { start, end } = state.needed;
         let chunks = start.max(bytes.start / CHUNK_BYTES)..end.min(bytes.end.div_ceil(CHUNK_BYTES));
-        let missing: Vec<u64> = chunks.filter(|chunk| !state.kept.contains(chunk)).take(BATCH_MAX).collect();
+        let missing: Vec<u64> =
+            chunks.filter(|chunk| !state.saved_chunks.contains(chunk)).take(BATCH_MAX).collect();
         let Some(first) = missing.first() else { return true };
         bytes.start = bytes.start.max(first * CHUNK_BYTES);
-        state.wanted.extend(missing);
-        state.callers.push(caller.clone());
-        self.work.notify_one();
+        state.chunks_to_save.extend(missing);
+        state.waiters.push(caller.clone());
+        self.work_available.notify_one();
         false
     }
 }

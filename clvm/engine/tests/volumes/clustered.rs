@@ -58,10 +58,10 @@ impl clvm_store::Device for SharedDisk {
 #[derive(Default)]
 struct MockPeer {
     other: Mutex<Weak<VolumeEngine>>,
-    place: AtomicU64,
-    is_cut: AtomicBool,
+    position: AtomicU64,
+    is_disconnected: AtomicBool,
     /// The volumes that were suspended on the other node.
-    held: Mutex<Vec<Uuid>>,
+    suspended: Mutex<Vec<Uuid>>,
     /// The volumes that this node has locked, and whether each lock is exclusive.
     locks: Mutex<BTreeMap<Uuid, bool>>,
     /// Runs while this node acquires its next lock.
@@ -70,7 +70,7 @@ struct MockPeer {
 
 impl MockPeer {
     fn next(&self) -> u64 {
-        self.place.fetch_add(1, Ordering::Relaxed) + 1
+        self.position.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     fn other(&self) -> Arc<VolumeEngine> {
@@ -88,16 +88,16 @@ impl PeerNodes for MockPeer {
     }
 
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {
-        self.held.lock().unwrap().extend(&volumes);
-        self.other().hold(group, &volumes, self.next())?;
-        match self.is_cut.load(Ordering::Relaxed) {
+        self.suspended.lock().unwrap().extend(&volumes);
+        self.other().suspend_for_peer(group, &volumes, self.next())?;
+        match self.is_disconnected.load(Ordering::Relaxed) {
             true => Err(VolumeError::new("node 2 is not responding")),
             false => Ok(()),
         }
     }
 
     fn reload(&self, group: Uuid) -> Vec<String> {
-        self.other().reload(group, self.next()).err().map(|e| e.words).into_iter().collect()
+        self.other().reload(group, self.next()).err().map(|e| e.message).into_iter().collect()
     }
 
     fn claim(
@@ -119,14 +119,14 @@ impl PeerNodes for MockPeer {
     }
 
     fn activate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        self.other().activate_for_peer(group, volumes).err().map(|e| e.words).into_iter().collect()
+        self.other().activate_for_peer(group, volumes).err().map(|e| e.message).into_iter().collect()
     }
 
     fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        self.other().deactivate_for_peer(group, volumes).err().map(|e| e.words).into_iter().collect()
+        self.other().deactivate_for_peer(group, volumes).err().map(|e| e.message).into_iter().collect()
     }
 
-    fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+    fn lock_for_change(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
         self.lock(group)
     }
 
@@ -152,7 +152,7 @@ impl NodePair {
         let test_dirs = [TestDir::new(), TestDir::new()];
         // Do not scan the devices of the host that runs the test.
         for test_dir in &test_dirs {
-            test_dir.put("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
+            test_dir.write_file("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
         }
         let host = [(); 2].map(|()| Arc::<MockVolumeHost>::default());
         let nodes = [0, 1].map(|node| {
@@ -270,18 +270,18 @@ fn change_is_refused_if_a_node_cannot_apply_it() {
     pair.change(0, linear("one", 4)).unwrap();
     pair.change(0, linear("two", 4)).unwrap();
     (0..2).for_each(|node| pair.activate(node, "two"));
-    assert!(pair.nodes[0].2.held.lock().unwrap().is_empty(), "a new volume must not suspend any I/O");
-    pair.nodes[0].2.is_cut.store(true, Ordering::Relaxed);
+    assert!(pair.nodes[0].2.suspended.lock().unwrap().is_empty(), "a new volume must not suspend any I/O");
+    pair.nodes[0].2.is_disconnected.store(true, Ordering::Relaxed);
     let before = pair.group.clone();
     let gone = pair.change(0, |group, _| remove::remove(group, "one"));
-    assert_eq!(gone.unwrap_err().words, "node 2 is not responding");
-    assert!(pair.nodes[1].1.held().is_empty(), "the other node must resume I/O");
-    pair.nodes[0].2.is_cut.store(false, Ordering::Relaxed);
+    assert_eq!(gone.unwrap_err().message, "node 2 is not responding");
+    assert!(pair.nodes[1].1.suspended_vgs().is_empty(), "the other node must resume I/O");
+    pair.nodes[0].2.is_disconnected.store(false, Ordering::Relaxed);
     assert_eq!(pair.group, before);
     pair.change(0, |group, _| remove::remove(group, "one")).unwrap();
     // Outside a cluster, the node cannot know what the other nodes are doing.
     pair.nodes[0].1.set_peer_nodes(None);
-    let alone = pair.change(0, linear("three", 1)).unwrap_err().words;
+    let alone = pair.change(0, linear("three", 1)).unwrap_err().message;
     assert!(alone.contains("not in a cluster"), "{alone}");
 }
 
@@ -308,11 +308,11 @@ fn commands_wait_for_node_to_join_cluster() {
     // A node that fails to join reports why, and does not claim to have notified the others.
     pair.nodes[0].1.set_peer_nodes(None);
     let refused = pair.change(0, linear("two", 1)).unwrap_err();
-    assert_eq!(refused.words, "VG vg is clustered, but this node has no quorum");
+    assert_eq!(refused.message, "VG vg is clustered, but this node has no quorum");
     let deactivation = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
     let refused = pair.nodes[0].1.deactivate_cluster_wide(&deactivation).unwrap_err();
     assert_eq!(
-        refused.words,
+        refused.message,
         "VG vg: cannot deactivate its volumes on the other nodes: this node has no quorum"
     );
     assert_eq!(is_active(&pair), [false, true]);
@@ -328,7 +328,7 @@ const CLUSTER_LVM_CONF: &str = "devices { scan = [] }\nglobal { locking_type = 3
 fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
-    pair.test_dirs[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
+    pair.test_dirs[1].write_file("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
     let (registry, volumes, peer) = pair.nodes[1].clone();
     volumes.run_boot_activation(&mut BootActivation::default());
     let left = volumes
@@ -346,7 +346,7 @@ fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
 fn backing_disk_of_pending_replicated_device_is_not_activated() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
-    pair.test_dirs[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
+    pair.test_dirs[1].write_file("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
     let volumes = &pair.nodes[1].1;
     for (configured_backing_disks, active) in
         [(Ok(vec![DISK.to_owned()]), 0), (Err("drbd.conf: line 3".to_owned()), 0), (Ok(Vec::new()), 1)]
@@ -373,7 +373,7 @@ fn snapshot_is_refused_while_origin_is_active_on_two_nodes() {
         create_snapshot(group, &request, context)
     };
     let refused = pair.change(0, snapshot).unwrap_err();
-    assert!(refused.is_busy && refused.words.contains("in use on the other node"), "{refused}");
+    assert!(refused.is_busy && refused.message.contains("in use on the other node"), "{refused}");
     pair.nodes[1]
         .1
         .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
@@ -390,11 +390,14 @@ fn volume_in_use_on_another_node_cannot_be_removed_or_reduced() {
     let reduce =
         |group: &VolumeGroup, _: &mut ChangeContext<'_>| clvm_volume::resize::reduce(group, "one", 1, None);
     let refused = [pair.change(0, remove).unwrap_err(), pair.change(0, reduce).unwrap_err()];
-    assert!(refused.iter().all(|e| e.is_busy && e.words.contains("in use on the other node")), "{refused:?}");
+    assert!(
+        refused.iter().all(|e| e.is_busy && e.message.contains("in use on the other node")),
+        "{refused:?}"
+    );
     let text = String::new();
     let (group, from, devices) = (pair.group.uuid.to_string(), pair.group.seqno, pair.devices());
     let gone = pair.nodes[0].1.commit(&CommitRequest { group, from, text, devices }).unwrap_err();
-    assert!(gone.words.contains("in use on the other node"), "{gone}");
+    assert!(gone.message.contains("in use on the other node"), "{gone}");
     assert!(pair.nodes[0].2.locks.lock().unwrap().is_empty(), "the refused changes left a lock behind");
     // The node that uses the volume may reduce and remove it.
     pair.change(1, reduce).unwrap();
@@ -419,7 +422,8 @@ fn refused_exclusive_activation_keeps_all_existing_locks() {
     assert_eq!(before.values().collect::<Vec<_>>(), [&false; 2]);
     let volumes = vec!["one".to_owned(), "two".to_owned()];
     let (group, devices, share) = ("vg".to_owned(), pair.devices(), ClusterActivation::Exclusive);
-    let request = ActivateRequest { group, volumes, devices, share, ..ActivateRequest::default() };
+    let request =
+        ActivateRequest { group, volumes, devices, cluster_activation: share, ..ActivateRequest::default() };
     assert!(pair.nodes[0].1.activate(&request).unwrap_err().is_busy);
     assert_eq!(*pair.nodes[0].2.locks.lock().unwrap(), before);
     pair.nodes[1]
@@ -438,7 +442,13 @@ fn exclusive_lock_is_weakened_only_after_the_volume_is_recorded_as_shared() {
     let activate = |share| {
         let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
         engine
-            .activate(&ActivateRequest { group, volumes, devices, share, ..ActivateRequest::default() })
+            .activate(&ActivateRequest {
+                group,
+                volumes,
+                devices,
+                cluster_activation: share,
+                ..ActivateRequest::default()
+            })
             .unwrap();
     };
     activate(ClusterActivation::Exclusive);
@@ -455,17 +465,17 @@ fn late_reload_does_not_resume_next_change() {
     pair.activate(1, "one");
     let (volumes, group) = (&pair.nodes[1].1, pair.group.uuid);
     // A late reload: the cluster may have stopped waiting for its sender, and the next change has already begun.
-    volumes.hold(group, &[], 105).unwrap();
+    volumes.suspend_for_peer(group, &[], 105).unwrap();
     volumes.reload(group, 104).unwrap();
-    assert_eq!(volumes.held(), ["vg"]);
+    assert_eq!(volumes.suspended_vgs(), ["vg"]);
     volumes.reload(group, 106).unwrap();
-    assert_eq!(volumes.held(), Vec::<String>::new());
+    assert_eq!(volumes.suspended_vgs(), Vec::<String>::new());
     // A suspend request that arrives after its change has finished.
-    volumes.hold(group, &[], 103).unwrap();
-    assert_eq!(volumes.held(), Vec::<String>::new());
-    volumes.mark_holds_returned(106);
-    volumes.hold(group, &[], 107).unwrap();
-    assert_eq!(volumes.held(), ["vg"]);
+    volumes.suspend_for_peer(group, &[], 103).unwrap();
+    assert_eq!(volumes.suspended_vgs(), Vec::<String>::new());
+    volumes.mark_suspends_processed(106);
+    volumes.suspend_for_peer(group, &[], 107).unwrap();
+    assert_eq!(volumes.suspended_vgs(), ["vg"]);
 }
 
 #[test]
@@ -482,7 +492,7 @@ fn read_only_observer_can_read_pv_metadata_but_not_data() {
         fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
             let (device, len) = (self.1.to_owned(), bytes.len() as u64);
             let piece = DeviceRange { device, offset, bytes: len, data: String::new() };
-            let data = self.0.read_metadata(&piece).map_err(|e| io::Error::other(e.words))?.data;
+            let data = self.0.read_metadata(&piece).map_err(|e| io::Error::other(e.message))?.data;
             for (at, byte) in bytes.iter_mut().enumerate() {
                 *byte = u8::from_str_radix(&data[2 * at..2 * at + 2], 16).unwrap();
             }
@@ -501,7 +511,8 @@ fn read_only_observer_can_read_pv_metadata_but_not_data() {
     BlockingDevice::open(Arc::clone(&plain)).unwrap().write(0, &[7; 4096], true).unwrap();
     assert!(pair.nodes[0].0.insert("/dev/plain", plain).is_ok());
     let view = |name| View(Arc::clone(&pair.nodes[0].1), name);
-    let found = clvm_store::look(vec![Arc::new(view(DISK))], clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
+    let found =
+        clvm_store::scan_selected(vec![Arc::new(view(DISK))], clvm_store::scanner::DEVICE_SCAN_TIMEOUT);
     assert_eq!(found.group(pair.group.uuid).unwrap().group.lvs.len(), 1);
     let read = |name, offset: u64| {
         let mut bytes = [1; 512];
@@ -521,10 +532,10 @@ fn fenced_node_stops_writing() {
     pair.activate(1, "one");
     let user = BlockingDevice::open(pair.device(1, "one")).unwrap();
     user.write(0, &[1; 4096], true).unwrap();
-    pair.nodes[1].1.give_up("this node was fenced");
+    pair.nodes[1].1.fence_clustered_volumes("this node was fenced");
     assert!(user.write(0, &[2; 4096], true).is_err());
     assert!(pair.nodes[1].0.get("/dev/vg/one").is_none());
-    let awaited = pair.nodes[1].1.awaited();
+    let awaited = pair.nodes[1].1.awaiting_reactivation();
     assert_eq!(awaited, [("/dev/vg/one".to_owned(), "this node was fenced".to_owned())]);
     pair.activate(0, "one");
     assert_eq!(BlockingDevice::open(pair.device(0, "one")).unwrap().read(0, 4096).unwrap()[..], [1; 4096]);
@@ -541,14 +552,15 @@ fn volume_activated_during_self_fencing_is_also_released() {
     let (tell, active_volume) = std::sync::mpsc::channel();
     let meanwhile = move || {
         let user = BlockingDevice::open(first).unwrap();
-        tell.send(std::thread::spawn(move || volumes.give_up("this node was fenced"))).unwrap();
+        tell.send(std::thread::spawn(move || volumes.fence_clustered_volumes("this node was fenced")))
+            .unwrap();
         while user.write(0, &[1; 4096], true).is_ok() {}
     };
     *pair.nodes[1].2.meanwhile.lock().unwrap() = Some(Box::new(meanwhile));
     pair.activate(1, "two");
     active_volume.recv().unwrap().join().unwrap();
     assert!(pair.nodes[1].0.get("/dev/vg/two").is_none() && pair.nodes[1].1.list().is_empty());
-    assert_eq!(pair.nodes[1].1.awaited().len(), 2);
+    assert_eq!(pair.nodes[1].1.awaiting_reactivation().len(), 2);
 }
 
 #[test]
@@ -557,7 +569,13 @@ fn activation_mode_determines_nodes_where_volume_is_active() {
     pair.change(0, linear("one", 4)).unwrap();
     let request = |share| {
         let (group, volumes) = ("vg".to_owned(), vec!["one".to_owned()]);
-        ActivateRequest { group, volumes, devices: pair.devices(), share, ..ActivateRequest::default() }
+        ActivateRequest {
+            group,
+            volumes,
+            devices: pair.devices(),
+            cluster_activation: share,
+            ..ActivateRequest::default()
+        }
     };
     let is_active = || [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
     let deactivation = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
@@ -576,7 +594,7 @@ fn activation_mode_determines_nodes_where_volume_is_active() {
 
 impl NodePair {
     /// Renames the disk on each node to that node's entry in `names`.
-    fn reach_by(&self, names: [&str; 2]) -> [BTreeMap<String, String>; 2] {
+    fn rename_disk(&self, names: [&str; 2]) -> [BTreeMap<String, String>; 2] {
         [0, 1].map(|node| {
             let registry = &self.nodes[node].0;
             let disk = registry.remove(DISK).unwrap();
@@ -615,9 +633,9 @@ impl NodePair {
 fn nbd_export_is_refused_as_pv_of_clustered_group() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
-    let [export, image] = pair.reach_by(["nbd://store1/pv", "rbd:disks/pv"]);
+    let [export, image] = pair.rename_disk(["nbd://store1/pv", "rbd:disks/pv"]);
     let is_refused =
-        |done: Result<(), VolumeError>| done.unwrap_err().words.contains("for one node at a time");
+        |done: Result<(), VolumeError>| done.unwrap_err().message.contains("for one node at a time");
     assert!(is_refused(pair.activate_by(0, &export)));
     assert!(is_refused(pair.set_clustered(&export, true)));
     pair.set_clustered(&export, false).unwrap();
@@ -633,12 +651,12 @@ fn unclustered_volume_on_remote_disk_is_active_on_one_node_only() {
     ] {
         let mut pair = NodePair::new();
         pair.change(0, linear("one", 4)).unwrap();
-        let [first, second] = pair.reach_by(names);
+        let [first, second] = pair.rename_disk(names);
         pair.set_clustered(&first, false).unwrap();
         pair.activate_by(0, &first).unwrap();
         let lock_name = pair.host[0].locks.lock().unwrap().first().cloned();
-        *pair.host[1].taken.lock().unwrap() = Some(lock_name.expect("the first node holds a lock"));
+        *pair.host[1].held_by_peer.lock().unwrap() = Some(lock_name.expect("the first node holds a lock"));
         let refused = pair.activate_by(1, &second).unwrap_err();
-        assert_eq!(refused.words, "Logical volume vg/one is in use on node 2");
+        assert_eq!(refused.message, "Logical volume vg/one is in use on node 2");
     }
 }

@@ -37,7 +37,7 @@ fn activation_reports_undersized_disk_until_it_grows() {
     let disk = File::options().write(true).open(&node.disks[0]).unwrap();
     disk.set_len(15 * MIB).unwrap();
     node.activate("vgx", &["first"]).unwrap();
-    let refused = node.activate("vgx", &["last"]).unwrap_err().words;
+    let refused = node.activate("vgx", &["last"]).unwrap_err().message;
     let words =
         format!("vgx/last ends at byte {} of {}, which has only {} bytes", 17 * MIB, node.disks[0], 15 * MIB);
     assert!(refused.contains(&words), "{refused}");
@@ -66,17 +66,22 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
     node.create("vgx");
     let group = node.change("vgx", linear("home", 1));
     node.activate("vgx", &["home"]).unwrap();
-    let copy = node.test_dir.put("copy", std::fs::read(&node.disks[0]).unwrap());
+    let copy = node.test_dir.write_file("copy", std::fs::read(&node.disks[0]).unwrap());
     let user = node.open("/dev/vgx/home");
     user.write(0, &[7; 4096], true).unwrap();
     node.disks[0] = copy.to_str().unwrap().to_owned();
     let next = clvm_volume::group::tag_group(&group, &["tag"], &[]).unwrap();
-    let refused = node.commit(group.seqno, &next).unwrap_err().words;
+    let refused = node.commit(group.seqno, &next).unwrap_err().message;
     assert!(refused.contains("copy is another disk with that UUID"), "{refused}");
     for share in [ClusterActivation::Automatic, ClusterActivation::Same] {
         let (group, volumes) = ("vgx".to_owned(), vec!["home".to_owned()]);
-        let request =
-            ActivateRequest { group, volumes, devices: node.devices(), share, ..ActivateRequest::default() };
+        let request = ActivateRequest {
+            group,
+            volumes,
+            devices: node.devices(),
+            cluster_activation: share,
+            ..ActivateRequest::default()
+        };
         node.volumes.activate(&request).unwrap_err();
     }
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
@@ -103,7 +108,7 @@ fn change_that_lost_a_race_zeroes_nothing() {
     let (group, text) = (late.uuid.to_string(), late.print(&CreationInfo::default(), TextFormat::Disk));
     let commit = CommitRequest { group, from: planned_from.seqno, text, devices: node.devices() };
     let zero = clvm_store::zeroing::new_metadata_volumes(&planned_from, &late);
-    let refused = node.volumes.commit_zeroing(&commit, &zero).unwrap_err().words;
+    let refused = node.volumes.commit_zeroing(&commit, &zero).unwrap_err().message;
     assert!(refused.contains("reread the metadata"), "{refused}");
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
 }
@@ -114,11 +119,12 @@ fn read_only_volume_list_holds_across_a_restart_until_a_refresh() {
     node.create("vgx");
     node.change("vgx", linear("listed", 1));
     node.change("vgx", linear("other", 1));
-    node.test_dir.put("/etc/lvm/lvm.conf", "activation { read_only_volume_list = [ \"vgx/listed\" ] }");
+    node.test_dir
+        .write_file("/etc/lvm/lvm.conf", "activation { read_only_volume_list = [ \"vgx/listed\" ] }");
     node.activate("vgx", &["listed", "other"]).unwrap();
     let is_writable = |node: &TestNode, name: &str| node.open(name).write(0, &[1; 512], true).is_ok();
     assert!(!is_writable(&node, "/dev/vgx/listed") && is_writable(&node, "/dev/vgx/other"));
-    node.test_dir.put("/etc/lvm/lvm.conf", "");
+    node.test_dir.write_file("/etc/lvm/lvm.conf", "");
     node.restart();
     assert!(!is_writable(&node, "/dev/vgx/listed"));
     let (group, volumes) = ("vgx".to_owned(), vec!["listed".to_owned()]);
@@ -126,7 +132,7 @@ fn read_only_volume_list_holds_across_a_restart_until_a_refresh() {
         .activate(&ActivateRequest {
             group,
             volumes,
-            share: ClusterActivation::Same,
+            cluster_activation: ClusterActivation::Same,
             ..ActivateRequest::default()
         })
         .unwrap();

@@ -6,7 +6,7 @@ use clvm_metadata::vg::SegmentArea;
 use clvm_volume::create::{CreateLv, LvLayout, create};
 use clvm_volume::group::tag_group;
 use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, begin};
+use clvm_volume::pvmove::{PvMoveRequest, start_move};
 use clvm_volume::resize::{ExtendLv, extend};
 use clvm_volume::{ChangeContext, SizeSpec, remove, rename};
 use plinth_clvm_engine::ReplicatedDevice;
@@ -18,7 +18,7 @@ use crate::writer::{BackgroundWriter, is_full_of};
 fn volume_can_be_created_used_and_removed() {
     let mut node = TestNode::new(&[24, 24]);
     let group = node.create("vgx");
-    assert_eq!(node.commit(0, &group).unwrap_err().words.matches("seqno 1").count(), 1);
+    assert_eq!(node.commit(0, &group).unwrap_err().message.matches("seqno 1").count(), 1);
     node.change("vgx", |group, context| {
         let layout = LvLayout::Striped { stripes: 2, stripe_size: 128 };
         create(
@@ -27,18 +27,18 @@ fn volume_can_be_created_used_and_removed() {
             context,
         )
     });
-    assert!(node.activate("vgx", &["none"]).unwrap_err().words.contains("Failed to find logical volume"));
+    assert!(node.activate("vgx", &["none"]).unwrap_err().message.contains("Failed to find logical volume"));
     node.activate("vgx", &["str"]).unwrap();
     let user = node.open("/dev/vgx/str");
     user.write(65536 - 512, &[7; 1024], true).unwrap();
     assert_eq!(node.active("str").users, Vec::<String>::new());
     // An open volume cannot be deactivated or removed.
     let refused = node.deactivate("vgx").unwrap_err();
-    assert!(refused.is_busy && refused.words.contains("is used by an open handle"), "{refused}");
+    assert!(refused.is_busy && refused.message.contains("is used by an open handle"), "{refused}");
     assert_eq!(user.read(65536 - 512, 1024).unwrap()[..], [7; 1024]);
     drop(user);
     node.host.users.lock().unwrap().push(("/dev/vgx/str".into(), "iqn.x LUN 1".into()));
-    assert!(node.deactivate("vgx").unwrap_err().words.contains("iqn.x LUN 1"));
+    assert!(node.deactivate("vgx").unwrap_err().message.contains("iqn.x LUN 1"));
     let group = node.group("vgx");
     let gone = remove::remove(&group, "str").unwrap();
     assert!(node.commit(group.seqno, &gone).unwrap_err().is_busy);
@@ -57,10 +57,13 @@ fn backing_disk_of_replicated_device_is_not_a_pv() {
     let link = node.test_dir.path("link");
     std::os::unix::fs::symlink(&node.disks[0], &link).unwrap();
     let below = vec![link.to_str().unwrap().to_owned()];
-    *node.host.stacked.lock().unwrap() =
-        vec![ReplicatedDevice { name: "/dev/drbd0".into(), below: below.clone(), passed_over: None }];
+    *node.host.stacked.lock().unwrap() = vec![ReplicatedDevice {
+        name: "/dev/drbd0".into(),
+        backing_devices: below.clone(),
+        skip_reason: None,
+    }];
     let listed = node.volumes.devices();
-    assert_eq!((listed.len(), &listed[0].name, listed[0].is_below), (1, &below[0], true));
+    assert_eq!((listed.len(), &listed[0].name, listed[0].is_underlying), (1, &below[0], true));
     let next = tag_group(&group, &["x"], &[]).unwrap();
     node.commit(group.seqno, &next).unwrap();
     let seqno = |pv: Option<FoundPv>| {
@@ -68,7 +71,7 @@ fn backing_disk_of_replicated_device_is_not_a_pv() {
         VolumeGroup::parse(&text).unwrap().0.seqno
     };
     // The commit skips the backing disk, because the replication peer would not receive writes made directly to it.
-    assert_eq!(node.look().found.into_iter().map(seqno).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(node.scan().pvs.into_iter().map(seqno).collect::<Vec<_>>(), [1, 2]);
 }
 
 #[test]
@@ -105,7 +108,7 @@ fn io_continues_while_volume_is_extended_and_moved() {
     assert_eq!(node.registry.get("/dev/vgx/lin").unwrap().geometry().size_bytes, 16 * MIB);
     node.change("vgx", |group, context| {
         let from = (0, std::iter::once(0..100).collect());
-        begin(
+        start_move(
             group,
             &PvMoveRequest { from, lv: None, choice: PvSelection::all(group), allocation: None },
             context,
@@ -116,11 +119,11 @@ fn io_continues_while_volume_is_extended_and_moved() {
     node.start_background_worker();
     node.until("the move has finished", |node| node.group("vgx").lv("pvmove0").is_none());
     let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
-    let round = writer.end();
+    let round = writer.stop();
     let is_left = |lv: &clvm_metadata::LogicalVolume| {
         lv.segments
             .iter()
-            .flat_map(|segment| segment.parts())
+            .flat_map(|segment| segment.areas())
             .any(|part| matches!(part, SegmentArea::Pv { pv: 0, .. }))
     };
     assert!(!group.lvs.iter().any(is_left), "some extents are still on the first PV");
@@ -153,7 +156,7 @@ fn failed_commit_leaves_volume_unchanged() {
     next.seqno = group.seqno;
     assert!(node.commit(group.seqno, &next).is_err());
     let next = extended(&group);
-    assert!(node.commit(group.seqno - 1, &next).unwrap_err().words.contains("reread the metadata"));
+    assert!(node.commit(group.seqno - 1, &next).unwrap_err().message.contains("reread the metadata"));
     assert_eq!(node.registry.get("/dev/vgx/lin").unwrap().geometry().size_bytes, 4 * MIB);
     node.open("/dev/vgx/lin").write(4096, &[6; 4096], true).unwrap();
     node.commit(group.seqno, &next).unwrap();
@@ -191,7 +194,7 @@ fn volumes_reactivate_after_restart_once_their_pvs_appear() {
     std::fs::rename(&path, &away).unwrap();
     node.restart();
     assert_eq!(node.registry.names(), ["/dev/vgx/one"], "a volume needs only its own PVs");
-    let awaited = node.volumes.awaited();
+    let awaited = node.volumes.awaiting_reactivation();
     assert!(awaited.len() == 1 && awaited[0].0 == "/dev/vgx/two", "{awaited:?}");
     node.restart();
     std::fs::rename(&away, &path).unwrap();

@@ -12,7 +12,7 @@ use clvm_metadata::label::PvLayout;
 use clvm_metadata::text::TextFormat;
 use clvm_metadata::vg::CreationInfo;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, look};
+use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, scan_selected};
 use clvm_volume::group::{CreateGroup, NewPv, create_group};
 use clvm_volume::{ChangeContext, ChangeResult};
 use plinth_clvm_engine::api::{ActivateRequest, ActiveVolume, CommitRequest, DeactivateRequest};
@@ -32,9 +32,9 @@ pub struct MockVolumeHost {
     pub events: Mutex<Vec<String>>,
     pub stacked: Mutex<Vec<ReplicatedDevice>>,
     pub configured_backing_disks: Mutex<Option<Result<Vec<String>, String>>>,
-    /// The locks that this node holds. Another node holds every lock whose name contains `taken`.
+    /// The locks that this node holds. Another node holds every lock whose name contains `held_by_peer`.
     pub locks: Mutex<BTreeSet<String>>,
-    pub taken: Mutex<Option<String>>,
+    pub held_by_peer: Mutex<Option<String>>,
     /// Runs the next time that the node waits for the other nodes or for a lock.
     pub meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// If the node is in a cluster, the reason why the other nodes cannot be reached.
@@ -63,7 +63,7 @@ impl VolumeHost for MockVolumeHost {
             .map_err(HostError::from)
     }
 
-    fn meet(&self, timeout: Duration) -> Result<bool, JoinError> {
+    fn wait_for_join(&self, timeout: Duration) -> Result<bool, JoinError> {
         if self.wait(timeout) {
             return Ok(true);
         }
@@ -72,7 +72,7 @@ impl VolumeHost for MockVolumeHost {
 
     fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {
         self.wait(timeout);
-        let taken = self.taken.lock().unwrap().clone();
+        let taken = self.held_by_peer.lock().unwrap().clone();
         if taken.as_ref().is_some_and(|part| name.contains(part)) {
             return Err("in use on node 2".into());
         }
@@ -80,7 +80,7 @@ impl VolumeHost for MockVolumeHost {
         Ok(())
     }
 
-    fn give_back(&self, name: &str) {
+    fn release_reservation(&self, name: &str) {
         self.locks.lock().unwrap().remove(name);
     }
 
@@ -89,13 +89,13 @@ impl VolumeHost for MockVolumeHost {
         users.iter().filter(|(device, _)| device == name).map(|(_, user)| user.clone()).collect()
     }
 
-    fn let_go(&self, _: &str) {}
+    fn device_removing(&self, _: &str) {}
 
-    fn came(&self, name: &str) {
+    fn device_added(&self, name: &str) {
         self.events.lock().unwrap().push(format!("+{name}"));
     }
 
-    fn went(&self, name: &str) {
+    fn device_removed(&self, name: &str) {
         self.events.lock().unwrap().push(format!("-{name}"));
     }
 
@@ -116,7 +116,7 @@ pub struct TestNode {
 
 impl Drop for TestNode {
     fn drop(&mut self) {
-        self.end();
+        self.shut_down();
     }
 }
 
@@ -126,7 +126,7 @@ impl TestNode {
         let (test_dir, mut random) = (TestDir::new(), SeededRandom::new(3));
         let mut disks = Vec::new();
         for (number, mib) in sizes.iter().enumerate() {
-            let path = test_dir.put(&format!("disk{number}"), "");
+            let path = test_dir.write_file(&format!("disk{number}"), "");
             File::options().write(true).open(&path).unwrap().set_len(mib * MIB).unwrap();
             let device = clvm_store::open(&path).unwrap();
             clvm_store::pv::create(&*device, Uuid::random(&mut random), None, &PvLayout::default()).unwrap();
@@ -142,33 +142,33 @@ impl TestNode {
         self.maintenance_worker = Some(self.volumes.start_background_worker().unwrap());
     }
 
-    fn end(&mut self) {
+    fn shut_down(&mut self) {
         drop(self.maintenance_worker.take());
         self.volumes.stop();
     }
 
     /// Simulates a daemon restart.
     pub fn restart(&mut self) {
-        self.end();
+        self.shut_down();
         self.registry = Arc::default();
         self.volumes = start(&self.test_dir, &self.registry, &self.host);
         self.volumes.restore();
     }
 
-    pub fn look(&self) -> ScanResult {
-        look(
+    pub fn scan(&self) -> ScanResult {
+        scan_selected(
             self.disks.iter().filter_map(|path| clvm_store::open(&PathBuf::from(path)).ok()).collect(),
             DEVICE_SCAN_TIMEOUT,
         )
     }
 
     pub fn group(&self, name: &str) -> VolumeGroup {
-        self.look().named(name).next().unwrap().group.clone()
+        self.scan().groups_named(name).next().unwrap().group.clone()
     }
 
     pub fn devices(&self) -> std::collections::BTreeMap<String, String> {
-        let looked = self.look();
-        let pvs = looked.devices.iter().zip(&looked.found);
+        let looked = self.scan();
+        let pvs = looked.devices.iter().zip(&looked.pvs);
         pvs.filter_map(|(device, pv)| Some((pv.as_ref()?.label.uuid.to_string(), device.name().to_owned())))
             .collect()
     }
@@ -185,8 +185,8 @@ impl TestNode {
 
     /// Creates a group from all PVs.
     pub fn create(&mut self, name: &str) -> VolumeGroup {
-        let looked = self.look();
-        let pvs = looked.devices.iter().zip(&looked.found);
+        let looked = self.scan();
+        let pvs = looked.devices.iter().zip(&looked.pvs);
         let pvs: Vec<NewPv> =
             pvs.map(|(device, pv)| NewPv::of(&pv.as_ref().unwrap().label, device.name())).collect();
         let mut context = ChangeContext::new(&mut self.random, 1_800_000_000, "node1");

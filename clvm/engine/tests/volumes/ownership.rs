@@ -35,13 +35,14 @@ fn with_volume(names: &[&str]) -> TestNode {
 }
 
 /// Commits `next` as another host would, bypassing the node daemon.
-pub fn write_elsewhere(node: &TestNode, next: &VolumeGroup) {
-    let (looked, text) = (node.look(), next.print(&CreationInfo::default(), TextFormat::Disk));
+pub fn commit_from_other_host(node: &TestNode, next: &VolumeGroup) {
+    let (looked, text) = (node.scan(), next.print(&CreationInfo::default(), TextFormat::Disk));
     commit(&looked, &MetadataChange { uuid: next.uuid, from: next.seqno - 1, text: &text }).unwrap();
 }
 
-fn leave(node: &TestNode) -> Vec<String> {
-    let request = DeactivateRequest { group: "vgx".into(), is_lost: true, ..DeactivateRequest::default() };
+fn deactivate_inaccessible_vg(node: &TestNode) -> Vec<String> {
+    let request =
+        DeactivateRequest { group: "vgx".into(), is_vg_inaccessible: true, ..DeactivateRequest::default() };
     node.volumes.deactivate(&request).unwrap()
 }
 
@@ -54,16 +55,20 @@ fn writes_stop_after_another_host_takes_over_group() {
     node.start_background_worker();
     let user = node.open("/dev/vgx/one");
     user.write(0, &[7; 4096], true).unwrap();
-    write_elsewhere(&node, &owned(&node.group("vgx"), "web2"));
-    node.until("the takeover is detected", |node| !node.volumes.awaited().is_empty());
+    commit_from_other_host(&node, &owned(&node.group("vgx"), "web2"));
+    node.until("the takeover is detected", |node| !node.volumes.awaiting_reactivation().is_empty());
     assert!(user.write(0, &[8; 4096], true).is_err());
     assert!(node.volumes.list().is_empty() && node.registry.names().is_empty());
-    assert!(node.volumes.awaited()[0].1.contains("its system ID is web2"), "{:?}", node.volumes.awaited());
+    assert!(
+        node.volumes.awaiting_reactivation()[0].1.contains("its system ID is web2"),
+        "{:?}",
+        node.volumes.awaiting_reactivation()
+    );
     drop(user);
     // The next daemon does not activate the volume either.
     node.restart();
-    assert!(node.registry.names().is_empty() && node.volumes.awaited().len() == 1);
-    write_elsewhere(&node, &owned(&node.group("vgx"), "web1"));
+    assert!(node.registry.names().is_empty() && node.volumes.awaiting_reactivation().len() == 1);
+    commit_from_other_host(&node, &owned(&node.group("vgx"), "web1"));
     node.start_background_worker();
     node.until("the group is back", |node| !node.registry.names().is_empty());
     assert_eq!(node.open("/dev/vgx/one").read(0, 4096).unwrap()[..], [7; 4096]);
@@ -77,19 +82,23 @@ fn volume_can_be_deactivated_after_its_pv_is_wiped() {
     let before = std::fs::read(&node.disks[0]).unwrap();
     let disk = clvm_store::open(Path::new(&node.disks[0])).unwrap();
     clvm_store::pv::remove(&*disk).unwrap();
-    assert_eq!(leave(&node), ["/dev/vgx/one"]);
-    assert!(node.registry.names().is_empty() && leave(&node).is_empty());
+    assert_eq!(deactivate_inaccessible_vg(&node), ["/dev/vgx/one"]);
+    assert!(node.registry.names().is_empty() && deactivate_inaccessible_vg(&node).is_empty());
     std::fs::write(&node.disks[0], before).unwrap();
     node.activate("vgx", &["one"]).unwrap();
     // If only the command fails to find the group, the volume is deactivated normally.
-    assert_eq!(leave(&node), ["/dev/vgx/one"]);
+    assert_eq!(deactivate_inaccessible_vg(&node), ["/dev/vgx/one"]);
     // A volume that the daemon is waiting for can be deactivated too.
     node.activate("vgx", &["one"]).unwrap();
     clvm_store::pv::remove(&*disk).unwrap();
     node.restart();
-    assert!(node.volumes.awaited()[0].1.contains("no longer on its disks"), "{:?}", node.volumes.awaited());
-    assert_eq!(leave(&node), ["/dev/vgx/one"]);
-    assert!(node.volumes.awaited().is_empty());
+    assert!(
+        node.volumes.awaiting_reactivation()[0].1.contains("no longer on its disks"),
+        "{:?}",
+        node.volumes.awaiting_reactivation()
+    );
+    assert_eq!(deactivate_inaccessible_vg(&node), ["/dev/vgx/one"]);
+    assert!(node.volumes.awaiting_reactivation().is_empty());
 }
 
 #[test]
@@ -109,10 +118,10 @@ fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
         })
     };
     let lock_name = |lv: usize| group.lvs[lv].uuid.to_string().replace('-', "");
-    *node.host.taken.lock().unwrap() = Some(lock_name(1));
+    *node.host.held_by_peer.lock().unwrap() = Some(lock_name(1));
     activate("one").unwrap();
     let refused = activate("two").unwrap_err();
-    assert!(refused.is_busy && refused.words == "Logical volume vgx/two is in use on node 2", "{refused}");
+    assert!(refused.is_busy && refused.message == "Logical volume vgx/two is in use on node 2", "{refused}");
     let locks = || node.host.locks.lock().unwrap().iter().cloned().collect::<Vec<_>>();
     assert!(locks().len() == 1 && locks()[0].starts_with(&lock_name(0)), "{:?}", locks());
     let gone = remove::remove(&group, "two").unwrap();
@@ -121,9 +130,9 @@ fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
             (gone.uuid.to_string(), group.seqno, gone.print(&CreationInfo::default(), TextFormat::Disk));
         node.volumes.commit(&CommitRequest { group, from, text, devices: devices.clone().into() })
     };
-    assert!(commit().unwrap_err().words.contains("in use on node 2"));
+    assert!(commit().unwrap_err().message.contains("in use on node 2"));
     assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
-    *node.host.taken.lock().unwrap() = None;
+    *node.host.held_by_peer.lock().unwrap() = None;
     commit().unwrap();
     assert_eq!(locks().len(), 1, "only an active volume needs a lock");
     node.deactivate("vgx").unwrap();
@@ -145,14 +154,14 @@ fn concurrent_changes_on_shared_disk_lose_no_update() {
         node.volumes.commit(&CommitRequest { group, from: from.seqno, text, devices })
     };
     // The other node gets the lock first.
-    let (looked, text, uuid, from) = (node.look(), tagged(&group, "there"), group.uuid, group.seqno);
+    let (looked, text, uuid, from) = (node.scan(), tagged(&group, "there"), group.uuid, group.seqno);
     let writes = move || drop(commit(&looked, &MetadataChange { uuid, from, text: &text }).unwrap());
     *node.host.meanwhile.lock().unwrap() = Some(Box::new(writes));
-    assert!(change(&group).unwrap_err().words.ends_with("reread the metadata"));
+    assert!(change(&group).unwrap_err().message.ends_with("reread the metadata"));
     assert_eq!(node.group("vgx").tags, ["there"]);
-    *node.host.taken.lock().unwrap() = Some(uuid.to_string());
-    assert_eq!(change(&node.group("vgx")).unwrap_err().words, "VG vgx is in use on node 2");
-    *node.host.taken.lock().unwrap() = None;
+    *node.host.held_by_peer.lock().unwrap() = Some(uuid.to_string());
+    assert_eq!(change(&node.group("vgx")).unwrap_err().message, "VG vgx is in use on node 2");
+    *node.host.held_by_peer.lock().unwrap() = None;
     change(&node.group("vgx")).unwrap();
     assert_eq!(node.group("vgx").tags.len(), 2);
     assert!(node.host.locks.lock().unwrap().is_empty());
@@ -162,7 +171,7 @@ fn concurrent_changes_on_shared_disk_lose_no_update() {
 fn thin_pool_autoextends_before_it_is_full() {
     let mut node = TestNode::new(&[32, 100]);
     let policy = "activation { thin_pool_autoextend_threshold=70 thin_pool_autoextend_percent=50 }\n";
-    node.test_dir.put("/etc/lvm/lvm.conf", policy);
+    node.test_dir.write_file("/etc/lvm/lvm.conf", policy);
     node.create("vgx");
     node.change("vgx", |group, context| {
         let request = CreatePool {
@@ -191,7 +200,7 @@ fn thin_pool_autoextends_before_it_is_full() {
     );
     // The worker's metadata reaches one disk before the other. This activation waits until the worker's change has finished.
     node.activate("vgx", &["thin"]).unwrap();
-    write_elsewhere(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
+    commit_from_other_host(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
     // A write that exceeds the pool's capacity waits until the pool has grown.
     (14..40).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
     node.until("the pool has grown again", |node| extents(node) >= 13);
@@ -200,5 +209,5 @@ fn thin_pool_autoextends_before_it_is_full() {
     drop(user);
     node.deactivate("vgx").unwrap();
     node.restart();
-    assert_eq!(node.look().survey.groups[0].findings, []);
+    assert_eq!(node.scan().assembled.groups[0].findings, []);
 }

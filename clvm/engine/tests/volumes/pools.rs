@@ -12,7 +12,7 @@ use reactor::BlockingDevice;
 use testkit::wait::wait_for;
 
 use crate::node::TestNode;
-use crate::ownership::write_elsewhere;
+use crate::ownership::commit_from_other_host;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 const POOL_EXTENTS: u32 = 16;
@@ -94,8 +94,8 @@ fn extending_a_pool_from_another_node_does_not_deadlock_with_a_commit() {
     change_during_first_writes(|node| {
         let group = node.group("vgx");
         let changed = ["pool", "pool_tdata"].map(|name| group.lv(name).unwrap().uuid);
-        node.volumes.hold(group.uuid, &changed, place).unwrap();
-        write_elsewhere(
+        node.volumes.suspend_for_peer(group.uuid, &changed, place).unwrap();
+        commit_from_other_host(
             node,
             &extend_pool(&group, &mut ChangeContext::new(&mut random, 0, "node2")).unwrap(),
         );

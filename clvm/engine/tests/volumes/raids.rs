@@ -36,19 +36,19 @@ fn raid_survives_pv_loss_and_resyncs_on_return() {
         extend(group, &request, context)
     });
     node.until("the new extents are in sync", |node| node.active("r1").sync == Some(10_000));
-    let round = writer.end();
+    let round = writer.stop();
     is_full_of(&node, "/dev/vgx/r1", 8 * MIB, round);
     let (path, away) = (node.disks[0].clone(), format!("{}.away", node.disks[0]));
     std::fs::rename(&path, &away).unwrap();
     node.restart();
-    assert_eq!(node.active("r1").trouble.as_deref(), Some("image 0 is missing"));
+    assert_eq!(node.active("r1").problem.as_deref(), Some("image 0 is missing"));
     is_full_of(&node, "/dev/vgx/r1", 8 * MIB, round);
     node.open("/dev/vgx/r1").write(3 * MIB, &[99; 4096], true).unwrap();
     std::fs::rename(&away, &path).unwrap();
     node.start_background_worker();
     node.until("the image is back", |node| {
         let active = node.active("r1");
-        active.trouble.is_none() && active.sync == Some(10_000)
+        active.problem.is_none() && active.sync == Some(10_000)
     });
     node.deactivate("vgx").unwrap();
     // The returned image has the data that was written in its absence.
@@ -74,7 +74,7 @@ fn linear_volume_converts_to_raid1_online() {
     node.change("vgx", |group, context| add_image(group, "lin", &PvSelection::all(group), context));
     let is_new = |lv: &clvm_metadata::LogicalVolume| lv.flags.has(&clvm_metadata::vg::Flags::REBUILD);
     node.until("the new image is in sync", |node| !node.group("vgx").lvs.iter().any(is_new));
-    let round = writer.end();
+    let round = writer.stop();
     node.deactivate("vgx").unwrap();
     std::fs::remove_file(&node.disks[0]).unwrap();
     node.activate("vgx", &["lin"]).unwrap();
@@ -152,14 +152,14 @@ fn snapshot_cannot_be_reduced_below_used_size() {
     node.activate("vgx", &["lin", "snap"]).unwrap();
     let user = node.open("/dev/vgx/lin");
     (0..6).for_each(|at| user.write(at * MIB, &vec![5; MIB as usize], true).unwrap());
-    let held = node.active("snap").held_bytes.unwrap();
+    let held = node.active("snap").used_bytes.unwrap();
     assert!((6 * MIB..7 * MIB).contains(&held), "{held}");
     // The command that planned the change saw a lower snapshot usage.
     let group = node.group("vgx");
     let less = clvm_volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
     let refused = node.commit(group.seqno, &less).unwrap_err();
     assert!(
-        refused.words.contains(&format!("cannot reduce snapshot snap: it holds {held} bytes")),
+        refused.message.contains(&format!("cannot reduce snapshot snap: it holds {held} bytes")),
         "{refused}"
     );
     assert_eq!(node.group("vgx").seqno, group.seqno, "the refused change was written");
@@ -188,7 +188,8 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
     assert_eq!(node.registry.get("/dev/vgx/one").unwrap().geometry().size_bytes, 16 * MIB);
     node.open("/dev/vgx/one").write(10 * MIB, &vec![1; 65536], true).unwrap();
     node.until("the pool's messages are removed from the metadata", |node| {
-        clvm_volume::thin::told(&node.group("vgx"), "pool").unwrap().lvs == node.group("vgx").lvs
+        clvm_volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
+            == node.group("vgx").lvs
     });
     let writer = BackgroundWriter::start(&node, "/dev/vgx/one");
     node.change("vgx", |group, context| {
@@ -196,7 +197,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
     });
     node.activate("vgx", &["two"]).unwrap();
     let then = node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap().to_vec();
-    writer.end();
+    writer.stop();
     assert_eq!(node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap()[..], then);
     node.restart();
     assert_eq!(node.open("/dev/vgx/two").read(10 * MIB, 65536).unwrap()[..], then);
@@ -211,6 +212,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
     node.change("vgx", |group, _| remove::remove(group, "two"));
     node.start_background_worker();
     node.until("the snapshot is gone", |node| {
-        clvm_volume::thin::told(&node.group("vgx"), "pool").unwrap().lvs == node.group("vgx").lvs
+        clvm_volume::thin::clear_pool_messages(&node.group("vgx"), "pool").unwrap().lvs
+            == node.group("vgx").lvs
     });
 }

@@ -40,7 +40,7 @@ impl BackgroundWriter {
     }
 
     /// Stops the writer, and returns the byte value of its last pass.
-    pub fn end(self) -> u8 {
+    pub fn stop(self) -> u8 {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
     }

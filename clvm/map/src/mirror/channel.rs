@@ -41,14 +41,14 @@ pub(super) fn open(shared: &Arc<SharedMirror>, context: &ChannelContext) -> Resu
         awaiting_log: RefCell::default(),
     });
     let called = Rc::downgrade(&inner);
-    inner.id.set(shared.enter(context, called));
+    inner.id.set(shared.register_notifier(context, called));
     Ok(Rc::new(MirrorChannel(inner)))
 }
 
 impl Drop for MirrorChannel {
     fn drop(&mut self) {
         let inner = &self.0;
-        inner.shared.leave(inner.id.get());
+        inner.shared.unregister_notifier(inner.id.get());
         let awaiting_log = inner.awaiting_log.take().into_iter().map(|(_, request)| request);
         for request in inner.waiting.take().into_iter().chain(awaiting_log) {
             inner.context.completions.push(request, Err(IoErrorKind::Gone.into()));
@@ -69,7 +69,7 @@ impl Channel for MirrorChannel {
             Op::Read | Op::Map => {
                 let readable = inner.shared.readable.load(Ordering::Acquire);
                 if readable == 0 {
-                    inner.begin(request);
+                    inner.admit(request);
                 } else {
                     inner.read_from_any_image(request, readable);
                 }
@@ -79,7 +79,7 @@ impl Channel for MirrorChannel {
                 inner.write(request, WriteRange { bytes: 0..0, regions: 0..0 }, live);
             }
             Op::Discard if !inner.shared.discards() => completions.push(request, Ok(())),
-            Op::Discard | Op::Write { .. } | Op::WriteZeroes { .. } => inner.begin(request),
+            Op::Discard | Op::Write { .. } | Op::WriteZeroes { .. } => inner.admit(request),
         }
     }
 }
@@ -112,11 +112,11 @@ impl Inner {
         }
     }
 
-    fn begin(self: &Rc<Self>, request: Request) {
-        let range = self.shared.place(request.offset, request.len);
+    fn admit(self: &Rc<Self>, request: Request) {
+        let range = self.shared.write_range(request.offset, request.len);
         let is_read = matches!(request.op, Op::Read | Op::Map);
         let begin = self.shared.change(|state| {
-            let begin = if is_read { state.begin_read(&range) } else { state.begin(&range) };
+            let begin = if is_read { state.begin_read(&range) } else { state.begin_write(&range) };
             (begin, begin == IoAdmission::Mark)
         });
         match begin {
@@ -139,15 +139,15 @@ impl Inner {
         let mut bufs = std::mem::take(&mut request.bufs);
         let fan = Rc::new(FanOut {
             inner: Rc::clone(self),
-            whole: RefCell::new(Some(request)),
-            place: range,
+            parent: RefCell::new(Some(request)),
+            range,
             live,
-            left: Cell::new(live.count_ones()),
+            remaining: Cell::new(live.count_ones()),
             failed: Cell::new(0),
             error: Cell::new(None),
         });
         if live == 0 {
-            return fan.end();
+            return fan.finish();
         }
         // The last image gets the original buffers, and the others get copies.
         let last = images(live).last();
@@ -186,7 +186,7 @@ impl CompletionHandler for Inner {
         };
         let image = (token >> 32) as usize;
         let tried = token & u64::from(u32::MAX) | 1 << image;
-        let regions = self.shared.place(request.offset, request.len).regions;
+        let regions = self.shared.write_range(request.offset, request.len).regions;
         let is_gone = error.kind == IoErrorKind::Gone;
         let rest = self.shared.change(|state| {
             if is_gone {
@@ -202,10 +202,10 @@ impl CompletionHandler for Inner {
 }
 
 impl Notifiable for Inner {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         let (logged_version, broken) = {
             let state = lock(&self.shared.state);
-            (state.logged_version, state.broken)
+            (state.logged_version, state.log_error)
         };
         let awaiting_log = self.awaiting_log.take();
         let is_due = |(version, _): &(u64, Request)| *version <= logged_version || broken.is_some();
@@ -217,28 +217,28 @@ impl Notifiable for Inner {
             self.context.completions.push(request, result);
         }
         let waiting = self.waiting.take();
-        waiting.into_iter().for_each(|request| self.begin(request));
+        waiting.into_iter().for_each(|request| self.admit(request));
     }
 }
 
 /// A request that is fanned out to all live images.
 struct FanOut {
     inner: Rc<Inner>,
-    whole: RefCell<Option<Request>>,
-    place: WriteRange,
+    parent: RefCell<Option<Request>>,
+    range: WriteRange,
     live: ImageMask,
-    left: Cell<u32>,
+    remaining: Cell<u32>,
     failed: Cell<ImageMask>,
     error: Cell<Option<IoError>>,
 }
 
 impl FanOut {
-    fn end(&self) {
-        let Some(whole) = self.whole.take() else { return };
+    fn finish(&self) {
+        let Some(whole) = self.parent.take() else { return };
         let (failed, error) = (self.failed.get(), self.error.get());
         let shared = &self.inner.shared;
         let end = shared.change(|state| {
-            let end = state.end(&self.place, self.live, failed, error);
+            let end = state.end_write(&self.range, self.live, failed, error);
             (end, failed != 0 || state.has_write_waiter())
         });
         match end {
@@ -256,14 +256,14 @@ impl CompletionHandler for FanOut {
             self.failed.set(self.failed.get() | 1 << image);
             self.error.set(Some(error));
         }
-        if let Some(whole) = &mut *self.whole.borrow_mut()
+        if let Some(whole) = &mut *self.parent.borrow_mut()
             && Some(image as usize) == images(self.live).last()
         {
             whole.bufs = std::mem::take(&mut part.bufs);
         }
-        self.left.set(self.left.get() - 1);
-        if self.left.get() == 0 {
-            self.end();
+        self.remaining.set(self.remaining.get() - 1);
+        if self.remaining.get() == 0 {
+            self.finish();
         }
     }
 }
@@ -271,7 +271,7 @@ impl CompletionHandler for FanOut {
 impl Drop for FanOut {
     /// Abandons the request, because its thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
-        if let Some(whole) = self.whole.take() {
+        if let Some(whole) = self.parent.take() {
             whole.abandon();
         }
     }

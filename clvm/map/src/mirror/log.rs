@@ -57,10 +57,12 @@ pub enum RaidError {
     #[error("bitmap region size of {0} bytes is invalid, or too small for this volume")]
     Regions(u64),
     /// The superblock and bitmap do not fit in an image's metadata volume.
-    #[error("a metadata volume of {found} bytes is too small: the superblock and bitmap need {needed} bytes")]
+    #[error(
+        "a metadata volume of {actual} bytes is too small: the superblock and bitmap need {needed} bytes"
+    )]
     MetadataSize {
         /// The size of the smallest metadata volume.
-        found: u64,
+        actual: u64,
         /// The size of the superblock and bitmap.
         needed: u64,
     },
@@ -74,7 +76,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     base::bytes::le64(bytes, at).unwrap_or(0)
 }
 
-fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
+fn put_bytes(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
@@ -149,12 +151,12 @@ pub(crate) struct LogUpdate {
     /// One superblock for each image, or none if they are unchanged.
     pub superblocks: Vec<Vec<u8>>,
     pub version: u64,
-    marks: Vec<u32>,
+    marked_regions: Vec<u32>,
 }
 
 /// Derives a raid's state from the logs of its images, and returns it with the log to continue from. A missing image is `None` in
 /// `found`. Images in `are_new` that have no log are rebuilt from the others.
-pub(crate) fn begin(
+pub(crate) fn recover_state(
     parameters: RaidParameters,
     found: &[Option<Vec<u8>>],
     are_new: &[bool],
@@ -232,9 +234,9 @@ impl RaidLog {
             return Err(RaidError::Regions(region_bytes));
         }
         let mut superblock = [0; SECTOR as usize];
-        put(&mut superblock, 0, b"DmRd");
-        put(&mut superblock, 4, &1u32.to_le_bytes());
-        put(&mut superblock, 64, &OFFSET_FINISHED.to_le_bytes());
+        put_bytes(&mut superblock, 0, b"DmRd");
+        put_bytes(&mut superblock, 4, &1u32.to_le_bytes());
+        put_bytes(&mut superblock, 64, &OFFSET_FINISHED.to_le_bytes());
         let regions = parameters.size_bytes.div_ceil(region_bytes);
         let bytes = (BITS_AT + regions.div_ceil(8) as usize).next_multiple_of(PAGE);
         let mut log = RaidLog {
@@ -252,18 +254,18 @@ impl RaidLog {
     /// Sets the fields that come from the VG metadata.
     fn describe(&mut self, parameters: RaidParameters, number: usize) {
         let sectors = (parameters.size_bytes / SECTOR).to_le_bytes();
-        put(&mut self.superblock, 8, &(number as u32).to_le_bytes());
+        put_bytes(&mut self.superblock, 8, &(number as u32).to_le_bytes());
         // The level is raid1, and so is the level after a reshape (none is in progress).
-        put(&mut self.superblock, 48, &1u32.to_le_bytes());
-        put(&mut self.superblock, 72, &1u32.to_le_bytes());
-        put(&mut self.superblock, 88, &sectors);
-        put(&mut self.superblock, 112, &sectors);
-        put(&mut self.bitmap, 0, b"bitm");
-        put(&mut self.bitmap, 4, &4u32.to_le_bytes());
-        put(&mut self.bitmap, 40, &sectors);
-        put(&mut self.bitmap, 52, &(self.region_bytes as u32).to_le_bytes());
+        put_bytes(&mut self.superblock, 48, &1u32.to_le_bytes());
+        put_bytes(&mut self.superblock, 72, &1u32.to_le_bytes());
+        put_bytes(&mut self.superblock, 88, &sectors);
+        put_bytes(&mut self.superblock, 112, &sectors);
+        put_bytes(&mut self.bitmap, 0, b"bitm");
+        put_bytes(&mut self.bitmap, 4, &4u32.to_le_bytes());
+        put_bytes(&mut self.bitmap, 40, &sectors);
+        put_bytes(&mut self.bitmap, 52, &(self.region_bytes as u32).to_le_bytes());
         // The delay in seconds after which the kernel clears bits.
-        put(&mut self.bitmap, 56, &5u32.to_le_bytes());
+        put_bytes(&mut self.bitmap, 56, &5u32.to_le_bytes());
     }
 
     pub fn regions(&self, size_bytes: u64) -> u32 {
@@ -293,7 +295,7 @@ impl RaidLog {
 
     /// Returns the next update to write, if there is one.
     pub fn next(&mut self, state: &mut MirrorState) -> Option<LogUpdate> {
-        let marks: Vec<u32> = state.asked.iter().collect();
+        let marks: Vec<u32> = state.marks_requested.iter().collect();
         marks.iter().for_each(|region| self.mark(*region, true));
         if state.logged_version == 0 {
             state.marked.iter().for_each(|region| self.mark(region, true));
@@ -303,31 +305,32 @@ impl RaidLog {
         if !is_new && self.changed.is_empty() {
             return None;
         }
-        state.marking = std::mem::replace(&mut state.asked, RegionBitmap::new(state.regions, false));
+        state.marking =
+            std::mem::replace(&mut state.marks_requested, RegionBitmap::new(state.regions, false));
         let superblocks = if is_new { self.superblocks(state, is_clean) } else { Vec::new() };
         let page =
             |page: usize| ((BITMAP_AT + page * PAGE) as u64, self.bitmap[page * PAGE..][..PAGE].to_vec());
         let pages = std::mem::take(&mut self.changed).into_iter().map(page).collect();
-        Some(LogUpdate { pages, superblocks, version: state.version, marks })
+        Some(LogUpdate { pages, superblocks, version: state.version, marked_regions: marks })
     }
 
     fn superblocks(&mut self, state: &MirrorState, is_clean: bool) -> Vec<Vec<u8>> {
         self.events += 1;
         self.is_clean = is_clean;
-        put(&mut self.bitmap, 24, &self.events.to_le_bytes());
+        put_bytes(&mut self.bitmap, 24, &self.events.to_le_bytes());
         let unavailable = state.with(ImageState::Failed) | state.with(ImageState::Missing);
         if unavailable | state.with(ImageState::Recovering) == 0 {
-            put(&mut self.bitmap, 32, &self.events.to_le_bytes());
+            put_bytes(&mut self.bitmap, 32, &self.events.to_le_bytes());
         }
         self.changed.insert(0);
         let one = |(image, image_state): (usize, &ImageState)| {
             let mut block = self.superblock.to_vec();
-            put(&mut block, 12, &(image as u32).to_le_bytes());
-            put(&mut block, 16, &self.events.to_le_bytes());
-            put(&mut block, 24, &unavailable.to_le_bytes());
+            put_bytes(&mut block, 12, &(image as u32).to_le_bytes());
+            put_bytes(&mut block, 16, &self.events.to_le_bytes());
+            put_bytes(&mut block, 24, &unavailable.to_le_bytes());
             let recovery = if *image_state == ImageState::Recovering { 0 } else { OFFSET_FINISHED };
-            put(&mut block, 32, &recovery.to_le_bytes());
-            put(&mut block, 40, &if is_clean { OFFSET_FINISHED } else { 0 }.to_le_bytes());
+            put_bytes(&mut block, 32, &recovery.to_le_bytes());
+            put_bytes(&mut block, 40, &if is_clean { OFFSET_FINISHED } else { 0 }.to_le_bytes());
             // Pad with zeroes to a whole number of blocks on any disk.
             block.resize(BITMAP_AT, 0);
             block
@@ -340,11 +343,11 @@ impl RaidLog {
         state.marking = RegionBitmap::new(state.regions, false);
         let in_sync = state.with(ImageState::InSync);
         if in_sync & !failed == 0 {
-            state.broken = Some(block::IoErrorKind::Medium.into());
+            state.log_error = Some(block::IoErrorKind::Medium.into());
             return;
         }
         images(failed).for_each(|image| state.fail(image));
-        update.marks.iter().for_each(|region| _ = state.marked.set(*region, true));
+        update.marked_regions.iter().for_each(|region| _ = state.marked.set(*region, true));
         if !update.superblocks.is_empty() {
             state.logged_version = update.version;
         }

@@ -58,15 +58,15 @@ pub struct MirrorStatus {
     /// The number of regions that remain to be copied.
     pub stale: u32,
     /// The number of regions that would be resynced after a crash.
-    pub marked: u32,
+    pub dirty_regions: u32,
     /// The number of regions that could not be read from any image.
     pub unreadable: u32,
     /// The state of each image.
     pub images: Vec<ImageState>,
     /// Whether the on-disk log records these states.
-    pub is_noted: bool,
+    pub is_logged: bool,
     /// The log cannot be written, so writes fail.
-    pub is_broken: bool,
+    pub has_log_error: bool,
 }
 
 impl MirrorStatus {
@@ -76,8 +76,8 @@ impl MirrorStatus {
     }
 
     /// Returns the sync progress in hundredths of a percent.
-    pub fn share(&self) -> u32 {
-        base::share(u64::from(self.regions - self.stale), self.regions.into())
+    pub fn sync_progress(&self) -> u32 {
+        base::basis_points(u64::from(self.regions - self.stale), self.regions.into())
     }
 }
 
@@ -104,7 +104,7 @@ struct SharedMirror {
     state: Mutex<MirrorState>,
     log: Mutex<Option<RaidLog>>,
     /// The threads to notify of state changes.
-    callers: Mutex<Vec<(u64, ChannelNotifier)>>,
+    notifiers: Mutex<Vec<(u64, ChannelNotifier)>>,
 }
 
 impl fmt::Debug for SharedMirror {
@@ -118,7 +118,7 @@ impl MirrorDevice {
     ///
     /// # Errors
     /// There are more regions than [`REGIONS_MAX`], or the region size is invalid.
-    pub fn moving(
+    pub fn for_move(
         from: Arc<dyn BlockDevice>,
         to: Arc<dyn BlockDevice>,
         region_bytes: u64,
@@ -151,7 +151,8 @@ impl MirrorDevice {
             |(image, log): (&Option<MirrorImage>, &Option<Vec<u8>>)| image.as_ref().and(log.clone());
         let logs: Vec<Option<Vec<u8>>> = images.iter().zip(logs).map(if_present).collect();
         let is_new = |image: &Option<MirrorImage>| image.as_ref().is_some_and(|image| image.is_new);
-        let (state, log) = log::begin(parameters, &logs, &images.iter().map(is_new).collect::<Vec<_>>())?;
+        let (state, log) =
+            log::recover_state(parameters, &logs, &images.iter().map(is_new).collect::<Vec<_>>())?;
         let capacity = images.iter().flatten().map(|image| image.metadata.geometry().size_bytes).min();
         if capacity.is_none_or(|capacity| capacity < log.bytes()) {
             return Err(RaidError::MetadataSize { found: capacity.unwrap_or(0), needed: log.bytes() });
@@ -178,7 +179,7 @@ impl MirrorDevice {
             optimal_io_bytes: most(|g| g.optimal_io_bytes),
             discard_granularity_bytes: most(|g| g.discard_granularity_bytes),
         };
-        let readable = AtomicU64::new(state.readable_everywhere());
+        let readable = AtomicU64::new(state.fully_readable_images());
         let (state, log, callers) = (Mutex::new(state), Mutex::new(log), Mutex::default());
         let (is_used, rates) = (AtomicBool::new(false), Mutex::default());
         MirrorDevice(Arc::new(SharedMirror {
@@ -190,7 +191,7 @@ impl MirrorDevice {
             rates,
             state,
             log,
-            callers,
+            notifiers: callers,
         }))
     }
 
@@ -200,11 +201,11 @@ impl MirrorDevice {
         MirrorStatus {
             regions: state.regions,
             stale: state.stale.count(),
-            marked: state.marked.count(),
+            dirty_regions: state.marked.count(),
             unreadable: state.unreadable.count(),
             images: state.image_states.clone(),
-            is_noted: state.logged_version == state.version,
-            is_broken: state.broken.is_some(),
+            is_logged: state.logged_version == state.version,
+            has_log_error: state.log_error.is_some(),
         }
     }
 
@@ -217,7 +218,11 @@ impl MirrorDevice {
     ///
     /// # Errors
     /// An image cannot be opened.
-    pub fn keep(&self, context: &ChannelContext, clock: fn() -> Mono) -> Result<Rc<ResyncWorker>, IoError> {
+    pub fn start_worker(
+        &self,
+        context: &ChannelContext,
+        clock: fn() -> Mono,
+    ) -> Result<Rc<ResyncWorker>, IoError> {
         ResyncWorker::start(&self.0, context, clock)
     }
 }
@@ -227,12 +232,12 @@ impl SharedMirror {
     fn change<T>(&self, change: impl FnOnce(&mut MirrorState) -> (T, bool)) -> T {
         let mut state = lock(&self.state);
         let (result, should_notify) = change(&mut state);
-        self.readable.store(state.readable_everywhere(), Ordering::Release);
+        self.readable.store(state.fully_readable_images(), Ordering::Release);
         drop(state);
         if should_notify {
             let callers: Vec<ChannelNotifier> =
-                lock(&self.callers).iter().map(|(_, caller)| caller.clone()).collect();
-            callers.iter().for_each(ChannelNotifier::call);
+                lock(&self.notifiers).iter().map(|(_, caller)| caller.clone()).collect();
+            callers.iter().for_each(ChannelNotifier::notify);
         }
         result
     }
@@ -245,25 +250,25 @@ impl SharedMirror {
     }
 
     /// Returns a byte range with the regions that it touches.
-    fn place(&self, offset: u64, len: u64) -> WriteRange {
+    fn write_range(&self, offset: u64, len: u64) -> WriteRange {
         let regions = (offset / self.region_bytes) as u32..(offset + len).div_ceil(self.region_bytes) as u32;
         WriteRange { bytes: offset..offset + len, regions }
     }
 
-    fn enter(&self, context: &ChannelContext, called: WeakCallback) -> u64 {
-        let mut callers = lock(&self.callers);
+    fn register_notifier(&self, context: &ChannelContext, called: WeakCallback) -> u64 {
+        let mut callers = lock(&self.notifiers);
         let id = callers.iter().map(|(id, _)| id + 1).max().unwrap_or(0);
-        callers.push((id, context.calls.caller()));
-        context.calls.add(called);
+        callers.push((id, context.notifications.notifier()));
+        context.notifications.add(called);
         id
     }
 
-    fn leave(&self, id: u64) {
-        lock(&self.callers).retain(|(other, _)| *other != id);
+    fn unregister_notifier(&self, id: u64) {
+        lock(&self.notifiers).retain(|(other, _)| *other != id);
     }
 
     /// Returns the mask of the images that are present.
-    fn there(&self) -> ImageMask {
+    fn present_images(&self) -> ImageMask {
         let if_present = |(image, below): (usize, &Option<ImageDevices>)| u64::from(below.is_some()) << image;
         self.images.iter().enumerate().map(if_present).sum()
     }
@@ -299,5 +304,5 @@ impl BlockDevice for MirrorDevice {
         channel::open(&self.0, context)
     }
 
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }

@@ -20,15 +20,15 @@ const BUSY_PAUSE_FACTOR: u32 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResyncRates {
     /// The minimum rate despite user I/O, if the disks can sustain it.
-    pub least: u64,
+    pub min: u64,
     /// The maximum rate, even on an idle device. `None` means no limit.
-    pub most: Option<u64>,
+    pub max: Option<u64>,
 }
 
 impl Default for ResyncRates {
     /// The default minimum is the kernel's (md(4), `speed_limit_min`).
     fn default() -> ResyncRates {
-        ResyncRates { least: 1000 << 10, most: None }
+        ResyncRates { min: 1000 << 10, max: None }
     }
 }
 
@@ -38,9 +38,9 @@ pub(super) struct ResyncPacer {
     /// The time of the last user I/O.
     used: Option<Mono>,
     /// The start time and total size of the current burst of copies.
-    turn: Option<(Mono, u64)>,
+    burst: Option<(Mono, u64)>,
     /// No region starts before this time.
-    rests: Option<Mono>,
+    paused_until: Option<Mono>,
 }
 
 impl ResyncPacer {
@@ -51,7 +51,7 @@ impl ResyncPacer {
 
     /// Checks whether a region of `bytes` may start while `open` others are being copied. If not, returns the time at which it
     /// may, or `None` if it must wait for the others.
-    pub fn begin(
+    pub fn try_start(
         &mut self,
         now: Mono,
         rates: ResyncRates,
@@ -59,27 +59,27 @@ impl ResyncPacer {
         bytes: u64,
     ) -> Result<(), Option<Mono>> {
         let has_users = self.used.is_some_and(|used| now.since(used) < IDLE_DELAY);
-        if !has_users && rates.most.is_none() {
-            (self.turn, self.rests) = (None, None);
+        if !has_users && rates.max.is_none() {
+            (self.burst, self.paused_until) = (None, None);
             return Ok(());
         }
         if open > 0 {
             return Err(None);
         }
-        if let Some((began, copied)) = self.turn.take() {
+        if let Some((began, copied)) = self.burst.take() {
             let took = now.since(began);
             let rest = |rate: u64| {
                 let whole = Duration::from_micros(copied.saturating_mul(1_000_000) / rate.max(1));
                 whole.saturating_sub(took)
             };
             let yield_pause =
-                if has_users { (took * BUSY_PAUSE_FACTOR).min(rest(rates.least)) } else { Duration::ZERO };
-            self.rests = Some(now + yield_pause.max(rates.most.map_or(Duration::ZERO, rest)));
+                if has_users { (took * BUSY_PAUSE_FACTOR).min(rest(rates.min)) } else { Duration::ZERO };
+            self.paused_until = Some(now + yield_pause.max(rates.max.map_or(Duration::ZERO, rest)));
         }
-        if let Some(until) = self.rests.filter(|until| now < *until) {
+        if let Some(until) = self.paused_until.filter(|until| now < *until) {
             return Err(Some(until));
         }
-        (self.turn, self.rests) = (Some((now, bytes)), None);
+        (self.burst, self.paused_until) = (Some((now, bytes)), None);
         Ok(())
     }
 }
@@ -100,7 +100,7 @@ mod tests {
             if has_users {
                 pacer.is_used(now);
             }
-            match pacer.begin(now, rates, 0, REGION) {
+            match pacer.try_start(now, rates, 0, REGION) {
                 Ok(()) => {
                     let took = Duration::from_nanos(REGION * 1_000_000_000 / disk);
                     (now, copied, busy) = (now + took, copied + REGION, busy + took);
@@ -122,7 +122,7 @@ mod tests {
         let (speed, _) = run(default, true, 2 << 20);
         assert!(speed > 950 << 10, "{speed}");
         for has_users in [false, true] {
-            let (speed, _) = run(ResyncRates { most: Some(10 << 20), ..default }, has_users, disk);
+            let (speed, _) = run(ResyncRates { max: Some(10 << 20), ..default }, has_users, disk);
             assert!((9 << 20..=(10 << 20) + REGION / 60).contains(&speed), "{speed}");
         }
     }
@@ -130,12 +130,12 @@ mod tests {
     #[test]
     fn resync_copies_one_region_at_a_time_during_application_io() {
         let (mut pacer, now) = (ResyncPacer::default(), Mono::from_nanos(1));
-        assert_eq!(pacer.begin(now, ResyncRates::default(), 3, REGION), Ok(()));
+        assert_eq!(pacer.try_start(now, ResyncRates::default(), 3, REGION), Ok(()));
         pacer.is_used(now);
-        assert_eq!(pacer.begin(now, ResyncRates::default(), 3, REGION), Err(None));
-        assert_eq!(pacer.begin(now, ResyncRates::default(), 0, REGION), Ok(()));
+        assert_eq!(pacer.try_start(now, ResyncRates::default(), 3, REGION), Err(None));
+        assert_eq!(pacer.try_start(now, ResyncRates::default(), 0, REGION), Ok(()));
         assert_eq!(
-            pacer.begin(now + IDLE_DELAY, ResyncRates::default(), 1, REGION),
+            pacer.try_start(now + IDLE_DELAY, ResyncRates::default(), 1, REGION),
             Ok(()),
             "the device is idle again"
         );

@@ -25,9 +25,9 @@ pub struct ResyncWorker {
     shared: Arc<SharedMirror>,
     context: ChannelContext,
     clock: fn() -> Mono,
-    pace: Cell<ResyncPacer>,
+    pacer: Cell<ResyncPacer>,
     /// When the next region may start, if no other event will wake the worker.
-    due: Cell<Option<Mono>>,
+    next_start: Cell<Option<Mono>>,
     /// The channels to each image's data and metadata.
     image_channels: Vec<Option<ImageChannels>>,
     is_writing_log: Cell<bool>,
@@ -35,7 +35,7 @@ pub struct ResyncWorker {
     copies: RefCell<Vec<u32>>,
     is_flushing: Cell<bool>,
     /// The last image failed to flush. The flush is retried after a delay.
-    is_stuck: Cell<bool>,
+    flush_failed: Cell<bool>,
     /// The number of requests in flight.
     out: Cell<usize>,
     is_paused: Cell<bool>,
@@ -53,7 +53,7 @@ type Continuation = Box<dyn FnOnce(&Rc<ResyncWorker>, Vec<(usize, Request)>)>;
 /// Parallel requests to several images, and the continuation that runs when all have finished.
 struct RequestBatch {
     resync_worker: Rc<ResyncWorker>,
-    left: Cell<usize>,
+    remaining: Cell<usize>,
     done: RefCell<Vec<(usize, Request)>>,
     then: RefCell<Option<Continuation>>,
 }
@@ -61,9 +61,9 @@ struct RequestBatch {
 impl CompletionHandler for RequestBatch {
     fn complete(&self, image: u64, request: Request) {
         self.done.borrow_mut().push((image as usize, request));
-        self.left.set(self.left.get() - 1);
+        self.remaining.set(self.remaining.get() - 1);
         self.resync_worker.out.set(self.resync_worker.out.get() - 1);
-        if self.left.get() == 0
+        if self.remaining.get() == 0
             && let Some(then) = self.then.take()
         {
             then(&self.resync_worker, self.done.take());
@@ -91,18 +91,18 @@ impl ResyncWorker {
             shared: Arc::clone(shared),
             context: context.clone(),
             clock,
-            pace: Cell::default(),
-            due: Cell::default(),
+            pacer: Cell::default(),
+            next_start: Cell::default(),
             image_channels: shared.images.iter().map(open).collect::<Result<_, IoError>>()?,
             is_writing_log: Cell::default(),
             copies: RefCell::default(),
             is_flushing: Cell::default(),
-            is_stuck: Cell::default(),
+            flush_failed: Cell::default(),
             out: Cell::default(),
             is_paused: Cell::default(),
         });
         let called = Rc::downgrade(&worker);
-        worker.id.set(shared.enter(context, called));
+        worker.id.set(shared.register_notifier(context, called));
         worker.step();
         Ok(worker)
     }
@@ -114,24 +114,24 @@ impl ResyncWorker {
         // Release the writes that wait for regions which will not be copied now.
         let copies = self.copies.take();
         self.shared.change(|state| {
-            copies.into_iter().for_each(|region| state.leave(region));
+            copies.into_iter().for_each(|region| state.abandon_copy(region));
             ((), true)
         });
     }
 
     /// Resumes the worker after [`ResyncWorker::halt`].
-    pub fn go_on(self: &Rc<Self>) {
+    pub fn resume(self: &Rc<Self>) {
         self.is_paused.set(false);
         self.step();
     }
 
-    /// Returns when [`ResyncWorker::turn`] must be called next.
-    pub fn due(&self) -> Option<Mono> {
-        self.due.get()
+    /// Returns when [`ResyncWorker::on_timer`] must be called next.
+    pub fn next_deadline(&self) -> Option<Mono> {
+        self.next_start.get()
     }
 
     /// Runs the worker when its timer has expired.
-    pub fn turn(self: &Rc<Self>) {
+    pub fn on_timer(self: &Rc<Self>) {
         self.step();
     }
 
@@ -142,15 +142,15 @@ impl ResyncWorker {
 
     /// Clears the dirty marks of regions that have not been written since the last call. Call this every few seconds and before
     /// closing the device: regions that are still marked then are resynced at the next start.
-    pub fn tidy(self: &Rc<Self>) {
-        if self.is_stuck.take() {
+    pub fn clear_dirty_marks(self: &Rc<Self>) {
+        if self.flush_failed.take() {
             self.step();
         }
         // Skip this pass during a flush, whose completion needs the record of the writes made meanwhile.
         if self.is_flushing.get() {
             return;
         }
-        let idle = self.shared.change(|state| (state.idle(), false));
+        let idle = self.shared.change(|state| (state.idle_regions(), false));
         if idle.is_empty() {
             return;
         }
@@ -192,7 +192,7 @@ impl ResyncWorker {
         let left = Cell::new(mask.count_ones() as usize);
         let batch = Rc::new(RequestBatch {
             resync_worker: Rc::clone(self),
-            left,
+            remaining: left,
             done: RefCell::default(),
             then: RefCell::new(Some(then)),
         });
@@ -218,22 +218,22 @@ impl ResyncWorker {
 
     /// Returns the next region that may be copied now, and locks it against writes.
     fn next(&self) -> Option<u32> {
-        let (now, mut pacer, rates) = ((self.clock)(), self.pace.get(), *lock(&self.shared.rates));
+        let (now, mut pacer, rates) = ((self.clock)(), self.pacer.get(), *lock(&self.shared.rates));
         if self.shared.is_used.swap(false, Ordering::Relaxed) {
             pacer.is_used(now);
         }
         let (region, due) = self.shared.change(|state| {
             let Some((region, is_urgent)) = state.next_copy() else { return ((None, None), false) };
             let may_begin =
-                pacer.begin(now, rates, state.regions_being_copied.len(), self.shared.region_bytes);
+                pacer.try_start(now, rates, state.regions_being_copied.len(), self.shared.region_bytes);
             if let (Err(due), false) = (may_begin, is_urgent) {
                 return ((None, due), false);
             }
             state.begin_copy(region);
             ((Some(region), None), false)
         });
-        self.pace.set(pacer);
-        self.due.set(due);
+        self.pacer.set(pacer);
+        self.next_start.set(due);
         region
     }
 
@@ -248,17 +248,18 @@ impl ResyncWorker {
         }
         let quiet = {
             let state = lock(&self.shared.state);
-            let (quiet, rest) = self.copies.take().into_iter().partition(|region| state.is_quiet(*region));
+            let (quiet, rest) =
+                self.copies.take().into_iter().partition(|region| state.is_region_idle(*region));
             *self.copies.borrow_mut() = rest;
             let quiet: Vec<u32> = quiet;
             quiet
         };
         quiet.into_iter().for_each(|region| self.copy(region, 0));
         let copies = lock(&self.shared.state).regions_to_flush();
-        if !copies.is_empty() && !self.is_stuck.get() && !self.is_flushing.replace(true) {
+        if !copies.is_empty() && !self.flush_failed.get() && !self.is_flushing.replace(true) {
             self.flush(move |worker, is_done| {
                 if is_done {
-                    worker.shared.change(|state| (state.flushed(&copies), true));
+                    worker.shared.change(|state| (state.record_flushed_copies(&copies), true));
                 }
                 worker.step();
             });
@@ -274,7 +275,7 @@ impl ResyncWorker {
         let end = (start + self.shared.region_bytes).min(self.shared.geometry.size_bytes);
         let offset = start + at;
         if self.is_paused.get() {
-            return self.shared.change(|state| (state.leave(region), true));
+            return self.shared.change(|state| (state.abandon_copy(region), true));
         }
         if offset >= end {
             self.shared.change(|state| (state.copied(region, true), true));
@@ -305,7 +306,7 @@ impl ResyncWorker {
     fn write(self: &Rc<Self>, region: u32, source: usize, read: &Request) {
         let others = lock(&self.shared.state).live() & !(1 << source);
         if others == 0 {
-            return self.shared.change(|state| (state.leave(region), true));
+            return self.shared.change(|state| (state.abandon_copy(region), true));
         }
         let (offset, len) = (read.offset, read.len);
         let request =
@@ -366,7 +367,7 @@ impl ResyncWorker {
             if let Some(log) = &mut *log {
                 log.done(&mut state, update, failed);
             }
-            !targets & self.shared.there()
+            !targets & self.shared.present_images()
         };
         self.is_writing_log.set(false);
         self.shared.change(|_| ((), true));
@@ -382,14 +383,14 @@ impl ResyncWorker {
 }
 
 impl Notifiable for ResyncWorker {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         self.step();
     }
 }
 
 impl Drop for ResyncWorker {
     fn drop(&mut self) {
-        self.shared.leave(self.id.get());
+        self.shared.unregister_notifier(self.id.get());
     }
 }
 

@@ -72,13 +72,13 @@ pub(crate) struct MirrorState {
     pub marked: RegionBitmap,
     pub has_log: bool,
     /// The regions whose marks writes are waiting for. `marking` holds those whose marks are being written.
-    pub asked: RegionBitmap,
+    pub marks_requested: RegionBitmap,
     pub marking: RegionBitmap,
     /// The regions written since the last check for idle marks.
     pub touched: RegionBitmap,
     writes_in_flight: Vec<WriteRange>,
     /// A write is waiting for another write to finish.
-    is_awaited: bool,
+    has_waiter: bool,
     pub regions_being_copied: Vec<u32>,
     /// The regions that are copied but not yet on stable storage in all images.
     unflushed: Vec<u32>,
@@ -92,7 +92,7 @@ pub(crate) struct MirrorState {
     pub logged_version: u64,
     failed: u64,
     /// The log cannot be written.
-    pub broken: Option<IoError>,
+    pub log_error: Option<IoError>,
 }
 
 impl MirrorState {
@@ -108,11 +108,11 @@ impl MirrorState {
             marked: if has_log { stale.clone() } else { RegionBitmap::new(regions, false) },
             stale,
             has_log,
-            asked: RegionBitmap::new(regions, false),
+            marks_requested: RegionBitmap::new(regions, false),
             marking: RegionBitmap::new(regions, false),
             touched: RegionBitmap::new(regions, false),
             writes_in_flight: Vec::new(),
-            is_awaited: false,
+            has_waiter: false,
             regions_being_copied: Vec::new(),
             unflushed: Vec::new(),
             urgent: RegionBitmap::new(regions, false),
@@ -120,7 +120,7 @@ impl MirrorState {
             version: u64::from(has_log),
             logged_version: 0,
             failed: 0,
-            broken: None,
+            log_error: None,
         }
     }
 
@@ -140,7 +140,7 @@ impl MirrorState {
     }
 
     /// Returns the images that can serve reads of any region, or an empty mask if that depends on the region.
-    pub fn readable_everywhere(&self) -> ImageMask {
+    pub fn fully_readable_images(&self) -> ImageMask {
         let in_sync = self.with(ImageState::InSync);
         match in_sync.count_ones() {
             _ if self.stale.count() == 0 => self.live(),
@@ -169,9 +169,9 @@ impl MirrorState {
         }
     }
 
-    pub fn begin(&mut self, range: &WriteRange) -> IoAdmission {
+    pub fn begin_write(&mut self, range: &WriteRange) -> IoAdmission {
         let WriteRange { bytes, regions } = range;
-        if let Some(error) = self.broken {
+        if let Some(error) = self.log_error {
             return IoAdmission::Refused(error);
         }
         // Serialize overlapping writes, because the images could otherwise apply them in different orders.
@@ -179,7 +179,7 @@ impl MirrorState {
         if self.regions_being_copied.iter().any(|region| regions.contains(region))
             || self.writes_in_flight.iter().any(overlaps)
         {
-            self.is_awaited = true;
+            self.has_waiter = true;
             return IoAdmission::Wait;
         }
         if self.has_log {
@@ -187,7 +187,7 @@ impl MirrorState {
             let (mut is_marked, mut is_new) = (self.logged_version > 0, false);
             for region in regions.clone().filter(|region| !self.marked.get(*region)) {
                 is_marked = false;
-                is_new |= !self.marking.get(region) && self.asked.set(region, true);
+                is_new |= !self.marking.get(region) && self.marks_requested.set(region, true);
             }
             if !is_marked {
                 return if is_new { IoAdmission::Mark } else { IoAdmission::Wait };
@@ -199,7 +199,7 @@ impl MirrorState {
     }
 
     /// Records that a write or flush has finished, and failed on the images in `failed`.
-    pub fn end(
+    pub fn end_write(
         &mut self,
         range: &WriteRange,
         targets: ImageMask,
@@ -221,7 +221,7 @@ impl MirrorState {
             return WriteCompletion::Immediate(Err(error.unwrap_or_else(|| block::IoErrorKind::Gone.into())));
         }
         images(failed).for_each(|image| self.fail(image));
-        if let Some(error) = self.broken {
+        if let Some(error) = self.log_error {
             WriteCompletion::Immediate(Err(error))
         } else if self.logged_version < self.failed {
             WriteCompletion::AfterLogWrite(self.failed)
@@ -232,7 +232,7 @@ impl MirrorState {
 
     /// Whether a write or a copy is waiting for a write to finish.
     pub fn has_write_waiter(&mut self) -> bool {
-        std::mem::take(&mut self.is_awaited) || !self.regions_being_copied.is_empty()
+        std::mem::take(&mut self.has_waiter) || !self.regions_being_copied.is_empty()
     }
 
     /// Marks an image as failed, unless it is the last one in sync.
@@ -267,7 +267,7 @@ impl MirrorState {
     }
 
     /// Whether a region has no writes in flight.
-    pub fn is_quiet(&self, region: u32) -> bool {
+    pub fn is_region_idle(&self, region: u32) -> bool {
         !self.writes_in_flight.iter().any(|range| range.regions.contains(&region))
     }
 
@@ -292,7 +292,7 @@ impl MirrorState {
     }
 
     /// Records that these copied regions are on stable storage in all live images.
-    pub fn flushed(&mut self, copies: &[u32]) {
+    pub fn record_flushed_copies(&mut self, copies: &[u32]) {
         for region in copies.iter().filter(|region| self.unflushed.contains(region)) {
             self.stale.set(*region, false);
             self.urgent.set(*region, false);
@@ -301,7 +301,7 @@ impl MirrorState {
     }
 
     /// Abandons the copy of a region, which unblocks writes to it.
-    pub fn leave(&mut self, region: u32) {
+    pub fn abandon_copy(&mut self, region: u32) {
         self.regions_being_copied.retain(|other| *other != region);
     }
 
@@ -318,10 +318,11 @@ impl MirrorState {
 
     /// Returns the marked regions that have not been written since the last call. Returns none unless all images are in sync,
     /// because the marks record what an absent image has missed.
-    pub fn idle(&mut self) -> Vec<u32> {
+    pub fn idle_regions(&mut self) -> Vec<u32> {
         let all_in_sync = self.image_states.iter().all(|image_state| *image_state == ImageState::InSync);
-        let is_idle =
-            |region: &u32| !self.stale.get(*region) && !self.touched.get(*region) && self.is_quiet(*region);
+        let is_idle = |region: &u32| {
+            !self.stale.get(*region) && !self.touched.get(*region) && self.is_region_idle(*region)
+        };
         let idle = if all_in_sync { self.marked.iter().filter(is_idle).collect() } else { Vec::new() };
         self.touched = RegionBitmap::new(self.regions, false);
         idle
@@ -331,7 +332,8 @@ impl MirrorState {
     /// regions that were cleared.
     pub fn unmark(&mut self, mut idle: Vec<u32>) -> Vec<u32> {
         idle.retain(|region| {
-            let is_idle = !self.touched.get(*region) && self.is_quiet(*region) && !self.stale.get(*region);
+            let is_idle =
+                !self.touched.get(*region) && self.is_region_idle(*region) && !self.stale.get(*region);
             is_idle && self.marked.set(*region, false)
         });
         idle

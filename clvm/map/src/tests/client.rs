@@ -44,8 +44,8 @@ impl TestClient {
         number
     }
 
-    pub fn turn(&self) {
-        self.context.calls.answer();
+    pub fn poll(&self) {
+        self.context.notifications.dispatch();
         self.context.completions.run();
     }
 
@@ -56,7 +56,7 @@ impl TestClient {
     /// Runs a request on a device that completes everything immediately.
     pub fn run(&self, request: Request) -> Request {
         let number = self.submit(request);
-        self.turn();
+        self.poll();
         self.done(number).expect("the request has completed")
     }
 
@@ -97,32 +97,32 @@ pub fn bytes(request: &Request) -> Vec<u8> {
 /// A simulated disk that honors the block device contract: it remembers lost writes.
 #[derive(Debug)]
 pub struct SimDisk {
-    pub fault: FaultDevice,
+    pub fault_device: FaultDevice,
     unmap_generation: Arc<WriteLossTracker>,
 }
 
 impl SimDisk {
     pub fn new(fault: FaultDevice) -> Arc<SimDisk> {
-        Arc::new(SimDisk { fault, unmap_generation: Arc::default() })
+        Arc::new(SimDisk { fault_device: fault, unmap_generation: Arc::default() })
     }
 }
 
 impl BlockDevice for SimDisk {
     fn geometry(&self) -> Geometry {
-        self.fault.geometry()
+        self.fault_device.geometry()
     }
 
     fn features(&self) -> Features {
-        self.fault.features()
+        self.fault_device.features()
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let news = self.fault.clone();
-        let below = self.fault.open(context)?;
-        Ok(self.unmap_generation.guard(below, true, Some(Box::new(move || news.news()))))
+        let news = self.fault_device.clone();
+        let below = self.fault_device.open(context)?;
+        Ok(self.unmap_generation.guard(below, true, Some(Box::new(move || news.take_writeback_error()))))
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.fault.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.fault_device.watch_size(watcher);
     }
 }

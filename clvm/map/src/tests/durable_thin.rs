@@ -12,7 +12,8 @@ use crate::DurableThin;
 
 #[test]
 fn first_write_to_chunk_waits_for_flush() {
-    let disk = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, 512) });
+    let disk =
+        FaultDevice::new(FaultConfig { timing: Timing::Manual, ..FaultConfig::reliable(1 << 20, 512) });
     let unmap_generation: Arc<AtomicU64> = Arc::default();
     let device: Arc<dyn BlockDevice> =
         Arc::new(DurableThin::new(Arc::new(disk.clone()), 65536, Arc::clone(&unmap_generation)));
@@ -25,7 +26,7 @@ fn first_write_to_chunk_waits_for_flush() {
                 return pending;
             }
             disk.release_all();
-            user.turn();
+            user.poll();
         }
         unreachable!("the loop ends only when the request completes")
     };
@@ -42,11 +43,11 @@ fn first_write_to_chunk_waits_for_flush() {
     // All waiting writes share one flush. A later write waits for the next flush.
     let all: Vec<u64> = (4..8).map(|chunk| write(chunk * 65536, 512)).collect();
     disk.release_all();
-    user.turn();
-    assert_eq!(disk.held().iter().filter(|held| held.op == Op::Flush).count(), 1);
+    user.poll();
+    assert_eq!(disk.in_flight().iter().filter(|held| held.op == Op::Flush).count(), 1);
     (0..4).for_each(|_| {
         disk.release_all();
-        user.turn();
+        user.poll();
     });
     assert!(all.iter().all(|number| user.done(*number).is_some()));
 }

@@ -54,27 +54,27 @@ fn begin(images: &[MirrorImage], present: &[usize]) -> Result<MirrorDevice, Raid
 fn record_user_io(mirror: &MirrorDevice, offset: u64, is_end: bool) {
     let is_marked = mirror.progress().stale == mirror.progress().regions;
     let context = ChannelContext::in_memory_only();
-    let resync_worker = mirror.keep(&context, || Mono::ZERO).unwrap();
+    let resync_worker = mirror.start_worker(&context, || Mono::ZERO).unwrap();
     let turn = || {
         for _ in 0..10 {
-            context.calls.answer();
+            context.notifications.dispatch();
             context.completions.run();
         }
     };
     turn();
     let user = TestClient::of(&(Arc::new(mirror.clone()) as Arc<dyn BlockDevice>));
     let number = user.submit(block::Request::write(offset, super::client::bufs(&[7; 512], &[]), false));
-    user.turn();
+    user.poll();
     let early = user.done(number);
     // Stale regions are already marked, so a write to them does not wait for the log.
     assert_eq!(early.is_none(), !is_marked);
     turn();
-    user.turn();
-    user.turn();
+    user.poll();
+    user.poll();
     assert_eq!(early.or_else(|| user.done(number)).unwrap().result, Ok(()));
     if is_end {
         (0..3).for_each(|_| {
-            resync_worker.tidy();
+            resync_worker.clear_dirty_marks();
             turn();
         });
     }

@@ -45,12 +45,12 @@ struct RaidSimulation {
     context: ChannelContext,
     resync_worker: Rc<ResyncWorker>,
     /// Assembles the array from the disks, leaving out the missing ones.
-    make: MirrorFactory,
+    factory: MirrorFactory,
 }
 
 type MirrorFactory = fn(&[Arc<SimDisk>], &[usize]) -> Result<MirrorDevice, RaidError>;
 
-fn part_of(disk: &Arc<SimDisk>, offset: u64, bytes: u64) -> Arc<dyn BlockDevice> {
+fn disk_slice(disk: &Arc<SimDisk>, offset: u64, bytes: u64) -> Arc<dyn BlockDevice> {
     let at = DeviceOffset { device: Arc::clone(disk) as Arc<dyn BlockDevice>, offset };
     MappedVolume::new(
         MappingTable::new(&[TableSegment { bytes, kind: SegmentTarget::Linear(at) }], false).unwrap(),
@@ -59,15 +59,15 @@ fn part_of(disk: &Arc<SimDisk>, offset: u64, bytes: u64) -> Arc<dyn BlockDevice>
 
 fn image(disk: &Arc<SimDisk>) -> MirrorImage {
     MirrorImage {
-        metadata: part_of(disk, 0, METADATA),
-        data: part_of(disk, METADATA, BLOCKS * BLOCK),
+        metadata: disk_slice(disk, 0, METADATA),
+        data: disk_slice(disk, METADATA, BLOCKS * BLOCK),
         is_new: false,
     }
 }
 
 /// Builds a move of extents from the first disk to the second.
-fn moving(disks: &[Arc<SimDisk>], _: &[usize]) -> Result<MirrorDevice, RaidError> {
-    MirrorDevice::moving(image(&disks[0]).data, image(&disks[1]).data, REGION)
+fn build_move(disks: &[Arc<SimDisk>], _: &[usize]) -> Result<MirrorDevice, RaidError> {
+    MirrorDevice::for_move(image(&disks[0]).data, image(&disks[1]).data, REGION)
 }
 
 /// Assembles a raid1 from `disks`, without those listed in `missing`.
@@ -77,7 +77,7 @@ fn raid(disks: &[Arc<SimDisk>], missing: &[usize]) -> Result<MirrorDevice, RaidE
     let images = disks.iter().enumerate().map(|(n, disk)| present(n).then(|| image(disk))).collect();
     let logs = disks.iter().enumerate().map(|(n, disk)| {
         let mut logs = vec![0; METADATA as usize];
-        disk.fault.visible(0, &mut logs);
+        disk.fault_device.visible(0, &mut logs);
         present(n).then_some(logs)
     });
     MirrorDevice::raid1(images, &logs.collect::<Vec<_>>(), parameters)
@@ -99,7 +99,7 @@ impl RaidSimulation {
         let disks: Vec<Arc<SimDisk>> = (0..2 + random.below(2)).map(disk).collect();
         let mirror = make(&disks, &[]).unwrap();
         let context = ChannelContext::in_memory_only();
-        let resync_worker = mirror.keep(&context, clock).unwrap();
+        let resync_worker = mirror.start_worker(&context, clock).unwrap();
         let device = Arc::new(mirror.clone()) as Arc<dyn BlockDevice>;
         let users = (0..2).map(|_| TestClient::of(&device)).collect();
         let (oracle, writes_in_flight) = (Oracle::new(BLOCK as usize), Vec::new());
@@ -113,22 +113,22 @@ impl RaidSimulation {
             writes_in_flight,
             context,
             resync_worker,
-            make,
+            factory: make,
         }
     }
 
-    fn turn(&mut self) {
+    fn step(&mut self) {
         self.now = self.now + Duration::from_micros(self.random.below(3000));
         NOW.set(self.now);
-        if self.resync_worker.due().is_some_and(|due| due <= self.now) {
-            self.resync_worker.turn();
+        if self.resync_worker.next_deadline().is_some_and(|due| due <= self.now) {
+            self.resync_worker.on_timer();
         }
         for disk in &self.disks {
-            disk.fault.advance(self.now);
+            disk.fault_device.advance(self.now);
         }
-        self.context.calls.answer();
+        self.context.notifications.dispatch();
         self.context.completions.run();
-        self.users.iter().for_each(TestClient::turn);
+        self.users.iter().for_each(TestClient::poll);
         let (users, oracle) = (&self.users, &mut self.oracle);
         self.writes_in_flight.retain(|(user, number, pending)| {
             let Some(done) = users[*user].done(*number) else { return true };
@@ -169,10 +169,10 @@ impl RaidSimulation {
         self.writes_in_flight.push((user, number, pending));
     }
 
-    fn settle(&mut self) {
+    fn drain(&mut self) {
         let mut turns = 0;
         while !self.writes_in_flight.is_empty() {
-            self.turn();
+            self.step();
             turns += 1;
             assert!(
                 turns < 100_000,
@@ -187,7 +187,7 @@ impl RaidSimulation {
     fn recover(&mut self) {
         let mut turns = 0;
         while !self.copies.progress().is_done() {
-            self.turn();
+            self.step();
             turns += 1;
             assert!(turns < 100_000, "{:?}", self.copies.progress());
         }
@@ -197,7 +197,7 @@ impl RaidSimulation {
     fn check(&mut self) {
         let number = self.users[0].submit(Request::read(0, bufs(&vec![0; (BLOCKS * BLOCK) as usize], &[])));
         let done = loop {
-            self.turn();
+            self.step();
             if let Some(done) = self.users[0].done(number) {
                 break done;
             }
@@ -211,18 +211,18 @@ impl RaidSimulation {
     /// Cuts the power, and reassembles the array without the disks listed in `missing`.
     fn crash(&mut self, missing: &[usize]) {
         for disk in &self.disks {
-            disk.fault.crash(InFlightPolicy::Die);
+            disk.fault_device.crash(InFlightPolicy::Drop);
         }
         // The in-memory record of lost writes does not survive the crash.
-        self.disks.iter_mut().for_each(|disk| *disk = SimDisk::new(disk.fault.clone()));
+        self.disks.iter_mut().for_each(|disk| *disk = SimDisk::new(disk.fault_device.clone()));
         let contexts = self.users.iter().map(|user| user.context.clone()).chain([self.context.clone()]);
         let contexts: Vec<ChannelContext> = contexts.collect();
         self.users.clear();
         self.writes_in_flight.clear();
-        self.copies = (self.make)(&self.disks, missing).unwrap();
+        self.copies = (self.factory)(&self.disks, missing).unwrap();
         let device = Arc::new(self.copies.clone()) as Arc<dyn BlockDevice>;
         self.context = ChannelContext::in_memory_only();
-        self.resync_worker = self.copies.keep(&self.context, clock).unwrap();
+        self.resync_worker = self.copies.start_worker(&self.context, clock).unwrap();
         // Discard the pending completions of the old contexts.
         contexts.iter().for_each(|context| context.completions.abandon());
         self.users = (0..2).map(|_| TestClient::of(&device)).collect();
@@ -235,7 +235,7 @@ impl RaidSimulation {
         let disk = self.random.below(self.disks.len() as u64) as usize;
         let kind = *[IoErrorKind::Medium, IoErrorKind::Gone].get(self.random.below(2) as usize).unwrap();
         let on = self.random.pick(&[FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
-        self.disks[disk].fault.inject(Fault::everywhere(on, FaultEffect::Fail(kind)));
+        self.disks[disk].fault_device.inject(Fault::whole_device(on, FaultEffect::Fail(kind)));
         disk
     }
 }
@@ -251,28 +251,28 @@ fn raid_preserves_durable_writes_across_failures_and_crashes() {
                 1 => {
                     // After the crash, the failed disk is either missing or works normally again.
                     let progress = world.copies.progress();
-                    let is_noted = progress.is_noted && progress.images.contains(&ImageState::Failed);
+                    let is_noted = progress.is_logged && progress.images.contains(&ImageState::Failed);
                     let missing = failed.filter(|_| is_noted && world.random.one_in(2));
                     if let Some(disk) = failed {
-                        world.disks[disk].fault.clear_all();
+                        world.disks[disk].fault_device.clear_all();
                     }
                     world.crash(missing.as_slice());
                     failed = None;
                     if missing.is_some() {
-                        world.settle();
+                        world.drain();
                         (0..20).for_each(|_| world.request());
-                        world.settle();
+                        world.drain();
                         world.crash(&[]);
                     }
                 }
-                2..=5 => world.resync_worker.tidy(),
+                2..=5 => world.resync_worker.clear_dirty_marks(),
                 6..=100 => world.request(),
-                _ => world.turn(),
+                _ => world.step(),
             }
         }
-        world.settle();
+        world.drain();
         if let Some(disk) = failed {
-            world.disks[disk].fault.clear_all();
+            world.disks[disk].fault_device.clear_all();
         }
         world.crash(&[]);
         world.recover();
@@ -284,7 +284,7 @@ fn raid_preserves_durable_writes_across_failures_and_crashes() {
 fn same(world: &RaidSimulation) {
     let data = |disk: &Arc<SimDisk>| {
         let mut data = vec![0; (BLOCKS * BLOCK) as usize];
-        disk.fault.visible(METADATA, &mut data);
+        disk.fault_device.visible(METADATA, &mut data);
         data
     };
     let first = data(&world.disks[0]);
@@ -299,30 +299,30 @@ fn same(world: &RaidSimulation) {
 #[test]
 fn move_keeps_source_and_destination_consistent() {
     each_seed(150, |seed| {
-        let mut world = RaidSimulation::new(seed, moving);
+        let mut world = RaidSimulation::new(seed, build_move);
         for _ in 0..world.random.below(600) {
             match world.random.below(200) {
                 0 => world.crash(&[]),
                 1..=100 => world.request(),
-                _ => world.turn(),
+                _ => world.step(),
             }
         }
         world.recover();
         (0..20).for_each(|_| world.request());
-        world.settle();
+        world.drain();
         let flush = world.users[0].submit(Request::flush());
         let token = world.oracle.flush();
         world.writes_in_flight.push((0, flush, PendingIo::Flush(token)));
-        world.settle();
+        world.drain();
         assert!(world.copies.progress().is_done());
         // From now on, the destination alone must hold the data, whatever happens to the source.
         let copy = image(&world.disks[1]).data;
-        world.disks.iter().for_each(|disk| _ = disk.fault.crash(InFlightPolicy::Fail));
+        world.disks.iter().for_each(|disk| _ = disk.fault_device.crash(InFlightPolicy::Fail));
         let reader = TestClient::of(&copy);
         let number = reader.submit(Request::read(0, bufs(&vec![0; (BLOCKS * BLOCK) as usize], &[])));
         world.now = world.now + Duration::from_secs(1);
-        world.disks[1].fault.advance(world.now);
-        reader.turn();
+        world.disks[1].fault_device.advance(world.now);
+        reader.poll();
         let done = reader.done(number).unwrap();
         for (block, data) in bytes(&done).chunks(BLOCK as usize).enumerate() {
             world.oracle.check_after_crash(block as u64, data).unwrap();
@@ -333,15 +333,15 @@ fn move_keeps_source_and_destination_consistent() {
 #[test]
 fn move_to_failing_disk_does_not_disrupt_io() {
     each_seed(30, |seed| {
-        let mut world = RaidSimulation::new(seed, moving);
-        let fault = Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium));
-        (0..seed).for_each(|_| world.turn());
-        world.disks[1].fault.inject(fault);
+        let mut world = RaidSimulation::new(seed, build_move);
+        let fault = Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium));
+        (0..seed).for_each(|_| world.step());
+        world.disks[1].fault_device.inject(fault);
         for _ in 0..100 {
             world.request();
-            world.turn();
+            world.step();
         }
-        world.settle();
+        world.drain();
         let progress = world.copies.progress();
         assert!(progress.images == [ImageState::InSync, ImageState::Failed] && !progress.is_done());
         world.check();
@@ -351,24 +351,25 @@ fn move_to_failing_disk_does_not_disrupt_io() {
 #[test]
 fn halted_resync_worker_issues_no_io() {
     each_seed(30, |seed| {
-        let mut world = RaidSimulation::new(seed, moving);
-        (0..seed).for_each(|_| world.turn());
+        let mut world = RaidSimulation::new(seed, build_move);
+        (0..seed).for_each(|_| world.step());
         world.resync_worker.halt();
         while !world.resync_worker.is_idle() {
-            world.turn();
+            world.step();
         }
-        let held =
-            |world: &RaidSimulation| world.disks.iter().map(|disk| disk.fault.held().len()).sum::<usize>();
+        let held = |world: &RaidSimulation| {
+            world.disks.iter().map(|disk| disk.fault_device.in_flight().len()).sum::<usize>()
+        };
         let stale = world.copies.progress().stale;
         (0..20).for_each(|_| {
             assert_eq!(held(&world), 0);
-            world.turn();
+            world.step();
         });
         // Writes do not wait for the halted resync.
         (0..20).for_each(|_| world.request());
-        world.settle();
+        world.drain();
         assert_eq!(world.copies.progress().stale, stale);
-        world.resync_worker.go_on();
+        world.resync_worker.resume();
         world.recover();
     });
 }

@@ -110,10 +110,10 @@ impl TableSimulation {
     }
 
     /// Advances time, and checks the completed requests.
-    fn turn(&mut self) {
+    fn step(&mut self) {
         self.now = self.now + Duration::from_micros(self.random.below(3000));
         self.disks.advance(self.now);
-        self.users.iter().for_each(TestClient::turn);
+        self.users.iter().for_each(TestClient::poll);
         self.writes_in_flight.retain(|one| {
             let Some(done) = self.users[one.user].done(one.number) else { return true };
             assert_eq!(done.result, Ok(()));
@@ -162,9 +162,9 @@ impl TableSimulation {
         self.writes_in_flight.push(PendingIo { user, number, from: 0, to: 0, expected: None });
     }
 
-    fn settle(&mut self) {
+    fn drain(&mut self) {
         while !self.writes_in_flight.is_empty() {
-            self.turn();
+            self.step();
         }
     }
 
@@ -178,7 +178,7 @@ impl TableSimulation {
             }
             self.now = self.now + Duration::from_millis(1);
             self.disks.advance(self.now);
-            user.turn();
+            user.poll();
         }
     }
 
@@ -191,9 +191,9 @@ impl TableSimulation {
         (0..5).for_each(|_| self.request());
         let late = self.writes_in_flight.len() - before;
         while !settled.load(Ordering::Relaxed) {
-            self.turn();
+            self.step();
         }
-        (0..20).for_each(|_| self.turn());
+        (0..20).for_each(|_| self.step());
         assert_eq!(
             self.writes_in_flight.len(),
             late,
@@ -223,7 +223,7 @@ impl TableSimulation {
         self.volume.check(&table).unwrap();
         self.volume.exchange(table);
         self.volume.resume();
-        self.turn();
+        self.step();
         assert_eq!(self.volume.geometry().size_bytes, next_size);
     }
 }
@@ -237,12 +237,12 @@ fn volume_behaves_like_disk_for_any_mapping_table() {
                 0 => world.exchange(),
                 1..=3 => world.flush(),
                 4..=25 => world.request(),
-                _ => world.turn(),
+                _ => world.step(),
             }
         }
-        world.settle();
+        world.drain();
         world.flush();
-        world.settle();
+        world.drain();
         let unflushed: usize = world.disks.disks.iter().map(|disk| disk.unflushed_blocks()).sum();
         assert_eq!(unflushed, 0, "a flush must reach every disk that was written to");
     });
@@ -354,7 +354,7 @@ fn watchers_are_notified_only_when_size_changes() {
     let volume = MappedVolume::new(table(4096));
     let sizes = Arc::new(SizeRecorder::default());
     let watcher: Weak<SizeRecorder> = Arc::downgrade(&sizes);
-    volume.watch(watcher);
+    volume.watch_size(watcher);
     [4096, 8192, 8192, 512].into_iter().for_each(|bytes| volume.exchange(table(bytes)));
     assert_eq!(*sizes.0.lock().unwrap(), [8192, 512]);
 }
@@ -373,9 +373,9 @@ fn idle_channel_releases_disk_removed_from_table() {
     let volume = MappedVolume::new(table(old));
     let user = TestClient::of(&(Arc::clone(&volume) as Arc<dyn BlockDevice>));
     volume.suspend(|| {});
-    user.turn();
+    user.poll();
     volume.exchange(table(Arc::new(MemoryDevice::new(4096, 512))));
     volume.resume();
-    user.turn();
+    user.poll();
     assert_eq!(left.strong_count(), 0);
 }

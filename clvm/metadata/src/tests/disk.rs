@@ -28,14 +28,14 @@ impl SimDisk {
             extension: Some(LabelExtension { version: 2, flags: 0, bootloader: Vec::new() }),
         };
         let mut disk = SimDisk::default();
-        disk.put(1, label.encode());
+        disk.write_sector(1, label.encode());
         for area in areas {
-            disk.put(area.offset / SECTOR_BYTES, crate::area::AreaHeader::default().encode(area));
+            disk.write_sector(area.offset / SECTOR_BYTES, crate::area::AreaHeader::default().encode(area));
         }
         disk
     }
 
-    pub fn put(&mut self, sector: u64, bytes: Sector) {
+    pub fn write_sector(&mut self, sector: u64, bytes: Sector) {
         self.sectors.insert(sector, bytes);
     }
 
@@ -53,7 +53,7 @@ impl SimDisk {
 
     pub fn scan(&self) -> Option<FoundPv> {
         let mut scan = DeviceScan::default();
-        while let Some(wanted) = scan.wanted() {
+        while let Some(wanted) = scan.next_range() {
             scan.read(Some(&self.read(wanted)));
         }
         scan.finish().ok()
@@ -72,7 +72,7 @@ pub fn sectors(writes: &[MetadataWrite]) -> Vec<UnflushedSector> {
 }
 
 pub fn apply<'l>(disks: &mut [SimDisk], sectors: impl IntoIterator<Item = &'l UnflushedSector>) {
-    sectors.into_iter().for_each(|&(device, at, bytes)| disks[device].put(at, bytes));
+    sectors.into_iter().for_each(|&(device, at, bytes)| disks[device].write_sector(at, bytes));
 }
 
 pub fn scan_all(disks: &[SimDisk]) -> Vec<Option<FoundPv>> {

@@ -6,7 +6,7 @@ use base::random::SeededRandom;
 use world::{each_seed, seeds::catch_panic};
 
 use super::disk::{SimDisk, UnflushedSector, apply, scan_all, sectors};
-use super::samples::{group, made};
+use super::samples::{group, sample_creation_info};
 use crate::area::{TextLocation, text_bytes_max};
 use crate::assemble::{AreaFault, AssembledGroups, targets};
 use crate::commit::{
@@ -32,7 +32,7 @@ struct CommitSimulation {
     texts: [String; 2],
     /// Skips all flushes. This is the injected bug that the test must detect.
     never_flushes: bool,
-    cuts: usize,
+    power_cuts: usize,
 }
 
 impl CommitSimulation {
@@ -50,7 +50,7 @@ impl CommitSimulation {
             group,
             texts: Default::default(),
             never_flushes: false,
-            cuts: 0,
+            power_cuts: 0,
         };
         let first = world.commit(&world.group);
         world.run(first.unwrap());
@@ -59,7 +59,7 @@ impl CommitSimulation {
     }
 
     fn text(&self, group: &VolumeGroup) -> String {
-        text_for(group, &made(), &targets(group, &scan_all(&self.disks)))
+        text_for(group, &sample_creation_info(), &targets(group, &scan_all(&self.disks)))
     }
 
     fn commit(&self, group: &VolumeGroup) -> Result<MetadataCommit, CommitPlanError> {
@@ -130,7 +130,7 @@ impl CommitSimulation {
                 phase == CommitPhase::Commit || *newest == self.group.seqno,
                 "the new metadata is visible before the commit phase"
             );
-            self.cuts += 1;
+            self.power_cuts += 1;
         }
     }
 
@@ -155,7 +155,7 @@ impl CommitSimulation {
         let newest = if group.group.seqno == next.seqno { next } else { &self.group };
         assert_eq!((&group.group, Some(&newest.seqno)), (newest, seqnos.iter().max()));
         for finding in &group.findings {
-            let is_known = match finding.what {
+            let is_known = match finding.fault {
                 AreaFault::Stale { seqno, newest } => (seqno, newest) == (self.group.seqno, next.seqno),
                 AreaFault::Unfinished { seqno } => seqno == next.seqno && group.group == self.group,
                 _ => false,
@@ -175,7 +175,7 @@ fn power_cut_leaves_old_or_new_metadata() {
             let next = world.change();
             match world.commit(&next) {
                 Ok(commit) => world.commit_with_cuts(&next, commit),
-                Err(CommitPlanError::TooLarge { bytes, most, .. }) => {
+                Err(CommitPlanError::TooLarge { bytes, max_bytes: most, .. }) => {
                     assert!(
                         bytes > most && next.lvs.len() > world.group.lvs.len(),
                         "a removal must always fit"
@@ -185,7 +185,7 @@ fn power_cut_leaves_old_or_new_metadata() {
                 Err(other) => panic!("{other}"),
             }
         }
-        cuts += world.cuts;
+        cuts += world.power_cuts;
     });
     assert!(cuts > 5000 && refused > 3, "{cuts} cuts, {refused} changes were too large");
 }
@@ -250,7 +250,7 @@ fn corrupt_and_stale_copies_are_reported_and_repaired() {
     let survey = AssembledGroups::of(&scan_all(&world.disks));
     let seqno = next.seqno - 1;
     let messages = |survey: &AssembledGroups| {
-        survey.groups[0].findings.iter().map(|f| f.what.to_string()).collect::<Vec<_>>()
+        survey.groups[0].findings.iter().map(|f| f.fault.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(survey.groups[0].group, next, "the second area of the second PV has the new metadata");
     assert_eq!(
@@ -289,7 +289,7 @@ fn commit_can_be_reverted_until_its_last_step() {
 
 #[test]
 fn removal_fits_in_full_metadata_area() {
-    let target = |kept| CommitTarget { device: 0, area: SMALL_AREA, kept };
+    let target = |kept| CommitTarget { device: 0, area: SMALL_AREA, protected_text: kept };
     let mut world = CommitSimulation::new(5);
     let mut group = world.group.clone();
     // Fill the area to the last byte, using a short description.
@@ -313,8 +313,11 @@ fn removal_fits_in_full_metadata_area() {
     let location = TextLocation::after(None, &SMALL_AREA, (most as u64, 0));
     assert_eq!(fill_percent(location.bytes, &[target(None)]), 100);
     // The removal has a longer description, a longer host name and a seqno with more digits.
-    let wordy =
-        CreationInfo { description: "Write from lvremove. ".repeat(90), host: "h".repeat(64), ..made() };
+    let wordy = CreationInfo {
+        description: "Write from lvremove. ".repeat(90),
+        host: "h".repeat(64),
+        ..sample_creation_info()
+    };
     let mut fewer = Vec::new();
     for at in 0..group.lvs.len() {
         let mut next = group.clone();
@@ -349,7 +352,7 @@ fn group_exists_until_its_last_metadata_area_is_wiped() {
         let survey = AssembledGroups::of(&scan_all(&disks));
         let found: Vec<&VolumeGroup> = survey.groups.iter().map(|group| &group.group).collect();
         assert_eq!(found, if subset == 7 { vec![] } else { vec![&world.group] });
-        assert!(survey.lost.is_empty() && disks.iter().all(|disk| disk.scan().is_some()));
+        assert!(survey.orphan_findings.is_empty() && disks.iter().all(|disk| disk.scan().is_some()));
     }
 }
 
@@ -362,7 +365,7 @@ fn commit_continues_without_failed_disk() {
         for step in 0..3 {
             let writes = commit.next_step();
             if step == failing {
-                commit.lose(0).unwrap();
+                commit.drop_device(0).unwrap();
             }
             let taken: Vec<UnflushedSector> =
                 sectors(&writes).into_iter().filter(|w| w.0 != 0 || step < failing).collect();
@@ -372,11 +375,11 @@ fn commit_continues_without_failed_disk() {
         let [group] = &survey.groups[..] else { panic!("one group") };
         let stale = AreaFault::Stale { seqno: world.group.seqno, newest: next.seqno };
         assert_eq!(
-            (&group.group, &group.findings[0].what),
+            (&group.group, &group.findings[0].fault),
             (&next, &stale),
             "the disk failed in step {failing}"
         );
-        assert_eq!(commit.lose(1), Err(CommitPlanError::NoArea));
+        assert_eq!(commit.drop_device(1), Err(CommitPlanError::NoArea));
     }
 }
 
@@ -390,7 +393,7 @@ fn removed_pv_with_stale_metadata_is_reported_and_wiped() {
     let found = scan_all(&world.disks);
     let group = AssembledGroups::of(&found).groups.remove(0);
     assert_eq!(
-        (&group.group, group.findings.len(), &group.findings[0].what),
+        (&group.group, group.findings.len(), &group.findings[0].fault),
         (&next, 1, &AreaFault::RemovedPv)
     );
     apply(&mut world.disks, &sectors(&wipe(&group.removed_pv_areas(&found))));

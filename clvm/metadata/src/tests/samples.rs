@@ -41,7 +41,7 @@ pub fn group(random: &mut impl Entropy, pvs: usize) -> VolumeGroup {
     }
 }
 
-pub fn made() -> CreationInfo {
+pub fn sample_creation_info() -> CreationInfo {
     let made = CreationInfo {
         by: "Plinth version 1".to_owned(),
         description: "Write from lvcreate.".to_owned(),

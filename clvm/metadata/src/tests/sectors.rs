@@ -34,7 +34,7 @@ fn label() -> impl Strategy<Value = Label> {
     })
 }
 
-fn place() -> impl Strategy<Value = TextLocation> {
+fn any_text_location() -> impl Strategy<Value = TextLocation> {
     (1..u64::MAX, 1..u64::MAX, any::<u32>()).prop_map(|(offset, bytes, checksum)| TextLocation {
         offset,
         bytes,
@@ -51,14 +51,14 @@ proptest! {
     #[test]
     fn area_header_round_trips(
         area in area(),
-        committed in prop::option::of(place()),
-        precommitted in prop::option::of(place()),
+        committed in prop::option::of(any_text_location()),
+        precommitted in prop::option::of(any_text_location()),
         is_ignored in any::<bool>(),
     ) {
         let header = AreaHeader { committed, precommitted, is_ignored };
         prop_assert_eq!(AreaHeader::decode(&header.encode(&area), &area), Ok(header));
         // Decoded text locations must lie within the area, after its header.
-        for parts in [committed, precommitted].into_iter().flatten().filter_map(|place| place.parts(&area).ok()) {
+        for parts in [committed, precommitted].into_iter().flatten().filter_map(|place| place.byte_ranges(&area).ok()) {
             prop_assert!(parts.iter().all(|part| part.start >= area.offset + 512 && part.end <= area.end()));
         }
     }
@@ -102,7 +102,7 @@ proptest! {
             Err(PvLayoutError::AlignmentOffset(offset)) => prop_assert!(!offset.is_multiple_of(512)),
             Err(PvLayoutError::Copies(_)) => prop_assert!(copies > 2),
             Err(PvLayoutError::MetadataSize(_)) => prop_assert!(metadata_bytes < METADATA_BYTES_MIN),
-            Err(PvLayoutError::DeviceSize { found, least }) => prop_assert!(found <= least),
+            Err(PvLayoutError::DeviceSize { actual: found, required: least }) => prop_assert!(found <= least),
         }
     }
 }

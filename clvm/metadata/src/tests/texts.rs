@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::samples::made;
+use super::samples::sample_creation_info;
 use crate::VolumeGroup;
 use crate::text::{DEPTH_MAX, Entry, Item, LinePosition, LocalTime, Section, TextFormat, Value};
 use crate::vg::{Flags, SegmentArea, SegmentKind};
@@ -101,9 +101,11 @@ fn parse_errors_name_location_and_cause() {
         assert!(error.contains(message), "{from:?} as {to:?}: {error}");
     }
     let deep = "a {".repeat(DEPTH_MAX + 1);
-    assert!(Section::parse(&deep).unwrap_err().what.starts_with("sections are nested more than 16 deep"));
-    assert!(Section::parse("a {").unwrap_err().what.starts_with("unexpected end of text inside a section"));
-    assert!(Section::parse("a = 1 }").unwrap_err().what.starts_with("unexpected } outside a section"));
+    assert!(Section::parse(&deep).unwrap_err().message.starts_with("sections are nested more than 16 deep"));
+    assert!(
+        Section::parse("a {").unwrap_err().message.starts_with("unexpected end of text inside a section")
+    );
+    assert!(Section::parse("a = 1 }").unwrap_err().message.starts_with("unexpected } outside a section"));
 }
 
 #[test]
@@ -143,11 +145,11 @@ fn item() -> impl Strategy<Value = Item<'static>> {
 }
 
 fn section(item: impl Strategy<Value = Item<'static>>) -> impl Strategy<Value = Section<'static>> {
-    let place = prop_oneof![Just(LinePosition::Next), Just(LinePosition::Spaced)];
+    let place = prop_oneof![Just(LinePosition::Next), Just(LinePosition::AfterBlankLine)];
     let entry =
         ("[a-z][a-z0-9_#= ]{0,8}", item, place, any::<bool>()).prop_map(|(key, item, place, tight)| {
             let is_compact_syntax = tight && !matches!(item, Item::Section(_));
-            Entry { key: key.into(), item, place, is_compact_syntax }
+            Entry { key: key.into(), item, position: place, is_compact_syntax }
         });
     (prop::collection::vec(entry, 0..6), any::<bool>())
         .prop_map(|(entries, has_blank_line)| Section { entries, has_blank_line })
@@ -177,9 +179,9 @@ proptest! {
             text.replace_range(at..at + 1, &new);
         }
         if let Ok((group, _)) = VolumeGroup::parse(&text) {
-            let again = group.print(&made(), TextFormat::Disk);
+            let again = group.print(&sample_creation_info(), TextFormat::Disk);
             let parsed = VolumeGroup::parse(&again);
-            prop_assert_eq!(parsed.map(|(group, _)| group.print(&made(), TextFormat::Disk)), Ok(again));
+            prop_assert_eq!(parsed.map(|(group, _)| group.print(&sample_creation_info(), TextFormat::Disk)), Ok(again));
         }
     }
 }

@@ -100,7 +100,7 @@ mod tests {
 
     use super::*;
 
-    const MORE: &str = "\n}\n}\n}\n}\n";
+    const TRAILING_TEXT: &str = "\n}\n}\n}\n}\n";
 
     #[test]
     fn fast_path_accepts_typical_on_disk_entries() {
@@ -113,13 +113,16 @@ mod tests {
             "status = [\"READ\", \"\"]",
             "stripes = [\n\"pv0\", 50\n]",
         ] {
-            let text = format!("{entry}{MORE}");
-            assert!(head(&text).is_some_and(|(after, _)| after == MORE) && matches_grammar(&text), "{entry}");
+            let text = format!("{entry}{TRAILING_TEXT}");
+            assert!(
+                head(&text).is_some_and(|(after, _)| after == TRAILING_TEXT) && matches_grammar(&text),
+                "{entry}"
+            );
         }
         for entry in
             ["a = 010", "a = 1.5", "a = 9999999999999999999", "a = \"b\\\"\"", "a=1", "a = [1,\n2]", " = 1"]
         {
-            assert!(head(&format!("{entry}{MORE}")).is_none(), "{entry}");
+            assert!(head(&format!("{entry}{TRAILING_TEXT}")).is_none(), "{entry}");
         }
     }
 
@@ -129,7 +132,7 @@ mod tests {
             r#"[a+.]{0,2}( = | = | \{|=)(\[\n?)?((0|7|19|08|"a"|""|"\\"|"\u{e4}\u{a2}!"|-|\.)(, |,\n| |,)?){0,3}\n?\]?"#, 20)
         ) {
             for entry in entries {
-                prop_assert!(matches_grammar(&(entry + MORE)));
+                prop_assert!(matches_grammar(&(entry + TRAILING_TEXT)));
             }
         }
     }

@@ -39,7 +39,7 @@ impl<I> ParseError<I> for SyntaxError {
 
 pub(super) type ParseResult<'t, T> = IResult<&'t str, T, SyntaxError>;
 
-pub(super) fn wrong<T>(message: impl Into<Cow<'static, str>>) -> Result<T, Err<SyntaxError>> {
+pub(super) fn syntax_failure<T>(message: impl Into<Cow<'static, str>>) -> Result<T, Err<SyntaxError>> {
     Err(Err::Failure(SyntaxError(message.into())))
 }
 
@@ -60,7 +60,7 @@ pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
         return Ok((inside, EntryHead::Section(key)));
     }
     let Some(after) = after.strip_prefix('=') else {
-        return wrong(format!("expected = or {{ after {}", shown(&key)));
+        return syntax_failure(format!("expected = or {{ after {}", error_excerpt(&key)));
     };
     let (after, item) = preceded(skip_whitespace, alt((list, value.map(Item::Value)))).parse(after)?;
     Ok((after, EntryHead::Field(key, item, is_compact_syntax)))
@@ -68,9 +68,9 @@ pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
 
 fn key(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     let bare = word(b"#={}\"'").map(Cow::Borrowed);
-    match alt((bare, string, plain_string)).parse(text) {
-        Ok((_, key)) if key.is_empty() => wrong("empty key"),
-        Err(Err::Error(_)) => wrong(format!("expected a key, found {}", shown(text))),
+    match alt((bare, string, single_quoted_string)).parse(text) {
+        Ok((_, key)) if key.is_empty() => syntax_failure("empty key"),
+        Err(Err::Error(_)) => syntax_failure(format!("expected a key, found {}", error_excerpt(text))),
         parsed => parsed,
     }
 }
@@ -104,11 +104,11 @@ pub(super) fn comment(text: &str) -> ParseResult<'_, &str> {
 fn value(text: &str) -> ParseResult<'_, Value<'_>> {
     match text.as_bytes().first() {
         Some(b'"') => string.map(Value::Text).parse(text),
-        Some(b'\'') => plain_string.map(Value::Text).parse(text),
+        Some(b'\'') => single_quoted_string.map(Value::Text).parse(text),
         Some(b'+' | b'-' | b'.' | b'0'..=b'9') => number(text),
         _ => match word(b"#={}[],\"'").parse(text) {
             Ok((after, word)) => Ok((after, Value::Text(word.into()))),
-            Err(_) => wrong(format!("expected a value, found {}", shown(text))),
+            Err(_) => syntax_failure(format!("expected a value, found {}", error_excerpt(text))),
         },
     }
 }
@@ -125,7 +125,10 @@ fn number(text: &str) -> ParseResult<'_, Value<'_>> {
     let radix = if digits.trim_start_matches(['+', '-']).starts_with('0') { 8 } else { 10 };
     match i64::from_str_radix(digits, radix) {
         Ok(value) => Ok((after, Value::Int(value))),
-        Err(_) => wrong(format!("invalid number {}: expected an integer below 2^63", shown(digits))),
+        Err(_) => syntax_failure(format!(
+            "invalid number {}: expected an integer below 2^63",
+            error_excerpt(digits)
+        )),
     }
 }
 
@@ -137,7 +140,7 @@ fn float<'t>(
         Ok((after, digits)) if digits.contains(|c: char| c.is_ascii_digit()) => {
             Ok((after, Value::Float(digits.into())))
         }
-        _ => wrong(format!("invalid number {}", shown(text))),
+        _ => syntax_failure(format!("invalid number {}", error_excerpt(text))),
     }
 }
 
@@ -151,7 +154,7 @@ fn string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     match bytes.iter().position(is_special) {
         Some(end) if bytes[end] == b'"' => Ok((&inside[end + 1..], inside[..end].into())),
         Some(_) => escaped(inside),
-        None => wrong("unterminated string: missing closing \""),
+        None => syntax_failure("unterminated string: missing closing \""),
     }
 }
 
@@ -168,10 +171,10 @@ fn escaped(inside: &str) -> ParseResult<'_, Cow<'_, str>> {
             _ => text.push(character),
         }
     }
-    wrong("unterminated string: missing closing \"")
+    syntax_failure("unterminated string: missing closing \"")
 }
 
-fn plain_string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
+fn single_quoted_string(text: &str) -> ParseResult<'_, Cow<'_, str>> {
     let inside = take_while(|c| c != '\'').map(Cow::Borrowed);
     delimited(char('\''), inside, char('\'')).parse(text)
 }
@@ -197,7 +200,7 @@ fn list(text: &str) -> ParseResult<'_, Item<'_>> {
 }
 
 /// Returns the first characters of a text, for error messages.
-fn shown(text: &str) -> String {
+fn error_excerpt(text: &str) -> String {
     if text.is_empty() {
         return "the end of the text".to_owned();
     }

@@ -49,7 +49,7 @@ pub struct Entry<'t> {
     /// The entry's contents.
     pub item: Item<'t>,
     /// The entry's position relative to the previous one.
-    pub place: LinePosition,
+    pub position: LinePosition,
     /// The entry is written as `key=value`. Cache policy settings have no spaces, and are indented with a tab even on disk.
     pub is_compact_syntax: bool,
 }
@@ -72,7 +72,7 @@ pub enum LinePosition {
     #[default]
     Next,
     /// After a blank line.
-    Spaced,
+    AfterBlankLine,
 }
 
 /// The contents of an [`Entry`].
@@ -104,12 +104,12 @@ pub enum Value<'t> {
 
 /// An error in a text, with its position.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("line {line}: {what}")]
+#[error("line {line}: {message}")]
 pub struct TextError {
     /// The line number, starting at 1.
     pub line: usize,
     /// What is wrong, and what was expected.
-    pub what: String,
+    pub message: String,
 }
 
 impl Section<'_> {

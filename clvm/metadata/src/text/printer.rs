@@ -35,12 +35,12 @@ struct CalendarTime {
     day: i64,
     weekday: usize,
     /// Seconds since midnight.
-    second: i64,
+    second_of_day: i64,
 }
 
 impl CalendarTime {
     fn push_time(&self, out: &mut String) {
-        let CalendarTime { second, .. } = self;
+        let CalendarTime { second_of_day: second, .. } = self;
         push_pairs(out, ':', &[second / 3600, second / 60 % 60, second % 60]);
     }
 }
@@ -70,7 +70,7 @@ impl LocalTime {
             month: month as usize,
             day: day - (153 * from_march + 2) / 5 + 1,
             weekday: days.rem_euclid(7) as usize,
-            second,
+            second_of_day: second,
         }
     }
 
@@ -119,7 +119,7 @@ fn format_size_comment(sectors: u64) -> String {
 
 /// A section that is being written.
 struct OpenSection<'u> {
-    written: usize,
+    entries_written: usize,
     unknown: &'u [UnknownEntry],
 }
 
@@ -147,9 +147,9 @@ impl<'u> TextPrinter<'u> {
 
     /// Writes a blank line in place of a section, unless that would change how a following unrecognized entry is parsed next
     /// time.
-    pub fn gap(&mut self) {
+    pub fn blank_line(&mut self) {
         let next = self.open.last().and_then(|open| open.unknown.first());
-        if next.is_none_or(|unknown| unknown.entry.place == LinePosition::Spaced) {
+        if next.is_none_or(|unknown| unknown.entry.position == LinePosition::AfterBlankLine) {
             self.out.push('\n');
         }
     }
@@ -166,13 +166,13 @@ impl<'u> TextPrinter<'u> {
         let has_blank_line = std::mem::take(&mut self.has_blank_line);
         while let Some(open) = self.open.last_mut()
             && let Some((unknown, others)) = open.unknown.split_first()
-            && unknown.at <= open.written
+            && unknown.at <= open.entries_written
         {
-            (open.unknown, open.written) = (others, open.written + 1);
+            (open.unknown, open.entries_written) = (others, open.entries_written + 1);
             self.entry(&unknown.entry);
         }
         if let Some(open) = self.open.last_mut() {
-            open.written += 1;
+            open.entries_written += 1;
         }
         if has_blank_line {
             self.out.push('\n');
@@ -181,13 +181,13 @@ impl<'u> TextPrinter<'u> {
         self.out.push_str(key);
     }
 
-    pub fn begin(&mut self, key: &str, unknown: &'u [UnknownEntry]) {
+    pub fn begin_section(&mut self, key: &str, unknown: &'u [UnknownEntry]) {
         self.begin_entry(key);
         self.out.push_str(" {\n");
-        self.open.push(OpenSection { written: 0, unknown });
+        self.open.push(OpenSection { entries_written: 0, unknown });
     }
 
-    pub fn end(&mut self) {
+    pub fn end_section(&mut self) {
         let has_blank_line = std::mem::take(&mut self.has_blank_line);
         let left = self.open.last_mut().map_or(&[][..], |open| std::mem::take(&mut open.unknown));
         left.iter().for_each(|unknown| self.entry(&unknown.entry));
@@ -239,7 +239,7 @@ impl<'u> TextPrinter<'u> {
         self.space();
         self.begin_entry(key);
         self.out.push_str(" = [\n");
-        self.open.push(OpenSection { written: 0, unknown: &[] });
+        self.open.push(OpenSection { entries_written: 0, unknown: &[] });
         for (i, line) in lines.iter().enumerate() {
             self.indent();
             write(self, line);
@@ -251,7 +251,7 @@ impl<'u> TextPrinter<'u> {
     }
 
     /// Appends a comment to the last line. The on-disk form has no such comments.
-    pub fn remark(&mut self, comment: impl FnOnce(LocalTime) -> String) {
+    pub fn trailing_comment(&mut self, comment: impl FnOnce(LocalTime) -> String) {
         let TextFormat::Backup(local) = self.form else { return };
         let line = self.out.trim_end_matches('\n').len();
         self.out.truncate(line);
@@ -272,7 +272,7 @@ impl<'u> TextPrinter<'u> {
 
     /// Appends a comment that shows a size.
     pub fn push_size_comment(&mut self, sectors: u64) {
-        self.remark(|_| format_size_comment(sectors));
+        self.trailing_comment(|_| format_size_comment(sectors));
     }
 
     /// Writes a line, or the rest of one, that is the same in both forms.
@@ -327,15 +327,15 @@ impl<'u> TextPrinter<'u> {
     }
 
     fn entry(&mut self, entry: &Entry<'_>) {
-        match entry.place {
+        match entry.position {
             LinePosition::Same if self.out.ends_with('\n') => {
                 self.out.pop();
                 self.out.push('\t');
             }
-            LinePosition::Spaced => self.out.push('\n'),
+            LinePosition::AfterBlankLine => self.out.push('\n'),
             LinePosition::Same | LinePosition::Next => {}
         }
-        if entry.place != LinePosition::Same {
+        if entry.position != LinePosition::Same {
             self.indent();
             self.out.push_str(if entry.is_compact_syntax && self.form == TextFormat::Disk {
                 "\t"
@@ -355,7 +355,7 @@ impl<'u> TextPrinter<'u> {
         match &entry.item {
             Item::Section(section) => {
                 self.out.push_str(" {\n");
-                self.open.push(OpenSection { written: 0, unknown: &[] });
+                self.open.push(OpenSection { entries_written: 0, unknown: &[] });
                 self.section(section);
                 self.open.pop();
                 self.indent();
@@ -374,7 +374,7 @@ impl<'u> TextPrinter<'u> {
         // These times occur in the history of removed LVs.
         if let ("creation_time" | "removal_time", &Item::Value(Value::Int(time))) = (&*entry.key, &entry.item)
         {
-            self.remark(|local| local.short(time.cast_unsigned()));
+            self.trailing_comment(|local| local.short(time.cast_unsigned()));
         }
     }
 

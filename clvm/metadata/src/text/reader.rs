@@ -10,11 +10,11 @@ use super::{COMMENT, DEPTH_MAX, Entry, Item, LinePosition, Section, TextError, V
 /// The next item in a text.
 pub(crate) enum ParseEvent<'t> {
     /// `key {`: the start of a section.
-    Begin(Cow<'t, str>),
+    SectionStart(Cow<'t, str>),
     /// A field or a comment.
     Field(Cow<'t, str>, Item<'t>),
     /// The end of the section or of the text.
-    End,
+    SectionEnd,
 }
 
 /// Reads a text from its start to its end.
@@ -23,26 +23,26 @@ pub(crate) struct TextReader<'t> {
     rest: &'t str,
     depth: usize,
     /// The position of the last entry that was read.
-    place: LinePosition,
+    position: LinePosition,
     is_compact_syntax: bool,
 }
 
 impl<'t> TextReader<'t> {
     pub fn new(text: &'t str) -> TextReader<'t> {
-        TextReader { text, rest: text, depth: 0, place: LinePosition::Next, is_compact_syntax: false }
+        TextReader { text, rest: text, depth: 0, position: LinePosition::Next, is_compact_syntax: false }
     }
 
     /// Creates an error at the last entry that was read.
     pub fn error(&self, message: impl Into<String>) -> TextError {
         let read = &self.text.as_bytes()[..self.text.len() - self.rest.len()];
-        TextError { line: 1 + read.iter().filter(|&&byte| byte == b'\n').count(), what: message.into() }
+        TextError { line: 1 + read.iter().filter(|&&byte| byte == b'\n').count(), message: message.into() }
     }
 
     /// Reads the next item. It is inlined so that the result is not moved through memory, which dominated the parse time.
     #[inline(always)]
     pub fn next(&mut self) -> Result<ParseEvent<'t>, TextError> {
         let (position, start) = match self.rest.as_bytes() {
-            [b'\n', b'\n', ..] => (LinePosition::Spaced, &self.rest[2..]),
+            [b'\n', b'\n', ..] => (LinePosition::AfterBlankLine, &self.rest[2..]),
             [b'\n', ..] => (LinePosition::Next, &self.rest[1..]),
             _ => return self.any(),
         };
@@ -56,15 +56,15 @@ impl<'t> TextReader<'t> {
             }
             Some((after, EntryHead::Section(key))) => {
                 self.depth += 1;
-                (after, ParseEvent::Begin(key))
+                (after, ParseEvent::SectionStart(key))
             }
             None if start.starts_with('}') => {
                 self.depth -= 1;
-                (&start[1..], ParseEvent::End)
+                (&start[1..], ParseEvent::SectionEnd)
             }
             None => return self.any(),
         };
-        (self.rest, self.place) = (after, position);
+        (self.rest, self.position) = (after, position);
         Ok(next)
     }
 
@@ -74,10 +74,10 @@ impl<'t> TextReader<'t> {
         let breaks = self.rest.as_bytes()[..self.rest.len() - start.len()].iter().filter(|&&b| b == b'\n');
         // The start of the text counts as the start of a line.
         let first = usize::from(self.rest.len() == self.text.len());
-        self.place = match first + breaks.take(2).count() {
+        self.position = match first + breaks.take(2).count() {
             0 => LinePosition::Same,
             1 => LinePosition::Next,
-            _ => LinePosition::Spaced,
+            _ => LinePosition::AfterBlankLine,
         };
         self.rest = start;
         if start.starts_with('#')
@@ -86,14 +86,14 @@ impl<'t> TextReader<'t> {
             (self.rest, self.is_compact_syntax) = (after, false);
             return Ok(ParseEvent::Field(COMMENT.into(), Item::Value(Value::Text(comment_text.into()))));
         }
-        if self.place == LinePosition::Same {
-            self.place = LinePosition::Next;
+        if self.position == LinePosition::Same {
+            self.position = LinePosition::Next;
         }
         if start.is_empty() && self.depth > 0 {
             return Err(self.error("unexpected end of text inside a section: missing }"));
         }
         if start.is_empty() {
-            return Ok(ParseEvent::End);
+            return Ok(ParseEvent::SectionEnd);
         }
         if let Some(after) = start.strip_prefix('}') {
             if self.depth == 0 {
@@ -101,7 +101,7 @@ impl<'t> TextReader<'t> {
             }
             self.depth -= 1;
             self.rest = after;
-            return Ok(ParseEvent::End);
+            return Ok(ParseEvent::SectionEnd);
         }
         let (after, head) = head(start).map_err(|e| self.to_text_error(e))?;
         self.rest = after;
@@ -115,7 +115,7 @@ impl<'t> TextReader<'t> {
             }
             EntryHead::Section(key) => {
                 self.depth += 1;
-                Ok(ParseEvent::Begin(key))
+                Ok(ParseEvent::SectionStart(key))
             }
         }
     }
@@ -134,20 +134,25 @@ impl<'t> TextReader<'t> {
             let next = self.next()?;
             match self.entry(next)? {
                 Some(entry) => entries.push(entry),
-                None => return Ok(Section { entries, has_blank_line: self.place == LinePosition::Spaced }),
+                None => {
+                    return Ok(Section {
+                        entries,
+                        has_blank_line: self.position == LinePosition::AfterBlankLine,
+                    });
+                }
             }
         }
     }
 
     /// Converts the last item to a tree entry. For a section, this reads all of its contents.
     pub fn entry(&mut self, next: ParseEvent<'t>) -> Result<Option<Entry<'t>>, TextError> {
-        let (position, is_compact_syntax) = (self.place, self.is_compact_syntax);
+        let (position, is_compact_syntax) = (self.position, self.is_compact_syntax);
         Ok(match next {
-            ParseEvent::End => None,
-            ParseEvent::Field(key, item) => Some(Entry { key, item, place: position, is_compact_syntax }),
-            ParseEvent::Begin(key) => {
+            ParseEvent::SectionEnd => None,
+            ParseEvent::Field(key, item) => Some(Entry { key, item, position, is_compact_syntax }),
+            ParseEvent::SectionStart(key) => {
                 let item = Item::Section(self.rest_of_section()?);
-                Some(Entry { key, item, place: position, is_compact_syntax: false })
+                Some(Entry { key, item, position, is_compact_syntax: false })
             }
         })
     }

@@ -51,7 +51,7 @@ pub enum VgInconsistency {
         name: String,
     },
     /// A segment refers to extents beyond the end of a PV or LV.
-    #[error("{lv} uses extents {start} to {end} of {on}, which has only {most}")]
+    #[error("{lv} uses extents {start} to {end} of {on}, which has only {available_extents}")]
     Outside {
         /// The LV with the segment.
         lv: String,
@@ -62,17 +62,17 @@ pub enum VgInconsistency {
         /// The end of the range, exclusive.
         end: u64,
         /// The number of extents that the underlying PV or LV has.
-        most: u32,
+        available_extents: u32,
     },
     /// An extent is allocated twice.
-    #[error("extent {extent} of {pv} is allocated to both {one} and {other}")]
+    #[error("extent {extent} of {pv} is allocated to both {first} and {other}")]
     Overlap {
         /// The PV.
         pv: String,
         /// The first extent that overlaps.
         extent: u32,
         /// The LV with the first allocation.
-        one: String,
+        first: String,
         /// The LV with the second allocation, which may be the same.
         other: String,
     },
@@ -127,7 +127,7 @@ impl VolumeGroup {
             self.check_segments(lv, at, &names, &mut extents)?;
         }
         self.check_overlap(extents)?;
-        let mut layers = StackDepths { lvs: &self.lvs, names: &names, known: vec![0; self.lvs.len()] };
+        let mut layers = StackDepths { lvs: &self.lvs, names: &names, depths: vec![0; self.lvs.len()] };
         (0..self.lvs.len()).try_for_each(|at| layers.count(at, 0).map(drop))
     }
 
@@ -144,8 +144,8 @@ impl VolumeGroup {
             let end = expected.checked_add(count).filter(|_| start == expected && count > 0);
             let invalid = || VgInconsistency::Segment { lv: lv.name.clone(), start, count, expected };
             let end = end.ok_or_else(invalid)?;
-            let len = segment.part_extents();
-            if u64::from(len) * segment.parts().len() as u64 != u64::from(count)
+            let len = segment.area_extents();
+            if u64::from(len) * segment.areas().len() as u64 != u64::from(count)
                 && segment.type_name() == "striped"
             {
                 return Err(invalid());
@@ -160,7 +160,7 @@ impl VolumeGroup {
             if let Some(name) = missing {
                 return Err(VgInconsistency::Missing { lv: lv.name.clone(), name: name.to_owned() });
             }
-            for part in segment.parts() {
+            for part in segment.areas() {
                 let (start, extent_count) = match part {
                     SegmentArea::Pv { pv, extent } => {
                         extents.push((*pv, *extent, len, at));
@@ -207,13 +207,13 @@ struct StackDepths<'g> {
     lvs: &'g [LogicalVolume],
     names: &'g HashMap<&'g str, usize>,
     /// The stack depth of each LV, including the LV itself. 0 means not computed yet.
-    known: Vec<usize>,
+    depths: Vec<usize>,
 }
 
 impl StackDepths<'_> {
     fn count(&mut self, at: usize, above: usize) -> Result<usize, VgInconsistency> {
-        if self.known[at] > 0 {
-            return Ok(self.known[at]);
+        if self.depths[at] > 0 {
+            return Ok(self.depths[at]);
         }
         let lv = &self.lvs[at];
         let too_many = || VgInconsistency::Layers(lv.name.clone());
@@ -229,7 +229,7 @@ impl StackDepths<'_> {
         if layers > LAYERS_MAX {
             return Err(too_many());
         }
-        self.known[at] = layers;
+        self.depths[at] = layers;
         Ok(layers)
     }
 }

@@ -34,7 +34,7 @@ impl CreationInfo {
 
     /// Returns only the time. No other program writes less.
     #[must_use]
-    pub fn brief(&self) -> CreationInfo {
+    pub fn time_only(&self) -> CreationInfo {
         CreationInfo { time: self.time, ..CreationInfo::default() }
     }
 

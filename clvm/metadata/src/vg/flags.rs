@@ -8,7 +8,7 @@
 pub struct Flags {
     bits: u32,
     /// Unrecognized flags, each with its field.
-    others: Vec<(FlagField, String)>,
+    unknown: Vec<(FlagField, String)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ macro_rules! flags {
         impl Flags {
             $(
                 #[doc = $about]
-                pub const $name: Flags = Flags { bits: 1 << Bit::$name as u32, others: Vec::new() };
+                pub const $name: Flags = Flags { bits: 1 << Bit::$name as u32, unknown: Vec::new() };
             )*
         }
     };
@@ -83,13 +83,13 @@ impl Flags {
         }
         match TABLE.iter().find(|(_, name, _)| *name == word) {
             Some((_, _, bit)) => self.bits |= bit,
-            None => self.others.push((field, word.to_owned())),
+            None => self.unknown.push((field, word.to_owned())),
         }
     }
 
     /// Returns the flag names for one of the two fields. If `is_guarded`, `WRITE` becomes `WRITE_LOCKED`, so that tools that do
     /// not know about locks or system IDs find nothing writable.
-    pub(super) fn words(&self, field: FlagField, is_guarded: bool) -> impl Iterator<Item = &str> {
+    pub(super) fn names(&self, field: FlagField, is_guarded: bool) -> impl Iterator<Item = &str> {
         let is_write_locked = is_guarded && self.has(&Flags::WRITE);
         let bits = if is_write_locked {
             self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits
@@ -101,7 +101,7 @@ impl Flags {
         let known = rests
             .map_while(|bits| TABLE.get(bits.trailing_zeros() as usize))
             .filter(move |(of, ..)| *of == field);
-        let others = self.others.iter().filter(move |(of, _)| *of == field);
+        let others = self.unknown.iter().filter(move |(of, _)| *of == field);
         known.map(|(_, name, _)| *name).chain(others.map(|(_, word)| word.as_str()))
     }
 }

@@ -205,7 +205,7 @@ impl VolumeGroup {
     }
 
     /// Whether access to the VG is restricted, by a system ID or a lock type.
-    pub fn is_guarded(&self) -> bool {
+    pub fn is_access_restricted(&self) -> bool {
         let is_locked = self.lock_type.as_ref().is_some_and(|kind| !kind.is_empty() && kind != "none");
         is_locked || self.system_id.as_ref().is_some_and(|id| !id.is_empty())
     }

@@ -33,7 +33,7 @@ impl<'r, 't> SectionFields<'r, 't> {
         loop {
             let next = self.reader.next()?;
             match &next {
-                ParseEvent::End => return Ok(next),
+                ParseEvent::SectionEnd => return Ok(next),
                 ParseEvent::Field(key, _) if key == COMMENT => {}
                 _ => {
                     self.count += 1;
@@ -44,7 +44,7 @@ impl<'r, 't> SectionFields<'r, 't> {
     }
 
     /// Keeps the last entry as an unrecognized one.
-    pub fn keep(&mut self, found: ParseEvent<'t>) -> ReadResult<()> {
+    pub fn keep_unknown(&mut self, found: ParseEvent<'t>) -> ReadResult<()> {
         if let Some(mut entry) = self.reader.entry(found)? {
             entry.strip_nested_comments();
             self.unknown.push(UnknownEntry { at: self.count - 1, entry: entry.into_owned() });
@@ -79,11 +79,11 @@ impl<'r, 't> SectionFields<'r, 't> {
     }
 
     pub fn text(&self, key: &str, item: Item<'t>) -> ReadResult<String> {
-        self.word(key, item).map(Cow::into_owned)
+        self.borrowed_string(key, item).map(Cow::into_owned)
     }
 
     /// Returns a string field without copying it.
-    pub fn word(&self, key: &str, item: Item<'t>) -> ReadResult<Cow<'t, str>> {
+    pub fn borrowed_string(&self, key: &str, item: Item<'t>) -> ReadResult<Cow<'t, str>> {
         match item {
             Item::Value(Value::Text(text)) => Ok(text),
             other => Err(self.error(format_args!("{key} is {}, expected a string", ItemDisplay(&other)))),
@@ -165,15 +165,17 @@ impl VolumeGroup {
         let (mut contents, mut version, mut last) = (None, None, String::new());
         loop {
             match reader.next()? {
-                ParseEvent::End => break,
-                ParseEvent::Begin(name) if group.is_none() => group = Some(read_group(reader, &name)?),
-                ParseEvent::Begin(name) => {
+                ParseEvent::SectionEnd => break,
+                ParseEvent::SectionStart(name) if group.is_none() => group = Some(read_group(reader, &name)?),
+                ParseEvent::SectionStart(name) => {
                     return Err(reader.error(format!("unexpected second volume group {name}")));
                 }
                 ParseEvent::Field(key, item) => {
                     let fields = SectionFields::new(reader, "", "top level");
                     match &*key {
-                        COMMENT => remark(&mut creation_info, &last, &fields.text(COMMENT, item)?),
+                        COMMENT => {
+                            parse_header_comment(&mut creation_info, &last, &fields.text(COMMENT, item)?)
+                        }
                         "contents" => contents = Some(fields.text(&key, item)?),
                         "version" => version = Some(fields.number::<i64>(&key, &item)?),
                         "description" => creation_info.description = fields.text(&key, item)?,
@@ -200,7 +202,7 @@ impl VolumeGroup {
 }
 
 /// Extracts the creator information that is stored only in the header's comments.
-fn remark(creation_info: &mut CreationInfo, previous_key: &str, comment: &str) {
+fn parse_header_comment(creation_info: &mut CreationInfo, previous_key: &str, comment: &str) {
     let plain = comment.strip_prefix(' ').unwrap_or(comment);
     match previous_key {
         "creation_host" => plain.clone_into(&mut creation_info.system),
@@ -241,13 +243,13 @@ fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup
     };
     loop {
         let (key, item) = match fields.next()? {
-            ParseEvent::End => break,
+            ParseEvent::SectionEnd => break,
             ParseEvent::Field(key, item) => (key, item),
-            ParseEvent::Begin(key) => {
+            ParseEvent::SectionStart(key) => {
                 match &*key {
                     "physical_volumes" => read_pvs(fields.reader, &mut group, &mut pv_names)?,
                     "logical_volumes" => read_lvs(fields.reader, &mut group, &pv_names)?,
-                    _ => fields.keep(ParseEvent::Begin(key))?,
+                    _ => fields.keep_unknown(ParseEvent::SectionStart(key))?,
                 }
                 continue;
             }
@@ -268,7 +270,7 @@ fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup
             "allocation_policy" => group.allocation = Some(fields.allocation(item)?),
             "profile" => group.profile = Some(fields.text(&key, item)?),
             "metadata_copies" => group.metadata_copies = fields.number(&key, &item)?,
-            _ => fields.keep(ParseEvent::Field(key, item))?,
+            _ => fields.keep_unknown(ParseEvent::Field(key, item))?,
         }
     }
     resolve_pv_references(&mut group, &pv_names);
@@ -281,7 +283,7 @@ fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup
 
 /// Resolves PV references late. A hand-edited text may list the LVs first, in which case their PVs were parsed as LV names.
 fn resolve_pv_references(group: &mut VolumeGroup, names: &[String]) {
-    for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
+    for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::areas_mut) {
         if let SegmentArea::Lv { name, extent } = part
             && let Some(pv) = names.iter().position(|pv| pv == name)
         {
@@ -293,12 +295,12 @@ fn resolve_pv_references(group: &mut VolumeGroup, names: &[String]) {
 fn read_pvs(reader: &mut TextReader<'_>, group: &mut VolumeGroup, names: &mut Vec<String>) -> ReadResult<()> {
     loop {
         match reader.next()? {
-            ParseEvent::End => return Ok(()),
+            ParseEvent::SectionEnd => return Ok(()),
             ParseEvent::Field(key, _) if key == COMMENT => {}
             ParseEvent::Field(key, _) => {
                 return Err(reader.error(format!("unexpected field {key} in physical_volumes")));
             }
-            ParseEvent::Begin(name) => {
+            ParseEvent::SectionStart(name) => {
                 group.pvs.push(read_pv(reader, &name)?);
                 names.push(name.into_owned());
             }
@@ -323,10 +325,10 @@ fn read_pv(reader: &mut TextReader<'_>, name: &str) -> ReadResult<PhysicalVolume
     };
     loop {
         let (key, item) = match fields.next()? {
-            ParseEvent::End => break,
+            ParseEvent::SectionEnd => break,
             ParseEvent::Field(key, item) => (key, item),
-            found @ ParseEvent::Begin(_) => {
-                fields.keep(found)?;
+            found @ ParseEvent::SectionStart(_) => {
+                fields.keep_unknown(found)?;
                 continue;
             }
         };
@@ -341,7 +343,7 @@ fn read_pv(reader: &mut TextReader<'_>, name: &str) -> ReadResult<PhysicalVolume
             "dev_size" => pv.dev_size = fields.number(&key, &item)?,
             "pe_start" => pe_start = Some(fields.number(&key, &item)?),
             "pe_count" => pe_count = Some(fields.number(&key, &item)?),
-            _ => fields.keep(ParseEvent::Field(key, item))?,
+            _ => fields.keep_unknown(ParseEvent::Field(key, item))?,
         }
     }
     pv.uuid = fields.need("id", uuid)?;
@@ -355,12 +357,12 @@ fn read_pv(reader: &mut TextReader<'_>, name: &str) -> ReadResult<PhysicalVolume
 fn read_lvs(reader: &mut TextReader<'_>, group: &mut VolumeGroup, pvs: &[String]) -> ReadResult<()> {
     loop {
         match reader.next()? {
-            ParseEvent::End => return Ok(()),
+            ParseEvent::SectionEnd => return Ok(()),
             ParseEvent::Field(key, _) if key == COMMENT => {}
             ParseEvent::Field(key, _) => {
                 return Err(reader.error(format!("unexpected field {key} in logical_volumes")));
             }
-            ParseEvent::Begin(name) => group.lvs.push(read_lv(reader, &name, pvs)?),
+            ParseEvent::SectionStart(name) => group.lvs.push(read_lv(reader, &name, pvs)?),
         }
     }
 }
@@ -371,17 +373,17 @@ fn read_lv(reader: &mut TextReader<'_>, name: &str, pvs: &[String]) -> ReadResul
     let mut lv = LogicalVolume::new(name.to_owned(), Uuid::NONE);
     loop {
         let (key, item) = match fields.next()? {
-            ParseEvent::End => break,
+            ParseEvent::SectionEnd => break,
             ParseEvent::Field(key, item) => (key, item),
-            ParseEvent::Begin(key) if key.starts_with("segment") => {
+            ParseEvent::SectionStart(key) if key.starts_with("segment") => {
                 let segment = super::read_segment::read(fields.reader, name, &key, pvs)?;
                 // Most LVs have one segment, and a vector would initially allocate four.
                 lv.segments.reserve_exact(usize::from(lv.segments.is_empty()));
                 lv.segments.push(segment);
                 continue;
             }
-            found @ ParseEvent::Begin(_) => {
-                fields.keep(found)?;
+            found @ ParseEvent::SectionStart(_) => {
+                fields.keep_unknown(found)?;
                 continue;
             }
         };
@@ -399,7 +401,7 @@ fn read_lv(reader: &mut TextReader<'_>, name: &str, pvs: &[String]) -> ReadResul
             "major" => lv.major = Some(fields.number(&key, &item)?),
             "minor" => lv.minor = Some(fields.number(&key, &item)?),
             "segment_count" => count = Some(fields.number::<usize>(&key, &item)?),
-            _ => fields.keep(ParseEvent::Field(key, item))?,
+            _ => fields.keep_unknown(ParseEvent::Field(key, item))?,
         }
     }
     lv.uuid = fields.need("id", uuid)?;

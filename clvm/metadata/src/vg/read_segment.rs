@@ -15,11 +15,11 @@ pub(super) fn read(reader: &mut TextReader<'_>, lv: &str, key: &str, pvs: &[Stri
     let mut segment = Segment::new(0, 0, SegmentKind::Other(String::new()));
     loop {
         let (key, item) = match fields.next()? {
-            ParseEvent::End => break,
+            ParseEvent::SectionEnd => break,
             ParseEvent::Field(key, item) => (key, item),
-            ParseEvent::Begin(key) => {
+            ParseEvent::SectionStart(key) => {
                 if !segment.kind.fields_mut().read_section(fields.reader, &key)? {
-                    fields.keep(ParseEvent::Begin(key))?;
+                    fields.keep_unknown(ParseEvent::SectionStart(key))?;
                 }
                 continue;
             }
@@ -30,15 +30,15 @@ pub(super) fn read(reader: &mut TextReader<'_>, lv: &str, key: &str, pvs: &[Stri
             "reshape_count" => segment.reshape_count = Some(fields.number(&key, &item)?),
             "tags" => segment.tags = fields.tags(item)?,
             "type" => {
-                let name = fields.word(&key, item)?;
+                let name = fields.borrowed_string(&key, item)?;
                 let (name, flags) = name.split_once('+').map_or((&*name, None), |(n, f)| (n, Some(f)));
                 segment.type_flags = flags.map(str::to_owned);
-                segment.kind = (SegmentType::named(name).new_kind)(name);
+                segment.kind = (SegmentType::by_name(name).new_kind)(name);
                 has_type = true;
             }
             _ => {
                 if let Some(item) = segment.kind.fields_mut().read_field(&fields, &key, item, &mut context)? {
-                    fields.keep(ParseEvent::Field(key, item))?;
+                    fields.keep_unknown(ParseEvent::Field(key, item))?;
                 }
             }
         }

@@ -37,17 +37,17 @@ impl Segment {
     }
 
     /// Returns the segment's stripes or mirror images. Other types have none.
-    pub fn parts(&self) -> &[SegmentArea] {
+    pub fn areas(&self) -> &[SegmentArea] {
         self.kind.fields().areas()
     }
 
     /// Returns the segment's stripes or mirror images, mutably.
-    pub fn parts_mut(&mut self) -> &mut [SegmentArea] {
+    pub fn areas_mut(&mut self) -> &mut [SegmentArea] {
         self.kind.fields_mut().areas_mut()
     }
 
-    /// Returns the number of extents in each of the [`Segment::parts`].
-    pub fn part_extents(&self) -> u32 {
+    /// Returns the number of extents in each of the [`Segment::areas`].
+    pub fn area_extents(&self) -> u32 {
         match &self.kind {
             SegmentKind::Striped(striped) => {
                 self.extent_count / u32::try_from(striped.stripes.len().max(1)).unwrap_or(u32::MAX)
@@ -63,7 +63,7 @@ impl Segment {
 
     /// Returns the properties of the segment's type.
     pub fn descriptor(&self) -> &'static SegmentType {
-        SegmentType::named(self.type_name())
+        SegmentType::by_name(self.type_name())
     }
 
     /// Calls `visit` with every known reference to another LV, and that LV's role. Underlying LVs come first.
@@ -87,7 +87,7 @@ impl Segment {
 
     /// Calls `visit` with every known reference to another LV, mutably.
     pub fn for_each_lv_mut(&mut self, mut visit: impl FnMut(&mut String)) {
-        for part in self.parts_mut() {
+        for part in self.areas_mut() {
             if let SegmentArea::Lv { name, .. } = part {
                 visit(name);
             }

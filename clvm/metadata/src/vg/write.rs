@@ -24,14 +24,14 @@ impl VolumeGroup {
     }
 
     fn write<'u>(&'u self, out: &mut TextPrinter<'u>) {
-        out.begin(&self.name, &self.unknown);
+        out.begin_section(&self.name, &self.unknown);
         out.uuid("id", self.uuid);
         out.number("seqno", self.seqno);
         if let Some(format) = &self.format {
             out.text("format", format);
-            out.remark(|_| "informational".to_owned());
+            out.trailing_comment(|_| "informational".to_owned());
         }
-        flags(out, &self.flags, self.is_guarded());
+        flags(out, &self.flags, self.is_access_restricted());
         tags(out, &self.tags);
         let texts =
             [("system_id", &self.system_id), ("lock_type", &self.lock_type), ("lock_args", &self.lock_args)];
@@ -47,34 +47,34 @@ impl VolumeGroup {
         optional(out, "profile", &self.profile);
         out.number("metadata_copies", self.metadata_copies);
         out.space();
-        out.begin("physical_volumes", &[]);
+        out.begin_section("physical_volumes", &[]);
         for (number, pv) in self.pvs.iter().enumerate() {
             pv.write(out, number, self.extent_size);
         }
-        out.end();
+        out.end_section();
         if self.lvs.is_empty() {
-            out.gap();
+            out.blank_line();
         } else {
             out.space();
-            out.begin("logical_volumes", &[]);
+            out.begin_section("logical_volumes", &[]);
             let visible = self.visible();
             for visibility in [true, false] {
                 let lvs = self.lvs.iter().zip(&visible).filter(|(_, is_visible)| **is_visible == visibility);
-                lvs.for_each(|(lv, _)| lv.write(out, self.extent_size, self.is_guarded()));
+                lvs.for_each(|(lv, _)| lv.write(out, self.extent_size, self.is_access_restricted()));
             }
-            out.end();
+            out.end_section();
         }
         // lvm2's history of removed LVs comes after this blank line.
         if !self.unknown.iter().any(|unknown| unknown.entry.key == "historical_logical_volumes") {
             out.space();
         }
-        out.end();
+        out.end_section();
     }
 }
 
 fn flags(out: &mut TextPrinter<'_>, flags: &Flags, is_guarded: bool) {
-    out.texts("status", flags.words(FlagField::Status, is_guarded));
-    out.texts("flags", flags.words(FlagField::Flags, is_guarded));
+    out.texts("status", flags.names(FlagField::Status, is_guarded));
+    out.texts("flags", flags.names(FlagField::Flags, is_guarded));
 }
 
 fn tags(out: &mut TextPrinter<'_>, tags: &[String]) {
@@ -94,10 +94,10 @@ pub(super) fn optional_number(out: &mut TextPrinter<'_>, key: &str, number: Opti
 impl PhysicalVolume {
     fn write<'u>(&'u self, out: &mut TextPrinter<'u>, number: usize, extent_size: u32) {
         out.space();
-        out.begin(&format!("pv{number}"), &self.unknown);
+        out.begin_section(&format!("pv{number}"), &self.unknown);
         out.uuid("id", self.uuid);
         out.text("device", &self.device);
-        out.remark(|_| "Hint only".to_owned());
+        out.trailing_comment(|_| "Hint only".to_owned());
         out.space();
         if let Some((kind, name)) = &self.device_id {
             out.text("device_id_type", kind);
@@ -110,20 +110,20 @@ impl PhysicalVolume {
         out.number("pe_start", self.pe_start);
         out.number("pe_count", self.pe_count);
         out.push_size_comment(u64::from(self.pe_count) * u64::from(extent_size));
-        out.end();
+        out.end_section();
     }
 }
 
 impl LogicalVolume {
     fn write<'u>(&'u self, out: &mut TextPrinter<'u>, extent_size: u32, is_guarded: bool) {
         out.space();
-        out.begin(&self.name, &self.unknown);
+        out.begin_section(&self.name, &self.unknown);
         out.uuid("id", self.uuid);
         flags(out, &self.flags, is_guarded);
         tags(out, &self.tags);
         if let Some((time, host)) = &self.created {
             out.number("creation_time", *time);
-            out.remark(|local| local.short(*time));
+            out.trailing_comment(|local| local.short(*time));
             out.text("creation_host", host);
         }
         optional(out, "lock_args", &self.lock_args);
@@ -134,7 +134,7 @@ impl LogicalVolume {
         if let Some(sectors) = self.read_ahead {
             out.number("read_ahead", sectors);
             if sectors == -1 {
-                out.remark(|_| "None".to_owned());
+                out.trailing_comment(|_| "None".to_owned());
             }
         }
         optional_number(out, "major", self.major);
@@ -144,7 +144,7 @@ impl LogicalVolume {
         for (number, segment) in self.segments.iter().enumerate() {
             segment.write(out, number + 1, extent_size);
         }
-        out.end();
+        out.end_section();
     }
 }
 
@@ -152,8 +152,8 @@ impl Segment {
     fn write<'u>(&'u self, out: &mut TextPrinter<'u>, number: usize, extent_size: u32) {
         let sectors = |extents: u32| u64::from(extents) * u64::from(extent_size);
         match number {
-            1 => out.begin("segment1", &self.unknown),
-            _ => out.begin(&format!("segment{number}"), &self.unknown),
+            1 => out.begin_section("segment1", &self.unknown),
+            _ => out.begin_section(&format!("segment{number}"), &self.unknown),
         }
         out.number("start_extent", self.start_extent);
         out.number("extent_count", self.extent_count);
@@ -169,6 +169,6 @@ impl Segment {
         }
         tags(out, &self.tags);
         self.kind.fields().write(out, extent_size);
-        out.end();
+        out.end_section();
     }
 }

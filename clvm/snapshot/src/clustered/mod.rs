@@ -30,7 +30,7 @@ pub const CHUNK_BYTES: u64 = 64 << 10;
 /// The maximum number of chunks copied at a time.
 pub const BATCH_MAX: usize = 16;
 /// The number of records read at a time.
-const RECORDS_AHEAD: u32 = 8;
+const RECORDS_PER_READ: u32 = 8;
 
 /// The parameters of a snapshot, on which all nodes agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct SnapshotLayout {
     /// The volume's size when the snapshot was taken.
     pub size_bytes: u64,
     /// The size of the store.
-    pub room_bytes: u64,
+    pub store_bytes: u64,
     /// The number of areas, one for each node.
     pub areas: u32,
 }
@@ -48,7 +48,7 @@ pub struct SnapshotLayout {
 impl SnapshotLayout {
     /// Returns the number of chunks that an area can hold, which is also its number of records.
     pub fn slots(&self) -> u32 {
-        let slots = self.room_bytes / u64::from(self.areas.max(1)) / (CHUNK_BYTES + RECORD_BYTES as u64);
+        let slots = self.store_bytes / u64::from(self.areas.max(1)) / (CHUNK_BYTES + RECORD_BYTES as u64);
         slots.min(u64::from(u32::MAX - 1)) as u32
     }
 
@@ -83,7 +83,7 @@ pub enum InvalidationCause {
     Store(IoError),
     /// The saved chunk for this offset of the volume is corrupt.
     #[error("the saved data for offset {0} is corrupt: something else has written to the snapshot store")]
-    Damaged(u64),
+    Corrupt(u64),
 }
 
 /// One reader's or writer's index of the saved chunks.
@@ -105,11 +105,15 @@ impl SavedChunkIndex {
     }
 
     /// Reads the new records of all areas except `own`.
-    fn catch_up(&mut self, own: Option<u32>, store: &mut StoreIoFn<'_>) -> Result<(), InvalidationCause> {
+    fn read_new_records(
+        &mut self,
+        own: Option<u32>,
+        store: &mut StoreIoFn<'_>,
+    ) -> Result<(), InvalidationCause> {
         let layout = self.layout;
         for (area, number) in (0..).zip(&mut self.records).filter(|(area, _)| Some(*area) != own) {
             'area: while *number < layout.slots() {
-                let len = RECORDS_AHEAD.min(layout.slots() - *number) as usize * RECORD_BYTES;
+                let len = RECORDS_PER_READ.min(layout.slots() - *number) as usize * RECORD_BYTES;
                 let blocks = store(StoreRequest::Read(layout.record_at(area, *number), len))
                     .map_err(InvalidationCause::Store)?;
                 for block in blocks.chunks(RECORD_BYTES) {
@@ -128,7 +132,7 @@ impl SavedChunkIndex {
     ///
     /// # Errors
     /// The chunks cannot be saved.
-    pub fn keep(
+    pub fn save_chunks(
         &mut self,
         area: u32,
         chunks: &[u64],
@@ -149,7 +153,7 @@ impl SavedChunkIndex {
                 volume(StoreRequest::Read(run[0] * CHUNK_BYTES, len)).map_err(InvalidationCause::Volume)?,
             ));
         }
-        self.catch_up(Some(area), store)?;
+        self.read_new_records(Some(area), store)?;
         let read = runs.iter().flat_map(|(first, bytes)| (*first..).zip(bytes.chunks(CHUNK_BYTES as usize)));
         let (mut entries, mut content, mut next) = (Vec::new(), Vec::new(), self.slots);
         for (chunk, bytes) in read.filter(|(chunk, _)| !self.chunks.contains_key(chunk)) {
@@ -182,7 +186,10 @@ impl SavedChunkIndex {
 
     /// Returns how full the area that this instance writes is, in hundredths of a percent.
     pub fn fill(&self, area: u32) -> u32 {
-        base::share(self.slots.max(self.records[area as usize]).into(), self.layout.slots().max(1).into())
+        base::basis_points(
+            self.slots.max(self.records[area as usize]).into(),
+            self.layout.slots().max(1).into(),
+        )
     }
 
     /// Reads the snapshot's contents. The range must start and end at chunk boundaries.
@@ -197,7 +204,7 @@ impl SavedChunkIndex {
         store: &mut StoreIoFn<'_>,
     ) -> Result<Buf, InvalidationCause> {
         let mut piece = volume(StoreRequest::Read(at, len)).map_err(InvalidationCause::Volume)?;
-        self.catch_up(None, store)?;
+        self.read_new_records(None, store)?;
         for (chunk, bytes) in (at / CHUNK_BYTES..).zip(piece.chunks_mut(CHUNK_BYTES as usize)) {
             let Some(&(area, entry)) = self.chunks.get(&chunk) else { continue };
             match entry.slot {
@@ -209,7 +216,7 @@ impl SavedChunkIndex {
                 None => bytes.fill(0),
             }
             if crc32c::crc32c(bytes) != entry.crc {
-                return Err(InvalidationCause::Damaged(chunk * CHUNK_BYTES));
+                return Err(InvalidationCause::Corrupt(chunk * CHUNK_BYTES));
             }
         }
         Ok(piece)

@@ -25,7 +25,7 @@ impl SimCluster {
         let layout = SnapshotLayout {
             snapshot: seed,
             size_bytes: SIZE as u64,
-            room_bytes: room_bytes as u64,
+            store_bytes: room_bytes as u64,
             areas: 3,
         };
         // The first chunk contains zeroes.
@@ -39,7 +39,7 @@ impl SimCluster {
         }
     }
 
-    fn below(&self, bound: usize) -> usize {
+    fn random_below(&self, bound: usize) -> usize {
         self.random.borrow_mut().below(bound as u64) as usize
     }
 
@@ -52,8 +52,8 @@ impl SimCluster {
         };
         let half = buf.len() / 2;
         for (at, part) in (at as usize..).step_by(half).zip(buf.chunks_mut(half)) {
-            if self.below(8) == 0 {
-                self.write(self.below(3), self.below(6)).unwrap();
+            if self.random_below(8) == 0 {
+                self.write(self.random_below(3), self.random_below(6)).unwrap();
             }
             let on_disk = &mut self.disks[disk].borrow_mut()[at..at + half];
             if let StoreRequest::Read(..) = ask {
@@ -67,8 +67,10 @@ impl SimCluster {
 
     fn write(&self, node: usize, chunk: usize) -> Result<(), InvalidationCause> {
         let Ok(mut index) = self.nodes[node].try_borrow_mut() else { return Ok(()) };
-        let chunks: Vec<u64> = (chunk as u64..6).take(1 + self.below(2)).collect();
-        index.keep(node as u32, &chunks, &mut |ask| Ok(self.io(0, ask)), &mut |ask| Ok(self.io(1, ask)))?;
+        let chunks: Vec<u64> = (chunk as u64..6).take(1 + self.random_below(2)).collect();
+        index.save_chunks(node as u32, &chunks, &mut |ask| Ok(self.io(0, ask)), &mut |ask| {
+            Ok(self.io(1, ask))
+        })?;
         self.disks[0].borrow_mut()[chunk * CHUNK..SIZE.min((chunk + chunks.len()) * CHUNK)].fill(0xf0);
         Ok(())
     }
@@ -84,7 +86,7 @@ fn snapshot_stays_consistent_when_nodes_race_for_chunk() {
     for seed in 0..300 {
         let cluster = SimCluster::new(seed, 20 * CHUNK);
         let (before, mut reader) = (cluster.disks[0].borrow().clone(), SavedChunkIndex::new(cluster.layout));
-        cluster.write(cluster.below(3), cluster.below(6)).unwrap();
+        cluster.write(cluster.random_below(3), cluster.random_below(6)).unwrap();
         for (at, expected) in (0..).step_by(2 * CHUNK).zip(before.chunks(2 * CHUNK)) {
             assert!(*cluster.read(&mut reader, at).unwrap() == *expected, "seed {seed}, byte {at}");
         }
@@ -98,13 +100,14 @@ fn overflow_and_corruption_are_reported_and_old_snapshot_is_ignored() {
     // Keep the other nodes from writing.
     let _busy: Vec<_> = cluster.nodes.iter().map(RefCell::borrow_mut).collect();
     let mut index = SavedChunkIndex::new(cluster.layout);
-    let mut keep =
-        |chunk| index.keep(0, &[chunk], &mut |ask| Ok(cluster.io(0, ask)), &mut |ask| Ok(cluster.io(1, ask)));
+    let mut keep = |chunk| {
+        index.save_chunks(0, &[chunk], &mut |ask| Ok(cluster.io(0, ask)), &mut |ask| Ok(cluster.io(1, ask)))
+    };
     assert_eq!([keep(1), keep(1), keep(2)], [Ok(()), Ok(()), Err(InvalidationCause::Full)]);
     cluster.disks[1].borrow_mut()[CHUNK] ^= 1;
     assert_eq!(
         cluster.read(&mut SavedChunkIndex::new(cluster.layout), 0).err(),
-        Some(InvalidationCause::Damaged(CHUNK_BYTES))
+        Some(InvalidationCause::Corrupt(CHUNK_BYTES))
     );
     assert!(
         cluster.read(&mut SavedChunkIndex::new(SnapshotLayout { snapshot: 2, ..cluster.layout }), 0).is_ok()

@@ -47,12 +47,12 @@ fn snapshot_is_correct_or_marked_invalid_after_power_cut() {
             for disk in 1..3 {
                 let store = host.store(disk, 8).unwrap();
                 let channel = host.snapshot(&store);
-                match (host.look(&*channel), store.figures().health) {
+                match (host.read_all(&*channel), store.usage().health) {
                     (Ok(found), StoreValidity::Valid) => {
                         assert!(found == before, "snapshot {disk} changed");
                         valid += 1;
                     }
-                    (Err(error), StoreValidity::Invalid { is_noted: true, .. }) if disk == 2 => {
+                    (Err(error), StoreValidity::Invalid { is_persisted: true, .. }) if disk == 2 => {
                         assert_eq!(error.kind, IoErrorKind::Medium);
                         invalid += 1;
                     }
@@ -85,12 +85,12 @@ fn origin_and_snapshot_are_written_independently() {
                     &*channels[which ^ 1],
                     Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])),
                 );
-                let done = host.ask(&*channels[which], request);
+                let done = host.run_request(&*channels[which], request);
                 assert_eq!((done.result, done.offset), (Ok(()), range.start as u64));
                 model[range].fill(byte);
                 let other = if which == 0 { &preserved } else { &origin };
                 let read = loop {
-                    if let Some(read) = host.take(reads) {
+                    if let Some(read) = host.take_completed(reads) {
                         break read;
                     }
                     host.step();
@@ -105,15 +105,15 @@ fn origin_and_snapshot_are_written_independently() {
                 assert!(found == model[at as usize..(at + len) as usize]);
             }
             for channel in &channels {
-                assert_eq!(host.ask(&**channel, Request::flush()).result, Ok(()));
+                assert_eq!(host.run_request(&**channel, Request::flush()).result, Ok(()));
             }
             drop((channels, store));
             host.crash();
             let store = host.store(1, 16).unwrap();
             let channel = host.snapshot(&store);
-            assert!(host.look(&*channel).unwrap() == preserved, "the snapshot lost a write");
+            assert!(host.read_all(&*channel).unwrap() == preserved, "the snapshot lost a write");
             let channel = host.origin(&[]);
-            assert!(host.look(&*channel).unwrap() == origin, "the origin lost a write");
+            assert!(host.read_all(&*channel).unwrap() == origin, "the origin lost a write");
         }
     });
 }
@@ -128,18 +128,18 @@ fn full_snapshot_rejects_writes_stays_valid_and_can_be_extended() {
     for chunk in 0..14 {
         assert_eq!(host.write(&*snapshot, chunk * 4096, &before[chunk as usize * 4096..][..512]), Ok(()));
     }
-    assert_eq!(store.figures().fill(), 10_000);
+    assert_eq!(store.usage().fill(), 10_000);
     assert_eq!(host.write(&*snapshot, 20 * 4096, &[1; 512]).unwrap_err().kind, IoErrorKind::NoSpace);
-    assert!(host.look(&*snapshot).unwrap() == before);
+    assert!(host.read_all(&*snapshot).unwrap() == before);
     host.disks[1].resize(128 << 10);
-    assert_eq!(store.figures().fill(), 5000);
+    assert_eq!(store.usage().fill(), 5000);
     for chunk in 20..36 {
         assert_eq!(host.write(&*origin, chunk * 4096, &[1; 4096]), Ok(()));
     }
-    assert!(host.look(&*snapshot).unwrap() == before);
+    assert!(host.read_all(&*snapshot).unwrap() == before);
     assert_eq!(host.write(&*origin, 36 * 4096, &[1; 512]), Ok(()));
-    assert_eq!(host.look(&*snapshot).unwrap_err().kind, IoErrorKind::Medium);
-    assert!(matches!(store.figures().health, StoreValidity::Invalid { is_noted: true, .. }));
+    assert_eq!(host.read_all(&*snapshot).unwrap_err().kind, IoErrorKind::Medium);
+    assert!(matches!(store.usage().health, StoreValidity::Invalid { is_persisted: true, .. }));
 }
 
 #[test]
@@ -149,27 +149,27 @@ fn disk_errors_invalidate_snapshot_but_never_fail_origin() {
         host.fill(&mut SeededRandom::new(2));
         let store = host.store(1, 8).unwrap();
         let (origin, snapshot) = (host.origin(std::slice::from_ref(&store)), host.snapshot(&store));
-        host.disks[disk].inject(Fault::everywhere(on, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+        host.disks[disk].inject(Fault::whole_device(on, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
         assert_eq!(host.write(&*origin, 0, &[1; 512]), Ok(()), "{on:?}");
         assert!(
-            matches!(store.figures().health, StoreValidity::Invalid { why: Some(_), is_noted: true }),
+            matches!(store.usage().health, StoreValidity::Invalid { cause: Some(_), is_persisted: true }),
             "{on:?}"
         );
-        assert!(host.look(&*snapshot).is_err());
+        assert!(host.read_all(&*snapshot).is_err());
         host.crash();
-        assert!(matches!(host.store(1, 8).unwrap().figures().health, StoreValidity::Invalid { .. }));
+        assert!(matches!(host.store(1, 8).unwrap().usage().health, StoreValidity::Invalid { .. }));
     }
     let mut host = SimHost::new(3, &[SIZE]);
     let before = host.fill(&mut SeededRandom::new(3));
     let store = host.store(1, 8).unwrap();
     let (origin, snapshot) = (host.origin(std::slice::from_ref(&store)), host.snapshot(&store));
     host.disks[0]
-        .inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+        .inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
     assert!(host.write(&*snapshot, 0, &[1; 512]).is_err());
-    assert!(host.look(&*snapshot).unwrap() == before, "a failed write changed the snapshot");
-    host.disks[1].inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
+    assert!(host.read_all(&*snapshot).unwrap() == before, "a failed write changed the snapshot");
+    host.disks[1].inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)));
     assert_eq!(host.write(&*origin, 0, &[1; 512]), Ok(()));
-    assert!(matches!(store.figures().health, StoreValidity::Invalid { is_noted: false, .. }));
+    assert!(matches!(store.usage().health, StoreValidity::Invalid { is_persisted: false, .. }));
 }
 
 #[test]
@@ -192,11 +192,11 @@ fn discarding_the_origin_uses_no_snapshot_space() {
     let mut host = SimHost::new(1, &[256 << 10]);
     let before = host.fill(&mut SeededRandom::new(1));
     let stores = [host.store(1, 8).unwrap()];
-    let used = stores[0].figures().used_bytes;
+    let used = stores[0].usage().used_bytes;
     assert!(!OriginDevice::new(host.disk(0), stores.to_vec()).features().discard);
     let origin = host.origin(&stores);
-    host.ask(&*origin, Request::new(Op::Discard, 0, SIZE)).result.unwrap();
-    assert_eq!(stores[0].figures().used_bytes, used);
+    host.run_request(&*origin, Request::new(Op::Discard, 0, SIZE)).result.unwrap();
+    assert_eq!(stores[0].usage().used_bytes, used);
     let snapshot = host.snapshot(&stores[0]);
-    assert!(host.look(&*snapshot).unwrap() == before);
+    assert!(host.read_all(&*snapshot).unwrap() == before);
 }

@@ -20,13 +20,13 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
         for _ in 0..10 {
             let (request, byte) = change(&mut random);
             let range = request.offset as usize..(request.offset + request.len) as usize;
-            host.ask(&*snapshot, request).result.unwrap();
+            host.run_request(&*snapshot, request).result.unwrap();
             merged[range].fill(byte);
-            host.ask(&*origin, change(&mut random).0).result.unwrap();
+            host.run_request(&*origin, change(&mut random).0).result.unwrap();
         }
-        let other = host.look(&*origin).unwrap();
+        let other = host.read_all(&*origin).unwrap();
         for channel in [&origin, &snapshot] {
-            host.ask(&**channel, Request::flush()).result.unwrap();
+            host.run_request(&**channel, Request::flush()).result.unwrap();
         }
         drop((origin, snapshot, stores));
         loop {
@@ -45,17 +45,17 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
                 if random.next_u64().is_multiple_of(16) {
                     let (request, byte) = change(&mut random);
                     let range = request.offset as usize..(request.offset + request.len) as usize;
-                    host.ask(&*user, request).result.unwrap();
+                    host.run_request(&*user, request).result.unwrap();
                     merged[range.clone()].fill(byte);
                     let found = host.read(&*user, range.start as u64, range.len() as u64).unwrap();
                     assert!(found == merged[range]);
-                    host.ask(&*user, Request::flush()).result.unwrap();
+                    host.run_request(&*user, Request::flush()).result.unwrap();
                 }
                 host.step();
             }
-            assert!(host.look(&*user).unwrap() == merged, "users do not see the merged data");
+            assert!(host.read_all(&*user).unwrap() == merged, "users do not see the merged data");
             let has_finished = outcome.get().is_some();
-            let figures = stores[0].figures();
+            let figures = stores[0].usage();
             assert_eq!(has_finished, figures.used_bytes == figures.metadata_bytes);
             drop((merger, user, merging, stores));
             if has_finished {
@@ -66,10 +66,10 @@ fn merge_resumes_after_crash_and_preserves_other_snapshots() {
         }
         host.crash();
         let origin = host.origin(&[]);
-        assert!(host.look(&*origin).unwrap() == merged, "the origin differs from the merged snapshot");
+        assert!(host.read_all(&*origin).unwrap() == merged, "the origin differs from the merged snapshot");
         let store = host.store(2, 8).unwrap();
         let snapshot = host.snapshot(&store);
-        assert!(host.look(&*snapshot).unwrap() == other, "another snapshot changed");
+        assert!(host.read_all(&*snapshot).unwrap() == other, "another snapshot changed");
     });
     assert!(crashes > 10, "{crashes}");
 }

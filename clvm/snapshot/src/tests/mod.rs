@@ -62,7 +62,7 @@ impl SimHost {
         self.now = self.now + Duration::from_micros(50);
         self.disks.iter().for_each(|disk| _ = disk.advance(self.now));
         self.context.completions.run();
-        self.context.calls.answer();
+        self.context.notifications.dispatch();
     }
 
     fn submit(&mut self, channel: &dyn Channel, mut request: Request) -> u64 {
@@ -72,17 +72,17 @@ impl SimHost {
         self.tokens
     }
 
-    fn take(&self, token: u64) -> Option<Request> {
+    fn take_completed(&self, token: u64) -> Option<Request> {
         let mut completed = self.completed.0.borrow_mut();
         let at = completed.iter().position(|(of, _)| *of == token)?;
         Some(completed.swap_remove(at).1)
     }
 
     /// Runs one request to completion. Other requests may complete meanwhile.
-    fn ask(&mut self, channel: &dyn Channel, request: Request) -> Request {
+    fn run_request(&mut self, channel: &dyn Channel, request: Request) -> Request {
         let token = self.submit(channel, request);
         for _ in 0..100_000 {
-            if let Some(done) = self.take(token) {
+            if let Some(done) = self.take_completed(token) {
                 return done;
             }
             self.step();
@@ -91,14 +91,14 @@ impl SimHost {
     }
 
     fn write(&mut self, channel: &dyn Channel, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
-        self.ask(channel, write(offset, bytes)).result
+        self.run_request(channel, write(offset, bytes)).result
     }
 
     fn read(&mut self, channel: &dyn Channel, offset: u64, len: u64) -> Result<Vec<u8>, IoError> {
         // Use two buffers, as real callers may.
         let half = (len / 1024 * 512) as usize;
         let bufs = Bufs::from_iter([half, len as usize - half].map(|n| self.context.pool.get(n)));
-        let done = self.ask(channel, Request::read(offset, bufs));
+        let done = self.run_request(channel, Request::read(offset, bufs));
         assert_eq!(done.offset, offset, "the request's offset changed");
         done.result.map(|()| done.bufs.iter().flat_map(|buf| buf.to_vec()).collect())
     }
@@ -124,12 +124,12 @@ impl SimHost {
         SnapshotDevice::new(self.disk(0), Arc::clone(store)).open(&self.context).unwrap()
     }
 
-    fn look(&mut self, channel: &dyn Channel) -> Result<Vec<u8>, IoError> {
+    fn read_all(&mut self, channel: &dyn Channel) -> Result<Vec<u8>, IoError> {
         self.read(channel, 0, SIZE)
     }
 
     fn crash(&mut self) {
-        self.disks.iter().for_each(|disk| _ = disk.crash(InFlightPolicy::Die));
+        self.disks.iter().for_each(|disk| _ = disk.crash(InFlightPolicy::Drop));
         self.context.completions.abandon();
         self.completed.0.take().into_iter().for_each(|(_, request)| request.abandon());
         self.context = ChannelContext::in_memory_only();

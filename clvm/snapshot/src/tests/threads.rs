@@ -6,13 +6,13 @@ use block::MemoryDevice;
 
 use super::*;
 
-fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
+fn run_request(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
     let completed = Rc::new(CompletionSink::default());
     request.push_frame(Rc::clone(&completed) as Rc<dyn CompletionHandler>, 0);
     channel.submit(request);
     loop {
         context.completions.run();
-        context.calls.answer();
+        context.notifications.dispatch();
         if let Some((_, done)) = completed.0.borrow_mut().pop() {
             return done;
         }
@@ -26,15 +26,15 @@ fn concurrent_writes_to_same_chunk_share_one_copy() {
     let context = ChannelContext::in_memory_only();
     let channel = below.open(&context).unwrap();
     let before: Vec<u8> = (0..SIZE).map(|at| (at / 512) as u8).collect();
-    ask(&context, &*channel, write(0, &before)).result.unwrap();
+    run_request(&context, &*channel, write(0, &before)).result.unwrap();
     let device = Arc::new(MemoryDevice::new(SIZE + 16384, 512));
     let on_store = device.open(&context).unwrap();
     let mut io = |asked: StoreRequest<'_>| {
         let done = match asked {
             StoreRequest::Read(at, len) => {
-                ask(&context, &*on_store, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
+                run_request(&context, &*on_store, Request::read(at, Bufs::from_iter([Buf::zeroed(len)])))
             }
-            StoreRequest::Write(at, bytes) => ask(&context, &*on_store, write(at, bytes)),
+            StoreRequest::Write(at, bytes) => run_request(&context, &*on_store, write(at, bytes)),
         };
         done.result.map(|()| done.bufs.into_iter().next().unwrap_or_else(|| Buf::zeroed(0)))
     };
@@ -50,17 +50,17 @@ fn concurrent_writes_to_same_chunk_share_one_copy() {
                 start.wait();
                 for block in 0..SIZE / 2048 {
                     let request = write(block * 2048 + thread * 512, &[0xee; 512]);
-                    ask(&context, &*channel, request).result.unwrap();
+                    run_request(&context, &*channel, request).result.unwrap();
                 }
             });
         }
     });
     // The store would have overflowed if any chunk had been copied twice.
-    assert_eq!(store.figures().health, crate::StoreValidity::Valid);
-    assert_eq!(store.figures().used_bytes, SIZE + 3 * 4096);
+    assert_eq!(store.usage().health, crate::StoreValidity::Valid);
+    assert_eq!(store.usage().used_bytes, SIZE + 3 * 4096);
     let snapshot = SnapshotDevice::new(below, store).open(&context).unwrap();
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)]));
-    assert!(ask(&context, &*snapshot, read).bufs[0][..] == before[..]);
+    assert!(run_request(&context, &*snapshot, read).bufs[0][..] == before[..]);
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)]));
-    assert!(ask(&context, &*channel, read).bufs[0].iter().all(|byte| *byte == 0xee));
+    assert!(run_request(&context, &*channel, read).bufs[0].iter().all(|byte| *byte == 0xee));
 }

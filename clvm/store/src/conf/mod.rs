@@ -32,22 +32,22 @@ pub enum ConfError {
         source: io::Error,
     },
     /// The syntax is invalid.
-    #[error("{place}: {error}")]
+    #[error("{origin}: {error}")]
     Text {
         /// The file, or `--config`.
-        place: String,
+        origin: String,
         /// The syntax error.
         error: TextError,
     },
     /// A setting has an invalid value.
-    #[error("invalid value {found} for {name}: {right}")]
+    #[error("invalid value {actual} for {name}: {expected}")]
     Value {
         /// The setting's name.
         name: String,
         /// The value.
-        found: String,
+        actual: String,
         /// What was expected.
-        right: String,
+        expected: String,
     },
 }
 
@@ -70,7 +70,7 @@ impl LvmConf {
     /// # Errors
     /// A file or argument cannot be read or parsed.
     pub fn read(root: &Root, dir: Option<&Path>, overrides: &[&str]) -> Result<LvmConf, ConfError> {
-        let dir = below(root, dir.unwrap_or(Path::new(SYSTEM_DIR)));
+        let dir = under_root(root, dir.unwrap_or(Path::new(SYSTEM_DIR)));
         let mut conf = LvmConf { dir, root: root.clone(), ..LvmConf::default() };
         conf.add_file("lvm.conf")?;
         conf.add_file("lvmlocal.conf")?;
@@ -103,11 +103,11 @@ impl LvmConf {
     pub fn add(&mut self, origin: &str, text: &str) -> Result<(), ConfError> {
         let section =
             Section::parse(text).map_err(|error| ConfError::Text { place: origin.to_owned(), error })?;
-        self.take("", section.into_owned());
+        self.merge_section("", section.into_owned());
         Ok(())
     }
 
-    fn take(&mut self, prefix: &str, section: Section<'static>) {
+    fn merge_section(&mut self, prefix: &str, section: Section<'static>) {
         for Entry { key, item, .. } in section.entries {
             if key == COMMENT {
                 continue;
@@ -115,12 +115,12 @@ impl LvmConf {
             let name = format!("{prefix}{key}");
             match item {
                 Item::Section(inside) => {
-                    self.note_section(&name);
-                    self.take(&format!("{name}/"), inside);
+                    self.add_section(&name);
+                    self.merge_section(&format!("{name}/"), inside);
                 }
                 item => {
                     if let Some((section, _)) = name.rsplit_once('/') {
-                        self.note_section(section);
+                        self.add_section(section);
                     }
                     self.values.retain(|(other, _)| *other != name);
                     self.values.push((name, item));
@@ -129,7 +129,7 @@ impl LvmConf {
         }
     }
 
-    fn note_section(&mut self, name: &str) {
+    fn add_section(&mut self, name: &str) {
         if !self.sections.iter().any(|section| section == name) {
             self.sections.push(name.to_owned());
         }
@@ -159,8 +159,8 @@ impl LvmConf {
     /// Returns all values of a setting.
     pub fn list(&self, name: &str) -> Vec<String> {
         match self.get(name) {
-            Some(Item::List { values, .. }) => values.iter().map(shown).collect(),
-            Some(Item::Value(value)) => vec![shown(&value)],
+            Some(Item::List { values, .. }) => values.iter().map(format_unquoted).collect(),
+            Some(Item::Value(value)) => vec![format_unquoted(&value)],
             _ => Vec::new(),
         }
     }
@@ -194,12 +194,12 @@ impl LvmConf {
         let is_set = self.values.iter().any(|(other, _)| other == name);
         match Path::new(&text).strip_prefix(SYSTEM_DIR) {
             Ok(rest) if !is_set => self.dir.join(rest),
-            _ => below(&self.root, Path::new(&text)),
+            _ => under_root(&self.root, Path::new(&text)),
         }
     }
 
     /// Returns the known settings that were changed but have no effect in Plinth.
-    pub fn idle(&self) -> Vec<&str> {
+    pub fn ineffective_settings(&self) -> Vec<&str> {
         let changed = self.changed().filter(|name| matches!(support(name), Some(SettingSupport::Ignored(_))));
         changed.collect()
     }
@@ -220,7 +220,7 @@ impl LvmConf {
 
     /// Returns the settings that lvm2 does not know.
     pub fn unknown(&self) -> Vec<&str> {
-        self.values.iter().map(|(name, _)| name.as_str()).filter(|name| !is_known(name)).collect()
+        self.values.iter().map(|(name, _)| name.as_str()).filter(|name| !is_known_setting(name)).collect()
     }
 }
 
@@ -230,7 +230,7 @@ pub fn all() -> impl Iterator<Item = (&'static str, &'static [(&'static str, &'s
 }
 
 /// Whether lvm2 has this setting. Tag names, and everything below them, are free-form.
-pub fn is_known(name: &str) -> bool {
+pub fn is_known_setting(name: &str) -> bool {
     let Some((section, key)) = name.split_once('/') else { return false };
     let is_free = section == "tags" || key.starts_with("cache_settings/");
     is_free || SECTIONS.iter().any(|(s, keys)| *s == section && keys.iter().any(|(k, _)| *k == key))
@@ -247,7 +247,7 @@ pub fn default(name: &str) -> Option<Item<'static>> {
 }
 
 /// Formats a value without quotes.
-pub fn shown(value: &Value<'_>) -> String {
+pub fn format_unquoted(value: &Value<'_>) -> String {
     match value {
         Value::Int(number) => number.to_string(),
         Value::Float(text) | Value::Text(text) => text.clone().into_owned(),
@@ -255,7 +255,7 @@ pub fn shown(value: &Value<'_>) -> String {
 }
 
 /// Returns `path` under the root, unless it is already there.
-fn below(root: &Root, path: &Path) -> PathBuf {
+fn under_root(root: &Root, path: &Path) -> PathBuf {
     if path.starts_with(root.dir()) { path.to_owned() } else { root.join(path) }
 }
 
@@ -267,8 +267,8 @@ mod tests {
     fn later_settings_override_earlier_ones_and_defaults() {
         let test_dir = world::TestDir::new();
         let text = "devices {\n\t# one\n\tscan = [ \"/srv\", \"/dev\" ]\n}\nbackup/retain_min = 3\nlog { level = 7 }\n";
-        test_dir.put("/etc/lvm/lvm.conf", text);
-        test_dir.put("/etc/lvm/lvmlocal.conf", "local { system_id = \"node1\" }");
+        test_dir.write_file("/etc/lvm/lvm.conf", text);
+        test_dir.write_file("/etc/lvm/lvmlocal.conf", "local { system_id = \"node1\" }");
         let overrides = "backup { retain_min = 5 } global/zork = 1";
         let conf = LvmConf::read(test_dir.root(), None, &[overrides]).unwrap();
         assert_eq!(conf.list("devices/scan"), ["/srv", "/dev"]);
@@ -280,7 +280,7 @@ mod tests {
         assert!(conf.is_on("backup/backup") && !conf.is_on("devices/issue_discards"));
         assert_eq!(conf.path("backup/archive_dir"), test_dir.path("/etc/lvm/archive"));
         assert_eq!(conf.path("global/locking_dir"), test_dir.path("/run/lock/lvm"));
-        assert_eq!((conf.idle(), conf.unknown()), (vec!["log/level"], vec!["global/zork"]));
+        assert_eq!((conf.ineffective_settings(), conf.unknown()), (vec!["log/level"], vec!["global/zork"]));
         assert!(conf.number("devices/scan").is_err());
     }
 
@@ -288,11 +288,11 @@ mod tests {
     fn custom_config_directory_also_holds_backups() {
         let test_dir = world::TestDir::new();
         let dir = test_dir.path("/elsewhere");
-        test_dir.put("/elsewhere/lvm.conf", "backup { archive = 0 }");
+        test_dir.write_file("/elsewhere/lvm.conf", "backup { archive = 0 }");
         let conf = LvmConf::read(test_dir.root(), Some(&dir), &[]).unwrap();
         assert_eq!(conf.path("backup/backup_dir"), dir.join("backup"));
         assert!(!conf.is_on("backup/archive"));
-        test_dir.put("/elsewhere/lvm.conf", "backup { archive = ");
+        test_dir.write_file("/elsewhere/lvm.conf", "backup { archive = ");
         let error = LvmConf::read(test_dir.root(), Some(&dir), &[]).unwrap_err().to_string();
         assert!(error.contains("elsewhere/lvm.conf: line 1:"), "{error}");
     }
@@ -300,9 +300,9 @@ mod tests {
     #[test]
     fn host_tags_select_further_files() {
         let test_dir = world::TestDir::new();
-        test_dir.put("/etc/lvm/lvm.conf", "tags { web { } }");
-        test_dir.put("/etc/lvm/lvm_web.conf", "activation { volume_list = [ \"root\" ] }");
-        test_dir.put("/etc/lvm/lvm_db.conf", "activation { volume_list = [ \"db\" ] }");
+        test_dir.write_file("/etc/lvm/lvm.conf", "tags { web { } }");
+        test_dir.write_file("/etc/lvm/lvm_web.conf", "activation { volume_list = [ \"root\" ] }");
+        test_dir.write_file("/etc/lvm/lvm_db.conf", "activation { volume_list = [ \"db\" ] }");
         assert_eq!(
             LvmConf::read(test_dir.root(), None, &[]).unwrap().list("activation/volume_list"),
             ["root"]

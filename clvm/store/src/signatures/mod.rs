@@ -217,7 +217,7 @@ mod tests {
             wipe(&*device, &found).unwrap();
             assert_eq!(names(&*device), [], "{}", magic.name);
         }
-        assert_eq!(names(&*crate::open(&disks.test_dir.put("small", "x")).unwrap()), []);
+        assert_eq!(names(&*crate::open(&disks.test_dir.write_file("small", "x")).unwrap()), []);
     }
 
     #[test]

@@ -5,8 +5,8 @@
 pub enum MagicPosition {
     /// This many bytes after the start of the device.
     Start(u64),
-    /// `back` bytes before the end of the device, whose size is first rounded down to `alignment`.
-    End { alignment: u64, back: u64 },
+    /// `bytes_before_end` bytes before the end of the device, whose size is first rounded down to `alignment`.
+    End { alignment: u64, bytes_before_end: u64 },
 }
 
 impl MagicPosition {
@@ -14,7 +14,7 @@ impl MagicPosition {
     pub fn offset(self, size: u64) -> Option<u64> {
         match self {
             MagicPosition::Start(offset) => Some(offset),
-            MagicPosition::End { alignment, back } => {
+            MagicPosition::End { alignment, bytes_before_end: back } => {
                 (size - size % alignment).checked_sub(back).filter(|_| size >= 1024 * K)
             }
         }
@@ -41,7 +41,7 @@ const fn at(offset: u64, bytes: &'static [u8], name: &'static str) -> Magic {
     Magic { name, position: MagicPosition::Start(offset), bytes, confirmation: None }
 }
 
-const fn end(alignment: u64, back: u64, bytes: &'static [u8], name: &'static str) -> Magic {
+const fn magic_at_end(alignment: u64, back: u64, bytes: &'static [u8], name: &'static str) -> Magic {
     Magic { name, position: MagicPosition::End { alignment, back }, bytes, confirmation: None }
 }
 
@@ -60,27 +60,27 @@ pub const MAGICS: &[Magic] = &[
     // Members of arrays.
     at(0, MD_MAGIC, MD_MEMBER),
     at(4 * K, MD_MAGIC, MD_MEMBER),
-    end(4 * K, 8 * K, MD_MAGIC, MD_MEMBER),
-    end(64 * K, 64 * K, MD_MAGIC, MD_MEMBER),
-    end(64 * K, 64 * K, b"\xa9\x2b\x4e\xfc", MD_MEMBER),
-    end(512, 512, b"\xde\x11\xde\x11", "ddf_raid_member"),
-    end(512, 257 * 512, b"\xde\x11\xde\x11", "ddf_raid_member"),
-    end(512, 2 * 512, INTEL_RAID, "isw_raid_member"),
-    end(4 * K, 8 * K, INTEL_RAID, "isw_raid_member"),
-    end(512, 512, b"$XIDE$", "lsi_mega_raid_member"),
-    end(512, 2 * 512, b"NVIDIA  ", "nvidia_raid_member"),
-    end(512, 512, b"\x37\xfc\x4d\x1e", "adaptec_raid_member"),
-    end(512, 512, b"JM", "jmicron_raid_member").confirmed_by(3, b"\x01"),
-    end(512, 11 * 512, b"\xf3\x16\x78\x5a", "hpt45x_raid_member"),
+    magic_at_end(4 * K, 8 * K, MD_MAGIC, MD_MEMBER),
+    magic_at_end(64 * K, 64 * K, MD_MAGIC, MD_MEMBER),
+    magic_at_end(64 * K, 64 * K, b"\xa9\x2b\x4e\xfc", MD_MEMBER),
+    magic_at_end(512, 512, b"\xde\x11\xde\x11", "ddf_raid_member"),
+    magic_at_end(512, 257 * 512, b"\xde\x11\xde\x11", "ddf_raid_member"),
+    magic_at_end(512, 2 * 512, INTEL_RAID, "isw_raid_member"),
+    magic_at_end(4 * K, 8 * K, INTEL_RAID, "isw_raid_member"),
+    magic_at_end(512, 512, b"$XIDE$", "lsi_mega_raid_member"),
+    magic_at_end(512, 2 * 512, b"NVIDIA  ", "nvidia_raid_member"),
+    magic_at_end(512, 512, b"\x37\xfc\x4d\x1e", "adaptec_raid_member"),
+    magic_at_end(512, 512, b"JM", "jmicron_raid_member").confirmed_by(3, b"\x01"),
+    magic_at_end(512, 11 * 512, b"\xf3\x16\x78\x5a", "hpt45x_raid_member"),
     at(4640, b"\xf0\x16\x78\x5a", "hpt37x_raid_member"),
-    end(512, 16 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
-    end(512, 63 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
-    end(512, 255 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
-    end(512, 256 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
+    magic_at_end(512, 16 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
+    magic_at_end(512, 63 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
+    magic_at_end(512, 255 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
+    magic_at_end(512, 256 * 512, PROMISE_RAID, "promise_fasttrack_raid_member"),
     // Replication, volume managers, caches and encryption.
-    end(4 * K, 4 * K - 60, b"\x83\x74\x02\x6b", "drbd"),
-    end(4 * K, 4 * K - 60, b"\x83\x74\x02\x6c", "drbd"),
-    end(4 * K, 4 * K - 60, b"\x83\x74\x02\x6d", "drbd"),
+    magic_at_end(4 * K, 4 * K - 60, b"\x83\x74\x02\x6b", "drbd"),
+    magic_at_end(4 * K, 4 * K - 60, b"\x83\x74\x02\x6c", "drbd"),
+    magic_at_end(4 * K, 4 * K - 60, b"\x83\x74\x02\x6d", "drbd"),
     // External DRBD metadata starts with its superblock.
     at(60, b"\x83\x74\x02\x6b", "drbd"),
     at(60, b"\x83\x74\x02\x6c", "drbd"),
@@ -185,8 +185,8 @@ pub const MAGICS: &[Magic] = &[
     at(510, b"\x55\xaa", "dos"),
     at(512, b"EFI PART", "gpt"),
     at(4 * K, b"EFI PART", "gpt"),
-    end(512, 512, b"EFI PART", "gpt"),
-    end(4 * K, 4 * K, b"EFI PART", "gpt"),
+    magic_at_end(512, 512, b"EFI PART", "gpt"),
+    magic_at_end(4 * K, 4 * K, b"EFI PART", "gpt"),
     at(0, b"\x0b\xe5\xa9\x41", "sgi"),
     at(0, b"\xc9\xc2\xd4\xc1", "aix"),
     at(0, b"ER", "mac").confirmed_by(512, b"PM"),

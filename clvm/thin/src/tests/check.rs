@@ -24,7 +24,13 @@ impl MetadataImage<'_> {
     }
 
     /// Counts references to a tree's nodes. Passes a leaf's values to `each` on the first visit to that leaf.
-    fn tree(&mut self, at: u64, value_bytes: u8, is_root: bool, each: &mut dyn FnMut(&mut Self, u64, &[u8])) {
+    fn walk_tree(
+        &mut self,
+        at: u64,
+        value_bytes: u8,
+        is_root: bool,
+        each: &mut dyn FnMut(&mut Self, u64, &[u8]),
+    ) {
         let count = self.metadata.entry(at).or_default();
         *count += 1;
         if *count > 1 {
@@ -38,9 +44,9 @@ impl MetadataImage<'_> {
                 each(self, node.key(entry), node.value(entry));
                 continue;
             }
-            let below = self.block(node.word(entry), BlockKind::Node(value_bytes));
+            let below = self.block(node.value_u64(entry), BlockKind::Node(value_bytes));
             assert!(node.key(entry) <= BtreeNode(&below).key(0), "node {at} has a key that is too large");
-            self.tree(node.word(entry), value_bytes, false, each);
+            self.walk_tree(node.value_u64(entry), value_bytes, false, each);
         }
     }
 }
@@ -57,17 +63,17 @@ pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
         roots.push((u64_at(&held, 320), u64_at(&held, 328)));
     }
     for (mappings, details) in roots {
-        image.tree(mappings, 8, true, &mut |image, _, root| {
-            image.tree(u64_at(root, 0), 8, true, &mut |image, _, value| {
+        image.walk_tree(mappings, 8, true, &mut |image, _, root| {
+            image.walk_tree(u64_at(root, 0), 8, true, &mut |image, _, value| {
                 mapped += 1;
                 *image.data.entry(unpack(u64_at(value, 0)).0).or_default() += 1;
             });
         });
-        image.tree(details, 24, true, &mut |_, _, _| {});
+        image.walk_tree(details, 24, true, &mut |_, _, _| {});
     }
-    image.tree(superblock.data.counts, 4, true, &mut |_, _, _| {});
-    image.tree(superblock.metadata.counts, 4, true, &mut |_, _, _| {});
-    image.tree(superblock.data.bitmaps, 16, true, &mut |image, _, entry| {
+    image.walk_tree(superblock.data.counts, 4, true, &mut |_, _, _| {});
+    image.walk_tree(superblock.metadata.counts, 4, true, &mut |_, _, _| {});
+    image.walk_tree(superblock.data.bitmaps, 16, true, &mut |image, _, entry| {
         *image.metadata.entry(u64_at(entry, 0)).or_default() += 1;
     });
     *image.metadata.entry(superblock.metadata.bitmaps).or_default() += 1;

@@ -35,20 +35,20 @@ pub(super) fn step(
     let exists = model.contains_key(&volume);
     match random.below(40) {
         0 => {
-            let done = pool.tell(PoolMessage::CreateThin(volume), io);
+            let done = pool.execute_message(PoolMessage::CreateThin(volume), io);
             assert_eq!(done.is_ok(), !exists);
             model.entry(volume).or_default();
         }
         1 | 2 => {
             let origin = random.below(6) as u32;
-            let done = pool.tell(PoolMessage::CreateSnap { volume, origin }, io);
+            let done = pool.execute_message(PoolMessage::CreateSnap { volume, origin }, io);
             assert_eq!(done.is_ok(), !exists && model.contains_key(&origin));
             if done.is_ok() {
                 model.insert(volume, model[&origin].clone());
             }
         }
         3 => {
-            let done = pool.tell(PoolMessage::Delete(volume), io);
+            let done = pool.execute_message(PoolMessage::Delete(volume), io);
             assert_eq!(done.is_ok(), exists);
             model.remove(&volume);
         }
@@ -97,11 +97,11 @@ fn compare(pool: &Pool, io: &mut PoolIoFn<'_>, model: &Model) {
 }
 
 /// Takes a metadata snapshot, as the pool message `reserve_metadata_snap` does.
-fn hold(pool: &Pool, io: &mut PoolIoFn<'_>) {
+fn reserve_metadata_snap(pool: &Pool, io: &mut PoolIoFn<'_>) {
     pool.commit(io).unwrap();
     let done = pool.until_done(io, |pool| {
         pool.write().change(|change| {
-            let block = change.make(BlockKind::Superblock, Arc::from(change.superblock.encode()))?;
+            let block = change.new_block(BlockKind::Superblock, Arc::from(change.superblock.encode()))?;
             change.superblock.held_root = block;
             let superblock = change.superblock.clone();
             change.add(superblock.mappings)?;
@@ -128,7 +128,7 @@ fn mappings_match_model_and_reference_counts_are_correct() {
                 compare(&pool, &mut io(&log), &model);
             }
             if round == 150 && seed % 2 == 0 {
-                hold(&pool, &mut io(&log));
+                reserve_metadata_snap(&pool, &mut io(&log));
             }
         }
     });
@@ -136,7 +136,7 @@ fn mappings_match_model_and_reference_counts_are_correct() {
 
 /// Cuts the power at each write, keeping a random subset of the unflushed writes. Returns how many of the images contained a pool
 /// and were passed to `check`.
-pub(super) fn cut_everywhere(
+pub(super) fn cut_power_at_each_write(
     log: &LoggingDevice,
     random: &mut SeededRandom,
     mut check: impl FnMut(&[u8]),
@@ -175,7 +175,7 @@ fn metadata_is_consistent_after_power_cut_at_any_write() {
             step(&pool, &mut io(&log), &mut random, &mut model, &mut time);
         }
         pool.commit(&mut io(&log)).unwrap();
-        assert!(cut_everywhere(&log.borrow(), &mut random, |image| _ = check::check(image)) > 50);
+        assert!(cut_power_at_each_write(&log.borrow(), &mut random, |image| _ = check::check(image)) > 50);
     });
 }
 
@@ -185,7 +185,7 @@ fn committed_blocks_are_not_reused_when_metadata_is_nearly_full() {
         let mut random = SeededRandom::new(seed);
         let log = LoggingDevice::new(72);
         let pool = open(&log, 2000);
-        pool.tell(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
+        pool.execute_message(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
         for _ in 0..100 {
             for _ in 0..random.below(4) {
                 map(&pool, &mut io(&log), 1, random.below(250));
@@ -193,13 +193,15 @@ fn committed_blocks_are_not_reused_when_metadata_is_nearly_full() {
             let start = random.below(250);
             pool.until_done(&mut io(&log), |pool| pool.write().unmap(1, start..start + 5)).unwrap();
             if random.below(4) == 0
-                && pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut io(&log)).is_err()
+                && pool
+                    .execute_message(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut io(&log))
+                    .is_err()
             {
-                pool.tell(PoolMessage::Delete(2), &mut io(&log)).unwrap();
+                pool.execute_message(PoolMessage::Delete(2), &mut io(&log)).unwrap();
             }
             pool.commit(&mut io(&log)).unwrap();
         }
-        assert!(cut_everywhere(&log.borrow(), &mut random, |image| _ = check::check(image)) > 500);
+        assert!(cut_power_at_each_write(&log.borrow(), &mut random, |image| _ = check::check(image)) > 500);
     });
 }
 
@@ -209,7 +211,7 @@ fn pool_with_full_metadata_resumes_after_extension() {
     let metadata = MemoryDevice::new(64 * BLOCK_BYTES as u64, 512);
     let devices = (Arc::new(metadata.clone()), Arc::new(MemoryDevice::new(BLOCKS << 16, 512)));
     let pool = Pool::open(devices.0, devices.1, PoolOptions::default(), &mut io(&log)).unwrap();
-    pool.tell(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
+    pool.execute_message(PoolMessage::CreateThin(1), &mut io(&log)).unwrap();
     let in_flight_counts = pool.join(1);
     let map = |block: u64| {
         let place = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &in_flight_counts))?;
@@ -233,14 +235,14 @@ fn pool_with_full_metadata_resumes_after_extension() {
     (block..block + 2000).for_each(|block| map(block).unwrap());
     pool.commit(&mut io(&log)).unwrap();
     assert_eq!(check::check(&log.borrow().bytes).1 as u64, block + 2000);
-    assert_eq!((pool.figures().metadata.1, pool.figures().read_only), (256, None));
+    assert_eq!((pool.status().metadata.1, pool.status().read_only), (256, None));
 }
 
 #[test]
 fn invalid_pool_message_changes_nothing() {
     let log = LoggingDevice::new(128);
     let pool = open(&log, 100);
-    let tell = |message| pool.tell(message, &mut io(&log)).map_err(|failure| failure.to_string());
+    let tell = |message| pool.execute_message(message, &mut io(&log)).map_err(|failure| failure.to_string());
     assert_eq!(tell(PoolMessage::CreateThin(7)), Ok(()));
     assert!(tell(PoolMessage::CreateThin(7)).unwrap_err().contains("already"));
     assert!(tell(PoolMessage::CreateThin(1 << 24)).unwrap_err().contains("exceeds the maximum of 16777215"));
@@ -251,7 +253,7 @@ fn invalid_pool_message_changes_nothing() {
     );
     assert!(tell(PoolMessage::SetTransactionId { old: 1, new: 2 }).unwrap_err().contains("is 0, expected 1"));
     assert_eq!(tell(PoolMessage::SetTransactionId { old: 0, new: 2 }), Ok(()));
-    assert_eq!(pool.figures().transaction_id, 2);
+    assert_eq!(pool.status().transaction_id, 2);
     assert_eq!(check::check(&log.borrow().bytes).0.transaction_id, 2);
     assert_eq!(pool.write().reserve(9, 0), Err(WaitReason::Failed(block::IoErrorKind::Gone)));
 }

@@ -33,7 +33,7 @@ impl LoggingDevice {
         RefCell::new(LoggingDevice { bytes: vec![0; blocks * BLOCK_BYTES], ..LoggingDevice::default() })
     }
 
-    fn ask(&mut self, ask: PoolIoRequest<'_>) -> Result<Buf, IoError> {
+    fn execute(&mut self, ask: PoolIoRequest<'_>) -> Result<Buf, IoError> {
         match ask {
             PoolIoRequest::Read(at, len) => {
                 return Ok(Buf::copy_of(&self.bytes[at as usize..at as usize + len]));
@@ -52,7 +52,7 @@ impl LoggingDevice {
 }
 
 fn io(log: &RefCell<LoggingDevice>) -> Box<PoolIoFn<'_>> {
-    Box::new(|ask| log.borrow_mut().ask(ask))
+    Box::new(|ask| log.borrow_mut().execute(ask))
 }
 
 /// Opens the pool whose metadata is in `log`.
@@ -92,7 +92,7 @@ fn dump(pool: &Pool, io: &mut PoolIoFn<'_>) -> String {
                         })
                     })
                 });
-                state.looked(found)
+                state.read_step_result(found)
             })
             .unwrap()
         {

@@ -8,7 +8,7 @@ use std::process::Command;
 use base::random::SeededRandom;
 use world::{TestDir, each_seed};
 
-use super::metadata::{BLOCKS, Model, cut_everywhere, step};
+use super::metadata::{BLOCKS, Model, cut_power_at_each_write, step};
 use super::*;
 
 fn run(name: &str, args: &[&str]) -> String {
@@ -71,7 +71,7 @@ fn stock_tools_accept_metadata_after_power_cut_needs_thin_check() {
         step(&pool, &mut io(&log), &mut random, &mut model, &mut time);
     }
     let crashed = test_dir.path("crashed").to_str().unwrap().to_owned();
-    let checked = cut_everywhere(&log.borrow(), &mut random, |image| {
+    let checked = cut_power_at_each_write(&log.borrow(), &mut random, |image| {
         std::fs::write(&crashed, image).unwrap();
         run("thin_check", &["-q", &crashed]);
     });

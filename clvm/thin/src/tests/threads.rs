@@ -19,13 +19,13 @@ impl CompletionHandler for CompletionSink {
     }
 }
 
-fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
+fn run_request(context: &ChannelContext, channel: &dyn Channel, mut request: Request) -> Request {
     let completed = Rc::new(CompletionSink::default());
     request.push_frame(Rc::clone(&completed) as Rc<dyn CompletionHandler>, 0);
     channel.submit(request);
     loop {
         context.completions.run();
-        context.calls.answer();
+        context.notifications.dispatch();
         if let Some(done) = completed.0.borrow_mut().take() {
             return done;
         }
@@ -34,7 +34,7 @@ fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) ->
 }
 
 /// Returns blocking I/O for the calling thread, on its own channels.
-fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<PoolIoFn<'static>> {
+fn blocking_io(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<PoolIoFn<'static>> {
     let context = ChannelContext::in_memory_only();
     let (metadata, data) = (metadata.open(&context).unwrap(), data.open(&context).unwrap());
     Box::new(move |asked| {
@@ -53,7 +53,7 @@ fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<PoolIoFn<'static>>
                 return Ok(Buf::zeroed(0));
             }
         };
-        let done = ask(&context, &**to, request);
+        let done = run_request(&context, &**to, request);
         done.result.map(|()| done.bufs.into_iter().next().unwrap_or_else(|| Buf::zeroed(0)))
     })
 }
@@ -63,9 +63,9 @@ fn concurrent_threads_keep_pool_metadata_consistent() {
     let (metadata, data) = (MemoryDevice::new(2 << 20, 512), MemoryDevice::new(3 * SIZE, 512));
     let devices = (Arc::new(metadata.clone()), Arc::new(data.clone()));
     let pool =
-        Pool::open(devices.0, devices.1, PoolOptions::default(), &mut waits(&metadata, &data)).unwrap();
+        Pool::open(devices.0, devices.1, PoolOptions::default(), &mut blocking_io(&metadata, &data)).unwrap();
     for volume in 0..2 {
-        pool.tell(PoolMessage::CreateThin(volume), &mut waits(&metadata, &data)).unwrap();
+        pool.execute_message(PoolMessage::CreateThin(volume), &mut blocking_io(&metadata, &data)).unwrap();
     }
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
@@ -84,22 +84,23 @@ fn concurrent_threads_keep_pool_metadata_consistent() {
                             Bufs::from_iter([Buf::copy_of(&bytes)]),
                             at % (1 << 19) == 0,
                         );
-                        ask(&context, &**channel, write).result.unwrap();
+                        run_request(&context, &**channel, write).result.unwrap();
                         let read = Request::read(place, Bufs::from_iter([Buf::zeroed(4096)]));
-                        assert!(ask(&context, &**channel, read).bufs[0][..] == bytes[..]);
+                        assert!(run_request(&context, &**channel, read).bufs[0][..] == bytes[..]);
                     }
-                    ask(&context, &*volumes[0], Request::flush()).result.unwrap();
+                    run_request(&context, &*volumes[0], Request::flush()).result.unwrap();
                 }
             });
         }
         for volume in 10..60 {
-            pool.tell(PoolMessage::CreateThin(volume), &mut waits(&metadata, &data)).unwrap();
-            pool.tell(PoolMessage::Delete(volume), &mut waits(&metadata, &data)).unwrap();
+            pool.execute_message(PoolMessage::CreateThin(volume), &mut blocking_io(&metadata, &data))
+                .unwrap();
+            pool.execute_message(PoolMessage::Delete(volume), &mut blocking_io(&metadata, &data)).unwrap();
         }
     });
-    pool.commit(&mut waits(&metadata, &data)).unwrap();
+    pool.commit(&mut blocking_io(&metadata, &data)).unwrap();
     let context = ChannelContext::in_memory_only();
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(2 << 20)]));
-    let (_, mapped) = check::check(&ask(&context, &*metadata.open(&context).unwrap(), read).bufs[0]);
+    let (_, mapped) = check::check(&run_request(&context, &*metadata.open(&context).unwrap(), read).bufs[0]);
     assert_eq!(mapped as u64, 2 * (SIZE >> 16));
 }

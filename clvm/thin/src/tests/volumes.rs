@@ -61,7 +61,7 @@ impl SimHost {
         self.data.advance(self.now.get());
         for thread in &self.threads {
             thread.completions.run();
-            thread.calls.answer();
+            thread.notifications.dispatch();
         }
     }
 
@@ -72,7 +72,7 @@ impl SimHost {
         self.tokens.get()
     }
 
-    fn ask(&self, channel: &dyn Channel, request: Request) -> Request {
+    fn run_request(&self, channel: &dyn Channel, request: Request) -> Request {
         let token = self.submit(channel, request);
         for _ in 0..200_000 {
             let at = self.completed.0.borrow().iter().position(|(of, _)| *of == token);
@@ -112,7 +112,7 @@ impl SimHost {
                     return Ok(Buf::zeroed(0));
                 }
             };
-            let done = self.ask(&**to, request);
+            let done = self.run_request(&**to, request);
             done.result.map(|()| done.bufs.into_iter().next().unwrap_or_else(|| Buf::zeroed(0)))
         })
     }
@@ -123,8 +123,8 @@ impl SimHost {
     }
 
     fn crash(&mut self) {
-        self.metadata.crash(InFlightPolicy::Die);
-        self.data.crash(InFlightPolicy::Die);
+        self.metadata.crash(InFlightPolicy::Drop);
+        self.data.crash(InFlightPolicy::Drop);
         self.threads.iter().for_each(|thread| thread.completions.abandon());
         self.completed.0.take().into_iter().for_each(|(_, request)| request.abandon());
         self.threads = [ChannelContext::in_memory_only(), ChannelContext::in_memory_only()];
@@ -228,8 +228,8 @@ impl Workload {
     fn read_all(&mut self, host: &SimHost) {
         for (volume, (oracle, channels)) in &mut self.volumes {
             let token = oracle.read(0..SIZE / BLOCK);
-            let read =
-                host.ask(&*channels[0], Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])));
+            let read = host
+                .run_request(&*channels[0], Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])));
             read.result.unwrap();
             oracle.read_done(token, &read.bufs[0]).unwrap_or_else(|wrong| panic!("volume {volume}: {wrong}"));
         }
@@ -242,18 +242,18 @@ impl Workload {
             (Some(volume), Some(origin)) => {
                 // The origin must have no writes in flight.
                 self.settle(host);
-                pool.tell(PoolMessage::CreateSnap { volume, origin }, &mut host.io()).unwrap();
+                pool.execute_message(PoolMessage::CreateSnap { volume, origin }, &mut host.io()).unwrap();
                 let oracle = self.volumes[&origin].0.clone();
                 self.volumes.insert(volume, (oracle, host.open(pool, volume)));
             }
             (Some(volume), None) => {
-                pool.tell(PoolMessage::CreateThin(volume), &mut host.io()).unwrap();
+                pool.execute_message(PoolMessage::CreateThin(volume), &mut host.io()).unwrap();
                 self.volumes.insert(volume, (Oracle::new(BLOCK as usize), host.open(pool, volume)));
             }
             (None, Some(volume)) => {
                 self.settle(host);
                 self.volumes.remove(&volume);
-                pool.tell(PoolMessage::Delete(volume), &mut host.io()).unwrap();
+                pool.execute_message(PoolMessage::Delete(volume), &mut host.io()).unwrap();
             }
             (None, None) => {}
         }
@@ -314,17 +314,17 @@ fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
     let host = SimHost::new(1, 4 << 16);
     let pool =
         host.pool(PoolOptions { out_of_space_timeout: Duration::from_secs(5), ..PoolOptions::default() });
-    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
     let [channel, other] = host.open(&pool, 1);
-    assert_eq!(host.ask(&*channel, write(0, 1, 4 << 16)).result, Ok(()));
+    assert_eq!(host.run_request(&*channel, write(0, 1, 4 << 16)).result, Ok(()));
     let waits = host.submit(&*channel, write(4 << 16, 2, 512));
     (0..2000).for_each(|_| host.step());
-    assert!(pool.figures().is_full && host.completed.0.borrow().is_empty());
-    assert_eq!(host.ask(&*other, write(512, 3, 512)).result, Ok(()));
+    assert!(pool.status().is_full && host.completed.0.borrow().is_empty());
+    assert_eq!(host.run_request(&*other, write(512, 3, 512)).result, Ok(()));
     host.data.resize(5 << 16);
     (0..2000).for_each(|_| host.step());
     let (token, done) = host.completed.0.borrow_mut().pop().unwrap();
-    assert_eq!((token, done.result, pool.figures().data), (waits, Ok(()), (5, 5)));
+    assert_eq!((token, done.result, pool.status().data), (waits, Ok(()), (5, 5)));
     // This time the pool does not grow. The first tick starts the timeout, and a later tick finds it expired.
     host.submit(&*other, write(5 << 16, 2, 512));
     (0..200).for_each(|_| host.step());
@@ -336,15 +336,15 @@ fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
     let (_, done) = host.completed.0.borrow_mut().pop().unwrap();
     assert_eq!(done.result.unwrap_err().kind, IoErrorKind::NoSpace);
     // Discarded blocks can be reused after an automatic commit.
-    assert_eq!(host.ask(&*channel, Request::new(Op::Discard, 0, 2 << 16)).result, Ok(()));
-    assert_eq!(host.ask(&*channel, write(6 << 16, 4, 512)).result, Ok(()));
-    assert_eq!(pool.figures().data, (4, 5));
-    let map = host.ask(&*channel, Request::new(Op::Map, 0, SIZE)).extents;
+    assert_eq!(host.run_request(&*channel, Request::new(Op::Discard, 0, 2 << 16)).result, Ok(()));
+    assert_eq!(host.run_request(&*channel, write(6 << 16, 4, 512)).result, Ok(()));
+    assert_eq!(pool.status().data, (4, 5));
+    let map = host.run_request(&*channel, Request::new(Op::Map, 0, SIZE)).extents;
     let map: Vec<_> =
         map.iter().map(|extent| (extent.offset >> 16, extent.len >> 16, extent.state)).collect();
     use ExtentState::{Hole, Mapped};
     assert_eq!(map, [(0, 2, Hole), (2, 3, Mapped), (5, 1, Hole), (6, 1, Mapped), (7, 25, Hole)]);
-    host.ask(&*channel, Request::flush()).result.unwrap();
+    host.run_request(&*channel, Request::flush()).result.unwrap();
     host.check();
 }
 
@@ -352,42 +352,45 @@ fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
 fn full_pool_without_timeout_fails_writes_immediately() {
     let host = SimHost::new(4, 1 << 16);
     let pool = host.pool(PoolOptions { out_of_space_timeout: Duration::ZERO, ..PoolOptions::default() });
-    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
     let [channel, _] = host.open(&pool, 1);
-    assert_eq!(host.ask(&*channel, write(0, 1, 512)).result, Ok(()));
-    assert_eq!(host.ask(&*channel, write(1 << 16, 1, 512)).result.unwrap_err().kind, IoErrorKind::NoSpace);
-    assert!(pool.figures().is_full);
+    assert_eq!(host.run_request(&*channel, write(0, 1, 512)).result, Ok(()));
+    assert_eq!(
+        host.run_request(&*channel, write(1 << 16, 1, 512)).result.unwrap_err().kind,
+        IoErrorKind::NoSpace
+    );
+    assert!(pool.status().is_full);
     host.data.resize(2 << 16);
-    assert_eq!(host.ask(&*channel, write(1 << 16, 1, 512)).result, Ok(()));
-    assert!(!pool.figures().is_full);
+    assert_eq!(host.run_request(&*channel, write(1 << 16, 1, 512)).result, Ok(()));
+    assert!(!pool.status().is_full);
 }
 
 #[test]
 fn metadata_write_error_makes_pool_read_only_and_needs_check() {
     let mut host = SimHost::new(2, 16 << 16);
     let pool = host.pool(PoolOptions::default());
-    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
     let [channel, _] = host.open(&pool, 1);
-    host.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
-    host.ask(&*channel, Request::flush()).result.unwrap();
-    host.ask(&*channel, write(1 << 16, 2, 512)).result.unwrap();
+    host.run_request(&*channel, write(0, 1, 1 << 16)).result.unwrap();
+    host.run_request(&*channel, Request::flush()).result.unwrap();
+    host.run_request(&*channel, write(1 << 16, 2, 512)).result.unwrap();
     host.metadata
-        .inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
-    assert!(host.ask(&*channel, Request::flush()).result.is_err());
-    assert!(matches!(pool.figures().read_only, Some(ReadOnlyCause::Io(_))));
-    assert!(host.ask(&*channel, write(2 << 16, 2, 512)).result.is_err());
-    assert_eq!(host.ask(&*channel, write(0, 3, 512)).result, Ok(()));
+        .inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+    assert!(host.run_request(&*channel, Request::flush()).result.is_err());
+    assert!(matches!(pool.status().read_only, Some(ReadOnlyCause::Io(_))));
+    assert!(host.run_request(&*channel, write(2 << 16, 2, 512)).result.is_err());
+    assert_eq!(host.run_request(&*channel, write(0, 3, 512)).result, Ok(()));
     drop((channel, pool));
     host.crash();
     host.check();
     let pool = host.pool(PoolOptions::default());
-    assert_eq!(pool.figures().read_only, Some(ReadOnlyCause::NeedsCheck));
+    assert_eq!(pool.status().read_only, Some(ReadOnlyCause::NeedsCheck));
     assert_eq!(
-        pool.tell(PoolMessage::Delete(1), &mut host.io()),
+        pool.execute_message(PoolMessage::Delete(1), &mut host.io()),
         Err(PoolMessageError::ReadOnly(ReadOnlyCause::NeedsCheck))
     );
     let [channel, _] = host.open(&pool, 1);
-    let read = host.ask(&*channel, Request::read(4096, Bufs::from_iter([Buf::zeroed(512)])));
+    let read = host.run_request(&*channel, Request::read(4096, Bufs::from_iter([Buf::zeroed(512)])));
     assert!(read.result.is_ok() && read.bufs[0][..] == [1; 512]);
 }
 
@@ -395,10 +398,10 @@ fn metadata_write_error_makes_pool_read_only_and_needs_check() {
 fn metadata_read_error_fails_request_and_corruption_stops_writes() {
     let mut host = SimHost::new(5, 16 << 16);
     let pool = host.pool(PoolOptions::default());
-    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
     let [channel, _] = host.open(&pool, 1);
-    host.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
-    host.ask(&*channel, Request::flush()).result.unwrap();
+    host.run_request(&*channel, write(0, 1, 1 << 16)).result.unwrap();
+    host.run_request(&*channel, Request::flush()).result.unwrap();
     let mappings = pool.read().blocks.superblock.mappings;
     drop((channel, pool));
     host.crash();
@@ -406,29 +409,32 @@ fn metadata_read_error_fails_request_and_corruption_stops_writes() {
     let [channel, _] = host.open(&pool, 1);
     let read = || Request::read(0, Bufs::from_iter([Buf::zeroed(512)]));
     host.metadata
-        .inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
-    assert_eq!(host.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
+        .inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+    assert_eq!(host.run_request(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
     host.metadata.inject_bit_rot(mappings * BLOCK, 512);
-    assert_eq!(host.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
+    assert_eq!(host.run_request(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
     assert!(
-        matches!(pool.figures().read_only, Some(ReadOnlyCause::Damaged(damage)) if damage.block == mappings)
+        matches!(pool.status().read_only, Some(ReadOnlyCause::Corrupt(damage)) if damage.block == mappings)
     );
-    assert!(host.ask(&*channel, write(0, 1, 512)).result.is_err());
+    assert!(host.run_request(&*channel, write(0, 1, 512)).result.is_err());
 }
 
 #[test]
 fn snapshot_is_refused_while_origin_has_writes_in_flight() {
     let host = SimHost::new(3, 16 << 16);
     let pool = host.pool(PoolOptions::default());
-    pool.tell(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
+    pool.execute_message(PoolMessage::CreateThin(1), &mut host.io()).unwrap();
     let [channel, _] = host.open(&pool, 1);
-    host.ask(&*channel, write(0, 1, 1 << 16)).result.unwrap();
+    host.run_request(&*channel, write(0, 1, 1 << 16)).result.unwrap();
     pool.commit(&mut host.io()).unwrap();
-    host.data.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
+    host.data.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall));
     host.submit(&*channel, write(0, 2, 512));
-    let done = pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut host.io());
+    let done = pool.execute_message(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut host.io());
     assert_eq!(done, Err(PoolMessageError::Busy(1)));
     host.data.clear_all();
     (0..2000).for_each(|_| host.step());
-    assert_eq!(pool.tell(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut host.io()), Ok(()));
+    assert_eq!(
+        pool.execute_message(PoolMessage::CreateSnap { volume: 2, origin: 1 }, &mut host.io()),
+        Ok(())
+    );
 }

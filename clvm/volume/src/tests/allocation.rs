@@ -7,7 +7,7 @@ use super::{group, with};
 use crate::convert::add_image;
 use crate::create::{CreateLv, LvLayout, create};
 use crate::pv_selection::PvSelection;
-use crate::pvmove::{PvMoveRequest, begin};
+use crate::pvmove::{PvMoveRequest, start_move};
 use crate::resize::{ExtendLv, extend};
 use crate::snapshot::{CreateSnapshot, create_snapshot};
 use crate::thin::{CreatePool, create_pool};
@@ -88,7 +88,7 @@ fn extent_allocation_matches_lvm2() {
     step(&mut group, |group, context| add_image(group, "lin", &choice, context));
     let from = (0, std::iter::once(0..63).collect());
     let away = PvMoveRequest { from, lv: Some("r2"), choice: choice.clone(), allocation: None };
-    step(&mut group, |group, context| begin(group, &away, context));
+    step(&mut group, |group, context| start_move(group, &away, context));
     let mut listed: Vec<String> = group.lvs.iter().map(|lv| format!("{}{}", lv.name, ranges(lv))).collect();
     listed.retain(|line| line.contains(' '));
     listed.sort();
@@ -99,7 +99,7 @@ fn ranges(lv: &clvm_metadata::LogicalVolume) -> String {
     let parts = lv
         .segments
         .iter()
-        .flat_map(|segment| segment.parts().iter().map(|part| (part, segment.part_extents())));
+        .flat_map(|segment| segment.areas().iter().map(|part| (part, segment.area_extents())));
     let range = |(part, count): (&SegmentArea, u32)| match part {
         SegmentArea::Pv { pv, extent } => {
             format!(" {}:{extent}-{}", ["a", "b", "c"][*pv], extent + count - 1)

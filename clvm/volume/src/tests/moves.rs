@@ -9,7 +9,10 @@ use crate::create::{CreateLv, LvLayout, create};
 use crate::extent_map::ExtentMap;
 use crate::mapping::{AreaStart, MappingTarget, pvs, volume};
 use crate::pv_selection::PvSelection;
-use crate::pvmove::{PvMoveRequest, abort, begin, finish, leftover_pvmove_lv, moved, moves, tidy};
+use crate::pvmove::{
+    PvMoveRequest, abort, active_moves, finish, leftover_pvmove_lv, mark_segment_moved, remove_leftover_lv,
+    start_move,
+};
 use crate::remove::remove;
 
 fn all_of(group: &VolumeGroup, pv: usize) -> PvMoveRequest<'static> {
@@ -34,7 +37,7 @@ fn three(extents: &[u64]) -> VolumeGroup {
 #[test]
 fn leftover_pvmove_volume_from_lvm2_is_removed() {
     let group = three(&[20, 40]);
-    let in_progress = with(&group, |group, context| begin(group, &all_of(group, 0), context)).unwrap();
+    let in_progress = with(&group, |group, context| start_move(group, &all_of(group, 0), context)).unwrap();
     let over = finish(&in_progress, "pvmove0").unwrap();
     let mut empty = in_progress.lv("pvmove0").unwrap().clone();
     empty.flags = Flags::READ.with(&Flags::WRITE);
@@ -46,15 +49,15 @@ fn leftover_pvmove_volume_from_lvm2_is_removed() {
         [&left, &used, &in_progress, &over].map(leftover_pvmove_lv),
         [Some("pvmove0"), None, None, None]
     );
-    assert_eq!(tidy(&left).unwrap().lvs, over.lvs);
+    assert_eq!(remove_leftover_lv(&left).unwrap().lvs, over.lvs);
 }
 
 #[test]
 fn pvmove_can_be_finished_or_aborted() {
     // The extents that leave the first PV fit on no other PV in one piece.
     let group = three(&[20, 10, 8, 8]);
-    let in_progress = with(&group, |group, context| begin(group, &all_of(group, 0), context)).unwrap();
-    let [going] = &moves(&in_progress)[..] else { panic!("one move") };
+    let in_progress = with(&group, |group, context| start_move(group, &all_of(group, 0), context)).unwrap();
+    let [going] = &active_moves(&in_progress)[..] else { panic!("one move") };
     assert_eq!((going.name.as_str(), going.from, going.extents), ("pvmove0", group.pvs[0].uuid, 15));
     assert!(["one", "two", "str"].iter().all(|name| in_progress.lv(name).unwrap().flags.has(&Flags::LOCKED)));
     assert!(refusal(remove(&in_progress, "one")).starts_with("Can't remove locked"));
@@ -79,8 +82,11 @@ fn pvmove_can_be_finished_or_aborted() {
     let back = abort(&in_progress, "pvmove0").unwrap();
     assert_eq!(VolumeGroup { seqno: group.seqno, ..back }, group);
     // An abort does not undo a segment that has already moved.
-    let further = moved(&in_progress, "pvmove0", 0).unwrap();
-    assert_eq!((moves(&further)[0].moved, moves(&in_progress)[0].moved), (6, 0));
+    let further = mark_segment_moved(&in_progress, "pvmove0", 0).unwrap();
+    assert_eq!(
+        (active_moves(&further)[0].moved_extents, active_moves(&in_progress)[0].moved_extents),
+        (6, 0)
+    );
     assert!(matches!(volume(&further, "pvmove0").unwrap().table[0].target, MappingTarget::Linear(_)));
     let half = abort(&further, "pvmove0").unwrap();
     assert_eq!((half.lv("two"), half.lv("str")), (group.lv("two"), group.lv("str")));
@@ -88,7 +94,8 @@ fn pvmove_can_be_finished_or_aborted() {
     let finished = finish(&in_progress, "pvmove0").unwrap();
     assert_eq!((ExtentMap::of(&finished).used_count(0), finished.lvs.len()), (0, 3));
     assert!(
-        moves(&finished).is_empty() && refusal(abort(&finished, "pvmove0")).starts_with("Failed to find")
+        active_moves(&finished).is_empty()
+            && refusal(abort(&finished, "pvmove0")).starts_with("Failed to find")
     );
 }
 
@@ -97,16 +104,16 @@ fn pvmove_of_range_spanning_two_lvs_moves_only_that_range() {
     let group = three(&[20, 10, 20]);
     let from = (0, std::iter::once(4..8).collect());
     let request = PvMoveRequest { from, ..all_of(&group, 0) };
-    let in_progress = with(&group, |group, context| begin(group, &request, context)).unwrap();
+    let in_progress = with(&group, |group, context| start_move(group, &request, context)).unwrap();
     let finished = finish(&in_progress, "pvmove0").unwrap();
     assert!(ExtentMap::of(&finished).free(0, 0..15).into_iter().eq(std::iter::once(4..8)));
     assert_eq!(finished.lv("one").unwrap().segments.len(), 2);
     let only = PvMoveRequest { lv: Some("two"), ..request.clone() };
-    let in_progress = with(&group, |group, context| begin(group, &only, context)).unwrap();
+    let in_progress = with(&group, |group, context| start_move(group, &only, context)).unwrap();
     assert!(!in_progress.lv("one").unwrap().flags.has(&Flags::LOCKED));
     let nothing = PvMoveRequest { from: (2, std::iter::once(0..20).collect()), ..request };
     assert_eq!(
-        refusal(with(&group, |group, context| begin(group, &nothing, context))),
+        refusal(with(&group, |group, context| start_move(group, &nothing, context))),
         "No data to move for vg."
     );
 }
@@ -118,14 +125,14 @@ fn raid_images_never_share_a_pv() {
     let request = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
     let group = with(&group, |group, context| create(group, &request, context)).unwrap();
     assert_eq!((pvs(&group, "r_rimage_0").len(), pvs(&group, "r").len()), (1, 2));
-    let in_progress = with(&group, |group, context| begin(group, &all_of(group, 0), context)).unwrap();
+    let in_progress = with(&group, |group, context| start_move(group, &all_of(group, 0), context)).unwrap();
     assert!(refusal(remove(&in_progress, "r")).contains("locked"), "one of its images is being moved");
     let finished = finish(&in_progress, "pvmove0").unwrap();
     assert_eq!(pvs(&finished, "r_rimage_0"), [finished.pvs[2].uuid]);
     assert_eq!(pvs(&finished, "r_rmeta_0"), [finished.pvs[2].uuid]);
     let only_sibling =
         PvMoveRequest { choice: PvSelection::parse(&group, &["/dev/b"]).unwrap(), ..all_of(&group, 0) };
-    let refused = with(&group, |group, context| begin(group, &only_sibling, context));
+    let refused = with(&group, |group, context| start_move(group, &only_sibling, context));
     assert_eq!(refusal(refused), "Insufficient free space: 7 extents needed, but only 0 available");
     assert!(matches!(finished.lv("r").unwrap().segments[0].kind, SegmentKind::Raid(_)));
 }

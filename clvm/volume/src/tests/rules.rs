@@ -16,7 +16,9 @@ use crate::remove::{dependents, remove};
 use crate::rename::rename;
 use crate::resize::{ExtendLv, extend, reduce};
 use crate::snapshot::{CreateSnapshot, create_snapshot};
-use crate::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, replace_origin, told};
+use crate::thin::{
+    CreatePool, CreateThin, ThinSource, clear_pool_messages, create_pool, create_thin, replace_origin,
+};
 use crate::{ChangeContext, SizeSpec};
 
 fn linear(group: &VolumeGroup, name: &str, extents: u32, on: &[&str]) -> VolumeGroup {
@@ -183,8 +185,8 @@ fn thin_pool_lags_by_at_most_one_transaction() {
     let pending = thin(&empty, "one", ThinSource::New(SizeSpec::Extents(100)));
     assert_eq!(pool(&pending).transaction_id, 1);
     assert_eq!(pool(&pending).messages, [ThinMessage::Create("one".to_owned())]);
-    let done = told(&pending, "pool").unwrap();
-    let two = told(&thin(&done, "two", ThinSource::Snapshot("one")), "pool").unwrap();
+    let done = clear_pool_messages(&pending, "pool").unwrap();
+    let two = clear_pool_messages(&thin(&done, "two", ThinSource::Snapshot("one")), "pool").unwrap();
     assert_eq!(two.lv("two").unwrap().extents(), 100);
     let less = remove(&two, "one").unwrap();
     assert_eq!((pool(&less).transaction_id, &pool(&less).messages[..]), (3, &[ThinMessage::Delete(1)][..]));
@@ -194,7 +196,7 @@ fn thin_pool_lags_by_at_most_one_transaction() {
     let pending = thin(&done, "two", ThinSource::Snapshot("one"));
     assert!(remove(&pending, "one").is_err() && replace_origin(&pending, "two").is_err());
     assert!(remove(&pending, "pool").unwrap().lvs.is_empty());
-    let three = told(&thin(&two, "three", ThinSource::Snapshot("two")), "pool").unwrap();
+    let three = clear_pool_messages(&thin(&two, "three", ThinSource::Snapshot("two")), "pool").unwrap();
     let merged = replace_origin(&three, "two").unwrap();
     assert_eq!(pool(&merged).messages, [ThinMessage::Delete(1)]);
     let lv = merged.lv("one").unwrap();

@@ -14,15 +14,15 @@ use crate::convert::{add_image, remove_image};
 use crate::create::{CreateLv, LvLayout, create};
 use crate::mapping::{AreaStart, MappingTarget, volume};
 use crate::pv_selection::PvSelection;
-use crate::pvmove::{PvMoveRequest, abort, begin, finish};
+use crate::pvmove::{PvMoveRequest, abort, finish, start_move};
 use crate::remove::{dependents, remove};
 use crate::resize::{ExtendLv, extend, reduce};
 use crate::snapshot::{CreateSnapshot, create_snapshot};
-use crate::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, told};
+use crate::thin::{CreatePool, CreateThin, ThinSource, clear_pool_messages, create_pool, create_thin};
 use crate::{ChangeContext, ChangeResult, SizeSpec};
 
 /// Returns the location of each extent of the LVs that have their own extents. For a RAID, these are the extents of its images.
-fn places(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
+fn extent_locations(group: &VolumeGroup) -> BTreeMap<(String, u64), AreaStart> {
     let mut places = BTreeMap::new();
     for lv in &group.lvs {
         let Ok(volume) = volume(group, &lv.name) else { continue };
@@ -83,13 +83,14 @@ fn step(
             ),
             None,
         ),
-        10 => (told(group, name), None),
+        10 => (clear_pool_messages(group, name), None),
         11 => (add_image(group, name, &choice, context), Some(name.to_owned())),
         12 => (remove_image(group, name, None), Some(name.to_owned())),
         _ => {
             let pv = random.below(group.pvs.len() as u64) as usize;
             let from = (pv, std::iter::once(0..extents * 3).collect());
-            let moving = begin(group, &PvMoveRequest { from, lv: None, choice, allocation: None }, context);
+            let moving =
+                start_move(group, &PvMoveRequest { from, lv: None, choice, allocation: None }, context);
             let ended = moving.and_then(|moving| {
                 let back = abort(&moving, "pvmove0")?;
                 assert_eq!(back.lvs, group.lvs, "an aborted move must change nothing");
@@ -121,14 +122,14 @@ fn random_changes_preserve_existing_extent_mappings() {
             let text = next.print(&CreationInfo::default(), TextFormat::Disk);
             let (again, _) = VolumeGroup::parse(&text).expect("the printed metadata parses");
             assert_eq!(again.print(&CreationInfo::default(), TextFormat::Disk), text);
-            let after = places(&next);
+            let after = extent_locations(&next);
             let may_go = |name: &str| {
                 let is_it = |other: &String| other.is_empty() || name.starts_with(other.as_str());
                 let depends =
                     |other: &String| dependents(&now, other).iter().any(|gone| name.starts_with(gone));
                 name == "lvol0_pmspare" || other.as_ref().is_some_and(|other| is_it(other) || depends(other))
             };
-            for ((name, extent), on) in places(&now) {
+            for ((name, extent), on) in extent_locations(&now) {
                 let still = after.get(&(name.clone(), extent));
                 // Only a reduction unmaps extents, and it never unmaps the first one.
                 let is_same = still.map_or(extent > 0, |still| *still == on);

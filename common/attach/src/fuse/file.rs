@@ -45,7 +45,7 @@ impl DeviceFile {
     }
 
     fn submit(&self, mut request: Request, reply: Reply) {
-        request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, reply.later());
+        request.push_frame(Rc::clone(&self.0) as Rc<dyn CompletionHandler>, reply.defer());
         self.0.channel.submit(request);
     }
 
@@ -77,12 +77,12 @@ impl FileSystem for DeviceFile {
         wire::feature::HANDLE_KILLPRIV_V2
     }
 
-    fn begun(&self, offer: &KernelOffer) {
+    fn on_init(&self, offer: &KernelOffer) {
         // The receiver is gone if the attach was abandoned.
         let _ = self.0.started.try_send(*offer);
     }
 
-    fn call(&self, request: &wire::Request<'_>, reply: Reply) {
+    fn handle_request(&self, request: &wire::Request<'_>, reply: Reply) {
         match request.operation {
             Operation::Read(range) => {
                 let buf = self.0.pool.get(range.len as usize);

@@ -88,13 +88,13 @@ impl LoopDevice {
             Ok(mounted) => mounted,
             Err(e) => {
                 record.remove(&resources.dir);
-                return Err(AttachError::system(e.what, e.source));
+                return Err(AttachError::system(e.step, e.source));
             }
         };
         let mut attached = LoopDevice { record, mounted, resources: resources.clone(), serving: None };
         let result = attached.bring_up(device);
         if result.is_err() {
-            attached.end();
+            attached.abort();
         }
         result.map(|()| attached)
     }
@@ -102,7 +102,7 @@ impl LoopDevice {
     fn bring_up(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
         let deadline = Instant::now() + ATTACH_IO_TIMEOUT;
         let fds = vec![Arc::clone(&self.mounted.fuse), Arc::clone(&self.mounted.root)];
-        let stored = self.resources.holder.keep(&self.record.id, fds);
+        let stored = self.resources.holder.store(&self.record.id, fds);
         stored.map_err(|e| {
             AttachError::system("start the helper process that holds devices across a restart", e)
         })?;
@@ -122,7 +122,7 @@ impl LoopDevice {
             }
         };
         if !self.record.resends {
-            self.leave(Instant::now() + KERNEL_CALL_TIMEOUT);
+            self.hand_over(Instant::now() + KERNEL_CALL_TIMEOUT);
             self.serving = Some(self.serve(device, self.clone_private_fd()?, false)?);
         }
         self.loop_device(deadline)?;
@@ -140,7 +140,7 @@ impl LoopDevice {
         let mode = if self.record.read_only { "ro" } else { "rw" };
         let args = ["loop-attach", &self.tag(), &block, mode];
         let mut job = HelperJob::start(&args, Some(&self.mounted.root)).map_err(setup)?;
-        self.record.path = Some(PathBuf::from(job.answer(remaining()).map_err(setup)?));
+        self.record.path = Some(PathBuf::from(job.wait_for_reply(remaining()).map_err(setup)?));
         // The record tells the next daemon about the loop device. Only after it is saved may the job keep the device.
         self.record.save(&self.resources.dir).and_then(|()| job.accept()).map_err(setup)?;
         job.finish(remaining()).map_err(setup)
@@ -171,7 +171,7 @@ impl LoopDevice {
         let args = ["loop-check", device.path().to_str().unwrap_or_default(), &tag];
         if device.record.path.is_none() || job_runner::run(&args, None, KERNEL_CALL_TIMEOUT).is_err() {
             tracing::warn!(device = %device.record.name, "dropping the attachment: it was never completed, or its loop device has been removed");
-            device.end();
+            device.abort();
             return None;
         }
         Some(device)
@@ -199,8 +199,8 @@ impl LoopDevice {
     ) -> Result<FuseSession, AttachError> {
         let (started, ended) = sync_channel(1);
         let (fd, device, read_only) =
-            (Arc::clone(&fuse), crate::probe::watch(device, &self.record.name), self.record.read_only);
-        let added = self.resources.fuse.ask(REACTOR_JOB_TIMEOUT, move |server| {
+            (Arc::clone(&fuse), crate::probe::with_probe(device, &self.record.name), self.record.read_only);
+        let added = self.resources.fuse.call(REACTOR_JOB_TIMEOUT, move |server| {
             server.add(fd, resend, |ring, connection| {
                 let file = DeviceFile::open(device, read_only, started, ring, connection);
                 file.map(|file| Rc::new(file) as Rc<dyn FileSystem>)
@@ -229,11 +229,11 @@ impl LoopDevice {
     }
 
     /// Aborts the file system, even if requests are waiting, and removes its record.
-    fn end(&mut self) {
+    fn abort(&mut self) {
         if let Err(e) = self.mounted.abort() {
             tracing::error!(device = %self.record.name, error = %e, "cannot abort the FUSE file system");
         }
-        self.resources.holder.forget(&self.record.id);
+        self.resources.holder.release(&self.record.id);
         self.record.remove(&self.resources.dir);
         if let Some(serving) = self.serving.take() {
             // A hung device keeps its requests, but nothing waits for them any more.
@@ -268,7 +268,7 @@ impl AttachedDevice for LoopDevice {
         Ok(())
     }
 
-    fn is_gone(&self) -> bool {
+    fn is_removed(&self) -> bool {
         let name = self.path().file_name().unwrap_or_default();
         !Path::new("/sys/class/block").join(name).join("loop").exists()
     }
@@ -290,15 +290,15 @@ impl AttachedDevice for LoopDevice {
             }
             tracing::error!(device = %self.record.name, error = %e, "cannot remove the loop device; it remains until its last user closes it");
         }
-        self.end();
+        self.abort();
         Ok(())
     }
 
-    fn leave(&mut self, deadline: Instant) {
+    fn hand_over(&mut self, deadline: Instant) {
         let Some(serving) = self.serving.take() else { return };
         let fuse = Arc::clone(&serving.fuse);
         let timeout = deadline.saturating_duration_since(Instant::now());
-        if self.resources.fuse.ask(timeout, move |server| server.retire(&fuse)).is_err() {
+        if self.resources.fuse.call(timeout, move |server| server.retire(&fuse)).is_err() {
             return;
         }
         serving.wait(deadline);

@@ -91,18 +91,18 @@ impl HolderClient {
             // No holder process is running, so nothing was left.
             let Ok(socket) = self.connect() else { return Ok(BTreeMap::new()) };
             state.socket = Some(socket);
-            self.watch(None);
+            self.watch_holder(None);
         }
-        let list = state.ask("list", &[])?.text;
+        let list = state.request("list", &[])?.text;
         for key in list.lines().filter(|k| !k.is_empty()) {
-            let fds = state.ask(&format!("give {key}"), &[])?.fds;
+            let fds = state.request(&format!("give {key}"), &[])?.fds;
             state.held_fds.insert(key.to_owned(), fds.into_iter().map(Arc::new).collect());
         }
         Ok(state.held_fds.clone())
     }
 
     /// Stores `fds` under `key`.
-    pub fn keep(&self, key: &str, fds: Vec<Arc<OwnedFd>>) -> io::Result<()> {
+    pub fn store(&self, key: &str, fds: Vec<Arc<OwnedFd>>) -> io::Result<()> {
         let mut state = self.lock();
         state.held_fds.insert(key.to_owned(), fds);
         if let Err(e) = self.send_to_holder(&mut state, key) {
@@ -113,11 +113,11 @@ impl HolderClient {
     }
 
     /// Releases the descriptors stored under `key`.
-    pub fn forget(&self, key: &str) {
+    pub fn release(&self, key: &str) {
         let mut state = self.lock();
         if state.held_fds.remove(key).is_some() && state.socket.is_some() {
             // If the holder has exited, its descriptors are closed anyway.
-            if let Err(e) = state.ask(&format!("drop {key}"), &[]) {
+            if let Err(e) = state.request(&format!("drop {key}"), &[]) {
                 tracing::warn!(error = %e, "the helper process that holds attached devices did not answer");
                 state.socket = None;
             }
@@ -136,7 +136,7 @@ impl HolderClient {
         state.socket = None;
         let socket = match self.connect() {
             Ok(socket) => {
-                self.watch(None);
+                self.watch_holder(None);
                 socket
             }
             Err(_) => self.start()?,
@@ -175,12 +175,12 @@ impl HolderClient {
             .current_dir("/")
             .spawn()?;
         let socket = self.connect();
-        self.watch(Some(child));
+        self.watch_holder(Some(child));
         socket
     }
 
     /// Watches for the holder's exit, and restarts it if there are descriptors to keep.
-    fn watch(&self, child: Option<std::process::Child>) {
+    fn watch_holder(&self, child: Option<std::process::Child>) {
         let Ok(socket) = self.connect() else { return };
         let weak = Arc::downgrade(&self.0);
         let body = move || {
@@ -208,7 +208,7 @@ impl HolderClient {
 }
 
 impl HolderClientState {
-    fn ask(&self, text: &str, fds: &[Arc<OwnedFd>]) -> io::Result<HolderPacket> {
+    fn request(&self, text: &str, fds: &[Arc<OwnedFd>]) -> io::Result<HolderPacket> {
         let socket = self.socket.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         send(socket, text, fds)?;
         receive(socket)?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
@@ -216,7 +216,7 @@ impl HolderClientState {
 
     fn send_fds(&self, key: &str) -> io::Result<()> {
         let fds = self.held_fds.get(key).map_or(&[][..], |fds| fds);
-        match self.ask(&format!("keep {key}"), fds)?.text.as_str() {
+        match self.request(&format!("keep {key}"), fds)?.text.as_str() {
             "ok" => Ok(()),
             other => Err(io::Error::other(format!("unexpected reply from the helper process: {other:?}"))),
         }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use service::program::{leave, wait_while};
+use service::program::{abandon_child, wait_while};
 
 use super::COMMAND;
 use crate::AttachError;
@@ -39,7 +39,7 @@ impl HelperJob {
     }
 
     /// Waits up to `timeout` for the job's reply.
-    pub fn answer(&mut self, timeout: Duration) -> io::Result<String> {
+    pub fn wait_for_reply(&mut self, timeout: Duration) -> io::Result<String> {
         self.socket.get_ref().set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
         let mut line = String::new();
         match self.socket.read_line(&mut line) {
@@ -80,7 +80,7 @@ impl Drop for HelperJob {
         let Some(child) = self.child.take() else { return };
         // The job notices the closed socket and undoes its work. It may block in the kernel for as long as a device hangs.
         let _ = self.socket.get_ref().shutdown(std::net::Shutdown::Both);
-        leave(child);
+        abandon_child(child);
     }
 }
 
@@ -88,7 +88,7 @@ impl Drop for HelperJob {
 pub fn run(args: &[&str], file: Option<&OwnedFd>, timeout: Duration) -> io::Result<String> {
     let deadline = Instant::now() + timeout;
     let mut job = HelperJob::start(args, file)?;
-    let reply = job.answer(timeout)?;
+    let reply = job.wait_for_reply(timeout)?;
     job.accept()?;
     job.finish(deadline.saturating_duration_since(Instant::now()))?;
     Ok(reply)

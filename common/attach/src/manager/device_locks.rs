@@ -18,7 +18,7 @@ pub(super) struct DeviceLockGuard<'t>(&'t DeviceLocks, String);
 
 impl DeviceLocks {
     /// Locks the device `name`, waiting if necessary.
-    pub fn take(&self, name: &str) -> DeviceLockGuard<'_> {
+    pub fn acquire(&self, name: &str) -> DeviceLockGuard<'_> {
         let is_taken = |names: &mut BTreeSet<String>| names.contains(name);
         let names = self.released.wait_while(lock(&self.names), is_taken);
         names.unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
@@ -42,14 +42,14 @@ mod tests {
     #[test]
     fn device_lock_blocks_only_the_same_device() {
         let locks = DeviceLocks::default();
-        let slow = locks.take("/dev/vg/slow");
-        drop(locks.take("/dev/vg/other"));
+        let slow = locks.acquire("/dev/vg/slow");
+        drop(locks.acquire("/dev/vg/other"));
         std::thread::scope(|scope| {
             let (send, received) = channel();
             let next = scope.spawn({
                 let locks = &locks;
                 move || {
-                    let guard = locks.take("/dev/vg/slow");
+                    let guard = locks.acquire("/dev/vg/slow");
                     send.send(()).unwrap();
                     drop(guard);
                 }

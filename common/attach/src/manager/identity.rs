@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Weak;
 use std::time::Duration;
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use health::{FailureScope, Probe, ProbeSubject};
 use task::Worker;
 
@@ -34,26 +34,26 @@ fn failed(name: String, device: &str, failure: String) -> Probe {
 }
 
 /// The health failure for an attachment whose device has left the registry.
-pub fn lost(attachment: &Attachment) -> Probe {
-    let (path, name) = (attachment.path.display(), shown(&attachment.name));
+pub fn device_lost_probe(attachment: &Attachment) -> Probe {
+    let (path, name) = (attachment.path.display(), escape_unprintable(&attachment.name));
     let failure = format!(
         "its users get I/O errors until the device returns; run `plinth detach --force {path}` to remove the block device"
     );
     failed(format!("{path} has lost {name}"), &attachment.name, failure)
 }
 
-fn replaced(path: &str) -> Probe {
-    let name = shown(path);
+fn file_replaced_probe(path: &str) -> Probe {
+    let name = escape_unprintable(path);
     let failure = format!(
         "it was deleted or replaced after it was attached; copy the data that you need from its block device, then run \
          `plinth detach {}`",
-        crate::shell_word(&name)
+        crate::shell_quote(&name)
     );
     failed(format!("the attached file {name}"), path, failure)
 }
 
 /// Starts checking the paths of attached files. This needs its own thread, because `stat` may hang.
-pub fn watch(attached: Weak<AttachmentManager>) -> io::Result<Worker> {
+pub fn start_path_checks(attached: Weak<AttachmentManager>) -> io::Result<Worker> {
     let mut failures: BTreeMap<String, Probe> = BTreeMap::new();
     Worker::every("attach-health", CHECK_INTERVAL, move || {
         let Some(mut files) = attached.upgrade().map(|attached| attached.identities()) else {
@@ -62,7 +62,7 @@ pub fn watch(attached: Weak<AttachmentManager>) -> io::Result<Worker> {
         files.retain(|path, opened| of(path) != Some(*opened));
         failures.retain(|path, _| files.contains_key(path));
         for path in files.into_keys() {
-            failures.entry(path).or_insert_with_key(|path| replaced(path));
+            failures.entry(path).or_insert_with_key(|path| file_replaced_probe(path));
         }
         ControlFlow::Continue(())
     })

@@ -38,12 +38,12 @@ pub enum AttachmentError {
     #[error(transparent)]
     Kernel(#[from] AttachError),
     /// The device is already attached with different options.
-    #[error("{name} is already attached {how}, as {path}; run `plinth detach {path}` first", path = path.display())]
+    #[error("{name} is already attached {difference}, as {path}; run `plinth detach {path}` first", path = path.display())]
     OptionsDiffer {
         /// The device's name.
         name: String,
         /// How the existing attachment differs from the request.
-        how: &'static str,
+        difference: &'static str,
         /// The path of the block device.
         path: PathBuf,
     },
@@ -57,7 +57,7 @@ pub enum AttachmentError {
     },
     /// Another device was registered under the file's name concurrently.
     #[error("{0}: another device was just registered under this name")]
-    Taken(String),
+    NameInUse(String),
     /// The remote disk cannot be opened.
     #[error(transparent)]
     Remote(remote::RemoteError),
@@ -74,7 +74,7 @@ impl AttachmentError {
             AttachmentError::Kernel(AttachError::Busy { .. })
                 | AttachmentError::File(FileError::InUse { .. })
                 | AttachmentError::OptionsDiffer { .. }
-                | AttachmentError::Taken(_)
+                | AttachmentError::NameInUse(_)
         )
     }
 
@@ -157,7 +157,7 @@ impl AttachmentManager {
 
     /// Starts reporting attached files that are deleted or replaced, until the manager is dropped.
     pub fn watch_files(self: &Arc<Self>) -> std::io::Result<()> {
-        *lock(&self.file_watcher) = Some(identity::watch(Arc::downgrade(self))?);
+        *lock(&self.file_watcher) = Some(identity::start_path_checks(Arc::downgrade(self))?);
         Ok(())
     }
 
@@ -171,7 +171,7 @@ impl AttachmentManager {
 
     /// Attaches the device `name` on an explicit request. Fails if it is already attached with different options.
     pub fn attach(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
-        let _guard = self.device_locks.take(&self.key(name));
+        let _guard = self.device_locks.acquire(&self.key(name));
         if let Some(existing) = self.find(name) {
             // A file is opened in the requested mode, whereas a disk may be inherently read-only.
             let is_inherently_read_only = !self.files().contains(&existing.name)
@@ -190,7 +190,7 @@ impl AttachmentManager {
 
     /// Attaches a disk that the node's configuration requires. An existing attachment is left unchanged. A failure is recorded
     /// until an attach succeeds or the disk is no longer wanted.
-    pub fn provide(&self, name: &str) -> Result<Attachment, AttachmentError> {
+    pub fn ensure_attached(&self, name: &str) -> Result<Attachment, AttachmentError> {
         self.attach_or_record_failure(name, AttachOptions::default())
     }
 
@@ -199,7 +199,7 @@ impl AttachmentManager {
         name: &str,
         options: AttachOptions,
     ) -> Result<Attachment, AttachmentError> {
-        let _guard = self.device_locks.take(&self.key(name));
+        let _guard = self.device_locks.acquire(&self.key(name));
         let attached = self.attach_now(name, options);
         if let Err(e) = &attached {
             self.failures().insert(name.to_owned(), e.to_string());
@@ -285,9 +285,10 @@ impl AttachmentManager {
         // Other hosts may write to a block device, and this host's page cache would hide that.
         let options =
             FileOptions { direct: !path.is_file(), read_only: options.read_only, ..FileOptions::default() };
-        let device: Arc<dyn BlockDevice> = Arc::new(FileDevice::take_over(&path, &options, self.started)?);
+        let device: Arc<dyn BlockDevice> =
+            Arc::new(FileDevice::open_at_startup(&path, &options, self.started)?);
         if self.registry.insert(&name, Arc::clone(&device)).is_err() {
-            return Err(AttachmentError::Taken(name));
+            return Err(AttachmentError::NameInUse(name));
         }
         self.files().insert(name.clone());
         lock(&self.identities).extend(identity::of(&name).map(|identity| (name.clone(), identity)));
@@ -298,14 +299,14 @@ impl AttachmentManager {
     fn remote(&self, name: &str) -> Result<(String, Arc<dyn BlockDevice>), AttachmentError> {
         let device: Arc<dyn BlockDevice> = remote::open(name).map_err(AttachmentError::Remote)?;
         if self.registry.insert(name, Arc::clone(&device)).is_err() {
-            return Err(AttachmentError::Taken(name.to_owned()));
+            return Err(AttachmentError::NameInUse(name.to_owned()));
         }
         self.files().insert(name.to_owned());
         Ok((name.to_owned(), device))
     }
 
     /// Transfers ownership of a device that was opened for an attachment, so that it stays in the registry after the detach.
-    pub fn leave(&self, name: &str) {
+    pub fn keep_registered(&self, name: &str) {
         self.files().remove(name);
     }
 
@@ -314,7 +315,7 @@ impl AttachmentManager {
         lock(&self.identities).remove(name);
         let is_owned = self.files().remove(name);
         if is_owned && let Some(file) = self.registry.remove(name) {
-            file.put_away(CLOSE_FLUSH_TIMEOUT);
+            file.flush_and_release(CLOSE_FLUSH_TIMEOUT);
         }
     }
 
@@ -331,7 +332,7 @@ impl AttachmentManager {
     /// Detaches by device name or block device path. If the device had failed to attach, this clears that failure.
     pub fn detach(&self, name: &str, force: bool) -> Result<Attachment, AttachmentError> {
         let key = self.find(name).map_or_else(|| self.key(name), |found| found.name);
-        let _guard = self.device_locks.take(&key);
+        let _guard = self.device_locks.acquire(&key);
         // Look it up again, now that the lock is held.
         let Some(found) = self.find(name) else {
             let names = names_of(&self.registry, name);
@@ -339,7 +340,8 @@ impl AttachmentManager {
             return Err(AttachError::NotAttached(name.to_owned()).into());
         };
         // Force the detach of a removed device, because it cannot be flushed.
-        let gone = lock(&self.removed).contains_key(&found.name) && self.in_use(&found.name).is_none();
+        let gone =
+            lock(&self.removed).contains_key(&found.name) && self.describe_usage(&found.name).is_none();
         self.attacher.detach(&found.name, force || gone)?;
         lock(&self.removed).remove(&found.name);
         self.links.set(&found.path, []);
@@ -350,7 +352,7 @@ impl AttachmentManager {
 
     /// Reconnects the attachment that is waiting for, or has lost, the device `name`, with its previous options. Returns `None`
     /// if none was resumed.
-    pub fn came(&self, name: &str) -> Option<Attachment> {
+    pub fn on_device_added(&self, name: &str) -> Option<Attachment> {
         self.update_device_links();
         if lock(&self.removed).remove(name).is_some()
             && let Err(e) = self.attacher.suspend(name, REMOVAL_DRAIN_TIMEOUT)
@@ -378,20 +380,20 @@ impl AttachmentManager {
     }
 
     /// Handles the permanent removal of the device `name` by detaching it, unless it is in use.
-    pub fn went(&self, name: &str) {
+    pub fn on_device_removed(&self, name: &str) {
         self.failures().remove(name);
         if let Some(attachment) = self.list().into_iter().find(|a| a.name == name)
             && let Err(e) = self.detach(name, false)
         {
             tracing::error!(device = %name, error = %e, "the device was removed, but cannot be detached");
-            lock(&self.removed).insert(name.to_owned(), identity::lost(&attachment));
+            lock(&self.removed).insert(name.to_owned(), identity::device_lost_probe(&attachment));
         }
     }
 
     /// Renames the attachment after its device was renamed from `old` to `new`.
     pub fn renamed(&self, old: &str, new: &str) {
         let Some(existing) = self.list().into_iter().find(|a| a.name == old) else { return };
-        let _guards = (self.device_locks.take(old), self.device_locks.take(new));
+        let _guards = (self.device_locks.acquire(old), self.device_locks.acquire(new));
         match self.attacher.rename(old, new) {
             Ok(()) => {
                 self.create_links(&Attachment { name: new.to_owned(), ..existing });
@@ -478,8 +480,8 @@ impl AttachmentManager {
     }
 
     /// Describes what is using the block device of `name`, as the end of a sentence.
-    pub fn in_use(&self, name: &str) -> Option<String> {
-        self.attacher.in_use(name)
+    pub fn describe_usage(&self, name: &str) -> Option<String> {
+        self.attacher.describe_usage(name)
     }
 
     /// Lists the registry's devices and the remote disks, with the users that `users` finds for each name.

@@ -57,7 +57,7 @@ impl NbdDriver {
             .u64(DEAD_CONN_TIMEOUT, setup.dead_connection_timeout.as_secs())
             .text(BACKEND_IDENTIFIER, setup.identifier)
             .nested(SOCKETS, &sockets(socket));
-        let replies = self.0.ask(CONNECT, &attributes)?;
+        let replies = self.0.request(CONNECT, &attributes)?;
         let index = replies.iter().find_map(|reply| Family::fields(reply).u32(INDEX));
         index.ok_or_else(|| io::Error::other("the kernel's reply lacks the index of the new NBD device"))
     }
@@ -81,12 +81,12 @@ impl NbdDriver {
         with: impl FnOnce(Attributes) -> Attributes,
     ) -> io::Result<()> {
         let named = Attributes::new().u32(INDEX, index).text(BACKEND_IDENTIFIER, identifier);
-        self.0.ask(RECONFIGURE, &with(named)).map(drop)
+        self.0.request(RECONFIGURE, &with(named)).map(drop)
     }
 
     /// Disconnects device `index`. Its users get I/O errors.
     pub fn disconnect(&self, index: u32) -> io::Result<()> {
-        self.0.ask(DISCONNECT, &Attributes::new().u32(INDEX, index)).map(drop)
+        self.0.request(DISCONNECT, &Attributes::new().u32(INDEX, index)).map(drop)
     }
 }
 

@@ -76,7 +76,7 @@ fn failed(what: &str) -> impl Fn(io::Error) -> AttachError {
 }
 
 /// Creates a socket pair: our end, then the kernel's.
-fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
+fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (server_end, kernel_end) =
         socketpair(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     for end in [&server_end, &kernel_end] {
@@ -95,7 +95,7 @@ impl NbdDevice {
     ) -> Result<Self, AttachError> {
         record.backend = Backend::Nbd;
         let driver = NbdDriver::open().map_err(failed("reach the NBD driver"))?;
-        let (server_end, kernel_end) = pair().map_err(failed("create a socket pair"))?;
+        let (server_end, kernel_end) = socket_pair().map_err(failed("create a socket pair"))?;
         let (socket, ended) = serve(resources, &record, server_end, device)?;
         let tag = tag(&record);
         let setup = NbdDeviceConfig {
@@ -180,11 +180,11 @@ fn serve(
     let socket = Arc::new(server_end);
     let service = ConnectionConfig {
         socket: Arc::clone(&socket),
-        device: crate::probe::watch(device, &record.name),
+        device: crate::probe::with_probe(device, &record.name),
         read_only: record.read_only,
         _open: open,
     };
-    let added = resources.nbd.ask(REACTOR_JOB_TIMEOUT, move |server| server.add(service));
+    let added = resources.nbd.call(REACTOR_JOB_TIMEOUT, move |server| server.add(service));
     let opened = added
         .map_err(|e| AttachError::system("reach the reactor that serves devices", io::Error::other(e)))?;
     opened.map_err(|e| AttachError::system(&format!("open {}", record.name), io::Error::other(e)))?;
@@ -208,7 +208,7 @@ fn follow_resizes(
 }
 
 /// Whether the kernel has kept the socket's other end, shortly after receiving it.
-fn is_taken(server_end: &OwnedFd) -> io::Result<bool> {
+fn kernel_kept_socket(server_end: &OwnedFd) -> io::Result<bool> {
     let mut waiting = [PollFd::new(server_end, PollFlags::empty())];
     let timeout = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
     Ok(poll(&mut waiting, Some(&timeout))? == 0)
@@ -232,12 +232,12 @@ impl AttachedDevice for NbdDevice {
         let driver = NbdDriver::open().map_err(failed("reach the NBD driver"))?;
         let deadline = Instant::now() + DISCONNECT_DETECT_TIMEOUT;
         let server_end = loop {
-            let (server_end, kernel_end) = pair().map_err(failed("create a socket pair"))?;
+            let (server_end, kernel_end) = socket_pair().map_err(failed("create a socket pair"))?;
             let reconnected = driver.reconnect(self.index, &tag(&self.record), kernel_end.as_fd());
             reconnected.map_err(failed("reconnect the NBD device"))?;
             drop(kernel_end);
             // The driver accepts a socket only to replace a dead one, and otherwise ignores it silently.
-            if is_taken(&server_end).map_err(failed("poll the NBD socket"))? {
+            if kernel_kept_socket(&server_end).map_err(failed("poll the NBD socket"))? {
                 break server_end;
             }
             if Instant::now() >= deadline {
@@ -253,7 +253,7 @@ impl AttachedDevice for NbdDevice {
         Ok(())
     }
 
-    fn is_gone(&self) -> bool {
+    fn is_removed(&self) -> bool {
         !is_ours(self.index, &self.record)
     }
 
@@ -261,7 +261,7 @@ impl AttachedDevice for NbdDevice {
         if !force {
             helper::job_runner::flush(self.path(), !self.is_waiting(), timeout)?;
         }
-        if !self.is_gone() {
+        if !self.is_removed() {
             let disconnected = NbdDriver::open().and_then(|n| n.disconnect(self.index));
             disconnected.map_err(failed("disconnect the NBD device"))?;
         }
@@ -273,11 +273,11 @@ impl AttachedDevice for NbdDevice {
         Ok(())
     }
 
-    fn leave(&mut self, deadline: Instant) {
+    fn hand_over(&mut self, deadline: Instant) {
         let Some(serving) = self.serving.take() else { return };
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let socket = Arc::clone(&serving.socket);
-        if self.resources.nbd.ask(remaining(), move |server| server.retire(&socket)).is_ok() {
+        if self.resources.nbd.call(remaining(), move |server| server.retire(&socket)).is_ok() {
             let _ = serving.ended.recv_timeout(remaining());
         }
     }

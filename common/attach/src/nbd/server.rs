@@ -229,7 +229,7 @@ impl NbdServer {
     }
 
     fn sent(&self, connection: &Connection, mut batch: TxBatch, n: usize) {
-        batch.cut(n);
+        batch.advance(n);
         if batch.total > 0 {
             self.send(connection, batch);
             return;
@@ -274,7 +274,7 @@ impl Handler for NbdServer {
         self.ready.borrow_mut().push(key);
     }
 
-    fn turn(&mut self, _: Mono) -> bool {
+    fn poll(&mut self, _: Mono) -> bool {
         if self.ready.borrow().is_empty() {
             return false;
         }
@@ -315,40 +315,40 @@ impl Connection {
         let mut request = match header.kind {
             NbdCommand::Disconnect => return,
             _ if changes && self.service.read_only => {
-                return self.answer(header.cookie, libc::EROFS, Bufs::new());
+                return self.queue_reply(header.cookie, libc::EROFS, Bufs::new());
             }
             NbdCommand::Read => Request::read(offset, bufs),
             NbdCommand::Write { fua } => Request::write(offset, bufs, fua),
             NbdCommand::Flush => Request::flush(),
             NbdCommand::Trim => Request::new(Op::Discard, offset, len),
             NbdCommand::WriteZeroes { unmap } => Request::new(Op::WriteZeroes { unmap }, offset, len),
-            NbdCommand::Other(_) => return self.answer(header.cookie, libc::EINVAL, Bufs::new()),
+            NbdCommand::Other(_) => return self.queue_reply(header.cookie, libc::EINVAL, Bufs::new()),
         };
         self.in_flight.set(self.in_flight.get() + 1);
-        self.in_flight_bytes.set(self.in_flight_bytes.get() + held(&request));
+        self.in_flight_bytes.set(self.in_flight_bytes.get() + buffer_bytes(&request));
         request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, header.cookie);
         self.channel.submit(request);
     }
 
-    fn answer(&self, cookie: u64, errno: i32, bufs: Bufs) {
+    fn queue_reply(&self, cookie: u64, errno: i32, bufs: Bufs) {
         self.output.borrow_mut().replies.push((reply(cookie, errno), bufs));
         self.ready.borrow_mut().push(self.key);
     }
 }
 
 /// Returns the size of the request's buffers in bytes.
-fn held(request: &Request) -> u64 {
+fn buffer_bytes(request: &Request) -> u64 {
     if matches!(request.op, Op::Read | Op::Write { .. }) { request.len } else { 0 }
 }
 
 impl CompletionHandler for Connection {
     fn complete(&self, cookie: u64, mut request: Request) {
         self.in_flight.set(self.in_flight.get() - 1);
-        self.in_flight_bytes.set(self.in_flight_bytes.get() - held(&request));
+        self.in_flight_bytes.set(self.in_flight_bytes.get() - buffer_bytes(&request));
         match (request.result, request.op) {
-            (Err(e), _) => self.answer(cookie, errno::of(&e), Bufs::new()),
-            (Ok(()), Op::Read) => self.answer(cookie, 0, std::mem::take(&mut request.bufs)),
-            (Ok(()), _) => self.answer(cookie, 0, Bufs::new()),
+            (Err(e), _) => self.queue_reply(cookie, errno::of(&e), Bufs::new()),
+            (Ok(()), Op::Read) => self.queue_reply(cookie, 0, std::mem::take(&mut request.bufs)),
+            (Ok(()), _) => self.queue_reply(cookie, 0, Bufs::new()),
         }
     }
 }

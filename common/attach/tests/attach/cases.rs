@@ -14,7 +14,7 @@ use testkit::wait::wait_for;
 
 use crate::daemon::Daemon;
 use crate::device::{FAULT_KINDS, TestDevice};
-use crate::helpers::{AttachFixture, Mount, background, mounted_nowhere, options, run, text};
+use crate::helpers::{AttachFixture, Mount, background, detached_tmpfs, options, run, text};
 
 pub type Case = (&'static str, fn());
 
@@ -70,7 +70,7 @@ fn a_file_system_lives_on_it() {
         "--verify_state_save=0",
     ];
     run("fio", &[&["--name=verify", "--ioengine=libaio", "--directory", mount.path()], &load[..]].concat());
-    let used = fixture.attacher.in_use("disk").unwrap();
+    let used = fixture.attacher.describe_usage("disk").unwrap();
     assert_eq!(used, format!("is mounted at {}", mount.path()));
     let refused = fixture.attacher.detach("disk", false).unwrap_err();
     assert!(
@@ -210,7 +210,7 @@ fn attached_once_whoever_asks() {
 
 fn force_ends_what_waits_for_ever() {
     // With 256 or more deviceless file systems, the kernel's name for a FUSE connection differs from its device number.
-    let _many: Vec<_> = (0..300).map(|_| mounted_nowhere()).collect();
+    let _many: Vec<_> = (0..300).map(|_| detached_tmpfs()).collect();
     let fixture = AttachFixture::new();
     let device = TestDevice::new(64 << 20, 512);
     let attached = fixture.attach("disk", device.clone());
@@ -296,7 +296,7 @@ fn killed_under_load_it_goes_on() {
     if resends {
         load.succeeds();
     } else {
-        load.ends();
+        load.wait_for_exit();
     }
     drop(mount);
     run("e2fsck", &["-fn", text(&device)]);

@@ -60,19 +60,19 @@ impl BlockDevice for TestDevice {
     }
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         Ok(Rc::new(TestChannel {
-            below: self.memory.open(context)?,
+            lower: self.memory.open(context)?,
             completions: context.completions.clone(),
             switches: Arc::clone(&self.switches),
             waiting: RefCell::default(),
         }))
     }
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.memory.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.memory.watch_size(watcher);
     }
 }
 
 struct TestChannel {
-    below: Rc<dyn Channel>,
+    lower: Rc<dyn Channel>,
     completions: CompletionQueue,
     switches: Arc<FaultSwitches>,
     waiting: RefCell<Vec<Request>>,
@@ -98,7 +98,7 @@ impl Channel for TestChannel {
             }
             _ => {}
         }
-        self.below.submit(request);
+        self.lower.submit(request);
     }
 }
 

@@ -45,7 +45,7 @@ pub fn background(program: &str, arguments: &[&str]) -> BackgroundProcess {
 
 impl BackgroundProcess {
     /// Waits for the program to exit, and ignores its status.
-    pub fn ends(self) {
+    pub fn wait_for_exit(self) {
         self.1.wait_with_output().unwrap();
     }
 
@@ -79,7 +79,7 @@ impl Drop for Mount {
 }
 
 /// Creates a detached tmpfs that exists as long as the descriptor is open.
-pub fn mounted_nowhere() -> OwnedFd {
+pub fn detached_tmpfs() -> OwnedFd {
     let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC).unwrap();
     fsconfig_create(&context).unwrap();
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).unwrap()

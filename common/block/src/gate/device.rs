@@ -17,36 +17,36 @@ use crate::{
 /// A device behind an I/O gate. Several devices can share a gate, whose state then changes for all of them together.
 #[derive(Debug)]
 pub struct GatedDevice {
-    pub(super) below: Arc<dyn BlockDevice>,
+    pub(super) lower: Arc<dyn BlockDevice>,
     gate: Arc<Gate>,
 }
 
 impl GatedDevice {
     /// Puts `below` behind `gate`.
     pub fn new(below: Arc<dyn BlockDevice>, gate: Arc<Gate>) -> Self {
-        GatedDevice { below, gate }
+        GatedDevice { lower: below, gate }
     }
 }
 
 impl BlockDevice for GatedDevice {
     fn geometry(&self) -> Geometry {
-        self.below.geometry()
+        self.lower.geometry()
     }
 
     fn features(&self) -> Features {
-        self.below.features()
+        self.lower.features()
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let below = self.below.open(context)?;
-        let (id, seen) = self.gate.enter(context.calls.caller());
+        let below = self.lower.open(context)?;
+        let (id, seen) = self.gate.register_channel(context.notifications.notifier());
         let state = Rc::new(ChannelGateState {
             id,
             gate: Arc::clone(&self.gate),
-            below,
+            lower: below,
             completions: context.completions.clone(),
             opened: seen,
-            seen: Cell::new(seen),
+            last_seen: Cell::new(seen),
             open: Cell::new(CLOSED),
             since: Cell::default(),
             before: Cell::default(),
@@ -55,32 +55,32 @@ impl BlockDevice for GatedDevice {
         });
         state.sync_with_gate();
         let notifiable = Rc::downgrade(&state);
-        context.calls.add(notifiable);
+        context.notifications.add(notifiable);
         Ok(Rc::new(GatedChannel(state)))
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
-        self.below.refresh()
+        self.lower.refresh()
     }
 
     fn common(&self) -> Option<SharedDiskInfo> {
-        self.below.common()
+        self.lower.common()
     }
 
-    fn lost(&self) -> Option<IoError> {
-        self.below.lost()
+    fn write_loss(&self) -> Option<IoError> {
+        self.lower.write_loss()
     }
 
     fn accept_loss(&self) {
-        self.below.accept_loss();
+        self.lower.accept_loss();
     }
 
-    fn put_away(&self, limit: Duration) {
-        self.below.put_away(limit);
+    fn flush_and_release(&self, limit: Duration) {
+        self.lower.flush_and_release(limit);
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.below.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.lower.watch_size(watcher);
     }
 }
 
@@ -91,12 +91,12 @@ const CLOSED: u64 = u64::MAX;
 struct ChannelGateState {
     id: u64,
     gate: Arc<Gate>,
-    below: Rc<dyn Channel>,
+    lower: Rc<dyn Channel>,
     completions: CompletionQueue,
     /// The gate's state when the channel was opened.
     opened: GateSnapshot,
     /// The gate's state at the last check.
-    seen: Cell<GateSnapshot>,
+    last_seen: Cell<GateSnapshot>,
     /// The state word for which requests pass without further checks.
     open: Cell<u64>,
     /// The requests in flight that passed after (`since`) and before (`before`) the gate's last transition.
@@ -113,19 +113,19 @@ struct GatedChannel(Rc<ChannelGateState>);
 enum GateDecision {
     Pass,
     Wait,
-    Refuse,
+    Reject,
 }
 
 impl Channel for GatedChannel {
     fn submit(&self, request: Request) {
         let state = &self.0;
-        if state.gate.word() == state.open.get() {
-            return state.pass(request);
+        if state.gate.packed_state() == state.open.get() {
+            return state.forward(request);
         }
         state.submit_slow_path(request);
     }
 
-    fn recall(&self, token: u64) {
+    fn cancel(&self, token: u64) {
         let mut waiting = self.0.waiting.borrow_mut();
         if let Some(request) =
             waiting.iter().position(|r| r.last_token() == Some(token)).and_then(|at| waiting.remove(at))
@@ -149,12 +149,12 @@ impl ChannelGateState {
         if self.is_idle.take() {
             self.gate.resume(self.id);
         }
-        let (old, seen) = (self.seen.get(), self.gate.snapshot());
-        self.seen.set(seen);
+        let (old, seen) = (self.last_seen.get(), self.gate.snapshot());
+        self.last_seen.set(seen);
         if seen.transitions != old.transitions {
             self.before.set(self.before.get() + self.since.take());
             if self.before.get() == 0 {
-                self.gate.settle(self.id, seen.transitions);
+                self.gate.mark_drained(self.id, seen.transitions);
             }
         }
         if self.decision() != GateDecision::Wait {
@@ -163,23 +163,23 @@ impl ChannelGateState {
                 self.apply_decision(request);
             }
         }
-        self.open.set(if self.decision() == GateDecision::Pass { seen.word } else { CLOSED });
+        self.open.set(if self.decision() == GateDecision::Pass { seen.packed_state } else { CLOSED });
     }
 
     fn decision(&self) -> GateDecision {
-        let seen = self.seen.get();
-        match seen.word & STATE_MASK {
-            _ if seen.fences != self.opened.fences => GateDecision::Refuse,
-            _ if self.opened.word & STATE_MASK == FENCED => GateDecision::Refuse,
+        let seen = self.last_seen.get();
+        match seen.packed_state & STATE_MASK {
+            _ if seen.fence_count != self.opened.fence_count => GateDecision::Reject,
+            _ if self.opened.packed_state & STATE_MASK == FENCED => GateDecision::Reject,
             OPEN => GateDecision::Pass,
-            FENCED => GateDecision::Refuse,
+            FENCED => GateDecision::Reject,
             _ => GateDecision::Wait,
         }
     }
 
     #[cold]
     fn submit_slow_path(self: &Rc<Self>, request: Request) {
-        if self.is_idle.get() || self.gate.word() != self.seen.get().word {
+        if self.is_idle.get() || self.gate.packed_state() != self.last_seen.get().packed_state {
             self.sync_with_gate();
         }
         self.apply_decision(request);
@@ -188,9 +188,9 @@ impl ChannelGateState {
     fn apply_decision(self: &Rc<Self>, request: Request) {
         let reads = matches!(request.op, Op::Read | Op::Map) && self.gate.reads == FencedReads::Served;
         let refused = match self.decision() {
-            GateDecision::Pass => return self.pass(request),
-            GateDecision::Refuse if reads => return self.pass(request),
-            GateDecision::Refuse => IoErrorKind::Fenced,
+            GateDecision::Pass => return self.forward(request),
+            GateDecision::Reject if reads => return self.forward(request),
+            GateDecision::Reject => IoErrorKind::Fenced,
             GateDecision::Wait => {
                 let mut waiting = self.waiting.borrow_mut();
                 if waiting.len() < GATE_WAITING_MAX {
@@ -203,36 +203,36 @@ impl ChannelGateState {
     }
 
     #[inline]
-    fn pass(self: &Rc<Self>, mut request: Request) {
+    fn forward(self: &Rc<Self>, mut request: Request) {
         self.since.set(self.since.get() + 1);
-        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, self.seen.get().transitions);
-        self.below.submit(request);
+        request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, self.last_seen.get().transitions);
+        self.lower.submit(request);
     }
 }
 
 impl Notifiable for ChannelGateState {
-    fn called(self: Rc<Self>) {
+    fn on_notify(self: Rc<Self>) {
         self.sync_with_gate();
     }
 
-    fn rests(&self) {
+    fn on_pause(&self) {
         if self.since.get() + self.before.get() == 0 && self.waiting.borrow().is_empty() {
             self.open.set(CLOSED);
             self.is_idle.set(true);
-            self.gate.settle(self.id, CHANNEL_IDLE);
+            self.gate.mark_drained(self.id, CHANNEL_IDLE);
         }
     }
 }
 
 impl CompletionHandler for ChannelGateState {
     fn complete(&self, transitions: u64, request: Request) {
-        let now = self.seen.get().transitions;
+        let now = self.last_seen.get().transitions;
         if transitions == now {
             self.since.set(self.since.get() - 1);
         } else {
             self.before.set(self.before.get() - 1);
             if self.before.get() == 0 {
-                self.gate.settle(self.id, now);
+                self.gate.mark_drained(self.id, now);
             }
         }
         let result = request.result;
@@ -242,6 +242,6 @@ impl CompletionHandler for ChannelGateState {
 
 impl Drop for ChannelGateState {
     fn drop(&mut self) {
-        self.gate.leave(self.id);
+        self.gate.unregister_channel(self.id);
     }
 }

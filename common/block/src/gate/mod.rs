@@ -56,7 +56,7 @@ pub enum FencedReads {
 #[derive(Debug, Default)]
 pub struct Gate {
     /// The state in the two low bits, the epoch above them.
-    word: AtomicU64,
+    packed_state: AtomicU64,
     reads: FencedReads,
     transitions: Mutex<GateTransitions>,
 }
@@ -72,7 +72,7 @@ struct GateTransitions {
     /// The number of transitions.
     count: u64,
     /// The number of transitions to the fenced state.
-    fences: u64,
+    fence_count: u64,
     registered_channels: Vec<RegisteredChannel>,
     last_id: u64,
     /// The callbacks that wait for a transition to settle, with the transition's number.
@@ -84,9 +84,9 @@ type TransitionCallback = Box<dyn FnOnce() + Send>;
 /// A channel through the gate.
 struct RegisteredChannel {
     id: u64,
-    caller: ChannelNotifier,
+    notifier: ChannelNotifier,
     /// The last transition that has settled on this channel. While the channel is idle, all transitions count as settled.
-    settled: u64,
+    drained_transition: u64,
 }
 
 /// Marks an idle channel: it has no request in flight, and checks the gate before it passes the next one.
@@ -99,13 +99,13 @@ impl fmt::Debug for GateTransitions {
 }
 
 impl GateTransitions {
-    fn is_settled(&self, count: u64) -> bool {
-        self.registered_channels.iter().all(|p| p.settled >= count)
+    fn is_drained(&self, count: u64) -> bool {
+        self.registered_channels.iter().all(|p| p.drained_transition >= count)
     }
 
     /// Removes and returns the callbacks whose transitions have settled.
-    fn due(&mut self) -> Vec<TransitionCallback> {
-        let settled = self.registered_channels.iter().map(|p| p.settled).min().unwrap_or(u64::MAX);
+    fn take_ready_callbacks(&mut self) -> Vec<TransitionCallback> {
+        let settled = self.registered_channels.iter().map(|p| p.drained_transition).min().unwrap_or(u64::MAX);
         let (due, waiting) =
             std::mem::take(&mut self.waiting).into_iter().partition(|(count, _)| *count <= settled);
         self.waiting = waiting;
@@ -116,9 +116,9 @@ impl GateTransitions {
 /// A channel's snapshot of the gate's state.
 #[derive(Clone, Copy, Debug)]
 struct GateSnapshot {
-    word: u64,
+    packed_state: u64,
     transitions: u64,
-    fences: u64,
+    fence_count: u64,
 }
 
 impl Gate {
@@ -130,12 +130,12 @@ impl Gate {
     /// Whether a request may pass now. Costs one atomic load.
     #[inline]
     pub fn is_open(&self) -> bool {
-        self.word() & STATE_MASK == OPEN
+        self.packed_state() & STATE_MASK == OPEN
     }
 
     /// Returns the current state.
     pub fn state(&self) -> GateState {
-        let word = self.word();
+        let word = self.packed_state();
         let epoch = word >> 2;
         match word & STATE_MASK {
             OPEN => GateState::Open { epoch },
@@ -154,20 +154,20 @@ impl Gate {
             GateState::Fenced { epoch } => (epoch, FENCED),
         };
         let mut transitions = self.transitions();
-        let (old, word) = (self.word(), epoch << 2 | state);
+        let (old, word) = (self.packed_state(), epoch << 2 | state);
         if word == old {
             return true;
         }
         if epoch < old >> 2 || (epoch == old >> 2 && old & STATE_MASK == FENCED) {
             return false;
         }
-        self.word.store(word, Ordering::Release);
+        self.packed_state.store(word, Ordering::Release);
         transitions.count += 1;
-        transitions.fences += u64::from(state == FENCED);
+        transitions.fence_count += u64::from(state == FENCED);
         let callers: Vec<ChannelNotifier> =
-            transitions.registered_channels.iter().map(|p| p.caller.clone()).collect();
+            transitions.registered_channels.iter().map(|p| p.notifier.clone()).collect();
         drop(transitions);
-        callers.iter().for_each(ChannelNotifier::call);
+        callers.iter().for_each(ChannelNotifier::notify);
         true
     }
 
@@ -176,7 +176,7 @@ impl Gate {
     pub fn when_drained(&self, done: impl FnOnce() + Send + 'static) {
         let mut transitions = self.transitions();
         let count = transitions.count;
-        if transitions.is_settled(count) {
+        if transitions.is_drained(count) {
             drop(transitions);
             return done();
         }
@@ -184,8 +184,8 @@ impl Gate {
     }
 
     #[inline]
-    fn word(&self) -> u64 {
-        self.word.load(Ordering::Acquire)
+    fn packed_state(&self) -> u64 {
+        self.packed_state.load(Ordering::Acquire)
     }
 
     fn transitions(&self) -> MutexGuard<'_, GateTransitions> {
@@ -194,25 +194,40 @@ impl Gate {
 
     fn snapshot(&self) -> GateSnapshot {
         let transitions = self.transitions();
-        GateSnapshot { word: self.word(), transitions: transitions.count, fences: transitions.fences }
+        GateSnapshot {
+            packed_state: self.packed_state(),
+            transitions: transitions.count,
+            fence_count: transitions.fence_count,
+        }
     }
 
     /// Registers a channel that `caller` notifies. Returns its ID and the gate's current state.
-    fn enter(&self, caller: ChannelNotifier) -> (u64, GateSnapshot) {
+    fn register_channel(&self, caller: ChannelNotifier) -> (u64, GateSnapshot) {
         let mut transitions = self.transitions();
         transitions.last_id += 1;
         let (id, settled) = (transitions.last_id, transitions.count);
-        transitions.registered_channels.push(RegisteredChannel { id, caller, settled });
-        (id, GateSnapshot { word: self.word(), transitions: transitions.count, fences: transitions.fences })
+        transitions.registered_channels.push(RegisteredChannel {
+            id,
+            notifier: caller,
+            drained_transition: settled,
+        });
+        (
+            id,
+            GateSnapshot {
+                packed_state: self.packed_state(),
+                transitions: transitions.count,
+                fence_count: transitions.fence_count,
+            },
+        )
     }
 
     /// Records that channel `id` has no request in flight from before transition `count`.
-    fn settle(&self, id: u64, count: u64) {
+    fn mark_drained(&self, id: u64, count: u64) {
         let mut transitions = self.transitions();
         if let Some(channel) = transitions.registered_channels.iter_mut().find(|p| p.id == id) {
-            channel.settled = channel.settled.max(count);
+            channel.drained_transition = channel.drained_transition.max(count);
         }
-        let due = transitions.due();
+        let due = transitions.take_ready_callbacks();
         drop(transitions);
         due.into_iter().for_each(|done| done());
     }
@@ -222,15 +237,15 @@ impl Gate {
         let mut transitions = self.transitions();
         let count = transitions.count;
         if let Some(channel) = transitions.registered_channels.iter_mut().find(|p| p.id == id) {
-            channel.settled = count;
+            channel.drained_transition = count;
         }
     }
 
     /// Unregisters channel `id`, which has no requests left in flight.
-    fn leave(&self, id: u64) {
+    fn unregister_channel(&self, id: u64) {
         let mut transitions = self.transitions();
         transitions.registered_channels.retain(|p| p.id != id);
-        let due = transitions.due();
+        let due = transitions.take_ready_callbacks();
         drop(transitions);
         due.into_iter().for_each(|done| done());
     }

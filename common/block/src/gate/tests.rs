@@ -44,7 +44,7 @@ impl BlockDevice for SlowDevice {
         Ok(Rc::new(SlowChannel { memory: self.0.open(context)?, held }))
     }
 
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
 impl Channel for SlowChannel {
@@ -94,7 +94,7 @@ impl Rig {
 
     /// Runs one loop iteration, which completes all requests that the device holds.
     fn run_iteration(&self) {
-        self.context.calls.answer();
+        self.context.notifications.dispatch();
         for (memory, request) in self.held.0.take() {
             memory.submit(request);
         }
@@ -105,7 +105,7 @@ impl Rig {
         self.ended.0.borrow().get(&token).copied()
     }
 
-    fn settled(&self) -> Arc<AtomicBool> {
+    fn drained_flag(&self) -> Arc<AtomicBool> {
         let flag: Arc<AtomicBool> = Arc::default();
         let callback_flag = Arc::clone(&flag);
         self.gate.when_drained(move || callback_flag.store(true, Ordering::Relaxed));
@@ -136,7 +136,7 @@ fn frozen_gate_keeps_requests_in_order() {
     let channel = rig.channel();
     assert!(rig.gate.set(GateState::Frozen { epoch: 1 }));
     (1..=3).for_each(|n| rig.submit(&channel, n, write(0, n as u8)));
-    channel.recall(2);
+    channel.cancel(2);
     rig.run_iteration();
     assert_eq!((rig.result_of(1), rig.result_of(2)), (None, Some(Err(IoErrorKind::Frozen))));
     assert!(rig.gate.set(GateState::Open { epoch: 1 }));
@@ -159,8 +159,8 @@ fn fence_settles_after_in_flight_requests_complete() {
     let (channel, idle) = (rig.channel(), rig.channel());
     rig.submit(&channel, 1, write(0, 1));
     assert!(rig.gate.set(GateState::Fenced { epoch: 1 }));
-    let settled = rig.settled();
-    rig.context.calls.answer();
+    let settled = rig.drained_flag();
+    rig.context.notifications.dispatch();
     let late = rig.channel();
     rig.submit(&channel, 2, write(0, 2));
     rig.submit(&channel, 3, Request::read(0, std::iter::once(rig.context.pool.get(512)).collect()));
@@ -187,20 +187,20 @@ fn fence_settles_after_in_flight_requests_complete() {
 fn fence_waits_for_requests_but_not_for_idle_thread() {
     let rig = Rig::new(FencedReads::Refused);
     let channel = rig.channel();
-    rig.context.calls.rest();
+    rig.context.notifications.pause();
     rig.submit(&channel, 1, write(0, 1));
-    rig.context.calls.rest();
+    rig.context.notifications.pause();
     assert!(rig.gate.set(GateState::Frozen { epoch: 1 }));
-    let frozen = rig.settled();
+    let frozen = rig.drained_flag();
     assert!(!frozen.load(Ordering::Relaxed), "a write is in flight");
     rig.run_iteration();
     assert!(frozen.load(Ordering::Relaxed));
-    rig.context.calls.rest();
+    rig.context.notifications.pause();
     assert!(rig.gate.set(GateState::Open { epoch: 1 }));
-    assert!(rig.settled().load(Ordering::Relaxed));
+    assert!(rig.drained_flag().load(Ordering::Relaxed));
     rig.submit(&channel, 2, write(0, 2));
     assert!(rig.gate.set(GateState::Fenced { epoch: 2 }));
-    let fenced = rig.settled();
+    let fenced = rig.drained_flag();
     assert!(!fenced.load(Ordering::Relaxed), "the thread is no longer idle");
     rig.submit(&channel, 3, write(0, 3));
     rig.run_iteration();
@@ -226,8 +226,8 @@ fn dropped_channel_delays_fence_until_its_requests_complete() {
     rig.submit(&channel, 1, write(0, 1));
     drop(channel);
     assert!(rig.gate.set(GateState::Fenced { epoch: 1 }));
-    let settled = rig.settled();
-    rig.context.calls.answer();
+    let settled = rig.drained_flag();
+    rig.context.notifications.dispatch();
     assert!(!settled.load(Ordering::Relaxed));
     rig.run_iteration();
     assert!(settled.load(Ordering::Relaxed));
@@ -269,7 +269,7 @@ impl Model {
 
     fn start_incarnation(&mut self) {
         let channel = match self.mutation {
-            Mutation::Bypass => self.rig.device.below.open(&self.rig.context).unwrap(),
+            Mutation::Bypass => self.rig.device.lower.open(&self.rig.context).unwrap(),
             _ => self.rig.channel(),
         };
         self.channels.push(channel);
@@ -317,7 +317,7 @@ impl Model {
             None => {
                 self.epoch += 1;
                 assert!(self.rig.gate.set(GateState::Fenced { epoch: self.epoch }));
-                self.fence = Some(self.rig.settled());
+                self.fence = Some(self.rig.drained_flag());
             }
         }
     }
@@ -340,8 +340,8 @@ impl Model {
                         return false;
                     }
                 }
-                7 if self.random.below(4) == 0 => self.rig.context.calls.rest(),
-                7 => self.rig.context.calls.answer(),
+                7 if self.random.below(4) == 0 => self.rig.context.notifications.pause(),
+                7 => self.rig.context.notifications.dispatch(),
                 8 => drop(self.rig.context.completions.run()),
                 _ => self.change_gate_state(),
             }

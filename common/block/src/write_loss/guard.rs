@@ -21,51 +21,51 @@ impl WriteLossTracker {
     ) -> Rc<dyn Channel> {
         Rc::new_cyclic(|me| LossGuard {
             me: Weak::clone(me),
-            below,
-            losses: Arc::clone(self),
+            lower: below,
+            loss_tracker: Arc::clone(self),
             volatile,
             writeback_error,
-            advanced_turn: Cell::new(false),
+            advanced_generation: Cell::new(false),
         })
     }
 }
 
 struct LossGuard {
     me: Weak<LossGuard>,
-    below: Rc<dyn Channel>,
-    losses: Arc<WriteLossTracker>,
+    lower: Rc<dyn Channel>,
+    loss_tracker: Arc<WriteLossTracker>,
     volatile: bool,
     writeback_error: Option<WritebackErrorCheck>,
-    /// Whether this channel's flush that advanced `WriteLossTracker::turn` is in flight.
-    advanced_turn: Cell<bool>,
+    /// Whether this channel's flush that advanced `WriteLossTracker::flush_generation` is in flight.
+    advanced_generation: Cell<bool>,
 }
 
 impl Channel for LossGuard {
     fn submit(&self, mut request: Request) {
         let token = match request.op {
-            Op::Read | Op::Map => return self.below.submit(request),
+            Op::Read | Op::Map => return self.lower.submit(request),
             Op::Flush => {
-                let begun = self.losses.on_flush_submitted();
-                self.advanced_turn.set(self.advanced_turn.get() || begun.advanced_turn);
+                let begun = self.loss_tracker.on_flush_submitted();
+                self.advanced_generation.set(self.advanced_generation.get() || begun.advanced_generation);
                 begun.token()
             }
-            Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } => self.losses.epoch(),
+            Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. } => self.loss_tracker.epoch(),
         };
         if let Some(me) = self.me.upgrade() {
             request.push_frame(me, token);
         }
-        self.below.submit(request);
+        self.lower.submit(request);
     }
 
     fn read_now(&self, offset: u64, len: u32, lend: bool) -> Option<FastRead> {
-        self.below.read_now(offset, len, lend)
+        self.lower.read_now(offset, len, lend)
     }
 
     fn write_now(&self, offset: u64, data: &[u8]) -> bool {
-        let epoch = self.losses.epoch();
-        let is_written = self.volatile && self.below.write_now(offset, data);
+        let epoch = self.loss_tracker.epoch();
+        let is_written = self.volatile && self.lower.write_now(offset, data);
         if is_written {
-            self.losses.written(epoch, offset, data.len() as u64);
+            self.loss_tracker.record_write(epoch, offset, data.len() as u64);
         }
         is_written
     }
@@ -81,16 +81,16 @@ impl CompletionHandler for LossGuard {
         match request.op {
             Op::Flush => {
                 let begun = FlushStart::of(token);
-                self.advanced_turn.set(self.advanced_turn.get() && !begun.advanced_turn);
-                result = self.losses.on_flush_completed(begun, result, writeback_error);
+                self.advanced_generation.set(self.advanced_generation.get() && !begun.advanced_generation);
+                result = self.loss_tracker.on_flush_completed(begun, result, writeback_error);
             }
             Op::Write { fua } if fua || !self.volatile => {
-                result = self.losses.on_fua_completed(token, (offset, len), result, writeback_error);
+                result = self.loss_tracker.on_fua_completed(token, (offset, len), result, writeback_error);
             }
             Op::Write { .. } | Op::WriteZeroes { .. } if result.is_ok() => {
-                self.losses.written(token, offset, len);
+                self.loss_tracker.record_write(token, offset, len);
             }
-            Op::Discard if result.is_ok() => self.losses.discarded(token, offset, len),
+            Op::Discard if result.is_ok() => self.loss_tracker.discarded(token, offset, len),
             _ => {}
         }
         request.complete(result);
@@ -99,8 +99,8 @@ impl CompletionHandler for LossGuard {
 
 impl Drop for LossGuard {
     fn drop(&mut self) {
-        if self.advanced_turn.get() {
-            self.losses.on_flush_abandoned();
+        if self.advanced_generation.get() {
+            self.loss_tracker.on_flush_abandoned();
         }
     }
 }

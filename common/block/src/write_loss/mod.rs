@@ -40,7 +40,7 @@ pub struct WriteLossTracker {
     epoch: AtomicU64,
     /// Its parity selects the set in `unflushed` that records new writes. A flush increments it, and makes the other set's writes
     /// durable.
-    turn: AtomicU64,
+    flush_generation: AtomicU64,
     unflushed: [UnflushedLog; 2],
     /// Whether any data is lost. If so, each write checks whether it replaces lost data.
     any: AtomicBool,
@@ -49,9 +49,9 @@ pub struct WriteLossTracker {
 
 #[derive(Debug, Default)]
 struct LossState {
-    lost: ByteRangeSet,
+    lost_ranges: ByteRangeSet,
     error: Option<IoError>,
-    /// Whether the flush that incremented `turn` is in flight.
+    /// Whether the flush that incremented `flush_generation` is in flight.
     flushing: bool,
 }
 
@@ -61,17 +61,17 @@ struct FlushStart {
     epoch: u64,
     /// Whether no data was lost.
     clean: bool,
-    /// Whether this flush incremented `turn`.
-    advanced_turn: bool,
+    /// Whether this flush incremented `flush_generation`.
+    advanced_generation: bool,
 }
 
 impl FlushStart {
     fn token(self) -> u64 {
-        self.epoch << 2 | u64::from(self.clean) << 1 | u64::from(self.advanced_turn)
+        self.epoch << 2 | u64::from(self.clean) << 1 | u64::from(self.advanced_generation)
     }
 
     fn of(token: u64) -> Self {
-        FlushStart { epoch: token >> 2, clean: token & 2 != 0, advanced_turn: token & 1 != 0 }
+        FlushStart { epoch: token >> 2, clean: token & 2 != 0, advanced_generation: token & 1 != 0 }
     }
 }
 
@@ -79,13 +79,13 @@ impl WriteLossTracker {
     /// Returns the error with which flushes fail, if lost data has not been rewritten yet.
     pub fn pending(&self) -> Option<IoError> {
         let state = self.lock();
-        state.error.filter(|_| !state.lost.is_empty())
+        state.error.filter(|_| !state.lost_ranges.is_empty())
     }
 
     /// Acknowledges the loss and accepts the current data, so that flushes succeed again.
     pub fn accept(&self) {
         let mut state = self.lock();
-        state.lost = ByteRangeSet::default();
+        state.lost_ranges = ByteRangeSet::default();
         self.any.store(false, SeqCst);
     }
 
@@ -114,30 +114,30 @@ impl WriteLossTracker {
     }
 
     /// Records that a write that started at `epoch` has reached the device's cache.
-    fn written(&self, epoch: u64, offset: u64, len: u64) {
-        self.unflushed[(self.turn.load(SeqCst) & 1) as usize].note(offset, len);
+    fn record_write(&self, epoch: u64, offset: u64, len: u64) {
+        self.unflushed[(self.flush_generation.load(SeqCst) & 1) as usize].record(offset, len);
         if self.epoch() != epoch || self.any.load(SeqCst) {
-            self.replaced(epoch, offset, len, true);
+            self.record_overwrite(epoch, offset, len, true);
         }
     }
 
     /// Records a discard, after which the range's old data no longer matters.
     fn discarded(&self, epoch: u64, offset: u64, len: u64) {
         if self.any.load(SeqCst) {
-            self.replaced(epoch, offset, len, false);
+            self.record_overwrite(epoch, offset, len, false);
         }
     }
 
     /// Records that a range was overwritten or discarded. A write during which a loss was detected may itself be lost.
     #[cold]
-    fn replaced(&self, epoch: u64, offset: u64, len: u64, unflushed: bool) {
+    fn record_overwrite(&self, epoch: u64, offset: u64, len: u64, unflushed: bool) {
         let mut state = self.lock();
         if self.epoch() == epoch {
-            state.lost.remove(offset, len);
+            state.lost_ranges.remove(offset, len);
         } else if unflushed {
-            state.lost.add(offset, len);
+            state.lost_ranges.add(offset, len);
         }
-        self.any.store(!state.lost.is_empty(), SeqCst);
+        self.any.store(!state.lost_ranges.is_empty(), SeqCst);
     }
 
     /// Handles the completion of a FUA write. `writeback_error` checks whether a writeback has failed.
@@ -154,8 +154,8 @@ impl WriteLossTracker {
         if self.epoch() != epoch {
             return Err(state.reason());
         }
-        state.lost.remove(offset, len);
-        self.any.store(!state.lost.is_empty(), SeqCst);
+        state.lost_ranges.remove(offset, len);
+        self.any.store(!state.lost_ranges.is_empty(), SeqCst);
         Ok(())
     }
 
@@ -163,9 +163,13 @@ impl WriteLossTracker {
         let mut state = self.lock();
         let advanced_turn = !std::mem::replace(&mut state.flushing, true);
         if advanced_turn {
-            self.turn.fetch_add(1, SeqCst);
+            self.flush_generation.fetch_add(1, SeqCst);
         }
-        FlushStart { epoch: self.epoch(), clean: state.lost.is_empty(), advanced_turn }
+        FlushStart {
+            epoch: self.epoch(),
+            clean: state.lost_ranges.is_empty(),
+            advanced_generation: advanced_turn,
+        }
     }
 
     fn on_flush_completed(
@@ -175,7 +179,7 @@ impl WriteLossTracker {
         writeback_error: impl FnOnce() -> Option<IoError>,
     ) -> Result<(), IoError> {
         let mut state = self.lock();
-        if begun.advanced_turn {
+        if begun.advanced_generation {
             state.flushing = false;
         }
         self.record_writeback_error(&mut state, writeback_error());
@@ -183,8 +187,8 @@ impl WriteLossTracker {
         if self.epoch() != begun.epoch {
             return Err(state.reason());
         }
-        if begun.advanced_turn {
-            self.unflushed[(self.turn.load(SeqCst) & 1 ^ 1) as usize].clear();
+        if begun.advanced_generation {
+            self.unflushed[(self.flush_generation.load(SeqCst) & 1 ^ 1) as usize].clear();
         }
         if begun.clean { Ok(()) } else { Err(state.reason()) }
     }
@@ -199,10 +203,10 @@ impl WriteLossTracker {
         let Some(error) = writeback_error else { return };
         self.epoch.fetch_add(1, SeqCst);
         for unflushed in &self.unflushed {
-            unflushed.each(|offset, len| state.lost.add(offset, len));
+            unflushed.each(|offset, len| state.lost_ranges.add(offset, len));
             unflushed.clear();
         }
-        self.any.store(!state.lost.is_empty(), SeqCst);
+        self.any.store(!state.lost_ranges.is_empty(), SeqCst);
         state.error = Some(IoError { offset: None, ..error });
     }
 }

@@ -50,7 +50,7 @@ impl Rig {
     }
 
     /// Completes the oldest request.
-    fn end(&self, result: Result<(), IoErrorKind>) -> Result<(), IoErrorKind> {
+    fn complete_oldest(&self, result: Result<(), IoErrorKind>) -> Result<(), IoErrorKind> {
         let request = self.bench.held.borrow_mut().remove(0);
         self.bench.completions.push(request, result.map_err(IoError::new));
         self.bench.completions.run();
@@ -59,7 +59,7 @@ impl Rig {
 
     fn run(&self, request: Request) -> Result<(), IoErrorKind> {
         self.submit(request);
-        self.end(Ok(()))
+        self.complete_oldest(Ok(()))
     }
 
     fn write(&self, sector: u64, fua: bool) -> Result<(), IoErrorKind> {
@@ -71,7 +71,7 @@ impl Rig {
     }
 
     /// Simulates a writeback failure.
-    fn lose(&self) {
+    fn fail_writeback(&self) {
         self.bench.writeback_error.set(Some(IoErrorKind::NoSpace.into()));
     }
 }
@@ -91,13 +91,13 @@ fn flush_fails_until_lost_data_is_rewritten() {
     let rig = Rig::of(&Arc::default());
     assert_eq!((rig.write(1, false), rig.flush()), (Ok(()), Ok(())));
     assert_eq!((rig.write(5, false), rig.write(9, false)), (Ok(()), Ok(())));
-    rig.lose();
+    rig.fail_writeback();
     assert_eq!([rig.flush(), rig.flush(), rig.flush()], [NO_SPACE; 3]);
     assert_eq!((rig.write(5, false), rig.write(1, false), rig.flush()), (Ok(()), Ok(()), NO_SPACE));
     // The rewrite does not help a flush that is already in flight.
     rig.submit(Request::flush());
     rig.submit(write(9, false));
-    assert_eq!((rig.end(Ok(())), rig.end(Ok(()))), (NO_SPACE, Ok(())));
+    assert_eq!((rig.complete_oldest(Ok(())), rig.complete_oldest(Ok(()))), (NO_SPACE, Ok(())));
     assert_eq!(rig.flush(), Ok(()));
 }
 
@@ -106,7 +106,7 @@ fn discard_or_fua_write_clears_pending_loss() {
     let losses = Arc::default();
     let rig = Rig::of(&losses);
     (0..4).for_each(|n| assert_eq!(rig.write(n * 4, false), Ok(())));
-    rig.lose();
+    rig.fail_writeback();
     assert_eq!(rig.flush(), NO_SPACE);
     assert_eq!(losses.pending().map(|e| e.kind), Some(IoErrorKind::NoSpace));
     assert_eq!((rig.write(0, true), rig.flush()), (Ok(()), NO_SPACE));
@@ -121,9 +121,14 @@ fn fua_writes_and_flushes_concurrent_with_loss_all_fail() {
     [write(1, true), write(2, true), Request::flush()].into_iter().for_each(|r| a.submit(r));
     b.submit(write(3, true));
     // The kernel reports the error only to the first caller.
-    a.lose();
+    a.fail_writeback();
     assert_eq!(
-        (a.end(Ok(())), a.end(Ok(())), b.end(Ok(())), a.end(Ok(()))),
+        (
+            a.complete_oldest(Ok(())),
+            a.complete_oldest(Ok(())),
+            b.complete_oldest(Ok(())),
+            a.complete_oldest(Ok(()))
+        ),
         (NO_SPACE, NO_SPACE, NO_SPACE, NO_SPACE)
     );
     // None of the lost writes had completed successfully, so no loss remains pending.
@@ -136,7 +141,7 @@ fn failed_write_does_not_fail_later_flush() {
     assert_eq!(rig.write(1, false), Ok(()));
     rig.submit(write(2, true));
     rig.submit(write(3, false));
-    assert_eq!((rig.end(NO_SPACE), rig.end(NO_SPACE)), (NO_SPACE, NO_SPACE));
+    assert_eq!((rig.complete_oldest(NO_SPACE), rig.complete_oldest(NO_SPACE)), (NO_SPACE, NO_SPACE));
     assert_eq!(rig.flush(), Ok(()));
 }
 
@@ -145,9 +150,9 @@ fn in_flight_write_may_count_as_lost() {
     let rig = Rig::of(&Arc::default());
     rig.submit(write(1, false));
     rig.submit(write(2, true));
-    rig.lose();
+    rig.fail_writeback();
     rig.bench.held.borrow_mut().swap(0, 1);
-    assert_eq!((rig.end(Ok(())), rig.end(Ok(()))), (NO_SPACE, Ok(())));
+    assert_eq!((rig.complete_oldest(Ok(())), rig.complete_oldest(Ok(()))), (NO_SPACE, Ok(())));
     assert_eq!((rig.flush(), rig.write(1, false), rig.flush()), (NO_SPACE, Ok(()), Ok(())));
 }
 
@@ -158,7 +163,7 @@ fn abandoned_flush_does_not_block_other_channels() {
     a.submit(Request::flush());
     drop(a);
     assert_eq!((b.write(1, false), b.flush(), b.write(2, false)), (Ok(()), Ok(()), Ok(())));
-    b.lose();
+    b.fail_writeback();
     assert_eq!((b.flush(), b.write(2, false), b.flush()), (NO_SPACE, Ok(()), Ok(())));
 }
 
@@ -170,7 +175,7 @@ fn threads_never_miss_a_loss() {
         std::thread::scope(|scope| {
             for n in 0..2 {
                 let losses = &losses;
-                scope.spawn(move || (0..20).for_each(|i| losses.written(0, (n * 20 + i) * 1024, 512)));
+                scope.spawn(move || (0..20).for_each(|i| losses.record_write(0, (n * 20 + i) * 1024, 512)));
             }
             let begun = losses.on_flush_submitted();
             assert!(losses.on_flush_completed(begun, Ok(()), || Some(IoErrorKind::Medium.into())).is_err());

@@ -51,7 +51,7 @@ impl Default for UnflushedLog {
 }
 
 impl UnflushedLog {
-    pub fn note(&self, offset: u64, len: u64) {
+    pub fn record(&self, offset: u64, len: u64) {
         let end = offset.saturating_add(len);
         if offset < self.start.load(SeqCst) {
             self.start.fetch_min(offset, SeqCst);
@@ -132,8 +132,8 @@ mod tests {
         all
     }
 
-    fn note(unflushed: &UnflushedLog, first: u64, count: u64) {
-        unflushed.note(first * SECTOR, count * SECTOR);
+    fn record_sectors(unflushed: &UnflushedLog, first: u64, count: u64) {
+        unflushed.record(first * SECTOR, count * SECTOR);
     }
 
     #[test]
@@ -141,13 +141,13 @@ mod tests {
         let unflushed = UnflushedLog::default();
         assert!(of(&unflushed).is_empty() && unflushed.is_empty());
         for (first, count) in [(8, 8), (16, 8), (16, 4), (100, 1), (0, 1)] {
-            note(&unflushed, first, count);
+            record_sectors(&unflushed, first, count);
         }
         assert_eq!(of(&unflushed), [(8, 16), (100, 1), (0, 1)]);
         assert!(!unflushed.is_empty());
         unflushed.clear();
         assert_eq!(of(&unflushed), []);
-        note(&unflushed, 7, 1);
+        record_sectors(&unflushed, 7, 1);
         assert_eq!(of(&unflushed), [(7, 1)]);
     }
 
@@ -164,14 +164,14 @@ mod tests {
     #[test]
     fn too_many_or_oversized_writes_collapse_to_bounding_range() {
         let unflushed = UnflushedLog::default();
-        (0..WRITE_RECORDS_MAX as u64).for_each(|n| note(&unflushed, 10 + n * 2, 1));
+        (0..WRITE_RECORDS_MAX as u64).for_each(|n| record_sectors(&unflushed, 10 + n * 2, 1));
         assert_eq!(of(&unflushed).len(), WRITE_RECORDS_MAX);
-        note(&unflushed, 5, 1);
+        record_sectors(&unflushed, 5, 1);
         assert_eq!(of(&unflushed), [(5, 5 + WRITE_RECORDS_MAX as u64 * 2 - 1)]);
         unflushed.clear();
-        note(&unflushed, 1, 1 << COUNT_BITS);
+        record_sectors(&unflushed, 1, 1 << COUNT_BITS);
         assert_eq!(of(&unflushed), [(1, 1 << COUNT_BITS)]);
-        note(&unflushed, 0, 1);
+        record_sectors(&unflushed, 0, 1);
         assert_eq!(of(&unflushed), [(0, (1 << COUNT_BITS) + 1)]);
     }
 }

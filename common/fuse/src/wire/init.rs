@@ -115,7 +115,7 @@ impl KernelOffer {
 
     /// Builds the reply, which allows `background` requests in flight and enables the supported subset of `features`. Returns
     /// `None` if the kernel is too old.
-    pub fn answer(&self, background: u16, features: u64) -> Option<InitOut> {
+    pub fn negotiate(&self, background: u16, features: u64) -> Option<InitOut> {
         if self.major != MAJOR || self.minor < MINOR_MIN || !self.has(REQUIRED_FLAGS) {
             return None;
         }

@@ -27,7 +27,7 @@ impl OutHeader {
     }
 
     /// Invalidates a node's cached state, as described by the following `payload` bytes (FUSE_NOTIFY_INVAL_INODE).
-    pub(crate) fn forget(payload: usize) -> Self {
+    pub(crate) fn invalidate_inode(payload: usize) -> Self {
         OutHeader { error: 2, ..OutHeader::ok(0, payload) }
     }
 

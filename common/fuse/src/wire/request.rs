@@ -92,7 +92,7 @@ pub struct Range {
     /// The length in bytes.
     pub len: u32,
     /// Flags such as [`Range::MAPPED`].
-    pub how: u32,
+    pub io_flags: u32,
     /// The O_* flags of the open file.
     pub flags: u32,
 }
@@ -103,7 +103,7 @@ impl Range {
     /// The I/O bypasses the page cache.
     pub const DIRECT: u32 = 1 << 1;
     /// The write must clear the file's set-ID bits.
-    pub const TAKES_PRIVILEGES: u32 = 1 << 2;
+    pub const KILL_SUIDGID: u32 = 1 << 2;
 }
 
 /// A FUSE operation. Names are byte strings without a terminating NUL.
@@ -182,7 +182,7 @@ pub enum Operation<'a> {
     /// Drops `lookups` references to the node. No reply is expected.
     Forget { lookups: u64 },
     /// Like `Forget`, for many nodes.
-    ForgetAll(ForgetList<'a>),
+    BatchForget(ForgetList<'a>),
     /// Interrupts the request `unique`, which must be answered soon. The interrupt itself gets no reply.
     Interrupt { unique: u64 },
     /// Ends the connection. No reply is expected.
@@ -205,7 +205,7 @@ pub struct AttributeChanges {
     /// The file handle, if the change is made through an open file.
     pub handle: Option<u64>,
     /// Whether the file's set-ID bits must be cleared.
-    pub takes_privileges: bool,
+    pub kill_suidgid: bool,
 }
 
 /// A new timestamp for a file.
@@ -298,7 +298,7 @@ impl<'a> Arguments<'a> {
     fn range(&mut self) -> Option<Range> {
         let (handle, offset, len, how) = (self.u64()?, self.u64()?, self.u32()?, self.u32()?);
         self.skip(8)?;
-        let range = Range { handle, offset, len, how, flags: self.u32()? };
+        let range = Range { handle, offset, len, io_flags: how, flags: self.u32()? };
         (range.len as usize <= TRANSFER_BYTES_MAX).then_some(range)
     }
 
@@ -337,7 +337,7 @@ impl<'a> Arguments<'a> {
             // No FATTR bit sets ctime to the current time.
             ctime: time(2, 10, 31),
             handle: has(6).then_some(handle),
-            takes_privileges: has(11),
+            kill_suidgid: has(11),
         })
     }
 }
@@ -394,7 +394,7 @@ fn operation(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operatio
         FORGET => Operation::Forget { lookups: a.u64()? },
         BATCH_FORGET => {
             a.skip(8)?;
-            Operation::ForgetAll(ForgetList(a.0))
+            Operation::BatchForget(ForgetList(a.0))
         }
         _ => return parse_handle_op(opcode, a, total),
     })

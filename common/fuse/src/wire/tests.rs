@@ -18,7 +18,7 @@ fn request(opcode: u32, unique: u64, arguments: &[u8]) -> Vec<u8> {
     [header.as_bytes(), arguments].concat()
 }
 
-fn words(words: &[u32]) -> Vec<u8> {
+fn encode_u32s(words: &[u32]) -> Vec<u8> {
     words.iter().flat_map(|w| w.to_ne_bytes()).collect()
 }
 
@@ -31,7 +31,7 @@ fn write_payload_follows_header() {
     let arguments = [8192, 512].map(u64::to_ne_bytes).concat();
     let bytes = request(WRITE, 7, &[&[0; 8][..], &arguments, &[0; 16], &[9; 512]].concat());
     let head = parse(&bytes[..HEAD_BYTES], bytes.len()).unwrap();
-    let range = Range { handle: 0, offset: 8192, len: 512, how: 0, flags: 0 };
+    let range = Range { handle: 0, offset: 8192, len: 512, io_flags: 0, flags: 0 };
     assert_eq!((head.unique, head.operation), (7, Operation::Write(range)));
     assert!(is_write(&bytes) && !is_write(&request(INIT, 7, &[])) && !is_write(&[]));
     assert!(
@@ -42,15 +42,15 @@ fn write_payload_follows_header() {
 
 #[test]
 fn names_are_parsed_after_fixed_arguments() {
-    let new = request(MKNOD, 1, &[&words(&[0o100_644, 3, 0o22, 0])[..], b"file\0"].concat());
+    let new = request(MKNOD, 1, &[&encode_u32s(&[0o100_644, 3, 0o22, 0])[..], b"file\0"].concat());
     let expected = Operation::Mknod { name: b"file", mode: 0o100_644, rdev: 3, umask: 0o22 };
     assert_eq!(operation(&new), expected);
-    let moved = request(RENAME2, 1, &[&words(&[9, 0, 1, 0])[..], b"a\0b\0"].concat());
+    let moved = request(RENAME2, 1, &[&encode_u32s(&[9, 0, 1, 0])[..], b"a\0b\0"].concat());
     assert_eq!(operation(&moved), Operation::Rename { name: b"a", to: 9, new_name: b"b", flags: 1 });
-    let endless = request(MKNOD, 1, &[&words(&[0; 4])[..], b"file"].concat());
+    let endless = request(MKNOD, 1, &[&encode_u32s(&[0; 4])[..], b"file"].concat());
     assert!(parse(&endless, endless.len()).is_err());
-    let forgotten = request(BATCH_FORGET, 1, &words(&[2, 0, 5, 0, 1, 0, 6, 0, 3, 0]));
-    let Operation::ForgetAll(nodes) = operation(&forgotten) else { panic!("expected a batch forget") };
+    let forgotten = request(BATCH_FORGET, 1, &encode_u32s(&[2, 0, 5, 0, 1, 0, 6, 0, 3, 0]));
+    let Operation::BatchForget(nodes) = operation(&forgotten) else { panic!("expected a batch forget") };
     assert_eq!(nodes.collect::<Vec<_>>(), [(5, 1), (6, 3)]);
 }
 
@@ -60,12 +60,12 @@ fn init_rejects_old_kernel_and_negotiates_features() {
         Operation::Init(offer) => offer,
         other => panic!("{other:?}"),
     };
-    assert!(offer(&words(&[7, 27, 65536, u32::MAX, 0, 0])).answer(64, 0).is_none());
-    assert!(offer(&words(&[7, 36, 65536, 0, 0, 0])).answer(64, 0).is_none());
-    let short = offer(&words(&[7, 31, 65536, u32::MAX]));
-    assert!(!short.resends() && short.answer(64, 0).is_some());
-    let new = offer(&words(&[7, 45, 65536, u32::MAX, u32::MAX, 0]));
-    let reply = new.answer(64, feature::FLOCK_LOCKS).unwrap();
+    assert!(offer(&encode_u32s(&[7, 27, 65536, u32::MAX, 0, 0])).negotiate(64, 0).is_none());
+    assert!(offer(&encode_u32s(&[7, 36, 65536, 0, 0, 0])).negotiate(64, 0).is_none());
+    let short = offer(&encode_u32s(&[7, 31, 65536, u32::MAX]));
+    assert!(!short.resends() && short.negotiate(64, 0).is_some());
+    let new = offer(&encode_u32s(&[7, 45, 65536, u32::MAX, u32::MAX, 0]));
+    let reply = new.negotiate(64, feature::FLOCK_LOCKS).unwrap();
     assert!(new.resends() && reply.flags2 == 1 << 7 && reply.minor == init::MINOR);
     assert_eq!(reply.flags & (1 << 10 | 1 << 1), 1 << 10, "features that were not requested must stay off");
 }

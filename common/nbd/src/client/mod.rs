@@ -38,7 +38,7 @@ enum CommandOrigin {
     /// A replay of a write that the server may have lost.
     Replay,
     /// A flush or read that the client issues on its own.
-    Own,
+    Internal,
 }
 
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ enum CommandKind {
 #[derive(Clone, Debug)]
 struct Command {
     owner: CommandOrigin,
-    what: CommandKind,
+    kind: CommandKind,
     start: u64,
     end: u64,
 }
@@ -64,7 +64,7 @@ struct UserRequest {
     request: Request,
     since: Mono,
     /// The number of bytes that have no reply yet.
-    left: u64,
+    remaining_bytes: u64,
     result: Result<(), IoError>,
     /// Whether this is a FUA write that needs a flush, because the server does not support FUA.
     needs_flush: bool,
@@ -82,7 +82,7 @@ pub struct NbdClient {
     incoming: PartialReply,
     is_connected: bool,
     /// The time of the disconnect. It is cleared once all unflushed writes have been replayed.
-    broken: Option<Mono>,
+    disconnected_at: Option<Mono>,
     /// The number of replayed bytes that have no reply yet.
     replaying: u64,
     unflushed: UnflushedWrites,
@@ -107,7 +107,7 @@ impl NbdClient {
             cookie: 0,
             incoming: PartialReply::default(),
             is_connected: true,
-            broken: None,
+            disconnected_at: None,
             replaying: 0,
             unflushed: UnflushedWrites::default(),
             flush_at: Mono::NEVER,
@@ -156,9 +156,19 @@ impl NbdClient {
         };
         let Some(what) = what else { return self.completions.push(request, Ok(())) };
         let needs_flush = request.op == Op::Write { fua: true } && has_cache && !has_fua;
-        let key =
-            self.users.insert(UserRequest { request, since: now, left: len, result: Ok(()), needs_flush });
-        self.queue.push_back(Command { owner: CommandOrigin::User(key), what, start, end: start + len });
+        let key = self.users.insert(UserRequest {
+            request,
+            since: now,
+            remaining_bytes: len,
+            result: Ok(()),
+            needs_flush,
+        });
+        self.queue.push_back(Command {
+            owner: CommandOrigin::User(key),
+            kind: what,
+            start,
+            end: start + len,
+        });
     }
 
     /// Appends the commands that are ready to send to `batch`.
@@ -167,7 +177,7 @@ impl NbdClient {
             && let Some(mut command) = self.next(now)
         {
             let (start, end) = (command.start, command.end);
-            let kind = match &mut command.what {
+            let kind = match &mut command.kind {
                 CommandKind::Read => NbdCommand::Read,
                 CommandKind::Flush(mark) => {
                     *mark = self.unflushed.mark();
@@ -187,7 +197,7 @@ impl NbdClient {
                 offset: start,
                 len: (end - start) as u32,
             }));
-            if let CommandKind::Change { content, .. } = &command.what {
+            if let CommandKind::Change { content, .. } = &command.kind {
                 match (kind, content.data(start, end)) {
                     (_, Some(data)) => batch.put(data),
                     (NbdCommand::Write { .. }, None) => batch.put(&vec![0; (end - start) as usize]),
@@ -212,19 +222,19 @@ impl NbdClient {
         if wants_flush && !self.is_flushing && self.replaying == 0 {
             (self.is_flushing, self.flush_at) = (true, Mono::NEVER);
             return Some(Command {
-                owner: CommandOrigin::Own,
-                what: CommandKind::Flush(0),
+                owner: CommandOrigin::Internal,
+                kind: CommandKind::Flush(0),
                 start: 0,
                 end: 0,
             });
         }
         let first = self.queue.front_mut()?;
         let must_wait = self.replaying > 0
-            || (self.unflushed.is_full() && matches!(first.what, CommandKind::Change { .. }));
+            || (self.unflushed.is_full() && matches!(first.kind, CommandKind::Change { .. }));
         if must_wait && first.owner != CommandOrigin::Replay {
             return None;
         }
-        let max_len = match first.what {
+        let max_len = match first.kind {
             CommandKind::Change { content: ChangeContent::Trim, .. } => RANGE_BYTES_MAX,
             _ => u64::from(self.export.payload),
         };
@@ -238,10 +248,10 @@ impl NbdClient {
     /// Handles a lost connection. No more data may arrive from it.
     pub fn on_connection_lost(&mut self, now: Mono) {
         (self.is_connected, self.is_flushing, self.replaying) = (false, false, 0);
-        self.broken.get_or_insert(now);
+        self.disconnected_at.get_or_insert(now);
         self.incoming = PartialReply::default();
         for (command, _) in std::mem::take(&mut self.sent).into_values().rev() {
-            if let CommandKind::Change { content, .. } = &command.what {
+            if let CommandKind::Change { content, .. } = &command.kind {
                 self.in_doubt_writes.add(DataChange {
                     start: command.start,
                     end: command.end,
@@ -257,7 +267,7 @@ impl NbdClient {
     /// Handles a new connection. Fails if its export differs from the previous one, in which case the connection must not be
     /// used.
     pub fn connected(&mut self, now: Mono, export: &Export) -> Result<(), ClientError> {
-        if let Some(difference) = self.export.difference(export) {
+        if let Some(difference) = self.export.incompatibility(export) {
             return Err(difference);
         }
         self.expire(now);
@@ -265,9 +275,9 @@ impl NbdClient {
         for DataChange { start, end, content } in self.unflushed.all().cloned() {
             self.replaying += end - start;
             let what = CommandKind::Change { content, fua: false };
-            self.queue.push_front(Command { owner: CommandOrigin::Replay, what, start, end });
+            self.queue.push_front(Command { owner: CommandOrigin::Replay, kind: what, start, end });
         }
-        self.broken = self.broken.filter(|_| self.replaying > 0);
+        self.disconnected_at = self.disconnected_at.filter(|_| self.replaying > 0);
         self.flush_at = if self.unflushed.is_empty() { Mono::NEVER } else { now };
         (self.next_read_back_at, self.in_doubt_deadline) = (now + READ_BACK_INTERVAL, now + IN_DOUBT_WINDOW);
         Ok(())
@@ -277,7 +287,7 @@ impl NbdClient {
     pub fn tick(&mut self, now: Mono) -> Result<(), ClientError> {
         if !self.is_connected {
             self.expire(now);
-        } else if self.waited(now) >= self.timeout / 2 {
+        } else if self.oldest_command_age(now) >= self.timeout / 2 {
             return Err(ClientError::TimedOut(self.timeout / 2));
         } else if now >= self.next_read_back_at {
             self.next_read_back_at = Mono::NEVER;
@@ -287,7 +297,7 @@ impl NbdClient {
     }
 
     /// Returns how long the oldest command has been waiting for its reply.
-    pub fn waited(&self, now: Mono) -> Duration {
+    pub fn oldest_command_age(&self, now: Mono) -> Duration {
         self.sent.first_key_value().map_or(Duration::ZERO, |(_, (_, at))| now.since(*at))
     }
 
@@ -297,14 +307,14 @@ impl NbdClient {
             self.in_doubt_writes.next_monitored_range(from, u64::from(self.export.payload))
         {
             return self.queue.push_back(Command {
-                owner: CommandOrigin::Own,
-                what: CommandKind::Read,
+                owner: CommandOrigin::Internal,
+                kind: CommandKind::Read,
                 start,
                 end,
             });
         }
         if now >= self.in_doubt_deadline {
-            self.in_doubt_writes.end();
+            self.in_doubt_writes.stop_monitoring();
         }
         self.next_read_back_at =
             if self.in_doubt_writes.is_empty() { Mono::NEVER } else { now + READ_BACK_INTERVAL };
@@ -312,7 +322,7 @@ impl NbdClient {
 
     /// Whether the server has been unreachable for so long that requests fail immediately.
     pub fn has_timed_out(&self, now: Mono) -> bool {
-        !self.is_connected && self.broken.is_some_and(|since| now.since(since) >= self.timeout)
+        !self.is_connected && self.disconnected_at.is_some_and(|since| now.since(since) >= self.timeout)
     }
 
     /// Fails the requests that have timed out while there is no connection.
@@ -339,7 +349,7 @@ impl NbdClient {
         if self.unflushed.all().next().is_some() {
             self.loss = Some(error);
         }
-        self.unflushed.forget(self.unflushed.mark());
+        self.unflushed.discard_flushed(self.unflushed.mark());
         self.flush_at = Mono::NEVER;
     }
 
@@ -349,8 +359,8 @@ impl NbdClient {
     }
 
     /// Returns the first byte that a stale write from an old connection has overwritten.
-    pub fn overtaken(&self) -> Option<u64> {
-        self.in_doubt_writes.overtaken()
+    pub fn stale_overwrite(&self) -> Option<u64> {
+        self.in_doubt_writes.first_stale_overwrite()
     }
 
     /// Accepts the current content of the sectors that stale writes have overwritten.
@@ -359,7 +369,7 @@ impl NbdClient {
     }
 
     /// Schedules a flush of everything. Returns whether everything is flushed and no request is pending.
-    pub fn settle(&mut self) -> bool {
+    pub fn flush_all(&mut self) -> bool {
         self.flush_at = Mono::ZERO;
         self.unflushed.is_empty() && self.users.is_empty() && self.sent.is_empty()
     }
@@ -373,7 +383,7 @@ impl NbdClient {
     }
 
     /// Fails all requests. Nothing more is sent.
-    pub fn end(&mut self, now: Mono) {
+    pub fn shut_down(&mut self, now: Mono) {
         self.on_connection_lost(now);
         self.record_loss(IoErrorKind::Gone.into());
         self.fail(IoErrorKind::Gone, |_| true);

@@ -69,7 +69,7 @@ impl NbdClient {
         }
         let (cookie, number) = parse_reply(head)?;
         let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedReply)?;
-        match (number, &command.what) {
+        match (number, &command.kind) {
             (ESHUTDOWN, _) => return Err(ClientError::ShuttingDown),
             (0, CommandKind::Read) => {
                 self.incoming.data = Some((cookie, 0));
@@ -113,20 +113,20 @@ impl NbdClient {
     }
 
     fn on_reply(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
-        let Some((Command { owner, what, start, end }, _)) = self.sent.remove(&cookie) else { return };
+        let Some((Command { owner, kind: what, start, end }, _)) = self.sent.remove(&cookie) else { return };
         match (what, result) {
-            (CommandKind::Read, _) if owner == CommandOrigin::Own => self.scrub_in_doubt_range(now, end),
+            (CommandKind::Read, _) if owner == CommandOrigin::Internal => self.scrub_in_doubt_range(now, end),
             (CommandKind::Read, _) => {}
             (CommandKind::Flush(mark), _) => {
-                self.is_flushing &= owner != CommandOrigin::Own;
+                self.is_flushing &= owner != CommandOrigin::Internal;
                 if let Err(e) = result {
                     self.record_loss(e);
                 }
-                self.unflushed.forget(mark);
+                self.unflushed.discard_flushed(mark);
                 if self.unflushed.is_empty() {
                     self.flush_at = Mono::NEVER;
                 }
-                let overtaken = self.overtaken().map(|at| IoError::at(IoErrorKind::Medium, at));
+                let overtaken = self.stale_overwrite().map(|at| IoError::at(IoErrorKind::Medium, at));
                 result = overtaken.map_or(result, Err);
             }
             // A server that implements FUA with a flush may have reported other writes' failures on this write, and will not
@@ -141,12 +141,12 @@ impl NbdClient {
             }
         }
         match owner {
-            CommandOrigin::User(key) => self.tell(key, end - start, result),
+            CommandOrigin::User(key) => self.record_result(key, end - start, result),
             CommandOrigin::Replay => {
                 self.replaying -= end - start;
-                self.broken = self.broken.filter(|_| self.replaying > 0);
+                self.disconnected_at = self.disconnected_at.filter(|_| self.replaying > 0);
             }
-            CommandOrigin::Own => {}
+            CommandOrigin::Internal => {}
         }
     }
 
@@ -154,7 +154,7 @@ impl NbdClient {
         self.in_doubt_writes.on_change_completed(&change, self.cookie);
         // A trimmed range may keep its old content, so its unflushed writes are retained.
         if self.export.has(Export::FLUSH) && !matches!(change.content, ChangeContent::Trim) {
-            self.unflushed.note(change, fua);
+            self.unflushed.record(change, fua);
             if !fua {
                 self.flush_at = self.flush_at.min(now + FLUSH_DELAY);
             }
@@ -162,16 +162,16 @@ impl NbdClient {
     }
 
     /// Records the result for `bytes` bytes of a request, and completes the request after its last reply.
-    fn tell(&mut self, key: usize, bytes: u64, result: Result<(), IoError>) {
+    fn record_result(&mut self, key: usize, bytes: u64, result: Result<(), IoError>) {
         let user = &mut self.users[key];
-        (user.left, user.result) = (user.left - bytes, user.result.and(result));
-        if user.left > 0 {
+        (user.remaining_bytes, user.result) = (user.remaining_bytes - bytes, user.result.and(result));
+        if user.remaining_bytes > 0 {
             return;
         }
         if std::mem::take(&mut user.needs_flush) && user.result.is_ok() {
             return self.queue.push_back(Command {
                 owner: CommandOrigin::User(key),
-                what: CommandKind::Flush(0),
+                kind: CommandKind::Flush(0),
                 start: 0,
                 end: 0,
             });

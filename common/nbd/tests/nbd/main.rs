@@ -31,7 +31,7 @@ fn writes_are_flushed_in_background() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 7, false).unwrap();
     assert_eq!(w.durable(0, 1), [0]);
-    w.pass(Duration::from_secs(1));
+    w.advance_time(Duration::from_secs(1));
     assert_eq!(w.durable(0, 1), [7]);
     assert!(!w.client.is_busy());
 }
@@ -42,9 +42,9 @@ fn requests_time_out_and_unflushed_writes_are_reported_lost() {
     w.write(0, 1, 1, false).unwrap();
     w.crash();
     let flush = w.submit(Request::flush());
-    w.pass(TIMEOUT - Duration::from_secs(1));
+    w.advance_time(TIMEOUT - Duration::from_secs(1));
     assert!(w.outcome(flush).is_none() && w.client.take_write_loss().is_none());
-    w.pass(Duration::from_secs(1));
+    w.advance_time(Duration::from_secs(1));
     assert_eq!(w.outcome(flush).unwrap().result.unwrap_err().kind, IoErrorKind::TimedOut);
     assert!(w.client.take_write_loss().is_some());
     assert_eq!(w.read(0, 1).unwrap_err().kind, IoErrorKind::TimedOut, "later requests must fail immediately");
@@ -57,7 +57,7 @@ fn failed_background_flush_is_reported_as_loss() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 1, false).unwrap();
     w.fails = Some(NbdCommand::Flush);
-    w.pass(Duration::from_secs(1));
+    w.advance_time(Duration::from_secs(1));
     assert_eq!(w.client.take_write_loss().unwrap().kind, IoErrorKind::Medium);
 }
 
@@ -79,12 +79,12 @@ fn reconnect_to_changed_export_is_refused() {
 }
 
 /// Makes the server execute an old connection's write late, after the next connection has resent that write and made a newer one.
-fn overtaken() -> World {
+fn stale_overwrite_world() -> World {
     let mut w = World::new(ALL_FLAGS);
     let old = w.submit(simulation::write(2, 2, 1, false));
     w.receive_commands();
     let straggler = w.received.remove(0);
-    w.cut();
+    w.disconnect();
     w.connect();
     w.serve();
     assert_eq!(w.outcome(old).unwrap().result, Ok(()));
@@ -96,7 +96,7 @@ fn overtaken() -> World {
 
 #[test]
 fn block_overwritten_by_stale_connection_fails_until_rewritten() {
-    let mut w = overtaken();
+    let mut w = stale_overwrite_world();
     assert_eq!(w.read(2, 1).unwrap(), [1]);
     assert_eq!(w.read(0, 8).unwrap_err().offset, Some(3 * 512));
     assert!(w.run(Request::flush()).is_err());
@@ -107,12 +107,12 @@ fn block_overwritten_by_stale_connection_fails_until_rewritten() {
 
 #[test]
 fn stale_overwrite_is_detected_in_background() {
-    let mut w = overtaken();
-    w.pass(Duration::from_secs(10));
-    assert_eq!(w.client.overtaken(), Some(3 * 512));
+    let mut w = stale_overwrite_world();
+    w.advance_time(Duration::from_secs(10));
+    assert_eq!(w.client.stale_overwrite(), Some(3 * 512));
     w.client.accept_stale_overwrites();
     assert_eq!(w.read(3, 1).unwrap(), [1]);
-    w.pass(Duration::from_secs(300));
+    w.advance_time(Duration::from_secs(300));
     assert!(!w.client.is_busy());
 }
 
@@ -123,7 +123,7 @@ fn invalid_reply_or_timeout_drops_connection() {
         let read = w.submit(simulation::read(0, 1));
         w.receive_commands();
         assert!(w.client.received(w.now, &invalid_reply).is_err(), "{invalid_reply:?}");
-        w.cut();
+        w.disconnect();
         w.connect();
         w.serve();
         assert_eq!(w.outcome(read).unwrap().result, Ok(()));
@@ -135,7 +135,7 @@ fn invalid_reply_or_timeout_drops_connection() {
         w.receive_commands();
         w.now = w.now + TIMEOUT / 2;
         assert!(w.client.tick(w.now).is_err());
-        w.cut();
+        w.disconnect();
         w.connect();
     }
     assert_eq!(w.outcome(read).unwrap().result.unwrap_err().kind, IoErrorKind::TimedOut);
@@ -183,8 +183,8 @@ proptest! {
                 _ => simulation::read(at, len),
             });
             for _ in 0..2 {
-                (0..reply_count).for_each(|_| _ = w.answer_one());
-                if crashes { w.crash() } else { w.cut() }
+                (0..reply_count).for_each(|_| _ = w.reply_to_one());
+                if crashes { w.crash() } else { w.disconnect() }
                 w.connect();
             }
             w.serve();

@@ -142,7 +142,7 @@ impl World {
     }
 
     /// Executes the newest command, and delivers its reply in odd-sized pieces.
-    pub fn answer_one(&mut self) -> bool {
+    pub fn reply_to_one(&mut self) -> bool {
         self.receive_commands();
         let Some(command) = self.received.pop() else { return false };
         let bytes = match self.fails == Some(command.0.kind) {
@@ -156,23 +156,23 @@ impl World {
     }
 
     pub fn serve(&mut self) {
-        while self.answer_one() {}
+        while self.reply_to_one() {}
     }
 
-    pub fn pass(&mut self, time: Duration) {
+    pub fn advance_time(&mut self, time: Duration) {
         self.now = self.now + time;
         assert_eq!(self.client.tick(self.now), Ok(()));
         self.serve();
     }
 
-    pub fn cut(&mut self) {
+    pub fn disconnect(&mut self) {
         self.received.clear();
         self.client.on_connection_lost(self.now);
     }
 
     pub fn crash(&mut self) {
         self.cache.clone_from(&self.medium);
-        self.cut();
+        self.disconnect();
     }
 
     pub fn connect(&mut self) {

@@ -93,7 +93,7 @@ impl Channel for FileChannel {
 /// Parks `request` and returns a job that another thread can run. `done` bytes have already been transferred.
 fn job(ring: &Ring, file: &Arc<FileShared>, mut request: Request, done: u64) -> FileJob {
     let (op, offset, len) = (request.op, request.offset, request.len);
-    let bufs = request.bufs.drain(..).map(Buf::loosen).collect();
+    let bufs = request.bufs.drain(..).map(Buf::detach).collect();
     FileJob { key: ring.park(request), file: Arc::clone(file), op, offset, len, done, bufs }
 }
 
@@ -185,7 +185,7 @@ pub(crate) fn completed(ring: &Ring, mut op: Box<FileOp>, result: i32) {
             let error = failure(-n, Some(at));
             let forced = matches!(op.request.op, Op::Write { fua } if fua || shared.options.sync);
             if forced && error.kind != IoErrorKind::NoSpace {
-                let write_back = &shared.disk.write_back;
+                let write_back = &shared.disk.writeback_monitor;
                 write_back.failed(write_back.count(), error);
             }
             ring.completions().push(op.request, Err(error));

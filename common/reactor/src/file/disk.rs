@@ -1,7 +1,7 @@
 //! The state that all open files of one disk share. Two LUNs on one file are the same disk, so a data loss affects both.
 //!
 //! A disk is remembered while it is open, and afterwards for as long as it has lost data, because reopening it neither restores
-//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`DiskRef::put_away`]), because no caller would see
+//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`DiskRef::flush_on_close`]), because no caller would see
 //! a later writeback error. Process exit skips that flush, and discards all of this state.
 
 use std::collections::HashMap;
@@ -50,13 +50,13 @@ impl DiskId {
 }
 
 struct DiskState {
-    losses: Arc<WriteLossTracker>,
-    write_back: Weak<WritebackMonitor>,
+    loss_tracker: Arc<WriteLossTracker>,
+    writeback_monitor: Weak<WritebackMonitor>,
 }
 
 static DISK_STATES: LazyLock<Mutex<HashMap<DiskId, DiskState>>> = LazyLock::new(Mutex::default);
 
-fn known() -> MutexGuard<'static, HashMap<DiskId, DiskState>> {
+fn disk_states() -> MutexGuard<'static, HashMap<DiskId, DiskState>> {
     DISK_STATES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -65,8 +65,8 @@ fn known() -> MutexGuard<'static, HashMap<DiskId, DiskState>> {
 pub(crate) struct DiskRef {
     /// `None` for a read-only file.
     id: Option<DiskId>,
-    pub losses: Arc<WriteLossTracker>,
-    pub write_back: Arc<WritebackMonitor>,
+    pub loss_tracker: Arc<WriteLossTracker>,
+    pub writeback_monitor: Arc<WritebackMonitor>,
 }
 
 impl DiskRef {
@@ -75,29 +75,37 @@ impl DiskRef {
         let id = DiskId::of(&file.metadata()?);
         // Do this before taking the lock, so that a hung disk does not block other disks.
         let own = WritebackMonitor::of(file, path)?;
-        let mut all = known();
+        let mut all = disk_states();
         if let Some(known) = all.get(&id)
-            && let Some(write_back) = known.write_back.upgrade()
+            && let Some(write_back) = known.writeback_monitor.upgrade()
         {
-            return Ok(DiskRef { id: Some(id), losses: Arc::clone(&known.losses), write_back });
+            return Ok(DiskRef {
+                id: Some(id),
+                loss_tracker: Arc::clone(&known.loss_tracker),
+                writeback_monitor: write_back,
+            });
         }
         let write_back = Arc::new(own);
-        let losses = all.get(&id).map(|known| Arc::clone(&known.losses)).unwrap_or_default();
-        let known = DiskState { losses: Arc::clone(&losses), write_back: Arc::downgrade(&write_back) };
+        let losses = all.get(&id).map(|known| Arc::clone(&known.loss_tracker)).unwrap_or_default();
+        let known =
+            DiskState { loss_tracker: Arc::clone(&losses), writeback_monitor: Arc::downgrade(&write_back) };
         all.insert(id.clone(), known);
-        Ok(DiskRef { id: Some(id), losses, write_back })
+        Ok(DiskRef { id: Some(id), loss_tracker: losses, writeback_monitor: write_back })
     }
 
     /// Flushes any unflushed writes, waiting at most `limit`. The flush runs on its own thread, which does not keep the file
     /// locked.
-    pub fn put_away(&self, path: &Path, limit: Duration) {
-        if self.losses.is_flushed() {
+    pub fn flush_on_close(&self, path: &Path, limit: Duration) {
+        if self.loss_tracker.is_flushed() {
             return;
         }
         let (sender, receiver) = sync_channel(1);
         let (own, path) = (self.clone(), path.to_owned());
         let body = move || {
-            if let Err(e) = own.losses.flush(|| own.write_back.sync(), || own.write_back.writeback_error()) {
+            if let Err(e) = own
+                .loss_tracker
+                .flush(|| own.writeback_monitor.sync(), || own.writeback_monitor.writeback_error())
+            {
                 tracing::error!(path = %path.display(), error = %e, "the final flush failed; writes made before the close may be lost, and flushes fail until the data is rewritten");
             }
             drop(own);
@@ -112,19 +120,19 @@ impl DiskRef {
 
     /// Returns the state for a read-only file.
     pub fn unwritten() -> DiskRef {
-        DiskRef { id: None, losses: Arc::default(), write_back: Arc::default() }
+        DiskRef { id: None, loss_tracker: Arc::default(), writeback_monitor: Arc::default() }
     }
 }
 
 impl Drop for DiskRef {
     fn drop(&mut self) {
         let Some(id) = &self.id else { return };
-        let own = std::mem::take(&mut self.write_back);
-        let mut all = known();
+        let own = std::mem::take(&mut self.writeback_monitor);
+        let mut all = disk_states();
         // New references are created under this lock, and exactly one of several concurrent drops is the last.
         let Some(last) = Arc::into_inner(own) else { return };
-        let closed = |known: &&DiskState| known.write_back.strong_count() == 0;
-        if self.losses.pending().is_none() {
+        let closed = |known: &&DiskState| known.writeback_monitor.strong_count() == 0;
+        if self.loss_tracker.pending().is_none() {
             all.remove(id);
         } else if all.values().filter(closed).count() > LOST_DISKS_MAX {
             tracing::error!(disk = ?id, limit = LOST_DISKS_MAX, "too many closed disks have lost data; forgetting this disk's loss");
@@ -154,16 +162,16 @@ mod tests {
             let device = open();
             let writer = BlockingDevice::open(device.clone() as _).unwrap();
             writer.write(4096, &[1; 4096], false).unwrap();
-            assert!(!device.0.disk.losses.is_flushed());
+            assert!(!device.0.disk.loss_tracker.is_flushed());
             if lost {
-                device.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
+                device.0.disk.writeback_monitor.failed(0, IoErrorKind::Medium.into());
             }
             drop(writer);
-            device.put_away(Duration::from_secs(60));
-            assert!(device.0.disk.losses.is_flushed());
+            device.flush_and_release(Duration::from_secs(60));
+            assert!(device.0.disk.loss_tracker.is_flushed());
             drop(device);
             let again = open();
-            assert_eq!(again.lost().is_some(), lost);
+            assert_eq!(again.write_loss().is_some(), lost);
             assert_eq!(BlockingDevice::open(again).unwrap().flush().is_err(), lost);
         }
     }
@@ -177,10 +185,10 @@ mod tests {
             std::fs::write(dir.path().join(n.to_string()), [0; 4096]).unwrap();
             let device = std::sync::Arc::new(open(n).unwrap());
             BlockingDevice::open(device.clone() as _).unwrap().write(0, &[1; 512], false).unwrap();
-            device.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
-            device.put_away(Duration::from_secs(60));
+            device.0.disk.writeback_monitor.failed(0, IoErrorKind::Medium.into());
+            device.flush_and_release(Duration::from_secs(60));
         }
-        let lost = all.filter(|&n| open(n).unwrap().lost().is_some()).count();
+        let lost = all.filter(|&n| open(n).unwrap().write_loss().is_some()).count();
         // Other tests also add closed disks with losses.
         assert!(lost <= LOST_DISKS_MAX && lost > LOST_DISKS_MAX / 2, "{lost}");
     }
@@ -199,7 +207,7 @@ mod tests {
             BlockingDevice::open(other.clone() as _).unwrap(),
         );
         by_one.write(4096, &[1; 4096], false).unwrap();
-        one.0.disk.write_back.failed(0, IoErrorKind::Medium.into());
+        one.0.disk.writeback_monitor.failed(0, IoErrorKind::Medium.into());
         assert!(
             by_other.flush().is_err() && by_other.flush().is_err(),
             "a loss must affect every open file of the disk"
@@ -207,11 +215,18 @@ mod tests {
         drop((by_one, by_other, one, other));
         let again = open();
         let by_again = BlockingDevice::open(again.clone() as _).unwrap();
-        assert!(again.lost().is_some() && by_again.flush().is_err(), "reopening must not clear the loss");
+        assert!(
+            again.write_loss().is_some() && by_again.flush().is_err(),
+            "reopening must not clear the loss"
+        );
         by_again.write(4096, &[1; 4096], false).unwrap();
         by_again.flush().unwrap();
         by_again.write(0, &[1; 4096], false).unwrap();
-        again.0.disk.write_back.failed(again.0.disk.write_back.count(), IoErrorKind::Medium.into());
+        again
+            .0
+            .disk
+            .writeback_monitor
+            .failed(again.0.disk.writeback_monitor.count(), IoErrorKind::Medium.into());
         assert!(by_again.flush().is_err());
         again.accept_loss();
         by_again.flush().unwrap();

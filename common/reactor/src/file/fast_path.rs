@@ -29,14 +29,14 @@ pub(super) fn read(
         return None;
     }
     let fd = file.fd.as_fd();
-    if let Some(window) = window.filter(|_| len >= LOAN_BYTES_MIN && file.lends()) {
+    if let Some(window) = window.filter(|_| len >= LOAN_BYTES_MIN && file.is_zero_copy()) {
         // A splice would block on missing pages.
         let is_cached = if file.is_memory() { Some(true) } else { window.has_all(fd, offset, len) };
         if is_cached == Some(false) {
             return None;
         }
         if let Some(loan) = is_cached.and_then(|_| ring.pipes.lend(fd, offset, len)) {
-            return Some(FastRead::Lent(loan));
+            return Some(FastRead::ZeroCopy(loan));
         }
     }
     if len > COPY_BYTES_MAX {

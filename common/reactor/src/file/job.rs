@@ -40,19 +40,19 @@ impl FileJob {
         let mut extents = Vec::new();
         let forces = matches!(self.op, Op::Flush | Op::Write { fua: true })
             || (self.file.options.sync && matches!(self.op, Op::Write { .. }));
-        let errors = if forces { self.file.disk.write_back.count() } else { 0 };
+        let errors = if forces { self.file.disk.writeback_monitor.count() } else { 0 };
         let result = match self.op {
             Op::Read | Op::Write { .. } => self.transfer(),
             Op::Flush => retry_on_eintr(|| rustix::fs::fdatasync(self.fd())).map_err(|e| self.error(e)),
             Op::Discard => self.discard(),
             Op::WriteZeroes { unmap } => self.zero(unmap),
-            Op::Map => found(self.fd(), self.offset, self.len).map(|found| extents = found),
+            Op::Map => query_extents(self.fd(), self.offset, self.len).map(|found| extents = found),
         };
         if let (true, Err(error)) = (forces, &result)
             // A write that runs out of space is simply rejected. No other data is lost.
             && !(error.kind == IoErrorKind::NoSpace && self.op != Op::Flush)
         {
-            self.file.disk.write_back.failed(errors, *error);
+            self.file.disk.writeback_monitor.failed(errors, *error);
         }
         OffloadResult { key: self.key, bufs: self.bufs, extents, result }
     }
@@ -90,7 +90,7 @@ impl FileJob {
             let bytes = self.bufs.iter().flat_map(|b| b.iter());
             whole.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
         }
-        let original = std::mem::replace(&mut self.bufs, std::iter::once(whole.loosen()).collect());
+        let original = std::mem::replace(&mut self.bufs, std::iter::once(whole.detach()).collect());
         let already_done = self.done as usize;
         let result = self.transfer();
         let whole = std::mem::replace(&mut self.bufs, original);
@@ -248,7 +248,7 @@ pub(crate) fn failure(errno: i32, offset: Option<u64>) -> IoError {
 }
 
 /// Queries the file system for the data and holes in a range.
-fn found(fd: BorrowedFd<'_>, offset: u64, len: u64) -> Result<Vec<Extent>, IoError> {
+fn query_extents(fd: BorrowedFd<'_>, offset: u64, len: u64) -> Result<Vec<Extent>, IoError> {
     use rustix::fs::{SeekFrom, seek};
     let end = offset + len;
     let mut found: Vec<Extent> = Vec::new();

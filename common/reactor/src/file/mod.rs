@@ -51,7 +51,7 @@ pub struct FileOptions {
     /// Reject a file that another process has open as a Plinth device, or a block device that is in use (mounted).
     pub exclusive: bool,
     /// Large reads may return pages of the page cache instead of a copy (see [`block::PageLoan`]).
-    pub lends: bool,
+    pub zero_copy: bool,
 }
 
 impl Default for FileOptions {
@@ -62,7 +62,7 @@ impl Default for FileOptions {
             read_only: false,
             block_bytes: 512,
             exclusive: true,
-            lends: false,
+            zero_copy: false,
         }
     }
 }
@@ -91,14 +91,14 @@ pub enum FileError {
         path: PathBuf,
     },
     /// The block size is not a power of two from 512 to 4096, or is smaller than the device's own.
-    #[error("{}: invalid block size {bytes}: expected a power of two from 512 to 4096, and at least the device's own block size of {own}", path.display())]
+    #[error("{}: invalid block size {bytes}: expected a power of two from 512 to 4096, and at least the device's own block size of {device_block_bytes}", path.display())]
     BlockSize {
         /// The file.
         path: PathBuf,
         /// The requested block size.
         bytes: u32,
         /// The device's logical block size.
-        own: u32,
+        device_block_bytes: u32,
     },
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct FileShared {
     pub features: Features,
     pub is_block_device: bool,
     io_paths: IoPaths,
-    pub lane: Arc<workers::FileQueue>,
+    pub queue: Arc<workers::FileQueue>,
     /// The alignment of memory and offsets that O_DIRECT requires, or 1 without O_DIRECT.
     pub alignment: u32,
     physical: u32,
@@ -155,7 +155,11 @@ const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl FileDevice {
     /// Opens `path` for a daemon that started at `started`. Shortly after the start, it waits for a file that is in use.
-    pub fn take_over(path: &Path, options: &FileOptions, started: Instant) -> Result<FileDevice, FileError> {
+    pub fn open_at_startup(
+        path: &Path,
+        options: &FileOptions,
+        started: Instant,
+    ) -> Result<FileDevice, FileError> {
         loop {
             match FileDevice::open(path, options.clone()) {
                 Err(FileError::InUse { .. }) if started.elapsed() < TAKEOVER_TIMEOUT => {
@@ -236,10 +240,10 @@ impl FileDevice {
             physical: limits.physical.max(bytes),
             optimal: limits.optimal,
             discard_granularity: limits.discard_granularity,
-            size: AtomicU64::new(whole_blocks(size, bytes)),
+            size: AtomicU64::new(round_down_to_block(size, bytes)),
             is_block_device,
             io_paths,
-            lane: Arc::default(),
+            queue: Arc::default(),
             options,
             features,
             disk,
@@ -249,9 +253,9 @@ impl FileDevice {
         })))
     }
 
-    /// Whether large reads return pages of the page cache: [`FileOptions::lends`] is set, and the file supports it.
-    pub fn lends(&self) -> bool {
-        self.0.lends()
+    /// Whether large reads return pages of the page cache: [`FileOptions::zero_copy`] is set, and the file supports it.
+    pub fn is_zero_copy(&self) -> bool {
+        self.0.is_zero_copy()
     }
 
     /// Returns the path with which the file was opened.
@@ -321,7 +325,7 @@ fn direct_alignment(file: &File) -> u32 {
     }
 }
 
-fn whole_blocks(size: u64, block: u32) -> u64 {
+fn round_down_to_block(size: u64, block: u32) -> u64 {
     size - size % u64::from(block)
 }
 
@@ -348,7 +352,7 @@ impl FileShared {
             // An in-memory file never blocks.
             Op::Write { .. } | Op::Flush if self.is_memory() => IoPath::Inline,
             Op::Write { fua } if fua || self.options.sync => IoPath::Workers,
-            Op::Write { .. } if self.io_paths.writes == IoPath::Writer && self.lane.is_slow() => {
+            Op::Write { .. } if self.io_paths.writes == IoPath::Writer && self.queue.is_slow() => {
                 IoPath::Workers
             }
             Op::Write { .. } => self.io_paths.writes,
@@ -356,8 +360,8 @@ impl FileShared {
         }
     }
 
-    pub fn lends(&self) -> bool {
-        self.options.lends && self.io_paths.splices
+    pub fn is_zero_copy(&self) -> bool {
+        self.options.zero_copy && self.io_paths.splices
     }
 
     pub fn is_memory(&self) -> bool {
@@ -366,7 +370,7 @@ impl FileShared {
 
     /// Returns any writeback error since the last call, and logs it.
     fn writeback_error(&self) -> Option<IoError> {
-        let writeback_error = self.disk.write_back.writeback_error();
+        let writeback_error = self.disk.writeback_monitor.writeback_error();
         if let Some(error) = &writeback_error {
             tracing::error!(path = %self.path.display(), %error, "data could not be written back; writes since the last flush may be lost, and flushes fail until the data is rewritten \
                  or the device is reopened");
@@ -402,25 +406,25 @@ impl BlockDevice for FileDevice {
         }
         let shared = Arc::clone(&self.0);
         let writeback_error: WritebackErrorCheck = Box::new(move || shared.writeback_error());
-        Ok(self.0.disk.losses.guard(channel, !self.0.options.sync, Some(writeback_error)))
+        Ok(self.0.disk.loss_tracker.guard(channel, !self.0.options.sync, Some(writeback_error)))
     }
 
-    fn lost(&self) -> Option<IoError> {
-        self.0.disk.losses.pending()
+    fn write_loss(&self) -> Option<IoError> {
+        self.0.disk.loss_tracker.pending()
     }
 
     fn accept_loss(&self) {
-        self.0.disk.losses.accept();
+        self.0.disk.loss_tracker.accept();
     }
 
-    fn put_away(&self, limit: Duration) {
-        self.0.disk.put_away(&self.0.path, limit);
+    fn flush_and_release(&self, limit: Duration) {
+        self.0.disk.flush_on_close(&self.0.path, limit);
     }
 
     fn refresh(&self) -> Result<Geometry, IoError> {
         let size = size_of(&*self.0.fd)
             .map_err(|e| IoError { errno: e.raw_os_error(), ..IoError::new(IoErrorKind::Other) })?;
-        let size = whole_blocks(size, self.0.options.block_bytes);
+        let size = round_down_to_block(size, self.0.options.block_bytes);
         let old = self.0.size.swap(size, Ordering::AcqRel);
         let geometry = self.0.geometry();
         if old != size {
@@ -429,7 +433,7 @@ impl BlockDevice for FileDevice {
         Ok(geometry)
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.0.watchers.add(watcher);
     }
 }

@@ -71,11 +71,12 @@ impl FileQueue {
 
 struct PoolState {
     ready: VecDeque<QueuedJob>,
-    idle: usize,
+    idle_threads: usize,
     threads: usize,
 }
 
-static POOL_STATE: Mutex<PoolState> = Mutex::new(PoolState { ready: VecDeque::new(), idle: 0, threads: 0 });
+static POOL_STATE: Mutex<PoolState> =
+    Mutex::new(PoolState { ready: VecDeque::new(), idle_threads: 0, threads: 0 });
 static JOB_READY: Condvar = Condvar::new();
 
 fn state() -> MutexGuard<'static, PoolState> {
@@ -84,7 +85,7 @@ fn state() -> MutexGuard<'static, PoolState> {
 
 /// Queues `job` for a worker. The result goes to `back`.
 pub(crate) fn submit_job(job: FileJob, back: Option<MailboxSender<OffloadResult>>) {
-    let file_queue = Arc::clone(&job.file.lane);
+    let file_queue = Arc::clone(&job.file.queue);
     let mut queue = file_queue.queue();
     // If many disks hang at the same time, each gets only one thread.
     let max_threads = if state().threads < FILE_THREADS_MAX / 2 { THREADS_PER_FILE_MAX } else { 1 };
@@ -99,11 +100,11 @@ pub(crate) fn submit_job(job: FileJob, back: Option<MailboxSender<OffloadResult>
 fn start(queued: QueuedJob) {
     let mut state = state();
     state.ready.push_back(queued);
-    if state.ready.len() <= state.idle {
+    if state.ready.len() <= state.idle_threads {
         JOB_READY.notify_one();
     } else if state.threads < FILE_THREADS_MAX {
         let thread = std::thread::Builder::new().name("disk-call".into()).stack_size(STACK_BYTES);
-        match thread.spawn(work) {
+        match thread.spawn(worker_loop) {
             Ok(_) => state.threads += 1,
             Err(error) if state.threads == 0 => {
                 tracing::error!(%error, "cannot start a worker thread for disk I/O");
@@ -111,8 +112,11 @@ fn start(queued: QueuedJob) {
                 drop(state);
                 for (job, back) in failed {
                     let result = Err(IoErrorKind::Other.into());
-                    job.file.lane.queue().running -= 1;
-                    tell(back, OffloadResult { key: job.key, bufs: job.bufs, extents: Vec::new(), result });
+                    job.file.queue.queue().running -= 1;
+                    send_result(
+                        back,
+                        OffloadResult { key: job.key, bufs: job.bufs, extents: Vec::new(), result },
+                    );
                 }
             }
             // An existing thread will run the job.
@@ -121,15 +125,15 @@ fn start(queued: QueuedJob) {
     }
 }
 
-fn tell(back: Option<MailboxSender<OffloadResult>>, done: OffloadResult) {
+fn send_result(back: Option<MailboxSender<OffloadResult>>, done: OffloadResult) {
     // Sending fails only if the ring is gone, and then no completion handler is left to run.
     let _ = back.map(|sender| sender.send(done));
 }
 
-fn work() {
+fn worker_loop() {
     while let Some((job, back)) = next() {
-        let file_queue = Arc::clone(&job.file.lane);
-        tell(back, job.run());
+        let file_queue = Arc::clone(&job.file.queue);
+        send_result(back, job.run());
         let mut queue = file_queue.queue();
         match queue.waiting.pop_front() {
             Some(queued) => {
@@ -149,11 +153,11 @@ fn next() -> Option<QueuedJob> {
         if let Some(queued) = state.ready.pop_front() {
             return Some(queued);
         }
-        state.idle += 1;
+        state.idle_threads += 1;
         let (back, waited) =
             JOB_READY.wait_timeout(state, WORKER_IDLE_TIMEOUT).unwrap_or_else(PoisonError::into_inner);
         state = back;
-        state.idle -= 1;
+        state.idle_threads -= 1;
         if waited.timed_out() && state.ready.is_empty() {
             state.threads -= 1;
             return None;

@@ -20,8 +20,8 @@ const OFFSET_PAST_END: i64 = i64::MAX - 0x1fff;
 #[derive(Debug, Default)]
 pub(crate) struct WritebackMonitor {
     /// The second open file. `None` for a read-only file.
-    second: Option<OwnedFd>,
-    heard: Mutex<WritebackErrors>,
+    second_fd: Option<OwnedFd>,
+    errors: Mutex<WritebackErrors>,
 }
 
 #[derive(Debug, Default)]
@@ -37,12 +37,12 @@ impl WritebackMonitor {
         let same = format!("/proc/self/fd/{}", file.as_raw_fd());
         // Without /proc, reopen the file by its path.
         let second = File::open(same).or_else(|_| File::open(path))?;
-        Ok(WritebackMonitor { second: Some(second.into()), heard: Mutex::default() })
+        Ok(WritebackMonitor { second_fd: Some(second.into()), errors: Mutex::default() })
     }
 
     /// Writes back all data synchronously.
     pub fn sync(&self) -> Result<(), IoError> {
-        let Some(second) = &self.second else { return Ok(()) };
+        let Some(second) = &self.second_fd else { return Ok(()) };
         let errors = self.count();
         let done = rustix::fs::fdatasync(second).map_err(|e| failure(e.raw_os_error(), None));
         done.inspect_err(|error| self.failed(errors, *error))
@@ -50,19 +50,19 @@ impl WritebackMonitor {
 
     /// Returns the number of errors so far.
     pub fn count(&self) -> u64 {
-        self.ask(|state| state.errors)
+        self.poll_errors(|state| state.errors)
     }
 
     /// Returns the last error since the previous call, if any.
     pub fn writeback_error(&self) -> Option<IoError> {
-        self.ask(|state| state.writeback_error.take())
+        self.poll_errors(|state| state.writeback_error.take())
     }
 
     /// Records the failure of a flush or FUA write that started after `count` errors. If the kernel has recorded no error since,
     /// the failure did not come from writeback, and only the caller knows about it. Examples are a failed disk cache flush and an
     /// aborted journal.
     pub fn failed(&self, count: u64, error: IoError) {
-        self.ask(|state| {
+        self.poll_errors(|state| {
             if state.errors == count {
                 state.errors += 1;
                 state.writeback_error = Some(error);
@@ -70,9 +70,9 @@ impl WritebackMonitor {
         });
     }
 
-    fn ask<T>(&self, then: impl FnOnce(&mut WritebackErrors) -> T) -> T {
-        let mut state = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(error) = self.second.as_ref().and_then(take_writeback_error) {
+    fn poll_errors<T>(&self, then: impl FnOnce(&mut WritebackErrors) -> T) -> T {
+        let mut state = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(error) = self.second_fd.as_ref().and_then(take_writeback_error) {
             state.errors += 1;
             state.writeback_error = Some(error);
         }

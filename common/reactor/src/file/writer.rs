@@ -30,7 +30,7 @@ struct WriterShared {
     state: Mutex<WriterState>,
     /// Whether the writer is idle. It changes together with the state, but is read without the lock.
     free: AtomicBool,
-    back: Option<MailboxSender<OffloadResult>>,
+    result_sender: Option<MailboxSender<OffloadResult>>,
     owner: Thread,
 }
 
@@ -50,11 +50,11 @@ impl WriterShared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn work(&self) {
+    fn run(&self) {
         loop {
             let mut state = self.lock();
             while let Some(job) = state.jobs.pop_front() {
-                state.at = Some(Arc::clone(&job.file.lane));
+                state.at = Some(Arc::clone(&job.file.queue));
                 drop(state);
                 let done = job.run();
                 state = self.lock();
@@ -65,7 +65,7 @@ impl WriterShared {
                 }
                 file_queue.iter().for_each(|file_queue| file_queue.mark_write_finished());
                 // Sending fails only if the ring is gone, and then no completion handler is left to run.
-                let _ = self.back.as_ref().map(|back| back.send(done));
+                let _ = self.result_sender.as_ref().map(|back| back.send(done));
             }
             if state.is_stopping {
                 return;
@@ -84,12 +84,12 @@ impl WriterThread {
         let shared = Arc::new(WriterShared {
             state: Mutex::default(),
             free: AtomicBool::new(true),
-            back,
+            result_sender: back,
             owner: std::thread::current(),
         });
         let name = format!("{}-writer", shared.owner.name().unwrap_or("ring"));
         let thread_shared = Arc::clone(&shared);
-        let thread = std::thread::Builder::new().name(name).spawn(move || thread_shared.work())?;
+        let thread = std::thread::Builder::new().name(name).spawn(move || thread_shared.run())?;
         Ok(WriterThread { shared, thread: thread.thread().clone() })
     }
 

@@ -23,13 +23,13 @@ fn file_in(dir: &str) -> NamedTempFile {
 }
 
 fn open(ring: &Rc<Ring>, file: &NamedTempFile, lends: bool) -> Rc<dyn Channel> {
-    let options = FileOptions { lends, exclusive: false, ..FileOptions::default() };
+    let options = FileOptions { zero_copy: lends, exclusive: false, ..FileOptions::default() };
     FileDevice::open(file.path(), options).unwrap().open(&ring.channel_context()).unwrap()
 }
 
 fn loan(channel: &dyn Channel, offset: usize) -> PageLoan {
     match channel.read_now(offset as u64, LEN as u32, true) {
-        Some(FastRead::Lent(loan)) => loan,
+        Some(FastRead::ZeroCopy(loan)) => loan,
         other => panic!("{other:?}"),
     }
 }
@@ -49,10 +49,10 @@ fn send(ring: &Ring, socket: &Rc<Handle>, mut batch: TxBatch) -> std::io::Result
         batch = loop {
             match ring.next_event() {
                 Some(Event::Sent { mut batch, result, .. }) => {
-                    batch.cut(result?);
+                    batch.advance(result?);
                     break batch;
                 }
-                _ => ring.turn(clock::now() + Duration::from_secs(1))?,
+                _ => ring.submit_and_wait(clock::now() + Duration::from_secs(1))?,
             }
         };
     }
@@ -97,7 +97,7 @@ fn peer_close_fails_send_and_leaks_no_data_to_next_socket() {
     };
     let ((socket, peer), mut batch) = (connected(&ring), batch_at(0));
     while let sent @ 1.. = ring.send_now(&socket, &batch).unwrap() {
-        batch.cut(sent);
+        batch.advance(sent);
     }
     assert!(batch.total > 0);
     drop(peer);

@@ -26,14 +26,14 @@ impl BlockDevice for ReactorBoundDevice {
         self.memory.features()
     }
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        if self.reactor.is_here() {
+        if self.reactor.is_current() {
             return self.memory.open(context);
         }
         let bound = ReactorBoundDevice { reactor: self.reactor.clone(), memory: self.memory.clone() };
         relay(Arc::new(bound), &self.reactor, context)
     }
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.memory.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.memory.watch_size(watcher);
     }
 }
 
@@ -66,24 +66,24 @@ fn requests_from_other_threads_complete_on_reactor() {
 
 struct Counter {
     last_event: Mono,
-    woken: u32,
-    due: Mono,
+    wakeups: u32,
+    deadline: Mono,
 }
 
 impl Handler for Counter {
     fn event(&mut self, now: Mono, _: Event) {
         self.last_event = now;
     }
-    fn turn(&mut self, now: Mono) -> bool {
-        if now < self.due {
+    fn poll(&mut self, now: Mono) -> bool {
+        if now < self.deadline {
             return false;
         }
-        self.due = Mono::NEVER;
-        self.woken += 1;
+        self.deadline = Mono::NEVER;
+        self.wakeups += 1;
         true
     }
     fn deadline(&self) -> Mono {
-        self.due
+        self.deadline
     }
 }
 
@@ -91,16 +91,16 @@ impl Handler for Counter {
 fn handlers_receive_calls_messages_and_timer_wakeups() {
     let limit = Duration::from_secs(10);
     let reactor = ReactorThread::start("reactor").unwrap();
-    let make = |_: &Rc<_>, _| Ok(Counter { last_event: Mono::ZERO, woken: 0, due: Mono::NEVER });
+    let make = |_: &Rc<_>, _| Ok(Counter { last_event: Mono::ZERO, wakeups: 0, deadline: Mono::NEVER });
     let counter = reactor.install(limit, make).unwrap();
-    assert!(counter.tell(|c| c.due = plinth_reactor::clock::now() + Duration::from_millis(20)));
-    let woken = || counter.ask(limit, |c| c.woken);
+    assert!(counter.post(|c| c.deadline = plinth_reactor::clock::now() + Duration::from_millis(20)));
+    let woken = || counter.call(limit, |c| c.wakeups);
     wait_for("the wakeup", || woken() != Ok(0));
     assert_eq!(woken(), Ok(1));
     // An event after a sleep must not get a timestamp from before the sleep.
     std::thread::sleep(Duration::from_millis(50));
     let now = plinth_reactor::clock::now();
-    assert!(counter.ask(limit, |c| c.last_event).unwrap() >= now);
+    assert!(counter.call(limit, |c| c.last_event).unwrap() >= now);
     counter.remove(limit).unwrap();
     assert_eq!(woken(), Err(ReactorCallError::Gone));
     reactor.stop();
@@ -118,7 +118,7 @@ fn full_mailbox_times_out_requests_and_accepts_cleanup_jobs() {
     }));
     assert_eq!(reports.recv(), Ok("stalled"));
     while reactor.run(|_| ()) {}
-    let ping = || reactor.ask(Duration::from_millis(10), |_| ());
+    let ping = || reactor.call(Duration::from_millis(10), |_| ());
     assert_eq!(ping(), Err(ReactorCallError::TimedOut));
     reactor.run_cleanup(move |_| report.send("cleaned up").unwrap());
     reactor.stop();

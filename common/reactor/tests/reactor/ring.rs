@@ -21,7 +21,7 @@ fn next(ring: &Ring) -> Event {
             return e;
         }
         assert!(clock::now() < deadline, "no event within 10 s");
-        ring.turn(deadline).unwrap();
+        ring.submit_and_wait(deadline).unwrap();
     }
 }
 
@@ -84,7 +84,7 @@ fn dropping_ring_with_operations_in_flight_does_not_hang() {
     let socket = Handle::new(&ring, result.unwrap());
     ring.receive(&socket, 2, RxBatch { direct: None, staging: ring.pool().get(4096) });
     ring.accept(&listener, 3);
-    ring.turn(base::Mono::ZERO).unwrap();
+    ring.submit_and_wait(base::Mono::ZERO).unwrap();
     drop((socket, listener));
     drop(ring);
 }
@@ -93,7 +93,7 @@ fn dropping_ring_with_operations_in_flight_does_not_hang() {
 fn message_wakes_ring_and_full_queue_rejects_send() {
     let ring = Ring::new().unwrap();
     let mailbox = Mailbox::new(&ring, 2);
-    let post = mailbox.post();
+    let post = mailbox.sender();
     let sender = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(50));
         post.send(1).unwrap();
@@ -102,10 +102,10 @@ fn message_wakes_ring_and_full_queue_rejects_send() {
     });
     sender.join().unwrap();
     assert!(matches!(next(&ring), Event::Woken));
-    assert_eq!((mailbox.take(), mailbox.take(), mailbox.take()), (Some(1), Some(2), None));
-    mailbox.post().send(4).unwrap();
+    assert_eq!((mailbox.try_recv(), mailbox.try_recv(), mailbox.try_recv()), (Some(1), Some(2), None));
+    mailbox.sender().send(4).unwrap();
     assert!(matches!(next(&ring), Event::Woken));
-    assert_eq!(mailbox.take(), Some(4));
+    assert_eq!(mailbox.try_recv(), Some(4));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn idle_ring_uses_no_cpu() {
     let end = clock::now() + Duration::from_secs(1);
     let mut turns = 0;
     while clock::now() < end {
-        ring.turn(end).unwrap();
+        ring.submit_and_wait(end).unwrap();
         turns += 1;
     }
     let after = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
@@ -200,7 +200,7 @@ fn unaligned_memory_is_bounced_for_a_direct_file() {
                 r.result.unwrap();
                 return r;
             }
-            ring.turn(clock::now() + Duration::from_secs(1)).unwrap();
+            ring.submit_and_wait(clock::now() + Duration::from_secs(1)).unwrap();
         }
     };
     let mut odd = Buf::zeroed(8192);
@@ -240,7 +240,7 @@ fn growth_is_detected_and_read_past_truncation_fails() {
     }
     let watch = Arc::new(Watch(0.into()));
     let weak = Arc::downgrade(&watch);
-    device.watch(weak);
+    device.watch_size(weak);
     file.as_file().set_len((2 << 20) + 100).unwrap();
     assert_eq!(device.refresh().unwrap().size_bytes, 2 << 20);
     assert_eq!(*watch.0.lock().unwrap(), 2 << 20);
@@ -302,7 +302,7 @@ fn pending_connect_can_be_cancelled() {
     rustix::net::listen(&listener, 0).unwrap();
     let address = net::local(&listener).unwrap();
     let call = |token| {
-        let handle = Handle::new(&ring, net::caller(address, None, None).unwrap());
+        let handle = Handle::new(&ring, net::client_socket(address, None, None).unwrap());
         ring.connect(&handle, token, address);
         handle
     };
@@ -311,7 +311,7 @@ fn pending_connect_can_be_cancelled() {
     let mut connected = 0;
     let mut until = clock::now() + Duration::from_millis(300);
     while clock::now() < until {
-        ring.turn(until).unwrap();
+        ring.submit_and_wait(until).unwrap();
         while let Some(event) = ring.next_event() {
             assert!(matches!(event, Event::Connected { result: Ok(()), .. }), "{event:?}");
             connected += 1;
@@ -322,7 +322,7 @@ fn pending_connect_can_be_cancelled() {
     until = clock::now() + Duration::from_secs(30);
     while connected < callers.len() {
         assert!(clock::now() < until, "canceled connection attempts did not complete");
-        ring.turn(until).unwrap();
+        ring.submit_and_wait(until).unwrap();
         while let Some(event) = ring.next_event() {
             assert!(matches!(event, Event::Connected { result: Err(_), .. }), "{event:?}");
             connected += 1;
@@ -341,7 +341,7 @@ fn aborted_connection_discards_unsent_data() {
     peer.read_exact(&mut [0; 8]).unwrap();
     peer.write_all(b"answer").unwrap();
     caller.read_exact(&mut [0; 6]).unwrap();
-    net::cut(&caller);
+    net::abort_connection(&caller);
     assert_eq!(peer.read(&mut [0; 8]).unwrap(), 0);
 
     let (mut caller, mut peer) = pair();
@@ -354,7 +354,7 @@ fn aborted_connection_discards_unsent_data() {
         }
     };
     assert_eq!(full.kind(), std::io::ErrorKind::WouldBlock);
-    net::cut(&caller);
+    net::abort_connection(&caller);
     let mut got = Vec::new();
     assert_eq!(peer.read_to_end(&mut got).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     assert!(got.len() < sent, "all {sent} bytes arrived");
@@ -376,10 +376,10 @@ fn aborted_connection_completes_pending_operations() {
     let mut sent = false;
     let wait = clock::now() + Duration::from_millis(100);
     while clock::now() < wait {
-        ring.turn(wait).unwrap();
+        ring.submit_and_wait(wait).unwrap();
         sent |= ring.next_event().is_some();
     }
-    net::cut(&*handle);
+    net::abort_connection(&*handle);
     let left = if sent { 1 } else { 2 };
     let tokens: Vec<_> = (0..left).map(|_| next(&ring).token()).collect();
     assert!(tokens.contains(&Some(1)), "{tokens:?}");

@@ -127,7 +127,8 @@ fn possible_write_loss_fails_flushes_even_after_reopen() {
     user.write(0, &[1; 1024], false).unwrap();
     assert_eq!(user.flush().unwrap_err().kind, IoErrorKind::TimedOut);
     wait_for("the disk is reported as lost", || {
-        disk.view().trouble.unwrap().ends_with("requests fail until it is back") && disk.lost().is_some()
+        disk.view().problem.unwrap().ends_with("requests fail until it is back")
+            && disk.write_loss().is_some()
     });
     drop((disk, user));
     remote::wait_closed(TEST_TIMEOUT);

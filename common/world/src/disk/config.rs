@@ -13,7 +13,7 @@ pub enum Timing {
     /// After a random time, so that requests are reordered.
     Timed(Latency),
     /// When a test releases them, in any order.
-    Held,
+    Manual,
 }
 
 /// How long a request takes.
@@ -72,7 +72,7 @@ pub enum DiscardEffect {
     /// The range reads as zeroes.
     Zeroes,
     /// The data is unchanged.
-    Nothing,
+    Unchanged,
     /// A random choice between the two for each physical block.
     Either,
 }
@@ -101,7 +101,7 @@ pub struct FaultConfig {
 
 impl FaultConfig {
     /// A disk for unit tests. It completes requests immediately and in order, and a crash empties its volatile cache.
-    pub fn calm(size_bytes: u64, block_bytes: u32) -> Self {
+    pub fn reliable(size_bytes: u64, block_bytes: u32) -> Self {
         FaultConfig {
             geometry: Geometry {
                 size_bytes,
@@ -128,7 +128,7 @@ impl FaultConfig {
             crash: CrashPolicy::Any(TearGranularity::Physical),
             early_visibility_percent: 25,
             discard: DiscardEffect::Either,
-            ..FaultConfig::calm(size_bytes, block_bytes)
+            ..FaultConfig::reliable(size_bytes, block_bytes)
         }
     }
 }
@@ -160,7 +160,7 @@ pub enum FaultEffect {
     Delay(Duration),
     /// The request is acknowledged but not executed: a write is lost, a read returns stale data (zeroes), and a flush does
     /// nothing.
-    Lose,
+    SilentDrop,
     /// The request's data is silently corrupted, by one bit in each logical block within the range.
     Corrupt,
 }
@@ -180,7 +180,7 @@ pub struct Fault {
 
 impl Fault {
     /// Creates a persistent fault that affects the whole device.
-    pub fn everywhere(on: FaultScope, effect: FaultEffect) -> Self {
+    pub fn whole_device(on: FaultScope, effect: FaultEffect) -> Self {
         Fault { on, range: 0..u64::MAX, times: None, effect }
     }
 
@@ -195,7 +195,7 @@ impl Fault {
     }
 
     /// Whether the fault affects a request.
-    pub(super) fn meets(&self, op: Op, offset: u64, len: u64) -> bool {
+    pub(super) fn affects(&self, op: Op, offset: u64, len: u64) -> bool {
         let overlaps = offset < self.range.end && self.range.start < offset.saturating_add(len);
         match self.on {
             FaultScope::Reads => matches!(op, Op::Read | Op::Map) && overlaps,
@@ -237,7 +237,7 @@ pub struct HeldOp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InFlightPolicy {
     /// Their submitters lose power too, so the requests are dropped without completion.
-    Die,
+    Drop,
     /// Their submitters survive, and the requests fail with [`IoErrorKind::Gone`].
     Fail,
 }
@@ -248,7 +248,7 @@ pub struct CrashReport {
     /// The blocks that had an unflushed version.
     pub unflushed: u64,
     /// Of those, the blocks whose newest version was persisted.
-    pub kept: u64,
+    pub persisted: u64,
     /// Of those, the blocks for which an older unflushed version was persisted.
     pub older: u64,
     /// Writes that were in flight.

@@ -111,8 +111,8 @@ impl FaultDevice {
     }
 
     /// Returns the requests in flight, oldest first.
-    pub fn held(&self) -> Vec<HeldOp> {
-        self.0.lock().held()
+    pub fn in_flight(&self) -> Vec<HeldOp> {
+        self.0.lock().in_flight()
     }
 
     /// Completes one request now. Returns false if there is no such request.
@@ -131,7 +131,7 @@ impl FaultDevice {
 
     /// Completes all requests, oldest first, and returns their number.
     pub fn release_all(&self) -> usize {
-        let held = self.held();
+        let held = self.in_flight();
         held.iter().filter(|h| self.release(h.id)).count()
     }
 
@@ -156,8 +156,8 @@ impl FaultDevice {
     }
 
     /// Returns any failure to persist data since the last call, as the kernel reports it through a second open file.
-    pub fn news(&self) -> Option<IoError> {
-        self.0.lock().news.take()
+    pub fn take_writeback_error(&self) -> Option<IoError> {
+        self.0.lock().writeback_error.take()
     }
 
     /// Removes or restores the disk. While it is removed, requests in flight and new requests fail with `Gone`, but its cache
@@ -165,7 +165,7 @@ impl FaultDevice {
     pub fn set_unplugged(&self, gone: bool) {
         {
             let mut disk = self.0.lock();
-            disk.gone = gone;
+            disk.is_gone = gone;
             if gone {
                 disk.fail_all(IoError::new(IoErrorKind::Gone));
             }
@@ -230,7 +230,7 @@ impl BlockDevice for FaultDevice {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         let id = {
             let mut disk = self.0.lock();
-            if disk.gone {
+            if disk.is_gone {
                 return Err(IoError::new(IoErrorKind::Gone));
             }
             disk.open()
@@ -243,7 +243,7 @@ impl BlockDevice for FaultDevice {
         Ok(Rc::new(FaultChannel { device: self.clone(), id, port }))
     }
 
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
         self.0.watchers.add(watcher);
     }
 }
@@ -267,7 +267,7 @@ impl ChannelRequests {
         let requests = self.requests.take();
         for (_, request) in requests {
             match in_flight {
-                InFlightPolicy::Die => request.abandon(),
+                InFlightPolicy::Drop => request.abandon(),
                 InFlightPolicy::Fail => self.completions.push(request, Err(IoError::new(IoErrorKind::Gone))),
             }
         }
@@ -287,7 +287,7 @@ impl Channel for FaultChannel {
         let shared = &self.device.0;
         let mut disk = shared.lock();
         let checked = check(&request, &disk.config.geometry, features);
-        if let Err(e) = if disk.gone { Err(IoError::new(IoErrorKind::Gone)) } else { checked } {
+        if let Err(e) = if disk.is_gone { Err(IoError::new(IoErrorKind::Gone)) } else { checked } {
             drop(disk);
             self.port.completions.push(request, Err(e));
             return;
@@ -315,6 +315,6 @@ impl Drop for FaultChannel {
         self.device.0.lock().outbox.remove(&self.id);
         // At thread exit, the table may already have been dropped, along with the entry.
         let _ = PORTS.try_with(|ports| ports.borrow_mut().remove(&(self.device.0.serial, self.id)));
-        self.port.abort_requests(InFlightPolicy::Die);
+        self.port.abort_requests(InFlightPolicy::Drop);
     }
 }

@@ -44,14 +44,14 @@ struct CachedVersion {
 /// A request's outcome, as decided at submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PlannedOutcome {
-    Do,
+    Execute,
     /// Fail. A write is executed up to this offset.
     Fail(IoError, u64),
     /// Execute a FUA write, but fail to persist it.
     FailForce(IoError),
     /// Fail to persist the data, and report the error to any one flush or FUA write.
-    FailBack(IoError),
-    Lose,
+    FailWriteback(IoError),
+    SilentDrop,
     Corrupt(u64, u64),
 }
 
@@ -64,7 +64,7 @@ struct PendingOp {
     data: Arc<[u8]>,
     plan: PlannedOutcome,
     /// The number of bytes that took effect early, and the sequence number of their versions.
-    early: Option<(u64, u64)>,
+    applied_early: Option<(u64, u64)>,
     /// For a flush: the newest version that it covers.
     covers: u64,
     due: Option<Mono>,
@@ -74,7 +74,7 @@ struct PendingOp {
 }
 
 impl PendingOp {
-    fn forces(&self) -> bool {
+    fn is_flush_or_fua(&self) -> bool {
         matches!(self.op, Op::Flush | Op::Write { fua: true })
     }
 }
@@ -101,10 +101,10 @@ pub(super) struct DiskModel {
     pending: BTreeMap<OpId, PendingOp>,
     due: BTreeSet<(Mono, OpId)>,
     faults: BTreeMap<FaultId, Fault>,
-    pub(super) gone: bool,
+    pub(super) is_gone: bool,
     pub(super) lie_on_flush: bool,
     /// The last failure to persist data, until it is queried.
-    pub(super) news: Option<IoError>,
+    pub(super) writeback_error: Option<IoError>,
     /// The open channels, with the results that they have not fetched yet.
     pub(super) outbox: BTreeMap<u64, Vec<OpOutcome>>,
     next_channel: u64,
@@ -124,9 +124,9 @@ impl DiskModel {
             pending: BTreeMap::new(),
             due: BTreeSet::new(),
             faults: BTreeMap::new(),
-            gone: false,
+            is_gone: false,
             lie_on_flush: false,
-            news: None,
+            writeback_error: None,
             outbox: BTreeMap::new(),
             next_channel: 0,
         }
@@ -159,7 +159,7 @@ impl DiskModel {
             len,
             data: data.into(),
             plan,
-            early: None,
+            applied_early: None,
             covers: self.seq,
             due: None,
             stalled,
@@ -175,7 +175,7 @@ impl DiskModel {
                 }
                 Some(d)
             }
-            Timing::Held => None,
+            Timing::Manual => None,
         };
         if let (Some(d), None) = (timed, stalled) {
             p.due = Some(self.now + d);
@@ -188,10 +188,10 @@ impl DiskModel {
 
     /// Applies the faults that affect the request.
     fn plan(&mut self, op: Op, offset: u64, len: u64) -> (PlannedOutcome, Option<FaultId>, Duration) {
-        let (mut plan, mut stalled, mut extra) = (PlannedOutcome::Do, None, Duration::ZERO);
+        let (mut plan, mut stalled, mut extra) = (PlannedOutcome::Execute, None, Duration::ZERO);
         let mut spent = Vec::new();
         for (&id, fault) in &mut self.faults {
-            if !fault.meets(op, offset, len) {
+            if !fault.affects(op, offset, len) {
                 continue;
             }
             if let Some(n) = &mut fault.times {
@@ -206,7 +206,7 @@ impl DiskModel {
             let at = fault.range.start.max(offset);
             match fault.effect {
                 FaultEffect::Fail(kind) if fault.on == FaultScope::WriteBack => {
-                    plan = PlannedOutcome::FailBack(IoError::new(kind));
+                    plan = PlannedOutcome::FailWriteback(IoError::new(kind));
                 }
                 FaultEffect::Fail(kind) if fault.on == FaultScope::Flushes && op != Op::Flush => {
                     plan = PlannedOutcome::FailForce(IoError::at(kind, at));
@@ -217,7 +217,7 @@ impl DiskModel {
                 FaultEffect::Fail(kind) => plan = PlannedOutcome::Fail(IoError::at(kind, at), at),
                 FaultEffect::Stall => stalled = Some(id),
                 FaultEffect::Delay(d) => extra += d,
-                FaultEffect::Lose => plan = PlannedOutcome::Lose,
+                FaultEffect::SilentDrop => plan = PlannedOutcome::SilentDrop,
                 FaultEffect::Corrupt => {
                     plan = PlannedOutcome::Corrupt(at, fault.range.end.min(offset.saturating_add(len)));
                 }
@@ -232,8 +232,8 @@ impl DiskModel {
     /// Lets a part of a write take effect before it completes.
     fn apply_early(&mut self, id: OpId, p: &mut PendingOp) {
         if !matches!(p.op, Op::Write { .. })
-            || p.plan != PlannedOutcome::Do
-            || self.gone
+            || p.plan != PlannedOutcome::Execute
+            || self.is_gone
             || p.due.is_none()
             || self.random.below(100) >= u64::from(self.config.early_visibility_percent)
         {
@@ -243,8 +243,8 @@ impl DiskModel {
         let units = (p.offset + p.len).div_ceil(unit) - p.offset / unit;
         let cut = ((p.offset / unit + self.random.below(units + 1)) * unit).clamp(p.offset, p.offset + p.len);
         if cut > p.offset {
-            let seq = self.put(id, p.offset, cut - p.offset, Some((&p.data, 0)));
-            p.early = Some((cut - p.offset, seq));
+            let seq = self.write_to_cache(id, p.offset, cut - p.offset, Some((&p.data, 0)));
+            p.applied_early = Some((cut - p.offset, seq));
         }
     }
 
@@ -277,7 +277,7 @@ impl DiskModel {
             p.plan = PlannedOutcome::Fail(error, p.offset);
         }
         let mut out = OpOutcome { op: id, result: Ok(()), data: Vec::new(), extents: Vec::new() };
-        if self.gone {
+        if self.is_gone {
             out.result = Err(IoError::new(IoErrorKind::Gone));
         } else {
             match p.op {
@@ -303,32 +303,32 @@ impl DiskModel {
 
     fn finish_read(&mut self, p: &PendingOp, out: &mut OpOutcome) {
         match p.plan {
-            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailBack(e) => {
+            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailWriteback(e) => {
                 out.result = Err(e);
                 return;
             }
-            PlannedOutcome::Lose => {
+            PlannedOutcome::SilentDrop => {
                 out.data = vec![0; p.len as usize];
                 return;
             }
-            PlannedOutcome::Do | PlannedOutcome::Corrupt(..) => {}
+            PlannedOutcome::Execute | PlannedOutcome::Corrupt(..) => {}
         }
         out.data = vec![0; p.len as usize];
         self.visible.read(p.offset, &mut out.data);
         if let PlannedOutcome::Corrupt(from, to) = p.plan {
-            self.flip(&mut out.data, p.offset, from, to);
+            self.flip_bits(&mut out.data, p.offset, from, to);
         }
     }
 
     fn finish_flush(&mut self, p: &PendingOp) -> Result<(), IoError> {
         match p.plan {
-            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailBack(e) => {
+            PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailWriteback(e) => {
                 let all = self.cache.keys().copied().collect::<Vec<_>>();
                 self.simulate_failed_flush(&all, e);
                 self.report_writeback_error(p.plan, e)
             }
-            PlannedOutcome::Lose => Ok(()),
-            PlannedOutcome::Do | PlannedOutcome::Corrupt(..) => {
+            PlannedOutcome::SilentDrop => Ok(()),
+            PlannedOutcome::Execute | PlannedOutcome::Corrupt(..) => {
                 if !self.lie_on_flush {
                     self.destage_all(p.covers);
                 }
@@ -339,12 +339,12 @@ impl DiskModel {
 
     fn finish_write(&mut self, id: OpId, p: &PendingOp) -> Result<(), IoError> {
         let fua = matches!(p.op, Op::Write { fua: true });
-        let (early, early_seq) = p.early.unwrap_or((0, 0));
+        let (early, early_seq) = p.applied_early.unwrap_or((0, 0));
         let (mut to, mut result) = (p.offset + p.len, Ok(()));
         let mut corrupted = None;
         match p.plan {
-            PlannedOutcome::Do | PlannedOutcome::FailForce(_) | PlannedOutcome::FailBack(_) => {}
-            PlannedOutcome::Lose => return Ok(()),
+            PlannedOutcome::Execute | PlannedOutcome::FailForce(_) | PlannedOutcome::FailWriteback(_) => {}
+            PlannedOutcome::SilentDrop => return Ok(()),
             PlannedOutcome::Fail(e, at) => {
                 let unit = self.block();
                 to = at.clamp(p.offset, to) / unit * unit;
@@ -352,7 +352,7 @@ impl DiskModel {
             }
             PlannedOutcome::Corrupt(from, to) => {
                 let mut data = p.data.to_vec();
-                self.flip(&mut data, p.offset, from, to);
+                self.flip_bits(&mut data, p.offset, from, to);
                 corrupted = Some(Arc::from(data));
             }
         }
@@ -363,14 +363,14 @@ impl DiskModel {
                 Op::Discard => self.discard(id, p.offset, to - p.offset),
                 Op::Write { .. } => {
                     let data = corrupted.as_ref().unwrap_or(&p.data);
-                    seq = self.put(id, from, to - from, Some((data, early as usize)));
+                    seq = self.write_to_cache(id, from, to - from, Some((data, early as usize)));
                 }
-                _ => seq = self.put(id, from, to - from, None),
+                _ => seq = self.write_to_cache(id, from, to - from, None),
             }
         }
         if result.is_ok() && (fua || !self.config.volatile_cache) && !self.lie_on_flush {
             let blocks: Vec<u64> = (p.offset / self.block()..to.div_ceil(self.block())).collect();
-            if let PlannedOutcome::FailForce(e) | PlannedOutcome::FailBack(e) = p.plan {
+            if let PlannedOutcome::FailForce(e) | PlannedOutcome::FailWriteback(e) = p.plan {
                 self.simulate_failed_flush(&blocks, e);
                 return self.report_writeback_error(p.plan, e);
             }
@@ -389,18 +389,18 @@ impl DiskModel {
             let n = ((at / unit + 1) * unit).min(offset + len) - at;
             let zero = match self.config.discard {
                 DiscardEffect::Zeroes => true,
-                DiscardEffect::Nothing => false,
+                DiscardEffect::Unchanged => false,
                 DiscardEffect::Either => self.random.below(2) == 0,
             };
             if zero {
-                self.put(id, at, n, None);
+                self.write_to_cache(id, at, n, None);
             }
             at += n;
         }
     }
 
     /// Writes to the cache, and returns the sequence number of the new versions.
-    fn put(&mut self, op: OpId, offset: u64, len: u64, data: Option<(&Arc<[u8]>, usize)>) -> u64 {
+    fn write_to_cache(&mut self, op: OpId, offset: u64, len: u64, data: Option<(&Arc<[u8]>, usize)>) -> u64 {
         self.seq += 1;
         let (seq, block) = (self.seq, self.block());
         match data {
@@ -456,7 +456,7 @@ impl DiskModel {
     /// Simulates a failed flush: each block either reaches the medium now or never will. Blocks with a write in flight are
     /// unchanged, because that write completes after this failure, so the next flush covers it.
     fn simulate_failed_flush(&mut self, blocks: &[u64], error: IoError) {
-        self.news = Some(error);
+        self.writeback_error = Some(error);
         for &b in blocks {
             let busy = |v: &CachedVersion| self.pending.contains_key(&v.op);
             if self.cache.get(&b).is_some_and(|versions| versions.iter().any(busy)) {
@@ -477,8 +477,9 @@ impl DiskModel {
     /// Returns the result of a request that failed to persist data. A page cache may report the error to another request in
     /// flight instead.
     fn report_writeback_error(&mut self, plan: PlannedOutcome, error: IoError) -> Result<(), IoError> {
-        let mut others: Vec<&mut PendingOp> = self.pending.values_mut().filter(|p| p.forces()).collect();
-        if others.is_empty() || !matches!(plan, PlannedOutcome::FailBack(_)) {
+        let mut others: Vec<&mut PendingOp> =
+            self.pending.values_mut().filter(|p| p.is_flush_or_fua()).collect();
+        if others.is_empty() || !matches!(plan, PlannedOutcome::FailWriteback(_)) {
             return Err(error);
         }
         let n = others.len() as u64;
@@ -497,7 +498,7 @@ impl DiskModel {
         self.visible.write(block * size, &bytes);
     }
 
-    fn flip(&mut self, data: &mut [u8], offset: u64, from: u64, to: u64) {
+    fn flip_bits(&mut self, data: &mut [u8], offset: u64, from: u64, to: u64) {
         let block = self.block() as usize;
         let at = |b: u64| (b.saturating_sub(offset) as usize).min(data.len());
         let (from, to) = (at(from), at(to));
@@ -511,7 +512,7 @@ impl DiskModel {
     pub(super) fn inject_bit_rot(&mut self, offset: u64, len: u64) {
         let mut data = vec![0; len as usize];
         self.medium.read(offset, &mut data);
-        self.flip(&mut data, offset, offset, offset + len);
+        self.flip_bits(&mut data, offset, offset, offset + len);
         self.medium.write(offset, &data);
         let block = self.block();
         for b in offset / block..(offset + len) / block {
@@ -534,7 +535,7 @@ impl DiskModel {
         let now = self.now;
         for (&op, p) in self.pending.iter_mut().filter(|(_, p)| p.stalled == Some(id)) {
             p.stalled = None;
-            if !matches!(self.config.timing, Timing::Held) {
+            if !matches!(self.config.timing, Timing::Manual) {
                 p.due = Some(now);
                 self.due.insert((now, op));
             }
@@ -547,7 +548,7 @@ impl DiskModel {
         all.into_iter().for_each(|id| self.clear(id));
     }
 
-    pub(super) fn held(&self) -> Vec<HeldOp> {
+    pub(super) fn in_flight(&self) -> Vec<HeldOp> {
         let held = |(&id, p): (&OpId, &PendingOp)| HeldOp {
             id,
             op: p.op,
@@ -583,19 +584,19 @@ impl DiskModel {
                     *fua = false;
                 }
                 let volatile = std::mem::replace(&mut self.config.volatile_cache, true);
-                if p.plan == PlannedOutcome::Do && !self.gone {
+                if p.plan == PlannedOutcome::Execute && !self.is_gone {
                     let _ = self.finish_write(id, &p);
                 }
                 self.config.volatile_cache = volatile;
             }
         }
-        self.settle(policy, &mut report);
+        self.apply_crash_policy(policy, &mut report);
         self.visible = self.medium.clone();
         report
     }
 
     /// Decides which cached versions reach the medium in a crash.
-    fn settle(&mut self, policy: CrashPolicy, report: &mut CrashReport) {
+    fn apply_crash_policy(&mut self, policy: CrashPolicy, report: &mut CrashReport) {
         let policy = match policy {
             CrashPolicy::Any(tear) => match self.random.below(6) {
                 0 => CrashPolicy::LoseAll,
@@ -641,7 +642,7 @@ impl DiskModel {
             if let Some(i) = kept {
                 write_block(&mut self.medium, block, size, real[i]);
                 if i + 1 == versions.len() {
-                    report.kept += 1;
+                    report.persisted += 1;
                 } else {
                     report.older += 1;
                 }

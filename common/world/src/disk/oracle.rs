@@ -36,7 +36,7 @@ pub struct Violation {
     /// The block number.
     pub block: u64,
     /// The block's content, or `None` if it matches no complete block that was ever written there.
-    pub found: Option<Stamp>,
+    pub actual: Option<Stamp>,
     /// The contents that would be legal.
     pub legal: Vec<Stamp>,
 }
@@ -44,7 +44,7 @@ pub struct Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "block {} holds ", self.block)?;
-        match self.found {
+        match self.actual {
             Some(s) => write!(f, "version {}", s.0)?,
             None => write!(f, "bytes that were never written there")?,
         }
@@ -61,13 +61,13 @@ struct WriteRecord {
     submitted_at: u64,
     completed_at: Option<u64>,
     /// Whether the write completed successfully.
-    good: bool,
+    succeeded: bool,
     /// Whether the write is certain to have happened.
-    sure: bool,
+    is_certain: bool,
     /// The time since which the write is durable: the flush's completion, or 0 for a FUA write.
     hard: Option<u64>,
     /// Whether a flush has failed since the write was submitted.
-    doubt: bool,
+    in_doubt: bool,
 }
 
 impl WriteRecord {
@@ -76,8 +76,8 @@ impl WriteRecord {
     fn mark_in_doubt(&mut self, submitted_at: u64, strict: bool) {
         if self.hard.is_none_or(|since| since > submitted_at && !strict) {
             self.hard = None;
-            self.doubt = true;
-            self.sure = false;
+            self.in_doubt = true;
+            self.is_certain = false;
         }
     }
 }
@@ -103,7 +103,7 @@ impl BlockHistory {
             Some(i) => self.writes[i].completed_at,
         };
         let Some(until) = until else { return false };
-        self.writes.iter().any(|w| w.sure && w.submitted_at > until && by(w))
+        self.writes.iter().any(|w| w.is_certain && w.submitted_at > until && by(w))
     }
 
     fn candidates(&self, by: impl Fn(&WriteRecord) -> bool + Copy) -> Vec<Stamp> {
@@ -148,7 +148,7 @@ pub struct Oracle {
     flushes: BTreeMap<u64, u64>,
     strict: bool,
     /// The blocks with a write that is not durable, or that became durable only recently.
-    soft: BTreeSet<u64>,
+    unsettled_blocks: BTreeSet<u64>,
 }
 
 impl Oracle {
@@ -167,7 +167,7 @@ impl Oracle {
             reads: BTreeMap::new(),
             flushes: BTreeMap::new(),
             strict: false,
-            soft: BTreeSet::new(),
+            unsettled_blocks: BTreeSet::new(),
         }
     }
 
@@ -215,13 +215,13 @@ impl Oracle {
                 stamp,
                 submitted_at,
                 completed_at: None,
-                good: false,
-                sure: false,
+                succeeded: false,
+                is_certain: false,
                 hard: None,
-                doubt: false,
+                in_doubt: false,
             };
             self.blocks.entry(b).or_default().writes.push(w);
-            self.soft.insert(b);
+            self.unsettled_blocks.insert(b);
         }
         self.writes.insert(token, (blocks, fua, submitted_at));
         WriteToken(token)
@@ -237,9 +237,9 @@ impl Oracle {
             for w in &mut h.writes {
                 if w.token == token.0 {
                     w.completed_at = Some(now);
-                    w.good = ok;
+                    w.succeeded = ok;
                     w.hard = (ok && fua).then_some(0);
-                    w.sure = w.hard.is_some() || (ok && !w.doubt);
+                    w.is_certain = w.hard.is_some() || (ok && !w.in_doubt);
                 } else if !ok && fua {
                     w.mark_in_doubt(submitted_at, self.strict);
                 }
@@ -271,12 +271,12 @@ impl Oracle {
     }
 
     /// Marks all non-durable writes as in doubt, because their writers were told that they may be lost.
-    pub fn doubt(&mut self) {
+    pub fn mark_all_in_doubt(&mut self) {
         let now = self.tick();
         for h in self.blocks.values_mut() {
             for w in &mut h.writes {
                 w.mark_in_doubt(now, false);
-                w.good &= w.hard.is_some();
+                w.succeeded &= w.hard.is_some();
             }
         }
     }
@@ -292,15 +292,15 @@ impl Oracle {
         let Some(submitted_at) = self.flushes.remove(&token.0) else { return };
         let oldest = self.oldest();
         let (blocks, strict) = (&mut self.blocks, self.strict);
-        self.soft.retain(|b| {
+        self.unsettled_blocks.retain(|b| {
             let Some(h) = blocks.get_mut(b) else { return false };
             for w in &mut h.writes {
                 if ok
-                    && (w.sure || (strict && w.good))
+                    && (w.is_certain || (strict && w.succeeded))
                     && w.hard.is_none()
                     && w.completed_at.is_some_and(|t| t < submitted_at)
                 {
-                    (w.hard, w.sure, w.doubt) = (Some(now), true, false);
+                    (w.hard, w.is_certain, w.in_doubt) = (Some(now), true, false);
                 } else if !ok {
                     w.mark_in_doubt(submitted_at, strict);
                 }
@@ -330,7 +330,7 @@ impl Oracle {
             let h = self.blocks.entry(block).or_default();
             let legal = h.candidates(|w| w.completed_at.is_some_and(|t| t < submitted_at));
             let Some(stamp) = found.filter(|s| legal.contains(s)) else {
-                return Err(Violation { block, found, legal });
+                return Err(Violation { block, actual: found, legal });
             };
             if h.writes.is_empty() {
                 // Nothing was written since the crash, so the observed content is now the only legal one.
@@ -346,7 +346,7 @@ impl Oracle {
         tokens.into_iter().for_each(|t| self.write_done(WriteToken(t), false));
         self.reads.clear();
         self.flushes.clear();
-        self.soft.clear();
+        self.unsettled_blocks.clear();
         for h in self.blocks.values_mut() {
             h.base = h.candidates(|w| w.hard.is_some());
             h.writes.clear();
@@ -361,7 +361,7 @@ impl Oracle {
     /// Checks the content of `block` after a crash.
     pub fn check_after_crash(&self, block: u64, bytes: &[u8]) -> Result<Stamp, Violation> {
         let (found, legal) = (stamp_of(block, bytes), self.after_crash(block));
-        found.filter(|s| legal.contains(s)).ok_or(Violation { block, found, legal })
+        found.filter(|s| legal.contains(s)).ok_or(Violation { block, actual: found, legal })
     }
 
     /// Returns the submission time of the oldest read, flush or FUA write in flight.

@@ -79,13 +79,13 @@ fn bufs(bytes: &[u8]) -> Bufs {
     std::iter::once(Buf::copy_of(bytes)).collect()
 }
 
-fn calm() -> FaultDevice {
-    FaultDevice::new(FaultConfig::calm(1 << 20, BLOCK_BYTES as u32))
+fn reliable_device() -> FaultDevice {
+    FaultDevice::new(FaultConfig::reliable(1 << 20, BLOCK_BYTES as u32))
 }
 
 #[test]
 fn crash_loses_unflushed_writes() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
     n.write(1, 1, false).unwrap();
     n.flush().unwrap();
@@ -94,16 +94,16 @@ fn crash_loses_unflushed_writes() {
     n.write(3, 4, false).unwrap();
     assert_eq!((n.read(1), n.read(2), n.read(3)), (Ok(2), Ok(3), Ok(4)));
     assert_eq!(d.unflushed_blocks(), 2);
-    let report = d.crash(InFlightPolicy::Die);
-    assert_eq!((report.unflushed, report.kept, report.older), (2, 0, 0));
+    let report = d.crash(InFlightPolicy::Drop);
+    assert_eq!((report.unflushed, report.persisted, report.older), (2, 0, 0));
     assert_eq!((n.read(1), n.read(2), n.read(3)), (Ok(1), Ok(3), Ok(0)));
 }
 
 #[test]
 fn crash_may_persist_in_flight_writes() {
     let d = FaultDevice::new(FaultConfig {
-        timing: Timing::Held,
-        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+        timing: Timing::Manual,
+        ..FaultConfig::reliable(1 << 20, BLOCK_BYTES as u32)
     });
     let n = Node::new(&d);
     n.submit(0, Request::write(0, bufs(&[7; BLOCK_BYTES as usize]), false));
@@ -117,14 +117,14 @@ fn crash_may_persist_in_flight_writes() {
 #[test]
 fn held_requests_complete_in_release_order() {
     let d = FaultDevice::new(FaultConfig {
-        timing: Timing::Held,
-        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+        timing: Timing::Manual,
+        ..FaultConfig::reliable(1 << 20, BLOCK_BYTES as u32)
     });
     let (a, b) = (Node::new(&d), Node::new(&d));
     a.submit(10, Request::write(0, bufs(&[1; BLOCK_BYTES as usize]), false));
     b.submit(20, Request::write(0, bufs(&[2; BLOCK_BYTES as usize]), false));
     a.submit(30, Request::flush());
-    let held = d.held();
+    let held = d.in_flight();
     assert_eq!(held.iter().map(|h| h.channel).collect::<Vec<_>>(), [0, 1, 0]);
     assert!(a.done().is_empty() && d.next_due().is_none());
     // The flush was submitted before either write completed, so it covers neither.
@@ -153,10 +153,10 @@ fn requests_are_reordered_in_virtual_time() {
 
 #[test]
 fn injected_errors_honor_range_and_count() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
     let bad = d.inject(
-        Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium))
+        Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium))
             .within(BLOCK_BYTES..2 * BLOCK_BYTES),
     );
     assert_eq!((n.read(0), n.read(1), n.read(2)), (Ok(0), Err(IoErrorKind::Medium), Ok(0)));
@@ -164,7 +164,7 @@ fn injected_errors_honor_range_and_count() {
     assert_eq!(r.result, Err(IoError::at(IoErrorKind::Medium, BLOCK_BYTES)));
     d.clear(bad);
     assert_eq!(n.read(1), Ok(0));
-    d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::NoSpace)).times(2));
+    d.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::NoSpace)).times(2));
     assert_eq!(n.write(0, 1, false), Err(IoErrorKind::NoSpace));
     assert_eq!(n.write(0, 1, false), Err(IoErrorKind::NoSpace));
     assert_eq!(n.write(0, 1, false), Ok(()));
@@ -172,10 +172,10 @@ fn injected_errors_honor_range_and_count() {
 
 #[test]
 fn failed_write_may_be_applied_up_to_faulty_block() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
     d.inject(
-        Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium))
+        Fault::whole_device(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium))
             .within(2 * BLOCK_BYTES..3 * BLOCK_BYTES),
     );
     assert!(n.run(Request::write(0, bufs(&[5; 4 * BLOCK_BYTES as usize]), false)).result.is_err());
@@ -184,26 +184,26 @@ fn failed_write_may_be_applied_up_to_faulty_block() {
 
 #[test]
 fn failed_flush_loses_writes_although_next_flush_succeeds() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
     (0..64).for_each(|b| n.write(b, 9, false).unwrap());
-    d.inject(Fault::everywhere(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+    d.inject(Fault::whole_device(FaultScope::Flushes, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
     assert_eq!(n.flush(), Err(IoErrorKind::Medium));
     assert_eq!(n.flush(), Ok(()));
     assert!((0..64).all(|b| n.read(b) == Ok(9)), "the cache must still hold the blocks");
-    d.crash_with(CrashPolicy::KeepAll, InFlightPolicy::Die);
+    d.crash_with(CrashPolicy::KeepAll, InFlightPolicy::Drop);
     let kept = (0..64).filter(|&b| n.read(b) == Ok(9)).count();
     assert!(kept > 0 && kept < 64, "{kept} of 64 blocks survived");
 }
 
 #[test]
 fn stall_holds_request_until_cleared() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
-    let stall = d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(1));
+    let stall = d.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall).times(1));
     n.submit(1, Request::write(0, bufs(&[1; BLOCK_BYTES as usize]), false));
     assert_eq!(n.write(1, 2, false), Ok(()), "only the first write is stalled");
-    assert_eq!(d.held().len(), 1);
+    assert_eq!(d.in_flight().len(), 1);
     d.clear(stall);
     d.advance(Mono::ZERO);
     assert_eq!(n.done()[0].0, 1);
@@ -213,8 +213,8 @@ fn stall_holds_request_until_cleared() {
 #[test]
 fn removed_disk_fails_all_requests_until_restored() {
     let d = FaultDevice::new(FaultConfig {
-        timing: Timing::Held,
-        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+        timing: Timing::Manual,
+        ..FaultConfig::reliable(1 << 20, BLOCK_BYTES as u32)
     });
     let n = Node::new(&d);
     n.submit(1, Request::flush());
@@ -230,16 +230,16 @@ fn removed_disk_fails_all_requests_until_restored() {
 
 #[test]
 fn silent_faults_corrupt_data_without_error() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
     n.write(0, 1, true).unwrap();
     d.inject_bit_rot(0, BLOCK_BYTES);
     let r = n.run(Request::read(0, bufs(&[0; BLOCK_BYTES as usize])));
     assert!(r.result.is_ok());
     assert_eq!(r.bufs[0].iter().map(|b| (b ^ 1).count_ones()).sum::<u32>(), 1, "exactly one bit is flipped");
-    d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Lose).times(1));
+    d.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::SilentDrop).times(1));
     assert_eq!((n.write(1, 7, true), n.read(1)), (Ok(()), Ok(0)));
-    d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Corrupt).times(1));
+    d.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Corrupt).times(1));
     let r = n.run(Request::write(2 * BLOCK_BYTES, bufs(&[0; 2 * BLOCK_BYTES as usize]), true));
     assert!(r.result.is_ok());
     let mut medium = [0; 2 * BLOCK_BYTES as usize];
@@ -253,18 +253,18 @@ fn silent_faults_corrupt_data_without_error() {
 
 #[test]
 fn ignored_flush_loses_data_on_crash() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
     d.lie_on_flush(true);
     n.write(0, 1, true).unwrap();
     n.flush().unwrap();
-    d.crash(InFlightPolicy::Die);
+    d.crash(InFlightPolicy::Drop);
     assert_eq!(n.read(0), Ok(0));
 }
 
 #[test]
 fn discard_and_write_zeroes_are_mapped_as_holes() {
-    let d = calm();
+    let d = reliable_device();
     let n = Node::new(&d);
     assert!(n.run(Request::write(0, bufs(&[1; 16384]), true)).result.is_ok());
     assert!(n.run(Request::new(Op::Discard, 4096, 4096)).result.is_ok());
@@ -275,15 +275,15 @@ fn discard_and_write_zeroes_are_mapped_as_holes() {
         map.iter().map(|e| (e.len, e.state)).collect::<Vec<_>>(),
         [(4096, Mapped), (8192, Hole), (4096, Mapped)]
     );
-    d.crash(InFlightPolicy::Die);
+    d.crash(InFlightPolicy::Drop);
     assert_eq!(n.read(8), Ok(1), "a discard is volatile like any other write");
 }
 
 #[test]
 fn requests_of_dropped_channel_execute_without_completion() {
     let d = FaultDevice::new(FaultConfig {
-        timing: Timing::Held,
-        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+        timing: Timing::Manual,
+        ..FaultConfig::reliable(1 << 20, BLOCK_BYTES as u32)
     });
     let (a, b) = (Node::new(&d), Node::new(&d));
     a.submit(1, Request::write(0, bufs(&[6; BLOCK_BYTES as usize]), false));
@@ -300,7 +300,7 @@ fn requests_of_dropped_channel_execute_without_completion() {
 fn writes_tear_only_at_configured_granularity() {
     let config = FaultConfig {
         crash: CrashPolicy::AnyOrder(TearGranularity::Physical),
-        ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
+        ..FaultConfig::reliable(1 << 20, BLOCK_BYTES as u32)
     };
     let (mut torn, mut logical) = (0, 0);
     for seed in 0..200 {
@@ -308,7 +308,7 @@ fn writes_tear_only_at_configured_granularity() {
             let d = FaultDevice::new(FaultConfig { seed, crash: CrashPolicy::AnyOrder(tear), ..config });
             let n = Node::new(&d);
             assert!(n.run(Request::write(0, bufs(&[1; 16384]), false)).result.is_ok());
-            d.crash(InFlightPolicy::Die);
+            d.crash(InFlightPolicy::Drop);
             let blocks: Vec<u8> = (0..32).map(|b| n.read(b).unwrap()).collect();
             let whole = |n: usize| blocks.chunks(n).all(|c| c.iter().all(|b| *b == c[0]));
             match tear {
@@ -331,7 +331,7 @@ fn writes_tear_only_at_configured_granularity() {
 struct Workload {
     device: FaultDevice,
     /// If set, the nodes access the disk through [`WriteLossTracker`]. The value says whether the disk reports writeback errors to it.
-    guarded: Option<bool>,
+    loss_tracking: Option<bool>,
     nodes: Vec<Node>,
     oracle: Oracle,
     random: SeededRandom,
@@ -356,7 +356,7 @@ impl Workload {
         Workload {
             nodes: (0..2).map(|_| Node::new(&device)).collect(),
             device,
-            guarded: None,
+            loss_tracking: None,
             oracle: Oracle::new(BLOCK_BYTES as usize),
             random: SeededRandom::new(config.seed),
             now: Mono::ZERO,
@@ -370,19 +370,19 @@ impl Workload {
     fn guarded(config: FaultConfig, reports_errors: bool) -> Self {
         let mut w = Workload::new(config);
         w.oracle = w.oracle.strict();
-        w.guarded = Some(reports_errors);
+        w.loss_tracking = Some(reports_errors);
         w.guard();
         w
     }
 
     /// Reopens the device through a new loss tracker.
     fn guard(&mut self) {
-        let Some(reports_errors) = self.guarded else { return };
+        let Some(reports_errors) = self.loss_tracking else { return };
         let losses = Arc::new(WriteLossTracker::default());
         for node in &mut self.nodes {
             let device = self.device.clone();
             let error_check: Option<WritebackErrorCheck> =
-                if reports_errors { Some(Box::new(move || device.news())) } else { None };
+                if reports_errors { Some(Box::new(move || device.take_writeback_error())) } else { None };
             let below = self.device.open(&node.context).unwrap();
             node.channel = losses.guard(below, self.device.features().volatile_cache, error_check);
         }
@@ -406,7 +406,7 @@ impl Workload {
                 (PendingKind::Read(self.oracle.read(r)), Request::read(offset, bufs(&vec![0; len as usize])))
             }
             12..14 => (PendingKind::Flush(self.oracle.flush()), Request::flush()),
-            14 if self.guarded.is_none() => {
+            14 if self.loss_tracking.is_none() => {
                 (PendingKind::Discard(self.oracle.zero(r)), Request::new(Op::Discard, offset, len))
             }
             _ => (
@@ -420,7 +420,7 @@ impl Workload {
         self.next += 1;
     }
 
-    fn take(&mut self) -> Result<(), Violation> {
+    fn process_completions(&mut self) -> Result<(), Violation> {
         let mut done: Vec<_> = self.nodes.iter().flat_map(Node::done).collect();
         // Reads that complete together with a failed flush can see its evictions, so process the failures first.
         done.sort_by_key(|(_, r)| (r.result.is_ok(), r.op == Op::Read));
@@ -439,7 +439,7 @@ impl Workload {
     }
 
     fn crash(&mut self) -> Result<(), Violation> {
-        self.device.crash(InFlightPolicy::Die);
+        self.device.crash(InFlightPolicy::Drop);
         self.waiting.clear();
         let mut medium = vec![0; (BLOCKS * BLOCK_BYTES) as usize];
         self.device.medium(0, &mut medium);
@@ -456,7 +456,7 @@ impl Workload {
         for _ in 0..steps {
             match self.random.below(100) {
                 0..2 => {
-                    self.take()?;
+                    self.process_completions()?;
                     self.crash()?;
                 }
                 2..4 if faults => {
@@ -467,7 +467,7 @@ impl Workload {
                         FaultScope::All,
                         FaultScope::WriteBack,
                     ];
-                    let on = on[self.random.below(if self.guarded.is_some() { 5 } else { 4 }) as usize];
+                    let on = on[self.random.below(if self.loss_tracking.is_some() { 5 } else { 4 }) as usize];
                     let effect = [
                         FaultEffect::Fail(IoErrorKind::Medium),
                         FaultEffect::Fail(IoErrorKind::NoSpace),
@@ -477,7 +477,7 @@ impl Workload {
                     let r = self.range();
                     let times = 1 + self.random.below(4) as u32;
                     self.device.inject(
-                        Fault::everywhere(on, effect)
+                        Fault::whole_device(on, effect)
                             .within(r.start * BLOCK_BYTES..r.end * BLOCK_BYTES)
                             .times(times),
                     );
@@ -487,7 +487,7 @@ impl Workload {
                 _ => {
                     self.now = self.now + Duration::from_micros(self.random.below(200));
                     self.device.advance(self.now);
-                    self.take()?;
+                    self.process_completions()?;
                 }
             }
         }
@@ -528,7 +528,7 @@ fn guard_keeps_flushes_durable_on_disk_that_forgets_errors() {
 }
 
 /// Returns the number of seeds, out of 100, for which the oracle finds a violation.
-fn found(prepare: impl Fn(&FaultDevice)) -> usize {
+fn count_violating_seeds(prepare: impl Fn(&FaultDevice)) -> usize {
     let one = |seed| {
         let mut w = Workload::new(FaultConfig::harsh(BLOCKS * BLOCK_BYTES, BLOCK_BYTES as u32, seed));
         prepare(&w.device);
@@ -543,12 +543,32 @@ fn inject(device: &FaultDevice, fault: Fault) {
 
 #[test]
 fn oracle_detects_ignored_flushes_lost_writes_and_corruption() {
-    assert_eq!(found(|_| {}), 0);
-    assert!(found(|d| d.lie_on_flush(true)) > 80);
-    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Writes, FaultEffect::Lose).times(3))) > 50);
-    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Writes, FaultEffect::Corrupt).times(3))) > 50);
-    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Reads, FaultEffect::Corrupt).times(1))) > 80);
-    assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Flushes, FaultEffect::Lose))) > 40);
+    assert_eq!(count_violating_seeds(|_| {}), 0);
+    assert!(count_violating_seeds(|d| d.lie_on_flush(true)) > 80);
+    assert!(
+        count_violating_seeds(|d| inject(
+            d,
+            Fault::whole_device(FaultScope::Writes, FaultEffect::SilentDrop).times(3)
+        )) > 50
+    );
+    assert!(
+        count_violating_seeds(|d| inject(
+            d,
+            Fault::whole_device(FaultScope::Writes, FaultEffect::Corrupt).times(3)
+        )) > 50
+    );
+    assert!(
+        count_violating_seeds(|d| inject(
+            d,
+            Fault::whole_device(FaultScope::Reads, FaultEffect::Corrupt).times(1)
+        )) > 80
+    );
+    assert!(
+        count_violating_seeds(|d| inject(
+            d,
+            Fault::whole_device(FaultScope::Flushes, FaultEffect::SilentDrop)
+        )) > 40
+    );
 }
 
 #[test]
@@ -559,7 +579,7 @@ fn oracle_flags_read_of_refused_write() {
     let r = o.read(0..1);
     assert_eq!(
         o.read_done(r, &data),
-        Err(Violation { block: 0, found: Some(Stamp(1)), legal: vec![Stamp(0)] })
+        Err(Violation { block: 0, actual: Some(Stamp(1)), legal: vec![Stamp(0)] })
     );
     let f = o.flush();
     o.flush_lost(f);
@@ -580,7 +600,7 @@ fn oracle_prunes_superseded_versions() {
 
 #[test]
 fn device_is_shared_between_threads() {
-    let d = calm();
+    let d = reliable_device();
     let other = d.clone();
     std::thread::scope(|s| {
         s.spawn(move || {

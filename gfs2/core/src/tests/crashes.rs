@@ -40,18 +40,18 @@ struct VolatileDiskState {
     bytes: SparseBytes,
     loose: Vec<(u64, [u8; SECTOR])>,
     /// The number of writes and flushes left before the power cut.
-    left: u64,
+    ops_until_power_cut: u64,
     mutation: Option<Mutation>,
 }
 
 impl VolatileDiskState {
     fn tick(&mut self) -> Result<(), IoError> {
-        self.left = self.left.checked_sub(1).ok_or(block::IoErrorKind::Gone)?;
+        self.ops_until_power_cut = self.ops_until_power_cut.checked_sub(1).ok_or(block::IoErrorKind::Gone)?;
         Ok(())
     }
 
     /// Simulates the power cut: a random subset of the unflushed sectors is persisted.
-    fn cut(&mut self, random: &mut SeededRandom) {
+    fn cut_power(&mut self, random: &mut SeededRandom) {
         let chance = random.below(5);
         for (at, sector) in std::mem::take(&mut self.loose) {
             if random.below(4) < chance {
@@ -119,20 +119,20 @@ fn copy(from: &mut MemoryDisk) -> SparseBytes {
 }
 
 /// Runs random operations until the power cut, then checks the disk.
-fn cut_off(seed: u64, mutation: Mutation) {
+fn run_until_power_cut(seed: u64, mutation: Mutation) {
     let mut random = SeededRandom::new(seed);
-    let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
+    let mut start = make_fs(13, [512, 4096][random.below(2) as usize], 1);
     let bytes = copy(&mut start);
     let storage = RefCell::new(VolatileDiskState {
         bytes,
         loose: Vec::new(),
-        left: u64::MAX,
+        ops_until_power_cut: u64::MAX,
         mutation: Some(mutation),
     });
     let disk = VolatileDisk { size: start.0, now: start.1, medium: &storage };
     let mut mount = mounted(disk);
     let mut model = Model::new(root(&mount));
-    storage.borrow_mut().left = random.below(3000);
+    storage.borrow_mut().ops_until_power_cut = random.below(3000);
     // The state at the last sync and after each later operation. The recovered file system must match one of them.
     let mut states = vec![model.clone()];
     loop {
@@ -142,7 +142,7 @@ fn cut_off(seed: u64, mutation: Mutation) {
             break;
         }
         if mutation == Mutation::Hasty {
-            mount.fs.store.held.clear();
+            mount.fs.store.pending_free.clear();
         }
         if random.below(10) == 0 {
             if mount.sync().is_err() {
@@ -153,18 +153,18 @@ fn cut_off(seed: u64, mutation: Mutation) {
         }
     }
     drop(mount);
-    look_at(start.0, storage.into_inner(), &mut random, &states, &model);
+    check_after_power_cut(start.0, storage.into_inner(), &mut random, &states, &model);
 }
 
 /// Cuts power and checks that, after journal replay, the file system is consistent and matches one of `states`.
-fn look_at(
+fn check_after_power_cut(
     size: u64,
     mut storage: VolatileDiskState,
     random: &mut SeededRandom,
     states: &[Model],
     last: &Model,
 ) {
-    storage.cut(random);
+    storage.cut_power(random);
     let mut disk = (size, storage.bytes);
     let report = checked(&mut disk);
     assert_eq!(report.faults, []);
@@ -193,13 +193,17 @@ fn meanwhile(
 /// Continues to run operations while commits and checkpoints are in flight.
 fn overlapping(seed: u64) {
     let mut random = SeededRandom::new(seed);
-    let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
+    let mut start = make_fs(13, [512, 4096][random.below(2) as usize], 1);
     let bytes = copy(&mut start);
-    let storage =
-        RefCell::new(VolatileDiskState { bytes, loose: Vec::new(), left: u64::MAX, mutation: None });
+    let storage = RefCell::new(VolatileDiskState {
+        bytes,
+        loose: Vec::new(),
+        ops_until_power_cut: u64::MAX,
+        mutation: None,
+    });
     let mut mount = mounted(VolatileDisk { size: start.0, now: start.1, medium: &storage });
     let mut model = Model::new(root(&mount));
-    storage.borrow_mut().left = random.below(2000);
+    storage.borrow_mut().ops_until_power_cut = random.below(2000);
     let mut rounds = random.below(60);
     let mut states = vec![model.clone()];
     // Files with data writes in flight.
@@ -244,7 +248,7 @@ fn overlapping(seed: u64) {
     }
     model.written.extend(unsure);
     drop(mount);
-    look_at(start.0, storage.into_inner(), &mut random, &states, &model);
+    check_after_power_cut(start.0, storage.into_inner(), &mut random, &states, &model);
 }
 
 #[test]
@@ -254,13 +258,13 @@ fn operations_continue_during_commits() {
 
 #[test]
 fn synced_data_survives_power_cut() {
-    each_seed(25, |seed| cut_off(seed, Mutation::None));
+    each_seed(25, |seed| run_until_power_cut(seed, Mutation::None));
 }
 
 #[test]
 fn simulator_detects_every_mutation() {
     for mutation in [Mutation::Careless, Mutation::Reviving, Mutation::Hasty] {
-        let noticed = (0..200).find(|seed| catch_panic(|| cut_off(*seed, mutation)).is_err());
+        let noticed = (0..200).find(|seed| catch_panic(|| run_until_power_cut(*seed, mutation)).is_err());
         assert!(noticed.is_some(), "{mutation:?}");
     }
 }

@@ -19,7 +19,7 @@ const DIRECTORY: u32 = 0o40_755;
 const FILE: u32 = 0o100_644;
 
 /// Creates a file system in memory.
-fn made(mib: u64, block_bytes: u32, journals: u32) -> MemoryDisk {
+fn make_fs(mib: u64, block_bytes: u32, journals: u32) -> MemoryDisk {
     let mut disk = (mib << 20, SparseBytes::default());
     let plan = MkfsPlan::new(disk.0, Wishes { block_bytes, journals, ..Wishes::default() }).unwrap();
     plan.write(&mut disk, &mut |_| ()).unwrap();

@@ -28,7 +28,7 @@ pub(super) struct ModelInode {
 }
 
 impl ModelInode {
-    fn cut(&mut self, from: u64, to: u64) {
+    fn zero_range(&mut self, from: u64, to: u64) {
         for (base_offset, content) in DATA_OFFSETS.iter().zip(&mut self.content) {
             let range = |at: u64| at.saturating_sub(*base_offset).min(LENGTH * 2) as usize;
             Rc::make_mut(content)[range(from)..range(to)].fill(0);
@@ -51,7 +51,7 @@ impl Model {
         Model { root, nodes: BTreeMap::from([(root, node)]), written: BTreeSet::new() }
     }
 
-    fn some(&self, random: &mut SeededRandom, directory: bool) -> Option<u64> {
+    fn random_inode(&self, random: &mut SeededRandom, directory: bool) -> Option<u64> {
         let all = self.nodes.iter().filter(|(_, node)| is_directory(node.mode) == directory);
         let all: Vec<u64> = all.map(|(at, _)| *at).collect();
         (!all.is_empty()).then(|| all[random.below(all.len() as u64) as usize])
@@ -83,12 +83,12 @@ pub(super) fn step<D: Disk>(
     model: &mut Model,
     random: &mut SeededRandom,
 ) -> Result<(), BlockingOpError> {
-    let directory = model.some(random, true).unwrap();
+    let directory = model.random_inode(random, true).unwrap();
     match random.below(20) {
-        0..5 => made_or_not(mount, model, random, directory),
+        0..5 => try_create(mount, model, random, directory),
         5..7 => removed(mount, model, random, directory),
         7 | 8 => renamed(mount, model, random, directory),
-        _ => match model.some(random, false) {
+        _ => match model.random_inode(random, false) {
             Some(file) => changed(mount, model, random, (directory, file)),
             None => Ok(()),
         },
@@ -103,7 +103,7 @@ fn io<T>(result: Result<T, BlockingOpError>) -> Result<Result<T, UserError>, Blo
     }
 }
 
-fn made_or_not<D: Disk>(
+fn try_create<D: Disk>(
     mount: &mut BlockingMount<D>,
     model: &mut Model,
     random: &mut SeededRandom,
@@ -155,7 +155,7 @@ fn renamed<D: Disk>(
     random: &mut SeededRandom,
     from: u64,
 ) -> Result<(), BlockingOpError> {
-    let (to, old, new) = (model.some(random, true).unwrap(), name(random), name(random));
+    let (to, old, new) = (model.random_inode(random, true).unwrap(), name(random), name(random));
     let exchange = random.below(3) == 0;
     let taken = if exchange { RenameMode::Exchange } else { RenameMode::Replace };
     let rename = |change: &mut FsChange<'_>| namespace::rename(change, (from, &old), (to, &new), taken);
@@ -196,8 +196,8 @@ fn changed<D: Disk>(
         0 => {
             let size = if random.below(3) == 0 { start % 5000 } else { offset };
             if io(mount.change(&[], |change| file_data::truncate(change, at, size)))?.is_ok() {
-                mount.until_done(|change| file_data::go_on(change, at))?;
-                node.cut(size, u64::MAX);
+                mount.until_done(|change| file_data::continue_truncate(change, at))?;
+                node.zero_range(size, u64::MAX);
                 node.size = size;
             }
         }
@@ -206,7 +206,7 @@ fn changed<D: Disk>(
             while !is_done {
                 is_done = mount.change(&[], |change| file_data::punch(change, at, offset, length))?;
             }
-            node.cut(offset, end);
+            node.zero_range(offset, end);
         }
         2 => {
             let mut next = Some(offset);
@@ -251,7 +251,7 @@ fn changed<D: Disk>(
                 let existing = mount.read(at, offset, length as usize)?;
                 Rc::make_mut(&mut node.content[which])[start as usize..start as usize + existing.len()]
                     .copy_from_slice(&existing);
-                node.size = mount.look(|view| view.inode(at))?.size;
+                node.size = mount.run_read_only(|view| view.inode(at))?.size;
             }
         }
     }
@@ -271,12 +271,12 @@ pub(super) fn compare<D: Disk>(
     let mut todo = vec![model.root];
     while let Some(at) = todo.pop() {
         let node = &model.nodes[&at];
-        let inode = mount.look(|view| view.inode(at)).map_err(|failure| failure.to_string())?;
+        let inode = mount.run_read_only(|view| view.inode(at)).map_err(|failure| failure.to_string())?;
         same(&(inode.mode, inode.uid), &(node.mode, node.uid), "mode and owner", at)?;
-        let names = mount.look(|view| xattr::list(view, at)).unwrap();
+        let names = mount.run_read_only(|view| xattr::list(view, at)).unwrap();
         same(&names.len(), &node.attributes.len(), "attributes", at)?;
         for (name, value) in &node.attributes {
-            let found = mount.look(|view| xattr::get(view, at, name));
+            let found = mount.run_read_only(|view| xattr::get(view, at, name));
             same(&found.as_ref(), &Ok(value), "an attribute", at)?;
         }
         if !is_directory(node.mode) {
@@ -290,7 +290,7 @@ pub(super) fn compare<D: Disk>(
             }
             continue;
         }
-        let found = mount.look(|view| directory::read(view, at, 0, usize::MAX)).unwrap();
+        let found = mount.run_read_only(|view| directory::read(view, at, 0, usize::MAX)).unwrap();
         let found = found.into_iter().filter(|named| named.name != b"." && named.name != b"..");
         let found: BTreeMap<_, _> = found.map(|named| (named.name, named.inum.addr)).collect();
         same(&found, &node.names, "names", at)?;
@@ -304,7 +304,7 @@ fn random_operations_match_model() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
         let block_bytes = [512, 1024, 4096][random.below(3) as usize];
-        let mut mount = mounted(made([12, 16, 40][random.below(3) as usize], block_bytes, 1));
+        let mut mount = mounted(make_fs([12, 16, 40][random.below(3) as usize], block_bytes, 1));
         let mut model = Model::new(root(&mount));
         for _ in 0..8 {
             for _ in 0..random.below(120) {
@@ -323,10 +323,10 @@ fn random_operations_match_model() {
             mount = mounted(disk);
             assert_eq!(compare(&mut mount, &model, &BTreeSet::new()), Ok(()));
             for (owner, blocks) in report.usage {
-                let quota = mount.look(|view| quota::of(view, owner)).unwrap();
+                let quota = mount.run_read_only(|view| quota::of(view, owner)).unwrap();
                 assert_eq!(quota.value, blocks as i64, "{owner:?}");
             }
-            assert_eq!(mount.look(|view| quota::of(view, Owner::User(99))).unwrap().value, 0);
+            assert_eq!(mount.run_read_only(|view| quota::of(view, Owner::User(99))).unwrap().value, 0);
         }
     });
 }

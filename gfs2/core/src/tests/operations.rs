@@ -11,12 +11,12 @@ use crate::xattr::XattrPrecondition;
 #[test]
 fn files_work_at_every_metadata_tree_height() {
     for block_bytes in [512, 4096] {
-        let mut mount = mounted(made(24, block_bytes, 1));
+        let mut mount = mounted(make_fs(24, block_bytes, 1));
         let top = root(&mount);
         let geometry = mount.file_system().system().geometry;
         let mut sizes = vec![(0, 0), (geometry.stuffed_bytes(), 0), (geometry.stuffed_bytes() + 1, 1)];
         for height in 1..8 {
-            let end = geometry.reach(height).saturating_mul(geometry.bytes());
+            let end = geometry.blocks_at_height(height).saturating_mul(geometry.bytes());
             if end < i64::MAX as u64 {
                 sizes.extend([(end, height), (end + 1, height + 1)]);
             }
@@ -26,13 +26,13 @@ fn files_work_at_every_metadata_tree_height() {
             if *size > 0 {
                 mount.write(at, size - 1, b"x").unwrap();
             }
-            let inode = mount.look(|view| view.inode(at)).unwrap();
+            let inode = mount.run_read_only(|view| view.inode(at)).unwrap();
             assert_eq!((inode.size, inode.height), (*size, *height), "block size {block_bytes}");
             let from = size.saturating_sub(9);
             let mut end = vec![0; (size - from) as usize];
             end.last_mut().into_iter().for_each(|last| *last = b'x');
             assert_eq!(mount.read(at, from, 99).unwrap(), end);
-            let data = mount.look(|view| file_data::seek(view, at, 0, true)).unwrap();
+            let data = mount.run_read_only(|view| file_data::seek(view, at, 0, true)).unwrap();
             let block = if *height == 0 { 0 } else { (size - 1) / geometry.bytes() * geometry.bytes() };
             assert_eq!(data, (*size > 0).then_some(block));
         }
@@ -44,7 +44,7 @@ fn files_work_at_every_metadata_tree_height() {
 #[test]
 fn directories_grow_and_are_emptied() {
     for (block_bytes, count) in [(512, 3000), (1024, 3000), (4096, 12_000)] {
-        let mut mount = mounted(made(48, block_bytes, 1));
+        let mut mount = mounted(make_fs(48, block_bytes, 1));
         let top = root(&mount);
         let at = create(&mut mount, top, b"many", DIRECTORY).unwrap();
         let file = create(&mut mount, top, b"file", FILE).unwrap();
@@ -52,12 +52,12 @@ fn directories_grow_and_are_emptied() {
         for number in 0..count {
             mount.change(&[], |change| namespace::link(change, at, &name(number), file)).unwrap();
         }
-        let inode = mount.look(|view| view.inode(at)).unwrap();
+        let inode = mount.run_read_only(|view| view.inode(at)).unwrap();
         assert!(inode.has(DinodeFlags::EXHASH) && inode.depth > 8, "depth {}", inode.depth);
         assert_eq!(inode.entries as usize, count + 2);
         let (mut found, mut cookie) = (Vec::new(), 0);
         loop {
-            let names = mount.look(|view| directory::read(view, at, cookie, 100)).unwrap();
+            let names = mount.run_read_only(|view| directory::read(view, at, cookie, 100)).unwrap();
             let Some(last) = names.last() else { break };
             cookie = last.cookie;
             found.extend(names);
@@ -89,7 +89,7 @@ fn directories_grow_and_are_emptied() {
 #[test]
 fn xattrs_of_all_sizes_round_trip() {
     for block_bytes in [512, 4096] {
-        let mut mount = mounted(made(24, block_bytes, 1));
+        let mut mount = mounted(make_fs(24, block_bytes, 1));
         let top = root(&mount);
         let at = create(&mut mount, top, b"f", FILE).unwrap();
         let max = if block_bytes == 512 { 20_000 } else { 65536 };
@@ -104,28 +104,28 @@ fn xattrs_of_all_sizes_round_trip() {
         for round in 0..2 {
             for (number, size) in sizes.iter().enumerate() {
                 let value = vec![number as u8 + round; *size];
-                let expect = if round == 0 { XattrPrecondition::None } else { XattrPrecondition::Some };
+                let expect = if round == 0 { XattrPrecondition::Absent } else { XattrPrecondition::Present };
                 set(&mut mount, number, &value, expect).unwrap();
             }
         }
-        assert_eq!(set(&mut mount, 3, b"", XattrPrecondition::None), Err(UserError::Exists.into()));
-        assert_eq!(set(&mut mount, 20, b"", XattrPrecondition::Some), Err(UserError::NoAttribute.into()));
+        assert_eq!(set(&mut mount, 3, b"", XattrPrecondition::Absent), Err(UserError::Exists.into()));
+        assert_eq!(set(&mut mount, 20, b"", XattrPrecondition::Present), Err(UserError::NoAttribute.into()));
         assert_eq!(
             set(&mut mount, 3, &vec![0; 65537], XattrPrecondition::Any),
             Err(UserError::ValueTooLarge.into())
         );
         let is_small = set(&mut mount, 3, &vec![0; 65536], XattrPrecondition::Any).is_err();
         assert_eq!(is_small, block_bytes == 512);
-        set(&mut mount, 3, &vec![4; sizes[3]], XattrPrecondition::Some).unwrap();
+        set(&mut mount, 3, &vec![4; sizes[3]], XattrPrecondition::Present).unwrap();
         for (number, size) in sizes.iter().enumerate() {
-            let value = mount.look(|view| xattr::get(view, at, &name(number))).unwrap();
+            let value = mount.run_read_only(|view| xattr::get(view, at, &name(number))).unwrap();
             assert_eq!(value, vec![number as u8 + 1; *size]);
         }
         mount.sync().unwrap();
         let mut disk = mount.abandon();
         assert_eq!(checked(&mut disk).faults, []);
         let mut mount = mounted(disk);
-        assert_eq!(mount.look(|view| xattr::list(view, at)).unwrap().len(), sizes.len());
+        assert_eq!(mount.run_read_only(|view| xattr::list(view, at)).unwrap().len(), sizes.len());
         mount.change(&[], |change| xattr::remove(change, at, &name(4))).unwrap();
         let again = mount.change(&[], |change| xattr::remove(change, at, &name(4)));
         assert_eq!(again, Err(UserError::NoAttribute.into()));
@@ -139,9 +139,9 @@ fn xattrs_of_all_sizes_round_trip() {
 /// The last free block can be allocated, df then reports no free space, and deleting the files frees their blocks.
 #[test]
 fn file_system_fills_to_last_block_and_frees_on_delete() {
-    let mut mount = mounted(made(14, 4096, 1));
+    let mut mount = mounted(make_fs(14, 4096, 1));
     let top = root(&mount);
-    let free = |mount: &mut BlockingMount<MemoryDisk>| mount.look(quota::statfs).unwrap().free;
+    let free = |mount: &mut BlockingMount<MemoryDisk>| mount.run_read_only(quota::statfs).unwrap().free;
     let before = free(&mut mount);
     let mut made = 0;
     let failure = loop {
@@ -160,20 +160,20 @@ fn file_system_fills_to_last_block_and_frees_on_delete() {
         }
     }
     assert_eq!(free(&mut mount), 0);
-    let names = mount.look(|view| directory::read(view, top, 0, usize::MAX)).unwrap();
+    let names = mount.run_read_only(|view| directory::read(view, top, 0, usize::MAX)).unwrap();
     for named in names.iter().filter(|named| named.kind == InodeType::File) {
         let gone = mount.change(&[], |change| namespace::remove(change, top, &named.name, false)).unwrap();
         mount.release(gone).unwrap();
     }
     // The directory keeps its leaves.
-    let retained = mount.look(|view| view.inode(top)).unwrap().blocks as i64 - 1;
+    let retained = mount.run_read_only(|view| view.inode(top)).unwrap().blocks as i64 - 1;
     assert_eq!(free(&mut mount), before - retained);
     assert_eq!(check(&mut mount.close().unwrap()).unwrap().faults, []);
 }
 
 #[test]
 fn quotas_are_accounted_and_enforced() {
-    let mut mount = mounted(made(24, 4096, 1));
+    let mut mount = mounted(make_fs(24, 4096, 1));
     let top = root(&mount);
     mount.change(&[], |change| quota::set(change, Owner::User(70_000), 12, 8)).unwrap();
     let new = NewInode { mode: FILE, uid: 70_000, gid: 5, ..NewInode::default() };
@@ -184,7 +184,7 @@ fn quotas_are_accounted_and_enforced() {
     mount.write(at, 11 * 4096, b"x").unwrap();
     mount.is_privileged = false;
     let used = |mount: &mut BlockingMount<MemoryDisk>, owner| {
-        mount.look(|view| quota::of(view, owner)).unwrap().value
+        mount.run_read_only(|view| quota::of(view, owner)).unwrap().value
     };
     assert_eq!([Owner::User(70_000), Owner::Group(5)].map(|owner| used(&mut mount, owner)), [13, 13]);
     let given = InodeAttributes { uid: Some(8), gid: Some(9), ..InodeAttributes::default() };
@@ -192,13 +192,13 @@ fn quotas_are_accounted_and_enforced() {
     let mut mount = mounted(mount.close().unwrap());
     let owners = [Owner::User(70_000), Owner::Group(5), Owner::User(8), Owner::Group(9)];
     assert_eq!(owners.map(|owner| used(&mut mount, owner)), [0, 0, 13, 13]);
-    let quota = mount.look(|view| quota::of(view, Owner::User(70_000))).unwrap();
+    let quota = mount.run_read_only(|view| quota::of(view, Owner::User(70_000))).unwrap();
     assert_eq!((quota.limit, quota.warn), (12, 8));
 }
 
 #[test]
 fn renames_keep_namespace_consistent() {
-    let mut mount = mounted(made(24, 1024, 1));
+    let mut mount = mounted(make_fs(24, 1024, 1));
     let top = root(&mount);
     let [a, b] = [b"a", b"b"].map(|name| create(&mut mount, top, name, DIRECTORY).unwrap());
     let inside = create(&mut mount, a, b"in", DIRECTORY).unwrap();
@@ -211,22 +211,28 @@ fn renames_keep_namespace_consistent() {
     assert_eq!(rename(top, "b", top, "a", RenameMode::Replace), Err(UserError::NotEmpty.into()));
     assert_eq!(rename(a, "file", top, "b", RenameMode::Replace), Err(UserError::IsDirectory.into()));
     assert_eq!(rename(top, "b", a, "file", RenameMode::Replace), Err(UserError::NotDirectory.into()));
-    assert_eq!(rename(a, "file", top, "b", RenameMode::Refuse), Err(UserError::Exists.into()));
+    assert_eq!(rename(a, "file", top, "b", RenameMode::NoReplace), Err(UserError::Exists.into()));
     assert_eq!(rename(a, "none", top, "x", RenameMode::Replace), Err(UserError::NotFound.into()));
     // Replace an empty directory, exchange two entries, and move an entry to another directory.
     assert_eq!(rename(a, "in", top, "b", RenameMode::Replace), Ok(Some(b)));
     assert_eq!(rename(a, "file", top, "b", RenameMode::Exchange), Ok(None));
     assert_eq!(rename(top, "b", inside, "moved", RenameMode::Replace), Ok(None));
     mount.release(Some(b)).unwrap();
-    assert_eq!(mount.look(|view| directory::lookup(view, inside, b"moved")).unwrap().unwrap().0.addr, file);
-    assert_eq!(mount.look(|view| directory::lookup(view, a, b"file")).unwrap().unwrap().0.addr, inside);
+    assert_eq!(
+        mount.run_read_only(|view| directory::lookup(view, inside, b"moved")).unwrap().unwrap().0.addr,
+        file
+    );
+    assert_eq!(
+        mount.run_read_only(|view| directory::lookup(view, a, b"file")).unwrap().unwrap().0.addr,
+        inside
+    );
     assert_eq!(check(&mut mount.close().unwrap()).unwrap().faults, []);
 }
 
 /// The next mount frees files that were unlinked while open.
 #[test]
 fn next_mount_frees_unlinked_open_files() {
-    let mut mount = mounted(made(24, 4096, 2));
+    let mut mount = mounted(make_fs(24, 4096, 2));
     let top = root(&mount);
     for number in 0..20 {
         let name = format!("{number}").into_bytes();
@@ -250,13 +256,13 @@ fn next_mount_frees_unlinked_open_files() {
 #[test]
 fn file_system_grows_and_adds_journals_while_mounted() {
     for block_bytes in [512, 4096] {
-        let (_, bytes) = made(24, block_bytes, 1);
+        let (_, bytes) = make_fs(24, block_bytes, 1);
         let mut mount = mounted((64 << 20, bytes));
         let top = root(&mount);
-        let before = mount.look(quota::statfs).unwrap().free;
+        let before = mount.run_read_only(quota::statfs).unwrap().free;
         assert!(mount.grow().unwrap() > 0);
         assert_eq!(mount.grow(), Ok(0));
-        let more = (mount.look(quota::statfs).unwrap().free - before) * i64::from(block_bytes);
+        let more = (mount.run_read_only(quota::statfs).unwrap().free - before) * i64::from(block_bytes);
         assert!((38 << 20..40 << 20).contains(&more), "{more}");
         assert_eq!((mount.add_journal(8), mount.add_journal(9)), (Ok(1), Ok(2)));
         let at = create(&mut mount, top, b"f", FILE).unwrap();

@@ -13,12 +13,12 @@ use crate::mounts::{self, MountEntry};
 /// The lowest exit code of fsck(8) that means that errors remain.
 pub const FSCK_UNCORRECTED: i32 = 4;
 
-pub fn places() -> Result<Vec<MountEntry>, OcfError> {
+pub fn mount_table() -> Result<Vec<MountEntry>, OcfError> {
     mounts::all().map_err(|e| generic(format!("/proc/self/mountinfo: {e}")))
 }
 
 pub fn check_no_hidden_mounts(directory: &Path) -> Result<(), OcfError> {
-    let Some(other) = places()?.into_iter().find(|entry| entry.at.starts_with(directory)) else {
+    let Some(other) = mount_table()?.into_iter().find(|entry| entry.at.starts_with(directory)) else {
         return Ok(());
     };
     Err(OcfError(

@@ -19,14 +19,14 @@ pub struct UserTermination {
     kills_users: bool,
     began: Instant,
     limit: Duration,
-    patience: Duration,
+    timeout: Duration,
     /// Processes that are never signalled: init, the daemon, the agent and its ancestors.
-    spared: Vec<Process>,
-    told: BTreeSet<(Process, &'static str)>,
+    exempt: Vec<Process>,
+    signalled: BTreeSet<(Process, &'static str)>,
 }
 
 impl UserTermination {
-    pub fn begin(p: &Parameters, t: &Terminal<'_>) -> UserTermination {
+    pub fn new(p: &Parameters, t: &Terminal<'_>) -> UserTermination {
         let limit = ocf::limit(t);
         let daemon =
             std::fs::read_to_string(t.root.join(PID_FILE)).ok().and_then(|pid| pid.trim().parse().ok());
@@ -36,18 +36,14 @@ impl UserTermination {
             began: Instant::now(),
             limit,
             // Leave the rest of the timeout for the file system's writeback.
-            patience: if p.uses_fast_stop {
-                FAST_STOP_GRACE_PERIOD.min(limit * 3 / 4)
-            } else {
-                limit * 3 / 4
-            },
-            spared: Process::ancestry().chain([1].into_iter().chain(daemon).map(Process)).collect(),
-            told: BTreeSet::new(),
+            timeout: if p.uses_fast_stop { FAST_STOP_GRACE_PERIOD.min(limit * 3 / 4) } else { limit * 3 / 4 },
+            exempt: Process::ancestry().chain([1].into_iter().chain(daemon).map(Process)).collect(),
+            signalled: BTreeSet::new(),
         }
     }
 
     pub fn has_grace_period_expired(&self) -> bool {
-        self.began.elapsed() > self.patience
+        self.began.elapsed() > self.timeout
     }
 
     pub fn has_deadline_passed(&self) -> bool {
@@ -55,18 +51,21 @@ impl UserTermination {
     }
 
     pub fn may_kill(&self, user: &Process) -> bool {
-        !self.spared.contains(user)
+        !self.exempt.contains(user)
     }
 
     /// Signals the users that have not received the current signal yet. Returns `reason` with the names of all users appended.
     pub fn evict(&mut self, users: &[Process], reason: String, t: &mut Terminal<'_>) -> String {
         let reason =
             users.iter().fold(reason, |reason, user| format!("{reason} Process {user} is using it."));
-        let is_early = self.began.elapsed() < self.patience / 2;
+        let is_early = self.began.elapsed() < self.timeout / 2;
         let (signal, name) = if is_early { (Signal::TERM, "TERM") } else { (Signal::KILL, "KILL") };
         for user in users {
-            if self.kills_users && self.may_kill(user) && self.told.insert((*user, name)) {
-                t.complain(&format!("{}: sending SIG{name} to process {user}\n", self.directory.display()));
+            if self.kills_users && self.may_kill(user) && self.signalled.insert((*user, name)) {
+                t.print_stderr(&format!(
+                    "{}: sending SIG{name} to process {user}\n",
+                    self.directory.display()
+                ));
                 user.signal(signal);
             }
         }

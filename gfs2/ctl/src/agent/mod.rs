@@ -18,7 +18,7 @@ use gfs2_fs::api::{self, MountState};
 use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError, generic};
 
-use self::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, command, places};
+use self::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, command, mount_table};
 use self::parameters::{DESCRIPTION, Parameters};
 use crate::device::DeviceAccess;
 use crate::mounts::{MountEntry, TYPE};
@@ -30,13 +30,13 @@ pub fn main(args: &[OsString]) -> i32 {
     Terminal::run(DESCRIPTION.name, args, |args, t| match args {
         [_, action, pid, number] if action == kernel_fs::mount_copies::ACTION => {
             let done = kernel_fs::mount_copies::unmount(pid, number).map_err(|e| e.to_string().into());
-            t.end(action, done.map(|()| 0))
+            t.finish(action, done.map(|()| 0))
         }
-        _ => DESCRIPTION.run(args, t, act),
+        _ => DESCRIPTION.run(args, t, run_action),
     })
 }
 
-fn act(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
+fn run_action(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let is_new = match action {
         "start" | "validate-all" => true,
         "stop" | "monitor" | "status" => false,
@@ -60,7 +60,7 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
     if p.is_bind() || !["", "auto"].contains(&p.kind.as_str()) {
         return Ok(!p.is_bind() && ["gfs2", TYPE].contains(&p.kind.as_str()));
     }
-    if let Some(entry) = places()?.into_iter().find(|entry| entry.at == p.directory) {
+    if let Some(entry) = mount_table()?.into_iter().find(|entry| entry.at == p.directory) {
         return Ok(entry.kind == TYPE || gfs2_mount_at(&p.directory)?.is_some());
     }
     if is_new {
@@ -74,7 +74,7 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
 }
 
 fn gfs2_mount_at(directory: &Path) -> Result<Option<MountEntry>, OcfError> {
-    Ok(places()?.into_iter().rfind(|entry| entry.at == directory && entry.kind == TYPE))
+    Ok(mount_table()?.into_iter().rfind(|entry| entry.at == directory && entry.kind == TYPE))
 }
 
 fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
@@ -89,11 +89,11 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
         .superblock;
     p.check_lock_protocol(&gfs2_ondisk::text(&superblock.lock_protocol))?;
     if p.run_fsck == "force" {
-        t.complain(&command(&["fsck.gfs2", "-p"], &p.device, FSCK_UNCORRECTED)?);
+        t.print_stderr(&command(&["fsck.gfs2", "-p"], &p.device, FSCK_UNCORRECTED)?);
     }
     fs::create_dir_all(&p.directory)
         .map_err(|e| OcfError(OcfCode::Installed, format!("{}: {e}", p.directory.display())))?;
-    t.complain(&command(&["mount.gfs2", "-o", &p.options, &p.device], &p.directory, 1)?);
+    t.print_stderr(&command(&["mount.gfs2", "-o", &p.options, &p.device], &p.directory, 1)?);
     Ok(OcfCode::Success)
 }
 
@@ -109,7 +109,7 @@ fn usable_mount_status(entry: &MountEntry, t: &Terminal<'_>) -> Result<api::Moun
             entry.at.display()
         ))),
         _ => {
-            let reason = mount.why.map(|reason| format!(": {reason}")).unwrap_or_default();
+            let reason = mount.withdraw_reason.map(|reason| format!(": {reason}")).unwrap_or_default();
             Err(generic(format!("{} is {}{reason}", entry.at.display(), mount.state)))
         }
     }

@@ -90,7 +90,7 @@ pub struct Parameters {
     pub is_shared: bool,
 }
 
-pub fn wrong(reason: String) -> OcfError {
+pub fn config_error(reason: String) -> OcfError {
     OcfError(OcfCode::Configured, reason)
 }
 
@@ -119,7 +119,7 @@ fn device_of(given: &str) -> String {
 }
 
 fn kills_users(force_unmount: &str) -> Option<bool> {
-    if ["", "safe", "move"].contains(&force_unmount) { Some(true) } else { base::switch(force_unmount) }
+    if ["", "safe", "move"].contains(&force_unmount) { Some(true) } else { base::parse_bool(force_unmount) }
 }
 
 /// Resolves symbolic links in the part of the path that exists.
@@ -134,10 +134,10 @@ impl Parameters {
     /// Reads the parameters from the environment. Validates only what a stop needs, because Pacemaker fences a node whose stop
     /// fails.
     pub fn read(t: &Terminal<'_>) -> Result<Parameters, OcfError> {
-        let given = |name: &str| DESCRIPTION.given(t, name);
+        let given = |name: &str| DESCRIPTION.parameter_value(t, name);
         let directory = given("directory");
         if directory.is_empty() {
-            return Err(wrong("the directory parameter is required".into()));
+            return Err(config_error("the directory parameter is required".into()));
         }
         // Remove a trailing slash, which would make path resolution ask the mount whether it is a directory.
         let directory = real(&Path::new("/").join(directory).components().collect::<PathBuf>());
@@ -164,33 +164,35 @@ impl Parameters {
 
     /// Reads the parameters and validates them fully, for a start.
     pub fn checked(t: &Terminal<'_>) -> Result<Parameters, OcfError> {
-        let (p, directory) = (Parameters::read(t)?, DESCRIPTION.given(t, "directory"));
+        let (p, directory) = (Parameters::read(t)?, DESCRIPTION.parameter_value(t, "directory"));
         if !directory.starts_with('/') {
-            return Err(wrong(format!("invalid directory '{directory}': expected an absolute path")));
+            return Err(config_error(format!("invalid directory '{directory}': expected an absolute path")));
         }
-        let force = DESCRIPTION.given(t, "force_unmount");
+        let force = DESCRIPTION.parameter_value(t, "force_unmount");
         if kills_users(&force).is_none() {
-            return Err(wrong(format!(
+            return Err(config_error(format!(
                 "invalid force_unmount '{force}': expected true, safe, move or false"
             )));
         }
         match p.run_fsck.as_str() {
             "force" if p.is_shared => {
-                return Err(wrong("run_fsck=force is not allowed for a clone: it would check a file system that other nodes have mounted".into()));
+                return Err(config_error("run_fsck=force is not allowed for a clone: it would check a file system that other nodes have mounted".into()));
             }
             "" | "auto" | "no" | "force" => {}
-            other => return Err(wrong(format!("invalid run_fsck '{other}': expected auto, force or no"))),
+            other => {
+                return Err(config_error(format!("invalid run_fsck '{other}': expected auto, force or no")));
+            }
         }
         Ok(p)
     }
 
     pub fn check_gfs2(&self) -> Result<(), OcfError> {
         if !self.device.starts_with('/') {
-            return Err(wrong(format!("invalid device '{}': expected an absolute path", self.device)));
+            return Err(config_error(format!("invalid device '{}': expected an absolute path", self.device)));
         }
         let tried =
             super::command(&["mount.gfs2", "-f", "-o", &self.options, &self.device], &self.directory, 1);
-        tried.map(drop).map_err(|OcfError(_, reason)| wrong(reason))
+        tried.map(drop).map_err(|OcfError(_, reason)| config_error(reason))
     }
 
     /// The monitor depth from `OCF_CHECK_LEVEL`.
@@ -199,7 +201,7 @@ impl Parameters {
             "" | "0" => Ok(0),
             "10" => Ok(10),
             "20" => Ok(20),
-            other => Err(wrong(format!("invalid OCF_CHECK_LEVEL {other}: expected 0, 10 or 20"))),
+            other => Err(config_error(format!("invalid OCF_CHECK_LEVEL {other}: expected 0, 10 or 20"))),
         }
     }
 
@@ -218,7 +220,7 @@ impl Parameters {
         let given = self.options.rsplit(',').find_map(|option| option.strip_prefix("lockproto="));
         let lockproto = given.unwrap_or(lockproto);
         if self.is_shared && lockproto != "lock_dlm" && !self.is_read_only_mount() {
-            return Err(wrong(format!(
+            return Err(config_error(format!(
                 "running as a clone with {lockproto} would corrupt {}; use lock_dlm",
                 self.device
             )));

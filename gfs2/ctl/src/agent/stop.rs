@@ -11,7 +11,7 @@ use tool::{POLL_INTERVAL, Terminal};
 
 use super::kill_users::UserTermination;
 use super::parameters::Parameters;
-use super::{TYPE, command, gfs2_mount_at, places};
+use super::{TYPE, command, gfs2_mount_at, mount_table};
 use crate::mounts::MountEntry;
 
 /// How much of a directory's file system remains to be stopped.
@@ -23,10 +23,10 @@ enum StopProgress {
     },
     /// The daemon is still closing the file system. Its device number may already belong to another one.
     Closing(String),
-    Nothing,
+    Unmounted,
 }
 
-fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
+fn stop_progress(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
     let listed = match tool::query::<api::ListMounts>(&t.root) {
         Err(CallError::NoDaemon { .. }) => Ok(Vec::new()),
         listed => listed,
@@ -42,27 +42,29 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
             StopProgress::Closing(format!("{} is still {}", directory.display(), mount.state))
         }
         (None, None, Err(error)) => StopProgress::Closing(error.to_string()),
-        (None, None, Ok(_)) => StopProgress::Nothing,
+        (None, None, Ok(_)) => StopProgress::Unmounted,
     })
 }
 
 pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
-    let mut eviction = UserTermination::begin(p, t);
-    if p.depth == "20" && matches!(left(&p.directory, t)?, StopProgress::Open { is_responsive: true, .. }) {
+    let mut eviction = UserTermination::new(p, t);
+    if p.depth == "20"
+        && matches!(stop_progress(&p.directory, t)?, StopProgress::Open { is_responsive: true, .. })
+    {
         // The next monitor recreates the file.
         let _ = std::fs::remove_file(&p.status_file);
     }
     loop {
         let is_late = eviction.has_grace_period_expired();
-        let reason = match left(&p.directory, t)? {
-            StopProgress::Nothing => return Ok(OcfCode::Success),
+        let reason = match stop_progress(&p.directory, t)? {
+            StopProgress::Unmounted => return Ok(OcfCode::Success),
             StopProgress::Closing(reason) => reason,
             StopProgress::Open { number, .. } => {
                 let mounts = blocking_entries(&p.directory, number)?;
                 let done = unmount(&mounts, p.kills_users && is_late);
-                if !mounts.is_empty() && places()?.iter().all(|entry| !mounts.contains(entry)) {
+                if !mounts.is_empty() && mount_table()?.iter().all(|entry| !mounts.contains(entry)) {
                     // A withdrawn file system is unmounted even though closing it fails.
-                    done.unwrap_or_else(|OcfError(_, reason)| t.complain(&format!("{reason}\n")));
+                    done.unwrap_or_else(|OcfError(_, reason)| t.print_stderr(&format!("{reason}\n")));
                     continue;
                 }
                 let elsewhere =
@@ -87,7 +89,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 
 /// All mounts of the file system and all mounts below its directory, newest first.
 fn blocking_entries(directory: &Path, number: DeviceNumber) -> Result<Vec<MountEntry>, OcfError> {
-    let all = places()?;
+    let all = mount_table()?;
     let own = all.iter().position(|entry| entry.number == number && entry.at == directory);
     let is_submount = |index: usize, entry: &MountEntry| {
         own.is_some_and(|own| index > own) && entry.at.starts_with(directory)

@@ -48,7 +48,7 @@ pub fn value(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |all, byte| all << 8 | u64::from(*byte))
 }
 
-fn line(name: &str, number: u64) -> String {
+fn format_field_line(name: &str, number: u64) -> String {
     match name {
         "mh_magic" | "di_flags" | "lh_flags" | "qc_flags" | "lh_hash" | "lh_crc" => {
             format!("  {name:<22}{number:#010X}(hex)\n")
@@ -70,8 +70,11 @@ fn fields(all: &[Field], bytes: &[u8]) -> String {
             (_, Some(uuid)) if field.name == "sb_uuid" => {
                 format!("  {:<22}{}\n", "uuid", cli_common::uuid_text(uuid))
             }
-            (_, Some(inum)) => line("no_formal_ino", value(&inum[..8])) + &line("no_addr", value(&inum[8..])),
-            _ => line(field.name, value(bytes)),
+            (_, Some(inum)) => {
+                format_field_line("no_formal_ino", value(&inum[..8]))
+                    + &format_field_line("no_addr", value(&inum[8..]))
+            }
+            _ => format_field_line(field.name, value(bytes)),
         }
     };
     all.iter().filter(|field| !HIDDEN_FIELDS.contains(&field.name)).map(one).collect()
@@ -140,7 +143,7 @@ struct TreeWalk {
     height: u16,
     visited: HashSet<u64>,
     /// Maps logical blocks to disk blocks. Collected only if the file's content will be printed.
-    content: Option<BTreeMap<u64, u64>>,
+    block_map: Option<BTreeMap<u64, u64>>,
 }
 
 fn branches(
@@ -160,9 +163,9 @@ fn branches(
             .find(|(_, shift)| byte > 1 << shift)
             .unwrap_or(('K', 10));
         let size = byte as f64 / (1u64 << shift) as f64;
-        target.say(&format!("{indent}{number}: {slot:#x} => {to:#x} / {to}     (data offset {byte:#x} / {byte} / {size:6.2}{unit})   \n"));
+        target.print(&format!("{indent}{number}: {slot:#x} => {to:#x} / {to}     (data offset {byte:#x} / {byte} / {size:6.2}{unit})   \n"));
         if level + 1 == tree.height {
-            tree.content.iter_mut().for_each(|content| _ = content.insert(logical_block, to));
+            tree.block_map.iter_mut().for_each(|content| _ = content.insert(logical_block, to));
         } else if to < target.blocks && tree.visited.insert(to) {
             let block = target.block(to)?;
             if MetaType::Indirect.is(&block) {
@@ -173,24 +176,24 @@ fn branches(
     Ok(())
 }
 
-fn leaves(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
-    let mut table = pointers(&target.read(|files| files.content(at))?);
+fn print_leaves(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
+    let mut table = pointers(&target.read(|files| files.read_all(at))?);
     table.dedup_by_key(|(_, to)| *to);
-    target.say(&format!("This directory contains {} indirect blocks\nIndirect blocks:\n", table.len()));
+    target.print(&format!("This directory contains {} indirect blocks\nIndirect blocks:\n", table.len()));
     let mut visited = HashSet::new();
     for (number, (slot, mut next)) in table.into_iter().enumerate() {
         while next != 0 && visited.insert(next) {
-            target.say(&format!("{number}: {slot:#x} => {next:#x} / {next}\n"));
+            target.print(&format!("{number}: {slot:#x} => {next:#x} / {next}\n"));
             let block = if next < target.blocks { target.block(next)? } else { Vec::new() };
             if !MetaType::Leaf.is(&block) {
-                target.say("   not a leaf block\n");
+                target.print("   not a leaf block\n");
                 break;
             }
-            target.say(&names(next, &block, Leaf::BYTES, Leaf::read(&block)));
+            target.print(&names(next, &block, Leaf::BYTES, Leaf::read(&block)));
             next = Leaf::read(&block).next;
         }
     }
-    target.say("\n");
+    target.print("\n");
     Ok(())
 }
 
@@ -202,10 +205,10 @@ fn quotas(
     content: &BTreeMap<u64, u64>,
 ) -> EditResult {
     let (each, bytes) = (Quota::BYTES as u64, target.geometry.bytes());
-    target.say(&format!("quota file contents:\nquota entries found: {}.\n", dinode.size / each));
+    target.print(&format!("quota file contents:\nquota entries found: {}.\n", dinode.size / each));
     let print = |target: &mut InspectedFs<'_, '_>, number: u64, record: &[u8]| {
         if number < dinode.size / each && (number < 2 || record[..24] != [0; 24]) {
-            target.say(&format!("Entry #{}\n{}", number + 1, fields(Quota::FIELDS, record)));
+            target.print(&format!("Entry #{}\n{}", number + 1, fields(Quota::FIELDS, record)));
         }
     };
     if dinode.is_stuffed() {
@@ -231,36 +234,36 @@ fn quotas(
 
 fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) -> EditResult {
     let (dinode, inside) = (Dinode::read(block), &block[Dinode::BYTES..]);
-    target.say(&format!("Dinode:\n{}", format_header_and_fields(MetaType::Dinode, block)));
+    target.print(&format!("Dinode:\n{}", format_header_and_fields(MetaType::Dinode, block)));
     let mut tree = TreeWalk {
         height: dinode.height,
         visited: HashSet::new(),
-        content: (role == "quota").then(BTreeMap::new),
+        block_map: (role == "quota").then(BTreeMap::new),
     };
     if dinode.is_directory() && dinode.has(DinodeFlags::EXHASH) {
-        return leaves(target, at);
+        return print_leaves(target, at);
     } else if dinode.is_directory() {
-        target.say(&format!("\n{}", names(at, block, Dinode::BYTES, Leaf::default())));
+        target.print(&format!("\n{}", names(at, block, Dinode::BYTES, Leaf::default())));
     } else if (1..=HEIGHT_MAX).contains(&dinode.height) {
         let count = pointers(inside).len();
-        target.say(&format!(
+        target.print(&format!(
             "This inode contains {count} indirect blocks  (at height 0 of {})\nIndirect blocks:\n",
             dinode.height
         ));
         branches(target, &mut tree, inside, 0, 0)?;
-        target.say("\n");
+        target.print("\n");
     }
     match role {
-        "inum" => target.say(&format!("Next inode num = {0} ({0:#x})\n", value(&inside[..8]))),
-        "statfs" => target.say(&format!("statfs file contents:\n{}", fields(StatfsChange::FIELDS, inside))),
-        "quota" => quotas(target, &dinode, block, &tree.content.unwrap_or_default())?,
+        "inum" => target.print(&format!("Next inode num = {0} ({0:#x})\n", value(&inside[..8]))),
+        "statfs" => target.print(&format!("statfs file contents:\n{}", fields(StatfsChange::FIELDS, inside))),
+        "quota" => quotas(target, &dinode, block, &tree.block_map.unwrap_or_default())?,
         "rindex" => {
             let all = target.groups()?;
-            target.say(&format!("RG index entries found: {}.\n", all.len()));
+            target.print(&format!("RG index entries found: {}.\n", all.len()));
             for (number, index) in all.iter().enumerate() {
                 let mut bytes = [0; Index::BYTES];
                 index.write(&mut bytes);
-                target.say(&format!("RG #{number}\n{}", fields(Index::FIELDS, &bytes)));
+                target.print(&format!("RG #{number}\n{}", fields(Index::FIELDS, &bytes)));
             }
         }
         _ => {}
@@ -268,7 +271,7 @@ fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) ->
     Ok(())
 }
 
-fn plain(target: &InspectedFs<'_, '_>, at: u64, kind: MetaType, block: &[u8]) -> String {
+fn format_block(target: &InspectedFs<'_, '_>, at: u64, kind: MetaType, block: &[u8]) -> String {
     let head = |title: &str| format!("{title}:\n{}", format_header_and_fields(kind, block));
     match kind {
         MetaType::Superblock => {
@@ -326,23 +329,23 @@ pub fn show(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
     let kind = MetaType::of(&block);
     // Ignore errors, so that blocks can be printed even if the master directory is unreadable.
     let (role, title) =
-        TITLES.into_iter().find(|(word, _)| target.place(word) == Ok(Some(at))).unwrap_or_default();
+        TITLES.into_iter().find(|(word, _)| target.resolve_keyword(word) == Ok(Some(at))).unwrap_or_default();
     let what = kind.map_or(String::new(), |kind| format!("({})", BLOCK_TYPE_NAMES[kind as usize]));
-    target.say(&format!("Block #{at}    ({at:#x}) of {0} ({0:#x}) {what}\n{title}\n", target.blocks));
+    target.print(&format!("Block #{at}    ({at:#x}) of {0} ({0:#x}) {what}\n{title}\n", target.blocks));
     match kind {
         _ if target.is_brief => return Ok(()),
-        _ if target.is_hex => target.say(&hex(at * target.geometry.bytes(), &block)),
+        _ if target.is_hex => target.print(&hex(at * target.geometry.bytes(), &block)),
         Some(MetaType::Dinode) => inode(target, at, &block, role)?,
-        Some(kind) => target.say(&plain(target, at, kind, &block)),
-        None => target.say("Unknown block type\n"),
+        Some(kind) => target.print(&format_block(target, at, kind, &block)),
+        None => target.print("Unknown block type\n"),
     }
-    target.say(SEPARATOR_LINE);
+    target.print(SEPARATOR_LINE);
     Ok(())
 }
 
 pub fn group(target: &mut InspectedFs<'_, '_>, number: u64, at: u64) -> EditResult {
     let block = target.block(at)?;
-    target.say(&format!(
+    target.print(&format!(
         "RG #{number} located at: {at} ({at:#x})\n{}",
         format_header_and_fields(MetaType::Group, &block)
     ));
@@ -350,12 +353,13 @@ pub fn group(target: &mut InspectedFs<'_, '_>, number: u64, at: u64) -> EditResu
 }
 
 pub fn groups(target: &mut InspectedFs<'_, '_>) -> EditResult {
-    let (all, rindex) = (target.groups()?, target.named(target.superblock.master.addr, "rindex")?);
+    let (all, rindex) = (target.groups()?, target.lookup(target.superblock.master.addr, "rindex")?);
     let dinode = format_header_and_fields(MetaType::Dinode, &target.block(rindex)?);
     let title = "------------------ RG List ----------------------";
-    target.say(&format!("Block #RG List        of {0} ({0:#x}) \n{title}\nDinode:\n{dinode}", target.blocks));
-    target.say(&format!("RG index entries found: {}.\n", all.len()));
+    target
+        .print(&format!("Block #RG List        of {0} ({0:#x}) \n{title}\nDinode:\n{dinode}", target.blocks));
+    target.print(&format!("RG index entries found: {}.\n", all.len()));
     (0..).zip(all).try_for_each(|(number, index)| group(target, number, index.addr))?;
-    target.say(SEPARATOR_LINE);
+    target.print(SEPARATOR_LINE);
     Ok(())
 }

@@ -66,7 +66,7 @@ impl<'a, 't> InspectedFs<'a, 't> {
         })
     }
 
-    pub fn say(&mut self, text: &str) {
+    pub fn print(&mut self, text: &str) {
         self.t.print(text);
     }
 
@@ -89,7 +89,7 @@ impl<'a, 't> InspectedFs<'a, 't> {
     }
 
     /// Looks up a name in a directory, and returns the inode's block.
-    pub fn named(&mut self, directory: u64, name: &str) -> EditResult<u64> {
+    pub fn lookup(&mut self, directory: u64, name: &str) -> EditResult<u64> {
         self.read(|files| {
             let found = files.names(directory)?.into_iter().find(|(found, _)| found == name.as_bytes());
             found
@@ -99,25 +99,25 @@ impl<'a, 't> InspectedFs<'a, 't> {
     }
 
     /// The block that a keyword such as `root` refers to, or `None` if the word is not a keyword.
-    pub fn place(&mut self, keyword: &str) -> EditResult<Option<u64>> {
+    pub fn resolve_keyword(&mut self, keyword: &str) -> EditResult<Option<u64>> {
         Ok(Some(match keyword {
             "sb" | "superblock" => self.superblock.block(),
             "master" => self.superblock.master.addr,
             "root" | "rootdir" => self.superblock.root.addr,
             "jindex" | "per_node" | "inum" | "statfs" | "rindex" | "quota" => {
-                self.named(self.superblock.master.addr, keyword)?
+                self.lookup(self.superblock.master.addr, keyword)?
             }
             _ => return Ok(None),
         }))
     }
 
     pub fn groups(&mut self) -> EditResult<Vec<Index>> {
-        let at = self.named(self.superblock.master.addr, "rindex")?;
+        let at = self.lookup(self.superblock.master.addr, "rindex")?;
         let content = self.read(|files| match files.dinode(at)? {
             (dinode, block) if dinode.is_stuffed() => {
                 Ok(block.into_iter().skip(gfs2_ondisk::Dinode::BYTES).take(dinode.size as usize).collect())
             }
-            _ => files.content(at),
+            _ => files.read_all(at),
         })?;
         Ok(content.chunks_exact(Index::BYTES).map(Index::read).collect())
     }

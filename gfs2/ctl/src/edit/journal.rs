@@ -19,23 +19,23 @@ const SHORT_TYPE_NAMES: [&str; 15] =
     ["", "sb", "rg", "rb", "di", "in", "lf", "jd", "lh", "ld", "ea", "ed", "lb", "", "qc"];
 
 fn open(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult<JournalLocation> {
-    let jindex = target.named(target.superblock.master.addr, "jindex")?;
-    let at = target.named(jindex, &format!("journal{jid}"))?;
+    let jindex = target.lookup(target.superblock.master.addr, "jindex")?;
+    let at = target.lookup(jindex, &format!("journal{jid}"))?;
     target.read(|files| JournalLocation::open(files.disk, files.geometry, at))
 }
 
 pub fn list(target: &mut InspectedFs<'_, '_>) -> EditResult {
     let title = "-------------------- Journal List --------------------";
-    target.say(&format!("Block #Journal Status:       of {0} ({0:#x}) \n{title}\n", target.blocks));
-    let jindex = target.named(target.superblock.master.addr, "jindex")?;
+    target.print(&format!("Block #Journal Status:       of {0} ({0:#x}) \n{title}\n", target.blocks));
+    let jindex = target.lookup(target.superblock.master.addr, "jindex")?;
     for jid in 0..target.read(|files| files.names(jindex))?.len().saturating_sub(2) as u64 {
         let journal = open(target, jid)?;
         let head = target.read(|files| journal.head(files.disk, files.geometry))?;
         let mib = (u64::from(journal.len()) * target.geometry.bytes()) >> 20;
         let state = if head.flags & log::CLEAN == 0 { "dirty" } else { "clean" };
-        target.say(&format!("journal{jid}: {:<#7x} {mib}MB {state}.\n", journal.addr));
+        target.print(&format!("journal{jid}: {:<#7x} {mib}MB {state}.\n", journal.addr));
     }
-    target.say(SEPARATOR_LINE);
+    target.print(SEPARATOR_LINE);
     Ok(())
 }
 
@@ -51,7 +51,7 @@ fn rows(entries: &[String]) -> String {
 
 pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
     let journal = open(target, jid)?;
-    target.say(&format!("Dumping journal #{jid}.\n"));
+    target.print(&format!("Dumping journal #{jid}.\n"));
     let mut last = 0;
     for (blkno, at) in journal.blocks.iter().enumerate() {
         let block = target.block(*at)?;
@@ -62,14 +62,14 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
             Some(MetaType::LogHeader) => {
                 let LogHeader { sequence, tail, blkno, flags, .. } = LogHeader::read(&block);
                 if sequence < std::mem::replace(&mut last, sequence) {
-                    target.say(&format!("{0:-<96}\nJournal wrapped here.\n{0:-<96}\n", ""));
+                    target.print(&format!("{0:-<96}\nJournal wrapped here.\n{0:-<96}\n", ""));
                 }
                 let flag_names: Vec<&str> = (0..)
                     .zip(LOG_FLAG_NAMES)
                     .filter(|(bit, _)| flags >> bit & 1u32 == 1)
                     .map(|(_, label): (u32, _)| label)
                     .collect();
-                target.say(&format!(
+                target.print(&format!(
                     "{location}: Log header: Seq: {sequence:#x}, tail: {tail:#x}, blk: {blkno:#x} [{}]\n",
                     flag_names.join("/")
                 ));
@@ -77,10 +77,10 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
             Some(MetaType::LogDescriptor) => {
                 let Descriptor { kind, length, count } = Descriptor::read(&block);
                 let type_names =
-                    [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::CONTENT, "Jdata")];
+                    [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::JDATA, "Jdata")];
                 let label =
                     type_names.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, label)| label);
-                let max_entries = (count as usize).saturating_mul(if kind == log::CONTENT { 2 } else { 1 });
+                let max_entries = (count as usize).saturating_mul(if kind == log::JDATA { 2 } else { 1 });
                 let mut entries = Vec::new();
                 for (index, number) in
                     block[Descriptor::BYTES..].chunks_exact(8).map(value).take(max_entries).enumerate()
@@ -92,7 +92,7 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
                         of.map_or("", |kind| SHORT_TYPE_NAMES[kind as usize])
                     ));
                 }
-                target.say(&format!(
+                target.print(&format!(
                     "{location}: Log descriptor, type {kind} ({label}) len:{length}, data1: {count}\n{}",
                     rows(&entries)
                 ));
@@ -100,7 +100,7 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
             Some(MetaType::LogBlock) => {
                 let entries: Vec<String> =
                     numbers(HEADER_BYTES).map(|number| format!("{number:#x}")).collect();
-                target.say(&format!("{location}: Log descriptor continuation block\n{}", rows(&entries)));
+                target.print(&format!("{location}: Log descriptor continuation block\n{}", rows(&entries)));
             }
             _ => {}
         }

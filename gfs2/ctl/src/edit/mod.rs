@@ -36,7 +36,7 @@ const QUERIES: [&str; 5] = ["blocktype", "blockalloc", "blockrg", "blockbits", "
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done = edit(&cli_common::with_short_options(&args[1..]), t);
-    cli_common::end(t, done.map(|()| 0))
+    cli_common::finish_command(t, done.map(|()| 0))
 }
 
 fn number(word: &str) -> Option<u64> {
@@ -62,7 +62,7 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
         .into());
     };
     let device = ToolDevice::open(&t.root, name, DeviceAccess::Inspect)
-        .map_err(|error| ExitError::new(255, format!("can't open {name}: {}", error.why)))?;
+        .map_err(|error| ExitError::new(255, format!("can't open {name}: {}", error.reason)))?;
     let mut target = InspectedFs::new(device, t, has("-x"), has("identify"))?;
     while let Some((what, after)) = rest.split_first() {
         let (group, after) = match (*what, after) {
@@ -71,27 +71,27 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
         };
         let at = match group {
             Some(group) => Some(target.group(group)?.addr),
-            None => number(what).map_or_else(|| target.place(what), |at| Ok(Some(at)))?,
+            None => number(what).map_or_else(|| target.resolve_keyword(what), |at| Ok(Some(at)))?,
         };
         rest = after;
         match (*what, at, after) {
             (_, Some(at), [query, more @ ..]) if QUERIES.contains(query) => {
-                return ask(&mut target, at, query, more);
+                return run_query(&mut target, at, query, more);
             }
             ("rg", Some(at), _) => blocks::group(&mut target, group.unwrap_or(0), at)?,
             ("rgflags", Some(at), []) => {
                 let flags = Group::read(&target.block(at)?).flags;
-                target.say(&format!(
+                target.print(&format!(
                     "RG #{} (block {at} / {at:#x}) rg_flags = {flags:#010x}\n",
                     group.unwrap_or(0)
                 ));
             }
             ("rgflags", Some(_), _) => return Err(edit_unsupported_error()),
             (_, Some(at), _) => blocks::show(&mut target, at)?,
-            ("size", ..) => target.say(&format!("Device size: {} blocks\n", target.blocks)),
+            ("size", ..) => target.print(&format!("Device size: {} blocks\n", target.blocks)),
             ("rgcount", ..) => {
                 let count = target.groups()?.len();
-                target.say(&format!("{count} RGs in this file system.\n"));
+                target.print(&format!("{count} RGs in this file system.\n"));
             }
             ("rgs", ..) => blocks::groups(&mut target)?,
             ("journals", ..) => journal::list(&mut target)?,
@@ -108,7 +108,7 @@ fn edit_unsupported_error() -> ExitError {
     "gfs2_edit: changing values is not supported; use tunegfs2 to change the superblock, or fsck.gfs2 for repairs".into()
 }
 
-fn ask(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, more: &[&str]) -> EditResult {
+fn run_query(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, more: &[&str]) -> EditResult {
     let block = target.block(at)?;
     let output = match (query, more) {
         ("field", [name]) => field(&block, name)
@@ -126,7 +126,7 @@ fn ask(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, more: &[&str]) ->
         }
         _ => {
             let index = target.groups()?.into_iter().find(|index| (index.addr..index.end()).contains(&at));
-            match (query, index, index.and_then(|index| index.place(target.geometry, at))) {
+            match (query, index, index.and_then(|index| index.bitmap_position(target.geometry, at))) {
                 ("blockrg", Some(index), _) => index.addr.to_string(),
                 ("blockbits", _, Some((part, _))) => part.to_string(),
                 ("blockalloc", Some(index), Some((part, slot))) => {
@@ -143,13 +143,13 @@ fn ask(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, more: &[&str]) ->
                     format!("{} ({word})", state as u8)
                 }
                 _ => {
-                    target.say("-1 (block invalid or part of an rgrp).\n");
-                    return Err(ExitError::said(255));
+                    target.print("-1 (block invalid or part of an rgrp).\n");
+                    return Err(ExitError::already_reported(255));
                 }
             }
         }
     };
-    target.say(&format!("{output}\n"));
+    target.print(&format!("{output}\n"));
     Ok(())
 }
 

@@ -52,7 +52,7 @@ fn run(
         [] => Err(format!("no path specified (try {name} -h for help)").into()),
         paths => paths.iter().try_for_each(|path| work(&given, path, t)),
     };
-    t.end(name, done.map(|()| 0))
+    t.finish(name, done.map(|()| 0))
 }
 
 pub fn grow(args: &[String], t: &mut Terminal<'_>) -> i32 {

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
-use base::text::shown;
+use base::text::escape_unprintable;
 use control::ControlClient;
 use gfs2_fs::api::{self, DeviceNumber, MountProgress, MountRequest};
 use rustix::fs::CWD;
@@ -62,7 +62,7 @@ pub fn mount(args: &[String], t: &mut Terminal<'_>) -> i32 {
         [device, at] => mount_at(&given, device, at, t),
         _ => Err(ExitError::new(USAGE, HELP.lines().next().unwrap_or_default())),
     };
-    t.end("mount.gfs2", done.map(|()| 0))
+    t.finish("mount.gfs2", done.map(|()| 0))
 }
 
 fn has_selinux() -> bool {
@@ -83,14 +83,14 @@ fn other_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint
 }
 
 fn announce(given: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
-    if let Err(e) = utab::note(&t.root, path, Some(source)) {
-        t.complain(&format!(
+    if let Err(e) = utab::update_entry(&t.root, path, Some(source)) {
+        t.print_stderr(&format!(
             "mount.gfs2: warning: cannot update /run/mount/utab: {e}; `umount {}` may return before all data is written\n",
             path.display()
         ));
     }
     if given.has('v') {
-        t.print(&format!("mount.gfs2: {} mounted on {}.\n", shown(device), path.display()));
+        t.print(&format!("mount.gfs2: {} mounted on {}.\n", escape_unprintable(device), path.display()));
     }
 }
 
@@ -109,7 +109,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
             options.request.selinux.keys().map(|name| format!("{name} has no effect: SELinux is disabled")),
         );
     }
-    options.warnings.iter().for_each(|warning| t.complain(&format!("mount.gfs2: warning: {warning}\n")));
+    options.warnings.iter().for_each(|warning| t.print_stderr(&format!("mount.gfs2: warning: {warning}\n")));
     if given.has('f') {
         return Ok(());
     }
@@ -153,12 +153,16 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         details.existing_mount.and_then(|number| other_mount_point(number, &path)).filter(|_| result.is_err())
     {
         remount::bind(&text, &first, &path, t)
-            .map_err(|error| failed(format!("{}: {}", shown(device), error.message)))?;
+            .map_err(|error| failed(format!("{}: {}", escape_unprintable(device), error.message)))?;
         announce(given, device, (&first.source, &path), t);
         return Ok(());
     }
     let (mounted, number, source) = result.map_err(|e| {
-        failed(if details.names_device { format!("{e:#}") } else { format!("{}: {e:#}", shown(device)) })
+        failed(if details.names_device {
+            format!("{e:#}")
+        } else {
+            format!("{}: {e:#}", escape_unprintable(device))
+        })
     })?;
     // Close this descriptor, so that the FUSE connection ends if the daemon dies.
     let fuse::DetachedMount { fuse, root } = mounted;
@@ -166,7 +170,9 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     let placed = rustix::fs::fstat(&root).and_then(|_| {
         rustix::mount::move_mount(&root, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
     });
-    placed.map_err(|e| failed(format!("cannot attach {} to mount point {at}: {e}", shown(device))))?;
+    placed.map_err(|e| {
+        failed(format!("cannot attach {} to mount point {at}: {e}", escape_unprintable(device)))
+    })?;
     // If sysfs is read-only, reads just use smaller requests.
     let _ = std::fs::write(format!("/sys/class/bdi/{}:{}/read_ahead_kb", number.0, number.1), READ_AHEAD);
     announce(given, device, (&source, &path), t);
@@ -195,10 +201,10 @@ fn request_mount<T>(
         Ok(MountProgress::Ready { socket, device }) => handed = Some(hand_over(&socket, &device)),
         Ok(MountProgress::AlreadyMounted(number)) => details.existing_mount = Some(number),
         Ok(MountProgress::CannotOpen(path)) => details.names_device = path == request.device,
-        Ok(MountProgress::Waits(Some(what))) => {
+        Ok(MountProgress::Waiting(Some(what))) => {
             waits += 1;
             if waits == WAIT_REPORT_SECONDS {
-                t.complain(&format!("mount.gfs2: waiting for {what}\n"));
+                t.print_stderr(&format!("mount.gfs2: waiting for {what}\n"));
             }
         }
         _ => {}

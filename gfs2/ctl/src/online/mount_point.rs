@@ -22,7 +22,7 @@ impl std::ops::Deref for Gfs2MountPoint {
 
 /// Finds the mount that contains `path`, or whose device is `path`. Also returns the path's components below the file system's
 /// root.
-fn within(all: &[mounts::MountEntry], path: &Path) -> Option<(Gfs2MountPoint, Vec<String>)> {
+fn find_containing_mount(all: &[mounts::MountEntry], path: &Path) -> Option<(Gfs2MountPoint, Vec<String>)> {
     if let Some(entry) = all.iter().rfind(|entry| entry.kind == TYPE && entry.source == path) {
         return Some((Gfs2MountPoint(entry.clone()), Vec::new()));
     }
@@ -37,12 +37,14 @@ fn within(all: &[mounts::MountEntry], path: &Path) -> Option<(Gfs2MountPoint, Ve
 }
 
 impl Gfs2MountPoint {
-    /// Like [`within`], using the current mount table.
+    /// Like [`find_containing_mount`], using the current mount table.
     pub fn of(path: &str) -> Result<(Gfs2MountPoint, Vec<String>), ExitError> {
         let all = all().map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
-        let plain = std::path::absolute(path).ok().and_then(|path| within(&all, &path));
-        let found = plain.or_else(|| within(&all, &std::fs::canonicalize(path).ok()?));
-        found.ok_or_else(|| format!("{} is not a mounted gfs2 file system", base::text::shown(path)).into())
+        let plain = std::path::absolute(path).ok().and_then(|path| find_containing_mount(&all, &path));
+        let found = plain.or_else(|| find_containing_mount(&all, &std::fs::canonicalize(path).ok()?));
+        found.ok_or_else(|| {
+            format!("{} is not a mounted gfs2 file system", base::text::escape_unprintable(path)).into()
+        })
     }
 
     /// Sends a request for this mount to the daemon. `on_progress` receives progress reports.
@@ -84,20 +86,21 @@ impl Gfs2MountPoint {
 
 #[cfg(test)]
 mod tests {
-    use service::mounts::places;
+    use service::mounts::parse_mountinfo;
 
     use super::*;
 
     #[test]
     fn path_resolves_to_topmost_mount() {
-        let all = places(
+        let all = parse_mountinfo(
             b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
               2 1 0:51 / /mnt/a\\040b rw shared:4 - fuse.gfs2 /dev/vg/lv rw\n\
               3 2 0:9 / /mnt/a\\040b/tmp rw - tmpfs tmpfs rw\n\
               4 1 0:51 /www /srv rw - fuse.gfs2 /dev/vg/lv rw\n",
         );
-        let found =
-            |path: &str| within(&all, Path::new(path)).map(|(entry, names)| (entry.number, names.join("/")));
+        let found = |path: &str| {
+            find_containing_mount(&all, Path::new(path)).map(|(entry, names)| (entry.number, names.join("/")))
+        };
         assert_eq!(found("/mnt/a b/x/y"), Some(((0, 51), "x/y".into())));
         assert_eq!(found("/srv/index"), Some(((0, 51), "www/index".into())));
         assert_eq!(found("/dev/vg/lv"), Some(((0, 51), String::new())));

@@ -53,8 +53,8 @@ fn owner(given: &ParsedArgs) -> Result<QuotaOwner, ExitError> {
 }
 
 struct QuotaContext<'a> {
-    given: &'a ParsedArgs,
-    place: Gfs2MountPoint,
+    args: &'a ParsedArgs,
+    mount_point: Gfs2MountPoint,
     block_bytes: u64,
     /// The size of the unit in which sizes are given.
     unit_bytes: u64,
@@ -69,12 +69,12 @@ impl QuotaContext<'_> {
         }
     }
 
-    fn line(&self, quota: &QuotaInfo) -> String {
+    fn format_quota(&self, quota: &QuotaInfo) -> String {
         let (kind, id) = match quota.owner {
             QuotaOwner::User(id) => ("user ", id),
             QuotaOwner::Group(id) => ("group", id),
         };
-        let account = (!self.given.has('n')).then(|| entry(kind == "user ", &id.to_string())).flatten();
+        let account = (!self.args.has('n')).then(|| entry(kind == "user ", &id.to_string())).flatten();
         let name = account.map_or_else(|| id.to_string(), |(name, _)| name);
         let [limit, warn, value] =
             [quota.limit.into(), quota.warn.into(), quota.value.into()].map(|n| self.size(n));
@@ -82,15 +82,15 @@ impl QuotaContext<'_> {
     }
 
     fn show(&self, quotas: &[QuotaInfo], t: &mut Terminal<'_>) -> Result<(), ExitError> {
-        if self.given.has(JSON) {
+        if self.args.has(JSON) {
             return Ok(t.json(&quotas)?);
         }
-        quotas.iter().for_each(|quota| t.print(&self.line(quota)));
+        quotas.iter().for_each(|quota| t.print(&self.format_quota(quota)));
         Ok(())
     }
 
     fn level(&self) -> Result<u64, ExitError> {
-        let text = self.given.option('l').ok_or("need a new value: -l SIZE")?;
+        let text = self.args.option('l').ok_or("need a new value: -l SIZE")?;
         let bytes = text.parse::<u64>().ok().and_then(|size| size.checked_mul(self.unit_bytes));
         let blocks =
             bytes.ok_or_else(|| format!("invalid size {text:?} for -l: expected a whole number of units"))?;
@@ -100,10 +100,10 @@ impl QuotaContext<'_> {
     /// Owners whose usage in the quota file differs from their files, each with the recorded and the actual usage.
     fn mismatches(&self, t: &Terminal<'_>) -> Result<Vec<(QuotaOwner, i64, u64)>, ExitError> {
         let mut all: BTreeMap<QuotaOwner, (i64, u64)> = BTreeMap::new();
-        for (owner, blocks) in self.place.order::<Vec<(QuotaOwner, u64)>>(t, AdminCommand::Usage)? {
+        for (owner, blocks) in self.mount_point.order::<Vec<(QuotaOwner, u64)>>(t, AdminCommand::Usage)? {
             all.entry(owner).or_default().1 = blocks;
         }
-        for quota in self.place.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)? {
+        for quota in self.mount_point.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)? {
             all.entry(quota.owner).or_default().0 = quota.value;
         }
         Ok(all
@@ -113,17 +113,17 @@ impl QuotaContext<'_> {
             .collect())
     }
 
-    fn act(&self, action: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    fn run_action(&self, action: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         let set = |t: &Terminal<'_>, owner, numbers| {
-            self.place.order::<()>(t, AdminCommand::SetQuota(owner, numbers))
+            self.mount_point.order::<()>(t, AdminCommand::SetQuota(owner, numbers))
         };
         match action {
-            "list" if self.given.has('u') || self.given.has('g') => return self.act("get", t),
-            "list" => self.show(&self.place.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)?, t)?,
-            "get" => self.show(&[self.place.order(t, AdminCommand::Quota(owner(self.given)?))?], t)?,
-            "limit" => set(t, owner(self.given)?, [Some(self.level()?), None, None])?,
-            "warn" => set(t, owner(self.given)?, [None, Some(self.level()?), None])?,
-            "sync" => self.place.order(t, AdminCommand::Sync)?,
+            "list" if self.args.has('u') || self.args.has('g') => return self.run_action("get", t),
+            "list" => self.show(&self.mount_point.order::<Vec<QuotaInfo>>(t, AdminCommand::Quotas)?, t)?,
+            "get" => self.show(&[self.mount_point.order(t, AdminCommand::Quota(owner(self.args)?))?], t)?,
+            "limit" => set(t, owner(self.args)?, [Some(self.level()?), None, None])?,
+            "warn" => set(t, owner(self.args)?, [None, Some(self.level()?), None])?,
+            "sync" => self.mount_point.order(t, AdminCommand::Sync)?,
             "init" => self
                 .mismatches(t)?
                 .into_iter()
@@ -140,12 +140,12 @@ impl QuotaContext<'_> {
                 return Ok((!mismatches.is_empty()).into());
             }
             _ => {
-                if cli_common::is_sure(t, "This removes all quota limits and usage counts. Continue? [y/n] ")
+                if cli_common::confirm(t, "This removes all quota limits and usage counts. Continue? [y/n] ")
                     != Some(true)
                 {
                     return Ok(1);
                 }
-                let all: Vec<QuotaInfo> = self.place.order(t, AdminCommand::Quotas)?;
+                let all: Vec<QuotaInfo> = self.mount_point.order(t, AdminCommand::Quotas)?;
                 all.into_iter().try_for_each(|quota| set(t, quota.owner, [Some(0); 3]))?;
             }
         }
@@ -163,11 +163,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(&if given.has('h') { HELP.to_owned() } else { cli_common::version("gfs2_quota") });
         return 0;
     }
-    let done = work(&given, t);
-    t.end("gfs2_quota", done)
+    let done = run_command(&given, t);
+    t.finish("gfs2_quota", done)
 }
 
-fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     const ACTIONS: [&str; 8] = ["list", "sync", "get", "limit", "warn", "check", "init", "reset"];
     let action = match &given.operands[..] {
         [action] if ACTIONS.contains(&action.as_str()) => action,
@@ -189,7 +189,7 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         Gfs2MountPoint::of(given.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
     let mount = mount_point.mount(t)?;
     if mount.options.quota != QuotaOption::On && ["limit", "warn"].contains(&action.as_str()) {
-        t.complain(
+        t.print_stderr(
             "gfs2_quota: warning: limits are not enforced on this node, because the file system is not mounted with -o quota=on\n",
         );
     }
@@ -206,5 +206,5 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         _ => None,
     };
     let unit_bytes = given.options.iter().rev().find_map(unit).unwrap_or(1 << 20);
-    QuotaContext { given, place: mount_point, block_bytes, unit_bytes }.act(action, t)
+    QuotaContext { args: given, mount_point, block_bytes, unit_bytes }.run_action(action, t)
 }

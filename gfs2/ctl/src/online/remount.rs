@@ -16,7 +16,7 @@ fn apply(
     mount: MountStatus,
 ) -> Result<(MountRequest, ParsedMountOptions), ExitError> {
     let at = mount_point.at.display();
-    if let Some(reason) = mount.why {
+    if let Some(reason) = mount.withdraw_reason {
         return Err(format!("{at} is withdrawn: {reason}; run `umount {at}` first").into());
     }
     let old = MountRequest { jid: mount.jid, ..mount.options };

@@ -1,6 +1,6 @@
 //! `plinth gfs2 status`: shows the GFS2 mounts of this node.
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use gfs2_fs::api::{self, MountState, MountStatus};
 use tool::getopt::{JSON, LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, Terminal};
@@ -21,7 +21,7 @@ fn explain(mount: &MountStatus) -> Option<String> {
     Some(match mount.mount_state()? {
         MountState::Withdrawn => format!(
             "{}; all requests fail on this node, while other nodes continue; run `umount {path}` and mount it again",
-            mount.why.as_ref()?
+            mount.withdraw_reason.as_ref()?
         ),
         MountState::Frozen => {
             format!("writes block on all nodes until you run `gfs2_tool unfreeze {path}` on this node")
@@ -52,13 +52,13 @@ fn text(mount: &MountStatus) -> String {
     let glocks = format!(
         "{}, released {} times; {:.1}% of requests did not wait",
         mount.glocks,
-        counts.lock_moves,
+        counts.lock_releases,
         hits(counts.lock_waits)
     );
     let is_shared = options.lockproto.as_deref() == Some("lock_dlm");
     let lines = [
         ("state", explain(mount)),
-        ("waiting for", mount.waits_for.clone()),
+        ("waiting for", mount.blocked_by.clone()),
         ("journal", Some(journal)),
         ("requests", Some(format!("{}, {}", counts.requests, times(counts.request_us)))),
         ("glocks", is_shared.then_some(glocks)),
@@ -70,9 +70,9 @@ fn text(mount: &MountStatus) -> String {
         lines.iter().filter_map(|(name, line)| Some(format!("  {name:<12}{}\n", line.as_ref()?))).collect();
     format!(
         "{} on {} ({}): {}\n{lines}",
-        shown(&options.device),
-        shown(&options.path),
-        shown(locking.trim_end()),
+        escape_unprintable(&options.device),
+        escape_unprintable(&options.path),
+        escape_unprintable(locking.trim_end()),
         mount.state
     )
 }
@@ -104,5 +104,5 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         [action] if action == "status" => show(&given, t),
         _ => Err(ExitError::new(2, HELP.lines().next().unwrap_or_default())),
     };
-    t.end("plinth gfs2", done.map(|()| 0))
+    t.finish("plinth gfs2", done.map(|()| 0))
 }

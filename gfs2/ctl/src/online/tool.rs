@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use gfs2_fs::api::{self, AdminCommand, GlockInfo, MountStatus, PathLockInfo, QuotaOption};
 use rustix::fs::{IFlags, Mode, OFlags};
 use tool::getopt::{JSON, OptionSpec};
@@ -36,8 +36,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     else {
         return 1;
     };
-    let done = work(&given, t);
-    t.end("gfs2_tool", done.map(|()| 0))
+    let done = run_command(&given, t);
+    t.finish("gfs2_tool", done.map(|()| 0))
 }
 
 fn show<T: serde::Serialize>(
@@ -53,7 +53,7 @@ fn show<T: serde::Serialize>(
     Ok(())
 }
 
-fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn run_command(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let operands: Vec<&str> = given.operands.iter().map(String::as_str).collect();
     let mount_point = |path: &str| Gfs2MountPoint::of(path).map(|(mount_point, _)| mount_point);
     match operands[..] {
@@ -66,8 +66,8 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             let line = |m: &MountStatus| {
                 format!(
                     "{} {}\n",
-                    shown(&m.options.device),
-                    shown(m.options.locktable.as_deref().unwrap_or_default())
+                    escape_unprintable(&m.options.device),
+                    escape_unprintable(m.options.locktable.as_deref().unwrap_or_default())
                 )
             };
             show(given, &all, |all| all.iter().map(line).collect(), t)?;
@@ -94,7 +94,7 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         ["freeze", path] => {
             let mount_point = mount_point(path)?;
             mount_point.order::<()>(t, AdminCommand::Freeze)?;
-            mount_point.order::<()>(t, AdminCommand::StayFrozen)?;
+            mount_point.order::<()>(t, AdminCommand::ConfirmFreeze)?;
         }
         ["unfreeze", path] => {
             if !mount_point(path)?.order::<bool>(t, AdminCommand::Thaw)? {
@@ -114,7 +114,7 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         )?,
         ["glock", "why", path] => {
             let (mount_point, names) = Gfs2MountPoint::of(path)?;
-            show(given, &mount_point.order(t, AdminCommand::ExplainPath(names))?, why, t)?;
+            show(given, &mount_point.order(t, AdminCommand::ExplainPath(names))?, format_lock_info, t)?;
         }
         [action @ ("setflag" | "clearflag"), flag, _, ..] => {
             operands[2..].iter().try_for_each(|path| set_flag(path, flag, action == "setflag"))?;
@@ -243,13 +243,13 @@ fn dump(glock: &GlockInfo) -> String {
         (glock.target.as_ref().unwrap_or(&glock.state), glock.demote.as_deref().unwrap_or("-"));
     format!(
         "G:  s:{} n:{} t:{target} d:{demote} w:{} m:{}\n",
-        glock.state, glock.name, glock.waiters, glock.moves
+        glock.state, glock.name, glock.waiters, glock.releases
     )
 }
 
-fn why(why: &PathLockInfo) -> String {
+fn format_lock_info(why: &PathLockInfo) -> String {
     let glock = &why.glock;
-    let mut text = format!("{}: glock {}\n", shown(&why.path), glock.name);
+    let mut text = format!("{}: glock {}\n", escape_unprintable(&why.path), glock.name);
     let Some(cluster) = &why.cluster else {
         return text + "  the file system is local to this node (lock_nolock)\n";
     };
@@ -262,19 +262,19 @@ fn why(why: &PathLockInfo) -> String {
         )),
         None => line(format!(
             "this node holds it in mode {} and has released it {} times",
-            glock.state, glock.moves
+            glock.state, glock.releases
         )),
     }
     let holders = cluster.holders.iter().filter(|party| party.mode.is_some_and(|mode| mode.name() != "NL"));
     holders.for_each(|party| line(format!("held {} by {party}", mode(party.mode.map(|mode| mode.name())))));
     cluster.waiters.iter().for_each(|party| {
-        line(format!("requested {} by {party}", mode(party.wanted.map(|mode| mode.name()))));
+        line(format!("requested {} by {party}", mode(party.requested.map(|mode| mode.name()))));
     });
     cluster
-        .waits_for
+        .blockers
         .iter()
         .for_each(|what| line(format!("the lock master, node {}, is waiting for {what}", cluster.master)));
-    why.waits_for.iter().for_each(|what| line(format!("the file system is waiting for {what}")));
+    why.blocked_by.iter().for_each(|what| line(format!("the file system is waiting for {what}")));
     text
 }
 

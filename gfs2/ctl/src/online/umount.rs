@@ -35,7 +35,7 @@ pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
         [at] => unmount(&given, at, t).map_err(|error| failed(error.message)),
         _ => Err(ExitError::new(USAGE, usage)),
     };
-    t.end("umount", done.map(|()| 0))
+    t.finish("umount", done.map(|()| 0))
 }
 
 /// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
@@ -55,7 +55,7 @@ fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Exi
     let (mount_point, _) = Gfs2MountPoint::of(at)?;
     let status = mount_point.mount(t).ok();
     if given.has('f') && status.is_some() && !sync_with_timeout(&mount_point, t) {
-        t.complain(&format!("umount: warning: {at} is not responding; unsynced changes may be lost\n"));
+        t.print_stderr(&format!("umount: warning: {at} is not responding; unsynced changes may be lost\n"));
     }
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::FORCE, given.has('f'));
@@ -67,7 +67,7 @@ fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Exi
         && given.has('r')
         && remount::make_read_only(&mount_point, t).is_ok()
     {
-        t.complain(&format!("umount: {at} busy - remounted read-only\n"));
+        t.print_stderr(&format!("umount: {at} busy - remounted read-only\n"));
         return Ok(());
     }
     unmounted.map_err(|e| match (e, &status) {
@@ -81,7 +81,7 @@ fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Exi
         _ => format!("{at}: {}.", io::Error::from(e)),
     })?;
     // If the entry stays, the next mount replaces it.
-    let _ = utab::note(&t.root, &mount_point.at, None);
+    let _ = utab::update_entry(&t.root, &mount_point.at, None);
     // If the daemon has exited, there is nothing to wait for.
     status.map_or(Ok(()), |_| mount_point.order(t, AdminCommand::Await))?;
     if given.has('v') {

@@ -10,7 +10,7 @@ use base::Root;
 use gfs2_fs::api::{UTAB as FILE, utab_escaped as escaped};
 
 /// Records that `source` is mounted at `at`. `None` removes the entry.
-pub fn note(root: &Root, at: &Path, source: Option<&Path>) -> io::Result<()> {
+pub fn update_entry(root: &Root, at: &Path, source: Option<&Path>) -> io::Result<()> {
     let path = root.join(FILE);
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let lock = File::options().append(true).create(true).open(path.with_extension("lock"))?;
@@ -35,13 +35,13 @@ mod tests {
     #[test]
     fn entries_of_other_mounts_are_preserved() {
         let (dir, other) = (world::TestDir::new(), "SRC=server:/a TARGET=/mnt/a ROOT=/ OPTS=user\n");
-        let (path, at) = (dir.put(FILE, other), Path::new("/mnt/a b"));
+        let (path, at) = (dir.write_file(FILE, other), Path::new("/mnt/a b"));
         for device in ["/dev/old", "/dev/vg/lv"] {
-            note(dir.root(), at, Some(Path::new(device))).unwrap();
+            update_entry(dir.root(), at, Some(Path::new(device))).unwrap();
         }
         let own = "SRC=/dev/vg/lv TARGET=/mnt/a\\040b ROOT=/ OPTS=_netdev\n";
         assert_eq!(fs::read_to_string(&path).unwrap(), [other, own].concat());
-        note(dir.root(), at, None).unwrap();
+        update_entry(dir.root(), at, None).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), other);
     }
 }

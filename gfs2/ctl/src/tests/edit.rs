@@ -3,8 +3,8 @@ use crate::edit::run;
 
 #[test]
 fn inspection_works_while_file_system_is_mounted() {
-    let image = ImageFile::made("-t c:f");
-    let _mount = image.in_use();
+    let image = ImageFile::formatted("-t c:f");
+    let _mount = image.lock_as_mounted();
     for (line, expected) in [
         ("sb", "  sb_locktable          c:f\n"),
         (

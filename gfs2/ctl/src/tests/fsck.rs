@@ -23,7 +23,7 @@ impl ImageFile {
         let journal = JournalLocation::open(&mut device, system.geometry, system.journals[0].addr).unwrap();
         let head = journal.head(&mut device, system.geometry).unwrap();
         let mut block = [0; 4096];
-        LogHeader { flags: 2, ..head }.seal(&mut block);
+        LogHeader { flags: 2, ..head }.write_with_checksums(&mut block);
         device.write(head.addr * 4096, &block).unwrap();
     }
 
@@ -36,7 +36,7 @@ impl ImageFile {
 
 #[test]
 fn prompt_answers_control_repairs() {
-    let image = ImageFile::made("-p lock_nolock");
+    let image = ImageFile::formatted("-p lock_nolock");
     assert_eq!(image.run(run, "-q IMAGE", ""), (0, String::new(), String::new()));
     image.change_root(|root| (root.links, root.entries) = (7, 9));
     let (code, out, _) = image.run(run, "-n IMAGE", "");
@@ -58,7 +58,7 @@ fn prompt_answers_control_repairs() {
 
 #[test]
 fn preen_skips_cluster_journals_and_destructive_repairs() {
-    let image = ImageFile::made("-t c:f");
+    let image = ImageFile::formatted("-t c:f");
     assert_eq!(image.run(run, "-p IMAGE", ""), (0, "Initializing fsck\n".into(), "IMAGE: clean.\n".into()));
     image.soil_journal();
     let (code, _, err) = image.run(run, "-a IMAGE", "");
@@ -71,11 +71,11 @@ fn preen_skips_cluster_journals_and_destructive_repairs() {
 
 #[test]
 fn fsck_refuses_bad_usage_busy_device_and_foreign_file_system() {
-    let image = ImageFile::made("-p lock_nolock");
+    let image = ImageFile::formatted("-p lock_nolock");
     for line in ["", "-n -y IMAGE", "-z IMAGE", "--json IMAGE", "-n IMAGE IMAGE", "-n IMAGE.not"] {
         assert_eq!(image.run(run, line, "").0, 16, "{line}");
     }
-    let mount = image.in_use();
+    let mount = image.lock_as_mounted();
     assert_eq!(image.run(run, "-n IMAGE", "").0, 8);
     drop(mount);
     let mut device = image.open(DeviceAccess::Change);

@@ -48,7 +48,7 @@ fn mkfs_errors_state_valid_values() {
         let (found, _, err) = image.run(run, &format!("-O {line}"), "");
         assert!(found == code && err.contains(expected), "{line}: {found} {err}");
     }
-    let _mount = image.in_use();
+    let _mount = image.lock_as_mounted();
     let (code, _, err) = image.run(run, "-O -t c:f IMAGE", "");
     assert!(code == 1 && err.contains("busy"), "{err}");
 }

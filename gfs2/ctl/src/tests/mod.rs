@@ -17,7 +17,7 @@ type Command = fn(&[String], &mut Terminal<'_>) -> i32;
 
 /// An image file in its own directory.
 struct ImageFile {
-    folder: TestDir,
+    directory: TestDir,
     path: String,
 }
 
@@ -26,10 +26,10 @@ impl ImageFile {
         let folder = TestDir::new();
         let path = folder.path("image");
         File::create(&path).unwrap().set_len(mib << 20).unwrap();
-        ImageFile { path: path.display().to_string(), folder }
+        ImageFile { path: path.display().to_string(), directory: folder }
     }
 
-    fn made(options: &str) -> ImageFile {
+    fn formatted(options: &str) -> ImageFile {
         let image = ImageFile::empty(40);
         let (code, _, err) = image.run(crate::mkfs::run, &format!("-O {options} IMAGE"), "");
         assert_eq!((code, err.as_str()), (0, ""));
@@ -40,16 +40,16 @@ impl ImageFile {
     fn run(&self, command: Command, line: &str, input: &str) -> (i32, String, String) {
         let arguments = std::iter::once("command").chain(line.split_whitespace());
         let args: Vec<String> = arguments.map(|word| word.replace("IMAGE", &self.path)).collect();
-        let (code, out, err) = Terminal::capture(self.folder.root(), input, |t| command(&args, t));
+        let (code, out, err) = Terminal::capture(self.directory.root(), input, |t| command(&args, t));
         (code, out.replace(&self.path, "IMAGE"), err.replace(&self.path, "IMAGE"))
     }
 
     fn open(&self, access: DeviceAccess) -> ToolDevice {
-        ToolDevice::open(self.folder.root(), &self.path, access).unwrap()
+        ToolDevice::open(self.directory.root(), &self.path, access).unwrap()
     }
 
     /// Locks the image as a mount would.
-    fn in_use(&self) -> File {
+    fn lock_as_mounted(&self) -> File {
         let file = File::open(&self.path).unwrap();
         rustix::fs::flock(&file, rustix::fs::FlockOperation::LockShared).unwrap();
         file

@@ -57,10 +57,10 @@ pub enum MountSetupError {
     )]
     NoLockManager(Failure),
     #[error(
-        "the file system belongs to cluster {cluster:?}, but this node is in cluster {own:?}; change that with `tunegfs2 -o \
-         locktable={own}:{name}`"
+        "the file system belongs to cluster {cluster:?}, but this node is in cluster {local_cluster:?}; change that with `tunegfs2 -o \
+         locktable={local_cluster}:{name}`"
     )]
-    ForeignCluster { cluster: String, own: String, name: String },
+    ForeignCluster { cluster: String, local_cluster: String, name: String },
     #[error("lockspace {0}: {1}")]
     Lockspace(String, LockManagerError),
     #[error("already mounted at {0}, possibly in another mount namespace, or still in use after `umount -l`")]

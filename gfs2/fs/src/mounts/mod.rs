@@ -45,7 +45,7 @@ pub enum ClusterState {
         /// The cluster's name.
         cluster: String,
         /// The reason.
-        why: String,
+        reason: String,
     },
     /// The node is a member of a quorate view.
     Member {
@@ -67,7 +67,7 @@ pub trait MountHost {
     /// Checks that `device`, which was opened as `name`, is still in the registry under any name.
     fn check_registered(&self, name: &str, device: &Arc<dyn BlockDevice>) -> DeviceCheck;
     /// A directory for sockets.
-    fn folder(&self) -> PathBuf;
+    fn socket_directory(&self) -> PathBuf;
 }
 
 /// The table of this node's mounts, which serves the daemon's GFS2 requests.
@@ -126,7 +126,7 @@ fn open_and_start(
     lockspace: Option<Lockspace>,
     report: &mut dyn FnMut(MountProgress),
 ) -> Result<Arc<MountHandle>, MountSetupError> {
-    let sharing = if lockspace.is_some() { DeviceSharing::Nodes } else { DeviceSharing::None };
+    let sharing = if lockspace.is_some() { DeviceSharing::Nodes } else { DeviceSharing::Exclusive };
     let (device, is_same_device) = match registered {
         Some(device) => ((Arc::clone(device), None), host.check_registered(&options.device, device)),
         None => {
@@ -142,7 +142,7 @@ fn open_and_start(
         (None, true) => None,
     };
     let open = || stamp_device(registered, &options.device, options.spectator);
-    let progress = &mut |reason| report(MountProgress::Waits(Some(reason)));
+    let progress = &mut |reason| report(MountProgress::Waiting(Some(reason)));
     let claim = usage.map(|usage| Claim::acquire(host, superblock, &usage, &open, progress));
     let claim = claim.transpose()?.unwrap_or_default();
     MountHandle::start(options, device, (lockspace, user), (claim, is_same_device))
@@ -153,7 +153,7 @@ impl MountManager {
     fn all(&self) -> Vec<Arc<MountHandle>> {
         lock(&self.all)
             .iter()
-            .filter(|mount| !matches!(mount.state().phase, MountPhase::Over(_)))
+            .filter(|mount| !matches!(mount.state().phase, MountPhase::Closed(_)))
             .cloned()
             .collect()
     }
@@ -247,7 +247,7 @@ impl MountManager {
         self.reserve(&names, report)?;
         let mounted = open_and_start(host, (options, &superblock), registered.as_ref(), lockspace, report);
         let mut all = lock(&self.all);
-        all.retain(|mount| !matches!(mount.state().phase, MountPhase::Over(_)));
+        all.retain(|mount| !matches!(mount.state().phase, MountPhase::Closed(_)));
         all.extend(mounted.iter().cloned());
         drop(all);
         lock(&self.starting).retain(|name| !names.contains(name));
@@ -273,11 +273,13 @@ impl MountManager {
         disk.read(SUPERBLOCK_AT, &mut bytes)?;
         drop(disk);
         let open = || stamp_device(registered.as_ref(), device, false);
-        let progress = &mut |reason| report(MountProgress::Waits(Some(reason)));
+        let progress = &mut |reason| report(MountProgress::Waiting(Some(reason)));
         let claim = Claim::acquire(host, &Superblock::read(&bytes), &ClaimUsage::Exclusive, &open, progress)?;
         if !claim.is_empty() {
-            let socket = host.folder().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
-            let held = claim::tools::hold(claim, &socket, || report(MountProgress::Claimed(socket.clone())));
+            let socket = host.socket_directory().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
+            let held = claim::tools::hold_for_tool(claim, &socket, || {
+                report(MountProgress::Claimed(socket.clone()))
+            });
             held.map_err(|e| MountSetupError::ClaimHandover(socket, e))?;
         }
         Ok(true)
@@ -286,7 +288,7 @@ impl MountManager {
     /// Dead and withdrawn mounts. A withdrawal has the same text as in the health verdict, which follows within a second.
     pub fn failures(&self, root: &Root, mounts: &[api::MountStatus]) -> Vec<String> {
         let withdrawn = mounts.iter().filter_map(|mount| {
-            let failure = probes::withdrawn(&mount.options, mount.why.as_ref()?);
+            let failure = probes::withdrawn(&mount.options, mount.withdraw_reason.as_ref()?);
             Some(format!("{}: {failure}", probes::subject(&mount.options)))
         });
         let number = |one: &Arc<MountHandle>| {
@@ -344,17 +346,18 @@ impl MountManager {
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<(), MountSetupError> {
         let mut report_progress =
-            || report(MountProgress::Waits(mounted.look(gfs2_node::Node::waits_for).ok().flatten()));
+            || report(MountProgress::Waiting(mounted.with_node(gfs2_node::Node::blocked_by).ok().flatten()));
         mounted.run(&mut report_progress, async |node| node.mount().await)?;
-        let handover = HandoverReceiver::bind(&host.folder(), self.count.fetch_add(1, Ordering::Relaxed))
-            .and_then(|receiver| {
-                report(MountProgress::Ready {
-                    socket: receiver.path.clone(),
-                    device: mounted.options.device.clone(),
+        let handover =
+            HandoverReceiver::bind(&host.socket_directory(), self.count.fetch_add(1, Ordering::Relaxed))
+                .and_then(|receiver| {
+                    report(MountProgress::Ready {
+                        socket: receiver.path.clone(),
+                        device: mounted.options.device.clone(),
+                    });
+                    let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
+                    mounted.serve(fuse, number)
                 });
-                let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
-                mounted.serve(fuse, number)
-            });
         handover.map_err(MountSetupError::FuseHandover)?;
         tracing::info!(device = %mounted.options.device, path = %mounted.options.path, "GFS2: mounted");
         Ok(())
@@ -382,7 +385,7 @@ impl MountManager {
         for mount in all.iter().rev().filter(|mount| !is_closed(mount)) {
             tracing::error!(device = %mount.options.device, "GFS2: timed out closing the file system; its journal will be replayed");
             // Withdraw, because the glocks must not be released before the last write has finished.
-            if let Err(e) = mount.look(|node| node.withdraw("the node daemon is stopping")) {
+            if let Err(e) = mount.with_node(|node| node.withdraw("the node daemon is stopping")) {
                 tracing::warn!(device = %mount.options.device, error = %e, "GFS2: cannot withdraw the mount");
             }
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::Root;
-use base::text::shown;
+use base::text::escape_unprintable;
 use health::{FailureScope, Probe, ProbeSubject};
 use service::mounts::MountEntry;
 
@@ -32,7 +32,7 @@ pub struct MountProbes {
 
 impl MountProbes {
     pub fn new(options: &MountRequest) -> MountProbes {
-        let (path, device) = (shown(&options.path), shown(&options.device));
+        let (path, device) = (escape_unprintable(&options.path), escape_unprintable(&options.device));
         let probe = |name, scope, remedy| {
             Probe::new(ProbeSubject { name, scope, stall_timeout: STALL_TIMEOUT, remedy })
         };
@@ -57,11 +57,11 @@ impl MountProbes {
 
 /// The name of a mount in messages.
 pub fn subject(options: &MountRequest) -> String {
-    format!("the GFS2 at {}", shown(&options.path))
+    format!("the GFS2 at {}", escape_unprintable(&options.path))
 }
 
 fn remount_advice(device: &str, path: &str) -> String {
-    let (device, path) = (shown(device), shown(path));
+    let (device, path) = (escape_unprintable(device), escape_unprintable(path));
     format!("run `umount {path}`, then `mount -t gfs2 {device} {path}` with the same options")
 }
 
@@ -71,11 +71,11 @@ pub fn withdrawn(options: &MountRequest, reason: &str) -> String {
 }
 
 /// The failure of a mount whose [`DeviceCheck`] fails.
-pub fn replaced(options: &MountRequest) -> String {
+pub fn device_replaced_message(options: &MountRequest) -> String {
     let advice = remount_advice(&options.device, &options.path);
     format!(
         "{} was removed or replaced after it was mounted; copy the files that you need, {advice}",
-        shown(&options.device)
+        escape_unprintable(&options.device)
     )
 }
 
@@ -132,7 +132,7 @@ pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<S
         let advice = remount_advice(&entry.source.to_string_lossy(), &path);
         format!(
             "the GFS2 mount at {} is dead: the daemon was restarted, or the FUSE connection was aborted; {advice}",
-            shown(&path)
+            escape_unprintable(&path)
         )
     };
     dead.iter().map(problem).collect()
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn dead_mounts_exclude_live_ones_and_those_of_other_daemons() {
-        let entries = service::mounts::places(
+        let entries = service::mounts::parse_mountinfo(
             b"1 0 0:51 / /a\\040b rw - fuse.gfs2 /img rw\n2 0 0:51 /www /srv rw - fuse.gfs2 /img rw\n\
               3 0 0:52 / /live rw - fuse.gfs2 /img2 rw\n4 0 0:53 / /a rw - fuse.gfs2 /img rw\n",
         );

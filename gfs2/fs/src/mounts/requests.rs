@@ -27,18 +27,18 @@ impl MountManager {
     ) -> Result<Value, Failure> {
         match request.op {
             Mount::NAME => request.serve::<Mount>(|options, request| {
-                let mounted = self.mount(host, options, &mut |step| request.tell(step));
+                let mounted = self.mount(host, options, &mut |step| request.report_progress(step));
                 if let Err(MountSetupError::Device(error)) = &mounted {
-                    request.tell(MountProgress::CannotOpen(error.path().to_owned()));
+                    request.report_progress(MountProgress::CannotOpen(error.path().to_owned()));
                 }
                 mounted.map(|()| Done {}).map_err(failed)
             }),
             ClaimDevice::NAME => request.serve::<ClaimDevice>(|claim, request| {
-                self.claim(host, &claim.device, &mut |step| request.tell(step)).map_err(failed)
+                self.claim(host, &claim.device, &mut |step| request.report_progress(step)).map_err(failed)
             }),
             ListMounts::NAME => request.serve::<ListMounts>(|(), _| Ok(self.list())),
             Administer::NAME => request.serve::<Administer>(|command, request| {
-                self.administer(command, &mut |bytes| request.tell(bytes)).map_err(failed)
+                self.administer(command, &mut |bytes| request.report_progress(bytes)).map_err(failed)
             }),
             _ => Err(request.unknown()),
         }

@@ -12,7 +12,7 @@ use gfs2_core::{BlockingMount, QuotaMode, Timestamp};
 use gfs2_journal::{JournalLocation, SystemFiles, replay};
 use gfs2_make::{MkfsOptions, MkfsPlan};
 use gfs2_ondisk::{Disk, Overlay};
-use plinth_gfs2_kit::{FileDisk, ListingLine, fill, tree};
+use plinth_gfs2_kit::{FileDisk, ListingLine, fill, list_tree};
 
 /// Run Plinth's GFS2 implementation on an image file
 #[derive(Parser)]
@@ -105,7 +105,7 @@ fn run(job: Job) -> Result<bool> {
                 "{} inodes, {} of them unlinked; {} faults",
                 report.inodes,
                 report.unlinked.len(),
-                report.faults.len() as u64 + report.more
+                report.faults.len() as u64 + report.omitted_faults
             );
             Ok(report.is_clean())
         }
@@ -127,7 +127,7 @@ fn run(job: Job) -> Result<bool> {
             let disk = Overlay::new(FileDisk::open(&image, false)?);
             let options = gfs2_core::FsOptions { jid, ..gfs2_core::FsOptions::default() };
             let (mut mount, _) = BlockingMount::open(disk, options, Timestamp::default())?;
-            let found = tree(&mut mount)?;
+            let found = list_tree(&mut mount)?;
             match list {
                 Some(list) => return Ok(compare(&found, &std::fs::read_to_string(list)?)),
                 None => found.iter().for_each(|line| println!("{line}")),
@@ -163,7 +163,7 @@ fn replay_all(disk: &mut dyn Disk) -> Result<()> {
         if let Some(done) = replay(disk, &system, &journal, jid, (0, 0))? {
             println!(
                 "jid={jid}: replayed {} of {} blocks, {} revokes",
-                done.blocks, done.found, done.revokes
+                done.blocks, done.logged_blocks, done.revokes
             );
         }
     }

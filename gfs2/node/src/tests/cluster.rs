@@ -16,7 +16,7 @@ use world::{FaultConfig, FaultDevice, RandomExt, Timeline, TimelineStep, Trace};
 
 use super::image::{DeviceView, FsLayout, image};
 use super::kernel::{KernelModel, PageInvalidation};
-use super::lock_manager::{ModelLockManager, MountIndex, about};
+use super::lock_manager::{ModelLockManager, MountIndex, glock_of};
 use super::oracle::Oracle;
 use super::sim_mount::SimMount;
 use crate::node::MountState;
@@ -28,13 +28,13 @@ pub const DISK_DRAIN_MICROS: u64 = 70_000;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub enum SimEvent {
-    Wish(MountIndex, GlockRequest),
-    Say(MountIndex, Vec<u8>),
+    Request(MountIndex, GlockRequest),
+    Broadcast(MountIndex, Vec<u8>),
     Leave(MountIndex),
-    Tell(MountIndex, NodeEvent),
+    Notify(MountIndex, NodeEvent),
     Job(MountIndex, u64, DiskJob),
     Step(MountIndex, u64),
-    Pass(MountIndex, u64, FileId, Vec<Range<u64>>),
+    Invalidate(MountIndex, u64, FileId, Vec<Range<u64>>),
     Resize(MountIndex, u64, FileId, Option<u64>),
     Fear(MountIndex, u8),
     Fence(MountIndex),
@@ -42,10 +42,10 @@ pub enum SimEvent {
 }
 
 pub struct SimCluster {
-    pub shape: FsLayout,
+    pub layout: FsLayout,
     pub settings: NodeOptions,
     pub device: FaultDevice,
-    pub lives: RefCell<Vec<Rc<SimMount>>>,
+    pub mounts: RefCell<Vec<Rc<SimMount>>>,
     pub oracle: RefCell<Oracle>,
     pub frozen: Cell<Option<MountIndex>>,
     pub writes: Cell<u64>,
@@ -61,8 +61,8 @@ pub struct SimCluster {
 
 impl Drop for SimCluster {
     fn drop(&mut self) {
-        self.device.crash_with(CrashPolicy::LoseAll, InFlightPolicy::Die);
-        for mount in self.lives.take() {
+        self.device.crash_with(CrashPolicy::LoseAll, InFlightPolicy::Drop);
+        for mount in self.mounts.take() {
             mount.context.completions.abandon();
             mount.node().abandon();
             mount.node.take();
@@ -88,10 +88,10 @@ impl SimCluster {
         device.release_all();
         context.completions.abandon();
         Rc::new(SimCluster {
-            shape,
+            layout: shape,
             settings,
             device,
-            lives: RefCell::default(),
+            mounts: RefCell::default(),
             oracle: RefCell::default(),
             frozen: Cell::new(None),
             writes: Cell::new(0),
@@ -109,7 +109,7 @@ impl SimCluster {
     }
 
     pub fn block(&self) -> u64 {
-        self.shape.block_bytes.into()
+        self.layout.block_bytes.into()
     }
 
     pub fn below(&self, bound: u64) -> u64 {
@@ -129,25 +129,25 @@ impl SimCluster {
         self.below(if self.one_in(self.late_one_in) { 8000 } else { 200 })
     }
 
-    pub fn note(&self, who: MountIndex, text: fmt::Arguments<'_>) {
-        self.trace.borrow_mut().say(self.now(), format_args!("[{who}] {text}"));
+    pub fn log(&self, who: MountIndex, text: fmt::Arguments<'_>) {
+        self.trace.borrow_mut().log(self.now(), format_args!("[{who}] {text}"));
     }
 
     pub fn after(&self, micros: u64, event: SimEvent) {
         self.time.borrow_mut().after(Duration::from_micros(micros), event);
     }
 
-    fn life(&self, who: MountIndex) -> Rc<SimMount> {
-        Rc::clone(&self.lives.borrow()[who])
+    fn mount_at(&self, who: MountIndex) -> Rc<SimMount> {
+        Rc::clone(&self.mounts.borrow()[who])
     }
 
     /// Returns the mounts that are still running.
     pub fn running(&self) -> Vec<Rc<SimMount>> {
-        self.lives.borrow().iter().filter(|mount| !mount.is_dead.get()).cloned().collect()
+        self.mounts.borrow().iter().filter(|mount| !mount.is_dead.get()).cloned().collect()
     }
 
     /// Schedules an event to arrive no earlier than `earliest`, and returns its arrival time.
-    fn carry(&self, earliest: Mono, event: SimEvent) -> Mono {
+    fn schedule_delivery(&self, earliest: Mono, event: SimEvent) -> Mono {
         let at = earliest.max(self.now() + Duration::from_micros(self.delay()));
         self.time.borrow_mut().at(at, event);
         at
@@ -156,82 +156,90 @@ impl SimCluster {
     fn on_wire(&self, wire: (MountIndex, Glock, bool), earliest: Mono, event: SimEvent) -> Mono {
         let mut wires = self.wires.borrow_mut();
         let last = wires.entry(wire).or_default();
-        *last = self.carry(earliest.max(*last), event);
+        *last = self.schedule_delivery(earliest.max(*last), event);
         *last
     }
 
-    pub fn wish(&self, mount: &SimMount, request: GlockRequest) {
-        self.note(mount.who, format_args!("requests {}", short(&request)));
-        let at =
-            self.on_wire((mount.who, about(request), true), Mono::ZERO, SimEvent::Wish(mount.who, request));
-        mount.wishes_at.set(mount.wishes_at.get().max(at));
+    pub fn send_glock_request(&self, mount: &SimMount, request: GlockRequest) {
+        self.log(mount.index, format_args!("requests {}", short(&request)));
+        let at = self.on_wire(
+            (mount.index, glock_of(request), true),
+            Mono::ZERO,
+            SimEvent::Request(mount.index, request),
+        );
+        mount.requests_delivered_at.set(mount.requests_delivered_at.get().max(at));
     }
 
     /// Sends an event, ordered after everything that the node has already sent.
     pub fn send(&self, mount: &SimMount, event: SimEvent) {
-        mount.wishes_at.set(self.carry(mount.wishes_at.get(), event));
+        mount.requests_delivered_at.set(self.schedule_delivery(mount.requests_delivered_at.get(), event));
     }
 
     fn is_member(&self, mount: &SimMount) -> bool {
-        !mount.is_out.get() && !self.manager.borrow().awaiting_fence.contains(&mount.who)
+        !mount.is_out.get() && !self.manager.borrow().awaiting_fence.contains(&mount.index)
     }
 
     fn announce(&self, event: &NodeEvent) {
         for mount in self.running().iter().filter(|mount| self.is_member(mount) && mount.node().is_shared()) {
-            mount.news_at.set(self.carry(mount.news_at.get(), SimEvent::Tell(mount.who, event.clone())));
+            mount.events_delivered_at.set(self.schedule_delivery(
+                mount.events_delivered_at.get(),
+                SimEvent::Notify(mount.index, event.clone()),
+            ));
         }
     }
 
     fn awaiting_fence(&self) -> NodeEvent {
         NodeEvent::AwaitingFence(
-            self.manager.borrow().awaiting_fence.iter().map(|who| self.life(*who).id).collect(),
+            self.manager.borrow().awaiting_fence.iter().map(|who| self.mount_at(*who).id).collect(),
         )
     }
 
     fn happen(&self, event: SimEvent) {
         let free = |who: MountIndex| {
-            self.life(who).is_out.set(true);
+            self.mount_at(who).is_out.set(true);
             self.manager.borrow_mut().free(who, &mut self.random.borrow_mut());
         };
         match event {
-            SimEvent::Wish(who, _)
-            | SimEvent::Say(who, _)
+            SimEvent::Request(who, _)
+            | SimEvent::Broadcast(who, _)
             | SimEvent::Leave(who)
             | SimEvent::Fear(who, _)
             | SimEvent::Resume(who)
-                if !self.is_member(&self.life(who)) => {}
-            SimEvent::Wish(who, request) => {
-                self.manager.borrow_mut().take(who, request, &mut self.random.borrow_mut());
+                if !self.is_member(&self.mount_at(who)) => {}
+            SimEvent::Request(who, request) => {
+                self.manager.borrow_mut().handle_request(who, request, &mut self.random.borrow_mut());
             }
-            SimEvent::Say(who, bytes) => self.announce(&NodeEvent::Said(self.life(who).id, bytes)),
+            SimEvent::Broadcast(who, bytes) => {
+                self.announce(&NodeEvent::Broadcast(self.mount_at(who).id, bytes))
+            }
             SimEvent::Leave(who) => free(who),
             SimEvent::Fear(who, shards) => {
                 self.manager.borrow_mut().fear(who, shards, &mut self.random.borrow_mut());
                 self.announce(&self.awaiting_fence());
             }
-            SimEvent::Fence(who) if self.life(who).is_out.get() => {}
+            SimEvent::Fence(who) if self.mount_at(who).is_out.get() => {}
             SimEvent::Fence(who) => {
                 free(who);
-                self.announce(&NodeEvent::Harmless(self.life(who).id));
+                self.announce(&NodeEvent::Fenced(self.mount_at(who).id));
                 self.announce(&self.awaiting_fence());
             }
-            SimEvent::Resume(who) => self.life(who).has_lease.set(true),
-            SimEvent::Tell(who, _)
+            SimEvent::Resume(who) => self.mount_at(who).has_lease.set(true),
+            SimEvent::Notify(who, _)
             | SimEvent::Job(who, ..)
             | SimEvent::Step(who, _)
-            | SimEvent::Pass(who, ..)
+            | SimEvent::Invalidate(who, ..)
             | SimEvent::Resize(who, ..)
-                if self.life(who).is_dead.get() => {}
-            SimEvent::Tell(who, notification) => {
-                self.note(who, format_args!("receives {}", short(&notification)));
-                self.life(who).node().hear(notification);
+                if self.mount_at(who).is_dead.get() => {}
+            SimEvent::Notify(who, notification) => {
+                self.log(who, format_args!("receives {}", short(&notification)));
+                self.mount_at(who).node().handle_event(notification);
             }
-            SimEvent::Job(who, number, job) => self.life(who).run_job(number, job),
-            SimEvent::Step(who, number) => self.life(who).step_job(number),
-            SimEvent::Resize(who, number, file, size) => self.life(who).resize(number, file, size),
-            SimEvent::Pass(who, number, file, ranges) => {
-                self.life(who).kernel.borrow_mut().forget_attributes(file);
-                self.life(who).kernel.borrow_mut().passes.push(PageInvalidation {
+            SimEvent::Job(who, number, job) => self.mount_at(who).run_job(number, job),
+            SimEvent::Step(who, number) => self.mount_at(who).step_job(number),
+            SimEvent::Resize(who, number, file, size) => self.mount_at(who).resize(number, file, size),
+            SimEvent::Invalidate(who, number, file, ranges) => {
+                self.mount_at(who).kernel.borrow_mut().invalidate_attributes(file);
+                self.mount_at(who).kernel.borrow_mut().invalidations.push(PageInvalidation {
                     number,
                     file,
                     ranges,
@@ -241,9 +249,13 @@ impl SimCluster {
         }
         let out = std::mem::take(&mut self.manager.borrow_mut().out);
         for (who, glock, notification) in out {
-            let mount = self.life(who);
+            let mount = self.mount_at(who);
             if self.is_member(&mount) {
-                self.on_wire((who, glock, false), mount.news_at.get(), SimEvent::Tell(who, notification));
+                self.on_wire(
+                    (who, glock, false),
+                    mount.events_delivered_at.get(),
+                    SimEvent::Notify(who, notification),
+                );
             }
         }
     }
@@ -256,10 +268,10 @@ impl SimCluster {
                 let node = mount.node();
                 while (mount.context.completions.run() > 0) | node.run() | mount.go_on_with_passes() {}
                 if node.check_mounted().is_err() {
-                    if *node.state.borrow() == MountState::Closed && !mount.is_over.get() {
-                        self.oracle.borrow_mut().synced(mount.who, u64::MAX, None);
+                    if *node.state.borrow() == MountState::Closed && !mount.has_ended.get() {
+                        self.oracle.borrow_mut().synced(mount.index, u64::MAX, None);
                     }
-                    self.write_off(&mount);
+                    self.mark_ended(&mount);
                 }
                 if node.recovery.borrow().has_left && mount.users.get() == 0 {
                     self.stop(&mount);
@@ -276,36 +288,36 @@ impl SimCluster {
             match step {
                 TimelineStep::Event(event) => self.happen(event),
                 TimelineStep::Deadline => {}
-                TimelineStep::Over => return false,
+                TimelineStep::Finished => return false,
             }
         }
     }
 
-    pub fn pass(&self, micros: u64) {
+    pub fn advance(&self, micros: u64) {
         self.run_until(self.now() + Duration::from_micros(micros), || false);
     }
 
     /// Runs the simulation until `is_done` returns true, and panics on timeout.
-    pub fn reach(&self, what: &str, is_done: impl FnMut() -> bool) {
+    pub fn wait_until(&self, what: &str, is_done: impl FnMut() -> bool) {
         if !self.run_until(self.now() + WAIT_TIMEOUT, is_done) {
             let state = |mount: &Rc<SimMount>| {
-                let glocks = mount
-                    .node()
-                    .glocks(|view| view.waiters > 0 || view.asked.is_some() || view.wanted.is_some());
+                let glocks = mount.node().glocks(|view| {
+                    view.waiters > 0 || view.requested.is_some() || view.demote_request.is_some()
+                });
                 format!(
                     "{}: {} users, {:?}, {glocks:?}\n",
-                    mount.who,
+                    mount.index,
                     mount.users.get(),
-                    mount.node().waits_for()
+                    mount.node().blocked_by()
                 )
             };
             let nodes: String = self.running().iter().map(state).collect();
-            panic!("timed out waiting for {what}\n{}{nodes}", self.manager.borrow().waits());
+            panic!("timed out waiting for {what}\n{}{nodes}", self.manager.borrow().describe_waiters());
         }
     }
 
     /// Starts `work` on a node. The returned cell receives its result.
-    pub fn begin<T: 'static>(
+    pub fn spawn<T: 'static>(
         &self,
         mount: &Rc<SimMount>,
         work: impl AsyncFnOnce(&SimMount) -> T + 'static,
@@ -322,7 +334,7 @@ impl SimCluster {
     }
 
     pub fn finish<T>(&self, result: &RefCell<Option<T>>) -> T {
-        self.reach("an operation", || result.borrow().is_some());
+        self.wait_until("an operation", || result.borrow().is_some());
         result.take().unwrap()
     }
 
@@ -331,7 +343,7 @@ impl SimCluster {
         mount: &Rc<SimMount>,
         work: impl AsyncFnOnce(&SimMount) -> T + 'static,
     ) -> T {
-        self.finish(&self.begin(mount, work))
+        self.finish(&self.spawn(mount, work))
     }
 
     /// Starts a node, without mounting yet.
@@ -340,7 +352,7 @@ impl SimCluster {
     }
 
     pub fn boot_with(self: &Rc<Self>, id: u32, settings: &NodeOptions) -> Rc<SimMount> {
-        let (context, who) = (ChannelContext::in_memory_only(), self.lives.borrow().len());
+        let (context, who) = (ChannelContext::in_memory_only(), self.mounts.borrow().len());
         let channel = self.device.open(&context).unwrap();
         let mount = Rc::new(SimMount::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
         let system = FileSystem::find(&mut DeviceView(self.device.clone())).unwrap();
@@ -348,11 +360,11 @@ impl SimCluster {
             (Rc::clone(&mount) as _, mount.context.pool.clone(), self.device.geometry().logical_block_bytes);
         let settings = NodeOptions { node: settings.node.map(|_| mount.id), ..settings.clone() };
         let node = Node::new(Rc::clone(&mount) as _, disk, system, settings);
-        node.hear(self.awaiting_fence());
+        node.handle_event(self.awaiting_fence());
         mount.inode(node.root(), |root| root.users = 1);
         mount.node.replace(Some(node));
-        self.lives.borrow_mut().push(Rc::clone(&mount));
-        self.note(who, format_args!("is node {id}"));
+        self.mounts.borrow_mut().push(Rc::clone(&mount));
+        self.log(who, format_args!("is node {id}"));
         mount
     }
 
@@ -367,54 +379,59 @@ impl SimCluster {
 
     pub fn unmount(&self, mount: &Rc<SimMount>) {
         self.on(mount, async |mount| mount.unmount().await).unwrap();
-        self.reach("the node to leave", || mount.is_out.get());
+        self.wait_until("the node to leave", || mount.is_out.get());
     }
 
-    pub fn write_off(&self, mount: &SimMount) {
-        if !mount.is_over.replace(true) {
-            self.note(mount.who, format_args!("has ended"));
-            self.oracle.borrow_mut().end(mount.who);
-            self.frozen.set(self.frozen.get().filter(|who| *who != mount.who));
+    pub fn mark_ended(&self, mount: &SimMount) {
+        if !mount.has_ended.replace(true) {
+            self.log(mount.index, format_args!("has ended"));
+            self.oracle.borrow_mut().end_mount(mount.index);
+            self.frozen.set(self.frozen.get().filter(|who| *who != mount.index));
         }
     }
 
     fn stop(&self, mount: &SimMount) {
-        self.write_off(mount);
+        self.mark_ended(mount);
         mount.is_dead.set(true);
         mount.node().abandon();
         mount.kernel.replace(KernelModel::default());
     }
 
     /// Makes the other nodes detect a node's failure, and fence it after `fence` microseconds, or never if `fence` is `None`.
-    fn lose(&self, mount: &SimMount, fence: Option<u64>) {
+    fn declare_failed(&self, mount: &SimMount, fence: Option<u64>) {
         let (noticed, shards) =
             (self.below(20_000), self.pick(&[0, 0xff, self.below(256) as u8, self.below(256) as u8]));
-        self.after(noticed, SimEvent::Fear(mount.who, if fence.is_some() { shards } else { 0 }));
-        fence.into_iter().for_each(|fence| self.after(DISK_DRAIN_MICROS + fence, SimEvent::Fence(mount.who)));
+        self.after(noticed, SimEvent::Fear(mount.index, if fence.is_some() { shards } else { 0 }));
+        fence
+            .into_iter()
+            .for_each(|fence| self.after(DISK_DRAIN_MICROS + fence, SimEvent::Fence(mount.index)));
     }
 
     pub fn kill(&self, mount: &SimMount, fence: Option<u64>) {
-        self.note(mount.who, format_args!("is killed"));
+        self.log(mount.index, format_args!("is killed"));
         self.stop(mount);
-        self.lose(mount, fence);
+        self.declare_failed(mount, fence);
     }
 
     /// Isolates a node: it keeps running without its lease, and learns only later that it was fenced.
-    pub fn cut_off(&self, mount: &SimMount, fence: u64) {
-        self.note(mount.who, format_args!("is isolated"));
+    pub fn isolate(&self, mount: &SimMount, fence: u64) {
+        self.log(mount.index, format_args!("is isolated"));
         mount.has_lease.set(false);
         mount.is_hurt.set(true);
-        self.write_off(mount);
-        self.lose(mount, Some(fence));
-        self.after(DISK_DRAIN_MICROS + self.below(2 * fence + 1), SimEvent::Tell(mount.who, NodeEvent::Lost));
+        self.mark_ended(mount);
+        self.declare_failed(mount, Some(fence));
+        self.after(
+            DISK_DRAIN_MICROS + self.below(2 * fence + 1),
+            SimEvent::Notify(mount.index, NodeEvent::GlocksLost),
+        );
     }
 
     /// Stops all nodes and drops the disk's write cache.
     pub fn cut_power(&self) {
-        self.note(0, format_args!("power cut"));
+        self.log(0, format_args!("power cut"));
         self.running().iter().for_each(|mount| self.stop(mount));
-        self.lives.borrow().iter().for_each(|mount| mount.is_out.set(true));
-        self.device.crash(InFlightPolicy::Die);
+        self.mounts.borrow().iter().for_each(|mount| mount.is_out.set(true));
+        self.device.crash(InFlightPolicy::Drop);
         self.manager.take();
     }
 }

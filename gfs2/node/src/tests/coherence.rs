@@ -11,7 +11,7 @@ use super::cluster::SimCluster;
 use super::data_workload::bufs;
 use super::guarantees::TestCaller;
 use super::kernel::{PAGE, USER};
-use super::scenarios::{BLOCK, SECOND, by, fill, key, pair};
+use super::scenarios::{BLOCK, SECOND, by, fill, key, two_nodes};
 use super::sim_mount::SimMount;
 use super::workload::FILE;
 use crate::{
@@ -25,11 +25,11 @@ const RECORD: usize = 100;
 
 /// Creates two nodes that both have the same empty file open.
 fn shared_file(seed: u64) -> (Rc<SimCluster>, [Rc<SimMount>; 2], FileId) {
-    let (world, a, b) = pair(seed);
+    let (world, a, b) = two_nodes(seed);
     let [file, _] = [&a, &b].map(|mount| {
         by(mount, async |user| {
-            let file = user.provide(&key(user, "f"), FILE).await?;
-            user.life.inode(file, |inode| inode.users += 1);
+            let file = user.lookup_or_create(&key(user, "f"), FILE).await?;
+            user.mount.inode(file, |inode| inode.users += 1);
             user.node.opened(file, true);
             Ok(file)
         })
@@ -64,7 +64,7 @@ pub fn records_are_written_at_the_end(seed: u64) {
     let is_finished = Rc::new(Cell::new(false));
     for mount in &mounts {
         let is_finished = Rc::clone(&is_finished);
-        world.begin(mount, async move |mount| {
+        world.spawn(mount, async move |mount| {
             while !is_finished.get() {
                 mount.node().set(file, &SetattrRequest::default(), &Root).await.unwrap();
                 mount.inode(file, super::kernel::KernelInode::invalidate);
@@ -115,7 +115,7 @@ pub fn an_open_file_is_resized(seed: u64) {
     let (world, [a, b], file) = shared_file(seed);
     for size in [9000, 100, 5000] {
         world.on(&a, async move |mount| truncate(mount, file, size).await);
-        world.pass(SECOND);
+        world.advance(SECOND);
         assert_eq!(b.inode(file, |inode| inode.i_size), size);
     }
 }
@@ -130,25 +130,25 @@ fn open_file_size_is_pushed_to_kernel() {
 async fn append_in_pieces(mount: &SimMount, file: FileId, tag: u8, has_flag: bool) {
     let (node, call) = (mount.node(), WriteCall { thread: USER, serial: tag.into() });
     let mut offset = mount.inode(file, |inode| inode.i_size);
-    mount.kernel.borrow_mut().calls.push(call);
+    mount.kernel.borrow_mut().write_calls.push(call);
     for len in [300, 300, RECORD] {
         pause(mount, DELAY).await;
         let mut how = WriteOptions { appends: has_flag, ..WriteOptions::default() };
         how.call = node.needs_write_call(file, (offset, len as u64), &how).then_some(call);
         let written =
-            node.write_with_placement(file, offset, bufs(&vec![tag; len]), how, async || Placement::End);
+            node.write_with_placement(file, offset, bufs(&vec![tag; len]), how, async || Placement::Append);
         assert_eq!(written.await, Ok(len));
         offset += len as u64;
     }
     mount.inode(file, |inode| inode.extend(offset));
-    mount.kernel.borrow_mut().calls.clear();
+    mount.kernel.borrow_mut().write_calls.clear();
 }
 
 pub fn appends_arrive_in_pieces(seed: u64) {
     const CALLS: u8 = 6;
     let (world, mounts, file) = shared_file(seed);
     let writers = [0, 1].map(|index| {
-        world.begin(&mounts[usize::from(index)], async move |mount| {
+        world.spawn(&mounts[usize::from(index)], async move |mount| {
             for call in 0..CALLS {
                 append_in_pieces(mount, file, 1 + index * CALLS + call, mount.world().one_in(2)).await;
             }
@@ -181,7 +181,7 @@ fn write_of_unknown_placement_does_not_overwrite_at_stale_eof() {
     };
     assert_eq!(write(), Err(UserError::Stale.into()));
     assert_eq!(b.inode(file, |inode| inode.i_size), RECORD as u64);
-    world.pass(2 * SECOND);
+    world.advance(2 * SECOND);
     assert_eq!(write(), Ok(1));
 }
 
@@ -222,8 +222,8 @@ pub fn a_file_is_made_private(seed: u64) {
     set(&a, 0o644).unwrap();
     assert!(b.world().on(&b, may_open_gate));
     set(&a, 0o600).unwrap();
-    let opened = b.world().begin(&b, may_open_gate);
-    b.world().pass(DELAY);
+    let opened = b.world().spawn(&b, may_open_gate);
+    b.world().advance(DELAY);
     set(&a, 0o600).unwrap();
     assert!(!b.world().finish(&opened), "a user opens a file of mode 600");
 }
@@ -251,7 +251,7 @@ fn exec_is_denied_while_kernel_may_cache_stale_set_id_bit() {
     assert_eq!(execute(), Ok(()));
     chmod(0o755);
     assert_eq!(execute(), Err(UserError::AccessDenied.into()));
-    world.pass(6 * SECOND);
+    world.advance(6 * SECOND);
     assert_eq!(execute(), Ok(()));
 }
 
@@ -284,13 +284,13 @@ fn pages_are_dropped_when_the_lease_expires() {
     });
     a.has_lease.set(false);
     a.node().lease_expired();
-    world.pass(SECOND);
+    world.advance(SECOND);
     assert!(a.inode(file, |inode| inode.pages.is_empty()));
 }
 
 #[test]
 fn faults_and_writeback_stop_at_the_quota() {
-    let (world, a, _b) = pair(1);
+    let (world, a, _b) = two_nodes(1);
     world.on(&a, async |mount| {
         let (node, len) = (mount.node(), BLOCK as u64);
         node.set_quota(Owner::User(1), [Some(20), None, None]).await.unwrap();
@@ -316,7 +316,7 @@ fn faults_and_writeback_stop_at_the_quota() {
 
 #[test]
 fn owner_cannot_clear_immutable_or_append_only_flag() {
-    let (world, a, _b) = pair(1);
+    let (world, a, _b) = two_nodes(1);
     world.on(&a, async |mount| {
         let (node, file) = (mount.node(), fill(mount, "f", 0).await.0.unwrap());
         for flag in [DinodeFlags::IMMUTABLE, DinodeFlags::APPEND_ONLY] {

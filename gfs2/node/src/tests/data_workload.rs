@@ -22,91 +22,91 @@ pub fn bufs(bytes: &[u8]) -> Bufs {
 
 impl SimUser<'_> {
     async fn fetch(&self, file: FileId, (at, len): (usize, usize), is_cached: bool) -> UserResult<Vec<u8>> {
-        let chunks = self.judge(self.node.read(file, at as u64, len as u64, is_cached).await, &[])?;
+        let chunks = self.check_result(self.node.read(file, at as u64, len as u64, is_cached).await, &[])?;
         self.node.touch_atime(file);
         Ok(chunks.iter().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat())
     }
 
     pub async fn read(&self, file: FileId, range: (usize, usize)) -> UserResult<Vec<u8>> {
-        let watch = self.oracle()?.watch(file);
+        let watch = self.oracle()?.begin_read(file);
         let bytes = self.fetch(file, range, false).await?;
-        self.oracle()?.read(self.who, watch, range, &bytes);
+        self.oracle()?.read(self.mount_index, watch, range, &bytes);
         Ok(bytes)
     }
 
     async fn read_page(&self, file: FileId, page: usize) -> UserResult {
-        let (watch, range) = (self.oracle()?.watch(file), (page * PAGE, PAGE));
-        self.life.lock_page(file, page).await;
+        let (watch, range) = (self.oracle()?.begin_read(file), (page * PAGE, PAGE));
+        self.mount.lock_page(file, page).await;
         let (cached, changes) =
-            self.life.inode(file, |inode| (inode.pages.get(&page).cloned(), inode.changes));
+            self.mount.inode(file, |inode| (inode.pages.get(&page).cloned(), inode.changes));
         let bytes = match cached {
             Some(bytes) => Ok(bytes),
             None => self.fetch(file, range, true).await,
         };
-        self.life.inode(file, |inode| {
+        self.mount.inode(file, |inode| {
             inode
                 .pages
                 .extend(bytes.iter().filter(|_| inode.changes == changes).map(|bytes| (page, bytes.clone())));
         });
-        self.life.unlock_page(file, page);
+        self.mount.unlock_page(file, page);
         let bytes = bytes?;
-        self.oracle()?.read(self.who, watch, range, &bytes);
+        self.oracle()?.read(self.mount_index, watch, range, &bytes);
         Ok(())
     }
 
     async fn stat(&self, file: FileId) -> UserResult {
-        if self.life.inode(file, |inode| inode.size.is_none()) {
-            self.judge(self.life.getattr(file, USER, 2000).await, &[])?;
+        if self.mount.inode(file, |inode| inode.size.is_none()) {
+            self.check_result(self.mount.getattr(file, USER, 2000).await, &[])?;
         }
-        if let Some(size) = self.life.inode(file, |inode| inode.size) {
-            self.oracle()?.size(self.who, file, size);
+        if let Some(size) = self.mount.inode(file, |inode| inode.size) {
+            self.oracle()?.size(self.mount_index, file, size);
         }
         Ok(())
     }
 
-    pub async fn content(&mut self) -> UserResult {
+    pub async fn data_operation(&mut self) -> UserResult {
         let (key, maps) = (self.key(false).await?, self.world.one_in(4));
-        let file = self.provide(&key, FILE).await?;
+        let file = self.lookup_or_create(&key, FILE).await?;
         match self.node.open(file, maps).await {
             // The kernel would look the name up again.
             Err(NodeError::Refused(UserError::Stale)) => {
-                self.judge(self.node.open(file, maps).await, &[file])?
+                self.check_result(self.node.open(file, maps).await, &[file])?
             }
-            opened => self.judge(opened, &[file])?,
+            opened => self.check_result(opened, &[file])?,
         };
-        self.world.note(self.who, format_args!("opens {file:?}"));
+        self.world.log(self.mount_index, format_args!("opens {file:?}"));
         for _ in 0..=self.world.below(6) {
             let _ = match self.world.below(20) {
-                0..2 => self.read(file, (self.place(), self.length())).await.map(drop),
+                0..2 => self.read(file, (self.random_offset(), self.length())).await.map(drop),
                 2..6 => self.read_page(file, self.world.below(3) as usize).await,
                 6 => self.stat(file).await,
                 7 | 8 => self.sync(file).await,
                 9 => self.remove(&key, false).await,
-                10 => self.rest(self.world.pick(&[1000, 200_000])).await,
+                10 => self.sleep_up_to(self.world.pick(&[1000, 200_000])).await,
                 _ => self.change(file, maps).await,
             };
             drop(self.oracle()?);
         }
-        self.world.note(self.who, format_args!("closes {file:?}"));
+        self.world.log(self.mount_index, format_args!("closes {file:?}"));
         self.node.release(file, maps);
         Ok(())
     }
 
     pub async fn sync(&self, file: FileId) -> UserResult {
-        let step = self.oracle()?.turn();
-        self.judge(self.node.sync(file, self.world.one_in(2)).await, &[])?;
-        self.oracle()?.synced(self.who, step, Some(file));
+        let step = self.oracle()?.next_sequence();
+        self.check_result(self.node.sync(file, self.world.one_in(2)).await, &[])?;
+        self.oracle()?.synced(self.mount_index, step, Some(file));
         Ok(())
     }
 
-    fn place(&self) -> usize {
+    fn random_offset(&self) -> usize {
         let max = if self.world.one_in(40) { 150_000 } else { self.world.pick(&[1, 300, 5000, 12_000]) };
         let unit = self.world.pick(&[1, 1, 512, PAGE]);
         self.world.below(max) as usize / unit * unit
     }
 
     fn length(&self) -> usize {
-        (1 + self.place()).next_multiple_of(self.world.pick(&[1, 1, 512, PAGE]))
+        (1 + self.random_offset()).next_multiple_of(self.world.pick(&[1, 1, 512, PAGE]))
     }
 
     fn bytes(&self, len: usize) -> Vec<u8> {
@@ -116,7 +116,7 @@ impl SimUser<'_> {
     }
 
     async fn change(&self, file: FileId, maps: bool) -> UserResult {
-        if !self.oracle()?.claim(self.who, file) {
+        if !self.oracle()?.claim(self.mount_index, file) {
             return Ok(());
         }
         let changed = self.change_claimed(file, maps).await;
@@ -125,7 +125,7 @@ impl SimUser<'_> {
     }
 
     async fn change_claimed(&self, file: FileId, maps: bool) -> UserResult {
-        let (choice, at, len) = (self.world.below(20), self.place(), self.length());
+        let (choice, at, len) = (self.world.below(20), self.random_offset(), self.length());
         // The offset of an append depends on what survived a crash.
         if self.oracle()?.certain(file).is_none() || choice < 2 {
             let bytes = self.read(file, (0, WHOLE_FILE_BYTES)).await?;
@@ -162,25 +162,29 @@ impl SimUser<'_> {
                     .await
                 {
                     Err(NodeError::Refused(UserError::Invalid)) => Ok(()),
-                    set => self.judge(set, &[]),
+                    set => self.check_result(set, &[]),
                 }
             }
-            _ => self.give_away(file, self.world.below(3) as u32).await,
+            _ => self.chown(file, self.world.below(3) as u32).await,
         }
     }
 
-    pub async fn give_away(&self, file: FileId, uid: u32) -> UserResult {
-        let old = self.judge(self.node.stat(file).await, &[])?.uid;
+    pub async fn chown(&self, file: FileId, uid: u32) -> UserResult {
+        let old = self.check_result(self.node.stat(file).await, &[])?.uid;
         let settings = InodeAttributes { uid: Some(uid), mode: Some(0o640), ..InodeAttributes::default() };
-        self.judge(
+        self.check_result(
             self.node.set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await,
             &[],
         )?;
-        for mount in self.world.running().iter().filter(|mount| mount.who != self.who && !mount.is_over.get())
+        for mount in self
+            .world
+            .running()
+            .iter()
+            .filter(|mount| mount.index != self.mount_index && !mount.has_ended.get())
         {
             let owner = mount.kernel.borrow().inodes.get(&file).and_then(|inode| inode.owner);
             let is_wrong = |(cached_uid, until)| old != uid && cached_uid != uid && until > self.world.now();
-            assert!(!owner.is_some_and(is_wrong), "{} still caches the old owner of {file:?}", mount.who);
+            assert!(!owner.is_some_and(is_wrong), "{} still caches the old owner of {file:?}", mount.index);
         }
         Ok(())
     }
@@ -194,20 +198,20 @@ impl SimUser<'_> {
     ) -> UserResult {
         match &edit {
             Edit::Write(at, bytes) => {
-                self.world.note(self.who, format_args!("{file:?}: Write({at}, {})", bytes.len()));
+                self.world.log(self.mount_index, format_args!("{file:?}: Write({at}, {})", bytes.len()));
             }
-            edit => self.world.note(self.who, format_args!("{file:?}: {edit:?}")),
+            edit => self.world.log(self.mount_index, format_args!("{file:?}: {edit:?}")),
         }
-        self.oracle()?.begin(file, edit);
+        self.oracle()?.begin_edit(file, edit);
         let done = work.await;
-        self.world.note(self.who, format_args!("{file:?}: {done:?}"));
-        self.life.inode(file, |inode| {
+        self.world.log(self.mount_index, format_args!("{file:?}: {done:?}"));
+        self.mount.inode(file, |inode| {
             inode.invalidate();
             inode.changes += 1;
             inode.pages.clear();
         });
-        self.oracle()?.finish(self.who, file, done == Ok(true));
-        self.judge(done, &[]).map(drop)
+        self.oracle()?.finish(self.mount_index, file, done == Ok(true));
+        self.check_result(done, &[]).map(drop)
     }
 
     pub async fn write(&self, file: FileId, at: usize, bytes: Vec<u8>, appends: bool) -> UserResult {
@@ -217,21 +221,21 @@ impl SimUser<'_> {
         if !how.is_cached {
             return self.edit(file, Edit::Write(at, bytes), work).await;
         }
-        self.life.lock_page(file, last).await;
+        self.mount.lock_page(file, last).await;
         let done = self.edit(file, Edit::Write(at, bytes), work).await;
         if let (Ok(()), Some(all)) = (&done, self.oracle().ok().and_then(|mut oracle| oracle.certain(file))) {
             let page = all.chunks(PAGE).nth(last).map(|page| (last, page.to_vec()));
-            self.life.inode(file, |inode| inode.pages.extend(page));
+            self.mount.inode(file, |inode| inode.pages.extend(page));
         }
-        self.life.unlock_page(file, last);
+        self.mount.unlock_page(file, last);
         done
     }
 
     async fn write_mapped(&self, file: FileId, old: &Bytes) -> UserResult {
         let page = self.world.below(old.len().div_ceil(PAGE).clamp(1, 3) as u64) as usize;
         self.read_page(file, page).await?;
-        self.rest(300).await?;
-        let bytes = self.life.inode(file, |inode| {
+        self.sleep_up_to(300).await?;
+        let bytes = self.mount.inode(file, |inode| {
             let page_bytes = inode
                 .pages
                 .get_mut(&page)
@@ -241,33 +245,34 @@ impl SimUser<'_> {
             Some(page_bytes.clone())
         });
         let work = async {
-            let _ = self.rest(self.world.pick(&[1000, 30_000])).await;
-            self.life.lock_page(file, page).await;
-            self.life.launder(file, page).await;
-            Ok(!self.life.inode(file, |inode| std::mem::take(&mut inode.has_failed)))
+            let _ = self.sleep_up_to(self.world.pick(&[1000, 30_000])).await;
+            self.mount.lock_page(file, page).await;
+            self.mount.launder(file, page).await;
+            Ok(!self.mount.inode(file, |inode| std::mem::take(&mut inode.has_failed)))
         };
         self.edit(file, Edit::Write(page * PAGE, bytes.ok_or(Abandoned)?), work).await
     }
 
     /// Appends to or reads the log file, which all users share concurrently.
     pub async fn log(&mut self) -> UserResult {
-        let file = self.provide(&(self.node.root(), b"log".to_vec()), FILE).await?;
+        let file = self.lookup_or_create(&(self.node.root(), b"log".to_vec()), FILE).await?;
         if self.world.one_in(5) { self.read_log(file).await.map(drop) } else { self.append(file).await }
     }
 
     pub async fn append(&self, file: FileId) -> UserResult {
-        let (tag, how) = (self.oracle()?.turn(), WriteOptions { appends: true, ..WriteOptions::default() });
+        let (tag, how) =
+            (self.oracle()?.next_sequence(), WriteOptions { appends: true, ..WriteOptions::default() });
         let written = self.node.write(file, 0, bufs(&tag.to_be_bytes().repeat(RECORD / 8)), how).await;
-        assert_eq!(self.judge(written, &[])?, RECORD);
+        assert_eq!(self.check_result(written, &[])?, RECORD);
         let mut oracle = self.oracle()?;
-        let step = oracle.turn();
-        oracle.records.insert(tag, (Some(self.who), step));
+        let step = oracle.next_sequence();
+        oracle.records.insert(tag, (Some(self.mount_index), step));
         Ok(())
     }
 
     /// Verifies the log file and returns its number of records.
     pub async fn read_log(&self, file: FileId) -> UserResult<usize> {
-        let step = self.oracle()?.turn();
+        let step = self.oracle()?.next_sequence();
         let (bytes, mut tags) = (self.fetch(file, (0, WHOLE_FILE_BYTES), false).await?, BTreeSet::new());
         for record in bytes.chunks(RECORD) {
             let tag = u64::from_be_bytes(*record.first_chunk().unwrap());
@@ -275,14 +280,14 @@ impl SimUser<'_> {
             assert!(tags.insert(tag), "duplicate append");
         }
         for (tag, (by, _)) in self.oracle()?.records.iter_mut().filter(|(_, (_, since))| *since < step) {
-            assert!(tags.contains(tag), "{} does not see append {tag}", self.who);
-            by.take_if(|by| *by != self.who);
+            assert!(tags.contains(tag), "{} does not see append {tag}", self.mount_index);
+            by.take_if(|by| *by != self.mount_index);
         }
         Ok(tags.len())
     }
 
     /// Reads and verifies the whole file system. No changes may run concurrently.
-    pub async fn survey(&mut self) -> UserResult {
+    pub async fn verify_all(&mut self) -> UserResult {
         let mut directories = vec![self.node.root()];
         while let Some(at) = directories.pop() {
             for name in self.list(at).await? {

@@ -14,22 +14,22 @@ use gfs2_ondisk::{Dinode, Owner};
 use super::cluster::{SimCluster, SimEvent};
 use super::data_workload::bufs;
 use super::image::FsLayout;
-use super::scenarios::{BLOCK, SECOND, by, fill, free, key, pair, remove};
+use super::scenarios::{BLOCK, SECOND, by, fill, free, key, remove, two_nodes};
 use super::sim_mount::SimMount;
-use super::simulations::{DEFAULT_WORKLOAD, conclude};
+use super::simulations::{DEFAULT_WORKLOAD, finish_and_verify};
 use super::workload::{DIRECTORY, FILE};
 use crate::{
     Caller, Capability, FileId, Glock, NodeError, NodeOptions, Root, SetattrRequest, Timestamp, UserError,
     WriteOptions,
 };
 
-fn alone(settings: NodeOptions) -> (Rc<SimCluster>, Rc<SimMount>) {
+fn single_node(settings: NodeOptions) -> (Rc<SimCluster>, Rc<SimMount>) {
     let world = SimCluster::new(1, FsLayout { block_bytes: BLOCK as u32, journals: 2, groups: 6 }, settings);
     let mount = world.mount(1);
     (world, mount)
 }
 
-fn made(mount: &Rc<SimMount>, name: &'static str, blocks: usize) -> FileId {
+fn create_filled_file(mount: &Rc<SimMount>, name: &'static str, blocks: usize) -> FileId {
     mount.world().on(mount, async move |mount| fill(mount, name, blocks).await).0.unwrap()
 }
 
@@ -42,19 +42,19 @@ fn lookup(mount: &Rc<SimMount>, name: &'static str) -> Option<crate::LookupResul
 
 /// Changes a file's owner, including while a node with cached directory entries has failed and is not fenced.
 pub fn a_file_is_given_away(seed: u64) {
-    let (world, a, b) = pair(seed);
-    let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
+    let (world, a, b) = two_nodes(seed);
+    let file = by(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
     by(&b, async |user| user.lookup(&key(user, "f")).await);
-    world.pass(6 * SECOND);
+    world.advance(6 * SECOND);
     assert!(lookup(&b, "f").unwrap().lease > Some(Duration::ZERO));
     b.inode(file, |inode| inode.owner = Some((3, world.now() + Duration::from_millis(25))));
-    by(&a, async move |user| user.give_away(file, 7).await);
+    by(&a, async move |user| user.chown(file, 7).await);
     assert_eq!(lookup(&b, "f").unwrap().lease, Some(Duration::ZERO));
-    world.pass(6 * SECOND);
+    world.advance(6 * SECOND);
     lookup(&b, "f");
-    by(&a, async move |user| user.give_away(file, 7).await);
+    by(&a, async move |user| user.chown(file, 7).await);
     world.kill(&b, None);
-    by(&a, async move |user| user.give_away(file, 8).await);
+    by(&a, async move |user| user.chown(file, 8).await);
 }
 
 #[test]
@@ -64,14 +64,14 @@ fn kernel_never_uses_stale_owner() {
 
 /// Renames a file as mail delivery and retrieval do.
 pub fn a_lent_name_is_moved(seed: u64) {
-    let (world, a, b) = pair(seed);
-    let [from, to] =
-        ["d0", "d1"].map(|name| by(&a, async |user| user.provide(&key(user, name), DIRECTORY).await));
-    by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
-    world.pass(6 * SECOND);
+    let (world, a, b) = two_nodes(seed);
+    let [from, to] = ["d0", "d1"]
+        .map(|name| by(&a, async |user| user.lookup_or_create(&key(user, name), DIRECTORY).await));
+    by(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
+    world.advance(6 * SECOND);
     let key = |at, name: &str| (at, name.as_bytes().to_vec());
     by(&a, async move |user| {
-        user.provide(&key(from, "f"), FILE).await?;
+        user.lookup_or_create(&key(from, "f"), FILE).await?;
         user.rename_to(&key(from, "f"), key(to, "f"), RenameMode::Replace, false).await
     });
     by(&b, async move |user| user.rename_to(&key(to, "f"), key(to, "f1"), RenameMode::Replace, false).await);
@@ -84,9 +84,9 @@ fn kernel_drops_renamed_dentry_changed_by_another_node() {
 
 #[test]
 fn open_through_stale_cached_dentry_returns_estale() {
-    let (world, a, b) = pair(1);
-    let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
-    world.pass(6 * SECOND);
+    let (world, a, b) = two_nodes(1);
+    let file = by(&a, async |user| user.lookup_or_create(&key(user, "f"), FILE).await);
+    world.advance(6 * SECOND);
     assert!(lookup(&a, "f").unwrap().lease > Some(Duration::ZERO));
     let open = || world.on(&a, async move |mount| mount.node().open(file, false).await.map(drop));
     assert_eq!(open(), Ok(()));
@@ -97,12 +97,12 @@ fn open_through_stale_cached_dentry_returns_estale() {
 #[test]
 fn freeze_folds_statfs_changes_of_all_nodes() {
     world::each_seed(20, |seed| {
-        let (world, a, b) = pair(seed);
+        let (world, a, b) = two_nodes(seed);
         for (mount, name) in [(&a, "a"), (&b, "b")] {
-            made(mount, name, 3);
+            create_filled_file(mount, name, 3);
         }
-        world.begin(&a, async |mount| fill(mount, "c", 2).await);
-        world.begin(&b, async |mount| fill(mount, "d", 2).await);
+        world.spawn(&a, async |mount| fill(mount, "c", 2).await);
+        world.spawn(&b, async |mount| fill(mount, "d", 2).await);
         world.on(&a, async |mount| mount.node().freeze().await).unwrap();
         assert_eq!([&a, &b].map(|mount| mount.node().fs.borrow().has_unmerged_changes().0), [false; 2]);
         super::image::checked(&world.device, false);
@@ -112,18 +112,18 @@ fn freeze_folds_statfs_changes_of_all_nodes() {
 #[test]
 fn commit_right_after_thaw_survives_power_cut() {
     world::each_seed(20, |seed| {
-        let (world, a, b) = pair(seed);
-        let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+        let (world, a, b) = two_nodes(seed);
+        let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
         world.on(&a, async |mount| mount.node().freeze().await).unwrap();
-        world.begin(&b, async |mount| fill(mount, "waits", 0).await);
+        world.spawn(&b, async |mount| fill(mount, "waits", 0).await);
         a.node().thaw();
         for _ in 0..3 {
-            world.begin(&a, async move |mount| {
+            world.spawn(&a, async move |mount| {
                 let user = super::workload::SimUser::new(mount, DEFAULT_WORKLOAD);
                 while user.append(file).await.and(user.commit().await).is_ok() {}
             });
         }
-        world.reach("the glock transfer", || b.node().fs.borrow().right(Glock::Freeze).is_some());
+        world.wait_until("the glock transfer", || b.node().fs.borrow().granted_mode(Glock::Freeze).is_some());
         world.cut_power();
         by(&world.mount(1), async move |user| user.read_log(file).await);
     });
@@ -143,20 +143,20 @@ fn mount_succeeds_after_power_cut_in_grow_or_jadd_checkpoint() {
         };
         if adds_journal {
             assert!(world.on(&mount, grow));
-            world.begin(&mount, async |mount| mount.node().add_journal(8 << 20).await);
+            world.spawn(&mount, async |mount| mount.node().add_journal(8 << 20).await);
         } else {
-            world.begin(&mount, grow);
+            world.spawn(&mount, grow);
         }
         let node = mount.node();
         let is_committed = || node.fs.borrow().newest() == node.fs.borrow().done();
-        let is_written = || node.fs.borrow().settled() < node.fs.borrow().done();
-        world.reach("the start of the grow or journal add", || node.recovery.borrow().grows);
-        world.reach("the last commit of the grow or journal add", || {
+        let is_written = || node.fs.borrow().last_checkpointed() < node.fs.borrow().done();
+        world.wait_until("the start of the grow or journal add", || node.recovery.borrow().grows);
+        world.wait_until("the last commit of the grow or journal add", || {
             !node.recovery.borrow().grows || is_committed() && is_written()
         });
-        world.pass(world.below(200));
+        world.advance(world.below(200));
         world.cut_power();
-        conclude(&world);
+        finish_and_verify(&world);
     }
 }
 
@@ -179,8 +179,8 @@ impl Caller for TestCaller {
 
 #[test]
 fn setattr_permission_uses_current_owner_and_group() {
-    let (world, a, b) = pair(1);
-    let (file, same) = (made(&a, "f", 0), Inode::default());
+    let (world, a, b) = two_nodes(1);
+    let (file, same) = (create_filled_file(&a, "f", 0), Inode::default());
     let [chmod, chown, chgrp] = [
         Inode { mode: Some(0o6755), ..same },
         Inode { uid: Some(1), ..same },
@@ -219,8 +219,8 @@ fn setattr_permission_uses_current_owner_and_group() {
 
 #[test]
 fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
-    let (world, a, b) = pair(1);
-    let (theirs, own) = (made(&a, "theirs", 1), made(&b, "own", 1));
+    let (world, a, b) = two_nodes(1);
+    let (theirs, own) = (create_filled_file(&a, "theirs", 1), create_filled_file(&b, "own", 1));
     let assert_write_is_interruptible = |file| {
         let (node, result) = (b.node(), Rc::new(RefCell::new(None)));
         let result_cell = Rc::clone(&result);
@@ -228,7 +228,7 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
             _ = result_cell.replace(Some(node.write(file, 0, bufs(&[9]), WriteOptions::default()).await));
         };
         let task = b.node().spawn(write);
-        world.pass(SECOND);
+        world.advance(SECOND);
         assert!(b.node().has_task(task));
         b.node().kill(task);
         assert_eq!(world.finish(&result), Err(NodeError::Interrupted));
@@ -244,7 +244,7 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
         .unwrap();
     world.kill(&a, None);
     assert_write_is_interruptible(theirs);
-    world.after(0, SimEvent::Fence(a.who));
+    world.after(0, SimEvent::Fence(a.index));
     for file in [theirs, own] {
         assert_eq!(
             world.on(&b, async move |mount| mount.node().read(file, 0, 1, false).await).unwrap()[0][..],
@@ -256,8 +256,8 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
 #[test]
 fn write_lost_in_crash_is_not_exposed_in_file_gap() {
     const PIECES: u64 = 100;
-    let (world, a, b) = pair(1);
-    let (file, block) = (made(&a, "f", 1), BLOCK as u64);
+    let (world, a, b) = two_nodes(1);
+    let (file, block) = (create_filled_file(&a, "f", 1), BLOCK as u64);
     world.on(&b, async move |mount| {
         for piece in 1..=PIECES {
             mount.node().allocate(file, (2 * piece * block, block), true, 0).await.unwrap();
@@ -288,7 +288,7 @@ fn write_lost_in_crash_is_not_exposed_in_file_gap() {
 
 /// Counts the disk blocks that hold the pattern written by [`fill`]. Discarded blocks are excluded, because the disk may retain
 /// their data.
-fn filled(mount: &SimMount) -> usize {
+fn count_filled_blocks(mount: &SimMount) -> usize {
     let world = mount.world();
     let is_filled = |at: &u64| {
         let mut block = [0; BLOCK];
@@ -301,25 +301,25 @@ fn filled(mount: &SimMount) -> usize {
 #[test]
 fn free_blocks_are_discarded_online_or_by_trim() {
     for discards in [true, false] {
-        let (world, mount) = alone(NodeOptions { discards, ..NodeOptions::default() });
+        let (world, mount) = single_node(NodeOptions { discards, ..NodeOptions::default() });
         for (name, blocks) in [("stays", 30), ("goes", 300)] {
-            made(&mount, name, blocks);
+            create_filled_file(&mount, name, blocks);
         }
         world.on(&mount, async |mount| remove(mount, "goes").await).unwrap();
-        world.pass(20 * SECOND);
-        assert_eq!(filled(&mount), if discards { 30 } else { 330 });
+        world.advance(20 * SECOND);
+        assert_eq!(count_filled_blocks(&mount), if discards { 30 } else { 330 });
         let trim =
             |min_bytes| world.on(&mount, async move |mount| mount.node().trim(0..u64::MAX, min_bytes).await);
         assert_eq!(trim(u64::MAX), Ok(0));
         assert_eq!(trim(0), Ok(free(&mount) as u64 * BLOCK as u64));
-        assert_eq!(filled(&mount), 30);
+        assert_eq!(count_filled_blocks(&mount), 30);
     }
 }
 
 #[test]
 fn dirsync_makes_directory_changes_survive_power_cut() {
-    let (world, mount) = alone(NodeOptions { is_dirsync: true, ..NodeOptions::default() });
-    made(&mount, "f", 0);
+    let (world, mount) = single_node(NodeOptions { is_dirsync: true, ..NodeOptions::default() });
+    create_filled_file(&mount, "f", 0);
     world.cut_power();
     let mount = world.mount(1);
     assert!(lookup(&mount, "f").is_some());
@@ -330,25 +330,25 @@ fn dirsync_makes_directory_changes_survive_power_cut() {
 
 #[test]
 fn quota_warning_is_logged_once() {
-    let (world, a, _b) = pair(1);
+    let (world, a, _b) = two_nodes(1);
     world
         .on(&a, async |mount| mount.node().set_quota(Owner::Group(1), [None, Some(20), None]).await)
         .unwrap();
     let warnings = || a.lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
-    made(&a, "f", 19);
+    create_filled_file(&a, "f", 19);
     assert_eq!(warnings(), 0);
-    made(&a, "g", 19);
+    create_filled_file(&a, "g", 19);
     assert_eq!(warnings(), 1);
 }
 
 #[test]
 fn file_system_with_different_uuid_cannot_join_lockspace() {
-    let (world, a) = alone(NodeOptions { node: Some(NodeId(0)), ..NodeOptions::default() });
+    let (world, a) = single_node(NodeOptions { node: Some(NodeId(0)), ..NodeOptions::default() });
     let mount_another = || {
         let mount = world.boot(2);
         let (mut system, options) = (mount.node().system(Clone::clone), mount.node().settings().options(0));
         system.superblock.uuid[3] ^= 2;
-        mount.node().fs.replace(FileSystem::watch(system, options));
+        mount.node().fs.replace(FileSystem::spectator(system, options));
         world.on(&mount, async |mount| mount.mount().await)
     };
     assert!(mount_another().unwrap_err().to_string().contains("the same lock table but a different UUID"));
@@ -359,8 +359,8 @@ fn file_system_with_different_uuid_cannot_join_lockspace() {
 #[test]
 fn bulk_creates_and_removals_rarely_wait_for_glocks() {
     const FILES: u64 = 600;
-    let (world, a, b) = pair(1);
-    let waits = |mount: &SimMount| mount.node().status().counts.waits.count();
+    let (world, a, b) = two_nodes(1);
+    let waits = |mount: &SimMount| mount.node().status().counts.wait_times.count();
     world.on(&a, async |mount| {
         for number in 0..FILES {
             assert_eq!(fill(mount, &format!("f{number}"), 0).await.1, None);
@@ -373,5 +373,5 @@ fn bulk_creates_and_removals_rarely_wait_for_glocks() {
         }
     });
     assert!(waits(&a) < FILES / 10 && waits(&b) < FILES / 4, "{} and {}", waits(&a), waits(&b));
-    conclude(&world);
+    finish_and_verify(&world);
 }

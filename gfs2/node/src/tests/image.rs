@@ -33,10 +33,10 @@ thread_local! {
 }
 
 pub fn image(shape: FsLayout) -> Rc<DiskImage> {
-    MADE.with_borrow_mut(|made| Rc::clone(made.entry(shape).or_insert_with(|| Rc::new(make(shape)))))
+    MADE.with_borrow_mut(|made| Rc::clone(made.entry(shape).or_insert_with(|| Rc::new(build_image(shape)))))
 }
 
-fn make(FsLayout { block_bytes, journals, groups }: FsLayout) -> DiskImage {
+fn build_image(FsLayout { block_bytes, journals, groups }: FsLayout) -> DiskImage {
     let options = gfs2_make::MkfsOptions { block_bytes, journals, ..Default::default() };
     let mut sizes = (u64::from(journals) * 9 * 16..).map(|steps| steps << 16);
     let (size, plan) =
@@ -76,7 +76,7 @@ fn thin_out(disk: &mut (u64, SparseBytes)) {
         let (head, blkno) = (journal.head(disk, system.geometry).unwrap(), journal.len() - 30);
         journal.blocks.iter().for_each(|at| disk.1.zero(at * bytes, bytes));
         let (addr, mut block) = (journal.blocks[blkno as usize], vec![0; bytes as usize]);
-        LogHeader { blkno, tail: blkno, addr, ..head }.seal(&mut block);
+        LogHeader { blkno, tail: blkno, addr, ..head }.write_with_checksums(&mut block);
         disk.1.write(addr * bytes, &block);
     }
 }
@@ -114,13 +114,13 @@ pub struct RecordingDisk {
     pub disk: Overlay<DeviceView>,
     pub deeds: Vec<RecordedOp>,
     /// The number of requests that succeed before one fails.
-    pub good: Option<u64>,
+    pub requests_until_failure: Option<u64>,
 }
 
 impl RecordingDisk {
-    fn tries(&mut self) -> Result<(), IoError> {
-        let fails = self.good == Some(0);
-        self.good = self.good.and_then(|good| good.checked_sub(1));
+    fn inject_failure(&mut self) -> Result<(), IoError> {
+        let fails = self.requests_until_failure == Some(0);
+        self.requests_until_failure = self.requests_until_failure.and_then(|good| good.checked_sub(1));
         if fails { Err(IoError::new(IoErrorKind::Medium)) } else { Ok(()) }
     }
 }
@@ -131,18 +131,18 @@ impl Disk for RecordingDisk {
     }
 
     fn read(&mut self, at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
-        self.tries()?;
+        self.inject_failure()?;
         self.disk.read(at, bytes)
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        self.tries()?;
+        self.inject_failure()?;
         self.deeds.push(Some((at, bytes.to_vec())));
         self.disk.write(at, bytes)
     }
 
     fn flush(&mut self) -> Result<(), IoError> {
-        self.tries()?;
+        self.inject_failure()?;
         self.deeds.push(None);
         Ok(())
     }

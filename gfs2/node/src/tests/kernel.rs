@@ -58,9 +58,9 @@ pub struct PageInvalidation {
 #[derive(Debug, Default)]
 pub struct KernelModel {
     pub inodes: BTreeMap<FileId, KernelInode>,
-    pub passes: Vec<PageInvalidation>,
+    pub invalidations: Vec<PageInvalidation>,
     /// Write calls that have not returned.
-    pub calls: Vec<crate::WriteCall>,
+    pub write_calls: Vec<crate::WriteCall>,
 }
 
 impl KernelInode {
@@ -81,7 +81,7 @@ impl KernelInode {
 }
 
 impl KernelModel {
-    pub fn forget_attributes(&mut self, file: FileId) -> bool {
+    pub fn invalidate_attributes(&mut self, file: FileId) -> bool {
         self.inodes.get_mut(&file).map(KernelInode::invalidate).is_some()
     }
 
@@ -131,14 +131,14 @@ impl SimMount {
                         is_applied || matches!(mount.getattr(file, HELPER, 100).await, Ok((_, true)));
                 }
                 mount.inode(file, |inode| inode.users = inode.users.saturating_sub(1));
-                mount.node().hear(NodeEvent::Resized(number, is_applied));
+                mount.node().handle_event(NodeEvent::Resized(number, is_applied));
             });
             return;
         }
         if let Some(size) = size.filter(|_| is_known) {
             self.inode(file, |inode| inode.extend(size));
         }
-        self.node().hear(NodeEvent::Resized(number, is_known));
+        self.node().handle_event(NodeEvent::Resized(number, is_known));
     }
 
     pub async fn lock_page(&self, file: FileId, page: usize) {
@@ -170,7 +170,7 @@ impl SimMount {
 
     /// Advances each page invalidation pass as far as possible. Returns whether any progress was made.
     pub fn go_on_with_passes(self: &Rc<Self>) -> bool {
-        let (mut any, mut passes) = (false, std::mem::take(&mut self.kernel.borrow_mut().passes));
+        let (mut any, mut passes) = (false, std::mem::take(&mut self.kernel.borrow_mut().invalidations));
         passes.retain_mut(|pass| {
             let mut kernel = self.kernel.borrow_mut();
             if let Some(inode) = kernel.inodes.get_mut(&pass.file) {
@@ -192,11 +192,11 @@ impl SimMount {
                     inode.pages.remove(&page);
                 }
             }
-            self.node().hear(NodeEvent::PagesInvalidated(pass.number));
+            self.node().handle_event(NodeEvent::PagesInvalidated(pass.number));
             any = true;
             false
         });
-        self.kernel.borrow_mut().passes = passes;
+        self.kernel.borrow_mut().invalidations = passes;
         any
     }
 }

@@ -31,7 +31,7 @@ impl LockResource {
         !self.holders.iter().any(|(other, (held, _))| *other != who && excludes(*held, mode))
     }
 
-    fn waits_no_more(&mut self, who: MountIndex) {
+    fn remove_waiter(&mut self, who: MountIndex) {
         self.queue.retain(|(other, _)| *other != who);
         self.upgrade.take_if(|other| *other == who);
     }
@@ -53,11 +53,11 @@ pub struct ModelLockManager {
 
 impl ModelLockManager {
     fn is_stalled(&self, glock: Glock) -> bool {
-        self.stalled & family(glock) != 0
+        self.stalled & shard_bit(glock) != 0
     }
 
-    pub fn take(&mut self, who: MountIndex, request: GlockRequest, random: &mut SeededRandom) {
-        let glock = about(request);
+    pub fn handle_request(&mut self, who: MountIndex, request: GlockRequest, random: &mut SeededRandom) {
+        let glock = glock_of(request);
         let is_stalled = self.is_stalled(glock);
         let resource = self.resources.entry(glock).or_default();
         let held = resource.holders.get(&who).and_then(|(held, _)| *held);
@@ -67,7 +67,7 @@ impl ModelLockManager {
         );
         assert_ne!(resource.upgrade, Some(who), "{request:?} while an earlier request is pending");
         match request {
-            GlockRequest::Get(_, mode) => {
+            GlockRequest::Acquire(_, mode) => {
                 assert_eq!(held, None, "{who}: {request:?}");
                 resource.queue.push_back((who, mode));
             }
@@ -94,13 +94,13 @@ impl ModelLockManager {
             }
             GlockRequest::Drop(_) => {
                 resource.holders.remove(&who);
-                self.out.push((who, glock, NodeEvent::Gone(glock)));
+                self.out.push((who, glock, NodeEvent::Dropped(glock)));
             }
         }
-        self.settle(glock, random);
+        self.grant_pending(glock, random);
     }
 
-    fn settle(&mut self, glock: Glock, random: &mut SeededRandom) {
+    fn grant_pending(&mut self, glock: Glock, random: &mut SeededRandom) {
         if self.is_stalled(glock) {
             return;
         }
@@ -128,7 +128,7 @@ impl ModelLockManager {
             for (who, (held, notified_mode)) in &mut resource.holders {
                 if who != asker && excludes(*held, *mode) && *notified_mode < Some(*mode) {
                     *notified_mode = Some(*mode);
-                    self.out.push((*who, glock, NodeEvent::Wanted(glock, *mode)));
+                    self.out.push((*who, glock, NodeEvent::DemoteRequested(glock, *mode)));
                 }
             }
         }
@@ -141,8 +141,8 @@ impl ModelLockManager {
     pub fn fear(&mut self, who: MountIndex, shards: u8, random: &mut SeededRandom) {
         self.awaiting_fence.insert(who);
         self.stalled |= shards;
-        self.resources.values_mut().for_each(|resource| resource.waits_no_more(who));
-        self.settle_all(random);
+        self.resources.values_mut().for_each(|resource| resource.remove_waiter(who));
+        self.grant_all_pending(random);
     }
 
     /// Releases the locks of a node that has left or has been fenced.
@@ -152,37 +152,37 @@ impl ModelLockManager {
             self.stalled = 0;
         }
         for resource in self.resources.values_mut() {
-            resource.waits_no_more(who);
+            resource.remove_waiter(who);
             let had = resource.holders.remove(&who);
             resource.is_spoilt |= matches!(had, Some((Some(GlockMode::Exclusive), _)));
         }
-        self.settle_all(random);
+        self.grant_all_pending(random);
     }
 
-    fn settle_all(&mut self, random: &mut SeededRandom) {
+    fn grant_all_pending(&mut self, random: &mut SeededRandom) {
         self.resources
             .keys()
             .copied()
             .collect::<Vec<_>>()
             .into_iter()
-            .for_each(|glock| self.settle(glock, random));
+            .for_each(|glock| self.grant_pending(glock, random));
     }
 
     /// Describes the waiters and holders of each contended glock.
-    pub fn waits(&self) -> String {
+    pub fn describe_waiters(&self) -> String {
         let waited = self.resources.iter().filter(|(_, resource)| !resource.queue.is_empty());
         waited.map(|(glock, r)| format!("{glock:?}: {:?} wait for {:?}\n", r.queue, r.holders)).collect()
     }
 }
 
 /// Returns the bit of the glock's shard. Glocks in the same shard have the same master.
-pub fn family(glock: Glock) -> u8 {
-    let (kind, number) = glock.numbers();
+pub fn shard_bit(glock: Glock) -> u8 {
+    let (kind, number) = glock.type_and_number();
     1 << ((u64::from(kind) + number) % 8)
 }
 
-pub fn about(request: GlockRequest) -> Glock {
-    let (GlockRequest::Get(glock, _)
+pub fn glock_of(request: GlockRequest) -> Glock {
+    let (GlockRequest::Acquire(glock, _)
     | GlockRequest::Try(glock, _)
     | GlockRequest::Lower(glock, ..)
     | GlockRequest::Drop(glock)) = request;

@@ -13,17 +13,17 @@ use base::Mono;
 use super::lock_manager::MountIndex;
 use crate::{FileId, RangeLock};
 
-/// The possible current values of an item. `unsure` holds the values to which it may revert if a node crashes, with the step of
+/// The possible current values of an item. `revertible` holds the values to which it may revert if a node crashes, with the step of
 /// the change.
 #[derive(Debug)]
 struct PossibleValues<T> {
     now: Vec<T>,
-    unsure: Vec<(MountIndex, u64, Vec<T>)>,
+    revertible: Vec<(MountIndex, u64, Vec<T>)>,
 }
 
 impl<T: Clone + PartialEq> PossibleValues<T> {
     fn new(value: T) -> Self {
-        PossibleValues { now: vec![value], unsure: Vec::new() }
+        PossibleValues { now: vec![value], revertible: Vec::new() }
     }
 
     fn add(&mut self, more: Vec<T>) {
@@ -34,22 +34,22 @@ impl<T: Clone + PartialEq> PossibleValues<T> {
         }
     }
 
-    fn seen(&mut self, by: MountIndex, turn: u64) {
-        self.unsure.retain(|(who, since, _)| *who == by || *since > turn);
+    fn mark_observed(&mut self, by: MountIndex, turn: u64) {
+        self.revertible.retain(|(who, since, _)| *who == by || *since > turn);
     }
 
     fn synced(&mut self, by: MountIndex, turn: u64) {
-        self.unsure.retain(|(who, since, _)| *who != by || *since > turn);
+        self.revertible.retain(|(who, since, _)| *who != by || *since > turn);
     }
 
     fn set(&mut self, by: MountIndex, turn: u64, values: Vec<T>) {
-        self.seen(by, turn);
-        self.unsure.push((by, turn, std::mem::take(&mut self.now)));
+        self.mark_observed(by, turn);
+        self.revertible.push((by, turn, std::mem::take(&mut self.now)));
         self.add(values);
     }
 
-    fn end(&mut self, of: MountIndex) {
-        let lost: Vec<_> = self.unsure.extract_if(.., |(who, ..)| *who == of).collect();
+    fn end_mount(&mut self, of: MountIndex) {
+        let lost: Vec<_> = self.revertible.extract_if(.., |(who, ..)| *who == of).collect();
         lost.into_iter().for_each(|(.., values)| self.add(values));
     }
 }
@@ -94,7 +94,7 @@ impl FileContent {
         self.edit.iter().flat_map(|edit| self.states.now.iter().map(|old| edit.of(old))).collect()
     }
 
-    fn possible(&self) -> Vec<Bytes> {
+    fn possible_states(&self) -> Vec<Bytes> {
         [self.states.now.clone(), self.edited()].concat()
     }
 }
@@ -104,7 +104,7 @@ pub struct PendingRead {
     file: FileId,
     states: Vec<Bytes>,
     from: usize,
-    turn: u64,
+    sequence: u64,
 }
 
 /// A name in a directory, or an attribute of a file.
@@ -112,7 +112,7 @@ pub type Key = (FileId, Vec<u8>);
 
 #[derive(Debug, Default)]
 pub struct Oracle {
-    turn: u64,
+    sequence: u64,
     facts: BTreeMap<Key, PossibleValues<Option<u64>>>,
     contents: BTreeMap<FileId, FileContent>,
     /// When each kernel's cached directory entries expire.
@@ -123,9 +123,9 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    pub fn turn(&mut self) -> u64 {
-        self.turn += 1;
-        self.turn
+    pub fn next_sequence(&mut self) -> u64 {
+        self.sequence += 1;
+        self.sequence
     }
 
     fn fact(&mut self, key: &Key) -> &mut PossibleValues<Option<u64>> {
@@ -133,7 +133,7 @@ impl Oracle {
     }
 
     /// Records that a node observed a value that satisfies `fits`. Returns the values that remain possible.
-    pub fn found(
+    pub fn observe(
         &mut self,
         by: MountIndex,
         key: &Key,
@@ -148,7 +148,7 @@ impl Oracle {
             String::from_utf8_lossy(&key.1),
             key.0
         );
-        fact.seen(by, u64::MAX);
+        fact.mark_observed(by, u64::MAX);
         fact.now.clone()
     }
 
@@ -159,7 +159,7 @@ impl Oracle {
             "a directory entry changed while another node had a lease on it"
         );
         self.leases.remove(&(key.clone(), by));
-        let turn = self.turn();
+        let turn = self.next_sequence();
         self.fact(key).set(by, turn, values);
     }
 
@@ -176,7 +176,7 @@ impl Oracle {
     }
 
     /// Records a new file. It may reuse the number of a file that was lost in a crash.
-    pub fn made(&mut self, file: FileId) {
+    pub fn record_created(&mut self, file: FileId) {
         self.facts.retain(|(of, _), _| *of != file);
         let states = PossibleValues::new(Bytes::default());
         self.contents.insert(file, FileContent { states, editor: None, edit: None, history: Vec::new() });
@@ -205,36 +205,36 @@ impl Oracle {
     pub fn resolve(&mut self, file: FileId, bytes: Vec<u8>) {
         let content = self.content(file);
         content.states.now = vec![Rc::new(bytes)];
-        content.history.extend(content.possible());
+        content.history.extend(content.possible_states());
     }
 
-    pub fn begin(&mut self, file: FileId, edit: Edit) {
+    pub fn begin_edit(&mut self, file: FileId, edit: Edit) {
         let content = self.content(file);
         content.edit = Some(edit);
         content.history.extend(content.edited());
     }
 
     pub fn finish(&mut self, by: MountIndex, file: FileId, is_whole: bool) {
-        let turn = self.turn();
+        let turn = self.next_sequence();
         let content = self.content(file);
         if is_whole {
             content.states.set(by, turn, content.edited());
         } else {
-            content.states.unsure.push((by, turn, content.possible()));
+            content.states.revertible.push((by, turn, content.possible_states()));
             content.states.add(content.edited());
         }
         content.edit = None;
     }
 
-    pub fn watch(&mut self, file: FileId) -> PendingRead {
-        let turn = self.turn();
+    pub fn begin_read(&mut self, file: FileId) -> PendingRead {
+        let turn = self.next_sequence();
         let content = self.content(file);
-        PendingRead { file, states: content.possible(), from: content.history.len(), turn }
+        PendingRead { file, states: content.possible_states(), from: content.history.len(), sequence: turn }
     }
 
     /// Checks the `bytes` returned by a read of `len` bytes at offset `at`.
     pub fn read(&mut self, by: MountIndex, watch: PendingRead, (at, len): (usize, usize), bytes: &[u8]) {
-        let PendingRead { file, mut states, from, turn } = watch;
+        let PendingRead { file, mut states, from, sequence: turn } = watch;
         let content = self.content(file);
         states.extend_from_slice(&content.history[from..]);
         let part = |state: &Bytes| state.len().min(at)..state.len().min(at + len);
@@ -256,11 +256,12 @@ impl Oracle {
                 );
             }
         }
-        content.states.seen(by, turn);
+        content.states.mark_observed(by, turn);
     }
 
     pub fn size(&mut self, by: MountIndex, file: FileId, size: u64) {
-        let sizes: Vec<u64> = self.content(file).possible().iter().map(|state| state.len() as u64).collect();
+        let sizes: Vec<u64> =
+            self.content(file).possible_states().iter().map(|state| state.len() as u64).collect();
         let fits = sizes.iter().min() <= Some(&size) && sizes.iter().max() >= Some(&size);
         assert!(fits, "{by} finds {file:?} with {size} bytes, not {sizes:?}");
     }
@@ -279,16 +280,16 @@ impl Oracle {
     }
 
     /// Ends a mount. Its later results are ignored.
-    pub fn end(&mut self, of: MountIndex) {
-        self.facts.values_mut().for_each(|fact| fact.end(of));
+    pub fn end_mount(&mut self, of: MountIndex) {
+        self.facts.values_mut().for_each(|fact| fact.end_mount(of));
         for content in self.contents.values_mut() {
-            content.states.end(of);
+            content.states.end_mount(of);
             if content.editor == Some(of) {
                 content.states.add(content.edited());
                 (content.editor, content.edit) = (None, None);
             }
             if content.states.now.len() > 1 {
-                content.history.extend(content.possible());
+                content.history.extend(content.possible_states());
             }
         }
         self.leases.retain(|(_, who), _| *who != of);

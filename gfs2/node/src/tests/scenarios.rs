@@ -13,9 +13,9 @@ use world::disk::{Fault, FaultEffect, FaultScope};
 use super::cluster::{DISK_DRAIN_MICROS, SimCluster, SimEvent};
 use super::data_workload::bufs;
 use super::image::{FsLayout, checked};
-use super::lock_manager::family;
+use super::lock_manager::shard_bit;
 use super::sim_mount::SimMount;
-use super::simulations::{DEFAULT_WORKLOAD, conclude};
+use super::simulations::{DEFAULT_WORKLOAD, finish_and_verify};
 use super::workload::{DIRECTORY, FILE, SimUser, UserResult};
 use crate::{CreateRequest, FileId, Glock, NodeError, NodeOptions, QuotaMode, Root, UserError, WriteOptions};
 
@@ -32,7 +32,7 @@ fn cluster(seed: u64, journals: u32) -> Rc<SimCluster> {
     SimCluster::new(seed, FsLayout { block_bytes: BLOCK as u32, journals, groups: 6 }, settings)
 }
 
-pub fn pair(seed: u64) -> (Rc<SimCluster>, Rc<SimMount>, Rc<SimMount>) {
+pub fn two_nodes(seed: u64) -> (Rc<SimCluster>, Rc<SimMount>, Rc<SimMount>) {
     let world = cluster(seed, 2);
     let (a, b) = (world.mount(1), world.mount(2));
     (world, a, b)
@@ -88,10 +88,10 @@ pub fn free(mount: &Rc<SimMount>) -> i64 {
 
 #[test]
 fn reader_is_not_starved_by_busy_writer() {
-    let (world, a, b) = pair(2);
+    let (world, a, b) = two_nodes(2);
     let (rounds, ends) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
     let (counted, ended) = (Rc::clone(&rounds), Rc::clone(&ends));
-    world.begin(&a, async move |mount| {
+    world.spawn(&a, async move |mount| {
         while !ended.get() {
             assert_eq!((fill(mount, "f", 0).await.1, remove(mount, "f").await), (None, Ok(())));
             counted.set(counted.get() + 1);
@@ -99,43 +99,43 @@ fn reader_is_not_starved_by_busy_writer() {
         }
     });
     for _ in 0..20 {
-        world.pass(5000);
+        world.advance(5000);
         let began = world.now();
         world.on(&b, async |mount| mount.node().list(mount.node().root(), 0, 100, true).await).unwrap();
         assert!(world.now() - began < Duration::from_secs(1));
     }
     assert!(rounds.get() >= 10, "the writer created only {} files", rounds.get());
     ends.set(true);
-    world.pass(SECOND);
+    world.advance(SECOND);
 }
 
 #[test]
 fn first_mount_after_power_cut_replays_all_journals() {
     let world = cluster(8, 3);
     for mount in [1, 2, 3].map(|id| world.mount(id)) {
-        world.begin(&mount, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).work(1000).await);
+        world.spawn(&mount, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).run_operations(1000).await);
     }
-    world.pass(SECOND);
+    world.advance(SECOND);
     let is_live = |mount: &Rc<SimMount>| {
         let (node, status) = (mount.node(), mount.node().status());
         let fs = node.fs.borrow();
-        fs.done() > fs.settled() && !status.is_frozen
+        fs.done() > fs.last_checkpointed() && !status.is_frozen
     };
-    world.reach("three journals with something to replay", || world.running().iter().all(is_live));
+    world.wait_until("three journals with something to replay", || world.running().iter().all(is_live));
     world.cut_power();
     let first = world.mount(2);
     assert!(first.node().status().counts.replays == 3);
-    world.on(&first, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).work(200).await);
-    conclude(&world);
+    world.on(&first, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).run_operations(200).await);
+    finish_and_verify(&world);
 }
 
 #[test]
 fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
     for (kind, withdraws) in [(IoErrorKind::Medium, false), (IoErrorKind::Fenced, true)] {
-        let (world, a, b) = pair(9);
+        let (world, a, b) = two_nodes(9);
         world.on(&b, async |mount| fill(mount, "file", 3).await).0.unwrap();
         world.unmount(&b);
-        world.pass(SECOND);
+        world.advance(SECOND);
         a.is_hurt.set(true);
         a.error_kind.set(kind);
         a.errors.set(1);
@@ -147,17 +147,19 @@ fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
 
 #[test]
 fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
-    let (world, a, b) = pair(9);
+    let (world, a, b) = two_nodes(9);
     let file = world.on(&b, async |mount| fill(mount, "bad", 3).await).0.unwrap();
     world.unmount(&b);
     let channel = world.device.open(&block::ChannelContext::in_memory_only()).unwrap();
     let zeroes = std::iter::once(Buf::copy_of(&[0; BLOCK])).collect();
     channel.submit(Request::write(file.block() * BLOCK as u64, zeroes, true));
-    world.pass(SECOND);
+    world.advance(SECOND);
     assert_eq!(a.node().status().counts.corruption, None);
     a.is_hurt.set(true);
     assert!(
-        world.on(&a, async move |mount| mount.node().look(|view| view.inode(file.block())).await).is_err()
+        world
+            .on(&a, async move |mount| mount.node().with_view(|view| view.inode(file.block())).await)
+            .is_err()
     );
     let status = a.node().status();
     assert_eq!(status.withdrawn, None);
@@ -166,7 +168,7 @@ fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
 
 #[test]
 fn corrupt_block_count_withdraws_only_one_mount() {
-    let (world, a, b) = pair(9);
+    let (world, a, b) = two_nodes(9);
     let file = world.on(&b, async |mount| fill(mount, "bad", 3).await).0.unwrap();
     world.unmount(&b);
     let (mut block, at) = (vec![0; BLOCK], file.block() * BLOCK as u64);
@@ -174,12 +176,12 @@ fn corrupt_block_count_withdraws_only_one_mount() {
     Dinode { blocks: 9, ..Dinode::read(&block) }.write(&mut block);
     let channel = world.device.open(&block::ChannelContext::in_memory_only()).unwrap();
     channel.submit(Request::write(at, std::iter::once(Buf::copy_of(&block)).collect(), true));
-    world.pass(SECOND);
+    world.advance(SECOND);
     let b = world.mount(2);
     a.is_hurt.set(true);
     b.is_hurt.set(true);
     world.on(&a, async |mount| remove(mount, "bad").await).unwrap();
-    world.reach("the withdrawal", || a.is_out.get());
+    world.wait_until("the withdrawal", || a.is_out.get());
     let message = a.node().status().withdrawn.unwrap();
     assert!(
         [&format!("block {}", file.block()), "di_blocks", "fsck.gfs2"]
@@ -187,119 +189,119 @@ fn corrupt_block_count_withdraws_only_one_mount() {
             .all(|word| message.contains(word)),
         "{message}"
     );
-    world.pass(SECOND);
+    world.advance(SECOND);
     let a = world.boot(1);
     a.is_hurt.set(true);
     world.on(&a, async |mount| mount.mount().await).unwrap();
     for (mount, name) in [(b, "b"), (a, "a")] {
-        world.pass(SECOND);
+        world.advance(SECOND);
         assert_eq!(world.on(&mount, async |mount| fill(mount, name, 2).await).1, None);
     }
 }
 
 #[test]
 fn failed_fencing_blocks_only_locks_of_failed_node() {
-    let (world, a, b) = pair(12);
+    let (world, a, b) = two_nodes(12);
     let [theirs, own] = [(&a, "d0"), (&b, "d1")].map(|(mount, name)| {
         by(mount, async move |user| {
-            let at = user.provide(&key(user, name), DIRECTORY).await?;
-            let file = user.provide(&(at, b"f".into()), FILE).await?;
+            let at = user.lookup_or_create(&key(user, name), DIRECTORY).await?;
+            let file = user.lookup_or_create(&(at, b"f".into()), FILE).await?;
             user.write(file, 0, vec![1; 9000], false).await?;
             user.commit().await.map(|()| (at, file))
         })
     });
     world.kill(&a, None);
-    world.pass(SECOND);
-    let held_up = world.begin(&b, async move |mount| mount.node().stat(theirs.1).await);
+    world.advance(SECOND);
+    let held_up = world.spawn(&b, async move |mount| mount.node().stat(theirs.1).await);
     by(&b, async move |user| {
-        let file = user.provide(&(own.0, b"f2".into()), FILE).await?;
+        let file = user.lookup_or_create(&(own.0, b"f2".into()), FILE).await?;
         user.write(file, 0, vec![2; 9000], false).await?;
         user.sync(file).await
     });
-    world.pass(11 * SECOND);
+    world.advance(11 * SECOND);
     assert!(held_up.borrow().is_none());
-    assert!(b.node().waits_for().unwrap().starts_with("the fencing of node 1, which failed 1"));
+    assert!(b.node().blocked_by().unwrap().starts_with("the fencing of node 1, which failed 1"));
     assert!(b.lines.borrow().iter().any(|line| line.contains("after 10 s: the fencing of node 1")));
-    world.after(0, SimEvent::Fence(a.who));
+    world.after(0, SimEvent::Fence(a.index));
     assert_eq!(world.finish(&held_up).unwrap().size, 9000);
-    conclude(&world);
+    finish_and_verify(&world);
 }
 
 /// Each node accesses a file once, at about the same time, and then stays idle, so that no later request can mask a lost glock
 /// request.
-pub fn wishes_cross(seed: u64) {
+pub fn glock_requests_cross(seed: u64) {
     let world = cluster(seed, 3);
     let mounts = [1, 2, 3].map(|id| world.mount(id));
-    let file = by(&mounts[0], async |user| user.provide(&key(user, "log"), FILE).await);
+    let file = by(&mounts[0], async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
     for _ in 0..100 {
         let once = async move |mount: &SimMount| {
             let user = SimUser::new(mount, DEFAULT_WORKLOAD);
-            user.rest(1500).await?;
+            user.sleep_up_to(1500).await?;
             if user.world.one_in(2) { user.append(file).await } else { user.read_log(file).await.map(drop) }
         };
-        let all = mounts.each_ref().map(|mount| world.begin(mount, once));
+        let all = mounts.each_ref().map(|mount| world.spawn(mount, once));
         assert!(all.iter().all(|one| world.finish(one).is_ok()));
     }
-    conclude(&world);
+    finish_and_verify(&world);
 }
 
 #[test]
 fn glock_requests_are_not_lost_in_any_order() {
-    world::each_seed(5, wishes_cross);
+    world::each_seed(5, glock_requests_cross);
 }
 
 /// One node is fenced while the master of its journal's glock is still unfenced.
-pub fn two_are_lost(seed: u64) {
+pub fn two_nodes_fail(seed: u64) {
     let world = cluster(seed, 3);
     let [a, b, c] = [1, 2, 3].map(|id| world.mount(id));
-    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
     by(&c, async move |user| user.read_log(file).await);
     by(&a, async move |user| user.append(file).await.and(user.commit().await));
-    world.after(0, SimEvent::Fear(b.who, family(Glock::Journal(0))));
-    world.pass(1);
+    world.after(0, SimEvent::Fear(b.index, shard_bit(Glock::Journal(0))));
+    world.advance(1);
     world.kill(&b, Some(2 * SECOND));
     world.kill(&a, None);
-    world.after(DISK_DRAIN_MICROS, SimEvent::Fence(a.who));
+    world.after(DISK_DRAIN_MICROS, SimEvent::Fence(a.index));
     assert_eq!(by(&c, async move |user| user.read_log(file).await), 1);
-    conclude(&world);
+    finish_and_verify(&world);
 }
 
 #[test]
 fn journal_is_replayed_although_its_glock_was_refused() {
-    two_are_lost(0);
+    two_nodes_fail(0);
 }
 
 /// The disk stalls an append while a commit is requested, and then power is cut.
-pub fn content_is_late(seed: u64) {
+pub fn data_write_stalls(seed: u64) {
     let world = cluster(seed, 2);
     let mount = world.mount(1);
     let file = by(&mount, async |user| {
-        let file = user.provide(&key(user, "log"), FILE).await?;
+        let file = user.lookup_or_create(&key(user, "log"), FILE).await?;
         for _ in 0..50 {
             user.append(file).await?;
         }
         user.commit().await.map(|()| file)
     });
-    world.device.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(1));
-    world.begin(&mount, async move |mount| SimUser::new(mount, DEFAULT_WORKLOAD).append(file).await);
-    world.pass(DISK_DRAIN_MICROS);
-    world.begin(&mount, async |mount| mount.node().commit().await);
-    world.pass(SECOND);
+    world.device.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall).times(1));
+    world.spawn(&mount, async move |mount| SimUser::new(mount, DEFAULT_WORKLOAD).append(file).await);
+    world.advance(DISK_DRAIN_MICROS);
+    world.spawn(&mount, async |mount| mount.node().commit().await);
+    world.advance(SECOND);
     world.cut_power();
     assert_eq!(by(&world.mount(2), async move |user| user.read_log(file).await), 50);
 }
 
 #[test]
 fn commit_waits_for_data_it_references() {
-    world::each_seed(3, content_is_late);
+    world::each_seed(3, data_write_stalls);
 }
 
 #[test]
 fn nodes_keep_separate_resource_groups_as_disk_fills() {
-    let (world, a, b) = pair(14);
+    let (world, a, b) = two_nodes(14);
     let before = free(&a) as usize;
     let fills = [(&a, "a"), (&b, "b")].map(|(mount, name)| {
-        world.begin(mount, async move |mount| fill(mount, name, before * 485 / 1000).await)
+        world.spawn(mount, async move |mount| fill(mount, name, before * 485 / 1000).await)
     });
     assert_eq!(fills.map(|fill| world.finish(&fill).1), [None, None]);
     let moves = |mount: &Rc<SimMount>| {
@@ -307,7 +309,7 @@ fn nodes_keep_separate_resource_groups_as_disk_fills() {
             .node()
             .glocks(|view| matches!(view.glock, Glock::Group(_)))
             .iter()
-            .map(|view| view.moves)
+            .map(|view| view.releases)
             .sum::<u32>()
     };
     assert!(moves(&a) + moves(&b) < before as u32 / 20, "groups moved {} and {} times", moves(&a), moves(&b));
@@ -315,7 +317,7 @@ fn nodes_keep_separate_resource_groups_as_disk_fills() {
 
 #[test]
 fn last_free_block_can_be_allocated() {
-    let (world, a, b) = pair(15);
+    let (world, a, b) = two_nodes(15);
     world.on(&a, async |mount| {
         let mut count = 0;
         while fill(mount, &format!("f{count}"), 1).await.1.is_none() {
@@ -325,7 +327,7 @@ fn last_free_block_can_be_allocated() {
             remove(mount, &format!("f{number}")).await.unwrap();
         }
     });
-    world.pass(SECOND);
+    world.advance(SECOND);
     assert_eq!(
         world.on(&b, async |mount| fill(mount, "large", usize::MAX).await).1,
         Some(UserError::NoSpace.into())
@@ -336,21 +338,21 @@ fn last_free_block_can_be_allocated() {
 
 #[test]
 fn statfs_totals_are_correct_after_crash() {
-    let (world, a, b) = pair(16);
+    let (world, a, b) = two_nodes(16);
     let before = free(&b);
     world.on(&a, async |mount| fill(mount, "f", 300).await);
     assert!(free(&a) < before - 300);
     world.on(&a, async |mount| remove(mount, "f").await).unwrap();
-    world.pass(SECOND / 2);
+    world.advance(SECOND / 2);
     world.on(&a, async |mount| mount.node().commit().await).unwrap();
     world.kill(&a, Some(0));
-    world.pass(SECOND);
+    world.advance(SECOND);
     assert_eq!(free(&b), before);
 }
 
 #[test]
 fn unlinked_file_open_on_dead_node_is_freed_once() {
-    let (world, a, b) = pair(17);
+    let (world, a, b) = two_nodes(17);
     let before = free(&b);
     world.on(&a, async |mount| fill(mount, "f", 300).await);
     let file = world.on(&a, async |mount| {
@@ -358,25 +360,25 @@ fn unlinked_file_open_on_dead_node_is_freed_once() {
         FileId::of(mount.node().open(FileId::of(found.inode.inum), false).await.unwrap().inum)
     });
     world.on(&b, async |mount| remove(mount, "f").await).unwrap();
-    world.pass(2 * SECOND);
+    world.advance(2 * SECOND);
     assert_eq!(
         world.on(&a, async move |mount| mount.node().read(file, 0, 1, false).await).unwrap()[0][..],
         [7]
     );
     world.kill(&a, Some(0));
-    world.pass(SECOND);
+    world.advance(SECOND);
     assert_eq!(free(&b), before);
-    conclude(&world);
+    finish_and_verify(&world);
 }
 
 #[test]
 fn two_nodes_exceed_quota_by_at_most_a_quarter() {
-    let (world, a, b) = pair(18);
+    let (world, a, b) = two_nodes(18);
     world
         .on(&a, async |mount| mount.node().set_quota(Owner::User(1), [Some(400), None, None]).await)
         .unwrap();
     let fills = [(&a, "a"), (&b, "b")]
-        .map(|(mount, name)| world.begin(mount, async move |mount| fill(mount, name, usize::MAX).await));
+        .map(|(mount, name)| world.spawn(mount, async move |mount| fill(mount, name, usize::MAX).await));
     assert_eq!(
         fills.map(|fill| world.finish(&fill).1),
         [Some(UserError::Quota.into()), Some(UserError::Quota.into())]
@@ -396,10 +398,10 @@ fn two_nodes_exceed_quota_by_at_most_a_quarter() {
 
 #[test]
 fn unlimited_owner_does_not_wait_for_unfenced_nodes_quota_lock() {
-    let (world, a, b) = pair(18);
+    let (world, a, b) = two_nodes(18);
     let file = world.on(&a, async |mount| fill(mount, "a", 4).await).0.unwrap();
     world.on(&a, async |mount| mount.node().lookup(mount.node().root(), b"a").await).unwrap();
-    world.pass(3 * SECOND);
+    world.advance(3 * SECOND);
     world
         .on(&b, async |mount| mount.node().set_quota(Owner::User(2), [Some(400), None, None]).await)
         .unwrap();
@@ -422,18 +424,19 @@ fn lookup_finishes_an_interrupted_truncate() {
     let file = world.on(&mount, async |mount| fill(mount, "f", 4200).await).0.unwrap();
     let first_step =
         move |change: &mut gfs2_core::FsChange<'_>| gfs2_core::file_data::truncate(change, file.block(), 0);
-    let is_done = world
-        .on(&mount, async move |mount| mount.node().change(crate::retry::OpContext::OWN, first_step).await);
+    let is_done = world.on(&mount, async move |mount| {
+        mount.node().change(crate::retry::OpContext::INTERNAL, first_step).await
+    });
     assert_eq!(is_done, Ok(false));
     world.on(&mount, async |mount| mount.node().lookup(mount.node().root(), b"f").await).unwrap();
-    world.pass(SECOND);
+    world.advance(SECOND);
     let inode = world.on(&mount, async move |mount| mount.node().stat(file).await).unwrap();
     assert_eq!((inode.blocks, inode.has(DinodeFlags::TRUNCATING)), (1, false));
 }
 
 #[test]
 fn node_can_mount_after_grow_and_journal_add() {
-    let (world, a, b) = pair(19);
+    let (world, a, b) = two_nodes(19);
     assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));
     let add = || world.on(&a, async |mount| mount.node().add_journal(8 << 20).await);
     assert_eq!(add(), Err(UserError::NoSpace.into()));
@@ -441,9 +444,9 @@ fn node_can_mount_after_grow_and_journal_add() {
     assert_eq!(add(), Ok(2));
     let c = world.mount(3);
     assert_eq!(c.node().status().jid, Some(2));
-    world.on(&c, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).work(30).await);
+    world.on(&c, async |mount| SimUser::new(mount, DEFAULT_WORKLOAD).run_operations(30).await);
     world.kill(&c, Some(0));
-    conclude(&world);
+    finish_and_verify(&world);
 }
 
 #[test]
@@ -458,15 +461,15 @@ fn failed_journal_add_frees_all_its_blocks() {
         Err(UserError::NoSpace.into())
     );
     assert_eq!(free(&mount), before);
-    conclude(&world);
+    finish_and_verify(&world);
 }
 
 #[test]
 fn concurrent_appends_from_two_nodes_are_complete_and_atomic() {
-    let (world, a, b) = pair(21);
-    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    let (world, a, b) = two_nodes(21);
+    let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
     let appends = [&a, &a, &b, &b].map(|mount| {
-        world.begin(mount, async move |mount| {
+        world.spawn(mount, async move |mount| {
             for _ in 0..250 {
                 assert!(SimUser::new(mount, DEFAULT_WORKLOAD).append(file).await.is_ok());
             }
@@ -479,13 +482,13 @@ fn concurrent_appends_from_two_nodes_are_complete_and_atomic() {
 #[test]
 fn journaled_data_survives_repeated_journal_wraparound() {
     world::each_seed(3, |seed| {
-        let (world, a, _b) = pair(seed);
+        let (world, a, _b) = two_nodes(seed);
         for name in ["f0", "f1", "f2", "f3", "f4"] {
-            world.begin(&a, async move |mount| {
+            world.spawn(&a, async move |mount| {
                 let mut user = SimUser::new(mount, DEFAULT_WORKLOAD);
-                let file = user.provide(&key(&user, name), FILE).await?;
-                user.judge(user.node.set_flags(file, DinodeFlags::JDATA, &Root).await, &[])?;
-                assert!(user.oracle()?.claim(user.who, file));
+                let file = user.lookup_or_create(&key(&user, name), FILE).await?;
+                user.check_result(user.node.set_flags(file, DinodeFlags::JDATA, &Root).await, &[])?;
+                assert!(user.oracle()?.claim(user.mount_index, file));
                 for byte in 1..=12 {
                     user.write(file, 0, vec![byte; 700_000], false).await?;
                     user.sync(file).await?;
@@ -493,29 +496,29 @@ fn journaled_data_survives_repeated_journal_wraparound() {
                 UserResult::Ok(())
             });
         }
-        world.reach("three checkpoints", || a.node().status().counts.checkpoints >= 3);
-        world.pass(world.below(3000));
+        world.wait_until("three checkpoints", || a.node().status().counts.checkpoints >= 3);
+        world.advance(world.below(3000));
         world.cut_power();
-        conclude(&world);
+        finish_and_verify(&world);
     });
 }
 
 #[test]
 fn spectator_sees_writes_of_others_and_is_read_only() {
-    let (world, a, b) = pair(3);
-    let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
+    let (world, a, b) = two_nodes(3);
+    let file = by(&a, async |user| user.lookup_or_create(&key(user, "log"), FILE).await);
     let spectator =
         world.boot_with(3, &NodeOptions { is_spectator: true, is_read_only: true, ..world.settings.clone() });
     world.on(&spectator, async |mount| mount.mount().await).unwrap();
     for (count, mount) in [(1, &b), (2, &a)] {
         by(mount, async move |user| user.append(file).await.and(user.commit().await));
         world.kill(mount, Some(0));
-        world.pass(SECOND);
-        let read = world.begin(&spectator, async move |mount| {
+        world.advance(SECOND);
+        let read = world.spawn(&spectator, async move |mount| {
             SimUser::new(mount, DEFAULT_WORKLOAD).read_log(file).await.ok()
         });
         if count == 2 {
-            world.pass(5 * SECOND);
+            world.advance(5 * SECOND);
             assert!(read.borrow().is_none(), "the read finished before the journal was replayed");
             world.mount(1);
         }
@@ -529,12 +532,12 @@ fn spectator_sees_writes_of_others_and_is_read_only() {
 
 /// The workload of one of two nodes that contend for a directory and a file.
 async fn short_story(mut user: SimUser<'_>) -> UserResult {
-    let (name, byte) = (key(&user, "f"), user.who as u8 + 1);
-    let own = user.provide(&key(&user, &format!("f{byte}")), FILE).await?;
-    assert!(user.oracle()?.claim(user.who, own));
+    let (name, byte) = (key(&user, "f"), user.mount_index as u8 + 1);
+    let own = user.lookup_or_create(&key(&user, &format!("f{byte}")), FILE).await?;
+    assert!(user.oracle()?.claim(user.mount_index, own));
     user.write(own, 100, vec![byte; 9000], false).await?;
     user.sync(own).await?;
-    user.provide(&name, FILE).await?;
+    user.lookup_or_create(&name, FILE).await?;
     user.write(own, 8000, vec![byte + 2; 5000], false).await?;
     user.remove(&name, false).await?;
     user.commit().await
@@ -543,9 +546,9 @@ async fn short_story(mut user: SimUser<'_>) -> UserResult {
 /// Crashes one node, or all nodes, at the given write, and crashes the node that replays the journal at a later write. Returns
 /// whether the workload reached that write.
 fn crash_at(write: u64, is_total: bool) -> bool {
-    let (world, a, b) = pair(4);
+    let (world, a, b) = two_nodes(4);
     for mount in [&a, &b] {
-        world.begin(mount, async |mount| short_story(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok());
+        world.spawn(mount, async |mount| short_story(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok());
     }
     let until = |more: u64| {
         let last = world.writes.get() + more;
@@ -554,13 +557,13 @@ fn crash_at(write: u64, is_total: bool) -> bool {
     let is_cut = until(write);
     if is_total {
         world.cut_power();
-        world.begin(&world.boot(1), async |mount| mount.mount().await);
+        world.spawn(&world.boot(1), async |mount| mount.mount().await);
     } else {
         world.kill(&a, Some(0));
     }
     until(1 + write % 9);
     world.cut_power();
-    conclude(&world);
+    finish_and_verify(&world);
     is_cut
 }
 
@@ -573,14 +576,14 @@ fn crash_at_any_write_loses_no_synced_or_observed_data() {
 #[test]
 fn journal_replay_survives_power_cut_at_every_write() {
     let cut_at = |write: u64| {
-        let (world, a, _) = pair(5);
+        let (world, a, _) = two_nodes(5);
         assert!(world.on(&a, async |mount| short_story(SimUser::new(mount, DEFAULT_WORKLOAD)).await.is_ok()));
         world.cut_power();
         let last = world.writes.get() + write;
-        world.begin(&world.boot(2), async |mount| mount.mount().await);
+        world.spawn(&world.boot(2), async |mount| mount.mount().await);
         let is_cut = world.run_until(world.now() + Duration::from_secs(1), || world.writes.get() >= last);
         world.cut_power();
-        conclude(&world);
+        finish_and_verify(&world);
         is_cut
     };
     assert!((1..).take_while(|write| cut_at(*write)).count() > 2);

@@ -20,7 +20,7 @@ use crate::{
 
 pub struct SimMount {
     pub world: Weak<SimCluster>,
-    pub who: MountIndex,
+    pub index: MountIndex,
     pub id: NodeId,
     pub node: RefCell<Option<Rc<Node>>>,
     pub context: ChannelContext,
@@ -28,7 +28,7 @@ pub struct SimMount {
     pub kernel: RefCell<KernelModel>,
     pub is_mounted: Cell<bool>,
     /// The oracle treats this mount as ended.
-    pub is_over: Cell<bool>,
+    pub has_ended: Cell<bool>,
     /// The simulation no longer runs this mount.
     pub is_dead: Cell<bool>,
     /// The lock manager holds no state for this mount.
@@ -42,9 +42,9 @@ pub struct SimMount {
     /// How those requests fail.
     pub error_kind: Cell<IoErrorKind>,
     pub users: Cell<u32>,
-    /// When this mount will have received all events sent so far. `wishes_at` is the same for its requests to the lock manager.
-    pub news_at: Cell<Mono>,
-    pub wishes_at: Cell<Mono>,
+    /// When this mount will have received all events sent so far. `requests_delivered_at` is the same for its requests to the lock manager.
+    pub events_delivered_at: Cell<Mono>,
+    pub requests_delivered_at: Cell<Mono>,
     pub jobs: RefCell<Vec<(u64, VecDeque<RecordedOp>)>>,
     pub lines: RefCell<Vec<String>>,
     pub discarded: RefCell<Vec<Range<u64>>>,
@@ -59,12 +59,12 @@ impl SimMount {
     ) -> SimMount {
         SimMount {
             world,
-            who,
+            index: who,
             id,
             context,
             channel,
             is_mounted: Cell::default(),
-            is_over: Cell::default(),
+            has_ended: Cell::default(),
             is_dead: Cell::default(),
             is_out: Cell::default(),
             is_closing: Cell::default(),
@@ -72,8 +72,8 @@ impl SimMount {
             errors: Cell::default(),
             error_kind: Cell::new(IoErrorKind::Medium),
             users: Cell::default(),
-            news_at: Cell::default(),
-            wishes_at: Cell::default(),
+            events_delivered_at: Cell::default(),
+            requests_delivered_at: Cell::default(),
             node: RefCell::default(),
             kernel: RefCell::default(),
             jobs: RefCell::default(),
@@ -99,7 +99,7 @@ impl SimMount {
         self.is_closing.set(true);
         let (node, world) = (self.node(), self.world());
         self.kernel.take();
-        world.oracle.borrow_mut().leases.retain(|(_, who), _| *who != self.who);
+        world.oracle.borrow_mut().leases.retain(|(_, who), _| *who != self.index);
         node.close().await
     }
 
@@ -108,7 +108,7 @@ impl SimMount {
         let mut disk = RecordingDisk {
             disk: Overlay::new(DeviceView(self.world().device.clone())),
             deeds: Vec::new(),
-            good,
+            requests_until_failure: good,
         };
         job(&mut disk);
         self.jobs.borrow_mut().push((number, disk.deeds.into()));
@@ -116,32 +116,32 @@ impl SimMount {
     }
 
     pub fn step_job(self: &Rc<Self>, number: u64) {
-        let is_lost = self.node().recovery.borrow().is_lost;
+        let is_lost = self.node().recovery.borrow().has_lost_glocks;
         if !self.has_lease.get() && !is_lost {
-            return self.world().after(20_000, SimEvent::Step(self.who, number));
+            return self.world().after(20_000, SimEvent::Step(self.index, number));
         }
         let next =
             self.jobs.borrow_mut().iter_mut().find(|job| job.0 == number).and_then(|job| job.1.pop_front());
         let mut request = match next.filter(|_| !is_lost) {
-            None => return self.node().hear(NodeEvent::Done(number)),
+            None => return self.node().handle_event(NodeEvent::Done(number)),
             Some(None) => Request::flush(),
             Some(Some((at, bytes))) => {
                 Request::write(at, std::iter::once(Buf::copy_of(&bytes)).collect(), false)
             }
         };
         request.push_frame(Rc::clone(self) as Rc<dyn CompletionHandler>, number);
-        self.pass_on(request);
+        self.submit_to_disk(request);
     }
 
-    fn pass_on(&self, request: Request) {
+    fn submit_to_disk(&self, request: Request) {
         let world = self.world();
-        world.note(
-            self.who,
+        world.log(
+            self.index,
             format_args!("{:?} {}+{}", request.op, request.offset / world.block(), request.len),
         );
         if !matches!(request.op, Op::Read | Op::Flush) {
-            assert!(self.has_lease.get() && !self.is_out.get(), "{} writes without a lease", self.who);
-            assert_eq!(world.frozen.get(), None, "{} writes while the file system is frozen", self.who);
+            assert!(self.has_lease.get() && !self.is_out.get(), "{} writes without a lease", self.index);
+            assert_eq!(world.frozen.get(), None, "{} writes while the file system is frozen", self.index);
             assert!(!self.node().settings().is_spectator, "a spectator writes");
             world.writes.set(world.writes.get() + 1);
         }
@@ -155,17 +155,17 @@ impl SimMount {
 impl CompletionHandler for SimMount {
     fn complete(&self, number: u64, request: Request) {
         request.result.unwrap();
-        self.world().after(0, SimEvent::Step(self.who, number));
+        self.world().after(0, SimEvent::Step(self.index, number));
     }
 }
 
 impl Channel for SimMount {
     fn submit(&self, request: Request) {
         if self.errors.get() == 0 {
-            return self.pass_on(request);
+            return self.submit_to_disk(request);
         }
         self.errors.set(self.errors.get() - 1);
-        self.world().note(self.who, format_args!("{:?} fails", request.op));
+        self.world().log(self.index, format_args!("{:?} fails", request.op));
         self.context.completions.push(request, Err(IoError::new(self.error_kind.get())));
     }
 }
@@ -180,64 +180,64 @@ impl NodeHost for SimMount {
         Timestamp(1000 + (ns / 1_000_000_000) as i64, (ns % 1_000_000_000) as u32)
     }
 
-    fn may_act(&self) -> bool {
+    fn has_lease(&self) -> bool {
         self.has_lease.get()
     }
 
-    fn ask(&self, request: GlockRequest) {
+    fn request_glock(&self, request: GlockRequest) {
         assert!(self.node().is_shared(), "{request:?} without a lock manager");
         match request {
-            _ if self.is_over.get() || self.is_closing.get() => {}
+            _ if self.has_ended.get() || self.is_closing.get() => {}
             GlockRequest::Lower(Glock::Inode(at), to, _) => self.kernel.borrow().check_lowered(at, to),
             GlockRequest::Drop(Glock::Inode(at)) => self.kernel.borrow().check_lowered(at, None),
             _ => {}
         }
-        self.world().wish(self, request);
+        self.world().send_glock_request(self, request);
     }
 
-    fn say(&self, bytes: Vec<u8>) {
-        self.world().send(self, SimEvent::Say(self.who, bytes));
+    fn broadcast(&self, bytes: Vec<u8>) {
+        self.world().send(self, SimEvent::Broadcast(self.index, bytes));
     }
 
     fn leave(&self) {
-        self.world().send(self, SimEvent::Leave(self.who));
+        self.world().send(self, SimEvent::Leave(self.index));
     }
 
     fn start(&self, number: u64, job: DiskJob) {
         let world = self.world();
-        world.after(world.delay(), SimEvent::Job(self.who, number, job));
+        world.after(world.delay(), SimEvent::Job(self.index, number, job));
     }
 
-    fn forget_attributes(&self, file: FileId) -> bool {
-        self.kernel.borrow_mut().forget_attributes(file)
+    fn invalidate_attributes(&self, file: FileId) -> bool {
+        self.kernel.borrow_mut().invalidate_attributes(file)
     }
 
-    fn forget_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
+    fn invalidate_pages(&self, number: u64, file: FileId, ranges: Vec<Range<u64>>) {
         let world = self.world();
-        world.after(world.delay(), SimEvent::Pass(self.who, number, file, ranges));
+        world.after(world.delay(), SimEvent::Invalidate(self.index, number, file, ranges));
     }
 
     fn grow_size(&self, number: u64, file: FileId, size: u64) {
         let world = self.world();
-        world.after(world.delay(), SimEvent::Resize(self.who, number, file, Some(size)));
+        world.after(world.delay(), SimEvent::Resize(self.index, number, file, Some(size)));
     }
 
     fn reload_size(&self, number: u64, file: FileId, thread: u32) {
         let world = self.world();
         let event = match thread {
-            HELPER => SimEvent::Tell(self.who, NodeEvent::Resized(number, false)),
-            _ => SimEvent::Resize(self.who, number, file, None),
+            HELPER => SimEvent::Notify(self.index, NodeEvent::Resized(number, false)),
+            _ => SimEvent::Resize(self.index, number, file, None),
         };
         world.after(world.delay(), event);
     }
 
     fn has_returned(&self, call: WriteCall) -> bool {
-        !self.kernel.borrow().calls.contains(&call)
+        !self.kernel.borrow().write_calls.contains(&call)
     }
 
     fn log(&self, level: LogLevel, line: &str) {
-        self.world().note(self.who, format_args!("{level:?}: {line}"));
-        assert!(level != LogLevel::Error || self.is_hurt.get(), "{} logged an error: {line}", self.who);
+        self.world().log(self.index, format_args!("{level:?}: {line}"));
+        assert!(level != LogLevel::Error || self.is_hurt.get(), "{} logged an error: {line}", self.index);
         self.lines.borrow_mut().push(line.to_owned());
     }
 }

@@ -48,7 +48,7 @@ impl Simulation {
             memory: random.pick(&[1, 4, 50]),
         };
         let world = SimCluster::new(seed, FsLayout { block_bytes, journals: nodes, groups }, settings);
-        world.note(0, format_args!("{:?} {workload:?} {:?}", world.shape, world.settings));
+        world.log(0, format_args!("{:?} {workload:?} {:?}", world.layout, world.settings));
         Simulation { world, habits: workload, nodes }
     }
 
@@ -56,20 +56,22 @@ impl Simulation {
     fn populate(&self) {
         let (world, workload) = (&self.world, self.habits);
         for id in 1..=self.nodes {
-            let last = world.lives.borrow().iter().rfind(|mount| mount.id == NodeId(id)).cloned();
+            let last = world.mounts.borrow().iter().rfind(|mount| mount.id == NodeId(id)).cloned();
             match last {
                 Some(mount) if is_up(&mount) && mount.users.get() == 0 => {
                     for _ in 0..=world.below(3) {
-                        world.begin(&mount, async move |mount| SimUser::new(mount, workload).work(12).await);
+                        world.spawn(&mount, async move |mount| {
+                            SimUser::new(mount, workload).run_operations(12).await
+                        });
                     }
                 }
                 Some(mount) if !mount.is_out.get() || !mount.is_dead.get() => {}
                 _ if world.one_in(4) => {}
-                _ => drop(world.begin(&world.boot(id), async move |mount| match mount.mount().await {
-                    Ok(()) => SimUser::new(mount, workload).work(12).await,
+                _ => drop(world.spawn(&world.boot(id), async move |mount| match mount.mount().await {
+                    Ok(()) => SimUser::new(mount, workload).run_operations(12).await,
                     // Another node may be cleaning up what was left in the only free journal.
                     Err(NodeError::Other(message)) if message.contains("gfs2_jadd") => {}
-                    Err(e) => assert!(mount.is_hurt.get(), "{} cannot mount: {e}", mount.who),
+                    Err(e) => assert!(mount.is_hurt.get(), "{} cannot mount: {e}", mount.index),
                 })),
             }
         }
@@ -86,10 +88,10 @@ impl Simulation {
                 world.kill(&mounts[0], Some(0));
                 world.kill(&mounts[1], Some(fence));
             }
-            3 if is_shared => world.cut_off(mount, fence),
+            3 if is_shared => world.isolate(mount, fence),
             4 if is_shared => {
                 mount.has_lease.set(false);
-                world.after(fence, SimEvent::Resume(mount.who));
+                world.after(fence, SimEvent::Resume(mount.index));
             }
             5 => {
                 mount.is_hurt.set(true);
@@ -109,7 +111,7 @@ impl Simulation {
                 });
                 if is_up(mount) && mount.users.get() == 0 {
                     mount.is_closing.set(true);
-                    world.begin(mount, async |mount| {
+                    world.spawn(mount, async |mount| {
                         assert!(mount.unmount().await.is_ok() || mount.is_hurt.get());
                     });
                 }
@@ -121,32 +123,32 @@ impl Simulation {
 
 fn is_up(mount: &SimMount) -> bool {
     mount.is_mounted.get()
-        && !mount.is_over.get()
+        && !mount.has_ended.get()
         && !mount.is_closing.get()
         && mount.node().check_mounted().is_ok()
 }
 
 /// Waits until all activity ends, verifies the whole file system, unmounts, and checks that nothing has leaked.
-pub fn conclude(world: &Rc<SimCluster>) {
+pub fn finish_and_verify(world: &Rc<SimCluster>) {
     world.running().iter().for_each(|mount| mount.errors.set(0));
     let is_steady_state = |mount: &Rc<SimMount>| {
-        if mount.is_over.get() { mount.is_out.get() && mount.is_dead.get() } else { mount.users.get() == 0 }
+        if mount.has_ended.get() { mount.is_out.get() && mount.is_dead.get() } else { mount.users.get() == 0 }
     };
-    world.reach("the users' operations", || world.lives.borrow().iter().all(is_steady_state));
+    world.wait_until("the users' operations", || world.mounts.borrow().iter().all(is_steady_state));
     if world.running().is_empty() {
         world.mount(1);
     }
     for mount in world.running() {
         let surveyed = world.on(&mount, async |mount| {
             let mut user = SimUser::new(mount, DEFAULT_WORKLOAD);
-            user.survey().await.map(|()| user.forget(|| true))
+            user.verify_all().await.map(|()| user.forget(|| true))
         });
-        assert!(surveyed.is_ok(), "{} cannot verify the whole file system", mount.who);
+        assert!(surveyed.is_ok(), "{} cannot verify the whole file system", mount.index);
     }
-    world.pass(3_000_000);
+    world.advance(3_000_000);
     let mounts = world.running();
     mounts[1..].iter().for_each(|mount| world.unmount(mount));
-    world.pass(1_000_000);
+    world.advance(1_000_000);
     let quotas = world.on(&mounts[0], async |mount| mount.node().quotas().await);
     let totals = world.on(&mounts[0], async |mount| mount.node().statfs().await).unwrap();
     world.unmount(&mounts[0]);
@@ -155,14 +157,14 @@ pub fn conclude(world: &Rc<SimCluster>) {
     let failed_to_free =
         |mount: &Rc<SimMount>| mount.lines.borrow().iter().any(|line| line.contains("cannot free inode"));
     assert!(
-        report.unlinked.is_empty() || world.lives.borrow().iter().any(failed_to_free),
+        report.unlinked.is_empty() || world.mounts.borrow().iter().any(failed_to_free),
         "orphans remain: {:?}",
         report.unlinked
     );
     let has_unmerged_changes = |mount: &Rc<SimMount>| {
         mount.lines.borrow().iter().any(|line| line.contains("changes; they remain in"))
     };
-    if world.lives.borrow().iter().any(has_unmerged_changes) {
+    if world.mounts.borrow().iter().any(has_unmerged_changes) {
         return;
     }
     assert_eq!(totals.dinodes as u64, report.inodes, "the statfs inode count is wrong");
@@ -182,7 +184,7 @@ pub fn story(seed: u64) -> (u64, base::Mono) {
     let (world, calm) = (&simulation.world, simulation.world.pick(&[1, 2, 2, 6]));
     for _ in 0..14 {
         simulation.populate();
-        world.pass(world.below(world.pick(&[5000, 60_000, 300_000])));
+        world.advance(world.below(world.pick(&[5000, 60_000, 300_000])));
         if world.one_in(calm) {
             let writes = world.writes.get();
             // Most bugs need a failure between two writes.
@@ -192,6 +194,6 @@ pub fn story(seed: u64) -> (u64, base::Mono) {
             simulation.accident();
         }
     }
-    conclude(world);
+    finish_and_verify(world);
     (world.writes.get(), world.now())
 }

@@ -36,8 +36,8 @@ pub struct Workload {
 }
 
 pub struct SimUser<'a> {
-    pub life: &'a SimMount,
-    pub who: MountIndex,
+    pub mount: &'a SimMount,
+    pub mount_index: MountIndex,
     pub world: Rc<SimCluster>,
     pub node: Rc<Node>,
     pub habits: Workload,
@@ -52,8 +52,8 @@ pub type UserResult<T = ()> = Result<T, Abandoned>;
 impl<'a> SimUser<'a> {
     pub fn new(mount: &'a SimMount, workload: Workload) -> Self {
         SimUser {
-            life: mount,
-            who: mount.who,
+            mount,
+            mount_index: mount.index,
             world: mount.world(),
             node: mount.node(),
             habits: workload,
@@ -63,7 +63,7 @@ impl<'a> SimUser<'a> {
 
     /// Returns the oracle, or `Abandoned` if this mount has ended.
     pub fn oracle(&self) -> UserResult<RefMut<'_, Oracle>> {
-        if self.life.is_over.get() || self.node.check_mounted().is_err() {
+        if self.mount.has_ended.get() || self.node.check_mounted().is_err() {
             Err(Abandoned)
         } else {
             Ok(self.world.oracle.borrow_mut())
@@ -71,24 +71,24 @@ impl<'a> SimUser<'a> {
     }
 
     /// Abandons the operation on an expected error, and panics on any other error. Only `files` may have been deleted.
-    pub fn judge<T>(&self, result: Result<T, NodeError>, files: &[FileId]) -> UserResult<T> {
+    pub fn check_result<T>(&self, result: Result<T, NodeError>, files: &[FileId]) -> UserResult<T> {
         let oracle = self.oracle()?;
         let may_be_gone = || files.iter().any(|file| *file != self.node.root() && !oracle.has_name(*file));
         match result {
             Ok(value) => return Ok(value),
             Err(NodeError::Refused(UserError::NoSpace | UserError::Quota)) => {}
             Err(NodeError::Refused(UserError::Stale | UserError::NotFound)) if may_be_gone() => {}
-            Err(NodeError::Io(_)) if self.life.is_hurt.get() => {}
-            Err(e) => panic!("{} got the unexpected error {e:?} for {files:?}", self.who),
+            Err(NodeError::Io(_)) if self.mount.is_hurt.get() => {}
+            Err(e) => panic!("{} got the unexpected error {e:?} for {files:?}", self.mount_index),
         }
         Err(Abandoned)
     }
 
-    pub async fn rest(&self, max: u64) -> UserResult {
+    pub async fn sleep_up_to(&self, max: u64) -> UserResult {
         self.node.sleep(Duration::from_micros(self.world.below(max + 1))).await.map_err(|_| Abandoned)
     }
 
-    pub async fn work(&mut self, operations: u64) {
+    pub async fn run_operations(&mut self, operations: u64) {
         for _ in 0..operations {
             let mut choice = self.world.below(self.habits.weights.iter().sum());
             let kind = self
@@ -98,13 +98,13 @@ impl<'a> SimUser<'a> {
                 .position(|weight| choice.checked_sub(*weight).map(|rest| choice = rest).is_none());
             let _ = match kind {
                 Some(0) => self.names().await,
-                Some(1) => self.content().await,
+                Some(1) => self.data_operation().await,
                 Some(2) => self.log().await,
                 Some(3) => self.locks().await,
                 _ => self.admin().await,
             };
             self.put_all();
-            if self.rest(self.habits.pause).await.is_err() || self.oracle().is_err() {
+            if self.sleep_up_to(self.habits.pause).await.is_err() || self.oracle().is_err() {
                 return;
             }
         }
@@ -112,12 +112,12 @@ impl<'a> SimUser<'a> {
 
     /// Releases this user's inodes, and lets the kernel forget some unused inodes.
     pub fn put_all(&mut self) {
-        self.held.drain(..).for_each(|file| self.life.inode(file, |inode| inode.users -= 1));
+        self.held.drain(..).for_each(|file| self.mount.inode(file, |inode| inode.users -= 1));
         self.forget(|| self.world.one_in(self.habits.memory));
     }
 
     pub fn forget(&self, mut chooses: impl FnMut() -> bool) {
-        let kernel = &mut *self.life.kernel.borrow_mut();
+        let kernel = &mut *self.mount.kernel.borrow_mut();
         kernel.inodes.retain(|file, inode| {
             let goes = inode.users == 0 && chooses();
             if goes {
@@ -127,42 +127,42 @@ impl<'a> SimUser<'a> {
         });
     }
 
-    fn meet(&mut self, key: &Key, found: &LookupResult) -> UserResult<FileId> {
+    fn add_reference(&mut self, key: &Key, found: &LookupResult) -> UserResult<FileId> {
         let file = FileId::of(found.inode.inum);
-        self.life.inode(file, |inode| {
+        self.mount.inode(file, |inode| {
             (inode.lookups, inode.users) = (inode.lookups + 1, inode.users + 1);
             inode.apply(&found.inode, true);
         });
         self.held.push(file);
         if let Some(lease) = found.lease {
-            self.life.inode(file, |inode| inode.owner = Some((found.inode.uid, self.world.now() + lease)));
-            self.oracle()?.leases.insert((key.clone(), self.who), self.world.now() + lease);
+            self.mount.inode(file, |inode| inode.owner = Some((found.inode.uid, self.world.now() + lease)));
+            self.oracle()?.leases.insert((key.clone(), self.mount_index), self.world.now() + lease);
         }
         Ok(file)
     }
 
     pub async fn lookup(&mut self, key: &Key) -> UserResult<Option<FileId>> {
-        let found = self.judge(self.node.lookup(key.0, &key.1).await, &[key.0])?;
-        let file = found.map(|found| self.meet(key, &found)).transpose()?;
-        self.oracle()?.found(self.who, key, |value| value == file.map(|file| file.0));
+        let found = self.check_result(self.node.lookup(key.0, &key.1).await, &[key.0])?;
+        let file = found.map(|found| self.add_reference(key, &found)).transpose()?;
+        self.oracle()?.observe(self.mount_index, key, |value| value == file.map(|file| file.0));
         Ok(file)
     }
 
     fn set(&self, key: &Key, values: Vec<Option<u64>>) -> UserResult {
-        self.world.note(
-            self.who,
+        self.world.log(
+            self.mount_index,
             format_args!("{:.6} of {:?} is {values:?}", String::from_utf8_lossy(&key.1), key.0),
         );
-        self.oracle()?.set(self.who, key, values, self.world.now());
+        self.oracle()?.set(self.mount_index, key, values, self.world.now());
         Ok(())
     }
 
     fn expect(&self, key: &Key, is_there: bool) -> UserResult<Vec<Option<u64>>> {
-        Ok(self.oracle()?.found(self.who, key, |value| value.is_some() == is_there))
+        Ok(self.oracle()?.observe(self.mount_index, key, |value| value.is_some() == is_there))
     }
 
     /// Looks up a name, and creates it if it does not exist.
-    pub async fn provide(&mut self, key: &Key, mode: u32) -> UserResult<FileId> {
+    pub async fn lookup_or_create(&mut self, key: &Key, mode: u32) -> UserResult<FileId> {
         if let Some(file) = self.lookup(key).await? {
             return Ok(file);
         }
@@ -173,19 +173,19 @@ impl<'a> SimUser<'a> {
         };
         let found = match self.node.create(key.0, &key.1, &making).await {
             Err(NodeError::Refused(UserError::Exists)) => return self.expect(key, true).and(Err(Abandoned)),
-            made => self.judge(made, &[key.0])?,
+            made => self.check_result(made, &[key.0])?,
         };
         self.expect(key, false)?;
         let file = FileId::of(found.inode.inum);
-        self.oracle()?.made(file);
+        self.oracle()?.record_created(file);
         self.set(key, vec![Some(file.0)])?;
-        self.meet(key, &found)
+        self.add_reference(key, &found)
     }
 
     async fn directory(&mut self) -> UserResult<FileId> {
         let mut at = self.node.root();
         for _ in 0..self.world.pick(&[0, 0, 0, 1, 1, 2]) {
-            at = self.provide(&(at, self.name(true)), DIRECTORY).await?;
+            at = self.lookup_or_create(&(at, self.name(true)), DIRECTORY).await?;
         }
         Ok(at)
     }
@@ -211,19 +211,19 @@ impl<'a> SimUser<'a> {
             5 if !is_directory => self.link(&key).await,
             6 => self.list(key.0).await.map(drop),
             7 | 8 => self.attributes(&key, is_directory).await,
-            _ => self.provide(&key, if is_directory { DIRECTORY } else { FILE }).await.map(drop),
+            _ => self.lookup_or_create(&key, if is_directory { DIRECTORY } else { FILE }).await.map(drop),
         }
     }
 
     /// Accesses an inode that the kernel still caches by its number, whatever has happened to the file since.
     async fn handle(&mut self) -> UserResult {
-        let file = self.world.pick(&self.life.kernel.borrow().inodes.keys().copied().collect::<Vec<_>>());
-        self.life.inode(file, |inode| inode.users += 1);
+        let file = self.world.pick(&self.mount.kernel.borrow().inodes.keys().copied().collect::<Vec<_>>());
+        self.mount.inode(file, |inode| inode.users += 1);
         self.held.push(file);
-        let inode = self.judge(self.node.stat(file).await, &[file])?;
-        assert_eq!(FileId::of(inode.inum), file, "{} got a different inode", self.who);
+        let inode = self.check_result(self.node.stat(file).await, &[file])?;
+        assert_eq!(FileId::of(inode.inum), file, "{} got a different inode", self.mount_index);
         let name = (file, b"user.0".to_vec());
-        self.judge(
+        self.check_result(
             self.node.set_attribute(file, (&name.1, &value(0)), XattrPrecondition::Any, &Root).await,
             &[file],
         )?;
@@ -235,7 +235,7 @@ impl<'a> SimUser<'a> {
         match self.node.remove(key.0, &key.1, is_directory).await {
             Err(NodeError::Refused(UserError::NotFound)) => return self.expect(key, false).map(drop),
             Err(NodeError::Refused(UserError::NotEmpty)) => return self.expect(key, true).map(drop),
-            removed => self.judge(removed, &[key.0])?,
+            removed => self.check_result(removed, &[key.0])?,
         }
         if let [Some(gone)] = self.expect(key, true)?[..] {
             let names = self.oracle()?.keys(FileId(gone), false);
@@ -251,7 +251,7 @@ impl<'a> SimUser<'a> {
         let taken = self.world.pick(&[
             RenameMode::Replace,
             RenameMode::Replace,
-            RenameMode::Refuse,
+            RenameMode::NoReplace,
             RenameMode::Exchange,
         ]);
         self.rename_to(from, to, taken, is_directory).await
@@ -270,49 +270,51 @@ impl<'a> SimUser<'a> {
             Err(NodeError::Refused(UserError::NotEmpty | UserError::Invalid)) if is_directory => {
                 return Ok(());
             }
-            renamed => self.judge(renamed, &[from.0, to.0])?,
+            renamed => self.check_result(renamed, &[from.0, to.0])?,
         }
         let moved = self.expect(from, true)?;
-        let existing =
-            self.oracle()?.found(self.who, &to, |existing| taken != RenameMode::Refuse || existing.is_none());
+        let existing = self
+            .oracle()?
+            .observe(self.mount_index, &to, |existing| taken != RenameMode::NoReplace || existing.is_none());
         // A rename between two links to the same file does nothing.
         let same: Vec<_> = moved.iter().copied().filter(|one| existing.contains(one)).collect();
         if same.len() == 1 && moved.len() + existing.len() == 2 {
             return Ok(());
         }
-        let lent = |key: &Key| Ok(self.oracle()?.leases.get(&(key.clone(), self.who)).copied());
+        let lent = |key: &Key| Ok(self.oracle()?.leases.get(&(key.clone(), self.mount_index)).copied());
         let leases = [(&to, lent(from)?), (from, lent(&to)?.filter(|_| taken == RenameMode::Exchange))];
         self.set(from, if taken == RenameMode::Exchange { existing } else { [same, vec![None]].concat() })?;
         self.set(&to, moved)?;
         for (key, until) in leases {
-            self.oracle()?.leases.extend(until.map(|until| ((key.clone(), self.who), until)));
+            self.oracle()?.leases.extend(until.map(|until| ((key.clone(), self.mount_index), until)));
         }
         Ok(())
     }
 
     async fn link(&mut self, from: &Key) -> UserResult {
-        let (file, to) = (self.provide(from, FILE).await?, self.key(false).await?);
+        let (file, to) = (self.lookup_or_create(from, FILE).await?, self.key(false).await?);
         let found = match self.node.link(to.0, &to.1, file, 1).await {
             Err(NodeError::Refused(UserError::Exists)) => return self.expect(&to, true).map(drop),
-            linked => self.judge(linked, &[to.0, file])?,
+            linked => self.check_result(linked, &[to.0, file])?,
         };
         self.expect(&to, false)?;
         self.set(&to, vec![Some(file.0)])?;
-        self.meet(&to, &found).map(drop)
+        self.add_reference(&to, &found).map(drop)
     }
 
     pub async fn list(&mut self, at: FileId) -> UserResult<Vec<Vec<u8>>> {
-        let mut listed = self.judge(self.node.list(at, 0, 1000, self.world.one_in(2)).await, &[at])?;
+        let mut listed = self.check_result(self.node.list(at, 0, 1000, self.world.one_in(2)).await, &[at])?;
         self.node.touch_atime(at);
         listed.retain(|(named, _)| named.name[0] != b'.');
         let mut names = self.oracle()?.keys(at, false);
         names.extend(listed.iter().map(|(named, _)| named.name.clone()));
         for name in names {
             let (one, key) = (listed.iter().find(|(named, _)| named.name == name), (at, name));
-            self.oracle()?
-                .found(self.who, &key, |value| value == one.map(|(named, _)| FileId::of(named.inum).0));
+            self.oracle()?.observe(self.mount_index, &key, |value| {
+                value == one.map(|(named, _)| FileId::of(named.inum).0)
+            });
             if let Some((_, Some(inode))) = one {
-                self.meet(&key, &self.node.listed(at, *inode))?;
+                self.add_reference(&key, &self.node.listed(at, *inode))?;
             }
         }
         Ok(listed.into_iter().map(|(named, _)| named.name).collect())
@@ -321,17 +323,17 @@ impl<'a> SimUser<'a> {
     pub async fn attribute(&self, key: &Key) -> UserResult {
         let found = match self.node.attribute(key.0, &key.1).await {
             Err(NodeError::Refused(UserError::NoAttribute)) => None,
-            found => Some(self.judge(found, &[key.0])?),
+            found => Some(self.check_result(found, &[key.0])?),
         };
-        self.oracle()?.found(self.who, key, |tag| tag.map(value) == found);
+        self.oracle()?.observe(self.mount_index, key, |tag| tag.map(value) == found);
         Ok(())
     }
 
     async fn attributes(&mut self, of: &Key, is_directory: bool) -> UserResult {
-        let file = self.provide(of, if is_directory { DIRECTORY } else { FILE }).await?;
+        let file = self.lookup_or_create(of, if is_directory { DIRECTORY } else { FILE }).await?;
         let key = (file, format!("user.{}", self.world.below(3)).into_bytes());
         let set = async |name: &[u8], value: &[u8]| {
-            self.judge(
+            self.check_result(
                 self.node.set_attribute(file, (name, value), XattrPrecondition::Any, &Root).await,
                 &[file],
             )
@@ -340,7 +342,7 @@ impl<'a> SimUser<'a> {
             0 | 1 => self.attribute(&key).await,
             2 => match self.node.remove_attribute(file, &key.1, &Root).await {
                 Err(NodeError::Refused(UserError::NoAttribute)) => self.expect(&key, false).map(drop),
-                removed => self.judge(removed, &[file]).and_then(|()| self.set(&key, vec![None])),
+                removed => self.check_result(removed, &[file]).and_then(|()| self.set(&key, vec![None])),
             },
             3 => {
                 let entries = [1u8, 2, 4, 0x10, 0x20].map(|tag| [tag, 0, 7, 0, 1, 0, 0, 0]);
@@ -348,7 +350,7 @@ impl<'a> SimUser<'a> {
                 set(name, &[&[2, 0, 0, 0], entries.as_flattened()].concat()).await
             }
             _ => {
-                let tag = self.oracle()?.turn();
+                let tag = self.oracle()?.next_sequence();
                 set(&key.1, &value(tag)).await?;
                 self.set(&key, vec![Some(tag)])
             }
@@ -356,7 +358,7 @@ impl<'a> SimUser<'a> {
     }
 
     async fn locks(&mut self) -> UserResult {
-        let (file, owner) = (FileId(self.world.below(2)), self.oracle()?.turn());
+        let (file, owner) = (FileId(self.world.below(2)), self.oracle()?.next_sequence());
         let (start, is_exclusive) = (self.world.below(6), !self.world.one_in(3));
         let holder = FileLockHolder { owner, handle: owner, pid: 1, is_flock: self.world.one_in(4) };
         let range = RangeLock { holder, start, end: start + self.world.below(6), is_exclusive };
@@ -370,7 +372,7 @@ impl<'a> SimUser<'a> {
         match self.node.lock(file, &range, waits).await {
             Err(NodeError::Busy) if waits.is_none() => return Ok(()),
             Err(NodeError::Interrupted) => return Ok(()),
-            locked => self.judge(locked, &[])?,
+            locked => self.check_result(locked, &[])?,
         }
         for (who, _, other) in self.oracle()?.locks.iter().filter(|(_, of, _)| *of == file) {
             let meets =
@@ -378,22 +380,22 @@ impl<'a> SimUser<'a> {
             assert!(
                 !meets || !(is_exclusive || other.is_exclusive),
                 "{} has {range:?}, and {who} {other:?}",
-                self.who
+                self.mount_index
             );
         }
-        self.oracle()?.locks.push((self.who, file, range));
-        self.rest(self.world.pick(&[100, 5000, 60_000])).await?;
+        self.oracle()?.locks.push((self.mount_index, file, range));
+        self.sleep_up_to(self.world.pick(&[100, 5000, 60_000])).await?;
         self.oracle()?.locks.retain(|(.., other)| *other != range);
         match self.world.one_in(2) {
-            true => self.judge(self.node.unlock(file, &range).await, &[]),
-            false => self.judge(self.node.unlock_handle(file, owner).await, &[]),
+            true => self.check_result(self.node.unlock(file, &range).await, &[]),
+            false => self.check_result(self.node.unlock_handle(file, owner).await, &[]),
         }
     }
 
     pub async fn commit(&self) -> UserResult {
-        let step = self.oracle()?.turn();
-        self.judge(self.node.commit().await, &[])?;
-        self.oracle()?.synced(self.who, step, None);
+        let step = self.oracle()?.next_sequence();
+        self.check_result(self.node.commit().await, &[])?;
+        self.oracle()?.synced(self.mount_index, step, None);
         Ok(())
     }
 
@@ -401,17 +403,19 @@ impl<'a> SimUser<'a> {
         let (world, node) = (&self.world, &self.node);
         match world.below(200) {
             0..70 => self.commit().await,
-            70..80 => self.judge(node.trim(0..u64::MAX, world.pick(&[0, 1 << 16])).await, &[]).map(drop),
-            80..110 => self.judge(node.statfs().await, &[]).map(drop),
+            70..80 => {
+                self.check_result(node.trim(0..u64::MAX, world.pick(&[0, 1 << 16])).await, &[]).map(drop)
+            }
+            80..110 => self.check_result(node.statfs().await, &[]).map(drop),
             110..140 => {
                 let limits = [Some(world.pick(&[0, 20, 100])), None, None];
-                self.judge(node.set_quota(Owner::User(1 + world.below(2) as u32), limits).await, &[])
+                self.check_result(node.set_quota(Owner::User(1 + world.below(2) as u32), limits).await, &[])
             }
-            140..150 => self.judge(node.usage().await, &[]).map(drop),
+            140..150 => self.check_result(node.usage().await, &[]).map(drop),
             150..180 => self.freeze().await,
             199 if world.one_in(4) => {
                 self.grow((10 << 20) / world.block()).await?;
-                self.judge(node.add_journal(8 << 20).await, &[]).map(drop)
+                self.check_result(node.add_journal(8 << 20).await, &[]).map(drop)
             }
             _ => self.grow(GROUP + 8).await,
         }
@@ -420,20 +424,24 @@ impl<'a> SimUser<'a> {
     pub async fn grow(&self, blocks: u64) -> UserResult {
         let size = self.world.device.geometry().size_bytes + blocks * self.world.block();
         self.world.device.resize(size);
-        self.judge(self.node.grow(size / self.world.block(), |_| ()).await, &[]).map(drop)
+        self.check_result(self.node.grow(size / self.world.block(), |_| ()).await, &[]).map(drop)
     }
 
     async fn freeze(&self) -> UserResult {
         match self.node.freeze().await {
             Err(NodeError::Other(_)) => return Ok(()),
-            frozen => self.judge(frozen, &[])?,
+            frozen => self.check_result(frozen, &[])?,
         }
-        self.world.note(self.who, format_args!("froze the file system"));
-        assert_eq!(self.world.frozen.replace(Some(self.who)), None, "the file system was frozen twice");
+        self.world.log(self.mount_index, format_args!("froze the file system"));
+        assert_eq!(
+            self.world.frozen.replace(Some(self.mount_index)),
+            None,
+            "the file system was frozen twice"
+        );
         if self.world.one_in(4) {
             checked(&self.world.device, false);
         }
-        self.rest(self.world.pick(&[1000, 200_000])).await?;
+        self.sleep_up_to(self.world.pick(&[1000, 200_000])).await?;
         drop(self.oracle()?);
         self.world.frozen.set(None);
         assert!(self.node.thaw());

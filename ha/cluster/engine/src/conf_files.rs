@@ -73,7 +73,7 @@ impl ConfFiles {
         Ok(())
     }
 
-    fn work(&self, work: ConfJobKind) -> Result<Addresses, ConfJobError> {
+    fn run_job(&self, work: ConfJobKind) -> Result<Addresses, ConfJobError> {
         match work {
             ConfJobKind::Prepare { conf, record, is_new } => {
                 let resolved = NodeAddresses::find(&conf, Some(self.me));
@@ -89,7 +89,7 @@ impl ConfFiles {
                     .map_err(|error| ConfJobError::Install { path: self.conf.clone(), error })?;
                 self.persist(&record).map(|()| Addresses::new())
             }
-            ConfJobKind::Keep(record) => self.persist(&record).map(|()| Addresses::new()),
+            ConfJobKind::PersistRecord(record) => self.persist(&record).map(|()| Addresses::new()),
         }
     }
 
@@ -99,7 +99,7 @@ impl ConfFiles {
         done: impl Fn(u64, Result<Addresses, ConfJobError>) + Send + 'static,
     ) -> io::Result<SyncSender<ConfigurationJob>> {
         let (sender, jobs): (_, Receiver<ConfigurationJob>) = sync_channel(QUEUED_JOBS_MAX);
-        let body = move || jobs.into_iter().for_each(|job| done(job.number, self.work(job.work)));
+        let body = move || jobs.into_iter().for_each(|job| done(job.number, self.run_job(job.kind)));
         task::detach("cluster-conf", body)?;
         Ok(sender)
     }
@@ -117,9 +117,9 @@ mod tests {
         let record = || ConfFiles::read_record(&files.record);
         assert_eq!(record().unwrap(), ConfigurationRecord::default());
         std::fs::write(&files.conf, "one").unwrap();
-        let persisted = ConfigurationRecord { settled: base::Epoch(7), prepared: None };
+        let persisted = ConfigurationRecord { last_used_epoch: base::Epoch(7), prepared: None };
         let install =
-            |text: &str| files.work(ConfJobKind::Install { text: text.into(), record: persisted.clone() });
+            |text: &str| files.run_job(ConfJobKind::Install { text: text.into(), record: persisted.clone() });
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         for (text, old) in [("two", "one"), ("two", "one"), ("three", "two")] {
             assert_eq!(install(text).unwrap(), Addresses::new());

@@ -16,18 +16,18 @@ const LINK_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct DebugLog {
     /// When the links were last logged.
-    told: Option<Mono>,
+    links_logged_at: Option<Mono>,
 }
 
 impl DebugLog {
     /// Logs the state of the links to the other nodes, if a report is due.
     pub fn links(&mut self, now: Mono, node: &Node) {
         if !tracing::enabled!(Level::DEBUG)
-            || self.told.is_some_and(|logged_at| now.since(logged_at) < LINK_REPORT_INTERVAL)
+            || self.links_logged_at.is_some_and(|logged_at| now.since(logged_at) < LINK_REPORT_INTERVAL)
         {
             return;
         }
-        self.told = Some(now);
+        self.links_logged_at = Some(now);
         links(node).iter().for_each(|line| tracing::debug!("{line}"));
     }
 }
@@ -35,14 +35,14 @@ impl DebugLog {
 /// Logs an output of the node's state machine.
 pub(super) fn output(output: &NodeOutput) {
     if tracing::enabled!(Level::DEBUG)
-        && let Some(line) = line(output)
+        && let Some(line) = format_output(output)
     {
         tracing::debug!("{line}");
     }
 }
 
 /// Formats an output. Returns `None` for outputs that are logged anyway.
-fn line(output: &NodeOutput) -> Option<String> {
+fn format_output(output: &NodeOutput) -> Option<String> {
     let text = match output {
         NodeOutput::Persist { number, .. } => {
             format!("[TOTEM] state {number} is being written to stable storage")
@@ -59,7 +59,7 @@ fn line(output: &NodeOutput) -> Option<String> {
             run.limit.as_secs()
         ),
         NodeOutput::Configure(job) => format!("[CMAN] cluster.conf: step {}", job.number),
-        NodeOutput::Answer { ticket, result } => {
+        NodeOutput::ProposalResult { ticket, result } => {
             format!(
                 "[CMAN] cluster.conf: request {ticket} {}",
                 if result.is_ok() { "done" } else { "refused" }
@@ -84,7 +84,7 @@ fn handle_event(event: &NodeEvent) -> Option<String> {
         NodeEvent::Unfenced { node, incarnation, epoch } => {
             format!("fenced: node {node} is unfenced (incarnation {}, from epoch {})", incarnation.0, epoch.0)
         }
-        NodeEvent::News { group, news: group_event } => match group_event {
+        NodeEvent::Group { group, event: group_event } => match group_event {
             GroupEvent::Message { from, bytes } => {
                 format!("[CPG] group {group}: {} bytes from node {from}", bytes.len())
             }
@@ -110,7 +110,7 @@ fn links(node: &Node) -> Vec<String> {
         for (ring, path) in l.paths.iter().enumerate() {
             let time =
                 path.round_trip.map_or_else(|| "no reply yet".into(), |t| format!("{} us", t.as_micros()));
-            let _ = write!(text, ", ring {ring} {} ({time})", if path.works { "up" } else { "DOWN" });
+            let _ = write!(text, ", ring {ring} {} ({time})", if path.is_up { "up" } else { "DOWN" });
         }
         if let Some(deadtime) = l.deadtime {
             let _ = write!(text, ", dead after {} ms", deadtime.as_millis());
@@ -134,13 +134,14 @@ mod tests {
     #[test]
     fn debug_log_skips_events_that_are_already_logged() {
         let group_event = GroupEvent::Message { from: NodeId(2), bytes: vec![0; 9].into() };
-        let logged = line(&NodeOutput::Event(NodeEvent::News { group: "lock".into(), news: group_event }));
+        let logged =
+            format_output(&NodeOutput::Event(NodeEvent::Group { group: "lock".into(), news: group_event }));
         assert_eq!(logged.as_deref(), Some("[CPG] group lock: 9 bytes from node 2"));
         let fenced =
             NodeEvent::Fenced { node: NodeId(3), incarnation: Some(Incarnation(7)), epoch: Epoch(4) };
-        let logged = line(&NodeOutput::Event(fenced));
+        let logged = format_output(&NodeOutput::Event(fenced));
         assert_eq!(logged.as_deref(), Some("fenced: node 3 is fenced (incarnation 7 up to epoch 4)"));
-        assert_eq!(line(&NodeOutput::Log("[TOTEM] entering GATHER state".into())), None);
-        assert_eq!(line(&NodeOutput::Event(NodeEvent::Left)), None);
+        assert_eq!(format_output(&NodeOutput::Log("[TOTEM] entering GATHER state".into())), None);
+        assert_eq!(format_output(&NodeOutput::Event(NodeEvent::Left)), None);
     }
 }

@@ -41,26 +41,26 @@ type DriverTask = Box<dyn FnOnce(&mut Driver, &mut Cx<'_>) + Send>;
 /// The queue of work from other threads.
 pub(super) struct Inbox {
     /// `None` once the inbox is closed.
-    work: Mutex<Option<Vec<DriverTask>>>,
-    wake: OwnedFd,
+    tasks: Mutex<Option<Vec<DriverTask>>>,
+    wake_fd: OwnedFd,
 }
 
 impl Inbox {
     pub fn new() -> io::Result<Inbox> {
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Inbox { work: Mutex::new(Some(Vec::new())), wake })
+        Ok(Inbox { tasks: Mutex::new(Some(Vec::new())), wake_fd: wake })
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Vec<DriverTask>>> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues work. If the inbox is closed, the work is dropped, together with any reply channel that it holds.
-    pub fn put(&self, work: DriverTask) {
+    pub fn push(&self, work: DriverTask) {
         if let Some(all) = &mut *self.lock() {
             all.push(work);
             // The write fails only if the counter is full, in which case the thread wakes anyway.
-            let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
+            let _ = rustix::io::write(&self.wake_fd, &1u64.to_ne_bytes());
         }
     }
 
@@ -69,8 +69,8 @@ impl Inbox {
     }
 
     /// Takes the queued work without blocking on the lock. Any work that is left wakes the thread again.
-    fn take(&self) -> Vec<DriverTask> {
-        let mut work = match self.work.try_lock() {
+    fn take_all(&self) -> Vec<DriverTask> {
+        let mut work = match self.tasks.try_lock() {
             Ok(work) => work,
             Err(TryLockError::Poisoned(work)) => work.into_inner(),
             Err(TryLockError::WouldBlock) => {
@@ -79,7 +79,7 @@ impl Inbox {
             }
         };
         // An empty counter is not an error.
-        let _ = rustix::io::read(&self.wake, &mut [0; 8]);
+        let _ = rustix::io::read(&self.wake_fd, &mut [0; 8]);
         work.as_mut().map(mem::take).unwrap_or_default()
     }
 }
@@ -118,7 +118,7 @@ pub(super) struct Driver {
     uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
     disk_ids: DiskIds,
     /// The incarnation that is being announced to the storage servers.
-    back: rejoin::AnnouncedEpoch,
+    announced_epoch: rejoin::AnnouncedEpoch,
     device_context: quorum_device::QuorumDeviceContext,
     /// The quorum device, and the settings that it was started with.
     device: Option<Box<dyn QuorumDevice>>,
@@ -129,9 +129,9 @@ pub(super) struct Driver {
     address_problems: Vec<AddressProblem>,
     is_resolving_names: bool,
     /// The partition and incarnation that were last reported to the device.
-    told: Option<(LocalPartition, NodeIncarnation)>,
+    last_reported: Option<(LocalPartition, NodeIncarnation)>,
     debug_logger: DebugLog,
-    left: bool,
+    has_left: bool,
 }
 
 fn with_cx<T>(f: impl FnOnce(&mut Cx<'_>) -> T) -> T {
@@ -144,13 +144,15 @@ impl Driver {
         let Setup { root, config, sockets, store, files, problems } = setup;
         let done = Arc::clone(&inbox);
         let persisted = move |number| {
-            done.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| driver.node.persisted(cx, number)));
+            done.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+                driver.node.persisted(cx, number)
+            }));
         };
         let store = store.start(persisted).map_err(SetupError::Thread)?;
         let done = Arc::clone(&inbox);
         let configured = move |number, result: Result<_, ConfJobError>| {
             let result = result.map_err(|error| error.to_string());
-            done.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+            done.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.node.configured(cx, number, result);
             }));
         };
@@ -189,36 +191,36 @@ impl Driver {
             agent,
             uses_iscsi,
             disk_ids,
-            back: rejoin::AnnouncedEpoch::default(),
+            announced_epoch: rejoin::AnnouncedEpoch::default(),
             device_context: context,
             device: None,
             settings: None,
             stopping: false,
             address_problems: problems,
             is_resolving_names: false,
-            told: None,
+            last_reported: None,
             debug_logger: DebugLog::default(),
-            left: false,
+            has_left: false,
         })
     }
 
     pub fn run(mut self) {
-        while !self.left {
-            self.device_context.liveness.beat();
-            self.sockets.follow(self.node.me(), self.node.addresses());
+        while !self.has_left {
+            self.device_context.liveness.record_progress();
+            self.sockets.update_peers(self.node.me(), self.node.addresses());
             self.retry_unresolved_names();
             with_cx(|cx| self.execute_output(cx));
-            if self.left {
+            if self.has_left {
                 break;
             }
             if let Err(e) = self.sleep() {
                 tracing::error!(error = %e, "the cluster thread is exiting because poll failed");
                 return;
             }
-            with_cx(|cx| self.wake(cx));
+            with_cx(|cx| self.handle_wakeup(cx));
         }
         self.device_context.liveness.finish();
-        rejoin::forget(&self.back);
+        rejoin::stop_announcing(&self.announced_epoch);
         if let Some(device) = self.device.take() {
             device.stop();
         }
@@ -232,21 +234,21 @@ impl Driver {
             tv_sec: left.as_secs().try_into().unwrap_or(i64::MAX),
             tv_nsec: left.subsec_nanos().into(),
         };
-        let wake = PollFd::from_borrowed_fd(self.inbox.wake.as_fd(), PollFlags::IN);
-        let mut all: Vec<PollFd<'_>> = self.sockets.wanted().chain([wake]).collect();
+        let wake = PollFd::from_borrowed_fd(self.inbox.wake_fd.as_fd(), PollFlags::IN);
+        let mut all: Vec<PollFd<'_>> = self.sockets.poll_fds().chain([wake]).collect();
         match poll(&mut all, Some(&time)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
             Err(e) => Err(e.into()),
         }
     }
 
-    fn wake(&mut self, cx: &mut Cx<'_>) {
+    fn handle_wakeup(&mut self, cx: &mut Cx<'_>) {
         let node = &mut self.node;
         self.sockets.receive(|path, from, input| match input {
             SocketInput::Datagram(bytes) => node.handle_datagram(cx, path, from, bytes),
             SocketInput::Refusal => node.port_unreachable(cx, path, from),
         });
-        let inbox = self.inbox.take();
+        let inbox = self.inbox.take_all();
         // Report the disks before the result of registering with them.
         if let Some(disks) = (self.disk_ids)() {
             self.node.set_disks(cx, disks);
@@ -264,14 +266,14 @@ impl Driver {
     /// Executes the state machine's pending outputs.
     fn execute_output(&mut self, cx: &mut Cx<'_>) {
         while let Some(output) = self.node.poll_output() {
-            self.report.follow(self.node.me(), cx.unix, &output);
+            self.report.record_output(self.node.me(), cx.unix, &output);
             debug_log::output(&output);
             match output {
-                NodeOutput::Persist { number, stored } => self.store.put(number, stored),
+                NodeOutput::Persist { number, stored } => self.store.enqueue(number, stored),
                 NodeOutput::Mark(mark) => self.store.mark(mark),
                 NodeOutput::StoreRecord { number, memory } => {
                     if let Some(device) = &self.device {
-                        device.remember(number, memory);
+                        device.store_record(number, memory);
                     }
                 }
                 NodeOutput::Run(run) => self.fence(run),
@@ -285,7 +287,7 @@ impl Driver {
                         );
                     }
                 }
-                NodeOutput::Answer { ticket, result } => self.answer(ticket, result),
+                NodeOutput::ProposalResult { ticket, result } => self.send_conf_result(ticket, result),
                 NodeOutput::Event(event) => self.handle_event(cx, event),
                 NodeOutput::Log(line) => tracing::info!("{line}"),
                 NodeOutput::FenceLog(line) => tracing::info!("fenced: {line}"),
@@ -295,7 +297,7 @@ impl Driver {
             self.sockets.send(datagram.path, datagram.to, &datagram.bytes);
         }
         self.update_quorum_device(cx);
-        self.groups.renew(self.node.acts_until());
+        self.groups.renew(self.node.lease_expiry());
     }
 
     /// See [`QuorumDevice::hand_over_master`].
@@ -316,13 +318,14 @@ impl Driver {
                 return;
             }
             self.settings = self.node.conf().quorumd.clone();
-            (self.device, self.told) = (quorum_device::start(&self.node, &self.device_context), None);
+            (self.device, self.last_reported) =
+                (quorum_device::start(&self.node, &self.device_context), None);
         }
         let Some(device) = &self.device else { return };
-        let now = (self.node.side(), self.node.life());
-        if self.told.as_ref() != Some(&now) {
-            device.side(now.0.clone(), now.1.clone());
-            self.told = Some(now);
+        let now = (self.node.local_partition(), self.node.incarnation());
+        if self.last_reported.as_ref() != Some(&now) {
+            device.set_partition(now.0.clone(), now.1.clone());
+            self.last_reported = Some(now);
         }
     }
 
@@ -331,13 +334,13 @@ impl Driver {
         let inbox = Arc::clone(&self.inbox);
         let body = move || {
             device.stop();
-            inbox.put(Box::new(|driver, _| driver.stopping = false));
+            inbox.push(Box::new(|driver, _| driver.stopping = false));
         };
         let thread = task::detach("device-end", body);
         // If the thread could not start, the device is not released explicitly, and its lease expires instead.
         self.stopping = thread.is_ok();
         // Trigger the next loop iteration immediately, to handle the consequences.
-        self.inbox.put(Box::new(|_, _| {}));
+        self.inbox.push(Box::new(|_, _| {}));
     }
 
     /// Retries the lookup of names that did not resolve.
@@ -351,11 +354,11 @@ impl Driver {
         let body = move || {
             std::thread::sleep(RESOLVE_RETRY_INTERVAL);
             let found = NodeAddresses::find(&conf, Some(me));
-            inbox.put(Box::new(move |driver, cx| {
+            inbox.push(Box::new(move |driver, cx| {
                 driver.is_resolving_names = false;
                 if driver.node.conf().version == conf.version {
                     driver.address_problems = found.problems;
-                    driver.node.found(cx, found.addresses);
+                    driver.node.update_addresses(cx, found.addresses);
                 }
             }));
         };
@@ -382,7 +385,7 @@ impl Driver {
         self.report.problems = problems;
     }
 
-    fn answer(&mut self, ticket: u64, result: Result<ConfChange, ConfRejection>) {
+    fn send_conf_result(&mut self, ticket: u64, result: Result<ConfChange, ConfRejection>) {
         if let Some(waiter) = self.conf_waiters.remove(&ticket) {
             // The caller may have timed out.
             let _ = waiter.send(result);
@@ -393,7 +396,9 @@ impl Driver {
         (self.watcher)(&mut self.node, cx, &event);
         match event {
             NodeEvent::Fenced { node, incarnation, .. } => {
-                if let Some(device) = self.device.as_ref().filter(|_| self.node.is_over(node, incarnation)) {
+                if let Some(device) =
+                    self.device.as_ref().filter(|_| self.node.has_incarnation_ended(node, incarnation))
+                {
                     device.fenced(node, incarnation);
                 }
             }
@@ -404,10 +409,10 @@ impl Driver {
                 }
             }
             NodeEvent::Unfenced { node, .. } if node == self.node.me() => {
-                rejoin::tell(&self.node, &self.agent, &self.back);
+                rejoin::announce(&self.node, &self.agent, &self.announced_epoch);
             }
-            NodeEvent::Left => self.left = true,
-            NodeEvent::News { group, news: group_event } => self.groups.put(&group, group_event),
+            NodeEvent::Left => self.has_left = true,
+            NodeEvent::Group { group, event: group_event } => self.groups.deliver(&group, group_event),
             _ => {}
         }
     }
@@ -422,7 +427,7 @@ impl Driver {
         let uses_iscsi = Arc::clone(&self.uses_iscsi);
         let report_result = move |result: Result<(), FenceAgentError>| {
             let is_unused = matches!(result, Err(FenceAgentError::Unreachable(_))) && !uses_iscsi();
-            inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+            inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 tracing::debug!(request = id, succeeded = result.is_ok(), "fenced: request finished");
                 let refused = matches!(result, Err(FenceAgentError::Refused(_)));
                 match result.map_err(|error| error.to_string()) {
@@ -430,7 +435,7 @@ impl Driver {
                     result => driver.node.device_done(cx, id, result),
                 }
                 // The node may have rejoined since it made the request.
-                if refused && driver.node.life().is_covered_by(&by) {
+                if refused && driver.node.incarnation().is_covered_by(&by) {
                     driver.node.refused(cx);
                 }
             }));

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata, FenceOutcome, input, outcome, plain};
+use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata, FenceOutcome, input, outcome, sanitize};
 use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, FenceKind, Parameters, SCSI_AGENT, agent_name};
 use ha_node::{DeviceAction, FenceRun};
 use service::program::{Program, ProgramError, ProgramOutput};
@@ -123,7 +123,7 @@ fn reason_to_skip_on(
         return Ok(None);
     }
     let kind = match metadata(&run.parameters, run.limit)? {
-        Some(agent) if agent.cuts_off() => Some(FenceKind::Fabric),
+        Some(agent) if agent.is_fabric_agent() => Some(FenceKind::Fabric),
         Some(agent) if agent.can_reboot() => declared.or(Some(FenceKind::Power)),
         Some(_) | None => declared,
     };
@@ -247,7 +247,7 @@ fn execute(
 }
 
 fn output_tail(output: &ProgramOutput) -> String {
-    plain(&output.last(REPORTED_BYTES_MAX))
+    sanitize(&output.last(REPORTED_BYTES_MAX))
 }
 
 /// Whether it is safe to ask a program for its metadata. Some home-grown agents ignore their input and fence whenever they run.
@@ -262,14 +262,14 @@ fn supports_metadata(path: &Path) -> bool {
 /// Queries an agent's metadata. An agent that does not respond counts as having none.
 fn probe_agent(parameters: &Parameters, limit: Duration) -> AgentProbe {
     if limit.is_zero() {
-        return AgentProbe::Silent;
+        return AgentProbe::NoMetadata;
     }
     match metadata(parameters, limit) {
-        Ok(Some(metadata)) => AgentProbe::Told(metadata),
+        Ok(Some(metadata)) => AgentProbe::Metadata(metadata),
         Err(error @ (AgentProgramError::NoProgram(_) | AgentProgramError::NotInstalled { .. })) => {
             AgentProbe::Missing(error.to_string())
         }
-        Ok(None) | Err(_) => AgentProbe::Silent,
+        Ok(None) | Err(_) => AgentProbe::NoMetadata,
     }
 }
 
@@ -367,7 +367,7 @@ mod tests {
         }
 
         /// Probes an agent that is configured by its path.
-        fn known(&self, text: &str) -> AgentProbe {
+        fn probe_by_path(&self, text: &str) -> AgentProbe {
             let path = self.0.program("fence_case", text).display().to_string();
             probe_agent(&Parameters::from([("agent".to_owned(), path)]), METADATA_TIMEOUT)
         }
@@ -390,12 +390,12 @@ mod tests {
 
         let metadata_script = "echo a warning; cat <<X\n<?xml version='1.0'?><resource-agent name='fence_case'><parameters><parameter name='port'/>\
                     </parameters><actions><action name='metadata'/></actions></resource-agent>\nX";
-        let AgentProbe::Told(metadata) = agents.known(metadata_script) else {
+        let AgentProbe::Metadata(metadata) = agents.probe_by_path(metadata_script) else {
             panic!("the agent must return its metadata")
         };
         assert_eq!((metadata.name.as_str(), metadata.parameters.len()), ("fence_case", 1));
         let mark = agents.0.path("mark");
-        assert_eq!(agents.known(&format!("touch {}", mark.display())), AgentProbe::Silent);
+        assert_eq!(agents.probe_by_path(&format!("touch {}", mark.display())), AgentProbe::NoMetadata);
         assert!(!mark.exists(), "an agent without metadata support must not be run, because it might fence");
         // Storage switch ports stay off until their node returns and turns them on itself.
         let port = |actions: &str| {
@@ -451,7 +451,7 @@ mod tests {
         slow.limit = Duration::from_millis(100);
         let message = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err().to_string();
         assert!(message.contains("timed out after"), "a metadata timeout must fail the on action: {message}");
-        assert_eq!(agents.known("echo no metadata"), AgentProbe::Silent);
+        assert_eq!(agents.probe_by_path("echo no metadata"), AgentProbe::NoMetadata);
         let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);
         assert!(
             matches!(probe_agent(&missing, METADATA_TIMEOUT), AgentProbe::Missing(message) if message.contains("fence-agents has many"))

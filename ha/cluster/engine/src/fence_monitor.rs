@@ -32,7 +32,7 @@ pub(super) struct FenceMonitor {
     /// The `config_version` and the members that the results apply to.
     subject: (u64, Vec<NodeId>),
     next_poll: Mono,
-    due: Mono,
+    next_check: Mono,
     is_running: bool,
     failures: u32,
     problems: Vec<String>,
@@ -49,7 +49,7 @@ fn peers(node: &Node) -> Vec<NodeId> {
 
 /// One status request for each device that fences one of `peers`, and the problems of devices that can never do so.
 fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
-    let (conf, by) = (node.conf(), node.life());
+    let (conf, by) = (node.conf(), node.incarnation());
     let mut devices: BTreeMap<&str, (NodeId, Parameters)> = BTreeMap::new();
     let mut problems = Vec::new();
     for peer in peers.iter().filter_map(|&id| conf.node(id)) {
@@ -58,7 +58,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
                 Ok(request) => drop(devices.entry(&device.name).or_insert((peer.id, request.parameters))),
                 Err(error) => problems.push(format!(
                     "fence device {} cannot fence {}: {}; correct cluster.conf, and apply it with `ccs_tool update FILE`",
-                    device.name, peer.name, ha_conf::fence_agent::plain(&error.to_string())
+                    device.name, peer.name, ha_conf::fence_agent::sanitize(&error.to_string())
                 )),
             }
         }
@@ -88,7 +88,7 @@ fn check(run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
         Some(result) => result.err()?.to_string(),
         None => fence_agents::check_external(run).err()?.to_string(),
     };
-    let (device, error) = (&run.device, ha_conf::fence_agent::plain(&error));
+    let (device, error) = (&run.device, ha_conf::fence_agent::sanitize(&error));
     Some(format!("fence device {device} cannot fence: {error}; repair it, then run `plinth fence --drill`"))
 }
 
@@ -106,9 +106,9 @@ impl FenceMonitor {
         self.next_poll = now + POLL_INTERVAL;
         let subject = (node.conf().version, peers(node));
         if subject != self.subject {
-            (self.subject, self.due) = (subject, now + RETRY_DELAY);
+            (self.subject, self.next_check) = (subject, now + RETRY_DELAY);
         }
-        if self.is_running || now < self.due {
+        if self.is_running || now < self.next_check {
             return;
         }
         let (requests, mut problems) = requests(node, &self.subject.1);
@@ -118,7 +118,7 @@ impl FenceMonitor {
         let (agent, inbox, subject) = (Arc::clone(agent), Arc::clone(inbox), self.subject.clone());
         let body = move || {
             problems.extend(requests.iter().filter_map(|run| check(run, &agent)));
-            inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+            inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.fence_monitor.is_running = false;
                 if driver.fence_monitor.subject == subject {
                     driver.fence_monitor.finished(cx.now, problems);
@@ -138,7 +138,7 @@ impl FenceMonitor {
         if self.failures == FAILURES_TO_REPORT {
             problems.iter().for_each(|problem| tracing::warn!("{problem}"));
         }
-        self.due = now + if problems.is_empty() { CHECK_INTERVAL } else { RETRY_DELAY };
+        self.next_check = now + if problems.is_empty() { CHECK_INTERVAL } else { RETRY_DELAY };
         self.problems = problems;
     }
 }

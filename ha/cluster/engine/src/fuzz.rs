@@ -37,7 +37,7 @@ impl World {
         (&mut self.node, &self.report, cx)
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..OUTPUTS_MAX {
             let (node, _, mut cx) = self.cx();
             while node.poll_datagram(&mut cx).is_some() {}
@@ -47,15 +47,15 @@ impl World {
                 NodeOutput::Run(run) => node.device_done(&mut cx, run.id, Err("no fence device".into())),
                 _ => {}
             }
-            self.report.follow(NodeId(1), NOW, &output);
+            self.report.record_output(NodeId(1), NOW, &output);
         }
         panic!("the node produces output in an endless loop");
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let until = self.now + time;
         for _ in 0..OUTPUTS_MAX {
-            self.settle();
+            self.run_until_idle();
             let next = self.node.next_deadline();
             if next > until {
                 self.now = until;
@@ -71,7 +71,7 @@ impl World {
 
 impl World {
     /// Starts the first of `nodes` nodes. The others are absent.
-    fn alone(nodes: u32, incarnation: u64, stored: PersistedMembership, mark: StartupRecord) -> World {
+    fn single_node(nodes: u32, incarnation: u64, stored: PersistedMembership, mark: StartupRecord) -> World {
         let (mut random, now) = (SeededRandom::new(1), Mono::from_nanos(1_000_000_000));
         let conf = ClusterConf {
             name: "fuzz".into(),
@@ -93,7 +93,7 @@ impl World {
         };
         let node = Node::new(&mut Cx { now, unix: NOW, entropy: &mut random }, config);
         let mut world = World { now, random, node, report: StatusReporter::default() };
-        world.pass(Duration::from_secs(60));
+        world.advance(Duration::from_secs(60));
         world
     }
 }
@@ -103,7 +103,7 @@ impl World {
 pub fn fuzz_state(state: &[u8]) {
     let Ok((incarnation, stored, mark)) = read_state(state) else { return };
     let epoch = stored.epoch;
-    let mut world = World::alone(1, incarnation, stored, mark);
+    let mut world = World::single_node(1, incarnation, stored, mark);
     let (node, report, cx) = world.cx();
     assert!(node.view().is_some_and(|v| v.id.epoch > epoch), "no view after epoch {epoch}");
     let lines = explain(&cx, node, Some(NodeId(1)));
@@ -126,7 +126,7 @@ pub fn fuzz_api_requests(input: &[u8]) {
     if requests.is_empty() {
         return;
     }
-    let mut world = World::alone(
+    let mut world = World::single_node(
         1 + u32::from(input.len() % 2 == 1),
         1,
         PersistedMembership::default(),
@@ -134,7 +134,7 @@ pub fn fuzz_api_requests(input: &[u8]) {
     );
     for body in requests.iter().take(16) {
         let (node, _, mut cx) = world.cx();
-        let find = |node: &Node, name: &str| node.conf().node_named(name).map(|n| n.id);
+        let find = |node: &Node, name: &str| node.conf().node_by_name(name).map(|n| n.id);
         if let Some(ExpectedVotesRequest { votes }) = read(body) {
             let all = node.conf().all_votes();
             assert_eq!(node.set_expected(&mut cx, votes).is_ok(), (1..=all).contains(&votes));
@@ -152,7 +152,7 @@ pub fn fuzz_api_requests(input: &[u8]) {
         if let Some(ConfigureRequest { text }) = read(body) {
             let _ = ha_conf::update(node.conf(), &text);
         }
-        world.pass(Duration::from_secs(1));
+        world.advance(Duration::from_secs(1));
     }
     assert!(world.node.view().is_some_and(|v| v.member(NodeId(1)).is_some()));
 }

@@ -47,7 +47,7 @@ const SEND_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 struct EventQueueState {
-    news: VecDeque<GroupEvent>,
+    events: VecDeque<GroupEvent>,
     bytes: usize,
     ended: bool,
 }
@@ -55,8 +55,8 @@ struct EventQueueState {
 /// The queue in which the cluster thread puts a group's events.
 #[derive(Default)]
 pub(super) struct GroupEventQueue {
-    post: Mutex<EventQueueState>,
-    more: Condvar,
+    state: Mutex<EventQueueState>,
+    available: Condvar,
     /// The expiry of the node's lease in nanoseconds, or 0 if it has none.
     until: AtomicU64,
 }
@@ -66,33 +66,33 @@ fn bytes(event: &GroupEvent) -> usize {
 }
 
 impl GroupEventQueue {
-    fn post(&self) -> MutexGuard<'_, EventQueueState> {
-        self.post.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, EventQueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues an event without waiting for the reader. Returns false if the reader is too slow or the group has already ended.
-    fn put(&self, event: GroupEvent) -> bool {
-        let mut state = self.post();
+    fn push(&self, event: GroupEvent) -> bool {
+        let mut state = self.lock_state();
         if state.ended {
             return false;
         }
         state.bytes += bytes(&event);
-        state.news.push_back(event);
-        let keeps_up = state.news.len() <= UNREAD_EVENTS_MAX && state.bytes <= UNREAD_BYTES_MAX;
+        state.events.push_back(event);
+        let keeps_up = state.events.len() <= UNREAD_EVENTS_MAX && state.bytes <= UNREAD_BYTES_MAX;
         if !keeps_up {
             let why = "this member has too many unread events";
-            (state.news, state.bytes) = ([GroupEvent::Ended { why: why.into() }].into(), 0);
+            (state.events, state.bytes) = ([GroupEvent::Ended { why: why.into() }].into(), 0);
         }
-        state.ended = matches!(state.news.back(), Some(GroupEvent::Ended { .. }));
-        self.more.notify_all();
+        state.ended = matches!(state.events.back(), Some(GroupEvent::Ended { .. }));
+        self.available.notify_all();
         keeps_up
     }
 
     fn next(&self, timeout: Duration) -> Option<GroupEvent> {
-        let is_waiting = |state: &mut EventQueueState| state.news.is_empty() && !state.ended;
-        let state = self.more.wait_timeout_while(self.post(), timeout, is_waiting);
+        let is_waiting = |state: &mut EventQueueState| state.events.is_empty() && !state.ended;
+        let state = self.available.wait_timeout_while(self.lock_state(), timeout, is_waiting);
         let mut state = state.unwrap_or_else(PoisonError::into_inner).0;
-        let event = state.news.pop_front()?;
+        let event = state.events.pop_front()?;
         state.bytes -= bytes(&event);
         Some(event)
     }
@@ -103,7 +103,7 @@ struct MembershipEntry {
     queue: Arc<GroupEventQueue>,
     active: bool,
     /// Whether the member has been active and has not been evicted since.
-    holds: bool,
+    holds_resources: bool,
 }
 
 /// The node's group memberships, owned by the cluster thread.
@@ -112,8 +112,10 @@ pub(super) struct GroupMemberships(BTreeMap<String, MembershipEntry>);
 
 impl GroupMemberships {
     /// Delivers an event to a group's queue.
-    pub fn put(&mut self, group: &str, event: GroupEvent) {
-        let Some(MembershipEntry { queue, active, holds }) = self.0.get_mut(group) else { return };
+    pub fn deliver(&mut self, group: &str, event: GroupEvent) {
+        let Some(MembershipEntry { queue, active, holds_resources: holds }) = self.0.get_mut(group) else {
+            return;
+        };
         match event {
             GroupEvent::Active { .. } => (*active, *holds) = (true, true),
             GroupEvent::Suspended => *active = false,
@@ -122,7 +124,7 @@ impl GroupMemberships {
             GroupEvent::Ended { .. } => *active = *holds,
             _ => {}
         }
-        *active &= queue.put(event);
+        *active &= queue.push(event);
         if !*active {
             queue.until.store(0, Ordering::Release);
         }
@@ -140,7 +142,7 @@ impl Drop for GroupMemberships {
     /// Notifies all readers that the cluster thread has ended, whatever the reason.
     fn drop(&mut self) {
         for MembershipEntry { queue, .. } in self.0.values() {
-            queue.put(GroupEvent::Ended { why: "the cluster thread has exited".into() });
+            queue.push(GroupEvent::Ended { why: "the cluster thread has exited".into() });
             queue.until.store(0, Ordering::Release);
         }
     }
@@ -165,7 +167,7 @@ impl Engine {
         // Create the handle now, so that dropping it leaves the group again if the request times out.
         let member = Group { name: name.clone(), queue: Arc::clone(&queue), inbox: Arc::clone(&self.inbox) };
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.inbox.put(Box::new(move |driver, cx| {
+        self.inbox.push(Box::new(move |driver, cx| {
             let result = driver.node.join(cx, &name);
             if result.is_ok() {
                 driver.groups.0.insert(name, MembershipEntry { queue, ..MembershipEntry::default() });
@@ -188,12 +190,12 @@ impl Group {
 
     /// Whether this node holds a valid lease right now. The check costs one clock read, and is correct even if the daemon was
     /// stalled.
-    pub fn may_act(&self) -> bool {
+    pub fn has_lease(&self) -> bool {
         reactor::clock::now().as_nanos() < self.queue.until.load(Ordering::Acquire)
     }
 
     /// Returns the expiry of the lease, or zero if there is none.
-    pub fn acts_until(&self) -> Mono {
+    pub fn lease_expiry(&self) -> Mono {
         Mono::from_nanos(self.queue.until.load(Ordering::Acquire))
     }
 
@@ -203,7 +205,7 @@ impl Group {
         loop {
             let (name, bytes) = (self.name.clone(), message.to_vec());
             let (reply_tx, reply_rx) = sync_channel(1);
-            self.inbox.put(Box::new(move |driver, cx| {
+            self.inbox.push(Box::new(move |driver, cx| {
                 // A caller that has already timed out needs no reply.
                 let _ = reply_tx.send(driver.node.send(cx, &name, &bytes));
             }));
@@ -211,7 +213,7 @@ impl Group {
             let reply = match reply_rx.recv_timeout(left) {
                 Ok(reply) => reply,
                 // The cluster thread is busy, so the message may still be sent.
-                Err(RecvTimeoutError::Timeout) => Err(GroupSendError::Late),
+                Err(RecvTimeoutError::Timeout) => Err(GroupSendError::TimedOut),
                 // The node has stopped, and so has the group.
                 Err(RecvTimeoutError::Disconnected) => Err(GroupSendError::NoMember),
             };
@@ -226,7 +228,7 @@ impl Group {
     /// state.
     pub fn released(&self) {
         let name = self.name.clone();
-        self.inbox.put(Box::new(move |driver, cx| driver.node.released(cx, &name)));
+        self.inbox.push(Box::new(move |driver, cx| driver.node.released(cx, &name)));
     }
 
     /// Starts a thread that calls `on_event` for each event until the group ends.
@@ -246,11 +248,11 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         let (name, queue) = (std::mem::take(&mut self.name), Arc::clone(&self.queue));
-        self.inbox.put(Box::new(move |driver, cx| {
+        self.inbox.push(Box::new(move |driver, cx| {
             // If this handle never joined, the membership with this name belongs to another handle.
             if driver.groups.0.get(&name).is_some_and(|own| Arc::ptr_eq(&own.queue, &queue)) {
                 driver.groups.0.remove(&name);
-                driver.node.part(cx, &name);
+                driver.node.leave_group(cx, &name);
             }
         }));
     }
@@ -263,20 +265,21 @@ mod tests {
     #[test]
     fn member_that_stops_reading_is_removed_from_group() {
         let (queue, mut memberships) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
-        memberships
-            .0
-            .insert("g".into(), MembershipEntry { queue: Arc::clone(&queue), active: true, holds: true });
+        memberships.0.insert(
+            "g".into(),
+            MembershipEntry { queue: Arc::clone(&queue), active: true, holds_resources: true },
+        );
         memberships.renew(Some(Mono::NEVER));
         let event = || GroupEvent::Message { from: base::NodeId(1), bytes: vec![0; 1 << 20].into() };
         for _ in 0..UNREAD_BYTES_MAX >> 20 {
-            memberships.put("g", event());
+            memberships.deliver("g", event());
         }
         assert_eq!(
             (queue.next(SEND_RETRY_DELAY), queue.until.load(Ordering::Acquire)),
             (Some(event()), u64::MAX)
         );
-        memberships.put("g", event());
-        memberships.put("g", event());
+        memberships.deliver("g", event());
+        memberships.deliver("g", event());
         assert_eq!(queue.until.load(Ordering::Acquire), 0);
         assert!(matches!(queue.next(SEND_RETRY_DELAY), Some(GroupEvent::Ended { .. })));
         assert_eq!(queue.next(Duration::MAX), None);
@@ -289,12 +292,14 @@ mod tests {
         for evicted in [false, true] {
             let (queue, mut memberships) =
                 (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
-            memberships
-                .0
-                .insert("g".into(), MembershipEntry { queue: Arc::clone(&queue), active: true, holds: true });
+            memberships.0.insert(
+                "g".into(),
+                MembershipEntry { queue: Arc::clone(&queue), active: true, holds_resources: true },
+            );
             let why = String::new();
-            memberships.put("g", if evicted { GroupEvent::Evicted { why } } else { GroupEvent::Suspended });
-            memberships.put("g", GroupEvent::Ended { why: String::new() });
+            memberships
+                .deliver("g", if evicted { GroupEvent::Evicted { why } } else { GroupEvent::Suspended });
+            memberships.deliver("g", GroupEvent::Ended { why: String::new() });
             memberships.renew(None);
             assert_eq!(queue.until.load(Ordering::Acquire), 0);
             memberships.renew(Some(Mono::NEVER));

@@ -72,7 +72,7 @@ const DRILL_PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const PROBLEM_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Receives every cluster event. It runs on the cluster thread and must not block. After [`NodeEvent::Evicted`], it must ensure that
-/// [`Node::confirm_state_discarded`] is called, either directly or later through [`Engine::ask`].
+/// [`Node::confirm_state_discarded`] is called, either directly or later through [`Engine::call`].
 pub type EventWatcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &NodeEvent) + Send>;
 
 /// Runs a fence agent that is built into the daemon, given the request and the victim's name. It runs on its own thread and may
@@ -142,26 +142,26 @@ impl Default for DaemonServices {
 pub enum NodeUnavailable {
     /// The node is waiting for a prerequisite before it can start.
     #[error("this node has not joined its cluster yet: {0}")]
-    Waits(String),
+    Waiting(String),
     /// The node has left the cluster.
     #[error("this node has left the cluster")]
     Left,
     /// The node did not respond in time.
     #[error("the cluster thread is not responding")]
-    Silent,
+    TimedOut,
 }
 
 impl From<RecvTimeoutError> for NodeUnavailable {
     fn from(e: RecvTimeoutError) -> Self {
         match e {
             RecvTimeoutError::Disconnected => NodeUnavailable::Left,
-            RecvTimeoutError::Timeout => NodeUnavailable::Silent,
+            RecvTimeoutError::Timeout => NodeUnavailable::TimedOut,
         }
     }
 }
 
 /// Gives the calling thread real-time priority and locks memory. Each failure is logged only once.
-pub(crate) fn hurry() {
+pub(crate) fn enable_realtime() {
     static MEMORY: Once = Once::new();
     static PRIORITY: Once = Once::new();
     MEMORY.call_once(|| {
@@ -169,7 +169,7 @@ pub(crate) fn hurry() {
             tracing::warn!(error = %e, "[TOTEM] cannot lock memory; other nodes may declare this node dead while the host is swapping");
         }
     });
-    if let Err(e) = reactor::realtime::hurry() {
+    if let Err(e) = reactor::realtime::set_realtime_priority() {
         PRIORITY.call_once(|| tracing::warn!(error = %e, "[TOTEM] cannot set real-time priority; other nodes may declare this node dead while the host is busy"));
     }
 }
@@ -186,19 +186,19 @@ impl Engine {
     /// temporarily missing, the node starts once it is available (see [`Engine::problems`]).
     pub fn start(root: &Root, services: DaemonServices) -> Result<Engine, SetupError> {
         let inbox = Arc::new(Inbox::new().map_err(SetupError::Thread)?);
-        let (start, thread) = start::begin(root, &inbox, services)?;
+        let (start, thread) = start::start_cluster_thread(root, &inbox, services)?;
         Ok(Engine { inbox, start, thread: Mutex::new(Some(thread)) })
     }
 
     /// Returns the incarnation that this node presents to storage before it has joined the cluster, if that is known yet.
-    pub fn life(&self) -> Option<NodeIncarnation> {
-        self.start.life()
+    pub fn incarnation(&self) -> Option<NodeIncarnation> {
+        self.start.incarnation()
     }
 
     /// Returns the problems that keep this or other nodes out of the cluster and that the nodes cannot fix themselves, one
     /// sentence each.
     pub fn problems(&self) -> Vec<String> {
-        match self.ask(PROBLEM_QUERY_TIMEOUT, |_, report, _| report.problems.clone()) {
+        match self.call(PROBLEM_QUERY_TIMEOUT, |_, report, _| report.problems.clone()) {
             Ok(problems) => problems,
             Err(NodeUnavailable::Left) => Vec::new(),
             Err(error) => vec![error.to_string()],
@@ -206,14 +206,14 @@ impl Engine {
     }
 
     /// Runs `f` on the cluster thread.
-    pub fn ask<T: Send + 'static>(
+    pub fn call<T: Send + 'static>(
         &self,
         timeout: Duration,
         f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
     ) -> Result<T, NodeUnavailable> {
         self.start.check_running()?;
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.inbox.put(Box::new(move |driver, cx| {
+        self.inbox.push(Box::new(move |driver, cx| {
             driver.refresh_report();
             // The caller may have timed out.
             let _ = reply_tx.send(f(&mut driver.node, &driver.report, cx));
@@ -230,7 +230,7 @@ impl Engine {
     ) -> Result<Result<Vec<DrillCheck>, ha_fence::FenceRefusal>, NodeUnavailable> {
         self.start.check_running()?;
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.inbox.put(Box::new(move |driver, cx| match driver.node.drill(cx) {
+        self.inbox.push(Box::new(move |driver, cx| match driver.node.drill(cx) {
             Ok(()) => driver.drills.push(reply_tx),
             Err(error) => {
                 let _ = reply_tx.send(Err(error));
@@ -240,7 +240,7 @@ impl Engine {
         loop {
             match reply_rx.recv_timeout(DRILL_PROGRESS_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if Instant::now() < until => {
-                    if let Some(now) = self.ask(timeout, |node, _, _| node.drill_progress())? {
+                    if let Some(now) = self.call(timeout, |node, _, _| node.drill_progress())? {
                         progress(now);
                     }
                 }
@@ -258,7 +258,7 @@ impl Engine {
     ) -> Result<Result<ConfChange, ConfRejection>, NodeUnavailable> {
         self.start.check_running()?;
         let (reply_tx, reply_rx) = sync_channel(1);
-        self.inbox.put(Box::new(move |driver, cx| match change(&driver.node) {
+        self.inbox.push(Box::new(move |driver, cx| match change(&driver.node) {
             Ok(text) => {
                 // The node always emits the result later, never during this call.
                 let ticket = driver.node.propose(cx, text);
@@ -283,7 +283,7 @@ impl Engine {
             return true;
         }
         let (done, finished) = sync_channel(1);
-        self.inbox.put(Box::new(move |driver, _| driver.hand_over_master(done)));
+        self.inbox.push(Box::new(move |driver, _| driver.hand_over_master(done)));
         finished.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout)
     }
 
@@ -306,12 +306,12 @@ impl Engine {
             return Ok(());
         }
         let (reply_tx, reply_rx) = sync_channel::<()>(1);
-        self.inbox.put(Box::new(move |driver, cx| {
+        self.inbox.push(Box::new(move |driver, cx| {
             driver.pending_leaves.push(reply_tx);
             start_leaving(&mut driver.node, cx);
         }));
         match reply_rx.recv_timeout(timeout) {
-            Err(RecvTimeoutError::Timeout) => return Err(NodeUnavailable::Silent),
+            Err(RecvTimeoutError::Timeout) => return Err(NodeUnavailable::TimedOut),
             Ok(()) | Err(RecvTimeoutError::Disconnected) => {}
         }
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();

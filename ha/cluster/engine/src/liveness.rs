@@ -42,7 +42,7 @@ impl Liveness {
     }
 
     /// Records that the cluster thread is making progress.
-    pub fn beat(&self) {
+    pub fn record_progress(&self) {
         self.cluster_thread.set_oldest(Some(Instant::now()));
     }
 

@@ -18,14 +18,14 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressProblem {
     /// The name does not resolve.
-    #[error("cannot resolve node {name}: {why}; add the name to /etc/hosts or DNS, or use an IP address")]
+    #[error("cannot resolve node {name}: {reason}; add the name to /etc/hosts or DNS, or use an IP address")]
     Unknown {
         /// The node that has the name.
         node: NodeId,
         /// The host name.
         name: String,
         /// The resolver's error message.
-        why: String,
+        reason: String,
     },
     /// The name resolves to a loopback address, although other nodes have external addresses.
     #[error(
@@ -63,7 +63,7 @@ impl NodeAddresses {
     pub fn find(conf: &ClusterConf, me: Option<NodeId>) -> NodeAddresses {
         let port = conf.cman.port.unwrap_or(PORT);
         let until = Instant::now() + RESOLVE_TIMEOUT;
-        resolver::ask(conf.nodes.iter().flat_map(all_names));
+        resolver::prefetch(conf.nodes.iter().flat_map(all_names));
         let find = |name: &str| {
             let all = resolver::find(name, port, until.saturating_duration_since(Instant::now()));
             all.and_then(|all| all.first().copied().ok_or(resolver::ResolveError::NoAddress))

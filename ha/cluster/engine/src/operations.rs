@@ -55,8 +55,8 @@ pub const REFUSED: FailureKind = FailureKind::new("refused");
 impl From<NodeUnavailable> for Failure {
     fn from(error: NodeUnavailable) -> Failure {
         match error {
-            NodeUnavailable::Left | NodeUnavailable::Waits(_) => Failure::new(NOT_JOINED, error),
-            NodeUnavailable::Silent => Failure::new(REFUSED, error),
+            NodeUnavailable::Left | NodeUnavailable::Waiting(_) => Failure::new(NOT_JOINED, error),
+            NodeUnavailable::TimedOut => Failure::new(REFUSED, error),
         }
     }
 }
@@ -68,7 +68,7 @@ pub fn rejection_failure(rejection: &ConfRejection) -> Failure {
         ConfRejection::Text(UpdateError::NotNewer { .. }) => NOT_NEWER,
         ConfRejection::Text(UpdateError::OtherCluster { .. }) => OTHER_CLUSTER,
         ConfRejection::Text(UpdateError::Problems(_)) => Failure::INVALID,
-        ConfRejection::Refused(_) | ConfRejection::Unclear(_) => REFUSED,
+        ConfRejection::Refused(_) | ConfRejection::OutcomeUnknown(_) => REFUSED,
     };
     Failure { current_version: rejection.current_version(), ..Failure::new(kind, rejection) }
 }

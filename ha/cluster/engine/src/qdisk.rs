@@ -21,8 +21,8 @@ use ha_quorum::disk::{Cx as DiskCx, DiskConfig, Heuristics, LocalPartition, Qdis
 use reactor::clock;
 
 use super::driver::{Driver, Inbox};
+use super::enable_realtime;
 use super::heuristics::{self, HeuristicThreads};
-use super::hurry;
 use super::liveness::{Liveness, thread_probe};
 use super::qdisk_io::{self, QdiskIoRequest, QdiskIoResult};
 use super::quorum_device::{QuorumDevice, QuorumDeviceContext};
@@ -77,7 +77,7 @@ impl QuorumDiskThread {
         this
     }
 
-    fn post(&self, message: QdiskMessage) {
+    fn send(&self, message: QdiskMessage) {
         // The thread drains its queue promptly unless it has exited.
         if self.queue.try_send(message).is_err() {
             tracing::error!("qdiskd: the quorum disk thread is not accepting messages");
@@ -86,16 +86,16 @@ impl QuorumDiskThread {
 }
 
 impl QuorumDevice for QuorumDiskThread {
-    fn side(&self, partition: LocalPartition, _: NodeIncarnation) {
-        self.post(QdiskMessage::PartitionChanged(partition));
+    fn set_partition(&self, partition: LocalPartition, _: NodeIncarnation) {
+        self.send(QdiskMessage::PartitionChanged(partition));
     }
 
-    fn remember(&self, number: u64, memory: Vec<u8>) {
-        self.post(QdiskMessage::StoreRecord(number, memory));
+    fn store_record(&self, number: u64, memory: Vec<u8>) {
+        self.send(QdiskMessage::StoreRecord(number, memory));
     }
 
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>) {
-        self.post(QdiskMessage::Fenced(node, incarnation));
+        self.send(QdiskMessage::Fenced(node, incarnation));
     }
 
     fn status(&self) -> QuorumDeviceStatus {
@@ -107,12 +107,12 @@ impl QuorumDevice for QuorumDiskThread {
     }
 
     fn hand_over_master(&self, done: SyncSender<()>) {
-        self.post(QdiskMessage::HandOverMaster(done));
+        self.send(QdiskMessage::HandOverMaster(done));
     }
 
     fn stop(self: Box<Self>) {
         let (done_tx, done_rx) = sync_channel(1);
-        self.post(QdiskMessage::Stop(done_tx));
+        self.send(QdiskMessage::Stop(done_tx));
         // If the disk hangs, nothing is written, and the lease expires instead.
         let _ = done_rx.recv_timeout(SHUTDOWN_WRITE_TIMEOUT);
     }
@@ -136,7 +136,7 @@ fn run(
     let programs = heuristics::start(&settings.heuristics, move |index, missed| {
         let _ = to.send(QdiskMessage::Heuristic(index, missed));
     });
-    let identity = node.life();
+    let identity = node.incarnation();
     let mut this = QdiskWorker {
         settings: settings.clone(),
         me: identity.node,
@@ -147,8 +147,8 @@ fn run(
         missing: None,
         failing: None,
         heuristics: Heuristics::new(&settings.heuristics),
-        side: LocalPartition::default(),
-        holds: false,
+        partition: LocalPartition::default(),
+        holds_disk: false,
         is_handing_over: false,
         next_master_waiter: None,
         stopping: None,
@@ -162,9 +162,9 @@ fn run(
         _programs: programs,
     };
     let body = move || {
-        hurry();
+        enable_realtime();
         let probe = thread_probe("the quorum disk's thread", health::FailureScope::Node, STALL_TIMEOUT);
-        while this.turn(&receiver) {
+        while this.run_once(&receiver) {
             probe.set_oldest(Some(Instant::now()));
         }
     };
@@ -186,9 +186,9 @@ struct QdiskWorker {
     /// The time since which all I/O has failed.
     failing: Option<Mono>,
     heuristics: Heuristics,
-    side: LocalPartition,
+    partition: LocalPartition,
     /// Whether the node has been told that it holds the disk.
-    holds: bool,
+    holds_disk: bool,
     /// Whether the node is about to leave, in which case it reports a score of 0.
     is_handing_over: bool,
     /// The channel of the caller that waits for the next master.
@@ -212,12 +212,12 @@ fn cx() -> DiskCx {
 
 impl QdiskWorker {
     /// Handles one message or timeout. Returns false when the thread should exit.
-    fn turn(&mut self, receiver: &Receiver<QdiskMessage>) -> bool {
+    fn run_once(&mut self, receiver: &Receiver<QdiskMessage>) -> bool {
         let now = clock::now();
         let due = self.disk.as_ref().map_or(Mono::NEVER, Qdisk::next_deadline);
         let due = due.min(self.search.filter(|_| self.disk.is_none()).unwrap_or(Mono::NEVER));
         match receiver.recv_timeout(due.since(now).min(SLEEP_MAX)) {
-            Ok(message) => self.take(message),
+            Ok(message) => self.handle_message(message),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return false,
         }
@@ -231,11 +231,11 @@ impl QdiskWorker {
                 disk.tick(cx);
             }
         });
-        self.tell();
+        self.publish_status();
         self.find_absent_members();
         let is_electing = |disk: &Qdisk| disk.has_candidate() && disk.status(cx()).master.is_none();
         self.next_master_waiter.take_if(|_| !self.disk.as_ref().is_some_and(is_electing));
-        !self.is_over()
+        !self.has_stopped()
     }
 
     fn score(&mut self) {
@@ -244,7 +244,7 @@ impl QdiskWorker {
     }
 
     /// Whether a stop was requested, and either the disk records it or there is no disk.
-    fn is_over(&mut self) -> bool {
+    fn has_stopped(&mut self) -> bool {
         let has_stopped = self.stopping.is_some() && self.disk.is_none();
         if let Some(done_tx) = self.stopping.take_if(|_| has_stopped) {
             // The caller may have timed out.
@@ -253,14 +253,14 @@ impl QdiskWorker {
         has_stopped
     }
 
-    fn take(&mut self, message: QdiskMessage) {
+    fn handle_message(&mut self, message: QdiskMessage) {
         match message {
             QdiskMessage::PartitionChanged(partition) => {
-                self.side = partition.clone();
-                self.with(|disk, cx| disk.side(cx, partition));
+                self.partition = partition.clone();
+                self.with(|disk, cx| disk.set_partition(cx, partition));
             }
             QdiskMessage::StoreRecord(number, memory) => {
-                self.with(|disk, cx| disk.remember(cx, number, memory));
+                self.with(|disk, cx| disk.store_record(cx, number, memory));
             }
             QdiskMessage::Fenced(node, identity) => self.with(|disk, cx| disk.fenced(cx, node, identity)),
             QdiskMessage::Heuristic(index, missed) => {
@@ -271,7 +271,7 @@ impl QdiskWorker {
                 self.score();
             }
             QdiskMessage::Done(done) => self.done(done),
-            QdiskMessage::ReleaseVote => self.with(Qdisk::let_go),
+            QdiskMessage::ReleaseVote => self.with(Qdisk::confirm_release),
             // The last node keeps the votes, because it needs them to leave.
             QdiskMessage::HandOverMaster(done) if self.disk.as_ref().is_some_and(Qdisk::has_candidate) => {
                 if self.disk.as_ref().is_some_and(Qdisk::claims) {
@@ -304,8 +304,8 @@ impl QdiskWorker {
                 };
                 self.disk = Some(Qdisk::new(cx(), config));
                 self.score();
-                let partition = self.side.clone();
-                self.with(|disk, cx| disk.side(cx, partition));
+                let partition = self.partition.clone();
+                self.with(|disk, cx| disk.set_partition(cx, partition));
             }
             QdiskIoResult::Missing(error) => {
                 let reason = error.to_string();
@@ -354,8 +354,8 @@ impl QdiskWorker {
     }
 
     /// Runs `work` on the cluster thread.
-    fn put(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
-        self.inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| work(&mut driver.node, cx)));
+    fn queue_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
+        self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| work(&mut driver.node, cx)));
     }
 
     fn execute_output(&mut self, output: QdiskOutput) {
@@ -369,32 +369,34 @@ impl QdiskWorker {
                 Some(reason) => self.with(|disk, cx| disk.write_done(cx, Err(reason))),
                 None => self.order(QdiskIoRequest::Write { offset, data }),
             },
-            QdiskOutput::Holds { until, memory } => {
-                let memory = (!std::mem::replace(&mut self.holds, true)).then_some(memory);
-                self.put(move |node, cx| {
+            QdiskOutput::VoteHeld { until, memory } => {
+                let memory = (!std::mem::replace(&mut self.holds_disk, true)).then_some(memory);
+                self.queue_on_cluster_thread(move |node, cx| {
                     if let Some(memory) = memory {
-                        node.recall(cx, &memory);
+                        node.adopt_device_record(cx, &memory);
                     }
                     node.set_device(cx, Some(until));
                 });
             }
-            QdiskOutput::ReleaseVote { why: reason } => {
-                self.holds = false;
+            QdiskOutput::ReleaseVote { reason } => {
+                self.holds_disk = false;
                 tracing::warn!(%reason, "qdiskd: releasing the quorum disk");
                 if self.stopping.is_some() {
                     // The caller that stops this thread has already withdrawn the votes.
-                    self.with(Qdisk::let_go);
+                    self.with(Qdisk::confirm_release);
                     return;
                 }
                 let queue = self.queue.clone();
-                self.put(move |node, cx| {
+                self.queue_on_cluster_thread(move |node, cx| {
                     node.set_device(cx, None);
                     // If the queue is full, the lease expires instead.
                     let _ = queue.try_send(QdiskMessage::ReleaseVote);
                 });
             }
-            QdiskOutput::RecordStored(number) => self.put(move |node, cx| node.remembered(cx, number)),
-            QdiskOutput::Kill(victim) => self.put(move |node, cx| {
+            QdiskOutput::RecordStored(number) => {
+                self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number))
+            }
+            QdiskOutput::Kill(victim) => self.queue_on_cluster_thread(move |node, cx| {
                 if let Err(reason) = node.fence(cx, victim) {
                     tracing::warn!(node = %victim, error = %reason, "qdiskd: cannot evict the node");
                 }
@@ -416,7 +418,7 @@ impl QdiskWorker {
             |id: &NodeId| status.as_ref().is_some_and(|status| !status.nodes.contains(id));
         let since = |id: NodeId| (id, self.absent_since.get(&id).copied().unwrap_or(now));
         self.absent_since =
-            self.side.members.keys().copied().filter(is_absent_from_disk).map(since).collect();
+            self.partition.members.keys().copied().filter(is_absent_from_disk).map(since).collect();
         // A new member has to find the disk, and write `tko_up` times before it counts.
         let Quorumd { interval, tko, tko_up, .. } = self.settings;
         let grace = Duration::from_secs(interval.max(1).into()) * tko.max(tko_up).saturating_add(2);
@@ -425,7 +427,7 @@ impl QdiskWorker {
     }
 
     /// Publishes the current status.
-    fn tell(&self) {
+    fn publish_status(&self) {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(disk) = &self.disk else {
             (status.online, status.master) = (false, None);
@@ -436,6 +438,6 @@ impl QdiskWorker {
         status.online = now.online;
         status.master = now.master;
         status.state =
-            format!("{}; score {}/{}, minimum {}", now.why, now.score, now.score_max, now.score_needed);
+            format!("{}; score {}/{}, minimum {}", now.reason, now.score, now.score_max, now.score_needed);
     }
 }

@@ -115,10 +115,12 @@ impl QuorumDevice {
             read_only: !write,
             block_bytes,
             exclusive,
-            lends: false,
+            zero_copy: false,
         };
         let (device, sector) = match FileDevice::open(path, options(SECTOR)) {
-            Err(FileError::BlockSize { own, .. }) => (FileDevice::open(path, options(own)), own),
+            Err(FileError::BlockSize { device_block_bytes: own, .. }) => {
+                (FileDevice::open(path, options(own)), own)
+            }
             opened => (opened, SECTOR),
         };
         let device = device.map_err(QuorumDeviceError::File)?;
@@ -147,7 +149,7 @@ impl QuorumDevice {
     }
 
     /// Restricts access to a partition.
-    pub(crate) fn within(self, extent: DiskExtent) -> QuorumDevice {
+    pub(crate) fn restricted_to(self, extent: DiskExtent) -> QuorumDevice {
         QuorumDevice { extent: Some(extent), ..self }
     }
 
@@ -215,15 +217,15 @@ mod tests {
         for (name, text) in
             [("dev", "7:3"), ("size", "64"), ("p1/partition", "1"), ("p1/start", "8"), ("p1/size", "2")]
         {
-            dir.put(&format!("/loop3/{name}"), format!("{text}\n"));
+            dir.write_file(&format!("/loop3/{name}"), format!("{text}\n"));
         }
         let disk = rustix::fs::makedev(7, 3);
         assert_eq!(DiskExtent::read(&dir.path("/loop3")), Some(DiskExtent { disk, offset: 0, bytes: 32768 }));
         let extent = DiskExtent::read(&dir.path("/loop3/p1")).unwrap();
         assert_eq!(extent, DiskExtent { disk, offset: 4096, bytes: 1024 });
 
-        let path = dir.put("/lun", vec![0; 32768]);
-        let partition = QuorumDevice::open(&path, true, false).unwrap().within(extent);
+        let path = dir.write_file("/lun", vec![0; 32768]);
+        let partition = QuorumDevice::open(&path, true, false).unwrap().restricted_to(extent);
         partition.write(512, &[7; 512]).unwrap();
         assert!(partition.write(1024, &[7; 512]).is_err());
         assert_eq!(partition.read(512, 512).unwrap(), [7; 512]);

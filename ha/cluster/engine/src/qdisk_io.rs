@@ -12,7 +12,7 @@ use ha_conf::Quorumd;
 use ha_conf::qdisk::{BlockError, Header, Layout};
 use health::{FailureScope, Probe, ProbeSubject};
 
-use super::hurry;
+use super::enable_realtime;
 use super::qdisk_device::{
     AttachedAs, DiskExtent, HeaderError, QuorumDevice, QuorumDeviceError, block_devices,
 };
@@ -92,7 +92,7 @@ pub(super) struct QdiskIoWorker {
     label: Option<String>,
     /// The devices whose probe has not finished yet.
     hanging: BTreeMap<DiskLocation, Receiver<Option<Header>>>,
-    found: Option<(DiskLocation, Header)>,
+    located: Option<(DiskLocation, Header)>,
     open: Option<QuorumDevice>,
     /// Requests since the header was last checked.
     requests_since_check: u32,
@@ -118,7 +118,7 @@ pub(super) fn start(
     });
     let (device, label) = (settings.device.clone(), settings.label.clone());
     let body = move || {
-        hurry();
+        enable_realtime();
         let hanging = BTreeMap::new();
         let mut worker = QdiskIoWorker {
             root,
@@ -127,13 +127,13 @@ pub(super) fn start(
             device,
             label,
             hanging,
-            found: None,
+            located: None,
             open: None,
             requests_since_check: 0,
         };
         while let Ok(request) = requests.recv() {
             // Do not time a search, because it waits for each of the host's devices in turn.
-            let _in_flight = (!matches!(request, QdiskIoRequest::Find)).then(|| probe.begin());
+            let _in_flight = (!matches!(request, QdiskIoRequest::Find)).then(|| probe.track_request());
             on_done(worker.handle(request));
         }
     };
@@ -172,13 +172,13 @@ impl QdiskIoWorker {
     }
 
     fn reopen(&mut self) -> Result<QuorumDevice, QdiskIoError> {
-        let (location, _) = self.found.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
+        let (location, _) = self.located.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
         self.checked(self.open(location)?)
     }
 
     /// Returns `disk` if it still has the header with which it was found.
     fn checked(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, QdiskIoError> {
-        let (location, header) = self.found.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
+        let (location, header) = self.located.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
         self.requests_since_check = 0;
         match disk.header() {
             Ok(now) if now == *header => Ok(disk),
@@ -206,7 +206,7 @@ impl QdiskIoWorker {
             HeaderError::Unreadable(error) => QdiskIoError::Unreadable(location.clone(), error),
             HeaderError::Invalid(error) => QdiskIoError::NotFormatted(location.clone(), error),
         })?;
-        if !header.fits(disk.layout) {
+        if !header.matches_layout(disk.layout) {
             return Err(QdiskIoError::SectorSize { location, sector: disk.sector });
         }
         let size = disk.size();
@@ -218,7 +218,7 @@ impl QdiskIoWorker {
             layout: disk.layout,
             disk_created_s: header.created_s,
         };
-        (self.found, self.open) = (Some((location, header)), Some(disk));
+        (self.located, self.open) = (Some((location, header)), Some(disk));
         Ok(found)
     }
 
@@ -254,7 +254,7 @@ impl QdiskIoWorker {
                 let attached_as = Arc::clone(&self.attached_as);
                 let read_header = move || {
                     let disk = open(&registry, &attached_as, &location, false).ok();
-                    let header = disk.and_then(|d| d.header().ok().filter(|h| h.fits(d.layout)));
+                    let header = disk.and_then(|d| d.header().ok().filter(|h| h.matches_layout(d.layout)));
                     // The caller may have timed out.
                     let _ = header_tx.send(header);
                 };
@@ -292,7 +292,7 @@ fn open(
         DiskLocation::Registered(name) => registered(name),
         DiskLocation::Path(path) => {
             match DiskExtent::of(path).and_then(|extent| Some((attached_as(extent.disk)?, extent))) {
-                Some((name, extent)) => Ok(registered(&name)?.within(extent)),
+                Some((name, extent)) => Ok(registered(&name)?.restricted_to(extent)),
                 None => Ok(QuorumDevice::open(path, write, false)?),
             }
         }

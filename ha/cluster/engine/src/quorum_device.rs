@@ -21,10 +21,10 @@ use super::witness::vote::WitnessThread;
 /// The cluster thread's handle to a quorum device. Only `stop` may block, and only briefly.
 pub(super) trait QuorumDevice: Send {
     /// Reports this node's partition and incarnation.
-    fn side(&self, partition: LocalPartition, incarnation: NodeIncarnation);
+    fn set_partition(&self, partition: LocalPartition, incarnation: NodeIncarnation);
     /// Asks the device to persist `memory` while this node holds it. The device confirms with `remembered` and the same number. A
     /// newer request supersedes older ones.
-    fn remember(&self, number: u64, memory: Vec<u8>);
+    fn store_record(&self, number: u64, memory: Vec<u8>);
     /// Reports that `node` is fenced up to `incarnation`. `None` means all its incarnations so far.
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
     /// Returns the device's status for display.

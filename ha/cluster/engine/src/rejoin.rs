@@ -37,8 +37,8 @@ fn devices(node: &Node) -> Vec<(String, Parameters)> {
 }
 
 /// Notifies each device from its own thread, which retries until it succeeds.
-pub(super) fn tell(node: &Node, agent: &BuiltInFencer, announced: &AnnouncedEpoch) {
-    let by = node.life();
+pub(super) fn announce(node: &Node, agent: &BuiltInFencer, announced: &AnnouncedEpoch) {
+    let by = node.incarnation();
     announced.store(by.epoch.0, Ordering::Release);
     for (device, parameters) in devices(node) {
         let run = FenceRun {
@@ -65,7 +65,7 @@ pub(super) fn tell(node: &Node, agent: &BuiltInFencer, announced: &AnnouncedEpoc
 }
 
 /// Stops the notifications, because the node has left the cluster.
-pub(super) fn forget(announced: &AnnouncedEpoch) {
+pub(super) fn stop_announcing(announced: &AnnouncedEpoch) {
     announced.store(0, Ordering::Release);
 }
 

@@ -42,9 +42,9 @@ type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// A resolver with a cache and timeouts.
 pub(crate) struct CachingResolver {
-    ask: Arc<LookupFn>,
-    known: Mutex<(BTreeMap<String, ResolverEntry>, u64)>,
-    answered: Condvar,
+    lookup_fn: Arc<LookupFn>,
+    cache: Mutex<(BTreeMap<String, ResolverEntry>, u64)>,
+    lookup_done: Condvar,
 }
 
 /// The instance that uses the system resolver.
@@ -59,7 +59,7 @@ pub fn find(name: &str, port: u16, timeout: Duration) -> Result<Vec<SocketAddr>,
 }
 
 /// Starts concurrent lookups of all these names, so that the following calls to [`find`] do not wait one after another.
-pub(crate) fn ask<'a>(names: impl Iterator<Item = &'a String>) {
+pub(crate) fn prefetch<'a>(names: impl Iterator<Item = &'a String>) {
     for name in names.filter(|name| name.parse::<IpAddr>().is_err()) {
         // Any error recurs when the result is needed.
         let _ = SYSTEM_RESOLVER.start_request(name);
@@ -70,11 +70,15 @@ impl CachingResolver {
     fn new(
         ask: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Arc<CachingResolver> {
-        Arc::new(CachingResolver { ask: Arc::new(ask), known: Mutex::default(), answered: Condvar::new() })
+        Arc::new(CachingResolver {
+            lookup_fn: Arc::new(ask),
+            cache: Mutex::default(),
+            lookup_done: Condvar::new(),
+        })
     }
 
-    fn known(&self) -> MutexGuard<'_, (BTreeMap<String, ResolverEntry>, u64)> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_cache(&self) -> MutexGuard<'_, (BTreeMap<String, ResolverEntry>, u64)> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn find(self: &Arc<Self>, name: &str, timeout: Duration) -> Result<Vec<SocketAddr>, ResolveError> {
@@ -83,13 +87,13 @@ impl CachingResolver {
         }
         let until = Instant::now() + timeout;
         let lookup_id = self.start_request(name)?;
-        let mut known = self.known();
+        let mut known = self.lock_cache();
         loop {
             let left = until.saturating_duration_since(Instant::now());
             let now = known.0.get(name).cloned().unwrap_or_default();
             let is_pending = now.lookup_in_flight == Some(lookup_id);
             if is_pending && !left.is_zero() {
-                known = self.answered.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner).0;
+                known = self.lookup_done.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner).0;
                 continue;
             }
             let error = if is_pending { Some(ResolveError::TimedOut(timeout)) } else { now.error };
@@ -102,7 +106,7 @@ impl CachingResolver {
 
     /// Starts a lookup unless one is in flight, and returns its number.
     fn start_request(self: &Arc<Self>, name: &str) -> Result<u64, ResolveError> {
-        let mut known = self.known();
+        let mut known = self.lock_cache();
         if let Some(lookup_id) = known.0.get(name).and_then(|k| k.lookup_in_flight) {
             return Ok(lookup_id);
         }
@@ -112,15 +116,15 @@ impl CachingResolver {
         known.1 += 1;
         let lookup_id = known.1;
         let (names, host) = (Arc::clone(self), name.to_owned());
-        let body = move || names.answer(&host, (names.ask)(&host));
+        let body = move || names.store_result(&host, (names.lookup_fn)(&host));
         let thread = task::detach("name", body);
         thread.map_err(|e| ResolveError::Thread(Arc::new(e)))?;
         known.0.entry(name.to_owned()).or_default().lookup_in_flight = Some(lookup_id);
         Ok(lookup_id)
     }
 
-    fn answer(&self, name: &str, result: io::Result<Vec<SocketAddr>>) {
-        let mut known = self.known();
+    fn store_result(&self, name: &str, result: io::Result<Vec<SocketAddr>>) {
+        let mut known = self.lock_cache();
         let known = known.0.entry(name.to_owned()).or_default();
         known.lookup_in_flight = None;
         known.error = match result {
@@ -133,7 +137,7 @@ impl CachingResolver {
             }
             Err(e) => Some(ResolveError::Lookup(Arc::new(e))),
         };
-        self.answered.notify_all();
+        self.lookup_done.notify_all();
     }
 }
 
@@ -158,9 +162,9 @@ mod tests {
         assert_eq!(names.find("web2", Duration::from_secs(60)).unwrap_err().to_string(), "no such name");
         let error = names.find("web1", SHORT).unwrap_err().to_string();
         assert!(error.contains("name resolution timed out"), "{error}");
-        let lookup_count = names.known().1;
+        let lookup_count = names.lock_cache().1;
         assert!(names.find("web1", SHORT).is_err());
-        assert_eq!(names.known().1, lookup_count, "only one lookup may be in flight");
+        assert_eq!(names.lock_cache().1, lookup_count, "only one lookup may be in flight");
 
         result_tx.send(Ok(addresses(["127.0.1.1", "fe80::1", "10.0.0.1"]))).unwrap();
         let found = addresses(["10.0.0.1", "fe80::1", "127.0.1.1"]);
@@ -171,7 +175,7 @@ mod tests {
             "the cached addresses are used while a lookup hangs"
         );
         result_tx.send(Err(io::Error::other("no such name"))).unwrap();
-        while names.known().0["web1"].error.is_none() {
+        while names.lock_cache().0["web1"].error.is_none() {
             std::thread::sleep(SHORT);
         }
         assert_eq!(

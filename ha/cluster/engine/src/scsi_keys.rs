@@ -94,7 +94,7 @@ pub struct VictimKeys {
     /// The node's key for the other initiator.
     alternate: u64,
     /// The keys of the other nodes.
-    kept: BTreeSet<u64>,
+    retained: BTreeSet<u64>,
     /// Those of them that a startup fence removes anyway, because their owners are absent too.
     absent: BTreeSet<u64>,
     /// Those of them that a startup fence can neither remove nor keep, with their owners.
@@ -131,7 +131,7 @@ impl VictimKeys {
         if was_member && !run.has_seen_all && initiator == ScsiInitiator::Plinth {
             kept.insert(pacemaker_key);
         }
-        Ok(VictimKeys { primary, alternate, kept, absent, unclaimed, was_member, pacemaker_key })
+        Ok(VictimKeys { primary, alternate, retained: kept, absent, unclaimed, was_member, pacemaker_key })
     }
 
     /// Returns the keys that the node claims on a disk that had the keys `registered` before it registered. They are its keys for both
@@ -139,7 +139,7 @@ impl VictimKeys {
     pub fn claimed(&self, registered: &[u64]) -> Vec<u64> {
         let mut keys = vec![self.alternate, self.primary];
         keys.dedup();
-        keys.retain(|key| registered.contains(key) && !self.kept.contains(key));
+        keys.retain(|key| registered.contains(key) && !self.retained.contains(key));
         keys
     }
 
@@ -162,11 +162,12 @@ impl VictimKeys {
         let remove: BTreeSet<u64> = registered
             .iter()
             .copied()
-            .filter(|key| *key == self.primary || !self.kept.contains(key) || self.absent.contains(key))
+            .filter(|key| *key == self.primary || !self.retained.contains(key) || self.absent.contains(key))
             .collect();
         let is_foreign = !remove.contains(&self.primary) || remove.contains(&self.pacemaker_key);
         // An interrupted claim leaves a temporary key.
-        let is_temporary = |key: u64| self.kept.iter().chain([&self.primary]).any(|&of| temporary(of) == key);
+        let is_temporary =
+            |key: u64| self.retained.iter().chain([&self.primary]).any(|&of| temporary(of) == key);
         let is_known = |key: u64| {
             [self.primary, self.alternate].contains(&key) || self.absent.contains(&key) || is_temporary(key)
         };

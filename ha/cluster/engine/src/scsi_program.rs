@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use base::lock;
 use ha_conf::Parameters;
-use ha_conf::fence_agent::plain;
+use ha_conf::fence_agent::sanitize;
 use ha_node::FenceRun;
 use service::program::{Program, ProgramError};
 
@@ -257,7 +257,7 @@ impl<'a> KernelDisks<'a> {
                 _ => break,
             }
         }
-        Ok(Err(plain(&output)))
+        Ok(Err(sanitize(&output)))
     }
 }
 
@@ -291,7 +291,7 @@ pub fn is_aptpl_off(run: &FenceRun) -> bool {
 }
 
 fn unreadable(device: &str, output: &str) -> KernelDiskError {
-    KernelDiskError::Unreadable { device: device.into(), output: plain(output) }
+    KernelDiskError::Unreadable { device: device.into(), output: sanitize(output) }
 }
 
 /// Parses the output of `sg_persist --read-keys`. Returns `None` unless the list is complete, because a missing key would appear to
@@ -378,12 +378,12 @@ fi"#;
                 .fence(&keys, remove)
                 .map(|()| requested.take())
         };
-        dir.put("a.type", "Write Exclusive, registrants only");
+        dir.write_file("a.type", "Write Exclusive, registrants only");
         assert!(matches!(fence("", "", true), Err(KernelDiskError::NotReserved(_))));
-        dir.put("b.type", "Write Exclusive");
+        dir.write_file("b.type", "Write Exclusive");
         assert!(matches!(fence("ddb40003\n", "ddb40003\n", true), Err(KernelDiskError::NotReserved(_))));
-        dir.put("b.type", "Write Exclusive, all registrants");
-        dir.put("b.attention", "");
+        dir.write_file("b.type", "Write Exclusive, all registrants");
+        dir.write_file("b.attention", "");
         assert_eq!(fence("ddb40003\n", "ddb40003\n", true).unwrap(), [0xddb4_0003]);
         assert_eq!(fence("", "", true).unwrap(), [0_u64; 0]);
         // The victim has registered through Plinth's initiator as well.
@@ -399,9 +399,9 @@ fi"#;
         ));
 
         let check = |run: &FenceRun| KernelDisks::with_reader(run, sg_persist.clone())?.check_ready();
-        dir.put("b", "b2\n");
+        dir.write_file("b", "b2\n");
         assert!(matches!(check(&run), Err(KernelDiskError::NotRegistered(_))));
-        dir.put("b", "ddb40001\n");
+        dir.write_file("b", "ddb40001\n");
         check(&run).unwrap();
         assert!(matches!(check(&request(&[("devices", "/none")])), Err(KernelDiskError::Unreadable { .. })));
         assert!(matches!(check(&request(&[])), Err(KernelDiskError::NoDevices)));
@@ -430,7 +430,7 @@ esac"#;
         let registrants = [("member", "ddb40001\n"), ("swapped", "ddb40003\n"), ("pacemaker", "6c9d0003\n")];
         let mut survivors = |is_joining, claimed: &ClaimedDisks| {
             for (path, key) in registrants {
-                dir.put(&format!("disk.{path}"), key);
+                dir.write_file(&format!("disk.{path}"), key);
             }
             run.registrations.is_joining = is_joining;
             let disks = KernelDisks::with_reader(&run, program.clone());

@@ -127,7 +127,7 @@ impl NodeSettings {
     }
 
     /// Begins a new incarnation of the node. Repeated calls have no effect.
-    pub fn begin(&mut self) -> Result<(), SetupError> {
+    pub fn begin_incarnation(&mut self) -> Result<(), SetupError> {
         if self.store.is_none() {
             let store = Store::open(self.root.join(store::STATE_PATH)).map_err(SetupError::State)?;
             self.store = Some(store);
@@ -136,7 +136,7 @@ impl NodeSettings {
     }
 
     /// Returns the incarnation that this node presents to storage before it has joined the cluster, if that is known yet.
-    pub fn life(&self) -> Option<NodeIncarnation> {
+    pub fn incarnation(&self) -> Option<NodeIncarnation> {
         let (node, incarnation) = (self.me?, self.store.as_ref()?.incarnation());
         Some(NodeIncarnation { cluster: self.conf.name.clone(), node, incarnation, epoch: Epoch(0) })
     }
@@ -163,7 +163,7 @@ impl NodeSettings {
         };
         let own = resolved.addresses.get(&me).map_or(&[][..], Vec::as_slice);
         let sockets = own.iter().map(bind).collect::<Result<_, _>>()?;
-        self.begin()?;
+        self.begin_incarnation()?;
         let Some(store) = self.store.take() else { return Err(SetupError::UnknownLocalNode) };
         super::fence_agents::log_unusable_devices(&self.file.text);
         let files = ConfFiles { conf: self.root.join(CONF_PATH), record: self.root.join(RECORD_PATH), me };
@@ -220,7 +220,7 @@ fn identify_local_node(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>
     let path = root.join(NODE_NAME_PATH);
     match std::fs::read_to_string(&path) {
         Ok(name) => {
-            let node = conf.node_named(name.trim());
+            let node = conf.node_by_name(name.trim());
             let unknown = || io::Error::other(format!("{CONF_PATH} has no node {:?}", name.trim()));
             return node.map(|n| Some(n.id)).ok_or_else(|| SetupError::File(path, unknown()));
         }

@@ -29,7 +29,7 @@ pub(super) enum SocketInput<'a> {
 
 /// The unconnected and per-peer sockets of a node.
 pub(super) struct Sockets {
-    own: Vec<UdpSocket>,
+    bound: Vec<UdpSocket>,
     /// The connected sockets, each with the index of its local address and the peer's address.
     peers: Vec<(usize, SocketAddr, UdpSocket)>,
     /// The node addresses for which the connected sockets were created.
@@ -39,20 +39,20 @@ pub(super) struct Sockets {
 impl Sockets {
     /// Takes the sockets that are bound to this node's addresses.
     pub fn new(own: Vec<UdpSocket>) -> Sockets {
-        Sockets { own, peers: Vec::new(), addresses: BTreeMap::new() }
+        Sockets { bound: own, peers: Vec::new(), addresses: BTreeMap::new() }
     }
 
     /// Creates the connected sockets for each peer, and recreates them if the addresses have changed.
-    pub fn follow(&mut self, me: NodeId, addresses: &BTreeMap<NodeId, Vec<SocketAddr>>) {
+    pub fn update_peers(&mut self, me: NodeId, addresses: &BTreeMap<NodeId, Vec<SocketAddr>>) {
         if self.addresses == *addresses {
             return;
         }
         self.addresses.clone_from(addresses);
         self.peers.clear();
-        for path in 0..self.own.len() {
+        for path in 0..self.bound.len() {
             let peers = addresses.iter().filter(|(id, _)| **id != me).filter_map(|(_, all)| all.get(path));
             for peer in peers.copied().collect::<Vec<_>>() {
-                match self.near(path, peer) {
+                match self.connect_to_peer(path, peer) {
                     Ok(socket) => self.peers.push((path, peer, socket)),
                     // The peer's datagrams still arrive on the unconnected socket.
                     Err(e) => {
@@ -64,8 +64,8 @@ impl Sockets {
     }
 
     /// Creates a socket on this node's address that receives only from `peer`.
-    fn near(&self, path: usize, peer: SocketAddr) -> io::Result<UdpSocket> {
-        let all = &self.own[path];
+    fn connect_to_peer(&self, path: usize, peer: SocketAddr) -> io::Result<UdpSocket> {
+        let all = &self.bound[path];
         let own = all.local_addr()?;
         let family = if own.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -82,11 +82,11 @@ impl Sockets {
     /// Iterates over all sockets, each with the index of its local address and its peer, if it is connected.
     fn all(&self) -> impl Iterator<Item = (usize, Option<SocketAddr>, &UdpSocket)> {
         let peers = self.peers.iter().map(|(path, peer, socket)| (*path, Some(*peer), socket));
-        peers.chain(self.own.iter().enumerate().map(|(path, socket)| (path, None, socket)))
+        peers.chain(self.bound.iter().enumerate().map(|(path, socket)| (path, None, socket)))
     }
 
     /// Returns the descriptors for poll(2).
-    pub fn wanted(&self) -> impl Iterator<Item = PollFd<'_>> {
+    pub fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
         self.all().map(|(_, _, socket)| PollFd::from_borrowed_fd(socket.as_fd(), PollFlags::IN))
     }
 
@@ -111,7 +111,7 @@ impl Sockets {
     /// Sends from the local address with index `path`.
     pub fn send(&self, path: usize, to: SocketAddr, bytes: &[u8]) {
         // A failed send is like a packet lost on the network, and is retransmitted.
-        if let Some(Err(e)) = self.own.get(path).map(|s| s.send_to(bytes, to)) {
+        if let Some(Err(e)) = self.bound.get(path).map(|s| s.send_to(bytes, to)) {
             tracing::debug!(peer = %to, error = %e, "cannot send a UDP datagram");
         }
     }
@@ -129,7 +129,7 @@ mod tests {
         let [own_address, peer_address] = [&own, &peer].map(|s| s.local_addr().unwrap());
         let mut sockets = Sockets::new(vec![own]);
         let addresses = [(NodeId(1), vec![own_address]), (NodeId(2), vec![peer_address])].into();
-        sockets.follow(NodeId(1), &addresses);
+        sockets.update_peers(NodeId(1), &addresses);
         assert!(UdpSocket::bind(own_address).is_err(), "the address must stay reserved");
         // More than the kernel buffers.
         (0..20_000).for_each(|_| assert_eq!(unknown_sender.send_to(&[0; 64], own_address).unwrap(), 64));

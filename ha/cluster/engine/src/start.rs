@@ -7,7 +7,7 @@ use base::{NodeIncarnation, Root};
 
 use super::driver::{Driver, Inbox, InboxCloser};
 use super::setup::{NodeSettings, Setup, SetupError};
-use super::{DaemonServices, NodeUnavailable, hurry};
+use super::{DaemonServices, NodeUnavailable, enable_realtime};
 
 /// How long the caller waits for the node to start, which is usually enough.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,12 +20,12 @@ enum StartPhase {
     #[default]
     FirstAttempt,
     /// An attempt failed for this reason, and will be retried.
-    Waits(String),
+    Waiting(String),
     Running,
     /// The start has failed permanently.
     Failed(SetupError),
     /// The start was cancelled.
-    Over,
+    Cancelled,
 }
 
 /// The startup progress, shared between the cluster thread and its callers.
@@ -43,33 +43,33 @@ impl StartProgress {
     /// Checks that the node can accept requests.
     pub fn check_running(&self) -> Result<(), NodeUnavailable> {
         match &self.state().0 {
-            StartPhase::FirstAttempt => Err(NodeUnavailable::Waits("it is still starting".into())),
-            StartPhase::Waits(error) => Err(NodeUnavailable::Waits(format!("{error}; retrying"))),
+            StartPhase::FirstAttempt => Err(NodeUnavailable::Waiting("it is still starting".into())),
+            StartPhase::Waiting(error) => Err(NodeUnavailable::Waiting(format!("{error}; retrying"))),
             StartPhase::Running => Ok(()),
-            StartPhase::Failed(error) => Err(NodeUnavailable::Waits(error.to_string())),
-            StartPhase::Over => Err(NodeUnavailable::Left),
+            StartPhase::Failed(error) => Err(NodeUnavailable::Waiting(error.to_string())),
+            StartPhase::Cancelled => Err(NodeUnavailable::Left),
         }
     }
 
-    pub fn life(&self) -> Option<NodeIncarnation> {
+    pub fn incarnation(&self) -> Option<NodeIncarnation> {
         self.state().1.clone()
     }
 
     /// Cancels an unfinished start. Returns false if there is no start in progress.
     pub fn cancel_start(&self) -> bool {
         let mut state = self.state();
-        let is_starting = matches!(state.0, StartPhase::FirstAttempt | StartPhase::Waits(_));
+        let is_starting = matches!(state.0, StartPhase::FirstAttempt | StartPhase::Waiting(_));
         if is_starting {
-            state.0 = StartPhase::Over;
+            state.0 = StartPhase::Cancelled;
             self.changed.notify_all();
         }
         is_starting
     }
 
     /// Marks the node as running. Returns false if the start was cancelled.
-    fn runs(&self, incarnation: NodeIncarnation) -> bool {
+    fn mark_running(&self, incarnation: NodeIncarnation) -> bool {
         let mut state = self.state();
-        if matches!(state.0, StartPhase::Over) {
+        if matches!(state.0, StartPhase::Cancelled) {
             return false;
         }
         *state = (StartPhase::Running, Some(incarnation));
@@ -81,7 +81,7 @@ impl StartProgress {
     fn wait_for_retry(&self, error: SetupError) -> bool {
         let mut state = self.state();
         match state.0 {
-            StartPhase::Over => return false,
+            StartPhase::Cancelled => return false,
             // Only on the first attempt is the caller still waiting to receive a permanent error.
             StartPhase::FirstAttempt if !error.is_transient() => {
                 state.0 = StartPhase::Failed(error);
@@ -91,19 +91,19 @@ impl StartProgress {
             _ => {}
         }
         let error = error.to_string();
-        if !matches!(&state.0, StartPhase::Waits(before) if *before == error) {
+        if !matches!(&state.0, StartPhase::Waiting(before) if *before == error) {
             tracing::error!(%error, "this node cannot join its cluster yet; retrying");
         }
-        state.0 = StartPhase::Waits(error);
+        state.0 = StartPhase::Waiting(error);
         self.changed.notify_all();
-        let is_pending = |(phase, _): &mut (StartPhase, _)| !matches!(phase, StartPhase::Over);
+        let is_pending = |(phase, _): &mut (StartPhase, _)| !matches!(phase, StartPhase::Cancelled);
         let waited = self.changed.wait_timeout_while(state, RETRY_DELAY, is_pending);
-        !matches!(waited.unwrap_or_else(PoisonError::into_inner).0.0, StartPhase::Over)
+        !matches!(waited.unwrap_or_else(PoisonError::into_inner).0.0, StartPhase::Cancelled)
     }
 }
 
 impl StartProgress {
-    fn end(&self, phase: StartPhase) {
+    fn set_phase(&self, phase: StartPhase) {
         self.state().0 = phase;
         self.changed.notify_all();
     }
@@ -112,8 +112,8 @@ impl StartProgress {
     fn complete(&self, mut settings: NodeSettings) -> Option<Setup> {
         loop {
             // Sessions that are created before the setup finishes use this incarnation.
-            let begun = settings.begin();
-            self.state().1 = settings.life();
+            let begun = settings.begin_incarnation();
+            self.state().1 = settings.incarnation();
             let mut failure = match begun.and_then(|()| settings.complete()) {
                 Ok(setup) => return Some(setup),
                 Err(error) => Some(error),
@@ -130,7 +130,7 @@ impl StartProgress {
 }
 
 /// Starts the cluster thread. Returns once the node is running or has to wait, and fails if it can never start.
-pub(super) fn begin(
+pub(super) fn start_cluster_thread(
     root: &Root,
     inbox: &Arc<Inbox>,
     services: DaemonServices,
@@ -142,14 +142,14 @@ pub(super) fn begin(
         let _closer = InboxCloser(Arc::clone(&inbox));
         let Some(setup) = progress.complete(settings) else { return };
         match Driver::new(setup, inbox, services) {
-            Ok(driver) if progress.runs(driver.node.life()) => {
-                hurry();
+            Ok(driver) if progress.mark_running(driver.node.incarnation()) => {
+                enable_realtime();
                 driver.run();
             }
             Ok(_) => {}
             Err(error) => {
                 tracing::error!(%error, "cannot start the cluster node");
-                progress.end(StartPhase::Failed(error));
+                progress.set_phase(StartPhase::Failed(error));
             }
         }
     };
@@ -158,7 +158,7 @@ pub(super) fn begin(
     let state = start.changed.wait_timeout_while(start.state(), START_TIMEOUT, is_first_attempt);
     let mut state = state.unwrap_or_else(PoisonError::into_inner).0;
     if let StartPhase::Failed(_) = &state.0
-        && let StartPhase::Failed(error) = std::mem::replace(&mut state.0, StartPhase::Over)
+        && let StartPhase::Failed(error) = std::mem::replace(&mut state.0, StartPhase::Cancelled)
     {
         return Err(error);
     }

@@ -15,7 +15,7 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::hurry;
+use super::enable_realtime;
 
 /// The path of the state file below the root.
 pub(super) const STATE_PATH: &str = "/var/lib/plinth/cluster/state";
@@ -41,7 +41,8 @@ struct PersistedNodeState {
     /// The highest epoch that the node has promised.
     epoch: u64,
     /// The encoded state of the quorum logic.
-    knowledge: VersionedBytes,
+    #[serde(rename = "knowledge")]
+    quorum_state: VersionedBytes,
     /// The encoded quorate views that the node has seen.
     views: VersionedBytes,
     /// Information for the next start.
@@ -68,8 +69,11 @@ impl state::Stored for PersistedNodeState {
     /// Upgrades version 0, which had bare bytes in format 1 and no mark. The mark is inferred from whether the node was ever in a
     /// cluster.
     fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
-        let last =
-            if fields.get("epoch") == Some(&json!(0)) { LastPeerState::Nothing } else { LastPeerState::Both };
+        let last = if fields.get("epoch") == Some(&json!(0)) {
+            LastPeerState::NeverQuorate
+        } else {
+            LastPeerState::Both
+        };
         fields.insert("mark".into(), json!(StartupRecord { last, ..StartupRecord::default() }));
         for name in ["knowledge", "views"] {
             let bytes = fields.remove(name).ok_or(state::UpgradeError::MissingField(name))?;
@@ -83,12 +87,14 @@ impl state::Stored for PersistedNodeState {
 /// error.
 pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, PersistedMembership, StartupRecord)> {
     let read = || {
-        let PersistedNodeState { incarnation, epoch, knowledge, views, mark } = state::from_bytes(bytes)?;
+        let PersistedNodeState { incarnation, epoch, quorum_state: knowledge, views, mark } =
+            state::from_bytes(bytes)?;
         let (knowledge, views) =
             (knowledge.open(ARBITER_STATE_FORMAT)?, views.open(ha_membership::VIEWS_FORMAT)?);
-        let stored = PersistedMembership { epoch: Epoch(epoch), knowledge, views };
-        let is_valid =
-            incarnation < INCARNATION_MAX && stored.is_whole() && is_valid_arbiter_state(&stored.knowledge);
+        let stored = PersistedMembership { epoch: Epoch(epoch), quorum_state: knowledge, views };
+        let is_valid = incarnation < INCARNATION_MAX
+            && stored.is_valid()
+            && is_valid_arbiter_state(&stored.quorum_state);
         is_valid
             .then_some((incarnation + 1, stored, mark))
             .ok_or_else(|| state::DecodeError::Content("it contains values that no node would write".into()))
@@ -119,7 +125,7 @@ fn unix_time() -> u64 {
 /// Returns the incarnation for a node whose file would give it `next`. A reinstalled node took its first incarnation from a clock
 /// that may have been behind, so it catches up until it has been a member. Any other node must not, because the peers recognize
 /// an old copy of the state by its incarnation.
-fn catch_up(next: u64, stored: &PersistedMembership, mark: &StartupRecord, unix_time: u64) -> u64 {
+fn next_incarnation(next: u64, stored: &PersistedMembership, mark: &StartupRecord, unix_time: u64) -> u64 {
     if !stored.is_new() {
         return next;
     }
@@ -157,7 +163,7 @@ impl Store {
             }
             Err(e) => return Err(named(e)),
         };
-        let incarnation = catch_up(incarnation, &stored, &mark, unix_time());
+        let incarnation = next_incarnation(incarnation, &stored, &mark, unix_time());
         let mark = StartupRecord { used_incarnation: None, ..mark };
         let store = Store { path, incarnation, stored, mark, _dir: dir };
         store.write()?;
@@ -180,13 +186,13 @@ impl Store {
     }
 
     fn write(&self) -> Result<(), state::StateError> {
-        let PersistedMembership { epoch, knowledge, views } = self.stored.clone();
+        let PersistedMembership { epoch, quorum_state: knowledge, views } = self.stored.clone();
         let knowledge = VersionedBytes { format: ARBITER_STATE_FORMAT, bytes: knowledge };
         let views = VersionedBytes { format: ha_membership::VIEWS_FORMAT, bytes: views };
         let state = PersistedNodeState {
             incarnation: self.incarnation,
             epoch: epoch.0,
-            knowledge,
+            quorum_state: knowledge,
             views,
             mark: self.mark(),
         };
@@ -199,14 +205,14 @@ impl Store {
         let queue = Arc::new(WriteQueue::default());
         let writer = StoreWriter(Arc::clone(&queue));
         let body = move || {
-            hurry();
-            self.work(&queue, done);
+            enable_realtime();
+            self.run_writer(&queue, done);
         };
         task::detach("cluster-store", body)?;
         Ok(writer)
     }
 
-    fn work(&mut self, queue: &WriteQueue, done: impl Fn(u64)) {
+    fn run_writer(&mut self, queue: &WriteQueue, done: impl Fn(u64)) {
         let (mut retry_delay, mut last) = (RETRY_DELAY_RANGE.0, None);
         let probe = Probe::new(ProbeSubject {
             name: format!("the disk that holds {}", self.path.display()),
@@ -219,15 +225,15 @@ impl Store {
             if let Some((number, stored)) = update.state {
                 (self.stored, last) = (stored, Some(number));
             }
-            let writing = probe.begin();
+            let writing = probe.track_request();
             let result = self.write();
             drop(writing);
             let failed = result.is_err();
-            queue.tell(result.err().map(|e| e.to_string()));
+            queue.record_result(result.err().map(|e| e.to_string()));
             if !failed {
                 retry_delay = RETRY_DELAY_RANGE.0;
                 last.take().into_iter().for_each(&done);
-            } else if queue.rest(retry_delay) {
+            } else if queue.wait_for_retry(retry_delay) {
                 retry_delay = (retry_delay * 2).min(RETRY_DELAY_RANGE.1);
             } else {
                 return;
@@ -245,7 +251,7 @@ struct StateUpdate {
 
 #[derive(Debug, Default)]
 struct PendingWrites {
-    news: StateUpdate,
+    update: StateUpdate,
     /// Why the last write failed. While this is set, the write is retried.
     last_error: Option<String>,
     /// Whether no further updates will arrive.
@@ -255,7 +261,7 @@ struct PendingWrites {
 #[derive(Debug, Default)]
 struct WriteQueue {
     pending: Mutex<PendingWrites>,
-    more: Condvar,
+    changed: Condvar,
 }
 
 impl WriteQueue {
@@ -266,15 +272,15 @@ impl WriteQueue {
     /// Waits for work. Returns `None` once everything is written and the writer has been dropped.
     fn next(&self) -> Option<StateUpdate> {
         let is_idle = |pending: &PendingWrites| {
-            pending.news.state.is_none() && pending.news.mark.is_none() && pending.last_error.is_none()
+            pending.update.state.is_none() && pending.update.mark.is_none() && pending.last_error.is_none()
         };
         let pending =
-            self.more.wait_while(self.pending(), |pending| is_idle(pending) && !pending.is_shutting_down);
+            self.changed.wait_while(self.pending(), |pending| is_idle(pending) && !pending.is_shutting_down);
         let mut pending = pending.unwrap_or_else(PoisonError::into_inner);
-        (!is_idle(&pending)).then(|| std::mem::take(&mut pending.news))
+        (!is_idle(&pending)).then(|| std::mem::take(&mut pending.update))
     }
 
-    fn tell(&self, failure: Option<String>) {
+    fn record_result(&self, failure: Option<String>) {
         let before = std::mem::replace(&mut self.pending().last_error, failure.clone());
         match failure {
             Some(error) if before.as_ref() != Some(&error) => {
@@ -286,9 +292,9 @@ impl WriteQueue {
     }
 
     /// Waits before a retry. Returns false if the writer has been dropped.
-    fn rest(&self, retry_delay: Duration) -> bool {
+    fn wait_for_retry(&self, retry_delay: Duration) -> bool {
         let waited =
-            self.more.wait_timeout_while(self.pending(), retry_delay, |pending| !pending.is_shutting_down);
+            self.changed.wait_timeout_while(self.pending(), retry_delay, |pending| !pending.is_shutting_down);
         !waited.unwrap_or_else(PoisonError::into_inner).0.is_shutting_down
     }
 }
@@ -299,15 +305,15 @@ pub(super) struct StoreWriter(Arc<WriteQueue>);
 
 impl StoreWriter {
     /// Queues a state that supersedes all earlier ones.
-    pub fn put(&self, number: u64, stored: PersistedMembership) {
-        self.0.pending().news.state = Some((number, stored));
-        self.0.more.notify_one();
+    pub fn enqueue(&self, number: u64, stored: PersistedMembership) {
+        self.0.pending().update.state = Some((number, stored));
+        self.0.changed.notify_one();
     }
 
     /// Queues a mark to be written with the state.
     pub fn mark(&self, mark: StartupRecord) {
-        self.0.pending().news.mark = Some(mark);
-        self.0.more.notify_one();
+        self.0.pending().update.mark = Some(mark);
+        self.0.changed.notify_one();
     }
 
     /// Returns the reason why writes are currently failing.
@@ -319,7 +325,7 @@ impl StoreWriter {
 impl Drop for StoreWriter {
     fn drop(&mut self) {
         self.0.pending().is_shutting_down = true;
-        self.0.more.notify_one();
+        self.0.changed.notify_one();
     }
 }
 
@@ -341,16 +347,16 @@ mod tests {
         assert_eq!((store.stored(), store.mark()), Default::default());
         let first = store.incarnation();
         assert_eq!(Store::open(path.clone()).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
-        let knowledge = read(VERSION_0.as_bytes()).unwrap().1.knowledge;
-        let written = PersistedMembership { epoch: Epoch(7), knowledge, views: vec![0] };
+        let knowledge = read(VERSION_0.as_bytes()).unwrap().1.quorum_state;
+        let written = PersistedMembership { epoch: Epoch(7), quorum_state: knowledge, views: vec![0] };
         let mark = StartupRecord {
             last: LastPeerState::Alone,
             unclean_shutdowns: 3,
-            parted: [base::NodeId(2)].into(),
+            separated_cleanly: [base::NodeId(2)].into(),
             ..StartupRecord::default()
         };
         let write = store.start(|_| {}).unwrap();
-        write.put(1, written.clone());
+        write.enqueue(1, written.clone());
         write.mark(mark.clone());
         drop(write);
         let store = Store::open(path.clone()).unwrap();
@@ -367,7 +373,7 @@ mod tests {
     fn unversioned_state_file_is_migrated() {
         let (incarnation, stored, mark) = read(VERSION_0.as_bytes()).unwrap();
         assert_eq!((incarnation, stored.epoch, mark.last), (1_797_856_783, Epoch(4), LastPeerState::Both));
-        assert_eq!((&stored.knowledge[..3], stored.views.len()), (&[24, 3, 3][..], 35));
+        assert_eq!((&stored.quorum_state[..3], stored.views.len()), (&[24, 3, 3][..], 35));
         assert_eq!(
             serde_json::to_value(LastPeerState::Race).unwrap(),
             "feud",
@@ -380,10 +386,10 @@ mod tests {
     #[test]
     fn only_new_node_advances_incarnation_to_clock() {
         let (_, member, mark) = read(VERSION_0.as_bytes()).unwrap();
-        assert_eq!(catch_up(1000, &PersistedMembership::default(), &mark, 5000), 5001);
-        assert_eq!(catch_up(1000, &PersistedMembership::default(), &mark, 7), 1000);
+        assert_eq!(next_incarnation(1000, &PersistedMembership::default(), &mark, 5000), 5001);
+        assert_eq!(next_incarnation(1000, &PersistedMembership::default(), &mark, 7), 1000);
         assert_eq!(
-            catch_up(1000, &member, &StartupRecord { used_incarnation: Some(9000), ..mark }, 5000),
+            next_incarnation(1000, &member, &StartupRecord { used_incarnation: Some(9000), ..mark }, 5000),
             1000
         );
     }
@@ -413,7 +419,7 @@ mod tests {
         let (done_tx, done_rx) = channel();
         let store = Store::open(path.clone()).unwrap();
         let write = store.start(move |number| done_tx.send(number).unwrap()).unwrap();
-        (1..=30).for_each(|n| write.put(n, number(n)));
+        (1..=30).for_each(|n| write.enqueue(n, number(n)));
         drop(write);
         let done: Vec<u64> = done_rx.iter().collect();
         assert!(done.is_sorted() && done.last() == Some(&30), "{done:?}");
@@ -430,7 +436,7 @@ mod tests {
         let (state_dir, moved_dir) = (dir.path().join("cluster"), dir.path().join("away"));
         std::fs::rename(&state_dir, &moved_dir).unwrap();
         std::fs::write(&state_dir, "not a directory").unwrap();
-        write.put(1, number(7));
+        write.enqueue(1, number(7));
         while write.last_error().is_none() {
             std::thread::sleep(RETRY_DELAY_RANGE.0);
         }

@@ -39,7 +39,7 @@ impl SlowStartReason {
         Duration::from_secs(if self == SlowStartReason::HostReachable { 20 } else { 60 })
     }
 
-    pub(crate) fn why(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             SlowStartReason::HostReachable => "its host is reachable",
             SlowStartReason::Stopped => "it did not fail before this start",
@@ -161,7 +161,8 @@ pub struct FenceRecord {
     /// Whether the attempt succeeded.
     pub success: bool,
     /// The reason for a failure.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub error: Option<String>,
     /// The duration in milliseconds.
     pub took_ms: u64,
 }

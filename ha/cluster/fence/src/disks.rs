@@ -18,22 +18,22 @@ const DISKS_MAX: usize = 8192;
 /// The disks of this node, and the latest report about each node.
 #[derive(Debug, Default)]
 pub(crate) struct DiskReports {
-    own: Arc<BTreeSet<u64>>,
-    pub known: BTreeMap<NodeId, BTreeSet<u64>>,
+    local: Arc<BTreeSet<u64>>,
+    pub by_node: BTreeMap<NodeId, BTreeSet<u64>>,
 }
 
 impl Fence {
     /// Sets the IDs of this node's disks. Returns true unless they are the same allocation as before; [`Fence::tick`] then reports them.
     pub fn set_disks(&mut self, disks: Arc<BTreeSet<u64>>) -> bool {
-        let before = std::mem::replace(&mut self.disks.own, disks);
-        !Arc::ptr_eq(&before, &self.disks.own)
+        let before = std::mem::replace(&mut self.disks.local, disks);
+        !Arc::ptr_eq(&before, &self.disks.local)
     }
 
     /// The reported disks of the other members, and of the nodes that are not fenced yet.
     pub fn other_disks(&self) -> BTreeMap<NodeId, BTreeSet<u64>> {
         let Some(shared) = &self.shared else { return BTreeMap::new() };
         let may_write = |node| shared.members.contains_key(node) || shared.victims.contains_key(node);
-        let others = self.disks.known.iter().filter(|(node, _)| **node != self.me && may_write(*node));
+        let others = self.disks.by_node.iter().filter(|(node, _)| **node != self.me && may_write(*node));
         others.map(|(&node, disks)| (node, disks.clone())).collect()
     }
 
@@ -42,12 +42,12 @@ impl Fence {
         if self.is_in_race() || !self.conf.fences_by_reservations() {
             return;
         }
-        let mut disks: BTreeSet<u64> = self.disks.own.iter().copied().take(DISKS_MAX).collect();
-        if self.disks.own.len() > DISKS_MAX {
+        let mut disks: BTreeSet<u64> = self.disks.local.iter().copied().take(DISKS_MAX).collect();
+        if self.disks.local.len() > DISKS_MAX {
             // No disk has this ID, so the fence fails.
             disks.insert(0);
         }
-        if self.disks.known.get(&self.me) != Some(&disks) {
+        if self.disks.by_node.get(&self.me) != Some(&disks) {
             self.send_broadcast(FenceBroadcast::Disks { node: self.me, disks });
         }
     }
@@ -61,8 +61,8 @@ impl Fence {
 
     /// Records a report about `node`. A repeated one may be outdated, so it never replaces another.
     pub(crate) fn record_disks(&mut self, from: NodeId, node: NodeId, disks: &BTreeSet<u64>) {
-        if self.conf.node(node).is_some() && (from == node || !self.disks.known.contains_key(&node)) {
-            self.disks.known.insert(node, disks.clone());
+        if self.conf.node(node).is_some() && (from == node || !self.disks.by_node.contains_key(&node)) {
+            self.disks.by_node.insert(node, disks.clone());
         }
     }
 }

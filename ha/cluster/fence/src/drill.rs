@@ -25,7 +25,7 @@ struct PendingCheck {
 pub(crate) struct Drill {
     waiting: Vec<PlannedCheck>,
     outstanding: BTreeMap<u64, PendingCheck>,
-    found: Vec<DrillCheck>,
+    results: Vec<DrillCheck>,
 }
 
 impl Fence {
@@ -35,14 +35,16 @@ impl Fence {
             return Err(FenceRefusal::DrillRunning);
         }
         let waiting = plan::drill(&self.conf);
-        self.drill = Some(Drill { waiting, outstanding: BTreeMap::new(), found: Vec::new() });
-        self.work(cx);
+        self.drill = Some(Drill { waiting, outstanding: BTreeMap::new(), results: Vec::new() });
+        self.run_due_work(cx);
         Ok(())
     }
 
     /// Returns the numbers of finished and total checks, if a drill is running.
     pub fn drill_progress(&self) -> Option<(usize, usize)> {
-        self.drill.as_ref().map(|d| (d.found.len(), d.found.len() + d.outstanding.len() + d.waiting.len()))
+        self.drill
+            .as_ref()
+            .map(|d| (d.results.len(), d.results.len() + d.outstanding.len() + d.waiting.len()))
     }
 
     /// Starts the checks whose device is idle, because a power switch accepts only one session at a time.
@@ -50,13 +52,13 @@ impl Fence {
         let Some(mut drill) = self.drill.take() else { return };
         let timed_out = drill.outstanding.iter().filter(|(_, a)| a.since + a.limit <= cx.now);
         for (id, limit) in timed_out.map(|(&id, a)| (id, a.limit)).collect::<Vec<_>>() {
-            drill.end(cx, id, Err(format!("timed out after {} s", limit.as_secs())));
+            drill.finish_check(cx, id, Err(format!("timed out after {} s", limit.as_secs())));
         }
         let epoch = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
         for (node, method, device, step) in std::mem::take(&mut drill.waiting) {
             match step {
                 Err(problem) => {
-                    drill.found.push(DrillCheck {
+                    drill.results.push(DrillCheck {
                         node,
                         method,
                         device,
@@ -89,8 +91,8 @@ impl Fence {
             }
         }
         if drill.outstanding.is_empty() {
-            drill.found.sort_by(|a, b| (a.node, &a.method, &a.device).cmp(&(b.node, &b.method, &b.device)));
-            self.outputs.push_back(FenceOutput::DrillFinished(drill.found));
+            drill.results.sort_by(|a, b| (a.node, &a.method, &a.device).cmp(&(b.node, &b.method, &b.device)));
+            self.outputs.push_back(FenceOutput::DrillFinished(drill.results));
         } else {
             self.drill = Some(drill);
         }
@@ -98,7 +100,7 @@ impl Fence {
 
     pub(crate) fn drill_check_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
         if let Some(drill) = &mut self.drill {
-            drill.end(cx, id, result);
+            drill.finish_check(cx, id, result);
         }
     }
 
@@ -109,12 +111,12 @@ impl Fence {
 }
 
 impl Drill {
-    fn end(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
+    fn finish_check(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
         let Some(PendingCheck { node, method, device, since, .. }) = self.outstanding.remove(&id) else {
             return;
         };
         let took_ms = u64::try_from(cx.now.since(since).as_millis()).unwrap_or(u64::MAX);
-        self.found.push(DrillCheck { node, method, device, problem: result.err(), took_ms });
+        self.results.push(DrillCheck { node, method, device, problem: result.err(), took_ms });
     }
 }
 

@@ -48,19 +48,21 @@ impl Fence {
             });
         }
         let orphans = shared.victims.iter().filter(|(id, v)| {
-            (**id != self.me || v.back)
+            (**id != self.me || v.has_rejoined)
                 && !v.executor.is_some_and(|c| eligible_executors.contains(&c))
-                && !self.is_proven(**id)
+                && !self.is_proof_in_flight(**id)
         });
         broadcasts.extend(
             orphans
-                .map(|(&node, v)| FenceBroadcast::Begin { node, member_incarnation: v.member_incarnation }),
+                .map(|(&node, v)| FenceBroadcast::Claim { node, member_incarnation: v.member_incarnation }),
         );
         let powered_off =
             shared.powered_off.iter().filter(|(_, a)| !eligible_executors.contains(&a.executor));
         broadcasts.extend(powered_off.map(|(&node, _)| FenceBroadcast::PowerOn(node)));
-        let unseen =
-            shared.victims.iter().filter(|(_, victim)| victim.member_incarnation.is_none() && !victim.back);
+        let unseen = shared
+            .victims
+            .iter()
+            .filter(|(_, victim)| victim.member_incarnation.is_none() && !victim.has_rejoined);
         let confirmed = unseen.filter_map(|(node, _)| self.confirmed_off.get(node).cloned());
         broadcasts.extend(confirmed.map(|record| FenceBroadcast::Done {
             member_incarnation: None,
@@ -68,9 +70,10 @@ impl Fence {
             power_on: None,
         }));
         if !shared.is_startup_checked && cx.now >= self.startup_deadline() {
-            let missing = self.conf.nodes.iter().map(|n| n.id).filter(|id| !shared.seen.contains(id));
-            let missing = missing.filter(|_| !self.conf.fence_daemon.clean_start || self.alone.is_some());
-            broadcasts.push(FenceBroadcast::Unseen(missing.collect()));
+            let missing = self.conf.nodes.iter().map(|n| n.id).filter(|id| !shared.ever_joined.contains(id));
+            let missing =
+                missing.filter(|_| !self.conf.fence_daemon.clean_start || self.lone_start.is_some());
+            broadcasts.push(FenceBroadcast::NeverJoined(missing.collect()));
         }
         for broadcast in broadcasts {
             self.send_broadcast(broadcast);
@@ -94,12 +97,12 @@ impl Fence {
 
     /// Returns the deadline for nodes that were absent at cluster startup to join.
     fn startup_deadline(&self) -> Mono {
-        let is_seen = |id| self.shared.as_ref().is_some_and(|s| s.seen.contains(id));
+        let is_seen = |id| self.shared.as_ref().is_some_and(|s| s.ever_joined.contains(id));
         let all_accounted_for =
             self.conf.nodes.iter().all(|n| is_seen(&n.id) || self.confirmed_off.contains_key(&n.id));
         let delay = self.conf.fence_daemon.post_join_delay;
         // An operator may want to confirm that a node is off, even though no member will fence it.
-        let waits_forever = self.alone.is_some() && delay == FenceDaemon::FOREVER;
+        let waits_forever = self.lone_start.is_some() && delay == FenceDaemon::FOREVER;
         if all_accounted_for || self.conf.fence_daemon.clean_start || waits_forever {
             return self.synced;
         }
@@ -107,7 +110,7 @@ impl Fence {
     }
 
     /// Whether this node's broadcast that `node` is fenced is still in flight.
-    fn is_proven(&self, node: NodeId) -> bool {
+    fn is_proof_in_flight(&self, node: NodeId) -> bool {
         self.undelivered
             .iter()
             .any(|w| matches!(w, FenceBroadcast::Done { record, .. } if record.node == node))
@@ -128,20 +131,20 @@ impl Fence {
         let powers_on = |node: &NodeId| powered_off.get(node).is_some_and(|a| a.executor == me);
         let unfences =
             members.get(&me).filter(|known| !victims.contains_key(&me) && self.needs_unfencing(known));
-        let off = &mut self.off;
+        let off = &mut self.pending_power_on;
         self.jobs.retain(|node, job| {
             let wanted = match victims.get(node) {
                 _ if job.unfences => {
                     unfences.is_some_and(|known| Some(known.member_incarnation) == job.member_incarnation)
                 }
-                Some(v) if own(v) && job.proven => {
+                Some(v) if own(v) && job.is_proven => {
                     !job.undone && v.member_incarnation <= job.member_incarnation
                 }
-                Some(v) if own(v) => job.is_method_in_progress() || job.back == v.back,
+                Some(v) if own(v) => job.is_method_in_progress() || job.has_rejoined == v.has_rejoined,
                 Some(_) => false,
                 // Only the steps that power the node on again remain.
-                None if !job.proven && job.is_method_in_progress() => job.undo(cx.now),
-                None => job.proven,
+                None if !job.is_proven && job.is_method_in_progress() => job.undo(cx.now),
+                None => job.is_proven,
             };
             let is_announced = !victims.contains_key(node) && !powers_on(node);
             let stays = wanted && !(job.stage == JobStage::Finished && is_announced);
@@ -149,7 +152,7 @@ impl Fence {
             stays
         });
         for (&node, victim) in victims.iter().filter(|(_, v)| own(v)) {
-            if !self.jobs.contains_key(&node) && !self.is_proven(node) {
+            if !self.jobs.contains_key(&node) && !self.is_proof_in_flight(node) {
                 self.start_fence_job(cx, node, victim, 0);
             }
         }
@@ -175,24 +178,26 @@ impl Fence {
                 || self.jobs.contains_key(node)
                 || self.power_off_pending_until(cx, *node).is_some()
         };
-        let off = self.off.iter().filter(|(node, _)| !busy(node));
-        let broadcast =
-            |(node, method): &(NodeId, String)| FenceBroadcast::Off { node: *node, method: method.clone() };
+        let off = self.pending_power_on.iter().filter(|(node, _)| !busy(node));
+        let broadcast = |(node, method): &(NodeId, String)| FenceBroadcast::PoweredOff {
+            node: *node,
+            method: method.clone(),
+        };
         let broadcasts: Vec<FenceBroadcast> = off.map(broadcast).collect();
         broadcasts.into_iter().for_each(|broadcast| self.send_broadcast(broadcast));
     }
 
     fn start_fence_job(&mut self, cx: Cx, node: NodeId, victim: &FenceVictim, rounds: u32) {
-        let mut method_plans = plan::fencing(&self.conf, node, victim.back);
+        let mut method_plans = plan::fencing(&self.conf, node, victim.has_rejoined);
         if let Some(until) =
-            self.power_off_pending_until(cx, node).filter(|_| method_plans.is_empty() && victim.back)
+            self.power_off_pending_until(cx, node).filter(|_| method_plans.is_empty() && victim.has_rejoined)
         {
             let stage = JobStage::Pause(until, DelayReason::RequestPending);
             self.jobs
                 .insert(node, FenceJob::new(victim.member_incarnation, true, method_plans, rounds, stage));
             return;
         }
-        if method_plans.is_empty() && victim.back {
+        if method_plans.is_empty() && victim.has_rejoined {
             let by = "it rejoined without state".to_owned();
             let record = self.success(cx, node, FenceProof::Returned, by, self.waited_ms(cx, node));
             self.send_broadcast(FenceBroadcast::Done {
@@ -202,7 +207,7 @@ impl Fence {
             });
             return;
         }
-        let max_wait = self.alone.map(|alone| self.max_wait(alone));
+        let max_wait = self.lone_start.map(|alone| self.max_wait(alone));
         if max_wait.is_some() {
             // The peer in a two-node cluster may be quorate until it is powered off.
             let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
@@ -233,17 +238,17 @@ impl Fence {
                 ));
                 JobStage::Pause(Mono::NEVER, DelayReason::Manual)
             }
-            FenceCause::Unseen => match max_wait {
+            FenceCause::NeverJoined => match max_wait {
                 Some(max_wait) => {
                     JobStage::Pause(cx.now + max_wait.unwrap_or_default(), DelayReason::PostJoin)
                 }
-                None => self.startup_fence_delay(cx, node, victim_known_since, victim.back),
+                None => self.startup_fence_delay(cx, node, victim_known_since, victim.has_rejoined),
             },
             FenceCause::Lost(_) => {
                 let lease_expiry = self.lease_expiries.get(&node).copied().unwrap_or_default();
                 let begin = lease_expiry.max(victim_known_since + post_fail);
                 match self.rejoin_deadline(node).filter(|&until| until > begin) {
-                    Some(until) if !victim.back => JobStage::Pause(until, DelayReason::PostJoin),
+                    Some(until) if !victim.has_rejoined => JobStage::Pause(until, DelayReason::PostJoin),
                     _ => JobStage::Pause(begin, DelayReason::PostFail),
                 }
             }
@@ -260,8 +265,10 @@ impl Fence {
                 step.delay += head_start;
             }
         }
-        self.jobs
-            .insert(node, FenceJob::new(victim.member_incarnation, victim.back, method_plans, rounds, stage));
+        self.jobs.insert(
+            node,
+            FenceJob::new(victim.member_incarnation, victim.has_rejoined, method_plans, rounds, stage),
+        );
     }
 
     /// Returns how long a node that starts alone waits for its peer in addition to `post_join_delay`.
@@ -278,7 +285,8 @@ impl Fence {
         else {
             return JobStage::Pause(cx.now, DelayReason::PostJoin);
         };
-        let (name, reason, seconds) = (self.name(node), slow_start.why(), slow_start.max_wait().as_secs());
+        let (name, reason, seconds) =
+            (self.name(node), slow_start.description(), slow_start.max_wait().as_secs());
         self.log(format!(
             "waiting {seconds} s longer for {name}, which may still be starting because {reason}; if it is powered off, run: \
              fence_ack_manual {name}"
@@ -288,7 +296,7 @@ impl Fence {
 
     /// Returns the deadline for `node` to rejoin, if other nodes have just returned and it may follow.
     fn rejoin_deadline(&self, node: NodeId) -> Option<Mono> {
-        let (since, _) = self.awaited.as_ref().filter(|(_, missing)| missing.contains(&node))?;
+        let (since, _) = self.awaited_members.as_ref().filter(|(_, missing)| missing.contains(&node))?;
         Some(*since + Duration::from_secs(self.conf.fence_daemon.post_join_delay.into()))
     }
 
@@ -298,19 +306,19 @@ impl Fence {
         match method_plan.filter(|w| w.proof < w.steps.len()) {
             Some(method_plan) => {
                 let mut job = FenceJob::new(None, false, vec![method_plan], 0, JobStage::Ready);
-                (job.step, job.begun) = (job.method_plans[0].proof, cx.now);
-                (job.proven, job.undone) = (true, true);
+                (job.step, job.started_at) = (job.method_plans[0].proof, cx.now);
+                (job.is_proven, job.undone) = (true, true);
                 self.jobs.insert(node, job);
             }
             None => {
-                self.off.remove(&(node, method.to_owned()));
+                self.pending_power_on.remove(&(node, method.to_owned()));
                 self.send_broadcast(FenceBroadcast::PoweredOn(node));
             }
         }
     }
 
     fn success(&self, cx: Cx, node: NodeId, proof: FenceProof, by: String, took_ms: u64) -> FenceRecord {
-        FenceRecord { node, master: self.me, unix: cx.unix, proof, by, success: true, why: None, took_ms }
+        FenceRecord { node, master: self.me, unix: cx.unix, proof, by, success: true, error: None, took_ms }
     }
 
     /// Runs a job's next step, if it is due.
@@ -327,7 +335,7 @@ impl Fence {
                     job.stage = JobStage::Ready;
                 }
                 JobStage::Pause(_, pause @ (DelayReason::PostFail | DelayReason::PostJoin)) => {
-                    job.begun = now;
+                    job.started_at = now;
                     job.enter_step(now);
                     self.announce(node, pause);
                 }
@@ -343,8 +351,8 @@ impl Fence {
                     }
                 }
                 JobStage::Ready => {
-                    let untouched = job.step == 0 && !job.proven;
-                    if untouched && !job.unfences && self.is_proven(node) {
+                    let untouched = job.step == 0 && !job.is_proven;
+                    if untouched && !job.unfences && self.is_proof_in_flight(node) {
                         return;
                     }
                     let power_off_pending_until = self.power_off_pending_until(cx, node);
@@ -358,12 +366,12 @@ impl Fence {
                         job.stage = JobStage::Pause(until, DelayReason::RequestPending);
                     } else if untouched && has_multiple_steps && !job.unfences && now < power_on_seen_at {
                         job.stage = JobStage::Pause(power_on_seen_at, DelayReason::PoweringOn);
-                    } else if !(untouched && self.is_returning(node)) {
+                    } else if !(untouched && self.is_rejoining(node)) {
                         self.run_device_step(cx, node);
                     }
                     return;
                 }
-                JobStage::Finished => match job.current().and_then(|w| w.fault.clone()) {
+                JobStage::Finished => match job.current().and_then(|w| w.problem.clone()) {
                     Some(fault) => self.failed(cx, node, &fault),
                     None if job.unfences => return,
                     None => {
@@ -386,7 +394,7 @@ impl Fence {
     }
 
     /// Whether a victim is back in the view but has not announced its incarnation yet. It is not fenced in the meantime.
-    fn is_returning(&self, node: NodeId) -> bool {
+    fn is_rejoining(&self, node: NodeId) -> bool {
         let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return true };
         view.active_members().any(|m| m.id == node) && !shared.is_in_view(view, node)
     }
@@ -415,7 +423,7 @@ impl Fence {
         let member_incarnation = victim.map(|v| v.member_incarnation);
         let present = self.view.as_ref().map(|v| v.id.epoch).unwrap_or_default();
         let epoch = match (victim, known) {
-            (Some(v), Some(new)) if v.back => Epoch(new.member_incarnation.since.0.saturating_sub(1)),
+            (Some(v), Some(new)) if v.has_rejoined => Epoch(new.member_incarnation.since.0.saturating_sub(1)),
             (None, Some(known)) => known.member_incarnation.since,
             _ => present,
         };
@@ -431,7 +439,7 @@ impl Fence {
         if step.verb == DeviceAction::On && !job.unfences {
             self.power_on_seen_at.insert(node, cx.now);
             let method = job.current().map(|method_plan| method_plan.name.clone()).unwrap_or_default();
-            self.off.remove(&(node, method));
+            self.pending_power_on.remove(&(node, method));
         }
         self.last_id += 1;
         let id = self.last_id;
@@ -442,7 +450,7 @@ impl Fence {
             self.power_off_requests.insert(id, PowerOffRequest { node, until, power_on });
         }
         // In these cases the victim may keep its services running, so fabric fencing is not enough.
-        let must_be_off = self.alone.is_some() || self.conf.must_power_off_for_takeover();
+        let must_be_off = self.lone_start.is_some() || self.conf.must_power_off_for_takeover();
         let power = must_be_off && matches!(step.verb, DeviceAction::Off | DeviceAction::Reboot);
         let (device, parameters, verb, limit) = (step.device, step.parameters, step.verb, step.limit);
         let run = FenceOutput::Run { id, device, parameters, verb, node, epoch, incarnation, power, limit };
@@ -458,10 +466,11 @@ impl Fence {
     pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, reason: String) {
         let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
             let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
-            let is_back = job.back
-                && victim
-                    .is_some_and(|victim| victim.back && victim.member_incarnation == job.member_incarnation);
-            job.waits_for(id) && is_back && plan::uses_only_witness(&self.conf, &job.method_plans)
+            let is_back = job.has_rejoined
+                && victim.is_some_and(|victim| {
+                    victim.has_rejoined && victim.member_incarnation == job.member_incarnation
+                });
+            job.is_waiting_for(id) && is_back && plan::uses_only_witness(&self.conf, &job.method_plans)
         };
         let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.member_incarnation));
         if let Some((node, member_incarnation)) = moot.filter(|_| self.is_operational() && !self.is_in_race())
@@ -484,12 +493,12 @@ impl Fence {
             {
                 job.stage = JobStage::Pause(cx.now, DelayReason::RequestPending);
             }
-            let continues = self.jobs.get(&call.node).is_some_and(|job| job.waits_for(id));
+            let continues = self.jobs.get(&call.node).is_some_and(|job| job.is_waiting_for(id));
             if result.is_ok() && !continues {
                 self.record_powered_off(call);
             }
         }
-        let late = self.late.remove(&id).filter(|_| result.is_ok());
+        let late = self.abandoned_requests.remove(&id).filter(|_| result.is_ok());
         if let Some(late) = &late {
             self.report_late_success(cx, late);
         }
@@ -504,21 +513,21 @@ impl Fence {
             (None, result) => self.drill_check_done(cx, id, result),
         }
         self.report_late_successes(cx);
-        self.work(cx);
+        self.run_due_work(cx);
     }
 
     /// Cancels all attempts to power the node on, because an operator has confirmed that it is off and may be working on it.
     pub(crate) fn cancel_power_on(&mut self, node: NodeId) {
         self.jobs.remove(&node);
-        self.off.retain(|(off, _)| *off != node);
+        self.pending_power_on.retain(|(off, _)| *off != node);
         self.power_off_requests.values_mut().filter(|c| c.node == node).for_each(|call| call.power_on = None);
-        let late = self.late.values_mut().chain(self.proofs.values_mut());
+        let late = self.abandoned_requests.values_mut().chain(self.proofs.values_mut());
         late.filter(|l| l.node == node).for_each(|late| late.power_on = None);
     }
 
     /// Records that a power switch has turned the node off, or may have.
     fn record_powered_off(&mut self, call: PowerOffRequest) {
-        self.off.extend(call.power_on.map(|method| (call.node, method)));
+        self.pending_power_on.extend(call.power_on.map(|method| (call.node, method)));
     }
 
     fn report_late_successes(&mut self, cx: Cx) {
@@ -534,8 +543,8 @@ impl Fence {
             self.proofs.insert(late.node, late.clone());
             return;
         }
-        self.off.extend(late.power_on.clone().map(|method| (late.node, method)));
-        let took = u64::try_from(cx.now.since(late.begun).as_millis()).unwrap_or(u64::MAX);
+        self.pending_power_on.extend(late.power_on.clone().map(|method| (late.node, method)));
+        let took = u64::try_from(cx.now.since(late.started_at).as_millis()).unwrap_or(u64::MAX);
         let record =
             self.success(cx, late.node, FenceProof::Devices, format!("{}, completed late", late.by), took);
         self.send_broadcast(FenceBroadcast::Done {
@@ -553,7 +562,7 @@ impl Fence {
         }
         let unfences = job.unfences;
         let (member_incarnation, begun, power_on) =
-            (job.member_incarnation, job.begun, job.current().and_then(MethodPlan::power_on_method));
+            (job.member_incarnation, job.started_at, job.current().and_then(MethodPlan::power_on_method));
         if unfences {
             if let Some(member_incarnation) = member_incarnation {
                 self.report_unfenced(member_incarnation);
@@ -579,7 +588,7 @@ impl Fence {
         let Some(job) = self.jobs.get_mut(&node) else { return };
         let device = job.next_step().map(|s| format!("{}: ", s.device)).unwrap_or_default();
         let reason: String = format!("{device}{reason}").chars().take(ERROR_CHARS_MAX).collect();
-        if job.proven {
+        if job.is_proven {
             // The node is fenced but stays off, which an operator has to investigate.
             let is_power_on_step = job.next_step().is_some_and(|s| s.verb == DeviceAction::On);
             job.succeed(cx.now);
@@ -590,9 +599,9 @@ impl Fence {
             }
             return;
         }
-        let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
+        let took_ms = u64::try_from(cx.now.since(job.started_at).as_millis()).unwrap_or(u64::MAX);
         let (member_incarnation, unfences) = (job.member_incarnation, job.unfences);
-        self.off.extend(job.power_restore_method().map(|method| (node, method)));
+        self.pending_power_on.extend(job.power_restore_method().map(|method| (node, method)));
         job.fail(cx.now);
         if unfences {
             self.log(format!("unfence {name:?} failed: {reason}"));
@@ -606,7 +615,7 @@ impl Fence {
             proof: FenceProof::Devices,
             by,
             success: false,
-            why: Some(reason),
+            error: Some(reason),
             took_ms,
         };
         self.send_broadcast(FenceBroadcast::Failed { member_incarnation, record });
@@ -635,11 +644,11 @@ impl Fence {
 
     fn track_abandoned_request(&mut self, node: NodeId) {
         let by = self.by(node);
-        let late = self.jobs.get(&node).and_then(|j| j.awaited(node, by));
+        let late = self.jobs.get(&node).and_then(|j| j.decisive_request(node, by));
         if let Some((id, late)) = late {
-            self.late.insert(id, late);
-            while self.late.len() > ABANDONED_REQUESTS_MAX {
-                self.late.pop_first();
+            self.abandoned_requests.insert(id, late);
+            while self.abandoned_requests.len() > ABANDONED_REQUESTS_MAX {
+                self.abandoned_requests.pop_first();
             }
         }
     }
@@ -649,10 +658,10 @@ impl Fence {
         for node in self.jobs.keys().copied().collect::<Vec<_>>() {
             self.track_abandoned_request(node);
         }
-        self.jobs.retain(|_, job| !job.unfences && (job.proven || job.is_method_in_progress()));
-        let off = &mut self.off;
+        self.jobs.retain(|_, job| !job.unfences && (job.is_proven || job.is_method_in_progress()));
+        let off = &mut self.pending_power_on;
         self.jobs.retain(|node, job| {
-            let continues = job.proven || job.undo(cx.now);
+            let continues = job.is_proven || job.undo(cx.now);
             off.extend(job.power_restore_method().filter(|_| !continues).map(|method| (*node, method)));
             continues
         });
@@ -667,7 +676,7 @@ impl Fence {
             _ => Mono::NEVER,
         });
         let is_startup_checked = self.shared.as_ref().is_none_or(|s| s.is_startup_checked);
-        let is_unseen_pending = self.undelivered.iter().any(|w| matches!(w, FenceBroadcast::Unseen(_)));
+        let is_unseen_pending = self.undelivered.iter().any(|w| matches!(w, FenceBroadcast::NeverJoined(_)));
         let leads = |s: &crate::state::AgreedFenceState| {
             self.view.as_ref().is_some_and(|v| s.eligible_executors(v).first() == Some(&self.me))
         };

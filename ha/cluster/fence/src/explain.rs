@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use base::{Epoch, Mono, NodeId, NodeIncarnation};
-use ha_conf::fence_agent::plain;
+use ha_conf::fence_agent::sanitize;
 
 use crate::job::{DelayReason, JobStage};
 use crate::state::{FenceBroadcast, FenceCause, FenceVictim};
@@ -14,14 +14,14 @@ impl FenceBroadcast {
     /// anything that a switch returned.
     pub fn readable(mut self) -> FenceBroadcast {
         let clean = |record: &mut FenceRecord| {
-            record.by = plain(&record.by);
-            record.why = record.why.as_deref().map(plain);
+            record.by = sanitize(&record.by);
+            record.error = record.error.as_deref().map(sanitize);
         };
         match &mut self {
             FenceBroadcast::Failed { record, .. } | FenceBroadcast::Done { record, .. } => clean(record),
             FenceBroadcast::State { shared, .. } => {
                 shared.history.iter_mut().for_each(clean);
-                shared.victims.values_mut().for_each(|v| v.last = v.last.as_deref().map(plain));
+                shared.victims.values_mut().for_each(|v| v.last = v.last.as_deref().map(sanitize));
             }
             _ => {}
         }
@@ -50,8 +50,8 @@ impl Fence {
     }
 
     /// Whether `node` has been a member since the cluster started. True while the agreed state is unknown.
-    pub fn has_seen(&self, node: NodeId) -> bool {
-        self.agreed().is_none_or(|(shared, _)| shared.seen.contains(&node))
+    pub fn has_been_member(&self, node: NodeId) -> bool {
+        self.agreed_state().is_none_or(|(shared, _)| shared.ever_joined.contains(&node))
     }
 
     /// Whether the node may be used: it has been unfenced and is not a victim.
@@ -62,19 +62,19 @@ impl Fence {
         self.shared.as_ref().is_some_and(usable)
     }
 
-    /// Returns a member's current incarnation, if all members know it and it has not been fenced. This and [`Fence::feared`]
+    /// Returns a member's current incarnation, if all members know it and it has not been fenced. This and [`Fence::awaiting_fence`]
     /// change only with delivered messages and quorate views, so all members get the same result at the same position in the
     /// total order.
-    pub fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
-        let (shared, view) = self.agreed()?;
+    pub fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation> {
+        let (shared, view) = self.agreed_state()?;
         let known = shared.members.get(&node).filter(|_| shared.is_in_view(view, node))?;
-        Some(self.named(node, known.member_incarnation))
+        Some(self.to_node_incarnation(node, known.member_incarnation))
     }
 
     /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still cause
     /// damage.
-    pub fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation> {
-        let Some((shared, view)) = self.agreed() else { return BTreeMap::new() };
+    pub fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation> {
+        let Some((shared, view)) = self.agreed_state() else { return BTreeMap::new() };
         let lost = shared.members.iter().filter(|(id, known)| known.usable && !shared.is_in_view(view, **id));
         let lost = lost.map(|(&id, known)| (id, known.member_incarnation));
         let victims =
@@ -84,7 +84,10 @@ impl Fence {
             let last = feared.entry(id).or_insert(member_incarnation);
             *last = member_incarnation.max(*last);
         }
-        feared.into_iter().map(|(id, member_incarnation)| (id, self.named(id, member_incarnation))).collect()
+        feared
+            .into_iter()
+            .map(|(id, member_incarnation)| (id, self.to_node_incarnation(id, member_incarnation)))
+            .collect()
     }
 
     /// Whether startup fencing has finished. Until then, a node that no member has seen may still be running from before the
@@ -97,7 +100,11 @@ impl Fence {
     }
 
     /// Converts an incarnation to the form that storage uses.
-    fn named(&self, node: NodeId, member_incarnation: crate::state::MemberIncarnation) -> NodeIncarnation {
+    fn to_node_incarnation(
+        &self,
+        node: NodeId,
+        member_incarnation: crate::state::MemberIncarnation,
+    ) -> NodeIncarnation {
         let crate::state::MemberIncarnation { incarnation, since: epoch } = member_incarnation;
         NodeIncarnation { cluster: self.conf.name.clone(), node, incarnation, epoch }
     }
@@ -120,7 +127,7 @@ impl Fence {
         if !self.is_operational() {
             return "waiting for quorum; fencing requires a quorate view".into();
         }
-        if plan::fencing(&self.conf, node, victim.back).is_empty() && !victim.back {
+        if plan::fencing(&self.conf, node, victim.has_rejoined).is_empty() && !victim.has_rejoined {
             return format!(
                 "waiting for manual confirmation because no fence method is configured; once it is powered off, run fence_ack_manual {name}"
             );
@@ -134,10 +141,10 @@ impl Fence {
             JobStage::Pause(until, DelayReason::PostFail) => {
                 format!("waiting {} s more for it to rejoin (post_fail_delay)", seconds_until(until))
             }
-            JobStage::Pause(until, DelayReason::PostJoin) if self.alone.is_some() => {
+            JobStage::Pause(until, DelayReason::PostJoin) if self.lone_start.is_some() => {
                 format!("waiting {} s more for it to join", seconds_until(until))
             }
-            JobStage::Pause(until, DelayReason::PostJoin) if victim.cause == FenceCause::Unseen => {
+            JobStage::Pause(until, DelayReason::PostJoin) if victim.cause == FenceCause::NeverJoined => {
                 format!(
                     "waiting {} s more for it to join; if it is powered off, run fence_ack_manual {name}",
                     seconds_until(until)
@@ -197,12 +204,12 @@ impl Fence {
                     FenceCause::Lost(epoch) => format!(
                         "{name} left the cluster uncleanly (missing since epoch {epoch}) and may still be writing."
                     ),
-                    FenceCause::Unseen => format!(
+                    FenceCause::NeverJoined => format!(
                         "{name} has not been seen since the cluster started, and may still be running from before."
                     ),
                     FenceCause::Requested(by) => format!("Fencing of {name} was requested on {}.", self.name(by)),
                 });
-                if victim.back {
+                if victim.has_rejoined {
                     lines.push(
                         "It has rejoined as a new incarnation, so only the old incarnation is being fenced, at the storage.".into(),
                     );
@@ -215,12 +222,12 @@ impl Fence {
             None if member.is_some() => {
                 lines.push(format!("{name} is a member and is waiting to be unfenced by its devices."));
             }
-            None if !shared.seen.contains(&node) && self.conf.fence_daemon.clean_start => {
+            None if !shared.ever_joined.contains(&node) && self.conf.fence_daemon.clean_start => {
                 lines.push(format!(
                     "{name} has never been seen and is assumed to be powered off (clean_start)."
                 ));
             }
-            None if !shared.seen.contains(&node) && !shared.is_startup_checked => {
+            None if !shared.ever_joined.contains(&node) && !shared.is_startup_checked => {
                 let delay = self.conf.fence_daemon.post_join_delay;
                 lines.push(format!(
                     "{name} has not been seen yet; it has {delay} s to join (post_join_delay)."
@@ -237,7 +244,7 @@ impl Fence {
                 lines.push(format!("It was last fenced by {}, in {} ms.", r.by, r.took_ms));
             }
             Some(r) => {
-                let reason = r.why.as_deref().unwrap_or("no reason given");
+                let reason = r.error.as_deref().unwrap_or("no reason given");
                 lines.push(format!("The last attempt, by {}, failed: {reason}.", r.by));
             }
             None if member.is_none() && !shared.victims.contains_key(&node) => {
@@ -266,7 +273,7 @@ mod tests {
             proof: FenceProof::Devices,
             by: "web3, power (apc)".into(),
             success: false,
-            why: Some(text.into()),
+            error: Some(text.into()),
             took_ms: 1,
         };
         let (bad, good) =

@@ -42,7 +42,7 @@ struct World {
     /// Undelivered broadcasts in total order.
     broadcasts: VecDeque<(NodeId, Vec<u8>)>,
     /// Whether devices currently succeed.
-    works: bool,
+    devices_succeed: bool,
     /// Whether the faulty member supplied a joining node's state, which that node has no way to verify.
     has_untrusted_state: bool,
 }
@@ -52,8 +52,13 @@ impl World {
     fn new(late: bool) -> World {
         let cx = Cx { now: Mono::from_nanos(1_000_000_000), unix: 1_700_000_000 };
         let honest = [1, 2].map(|id| Fence::new(cx, NodeId(id), &conf()));
-        let mut world =
-            World { cx, honest, broadcasts: VecDeque::new(), works: true, has_untrusted_state: false };
+        let mut world = World {
+            cx,
+            honest,
+            broadcasts: VecDeque::new(),
+            devices_succeed: true,
+            has_untrusted_state: false,
+        };
         let standing = |id: u32, epoch| match (late, id, epoch) {
             (false, ..) | (true, _, 1) | (true, 2, _) => MemberStanding::Fresh,
             _ => MemberStanding::Continuing,
@@ -78,14 +83,14 @@ impl World {
             }
             // The state that a joining node receives comes from the fuzz input.
             if !late || epoch == 1 {
-                world.settle();
+                world.run_until_idle();
             }
         }
         world
     }
 
     /// Delivers broadcasts and device results until no node has any output.
-    fn settle(&mut self) -> usize {
+    fn run_until_idle(&mut self) -> usize {
         let mut count = 0;
         loop {
             let before = count;
@@ -98,8 +103,11 @@ impl World {
                             self.broadcasts.push_back((self.honest[n].me, bytes))
                         }
                         FenceOutput::Run { id, .. } => {
-                            let result =
-                                if self.works { Ok(()) } else { Err("the device failed".to_owned()) };
+                            let result = if self.devices_succeed {
+                                Ok(())
+                            } else {
+                                Err("the device failed".to_owned())
+                            };
                             self.honest[n].device_done(self.cx, id, result);
                         }
                         _ => {}
@@ -128,8 +136,12 @@ impl World {
         }
         for fence in &self.honest {
             let Some(shared) = &fence.shared else { continue };
-            let sizes =
-                [shared.members.len(), shared.victims.len(), shared.powered_off.len(), shared.seen.len()];
+            let sizes = [
+                shared.members.len(),
+                shared.victims.len(),
+                shared.powered_off.len(),
+                shared.ever_joined.len(),
+            ];
             assert!(
                 sizes.iter().all(|&n| n <= 2 * NODES_MAX),
                 "the shared state grows without bound: {sizes:?}"
@@ -171,11 +183,11 @@ pub fn fuzz(input: &[u8]) {
                 }
                 if message.is_none() {
                     // First let the work finish that would happen anyway.
-                    world.settle();
+                    world.run_until_idle();
                 }
                 let before = [0, 1].map(|n: usize| world.honest[n].shared.clone());
                 world.broadcasts.push_back((FAULTY_NODE, bytes.to_vec()));
-                world.settle();
+                world.run_until_idle();
                 let after = [0, 1].map(|n: usize| world.honest[n].shared.clone());
                 assert!(message.is_some() || before == after, "an invalid message changed the shared state");
             }
@@ -183,9 +195,9 @@ pub fn fuzz(input: &[u8]) {
                 world.cx.now = world.cx.now + Duration::from_millis(len as u64);
                 let cx = world.cx;
                 world.honest.iter_mut().for_each(|f| f.tick(cx));
-                world.settle();
+                world.run_until_idle();
             }
-            _ => world.works = low % 2 == 1,
+            _ => world.devices_succeed = low % 2 == 1,
         }
         world.check();
     }
@@ -209,7 +221,7 @@ mod tests {
             proof: FenceProof::Devices,
             by: "web3, storage (san)".into(),
             success: true,
-            why: None,
+            error: None,
             took_ms: 7,
         };
         let join_progress =
@@ -226,8 +238,8 @@ mod tests {
                 incarnations: vec![(node, member_incarnation(1), false)],
                 race: true,
             },
-            FenceBroadcast::Unseen(vec![NodeId(7)]),
-            FenceBroadcast::Begin { node, member_incarnation: Some(member_incarnation(1)) },
+            FenceBroadcast::NeverJoined(vec![NodeId(7)]),
+            FenceBroadcast::Claim { node, member_incarnation: Some(member_incarnation(1)) },
             FenceBroadcast::Failed {
                 member_incarnation: Some(member_incarnation(1)),
                 record: record.clone(),
@@ -242,7 +254,7 @@ mod tests {
             FenceBroadcast::Request { node, member_incarnation: member_incarnation(1) },
             FenceBroadcast::Usable(member_incarnation(1)),
             FenceBroadcast::Leave(member_incarnation(1)),
-            FenceBroadcast::Off { node, method: "power".into() },
+            FenceBroadcast::PoweredOff { node, method: "power".into() },
             FenceBroadcast::Disks { node, disks: [1, u64::MAX].into() },
         ]
     }

@@ -61,16 +61,16 @@ pub(crate) struct FenceJob {
     /// The incarnation that a success applies to: the victim's at the time when the method began.
     pub member_incarnation: Option<MemberIncarnation>,
     /// Whether the methods were chosen for a victim that has rejoined as a new incarnation.
-    pub back: bool,
+    pub has_rejoined: bool,
     pub method_plans: Vec<MethodPlan>,
     pub method_index: usize,
     pub step: usize,
     pub stage: JobStage,
     pub rounds: u32,
     /// When the current method began.
-    pub begun: Mono,
+    pub started_at: Mono,
     /// Whether the remaining steps only restore power, which needs no quorum.
-    pub proven: bool,
+    pub is_proven: bool,
     /// Whether the job was abandoned, so that its remaining steps prove nothing.
     pub undone: bool,
 }
@@ -91,7 +91,7 @@ pub(crate) struct AbandonedRequest {
     pub node: NodeId,
     pub member_incarnation: Option<MemberIncarnation>,
     pub by: String,
-    pub begun: Mono,
+    pub started_at: Mono,
     pub power_on: Option<String>,
 }
 
@@ -106,14 +106,14 @@ impl FenceJob {
         FenceJob {
             unfences: false,
             member_incarnation,
-            back,
+            has_rejoined: back,
             method_plans,
             method_index: 0,
             step: 0,
             stage,
             rounds,
-            begun: Mono::ZERO,
-            proven: false,
+            started_at: Mono::ZERO,
+            is_proven: false,
             undone: false,
         }
     }
@@ -140,7 +140,7 @@ impl FenceJob {
     }
 
     /// Whether the job is waiting for the result of request `id`.
-    pub fn waits_for(&self, id: u64) -> bool {
+    pub fn is_waiting_for(&self, id: u64) -> bool {
         matches!(self.stage, JobStage::RequestPending { id: pending_id, .. } if pending_id == id)
     }
 
@@ -157,10 +157,10 @@ impl FenceJob {
 
     /// Records that the current step succeeded. Returns true if that proves the node fenced.
     pub fn succeed(&mut self, now: Mono) -> bool {
-        let first_power_on_step = self.current().filter(|_| self.proven).map_or(0, |w| w.proof);
+        let first_power_on_step = self.current().filter(|_| self.is_proven).map_or(0, |w| w.proof);
         self.step = first_power_on_step.max(self.step + 1);
-        let proof = !self.proven && self.current().is_some_and(|w| w.proof <= self.step);
-        self.proven |= proof;
+        let proof = !self.is_proven && self.current().is_some_and(|w| w.proof <= self.step);
+        self.is_proven |= proof;
         self.enter_step(now);
         proof
     }
@@ -171,7 +171,7 @@ impl FenceJob {
         if self.current().is_none_or(|method_plan| method_plan.proof > 1) {
             return false;
         }
-        (self.proven, self.undone) = (true, true);
+        (self.is_proven, self.undone) = (true, true);
         if !matches!(self.stage, JobStage::RequestPending { .. }) {
             self.step = self.current().map_or(0, |w| w.proof);
             self.enter_step(now);
@@ -183,7 +183,7 @@ impl FenceJob {
     pub fn fail(&mut self, now: Mono) {
         (self.method_index, self.step) = (self.method_index + 1, 0);
         if self.method_index < self.method_plans.len() {
-            self.begun = now;
+            self.started_at = now;
             self.enter_step(now);
         } else {
             let pause = RETRY_MIN * (1 << self.rounds.min(6));
@@ -193,17 +193,17 @@ impl FenceJob {
     }
 
     /// Returns the outstanding request and what its late success would prove, if it is the last one that the proof needs.
-    pub fn awaited(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
+    pub fn decisive_request(&self, node: NodeId, by: String) -> Option<(u64, AbandonedRequest)> {
         let JobStage::RequestPending { id, .. } = self.stage else { return None };
         let method_plan =
-            self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;
+            self.current().filter(|w| !self.unfences && !self.is_proven && w.proof == self.step + 1)?;
         Some((
             id,
             AbandonedRequest {
                 node,
                 member_incarnation: self.member_incarnation,
                 by,
-                begun: self.begun,
+                started_at: self.started_at,
                 power_on: method_plan.power_on_method(),
             },
         ))

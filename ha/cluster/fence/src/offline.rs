@@ -47,11 +47,11 @@ impl Fence {
             return Err(FenceRefusal::NoMember(self.name(node)));
         }
         let mut job = FenceJob::new(None, false, method_plans, 0, JobStage::Ready);
-        job.begun = cx.now;
+        job.started_at = cx.now;
         job.enter_step(cx.now);
         self.log(format!("fencing node {:?} on request, although it is not a member", self.name(node)));
         self.offline.jobs.entry(node).or_insert((job, epoch));
-        self.work(cx);
+        self.run_due_work(cx);
         Ok(())
     }
 
@@ -79,7 +79,7 @@ impl Fence {
         let may_run = may_run && !self.is_in_race();
         let Some((job, epoch)) = self.offline.jobs.get_mut(&node) else { return };
         let Some(step) = job.next_step().filter(|_| may_run).cloned() else {
-            let fault = job.current().and_then(|method_plan| method_plan.fault.clone());
+            let fault = job.current().and_then(|method_plan| method_plan.problem.clone());
             let error = fault.unwrap_or_else(|| "the node joined, or quorum was lost; try again".into());
             return self.offline_step_ended(cx, node, Err(error));
         };
@@ -101,7 +101,7 @@ impl Fence {
 
     /// Takes a device's result, if it belongs to one of these requests.
     pub(crate) fn offline_device_done(&mut self, cx: Cx, id: u64, result: &Result<(), String>) {
-        if let Some((&node, _)) = self.offline.jobs.iter().find(|(_, (job, _))| job.waits_for(id)) {
+        if let Some((&node, _)) = self.offline.jobs.iter().find(|(_, (job, _))| job.is_waiting_for(id)) {
             self.offline_step_ended(cx, node, result.clone());
         }
     }
@@ -112,7 +112,7 @@ impl Fence {
         let by = job
             .current()
             .map(|method_plan| format!("{own_name}, {} ({})", method_plan.name, method_plan.devices()));
-        let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
+        let took_ms = u64::try_from(cx.now.since(job.started_at).as_millis()).unwrap_or(u64::MAX);
         // The members power a node on again once it is listed in `off`.
         let (has_ended, power_on) = if result.is_ok() {
             let is_fenced = job.succeed(cx.now);
@@ -122,12 +122,12 @@ impl Fence {
             job.fail(cx.now);
             (matches!(job.stage, JobStage::Pause(_, DelayReason::Retry)), power_on)
         };
-        self.off.extend(power_on.map(|method| (node, method)));
+        self.pending_power_on.extend(power_on.map(|method| (node, method)));
         if !has_ended {
             return;
         }
         self.offline.jobs.remove(&node);
-        let error = result.err().map(|error| ha_conf::fence_agent::plain(&error));
+        let error = result.err().map(|error| ha_conf::fence_agent::sanitize(&error));
         self.log(match &error {
             None => format!("fence {name:?} success"),
             Some(error) => format!("fence {name:?} failed: {error}"),
@@ -140,7 +140,7 @@ impl Fence {
             proof: FenceProof::Devices,
             by,
             success,
-            why: error,
+            error,
             took_ms,
         };
         self.offline.results.insert(node, record);

@@ -5,7 +5,8 @@ use std::time::Duration;
 use base::NodeId;
 use ha_conf::fence_agent::FenceAction;
 use ha_conf::{
-    ClusterConf, ClusterNode, FenceDeviceError, MethodDevice, Parameters, STORAGE_AGENT, agent_name, cuts_off,
+    ClusterConf, ClusterNode, FenceDeviceError, MethodDevice, Parameters, STORAGE_AGENT, agent_name,
+    is_storage_fence_agent,
 };
 
 use crate::DeviceAction;
@@ -36,7 +37,7 @@ pub(crate) struct MethodPlan {
     /// The number of steps that must succeed to prove the fence. The later steps power the fenced node on again.
     pub proof: usize,
     /// Why the method cannot work.
-    pub fault: Option<String>,
+    pub problem: Option<String>,
 }
 
 impl DeviceStep {
@@ -54,7 +55,10 @@ impl MethodPlan {
     /// checked when they run ([`crate::FenceOutput::Run`]).
     pub fn powers_node_off(&self, unfence: &[MethodDevice]) -> bool {
         let unfences = |s: &DeviceStep| unfence.iter().any(|d| d.name == s.device);
-        self.steps.iter().take(self.proof).all(|s| !cuts_off(agent_name(&s.parameters)) && !unfences(s))
+        self.steps
+            .iter()
+            .take(self.proof)
+            .all(|s| !is_storage_fence_agent(agent_name(&s.parameters)) && !unfences(s))
     }
 
     /// Returns the method's name if it powers the node on again.
@@ -84,7 +88,7 @@ pub(crate) enum MethodError {
     #[error(transparent)]
     Device(#[from] FenceDeviceError),
     #[error("no device in this method powers off or isolates the node")]
-    NothingOff,
+    NoOffAction,
     #[error("no fence method is configured, so fencing would wait for fence_ack_manual")]
     NoMethod,
     #[error("this method has no device")]
@@ -107,11 +111,18 @@ fn step(
         _ => DeviceAction::Off,
     });
     request.parameters.entry("nodename".into()).or_insert_with(|| name.to_owned());
-    let default_action =
-        if cuts_off(agent_name(&request.parameters)) { DeviceAction::Off } else { DeviceAction::Reboot };
+    let default_action = if is_storage_fence_agent(agent_name(&request.parameters)) {
+        DeviceAction::Off
+    } else {
+        DeviceAction::Reboot
+    };
     let verb = verb.or(configured_action).unwrap_or(default_action);
     let delay = if verb == DeviceAction::On { Duration::ZERO } else { request.delay };
-    let limit = if verb == DeviceAction::Status { STATUS_TIMEOUT + request.more } else { request.limit };
+    let limit = if verb == DeviceAction::Status {
+        STATUS_TIMEOUT + request.configured_extra_timeout
+    } else {
+        request.limit
+    };
     let step = DeviceStep { device: device.name.clone(), parameters: request.parameters, verb, delay, limit };
     Ok((step, configured_action.is_some()))
 }
@@ -135,8 +146,8 @@ fn plan_method(
     }
     steps.append(&mut power_on);
     let proof = steps.iter().rposition(|s| s.verb != DeviceAction::On).map(|n| n + 1);
-    let proof = proof.ok_or(MethodError::NothingOff)?;
-    Ok(MethodPlan { name: method.name.clone(), steps, proof, fault: None })
+    let proof = proof.ok_or(MethodError::NoOffAction)?;
+    Ok(MethodPlan { name: method.name.clone(), steps, proof, problem: None })
 }
 
 /// Returns a node's methods in order, excluding manual ones. If the node is `back` as a new incarnation, returns only the methods
@@ -148,8 +159,11 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Metho
         conf.is_automatic(m) && (!back || m.devices.iter().all(storage))
     };
     let methods = node.methods.iter().filter(is_applicable);
-    let faulty =
-        |name: &str, fault| MethodPlan { name: name.to_owned(), fault: Some(fault), ..MethodPlan::default() };
+    let faulty = |name: &str, fault| MethodPlan {
+        name: name.to_owned(),
+        problem: Some(fault),
+        ..MethodPlan::default()
+    };
     methods
         .map(|m| plan_method(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault.to_string())))
         .collect()
@@ -170,13 +184,13 @@ pub(crate) fn uses_only_witness(conf: &ClusterConf, method_plans: &[MethodPlan])
 }
 
 /// Builds the steps for a node's `unfence` devices. Plinth storage needs none, because it refuses incarnations instead of nodes.
-pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> MethodPlan {
+pub(crate) fn unfence_plan(conf: &ClusterConf, node: NodeId) -> MethodPlan {
     let Some(node) = conf.node(node) else { return MethodPlan::default() };
     let mut method_plan = MethodPlan { name: "unfence".into(), ..MethodPlan::default() };
     for device in &node.unfence {
         match step(conf, &node.name, device, Some(DeviceAction::On)) {
             Ok((step, _)) => method_plan.steps.push(step),
-            Err(fault) => return MethodPlan { fault: Some(fault.to_string()), ..MethodPlan::default() },
+            Err(fault) => return MethodPlan { problem: Some(fault.to_string()), ..MethodPlan::default() },
         }
     }
     method_plan.proof = method_plan.steps.len();

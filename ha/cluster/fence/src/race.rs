@@ -15,13 +15,15 @@ impl Fence {
         let mut proofs = Vec::new();
         for broadcast in std::mem::take(&mut self.undelivered) {
             match &broadcast {
-                FenceBroadcast::Lost { .. } | FenceBroadcast::Unseen(_) | FenceBroadcast::Begin { .. } => {
+                FenceBroadcast::Lost { .. }
+                | FenceBroadcast::NeverJoined(_)
+                | FenceBroadcast::Claim { .. } => {
                     continue;
                 }
                 FenceBroadcast::Done { record, .. } => {
                     let unfence =
                         self.conf.node(record.node).map(|n| n.unfence.as_slice()).unwrap_or_default();
-                    let job = self.jobs.get(&record.node).filter(|job| job.proven && !job.undone);
+                    let job = self.jobs.get(&record.node).filter(|job| job.is_proven && !job.undone);
                     let is_off = job
                         .and_then(|job| job.current())
                         .map(|method_plan| method_plan.powers_node_off(unfence));

@@ -35,7 +35,8 @@ pub(crate) enum FenceCause {
     /// The node left uncleanly, and has been missing since the view with this epoch.
     Lost(Epoch),
     /// The node has not been seen since the cluster started.
-    Unseen,
+    #[serde(rename = "Unseen")]
+    NeverJoined,
     /// `fence_node` was run on the given node.
     Requested(NodeId),
 }
@@ -54,7 +55,8 @@ pub(crate) struct FenceVictim {
     /// The reason for the last failure.
     pub last: Option<String>,
     /// Whether the victim has rejoined as a new incarnation.
-    pub back: bool,
+    #[serde(rename = "back")]
+    pub has_rejoined: bool,
 }
 
 /// A node that was powered off and must be powered on again.
@@ -75,7 +77,8 @@ pub(crate) struct AgreedFenceState {
     #[serde(rename = "asleep")]
     pub powered_off: BTreeMap<NodeId, PoweredOffNode>,
     /// The nodes that have been members since the cluster started.
-    pub seen: BTreeSet<NodeId>,
+    #[serde(rename = "seen")]
+    pub ever_joined: BTreeSet<NodeId>,
     /// Whether startup fencing has decided about the nodes that were never seen.
     #[serde(rename = "screened")]
     pub is_startup_checked: bool,
@@ -85,8 +88,13 @@ pub(crate) struct AgreedFenceState {
 /// A broadcast in the group `fence`. A message that carries an epoch is valid only in that view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FenceBroadcast {
-    /// The sender has joined without state. `gone` lists the nodes that it has seen leave uncleanly since it joined.
-    Hello { epoch: Epoch, incarnation: Incarnation, gone: Vec<(NodeId, Incarnation)> },
+    /// The sender has joined without state. `failed` lists the nodes that it has seen leave uncleanly since it joined.
+    Hello {
+        epoch: Epoch,
+        incarnation: Incarnation,
+        #[serde(rename = "gone")]
+        failed: Vec<(NodeId, Incarnation)>,
+    },
     /// The shared state as of the hello from `to`.
     State { epoch: Epoch, to: NodeId, shared: Box<AgreedFenceState> },
     /// These incarnations are gone. Each one's flag is true if it announced a clean leave. In a fence race, a node that was never
@@ -98,9 +106,11 @@ pub(crate) enum FenceBroadcast {
         race: bool,
     },
     /// These nodes have not joined since the cluster started.
-    Unseen(Vec<NodeId>),
+    #[serde(rename = "Unseen")]
+    NeverJoined(Vec<NodeId>),
     /// The sender takes on fencing this victim.
-    Begin {
+    #[serde(rename = "Begin")]
+    Claim {
         node: NodeId,
         #[serde(rename = "life")]
         member_incarnation: Option<MemberIncarnation>,
@@ -137,7 +147,8 @@ pub(crate) enum FenceBroadcast {
     Leave(MemberIncarnation),
     /// A switch powered off the node at the sender's request, and nobody is restoring power with that method. The sender will do
     /// so.
-    Off { node: NodeId, method: String },
+    #[serde(rename = "Off")]
+    PoweredOff { node: NodeId, method: String },
     /// The sender has run the `unfence` devices of this configuration. It does not change [`AgreedFenceState`], because earlier releases log
     /// and ignore it.
     Unfenced {
@@ -168,7 +179,7 @@ impl FenceBroadcast {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum FenceEffect {
     Victim(NodeId),
-    Begun(NodeId, NodeId),
+    Claimed(NodeId, NodeId),
     Failed(FenceRecord),
     Fenced(Option<MemberIncarnation>, FenceRecord),
     Unfenced(NodeId, MemberIncarnation),
@@ -184,13 +195,13 @@ impl AgreedFenceState {
                 id,
                 FenceMember { member_incarnation: *member_incarnation, synced: true, usable: false },
             );
-            shared.seen.insert(id);
+            shared.ever_joined.insert(id);
         }
         for &(node, incarnation) in hellos.values().flat_map(|h| &h.1) {
             let present = shared.members.get(&node);
             if present.is_none() && shared.victims.len() < NODES_MAX {
-                shared.seen.insert(node);
-                shared.lose(
+                shared.ever_joined.insert(node);
+                shared.add_victim(
                     node,
                     Some(MemberIncarnation { incarnation, since: Epoch(0) }),
                     FenceCause::Lost(epoch),
@@ -228,7 +239,7 @@ impl AgreedFenceState {
             .is_some_and(|v| v.member_incarnation.is_some() && v.member_incarnation >= member_incarnation)
     }
 
-    fn lose(
+    fn add_victim(
         &mut self,
         node: NodeId,
         member_incarnation: Option<MemberIncarnation>,
@@ -238,12 +249,18 @@ impl AgreedFenceState {
             if member_incarnation > victim.member_incarnation {
                 (victim.member_incarnation, victim.cause) = (member_incarnation, cause);
             }
-            victim.back = false;
+            victim.has_rejoined = false;
             return Vec::new();
         }
         self.powered_off.remove(&node);
-        let target =
-            FenceVictim { member_incarnation, cause, executor: None, failed: 0, last: None, back: false };
+        let target = FenceVictim {
+            member_incarnation,
+            cause,
+            executor: None,
+            failed: 0,
+            last: None,
+            has_rejoined: false,
+        };
         self.victims.insert(node, target);
         vec![FenceEffect::Victim(node)]
     }
@@ -276,22 +293,22 @@ impl AgreedFenceState {
                 Vec::new()
             }
             FenceBroadcast::Lost { epoch, incarnations, race } => {
-                let events = self.lost(epoch, incarnations, race);
+                let events = self.apply_lost(epoch, incarnations, race);
                 self.assign_executor(view, from, events)
             }
-            FenceBroadcast::Unseen(nodes) if !self.is_startup_checked => {
+            FenceBroadcast::NeverJoined(nodes) if !self.is_startup_checked => {
                 self.is_startup_checked = true;
                 let missing: Vec<NodeId> =
-                    nodes.into_iter().take(NODES_MAX).filter(|n| !self.seen.contains(n)).collect();
-                let lose = |n| self.lose(n, None, FenceCause::Unseen);
+                    nodes.into_iter().take(NODES_MAX).filter(|n| !self.ever_joined.contains(n)).collect();
+                let lose = |n| self.add_victim(n, None, FenceCause::NeverJoined);
                 let events = missing.into_iter().flat_map(lose).collect();
                 self.assign_executor(view, from, events)
             }
-            FenceBroadcast::Unseen(_) | FenceBroadcast::Unfenced { .. } | FenceBroadcast::Disks { .. } => {
-                Vec::new()
-            }
-            FenceBroadcast::Begin { node, member_incarnation } => {
-                self.begin(view, from, node, member_incarnation)
+            FenceBroadcast::NeverJoined(_)
+            | FenceBroadcast::Unfenced { .. }
+            | FenceBroadcast::Disks { .. } => Vec::new(),
+            FenceBroadcast::Claim { node, member_incarnation } => {
+                self.apply_claim(view, from, node, member_incarnation)
             }
             FenceBroadcast::Failed { member_incarnation, record } => {
                 let Some(victim) =
@@ -300,7 +317,7 @@ impl AgreedFenceState {
                     return Vec::new();
                 };
                 victim.failed = victim.failed.saturating_add(1);
-                victim.last = record.why.clone();
+                victim.last = record.error.clone();
                 self.add_to_history(record.clone());
                 vec![FenceEffect::Failed(record)]
             }
@@ -320,7 +337,7 @@ impl AgreedFenceState {
                 self.powered_off.remove(&node);
                 Vec::new()
             }
-            FenceBroadcast::Off { node, method } => {
+            FenceBroadcast::PoweredOff { node, method } => {
                 if !self.victims.contains_key(&node) {
                     self.powered_off.entry(node).or_insert(PoweredOffNode { executor: from, method });
                 }
@@ -363,19 +380,19 @@ impl AgreedFenceState {
             return Vec::new();
         }
         self.members.insert(from, FenceMember { member_incarnation, synced: false, usable: false });
-        self.seen.insert(from);
+        self.ever_joined.insert(from);
         self.clear_executor(from);
         let old = known.filter(|k| k.usable);
         let events = old
-            .map(|k| self.lose(from, Some(k.member_incarnation), FenceCause::Lost(view.id.epoch)))
+            .map(|k| self.add_victim(from, Some(k.member_incarnation), FenceCause::Lost(view.id.epoch)))
             .unwrap_or_default();
         if let Some(victim) = self.victims.get_mut(&from) {
-            victim.back = true;
+            victim.has_rejoined = true;
         }
         events
     }
 
-    fn lost(
+    fn apply_lost(
         &mut self,
         epoch: Epoch,
         incarnations: Vec<(NodeId, MemberIncarnation, bool)>,
@@ -391,11 +408,11 @@ impl AgreedFenceState {
             self.members.remove(&node);
             self.clear_executor(node);
             if let Some(victim) = self.victims.get_mut(&node).filter(|_| !clean) {
-                victim.back = false;
+                victim.has_rejoined = false;
             }
             // A node that was never unfenced cannot cause any damage.
             if !clean && (race || known.is_some_and(|k| k.usable)) {
-                events.extend(self.lose(node, Some(member_incarnation), FenceCause::Lost(epoch)));
+                events.extend(self.add_victim(node, Some(member_incarnation), FenceCause::Lost(epoch)));
             }
         }
         events
@@ -411,13 +428,13 @@ impl AgreedFenceState {
         for event in events.clone() {
             if let FenceEffect::Victim(node) = event {
                 let member_incarnation = self.victims.get(&node).and_then(|v| v.member_incarnation);
-                events.extend(self.begin(view, from, node, member_incarnation));
+                events.extend(self.apply_claim(view, from, node, member_incarnation));
             }
         }
         events
     }
 
-    fn begin(
+    fn apply_claim(
         &mut self,
         view: &View,
         from: NodeId,
@@ -430,7 +447,7 @@ impl AgreedFenceState {
             return Vec::new();
         };
         // A node never fences itself, only the remains of its earlier incarnation.
-        let itself = from == node && !victim.back;
+        let itself = from == node && !victim.has_rejoined;
         if victim.executor.is_some_and(|c| eligible_executors.contains(&c))
             || !eligible_executors.contains(&from)
             || itself
@@ -438,7 +455,7 @@ impl AgreedFenceState {
             return Vec::new();
         }
         victim.executor = Some(from);
-        vec![FenceEffect::Begun(node, from)]
+        vec![FenceEffect::Claimed(node, from)]
     }
 
     fn done(
@@ -480,6 +497,6 @@ impl AgreedFenceState {
         {
             return Vec::new();
         }
-        self.lose(node, Some(member_incarnation), FenceCause::Requested(from))
+        self.add_victim(node, Some(member_incarnation), FenceCause::Requested(from))
     }
 }

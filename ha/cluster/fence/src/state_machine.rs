@@ -30,7 +30,7 @@ pub(crate) struct JoinProgress {
     /// The messages delivered since this node's own hello.
     backlog: Option<Vec<(NodeId, FenceBroadcast)>>,
     /// The nodes that have left uncleanly since this node joined.
-    gone: BTreeSet<(NodeId, Incarnation)>,
+    failed: BTreeSet<(NodeId, Incarnation)>,
 }
 
 /// A fence race, in which this node of a two-node cluster continues alone to fence its peer. Holds the state that both had agreed
@@ -38,7 +38,7 @@ pub(crate) struct JoinProgress {
 #[derive(Debug)]
 pub(crate) struct FenceRace {
     shared: Option<AgreedFenceState>,
-    agreed: Option<View>,
+    last_quorate_view: Option<View>,
     /// Messages that were sent before the nodes lost contact, and are delivered when they reconnect.
     received: Vec<(NodeId, Vec<u8>)>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct FenceRace {
 impl FenceRace {
     /// Returns the epoch of the last view that contained both nodes.
     pub fn since(&self) -> Epoch {
-        self.agreed.as_ref().map(|view| view.id.epoch).unwrap_or_default()
+        self.last_quorate_view.as_ref().map(|view| view.id.epoch).unwrap_or_default()
     }
 }
 
@@ -57,10 +57,10 @@ pub struct Fence {
     pub(crate) conf: ClusterConf,
     pub(crate) view: Option<View>,
     /// The last quorate view. Messages belong to it until the next quorate view, regardless of any views in between.
-    agreed: Option<View>,
+    last_quorate_view: Option<View>,
     pub(crate) race: Option<FenceRace>,
     /// Set if the fence race began because this node started alone.
-    pub(crate) alone: Option<LoneStartPolicy>,
+    pub(crate) lone_start: Option<LoneStartPolicy>,
     /// When this node last resumed after a stall.
     pub(crate) resumed_from_stall_at: Option<Mono>,
     /// The last fenced incarnation of each node, for use in a fence race.
@@ -81,7 +81,7 @@ pub struct Fence {
     pub(crate) lease_expiries: BTreeMap<NodeId, Mono>,
     /// Set when returning nodes restore quorum: the time, and the former members that are still missing and may be about to
     /// return too.
-    pub(crate) awaited: Option<(Mono, BTreeSet<NodeId>)>,
+    pub(crate) awaited_members: Option<(Mono, BTreeSet<NodeId>)>,
     /// The nodes that may merely be slow if they are missing at cluster startup.
     pub(crate) slow_starts: BTreeMap<NodeId, SlowStartReason>,
     /// When each node was last known to be in the process of being powered on.
@@ -89,14 +89,14 @@ pub struct Fence {
     /// The members that announced a clean leave.
     pub(crate) clean: BTreeSet<(NodeId, MemberIncarnation)>,
     pub(crate) jobs: BTreeMap<NodeId, FenceJob>,
-    pub(crate) late: BTreeMap<u64, AbandonedRequest>,
+    pub(crate) abandoned_requests: BTreeMap<u64, AbandonedRequest>,
     /// The outstanding device requests that may still power off a node.
     pub(crate) power_off_requests: BTreeMap<u64, PowerOffRequest>,
     /// Late successes of abandoned requests, held back while another request may still power off the node.
     pub(crate) proofs: BTreeMap<NodeId, AbandonedRequest>,
     /// The nodes that an abandoned method powered off, or cut one of several supplies of, with the method's name. That method
     /// powers them on again, regardless of who fences them in the end, or how.
-    pub(crate) off: BTreeSet<(NodeId, String)>,
+    pub(crate) pending_power_on: BTreeSet<(NodeId, String)>,
     /// Nodes that an operator confirmed to be off while the starting cluster still waited for them.
     pub(crate) confirmed_off: BTreeMap<NodeId, FenceRecord>,
     pub(crate) unfencing: Unfencing,
@@ -115,9 +115,9 @@ impl Fence {
             me,
             conf: conf.clone(),
             view: None,
-            agreed: None,
+            last_quorate_view: None,
             race: None,
-            alone: None,
+            lone_start: None,
             resumed_from_stall_at: None,
             ended: BTreeMap::new(),
             interrupted: true,
@@ -128,15 +128,15 @@ impl Fence {
             undelivered: Vec::new(),
             victim_known_since: BTreeMap::new(),
             lease_expiries: BTreeMap::new(),
-            awaited: None,
+            awaited_members: None,
             slow_starts: BTreeMap::new(),
             power_on_seen_at: BTreeMap::new(),
             clean: BTreeSet::new(),
             jobs: BTreeMap::new(),
-            late: BTreeMap::new(),
+            abandoned_requests: BTreeMap::new(),
             power_off_requests: BTreeMap::new(),
             proofs: BTreeMap::new(),
-            off: BTreeSet::new(),
+            pending_power_on: BTreeSet::new(),
             confirmed_off: BTreeMap::new(),
             unfencing: Unfencing::default(),
             disks: DiskReports::default(),
@@ -165,17 +165,20 @@ impl Fence {
             self.group = BTreeSet::from([self.me]);
             self.continue_standalone(&mut view);
         }
-        self.alone = alone;
+        self.lone_start = alone;
         let mut proofs = Vec::new();
         if self.race.is_none() {
             self.ended.clear();
             proofs = self.abandon_broadcasts();
         }
-        let before =
-            || FenceRace { shared: self.shared.clone(), agreed: self.agreed.clone(), received: Vec::new() };
+        let before = || FenceRace {
+            shared: self.shared.clone(),
+            last_quorate_view: self.last_quorate_view.clone(),
+            received: Vec::new(),
+        };
         let race = self.race.take().unwrap_or_else(before);
         self.race = Some(race);
-        self.enter(cx, view);
+        self.enter_view(cx, view);
         // A node that had to discard its state has no proofs either.
         proofs.retain(|proof| self.undelivered.contains(proof));
         self.resend_proofs(&proofs);
@@ -187,17 +190,17 @@ impl Fence {
 
     /// Returns the agreed state and its view. This excludes what the node has learned in a fence race, which it may have to
     /// discard.
-    pub(crate) fn agreed(&self) -> Option<(&AgreedFenceState, &View)> {
+    pub(crate) fn agreed_state(&self) -> Option<(&AgreedFenceState, &View)> {
         let (shared, view) = match &self.race {
-            Some(race) => (&race.shared, &race.agreed),
-            None => (&self.shared, &self.agreed),
+            Some(race) => (&race.shared, &race.last_quorate_view),
+            None => (&self.shared, &self.last_quorate_view),
         };
         shared.as_ref().zip(view.as_ref())
     }
 
     /// Marks this node as continuing, so that it keeps the state that it has built since it started alone.
     fn continue_standalone(&mut self, view: &mut View) {
-        let before = self.alone.take();
+        let before = self.lone_start.take();
         if let ([own], true) = (&mut view.members[..], before.is_some() && self.shared.is_some()) {
             own.standing = MemberStanding::Continuing;
         }
@@ -211,16 +214,16 @@ impl Fence {
         {
             let mut others = view.active_members().filter(|m| m.id != self.me);
             if others.any(|m| m.standing == MemberStanding::Continuing) {
-                (self.shared, self.agreed) = (race.shared, race.agreed);
+                (self.shared, self.last_quorate_view) = (race.shared, race.last_quorate_view);
             }
             for (from, bytes) in race.received {
                 self.handle_broadcast(cx, from, &bytes);
             }
         }
-        self.enter(cx, view);
+        self.enter_view(cx, view);
     }
 
-    fn enter(&mut self, cx: Cx, view: View) {
+    fn enter_view(&mut self, cx: Cx, view: View) {
         let standing = view.member(self.me).map_or(MemberStanding::Stale, |m| m.standing);
         if standing != MemberStanding::Continuing {
             self.discard_state(cx);
@@ -232,14 +235,14 @@ impl Fence {
                 let left = shared.members.iter().filter(|(id, _)| clean(id));
                 self.clean.extend(left.map(|(&id, known)| (id, known.member_incarnation)));
             } else {
-                self.join_progress.gone.extend(view.left.iter().filter(|(id, _)| !clean(id)));
+                self.join_progress.failed.extend(view.left.iter().filter(|(id, _)| !clean(id)));
             }
         } else {
             self.abandon(cx);
         }
         if view.quorate || standing != MemberStanding::Continuing {
-            let gone = std::mem::take(&mut self.join_progress.gone);
-            self.join_progress = JoinProgress { gone, ..JoinProgress::default() };
+            let gone = std::mem::take(&mut self.join_progress.failed);
+            self.join_progress = JoinProgress { failed: gone, ..JoinProgress::default() };
         }
         // A fresh member is not in the group yet, even if an earlier incarnation was. Groups change only with quorate views.
         if view.quorate && self.race.is_none() {
@@ -248,10 +251,10 @@ impl Fence {
         }
         self.interrupted = false;
         if view.quorate {
-            self.agreed = Some(view.clone());
+            self.last_quorate_view = Some(view.clone());
         }
         self.view = Some(view);
-        self.work(cx);
+        self.run_due_work(cx);
     }
 
     /// Tracks the former members that are still missing when quorum returns. A healing network does not reconnect all nodes at
@@ -260,16 +263,16 @@ impl Fence {
         let (Some(before), Some(shared)) = (&self.view, &self.shared) else { return };
         let has_new_member = view.members.iter().any(|m| before.member(m.id).is_none());
         if view.quorate && !before.quorate && has_new_member {
-            self.awaited = Some((cx.now, shared.members.keys().copied().collect()));
+            self.awaited_members = Some((cx.now, shared.members.keys().copied().collect()));
         }
-        if let Some((_, missing)) = &mut self.awaited {
+        if let Some((_, missing)) = &mut self.awaited_members {
             missing.retain(|&id| view.member(id).is_none());
         }
     }
 
     /// Reports that a node that is about to be lost was heard recently, and holds a lease until `until`. No device is run against
     /// it before then.
-    pub fn acts(&mut self, node: NodeId, until: Mono) {
+    pub fn record_peer_lease(&mut self, node: NodeId, until: Mono) {
         self.lease_expiries.insert(node, until);
     }
 
@@ -281,22 +284,22 @@ impl Fence {
     /// Reports a change in the members of the group `fence`.
     pub fn group(&mut self, cx: Cx, members: &[NodeId]) {
         self.group = members.iter().copied().collect();
-        self.work(cx);
+        self.run_due_work(cx);
     }
 
     /// Discards this node's state, which is no longer valid.
     fn discard_state(&mut self, cx: Cx) {
         if self.shared.take().is_some() {
-            self.join_progress.gone.clear();
+            self.join_progress.failed.clear();
         }
         self.undelivered.clear();
         self.confirmed_off.clear();
-        self.disks.known.clear();
+        self.disks.by_node.clear();
         self.victim_known_since.clear();
-        self.awaited = None;
+        self.awaited_members = None;
         self.clean.clear();
         self.abandon(cx);
-        self.late.clear();
+        self.abandoned_requests.clear();
         self.proofs.clear();
     }
 
@@ -306,7 +309,7 @@ impl Fence {
         let all = view.active_members().all(|m| self.group.contains(&m.id));
         let me = view.active_members().find(|m| m.id == self.me);
         if let (Some(me), true, false, None) = (me, all, self.join_progress.is_hello_sent, &self.shared) {
-            let gone = self.join_progress.gone.iter().copied().collect();
+            let gone = self.join_progress.failed.iter().copied().collect();
             let broadcast = FenceBroadcast::Hello { epoch: view.id.epoch, incarnation: me.incarnation, gone };
             self.join_progress.is_hello_sent = true;
             self.send_broadcast(broadcast);
@@ -327,7 +330,7 @@ impl Fence {
             Some(race) => race.received.push((from, bytes.to_vec())),
             None => {
                 self.handle_broadcast(cx, from, bytes);
-                self.work(cx);
+                self.run_due_work(cx);
             }
         }
     }
@@ -335,11 +338,13 @@ impl Fence {
     /// Delivers this node's own broadcast during a fence race, when no other node receives it.
     pub fn deliver_own_broadcast(&mut self, cx: Cx, bytes: &[u8]) {
         self.handle_broadcast(cx, self.me, bytes);
-        self.work(cx);
+        self.run_due_work(cx);
     }
 
     fn handle_broadcast(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
-        let (Some(mut broadcast), Some(view)) = (FenceBroadcast::decode(bytes), self.agreed.clone()) else {
+        let (Some(mut broadcast), Some(view)) =
+            (FenceBroadcast::decode(bytes), self.last_quorate_view.clone())
+        else {
             self.log(format!(
                 "cannot decode a message from {}; it may be running a different version",
                 self.name(from)
@@ -367,7 +372,7 @@ impl Fence {
         match &broadcast {
             FenceBroadcast::Disks { node, disks } => self.record_disks(from, *node, disks),
             // Report again for the joining node.
-            FenceBroadcast::Hello { .. } => drop(self.disks.known.remove(&self.me)),
+            FenceBroadcast::Hello { .. } => drop(self.disks.by_node.remove(&self.me)),
             _ => {}
         }
         let Some(shared) = &mut self.shared else { return };
@@ -401,7 +406,7 @@ impl Fence {
     /// Handles a message while this node does not have the shared state yet.
     fn handle_while_joining(&mut self, cx: Cx, view: &View, from: NodeId, broadcast: FenceBroadcast) {
         match broadcast {
-            FenceBroadcast::Hello { epoch, incarnation, ref gone } if epoch == view.id.epoch => {
+            FenceBroadcast::Hello { epoch, incarnation, failed: ref gone } if epoch == view.id.epoch => {
                 let member_incarnation = MemberIncarnation { incarnation, since: epoch };
                 self.join_progress.received.insert(from, (member_incarnation, gone.clone()));
                 if from == self.me {
@@ -436,7 +441,7 @@ impl Fence {
     }
 
     fn adopt_state(&mut self, cx: Cx, shared: AgreedFenceState) {
-        self.join_progress.gone.clear();
+        self.join_progress.failed.clear();
         self.synced = cx.now;
         self.victim_known_since = shared.victims.keys().map(|&id| (id, cx.now)).collect();
         for (&node, known) in shared.members.iter().filter(|(_, known)| known.usable) {
@@ -455,13 +460,13 @@ impl Fence {
             FenceEffect::Victim(node) => {
                 self.victim_known_since.insert(node, cx.now);
             }
-            FenceEffect::Begun(node, by) if by != self.me => {
+            FenceEffect::Claimed(node, by) if by != self.me => {
                 self.log(format!("fencing {:?} deferred to {:?}", self.name(node), self.name(by)));
             }
-            FenceEffect::Begun(..) => {}
+            FenceEffect::Claimed(..) => {}
             FenceEffect::Failed(record) => {
                 self.offline.results.remove(&record.node);
-                let (name, reason) = (self.name(record.node), record.why.unwrap_or_default());
+                let (name, reason) = (self.name(record.node), record.error.unwrap_or_default());
                 self.log(format!("fence {name:?} failed: {}: {reason}", record.by));
             }
             FenceEffect::Fenced(member_incarnation, record) => {
@@ -507,7 +512,7 @@ impl Fence {
         let shared = self.shared.as_ref().ok_or(FenceRefusal::NoQuorateView)?;
         let member_incarnation = match shared.victims.get(&node) {
             Some(victim) => victim.member_incarnation,
-            None if !shared.is_startup_checked && !shared.seen.contains(&node) => None,
+            None if !shared.is_startup_checked && !shared.ever_joined.contains(&node) => None,
             None => return Err(FenceRefusal::NoVictim(self.name(node))),
         };
         let record = FenceRecord {
@@ -517,7 +522,7 @@ impl Fence {
             proof: FenceProof::Acknowledged,
             by: format!("fence_ack_manual on {}", self.name(self.me)),
             success: true,
-            why: None,
+            error: None,
             took_ms: self.waited_ms(cx, node),
         };
         self.send_broadcast(FenceBroadcast::Done { member_incarnation, record, power_on: None });
@@ -529,7 +534,7 @@ impl Fence {
         let (true, Some(shared), Some(view)) = (self.is_operational(), &self.shared, &self.view) else {
             return Err(FenceRefusal::NoQuorateView);
         };
-        if shared.victims.get(&node).is_some_and(|v| !v.back) {
+        if shared.victims.get(&node).is_some_and(|v| !v.has_rejoined) {
             return Ok(());
         }
         let known = shared.members.get(&node).ok_or_else(|| FenceRefusal::NoMember(self.name(node)))?;
@@ -538,7 +543,7 @@ impl Fence {
         }
         let member_incarnation = known.member_incarnation;
         self.send_broadcast(FenceBroadcast::Request { node, member_incarnation });
-        self.work(cx);
+        self.run_due_work(cx);
         Ok(())
     }
 
@@ -553,20 +558,20 @@ impl Fence {
 
     /// Applies a new configuration.
     pub fn configure(&mut self, cx: Cx, conf: &ClusterConf) {
-        self.note_unfence_changes(conf);
+        self.record_unfence_changes(conf);
         self.conf = conf.clone();
         self.replan(cx);
     }
 
     /// Plans waiting jobs again. Jobs that have started finish first.
     pub(crate) fn replan(&mut self, cx: Cx) {
-        self.jobs.retain(|_, job| job.is_method_in_progress() || job.proven);
-        self.work(cx);
+        self.jobs.retain(|_, job| job.is_method_in_progress() || job.is_proven);
+        self.run_due_work(cx);
     }
 
     /// Handles expired timers.
     pub fn tick(&mut self, cx: Cx) {
-        self.work(cx);
+        self.run_due_work(cx);
     }
 
     /// Returns the next action for the node to perform.
@@ -575,7 +580,7 @@ impl Fence {
     }
 
     /// Performs all work that is due.
-    pub(crate) fn work(&mut self, cx: Cx) {
+    pub(crate) fn run_due_work(&mut self, cx: Cx) {
         self.expire(cx);
         self.advance_drill(cx);
         self.advance_offline(cx);
@@ -586,7 +591,7 @@ impl Fence {
             self.reconcile(cx);
         }
         let is_operational = self.is_operational();
-        let ready = self.jobs.iter().filter(|(_, job)| is_operational || job.proven);
+        let ready = self.jobs.iter().filter(|(_, job)| is_operational || job.is_proven);
         for node in ready.map(|(&node, _)| node).collect::<Vec<_>>() {
             self.advance(cx, node);
         }

@@ -98,7 +98,7 @@ impl Fence {
             other_disks: self.other_disks(),
             ..Registrations::default()
         };
-        let Some(shared) = self.shared.as_ref().filter(|shared| !shared.seen.contains(&target)) else {
+        let Some(shared) = self.shared.as_ref().filter(|shared| !shared.ever_joined.contains(&target)) else {
             return state;
         };
         for node in self.conf.nodes.iter().filter(|node| node.id != target) {
@@ -124,7 +124,7 @@ impl Fence {
         let mut method_plans = self.conf.nodes.iter().flat_map(|node| {
             plan::fencing(&self.conf, node.id, false)
                 .into_iter()
-                .chain([plan::unfencing(&self.conf, node.id)])
+                .chain([plan::unfence_plan(&self.conf, node.id)])
         });
         if has_changed && is_agreed && method_plans.any(|method_plan| uses_reservations(&method_plan)) {
             self.replan(cx);
@@ -142,7 +142,7 @@ impl Fence {
                          persists, stop plinthd on this node so that another member fences";
             *method_plan = MethodPlan {
                 name: method_plan.name.clone(),
-                fault: Some(fault.into()),
+                problem: Some(fault.into()),
                 ..MethodPlan::default()
             };
         }
@@ -161,14 +161,15 @@ impl Fence {
     }
 
     /// Records the members whose devices differ in `next`, the configuration that is about to be applied.
-    pub(crate) fn note_unfence_changes(&mut self, next: &ClusterConf) {
+    pub(crate) fn record_unfence_changes(&mut self, next: &ClusterConf) {
         // A node can fall back to an earlier version if the cluster refuses its file.
         self.unfencing.required.values_mut().for_each(|(_, version)| *version = next.version.min(*version));
         self.record_keys();
         self.unfencing.earlier_keys.retain(|node, _| next.node(*node).is_some());
         for (&node, known) in self.shared.iter().flat_map(|shared| &shared.members) {
-            let (method_plan, before) = (plan::unfencing(next, node), plan::unfencing(&self.conf, node));
-            if method_plan.steps.is_empty() && method_plan.fault.is_none() {
+            let (method_plan, before) =
+                (plan::unfence_plan(next, node), plan::unfence_plan(&self.conf, node));
+            if method_plan.steps.is_empty() && method_plan.problem.is_none() {
                 self.unfencing.required.remove(&node);
             } else if method_plan != before {
                 self.unfencing.required.insert(node, (known.member_incarnation, next.version));
@@ -188,8 +189,8 @@ impl Fence {
             return;
         }
         self.unfencing.attempt = self.conf.version;
-        let method_plan = plan::unfencing(&self.conf, self.me);
-        if method_plan.steps.is_empty() && method_plan.fault.is_none() {
+        let method_plan = plan::unfence_plan(&self.conf, self.me);
+        if method_plan.steps.is_empty() && method_plan.problem.is_none() {
             self.report_unfenced(member_incarnation);
         } else if !(uses_reservations(&method_plan)
             && (self.awaits_startup_fence(member_incarnation) || self.unfencing.is_conf_in_doubt))
@@ -243,7 +244,7 @@ impl Fence {
         if !self.unfencing.is_pending(node, member_incarnation) {
             return;
         }
-        let unfence = plan::unfencing(&self.conf, node);
+        let unfence = plan::unfence_plan(&self.conf, node);
         let delay: Duration = (lost + unfence.max_wait()).since(cx.now);
         for method_plan in method_plans {
             let mut steps = method_plan.steps.iter_mut();
@@ -285,7 +286,7 @@ mod tests {
     #[test]
     fn method_fails_if_its_key_is_not_the_registered_one() {
         let fails = |fenced, registered| {
-            plan::fencing(&conf(fenced, registered), NodeId(1), false)[0].fault.is_some()
+            plan::fencing(&conf(fenced, registered), NodeId(1), false)[0].problem.is_some()
         };
         assert!(fails("", "key='a3'") && fails("key='a3'", "") && fails("key='a3'", "key='a4'"));
         assert!(!fails("", "") && !fails("key='0x0A3'", "key='a3'"));

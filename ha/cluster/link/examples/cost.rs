@@ -39,12 +39,12 @@ impl Pair {
             Links::new(&mut Cx { now, entropy: &mut random }, config)
         });
         let mut pair = Pair { now, random, links, messages: 0, datagrams: 0 };
-        pair.settle();
+        pair.run_until_idle();
         pair
     }
 
     /// Exchanges datagrams until there are none left, at most 32 at a time in each direction.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         let mut quiet = 0;
         while quiet < 2 {
             for n in 0..2 {
@@ -74,7 +74,7 @@ impl Pair {
                     panic!("{error}");
                 }
             }
-            self.settle();
+            self.run_until_idle();
         }
         assert_eq!(self.messages - messages, u64::from(times * batch_size), "all messages must arrive");
         let each = (thread_cpu_time_us() - start) / f64::from(times * batch_size);

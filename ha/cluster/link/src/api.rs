@@ -58,7 +58,7 @@ impl Default for Timers {
 impl Timers {
     /// Returns the larger value of each timer. Two nodes with different settings both use these, so that neither declares the
     /// other dead prematurely.
-    pub(crate) fn slower(self, other: Timers) -> Timers {
+    pub(crate) fn max_per_timer(self, other: Timers) -> Timers {
         Timers {
             keepalive: self.keepalive.max(other.keepalive),
             warntime: self.warntime.max(other.warntime),
@@ -110,7 +110,7 @@ pub enum LinkEvent {
         /// The peer's node ID.
         peer: NodeId,
         /// The reason, for the log.
-        why: String,
+        reason: String,
     },
     /// A message has arrived.
     Message {
@@ -137,11 +137,11 @@ pub enum LinkEvent {
         latest: Incarnation,
     },
     /// The peer has been silent for `warntime`.
-    Late {
+    HeartbeatLate {
         /// The peer's node ID.
         peer: NodeId,
         /// How long the peer has been silent.
-        silent: Duration,
+        silence: Duration,
     },
     /// A path has come up or gone down, while the association continues. After [`LinkEvent::Up`], each path is reported once it
     /// works.
@@ -151,7 +151,7 @@ pub enum LinkEvent {
         /// The path's index.
         path: usize,
         /// Whether the path works.
-        works: bool,
+        is_up: bool,
     },
 }
 
@@ -159,7 +159,7 @@ pub enum LinkEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathStatus {
     /// Whether datagrams pass in both directions.
-    pub works: bool,
+    pub is_up: bool,
     /// Whether messages are sent on this path.
     pub active: bool,
     /// The smoothed round-trip time, once it has been measured.

@@ -29,7 +29,7 @@ const REKEY_INTERVAL_S: u64 = 600;
 /// Why an association has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseCause {
-    Silent(Duration),
+    TimedOut(Duration),
     /// The peer's host is up, but the peer no longer listens.
     Closed,
     ClosedByPeer(CloseReason),
@@ -52,7 +52,7 @@ pub(crate) struct Association {
     is_local_initiator: bool,
     keys: SessionKeys,
     /// The previous keys, which datagrams in flight may still use.
-    past: Option<(SessionKeys, Mono)>,
+    previous_keys: Option<(SessionKeys, Mono)>,
     /// The next keys. The peer uses them first, once it has received the handshake reply.
     future: Option<SessionKeys>,
     pending_handshake: Option<PendingHandshake>,
@@ -70,7 +70,7 @@ pub(crate) struct Association {
     ack_at: Mono,
     ack_now: bool,
     ack_path: usize,
-    late: bool,
+    is_heartbeat_late: bool,
     /// The newest of this end's timestamps that the peer has echoed on any path, or 0 if there is none.
     echoed: u64,
     /// The timers that both ends use.
@@ -94,7 +94,7 @@ impl Association {
             peer,
             is_local_initiator: false,
             keys,
-            past: None,
+            previous_keys: None,
             future: None,
             pending_handshake: None,
             generation: 0,
@@ -109,7 +109,7 @@ impl Association {
             ack_at: Mono::NEVER,
             ack_now: false,
             ack_path: path,
-            late: false,
+            is_heartbeat_late: false,
             echoed: 0,
             timers: peer_hello.timers,
         }
@@ -122,8 +122,8 @@ impl Association {
     }
 
     fn keys_of(&self, index: u32) -> Option<&SessionKeys> {
-        let past = self.past.as_ref().map(|(keys, _)| keys);
-        [Some(&self.keys), past, self.future.as_ref()].into_iter().flatten().find(|k| k.own == index)
+        let past = self.previous_keys.as_ref().map(|(keys, _)| keys);
+        [Some(&self.keys), past, self.future.as_ref()].into_iter().flatten().find(|k| k.local_index == index)
     }
 
     /// Whether datagrams with this key index belong to this association.
@@ -144,14 +144,14 @@ impl Association {
         }
         let body = self.keys_of(index)?.open(number, head, sealed, out)?;
         self.replay.mark(number);
-        if let Some(keys) = self.future.take_if(|keys| keys.own == index) {
-            self.turn(now, keys);
+        if let Some(keys) = self.future.take_if(|keys| keys.local_index == index) {
+            self.rotate_keys(now, keys);
         }
         Some(body)
     }
 
-    fn turn(&mut self, now: Mono, keys: SessionKeys) {
-        self.past = Some((std::mem::replace(&mut self.keys, keys), now + self.timers.deadtime));
+    fn rotate_keys(&mut self, now: Mono, keys: SessionKeys) {
+        self.previous_keys = Some((std::mem::replace(&mut self.keys, keys), now + self.timers.deadtime));
         self.generation += 1;
         self.keyed_at = now;
     }
@@ -168,16 +168,16 @@ impl Association {
         if let Some(reason) = body.close_notice {
             return Err(CloseCause::ClosedByPeer(reason));
         }
-        self.late = false;
+        self.is_heartbeat_late = false;
         self.paths.iter_mut().for_each(Path::clear_refusals);
         if let Some(path_state) = self.paths.get_mut(path) {
-            let worked = path_state.works;
-            path_state.heard(cx.now, &self.timers, &body);
+            let worked = path_state.is_up;
+            path_state.record_received(cx.now, &self.timers, &body);
             self.echoed = self.echoed.max(path_state.echo());
             // The peer does not know yet that its datagrams arrive on this path.
-            path_state.is_heartbeat_due |= body.echo == 0 || (path_state.works && !worked);
-            if path_state.works != worked {
-                shared.event(LinkEvent::Path { peer: self.peer, path, works: path_state.works });
+            path_state.is_heartbeat_due |= body.echo == 0 || (path_state.is_up && !worked);
+            if path_state.is_up != worked {
+                shared.event(LinkEvent::Path { peer: self.peer, path, works: path_state.is_up });
             }
             self.select_path(false);
         }
@@ -202,9 +202,9 @@ impl Association {
         bytes: &[u8],
     ) -> Result<(), CloseCause> {
         let (peer, mut rekeying) = (self.peer, None);
-        let is_in_order = self.incoming.take(sequence, bytes, &mut |kind, bytes| match kind {
+        let is_in_order = self.incoming.accept_segment(sequence, bytes, &mut |kind, bytes| match kind {
             RecordKind::Message => shared.event(LinkEvent::Message { peer, bytes }),
-            RecordKind::Begin | RecordKind::Accept => rekeying = Some((kind, bytes)),
+            RecordKind::Initiate | RecordKind::Accept => rekeying = Some((kind, bytes)),
         })?;
         self.unacknowledged += 1;
         self.ack_path = path;
@@ -230,7 +230,7 @@ impl Association {
         message: &[u8],
     ) -> Result<(), CloseCause> {
         let message = message.try_into().map_err(|_| ProtocolViolation)?;
-        if kind == RecordKind::Begin && !self.is_local_initiator && self.future.is_none() {
+        if kind == RecordKind::Initiate && !self.is_local_initiator && self.future.is_none() {
             let own = shared.hello();
             let context = self.rekey_context(shared);
             let (keys, _, reply) =
@@ -243,7 +243,7 @@ impl Association {
                 .take()
                 .and_then(|pending_handshake| pending_handshake.finish(message))
                 .ok_or(ProtocolViolation)?;
-            self.turn(cx.now, keys);
+            self.rotate_keys(cx.now, keys);
         } else {
             return Err(CloseCause::Violation);
         }
@@ -257,10 +257,10 @@ impl Association {
     /// Switches from a path that no longer carries messages to the first one that does. If none does, the paths are tried in
     /// turn, each after the previous one has timed out.
     fn select_path(&mut self, has_timed_out: bool) {
-        if self.paths.get(self.active).is_some_and(Path::is_good) {
+        if self.paths.get(self.active).is_some_and(Path::is_healthy) {
             return;
         }
-        match self.paths.iter().position(Path::is_good) {
+        match self.paths.iter().position(Path::is_healthy) {
             Some(good) => self.switch_to_path(good),
             None if has_timed_out && !self.paths.is_empty() => {
                 self.switch_to_path((self.active + 1) % self.paths.len());
@@ -272,14 +272,14 @@ impl Association {
     fn switch_to_path(&mut self, path: usize) {
         if path != self.active {
             self.active = path;
-            self.outgoing.moved();
+            self.outgoing.handle_path_change();
         }
     }
 
     /// Returns to a lower-numbered path that has been good for a while, if nothing is in flight. Both ends thus converge on the
     /// same path, and acknowledgements are piggybacked again.
     fn fail_back(&mut self, now: Mono) {
-        let settled = self.paths.iter().take(self.active).position(|path| path.is_settled(now, &self.timers));
+        let settled = self.paths.iter().take(self.active).position(|path| path.is_stable(now, &self.timers));
         if let Some(path) = settled.filter(|_| self.outgoing.waiting() == 0) {
             self.switch_to_path(path);
         }
@@ -295,13 +295,13 @@ impl Association {
         if closed { Err(CloseCause::Closed) } else { Ok(()) }
     }
 
-    fn heard(&self) -> Mono {
-        self.paths.iter().map(|path| path.heard).max().unwrap_or(Mono::ZERO)
+    fn last_received(&self) -> Mono {
+        self.paths.iter().map(|path| path.last_received).max().unwrap_or(Mono::ZERO)
     }
 
     /// Returns the time at which the peer is declared dead unless a datagram arrives.
     pub fn dead_at(&self) -> Mono {
-        self.heard() + self.timers.deadtime
+        self.last_received() + self.timers.deadtime
     }
 
     /// Returns the send time of the last datagram that the peer is known to have received.
@@ -312,16 +312,16 @@ impl Association {
     /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) -> Result<(), CloseCause> {
         let (now, timers, peer) = (cx.now, self.timers, self.peer);
-        let silent = now.since(self.heard());
+        let silent = now.since(self.last_received());
         if now >= self.dead_at() {
-            return Err(CloseCause::Silent(silent));
+            return Err(CloseCause::TimedOut(silent));
         }
-        if silent >= timers.warntime && !self.late {
-            self.late = true;
-            shared.event(LinkEvent::Late { peer, silent });
+        if silent >= timers.warntime && !self.is_heartbeat_late {
+            self.is_heartbeat_late = true;
+            shared.event(LinkEvent::HeartbeatLate { peer, silent });
         }
         for (n, path) in self.paths.iter_mut().enumerate() {
-            if now >= path.silent_at(&timers) {
+            if now >= path.dead_at(&timers) {
                 path.mark_path_down(now);
                 shared.event(LinkEvent::Path { peer, path: n, works: false });
             }
@@ -339,14 +339,14 @@ impl Association {
         if now >= self.ack_at {
             (self.ack_now, self.ack_at) = (true, Mono::NEVER);
         }
-        self.past.take_if(|(_, until)| *until <= now);
+        self.previous_keys.take_if(|(_, until)| *until <= now);
         if now >= self.rekey_at() {
             let own = shared.hello();
             let context = self.rekey_context(shared);
             let (pending_handshake, message) =
-                shared.secret.begin(cx.entropy, context, own).ok_or(ProtocolViolation)?;
+                shared.secret.initiate(cx.entropy, context, own).ok_or(ProtocolViolation)?;
             self.pending_handshake = Some(pending_handshake);
-            self.outgoing.push(RecordKind::Begin, &message);
+            self.outgoing.push(RecordKind::Initiate, &message);
         }
         Ok(())
     }
@@ -362,10 +362,10 @@ impl Association {
     /// Returns the latest time at which [`Association::tick`] must be called.
     pub fn deadline(&self) -> Mono {
         let timers = &self.timers;
-        let late = if self.late { Mono::NEVER } else { self.heard() + timers.warntime };
-        let past = self.past.as_ref().map_or(Mono::NEVER, |(_, until)| *until);
+        let late = if self.is_heartbeat_late { Mono::NEVER } else { self.last_received() + timers.warntime };
+        let past = self.previous_keys.as_ref().map_or(Mono::NEVER, |(_, until)| *until);
         let own = [self.dead_at(), late, past, self.outgoing.deadline(), self.ack_at, self.rekey_at()];
-        let paths = self.paths.iter().map(|path| path.keepalive_at.min(path.silent_at(timers)));
+        let paths = self.paths.iter().map(|path| path.keepalive_at.min(path.dead_at(timers)));
         own.into_iter().chain(paths).min().unwrap_or(Mono::NEVER)
     }
 
@@ -389,9 +389,15 @@ impl Association {
             return None;
         };
         let segment = segment.map(|sequence| (sequence, scratch.segment.as_slice()));
-        let (stamp, echo, held_us) = self.paths.get_mut(path)?.leave(now, &self.timers);
-        let body =
-            DatagramBody { stamp, echo, held_us, close_notice: None, sack: self.incoming.sack(), segment };
+        let (stamp, echo, held_us) = self.paths.get_mut(path)?.stamp_outgoing(now, &self.timers);
+        let body = DatagramBody {
+            stamp,
+            echo,
+            echo_delay_us: held_us,
+            close_notice: None,
+            sack: self.incoming.sack(),
+            segment,
+        };
         // The acknowledgement counts only on its own path, because another path may be broken without this end knowing it yet.
         if body.write(&mut scratch.body) && path == self.ack_path {
             (self.unacknowledged, self.ack_now, self.ack_at) = (0, false, Mono::NEVER);
@@ -411,7 +417,7 @@ impl Association {
         let body = DatagramBody {
             stamp: now.as_nanos(),
             echo: 0,
-            held_us: 0,
+            echo_delay_us: 0,
             close_notice: Some(reason),
             sack,
             segment: None,
@@ -427,8 +433,8 @@ impl Association {
         self.paths =
             same.iter().map(|same| old.next().filter(|_| *same).unwrap_or_else(|| Path::new(now))).collect();
         if !same.get(self.active).copied().unwrap_or(false) {
-            self.active = self.paths.iter().position(Path::is_good).unwrap_or(0);
-            self.outgoing.moved();
+            self.active = self.paths.iter().position(Path::is_healthy).unwrap_or(0);
+            self.outgoing.handle_path_change();
         }
     }
 
@@ -440,7 +446,7 @@ impl Association {
     /// Returns the status of each path.
     pub fn paths(&self) -> Vec<PathStatus> {
         let status = |(n, path): (usize, &Path)| PathStatus {
-            works: path.works,
+            is_up: path.is_up,
             active: n == self.active,
             round_trip: path.round_trip(),
         };

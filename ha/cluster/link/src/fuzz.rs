@@ -35,7 +35,7 @@ impl World {
             Links::new(&mut Cx { now, entropy: &mut random }, config)
         });
         let mut world = World { now, random, links, recorded: Vec::new() };
-        world.carry();
+        world.deliver_datagrams();
         let up = world.links.iter_mut().all(|l| matches!(l.poll_event(), Some(LinkEvent::Up { .. })));
         assert!(up, "a lossless handshake must succeed");
         world.links.iter_mut().for_each(|l| while l.poll_event().is_some() {});
@@ -43,7 +43,7 @@ impl World {
     }
 
     /// Delivers each node's datagrams to the other.
-    fn carry(&mut self) {
+    fn deliver_datagrams(&mut self) {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         for n in (0..8).map(|n| n % 2) {
             while let Some(datagram) = self.links[n].poll_datagram(&mut cx) {
@@ -67,10 +67,10 @@ impl World {
     }
 
     /// Whether the two nodes can still exchange a message.
-    fn is_whole(&mut self) -> bool {
+    fn can_communicate(&mut self) -> bool {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         let sent = self.links[1].send(&mut cx, NodeId(1), b"still here");
-        self.carry();
+        self.deliver_datagrams();
         let message = LinkEvent::Message { peer: NodeId(2), bytes: b"still here".to_vec() };
         sent.is_ok() && std::iter::from_fn(|| self.links[0].poll_event()).any(|e| e == message)
     }
@@ -114,7 +114,7 @@ pub fn fuzz(input: &[u8]) {
         let datagram = match kind % 5 {
             0 => Some(bytes.to_vec()),
             1 => Some(world.links[1].with_auth_code(bytes)),
-            _ => world.links[1].sealed(bytes),
+            _ => world.links[1].seal_for_first_peer(bytes),
         };
         trusted |= kind % 5 != 0;
         let (replies, events) = world.hit(&datagram.unwrap_or_default());
@@ -123,7 +123,7 @@ pub fn fuzz(input: &[u8]) {
             "input without the key caused {replies} replies and {events:?}"
         );
     }
-    assert!(trusted || world.is_whole(), "a sender without the key broke the link");
+    assert!(trusted || world.can_communicate(), "a sender without the key broke the link");
 }
 
 #[cfg(test)]

@@ -15,16 +15,16 @@ pub(crate) struct Incoming {
     /// The sequence number of the next expected segment.
     next: u64,
     /// Segments that arrived out of order, indexed from `next`. The first slot is always empty.
-    ahead: VecDeque<Option<Vec<u8>>>,
+    out_of_order: VecDeque<Option<Vec<u8>>>,
     head: [u8; 4],
     head_len: usize,
     /// The partly received message: its kind, its total length, and the bytes so far.
-    piece: Option<(RecordKind, usize, Vec<u8>)>,
+    partial_message: Option<(RecordKind, usize, Vec<u8>)>,
 }
 
 impl Incoming {
     /// Accepts a segment. Returns whether it was the next expected one.
-    pub fn take(
+    pub fn accept_segment(
         &mut self,
         sequence: u64,
         bytes: &[u8],
@@ -36,30 +36,30 @@ impl Incoming {
         }
         if distance > 0 {
             let distance = distance as usize;
-            if self.ahead.len() <= distance {
-                self.ahead.resize(distance + 1, None);
+            if self.out_of_order.len() <= distance {
+                self.out_of_order.resize(distance + 1, None);
             }
-            self.ahead[distance].get_or_insert_with(|| bytes.to_vec());
+            self.out_of_order[distance].get_or_insert_with(|| bytes.to_vec());
             return Ok(false);
         }
-        self.feed(bytes, out)?;
+        self.reassemble(bytes, out)?;
         self.next += 1;
-        self.ahead.pop_front();
-        while let Some(segment) = self.ahead.front_mut().and_then(Option::take) {
-            self.feed(&segment, out)?;
+        self.out_of_order.pop_front();
+        while let Some(segment) = self.out_of_order.front_mut().and_then(Option::take) {
+            self.reassemble(&segment, out)?;
             self.next += 1;
-            self.ahead.pop_front();
+            self.out_of_order.pop_front();
         }
         Ok(true)
     }
 
-    fn feed(
+    fn reassemble(
         &mut self,
         mut bytes: &[u8],
         out: &mut impl FnMut(RecordKind, Vec<u8>),
     ) -> Result<(), ProtocolViolation> {
         loop {
-            if self.piece.is_none() {
+            if self.partial_message.is_none() {
                 let n = bytes.len().min(4 - self.head_len);
                 self.head[self.head_len..self.head_len + n].copy_from_slice(&bytes[..n]);
                 self.head_len += n;
@@ -71,7 +71,7 @@ impl Incoming {
                 let head = u32::from_le_bytes(self.head);
                 let kind = match head >> 24 {
                     0 => RecordKind::Message,
-                    1 => RecordKind::Begin,
+                    1 => RecordKind::Initiate,
                     2 => RecordKind::Accept,
                     _ => return Err(ProtocolViolation),
                 };
@@ -79,14 +79,14 @@ impl Incoming {
                 if len > MESSAGE_BYTES_MAX {
                     return Err(ProtocolViolation);
                 }
-                self.piece = Some((kind, len, Vec::with_capacity(len)));
+                self.partial_message = Some((kind, len, Vec::with_capacity(len)));
             }
-            let Some((kind, len, mut piece)) = self.piece.take() else { return Ok(()) };
+            let Some((kind, len, mut piece)) = self.partial_message.take() else { return Ok(()) };
             let (now, later) = bytes.split_at(bytes.len().min(len - piece.len()));
             piece.extend(now);
             bytes = later;
             if piece.len() < len {
-                self.piece = Some((kind, len, piece));
+                self.partial_message = Some((kind, len, piece));
                 return Ok(());
             }
             out(kind, piece);
@@ -98,14 +98,14 @@ impl Incoming {
 
     /// Whether any segment is missing before one that has arrived.
     pub fn has_gap(&self) -> bool {
-        !self.ahead.is_empty()
+        !self.out_of_order.is_empty()
     }
 
     /// Returns the acknowledgement for the segments received so far.
     pub fn sack(&self) -> SelectiveAck {
         let mut sack = SelectiveAck { next: self.next, ..SelectiveAck::default() };
-        for (n, _) in self.ahead.iter().enumerate().filter(|(_, s)| s.is_some()) {
-            sack.words[n / 64] |= 1 << (n % 64);
+        for (n, _) in self.out_of_order.iter().enumerate().filter(|(_, s)| s.is_some()) {
+            sack.bitmap[n / 64] |= 1 << (n % 64);
             sack.len = n / 64 + 1;
         }
         sack

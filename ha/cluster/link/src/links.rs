@@ -19,9 +19,9 @@ pub struct Links {
     shared: LinkShared,
     peers: Vec<Peer>,
     /// The round-robin position among the peers for sending.
-    turn: usize,
+    next_peer: usize,
     scratch: ScratchBuffers,
-    foreign: u64,
+    foreign_datagrams: u64,
 }
 
 impl Links {
@@ -30,8 +30,13 @@ impl Links {
         let secret = ClusterSecret::new(config.key, config.cluster);
         let index = cx.entropy.next_u64() as u32;
         let shared = LinkShared::new(config.me, config.incarnation, config.timers, secret, index);
-        let mut links =
-            Links { shared, peers: Vec::new(), turn: 0, scratch: ScratchBuffers::new(), foreign: 0 };
+        let mut links = Links {
+            shared,
+            peers: Vec::new(),
+            next_peer: 0,
+            scratch: ScratchBuffers::new(),
+            foreign_datagrams: 0,
+        };
         links.set_peers(cx, config.peers);
         links
     }
@@ -41,7 +46,7 @@ impl Links {
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, _from: SocketAddr, bytes: &[u8]) {
         self.expire(cx);
         match wire::parse(bytes) {
-            Some(Packet::Sealed { index, number, head, sealed }) => {
+            Some(Packet::Sealed { index, number, head, ciphertext: sealed }) => {
                 if let Some(peer) = self.peers.iter_mut().find(|peer| peer.owns(index)) {
                     peer.handle_encrypted_datagram(
                         cx,
@@ -53,17 +58,17 @@ impl Links {
                     peer.changed();
                 }
             }
-            Some(Packet::Plain { from, to, handshake_packet, covered, code }) => {
+            Some(Packet::Handshake { from, to, handshake_packet, covered, code }) => {
                 let peer = self.peers.iter_mut().find(|peer| peer.id == from && to == self.shared.me);
                 match peer {
                     Some(peer) if self.shared.secret.verify_auth_code(covered, &code) => {
                         peer.handle_handshake_datagram(cx, &mut self.shared, path, &handshake_packet);
                         peer.changed();
                     }
-                    _ => self.foreign += 1,
+                    _ => self.foreign_datagrams += 1,
                 }
             }
-            None => self.foreign += 1,
+            None => self.foreign_datagrams += 1,
         }
     }
 
@@ -121,8 +126,8 @@ impl Links {
             return Some(datagram);
         }
         for _ in 0..self.peers.len() {
-            self.turn = (self.turn + 1) % self.peers.len();
-            let peer = self.peers.get_mut(self.turn)?;
+            self.next_peer = (self.next_peer + 1) % self.peers.len();
+            let peer = self.peers.get_mut(self.next_peer)?;
             if let Some((path, bytes)) = peer.poll(cx.now, &mut self.scratch)
                 && let Some(&to) = peer.addresses.get(path)
             {
@@ -197,8 +202,8 @@ impl Links {
     }
 
     /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.
-    pub fn foreign(&self) -> u64 {
-        self.foreign
+    pub fn foreign_datagrams(&self) -> u64 {
+        self.foreign_datagrams
     }
 
     /// Counts the handshakes computed. Only a sender that has the key can cause one.
@@ -215,7 +220,7 @@ impl Links {
 
     /// For [`crate::fuzz`]: encrypts an arbitrary body for the first peer.
     #[cfg(feature = "fuzzing")]
-    pub(crate) fn sealed(&mut self, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn seal_for_first_peer(&mut self, body: &[u8]) -> Option<Vec<u8>> {
         self.peers.first_mut()?.association.as_mut()?.seal(body)
     }
 }

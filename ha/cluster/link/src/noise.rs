@@ -165,7 +165,7 @@ impl ClusterSecret {
     }
 
     /// Builds the first handshake message.
-    pub fn begin(
+    pub fn initiate(
         &self,
         entropy: &mut dyn Entropy,
         context: HandshakeContext,
@@ -174,7 +174,7 @@ impl ClusterSecret {
         let mut noise = self.build(entropy, context, true)?;
         let mut message = [0; NOISE_MESSAGE_BYTES];
         let n = noise.write_message(&own.bytes(), &mut message).ok()?;
-        (n == NOISE_MESSAGE_BYTES).then_some((PendingHandshake { noise, own: own.index }, message))
+        (n == NOISE_MESSAGE_BYTES).then_some((PendingHandshake { noise, local_index: own.index }, message))
     }
 
     /// Processes the first handshake message and builds the second.
@@ -192,7 +192,11 @@ impl ClusterSecret {
         let mut message = [0; NOISE_MESSAGE_BYTES];
         noise.write_message(&own.bytes(), &mut message).ok().filter(|n| *n == NOISE_MESSAGE_BYTES)?;
         let noise = noise.into_stateless_transport_mode().ok()?;
-        Some((SessionKeys { noise, own: own.index, peer_index: peer_hello.index }, peer_hello, message))
+        Some((
+            SessionKeys { noise, local_index: own.index, peer_index: peer_hello.index },
+            peer_hello,
+            message,
+        ))
     }
 }
 
@@ -200,7 +204,7 @@ impl ClusterSecret {
 pub(crate) struct PendingHandshake {
     noise: HandshakeState,
     /// The key index that this end offered.
-    pub own: u32,
+    pub local_index: u32,
 }
 
 impl std::fmt::Debug for PendingHandshake {
@@ -216,7 +220,7 @@ impl PendingHandshake {
         self.noise.read_message(second, &mut peer_hello).ok().filter(|n| *n == HELLO_BYTES)?;
         let peer_hello = Hello::parse(&peer_hello);
         let noise = self.noise.into_stateless_transport_mode().ok()?;
-        Some((SessionKeys { noise, own: self.own, peer_index: peer_hello.index }, peer_hello))
+        Some((SessionKeys { noise, local_index: self.local_index, peer_index: peer_hello.index }, peer_hello))
     }
 }
 
@@ -224,7 +228,7 @@ impl PendingHandshake {
 pub(crate) struct SessionKeys {
     noise: StatelessTransportState,
     /// The key index that the peer's datagrams carry.
-    pub own: u32,
+    pub local_index: u32,
     peer_index: u32,
 }
 

@@ -32,7 +32,7 @@ const RETAINED_BUFFER_BYTES: usize = 64 * 1024;
 pub(crate) enum RecordKind {
     Message = 0,
     /// The first message of a rekey handshake.
-    Begin = 1,
+    Initiate = 1,
     /// The second message of a rekey handshake.
     Accept = 2,
 }
@@ -63,7 +63,7 @@ pub(crate) struct Outgoing {
     /// The sequence number of `segments[0]`.
     first: u64,
     in_flight: usize,
-    lost: usize,
+    lost_segments: usize,
     order: u64,
     window: usize,
     /// The slow start threshold, above which the window grows slowly.
@@ -88,7 +88,7 @@ impl Outgoing {
             segments: VecDeque::new(),
             first: 0,
             in_flight: 0,
-            lost: 0,
+            lost_segments: 0,
             order: 0,
             window: INITIAL_WINDOW,
             threshold: WINDOW_MAX,
@@ -118,14 +118,15 @@ impl Outgoing {
         self.bytes.extend(bytes);
     }
 
-    fn cut_until(&self) -> u64 {
+    fn segmented_end(&self) -> u64 {
         self.segments.back().map_or(self.base, |s| s.start + s.len as u64)
     }
 
     /// Whether [`Outgoing::next`] has a segment to send.
     pub fn is_ready(&self) -> bool {
-        let uncut = self.base + self.bytes.len() as u64 > self.cut_until();
-        self.in_flight < self.window && (self.lost > 0 || (uncut && self.segments.len() < WINDOW_MAX))
+        let uncut = self.base + self.bytes.len() as u64 > self.segmented_end();
+        self.in_flight < self.window
+            && (self.lost_segments > 0 || (uncut && self.segments.len() < WINDOW_MAX))
     }
 
     /// Copies the next segment to send into `out`, and returns its sequence number.
@@ -133,14 +134,14 @@ impl Outgoing {
         if !self.is_ready() {
             return None;
         }
-        let index = if self.lost > 0 {
-            self.lost -= 1;
+        let index = if self.lost_segments > 0 {
+            self.lost_segments -= 1;
             self.retransmit_count += 1;
             let index = self.segments.iter().position(|s| s.state == SegmentState::Lost)?;
             self.repeated = self.first + self.segments.len() as u64;
             index
         } else {
-            let start = self.cut_until();
+            let start = self.segmented_end();
             let len = (self.base + self.bytes.len() as u64 - start).min(SEGMENT_BYTES_MAX as u64) as usize;
             self.segments.push_back(Segment { start, len, state: SegmentState::InFlight, order: 0 });
             self.segments.len() - 1
@@ -174,7 +175,7 @@ impl Outgoing {
             let Some(segment) = self.segments.pop_front() else { break };
             self.first += 1;
             bytes += segment.len;
-            newest = newest.max(self.arrived(segment.state, segment.order, &mut newly));
+            newest = newest.max(self.account_ack(segment.state, segment.order, &mut newly));
         }
         self.bytes.drain(..bytes.min(self.bytes.len()));
         self.base += bytes as u64;
@@ -182,11 +183,11 @@ impl Outgoing {
             self.bytes = VecDeque::new();
         }
         if sack.next == self.first {
-            for n in (0..64 * sack.len).filter(|n| sack.words[n / 64] >> (n % 64) & 1 == 1) {
+            for n in (0..64 * sack.len).filter(|n| sack.bitmap[n / 64] >> (n % 64) & 1 == 1) {
                 let Some(segment) = self.segments.get_mut(n) else { return false };
                 let (state, order) = (segment.state, segment.order);
                 segment.state = SegmentState::Acked;
-                newest = newest.max(self.arrived(state, order, &mut newly));
+                newest = newest.max(self.account_ack(state, order, &mut newly));
             }
         }
         if newly == 0 {
@@ -202,10 +203,10 @@ impl Outgoing {
     }
 
     /// Accounts for an acknowledged segment. Returns its transmission order, or 0 if it was already acknowledged.
-    fn arrived(&mut self, state: SegmentState, order: u64, newly: &mut usize) -> u64 {
+    fn account_ack(&mut self, state: SegmentState, order: u64, newly: &mut usize) -> u64 {
         match state {
             SegmentState::InFlight => self.in_flight -= 1,
-            SegmentState::Lost => self.lost -= 1,
+            SegmentState::Lost => self.lost_segments -= 1,
             SegmentState::Acked => return 0,
         }
         *newly += 1;
@@ -235,7 +236,7 @@ impl Outgoing {
             if segment.state == SegmentState::InFlight && segment.order + REORDER_THRESHOLD <= newest {
                 segment.state = SegmentState::Lost;
                 self.in_flight -= 1;
-                self.lost += 1;
+                self.lost_segments += 1;
                 is_window_reduced &= segment.order <= self.recovery;
             }
         }
@@ -257,23 +258,23 @@ impl Outgoing {
             return false;
         }
         self.threshold = (self.window / 2).max(WINDOW_MIN);
-        self.again(WINDOW_MIN);
+        self.retransmit_all(WINDOW_MIN);
         self.backoff = (self.backoff + 1).min(BACKOFF_MAX);
         true
     }
 
     /// Retransmits everything in flight, because the path has changed.
-    pub fn moved(&mut self) {
+    pub fn handle_path_change(&mut self) {
         self.threshold = WINDOW_MAX;
-        self.again(INITIAL_WINDOW);
+        self.retransmit_all(INITIAL_WINDOW);
         self.backoff = 0;
     }
 
-    fn again(&mut self, window: usize) {
+    fn retransmit_all(&mut self, window: usize) {
         for segment in self.segments.iter_mut().filter(|s| s.state == SegmentState::InFlight) {
             segment.state = SegmentState::Lost;
         }
-        self.lost += std::mem::take(&mut self.in_flight);
+        self.lost_segments += std::mem::take(&mut self.in_flight);
         (self.window, self.credit, self.recovery) = (window, 0, self.order);
         self.retransmit_at = Mono::NEVER;
     }

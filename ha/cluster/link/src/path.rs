@@ -28,7 +28,7 @@ pub(crate) fn path_timeout(timers: &Timers) -> Duration {
 #[derive(Debug)]
 pub(crate) struct Path {
     /// When the last datagram arrived on this path.
-    pub heard: Mono,
+    pub last_received: Mono,
     /// The newest timestamp received, or 0 if there is none. `stamp_received_at` is its arrival time.
     stamp: u64,
     stamp_received_at: Mono,
@@ -36,13 +36,13 @@ pub(crate) struct Path {
     echo: u64,
     /// The silence that the peer last reported for this path.
     reported_silence: Duration,
-    pub works: bool,
+    pub is_up: bool,
     /// When a segment timed out on this path. Cleared when a later timestamp is echoed.
     suspect: Option<Mono>,
     /// The first and last time that the host refused datagrams on this path since the peer was last heard.
     refused: Option<(Mono, Mono)>,
     /// The last time that the path was not good.
-    bad: Mono,
+    last_unhealthy: Mono,
     /// The smoothed round-trip time and its deviation (RFC 6298).
     rtt: Option<(Duration, Duration)>,
     /// When the next heartbeat is due. `is_heartbeat_due` says whether one must be sent now.
@@ -54,15 +54,15 @@ impl Path {
     /// Creates a path whose state is unknown.
     pub fn new(now: Mono) -> Self {
         Path {
-            heard: now,
+            last_received: now,
             stamp: 0,
             stamp_received_at: now,
             echo: 0,
             reported_silence: Duration::ZERO,
-            works: false,
+            is_up: false,
             suspect: None,
             refused: None,
-            bad: now,
+            last_unhealthy: now,
             rtt: None,
             keepalive_at: now,
             is_heartbeat_due: true,
@@ -70,23 +70,23 @@ impl Path {
     }
 
     /// Records a datagram that arrived on this path.
-    pub fn heard(&mut self, now: Mono, timers: &Timers, body: &DatagramBody<'_>) {
-        self.heard = now;
+    pub fn record_received(&mut self, now: Mono, timers: &Timers, body: &DatagramBody<'_>) {
+        self.last_received = now;
         if body.stamp > self.stamp {
             (self.stamp, self.stamp_received_at) = (body.stamp, now);
-            self.reported_silence = Duration::from_micros(u64::from(body.held_us));
+            self.reported_silence = Duration::from_micros(u64::from(body.echo_delay_us));
         }
         if body.echo > self.echo && body.echo <= now.as_nanos() {
             self.echo = body.echo;
-            let held = Duration::from_micros(u64::from(body.held_us));
+            let held = Duration::from_micros(u64::from(body.echo_delay_us));
             self.measure(now.since(Mono::from_nanos(body.echo)).saturating_sub(held));
             if self.suspect.is_some_and(|since| since.as_nanos() <= body.echo) {
                 self.suspect = None;
             }
         }
-        self.works = self.echo > 0 && self.reported_silence < path_timeout(timers);
-        if !self.is_good() {
-            self.bad = now;
+        self.is_up = self.echo > 0 && self.reported_silence < path_timeout(timers);
+        if !self.is_healthy() {
+            self.last_unhealthy = now;
         }
     }
 
@@ -117,18 +117,18 @@ impl Path {
     }
 
     /// Whether the path is fit to carry messages.
-    pub fn is_good(&self) -> bool {
-        self.works && self.suspect.is_none()
+    pub fn is_healthy(&self) -> bool {
+        self.is_up && self.suspect.is_none()
     }
 
     /// Whether the path has been good for `deadtime`.
-    pub fn is_settled(&self, now: Mono, timers: &Timers) -> bool {
-        self.is_good() && now.since(self.bad) >= timers.deadtime
+    pub fn is_stable(&self, now: Mono, timers: &Timers) -> bool {
+        self.is_healthy() && now.since(self.last_unhealthy) >= timers.deadtime
     }
 
     /// Records that a segment timed out on this path.
     pub fn suspect(&mut self, now: Mono) {
-        self.bad = now;
+        self.last_unhealthy = now;
         self.suspect.get_or_insert(now);
     }
 
@@ -152,17 +152,17 @@ impl Path {
 
     /// Marks the path as down after too long a silence.
     pub fn mark_path_down(&mut self, now: Mono) {
-        (self.works, self.bad) = (false, now);
+        (self.is_up, self.last_unhealthy) = (false, now);
     }
 
     /// Returns the time at which the path is abandoned unless a datagram arrives.
-    pub fn silent_at(&self, timers: &Timers) -> Mono {
-        if self.works { self.heard + path_timeout(timers) } else { Mono::NEVER }
+    pub fn dead_at(&self, timers: &Timers) -> Mono {
+        if self.is_up { self.last_received + path_timeout(timers) } else { Mono::NEVER }
     }
 
     /// Returns the timestamp, the echo and the echo's hold time for the next datagram on this path. That datagram counts as a
     /// heartbeat.
-    pub fn leave(&mut self, now: Mono, timers: &Timers) -> (u64, u64, u32) {
+    pub fn stamp_outgoing(&mut self, now: Mono, timers: &Timers) -> (u64, u64, u32) {
         self.is_heartbeat_due = false;
         self.keepalive_at = now + timers.keepalive;
         let held = now.since(self.stamp_received_at).as_micros();

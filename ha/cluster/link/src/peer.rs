@@ -28,7 +28,7 @@ use crate::wire::{CloseReason, DATAGRAM_BYTES_MAX, HandshakePacket};
 use crate::{Cx, LinkEvent, PeerStatus};
 
 /// The interval between calls backs off up to this many heartbeat intervals.
-const CALL_KEEPALIVES_MAX: u32 = 4;
+const CONNECT_BACKOFF_KEEPALIVES_MAX: u32 = 4;
 
 #[derive(Debug)]
 pub(crate) struct Peer {
@@ -48,7 +48,7 @@ pub(crate) struct Peer {
     next_connect_at: Mono,
     interval: Duration,
     /// The cached next deadline, and in `dead` the association's expiry, as of the last change.
-    due: Mono,
+    next_deadline: Mono,
     dead: Mono,
 }
 
@@ -66,10 +66,10 @@ impl Peer {
             last_connect_at: Mono::ZERO,
             next_connect_at: cx.now,
             interval: shared.timers.keepalive,
-            due: Mono::ZERO,
+            next_deadline: Mono::ZERO,
             dead: Mono::NEVER,
         };
-        peer.call(cx.now, shared);
+        peer.send_connect(cx.now, shared);
         peer.changed();
         peer
     }
@@ -79,12 +79,12 @@ impl Peer {
     }
 
     /// Requests an association on every path, if a call is due.
-    fn call(&mut self, now: Mono, shared: &mut LinkShared) {
+    fn send_connect(&mut self, now: Mono, shared: &mut LinkShared) {
         if now < self.next_connect_at {
             return;
         }
         let handshake_packet = if self.is_local_initiator(shared) {
-            HandshakePacket::Call { nonce: self.challenge }
+            HandshakePacket::Connect { nonce: self.challenge }
         } else {
             HandshakePacket::Knock
         };
@@ -97,7 +97,7 @@ impl Peer {
 
     fn wait(&mut self, now: Mono, shared: &LinkShared) {
         self.next_connect_at = now + self.interval;
-        self.interval = (self.interval * 2).min(shared.timers.keepalive * CALL_KEEPALIVES_MAX);
+        self.interval = (self.interval * 2).min(shared.timers.keepalive * CONNECT_BACKOFF_KEEPALIVES_MAX);
     }
 
     /// Handles a handshake datagram whose authentication code has been verified.
@@ -113,9 +113,9 @@ impl Peer {
             (HandshakePacket::Knock, true) => {
                 self.next_connect_at =
                     self.next_connect_at.min(self.last_connect_at + shared.timers.keepalive);
-                self.call(cx.now, shared);
+                self.send_connect(cx.now, shared);
             }
-            (HandshakePacket::Call { nonce }, false) => {
+            (HandshakePacket::Connect { nonce }, false) => {
                 let held = self.candidate.as_ref().or(self.association.as_ref()).map_or(0, |a| a.id);
                 let ready =
                     HandshakePacket::Ready { nonce: *nonce, token: self.challenge, association: held };
@@ -131,18 +131,18 @@ impl Peer {
                 shared.handshakes += 1;
                 let context =
                     HandshakeContext { from: shared.me, to: self.id, association: *token, generation: 0 };
-                if let Some((pending_handshake, noise)) = shared.secret.begin(cx.entropy, context, own) {
+                if let Some((pending_handshake, noise)) = shared.secret.initiate(cx.entropy, context, own) {
                     self.pending_handshake = Some((pending_handshake, *token));
                     shared.send_handshake(
                         self.id,
                         path,
                         to,
-                        &HandshakePacket::Begin { token: *token, noise },
+                        &HandshakePacket::Initiate { token: *token, noise },
                     );
                     self.wait(cx.now, shared);
                 }
             }
-            (HandshakePacket::Begin { token, noise }, false) if *token == self.challenge => {
+            (HandshakePacket::Initiate { token, noise }, false) if *token == self.challenge => {
                 let own = shared.hello();
                 shared.handshakes += 1;
                 let context =
@@ -152,7 +152,8 @@ impl Peer {
                 self.challenge = cx.entropy.next_u64();
                 if self.is_current(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
-                    let peer_hello = Hello { timers: peer_hello.timers.slower(shared.timers), ..peer_hello };
+                    let peer_hello =
+                        Hello { timers: peer_hello.timers.max_per_timer(shared.timers), ..peer_hello };
                     let new = Association::new(cx.now, *token, self.id, keys, peer_hello, path, paths);
                     self.candidate = Some(Box::new(new));
                     shared.send_handshake(
@@ -172,7 +173,8 @@ impl Peer {
                 let Some((keys, peer_hello)) = pending_handshake.finish(noise) else { return };
                 if self.is_current(shared, (path, to), peer_hello.incarnation) {
                     let paths = self.addresses.len();
-                    let peer_hello = Hello { timers: peer_hello.timers.slower(shared.timers), ..peer_hello };
+                    let peer_hello =
+                        Hello { timers: peer_hello.timers.max_per_timer(shared.timers), ..peer_hello };
                     let new = Association::new(cx.now, *token, self.id, keys, peer_hello, path, paths);
                     self.establish(shared, Box::new(new.into_initiator()));
                 }
@@ -260,7 +262,7 @@ impl Peer {
 
     fn close_association(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared, cause: CloseCause) {
         let (why, close_notice) = match cause {
-            CloseCause::Silent(silent) => {
+            CloseCause::TimedOut(silent) => {
                 (format!("no heartbeat for {} ms", silent.as_millis()), Some(CloseReason::TimedOut))
             }
             CloseCause::Closed => {
@@ -288,7 +290,7 @@ impl Peer {
         }
         self.interval = shared.timers.keepalive;
         self.next_connect_at = self.last_connect_at + self.interval;
-        self.call(cx.now, shared);
+        self.send_connect(cx.now, shared);
     }
 
     /// Tells the peer that its association and any candidate have ended.
@@ -311,7 +313,7 @@ impl Peer {
         let both = [&self.association, &self.candidate].into_iter().flatten();
         self.dead = both.map(|a| a.dead_at()).min().unwrap_or(Mono::NEVER);
         let association = self.association.as_ref().map_or(Mono::NEVER, |a| a.deadline());
-        self.due = association.min(self.dead).min(self.next_connect_at);
+        self.next_deadline = association.min(self.dead).min(self.next_connect_at);
     }
 
     pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) {
@@ -321,12 +323,12 @@ impl Peer {
         {
             self.close_association(cx, shared, cause);
         }
-        self.call(cx.now, shared);
+        self.send_connect(cx.now, shared);
     }
 
     /// Returns the latest time at which [`Peer::tick`] must be called.
     pub fn deadline(&self) -> Mono {
-        self.due
+        self.next_deadline
     }
 
     pub fn poll(&mut self, now: Mono, scratch: &mut ScratchBuffers) -> Option<(usize, Vec<u8>)> {

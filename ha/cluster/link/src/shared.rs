@@ -22,7 +22,7 @@ const EVENT_BYTES_MAX: usize = 16 * MESSAGE_BYTES_MAX;
 struct CloseNotification {
     peer: NodeId,
     datagrams: Vec<Datagram>,
-    again: Mono,
+    resend_at: Mono,
     until: Mono,
 }
 
@@ -85,7 +85,7 @@ impl LinkShared {
         to: SocketAddr,
         handshake_packet: &HandshakePacket,
     ) {
-        let mut bytes = wire::plain(self.me, peer, handshake_packet);
+        let mut bytes = wire::encode_handshake(self.me, peer, handshake_packet);
         let code = self.secret.code(&bytes);
         bytes.extend(code);
         self.queue(Datagram { path, to, bytes });
@@ -113,14 +113,14 @@ impl LinkShared {
         }
         self.close_notifications.retain(|p| p.peer != peer);
         let (again, until) = (now + self.timers.keepalive, now + self.timers.deadtime);
-        self.close_notifications.push(CloseNotification { peer, datagrams, again, until });
+        self.close_notifications.push(CloseNotification { peer, datagrams, resend_at: again, until });
     }
 
     pub fn tick(&mut self, now: Mono) {
         let mut close_notifications = std::mem::take(&mut self.close_notifications);
         close_notifications.retain(|p| now < p.until);
-        for notification in close_notifications.iter_mut().filter(|p| p.again <= now) {
-            notification.again = now + self.timers.keepalive;
+        for notification in close_notifications.iter_mut().filter(|p| p.resend_at <= now) {
+            notification.resend_at = now + self.timers.keepalive;
             for datagram in &notification.datagrams {
                 self.queue(datagram.clone());
             }
@@ -129,7 +129,7 @@ impl LinkShared {
     }
 
     pub fn deadline(&self) -> Mono {
-        self.close_notifications.iter().map(|p| p.again.min(p.until)).min().unwrap_or(Mono::NEVER)
+        self.close_notifications.iter().map(|p| p.resend_at.min(p.until)).min().unwrap_or(Mono::NEVER)
     }
 
     pub fn event(&mut self, event: LinkEvent) {

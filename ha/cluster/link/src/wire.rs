@@ -45,9 +45,9 @@ const _: () = assert!(BODY_MIN + 8 * ACK_WORDS_MAX + 8 <= BODY_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX >= 1024);
 
 const KNOCK: u8 = 0x51;
-const CALL: u8 = 0x52;
+const CONNECT: u8 = 0x52;
 const READY: u8 = 0x53;
-const BEGIN: u8 = 0x54;
+const INITIATE: u8 = 0x54;
 const ACCEPT: u8 = 0x55;
 const SEALED: u8 = 0x56;
 const OUTDATED: u8 = 0x57;
@@ -83,9 +83,9 @@ impl<'a> FieldReader<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HandshakePacket {
     Knock,
-    Call { nonce: u64 },
+    Connect { nonce: u64 },
     Ready { nonce: u64, token: u64, association: u64 },
-    Begin { token: u64, noise: [u8; NOISE_MESSAGE_BYTES] },
+    Initiate { token: u64, noise: [u8; NOISE_MESSAGE_BYTES] },
     Accept { token: u64, noise: [u8; NOISE_MESSAGE_BYTES] },
     Outdated { latest: u64 },
 }
@@ -93,7 +93,7 @@ pub(crate) enum HandshakePacket {
 /// The parts of a datagram that can be read without a key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Packet<'a> {
-    Plain {
+    Handshake {
         from: NodeId,
         to: NodeId,
         handshake_packet: HandshakePacket,
@@ -104,7 +104,7 @@ pub(crate) enum Packet<'a> {
         index: u32,
         number: u64,
         head: &'a [u8],
-        sealed: &'a [u8],
+        ciphertext: &'a [u8],
     },
 }
 
@@ -125,26 +125,26 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
     let (from, to) = (NodeId(r.u32()?), NodeId(r.u32()?));
     let handshake_packet = match kind {
         KNOCK => HandshakePacket::Knock,
-        CALL => HandshakePacket::Call { nonce: r.u64()? },
+        CONNECT => HandshakePacket::Connect { nonce: r.u64()? },
         READY => HandshakePacket::Ready { nonce: r.u64()?, token: r.u64()?, association: r.u64()? },
-        BEGIN => HandshakePacket::Begin { token: r.u64()?, noise: r.take()? },
+        INITIATE => HandshakePacket::Initiate { token: r.u64()?, noise: r.take()? },
         ACCEPT => HandshakePacket::Accept { token: r.u64()?, noise: r.take()? },
         OUTDATED => HandshakePacket::Outdated { latest: r.u64()? },
         _ => return None,
     };
     let code = r.take()?;
     r.0.is_empty().then_some(())?;
-    Some(Packet::Plain { from, to, handshake_packet, covered: &bytes[..bytes.len() - TAG_BYTES], code })
+    Some(Packet::Handshake { from, to, handshake_packet, covered: &bytes[..bytes.len() - TAG_BYTES], code })
 }
 
 /// Encodes a handshake datagram without its authentication code, which the caller appends.
-pub(crate) fn plain(from: NodeId, to: NodeId, handshake_packet: &HandshakePacket) -> Vec<u8> {
+pub(crate) fn encode_handshake(from: NodeId, to: NodeId, handshake_packet: &HandshakePacket) -> Vec<u8> {
     let mut b = Vec::with_capacity(9 + 8 + NOISE_MESSAGE_BYTES + TAG_BYTES);
     let kind = match handshake_packet {
         HandshakePacket::Knock => KNOCK,
-        HandshakePacket::Call { .. } => CALL,
+        HandshakePacket::Connect { .. } => CONNECT,
         HandshakePacket::Ready { .. } => READY,
-        HandshakePacket::Begin { .. } => BEGIN,
+        HandshakePacket::Initiate { .. } => INITIATE,
         HandshakePacket::Accept { .. } => ACCEPT,
         HandshakePacket::Outdated { .. } => OUTDATED,
     };
@@ -153,13 +153,13 @@ pub(crate) fn plain(from: NodeId, to: NodeId, handshake_packet: &HandshakePacket
     b.extend(to.0.to_le_bytes());
     match handshake_packet {
         HandshakePacket::Knock => {}
-        HandshakePacket::Call { nonce: number } | HandshakePacket::Outdated { latest: number } => {
+        HandshakePacket::Connect { nonce: number } | HandshakePacket::Outdated { latest: number } => {
             b.extend(number.to_le_bytes());
         }
         HandshakePacket::Ready { nonce, token, association } => {
             [nonce, token, association].into_iter().for_each(|n| b.extend(n.to_le_bytes()));
         }
-        HandshakePacket::Begin { token, noise } | HandshakePacket::Accept { token, noise } => {
+        HandshakePacket::Initiate { token, noise } | HandshakePacket::Accept { token, noise } => {
             b.extend(token.to_le_bytes());
             b.extend(noise);
         }
@@ -195,7 +195,7 @@ pub(crate) struct SelectiveAck {
     /// All segments before this one have arrived.
     pub next: u64,
     /// A bitmap in which bit n means that segment `next + n` has arrived.
-    pub words: [u64; ACK_WORDS_MAX],
+    pub bitmap: [u64; ACK_WORDS_MAX],
     /// The number of words in use.
     pub len: usize,
 }
@@ -205,7 +205,7 @@ pub(crate) struct SelectiveAck {
 pub(crate) struct DatagramBody<'a> {
     pub stamp: u64,
     pub echo: u64,
-    pub held_us: u32,
+    pub echo_delay_us: u32,
     pub close_notice: Option<CloseReason>,
     pub sack: SelectiveAck,
     pub segment: Option<(u64, &'a [u8])>,
@@ -228,8 +228,8 @@ impl<'a> DatagramBody<'a> {
             }),
         };
         let len = usize::from(flags & ACK_WORDS_MASK);
-        let mut sack = SelectiveAck { next, words: [0; ACK_WORDS_MAX], len };
-        for word in sack.words.get_mut(..len)? {
+        let mut sack = SelectiveAck { next, bitmap: [0; ACK_WORDS_MAX], len };
+        for word in sack.bitmap.get_mut(..len)? {
             *word = r.u64()?;
         }
         let segment = match flags & SEGMENT {
@@ -240,7 +240,7 @@ impl<'a> DatagramBody<'a> {
         if flags & SEGMENT != 0 && segment.is_none() {
             return None;
         }
-        Some(DatagramBody { stamp, echo, held_us, close_notice, sack, segment })
+        Some(DatagramBody { stamp, echo, echo_delay_us: held_us, close_notice, sack, segment })
     }
 
     /// Writes the body to `out`. Returns whether all acknowledgement words fitted alongside the segment.
@@ -251,13 +251,13 @@ impl<'a> DatagramBody<'a> {
         out.clear();
         out.extend(self.stamp.to_le_bytes());
         out.extend(self.echo.to_le_bytes());
-        out.extend(self.held_us.to_le_bytes());
+        out.extend(self.echo_delay_us.to_le_bytes());
         out.extend(self.sack.next.to_le_bytes());
         out.push(
             words as u8 | flag(self.close_notice.is_some(), BYE) | flag(self.segment.is_some(), SEGMENT),
         );
         out.extend(self.close_notice.map(|reason| reason as u8));
-        self.sack.words[..words].iter().for_each(|word| out.extend(word.to_le_bytes()));
+        self.sack.bitmap[..words].iter().for_each(|word| out.extend(word.to_le_bytes()));
         if let Some((sequence, bytes)) = self.segment {
             out.extend(sequence.to_le_bytes());
             out.extend(bytes);

@@ -27,7 +27,7 @@ const MASTER_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 enum EngineState {
     /// The engine has not been started.
     #[default]
-    Never,
+    NotStarted,
     Running(Arc<Engine>),
     /// The node was told to leave. Only `cluster.join` brings it back.
     Left,
@@ -41,7 +41,7 @@ pub enum MembershipStatus {
     /// The node's partition has no quorum. The explanation starts with "no quorum".
     NoQuorum(String),
     /// The cluster has quorum, but has not admitted the node yet, because a fencing or its own unfencing is pending.
-    Waits,
+    AwaitingAdmission,
     /// The node is a member of a quorate view.
     In,
 }
@@ -80,9 +80,9 @@ pub struct ClusterMember(Mutex<EngineState>);
 /// Returns a watcher that forwards eviction, unfencing and leave events to `membership`.
 fn watcher(membership: Arc<Membership>) -> EventWatcher {
     Box::new(move |node: &mut Node, _: &mut Cx<'_>, event: &NodeEvent| match event {
-        NodeEvent::Evicted { why: reason } => membership.end(node.life(), reason),
+        NodeEvent::Evicted { reason } => membership.end_incarnation(node.incarnation(), reason),
         NodeEvent::Unfenced { node: unfenced, .. } if *unfenced == node.me() => {
-            membership.begin(&node.life());
+            membership.begin_incarnation(&node.incarnation());
         }
         NodeEvent::Left => membership.leave(),
         _ => {}
@@ -108,7 +108,7 @@ impl ClusterMember {
     pub fn start(&self, host: &impl MemberHost) -> Result<(), SetupError> {
         let mut state = self.state();
         let idle = match &*state {
-            EngineState::Never => true,
+            EngineState::NotStarted => true,
             EngineState::Running(engine) => !engine.is_running(),
             EngineState::Left => false,
         };
@@ -116,8 +116,8 @@ impl ClusterMember {
             let membership = host.membership();
             let engine = Engine::start(host.root(), host.daemon_services(watcher(Arc::clone(&membership))))?;
             // Set the incarnation before any session logs in, because the first sessions may lead to the quorum disk.
-            match engine.life() {
-                Some(incarnation) => membership.begin(&incarnation),
+            match engine.incarnation() {
+                Some(incarnation) => membership.begin_incarnation(&incarnation),
                 None => tracing::error!(
                     "this node has not been identified yet, so sessions that are created now cannot be fenced"
                 ),
@@ -138,7 +138,7 @@ impl ClusterMember {
             let (cluster, fencing) = (report.cluster(node), report.fencing(cx, node));
             let mut lines = Vec::new();
             if !cluster.quorum.quorate {
-                let reason = &cluster.quorum.why;
+                let reason = &cluster.quorum.reason;
                 lines.push(format!("this node has no quorum: {reason}; start or reconnect the other nodes (`plinth cluster status`)"));
             }
             lines.extend(fencing.victims.iter().map(|victim| {
@@ -158,7 +158,7 @@ impl ClusterMember {
             lines
         };
         // `problems` reports an unresponsive cluster thread.
-        self.engine().ok().and_then(|engine| engine.ask(OUTAGES_TIMEOUT, outages).ok()).unwrap_or_default()
+        self.engine().ok().and_then(|engine| engine.call(OUTAGES_TIMEOUT, outages).ok()).unwrap_or_default()
     }
 
     /// Tells the cluster that a target rejects this node, which means that it was fenced.
@@ -179,7 +179,7 @@ impl ClusterMember {
     pub fn engine(&self) -> Result<Arc<Engine>, Failure> {
         match &*self.state() {
             EngineState::Running(engine) => Ok(Arc::clone(engine)),
-            EngineState::Never | EngineState::Left => {
+            EngineState::NotStarted | EngineState::Left => {
                 Err(Failure::new(NOT_JOINED, "this node is not in a cluster; run `cman_tool join` to join"))
             }
         }
@@ -199,12 +199,12 @@ impl ClusterMember {
                 failure.message
             )),
             Ok(cluster) if !cluster.quorum.quorate => {
-                MembershipStatus::NoQuorum(format!("no quorum: {}", cluster.quorum.why))
+                MembershipStatus::NoQuorum(format!("no quorum: {}", cluster.quorum.reason))
             }
             Ok(cluster) if cluster.nodes.iter().any(|node| node.id == cluster.me && node.usable) => {
                 MembershipStatus::In
             }
-            Ok(_) => MembershipStatus::Waits,
+            Ok(_) => MembershipStatus::AwaitingAdmission,
         }
     }
 
@@ -223,7 +223,7 @@ impl ClusterMember {
         if self.is_running() {
             return Err(Failure::new(JOINED, "this node is already in its cluster"));
         }
-        *self.state() = EngineState::Never;
+        *self.state() = EngineState::NotStarted;
         self.start(host).map_err(|error| Failure::new(REFUSED, error))
     }
 
@@ -275,7 +275,7 @@ impl ClusterMember {
         &self,
         f: impl FnOnce(&mut Node, &StatusReporter, &mut Cx<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        Ok(self.engine()?.ask(REQUEST_TIMEOUT, f)?)
+        Ok(self.engine()?.call(REQUEST_TIMEOUT, f)?)
     }
 
     /// A snapshot for the metrics, or `None` if this node is not in a cluster.

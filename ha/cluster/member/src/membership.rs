@@ -115,12 +115,12 @@ impl Membership {
     }
 
     /// Registers `listener`, which is called whenever the node joins or starts to join its cluster. It must not block.
-    pub fn follow(&self, listener: impl Fn() + Send + 'static) {
+    pub fn subscribe(&self, listener: impl Fn() + Send + 'static) {
         lock(&self.join_listeners).push(Box::new(listener));
     }
 
     /// Records that the node has joined its cluster or, with epoch 0, is joining it.
-    pub fn begin(&self, incarnation: &NodeIncarnation) {
+    pub fn begin_incarnation(&self, incarnation: &NodeIncarnation) {
         self.set_current(incarnation);
         lock(&self.join_listeners).iter().for_each(|listener| listener());
     }
@@ -152,7 +152,7 @@ impl Membership {
 
     /// Ends the current incarnation, because the other nodes continued without this one. `incarnation` is the node's own current
     /// identity.
-    pub fn end(&self, incarnation: NodeIncarnation, reason: &str) {
+    pub fn end_incarnation(&self, incarnation: NodeIncarnation, reason: &str) {
         let mut state = self.state();
         let is_new_eviction =
             state.current.is_some() || state.evicted.as_ref().is_none_or(|f| f.has_rejoined);
@@ -271,29 +271,29 @@ mod tests {
     fn sessions_carry_the_current_incarnation_and_none_after_eviction() {
         let membership = Membership::default();
         assert_eq!(names(&membership), None, "not in a cluster");
-        membership.begin(&incarnation("c/1/3/0"));
+        membership.begin_incarnation(&incarnation("c/1/3/0"));
         assert_eq!((names(&membership), membership.state().log_in), (Some("c/1/3/0".into()), None));
-        membership.begin(&incarnation("c/1/3/7"));
-        membership.begin(&incarnation("c/1/3/0"));
+        membership.begin_incarnation(&incarnation("c/1/3/7"));
+        membership.begin_incarnation(&incarnation("c/1/3/0"));
         assert_eq!(names(&membership), Some("c/1/3/7".into()));
         assert_eq!(membership.next_action(), Some(EvictionAction::LogIn { all: false }));
 
-        membership.end(incarnation("c/1/3/0"), "the others continued");
+        membership.end_incarnation(incarnation("c/1/3/0"), "the others continued");
         let error = membership.for_session().unwrap_err().message;
         assert!(error.contains("was evicted") && error.contains("the others continued"), "{error}");
         assert_eq!(
             membership.next_action(),
             Some(EvictionAction::Release(incarnation("c/1/3/7"), Duration::ZERO))
         );
-        membership.begin(&incarnation("c/1/3/7"));
+        membership.begin_incarnation(&incarnation("c/1/3/7"));
         assert!(membership.for_session().is_err(), "an ended incarnation must not be reused");
-        membership.end(incarnation("c/1/3/0"), "evicted again before rejoining");
+        membership.end_incarnation(incarnation("c/1/3/0"), "evicted again before rejoining");
         assert_eq!(
             membership.next_action(),
             Some(EvictionAction::Release(incarnation("c/1/3/7"), Duration::ZERO))
         );
         assert_eq!(membership.evicted().unwrap().reason, "the others continued");
-        membership.begin(&incarnation("c/1/3/9"));
+        membership.begin_incarnation(&incarnation("c/1/3/9"));
         assert_eq!(names(&membership), Some("c/1/3/9".into()));
         assert_eq!(membership.next_action(), Some(EvictionAction::LogIn { all: true }));
         assert!(membership.evicted().unwrap().has_rejoined);
@@ -303,15 +303,15 @@ mod tests {
     fn only_refusal_of_current_incarnation_evicts_and_repeats_back_off() {
         let membership = Membership::default();
         assert!(!membership.refused(&incarnation("c/1/3/0")));
-        membership.begin(&incarnation("c/1/3/7"));
+        membership.begin_incarnation(&incarnation("c/1/3/7"));
         assert!(!membership.refused(&incarnation("c/1/2/5")), "an earlier incarnation");
         let mut delays = Vec::new();
         for epoch in [7, 9, 11, 13] {
             let current = incarnation(&format!("c/1/3/{epoch}"));
-            membership.begin(&current);
+            membership.begin_incarnation(&current);
             assert!(membership.refused(&current));
             assert_eq!(membership.next_action(), Some(EvictionAction::ReportRefusal));
-            membership.end(incarnation("c/1/3/0"), "the storage refuses this node");
+            membership.end_incarnation(incarnation("c/1/3/0"), "the storage refuses this node");
             assert!(!membership.refused(&current), "the refusal has already been handled");
             let Some(EvictionAction::Release(_, delay)) = membership.next_action() else {
                 panic!("expected a release")
@@ -320,9 +320,9 @@ mod tests {
         }
         assert_eq!(delays, [0, 1, 2, 4]);
         let current = incarnation("c/1/3/15");
-        membership.begin(&current);
+        membership.begin_incarnation(&current);
         assert!(membership.refused(&current));
-        membership.end(incarnation("c/1/3/0"), "the others continued");
+        membership.end_incarnation(incarnation("c/1/3/0"), "the others continued");
         assert!(
             matches!(membership.next_action(), Some(EvictionAction::Release(..))),
             "an eviction supersedes the refusal report"

@@ -17,7 +17,7 @@ pub struct ClusterMetrics {
     counts: NodeCounters,
     victims: usize,
     waiting: usize,
-    foreign: u64,
+    foreign_datagrams: u64,
     handshakes: u64,
     /// For each peer: its name, whether the link is up, the queued bytes, and the number of retransmitted datagrams.
     links: Vec<(String, bool, usize, u64)>,
@@ -36,7 +36,7 @@ impl ClusterMetrics {
             counts: node.counts(),
             victims: node.victims(cx).len(),
             waiting: node.waiting(),
-            foreign: node.foreign(),
+            foreign_datagrams: node.foreign_datagrams(),
             handshakes: node.handshakes(),
         }
     }
@@ -81,7 +81,7 @@ fn metric(name: &'static str, help: &'static str, rows: Vec<(Labels, f64)>) -> M
     Metric { name, help, unit: None, rows }
 }
 
-fn one(name: &'static str, help: &'static str, value: f64) -> Metric {
+fn scalar_metric(name: &'static str, help: &'static str, value: f64) -> Metric {
     metric(name, help, vec![(Vec::new(), value)])
 }
 
@@ -108,21 +108,25 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
     let failover = snapshot.counts.failover.map(|time| (Vec::new(), time.as_secs_f64()));
     let seconds = |metric| Metric { unit: Some(Unit::Seconds), ..metric };
     vec![
-        one("cluster_quorate", "Whether this node's partition has quorum", flag(quorum.quorate)),
+        scalar_metric("cluster_quorate", "Whether this node's partition has quorum", flag(quorum.quorate)),
         metric(
             "cluster_votes",
             "Votes: expected, present, needed for quorum, and those of the quorum device",
             votes,
         ),
-        one("cluster_members", "Number of cluster members", members as f64),
-        one("cluster_epoch", "Epoch of the current view", cluster.generation as f64),
-        one("cluster_config_version", "Active config_version on this node", cluster.config_version as f64),
+        scalar_metric("cluster_members", "Number of cluster members", members as f64),
+        scalar_metric("cluster_epoch", "Epoch of the current view", cluster.generation as f64),
+        scalar_metric(
+            "cluster_config_version",
+            "Active config_version on this node",
+            cluster.config_version as f64,
+        ),
         seconds(metric(
             "cluster_last_failover",
             "Time from the last heartbeat of the most recently failed node to the first view without it",
             failover.into_iter().collect(),
         )),
-        seconds(one(
+        seconds(scalar_metric(
             "cluster_failover_budget",
             "Upper bound on the time to detect a failed node and agree on a view without it",
             budget_ms as f64 / 1e3,
@@ -135,7 +139,7 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
         metric(
             "cluster_path_up",
             "Whether datagrams reach the peer's address and return",
-            paths().map(|(n, p)| (labels(n, p), flag(p.works))).collect(),
+            paths().map(|(n, p)| (labels(n, p), flag(p.is_up))).collect(),
         ),
         seconds(metric(
             "cluster_path_round_trip",
@@ -150,12 +154,16 @@ fn gauges(snapshot: &ClusterMetrics) -> Vec<Metric> {
                 snapshot.links.iter().map(|(name, _, bytes, _)| (node(name), *bytes as f64)).collect(),
             )
         },
-        one(
+        scalar_metric(
             "cluster_messages_waiting",
             "Messages from this node that have not been delivered yet",
             snapshot.waiting as f64,
         ),
-        one("cluster_fence_victims", "Nodes that are waiting to be fenced", snapshot.victims as f64),
+        scalar_metric(
+            "cluster_fence_victims",
+            "Nodes that are waiting to be fenced",
+            snapshot.victims as f64,
+        ),
     ]
 }
 
@@ -173,7 +181,7 @@ fn counters(snapshot: &ClusterMetrics) -> Vec<Counter> {
         (
             "cluster_foreign_datagrams",
             "Datagrams received from senders that are not nodes of this cluster",
-            one(snapshot.foreign),
+            one(snapshot.foreign_datagrams),
         ),
         (
             "cluster_handshakes",

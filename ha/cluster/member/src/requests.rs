@@ -52,7 +52,7 @@ impl ClusterMember {
             ConfigureCluster::NAME => request.serve::<ConfigureCluster>(|ConfigureRequest { text }, _| {
                 let remark = host.check_services(&text)?;
                 let mut reply = self.configure(|_| Ok(text))?;
-                reply.later.extend(remark);
+                reply.deferred.extend(remark);
                 Ok(reply)
             }),
             SetNodeVotes::NAME => {
@@ -66,7 +66,9 @@ impl ClusterMember {
                 request.serve::<GetFenceLog>(|(), _| self.query(|_, report, _| report.fence_log()))
             }
             RunFenceDrill::NAME => request.serve::<RunFenceDrill>(|(), request| {
-                self.engine()?.drill(DRILL_TIMEOUT, |progress| request.tell(progress))?.map_err(refused)
+                self.engine()?
+                    .drill(DRILL_TIMEOUT, |progress| request.report_progress(progress))?
+                    .map_err(refused)
             }),
             _ => Err(request.unknown()),
         }
@@ -108,6 +110,6 @@ fn refused(error: impl Display) -> Failure {
 }
 
 fn find_node(node: &Node, name: &str) -> Result<NodeId, Failure> {
-    let id = node.conf().node_named(name).map(|n| n.id);
+    let id = node.conf().node_by_name(name).map(|n| n.id);
     id.ok_or_else(|| Failure::new(UNKNOWN_NODE, format!("cluster.conf has no node {name}")))
 }

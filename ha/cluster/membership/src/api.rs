@@ -21,13 +21,13 @@ pub const GROUP_BYTES_MAX: usize = 128;
 /// change.
 pub trait QuorumJudge {
     /// Returns this node's encoded quorum state, which initially comes from stable storage.
-    fn knowledge(&self) -> Vec<u8>;
+    fn encoded_state(&self) -> Vec<u8>;
 
     /// Decides on the proposer whether a view would be quorate.
-    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict;
+    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict;
 
     /// Adopts `knowledge`, because the view may be installed. It is persisted before any node acts on it.
-    fn learn(&mut self, knowledge: &[u8]);
+    fn adopt_state(&mut self, knowledge: &[u8]);
 
     /// Reports that the view has been installed.
     fn installed(&mut self, view: &View);
@@ -45,7 +45,8 @@ pub struct QuorumVerdict {
     /// Whether the view has quorum.
     pub quorate: bool,
     /// The quorum state that all members of the view adopt.
-    pub knowledge: Vec<u8>,
+    #[serde(rename = "knowledge")]
+    pub encoded_state: Vec<u8>,
 }
 
 /// The context that every call receives.
@@ -64,7 +65,7 @@ pub struct MembershipConfig {
     /// The local node's incarnation.
     pub incarnation: Incarnation,
     /// The local node's votes. If connectivity is only partial, the set of nodes with more votes stays together.
-    pub weight: u32,
+    pub votes: u32,
     /// The state read from stable storage.
     pub stored: PersistedMembership,
     /// The timeout for a round of agreement, after which it restarts without the nodes that did not reply (Totem's `consensus`).
@@ -72,9 +73,9 @@ pub struct MembershipConfig {
     /// How long a round waits for a member's stable storage. A member that takes longer is excluded until it replies.
     pub persist_timeout: Duration,
     /// How long connectivity may settle before a view change. Nodes that fail or join within this time cause a single change.
-    pub settle: Duration,
+    pub settle_delay: Duration,
     /// The maximum difference between the times at which two nodes notice that a third is lost.
-    pub spread: Duration,
+    pub detection_skew: Duration,
     /// The silence after which a node is declared lost.
     pub silence: Duration,
     /// How long newly started nodes wait for others before they form a view.
@@ -89,7 +90,8 @@ pub struct PersistedMembership {
     /// The highest epoch that the node has promised.
     pub epoch: Epoch,
     /// The judge's encoded state.
-    pub knowledge: Vec<u8>,
+    #[serde(rename = "knowledge")]
+    pub quorum_state: Vec<u8>,
     /// The encoded quorate views that this node has seen and that others may depend on. From these, a node that holds the state
     /// of an earlier view learns that it is stale, even after a restart.
     pub views: Vec<u8>,
@@ -98,7 +100,7 @@ pub struct PersistedMembership {
 impl PersistedMembership {
     /// Whether this is a valid state that a node could have written.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let views = self.views.is_empty() || !decode_views(&self.views).is_empty() || self.views == [0];
         views && self.epoch.0 < EPOCH_MAX
     }
@@ -110,7 +112,7 @@ impl PersistedMembership {
     }
 
     /// Drops the older half of the views, for storage that is too small for all of them. Returns false if there is at most one.
-    pub fn forget_views(&mut self) -> bool {
+    pub fn drop_oldest_views(&mut self) -> bool {
         let mut views = decode_views(&self.views);
         let half = views.len() / 2;
         views.drain(..half);
@@ -145,7 +147,7 @@ pub enum MembershipOutput {
         /// The new view.
         view: View,
         /// The number of log entries before the view.
-        place: u64,
+        position: u64,
     },
     /// A delivered message, in the total order across all quorate views.
     Deliver {
@@ -156,7 +158,7 @@ pub enum MembershipOutput {
         /// The message's content.
         bytes: Vec<u8>,
         /// The message's position in the log, which is the same on all nodes.
-        place: u64,
+        position: u64,
     },
     /// A group's membership has changed.
     Group {
@@ -170,7 +172,7 @@ pub enum MembershipOutput {
         left: Vec<NodeId>,
         /// The log position of the change, which is the same on all nodes. For a view change, this is the position of the last
         /// entry before it.
-        place: u64,
+        position: u64,
     },
     /// A log line in the wording that operators know, such as `[TOTEM] entering GATHER state`.
     Log(String),

@@ -11,7 +11,7 @@ use crate::wire::{AcceptedView, MemberIncarnation, Promise};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ViewDecision {
     pub standing: BTreeMap<NodeId, MemberStanding>,
-    pub cut: u64,
+    pub log_cut: u64,
     /// The members of the base view, and the nodes whose loss in that view was never announced.
     pub before: Vec<MemberIncarnation>,
 }
@@ -22,7 +22,7 @@ struct BaseView {
     /// The view's members and, if no participant was told about them, the nodes that were lost with it.
     members: Vec<MemberIncarnation>,
     /// The view's log cut, if no participant has installed the view.
-    cut: Option<u64>,
+    log_cut: Option<u64>,
 }
 
 /// Decides the standings and the log cut. `latest_claimed` is the latest quorate view that any node has ever claimed to hold. If no
@@ -42,10 +42,10 @@ pub(crate) fn decide(
     let mut shortest = u64::MAX;
     for &(id, _) in participants {
         let Some(promise) = promises.get(&id) else { continue };
-        let installed = promise.held.as_ref().filter(|h| h.view == base_view.view).map(|h| h.have);
+        let installed = promise.installed.as_ref().filter(|h| h.view == base_view.view).map(|h| h.have);
         // A node that accepted the view but did not install it has none of its log.
-        let accepted = promise.attempts.iter().find(|a| a.view == base_view.view).map(|a| a.cut);
-        let member_standing = match (&promise.held, installed.or(accepted)) {
+        let accepted = promise.attempts.iter().find(|a| a.view == base_view.view).map(|a| a.log_cut);
+        let member_standing = match (&promise.installed, installed.or(accepted)) {
             (None, _) => MemberStanding::Fresh,
             (Some(_), None) => MemberStanding::Stale,
             (Some(_), Some(have)) => {
@@ -55,37 +55,38 @@ pub(crate) fn decide(
         };
         standing.insert(id, member_standing);
     }
-    let cut = base_view.cut.unwrap_or(shortest);
+    let cut = base_view.log_cut.unwrap_or(shortest);
     // If no participant has state, the missing nodes do not count as lost from this partition.
-    let has_state = promises.values().any(|p| p.held.is_some());
+    let has_state = promises.values().any(|p| p.installed.is_some());
     let before = if has_state { base_view.members } else { Vec::new() };
-    ViewDecision { standing, cut, before }
+    ViewDecision { standing, log_cut: cut, before }
 }
 
 /// Returns the views that a participant has accepted in any incarnation.
-fn seen(promise: &Promise) -> impl Iterator<Item = &AcceptedView> {
-    promise.past.iter().chain(&promise.attempts)
+fn accepted_views(promise: &Promise) -> impl Iterator<Item = &AcceptedView> {
+    promise.past_views.iter().chain(&promise.attempts)
 }
 
 /// Returns the latest quorate view that some node has installed or may have installed.
 fn base_view(participants: &[MemberIncarnation], promises: &BTreeMap<NodeId, Promise>) -> Option<BaseView> {
-    let installed = promises.values().filter_map(|p| p.held.as_ref()).max_by_key(|h| h.view);
+    let installed = promises.values().filter_map(|p| p.installed.as_ref()).max_by_key(|h| h.view);
     let latest = installed.map(|h| h.view).unwrap_or_default();
     let mut attempts: BTreeMap<ViewId, _> = BTreeMap::new();
-    for attempt in promises.values().flat_map(seen).filter(|a| a.view > latest) {
+    for attempt in promises.values().flat_map(accepted_views).filter(|a| a.view > latest) {
         attempts.insert(attempt.view, attempt);
     }
     let present: BTreeSet<MemberIncarnation> = participants.iter().copied().collect();
     for (view, attempt) in attempts.into_iter().rev() {
-        let accepted = |id: NodeId| promises.get(&id).is_some_and(|p| seen(p).any(|a| a.view == view));
+        let accepted =
+            |id: NodeId| promises.get(&id).is_some_and(|p| accepted_views(p).any(|a| a.view == view));
         // If a member of the view is present and has not accepted it, no node can have installed it.
         let void = attempt.members.iter().any(|m| present.contains(m) && !accepted(m.0));
         if !void {
             let members = attempt.members.iter().chain(&attempt.lost).copied().collect();
-            return Some(BaseView { view, members, cut: Some(attempt.cut) });
+            return Some(BaseView { view, members, log_cut: Some(attempt.log_cut) });
         }
     }
-    installed.map(|h| BaseView { view: h.view, members: h.members.clone(), cut: None })
+    installed.map(|h| BaseView { view: h.view, members: h.members.clone(), log_cut: None })
 }
 
 #[cfg(test)]
@@ -104,19 +105,19 @@ mod tests {
         let member = |id| (NodeId(id), Incarnation(1));
         let all: Vec<MemberIncarnation> = (1..=3).map(member).collect();
         let two = all[..2].to_vec();
-        let attempt = AcceptedView { view: view(2), members: two.clone(), lost: vec![member(3)], cut: 5 };
+        let attempt = AcceptedView { view: view(2), members: two.clone(), lost: vec![member(3)], log_cut: 5 };
         let promise = Promise {
-            held: Some(InstalledView { view: view(1), members: all, have: 5 }),
+            installed: Some(InstalledView { view: view(1), members: all, have: 5 }),
             attempts: vec![attempt],
-            past: Vec::new(),
-            knowledge: Vec::new(),
+            past_views: Vec::new(),
+            quorum_state: Vec::new(),
             quorum_request: 0,
             has_groups: true,
         };
         let promises = two.iter().map(|m| (m.0, promise.clone())).collect();
         let decision = decide(&two, &promises, Some(view(2)));
         assert!(decision.before.contains(&member(3)), "{decision:?}");
-        assert_eq!((decision.cut, decision.standing.len()), (5, 2));
+        assert_eq!((decision.log_cut, decision.standing.len()), (5, 2));
         assert!(decision.standing.values().all(|s| *s == MemberStanding::Continuing));
 
         let decision = decide(&two, &promises, Some(view(3)));

@@ -21,15 +21,15 @@ const OUTPUTS_MAX: usize = 20_000;
 struct Majority;
 
 impl QuorumJudge for Majority {
-    fn knowledge(&self) -> Vec<u8> {
+    fn encoded_state(&self) -> Vec<u8> {
         Vec::new()
     }
 
-    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
-        QuorumVerdict { quorate: case.members.len() >= 2, knowledge: Vec::new() }
+    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
+        QuorumVerdict { quorate: case.members.len() >= 2, encoded_state: Vec::new() }
     }
 
-    fn learn(&mut self, _: &[u8]) {}
+    fn adopt_state(&mut self, _: &[u8]) {}
 
     fn installed(&mut self, _: &View) {}
 }
@@ -37,7 +37,7 @@ impl QuorumJudge for Majority {
 /// A correct node, and what it has delivered to its user.
 struct CorrectNode {
     id: NodeId,
-    machine: Membership,
+    state_machine: Membership,
     delivered: Vec<(NodeId, Vec<u8>)>,
     epoch: Epoch,
     views: usize,
@@ -58,12 +58,12 @@ fn config(me: NodeId) -> MembershipConfig {
         nodes: 3,
         me,
         incarnation: Incarnation(1),
-        weight: 1,
+        votes: 1,
         stored: PersistedMembership::default(),
         consensus: ms(200),
         persist_timeout: ms(1000),
-        settle: ms(10),
-        spread: ms(10),
+        settle_delay: ms(10),
+        detection_skew: ms(10),
         silence: ms(50),
         join: ms(100),
     }
@@ -81,7 +81,7 @@ impl World {
         };
         let honest = [1, 2].map(|id| CorrectNode {
             id: NodeId(id),
-            machine: start(NodeId(id)),
+            state_machine: start(NodeId(id)),
             delivered: Vec::new(),
             epoch: Epoch(0),
             views: 0,
@@ -89,29 +89,29 @@ impl World {
         let mut world = World { now, honest, third: Some(start(FAULTY_NODE)), wire: VecDeque::new() };
         let ids = [NodeId(1), NodeId(2), FAULTY_NODE];
         for (a, b) in ids.iter().flat_map(|&a| ids.map(|b| (a, b))).filter(|(a, b)| a != b) {
-            world.call(a, |m, cx| m.peer_up(cx, b, Incarnation(1)));
+            world.with_node(a, |m, cx| m.peer_up(cx, b, Incarnation(1)));
         }
-        world.pass(Duration::from_secs(1));
+        world.advance(Duration::from_secs(1));
         world
     }
 
-    fn call(&mut self, id: NodeId, f: impl FnOnce(&mut Membership, &mut Cx<'_>)) {
+    fn with_node(&mut self, id: NodeId, f: impl FnOnce(&mut Membership, &mut Cx<'_>)) {
         let mut cx = Cx { now: self.now, judge: &mut Majority };
-        let honest = self.honest.iter_mut().find(|h| h.id == id).map(|h| &mut h.machine);
+        let honest = self.honest.iter_mut().find(|h| h.id == id).map(|h| &mut h.state_machine);
         if let Some(machine) = honest.or(self.third.as_mut()) {
             f(machine, &mut cx);
         }
     }
 
     /// Executes the nodes' outputs until there are none left, and returns their number.
-    fn settle(&mut self) -> usize {
+    fn run_until_idle(&mut self) -> usize {
         let mut count = 0;
         loop {
             let before = count;
             for id in [NodeId(1), NodeId(2), FAULTY_NODE] {
                 loop {
                     let mut output = None;
-                    self.call(id, |m, _| output = m.poll_output());
+                    self.with_node(id, |m, _| output = m.poll_output());
                     let Some(output) = output else { break };
                     count += 1;
                     assert!(count < OUTPUTS_MAX, "endless output loop: {output:?}");
@@ -119,7 +119,7 @@ impl World {
                 }
             }
             while let Some((from, to, bytes)) = self.wire.pop_front() {
-                self.call(to, |m, cx| m.handle_message(cx, from, &bytes));
+                self.with_node(to, |m, cx| m.handle_message(cx, from, &bytes));
             }
             if count == before {
                 return count;
@@ -139,7 +139,7 @@ impl World {
                     stored.views,
                     "the stored views must survive a round trip"
                 );
-                self.call(id, |m, cx| m.persisted(cx, number));
+                self.with_node(id, |m, cx| m.persisted(cx, number));
             }
             MembershipOutput::View { view, .. } => self.viewed(id, &view),
             MembershipOutput::Deliver { from, bytes, .. } => {
@@ -158,16 +158,16 @@ impl World {
         (honest.epoch, honest.views) = (view.id.epoch, honest.views + 1);
         // Like a real node, discard the state when it is stale.
         if view.member(id).is_none_or(|m| m.standing == MemberStanding::Stale) {
-            self.call(id, |m, cx| m.reset(cx));
+            self.with_node(id, |m, cx| m.reset(cx));
         }
     }
 
     /// Advances time, calling the nodes at each of their deadlines.
-    fn pass(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let until = self.now + time;
-        self.settle();
+        self.run_until_idle();
         for _ in 0..OUTPUTS_MAX {
-            let all = self.honest.iter().map(|h| &h.machine).chain(&self.third);
+            let all = self.honest.iter().map(|h| &h.state_machine).chain(&self.third);
             let next = all.map(Membership::next_deadline).min().unwrap_or(Mono::NEVER);
             if next > until {
                 self.now = until;
@@ -175,44 +175,44 @@ impl World {
             }
             self.now = self.now.max(next);
             for id in [NodeId(1), NodeId(2), FAULTY_NODE] {
-                self.call(id, |m, cx| m.tick(cx));
+                self.with_node(id, |m, cx| m.tick(cx));
             }
-            self.settle();
+            self.run_until_idle();
         }
         panic!("the nodes' deadlines do not advance");
     }
 
     /// Returns the externally visible state of the correct nodes.
     fn snapshot(&self) -> Vec<(usize, usize, Option<View>)> {
-        self.honest.iter().map(|h| (h.views, h.delivered.len(), h.machine.view().cloned())).collect()
+        self.honest.iter().map(|h| (h.views, h.delivered.len(), h.state_machine.view().cloned())).collect()
     }
 
     fn broadcast(&mut self, id: NodeId, bytes: &[u8]) {
-        self.call(id, |m, cx| {
+        self.with_node(id, |m, cx| {
             // A node that cannot broadcast now skips it.
             let _ = m.broadcast(cx, GROUP, bytes.to_vec());
         });
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Checks that the two correct nodes continue together without the faulty one.
     fn heal(&mut self) {
         for id in [1, 2].map(NodeId) {
-            self.call(id, |m, cx| m.peer_down(cx, FAULTY_NODE));
+            self.with_node(id, |m, cx| m.peer_down(cx, FAULTY_NODE));
         }
-        self.pass(Duration::from_secs(10));
+        self.advance(Duration::from_secs(10));
         self.broadcast(NodeId(2), b"last");
         let [one, two] = &self.honest;
-        let members = |h: &CorrectNode| h.machine.view().map(|v| v.active().collect::<BTreeSet<_>>());
-        assert_eq!(members(one), Some(BTreeSet::from([1, 2].map(NodeId))), "{:?}", one.machine.view());
-        assert_eq!(one.machine.view(), two.machine.view());
+        let members = |h: &CorrectNode| h.state_machine.view().map(|v| v.active().collect::<BTreeSet<_>>());
+        assert_eq!(members(one), Some(BTreeSet::from([1, 2].map(NodeId))), "{:?}", one.state_machine.view());
+        assert_eq!(one.state_machine.view(), two.state_machine.view());
         assert_eq!(one.delivered, two.delivered, "both nodes must deliver in the same order");
         assert_eq!(one.delivered.last(), Some(&(NodeId(2), b"last".to_vec())));
     }
 }
 
 /// Whether a correct member could send this message, so that it may lead the others to a new view or introduce other nodes.
-fn leads(wire: &MembershipMessage) -> bool {
+fn is_plausible(wire: &MembershipMessage) -> bool {
     matches!(
         wire,
         MembershipMessage::Rows(_) | MembershipMessage::Propose { .. } | MembershipMessage::Install(_)
@@ -250,23 +250,23 @@ pub fn fuzz(input: &[u8]) {
                         Some(wire),
                         "the message must survive a round trip"
                     );
-                    led |= leads(wire);
+                    led |= is_plausible(wire);
                 }
                 let before = world.snapshot();
-                world.call(NodeId(u32::from(to) + 1), |m, cx| m.handle_message(cx, FAULTY_NODE, bytes));
-                let followed = world.settle();
+                world.with_node(NodeId(u32::from(to) + 1), |m, cx| m.handle_message(cx, FAULTY_NODE, bytes));
+                let followed = world.run_until_idle();
                 if wire.is_none() {
                     assert!(followed == 0 && world.snapshot() == before, "an invalid message had an effect");
                 }
             }
-            2 => world.pass(Duration::from_millis(len as u64 % 2048)),
+            2 => world.advance(Duration::from_millis(len as u64 % 2048)),
             3 => [1, 2].into_iter().for_each(|id| world.broadcast(NodeId(id), &[*low, *high])),
             _ => {
                 for id in [1, 2].map(NodeId) {
-                    world.call(id, |m, cx| m.peer_down(cx, FAULTY_NODE));
-                    world.call(id, |m, cx| m.peer_up(cx, FAULTY_NODE, Incarnation(1)));
+                    world.with_node(id, |m, cx| m.peer_down(cx, FAULTY_NODE));
+                    world.with_node(id, |m, cx| m.peer_up(cx, FAULTY_NODE, Incarnation(1)));
                 }
-                world.settle();
+                world.run_until_idle();
             }
         }
     }
@@ -288,12 +288,13 @@ mod tests {
         let at = |epoch, proposer| ViewId { epoch: Epoch(epoch), proposer };
         let incarnations: Vec<_> = (1..=3).map(|id| (NodeId(id), Incarnation(1))).collect();
         let (first, ballot) = (at(1, 1), at(2, 3));
-        let attempt = AcceptedView { view: first, members: incarnations.clone(), lost: Vec::new(), cut: 0 };
+        let attempt =
+            AcceptedView { view: first, members: incarnations.clone(), lost: Vec::new(), log_cut: 0 };
         let promise = Promise {
-            held: Some(InstalledView { view: first, members: incarnations.clone(), have: 3 }),
+            installed: Some(InstalledView { view: first, members: incarnations.clone(), have: 3 }),
             attempts: vec![attempt.clone()],
-            past: vec![attempt],
-            knowledge: vec![1, 2],
+            past_views: vec![attempt],
+            quorum_state: vec![1, 2],
             quorum_request: 0,
             has_groups: true,
         };
@@ -303,8 +304,8 @@ mod tests {
         let view = View { id: ballot, quorate: true, members, left: Vec::new(), left_cleanly: Vec::new() };
         let install = Install {
             view,
-            cut: 3,
-            knowledge: vec![3],
+            log_cut: 3,
+            quorum_state: vec![3],
             quorum_requests: vec![(FAULTY_NODE, 1)],
             groups_sender: None,
         };
@@ -313,13 +314,13 @@ mod tests {
             incarnation: Incarnation(1),
             version: 90,
             reaches: incarnations[..2].to_vec(),
-            holds: Some(first),
-            settled: true,
-            leaves: false,
-            waits: false,
+            state_view: Some(first),
+            has_had_view: true,
+            is_leaving: false,
+            is_waiting: false,
             quorum_request: 1,
             forfeits: None,
-            weight: 1,
+            votes: 1,
         };
         let entry = |body| LogEntry { from: FAULTY_NODE, local: 2, body };
         let message = entry(EntryBody::Message { group: GROUP.into(), bytes: vec![7; 9] });
@@ -327,7 +328,7 @@ mod tests {
         vec![
             MembershipMessage::Rows(vec![row]),
             MembershipMessage::Propose { ballot, members: incarnations },
-            MembershipMessage::Refuse { ballot: at(2, 1), promised: Epoch(5) },
+            MembershipMessage::Reject { ballot: at(2, 1), promised: Epoch(5) },
             MembershipMessage::Promise { ballot: at(2, 1), promise },
             MembershipMessage::Install(install),
             MembershipMessage::Accepted { ballot: first },

@@ -14,7 +14,7 @@ pub(crate) struct PrimaryView {
     pub members: Vec<MemberIncarnation>,
     pub sequencer: NodeId,
     /// The log position at which this view begins.
-    pub begin: u64,
+    pub start_position: u64,
     /// Entries after `delivered`.
     pub log: VecDeque<LogEntry>,
     pub delivered: u64,
@@ -25,7 +25,7 @@ pub(crate) struct PrimaryView {
     /// Whether an update is pending: `stable` from the sequencer to the members, or `have` from a member to the sequencer.
     pub is_update_pending: bool,
     /// On the sequencer: the entries that are held back until the groups have been sent.
-    pub early: Option<Vec<LogEntry>>,
+    pub held_back: Option<Vec<LogEntry>>,
 }
 
 impl PrimaryView {
@@ -36,13 +36,13 @@ impl PrimaryView {
             view,
             members,
             sequencer,
-            begin: cut,
+            start_position: cut,
             log,
             delivered: cut,
             stable: cut,
             acks,
             is_update_pending: false,
-            early: None,
+            held_back: None,
         }
     }
 
@@ -51,13 +51,18 @@ impl PrimaryView {
         self.delivered + self.log.len() as u64
     }
 
-    pub fn held(&self) -> InstalledView {
+    pub fn as_installed(&self) -> InstalledView {
         InstalledView { view: self.view, members: self.members.clone(), have: self.have() }
     }
 
     /// Describes the view as it is known to a node that has none of its log.
-    pub fn seen(&self) -> AcceptedView {
-        AcceptedView { view: self.view, members: self.members.clone(), lost: Vec::new(), cut: self.begin }
+    pub fn as_accepted(&self) -> AcceptedView {
+        AcceptedView {
+            view: self.view,
+            members: self.members.clone(),
+            lost: Vec::new(),
+            log_cut: self.start_position,
+        }
     }
 
     /// Appends the next entry. An entry that is out of sequence cannot be the sequencer's, and is rejected.
@@ -93,7 +98,7 @@ impl PrimaryView {
     }
 
     /// Truncates the log at `cut`, and makes everything up to there deliverable. Returns false if `cut` is outside the log.
-    pub fn cut(&mut self, cut: u64) -> bool {
+    pub fn truncate(&mut self, cut: u64) -> bool {
         if cut < self.delivered || cut > self.have() {
             return false;
         }

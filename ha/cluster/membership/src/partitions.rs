@@ -58,7 +58,7 @@ fn connected(mutual: &[NodeMask], rest: NodeMask) -> NodeMask {
 /// lowest nodes, which is the one that has the lowest bit in which they differ.
 fn is_better(weight: &[u32], before: NodeMask, a: NodeMask, b: NodeMask) -> bool {
     let score = |set: NodeMask| {
-        let votes = (0..16).filter(|n| set & 1 << n != 0).map(|n| own(weight, n)).sum::<u64>();
+        let votes = (0..16).filter(|n| set & 1 << n != 0).map(|n| node_score(weight, n)).sum::<u64>();
         (votes, (set & before).count_ones())
     };
     let differs = a ^ b;
@@ -66,7 +66,7 @@ fn is_better(weight: &[u32], before: NodeMask, a: NodeMask, b: NodeMask) -> bool
     score(a) > score(b) || score(a) == score(b) && lower
 }
 
-fn own(weight: &[u32], n: usize) -> u64 {
+fn node_score(weight: &[u32], n: usize) -> u64 {
     u64::from(weight.get(n).copied().unwrap_or(0)) * 64 + 1
 }
 
@@ -152,7 +152,7 @@ mod tests {
             if set & !rest != 0 || others_weight == 0 || others & !mutual[lowest] != 0 {
                 continue;
             }
-            set_weights[usize::from(set)] = others_weight + own(weight, lowest);
+            set_weights[usize::from(set)] = others_weight + node_score(weight, lowest);
             let score = (set_weights[usize::from(set)], (set & before).count_ones());
             let differs: NodeMask = set ^ found.0;
             let lower = differs != 0 && set & 1 << differs.trailing_zeros() != 0;

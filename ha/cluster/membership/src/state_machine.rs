@@ -23,7 +23,7 @@ pub struct Membership {
     pub(crate) links: BTreeMap<NodeId, Incarnation>,
     pub(crate) rows: BTreeMap<NodeId, StatusRow>,
     /// This node's partition, cached until a row changes.
-    pub(crate) part: Option<Vec<MemberIncarnation>>,
+    pub(crate) partition: Option<Vec<MemberIncarnation>>,
     /// The peers that failed to take part in a round, each with the time until which it counts as unreachable.
     pub(crate) unresponsive: BTreeMap<NodeId, Mono>,
     /// Since when this node has been in contact with a quorate view that it is not part of.
@@ -32,7 +32,7 @@ pub struct Membership {
     /// Each member's `quorum_request` counter at the time when the view was judged.
     pub(crate) quorum_requests: BTreeMap<NodeId, u64>,
     /// Whether the view must be replaced even if its members are unchanged, because one of its links broke or a round froze it.
-    pub(crate) broken: bool,
+    pub(crate) needs_new_view: bool,
     /// Whether a link within the view was lost and has been re-established.
     pub(crate) has_link_reconnected: bool,
     pub(crate) interrupted: bool,
@@ -42,11 +42,11 @@ pub struct Membership {
     pub(crate) primary: Option<PrimaryView>,
     pub(crate) attempts: Vec<AcceptedView>,
     /// The quorate views that this node has seen but holds no state of.
-    pub(crate) past: Vec<AcceptedView>,
+    pub(crate) past_views: Vec<AcceptedView>,
     /// The writes to stable storage in flight, with their start times.
     pub(crate) persists: VecDeque<(u64, ViewId, Mono)>,
     /// Whether those writes have taken too long. This node takes part in nothing until they finish.
-    pub(crate) stuck: bool,
+    pub(crate) is_storage_stalled: bool,
     pub(crate) persist_number: u64,
     /// Whether this node continued alone after the others were fenced, and has not met any of them since.
     pub(crate) has_continued_alone: bool,
@@ -70,25 +70,25 @@ impl Membership {
             incarnation: config.incarnation,
             version: 1,
             reaches: Vec::new(),
-            holds: None,
-            settled: false,
-            leaves: false,
-            waits: false,
+            state_view: None,
+            has_had_view: false,
+            is_leaving: false,
+            is_waiting: false,
             quorum_request: 0,
             forfeits: None,
-            weight: config.weight,
+            votes: config.votes,
         };
         let promised = ViewId { epoch: config.stored.epoch, proposer: u32::MAX };
         let mut this = Membership {
             started: cx.now,
             links: BTreeMap::new(),
             rows: BTreeMap::from([(config.me, row)]),
-            part: None,
+            partition: None,
             unresponsive: BTreeMap::new(),
             joining_since: None,
             view: None,
             quorum_requests: BTreeMap::new(),
-            broken: false,
+            needs_new_view: false,
             has_link_reconnected: false,
             interrupted: true,
             phase: ViewChangePhase::Operational,
@@ -96,9 +96,9 @@ impl Membership {
             failures: 0,
             primary: None,
             attempts: Vec::new(),
-            past: decode_views(&config.stored.views),
+            past_views: decode_views(&config.stored.views),
             persists: VecDeque::new(),
-            stuck: false,
+            is_storage_stalled: false,
             persist_number: 0,
             has_continued_alone: false,
             must_renew_view: false,
@@ -135,7 +135,7 @@ impl Membership {
         if self.view.as_ref().is_some_and(|v| v.member(peer).is_some()) {
             // Messages in flight may be lost, so a new link to the same node does not repair the view. Also tell the nodes that
             // have lost no link, because the lowest node proposes the next view.
-            self.broken = true;
+            self.needs_new_view = true;
             self.interrupt();
             self.update_own_row(|row| row.quorum_request += 1);
         }
@@ -160,11 +160,11 @@ impl Membership {
                 }
             }
             MembershipMessage::Propose { ballot, members } => self.proposed(cx, peer, ballot, &members),
-            MembershipMessage::Refuse { ballot, promised } => self.refused(cx, peer, ballot, promised),
+            MembershipMessage::Reject { ballot, promised } => self.refused(cx, peer, ballot, promised),
             MembershipMessage::Promise { ballot, promise } => {
                 self.handle_view_promise(cx, peer, ballot, promise);
             }
-            MembershipMessage::Install(install) => self.offered(cx, peer, install),
+            MembershipMessage::Install(install) => self.handle_install(cx, peer, install),
             MembershipMessage::Accepted { ballot } => self.handle_view_accepted(cx, peer, ballot),
             MembershipMessage::Commit { ballot } => self.committed(cx, ballot),
             MembershipMessage::Data { view, entry } => self.in_view(cx, view, |m| m.number(peer, entry)),
@@ -200,7 +200,7 @@ impl Membership {
         let present = self.view.as_ref().filter(|v| v.quorate).map(|v| v.id);
         let active = present.is_some() && self.primary.as_ref().map(|p| p.view) == present;
         active
-            && !self.broken
+            && !self.needs_new_view
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
     }
 
@@ -211,7 +211,7 @@ impl Membership {
         if entry.from != from || !primary.members.iter().any(|m| m.0 == from) {
             return;
         }
-        let early = match &mut primary.early {
+        let early = match &mut primary.held_back {
             Some(early) if !matches!(entry.body, EntryBody::Groups(_)) => {
                 early.push(entry);
                 return;
@@ -254,7 +254,7 @@ impl Membership {
         match entry.body {
             EntryBody::Message { group, bytes } => {
                 if self.groups.get(&group).is_some_and(|g| g.contains(&self.config.me)) {
-                    let place = self.place();
+                    let place = self.delivered_position();
                     self.outputs.push_back(MembershipOutput::Deliver {
                         group,
                         from: entry.from,
@@ -287,7 +287,7 @@ impl Membership {
     }
 
     /// Returns the position of the last delivered entry.
-    pub(crate) fn place(&self) -> u64 {
+    pub(crate) fn delivered_position(&self) -> u64 {
         self.primary.as_ref().map_or(0, |p| p.delivered)
     }
 
@@ -311,7 +311,7 @@ impl Membership {
         }
         let me = self.config.me;
         if members.contains(&me) || left.contains(&me) {
-            let (group, place) = (group.to_owned(), self.place());
+            let (group, place) = (group.to_owned(), self.delivered_position());
             self.outputs.push_back(MembershipOutput::Group { group, members, joined, left, place });
         }
     }
@@ -388,7 +388,7 @@ impl Membership {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
             self.abandon_round(cx);
         }
-        self.broken = true;
+        self.needs_new_view = true;
         self.interrupt();
         let last = self.promised;
         self.update_own_row(|row| (row.forfeits, row.quorum_request) = (Some(last), row.quorum_request + 1));
@@ -397,25 +397,25 @@ impl Membership {
 
     /// Ends the current view if one of its members has forfeited it ([`Membership::revoke_view_quorum`]).
     pub(crate) fn check_forfeited_view(&mut self) {
-        let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return };
+        let Some(view) = self.view.as_ref().filter(|_| !self.needs_new_view) else { return };
         let row = |m: &Member| self.rows.get(&m.id).filter(|r| r.incarnation == m.incarnation);
         if view.members.iter().filter_map(row).any(|r| r.forfeits >= Some(view.id)) {
-            self.broken = true;
+            self.needs_new_view = true;
             self.interrupt();
         }
     }
 
     /// Adopts the state that a quorum device, which is a voter but not a node, has stored. From now on, this node speaks for the
     /// device.
-    pub fn recall(&mut self, stored: &PersistedMembership) {
-        if stored.epoch > self.promised.epoch && stored.is_whole() {
+    pub fn adopt_device_state(&mut self, stored: &PersistedMembership) {
+        if stored.epoch > self.promised.epoch && stored.is_valid() {
             self.promised = ViewId { epoch: stored.epoch, proposer: u32::MAX };
         }
-        let (own, seen) = ((self.config.me, self.config.incarnation), self.seen());
+        let (own, seen) = ((self.config.me, self.config.incarnation), self.known_views());
         // A view that lists this incarnation, but that it never accepted, was never installed.
         let is_new = |a: &AcceptedView| !a.members.contains(&own) && !seen.iter().any(|s| s.view == a.view);
-        self.past.extend(decode_views(&stored.views).into_iter().filter(is_new));
-        self.past.drain(..self.past.len().saturating_sub(ATTEMPTS_MAX));
+        self.past_views.extend(decode_views(&stored.views).into_iter().filter(is_new));
+        self.past_views.drain(..self.past_views.len().saturating_sub(ATTEMPTS_MAX));
     }
 
     /// Reports that this node has discarded all state from quorate views: its services are stopped, its locks are gone and its
@@ -425,7 +425,7 @@ impl Membership {
             // The promise in this round describes state that no longer exists.
             self.abandon_round(cx);
         }
-        self.past = self.seen();
+        self.past_views = self.known_views();
         self.primary = None;
         self.attempts.clear();
         self.groups.clear();
@@ -433,7 +433,7 @@ impl Membership {
         for group in std::mem::take(&mut self.joined) {
             self.join(cx, &group);
         }
-        self.update_own_row(|row| row.holds = None);
+        self.update_own_row(|row| row.state_view = None);
         self.evaluate_view(cx);
     }
 
@@ -441,7 +441,7 @@ impl Membership {
     /// rejoin.
     pub fn shut_down(&mut self, cx: &mut Cx<'_>) {
         self.interrupt();
-        self.update_own_row(|row| row.leaves = true);
+        self.update_own_row(|row| row.is_leaving = true);
         self.evaluate_view(cx);
     }
 
@@ -491,12 +491,12 @@ impl Membership {
 
     /// Whether other nodes report a later quorate view than this node's.
     pub fn is_behind(&self) -> bool {
-        self.rows.values().filter_map(|r| r.holds).max() > self.view.as_ref().map(|v| v.id)
+        self.rows.values().filter_map(|r| r.state_view).max() > self.view.as_ref().map(|v| v.id)
     }
 
     /// Whether stable storage hangs. This node takes part in nothing until it responds.
-    pub fn is_stuck(&self) -> bool {
-        self.stuck
+    pub fn is_storage_stalled(&self) -> bool {
+        self.is_storage_stalled
     }
 
     /// Returns the members of a group that this node is in.
@@ -523,16 +523,16 @@ impl Membership {
     }
 
     /// Returns the quorate views that this node knows of.
-    fn seen(&self) -> Vec<AcceptedView> {
-        let held = self.primary.as_ref().map(PrimaryView::seen);
-        let all = self.past.iter().cloned().chain(held).chain(self.attempts.iter().cloned());
+    fn known_views(&self) -> Vec<AcceptedView> {
+        let held = self.primary.as_ref().map(PrimaryView::as_accepted);
+        let all = self.past_views.iter().cloned().chain(held).chain(self.attempts.iter().cloned());
         let mut all: Vec<AcceptedView> = all.collect();
         all.drain(..all.len().saturating_sub(ATTEMPTS_MAX));
         all
     }
 
     /// Persists the judge's current state, independently of any view change. Returns the number of the [`MembershipOutput::Persist`].
-    pub fn keep(&mut self, cx: &mut Cx<'_>) -> u64 {
+    pub fn persist_quorum_state(&mut self, cx: &mut Cx<'_>) -> u64 {
         // No view has this ID, so no round continues after the write.
         self.persist(cx, ViewId::default());
         self.persist_number
@@ -543,9 +543,9 @@ impl Membership {
         self.persist_number += 1;
         let number = self.persist_number;
         self.persists.push_back((number, ballot, cx.now));
-        let views = encode_views(&self.seen());
+        let views = encode_views(&self.known_views());
         let stored =
-            PersistedMembership { epoch: self.promised.epoch, knowledge: cx.judge.knowledge(), views };
+            PersistedMembership { epoch: self.promised.epoch, quorum_state: cx.judge.encoded_state(), views };
         self.outputs.push_back(MembershipOutput::Persist { number, stored });
     }
 }

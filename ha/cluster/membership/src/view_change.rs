@@ -53,7 +53,7 @@ pub(crate) struct ProposalRound {
 }
 
 impl ProposalRound {
-    fn silent(&self) -> Vec<NodeId> {
+    fn unresponsive_members(&self) -> Vec<NodeId> {
         let has_replied = |id: &NodeId| match self.install {
             None => self.promises.contains_key(id),
             Some(_) => self.accepted.contains(id),
@@ -67,9 +67,9 @@ impl Membership {
     pub fn next_deadline(&self) -> Mono {
         let unresponsive = self.unresponsive.values().copied().min().unwrap_or(Mono::NEVER);
         let own = self.rows.get(&self.config.me);
-        let waits = own.is_some_and(|r| r.waits);
+        let waits = own.is_some_and(|r| r.is_waiting);
         // During a round, this timer is checked afterwards. A node that is leaving no longer checks it.
-        let stays = !own.is_some_and(|r| r.leaves) && !self.stuck;
+        let stays = !own.is_some_and(|r| r.is_leaving) && !self.is_storage_stalled;
         let checks_join_wait = waits
             && stays
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
@@ -134,7 +134,7 @@ impl Membership {
         self.log(&format!(
             "[TOTEM] local stable storage has not responded for {ms} ms; this node stays out of the cluster until it does"
         ));
-        self.stuck = true;
+        self.is_storage_stalled = true;
         self.publish_reachability();
         self.abandon_round(cx);
     }
@@ -143,7 +143,7 @@ impl Membership {
     /// returns the nodes to exclude from the next round.
     fn wait_for_disks(&mut self, now: Mono) -> Option<Vec<NodeId>> {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return None };
-        let silent = round.silent();
+        let silent = round.unresponsive_members();
         // A proposer that was paused does not know what the others have done in the meantime.
         let was_paused = now >= round.until + self.config.consensus / 2;
         if was_paused || now >= round.limit {
@@ -164,7 +164,7 @@ impl Membership {
             |id: NodeId| id != own.0 && self.rows.get(&id).is_some_and(|row| !row.reaches.contains(&own));
         match &self.phase {
             ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => false,
-            ViewChangePhase::Proposing(round) => round.silent().into_iter().any(lost),
+            ViewChangePhase::Proposing(round) => round.unresponsive_members().into_iter().any(lost),
             ViewChangePhase::Promised { ballot, .. } => lost(NodeId(ballot.proposer)),
             ViewChangePhase::Accepted { install, .. } => lost(NodeId(install.view.id.proposer)),
         }
@@ -191,7 +191,7 @@ impl Membership {
                 (install.view.id, vec![NodeId(install.view.id.proposer)])
             }
         };
-        let refuse = MembershipMessage::Refuse { ballot, promised: self.promised.epoch };
+        let refuse = MembershipMessage::Reject { ballot, promised: self.promised.epoch };
         let linked = |id: &NodeId| self.links.contains_key(id);
         others
             .into_iter()
@@ -215,7 +215,7 @@ impl Membership {
     pub(crate) fn abandon_round(&mut self, cx: &Cx<'_>) {
         self.leave_round();
         self.failures = self.failures.saturating_add(1);
-        self.broken = true;
+        self.needs_new_view = true;
         self.phase = ViewChangePhase::Gather { since: cx.now, members: Vec::new() };
     }
 
@@ -228,9 +228,9 @@ impl Membership {
             self.persists.pop_front();
             self.continue_after_persist(cx, ballot);
         }
-        if self.stuck && self.persists.is_empty() {
+        if self.is_storage_stalled && self.persists.is_empty() {
             self.log("[TOTEM] local stable storage is responding again");
-            self.stuck = false;
+            self.is_storage_stalled = false;
             self.publish_reachability();
         }
         self.evaluate_view(cx);
@@ -261,10 +261,10 @@ impl Membership {
 
     fn own_promise(&self, cx: &Cx<'_>) -> Promise {
         Promise {
-            held: self.primary.as_ref().map(PrimaryView::held),
+            installed: self.primary.as_ref().map(PrimaryView::as_installed),
             attempts: self.attempts.clone(),
-            past: self.past.clone(),
-            knowledge: cx.judge.knowledge(),
+            past_views: self.past_views.clone(),
+            quorum_state: cx.judge.encoded_state(),
             quorum_request: self.rows.get(&self.config.me).map_or(0, |r| r.quorum_request),
             has_groups: self.has_groups,
         }
@@ -276,7 +276,7 @@ impl Membership {
         let before = row.clone();
         change(row);
         if *row != before {
-            self.part = None;
+            self.partition = None;
             row.version += 1;
             let message = MembershipMessage::Rows(vec![row.clone()]);
             let all: Vec<MemberIncarnation> = self.links.iter().map(|(&n, &i)| (n, i)).collect();
@@ -286,11 +286,14 @@ impl Membership {
 
     /// Publishes the set of peers that this node reaches.
     pub(crate) fn publish_reachability(&mut self) {
-        let reached = |(node, _): &MemberIncarnation| !self.stuck && !self.unresponsive.contains_key(node);
+        let reached =
+            |(node, _): &MemberIncarnation| !self.is_storage_stalled && !self.unresponsive.contains_key(node);
         let reaches = self.links.iter().map(|(&n, &i)| (n, i)).filter(reached).collect();
         let holds = self.primary.as_ref().map(|p| p.view);
         let settled = self.view.is_some();
-        self.update_own_row(|row| (row.reaches, row.holds, row.settled) = (reaches, holds, settled));
+        self.update_own_row(|row| {
+            (row.reaches, row.state_view, row.has_had_view) = (reaches, holds, settled)
+        });
     }
 
     /// Merges newer rows, and forwards them to the peers that do not get them from the row's node. A node sends its row to every
@@ -310,7 +313,7 @@ impl Membership {
         if updated.is_empty() {
             return;
         }
-        self.part = None;
+        self.partition = None;
         for peer in self
             .links
             .iter()
@@ -332,19 +335,19 @@ impl Membership {
     fn wait_for_view_members(&mut self, now: Mono) -> bool {
         let me = self.config.me;
         let linked = |r: &&StatusRow| self.links.get(&r.node) == Some(&r.incarnation);
-        let latest = self.rows.values().filter(linked).filter_map(|r| r.holds).max();
-        if self.rows.get(&me).is_some_and(|r| r.holds >= latest) {
+        let latest = self.rows.values().filter(linked).filter_map(|r| r.state_view).max();
+        if self.rows.get(&me).is_some_and(|r| r.state_view >= latest) {
             self.joining_since = None;
         } else {
             self.joining_since.get_or_insert(now);
         }
-        let is_unlinked = |r: &&StatusRow| r.node != me && r.holds == latest && !linked(r);
+        let is_unlinked = |r: &&StatusRow| r.node != me && r.state_view == latest && !linked(r);
         let is_reachable = |r: &StatusRow| {
             self.rows.values().filter(linked).any(|by| by.reaches.contains(&(r.node, r.incarnation)))
         };
         let is_within_join_wait = self.joining_since.is_some_and(|since| now < since + self.config.join);
         let waits = is_within_join_wait && self.rows.values().filter(is_unlinked).any(is_reachable);
-        self.update_own_row(|row| row.waits = waits);
+        self.update_own_row(|row| row.is_waiting = waits);
         waits
     }
 
@@ -352,14 +355,15 @@ impl Membership {
     fn compute_partition(&self) -> Vec<MemberIncarnation> {
         let me = self.config.me;
         let rows: Vec<&StatusRow> =
-            self.rows.values().filter(|r| !(r.leaves || r.waits) || r.node == me).collect();
+            self.rows.values().filter(|r| !(r.is_leaving || r.is_waiting) || r.node == me).collect();
         let bit = |member: &MemberIncarnation| rows.iter().position(|r| (r.node, r.incarnation) == *member);
         let reach: Vec<NodeMask> =
             rows.iter().map(|r| r.reaches.iter().filter_map(bit).fold(0, |set, n| set | 1 << n)).collect();
-        let weight: Vec<u32> = rows.iter().map(|r| r.weight).collect();
-        let latest = rows.iter().filter_map(|r| r.holds).max();
-        let before =
-            (0..rows.len()).filter(|&n| rows[n].holds == latest).fold(0, |set: NodeMask, n| set | 1 << n);
+        let weight: Vec<u32> = rows.iter().map(|r| r.votes).collect();
+        let latest = rows.iter().filter_map(|r| r.state_view).max();
+        let before = (0..rows.len())
+            .filter(|&n| rows[n].state_view == latest)
+            .fold(0, |set: NodeMask, n| set | 1 << n);
         let own = rows.iter().position(|r| r.node == me).unwrap_or(0);
         let part = split(&reach, &weight, before).into_iter().find(|p| p & 1 << own != 0).unwrap_or(0);
         (0..rows.len()).filter(|n| part & 1 << n != 0).map(|n| (rows[n].node, rows[n].incarnation)).collect()
@@ -367,13 +371,13 @@ impl Membership {
 
     /// Whether the current view needs to be replaced.
     fn is_outdated(&self, part: &[MemberIncarnation]) -> bool {
-        let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return true };
+        let Some(view) = self.view.as_ref().filter(|_| !self.needs_new_view) else { return true };
         let members = view.members.iter().map(|m| (m.id, m.incarnation));
         let needs_new_view = |m: &Member| {
             let row = self.rows.get(&m.id);
             let judged = self.quorum_requests.get(&m.id).copied().unwrap_or(0);
             // A stale member has discarded its state.
-            let clean = m.standing == MemberStanding::Stale && row.is_some_and(|r| r.holds.is_none());
+            let clean = m.standing == MemberStanding::Stale && row.is_some_and(|r| r.state_view.is_none());
             clean || row.is_some_and(|r| r.quorum_request > judged)
         };
         !members.eq(part.iter().copied()) || view.members.iter().any(needs_new_view)
@@ -399,7 +403,7 @@ impl Membership {
             return false;
         };
         let others = promises.iter().filter(|(id, _)| **id != self.config.me);
-        let mut seen = others.flat_map(|(_, p)| p.past.iter().chain(&p.attempts));
+        let mut seen = others.flat_map(|(_, p)| p.past_views.iter().chain(&p.attempts));
         seen.any(|attempt| attempt.view >= own)
     }
 
@@ -407,7 +411,7 @@ impl Membership {
     /// not.
     pub fn force_view_proposal(&mut self, cx: &mut Cx<'_>) {
         let free = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
-        if free && !self.stuck && !self.must_renew_view {
+        if free && !self.is_storage_stalled && !self.must_renew_view {
             let part = self.compute_partition();
             self.propose(cx, part);
         }
@@ -417,12 +421,12 @@ impl Membership {
     /// propose only if it does not.
     fn proposal_delay(&self, members: &[MemberIncarnation]) -> Duration {
         let rank = members.iter().position(|m| m.0 == self.config.me).unwrap_or(0) as u32;
-        let backoff = self.config.settle * self.failures.min(16);
+        let backoff = self.config.settle_delay * self.failures.min(16);
         // A connected member that is left out may simply not have noticed yet which node is lost. A node that lost all its links
         // regains them one at a time.
         let view = self.view.as_ref();
         let out = |m: &&Member| !members.contains(&(m.id, m.incarnation));
-        let stays = |m: &Member| self.rows.get(&m.id).is_some_and(|r| !r.leaves);
+        let stays = |m: &Member| self.rows.get(&m.id).is_some_and(|r| !r.is_leaving);
         // If this node has lost a member that the others still reach, this node may be the faulty one.
         let others_have = |m: &Member| {
             let others = members.iter().filter(|by| by.0 != self.config.me);
@@ -436,18 +440,18 @@ impl Membership {
             // A faulty node loses all its links within one `spread`. If it recovers before that, it regains them within a second
             // one. This applies to every round, because the same node may have made the previous round fail. If the node is dead,
             // the wait ends once all have noticed.
-            (true, true) => self.config.spread * 2,
+            (true, true) => self.config.detection_skew * 2,
             // A minority can hardly continue on its own. The faulty node may tell one peer that it cannot hear it and then fall
             // silent, so the others find out only by a timeout.
-            (true, false) => self.config.spread + self.config.silence,
+            (true, false) => self.config.detection_skew + self.config.silence,
             _ => Duration::ZERO,
         };
-        self.config.settle + backoff + spread + self.config.consensus * rank
+        self.config.settle_delay + backoff + spread + self.config.consensus * rank
     }
 
     /// Whether `members` holds more than half of the current view's votes.
     fn has_vote_majority(&self, members: &[MemberIncarnation]) -> bool {
-        let weight = |m: &Member| u64::from(self.rows.get(&m.id).map_or(0, |r| r.weight)) * 64 + 1;
+        let weight = |m: &Member| u64::from(self.rows.get(&m.id).map_or(0, |r| r.votes)) * 64 + 1;
         let all = || self.view.iter().flat_map(|v| &v.members);
         let present = all().filter(|m| members.contains(&(m.id, m.incarnation)));
         present.map(weight).sum::<u64>() * 2 > all().map(weight).sum::<u64>()
@@ -455,9 +459,9 @@ impl Membership {
 
     /// Starts, continues or ends the search for a new view, depending on the current state.
     pub(crate) fn evaluate_view(&mut self, cx: &mut Cx<'_>) {
-        let leaves = self.rows.get(&self.config.me).is_some_and(|r| r.leaves);
+        let leaves = self.rows.get(&self.config.me).is_some_and(|r| r.is_leaving);
         if leaves
-            || self.stuck
+            || self.is_storage_stalled
             || !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. })
         {
             return;
@@ -470,8 +474,8 @@ impl Membership {
         if self.wait_for_view_members(cx.now) {
             return;
         }
-        let part = self.part.take().unwrap_or_else(|| self.compute_partition());
-        self.part = Some(part.clone());
+        let part = self.partition.take().unwrap_or_else(|| self.compute_partition());
+        self.partition = Some(part.clone());
         if !self.is_outdated(&part) {
             self.phase = ViewChangePhase::Operational;
             return;
@@ -484,7 +488,7 @@ impl Membership {
             _ => cx.now,
         };
         // If no node has had a view yet, all of them have just started.
-        let settled = part.iter().any(|m| self.rows.get(&m.0).is_some_and(|r| r.settled));
+        let settled = part.iter().any(|m| self.rows.get(&m.0).is_some_and(|r| r.has_had_view));
         let complete = part.len() >= self.config.nodes;
         let begin = if settled || complete { Mono::ZERO } else { self.started + self.config.join };
         let since = since.max(begin);
@@ -523,21 +527,27 @@ impl Membership {
     ) {
         let own = (self.config.me, self.config.incarnation);
         let reached = |m: &MemberIncarnation| *m == own || self.links.get(&m.0) == Some(&m.1);
-        let leaves = self.rows.get(&own.0).is_some_and(|r| r.leaves);
+        let leaves = self.rows.get(&own.0).is_some_and(|r| r.is_leaving);
         let fits = members.len() <= NODES_MAX && members.contains(&own) && members.iter().all(reached);
         let follows = ballot.epoch > self.promised.epoch && self.is_plausible_epoch(ballot.epoch);
-        if from.0 != ballot.proposer || leaves || self.stuck || self.is_bound(from) || !fits || !follows {
-            self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
+        if from.0 != ballot.proposer
+            || leaves
+            || self.is_storage_stalled
+            || self.is_bound(from)
+            || !fits
+            || !follows
+        {
+            self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
         if self.has_continued_alone || self.must_renew_view {
             self.renew(cx, ballot.epoch);
-            self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
+            self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
         self.leave_round();
         self.interrupt();
-        self.broken = true;
+        self.needs_new_view = true;
         self.promised = ballot;
         self.phase = ViewChangePhase::Promised { ballot, until: cx.now + self.proposer_timeout() };
         self.persist(cx, ballot);
@@ -598,7 +608,7 @@ impl Membership {
             self.renew(cx, ballot.epoch);
             return;
         }
-        let latest_claimed = self.rows.values().filter_map(|r| r.holds).max();
+        let latest_claimed = self.rows.values().filter_map(|r| r.state_view).max();
         let decision = decide(&members, &promises, latest_claimed);
         let install = self.compose(cx, ballot, &members, &promises, &decision);
         self.log("[TOTEM] entering COMMIT state");
@@ -628,16 +638,20 @@ impl Membership {
         let left: Vec<MemberIncarnation> =
             decision.before.iter().copied().filter(|member| !participants.contains(member)).collect();
         let leaves =
-            |l: &MemberIncarnation| self.rows.get(&l.0).is_some_and(|r| r.leaves && r.incarnation == l.1);
+            |l: &MemberIncarnation| self.rows.get(&l.0).is_some_and(|r| r.is_leaving && r.incarnation == l.1);
         let left_cleanly: Vec<NodeId> = left.iter().filter(|l| leaves(l)).map(|l| l.0).collect();
         let known: Vec<(NodeId, Vec<u8>)> =
-            promises.iter().map(|(&id, p)| (id, p.knowledge.clone())).collect();
+            promises.iter().map(|(&id, p)| (id, p.quorum_state.clone())).collect();
         let mut view = View { id, quorate: false, members, left, left_cleanly };
         let active: Vec<NodeId> = view.active().collect();
         let continues = view.members.iter().any(|m| m.standing == MemberStanding::Continuing);
         let left_cleanly = &view.left_cleanly;
-        let verdict =
-            cx.judge.judge(&QuorumInput { members: &active, left_cleanly, known: &known, continues });
+        let verdict = cx.judge.evaluate(&QuorumInput {
+            members: &active,
+            left_cleanly,
+            reported_states: &known,
+            continues,
+        });
         view.quorate = verdict.quorate;
         let quorum_requests = promises.iter().map(|(&id, p)| (id, p.quorum_request)).collect();
         let knows = |m: &&Member| {
@@ -648,14 +662,20 @@ impl Membership {
         let continuing = active.clone().find(|m| m.standing == MemberStanding::Continuing);
         let groups_sender = active.clone().find(knows).or(continuing).map(|m| m.id);
         let groups_sender = groups_sender.filter(|_| !active.all(|m| knows(&m)));
-        Install { view, cut: decision.cut, knowledge: verdict.knowledge, quorum_requests, groups_sender }
+        Install {
+            view,
+            log_cut: decision.log_cut,
+            quorum_state: verdict.encoded_state,
+            quorum_requests,
+            groups_sender,
+        }
     }
 
-    pub(crate) fn offered(&mut self, cx: &mut Cx<'_>, from: NodeId, install: Install) {
+    pub(crate) fn handle_install(&mut self, cx: &mut Cx<'_>, from: NodeId, install: Install) {
         let ballot = install.view.id;
         let promised = matches!(self.phase, ViewChangePhase::Promised { ballot: now, .. } if now == ballot);
         if !promised || from.0 != ballot.proposer || install.view.member(self.config.me).is_none() {
-            self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
+            self.send(from, &MembershipMessage::Reject { ballot, promised: self.promised.epoch });
             return;
         }
         let until = cx.now + self.proposer_timeout();
@@ -669,14 +689,14 @@ impl Membership {
             let incarnations = install.view.members.iter().map(|m| (m.id, m.incarnation));
             let members = incarnations.filter(|m| active.contains(&m.0)).collect();
             let is_participating = active.contains(&self.config.me);
-            let seen = if is_participating { &mut self.attempts } else { &mut self.past };
+            let seen = if is_participating { &mut self.attempts } else { &mut self.past_views };
             if seen.len() >= ATTEMPTS_MAX {
                 seen.remove(0);
             }
             let lost = install.view.left.clone();
-            seen.push(AcceptedView { view: install.view.id, members, lost, cut: install.cut });
+            seen.push(AcceptedView { view: install.view.id, members, lost, log_cut: install.log_cut });
         }
-        cx.judge.learn(&install.knowledge);
+        cx.judge.adopt_state(&install.quorum_state);
         self.persist(cx, install.view.id);
     }
 
@@ -713,15 +733,15 @@ impl Membership {
 
     fn install(&mut self, cx: &mut Cx<'_>, install: Install) {
         self.log("[TOTEM] entering RECOVERY state");
-        let Install { view, cut, quorum_requests, groups_sender, .. } = install;
+        let Install { view, log_cut: cut, quorum_requests, groups_sender, .. } = install;
         let own = view.member(self.config.me).map(|m| m.standing);
         if view.quorate && own != Some(MemberStanding::Stale) {
             self.step(&view, cut, own == Some(MemberStanding::Continuing));
         }
-        let gone: BTreeSet<NodeId> = self.absent(&view);
+        let gone: BTreeSet<NodeId> = self.absent_group_members(&view);
         self.log("[TOTEM] entering OPERATIONAL state");
         self.phase = ViewChangePhase::Operational;
-        (self.broken, self.has_link_reconnected, self.failures) = (false, false, 0);
+        (self.needs_new_view, self.has_link_reconnected, self.failures) = (false, false, 0);
         self.quorum_requests = quorum_requests.into_iter().collect();
         cx.judge.installed(&view);
         if view.quorate {
@@ -730,7 +750,8 @@ impl Membership {
             self.has_continued_alone =
                 alone && !renewed && (self.has_continued_alone || cx.judge.outlives_fenced_peers());
         }
-        self.outputs.push_back(MembershipOutput::View { view: view.clone(), place: self.place() });
+        self.outputs
+            .push_back(MembershipOutput::View { view: view.clone(), place: self.delivered_position() });
         let is_flowing = view.quorate && own != Some(MemberStanding::Stale);
         // A node that accepted the view is reachable after all.
         self.unresponsive.retain(|&node, _| view.member(node).is_none());
@@ -748,7 +769,7 @@ impl Membership {
             .any(|(id, incarnation)| self.links.get(&id) != Some(&incarnation))
         {
             // A member was lost while the view was being agreed on.
-            self.broken = true;
+            self.needs_new_view = true;
             self.interrupt();
         }
         self.check_forfeited_view();
@@ -758,7 +779,7 @@ impl Membership {
     fn step(&mut self, view: &View, cut: u64, continues: bool) {
         if continues && let Some(primary) = &mut self.primary {
             // The cut is never beyond the log of a member that continues.
-            let reached = primary.cut(cut);
+            let reached = primary.truncate(cut);
             debug_assert!(reached, "cut at {cut}, log from {} to {}", primary.delivered, primary.have());
             self.deliver();
         } else {
@@ -771,11 +792,11 @@ impl Membership {
         let sequencer = continuing.or(members.first().map(|m| m.0)).unwrap_or(self.config.me);
         self.primary = Some(PrimaryView::new(view.id, members, sequencer, cut));
         self.attempts.clear();
-        self.past.clear();
+        self.past_views.clear();
     }
 
     /// Returns the group members that are no longer in the view, or that have rejoined without state.
-    fn absent(&self, view: &View) -> BTreeSet<NodeId> {
+    fn absent_group_members(&self, view: &View) -> BTreeSet<NodeId> {
         let continues =
             |id: &NodeId| view.member(*id).is_some_and(|m| m.standing == MemberStanding::Continuing);
         self.groups.values().flatten().copied().filter(|id| !continues(id)).collect()
@@ -786,7 +807,7 @@ impl Membership {
         let me = self.config.me;
         if let Some(primary) = self.primary.as_mut().filter(|p| groups_sender.is_some() && p.sequencer == me)
         {
-            primary.early = Some(Vec::new());
+            primary.held_back = Some(Vec::new());
         }
         if groups_sender == Some(me) {
             self.submit(0, EntryBody::Groups(self.groups.clone()));

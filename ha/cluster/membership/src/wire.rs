@@ -22,20 +22,25 @@ pub(crate) struct StatusRow {
     /// The peers that the node has a link to.
     pub reaches: Vec<MemberIncarnation>,
     /// The quorate view whose state the node holds.
-    pub holds: Option<ViewId>,
+    #[serde(rename = "holds")]
+    pub state_view: Option<ViewId>,
     /// Whether this incarnation has had a view.
-    pub settled: bool,
+    #[serde(rename = "settled")]
+    pub has_had_view: bool,
     /// Whether the node is leaving the cluster.
-    pub leaves: bool,
+    #[serde(rename = "leaves")]
+    pub is_leaving: bool,
     /// Whether the node has found an existing view and does not reach all its members yet. It is not counted until it does.
-    pub waits: bool,
+    #[serde(rename = "waits")]
+    pub is_waiting: bool,
     /// Increases when the node wants quorum to be judged again.
     #[serde(rename = "wish")]
     pub quorum_request: u64,
     /// The node has stopped in all views up to this one, and their other members must stop too.
     pub forfeits: Option<ViewId>,
     /// The node's votes.
-    pub weight: u32,
+    #[serde(rename = "weight")]
+    pub votes: u32,
 }
 
 /// A quorate view that was accepted, and that some node may have installed.
@@ -47,7 +52,8 @@ pub(crate) struct AcceptedView {
     /// The nodes that were lost in the change to this view. If no node installed it, their loss was never announced.
     pub lost: Vec<MemberIncarnation>,
     /// The position at which the view cuts the log.
-    pub cut: u64,
+    #[serde(rename = "cut")]
+    pub log_cut: u64,
 }
 
 /// The quorate view that a node installed last.
@@ -62,12 +68,15 @@ pub(crate) struct InstalledView {
 /// A participant's reply to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
-    pub held: Option<InstalledView>,
-    /// The views accepted after `held`, oldest first.
+    #[serde(rename = "held")]
+    pub installed: Option<InstalledView>,
+    /// The views accepted after `installed`, oldest first.
     pub attempts: Vec<AcceptedView>,
     /// The views seen in earlier incarnations, before a reset, or without taking part.
-    pub past: Vec<AcceptedView>,
-    pub knowledge: Vec<u8>,
+    #[serde(rename = "past")]
+    pub past_views: Vec<AcceptedView>,
+    #[serde(rename = "knowledge")]
+    pub quorum_state: Vec<u8>,
     #[serde(rename = "wish")]
     pub quorum_request: u64,
     /// Whether the participant knows the groups.
@@ -80,8 +89,10 @@ pub(crate) struct Promise {
 pub(crate) struct Install {
     pub view: View,
     /// The position at which the log is cut, if the view is quorate.
-    pub cut: u64,
-    pub knowledge: Vec<u8>,
+    #[serde(rename = "cut")]
+    pub log_cut: u64,
+    #[serde(rename = "knowledge")]
+    pub quorum_state: Vec<u8>,
     /// Each participant's `quorum_request` counter when the view was judged.
     #[serde(rename = "wishes")]
     pub quorum_requests: Vec<(NodeId, u64)>,
@@ -118,7 +129,8 @@ pub(crate) enum MembershipMessage {
         ballot: ViewId,
         members: Vec<MemberIncarnation>,
     },
-    Refuse {
+    #[serde(rename = "Refuse")]
+    Reject {
         ballot: ViewId,
         promised: Epoch,
     },

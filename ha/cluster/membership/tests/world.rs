@@ -19,13 +19,13 @@ const MS: Duration = Duration::from_millis(1);
 struct Majority(usize);
 
 impl QuorumJudge for Majority {
-    fn knowledge(&self) -> Vec<u8> {
+    fn encoded_state(&self) -> Vec<u8> {
         Vec::new()
     }
-    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
-        QuorumVerdict { quorate: case.members.len() * 2 > self.0, knowledge: Vec::new() }
+    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
+        QuorumVerdict { quorate: case.members.len() * 2 > self.0, encoded_state: Vec::new() }
     }
-    fn learn(&mut self, _: &[u8]) {}
+    fn adopt_state(&mut self, _: &[u8]) {}
     fn installed(&mut self, _: &View) {}
 }
 
@@ -37,21 +37,21 @@ enum SimEvent {
 }
 
 struct Node {
-    machine: Option<Membership>,
+    state_machine: Option<Membership>,
     incarnation: u64,
     stored: PersistedMembership,
     /// When the node's latest write will complete.
-    written: Mono,
+    write_completes_at: Mono,
     /// The link number for each peer, as known to this node.
     links: BTreeMap<NodeId, u64>,
     view: Option<View>,
     /// The latest quorate view.
     primary: Option<View>,
     /// Whether the node was in the group when that view began.
-    whole: bool,
+    was_in_group: bool,
     /// The messages delivered since the latest quorate view.
     delivered: Vec<u64>,
-    seen: BTreeSet<u64>,
+    seen_messages: BTreeSet<u64>,
     sent: BTreeSet<u64>,
     highest: Epoch,
 }
@@ -63,7 +63,7 @@ struct World {
     /// Writes may take longer than a round's timeout.
     disks_hang: bool,
     /// Pairs of nodes that cannot communicate.
-    cut: BTreeSet<(NodeId, NodeId)>,
+    blocked_pairs: BTreeSet<(NodeId, NodeId)>,
     /// Link ends that have not yet noticed that their link is down.
     closing: BTreeSet<(NodeId, NodeId)>,
     /// The latest arrival time for each link and direction, which keeps links ordered. `None` if nothing more arrives.
@@ -71,7 +71,7 @@ struct World {
     next_link: u64,
     next_message: u64,
     /// The messages that continuing members delivered between two quorate views.
-    between: BTreeMap<(ViewId, ViewId), Vec<u64>>,
+    delivered_between_views: BTreeMap<(ViewId, ViewId), Vec<u64>>,
     quorate: BTreeMap<Epoch, View>,
 }
 
@@ -79,16 +79,16 @@ impl World {
     fn new(n: u32, seed: u64) -> World {
         let node = |id| {
             let node = Node {
-                machine: None,
+                state_machine: None,
                 incarnation: 0,
                 stored: PersistedMembership::default(),
-                written: Mono::ZERO,
+                write_completes_at: Mono::ZERO,
                 links: BTreeMap::new(),
                 view: None,
                 primary: None,
-                whole: false,
+                was_in_group: false,
                 delivered: Vec::new(),
-                seen: BTreeSet::new(),
+                seen_messages: BTreeSet::new(),
                 sent: BTreeSet::new(),
                 highest: Epoch(0),
             };
@@ -99,12 +99,12 @@ impl World {
             random: SeededRandom::new(seed),
             nodes: (1..=n).map(node).collect(),
             disks_hang: true,
-            cut: BTreeSet::new(),
+            blocked_pairs: BTreeSet::new(),
             closing: BTreeSet::new(),
             last: BTreeMap::new(),
             next_link: 1,
             next_message: 1,
-            between: BTreeMap::new(),
+            delivered_between_views: BTreeMap::new(),
             quorate: BTreeMap::new(),
         };
         for id in world.ids() {
@@ -121,7 +121,7 @@ impl World {
         let mut judge = Majority(self.nodes.len());
         let now = self.time.now();
         let node = self.nodes.get_mut(&id).unwrap();
-        let Some(machine) = &mut node.machine else { return };
+        let Some(machine) = &mut node.state_machine else { return };
         f(machine, &mut Cx { now, judge: &mut judge });
         self.outputs(id);
     }
@@ -136,18 +136,18 @@ impl World {
             nodes,
             me: id,
             incarnation: Incarnation(node.incarnation),
-            weight: 1,
+            votes: 1,
             stored: node.stored.clone(),
             consensus: Duration::from_millis(50),
             persist_timeout: Duration::from_millis(200),
-            settle: Duration::from_millis(5),
-            spread: Duration::from_millis(5),
+            settle_delay: Duration::from_millis(5),
+            detection_skew: Duration::from_millis(5),
             silence: Duration::from_millis(20),
             join: Duration::from_millis(100),
         };
-        node.machine = Some(Membership::new(&mut Cx { now, judge: &mut judge }, config));
+        node.state_machine = Some(Membership::new(&mut Cx { now, judge: &mut judge }, config));
         (node.view, node.primary) = (None, None);
-        (node.delivered, node.seen, node.sent) = Default::default();
+        (node.delivered, node.seen_messages, node.sent) = Default::default();
         self.with(id, |m, cx| m.join(cx, "all"));
         for peer in self.ids() {
             self.connect(id, peer);
@@ -155,8 +155,8 @@ impl World {
     }
 
     fn connect(&mut self, a: NodeId, b: NodeId) {
-        let running = |id: &NodeId| self.nodes[id].machine.is_some();
-        let blocked = self.cut.contains(&(a.min(b), a.max(b)));
+        let running = |id: &NodeId| self.nodes[id].state_machine.is_some();
+        let blocked = self.blocked_pairs.contains(&(a.min(b), a.max(b)));
         let closing = self.closing.contains(&(a, b)) || self.closing.contains(&(b, a));
         if closing
             || a == b
@@ -195,13 +195,13 @@ impl World {
             }
         }
         let node = self.nodes.get_mut(&id).unwrap();
-        node.machine = None;
+        node.state_machine = None;
         node.view = None;
     }
 
     fn outputs(&mut self, id: NodeId) {
         while let Some(output) =
-            self.nodes.get_mut(&id).unwrap().machine.as_mut().and_then(|m| m.poll_output())
+            self.nodes.get_mut(&id).unwrap().state_machine.as_mut().and_then(|m| m.poll_output())
         {
             match output {
                 MembershipOutput::Send { to, bytes } => {
@@ -217,9 +217,9 @@ impl World {
                     let slow = if self.disks_hang && self.random.one_in(100) { 500 * MS } else { 4 * MS };
                     let done = self.time.now() + self.random.time(Duration::ZERO, slow);
                     let node = self.nodes.get_mut(&id).unwrap();
-                    node.written = node.written.max(done);
+                    node.write_completes_at = node.write_completes_at.max(done);
                     self.time.at(
-                        node.written,
+                        node.write_completes_at,
                         SimEvent::Persisted { node: id, incarnation: node.incarnation, number, stored },
                     );
                 }
@@ -229,7 +229,7 @@ impl World {
                     assert_eq!(message >> 32, u64::from(from.0));
                     let node = self.nodes.get_mut(&id).unwrap();
                     assert!(node.primary.is_some(), "{id}: a message before any quorate view");
-                    assert!(node.seen.insert(message), "{id}: message {message:x} twice");
+                    assert!(node.seen_messages.insert(message), "{id}: message {message:x} twice");
                     node.delivered.push(message);
                 }
                 MembershipOutput::Group { members, .. } => {
@@ -254,16 +254,16 @@ impl World {
             let delivered = std::mem::take(&mut node.delivered);
             let before = node.primary.replace(view.clone());
             let whole = std::mem::replace(
-                &mut node.whole,
+                &mut node.was_in_group,
                 own == MemberStanding::Continuing
-                    && node.machine.as_ref().unwrap().group("all").contains(&id),
+                    && node.state_machine.as_ref().unwrap().group("all").contains(&id),
             );
             if let Some(before) = before.filter(|_| own == MemberStanding::Continuing) {
                 let step = (before.id, view.id);
-                let same = match self.between.get(&step) {
+                let same = match self.delivered_between_views.get(&step) {
                     Some(same) if whole => *same == delivered,
                     Some(same) => same.ends_with(&delivered),
-                    None if whole => self.between.insert(step, delivered).is_none(),
+                    None if whole => self.delivered_between_views.insert(step, delivered).is_none(),
                     None => true,
                 };
                 assert!(same, "{id}: delivered different messages than the other nodes within {step:?}");
@@ -281,7 +281,8 @@ impl World {
     fn run(&mut self, time: Duration) {
         let until = self.time.now() + time;
         loop {
-            let due = self.nodes.values().filter_map(|n| n.machine.as_ref()).map(Membership::next_deadline);
+            let due =
+                self.nodes.values().filter_map(|n| n.state_machine.as_ref()).map(Membership::next_deadline);
             match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
                 TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => self.ids().into_iter().for_each(|id| {
@@ -291,7 +292,7 @@ impl World {
                         }
                     });
                 }),
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
             }
         }
     }
@@ -305,7 +306,7 @@ impl World {
             }
             SimEvent::Persisted { node, incarnation, number, stored } => {
                 let n = self.nodes.get_mut(&node).unwrap();
-                if n.incarnation == incarnation && n.machine.is_some() {
+                if n.incarnation == incarnation && n.state_machine.is_some() {
                     n.stored = stored;
                     self.with(node, |m, cx| m.persisted(cx, number));
                 }
@@ -327,17 +328,17 @@ impl World {
         let ids = self.ids();
         let [one, other] = [0; 2].map(|_| self.random.pick(&ids));
         match self.random.below(8) {
-            0 if self.nodes[&one].machine.is_some() => self.crash(one),
-            0..=2 if self.nodes[&one].machine.is_none() => self.start(one),
+            0 if self.nodes[&one].state_machine.is_some() => self.crash(one),
+            0..=2 if self.nodes[&one].state_machine.is_none() => self.start(one),
             1 | 3 if one != other => {
-                self.cut.insert((one.min(other), one.max(other)));
+                self.blocked_pairs.insert((one.min(other), one.max(other)));
                 self.disconnect(one, other);
             }
             4 => {
                 let side: Vec<bool> = ids.iter().map(|_| self.random.one_in(2)).collect();
                 for (a, b) in (0..ids.len()).flat_map(|a| (a + 1..ids.len()).map(move |b| (a, b))) {
                     if side[a] != side[b] {
-                        self.cut.insert((ids[a], ids[b]));
+                        self.blocked_pairs.insert((ids[a], ids[b]));
                         self.disconnect(ids[a], ids[b]);
                     }
                 }
@@ -348,7 +349,7 @@ impl World {
     }
 
     fn heal(&mut self) {
-        self.cut.clear();
+        self.blocked_pairs.clear();
         let ids = self.ids();
         for &a in &ids {
             for &b in &ids {
@@ -360,7 +361,7 @@ impl World {
     /// Makes each node broadcast a message with a probability of one in `one_in`.
     fn broadcast_randomly(&mut self, one_in: u64) {
         for id in self.ids() {
-            if self.nodes[&id].machine.is_some() && self.random.one_in(one_in) {
+            if self.nodes[&id].state_machine.is_some() && self.random.one_in(one_in) {
                 let message = u64::from(id.0) << 32 | self.next_message;
                 self.next_message += 1;
                 let mut taken = false;
@@ -386,7 +387,7 @@ fn play(n: u32, seed: u64) {
         world.inject_fault();
     }
     for id in world.ids() {
-        if world.nodes[&id].machine.is_none() {
+        if world.nodes[&id].state_machine.is_none() {
             world.start(id);
         }
     }
@@ -401,14 +402,14 @@ fn play(n: u32, seed: u64) {
         let view = node.view.as_ref().unwrap_or_else(|| panic!("{id} has no view"));
         assert_eq!(Some(view), last.as_ref(), "{id} has a different final view");
         assert!(view.quorate && view.members.len() == n as usize, "{id}: {view:?}");
-        assert!(node.machine.as_ref().unwrap().is_operational(), "{id} is not operational");
+        assert!(node.state_machine.as_ref().unwrap().is_operational(), "{id} is not operational");
     }
     world.broadcast_randomly(1);
     world.run(200 * MS);
     for (id, node) in &world.nodes {
         let own = node.sent.iter().max().unwrap();
         assert!(
-            world.nodes.values().all(|n| n.seen.contains(own)),
+            world.nodes.values().all(|n| n.seen_messages.contains(own)),
             "not all nodes received the last message of {id}"
         );
     }

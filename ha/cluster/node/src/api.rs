@@ -67,13 +67,14 @@ pub struct ConfigureReply {
     pub to: u64,
     /// What has not taken effect yet, one sentence each.
     #[serde(default)]
-    pub later: Vec<String>,
+    #[serde(rename = "later")]
+    pub deferred: Vec<String>,
 }
 
 impl From<crate::ConfChange> for ConfigureReply {
     fn from(change: crate::ConfChange) -> Self {
-        let crate::ConfChange { from, to, later } = change;
-        ConfigureReply { from, to, later }
+        let crate::ConfChange { from, to, deferred: later } = change;
+        ConfigureReply { from, to, deferred: later }
     }
 }
 
@@ -103,7 +104,8 @@ pub struct ClusterStatus {
     /// The local node.
     pub me: NodeId,
     /// The local node's membership state.
-    pub way: MembershipState,
+    #[serde(rename = "way")]
+    pub state: MembershipState,
     /// The epoch of the current view, or 0 before the first.
     pub generation: u64,
     /// The votes and quorum.
@@ -148,7 +150,8 @@ pub enum NodeStanding {
     /// The node is present with stale state, and becomes active once it has discarded that.
     Stale,
     /// The node is absent.
-    Away,
+    #[serde(rename = "away")]
+    Absent,
 }
 
 /// The status of a node.
@@ -184,7 +187,8 @@ pub struct NodePathStatus {
     /// The IP address.
     pub address: IpAddr,
     /// Whether datagrams pass in both directions. Always true for the local node.
-    pub works: bool,
+    #[serde(rename = "works")]
+    pub is_up: bool,
     /// The round-trip time in microseconds.
     pub round_trip_us: Option<u64>,
 }

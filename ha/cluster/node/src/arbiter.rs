@@ -44,7 +44,8 @@ pub const ARBITER_STATE_FORMAT: u32 = 1;
 struct FenceRace {
     by: NodeId,
     /// Whether a fence device has been run.
-    begun: bool,
+    #[serde(rename = "begun")]
+    has_run_device: bool,
     /// Whether the peer has been fenced.
     won: bool,
 }
@@ -59,7 +60,8 @@ struct ArbiterState {
     device: Option<NodeId>,
     /// Whether the view would not be quorate without the device.
     needed: bool,
-    taken: HighestVersion,
+    #[serde(rename = "taken")]
+    highest_version: HighestVersion,
 }
 
 fn decode(bytes: &[u8]) -> ArbiterState {
@@ -71,7 +73,7 @@ fn decode(bytes: &[u8]) -> ArbiterState {
 
 /// Whether `stored` is an intact encoded judge state, or is empty.
 pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
-    let is_valid = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
+    let is_valid = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_valid_state(&k.quorum);
     stored.is_empty()
         || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if is_valid(&knowledge))
 }
@@ -97,62 +99,62 @@ pub(crate) struct Arbiter {
     /// This node's own fence race. It ends with the next quorate view in which no member has to discard its state because of it.
     race: Option<FenceRace>,
     /// Whether the current view has no other member.
-    alone: bool,
+    is_alone: bool,
     /// Whether the last judged view may fence but do nothing else.
     may_fence: bool,
     /// Whether this node has not been in a quorate view since it started or discarded its state.
-    begins: bool,
+    is_starting: bool,
     /// Whether the last verdict relies on all other nodes being fenced.
     outlives_fenced_peers: bool,
     /// The fence races of all participants in the pending view.
-    offered: Vec<FenceRace>,
+    offered_races: Vec<FenceRace>,
     /// The member that must discard its state in the current view.
     loser: Option<NodeId>,
     /// Whether this node holds the quorum device.
-    pub holds: bool,
+    pub holds_device: bool,
     /// The device's holder in the pending view and in the current view.
     device: (Option<NodeId>, Option<NodeId>),
     /// Whether the pending view needs the device.
     needed: bool,
     /// The highest cluster.conf version among those that the views' judges reported and the one that this node uses.
-    pub taken: HighestVersion,
+    pub highest_version: HighestVersion,
     /// The highest cluster.conf version that this node may vote for, or has voted for without knowing the outcome.
     open: HighestVersion,
 }
 
 impl Arbiter {
     pub fn new(me: NodeId, rules: QuorumRules, stored: &[u8]) -> Self {
-        let ArbiterState { quorum, taken, .. } = decode(stored);
+        let ArbiterState { quorum, highest_version: taken, .. } = decode(stored);
         let quorum = Quorum::new(rules, &quorum);
         Arbiter {
             me,
             quorum,
             race: None,
-            alone: false,
+            is_alone: false,
             may_fence: false,
-            begins: true,
+            is_starting: true,
             outlives_fenced_peers: false,
-            offered: Vec::new(),
+            offered_races: Vec::new(),
             loser: None,
-            holds: false,
+            holds_device: false,
             device: (None, None),
             needed: false,
-            taken,
+            highest_version: taken,
             open: HighestVersion::default(),
         }
     }
 
     /// Records the cluster.conf versions that this node currently knows of.
-    pub fn note(&mut self, configuration: &Configuration) {
-        self.taken = self.taken.and(configuration.valid());
+    pub fn record_versions(&mut self, configuration: &Configuration) {
+        self.highest_version = self.highest_version.and(configuration.valid());
         self.open = configuration.open();
     }
 
     /// Adopts the state that the quorum device has stored.
-    pub fn recall(&mut self, knowledge: &[u8]) {
-        let ArbiterState { quorum, taken, .. } = decode(knowledge);
-        self.quorum.recall(&quorum);
-        self.taken = self.taken.and(taken);
+    pub fn adopt_device_state(&mut self, knowledge: &[u8]) {
+        let ArbiterState { quorum, highest_version: taken, .. } = decode(knowledge);
+        self.quorum.adopt_device_state(&quorum);
+        self.highest_version = self.highest_version.and(taken);
     }
 
     /// Whether the pending view relies on this node holding the quorum device.
@@ -167,12 +169,12 @@ impl Arbiter {
 
     /// Whether this node is alone and inquorate, and is fencing its peer to gain quorum.
     pub fn is_in_race(&self) -> bool {
-        self.alone && self.race.is_some()
+        self.is_alone && self.race.is_some()
     }
 
     /// Whether this node is starting afresh, without any state that it shared with its peer.
-    pub fn begins(&self) -> bool {
-        self.begins
+    pub fn is_starting(&self) -> bool {
+        self.is_starting
     }
 
     /// Returns the member of the current view that lost a fence race. Although membership admits it, it takes part in nothing
@@ -182,9 +184,9 @@ impl Arbiter {
     }
 
     /// Records that a fence device is being told to turn off `node`.
-    pub fn asked(&mut self, node: NodeId) {
+    pub fn record_fence_request(&mut self, node: NodeId) {
         if let Some(race) = self.race.as_mut().filter(|_| node != self.me) {
-            race.begun = true;
+            race.has_run_device = true;
         }
     }
 
@@ -198,7 +200,7 @@ impl Arbiter {
 
     /// Picks the member that must discard its state, from the fence races that participants brought into the view.
     fn decide(&self, view: &View) -> Option<NodeId> {
-        let begun = self.offered.iter().filter(|f| f.begun || f.won);
+        let begun = self.offered_races.iter().filter(|f| f.has_run_device || f.won);
         let winner = begun.max_by_key(|f| (f.won, std::cmp::Reverse(f.by)))?;
         let continuing =
             |id: NodeId| view.member(id).is_some_and(|m| m.standing == MemberStanding::Continuing);
@@ -208,34 +210,48 @@ impl Arbiter {
 }
 
 impl QuorumJudge for Arbiter {
-    fn knowledge(&self) -> Vec<u8> {
-        let device = self.holds.then_some(self.me);
-        let (quorum, races) = (self.quorum.knowledge(), self.race.into_iter().collect());
-        encode(&ArbiterState { quorum, races, device, needed: false, taken: self.taken.and(self.open) })
+    fn encoded_state(&self) -> Vec<u8> {
+        let device = self.holds_device.then_some(self.me);
+        let (quorum, races) = (self.quorum.encoded_state(), self.race.into_iter().collect());
+        encode(&ArbiterState {
+            quorum,
+            races,
+            device,
+            needed: false,
+            highest_version: self.highest_version.and(self.open),
+        })
     }
 
-    fn judge(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
-        let all: Vec<(NodeId, ArbiterState)> = case.known.iter().map(|(id, b)| (*id, decode(b))).collect();
+    fn evaluate(&mut self, case: &QuorumInput<'_>) -> QuorumVerdict {
+        let all: Vec<(NodeId, ArbiterState)> =
+            case.reported_states.iter().map(|(id, b)| (*id, decode(b))).collect();
         let known: Vec<(NodeId, Vec<u8>)> = all.iter().map(|(id, k)| (*id, k.quorum.clone())).collect();
         let device = all.iter().find(|(id, k)| k.device == Some(*id)).map(|(id, _)| *id);
-        let judged = |device| self.quorum.judge(&QuorumInput { known: &known, ..*case }, device);
+        let judged = |device| self.quorum.evaluate(&QuorumInput { reported_states: &known, ..*case }, device);
         let decision = judged(device.is_some());
         let needed = decision.quorate && device.is_some() && !judged(false).quorate;
-        (self.may_fence, self.begins) = (decision.may_fence && !decision.quorate, !case.continues);
+        (self.may_fence, self.is_starting) = (decision.may_fence && !decision.quorate, !case.continues);
         self.outlives_fenced_peers = decision.outlives_fenced_peers;
         // Count only each participant's report of its own race, so a restarted node's race does not count.
         let own = |(id, k): &(NodeId, ArbiterState)| k.races.iter().copied().find(|f| f.by == *id);
         let races = all.iter().filter_map(own).collect();
-        let taken = all.iter().fold(HighestVersion::default(), |taken, (_, k)| taken.and(k.taken));
-        let knowledge = encode(&ArbiterState { quorum: decision.knowledge, races, device, needed, taken });
-        QuorumVerdict { quorate: decision.quorate, knowledge }
+        let taken = all.iter().fold(HighestVersion::default(), |taken, (_, k)| taken.and(k.highest_version));
+        let knowledge = encode(&ArbiterState {
+            quorum: decision.encoded_state,
+            races,
+            device,
+            needed,
+            highest_version: taken,
+        });
+        QuorumVerdict { quorate: decision.quorate, encoded_state: knowledge }
     }
 
-    fn learn(&mut self, knowledge: &[u8]) {
+    fn adopt_state(&mut self, knowledge: &[u8]) {
         let knowledge = decode(knowledge);
-        self.quorum.learn(&knowledge.quorum);
-        self.taken = self.taken.and(knowledge.taken);
-        (self.offered, self.device.0, self.needed) = (knowledge.races, knowledge.device, knowledge.needed);
+        self.quorum.adopt_state(&knowledge.quorum);
+        self.highest_version = self.highest_version.and(knowledge.highest_version);
+        (self.offered_races, self.device.0, self.needed) =
+            (knowledge.races, knowledge.device, knowledge.needed);
     }
 
     fn installed(&mut self, view: &View) {
@@ -243,13 +259,13 @@ impl QuorumJudge for Arbiter {
         self.device.1 = self.device.0.take();
         self.quorum.installed(&members, view.quorate, self.device.1.is_some());
         self.loser = self.decide(view);
-        self.offered.clear();
-        self.alone = view.id.proposer == self.me.0 && members == [self.me];
+        self.offered_races.clear();
+        self.is_alone = view.id.proposer == self.me.0 && members == [self.me];
         if view.quorate {
             // The loser may never have installed this view, so it remains the loser until it has rejoined without state.
             self.race = self.race.filter(|_| self.loser.is_some_and(|loser| loser != self.me));
-        } else if self.alone && self.may_fence && self.race.is_none() {
-            self.race = Some(FenceRace { by: self.me, begun: false, won: false });
+        } else if self.is_alone && self.may_fence && self.race.is_none() {
+            self.race = Some(FenceRace { by: self.me, has_run_device: false, won: false });
         }
     }
 
@@ -270,7 +286,7 @@ mod tests {
     fn arbiter(id: u32, version: u64) -> Arbiter {
         let conf = ha_conf::ClusterConf { version, ..Default::default() };
         let mut arbiter = Arbiter::new(NodeId(id), QuorumRules::default(), &[]);
-        arbiter.note(&Configuration::new(NodeId(id), &conf, StoredConf::of(&conf)));
+        arbiter.record_versions(&Configuration::new(NodeId(id), &conf, StoredConf::of(&conf)));
         arbiter
     }
 
@@ -278,23 +294,26 @@ mod tests {
     fn view_propagates_the_highest_used_config_version() {
         let (newer, mut older) = (arbiter(1, 3), arbiter(2, 1));
         let other = ConfVersion::of(3, "another text");
-        assert!(older.taken.allows(other));
-        let known = [(NodeId(1), newer.knowledge()), (NodeId(2), older.knowledge())];
+        assert!(older.highest_version.allows(other));
+        let known = [(NodeId(1), newer.encoded_state()), (NodeId(2), older.encoded_state())];
         let members = [NodeId(1), NodeId(2)];
-        let verdict = older.judge(&QuorumInput {
+        let verdict = older.evaluate(&QuorumInput {
             members: &members,
             left_cleanly: &[],
-            known: &known,
+            reported_states: &known,
             continues: true,
         });
-        older.learn(&verdict.knowledge);
-        assert!(!older.taken.allows(other) && older.taken == newer.taken);
+        older.adopt_state(&verdict.encoded_state);
+        assert!(!older.highest_version.allows(other) && older.highest_version == newer.highest_version);
         // The version is stored before the node replies, so it survives a restart. The quorum device stores it too.
-        let stored = older.knowledge();
-        assert_eq!(Arbiter::new(NodeId(2), QuorumRules::default(), &stored).taken, newer.taken);
+        let stored = older.encoded_state();
+        assert_eq!(
+            Arbiter::new(NodeId(2), QuorumRules::default(), &stored).highest_version,
+            newer.highest_version
+        );
         let mut next = arbiter(3, 1);
-        next.recall(&stored);
-        assert_eq!(next.taken, newer.taken);
+        next.adopt_device_state(&stored);
+        assert_eq!(next.highest_version, newer.highest_version);
     }
 
     /// The state that release 0.1 stored after two of three nodes with a quorum disk had continued without the third.
@@ -308,19 +327,19 @@ mod tests {
         assert!(is_valid_arbiter_state(STORED) && !is_valid_arbiter_state(&STORED[1..]));
         let mut quorum = Arbiter::new(NodeId(1), QuorumRules::default(), STORED).quorum;
         quorum.installed(&[NodeId(1), NodeId(2)], true, false);
-        assert_eq!((quorum.status().expected, quorum.away().len()), (4, 0));
+        assert_eq!((quorum.status().expected, quorum.absent_nodes().len()), (4, 0));
     }
 
     #[test]
     fn fence_race_loser_is_evicted_even_if_it_missed_the_first_view() {
         let mut one = arbiter(1, 1);
-        one.race = Some(FenceRace { by: NodeId(1), begun: true, won: false });
+        one.race = Some(FenceRace { by: NodeId(1), has_run_device: true, won: false });
         let mut install_view = |epoch, standing| {
             let member = |(id, standing)| Member { id: NodeId(id), incarnation: Incarnation(1), standing };
             let members = [(1, MemberStanding::Continuing), (2, standing)].map(member).to_vec();
             let id = ViewId { epoch: Epoch(epoch), proposer: 1 };
             let view = View { id, quorate: true, members, left: Vec::new(), left_cleanly: Vec::new() };
-            one.learn(&one.knowledge());
+            one.adopt_state(&one.encoded_state());
             one.installed(&view);
             one.loser()
         };

@@ -27,21 +27,21 @@ pub struct NodeCounters {
 pub(crate) struct CounterTracker {
     pub counts: NodeCounters,
     /// When each silent or lost node was last heard.
-    heard: BTreeMap<NodeId, Mono>,
+    last_received: BTreeMap<NodeId, Mono>,
     /// The device requests that are outstanding.
-    asked: BTreeSet<u64>,
+    outstanding_requests: BTreeSet<u64>,
 }
 
 impl CounterTracker {
     /// Records that a node has been silent for the given time.
-    pub fn late(&mut self, now: Mono, node: NodeId, silent: Duration) {
+    pub fn record_late_heartbeat(&mut self, now: Mono, node: NodeId, silent: Duration) {
         let silent = u64::try_from(silent.as_nanos()).unwrap_or(u64::MAX);
-        self.heard.insert(node, Mono::from_nanos(now.as_nanos().saturating_sub(silent)));
+        self.last_received.insert(node, Mono::from_nanos(now.as_nanos().saturating_sub(silent)));
     }
 
     /// Records that the link to a node has ended. If the node fell silent, this happens `dead` after its last heartbeat.
     pub fn down(&mut self, now: Mono, node: NodeId, dead: Duration) {
-        let heard = self.heard.entry(node).or_insert(now);
+        let heard = self.last_received.entry(node).or_insert(now);
         // The node was late earlier, and has been heard since.
         if now.since(*heard) > dead * 2 {
             *heard = now;
@@ -50,7 +50,7 @@ impl CounterTracker {
 
     /// Records that the link to a node is up again.
     pub fn up(&mut self, node: NodeId) {
-        self.heard.remove(&node);
+        self.last_received.remove(&node);
     }
 
     /// Records a new view.
@@ -60,21 +60,21 @@ impl CounterTracker {
             return;
         }
         let lost = view.left.iter().map(|l| l.0).filter(|id| !view.left_cleanly.contains(id));
-        let heard = lost.filter_map(|id| self.heard.remove(&id)).min();
+        let heard = lost.filter_map(|id| self.last_received.remove(&id)).min();
         self.counts.failover = heard.map(|at| now.since(at)).or(self.counts.failover);
     }
 
     /// Records a device request.
-    pub fn asked(&mut self, run: &FenceRun) {
+    pub fn record_device_request(&mut self, run: &FenceRun) {
         if matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
             self.counts.fence_attempts += 1;
-            self.asked.insert(run.id);
+            self.outstanding_requests.insert(run.id);
         }
     }
 
     /// Records a device's result.
-    pub fn answered(&mut self, id: u64, success: bool) {
-        if self.asked.remove(&id) && !success {
+    pub fn record_device_result(&mut self, id: u64, success: bool) {
+        if self.outstanding_requests.remove(&id) && !success {
             self.counts.fence_failures += 1;
         }
     }
@@ -98,15 +98,15 @@ mod tests {
             left_cleanly: clean.iter().map(|&id| NodeId(id)).collect(),
         };
         let mut tracker = CounterTracker::default();
-        tracker.late(at(100), NodeId(2), ms(50));
-        tracker.late(at(1250), NodeId(2), ms(250));
+        tracker.record_late_heartbeat(at(100), NodeId(2), ms(50));
+        tracker.record_late_heartbeat(at(1250), NodeId(2), ms(250));
         tracker.down(at(1500), NodeId(2), ms(500));
         tracker.viewed(at(1520), &view(&[2], &[]));
         assert_eq!((tracker.counts.views, tracker.counts.failover), (1, Some(ms(520))));
         tracker.down(at(2000), NodeId(3), ms(500));
         tracker.viewed(at(2010), &view(&[3], &[3]));
         assert_eq!(tracker.counts.failover, Some(ms(520)), "a clean leave is not a failover");
-        tracker.late(at(3000), NodeId(4), ms(250));
+        tracker.record_late_heartbeat(at(3000), NodeId(4), ms(250));
         tracker.down(at(9000), NodeId(4), ms(500));
         tracker.viewed(at(9005), &view(&[4], &[]));
         assert_eq!(tracker.counts.failover, Some(ms(5)), "the node sent heartbeats in between");

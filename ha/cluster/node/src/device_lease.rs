@@ -20,12 +20,12 @@ pub(crate) struct QuorumDeviceLease {
     stored: u64,
     last_reported: u64,
     /// The last write that the device has persisted.
-    remembered: u64,
+    last_persisted: u64,
 }
 
 impl QuorumDeviceLease {
     /// Returns the time at which the hold ends: the lease's expiry or the oldest write's deadline.
-    pub fn end(&self) -> Mono {
+    pub fn expiry(&self) -> Mono {
         let limit = self.waiting.front().map_or(Mono::NEVER, |first| first.1);
         limit.min(self.until.unwrap_or(Mono::NEVER))
     }
@@ -37,7 +37,7 @@ impl QuorumDeviceLease {
 
     /// Whether a write has been persisted everywhere that it must be.
     pub fn has(&self, number: u64) -> bool {
-        self.stored >= number && (self.until.is_none() || self.remembered >= number)
+        self.stored >= number && (self.until.is_none() || self.last_persisted >= number)
     }
 
     /// Records that a write is on stable storage. Returns the latest write that may now be reported as complete, together with
@@ -51,8 +51,8 @@ impl QuorumDeviceLease {
     }
 
     /// Records that the device has persisted a write and all earlier ones.
-    pub fn remembered(&mut self, number: u64) -> Option<u64> {
-        self.remembered = self.remembered.max(number);
+    pub fn mark_persisted(&mut self, number: u64) -> Option<u64> {
+        self.last_persisted = self.last_persisted.max(number);
         self.confirm_stored_through(number)
     }
 
@@ -64,7 +64,7 @@ impl QuorumDeviceLease {
     }
 
     /// Releases the device, so that no write waits for it any more.
-    pub fn let_go(&mut self) -> Option<u64> {
+    pub fn release(&mut self) -> Option<u64> {
         self.until = None;
         self.confirm_stored_through(u64::MAX)
     }
@@ -76,11 +76,11 @@ pub(crate) fn memory(mut stored: PersistedMembership) -> Vec<u8> {
         let encoded = postcard::to_stdvec(&stored);
         debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
         let bytes = encoded.unwrap_or_default();
-        let knowledge = (bytes.len() > RECORD_PAYLOAD_MAX).then(|| arbiter::shorter(&stored.knowledge));
+        let knowledge = (bytes.len() > RECORD_PAYLOAD_MAX).then(|| arbiter::shorter(&stored.quorum_state));
         let Some(knowledge) = knowledge else { return bytes };
-        let fewer = stored.forget_views();
+        let fewer = stored.drop_oldest_views();
         match knowledge {
-            Some(knowledge) => stored.knowledge = knowledge,
+            Some(knowledge) => stored.quorum_state = knowledge,
             None if !fewer => return bytes,
             None => {}
         }
@@ -90,7 +90,7 @@ pub(crate) fn memory(mut stored: PersistedMembership) -> Vec<u8> {
 /// Decodes the device's record. Returns `None` if there is no valid one.
 pub(crate) fn decode_device_record(memory: &[u8]) -> Option<PersistedMembership> {
     match postcard::take_from_bytes::<PersistedMembership>(memory) {
-        Ok((stored, [])) if stored.is_whole() => Some(stored),
+        Ok((stored, [])) if stored.is_valid() => Some(stored),
         _ => None,
     }
 }
@@ -105,11 +105,11 @@ mod tests {
         assert_eq!(lease.stored(1), Some(1));
         lease.wait(Mono::ZERO, Duration::from_secs(1), 2);
         lease.wait(Mono::ZERO, Duration::from_secs(9), 3);
-        assert_eq!((lease.stored(3), lease.end()), (None, Mono::ZERO + Duration::from_secs(1)));
-        assert_eq!(lease.remembered(2), Some(2));
+        assert_eq!((lease.stored(3), lease.expiry()), (None, Mono::ZERO + Duration::from_secs(1)));
+        assert_eq!(lease.mark_persisted(2), Some(2));
         assert_eq!(lease.stored(3), None);
         assert!(lease.has(2) && !lease.has(3));
-        assert_eq!((lease.let_go(), lease.end()), (Some(3), Mono::NEVER));
+        assert_eq!((lease.release(), lease.expiry()), (Some(3), Mono::NEVER));
         assert!(lease.has(3) && !lease.has(4), "only the holder waits for the device");
         assert_eq!(lease.stored(4), Some(4));
     }

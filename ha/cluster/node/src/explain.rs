@@ -13,7 +13,7 @@ fn name(node: &Node, id: NodeId) -> String {
 pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
     let quorum = node.quorum();
     let state = if quorum.quorate { "This node has quorum" } else { "This node has no quorum" };
-    let mut lines = vec![format!("{state}: {}.", quorum.why)];
+    let mut lines = vec![format!("{state}: {}.", quorum.reason)];
     let Some(id) = about else {
         let absent = node.conf().nodes.iter().map(|n| n.id);
         lines.extend(absent.filter_map(|id| explain_absence(node, id)));

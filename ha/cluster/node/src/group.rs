@@ -7,7 +7,7 @@
 //!                     └── a member departs ──▶ Members ─ ─ ─ ─ ─▶ Harmless: its resources may be taken over
 //! ```
 //!
-//! From the time they join, all members receive the same [`GroupEvent::Members`], [`GroupEvent::Harmless`] and [`GroupEvent::Message`] events in
+//! From the time they join, all members receive the same [`GroupEvent::Members`], [`GroupEvent::Fenced`] and [`GroupEvent::Message`] events in
 //! the same order. A state that changes only through these events is therefore the same everywhere, and needs no leader. A member
 //! that joins later gets that state in a message from the existing members. `tests/group.rs` builds a three-node lock in this
 //! way, which survives the failure of its holder.
@@ -18,10 +18,10 @@
 //! covers a node that was paused, and one that receives but cannot send. A node that is heard but is still left out of a view
 //! stops when it learns of that view. No device fences it before its silence would have timed out.
 //!
-//! *Takeover.* Another node's resources may be taken over at [`GroupEvent::Harmless`], never earlier, because a departed node may still
+//! *Takeover.* Another node's resources may be taken over at [`GroupEvent::Fenced`], never earlier, because a departed node may still
 //! write. The event follows immediately if the member left voluntarily, and after fencing if it was lost. It names an
 //! incarnation, and all members receive it for the same incarnations, whether or not those were in the group, because the agreed
-//! fencing state determines them. [`GroupMembers::feared`] lists the incarnations for which it is still pending.
+//! fencing state determines them. [`GroupMembers::awaiting_fence`] lists the incarnations for which it is still pending.
 //!
 //! *Admission.* A node becomes a member once it has been unfenced and its earlier incarnations are fenced. Until then,
 //! [`crate::Node::join`] and the node's messages wait. At cluster startup, every missing node must be fenced first, because it
@@ -67,11 +67,11 @@ pub enum GroupEvent {
         bytes: Bytes,
     },
     /// This incarnation of a node and all earlier ones can no longer use their resources, which may now be taken over.
-    Harmless(NodeIncarnation),
+    Fenced(NodeIncarnation),
     /// This node may act. The event is repeated for each quorate view.
     Active {
         /// The incarnation that this node presents to storage.
-        life: NodeIncarnation,
+        incarnation: NodeIncarnation,
         /// The epoch of the view.
         epoch: Epoch,
     },
@@ -81,14 +81,14 @@ pub enum GroupEvent {
     /// that ([`crate::Node::released`]). It then rejoins without them.
     Evicted {
         /// A human-readable reason.
-        why: String,
+        reason: String,
     },
     /// The last event. The member must release whatever it still holds and then leave the group ([`crate::Node::part`]), after
     /// which this node leaves the cluster. A member that was not evicted may still send, and may act until
     /// [`crate::Node::acts_until`].
     Ended {
         /// A human-readable reason.
-        why: String,
+        reason: String,
     },
 }
 
@@ -97,16 +97,16 @@ pub enum GroupEvent {
 pub struct GroupMembers {
     /// The position in the total order, which is the same on all members. Each join has its own position. A reply to a joining
     /// node names it, so that a reply to an earlier join of the same node is not mistaken for the current one.
-    pub place: u64,
+    pub position: u64,
     /// All members, sorted by ID.
     pub all: Vec<NodeId>,
     /// The incarnations that joined, without any earlier state.
     pub joined: Vec<NodeIncarnation>,
-    /// The nodes that left and may still act. [`GroupEvent::Harmless`] follows for each.
+    /// The nodes that left and may still act. [`GroupEvent::Fenced`] follows for each.
     pub left: Vec<NodeId>,
     /// For each node that was lost or is being fenced, whether or not it was a member, the last incarnation that may still act.
-    /// [`GroupEvent::Harmless`] follows for each.
-    pub feared: Vec<NodeIncarnation>,
+    /// [`GroupEvent::Fenced`] follows for each.
+    pub awaiting_fence: Vec<NodeIncarnation>,
 }
 
 /// Why a node cannot join a group.
@@ -143,24 +143,24 @@ pub enum GroupSendError {
     NoMember,
     /// The request timed out, but the message may still be sent.
     #[error("the cluster thread did not answer in time; the message may still be sent")]
-    Late,
+    TimedOut,
 }
 
 /// The agreed fencing state, which is the same on all members at the same position in the total order.
 pub(crate) trait Fencing {
     /// Returns a member's current incarnation, if it is known and has not ended.
-    fn alive(&self, node: NodeId) -> Option<NodeIncarnation>;
+    fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation>;
     /// Returns the nodes that may still cause damage, each with the last such incarnation.
-    fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation>;
+    fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation>;
 }
 
 impl Fencing for ha_fence::Fence {
-    fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
-        ha_fence::Fence::alive(self, node)
+    fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation> {
+        ha_fence::Fence::live_incarnation(self, node)
     }
 
-    fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation> {
-        ha_fence::Fence::feared(self)
+    fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation> {
+        ha_fence::Fence::awaiting_fence(self)
     }
 }
 
@@ -179,11 +179,11 @@ struct JoinedGroup {
     /// Set once the user has been told that it may act: the epoch at which this incarnation joined, and the view's epoch.
     active: Option<(Epoch, Epoch)>,
     /// Whether the user was evicted and has not released its resources yet.
-    holds: bool,
+    is_release_pending: bool,
     /// Whether the user has been told that the group has ended.
     ended: bool,
     /// Whether the user has left. The entry is removed once the other members know.
-    parts: bool,
+    is_leaving: bool,
 }
 
 /// All groups that have been joined through [`crate::Node::join`] on this node.
@@ -194,17 +194,17 @@ pub(crate) struct Groups {
     /// The pending operations, in request order.
     pending_ops: VecDeque<(String, PendingGroupOp)>,
     /// The incarnations that may still cause damage, as all members have agreed.
-    feared: BTreeMap<NodeId, NodeIncarnation>,
+    awaiting_fence: BTreeMap<NodeId, NodeIncarnation>,
     /// The number and total size of this node's undelivered messages.
     in_flight: (usize, usize),
-    news: Vec<(String, GroupEvent)>,
+    pending_events: Vec<(String, GroupEvent)>,
 }
 
 impl Groups {
     /// Creates an empty set of groups.
     pub fn new(me: NodeId) -> Self {
         let (all, pending_ops, feared, news) = Default::default();
-        Groups { me, all, pending_ops, feared, in_flight: (0, 0), news }
+        Groups { me, all, pending_ops, awaiting_fence: feared, in_flight: (0, 0), pending_events: news }
     }
 
     /// Joins a group. Its events follow.
@@ -230,13 +230,13 @@ impl Groups {
 
     /// Returns the names of the groups that have a user.
     pub fn used(&self) -> impl Iterator<Item = &str> {
-        self.all.iter().filter(|(_, g)| !g.parts).map(|(name, _)| name.as_str())
+        self.all.iter().filter(|(_, g)| !g.is_leaving).map(|(name, _)| name.as_str())
     }
 
     /// Leaves a group because its user has gone.
-    pub fn part(&mut self, group: &str) {
-        let Some(known) = self.all.get_mut(group).filter(|g| !g.parts) else { return };
-        (known.parts, known.holds) = (true, false);
+    pub fn leave(&mut self, group: &str) {
+        let Some(known) = self.all.get_mut(group).filter(|g| !g.is_leaving) else { return };
+        (known.is_leaving, known.is_release_pending) = (true, false);
         let waits = |(name, operation): &(String, PendingGroupOp)| {
             name == group && *operation == PendingGroupOp::Join
         };
@@ -282,7 +282,7 @@ impl Groups {
 
     /// Queues a message in its wire format.
     pub fn send(&mut self, group: &str, message: &[u8]) -> Result<(), GroupSendError> {
-        if self.all.get(group).is_none_or(|g| g.parts || g.holds) {
+        if self.all.get(group).is_none_or(|g| g.is_leaving || g.is_release_pending) {
             return Err(GroupSendError::NoMember);
         }
         if message.len() > MESSAGE_BYTES_MAX {
@@ -307,7 +307,7 @@ impl Groups {
         let receives_events = |g: &&JoinedGroup| g.receives_events(self.me) && g.members.contains_key(&from);
         if known && self.all.get(group).filter(receives_events).is_some() {
             let bytes = Bytes::from(bytes).slice(1..);
-            self.news.push((group.to_owned(), GroupEvent::Message { from, bytes }));
+            self.pending_events.push((group.to_owned(), GroupEvent::Message { from, bytes }));
         }
         known
     }
@@ -322,81 +322,87 @@ impl Groups {
         (joined, gone): (&[NodeId], &[NodeId]),
     ) {
         let Some(known) = self.all.get_mut(group) else { return };
-        if known.parts && gone.contains(&self.me) && !joined.contains(&self.me) {
+        if known.is_leaving && gone.contains(&self.me) && !joined.contains(&self.me) {
             self.all.remove(group);
             return;
         }
         let left: Vec<NodeIncarnation> = gone.iter().filter_map(|id| known.members.remove(id)).collect();
         // A joining node learns of all existing members.
         let new = if joined.contains(&self.me) { all } else { joined };
-        known.members.extend(new.iter().filter_map(|&id| Some((id, fencing.alive(id)?))));
+        known.members.extend(new.iter().filter_map(|&id| Some((id, fencing.live_incarnation(id)?))));
         let joined = joined.iter().filter_map(|id| known.members.get(id).cloned()).collect();
-        known.emit_event((self.me, group, place), (joined, left), (&[], &self.feared), &mut self.news);
+        known.emit_event(
+            (self.me, group, place),
+            (joined, left),
+            (&[], &self.awaiting_fence),
+            &mut self.pending_events,
+        );
     }
 
     /// Handles a possible change in the fencing state.
     pub fn fenced(&mut self, fencing: &impl Fencing, place: u64) {
-        let before = std::mem::replace(&mut self.feared, fencing.feared());
+        let before = std::mem::replace(&mut self.awaiting_fence, fencing.awaiting_fence());
         let fenced: Vec<NodeIncarnation> =
-            before.into_values().filter(|l| !self.feared.contains_key(&l.node)).collect();
+            before.into_values().filter(|l| !self.awaiting_fence.contains_key(&l.node)).collect();
         for (name, group) in &mut self.all {
             // A fenced member's node may still be in the view. It is discarding its state, and storage refuses it.
-            let stays =
-                |incarnation: &NodeIncarnation| fencing.alive(incarnation.node).as_ref() == Some(incarnation);
+            let stays = |incarnation: &NodeIncarnation| {
+                fencing.live_incarnation(incarnation.node).as_ref() == Some(incarnation)
+            };
             let left: Vec<NodeIncarnation> =
                 group.members.values().filter(|incarnation| !stays(incarnation)).cloned().collect();
             group.members.retain(|_, incarnation| !left.contains(incarnation));
             group.emit_event(
                 (self.me, name, place),
                 (Vec::new(), left),
-                (&fenced, &self.feared),
-                &mut self.news,
+                (&fenced, &self.awaiting_fence),
+                &mut self.pending_events,
             );
         }
     }
 
     /// Tells the groups whether the node may act. If it may, `now` holds the epoch at which its incarnation joined and the view's
     /// epoch.
-    pub fn act(&mut self, now: Option<(Epoch, Epoch)>, life: impl Fn() -> NodeIncarnation) {
+    pub fn set_active(&mut self, now: Option<(Epoch, Epoch)>, life: impl Fn() -> NodeIncarnation) {
         for (name, group) in &mut self.all {
-            let now = now.filter(|_| group.receives_events(self.me) && !group.holds);
+            let now = now.filter(|_| group.receives_events(self.me) && !group.is_release_pending);
             if group.active == now {
                 continue;
             }
             group.active = now;
             let event =
                 now.map_or(GroupEvent::Suspended, |(_, epoch)| GroupEvent::Active { life: life(), epoch });
-            if !(group.parts || group.ended) {
-                self.news.push((name.clone(), event));
+            if !(group.is_leaving || group.ended) {
+                self.pending_events.push((name.clone(), event));
             }
         }
     }
 
     /// Tells the groups that other nodes may take over this node's resources.
     pub fn evict(&mut self, reason: &str) {
-        for (name, group) in self.all.iter_mut().filter(|(_, g)| !g.parts) {
-            (group.holds, group.active) = (true, None);
+        for (name, group) in self.all.iter_mut().filter(|(_, g)| !g.is_leaving) {
+            (group.is_release_pending, group.active) = (true, None);
             if !group.ended {
-                self.news.push((name.clone(), GroupEvent::Evicted { why: reason.to_owned() }));
+                self.pending_events.push((name.clone(), GroupEvent::Evicted { why: reason.to_owned() }));
             }
         }
     }
 
     /// Records that a group's user has released its resources.
     pub fn release(&mut self, group: &str) {
-        self.all.get_mut(group).into_iter().for_each(|g| g.holds = false);
+        self.all.get_mut(group).into_iter().for_each(|g| g.is_release_pending = false);
     }
 
     /// Whether any evicted user has not released its resources yet.
-    pub fn hold(&self) -> bool {
-        self.all.values().any(|g| g.holds)
+    pub fn is_release_pending(&self) -> bool {
+        self.all.values().any(|g| g.is_release_pending)
     }
 
     /// Prepares to rejoin without state. Undelivered messages are lost, and groups that were being left are dropped.
     pub fn reset(&mut self) {
         self.in_flight = (0, 0);
-        self.feared.clear();
-        self.all.retain(|_, group| !group.parts);
+        self.awaiting_fence.clear();
+        self.all.retain(|_, group| !group.is_leaving);
         for group in self.all.values_mut() {
             *group = JoinedGroup { ended: group.ended, ..JoinedGroup::default() };
         }
@@ -404,27 +410,27 @@ impl Groups {
     }
 
     /// Tells the users to release their resources and leave, because the node is about to leave the cluster.
-    pub fn end(&mut self, reason: &str) {
-        for (name, group) in self.all.iter_mut().filter(|(_, g)| !(g.parts || g.ended)) {
+    pub fn end_all(&mut self, reason: &str) {
+        for (name, group) in self.all.iter_mut().filter(|(_, g)| !(g.is_leaving || g.ended)) {
             (group.ended, group.active) = (true, None);
-            self.news.push((name.clone(), GroupEvent::Ended { why: reason.to_owned() }));
+            self.pending_events.push((name.clone(), GroupEvent::Ended { why: reason.to_owned() }));
         }
     }
 
     /// Takes the pending events, in order.
     pub fn take_pending_events(&mut self) -> Vec<(String, GroupEvent)> {
-        std::mem::take(&mut self.news)
+        std::mem::take(&mut self.pending_events)
     }
 }
 
 impl JoinedGroup {
     /// Whether the user still wants events, and this node is a member.
     fn receives_events(&self, me: NodeId) -> bool {
-        !(self.parts || self.ended) && self.members.contains_key(&me)
+        !(self.is_leaving || self.ended) && self.members.contains_key(&me)
     }
 
-    /// Emits the membership change, followed by `Harmless` for everything in `fenced` and for each departed member that is not in
-    /// `feared`.
+    /// Emits the membership change, followed by `Fenced` for everything in `fenced` and for each departed member that is not in
+    /// `awaiting_fence`.
     fn emit_event(
         &self,
         (me, name, place): (NodeId, &str, u64),
@@ -438,7 +444,7 @@ impl JoinedGroup {
         if !(joined.is_empty() && left.is_empty()) {
             let (all, feared) = (self.members.keys().copied().collect(), feared.values().cloned().collect());
             let left = left.iter().map(|l| l.node).collect();
-            let members = GroupMembers { place, all, joined, left, feared };
+            let members = GroupMembers { position: place, all, joined, left, awaiting_fence: feared };
             events.push((name.to_owned(), GroupEvent::Members(members)));
         }
         let left = left.iter().filter(|l| !feared.contains_key(&l.node) && !fenced.contains(l));
@@ -446,7 +452,7 @@ impl JoinedGroup {
             fenced
                 .iter()
                 .chain(left)
-                .map(|incarnation| (name.to_owned(), GroupEvent::Harmless(incarnation.clone()))),
+                .map(|incarnation| (name.to_owned(), GroupEvent::Fenced(incarnation.clone()))),
         );
     }
 }
@@ -464,16 +470,16 @@ mod tests {
 
     #[derive(Clone, Default)]
     struct FakeFencing {
-        alive: BTreeMap<NodeId, NodeIncarnation>,
-        feared: BTreeMap<NodeId, NodeIncarnation>,
+        live_incarnations: BTreeMap<NodeId, NodeIncarnation>,
+        awaiting_fence: BTreeMap<NodeId, NodeIncarnation>,
     }
 
     impl Fencing for FakeFencing {
-        fn alive(&self, node: NodeId) -> Option<NodeIncarnation> {
-            self.alive.get(&node).cloned()
+        fn live_incarnation(&self, node: NodeId) -> Option<NodeIncarnation> {
+            self.live_incarnations.get(&node).cloned()
         }
-        fn feared(&self) -> BTreeMap<NodeId, NodeIncarnation> {
-            self.feared.clone()
+        fn awaiting_fence(&self) -> BTreeMap<NodeId, NodeIncarnation> {
+            self.awaiting_fence.clone()
         }
     }
 
@@ -484,19 +490,26 @@ mod tests {
     impl FakeFencing {
         fn all() -> FakeFencing {
             let alive = [ME, OTHER, THIRD].map(|id| (id, incarnation_of(id, 1))).into();
-            FakeFencing { alive, ..FakeFencing::default() }
+            FakeFencing { live_incarnations: alive, ..FakeFencing::default() }
         }
 
         /// Marks the node as lost, so that it may still write.
-        fn lose(&mut self, node: NodeId) {
-            self.feared.extend(self.alive.remove(&node).map(|incarnation| (node, incarnation)));
+        fn mark_failed(&mut self, node: NodeId) {
+            self.awaiting_fence
+                .extend(self.live_incarnations.remove(&node).map(|incarnation| (node, incarnation)));
         }
     }
 
     fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeIncarnation]) -> GroupEvent {
         let joined = joined.iter().map(|&id| incarnation_of(id, 1)).collect();
         let [all, left] = [all, left].map(<[NodeId]>::to_vec);
-        GroupEvent::Members(GroupMembers { place: POSITION, all, joined, left, feared: feared.to_vec() })
+        GroupEvent::Members(GroupMembers {
+            position: POSITION,
+            all,
+            joined,
+            left,
+            awaiting_fence: feared.to_vec(),
+        })
     }
 
     fn events(groups: &mut Groups) -> Vec<GroupEvent> {
@@ -513,7 +526,7 @@ mod tests {
             (None, Some(("g".into(), PendingGroupOp::Join)))
         );
         groups.changed(known, POSITION, "g", all, (&[me], &[]));
-        let feared: Vec<NodeIncarnation> = known.feared.values().cloned().collect();
+        let feared: Vec<NodeIncarnation> = known.awaiting_fence.values().cloned().collect();
         assert_eq!(events(&mut groups), [members(all, &[me], &[], &feared)]);
         groups
     }
@@ -522,17 +535,17 @@ mod tests {
     fn joining_member_sees_the_same_pending_fences() {
         let mut known = FakeFencing::all();
         let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
-        known.lose(OTHER);
+        known.mark_failed(OTHER);
         old.fenced(&known, POSITION);
         old.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(events(&mut old), [members(&[ME], &[], &[OTHER], &[incarnation_of(OTHER, 1)])]);
         let mut new = join_as_last_member(&known, THIRD, &[ME, THIRD]);
         old.changed(&known, POSITION, "g", &[ME, THIRD], (&[THIRD], &[]));
         assert_eq!(events(&mut old), [members(&[ME, THIRD], &[THIRD], &[], &[incarnation_of(OTHER, 1)])]);
-        known.feared.clear();
+        known.awaiting_fence.clear();
         for groups in [&mut old, &mut new] {
             groups.fenced(&known, POSITION);
-            assert_eq!(events(groups), [GroupEvent::Harmless(incarnation_of(OTHER, 1))]);
+            assert_eq!(events(groups), [GroupEvent::Fenced(incarnation_of(OTHER, 1))]);
             groups.fenced(&known, POSITION);
             assert_eq!(events(groups), [], "once");
         }
@@ -543,15 +556,15 @@ mod tests {
         let mut known = FakeFencing::all();
         let mut old = join_as_last_member(&known, ME, &[ME, OTHER]);
         // The node is being fenced manually, and is still running.
-        known.feared.insert(OTHER, incarnation_of(OTHER, 1));
+        known.awaiting_fence.insert(OTHER, incarnation_of(OTHER, 1));
         old.fenced(&known, POSITION);
         assert_eq!(events(&mut old), []);
-        known = FakeFencing { feared: BTreeMap::new(), ..known };
-        known.alive.remove(&OTHER);
+        known = FakeFencing { awaiting_fence: BTreeMap::new(), ..known };
+        known.live_incarnations.remove(&OTHER);
         old.fenced(&known, POSITION);
         assert_eq!(
             events(&mut old),
-            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(incarnation_of(OTHER, 1))]
+            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Fenced(incarnation_of(OTHER, 1))]
         );
         old.delivered("g", OTHER, vec![VERSION, 7]);
         assert_eq!(events(&mut old), [], "a message from a fenced incarnation is dropped");
@@ -571,7 +584,7 @@ mod tests {
         groups.changed(&known, POSITION, "g", &[ME], (&[], &[OTHER]));
         assert_eq!(
             events(&mut groups),
-            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Harmless(incarnation_of(OTHER, 1))]
+            [members(&[ME], &[], &[OTHER], &[]), GroupEvent::Fenced(incarnation_of(OTHER, 1))]
         );
     }
 
@@ -599,7 +612,7 @@ mod tests {
         let mut groups = Groups::new(ME);
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
-        groups.part("g");
+        groups.leave("g");
         assert!(
             groups.is_empty() && groups.has_no_pending_ops() && groups.in_flight == (0, 0),
             "the join was never announced"
@@ -607,7 +620,7 @@ mod tests {
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
         assert_eq!(groups.next_op(true), Some(("g".into(), PendingGroupOp::Join)));
-        groups.part("g");
+        groups.leave("g");
         assert_eq!(groups.join("g"), Err(GroupJoinError::Joined("g".into())));
         let pending_ops = [groups.next_op(false), groups.next_op(false), groups.next_op(false)];
         assert_eq!(
@@ -626,15 +639,15 @@ mod tests {
         let mut groups = join_as_last_member(&known, ME, &[ME]);
         let own = || incarnation_of(ME, 1);
         let now = Some((Epoch(1), Epoch(3)));
-        groups.act(now, own);
-        groups.act(now, own);
+        groups.set_active(now, own);
+        groups.set_active(now, own);
         groups.evict("it was fenced");
-        groups.act(None, own);
+        groups.set_active(None, own);
         let evicted = GroupEvent::Evicted { why: "it was fenced".into() };
         assert_eq!(events(&mut groups), [GroupEvent::Active { life: own(), epoch: Epoch(3) }, evicted]);
-        assert!(groups.hold() && groups.send("g", b"1") == Err(GroupSendError::NoMember));
+        assert!(groups.is_release_pending() && groups.send("g", b"1") == Err(GroupSendError::NoMember));
         groups.release("g");
-        assert!(!groups.hold());
+        assert!(!groups.is_release_pending());
         groups.reset();
         assert_eq!(
             groups.next_op(true),
@@ -642,7 +655,7 @@ mod tests {
             "the node rejoins as a new member"
         );
         groups.changed(&known, POSITION, "g", &[ME], (&[ME], &[]));
-        groups.act(now, own);
+        groups.set_active(now, own);
         assert_eq!(events(&mut groups).len(), 2);
     }
 }

@@ -62,12 +62,12 @@ pub(crate) const STORAGE_HUNG_REASON: &str =
     "local stable storage is not responding, so this node cannot participate in the cluster";
 
 /// Formats the warning about a late heartbeat.
-pub(crate) fn late(name: &str, silent: Duration) -> String {
+pub(crate) fn late_heartbeat(name: &str, silent: Duration) -> String {
     format!("heartbeat: WARN: Late heartbeat: Node {name}: interval {} ms", silent.as_millis())
 }
 
 /// Formats the line about a peer that was started with an earlier cluster.conf. New totem timers apply only from its next start.
-pub(crate) fn slower(name: &str, deadtime: Duration) -> String {
+pub(crate) fn longer_deadtime(name: &str, deadtime: Duration) -> String {
     format!(
         "[TOTEM] {name} was started with a longer token timeout; until it restarts, it is declared dead after {} ms of silence",
         deadtime.as_millis()

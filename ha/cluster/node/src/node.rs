@@ -44,11 +44,11 @@ enum LeaveStage {
     /// The node waits for the others to agree that its votes no longer count.
     Resigning(Mono),
     /// The node waits for the others to agree that it need not be fenced.
-    Asked(Mono),
+    Requested(Mono),
     /// The node has announced that it is leaving, and waits for that message to arrive.
     Announcing(Mono),
     /// The node has left.
-    Gone,
+    Left,
 }
 
 /// The sans-IO state machine of a cluster node.
@@ -61,7 +61,7 @@ pub struct Node {
     links: Links,
     membership: Membership,
     arbiter: Arbiter,
-    hold: QuorumDeviceLease,
+    device_lease: QuorumDeviceLease,
     last_man: LastManStanding,
     start: StartupState,
     fence: Fence,
@@ -77,11 +77,11 @@ pub struct Node {
     /// Whether the node must discard its state. It takes part in nothing until it has.
     evicted: bool,
     /// Whether the driver has yet to confirm that the state was discarded.
-    holds: bool,
+    is_discard_pending: bool,
     groups: Groups,
     lease: Option<GroupLease>,
     /// The view in which this node was paused beyond its lease.
-    lapsed: Option<ViewId>,
+    lease_lapsed_in: Option<ViewId>,
     leave_stage: LeaveStage,
     /// Whether the node had never seen a quorate view before this start.
     is_new: bool,
@@ -148,25 +148,25 @@ impl Node {
         let member = MembershipConfig {
             me,
             incarnation,
-            weight: conf.node(me).map_or(0, |n| n.votes),
+            votes: conf.node(me).map_or(0, |n| n.votes),
             stored: stored.clone(),
             consensus: timing.consensus,
             persist_timeout: timing.persist_timeout,
-            settle: timing.settle,
-            spread: timing.timers.keepalive,
+            settle_delay: timing.settle_delay,
+            detection_skew: timing.timers.keepalive,
             silence: timing.timers.deadtime,
             join: timing.join,
             nodes: conf.nodes.len(),
         };
         let configuration = Configuration::new(me, &conf, file);
-        let mut arbiter = Arbiter::new(me, rules(&conf), &stored.knowledge);
-        arbiter.note(&configuration);
+        let mut arbiter = Arbiter::new(me, rules(&conf), &stored.quorum_state);
+        arbiter.record_versions(&configuration);
         let mut membership_cx = ha_membership::Cx { now: cx.now, judge: &mut arbiter };
         let mut membership = Membership::new(&mut membership_cx, member);
         membership.join(&mut membership_cx, FENCE_GROUP);
         membership.join(&mut membership_cx, CONFIGURATION_GROUP);
         let mut fence = Fence::new(fence_cx(cx), me, &conf);
-        mark.parted.iter().for_each(|node| fence.expect(*node, SlowStartReason::Stopped));
+        mark.separated_cleanly.iter().for_each(|node| fence.expect(*node, SlowStartReason::Stopped));
         let mut node = Node {
             me,
             incarnation,
@@ -174,7 +174,7 @@ impl Node {
             links: Links::new(&mut link_cx(cx), link),
             membership,
             arbiter,
-            hold: QuorumDeviceLease::default(),
+            device_lease: QuorumDeviceLease::default(),
             last_man: last_man(&conf),
             start: StartupState::new(mark),
             fence,
@@ -186,10 +186,10 @@ impl Node {
             before: Vec::new(),
             quorate: None,
             evicted: false,
-            holds: false,
+            is_discard_pending: false,
             groups: Groups::new(me),
             lease: None,
-            lapsed: None,
+            lease_lapsed_in: None,
             leave_stage: LeaveStage::In,
             is_new: stored.is_new(),
             refused_by: BTreeSet::new(),
@@ -197,7 +197,7 @@ impl Node {
             outputs: VecDeque::new(),
         };
         node.log(timing.budget().to_string());
-        if let Some(reason) = node.conf.timers.keepalive_note() {
+        if let Some(reason) = node.conf.timers.keepalive_warning() {
             node.log(format!("heartbeat: WARN: {reason}"));
         }
         node.process_outputs(cx);
@@ -225,7 +225,7 @@ impl Node {
     /// Reports that an [`NodeOutput::Persist`] is durable.
     pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.check_leases(cx);
-        let number = self.hold.stored(number);
+        let number = self.device_lease.stored(number);
         self.stored(cx, number);
         self.process_outputs(cx);
     }
@@ -234,14 +234,14 @@ impl Node {
         if let Some(number) = number {
             self.member(cx, |m, cx| m.persisted(cx, number));
         }
-        if self.pending_persist.take_if(|number| self.hold.has(*number)).is_some() {
+        if self.pending_persist.take_if(|number| self.device_lease.has(*number)).is_some() {
             self.configuration.conf_offer_checked(None);
         }
     }
 
     /// Reports the result of an [`NodeOutput::Run`]. Pass `Ok` only if the device reported success.
     pub fn device_done(&mut self, cx: &mut Cx<'_>, id: u64, result: Result<(), String>) {
-        self.counter_tracker.answered(id, result.is_ok());
+        self.counter_tracker.record_device_result(id, result.is_ok());
         self.check_leases(cx);
         self.fence.device_done(fence_cx(cx), id, result);
         self.process_outputs(cx);
@@ -258,7 +258,7 @@ impl Node {
 
     /// Reports that an [`NodeOutput::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
     pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, reason: String) {
-        self.counter_tracker.answered(id, false);
+        self.counter_tracker.record_device_result(id, false);
         self.check_leases(cx);
         self.fence.unused_storage_unreachable(fence_cx(cx), id, reason);
         self.process_outputs(cx);
@@ -282,7 +282,7 @@ impl Node {
             self.configuration.tick(cx.now);
         }
         if let Some(away) = self.last_man.no_longer_expected(cx.now) {
-            self.give_up(cx, &away);
+            self.stop_expecting(cx, &away);
         }
         self.process_outputs(cx);
     }
@@ -290,16 +290,18 @@ impl Node {
     /// Returns the latest time at which [`Node::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let leave_deadline = match self.leave_stage {
-            LeaveStage::Resigning(until) | LeaveStage::Asked(until) | LeaveStage::Announcing(until) => until,
-            LeaveStage::In | LeaveStage::LeavingGroups | LeaveStage::Gone => Mono::NEVER,
+            LeaveStage::Resigning(until) | LeaveStage::Requested(until) | LeaveStage::Announcing(until) => {
+                until
+            }
+            LeaveStage::In | LeaveStage::LeavingGroups | LeaveStage::Left => Mono::NEVER,
         };
-        if self.leave_stage == LeaveStage::Gone {
+        if self.leave_stage == LeaveStage::Left {
             return self.links.next_deadline();
         }
         let parts = self.membership.next_deadline().min(self.fence.next_deadline());
         let parts = parts.min(self.configuration.next_deadline()).min(self.last_man.next_deadline());
         let renew = self.lease.map_or(Mono::NEVER, |lease| lease.renew);
-        let parts = parts.min(self.hold.end()).min(renew);
+        let parts = parts.min(self.device_lease.expiry()).min(renew);
         leave_deadline.min(parts).min(self.links.next_deadline())
     }
 
@@ -324,7 +326,7 @@ impl Node {
     /// its groups have confirmed the same.
     pub fn confirm_state_discarded(&mut self, cx: &mut Cx<'_>) {
         self.check_leases(cx);
-        if std::mem::take(&mut self.holds) {
+        if std::mem::take(&mut self.is_discard_pending) {
             self.rejoin(cx);
         }
         self.process_outputs(cx);
@@ -339,7 +341,7 @@ impl Node {
             return;
         }
         self.leave_stage = LeaveStage::LeavingGroups;
-        self.groups.end("this node is leaving the cluster");
+        self.groups.end_all("this node is leaving the cluster");
         let waits: Vec<&str> = self.groups.used().collect();
         if !waits.is_empty() {
             self.log(format!(
@@ -353,11 +355,11 @@ impl Node {
     /// Requests a clean leave, now that this node holds no resources.
     fn request_clean_leave(&mut self, cx: &mut Cx<'_>) {
         let can_broadcast = self.membership.is_operational() && !self.evicted;
-        self.leave_stage = LeaveStage::Asked(cx.now + LEAVE_TIMEOUT);
+        self.leave_stage = LeaveStage::Requested(cx.now + LEAVE_TIMEOUT);
         if can_broadcast {
             self.fence.leave(fence_cx(cx));
         } else {
-            self.depart(cx);
+            self.announce_departure(cx);
         }
     }
 
@@ -385,8 +387,8 @@ impl Node {
     }
 
     /// Announces the departure, so that no node waits for this one any more.
-    fn depart(&mut self, cx: &mut Cx<'_>) {
-        if matches!(self.leave_stage, LeaveStage::Asked(_)) {
+    fn announce_departure(&mut self, cx: &mut Cx<'_>) {
+        if matches!(self.leave_stage, LeaveStage::Requested(_)) {
             self.log(format!("[CMAN] {} is leaving the cluster", self.name(self.me)));
             self.leave_stage = LeaveStage::Announcing(cx.now + LEAVE_TIMEOUT);
             self.member(cx, |m, cx| m.shut_down(cx));
@@ -431,7 +433,7 @@ impl Node {
         cx: &Cx<'_>,
         f: impl FnOnce(&mut Membership, &mut ha_membership::Cx<'_>) -> T,
     ) -> T {
-        self.arbiter.note(&self.configuration);
+        self.arbiter.record_versions(&self.configuration);
         f(&mut self.membership, &mut ha_membership::Cx { now: cx.now, judge: &mut self.arbiter })
     }
 
@@ -449,16 +451,16 @@ impl Node {
 
     /// Routes outputs between the components until none has any left.
     fn process_outputs(&mut self, cx: &mut Cx<'_>) {
-        while self.leave_stage != LeaveStage::Gone {
+        while self.leave_stage != LeaveStage::Left {
             if let Some(event) = self.links.poll_event() {
-                self.linked(cx, event);
+                self.handle_link_event(cx, event);
             } else if let Some(output) = self.configuration.poll_output() {
                 // Drain these before the next view, because they refer to the members of the current one.
                 self.handle_conf_output(cx, output);
             } else if self.fence.set_conf_agreed(fence_cx(cx), self.configuration.has_agreed_fencing()) {
                 // This must follow the configuration's outputs, which have passed the file to `fence`.
             } else if let Some(output) = self.membership.poll_output() {
-                self.agreed(cx, output);
+                self.handle_membership_output(cx, output);
             } else if let Some(output) = self.fence.poll_output() {
                 self.fenced(cx, output);
             } else if !self.send_queued_broadcast(cx)
@@ -468,7 +470,7 @@ impl Node {
                 break;
             }
         }
-        if self.membership.is_stuck() {
+        if self.membership.is_storage_stalled() {
             self.notify_quorum_change(false, log_lines::STORAGE_HUNG_REASON.into());
         }
         self.renew_group_lease(cx.now);
@@ -499,19 +501,19 @@ impl Node {
                 self.leave(cx);
                 true
             }
-            LeaveStage::Asked(until) if until <= cx.now => {
+            LeaveStage::Requested(until) if until <= cx.now => {
                 self.log(
                     "[CMAN] timed out waiting for the other members; leaving without their acknowledgement"
                         .into(),
                 );
-                self.depart(cx);
+                self.announce_departure(cx);
                 true
             }
             LeaveStage::Announcing(until) if until <= cx.now || self.links.is_flushed() => {
                 self.links.close(&mut link_cx(cx));
-                self.leave_stage = LeaveStage::Gone;
+                self.leave_stage = LeaveStage::Left;
                 let others = self.before.iter().map(|(id, _)| *id).filter(|id| *id != self.me);
-                self.outputs.extend(self.start.left(others).map(NodeOutput::Mark));
+                self.outputs.extend(self.start.record_clean_leave(others).map(NodeOutput::Mark));
                 self.emit_event(NodeEvent::Left);
                 true
             }

@@ -33,7 +33,7 @@ pub struct StatusReporter {
 
 impl StatusReporter {
     /// Records an output of the node `me`. Call this with every output, in order.
-    pub fn follow(&mut self, me: NodeId, unix: u64, output: &NodeOutput) {
+    pub fn record_output(&mut self, me: NodeId, unix: u64, output: &NodeOutput) {
         match output {
             NodeOutput::FenceLog(line) => {
                 self.lines.push_back(format!("{unix} {line}"));
@@ -79,7 +79,7 @@ impl StatusReporter {
             config_version: conf.version,
             multicast: conf.multicast_address(),
             me: node.me(),
-            way,
+            state: way,
             generation: node.view().map_or(0, |v| v.id.epoch.0),
             quorum: node.quorum(),
             two_node: conf.cman.two_node,
@@ -95,7 +95,7 @@ impl StatusReporter {
     fn node(&self, node: &Node, id: NodeId) -> api::NodeStatus {
         let known = node.conf().node(id);
         let standing = match node.view().and_then(|v| v.member(id)).map(|m| m.standing) {
-            None => api::NodeStanding::Away,
+            None => api::NodeStanding::Absent,
             Some(MemberStanding::Stale) => api::NodeStanding::Stale,
             Some(MemberStanding::Continuing | MemberStanding::Fresh) => api::NodeStanding::Member,
         };
@@ -147,7 +147,7 @@ fn paths(node: &Node, id: NodeId) -> Vec<NodePathStatus> {
         let round_trip = status.and_then(|s| s.round_trip);
         NodePathStatus {
             address: address.ip(),
-            works: id == node.me() || status.is_some_and(|s| s.works),
+            is_up: id == node.me() || status.is_some_and(|s| s.is_up),
             round_trip_us: round_trip.map(|t| u64::try_from(t.as_micros()).unwrap_or(u64::MAX)),
         }
     };
@@ -168,7 +168,7 @@ mod tests {
     const NOW: u64 = 1_234_567_890;
 
     /// Runs the first node alone for a minute.
-    fn alone(conf: ClusterConf) -> (Node, StatusReporter) {
+    fn run_alone(conf: ClusterConf) -> (Node, StatusReporter) {
         let mut entropy = SeededRandom::new(1);
         let (mut now, me) = (Mono::default() + Duration::from_secs(1), NodeId(1));
         let mut report = StatusReporter::default();
@@ -188,7 +188,7 @@ mod tests {
             let mut cx = Cx { now, unix: NOW, entropy: &mut entropy };
             while node.poll_datagram(&mut cx).is_some() {}
             while let Some(output) = node.poll_output() {
-                report.follow(me, NOW, &output);
+                report.record_output(me, NOW, &output);
                 if let NodeOutput::Persist { number, .. } = output {
                     node.persisted(&mut cx, number);
                 }
@@ -206,10 +206,10 @@ mod tests {
 
     #[test]
     fn report_shows_single_node_cluster_as_quorate() {
-        let (node, report) = alone(conf(1));
+        let (node, report) = run_alone(conf(1));
         let c = report.cluster(&node);
         assert_eq!(
-            (c.name.as_str(), c.id, c.config_version, c.way),
+            (c.name.as_str(), c.id, c.config_version, c.state),
             ("mycluster", 56756, 3, MembershipState::Member)
         );
         assert!(c.quorum.quorate && c.has_state && c.generation > 0, "{c:?}");
@@ -219,7 +219,7 @@ mod tests {
             (web1.standing, web1.joined_unix, web1.usable),
             (api::NodeStanding::Member, Some(NOW), true)
         );
-        assert!(web1.joined_at > 0 && web1.paths[0].works, "{web1:?}");
+        assert!(web1.joined_at > 0 && web1.paths[0].is_up, "{web1:?}");
         let mut entropy = SeededRandom::new(1);
         let cx = Cx { now: Mono::default(), unix: NOW, entropy: &mut entropy };
         let domain = report.fencing(&cx, &node);
@@ -231,14 +231,14 @@ mod tests {
 
     #[test]
     fn report_shows_one_of_three_nodes_as_inquorate() {
-        let (node, report) = alone(conf(3));
+        let (node, report) = run_alone(conf(3));
         let c = report.cluster(&node);
         assert!(!c.quorum.quorate && !c.has_state, "{c:?}");
         assert_eq!((c.quorum.total, c.quorum.quorum, c.nodes.len()), (1, 2, 3));
         let web2 = &c.nodes[1];
         assert_eq!(
-            (web2.standing, web2.joined_unix, web2.paths[0].works),
-            (api::NodeStanding::Away, None, false)
+            (web2.standing, web2.joined_unix, web2.paths[0].is_up),
+            (api::NodeStanding::Absent, None, false)
         );
         let mut entropy = SeededRandom::new(1);
         let cx = Cx { now: Mono::default(), unix: NOW, entropy: &mut entropy };

@@ -38,7 +38,8 @@ const RESTART_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(60), Du
 pub enum LastPeerState {
     /// The node was never quorate.
     #[default]
-    Nothing,
+    #[serde(rename = "nothing")]
+    NeverQuorate,
     /// Both nodes were in a quorate view.
     Both,
     /// The node was alone and quorate.
@@ -58,7 +59,8 @@ pub struct StartupRecord {
     pub unclean_shutdowns: u32,
     /// The nodes that were separated from this one by a clean leave on either side, and that it has not met since.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub parted: BTreeSet<NodeId>,
+    #[serde(rename = "parted")]
+    pub separated_cleanly: BTreeSet<NodeId>,
     /// A peer has seen this incarnation of the node before it was reinstalled: the next start must use a later one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub used_incarnation: Option<u64>,
@@ -72,7 +74,7 @@ impl StartupRecord {
         let backoff =
             if self.unclean_shutdowns < 2 { Duration::ZERO } else { backoff.min(RESTART_BACKOFF_RANGE.1) };
         match self.last {
-            LastPeerState::Nothing | LastPeerState::Race => None,
+            LastPeerState::NeverQuorate | LastPeerState::Race => None,
             LastPeerState::Alone => Some(backoff),
             LastPeerState::Both if is_lower => Some(HEAD_START),
             LastPeerState::Both => Some(HEAD_START * 2),
@@ -88,62 +90,62 @@ pub(crate) struct StartupState {
     /// The number of consecutive unclean shutdowns before this incarnation.
     unclean_shutdowns: u32,
     /// Whether the node has not been in a quorate view since it started.
-    begins: bool,
+    is_starting: bool,
 }
 
 impl StartupState {
     pub fn new(before: StartupRecord) -> StartupState {
         let unclean_shutdowns =
             if before.last == LastPeerState::Alone { before.unclean_shutdowns } else { 0 };
-        StartupState { now: before.clone(), before, unclean_shutdowns, begins: true }
+        StartupState { now: before.clone(), before, unclean_shutdowns, is_starting: true }
     }
 
     /// See [`StartupRecord::max_wait`]. A node that has discarded its state gets `None`, because it was fenced and its peer has continued.
     pub fn max_wait(&self, is_lower: bool) -> Option<Duration> {
-        self.before.max_wait(is_lower).filter(|_| self.begins)
+        self.before.max_wait(is_lower).filter(|_| self.is_starting)
     }
 
     /// Records a new view. Returns the mark to persist, if it has changed.
     pub fn viewed(&mut self, last: Option<LastPeerState>) -> Option<StartupRecord> {
         let last = last?;
-        self.begins = false;
+        self.is_starting = false;
         if last == LastPeerState::Both {
             self.unclean_shutdowns = 0;
         }
         let unclean_shutdowns =
             if last == LastPeerState::Alone { self.unclean_shutdowns.saturating_add(1) } else { 0 };
-        self.keep(StartupRecord { last, unclean_shutdowns, ..self.now.clone() })
+        self.update_record(StartupRecord { last, unclean_shutdowns, ..self.now.clone() })
     }
 
     /// Records that nodes have joined or left.
-    pub fn met(&mut self, view: &View) -> Option<StartupRecord> {
+    pub fn record_view(&mut self, view: &View) -> Option<StartupRecord> {
         let mut record = self.now.clone();
-        record.parted.extend(&view.left_cleanly);
-        record.parted.retain(|id| view.member(*id).is_none());
-        self.keep(record)
+        record.separated_cleanly.extend(&view.left_cleanly);
+        record.separated_cleanly.retain(|id| view.member(*id).is_none());
+        self.update_record(record)
     }
 
     /// Records that a missing node was fenced, so it was not just slow.
     pub fn fenced(&mut self, node: NodeId) -> Option<StartupRecord> {
         let mut record = self.now.clone();
-        record.parted.remove(&node);
-        self.keep(record)
+        record.separated_cleanly.remove(&node);
+        self.update_record(record)
     }
 
     /// See [`StartupRecord::used_incarnation`].
     pub fn outdated(&mut self, latest: Incarnation) -> Option<StartupRecord> {
         let used_incarnation = self.now.used_incarnation.max(Some(latest.0));
-        self.keep(StartupRecord { used_incarnation, ..self.now.clone() })
+        self.update_record(StartupRecord { used_incarnation, ..self.now.clone() })
     }
 
     /// Records that this node is leaving `others` cleanly.
-    pub fn left(&mut self, others: impl IntoIterator<Item = NodeId>) -> Option<StartupRecord> {
+    pub fn record_clean_leave(&mut self, others: impl IntoIterator<Item = NodeId>) -> Option<StartupRecord> {
         let mut record = StartupRecord { unclean_shutdowns: 0, ..self.now.clone() };
-        record.parted.extend(others);
-        self.keep(record)
+        record.separated_cleanly.extend(others);
+        self.update_record(record)
     }
 
-    fn keep(&mut self, record: StartupRecord) -> Option<StartupRecord> {
+    fn update_record(&mut self, record: StartupRecord) -> Option<StartupRecord> {
         (std::mem::replace(&mut self.now, record.clone()) != record).then_some(record)
     }
 }
@@ -160,7 +162,7 @@ mod tests {
             start.viewed(Some(*last));
         }
         if leaves {
-            start.left([]);
+            start.record_clean_leave([]);
         }
         start.now
     }

@@ -29,7 +29,7 @@ pub struct Timing {
     /// The timeout for a write to stable storage during a round.
     pub persist_timeout: Duration,
     /// How long connectivity may settle before a view change.
-    pub settle: Duration,
+    pub settle_delay: Duration,
     /// How long a newly started node waits for others.
     pub join: Duration,
     /// The delay between a node's failure and its fencing.
@@ -54,7 +54,7 @@ impl Timing {
             timers: Timers { keepalive, warntime, deadtime },
             consensus,
             persist_timeout: consensus.max(PERSIST_TIMEOUT),
-            settle: SETTLE_DELAY,
+            settle_delay: SETTLE_DELAY,
             join: ms(given.initdead).unwrap_or((deadtime * 2).min(JOIN_WAIT_MAX)),
             post_fail_delay,
         }
@@ -71,7 +71,7 @@ impl Timing {
     pub fn budget(&self) -> TimingBudget {
         TimingBudget {
             detection: self.timers.deadtime + self.timers.keepalive,
-            agreement: self.settle + self.consensus,
+            agreement: self.settle_delay + self.consensus,
             post_fail_delay: self.post_fail_delay,
         }
     }

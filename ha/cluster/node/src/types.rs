@@ -71,7 +71,7 @@ pub enum NodeOutput {
     /// Resolve names or write cluster.conf, then call `configured` with the same number.
     Configure(ConfigurationJob),
     /// The outcome of a proposed cluster.conf ([`crate::Node::propose`]).
-    Answer {
+    ProposalResult {
         /// The proposal's ticket.
         ticket: u64,
         /// What changed, or why the proposal was not adopted.
@@ -149,7 +149,7 @@ pub enum NodeEvent {
         /// Whether the partition has quorum.
         quorate: bool,
         /// A description of the votes.
-        why: String,
+        reason: String,
     },
     /// This incarnation of a node is fenced. Its resources may be taken over in a quorate view.
     Fenced {
@@ -173,14 +173,14 @@ pub enum NodeEvent {
     /// mounts) and then call [`crate::Node::confirm_state_discarded`]. Until then, it takes part in nothing.
     Evicted {
         /// A human-readable reason.
-        why: String,
+        reason: String,
     },
     /// An event for a member of a group ([`crate::Node::join`]).
-    News {
+    Group {
         /// The group's name.
         group: String,
         /// The event.
-        news: GroupEvent,
+        event: GroupEvent,
     },
     /// The results of a finished fence drill.
     DrillFinished(Vec<DrillCheck>),

@@ -50,11 +50,11 @@ impl Lock {
             GroupEvent::Members(members)
                 if members.joined.iter().any(|incarnation| incarnation.node == me) =>
             {
-                self.join_position = members.place;
+                self.join_position = members.position;
                 let before = members.all.iter().filter(|&&id| id != me);
                 self.state_sources = before
                     .copied()
-                    .chain(members.feared.iter().map(|incarnation| incarnation.node))
+                    .chain(members.awaiting_fence.iter().map(|incarnation| incarnation.node))
                     .collect();
                 self.members.clone_from(&members.all);
             }
@@ -64,7 +64,7 @@ impl Lock {
                     bytes[state(self.join_position).len()..].iter().map(|&id| NodeId(id.into())).collect();
                 return self.catch_up();
             }
-            GroupEvent::Harmless(incarnation)
+            GroupEvent::Fenced(incarnation)
                 if self.state_sources.remove(&incarnation.node) && self.state_sources.is_empty() =>
             {
                 // All nodes that knew the queue are gone and fenced, so start with an empty queue.
@@ -85,12 +85,12 @@ impl Lock {
         match event {
             GroupEvent::Message { from, bytes } if *bytes == *b"want" => self.queue.push_back(from),
             GroupEvent::Message { from, bytes } if *bytes == *b"done" => self.queue.retain(|id| *id != from),
-            GroupEvent::Harmless(incarnation) => self.queue.retain(|id| *id != incarnation.node),
+            GroupEvent::Fenced(incarnation) => self.queue.retain(|id| *id != incarnation.node),
             // A node that left keeps its position until it is fenced, because it may still write.
             GroupEvent::Members(members) => {
                 self.members = members.all;
                 let queue = self.queue.iter().map(|id| id.0 as u8).collect::<Vec<_>>();
-                return members.joined.first().map(|_| [state(members.place), queue].concat());
+                return members.joined.first().map(|_| [state(members.position), queue].concat());
             }
             _ => {}
         }
@@ -107,7 +107,7 @@ struct SimHost {
     lock: Lock,
     /// The node is paused until this time.
     paused: Mono,
-    left: bool,
+    has_left: bool,
 }
 
 /// Simulated hosts, a network with a latency of one millisecond, and a power switch.
@@ -117,13 +117,13 @@ struct World {
     hosts: BTreeMap<NodeId, SimHost>,
     in_flight: VecDeque<(Mono, SocketAddr, SocketAddr, Vec<u8>)>,
     /// Pending requests to the power switch, each with the requesting node.
-    runs: Vec<(NodeId, FenceRun)>,
+    fence_requests: Vec<(NodeId, FenceRun)>,
     /// The power switch is currently not responding.
-    stuck: bool,
+    is_switch_stuck: bool,
     /// What each node has on stable storage.
     stored: BTreeMap<NodeId, PersistedMembership>,
     /// A node whose outgoing datagrams are dropped.
-    mute: Option<NodeId>,
+    muted_node: Option<NodeId>,
 }
 
 fn address(id: NodeId) -> SocketAddr {
@@ -167,10 +167,10 @@ impl World {
             random: SeededRandom::new(1),
             hosts: BTreeMap::new(),
             in_flight: VecDeque::new(),
-            runs: Vec::new(),
-            stuck: false,
+            fence_requests: Vec::new(),
+            is_switch_stuck: false,
             stored: BTreeMap::new(),
-            mute: None,
+            muted_node: None,
         };
         NODES.into_iter().for_each(|id| world.start(id, 1));
         for &id in members {
@@ -186,14 +186,14 @@ impl World {
         let stored = self.stored.get(&id).cloned().unwrap_or_default();
         let mut cx = Cx { now: self.now, unix: 0, entropy: &mut self.random };
         let node = Node::new(&mut cx, config(id, start, stored));
-        self.hosts.insert(id, SimHost { node, lock: Lock::default(), paused: Mono::ZERO, left: false });
+        self.hosts.insert(id, SimHost { node, lock: Lock::default(), paused: Mono::ZERO, has_left: false });
     }
 
     fn join(&mut self, id: NodeId) {
-        self.call(id, |node, cx| node.join(cx, GROUP)).unwrap();
+        self.with_node(id, |node, cx| node.join(cx, GROUP)).unwrap();
     }
 
-    fn call<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Node, &mut Cx<'_>) -> T) -> T {
+    fn with_node<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Node, &mut Cx<'_>) -> T) -> T {
         let host = self.hosts.get_mut(&id).unwrap();
         let mut cx = Cx { now: self.now, unix: 0, entropy: &mut self.random };
         let result = f(&mut host.node, &mut cx);
@@ -205,20 +205,20 @@ impl World {
                     host.node.persisted(&mut cx, number);
                 }
                 NodeOutput::Configure(job) => {
-                    let prepares = matches!(job.work, ConfJobKind::Prepare { .. });
+                    let prepares = matches!(job.kind, ConfJobKind::Prepare { .. });
                     let found = if prepares { addresses() } else { Addresses::new() };
                     host.node.configured(&mut cx, job.number, Ok(found));
                 }
-                NodeOutput::Run(run) => self.runs.push((id, run)),
-                NodeOutput::Event(NodeEvent::News { news: event, .. }) => {
+                NodeOutput::Run(run) => self.fence_requests.push((id, run)),
+                NodeOutput::Event(NodeEvent::Group { event, .. }) => {
                     messages.extend(host.lock.handle_event(id, event))
                 }
-                NodeOutput::Event(NodeEvent::Left) => host.left = true,
+                NodeOutput::Event(NodeEvent::Left) => host.has_left = true,
                 _ => {}
             }
         }
         while let Some(datagram) = host.node.poll_datagram(&mut cx) {
-            if self.mute != Some(id) {
+            if self.muted_node != Some(id) {
                 self.in_flight.push_back((self.now + MS, address(id), datagram.to, datagram.bytes));
             }
         }
@@ -229,36 +229,36 @@ impl World {
     }
 
     /// Carries out the pending requests to the power switch.
-    fn turn_off(&mut self) {
-        while !self.stuck
-            && let Some((by, run)) = self.runs.pop()
+    fn run_power_switch(&mut self) {
+        while !self.is_switch_stuck
+            && let Some((by, run)) = self.fence_requests.pop()
         {
             if let Some(off) = self.hosts.remove(&run.node) {
-                let lease = off.node.acts_until();
+                let lease = off.node.lease_expiry();
                 assert!(
                     lease.is_none_or(|until| until <= self.now),
                     "the node was fenced while it held a valid lease"
                 );
             }
-            self.call(by, |node, cx| node.device_done(cx, run.id, Ok(())));
+            self.with_node(by, |node, cx| node.device_done(cx, run.id, Ok(())));
         }
     }
 
     /// Advances the simulation by one millisecond.
     fn step(&mut self) {
         self.now = self.now + MS;
-        self.turn_off();
+        self.run_power_switch();
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             let due = |m: &SimHost| m.paused <= self.now && m.node.next_deadline() <= self.now;
             if self.hosts.get(&id).is_some_and(due) {
-                self.call(id, |node, cx| node.tick(cx));
+                self.with_node(id, |node, cx| node.tick(cx));
             }
         }
         while self.in_flight.front().is_some_and(|first| first.0 <= self.now) {
             let Some((_, from, to, bytes)) = self.in_flight.pop_front() else { return };
             let to = NODES.into_iter().find(|&id| address(id) == to).unwrap();
             if self.hosts.get(&to).is_some_and(|m| m.paused <= self.now) {
-                self.call(to, |node, cx| node.handle_datagram(cx, 0, from, &bytes));
+                self.with_node(to, |node, cx| node.handle_datagram(cx, 0, from, &bytes));
             }
         }
         self.check_leases();
@@ -266,13 +266,13 @@ impl World {
 
     /// Checks that no node considers a peer dead while that peer holds a valid lease.
     fn check_leases(&self) {
-        let acts = |m: &&SimHost| m.node.acts_until().is_some_and(|until| until > self.now);
+        let acts = |m: &&SimHost| m.node.lease_expiry().is_some_and(|until| until > self.now);
         for node in self.hosts.values().filter(acts).map(|m| &m.node) {
             let knows =
                 |other: &Node| other.links().iter().any(|l| l.id == node.me() && l.incarnation.is_some());
             for other in node.view().unwrap().members.iter().filter(|m| m.id != node.me()) {
-                let host = self.hosts.get(&other.id).filter(|m| !m.left);
-                let same = host.filter(|m| m.node.life().incarnation == other.incarnation);
+                let host = self.hosts.get(&other.id).filter(|m| !m.has_left);
+                let same = host.filter(|m| m.node.incarnation().incarnation == other.incarnation);
                 assert!(
                     same.is_none_or(|m| knows(&m.node)),
                     "{} holds a valid lease, but {} has declared it dead",
@@ -292,7 +292,7 @@ impl World {
     }
 
     fn broadcast(&mut self, id: NodeId, message: &[u8]) {
-        self.call(id, |node, cx| node.send(cx, GROUP, message)).unwrap();
+        self.with_node(id, |node, cx| node.send(cx, GROUP, message)).unwrap();
     }
 
     /// Returns the holder, if all running nodes agree on it.
@@ -370,12 +370,12 @@ fn node_joining_during_fencing_sees_the_lock_handover() {
     world.until(|w| w.holder_at(&[first, second]) == Some(first));
     world.broadcast(second, b"want");
     world.hosts.remove(&first);
-    world.stuck = true;
+    world.is_switch_stuck = true;
     world.until(|w| !w.hosts[&second].lock.members.contains(&first));
     world.join(third);
     world.until(|w| w.hosts[&third].lock.holder().is_some());
     assert_eq!(world.holder(), Some(first), "the unfenced holder may still write");
-    world.stuck = false;
+    world.is_switch_stuck = false;
     world.until(|w| w.holder() == Some(second));
 }
 
@@ -388,7 +388,7 @@ impl World {
         world.broadcast(first, b"want");
         world.until(|w| w.hosts[&first].lock.holder() == Some(first));
         world.hosts.remove(&first);
-        world.stuck = true;
+        world.is_switch_stuck = true;
         world.until(|w| w.hosts[&second].node.view().unwrap().member(first).is_none());
         world.join(second);
         world.until(|w| w.hosts[&second].lock.active);
@@ -405,7 +405,7 @@ fn lock_is_not_granted_until_possible_holders_are_fenced() {
     world.join(third);
     world.until(|w| !w.hosts[&third].lock.state_sources.is_empty());
     assert_eq!(world.holder(), None);
-    world.stuck = false;
+    world.is_switch_stuck = false;
     world.until(|w| w.holder() == Some(second));
 }
 
@@ -413,29 +413,29 @@ fn lock_is_not_granted_until_possible_holders_are_fenced() {
 fn leaving_node_releases_the_lock_before_it_passes_on() {
     let mut world = World::new(&NODES);
     let [first, second, _] = world.request_on_all()[..] else { panic!("three nodes") };
-    world.call(first, |node, cx| node.leave(cx));
+    world.with_node(first, |node, cx| node.leave(cx));
     assert_eq!(world.hosts[&first].lock.members, [], "the member must be notified immediately");
-    assert_eq!(world.call(first, |node, cx| node.join(cx, "other")), Err(GroupJoinError::Leaving));
+    assert_eq!(world.with_node(first, |node, cx| node.join(cx, "other")), Err(GroupJoinError::Leaving));
     let end = world.now + Duration::from_secs(10);
     world.until(|w| w.now > end);
     assert_eq!(world.hosts[&second].lock.holder(), Some(first), "the holder has not released the lock yet");
     assert!(
-        world.hosts[&first].node.acts_until() > Some(world.now),
+        world.hosts[&first].node.lease_expiry() > Some(world.now),
         "the lease must stay valid so that the holder can flush"
     );
     world.broadcast(first, b"done");
     world.until(|w| w.hosts[&second].lock.holder() == Some(second));
-    world.call(first, |node, cx| node.part(cx, GROUP));
-    assert_eq!(world.hosts[&first].node.acts_until(), None);
-    world.until(|w| w.hosts[&first].left);
-    assert!(world.runs.is_empty(), "a node that left cleanly must not be fenced");
+    world.with_node(first, |node, cx| node.leave_group(cx, GROUP));
+    assert_eq!(world.hosts[&first].node.lease_expiry(), None);
+    world.until(|w| w.hosts[&first].has_left);
+    assert!(world.fence_requests.is_empty(), "a node that left cleanly must not be fenced");
 }
 
 #[test]
 fn briefly_paused_node_resumes_once_its_lease_is_renewed() {
     let mut world = World::new(&NODES);
     let first = world.request_on_all()[0];
-    let lease = world.hosts[&first].node.acts_until().unwrap();
+    let lease = world.hosts[&first].node.lease_expiry().unwrap();
     let view = world.hosts[&first].node.view().unwrap().id;
     world.hosts.get_mut(&first).unwrap().paused = lease;
     world.until(|w| w.now >= lease);
@@ -454,7 +454,7 @@ fn muted_node_suspends_before_it_is_declared_dead() {
     let mut world = World::new(&NODES);
     let [first, second, _] = world.request_on_all()[..] else { panic!("three nodes") };
     // The node still receives from the others throughout.
-    world.mute = Some(first);
+    world.muted_node = Some(first);
     world.until(|w| !w.hosts[&first].lock.active);
     assert_eq!(world.hosts[&second].lock.members, NODES);
     world.until(|w| w.hosts[&second].lock.holder() == Some(second));
@@ -464,9 +464,9 @@ fn muted_node_suspends_before_it_is_declared_dead() {
 fn node_that_leaves_a_group_during_eviction_can_rejoin() {
     let mut world = World::new(&NODES);
     let [first, others @ ..] = NODES;
-    world.call(first, |node, cx| node.refused(cx));
-    world.call(first, |node, cx| node.part(cx, GROUP));
-    world.call(first, |node, cx| node.confirm_state_discarded(cx));
+    world.with_node(first, |node, cx| node.refused(cx));
+    world.with_node(first, |node, cx| node.leave_group(cx, GROUP));
+    world.with_node(first, |node, cx| node.confirm_state_discarded(cx));
     world.until(|w| w.hosts[&first].node.is_active() && w.hosts[&first].node.is_usable(first));
     let end = world.now + Duration::from_secs(5);
     world.until(|w| w.now > end);
@@ -483,25 +483,25 @@ fn paused_lone_node_stays_inactive_on_any_call_until_a_new_view() {
     let mut world = World::new(&NODES[..1]);
     let [first, others @ ..] = NODES;
     for id in others {
-        world.call(id, |node, cx| node.resign(cx));
-        world.until(|w| w.hosts[&id].left);
+        world.with_node(id, |node, cx| node.resign(cx));
+        world.until(|w| w.hosts[&id].has_left);
     }
     let calls: [fn(&mut Node, &mut Cx<'_>); 7] = [
         |node, cx| node.send(cx, GROUP, b"want").unwrap(),
         |node, cx| node.join(cx, "other").unwrap(),
         |node, cx| node.released(cx, GROUP),
-        |node, cx| node.part(cx, "other"),
+        |node, cx| node.leave_group(cx, "other"),
         |node, cx| node.confirm_state_discarded(cx),
         |node, cx| node.set_expected(cx, 1).unwrap(),
-        |node, cx| node.found(cx, Addresses::new()),
+        |node, cx| node.update_addresses(cx, Addresses::new()),
     ];
     for call in calls {
         let is_alone = |w: &World| w.hosts[&first].node.view().unwrap().members.len() == 1;
         world.until(|w| w.hosts[&first].lock.active && is_alone(w));
-        world.now = world.hosts[&first].node.acts_until().unwrap();
-        world.call(first, call);
+        world.now = world.hosts[&first].node.lease_expiry().unwrap();
+        world.with_node(first, call);
         assert_eq!(
-            world.hosts[&first].node.acts_until(),
+            world.hosts[&first].node.lease_expiry(),
             None,
             "the other nodes may have started without it"
         );
@@ -525,7 +525,7 @@ fn rejoining_node_ignores_lock_queue_sent_for_its_earlier_join() {
         "both nodes must wait for the queue"
     );
     world.broadcast(third, b"want");
-    world.stuck = false;
+    world.is_switch_stuck = false;
     world.until(|w| w.hosts.values().all(|m| m.lock.state_sources.is_empty() && m.lock.queue.len() == 2));
     assert!(
         world.hosts.values().all(|m| m.lock.queue == [second, third]),

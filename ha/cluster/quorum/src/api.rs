@@ -35,14 +35,16 @@ pub struct ExpectedOverride {
     pub expected: u32,
     /// Whether the override was set without quorum, so that it decides whether there is quorum. Otherwise it only determines the
     /// voters from the next view on, because the nodes that received it may lose each other before then.
-    pub decides: bool,
+    #[serde(rename = "decides")]
+    pub decides_quorum: bool,
 }
 
 /// A node's persisted knowledge of the voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoterHistory {
     /// The voters of the last quorate view that is known to have been installed.
-    pub settled: Voters,
+    #[serde(rename = "settled")]
+    pub installed: Voters,
     /// The voters of later views that were accepted and may have been installed.
     pub attempts: Vec<Voters>,
     /// The manual override of the expected votes, which lasts until the next quorate view.
@@ -85,7 +87,7 @@ pub struct QuorumDecision {
     /// later views than any member knows of.
     pub outlives_fenced_peers: bool,
     /// The encoded state that all members of the view adopt.
-    pub knowledge: Vec<u8>,
+    pub encoded_state: Vec<u8>,
 }
 
 /// The quorum status, as cman_tool shows it.
@@ -102,5 +104,6 @@ pub struct QuorumStatus {
     /// The votes needed for quorum.
     pub quorum: u32,
     /// A description of why there is or is not quorum, and what would restore it.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }

@@ -19,12 +19,12 @@ fn rules(two_node: bool) -> QuorumRules {
 }
 
 fn check(quorum: &Quorum) {
-    let bytes = quorum.knowledge();
+    let bytes = quorum.encoded_state();
     let known = decode(&bytes);
     assert_eq!(known.as_ref().map(encode), Some(bytes), "the state must survive a round trip");
     let largest = known.iter().flat_map(|k| &k.attempts).map(|v| v.votes.len()).max().unwrap_or(0);
     assert!(largest <= 4 * NODES_MAX, "{largest} voters");
-    assert!(!quorum.status().why.is_empty());
+    assert!(!quorum.status().reason.is_empty());
 }
 
 /// Interprets `input` as a settings byte, the persisted state, and then views to judge. Each view is a byte that selects its
@@ -49,16 +49,17 @@ pub fn fuzz(input: &[u8]) {
             members.iter().map(|&id| (id, piece().unwrap_or_default().to_vec())).collect();
         let (continues, device) = (set & 0x80 != 0, set & 0x20 != 0);
         let judge = |known: Vec<(NodeId, Vec<u8>)>| {
-            let case = QuorumInput { members: &members, left_cleanly: &[], known: &known, continues };
-            quorum.judge(&case, device)
+            let case =
+                QuorumInput { members: &members, left_cleanly: &[], reported_states: &known, continues };
+            quorum.evaluate(&case, device)
         };
         let ruling = judge(known.clone().into_iter().collect());
         let readable =
             |(id, bytes): (_, Vec<u8>)| (id, if decode(&bytes).is_some() { bytes } else { Vec::new() });
         let readable = known.into_iter().map(readable).collect();
         assert_eq!(ruling, judge(readable), "undecodable state changed the verdict");
-        assert!(decode(&ruling.knowledge).is_some());
-        quorum.learn(&ruling.knowledge);
+        assert!(decode(&ruling.encoded_state).is_some());
+        quorum.adopt_state(&ruling.encoded_state);
         quorum.installed(&members, ruling.quorate, device);
         check(&quorum);
         if set & 0x40 != 0 {
@@ -68,9 +69,9 @@ pub fn fuzz(input: &[u8]) {
             }
         }
         if ruling.quorate {
-            let known = decode(&quorum.knowledge()).unwrap_or_default();
+            let known = decode(&quorum.encoded_state()).unwrap_or_default();
             assert!(
-                known.attempts.is_empty() && known.settled != VoterHistory::default().settled,
+                known.attempts.is_empty() && known.installed != VoterHistory::default().installed,
                 "{known:?}"
             );
         }
@@ -95,10 +96,15 @@ mod tests {
             out: [NodeId(4)].into(),
         };
         let stateless_nodes = [NodeId(3)].into();
-        let manual_override = Some(crate::ExpectedOverride { expected: 5, decides: true });
+        let manual_override = Some(crate::ExpectedOverride { expected: 5, decides_quorum: true });
+        let known = VoterHistory {
+            installed: voters(3),
+            attempts: vec![voters(4)],
+            manual_override,
+            stateless_nodes,
+        };
         let known =
-            VoterHistory { settled: voters(3), attempts: vec![voters(4)], manual_override, stateless_nodes };
-        let known = [encode(&known), encode(&VoterHistory { settled: voters(4), ..VoterHistory::default() })];
+            [encode(&known), encode(&VoterHistory { installed: voters(4), ..VoterHistory::default() })];
         for round in 0..2000_u64 {
             let mut input = vec![round as u8];
             for n in 0..20 {

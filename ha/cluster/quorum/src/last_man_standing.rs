@@ -12,8 +12,8 @@ use base::{Mono, NodeId};
 #[derive(Clone, Debug, Default)]
 pub struct LastManStanding {
     window: Option<Duration>,
-    away: BTreeSet<NodeId>,
-    due: Option<Mono>,
+    absent: BTreeSet<NodeId>,
+    expires_at: Option<Mono>,
 }
 
 impl LastManStanding {
@@ -25,23 +25,23 @@ impl LastManStanding {
     /// Reports a new view. `away` holds the expected nodes that are not in it.
     pub fn viewed(&mut self, now: Mono, quorate: bool, away: BTreeSet<NodeId>) {
         let Some(window) = self.window.filter(|_| quorate && !away.is_empty()) else {
-            (self.away, self.due) = (BTreeSet::new(), None);
+            (self.absent, self.expires_at) = (BTreeSet::new(), None);
             return;
         };
-        if !away.is_subset(&self.away) {
-            self.due = Some(now + window);
+        if !away.is_subset(&self.absent) {
+            self.expires_at = Some(now + window);
         }
-        self.away = away;
+        self.absent = away;
     }
 
     /// Returns the time at which [`LastManStanding::no_longer_expected`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        self.due.unwrap_or(Mono::NEVER)
+        self.expires_at.unwrap_or(Mono::NEVER)
     }
 
     /// Returns the nodes that are no longer expected, once, when the window has passed.
     pub fn no_longer_expected(&mut self, now: Mono) -> Option<BTreeSet<NodeId>> {
-        self.due.take_if(|due| *due <= now).map(|_| self.away.clone())
+        self.expires_at.take_if(|due| *due <= now).map(|_| self.absent.clone())
     }
 }
 

@@ -25,4 +25,4 @@ pub use api::*;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use last_man_standing::LastManStanding;
-pub use votes::{ExpectedVotesError, Quorum, is_whole, shorter};
+pub use votes::{ExpectedVotesError, Quorum, is_valid_state, shorter};

@@ -22,7 +22,7 @@ pub struct ExpectedVotesError {
 #[derive(Clone, Debug)]
 pub struct Quorum {
     rules: QuorumRules,
-    known: VoterHistory,
+    history: VoterHistory,
     /// Whether the current view has the device's votes.
     device: bool,
     /// The nodes that have been proven fenced since they were last members.
@@ -73,7 +73,7 @@ impl Quorum {
         let no_longer_expected = BTreeSet::new();
         Quorum {
             rules,
-            known,
+            history: known,
             device: false,
             fenced,
             no_longer_expected,
@@ -84,21 +84,21 @@ impl Quorum {
     }
 
     /// Returns this node's encoded state, for a view's proposer and for stable storage.
-    pub fn knowledge(&self) -> Vec<u8> {
-        encode(&self.known)
+    pub fn encoded_state(&self) -> Vec<u8> {
+        encode(&self.history)
     }
 
     /// Decides whether a view is quorate. `device` says whether one of its members holds the quorum device.
-    pub fn judge(&self, case: &QuorumInput<'_>, device: bool) -> QuorumDecision {
-        let mut known = self.merge(case.known.iter().filter_map(|(_, bytes)| decode(bytes)));
-        let has_history = known.settled.generation > 0 || !known.attempts.is_empty();
+    pub fn evaluate(&self, case: &QuorumInput<'_>, device: bool) -> QuorumDecision {
+        let mut known = self.merge(case.reported_states.iter().filter_map(|(_, bytes)| decode(bytes)));
+        let has_history = known.installed.generation > 0 || !known.attempts.is_empty();
         // Use only each node's report about itself, because another node may have missed the view that readmitted it.
         let stateless_nodes = |(id, bytes): &(NodeId, Vec<u8>)| {
             let own = decode(bytes).unwrap_or_default();
             (own == VoterHistory::default() || own.stateless_nodes.contains(id)).then_some(*id)
         };
         known.stateless_nodes =
-            case.known.iter().filter_map(stateless_nodes).filter(|_| has_history).collect();
+            case.reported_states.iter().filter_map(stateless_nodes).filter(|_| has_history).collect();
         let voters = self.voters(&known);
         let missing = |id: &&NodeId| !case.members.contains(id);
         let complete = !self.rules.votes.keys().any(|id| missing(&id));
@@ -119,14 +119,14 @@ impl Quorum {
                 quorate,
                 may_fence: alone,
                 outlives_fenced_peers,
-                knowledge: encode(&known),
+                encoded_state: encode(&known),
             };
         }
         let next = self.next(&known, &voters, case, device);
         known.attempts.push(next);
         let surplus = known.attempts.len().saturating_sub(ATTEMPTS_MAX);
         known.attempts.drain(..surplus);
-        QuorumDecision { quorate, may_fence: true, outlives_fenced_peers, knowledge: encode(&known) }
+        QuorumDecision { quorate, may_fence: true, outlives_fenced_peers, encoded_state: encode(&known) }
     }
 
     /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, the
@@ -155,32 +155,32 @@ impl Quorum {
 
     /// Whether the current view's members would be quorate with, or without, the device's votes.
     pub fn would_stay_quorate(&self, device: bool) -> bool {
-        self.has_enough_votes(&self.known, &self.present, device)
+        self.has_enough_votes(&self.history, &self.present, device)
     }
 
     /// Adopts the device's stored state. From now on, this node speaks for the device too.
-    pub fn recall(&mut self, knowledge: &[u8]) {
-        self.known = self.merge(decode(knowledge).into_iter());
+    pub fn adopt_device_state(&mut self, knowledge: &[u8]) {
+        self.history = self.merge(decode(knowledge).into_iter());
     }
 
     /// Merges this node's state with `others`.
     fn merge(&self, others: impl Iterator<Item = VoterHistory>) -> VoterHistory {
-        let all: Vec<VoterHistory> = others.chain([self.known.clone()]).collect();
+        let all: Vec<VoterHistory> = others.chain([self.history.clone()]).collect();
         let settled =
-            all.iter().map(|k| &k.settled).max_by_key(|v| v.generation).cloned().unwrap_or_default();
-        let manual_override = self.known.manual_override.or(all.iter().find_map(|k| k.manual_override));
-        let stateless_nodes = self.known.stateless_nodes.clone();
+            all.iter().map(|k| &k.installed).max_by_key(|v| v.generation).cloned().unwrap_or_default();
+        let manual_override = self.history.manual_override.or(all.iter().find_map(|k| k.manual_override));
+        let stateless_nodes = self.history.stateless_nodes.clone();
         let mut attempts: Vec<Voters> = all.into_iter().flat_map(|k| k.attempts).collect();
         attempts.retain(|v| v.generation > settled.generation);
         attempts.sort_by(|a, b| (a.generation, &a.votes).cmp(&(b.generation, &b.votes)));
         attempts.dedup();
-        VoterHistory { settled, attempts, manual_override, stateless_nodes }
+        VoterHistory { installed: settled, attempts, manual_override, stateless_nodes }
     }
 
     /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. Nodes that were fenced since
     /// then count until a quorate view has agreed to remove them, because another partition may not know about the fence.
     fn voters(&self, known: &VoterHistory) -> Voters {
-        let mut voters = known.settled.clone();
+        let mut voters = known.installed.clone();
         if voters.generation == 0 {
             (voters.votes, voters.device) = (self.rules.votes.clone(), self.rules.device);
             voters.expected = self.rules.expected;
@@ -193,10 +193,10 @@ impl Quorum {
     /// so at most one of two partitions has more than half.
     fn next(&self, known: &VoterHistory, voters: &Voters, case: &QuorumInput<'_>, holds: bool) -> Voters {
         let generations = known.attempts.iter().map(|v| v.generation);
-        let latest = generations.fold(known.settled.generation, u64::max);
+        let latest = generations.fold(known.installed.generation, u64::max);
         let manual_override = known.manual_override.map(|h| h.expected);
         let lowered = manual_override.is_some_and(|expected| expected < self.all_votes());
-        let mut out = known.settled.out.clone();
+        let mut out = known.installed.out.clone();
         if self.rules.lower || self.rules.two_node {
             out.extend(self.fenced.iter().chain(case.left_cleanly));
         }
@@ -208,7 +208,7 @@ impl Quorum {
         out.extend(self.resigned);
         let mut votes: BTreeMap<_, _> =
             self.rules.votes.iter().filter(|(id, _)| !out.contains(id)).map(|(&id, &v)| (id, v)).collect();
-        votes.extend(self.spare(&votes, voters, &out).filter(|_| !lowered));
+        votes.extend(self.retained_voter(&votes, voters, &out).filter(|_| !lowered));
         // A manual override lasts until a voter joins or leaves, and the device counts as a voter.
         let gone = lowered || voters.device == 0 && voters.expected.is_some();
         let device = if gone && !holds { 0 } else { self.rules.device };
@@ -220,7 +220,7 @@ impl Quorum {
 
     /// Keeps the vote of one departed node if that does not raise the quorum. Any two of three nodes can then restart the cluster
     /// after all were down, not only the last two.
-    fn spare(
+    fn retained_voter(
         &self,
         votes: &BTreeMap<NodeId, u32>,
         before: &Voters,
@@ -239,9 +239,9 @@ impl Quorum {
     }
 
     /// Adopts `knowledge`, the state of a view that may be installed.
-    pub fn learn(&mut self, knowledge: &[u8]) {
+    pub fn adopt_state(&mut self, knowledge: &[u8]) {
         if let Some(known) = decode(knowledge) {
-            self.known = known;
+            self.history = known;
         }
     }
 
@@ -250,8 +250,8 @@ impl Quorum {
         self.fenced.retain(|id| !members.contains(id));
         self.no_longer_expected.retain(|id| quorate && !members.contains(id));
         (self.present, self.quorate, self.device) = (members.to_vec(), quorate, device);
-        if quorate && let Some(latest) = self.known.attempts.pop() {
-            self.known = VoterHistory { settled: latest, ..VoterHistory::default() };
+        if quorate && let Some(latest) = self.history.attempts.pop() {
+            self.history = VoterHistory { installed: latest, ..VoterHistory::default() };
         }
     }
 
@@ -262,8 +262,8 @@ impl Quorum {
     }
 
     /// Returns the expected nodes that are not in the current view.
-    pub fn away(&self) -> BTreeSet<NodeId> {
-        let voters = self.voters(&self.known).votes.into_iter();
+    pub fn absent_nodes(&self) -> BTreeSet<NodeId> {
+        let voters = self.voters(&self.history).votes.into_iter();
         voters.filter(|(id, votes)| *votes > 0 && !self.present.contains(id)).map(|v| v.0).collect()
     }
 
@@ -279,12 +279,12 @@ impl Quorum {
         if self.quorate || self.would_stay_quorate(true) {
             return None;
         }
-        let mut all = self.known.attempts.iter().rev().chain([&self.known.settled]);
+        let mut all = self.history.attempts.iter().rev().chain([&self.history.installed]);
         all.find(|voters| self.present.iter().any(|id| voters.excludes(*id)))
     }
 
     /// Stops expecting the nodes in `away` once a quorate view agrees. Returns true if quorum must be judged again.
-    pub fn give_up(&mut self, away: &BTreeSet<NodeId>) -> bool {
+    pub fn stop_expecting(&mut self, away: &BTreeSet<NodeId>) -> bool {
         self.no_longer_expected = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
         self.quorate && !self.no_longer_expected.is_empty()
     }
@@ -292,7 +292,7 @@ impl Quorum {
     /// Marks this node as leaving permanently, so that the views that it proposes omit its votes. Returns false if no other
     /// member has votes.
     pub fn resign(&mut self, me: NodeId) -> bool {
-        let votes = self.voters(&self.known).votes;
+        let votes = self.voters(&self.history).votes;
         let others = self.present.iter().any(|id| *id != me && votes.get(id).is_some_and(|&v| v > 0));
         if self.quorate && others {
             self.resigned = Some(me);
@@ -302,7 +302,7 @@ impl Quorum {
 
     /// Whether a node's votes count in the current view.
     pub fn counts(&self, node: NodeId) -> bool {
-        self.voters(&self.known).votes.contains_key(&node)
+        self.voters(&self.history).votes.contains_key(&node)
     }
 
     fn all_votes(&self) -> u32 {
@@ -316,9 +316,9 @@ impl Quorum {
         if expected == 0 || expected > all {
             return Err(ExpectedVotesError { total: all });
         }
-        let present_votes = VoteCount::of(&self.voters(&self.known), &self.present, self.device).total;
-        self.known.manual_override =
-            Some(ExpectedOverride { expected: expected.max(present_votes), decides: !self.quorate });
+        let present_votes = VoteCount::of(&self.voters(&self.history), &self.present, self.device).total;
+        self.history.manual_override =
+            Some(ExpectedOverride { expected: expected.max(present_votes), decides_quorum: !self.quorate });
         Ok(())
     }
 
@@ -333,8 +333,8 @@ impl Quorum {
         let lacks = |v: &&Voters| {
             !VoteCount::of(v, &self.present, self.device).has_enough_votes(self.rules.auto_tie_breaker)
         };
-        let settled = self.voters(&self.known);
-        let tried = self.known.attempts.iter().filter(|_| !self.quorate && !lacks(&&settled)).find(lacks);
+        let settled = self.voters(&self.history);
+        let tried = self.history.attempts.iter().filter(|_| !self.quorate && !lacks(&&settled)).find(lacks);
         let voters = self.excluding_voters().or(tried).cloned().unwrap_or(settled);
         let count = VoteCount::of(&voters, &self.present, self.device);
         let device = (voters.device > 0).then_some(if self.device { voters.device } else { 0 });
@@ -359,7 +359,7 @@ impl Quorum {
                     "; node {id} has no vote because the cluster continued without it, so its data may be outdated"
                 ));
             }
-            for id in &self.known.stateless_nodes {
+            for id in &self.history.stateless_nodes {
                 why.push_str(&format!(
                     "; node {id} has no stored state, and too few other nodes know the last agreed membership"
                 ));
@@ -369,18 +369,18 @@ impl Quorum {
             }
             why
         };
-        QuorumStatus { quorate: self.quorate, expected, device, total, quorum, why }
+        QuorumStatus { quorate: self.quorate, expected, device, total, quorum, reason: why }
     }
 }
 
 /// Returns the expected votes that an operator has set, knowing that the other nodes are off.
 fn decision(known: &VoterHistory) -> Option<u32> {
-    known.manual_override.filter(|h| h.decides).map(|h| h.expected)
+    known.manual_override.filter(|h| h.decides_quorum).map(|h| h.expected)
 }
 
 /// Whether the stored state can be decoded. A node that starts without its state could make two partitions quorate.
 #[must_use]
-pub fn is_whole(stored: &[u8]) -> bool {
+pub fn is_valid_state(stored: &[u8]) -> bool {
     decode(stored).is_some()
 }
 

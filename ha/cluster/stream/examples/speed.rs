@@ -24,7 +24,7 @@ fn terms(own: u32, cipher: Cipher) -> HandshakeParams {
     };
     HandshakeParams {
         key: ClusterKey([1; 32]),
-        own: NodeIdentity { life: incarnation, name: own.to_string() },
+        local: NodeIdentity { incarnation, name: own.to_string() },
         peer: (NodeId(3 - own), String::new()),
         ended: None,
         ciphers: vec![cipher],
@@ -33,10 +33,10 @@ fn terms(own: u32, cipher: Cipher) -> HandshakeParams {
 
 fn feed(handshake: &mut StreamHandshake, terms: &HandshakeParams, mut bytes: &[u8]) -> HandshakeStep {
     loop {
-        let (now, rest) = bytes.split_at(handshake.room());
+        let (now, rest) = bytes.split_at(handshake.bytes_needed());
         bytes = rest;
         match handshake.received(terms, &mut SeededRandom::new(2), now) {
-            HandshakeStep::More => {}
+            HandshakeStep::NeedInput => {}
             step => return step,
         }
     }
@@ -45,14 +45,16 @@ fn feed(handshake: &mut StreamHandshake, terms: &HandshakeParams, mut bytes: &[u
 /// Sets up one direction of a stream.
 fn stream(cipher: Cipher) -> (Sealer, Opener) {
     let (one, other) = (terms(1, cipher), terms(2, cipher));
-    let (mut calling, call) = StreamHandshake::call(&one, &mut SeededRandom::new(1)).unwrap();
+    let (mut calling, call) = StreamHandshake::initiate(&one, &mut SeededRandom::new(1)).unwrap();
     let mut listening = StreamHandshake::listen();
     let HandshakeStep::Send(reply) = feed(&mut listening, &other, &call) else { panic!() };
-    let HandshakeStep::Met(established) = feed(&mut calling, &one, &reply) else { panic!() };
+    let HandshakeStep::Established(established) = feed(&mut calling, &one, &reply) else { panic!() };
     let EstablishedStream { mut sealer, .. } = *established;
     let mut first = packet(1);
     sealer.seal(&mut first).unwrap();
-    let HandshakeStep::Met(established) = feed(&mut listening, &other, &wire(&first)) else { panic!() };
+    let HandshakeStep::Established(established) = feed(&mut listening, &other, &wire(&first)) else {
+        panic!()
+    };
     let EstablishedStream { mut opener, .. } = *established;
     while opener.read(&mut [0; 64]).unwrap() > 0 {}
     (sealer, opener)
@@ -86,11 +88,11 @@ fn main() {
                 let bytes = wire(&packet);
                 let mut rest = &bytes[..];
                 while !rest.is_empty() {
-                    let mut buffer = opener.room().unwrap();
+                    let mut buffer = opener.lend_buffer().unwrap();
                     let count = buffer.staging.len().min(rest.len());
                     buffer.staging[..count].copy_from_slice(&rest[..count]);
                     rest = &rest[count..];
-                    opener.filled(buffer, count);
+                    opener.return_buffer(buffer, count);
                     let began = cpu_time_ns();
                     while opener.read(&mut to).unwrap() > 0 {}
                     opened += cpu_time_ns() - began;

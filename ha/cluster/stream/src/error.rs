@@ -11,7 +11,7 @@ pub enum SecureStreamError {
          (/etc/cluster/key) and a cluster.conf that lists both nodes. If it cannot encrypt yet, run `touch /etc/cluster/{0}.plain` on \
          this node to allow plaintext until it can"
     )]
-    Plain(String),
+    PeerUnencrypted(String),
     /// The peer closed the connection instead of replying.
     #[error(
         "{0} closes every encrypted connection without replying, like a DRBD peer that does not support encryption: it needs \
@@ -21,7 +21,7 @@ pub enum SecureStreamError {
     ClosedWithoutReply(String),
     /// The first bytes match no supported protocol.
     #[error("unknown protocol: the connection started with {0:02x?}, which is neither Plinth nor DRBD")]
-    Foreign([u8; 4]),
+    UnknownProtocol([u8; 4]),
     /// The keys differ.
     #[error("{0} has a different cluster key; copy /etc/cluster/key from one node to the other")]
     KeyMismatch(String),
@@ -36,24 +36,24 @@ pub enum SecureStreamError {
     Cipher(String),
     /// The peer is not the expected node.
     #[error(
-        "the peer identifies itself as {found}, but drbd.conf expects {wanted}; correct the addresses in drbd.conf, or the node names \
+        "the peer identifies itself as {found}, but drbd.conf expects {expected}; correct the addresses in drbd.conf, or the node names \
          and IDs in cluster.conf"
     )]
     OtherNode {
         /// The peer's name and incarnation.
         found: String,
         /// The name and ID of the expected node.
-        wanted: String,
+        expected: String,
     },
     /// The peer's incarnation was fenced, or the node has restarted since.
     #[error(
-        "{name} connected as incarnation {life}, but its incarnations up to {ended} have ended; it must rejoin the cluster"
+        "{name} connected as incarnation {incarnation}, but its incarnations up to {ended} have ended; it must rejoin the cluster"
     )]
-    Over {
+    IncarnationEnded {
         /// The node's name.
         name: String,
         /// The incarnation that the peer presents.
-        life: Box<NodeIncarnation>,
+        incarnation: Box<NodeIncarnation>,
         /// The last incarnation that is known to have ended.
         ended: Box<NodeIncarnation>,
     },

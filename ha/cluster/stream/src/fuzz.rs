@@ -11,7 +11,7 @@ use crate::{Cipher, EstablishedStream, HandshakeParams, HandshakeStep, NodeIdent
 fn node_identity(node: u32) -> NodeIdentity {
     let (cluster, incarnation, epoch) = ("fuzz".to_owned(), Incarnation(7), Epoch(9));
     NodeIdentity {
-        life: NodeIncarnation { cluster, node: NodeId(node), incarnation, epoch },
+        incarnation: NodeIncarnation { cluster, node: NodeId(node), incarnation, epoch },
         name: format!("node{node}"),
     }
 }
@@ -20,7 +20,7 @@ fn node_identity(node: u32) -> NodeIdentity {
 pub(crate) fn terms(own: u32) -> HandshakeParams {
     HandshakeParams {
         key: ClusterKey([3; 32]),
-        own: node_identity(own),
+        local: node_identity(own),
         peer: (NodeId(3 - own), format!("node{}", 3 - own)),
         ended: None,
         ciphers: vec![Cipher::Aes256Gcm, Cipher::ChaCha20Poly1305],
@@ -36,42 +36,42 @@ pub(crate) fn feed(
     piece: usize,
 ) -> HandshakeStep {
     loop {
-        let (now, rest) = bytes.split_at(handshake.room().min(piece.max(1)).min(bytes.len()));
+        let (now, rest) = bytes.split_at(handshake.bytes_needed().min(piece.max(1)).min(bytes.len()));
         if now.is_empty() {
-            return HandshakeStep::More;
+            return HandshakeStep::NeedInput;
         }
         *bytes = rest;
         match handshake.received(terms, random, now) {
-            HandshakeStep::More => {}
+            HandshakeStep::NeedInput => {}
             step => return step,
         }
     }
 }
 
 /// Runs a lossless handshake, and returns both ends of the stream.
-pub(crate) fn pair(
+pub(crate) fn connect_pair(
     terms: &[HandshakeParams; 2],
     random: &mut SeededRandom,
     piece: usize,
 ) -> Result<[EstablishedStream; 2], HandshakeStep> {
     let [caller, called] = terms;
     let mut listening = StreamHandshake::listen();
-    let Some((mut calling, call)) = StreamHandshake::call(caller, random) else {
-        return Err(HandshakeStep::More);
+    let Some((mut calling, call)) = StreamHandshake::initiate(caller, random) else {
+        return Err(HandshakeStep::NeedInput);
     };
     let reply = match feed(&mut listening, called, random, &mut &call[..], piece) {
         HandshakeStep::Send(reply) => reply,
         step => return Err(step),
     };
     let mut one = match feed(&mut calling, caller, random, &mut &reply[..], piece) {
-        HandshakeStep::Met(established) => established,
+        HandshakeStep::Established(established) => established,
         step => return Err(step),
     };
     let mut first = TxBatch::default();
     first.put(b"first");
     one.sealer.seal(&mut first).map_err(|fault| HandshakeStep::Failed(fault, Vec::new()))?;
     match feed(&mut listening, called, random, &mut &wire(&first)[..], piece) {
-        HandshakeStep::Met(mut other) => {
+        HandshakeStep::Established(mut other) => {
             let mut found = [0; 9];
             assert_eq!((other.opener.read(&mut found), &found[..5]), (Ok(5), &b"first"[..]));
             Ok([*one, *other])
@@ -94,11 +94,11 @@ pub(crate) fn drain(
     let (mut all, mut to) = (Vec::new(), vec![0; piece.max(1)]);
     loop {
         let mut received = 0;
-        if let Some(mut buffer) = opener.room() {
+        if let Some(mut buffer) = opener.lend_buffer() {
             received = buffer.staging.len().min(stream.len());
             buffer.staging[..received].copy_from_slice(&stream[..received]);
             stream = &stream[received..];
-            opener.filled(buffer, received);
+            opener.return_buffer(buffer, received);
         }
         let before = all.len();
         loop {
@@ -117,23 +117,23 @@ pub(crate) fn drain(
 fn unauthenticated(bytes: &[u8], random: &mut SeededRandom) {
     let terms = terms(1);
     let mut handshakes = vec![StreamHandshake::listen()];
-    handshakes.extend(StreamHandshake::call(&terms, random).map(|(handshake, _)| handshake));
+    handshakes.extend(StreamHandshake::initiate(&terms, random).map(|(handshake, _)| handshake));
     for mut handshake in handshakes {
         let step = feed(&mut handshake, &terms, random, &mut &bytes[..], 7);
-        assert!(matches!(step, HandshakeStep::More | HandshakeStep::Failed(..)), "{step:?}");
+        assert!(matches!(step, HandshakeStep::NeedInput | HandshakeStep::Failed(..)), "{step:?}");
     }
 }
 
 /// Sends records of every kind and length, followed by bytes that were never encrypted.
 fn node(bytes: &[u8], random: &mut SeededRandom) {
-    let Ok([mut one, mut other]) = pair(&[terms(1), terms(2)], random, 64) else {
+    let Ok([mut one, mut other]) = connect_pair(&[terms(1), terms(2)], random, 64) else {
         panic!("a lossless handshake must succeed");
     };
     let (mut stream, mut expected) = (Vec::new(), Vec::new());
     for part in bytes.chunks(9) {
         let (kind, len) = (part[0] % 3, usize::from(part[part.len() - 1]) * 64);
         let data = vec![part[0]; len];
-        stream.extend(sealed(&mut one.sealer, kind, &data));
+        stream.extend(seal_record(&mut one.sealer, kind, &data));
         expected.extend((kind == 0).then_some(data).into_iter().flatten());
     }
     assert_eq!(drain(&mut other.opener, &stream, 4096), Ok(expected));
@@ -141,7 +141,7 @@ fn node(bytes: &[u8], random: &mut SeededRandom) {
     assert!(forged.as_ref().map_or(true, Vec::is_empty), "{forged:?}");
 }
 
-fn sealed(sealer: &mut Sealer, kind: u8, data: &[u8]) -> Vec<u8> {
+fn seal_record(sealer: &mut Sealer, kind: u8, data: &[u8]) -> Vec<u8> {
     if kind != 0 {
         return sealer.record(kind, data).unwrap_or_default();
     }

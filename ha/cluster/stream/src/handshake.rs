@@ -28,7 +28,7 @@ const REFUSED_VERSION: u8 = 2;
 const REFUSED_PLAINTEXT: u8 = 3;
 
 /// Whether a connection that starts with these bytes is encrypted. A node that does not encrypt uses this to report the mismatch.
-pub fn is_sealed(first: &[u8]) -> bool {
+pub fn is_encrypted(first: &[u8]) -> bool {
     first.starts_with(&MAGIC)
 }
 
@@ -38,7 +38,7 @@ pub struct HandshakeParams {
     /// The cluster's key.
     pub key: ClusterKey,
     /// This node's identity.
-    pub own: NodeIdentity,
+    pub local: NodeIdentity,
     /// The expected peer's ID and name.
     pub peer: (NodeId, String),
     /// The peer's last incarnation that this node knows to have ended. It and all earlier ones are refused.
@@ -54,7 +54,7 @@ impl HandshakeParams {
 
     fn encode_payload(&self, ciphers: Vec<Cipher>, refusal: Option<&SecureStreamError>) -> Vec<u8> {
         HandshakePayload {
-            node_identity: self.own.clone(),
+            node_identity: self.local.clone(),
             ciphers,
             refusal: refusal.map(ToString::to_string),
         }
@@ -66,15 +66,15 @@ impl HandshakeParams {
         if let Some(reason) = &remote.refusal {
             return Err(SecureStreamError::Refused(self.name(), reason.clone()));
         }
-        let life = &remote.node_identity.life;
-        if (&life.cluster, life.node) != (&self.own.life.cluster, self.peer.0) {
-            let wanted = format!("{} ({}/{})", self.peer.1, self.own.life.cluster, self.peer.0);
+        let life = &remote.node_identity.incarnation;
+        if (&life.cluster, life.node) != (&self.local.incarnation.cluster, self.peer.0) {
+            let wanted = format!("{} ({}/{})", self.peer.1, self.local.incarnation.cluster, self.peer.0);
             return Err(SecureStreamError::OtherNode { found: remote.node_identity.to_string(), wanted });
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.
             Some(ended) if life.incarnation.0 > 0 && life.is_covered_by(ended) => {
-                Err(SecureStreamError::Over {
+                Err(SecureStreamError::IncarnationEnded {
                     name: self.name(),
                     life: life.clone().into(),
                     ended: ended.clone().into(),
@@ -89,11 +89,11 @@ impl HandshakeParams {
 #[derive(Debug)]
 pub enum HandshakeStep {
     /// More input is needed.
-    More,
+    NeedInput,
     /// Send these bytes, then supply more input.
     Send(Vec<u8>),
     /// The stream is established.
-    Met(Box<EstablishedStream>),
+    Established(Box<EstablishedStream>),
     /// The handshake has failed. Send these bytes before closing the connection.
     Failed(SecureStreamError, Vec<u8>),
 }
@@ -113,24 +113,24 @@ pub struct EstablishedStream {
 
 enum HandshakeStage {
     /// Waiting for the peer's answer.
-    Called(Box<HandshakeState>),
+    AwaitingResponse(Box<HandshakeState>),
     /// Waiting for the peer's call.
     Listening,
     /// The peer has called, and must prove that the call was not a replay.
     Unproven(Box<EstablishedStream>),
-    Over,
+    Finished,
 }
 
 /// The state machine for one end of the handshake.
 pub struct StreamHandshake {
     stage: HandshakeStage,
     bytes: Vec<u8>,
-    wanted: usize,
+    expected_len: usize,
 }
 
 impl std::fmt::Debug for StreamHandshake {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "StreamHandshake({} of {} bytes)", self.bytes.len(), self.wanted)
+        write!(f, "StreamHandshake({} of {} bytes)", self.bytes.len(), self.expected_len)
     }
 }
 
@@ -175,27 +175,30 @@ fn establish(
 impl StreamHandshake {
     /// Starts a handshake as the initiator, and returns the first message to send. Returns `None` only if `entropy` has nothing
     /// to give.
-    pub fn call(params: &HandshakeParams, entropy: &mut dyn Entropy) -> Option<(StreamHandshake, Vec<u8>)> {
+    pub fn initiate(
+        params: &HandshakeParams,
+        entropy: &mut dyn Entropy,
+    ) -> Option<(StreamHandshake, Vec<u8>)> {
         let mut noise = noise(params, entropy, true)?;
         let body = write(&mut noise, &params.encode_payload(params.ciphers.clone(), None))?;
-        let stage = HandshakeStage::Called(Box::new(noise));
+        let stage = HandshakeStage::AwaitingResponse(Box::new(noise));
         Some((
-            StreamHandshake { stage, bytes: Vec::new(), wanted: HEADER_BYTES },
+            StreamHandshake { stage, bytes: Vec::new(), expected_len: HEADER_BYTES },
             message(KIND_INITIATION, &body),
         ))
     }
 
     /// Starts a handshake as the responder.
     pub fn listen() -> StreamHandshake {
-        StreamHandshake { stage: HandshakeStage::Listening, bytes: Vec::new(), wanted: HEADER_BYTES }
+        StreamHandshake { stage: HandshakeStage::Listening, bytes: Vec::new(), expected_len: HEADER_BYTES }
     }
 
     /// Returns the number of bytes to supply next. Any further bytes may not belong to the handshake.
-    pub fn room(&self) -> usize {
-        self.wanted.saturating_sub(self.bytes.len())
+    pub fn bytes_needed(&self) -> usize {
+        self.expected_len.saturating_sub(self.bytes.len())
     }
 
-    /// Supplies received bytes, at most [`StreamHandshake::room`].
+    /// Supplies received bytes, at most [`StreamHandshake::bytes_needed`].
     pub fn received(
         &mut self,
         params: &HandshakeParams,
@@ -203,15 +206,15 @@ impl StreamHandshake {
         bytes: &[u8],
     ) -> HandshakeStep {
         self.bytes.extend_from_slice(bytes);
-        if self.bytes.len() < self.wanted {
-            return HandshakeStep::More;
+        if self.bytes.len() < self.expected_len {
+            return HandshakeStep::NeedInput;
         }
         let step = self.next(params, entropy);
         if let Ok(HandshakeStep::Send(_)) = &step {
             self.bytes.clear();
-        } else if !matches!(step, Ok(HandshakeStep::More)) {
-            self.stage = HandshakeStage::Over;
-            self.wanted = 0;
+        } else if !matches!(step, Ok(HandshakeStep::NeedInput)) {
+            self.stage = HandshakeStage::Finished;
+            self.expected_len = 0;
         }
         step.unwrap_or_else(|error| HandshakeStep::Failed(error, Vec::new()))
     }
@@ -227,13 +230,13 @@ impl StreamHandshake {
         let malformed = || SecureStreamError::Malformed(params.name());
         let (head, body) = self.bytes.split_first_chunk::<HEADER_BYTES>().ok_or_else(malformed)?;
         let &[m0, m1, m2, m3, version, kind, l0, l1] = head;
-        if !is_sealed(head) {
+        if !is_encrypted(head) {
             let refused = message(KIND_REFUSED, &[REFUSED_PLAINTEXT]);
             let plain = DRBD_MAGICS.iter().any(|magic| head.starts_with(magic));
             return Ok(if plain {
-                HandshakeStep::Failed(SecureStreamError::Plain(params.name()), refused)
+                HandshakeStep::Failed(SecureStreamError::PeerUnencrypted(params.name()), refused)
             } else {
-                HandshakeStep::Failed(SecureStreamError::Foreign([m0, m1, m2, m3]), Vec::new())
+                HandshakeStep::Failed(SecureStreamError::UnknownProtocol([m0, m1, m2, m3]), Vec::new())
             });
         }
         let len = usize::from(u16::from_be_bytes([l0, l1]));
@@ -241,10 +244,10 @@ impl StreamHandshake {
             return Err(malformed());
         }
         if body.len() < len {
-            self.wanted = HEADER_BYTES + len;
-            return Ok(HandshakeStep::More);
+            self.expected_len = HEADER_BYTES + len;
+            return Ok(HandshakeStep::NeedInput);
         }
-        match (std::mem::replace(&mut self.stage, HandshakeStage::Over), kind) {
+        match (std::mem::replace(&mut self.stage, HandshakeStage::Finished), kind) {
             (_, KIND_REFUSED) => Err(match body.first() {
                 Some(&REFUSED_WRONG_KEY) => SecureStreamError::KeyMismatch(params.name()),
                 Some(&REFUSED_VERSION) => SecureStreamError::Version(params.name(), version),
@@ -254,14 +257,14 @@ impl StreamHandshake {
                 let error = SecureStreamError::Version(params.name(), version);
                 Ok(HandshakeStep::Failed(error, message(KIND_REFUSED, &[REFUSED_VERSION])))
             }
-            (HandshakeStage::Called(noise), KIND_RESPONSE) => answered(params, *noise, body),
+            (HandshakeStage::AwaitingResponse(noise), KIND_RESPONSE) => handle_response(params, *noise, body),
             (HandshakeStage::Listening, KIND_INITIATION) => {
-                let (stream, response) = match called(params, entropy, body)? {
+                let (stream, response) = match handle_initiation(params, entropy, body)? {
                     Ok(stream) => stream,
                     Err(step) => return Ok(step),
                 };
                 self.stage = HandshakeStage::Unproven(Box::new(stream));
-                self.wanted = records::HEADER_BYTES;
+                self.expected_len = records::HEADER_BYTES;
                 Ok(HandshakeStep::Send(response))
             }
             _ => Err(malformed()),
@@ -273,25 +276,26 @@ impl StreamHandshake {
         let head = self.bytes.first_chunk().ok_or(SecureStreamError::Changed)?;
         let record_len = records::HEADER_BYTES + record_bytes(*head)? + AUTH_TAG_BYTES;
         if self.bytes.len() < record_len {
-            self.wanted = record_len;
-            return Ok(HandshakeStep::More);
+            self.expected_len = record_len;
+            return Ok(HandshakeStep::NeedInput);
         }
-        let HandshakeStage::Unproven(mut stream) = std::mem::replace(&mut self.stage, HandshakeStage::Over)
+        let HandshakeStage::Unproven(mut stream) =
+            std::mem::replace(&mut self.stage, HandshakeStage::Finished)
         else {
             return Err(SecureStreamError::Changed);
         };
-        stream.opener.put(&self.bytes);
+        stream.opener.push_bytes(&self.bytes);
         match stream.opener.verify_first_record()? {
             Some(reason) => {
                 Err(SecureStreamError::Refused(params.name(), readable(&reason, REASON_BYTES_MAX)))
             }
-            None => Ok(HandshakeStep::Met(stream)),
+            None => Ok(HandshakeStep::Established(stream)),
         }
     }
 }
 
 /// Processes the answer to this end's call.
-fn answered(
+fn handle_response(
     params: &HandshakeParams,
     mut noise: HandshakeState,
     body: &[u8],
@@ -300,12 +304,12 @@ fn answered(
     let payload = read(&mut noise, body).ok_or_else(|| SecureStreamError::KeyMismatch(params.name()))?;
     let payload = HandshakePayload::decode(&payload).ok_or_else(malformed)?;
     if payload.refusal.is_some() {
-        return params.check(&payload).map(|()| HandshakeStep::More);
+        return params.check(&payload).map(|()| HandshakeStep::NeedInput);
     }
     let chosen = payload.ciphers.first().copied().filter(|cipher| params.ciphers.contains(cipher));
     let mut stream = establish(noise, payload.node_identity.clone(), chosen.ok_or_else(malformed)?, true);
     match params.check(&payload) {
-        Ok(()) => Ok(HandshakeStep::Met(Box::new(stream))),
+        Ok(()) => Ok(HandshakeStep::Established(Box::new(stream))),
         Err(error) => {
             let last = stream.sealer.record(REFUSAL, error.to_string().as_bytes()).unwrap_or_default();
             Ok(HandshakeStep::Failed(error, last))
@@ -316,7 +320,7 @@ fn answered(
 type AcceptResult = Result<(EstablishedStream, Vec<u8>), HandshakeStep>;
 
 /// Processes a peer's call, and returns this end's stream and the answer.
-fn called(
+fn handle_initiation(
     params: &HandshakeParams,
     entropy: &mut dyn Entropy,
     body: &[u8],
@@ -354,7 +358,7 @@ pub(crate) fn fuzz_handshake_payload(
     };
     let (mut handshake, call) = (StreamHandshake::listen(), message(KIND_INITIATION, &body));
     let (head, body) = call.split_at(HEADER_BYTES);
-    assert!(matches!(handshake.received(called, entropy, head), HandshakeStep::More));
+    assert!(matches!(handshake.received(called, entropy, head), HandshakeStep::NeedInput));
     match handshake.received(called, entropy, body) {
         HandshakeStep::Send(_) => {
             assert!(HandshakePayload::decode(payload).is_some_and(|payload| called.check(&payload).is_ok()));

@@ -23,14 +23,14 @@ pub(crate) const REASON_BYTES_MAX: usize = 500;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
     /// The node's cluster, ID and incarnation. The incarnation number is 0 if the node is not currently in a cluster.
-    pub life: NodeIncarnation,
+    pub incarnation: NodeIncarnation,
     /// The node's name in cluster.conf.
     pub name: String,
 }
 
 impl std::fmt::Display for NodeIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} ({})", self.name, self.life)
+        write!(f, "{} ({})", self.name, self.incarnation)
     }
 }
 
@@ -58,7 +58,7 @@ impl HandshakePayload {
             out.extend(len.to_be_bytes());
             out.extend(&value[..usize::from(len)]);
         };
-        put(TAG_INCARNATION, self.node_identity.life.to_string().as_bytes());
+        put(TAG_INCARNATION, self.node_identity.incarnation.to_string().as_bytes());
         let name = self.node_identity.name.as_bytes();
         put(TAG_NAME, &name[..name.len().min(NAME_BYTES_MAX)]);
         put(TAG_CIPHERS, &self.ciphers.iter().map(|cipher| cipher.code()).collect::<Vec<u8>>());
@@ -85,6 +85,6 @@ impl HandshakePayload {
                 _ => {}
             }
         }
-        Some(HandshakePayload { node_identity: NodeIdentity { life: life?, name }, ciphers, refusal })
+        Some(HandshakePayload { node_identity: NodeIdentity { incarnation: life?, name }, ciphers, refusal })
     }
 }

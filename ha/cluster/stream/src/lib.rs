@@ -38,7 +38,7 @@ mod tests;
 pub use error::SecureStreamError;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use handshake::{EstablishedStream, HandshakeParams, HandshakeStep, StreamHandshake, is_sealed};
+pub use handshake::{EstablishedStream, HandshakeParams, HandshakeStep, StreamHandshake, is_encrypted};
 pub use identity::NodeIdentity;
 pub use keys::Cipher;
 pub use records::{Opener, RECORD_BYTES_MAX, Sealer, SendableOpener, SendableSealer};

@@ -35,24 +35,24 @@ pub struct SendableSealer(DirectionKeys);
 #[derive(Debug)]
 pub struct SendableOpener {
     keys: DirectionKeys,
-    /// The decrypted bytes that have not been read. `sealed` holds those that are still encrypted.
+    /// The decrypted bytes that have not been read. `ciphertext` holds those that are still encrypted.
     open: Vec<u8>,
-    sealed: Vec<u8>,
+    ciphertext: Vec<u8>,
 }
 
 impl SendableSealer {
     /// Converts this back to a sealer for the current thread.
-    pub fn settle(self) -> Sealer {
+    pub fn into_local(self) -> Sealer {
         Sealer::new(self.0)
     }
 }
 
 impl SendableOpener {
     /// Converts this back to an opener for the current thread.
-    pub fn settle(self) -> Opener {
+    pub fn into_local(self) -> Opener {
         let mut opener = Opener::new(self.keys);
-        opener.put(&self.open);
-        opener.put(&self.sealed);
+        opener.push_bytes(&self.open);
+        opener.push_bytes(&self.ciphertext);
         opener.open = self.open.len();
         opener
     }
@@ -72,7 +72,7 @@ impl Sealer {
     }
 
     /// Prepares the sealer for a move to another thread.
-    pub fn loosen(self) -> SendableSealer {
+    pub fn into_sendable(self) -> SendableSealer {
         SendableSealer(self.keys)
     }
 
@@ -152,17 +152,17 @@ impl Opener {
     }
 
     /// Prepares the opener for a move to another thread.
-    pub fn loosen(self) -> SendableOpener {
+    pub fn into_sendable(self) -> SendableOpener {
         let buffered = self.buffer.as_ref().and_then(|buffer| buffer.get(self.start..self.end));
         let (open, rest) = buffered.unwrap_or_default().split_at(self.open);
         let sealed = rest.get(self.tail..).unwrap_or_default();
-        SendableOpener { open: open.to_vec(), sealed: sealed.to_vec(), keys: self.keys }
+        SendableOpener { open: open.to_vec(), ciphertext: sealed.to_vec(), keys: self.keys }
     }
 
-    /// Lends out the buffer for the next receive, until [`Opener::filled`] returns it. Returns `None` if there is data to read,
+    /// Lends out the buffer for the next receive, until [`Opener::return_buffer`] returns it. Returns `None` if there is data to read,
     /// because reading needs the buffer.
-    pub fn room(&mut self) -> Option<RxBatch> {
-        if self.open > 0 || !matches!(self.whole(), Ok(None)) {
+    pub fn lend_buffer(&mut self) -> Option<RxBatch> {
+        if self.open > 0 || !matches!(self.complete_record(), Ok(None)) {
             return None;
         }
         if self.start > 0 {
@@ -176,7 +176,7 @@ impl Opener {
     }
 
     /// Takes the buffer back, with `bytes` newly received bytes in it.
-    pub fn filled(&mut self, batch: RxBatch, bytes: usize) {
+    pub fn return_buffer(&mut self, batch: RxBatch, bytes: usize) {
         let mut buffer = batch.staging;
         let bytes = bytes.min(buffer.len());
         buffer.widen();
@@ -185,7 +185,7 @@ impl Opener {
     }
 
     /// Appends bytes that were received elsewhere, such as the first record.
-    pub(crate) fn put(&mut self, bytes: &[u8]) {
+    pub(crate) fn push_bytes(&mut self, bytes: &[u8]) {
         if let Some(free_space) =
             self.buffer.as_mut().and_then(|b| b.get_mut(self.end..self.end + bytes.len()))
         {
@@ -194,7 +194,7 @@ impl Opener {
         }
     }
 
-    fn whole(&self) -> Result<Option<CompleteRecord>, SecureStreamError> {
+    fn complete_record(&self) -> Result<Option<CompleteRecord>, SecureStreamError> {
         let buffered = self.buffer.as_ref().map_or(&[][..], |buffer| &buffer[self.start..self.end]);
         let Some((&head, rest)) = buffered.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let len = record_bytes(head)?;
@@ -202,7 +202,7 @@ impl Opener {
     }
 
     /// Decrypts a record in place, and returns its plaintext.
-    fn open_here(&mut self, whole: &CompleteRecord) -> Result<&[u8], SecureStreamError> {
+    fn open_in_place(&mut self, whole: &CompleteRecord) -> Result<&[u8], SecureStreamError> {
         let buffer = self.buffer.as_mut().ok_or(SecureStreamError::Changed)?;
         let (bytes, rest) = buffer[self.start + HEADER_BYTES..self.end].split_at_mut(whole.len);
         let code = rest.first_chunk().ok_or(SecureStreamError::Changed)?;
@@ -215,7 +215,7 @@ impl Opener {
 
     /// Makes a record that was decrypted in place available for reading. Kinds other than data belong to a later version, and are
     /// skipped.
-    fn keep(&mut self, whole: &CompleteRecord) {
+    fn expose_plaintext(&mut self, whole: &CompleteRecord) {
         if whole.kind == DATA && whole.len > 0 {
             self.start += HEADER_BYTES;
             (self.open, self.tail) = (whole.len, AUTH_TAG_BYTES);
@@ -226,12 +226,12 @@ impl Opener {
 
     /// Decrypts the first record, which proves that the peer is live. Returns the reason if the record is a refusal.
     pub(crate) fn verify_first_record(&mut self) -> Result<Option<Vec<u8>>, SecureStreamError> {
-        let whole = self.whole()?.ok_or(SecureStreamError::Changed)?;
-        let bytes = self.open_here(&whole)?;
+        let whole = self.complete_record()?.ok_or(SecureStreamError::Changed)?;
+        let bytes = self.open_in_place(&whole)?;
         if whole.kind == REFUSAL {
             return Ok(Some(bytes.to_vec()));
         }
-        self.keep(&whole);
+        self.expose_plaintext(&whole);
         Ok(None)
     }
 
@@ -252,10 +252,10 @@ impl Opener {
                 }
                 return Ok(count);
             }
-            let Some(whole) = self.whole()? else { return Ok(0) };
+            let Some(whole) = self.complete_record()? else { return Ok(0) };
             if whole.kind != DATA || whole.len > to.len() || whole.len == 0 {
-                self.open_here(&whole)?;
-                self.keep(&whole);
+                self.open_in_place(&whole)?;
+                self.expose_plaintext(&whole);
                 continue;
             }
             let buffer = self.buffer.as_ref().ok_or(SecureStreamError::Changed)?;

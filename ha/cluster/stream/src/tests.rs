@@ -4,7 +4,7 @@ use block::{Buf, TxBatch};
 use ha_link::ClusterKey;
 use proptest::prelude::*;
 
-use crate::fuzz::{drain, feed, pair, terms, wire};
+use crate::fuzz::{connect_pair, drain, feed, terms, wire};
 use crate::{
     Cipher, EstablishedStream, HandshakeParams, HandshakeStep, RECORD_BYTES_MAX, SecureStreamError,
     StreamHandshake,
@@ -53,7 +53,7 @@ proptest! {
         if !aes {
             terms[1].ciphers = vec![Cipher::ChaCha20Poly1305];
         }
-        let mut ends = pair(&terms, &mut random(), pieces.0).unwrap();
+        let mut ends = connect_pair(&terms, &mut random(), pieces.0).unwrap();
         let cipher = if aes { Cipher::Aes256Gcm } else { Cipher::ChaCha20Poly1305 };
         prop_assert!(ends.iter().all(|end| end.cipher == cipher));
         for (n, sizes) in sends.iter().enumerate() {
@@ -65,8 +65,8 @@ proptest! {
             if n == 1 {
                 // Simulate moving both ends to other threads.
                 ends = ends.map(|end| EstablishedStream {
-                    sealer: end.sealer.loosen().settle(),
-                    opener: end.opener.loosen().settle(),
+                    sealer: end.sealer.into_sendable().into_local(),
+                    opener: end.opener.into_sendable().into_local(),
                     ..end
                 });
             }
@@ -78,7 +78,7 @@ proptest! {
     /// A changed, repeated or missing byte ends the stream, and no data from the affected record is returned.
     #[test]
     fn tampered_stream_is_rejected(at in 0_usize..3000, kind in 0_u8..3) {
-        let [mut one, mut other] = pair(&both(), &mut random(), 99).unwrap();
+        let [mut one, mut other] = connect_pair(&both(), &mut random(), 99).unwrap();
         let data = bytes(1000, 1);
         let mut records: Vec<Vec<u8>> = Vec::new();
         for _ in 0..3 {
@@ -101,11 +101,11 @@ proptest! {
 
 /// Runs a failing handshake after `change` has altered the terms, of which the first are the caller's. Returns the caller's and
 /// the listener's errors.
-fn fault(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
+fn failing_handshake(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
     let (mut terms, mut random) = (both(), random());
     change(&mut terms);
     let mut listening = StreamHandshake::listen();
-    let (mut calling, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
+    let (mut calling, call) = StreamHandshake::initiate(&terms[0], &mut random).unwrap();
     match feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000) {
         HandshakeStep::Failed(listener, last) => {
             match feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000) {
@@ -130,12 +130,14 @@ fn fault(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
 
 #[test]
 fn both_ends_report_why_the_handshake_failed() {
-    let (caller, listener) = fault(|terms| terms[0].key = ClusterKey([9; 32]));
+    let (caller, listener) = failing_handshake(|terms| terms[0].key = ClusterKey([9; 32]));
     assert!(caller.starts_with("node2 has a different cluster key"), "{caller}");
     assert!(listener.starts_with("node1 has a different cluster key"), "{listener}");
     // First the caller's incarnation is outdated, and then the listener's.
     for (old, new) in [(0, 1), (1, 0)] {
-        let errors = fault(|terms| terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap()));
+        let errors = failing_handshake(|terms| {
+            terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap())
+        });
         let errors = [errors.0, errors.1];
         assert!(
             errors[new].starts_with(&format!("node{0} connected as incarnation fuzz/{0}/7/9, but", old + 1)),
@@ -143,20 +145,20 @@ fn both_ends_report_why_the_handshake_failed() {
         );
         assert_eq!(errors[old], format!("node{} rejected this node: {}", new + 1, errors[new]));
     }
-    let (caller, listener) = fault(|terms| terms[0].peer = (NodeId(4), "web4".into()));
+    let (caller, listener) = failing_handshake(|terms| terms[0].peer = (NodeId(4), "web4".into()));
     assert!(
         caller.contains("identifies itself as node2 (fuzz/2/7/9), but drbd.conf expects web4 (fuzz/4)"),
         "{caller}"
     );
     assert!(listener.starts_with("node1 rejected this node: the peer identifies itself as"), "{listener}");
-    let (_, listener) = fault(|terms| terms[0].own.life.cluster = "other".into());
+    let (_, listener) = failing_handshake(|terms| terms[0].local.incarnation.cluster = "other".into());
     assert!(listener.contains("identifies itself as node1 (other/1/7/9)"), "{listener}");
 }
 
 #[test]
 fn replayed_handshake_is_rejected() {
     let (terms, mut random) = (both(), random());
-    let (_, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
+    let (_, call) = StreamHandshake::initiate(&terms[0], &mut random).unwrap();
     let mut listening = StreamHandshake::listen();
     let step = feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000);
     assert!(matches!(step, HandshakeStep::Send(_)), "the key is valid: {step:?}");
@@ -172,14 +174,14 @@ fn unencrypted_drbd_peer_is_detected_by_its_first_packet() {
     else {
         panic!()
     };
-    assert!(matches!(fault, SecureStreamError::Plain(_)) && crate::is_sealed(&last), "{fault}");
-    assert!(!crate::is_sealed(&hello));
+    assert!(matches!(fault, SecureStreamError::PeerUnencrypted(_)) && crate::is_encrypted(&last), "{fault}");
+    assert!(!crate::is_encrypted(&hello));
 }
 
 #[test]
 fn version_mismatch_reports_the_supported_version() {
     let (mut random, terms) = (random(), both());
-    let (mut calling, mut call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
+    let (mut calling, mut call) = StreamHandshake::initiate(&terms[0], &mut random).unwrap();
     call[4] = 9;
     let step = feed(&mut StreamHandshake::listen(), &terms[1], &mut random, &mut &call[..], 1000);
     let HandshakeStep::Failed(SecureStreamError::Version(_, 9), last) = step else { panic!("{step:?}") };
@@ -189,17 +191,17 @@ fn version_mismatch_reports_the_supported_version() {
 
 #[test]
 fn receive_buffer_is_not_reused_until_pending_data_is_read() {
-    let [mut one, mut other] = pair(&both(), &mut random(), 99).unwrap();
+    let [mut one, mut other] = connect_pair(&both(), &mut random(), 99).unwrap();
     let mut batch = batch(&[bytes(100, 1), bytes(100, 2)]);
     one.sealer.seal(&mut batch).unwrap();
     let (stream, mut to) = (wire(&batch), [0; 60]);
-    let mut buffer = other.opener.room().unwrap();
+    let mut buffer = other.opener.lend_buffer().unwrap();
     buffer.staging[..stream.len()].copy_from_slice(&stream);
     assert_eq!(other.opener.read(&mut to), Ok(0), "the buffer is lent out");
-    other.opener.filled(buffer, stream.len());
+    other.opener.return_buffer(buffer, stream.len());
     for count in [60, 40, 60, 40] {
-        assert!(other.opener.room().is_none());
+        assert!(other.opener.lend_buffer().is_none());
         assert_eq!(other.opener.read(&mut to), Ok(count));
     }
-    assert!(other.opener.room().is_some());
+    assert!(other.opener.lend_buffer().is_some());
 }

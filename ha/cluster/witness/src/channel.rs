@@ -42,7 +42,7 @@ pub enum ChannelError {
     #[error("frame of {0} bytes exceeds the limit of {1}")]
     TooLong(usize, usize),
     #[error("the peer uses an unsupported protocol or version")]
-    Foreign,
+    UnknownProtocol,
     #[error("the peer requested cluster {0}, for which this host has no key")]
     UnknownCluster(String),
     #[error("the peer has a different key for cluster {0}")]
@@ -59,7 +59,7 @@ impl ChannelError {
     /// Returns the code that is sent to the peer. It is unauthenticated, so it may only be used for an error message.
     fn code(&self) -> Option<u8> {
         match self {
-            ChannelError::Foreign => Some(1),
+            ChannelError::UnknownProtocol => Some(1),
             ChannelError::UnknownCluster(_) => Some(2),
             ChannelError::WrongKey(_) => Some(3),
             _ => None,
@@ -68,7 +68,7 @@ impl ChannelError {
 
     fn from_refusal_code(code: u8, cluster: &str) -> ChannelError {
         match code {
-            1 => ChannelError::Foreign,
+            1 => ChannelError::UnknownProtocol,
             2 => ChannelError::UnknownCluster(cluster.to_owned()),
             3 => ChannelError::WrongKey(cluster.to_owned()),
             _ => ChannelError::Refused,
@@ -93,7 +93,7 @@ pub struct FrameBuffer(Vec<u8>);
 
 impl FrameBuffer {
     /// Appends received bytes.
-    pub fn put(&mut self, bytes: &[u8]) {
+    pub fn push_bytes(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
@@ -161,7 +161,7 @@ pub struct ClientHandshake {
 
 impl ClientHandshake {
     /// Starts a handshake, and returns the first frame.
-    pub fn begin(
+    pub fn initiate(
         cluster: &str,
         key: &ClusterKey,
         entropy: &mut dyn Entropy,
@@ -196,10 +196,10 @@ pub fn accept(
     keys: &ClusterKeys,
     entropy: &mut dyn Entropy,
 ) -> Result<(String, ChannelCipher, Vec<u8>), ChannelError> {
-    let body = first.strip_prefix(MAGIC).ok_or(ChannelError::Foreign)?;
-    let at = body.len().checked_sub(NOISE_MESSAGE_BYTES).ok_or(ChannelError::Foreign)?;
+    let body = first.strip_prefix(MAGIC).ok_or(ChannelError::UnknownProtocol)?;
+    let at = body.len().checked_sub(NOISE_MESSAGE_BYTES).ok_or(ChannelError::UnknownProtocol)?;
     let (name, first) = body.split_at(at);
-    let name = std::str::from_utf8(name).map_err(|_| ChannelError::Foreign)?;
+    let name = std::str::from_utf8(name).map_err(|_| ChannelError::UnknownProtocol)?;
     let key = keys.get(name).ok_or_else(|| ChannelError::UnknownCluster(name.to_owned()))?;
     let mut noise =
         handshake(key, entropy, &prologue(name), false).ok_or(ChannelError::AuthenticationFailed)?;
@@ -228,7 +228,7 @@ mod tests {
 
     fn body(frame: &[u8]) -> Vec<u8> {
         let mut frames = FrameBuffer::default();
-        frames.put(frame);
+        frames.push_bytes(frame);
         frames.next(MESSAGE_BYTES_MAX).unwrap().unwrap()
     }
 
@@ -240,7 +240,8 @@ mod tests {
         seed: u64,
     ) -> Result<(ChannelCipher, ChannelCipher, Vec<u8>), ChannelError> {
         let mut random = SeededRandom::new(seed);
-        let (handshake_state, first) = ClientHandshake::begin(cluster, &ClusterKey([key; 32]), &mut random)?;
+        let (handshake_state, first) =
+            ClientHandshake::initiate(cluster, &ClusterKey([key; 32]), &mut random)?;
         let (name, server, second) = accept(&body(&first), &keys(), &mut random)?;
         assert_eq!(name, cluster);
         Ok((handshake_state.finish(&body(&second))?, server, first))
@@ -248,7 +249,7 @@ mod tests {
 
     fn opened(end: &mut ChannelCipher, frame: &[u8]) -> Result<Option<Vec<u8>>, ChannelError> {
         let mut frames = FrameBuffer::default();
-        frames.put(frame);
+        frames.push_bytes(frame);
         end.open(&mut frames)
     }
 
@@ -274,11 +275,11 @@ mod tests {
         assert_eq!(run_handshake("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
         let client_error = |error: ChannelError| {
             let (handshake_state, _) =
-                ClientHandshake::begin("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
+                ClientHandshake::initiate("one", &ClusterKey([1; 32]), &mut SeededRandom::new(3)).unwrap();
             handshake_state.finish(&body(&error.refusal_frame().unwrap())).unwrap_err()
         };
         assert_eq!(client_error(ChannelError::WrongKey("one".into())), ChannelError::WrongKey("one".into()));
-        assert_eq!(client_error(ChannelError::Foreign), ChannelError::Foreign);
+        assert_eq!(client_error(ChannelError::UnknownProtocol), ChannelError::UnknownProtocol);
         assert_eq!(ChannelError::AuthenticationFailed.refusal_frame(), None);
     }
 
@@ -294,14 +295,14 @@ mod tests {
     fn frames_are_reassembled_and_limited_in_size() {
         let mut frames = FrameBuffer::default();
         for byte in [frame(b"ab"), frame(b""), frame(b"c")].concat() {
-            frames.put(&[byte]);
+            frames.push_bytes(&[byte]);
         }
         let mut next = || frames.next(2).unwrap();
         assert_eq!(
             (next(), next(), next(), next()),
             (Some(b"ab".into()), Some(vec![]), Some(b"c".into()), None)
         );
-        frames.put(&[0, 3]);
+        frames.push_bytes(&[0, 3]);
         assert_eq!(frames.next(2), Err(ChannelError::TooLong(3, 2)));
     }
 

@@ -23,7 +23,7 @@ fn unauthenticated(bytes: &[u8], piece: usize) {
     let mut random = SeededRandom::new(1);
     let mut frames = FrameBuffer::default();
     for piece in bytes.chunks(piece.max(1)) {
-        frames.put(piece);
+        frames.push_bytes(piece);
         match first(&mut frames) {
             Ok(None) => {}
             Ok(Some(frame)) => {
@@ -34,7 +34,7 @@ fn unauthenticated(bytes: &[u8], piece: usize) {
             Err(_) => break,
         }
     }
-    if let Ok((handshake, _)) = ClientHandshake::begin(CLUSTER, &ClusterKey([3; 32]), &mut random) {
+    if let Ok((handshake, _)) = ClientHandshake::initiate(CLUSTER, &ClusterKey([3; 32]), &mut random) {
         assert!(handshake.finish(bytes).is_err(), "accepted a witness without the key");
     }
 }
@@ -43,22 +43,22 @@ fn unauthenticated(bytes: &[u8], piece: usize) {
 struct World {
     now: Mono,
     lease: VoteLease,
-    kept: PersistedLease,
+    persisted: PersistedLease,
     /// For each node: its lease's expiry and its incarnation.
-    own: [(Mono, u64); 3],
+    node_leases: [(Mono, u64); 3],
     /// The sequence number of the last request.
     number: u64,
 }
 
 impl World {
-    fn ask(&mut self, claim: VoteRequest) {
-        let index = claim.by.node.0 as usize % self.own.len();
-        let (until, latest_incarnation) = self.own[index];
+    fn request_vote(&mut self, claim: VoteRequest) {
+        let index = claim.by.node.0 as usize % self.node_leases.len();
+        let (until, latest_incarnation) = self.node_leases[index];
         // Incarnations only increase, and a correct node knows whether it holds the vote.
         let incarnation = claim.by.incarnation.0.max(latest_incarnation);
         let holds = until > self.now && incarnation == latest_incarnation;
         if incarnation > latest_incarnation {
-            self.own[index] = (Mono::ZERO, incarnation);
+            self.node_leases[index] = (Mono::ZERO, incarnation);
         }
         let by = IncarnationId {
             node: NodeId(index as u32 + 1),
@@ -69,22 +69,23 @@ impl World {
             // A stale request on an abandoned connection, whose reply nobody receives.
             let _ = self
                 .lease
-                .claim(self.now, &VoteRequest { by, number: claim.number % 16, holds: false, ..claim });
+                .claim(self.now, &VoteRequest { by, number: claim.number % 16, holds_vote: false, ..claim });
             return;
         }
         // A node adopts a shorter lease before it requests one.
         let end = self.now + Duration::from_millis(claim.lease_ms.into());
-        self.own[index].0 = self.own[index].0.min(end);
+        self.node_leases[index].0 = self.node_leases[index].0.min(end);
         let number = self.next();
-        if let Ok(store) = self.lease.claim(self.now, &VoteRequest { by, number, holds, ..claim }) {
+        if let Ok(store) = self.lease.claim(self.now, &VoteRequest { by, number, holds_vote: holds, ..claim })
+        {
             if store {
-                self.kept = self.lease.kept().clone();
-                self.lease.stored(&self.kept);
+                self.persisted = self.lease.persisted().clone();
+                self.lease.stored(&self.persisted);
             }
-            self.own[index] = (end, incarnation);
+            self.node_leases[index] = (end, incarnation);
         }
-        let holders = self.own.iter().filter(|(until, _)| *until > self.now).count();
-        assert!(holders <= 1, "{holders} nodes hold the vote: {:?}", self.own);
+        let holders = self.node_leases.iter().filter(|(until, _)| *until > self.now).count();
+        assert!(holders <= 1, "{holders} nodes hold the vote: {:?}", self.node_leases);
     }
 
     fn next(&mut self) -> u64 {
@@ -92,17 +93,17 @@ impl World {
         self.number
     }
 
-    fn let_go(&mut self, by: IncarnationId) {
-        let index = by.node.0 as usize % self.own.len();
-        let (_, latest_incarnation) = self.own[index];
-        self.own[index].0 = Mono::ZERO;
+    fn release_vote(&mut self, by: IncarnationId) {
+        let index = by.node.0 as usize % self.node_leases.len();
+        let (_, latest_incarnation) = self.node_leases[index];
+        self.node_leases[index].0 = Mono::ZERO;
         let by = IncarnationId {
             node: NodeId(index as u32 + 1),
             incarnation: Incarnation(latest_incarnation),
             ..by
         };
         let number = self.next();
-        self.lease.let_go(self.now, by, number);
+        self.lease.release(self.now, by, number);
     }
 }
 
@@ -118,7 +119,7 @@ pub fn fuzz_witness(input: &[u8]) {
     let now = Mono::from_nanos(1_000_000_000);
     let kept = PersistedLease::default();
     let lease = VoteLease::new(now, kept.clone());
-    let mut world = World { now, lease, kept, own: [(Mono::ZERO, 1); 3], number: 16 };
+    let mut world = World { now, lease, persisted: kept, node_leases: [(Mono::ZERO, 1); 3], number: 16 };
     while let Some(([low, high], after)) = rest.split_first_chunk::<2>() {
         let length = u16::from_le_bytes([*low, *high]);
         rest = after;
@@ -129,7 +130,7 @@ pub fn fuzz_witness(input: &[u8]) {
         let (bytes, after) = after.split_at(usize::from(length).min(after.len()));
         rest = after;
         if bytes.len() == 1 {
-            world.lease = VoteLease::new(world.now, world.kept.clone());
+            world.lease = VoteLease::new(world.now, world.persisted.clone());
         }
         if let Some(reply) = WitnessReply::decode(bytes).filter(|_| bytes.len() <= MESSAGE_BYTES_MAX) {
             assert!(WitnessReply::decode(&reply.encode()).is_some(), "{reply:?}");
@@ -141,10 +142,10 @@ pub fn fuzz_witness(input: &[u8]) {
             "the request must survive a round trip"
         );
         match request {
-            WitnessRequest::Vote(claim) => world.ask(claim),
-            WitnessRequest::ReleaseVote { by, .. } => world.let_go(by),
+            WitnessRequest::Vote(claim) => world.request_vote(claim),
+            WitnessRequest::ReleaseVote { by, .. } => world.release_vote(by),
             WitnessRequest::StoreRecord { by, number, memory } => {
-                let _ = world.lease.remember(world.now, by, number % 16, memory);
+                let _ = world.lease.store_record(world.now, by, number % 16, memory);
             }
             WitnessRequest::Fence { .. } => {}
         }
@@ -170,7 +171,7 @@ mod tests {
                 };
                 let lease_ms = 1 + random.below(3000) as u32;
                 let (number, handover_ms) = (random.below(16), random.below(500) as u32);
-                let claim = VoteRequest { by, number, lease_ms, handover_ms, holds: false };
+                let claim = VoteRequest { by, number, lease_ms, handover_ms, holds_vote: false };
                 let bytes = match random.below(10) {
                     0 => WitnessRequest::ReleaseVote { by, number }.encode(),
                     1 => vec![7],

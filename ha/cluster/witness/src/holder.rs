@@ -29,7 +29,7 @@ pub enum HolderAction {
     /// Do nothing until this time, unless something changes.
     Wait(Mono),
     /// Request the vote, with [`VoteHolder::claim`].
-    Ask,
+    Request,
     /// The vote is no longer useful. Release it at the witness once nothing on this node relies on it.
     ReleaseVote,
 }
@@ -41,7 +41,7 @@ pub enum VoteOutcome {
     /// included.
     Held(Mono, Option<Vec<u8>>),
     /// Another node holds the vote, or may hold it.
-    Taken(Option<NodeId>),
+    HeldByOther(Option<NodeId>),
     /// This node was fenced.
     Refused(String),
     /// The request failed, for this reason.
@@ -56,9 +56,9 @@ pub struct VoteHolder {
     /// Whether the partition may have other members, which continue for a while without this node.
     has_more_than_two_nodes: bool,
     head_start: Duration,
-    side: LocalPartition,
+    partition: LocalPartition,
     until: Option<Mono>,
-    due: Mono,
+    next_request: Mono,
     /// The earliest retry after a refusal. A refused node abandons its view, which changes its partition again. If it retried
     /// immediately, it would never reach the next view.
     refused_until: Mono,
@@ -79,47 +79,47 @@ impl VoteHolder {
             // With two nodes, the one that takes over is all that is left of the previous holder's partition.
             has_more_than_two_nodes: nodes.len() > 2,
             head_start: HEAD_START * before.min(HEAD_STARTS_MAX),
-            side: LocalPartition::default(),
+            partition: LocalPartition::default(),
             until: None,
-            due: Mono::ZERO,
+            next_request: Mono::ZERO,
             refused_until: Mono::ZERO,
             pending_request: None,
         }
     }
 
     /// Reports a change in this node's partition.
-    pub fn side(&mut self, now: Mono, side: LocalPartition) {
-        self.side = side;
+    pub fn set_partition(&mut self, now: Mono, side: LocalPartition) {
+        self.partition = side;
         match self.until {
-            None => self.due = self.refused_until.max(now + self.head_start),
+            None => self.next_request = self.refused_until.max(now + self.head_start),
             // A node that could take over is now present, and should not have to wait out the long lease of a node that was
             // alone.
-            Some(until) if until > now + self.current_lease_duration() => self.due = now,
+            Some(until) if until > now + self.current_lease_duration() => self.next_request = now,
             Some(_) => {}
         }
     }
 
     /// Whether this node holds the vote.
-    pub fn holds(&self, now: Mono) -> bool {
+    pub fn holds_vote(&self, now: Mono) -> bool {
         self.until.is_some_and(|until| until > now)
     }
 
     /// Returns the next action.
     pub fn next(&self, now: Mono) -> HolderAction {
-        match self.side.enough {
+        match self.partition.enough {
             false if self.until.is_some() => HolderAction::ReleaseVote,
             false => HolderAction::Wait(Mono::NEVER),
-            true if self.due > now => HolderAction::Wait(self.due),
-            true => HolderAction::Ask,
+            true if self.next_request > now => HolderAction::Wait(self.next_request),
+            true => HolderAction::Request,
         }
     }
 
     fn current_lease_duration(&self) -> Duration {
-        if self.side.members.len() < 2 { self.lease.max(LONE_NODE_LEASE) } else { self.lease }
+        if self.partition.members.len() < 2 { self.lease.max(LONE_NODE_LEASE) } else { self.lease }
     }
 
     /// Returns the timeout for the reply.
-    pub fn patience(&self) -> Duration {
+    pub fn reply_timeout(&self) -> Duration {
         (self.current_lease_duration() / RENEWAL_DIVISOR).max(RETRY_DELAY)
     }
 
@@ -136,9 +136,15 @@ impl VoteHolder {
     /// already open.
     pub fn claim(&mut self, now: Mono, by: IncarnationId) -> VoteRequest {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(LEASE_MS_MAX).min(LEASE_MS_MAX);
-        let handover = if self.has_more_than_two_nodes { self.side.handover } else { Duration::ZERO };
+        let handover = if self.has_more_than_two_nodes { self.partition.handover } else { Duration::ZERO };
         let (lease_ms, handover_ms) = (ms(self.current_lease_duration()), ms(handover));
-        let claim = VoteRequest { by, number: now.as_nanos(), lease_ms, handover_ms, holds: self.holds(now) };
+        let claim = VoteRequest {
+            by,
+            number: now.as_nanos(),
+            lease_ms,
+            handover_ms,
+            holds_vote: self.holds_vote(now),
+        };
         self.pending_request = Some((now, claim));
         claim
     }
@@ -146,11 +152,11 @@ impl VoteHolder {
     /// Reports that the witness did not reply.
     pub fn failed(&mut self, now: Mono) {
         self.pending_request = None;
-        self.due = now + RETRY_DELAY;
+        self.next_request = now + RETRY_DELAY;
     }
 
     /// Processes the reply to the outstanding request.
-    pub fn answered(&mut self, now: Mono, reply: WitnessReply) -> VoteOutcome {
+    pub fn handle_reply(&mut self, now: Mono, reply: WitnessReply) -> VoteOutcome {
         let Some((pending_request, claim)) = self.pending_request.take() else {
             return VoteOutcome::Failed("received a reply without a pending request".into());
         };
@@ -161,40 +167,40 @@ impl VoteHolder {
                 let until = pending_request + lease;
                 self.until = Some(until);
                 // Renew at this rate even for a longer lease, because the node may have dropped the vote for a moment.
-                self.due = pending_request + self.lease / RENEWAL_DIVISOR;
-                VoteOutcome::Held(until, (!claim.holds).then_some(memory))
+                self.next_request = pending_request + self.lease / RENEWAL_DIVISOR;
+                VoteOutcome::Held(until, (!claim.holds_vote).then_some(memory))
             }
-            WitnessReply::Taken { by, left_ms } => {
+            WitnessReply::HeldByOther { by, remaining_ms: left_ms } => {
                 self.until = None;
                 let left = Duration::from_millis(left_ms.into());
                 // A member of this partition that holds the vote keeps it for all members.
-                let is_local_partition = by.is_some_and(|by| self.side.members.contains_key(&by));
+                let is_local_partition = by.is_some_and(|by| self.partition.members.contains_key(&by));
                 let pause = if is_local_partition {
                     self.lease / 2
                 } else {
                     left.min(self.lease / RENEWAL_DIVISOR) + self.head_start
                 };
-                self.due = now + pause.max(Duration::from_millis(1));
-                VoteOutcome::Taken(by)
+                self.next_request = now + pause.max(Duration::from_millis(1));
+                VoteOutcome::HeldByOther(by)
             }
             WitnessReply::Refused(reason) => {
                 (self.until, self.refused_until) = (None, now + RETRY_DELAY);
-                self.due = now + self.lease;
+                self.next_request = now + self.lease;
                 VoteOutcome::Refused(reason)
             }
             WitnessReply::Failed(reason) => {
-                self.due = now + RETRY_DELAY;
+                self.next_request = now + RETRY_DELAY;
                 VoteOutcome::Failed(reason)
             }
             WitnessReply::Done => {
-                self.due = now + RETRY_DELAY;
+                self.next_request = now + RETRY_DELAY;
                 VoteOutcome::Failed("received a reply to a different request".into())
             }
         }
     }
 
     /// Records that nothing on this node relies on the vote any more.
-    pub fn let_go(&mut self) {
+    pub fn release(&mut self) {
         self.until = None;
     }
 }
@@ -212,7 +218,7 @@ mod tests {
         Mono::ZERO + Duration::from_millis(ms)
     }
 
-    fn side(members: &[u32], enough: bool) -> LocalPartition {
+    fn local_partition(members: &[u32], enough: bool) -> LocalPartition {
         let members: BTreeMap<_, _> = members.iter().map(|&n| (NodeId(n), Incarnation(1))).collect();
         LocalPartition { members, enough, handover: Duration::ZERO }
     }
@@ -235,29 +241,30 @@ mod tests {
         now: u64,
         latency: u64,
     ) -> bool {
-        if holder.next(at(now)) == HolderAction::Ask {
+        if holder.next(at(now)) == HolderAction::Request {
             let claim = holder.claim(at(now), incarnation_of(me));
             let reply = match lease.claim(at(now + latency), &claim) {
                 Ok(_) => WitnessReply::Granted { memory: Vec::new() },
-                Err(busy) => {
-                    WitnessReply::Taken { by: busy.by, left_ms: busy.left.as_millis().try_into().unwrap() }
-                }
+                Err(busy) => WitnessReply::HeldByOther {
+                    by: busy.by,
+                    left_ms: busy.remaining.as_millis().try_into().unwrap(),
+                },
             };
-            holder.answered(at(now + 2 * latency), reply);
+            holder.handle_reply(at(now + 2 * latency), reply);
         }
-        holder.holds(at(now + 2 * latency))
+        holder.holds_vote(at(now + 2 * latency))
     }
 
     #[test]
     fn refused_node_waits_for_retry_delay_despite_a_new_view() {
         let mut one = node(1);
-        one.side(at(0), side(&[1, 2], true));
+        one.set_partition(at(0), local_partition(&[1, 2], true));
         one.claim(at(0), incarnation_of(1));
         assert_eq!(
-            one.answered(at(1), WitnessReply::Refused("fenced".into())),
+            one.handle_reply(at(1), WitnessReply::Refused("fenced".into())),
             VoteOutcome::Refused("fenced".into())
         );
-        one.side(at(2), side(&[1], true));
+        one.set_partition(at(2), local_partition(&[1], true));
         assert_eq!(one.next(at(2)), HolderAction::Wait(at(1) + RETRY_DELAY));
     }
 
@@ -265,13 +272,13 @@ mod tests {
     fn holder_keeps_the_vote_when_both_partitions_reach_the_witness() {
         let (mut one, mut two, mut lease) =
             (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
-        one.side(at(0), side(&[1, 2], true));
-        two.side(at(0), side(&[1, 2], true));
+        one.set_partition(at(0), local_partition(&[1, 2], true));
+        two.set_partition(at(0), local_partition(&[1, 2], true));
         let mut held = [0; 2];
         for ms in 0..20_000 {
             if ms == 5000 {
-                one.side(at(ms), side(&[1], true));
-                two.side(at(ms), side(&[2], true));
+                one.set_partition(at(ms), local_partition(&[1], true));
+                two.set_partition(at(ms), local_partition(&[2], true));
             }
             let has = [
                 request_if_due(&mut one, &mut lease, 1, ms, 0),
@@ -287,15 +294,15 @@ mod tests {
     fn survivor_gets_the_vote_soon_after_the_holder_dies() {
         let (mut one, mut two, mut lease) =
             (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
-        one.side(at(0), side(&[1, 2], true));
-        two.side(at(0), side(&[1, 2], true));
+        one.set_partition(at(0), local_partition(&[1, 2], true));
+        two.set_partition(at(0), local_partition(&[1, 2], true));
         for ms in 0..5000 {
             assert!(
                 request_if_due(&mut one, &mut lease, 1, ms, 0)
                     && !request_if_due(&mut two, &mut lease, 2, ms, 0)
             );
         }
-        two.side(at(5700), side(&[2], true));
+        two.set_partition(at(5700), local_partition(&[2], true));
         let got = (5700..).find(|&ms| request_if_due(&mut two, &mut lease, 2, ms, 0)).unwrap();
         assert!(got <= 6100, "{got}");
     }
@@ -305,9 +312,9 @@ mod tests {
         let nodes = [NodeId(1), NodeId(2)];
         let [mut one, mut two] = nodes.map(|me| VoteHolder::new(me, &nodes, Duration::from_millis(500)));
         let mut lease = VoteLease::new(at(0), PersistedLease::default());
-        one.side(at(0), side(&[1, 2], true));
+        one.set_partition(at(0), local_partition(&[1, 2], true));
         assert!((0..=5000).all(|ms| request_if_due(&mut one, &mut lease, 1, ms, 0)));
-        two.side(at(5500), side(&[2], true));
+        two.set_partition(at(5500), local_partition(&[2], true));
         assert_eq!((5500..).find(|&ms| request_if_due(&mut two, &mut lease, 2, ms, 0)), Some(5550));
     }
 
@@ -315,14 +322,14 @@ mod tests {
     fn lone_holder_shortens_its_lease_when_a_peer_joins() {
         let (mut one, mut two, mut lease) =
             (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
-        one.side(at(0), side(&[1], true));
+        one.set_partition(at(0), local_partition(&[1], true));
         assert!(request_if_due(&mut one, &mut lease, 1, 0, 0));
-        one.side(at(1), side(&[1, 2], true));
-        assert_eq!(one.next(at(1)), HolderAction::Ask);
+        one.set_partition(at(1), local_partition(&[1, 2], true));
+        assert_eq!(one.next(at(1)), HolderAction::Request);
         one.shorten(at(1));
         assert!(request_if_due(&mut one, &mut lease, 1, 1, 0));
         // Node 1 dies immediately.
-        two.side(at(600), side(&[2], true));
+        two.set_partition(at(600), local_partition(&[2], true));
         let got = (600..).find(|&ms| request_if_due(&mut two, &mut lease, 2, ms, 0)).unwrap();
         assert!(got <= 1100, "{got}");
     }
@@ -331,32 +338,33 @@ mod tests {
     fn holder_releases_a_vote_it_cannot_use() {
         let (mut one, mut lease) = (node(1), VoteLease::new(at(0), PersistedLease::default()));
         assert_eq!(one.next(at(0)), HolderAction::Wait(Mono::NEVER));
-        one.side(at(0), side(&[1], true));
+        one.set_partition(at(0), local_partition(&[1], true));
         assert!(request_if_due(&mut one, &mut lease, 1, 0, 5));
-        one.side(at(20), side(&[1], false));
+        one.set_partition(at(20), local_partition(&[1], false));
         assert_eq!(one.next(at(20)), HolderAction::ReleaseVote);
-        one.let_go();
+        one.release();
         assert_eq!(one.next(at(20)), HolderAction::Wait(Mono::NEVER));
     }
 
     #[test]
     fn lease_starts_at_request_time_and_late_grant_is_void() {
         let (mut two, mut lease) = (node(2), VoteLease::new(at(0), PersistedLease::default()));
-        two.side(at(0), side(&[1, 2], true));
+        two.set_partition(at(0), local_partition(&[1, 2], true));
         assert_eq!(two.next(at(0)), HolderAction::Wait(at(50)), "the lower node requests first");
         assert!(
             !request_if_due(&mut two, &mut lease, 2, 50, 500),
             "the lease has expired when the grant arrives"
         );
-        assert!(!two.holds(at(1050)));
+        assert!(!two.holds_vote(at(1050)));
         let claim = two.claim(at(2000), incarnation_of(2));
-        assert!(!claim.holds);
+        assert!(!claim.holds_vote);
         assert_eq!(
-            two.answered(at(2001), WitnessReply::Granted { memory: vec![7] }),
+            two.handle_reply(at(2001), WitnessReply::Granted { memory: vec![7] }),
             VoteOutcome::Held(at(3000), Some(vec![7]))
         );
         assert!(
-            two.claim(at(2999), incarnation_of(2)).holds && !two.claim(at(3000), incarnation_of(2)).holds
+            two.claim(at(2999), incarnation_of(2)).holds_vote
+                && !two.claim(at(3000), incarnation_of(2)).holds_vote
         );
     }
 
@@ -384,7 +392,7 @@ mod tests {
             let mut last = None;
             for now in 1..20_000 {
                 if random.below(4000) == 0 {
-                    lease = VoteLease::new(at(now), lease.kept().clone());
+                    lease = VoteLease::new(at(now), lease.persisted().clone());
                     late.clear();
                     for (holder, _) in
                         all.iter_mut().zip(&mut in_flight).filter_map(|(h, w)| w.take().map(|w| (h, w)))
@@ -395,7 +403,14 @@ mod tests {
                 if random.below(2000) == 0 {
                     let alone = random.below(2) == 0;
                     all.iter_mut().zip(1..).for_each(|(h, n)| {
-                        h.side(at(now), if alone { side(&[n], true) } else { side(&[1, 2, 3], true) });
+                        h.set_partition(
+                            at(now),
+                            if alone {
+                                local_partition(&[n], true)
+                            } else {
+                                local_partition(&[1, 2, 3], true)
+                            },
+                        );
                     });
                 }
                 for (_, claim) in late.extract_if(.., |(then, _)| *then <= now) {
@@ -416,16 +431,16 @@ mod tests {
                             Some((arrives, InFlightMessage::Reply(by)))
                         }
                         Some((then, InFlightMessage::Reply(by))) if then <= now => {
-                            holder.answered(
+                            holder.handle_reply(
                                 at(now),
                                 match by {
                                     None => WitnessReply::Granted { memory: Vec::new() },
-                                    Some(_) => WitnessReply::Taken { by, left_ms: 0 },
+                                    Some(_) => WitnessReply::HeldByOther { by, left_ms: 0 },
                                 },
                             );
                             None
                         }
-                        None if holder.next(at(now)) == HolderAction::Ask => {
+                        None if holder.next(at(now)) == HolderAction::Request => {
                             holder.shorten(at(now));
                             Some((
                                 arrives,
@@ -435,7 +450,7 @@ mod tests {
                         other => other,
                     };
                 }
-                let held: Vec<usize> = (0..3).filter(|&n| all[n].holds(at(now))).collect();
+                let held: Vec<usize> = (0..3).filter(|&n| all[n].holds_vote(at(now))).collect();
                 assert!(held.len() <= 1, "seed {seed}, {now} ms: {held:?} have the vote");
                 if held.first().is_some_and(|h| last.replace(*h) != Some(*h)) {
                     changes += 1;

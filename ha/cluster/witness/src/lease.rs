@@ -44,10 +44,10 @@ struct LeaseGrant {
 /// The lease on one cluster's vote.
 #[derive(Debug)]
 pub struct VoteLease {
-    kept: PersistedLease,
+    persisted: PersistedLease,
     /// The value of [`PersistedLease::longest_ms`] that is on disk.
     stored_ms: u64,
-    taken: Option<LeaseGrant>,
+    grant: Option<LeaseGrant>,
     /// The time until which a previous witness instance may have granted the vote.
     unknown_until: Mono,
 }
@@ -58,7 +58,7 @@ pub struct VoteUnavailable {
     /// The holder, if it is known.
     pub by: Option<NodeId>,
     /// The longest time for which the vote remains taken.
-    pub left: Duration,
+    pub remaining: Duration,
 }
 
 /// Returns the time at which `time` has elapsed on every clock, given a drift of 1%.
@@ -70,12 +70,12 @@ impl VoteLease {
     /// Creates the lease for a witness that has just started, from its persisted state.
     pub fn new(now: Mono, kept: PersistedLease) -> VoteLease {
         let unknown_until = after(now, Duration::from_millis(kept.longest_ms));
-        VoteLease { stored_ms: kept.longest_ms, kept, taken: None, unknown_until }
+        VoteLease { stored_ms: kept.longest_ms, persisted: kept, grant: None, unknown_until }
     }
 
     /// Returns the state to persist.
-    pub fn kept(&self) -> &PersistedLease {
-        &self.kept
+    pub fn persisted(&self) -> &PersistedLease {
+        &self.persisted
     }
 
     /// Records that `kept` is on disk.
@@ -84,15 +84,15 @@ impl VoteLease {
     }
 
     fn busy(&mut self, now: Mono, claim: &VoteRequest) -> Option<VoteUnavailable> {
-        let busy = |by, until: Mono| (until > now).then(|| VoteUnavailable { by, left: until - now });
-        match &mut self.taken {
+        let busy = |by, until: Mono| (until > now).then(|| VoteUnavailable { by, remaining: until - now });
+        match &mut self.grant {
             Some(t) if t.by.node == claim.by.node && t.by.incarnation <= claim.by.incarnation => {
                 if t.by.incarnation == claim.by.incarnation {
                     if claim.number <= t.number {
                         return busy(Some(t.by.node), t.until);
                     }
                     t.number = claim.number;
-                    if claim.holds {
+                    if claim.holds_vote {
                         return None;
                     }
                 }
@@ -100,12 +100,12 @@ impl VoteLease {
                 busy(Some(t.by.node), t.until)
             }
             Some(t) => busy(Some(t.by.node), t.until),
-            None if claim.holds => None,
+            None if claim.holds_vote => None,
             None => busy(None, self.unknown_until),
         }
     }
 
-    /// Grants or renews the vote for a node, unless it is taken. `Ok(true)` means that the reply must wait until [`VoteLease::kept`]
+    /// Grants or renews the vote for a node, unless it is taken. `Ok(true)` means that the reply must wait until [`VoteLease::persisted`]
     /// is on disk.
     pub fn claim(&mut self, now: Mono, claim: &VoteRequest) -> Result<bool, VoteUnavailable> {
         if let Some(busy) = self.busy(now, claim) {
@@ -113,18 +113,18 @@ impl VoteLease {
         }
         let handover = Duration::from_millis(claim.handover_ms.into());
         let time = Duration::from_millis(claim.lease_ms.into()) + handover;
-        self.taken =
+        self.grant =
             Some(LeaseGrant { by: claim.by, number: claim.number, until: after(now, time), handover });
         let time_ms = u64::from(claim.lease_ms) + u64::from(claim.handover_ms);
-        self.kept.longest_ms = self.kept.longest_ms.max(time_ms);
+        self.persisted.longest_ms = self.persisted.longest_ms.max(time_ms);
         Ok(time_ms > self.stored_ms)
     }
 
     /// Releases the vote, which the holder no longer relies on. The other members of its partition may still do so until the
     /// handover ends.
-    pub fn let_go(&mut self, now: Mono, by: IncarnationId, number: u64) {
+    pub fn release(&mut self, now: Mono, by: IncarnationId, number: u64) {
         if self.is_newer_request(by, number)
-            && let Some(taken) = &mut self.taken
+            && let Some(taken) = &mut self.grant
         {
             taken.until = taken.until.min(after(now, taken.handover));
         }
@@ -133,24 +133,24 @@ impl VoteLease {
     /// Whether a request comes from the holder's incarnation and is newer than all its earlier requests.
     fn is_newer_request(&mut self, by: IncarnationId, number: u64) -> bool {
         let holder = |t: &&mut LeaseGrant| (t.by.node, t.by.incarnation) == (by.node, by.incarnation);
-        let taken = self.taken.as_mut().filter(holder);
+        let taken = self.grant.as_mut().filter(holder);
         let Some(taken) = taken.filter(|t| t.number < number) else { return false };
         taken.number = number;
         true
     }
 
     /// Stores the holder's record. Returns false if the sender no longer holds the vote.
-    pub fn remember(&mut self, now: Mono, by: IncarnationId, number: u64, memory: Vec<u8>) -> bool {
-        let holds = self.is_newer_request(by, number) && self.taken.is_some_and(|t| t.until > now);
+    pub fn store_record(&mut self, now: Mono, by: IncarnationId, number: u64, memory: Vec<u8>) -> bool {
+        let holds = self.is_newer_request(by, number) && self.grant.is_some_and(|t| t.until > now);
         if holds {
-            self.kept.memory = memory;
+            self.persisted.memory = memory;
         }
         holds
     }
 
     /// Returns the current holder.
     pub fn holder(&self, now: Mono) -> Option<NodeId> {
-        self.taken.filter(|t| t.until > now).map(|t| t.by.node)
+        self.grant.filter(|t| t.until > now).map(|t| t.by.node)
     }
 }
 
@@ -182,16 +182,16 @@ mod tests {
             number: next(),
             lease_ms: LEASE,
             handover_ms: 0,
-            holds: false,
+            holds_vote: false,
         }
     }
 
     fn renewal(node: u32) -> VoteRequest {
-        VoteRequest { holds: true, ..claim(node) }
+        VoteRequest { holds_vote: true, ..claim(node) }
     }
 
     fn busy(by: u32, left_ms: u64) -> Result<bool, VoteUnavailable> {
-        Err(VoteUnavailable { by: Some(NodeId(by)), left: Duration::from_millis(left_ms) })
+        Err(VoteUnavailable { by: Some(NodeId(by)), remaining: Duration::from_millis(left_ms) })
     }
 
     fn new() -> VoteLease {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     /// Creates a lease whose longest duration is already on disk.
-    fn settled() -> VoteLease {
+    fn persisted_lease() -> VoteLease {
         VoteLease { stored_ms: 60_000, ..new() }
     }
 
@@ -208,7 +208,7 @@ mod tests {
         let mut lease = new();
         assert_eq!(lease.claim(at(0), &claim(1)), Ok(true), "the longest duration must be persisted first");
         assert_eq!(lease.claim(at(0), &renewal(1)), Ok(true), "the duration is not on disk yet");
-        let persisted = lease.kept().clone();
+        let persisted = lease.persisted().clone();
         lease.stored(&persisted);
         assert_eq!(lease.claim(at(400), &claim(2)), busy(1, 620));
         assert_eq!(lease.claim(at(500), &renewal(1)), Ok(false));
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn stale_requests_from_the_holder_are_ignored() {
-        let mut lease = settled();
+        let mut lease = persisted_lease();
         let (old, long) = (renewal(1), VoteRequest { lease_ms: 10_000, ..claim(1) });
         lease.claim(at(0), &long).unwrap();
         assert_eq!(
@@ -228,8 +228,8 @@ mod tests {
             busy(1, 10_199),
             "the old request arrived late on another connection"
         );
-        lease.let_go(at(1), incarnation_id(1, 1), old.number);
-        assert!(!lease.remember(at(1), incarnation_id(1, 1), old.number, vec![1]));
+        lease.release(at(1), incarnation_id(1, 1), old.number);
+        assert!(!lease.store_record(at(1), incarnation_id(1, 1), old.number, vec![1]));
         assert_eq!(lease.claim(at(1), &claim(2)), busy(1, 10_199));
         assert_eq!(lease.claim(at(100), &renewal(1)), Ok(false));
         assert_eq!(
@@ -241,12 +241,12 @@ mod tests {
 
     #[test]
     fn next_holder_waits_for_the_handover_time() {
-        let mut lease = settled();
+        let mut lease = persisted_lease();
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
         assert_eq!(lease.claim(at(1020), &claim(2)), busy(1, 510));
-        lease.let_go(at(1000), incarnation_id(2, 1), next());
+        lease.release(at(1000), incarnation_id(2, 1), next());
         assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 530), "only the holder can release the vote");
-        lease.let_go(at(1000), incarnation_id(1, 1), next());
+        lease.release(at(1000), incarnation_id(1, 1), next());
         assert_eq!(lease.claim(at(1000), &claim(2)), busy(1, 510));
         assert_eq!(lease.claim(at(1510), &claim(2)), Ok(false));
     }
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn restarted_witness_grants_only_renewals_until_old_leases_expire() {
         let persisted = || PersistedLease { longest_ms: 5000, memory: Vec::new() };
-        let unknown = |left| Err(VoteUnavailable { by: None, left: Duration::from_millis(left) });
+        let unknown = |left| Err(VoteUnavailable { by: None, remaining: Duration::from_millis(left) });
         let mut lease = VoteLease::new(at(0), persisted());
         assert_eq!(lease.claim(at(1), &claim(2)), unknown(5099));
         assert_eq!(lease.claim(at(2), &renewal(1)), Ok(false));
@@ -270,14 +270,14 @@ mod tests {
 
     #[test]
     fn new_incarnation_of_holder_waits_only_for_the_handover_time() {
-        let mut lease = settled();
+        let mut lease = persisted_lease();
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
         let restarted = || VoteRequest { by: incarnation_id(1, 2), ..claim(1) };
         assert_eq!(lease.claim(at(100), &restarted()), busy(1, 510));
         assert_eq!(lease.claim(at(200), &restarted()), busy(1, 410), "a retry does not restart the wait");
         assert_eq!(lease.claim(at(610), &restarted()), Ok(false));
         assert_eq!(lease.claim(at(611), &renewal(1)), busy(1, 1019), "the previous incarnation cannot renew");
-        let mut lease = settled();
+        let mut lease = persisted_lease();
         lease.claim(at(0), &claim(1)).unwrap();
         assert_eq!(lease.claim(at(1), &restarted()), Ok(false), "two nodes need no handover time");
     }
@@ -285,13 +285,13 @@ mod tests {
     #[test]
     fn only_the_current_holder_can_store_state() {
         let mut lease = new();
-        assert!(!lease.remember(at(0), incarnation_id(1, 1), next(), vec![1]));
+        assert!(!lease.store_record(at(0), incarnation_id(1, 1), next(), vec![1]));
         lease.claim(at(0), &claim(1)).unwrap();
         assert!(
-            lease.remember(at(1000), incarnation_id(1, 1), next(), vec![1])
-                && !lease.remember(at(1), incarnation_id(2, 1), next(), vec![2])
+            lease.store_record(at(1000), incarnation_id(1, 1), next(), vec![1])
+                && !lease.store_record(at(1), incarnation_id(2, 1), next(), vec![2])
         );
-        assert!(!lease.remember(at(1020), incarnation_id(1, 1), next(), vec![3]));
-        assert_eq!(lease.kept().memory, [1]);
+        assert!(!lease.store_record(at(1020), incarnation_id(1, 1), next(), vec![3]));
+        assert_eq!(lease.persisted().memory, [1]);
     }
 }

@@ -38,7 +38,7 @@ impl From<&NodeIncarnation> for IncarnationId {
 
 impl IncarnationId {
     /// Adds the cluster's name to form a full incarnation.
-    pub fn life(self, cluster: &str) -> NodeIncarnation {
+    pub fn to_node_incarnation(self, cluster: &str) -> NodeIncarnation {
         let IncarnationId { node, incarnation, epoch } = self;
         NodeIncarnation { cluster: cluster.to_owned(), node, incarnation, epoch }
     }
@@ -56,7 +56,8 @@ pub struct VoteRequest {
     /// How long the other members of its partition may continue after that, in milliseconds.
     pub handover_ms: u32,
     /// Whether the node holds the vote at this moment, by its own clock.
-    pub holds: bool,
+    #[serde(rename = "holds")]
+    pub holds_vote: bool,
 }
 
 /// A request to the witness or storage server.
@@ -113,11 +114,13 @@ pub enum WitnessReply {
         memory: Vec<u8>,
     },
     /// Another node holds the vote, or may hold it.
-    Taken {
+    #[serde(rename = "Taken")]
+    HeldByOther {
         /// The holder, if it is known.
         by: Option<NodeId>,
         /// The longest time for which the vote remains taken, in milliseconds.
-        left_ms: u32,
+        #[serde(rename = "left_ms")]
+        remaining_ms: u32,
     },
 }
 
@@ -181,21 +184,31 @@ mod tests {
     use super::*;
     use crate::channel::MESSAGE_BYTES_MAX;
 
-    const WHO: IncarnationId =
+    const REQUESTER: IncarnationId =
         IncarnationId { node: NodeId(4), incarnation: Incarnation(u64::MAX), epoch: Epoch(17) };
 
     fn fence(initiators: Vec<String>) -> WitnessRequest {
-        WitnessRequest::Fence { by: WHO, verb: DeviceAction::Off, last: WHO, initiators, limit_ms: u32::MAX }
+        WitnessRequest::Fence {
+            by: REQUESTER,
+            verb: DeviceAction::Off,
+            last: REQUESTER,
+            initiators,
+            limit_ms: u32::MAX,
+        }
     }
 
     #[test]
     fn maximum_size_messages_fit_and_oversized_ones_are_rejected() {
         let longest = fence(vec!["i".repeat(INITIATOR_BYTES_MAX); INITIATORS_MAX]);
-        let claim = VoteRequest { by: WHO, number: 1, lease_ms: 1, handover_ms: 0, holds: false };
-        let memory = WitnessRequest::StoreRecord { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX] };
-        for request in
-            [longest, memory, WitnessRequest::Vote(claim), WitnessRequest::ReleaseVote { by: WHO, number: 1 }]
-        {
+        let claim = VoteRequest { by: REQUESTER, number: 1, lease_ms: 1, handover_ms: 0, holds_vote: false };
+        let memory =
+            WitnessRequest::StoreRecord { by: REQUESTER, number: 1, memory: vec![1; RECORD_BYTES_MAX] };
+        for request in [
+            longest,
+            memory,
+            WitnessRequest::Vote(claim),
+            WitnessRequest::ReleaseVote { by: REQUESTER, number: 1 },
+        ] {
             let bytes = request.encode();
             assert!(bytes.len() <= MESSAGE_BYTES_MAX);
             assert_eq!(WitnessRequest::decode(&bytes), Some(request));
@@ -206,7 +219,7 @@ mod tests {
             fence(vec!["i".into(); INITIATORS_MAX + 1]),
             fence(vec![String::new()]),
             fence(vec!["i".repeat(INITIATOR_BYTES_MAX + 1)]),
-            WitnessRequest::StoreRecord { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX + 1] },
+            WitnessRequest::StoreRecord { by: REQUESTER, number: 1, memory: vec![1; RECORD_BYTES_MAX + 1] },
             WitnessRequest::Vote(VoteRequest { lease_ms: 0, ..claim }),
             WitnessRequest::Vote(VoteRequest { handover_ms: LEASE_MS_MAX + 1, ..claim }),
         ];

@@ -66,7 +66,8 @@ impl Draft {
             .collect();
         if verdicts.iter().any(Option::is_some) {
             let mut next = verdicts.iter();
-            self.rm_mut().take(|child| is_constraint(child) && next.next().is_some_and(Option::is_some));
+            self.rm_mut()
+                .remove_children(|child| is_constraint(child) && next.next().is_some_and(Option::is_some));
         }
         verdicts.into_iter().flatten().collect()
     }

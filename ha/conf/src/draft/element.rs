@@ -14,7 +14,7 @@ pub struct Element {
     tag: String,
     attributes: Vec<Attribute>,
     /// The text between the last attribute and `>` or `/>`.
-    gap: String,
+    trailing_text: String,
     items: Vec<ChildItem>,
     /// The text after the last item, and the end tag. `None` for a self-closing element.
     close: Option<(LeadingText, String)>,
@@ -22,16 +22,16 @@ pub struct Element {
 
 #[derive(Clone, Debug)]
 struct Attribute {
-    lead: String,
+    leading_text: String,
     name: String,
     value: String,
-    written: String,
+    source_text: String,
     is_new: bool,
 }
 
 #[derive(Clone, Debug)]
 struct ChildItem {
-    lead: LeadingText,
+    leading_text: LeadingText,
     body: ItemBody,
 }
 
@@ -45,31 +45,31 @@ enum ItemBody {
 /// The text between an item and the previous one.
 #[derive(Clone, Debug)]
 enum LeadingText {
-    Written(String),
+    Verbatim(String),
     /// A line break, with indentation that matches the item's position.
-    Line,
+    LineBreak,
 }
 
 impl LeadingText {
     fn begins_line(&self) -> bool {
-        !matches!(self, LeadingText::Written(text) if !text.contains('\n'))
+        !matches!(self, LeadingText::Verbatim(text) if !text.contains('\n'))
     }
 
     fn indent(&self) -> Option<&str> {
-        let LeadingText::Written(text) = self else { return None };
+        let LeadingText::Verbatim(text) = self else { return None };
         text.rsplit_once('\n').map(|(_, indent)| indent).filter(|indent| indent.trim().is_empty())
     }
 
-    fn loosen(&mut self) {
-        if matches!(self, LeadingText::Written(text) if text.contains('\n') && text.trim().is_empty()) {
-            *self = LeadingText::Line;
+    fn reset_indentation(&mut self) {
+        if matches!(self, LeadingText::Verbatim(text) if text.contains('\n') && text.trim().is_empty()) {
+            *self = LeadingText::LineBreak;
         }
     }
 
     fn write(&self, out: &mut String, end: &str, indent: &str) {
         match self {
-            LeadingText::Written(text) => out.push_str(text),
-            LeadingText::Line => out.extend([end, indent]),
+            LeadingText::Verbatim(text) => out.push_str(text),
+            LeadingText::LineBreak => out.extend([end, indent]),
         }
     }
 }
@@ -80,7 +80,7 @@ impl Element {
         Element {
             tag: tag.into(),
             attributes: Vec::new(),
-            gap: String::new(),
+            trailing_text: String::new(),
             items: Vec::new(),
             close: None,
         }
@@ -93,7 +93,7 @@ impl Element {
     }
 
     /// Returns the element with a child appended.
-    pub fn around(mut self, child: Element) -> Element {
+    pub fn with_child(mut self, child: Element) -> Element {
         self.push(child);
         self
     }
@@ -107,18 +107,18 @@ impl Element {
         for attribute in node.attributes() {
             let range = attribute.range();
             element.attributes.push(Attribute {
-                lead: part(at, range.start),
+                leading_text: part(at, range.start),
                 name: attribute.name().into(),
                 value: attribute.value().into(),
-                written: part(range.start, range.end),
+                source_text: part(range.start, range.end),
                 is_new: false,
             });
             at = range.end;
         }
         let open = at + end_of_tag(rest(at));
-        element.gap = part(at, open);
+        element.trailing_text = part(at, open);
         if open + 1 >= end {
-            element.gap.pop();
+            element.trailing_text.pop();
             return element;
         }
         at = open + 1;
@@ -128,11 +128,13 @@ impl Element {
                 true => ItemBody::Element(Element::read(text, child, depth + 1)),
                 false => ItemBody::Other(part(range.start, range.end)),
             };
-            element.items.push(ChildItem { lead: LeadingText::Written(part(at, range.start)), body });
+            element
+                .items
+                .push(ChildItem { leading_text: LeadingText::Verbatim(part(at, range.start)), body });
             at = range.end;
         }
         let close = at + rest(at).rfind("</").unwrap_or_default();
-        element.close = Some((LeadingText::Written(part(at, close)), part(close, end)));
+        element.close = Some((LeadingText::Verbatim(part(at, close)), part(close, end)));
         element
     }
 
@@ -140,17 +142,17 @@ impl Element {
     /// and `end` is the line ending.
     pub(super) fn write(&self, out: &mut String, indent: &str, step: &str, end: &str) {
         out.extend(["<", &self.tag]);
-        self.attributes.iter().for_each(|a| out.extend([a.lead.as_str(), &a.written]));
+        self.attributes.iter().for_each(|a| out.extend([a.leading_text.as_str(), &a.source_text]));
         let Some((lead, close)) = &self.close else {
-            return out.extend([self.gap.as_str(), "/>"]);
+            return out.extend([self.trailing_text.as_str(), "/>"]);
         };
-        out.extend([self.gap.as_str(), ">"]);
+        out.extend([self.trailing_text.as_str(), ">"]);
         let elements = self.items.iter().filter(|item| matches!(item.body, ItemBody::Element(_)));
-        let sibling_indent = elements.filter_map(|item| item.lead.indent()).next();
+        let sibling_indent = elements.filter_map(|item| item.leading_text.indent()).next();
         let step =
             sibling_indent.and_then(|b| b.strip_prefix(indent)).filter(|s| !s.is_empty()).unwrap_or(step);
         let inner = sibling_indent.map_or_else(|| format!("{indent}{step}"), str::to_owned);
-        for ChildItem { lead, body } in &self.items {
+        for ChildItem { leading_text: lead, body } in &self.items {
             lead.write(out, end, &inner);
             match body {
                 ItemBody::Element(element) => element.write(out, lead.indent().unwrap_or(&inner), step, end),
@@ -194,15 +196,15 @@ impl Element {
     /// Sets an attribute. If `name` is not a valid XML name, [`super::Draft::text`] fails later.
     pub fn set(&mut self, name: &str, value: &str) {
         let new = Attribute {
-            lead: " ".into(),
+            leading_text: " ".into(),
             name: name.into(),
             value: value.into(),
-            written: format!("{name}=\"{}\"", escape(value)),
+            source_text: format!("{name}=\"{}\"", escape(value)),
             is_new: true,
         };
         match self.attributes.iter_mut().find(|a| a.name == name) {
             Some(old) if old.value == value => {}
-            Some(old) => (old.value, old.written) = (new.value, new.written),
+            Some(old) => (old.value, old.source_text) = (new.value, new.source_text),
             None => self.attributes.push(new),
         }
     }
@@ -235,7 +237,7 @@ impl Element {
     }
 
     /// Returns the children with the given tag.
-    pub fn named<'a>(&'a self, tag: &'a str) -> impl Iterator<Item = &'a Element> {
+    pub fn children_named<'a>(&'a self, tag: &'a str) -> impl Iterator<Item = &'a Element> {
         self.children().filter(move |child| child.tag == tag)
     }
 
@@ -265,26 +267,29 @@ impl Element {
         let mut index = indexes.map(|(index, _)| index).nth(at);
         while let Some(above) = index.and_then(|index| index.checked_sub(1))
             && self.items[above].element().is_none()
-            && self.items[above].lead.begins_line()
+            && self.items[above].leading_text.begins_line()
         {
             index = Some(above);
         }
-        if self.close.is_none() && self.gap.trim().is_empty() {
-            self.gap.clear();
+        if self.close.is_none() && self.trailing_text.trim().is_empty() {
+            self.trailing_text.clear();
         }
-        let (lead, _) = self.close.get_or_insert_with(|| (LeadingText::Line, format!("</{}>", self.tag)));
-        if matches!(lead, LeadingText::Written(text) if !text.contains('\n') && text.trim().is_empty()) {
-            *lead = LeadingText::Line;
+        let (lead, _) =
+            self.close.get_or_insert_with(|| (LeadingText::LineBreak, format!("</{}>", self.tag)));
+        if matches!(lead, LeadingText::Verbatim(text) if !text.contains('\n') && text.trim().is_empty()) {
+            *lead = LeadingText::LineBreak;
         }
-        let item =
-            ChildItem { lead: LeadingText::Line, body: ItemBody::Element(child.without_indentation()) };
+        let item = ChildItem {
+            leading_text: LeadingText::LineBreak,
+            body: ItemBody::Element(child.without_indentation()),
+        };
         self.items.insert(index.unwrap_or(self.items.len()), item);
     }
 
     /// Removes and returns the children for which `should_remove` is true. Adjacent comments are preserved.
-    pub fn take(&mut self, mut should_remove: impl FnMut(&Element) -> bool) -> Vec<Element> {
+    pub fn remove_children(&mut self, mut should_remove: impl FnMut(&Element) -> bool) -> Vec<Element> {
         let (mut taken, mut free_line) = (Vec::new(), None);
-        for ChildItem { lead, body } in std::mem::take(&mut self.items) {
+        for ChildItem { leading_text: lead, body } in std::mem::take(&mut self.items) {
             match body {
                 ItemBody::Element(element) if should_remove(&element) => {
                     taken.push(element);
@@ -293,7 +298,7 @@ impl Element {
                 body => {
                     // An item that followed the removed element on the same line now starts that line.
                     let lead = free_line.take().filter(|_| !lead.begins_line()).unwrap_or(lead);
-                    self.items.push(ChildItem { lead, body });
+                    self.items.push(ChildItem { leading_text: lead, body });
                 }
             }
         }
@@ -310,13 +315,13 @@ impl Element {
 
     /// Discards the original indentation, so that the element is reindented wherever it is written.
     fn without_indentation(mut self) -> Element {
-        self.loosen();
+        self.reset_indentation();
         self
     }
 
-    fn loosen(&mut self) {
-        self.items.iter_mut().for_each(|item| item.lead.loosen());
-        self.close.iter_mut().for_each(|(lead, _)| lead.loosen());
+    fn reset_indentation(&mut self) {
+        self.items.iter_mut().for_each(|item| item.leading_text.reset_indentation());
+        self.close.iter_mut().for_each(|(lead, _)| lead.reset_indentation());
         self.children_mut().for_each(Element::loosen);
     }
 

@@ -15,7 +15,7 @@ fn level(method: &Element) -> Option<u32> {
 }
 
 fn methods(node: &Element) -> impl Iterator<Item = &Element> {
-    node.named("fence").flat_map(|fence| fence.named("method"))
+    node.children_named("fence").flat_map(|fence| fence.children_named("method"))
 }
 
 fn unique_names<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
@@ -39,14 +39,14 @@ fn strip(element: &mut Element, device: &str) {
     fn has_only_device(element: &Element, device: &str) -> bool {
         has(element, device) && element.children().all(|child| has_only_device(child, device))
     }
-    element.take(|child| has_only_device(child, device));
+    element.remove_children(|child| has_only_device(child, device));
     element.children_mut().for_each(|child| strip(child, device));
 }
 
 impl Draft {
     /// Returns the `fencedevice` elements.
     pub fn devices(&self) -> impl Iterator<Item = &Element> {
-        self.section("fencedevices").named("fencedevice")
+        self.section("fencedevices").children_named("fencedevice")
     }
 
     /// Returns the fence device called `name`.
@@ -76,7 +76,7 @@ impl Draft {
     /// Whether any node uses the device for unfencing.
     pub fn unfences(&self, device: &str) -> bool {
         self.nodes()
-            .flat_map(|node| node.named("unfence"))
+            .flat_map(|node| node.children_named("unfence"))
             .flat_map(Element::children)
             .any(|child| uses(child, device))
     }
@@ -116,14 +116,14 @@ impl Draft {
     }
 
     /// Removes the device from `node`'s fencing and unfencing configuration.
-    pub fn spare(&mut self, node: &str, device: &str) {
+    pub fn remove_device_from_node(&mut self, node: &str, device: &str) {
         strip(self.node_mut(node), device);
     }
 
     /// Deletes a device and all nodes' references to it.
     pub fn delete_device(&mut self, name: &str) {
         self.cluster.section("clusternodes").children_mut().for_each(|node| strip(node, name));
-        self.cluster.section("fencedevices").take(|device| device.text("name") == name);
+        self.cluster.section("fencedevices").remove_children(|device| device.text("name") == name);
     }
 
     /// Returns the fencing levels of all nodes as (node, level, devices).
@@ -133,7 +133,7 @@ impl Draft {
             Some((
                 node,
                 level(method)?,
-                unique_names(method.named("device").map(|device| device.text("name"))),
+                unique_names(method.children_named("device").map(|device| device.text("name"))),
             ))
         })
         .collect()
@@ -150,7 +150,7 @@ impl Draft {
             }
             known.into_iter().for_each(|used| new.push(used));
         }
-        fence.take(|method| {
+        fence.remove_children(|method| {
             devices.contains(&method.text("name"))
                 && method.children().all(|child| uses(child, method.text("name")))
         });
@@ -161,11 +161,12 @@ impl Draft {
     /// Removes a fencing level. Each of its devices that no other level uses continues to fence the node, in a separate method.
     pub fn remove_level(&mut self, node: &str, number: u32) {
         let fence = self.node_mut(node).section("fence");
-        let removed = fence.take(|method| level(method) == Some(number));
+        let removed = fence.remove_children(|method| level(method) == Some(number));
         for name in removed.iter().flat_map(Element::children).map(|device| device.text("name")) {
             if !fence.children().flat_map(Element::children).any(|child| uses(child, name)) {
                 let method = Element::new("method").with("name", name);
-                fence.push(device_entries(removed.iter(), name).into_iter().fold(method, Element::around));
+                fence
+                    .push(device_entries(removed.iter(), name).into_iter().fold(method, Element::with_child));
             }
         }
     }

@@ -8,7 +8,7 @@ use super::{Draft, DraftError, Element};
 /// Identifies an element among its siblings: its tag and name, and the number of earlier siblings with the same tag and name.
 type SiblingKey = (String, usize);
 
-fn keys(parent: &Element) -> Vec<SiblingKey> {
+fn sibling_keys(parent: &Element) -> Vec<SiblingKey> {
     let mut seen = BTreeMap::new();
     let key = |child: &Element| {
         let name = match ["id", "name", "ref", "address"].iter().find_map(|name| child.get(name)) {
@@ -25,7 +25,7 @@ fn keys(parent: &Element) -> Vec<SiblingKey> {
 }
 
 fn by_key(parent: &Element) -> BTreeMap<SiblingKey, &Element> {
-    keys(parent).into_iter().zip(parent.children()).collect()
+    sibling_keys(parent).into_iter().zip(parent.children()).collect()
 }
 
 fn conflict(what: &str) -> DraftError {
@@ -46,7 +46,7 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftErr
             None => drop(now.unset(name)),
         }
     }
-    let (olds, news, nows) = (by_key(old), by_key(new), keys(now));
+    let (olds, news, nows) = (by_key(old), by_key(new), sibling_keys(now));
     let empty = Element::new("");
     for (key, child) in nows.iter().zip(now.children_mut()) {
         match (olds.get(key), news.get(key)) {
@@ -68,7 +68,7 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftErr
 
 /// Applies the additions, removals and reordering of child elements.
 fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
-    let (olds, news, mut nows) = (keys(old), keys(new), keys(now));
+    let (olds, news, mut nows) = (sibling_keys(old), sibling_keys(new), sibling_keys(now));
     let [was, wanted]: [BTreeSet<&SiblingKey>; 2] = [&olds, &news].map(|all| all.iter().collect());
     let common = |all: &[SiblingKey]| {
         all.iter().filter(|key| was.contains(key) && wanted.contains(key)).cloned().collect::<Vec<_>>()
@@ -78,7 +78,8 @@ fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(),
         if nows != olds {
             return Err(conflict(&format!("the order in {} {}", now.tag(), now.id())));
         }
-        let mut all: BTreeMap<SiblingKey, Element> = nows.into_iter().zip(now.take(|_| true)).collect();
+        let mut all: BTreeMap<SiblingKey, Element> =
+            nows.into_iter().zip(now.remove_children(|_| true)).collect();
         news.iter()
             .zip(new.children())
             .for_each(|(key, child)| now.push(all.remove(key).unwrap_or_else(|| child.clone())));
@@ -86,7 +87,7 @@ fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(),
     }
     let is_retained = |key: &SiblingKey| !was.contains(key) || wanted.contains(key);
     let mut next = nows.iter();
-    now.take(|_| !next.next().is_some_and(is_retained));
+    now.remove_children(|_| !next.next().is_some_and(is_retained));
     nows.retain(is_retained);
     let mut at = 0;
     for (key, child) in news.iter().zip(new.children()) {

@@ -14,7 +14,7 @@ mod resources;
 pub use self::constraints::{constraint_id, is_constraint, referenced_resources};
 pub use self::element::Element;
 pub use self::error::DraftError;
-pub use self::resources::{GroupPosition, is_clone, is_clone_attribute, is_resource, within};
+pub use self::resources::{GroupPosition, is_clone, is_clone_attribute, is_resource, nested_resources};
 use crate::Diagnostic;
 use crate::xml::open;
 
@@ -24,9 +24,9 @@ pub struct Draft {
     head: String,
     cluster: Element,
     tail: String,
-    line_end: &'static str,
+    line_ending: &'static str,
     /// An empty element that is returned for a missing section.
-    nothing: Element,
+    empty_element: Element,
 }
 
 impl Draft {
@@ -38,8 +38,8 @@ impl Draft {
             head: text.get(..root.range().start).unwrap_or_default().into(),
             cluster: Element::read(text, root, 0),
             tail: text.get(root.range().end..).unwrap_or_default().into(),
-            line_end: if text.contains("\r\n") { "\r\n" } else { "\n" },
-            nothing: Element::new(""),
+            line_ending: if text.contains("\r\n") { "\r\n" } else { "\n" },
+            empty_element: Element::new(""),
         })
     }
 
@@ -53,7 +53,7 @@ impl Draft {
             None => {}
         }
         let mut out = self.head.clone();
-        self.cluster.write(&mut out, "", "  ", self.line_end);
+        self.cluster.write(&mut out, "", "  ", self.line_ending);
         Ok(out + &self.tail)
     }
 
@@ -78,7 +78,7 @@ impl Draft {
     }
 
     fn section(&self, tag: &str) -> &Element {
-        self.cluster.children().find(|child| child.tag() == tag).unwrap_or(&self.nothing)
+        self.cluster.children().find(|child| child.tag() == tag).unwrap_or(&self.empty_element)
     }
 
     /// Returns the `rm` section, or an empty element if there is none.
@@ -93,7 +93,7 @@ impl Draft {
 
     /// Returns the `clusternode` elements.
     pub fn nodes(&self) -> impl Iterator<Item = &Element> {
-        self.section("clusternodes").named("clusternode")
+        self.section("clusternodes").children_named("clusternode")
     }
 
     /// Looks up a node and returns its name as spelled in the file.
@@ -106,7 +106,9 @@ impl Draft {
 
     /// Whether a node is in `mode`, which is `standby` or `maintenance`.
     pub fn is_node_in_mode(&self, name: &str, mode: &str) -> bool {
-        self.rm().named("node").any(|node| base::text::same_name(node.text("name"), name) && node.is_on(mode))
+        self.rm()
+            .children_named("node")
+            .any(|node| base::text::same_name(node.text("name"), name) && node.is_on(mode))
     }
 
     /// Turns a node's `standby` or `maintenance` mode on or off.
@@ -125,16 +127,16 @@ impl Draft {
         rm.children_mut()
             .filter(|node| is_it(node))
             .for_each(|node| node.assign(mode, if on { "on" } else { "" }));
-        rm.take(|node| is_it(node) && node.attributes().count() == 1);
+        rm.remove_children(|node| is_it(node) && node.attributes().count() == 1);
     }
 
     /// Sets an attribute of `op-defaults`, or removes it if `value` is empty.
     pub fn set_op_default(&mut self, name: &str, value: &str) {
         let rm = self.rm_mut();
-        if rm.named("op-defaults").next().is_none() {
+        if rm.children_named("op-defaults").next().is_none() {
             rm.insert(0, Element::new("op-defaults"));
         }
         rm.section("op-defaults").assign(name, value);
-        rm.take(|child| child.tag() == "op-defaults" && child.attributes().next().is_none());
+        rm.remove_children(|child| child.tag() == "op-defaults" && child.attributes().next().is_none());
     }
 }

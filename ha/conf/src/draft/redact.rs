@@ -19,10 +19,10 @@ fn resource(element: &Element) -> Element {
             name == kind.primary() || kind.required.contains(&name) || name == "ref" || name.starts_with("__")
         }
     };
-    element.children().map(resource).fold(with(element, is_included), Element::around)
+    element.children().map(resource).fold(with(element, is_included), Element::with_child)
 }
 
-fn part(element: &Element) -> Element {
+fn redact_element(element: &Element) -> Element {
     let children = element.children().filter(|child| child.tag() != "params");
     match element.tag() {
         "resources" | "service" | "vm" => resource(element),
@@ -32,7 +32,7 @@ fn part(element: &Element) -> Element {
         {
             Element::new(tag).with("name", element.text("name"))
         }
-        _ => children.map(part).fold(with(element, |_| true), Element::around),
+        _ => children.map(part).fold(with(element, |_| true), Element::with_child),
     }
 }
 
@@ -40,9 +40,10 @@ impl Draft {
     /// Returns a cluster.conf that contains only the nodes' names and the services without their parameters.
     pub fn outline(&self) -> Result<String, DraftError> {
         let node = |node| with(node, |name| matches!(name, "name" | "nodeid" | "votes"));
-        let nodes = self.nodes().map(node).fold(Element::new("clusternodes"), Element::around);
-        let cluster = with(&self.cluster, |name| matches!(name, "name" | "config_version")).around(nodes);
-        let cluster = self.cluster.named("rm").map(part).fold(cluster, Element::around);
+        let nodes = self.nodes().map(node).fold(Element::new("clusternodes"), Element::with_child);
+        let cluster = with(&self.cluster, |name| matches!(name, "name" | "config_version")).with_child(nodes);
+        let cluster =
+            self.cluster.children_named("rm").map(redact_element).fold(cluster, Element::with_child);
         Draft { head: String::new(), cluster, tail: String::new(), ..self.clone() }.text()
     }
 }

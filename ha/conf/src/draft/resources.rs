@@ -31,35 +31,36 @@ pub fn is_clone_attribute(name: &str) -> bool {
 }
 
 /// Returns the resources nested in `element`, parents before their children.
-pub fn within(element: &Element) -> Vec<&Element> {
+pub fn nested_resources(element: &Element) -> Vec<&Element> {
     let own = element.children().filter(|child| is_resource(child));
-    own.flat_map(|child| std::iter::once(child).chain(within(child))).collect()
+    own.flat_map(|child| std::iter::once(child).chain(nested_resources(child))).collect()
 }
 
 fn is(element: &Element, id: &str) -> bool {
     is_resource(element) && element.id() == id
 }
 
-fn holds(element: &Element, id: &str) -> bool {
-    is_resource(element) && (element.id() == id || element.children().any(|child| holds(child, id)))
+fn contains_resource(element: &Element, id: &str) -> bool {
+    is_resource(element)
+        && (element.id() == id || element.children().any(|child| contains_resource(child, id)))
 }
 
 fn find_mut<'a>(element: &'a mut Element, id: &str) -> Option<&'a mut Element> {
-    let next = element.children_mut().find(|child| holds(child, id))?;
+    let next = element.children_mut().find(|child| contains_resource(child, id))?;
     if next.id() == id { Some(next) } else { find_mut(next, id) }
 }
 
 /// Removes a resource from `element` and returns it. Also removes the groups and clones that become empty, and adds their IDs to
 /// `emptied`.
 fn extract(element: &mut Element, id: &str, emptied: &mut Vec<String>) -> Option<Element> {
-    if let Some(taken) = element.take(|child| is(child, id)).pop() {
+    if let Some(taken) = element.remove_children(|child| is(child, id)).pop() {
         return Some(taken);
     }
-    let around = element.children_mut().find(|child| holds(child, id))?;
+    let around = element.children_mut().find(|child| contains_resource(child, id))?;
     let taken = extract(around, id, emptied);
     if !around.children().any(is_resource) {
         let empty = around.id().to_owned();
-        element.take(|child| is(child, &empty));
+        element.remove_children(|child| is(child, &empty));
         emptied.push(empty);
     }
     taken
@@ -74,7 +75,7 @@ impl Draft {
     /// exist.
     pub fn path_to_resource(&self, id: &str) -> Vec<&Element> {
         let (mut path, mut at) = (Vec::new(), self.rm());
-        while let Some(next) = at.children().find(|child| holds(child, id)) {
+        while let Some(next) = at.children().find(|child| contains_resource(child, id)) {
             path.push(next);
             if next.id() == id {
                 break;
@@ -139,7 +140,7 @@ impl Draft {
     pub fn delete(&mut self, id: &str) -> Result<Vec<String>, DraftError> {
         let mut removed = vec![id.to_owned()];
         let taken = extract(self.rm_mut(), id, &mut removed).ok_or_else(|| missing(id))?;
-        removed.extend(within(&taken).iter().map(|inner| inner.id().to_owned()));
+        removed.extend(nested_resources(&taken).iter().map(|inner| inner.id().to_owned()));
         Ok(self.remove_constraints_of(&removed))
     }
 
@@ -161,7 +162,7 @@ impl Draft {
             taken.push(extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| missing(id))?);
         }
         let element = self.resource_mut(group)?;
-        element.take(|member| is(member, ""));
+        element.remove_children(|member| is(member, ""));
         let index_of = |id: &str| {
             let index = element.children().position(|member| is(member, id));
             index.ok_or_else(|| DraftError::NotInGroup { id: id.into(), group: group.into() })
@@ -191,8 +192,9 @@ impl Draft {
     pub fn wrap(&mut self, id: &str, clone: Element) -> Result<(), DraftError> {
         let own = clone.id().to_owned();
         let element = self.resource_mut(id)?;
-        element.replace(|inner| clone.around(inner));
-        let inner: Vec<String> = within(element).iter().map(|inner| inner.id().to_owned()).collect();
+        element.replace(|inner| clone.with_child(inner));
+        let inner: Vec<String> =
+            nested_resources(element).iter().map(|inner| inner.id().to_owned()).collect();
         inner.iter().for_each(|id| self.retarget(id, &own));
         Ok(())
     }

@@ -30,7 +30,7 @@ pub(super) fn constraint(reader: &mut RmReader, node: Xml) {
 fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
     ignored::only(reader, node, &[&["id", "rsc", "node", "score", "role", "expires"]], &[ignored::LOCATION]);
     let (resources, host, score) =
-        (named(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
+        (resources_in_attribute(reader, node, "rsc"), reader.host(node, "node"), score(reader, node));
     let resource = resources?.start;
     let role = reader.choice(node, "role", ROLES);
     let role = supported_role(reader, node, "role", role, resource)?;
@@ -40,7 +40,7 @@ fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
     }
     let expires_unix = expires_unix.transpose().ok()?;
     Some(Location {
-        line: reader.line(start(node)),
+        line: reader.line_at(start(node)),
         resource,
         role,
         host: host?,
@@ -51,8 +51,11 @@ fn location(reader: &mut RmReader, node: Xml) -> Option<Location> {
 
 fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
     reader.only(node, &[&["id", "rsc", "with-rsc", "score", "rsc-role", "with-rsc-role"]]);
-    let (resources, with, score) =
-        (named(reader, node, "rsc"), named(reader, node, "with-rsc"), score(reader, node));
+    let (resources, with, score) = (
+        resources_in_attribute(reader, node, "rsc"),
+        resources_in_attribute(reader, node, "with-rsc"),
+        score(reader, node),
+    );
     let (resource, with, score) = (resources?.start, with?, score?);
     let [role, with_role] = ["rsc-role", "with-rsc-role"].map(|name| reader.choice(node, name, ROLES));
     let role = supported_role(reader, node, "rsc-role", role, resource)?;
@@ -64,15 +67,16 @@ fn colocation(reader: &mut RmReader, node: Xml) -> Option<Colocation> {
             "both resources belong to {}, which always runs on one node; remove this colocation",
             quote_value(service)
         );
-        reader.found.problem(start(node), message);
+        reader.diagnostics.problem(start(node), message);
         return None;
     }
-    Some(Colocation { line: reader.line(start(node)), resource, role, with, with_role, score })
+    Some(Colocation { line: reader.line_at(start(node)), resource, role, with, with_role, score })
 }
 
 fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
     reader.only(node, &[&["id", "first", "then", "first-action", "then-action", "kind", "symmetrical"]]);
-    let (first, then) = (named(reader, node, "first"), named(reader, node, "then"));
+    let (first, then) =
+        (resources_in_attribute(reader, node, "first"), resources_in_attribute(reader, node, "then"));
     let (first, then) = (first?, then?);
     let [first_role, then_role] =
         ["first-action", "then-action"].map(|name| reader.choice(node, name, ACTIONS));
@@ -82,14 +86,14 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
         ("Serialize", OrderKind::Serialize),
     ];
     let order = Order {
-        line: reader.line(start(node)),
+        line: reader.line_at(start(node)),
         needed: needed(reader, &first),
         first_role: supported_role(reader, node, "first-action", first_role, first.start)?,
         then_role: supported_role(reader, node, "then-action", then_role, then.start)?,
         first,
         then,
         kind: reader.choice(node, "kind", kinds).unwrap_or(OrderKind::Mandatory),
-        symmetrical: reader.found.flag(node, "symmetrical").unwrap_or(true),
+        symmetrical: reader.diagnostics.flag(node, "symmetrical").unwrap_or(true),
     };
     let (first, then) = (reader.rm.service_of(order.first.start), reader.rm.service_of(order.then.start));
     let restarts =
@@ -100,7 +104,7 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
             "{then} restarts on all nodes whenever an instance of {first} starts or stops; set interleave=\"1\" on {then} to limit \
              that to one node"
         );
-        reader.found.warn(start(node), message);
+        reader.diagnostics.warn(start(node), message);
     }
     Some(order)
 }
@@ -108,13 +112,13 @@ fn order(reader: &mut RmReader, node: Xml) -> Option<Order> {
 /// Parses the `depend` attribute of `service` from `node`. The value is a comma-separated list of services.
 pub(super) fn depend(reader: &mut RmReader, node: Xml, service: usize) {
     let symmetrical = reader.choice(node, "depend_mode", [("hard", true), ("soft", false)]).unwrap_or(true);
-    for name in reader.found.optional(node, "depend").into_iter().flat_map(|names| names.split(',')) {
+    for name in reader.diagnostics.optional(node, "depend").into_iter().flat_map(|names| names.split(',')) {
         let Some(first) = find(reader, attribute_offset(node, "depend"), name.trim()) else { continue };
         if !reader.check_limit(node, reader.rm.orders.len(), CONSTRAINTS_MAX, "constraints") {
             return;
         }
         let order = Order {
-            line: reader.line(attribute_offset(node, "depend")),
+            line: reader.line_at(attribute_offset(node, "depend")),
             needed: needed(reader, &first),
             first,
             first_role: Role::Started,
@@ -128,26 +132,26 @@ pub(super) fn depend(reader: &mut RmReader, node: Xml, service: usize) {
 }
 
 fn score(reader: &mut RmReader, node: Xml) -> Option<Score> {
-    reader.found.required(node, "score")?;
+    reader.diagnostics.required(node, "score")?;
     reader.score(node, "score")
 }
 
-fn named(reader: &mut RmReader, node: Xml, attribute: &str) -> Option<Range<usize>> {
-    let name = reader.found.required(node, attribute)?;
+fn resources_in_attribute(reader: &mut RmReader, node: Xml, attribute: &str) -> Option<Range<usize>> {
+    let name = reader.diagnostics.required(node, attribute)?;
     find(reader, attribute_offset(node, attribute), name)
 }
 
 fn find(reader: &mut RmReader, at: usize, name: &str) -> Option<Range<usize>> {
-    let Some(resources) = reader.rm.named(name) else {
-        let hint = reader.found.hint(name, reader.rm.names.keys().map(String::as_str));
-        reader.found.problem(at, format!("unknown service or resource {}{hint}", quote_value(name)));
+    let Some(resources) = reader.rm.resources_by_name(name) else {
+        let hint = reader.diagnostics.hint(name, reader.rm.names.keys().map(String::as_str));
+        reader.diagnostics.problem(at, format!("unknown service or resource {}{hint}", quote_value(name)));
         return None;
     };
     let service = reader.rm.service_of(resources.start);
     if service.clone.is_some() && service.name != name {
         let message =
             format!("{} is part of a clone; use the clone's id, {}", quote_value(name), service.name);
-        reader.found.problem(at, message);
+        reader.diagnostics.problem(at, message);
         return None;
     }
     Some(resources)
@@ -173,7 +177,7 @@ fn supported_role(
             "{} is never promoted: it is not a clone with promotable=\"1\"",
             quote_value(&service.name)
         );
-        reader.found.problem(attribute_offset(node, attribute), message);
+        reader.diagnostics.problem(attribute_offset(node, attribute), message);
         return None;
     }
     Some(role.unwrap_or(Role::Started))

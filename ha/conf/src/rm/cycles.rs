@@ -54,10 +54,10 @@ pub(super) fn check(reader: &mut RmReader) {
 fn report_cycle(reader: &mut RmReader, lines: &[u32], kind: &str, reason: &str) {
     const LISTED_MAX: usize = 10;
     let listed: Vec<String> = lines.iter().take(LISTED_MAX).map(u32::to_string).collect();
-    let at = lines.last().map_or(0, |line| reader.begin(*line));
+    let at = lines.last().map_or(0, |line| reader.line_start(*line));
     let message =
         format!("cycle of {kind} (line {}): {reason}; remove one of these constraints", listed.join(", "));
-    reader.found.problem(at, message);
+    reader.diagnostics.problem(at, message);
 }
 
 /// Sorts `0..count` topologically, or returns the line numbers of one cycle.

@@ -8,7 +8,7 @@ use super::reader::{NAME_BYTES_MAX, RmReader, tag};
 use super::resource_types::{CUSTOM_TYPE, RESOURCE_TYPES, ResourceType};
 use super::{DOMAINS_MAX, FailoverDomain, OPS_MAX, Op, Operation, RESOURCES_MAX, ResourceDefinition, Role};
 use crate::diagnostics::{attribute_offset, quote_value, start};
-use crate::xml::{elements, named};
+use crate::xml::{children_named, elements};
 
 /// The resource definitions parsed so far.
 #[derive(Default)]
@@ -29,19 +29,19 @@ pub(super) fn domains(reader: &mut RmReader, section: Xml) {
             return;
         }
         if reader.rm.domains.iter().any(|domain| domain.name == name) {
-            reader.found.problem(
+            reader.diagnostics.problem(
                 attribute_offset(node, "name"),
                 format!("duplicate failoverdomain {}", quote_value(name)),
             );
         }
         let [ordered, restricted, nofailback] = ["ordered", "restricted", "nofailback"]
-            .map(|flag| reader.found.flag(node, flag).unwrap_or_default());
+            .map(|flag| reader.diagnostics.flag(node, flag).unwrap_or_default());
         if nofailback && !ordered {
             reader.unused(node, "nofailback", "without ordered=\"1\", no member is preferred over another");
         }
         let members = members(reader, node, ordered);
         if restricted && members.is_empty() {
-            reader.found.warn(
+            reader.diagnostics.warn(
                 start(node),
                 format!(
                     "{} is restricted but has no nodes, so its services can never run",
@@ -63,18 +63,18 @@ fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Opt
     let mut members: Vec<(usize, Option<u32>)> = Vec::new();
     for node in reader.children(domain, &["failoverdomainnode"]) {
         reader.only(node, &[&["name", "priority"]]);
-        let Some(name) = reader.found.required(node, "name") else { continue };
+        let Some(name) = reader.diagnostics.required(node, "name") else { continue };
         // A node that was removed from the cluster often remains in its domains, and rgmanager tolerates that.
         let Some(host) = reader.rm.host(name) else {
-            let hint = reader.near(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
-            reader.found.warn(
+            let hint = reader.warning_hint(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
+            reader.diagnostics.warn(
                 attribute_offset(node, "name"),
                 format!("{} is ignored: it is not a clusternode{hint}", quote_value(name)),
             );
             continue;
         };
         if members.iter().any(|(other, _)| *other == host) {
-            reader.found.problem(
+            reader.diagnostics.problem(
                 attribute_offset(node, "name"),
                 format!("{} is already in this domain", quote_value(name)),
             );
@@ -87,7 +87,7 @@ fn members(reader: &mut RmReader, domain: Xml, ordered: bool) -> Vec<(usize, Opt
                 "{} has no priority from 1 (most preferred) to 100, so it ranks after all nodes that have one",
                 quote_value(name)
             );
-            reader.found.note(attribute_offset(node, "priority"), message);
+            reader.diagnostics.note(attribute_offset(node, "priority"), message);
         }
         if !ordered && priority.is_some() && members.first().is_some_and(|(_, first)| *first != priority) {
             reader.unused(node, "priority", "the domain does not have ordered=\"1\"");
@@ -107,7 +107,7 @@ pub(super) fn shared<'a, 'i>(
     all.sort_by_key(|node| tag(*node));
     for node in all {
         if let Some(child) = elements(node).find(|child| tag(*child) != "action") {
-            reader.found.warn(
+            reader.diagnostics.warn(
                 start(child),
                 format!(
                     "{} has no effect here: resources can be nested only in a service",
@@ -128,7 +128,7 @@ pub(super) fn define<'a, 'i>(
 ) -> Option<usize> {
     let (element, index) = (tag(node), catalog.nodes.len());
     if ["primitive", "group", "clone", "master"].contains(&element) {
-        reader.found.problem(
+        reader.diagnostics.problem(
             start(node),
             format!("{element} is not allowed among rgmanager's resources; put it directly in rm"),
         );
@@ -147,18 +147,18 @@ pub(super) fn define<'a, 'i>(
             "duplicate {element} {}; define it once in resources, and refer to it with ref=\"...\"",
             quote_value(name)
         );
-        reader.found.problem(start(node), message);
+        reader.diagnostics.problem(start(node), message);
         return None;
     }
     for &attribute in kind.required {
-        reader.found.required(node, attribute);
+        reader.diagnostics.required(node, attribute);
     }
     for &attribute in kind.unique {
         if let Some(value) =
             node.attribute(attribute).filter(|value| !catalog.taken.insert((element, attribute, value)))
         {
             let message = format!("another {element} already has the {attribute} {}", quote_value(value));
-            reader.found.problem(attribute_offset(node, attribute), message);
+            reader.diagnostics.problem(attribute_offset(node, attribute), message);
         }
     }
     let (attributes, ops) = (attributes(reader, node, kind), actions(reader, node));
@@ -179,12 +179,12 @@ pub(super) fn define<'a, 'i>(
 
 fn kind_of(reader: &mut RmReader, node: Xml) -> &'static ResourceType {
     RESOURCE_TYPES.iter().find(|kind| kind.name == tag(node)).unwrap_or_else(|| {
-        let hint = reader.near(tag(node), RESOURCE_TYPES.iter().map(|kind| kind.name));
+        let hint = reader.warning_hint(tag(node), RESOURCE_TYPES.iter().map(|kind| kind.name));
         let message = format!(
             "{} is not an rgmanager resource type, and is treated as a custom agent{hint}",
             quote_value(tag(node))
         );
-        reader.found.warn(start(node), message);
+        reader.diagnostics.warn(start(node), message);
         &CUSTOM_TYPE
     })
 }
@@ -196,8 +196,8 @@ fn attributes(reader: &mut RmReader, node: Xml, kind: &ResourceType) -> Vec<(Str
     all.retain(|(name, _)| {
         let is_known = kind.open || position(name).is_some();
         if !is_known && !name.starts_with("__") {
-            let hint = reader.near(name, kind.attributes());
-            reader.found.warn(
+            let hint = reader.warning_hint(name, kind.attributes());
+            reader.diagnostics.warn(
                 attribute_offset(node, name),
                 format!("{} has no effect: {} has no such attribute{hint}", quote_value(name), kind.name),
             );
@@ -210,9 +210,9 @@ fn attributes(reader: &mut RmReader, node: Xml, kind: &ResourceType) -> Vec<(Str
 
 pub(super) fn actions(reader: &mut RmReader, resource: Xml) -> Vec<Op> {
     let mut ops = Vec::new();
-    for node in named(resource, "action") {
+    for node in children_named(resource, "action") {
         reader.only(node, &[&["name", "interval", "timeout", "depth"]]);
-        reader.found.required(node, "name");
+        reader.diagnostics.required(node, "name");
         let names = [
             ("start", Operation::Start),
             ("stop", Operation::Stop),

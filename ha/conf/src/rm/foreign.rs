@@ -18,7 +18,7 @@ const PACEMAKER_ATTRIBUTES: &[&str] = &["agent", "class", "rsc", "with-rsc", "fi
 /// Elements that are known, but not valid directly in `rm`.
 const MISPLACED: &[&str] = &["bundle", "failoverdomain", "op", "params", "nvpair", "resource_set", "rule"];
 
-pub(super) fn is_foreign(element: Xml) -> bool {
+pub(super) fn is_third_party_resource(element: Xml) -> bool {
     let is_known = |node: Xml| {
         ELEMENTS.contains(&tag(node))
             || MISPLACED.contains(&tag(node))
@@ -32,12 +32,14 @@ pub(super) fn is_foreign(element: Xml) -> bool {
 }
 
 pub(super) fn report(reader: &mut RmReader, rm: Xml) {
-    for element in elements(rm).filter(|element| is_foreign(*element)) {
+    for element in elements(rm).filter(|element| is_third_party_resource(*element)) {
         let name = quote_value(tag(element));
-        reader.found.warn(start(element), format!("{name} is not run: move it into a service, or remove it"));
-        if reader.rm.foreign.len() < LISTED_MAX {
-            let listed = (tag(element).chars().take(64).collect(), reader.line(start(element)));
-            reader.rm.foreign.push(listed);
+        reader
+            .diagnostics
+            .warn(start(element), format!("{name} is not run: move it into a service, or remove it"));
+        if reader.rm.third_party_resources.len() < LISTED_MAX {
+            let listed = (tag(element).chars().take(64).collect(), reader.line_at(start(element)));
+            reader.rm.third_party_resources.push(listed);
         }
     }
 }

@@ -9,15 +9,15 @@ pub(super) struct IgnoredAttributes {
     names: &'static [&'static str],
     /// Values that match Plinth's behaviour anyway, and so produce no note.
     matching_values: &'static [&'static str],
-    why: &'static str,
+    reason: &'static str,
 }
 
 const fn ignored_group(names: &'static [&'static str], why: &'static str) -> IgnoredAttributes {
-    IgnoredAttributes { names, matching_values: &[], why }
+    IgnoredAttributes { names, matching_values: &[], reason: why }
 }
 
 const ON: &[&str] = &["1", "yes", "on", "true"];
-const OFF: &[&str] = &["0", "no", "off", "false"];
+const FALSE_VALUES: &[&str] = &["0", "no", "off", "false"];
 
 pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
     IgnoredAttributes {
@@ -73,7 +73,7 @@ pub(super) const META: &[IgnoredAttributes] = &[
         ..ignored_group(&["requires"], "all resources wait for quorum, and for failed nodes to be fenced")
     },
     IgnoredAttributes {
-        matching_values: OFF,
+        matching_values: FALSE_VALUES,
         ..ignored_group(&["allow-migrate"], "a resource is always moved by stopping and starting it")
     },
 ];
@@ -117,7 +117,7 @@ pub(super) fn only(reader: &mut RmReader, node: Xml, known: &[&[&str]], tables: 
         for name in ignored_group.names {
             let value = node.attribute(*name).unwrap_or_default().trim();
             if !ignored_group.matching_values.iter().any(|matching| matching.eq_ignore_ascii_case(value)) {
-                reader.unused(node, name, ignored_group.why);
+                reader.unused(node, name, ignored_group.reason);
             }
         }
     }

@@ -29,7 +29,7 @@ pub use self::resource_types::ResourceType;
 pub use self::score::Score;
 use crate::Diagnostic;
 use crate::diagnostics::start;
-use crate::xml::{named, open};
+use crate::xml::{children_named, open};
 
 /// The maximum number of resources across all services.
 pub const RESOURCES_MAX: usize = 4096;
@@ -110,19 +110,19 @@ pub fn read(text: &str) -> Result<ParsedRm, Vec<Diagnostic>> {
     hosts.sort_by(|a, b| a.name.cmp(&b.name));
     let document = open(text).map_err(|problem| vec![problem])?;
     let mut reader = RmReader::new(text, Rm { hosts, ..Rm::default() });
-    if let Some(node) = named(document.root_element(), "rm").next() {
+    if let Some(node) = children_named(document.root_element(), "rm").next() {
         section(&mut reader, node);
     }
-    let RmReader { found, rm, .. } = reader;
+    let RmReader { diagnostics: found, rm, .. } = reader;
     found.finish(text).map(|(notes, warnings)| ParsedRm { rm, notes, warnings })
 }
 
 fn section(reader: &mut RmReader, rm: Xml) {
     policy(reader, rm);
-    let stopped = reader.found.flag(rm, "stop-all-resources").unwrap_or_default();
+    let stopped = reader.diagnostics.flag(rm, "stop-all-resources").unwrap_or_default();
     let defaults = primitives::meta(reader, rm, Meta { stopped, ..Meta::default() });
     foreign::report(reader, rm);
-    let children = reader.children_except(rm, ELEMENTS, foreign::is_foreign);
+    let children = reader.children_except(rm, ELEMENTS, foreign::is_third_party_resource);
     let mut catalog = DefinitionTable::default();
     // Parse definitions first, so that the file may refer to them before it defines them.
     for &node in &children {
@@ -132,7 +132,7 @@ fn section(reader: &mut RmReader, rm: Xml) {
             "node" => host(reader, node),
             "op-defaults" => ops::defaults(reader, node),
             name @ ("events" | "resource-defaults") if node.first_element_child().is_some() => {
-                reader.found.warn(start(node), format!("{name} has no effect: its content is ignored"));
+                reader.diagnostics.warn(start(node), format!("{name} has no effect: its content is ignored"));
             }
             _ => {}
         }
@@ -180,7 +180,7 @@ fn policy(reader: &mut RmReader, rm: Xml) {
     ];
     let [symmetric, maintenance, fatal, disabled] =
         ["symmetric-cluster", "maintenance-mode", "start-failure-is-fatal", "disabled"]
-            .map(|name| reader.found.flag(rm, name));
+            .map(|name| reader.diagnostics.flag(rm, name));
     reader.rm.policy = Policy {
         opt_in: symmetric == Some(false),
         // `disabled` stops rgmanager from running, which means that something else manages the services.
@@ -194,7 +194,7 @@ fn host(reader: &mut RmReader, node: Xml) {
     reader.only(node, &[&["name", "standby", "maintenance"]]);
     reader.children(node, &[]);
     let [standby, maintenance] =
-        ["standby", "maintenance"].map(|name| reader.found.flag(node, name).unwrap_or_default());
+        ["standby", "maintenance"].map(|name| reader.diagnostics.flag(node, name).unwrap_or_default());
     if let Some(host) = reader.host(node, "name") {
         reader.rm.hosts[host].standby |= standby;
         reader.rm.hosts[host].maintenance |= maintenance;

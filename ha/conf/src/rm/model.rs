@@ -35,12 +35,12 @@ pub struct Rm {
     /// The start and promote events of all resources, in dependency order.
     pub events: Vec<(usize, Role)>,
     /// Top-level resources of third-party rgmanager agents, which are not run: the element's name and its line.
-    pub foreign: Vec<(String, u32)>,
+    pub third_party_resources: Vec<(String, u32)>,
 }
 
 impl Rm {
     /// Returns the resources that `name` refers to. The prefixes `service:` and `vm:` are optional.
-    pub fn named(&self, name: &str) -> Option<Range<usize>> {
+    pub fn resources_by_name(&self, name: &str) -> Option<Range<usize>> {
         ["", "service:", "vm:"].iter().find_map(|kind| self.names.get(&format!("{kind}{name}"))).cloned()
     }
 
@@ -162,7 +162,7 @@ pub struct Service {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sequence {
     /// A resource.
-    One(usize),
+    Resource(usize),
     /// Sequentially: each item waits for the previous one.
     Sequential(Vec<Sequence>),
     /// Concurrently: no item waits for another.
@@ -173,7 +173,7 @@ impl Sequence {
     /// Flattens the sequence, for callers that handle one resource at a time.
     pub fn flat(&self) -> Vec<usize> {
         match self {
-            Sequence::One(resource) => vec![*resource],
+            Sequence::Resource(resource) => vec![*resource],
             Sequence::Sequential(all) | Sequence::Concurrent(all) => {
                 all.iter().flat_map(Sequence::flat).collect()
             }
@@ -324,7 +324,7 @@ pub enum Operation {
 
 impl Operation {
     /// Returns the action name that is passed to agents.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Operation::Start => "start",
             Operation::Stop => "stop",

@@ -47,7 +47,7 @@ pub(super) fn defaults(reader: &mut RmReader, node: Xml) {
     }
     let new = OpDefaults { timeout_ms: reader.duration(node, "timeout"), on_fail };
     if reader.op_defaults.replace(new).is_some() {
-        reader.found.problem(start(node), "duplicate op-defaults element; merge it into the first one");
+        reader.diagnostics.problem(start(node), "duplicate op-defaults element; merge it into the first one");
     }
 }
 
@@ -80,16 +80,16 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
         &[&["id", "name", "interval", "timeout", "on-fail", "role", "enabled", "description"]],
         &[ignored::OP],
     );
-    let name = reader.found.required(node, "name")?;
+    let name = reader.diagnostics.required(node, "name")?;
     if UNUSED_ACTIONS.contains(&name) {
-        reader.found.note(
+        reader.diagnostics.note(
             attribute_offset(node, "name"),
             format!("op {name} has no effect: agents are never called with this action"),
         );
         return None;
     }
     let operation =
-        reader.choice(node, "name", [Start, Stop, Monitor, Promote, Demote].map(|op| (op.word(), op)))?;
+        reader.choice(node, "name", [Start, Stop, Monitor, Promote, Demote].map(|op| (op.as_str(), op)))?;
     let (started, promoted) = (Role::Started, Role::Promoted);
     let roles = [
         ("Started", started),
@@ -120,7 +120,7 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
                 "on-fail is {}, which applies only to promote, and to monitor with role=\"Promoted\"",
                 quote_value("demote")
             );
-            reader.found.problem(attribute_offset(node, "on-fail"), message);
+            reader.diagnostics.problem(attribute_offset(node, "on-fail"), message);
         }
         _ => {}
     }
@@ -131,6 +131,6 @@ pub(super) fn op(reader: &mut RmReader, node: Xml) -> Option<Op> {
             reader.unused(node, "interval", "only monitors are repeated");
         }
     }
-    let enabled = reader.found.flag(node, "enabled").unwrap_or(true);
+    let enabled = reader.diagnostics.flag(node, "enabled").unwrap_or(true);
     enabled.then_some(Op { operation, role, interval_ms, timeout_ms, on_fail })
 }

@@ -34,12 +34,12 @@ pub(super) fn service(reader: &mut RmReader, node: Xml, defaults: Meta, has_stic
     if clone.is_none_or(|clone| clone.promoted_max.is_none())
         && reader.rm.resources[first..].iter().any(|r| r.meta.unpromoted)
     {
-        reader.found.problem(
+        reader.diagnostics.problem(
             start(node),
             "target-role Unpromoted requires a clone with promotable=\"1\"; expected Started or Stopped",
         );
     }
-    let branch = |resource| Branch { resource, sequence: Sequence::One(resource) };
+    let branch = |resource| Branch { resource, sequence: Sequence::Resource(resource) };
     let service = Service {
         name: node.attribute("id").unwrap_or_default().to_owned(),
         start: Sequence::Sequential(staged(&reader.rm.resources, resources.clone().map(branch).collect())),
@@ -75,9 +75,11 @@ fn element(reader: &mut RmReader, node: Xml, inherited: Meta, first: usize) {
         ("group", [_, ..]) | (_, [_]) => {
             children.iter().for_each(|child| element(reader, *child, meta, first));
         }
-        ("group", []) => reader.found.problem(start(node), "group requires a primitive"),
+        ("group", []) => reader.diagnostics.problem(start(node), "group requires a primitive"),
         (clone, _) => {
-            reader.found.problem(start(node), format!("{clone} requires exactly one primitive or one group"));
+            reader
+                .diagnostics
+                .problem(start(node), format!("{clone} requires exactly one primitive or one group"));
         }
     }
     if let Some(id) = id.filter(|_| begin < reader.rm.resources.len()) {
@@ -97,7 +99,7 @@ fn id<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
 /// so are all its children.
 pub(super) fn meta(reader: &mut RmReader, node: Xml, inherited: Meta) -> Meta {
     let roles = ["Stopped", "Unpromoted", "Slave", "Started", "Promoted", "Master"];
-    let role = reader.word(node, "target-role", &roles).map(|which| roles[which]);
+    let role = reader.choice_index(node, "target-role", &roles).map(|which| roles[which]);
     let threshold = node.attribute("migration-threshold").map(|value| {
         let count = value.trim().parse().ok().filter(|count| (1..=FAIL_COUNT_MAX).contains(count));
         match Score::parse(value) {
@@ -108,7 +110,7 @@ pub(super) fn meta(reader: &mut RmReader, node: Xml, inherited: Meta) -> Meta {
                 let message = format!(
                     "migration-threshold is treated as INFINITY: at most {FAIL_COUNT_MAX} failures are counted"
                 );
-                reader.found.note(attribute_offset(node, "migration-threshold"), message);
+                reader.diagnostics.note(attribute_offset(node, "migration-threshold"), message);
             }
             _ => reader.report_invalid_value(node, "migration-threshold", "a number of 0 or more, or INFINITY"),
         }
@@ -119,7 +121,7 @@ pub(super) fn meta(reader: &mut RmReader, node: Xml, inherited: Meta) -> Meta {
         reader.report_invalid_value(node, "resource-stickiness", "0 or more");
     }
     let (managed, maintenance) =
-        (reader.found.flag(node, "is-managed"), reader.found.flag(node, "maintenance"));
+        (reader.diagnostics.flag(node, "is-managed"), reader.diagnostics.flag(node, "maintenance"));
     let timeout = reader.duration(node, "failure-timeout");
     Meta {
         stickiness: stickiness.unwrap_or(inherited.stickiness),
@@ -137,7 +139,9 @@ fn primitive(reader: &mut RmReader, node: Xml, children: &[Xml], meta: Meta, fir
         reader.children(child, &[]);
         if tag(child) == "params" {
             if parameters.replace(reader.parameters(child)).is_some() {
-                reader.found.problem(start(child), "duplicate params element; merge it into the first one");
+                reader
+                    .diagnostics
+                    .problem(start(child), "duplicate params element; merge it into the first one");
             }
         } else if reader.check_limit(child, ops.len(), OPS_MAX, "ops for one resource") {
             ops.extend(ops::op(reader, child));
@@ -182,17 +186,18 @@ fn agent<'a>(reader: &mut RmReader, node: Xml<'a, '_>) -> Option<&'a str> {
 }
 
 fn instances(reader: &mut RmReader, node: Xml) -> CloneSettings {
-    let mut number =
-        |name, min, limit: usize| reader.found.number(node, name, min..=limit as u32).map(|n| n as usize);
+    let mut number = |name, min, limit: usize| {
+        reader.diagnostics.number(node, name, min..=limit as u32).map(|n| n as usize)
+    };
     let (max, node_max) = (number("clone-max", 0, INSTANCES_MAX), number("clone-node-max", 1, INSTANCES_MAX));
     let promoted_max =
         number("promoted-max", 0, base::NODES_MAX).or(number("master-max", 0, base::NODES_MAX));
     for name in ["promoted-node-max", "master-node-max"] {
-        reader.word(node, name, &["1"]);
+        reader.choice_index(node, name, &["1"]);
     }
     let [unique, interleave, ordered, promotable, notify] =
         ["globally-unique", "interleave", "ordered", "promotable", "notify"]
-            .map(|flag| reader.found.flag(node, flag));
+            .map(|flag| reader.diagnostics.flag(node, flag));
     let (node_max, promotable) = (node_max.unwrap_or(1), promotable.unwrap_or(tag(node) == "master"));
     if node_max > 1 && unique == Some(false) {
         reader.report_invalid_value(

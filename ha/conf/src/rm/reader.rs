@@ -15,7 +15,7 @@ const PARAMETERS_BYTES_MAX: usize = 8192;
 pub(super) const NAME_BYTES_MAX: usize = 128;
 
 pub(super) struct RmReader {
-    pub found: Diagnostics,
+    pub diagnostics: Diagnostics,
     pub rm: Rm,
     /// `op-defaults`.
     pub op_defaults: Option<super::ops::OpDefaults>,
@@ -26,22 +26,22 @@ pub(super) struct RmReader {
 impl RmReader {
     pub fn new(text: &str, rm: Rm) -> RmReader {
         let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        RmReader { found: Diagnostics::default(), rm, op_defaults: None, lines }
+        RmReader { diagnostics: Diagnostics::default(), rm, op_defaults: None, lines }
     }
 
-    pub fn line(&self, at: usize) -> u32 {
+    pub fn line_at(&self, at: usize) -> u32 {
         self.lines.partition_point(|&begin| begin <= at) as u32
     }
 
-    /// Returns the offset at which a line starts, given its number from [`RmReader::line`].
-    pub fn begin(&self, line: u32) -> usize {
+    /// Returns the offset at which a line starts, given its number from [`RmReader::line_at`].
+    pub fn line_start(&self, line: u32) -> usize {
         self.lines[line as usize - 1]
     }
 
     /// Checks that a list of `count` items can take `node` without exceeding `max`.
     pub fn check_limit(&mut self, node: Xml, count: usize, max: usize, what: &str) -> bool {
         if count >= max {
-            self.found.problem(start(node), format!("more than {max} {what}"));
+            self.diagnostics.problem(start(node), format!("more than {max} {what}"));
         }
         count < max
     }
@@ -63,11 +63,11 @@ impl RmReader {
         let all = || known.iter().flat_map(|names| names.iter().copied());
         let accepted = || all().chain(others.iter().copied());
         for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
-            let hint = self.found.hint(a.name(), accepted());
+            let hint = self.diagnostics.hint(a.name(), accepted());
             let summary = format!("{} has no attribute {}{hint}", tag(node), quote_value(a.name()));
             let names =
                 if hint.is_empty() { format!("; it has {}", list(all(), "and")) } else { String::new() };
-            self.found.problem_with_list(a.range().start, summary, &names);
+            self.diagnostics.problem_with_list(a.range().start, summary, &names);
         }
     }
 
@@ -93,18 +93,18 @@ impl RmReader {
                 quote_value(tag(child)),
                 tag(node)
             );
-            self.found.problem(start(child), message);
+            self.diagnostics.problem(start(child), message);
         }
         good
     }
 
     /// Reads a required attribute that holds a name.
     pub fn name<'a>(&mut self, node: Xml<'a, '_>, attribute: &str) -> Option<&'a str> {
-        let name = self.found.required(node, attribute)?;
+        let name = self.diagnostics.required(node, attribute)?;
         if name.len() > NAME_BYTES_MAX {
             let message =
                 format!("{attribute} is {} bytes long; the maximum is {NAME_BYTES_MAX}", name.len());
-            self.found.problem(attribute_offset(node, attribute), message);
+            self.diagnostics.problem(attribute_offset(node, attribute), message);
             return None;
         }
         Some(name)
@@ -113,7 +113,8 @@ impl RmReader {
     /// Registers `name` for `resources`.
     pub fn declare(&mut self, at: usize, name: &str, resources: Range<usize>) {
         if self.rm.names.insert(name.to_owned(), resources).is_some() {
-            self.found.problem(at, format!("duplicate name {}: names must be unique", quote_value(name)));
+            self.diagnostics
+                .problem(at, format!("duplicate name {}: names must be unique", quote_value(name)));
         }
     }
 
@@ -123,23 +124,27 @@ impl RmReader {
         if bytes > PARAMETERS_BYTES_MAX {
             let message =
                 format!("the attributes total {bytes} bytes; the maximum is {PARAMETERS_BYTES_MAX}");
-            self.found.problem(start(node), message);
+            self.diagnostics.problem(start(node), message);
             return Vec::new();
         }
         for a in node.attributes().filter(|a| a.value().chars().any(char::is_control)) {
             let message = format!("{} contains line breaks or control characters", quote_value(a.name()));
-            self.found.problem(a.range().start, message);
+            self.diagnostics.problem(a.range().start, message);
         }
         node.attributes().map(|a| (a.name().to_owned(), a.value().to_owned())).collect()
     }
 
     /// Like [`Diagnostics::hint`], but for warnings, of which there may be many more than are reported.
-    pub fn near<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
-        if self.found.is_below_warning_limit() { self.found.hint(name, known) } else { String::new() }
+    pub fn warning_hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
+        if self.diagnostics.is_below_warning_limit() {
+            self.diagnostics.hint(name, known)
+        } else {
+            String::new()
+        }
     }
 
     /// Reads an optional attribute, and returns the index of its value in `choices`.
-    pub fn word(&mut self, node: Xml, name: &str, choices: &[&str]) -> Option<usize> {
+    pub fn choice_index(&mut self, node: Xml, name: &str, choices: &[&str]) -> Option<usize> {
         let value = node.attribute(name)?;
         let index = choices.iter().position(|word| word.eq_ignore_ascii_case(value.trim()));
         if index.is_none() {
@@ -155,7 +160,7 @@ impl RmReader {
         name: &str,
         table: [(&str, T); N],
     ) -> Option<T> {
-        self.word(node, name, &table.map(|(word, _)| word)).map(|index| table[index].1)
+        self.choice_index(node, name, &table.map(|(word, _)| word)).map(|index| table[index].1)
     }
 
     pub fn score(&mut self, node: Xml, name: &str) -> Option<Score> {
@@ -181,11 +186,11 @@ impl RmReader {
 
     /// Resolves an attribute that names a node.
     pub fn host(&mut self, node: Xml, attribute: &str) -> Option<usize> {
-        let name = self.found.required(node, attribute)?;
+        let name = self.diagnostics.required(node, attribute)?;
         let host = self.rm.host(name);
         if host.is_none() {
-            let hint = self.found.hint(name, self.rm.hosts.iter().map(|host| host.name.as_str()));
-            self.found.problem(
+            let hint = self.diagnostics.hint(name, self.rm.hosts.iter().map(|host| host.name.as_str()));
+            self.diagnostics.problem(
                 attribute_offset(node, attribute),
                 format!("unknown clusternode {}{hint}", quote_value(name)),
             );
@@ -195,13 +200,14 @@ impl RmReader {
 
     pub fn report_invalid_value(&mut self, node: Xml, name: &str, expected: &str) {
         let value = quote_value(node.attribute(name).unwrap_or_default());
-        self.found.problem(attribute_offset(node, name), format!("{name} is {value}; expected {expected}"));
+        self.diagnostics
+            .problem(attribute_offset(node, name), format!("{name} is {value}; expected {expected}"));
     }
 
     /// Notes that an attribute has no effect, if it is present.
     pub fn unused(&mut self, node: Xml, name: &str, reason: &str) {
         if node.has_attribute(name) {
-            self.found.note(attribute_offset(node, name), format!("{name} has no effect: {reason}"));
+            self.diagnostics.note(attribute_offset(node, name), format!("{name} has no effect: {reason}"));
         }
     }
 }

@@ -17,7 +17,7 @@ pub struct ResourceType {
     /// the nearest ancestor of that type.
     pub inherited: &'static [(&'static str, &'static str)],
     /// Whether a resource of this type may be used only once.
-    pub once: bool,
+    pub is_single_use: bool,
     /// The start and stop levels of child types. Children of other types start last and stop first.
     pub(super) levels: &'static [(&'static str, u8, u8)],
 }
@@ -55,7 +55,7 @@ const fn kind(name: &'static str, attributes: &'static str) -> ResourceType {
         unique: &[],
         required: &[],
         inherited: &[],
-        once: false,
+        is_single_use: false,
         levels: &[],
     }
 }
@@ -80,7 +80,7 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
     ResourceType {
         unique: &["name"],
         required: &["name"],
-        once: true,
+        is_single_use: true,
         levels: &[
             ("lvm", 1, 9),
             ("fs", 2, 8),
@@ -98,18 +98,18 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
              max_restarts restart_expire_time priority",
         )
     },
-    ResourceType { once: true, ..open("vm", "name") },
+    ResourceType { is_single_use: true, ..open("vm", "name") },
     ResourceType {
         unique: &["address"],
         inherited: NFSLOCK,
-        once: true,
+        is_single_use: true,
         ..kind("ip", "address family monitor_link nfslock sleeptime disable_rdisc prefer_interface")
     },
     ResourceType {
         unique: MOUNT,
         required: MOUNT,
         inherited: &[("nfslock", "nfslock")],
-        once: true,
+        is_single_use: true,
         levels: MOUNT_CHILD_LEVELS,
         ..kind(
             "fs",
@@ -147,7 +147,7 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
     },
     ResourceType {
         inherited: &[("path", "mountpoint")],
-        once: true,
+        is_single_use: true,
         levels: &[("nfsclient", 1, 2), ("ip", 2, 1)],
         ..kind("nfsserver", "name path nfspath statdport krbhost")
     },
@@ -160,14 +160,14 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
     ResourceType {
         required: &["vg_name"],
         inherited: NFSLOCK,
-        once: true,
+        is_single_use: true,
         ..kind("lvm", "name vg_name lv_name self_fence nfslock")
     },
     ResourceType { unique: &["name"], inherited: SERVICE_NAME, ..kind("smb", "name workgroup service_name") },
     ResourceType {
         unique: &["name", "resource"],
         required: &["resource"],
-        once: true,
+        is_single_use: true,
         ..kind("drbd", "name resource")
     },
     ResourceType { required: &["mountpoint", "source"], ..open("bind-mount", "name mountpoint source") },
@@ -179,7 +179,7 @@ pub(super) static RESOURCE_TYPES: &[ResourceType] = &[
     server("samba"),
     server("tomcat-5"),
     server("tomcat-6"),
-    ResourceType { once: true, ..open("oracledb", "name") },
+    ResourceType { is_single_use: true, ..open("oracledb", "name") },
     open("orainstance", "name"),
     open("oralistener", "name"),
     open("oradg", "name"),

@@ -43,7 +43,7 @@ pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Seque
 
 fn can_run_in_parallel(resources: &[Resource], a: &Branch, b: &Branch) -> bool {
     // A nested resource may depend on anything in an earlier branch.
-    if !matches!((&a.sequence, &b.sequence), (Sequence::One(_), Sequence::One(_))) {
+    if !matches!((&a.sequence, &b.sequence), (Sequence::Resource(_), Sequence::Resource(_))) {
         return false;
     }
     let (a, b) = (&resources[a.resource], &resources[b.resource]);

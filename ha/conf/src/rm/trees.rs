@@ -52,15 +52,15 @@ pub(super) fn service<'a, 'i>(
 }
 
 fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
-    let domain = reader.found.optional(node, "domain").and_then(|name| {
+    let domain = reader.diagnostics.optional(node, "domain").and_then(|name| {
         let domain = reader.rm.domains.iter().position(|domain| domain.name == name);
         if domain.is_none() {
-            let hint = reader.near(name, reader.rm.domains.iter().map(|domain| domain.name.as_str()));
+            let hint = reader.warning_hint(name, reader.rm.domains.iter().map(|domain| domain.name.as_str()));
             let message = format!(
                 "failoverdomain {} does not exist, so the service may run on any node{hint}",
                 quote_value(name)
             );
-            reader.found.warn(attribute_offset(node, "domain"), message);
+            reader.diagnostics.warn(attribute_offset(node, "domain"), message);
         }
         domain
     });
@@ -84,8 +84,8 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
     reader.unused(node, "migrate", "a service is always moved by stopping and starting it");
     TreeSettings {
         domain,
-        autostart: reader.found.flag(node, "autostart").unwrap_or(true),
-        exclusive: reader.found.flag(node, "exclusive").unwrap_or_default(),
+        autostart: reader.diagnostics.flag(node, "autostart").unwrap_or(true),
+        exclusive: reader.diagnostics.flag(node, "exclusive").unwrap_or_default(),
         recovery,
         restarts,
     }
@@ -93,7 +93,11 @@ fn policies(reader: &mut RmReader, node: Xml) -> TreeSettings {
 
 fn restarts(reader: &mut RmReader, node: Xml, max: &str, expire: &str) -> RestartLimit {
     RestartLimit {
-        max: reader.found.number(node, max, 0..=FAIL_COUNT_MAX as u32).filter(|n| *n > 0).map(|n| n as usize),
+        max: reader
+            .diagnostics
+            .number(node, max, 0..=FAIL_COUNT_MAX as u32)
+            .filter(|n| *n > 0)
+            .map(|n| n as usize),
         expire_ms: reader.duration(node, expire).filter(|ms| *ms > 0),
     }
 }
@@ -120,7 +124,7 @@ fn parse_subtree<'a, 'i>(
     let subtrees: Vec<ParsedSubtree> =
         children.into_iter().filter_map(|child| parse_subtree(reader, catalog, child, ancestors)).collect();
     ancestors.pop();
-    let own = Sequence::One(resource);
+    let own = Sequence::Resource(resource);
     if subtrees.is_empty() {
         return Some(ParsedSubtree { resource, start: own.clone(), stop: own });
     }
@@ -153,23 +157,23 @@ fn resolve<'a, 'i>(
             "{} has no effect together with ref; set it on the {element} in resources",
             quote_value(a.name())
         );
-        reader.found.warn(a.range().start, message);
+        reader.diagnostics.warn(a.range().start, message);
     }
     let definitions = &reader.rm.definitions;
     let Some(&index) = catalog.index.get(&(element, name)).filter(|&&index| !definitions[index].inline)
     else {
         let same_type =
             definitions.iter().filter(|d| d.element == element && !d.inline).map(|d| d.name.as_str());
-        let hint = reader.found.hint(name, same_type);
-        reader.found.problem(
+        let hint = reader.diagnostics.hint(name, same_type);
+        reader.diagnostics.problem(
             attribute_offset(node, "ref"),
             format!("{element} {} is not defined in resources{hint}", quote_value(name)),
         );
         return None;
     };
-    if definitions[index].kind.once && definitions[index].uses > 0 {
+    if definitions[index].kind.is_single_use && definitions[index].uses > 0 {
         let message = format!("{element} {} is already in use, and must not run twice", quote_value(name));
-        reader.found.problem(attribute_offset(node, "ref"), message);
+        reader.diagnostics.problem(attribute_offset(node, "ref"), message);
         return None;
     }
     Some(index)
@@ -184,7 +188,9 @@ fn add(reader: &mut RmReader, node: Xml, definition: usize, ancestors: &[usize])
     let own = format!("{}:{}", written.element, written.name);
     let name = needs.map_or_else(|| own.clone(), |parent| format!("{}/{own}", rm.resources[parent].name));
     if rm.resources[needs.unwrap_or(rm.resources.len())..].iter().any(|other| other.name == name) {
-        reader.found.problem(start(node), format!("{} already appears under this parent", quote_value(&own)));
+        reader
+            .diagnostics
+            .problem(start(node), format!("{} already appears under this parent", quote_value(&own)));
         return None;
     }
     let replaced: Vec<_> = ops.iter().map(|op| op.operation).collect();
@@ -233,8 +239,8 @@ fn subtree(reader: &mut RmReader, node: Xml, is_root: bool) -> Option<Subtree> {
     for a in
         node.attributes().filter(|a| a.name().starts_with("__") && !POSITION_ATTRIBUTES.contains(&a.name()))
     {
-        let hint = reader.near(a.name(), POSITION_ATTRIBUTES.iter().copied());
-        reader.found.warn(
+        let hint = reader.warning_hint(a.name(), POSITION_ATTRIBUTES.iter().copied());
+        reader.diagnostics.warn(
             a.range().start,
             format!("{} has no effect: unknown attribute{hint}", quote_value(a.name())),
         );

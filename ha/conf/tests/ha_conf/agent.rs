@@ -139,8 +139,8 @@ proptest! {
 #[test]
 fn output_sanitizing_is_idempotent() {
     for text in ["web, st \u{1}", "\u{1b}[31m red \u{1b}[0m", "\n a\n\n b \n", "\u{202e} x"] {
-        let once = plinth_ha_conf::fence_agent::plain(text);
-        assert_eq!(plinth_ha_conf::fence_agent::plain(&once), once, "{text:?}");
+        let once = plinth_ha_conf::fence_agent::sanitize(text);
+        assert_eq!(plinth_ha_conf::fence_agent::sanitize(&once), once, "{text:?}");
     }
-    assert_eq!(plinth_ha_conf::fence_agent::plain("web, st \u{1}"), "web, st");
+    assert_eq!(plinth_ha_conf::fence_agent::sanitize("web, st \u{1}"), "web, st");
 }

@@ -130,7 +130,8 @@ fn edits_handle_unusual_layouts() {
 
 #[test]
 fn edit_errors_match_ccs_tool() {
-    let message = |result: Result<String, EditError>| result.unwrap_err().said("/etc/cluster/cluster.conf");
+    let message =
+        |result: Result<String, EditError>| result.unwrap_err().message("/etc/cluster/cluster.conf");
     let file = "/etc/cluster/cluster.conf";
     let unknown = NewNode { fence: Some(("nope".into(), Parameters::new())), ..node("new", 9) };
     assert_eq!(

@@ -31,7 +31,7 @@ fn four_node_config_with_quorum_disk_parses() {
 
     let ids: Vec<_> = conf.nodes.iter().map(|n| (n.id.0, n.votes, n.methods.len())).collect();
     assert_eq!(ids, [(1, 1, 2), (2, 1, 1), (3, 1, 1), (4, 1, 0)]);
-    let web1 = conf.node_named("web1-storage").unwrap();
+    let web1 = conf.node_by_name("web1-storage").unwrap();
     assert_eq!(web1.id, NodeId(1));
     let sockets = &web1.methods[1];
     let socket = |port, action| MethodDevice {

@@ -7,7 +7,7 @@ use ha_conf::fence_agent::FenceAgentMetadata;
 use ha_conf::{AgentProbe, Diagnostic, FenceDaemon, ParsedConf, Timers, check_agents, read, unknown_agents};
 
 /// Builds a complete file with two nodes and the extra XML in `inside`.
-fn pair(inside: &str) -> String {
+fn two_node_config(inside: &str) -> String {
     let node = |id: u32| {
         format!(
             "<clusternode name=\"web{id}\" nodeid=\"{id}\" votes=\"1\"><fence><method name=\"1\"><device name=\"apc\" port=\"{id}\"/>\
@@ -81,12 +81,12 @@ fn pcs_redundant_ring_config_is_accepted() {
 fn repeated_sections_are_merged() {
     let inside = "<totem token=\"45000\"/><totem consensus=\"4800\"/>\n<fence_daemon post_fail_delay=\"0\" post_join_delay=\"3\"/> \
                   <fence_daemon clean_start=\"1\"/>\n<cman port=\"6809\"/><cman two_node=\"1\" expected_votes=\"1\"/>";
-    let conf = accepted(&pair(inside)).conf;
+    let conf = accepted(&two_node_config(inside)).conf;
     let daemon = FenceDaemon { post_join_delay: 3, clean_start: true, ..FenceDaemon::default() };
     assert_eq!(conf.fence_daemon, daemon);
     assert_eq!(conf.timers, Timers { token: Some(45_000), consensus: Some(4800), ..Timers::default() });
     assert_eq!((conf.cman.port, conf.cman.two_node), (Some(6809), true));
-    let twice = read(&pair("<totem token=\"45000\"/>\n<totem token=\"5000\"/>")).unwrap_err();
+    let twice = read(&two_node_config("<totem token=\"45000\"/>\n<totem token=\"5000\"/>")).unwrap_err();
     assert_eq!(formatted(&twice), ["4: duplicate attribute token: another totem element already sets it"]);
 }
 
@@ -96,17 +96,17 @@ fn ignored_sections_accept_any_content() {
 <dlm plock_ownership="1" plock_rate_limit="0" new_setting="1"><lockspace name="x"><master name="web1"/></lockspace></dlm>
 <gfs_controld plock_rate_limit="0" enable_plock="1"/><group groupd_compat="0"/><clvmd interface="cman"/>
 <fence_xvmd multicast_interface="eth0" family="ipv4"/><uidgid uid="0" gid="0"/>"#;
-    let reading = accepted(&pair(inside));
+    let reading = accepted(&two_node_config(inside));
     assert_eq!(reading.notes.len(), 7, "{:?}", formatted(&reading.notes));
     assert_eq!(formatted(&reading.notes)[0], "3: logging has no effect: the node daemon has a single log");
-    let misspelled = read(&pair("<totem tokn=\"5000\"/>")).unwrap_err();
+    let misspelled = read(&two_node_config("<totem tokn=\"5000\"/>")).unwrap_err();
     assert_eq!(formatted(&misspelled), ["3: totem has no attribute \"tokn\"; did you mean token?"]);
 }
 
 /// The quorum disk configuration from Red Hat's guides, and qdiskd's defaults for the remaining settings.
 #[test]
 fn red_hat_quorum_disk_config_is_accepted() {
-    let reading = accepted(&pair(
+    let reading = accepted(&two_node_config(
         "<cman expected_votes=\"3\" quorum_dev_poll=\"21000\"/><totem token=\"21000\"/>\n\
          <quorumd device=\"\" interval=\"1\" label=\"myQDisk\" min_score=\"1\" master_wins=\"1\" tko=\"10\" votes=\"1\">\n\
          <heuristic program=\"ping -c1 -w1 192.168.2.1\" score=\"1\"/></quorumd>",
@@ -121,7 +121,7 @@ fn red_hat_quorum_disk_config_is_accepted() {
         "{notes}"
     );
 
-    let reading = accepted(&pair(
+    let reading = accepted(&two_node_config(
         "<cman expected_votes=\"2\"/><quorumd label=\"q\" min_score=\"1\" tko=\"9\" master_wait=\"2\"/>",
     ));
     let disk = reading.conf.quorumd.as_ref().unwrap();
@@ -138,12 +138,13 @@ fn red_hat_quorum_disk_config_is_accepted() {
 
 #[test]
 fn devices_that_never_fence_produce_warnings() {
-    let warnings = |from: &str, to: &str| formatted(&accepted(&pair("").replace(from, to)).warnings);
+    let warnings =
+        |from: &str, to: &str| formatted(&accepted(&two_node_config("").replace(from, to)).warnings);
     assert_eq!(warnings("", ""), [""; 0]);
     let manual = "4: no device fences web1, web2: if such a node fails, the cluster waits until an operator confirms with fence_ack_manual \
              that it is off";
     assert_eq!(warnings("fence_apc", "fence_manual"), [manual]);
-    let empty = pair("")
+    let empty = two_node_config("")
         .replace("<device name=\"apc\" port=\"1\"/>", "")
         .replace("<device name=\"apc\" port=\"2\"/>", "");
     let never = "4: a method without a device can never fence";
@@ -178,7 +179,7 @@ fn devices_that_never_fence_produce_warnings() {
         let expected = reason.map(|reason| format!("4: this device can never fence: {reason}"));
         assert_eq!(diagnostics.first(), expected.as_ref(), "{to}");
     }
-    let lun = pair("").replace("fence_apc", "/sbin/fence_scsi");
+    let lun = two_node_config("").replace("fence_apc", "/sbin/fence_scsi");
     assert!(
         formatted(&accepted(&lun).warnings)[0].contains("web1 is fenced by fence_scsi, but has no <unfence>")
     );
@@ -199,13 +200,14 @@ fn devices_that_never_fence_produce_warnings() {
             "4: {name} is fenced by {agent}, but has no <unfence> entry for that device: once the node is fenced, it stays cut off"
         )
     };
-    let port = pair("").replace("fence_apc", "fence_ifmib");
+    let port = two_node_config("").replace("fence_apc", "fence_ifmib");
     assert_eq!(formatted(&accepted(&port).warnings), ["web1", "web2"].map(|name| stays(name, "fence_ifmib")));
     // For other agents, the metadata shows whether they need unfencing.
     let unfence_warnings = |actions: &str| {
         let text = format!("<resource-agent name=\"x\"><actions>{actions}</actions></resource-agent>");
-        let diagnostics =
-            check_agents(&pair(""), |_| AgentProbe::Told(FenceAgentMetadata::parse(&text).unwrap()));
+        let diagnostics = check_agents(&two_node_config(""), |_| {
+            AgentProbe::Metadata(FenceAgentMetadata::parse(&text).unwrap())
+        });
         formatted(&diagnostics).into_iter().filter(|line| line.contains("unfence")).collect::<Vec<_>>()
     };
     let (off, on, reboot) = ("<action name=\"off\"/>", "<action name=\"on\"/>", "<action name=\"reboot\"/>");
@@ -215,8 +217,8 @@ fn devices_that_never_fence_produce_warnings() {
     );
     assert_eq!(unfence_warnings(&format!("{off}{on}{reboot}")), [""; 0]);
     assert_eq!(unfence_warnings(off), [""; 0], "fence_kdump");
-    let with_unfence =
-        pair("").replace("</fence>", "</fence><unfence><device name=\"apc\" action=\"on\"/></unfence>");
+    let with_unfence = two_node_config("")
+        .replace("</fence>", "</fence><unfence><device name=\"apc\" action=\"on\"/></unfence>");
     assert_eq!(formatted(&accepted(&with_unfence.replace("fence_apc", "fence_ifmib")).warnings), [""; 0]);
     let reboot = formatted(&accepted(&lun.replace("login=", "action=\"reboot\" login=")).warnings);
     assert!(
@@ -238,10 +240,10 @@ const ILO: &str = r#"<?xml version="1.0" ?>
 
 #[test]
 fn parameters_are_checked_against_agent_metadata() {
-    let text = pair("")
+    let text = two_node_config("")
         .replace("ipaddr=\"apc\" login=", "ssl-secure=\"1\" hostname=\"ilo2\" timeout=\"90\" verbos=")
         .replace(" port=\"2\"", "");
-    let diagnostics = check_agents(&text, |_| AgentProbe::Told(FenceAgentMetadata::parse(ILO).unwrap()));
+    let diagnostics = check_agents(&text, |_| AgentProbe::Metadata(FenceAgentMetadata::parse(ILO).unwrap()));
     assert_eq!(
         formatted(&diagnostics),
         [
@@ -253,14 +255,15 @@ fn parameters_are_checked_against_agent_metadata() {
             "5: fence_apc has no parameter \"passwd\"",
         ]
     );
-    assert_eq!(check_agents(&text, |_| AgentProbe::Silent), []);
+    assert_eq!(check_agents(&text, |_| AgentProbe::NoMetadata), []);
     let diagnostics = check_agents(&text, |parameters| {
         AgentProbe::Missing(format!("{} is not installed", parameters["agent"]))
     });
     assert_eq!(formatted(&diagnostics), ["5: this device can never fence: fence_apc is not installed"]);
-    let storage = pair("").replace("fence_apc", "fence_plinth").replace("ipaddr=", "host=");
+    let storage = two_node_config("").replace("fence_apc", "fence_plinth").replace("ipaddr=", "host=");
     let diagnostics = check_agents(&storage, |p| {
-        FenceAgentMetadata::built_in_metadata(&p["agent"]).map_or(AgentProbe::Silent, AgentProbe::Told)
+        FenceAgentMetadata::built_in_metadata(&p["agent"])
+            .map_or(AgentProbe::NoMetadata, AgentProbe::Metadata)
     });
     assert!(
         formatted(&diagnostics).contains(&"4: fence_plinth requires ipaddr for web1".to_owned()),
@@ -270,13 +273,13 @@ fn parameters_are_checked_against_agent_metadata() {
 
 #[test]
 fn agent_of_unknown_kind_is_noted_until_its_kind_is_declared() {
-    let notes = |text: &str| unknown_agents(text, |_| AgentProbe::Silent);
-    let text = pair("");
+    let notes = |text: &str| unknown_agents(text, |_| AgentProbe::NoMetadata);
+    let text = two_node_config("");
     let [note] = &notes(&text)[..] else { panic!("expected one note for the device") };
     assert!(note.line == 5 && note.message.contains("action=\"reboot\""), "{note}");
     for (actions, expected) in [("", 1), ("<action name='off'/>", 0), ("<action name='reboot'/>", 0)] {
         let xml = format!("<resource-agent name='fence_apc'><actions>{actions}</actions></resource-agent>");
-        let probe = AgentProbe::Told(FenceAgentMetadata::parse(&xml).unwrap());
+        let probe = AgentProbe::Metadata(FenceAgentMetadata::parse(&xml).unwrap());
         assert_eq!(unknown_agents(&text, |_| probe.clone()).len(), expected, "{actions}");
     }
     for (old, new) in [

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::NodeId;
 use plinth_ha_conf::qdisk::{
     BlockError, ElectionMessage, Header, LABEL_BYTES_MAX, Layout, NodeMask, SlotLiveness, SlotState,
-    StatusBlock, beat,
+    StatusBlock, slot_liveness,
 };
 use proptest::prelude::*;
 
@@ -77,7 +77,7 @@ fn blocks_written_by_qdiskd_decode() {
         sector: Some(512),
     };
     assert_eq!(header, expected);
-    assert!(header.fits(layout()) && !header.fits(Layout::new(4096).unwrap()));
+    assert!(header.matches_layout(layout()) && !header.matches_layout(Layout::new(4096).unwrap()));
     assert_eq!(StatusBlock::decode(NodeId(3), &block(SLOT)), Ok(golden()));
     assert_eq!(StatusBlock::decode(NodeId(2), &block(SLOT)), Err(BlockError::OtherNode(NodeId(3))));
 }
@@ -112,23 +112,23 @@ fn torn_slot_is_rejected() {
     assert_eq!(StatusBlock::decode(NodeId(3), &[0; 512]), Err(BlockError::Blank));
     assert_eq!(StatusBlock::decode(NodeId(3), &old[..31]), Err(BlockError::Short));
     assert_eq!(StatusBlock::decode(NodeId(3), &old[..111]), Err(BlockError::Data));
-    assert_eq!(StatusBlock::decode(NodeId(3), &block(HEADER)), Err(BlockError::Foreign));
-    assert_eq!(Header::decode(&old), Err(BlockError::Foreign));
+    assert_eq!(StatusBlock::decode(NodeId(3), &block(HEADER)), Err(BlockError::UnexpectedContent));
+    assert_eq!(Header::decode(&old), Err(BlockError::UnexpectedContent));
 }
 
 #[test]
 fn only_new_writes_count_as_heartbeat() {
     let status = |incarnation, writes, written_s| StatusBlock { incarnation, writes, written_s, ..golden() };
     let before = status(1, 10, 1000);
-    let beats = |now: StatusBlock| beat(Some(&before), &Ok(now));
+    let beats = |now: StatusBlock| slot_liveness(Some(&before), &Ok(now));
     assert_eq!(beats(status(1, 11, 1000)), SlotLiveness::Alive);
     assert_eq!(beats(status(1, 11, 500)), SlotLiveness::Alive, "the clock was set back");
-    assert_eq!(beats(status(1, 10, 1000)), SlotLiveness::Silent);
-    assert_eq!(beats(status(1, 9, 2000)), SlotLiveness::Silent, "an old slot reappeared");
+    assert_eq!(beats(status(1, 10, 1000)), SlotLiveness::NoHeartbeat);
+    assert_eq!(beats(status(1, 9, 2000)), SlotLiveness::NoHeartbeat, "an old slot reappeared");
     assert_eq!(beats(status(2, 11, 2000)), SlotLiveness::New);
     assert_eq!(
         beats(status(0, 11, 1000)),
-        SlotLiveness::Silent,
+        SlotLiveness::NoHeartbeat,
         "the slot of an earlier incarnation reappeared"
     );
     assert_eq!(
@@ -136,13 +136,16 @@ fn only_new_writes_count_as_heartbeat() {
         SlotLiveness::New,
         "a node that lost its state restarts its counters"
     );
-    assert_eq!(beats(StatusBlock { updated_by: NodeId(1), ..status(1, 11, 1000) }), SlotLiveness::Silent);
-    assert_eq!(beat(None, &Ok(status(1, 11, 1000))), SlotLiveness::New);
-    assert_eq!(beat(Some(&before), &Err(BlockError::Data)), SlotLiveness::Silent);
+    assert_eq!(
+        beats(StatusBlock { updated_by: NodeId(1), ..status(1, 11, 1000) }),
+        SlotLiveness::NoHeartbeat
+    );
+    assert_eq!(slot_liveness(None, &Ok(status(1, 11, 1000))), SlotLiveness::New);
+    assert_eq!(slot_liveness(Some(&before), &Err(BlockError::Data)), SlotLiveness::NoHeartbeat);
     // qdiskd has no write counter, so its timestamp is used.
     let from_qdiskd = status(1, 0, 1000);
-    assert_eq!(beat(Some(&from_qdiskd), &Ok(status(1, 0, 1001))), SlotLiveness::Alive);
-    assert_eq!(beat(Some(&from_qdiskd), &Ok(status(1, 0, 1000))), SlotLiveness::Silent);
+    assert_eq!(slot_liveness(Some(&from_qdiskd), &Ok(status(1, 0, 1001))), SlotLiveness::Alive);
+    assert_eq!(slot_liveness(Some(&from_qdiskd), &Ok(status(1, 0, 1000))), SlotLiveness::NoHeartbeat);
 }
 
 #[test]

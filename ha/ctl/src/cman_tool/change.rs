@@ -85,8 +85,8 @@ fn poll_until_done(
     let begin = Instant::now();
     while !done(t)? {
         if limit.is_some_and(|limit| begin.elapsed() >= limit) {
-            t.complain("Timed-out waiting for cluster\n");
-            return Err(ExitError::said(EXIT_TIMED_OUT));
+            t.print_stderr("Timed-out waiting for cluster\n");
+            return Err(ExitError::already_reported(EXIT_TIMED_OUT));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -96,7 +96,7 @@ fn poll_until_done(
 fn wait(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     poll_until_done(line, t, |t| {
         let now = cluster(&t.root).map_err(|e| unreachable(&e))?;
-        Ok(now.way == MembershipState::Member && (now.quorum.quorate || !line.quorate))
+        Ok(now.state == MembershipState::Member && (now.quorum.quorate || !line.quorate))
     })
 }
 
@@ -119,12 +119,12 @@ fn kill(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             Ok(()) => {}
             Err(e) if is_not_in_cluster(&e) => return Err(unreachable(&e)),
             Err(e) => {
-                t.complain(&format!("Can't kill node {node} : {e}\n"));
+                t.print_stderr(&format!("Can't kill node {node} : {e}\n"));
                 code = 1;
             }
         }
     }
-    if code == 0 { Ok(()) } else { Err(ExitError::said(code)) }
+    if code == 0 { Ok(()) } else { Err(ExitError::already_reported(code)) }
 }
 
 /// Runs `version -r`, which distributes this node's cluster.conf to all members.

@@ -88,7 +88,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some(operation) => change::run(operation, &line, t),
         None => Err("no operation specified".into()),
     });
-    t.end("cman_tool", result.map(|()| 0))
+    t.finish("cman_tool", result.map(|()| 0))
 }
 
 fn number(letter: char, text: &str) -> Result<u32, ExitError> {
@@ -113,8 +113,8 @@ fn usage(operation: Option<CmanOperation>) -> String {
 fn read(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, ExitError> {
     let short = |argument: &String| if argument == "--help" { "-h".to_owned() } else { argument.clone() };
     let Some(given) = ParsedArgs::read(&args.iter().map(short).collect::<Vec<_>>(), &GRAMMAR, t) else {
-        t.complain("Please use '-h' for usage.\n");
-        return Err(ExitError::said(1));
+        t.print_stderr("Please use '-h' for usage.\n");
+        return Err(ExitError::already_reported(1));
     };
     let (mut line, mut help) = (CmanToolArgs::default(), false);
     for (letter, value) in given.options {
@@ -135,7 +135,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, ExitError
             'h' | '?' => help = true,
             'V' => {
                 t.print(&format!("cman_tool (plinth {})\n", env!("CARGO_PKG_VERSION")));
-                return Err(ExitError::said(0));
+                return Err(ExitError::already_reported(0));
             }
             // These options need no action: cluster.conf is always validated, and there are no openais services.
             'A' | 'P' | 'D' | 'S' | 'd' => {}
@@ -160,7 +160,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<CmanToolArgs, ExitError
     }
     if help {
         t.print(&usage(line.operation));
-        return Err(ExitError::said(0));
+        return Err(ExitError::already_reported(0));
     }
     Ok(line)
 }

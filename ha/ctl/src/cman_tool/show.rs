@@ -19,7 +19,7 @@ pub fn status(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError
 }
 
 fn status_text(c: &ClusterStatus) -> String {
-    let state = match c.way {
+    let state = match c.state {
         MembershipState::Joining => "Joining",
         MembershipState::Member => "Cluster-Member",
         MembershipState::Leaving => "Leaving",
@@ -30,7 +30,7 @@ fn status_text(c: &ClusterStatus) -> String {
     let stale: Vec<&NodeStatus> = c.nodes.iter().filter(|n| n.standing == NodeStanding::Stale).collect();
     let flags = [
         (c.two_node, " 2node"),
-        (c.way == MembershipState::Leaving, " Shutdown"),
+        (c.state == MembershipState::Leaving, " Shutdown"),
         (!stale.is_empty(), " DisallowedNodes"),
         (c.has_state, " HaveState"),
     ];
@@ -86,14 +86,15 @@ pub fn nodes(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError>
     let fencing =
         line.fencing.then(|| daemon_client::fencing(&t.root)).transpose().map_err(|e| unreachable(&e))?;
     if line.json {
-        let wanted: Vec<&NodeStatus> = cluster.nodes.iter().filter(|n| is_wanted(line, &n.name)).collect();
+        let wanted: Vec<&NodeStatus> =
+            cluster.nodes.iter().filter(|n| is_node_selected(line, &n.name)).collect();
         return Ok(t.json(&wanted)?);
     }
     t.print(&nodes_text(line, &cluster, fencing.as_ref()));
     Ok(())
 }
 
-fn is_wanted(line: &CmanToolArgs, name: &str) -> bool {
+fn is_node_selected(line: &CmanToolArgs, name: &str) -> bool {
     line.nodes.is_empty() || line.nodes.iter().any(|n| n == name)
 }
 
@@ -111,15 +112,15 @@ fn nodes_text(line: &CmanToolArgs, c: &ClusterStatus, fencing: Option<&FenceDoma
         text.push_str("Node  Sts   Inc   Joined               Name\n");
     }
     // cman shows the quorum disk as node 0.
-    if let Some(disk) = c.disk.as_ref().filter(|d| plain && is_wanted(line, &d.device)) {
+    if let Some(disk) = c.disk.as_ref().filter(|d| plain && is_node_selected(line, &d.device)) {
         text.push_str(&row(0, if disk.online { 'M' } else { 'X' }, 0, None, &disk.device));
     }
-    for node in c.nodes.iter().filter(|n| is_wanted(line, &n.name)) {
+    for node in c.nodes.iter().filter(|n| is_node_selected(line, &n.name)) {
         if let Some(format) = &line.format {
             text.push_str(&formatted(c, node, format));
             continue;
         }
-        text.push_str(&row(node.id.0, letter(node), node.joined_at, node.joined_unix, &node.name));
+        text.push_str(&row(node.id.0, status_letter(node), node.joined_at, node.joined_unix, &node.name));
         text.push_str(&fencing.map(|f| last_fenced(f, node)).unwrap_or_default());
         if line.addresses && !node.paths.is_empty() {
             let _ = writeln!(text, "       Addresses: {}", addresses(node, " "));
@@ -128,11 +129,11 @@ fn nodes_text(line: &CmanToolArgs, c: &ClusterStatus, fencing: Option<&FenceDoma
     text
 }
 
-fn letter(node: &NodeStatus) -> char {
+fn status_letter(node: &NodeStatus) -> char {
     match node.standing {
         NodeStanding::Member => 'M',
         NodeStanding::Stale => 'd',
-        NodeStanding::Away => 'X',
+        NodeStanding::Absent => 'X',
     }
 }
 
@@ -168,14 +169,14 @@ fn formatted(c: &ClusterStatus, node: &NodeStatus, format: &str) -> String {
         let field = match word {
             "id" => node.id.to_string(),
             "name" => node.name.clone(),
-            "type" => letter(node).to_string(),
+            "type" => status_letter(node).to_string(),
             "addr" => addresses(node, ",").trim_end_matches(',').to_owned(),
             "votes" => node.votes.to_string(),
             "exp" => c.quorum.expected.to_string(),
             "state" => match node.standing {
                 NodeStanding::Member => "Member".into(),
                 NodeStanding::Stale => "Disallowed".into(),
-                NodeStanding::Away => "Dead".into(),
+                NodeStanding::Absent => "Dead".into(),
             },
             _ => continue,
         };

@@ -118,7 +118,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(code) => return code,
     };
     let done = locked(&arguments, t);
-    t.end("plinth lock", done)
+    t.finish("plinth lock", done)
 }
 
 impl LockArgs {
@@ -155,7 +155,7 @@ impl LockArgs {
         let query = LockQuery { lockspace: self.lockspace.clone(), name: self.name.clone() };
         let contention =
             tool::request::<api::ExplainContention>(&t.root, &query, SHORT_REQUEST_TIMEOUT).ok()?;
-        Some(format!("lock {} is blocked pending {}", self.name, contention.waits_for.first()?))
+        Some(format!("lock {} is blocked pending {}", self.name, contention.blockers.first()?))
     }
 
     fn refused(&self, e: &CallError, t: &Terminal<'_>) -> ExitError {
@@ -175,7 +175,7 @@ impl LockArgs {
     }
 
     /// Waits for the lock and acquires it.
-    fn take(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<GrantedLock, ExitError> {
+    fn acquire(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<GrantedLock, ExitError> {
         let (started, mut waiter, mut is_reported) = (Instant::now(), Waiter::default(), false);
         let mut next_check = DELAY_REPORT_AFTER;
         let within = t.variable(ENV_LOCK_PID).and_then(|pid| pid.parse().ok());
@@ -183,24 +183,29 @@ impl LockArgs {
             let (lockspace, name) = (self.lockspace.clone(), self.name.clone());
             let (mode, timeout_ms, pid) = (self.mode(), self.remaining_wait_ms(started), std::process::id());
             let wanted = TakeLockRequest { lockspace, name, mode, timeout_ms, pid };
-            let request = PolledLockRequest { wanted, pipes, within, writes: self.set_value.is_some() };
-            let (reason, limit) = match waiter.ask(&t.root, &request).map_err(|e| self.refused(&e, t))? {
-                PollResult::Held(held) => return Ok(held),
-                PollResult::Waits if is_reported || started.elapsed() < next_check => continue,
-                PollResult::Waits => {
+            let request = PolledLockRequest {
+                request: wanted,
+                pipes,
+                enclosing_pid: within,
+                writes: self.set_value.is_some(),
+            };
+            let (reason, limit) = match waiter.poll(&t.root, &request).map_err(|e| self.refused(&e, t))? {
+                PollResult::Granted(held) => return Ok(held),
+                PollResult::Pending if is_reported || started.elapsed() < next_check => continue,
+                PollResult::Pending => {
                     next_check = started.elapsed() + DELAY_POLL_INTERVAL;
                     let Some(reason) = self.describe_blocker(t) else { continue };
                     // In this case, the daemon enforces the timeout.
                     (reason, Duration::MAX)
                 }
-                PollResult::Joins(reason) => (reason, JOIN_TIMEOUT),
+                PollResult::Joining(reason) => (reason, JOIN_TIMEOUT),
                 PollResult::Suspended(reason) => (reason, MEMBERSHIP_CHANGE_GRACE),
             };
             if self.remaining_wait_ms(started) == 0 && started.elapsed() >= limit {
                 return Err(ExitError::new(EXIT_BUSY, reason));
             }
             if !is_reported && started.elapsed() >= DELAY_REPORT_AFTER {
-                t.complain(&format!("plinth lock: {reason}; still waiting\n"));
+                t.print_stderr(&format!("plinth lock: {reason}; still waiting\n"));
                 is_reported = true;
             }
         }
@@ -208,7 +213,7 @@ impl LockArgs {
 }
 
 /// Returns the command's arguments as originally given, because they may not be UTF-8.
-fn words(command: &[String]) -> Vec<OsString> {
+fn original_args(command: &[String]) -> Vec<OsString> {
     let all: Vec<OsString> = std::env::args_os().collect();
     let given = all.split_at(all.len().saturating_sub(command.len())).1;
     let is_same = given.iter().map(|word| word.to_string_lossy()).eq(command.iter().map(String::as_str));
@@ -220,9 +225,9 @@ fn export_value_block(name: &str, held: &GrantedLock, command: &mut Command, t: 
     let text =
         held.value.as_ref().map(|value| String::from_utf8_lossy(value).trim_end_matches('\0').to_owned());
     match text {
-        Some(text) if !(held.is_value_lost && text.is_empty()) => {
-            if held.is_value_lost {
-                t.complain(&format!("plinth lock: {name}: {ENV_LOCK_VALUE} may be stale: a holder that could write it did not exit cleanly\n"));
+        Some(text) if !(held.is_value_invalid && text.is_empty()) => {
+            if held.is_value_invalid {
+                t.print_stderr(&format!("plinth lock: {name}: {ENV_LOCK_VALUE} may be stale: a holder that could write it did not exit cleanly\n"));
             }
             command.env(ENV_LOCK_VALUE, text);
         }
@@ -236,8 +241,8 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     // pipe.
     let (own_pipe, inherited) =
         (std::io::pipe().map_err(|e| unavailable(&e))?, InheritedPipe::new().map_err(|e| unavailable(&e))?);
-    let held = a.take([own_pipe.0.as_raw_fd(), inherited.reads.as_raw_fd()], t)?;
-    let argv = words(&a.command);
+    let held = a.acquire([own_pipe.0.as_raw_fd(), inherited.reads.as_raw_fd()], t)?;
+    let argv = original_args(&a.command);
     let mut command = Command::new(&argv[0]);
     command.args(&argv[1..]).env(ENV_LOCK_PID, std::process::id().to_string());
     export_value_block(&a.name, &held, &mut command, t);
@@ -261,7 +266,7 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if has_descendants {
         // Descendants of the command still hold the pipe, and therefore the lock.
         if a.set_value.is_some() {
-            t.complain(
+            t.print_stderr(
                 "plinth lock: the value was not stored: processes that the command started are still running and hold the lock\n",
             );
         }

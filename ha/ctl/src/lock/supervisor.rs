@@ -44,7 +44,7 @@ pub(super) struct SupervisedCommand {
     child: Child,
     inherited_pipe: PipeReader,
     is_lost: Arc<AtomicBool>,
-    watch: Task,
+    watcher: Task,
 }
 
 /// Catches the signals that would terminate this process but are meant for the command. Ignored signals stay ignored in both, as
@@ -89,9 +89,9 @@ impl SupervisedCommand {
             let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
             task::detach("lock-signals", move || forward_signals(signals, &process))?;
             task::spawn("lock-watch", move || {
-                watch(&root, &lock_ref);
+                wait_for_lock_loss(&root, &lock_ref);
                 lost_flag.store(true, Ordering::Release);
-                let survivors = tree.end();
+                let survivors = tree.terminate();
                 if !survivors.is_empty() {
                     eprintln!(
                         "plinth lock: cannot terminate some of the processes that the command started: {survivors:?}"
@@ -100,7 +100,7 @@ impl SupervisedCommand {
             })
         };
         match start_watchers() {
-            Ok(watch) => Ok(SupervisedCommand { child, inherited_pipe, is_lost, watch }),
+            Ok(watch) => Ok(SupervisedCommand { child, inherited_pipe, is_lost, watcher: watch }),
             Err(e) => {
                 // Without the watcher thread, nothing would terminate the command if the lock were lost.
                 child.kill()?;
@@ -114,7 +114,7 @@ impl SupervisedCommand {
     pub fn wait(mut self) -> io::Result<Option<CommandExit>> {
         let status = self.child.wait()?;
         if self.is_lost.load(Ordering::Acquire) {
-            self.watch
+            self.watcher
                 .join()
                 .ok_or_else(|| io::Error::other("processes that the command started may still be running"))?;
             return Ok(None);
@@ -128,7 +128,7 @@ impl SupervisedCommand {
 }
 
 /// Blocks until the lock is lost or its state can no longer be confirmed.
-fn watch(root: &base::Root, lock_ref: &HeldLockRef) {
+fn wait_for_lock_loss(root: &base::Root, lock_ref: &HeldLockRef) {
     let limit = Duration::from_millis(api::LONG_POLL_MS) + SHORT_REQUEST_TIMEOUT;
     loop {
         let requested_at = std::time::Instant::now();

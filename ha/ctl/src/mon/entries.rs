@@ -106,7 +106,7 @@ pub fn entries(snapshot: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
             id: name.into(),
             agent: "unknown".into(),
             orphan,
-            ..line(snapshot, &instances, false)
+            ..build_resource_line(snapshot, &instances, false)
         };
         let units = vec![PrimitiveOrGroup { group: None, lines: vec![line], disabled: false }];
         all.push(ServiceListing { service: None, set: None, units, disabled: false, unmanaged: false });
@@ -115,9 +115,13 @@ pub fn entries(snapshot: &ServiceSnapshot) -> Vec<ServiceListing<'_>> {
 }
 
 /// Builds the parts of a line that depend only on the instances' status.
-fn line(snapshot: &ServiceSnapshot, instances: &[&InstanceStatus], promotable: bool) -> ResourceLine {
+fn build_resource_line(
+    snapshot: &ServiceSnapshot,
+    instances: &[&InstanceStatus],
+    promotable: bool,
+) -> ResourceLine {
     let highest_role = instances.iter().max_by_key(|one| one.role);
-    let role = highest_role.map_or("Stopped", |one| match (one.under_way, one.role) {
+    let role = highest_role.map_or("Stopped", |one| match (one.in_flight, one.role) {
         (Some(Operation::Stop), _) => "Stopping",
         (Some(Operation::Start), _) => "Starting",
         (Some(Operation::Promote), _) => "Promoting",
@@ -162,17 +166,18 @@ impl<'a> ListingBuilder<'a> {
             // The root resource represents the group itself.
             self.members.remove(0);
         }
-        let disabled = self.is_off(&self.service.name);
+        let disabled = self.is_resource_disabled(&self.service.name);
         let unmanaged = self.members.iter().all(|(resource, _)| self.is_unmanaged(resource));
         let (set, units) = match self.service.clone {
-            None => (None, vec![self.unit(group.map(str::to_owned), None, |_| true)]),
+            None => (None, vec![self.build_unit(group.map(str::to_owned), None, |_| true)]),
             Some(instances) => {
                 let (units, stopped) = self.instances(instances, group);
                 let of = group.unwrap_or(&self.members[0].0.name);
-                let target_role = match (self.is_off(of) || disabled, self.members[0].0.meta.unpromoted) {
-                    (true, _) => Some("Stopped"),
-                    (false, unpromoted) => unpromoted.then_some("Unpromoted"),
-                };
+                let target_role =
+                    match (self.is_resource_disabled(of) || disabled, self.members[0].0.meta.unpromoted) {
+                        (true, _) => Some("Stopped"),
+                        (false, unpromoted) => unpromoted.then_some("Unpromoted"),
+                    };
                 (Some(CloneSet { id: &self.service.name, of, instances, target_role, stopped }), units)
             }
         };
@@ -184,20 +189,20 @@ impl<'a> ListingBuilder<'a> {
         let all = || self.members.iter().flat_map(|(_, instances)| instances);
         if clone.unique {
             let count = all().map(|one| one.number.saturating_add(1)).fold(clone.max, usize::max);
-            let unit = |n| self.unit(numbered(n), Some(n), |one| one.number == n);
+            let unit = |n| self.build_unit(numbered(n), Some(n), |one| one.number == n);
             return ((0..count.min(ha_conf::rm::INSTANCES_MAX)).map(unit).collect(), Vec::new());
         }
         let mut nodes: Vec<&str> = all().map(|one| one.node.as_str()).collect();
         nodes.sort_by_key(|name| (self.snapshot.node(name).map(|node| node.id), *name));
         nodes.dedup();
-        let unit = |n| self.unit(numbered(n), None, |one| nodes.get(n) == Some(&one.node.as_str()));
+        let unit = |n| self.build_unit(numbered(n), None, |one| nodes.get(n) == Some(&one.node.as_str()));
         let units = (0..clone.max.max(nodes.len())).map(unit).collect();
         let free =
             self.snapshot.rm.hosts.iter().map(|host| host.name.as_str()).filter(|name| !nodes.contains(name));
         (units, free.filter(|_| nodes.len() < clone.max).collect())
     }
 
-    fn unit(
+    fn build_unit(
         &self,
         group: Option<String>,
         number: Option<usize>,
@@ -221,10 +226,11 @@ impl<'a> ListingBuilder<'a> {
                 target_role: self.is_disabled(resource).then_some("Stopped").or(unpromoted),
                 unmanaged: self.is_unmanaged(resource) || own.iter().any(is_in_maintenance),
                 blocked: own.iter().any(is_blocked),
-                ..line(self.snapshot, &own, promotable)
+                ..build_resource_line(self.snapshot, &own, promotable)
             }
         };
-        let disabled = self.is_off(&self.service.name) || self.group.is_some_and(|id| self.is_off(id));
+        let disabled = self.is_resource_disabled(&self.service.name)
+            || self.group.is_some_and(|id| self.is_resource_disabled(id));
         PrimitiveOrGroup { group, lines: self.members.iter().map(member).collect(), disabled }
     }
 
@@ -235,7 +241,7 @@ impl<'a> ListingBuilder<'a> {
             && !self.members[0].0.meta.stopped
     }
 
-    fn is_off(&self, id: &str) -> bool {
+    fn is_resource_disabled(&self, id: &str) -> bool {
         self.is_service_disabled() || self.snapshot.stopped_ids.contains(id)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use base::Root;
-use base::text::shown;
+use base::text::escape_unprintable;
 use control::CallError;
 use ha_conf::rm::{Location, Rm, Role, Score};
 use ha_manager::api::{ManagerStatus, NodeStatus, ServiceState, ServiceStatus};
@@ -36,14 +36,17 @@ pub struct ServiceSnapshot {
 
 impl ServiceSnapshot {
     /// Queries the daemon. Fails with [`EXIT_NOT_CONNECTED`] if no daemon is running services.
-    pub fn ask(root: &Root) -> Result<ServiceSnapshot, ExitError> {
-        ServiceSnapshot::call(root).map_err(|e| {
+    pub fn fetch_for_command(root: &Root) -> Result<ServiceSnapshot, ExitError> {
+        ServiceSnapshot::fetch(root).map_err(|e| {
             let code = if daemon_client::is_not_in_cluster(&e) { EXIT_NOT_CONNECTED } else { 1 };
-            ExitError::new(code, format!("Connection to cluster failed: {}", shown(&e.to_string())))
+            ExitError::new(
+                code,
+                format!("Connection to cluster failed: {}", escape_unprintable(&e.to_string())),
+            )
         })
     }
 
-    pub(crate) fn call(root: &Root) -> Result<ServiceSnapshot, CallError> {
+    pub(crate) fn fetch(root: &Root) -> Result<ServiceSnapshot, CallError> {
         let mut tries = 1;
         loop {
             let status: ManagerStatus = tool::query::<GetStatus>(root)?;
@@ -82,8 +85,17 @@ impl ServiceSnapshot {
         let is_from_move = |(id, location): &(&str, &Location)| {
             location.expires_unix.is_some() || id.starts_with("cli-prefer-") || id.starts_with("cli-ban-")
         };
-        let moves = self.locations().filter(is_from_move).map(|(id, location)| self.left(id, location));
-        self.status.notices.iter().cloned().chain(moves).map(|text| shown(&text).into_owned()).collect()
+        let moves = self
+            .locations()
+            .filter(is_from_move)
+            .map(|(id, location)| self.describe_leftover_constraint(id, location));
+        self.status
+            .notices
+            .iter()
+            .cloned()
+            .chain(moves)
+            .map(|text| escape_unprintable(&text).into_owned())
+            .collect()
     }
 
     /// The location constraints that have not expired, with their IDs.
@@ -99,7 +111,7 @@ impl ServiceSnapshot {
         if service.resources.start == resource { &service.name } else { &self.rm.resources[resource].name }
     }
 
-    fn left(&self, id: &str, location: &Location) -> String {
+    fn describe_leftover_constraint(&self, id: &str, location: &Location) -> String {
         let (name, node) = (self.subject(location.resource), &self.rm.hosts[location.host].name);
         let what = if location.role == Role::Promoted {
             format!("The promoted role of {name}")
@@ -128,13 +140,13 @@ impl ServiceSnapshot {
     pub(crate) fn service(&self, name: &str) -> Option<&ServiceStatus> {
         let find = |name: &str| self.status.services.iter().find(|service| service.name == name);
         let whole = ["", "service:", "vm:"].iter().find_map(|kind| find(&format!("{kind}{name}")));
-        whole.or_else(|| find(&self.rm.service_of(self.rm.named(name)?.start).name))
+        whole.or_else(|| find(&self.rm.service_of(self.rm.resources_by_name(name)?.start).name))
     }
 
     /// Whether a service is started although some of its enabled resources are not running.
     pub(crate) fn is_partial(&self, service: &ServiceStatus) -> bool {
         let runs = |name: &str| self.status.instances.iter().any(|instance| instance.resource == name);
-        let all = self.rm.named(&service.name).map_or(&[][..], |range| &self.rm.resources[range]);
+        let all = self.rm.resources_by_name(&service.name).map_or(&[][..], |range| &self.rm.resources[range]);
         let mut wanted = all.iter().take_while(|resource| !resource.meta.stopped);
         service.state == ServiceState::Started && wanted.any(|resource| !runs(&resource.name))
     }
@@ -149,6 +161,6 @@ fn ids(text: &str) -> Option<(Vec<String>, BTreeSet<String>, bool)> {
     };
     let locations = rm.children().filter(|node| node.has_tag_name("location"));
     let stops_all =
-        rm.attribute("stop-all-resources").and_then(|word| base::switch(word.trim())) == Some(true);
+        rm.attribute("stop-all-resources").and_then(|word| base::parse_bool(word.trim())) == Some(true);
     Some((locations.map(id).collect(), rm.descendants().filter(is_stopped).map(id).collect(), stops_all))
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::ops::Range;
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use ha_conf::rm::Operation;
 use ha_manager::agent::OcfCode;
 use ha_manager::api::{FailureStatus, NodeState, NodeStatus};
@@ -24,7 +24,7 @@ struct BulletList(String);
 impl BulletList {
     /// Appends an item. The tabs between `columns` are the only control characters that reach the output.
     fn columns(&mut self, depth: usize, columns: &[&str]) {
-        let columns: Vec<_> = columns.iter().map(|text| shown(text)).collect();
+        let columns: Vec<_> = columns.iter().map(|text| escape_unprintable(text)).collect();
         let _ = writeln!(self.0, "{:1$}* {2}", "", 2 * depth, columns.join("\t"));
     }
 
@@ -136,7 +136,7 @@ fn header(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     format!("Cluster Summary:\n{}{maintenance}\nNode List:\n", list.0)
 }
 
-fn condition(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus) -> &'static str {
+fn node_state_label(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus) -> &'static str {
     let host = snapshot.rm.host(&node.name).map(|host| &snapshot.rm.hosts[host]);
     let (standby, maintenance) = host.map_or((false, false), |host| (host.standby, host.maintenance));
     match node.state {
@@ -162,7 +162,7 @@ fn by_name(snapshot: &ServiceSnapshot) -> Vec<&NodeStatus> {
 fn nodes(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     let (mut list, mut online, mut offline) = (BulletList::default(), Vec::new(), Vec::new());
     for node in by_name(snapshot) {
-        match condition(snapshot, all, node) {
+        match node_state_label(snapshot, all, node) {
             "online" => online.push(node.name.as_str()),
             "OFFLINE" => offline.push(node.name.as_str()),
             other => list.item(1, &format!("Node {}: {other}", node.name)),
@@ -176,10 +176,10 @@ fn nodes(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
 fn by_node(snapshot: &ServiceSnapshot, all: &[ServiceListing]) -> String {
     let mut list = BulletList::default();
     for node in by_name(snapshot) {
-        list.item(1, &format!("Node {}: {}:", node.name, condition(snapshot, all, node)));
+        list.item(1, &format!("Node {}: {}:", node.name, node_state_label(snapshot, all, node)));
         list.item(2, "Resources:");
         for one in entries::on(all, &node.name) {
-            line(&mut list, 3, &ResourceLine { nodes: Vec::new(), unclean: false, ..one });
+            add_resource_line(&mut list, 3, &ResourceLine { nodes: Vec::new(), unclean: false, ..one });
         }
     }
     list.0
@@ -190,13 +190,13 @@ fn listed<'a>(all: impl Iterator<Item = &'a ServiceListing<'a>>, inactive: bool)
     for entry in all.filter(|entry| inactive || entry.units.iter().any(PrimitiveOrGroup::is_active)) {
         match &entry.set {
             Some(set) => clone(&mut list, entry, set, inactive),
-            None => entry.units.iter().for_each(|one| unit(&mut list, 1, entry, one, inactive)),
+            None => entry.units.iter().for_each(|one| add_unit(&mut list, 1, entry, one, inactive)),
         }
     }
     list
 }
 
-fn line(list: &mut BulletList, depth: usize, line: &ResourceLine) {
+fn add_resource_line(list: &mut BulletList, depth: usize, line: &ResourceLine) {
     let mut state = String::from(if line.orphan { " ORPHANED" } else { "" });
     let _ = match (line.failed, line.role) {
         (true, "Promoted") => write!(state, " FAILED Promoted"),
@@ -219,14 +219,16 @@ fn line(list: &mut BulletList, depth: usize, line: &ResourceLine) {
     list.columns(depth, &[&line.id, &format!("({}):", line.agent), &state]);
 }
 
-fn unit(
+fn add_unit(
     list: &mut BulletList,
     depth: usize,
     entry: &ServiceListing,
     unit: &PrimitiveOrGroup,
     inactive: bool,
 ) {
-    let Some(group) = &unit.group else { return unit.lines.iter().for_each(|one| line(list, depth, one)) };
+    let Some(group) = &unit.group else {
+        return unit.lines.iter().for_each(|one| add_resource_line(list, depth, one));
+    };
     let visible: Vec<&ResourceLine> = unit.lines.iter().filter(|one| inactive || one.is_active()).collect();
     let hidden = unit.lines.len() - visible.len();
     let notes = flags(&[
@@ -235,11 +237,11 @@ fn unit(
         (unit.disabled, "disabled"),
     ]);
     list.item(depth, &format!("Resource Group: {group}{notes}:"));
-    visible.into_iter().for_each(|one| line(list, depth + 1, one));
+    visible.into_iter().for_each(|one| add_resource_line(list, depth + 1, one));
 }
 
 /// The role of an instance that has no special condition, and so can be listed in short form.
-fn plain_role(unit: &PrimitiveOrGroup) -> Option<&'static str> {
+fn short_form_role(unit: &PrimitiveOrGroup) -> Option<&'static str> {
     let role = unit.lines.first()?.role;
     let is_plain = |one: &ResourceLine| one.role == role && !(one.failed || one.unmanaged || one.unclean);
     (matches!(role, "Started" | "Promoted" | "Unpromoted") && unit.lines.iter().all(is_plain)).then_some(role)
@@ -254,9 +256,10 @@ fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive
         (entry.disabled, "disabled"),
     ]);
     list.item(1, &format!("Clone Set: {} [{}]{notes}:", set.id, set.of));
-    for one in entry.units.iter().filter(|one| unique || (one.is_active() && plain_role(one).is_none())) {
+    for one in entry.units.iter().filter(|one| unique || (one.is_active() && short_form_role(one).is_none()))
+    {
         if inactive || one.group.is_none() || one.is_active() {
-            unit(list, 2, entry, one, inactive);
+            add_unit(list, 2, entry, one, inactive);
         }
     }
     if unique {
@@ -264,7 +267,7 @@ fn clone(list: &mut BulletList, entry: &ServiceListing, set: &CloneSet, inactive
     }
     let is_kept_unpromoted = set.target_role == Some("Unpromoted");
     for role in ["Promoted", "Unpromoted", "Started"] {
-        let same_role = entry.units.iter().filter(|one| plain_role(one) == Some(role));
+        let same_role = entry.units.iter().filter(|one| short_form_role(one) == Some(role));
         let nodes = same_role.flat_map(|one| &one.lines[0].nodes).map(String::as_str).collect();
         let note = flags(&[(is_kept_unpromoted && role == "Unpromoted", "target-role")]);
         list.names(2, &format!("{role}{note}"), nodes);
@@ -296,7 +299,7 @@ fn failcounts(snapshot: &ServiceSnapshot) -> BulletList {
 /// Pacemaker's term for an operation that ended without an exit code.
 pub(super) fn unfinished(code: OcfCode) -> Option<&'static str> {
     match code {
-        OcfCode::Late => Some("Timed Out"),
+        OcfCode::TimedOut => Some("Timed Out"),
         OcfCode::Killed => Some("Error"),
         _ => None,
     }
@@ -306,12 +309,12 @@ pub(super) fn unfinished(code: OcfCode) -> Option<&'static str> {
 pub fn failure(one: &FailureStatus) -> String {
     let what = match (one.operation, one.interval_ms) {
         (Operation::Monitor, 0) => "probe".to_owned(),
-        (operation, 0) => operation.word().to_owned(),
-        (operation, ms) => format!("{}-interval {}", interval(ms), operation.word()),
+        (operation, 0) => operation.as_str().to_owned(),
+        (operation, ms) => format!("{}-interval {}", interval(ms), operation.as_str()),
     };
     let how = match (unfinished(one.code), one.reason.as_str()) {
-        (None, "") => format!("returned '{}'", one.code.words()),
-        (None, reason) => format!("returned '{}' ({reason})", one.code.words()),
+        (None, "") => format!("returned '{}'", one.code.description()),
+        (None, reason) => format!("returned '{}' ({reason})", one.code.description()),
         (Some(end), "") => format!("could not be executed ({end})"),
         (Some(end), reason) => format!("could not be executed ({end}: {reason})"),
     };

@@ -133,7 +133,7 @@ fn node(
 }
 
 fn entry(snapshot: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
-    let units = entry.units.iter().flat_map(|one| unit(snapshot, entry, one));
+    let units = entry.units.iter().flat_map(|one| unit_elements(snapshot, entry, one));
     let Some(set) = &entry.set else { return units.collect() };
     let clone = Element::new("clone")
         .with("id", set.id)
@@ -147,7 +147,11 @@ fn entry(snapshot: &ServiceSnapshot, entry: &ServiceListing) -> Vec<Element> {
     vec![clone.with_children(units)]
 }
 
-fn unit(snapshot: &ServiceSnapshot, entry: &ServiceListing, unit: &PrimitiveOrGroup) -> Vec<Element> {
+fn unit_elements(
+    snapshot: &ServiceSnapshot,
+    entry: &ServiceListing,
+    unit: &PrimitiveOrGroup,
+) -> Vec<Element> {
     let members = unit.lines.iter().map(|line| resource(snapshot, line));
     let Some(id) = &unit.group else { return members.collect() };
     let group = Element::new("group").with("id", id).with("number_resources", unit.lines.len());
@@ -212,9 +216,9 @@ fn history(snapshot: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Op
 fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
     Element::new("operation_history")
         .with("call", 0)
-        .with("task", task.word())
+        .with("task", task.as_str())
         .with("rc", code.number())
-        .with("rc_text", code.words())
+        .with("rc_text", code.description())
         .with("exec-time", format!("{took_ms}ms"))
         .with("queue-time", "0ms")
 }
@@ -222,7 +226,7 @@ fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
 /// The start or promotion that gave an instance its role. `None` if it was found running, or if a start cannot be distinguished
 /// from a demotion.
 fn role_operation(snapshot: &ServiceSnapshot, one: &InstanceStatus) -> Option<Element> {
-    let clone = snapshot.rm.service_of(snapshot.rm.named(&one.resource)?.start).clone;
+    let clone = snapshot.rm.service_of(snapshot.rm.resources_by_name(&one.resource)?.start).clone;
     let task = match one.role? {
         Role::Promoted => Operation::Promote,
         Role::Started if clone.is_none_or(|clone| clone.promoted_max.is_none()) => Operation::Start,
@@ -232,11 +236,11 @@ fn role_operation(snapshot: &ServiceSnapshot, one: &InstanceStatus) -> Option<El
 }
 
 fn failure(one: &FailureStatus) -> Element {
-    let (task, end) = (one.operation.word(), unfinished(one.code));
+    let (task, end) = (one.operation.as_str(), unfinished(one.code));
     Element::new("failure")
         .with("op_key", format!("{}_{task}_{}", one.resource, one.interval_ms))
         .with("node", &one.node)
-        .with("exitstatus", if end.is_some() { "error" } else { one.code.words() })
+        .with("exitstatus", if end.is_some() { "error" } else { one.code.description() })
         .with("exitreason", &one.reason)
         .with("exitcode", one.code.number())
         .with("call", 0)

@@ -14,7 +14,7 @@ impl TestHost {
 
     /// Runs each line, which must succeed without output.
     fn build(&self, lines: &[&str]) {
-        self.put("/etc/cluster/x", "");
+        self.write_file("/etc/cluster/x", "");
         lines.iter().for_each(|line| assert_eq!(self.ccs(line), ok(""), "{line}"));
     }
 }
@@ -28,7 +28,7 @@ const STEPS: &[&str] = &[
 
 #[test]
 fn ccs_tool_builds_configuration_step_by_step() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     host.build(STEPS);
     let listed = "
 Cluster name: mycluster, config_version: 4
@@ -51,14 +51,14 @@ web2                               2    2    apc
     host.build(&["delnode web2"]);
     let used =
         "These nodes still use apc, and `ccs_tool update` will reject the file until you change them: web1\n";
-    assert_eq!(host.ccs("delfence apc"), bad(0, used));
+    assert_eq!(host.ccs("delfence apc"), failure_output(0, used));
     assert!(host.text("/etc/cluster/cluster.conf.old").contains("fence_plinth"));
     assert!(!host.text(CONF).contains("web2"));
 }
 
 #[test]
 fn ccs_tool_rejects_invalid_edits() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     host.build(STEPS);
     let before = host.text(CONF);
     let path = host.path(CONF).display().to_string();
@@ -76,55 +76,55 @@ fn ccs_tool_rejects_invalid_edits() {
         ("delfence ilo", "ccs_tool: fence type ilo does not exist\n".into()),
         ("zork", "Unknown command, zork.\nTry 'ccs_tool help' for help.\n".into()),
     ] {
-        assert_eq!(host.ccs(line), bad(1, &expected), "{line}");
+        assert_eq!(host.ccs(line), failure_output(1, &expected), "{line}");
     }
     assert_eq!(host.text(CONF), before);
     let (code, _, usage) = host.ccs("addnode");
     assert!(code == 1 && usage.starts_with("Usage: ccs_tool addnode [options] <nodename>"), "{usage}");
     assert_eq!(host.ccs("addnode -h").0, 0);
-    assert_eq!(TestHost::quiet().ccs("lsnode").0, 1);
+    assert_eq!(TestHost::without_daemon().ccs("lsnode").0, 1);
 }
 
 #[test]
 fn ccs_tool_update_sends_configuration_to_cluster() {
-    let mut host = TestHost::quiet();
+    let mut host = TestHost::without_daemon();
     host.build(STEPS);
-    host.answer("cluster.configure", json!({ "from": 35, "to": 36 }));
+    host.queue_reply("cluster.configure", json!({ "from": 35, "to": 36 }));
     let refusal = "Proposed updated config file does not have greater version number.\n  Current config_version :: 36\n  \
                    Proposed config_version:: 4\n\nFailed to update config file.";
-    host.refuse("cluster.configure", "not_newer", refusal);
-    host.refuse("cluster.configure", "refused", "web2 does not answer");
+    host.queue_failure("cluster.configure", "not_newer", refusal);
+    host.queue_failure("cluster.configure", "refused", "web2 does not answer");
     host.listen();
     let path = host.path(CONF).display().to_string();
     let update = || host.ccs(&format!("update {path}"));
     assert_eq!(update(), ok("Config file updated from version 35 to 36\n\nUpdate complete.\n"));
     assert_eq!(host.take_requests(), [("cluster.configure".to_owned(), json!({ "text": host.text(CONF) }))]);
-    assert_eq!(update(), bad(1, &format!("{refusal}\n")));
-    assert_eq!(update(), bad(1, "web2 does not answer\n\nFailed to update config file.\n"));
+    assert_eq!(update(), failure_output(1, &format!("{refusal}\n")));
+    assert_eq!(update(), failure_output(1, "web2 does not answer\n\nFailed to update config file.\n"));
 
-    host.answer("cluster.status", json!(four()));
+    host.queue_reply("cluster.status", json!(four()));
     let next = "The cluster is still using version 36; run `ccs_tool update` to apply this file.\n";
-    assert_eq!(host.ccs("addnode web3 -n 3"), bad(0, next));
+    assert_eq!(host.ccs("addnode web3 -n 3"), failure_output(0, next));
 }
 
 #[test]
 fn update_without_running_cluster_works_locally() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     host.build(STEPS);
     let copy_hint =
         "this node is not in a cluster, so copy the file to the other nodes before you start them";
     let path = host.path(CONF).display().to_string();
-    assert_eq!(host.ccs("update"), bad(0, &format!("{path}: valid; {copy_hint}\n")));
+    assert_eq!(host.ccs("update"), failure_output(0, &format!("{path}: valid; {copy_hint}\n")));
 
     let new = host.path("/tmp/new.conf").display().to_string();
-    host.put("/tmp/new.conf", &host.text(CONF));
+    host.write_file("/tmp/new.conf", &host.text(CONF));
     let (code, _, err) = host.ccs(&format!("update {new}"));
     assert!(
         code == 1 && err.starts_with("Proposed updated config file does not have greater version"),
         "{err}"
     );
     host.build(&[&format!("delnode web1 -c {new}")]);
-    host.put("/tmp/new.conf", &host.text("/tmp/new.conf").replace("<rm>", "<dlm/><rm>"));
+    host.write_file("/tmp/new.conf", &host.text("/tmp/new.conf").replace("<rm>", "<dlm/><rm>"));
     let output = "Config file updated from version 4 to 5\n\nUpdate complete.\n";
     let (code, out, err) = host.ccs(&format!("update {new}"));
     let unused = "column 3: dlm has no effect: locking is built into the node daemon";
@@ -136,7 +136,7 @@ fn update_without_running_cluster_works_locally() {
     assert_eq!((code, out.as_str()), (0, output));
     assert_eq!(host.text(CONF), host.text("/tmp/new.conf"));
 
-    host.put("/tmp/new.conf", "<cluster name=\"mycluster\" config_version=\"6\"><zork/></cluster>");
+    host.write_file("/tmp/new.conf", "<cluster name=\"mycluster\" config_version=\"6\"><zork/></cluster>");
     let before = host.text(CONF);
     let (code, _, err) = host.ccs(&format!("update {new}"));
     assert!(
@@ -149,7 +149,7 @@ fn update_without_running_cluster_works_locally() {
 /// Every command that checks a file reports devices that can never fence.
 #[test]
 fn config_checks_report_devices_that_never_fence() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     host.build(STEPS);
     let path = host.path(CONF).display().to_string();
     let check = || host.run(cluster::run, "cluster check");
@@ -163,7 +163,7 @@ fn config_checks_report_devices_that_never_fence() {
     assert_eq!(validate("-R 4").0, 254);
 
     let whole = host.text(CONF);
-    host.put(CONF, &whole.replace("fence_plinth", "fence_nobody_has"));
+    host.write_file(CONF, &whole.replace("fence_plinth", "fence_nobody_has"));
     let never = |err: &str| {
         err.contains(
             "this device can never fence: fence agent fence_nobody_has is not installed in /usr/sbin",
@@ -178,12 +178,12 @@ fn config_checks_report_devices_that_never_fence() {
     let output: Value = serde_json::from_str(&output).unwrap();
     assert!(code == 3 && never(output["warnings"][0]["message"].as_str().unwrap()), "{output}");
 
-    host.put(CONF, &whole.replace("nodeid=\"2\"", ""));
+    host.write_file(CONF, &whole.replace("nodeid=\"2\"", ""));
     let (code, out, err) = host.run(config_validate::validate, "ccs_config_validate");
     assert_eq!((code, out.as_str()), (3, "Configuration fails to validate\n"));
     assert!(err.contains("`ccs_tool addnodeids` assigns them"), "{err}");
     assert_eq!(check().0, 1);
-    assert_eq!(host.ccs("addnodeids -v"), bad(0, "Node web2 now has id 2\n"));
+    assert_eq!(host.ccs("addnodeids -v"), failure_output(0, "Node web2 now has id 2\n"));
     assert_eq!(check().0, 0);
 
     // The file as an editor on another system saves it: Latin-1 with CRLF.
@@ -205,12 +205,12 @@ fn config_checks_report_devices_that_never_fence() {
 
 #[test]
 fn update_installs_first_config_on_new_node() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let new = host.path("/tmp/new.conf").display().to_string();
-    host.put("/tmp/new.conf", "<cluster name=\"mycluster\" config_version=\"6\"><zork/></cluster>");
+    host.write_file("/tmp/new.conf", "<cluster name=\"mycluster\" config_version=\"6\"><zork/></cluster>");
     assert_eq!(host.ccs(&format!("update {new}")).0, 1);
     assert!(!host.path(CONF).exists());
-    host.put(
+    host.write_file(
         "/tmp/new.conf",
         &ha_conf::create(&ha_conf::Skeleton { name: "a".into(), nodes: 2, ..Default::default() }).unwrap(),
     );
@@ -221,7 +221,7 @@ fn update_installs_first_config_on_new_node() {
 
 #[test]
 fn concurrent_edits_lose_no_update() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     host.build(&["create mycluster"]);
     std::thread::scope(|scope| {
         for id in 1..=12 {
@@ -239,7 +239,7 @@ fn concurrent_edits_lose_no_update() {
 
 #[test]
 fn cluster_init_creates_config_and_key() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let (code, text, err) = host.run(cluster::run, "cluster init mycluster web1 web2");
     let created = format!("{}\n{}\n", host.path(CONF).display(), host.path(keygen::KEY_PATH).display());
     assert!(code == 0 && text.starts_with(&created), "{text}{err}");
@@ -250,20 +250,20 @@ fn cluster_init_creates_config_and_key() {
     assert_eq!((code, err), (1, format!("plinth cluster: {} already exists\n", host.path(CONF).display())));
     assert_eq!(host.run(cluster::run, "cluster init mycluster").0, 2);
 
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     assert_eq!(host.run(cluster::run, "cluster init mycluster a b c d").0, 0);
     assert!(!ha_conf::parse(&host.text(CONF)).unwrap().cman.two_node);
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let (code, text, _) = host.run(cluster::run, "cluster init --json mycluster a b");
     let created: Value = serde_json::from_str(&text).unwrap();
     let (conf, key) = (host.path(CONF), host.path(keygen::KEY_PATH));
     assert_eq!((code, created), (0, json!({ "configuration": conf, "key": key })));
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let (_, text, _) = host.run(cluster::run, "cluster init mycluster a b --witness san1");
     assert!(text.contains("/etc/cluster/keys/mycluster"), "{text}");
     let conf = ha_conf::parse(&host.text(CONF)).unwrap();
     assert_eq!((conf.cman.two_node, conf.device_votes(), conf.all_votes()), (false, Some(1), 3));
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let (code, _, err) = host.run(cluster::run, "cluster init mycluster a b --witness b:5406");
     assert!(code == 1 && err.contains("it must be a host outside the cluster"), "{err}");
     assert_eq!(host.run(cluster::run, "cluster init mycluster a a").0, 1);
@@ -273,7 +273,7 @@ fn cluster_init_creates_config_and_key() {
 
 #[test]
 fn keygen_overwrites_key_only_with_force() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let path = host.path(keygen::KEY_PATH);
     let key = || std::fs::read(&path).unwrap();
     let created = format!("{}\n", path.display());

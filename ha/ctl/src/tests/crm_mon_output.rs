@@ -29,11 +29,11 @@ fn healthy() -> ManagerStatus {
 fn degraded() -> ManagerStatus {
     let mut status = ManagerStatus { quorate: false, ..healthy() };
     status.nodes[1].state = NodeState::Unclean;
-    status.instances[0].under_way = Some(Operation::Demote);
+    status.instances[0].in_flight = Some(Operation::Demote);
     status.instances[1].failed = Some(Operation::Stop);
     status.instances.retain(|one| one.node == "web2" || !["ip", "lvm"].contains(&&*one.resource));
     status.instances.push(instance("gone", "web3"));
-    let (operation, code) = (Operation::Monitor, OcfCode::Late);
+    let (operation, code) = (Operation::Monitor, OcfCode::TimedOut);
     let late = FailureStatus { operation, code, interval_ms: 90_500, count: 2, ..failure("r0", "web1", "") };
     status.failures = vec![failure("ip", "web1", "no\t<link>\n\"\u{ffff}"), late];
     status
@@ -211,14 +211,14 @@ fn status_and_configuration_use_same_version() {
     let host = TestHost::of(&four(), &domain());
     [ManagerStatus { config_version: 35, ..idle() }, healthy()]
         .iter()
-        .for_each(|s| host.answer("services.status", json!(s)));
-    host.answer("services.configuration", json!(configuration(RM)));
+        .for_each(|s| host.queue_reply("services.status", json!(s)));
+    host.queue_reply("services.configuration", json!(configuration(RM)));
     assert!(host.run(crm_mon::run, "crm_mon -1").1.contains("Promoted: [ web1 ]"));
 }
 
 #[test]
 fn crm_mon_waits_for_daemon_until_output_closes() {
-    let (host, mut screen) = (TestHost::quiet(), [0; 2000]);
+    let (host, mut screen) = (TestHost::without_daemon(), [0; 2000]);
     let (input, err) = (&mut std::io::empty(), &mut Vec::new());
     let (root, variables) = (host.dir.root().clone(), Default::default());
     let mut terminal =
@@ -229,7 +229,7 @@ fn crm_mon_waits_for_daemon_until_output_closes() {
 
 #[test]
 fn exit_codes_match_pacemaker() {
-    for host in [TestHost::quiet(), TestHost::of(&four(), &domain())] {
+    for host in [TestHost::without_daemon(), TestHost::of(&four(), &domain())] {
         let (code, text, err) = host.run(crm_mon::run, "crm_mon -1");
         assert!(
             code == 102 && text.is_empty() && err.starts_with("crm_mon: Connection to cluster failed: "),
@@ -241,7 +241,7 @@ fn exit_codes_match_pacemaker() {
     for line in
         ["--zork", "-1 web1", "--output-as=html", "-i 0", "-i 5x", "-i 99999999999999999h", "--daemonize"]
     {
-        let (code, _, err) = TestHost::quiet().run(crm_mon::run, &format!("crm_mon {line}"));
+        let (code, _, err) = TestHost::without_daemon().run(crm_mon::run, &format!("crm_mon {line}"));
         assert!(code == 64 && err.starts_with("crm_mon: "), "{line}: {err}");
     }
 }

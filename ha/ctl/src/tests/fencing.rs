@@ -44,7 +44,7 @@ nodeid 4 member 0 victim 1 last fence master 2 how override
 ";
     let host = TestHost::of(&cluster, &domain);
     assert_eq!(host.run(fence_tool::run, "fence_tool ls -n"), ok(text));
-    host.answer("fence.log", json!(["fencing node \"web4\"", "fence \"web4\" success"]));
+    host.queue_reply("fence.log", json!(["fencing node \"web4\"", "fence \"web4\" success"]));
     let lines = "fencing node \"web4\"\nfence \"web4\" success\n";
     assert_eq!(host.run(fence_tool::run, "fence_tool dump"), ok(lines));
     for line in ["join", "-w join", "join -w", "-t 5 -w join", "-w 5 join"] {
@@ -58,25 +58,31 @@ nodeid 4 member 0 victim 1 last fence master 2 how override
 
 #[test]
 fn fence_tools_report_unreachable_daemon() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let expected = "fence_tool: ls: can't communicate with fenced\n";
-    assert_eq!(host.run(fence_tool::run, "fence_tool ls"), bad(1, expected));
+    assert_eq!(host.run(fence_tool::run, "fence_tool ls"), failure_output(1, expected));
     let expected = "fence_tool: join: can't communicate with fenced; run cman_tool join first\n";
-    assert_eq!(host.run(fence_tool::run, "fence_tool -w join"), bad(1, expected));
+    assert_eq!(host.run(fence_tool::run, "fence_tool -w join"), failure_output(1, expected));
     let expected = "fence_tool: dump: can't communicate with fenced\n";
-    assert_eq!(host.run(fence_tool::run, "fence_tool dump"), bad(1, expected));
-    assert_eq!(host.run(fence_tool::run, "fence_tool zork"), bad(1, "fence_tool: unknown option zork\n\n"));
-    assert_eq!(host.run(fence_node::run, "fence_node web2"), bad(1, "fence_node: cannot connect to cman\n"));
+    assert_eq!(host.run(fence_tool::run, "fence_tool dump"), failure_output(1, expected));
+    assert_eq!(
+        host.run(fence_tool::run, "fence_tool zork"),
+        failure_output(1, "fence_tool: unknown option zork\n\n")
+    );
+    assert_eq!(
+        host.run(fence_node::run, "fence_node web2"),
+        failure_output(1, "fence_node: cannot connect to cman\n")
+    );
 }
 
 /// Creates a host whose `fence.status` returns each history in turn. The first is the state before the request.
 fn fencing(histories: &[Vec<FenceRecord>]) -> TestHost {
-    let host = TestHost::quiet();
-    host.answer("cluster.status", json!(four()));
+    let host = TestHost::without_daemon();
+    host.queue_reply("cluster.status", json!(four()));
     for history in histories {
-        host.answer("fence.status", json!(FenceDomain { history: history.clone(), ..domain() }));
+        host.queue_reply("fence.status", json!(FenceDomain { history: history.clone(), ..domain() }));
     }
-    host.answer("fence.node", json!({}));
+    host.queue_reply("fence.node", json!({}));
     let mut host = host;
     host.listen();
     host
@@ -89,12 +95,12 @@ fn fence_node_waits_for_result() {
     let before = vec![old.clone()];
     let other = vec![old.clone(), record(3, true)];
     let host = fencing(&[before.clone(), before, other, vec![old, new]]);
-    assert_eq!(host.run(fence_node::run, "fence_node web2"), bad(0, "fence web2 success\n"));
+    assert_eq!(host.run(fence_node::run, "fence_node web2"), failure_output(0, "fence web2 success\n"));
     assert_eq!(host.take_requests(), [("fence.node".to_owned(), json!({ "node": "web2" }))]);
 
     let expected = "fence web2 by web1, storage (san) result: san: timed out after 60 s\nfence web2 failed\n";
     let host = fencing(&[vec![], vec![record(2, false)]]);
-    assert_eq!(host.run(fence_node::run, "fence_node -v web2"), bad(1, expected));
+    assert_eq!(host.run(fence_node::run, "fence_node -v web2"), failure_output(1, expected));
 }
 
 #[test]
@@ -103,15 +109,24 @@ fn fence_node_fails_without_method_or_valid_node() {
     cluster.nodes[1].methods.clear();
     cluster.nodes[0].unfence = true;
     let host = TestHost::of(&cluster, &domain());
-    assert_eq!(host.run(fence_node::run, "fence_node web2"), bad(2, "fence web2 undefined\n"));
-    assert_eq!(host.run(fence_node::run, "fence_node -U web2"), bad(2, "unfence web2 undefined\n"));
-    assert_eq!(host.run(fence_node::run, "fence_node -U"), bad(0, "unfence web1 success\n"));
+    assert_eq!(host.run(fence_node::run, "fence_node web2"), failure_output(2, "fence web2 undefined\n"));
+    assert_eq!(
+        host.run(fence_node::run, "fence_node -U web2"),
+        failure_output(2, "unfence web2 undefined\n")
+    );
+    assert_eq!(host.run(fence_node::run, "fence_node -U"), failure_output(0, "unfence web1 success\n"));
     assert_eq!(
         host.run(fence_node::run, "fence_node zork"),
-        bad(1, "fence_node: zork is not in cluster.conf\n")
+        failure_output(1, "fence_node: zork is not in cluster.conf\n")
     );
-    assert_eq!(host.run(fence_node::run, "fence_node"), bad(1, "fence_node: no node name specified\n"));
-    assert_eq!(host.run(fence_node::run, "fence_node a b"), bad(1, "fence_node: unknown option b\n"));
+    assert_eq!(
+        host.run(fence_node::run, "fence_node"),
+        failure_output(1, "fence_node: no node name specified\n")
+    );
+    assert_eq!(
+        host.run(fence_node::run, "fence_node a b"),
+        failure_output(1, "fence_node: unknown option b\n")
+    );
     assert_eq!(host.take_requests(), []);
 }
 
@@ -122,7 +137,7 @@ Improper use of this command can cause severe file system damage.
 
 Continue [NO/absolutely]? ";
     let host = TestHost::of(&four(), &domain());
-    host.answer("fence.acknowledge", json!({}));
+    host.queue_reply("fence.acknowledge", json!({}));
     let run = |line: &str, input: &str| host.run_with(fence_ack::run, line, input);
     for answer in ["", "yes\n", "absolutely not\n"] {
         let output = (1, format!("{warning}Aborted.\n"), String::new());
@@ -153,7 +168,7 @@ fn drill_reports_which_nodes_can_be_fenced() {
         check(2, "storage", "san", None),
     ];
     let host = TestHost::of(&four(), &domain());
-    host.answer("fence.drill", json!(all[..1]));
+    host.queue_reply("fence.drill", json!(all[..1]));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works
 
@@ -163,7 +178,7 @@ All nodes can be fenced from this node.
 
     all.push(check(3, "", "", Some("no method is configured")));
     let host = TestHost::of(&four(), &domain());
-    host.answer("fence.drill", json!(all));
+    host.queue_reply("fence.drill", json!(all));
     let text = "NODE  METHOD   DEVICE  TOOK   RESULT
 web1  storage  san     12 ms  works
 web2  power    apc     12 ms  FAILED: timed out after 20 s
@@ -176,5 +191,5 @@ Cannot be fenced from this node: web3.
     let (code, output, _) = host.run(fence_drill::run, "fence --drill --json");
     assert_eq!((code, serde_json::from_str::<Vec<DrillCheck>>(&output).unwrap()), (3, all));
     assert_eq!(host.run(fence_drill::run, "fence").0, 2);
-    assert_eq!(TestHost::quiet().run(fence_drill::run, "fence --drill").0, 20);
+    assert_eq!(TestHost::without_daemon().run(fence_drill::run, "fence --drill").0, 20);
 }

@@ -86,7 +86,7 @@ Node  Sts   Inc   Joined               Name
         code == 1 && out.is_empty() && err.contains("unknown field \"zork\"; valid fields: id, name"),
         "{err}"
     );
-    let none = bad(1, "cman_tool: unknown node zork\n");
+    let none = failure_output(1, "cman_tool: unknown node zork\n");
     assert_eq!(host.run(cman_tool::run, "cman_tool nodes -n web2 -n zork"), none);
 }
 
@@ -94,7 +94,7 @@ Node  Sts   Inc   Joined               Name
 fn cman_tool_commands_send_expected_requests() {
     let host = TestHost::of(&four(), &domain());
     for op in ["cluster.join", "cluster.leave", "cluster.expected", "cluster.kill", "log.level"] {
-        host.answer(op, json!({}));
+        host.queue_reply(op, json!({}));
     }
     let run = |line: &str| (host.run(cman_tool::run, line), host.take_requests());
     for (line, op, body) in [
@@ -111,17 +111,17 @@ fn cman_tool_commands_send_expected_requests() {
     }
     assert_eq!(run("cman_tool wait -q"), (ok(""), vec![]));
 
-    host.answer("cluster.votes", json!({ "from": 35, "to": 36, "later": ["a thing"] }));
+    host.queue_reply("cluster.votes", json!({ "from": 35, "to": 36, "later": ["a thing"] }));
     let output = "Config file updated from version 35 to 36\n\nUpdate complete.\n";
     let body = json!({ "node": "web2", "votes": 2 });
     assert_eq!(
         run("cman_tool votes -v 2 -n web2"),
         ((0, output.into(), "Note: a thing\n".into()), vec![("cluster.votes".to_owned(), body)])
     );
-    host.answer("cluster.configure", json!({ "from": 36, "to": 37 }));
+    host.queue_reply("cluster.configure", json!({ "from": 36, "to": 37 }));
     let text = "<cluster name=\"a\" config_version=\"37\"><clusternodes><clusternode name=\"web1\" nodeid=\"1\"/>\
                 </clusternodes></cluster>";
-    host.put("/etc/cluster/cluster.conf", text);
+    host.write_file("/etc/cluster/cluster.conf", text);
     for line in ["version -r", "version -r 37", "version -r37"] {
         let output = "Config file updated from version 36 to 37\n\nUpdate complete.\n";
         let body = json!({ "text": text });
@@ -135,24 +135,24 @@ fn cman_tool_commands_send_expected_requests() {
 fn waiting_for_quorum_times_out() {
     let (cluster, domain) = degraded();
     let host = TestHost::of(&cluster, &domain);
-    let timed_out = bad(2, "Timed-out waiting for cluster\n");
+    let timed_out = failure_output(2, "Timed-out waiting for cluster\n");
     assert_eq!(host.run(cman_tool::run, "cman_tool wait -q -t 1"), timed_out);
     // Quorum is gained during the wait.
-    host.answer("cluster.status", json!(four()));
+    host.queue_reply("cluster.status", json!(four()));
     assert_eq!(host.run(cman_tool::run, "cman_tool wait -q"), ok(""));
 }
 
 #[test]
 fn cman_tool_reports_refused_commands() {
     let host = TestHost::of(&four(), &domain());
-    host.refuse("cluster.join", "joined", "this node is in mycluster");
-    host.refuse(
+    host.queue_failure("cluster.join", "joined", "this node is in mycluster");
+    host.queue_failure(
         "cluster.expected",
         "refused",
         "expected votes must be between 1 and 6, the sum of all configured votes",
     );
-    host.refuse("cluster.kill", "unknown_node", "there is no node zork");
-    host.refuse("cluster.leave", "busy", "a service runs here");
+    host.queue_failure("cluster.kill", "unknown_node", "there is no node zork");
+    host.queue_failure("cluster.leave", "busy", "a service runs here");
     for (line, expected) in [
         ("status nodes", "cman_tool: can't specify two operations"),
         ("zork", "cman_tool: unknown option zork"),
@@ -179,7 +179,7 @@ fn cman_tool_reports_refused_commands() {
         ("kill -n zork", "Can't kill node zork : there is no node zork"),
     ] {
         let line = format!("cman_tool {line}");
-        assert_eq!(host.run(cman_tool::run, &line), bad(1, &format!("{expected}\n")), "{line}");
+        assert_eq!(host.run(cman_tool::run, &line), failure_output(1, &format!("{expected}\n")), "{line}");
     }
 }
 
@@ -187,18 +187,18 @@ fn cman_tool_reports_refused_commands() {
 #[test]
 fn join_with_wait_accepts_existing_membership() {
     let host = TestHost::of(&four(), &domain());
-    host.refuse("cluster.join", "joined", "this node is in mycluster");
+    host.queue_failure("cluster.join", "joined", "this node is in mycluster");
     assert_eq!(host.run(cman_tool::run, "cman_tool join -w -q"), ok(""));
     let (cluster, domain) = degraded();
     let host = TestHost::of(&cluster, &domain);
-    host.refuse("cluster.join", "joined", "this node is in mycluster");
-    let timed_out = bad(2, "Timed-out waiting for cluster\n");
+    host.queue_failure("cluster.join", "joined", "this node is in mycluster");
+    let timed_out = failure_output(2, "Timed-out waiting for cluster\n");
     assert_eq!(host.run(cman_tool::run, "cman_tool join -q -t 1"), timed_out);
 }
 
 #[test]
 fn cman_tool_prints_usage_per_operation() {
-    let host = TestHost::quiet();
+    let host = TestHost::without_daemon();
     let usage = |line| {
         let (code, text, err) = host.run(cman_tool::run, line);
         assert_eq!((code, err.as_str()), (0, ""));
@@ -217,14 +217,18 @@ fn tools_report_when_no_cluster_is_running() {
     let ops = ["cluster.status", "fence.status", "cluster.leave"];
     let out = TestHost::refusing(&ops, "not_joined", "this node is in no cluster");
     let old = TestHost::refusing(&ops, "unknown_op", "this daemon has no operation `cluster.status`");
-    for host in [TestHost::quiet(), out, old] {
+    for host in [TestHost::without_daemon(), out, old] {
         for operation in ["status", "nodes", "services", "leave", "wait"] {
             let line = format!("cman_tool {operation}");
-            assert_eq!(host.run(cman_tool::run, &line), bad(1, &format!("cman_tool: {none}\n")), "{line}");
+            assert_eq!(
+                host.run(cman_tool::run, &line),
+                failure_output(1, &format!("cman_tool: {none}\n")),
+                "{line}"
+            );
         }
         let expected = "Could not connect to CMAN: No such file or directory\n";
-        assert_eq!(host.run(clustat::run, "clustat"), bad(1, expected));
-        assert_eq!(host.run(clustat::run, "clustat -Q"), bad(1, expected));
+        assert_eq!(host.run(clustat::run, "clustat"), failure_output(1, expected));
+        assert_eq!(host.run(clustat::run, "clustat -Q"), failure_output(1, expected));
         assert_eq!(host.run(cluster::run, "cluster status").0, 20);
     }
 }
@@ -251,7 +255,7 @@ fn clustat_shows_members() {
     );
     assert_eq!((code, rest, err.as_str()), (0, all.as_str(), ""));
     assert_eq!(host.run(clustat::run, "clustat -m web1"), ok(&format!("{members}{web1}")));
-    assert_eq!(host.run(clustat::run, "clustat -m zork"), bad(255, ""));
+    assert_eq!(host.run(clustat::run, "clustat -m zork"), failure_output(255, ""));
     assert_eq!(host.run(clustat::run, "clustat -Q"), ok(""));
     assert_eq!(host.run(clustat::run, "clustat -I"), ok("0x00000001\n"));
     let both = "Error: Options '-i' and '-x' are mutually exclusive\n";
@@ -262,7 +266,7 @@ fn clustat_shows_members() {
     cluster.nodes[1].configured = false;
     cluster.nodes[3].configured = false;
     let host = TestHost::of(&cluster, &domain);
-    assert_eq!(host.run(clustat::run, "clustat -Q"), bad(1, ""));
+    assert_eq!(host.run(clustat::run, "clustat -Q"), failure_output(1, ""));
     assert_eq!(host.run(clustat::run, "clustat -m web3").0, 1);
     let (_, text, _) = host.run(clustat::run, "clustat");
     assert!(
@@ -323,7 +327,7 @@ Pending fencing
 ";
     assert!(code == 3 && text.contains("\nNOT quorate: ") && text.ends_with(end), "{code}\n{text}");
 
-    host.answer("cluster.explain", json!(["web4 left the cluster uncleanly.", "It is not fenced yet."]));
+    host.queue_reply("cluster.explain", json!(["web4 left the cluster uncleanly.", "It is not fenced yet."]));
     let output = ok("web4 left the cluster uncleanly.\nIt is not fenced yet.\n");
     assert_eq!(host.run(crate::cluster::run, "cluster explain web4"), output);
     assert_eq!(host.take_requests(), [("cluster.explain".to_owned(), json!({ "node": "web4" }))]);

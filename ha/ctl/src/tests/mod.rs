@@ -62,23 +62,23 @@ struct TestHost {
 
 impl TestHost {
     /// Creates a host without a plinthd.
-    fn quiet() -> TestHost {
+    fn without_daemon() -> TestHost {
         TestHost { dir: world::TestDir::new(), daemon: Arc::default(), _server: None }
     }
 
     /// Creates a host whose plinthd returns these values for `cluster.status` and `fence.status`.
     fn of(cluster: &ClusterStatus, domain: &FenceDomain) -> TestHost {
-        let mut host = TestHost::quiet();
-        host.answer("cluster.status", json!(cluster));
-        host.answer("fence.status", json!(domain));
+        let mut host = TestHost::without_daemon();
+        host.queue_reply("cluster.status", json!(cluster));
+        host.queue_reply("fence.status", json!(domain));
         host.listen();
         host
     }
 
     /// Creates a host whose plinthd rejects all of `ops` with the given error.
     fn refusing(ops: &[&str], kind: &'static str, message: &str) -> TestHost {
-        let mut host = TestHost::quiet();
-        ops.iter().for_each(|op| host.refuse(op, kind, message));
+        let mut host = TestHost::without_daemon();
+        ops.iter().for_each(|op| host.queue_failure(op, kind, message));
         host.listen();
         host
     }
@@ -88,11 +88,11 @@ impl TestHost {
         self._server = Some(ControlServer::bind(&self.dir.path("run/plinth/control"), daemon).unwrap());
     }
 
-    fn answer(&self, op: &str, value: Value) {
+    fn queue_reply(&self, op: &str, value: Value) {
         self.daemon.replies.lock().unwrap().entry(op.into()).or_default().push(Ok(value));
     }
 
-    fn refuse(&self, op: &str, kind: &'static str, message: &str) {
+    fn queue_failure(&self, op: &str, kind: &'static str, message: &str) {
         let failure = Failure::new(control::FailureKind::new(kind), message);
         self.daemon.replies.lock().unwrap().entry(op.into()).or_default().push(Err(failure));
     }
@@ -108,8 +108,8 @@ impl TestHost {
         self.dir.path(path)
     }
 
-    fn put(&self, path: &str, text: &str) {
-        self.dir.put(path, text);
+    fn write_file(&self, path: &str, text: &str) {
+        self.dir.write_file(path, text);
     }
 
     fn text(&self, path: &str) -> String {
@@ -130,7 +130,7 @@ fn ok(out: &str) -> CommandOutput {
     (0, out.into(), String::new())
 }
 
-fn bad(code: i32, err: &str) -> CommandOutput {
+fn failure_output(code: i32, err: &str) -> CommandOutput {
     (code, String::new(), err.into())
 }
 
@@ -150,7 +150,7 @@ fn node(id: u32) -> NodeStatus {
         usable: true,
         methods: vec!["storage".into()],
         unfence: false,
-        paths: vec![NodePathStatus { address, works: true, round_trip_us: Some(90) }],
+        paths: vec![NodePathStatus { address, is_up: true, round_trip_us: Some(90) }],
     }
 }
 
@@ -162,7 +162,7 @@ fn four() -> ClusterStatus {
         config_version: 36,
         multicast: "239.192.221.146".into(),
         me: NodeId(1),
-        way: MembershipState::Member,
+        state: MembershipState::Member,
         generation: 12,
         quorum: Quorum {
             quorate: true,
@@ -170,7 +170,7 @@ fn four() -> ClusterStatus {
             device: Some(2),
             total: 6,
             quorum: 4,
-            why: "6 of 6 votes present, 4 needed".into(),
+            reason: "6 of 6 votes present, 4 needed".into(),
         },
         two_node: false,
         has_state: true,
@@ -204,7 +204,7 @@ fn record(node: u32, success: bool) -> FenceRecord {
         master: NodeId(1),
         by: "web1, storage (san)".into(),
         success,
-        why: (!success).then(|| "san: timed out after 60 s".into()),
+        error: (!success).then(|| "san: timed out after 60 s".into()),
         took_ms: 40,
     }
 }
@@ -219,10 +219,10 @@ fn degraded() -> (ClusterStatus, FenceDomain) {
     let (third, fourth) = (2, 3);
     cluster.nodes[third].standing = NodeStanding::Stale;
     cluster.nodes[third].usable = false;
-    cluster.nodes[fourth].standing = NodeStanding::Away;
+    cluster.nodes[fourth].standing = NodeStanding::Absent;
     cluster.nodes[fourth].joined_unix = None;
     cluster.nodes[fourth].joined_at = 0;
-    cluster.nodes[fourth].paths[0].works = false;
+    cluster.nodes[fourth].paths[0].is_up = false;
     cluster.quorum = Quorum { quorate: false, total: 2, device: Some(0), ..cluster.quorum };
     cluster.disk.as_mut().unwrap().online = false;
     domain.members.truncate(2);

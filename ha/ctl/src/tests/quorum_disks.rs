@@ -15,9 +15,9 @@ const DISK: &str = "/dev/sdb";
 impl TestHost {
     /// Creates a host with a blank device and its sysfs entry.
     fn with_disk(bytes: u64) -> TestHost {
-        let host = TestHost::quiet();
-        host.put(DISK, "");
-        host.put("/sys/class/block/sdb/size", "");
+        let host = TestHost::without_daemon();
+        host.write_file(DISK, "");
+        host.write_file("/sys/class/block/sdb/size", "");
         OpenOptions::new().write(true).open(host.path(DISK)).unwrap().set_len(bytes).unwrap();
         host
     }
@@ -29,7 +29,7 @@ impl TestHost {
         (code, out.strip_prefix(&head).unwrap_or(&out).to_owned(), err)
     }
 
-    fn make(&self, label: &str, input: &str) -> CommandOutput {
+    fn create_quorum_disk(&self, label: &str, input: &str) -> CommandOutput {
         self.mkqdisk(&format!("-c {} -l {label}", self.path(DISK).display()), input)
     }
 
@@ -49,9 +49,9 @@ const SIZE: u64 = 10 << 20;
 fn mkqdisk_creates_and_lists_quorum_disk() {
     let host = TestHost::with_disk(SIZE);
     let device = host.path(DISK).display().to_string();
-    let none = bad(255, "mkqdisk: no quorum disk found (devices scanned: 1)\n");
+    let none = failure_output(255, "mkqdisk: no quorum disk found (devices scanned: 1)\n");
     assert_eq!(host.mkqdisk("-L", ""), none);
-    let (code, text, err) = host.make("mycluster-qdisk", "y\n");
+    let (code, text, err) = host.create_quorum_disk("mycluster-qdisk", "y\n");
     let begin = format!(
         "Writing new quorum disk label 'mycluster-qdisk' to {device}.
 WARNING: About to destroy all data on {device}; proceed [N/y] ? Initializing status block for node 1...\n"
@@ -66,7 +66,7 @@ WARNING: About to destroy all data on {device}; proceed [N/y] ? Initializing sta
     assert!(code == 0 && text.starts_with(&begin) && text.ends_with(end), "{text}");
     assert_eq!(host.mkqdisk("-f mycluster-qdisk", "").1, text);
     let other = "mkqdisk: no quorum disk with the label 'other' found (devices scanned: 1)\n";
-    assert_eq!(host.mkqdisk("-f other", ""), bad(255, other));
+    assert_eq!(host.mkqdisk("-f other", ""), failure_output(255, other));
 
     host.write(2, SlotState::Master, 1_234_567_890);
     let (_, text, _) = host.mkqdisk("-L -d", "");
@@ -83,8 +83,8 @@ WARNING: About to destroy all data on {device}; proceed [N/y] ? Initializing sta
     assert_eq!((&found[0]["label"], &found[0]["nodes"][0]["node"]), (&json!("mycluster-qdisk"), &json!(2)));
 
     // Devices that have holders are not scanned.
-    host.put("/sys/class/block/sdb/holders/dm-0", "");
-    let none = bad(255, "mkqdisk: no quorum disk found (devices scanned: 0)\n");
+    host.write_file("/sys/class/block/sdb/holders/dm-0", "");
+    let none = failure_output(255, "mkqdisk: no quorum disk found (devices scanned: 0)\n");
     assert_eq!(host.mkqdisk("-L", ""), none);
     assert_eq!(host.mkqdisk(&format!("-L {device}"), "").0, 0);
 }
@@ -100,7 +100,7 @@ fn mkqdisk_overwrites_data_only_after_confirmation() {
         assert_eq!(block, [0x5a; 4096]);
     };
     for input in ["", "n\n", "N\n", "\n"] {
-        let (code, text, _) = host.make("q", input);
+        let (code, text, _) = host.create_quorum_disk("q", input);
         assert!(code == 0 && text.ends_with("proceed [N/y] ? Good thinking.\n"), "{text}");
         assert_unchanged();
     }
@@ -108,24 +108,24 @@ fn mkqdisk_overwrites_data_only_after_confirmation() {
     let user = File::open(host.path(DISK)).unwrap();
     flock(&user, FlockOperation::LockExclusive).unwrap();
     let expected = format!("mkqdisk: {}: in use by another process\n", host.path(DISK).display());
-    assert_eq!(host.make("q", "y\n"), bad(255, &expected));
+    assert_eq!(host.create_quorum_disk("q", "y\n"), failure_output(255, &expected));
     assert_unchanged();
 }
 
 #[test]
 fn mkqdisk_refuses_disk_of_running_cluster() {
     let host = TestHost::with_disk(SIZE);
-    assert_eq!(host.make("q", "y\n").0, 0);
+    assert_eq!(host.create_quorum_disk("q", "y\n").0, 0);
     host.write(3, SlotState::Running, time::now());
     let expected = format!(
         "mkqdisk: {} is in use as quorum disk 'q' of a running cluster: node 3 is writing to it\n",
         host.path(DISK).display()
     );
-    assert_eq!(host.make("new", "y\n"), bad(255, &expected));
+    assert_eq!(host.create_quorum_disk("new", "y\n"), failure_output(255, &expected));
     // A slot that has not been written for years belongs to a dead cluster. A node that left cleanly records that in its slot.
     host.write(3, SlotState::Running, 1_234_567_890);
     host.write(4, SlotState::None, time::now());
-    assert_eq!(host.make("new", "y\n").0, 0);
+    assert_eq!(host.create_quorum_disk("new", "y\n").0, 0);
     assert_eq!(host.mkqdisk("-f new -d", "").0, 0);
 }
 
@@ -135,8 +135,8 @@ fn mkqdisk_rejects_small_device_and_invalid_arguments() {
     let device = host.path(DISK).display().to_string();
     let expected =
         format!("mkqdisk: {device} is too small: it has 69632 bytes, but a quorum disk needs 73728\n");
-    assert_eq!(host.make("q", "y\n"), bad(255, &expected));
-    assert_eq!(host.make(&"l".repeat(119), "y\n").0, 255);
+    assert_eq!(host.create_quorum_disk("q", "y\n"), failure_output(255, &expected));
+    assert_eq!(host.create_quorum_disk(&"l".repeat(119), "y\n").0, 255);
     let both = "Both a device and a label are required\n";
     assert_eq!(host.mkqdisk(&format!("-c {device}"), "y\n"), (1, both.into(), String::new()));
     assert_eq!(host.mkqdisk("-c /dev/zork -l q", "y\n").0, 255);

@@ -10,9 +10,13 @@ use super::{CommandOutput, TestHost, ok};
 use crate::clusvcadm;
 
 /// Returns the command's output and the requests that it sent.
-fn call(before: &ManagerStatus, line: &str, after: &ManagerStatus) -> (CommandOutput, Vec<Value>) {
+fn run_and_record_requests(
+    before: &ManagerStatus,
+    line: &str,
+    after: &ManagerStatus,
+) -> (CommandOutput, Vec<Value>) {
     let host = host_with_services(TREES, before);
-    host.answer("services.wish", json!(after));
+    host.queue_reply("services.wish", json!(after));
     (run(&host, line), host.take_requests().into_iter().map(|(_, request)| request).collect())
 }
 
@@ -58,10 +62,10 @@ fn each_command_sends_matching_request() {
         ),
     ] {
         let text = format!("{}...Success\n{end}", begin.replace('%', s));
-        assert_eq!(call(before, line, after), (ok(&text), vec![request]), "{line}");
+        assert_eq!(run_and_record_requests(before, line, after), (ok(&text), vec![request]), "{line}");
     }
-    assert_eq!(call(&on1, "-q -d web", &off).0, ok(""));
-    let all: Value = serde_json::from_str(&call(&on1, "--json -r web", &on2).0.1).unwrap();
+    assert_eq!(run_and_record_requests(&on1, "-q -d web", &off).0, ok(""));
+    let all: Value = serde_json::from_str(&run_and_record_requests(&on1, "--json -r web", &on2).0.1).unwrap();
     assert_eq!((&all["result"], &all["service"]["owners"]), (&json!("Success"), &json!(["web2"])));
 }
 
@@ -69,10 +73,10 @@ fn each_command_sends_matching_request() {
 fn exit_code_reflects_resulting_service_state() {
     let (on1, mut back) = (web(Started, &["web1"]), web(Started, &["web1"]));
     back.failures.push(failure("service:web/script:log", "web2", "no\x1b[2J disk"));
-    let (code, text, err) = call(&on1, "-r web -m web2", &back).0;
+    let (code, text, err) = run_and_record_requests(&on1, "-r web -m web2", &back).0;
     assert!(code == 239 && text.ends_with("...Failed; service running on original owner\n"), "{text}");
     assert!(err.contains("script:log start on web2 returned 'error' (no\\u{1b}[2J disk)"), "{err}");
-    let (code, text, _) = call(&on1, "-r web -m web2", &web(Started, &["web3"])).0;
+    let (code, text, _) = run_and_record_requests(&on1, "-r web -m web2", &web(Started, &["web3"])).0;
     assert!(code == 0 && text.ends_with("Success\nWarning: service:web is now running on web3\n"), "{text}");
     let mut partial = on1.clone();
     partial.instances.pop();
@@ -84,7 +88,7 @@ fn exit_code_reflects_resulting_service_state() {
         ("-Z web", &on1, 255),
         ("-c web", &partial, 255),
     ] {
-        let (code, _, err) = call(&on1, line, after).0;
+        let (code, _, err) = run_and_record_requests(&on1, line, after).0;
         assert!(code == wanted && err.contains("plinth service explain service:web"), "{line}: {code} {err}");
     }
 }
@@ -98,7 +102,7 @@ fn promotable_clone_is_reported_on_promoted_node() {
     };
     let host =
         host_with_services(r#"<master id="disk"><primitive id="r0" agent="ocf:a:b"/></master>"#, &status(0));
-    host.answer("services.wish", json!(status(1)));
+    host.queue_reply("services.wish", json!(status(1)));
     assert_eq!(run(&host, "-r r0"), ok("Trying to relocate disk...Success\ndisk is now running on web2\n"));
 }
 
@@ -116,7 +120,7 @@ fn error_messages_and_codes_match_rgmanager() {
         (AdminRefusal::Pending, 243, "Fencing operation pending; try again later"),
     ] {
         let host = host_with_services(TREES, &web(Started, &["web1"]));
-        host.refuse("services.wish", refusal.kind(), "the\nreason");
+        host.queue_failure("services.wish", refusal.kind(), "the\nreason");
         let err = if code == 0 { "" } else { "clusvcadm: the\\nreason\n" };
         assert_eq!(
             run(&host, "-r web"),
@@ -124,18 +128,24 @@ fn error_messages_and_codes_match_rgmanager() {
         );
     }
     let host = host_with_services(TREES, &web(Disabled, &[]));
-    host.refuse("services.wish", AdminRefusal::Impossible.kind(), "web1 is not in its domain");
-    host.answer("services.wish", json!(web(Started, &["web2"])));
+    host.queue_failure("services.wish", AdminRefusal::Impossible.kind(), "web1 is not in its domain");
+    host.queue_reply("services.wish", json!(web(Started, &["web2"])));
     assert!(run(&host, "-e web").1.ends_with("Success\nservice:web is now running on web2\n"));
 }
 
 #[test]
 fn resource_groups_can_be_locked_and_unlocked() {
     let locked = ManagerStatus { locked: true, ..idle() };
-    assert_eq!(call(&idle(), "-l", &locked), (ok("Resource groups locked\n"), vec![json!("lock")]));
-    assert_eq!(call(&locked, "-u", &idle()), (ok("Resource groups unlocked\n"), vec![json!("unlock")]));
-    assert_eq!(call(&locked, "-S", &idle()), (ok("Resource groups locked\n"), vec![]));
-    assert_eq!(call(&idle(), "-l", &idle()).0.0, 1);
+    assert_eq!(
+        run_and_record_requests(&idle(), "-l", &locked),
+        (ok("Resource groups locked\n"), vec![json!("lock")])
+    );
+    assert_eq!(
+        run_and_record_requests(&locked, "-u", &idle()),
+        (ok("Resource groups unlocked\n"), vec![json!("unlock")])
+    );
+    assert_eq!(run_and_record_requests(&locked, "-S", &idle()), (ok("Resource groups locked\n"), vec![]));
+    assert_eq!(run_and_record_requests(&idle(), "-l", &idle()).0.0, 1);
 }
 
 #[test]
@@ -150,18 +160,18 @@ fn invalid_command_line_sends_no_request() {
         ("-r web -m web", 1, "More than one possible match for 'web' found"),
         ("-M guest -m web2", 248, "Invalid operation for resource"),
     ] {
-        let ((code, text, err), requests) = call(&on, line, &on);
+        let ((code, text, err), requests) = run_and_record_requests(&on, line, &on);
         assert!(
             code == wanted && requests.is_empty() && (text + &err).contains(message),
             "{line}: {code} {err}"
         );
     }
-    let text = call(&on, "-r web -m web2.example.org", &web(Started, &["web2"])).0.1;
+    let text = run_and_record_requests(&on, "-r web -m web2.example.org", &web(Started, &["web2"])).0.1;
     assert!(
         text.contains("Closest match: 'web2'\nTrying to relocate service:web to web2...Success"),
         "{text}"
     );
-    let (code, text, err) = run(&TestHost::quiet(), "-e web");
+    let (code, text, err) = run(&TestHost::without_daemon(), "-e web");
     assert!(
         code == 1 && text == "Could not connect to cluster service\n" && err.contains("plinthd"),
         "{err}"

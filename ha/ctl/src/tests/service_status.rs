@@ -42,7 +42,7 @@ pub fn instance(resource: &str, node: &str) -> InstanceStatus {
         number: 0,
         node,
         role: Some(Role::Started),
-        under_way: None,
+        in_flight: None,
         failed: None,
         took_ms: 3,
     }
@@ -95,8 +95,8 @@ pub fn web(state: ServiceState, owners: &[&str]) -> ManagerStatus {
 
 pub fn host_with_services(rm: &str, status: &ManagerStatus) -> TestHost {
     let host = TestHost::of(&four(), &domain());
-    host.answer("services.status", json!(status));
-    host.answer("services.configuration", json!(configuration(rm)));
+    host.queue_reply("services.status", json!(status));
+    host.queue_reply("services.configuration", json!(configuration(rm)));
     host
 }
 
@@ -126,7 +126,7 @@ fn clustat_lists_services_below_the_members() {
     );
     assert_eq!(
         host.run(clustat::run, "clustat -s zork"),
-        super::bad(255, "clustat: unknown service \"zork\"\n")
+        super::failure_output(255, "clustat: unknown service \"zork\"\n")
     );
     assert!(!host.run(clustat::run, "clustat -m web2").1.contains("service:web"));
     let all: Value = serde_json::from_str(&host.run(clustat::run, "clustat --json -s web").1).unwrap();
@@ -179,7 +179,7 @@ fn inquorate_node_does_not_report_services_as_stopped() {
     assert!(!alone.run(clustat::run, "clustat").1.contains("service:web"));
     assert_eq!(
         alone.run(clustat::run, "clustat -s web"),
-        super::bad(255, "Service states unavailable: this node has no quorum\n")
+        super::failure_output(255, "Service states unavailable: this node has no quorum\n")
     );
 }
 
@@ -194,7 +194,7 @@ fn clustat_without_services_matches_output_with_older_daemon() {
         assert_eq!(output(&new), output(&old), "{line}");
     }
     let broken = TestHost::of(&four(), &domain());
-    broken.answer("services.status", json!("zork"));
+    broken.queue_reply("services.status", json!("zork"));
     let (code, text, err) = broken.run(clustat::run, "clustat");
     assert!(
         code == 0 && text.contains("web4") && err.starts_with("Service information unavailable: "),

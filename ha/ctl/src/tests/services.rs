@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{CommandOutput, TestHost, bad};
+use super::{CommandOutput, TestHost, failure_output};
 use crate::{rg_test, service};
 
 const CONF: &str = r#"<cluster name="c" config_version="1">
@@ -16,8 +16,8 @@ const CONF: &str = r#"<cluster name="c" config_version="1">
 
 /// Runs a command. `FILE`, in `line` and in the error output, stands for a file that contains `conf`.
 fn run(command: super::CommandFn, conf: &str, line: &str) -> CommandOutput {
-    let host = TestHost::quiet();
-    host.put("/tmp/c.conf", conf);
+    let host = TestHost::without_daemon();
+    host.write_file("/tmp/c.conf", conf);
     let path = host.path("/tmp/c.conf").display().to_string();
     let (code, out, err) = host.run(command, &line.replace("FILE", &path));
     (code, out, err.replace(&path, "FILE"))
@@ -83,20 +83,23 @@ fn rg_test_simulates_start_and_stop_without_running_agents() {
     assert_eq!(down["steps"], json!(["script:tgt", "ip:10.9.0.5", "service:san"]));
     let refused =
         "rg_test: running agents is not supported; use `rg_test noop` to show which operations would run\n";
-    assert_eq!(run(rg_test::run, CONF, "rg_test test FILE start service san"), bad(1, refused));
+    assert_eq!(run(rg_test::run, CONF, "rg_test test FILE start service san"), failure_output(1, refused));
 }
 
 #[test]
 fn errors_are_reported_with_position() {
     let wrong = CONF.replace("ref=\"tgt\"", "ref=\"tgd\"");
     let expected = "FILE: line 7, column 40: script \"tgd\" is not defined in resources; did you mean tgt?\n";
-    assert_eq!(run(service::run, &wrong, "service explain san --config FILE"), bad(1, expected));
+    assert_eq!(run(service::run, &wrong, "service explain san --config FILE"), failure_output(1, expected));
     let (code, out, _) = run(rg_test::run, &wrong, "rg_test test FILE --json");
     assert_eq!((code, &serde_json::from_str::<Value>(&out).unwrap()["problems"][0]["line"]), (1, &json!(7)));
     let expected = "plinth service: unknown service \"sam\"; did you mean san?\n";
-    assert_eq!(run(service::run, CONF, "service explain sam --config FILE"), bad(1, expected));
+    assert_eq!(run(service::run, CONF, "service explain sam --config FILE"), failure_output(1, expected));
     let expected = "plinth service: unknown node \"n4\"; the configured nodes are n1, n2, n3\n";
-    assert_eq!(run(service::run, CONF, "service explain san --config FILE --without n4"), bad(1, expected));
+    assert_eq!(
+        run(service::run, CONF, "service explain san --config FILE --without n4"),
+        failure_output(1, expected)
+    );
 }
 
 #[test]

@@ -42,7 +42,7 @@ impl GroupMember for GroupMembership {
     fn next(&self, timeout: Duration) -> Option<GroupEvent> {
         let event = self.group.next(timeout)?;
         match &event {
-            GroupEvent::Harmless(node) => record_ended(&self.ended, node),
+            GroupEvent::Fenced(node) => record_ended(&self.ended, node),
             GroupEvent::Members(members) => members.joined.iter().for_each(|node| {
                 // If a node joins as a new incarnation, all of its earlier ones have ended.
                 let incarnation = Incarnation(node.incarnation.0.saturating_sub(1));
@@ -64,8 +64,8 @@ impl GroupMember for GroupMembership {
         self.group.released();
     }
 
-    fn acts_until(&self) -> Mono {
-        self.group.acts_until()
+    fn lease_expiry(&self) -> Mono {
+        self.group.lease_expiry()
     }
 }
 
@@ -96,7 +96,7 @@ impl Cluster for ClusterLink {
         let name = |id| conf.nodes.iter().find(|node| node.id == id).map(|node| node.name.clone());
         Ok(HandshakeParams {
             key,
-            own: NodeIdentity { name: name(own.node).unwrap_or_default(), life: own },
+            local: NodeIdentity { name: name(own.node).unwrap_or_default(), incarnation: own },
             peer: (peer, name(peer).ok_or(ClusterError::UnknownNode(peer))?),
             ended: lock(&self.ended).get(&peer).cloned(),
             ciphers: Cipher::preferred_on_this_host().to_vec(),

@@ -163,7 +163,7 @@ impl LockService {
         let held = held.map_err(|error| match error {
             LockManagerError::Busy(_) => {
                 let holders = manager
-                    .why(LOCKSPACE, &request.name)
+                    .explain_contention(LOCKSPACE, &request.name)
                     .map(|contention| contention.holders)
                     .unwrap_or_default();
                 holders.first().map_or(ExclusiveLockError::HeldByUnknown, |party| ExclusiveLockError::Held {

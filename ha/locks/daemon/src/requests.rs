@@ -60,7 +60,7 @@ impl LockService {
             TakeLock::NAME => request.serve::<TakeLock>(|lock_request, _| Ok(locks.lock(&lock_request)?)),
             RequestLock::NAME => request.serve::<RequestLock>(|mut polled, request| {
                 // Use the PID from the socket, because the client may see a different one, for example in a container.
-                polled.wanted.pid = u32::try_from(request.pid).unwrap_or_default();
+                polled.request.pid = u32::try_from(request.pid).unwrap_or_default();
                 let state = locks.claim(&polled)?;
                 if matches!(state, PolledLockState::Retry(_)) {
                     check_quorum(&**host)?;

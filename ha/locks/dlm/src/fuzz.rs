@@ -21,70 +21,76 @@ fn incarnation_of(node: NodeId) -> NodeIncarnation {
 
 /// Two honest members, and the events that their users receive.
 struct World {
-    machines: Vec<Lockspace>,
-    place: u64,
+    lockspaces: Vec<Lockspace>,
+    position: u64,
     events: Vec<LockEvent>,
 }
 
 impl World {
     /// Makes all three nodes members. Each honest member holds one exclusive lock.
     fn new() -> (World, Vec<LockId>) {
-        let mut world = World { machines: Vec::new(), place: 0, events: Vec::new() };
+        let mut world = World { lockspaces: Vec::new(), position: 0, events: Vec::new() };
         let mut all = Vec::new();
         for node in CORRECT_NODES.into_iter().chain([FAULTY_NODE]) {
             if node != FAULTY_NODE {
-                world.machines.push(Lockspace::new(LockspaceConfig { me: node, id: 1, tail: 0 }));
+                world.lockspaces.push(Lockspace::new(LockspaceConfig { me: node, id: 1, tail: 0 }));
             }
             all.push(node);
             world.members(&all, vec![incarnation_of(node)], Vec::new());
             if node != FAULTY_NODE {
-                let machine = &mut world.machines[all.len() - 1];
+                let machine = &mut world.lockspaces[all.len() - 1];
                 machine.handle_group_event(
                     NOW,
                     &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
                 );
                 machine.handle_lease(NOW, Mono::NEVER);
             }
-            world.carry();
+            world.deliver_all();
         }
         // The faulty member requests the state as an honest member would, so that its messages are accepted.
-        world.deliver(FAULTY_NODE, LockspaceBroadcast::Ask { number: 1 }.encode());
+        world.deliver(FAULTY_NODE, LockspaceBroadcast::StateRequest { number: 1 }.encode());
         let mut held = Vec::new();
         for (n, name) in [b"one", b"two"].into_iter().enumerate() {
             let request = LockRequest { name, mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 7 };
-            match world.machines[n].lock(NOW, &request) {
+            match world.lockspaces[n].lock(NOW, &request) {
                 Ok(LockReply::Done(done)) => held.push(done.lock),
-                Ok(LockReply::Waits(lock)) => held.push(lock),
+                Ok(LockReply::Pending(lock)) => held.push(lock),
                 Err(refusal) => panic!("the lock request was refused: {refusal}"),
             }
         }
-        world.carry();
+        world.deliver_all();
         (world, held)
     }
 
     fn members(&mut self, all: &[NodeId], joined: Vec<NodeIncarnation>, left: Vec<NodeId>) {
-        self.place += 1;
+        self.position += 1;
         let (all, feared) = (all.to_vec(), left.iter().map(|id| incarnation_of(*id)).collect());
-        let event = GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared });
-        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
+        let event = GroupEvent::Members(GroupMembers {
+            position: self.position,
+            all,
+            joined,
+            left,
+            awaiting_fence: feared,
+        });
+        self.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
     }
 
     fn deliver(&mut self, from: NodeId, bytes: Vec<u8>) {
         let event = GroupEvent::Message { from, bytes: bytes.into() };
-        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
-        self.carry();
+        self.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
+        self.deliver_all();
     }
 
     /// Delivers messages between the honest members until none are left.
-    fn carry(&mut self) {
+    fn deliver_all(&mut self) {
         let mut outputs = 0;
         let mut moved = true;
         while std::mem::take(&mut moved) {
-            for n in 0..self.machines.len() {
-                let me = self.machines[n].me();
-                while let Some((to, frame)) = self.machines[n].poll_frame() {
+            for n in 0..self.lockspaces.len() {
+                let me = self.lockspaces[n].me();
+                while let Some((to, frame)) = self.lockspaces[n].poll_frame() {
                     (moved, outputs) = (true, outputs + 1);
-                    if let Some(to) = self.machines.iter_mut().find(|machine| machine.me() == to) {
+                    if let Some(to) = self.lockspaces.iter_mut().find(|machine| machine.me() == to) {
                         assert_eq!(
                             to.handle_frame(NOW, me, &frame),
                             Ok(()),
@@ -92,12 +98,12 @@ impl World {
                         );
                     }
                 }
-                while let Some(broadcast) = self.machines[n].poll_broadcast() {
+                while let Some(broadcast) = self.lockspaces[n].poll_broadcast() {
                     (moved, outputs) = (true, outputs + 1);
                     let event = GroupEvent::Message { from: me, bytes: broadcast.into() };
-                    self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
+                    self.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &event));
                 }
-                self.events.extend(std::iter::from_fn(|| self.machines[n].poll_event()));
+                self.events.extend(std::iter::from_fn(|| self.lockspaces[n].poll_event()));
                 assert!(outputs < OUTPUTS_MAX, "endless output loop");
             }
         }
@@ -116,11 +122,11 @@ pub fn fuzz(input: &[u8]) {
         match to % 4 {
             3 => world.deliver(FAULTY_NODE, [&[wire::VERSION], bytes].concat()),
             2 => world
-                .machines
+                .lockspaces
                 .iter_mut()
                 .for_each(|machine| machine.handle_connection_closed(NOW, FAULTY_NODE)),
             n => {
-                let machine = &mut world.machines[usize::from(n)];
+                let machine = &mut world.lockspaces[usize::from(n)];
                 let mut frame = wire::head(1, machine.epoch());
                 frame.extend(bytes);
                 if machine.handle_frame(NOW, FAULTY_NODE, &frame).is_err() {
@@ -128,24 +134,24 @@ pub fn fuzz(input: &[u8]) {
                 }
             }
         }
-        world.carry();
+        world.deliver_all();
     }
-    for (machine, id) in world.machines.iter().zip(&held) {
+    for (machine, id) in world.lockspaces.iter().zip(&held) {
         let mut own = machine.dump(NOW).map(|(_, lock)| lock);
         let holds = own.any(|lock| lock.node == machine.me() && lock.lock == id.0 && lock.mode.is_some());
         assert!(holds, "{} lost its lock", machine.me());
     }
     world.members(&CORRECT_NODES, Vec::new(), vec![FAULTY_NODE]);
-    let fenced = GroupEvent::Harmless(incarnation_of(FAULTY_NODE));
-    world.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &fenced));
-    world.carry();
+    let fenced = GroupEvent::Fenced(incarnation_of(FAULTY_NODE));
+    world.lockspaces.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &fenced));
+    world.deliver_all();
     let late = NOW + Duration::from_secs(1);
-    world.machines.iter_mut().for_each(|machine| machine.tick(late));
-    world.carry();
+    world.lockspaces.iter_mut().for_each(|machine| machine.tick(late));
+    world.deliver_all();
     world.events.clear();
     let request = LockRequest { name: b"free", mode: Mode::Nl, flags: Flags::EXPEDITE, pid: 1, token: 99 };
-    let reply = world.machines[0].lock(late, &request);
-    world.carry();
+    let reply = world.lockspaces[0].lock(late, &request);
+    world.deliver_all();
     let is_completion = |event: &LockEvent| matches!(event, LockEvent::Done(done) if done.token == 99);
     let done = matches!(reply, Ok(LockReply::Done(_))) || world.events.iter().any(is_completion);
     assert!(done, "the lockspace no longer completes requests: {reply:?}");
@@ -176,7 +182,7 @@ mod tests {
         let modes = [None, Some(Mode::Ex), Some(Mode::Pr), Some(Mode::Nl)];
         let names: [&[u8]; 4] = [b"one", b"two", b"three", b""];
         let name = names[random.below(4) as usize];
-        let family = if random.below(4) == 0 { u16::MAX } else { crate::name::family(name, 0) };
+        let family = if random.below(4) == 0 { u16::MAX } else { crate::name::shard_of(name, 0) };
         let (id, op) = (random.below(3), random.below(3) as u32);
         let [mode, wanted] = [0, 1].map(|_| modes[random.below(4) as usize]);
         let flags = Flags(1 << random.below(18) | 1 << random.below(18));
@@ -185,7 +191,7 @@ mod tests {
             Some(crate::ValueBlock { number: u64::MAX, valid: true, bytes }).filter(|_| random.below(2) == 0);
         let process = wire::Process { node: NodeId(1 + random.below(3) as u32), pid: 1 };
         let claim = wire::LockVersion { process, id, op, mode: Mode::Ex };
-        let wait = wire::WaitEdge { waits: claim, holds: claim, name: name.to_vec(), age_ms: id };
+        let wait = wire::WaitEdge { waiter: claim, blocker: claim, name: name.to_vec(), age_ms: id };
         let number = random.below(5);
         let message = match random.below(14) {
             0..3 => Message::Lock { name, id, op, mode, wanted, flags, pid: 0, age_us: u64::MAX, value },
@@ -194,10 +200,10 @@ mod tests {
                 let status = crate::LockStatus::Granted;
                 Message::Done { family, id, op, status, mode, marks: 255, value }
             }
-            5 => Message::Told { epoch: random.below(1 << 22) },
-            6 => Message::Gone { name, id, op, value },
+            5 => Message::LocksReported { epoch: random.below(1 << 22) },
+            6 => Message::ResentUnlock { name, id, op, value },
             7 => Message::Search { number },
-            8 => Message::Waits { number, is_last: true, waits: vec![wait], gone: vec![id] },
+            8 => Message::WaitEdges { number, is_last: true, waits: vec![wait], gone: vec![id] },
             9 => Message::Victim { name, waits: claim },
             10 => Message::Demoted { family, id },
             11 => Message::Cancel { family, id, op },
@@ -214,9 +220,9 @@ mod tests {
         let node = NodeId(1 + random.below(4) as u32);
         let number = random.below(3);
         let broadcast = match random.below(5) {
-            0 => LockspaceBroadcast::Ask { number },
+            0 => LockspaceBroadcast::StateRequest { number },
             1 => LockspaceBroadcast::Move { to: node, families: vec![random.below(9000) as u16; 2] },
-            2 => LockspaceBroadcast::Broken { peer: node, since: random.below(1 << 21) },
+            2 => LockspaceBroadcast::LinkBroken { peer: node, since: random.below(1 << 21) },
             3 => LockspaceBroadcast::Leave,
             _ => {
                 let (members, masters) = (Vec::new(), vec![(node, u16::MAX)]);

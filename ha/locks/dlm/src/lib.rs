@@ -61,7 +61,7 @@
 //! While a node holds a valid lease ([`Lockspace::handle_lease`]), no other node holds a lock that conflicts with one of its own.
 //! Without quorum, nothing is granted, and requests are refused with that reason ([`LockRefusal::NoQuorum`]).
 //!
-//! NOQUEUE never waits for another holder or for fencing, but it does wait for a master without a valid lease. [`LockStatus::Again`]
+//! NOQUEUE never waits for another holder or for fencing, but it does wait for a master without a valid lease. [`LockStatus::WouldBlock`]
 //! therefore means that another holder has the lock or wants it, or that a failed node may have it.
 //!
 //! Each accepted request completes exactly once, with a [`LockReply::Done`] or an [`LockEvent::Done`].
@@ -88,7 +88,7 @@ pub use core::{IDLE_RESOURCES_MAX, VALUE_BYTES, ValueBlock};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
 pub use lockspace::{LOCAL_LOCKS_MAX, LOCKS_MAX, Lockspace, LockspaceConfig};
-pub use members::AHEAD_BYTES_MAX;
+pub use members::EARLY_FRAME_BYTES_MAX;
 pub use mode::{Flags, Mode, ValueBlockEffect};
 pub use name::{NAME_BYTES_MAX, ResourceName, SHARDS};
 pub use node::*;

@@ -10,26 +10,33 @@ use crate::wire::{self, FrameError, Message};
 pub(crate) const INCARNATIONS_MAX: usize = 64;
 const _: () = assert!(INCARNATIONS_MAX > 2 * NODES_MAX && INCARNATIONS_MAX <= u64::BITS as usize);
 /// The maximum number of bytes buffered from a node that is in a later epoch than this one.
-pub const AHEAD_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const EARLY_FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// An incarnation that may hold locks.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     pub node: NodeId,
     /// The incarnation, if it has failed.
-    pub life: Option<NodeIncarnation>,
-    pub is_lost: bool,
+    pub incarnation: Option<NodeIncarnation>,
+    pub has_failed: bool,
     /// The member knows the master of each shard. Until then, no other member involves it.
-    pub knows: bool,
+    pub is_synced: bool,
     /// The member is about to leave, and takes no more shards.
-    pub leaves: bool,
+    pub is_leaving: bool,
     /// The number of the member's last state request.
-    pub asked: u64,
+    pub last_state_request: u64,
 }
 
 impl Member {
     pub fn new(node: NodeId) -> Member {
-        Member { node, life: None, is_lost: false, knows: false, leaves: false, asked: 0 }
+        Member {
+            node,
+            incarnation: None,
+            has_failed: false,
+            is_synced: false,
+            is_leaving: false,
+            last_state_request: 0,
+        }
     }
 }
 
@@ -44,7 +51,7 @@ pub(crate) struct PeerChannel {
     /// The epoch of the last frame.
     last: u64,
     /// Frames from later epochs, each with whether the link was still unbroken when it arrived.
-    ahead: VecDeque<(bool, Vec<u8>)>,
+    early_frames: VecDeque<(bool, Vec<u8>)>,
     early_frame_bytes: usize,
 }
 
@@ -75,52 +82,52 @@ impl PeerChannel {
         }
     }
 
-    pub fn take(&mut self) -> Option<Vec<u8>> {
+    pub fn poll_frame(&mut self) -> Option<Vec<u8>> {
         self.out.pop_front()
     }
 
     /// Records that the connection has ended. Frames received so far count, but frames on the next connection do not until both
     /// sides reopen the link.
-    pub fn end(&mut self) {
+    pub fn handle_disconnect(&mut self) {
         self.out.clear();
         self.is_broken = self.since.is_some();
     }
 
     /// Whether a frame that arrives now and was sent in `epoch` is accepted.
-    pub fn hears(&self, epoch: u64) -> bool {
-        !self.is_broken && self.has_met(epoch)
+    pub fn accepts_epoch(&self, epoch: u64) -> bool {
+        !self.is_broken && self.is_open_since(epoch)
     }
 
     /// Whether the link has been open since `epoch` or earlier.
-    pub fn has_met(&self, epoch: u64) -> bool {
+    pub fn is_open_since(&self, epoch: u64) -> bool {
         self.since.is_some_and(|since| since <= epoch)
     }
 
-    pub fn is_ahead(&self) -> bool {
-        !self.ahead.is_empty()
+    pub fn has_early_frames(&self) -> bool {
+        !self.early_frames.is_empty()
     }
 
     /// Buffers a frame from a later epoch.
-    pub fn keep(&mut self, frame: &[u8]) -> Result<(), FrameError> {
-        if self.early_frame_bytes + frame.len() > AHEAD_BYTES_MAX {
-            return Err(FrameError::Ahead(self.early_frame_bytes));
+    pub fn buffer_early_frame(&mut self, frame: &[u8]) -> Result<(), FrameError> {
+        if self.early_frame_bytes + frame.len() > EARLY_FRAME_BYTES_MAX {
+            return Err(FrameError::EarlyFrameOverflow(self.early_frame_bytes));
         }
         self.early_frame_bytes += frame.len();
-        self.ahead.push_back((!self.is_broken, frame.to_vec()));
+        self.early_frames.push_back((!self.is_broken, frame.to_vec()));
         Ok(())
     }
 
     /// The next buffered frame that can be processed now that this node has reached `epoch`.
-    pub fn take_ahead(&mut self, epoch: u64) -> Option<Vec<u8>> {
+    pub fn pop_early_frame(&mut self, epoch: u64) -> Option<Vec<u8>> {
         loop {
-            let (_, first) = self.ahead.front()?;
+            let (_, first) = self.early_frames.front()?;
             if wire::epoch(first).is_ok_and(|frame_epoch| frame_epoch > epoch) {
                 return None;
             }
-            let (was_unbroken, frame) = self.ahead.pop_front()?;
+            let (was_unbroken, frame) = self.early_frames.pop_front()?;
             self.early_frame_bytes -= frame.len();
             let counts = was_unbroken || !self.is_broken;
-            if counts && wire::epoch(&frame).is_ok_and(|frame_epoch| self.has_met(frame_epoch)) {
+            if counts && wire::epoch(&frame).is_ok_and(|frame_epoch| self.is_open_since(frame_epoch)) {
                 return Some(frame);
             }
         }
@@ -150,11 +157,11 @@ impl MemberTable {
 
     /// The holder number of a node's current incarnation.
     pub fn find(&self, node: NodeId) -> Option<u8> {
-        self.iter().find(|(_, m)| m.node == node && !m.is_lost).map(|(who, _)| who)
+        self.iter().find(|(_, m)| m.node == node && !m.has_failed).map(|(who, _)| who)
     }
 
     pub fn find_mut(&mut self, node: NodeId) -> Option<&mut Member> {
-        self.all.iter_mut().flatten().find(|m| m.node == node && !m.is_lost)
+        self.all.iter_mut().flatten().find(|m| m.node == node && !m.has_failed)
     }
 
     /// Adds an incarnation. Returns `None` if there are too many, which the cluster's own limit prevents.
@@ -173,7 +180,7 @@ impl MemberTable {
     /// The current members that know the shards' masters, sorted by node ID.
     pub fn synced_members(&self) -> Vec<NodeId> {
         let mut all: Vec<NodeId> =
-            self.iter().filter(|(_, m)| m.knows && !m.is_lost).map(|(_, m)| m.node).collect();
+            self.iter().filter(|(_, m)| m.is_synced && !m.has_failed).map(|(_, m)| m.node).collect();
         all.sort();
         all
     }
@@ -181,7 +188,7 @@ impl MemberTable {
     /// The `synced_members` that may become masters: those that are not leaving, unless all are.
     pub fn eligible_masters(&self) -> Vec<NodeId> {
         let mut all = self.synced_members();
-        let leaves = |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.is_lost && m.leaves);
+        let leaves = |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.has_failed && m.is_leaving);
         if !all.iter().all(leaves) {
             all.retain(|id| !leaves(id));
         }

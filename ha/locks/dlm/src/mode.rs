@@ -63,7 +63,7 @@ impl Mode {
     }
 
     /// Whether converting to `to` is a down-conversion, which nothing can block. Neither PR nor CW is below the other.
-    pub const fn gives_up(self, to: Mode) -> bool {
+    pub const fn is_down_conversion(self, to: Mode) -> bool {
         to.conflicts() & !self.conflicts() == 0
     }
 
@@ -205,7 +205,7 @@ mod tests {
         for from in Mode::ALL {
             for to in Mode::ALL {
                 let expected = to <= from && (from, to) != (Pr, Cw);
-                assert_eq!(from.gives_up(to), expected, "{from:?} to {to:?}");
+                assert_eq!(from.is_down_conversion(to), expected, "{from:?} to {to:?}");
             }
         }
     }

@@ -64,7 +64,7 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 }
 
 /// The shard of a name. Names that differ only in their last `tail` bytes share a shard.
-pub(crate) fn family(name: &[u8], tail: u8) -> u16 {
+pub(crate) fn shard_of(name: &[u8], tail: u8) -> u16 {
     let prefix_len = name.len().saturating_sub(usize::from(tail)).max(1).min(name.len());
     (hash(&name[..prefix_len]) % SHARDS as u64) as u16
 }
@@ -84,11 +84,11 @@ mod tests {
     #[test]
     fn names_differing_only_in_suffix_share_a_shard() {
         let name = |n: u32| format!("       2{n:>16x}");
-        let families = |tail| (0..4096).map(|n| family(name(n).as_bytes(), tail)).collect::<BTreeSet<_>>();
+        let families = |tail| (0..4096).map(|n| shard_of(name(n).as_bytes(), tail)).collect::<BTreeSet<_>>();
         assert_eq!(families(3).len(), 1);
         // 4096 names in 8192 shards should occupy about 3200 of them.
         assert!(families(0).len() > 3000, "{}", families(0).len());
         // Nodes of different releases must agree on this mapping.
-        assert_eq!([family(b"V_vg0", 0), family(b"x", 4)], [family(b"V_vg0", 0), family(b"x", 0)]);
+        assert_eq!([shard_of(b"V_vg0", 0), shard_of(b"x", 4)], [shard_of(b"V_vg0", 0), shard_of(b"x", 0)]);
     }
 }

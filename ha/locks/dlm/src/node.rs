@@ -37,7 +37,7 @@ pub enum LockspaceJoinError {
     Joined(String),
     /// The node already has [`LOCKSPACES_MAX`] lockspaces.
     #[error("this node has reached the limit of {LOCKSPACES_MAX} lockspaces")]
-    TooMany,
+    TooManyLockspaces,
 }
 
 /// All lockspaces of one node. Routes frames and group events to them.
@@ -66,7 +66,7 @@ impl Dlm {
             return Err(LockspaceJoinError::Joined(existing.clone()));
         }
         if self.all.len() >= LOCKSPACES_MAX {
-            return Err(LockspaceJoinError::TooMany);
+            return Err(LockspaceJoinError::TooManyLockspaces);
         }
         let mut space = Lockspace::new(LockspaceConfig { me: self.me, id, tail });
         space.core.first_generation = self.first_generation;
@@ -75,7 +75,7 @@ impl Dlm {
     }
 
     /// Removes a lockspace, because this node is leaving its group or never joined it.
-    pub fn part(&mut self, name: &str) {
+    pub fn remove_lockspace(&mut self, name: &str) {
         if let Some((_, space)) = self.all.remove(&lockspace_id(name)) {
             self.first_generation = self.first_generation.max(space.core.unused_generation());
         }
@@ -172,7 +172,7 @@ mod tests {
         for place in 1..4 {
             dlm.join("a", 0).unwrap();
             let members = GroupMembers {
-                place,
+                position: place,
                 all: vec![node],
                 joined: vec![own_incarnation.clone()],
                 ..GroupMembers::default()
@@ -188,7 +188,7 @@ mod tests {
             let Ok(LockReply::Done(done)) = space.lock(NOW, &request) else { panic!("not granted") };
             assert!(space.has(done.lock) && !lost.iter().any(|&lock| space.has(lock)));
             lost.push(done.lock);
-            dlm.part("a");
+            dlm.remove_lockspace("a");
         }
     }
 
@@ -205,7 +205,7 @@ mod tests {
             dlm.join(name, 0).unwrap();
             assert_eq!(dlm.join(name, 0), Err(LockspaceJoinError::Joined(name.into())));
             let (place, all, joined) = (1, vec![NodeId(1)], vec![own_incarnation.clone()]);
-            let members = GroupMembers { place, all, joined, ..GroupMembers::default() };
+            let members = GroupMembers { position: place, all, joined, ..GroupMembers::default() };
             dlm.handle_group_event(NOW, &group_name(name), &GroupEvent::Members(members));
             assert_eq!(dlm.poll_event(), Some((name, LockEvent::Joined)));
         }
@@ -220,10 +220,10 @@ mod tests {
         };
         assert_eq!(
             [try_lock("a"), try_lock("b"), try_lock("a")],
-            [LockStatus::Granted, LockStatus::Granted, LockStatus::Again]
+            [LockStatus::Granted, LockStatus::Granted, LockStatus::WouldBlock]
         );
         assert_eq!(dlm.list().len(), 2);
-        dlm.part("a");
+        dlm.remove_lockspace("a");
         assert!(dlm.lockspace("a").is_none() && dlm.lockspace("b").is_some());
     }
 }

@@ -33,7 +33,8 @@ pub enum LockStatus {
     /// The request was granted: 0.
     Granted,
     /// A NOQUEUE request would have had to wait: EAGAIN.
-    Again,
+    #[serde(rename = "Again")]
+    WouldBlock,
     /// The request was chosen as a deadlock victim: EDEADLK.
     Deadlock,
     /// The request was cancelled: ECANCEL.
@@ -62,7 +63,7 @@ pub struct Completion {
     /// ALTMODE: the lock was granted its alternate mode.
     pub is_alternate_mode: bool,
     /// VALNOTVALID: the value block may not be the last one written.
-    pub is_value_lost: bool,
+    pub is_value_invalid: bool,
     /// The value block, if the request has VALBLK and reads it.
     pub value: Option<[u8; VALUE_BYTES]>,
 }
@@ -91,7 +92,7 @@ pub enum LockEvent {
     /// driver can confirm the release.
     Lost {
         /// The reason, as a message.
-        why: String,
+        reason: String,
     },
     /// All shards have moved to other masters. Once all frames are sent, this node can leave the group without any loss.
     Retired,
@@ -103,7 +104,7 @@ pub enum LockReply {
     /// The request has completed, and no [`LockEvent::Done`] follows.
     Done(Completion),
     /// The request is pending, and exactly one [`LockEvent::Done`] follows.
-    Waits(LockId),
+    Pending(LockId),
 }
 
 /// The reason why a request was not accepted. No event follows.
@@ -135,7 +136,7 @@ pub enum LockRefusal {
     OtherMode,
     /// The lock has no request to cancel.
     #[error("the lock has no pending request")]
-    Idle,
+    NothingToCancel,
 }
 
 /// A holder of, or a waiter for, a resource.
@@ -150,11 +151,11 @@ pub struct Holder {
     /// The granted mode.
     pub mode: Option<Mode>,
     /// The requested mode, if the lock is waiting.
-    pub wanted: Option<Mode>,
+    pub requested: Option<Mode>,
     /// How long the lock has been in this state.
     pub age: std::time::Duration,
     /// The holder's node has failed and is not fenced yet. The lock remains until it is.
-    pub is_lost: bool,
+    pub is_awaiting_fence: bool,
     /// The lock's process has exited.
     pub is_orphan: bool,
 }
@@ -169,7 +170,7 @@ pub struct ContentionReport {
     /// The waiting locks in order, conversions first.
     pub waiters: Vec<Holder>,
     /// What blocks all grants on the resource.
-    pub waits_for: Vec<GrantBlocker>,
+    pub blockers: Vec<GrantBlocker>,
 }
 
 /// A condition that blocks grants.
@@ -178,7 +179,7 @@ pub enum GrantBlocker {
     /// This node has no valid lease.
     Quorum,
     /// The given node has not reported its locks yet.
-    Answer(NodeId),
+    LockReport(NodeId),
     /// The given node has failed and is not fenced yet, so it may still hold the lock.
     Fencing(NodeId),
 }

@@ -36,7 +36,8 @@ pub enum Message<'a> {
         /// The granted mode.
         mode: Option<Mode>,
         /// The requested mode.
-        wanted: Option<Mode>,
+        #[serde(rename = "wanted")]
+        requested: Option<Mode>,
         /// The request's flags.
         flags: Flags,
         /// The process that owns the lock.
@@ -49,13 +50,15 @@ pub enum Message<'a> {
     /// To the master: a conversion.
     Convert {
         /// The resource's shard.
-        family: u16,
+        #[serde(rename = "family")]
+        shard: u16,
         /// The lock's ID.
         id: u64,
         /// The request's sequence number.
         op: u32,
         /// The requested mode.
-        wanted: Mode,
+        #[serde(rename = "wanted")]
+        requested: Mode,
         /// The request's flags.
         flags: Flags,
         /// The value block, if the conversion wrote it.
@@ -64,7 +67,8 @@ pub enum Message<'a> {
     /// To the master: an unlock.
     Unlock {
         /// The resource's shard.
-        family: u16,
+        #[serde(rename = "family")]
+        shard: u16,
         /// The lock's ID.
         id: u64,
         /// The request's sequence number.
@@ -73,7 +77,8 @@ pub enum Message<'a> {
         value: Option<ValueBlock>,
     },
     /// To a new master: an unlock that was first sent to the previous master.
-    Gone {
+    #[serde(rename = "Gone")]
+    ResentUnlock {
         /// The resource's name.
         #[serde(borrow)]
         name: &'a [u8],
@@ -87,7 +92,8 @@ pub enum Message<'a> {
     /// To the master: cancel a pending request.
     Cancel {
         /// The resource's shard.
-        family: u16,
+        #[serde(rename = "family")]
+        shard: u16,
         /// The lock's ID.
         id: u64,
         /// The sequence number of the request to cancel.
@@ -96,7 +102,8 @@ pub enum Message<'a> {
     /// From the master: the completion of a request.
     Done {
         /// The resource's shard.
-        family: u16,
+        #[serde(rename = "family")]
+        shard: u16,
         /// The lock's ID.
         id: u64,
         /// The request's sequence number.
@@ -106,14 +113,16 @@ pub enum Message<'a> {
         /// The mode that the lock now holds.
         mode: Option<Mode>,
         /// The lock's marks, which say whether the master demoted it or granted its alternate mode.
-        marks: u8,
+        #[serde(rename = "marks")]
+        status_flags: u8,
         /// The value block.
         value: Option<ValueBlock>,
     },
     /// From the master: this lock blocks another request.
     Blocks {
         /// The resource's shard.
-        family: u16,
+        #[serde(rename = "family")]
+        shard: u16,
         /// The lock's ID.
         id: u64,
         /// The mode that the other request wants.
@@ -122,7 +131,8 @@ pub enum Message<'a> {
     /// From the master: a conversion has lost its old mode, and is still waiting.
     Demoted {
         /// The resource's shard.
-        family: u16,
+        #[serde(rename = "family")]
+        shard: u16,
         /// The lock's ID.
         id: u64,
     },
@@ -138,10 +148,12 @@ pub enum Message<'a> {
     #[serde(rename = "Doubtful")]
     ValuesLost {
         /// The affected shard.
-        family: u16,
+        #[serde(rename = "family")]
+        shard: u16,
     },
     /// To a new master: the sender has reported all of its locks in the master's new shards.
-    Told {
+    #[serde(rename = "Told")]
+    LocksReported {
         /// The epoch in which the rebuild began.
         epoch: u64,
     },
@@ -158,15 +170,18 @@ pub enum Message<'a> {
         number: u64,
     },
     /// Part of the reply to a search: waits on resources that the sender masters.
-    Waits {
+    #[serde(rename = "Waits")]
+    WaitEdges {
         /// The request's number.
         number: u64,
         /// This is the last part of the reply.
         is_last: bool,
         /// The wait-for edges.
-        waits: Vec<WaitEdge>,
+        #[serde(rename = "waits")]
+        edges: Vec<WaitEdge>,
         /// Locks that the sender has released, although their masters may not know yet.
-        gone: Vec<u64>,
+        #[serde(rename = "gone")]
+        released: Vec<u64>,
     },
     /// From the first member to a master: cancel this request as a deadlock victim.
     Victim {
@@ -174,7 +189,8 @@ pub enum Message<'a> {
         #[serde(borrow)]
         name: &'a [u8],
         /// The waiting request.
-        waits: LockVersion,
+        #[serde(rename = "waits")]
+        waiter: LockVersion,
     },
     /// The reply to `Victim`.
     #[serde(rename = "Judged")]
@@ -207,9 +223,11 @@ pub struct LockVersion {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WaitEdge {
     /// The waiting lock.
-    pub waits: LockVersion,
+    #[serde(rename = "waits")]
+    pub waiter: LockVersion,
     /// The blocking lock.
-    pub holds: LockVersion,
+    #[serde(rename = "holds")]
+    pub blocker: LockVersion,
     /// The resource's name.
     pub name: Vec<u8>,
     /// The duration of the wait in milliseconds.
@@ -222,22 +240,26 @@ pub struct MemberEntry {
     /// The member's node.
     pub node: NodeId,
     /// The member knows the master of each shard.
-    pub knows: bool,
+    #[serde(rename = "knows")]
+    pub is_synced: bool,
     /// The member is about to leave.
-    pub leaves: bool,
+    #[serde(rename = "leaves")]
+    pub is_leaving: bool,
     /// The number of the member's last state request.
-    pub asked: u64,
+    #[serde(rename = "asked")]
+    pub last_state_request: u64,
 }
 
 /// A broadcast to all members, which is delivered at one position in the group's order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockspaceBroadcast {
     /// A joining member requests the shared state.
-    Ask {
+    #[serde(rename = "Ask")]
+    StateRequest {
         /// The request's number.
         number: u64,
     },
-    /// The reply to `Ask`.
+    /// The reply to `StateRequest`.
     State {
         /// The requesting member.
         to: NodeId,
@@ -257,12 +279,14 @@ pub enum LockspaceBroadcast {
         /// The new master.
         to: NodeId,
         /// The shards.
-        families: Vec<u16>,
+        #[serde(rename = "families")]
+        shards: Vec<u16>,
     },
     /// The sender is about to leave, so no shard may move to it.
     Leave,
     /// Messages between the sender and another member were lost.
-    Broken {
+    #[serde(rename = "Broken")]
+    LinkBroken {
         /// The other member.
         peer: NodeId,
         /// The epoch in which their link was opened.
@@ -300,7 +324,7 @@ pub enum FrameError {
     Message(usize),
     /// The peer is in a later epoch, and has sent more than this node can buffer until it catches up.
     #[error("received more than {0} bytes of frames from a later epoch than this node's")]
-    Ahead(usize),
+    EarlyFrameOverflow(usize),
 }
 
 /// Starts a new frame with its header.
@@ -365,12 +389,12 @@ pub fn messages(frame: &[u8]) -> impl Iterator<Item = Result<Message<'_>, FrameE
 mod tests {
     use super::*;
 
-    fn some() -> Vec<Message<'static>> {
+    fn sample_messages() -> Vec<Message<'static>> {
         let value = Some(ValueBlock { number: 300, valid: true, bytes: [7; 32] });
         let (id, op, family) = (1 << 40, 3, 77);
         let process = Process { node: NodeId(2), pid: 9 };
         let claim = LockVersion { process, id, op, mode: Mode::Pr };
-        let wait = WaitEdge { waits: claim, holds: claim, name: b"r".into(), age_ms: 5 };
+        let wait = WaitEdge { waiter: claim, blocker: claim, name: b"r".into(), age_ms: 5 };
         vec![
             Message::Lock {
                 name: b"V_vg0",
@@ -384,23 +408,23 @@ mod tests {
                 value,
             },
             Message::Convert { family, id, op, wanted: Mode::Nl, flags: Flags::NONE, value },
-            Message::Waits { number: 1, is_last: true, waits: vec![wait], gone: vec![id] },
-            Message::Told { epoch: 5 },
+            Message::WaitEdges { number: 1, is_last: true, waits: vec![wait], gone: vec![id] },
+            Message::LocksReported { epoch: 5 },
         ]
     }
 
     #[test]
     fn messages_round_trip() {
         let mut frame = head(9, 7);
-        some().iter().for_each(|message| append(&mut frame, message));
+        sample_messages().iter().for_each(|message| append(&mut frame, message));
         assert_eq!(peek_frame_header(&frame), Ok((9, 7)));
-        assert_eq!(messages(&frame).collect::<Result<Vec<_>, _>>(), Ok(some()));
+        assert_eq!(messages(&frame).collect::<Result<Vec<_>, _>>(), Ok(sample_messages()));
     }
 
     #[test]
     fn truncated_or_corrupt_frames_are_handled_safely() {
         let mut frame = head(9, 7);
-        some().iter().for_each(|message| append(&mut frame, message));
+        sample_messages().iter().for_each(|message| append(&mut frame, message));
         for len in 0..frame.len() {
             let part = &frame[..len];
             assert_eq!(epoch(part).is_ok(), len >= HEADER_BYTES);

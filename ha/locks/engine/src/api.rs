@@ -66,12 +66,14 @@ pub struct TakeLockRequest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PolledLockRequest {
     /// The request. Its process is the caller, according to the socket's peer credentials.
-    pub wanted: TakeLockRequest,
+    #[serde(rename = "wanted")]
+    pub request: TakeLockRequest,
     /// The caller's descriptors for the read ends of two pipes. The lock is released when the write ends of both are closed
     /// everywhere.
     pub pipes: [i32; 2],
     /// A process that holds a lock and is waiting for the caller. Deadlock detection treats the two as one.
-    pub within: Option<u32>,
+    #[serde(rename = "within")]
+    pub enclosing_pid: Option<u32>,
     /// The caller intends to write the value block. If it ends without doing so, the value is invalidated.
     pub writes: bool,
 }
@@ -80,9 +82,11 @@ pub struct PolledLockRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PolledLockState {
     /// The lock was granted.
-    Held(GrantedLock),
+    #[serde(rename = "Held")]
+    Granted(GrantedLock),
     /// Others hold the lock. Poll with this number in a [`LockPoll`].
-    Waits(u64),
+    #[serde(rename = "Waits")]
+    Pending(u64),
     /// The lockspace is not usable yet, for this reason. Repeat the request later.
     #[serde(rename = "Later")]
     Retry(String),
@@ -91,7 +95,7 @@ pub enum PolledLockState {
 /// A poll for the result of a lock request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct LockPoll {
-    /// The number from [`PolledLockState::Waits`].
+    /// The number from [`PolledLockState::Pending`].
     pub ticket: u64,
     /// How much longer to wait for other holders.
     #[serde(rename = "patience_ms")]
@@ -106,7 +110,8 @@ pub struct GrantedLock {
     /// The value block, or `None` if none has been written.
     pub value: Option<Vec<u8>>,
     /// A node that may have written a newer value has failed.
-    pub is_value_lost: bool,
+    #[serde(rename = "is_value_lost")]
+    pub is_value_invalid: bool,
 }
 
 /// Identifies a lock to release or to watch.
@@ -158,7 +163,8 @@ pub struct LockspaceStatus {
     /// The number of locks that this node knows of.
     pub locks: usize,
     /// How many of those are its own.
-    pub own_locks: usize,
+    #[serde(rename = "own_locks")]
+    pub local_locks: usize,
     /// The number of resources that this node knows of.
     pub resources: usize,
 }
@@ -178,11 +184,13 @@ pub struct LockParty {
     /// The granted mode.
     pub mode: Option<Mode>,
     /// The requested mode, if the lock is waiting.
-    pub wanted: Option<Mode>,
+    #[serde(rename = "wanted")]
+    pub requested: Option<Mode>,
     /// How long the lock has been in this state.
     pub seconds: f64,
     /// The holder's node has failed and is not fenced yet.
-    pub is_lost: bool,
+    #[serde(rename = "is_lost")]
+    pub is_awaiting_fence: bool,
     /// The lock's process has exited.
     pub is_orphan: bool,
 }
@@ -190,7 +198,7 @@ pub struct LockParty {
 impl fmt::Display for LockParty {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LockParty { node, pid, command, seconds, .. } = self;
-        let unfenced = if self.is_lost { ", which has failed and is not fenced yet" } else { "" };
+        let unfenced = if self.is_awaiting_fence { ", which has failed and is not fenced yet" } else { "" };
         let command = if command.is_empty() { "process" } else { command };
         write!(f, "node {node}{unfenced} ({command} {pid}, for {seconds:.0} s)")
     }
@@ -213,13 +221,15 @@ pub struct ResourceContention {
     /// The waiting locks, in order.
     pub waiters: Vec<LockParty>,
     /// Descriptions of what blocks all grants on the resource.
-    pub waits_for: Vec<String>,
+    #[serde(rename = "waits_for")]
+    pub blockers: Vec<String>,
     /// The master did not reply, so only the locks of the queried node are listed.
     #[serde(default)]
     pub is_partial: bool,
     /// The number of holders and waiters that were omitted because there are too many.
     #[serde(default)]
-    pub more: usize,
+    #[serde(rename = "more")]
+    pub omitted: usize,
 }
 
 /// An entry in the lock manager's event log.
@@ -239,15 +249,18 @@ pub struct LockspaceWaits {
     /// The lockspace's name.
     pub lockspace: String,
     /// Descriptions of what recovery is waiting for.
-    pub waits_for: Vec<String>,
+    #[serde(rename = "waits_for")]
+    pub recovery_blockers: Vec<String>,
     /// The resources that have waiters, by name, longest wait first.
     pub contended: Vec<(String, ResourceContention)>,
     /// The number of such resources that were omitted.
-    pub more: usize,
+    #[serde(rename = "more")]
+    pub omitted: usize,
     /// The last deadlocks, newest first.
     pub deadlocks: Vec<EventLogEntry>,
     /// The members that did not reply. The resources that they master are missing.
-    pub silent: Vec<u32>,
+    #[serde(rename = "silent")]
+    pub unresponsive: Vec<u32>,
 }
 
 /// A lock with its resource, as listed in a dump.

@@ -49,5 +49,5 @@ pub trait GroupMember: Send + Sync {
     /// Confirms that everything held before an eviction has been released.
     fn released(&self);
     /// The time at which the node's lease expires.
-    fn acts_until(&self) -> Mono;
+    fn lease_expiry(&self) -> Mono;
 }

@@ -14,7 +14,7 @@ use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockReply, LockRequest, Loc
 use crate::api::{LONG_POLL_MS, LockPoll, PolledLockRequest, PolledLockState};
 use crate::driver::{Driver, DriverInput};
 use crate::error::{LockFailure, LockManagerError, spawn_errno};
-use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, held};
+use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, to_granted_lock};
 use crate::processes;
 
 /// A command's lock request.
@@ -25,7 +25,7 @@ pub(crate) struct CommandLock {
     pub lock: LockId,
     /// The requesting process, and the process that stands for it in deadlock detection.
     pid: u32,
-    party: u32,
+    deadlock_pid: u32,
     writes: bool,
     /// The request waits for other holders, and not only for its master's reply.
     queues: bool,
@@ -33,7 +33,7 @@ pub(crate) struct CommandLock {
     is_lost: Arc<AtomicBool>,
     done: Option<Completion>,
     /// Wakes the caller that is currently waiting for the result.
-    tell: Option<SyncSender<()>>,
+    waker: Option<SyncSender<()>>,
 }
 
 pub(crate) type CommandLocks = HashMap<u64, CommandLock>;
@@ -46,10 +46,11 @@ impl Driver {
         polled: &PolledLockRequest,
         pipes: [OwnedFd; 2],
     ) -> Result<u64, LockManagerError> {
-        let (wanted, ticket) = (&polled.wanted, self.number());
+        let (wanted, ticket) = (&polled.request, self.number());
         // If the process in `within` no longer has a claim, the caller stands for itself.
-        let party_of = |pid| self.claims.values().find(|claim| claim.pid == pid).map(|claim| claim.party);
-        let (pid, party) = (wanted.pid, polled.within.and_then(party_of).unwrap_or(wanted.pid));
+        let party_of =
+            |pid| self.claims.values().find(|claim| claim.pid == pid).map(|claim| claim.deadlock_pid);
+        let (pid, party) = (wanted.pid, polled.enclosing_pid.and_then(party_of).unwrap_or(wanted.pid));
         let queue_flags = if wanted.timeout_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
         let request = LockRequest {
             name: wanted.name.as_bytes(),
@@ -61,20 +62,30 @@ impl Driver {
         let space = self.dlm.lockspace(&wanted.lockspace).ok_or(LockRefusal::NoMember)?;
         let (lock, done) = match space.lock(now, &request)? {
             LockReply::Done(done) => (done.lock, Some(done)),
-            LockReply::Waits(lock) => (lock, None),
+            LockReply::Pending(lock) => (lock, None),
         };
         let (lockspace, name) = (wanted.lockspace.clone(), wanted.name.clone());
         let (writes, queues) = (polled.writes, wanted.timeout_ms > 0);
         let (is_lost, waker) = (Arc::new(AtomicBool::new(false)), None);
         let watched = Arc::clone(&is_lost);
-        let claim =
-            CommandLock { lockspace, name, lock, pid, party, writes, queues, is_lost, done, tell: waker };
+        let claim = CommandLock {
+            lockspace,
+            name,
+            lock,
+            pid,
+            deadlock_pid: party,
+            writes,
+            queues,
+            is_lost,
+            done,
+            waker,
+        };
         self.claims.insert(ticket, claim);
         let inbox = self.inbox.clone();
-        if let Err(e) =
-            processes::watch_pipes(pipes, watched, move || drop(inbox.send(DriverInput::Left(ticket))))
-        {
-            self.let_go(now, ticket);
+        if let Err(e) = processes::watch_pipes(pipes, watched, move || {
+            drop(inbox.send(DriverInput::LockUsersExited(ticket)))
+        }) {
+            self.release_claim(now, ticket);
             return Err(LockFailure::WatchThread(wanted.pid, spawn_errno(&e)).into());
         }
         Ok(ticket)
@@ -84,7 +95,7 @@ impl Driver {
     pub fn claim_done(&mut self, done: Completion) {
         if let Some(claim) = self.claims.get_mut(&done.token) {
             claim.done = Some(done);
-            claim.tell = None;
+            claim.waker = None;
         }
     }
 
@@ -98,7 +109,7 @@ impl Driver {
         let lost = || LockManagerError::Lost("pending lock request".into());
         let claim = self.claims.get_mut(&ticket).ok_or_else(lost)?;
         let Some(done) = claim.done else {
-            claim.tell = waker;
+            claim.waker = waker;
             return Ok(None);
         };
         let name = claim.name.clone();
@@ -119,7 +130,7 @@ impl Driver {
     }
 
     /// Releases a claim's lock, because all of its users have gone.
-    pub fn let_go(&mut self, now: Mono, ticket: u64) {
+    pub fn release_claim(&mut self, now: Mono, ticket: u64) {
         let Some(claim) = self.claims.remove(&ticket) else { return };
         if let Some(space) = self.dlm.lockspace(&claim.lockspace) {
             let value_flags = if claim.writes { Flags::IVVALBLK } else { Flags::NONE };
@@ -149,8 +160,8 @@ impl Driver {
 impl LockManager {
     /// Requests a lock for a command that polls for the result.
     pub fn claim(&self, polled: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
-        let wanted = &polled.wanted;
-        if !self.enter(&wanted.lockspace, 0)? {
+        let wanted = &polled.request;
+        if !self.start_join(&wanted.lockspace, 0)? {
             let reason =
                 format!("lockspace {}: its members have not reported their locks yet", wanted.lockspace);
             return Ok(PolledLockState::Retry(reason));
@@ -158,7 +169,7 @@ impl LockManager {
         let open = |number| processes::pipe(wanted.pid, number);
         let pipes = [open(polled.pipes[0])?, open(polled.pipes[1])?];
         let (timeout_ms, polled) = (wanted.timeout_ms, polled.clone());
-        let ticket = self.ask(move |driver, now| driver.claim(now, &polled, pipes))??;
+        let ticket = self.with_driver(move |driver, now| driver.claim(now, &polled, pipes))??;
         self.poll(LockPoll { ticket, timeout_ms })
     }
 
@@ -167,19 +178,19 @@ impl LockManager {
         &self,
         LockPoll { ticket, timeout_ms }: LockPoll,
     ) -> Result<PolledLockState, LockManagerError> {
-        let permit = self.hears.take();
+        let permit = self.poll_permits.try_acquire();
         let limit = if permit.is_some() { timeout_ms.min(LONG_POLL_MS) } else { 0 };
         let mut done = self.poll_claim_timeout(ticket, Duration::from_millis(limit))?;
         if done.is_none() && limit >= timeout_ms {
-            self.ask(move |driver, now| driver.cancel_claim(now, ticket))?;
+            self.with_driver(move |driver, now| driver.cancel_claim(now, ticket))?;
             // A cancelled or NOQUEUE request completes as soon as its master receives it.
             done = self.poll_claim_timeout(ticket, DRIVER_REPLY_TIMEOUT)?;
             if done.is_none() {
                 return Err(LockFailure::PolledMasterTimeout.into());
             }
         }
-        let Some((name, done)) = done else { return Ok(PolledLockState::Waits(ticket)) };
-        held(&name, &done).map(PolledLockState::Held)
+        let Some((name, done)) = done else { return Ok(PolledLockState::Pending(ticket)) };
+        to_granted_lock(&name, &done).map(PolledLockState::Granted)
     }
 
     fn poll_claim_timeout(
@@ -188,12 +199,12 @@ impl LockManager {
         limit: Duration,
     ) -> Result<Option<(String, Completion)>, LockManagerError> {
         let (waker, woken) = sync_channel(0);
-        let done = self.ask(move |driver, _| driver.poll_claim(ticket, Some(waker)))??;
+        let done = self.with_driver(move |driver, _| driver.poll_claim(ticket, Some(waker)))??;
         if done.is_some() || limit.is_zero() {
             return Ok(done);
         }
         // Nothing is ever sent. The channel is disconnected when the result is ready.
         let _: Result<(), _> = woken.recv_timeout(limit);
-        self.ask(move |driver, _| driver.poll_claim(ticket, None))?
+        self.with_driver(move |driver, _| driver.poll_claim(ticket, None))?
     }
 }

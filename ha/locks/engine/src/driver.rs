@@ -34,7 +34,7 @@ pub(crate) type DriverCall = Box<dyn FnOnce(&mut Driver, Mono) + Send>;
 
 pub(crate) enum DriverInput {
     Call(DriverCall),
-    News(String, GroupEvent),
+    GroupEvent(String, GroupEvent),
     /// A group no longer accepts messages, or has ended.
     GroupEnded(String, String),
     Connected(EstablishedLink),
@@ -48,11 +48,11 @@ pub(crate) enum DriverInput {
     Ended {
         peer: NodeId,
         number: u64,
-        why: String,
+        reason: String,
     },
     Exit(u32),
     /// All users of the lock with this ticket have gone.
-    Left(u64),
+    LockUsersExited(u64),
 }
 
 pub(crate) struct Driver {
@@ -69,14 +69,14 @@ pub(crate) struct Driver {
     pub waiting: HashMap<u64, SyncSender<Completion>>,
     /// The callers that wait for the loss of a lock.
     pub watchers: Vec<LossWatcher>,
-    pub processes: BTreeSet<u32>,
+    pub watched_pids: BTreeSet<u32>,
     /// The commands' claims, by ticket.
     pub claims: CommandLocks,
     /// References that stay alive for as long as a part of this daemon relies on locks.
     pub lock_dependents: Vec<Weak<AtomicBool>>,
-    pub answers: HashMap<u64, SyncSender<Vec<u8>>>,
+    pub pending_replies: HashMap<u64, SyncSender<Vec<u8>>>,
     pub sessions: Sessions,
-    pub diary: LockEventLog,
+    pub log: LockEventLog,
     progress: Progress,
 }
 
@@ -94,12 +94,12 @@ impl Driver {
             serial: 0,
             waiting: HashMap::new(),
             watchers: Vec::new(),
-            processes: BTreeSet::new(),
+            watched_pids: BTreeSet::new(),
             claims: CommandLocks::new(),
             lock_dependents: Vec::new(),
-            answers: HashMap::new(),
+            pending_replies: HashMap::new(),
             sessions: Sessions::default(),
-            diary: LockEventLog::default(),
+            log: LockEventLog::default(),
             progress: Progress::new(),
         }
     }
@@ -115,8 +115,8 @@ impl Driver {
             match received {
                 Ok(first) => {
                     self.renew(clock::now());
-                    self.take(first);
-                    inputs.try_iter().take(BATCH).for_each(|input| self.take(input));
+                    self.handle_input(first);
+                    inputs.try_iter().take(BATCH).for_each(|input| self.handle_input(input));
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -128,7 +128,7 @@ impl Driver {
                 self.dlm.tick(now);
             }
             self.submit_callback_requests(now);
-            self.settle(now);
+            self.flush_output(now);
             if self.progress.is_due(now) {
                 let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
                 let members = members.filter(|node| *node != self.me && !self.links.contains_key(node));
@@ -144,23 +144,23 @@ impl Driver {
     }
 
     fn renew(&mut self, now: Mono) {
-        if let Some(until) = self.spaces.values().map(|space| space.member.acts_until()).max() {
+        if let Some(until) = self.spaces.values().map(|space| space.member.lease_expiry()).max() {
             self.dlm.handle_lease(now, until);
         }
     }
 
-    fn take(&mut self, input: DriverInput) {
+    fn handle_input(&mut self, input: DriverInput) {
         let now = clock::now();
         match input {
             DriverInput::Call(call) => call(self, now),
-            DriverInput::News(name, event) => {
+            DriverInput::GroupEvent(name, event) => {
                 match event {
                     GroupEvent::Active { .. } => {
                         // A request in the same batch needs the new lease.
                         self.renew(now);
-                        self.act(&name, None);
+                        self.set_suspended(&name, None);
                     }
-                    GroupEvent::Suspended => self.act(&name, Some(now)),
+                    GroupEvent::Suspended => self.set_suspended(&name, Some(now)),
                     _ => {}
                 }
                 self.log_group_event(now, &name, &event);
@@ -171,7 +171,7 @@ impl Driver {
             DriverInput::GroupEnded(name, reason) => {
                 if self.spaces.contains_key(&name) {
                     tracing::error!(lockspace = %name, %reason, "left the lockspace's group; this node has lost its locks in it");
-                    self.part(&name);
+                    self.remove_lockspace(&name);
                 }
             }
             DriverInput::Connected(established) => self.add_link(now, established),
@@ -184,17 +184,17 @@ impl Driver {
             }
             DriverInput::Received { peer, number, kind, body } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
-                    self.hear(now, peer, kind, &body);
+                    self.handle_peer_message(now, peer, kind, &body);
                 }
             }
-            DriverInput::Ended { peer, number, why: reason } => {
+            DriverInput::Ended { peer, number, reason } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
-                    self.end(now, peer, &reason);
+                    self.close_connection(now, peer, &reason);
                 }
             }
-            DriverInput::Left(ticket) => self.let_go(now, ticket),
+            DriverInput::LockUsersExited(ticket) => self.release_claim(now, ticket),
             DriverInput::Exit(pid) => {
-                self.processes.remove(&pid);
+                self.watched_pids.remove(&pid);
                 for name in self.spaces.keys() {
                     if let Some(space) = self.dlm.lockspace(name) {
                         space.exit(now, pid);
@@ -205,28 +205,28 @@ impl Driver {
     }
 
     /// Sends the state machine's frames and group messages, and delivers its events.
-    fn settle(&mut self, now: Mono) {
+    fn flush_output(&mut self, now: Mono) {
         while let Some((to, frame)) = self.dlm.poll_frame() {
             self.send(now, to, frame);
         }
         while let Some((group, broadcast)) = self.dlm.poll_broadcast() {
             let space = self.spaces.iter().find(|(name, _)| group_name(name) == group);
             let name = space.map(|(name, _)| name.clone()).unwrap_or_default();
-            if space.is_some_and(|(_, space)| space.words.try_send(broadcast).is_err()) {
-                self.take(DriverInput::GroupEnded(
+            if space.is_some_and(|(_, space)| space.broadcasts.try_send(broadcast).is_err()) {
+                self.handle_input(DriverInput::GroupEnded(
                     name,
                     "cannot broadcast to the lockspace's members".into(),
                 ));
             }
         }
-        self.take_events();
+        self.dispatch_events();
         self.log_finished_recoveries(clock::now());
         self.sessions.run_session_callbacks();
     }
 
-    pub fn take_events(&mut self) {
+    pub fn dispatch_events(&mut self) {
         while let Some((name, event)) = self.dlm.poll_event() {
-            if let Some(event) = self.sessions.take(event) {
+            if let Some(event) = self.sessions.route_event(event) {
                 let name = name.to_owned();
                 self.event(&name, event);
             }
@@ -248,30 +248,30 @@ impl Driver {
             LockEvent::Deadlock(cycle) => {
                 let text = event_log::deadlock(&cycle);
                 tracing::warn!(lockspace = %name, "{text}");
-                self.diary.note_deadlock(name, text);
+                self.log.record_deadlock(name, text);
             }
             LockEvent::Joined => {
-                self.diary.note(name, "joined".into());
+                self.log.record(name, "joined".into());
                 if let Some(space) = self.spaces.get_mut(name) {
                     space.is_joined = true;
                     space.complete_joins();
                 }
             }
-            LockEvent::Lost { why: reason } => {
+            LockEvent::Lost { reason } => {
                 tracing::error!(lockspace = %name, %reason, "this node has lost all of its locks in the lockspace");
-                self.diary.note(name, format!("this node has lost all of its locks: {reason}"));
-                self.lose(name);
+                self.log.record(name, format!("this node has lost all of its locks: {reason}"));
+                self.handle_lockspace_lost(name);
             }
             LockEvent::Retired => self.retire(name),
         }
     }
 
     /// Watches a process, so that its locks are released when it exits.
-    pub fn watch(&mut self, pid: u32) -> std::io::Result<()> {
-        if !self.processes.contains(&pid) {
+    pub fn watch_process(&mut self, pid: u32) -> std::io::Result<()> {
+        if !self.watched_pids.contains(&pid) {
             let inbox = self.inbox.clone();
-            processes::watch(pid, move || drop(inbox.send(DriverInput::Exit(pid))))?;
-            self.processes.insert(pid);
+            processes::watch_process_exit(pid, move || drop(inbox.send(DriverInput::Exit(pid))))?;
+            self.watched_pids.insert(pid);
         }
         Ok(())
     }
@@ -284,7 +284,7 @@ impl Driver {
         let wanted: BTreeSet<NodeId> = members.filter(|node| *node > self.me).collect();
         for peer in wanted {
             if !self.links.contains_key(&peer) && !self.connecting.contains_key(&peer) {
-                self.call(peer, String::new(), Duration::ZERO);
+                self.connect_after(peer, String::new(), Duration::ZERO);
             }
         }
     }
@@ -292,12 +292,12 @@ impl Driver {
     fn schedule_reconnect(&mut self, peer: NodeId, reason: String) {
         let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&peer));
         if is_member && !self.links.contains_key(&peer) {
-            self.call(peer, reason, RECONNECT_DELAY);
+            self.connect_after(peer, reason, RECONNECT_DELAY);
         }
     }
 
     /// Connects to `peer` after `delay`. `reason` is the previous error, which is not logged again.
-    fn call(&mut self, peer: NodeId, reason: String, delay: Duration) {
+    fn connect_after(&mut self, peer: NodeId, reason: String, delay: Duration) {
         let (cluster, inbox) = (Arc::clone(&self.cluster), self.inbox.clone());
         let body = move || {
             std::thread::sleep(delay);
@@ -316,7 +316,7 @@ impl Driver {
         let peer = established.peer;
         self.connecting.remove(&peer);
         if self.links.contains_key(&peer) {
-            self.end(now, peer, "replaced by a newer connection");
+            self.close_connection(now, peer, "replaced by a newer connection");
         }
         let number = self.number();
         let (message_inbox, close_inbox) = (self.inbox.clone(), self.inbox.clone());
@@ -326,7 +326,7 @@ impl Driver {
         match established.start(number, on_message, on_close) {
             Ok(link) => {
                 tracing::info!(node = %peer, "connected to the node's lock manager");
-                self.diary.note("", format!("connected to node {peer}"));
+                self.log.record("", format!("connected to node {peer}"));
                 self.links.insert(peer, link);
                 let (unsent, _) = self.unsent.remove(&peer).unwrap_or_default();
                 unsent.into_iter().for_each(|frame| self.send(now, peer, frame));
@@ -335,28 +335,28 @@ impl Driver {
         }
     }
 
-    fn hear(&mut self, now: Mono, peer: NodeId, kind: MessageKind, body: &[u8]) {
+    fn handle_peer_message(&mut self, now: Mono, peer: NodeId, kind: MessageKind, body: &[u8]) {
         match kind {
             MessageKind::Hello => {}
             MessageKind::Frame => {
                 // A peer that learned of a view first is briefly ahead of this node. Its frames are buffered, up to a limit.
                 if let Err(reason) = self.dlm.handle_frame(now, peer, body) {
-                    self.end(now, peer, &reason.to_string());
+                    self.close_connection(now, peer, &reason.to_string());
                 }
             }
             MessageKind::Query => {
                 let Some((number, query)) = body.split_first_chunk::<8>() else { return };
                 // Ignore queries that only a later version knows.
                 let Ok(query) = serde_json::from_slice(query) else { return };
-                let reply = serde_json::to_vec(&self.answer(now, query));
+                let reply = serde_json::to_vec(&self.handle_query(now, query));
                 let reply = [&number[..], &reply.unwrap_or_default()].concat();
                 if reply.len() < ha_dlm::wire::FRAME_BYTES_MAX {
-                    self.say(now, peer, MessageKind::Answer, &reply);
+                    self.send_to_peer(now, peer, MessageKind::Reply, &reply);
                 }
             }
-            MessageKind::Answer => {
+            MessageKind::Reply => {
                 let Some((number, reply)) = body.split_first_chunk::<8>() else { return };
-                if let Some(waiter) = self.answers.remove(&u64::from_be_bytes(*number)) {
+                if let Some(waiter) = self.pending_replies.remove(&u64::from_be_bytes(*number)) {
                     let _ = waiter.try_send(reply.to_vec());
                 }
             }
@@ -364,10 +364,10 @@ impl Driver {
     }
 
     /// Sends a message to a node. Returns false if there is no connection to it.
-    pub fn say(&mut self, now: Mono, to: NodeId, kind: MessageKind, body: &[u8]) -> bool {
+    pub fn send_to_peer(&mut self, now: Mono, to: NodeId, kind: MessageKind, body: &[u8]) -> bool {
         let Some(link) = self.links.get(&to) else { return false };
         if !link.send(kind, body) {
-            self.end(now, to, "the peer is no longer accepting data");
+            self.close_connection(now, to, "the peer is no longer accepting data");
             return false;
         }
         true
@@ -375,7 +375,7 @@ impl Driver {
 
     fn send(&mut self, now: Mono, to: NodeId, frame: Vec<u8>) {
         if self.links.contains_key(&to) {
-            self.say(now, to, MessageKind::Frame, &frame);
+            self.send_to_peer(now, to, MessageKind::Frame, &frame);
             return;
         }
         let (frames, bytes) = self.unsent.entry(to).or_default();
@@ -387,9 +387,9 @@ impl Driver {
         }
     }
 
-    fn end(&mut self, now: Mono, peer: NodeId, reason: &str) {
+    fn close_connection(&mut self, now: Mono, peer: NodeId, reason: &str) {
         tracing::info!(node = %peer, %reason, "the connection to the node's lock manager ended");
-        self.diary.note("", format!("the connection to node {peer} ended: {reason}"));
+        self.log.record("", format!("the connection to node {peer} ended: {reason}"));
         self.links.remove(&peer);
         self.unsent.remove(&peer);
         self.dlm.handle_connection_closed(now, peer);

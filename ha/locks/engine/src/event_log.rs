@@ -25,12 +25,12 @@ pub(crate) struct LockEventLog(VecDeque<(EntryKind, EventLogEntry)>);
 
 impl LockEventLog {
     /// Adds a line. An empty `lockspace` means that it concerns all lockspaces.
-    pub fn note(&mut self, lockspace: &str, text: String) {
+    pub fn record(&mut self, lockspace: &str, text: String) {
         self.push(EntryKind::Other, lockspace, text);
     }
 
     /// Adds a line that describes a deadlock.
-    pub fn note_deadlock(&mut self, lockspace: &str, text: String) {
+    pub fn record_deadlock(&mut self, lockspace: &str, text: String) {
         self.push(EntryKind::Deadlock, lockspace, text);
     }
 
@@ -58,7 +58,7 @@ impl LockEventLog {
 pub(crate) fn deadlock(cycle: &[WaitEdge]) -> String {
     let describe_process =
         |claim: &LockVersion| format!("process {} on node {}", claim.process.pid, claim.process.node);
-    let describe_wait = |WaitEdge { waits, holds, name, .. }: &WaitEdge| {
+    let describe_wait = |WaitEdge { waiter: waits, blocker: holds, name, .. }: &WaitEdge| {
         let name = String::from_utf8_lossy(name);
         format!(
             "{} requests {name} in mode {} and waits for {}",
@@ -72,7 +72,7 @@ pub(crate) fn deadlock(cycle: &[WaitEdge]) -> String {
         all.push(format!("{} more waits omitted", cycle.len() - WAITS_MAX));
     }
     all.extend(
-        cycle.first().map(|first| format!("{} was chosen as the victim", describe_process(&first.waits))),
+        cycle.first().map(|first| format!("{} was chosen as the victim", describe_process(&first.waiter))),
     );
     format!("deadlock: {}", all.join("; "))
 }
@@ -94,8 +94,8 @@ mod tests {
             mode: Mode::Ex,
         };
         let wait = |waits, holds, name: &str| WaitEdge {
-            waits: claim(waits),
-            holds: claim(holds),
+            waiter: claim(waits),
+            blocker: claim(holds),
             name: name.into(),
             age_ms: 1,
         };
@@ -106,10 +106,10 @@ mod tests {
              right in mode EX and waits for process 7 on node 1; process 7 on node 1 was chosen as the victim"
         );
         let mut log = LockEventLog::default();
-        log.note_deadlock("a", text);
-        log.note("a", "joined".into());
+        log.record_deadlock("a", text);
+        log.record("a", "joined".into());
         assert_eq!([log.deadlocks("a").len(), log.deadlocks("b").len()], [1, 0]);
-        (1..LINES_MAX).for_each(|_| log.note("", "connected".into()));
+        (1..LINES_MAX).for_each(|_| log.record("", "connected".into()));
         assert!(log.deadlocks("a").is_empty() && log.lines().len() == LINES_MAX);
     }
 }

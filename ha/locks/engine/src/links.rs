@@ -74,7 +74,7 @@ pub(crate) enum MessageKind {
     /// A frame of the state machine.
     Frame = 1,
     Query = 2,
-    Answer = 3,
+    Reply = 3,
 }
 
 /// A connection whose handshake has completed.
@@ -107,7 +107,7 @@ fn message(kind: MessageKind, body: &[u8]) -> Vec<u8> {
 
 fn handshake_params(cluster: &dyn Cluster, peer: NodeId) -> Result<HandshakeParams, LinkError> {
     let params = cluster.terms(peer)?;
-    if params.own.life.node == peer { Err(LinkError::OwnId(peer)) } else { Ok(params) }
+    if params.local.incarnation.node == peer { Err(LinkError::OwnId(peer)) } else { Ok(params) }
 }
 
 /// Connects to a member.
@@ -117,9 +117,9 @@ pub(crate) fn connect(cluster: &dyn Cluster, peer: NodeId) -> Result<Established
     for ip in cluster.addresses(peer) {
         let at = SocketAddr::new(ip, PORT);
         match TcpStream::connect_timeout(&at, IO_TIMEOUT).map_err(LinkError::Io).and_then(|socket| {
-            let preface = [&MAGIC[..], &[VERSION], &params.own.life.node.0.to_be_bytes()].concat();
+            let preface = [&MAGIC[..], &[VERSION], &params.local.incarnation.node.0.to_be_bytes()].concat();
             let (handshake, first) =
-                StreamHandshake::call(&params, &mut SystemEntropy).ok_or(LinkError::NoEntropy)?;
+                StreamHandshake::initiate(&params, &mut SystemEntropy).ok_or(LinkError::NoEntropy)?;
             complete_handshake(socket, &[preface, first].concat(), handshake, &params)
         }) {
             Ok(made) => return Ok(made),
@@ -154,20 +154,20 @@ fn complete_handshake(
     socket.write_all(first)?;
     let mut bytes = [0; 4096];
     loop {
-        let capacity = handshake.room().min(bytes.len());
+        let capacity = handshake.bytes_needed().min(bytes.len());
         let count = socket.read(&mut bytes[..capacity])?;
         if count == 0 {
             return Err(LinkError::Closed);
         }
         match handshake.received(params, &mut SystemEntropy, &bytes[..count]) {
-            HandshakeStep::More => {}
+            HandshakeStep::NeedInput => {}
             HandshakeStep::Send(reply) => socket.write_all(&reply)?,
-            HandshakeStep::Met(established) => {
+            HandshakeStep::Established(established) => {
                 let EstablishedStream { mut sealer, opener, .. } = *established;
                 if !first.is_empty() {
                     write(&mut socket, &mut sealer, &[message(MessageKind::Hello, &[])])?;
                 }
-                let (sealer, opener) = (sealer.loosen(), opener.loosen());
+                let (sealer, opener) = (sealer.into_sendable(), opener.into_sendable());
                 return Ok(EstablishedLink { peer: params.peer.0, socket, sealer, opener });
             }
             HandshakeStep::Failed(fault, last) => {
@@ -224,7 +224,7 @@ impl Link {
 }
 
 fn send(mut socket: TcpStream, sealer: SendableSealer, waiting: &Receiver<Vec<u8>>, bytes: &AtomicUsize) {
-    let mut sealer = sealer.settle();
+    let mut sealer = sealer.into_local();
     while let Ok(first) = waiting.recv() {
         // Send all queued messages in one batch.
         let messages: Vec<Vec<u8>> = std::iter::once(first).chain(waiting.try_iter().take(64)).collect();
@@ -242,13 +242,13 @@ fn receive(
     opener: SendableOpener,
     on_message: impl Fn(MessageKind, Vec<u8>) -> bool,
 ) -> Result<(), LinkError> {
-    let (mut received, mut bytes, mut opener) = (Vec::new(), vec![0; 64 * 1024], opener.settle());
+    let (mut received, mut bytes, mut opener) = (Vec::new(), vec![0; 64 * 1024], opener.into_local());
     loop {
         match opener.read(&mut bytes)? {
             0 => {
-                let Some(mut buffer) = opener.room() else { continue };
+                let Some(mut buffer) = opener.lend_buffer() else { continue };
                 let count = socket.read(&mut buffer.staging)?;
-                opener.filled(buffer, count);
+                opener.return_buffer(buffer, count);
                 if count == 0 {
                     return Err(LinkError::Closed);
                 }
@@ -265,7 +265,7 @@ fn receive(
             let kind = match message[0] {
                 1 => MessageKind::Frame,
                 2 => MessageKind::Query,
-                3 => MessageKind::Answer,
+                3 => MessageKind::Reply,
                 // Ignore message types that only a later version knows.
                 _ => MessageKind::Hello,
             };

@@ -25,21 +25,21 @@ const POLLS_BEFORE_WARNING: u32 = 100;
 /// A lockspace of this node.
 pub(crate) struct LockspaceEntry {
     pub member: Arc<dyn GroupMember>,
-    pub words: SyncSender<Vec<u8>>,
+    pub broadcasts: SyncSender<Vec<u8>>,
     pub is_joined: bool,
     /// The group has been activated on this node. That is a separate event after the join, and requests are refused until then.
     was_active: bool,
     /// The failed incarnations that await fencing and may still hold locks.
-    pub feared: Vec<base::NodeIncarnation>,
+    pub awaiting_fence: Vec<base::NodeIncarnation>,
     /// Since when this node has been suspended.
     suspended: Option<Mono>,
     /// When the membership change that is still being recovered began.
-    recovers: Option<Mono>,
+    recovering_since: Option<Mono>,
     /// The node is not suspended, or not for long enough to count as a loss of quorum.
     pub is_quorate: bool,
     /// The callers that wait until the lockspace is usable, and those that wait until it is left.
-    pub joins: Vec<SyncSender<()>>,
-    pub leaves: Vec<SyncSender<()>>,
+    pub join_waiters: Vec<SyncSender<()>>,
+    pub leave_waiters: Vec<SyncSender<()>>,
 }
 
 impl LockspaceEntry {
@@ -51,7 +51,7 @@ impl LockspaceEntry {
     /// Wakes the callers that wait for [`Self::is_ready`].
     pub fn complete_joins(&mut self) {
         if self.is_ready() {
-            notify_each(&mut self.joins);
+            notify_each(&mut self.join_waiters);
         }
     }
 }
@@ -59,13 +59,13 @@ impl LockspaceEntry {
 /// A caller that waits for the loss of a lockspace. It expires when the caller stops waiting.
 pub(crate) struct LossWatcher {
     pub lockspace: String,
-    pub tell: SyncSender<()>,
-    pub is_awaited: Weak<()>,
+    pub waker: SyncSender<()>,
+    pub caller_alive: Weak<()>,
 }
 
 impl Driver {
     /// Records since when this node has been suspended, or with `None` that it is active.
-    pub fn act(&mut self, name: &str, suspended: Option<Mono>) {
+    pub fn set_suspended(&mut self, name: &str, suspended: Option<Mono>) {
         if let Some(space) = self.spaces.get_mut(name) {
             (space.suspended, space.is_quorate) = (suspended, suspended.is_none() || space.is_quorate);
             space.was_active |= suspended.is_none();
@@ -82,14 +82,14 @@ impl Driver {
             GroupEvent::Members(group) => {
                 let (all, left) =
                     (list(&mut group.all.iter().copied()), list(&mut group.left.iter().copied()));
-                let [joined, feared] = [&group.joined, &group.feared]
+                let [joined, feared] = [&group.joined, &group.awaiting_fence]
                     .map(|incarnations| list(&mut incarnations.iter().map(|incarnation| incarnation.node)));
-                self.diary
-                    .note(name, format!("members{all}; joined{joined}; left{left}; to be fenced{feared}"));
-                self.spaces.get_mut(name).map(|space| space.recovers.get_or_insert(now));
+                self.log
+                    .record(name, format!("members{all}; joined{joined}; left{left}; to be fenced{feared}"));
+                self.spaces.get_mut(name).map(|space| space.recovering_since.get_or_insert(now));
             }
-            GroupEvent::Harmless(incarnation) => {
-                self.diary.note(
+            GroupEvent::Fenced(incarnation) => {
+                self.log.record(
                     name,
                     format!("node {} was fenced or has left: its locks are released", incarnation.node),
                 );
@@ -100,13 +100,13 @@ impl Driver {
 
     pub fn log_finished_recoveries(&mut self, now: Mono) {
         for (name, space) in self.spaces.iter_mut().filter(|(_, space)| space.is_joined) {
-            let Some(since) = space.recovers else { continue };
+            let Some(since) = space.recovering_since else { continue };
             let Some(locks) = self.dlm.lockspace(name) else { continue };
             let change = locks.change();
             if change.sequence.0 == change.sequence.1 && change.fencing.is_empty() {
-                space.recovers = None;
+                space.recovering_since = None;
                 let (ms, (count, ..)) = (now.since(since).as_millis(), locks.counts());
-                self.diary.note(
+                self.log.record(
                     name,
                     format!(
                         "recovery from membership change {} finished after {ms} ms, with {count} locks",
@@ -132,23 +132,23 @@ impl Driver {
             .collect();
         for name in lost {
             tracing::warn!(lockspace = %name, "quorum lost; terminating the commands that hold locks");
-            self.diary.note(&name, "quorum lost: terminating the commands that hold locks".into());
+            self.log.record(&name, "quorum lost: terminating the commands that hold locks".into());
             self.notify_lock_loss(&name);
         }
     }
 
     /// Handles the loss of all of this node's locks in a lockspace. The other nodes are told once nothing here uses them any
     /// more.
-    pub fn lose(&mut self, name: &str) {
+    pub fn handle_lockspace_lost(&mut self, name: &str) {
         self.notify_lock_loss(name);
         // The unsent frames belong to a membership that has ended.
         for peer in std::mem::take(&mut self.unsent).into_keys() {
             self.dlm.handle_connection_closed(reactor::clock::now(), peer);
         }
         let mut users = self.drop_claims(name);
-        users.extend(self.sessions.lose(name));
+        users.extend(self.sessions.notify_lockspace_lost(name));
         users.extend(self.lock_dependents.iter().cloned());
-        let grace = if self.processes.is_empty() { Duration::ZERO } else { LOST_LOCK_GRACE };
+        let grace = if self.watched_pids.is_empty() { Duration::ZERO } else { LOST_LOCK_GRACE };
         let Some(space) = self.spaces.get_mut(name) else { return };
         (space.is_joined, space.was_active) = (false, false);
         let (member, name) = (Arc::clone(&space.member), name.to_owned());
@@ -174,28 +174,28 @@ impl Driver {
         self.terminate_lock_users(name);
         for watcher in self.watchers.extract_if(.., |watcher| watcher.lockspace == name) {
             // The watcher may have stopped waiting.
-            let _ = watcher.tell.try_send(());
+            let _ = watcher.waker.try_send(());
         }
     }
 
     /// Removes a lockspace that this node is no longer a member of.
-    pub fn part(&mut self, name: &str) {
+    pub fn remove_lockspace(&mut self, name: &str) {
         // The state machine may not have reported the loss of its locks yet.
         if self.spaces.get(name).is_some_and(|space| space.is_joined) {
-            self.lose(name);
+            self.handle_lockspace_lost(name);
         }
         self.retire(name);
     }
 
-    /// Like `part`, if this node has no locks in the lockspace.
+    /// Like `remove_lockspace`, if this node has no locks in the lockspace.
     pub fn retire(&mut self, name: &str) {
         self.notify_lock_loss(name);
         self.drop_claims(name);
-        self.sessions.lose(name);
-        self.dlm.part(name);
+        self.sessions.notify_lockspace_lost(name);
+        self.dlm.remove_lockspace(name);
         if let Some(mut space) = self.spaces.remove(name) {
-            self.diary.note(name, "left".into());
-            notify_each(&mut space.leaves);
+            self.log.record(name, "left".into());
+            notify_each(&mut space.leave_waiters);
         }
     }
 
@@ -228,7 +228,7 @@ impl Driver {
                 let Some(member) = weak_member.upgrade() else { return };
                 let Some(event) = member.next(GROUP_POLL_INTERVAL) else { continue };
                 let is_last = matches!(event, GroupEvent::Ended { .. });
-                if inbox.send(DriverInput::News(group.clone(), event)).is_err() {
+                if inbox.send(DriverInput::GroupEvent(group.clone(), event)).is_err() {
                     return;
                 }
                 if is_last {
@@ -241,15 +241,15 @@ impl Driver {
         let member = Arc::clone(member);
         let space = LockspaceEntry {
             member,
-            words,
+            broadcasts: words,
             is_joined: false,
             was_active: false,
-            feared: Vec::new(),
+            awaiting_fence: Vec::new(),
             suspended: None,
-            recovers: None,
+            recovering_since: None,
             is_quorate: true,
-            joins,
-            leaves,
+            join_waiters: joins,
+            leave_waiters: leaves,
         };
         self.spaces.insert(name.to_owned(), space);
         Ok(())

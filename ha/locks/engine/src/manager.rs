@@ -26,12 +26,13 @@ const BLOCKED_POLLS_MAX: usize = 32;
 const BLOCKED_WATCHES_MAX: usize = 8;
 
 /// Runs `call` on the lock manager's thread, and waits for its result.
-pub(crate) fn call<T: Send + 'static>(
+pub(crate) fn run_on_driver<T: Send + 'static>(
     inbox: &SyncSender<DriverInput>,
     call: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
 ) -> Result<T, LockManagerError> {
     let (sender, receiver) = sync_channel(1);
-    let call = DriverInput::Call(Box::new(move |driver, now| drop(sender.try_send(call(driver, now)))));
+    let call =
+        DriverInput::Call(Box::new(move |driver, now| drop(sender.try_send(run_on_driver(driver, now)))));
     inbox.send(call).map_err(|_| LockFailure::NoReply)?;
     receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).map_err(|_| LockFailure::NoReply.into())
 }
@@ -43,7 +44,7 @@ pub struct LockManager {
     me: NodeId,
     /// Serializes joining and leaving lockspaces.
     membership_changes: Mutex<()>,
-    pub(crate) hears: BlockingPermits,
+    pub(crate) poll_permits: BlockingPermits,
     watches: BlockingPermits,
 }
 
@@ -54,7 +55,7 @@ pub struct HandoverGuard(#[allow(dead_code, reason = "only its existence matters
 /// Permits for callers that block concurrently. They are limited because the node's control connections also serve other
 /// requests.
 pub(crate) struct BlockingPermits {
-    taken: AtomicUsize,
+    in_use: AtomicUsize,
     max: usize,
 }
 
@@ -62,13 +63,13 @@ pub(crate) struct BlockingPermit<'a>(&'a AtomicUsize);
 
 impl BlockingPermits {
     fn new(max: usize) -> BlockingPermits {
-        BlockingPermits { taken: AtomicUsize::new(0), max }
+        BlockingPermits { in_use: AtomicUsize::new(0), max }
     }
 
-    pub fn take(&self) -> Option<BlockingPermit<'_>> {
+    pub fn try_acquire(&self) -> Option<BlockingPermit<'_>> {
         let another = |taken: usize| (taken < self.max).then_some(taken + 1);
-        let permit = self.taken.fetch_update(Ordering::AcqRel, Ordering::Acquire, another);
-        permit.ok().map(|_| BlockingPermit(&self.taken))
+        let permit = self.in_use.fetch_update(Ordering::AcqRel, Ordering::Acquire, another);
+        permit.ok().map(|_| BlockingPermit(&self.in_use))
     }
 }
 
@@ -89,14 +90,21 @@ impl LockManager {
         task::detach("locks", move || driver.run(&inputs))?;
         let (hears, watches) =
             (BlockingPermits::new(BLOCKED_POLLS_MAX), BlockingPermits::new(BLOCKED_WATCHES_MAX));
-        Ok(LockManager { inbox, cluster, me, membership_changes: Mutex::default(), hears, watches })
+        Ok(LockManager {
+            inbox,
+            cluster,
+            me,
+            membership_changes: Mutex::default(),
+            poll_permits: hears,
+            watches,
+        })
     }
 
-    pub(crate) fn ask<T: Send + 'static>(
+    pub(crate) fn with_driver<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
     ) -> Result<T, LockManagerError> {
-        call(&self.inbox, work)
+        run_on_driver(&self.inbox, work)
     }
 
     /// Joins a lockspace, and waits until it is usable.
@@ -105,26 +113,28 @@ impl LockManager {
     }
 
     pub(crate) fn join_with(&self, lockspace: &str, tail: u8) -> Result<(), LockManagerError> {
-        if self.enter(lockspace, tail)? { Ok(()) } else { self.joined(lockspace) }
+        if self.start_join(lockspace, tail)? { Ok(()) } else { self.joined(lockspace) }
     }
 
     /// Starts joining a lockspace if necessary. Returns whether it is already usable.
-    pub(crate) fn enter(&self, lockspace: &str, tail: u8) -> Result<bool, LockManagerError> {
+    pub(crate) fn start_join(&self, lockspace: &str, tail: u8) -> Result<bool, LockManagerError> {
         let _serialized = self.membership_changes.lock().unwrap_or_else(PoisonError::into_inner);
         let name = lockspace.to_owned();
-        if let Some(is_ready) = self.ask(move |driver, _| Some(driver.spaces.get(&name)?.is_ready()))? {
+        if let Some(is_ready) =
+            self.with_driver(move |driver, _| Some(driver.spaces.get(&name)?.is_ready()))?
+        {
             return Ok(is_ready);
         }
         let member = self.cluster.join(&group_name(lockspace)).map_err(LockFailure::Cluster)?;
         let name = lockspace.to_owned();
-        self.ask(move |driver, _| driver.add_lockspace(&name, tail, &member))??;
+        self.with_driver(move |driver, _| driver.add_lockspace(&name, tail, &member))??;
         Ok(false)
     }
 
     fn joined(&self, lockspace: &str) -> Result<(), LockManagerError> {
         let (name, (sender, receiver)) = (lockspace.to_owned(), sync_channel(1));
-        self.ask(move |driver, _| match driver.spaces.get_mut(&name) {
-            Some(space) if !space.is_ready() => space.joins.push(sender),
+        self.with_driver(move |driver, _| match driver.spaces.get_mut(&name) {
+            Some(space) if !space.is_ready() => space.join_waiters.push(sender),
             Some(_) => drop(sender.try_send(())),
             None => {}
         })?;
@@ -139,18 +149,18 @@ impl LockManager {
         let _serialized = self.membership_changes.lock().unwrap_or_else(PoisonError::into_inner);
         let (name, (sender, receiver)) = (lockspace.to_owned(), sync_channel(1));
         let missing = LockFailure::NotJoined(lockspace.to_owned());
-        let member = self.ask(move |driver, now| {
+        let member = self.with_driver(move |driver, now| {
             let locks = driver.dlm.lockspace(&name).ok_or_else(|| missing.clone())?;
             check_unused(&name, locks)?;
             locks.retire(now);
             let space = driver.spaces.get_mut(&name).ok_or(missing)?;
-            space.leaves.push(sender);
+            space.leave_waiters.push(sender);
             Ok::<_, LockFailure>(Arc::downgrade(&space.member))
         })??;
         // Leave even if the others do not reply, which loses only value blocks.
         if receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).is_err() {
             let name = lockspace.to_owned();
-            let left = self.ask(move |driver, _| {
+            let left = self.with_driver(move |driver, _| {
                 // The node may have lost the lockspace meanwhile, joined it again and granted new locks.
                 driver
                     .dlm
@@ -178,7 +188,7 @@ impl LockManager {
     pub fn handover_guard(&self) -> Result<HandoverGuard, LockManagerError> {
         let guard = Arc::default();
         let dependent = Arc::downgrade(&guard);
-        self.ask(move |driver, _| {
+        self.with_driver(move |driver, _| {
             driver.lock_dependents.retain(|other| other.strong_count() > 0);
             driver.lock_dependents.push(dependent);
         })?;
@@ -191,10 +201,10 @@ impl LockManager {
         self.join(lockspace)?;
         let (pid, owned_request) = (*pid, lock_request.clone());
         let queue_flags = if *timeout_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
-        let token = self.ask(|driver, _| driver.number())?;
+        let token = self.with_driver(|driver, _| driver.number())?;
         let done =
             self.run_request((lockspace, name), Duration::from_millis(*timeout_ms), move |driver, now| {
-                if let Err(e) = driver.watch(pid) {
+                if let Err(e) = driver.watch_process(pid) {
                     return Err(LockFailure::WatchThread(pid, spawn_errno(&e)).into());
                 }
                 let flags = Flags::VALBLK.with(queue_flags);
@@ -211,12 +221,12 @@ impl LockManager {
         if let Err(LockManagerError::Failed(_)) = done {
             // The request may still be granted, and the caller would never release it.
             let space = lockspace.clone();
-            self.ask(move |driver, now| {
+            self.with_driver(move |driver, now| {
                 let is_lost = |process, request| (process, request) == (pid, token);
                 driver.dlm.lockspace(&space).map(|space| space.abandon(now, is_lost))
             })?;
         }
-        held(name, &done?)
+        to_granted_lock(name, &done?)
     }
 
     /// Converts a lock that a process of this node holds. If others block the conversion, the lock keeps its mode. `name` is the
@@ -235,7 +245,7 @@ impl LockManager {
             let space = driver.dlm.lockspace(&space).ok_or(LockRefusal::NoMember)?;
             Ok((token, space.convert(now, LockId(lock), (mode, flags), token, None)?))
         })?;
-        held(name, &done).map(drop)
+        to_granted_lock(name, &done).map(drop)
     }
 
     /// Starts a request that may wait for other holders, and returns its completion. Cancels it after `timeout`.
@@ -246,16 +256,16 @@ impl LockManager {
         begin: impl FnOnce(&mut Driver, Mono) -> Result<(u64, LockReply), LockManagerError> + Send + 'static,
     ) -> Result<Completion, LockManagerError> {
         let (until, (sender, receiver)) = (Instant::now() + timeout, sync_channel(1));
-        let reply = self.ask(move |driver, now| {
+        let reply = self.with_driver(move |driver, now| {
             let (token, reply) = begin(driver, now)?;
-            if matches!(reply, LockReply::Waits(_)) {
+            if matches!(reply, LockReply::Pending(_)) {
                 driver.waiting.insert(token, sender);
             }
             Ok::<LockReply, LockManagerError>(reply)
         })??;
         let lock = match reply {
             LockReply::Done(done) => return Ok(done),
-            LockReply::Waits(lock) => lock,
+            LockReply::Pending(lock) => lock,
         };
         // A NOQUEUE request completes as soon as its master receives it.
         let left = until.saturating_duration_since(Instant::now());
@@ -264,7 +274,9 @@ impl LockManager {
         }
         let space = lockspace.to_owned();
         // The lock may have been granted just now, so wait for the actual result.
-        self.ask(move |driver, now| driver.dlm.lockspace(&space).map(|space| space.cancel(now, lock)))?;
+        self.with_driver(move |driver, now| {
+            driver.dlm.lockspace(&space).map(|space| space.cancel(now, lock))
+        })?;
         receiver
             .recv_timeout(DRIVER_REPLY_TIMEOUT)
             .map_err(|_| LockFailure::MasterTimeout(name.to_owned()).into())
@@ -273,7 +285,7 @@ impl LockManager {
     /// Releases a lock.
     pub fn unlock(&self, held_lock: &HeldLockRef) -> Result<(), LockManagerError> {
         let (held_lock, (sender, receiver)) = (held_lock.clone(), sync_channel(1));
-        let waits = self.ask(move |driver, now| {
+        let waits = self.with_driver(move |driver, now| {
             let value = held_lock.value.as_ref().map(|value| {
                 let mut block = [0; ha_dlm::VALUE_BYTES];
                 block.iter_mut().zip(value).for_each(|(to, from)| *to = *from);
@@ -283,7 +295,7 @@ impl LockManager {
             let token = driver.number();
             let space = driver.dlm.lockspace(&held_lock.lockspace).ok_or(LockRefusal::NoMember)?;
             let reply = space.unlock(now, LockId(held_lock.lock), flags, token, value.as_ref())?;
-            let waits = matches!(reply, LockReply::Waits(_));
+            let waits = matches!(reply, LockReply::Pending(_));
             if waits {
                 driver.waiting.insert(token, sender);
             }
@@ -299,15 +311,15 @@ impl LockManager {
     /// Releases a lock that [`LockManager::unlock`] refuses because a conversion is pending.
     pub fn abandon(&self, held: &HeldLockRef) -> Result<(), LockManagerError> {
         let (name, lock) = (held.lockspace.clone(), LockId(held.lock));
-        self.ask(move |driver, now| {
-            driver.dlm.lockspace(&name).into_iter().for_each(|space| space.give_up(now, lock));
+        self.with_driver(move |driver, now| {
+            driver.dlm.lockspace(&name).into_iter().for_each(|space| space.release_abandoned(now, lock));
         })
     }
 
     /// Whether this node still has a lock, with or without quorum.
     pub fn has(&self, held: &HeldLockRef) -> Result<bool, LockManagerError> {
         let (name, lock) = (held.lockspace.clone(), LockId(held.lock));
-        self.ask(move |driver, _| driver.dlm.lockspace(&name).is_some_and(|space| space.has(lock)))
+        self.with_driver(move |driver, _| driver.dlm.lockspace(&name).is_some_and(|space| space.has(lock)))
     }
 
     /// Waits until this node loses quorum, or loses the lockspace with all of its locks. Returns whether that happened. If many
@@ -316,15 +328,19 @@ impl LockManager {
         let (name, lock, (sender, receiver)) = (held_lock.lockspace.clone(), held_lock.lock, sync_channel(1));
         let waits = Arc::new(());
         let is_awaited = Arc::downgrade(&waits);
-        let permit = self.watches.take();
+        let permit = self.watches.try_acquire();
         let limit = if permit.is_some() { limit } else { Duration::ZERO };
-        let is_held = self.ask(move |driver, _| {
+        let is_held = self.with_driver(move |driver, _| {
             let is_quorate = driver.spaces.get(&name).is_some_and(|space| space.is_quorate);
             let space = driver.dlm.lockspace(&name);
             let is_held = is_quorate && space.is_some_and(|space| space.has(LockId(lock)));
             if is_held {
-                driver.watchers.retain(|watcher| watcher.is_awaited.strong_count() > 0);
-                driver.watchers.push(LossWatcher { lockspace: name, tell: sender, is_awaited });
+                driver.watchers.retain(|watcher| watcher.caller_alive.strong_count() > 0);
+                driver.watchers.push(LossWatcher {
+                    lockspace: name,
+                    waker: sender,
+                    caller_alive: is_awaited,
+                });
             }
             is_held
         })?;
@@ -341,14 +357,14 @@ fn check_unused(name: &str, locks: &ha_dlm::Lockspace) -> Result<(), LockFailure
     }
 }
 
-pub(crate) fn held(name: &str, done: &Completion) -> Result<GrantedLock, LockManagerError> {
+pub(crate) fn to_granted_lock(name: &str, done: &Completion) -> Result<GrantedLock, LockManagerError> {
     match done.status {
         LockStatus::Granted => Ok(GrantedLock {
             lock: done.lock.0,
             value: done.value.map(|value| value.to_vec()),
-            is_value_lost: done.is_value_lost,
+            is_value_invalid: done.is_value_invalid,
         }),
-        LockStatus::Again | LockStatus::Cancelled => Err(LockManagerError::Busy(name.to_owned())),
+        LockStatus::WouldBlock | LockStatus::Cancelled => Err(LockManagerError::Busy(name.to_owned())),
         LockStatus::Deadlock => Err(LockManagerError::Deadlock(name.to_owned())),
         LockStatus::Full => Err(LockFailure::MasterFull(name.to_owned()).into()),
         LockStatus::Unlocked | LockStatus::Lost => Err(LockManagerError::Lost(name.to_owned())),
@@ -362,9 +378,9 @@ mod tests {
     #[test]
     fn taking_permit_does_not_block_when_none_is_free() {
         let permits = BlockingPermits::new(2);
-        let taken = [permits.take(), permits.take()];
-        assert!(taken.iter().all(Option::is_some) && permits.take().is_none());
+        let taken = [permits.try_acquire(), permits.try_acquire()];
+        assert!(taken.iter().all(Option::is_some) && permits.try_acquire().is_none());
         drop(taken);
-        assert!(permits.take().is_some());
+        assert!(permits.try_acquire().is_some());
     }
 }

@@ -20,7 +20,8 @@ const CONTENDERS_MAX: usize = 10;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum PeerQuery {
     /// The holders and waiters of a resource, as far as the queried node knows.
-    Why { lockspace: String, name: String },
+    #[serde(rename = "Why")]
+    Contention { lockspace: String, name: String },
     /// The names of these processes.
     Commands(Vec<u32>),
     /// The waits on all resources that the queried node masters.
@@ -31,7 +32,8 @@ pub(crate) enum PeerQuery {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerReply {
-    Why(Option<ResourceContention>),
+    #[serde(rename = "Why")]
+    Contention(Option<ResourceContention>),
     Commands(Vec<String>),
     Explain(Option<LockspaceWaits>),
     Spaces(Vec<LockspaceStatus>),
@@ -39,9 +41,11 @@ pub(crate) enum PeerReply {
 
 impl Driver {
     /// Answers a query from this node's local state.
-    pub fn answer(&mut self, now: Mono, query: PeerQuery) -> PeerReply {
+    pub fn handle_query(&mut self, now: Mono, query: PeerQuery) -> PeerReply {
         match query {
-            PeerQuery::Why { lockspace, name } => PeerReply::Why(self.why(now, &lockspace, &name)),
+            PeerQuery::Contention { lockspace, name } => {
+                PeerReply::Contention(self.resource_contention(now, &lockspace, &name))
+            }
             PeerQuery::Commands(pids) => {
                 PeerReply::Commands(pids.into_iter().take(PROCESSES_MAX).map(processes::command).collect())
             }
@@ -69,7 +73,7 @@ impl Driver {
                 changes: change.sequence,
                 fencing: ids(&change.fencing),
                 locks: counts.0,
-                own_locks: counts.1,
+                local_locks: counts.1,
                 resources: counts.2,
             }
         };
@@ -77,24 +81,35 @@ impl Driver {
     }
 
     /// What this node knows about a resource, or `None` if it has not joined the lockspace.
-    pub fn why(&mut self, now: Mono, lockspace: &str, name: &str) -> Option<ResourceContention> {
-        Some(told(&self.dlm.lockspace(lockspace)?.why(now, name.as_bytes()), PARTIES_MAX))
+    pub fn resource_contention(
+        &mut self,
+        now: Mono,
+        lockspace: &str,
+        name: &str,
+    ) -> Option<ResourceContention> {
+        Some(to_resource_contention(
+            &self.dlm.lockspace(lockspace)?.contention_report(now, name.as_bytes()),
+            PARTIES_MAX,
+        ))
     }
 
     fn explain(&mut self, now: Mono, lockspace: String) -> Option<LockspaceWaits> {
         let space = self.dlm.lockspace(&lockspace)?;
         let names = space.contended();
         let describe = |name: &ha_dlm::ResourceName| {
-            (name.to_string(), told(&space.why(now, name.as_bytes()), CONTENDERS_MAX))
+            (
+                name.to_string(),
+                to_resource_contention(&space.contention_report(now, name.as_bytes()), CONTENDERS_MAX),
+            )
         };
-        let mut blockers = space.waits_for(now);
+        let mut blockers = space.recovery_blockers(now);
         blockers.extend(space.change().fencing.into_iter().map(GrantBlocker::Fencing));
         Some(LockspaceWaits {
-            waits_for: blockers.iter().map(describe_blocker).collect(),
+            recovery_blockers: blockers.iter().map(describe_blocker).collect(),
             contended: names.iter().take(CONTENDED_MAX).map(describe).collect(),
-            more: names.len().saturating_sub(CONTENDED_MAX),
-            deadlocks: self.diary.deadlocks(&lockspace),
-            silent: Vec::new(),
+            omitted: names.len().saturating_sub(CONTENDED_MAX),
+            deadlocks: self.log.deadlocks(&lockspace),
+            unresponsive: Vec::new(),
             lockspace,
         })
     }
@@ -103,27 +118,46 @@ impl Driver {
 fn describe_blocker(describe_blocker: &GrantBlocker) -> String {
     match describe_blocker {
         GrantBlocker::Quorum => "quorum: this partition has no valid lease".to_owned(),
-        GrantBlocker::Answer(node) => format!("the lock report from node {node}"),
+        GrantBlocker::LockReport(node) => format!("the lock report from node {node}"),
         GrantBlocker::Fencing(node) => format!(
             "the fencing of node {node}, which has failed and may hold the lock; `fence_ack_manual` confirms that it is powered off"
         ),
     }
 }
 
-fn told(report: &ha_dlm::ContentionReport, limit: usize) -> ResourceContention {
+fn to_resource_contention(report: &ha_dlm::ContentionReport, limit: usize) -> ResourceContention {
     ResourceContention {
         master: report.master.0,
-        holders: report.holders.iter().take(limit).map(party).collect(),
-        waiters: report.waiters.iter().take(limit).map(party).collect(),
-        waits_for: report.waits_for.iter().map(describe_blocker).collect(),
+        holders: report.holders.iter().take(limit).map(to_lock_party).collect(),
+        waiters: report.waiters.iter().take(limit).map(to_lock_party).collect(),
+        blockers: report.blockers.iter().map(describe_blocker).collect(),
         is_partial: false,
-        more: report.holders.len().saturating_sub(limit) + report.waiters.len().saturating_sub(limit),
+        omitted: report.holders.len().saturating_sub(limit) + report.waiters.len().saturating_sub(limit),
     }
 }
 
 /// Converts a holder for a report. The process name is left empty.
-pub(crate) fn party(holder: &Holder) -> LockParty {
-    let &Holder { node: NodeId(node), pid, lock, mode, wanted, age, is_lost, is_orphan } = holder;
+pub(crate) fn to_lock_party(holder: &Holder) -> LockParty {
+    let &Holder {
+        node: NodeId(node),
+        pid,
+        lock,
+        mode,
+        requested: wanted,
+        age,
+        is_awaiting_fence: is_lost,
+        is_orphan,
+    } = holder;
     let (command, seconds) = (String::new(), age.as_secs_f64());
-    LockParty { node, pid, command, lock, mode, wanted, seconds, is_lost, is_orphan }
+    LockParty {
+        node,
+        pid,
+        command,
+        lock,
+        mode,
+        requested: wanted,
+        seconds,
+        is_awaiting_fence: is_lost,
+        is_orphan,
+    }
 }

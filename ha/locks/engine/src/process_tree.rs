@@ -77,7 +77,7 @@ impl ProcessTree {
     }
 
     /// Whether any process of the tree is running.
-    fn is_there(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.members().is_empty()
     }
 
@@ -91,10 +91,10 @@ impl ProcessTree {
     }
 
     /// Terminates all processes with SIGTERM, and with SIGKILL a second later. Returns those that survive.
-    pub fn end(&self) -> Vec<u32> {
+    pub fn terminate(&self) -> Vec<u32> {
         self.send(Signal::TERM);
         let until = Instant::now() + SIGTERM_GRACE;
-        while Instant::now() < until && self.is_there() {
+        while Instant::now() < until && self.is_running() {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         for _ in 0..KILL_ROUNDS {
@@ -110,7 +110,7 @@ impl ProcessTree {
 /// Serializes the tests that start processes. Until a child executes its program, it holds the pipes of all other tests, and
 /// would be killed for that.
 #[cfg(test)]
-pub(crate) fn alone() -> std::sync::MutexGuard<'static, ()> {
+pub(crate) fn serialize_spawning_tests() -> std::sync::MutexGuard<'static, ()> {
     static STARTS: std::sync::Mutex<()> = std::sync::Mutex::new(());
     STARTS.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn process_tree_includes_pipe_writers_but_not_readers() {
-        let _alone = alone();
+        let _alone = serialize_spawning_tests();
         let (reads, writes) = std::io::pipe().unwrap();
         let tree = ProcessTree::of(&writes, None).unwrap();
         let mut writer = Command::new("sleep").arg("60").stdout(writes).spawn().unwrap();

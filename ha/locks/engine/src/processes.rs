@@ -58,7 +58,7 @@ pub(crate) fn watch_pipes(
         wait(&own, PollFlags::empty());
         while !has_ended(&inherited) {
             if is_lost.load(Ordering::Acquire) {
-                let left = ProcessTree::of(&inherited, None).map(|tree| tree.end());
+                let left = ProcessTree::of(&inherited, None).map(|tree| tree.terminate());
                 tracing::warn!(survivors = ?left, "terminated a command that lost its lock");
             }
         }
@@ -74,7 +74,7 @@ fn has_ended(pipe: &OwnedFd) -> bool {
 }
 
 /// Calls `on_exit` on a separate thread once a process has exited.
-pub(crate) fn watch(pid: u32, on_exit: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+pub(crate) fn watch_process_exit(pid: u32, on_exit: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     let open = move || pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty()).ok();
     let body = move || {
         // A process that cannot be opened has already exited.
@@ -96,14 +96,14 @@ mod tests {
 
     #[test]
     fn process_exit_is_reported() {
-        let _alone = crate::process_tree::alone();
+        let _alone = crate::process_tree::serialize_spawning_tests();
         let (piped, mut echo) = (std::process::Stdio::piped, [0]);
         let mut child = std::process::Command::new("cat").stdin(piped()).stdout(piped()).spawn().unwrap();
         // The child gets its name only when it executes its program, shortly after it is spawned.
         child.stdin.as_mut().unwrap().write_all(b"x").unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut echo).unwrap();
         let (sender, receiver) = channel();
-        watch(child.id(), move || sender.send(()).unwrap()).unwrap();
+        watch_process_exit(child.id(), move || sender.send(()).unwrap()).unwrap();
         assert_eq!(command(child.id()), "cat");
         assert!(receiver.try_recv().is_err());
         child.kill().unwrap();
@@ -111,14 +111,14 @@ mod tests {
         receiver.recv().unwrap();
         // The process has already exited.
         let (sender, receiver) = channel();
-        watch(child.id(), move || sender.send(()).unwrap()).unwrap();
+        watch_process_exit(child.id(), move || sender.send(()).unwrap()).unwrap();
         receiver.recv().unwrap();
         assert_eq!(command(child.id()), "");
     }
 
     #[test]
     fn pipe_watch_ends_when_last_holder_exits() {
-        let _alone = crate::process_tree::alone();
+        let _alone = crate::process_tree::serialize_spawning_tests();
         let (own, others) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let open = |end: &std::io::PipeReader| pipe(std::process::id(), end.as_raw_fd());
         let (sender, receiver) = channel();

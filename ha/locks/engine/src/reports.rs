@@ -12,7 +12,7 @@ use crate::driver::DriverInput;
 use crate::error::{LockFailure, LockManagerError, spawn_errno};
 use crate::links::{self, MessageKind};
 use crate::manager::LockManager;
-use crate::peer_queries::{PeerQuery, PeerReply, party};
+use crate::peer_queries::{PeerQuery, PeerReply, to_lock_party};
 
 /// The timeout for replies from other nodes.
 const PEER_REPLY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -20,7 +20,7 @@ const PEER_REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 impl LockManager {
     /// The lockspaces of this node.
     pub fn lockspaces(&self) -> Result<Vec<LockspaceStatus>, LockManagerError> {
-        self.ask(|driver, _| driver.lockspaces())
+        self.with_driver(|driver, _| driver.lockspaces())
     }
 
     /// This node's lockspaces, followed by those that only other `nodes` have joined. This node does not join them.
@@ -39,7 +39,7 @@ impl LockManager {
     /// Connects to the nodes that share no lockspace with this one. A node that has never had a lockspace does not listen.
     fn connect_to_peers(&self, nodes: &[NodeId]) -> Result<(), LockManagerError> {
         let mut unconnected = nodes.to_vec();
-        let unconnected = self.ask(move |driver, _| {
+        let unconnected = self.with_driver(move |driver, _| {
             unconnected.retain(|node| driver.is_unknown_peer(*node));
             unconnected
         })?;
@@ -62,12 +62,12 @@ impl LockManager {
     pub fn dump(&self, lockspace: &str) -> Result<Vec<DumpedLock>, LockManagerError> {
         let name = lockspace.to_owned();
 
-        self.ask(move |driver, now| {
+        self.with_driver(move |driver, now| {
             let space = driver.dlm.lockspace(&name)?;
             let one = |(name, holder): (ha_dlm::ResourceName, ha_dlm::Holder)| DumpedLock {
                 master: space.master(name.as_bytes()).0,
                 name: name.to_string(),
-                party: party(&holder),
+                party: to_lock_party(&holder),
             };
             Some(space.dump(now).map(one).collect())
         })?
@@ -75,14 +75,20 @@ impl LockManager {
     }
 
     /// The holders and waiters of a resource according to its master, with the names of all processes.
-    pub fn why(&self, lockspace: &str, name: &str) -> Result<ResourceContention, LockManagerError> {
+    pub fn explain_contention(
+        &self,
+        lockspace: &str,
+        name: &str,
+    ) -> Result<ResourceContention, LockManagerError> {
         let (space, resource) = (lockspace.to_owned(), name.to_owned());
         let missing = || LockFailure::NotJoined(lockspace.to_owned());
-        let found = self.ask(move |driver, now| driver.why(now, &space, &resource))?.ok_or_else(missing)?;
+        let found = self
+            .with_driver(move |driver, now| driver.resource_contention(now, &space, &resource))?
+            .ok_or_else(missing)?;
         self.complete((self.me().0, found), lockspace, name)
     }
 
-    /// Like `why`, for a lockspace that possibly only other `nodes` have joined.
+    /// Like `explain_contention`, for a lockspace that possibly only other `nodes` have joined.
     pub fn explain_contention_among(
         &self,
         nodes: &[NodeId],
@@ -91,12 +97,12 @@ impl LockManager {
     ) -> Result<ResourceContention, LockManagerError> {
         let is_match = |space: &LockspaceStatus| space.name == lockspace;
         if self.lockspaces()?.iter().any(is_match) {
-            return self.why(lockspace, name);
+            return self.explain_contention(lockspace, name);
         }
         let members = self.lockspaces_of(nodes)?.into_iter().find(is_match).map(|space| space.members);
         for member in members.unwrap_or_default() {
-            let query = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
-            if let Some(PeerReply::Why(Some(found))) =
+            let query = PeerQuery::Contention { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            if let Some(PeerReply::Contention(Some(found))) =
                 self.query_peers(vec![(member, query)])?.pop().flatten()
             {
                 return self.complete((member, found), lockspace, name);
@@ -113,9 +119,9 @@ impl LockManager {
         name: &str,
     ) -> Result<ResourceContention, LockManagerError> {
         if found.master != reporter {
-            let query = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            let query = PeerQuery::Contention { lockspace: lockspace.to_owned(), name: name.to_owned() };
             match self.query_peers(vec![(found.master, query)])?.pop().flatten() {
-                Some(PeerReply::Why(Some(contention))) => found = contention,
+                Some(PeerReply::Contention(Some(contention))) => found = contention,
                 _ => found.is_partial = true,
             }
         }
@@ -135,20 +141,20 @@ impl LockManager {
         for space in spaces {
             let mut merged = LockspaceWaits { lockspace: space.name, ..LockspaceWaits::default() };
             if !space.is_joined {
-                merged.waits_for.push("its members, which have not reported their locks yet".into());
+                merged.recovery_blockers.push("its members, which have not reported their locks yet".into());
             }
             for node in space.members {
                 let Some(PeerReply::Explain(Some(part))) = replies.next().flatten() else {
-                    merged.silent.push(node);
+                    merged.unresponsive.push(node);
                     continue;
                 };
-                merged.waits_for.extend(part.waits_for);
+                merged.recovery_blockers.extend(part.recovery_blockers);
                 merged.contended.extend(part.contended);
-                merged.more += part.more;
+                merged.omitted += part.omitted;
                 merged.deadlocks.extend(part.deadlocks);
             }
-            merged.waits_for.sort_unstable();
-            merged.waits_for.dedup();
+            merged.recovery_blockers.sort_unstable();
+            merged.recovery_blockers.dedup();
             let longest = |contention: &ResourceContention| {
                 contention.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max)
             };
@@ -156,7 +162,7 @@ impl LockManager {
             merged.deadlocks.sort_by_key(|line| std::cmp::Reverse(line.unix));
             all.push(merged);
         }
-        let silent: BTreeSet<u32> = all.iter().flat_map(|merged| &merged.silent).copied().collect();
+        let silent: BTreeSet<u32> = all.iter().flat_map(|merged| &merged.unresponsive).copied().collect();
         let resources = all.iter_mut().flat_map(|merged| &mut merged.contended);
         let parties = resources
             .flat_map(|(_, contention)| contention.holders.iter_mut().chain(&mut contention.waiters));
@@ -166,12 +172,12 @@ impl LockManager {
 
     /// The lock manager's recent events, oldest first.
     pub fn event_log(&self) -> Result<Vec<EventLogEntry>, LockManagerError> {
-        self.ask(|driver, _| driver.diary.lines())
+        self.with_driver(|driver, _| driver.log.lines())
     }
 
     /// Asks each node for the names of its processes.
     fn resolve_process_names(&self, mut parties: Vec<&mut LockParty>) -> Result<(), LockManagerError> {
-        parties.retain(|party| !party.is_lost);
+        parties.retain(|party| !party.is_awaiting_fence);
         parties.sort_by_key(|party| party.node);
         let is_same_node = |one: &&mut LockParty, other: &&mut LockParty| one.node == other.node;
         let query = |node_parties: &[&mut LockParty]| {
@@ -188,20 +194,23 @@ impl LockManager {
 
     /// Queries nodes concurrently, which may include this one. A node that does not reply yields `None`.
     fn query_peers(&self, all: Vec<(u32, PeerQuery)>) -> Result<Vec<Option<PeerReply>>, LockManagerError> {
-        let pending: Vec<(u64, Receiver<Vec<u8>>)> = self.ask(move |driver, now| {
-            let one = |(node, query): (u32, PeerQuery)| {
-                let (number, (sender, receiver)) = (driver.number(), sync_channel(1));
-                if NodeId(node) == driver.me {
-                    drop(sender.try_send(serde_json::to_vec(&driver.answer(now, query)).unwrap_or_default()));
-                    return (number, receiver);
-                }
-                let body =
-                    [&number.to_be_bytes()[..], &serde_json::to_vec(&query).unwrap_or_default()].concat();
-                if driver.say(now, NodeId(node), MessageKind::Query, &body) {
-                    driver.answers.insert(number, sender);
-                }
-                (number, receiver)
-            };
+        let pending: Vec<(u64, Receiver<Vec<u8>>)> = self.with_driver(move |driver, now| {
+            let one =
+                |(node, query): (u32, PeerQuery)| {
+                    let (number, (sender, receiver)) = (driver.number(), sync_channel(1));
+                    if NodeId(node) == driver.me {
+                        drop(sender.try_send(
+                            serde_json::to_vec(&driver.handle_query(now, query)).unwrap_or_default(),
+                        ));
+                        return (number, receiver);
+                    }
+                    let body =
+                        [&number.to_be_bytes()[..], &serde_json::to_vec(&query).unwrap_or_default()].concat();
+                    if driver.send_to_peer(now, NodeId(node), MessageKind::Query, &body) {
+                        driver.pending_replies.insert(number, sender);
+                    }
+                    (number, receiver)
+                };
             all.into_iter().map(one).collect()
         })?;
         let until = Instant::now() + PEER_REPLY_TIMEOUT;
@@ -214,13 +223,15 @@ impl LockManager {
         let replies: Vec<Option<PeerReply>> = pending.iter().map(receive).collect();
         if replies.iter().any(Option::is_none) {
             let numbers: Vec<u64> = pending.into_iter().map(|(number, _)| number).collect();
-            self.ask(move |driver, _| driver.answers.retain(|number, _| !numbers.contains(number)))?;
+            self.with_driver(move |driver, _| {
+                driver.pending_replies.retain(|number, _| !numbers.contains(number))
+            })?;
         }
         Ok(replies)
     }
 
     /// Members whose lock managers cannot be reached, and why.
     pub fn unreachable_members(&self) -> Vec<(NodeId, String)> {
-        self.ask(|driver, _| driver.unreachable_members()).unwrap_or_default()
+        self.with_driver(|driver, _| driver.unreachable_members()).unwrap_or_default()
     }
 }

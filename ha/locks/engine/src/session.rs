@@ -18,7 +18,7 @@ use ha_node::group::GroupEvent;
 use crate::cluster::GroupMember;
 use crate::driver::{Driver, DriverInput};
 use crate::error::{LockFailure, LockManagerError};
-use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, call};
+use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, run_on_driver};
 
 /// The number of token bits that belong to the caller. The higher bits identify the session, and are 0 in the driver's own
 /// tokens.
@@ -53,21 +53,21 @@ pub enum LockSessionRequest {
 #[allow(missing_docs, reason = "the fields are those of `ha_dlm::LockEvent`")]
 pub enum LockSessionEvent {
     /// A new lock must wait. Its ID can be used to cancel the request.
-    Waits { lock: LockId, token: u64 },
+    Pending { lock: LockId, token: u64 },
     /// A request has completed.
     Done(Completion),
     /// A request was not accepted.
-    Refused { token: u64, why: LockRefusal },
+    Refused { token: u64, reason: LockRefusal },
     /// This lock blocks another request for `mode`.
     Blocks { lock: LockId, token: u64, mode: Mode },
     /// These nodes have failed and are not fenced yet. This is a session's first event if there are any, and precedes any reply
     /// that depends on their failure.
     AwaitingFence(Vec<NodeId>),
     /// A node has left or was fenced. Delivered before any of its locks is granted.
-    Harmless(NodeId),
+    Fenced(NodeId),
     /// A broadcast from a session of that node. Delivered before any grant of a lock that the sender released after it received
     /// the broadcast itself.
-    Said(NodeId, Vec<u8>),
+    Broadcast(NodeId, Vec<u8>),
     /// The session has lost all of its locks, and gets no more. Other nodes can get them once the session is dropped.
     Lost,
 }
@@ -90,11 +90,11 @@ struct OpenSession {
     is_lost: bool,
     dependent_guard: Weak<AtomicBool>,
     callback: Callback,
-    heard: Vec<LockSessionEvent>,
+    pending_events: Vec<LockSessionEvent>,
     /// The requests that the callback has made.
     next: Vec<LockSessionRequest>,
     /// The callers that wait for the result of `try_lock`, by token.
-    tries: HashMap<u64, SyncSender<Result<Completion, LockRefusal>>>,
+    try_lock_waiters: HashMap<u64, SyncSender<Result<Completion, LockRefusal>>>,
 }
 
 #[derive(Default)]
@@ -104,12 +104,12 @@ pub(crate) struct Sessions {
 }
 
 impl OpenSession {
-    fn end(&mut self, token: u64, end: Result<Completion, LockRefusal>) {
+    fn complete_request(&mut self, token: u64, end: Result<Completion, LockRefusal>) {
         let end = end.map(|done| Completion { token, ..done });
-        let is_tried = !self.tries.is_empty()
-            && self.tries.remove(&token).is_some_and(|sender| sender.try_send(end).is_ok());
+        let is_tried = !self.try_lock_waiters.is_empty()
+            && self.try_lock_waiters.remove(&token).is_some_and(|sender| sender.try_send(end).is_ok());
         if !is_tried {
-            self.heard.push(end.map_or_else(
+            self.pending_events.push(end.map_or_else(
                 |refusal| LockSessionEvent::Refused { token, why: refusal },
                 LockSessionEvent::Done,
             ));
@@ -119,7 +119,7 @@ impl OpenSession {
 
 impl Sessions {
     /// Routes an event to its session. Returns the event if it belongs to no session.
-    pub fn take(&mut self, event: LockEvent) -> Option<LockEvent> {
+    pub fn route_event(&mut self, event: LockEvent) -> Option<LockEvent> {
         let token = match &event {
             LockEvent::Done(Completion { token, .. }) | LockEvent::Blocks { token, .. }
                 if *token > TOKEN_MAX =>
@@ -130,9 +130,9 @@ impl Sessions {
         };
         let (open, token) = (self.all.get_mut(&((token >> TOKEN_BITS) as u16))?, token & TOKEN_MAX);
         match event {
-            LockEvent::Done(done) => open.end(token, Ok(done)),
+            LockEvent::Done(done) => open.complete_request(token, Ok(done)),
             LockEvent::Blocks { lock, mode, .. } => {
-                open.heard.push(LockSessionEvent::Blocks { lock, token, mode });
+                open.pending_events.push(LockSessionEvent::Blocks { lock, token, mode });
             }
             _ => {}
         }
@@ -141,9 +141,9 @@ impl Sessions {
 
     /// Passes the accumulated events to each session's callback.
     pub fn run_session_callbacks(&mut self) {
-        for open in self.all.values_mut().filter(|open| !open.heard.is_empty()) {
-            (open.callback)(&open.heard, &mut open.next);
-            open.heard.clear();
+        for open in self.all.values_mut().filter(|open| !open.pending_events.is_empty()) {
+            (open.callback)(&open.pending_events, &mut open.next);
+            open.pending_events.clear();
         }
     }
 
@@ -153,12 +153,12 @@ impl Sessions {
     }
 
     /// Tells the sessions of a lockspace that it is lost. Returns references that stay alive for as long as those sessions exist.
-    pub fn lose(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
+    pub fn notify_lockspace_lost(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
         let matching = self.all.values_mut().filter(|open| open.lockspace == lockspace);
         matching
             .map(|open| {
                 if !std::mem::replace(&mut open.is_lost, true) {
-                    open.heard.push(LockSessionEvent::Lost);
+                    open.pending_events.push(LockSessionEvent::Lost);
                 }
                 open.dependent_guard.clone()
             })
@@ -191,7 +191,7 @@ impl LockSessionRequest {
     }
 
     /// Submits the request. Returns `None` if it has no reply of its own.
-    fn begin(
+    fn submit(
         &self,
         space: &mut Lockspace,
         now: Mono,
@@ -227,7 +227,7 @@ impl LockSessionRequest {
     }
 }
 
-fn feared(incarnations: &[NodeIncarnation]) -> LockSessionEvent {
+fn awaiting_fence_event(incarnations: &[NodeIncarnation]) -> LockSessionEvent {
     LockSessionEvent::AwaitingFence(incarnations.iter().map(|incarnation| incarnation.node).collect())
 }
 
@@ -237,22 +237,22 @@ impl Driver {
         let Some(space) = self.spaces.get_mut(lockspace) else { return };
         let session_events = match event {
             GroupEvent::Members(group) => {
-                space.feared.clone_from(&group.feared);
-                vec![feared(&space.feared)]
+                space.awaiting_fence.clone_from(&group.awaiting_fence);
+                vec![awaiting_fence_event(&space.awaiting_fence)]
             }
-            GroupEvent::Harmless(incarnation) => {
-                space.feared.retain(|feared| !feared.is_covered_by(incarnation));
-                vec![LockSessionEvent::Harmless(incarnation.node), feared(&space.feared)]
+            GroupEvent::Fenced(incarnation) => {
+                space.awaiting_fence.retain(|feared| !feared.is_covered_by(incarnation));
+                vec![LockSessionEvent::Fenced(incarnation.node), awaiting_fence_event(&space.awaiting_fence)]
             }
             GroupEvent::Message { from, bytes } if bytes.first() == Some(&SESSION_MESSAGE_TAG) => {
-                vec![LockSessionEvent::Said(*from, bytes[1..].to_vec())]
+                vec![LockSessionEvent::Broadcast(*from, bytes[1..].to_vec())]
             }
             _ => return,
         };
-        self.take_events();
+        self.dispatch_events();
         let matching =
             self.sessions.all.values_mut().filter(|open| open.lockspace == lockspace && !open.is_lost);
-        matching.for_each(|open| open.heard.extend(session_events.iter().cloned()));
+        matching.for_each(|open| open.pending_events.extend(session_events.iter().cloned()));
     }
 
     fn broadcast_for_session(&mut self, number: u16, bytes: &[u8]) {
@@ -261,32 +261,32 @@ impl Driver {
         if self
             .spaces
             .get(&name)
-            .is_some_and(|space| space.words.try_send([&[SESSION_MESSAGE_TAG], bytes].concat()).is_err())
+            .is_some_and(|space| space.broadcasts.try_send([&[SESSION_MESSAGE_TAG], bytes].concat()).is_err())
         {
             tracing::error!(lockspace = %name, "cannot broadcast to the lockspace's members; this node has lost its locks in it");
-            self.part(&name);
+            self.remove_lockspace(&name);
         }
     }
 
     fn submit_session_requests(&mut self, now: Mono, number: u16, requests: &[LockSessionRequest]) {
         // Deliver earlier events first.
-        self.take_events();
+        self.dispatch_events();
         let Some(open) = self.sessions.all.get_mut(&number) else { return };
         let Some(space) = self.dlm.lockspace(&open.lockspace).filter(|_| !open.is_lost) else {
             requests
                 .iter()
                 .filter_map(LockSessionRequest::token)
-                .for_each(|token| open.end(token, Err(LockRefusal::NoMember)));
+                .for_each(|token| open.complete_request(token, Err(LockRefusal::NoMember)));
             return;
         };
         let (name, pid, mut others) = (open.lockspace.clone(), std::process::id(), Vec::new());
         let mut take_events = |space: &mut Lockspace, sessions: &mut Sessions| {
             while let Some(event) = space.poll_event() {
-                others.extend(sessions.take(event));
+                others.extend(sessions.route_event(event));
             }
         };
         for request in requests {
-            let reply = request.begin(space, now, (pid, number));
+            let reply = request.submit(space, now, (pid, number));
             // Keep the order: a cancelled request completes before its unlock, and a blocking notification follows the grant.
             if matches!(request, LockSessionRequest::Unlock { .. }) {
                 take_events(space, &mut self.sessions);
@@ -295,13 +295,13 @@ impl Driver {
                 (reply, request.token(), self.sessions.all.get_mut(&number))
             {
                 match reply {
-                    Ok(LockReply::Done(done)) => open.end(token, Ok(done)),
-                    Err(refusal) => open.end(token, Err(refusal)),
-                    Ok(LockReply::Waits(lock)) if matches!(request, LockSessionRequest::Lock { flags, .. } if !flags.has(Flags::NOQUEUE)) =>
+                    Ok(LockReply::Done(done)) => open.complete_request(token, Ok(done)),
+                    Err(refusal) => open.complete_request(token, Err(refusal)),
+                    Ok(LockReply::Pending(lock)) if matches!(request, LockSessionRequest::Lock { flags, .. } if !flags.has(Flags::NOQUEUE)) =>
                     {
-                        open.heard.push(LockSessionEvent::Waits { lock, token });
+                        open.pending_events.push(LockSessionEvent::Pending { lock, token });
                     }
-                    Ok(LockReply::Waits(_)) => {}
+                    Ok(LockReply::Pending(_)) => {}
                 }
             }
             take_events(space, &mut self.sessions);
@@ -345,15 +345,17 @@ impl LockManager {
             is_lost: false,
             dependent_guard: Arc::downgrade(&guard),
             callback: Box::new(callback),
-            heard: Vec::new(),
+            pending_events: Vec::new(),
             next: Vec::new(),
-            tries: HashMap::new(),
+            try_lock_waiters: HashMap::new(),
         };
-        let (number, member) = self.ask(move |driver, _| {
+        let (number, member) = self.with_driver(move |driver, _| {
             let space = driver.spaces.get(&open.lockspace).filter(|space| space.is_joined);
             let space = space.ok_or(LockRefusal::NoMember)?;
             let member = Arc::downgrade(&space.member);
-            open.heard.extend((!space.feared.is_empty()).then(|| feared(&space.feared)));
+            open.pending_events.extend(
+                (!space.awaiting_fence.is_empty()).then(|| awaiting_fence_event(&space.awaiting_fence)),
+            );
             Ok::<_, LockManagerError>((driver.sessions.add(open)?, member))
         })??;
         Ok(Session { inbox: self.inbox.clone(), number, member, _dependent_guard: guard })
@@ -372,7 +374,7 @@ impl Session {
 
     /// Broadcasts a message to the sessions of all members, including this one, in one total order. A caller with more to send
     /// should wait until it has received its last message.
-    pub fn say(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
+    pub fn broadcast(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
         let number = self.number;
         let broadcast =
             DriverInput::Call(Box::new(move |driver, _| driver.broadcast_for_session(number, &bytes)));
@@ -392,28 +394,33 @@ impl Session {
         let (number, (sender, receiver)) = (self.number, sync_channel(1));
         let request = LockSessionRequest::Lock { name, mode, flags: flags | Flags::NOQUEUE, token };
         let begin = move |driver: &mut Driver, now| {
-            driver.take_events();
-            driver.sessions.all.get_mut(&number).and_then(|open| open.tries.insert(token, sender));
+            driver.dispatch_events();
+            driver.sessions.all.get_mut(&number).and_then(|open| open.try_lock_waiters.insert(token, sender));
             driver.submit_session_requests(now, number, &[request]);
         };
         self.inbox.send(DriverInput::Call(Box::new(begin))).map_err(|_| LockFailure::NoReply)?;
         let end = receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {
-            call(&self.inbox, move |driver, _| {
-                driver.sessions.all.get_mut(&number).and_then(|open| open.tries.remove(&token)).is_some()
+            run_on_driver(&self.inbox, move |driver, _| {
+                driver
+                    .sessions
+                    .all
+                    .get_mut(&number)
+                    .and_then(|open| open.try_lock_waiters.remove(&token))
+                    .is_some()
             })?;
             receiver
                 .try_recv()
                 .map_err(|_| LockManagerError::from(LockFailure::MasterTimeout(name.to_string())))
         })??;
         match end.status {
-            LockStatus::Again => Ok(None),
-            _ => crate::manager::held(&name.to_string(), &end).map(|_| Some(end)),
+            LockStatus::WouldBlock => Ok(None),
+            _ => crate::manager::to_granted_lock(&name.to_string(), &end).map(|_| Some(end)),
         }
     }
 
     /// The time until which no other node can hold a lock that conflicts with this session's. Check it before relying on a lock.
-    pub fn acts_until(&self) -> Mono {
-        self.member.upgrade().map_or(Mono::ZERO, |member| member.acts_until())
+    pub fn lease_expiry(&self) -> Mono {
+        self.member.upgrade().map_or(Mono::ZERO, |member| member.lease_expiry())
     }
 }
 

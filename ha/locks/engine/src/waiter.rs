@@ -28,11 +28,11 @@ pub struct Waiter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PollResult {
     /// The lock was granted.
-    Held(GrantedLock),
+    Granted(GrantedLock),
     /// Others hold the lock.
-    Waits,
+    Pending,
     /// This node is still joining the lockspace, for this reason.
-    Joins(String),
+    Joining(String),
     /// Nothing is being granted at present, for this reason.
     Suspended(String),
 }
@@ -43,26 +43,26 @@ impl Waiter {
     ///
     /// # Errors
     /// If the lock cannot be granted, or the daemon does not reply.
-    pub fn ask(&mut self, root: &Root, request: &PolledLockRequest) -> Result<PollResult, CallError> {
+    pub fn poll(&mut self, root: &Root, request: &PolledLockRequest) -> Result<PollResult, CallError> {
         let sent_at = Instant::now();
         let mut client = ControlClient::connect(root)?;
         let reply = match self.ticket {
             Some(ticket) => client.request::<PollLock>(
-                &LockPoll { ticket, timeout_ms: request.wanted.timeout_ms },
+                &LockPoll { ticket, timeout_ms: request.request.timeout_ms },
                 DAEMON_REPLY_TIMEOUT,
             ),
             None => client.request::<RequestLock>(request, DAEMON_REPLY_TIMEOUT),
         };
         drop(client);
         let result = match reply {
-            Ok(PolledLockState::Held(held)) => return Ok(PollResult::Held(held)),
-            Ok(PolledLockState::Waits(ticket)) => {
+            Ok(PolledLockState::Granted(held)) => return Ok(PollResult::Granted(held)),
+            Ok(PolledLockState::Pending(ticket)) => {
                 self.ticket = Some(ticket);
                 // Pause unless the daemon has already blocked, which it does not do if many callers are waiting.
                 std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS).saturating_sub(sent_at.elapsed()));
-                return Ok(PollResult::Waits);
+                return Ok(PollResult::Pending);
             }
-            Ok(PolledLockState::Retry(reason)) => PollResult::Joins(reason),
+            Ok(PolledLockState::Retry(reason)) => PollResult::Joining(reason),
             Err(CallError::Refused(failure)) if failure.kind == SUSPENDED => {
                 PollResult::Suspended(failure.message)
             }

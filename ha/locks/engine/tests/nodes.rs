@@ -26,8 +26,13 @@ fn shared_lock_converts_to_exclusive_without_release() {
     let convert =
         |lock: u64, mode: Mode, timeout: Duration| locks.convert(("clvmd", lock), "volume", mode, timeout);
     let modes = || {
-        let mut all: Vec<_> =
-            locks.why("clvmd", "volume").unwrap().holders.into_iter().map(|party| party.mode).collect();
+        let mut all: Vec<_> = locks
+            .explain_contention("clvmd", "volume")
+            .unwrap()
+            .holders
+            .into_iter()
+            .map(|party| party.mode)
+            .collect();
         all.sort_unstable();
         all
     };
@@ -68,7 +73,7 @@ impl User {
                         value: Some([7; 32]),
                     });
                 }
-                if !matches!(event, LockSessionEvent::AwaitingFence(_) | LockSessionEvent::Harmless(_)) {
+                if !matches!(event, LockSessionEvent::AwaitingFence(_) | LockSessionEvent::Fenced(_)) {
                     drop(event_tx.send(event.clone()));
                 }
             }
@@ -84,17 +89,17 @@ impl User {
         loop {
             match self.next() {
                 LockSessionEvent::Done(done) => return done,
-                LockSessionEvent::Waits { .. } | LockSessionEvent::Blocks { .. } => {}
+                LockSessionEvent::Pending { .. } | LockSessionEvent::Blocks { .. } => {}
                 other => panic!("{other:?}"),
             }
         }
     }
 
-    fn wants(&self, number: u64, token: u64) {
+    fn request_exclusive(&self, number: u64, token: u64) {
         self.0.submit(vec![exclusive(number, token)]).unwrap();
     }
 
-    fn tries(&self, number: u64, flags: Flags) -> Option<Completion> {
+    fn try_exclusive(&self, number: u64, flags: Flags) -> Option<Completion> {
         self.0.try_lock(name(number), Mode::Ex, flags, 1).unwrap()
     }
 }
@@ -118,21 +123,21 @@ fn batched_requests_complete_and_holders_get_callbacks() {
             .submit((first..first + 100).map(|number| exclusive(number, YIELDING_TOKEN)).collect())
             .unwrap();
         assert!((0..100).all(|_| holder.done().status == LockStatus::Granted));
-        assert_eq!(waiter.tries(first, Flags::NONE), None);
+        assert_eq!(waiter.try_exclusive(first, Flags::NONE), None);
         waiter.0.submit((first..first + 100).map(|number| exclusive(number, number)).collect()).unwrap();
         let mut all: Vec<_> = (0..100).map(|_| waiter.done()).map(|done| (done.token, done.value)).collect();
         all.sort_unstable();
         assert!(all.into_iter().eq((first..first + 100).map(|token| (token, Some([7; 32])))));
         assert!((0..100).all(|_| holder.done().mode == Some(Mode::Nl)));
     }
-    one.wants(0, 5);
-    let LockSessionEvent::Waits { lock, token: 5 } = one.next() else {
+    one.request_exclusive(0, 5);
+    let LockSessionEvent::Pending { lock, token: 5 } = one.next() else {
         panic!("the request must wait for the other holder")
     };
     let unlock = LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 6, value: None };
     one.0.submit(vec![unlock, exclusive(1, TOKEN_MAX + 1), LockSessionRequest::Cancel { lock }]).unwrap();
     assert_eq!(one.next(), LockSessionEvent::Refused { token: 6, why: LockRefusal::Busy });
-    assert!(matches!(one.next(), LockSessionEvent::Refused { why: LockRefusal::Invalid(_), .. }));
+    assert!(matches!(one.next(), LockSessionEvent::Refused { reason: LockRefusal::Invalid(_), .. }));
     assert!(matches!(one.done(), Completion { token: 5, status: LockStatus::Cancelled, .. }));
 }
 
@@ -140,11 +145,16 @@ fn batched_requests_complete_and_holders_get_callbacks() {
 fn locks_end_with_their_session_unless_they_are_persistent() {
     let nodes = Nodes::start(1).unwrap();
     let [closing, remaining] = [1, 1].map(|node| User::new(nodes.node(node)));
-    assert!(closing.tries(1, Flags::NONE).is_some() && remaining.tries(3, Flags::NONE).is_some());
-    let left = closing.tries(2, Flags::PERSISTENT).unwrap();
+    assert!(
+        closing.try_exclusive(1, Flags::NONE).is_some() && remaining.try_exclusive(3, Flags::NONE).is_some()
+    );
+    let left = closing.try_exclusive(2, Flags::PERSISTENT).unwrap();
     drop(closing);
-    assert_eq!([1, 2, 3].map(|number| remaining.tries(number, Flags::NONE).is_some()), [true, false, false]);
-    assert_eq!(remaining.tries(2, Flags::ORPHAN).map(|done| done.lock), Some(left.lock));
+    assert_eq!(
+        [1, 2, 3].map(|number| remaining.try_exclusive(number, Flags::NONE).is_some()),
+        [true, false, false]
+    );
+    assert_eq!(remaining.try_exclusive(2, Flags::ORPHAN).map(|done| done.lock), Some(left.lock));
 }
 
 #[test]
@@ -152,10 +162,10 @@ fn non_member_queries_lockspace_without_joining() {
     let nodes = Nodes::start(4).unwrap();
     let all = [1, 2, 3, 4].map(base::NodeId);
     let [holder, waiter] = [2, 3].map(|node| User::new(nodes.node(node)));
-    holder.wants(1, 1);
+    holder.request_exclusive(1, 1);
     holder.done();
-    waiter.wants(1, 2);
-    wait_for_value("a waiter", || nodes.node(2).why("fs", "inode1").unwrap().waiters.pop());
+    waiter.request_exclusive(1, 2);
+    wait_for_value("a waiter", || nodes.node(2).explain_contention("fs", "inode1").unwrap().waiters.pop());
     for non_member in [1, 4].map(|node| nodes.node(node)) {
         let contention = non_member.explain_contention_among(&all, "fs", "inode1").unwrap();
         assert_eq!(
@@ -173,7 +183,7 @@ fn non_member_queries_lockspace_without_joining() {
     }
     // The connections opened for the queries also work for locking.
     let late = User::new(nodes.node(4));
-    late.wants(2, 3);
+    late.request_exclusive(2, 3);
     assert_eq!(late.done().status, LockStatus::Granted);
 }
 
@@ -181,16 +191,16 @@ fn non_member_queries_lockspace_without_joining() {
 fn all_nodes_report_locks_blocked_by_failed_node() {
     let nodes = Nodes::start(3).unwrap();
     let [lost, waiter, _] = [3, 2, 1].map(|node| User::new(nodes.node(node)));
-    lost.wants(1, 1);
+    lost.request_exclusive(1, 1);
     lost.done();
-    waiter.wants(1, 2);
+    waiter.request_exclusive(1, 2);
     let explained = || nodes.node(1).explain(&[]).unwrap().remove(0);
     let (resource, contention) = wait_for_value("a contended resource", || explained().contended.pop());
     assert_eq!((&*resource, contention.holders[0].node, contention.waiters[0].node), ("inode1", 3, 2));
     assert!(!contention.holders[0].command.is_empty() && contention.holders[0].pid == std::process::id());
     nodes.lose(3);
     wait_for_value("the wait for fencing", || {
-        explained().waits_for.into_iter().find(|what| what.starts_with("the fencing of node 3"))
+        explained().recovery_blockers.into_iter().find(|what| what.starts_with("the fencing of node 3"))
     });
     nodes.evict(3);
     wait_for_value("the loss of the lock", || (lost.next() == LockSessionEvent::Lost).then_some(()));
@@ -198,14 +208,14 @@ fn all_nodes_report_locks_blocked_by_failed_node() {
     assert!(!nodes.has_released(3), "the session may still use its locks");
     drop(lost);
     wait_for_value("the release by node 3", || nodes.has_released(3).then_some(()));
-    assert!(waiter.1.try_iter().all(|event| matches!(event, LockSessionEvent::Waits { .. })));
+    assert!(waiter.1.try_iter().all(|event| matches!(event, LockSessionEvent::Pending { .. })));
     nodes.fence(3);
     assert!(matches!(
         waiter.done(),
-        Completion { token: 2, status: LockStatus::Granted, is_value_lost: true, .. }
+        Completion { token: 2, status: LockStatus::Granted, is_value_invalid: true, .. }
     ));
     wait_for_value("the end of contention", || {
-        Some(explained()).filter(|all| all.waits_for.is_empty() && all.contended.is_empty())
+        Some(explained()).filter(|all| all.recovery_blockers.is_empty() && all.contended.is_empty())
     });
     let log: Vec<String> = nodes.node(1).event_log().unwrap().into_iter().map(|line| line.text).collect();
     for part in [
@@ -228,7 +238,7 @@ fn lock_granted_after_its_timeout_is_released() {
     for locks in [one, two] {
         locks.join("clvmd").unwrap();
     }
-    let is_remote = |name: &String| one.why("clvmd", name).unwrap().master == 2;
+    let is_remote = |name: &String| one.explain_contention("clvmd", name).unwrap().master == 2;
     let name = wait_for_value("a resource that node 2 masters", || {
         (0..64).map(|n| format!("volume{n}")).find(is_remote)
     });

@@ -48,7 +48,7 @@ pub struct Accelerator {
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "for map_err")]
-fn fault(e: io::Error) -> PlaneError {
+fn to_plane_error(e: io::Error) -> PlaneError {
     PlaneError(if e.raw_os_error().is_some() {
         format!("cannot access the BPF connection table: {e}")
     } else {
@@ -57,8 +57,8 @@ fn fault(e: io::Error) -> PlaneError {
 }
 
 /// Returns the table left by an earlier daemon, if it is compatible.
-fn take_over(hooks: &Hooks, capacity: u32) -> io::Result<Option<(Maps, ServiceIndex)>> {
-    let Some(program) = attachments::left(hooks)?.into_iter().next() else { return Ok(None) };
+fn adopt_existing_maps(hooks: &Hooks, capacity: u32) -> io::Result<Option<(Maps, ServiceIndex)>> {
+    let Some(program) = attachments::leftover_programs(hooks)?.into_iter().next() else { return Ok(None) };
     match Maps::of_program(&program, capacity).and_then(|maps| Ok((ServiceIndex::find(&maps)?, maps))) {
         Ok((services, maps)) => {
             let (count, entries) = (services.all.len(), maps.global_state.load(0, GLOBAL_STATE.entries()));
@@ -110,11 +110,11 @@ fn set_timeouts(maps: &Maps, timeouts: Timeouts) {
 impl Accelerator {
     /// Takes over the table that an earlier daemon left in the kernel, or creates an empty one.
     ///
-    /// The first [`Plane::tend`] attaches the programs, so that no packet sees a partially loaded table. Until then, the earlier
+    /// The first [`Plane::maintain`] attaches the programs, so that no packet sees a partially loaded table. Until then, the earlier
     /// daemon's programs keep running.
     pub fn open(settings: &AcceleratorOptions) -> io::Result<Accelerator> {
-        let (hooks, capacity) = (Hooks::open()?, settings.room.min(CONNECTIONS_MAX));
-        let (maps, services) = if let Some(found) = take_over(&hooks, capacity)? {
+        let (hooks, capacity) = (Hooks::open()?, settings.capacity.min(CONNECTIONS_MAX));
+        let (maps, services) = if let Some(found) = adopt_existing_maps(&hooks, capacity)? {
             found
         } else {
             let maps = Maps::new(capacity)?;
@@ -123,7 +123,7 @@ impl Accelerator {
             (maps, services)
         };
         maps.finish_reclaim()?;
-        maps.global_state.put(0, GLOBAL_STATE.steps(), &steps());
+        maps.global_state.write_field(0, GLOBAL_STATE.steps(), &steps());
         set_clock(&maps);
         let (control, attachments, next_hops) = (
             ControlProgram::new(&maps)?,
@@ -145,9 +145,9 @@ impl Accelerator {
         new.set_change_tracking(false);
         new.refresh_links(false)?;
         for slot in new.services.all.values().flat_map(|indexed| &indexed.list) {
-            new.next_hop_tracker.follow(&new.maps, *slot, new.services.servers[*slot].1.ip());
+            new.next_hop_tracker.track(&new.maps, *slot, new.services.servers[*slot].1.ip());
         }
-        new.next_hop_tracker.tend(&new.maps, &new.services)?;
+        new.next_hop_tracker.refresh(&new.maps, &new.services)?;
         Ok(new)
     }
 
@@ -156,7 +156,7 @@ impl Accelerator {
     ///
     /// Each run receives the frame as the previous run left it. The table is updated, but the frame is not sent. `out` receives
     /// the resulting frame.
-    pub fn rehearse(
+    pub fn test_run(
         &mut self,
         hook: ProgramType,
         frame: &[u8],
@@ -164,7 +164,7 @@ impl Accelerator {
         repeat: u32,
         now: Mono,
     ) -> io::Result<TestRunResult> {
-        self.settle()?;
+        self.apply_pending_expiries()?;
         let program = self.attached_interfaces.program(&self.maps, hook)?;
         self.maps.global_state.store(0, GLOBAL_STATE.divisor(), u64::MAX);
         self.maps.global_state.store(0, GLOBAL_STATE.ahead(), millis(now));
@@ -174,7 +174,8 @@ impl Accelerator {
     }
 
     fn refresh_links(&mut self, attaches: bool) -> io::Result<()> {
-        let links = self.attached_interfaces.tend(&self.next_hop_tracker.kernel, &self.maps, attaches)?;
+        let links =
+            self.attached_interfaces.reconcile(&self.next_hop_tracker.kernel, &self.maps, attaches)?;
         self.next_hop_tracker.refresh_links(&self.maps, links)
     }
 
@@ -191,55 +192,59 @@ impl Accelerator {
     }
 
     /// Ends the connections of the servers queued in `pending_expiries`.
-    fn settle(&mut self) -> io::Result<()> {
+    fn apply_pending_expiries(&mut self) -> io::Result<()> {
         if let Some(rows) = &self.pending_expiries {
-            self.at(reactor::clock::now()).end(&self.services, rows)?;
+            self.at(reactor::clock::now()).expire_connections(&self.services, rows)?;
         }
         self.pending_expiries = None;
         Ok(())
     }
 
-    fn leave(&mut self, slots: impl IntoIterator<Item = usize>) {
+    fn untrack_next_hops(&mut self, slots: impl IntoIterator<Item = usize>) {
         slots
             .into_iter()
-            .for_each(|slot| self.next_hop_tracker.leave(slot, self.services.servers[slot].1.ip()));
+            .for_each(|slot| self.next_hop_tracker.untrack(slot, self.services.servers[slot].1.ip()));
     }
 
     /// Unwraps the result of a per-packet request. On failure, records the error for the status output and returns `None`.
     fn ok_or_record_error<T>(&mut self, result: io::Result<T>, now: Mono) -> Option<T> {
-        result.map_err(|e| self.problem = Some((format!("dropped a packet: {}", fault(e)), millis(now)))).ok()
+        result
+            .map_err(|e| {
+                self.problem = Some((format!("dropped a packet: {}", to_plane_error(e)), millis(now)))
+            })
+            .ok()
     }
 }
 
 impl Plane for Accelerator {
     fn set_service(&mut self, service: &Service) -> Result<(), PlaneError> {
-        self.services.set_service(&self.maps, service).map_err(fault)
+        self.services.set_service(&self.maps, service).map_err(to_plane_error)
     }
 
     fn remove_service(&mut self, service: &ServiceKey) -> Result<(), PlaneError> {
-        let slots = self.services.remove_service(&self.maps, service).map_err(fault)?;
-        self.leave(slots);
+        let slots = self.services.remove_service(&self.maps, service).map_err(to_plane_error)?;
+        self.untrack_next_hops(slots);
         Ok(())
     }
 
     fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
         let slot = self.services.slots.get(&(*service, server.address));
         if slot.zip(self.pending_expiries.as_ref()).is_some_and(|(slot, rows)| rows.contains_key(slot)) {
-            self.settle().map_err(fault)?;
+            self.apply_pending_expiries().map_err(to_plane_error)?;
         }
         let follow = |slot| {
             // The row may have been reused from a removed server that had no connections.
             if let Some(rows) = &mut self.pending_expiries {
                 rows.remove(&slot);
             }
-            self.next_hop_tracker.follow(&self.maps, slot, server.address.ip());
+            self.next_hop_tracker.track(&self.maps, slot, server.address.ip());
         };
-        self.services.set_server(&self.maps, service, server, follow).map_err(fault)
+        self.services.set_server(&self.maps, service, server, follow).map_err(to_plane_error)
     }
 
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
-        let slot = self.services.remove_server(&self.maps, (*service, server)).map_err(fault)?;
-        self.leave(slot);
+        let slot = self.services.remove_server(&self.maps, (*service, server)).map_err(to_plane_error)?;
+        self.untrack_next_hops(slot);
         Ok(())
     }
 
@@ -248,7 +253,7 @@ impl Plane for Accelerator {
         Ok(())
     }
 
-    fn end(
+    fn expire_connections(
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
@@ -262,30 +267,32 @@ impl Plane for Accelerator {
             return Ok(());
         }
         self.pending_expiries = Some(BTreeMap::new());
-        self.at(reactor::clock::now()).end(&self.services, &[(slot, scope)].into()).map_err(fault)
+        self.at(reactor::clock::now())
+            .expire_connections(&self.services, &[(slot, scope)].into())
+            .map_err(to_plane_error)
     }
 
-    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
-        self.settle().map_err(fault)?;
-        Ok(self.services.all.values().map(|indexed| indexed.figures(&self.maps)).collect())
+    fn stats(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
+        self.apply_pending_expiries().map_err(to_plane_error)?;
+        Ok(self.services.all.values().map(|indexed| indexed.stats(&self.maps)).collect())
     }
 
     fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
-        self.settle().map_err(fault)?;
-        Ok(self.services.all.get(service).map(|indexed| indexed.figures(&self.maps)))
+        self.apply_pending_expiries().map_err(to_plane_error)?;
+        Ok(self.services.all.get(service).map(|indexed| indexed.stats(&self.maps)))
     }
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
         match service {
-            Some(key) => self.services.get(key).map_err(fault)?.zero(&self.maps),
+            Some(key) => self.services.get(key).map_err(to_plane_error)?.zero(&self.maps),
             None => self.services.all.values().for_each(|indexed| indexed.zero(&self.maps)),
         }
         Ok(())
     }
 
     fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
-        self.settle().map_err(fault)?;
-        self.at(now).walk(&self.services, from, found).map_err(fault)
+        self.apply_pending_expiries().map_err(to_plane_error)?;
+        self.at(now).walk(&self.services, from, found).map_err(to_plane_error)
     }
 
     fn predict(
@@ -294,12 +301,12 @@ impl Plane for Accelerator {
         tuple: &Tuple,
         now: Mono,
     ) -> Result<PredictedServer, PlaneError> {
-        self.settle().map_err(fault)?;
-        self.at(now).predict(&self.services, service, tuple).map_err(fault)
+        self.apply_pending_expiries().map_err(to_plane_error)?;
+        self.at(now).predict(&self.services, service, tuple).map_err(to_plane_error)
     }
 
     fn path(&mut self) -> PathView {
-        let expiry_error = self.settle().err().map(|e| fault(e).0);
+        let expiry_error = self.apply_pending_expiries().err().map(|e| to_plane_error(e).0);
         let [entries, capacity, dropped_full] =
             [GLOBAL_STATE.entries(), GLOBAL_STATE.room(), GLOBAL_STATE.dropped_full()]
                 .map(|field| self.maps.global_state.load(0, field));
@@ -311,27 +318,27 @@ impl Plane for Accelerator {
         problems.extend(expiry_error);
         let (interfaces, memory_bytes) =
             (self.attached_interfaces.views(), self.maps.fixed_bytes() + entries * entry_bytes);
-        PathView { interfaces, entries, room: capacity, dropped_full, memory_bytes, problems }
+        PathView { interfaces, entries, capacity, dropped_full, memory_bytes, problems }
     }
 
-    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
+    fn track_changes(&mut self, wanted: bool) -> Result<(), PlaneError> {
         self.set_change_tracking(wanted);
         Ok(())
     }
 
     fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError> {
-        self.settle().map_err(fault)?;
+        self.apply_pending_expiries().map_err(to_plane_error)?;
         Ok(self.at(now).changes(&self.services))
     }
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
-        self.settle().map_err(fault)?;
+        self.apply_pending_expiries().map_err(to_plane_error)?;
         let access =
             ConnectionAccess { maps: &self.maps, control_prog: &self.control_prog, now_ms: millis(now) };
-        access.adopt(&mut self.services, connections).map_err(fault)
+        access.adopt(&mut self.services, connections).map_err(to_plane_error)
     }
 
-    fn tend(&mut self, now: Mono) -> Result<(), PlaneError> {
+    fn maintain(&mut self, now: Mono) -> Result<(), PlaneError> {
         if self.is_closed {
             return Ok(());
         }
@@ -345,21 +352,21 @@ impl Plane for Accelerator {
             );
             self.problem = Some((problem, millis(now)));
         }
-        let settled = self.settle();
+        let settled = self.apply_pending_expiries();
         let access =
             ConnectionAccess { maps: &self.maps, control_prog: &self.control_prog, now_ms: millis(now) };
         // Run every step, even if an earlier step fails.
         let results = [
             settled,
             access.sweep(&self.services, &mut self.sweep),
-            self.services.tend(&self.maps),
+            self.services.reclaim_old_plans(&self.maps),
             self.refresh_links(true),
         ];
         results
             .into_iter()
-            .chain([self.next_hop_tracker.tend(&self.maps, &self.services)])
+            .chain([self.next_hop_tracker.refresh(&self.maps, &self.services)])
             .collect::<io::Result<()>>()
-            .map_err(fault)
+            .map_err(to_plane_error)
     }
 
     fn flows(&mut self) -> Option<&mut dyn Flows> {
@@ -368,18 +375,18 @@ impl Plane for Accelerator {
 
     fn close(&mut self) -> Result<(), PlaneError> {
         self.is_closed = true;
-        self.attached_interfaces.close().map_err(fault)
+        self.attached_interfaces.close().map_err(to_plane_error)
     }
 }
 
 impl Flows for Accelerator {
     fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
-        let result = self.settle().and_then(|()| self.at(now).packet(&self.services, packet));
+        let result = self.apply_pending_expiries().and_then(|()| self.at(now).packet(&self.services, packet));
         self.ok_or_record_error(result, now).unwrap_or(PacketVerdict::Drop)
     }
 
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
-        let result = self.settle().and_then(|()| self.at(now).find(&self.services, tuple));
+        let result = self.apply_pending_expiries().and_then(|()| self.at(now).find(&self.services, tuple));
         self.ok_or_record_error(result, now)?
     }
 }
@@ -397,9 +404,10 @@ mod tests {
     #[test]
     fn programs_count_runs_and_skip_inserts_during_deletion_needs_root() {
         let scheduling = Scheduling::BeforeFirewall;
-        let settings = AcceleratorOptions { hook: Hook::Tc, interfaces: Vec::new(), room: 16, scheduling };
+        let settings =
+            AcceleratorOptions { hook: Hook::Tc, interfaces: Vec::new(), capacity: 16, scheduling };
         let namespace = Namespace::new("reclaim").unwrap();
-        let mut plane = namespace.inside(|| Ok(Accelerator::open(&settings)?)).unwrap();
+        let mut plane = namespace.run_inside(|| Ok(Accelerator::open(&settings)?)).unwrap();
         let [client, address, server] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 80)));
         let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
         plane.set_service(&Service::new(key, Scheduler::Rr)).unwrap();
@@ -408,9 +416,9 @@ mod tests {
         let frame = [&[0; 12][..], &[8, 0], &syn].concat();
         for (is_reclaiming, entries, finished_runs) in [(1, 0, 1), (0, 1, 2)] {
             plane.maps.global_state.store(0, GLOBAL_STATE.is_reclaiming(), is_reclaiming);
-            plane.rehearse(ProgramType::Tc, &frame, &mut [0; 2048], 1, Mono::ZERO).unwrap();
+            plane.test_run(ProgramType::Tc, &frame, &mut [0; 2048], 1, Mono::ZERO).unwrap();
             let readers = &plane.maps.readers;
-            let processors = 0..readers.map.shape().entries as usize;
+            let processors = 0..readers.map.definition().entries as usize;
             let runs: u64 = processors.map(|processor| readers.load(processor, READERS.runs())).sum();
             assert_eq!((plane.path().entries, runs), (entries, finished_runs << 32));
         }

@@ -72,7 +72,7 @@ impl<T> MemOperand<T> {
     }
 
     /// The `U` that starts `offset` bytes into this value.
-    pub const fn part<U>(self, offset: usize) -> MemOperand<U> {
+    pub const fn field_at<U>(self, offset: usize) -> MemOperand<U> {
         MemOperand { base: self.base, offset: self.offset + offset as i16, of: PhantomData }
     }
 }
@@ -81,7 +81,7 @@ impl<T, const N: usize> MemOperand<[T; N]> {
     /// Element `n` of the array.
     pub const fn nth(self, n: usize) -> MemOperand<T> {
         assert!(n < N);
-        self.part(n * size_of::<T>())
+        self.field_at(n * size_of::<T>())
     }
 }
 
@@ -96,7 +96,7 @@ macro_rules! record {
         #[allow(dead_code, reason = "only the daemon uses some fields")]
         impl $crate::asm::MemOperand<$name> {$(
             pub(crate) const fn $field(self) -> $crate::asm::MemOperand<$type> {
-                self.part(std::mem::offset_of!($name, $field))
+                self.field_at(std::mem::offset_of!($name, $field))
             }
         )*}
     )*};
@@ -179,7 +179,7 @@ pub trait Operand: Sized {
         JumpCondition(JSET, self.value(), bits.value())
     }
     /// True if none of `bits` is set.
-    fn lacks(self, bits: impl Operand) -> JumpCondition {
+    fn has_no_bits(self, bits: impl Operand) -> JumpCondition {
         JumpCondition(JNSET, self.value(), bits.value())
     }
 }
@@ -270,7 +270,7 @@ pub struct Asm {
     functions: Vec<(&'static str, usize, Vec<usize>)>,
     /// The next instruction is unreachable. The verifier rejects unreachable code, so it is omitted.
     is_dead: bool,
-    fault: Option<&'static str>,
+    error: Option<&'static str>,
 }
 
 const LDX: u8 = 0x61;
@@ -318,8 +318,8 @@ impl Asm {
         self
     }
 
-    fn refuse(&mut self, reason: &'static str) -> &mut Asm {
-        self.fault.get_or_insert(reason);
+    fn record_error(&mut self, reason: &'static str) -> &mut Asm {
+        self.error.get_or_insert(reason);
         self
     }
 
@@ -327,7 +327,7 @@ impl Asm {
     fn direct(&mut self, value: OperandValue, other: OperandValue) -> OperandValue {
         let OperandValue::Memory(..) = value else { return value };
         if matches!(other, OperandValue::Reg(R0) | OperandValue::Memory(R0, ..)) {
-            self.refuse("R0 is both an operand and the scratch register");
+            self.record_error("R0 is both an operand and the scratch register");
         }
         self.set(R0, value);
         OperandValue::Reg(R0)
@@ -350,7 +350,7 @@ impl Asm {
                 let from = self.direct(from, to);
                 self.set(to, from)
             }
-            (OperandValue::Number(_), _) => self.refuse("cannot assign to an immediate"),
+            (OperandValue::Number(_), _) => self.record_error("cannot assign to an immediate"),
         }
     }
 
@@ -368,7 +368,7 @@ impl Asm {
                 let scratch = self.direct(to, with);
                 self.emit_alu(code, scratch, with).set(to, scratch)
             }
-            _ => self.refuse("invalid destination operand"),
+            _ => self.record_error("invalid destination operand"),
         }
     }
 
@@ -407,7 +407,7 @@ impl Asm {
     }
 
     /// Points `to` at `offset` in the value of a single-element array.
-    pub fn inside(&mut self, to: Reg, map: &Map, offset: usize) -> &mut Asm {
+    pub fn map_value_pointer(&mut self, to: Reg, map: &Map, offset: usize) -> &mut Asm {
         self.emit(LD_IMM64, to, R2, 0, map.fd()).emit(0, R0, R0, 0, offset as i32)
     }
 
@@ -462,7 +462,7 @@ impl Asm {
     pub fn atomic_add<T>(&mut self, operand: MemOperand<T>, with: impl Operand) -> &mut Asm {
         match with.value() {
             OperandValue::Reg(with) => self.atomic(0, operand, with),
-            _ if operand.base == R0 => self.refuse("R0 is both an operand and the scratch register"),
+            _ if operand.base == R0 => self.record_error("R0 is both an operand and the scratch register"),
             with => self.set(R0, with).atomic(0, operand, R0),
         }
     }
@@ -513,7 +513,7 @@ impl Asm {
     }
 
     /// Binds `label` to the current position.
-    pub fn place(&mut self, label: Label) -> &mut Asm {
+    pub fn bind_label(&mut self, label: Label) -> &mut Asm {
         self.is_dead &= !self.is_used[label.0];
         self.labels[label.0] = (!self.is_dead).then_some(self.code.len());
         self
@@ -532,9 +532,9 @@ impl Asm {
         body: impl FnOnce(&mut Asm) -> &mut Asm,
     ) -> &mut Asm {
         if !self.is_dead {
-            self.refuse("code falls through into a function");
+            self.record_error("code falls through into a function");
         }
-        if !self.place(label).is_dead {
+        if !self.bind_label(label).is_dead {
             self.functions.push((name, self.code.len(), bytes.to_vec()));
         }
         for (from, to) in [(R1, R6), (R2, R7)].into_iter().take(bytes.len()) {
@@ -544,7 +544,7 @@ impl Asm {
     }
 
     /// Jumps to `label`.
-    pub fn go(&mut self, label: Label) -> &mut Asm {
+    pub fn goto(&mut self, label: Label) -> &mut Asm {
         self.record_label_use(label).emit(JUMP, R0, R0, 0, 0).is_dead = true;
         self
     }
@@ -553,7 +553,7 @@ impl Asm {
     pub fn jump_if(&mut self, test: JumpCondition, label: Label) -> &mut Asm {
         let JumpCondition(code, left, right) = test;
         if code == JNSET {
-            return self.when(test, |a| a.go(label));
+            return self.when(test, |a| a.goto(label));
         }
         let left = self.direct(left, right);
         match (left, self.direct(right, left)) {
@@ -563,14 +563,14 @@ impl Asm {
             (OperandValue::Reg(left), OperandValue::Number(n)) => {
                 self.record_label_use(label).emit(JUMP | code, left, R0, 0, n)
             }
-            _ => self.refuse("the left operand of a comparison is an immediate"),
+            _ => self.record_error("the left operand of a comparison is an immediate"),
         }
     }
 
     /// Emits a block. The body receives a label for the end of the block.
     pub fn block(&mut self, body: impl FnOnce(&mut Asm, Label) -> &mut Asm) -> &mut Asm {
         let end = self.label();
-        body(self, end).place(end)
+        body(self, end).bind_label(end)
     }
 
     /// `if`
@@ -590,13 +590,13 @@ impl Asm {
         then: impl FnOnce(&mut Asm) -> &mut Asm,
         otherwise: impl FnOnce(&mut Asm) -> &mut Asm,
     ) -> &mut Asm {
-        self.block(|a, end| otherwise(a.when(test, |a| then(a).go(end))))
+        self.block(|a, end| otherwise(a.when(test, |a| then(a).goto(end))))
     }
 
     /// `loop`; the body gets the labels of `continue` and `break`.
-    pub fn repeat(&mut self, body: impl FnOnce(&mut Asm, Label, Label) -> &mut Asm) -> &mut Asm {
+    pub fn emit_loop(&mut self, body: impl FnOnce(&mut Asm, Label, Label) -> &mut Asm) -> &mut Asm {
         let again = self.label();
-        self.place(again).block(|a, end| body(a, again, end).go(again))
+        self.bind_label(again).block(|a, end| body(a, again, end).goto(again))
     }
 
     /// Emits `part` within a chain of method calls.
@@ -623,7 +623,8 @@ impl Asm {
         count: usize,
         body: impl FnOnce(&mut Asm, Label) -> &mut Asm,
     ) -> &mut Asm {
-        self.set(counter, 0).repeat(|a, _, end| body(a, end).add(counter, 1).jump_if(counter.ge(count), end))
+        self.set(counter, 0)
+            .emit_loop(|a, _, end| body(a, end).add(counter, 1).jump_if(counter.ge(count), end))
     }
 
     /// Emits `part` only if `is_wanted`, to build variants of a program.
@@ -634,7 +635,7 @@ impl Asm {
     /// Resolves the labels and returns the finished code.
     pub fn finish(mut self) -> io::Result<Bytecode> {
         let asm_error = |reason: &str| io::Error::other(format!("cannot assemble the BPF program: {reason}"));
-        if let Some(reason) = self.fault {
+        if let Some(reason) = self.error {
             return Err(asm_error(reason));
         }
         for (at, label) in self.uses {

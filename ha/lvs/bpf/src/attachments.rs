@@ -34,7 +34,7 @@ struct ServedInterface {
     has_xdp: bool,
     has_tc: bool,
     /// Why the interface does not use a faster hook.
-    why: Option<String>,
+    fallback_reason: Option<String>,
     /// The MTU at which the driver refused XDP, and the error. Retrying may briefly interrupt the link.
     refusal: Option<(u32, AttachError)>,
 }
@@ -55,19 +55,19 @@ pub(crate) struct ProgramAttachments {
     /// The current contents of the rows.
     rows: BTreeMap<usize, layout::Link>,
     /// The index and MTU of each interface at the last check.
-    seen: Vec<(u32, u32)>,
+    last_links: Vec<(u32, u32)>,
     pause: u32,
 }
 
 fn load(maps: &Maps, kind: ProgramType, scheduling: Scheduling) -> io::Result<Program> {
     let program = Program::load(kind, PROGRAM_NAME, &program::forwarding_program(maps, kind, scheduling)?)?;
-    maps.all().try_for_each(|map| program.keep(map))?;
+    maps.all().try_for_each(|map| program.bind_map(map))?;
     Ok(program)
 }
 
 /// The owner of a hook.
 enum HookOwner {
-    Nobody,
+    Unattached,
     /// This daemon or an earlier one.
     Plinth(Program),
     Other(String),
@@ -76,7 +76,7 @@ enum HookOwner {
 impl HookOwner {
     fn of(id: Option<u32>) -> HookOwner {
         match id.map(|id| (id, Program::by_id(id))) {
-            None => HookOwner::Nobody,
+            None => HookOwner::Unattached,
             Some((_, Ok(program))) if program.name == PROGRAM_NAME => HookOwner::Plinth(program),
             Some((id, Ok(program))) if !program.name.is_empty() => {
                 HookOwner::Other(format!("{id} ({})", program.name))
@@ -87,7 +87,7 @@ impl HookOwner {
 }
 
 /// Returns the programs that an earlier daemon left attached.
-pub(crate) fn left(hooks: &Hooks) -> io::Result<Vec<Program>> {
+pub(crate) fn leftover_programs(hooks: &Hooks) -> io::Result<Vec<Program>> {
     let mut ids = BTreeSet::new();
     for device in hooks.devices()? {
         ids.extend(device.xdp.into_iter().chain(hooks.tc(device.index)?));
@@ -151,7 +151,7 @@ impl ProgramAttachments {
         let (hook, scheduling, names) = (settings.hook, settings.scheduling, settings.interfaces.clone());
         let tc = load(maps, ProgramType::Tc, scheduling)?;
         let (interfaces, flags, seen) = Default::default();
-        let inherited = left(&hooks)?.iter().map(|program| program.id).collect();
+        let inherited = leftover_programs(&hooks)?.iter().map(|program| program.id).collect();
         Ok(ProgramAttachments {
             hooks,
             inherited,
@@ -163,7 +163,7 @@ impl ProgramAttachments {
             attached_interfaces: interfaces,
             flags,
             rows,
-            seen,
+            last_links: seen,
             pause: 0,
         })
     }
@@ -177,7 +177,12 @@ impl ProgramAttachments {
     }
 
     /// Assigns rows to the interfaces and, if `attaches` is set, attaches their programs. Returns the interfaces that have a row.
-    pub fn tend(&mut self, kernel: &RtnetlinkSocket, maps: &Maps, attaches: bool) -> io::Result<Vec<Link>> {
+    pub fn reconcile(
+        &mut self,
+        kernel: &RtnetlinkSocket,
+        maps: &Maps,
+        attaches: bool,
+    ) -> io::Result<Vec<Link>> {
         let mut all = kernel.links()?;
         all.retain(|link| (link.mac.is_some() || link.is_loopback) && link.name != TRAP_DEVICE);
         all.sort_by_key(|link| link.index);
@@ -186,8 +191,8 @@ impl ProgramAttachments {
             all.iter().filter(|link| taken.insert(link.index as usize % LINK_ROWS)).cloned().collect();
         let seen: Vec<_> = all.iter().map(|link| (link.index, link.mtu)).collect();
         self.pause = self.pause.saturating_sub(1);
-        if attaches && (self.pause == 0 || seen != self.seen) {
-            (self.pause, self.seen) = (FULL_CHECK_PERIOD, seen);
+        if attaches && (self.pause == 0 || seen != self.last_links) {
+            (self.pause, self.last_links) = (FULL_CHECK_PERIOD, seen);
             self.attach(kernel, maps, &all, &links)?;
         }
         let row = |link: &Link| {
@@ -200,10 +205,10 @@ impl ProgramAttachments {
         };
         let rows: BTreeMap<_, _> = links.iter().map(row).collect();
         for (at, new) in rows.iter().filter(|(at, new)| self.rows.get(at) != Some(new)) {
-            maps.links.put(*at, R0.to(), new);
+            maps.links.write_field(*at, R0.to(), new);
         }
         for at in self.rows.keys().filter(|at| !rows.contains_key(at)) {
-            maps.links.put(*at, R0.to(), &layout::Link::new_zeroed());
+            maps.links.write_field(*at, R0.to(), &layout::Link::new_zeroed());
         }
         self.rows = rows;
         Ok(links)
@@ -235,7 +240,7 @@ impl ProgramAttachments {
             if with_row.iter().any(|other| other.index == link.index) {
                 self.serve(maps, &mut interface, link, device);
             } else {
-                interface.why = Some(format!(
+                interface.fallback_reason = Some(format!(
                     "its interface index collides with another interface's, modulo {LINK_ROWS}"
                 ));
             }
@@ -273,14 +278,14 @@ impl ProgramAttachments {
         } else {
             (has_xdp, has_xdp && can_transmit)
         };
-        (if returns { link::RETURNS } else { 0 }) | if sends { link::SENDS } else { 0 }
+        (if returns { link::CAN_XDP_TX } else { 0 }) | if sends { link::SENDS } else { 0 }
     }
 
     fn serve(&mut self, maps: &Maps, interface: &mut ServedInterface, link: &Link, device: &InterfaceInfo) {
         let tc = self.ensure_tc_attached(link.index);
         let xdp = self.ensure_xdp_attached(maps, interface, link, device);
         (interface.has_tc, interface.has_xdp) = (tc.is_ok(), xdp.is_ok());
-        interface.why = xdp
+        interface.fallback_reason = xdp
             .err()
             .map(|reason| tc.err().map_or(reason.to_string(), |tc_error| format!("{reason}; {tc_error}")));
     }
@@ -347,7 +352,7 @@ impl ProgramAttachments {
 
     pub fn problems(&self) -> Vec<String> {
         let missing = self.names.iter().filter(|name| {
-            !self.seen.is_empty()
+            !self.last_links.is_empty()
                 && self.attached_interfaces.values().all(|interface| interface.name != **name)
         });
         let mut problems: Vec<_> =
@@ -373,6 +378,6 @@ impl ServedInterface {
         } else {
             "packet"
         };
-        (self.name.clone(), data_path.to_owned(), self.why.clone())
+        (self.name.clone(), data_path.to_owned(), self.fallback_reason.clone())
     }
 }

@@ -55,7 +55,7 @@ impl ControlProgram {
         })?;
         let program =
             Program::load(ProgramType::Tc, "plinth_control", &program::control_program(maps, &map)?)?;
-        Ok(ControlProgram { program, memory: map.share(0, value_bytes, true)? })
+        Ok(ControlProgram { program, memory: map.mmap(0, value_bytes, true)? })
     }
 
     /// Runs all requests and fills in their results.
@@ -77,7 +77,7 @@ impl ControlProgram {
         Ok(())
     }
 
-    fn ask(&self, work: Work) -> io::Result<Work> {
+    fn run_request(&self, work: Work) -> io::Result<Work> {
         let mut works = [work];
         self.run_request_batch(&mut works).map(|()| works[0])
     }
@@ -106,7 +106,7 @@ pub(crate) struct ConnectionAccess<'a> {
     pub now_ms: u64,
 }
 
-fn work(request: u8, flow: Flow) -> Work {
+fn control_request(request: u8, flow: Flow) -> Work {
     Work { request, flow, ..Work::new_zeroed() }
 }
 
@@ -146,7 +146,7 @@ impl ConnectionAccess<'_> {
     }
 
     /// Returns the remaining lifetime, or `None` if the entry has expired.
-    fn left_ms(self, flow: &Flow) -> io::Result<Option<u64>> {
+    fn remaining_ms(self, flow: &Flow) -> io::Result<Option<u64>> {
         match flow.entry.expires_ms().saturating_sub(self.now_ms) {
             0 if flow.key.is_template() => {
                 let users = self.record(flow.key.refcount_key_for(flow.entry.serial))?;
@@ -158,7 +158,12 @@ impl ConnectionAccess<'_> {
 
     /// Appends one batch of entries to `found`, including those being removed. Returns the next batch's cursor: the address
     /// family in the high 32 bits, the bucket in the low 32 bits.
-    fn piece(self, services: &ServiceIndex, from: u64, found: &mut Vec<Flow>) -> io::Result<Option<u64>> {
+    fn read_batch(
+        self,
+        services: &ServiceIndex,
+        from: u64,
+        found: &mut Vec<Flow>,
+    ) -> io::Result<Option<u64>> {
         let family = (from >> 32) as usize;
         let Some(map) = self.maps.flows.get(family) else { return Ok(None) };
         let mut next = None;
@@ -178,10 +183,10 @@ impl ConnectionAccess<'_> {
         found: &mut Vec<Connection>,
     ) -> io::Result<Option<u64>> {
         let mut flows = Vec::new();
-        let next = self.piece(services, from, &mut flows)?;
-        for flow in flows.iter().filter(|flow| flow.is_entry() && !flow.entry.has(word::ONCE)) {
+        let next = self.read_batch(services, from, &mut flows)?;
+        for flow in flows.iter().filter(|flow| flow.is_entry() && !flow.entry.has(word::ONE_SHOT)) {
             // A remaining time of 0 would mean that the connection was ended.
-            found.extend(services.connection(flow, self.left_ms(flow)?.unwrap_or(1)));
+            found.extend(services.connection(flow, self.remaining_ms(flow)?.unwrap_or(1)));
         }
         Ok(next)
     }
@@ -189,27 +194,27 @@ impl ConnectionAccess<'_> {
     pub fn packet(self, services: &ServiceIndex, packet: &PacketInfo) -> io::Result<PacketVerdict> {
         let Some(key) = Key::of(&packet.tuple, false) else { return Ok(PacketVerdict::Pass) };
         let flags = if packet.tuple.protocol == Protocol::Tcp { packet.flags.0 } else { 0 };
-        let request = work(request::PACKET, self.flow(key, Entry::new_zeroed()));
+        let request = control_request(request::PACKET, self.flow(key, Entry::new_zeroed()));
         let request = Work { bytes: packet.bytes, mark: packet.mark, flags, ..request };
-        let mut reply = self.control_prog.ask(request)?;
+        let mut reply = self.control_prog.run_request(request)?;
         for _ in 0..RACE_ATTEMPTS_MAX {
             let removal = match reply.verdict {
                 verdict::EXPIRED => request::REMOVE,
                 verdict::REPLACED => request::FINISH,
                 _ => break,
             };
-            self.delete(&mut [work(removal, reply.flow)])?;
-            reply = self.control_prog.ask(request)?;
+            self.delete(&mut [control_request(removal, reply.flow)])?;
+            reply = self.control_prog.run_request(request)?;
         }
-        if reply.verdict == verdict::DONE && reply.flow.entry.has(word::ONCE) {
-            self.delete(&mut [work(request::FINISH, reply.flow)])?;
+        if reply.verdict == verdict::DONE && reply.flow.entry.has(word::ONE_SHOT) {
+            self.delete(&mut [control_request(request::FINISH, reply.flow)])?;
         }
         Ok(match reply.verdict {
             verdict::DONE => services
-                .found(&reply.flow, reply.is_outbound != 0)
+                .flow_match(&reply.flow, reply.is_outbound != 0)
                 .map_or(PacketVerdict::Drop, PacketVerdict::Forward),
             verdict::PASS => PacketVerdict::Pass,
-            verdict::REFUSE => PacketVerdict::Refuse,
+            verdict::REJECT => PacketVerdict::Reject,
             _ => PacketVerdict::Drop,
         })
     }
@@ -222,7 +227,7 @@ impl ConnectionAccess<'_> {
             found = self.record(padded::<Reply>(reply.entry.as_bytes()).key)?;
         }
         let alive = found.filter(|flow| flow.entry.expires_ms() > self.now_ms);
-        Ok(alive.and_then(|flow| services.found(&flow, reply.is_some())))
+        Ok(alive.and_then(|flow| services.flow_match(&flow, reply.is_some())))
     }
 
     /// Whether the client's next packet would reuse this connection. If the connection is not active, that packet is a SYN.
@@ -246,7 +251,9 @@ impl ConnectionAccess<'_> {
     ) -> io::Result<PredictedServer> {
         let indexed = services.get(key)?;
         let alive = |flow: Option<Flow>| match flow {
-            Some(flow) => Ok(self.left_ms(&flow)?.and_then(|left_ms| services.connection(&flow, left_ms))),
+            Some(flow) => {
+                Ok(self.remaining_ms(&flow)?.and_then(|left_ms| services.connection(&flow, left_ms)))
+            }
             None => io::Result::Ok(None),
         };
         if let Some(connection) =
@@ -264,17 +271,22 @@ impl ConnectionAccess<'_> {
                 return Ok(PredictedServer::Template(template));
             }
         }
-        let Some(key) = Key::of(tuple, false) else { return Ok(PredictedServer::Nobody) };
-        let request = work(request::PREDICT, self.flow(key, Entry::new_zeroed()));
-        let best = self.control_prog.ask(Work { service: indexed.row as u32 + 1, ..request })?.scan.best;
+        let Some(key) = Key::of(tuple, false) else { return Ok(PredictedServer::NoServer) };
+        let request = control_request(request::PREDICT, self.flow(key, Entry::new_zeroed()));
+        let best =
+            self.control_prog.run_request(Work { service: indexed.row as u32 + 1, ..request })?.scan.best;
         Ok(services
             .servers
             .get(best as usize)
-            .map_or(PredictedServer::Nobody, |(_, server)| PredictedServer::Scheduled(*server)))
+            .map_or(PredictedServer::NoServer, |(_, server)| PredictedServer::Scheduled(*server)))
     }
 
     /// Ends the connections of all servers in `rows` in a single table walk.
-    pub fn end(self, services: &ServiceIndex, rows: &BTreeMap<usize, ExpireScope>) -> io::Result<()> {
+    pub fn expire_connections(
+        self,
+        services: &ServiceIndex,
+        rows: &BTreeMap<usize, ExpireScope>,
+    ) -> io::Result<()> {
         let is_done = |slot: usize| {
             let only_templates = rows[&slot] == ExpireScope::Unbound
                 && matches!(services.servers[slot].0, ServiceKey::Port { protocol: Protocol::Tcp, .. });
@@ -295,12 +307,15 @@ impl ConnectionAccess<'_> {
                     break;
                 }
                 let mut flows = Vec::new();
-                at = self.piece(services, from, &mut flows)?;
-                let mut works: Vec<Work> =
-                    flows.into_iter().filter(ends).map(|flow| work(request::FINISH, flow)).collect();
+                at = self.read_batch(services, from, &mut flows)?;
+                let mut works: Vec<Work> = flows
+                    .into_iter()
+                    .filter(ends)
+                    .map(|flow| control_request(request::FINISH, flow))
+                    .collect();
                 for _ in 0..RACE_ATTEMPTS_MAX {
                     self.delete(&mut works)?;
-                    works.retain(|work| work.verdict == verdict::AGAIN);
+                    works.retain(|work| work.verdict == verdict::RETRY);
                 }
             }
         }
@@ -308,37 +323,44 @@ impl ConnectionAccess<'_> {
     }
 
     /// Whether the local entry takes precedence over the received entry, `remote`.
-    fn stays(self, services: &ServiceIndex, existing: &Flow, remote: &Connection) -> io::Result<bool> {
+    fn local_entry_wins(
+        self,
+        services: &ServiceIndex,
+        existing: &Flow,
+        remote: &Connection,
+    ) -> io::Result<bool> {
         let [tcp, tcp_fin, udp] = [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(|state| {
             (self.maps.global_state.load(0, GLOBAL_STATE.timeouts().nth(state as usize)) / 1000) as u32
         });
-        let existing = self.left_ms(existing)?.and_then(|left_ms| services.connection(existing, left_ms));
-        Ok(existing
-            .is_some_and(|existing| lvs_table::stays(&existing, remote, &Timeouts { tcp, tcp_fin, udp })))
+        let existing =
+            self.remaining_ms(existing)?.and_then(|left_ms| services.connection(existing, left_ms));
+        Ok(existing.is_some_and(|existing| {
+            lvs_table::local_entry_wins(&existing, remote, &Timeouts { tcp, tcp_fin, udp })
+        }))
     }
 
     /// Makes one attempt to adopt a connection received from another director.
-    fn take(self, services: &mut ServiceIndex, key: Key, remote: &Connection) -> io::Result<u8> {
+    fn try_adopt(self, services: &mut ServiceIndex, key: Key, remote: &Connection) -> io::Result<u8> {
         let server_key = (remote.service, remote.server);
         if let Some(existing) = self.record(key)?.filter(Flow::is_entry) {
             let old = services.connection(&existing, 0).filter(|old| (old.service, old.server) == server_key);
-            if self.stays(services, &existing, remote)? {
+            if self.local_entry_wins(services, &existing, remote)? {
                 return Ok(verdict::DONE);
             }
             if remote.expires_ms > 0
                 && old.is_some_and(|old| (old.forward, old.local) == (remote.forward, remote.local))
             {
-                let mut request = work(
+                let mut request = control_request(
                     request::REPLACE,
                     self.flow(key, Entry::adopted(remote, existing.entry.slot(), self.now_ms)),
                 );
                 request.scan.load = existing.entry.word;
-                return Ok(self.control_prog.ask(request)?.verdict);
+                return Ok(self.control_prog.run_request(request)?.verdict);
             }
-            let mut removal = [work(request::REMOVE, existing)];
+            let mut removal = [control_request(request::REMOVE, existing)];
             self.delete(&mut removal)?;
             if removal[0].verdict != verdict::DONE {
-                return Ok(verdict::AGAIN);
+                return Ok(verdict::RETRY);
             }
         }
         if remote.expires_ms == 0 {
@@ -351,7 +373,10 @@ impl ConnectionAccess<'_> {
         };
         Ok(self
             .control_prog
-            .ask(work(request::INSERT, self.flow(key, Entry::adopted(remote, slot, self.now_ms))))?
+            .run_request(control_request(
+                request::INSERT,
+                self.flow(key, Entry::adopted(remote, slot, self.now_ms)),
+            ))?
             .verdict)
     }
 
@@ -361,7 +386,7 @@ impl ConnectionAccess<'_> {
         for remote in connections.iter().filter(|remote| is_self_consistent(remote)) {
             let Some(key) = Key::of(&remote.tuple, remote.is_template) else { continue };
             for _ in 0..RACE_ATTEMPTS_MAX {
-                match self.take(services, key, remote)? {
+                match self.try_adopt(services, key, remote)? {
                     verdict::DONE => {}
                     verdict::DROP => dropped += 1,
                     _ => continue,
@@ -394,7 +419,7 @@ impl ConnectionAccess<'_> {
         ConnectionChanges { connections, overflowed }
     }
 
-    fn is_due(self, entry: &Entry) -> bool {
+    fn needs_sweep(self, entry: &Entry) -> bool {
         let needs_sync =
             entry.word & (word::SHARED | word::ADOPTED | word::PROLONGED) == word::SHARED | word::PROLONGED;
         let is_change_tracking_on =
@@ -424,7 +449,7 @@ impl ConnectionAccess<'_> {
         for batches in 0..SWEEP_BATCHES_MAX {
             let Some(from) = sweep.at.filter(|_| batches < SWEEP_BATCHES || is_urgent) else { break };
             let mut flows = Vec::new();
-            sweep.at = self.piece(services, from, &mut flows)?;
+            sweep.at = self.read_batch(services, from, &mut flows)?;
             for flow in flows.extract_if(.., |flow| !flow.is_entry()) {
                 // The kernel denies a program access to a bucket that is being read, so a removal can fail and would block the
                 // tuple forever.
@@ -438,10 +463,12 @@ impl ConnectionAccess<'_> {
             let expiries =
                 flows.iter().map(|flow| flow.entry.expires_ms()).filter(|at_ms| *at_ms > self.now_ms);
             sweep.next_ms = expiries.fold(sweep.next_ms, u64::min).max(sweep.earliest_ms);
-            flows.retain(|flow| self.is_due(&flow.entry));
+            flows.retain(|flow| self.needs_sweep(&flow.entry));
             flows.sort_by_key(|flow| flow.entry.expires_ms());
             is_urgent |= flows.len() > BATCH_RECORDS as usize / 16;
-            self.delete(&mut flows.into_iter().map(|flow| work(request::SWEEP, flow)).collect::<Vec<_>>())?;
+            self.delete(
+                &mut flows.into_iter().map(|flow| control_request(request::SWEEP, flow)).collect::<Vec<_>>(),
+            )?;
         }
         self.sweep_sets(services, sweep)
     }
@@ -474,11 +501,11 @@ impl ServiceIndex {
         Some(flow.connection(*self.servers.get(flow.entry.slot())?, left_ms))
     }
 
-    fn found(&self, flow: &Flow, is_outbound: bool) -> Option<FlowMatch> {
+    fn flow_match(&self, flow: &Flow, is_outbound: bool) -> Option<FlowMatch> {
         Some(FlowMatch {
             direction: if is_outbound { Direction::Outbound } else { Direction::Inbound },
-            course: ForwardingInfo::from(&self.connection(flow, 0)?),
-            is_opening: program::HANDSHAKE_STATES.contains(&flow.entry.state()),
+            forwarding: ForwardingInfo::from(&self.connection(flow, 0)?),
+            is_in_handshake: program::HANDSHAKE_STATES.contains(&flow.entry.state()),
         })
     }
 }

@@ -10,7 +10,7 @@ use lvs_model::{
 use zerocopy::{FromZeros, IntoBytes, transmute};
 
 use crate::layout::{Entry, Flow, Key, Name, Plan, TrafficCounters, kind, plan, way, word};
-use crate::maps::{FAMILIES, key_bytes, padded, words};
+use crate::maps::{FAMILIES, address_words, key_bytes, padded};
 
 pub(crate) fn millis(now: Mono) -> u64 {
     now.as_nanos() / 1_000_000
@@ -36,7 +36,7 @@ pub(crate) fn family(is_inet6: bool) -> Family {
 }
 
 /// Returns the values of [`Entry::way`] and [`Entry::port`].
-pub(crate) fn way(forward: ForwardMethod) -> (u8, u16) {
+pub(crate) fn encode_forward_method(forward: ForwardMethod) -> (u8, u16) {
     match forward {
         ForwardMethod::Nat => (way::NAT, 0),
         ForwardMethod::FullNat => (way::FULL_NAT, 0),
@@ -76,8 +76,8 @@ impl Key {
     pub fn of(tuple: &Tuple, is_template: bool) -> Option<Key> {
         let (ends, family) = ([tuple.source, tuple.destination], Family::of(tuple.source.ip()));
         let mut key = Key::new_zeroed();
-        for (end, to) in ends.iter().zip(key.addresses.chunks_mut(words(family))) {
-            to.copy_from_slice(&address(end.ip())[..words(family)]);
+        for (end, to) in ends.iter().zip(key.addresses.chunks_mut(address_words(family))) {
+            to.copy_from_slice(&address(end.ip())[..address_words(family)]);
         }
         key.ports = ends.map(|end| end.port().to_be());
         key.kind = u32::from(tuple.protocol.number())
@@ -106,8 +106,9 @@ impl Key {
 
     pub fn tuple(&self) -> Tuple {
         let family = self.family();
-        let end =
-            |n: usize| (ip(family, &self.addresses[n * words(family)..]), u16::from_be(self.ports[n])).into();
+        let end = |n: usize| {
+            (ip(family, &self.addresses[n * address_words(family)..]), u16::from_be(self.ports[n])).into()
+        };
         let protocol = Protocol::of((self.kind & kind::PROTOCOL) as u8).unwrap_or(Protocol::Tcp);
         Tuple { protocol, source: end(0), destination: end(1) }
     }
@@ -116,7 +117,7 @@ impl Key {
 impl Entry {
     /// Builds the entry for a connection received from another director, with the server in `slot`.
     pub fn adopted(remote: &Connection, slot: usize, now_ms: u64) -> Entry {
-        let (way, port) = way(remote.forward);
+        let (way, port) = encode_forward_method(remote.forward);
         Entry {
             word: (now_ms + u64::from(remote.expires_ms)) << word::EXPIRY_AT
                 | (slot as u64) << word::SLOT_AT

@@ -123,7 +123,7 @@ impl Hooks {
         let xdp = xdp.u32(IFLA_XDP_FLAGS, XDP_FLAGS_DRV_MODE | XDP_FLAGS_REPLACE);
         let mut body = [0, link, 0, 0].map(u32::to_ne_bytes).concat();
         body.extend(Attributes::new().nested(IFLA_XDP, &xdp).as_bytes());
-        self.0.ask(libc::RTM_SETLINK, 0, &body).map(drop)
+        self.0.request(libc::RTM_SETLINK, 0, &body).map(drop)
     }
 
     /// Returns the ID of the program in our tc filter.
@@ -139,7 +139,7 @@ impl Hooks {
     /// Attaches `program` as our tc filter, atomically replacing any program that is there.
     pub fn set_tc(&self, link: u32, program: &Program) -> io::Result<()> {
         let clsact = tc(link, CLSACT_HANDLE, CLSACT, 0, &Attributes::new().text(TCA_KIND, "clsact"));
-        match self.0.ask(libc::RTM_NEWQDISC, flag::CREATE | flag::EXCL, &clsact) {
+        match self.0.request(libc::RTM_NEWQDISC, flag::CREATE | flag::EXCL, &clsact) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
             _ => {}
         }
@@ -147,12 +147,12 @@ impl Hooks {
             Attributes::new().u32(TCA_BPF_FD, program.fd() as u32).text(TCA_BPF_NAME, &program.name);
         let options = options.u32(TCA_BPF_FLAGS, DIRECT_ACTION);
         let all = Attributes::new().text(TCA_KIND, "bpf").nested(TCA_OPTIONS, &options);
-        self.0.ask(libc::RTM_NEWTFILTER, flag::CREATE | flag::REPLACE, &filter(link, &all)).map(drop)
+        self.0.request(libc::RTM_NEWTFILTER, flag::CREATE | flag::REPLACE, &filter(link, &all)).map(drop)
     }
 
     /// Removes our tc filter. The qdisc stays, because others may be using it by now.
     pub fn clear_tc(&self, link: u32) -> io::Result<()> {
         let body = filter(link, &Attributes::new().text(TCA_KIND, "bpf"));
-        self.0.ask(libc::RTM_DELTFILTER, 0, &body).map(drop)
+        self.0.request(libc::RTM_DELTFILTER, 0, &body).map(drop)
     }
 }

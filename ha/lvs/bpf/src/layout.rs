@@ -40,7 +40,7 @@ pub(crate) mod word {
     /// The entry now expires later than the other directors were told.
     pub const PROLONGED: u64 = 1 << 6;
     /// The entry ends with the packet that it was created for.
-    pub const ONCE: u64 = 1 << 7;
+    pub const ONE_SHOT: u64 = 1 << 7;
     pub const SLOT_AT: u64 = 8;
     pub const SLOT: u64 = 0xffff << SLOT_AT;
     pub const EXPIRY_AT: u64 = 24;
@@ -90,9 +90,9 @@ pub(crate) mod verdict {
     pub const DONE: u8 = 0;
     pub const PASS: u8 = 1;
     pub const DROP: u8 = 2;
-    pub const REFUSE: u8 = 3;
+    pub const REJECT: u8 = 3;
     /// The request lost a race with another processor.
-    pub const AGAIN: u8 = 4;
+    pub const RETRY: u8 = 4;
     /// The entry in [`super::Work::flow`] has expired: the daemon removes it and repeats the request.
     pub const EXPIRED: u8 = 5;
     /// A new connection replaces that entry: the daemon finishes it and repeats the request.
@@ -102,7 +102,7 @@ pub(crate) mod verdict {
 /// The bits of [`Link::flags`].
 pub(crate) mod link {
     /// XDP can send a frame back out of this interface if the frame arrived on it.
-    pub const RETURNS: u16 = 1;
+    pub const CAN_XDP_TX: u16 = 1;
     /// The interface transmits frames that XDP redirects to it.
     pub const SENDS: u16 = 2;
 }

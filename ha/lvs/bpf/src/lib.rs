@@ -71,7 +71,7 @@ pub struct AcceleratorOptions {
     /// interface.
     pub interfaces: Vec<String>,
     /// The table's capacity for connections and templates.
-    pub room: u32,
+    pub capacity: u32,
     /// Whether the programs schedule new connections, or pass their first packets to the kernel.
     pub scheduling: lvs_model::Scheduling,
 }

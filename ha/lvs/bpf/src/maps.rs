@@ -39,12 +39,12 @@ pub(crate) const SERVER: MemOperand<ServerRow> = R0.to();
 pub(crate) const SERVICE: MemOperand<ServiceRow> = R0.to();
 
 /// Number of 32-bit words in an address.
-pub(crate) fn words(family: Family) -> usize {
+pub(crate) fn address_words(family: Family) -> usize {
     if family == Family::Inet { 1 } else { 4 }
 }
 
 pub(crate) fn key_bytes(family: Family) -> usize {
-    8 + 8 * words(family)
+    8 + 8 * address_words(family)
 }
 
 pub(crate) fn entry_bytes(family: Family) -> usize {
@@ -60,9 +60,9 @@ pub(crate) struct MappedArray<T> {
 
 impl<T: FromBytes + IntoBytes + Immutable> MappedArray<T> {
     fn new(map: Map) -> io::Result<MappedArray<T>> {
-        let bytes = map.shape().entries as usize * size_of::<T>();
+        let bytes = map.definition().entries as usize * size_of::<T>();
         Ok(MappedArray {
-            memory: map.share(0, bytes.next_multiple_of(page_size()), true)?,
+            memory: map.mmap(0, bytes.next_multiple_of(page_size()), true)?,
             map,
             of: PhantomData,
         })
@@ -89,7 +89,7 @@ impl<T: FromBytes + IntoBytes + Immutable> MappedArray<T> {
     }
 
     /// Writes `value` one word at a time.
-    pub fn put<U: IntoBytes + Immutable>(&self, row: usize, part: MemOperand<U>, value: &U) {
+    pub fn write_field<U: IntoBytes + Immutable>(&self, row: usize, part: MemOperand<U>, value: &U) {
         write(self.from(row, part.offset()), value);
     }
 }
@@ -185,7 +185,7 @@ impl Maps {
             map(
                 name,
                 MapDefinition::TRIE,
-                [4 + 4 * words(family), size_of::<Route>()],
+                [4 + 4 * address_words(family), size_of::<Route>()],
                 PREFIXES_MAX,
                 MapDefinition::NO_PREALLOC,
             )
@@ -214,10 +214,7 @@ impl Maps {
             names: hash("names", [size_of::<Name>(), 4], SERVICES_MAX as u32)?,
             plans: hash("plans", [4, size_of::<Plan>()], (SERVICES_MAX + OLD_PLANS_MAX + 1) as u32)?,
             sets: hash("sets", [size_of::<LblcKey>(), size_of::<Set>()], SETS_MAX)?,
-            ring: [
-                events.share(0, page, true)?,
-                events.share(page, page + CHANGE_RING_BYTES as usize, false)?,
-            ],
+            ring: [events.mmap(0, page, true)?, events.mmap(page, page + CHANGE_RING_BYTES as usize, false)?],
             change_ring: events,
             stripes,
             has_per_cpu_stripes: processors <= STRIPES_MAX,
@@ -242,9 +239,11 @@ impl Maps {
         let incompatible = |reason: &str| io::Error::other(reason.to_owned());
         let maps = Maps::of(capacity, |shape| {
             let mut all = program.maps.iter().filter_map(|id| Map::by_id(*id).ok());
-            match all.find(|map| map.shape().name == shape.name) {
-                Some(map) if *map.shape() == shape => Ok(map),
-                Some(map) if MapDefinition { entries: shape.entries, ..map.shape().clone() } == shape => {
+            match all.find(|map| map.definition().name == shape.name) {
+                Some(map) if *map.definition() == shape => Ok(map),
+                Some(map)
+                    if MapDefinition { entries: shape.entries, ..map.definition().clone() } == shape =>
+                {
                     Err(incompatible("the map sizes differ"))
                 }
                 _ => Err(incompatible("the map layout differs")),
@@ -288,7 +287,7 @@ impl Maps {
             MapDefinition::RING => shape.entries.into(),
             _ => 0,
         };
-        self.all().map(|map| bytes(map.shape())).sum()
+        self.all().map(|map| bytes(map.definition())).sum()
     }
 
     /// Drains the ring buffer.

@@ -12,7 +12,7 @@ use zerocopy::{FromZeros, IntoBytes, transmute};
 
 use crate::conversions::{address, ip};
 use crate::layout::{self, Hop, LINK_ROWS, Route};
-use crate::maps::{FAMILIES, Maps, PREFIXES_MAX, SERVER, padded, words};
+use crate::maps::{FAMILIES, Maps, PREFIXES_MAX, SERVER, address_words, padded};
 use crate::routes::{ClientRoutes, Prefix, RouteNextHop};
 use crate::services::{ServiceIndex, update_overload};
 
@@ -34,11 +34,11 @@ struct ServerHost {
 #[derive(Default)]
 struct RouteMirror {
     /// The trie's contents: a hop and an MTU per prefix.
-    written: BTreeMap<Prefix, (u64, u32)>,
+    installed: BTreeMap<Prefix, (u64, u32)>,
     problem: Option<String>,
     pause: u32,
     /// The position in the list of unconfirmed neighbours at which the last batch started.
-    asked: usize,
+    probe_cursor: usize,
 }
 
 /// The interfaces that have a row, and the neighbours.
@@ -54,12 +54,12 @@ pub(crate) struct NextHopTracker {
     link_state: LinksAndNeighbours,
     server_hosts: BTreeMap<IpAddr, ServerHost>,
     /// The last host whose route was queried.
-    asked: Option<IpAddr>,
+    last_queried: Option<IpAddr>,
     mirrors: [RouteMirror; 2],
 }
 
 fn key(family: Family, (ip, length): Prefix) -> Vec<u8> {
-    layout::Prefix { length: length.into(), address: address(ip) }.as_bytes()[..4 + 4 * words(family)]
+    layout::Prefix { length: length.into(), address: address(ip) }.as_bytes()[..4 + 4 * address_words(family)]
         .to_vec()
 }
 
@@ -92,7 +92,12 @@ impl ServerHost {
 
     /// Looks up the host's route and has the kernel confirm the neighbour. The kernel would otherwise forget the neighbour,
     /// because it sends nothing there itself.
-    fn ask(&mut self, kernel: &RtnetlinkSocket, neighbourhood: &mut LinksAndNeighbours, ip: IpAddr) {
+    fn resolve_next_hop(
+        &mut self,
+        kernel: &RtnetlinkSocket,
+        neighbourhood: &mut LinksAndNeighbours,
+        ip: IpAddr,
+    ) {
         self.route = kernel.route(ip).ok();
         let Some((link, next)) = self.next().map(|next| (next.link, next.gateway.unwrap_or(ip))) else {
             return;
@@ -113,7 +118,8 @@ impl ServerHost {
             let row = maps.servers.get(slot);
             let bank = row.source as usize;
             if source != bank.checked_sub(1).and_then(|bank| row.sources.get(bank)).copied() {
-                source.inspect(|source| maps.servers.put(slot, SERVER.sources().nth(bank % 2), source));
+                source
+                    .inspect(|source| maps.servers.write_field(slot, SERVER.sources().nth(bank % 2), source));
                 maps.servers.store(slot, SERVER.source(), source.map_or(0, |_| bank as u64 % 2 + 1));
             }
             if (row.hop, row.mtu) != (hop, mtu.into()) {
@@ -133,15 +139,15 @@ impl RouteMirror {
     ) -> io::Result<()> {
         let trie = &maps.routes[family as usize];
         for (prefix, &(hop, mtu)) in wanted {
-            if self.written.get(prefix) != Some(&(hop, mtu)) {
-                trie.put(&key(family, *prefix), Route { hop, mtu, is_used: 0 }.as_bytes())?;
-                self.written.insert(*prefix, (hop, mtu));
+            if self.installed.get(prefix) != Some(&(hop, mtu)) {
+                trie.update(&key(family, *prefix), Route { hop, mtu, is_used: 0 }.as_bytes())?;
+                self.installed.insert(*prefix, (hop, mtu));
             }
         }
-        for prefix in self.written.keys().filter(|prefix| !wanted.contains_key(prefix)) {
+        for prefix in self.installed.keys().filter(|prefix| !wanted.contains_key(prefix)) {
             trie.delete(&key(family, *prefix))?;
         }
-        self.written.retain(|prefix, _| wanted.contains_key(prefix));
+        self.installed.retain(|prefix, _| wanted.contains_key(prefix));
         Ok(())
     }
 }
@@ -153,7 +159,7 @@ impl NextHopTracker {
             for prefix in maps.routes[family as usize].keys()?.iter().map(|key| padded::<layout::Prefix>(key))
             {
                 // This value matches no real hop, so the prefix is rewritten.
-                mirror.written.insert((ip(family, &prefix.address), prefix.length as u8), (0, u32::MAX));
+                mirror.installed.insert((ip(family, &prefix.address), prefix.length as u8), (0, u32::MAX));
             }
         }
         let (kernel, socket) = (RtnetlinkSocket::open()?, Socket::open(Protocol::Route)?);
@@ -162,7 +168,7 @@ impl NextHopTracker {
             socket,
             link_state: LinksAndNeighbours::default(),
             server_hosts: BTreeMap::new(),
-            asked: None,
+            last_queried: None,
             mirrors,
         })
     }
@@ -181,17 +187,17 @@ impl NextHopTracker {
     }
 
     /// Starts keeping the next hop in a server's row up to date.
-    pub fn follow(&mut self, maps: &Maps, slot: usize, ip: IpAddr) {
+    pub fn track(&mut self, maps: &Maps, slot: usize, ip: IpAddr) {
         let host = self.server_hosts.entry(ip).or_default();
         if host.slots.is_empty() {
-            host.ask(&self.kernel, &mut self.link_state, ip);
+            host.resolve_next_hop(&self.kernel, &mut self.link_state, ip);
         }
         if host.slots.insert(slot) {
             ServerHost { route: host.route, slots: [slot].into() }.write(maps, &self.link_state, ip);
         }
     }
 
-    pub fn leave(&mut self, slot: usize, ip: IpAddr) {
+    pub fn untrack(&mut self, slot: usize, ip: IpAddr) {
         if self
             .server_hosts
             .get_mut(&ip)
@@ -211,16 +217,16 @@ impl NextHopTracker {
         self.mirrors.iter().zip(["IPv4", "IPv6"]).filter_map(problem)
     }
 
-    pub fn tend(&mut self, maps: &Maps, services: &ServiceIndex) -> io::Result<()> {
-        let from = self.asked.take().map_or(Unbounded, Excluded);
+    pub fn refresh(&mut self, maps: &Maps, services: &ServiceIndex) -> io::Result<()> {
+        let from = self.last_queried.take().map_or(Unbounded, Excluded);
         for (count, (ip, host)) in
             (1..=QUERIES_PER_CALL_MAX).zip(self.server_hosts.range_mut((from, Unbounded)))
         {
-            host.ask(&self.kernel, &mut self.link_state, *ip);
+            host.resolve_next_hop(&self.kernel, &mut self.link_state, *ip);
             host.write(maps, &self.link_state, *ip);
             // Processors that start and end connections concurrently may leave the overload flag wrong.
             host.slots.iter().for_each(|slot| update_overload(maps, *slot));
-            self.asked = (count == QUERIES_PER_CALL_MAX).then_some(*ip);
+            self.last_queried = (count == QUERIES_PER_CALL_MAX).then_some(*ip);
         }
         FAMILIES.into_iter().try_for_each(|family| self.mirror(maps, family, &services.addresses(family)))
     }
@@ -262,10 +268,11 @@ impl NextHopTracker {
         });
         let unconfirmed: Vec<_> =
             hops.filter(|(_, link, ip)| !neighbourhood.is_confirmed(*link, *ip)).collect();
-        mirror.asked = Some(mirror.asked + QUERIES_PER_CALL_MAX)
+        mirror.probe_cursor = Some(mirror.probe_cursor + QUERIES_PER_CALL_MAX)
             .filter(|position| *position < unconfirmed.len())
             .unwrap_or(0);
-        for (prefix, link, ip) in unconfirmed.into_iter().skip(mirror.asked).take(QUERIES_PER_CALL_MAX) {
+        for (prefix, link, ip) in unconfirmed.into_iter().skip(mirror.probe_cursor).take(QUERIES_PER_CALL_MAX)
+        {
             let (trie, key, mut route) =
                 (&maps.routes[family as usize], key(family, *prefix), Route::new_zeroed());
             // The kernel does not see the program's traffic, so it would never revalidate the neighbour.
@@ -273,7 +280,7 @@ impl NextHopTracker {
                 && route.is_used != 0
                 && self.kernel.solicit(link, ip).is_ok()
             {
-                mirror.written.insert(*prefix, (0, u32::MAX));
+                mirror.installed.insert(*prefix, (0, u32::MAX));
             }
         }
         Ok(())

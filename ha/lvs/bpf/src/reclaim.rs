@@ -37,7 +37,7 @@ impl Maps {
     fn wait_for_readers(&self) -> io::Result<()> {
         fence(Ordering::SeqCst);
         let began = Instant::now();
-        for processor in 0..self.readers.map.shape().entries as usize {
+        for processor in 0..self.readers.map.definition().entries as usize {
             let runs = || self.readers.load(processor, READERS.runs());
             let seen = runs();
             while seen as u32 != 0 && runs() == seen {
@@ -61,7 +61,7 @@ mod tests {
     fn inserts_stay_blocked_until_run_overlapping_deletion_ends_needs_root() {
         let maps = Maps::new(16).unwrap();
         let [global_state, readers] =
-            [&maps.global_state.map, &maps.readers.map].map(|map| map.share(0, 4096, true).unwrap());
+            [&maps.global_state.map, &maps.readers.map].map(|map| map.mmap(0, 4096, true).unwrap());
         let is_reclaiming =
             || global_state.words()[GLOBAL_STATE.is_reclaiming().offset() / 8].load(Ordering::Acquire) != 0;
         let runs = &readers.words()[0];

@@ -64,7 +64,7 @@ pub(crate) struct ClientRoutes {
     pub is_large: bool,
 }
 
-fn cut(ip: IpAddr, length: u8) -> Prefix {
+fn masked_prefix(ip: IpAddr, length: u8) -> Prefix {
     match (ip, Family::of(ip).mask(length)) {
         (IpAddr::V4(ip), IpAddr::V4(mask)) => ((ip & mask).into(), length),
         (IpAddr::V6(ip), IpAddr::V6(mask)) => ((ip & mask).into(), length),
@@ -73,7 +73,7 @@ fn cut(ip: IpAddr, length: u8) -> Prefix {
 }
 
 fn covers(outer: Prefix, inner: Prefix) -> bool {
-    outer.1 <= inner.1 && cut(inner.0, outer.1) == cut(outer.0, outer.1)
+    outer.1 <= inner.1 && masked_prefix(inner.0, outer.1) == masked_prefix(outer.0, outer.1)
 }
 
 /// A route or a rule.
@@ -122,7 +122,7 @@ impl RouteOrRule<'_> {
     }
 
     /// Whether this rule may route a reply from one of `sources` differently than the default rules.
-    fn matters(&self, sources: &BTreeSet<IpAddr>) -> bool {
+    fn affects_replies(&self, sources: &BTreeSet<IpAddr>) -> bool {
         let is_usual = self.header[7] == FR_ACT_TO_TBL
             && [RT_TABLE_LOCAL, RT_TABLE_MAIN, RT_TABLE_DEFAULT].contains(&self.table);
         let is_for_others = NON_FORWARD_RULE_ATTRS.iter().any(|kind| self.fields.get(*kind).is_some())
@@ -165,8 +165,10 @@ impl ClientRoutes {
             Err(e) if matches!(e.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) => Vec::new(),
             rules => rules?,
         };
-        for rule in
-            rules.iter().filter_map(|message| RouteOrRule::of(message, family)).filter(|r| r.matters(sources))
+        for rule in rules
+            .iter()
+            .filter_map(|message| RouteOrRule::of(message, family))
+            .filter(|r| r.affects_replies(sources))
         {
             if rule.header[7] == FR_ACT_TO_TBL {
                 // A mark that selects a local route is for packets to a service, not for replies.
@@ -175,9 +177,13 @@ impl ClientRoutes {
                     .iter()
                     .filter(|route| route.table == rule.table)
                     .filter(|route| !is_by_mark || route.header[7] != libc::RTN_LOCAL)
-                    .for_each(|route| found.leave(route.to));
+                    .for_each(|route| found.defer_to_kernel(route.to));
             } else {
-                found.leave(if rule.flags() & FIB_RULE_INVERT == 0 { rule.to } else { (family.mask(0), 0) });
+                found.defer_to_kernel(if rule.flags() & FIB_RULE_INVERT == 0 {
+                    rule.to
+                } else {
+                    (family.mask(0), 0)
+                });
             }
         }
         found.lengths = found.all.keys().map(|(_, length)| *length).collect();
@@ -185,7 +191,7 @@ impl ClientRoutes {
     }
 
     /// Leaves all routing within `prefix` to the kernel.
-    fn leave(&mut self, prefix: Prefix) {
+    fn defer_to_kernel(&mut self, prefix: Prefix) {
         let within = self.all.range_mut(prefix..).take_while(|(inner, _)| covers(prefix, **inner));
         within.for_each(|(_, next)| *next = None);
         self.all.insert(prefix, None);
@@ -196,6 +202,6 @@ impl ClientRoutes {
 
     /// Returns the next hop of the longest matching prefix.
     pub fn to(&self, ip: IpAddr) -> Option<RouteNextHop> {
-        *self.lengths.iter().rev().find_map(|length| self.all.get(&cut(ip, *length)))?
+        *self.lengths.iter().rev().find_map(|length| self.all.get(&masked_prefix(ip, *length)))?
     }
 }

@@ -59,14 +59,14 @@ fn serial(maps: &Maps) -> u64 {
 }
 
 /// Sums a server's counters over all stripes.
-fn counted(maps: &Maps, slot: usize) -> Counters {
+fn sum_counters(maps: &Maps, slot: usize) -> Counters {
     let stripes =
         (0..maps.stripes).map(|stripe| maps.server_counters.get(stripe * SERVER_ROWS + slot).into());
     stripes.fold(Counters::default(), |sum, stripe| sum.zip(stripe, u64::wrapping_add))
 }
 
 fn zero_server(maps: &Maps, slot: usize) {
-    maps.servers.put(slot, SERVER.zeroed(), &counted(maps, slot).into());
+    maps.servers.write_field(slot, SERVER.zeroed(), &sum_counters(maps, slot).into());
 }
 
 /// Whether no entry refers to the server.
@@ -91,7 +91,7 @@ impl ServerRow {
         )
     }
 
-    fn figures(&self, counted: Counters) -> ServerStats {
+    fn stats(&self, counted: Counters) -> ServerStats {
         let forward = conversions::forward(self.way as u8, (self.way >> 8) as u16);
         let [weight, upper, lower] = [self.weight, self.upper, self.lower].map(|number| number as u32);
         ServerStats {
@@ -106,13 +106,13 @@ impl ServerRow {
     }
 }
 
-pub(crate) fn figures(maps: &Maps, slot: usize) -> ServerStats {
-    maps.servers.get(slot).figures(counted(maps, slot))
+pub(crate) fn server_stats(maps: &Maps, slot: usize) -> ServerStats {
+    maps.servers.get(slot).stats(sum_counters(maps, slot))
 }
 
 /// Recomputes whether the server is overloaded.
 pub(crate) fn update_overload(maps: &Maps, slot: usize) {
-    let now = maps.servers.get(slot).figures(Counters::default());
+    let now = maps.servers.get(slot).stats(Counters::default());
     let is_overloaded = lvs_table::is_overloaded(&now.server, now.is_overloaded, now.active + now.inactive);
     if is_overloaded != now.is_overloaded {
         maps.servers.store(slot, SERVER.is_overloaded(), is_overloaded.into());
@@ -134,7 +134,7 @@ impl IndexedService {
         };
         let order = hash_order(&self.service, self.list.iter().map(|slot| member(maps.servers.get(*slot))));
         (plan.step, plan.top, plan.buckets, plan.list.count) =
-            (wrr.step, wrr.top, order.len() as u32, weights.len() as u64);
+            (wrr.step, wrr.first_level, order.len() as u32, weights.len() as u64);
         for (bucket, index) in order.into_iter().enumerate() {
             plan.order[bucket] = index as u8;
             plan.order_high[bucket / 4] |= ((index >> 8) as u8) << (bucket % 4 * 2);
@@ -149,23 +149,23 @@ impl IndexedService {
         let weights = self.weights(maps);
         let _ = maps.services.word(self.row, SERVICE.cursor()).fetch_update(AcqRel, Acquire, |cursor| {
             let mut wrr =
-                Wrr { passed: passed((cursor >> 32) as usize), level: cursor as u32, ..Wrr::default() };
+                Wrr { position: passed((cursor >> 32) as usize), level: cursor as u32, ..Wrr::default() };
             if self.service.scheduler == Scheduler::Wrr {
                 wrr.changed(&weights);
             }
-            Some((wrr.passed as u64) << 32 | u64::from(wrr.level))
+            Some((wrr.position as u64) << 32 | u64::from(wrr.level))
         });
     }
 
     /// Keeps a removed server's counters in the service's totals, and avoids adding them twice if the server returns.
-    fn carry(&self, maps: &Maps, slot: usize, with: fn(u64, u64) -> u64) {
+    fn carry_over_counters(&self, maps: &Maps, slot: usize, with: fn(u64, u64) -> u64) {
         let carried =
-            Counters::from(maps.services.get(self.row).carried).zip(figures(maps, slot).counters, with);
-        maps.services.put(self.row, SERVICE.carried(), &carried.into());
+            Counters::from(maps.services.get(self.row).carried).zip(server_stats(maps, slot).counters, with);
+        maps.services.write_field(self.row, SERVICE.carried(), &carried.into());
     }
 
-    pub fn figures(&self, maps: &Maps) -> ServiceStats {
-        let servers: Vec<_> = self.list.iter().map(|slot| figures(maps, *slot)).collect();
+    pub fn stats(&self, maps: &Maps) -> ServiceStats {
+        let servers: Vec<_> = self.list.iter().map(|slot| server_stats(maps, *slot)).collect();
         let carried = Counters::from(maps.services.get(self.row).carried);
         let counters =
             servers.iter().fold(carried, |sum, server| sum.zip(server.counters, u64::wrapping_add));
@@ -173,7 +173,7 @@ impl IndexedService {
     }
 
     pub fn zero(&self, maps: &Maps) {
-        maps.services.put(self.row, SERVICE.carried(), &Counters::default().into());
+        maps.services.write_field(self.row, SERVICE.carried(), &Counters::default().into());
         self.list.iter().for_each(|slot| zero_server(maps, *slot));
     }
 }
@@ -234,7 +234,7 @@ impl ServiceIndex {
     }
 
     /// Deletes the plans that no program can still be reading.
-    pub fn tend(&mut self, maps: &Maps) -> io::Result<()> {
+    pub fn reclaim_old_plans(&mut self, maps: &Maps) -> io::Result<()> {
         self.has_no_slots = false;
         let is_full = self.old_plans.len() >= OLD_PLANS_MAX;
         if is_full && membarrier(MembarrierCommand::Global).is_err() {
@@ -258,9 +258,9 @@ impl ServiceIndex {
 
     /// Atomically makes `indexed` visible to packets.
     fn publish(&mut self, maps: &Maps, indexed: &IndexedService) -> io::Result<()> {
-        self.tend(maps)?;
+        self.reclaim_old_plans(maps)?;
         let key = serial(maps) as u32;
-        maps.plans.put(key.as_bytes(), indexed.plan(maps).as_bytes())?;
+        maps.plans.update(key.as_bytes(), indexed.plan(maps).as_bytes())?;
         self.swap_plan_key(maps, indexed.row, key);
         self.all.insert(indexed.service.key, indexed.clone());
         Ok(())
@@ -295,7 +295,7 @@ impl ServiceIndex {
             row: self.free_rows.pop_front().ok_or_else(full)?,
             list: Vec::new(),
         };
-        maps.services.put(
+        maps.services.write_field(
             indexed.row,
             SERVICE,
             &ServiceRow { memory: serial(maps), ..ServiceRow::new_zeroed() },
@@ -303,15 +303,15 @@ impl ServiceIndex {
         let number = indexed.row as u32 + 1;
         let result = self
             .publish(maps, &indexed)
-            .and_then(|()| maps.names.put(Name::of(&key).as_bytes(), number.as_bytes()));
+            .and_then(|()| maps.names.update(Name::of(&key).as_bytes(), number.as_bytes()));
         if result.is_err() {
-            self.forget(maps, &indexed);
+            self.unregister_service(maps, &indexed);
         }
         self.update_fwmark_counts(maps);
         result
     }
 
-    fn forget(&mut self, maps: &Maps, indexed: &IndexedService) {
+    fn unregister_service(&mut self, maps: &Maps, indexed: &IndexedService) {
         self.swap_plan_key(maps, indexed.row, 0);
         self.all.remove(&indexed.service.key);
         self.free_rows.push_back(indexed.row);
@@ -321,7 +321,7 @@ impl ServiceIndex {
     pub fn remove_service(&mut self, maps: &Maps, key: &ServiceKey) -> io::Result<Vec<usize>> {
         let Some(indexed) = self.all.get(key).cloned() else { return Ok(Vec::new()) };
         maps.reclaim(|| maps.names.delete(Name::of(key).as_bytes()))?;
-        self.forget(maps, &indexed);
+        self.unregister_service(maps, &indexed);
         self.update_fwmark_counts(maps);
         indexed.list.iter().for_each(|slot| mark_server_removed(maps, *slot));
         indexed.zero(maps);
@@ -356,12 +356,12 @@ impl ServiceIndex {
             address: address(server.ip()),
             port: server.port().to_be(),
             is_inet6: server.is_ipv6().into(),
-            zeroed: counted(maps, slot).into(),
+            zeroed: sum_counters(maps, slot).into(),
             name: Name::of(&key),
             is_taken: 1,
             ..ServerRow::new_zeroed()
         };
-        maps.servers.put(slot, SERVER, &row);
+        maps.servers.write_field(slot, SERVER, &row);
         self.had[key.family() as usize] = true;
         self.slots.insert(server_key, slot);
         Some(slot)
@@ -396,9 +396,10 @@ impl ServiceIndex {
             )));
         }
         prepare(slot);
-        let ((way, port), store) = (conversions::way(server.forward), |field, value: u32| {
-            maps.servers.store(slot, field, value.into());
-        });
+        let ((way, port), store) =
+            (conversions::encode_forward_method(server.forward), |field, value: u32| {
+                maps.servers.store(slot, field, value.into());
+            });
         store(SERVER.way(), u32::from(way) | u32::from(port) << 8);
         store(
             SERVER.overload_clear_threshold(),
@@ -413,13 +414,13 @@ impl ServiceIndex {
         }
         if is_new {
             indexed.list.insert(0, slot);
-            indexed.carry(maps, slot, u64::wrapping_sub);
+            indexed.carry_over_counters(maps, slot, u64::wrapping_sub);
             store(SERVER.service(), indexed.row as u32 + 1);
         }
         if let Err(e) = self.publish(maps, &indexed) {
             if is_new {
                 mark_server_removed(maps, slot);
-                indexed.carry(maps, slot, u64::wrapping_add);
+                indexed.carry_over_counters(maps, slot, u64::wrapping_add);
             }
             return Err(e);
         }
@@ -438,7 +439,7 @@ impl ServiceIndex {
         indexed.list.remove(index);
         self.publish(maps, &indexed)?;
         mark_server_removed(maps, slot);
-        indexed.carry(maps, slot, u64::wrapping_add);
+        indexed.carry_over_counters(maps, slot, u64::wrapping_add);
         indexed.move_cursor(maps, |passed| passed - usize::from(index < passed));
         Ok(Some(slot))
     }

@@ -85,7 +85,7 @@ impl BpfAttr {
     /// # Safety
     ///
     /// As for [`Self::call`], for the pointers in `self`, which is the info struct to fill in.
-    unsafe fn about(mut self, fd: &OwnedFd) -> io::Result<BpfAttr> {
+    unsafe fn object_info(mut self, fd: &OwnedFd) -> io::Result<BpfAttr> {
         let attr = BpfAttr::new().with(0, &fd.as_raw_fd()).with(4, &(size_of::<BpfAttr>() as u32));
         // SAFETY: `self` has the declared size.
         unsafe { attr.pointer(8, self.0.as_mut_ptr()).call(OBJ_GET_INFO_BY_FD)? };
@@ -129,7 +129,7 @@ impl MapDefinition {
     pub const RING: u32 = 27;
     /// Flag: memory for an entry is allocated on insertion.
     pub const NO_PREALLOC: u32 = 1;
-    /// Flag: the map can be memory-mapped with [`Map::share`].
+    /// Flag: the map can be memory-mapped with [`Map::mmap`].
     pub const MMAPABLE: u32 = 1 << 10;
 }
 
@@ -137,7 +137,7 @@ impl MapDefinition {
 #[derive(Debug)]
 pub struct Map {
     fd: OwnedFd,
-    shape: MapDefinition,
+    definition: MapDefinition,
 }
 
 impl Map {
@@ -146,7 +146,7 @@ impl Map {
         let numbers = [shape.kind, shape.key_bytes, shape.value_bytes, shape.entries, shape.flags];
         // SAFETY: no pointers.
         let fd = unsafe { BpfAttr::new().with(0, &numbers).name(28, &shape.name).open(MAP_CREATE)? };
-        Ok(Map { fd, shape })
+        Ok(Map { fd, definition: shape })
     }
 
     /// Opens an existing map by its ID.
@@ -154,17 +154,17 @@ impl Map {
         // SAFETY: no pointers.
         let fd = unsafe { BpfAttr::new().with(0, &id).open(MAP_GET_FD_BY_ID)? };
         // SAFETY: no pointers.
-        let info = unsafe { BpfAttr::new().about(&fd)? };
+        let info = unsafe { BpfAttr::new().object_info(&fd)? };
         let [kind, key_bytes, value_bytes, entries, flags] = [0, 8, 12, 16, 20].map(|at| info.u32(at));
         Ok(Map {
             fd,
-            shape: MapDefinition { name: info.text(24), kind, key_bytes, value_bytes, entries, flags },
+            definition: MapDefinition { name: info.text(24), kind, key_bytes, value_bytes, entries, flags },
         })
     }
 
     /// The map's definition.
-    pub fn shape(&self) -> &MapDefinition {
-        &self.shape
+    pub fn definition(&self) -> &MapDefinition {
+        &self.definition
     }
 
     /// The file descriptor, for use in a program's instructions.
@@ -175,8 +175,8 @@ impl Map {
     /// Returns attributes that refer to this map. Fails unless the kernel reads and writes keys and values of exactly these
     /// sizes.
     fn attr(&self, key_bytes: usize, value_bytes: usize) -> io::Result<BpfAttr> {
-        let MapDefinition { kind, name, .. } = &self.shape;
-        let sizes = (self.shape.key_bytes as usize, self.shape.value_bytes as usize);
+        let MapDefinition { kind, name, .. } = &self.definition;
+        let sizes = (self.definition.key_bytes as usize, self.definition.value_bytes as usize);
         if sizes != (key_bytes, value_bytes)
             || ![MapDefinition::HASH, MapDefinition::ARRAY, MapDefinition::TRIE].contains(kind)
         {
@@ -196,7 +196,7 @@ impl Map {
     }
 
     /// Inserts or replaces an entry.
-    pub fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
+    pub fn update(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         let mut attr =
             self.attr(key.len(), value.len())?.pointer(8, key.as_ptr()).pointer(16, value.as_ptr());
         // SAFETY: key and value have the map's sizes.
@@ -205,7 +205,7 @@ impl Map {
 
     /// Deletes `key`, and returns whether it existed.
     pub fn delete(&self, key: &[u8]) -> io::Result<bool> {
-        let mut attr = self.attr(key.len(), self.shape.value_bytes as usize)?.pointer(8, key.as_ptr());
+        let mut attr = self.attr(key.len(), self.definition.value_bytes as usize)?.pointer(8, key.as_ptr());
         // SAFETY: the key has the map's size.
         tolerate_errno(libc::ENOENT, unsafe { attr.call(MAP_DELETE_ELEM) })
     }
@@ -213,8 +213,8 @@ impl Map {
     /// Lists all keys. The map must not change during the call.
     pub fn keys(&self) -> io::Result<Vec<Vec<u8>>> {
         let mut keys: Vec<Vec<u8>> = Vec::new();
-        while keys.len() < self.shape.entries as usize {
-            let mut next = vec![0; self.shape.key_bytes as usize];
+        while keys.len() < self.definition.entries as usize {
+            let mut next = vec![0; self.definition.key_bytes as usize];
             let last = keys.last().map_or(std::ptr::null(), Vec::as_ptr);
             let mut attr = BpfAttr::new().with(0, &self.fd()).pointer(8, last).pointer(16, next.as_mut_ptr());
             // SAFETY: both keys have the map's key size. On the first call the previous key is null, which is allowed.
@@ -233,10 +233,11 @@ impl Map {
         count: u32,
         mut each: impl FnMut(&[u8], &[u8]),
     ) -> io::Result<Option<u32>> {
-        if self.shape.kind != MapDefinition::HASH {
+        if self.definition.kind != MapDefinition::HASH {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let (key_bytes, value_bytes) = (self.shape.key_bytes as usize, self.shape.value_bytes as usize);
+        let (key_bytes, value_bytes) =
+            (self.definition.key_bytes as usize, self.definition.value_bytes as usize);
         let (mut keys, mut values) =
             (vec![0; key_bytes * count as usize], vec![0; value_bytes * count as usize]);
         let mut next = 0u32;
@@ -251,7 +252,7 @@ impl Map {
     }
 
     /// Memory-maps `bytes` bytes of the map, starting at `offset`.
-    pub fn share(&self, offset: usize, bytes: usize, is_written: bool) -> io::Result<MappedMemory> {
+    pub fn mmap(&self, offset: usize, bytes: usize, is_written: bool) -> io::Result<MappedMemory> {
         let rights = if is_written { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
         // SAFETY: this is a new mapping at an address that the kernel chooses. The kernel rejects a range beyond the map's end.
         let start =
@@ -349,8 +350,9 @@ impl Program {
     fn of(fd: OwnedFd) -> io::Result<Program> {
         let mut maps = vec![0u32; MAPS_MAX];
         // SAFETY: `maps` holds the declared number of IDs.
-        let info =
-            unsafe { BpfAttr::new().with(52, &(MAPS_MAX as u32)).pointer(56, maps.as_mut_ptr()).about(&fd)? };
+        let info = unsafe {
+            BpfAttr::new().with(52, &(MAPS_MAX as u32)).pointer(56, maps.as_mut_ptr()).object_info(&fd)?
+        };
         maps.truncate(info.u32(52) as usize);
         Ok(Program { fd, id: info.u32(4), name: info.text(64), maps })
     }
@@ -361,7 +363,7 @@ impl Program {
     }
 
     /// Keeps `map` alive as long as the program, even if the program does not use it.
-    pub fn keep(&self, map: &Map) -> io::Result<()> {
+    pub fn bind_map(&self, map: &Map) -> io::Result<()> {
         // SAFETY: no pointers.
         unsafe { BpfAttr::new().with(0, &[self.fd(), map.fd()]).call(PROG_BIND_MAP) }.map(drop)
     }

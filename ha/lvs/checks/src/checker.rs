@@ -28,10 +28,10 @@ pub struct Checker {
 }
 
 struct CheckerShared {
-    rhythm: Mutex<CheckSchedule>,
+    schedule: Mutex<CheckSchedule>,
     schedule_changed: Notify,
-    ends: AtomicBool,
-    wake: Box<dyn Fn() + Send + Sync>,
+    is_stopping: AtomicBool,
+    on_change: Box<dyn Fn() + Send + Sync>,
     last_warning_at: Mutex<Option<base::Mono>>,
 }
 
@@ -40,10 +40,10 @@ impl Checker {
     pub fn start(wake: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
         let (schedule, changed, ends, last_warning_at) = Default::default();
         let shared = Arc::new(CheckerShared {
-            rhythm: schedule,
+            schedule,
             schedule_changed: changed,
-            ends,
-            wake,
+            is_stopping: ends,
+            on_change: wake,
             last_warning_at,
         });
         let (runtime, thread_shared) = (runtime()?, shared.clone());
@@ -57,26 +57,26 @@ impl Checker {
 
     /// Replaces the set of checks. New checks run immediately, and existing checks keep their state.
     pub fn set(&self, checks: &BTreeSet<Check>) {
-        self.shared.rhythm().set(checks, now());
+        self.shared.lock_schedule().set(checks, now());
         self.shared.schedule_changed.notify_one();
     }
 
     /// Returns the current state of each check.
     pub fn health(&self) -> BTreeMap<Check, CheckHealth> {
-        self.shared.rhythm().health()
+        self.shared.lock_schedule().health()
     }
 }
 
 impl Drop for Checker {
     fn drop(&mut self) {
-        self.shared.ends.store(true, Ordering::SeqCst);
+        self.shared.is_stopping.store(true, Ordering::SeqCst);
         self.shared.schedule_changed.notify_one();
         self.thread.take().and_then(Task::join);
     }
 }
 
 /// Runs one check once, on the calling thread.
-pub fn once(check: &Check) -> CheckOutcome {
+pub fn run_check_once(check: &Check) -> CheckOutcome {
     match runtime() {
         Ok(runtime) => runtime.block_on(probe::run(check, 0)),
         Err(error) => CheckOutcome::NotRun(error.to_string()),
@@ -101,9 +101,9 @@ async fn serve(shared: Arc<CheckerShared>) {
         stall_timeout: lvs_model::STALL_TIMEOUT,
         remedy: "failed real servers are not detected; run `systemctl restart plinthd`".into(),
     });
-    while !shared.ends.load(Ordering::SeqCst) {
+    while !shared.is_stopping.load(Ordering::SeqCst) {
         let due = {
-            let mut schedule = shared.rhythm();
+            let mut schedule = shared.lock_schedule();
             tasks.retain(|id, task| {
                 let is_wanted = schedule.is_run_in_flight(*id);
                 if !is_wanted {
@@ -112,10 +112,10 @@ async fn serve(shared: Arc<CheckerShared>) {
                 is_wanted
             });
             let now = now();
-            while let Some(run) = schedule.take(now) {
-                tasks.insert(run.id, tokio::spawn(make(shared.clone(), run)).abort_handle());
+            while let Some(run) = schedule.pop_due(now) {
+                tasks.insert(run.id, tokio::spawn(run_due_check(shared.clone(), run)).abort_handle());
             }
-            schedule.due()
+            schedule.next_deadline()
         };
         // The loop is late if any task blocks this thread beyond the next deadline.
         probe.set_oldest(due.and_then(|due| std::time::Instant::now().checked_add(due.since(now()))));
@@ -128,29 +128,29 @@ async fn serve(shared: Arc<CheckerShared>) {
     }
 }
 
-async fn make(shared: Arc<CheckerShared>, run: DueCheck) {
+async fn run_due_check(shared: Arc<CheckerShared>, run: DueCheck) {
     let outcome = probe::run(&run.check, run.successes).await;
     if let CheckOutcome::NotRun(reason) = &outcome {
-        shared.complain(&run.check, reason);
+        shared.warn_not_run(&run.check, reason);
     }
-    let has_changed = shared.rhythm().done(run.id, outcome, now());
+    let has_changed = shared.lock_schedule().done(run.id, outcome, now());
     shared.schedule_changed.notify_one();
     if has_changed {
-        (shared.wake)();
+        (shared.on_change)();
     }
 }
 
 impl CheckerShared {
-    fn rhythm(&self) -> MutexGuard<'_, CheckSchedule> {
-        self.rhythm.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_schedule(&self) -> MutexGuard<'_, CheckSchedule> {
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn complain(&self, check: &Check, reason: &str) {
+    fn warn_not_run(&self, check: &Check, reason: &str) {
         let mut last = self.last_warning_at.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| now().since(last) >= ERROR_LOG_INTERVAL) {
             *last = Some(now());
             tracing::warn!(
-                check = %check.words(),
+                check = %check.describe(),
                 error = %reason,
                 "lvs: cannot run health check; the real server keeps its current state"
             );

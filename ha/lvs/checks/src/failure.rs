@@ -32,7 +32,7 @@ pub(crate) fn quote(text: &[u8], secrets: &[&str]) -> String {
         text = text.replace(secret, "***");
     }
     let short: String = text.trim().chars().take(QUOTE_MAX).collect();
-    base::text::shown(&short).into_owned()
+    base::text::escape_unprintable(&short).into_owned()
 }
 
 /// Returns an error's message without the error number.
@@ -41,7 +41,7 @@ pub(crate) fn reason(error: &io::Error) -> String {
 }
 
 /// Builds a director-side failure. A failure to create a socket, for example, says nothing about the server.
-pub(crate) fn own(what: &str, error: impl Into<io::Error>) -> ProbeFailure {
+pub(crate) fn director_side_failure(what: &str, error: impl Into<io::Error>) -> ProbeFailure {
     ProbeFailure::DirectorSide(format!("{what}: {}", reason(&error.into())))
 }
 

@@ -16,7 +16,7 @@ mod sys;
 mod system_files;
 mod tls;
 
-pub use checker::{Checker, once};
+pub use checker::{Checker, run_check_once};
 pub use notify::notify;
 pub use script::{ScriptError, run_script};
 pub use system_files::SystemFiles;

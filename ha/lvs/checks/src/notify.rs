@@ -14,12 +14,12 @@ const NOTIFY_SCRIPT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Runs the script, and returns when the next script may start. Failures are logged with `name` as their source.
 pub fn notify(name: &str, script: Script) {
-    begin(name, script, NEXT_SCRIPT_DELAY_MAX);
+    start_and_wait(name, script, NEXT_SCRIPT_DELAY_MAX);
 }
 
 /// Returns when the script has ended, or after `wait_limit`.
-fn begin(name: &str, script: Script, wait_limit: Duration) {
-    let program = script.words.first().cloned().unwrap_or_default();
+fn start_and_wait(name: &str, script: Script, wait_limit: Duration) {
+    let program = script.args.first().cloned().unwrap_or_default();
     let (running, ended) = sync_channel::<()>(0);
     let labels = (name.to_owned(), program.clone());
     let thread = task::detach("lvs-notify", move || {
@@ -53,7 +53,11 @@ mod tests {
         let run = |text: &str, wait_limit| {
             let words =
                 ["/bin/sh", "-c", &format!("cd \"$0\" && {text}"), directory.path().to_str().unwrap()];
-            begin("V", Script { words: words.map(str::to_owned).into(), ..Script::default() }, wait_limit);
+            start_and_wait(
+                "V",
+                Script { args: words.map(str::to_owned).into(), ..Script::default() },
+                wait_limit,
+            );
         };
         run("until [ -e next ]; do sleep 0.02; done; touch slow", Duration::from_millis(1));
         run("touch next; until [ -e slow ]; do sleep 0.02; done", NEXT_SCRIPT_DELAY_MAX);

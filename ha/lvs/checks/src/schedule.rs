@@ -51,7 +51,7 @@ struct ScheduledCheck {
     regular_run_at: Option<Mono>,
     successes: u32,
     failures: u32,
-    falls: usize,
+    flap_count: usize,
     flap_decay_since: Mono,
 }
 
@@ -83,7 +83,7 @@ impl CheckSchedule {
                     regular_run_at: None,
                     successes: 0,
                     failures: 0,
-                    falls: 0,
+                    flap_count: 0,
                     flap_decay_since: now,
                 };
                 self.entries.insert(self.last_id, entry);
@@ -94,16 +94,16 @@ impl CheckSchedule {
     }
 
     /// Takes the next check that is due, if a slot is free.
-    pub fn take(&mut self, now: Mono) -> Option<DueCheck> {
-        self.due().filter(|due| *due <= now)?;
+    pub fn pop_due(&mut self, now: Mono) -> Option<DueCheck> {
+        self.next_deadline().filter(|due| *due <= now)?;
         let (_, id) = self.waiting.pop_first()?;
         let entry = self.entries.get(&id)?;
         self.in_flight_runs.insert(id);
         Some(DueCheck { id, check: entry.check.clone(), successes: entry.successes })
     }
 
-    /// When [`CheckSchedule::take`] will next return a check, unless a run finishes first.
-    pub fn due(&self) -> Option<Mono> {
+    /// When [`CheckSchedule::pop_due`] will next return a check, unless a run finishes first.
+    pub fn next_deadline(&self) -> Option<Mono> {
         self.waiting.first().map(|(due, _)| *due).filter(|_| self.in_flight_runs.len() < IN_FLIGHT_MAX)
     }
 
@@ -138,14 +138,14 @@ impl ScheduledCheck {
 
     /// Records an outcome. Returns whether the check should be retried soon.
     fn count(&mut self, outcome: CheckOutcome, now: Mono) -> bool {
-        self.forget(now);
+        self.decay_flap_count(now);
         match outcome {
             CheckOutcome::NotRun(reason) => {
-                self.health.why = Some(format!("not checked: {reason}"));
+                self.health.last_error = Some(format!("not checked: {reason}"));
                 true
             }
             CheckOutcome::Passed(weight) => {
-                self.passed(weight, now);
+                self.record_success(weight, now);
                 false
             }
             CheckOutcome::Failed(reason) => {
@@ -155,7 +155,7 @@ impl ScheduledCheck {
         }
     }
 
-    fn passed(&mut self, weight: Option<u32>, now: Mono) {
+    fn record_success(&mut self, weight: Option<u32>, now: Mono) {
         if self.failures > 0 {
             self.flap_decay_since = now;
         }
@@ -164,11 +164,12 @@ impl ScheduledCheck {
         self.health.weight = weight;
         let (successes, wanted) = (self.successes, self.check.rise.saturating_add(self.penalty()));
         if self.health.is_up != Some(false) || successes >= wanted {
-            self.judge(true);
-            self.health.why = None;
+            self.set_up(true);
+            self.health.last_error = None;
         } else {
             let flaps = if self.penalty() > 0 { "flapping: " } else { "" };
-            self.health.why = Some(format!("{flaps}{successes} of {wanted} consecutive successes so far"));
+            self.health.last_error =
+                Some(format!("{flaps}{successes} of {wanted} consecutive successes so far"));
         }
     }
 
@@ -179,16 +180,16 @@ impl ScheduledCheck {
         (self.successes, self.failures) = (0, self.failures.saturating_add(1));
         self.health.runs += 1;
         self.health.failures += 1;
-        self.health.why = Some(reason);
+        self.health.last_error = Some(reason);
         if self.health.is_up != Some(true) {
-            self.judge(false);
+            self.set_up(false);
         } else if self.failures >= self.check.fall {
-            self.falls = (self.falls + 1).min(FLAP_PENALTIES.len() - 1);
-            self.judge(false);
+            self.flap_count = (self.flap_count + 1).min(FLAP_PENALTIES.len() - 1);
+            self.set_up(false);
         }
     }
 
-    fn judge(&mut self, is_up: bool) {
+    fn set_up(&mut self, is_up: bool) {
         self.health.changes += u64::from(self.health.is_up == Some(!is_up));
         self.health.is_up = Some(is_up);
     }
@@ -198,13 +199,13 @@ impl ScheduledCheck {
         if matches!(self.check.probe, Probe::File { .. } | Probe::Maintenance(_)) {
             return 0;
         }
-        FLAP_PENALTIES[self.falls].min((FLAP_PENALTY_MAX_MS / self.check.interval_ms.max(1)).max(2))
+        FLAP_PENALTIES[self.flap_count].min((FLAP_PENALTY_MAX_MS / self.check.interval_ms.max(1)).max(2))
     }
 
-    fn forget(&mut self, now: Mono) {
+    fn decay_flap_count(&mut self, now: Mono) {
         let decay_time = FLAP_DECAY_TIME.max(self.interval() * FLAP_DECAY_INTERVALS);
-        while self.falls > 0 && now.since(self.flap_decay_since) >= decay_time {
-            self.falls -= 1;
+        while self.flap_count > 0 && now.since(self.flap_decay_since) >= decay_time {
+            self.flap_count -= 1;
             self.flap_decay_since = self.flap_decay_since + decay_time;
         }
     }

@@ -19,7 +19,7 @@ const SYMLINKS_MAX: usize = 40;
 
 /// A script that did not start or did not exit normally.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {failure}", base::text::shown(program))]
+#[error("{}: {failure}", base::text::escape_unprintable(program))]
 pub struct ScriptError {
     program: String,
     failure: ScriptFailure,
@@ -70,7 +70,7 @@ pub(crate) enum InsecurePath {
 
 /// Runs a script to completion and returns its exit code. After `limit`, its process group is killed. Its output is discarded.
 pub fn run_script(script: &Script, limit: Duration) -> Result<i32, ScriptError> {
-    let program = script.words.first().map_or("", String::as_str);
+    let program = script.args.first().map_or("", String::as_str);
     run(script, limit, || true).map_err(|failure| ScriptError { program: program.into(), failure })
 }
 
@@ -80,13 +80,13 @@ pub(crate) fn run(
     limit: Duration,
     is_wanted: impl Fn() -> bool,
 ) -> Result<i32, ScriptFailure> {
-    let (name, arguments) = script.words.split_first().ok_or(ScriptFailure::EmptyCommand)?;
+    let (name, arguments) = script.args.split_first().ok_or(ScriptFailure::EmptyCommand)?;
     let program = locate(name).ok_or(ScriptFailure::ProgramNotFound)?;
     let (user, group) = identity(script)?;
-    if let Some(problem) = danger(&program).filter(|_| script.is_guarded && user == 0) {
+    if let Some(problem) = danger(&program).filter(|_| script.requires_secure_path && user == 0) {
         return Err(ScriptFailure::Insecure(problem));
     }
-    let home = script.user.as_ref().and_then(|name| sys::home(name).ok()?);
+    let home = script.user.as_ref().and_then(|name| sys::home_directory(name).ok()?);
     let start = |mut command: Command| {
         command.args(arguments).process_group(0).current_dir("/").env("PATH", search_path());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -135,7 +135,7 @@ pub(crate) fn locate(name: &str) -> Option<PathBuf> {
 pub(crate) fn identity(script: &Script) -> Result<(u32, u32), ScriptFailure> {
     let lookup = |database| move |error| ScriptFailure::Lookup { database, error };
     let (user, group) = match &script.user {
-        Some(name) => sys::user(name)
+        Some(name) => sys::user_ids(name)
             .map_err(lookup("users"))?
             .ok_or_else(|| ScriptFailure::UnknownUser(name.clone()))?,
         None => (geteuid().as_raw(), getegid().as_raw()),
@@ -162,7 +162,7 @@ pub(crate) fn danger(program: &Path) -> Option<InsecurePath> {
     for _ in 0..SYMLINKS_MAX {
         let path = paths.pop()?;
         for part in path.ancestors() {
-            let name = base::text::shown(&part.to_string_lossy()).into_owned();
+            let name = base::text::escape_unprintable(&part.to_string_lossy()).into_owned();
             let file = match part.symlink_metadata() {
                 Ok(file) => file,
                 Err(error) => return Some(InsecurePath::Inaccessible { name, error }),

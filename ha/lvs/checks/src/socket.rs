@@ -10,7 +10,7 @@ use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, bind, socket
 use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
-use crate::failure::{ProbeResult, own};
+use crate::failure::{ProbeResult, director_side_failure};
 use crate::sys;
 
 const DATAGRAM_BYTES_MAX: usize = 65_535;
@@ -27,24 +27,26 @@ pub(crate) fn open(
         SocketAddr::V6(_) => (AddressFamily::INET6, Ipv6Addr::UNSPECIFIED.into()),
     };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(family, kind, flags, protocol).map_err(|e| own("cannot create a socket", e))?;
+    let socket = socket_with(family, kind, flags, protocol)
+        .map_err(|e| director_side_failure("cannot create a socket", e))?;
     if let Some(name) = &check.via.interface {
         sys::set_option(socket.as_fd(), (libc::SOL_SOCKET, libc::SO_BINDTODEVICE), name.as_bytes())
-            .map_err(|e| own("bind_if", e))?;
+            .map_err(|e| director_side_failure("bind_if", e))?;
     }
     if check.via.mark != 0 {
         let mark = check.via.mark.to_ne_bytes();
         sys::set_option(socket.as_fd(), (libc::SOL_SOCKET, libc::SO_MARK), &mark)
-            .map_err(|e| own("fwmark", e))?;
+            .map_err(|e| director_side_failure("fwmark", e))?;
     }
     if port != 0 {
         // Otherwise the previous run's TIME_WAIT would block the port.
-        sockopt::set_socket_reuseaddr(&socket, true).map_err(|e| own("bind_port", e))?;
-        sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).map_err(|e| own("bind_port", e))?;
+        sockopt::set_socket_reuseaddr(&socket, true).map_err(|e| director_side_failure("bind_port", e))?;
+        sockopt::set_socket_linger(&socket, Some(Duration::ZERO))
+            .map_err(|e| director_side_failure("bind_port", e))?;
     }
     if check.source.is_some() || port != 0 {
         let from = SocketAddr::new(check.source.unwrap_or(any), port);
-        bind(&socket, &from).map_err(|e| own(&format!("cannot bind to {from}"), e))?;
+        bind(&socket, &from).map_err(|e| director_side_failure(&format!("cannot bind to {from}"), e))?;
     }
     Ok(socket)
 }
@@ -79,13 +81,14 @@ impl DatagramSocket {
             (libc::IPPROTO_IPV6, libc::IPV6_RECVERR)
         };
         sys::set_option(socket.as_fd(), recverr_option, &1i32.to_ne_bytes())
-            .map_err(|e| own("cannot set up the socket", e))?;
-        let socket = UdpSocket::from_std(socket.into()).map_err(|e| own("cannot set up the socket", e))?;
+            .map_err(|e| director_side_failure("cannot set up the socket", e))?;
+        let socket = UdpSocket::from_std(socket.into())
+            .map_err(|e| director_side_failure("cannot set up the socket", e))?;
         socket.connect(to).await?;
         Ok(DatagramSocket(socket))
     }
 
-    pub(crate) fn own_address(&self) -> ProbeResult<SocketAddr> {
+    pub(crate) fn local_address(&self) -> ProbeResult<SocketAddr> {
         Ok(self.0.local_addr()?)
     }
 

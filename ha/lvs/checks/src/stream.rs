@@ -53,7 +53,7 @@ impl ProbeStream {
         self.flush().await
     }
 
-    pub(crate) fn own_address(&self) -> ProbeResult<SocketAddr> {
+    pub(crate) fn local_address(&self) -> ProbeResult<SocketAddr> {
         Ok(self.tcp.local_addr()?)
     }
 
@@ -69,7 +69,7 @@ impl ProbeStream {
     }
 
     /// Shuts down the sending side. It is not an error if the server has already disconnected.
-    pub(crate) async fn end(&mut self) {
+    pub(crate) async fn shutdown_write(&mut self) {
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
         }
@@ -117,7 +117,7 @@ impl ProbeStream {
     }
 
     /// Waits until more data is buffered. Returns false at the end of the stream.
-    async fn more(&mut self) -> ProbeResult<bool> {
+    async fn fill_buffer(&mut self) -> ProbeResult<bool> {
         let buffered = self.bytes.len() - self.at;
         while self.bytes.len() - self.at == buffered {
             let is_closed = |tls: &mut Box<ClientConnection>| matches!(tls.reader().read(&mut [0]), Ok(0));
@@ -128,7 +128,7 @@ impl ProbeStream {
         Ok(true)
     }
 
-    fn take(&mut self, length: usize) -> Vec<u8> {
+    fn consume(&mut self, length: usize) -> Vec<u8> {
         let taken = self.bytes[self.at..self.at + length].to_vec();
         self.at += length;
         if let Some(tap) = &mut self.tap {
@@ -138,11 +138,11 @@ impl ProbeStream {
     }
 
     /// Reads up to `max_bytes` bytes. The result is empty at the end of the stream.
-    pub(crate) async fn some(&mut self, max_bytes: usize) -> ProbeResult<Vec<u8>> {
+    pub(crate) async fn read_up_to(&mut self, max_bytes: usize) -> ProbeResult<Vec<u8>> {
         if self.at == self.bytes.len() {
-            self.more().await?;
+            self.fill_buffer().await?;
         }
-        Ok(self.take(max_bytes.min(self.bytes.len() - self.at)))
+        Ok(self.consume(max_bytes.min(self.bytes.len() - self.at)))
     }
 
     pub(crate) async fn exactly(&mut self, length: usize) -> ProbeResult<Vec<u8>> {
@@ -152,11 +152,11 @@ impl ProbeStream {
             ));
         }
         while self.bytes.len() - self.at < length {
-            if !self.more().await? {
+            if !self.fill_buffer().await? {
                 return fail("the server closed the connection");
             }
         }
-        Ok(self.take(length))
+        Ok(self.consume(length))
     }
 
     pub(crate) async fn array<const N: usize>(&mut self) -> ProbeResult<[u8; N]> {
@@ -177,17 +177,17 @@ impl ProbeStream {
             if seen > LINE_BYTES_MAX {
                 return fail(format!("the server sent a line longer than {LINE_BYTES_MAX} bytes"));
             }
-            if !self.more().await? {
+            if !self.fill_buffer().await? {
                 break seen;
             }
         };
-        let mut line = self.take(length);
+        let mut line = self.consume(length);
         line.pop_if(|byte| *byte == b'\n');
         line.pop_if(|byte| *byte == b'\r');
         Ok(Some(line).filter(|_| length > 0))
     }
 
-    pub(crate) async fn line(&mut self) -> ProbeResult<Vec<u8>> {
+    pub(crate) async fn require_line(&mut self) -> ProbeResult<Vec<u8>> {
         self.next_line().await?.map_or_else(|| fail("the server closed the connection"), Ok)
     }
 }

@@ -43,11 +43,11 @@ fn look_up<T, R>(name: &str, lookup: Lookup<T>, take: impl Fn(&T) -> R) -> io::R
 }
 
 /// Returns a user's UID and primary GID.
-pub(crate) fn user(name: &str) -> io::Result<Option<(u32, u32)>> {
+pub(crate) fn user_ids(name: &str) -> io::Result<Option<(u32, u32)>> {
     look_up(name, libc::getpwnam_r, |entry: &libc::passwd| (entry.pw_uid, entry.pw_gid))
 }
 
-pub(crate) fn home(name: &str) -> io::Result<Option<String>> {
+pub(crate) fn home_directory(name: &str) -> io::Result<Option<String>> {
     look_up(name, libc::getpwnam_r, |entry: &libc::passwd| {
         // SAFETY: a non-null `pw_dir` is a C string in the lookup's buffer, which outlives this call.
         let home = (!entry.pw_dir.is_null()).then(|| unsafe { CStr::from_ptr(entry.pw_dir) });

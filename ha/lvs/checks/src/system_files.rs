@@ -20,7 +20,7 @@ const NAMES_MAX: usize = 65_536;
 #[derive(Debug, Default)]
 pub struct SystemFiles {
     /// The files and directories that were requested.
-    pub seen: Vec<PathBuf>,
+    pub requested_paths: Vec<PathBuf>,
 }
 
 /// Reads at most `bytes_max` bytes of a regular file. Does not block on a pipe.
@@ -36,7 +36,7 @@ pub(crate) fn read_file_prefix(path: &str, bytes_max: usize) -> io::Result<Vec<u
 
 impl HostAccess for SystemFiles {
     fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, FileError> {
-        self.seen.push(path.into());
+        self.requested_paths.push(path.into());
         match read_file_prefix(path, FILE_BYTES_MAX + 1) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -45,7 +45,7 @@ impl HostAccess for SystemFiles {
     }
 
     fn list(&mut self, directory: &str) -> Result<Vec<(String, bool)>, FileError> {
-        self.seen.push(directory.into());
+        self.requested_paths.push(directory.into());
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => {
@@ -81,23 +81,23 @@ impl HostAccess for SystemFiles {
     }
 
     fn has_user(&mut self, name: &str) -> bool {
-        matches!(sys::user(name), Ok(Some(_)))
+        matches!(sys::user_ids(name), Ok(Some(_)))
     }
 
-    fn unfit(&mut self, script: &Script) -> Option<ScriptProblem> {
+    fn script_problem(&mut self, script: &Script) -> Option<ScriptProblem> {
         let user = match script::identity(script) {
             Ok((user, _)) => user,
             Err(failure) => return Some(ScriptProblem::Refused(failure.to_string())),
         };
-        let program = script::locate(script.words.first()?);
+        let program = script::locate(script.args.first()?);
         let is_program =
             |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
         let Some(program) = program.filter(is_program) else { return Some(ScriptProblem::Missing) };
         let problem = script::danger(&program).filter(|_| user == 0)?;
-        Some(if script.is_guarded {
+        Some(if script.requires_secure_path {
             ScriptProblem::Refused(ScriptFailure::Insecure(problem).to_string())
         } else {
-            ScriptProblem::Exposed(problem.to_string())
+            ScriptProblem::Insecure(problem.to_string())
         })
     }
 

@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-use crate::failure::{ProbeFailure, ProbeResult, own};
+use crate::failure::{ProbeFailure, ProbeResult, director_side_failure};
 use crate::probe::run_blocking;
 use crate::system_files::read_file_prefix;
 
@@ -37,7 +37,7 @@ fn unusable(what: &str, error: impl std::fmt::Display) -> ProbeFailure {
 }
 
 fn certificates(path: &str) -> ProbeResult<Vec<CertificateDer<'static>>> {
-    let text = read_file_prefix(path, FILE_BYTES_MAX).map_err(|e| own(path, e))?;
+    let text = read_file_prefix(path, FILE_BYTES_MAX).map_err(|e| director_side_failure(path, e))?;
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
         _ => Err(unusable(path, "no PEM certificates found")),
@@ -56,7 +56,7 @@ fn config(settings: &Tls) -> ProbeResult<ClientConfig> {
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match &settings.identity {
         Some((chain, key)) => {
-            let text = read_file_prefix(key, FILE_BYTES_MAX).map_err(|e| own(key, e))?;
+            let text = read_file_prefix(key, FILE_BYTES_MAX).map_err(|e| director_side_failure(key, e))?;
             let secret = PrivateKeyDer::from_pem_slice(&text)
                 .map_err(|_| unusable(key, "no PEM private key found"))?;
             builder.with_client_auth_cert(certificates(chain)?, secret).map_err(|e| unusable(key, e))?

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::rc::Rc;
 
-use base::text::shown;
+use base::text::escape_unprintable;
 
 use crate::host_access::HostAccess;
 
@@ -16,10 +16,10 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
 /// Why a file is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {message}")]
+#[error("{location}: {message}")]
 pub struct Error {
     /// `FILE:LINE:COLUMN`, or as much of it as is known.
-    pub place: String,
+    pub location: String,
     /// What is wrong, on one line.
     pub message: String,
 }
@@ -33,8 +33,8 @@ pub(crate) struct SourceLocation {
 }
 
 impl SourceLocation {
-    pub fn whole(file: &str) -> SourceLocation {
-        SourceLocation { file: shown(file).into(), line: 0, column: 0 }
+    pub fn whole_file(file: &str) -> SourceLocation {
+        SourceLocation { file: escape_unprintable(file).into(), line: 0, column: 0 }
     }
 
     pub fn at(&self, line: usize, column: usize) -> SourceLocation {
@@ -54,31 +54,31 @@ impl SourceLocation {
     pub fn error(&self, message: impl Display) -> Error {
         let location =
             if self.line == 0 { self.file.to_string() } else { format!("{}:{}", self.short(), self.column) };
-        Error { place: location, message: shown(&message.to_string()).into_owned() }
+        Error { location, message: escape_unprintable(&message.to_string()).into_owned() }
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Notices {
-    seen: BTreeSet<String>,
+    reported: BTreeSet<String>,
     pub lines: Vec<String>,
 }
 
 impl Notices {
     /// Records a notice. A repeated notice is reported only at its first location.
-    pub fn say(&mut self, location: &SourceLocation, text: impl Into<String>) {
+    pub fn record(&mut self, location: &SourceLocation, text: impl Into<String>) {
         let text = text.into();
-        if self.lines.len() <= NOTICES_MAX && self.seen.insert(text.clone()) {
+        if self.lines.len() <= NOTICES_MAX && self.reported.insert(text.clone()) {
             let text = if self.lines.len() == NOTICES_MAX { "further notices are omitted" } else { &text };
-            self.lines.push(format!("{}: {}", location.short(), shown(text)));
+            self.lines.push(format!("{}: {}", location.short(), escape_unprintable(text)));
         }
     }
 
     /// Warns if users other than root can write the file, because they could add a script to it.
     pub fn warn_if_non_root_writable(&mut self, path: &str, files: &mut dyn HostAccess) {
         if files.is_non_root_writable(path) {
-            self.say(
-                &SourceLocation::whole(path).at(1, 1),
+            self.record(
+                &SourceLocation::whole_file(path).at(1, 1),
                 format!("{path} is writable by non-root users, who can use it to run programs as root"),
             );
         }
@@ -86,8 +86,8 @@ impl Notices {
 
     /// Reports a keyword that has no effect. Only the first keyword for each reason is reported.
     pub fn warn_no_effect(&mut self, location: &SourceLocation, word: &str, reason: &str) {
-        if self.seen.insert(reason.into()) {
-            self.say(location, format!("{word} has no effect: {reason}"));
+        if self.reported.insert(reason.into()) {
+            self.record(location, format!("{word} has no effect: {reason}"));
         }
     }
 }

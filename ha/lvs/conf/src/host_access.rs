@@ -39,12 +39,12 @@ pub trait HostAccess {
     /// Whether the user exists.
     fn has_user(&mut self, name: &str) -> bool;
     /// Returns the problem with a script, if it has one.
-    fn unfit(&mut self, script: &Script) -> Option<ScriptProblem>;
+    fn script_problem(&mut self, script: &Script) -> Option<ScriptProblem>;
     /// Whether users other than root can write the file.
     fn is_non_root_writable(&mut self, path: &str) -> bool;
 }
 
-/// A problem with a script, as reported by [`HostAccess::unfit`].
+/// A problem with a script, as reported by [`HostAccess::script_problem`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScriptProblem {
     /// The program does not exist or is not executable.
@@ -52,7 +52,7 @@ pub enum ScriptProblem {
     /// The script's user or group is unknown, or the script is unsafe.
     Refused(String),
     /// The script runs as root although other users can change it.
-    Exposed(String),
+    Insecure(String),
 }
 
 /// An in-memory host. Every program exists, unless its name contains `missing` or `[`.
@@ -109,13 +109,13 @@ impl HostAccess for InMemoryHost {
         name == "root" || self.users.contains(name)
     }
 
-    fn unfit(&mut self, script: &Script) -> Option<ScriptProblem> {
+    fn script_problem(&mut self, script: &Script) -> Option<ScriptProblem> {
         match &script.user {
             Some(name) if !self.has_user(name) => {
                 Some(ScriptProblem::Refused(format!("user {name} does not exist")))
             }
             _ => script
-                .words
+                .args
                 .first()
                 .filter(|name| name.contains("missing") || name.contains('['))
                 .map(|_| ScriptProblem::Missing),

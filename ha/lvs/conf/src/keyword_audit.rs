@@ -19,7 +19,7 @@ const VALIDATION_ONLY_KEYWORDS: [&str; 2] = ["include_check", "unicast_fault_no_
 pub(crate) struct AuditContext {
     pub path: &'static str,
     pub text: String,
-    pub words: Vec<&'static str>,
+    pub keywords: Vec<&'static str>,
 }
 
 fn parse(context: &AuditContext, statement: &str) -> Result<DesiredConfig, Error> {
@@ -55,7 +55,7 @@ fn every_keyword_is_read_reported_rejected_or_documented() {
         MANUAL.split("\n## ").find(|section| section.starts_with("Keywords without effect")).unwrap();
     let mut ignored = Vec::new();
     for contexts in crate::keepalived::contexts().into_iter().chain([crate::ldirectord::contexts()]) {
-        for word in contexts[0].words.iter().filter(|word| !VALIDATION_ONLY_KEYWORDS.contains(word)) {
+        for word in contexts[0].keywords.iter().filter(|word| !VALIDATION_ONLY_KEYWORDS.contains(word)) {
             if !documented.contains(&format!("`{word}`"))
                 && !contexts.iter().any(|context| is_accounted_for(context, word))
             {

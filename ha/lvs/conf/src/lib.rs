@@ -23,7 +23,7 @@ pub use host_access::{FILE_BYTES_MAX, FileError, HostAccess, InMemoryHost, Scrip
 
 /// Parses a file and its includes. The format is ldirectord's if the name ends in `.cf`, and keepalived's otherwise.
 pub fn read(path: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig, Error> {
-    let location = diagnostics::SourceLocation::whole(path);
+    let location = diagnostics::SourceLocation::whole_file(path);
     let text = encoding::read(path, files).map_err(|error| location.error(error))?;
     let text = text.ok_or_else(|| location.error("no such file"))?;
     let is_ldirectord_line = |line: &str| {

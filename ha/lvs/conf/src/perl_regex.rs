@@ -25,7 +25,7 @@ pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, RegexError> {
             .skip(1)
             .any(|rest| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'm'));
     let mut rest = perl;
-    while let Some(c) = take(&mut rest) {
+    while let Some(c) = next_char(&mut rest) {
         match c {
             '\\' => escape(&mut rest, &mut out, false)?,
             '[' => set(&mut rest, &mut out)?,
@@ -38,7 +38,7 @@ pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, RegexError> {
     Regex::new(&out).map(|_| out).map_err(RegexError::Unsupported)
 }
 
-fn take(rest: &mut &str) -> Option<char> {
+fn next_char(rest: &mut &str) -> Option<char> {
     let mut chars = rest.chars();
     let c = chars.next();
     *rest = chars.as_str();
@@ -54,7 +54,7 @@ fn is_repetition_count(rest: &str) -> bool {
 }
 
 fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), RegexError> {
-    match take(rest).ok_or(RegexError::TrailingBackslash)? {
+    match next_char(rest).ok_or(RegexError::TrailingBackslash)? {
         'Q' => {
             let (plain, after) = rest.split_once(r"\E").unwrap_or((rest, ""));
             *out += &regex_lite::escape(plain);
@@ -64,7 +64,7 @@ fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), RegexEr
         'h' => *out += if in_set { r"\x20\t" } else { r"[\x20\t]" },
         'e' => *out += r"\x1b",
         'x' if rest.starts_with('{') => {
-            take(rest);
+            next_char(rest);
             *out += r"\x{";
         }
         c if c.is_ascii_alphanumeric() => out.extend(['\\', c]),
@@ -76,11 +76,11 @@ fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), RegexEr
 fn set(rest: &mut &str, out: &mut String) -> Result<(), RegexError> {
     out.push('[');
     if rest.starts_with('^') {
-        out.extend(take(rest));
+        out.extend(next_char(rest));
     }
     let start = out.len();
     loop {
-        match take(rest).ok_or(RegexError::UnclosedSet)? {
+        match next_char(rest).ok_or(RegexError::UnclosedSet)? {
             ']' if out.len() > start => break,
             '\\' => escape(rest, out, true)?,
             '[' if rest.starts_with(':') && rest.contains(":]") => {

@@ -19,7 +19,7 @@ pub(crate) const DEFAULT_PERSISTENCE_S: u32 = 360;
 #[derive(Default)]
 pub(crate) struct ServiceCollector {
     pub all: Vec<DesiredService>,
-    places: BTreeMap<ServiceKey, String>,
+    locations: BTreeMap<ServiceKey, String>,
     servers: usize,
     checks: usize,
 }
@@ -33,13 +33,13 @@ impl ServiceCollector {
     ) -> Result {
         let service = &mut desired.service;
         let key = service.key;
-        if let Some(first) = self.places.insert(key, location.short()) {
+        if let Some(first) = self.locations.insert(key, location.short()) {
             return Err(location.error(format!("{key} is already defined at {first}")));
         }
         self.servers += desired.servers.len();
         self.checks += desired.servers.iter().map(|server| server.checks.len()).sum::<usize>();
         for (count, limit, what) in [
-            (self.places.len(), SERVICES_MAX, "services"),
+            (self.locations.len(), SERVICES_MAX, "services"),
             (
                 desired.servers.len() + usize::from(desired.sorry.is_some()),
                 SERVERS_MAX,
@@ -75,7 +75,7 @@ fn report_inapplicable(desired: &DesiredService, location: &SourceLocation, noti
     if let ServiceKey::Port { address, .. } = service.key
         && (address.ip().is_unspecified() || address.ip().is_multicast())
     {
-        notices.say(
+        notices.record(
             location,
             format!(
                 "{} matches no packets; specify the virtual address, or use a firewall mark",
@@ -110,7 +110,7 @@ pub(crate) fn persistence(
 }
 
 /// Sets a server's port to the port at which packets for `key` arrive, and checks that the server is valid for that service.
-pub(crate) fn fit(
+pub(crate) fn adapt_server_to_service(
     server: &mut Server,
     key: ServiceKey,
     location: &SourceLocation,
@@ -132,7 +132,7 @@ pub(crate) fn fit(
     }
     if matches!(key, ServiceKey::Port { .. }) && (address.port() == 0 || !server.forward.translates()) {
         if ![0, key.port()].contains(&address.port()) {
-            notices.say(
+            notices.record(
                 location,
                 format!("packets forwarded to {address} keep port {}: only NAT changes the port", key.port()),
             );

@@ -50,7 +50,7 @@ pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> ValueResult<
     })
 }
 
-pub(crate) fn switch(text: &str) -> ValueResult<bool> {
+pub(crate) fn parse_bool(text: &str) -> ValueResult<bool> {
     choice(
         text,
         &[("yes", true), ("no", false), ("on", true), ("off", false), ("true", true), ("false", false)],
@@ -85,7 +85,7 @@ pub(crate) fn network(text: &str) -> ValueResult<(IpAddr, u8)> {
 }
 
 /// Returns all addresses from `first` to `last`.
-pub(crate) fn between(first: IpAddr, last: IpAddr, max: usize) -> ValueResult<Vec<IpAddr>> {
+pub(crate) fn addresses_in_range(first: IpAddr, last: IpAddr, max: usize) -> ValueResult<Vec<IpAddr>> {
     let (from, to) = (as_number(first), as_number(last));
     if first.is_ipv4() != last.is_ipv4() || to < from {
         return Err(ValueError::InvalidRange { first, last });
@@ -103,14 +103,16 @@ pub(crate) fn between(first: IpAddr, last: IpAddr, max: usize) -> ValueResult<Ve
 pub(crate) fn range(text: &str, max: usize) -> ValueResult<Vec<IpAddr>> {
     if let Some((first, last)) = text.split_once('-') {
         let head = first.trim_end_matches(|c: char| c.is_ascii_hexdigit());
-        return between(ip(first)?, ip(last).or_else(|_| ip(&format!("{head}{last}")))?, max);
+        return addresses_in_range(ip(first)?, ip(last).or_else(|_| ip(&format!("{head}{last}")))?, max);
     }
     let (first, length) = network(text)?;
     let hosts = u128::MAX.checked_shr(u32::from(128 - (bits(first) - length))).unwrap_or(0);
     match first {
         _ if as_number(first) & hosts != 0 => Err(ValueError::HostBitsSet { address: first, prefix: length }),
-        IpAddr::V4(ip) => between(first, Ipv4Addr::from_bits(ip.to_bits() | hosts as u32).into(), max),
-        IpAddr::V6(ip) => between(first, Ipv6Addr::from_bits(ip.to_bits() | hosts).into(), max),
+        IpAddr::V4(ip) => {
+            addresses_in_range(first, Ipv4Addr::from_bits(ip.to_bits() | hosts as u32).into(), max)
+        }
+        IpAddr::V6(ip) => addresses_in_range(first, Ipv6Addr::from_bits(ip.to_bits() | hosts).into(), max),
     }
 }
 

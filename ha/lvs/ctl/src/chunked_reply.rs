@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use tool::LONG_REQUEST_TIMEOUT;
 
 /// Requests `O` and assembles the chunks. This also works for a user with read-only access.
-pub fn gather<O: Operation, S: DeserializeOwned>(
+pub fn request_chunked<O: Operation, S: DeserializeOwned>(
     root: &Root,
     request: &O::Request,
     services: fn(&mut O::Reply) -> &mut Vec<S>,

@@ -8,4 +8,4 @@ mod lvs;
 mod sys;
 
 pub use ipvsadm::{ipvsadm, ipvsadm_restore, ipvsadm_save};
-pub use lvs::{is_meant, lvs, summary};
+pub use lvs::{lvs, matches_subcommand, summary};

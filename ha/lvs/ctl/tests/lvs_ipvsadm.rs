@@ -19,7 +19,7 @@ use tool::Terminal;
 struct MockDaemon {
     table: TableView,
     connections: Vec<Connection>,
-    asked: Mutex<Vec<Vec<TableChange>>>,
+    received: Mutex<Vec<Vec<TableChange>>>,
 }
 
 impl ControlHandler for MockDaemon {
@@ -41,14 +41,19 @@ impl ControlHandler for MockDaemon {
             (*change == TableChange::DeleteService(mark(9))).then_some(TableChangeError::NoService)
         };
         let results: Vec<_> = changes.iter().map(result_of).collect();
-        self.asked.lock().unwrap().push(changes);
+        self.received.lock().unwrap().push(changes);
         Ok(json!(results))
     }
 }
 
 type CommandFn = fn(&[String], &mut Terminal<'_>) -> i32;
 
-fn call(daemon: &Arc<MockDaemon>, command: CommandFn, line: &str, input: &str) -> (i32, String, String) {
+fn run_command(
+    daemon: &Arc<MockDaemon>,
+    command: CommandFn,
+    line: &str,
+    input: &str,
+) -> (i32, String, String) {
     let directory = tempfile::tempdir().unwrap();
     let root = Root::new(directory.path());
     let socket = root.join(control::SOCKET);
@@ -64,34 +69,37 @@ fn mark(mark: u32) -> ServiceKey {
 }
 
 fn order(line: &str) -> Result<IpvsadmAction, CommandLineError> {
-    read(&line.split(' ').collect::<Vec<_>>(), &NameResolver::none())
+    read(&line.split(' ').collect::<Vec<_>>(), &NameResolver::numeric())
 }
 
 fn batches(daemon: &MockDaemon) -> Vec<usize> {
-    daemon.asked.lock().unwrap().drain(..).map(|batch| batch.len()).collect()
+    daemon.received.lock().unwrap().drain(..).map(|batch| batch.len()).collect()
 }
 
 #[test]
 fn restore_is_batched_and_continues_after_a_rejected_rule() {
     let daemon = Arc::new(MockDaemon::default());
     let many: String = (10..CHANGES_MAX + 15).map(|n| format!("ipvsadm -A -f {n} # one more\n\n")).collect();
-    assert_eq!(call(&daemon, ipvsadm::run, "-R", &many), (0, String::new(), String::new()));
+    assert_eq!(run_command(&daemon, ipvsadm::run, "-R", &many), (0, String::new(), String::new()));
     assert_eq!(batches(&daemon), [CHANGES_MAX, 5]);
-    let output = call(&daemon, ipvsadm::run, "-R", "-D -f 9\n-A -f 1 --no\n-A -f 2");
+    let output = run_command(&daemon, ipvsadm::run, "-R", "-D -f 9\n-A -f 1 --no\n-A -f 2");
     assert_eq!(output, (0, String::new(), "No such service\n--no: unknown option\n".into()));
-    assert_eq!(call(&daemon, ipvsadm::run, "-R", "-A -f 1\n-D -f 9\n").0, 255);
+    assert_eq!(run_command(&daemon, ipvsadm::run, "-R", "-A -f 1\n-D -f 9\n").0, 255);
     assert_eq!(batches(&daemon), [1, 1, 2]);
 }
 
 #[test]
 fn invalid_line_aborts_restore_after_applying_earlier_lines() {
     let daemon = Arc::new(MockDaemon::default());
-    let output = call(&daemon, ipvsadm::run_restore, "", "# saved\n-A -f 1\n-A -f 0\n-A -f 2\n");
+    let output = run_command(&daemon, ipvsadm::run_restore, "", "# saved\n-A -f 1\n-A -f 0\n-A -f 2\n");
     assert_eq!(output, (2, String::new(), "invalid fwmark value `0' specified\n".into()));
     let done = [TableChange::Clear, TableChange::AddService(Service::new(mark(1), Scheduler::Wlc))];
-    assert_eq!(*daemon.asked.lock().unwrap(), [done]);
-    assert_eq!(call(&daemon, ipvsadm::run, "-R", &"x".repeat(5000)).2, "input line exceeds 4096 bytes\n");
-    assert_eq!(call(&daemon, ipvsadm::run_restore, "rules.txt", "").0, 1);
+    assert_eq!(*daemon.received.lock().unwrap(), [done]);
+    assert_eq!(
+        run_command(&daemon, ipvsadm::run, "-R", &"x".repeat(5000)).2,
+        "input line exceeds 4096 bytes\n"
+    );
+    assert_eq!(run_command(&daemon, ipvsadm::run_restore, "rules.txt", "").0, 1);
     assert_eq!(batches(&daemon), [2]);
 }
 
@@ -148,7 +156,7 @@ fn busy() -> Arc<MockDaemon> {
 #[test]
 fn large_numbers_use_unit_suffixes_unless_exact() {
     let daemon = busy();
-    let last = |line| call(&daemon, ipvsadm::run, line, "").1.lines().last().unwrap().to_owned();
+    let last = |line| run_command(&daemon, ipvsadm::run, line, "").1.lines().last().unwrap().to_owned();
     assert_eq!(
         last("-Ln --stats"),
         "  -> 10.1.0.1:81                  99999999  100000K   99999M     100G     100T"
@@ -167,7 +175,8 @@ fn large_numbers_use_unit_suffixes_unless_exact() {
 #[test]
 fn listings_support_json_output() {
     let daemon = busy();
-    let json = |daemon, line| serde_json::from_str::<Value>(&call(daemon, ipvsadm::run, line, "").1).unwrap();
+    let json =
+        |daemon, line| serde_json::from_str::<Value>(&run_command(daemon, ipvsadm::run, line, "").1).unwrap();
     assert_eq!(json(&daemon, "-L --json"), json!(daemon.table.services));
     assert_eq!(json(&daemon, "-Lc --json"), json!(daemon.connections));
     assert_eq!(json(&daemon, "-L --timeout --json")["udp"], 300);
@@ -257,7 +266,7 @@ proptest! {
         let mut changes = vec![TableChange::AddService(Service { local_addresses: Vec::new(), ..service.clone() })];
         changes.extend(service.local_addresses.iter().map(|ip| TableChange::AddLocalAddress(service.key, *ip)));
         changes.extend(servers.iter().map(|server| TableChange::AddServer(service.key, *server)));
-        let restored: Vec<_> = rules(&service, &servers, &NameResolver::none()).lines().map(order).collect();
+        let restored: Vec<_> = rules(&service, &servers, &NameResolver::numeric()).lines().map(order).collect();
         prop_assert_eq!(restored, changes.into_iter().map(|change| Ok(IpvsadmAction::Change(change))).collect::<Vec<_>>());
     }
 }

@@ -78,7 +78,7 @@ pub enum ServiceConfigError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DirectorEffect {
     /// An informational log line.
-    Note(String),
+    LogInfo(String),
     /// A log line that an administrator should see.
     Warning(String),
     /// Run a script.
@@ -95,19 +95,19 @@ pub struct LoadedConfigFile {
     /// A checksum that changes with the file's text.
     pub print: u32,
     /// The desired state that the file describes.
-    pub wanted: DesiredConfig,
+    pub desired: DesiredConfig,
 }
 
 /// Holds the desired and the actual state of all services, and reconciles them.
 #[derive(Debug, Default)]
 pub struct Director {
     manual_changes: BTreeMap<ServiceKey, ManualChanges>,
-    kept: RetainedState,
+    retained: RetainedState,
     /// The services from files, each with its file's path.
-    wanted: BTreeMap<ServiceKey, (String, DesiredService)>,
+    desired: BTreeMap<ServiceKey, (String, DesiredService)>,
     file_timeouts: Option<Timeouts>,
     /// Set until the files have been read for the first time. These services may come from files, so they are left unchanged.
-    held: Option<BTreeSet<ServiceKey>>,
+    awaiting_config: Option<BTreeSet<ServiceKey>>,
     drains: Vec<DrainedServer>,
     health: BTreeMap<Check, CheckHealth>,
     histories: BTreeMap<ServiceKey, ServiceHistory>,
@@ -126,9 +126,9 @@ impl Director {
     /// Creates a director that resumes from the previous director's state. Services from files stay unchanged until
     /// [`Self::set_files`].
     pub fn new(retained: RetainedState) -> Director {
-        let mut director = Director { held: Some(retained.owned.clone()), ..Director::default() };
+        let mut director = Director { awaiting_config: Some(retained.owned.clone()), ..Director::default() };
         for &(service, server, is_up) in &retained.verdicts {
-            director.histories.entry(service).or_default().recall(server, is_up);
+            director.histories.entry(service).or_default().restore_health(server, is_up);
         }
         director.restore(retained);
         director
@@ -137,8 +137,8 @@ impl Director {
     /// Rolls the manual changes back to those in `retained`.
     pub fn restore(&mut self, mut retained: RetainedState) {
         self.manual_changes = std::mem::take(&mut retained.manual_changes).into_iter().collect();
-        retained.owned.append(&mut self.kept.owned);
-        self.kept = retained;
+        retained.owned.append(&mut self.retained.owned);
+        self.retained = retained;
     }
 
     /// Like [`Self::restore`], for single services.
@@ -146,7 +146,7 @@ impl Director {
         for ServiceRecord { key, manual_changes: manual, is_owned } in records {
             self.manual_changes.remove(&key);
             self.manual_changes.extend(manual.map(|manual| (key, manual)));
-            self.kept.owned.extend(is_owned.then_some(key));
+            self.retained.owned.extend(is_owned.then_some(key));
         }
     }
 
@@ -155,12 +155,12 @@ impl Director {
         ServiceRecord {
             key: *key,
             manual_changes: self.manual_changes.get(key).cloned(),
-            is_owned: self.kept.owned.contains(key),
+            is_owned: self.retained.owned.contains(key),
         }
     }
 
     /// The state to pass to the next daemon.
-    pub fn kept(&self) -> RetainedState {
+    pub fn retained_state(&self) -> RetainedState {
         let verdicts = self
             .histories
             .iter()
@@ -168,17 +168,18 @@ impl Director {
         RetainedState {
             manual_changes: self.manual_changes.iter().map(|(key, manual)| (*key, manual.clone())).collect(),
             verdicts: verdicts.collect(),
-            ..self.kept.clone()
+            ..self.retained.clone()
         }
     }
 
     /// Replaces the complete set of files. On error, nothing changes.
     pub fn set_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         self.set_partial_files(files)?;
-        let desired = &self.wanted;
-        self.manual_changes.retain(|key, manual| manual.over.is_none() || desired.contains_key(key));
-        self.kept.checksums.retain(|path, _| files.iter().any(|file| file.path == *path));
-        self.held = None;
+        let desired = &self.desired;
+        self.manual_changes
+            .retain(|key, manual| manual.overridden_file.is_none() || desired.contains_key(key));
+        self.retained.checksums.retain(|path, _| files.iter().any(|file| file.path == *path));
+        self.awaiting_config = None;
         Ok(())
     }
 
@@ -186,33 +187,35 @@ impl Director {
     pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         let desired = merged(files)?;
         let is_same = |path: &String| {
-            files.iter().any(|file| file.path == *path && self.kept.checksums.get(path) == Some(&file.print))
+            files
+                .iter()
+                .any(|file| file.path == *path && self.retained.checksums.get(path) == Some(&file.print))
         };
         for (key, manual) in std::mem::take(&mut self.manual_changes) {
             let file = desired.get(&key).map(|(path, _)| path);
-            match (&manual.over, file) {
+            match (&manual.overridden_file, file) {
                 (_, None) => drop(self.manual_changes.insert(key, manual)),
                 (_, Some(path)) if is_same(path) && !manual.is_deleted => {
                     drop(self.manual_changes.insert(key, manual));
                 }
                 (_, Some(path)) => {
-                    self.effects.push(DirectorEffect::Note(format!(
+                    self.effects.push(DirectorEffect::LogInfo(format!(
                         "{key} is now configured as in {path}, not as it was set manually"
                     )));
                 }
             }
         }
-        for (key, (_, old)) in self.wanted.iter().filter(|(key, _)| !desired.contains_key(key)) {
+        for (key, (_, old)) in self.desired.iter().filter(|(key, _)| !desired.contains_key(key)) {
             if let Some(history) = self.histories.get_mut(key) {
-                history.end(old, &mut self.effects);
+                history.shutdown(old, &mut self.effects);
             }
         }
-        let timeouts = files.iter().rev().find_map(|file| file.wanted.timeouts);
+        let timeouts = files.iter().rev().find_map(|file| file.desired.timeouts);
         if timeouts.is_some() && !files.iter().all(|file| is_same(&file.path)) {
-            self.kept.timeouts = None;
+            self.retained.timeouts = None;
         }
-        self.kept.checksums.extend(files.iter().map(|file| (file.path.clone(), file.print)));
-        (self.wanted, self.file_timeouts) = (desired, timeouts);
+        self.retained.checksums.extend(files.iter().map(|file| (file.path.clone(), file.print)));
+        (self.desired, self.file_timeouts) = (desired, timeouts);
         Ok(())
     }
 
@@ -228,7 +231,7 @@ impl Director {
 
     /// The health checks to run.
     pub fn checks(&self) -> BTreeSet<Check> {
-        let servers = self.wanted.values().flat_map(|(_, service)| &service.servers);
+        let servers = self.desired.values().flat_map(|(_, service)| &service.servers);
         servers.flat_map(|server| server.checks.iter().cloned()).collect()
     }
 
@@ -239,15 +242,15 @@ impl Director {
 
     /// Whether the director has any service, and so needs a plane.
     pub fn has_services(&self) -> bool {
-        !self.kept.owned.is_empty() || !self.wanted.is_empty() || !self.manual_changes.is_empty()
+        !self.retained.owned.is_empty() || !self.desired.is_empty() || !self.manual_changes.is_empty()
     }
 
     /// The timeouts currently in effect.
     pub fn timeouts(&self) -> Timeouts {
         let of_file = self
             .file_timeouts
-            .map_or_else(Timeouts::default, |overrides| over(overrides, Timeouts::default()));
-        self.kept.timeouts.unwrap_or(of_file)
+            .map_or_else(Timeouts::default, |overrides| merge_timeouts(overrides, Timeouts::default()));
+        self.retained.timeouts.unwrap_or(of_file)
     }
 
     /// The total traffic of all services, including removed services.
@@ -266,16 +269,16 @@ impl Director {
     }
 
     /// Called when the daemon stops. Queues the notify scripts of services with `omega`.
-    pub fn end(&mut self) {
-        for (key, (_, service)) in &self.wanted {
+    pub fn shutdown(&mut self) {
+        for (key, (_, service)) in &self.desired {
             if let Some(history) = self.histories.get_mut(key) {
-                history.end(service, &mut self.effects);
+                history.shutdown(service, &mut self.effects);
             }
         }
     }
 
     /// Records the plane's current state. When the plane is replaced or closed, call this with an empty list first.
-    pub fn look(&mut self, stats: Vec<ServiceStats>, now: Mono) {
+    pub fn update_stats(&mut self, stats: Vec<ServiceStats>, now: Mono) {
         if stats.is_empty() {
             self.actual_timeouts = None;
         }
@@ -284,8 +287,8 @@ impl Director {
         self.rates.sample(&self.actual, now);
     }
 
-    /// Like [`Self::look`], for one service.
-    pub fn look_at(&mut self, key: &ServiceKey, stats: Option<ServiceStats>) {
+    /// Like [`Self::update_stats`], for one service.
+    pub fn update_service_stats(&mut self, key: &ServiceKey, stats: Option<ServiceStats>) {
         self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
         if let Some(stats) = stats {
             self.server_count += stats.servers.len();
@@ -296,7 +299,7 @@ impl Director {
 }
 
 /// Overrides `old` with the nonzero values in `overrides`.
-fn over(overrides: Timeouts, old: Timeouts) -> Timeouts {
+fn merge_timeouts(overrides: Timeouts, old: Timeouts) -> Timeouts {
     let pick = |overrides: u32, old: u32| if overrides == 0 { old } else { overrides };
     Timeouts {
         tcp: pick(overrides.tcp, old.tcp),
@@ -310,9 +313,9 @@ fn merged(
 ) -> Result<BTreeMap<ServiceKey, (String, DesiredService)>, ServiceConfigError> {
     let mut all = BTreeMap::new();
     for file in files {
-        for desired in &file.wanted.services {
-            let (key, location) = (desired.service.key, || desired.place.clone());
-            validate::wanted(desired).map_err(|problem| ServiceConfigError::Invalid {
+        for desired in &file.desired.services {
+            let (key, location) = (desired.service.key, || desired.location.clone());
+            validate::desired_service(desired).map_err(|problem| ServiceConfigError::Invalid {
                 location: location(),
                 key,
                 problem,
@@ -321,7 +324,7 @@ fn merged(
                 return Err(ServiceConfigError::Duplicate {
                     location: location(),
                     key,
-                    first_location: other.place,
+                    first_location: other.location,
                 });
             }
         }

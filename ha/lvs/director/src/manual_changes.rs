@@ -9,7 +9,7 @@ use lvs_model::desired::DesiredService;
 use lvs_model::{ALL_SERVERS_MAX, Plane, PlaneError, SERVICES_MAX, Server, Service, ServiceKey, sync};
 
 use crate::retained_state::ManualChanges;
-use crate::{Director, DirectorEffect, over, validate};
+use crate::{Director, DirectorEffect, merge_timeouts, validate};
 
 /// The longest timeout, as in ip_vs at 1000 ticks per second.
 const TIMEOUT_S_MAX: u32 = i32::MAX as u32 / 1000;
@@ -29,13 +29,13 @@ pub(crate) struct MergedService<'a> {
 impl Director {
     /// The sync daemons that were started with ipvsadm.
     pub fn daemons(&self) -> &BTreeMap<SyncDaemonRole, sync::SyncSettings> {
-        &self.kept.daemons
+        &self.retained.daemons
     }
 
     pub(crate) fn merged_service(&self, key: &ServiceKey) -> Option<MergedService<'_>> {
         let manual = self.manual_changes.get(key);
-        let file = self.wanted.get(key).map(|(_, desired)| desired);
-        if file.is_none() && manual.is_some_and(|manual| manual.over.is_some()) {
+        let file = self.desired.get(key).map(|(_, desired)| desired);
+        if file.is_none() && manual.is_some_and(|manual| manual.overridden_file.is_some()) {
             return None;
         }
         let file = file.filter(|_| !manual.is_some_and(|manual| manual.is_deleted));
@@ -65,15 +65,15 @@ impl Director {
         now: Mono,
     ) -> Result<(), TableChangeError> {
         match (change, plane) {
-            (TableChange::StartDaemon(role, _), _) if self.kept.daemons.contains_key(role) => {
+            (TableChange::StartDaemon(role, _), _) if self.retained.daemons.contains_key(role) => {
                 Err(TableChangeError::Exists)
             }
             (TableChange::StartDaemon(role, settings), _) => {
-                self.kept.daemons.insert(*role, settings.clone());
+                self.retained.daemons.insert(*role, settings.clone());
                 Ok(())
             }
             (TableChange::StopDaemon(role), _) => {
-                self.kept.daemons.remove(role).map(drop).ok_or(TableChangeError::NoEntry)
+                self.retained.daemons.remove(role).map(drop).ok_or(TableChangeError::NoEntry)
             }
             (TableChange::SetTimeouts(requested), plane) => {
                 if requested.tcp.max(requested.tcp_fin).max(requested.udp) > TIMEOUT_S_MAX {
@@ -81,9 +81,9 @@ impl Director {
                         "a timeout cannot exceed {TIMEOUT_S_MAX} s"
                     )));
                 }
-                let timeouts = over(*requested, self.timeouts());
+                let timeouts = merge_timeouts(*requested, self.timeouts());
                 plane.map_or(Ok(()), |plane| plane.set_timeouts(timeouts)).map_err(failed)?;
-                self.kept.timeouts = Some(timeouts);
+                self.retained.timeouts = Some(timeouts);
                 Ok(())
             }
             (TableChange::Clear | TableChange::Zero(None), None) => Ok(()),
@@ -95,7 +95,7 @@ impl Director {
                 Ok(())
             }
             (TableChange::Clear, Some(plane)) => {
-                let all: Vec<ServiceKey> = self.actual.keys().chain(self.wanted.keys()).copied().collect();
+                let all: Vec<ServiceKey> = self.actual.keys().chain(self.desired.keys()).copied().collect();
                 all.iter().try_for_each(|key| self.delete(key, plane))
             }
             (TableChange::DeleteService(key), _) if !self.is_listed(key) => Err(TableChangeError::NoService),
@@ -125,11 +125,14 @@ impl Director {
 
     fn delete(&mut self, key: &ServiceKey, plane: &mut dyn Plane) -> Result<(), TableChangeError> {
         plane.remove_service(key).map_err(failed)?;
-        self.forget(key);
-        match self.wanted.get(key) {
+        self.discard_service_state(key);
+        match self.desired.get(key) {
             Some((path, _)) => {
-                let manual =
-                    ManualChanges { over: Some(path.clone()), is_deleted: true, ..ManualChanges::default() };
+                let manual = ManualChanges {
+                    overridden_file: Some(path.clone()),
+                    is_deleted: true,
+                    ..ManualChanges::default()
+                };
                 if self.manual_changes.insert(*key, manual.clone()) != Some(manual) {
                     let message =
                         format!("{key} from {path} was deleted manually; `plinth lvs reload` restores it");
@@ -150,7 +153,7 @@ impl Director {
     ) -> Result<(), TableChangeError> {
         let before = self.manual_changes.get(key).cloned();
         let manual = self.changed(key, change)?;
-        let (was_owned, existed) = (self.kept.owned.contains(key), self.actual.contains_key(key));
+        let (was_owned, existed) = (self.retained.owned.contains(key), self.actual.contains_key(key));
         self.set_manual_changes(key, manual);
         let mut result = Ok(());
         if let TableChange::DeleteServer(_, address) = change {
@@ -159,7 +162,7 @@ impl Director {
         let Err(error) = result.and_then(|()| self.reconcile_service(key, plane, now)) else { return Ok(()) };
         self.set_manual_changes(key, before);
         if existed && !was_owned {
-            self.kept.owned.remove(key);
+            self.retained.owned.remove(key);
         }
         // If the rollback fails, the next round reports the fault.
         let _ = self.reconcile_service(key, plane, now);
@@ -176,7 +179,7 @@ impl Director {
     /// Returns the manual changes to a service. For a service that another program created, returns the changes that would adopt
     /// it.
     fn manual_changes_of(&self, key: &ServiceKey) -> ManualChanges {
-        let over = self.wanted.get(key).map(|(path, _)| path.clone());
+        let over = self.desired.get(key).map(|(path, _)| path.clone());
         let unmanaged = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
         match (unmanaged, self.manual_changes.get(key)) {
             (Some(stats), _) => ManualChanges {
@@ -185,7 +188,7 @@ impl Director {
                 ..ManualChanges::default()
             },
             (None, Some(manual)) => manual.clone(),
-            (None, None) => ManualChanges { over, ..ManualChanges::default() },
+            (None, None) => ManualChanges { overridden_file: over, ..ManualChanges::default() },
         }
     }
 
@@ -196,7 +199,7 @@ impl Director {
         change: &TableChange,
     ) -> Result<Option<ManualChanges>, TableChangeError> {
         let mut manual = self.manual_changes_of(key);
-        let file = self.wanted.get(key).map(|(_, file)| file).filter(|_| !manual.is_deleted);
+        let file = self.desired.get(key).map(|(_, file)| file).filter(|_| !manual.is_deleted);
         let old = manual.service.clone().or(file.map(|file| file.service.clone()));
         let new = match (change, old) {
             (TableChange::AddService(_), Some(_)) => return Err(TableChangeError::Exists),
@@ -260,7 +263,7 @@ impl Director {
             (_, false, Some(file)) if is_sorry => {
                 return Err(TableChangeError::Invalid(format!(
                     "{address} is the sorry server defined at {}; change it there",
-                    file.place
+                    file.location
                 )));
             }
             (true, true, _) => return Err(TableChangeError::Exists),

@@ -17,7 +17,7 @@ pub struct RateEstimator {
     /// The previous counters and the rates of each service and server.
     all: BTreeMap<(ServiceKey, Option<SocketAddr>), (Counters, Counters)>,
     /// Each service's counters when they were last read.
-    seen: BTreeMap<ServiceKey, Counters>,
+    last_counters: BTreeMap<ServiceKey, Counters>,
     total: Counters,
 }
 
@@ -29,13 +29,13 @@ fn growth(now: Counters, before: Counters) -> Counters {
 impl RateEstimator {
     /// Adds to the total what a service has counted since it was last seen.
     pub fn count(&mut self, stats: &ServiceStats) {
-        let before = self.seen.insert(stats.service.key, stats.counters).unwrap_or_default();
+        let before = self.last_counters.insert(stats.service.key, stats.counters).unwrap_or_default();
         self.total = self.total.zip(growth(stats.counters, before), u64::saturating_add);
     }
 
     pub fn sample(&mut self, actual: &BTreeMap<ServiceKey, ServiceStats>, now: Mono) {
         actual.values().for_each(|stats| self.count(stats));
-        self.seen.retain(|key, _| actual.contains_key(key));
+        self.last_counters.retain(|key, _| actual.contains_key(key));
         let elapsed = self.last_sampled_at.map_or(SAMPLE_INTERVAL, |then| now.since(then));
         if elapsed < SAMPLE_INTERVAL {
             return;
@@ -76,6 +76,6 @@ impl RateEstimator {
         for name in own.take_while(|(key, _)| key == service).collect::<Vec<_>>() {
             self.all.remove(&name);
         }
-        self.seen.remove(service);
+        self.last_counters.remove(service);
     }
 }

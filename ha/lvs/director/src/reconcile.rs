@@ -22,7 +22,7 @@ impl Director {
                 Err(error) => drop(faults.insert(None, format!("cannot set the timeouts: {error}"))),
             }
         }
-        let keys = self.kept.owned.iter().chain(self.wanted.keys()).chain(self.manual_changes.keys());
+        let keys = self.retained.owned.iter().chain(self.desired.keys()).chain(self.manual_changes.keys());
         for key in keys.copied().collect::<BTreeSet<_>>() {
             if let Err(error) = self.reconcile_service(&key, plane, now) {
                 faults.insert(Some(key), format!("cannot apply the configuration of {key}: {error}"));
@@ -35,8 +35,8 @@ impl Director {
 
     /// Takes ownership of all services in the plane, regardless of who created them.
     pub fn adopt_all_services(&mut self) {
-        let new = self.actual.keys().filter(|key| self.kept.owned.insert(**key));
-        new.for_each(|key| self.held.iter_mut().for_each(|held| held.extend([*key])));
+        let new = self.actual.keys().filter(|key| self.retained.owned.insert(**key));
+        new.for_each(|key| self.awaiting_config.iter_mut().for_each(|held| held.extend([*key])));
     }
 
     /// The services in the plane, with their servers.
@@ -56,19 +56,19 @@ impl Director {
 
     /// The services that this director created.
     pub fn owned(&self) -> impl Iterator<Item = &ServiceKey> {
-        self.kept.owned.iter()
+        self.retained.owned.iter()
     }
 
-    fn is_held(&self, key: &ServiceKey) -> bool {
-        self.held.as_ref().is_some_and(|held| held.contains(key))
+    fn is_awaiting_config(&self, key: &ServiceKey) -> bool {
+        self.awaiting_config.as_ref().is_some_and(|held| held.contains(key))
     }
 
-    pub(crate) fn forget(&mut self, key: &ServiceKey) {
+    pub(crate) fn discard_service_state(&mut self, key: &ServiceKey) {
         self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
         self.plans.remove(key);
-        self.held.iter_mut().for_each(|held| _ = held.remove(key));
-        self.kept.owned.remove(key);
-        if !self.wanted.contains_key(key) {
+        self.awaiting_config.iter_mut().for_each(|held| _ = held.remove(key));
+        self.retained.owned.remove(key);
+        if !self.desired.contains_key(key) {
             self.histories.remove(key);
         }
     }
@@ -93,7 +93,7 @@ impl Director {
         let mut history = self.histories.remove(key).unwrap_or_default();
         let (mut effects, inputs) =
             (Vec::new(), PlanInputs { health: &self.health, drains: &self.drains, now });
-        let is_ours = self.kept.owned.contains(key) && !self.is_held(key);
+        let is_ours = self.retained.owned.contains(key) && !self.is_awaiting_config(key);
         let plan = match (self.merged_service(key), self.actual.get(key)) {
             (Some(merged), _) => Some(history.plan(&merged, &inputs, &mut effects)),
             (None, Some(actual)) if is_ours => Some(ServicePlan {
@@ -117,12 +117,12 @@ impl Director {
     ) -> Result<(), PlaneError> {
         let Some(mut plan) = self.plan(key, now) else {
             self.plans.remove(key);
-            if !self.actual.contains_key(key) && !self.is_held(key) {
-                self.forget(key);
+            if !self.actual.contains_key(key) && !self.is_awaiting_config(key) {
+                self.discard_service_state(key);
             }
             return Ok(());
         };
-        self.kept.owned.insert(*key);
+        self.retained.owned.insert(*key);
         if !self.actual.contains_key(key) {
             self.set_service(&plan.service, plane)?;
         }
@@ -139,12 +139,12 @@ impl Director {
                     format!("{key}: removed {server} and its connections because its drain timeout expired");
                 self.effects.push(DirectorEffect::Warning(message));
             }
-            plane.end(key, server, ExpireScope::All)?;
+            plane.expire_connections(key, server, ExpireScope::All)?;
             self.remove_server(key, server, plane)?;
         }
         if plan.is_leaving && plan.servers.is_empty() {
             plane.remove_service(key)?;
-            self.forget(key);
+            self.discard_service_state(key);
             return Ok(());
         }
         // While weights change, the service has both its old and its new flags, so that no client is refused in between.
@@ -204,17 +204,17 @@ impl Director {
         plane: &mut dyn Plane,
     ) -> Result<(), PlaneError> {
         let key = &plan.service.key;
-        for planned in plan.servers.iter().filter(|planned| planned.standing.evicts_bound_clients()) {
+        for planned in plan.servers.iter().filter(|planned| planned.state.evicts_bound_clients()) {
             let address = planned.server.address;
             let was = old.and_then(|old| old.servers.iter().find(|old| old.server.address == address));
-            if was.is_some_and(|was| was.standing == planned.standing) {
+            if was.is_some_and(|was| was.state == planned.state) {
                 continue;
             }
             let stats =
                 self.actual.get(key).and_then(|a| a.servers.iter().find(|s| s.server.address == address));
-            if matches!(planned.standing, RealServerState::Leaving | RealServerState::Drained) {
-                let (state, active) = (planned.standing.word(), stats.map_or(0, |stats| stats.active));
-                self.effects.push(DirectorEffect::Note(format!(
+            if matches!(planned.state, RealServerState::Leaving | RealServerState::Drained) {
+                let (state, active) = (planned.state.as_str(), stats.map_or(0, |stats| stats.active));
+                self.effects.push(DirectorEffect::LogInfo(format!(
                     "{key}: {address} is {state}; active connections: {active}"
                 )));
                 if self.histories.get(key).is_some_and(|history| history.is_iscsi(key, address)) {
@@ -222,10 +222,9 @@ impl Director {
                 }
             }
             // A drained server keeps its persistent clients as long as it has active connections.
-            let is_bound =
-                planned.standing == RealServerState::Drained && stats.is_some_and(|f| f.active > 0);
+            let is_bound = planned.state == RealServerState::Drained && stats.is_some_and(|f| f.active > 0);
             if !is_bound {
-                plane.end(key, address, ExpireScope::Unbound)?;
+                plane.expire_connections(key, address, ExpireScope::Unbound)?;
             }
         }
         Ok(())

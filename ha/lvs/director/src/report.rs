@@ -17,12 +17,14 @@ pub struct ServiceReport {
     /// The service's settings.
     pub service: Service,
     /// The service's location in its file, if it has one.
-    pub place: Option<String>,
+    #[serde(rename = "place")]
+    pub location: Option<String>,
     /// Whether ipvsadm created or changed the service.
     #[serde(rename = "is_by_hand")]
     pub is_manual: bool,
     /// Explains an unusual state: the service is deleted, is being removed, or belongs to another program.
-    pub remark: Option<String>,
+    #[serde(rename = "remark")]
+    pub status_note: Option<String>,
     /// Whether enough servers are up.
     pub has_quorum: bool,
     /// The traffic counters.
@@ -40,7 +42,8 @@ pub struct ServerReport {
     #[serde(flatten)]
     pub view: ServerView,
     /// The server's state.
-    pub standing: RealServerState,
+    #[serde(rename = "standing")]
+    pub state: RealServerState,
     /// Whether the server has reached its upper threshold.
     pub is_overloaded: bool,
     /// Whether ipvsadm created or changed the server.
@@ -88,7 +91,7 @@ impl Director {
         TableView {
             services: services.filter(|(key, _)| self.is_listed(key)).map(service).collect(),
             timeouts: self.timeouts(),
-            daemons: self.kept.daemons.iter().map(|(role, settings)| (*role, settings.clone())).collect(),
+            daemons: self.retained.daemons.iter().map(|(role, settings)| (*role, settings.clone())).collect(),
         }
     }
 
@@ -99,7 +102,7 @@ impl Director {
 
     /// Reports on all services, including those that ipvsadm does not list.
     pub fn report(&self) -> Vec<ServiceReport> {
-        let missing = self.wanted.iter().filter(|(key, _)| !self.actual.contains_key(key));
+        let missing = self.desired.iter().filter(|(key, _)| !self.actual.contains_key(key));
         let missing = missing.map(|(_, (_, desired))| {
             self.service_report(&ServiceStats {
                 service: desired.service.clone(),
@@ -132,7 +135,7 @@ impl Director {
     fn service_report(&self, stats: &ServiceStats) -> ServiceReport {
         let key = &stats.service.key;
         let (manual, plan) = (self.manual_changes.get(key), self.plans.get(key));
-        let file = self.wanted.get(key).map(|(_, file)| file);
+        let file = self.desired.get(key).map(|(_, file)| file);
         let remark = match plan {
             _ if manual.is_some_and(|manual| manual.is_deleted && manual.service.is_none()) => {
                 Some("deleted manually; `plinth lvs reload` restores it")
@@ -141,7 +144,7 @@ impl Director {
             Some(plan) => plan
                 .is_leaving
                 .then_some("removed from its file; will be deleted after its last connection ends"),
-            None if self.kept.owned.contains(key) => Some(
+            None if self.retained.owned.contains(key) => Some(
                 "left as the previous daemon configured it, without health checks, because its file cannot be read",
             ),
             None => Some("managed by another program"),
@@ -149,7 +152,7 @@ impl Director {
         let one = |server: &ServerStats| {
             let idle =
                 if server.server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
-            let state = self.planned(key, server.server.address).map_or(idle, |planned| planned.standing);
+            let state = self.planned(key, server.server.address).map_or(idle, |planned| planned.state);
             self.server_report(key, server, state, file)
         };
         let mut servers: Vec<ServerReport> = stats.servers.iter().map(one).collect();
@@ -165,9 +168,9 @@ impl Director {
         servers.sort_by_key(|server| server.view.server.address);
         ServiceReport {
             service: self.configured(&stats.service),
-            place: file.map(|file| file.place.clone()),
+            location: file.map(|file| file.location.clone()),
             is_manual: manual.is_some(),
-            remark: remark.map(str::to_owned),
+            status_note: remark.map(str::to_owned),
             has_quorum: plan.is_none_or(|plan| plan.has_quorum),
             counters: stats.counters,
             rates: self.rates.of(*key, None),
@@ -187,13 +190,13 @@ impl Director {
         let checks = desired.iter().flat_map(|desired| &desired.checks);
         ServerReport {
             view: self.server_view(key, stats),
-            standing: state,
+            state,
             is_overloaded: stats.is_overloaded,
             is_manual: self
                 .manual_changes
                 .get(key)
                 .is_some_and(|manual| manual.servers.iter().any(|(own, _)| *own == address)),
-            checks: checks.map(|c| (c.words(), self.health.get(c).cloned().unwrap_or_default())).collect(),
+            checks: checks.map(|c| (c.describe(), self.health.get(c).cloned().unwrap_or_default())).collect(),
         }
     }
 }

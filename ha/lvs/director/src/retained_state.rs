@@ -52,7 +52,8 @@ impl RetainedState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ManualChanges {
     /// The file that defines the changed service, or `None` if ipvsadm created the service.
-    pub over: Option<String>,
+    #[serde(rename = "over")]
+    pub overridden_file: Option<String>,
     /// ipvsadm deleted the file's service. A service added since then inherits nothing from the file.
     pub is_deleted: bool,
     pub service: Option<Service>,

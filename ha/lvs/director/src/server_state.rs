@@ -48,14 +48,15 @@ pub enum RealServerState {
     /// The sorry server, while it replaces the other servers.
     Sorry,
     /// The sorry server, while it is not needed.
-    Spare,
+    #[serde(rename = "spare")]
+    Standby,
     /// The server is in its file, but was deleted with ipvsadm.
     Deleted,
 }
 
 impl RealServerState {
     /// The state's name for display.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             RealServerState::Up => "up",
             RealServerState::Starting => "starting",
@@ -66,7 +67,7 @@ impl RealServerState {
             RealServerState::Leaving => "leaving",
             RealServerState::NoQuorum => "no-quorum",
             RealServerState::Sorry => "sorry",
-            RealServerState::Spare => "spare",
+            RealServerState::Standby => "spare",
             RealServerState::Deleted => "deleted",
         }
     }
@@ -77,7 +78,7 @@ impl RealServerState {
             self,
             RealServerState::Down
                 | RealServerState::Leaving
-                | RealServerState::Spare
+                | RealServerState::Standby
                 | RealServerState::Drained
         )
     }
@@ -109,7 +110,7 @@ impl ServicePlan {
                 service.flags.fallback = true;
                 service.flags.third |= is_crowded
                     || out.listed.is_none()
-                    || out.standing == RealServerState::Spare
+                    || out.state == RealServerState::Standby
                     || service.scheduler == Scheduler::Dh;
             }
         }
@@ -120,7 +121,7 @@ impl ServicePlan {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedServer {
     pub server: Server,
-    pub standing: RealServerState,
+    pub state: RealServerState,
     /// The weight that ipvsadm lists, or `None` if it does not list the server.
     pub listed: Option<u32>,
     /// The weight is 0 because of a check or the director, not because the administrator set it.
@@ -131,7 +132,7 @@ impl PlannedServer {
     fn out(server: Server, state: RealServerState, is_listed: bool) -> PlannedServer {
         PlannedServer {
             server: Server { weight: 0, ..server },
-            standing: state,
+            state,
             listed: is_listed.then_some(0),
             is_out_of_rotation: true,
         }
@@ -151,7 +152,7 @@ struct ServerHistory {
     /// `None` if the server does not come from a file, or has not been evaluated yet.
     is_up: Option<bool>,
     recovered_at: Option<Mono>,
-    left: Option<Mono>,
+    draining_since: Option<Mono>,
     is_iscsi: bool,
 }
 
@@ -163,7 +164,7 @@ pub(crate) struct PlanInputs<'a> {
 }
 
 impl ServiceHistory {
-    pub fn recall(&mut self, server: SocketAddr, is_up: bool) {
+    pub fn restore_health(&mut self, server: SocketAddr, is_up: bool) {
         self.servers.entry(server).or_default().is_up = Some(is_up);
     }
 
@@ -177,7 +178,7 @@ impl ServiceHistory {
     }
 
     /// Implements keepalived's `omega`.
-    pub fn end(&mut self, desired: &DesiredService, effects: &mut Vec<DirectorEffect>) {
+    pub fn shutdown(&mut self, desired: &DesiredService, effects: &mut Vec<DirectorEffect>) {
         let had_quorum = self.has_quorum.take() == Some(true);
         if desired.omega {
             let is_up = |s: &&DesiredServer| {
@@ -226,7 +227,7 @@ impl ServiceHistory {
         effects: &mut Vec<DirectorEffect>,
     ) -> PlannedServer {
         let history = self.servers.entry(server.address).or_default();
-        history.left = None;
+        history.draining_since = None;
         let configured_weight = server.weight;
         let is_drained = inputs.drains.iter().any(|drain| drain.covers(server.address));
         if let Some(desired) = desired {
@@ -239,11 +240,12 @@ impl ServiceHistory {
             let is_up = all_pass || (was_up && failing.is_none());
             let name = format!("{key}: {}", server.address);
             if let Some((check, health)) = failing.filter(|_| was_up) {
-                let reason = health.why.as_deref().unwrap_or("check failed");
-                effects.push(DirectorEffect::Warning(format!("{name} is down: {}: {reason}", check.words())));
+                let reason = health.last_error.as_deref().unwrap_or("check failed");
+                effects
+                    .push(DirectorEffect::Warning(format!("{name} is down: {}: {reason}", check.describe())));
                 effects.extend(desired.notify_down.clone().map(DirectorEffect::Run));
             } else if is_up && !was_up {
-                effects.push(DirectorEffect::Note(format!("{name} is up")));
+                effects.push(DirectorEffect::LogInfo(format!("{name} is up")));
                 effects.extend(desired.notify_up.clone().map(DirectorEffect::Run));
             }
             history.is_up = Some(is_up);
@@ -272,7 +274,7 @@ impl ServiceHistory {
         history.recovered_at = history.recovered_at.map(|at| at.min(inputs.now));
         let state = if server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
         let is_out_of_rotation = server.weight == 0 && configured_weight > 0;
-        PlannedServer { server, standing: state, listed: Some(server.weight), is_out_of_rotation }
+        PlannedServer { server, state, listed: Some(server.weight), is_out_of_rotation }
     }
 
     fn count(
@@ -302,8 +304,9 @@ impl ServiceHistory {
                 effects.extend(file.quorum_down.clone().map(DirectorEffect::Run));
             }
             (was @ (None | Some(false)), true) => {
-                effects
-                    .extend(was.map(|_| DirectorEffect::Note(format!("{key} {regained_text}: {weights}"))));
+                effects.extend(
+                    was.map(|_| DirectorEffect::LogInfo(format!("{key} {regained_text}: {weights}"))),
+                );
                 effects.extend(file.quorum_up.clone().map(DirectorEffect::Run));
             }
             (None, false) if file.notifies_at_start => {
@@ -327,7 +330,7 @@ impl ServiceHistory {
             let history = self
                 .servers
                 .get_mut(&planned.server.address)
-                .filter(|_| planned.standing == RealServerState::Up)?;
+                .filter(|_| planned.state == RealServerState::Up)?;
             let age_ms = now.since(history.recovered_at?).as_millis();
             if !shares || age_ms >= duration_ms.into() {
                 history.recovered_at = None;
@@ -343,7 +346,7 @@ impl ServiceHistory {
             planned.server.weight =
                 planned.server.weight.saturating_mul(step.unwrap_or(SLOW_START_STEPS)).min(WEIGHT_MAX);
             if step.is_some() {
-                planned.standing = RealServerState::Starting;
+                planned.state = RealServerState::Starting;
                 planned.listed = Some(planned.server.weight.div_ceil(SLOW_START_STEPS));
             }
         }
@@ -364,8 +367,8 @@ impl ServiceHistory {
             let history = self.servers.entry(stats.server.address).or_default();
             history.is_up = None;
             // The counts were read before the weight became 0, so a connection may have started since.
-            let is_new = history.left.is_none() && stats.server.weight != 0;
-            let is_late = now.since(*history.left.get_or_insert(now)) >= limit;
+            let is_new = history.draining_since.is_none() && stats.server.weight != 0;
+            let is_late = now.since(*history.draining_since.get_or_insert(now)) >= limit;
             if is_late || (!is_new && stats.active + stats.inactive == 0) {
                 gone.push((stats.server.address, stats.active > 0));
             } else {
@@ -394,7 +397,7 @@ fn plan_sorry_server(
     if has_quorum {
         servers.extend(
             same.is_none()
-                .then(|| PlannedServer::out(sorry, RealServerState::Spare, file.lists_idle_sorry_server)),
+                .then(|| PlannedServer::out(sorry, RealServerState::Standby, file.lists_idle_sorry_server)),
         );
         return;
     }
@@ -404,7 +407,7 @@ fn plan_sorry_server(
     }
     let planned = PlannedServer {
         server: sorry,
-        standing: RealServerState::Sorry,
+        state: RealServerState::Sorry,
         listed: Some(sorry.weight),
         is_out_of_rotation: false,
     };

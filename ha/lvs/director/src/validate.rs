@@ -63,7 +63,7 @@ pub fn servers(count: usize) -> Result<(), TableChangeError> {
     require(count <= SERVERS_MAX, || format!("a service can have at most {SERVERS_MAX} real servers"))
 }
 
-pub fn wanted(wanted: &DesiredService) -> Result<(), TableChangeError> {
+pub fn desired_service(wanted: &DesiredService) -> Result<(), TableChangeError> {
     service(&wanted.service)?;
     servers(wanted.servers.len() + usize::from(wanted.sorry.is_some()))?;
     let mut seen = BTreeSet::new();

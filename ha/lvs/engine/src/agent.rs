@@ -25,7 +25,7 @@ impl LvsAgent {
         let (began, limit) = (Instant::now(), Duration::from_millis(call.timeout_ms));
         while began.elapsed() < limit {
             if let Some(engine) = (self.engine)() {
-                if let Some(reason) = engine.unfit() {
+                if let Some(reason) = engine.not_forwarding_reason() {
                     return Err(AgentOutcome::because(OcfCode::Error, &reason));
                 }
                 if !until_ready || engine.is_ready() {

@@ -63,7 +63,7 @@ pub enum DataPathKind {
 
 impl DataPathKind {
     /// The name of the corresponding command-line option.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             DataPathKind::Auto => "auto",
             DataPathKind::Xdp => "xdp",
@@ -78,7 +78,8 @@ impl DataPathKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathSettings {
     /// The data path.
-    pub way: DataPathKind,
+    #[serde(rename = "way")]
+    pub kind: DataPathKind,
     /// The interfaces that get the program. If empty, all that need it.
     pub interfaces: Vec<String>,
     /// The table's capacity for connections and templates.
@@ -91,7 +92,7 @@ pub struct PathSettings {
 impl Default for PathSettings {
     fn default() -> PathSettings {
         PathSettings {
-            way: DataPathKind::Auto,
+            kind: DataPathKind::Auto,
             interfaces: Vec::new(),
             connections: CONNECTIONS_DEFAULT,
             scheduling: Scheduling::default(),
@@ -161,9 +162,11 @@ pub struct DirectorStatus {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathStatus {
     /// The data path in use. It differs from the setting if that is `auto` and no program could be loaded.
-    pub way: DataPathKind,
+    #[serde(rename = "way")]
+    pub kind: DataPathKind,
     /// Why no program could be loaded.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub fallback_reason: Option<String>,
     /// The state of the interfaces and the table.
     #[serde(flatten)]
     pub view: PathView,
@@ -190,7 +193,8 @@ pub struct ClientExplanation {
     /// What will happen to the client's next packet.
     pub choice: PredictedServer,
     /// The explanation, as sentences.
-    pub why: Vec<String>,
+    #[serde(rename = "why")]
+    pub reasons: Vec<String>,
     /// Some of the client's current connections.
     pub connections: Vec<Connection>,
 }

@@ -40,7 +40,7 @@ type FileStamp = Option<(u64, u64, i64, i64)>;
 pub struct WatchedFiles {
     paths: Vec<PathBuf>,
     read: Vec<FileStamp>,
-    seen: Vec<FileStamp>,
+    last_stamps: Vec<FileStamp>,
     /// The files that are only read at a reload.
     applied_files: Vec<AppliedFile>,
     /// The files that could not be read at the start, and have not been loaded since.
@@ -50,9 +50,9 @@ pub struct WatchedFiles {
 /// A file as it was loaded, to notice edits that wait for a reload.
 struct AppliedFile {
     path: String,
-    wanted: DesiredConfig,
+    desired: DesiredConfig,
     /// The file, and all others that were opened to read it.
-    parts: Vec<PathBuf>,
+    source_files: Vec<PathBuf>,
     stamps: Vec<FileStamp>,
     differs: bool,
 }
@@ -60,10 +60,10 @@ struct AppliedFile {
 impl AppliedFile {
     /// Parses the file only after a part has changed. A renewed certificate is such a change, but needs no reload.
     fn differs(&mut self) -> bool {
-        let now = stamps(&self.parts);
+        let now = stamps(&self.source_files);
         if now != self.stamps {
             let is_same = |new: DesiredConfig| {
-                DesiredConfig { notices: self.wanted.notices.clone(), ..new } == self.wanted
+                DesiredConfig { notices: self.desired.notices.clone(), ..new } == self.desired
             };
             self.differs = !lvs_conf::read(&self.path, &mut SystemFiles::default()).is_ok_and(is_same);
             self.stamps = now;
@@ -82,7 +82,7 @@ impl WatchedFiles {
     /// writing them.
     pub fn has_changed(&mut self) -> bool {
         let now = stamps(&self.paths);
-        std::mem::replace(&mut self.seen, now) == self.seen && self.seen != self.read
+        std::mem::replace(&mut self.last_stamps, now) == self.last_stamps && self.last_stamps != self.read
     }
 
     /// Returns the first file whose text no longer matches the loaded configuration.
@@ -190,7 +190,7 @@ pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConf
     for path in paths {
         let mut system = SystemFiles::default();
         let wanted = lvs_conf::read(path, &mut system)?;
-        let texts = system.seen.iter().filter_map(|path| std::fs::read(path).ok());
+        let texts = system.requested_paths.iter().filter_map(|path| std::fs::read(path).ok());
         let print = texts.fold(0, |sum, text| crc32c::crc32c_append(sum, &text));
         all.vrrp.merge(wanted.vrrp.clone())?;
         if let (Some(old), Some(new)) = (&all.sync, &wanted.sync)
@@ -199,21 +199,27 @@ pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConf
             return Err(ConfigError::ConflictingSyncDaemon(path.clone()));
         }
         all.sync = all.sync.or(wanted.sync.clone());
-        let parts = Vec::from_iter(system.seen);
+        let parts = Vec::from_iter(system.requested_paths);
         if wanted.auto_reloads {
             to_watch.extend(parts);
         } else {
             let (path, wanted) = (path.clone(), wanted.clone());
-            applied_files.push(AppliedFile { path, wanted, stamps: stamps(&parts), parts, differs: false });
+            applied_files.push(AppliedFile {
+                path,
+                desired: wanted,
+                stamps: stamps(&parts),
+                source_files: parts,
+                differs: false,
+            });
         }
-        all.files.push(LoadedConfigFile { path: path.clone(), print, wanted });
+        all.files.push(LoadedConfigFile { path: path.clone(), print, desired: wanted });
     }
     Director::check_files(&all.files)?;
     if to_watch != watched.paths {
         *watched = WatchedFiles { read: stamps(&to_watch), paths: to_watch, ..WatchedFiles::default() };
     }
     (watched.applied_files, watched.unread) = (applied_files, Vec::new());
-    let services = || all.files.iter().flat_map(|file| &file.wanted.services);
+    let services = || all.files.iter().flat_map(|file| &file.desired.services);
     let servers = || services().flat_map(|service| &service.servers);
     all.loaded = LoadedFilesSummary {
         files: paths.to_vec(),
@@ -221,7 +227,7 @@ pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConf
         servers: servers().count(),
         checks: servers().flat_map(|s| &s.checks).collect::<std::collections::BTreeSet<_>>().len(),
         routers: all.vrrp.instances.len(),
-        notices: all.files.iter().flat_map(|file| file.wanted.notices.iter().cloned()).collect(),
+        notices: all.files.iter().flat_map(|file| file.desired.notices.iter().cloned()).collect(),
     };
     Ok(all)
 }

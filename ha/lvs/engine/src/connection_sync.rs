@@ -91,7 +91,7 @@ impl ConnectionSync {
 
     /// Whether the wait for the other directors' connections is over.
     pub fn is_done(&mut self) -> bool {
-        let Some(view) = self.view().filter(|view| !view.is_whole) else {
+        let Some(view) = self.view().filter(|view| !view.is_synced) else {
             (self.since, self.has_timed_out) = (None, false);
             return true;
         };

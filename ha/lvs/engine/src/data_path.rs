@@ -26,16 +26,16 @@ pub struct DataPath {
     pub table: Option<Arc<Mutex<Table>>>,
     /// The same plane, if it is ip_vs.
     pub kernel: Option<Arc<Mutex<Ipvs>>>,
-    way: DataPathKind,
+    kind: DataPathKind,
     scheduling: Scheduling,
-    why: Option<String>,
+    fallback_reason: Option<String>,
     trap: Option<Trap>,
 }
 
 impl DataPath {
     /// Opens a data path when none existed before. If the host cannot support a trap, nothing else is set up either.
     pub fn first(settings: &PathSettings) -> Result<DataPath, DataPathError> {
-        if settings.way == DataPathKind::Kernel {
+        if settings.kind == DataPathKind::Kernel {
             return DataPath::open(settings);
         }
         let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)?;
@@ -45,7 +45,7 @@ impl DataPath {
         })
     }
 
-    /// Opens the plane. The trap starts with [`Self::catch`]: until then, an earlier daemon's trap keeps packets away from the
+    /// Opens the plane. The trap starts with [`Self::capture_services`]: until then, an earlier daemon's trap keeps packets away from the
     /// kernel.
     pub fn open(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         let scheduling = settings.scheduling;
@@ -53,17 +53,21 @@ impl DataPath {
             plane,
             table: None,
             kernel: None,
-            way,
+            kind: way,
             scheduling,
-            why: None,
+            fallback_reason: None,
             trap: None,
         };
         let in_daemon = |why| {
             let table =
                 Arc::new(Mutex::new(Table::new(settings.connections, RandomState::new().hash_one(0))));
-            DataPath { table: Some(Arc::clone(&table)), why, ..of(table, DataPathKind::Packet) }
+            DataPath {
+                table: Some(Arc::clone(&table)),
+                fallback_reason: why,
+                ..of(table, DataPathKind::Packet)
+            }
         };
-        let hook = match settings.way {
+        let hook = match settings.kind {
             DataPathKind::Auto => Hook::Auto,
             DataPathKind::Xdp => Hook::Xdp,
             DataPathKind::Tc => Hook::Tc,
@@ -79,24 +83,24 @@ impl DataPath {
         let wanted = lvs_bpf::AcceleratorOptions {
             hook,
             interfaces: settings.interfaces.clone(),
-            room: settings.connections,
+            capacity: settings.connections,
             scheduling,
         };
         match Accelerator::open(&wanted) {
-            Ok(accelerator) => Ok(of(Arc::new(Mutex::new(accelerator)), settings.way)),
-            Err(e) if settings.way == DataPathKind::Auto => {
+            Ok(accelerator) => Ok(of(Arc::new(Mutex::new(accelerator)), settings.kind)),
+            Err(e) if settings.kind == DataPathKind::Auto => {
                 tracing::warn!(
                     error = %e,
                     "lvs: cannot use BPF; the daemon forwards all packets itself, which is slower"
                 );
                 Ok(in_daemon(Some(e.to_string())))
             }
-            Err(e) => Err(DataPathError::OpenAccelerator(settings.way, e)),
+            Err(e) => Err(DataPathError::OpenAccelerator(settings.kind, e)),
         }
     }
 
     /// Diverts packets for these services to the daemon when they reach the kernel's stack.
-    pub fn catch(
+    pub fn capture_services(
         &mut self,
         services: &[(Service, Vec<Server>)],
         closed: BTreeSet<ServiceKey>,
@@ -116,7 +120,7 @@ impl DataPath {
         trap.set(services).map_err(DataPathError::Io)
     }
 
-    /// Captures these services' packets in addition to the others. Returns false if [`Self::catch`] must be called first.
+    /// Captures these services' packets in addition to the others. Returns false if [`Self::capture_services`] must be called first.
     pub fn extend_capture(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, DataPathError> {
         if let Some(table) = &self.table {
             let sources = sources(services)?;
@@ -162,12 +166,17 @@ impl DataPath {
     }
 
     pub fn maintain_trap(&mut self) {
-        self.trap.iter_mut().for_each(|trap| trap.tend());
+        self.trap.iter_mut().for_each(|trap| trap.reconcile());
     }
 
     pub fn status(&self) -> PathStatus {
         let view = lock(&self.plane).path();
-        PathStatus { way: self.way, why: self.why.clone(), view, daemon: self.trap.as_ref().map(Trap::view) }
+        PathStatus {
+            kind: self.kind,
+            fallback_reason: self.fallback_reason.clone(),
+            view,
+            daemon: self.trap.as_ref().map(Trap::view),
+        }
     }
 
     /// Activates this data path's programs, and removes those of any earlier daemon.
@@ -175,7 +184,7 @@ impl DataPath {
         if self.table.is_some() || self.kernel.is_some() {
             return detach_stale_programs();
         }
-        lock(&self.plane).tend(reactor::clock::now()).map_err(DataPathError::Plane)
+        lock(&self.plane).maintain(reactor::clock::now()).map_err(DataPathError::Plane)
     }
 
     /// Loads connections into the plane, and returns how many did not fit.

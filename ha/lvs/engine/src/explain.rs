@@ -26,7 +26,7 @@ pub fn explain(
     }
     let tuple = Tuple { protocol, source: client, destination };
     let choice = if report.servers.is_empty() {
-        PredictedServer::Nobody
+        PredictedServer::NoServer
     } else {
         lock(plane).predict(&key, &tuple, reactor::clock::now())?
     };
@@ -37,18 +37,19 @@ pub fn explain(
         connections
             .extend(chunk.iter().filter(is_from_client).take(CONNECTIONS_SHOWN_MAX - connections.len()));
     })?;
-    let mut reasons: Vec<String> = report.remark.iter().map(|remark| format!("{key}: {remark}.")).collect();
-    reasons.extend(chosen(report, &choice, client));
+    let mut reasons: Vec<String> =
+        report.status_note.iter().map(|remark| format!("{key}: {remark}.")).collect();
+    reasons.extend(explain_choice(report, &choice, client));
     reasons.extend(
         report
             .servers
             .iter()
             .map(|server| format!("{}: {}.", server.view.server.address, server_state_text(server))),
     );
-    Ok(ClientExplanation { choice, why: reasons, connections })
+    Ok(ClientExplanation { choice, reasons, connections })
 }
 
-fn chosen(report: &ServiceReport, choice: &PredictedServer, client: SocketAddr) -> Vec<String> {
+fn explain_choice(report: &ServiceReport, choice: &PredictedServer, client: SocketAddr) -> Vec<String> {
     let (service, ip) = (&report.service, client.ip());
     let weight =
         |at| report.servers.iter().find(|s| s.view.server.address == at).map(|s| s.view.server.weight);
@@ -83,13 +84,13 @@ fn chosen(report: &ServiceReport, choice: &PredictedServer, client: SocketAddr) 
                 format!("The client has no valid persistence template; the new one will last {} s.", persistence.timeout_s)
             }));
         }
-        PredictedServer::Nobody if report.is_served() => reasons.push(format!(
+        PredictedServer::NoServer if report.is_served() => reasons.push(format!(
             "{ip} is refused: {} selects {}, and that server is not accepting connections. With sh and mh, `--sched-flags flag-1` \
              falls back to other servers.",
             service.scheduler.name(),
             rule(service.scheduler)
         )),
-        PredictedServer::Nobody => reasons.push(format!("{ip} is refused: no real server accepts new connections.")),
+        PredictedServer::NoServer => reasons.push(format!("{ip} is refused: no real server accepts new connections.")),
         PredictedServer::Unknown => reasons.push(format!(
             "ip_vs does not expose its scheduler state; {} selects {}.",
             service.scheduler.name(),
@@ -133,9 +134,10 @@ fn server_state_text(server: &ServerReport) -> String {
         view.server.weight, view.active, view.inactive
     );
     let failing = server.checks.iter().filter(|(_, health)| health.is_up == Some(false));
-    let failing: Vec<String> =
-        failing.map(|(check, h)| format!("{check}: {}", h.why.as_deref().unwrap_or("failed"))).collect();
-    match server.standing {
+    let failing: Vec<String> = failing
+        .map(|(check, h)| format!("{check}: {}", h.last_error.as_deref().unwrap_or("failed")))
+        .collect();
+    match server.state {
         RealServerState::Up | RealServerState::Starting if server.is_overloaded => {
             format!("at its upper threshold of {}; {load}", view.server.upper)
         }
@@ -154,7 +156,7 @@ fn server_state_text(server: &ServerReport) -> String {
         RealServerState::Sorry => {
             format!("sorry server, in use because too few other servers are up; {load}")
         }
-        RealServerState::Spare => "sorry server, not currently in use".into(),
+        RealServerState::Standby => "sorry server, not currently in use".into(),
         RealServerState::Deleted => {
             "deleted manually; it returns when its file changes or `ipvsadm -a` adds it".into()
         }

@@ -65,7 +65,7 @@ pub trait DirectorHost: Send + Sync {
     fn peers(&self) -> Result<Option<sync::SyncSettings>, HostError>;
     /// Asks the iSCSI sessions with these connections to log out. Each connection is given as the target's end and the remote
     /// end.
-    fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError>;
+    fn request_logout(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError>;
 }
 
 /// The load balancer of one node.
@@ -79,7 +79,7 @@ pub struct Engine {
     wake_receiver: Mutex<Option<Receiver<()>>>,
     shared_flags: Arc<SharedFlags>,
     /// The result of the last `quick_status`.
-    seen: Mutex<Arc<DirectorStatus>>,
+    cached_status: Mutex<Arc<DirectorStatus>>,
 }
 
 impl Engine {
@@ -95,7 +95,7 @@ impl Engine {
             watched: Mutex::default(),
             wake_receiver: Mutex::new(Some(wake_receiver)),
             shared_flags: flags,
-            seen: Mutex::default(),
+            cached_status: Mutex::default(),
         });
         match Trap::remove_stale_rules() {
             Ok(false) => {}
@@ -124,8 +124,10 @@ impl Engine {
         if running.has_work() {
             if let Some(wake_receiver) = lock(&self.wake_receiver).take() {
                 let (one, other) = (Arc::downgrade(self), Arc::downgrade(self));
-                let spawned = task::detach("lvs", move || tend(&one, &wake_receiver));
-                if let Err(e) = spawned.and_then(|()| task::detach("lvs-files", move || look(&other))) {
+                let spawned = task::detach("lvs", move || run_director_thread(&one, &wake_receiver));
+                if let Err(e) =
+                    spawned.and_then(|()| task::detach("lvs-files", move || run_blocking_work_thread(&other)))
+                {
                     running.set_error(
                         "threads",
                         Some(format!("cannot start the director's threads: {e}; restart plinthd")),
@@ -147,9 +149,9 @@ impl Engine {
     }
 
     /// Returns the reason if the director is not forwarding.
-    pub fn unfit(&self) -> Option<String> {
+    pub fn not_forwarding_reason(&self) -> Option<String> {
         let stalled = || health::verdict().device_problem(HEALTH_SCOPE).map(ToString::to_string);
-        lock(&self.shared_flags.unfit).clone().or_else(stalled)
+        lock(&self.shared_flags.not_forwarding_reason).clone().or_else(stalled)
     }
 
     /// Applies changes from `ipvsadm`.
@@ -189,10 +191,10 @@ impl Engine {
                     continue;
                 }
             };
-            *lock(&self.seen) = Arc::new(status);
-            return Arc::clone(&lock(&self.seen));
+            *lock(&self.cached_status) = Arc::new(status);
+            return Arc::clone(&lock(&self.cached_status));
         }
-        let mut old = DirectorStatus::clone(&lock(&self.seen));
+        let mut old = DirectorStatus::clone(&lock(&self.cached_status));
         old.problems.insert(0, "the director is busy: this status may be out of date".into());
         Arc::new(old)
     }
@@ -263,8 +265,8 @@ impl Engine {
     }
 
     /// Makes the virtual routers hand their addresses over to other directors.
-    pub fn hand_over(&self) {
-        lock(&self.running).hand_over();
+    pub fn release_virtual_addresses(&self) {
+        lock(&self.running).release_virtual_addresses();
     }
 
     /// Stops the director because the daemon is exiting.
@@ -293,7 +295,7 @@ pub fn withdraw(root: &Root) -> Result<bool, WithdrawError> {
     Ok(true)
 }
 
-fn tend(engine: &Weak<Engine>, wake_receiver: &Receiver<()>) {
+fn run_director_thread(engine: &Weak<Engine>, wake_receiver: &Receiver<()>) {
     let probe = Probe::new(ProbeSubject {
         name: "the load balancer's director thread".into(),
         scope: FailureScope::Device(HEALTH_SCOPE.into()),
@@ -301,8 +303,8 @@ fn tend(engine: &Weak<Engine>, wake_receiver: &Receiver<()>) {
         remedy: "failed real servers stay in the table; run `systemctl restart plinthd`".into(),
     });
     let tend = |engine: Arc<Engine>| {
-        let _in_flight = probe.begin();
-        lock(&engine.running).tend()
+        let _in_flight = probe.track_request();
+        lock(&engine.running).maintain()
     };
     while let Some(is_active) = engine.upgrade().map(tend) {
         let timeout = if is_active { HOUSEKEEPING_INTERVAL } else { Duration::MAX };
@@ -313,7 +315,7 @@ fn tend(engine: &Weak<Engine>, wake_receiver: &Receiver<()>) {
 }
 
 /// The thread for work that may block on a disk or the name service.
-fn look(engine: &Weak<Engine>) {
+fn run_blocking_work_thread(engine: &Weak<Engine>) {
     let (mut last_peer_lookup, mut was_edited) = (Instant::now(), false);
     let probe = Probe::new(ProbeSubject {
         name: "the thread that reads the load balancer's files".into(),
@@ -331,7 +333,7 @@ fn look(engine: &Weak<Engine>) {
         }
         let Some(engine) = engine.upgrade() else { return };
         let (_in_flight, is_peer_lookup_due) =
-            (probe.begin(), last_peer_lookup.elapsed() >= FILE_POLL_INTERVAL * POLLS_PER_PEER_LOOKUP);
+            (probe.track_request(), last_peer_lookup.elapsed() >= FILE_POLL_INTERVAL * POLLS_PER_PEER_LOOKUP);
         let mut watched = lock(&engine.watched);
         if (watched.has_changed() || (is_peer_lookup_due && watched.has_become_readable()))
             && let Err(error) = engine.load(&mut watched)

@@ -27,7 +27,9 @@ impl Engine {
                 Ok(table)
             }),
             op::Connections::NAME => request.serve::<op::Connections>(|(), request| {
-                self.connections(&mut |chunk| request.tell(chunk)).map(|()| Done {}).map_err(failure)
+                self.connections(&mut |chunk| request.report_progress(chunk))
+                    .map(|()| Done {})
+                    .map_err(failure)
             }),
             op::Status::NAME => request.serve::<op::Status>(|(), request| {
                 let mut status = self.status();
@@ -57,7 +59,7 @@ impl Engine {
 
 /// Sends the services as progress messages, because a large table does not fit in one line.
 fn send_in_chunks(services: &[impl Serialize], request: &mut ControlRequest<'_>) {
-    services.chunks(SERVICES_PER_CHUNK).for_each(|chunk| request.tell(chunk));
+    services.chunks(SERVICES_PER_CHUNK).for_each(|chunk| request.report_progress(chunk));
 }
 
 fn failure(error: impl Display) -> Failure {

@@ -16,11 +16,11 @@ pub struct ScriptQueue(Option<SyncSender<Job>>);
 
 impl ScriptQueue {
     pub fn run(&mut self, script: Script) {
-        let name = script.words.first().cloned().unwrap_or_default();
-        self.later(&name, || lvs_checks::notify("lvs", script));
+        let name = script.args.first().cloned().unwrap_or_default();
+        self.enqueue(&name, || lvs_checks::notify("lvs", script));
     }
 
-    pub fn later(&mut self, name: &str, job: impl FnOnce() + Send + 'static) {
+    pub fn enqueue(&mut self, name: &str, job: impl FnOnce() + Send + 'static) {
         if self.0.is_none() {
             let (sender, jobs) = sync_channel::<Job>(QUEUED_JOBS_MAX);
             match task::detach("lvs-scripts", || jobs.into_iter().for_each(|job| job())) {
@@ -47,7 +47,7 @@ impl ScriptQueue {
     pub fn finish(&mut self, limit: Duration) {
         if self.0.is_some() {
             let (done_sender, done_receiver) = sync_channel(1);
-            self.later("wait for queued scripts", move || done_sender.send(()).unwrap_or_default());
+            self.enqueue("wait for queued scripts", move || done_sender.send(()).unwrap_or_default());
             if done_receiver.recv_timeout(limit).is_err() {
                 tracing::warn!("lvs: timed out waiting for running scripts; skipping the queued ones");
             }

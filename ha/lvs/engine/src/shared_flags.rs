@@ -8,25 +8,25 @@ pub struct SharedFlags {
     /// Whether the director is ready to take the virtual addresses.
     pub is_ready: AtomicBool,
     /// Why the director is not forwarding.
-    pub unfit: Mutex<Option<String>>,
+    pub not_forwarding_reason: Mutex<Option<String>>,
     /// A check has a verdict that the table may not reflect yet.
     pub has_verdict: AtomicBool,
-    wake: SyncSender<()>,
+    wake_sender: SyncSender<()>,
 }
 
 impl SharedFlags {
     pub fn new(wake: SyncSender<()>) -> SharedFlags {
         SharedFlags {
             is_ready: AtomicBool::default(),
-            unfit: Mutex::default(),
+            not_forwarding_reason: Mutex::default(),
             has_verdict: AtomicBool::default(),
-            wake,
+            wake_sender: wake,
         }
     }
 
     /// Wakes the director's thread. If a wakeup is already pending, it has the same effect.
     pub fn wake(&self) {
-        let _ = self.wake.try_send(());
+        let _ = self.wake_sender.try_send(());
     }
 
     pub fn notify_check_result(&self) {

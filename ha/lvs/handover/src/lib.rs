@@ -31,8 +31,8 @@ const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 struct HandoverShared {
     view: Mutex<SyncView>,
     timeouts: Mutex<Timeouts>,
-    ends: AtomicBool,
-    wake: OwnedFd,
+    is_stopping: AtomicBool,
+    wake_fd: OwnedFd,
 }
 
 /// Keeps a plane in sync with the planes of other directors. When dropped, it sends them the remaining changes for up to one
@@ -49,7 +49,7 @@ impl Handover {
     /// Fails if the settings are invalid, the interface does not exist, or the port is in use.
     #[allow(clippy::needless_pass_by_value, reason = "no copy of the key is left with the caller")]
     pub fn start(settings: &SyncSettings, key: Option<Vec<u8>>, plane: SharedPlane) -> io::Result<Handover> {
-        let socket = SyncSocket::open(&settings.reach)?;
+        let socket = SyncSocket::open(&settings.transport)?;
         let machine = SyncStateMachine::new(settings, key.as_deref(), SystemEntropy.next_u64(), now());
         if key.is_none() {
             tracing::info!(
@@ -59,14 +59,14 @@ impl Handover {
         let shared = Arc::new(HandoverShared {
             view: Mutex::new(machine.view(now())),
             timeouts: Mutex::default(),
-            ends: AtomicBool::new(false),
-            wake: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+            is_stopping: AtomicBool::new(false),
+            wake_fd: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         });
-        let reach = settings.reach.clone();
+        let reach = settings.transport.clone();
         let worker = HandoverWorker {
-            machine,
+            state_machine: machine,
             socket,
-            reach,
+            transport: reach,
             plane,
             shared_state: shared.clone(),
             failed: None,
@@ -89,9 +89,9 @@ impl Handover {
 
 impl Drop for Handover {
     fn drop(&mut self) {
-        self.shared_state.ends.store(true, Ordering::Release);
+        self.shared_state.is_stopping.store(true, Ordering::Release);
         // If this fails, the thread wakes for its next hello.
-        let _ = rustix::io::write(&self.shared_state.wake, &1u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.shared_state.wake_fd, &1u64.to_ne_bytes());
         if self.thread.take().is_some_and(|thread| thread.join().is_none()) {
             tracing::error!("lvs: the connection sync thread panicked");
         }
@@ -99,9 +99,9 @@ impl Drop for Handover {
 }
 
 struct HandoverWorker {
-    machine: SyncStateMachine,
+    state_machine: SyncStateMachine,
     socket: SyncSocket,
-    reach: SyncTransport,
+    transport: SyncTransport,
     plane: SharedPlane,
     shared_state: Arc<HandoverShared>,
     /// The first send error since the last interface check.
@@ -119,22 +119,22 @@ impl HandoverWorker {
             stall_timeout: lvs_model::STALL_TIMEOUT,
             remedy: "a failover would lose connections; run `systemctl restart plinthd`".into(),
         });
-        while !self.machine.has_left() {
-            self.wait(self.machine.deadline());
-            let _in_flight = probe.begin();
+        while !self.state_machine.has_left() {
+            self.wait(self.state_machine.deadline());
+            let _in_flight = probe.track_request();
             for _ in 0..READS_MAX {
                 let Ok((bytes, from)) = self.socket.udp.recv_from(&mut buffer) else { break };
-                self.machine.receive(from, &buffer[..bytes], now());
+                self.state_machine.receive(from, &buffer[..bytes], now());
             }
-            if self.shared_state.ends.load(Ordering::Acquire) {
-                self.machine.leave(now());
+            if self.shared_state.is_stopping.load(Ordering::Acquire) {
+                self.state_machine.leave(now());
             }
-            self.machine.set_timeouts(*lock(&self.shared_state.timeouts));
+            self.state_machine.set_timeouts(*lock(&self.shared_state.timeouts));
             // Take the time before waiting for the plane's lock, so that peers are not considered silent while this thread was
             // not listening.
             let received_at = now();
-            self.machine.work(&mut *lock(&self.plane), received_at);
-            while let Some((to, bytes)) = self.machine.transmit(received_at) {
+            self.state_machine.exchange_with_plane(&mut *lock(&self.plane), received_at);
+            while let Some((to, bytes)) = self.state_machine.transmit(received_at) {
                 match self.socket.send(to, &bytes) {
                     Err(e) if e.kind() != io::ErrorKind::WouldBlock => {
                         self.failed.get_or_insert_with(|| format!("cannot send datagrams to {to}: {e}"));
@@ -144,7 +144,7 @@ impl HandoverWorker {
             }
             if received_at >= next_interface_check {
                 next_interface_check = received_at + INTERFACE_POLL_INTERVAL;
-                self.look();
+                self.reopen_if_interface_changed();
             }
             self.publish(received_at);
         }
@@ -155,19 +155,19 @@ impl HandoverWorker {
         let time = Timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos().into() };
         let mut fds = [
             PollFd::new(&self.socket.udp, PollFlags::IN),
-            PollFd::new(&self.shared_state.wake, PollFlags::IN),
+            PollFd::new(&self.shared_state.wake_fd, PollFlags::IN),
         ];
         if rustix::event::poll(&mut fds, Some(&time)).is_ok() && !fds[1].revents().is_empty() {
-            let _ = rustix::io::read(&self.shared_state.wake, &mut [0; 8]);
+            let _ = rustix::io::read(&self.shared_state.wake_fd, &mut [0; 8]);
         }
     }
 
     /// Reopens the socket if the interface was recreated, as happens to a bond or VLAN when the network restarts. The new
     /// interface is not in the multicast group.
-    fn look(&mut self) {
-        let renewed = socket::link_of(&self.reach).and_then(|link| {
+    fn reopen_if_interface_changed(&mut self) {
+        let renewed = socket::link_of(&self.transport).and_then(|link| {
             if link != self.socket.link {
-                self.socket = SyncSocket::open(&self.reach)?;
+                self.socket = SyncSocket::open(&self.transport)?;
             }
             Ok(())
         });
@@ -180,14 +180,14 @@ impl HandoverWorker {
     }
 
     fn publish(&mut self, now: Mono) {
-        while let Some(notice) = self.machine.notice() {
+        while let Some(notice) = self.state_machine.notice() {
             if notice.is_warning {
                 tracing::warn!("lvs: sync: {}", notice.text);
             } else {
                 tracing::info!("lvs: sync: {}", notice.text);
             }
         }
-        let mut view = self.machine.view(now);
+        let mut view = self.state_machine.view(now);
         view.problems.extend(self.problem.clone());
         *lock(&self.shared_state.view) = view;
     }

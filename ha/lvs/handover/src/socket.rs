@@ -38,7 +38,7 @@ impl SyncSocket {
                 )));
             }
             SyncTransport::Group { address, .. } => *address,
-            SyncTransport::Peers { own, others } => {
+            SyncTransport::Peers { local: own, peers: others } => {
                 match others.iter().find(|other| other.is_ipv4() != own.is_ipv4()) {
                     Some(other) => {
                         return Err(invalid(format!(

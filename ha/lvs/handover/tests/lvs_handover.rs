@@ -35,7 +35,9 @@ impl Host {
     ) -> std::io::Result<Handover> {
         let (key, table) = (key.map(<[u8]>::to_vec), table.clone());
         self.0
-            .inside(|| Ok(Handover::start(&SyncSettings { id: 7, reach, bytes_max: 0 }, key, table)))
+            .run_inside(|| {
+                Ok(Handover::start(&SyncSettings { id: 7, transport: reach, bytes_max: 0 }, key, table))
+            })
             .unwrap()
     }
 }
@@ -82,7 +84,7 @@ fn send(table: &Mutex<Table>, client: u32) -> SocketAddr {
     let tuple = Tuple { protocol: Protocol::Udp, source, destination: address("192.0.2.1:53") };
     let seen = PacketInfo { tuple, flags: TcpFlags(0), mark: 0, bytes: 64 };
     match table.lock().unwrap().packet(&seen, reactor::clock::now()) {
-        PacketVerdict::Forward(found) => found.course.destination,
+        PacketVerdict::Forward(found) => found.forwarding.destination,
         other => panic!("{other:?}"),
     }
 }
@@ -92,17 +94,17 @@ fn entries(table: &Mutex<Table>) -> u32 {
 }
 
 /// Set `ENTRIES=1000000` to test a large table.
-fn hands_over(reaches: &[SyncTransport; 2], key: Option<&[u8]>) {
+fn assert_handover_works(reaches: &[SyncTransport; 2], key: Option<&[u8]>) {
     let count = std::env::var("ENTRIES").map_or(20_000, |count| count.parse().unwrap());
     let (hosts, tables) = (hosts(), [table(), table()]);
     let mut servers: Vec<_> = (0..count).map(|client| send(&tables[0], client)).collect();
     let first = hosts[0].start(reaches[0].clone(), key, &tables[0]).unwrap();
     let begun = Instant::now();
     let second = hosts[1].start(reaches[1].clone(), key, &tables[1]).unwrap();
-    wait_for("the initial sync", || entries(&tables[1]) == count && second.view().is_whole);
+    wait_for("the initial sync", || entries(&tables[1]) == count && second.view().is_synced);
     println!("{count} entries after {:?}", begun.elapsed());
     wait_for("the peer's entry count", || {
-        first.view().peers.iter().any(|peer| peer.hears_us && peer.entries == u64::from(count))
+        first.view().peers.iter().any(|peer| peer.receives_from_us && peer.entries == u64::from(count))
     });
     assert_eq!(second.view().is_keyed, key.is_some());
 
@@ -126,29 +128,29 @@ fn peers(one: &str, two: &str) -> [SyncTransport; 2] {
 
 #[test]
 fn connections_sync_over_ipv4_multicast_needs_root() {
-    hands_over(&[group(IPVS_SYNC_GROUP), group(IPVS_SYNC_GROUP)], None);
+    assert_handover_works(&[group(IPVS_SYNC_GROUP), group(IPVS_SYNC_GROUP)], None);
 }
 
 #[test]
 fn connections_sync_over_ipv6_multicast_needs_root() {
-    hands_over(&[(); 2].map(|()| group(address("[ff02::81]:8848"))), Some(b"secret"));
+    assert_handover_works(&[(); 2].map(|()| group(address("[ff02::81]:8848"))), Some(b"secret"));
 }
 
 #[test]
 fn connections_sync_over_ipv4_unicast_needs_root() {
-    hands_over(&peers("10.9.0.1:8848", "10.9.0.2:8848"), Some(b"secret"));
+    assert_handover_works(&peers("10.9.0.1:8848", "10.9.0.2:8848"), Some(b"secret"));
 }
 
 #[test]
 fn connections_sync_over_ipv6_unicast_needs_root() {
-    hands_over(&peers("[fd09::1]:8848", "[fd09::2]:8849"), None);
+    assert_handover_works(&peers("[fd09::1]:8848", "[fd09::2]:8849"), None);
 }
 
 #[test]
 fn sync_resumes_after_interface_is_recreated_needs_root() {
     let (hosts, tables) = (hosts(), [table(), table()]);
     let both = [0, 1].map(|n| hosts[n].start(group(IPVS_SYNC_GROUP), None, &tables[n]).unwrap());
-    wait_for("peer discovery", || both[0].view().peers.iter().any(|peer| peer.hears_us));
+    wait_for("peer discovery", || both[0].view().peers.iter().any(|peer| peer.receives_from_us));
     hosts[0].ip("link delete sync0");
     let has_problem = |text| both[1].view().problems.iter().any(|problem| problem.contains(text));
     wait_for("the problems", || {

@@ -103,22 +103,22 @@ fn address(ip: &str, port: &str) -> Option<SocketAddr> {
 #[derive(Debug)]
 pub(crate) struct ConnectionListWalk {
     lines: Lines<BufReader<File>>,
-    owners: ServersByService,
+    servers: ServersByService,
 }
 
 impl ConnectionListWalk {
-    pub(crate) fn begin(table: &[ServiceStats]) -> io::Result<ConnectionListWalk> {
+    pub(crate) fn open(table: &[ServiceStats]) -> io::Result<ConnectionListWalk> {
         Ok(ConnectionListWalk {
             lines: BufReader::new(File::open(CONNECTION_LIST_PATH)?).lines(),
-            owners: ServersByService::of(table),
+            servers: ServersByService::of(table),
         })
     }
 
     /// Appends one chunk to `found`. Returns whether there may be more.
-    pub(crate) fn piece(&mut self, found: &mut Vec<Connection>) -> io::Result<bool> {
+    pub(crate) fn read_chunk(&mut self, found: &mut Vec<Connection>) -> io::Result<bool> {
         for _ in 0..CHUNK_LINES_MAX {
             let Some(line) = self.lines.next() else { return Ok(false) };
-            found.extend(self.owners.connection(&line?));
+            found.extend(self.servers.connection(&line?));
         }
         Ok(true)
     }
@@ -126,7 +126,7 @@ impl ConnectionListWalk {
     /// Returns the first connection that matches `wanted`.
     pub(crate) fn find(mut self, wanted: impl Fn(&Connection) -> bool) -> io::Result<Option<Connection>> {
         for line in self.lines.by_ref() {
-            if let Some(found) = self.owners.connection(&line?).filter(&wanted) {
+            if let Some(found) = self.servers.connection(&line?).filter(&wanted) {
                 return Ok(Some(found));
             }
         }

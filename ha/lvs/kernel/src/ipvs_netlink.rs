@@ -194,7 +194,7 @@ pub(crate) fn daemon(
 ) -> Result<Attributes, PlaneError> {
     let mut fields = Attributes::new().u32(daemon::STATE, if role == SyncDaemonRole::Master { 1 } else { 2 });
     if let Some(settings) = settings {
-        let sync::SyncTransport::Group { interface, address, ttl } = &settings.reach else {
+        let sync::SyncTransport::Group { interface, address, ttl } = &settings.transport else {
             let text = "the kernel's ip_vs syncs connections only by multicast: see `ipvsadm --start-daemon`";
             return Err(PlaneError(text.into()));
         };
@@ -246,7 +246,7 @@ pub(crate) fn read_service(reply: ReceivedAttributes<'_>) -> Option<ServiceStats
         flags: SchedulerFlags { fallback, port, third },
         persistence: is_persistent.then_some(Persistence { timeout_s: fields.u32(svc::TIMEOUT)?, mask }),
         one_packet,
-        ..Service::new(key, Scheduler::named(fields.text(svc::SCHED_NAME)?)?)
+        ..Service::new(key, Scheduler::from_name(fields.text(svc::SCHED_NAME)?)?)
     };
     Some(ServiceStats { service, counters: counters(fields.nested(svc::STATS64)?)?, servers: Vec::new() })
 }

@@ -37,7 +37,7 @@ pub struct Ipvs {
     last_walk_id: u64,
     daemons: BTreeMap<SyncDaemonRole, sync::SyncSettings>,
     /// Number of ip_vs services that the model cannot represent.
-    foreign: usize,
+    unsupported_services: usize,
     /// The original value of [`EXPIRE_QUIESCENT_PATH`].
     quiescent: String,
 }
@@ -51,7 +51,7 @@ fn ignore_errnos(codes: &[i32], result: io::Result<()>) -> io::Result<()> {
         .or_else(|e| if e.raw_os_error().is_some_and(|code| codes.contains(&code)) { Ok(()) } else { Err(e) })
 }
 
-fn switch(path: &str, value: &str) -> io::Result<String> {
+fn swap_sysctl(path: &str, value: &str) -> io::Result<String> {
     let switched =
         std::fs::read_to_string(path).and_then(|before| std::fs::write(path, value).map(|()| before));
     switched.map_err(|e| io::Error::new(e.kind(), format!("{path}: {e}")))
@@ -88,13 +88,13 @@ impl Ipvs {
             Err(e) if e.kind() == io::ErrorKind::NotFound => load().and_then(|()| Family::open("IPVS", 1))?,
             found => found?,
         };
-        let quiescent = switch(EXPIRE_QUIESCENT_PATH, "1")?;
+        let quiescent = swap_sysctl(EXPIRE_QUIESCENT_PATH, "1")?;
         Ok(Ipvs {
             family,
             walks: BTreeMap::new(),
             last_walk_id: 0,
             daemons: BTreeMap::new(),
-            foreign: 0,
+            unsupported_services: 0,
             quiescent,
         })
     }
@@ -107,25 +107,26 @@ impl Ipvs {
                 continue;
             }
             let new = ipvs_netlink::daemon(role, settings)?;
-            let stopped = self.tell(command::DEL_DAEMON, &ipvs_netlink::daemon(role, None)?);
+            let stopped = self.send_command(command::DEL_DAEMON, &ipvs_netlink::daemon(role, None)?);
             ignore_errnos(&[libc::ESRCH], stopped).map_err(failed("cannot stop the sync daemon"))?;
             self.daemons.remove(&role);
             if let Some(settings) = settings {
-                self.tell(command::NEW_DAEMON, &new).map_err(failed("cannot start the sync daemon"))?;
+                self.send_command(command::NEW_DAEMON, &new)
+                    .map_err(failed("cannot start the sync daemon"))?;
                 self.daemons.insert(role, settings.clone());
             }
         }
         Ok(())
     }
 
-    fn tell(&self, command: u8, attributes: &Attributes) -> io::Result<()> {
-        self.family.ask(command, attributes).map(drop)
+    fn send_command(&self, command: u8, attributes: &Attributes) -> io::Result<()> {
+        self.family.request(command, attributes).map(drop)
     }
 
     /// Adds an object, or changes it if it already exists.
-    fn put(&self, new: u8, set: u8, attributes: &Attributes) -> io::Result<()> {
-        match self.tell(new, attributes) {
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => self.tell(set, attributes),
+    fn add_or_update(&self, new: u8, set: u8, attributes: &Attributes) -> io::Result<()> {
+        match self.send_command(new, attributes) {
+            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => self.send_command(set, attributes),
             result => result,
         }
     }
@@ -138,12 +139,12 @@ impl Ipvs {
         all.ok_or_else(|| PlaneError(format!("ip_vs: cannot decode a real server of {service}")))
     }
 
-    fn begin(&mut self) -> Result<ConnectionListWalk, PlaneError> {
-        ConnectionListWalk::begin(&self.figures()?).map_err(failed("cannot list connections"))
+    fn start_connection_walk(&mut self) -> Result<ConnectionListWalk, PlaneError> {
+        ConnectionListWalk::open(&self.stats()?).map_err(failed("cannot list connections"))
     }
 
     fn find(&mut self, wanted: impl Fn(&Connection) -> bool) -> Result<Option<Connection>, PlaneError> {
-        self.begin()?.find(wanted).map_err(failed("cannot list connections"))
+        self.start_connection_walk()?.find(wanted).map_err(failed("cannot list connections"))
     }
 
     /// Removes a server, and waits until no connection that matches `ends` is left.
@@ -166,7 +167,8 @@ impl Ipvs {
 
 impl Plane for Ipvs {
     fn set_service(&mut self, service: &Service) -> Result<(), PlaneError> {
-        match self.put(command::NEW_SERVICE, command::SET_SERVICE, &ipvs_netlink::service(service)?) {
+        match self.add_or_update(command::NEW_SERVICE, command::SET_SERVICE, &ipvs_netlink::service(service)?)
+        {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => {
                 Err(PlaneError(format!("this kernel's ip_vs has no scheduler {}", service.scheduler.name())))
             }
@@ -175,28 +177,29 @@ impl Plane for Ipvs {
     }
 
     fn remove_service(&mut self, service: &ServiceKey) -> Result<(), PlaneError> {
-        ignore_errnos(&[libc::ESRCH], self.tell(command::DEL_SERVICE, &ipvs_netlink::key(service)))
+        ignore_errnos(&[libc::ESRCH], self.send_command(command::DEL_SERVICE, &ipvs_netlink::key(service)))
             .map_err(failed(service))
     }
 
     fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
-        let result = self.put(command::NEW_DEST, command::SET_DEST, &ipvs_netlink::server(service, server)?);
+        let result =
+            self.add_or_update(command::NEW_DEST, command::SET_DEST, &ipvs_netlink::server(service, server)?);
         result.map_err(failed(format_args!("{} of {service}", server.address)))
     }
 
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
-        let result = self.tell(command::DEL_DEST, &ipvs_netlink::server_key(service, server));
+        let result = self.send_command(command::DEL_DEST, &ipvs_netlink::server_key(service, server));
         ignore_errnos(&[libc::ESRCH, libc::ENOENT], result)
             .map_err(failed(format_args!("{server} of {service}")))
     }
 
     fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError> {
-        self.tell(command::SET_CONFIG, &ipvs_netlink::timeouts(timeouts))
+        self.send_command(command::SET_CONFIG, &ipvs_netlink::timeouts(timeouts))
             .map_err(failed("cannot set timeouts"))
     }
 
     /// ip_vs can only drop all connections of removed servers, so the server is removed briefly.
-    fn end(
+    fn expire_connections(
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
@@ -222,20 +225,20 @@ impl Plane for Ipvs {
         if present.is_none() {
             self.set_server(service, &Server::new(server, ForwardMethod::Tunnel(Tunnel::Ipip), 0))?;
         }
-        let before = switch(EXPIRE_NODEST_PATH, "1").map_err(failed(server))?;
+        let before = swap_sysctl(EXPIRE_NODEST_PATH, "1").map_err(failed(server))?;
         let flushed = self.flush(service, server, ends);
-        let switched = switch(EXPIRE_NODEST_PATH, &before).map(drop).map_err(failed(server));
+        let switched = swap_sysctl(EXPIRE_NODEST_PATH, &before).map(drop).map_err(failed(server));
         present.map_or(Ok(()), |server| self.set_server(service, &server)).and(flushed).and(switched)
     }
 
-    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
+    fn stats(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
         let all = self
             .family
             .dump(command::GET_SERVICE, &Attributes::new())
             .map_err(failed("cannot list services"))?;
         let mut table: Vec<_> =
             all.iter().filter_map(|reply| ipvs_netlink::read_service(Family::fields(reply))).collect();
-        self.foreign = all.len() - table.len();
+        self.unsupported_services = all.len() - table.len();
         for stats in &mut table {
             stats.servers = self.servers(&stats.service.key)?;
         }
@@ -243,16 +246,19 @@ impl Plane for Ipvs {
     }
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
-        self.tell(command::ZERO, &service.map(ipvs_netlink::key).unwrap_or_default())
+        self.send_command(command::ZERO, &service.map(ipvs_netlink::key).unwrap_or_default())
             .map_err(failed("cannot zero counters"))
     }
 
     fn walk(&mut self, from: u64, _: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
         let too_many =
             || PlaneError(format!("more than {WALKS_MAX} listings of ip_vs connections are in progress"));
-        let mut walk =
-            if from == 0 { self.begin()? } else { self.walks.remove(&from).ok_or_else(too_many)? };
-        if !walk.piece(found).map_err(failed("cannot list connections"))? {
+        let mut walk = if from == 0 {
+            self.start_connection_walk()?
+        } else {
+            self.walks.remove(&from).ok_or_else(too_many)?
+        };
+        if !walk.read_chunk(found).map_err(failed("cannot list connections"))? {
             return Ok(None);
         }
         if self.walks.len() >= WALKS_MAX {
@@ -272,8 +278,8 @@ impl Plane for Ipvs {
         if let Some(connection) = self.find(|c| c.tuple == *tuple && !c.is_template)? {
             return Ok(PredictedServer::Connection(connection));
         }
-        let Some(own) = self.figures()?.into_iter().find(|s| s.service.key == *service) else {
-            return Ok(PredictedServer::Nobody);
+        let Some(own) = self.stats()?.into_iter().find(|s| s.service.key == *service) else {
+            return Ok(PredictedServer::NoServer);
         };
         let available: Vec<SocketAddr> =
             own.servers.iter().filter(|s| s.server.weight > 0).map(|s| s.server.address).collect();
@@ -283,12 +289,12 @@ impl Plane for Ipvs {
                 return Ok(PredictedServer::Template(found));
             }
         }
-        Ok(if available.is_empty() { PredictedServer::Nobody } else { PredictedServer::Unknown })
+        Ok(if available.is_empty() { PredictedServer::NoServer } else { PredictedServer::Unknown })
     }
 
     fn path(&mut self) -> PathView {
         let mut view = PathView::default();
-        match self.figures() {
+        match self.stats() {
             Ok(table) => {
                 let counts =
                     table.iter().flat_map(|s| &s.servers).flat_map(|s| [s.active, s.inactive, s.templates]);
@@ -296,8 +302,8 @@ impl Plane for Ipvs {
             }
             Err(fault) => view.problems.push(fault.0),
         }
-        if self.foreign > 0 {
-            let foreign = self.foreign;
+        if self.unsupported_services > 0 {
+            let foreign = self.unsupported_services;
             view.problems.push(format!(
                 "ignoring {foreign} ip_vs services that use SCTP, a persistence engine or an unknown scheduler"
             ));
@@ -305,7 +311,7 @@ impl Plane for Ipvs {
         view
     }
 
-    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
+    fn track_changes(&mut self, wanted: bool) -> Result<(), PlaneError> {
         if wanted { Err(handover_unsupported()) } else { Ok(()) }
     }
 
@@ -317,7 +323,7 @@ impl Plane for Ipvs {
         Err(handover_unsupported())
     }
 
-    fn tend(&mut self, _: Mono) -> Result<(), PlaneError> {
+    fn maintain(&mut self, _: Mono) -> Result<(), PlaneError> {
         Ok(())
     }
 
@@ -328,7 +334,7 @@ impl Plane for Ipvs {
     /// Services are left in place, because another program may own them.
     fn close(&mut self) -> Result<(), PlaneError> {
         self.set_daemons(&[])?;
-        switch(EXPIRE_QUIESCENT_PATH, &self.quiescent)
+        swap_sysctl(EXPIRE_QUIESCENT_PATH, &self.quiescent)
             .map(drop)
             .map_err(failed("cannot restore the original setting"))
     }

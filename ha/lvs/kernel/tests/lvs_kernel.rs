@@ -4,7 +4,7 @@
 use lvs_model::*;
 use plinth_lvs_kernel::ServersByService;
 
-fn figures(key: ServiceKey, server: &str, forward: ForwardMethod) -> ServiceStats {
+fn service_stats(key: ServiceKey, server: &str, forward: ForwardMethod) -> ServiceStats {
     let (server, counters) = (Server::new(server.parse().unwrap(), forward, 1), Counters::default());
     let server = ServerStats { server, active: 0, inactive: 0, templates: 0, is_overloaded: false, counters };
     ServiceStats { service: Service::new(key, Scheduler::Rr), counters, servers: vec![server] }
@@ -15,8 +15,8 @@ fn kernel_connection_line_maps_to_service_and_forward_method() {
     let web = ServiceKey::Port { protocol: Protocol::Tcp, address: "10.0.0.1:80".parse().unwrap() };
     let marked = ServiceKey::Mark { mark: 7, family: Family::Inet };
     let owners = ServersByService::of(&[
-        figures(web, "10.1.0.1:81", ForwardMethod::Nat),
-        figures(marked, "10.1.0.2:0", ForwardMethod::Route),
+        service_stats(web, "10.1.0.1:81", ForwardMethod::Nat),
+        service_stats(marked, "10.1.0.2:0", ForwardMethod::Route),
     ]);
     let read = |line| {
         owners.connection(line).map(|c| (c.service, c.server.port(), c.forward, c.state, c.is_template))

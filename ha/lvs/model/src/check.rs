@@ -166,7 +166,8 @@ pub struct Http {
     /// Use HTTP/1.1 instead of 1.0.
     pub is_1_1: bool,
     /// Follow redirects on the same server.
-    pub follows: bool,
+    #[serde(rename = "follows")]
+    pub follows_redirects: bool,
     /// The ranges of acceptable status codes. If empty, 200 to 299.
     pub statuses: Vec<(u16, u16)>,
     /// The expected MD5 digest of the body.
@@ -232,7 +233,8 @@ pub enum Dialogue {
         target: Option<String>,
     },
     /// Sends a text and expects a matching line in the reply.
-    Plain {
+    #[serde(rename = "plain")]
+    SendExpect {
         /// The text to send.
         send: Secret,
         /// The pattern that a line must contain.
@@ -269,14 +271,14 @@ impl Check {
     }
 
     /// Describes the check briefly and without secrets, such as `TCP 10.0.0.1:80`.
-    pub fn words(&self) -> String {
-        base::text::shown(&self.probe.words(self.address)).into_owned()
+    pub fn describe(&self) -> String {
+        base::text::escape_unprintable(&self.probe.describe(self.address)).into_owned()
     }
 }
 
 impl Probe {
     /// Omits script arguments and URL queries, because they may contain secrets.
-    fn words(&self, address: SocketAddr) -> String {
+    fn describe(&self, address: SocketAddr) -> String {
         let secure = |tls: &Option<Tls>| if tls.is_some() { "S" } else { "" };
         match self {
             Probe::Tcp => format!("TCP {address}"),
@@ -296,7 +298,7 @@ impl Probe {
             Probe::Sip { .. } => format!("SIP {address}"),
             Probe::Radius { .. } => format!("RADIUS {address}"),
             Probe::Script { script, .. } => {
-                format!("script {}", script.words.first().map_or("", String::as_str))
+                format!("script {}", script.args.first().map_or("", String::as_str))
             }
             Probe::File { path, .. } => format!("file {path}"),
             Probe::Maintenance(_) => format!("maintenance {address}"),
@@ -317,7 +319,7 @@ impl Dialogue {
             Dialogue::Mysql(_) => "MySQL",
             Dialogue::Pgsql(_) => "PostgreSQL",
             Dialogue::Iscsi { .. } => "iSCSI",
-            Dialogue::Plain { .. } => "simpletcp",
+            Dialogue::SendExpect { .. } => "simpletcp",
         }
     }
 }
@@ -330,7 +332,8 @@ pub struct CheckHealth {
     /// The weight that a script or a file requests.
     pub weight: Option<u32>,
     /// Why the check last failed, or could not be run.
-    pub why: Option<String>,
+    #[serde(rename = "why")]
+    pub last_error: Option<String>,
     /// Number of runs.
     pub runs: u64,
     /// Number of failed runs.

@@ -26,13 +26,15 @@ pub struct DesiredConfig {
 )]
 pub struct Script {
     /// The program and its arguments.
-    pub words: Vec<String>,
+    #[serde(rename = "words")]
+    pub args: Vec<String>,
     /// The user to run as. Defaults to the daemon's user.
     pub user: Option<String>,
     /// The group to run as. Defaults to the user's group.
     pub group: Option<String>,
     /// Refuse to run the script as root if other users could change it.
-    pub is_guarded: bool,
+    #[serde(rename = "is_guarded")]
+    pub requires_secure_path: bool,
 }
 
 /// A service defined in a file.
@@ -41,7 +43,7 @@ pub struct DesiredService {
     /// The service's settings.
     pub service: Service,
     /// `FILE:LINE`
-    pub place: String,
+    pub location: String,
     /// The servers, in the file's order.
     pub servers: Vec<DesiredServer>,
     /// The sorry server, which replaces the other servers while there is no quorum.
@@ -71,7 +73,7 @@ impl DesiredService {
     pub fn new(service: Service, location: String) -> DesiredService {
         DesiredService {
             service,
-            place: location,
+            location,
             servers: Vec::new(),
             sorry: None,
             lists_idle_sorry_server: false,

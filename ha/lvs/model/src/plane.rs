@@ -38,15 +38,19 @@ pub trait Plane: Send {
     fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError>;
     /// Deletes connections of a server. In a series of calls, all but the first may be deferred until the plane is next read or
     /// tended.
-    fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: ExpireScope)
-    -> Result<(), PlaneError>;
+    fn expire_connections(
+        &mut self,
+        service: &ServiceKey,
+        server: SocketAddr,
+        which: ExpireScope,
+    ) -> Result<(), PlaneError>;
 
     /// Returns the current table, including what an earlier daemon left in it. Servers are in the order in which schedulers
     /// examine them.
-    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError>;
-    /// One service of [`Self::figures`].
+    fn stats(&mut self) -> Result<Vec<ServiceStats>, PlaneError>;
+    /// One service of [`Self::stats`].
     fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
-        Ok(self.figures()?.into_iter().find(|stats| stats.service.key == *service))
+        Ok(self.stats()?.into_iter().find(|stats| stats.service.key == *service))
     }
     /// Zeroes the counters of one service and its servers, or of all services.
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError>;
@@ -64,14 +68,14 @@ pub trait Plane: Send {
     fn path(&mut self) -> PathView;
 
     /// Starts or stops collecting [`Self::changes`].
-    fn watch(&mut self, enabled: bool) -> Result<(), PlaneError>;
+    fn track_changes(&mut self, enabled: bool) -> Result<(), PlaneError>;
     /// Returns the changes since the last call that other directors should receive:
     ///
     /// - new UDP connections and templates;
     /// - TCP connections that became established, or changed state after that;
     /// - any of these that packets have extended, before half of the last announced lifetime has passed.
     ///
-    /// A connection ended by [`Self::end`] has no time left. Adopted connections are never included.
+    /// A connection ended by [`Self::expire_connections`] has no time left. Adopted connections are never included.
     fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError>;
     /// Applies connections received from another director. Each is added or replaced, or ended if it has no time left. Returns
     /// how many did not fit.
@@ -83,7 +87,7 @@ pub trait Plane: Send {
 
     /// Expires connections, and tracks the host's interfaces and routes. Does a bounded amount of work, and is called four times
     /// per second.
-    fn tend(&mut self, now: Mono) -> Result<(), PlaneError>;
+    fn maintain(&mut self, now: Mono) -> Result<(), PlaneError>;
     /// The interface for packets that reach the daemon, or `None` if the kernel handles all packets.
     fn flows(&mut self) -> Option<&mut dyn Flows>;
     /// Removes the plane's state from the kernel. A plane that is only dropped keeps running there, for the next daemon.
@@ -130,7 +134,7 @@ pub enum PacketVerdict {
     /// Drop the packet, because its server was removed or the table is full.
     Drop,
     /// No server accepts the packet. The client is told that the port is unreachable.
-    Refuse,
+    Reject,
     /// Forward the packet.
     Forward(FlowMatch),
 }
@@ -141,10 +145,10 @@ pub struct FlowMatch {
     /// Which side sent the packet.
     pub direction: Direction,
     /// The connection's forwarding information.
-    pub course: ForwardingInfo,
+    pub forwarding: ForwardingInfo,
     /// The handshake had not completed before this packet. With full NAT, the packet then carries the client's address if there
     /// is space for it.
-    pub is_opening: bool,
+    pub is_in_handshake: bool,
 }
 
 /// The information needed to forward a connection's packets.
@@ -195,7 +199,8 @@ pub enum PredictedServer {
     /// The scheduler would choose this server next.
     Scheduled(SocketAddr),
     /// No server would accept the packet.
-    Nobody,
+    #[serde(rename = "nobody")]
+    NoServer,
     /// The plane cannot tell, because ip_vs does not expose its schedulers' state.
     Unknown,
 }
@@ -265,7 +270,8 @@ pub struct PathView {
     /// Number of connections and templates.
     pub entries: u64,
     /// The capacity for connections and templates.
-    pub room: u64,
+    #[serde(rename = "room")]
+    pub capacity: u64,
     /// Number of new connections dropped because the table was full.
     pub dropped_full: u64,
     /// The memory that the table uses.

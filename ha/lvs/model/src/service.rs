@@ -166,7 +166,7 @@ impl Scheduler {
     }
 
     /// Returns the scheduler with this name.
-    pub fn named(name: &str) -> Option<Scheduler> {
+    pub fn from_name(name: &str) -> Option<Scheduler> {
         Self::ALL.iter().find(|(_, own)| *own == name).map(|(scheduler, _)| *scheduler)
     }
 }
@@ -237,7 +237,7 @@ impl ForwardMethod {
     }
 
     /// The name as ipvsadm lists it.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             ForwardMethod::Nat => "Masq",
             ForwardMethod::Route => "Route",

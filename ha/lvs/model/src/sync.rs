@@ -14,7 +14,8 @@ pub struct SyncSettings {
     /// The sync ID. Directors with a different ID are ignored.
     pub id: u8,
     /// How to reach the other directors.
-    pub reach: SyncTransport,
+    #[serde(rename = "reach")]
+    pub transport: SyncTransport,
     /// The maximum datagram size, or 0 for the largest size that fits.
     pub bytes_max: u16,
 }
@@ -35,9 +36,11 @@ pub enum SyncTransport {
     /// By unicast.
     Peers {
         /// This director's address.
-        own: SocketAddr,
+        #[serde(rename = "own")]
+        local: SocketAddr,
         /// The other directors' addresses.
-        others: Vec<SocketAddr>,
+        #[serde(rename = "others")]
+        peers: Vec<SocketAddr>,
     },
 }
 
@@ -46,7 +49,8 @@ pub enum SyncTransport {
 pub struct SyncView {
     /// This director has all connections that the others had when it started or last regained contact, or it has found no other
     /// director.
-    pub is_whole: bool,
+    #[serde(rename = "is_whole")]
+    pub is_synced: bool,
     /// Whether datagrams are authenticated with a key.
     pub is_keyed: bool,
     /// The directors that have been heard from.
@@ -71,5 +75,6 @@ pub struct SyncPeerView {
     /// The age of that report.
     pub age_ms: u64,
     /// Whether the peer reports that it receives this director's datagrams.
-    pub hears_us: bool,
+    #[serde(rename = "hears_us")]
+    pub receives_from_us: bool,
 }

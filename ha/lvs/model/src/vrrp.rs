@@ -62,7 +62,7 @@ impl VrrpConfig {
     /// Checks that the configuration is consistent.
     pub fn check(&self) -> Result<(), VrrpConfigError> {
         if let Some(instance) = self.instances.get(INSTANCES_MAX) {
-            return Err(VrrpConfigError::TooManyInstances(instance.place.clone()));
+            return Err(VrrpConfigError::TooManyInstances(instance.location.clone()));
         }
         if self.scripts.len() + self.files.len() + self.processes.len() > TRACKERS_MAX {
             return Err(VrrpConfigError::TooManyTrackers);
@@ -71,8 +71,9 @@ impl VrrpConfig {
             return Err(VrrpConfigError::StaticAddressWithoutInterface(address.ip));
         }
         for (at, instance) in self.instances.iter().enumerate() {
-            let refuse =
-                |problem| VrrpConfigError::block(&instance.place, "vrrp_instance", &instance.name, problem);
+            let refuse = |problem| {
+                VrrpConfigError::block(&instance.location, "vrrp_instance", &instance.name, problem)
+            };
             instance.check().and_then(|()| self.check_tracks(&instance.tracks)).map_err(refuse)?;
             self.instances[..at]
                 .iter()
@@ -81,7 +82,7 @@ impl VrrpConfig {
         }
         for (at, group) in self.groups.iter().enumerate() {
             self.check_group(group, &self.groups[..at]).map_err(|problem| {
-                VrrpConfigError::block(&group.place, "vrrp_sync_group", &group.name, problem)
+                VrrpConfigError::block(&group.location, "vrrp_sync_group", &group.name, problem)
             })?;
         }
         Ok(())
@@ -89,7 +90,7 @@ impl VrrpConfig {
 
     fn check_group(&self, group: &SyncGroup, earlier: &[SyncGroup]) -> Result<(), BlockProblem> {
         if let Some(other) = earlier.iter().find(|other| other.name == group.name) {
-            return Err(BlockProblem::DuplicateName { location: other.place.clone() });
+            return Err(BlockProblem::DuplicateName { location: other.location.clone() });
         }
         for member in &group.members {
             if !self.instances.iter().any(|instance| instance.name == *member) {
@@ -112,8 +113,8 @@ impl VrrpConfig {
             Tracked::File(name) => self.files.contains_key(name),
             Tracked::Process(name) => self.processes.contains_key(name),
         };
-        match tracks.iter().find(|track| !is_known(&track.what)) {
-            Some(track) => Err(BlockProblem::UndefinedTracker(track.what.clone())),
+        match tracks.iter().find(|track| !is_known(&track.object)) {
+            Some(track) => Err(BlockProblem::UndefinedTracker(track.object.clone())),
             None => Ok(()),
         }
     }
@@ -139,7 +140,7 @@ pub struct Instance {
     /// The instance's name.
     pub name: String,
     /// `FILE:LINE`
-    pub place: String,
+    pub location: String,
     /// `interface`
     pub interface: String,
     /// `virtual_router_id`: 1 to 255.
@@ -203,7 +204,7 @@ impl Instance {
     pub fn new(name: String, place: String) -> Instance {
         Instance {
             name,
-            place,
+            location: place,
             interface: String::new(),
             id: 0,
             version: 2,
@@ -287,9 +288,9 @@ impl Instance {
             && !self.peers.iter().any(|peer| other.peers.contains(peer));
         let key = |one: &Instance| (one.interface.clone(), one.id, one.multicast_group());
         if self.name == other.name {
-            Err(BlockProblem::DuplicateName { location: other.place.clone() })
+            Err(BlockProblem::DuplicateName { location: other.location.clone() })
         } else if key(self) == key(other) && !can_run_in_parallel {
-            let Instance { name, place: location, id, interface, .. } = other.clone();
+            let Instance { name, location, id, interface, .. } = other.clone();
             Err(BlockProblem::DuplicateRouterId { name, location, id, interface })
         } else if let Some(vmac) = self.vmac.as_ref().filter(|_| self.vmac == other.vmac) {
             Err(BlockProblem::DuplicateVmac { instance: other.name.clone(), vmac: vmac.clone() })
@@ -436,7 +437,7 @@ pub struct SyncGroup {
     /// The group's name.
     pub name: String,
     /// `FILE:LINE`
-    pub place: String,
+    pub location: String,
     /// `group`
     pub members: Vec<String>,
     /// What every member tracks in addition to its own list.
@@ -452,7 +453,7 @@ pub struct SyncGroup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Track {
     /// The tracked object.
-    pub what: Tracked,
+    pub object: Tracked,
     /// The entry's weight, or else the definition's. With 0, a failure causes a fault. A positive weight is added to the priority
     /// while the object is healthy, and a negative weight while it fails. A file's number is multiplied by the weight.
     pub weight: i32,
@@ -523,7 +524,7 @@ pub struct TrackedFile {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrackedProcess {
     /// `process`: the name and arguments.
-    pub words: Vec<String>,
+    pub args: Vec<String>,
     /// `full_command`: the name is compared with the command line's first word.
     pub full_command: bool,
     /// `param_match`. If `None`, arguments are ignored.
@@ -543,7 +544,7 @@ impl TrackedProcess {
     pub fn new(words: Vec<String>) -> TrackedProcess {
         let (quorum, quorum_max, up_delay_ms, down_delay_ms) = (1, u32::MAX, 0, 0);
         TrackedProcess {
-            words,
+            args: words,
             full_command: false,
             arguments: None,
             quorum,
@@ -584,7 +585,7 @@ pub enum VrrpState {
 
 impl VrrpState {
     /// The name passed to notify scripts.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             VrrpState::Init => "INIT",
             VrrpState::Backup => "BACKUP",
@@ -625,7 +626,8 @@ pub struct VrrpInstanceView {
     /// Current problems.
     pub problems: Vec<String>,
     /// Why this host has the addresses, or does not.
-    pub why: Vec<String>,
+    #[serde(rename = "why")]
+    pub reasons: Vec<String>,
 }
 
 /// A master whose adverts are being received.
@@ -655,5 +657,6 @@ pub struct VrrpCounters {
     /// Bursts of announcements.
     pub announced: u64,
     /// How often another host claimed an address while this instance was master.
-    pub second_owners: u64,
+    #[serde(rename = "second_owners")]
+    pub address_conflicts: u64,
 }

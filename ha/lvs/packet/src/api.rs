@@ -12,7 +12,7 @@ pub struct PacketOrigin {
     /// The firewall mark, or 0 for none.
     pub mark: u32,
     /// Whether this host sent the packet.
-    pub is_own: bool,
+    pub is_local: bool,
 }
 
 /// The route to an address.
@@ -32,11 +32,11 @@ pub trait RouteLookup {
     fn to(&mut self, ip: IpAddr) -> Option<RouteInfo>;
 
     /// Looks up the route to a client, which may depend on the virtual address that the packet is sent `from`.
-    fn back(&mut self, _from: IpAddr, ip: IpAddr) -> Option<RouteInfo> {
+    fn route_to_client(&mut self, _from: IpAddr, ip: IpAddr) -> Option<RouteInfo> {
         self.to(ip)
     }
 
-    /// Sets the firewall mark of the next packets, which routing rules can use to choose the route [`Self::back`].
+    /// Sets the firewall mark of the next packets, which routing rules can use to choose the route [`Self::route_to_client`].
     fn set_mark(&mut self, _mark: u32) {}
 }
 
@@ -46,7 +46,7 @@ pub enum PacketEgress {
     /// The packet is unchanged, and continues as if it had not been intercepted.
     Pass,
     /// The packet was rewritten for a real server on this host, and is reinjected.
-    Machine,
+    LocalHost,
     /// The packet is sent along the route to this address, regardless of its header.
     To(IpAddr),
 }
@@ -88,7 +88,7 @@ pub struct ForwarderContext<'a> {
     /// The connections.
     pub flows: &'a mut dyn Flows,
     /// The routes.
-    pub ways: &'a mut dyn RouteLookup,
+    pub routes: &'a mut dyn RouteLookup,
     /// Receives the packets to send.
     pub output: &'a mut OutputPackets,
 }

@@ -47,7 +47,7 @@ impl Header {
             to.extend([(20 + payload_bytes) as u16, self.id, flags].map(u16::to_be_bytes).as_flattened());
             to.extend([self.ttl, self.protocol, 0, 0]);
             to.extend([source.octets(), destination.octets()].as_flattened());
-            seal(&mut to[at..]);
+            set_header_checksum(&mut to[at..]);
         } else {
             to.extend((6 << 28 | u32::from(self.class) << 20).to_be_bytes());
             to.extend((payload_bytes as u16).to_be_bytes());
@@ -64,26 +64,26 @@ fn wide(ip: IpAddr) -> Ipv6Addr {
     }
 }
 
-pub(crate) fn put(bytes: &mut [u8], at: usize, word: u16) {
+pub(crate) fn write_u16(bytes: &mut [u8], at: usize, word: u16) {
     bytes[at..at + 2].copy_from_slice(&word.to_be_bytes());
 }
 
 /// Computes the checksum of the IPv4 header at the start of `packet`. IPv6 has no header checksum.
-pub fn seal(packet: &mut [u8]) {
+pub fn set_header_checksum(packet: &mut [u8]) {
     if let Some(first @ 0x45..=0x4f) = packet.first().copied()
         && let Some(header) = packet.get_mut(..usize::from(first & 15) * 4)
     {
-        put(header, 10, 0);
+        write_u16(header, 10, 0);
         let checksum = OnesComplementSum::of(header).checksum();
-        put(header, 10, checksum);
+        write_u16(header, 10, checksum);
     }
 }
 
 /// Writes the length of `packet` into its header, and recomputes the header checksum.
 pub(crate) fn measure(packet: &mut [u8]) {
     let (at, bytes) = if packet[0] >> 4 == 4 { (2, packet.len()) } else { (4, packet.len() - 40) };
-    put(packet, at, bytes as u16);
-    seal(packet);
+    write_u16(packet, at, bytes as u16);
+    set_header_checksum(packet);
 }
 
 /// A UDP datagram in an IP packet.
@@ -92,7 +92,7 @@ pub fn udp(source: SocketAddr, destination: SocketAddr, data: &[u8]) -> Vec<u8> 
     let mut payload = [header.as_flattened(), data].concat();
     let sum =
         OnesComplementSum::pseudo(source.ip(), destination.ip(), number::UDP, payload.len()).bytes(&payload);
-    put(&mut payload, 6, for_udp(sum.checksum()));
+    write_u16(&mut payload, 6, for_udp(sum.checksum()));
     Header::new(source.ip(), destination.ip(), number::UDP).packet(&payload)
 }
 
@@ -122,7 +122,7 @@ pub fn tcp(source: SocketAddr, destination: SocketAddr, segment: &Segment<'_>) -
     payload.extend(segment.data);
     let sum =
         OnesComplementSum::pseudo(source.ip(), destination.ip(), number::TCP, payload.len()).bytes(&payload);
-    put(&mut payload, 16, sum.checksum());
+    write_u16(&mut payload, 16, sum.checksum());
     Header::new(source.ip(), destination.ip(), number::TCP).packet(&payload)
 }
 
@@ -130,7 +130,7 @@ pub fn tcp(source: SocketAddr, destination: SocketAddr, segment: &Segment<'_>) -
 pub fn icmp(source: IpAddr, destination: IpAddr, kind: [u8; 2], word: u32, body: &[u8]) -> Vec<u8> {
     let mut payload = [&kind[..], &[0, 0], &word.to_be_bytes(), body].concat();
     let checksum = icmp_sum(source, destination, &payload).checksum();
-    put(&mut payload, 2, checksum);
+    write_u16(&mut payload, 2, checksum);
     let protocol = if source.is_ipv4() { number::ICMP } else { number::ICMPV6 };
     Header { may_fragment: true, ..Header::new(source, destination, protocol) }.packet(&payload)
 }

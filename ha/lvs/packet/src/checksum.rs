@@ -29,7 +29,7 @@ impl OnesComplementSum {
 
     /// Adds a word.
     #[must_use]
-    pub fn word(self, word: u16) -> OnesComplementSum {
+    pub fn add_word(self, word: u16) -> OnesComplementSum {
         OnesComplementSum(self.0 + u64::from(word))
     }
 
@@ -61,7 +61,7 @@ impl OnesComplementSum {
 /// Updates `checksum` after words with the sum `old` were replaced by words with the sum `new`. An incorrect checksum stays
 /// incorrect by the same amount.
 pub fn adjusted(checksum: u16, old: OnesComplementSum, new: OnesComplementSum) -> u16 {
-    new.word(!checksum).word(!old.folded()).checksum()
+    new.add_word(!checksum).add_word(!old.folded()).checksum()
 }
 
 /// Encodes a checksum for UDP, in which 0 means no checksum (RFC 768).

@@ -10,8 +10,8 @@ use lvs_model::{
     Tunnel, Tuple,
 };
 
-use crate::build::{Header, icmp_sum, put, seal};
-use crate::fragments::{FragmentHistory, Reassembly, cut};
+use crate::build::{Header, icmp_sum, set_header_checksum, write_u16};
+use crate::fragments::{FragmentHistory, Reassembly, fragment_packet};
 use crate::icmp::{self, IcmpErrorKind, IcmpRateLimiter, ReceivedIcmpError, family_min_mtu};
 use crate::parse::number;
 use crate::{
@@ -29,7 +29,7 @@ const MTU_MIN: usize = 68;
 struct Datagram<'a> {
     bytes: &'a [u8],
     ip: Ip,
-    arrival: PacketOrigin,
+    origin: PacketOrigin,
     pieces: Option<FragmentHistory>,
 }
 
@@ -42,7 +42,7 @@ impl Datagram<'_> {
     /// Whether the datagram may be fragmented. This host may always fragment its own UDP datagrams, and would have done so if it
     /// had known the route.
     fn is_fragmentable(&self) -> bool {
-        self.ip.may_fragment || self.arrival.is_own && self.ip.protocol == number::UDP
+        self.ip.may_fragment || self.origin.is_local && self.ip.protocol == number::UDP
     }
 }
 
@@ -55,7 +55,7 @@ enum DropReason {
 
 /// The tuple that a packet of `found` has after forwarding.
 fn leaving(found: &FlowMatch) -> Tuple {
-    let ForwardingInfo { tuple, destination, forward, local } = found.course;
+    let ForwardingInfo { tuple, destination, forward, local } = found.forwarding;
     match found.direction {
         Direction::Outbound => tuple.reversed(),
         Direction::Inbound if forward.translates() => {
@@ -104,7 +104,7 @@ impl Forwarder {
     }
 
     /// Expires old state. Call this periodically.
-    pub fn tend(&mut self, now: Mono) {
+    pub fn expire(&mut self, now: Mono) {
         self.reassembly.expire(now);
         self.reduced_mtus.retain(|_, (_, until)| now < *until);
     }
@@ -117,29 +117,31 @@ impl Forwarder {
         };
         let bytes = &packet[..ip.bytes];
         if ip.fragment.is_none() {
-            return self.take(cx, &Datagram { bytes, ip, arrival: origin, pieces: None });
+            return self.process_datagram(cx, &Datagram { bytes, ip, origin, pieces: None });
         }
         let Some((whole, origin, pieces)) = self.reassembly.add(bytes, &ip, origin, cx.now) else { return };
         self.counts.reassembled += 1;
         match Ip::parse(&whole).filter(|ip| ip.fragment.is_none()) {
-            Some(ip) => self.take(cx, &Datagram { bytes: &whole, ip, arrival: origin, pieces: Some(pieces) }),
+            Some(ip) => {
+                self.process_datagram(cx, &Datagram { bytes: &whole, ip, origin, pieces: Some(pieces) })
+            }
             None => self.counts.malformed += 1,
         }
     }
 
-    fn take(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
+    fn process_datagram(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
         self.id = self.id.wrapping_add(1);
-        let Datagram { bytes, ip, arrival: origin, .. } = *datagram;
+        let Datagram { bytes, ip, origin, .. } = *datagram;
         if let Some(error) = ReceivedIcmpError::parse(&ip, bytes) {
-            return self.follow(cx, datagram, &error);
+            return self.forward_icmp_error(cx, datagram, &error);
         }
-        let Some(headers) = Headers::behind(ip, bytes) else { return self.pass(cx, datagram) };
+        let Some(headers) = Headers::behind(ip, bytes) else { return self.pass_to_host(cx, datagram) };
         let Headers { tuple, flags, .. } = headers;
         match cx.flows.packet(&PacketInfo { tuple, flags, mark: origin.mark, bytes: ip.bytes as u32 }, cx.now)
         {
-            PacketVerdict::Pass => self.pass(cx, datagram),
+            PacketVerdict::Pass => self.pass_to_host(cx, datagram),
             PacketVerdict::Drop => self.counts.dropped += 1,
-            PacketVerdict::Refuse => {
+            PacketVerdict::Reject => {
                 self.counts.refused += 1;
                 self.send_icmp_error(cx, ip.destination, IcmpErrorKind::Port, &ip, bytes);
             }
@@ -147,9 +149,9 @@ impl Forwarder {
                 self.forward_in_flow(cx, datagram, &found, |packet, ends, mtu| {
                     nat::translate(packet, &ip, &tuple, ends);
                     let is_hidden = found.direction == Direction::Inbound
-                        && found.course.forward == ForwardMethod::FullNat;
+                        && found.forwarding.forward == ForwardMethod::FullNat;
                     if is_hidden && tuple.protocol == Protocol::Tcp {
-                        let adds_option = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
+                        let adds_option = found.is_in_handshake && !flags.has(TcpFlags::RST | TcpFlags::FIN);
                         nat::write_client_option(packet, &headers, adds_option.then_some(tuple.source), mtu);
                     }
                 });
@@ -157,9 +159,9 @@ impl Forwarder {
         }
     }
 
-    fn pass(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
+    fn pass_to_host(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
         let each = &mut |packet: &[u8]| cx.output.push(PacketEgress::Pass, None, packet);
-        match cut(datagram.bytes, datagram.largest(), self.id_of(datagram), each) {
+        match fragment_packet(datagram.bytes, datagram.largest(), self.id_of(datagram), each) {
             Some(()) => self.counts.passed += 1,
             None => self.counts.malformed += 1,
         }
@@ -170,30 +172,30 @@ impl Forwarder {
     }
 
     /// Forwards an ICMP error along the path that a reply to the quoted packet would take.
-    fn follow(
+    fn forward_icmp_error(
         &mut self,
         cx: &mut ForwarderContext<'_>,
         datagram: &Datagram<'_>,
         error: &ReceivedIcmpError<'_>,
     ) {
-        let quoted = error.about.tuple(error.quote);
+        let quoted = error.quoted_ip.tuple(error.quote);
         let Some((quoted, found)) = quoted.and_then(|t| Some((t, cx.flows.find(&t.reversed(), cx.now)?)))
         else {
             if self.relay(cx, error).is_none() {
-                self.pass(cx, datagram);
+                self.pass_to_host(cx, datagram);
             }
             return;
         };
         let ip = datagram.ip;
         self.forward_in_flow(cx, datagram, &found, |packet, ends, _| {
             let message = &mut packet[ip.header_bytes..];
-            nat::translate(&mut message[icmp::HEADER_BYTES..], &error.about, &quoted, &ends.reversed());
+            nat::translate(&mut message[icmp::HEADER_BYTES..], &error.quoted_ip, &quoted, &ends.reversed());
             // The client must not learn any address behind the director, and a server behind full NAT has no route to addresses
             // in front of it.
-            let keeps_source = found.direction == Direction::Inbound && found.course.local.is_none();
+            let keeps_source = found.direction == Direction::Inbound && found.forwarding.local.is_none();
             let source = if keeps_source { ip.source } else { ends.source.ip() };
-            put(message, 2, 0);
-            put(message, 2, icmp_sum(source, ends.destination.ip(), message).checksum());
+            write_u16(message, 2, 0);
+            write_u16(message, 2, icmp_sum(source, ends.destination.ip(), message).checksum());
             nat::address(packet, source, ends.destination.ip());
         });
     }
@@ -201,9 +203,9 @@ impl Forwarder {
     /// Relays an error about a tunnel packet to the client (RFC 2003 4, RFC 2473 8). Returns `None` if the error is about
     /// something else.
     fn relay(&mut self, cx: &mut ForwarderContext<'_>, error: &ReceivedIcmpError<'_>) -> Option<()> {
-        let packet = tunnel::inside(&error.about, error.quote)?;
-        let (ip, server) = (Ip::quoted(packet)?, error.about.destination);
-        let course = cx.flows.find(&ip.tuple(packet)?, cx.now)?.course;
+        let packet = tunnel::inner_packet(&error.quoted_ip, error.quote)?;
+        let (ip, server) = (Ip::quoted(packet)?, error.quoted_ip.destination);
+        let course = cx.flows.find(&ip.tuple(packet)?, cx.now)?.forwarding;
         let ForwardMethod::Tunnel(kind) = course.forward else { return None };
         if course.destination.ip() != server {
             return None;
@@ -213,7 +215,7 @@ impl Forwarder {
         if let Some(mtu) = error.mtu {
             let mtu = mtu.max(family_min_mtu(server));
             // Ignore the error if the packet fits the reported MTU.
-            if mtu >= error.about.bytes {
+            if mtu >= error.quoted_ip.bytes {
                 return Some(());
             }
             if self.reduced_mtus.len() < REDUCED_MTUS_MAX || self.reduced_mtus.contains_key(&server) {
@@ -239,17 +241,17 @@ impl Forwarder {
     ) {
         let Datagram { bytes, ip, .. } = *datagram;
         let (ends, is_inbound) = (leaving(found), found.direction == Direction::Inbound);
-        let next = if is_inbound { found.course.destination.ip() } else { ends.destination.ip() };
+        let next = if is_inbound { found.forwarding.destination.ip() } else { ends.destination.ip() };
         // There are many clients, so the route to a client is looked up only if it may matter.
         let route = if is_inbound {
-            cx.ways.to(next)
+            cx.routes.to(next)
         } else if datagram.largest() > family_min_mtu(next) {
-            cx.ways.back(ends.source.ip(), next)
+            cx.routes.route_to_client(ends.source.ip(), next)
         } else {
             Some(RouteInfo { source: ends.source.ip(), mtu: family_min_mtu(next), is_local: false })
         };
-        if route.is_some_and(|route| route.is_local) && !found.course.forward.translates() {
-            return self.pass(cx, datagram);
+        if route.is_some_and(|route| route.is_local) && !found.forwarding.forward.translates() {
+            return self.pass_to_host(cx, datagram);
         }
         let mut packet = std::mem::take(&mut self.changed);
         packet.clear();
@@ -257,7 +259,7 @@ impl Forwarder {
         let is_one_family =
             [ends.source, ends.destination].iter().all(|end| end.is_ipv4() == ip.source.is_ipv4());
         let sent = route.filter(|_| is_one_family).ok_or(DropReason::Unroutable).and_then(|route| {
-            if found.course.forward.translates() {
+            if found.forwarding.forward.translates() {
                 translate(&mut packet, &ends, route.mtu);
             }
             self.send(cx, datagram, &mut packet, found, (next, route))
@@ -282,7 +284,7 @@ impl Forwarder {
                 let from = if is_inbound {
                     Some(ip.destination)
                 } else {
-                    cx.ways.to(ip.source).map(|route| route.source)
+                    cx.routes.to(ip.source).map(|route| route.source)
                 };
                 if let Some(from) = from.filter(|from| from.is_ipv4() == ip.source.is_ipv4()) {
                     self.send_icmp_error(cx, from, error_kind, &ip, bytes);
@@ -303,25 +305,25 @@ impl Forwarder {
         let (ip, id, is_inbound) =
             (&datagram.ip, self.id_of(datagram), found.direction == Direction::Inbound);
         let largest = datagram.pieces.map_or(packet.len(), |pieces| pieces.largest);
-        let source = (!is_inbound).then(|| found.course.tuple.destination.ip());
+        let source = (!is_inbound).then(|| found.forwarding.tuple.destination.ip());
         if route.is_local {
             // No interface accepts a packet from the host's own address, or to a loopback address.
-            let comes_in = is_inbound && found.course.local.is_none() && !next.is_loopback();
-            let egress = if comes_in { PacketEgress::Machine } else { PacketEgress::To(next) };
-            return cut(packet, largest, id, &mut |piece| cx.output.push(egress, source, piece))
+            let comes_in = is_inbound && found.forwarding.local.is_none() && !next.is_loopback();
+            let egress = if comes_in { PacketEgress::LocalHost } else { PacketEgress::To(next) };
+            return fragment_packet(packet, largest, id, &mut |piece| cx.output.push(egress, source, piece))
                 .ok_or(DropReason::Malformed);
         }
         if is_inbound && leaving(found).source.ip().is_loopback() {
             return Err(DropReason::Unroutable);
         }
         // A reply from a server on this host does not count as a hop.
-        let hops = u8::from(is_inbound || !datagram.arrival.is_own);
+        let hops = u8::from(is_inbound || !datagram.origin.is_local);
         if ip.ttl <= hops {
             return Err(DropReason::IcmpError(IcmpErrorKind::Expired));
         }
         packet[if ip.source.is_ipv4() { 8 } else { 7 }] -= hops;
         let tunnel =
-            if let ForwardMethod::Tunnel(tunnel) = found.course.forward { Some(tunnel) } else { None };
+            if let ForwardMethod::Tunnel(tunnel) = found.forwarding.forward { Some(tunnel) } else { None };
         let reduced_mtu =
             self.reduced_mtus.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
         let mtu = reduced_mtu.map_or(0xffff, |(mtu, _)| *mtu).min(route.mtu);
@@ -334,22 +336,23 @@ impl Forwarder {
                 packet[6] = 0;
             }
         }
-        seal(packet);
+        set_header_checksum(packet);
         let (limit, egress) = (largest.min(inner_mtu), PacketEgress::To(next));
         let Some(tunnel) = tunnel else {
-            return cut(packet, limit, id, &mut |piece| cx.output.push(egress, source, piece))
+            return fragment_packet(packet, limit, id, &mut |piece| cx.output.push(egress, source, piece))
                 .ok_or(DropReason::Malformed);
         };
         let outer = Header { ttl: ip.ttl - hops, class: ip.class, ..Header::new(route.source, next, 0) };
         let may_fragment = ip.source.is_ipv6() || packet[6] == 0;
         let mut is_sent = true;
-        let cut_inside = cut(packet, limit, id, &mut |piece| {
+        let cut_inside = fragment_packet(packet, limit, id, &mut |piece| {
             self.id = self.id.wrapping_add(1);
             let outer = Header { id: self.id as u16, may_fragment, ..outer };
-            tunnel::wrap(tunnel, outer, &found.course.tuple, piece, &mut self.encap_buffer);
-            is_sent &=
-                cut(&self.encap_buffer, mtu, self.id, &mut |piece| cx.output.push(egress, source, piece))
-                    .is_some();
+            tunnel::wrap(tunnel, outer, &found.forwarding.tuple, piece, &mut self.encap_buffer);
+            is_sent &= fragment_packet(&self.encap_buffer, mtu, self.id, &mut |piece| {
+                cx.output.push(egress, source, piece)
+            })
+            .is_some();
         });
         cut_inside.filter(|()| is_sent).ok_or(DropReason::Malformed)
     }
@@ -366,12 +369,14 @@ impl Forwarder {
             return;
         }
         let is_size = matches!(error_kind, IcmpErrorKind::TooBig(_));
-        if if is_size { &mut self.mtu_error_limiter } else { &mut self.other_error_limiter }.take(cx.now) {
+        if if is_size { &mut self.mtu_error_limiter } else { &mut self.other_error_limiter }
+            .try_acquire(cx.now)
+        {
             self.counts.errors_sent += 1;
             cx.output.push(
                 PacketEgress::To(ip.source),
                 Some(from),
-                &icmp::make(from, error_kind, ip, packet),
+                &icmp::build_error(from, error_kind, ip, packet),
             );
         } else {
             self.counts.errors_withheld += 1;

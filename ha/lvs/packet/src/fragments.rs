@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::Mono;
 use base::bytes::be16;
 
-use crate::build::{measure, put};
+use crate::build::{measure, write_u16};
 use crate::parse::{DONT_FRAGMENT, MORE_FRAGMENTS, number};
 use crate::{Fragment, Ip, PacketOrigin};
 
@@ -31,7 +31,7 @@ pub(crate) struct FragmentHistory {
 }
 
 struct PartialDatagram {
-    age: u64,
+    sequence: u64,
     /// The first fragment's header, converted into the whole datagram's header.
     head: Option<(Vec<u8>, PacketOrigin)>,
     pieces: BTreeMap<usize, Vec<u8>>,
@@ -63,10 +63,10 @@ impl PartialDatagram {
             let mut head = packet[..ip.header_bytes].to_vec();
             if ip.source.is_ipv4() {
                 let flags = be16(&head, 6)? & DONT_FRAGMENT;
-                put(&mut head, 6, flags);
+                write_u16(&mut head, 6, flags);
             } else {
-                head.truncate(ip.cut.0);
-                head[ip.cut.1] = ip.protocol;
+                head.truncate(ip.fragment_header_offsets.0);
+                head[ip.fragment_header_offsets.1] = ip.protocol;
             }
             self.head = Some((head, origin));
         }
@@ -83,7 +83,7 @@ impl PartialDatagram {
 pub(crate) struct Reassembly {
     partials: BTreeMap<ReassemblyKey, PartialDatagram>,
     by_age: BTreeMap<u64, (ReassemblyKey, Mono)>,
-    begun: u64,
+    last_sequence: u64,
     pub(crate) bytes: usize,
     pub(crate) discarded_count: u64,
 }
@@ -100,12 +100,12 @@ impl Reassembly {
         let fragment = ip.fragment?;
         self.expire(now);
         let protocol = if ip.source.is_ipv4() { ip.protocol } else { 0 };
-        let key = (ip.source, ip.destination, protocol, fragment.id, origin.is_own);
+        let key = (ip.source, ip.destination, protocol, fragment.id, origin.is_local);
         let partial = self.partials.entry(key).or_insert_with(|| {
-            self.begun += 1;
-            self.by_age.insert(self.begun, (key, now));
-            let (age, pieces) = (self.begun, BTreeMap::new());
-            PartialDatagram { age, head: None, pieces, have: 0, end: None, largest: 0, cost: 0 }
+            self.last_sequence += 1;
+            self.by_age.insert(self.last_sequence, (key, now));
+            let (age, pieces) = (self.last_sequence, BTreeMap::new());
+            PartialDatagram { sequence: age, head: None, pieces, have: 0, end: None, largest: 0, cost: 0 }
         });
         let before = partial.cost;
         if partial.add(packet, ip, fragment, origin).is_none() {
@@ -117,7 +117,7 @@ impl Reassembly {
             self.expire(now);
             return None;
         }
-        let partial = self.take(&key)?;
+        let partial = self.remove_partial(&key)?;
         let (mut whole, origin) = partial.head?;
         if whole.len() + partial.have > 0xffff + if ip.source.is_ipv4() { 0 } else { 40 } {
             self.discarded_count += 1;
@@ -137,13 +137,13 @@ impl Reassembly {
     }
 
     fn discard_datagram(&mut self, key: &ReassemblyKey) {
-        self.take(key);
+        self.remove_partial(key);
         self.discarded_count += 1;
     }
 
-    fn take(&mut self, key: &ReassemblyKey) -> Option<PartialDatagram> {
+    fn remove_partial(&mut self, key: &ReassemblyKey) -> Option<PartialDatagram> {
         let partial = self.partials.remove(key)?;
-        self.by_age.remove(&partial.age);
+        self.by_age.remove(&partial.sequence);
         self.bytes -= partial.cost;
         Some(partial)
     }
@@ -168,14 +168,19 @@ fn later_fragment_header(header: &[u8]) -> Vec<u8> {
 ///
 /// `id` is the identification for IPv6. It is also used for IPv4 if the packet's identification is 0, because a raw socket would
 /// then give each fragment a different value.
-pub(crate) fn cut(packet: &[u8], limit: usize, id: u32, each: &mut dyn FnMut(&[u8])) -> Option<()> {
+pub(crate) fn fragment_packet(
+    packet: &[u8],
+    limit: usize,
+    id: u32,
+    each: &mut dyn FnMut(&[u8]),
+) -> Option<()> {
     if packet.len() <= limit {
         each(packet);
         return Some(());
     }
     let ip = Ip::quoted(packet)?;
     let is_v4 = ip.source.is_ipv4();
-    let (head, data) = packet.split_at(if is_v4 { ip.header_bytes } else { ip.cut.0 });
+    let (head, data) = packet.split_at(if is_v4 { ip.header_bytes } else { ip.fragment_header_offsets.0 });
     let payload_bytes = Some(limit.checked_sub(head.len() + if is_v4 { 0 } else { 8 })? & !7)
         .filter(|payload_bytes| *payload_bytes > 0)?;
     let (flags, later) = (be16(head, 6)? & DONT_FRAGMENT, is_v4.then(|| later_fragment_header(head)));
@@ -185,13 +190,13 @@ pub(crate) fn cut(packet: &[u8], limit: usize, id: u32, each: &mut dyn FnMut(&[u
         fragment.clear();
         fragment.extend_from_slice(later.as_deref().filter(|_| n > 0).unwrap_or(head));
         if is_v4 {
-            put(&mut fragment, 6, flags | (offset / 8) | if has_more { MORE_FRAGMENTS } else { 0 });
+            write_u16(&mut fragment, 6, flags | (offset / 8) | if has_more { MORE_FRAGMENTS } else { 0 });
             if head[4..6] == [0, 0] {
-                put(&mut fragment, 4, (id as u16).max(1));
+                write_u16(&mut fragment, 4, (id as u16).max(1));
             }
         } else {
-            fragment[ip.cut.1] = number::FRAGMENT;
-            fragment.extend([head[ip.cut.1], 0]);
+            fragment[ip.fragment_header_offsets.1] = number::FRAGMENT;
+            fragment.extend([head[ip.fragment_header_offsets.1], 0]);
             fragment.extend((offset | u16::from(has_more)).to_be_bytes());
             fragment.extend(id.to_be_bytes());
         }

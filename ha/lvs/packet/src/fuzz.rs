@@ -9,7 +9,7 @@ use lvs_model::{
     TunnelChecksum, Tuple,
 };
 
-use crate::build::{icmp_sum, measure, put};
+use crate::build::{icmp_sum, measure, write_u16};
 use crate::{
     FRAGMENT_BYTES_MAX, Forwarder, ForwarderContext, Headers, Ip, OutputPackets, PacketEgress, PacketOrigin,
     RouteInfo, RouteLookup, number,
@@ -40,7 +40,7 @@ struct Oracle(u8);
 impl Flows for Oracle {
     fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
         self.find(&seen.tuple, now).map_or(
-            if self.0 & 1 == 0 { PacketVerdict::Refuse } else { PacketVerdict::Pass },
+            if self.0 & 1 == 0 { PacketVerdict::Reject } else { PacketVerdict::Pass },
             PacketVerdict::Forward,
         )
     }
@@ -53,7 +53,11 @@ impl Flows for Oracle {
         let destination = SocketAddr::new(host(is_v4 != (is_other && !forward.translates()), 2), 8080);
         let local = (forward == ForwardMethod::FullNat).then(|| SocketAddr::new(host(is_v4, 1), 1025));
         let course = ForwardingInfo { tuple: *tuple, destination, forward, local };
-        (self.0 & 16 == 0).then_some(FlowMatch { direction, course, is_opening: self.0 & 32 == 0 })
+        (self.0 & 16 == 0).then_some(FlowMatch {
+            direction,
+            forwarding: course,
+            is_in_handshake: self.0 & 32 == 0,
+        })
     }
 }
 
@@ -65,7 +69,7 @@ impl RouteLookup for Oracle {
 }
 
 /// Fixes the lengths and checksums, which random input would not get right.
-fn mend(packet: &mut [u8]) {
+fn fix_lengths_and_checksums(packet: &mut [u8]) {
     if packet.len() < 40 {
         return;
     }
@@ -73,8 +77,8 @@ fn mend(packet: &mut [u8]) {
     if let Some(ip) = Ip::parse(packet).filter(|ip| matches!(ip.protocol, number::ICMP | number::ICMPV6))
         && let Some(message) = packet.get_mut(ip.header_bytes..).filter(|message| message.len() >= 4)
     {
-        put(message, 2, 0);
-        put(message, 2, icmp_sum(ip.source, ip.destination, message).checksum());
+        write_u16(message, 2, 0);
+        write_u16(message, 2, icmp_sum(ip.source, ip.destination, message).checksum());
     }
 }
 
@@ -86,17 +90,17 @@ pub fn fuzz(mut bytes: &[u8]) {
         let mut packet = packet.to_vec();
         bytes = rest;
         if route_choices & 16 == 0 {
-            mend(&mut packet);
+            fix_lengths_and_checksums(&mut packet);
         }
         now = now + Duration::from_secs(u64::from(route_choices >> 5) * 5);
         output.clear();
         let mut cx = ForwarderContext {
             now,
             flows: &mut Oracle(flows),
-            ways: &mut Oracle(route_choices),
+            routes: &mut Oracle(route_choices),
             output: &mut output,
         };
-        forwarder.forward(&mut cx, &packet, PacketOrigin { mark: 0, is_own: flows & 64 != 0 });
+        forwarder.forward(&mut cx, &packet, PacketOrigin { mark: 0, is_local: flows & 64 != 0 });
         assert!(forwarder.fragment_bytes() <= FRAGMENT_BYTES_MAX);
         let received = Headers::parse(&packet);
         for (exit, sent) in output.iter() {

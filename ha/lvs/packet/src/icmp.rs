@@ -43,7 +43,7 @@ pub(crate) struct ReceivedIcmpError<'a> {
     pub(crate) mtu: Option<usize>,
     /// The start of the packet that caused the error.
     pub(crate) quote: &'a [u8],
-    pub(crate) about: Ip,
+    pub(crate) quoted_ip: Ip,
 }
 
 impl ReceivedIcmpError<'_> {
@@ -60,7 +60,7 @@ impl ReceivedIcmpError<'_> {
             _ => None,
         };
         let about = Ip::quoted(quote).filter(|about| about.source == ip.destination)?;
-        Some(ReceivedIcmpError { mtu, quote, about })
+        Some(ReceivedIcmpError { mtu, quote, quoted_ip: about })
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn may_send_icmp_error(ip: &Ip, packet: &[u8]) -> bool {
 }
 
 /// Builds the error for the sender of `packet`. `from` must be of the same address family.
-pub(crate) fn make(from: IpAddr, error_kind: IcmpErrorKind, ip: &Ip, packet: &[u8]) -> Vec<u8> {
+pub(crate) fn build_error(from: IpAddr, error_kind: IcmpErrorKind, ip: &Ip, packet: &[u8]) -> Vec<u8> {
     let (v4, v6, word) = match error_kind {
         IcmpErrorKind::Port => ([3, 3], [1, 4], 0),
         IcmpErrorKind::Host => ([3, 1], [1, 3], 0),
@@ -97,7 +97,7 @@ pub(crate) struct IcmpRateLimiter {
 impl IcmpRateLimiter {
     pub(crate) const FULL_BURST: IcmpRateLimiter = IcmpRateLimiter { burst_refilled_at: Mono::ZERO };
 
-    pub(crate) fn take(&mut self, now: Mono) -> bool {
+    pub(crate) fn try_acquire(&mut self, now: Mono) -> bool {
         let next = self.burst_refilled_at.max(now) + ERROR_RATE_INTERVAL;
         let is_allowed = next.since(now) <= ERROR_RATE_INTERVAL * ERROR_BURST_MAX;
         if is_allowed {

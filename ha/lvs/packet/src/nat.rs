@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use base::bytes::be16;
 use lvs_model::{Protocol, Tuple};
 
-use crate::build::{measure, put, seal};
+use crate::build::{measure, set_header_checksum, write_u16};
 use crate::checksum::{OnesComplementSum, adjusted, for_udp};
 use crate::{Headers, Ip};
 
@@ -28,24 +28,24 @@ pub(crate) fn address(packet: &mut [u8], source: IpAddr, destination: IpAddr) {
         }
         _ => {}
     }
-    seal(packet);
+    set_header_checksum(packet);
 }
 
 /// Rewrites a packet's endpoints from `old` to `new`. The packet may be truncated after its ports, as in an ICMP error.
 pub(crate) fn translate(packet: &mut [u8], ip: &Ip, old: &Tuple, new: &Tuple) {
     address(packet, new.source.ip(), new.destination.ip());
     let header = &mut packet[ip.header_bytes..];
-    put(header, 0, new.source.port());
-    put(header, 2, new.destination.port());
+    write_u16(header, 0, new.source.port());
+    write_u16(header, 2, new.destination.port());
     let sum = |ends: &Tuple| {
         [ends.source, ends.destination]
             .iter()
-            .fold(OnesComplementSum::default(), |sum, end| sum.address(end.ip()).word(end.port()))
+            .fold(OnesComplementSum::default(), |sum, end| sum.address(end.ip()).add_word(end.port()))
     };
     let follow = |checksum| adjusted(checksum, sum(old), sum(new));
     match (old.protocol, be16(header, 6), be16(header, TCP_CHECKSUM)) {
-        (Protocol::Udp, Some(checksum @ 1..), _) => put(header, 6, for_udp(follow(checksum))),
-        (Protocol::Tcp, _, Some(checksum)) => put(header, TCP_CHECKSUM, follow(checksum)),
+        (Protocol::Udp, Some(checksum @ 1..), _) => write_u16(header, 6, for_udp(follow(checksum))),
+        (Protocol::Tcp, _, Some(checksum)) => write_u16(header, TCP_CHECKSUM, follow(checksum)),
         _ => {}
     }
 }
@@ -76,7 +76,8 @@ pub(crate) fn write_client_option(
     limit: usize,
 ) {
     let (at, mut end) = (headers.ip.header_bytes, headers.data_at);
-    let sum = |packet: &[u8], end| OnesComplementSum::of(&packet[at..end]).word((packet.len() - at) as u16);
+    let sum =
+        |packet: &[u8], end| OnesComplementSum::of(&packet[at..end]).add_word((packet.len() - at) as u16);
     let checksum = be16(packet, at + TCP_CHECKSUM).unwrap_or(0);
     let old = sum(packet, end);
     blank(&mut packet[at + TCP_BYTES..end]);
@@ -95,5 +96,5 @@ pub(crate) fn write_client_option(
         }
     }
     let checksum = adjusted(checksum, old, sum(packet, end));
-    put(packet, at + TCP_CHECKSUM, checksum);
+    write_u16(packet, at + TCP_CHECKSUM, checksum);
 }

@@ -65,7 +65,7 @@ pub struct Ip {
     /// The position in the datagram, if the packet is a fragment.
     pub fragment: Option<Fragment>,
     /// For IPv6: the offset at which a fragment header is or would be, and the offset of the next-header byte that refers to it.
-    pub(crate) cut: (usize, usize),
+    pub(crate) fragment_header_offsets: (usize, usize),
 }
 
 /// Which part of a datagram a packet is.
@@ -111,7 +111,7 @@ impl Ip {
             class: header[1],
             may_fragment: flags & DONT_FRAGMENT == 0,
             fragment: (offset != 0 || has_more).then_some(Fragment { id, offset, has_more }),
-            cut: (0, 0),
+            fragment_header_offsets: (0, 0),
         })
     }
 
@@ -127,7 +127,7 @@ impl Ip {
             class: (be16(header, 0)? >> 4) as u8,
             may_fragment: false,
             fragment: None,
-            cut: (40, 6),
+            fragment_header_offsets: (40, 6),
         };
         let mut named_at = 6;
         loop {
@@ -140,7 +140,7 @@ impl Ip {
                 number::HOP_BY_HOP | number::ROUTING | number::DESTINATION_OPTIONS => {
                     ip.header_bytes += 8 + usize::from(extension()?[1]) * 8;
                     if ip.protocol != number::DESTINATION_OPTIONS {
-                        ip.cut = (ip.header_bytes, at);
+                        ip.fragment_header_offsets = (ip.header_bytes, at);
                     }
                     (ip.protocol, named_at) = (extension()?[0], at);
                 }
@@ -149,7 +149,13 @@ impl Ip {
                     let offset = usize::from(u16::from_be_bytes([high, low & !7]));
                     let fragment = Fragment { id: u32::from_be_bytes(id), offset, has_more: low & 1 != 0 };
                     let (fragment, cut) = (Some(fragment), (at, named_at));
-                    return Some(Ip { protocol: next, header_bytes: at + 8, fragment, cut, ..ip });
+                    return Some(Ip {
+                        protocol: next,
+                        header_bytes: at + 8,
+                        fragment,
+                        fragment_header_offsets: cut,
+                        ..ip
+                    });
                 }
                 _ => return Some(ip),
             }

@@ -6,14 +6,14 @@ use base::bytes::be16;
 use lvs_model::{Tunnel, TunnelChecksum, Tuple};
 
 use crate::Ip;
-use crate::build::{Header, put};
+use crate::build::{Header, write_u16};
 use crate::checksum::{OnesComplementSum, for_udp};
 use crate::parse::number;
 
 const GRE_HAS_CHECKSUM: u8 = 0x80;
 
 /// The number of bytes between the two IP headers.
-fn between(tunnel: Tunnel) -> usize {
+fn encapsulation_bytes(tunnel: Tunnel) -> usize {
     match tunnel {
         Tunnel::Ipip => 0,
         Tunnel::Gre { checksum: false } => 4,
@@ -24,14 +24,14 @@ fn between(tunnel: Tunnel) -> usize {
 
 /// The encapsulation overhead for a packet to `server`.
 pub fn tunnel_bytes(tunnel: Tunnel, server: IpAddr) -> usize {
-    between(tunnel) + if server.is_ipv4() { 20 } else { 40 }
+    encapsulation_bytes(tunnel) + if server.is_ipv4() { 20 } else { 40 }
 }
 
 /// The source port is the same for all packets of a connection, so that routers keep them on one path and the server keeps them
 /// on one processor.
 fn source_port(tuple: &Tuple) -> u16 {
-    let sum = OnesComplementSum::default().address(tuple.source.ip()).word(tuple.source.port());
-    0xc000 | sum.word(tuple.destination.port()).folded().wrapping_mul(40503) >> 2
+    let sum = OnesComplementSum::default().address(tuple.source.ip()).add_word(tuple.source.port());
+    0xc000 | sum.add_word(tuple.destination.port()).folded().wrapping_mul(40503) >> 2
 }
 
 /// Writes `outer`, the tunnel header and `inner`, a packet of the connection `tuple`, to `to`. The protocol in `outer` is
@@ -46,44 +46,46 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], t
     };
     // Per RFC 3168 9.1.1, an earlier congestion mark is not copied to the outer header.
     let class = if outer.class & 3 == 3 { outer.class & !1 } else { outer.class };
-    let bytes = between(tunnel) + inner.len();
+    let bytes = encapsulation_bytes(tunnel) + inner.len();
     to.clear();
     Header { protocol, class, ..outer }.write(bytes, to);
     let at = to.len();
-    to.resize(at + between(tunnel), 0);
+    to.resize(at + encapsulation_bytes(tunnel), 0);
     to.extend_from_slice(inner);
     let payload = &mut to[at..];
     match tunnel {
         Tunnel::Ipip => {}
         Tunnel::Gre { checksum } => {
-            put(payload, 2, ether_type);
+            write_u16(payload, 2, ether_type);
             if checksum {
                 payload[0] = GRE_HAS_CHECKSUM;
-                put(payload, 4, OnesComplementSum::of(payload).checksum());
+                write_u16(payload, 4, OnesComplementSum::of(payload).checksum());
             }
         }
         Tunnel::Gue { port, checksum } => {
-            put(payload, 0, source_port(tuple));
-            put(payload, 2, port);
-            put(payload, 4, bytes as u16);
+            write_u16(payload, 0, source_port(tuple));
+            write_u16(payload, 2, port);
+            write_u16(payload, 4, bytes as u16);
             payload[9] = kind;
             // The inner checksum is already complete, so nothing is left for the remote end to do.
             if checksum != TunnelChecksum::None {
                 let sum = OnesComplementSum::pseudo(outer.source, outer.destination, protocol, bytes)
                     .bytes(payload);
-                put(payload, 6, for_udp(sum.checksum()));
+                write_u16(payload, 6, for_udp(sum.checksum()));
             }
         }
     }
 }
 
 /// Returns the inner packet, if `packet` looks like the output of [`wrap`]. The packet may be truncated.
-pub(crate) fn inside<'a>(ip: &Ip, packet: &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn inner_packet<'a>(ip: &Ip, packet: &'a [u8]) -> Option<&'a [u8]> {
     let payload = ip.payload(packet);
     let at = match ip.protocol {
         _ if ip.fragment.is_some_and(|fragment| fragment.offset > 0) => return None,
         number::IPV4 | number::IPV6 => 0,
-        number::GRE => between(Tunnel::Gre { checksum: payload.first()? & GRE_HAS_CHECKSUM != 0 }),
+        number::GRE => {
+            encapsulation_bytes(Tunnel::Gre { checksum: payload.first()? & GRE_HAS_CHECKSUM != 0 })
+        }
         number::UDP if matches!(be16(payload, 8)?.to_be_bytes(), [0, number::IPV4 | number::IPV6]) => 12,
         _ => return None,
     };

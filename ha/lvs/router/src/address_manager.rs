@@ -13,7 +13,7 @@ use crate::rtnetlink::RtnetlinkClient;
 enum KernelObject {
     Macvlan {
         name: String,
-        below: String,
+        parent: String,
         mac: [u8; 6],
     },
     /// An address owner's address may be the interface's own. Such an address is neither leased nor removed.
@@ -32,7 +32,7 @@ enum KernelObject {
 /// An operation that failed for an instance.
 pub struct InstanceFailure {
     pub instance: String,
-    pub why: String,
+    pub reason: String,
     /// The failure prevents the instance from being master.
     pub is_fault: bool,
 }
@@ -44,9 +44,9 @@ pub struct AddressManager {
     links: Vec<Link>,
     addresses: Vec<interfaces::Address>,
     /// The objects of all instances.
-    known: BTreeSet<KernelObject>,
+    configured: BTreeSet<KernelObject>,
     /// The objects that may exist on the host, each with its instance and whether this daemon created it.
-    held: BTreeMap<KernelObject, (String, bool)>,
+    installed: BTreeMap<KernelObject, (String, bool)>,
     /// The objects that belong to no instance, each with whether a failure to add it has been logged.
     static_objects: BTreeMap<KernelObject, bool>,
 }
@@ -82,7 +82,7 @@ impl KernelObject {
 impl std::fmt::Display for KernelObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            KernelObject::Macvlan { name, below, .. } => write!(f, "interface {name} on {below}"),
+            KernelObject::Macvlan { name, parent: below, .. } => write!(f, "interface {name} on {below}"),
             KernelObject::Address { link, address, .. } => {
                 write!(f, "{}/{} on {link}", address.ip, address.prefix)
             }
@@ -99,21 +99,21 @@ impl AddressManager {
             announcer: Announcer::default(),
             links: Vec::new(),
             addresses: Vec::new(),
-            known: BTreeSet::new(),
-            held: BTreeMap::new(),
+            configured: BTreeSet::new(),
+            installed: BTreeMap::new(),
             static_objects: BTreeMap::new(),
         })
     }
 
     /// Sets the instances. Any object that is new to this daemon may have been left on the host by an earlier daemon.
     pub fn set(&mut self, instances: &[Instance]) {
-        let before = std::mem::take(&mut self.known);
+        let before = std::mem::take(&mut self.configured);
         for instance in instances {
             for object in kernel_objects(instance) {
                 if !before.contains(&object) {
-                    self.held.entry(object.clone()).or_insert((instance.name.clone(), false));
+                    self.installed.entry(object.clone()).or_insert((instance.name.clone(), false));
                 }
-                self.known.insert(object);
+                self.configured.insert(object);
             }
         }
     }
@@ -157,7 +157,7 @@ impl AddressManager {
     }
 
     /// Reads the current links and addresses from the kernel.
-    pub fn look(&mut self) -> io::Result<()> {
+    pub fn rescan(&mut self) -> io::Result<()> {
         (self.links, self.addresses) = (self.kernel.links()?, self.kernel.addresses()?);
         Ok(())
     }
@@ -192,13 +192,13 @@ impl AddressManager {
             .flat_map(|instance| kernel_objects(instance).map(move |object| (object, instance)))
             .collect();
         let unwanted: Vec<KernelObject> =
-            self.held.keys().rev().filter(|one| !desired.contains_key(one)).cloned().collect();
+            self.installed.keys().rev().filter(|one| !desired.contains_key(one)).cloned().collect();
         let mut failures = Vec::new();
         for object in &unwanted {
-            let (instance, is_ours) = self.held[object].clone();
+            let (instance, is_ours) = self.installed[object].clone();
             match self.remove(object) {
                 Ok(existed) => {
-                    self.held.remove(object);
+                    self.installed.remove(object);
                     if existed && !is_ours {
                         tracing::info!(%instance, %object, "vrrp: removed leftover address or interface");
                     }
@@ -206,7 +206,7 @@ impl AddressManager {
                 Err(e) => {
                     failures.push(InstanceFailure {
                         instance,
-                        why: format!("cannot remove {object}: {e}"),
+                        reason: format!("cannot remove {object}: {e}"),
                         is_fault: false,
                     });
                 }
@@ -215,19 +215,19 @@ impl AddressManager {
         // Removing an address can also remove other addresses in its subnet, and routes.
         let renews = renews || !unwanted.is_empty();
         for (object, instance) in desired {
-            let was_ours = self.held.get(&object).is_some_and(|(_, is_ours)| *is_ours);
-            if let Err(e) = self.put(&object, instance, was_ours, renews) {
+            let was_ours = self.installed.get(&object).is_some_and(|(_, is_ours)| *is_ours);
+            if let Err(e) = self.install(&object, instance, was_ours, renews) {
                 let (reason, is_fault) =
                     (format!("cannot add {object}: {e}"), !matches!(object, KernelObject::Route { .. }));
                 // A link that has just disappeared is a separate fault, which clears as soon as the link returns.
                 let is_gone = matches!(e.raw_os_error(), Some(libc::ENODEV | libc::ENETDOWN));
                 failures.push(InstanceFailure {
                     instance: instance.name.clone(),
-                    why: reason,
+                    reason,
                     is_fault: is_fault && !is_gone,
                 });
             }
-            self.held.insert(object, (instance.name.clone(), true));
+            self.installed.insert(object, (instance.name.clone(), true));
         }
         failures
     }
@@ -261,14 +261,14 @@ impl AddressManager {
             KernelObject::Macvlan { name, mac, .. } => match self.link(name) {
                 Ok(link) if link.mac == Some(*mac) => {
                     self.requests.remove_link(link.index)?;
-                    self.look().map(|()| true)
+                    self.rescan().map(|()| true)
                 }
                 _ => Ok(false),
             },
         }
     }
 
-    fn put(
+    fn install(
         &mut self,
         object: &KernelObject,
         instance: &Instance,
@@ -287,11 +287,11 @@ impl AddressManager {
                     self.requests.set_up(name)
                 }
             }
-            KernelObject::Macvlan { name, below, mac } => {
+            KernelObject::Macvlan { name, parent: below, mac } => {
                 self.requests.add_macvlan(name, self.link(below)?.index, *mac)?;
                 isolate_macvlan_arp(name, below)?;
                 self.requests.set_up(name)?;
-                self.look()
+                self.rescan()
             }
             KernelObject::Address { link, address, is_owner_address } => {
                 let link = self.link(link)?.clone();
@@ -329,7 +329,11 @@ impl AddressManager {
         }
         // The host's own connections must not use an address that can move as their source.
         let is_deprecated = address.is_deprecated || (prefix == 128 && lease_s != INFINITE_LIFETIME);
-        self.kernel.put(&one, lease_s, if is_deprecated { 0 } else { INFINITE_LIFETIME })?;
+        self.kernel.add_or_update_address(
+            &one,
+            lease_s,
+            if is_deprecated { 0 } else { INFINITE_LIFETIME },
+        )?;
         if !exists {
             self.addresses.push(one);
         }

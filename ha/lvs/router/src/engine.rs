@@ -70,14 +70,14 @@ impl VrrpEngine {
             remedy: "no VRRP adverts are being sent; run `systemctl restart plinthd`".into(),
         });
         loop {
-            let in_flight = probe.begin();
+            let in_flight = probe.track_request();
             // It is not an error if there is nothing to read.
             let _ = rustix::io::read(&self.shared.wakeup_fd, &mut [0u8; 8]);
             let commands = std::mem::take(&mut *lock(&self.shared.commands));
-            let config = if commands.ends { Some(self.only_statics()) } else { commands.setup };
+            let config = if commands.is_stopping { Some(self.only_statics()) } else { commands.setup };
             let is_new = config.is_some_and(|config| self.set(config));
-            let deadline = self.turn(is_new);
-            if commands.ends {
+            let deadline = self.run_iteration(is_new);
+            if commands.is_stopping {
                 return self.notifier.wait(SHUTDOWN_TIMEOUT);
             }
             if self.setup.instances.is_empty() {
@@ -120,13 +120,13 @@ impl VrrpEngine {
         let _ = poll(&mut watched, Some(&limit).filter(|_| !is_idle));
     }
 
-    fn turn(&mut self, is_new: bool) -> Mono {
+    fn run_iteration(&mut self, is_new: bool) -> Mono {
         // Read the clock first, so that every packet that had arrived by then is processed before a timer counts as expired.
         let now = now();
         let renews = is_new || now >= self.renew_at;
-        let rescans = self.events.take() || renews;
+        let rescans = self.events.drain() || renews;
         if rescans {
-            match self.holder.look() {
+            match self.holder.rescan() {
                 Ok(()) => {
                     self.holder.reconcile_statics(&self.setup);
                     self.state_machine.set_links(self.holder.facts());
@@ -147,7 +147,7 @@ impl VrrpEngine {
         }
         let actions = self.state_machine.actions();
         let has_log_lines =
-            actions.iter().any(|(_, action)| matches!(action, VrrpAction::Say(_) | VrrpAction::Warn(_)));
+            actions.iter().any(|(_, action)| matches!(action, VrrpAction::LogInfo(_) | VrrpAction::Warn(_)));
         actions.into_iter().for_each(|(name, action)| self.perform_action(&name, action, now));
         if is_new || has_log_lines || now >= self.next_view_update_at {
             let views = self.state_machine.views(now);
@@ -179,7 +179,7 @@ impl VrrpEngine {
                 _ => {}
             }
         }
-        self.wire.keep(&groups);
+        self.wire.retain_groups(&groups);
     }
 
     fn receive(&mut self, now: Mono) {
@@ -188,7 +188,7 @@ impl VrrpEngine {
         self.wire.receive(|arrival| match arrival {
             ReceivedPacket::Advert(link, packet) => {
                 if let Some(name) = name(link) {
-                    self.state_machine.hear(&VrrpPacket { interface: name.clone(), ..packet }, now);
+                    self.state_machine.handle_packet(&VrrpPacket { interface: name.clone(), ..packet }, now);
                 }
             }
             ReceivedPacket::Claim(link, claim) => {
@@ -209,12 +209,12 @@ impl VrrpEngine {
     fn reconcile_addresses(&mut self, renews: bool, now: Mono) {
         loop {
             self.masters = self.state_machine.masters().map(|instance| instance.name.clone()).collect();
-            for InstanceFailure { instance, why: reason, is_fault } in
+            for InstanceFailure { instance, reason, is_fault } in
                 self.holder.reconcile_addresses(self.state_machine.masters(), renews)
             {
                 match is_fault {
                     true => self.state_machine.report_address_failure(&instance, reason, now),
-                    false => self.state_machine.complain(&instance, "kernel", reason, now),
+                    false => self.state_machine.record_problem(&instance, "kernel", reason, now),
                 }
             }
             if !self.have_masters_changed() {
@@ -243,7 +243,7 @@ impl VrrpEngine {
             VrrpAction::Send(packet) => {
                 if let Err(e) = self.send(name, &packet) {
                     let message = format!("cannot send an advert to {}: {e}", packet.destination);
-                    self.state_machine.complain(name, "send", message, now);
+                    self.state_machine.record_problem(name, "send", message, now);
                 }
             }
             VrrpAction::Announce(repeat) => {
@@ -251,7 +251,7 @@ impl VrrpEngine {
                     return;
                 };
                 if let Err(e) = (0..repeat).try_for_each(|_| self.holder.announce(instance)) {
-                    self.state_machine.complain(
+                    self.state_machine.record_problem(
                         name,
                         "announce",
                         format!("cannot announce an address: {e}"),
@@ -260,7 +260,7 @@ impl VrrpEngine {
                 }
             }
             VrrpAction::Run(script) => self.notifier.run(name, script),
-            VrrpAction::Say(message) => tracing::info!("vrrp: {name}: {message}"),
+            VrrpAction::LogInfo(message) => tracing::info!("vrrp: {name}: {message}"),
             VrrpAction::Warn(message) => tracing::warn!("vrrp: {name}: {message}"),
         }
     }

@@ -57,7 +57,7 @@ impl Routers {
 
     /// Removes the addresses, notifies the other routers, and waits briefly for the notify scripts.
     pub fn stop(&self) {
-        lock(&self.shared.commands).ends = true;
+        lock(&self.shared.commands).is_stopping = true;
         self.shared.wake();
         if lock(&self.thread).take().is_some_and(|thread| thread.join().is_none()) {
             tracing::error!(

@@ -30,7 +30,7 @@ impl Notifier {
             }
             Entry::Vacant(entry) => {
                 let (queues, owner) = (self.0.clone(), name.to_owned());
-                match task::detach("vrrp-notify", move || work(&queues, &owner)) {
+                match task::detach("vrrp-notify", move || run_script_queue(&queues, &owner)) {
                     Ok(()) => drop(entry.insert([script].into())),
                     Err(e) => tracing::warn!(%name, error = %e, "vrrp: cannot run notify script"),
                 }
@@ -44,7 +44,7 @@ impl Notifier {
     }
 }
 
-fn work((queues, ended): &Queues, name: &str) {
+fn run_script_queue((queues, ended): &Queues, name: &str) {
     loop {
         let mut all = lock(queues);
         let Some(script) = all.get_mut(name).and_then(VecDeque::pop_front) else {

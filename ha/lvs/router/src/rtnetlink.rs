@@ -71,13 +71,13 @@ impl RtnetlinkClient {
         }
         let header = [family(address.ip), address.prefix, 0, scope];
         let body = [&header, &address.link.to_ne_bytes(), attributes.as_bytes()].concat();
-        tolerate_errno(self.0.ask(libc::RTM_NEWADDR, flag::CREATE, &body), &[libc::EEXIST])
+        tolerate_errno(self.0.request(libc::RTM_NEWADDR, flag::CREATE, &body), &[libc::EEXIST])
     }
 
     /// Adds the route unless it exists.
     pub fn add_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
         tolerate_errno(
-            self.0.ask(libc::RTM_NEWROUTE, flag::CREATE, &route_body(route, link)),
+            self.0.request(libc::RTM_NEWROUTE, flag::CREATE, &route_body(route, link)),
             &[libc::EEXIST],
         )
     }
@@ -85,7 +85,7 @@ impl RtnetlinkClient {
     /// Removes the route if it exists.
     pub fn remove_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
         tolerate_errno(
-            self.0.ask(libc::RTM_DELROUTE, 0, &route_body(route, link)),
+            self.0.request(libc::RTM_DELROUTE, 0, &route_body(route, link)),
             &[libc::ESRCH, libc::ENODEV],
         )
     }
@@ -97,18 +97,18 @@ impl RtnetlinkClient {
         let attributes =
             Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_LINK, below).bytes(IFLA_ADDRESS, &mac);
         let body = [&link_header(0, 0), attributes.nested(IFLA_LINKINFO, &info).as_bytes()].concat();
-        self.0.ask(libc::RTM_NEWLINK, flag::CREATE | flag::EXCL, &body).map(drop)
+        self.0.request(libc::RTM_NEWLINK, flag::CREATE | flag::EXCL, &body).map(drop)
     }
 
     pub fn set_up(&self, name: &str) -> io::Result<()> {
         let name = Attributes::new().text(IFLA_IFNAME, name);
         self.0
-            .ask(libc::RTM_NEWLINK, 0, &[&link_header(0, libc::IFF_UP as u32), name.as_bytes()].concat())
+            .request(libc::RTM_NEWLINK, 0, &[&link_header(0, libc::IFF_UP as u32), name.as_bytes()].concat())
             .map(drop)
     }
 
     pub fn remove_link(&self, index: u32) -> io::Result<()> {
-        tolerate_errno(self.0.ask(libc::RTM_DELLINK, 0, &link_header(index, 0)), &[libc::ENODEV])
+        tolerate_errno(self.0.request(libc::RTM_DELLINK, 0, &link_header(index, 0)), &[libc::ENODEV])
     }
 }
 
@@ -144,7 +144,7 @@ impl LinkEvents {
 
     /// Drains the events, and returns whether there were any. Their contents are ignored because the caller rereads all state, so
     /// lost events do no harm.
-    pub fn take(&self) -> bool {
+    pub fn drain(&self) -> bool {
         let is_one = |_: &usize| {
             matches!(recv(&self.0, &mut [0u8; 16], RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS))
         };

@@ -10,7 +10,7 @@ use rustix::event::{EventfdFlags, eventfd};
 #[derive(Default)]
 pub struct PendingCommands {
     pub setup: Option<VrrpConfig>,
-    pub ends: bool,
+    pub is_stopping: bool,
 }
 
 pub struct VrrpShared {

@@ -159,7 +159,7 @@ impl VrrpSockets {
     }
 
     /// Leaves all groups that are not in `groups`.
-    pub fn keep(&mut self, groups: &BTreeSet<(u32, IpAddr)>) {
+    pub fn retain_groups(&mut self, groups: &BTreeSet<(u32, IpAddr)>) {
         self.members.retain(|key, _| groups.contains(key));
     }
 

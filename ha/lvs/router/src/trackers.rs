@@ -54,7 +54,7 @@ fn jobs(config: &VrrpConfig) -> BTreeMap<Tracked, TrackerJob> {
         Tracked::File(name) => config.files.get(name).cloned().map(TrackerJob::File),
         Tracked::Process(name) => config.processes.get(name).cloned().map(TrackerJob::Process),
     };
-    tracks.filter_map(|track| Some((track.what.clone(), job(&track.what)?))).collect()
+    tracks.filter_map(|track| Some((track.object.clone(), job(&track.object)?))).collect()
 }
 
 impl Trackers {
@@ -85,7 +85,7 @@ impl Trackers {
             let mut last = None;
             loop {
                 let began = Instant::now();
-                let (reading, interval) = polled.look(last.as_ref());
+                let (reading, interval) = polled.poll_once(last.as_ref());
                 if sender.send((tracked.clone(), number, reading.clone())).is_err() {
                     return;
                 }
@@ -109,7 +109,7 @@ impl Trackers {
 
 impl TrackerJob {
     /// Polls once. Returns the reading, and the time from the start of this poll to the next.
-    fn look(&self, last: Option<&TrackerReading>) -> (TrackerReading, Duration) {
+    fn poll_once(&self, last: Option<&TrackerReading>) -> (TrackerReading, Duration) {
         match self {
             TrackerJob::Script(one) => {
                 let limit = Duration::from_millis(one.timeout_ms.unwrap_or(one.interval_ms).into());
@@ -173,7 +173,7 @@ fn count(process: &TrackedProcess) -> u32 {
 
 /// Whether the process whose /proc directory is `directory` matches. Returns `None` if it has exited.
 fn process_matches(process: &TrackedProcess, directory: &std::path::Path) -> Option<bool> {
-    let (name, wanted) = process.words.split_first()?;
+    let (name, wanted) = process.args.split_first()?;
     if !process.full_command {
         let short = &name.as_bytes()[..name.len().min(NAME_BYTES_MAX)];
         if std::fs::read(directory.join("comm")).ok()?.strip_suffix(b"\n")? != short {

@@ -50,7 +50,7 @@ fn instance(vip: &str) -> Instance {
     }
 }
 
-fn alone(instance: Instance) -> VrrpConfig {
+fn single_instance_config(instance: Instance) -> VrrpConfig {
     VrrpConfig { instances: vec![instance], ..VrrpConfig::default() }
 }
 
@@ -60,12 +60,12 @@ fn start(setup: &VrrpConfig) -> Routers {
     routers
 }
 
-fn reach(routers: &Routers, state: VrrpState) {
-    wait_for(state.word(), || routers.views().first().is_some_and(|view| view.state == state));
+fn wait_for_state(routers: &Routers, state: VrrpState) {
+    wait_for(state.as_str(), || routers.views().first().is_some_and(|view| view.state == state));
 }
 
 fn shell(text: &str) -> Script {
-    Script { words: ["/bin/sh", "-c", text, "sh"].map(str::to_owned).into(), ..Script::default() }
+    Script { args: ["/bin/sh", "-c", text, "sh"].map(str::to_owned).into(), ..Script::default() }
 }
 
 #[test]
@@ -102,20 +102,20 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
     let may_take_over = Arc::new(AtomicBool::new(false));
     let gate = may_take_over.clone();
     let routers = Routers::start(Arc::new(move || gate.load(Ordering::Relaxed))).unwrap();
-    routers.set(&alone(one));
+    routers.set(&single_instance_config(one));
     wait_for("the router waits for connection sync", || {
-        routers.views().iter().any(|view| view.why.concat().contains("still syncing connections"))
+        routers.views().iter().any(|view| view.reasons.concat().contains("still syncing connections"))
     });
     assert!(!all().contains("10.9.0.100") && !all().contains("10.7.0.0"), "left over: {}", all());
     may_take_over.store(true, Ordering::Relaxed);
-    reach(&routers, VrrpState::Master);
+    wait_for_state(&routers, VrrpState::Master);
     let is_whole = || Some(all()).is_some_and(|all| wanted.iter().all(|one| all.contains(one)));
     assert!(is_whole(), "{}", all());
     ip("address del 10.9.0.100/24 dev eth0");
     ip("route del 10.7.0.0/16");
     wait_for("the deleted address and route are restored", is_whole);
     ip("link set eth0 down");
-    reach(&routers, VrrpState::Fault);
+    wait_for_state(&routers, VrrpState::Fault);
     ip("link set eth0 up");
     wait_for("addresses and routes are restored after link up", is_whole);
     routers.stop();
@@ -126,7 +126,7 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
 fn routers_without_an_address_elect_a_master_needs_root() {
     let [_first, second] = hosts();
     let with = |priority| {
-        alone(Instance {
+        single_instance_config(Instance {
             addresses: Vec::new(),
             version: 2,
             advert_ms: 1000,
@@ -138,20 +138,20 @@ fn routers_without_an_address_elect_a_master_needs_root() {
     let lower = start(&with(100));
     second.enter().unwrap();
     let higher = start(&with(255));
-    reach(&higher, VrrpState::Master);
+    wait_for_state(&higher, VrrpState::Master);
     wait_for("the other router receives an advert", || {
         lower.views().iter().any(|view| view.master.is_some())
     });
-    reach(&lower, VrrpState::Backup);
+    wait_for_state(&lower, VrrpState::Backup);
     higher.stop();
-    reach(&lower, VrrpState::Master);
+    wait_for_state(&lower, VrrpState::Master);
 }
 
 #[test]
 fn address_owner_keeps_the_interface_address_on_stop_needs_root() {
     let _hosts = hosts();
-    let routers = start(&alone(Instance { priority: 255, ..instance("10.9.0.1") }));
-    reach(&routers, VrrpState::Master);
+    let routers = start(&single_instance_config(Instance { priority: 255, ..instance("10.9.0.1") }));
+    wait_for_state(&routers, VrrpState::Master);
     routers.stop();
     let left = ip("-o -4 address show dev eth0");
     assert!(left.contains("10.9.0.1/24") && left.contains("forever") && left.lines().count() == 1, "{left}");
@@ -180,8 +180,8 @@ fn address_rejected_by_kernel_causes_fault_state_needs_root() {
     let _hosts = hosts();
     let mut one = instance("10.9.0.100");
     one.addresses[0].prefix = 33;
-    let routers = start(&alone(one));
-    reach(&routers, VrrpState::Fault);
+    let routers = start(&single_instance_config(one));
+    wait_for_state(&routers, VrrpState::Fault);
     assert!(routers.views()[0].problems[0].starts_with("cannot add 10.9.0.100/33 on eth0"));
 }
 
@@ -189,9 +189,11 @@ fn address_rejected_by_kernel_causes_fault_state_needs_root() {
 fn virtual_mac_is_reachable_and_moves_on_failover_needs_root() {
     for (vip, mac) in [("10.9.0.100", "00:00:5e:00:01:33"), ("fd09::100", "00:00:5e:00:02:33")] {
         let [first, second] = hosts();
-        let with = |priority| alone(Instance { vmac: Some("vrrp.51".into()), priority, ..instance(vip) });
+        let with = |priority| {
+            single_instance_config(Instance { vmac: Some("vrrp.51".into()), priority, ..instance(vip) })
+        };
         let routers = start(&with(100));
-        reach(&routers, VrrpState::Master);
+        wait_for_state(&routers, VrrpState::Master);
         let server = UdpSocket::bind((address(vip), 7)).unwrap();
         server.set_nonblocking(true).unwrap();
         second.enter().unwrap();
@@ -204,7 +206,7 @@ fn virtual_mac_is_reachable_and_moves_on_failover_needs_root() {
         });
         assert!(ip(&format!("neighbour show {vip}")).contains(mac), "{}", ip("neighbour"));
         let higher = start(&with(150));
-        reach(&higher, VrrpState::Master);
+        wait_for_state(&higher, VrrpState::Master);
         first.enter().unwrap();
         wait_for("the first router becomes backup", || {
             routers.views()[0].state == VrrpState::Backup && !ip("link").contains(mac)
@@ -217,7 +219,7 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
     let _hosts = hosts();
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
-    let track = |what, weight| Track { what, weight, is_reversed: false };
+    let track = |what, weight| Track { object: what, weight, is_reversed: false };
     let tracks = vec![
         track(Tracked::Script("s".into()), 0),
         track(Tracked::File("f".into()), 2),
@@ -238,9 +240,9 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
         files: [("f".into(), TrackedFile { path: path("number"), initial: Some(3), overwrites: false })]
             .into(),
         processes: [("p".into(), TrackedProcess { arguments: Some(ArgumentMatch::Exact), ..process })].into(),
-        ..alone(Instance { tracks, notify, ..instance("10.9.0.100") })
+        ..single_instance_config(Instance { tracks, notify, ..instance("10.9.0.100") })
     });
-    reach(&routers, VrrpState::Master);
+    wait_for_state(&routers, VrrpState::Master);
     let priority = |wanted: u8| {
         wait_for(&format!("priority {wanted}"), || routers.views()[0].effective_priority == wanted);
     };
@@ -253,7 +255,7 @@ fn scripts_files_and_processes_are_tracked_and_notify_scripts_run_in_order_needs
     drop(running);
     priority(60);
     std::fs::write(path("broken"), "").unwrap();
-    reach(&routers, VrrpState::Fault);
+    wait_for_state(&routers, VrrpState::Fault);
     routers.stop();
     let reported = || std::fs::read_to_string(path("told")).unwrap_or_default();
     wait_for("the last script has run", || reported().contains("STOP"));

@@ -26,7 +26,7 @@ pub(crate) struct PeerSession {
     /// The peer's token, or 0 until it has addressed this director.
     pub echo: u64,
     /// The peer has echoed our token.
-    pub is_proven: bool,
+    pub is_verified: bool,
     pub inbound: Inbound,
     pub outbound: Outbound,
     pub walk: Option<TableWalk>,
@@ -43,7 +43,7 @@ pub(crate) struct Peer {
     /// The counter in the peer's last status.
     pub counter: u64,
     pub entries: u64,
-    pub is_whole: bool,
+    pub is_synced: bool,
     pub peer_handshake_at: Mono,
     pub last_received_at: Mono,
     /// When the peer last reported that it hears this director.
@@ -51,7 +51,7 @@ pub(crate) struct Peer {
     /// When the peer's stream last made progress.
     pub stream_progress_at: Mono,
     /// The peer was silent, and its changes from that time have not all arrived.
-    pub is_ahead: bool,
+    pub has_unreceived_changes: bool,
     /// A status should be sent to the peer.
     pub is_status_due: bool,
     /// The peer has announced connections that it forwards, and these have not been extended since.
@@ -68,12 +68,12 @@ impl Peer {
             session: PeerSession::default(),
             counter: 0,
             entries: 0,
-            is_whole: false,
+            is_synced: false,
             peer_handshake_at: now,
             last_received_at: now,
             reachability_confirmed_at: None,
             stream_progress_at: now,
-            is_ahead: false,
+            has_unreceived_changes: false,
             is_status_due: true,
             has_forwarded: false,
             has_left: false,
@@ -84,15 +84,15 @@ impl Peer {
         !self.has_left && now.since(self.last_received_at) < PEER_SILENCE_TIMEOUT
     }
 
-    pub fn hears_us(&self, now: Mono) -> bool {
+    pub fn receives_from_us(&self, now: Mono) -> bool {
         self.reachability_confirmed_at.is_some_and(|at| now.since(at) < PEER_SILENCE_TIMEOUT)
     }
 
     pub fn accepts_sync_data(&self) -> bool {
-        self.session.is_proven && !self.has_left
+        self.session.is_verified && !self.has_left
     }
 
-    pub fn wants_walk(&self) -> bool {
+    pub fn can_continue_walk(&self) -> bool {
         self.accepts_sync_data() && self.session.walk.is_some() && self.session.outbound.has_window_space()
     }
 

@@ -55,7 +55,7 @@ pub(crate) fn is_self_consistent(c: &Connection) -> bool {
         && (c.is_template || if c.forward == ForwardMethod::FullNat { has_source } else { c.local.is_none() })
 }
 
-fn put(out: &mut Vec<u8>, c: &Connection) {
+fn encode_connection(out: &mut Vec<u8>, c: &Connection) {
     let mark = if let ServiceKey::Mark { mark, .. } = c.service { Some(mark) } else { None };
     let flags = [
         (TEMPLATE, c.is_template),
@@ -80,7 +80,7 @@ fn put(out: &mut Vec<u8>, c: &Connection) {
     }
 }
 
-fn get(r: &mut DatagramReader<'_>) -> Option<Connection> {
+fn decode_connection(r: &mut DatagramReader<'_>) -> Option<Connection> {
     let [flags, state, method] = r.array()?;
     let has = |flag| flags & flag != 0;
     let port = if gue_port(*forward_methods(0).get(usize::from(method))?).is_some() { r.u16()? } else { 0 };
@@ -111,7 +111,7 @@ pub(crate) fn pack(connections: &[Connection], bytes_max: usize) -> Vec<(Arc<[u8
     let (mut pieces, mut piece, mut count) = (Vec::new(), Vec::new(), 0);
     for connection in connections.iter().filter(|c| is_self_consistent(c)) {
         let before = piece.len();
-        put(&mut piece, connection);
+        encode_connection(&mut piece, connection);
         if piece.len() > bytes_max {
             pieces.push((piece[..before].into(), std::mem::take(&mut count)));
             piece.drain(..before);
@@ -125,7 +125,7 @@ pub(crate) fn pack(connections: &[Connection], bytes_max: usize) -> Vec<(Arc<[u8
 pub(crate) fn unpack(bytes: &[u8]) -> Option<Vec<Connection>> {
     let (mut r, mut connections) = (DatagramReader(bytes), Vec::with_capacity(bytes.len() / 24));
     while !r.0.is_empty() {
-        connections.push(get(&mut r)?);
+        connections.push(decode_connection(&mut r)?);
     }
     Some(connections)
 }

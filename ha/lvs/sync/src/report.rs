@@ -43,7 +43,7 @@ pub(crate) struct SyncReport {
 }
 
 impl SyncReport {
-    pub fn say(&mut self, is_warning: bool, text: String) {
+    pub fn push_notice(&mut self, is_warning: bool, text: String) {
         if self.notices.len() == NOTICES_MAX {
             self.notices.pop_front();
         }
@@ -57,11 +57,11 @@ impl SyncReport {
         }
     }
 
-    pub fn refuse(&mut self, from: SocketAddr, reason: DatagramError, now: Mono) {
+    pub fn record_rejected(&mut self, from: SocketAddr, reason: DatagramError, now: Mono) {
         let reason = match reason {
             // Several pairs of directors may share a group.
             DatagramError::OtherId(_) => return,
-            DatagramError::Foreign => "they are not sync datagrams".to_owned(),
+            DatagramError::UnknownProtocol => "they are not sync datagrams".to_owned(),
             DatagramError::Version(version) => {
                 format!("they use protocol version {version}, but this director supports only version 1")
             }
@@ -88,7 +88,7 @@ impl SyncReport {
     pub fn log(&mut self, problems: Vec<String>) {
         let old = std::mem::take(&mut self.logged);
         for new in problems.iter().filter(|problem| !old.contains(problem)) {
-            self.say(true, new.clone());
+            self.push_notice(true, new.clone());
         }
         self.logged = problems;
     }

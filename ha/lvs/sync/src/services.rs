@@ -21,7 +21,7 @@ pub(crate) struct ServiceCache {
 impl ServiceCache {
     pub fn refresh(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
         if now >= self.fresh_until {
-            self.by_key = plane.figures()?.into_iter().map(|stats| (stats.service.key, stats)).collect();
+            self.by_key = plane.stats()?.into_iter().map(|stats| (stats.service.key, stats)).collect();
             self.fresh_until = now + Duration::from_secs(1);
         }
         Ok(())

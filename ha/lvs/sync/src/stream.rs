@@ -21,10 +21,10 @@ pub(crate) struct RecordChunk {
     pub records: Arc<[u8]>,
     pub is_end_of_table: bool,
     pub chunk_created_at: Mono,
-    tries: u32,
+    attempts: u32,
     sent_at: Mono,
     /// When to send the chunk next. [`Mono::NEVER`] once the peer has it.
-    due: Mono,
+    send_at: Mono,
 }
 
 #[derive(Default)]
@@ -59,34 +59,34 @@ impl Outbound {
             records,
             is_end_of_table,
             chunk_created_at: now,
-            tries: 0,
+            attempts: 0,
             sent_at: Mono::ZERO,
-            due: Mono::ZERO,
+            send_at: Mono::ZERO,
         });
     }
 
     pub fn deadline(&self) -> Mono {
-        self.pieces.iter().take(WINDOW).map(|piece| piece.due).min().unwrap_or(Mono::NEVER)
+        self.pieces.iter().take(WINDOW).map(|piece| piece.send_at).min().unwrap_or(Mono::NEVER)
     }
 
     /// Returns the next chunk to send, with its sequence number.
     pub fn transmit(&mut self, now: Mono) -> Option<(u64, &RecordChunk)> {
         let (index, piece) =
-            self.pieces.iter_mut().take(WINDOW).enumerate().find(|(_, piece)| piece.due <= now)?;
+            self.pieces.iter_mut().take(WINDOW).enumerate().find(|(_, piece)| piece.send_at <= now)?;
         let timeout = (2 * self.round_trip).max(RETRANSMIT_TIMEOUT_MIN);
-        piece.due = now + (timeout * (1 << (piece.tries / 2).min(5))).min(RETRANSMIT_TIMEOUT_MAX);
-        (piece.tries, piece.sent_at) = (piece.tries.saturating_add(1), now);
+        piece.send_at = now + (timeout * (1 << (piece.attempts / 2).min(5))).min(RETRANSMIT_TIMEOUT_MAX);
+        (piece.attempts, piece.sent_at) = (piece.attempts.saturating_add(1), now);
         Some((self.first + index as u64, piece))
     }
 
     pub fn acknowledged(&mut self, next: u64, held: u128, now: Mono) {
-        let sent = self.pieces.iter().take_while(|piece| piece.tries > 0).count();
+        let sent = self.pieces.iter().take_while(|piece| piece.attempts > 0).count();
         let Some(done) = next.checked_sub(self.first).filter(|done| *done <= sent as u64) else { return };
         let mut latest = None;
         for (index, piece) in self.pieces.iter_mut().take(sent).enumerate() {
             let is_acknowledged = index.checked_sub(done as usize).is_none_or(|bit| held >> bit & 1 != 0);
-            if is_acknowledged && std::mem::replace(&mut piece.due, Mono::NEVER) != Mono::NEVER {
-                latest = latest.max(Some((piece.sent_at, index, piece.tries)));
+            if is_acknowledged && std::mem::replace(&mut piece.send_at, Mono::NEVER) != Mono::NEVER {
+                latest = latest.max(Some((piece.sent_at, index, piece.attempts)));
             }
         }
         if let Some((sent_at, index, tries)) = latest {
@@ -94,10 +94,13 @@ impl Outbound {
                 self.round_trip = (self.round_trip * 7 + now.since(sent_at)) / 8;
             }
             // A chunk that a later chunk has overtaken is probably lost.
-            for piece in
-                self.pieces.iter_mut().take(index).filter(|p| p.due != Mono::NEVER && p.sent_at <= sent_at)
+            for piece in self
+                .pieces
+                .iter_mut()
+                .take(index)
+                .filter(|p| p.send_at != Mono::NEVER && p.sent_at <= sent_at)
             {
-                piece.due = piece.due.min(now + Duration::from_millis(1));
+                piece.send_at = piece.send_at.min(now + Duration::from_millis(1));
             }
         }
         self.pieces.drain(..done as usize);
@@ -106,8 +109,8 @@ impl Outbound {
 
     /// Retransmits everything immediately, because the peer is back.
     pub fn expedite(&mut self) {
-        for piece in self.pieces.iter_mut().take(WINDOW).filter(|piece| piece.due != Mono::NEVER) {
-            piece.due = Mono::ZERO;
+        for piece in self.pieces.iter_mut().take(WINDOW).filter(|piece| piece.send_at != Mono::NEVER) {
+            piece.send_at = Mono::ZERO;
         }
     }
 }
@@ -121,7 +124,7 @@ pub(crate) struct Inbound {
 
 impl Inbound {
     /// Stores a received chunk, and returns whether it is new.
-    pub fn put(&mut self, data: Data, now: Mono) -> bool {
+    pub fn insert(&mut self, data: Data, now: Mono) -> bool {
         let fits = data.number.checked_sub(self.next).is_some_and(|ahead| ahead < WINDOW as u64);
         let is_new = fits && !self.waiting.contains_key(&data.number);
         if is_new {
@@ -130,7 +133,7 @@ impl Inbound {
         is_new
     }
 
-    pub fn held(&self) -> u128 {
+    pub fn received_bitmap(&self) -> u128 {
         self.waiting.keys().fold(0, |held, number| held | 1 << (number - self.next))
     }
 

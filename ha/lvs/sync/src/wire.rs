@@ -54,10 +54,10 @@ pub(crate) struct Status {
     pub counter: u64,
     pub entries: u64,
     pub next: u64,
-    pub held: u128,
-    pub is_whole: bool,
+    pub received_bitmap: u128,
+    pub is_synced: bool,
     pub is_receiving_from_peer: bool,
-    pub leaves: bool,
+    pub is_leaving: bool,
     pub lags: bool,
 }
 
@@ -76,7 +76,7 @@ pub(crate) enum DatagramBody {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DatagramError {
     /// The datagram does not belong to this protocol.
-    Foreign,
+    UnknownProtocol,
     OtherId(u8),
     Version(u8),
     Unkeyed,
@@ -133,11 +133,11 @@ impl SyncCodec {
     pub(crate) fn status(&self, ends: DatagramEndpoints, s: &Status) -> Vec<u8> {
         let mut out = self.head(STATUS, ends, 32);
         out.extend([s.counter, s.entries, s.next].into_iter().flat_map(u64::to_be_bytes));
-        out.extend(s.held.to_be_bytes());
+        out.extend(s.received_bitmap.to_be_bytes());
         out.push(
-            u8::from(s.is_whole)
+            u8::from(s.is_synced)
                 | u8::from(s.is_receiving_from_peer) << 1
-                | u8::from(s.leaves) << 2
+                | u8::from(s.is_leaving) << 2
                 | u8::from(s.lags) << 3,
         );
         self.seal(out)
@@ -165,7 +165,7 @@ impl SyncCodec {
         bytes: &[u8],
         own: u64,
     ) -> Result<Option<(DatagramEndpoints, DatagramBody)>, DatagramError> {
-        let mut r = DatagramReader(bytes.strip_prefix(&MAGIC).ok_or(DatagramError::Foreign)?);
+        let mut r = DatagramReader(bytes.strip_prefix(&MAGIC).ok_or(DatagramError::UnknownProtocol)?);
         let [version, id, kind, keyed] = r.array().ok_or(DatagramError::Malformed)?;
         match (keyed != 0, self.is_keyed()) {
             _ if version != VERSION => return Err(DatagramError::Version(version)),
@@ -199,8 +199,16 @@ fn body_of(kind: u8, r: &mut DatagramReader<'_>) -> Option<DatagramBody> {
             let (counter, entries, next) = (r.u64()?, r.u64()?, r.u64()?);
             let (held, flags) = (u128::from_be_bytes(r.array()?), r.u8()?);
             let [is_whole, is_receiving_from_peer, leaves, lags] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
-            let status =
-                Status { counter, entries, next, held, is_whole, is_receiving_from_peer, leaves, lags };
+            let status = Status {
+                counter,
+                entries,
+                next,
+                received_bitmap: held,
+                is_synced: is_whole,
+                is_receiving_from_peer,
+                is_leaving: leaves,
+                lags,
+            };
             r.0.is_empty().then_some(DatagramBody::Status(status))
         }
         DATA => {

@@ -274,7 +274,7 @@ impl EntryStore {
     }
 
     /// Returns an entry that may be due. The same entry is returned until it is removed or postponed beyond `now_ms`.
-    pub fn due(&mut self, now_ms: u64) -> Option<usize> {
+    pub fn next_due(&mut self, now_ms: u64) -> Option<usize> {
         let now = now_ms / TICK_MS;
         self.tick = self.tick.max(now.saturating_sub(WHEEL_TICKS - 1));
         while self.tick <= now {

@@ -27,7 +27,9 @@ impl Flows for Table {
         let now_ms = millis(now);
         let is_syn = packet.flags.has(TcpFlags::SYN) && !packet.flags.has(TcpFlags::RST);
         match self.look_up(&packet.tuple) {
-            Some((number, _)) if self.entries[number].is_expired_and_unused(now_ms) => self.forget(number),
+            Some((number, _)) if self.entries[number].is_expired_and_unused(now_ms) => {
+                self.remove_expired(number)
+            }
             Some((number, Direction::Inbound)) if self.must_reschedule(number, is_syn) => self.finish(number),
             Some((number, _)) if self.real_server_of(number).service.is_none() => return PacketVerdict::Drop,
             Some((number, direction)) => {
@@ -37,8 +39,9 @@ impl Flows for Table {
         }
         let begins = is_syn || packet.tuple.protocol == Protocol::Udp;
         let Some(service) = self.service_for(packet).filter(|_| begins) else { return PacketVerdict::Pass };
-        let verdict =
-            self.begin(service, packet, now_ms).map_or_else(|verdict| verdict, PacketVerdict::Forward);
+        let verdict = self
+            .create_connection(service, packet, now_ms)
+            .map_or_else(|verdict| verdict, PacketVerdict::Forward);
         self.expire(TIMERS_PER_CONNECTION, now_ms);
         verdict
     }
@@ -46,15 +49,19 @@ impl Flows for Table {
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
         let (number, direction) = self.look_up(tuple)?;
         let entry = &self.entries[number];
-        (!entry.is_expired_and_unused(millis(now))).then(|| found(entry, direction))
+        (!entry.is_expired_and_unused(millis(now))).then(|| flow_match(entry, direction))
     }
 }
 
-fn found(entry: &Entry, direction: Direction) -> FlowMatch {
+fn flow_match(entry: &Entry, direction: Direction) -> FlowMatch {
     let Entry { tuple, destination, forward, local, state, .. } = *entry;
     let is_opening =
         matches!(state, FlowState::None | FlowState::SynRecv | FlowState::SynSent | FlowState::SynAck);
-    FlowMatch { direction, course: ForwardingInfo { tuple, destination, forward, local }, is_opening }
+    FlowMatch {
+        direction,
+        forwarding: ForwardingInfo { tuple, destination, forward, local },
+        is_in_handshake: is_opening,
+    }
 }
 
 fn count(counters: &mut Counters, direction: Direction, bytes: u32) {
@@ -113,7 +120,7 @@ impl Table {
             FlowState::Udp => real.service.is_none(),
             _ if !is_syn => false,
             _ if real.service.is_none() => true,
-            _ if real.figures.server.weight == 0 => true,
+            _ if real.stats.server.weight == 0 => true,
             FlowState::TimeWait | FlowState::Close => entry.template.is_none(),
             _ => false,
         }
@@ -124,10 +131,10 @@ impl Table {
             self.link_template(number);
         }
         let entry = &self.entries[number];
-        let (found, old) = (found(entry, direction), entry.state);
+        let (found, old) = (flow_match(entry, direction), entry.state);
         let state = next_state(old, direction, entry.forward.translates(), packet.flags);
         let real = &mut self.reals[entry.real as usize];
-        count(&mut real.figures.counters, direction, packet.bytes);
+        count(&mut real.stats.counters, direction, packet.bytes);
         if let Some(service) = real.service {
             count(&mut self.services[service].counters, direction, packet.bytes);
         }
@@ -149,17 +156,17 @@ impl Table {
     }
 
     pub(crate) fn has_capacity(&mut self, entries: usize, now_ms: u64) -> bool {
-        if self.entries.len() + entries > self.room {
+        if self.entries.len() + entries > self.capacity {
             self.expire(16 * TIMERS_PER_CONNECTION, now_ms);
         }
-        self.entries.len() + entries <= self.room
+        self.entries.len() + entries <= self.capacity
     }
 
     #[allow(
         clippy::result_large_err,
         reason = "the error is as large as the success value, and boxing it would allocate"
     )]
-    fn begin(
+    fn create_connection(
         &mut self,
         service: usize,
         packet: &PacketInfo,
@@ -176,7 +183,7 @@ impl Table {
             return Err(PacketVerdict::Drop);
         }
         let template = self.template(service, &packet.tuple);
-        let held = template.filter(|template| self.holds(*template, service, now_ms));
+        let held = template.filter(|template| self.is_template_usable(*template, service, now_ms));
         template.into_iter().filter(|_| held.is_none()).for_each(|stale| self.finish(stale));
         let real = match held {
             Some(template) => self.entries[template].real as usize,
@@ -184,10 +191,10 @@ impl Table {
                 let VirtualService { service, list, memory: scheduler, .. } = &mut self.services[service];
                 let index =
                     scheduler.pick(service, ServerPool { list, reals: &self.reals }, &packet.tuple, now_ms);
-                list[index.ok_or(PacketVerdict::Refuse)?]
+                list[index.ok_or(PacketVerdict::Reject)?]
             }
         };
-        let server = self.reals[real].figures.server;
+        let server = self.reals[real].stats.server;
         let mut new = Connection {
             service: key,
             tuple: packet.tuple,
@@ -214,7 +221,7 @@ impl Table {
             self.set_timer(template, now_ms);
         }
         self.services[service].counters.connections += 1;
-        self.reals[real].figures.counters.connections += 1;
+        self.reals[real].stats.counters.connections += 1;
         let number = self.insert(Entry { is_shared: is_udp && is_retained, ..Entry::of(&new, real, now_ms) });
         self.link_template(number);
         let found = self.step(number, Direction::Inbound, packet, now_ms);

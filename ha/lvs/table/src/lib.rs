@@ -22,7 +22,7 @@ pub use hashing::{
     mh_bucket, mh_order, sh_bucket, sh_order,
 };
 pub use real_server::{is_overloaded, overhead};
-pub use sync_changes::{CHANGES_MAX, stays};
+pub use sync_changes::{CHANGES_MAX, local_entry_wins};
 pub use table::Table;
 pub use tcp_state::{is_active, next_state};
 pub use wrr::Wrr;

@@ -31,7 +31,7 @@ pub(crate) struct Locality {
 
 impl Locality {
     /// Copies the part of the state that a choice for `destination` depends on.
-    pub fn part(&self, destination: IpAddr) -> Locality {
+    pub fn clone_for(&self, destination: IpAddr) -> Locality {
         let sets = self.sets.get(&destination).map(|set| (destination, set.clone())).into_iter().collect();
         Locality { sets, next_expiry_scan_ms: self.next_expiry_scan_ms }
     }
@@ -49,7 +49,7 @@ impl Locality {
                 set.shrink(pool, now_ms);
             }
             let open = set.server_indices(pool).filter(|index| pool.weight(*index) > 0);
-            let least = pool.least(open, |index| pool.overhead(index));
+            let least = pool.least_loaded_by(open, |index| pool.overhead(index));
             if least.is_some_and(|index| !should_shed_load(pool, index)) {
                 return least;
             }
@@ -68,7 +68,7 @@ impl Locality {
         Some(index)
     }
 
-    pub fn tend(&mut self, now_ms: u64) {
+    pub fn expire(&mut self, now_ms: u64) {
         if now_ms < self.next_expiry_scan_ms {
             return;
         }

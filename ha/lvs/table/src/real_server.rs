@@ -19,7 +19,7 @@ pub(crate) struct RealServer {
     pub key: ServiceKey,
     /// The server's service, or `None` once the server is removed.
     pub service: Option<usize>,
-    pub figures: ServerStats,
+    pub stats: ServerStats,
     /// The last nonzero weight, for mh.
     pub last_weight: u32,
 }
@@ -29,22 +29,22 @@ impl RealServer {
         let counters = Counters::default();
         let stats =
             ServerStats { server, active: 0, inactive: 0, templates: 0, is_overloaded: false, counters };
-        RealServer { key, service: None, figures: stats, last_weight: 0 }
+        RealServer { key, service: None, stats, last_weight: 0 }
     }
 
     pub fn update_overload(&mut self) {
-        let f = &mut self.figures;
+        let f = &mut self.stats;
         f.is_overloaded = is_overloaded(&f.server, f.is_overloaded, f.active + f.inactive);
     }
 
     pub fn is_unused(&self) -> bool {
-        let f = &self.figures;
+        let f = &self.stats;
         self.service.is_none() && f.active == 0 && f.inactive == 0 && f.templates == 0
     }
 
     /// Whether clients with a template are still sent to the server.
     pub fn honors_templates(&self) -> bool {
-        self.service.is_some() && (self.figures.server.weight > 0 || self.figures.active > 0)
+        self.service.is_some() && (self.stats.server.weight > 0 || self.stats.active > 0)
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct ServerPool<'a> {
 
 impl ServerPool<'_> {
     pub fn at(&self, index: usize) -> &ServerStats {
-        &self.reals[self.list[index]].figures
+        &self.reals[self.list[index]].stats
     }
 
     /// The server's weight, or 0 if it accepts no new connections.
@@ -76,13 +76,17 @@ impl ServerPool<'_> {
     }
 
     /// The first server in `indices` with the least `load` relative to its weight.
-    pub fn least(&self, indices: impl Iterator<Item = usize>, load: impl Fn(usize) -> u64) -> Option<usize> {
+    pub fn least_loaded_by(
+        &self,
+        indices: impl Iterator<Item = usize>,
+        load: impl Fn(usize) -> u64,
+    ) -> Option<usize> {
         let cross = |a, b| u128::from(load(a)) * u128::from(self.at(b).server.weight);
         indices.min_by(|a, b| cross(*a, *b).cmp(&cross(*b, *a)))
     }
 
     /// The server that wlc chooses.
     pub fn least_loaded(&self) -> Option<usize> {
-        self.least(self.open(), |index| self.overhead(index))
+        self.least_loaded_by(self.open(), |index| self.overhead(index))
     }
 }

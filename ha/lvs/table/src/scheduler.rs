@@ -14,7 +14,7 @@ use crate::wrr::Wrr;
 #[derive(Default)]
 pub(crate) struct SchedulerState {
     /// Number of servers that rr has passed in the current round.
-    passed: usize,
+    position: usize,
     wrr: Wrr,
     /// The hash table of sh, dh or mh. It is built for the first connection after a change, so that loading many servers builds
     /// it only once.
@@ -25,11 +25,11 @@ pub(crate) struct SchedulerState {
 impl SchedulerState {
     /// Called when a server was inserted at the front of the list.
     pub fn added(&mut self) {
-        self.passed += usize::from(self.passed > 0);
+        self.position += usize::from(self.position > 0);
     }
 
     pub fn removed(&mut self, index: usize) {
-        self.passed -= usize::from(index < self.passed);
+        self.position -= usize::from(index < self.position);
     }
 
     /// Called after any change to the servers.
@@ -38,14 +38,14 @@ impl SchedulerState {
         self.order = None;
     }
 
-    pub fn tend(&mut self, now_ms: u64) {
-        self.locality.tend(now_ms);
+    pub fn expire(&mut self, now_ms: u64) {
+        self.locality.expire(now_ms);
     }
 
     /// A copy that makes the same choice for `tuple`.
-    pub fn part(&self, tuple: &Tuple) -> SchedulerState {
-        let locality = self.locality.part(tuple.destination.ip());
-        SchedulerState { passed: self.passed, wrr: self.wrr, order: self.order.clone(), locality }
+    pub fn clone_for(&self, tuple: &Tuple) -> SchedulerState {
+        let locality = self.locality.clone_for(tuple.destination.ip());
+        SchedulerState { position: self.position, wrr: self.wrr, order: self.order.clone(), locality }
     }
 
     /// Chooses a server, and returns its index in the list.
@@ -62,18 +62,18 @@ impl SchedulerState {
         match service.scheduler {
             Scheduler::Rr => {
                 let index =
-                    (self.passed..servers).chain(0..self.passed).find(|index| pool.weight(*index) > 0)?;
-                self.passed = index + 1;
+                    (self.position..servers).chain(0..self.position).find(|index| pool.weight(*index) > 0)?;
+                self.position = index + 1;
                 Some(index)
             }
             Scheduler::Wrr => self.wrr.pick(servers, |index| pool.weight(index)),
             Scheduler::Lc => pool.open().min_by_key(|index| pool.overhead(*index)),
             Scheduler::Wlc => pool.least_loaded(),
-            Scheduler::Sed => pool.least(pool.open(), delay),
+            Scheduler::Sed => pool.least_loaded_by(pool.open(), delay),
             Scheduler::Nq => pool
                 .open()
                 .find(|index| pool.at(*index).active == 0)
-                .or_else(|| pool.least(pool.open(), delay)),
+                .or_else(|| pool.least_loaded_by(pool.open(), delay)),
             Scheduler::Fo => pool.open().min_by_key(heaviest),
             Scheduler::Ovf => {
                 pool.open().filter(|index| pool.at(*index).active <= pool.weight(*index)).min_by_key(heaviest)
@@ -89,8 +89,8 @@ impl SchedulerState {
     fn order(&mut self, service: &Service, pool: ServerPool<'_>) -> &[u16] {
         self.order.get_or_insert_with(|| {
             let member = |real: &RealServer| HashMember {
-                address: real.figures.server.address,
-                weight: real.figures.server.weight,
+                address: real.stats.server.address,
+                weight: real.stats.server.weight,
                 last_weight: real.last_weight,
             };
             hash_order(service, pool.list.iter().map(|real| member(&pool.reals[*real])))

@@ -12,7 +12,7 @@ pub const CHANGES_MAX: usize = 65_536;
 ///
 /// The director that saw the connection's packets most recently wins, and the remaining timeout shows when that was. A table that
 /// outlived its daemon, or a delayed stream, therefore cannot revive old state.
-pub fn stays(local: &Connection, remote: &Connection, timeouts: &Timeouts) -> bool {
+pub fn local_entry_wins(local: &Connection, remote: &Connection, timeouts: &Timeouts) -> bool {
     let is_same_server = (local.service, local.server) == (remote.service, remote.server);
     let idle_ms = |c: &Connection| i64::from(timeouts.of(c.state)) * 1000 - i64::from(c.expires_ms);
     match remote.expires_ms {
@@ -56,8 +56,8 @@ impl Entry {
 impl Table {
     pub(crate) fn set_change_tracking(&mut self, enabled: bool) {
         if enabled {
-            self.news.get_or_insert_default();
-        } else if let Some(pending) = self.news.take() {
+            self.pending_changes.get_or_insert_default();
+        } else if let Some(pending) = self.pending_changes.take() {
             for handle in pending.changed {
                 if let Some(number) = self.entries.resolve(handle) {
                     self.entries[number].is_queued = false;
@@ -68,7 +68,7 @@ impl Table {
 
     /// Queues an entry as a change, if it is synchronised to other directors.
     pub(crate) fn queue_change(&mut self, number: usize) {
-        let (entry, Some(pending)) = (&self.entries[number], &mut self.news) else { return };
+        let (entry, Some(pending)) = (&self.entries[number], &mut self.pending_changes) else { return };
         if !entry.is_shared || entry.is_adopted || entry.is_queued {
             return;
         }
@@ -84,10 +84,10 @@ impl Table {
 
     /// Announces an entry that will outlive the other directors' copies, if that is due. Returns when the entry must be examined
     /// again.
-    pub(crate) fn share(&mut self, number: usize, now_ms: u64) -> u64 {
+    pub(crate) fn announce_if_due(&mut self, number: usize, now_ms: u64) -> u64 {
         let Entry { expires_ms, peer_copies_expire_ms, reannounce_at_ms, is_shared, is_adopted, .. } =
             self.entries[number];
-        if self.news.is_some() && is_shared && !is_adopted && expires_ms > peer_copies_expire_ms {
+        if self.pending_changes.is_some() && is_shared && !is_adopted && expires_ms > peer_copies_expire_ms {
             if reannounce_at_ms > now_ms {
                 return reannounce_at_ms.min(expires_ms);
             }
@@ -97,7 +97,7 @@ impl Table {
     }
 
     pub(crate) fn set_timer(&mut self, number: usize, now_ms: u64) {
-        let due_ms = self.share(number, now_ms);
+        let due_ms = self.announce_if_due(number, now_ms);
         self.entries.expedite(number, due_ms);
     }
 
@@ -105,7 +105,7 @@ impl Table {
     pub(crate) fn finish(&mut self, number: usize) {
         if self.entries[number].is_shared && !self.entries[number].is_adopted {
             let ended = Connection { expires_ms: 0, ..self.connection(number, 0) };
-            if let Some(pending) = &mut self.news
+            if let Some(pending) = &mut self.pending_changes
                 && pending.has_capacity()
             {
                 pending.ended.push(ended);
@@ -115,12 +115,12 @@ impl Table {
     }
 
     /// Removes an expired entry. The other directors know its expiry time, unless a change is still queued for them.
-    pub(crate) fn forget(&mut self, number: usize) {
+    pub(crate) fn remove_expired(&mut self, number: usize) {
         if self.entries[number].is_queued { self.finish(number) } else { self.remove(number) }
     }
 
     pub(crate) fn take_pending_events(&mut self, now_ms: u64) -> ConnectionChanges {
-        let Some(pending) = &mut self.news else { return ConnectionChanges::default() };
+        let Some(pending) = &mut self.pending_changes else { return ConnectionChanges::default() };
         let overflowed = std::mem::take(&mut pending.overflowed);
         let (mut connections, mut changed) =
             (std::mem::take(&mut pending.ended), std::mem::take(&mut pending.changed));
@@ -133,16 +133,18 @@ impl Table {
             }
         }
         // Reuse the queue's memory, so that packets do not have to allocate it again.
-        self.news = Some(PendingChanges { changed, ..PendingChanges::default() });
+        self.pending_changes = Some(PendingChanges { changed, ..PendingChanges::default() });
         ConnectionChanges { connections, overflowed }
     }
 
     /// Adopts a connection from another director. Returns false if the table has no space for it.
-    pub(crate) fn take(&mut self, remote: &Connection, now_ms: u64) -> bool {
+    pub(crate) fn adopt_connection(&mut self, remote: &Connection, now_ms: u64) -> bool {
         let expires_ms = now_ms + u64::from(remote.expires_ms);
         if let Some(number) = self.entries.find(&remote.tuple, remote.is_template) {
             let local = self.connection(number, now_ms);
-            if !self.entries[number].is_expired_and_unused(now_ms) && stays(&local, remote, &self.timeouts) {
+            if !self.entries[number].is_expired_and_unused(now_ms)
+                && local_entry_wins(&local, remote, &self.timeouts)
+            {
                 return true;
             }
             let forwarding = |c: &Connection| (c.service, c.server, c.forward, c.local);

@@ -43,11 +43,11 @@ pub struct Table {
     pub(crate) reals: Slab<RealServer>,
     pub(crate) by_address: BTreeMap<(ServiceKey, SocketAddr), usize>,
     pub(crate) entries: EntryStore,
-    pub(crate) room: usize,
+    pub(crate) capacity: usize,
     pub(crate) timeouts: Timeouts,
     pub(crate) sources: BTreeMap<IpAddr, IpAddr>,
     pub(crate) random: SeededRandom,
-    pub(crate) news: Option<PendingChanges>,
+    pub(crate) pending_changes: Option<PendingChanges>,
     pub(crate) dropped_full: u64,
     /// The last server for which full NAT found no source, and when.
     pub(crate) source_exhausted: Option<(SocketAddr, u64)>,
@@ -64,11 +64,11 @@ impl Table {
             reals: Slab::new(),
             by_address: BTreeMap::new(),
             entries: EntryStore::new(capacity, [random.next_u64(), random.next_u64()]),
-            room: capacity as usize,
+            capacity: capacity as usize,
             timeouts: Timeouts::default(),
             sources: BTreeMap::new(),
             random,
-            news: None,
+            pending_changes: None,
             dropped_full: 0,
             source_exhausted: None,
         }
@@ -97,7 +97,7 @@ impl Table {
     fn drop_if_unused(&mut self, real: usize) {
         if self.reals[real].is_unused() {
             let real = self.reals.remove(real);
-            self.by_address.remove(&(real.key, real.figures.server.address));
+            self.by_address.remove(&(real.key, real.stats.server.address));
         }
     }
 
@@ -109,7 +109,7 @@ impl Table {
     /// The counter of the entry's server that includes this entry.
     pub(crate) fn count_of(&mut self, number: usize) -> &mut u32 {
         let entry = &self.entries[number];
-        let stats = &mut self.reals[entry.real as usize].figures;
+        let stats = &mut self.reals[entry.real as usize].stats;
         match (entry.is_template, is_active(entry.state)) {
             (true, _) => &mut stats.templates,
             (false, true) => &mut stats.active,
@@ -156,7 +156,7 @@ impl Table {
         self.entries.find(&tuple, true)
     }
 
-    pub(crate) fn holds(&self, template: usize, service: usize, now_ms: u64) -> bool {
+    pub(crate) fn is_template_usable(&self, template: usize, service: usize, now_ms: u64) -> bool {
         let real = self.real_server_of(template);
         real.service == Some(service)
             && real.honors_templates()
@@ -166,16 +166,16 @@ impl Table {
     /// Processes at most `timers` due timers.
     pub(crate) fn expire(&mut self, timers: usize, now_ms: u64) {
         for _ in 0..timers {
-            let Some(number) = self.entries.due(now_ms) else { return };
+            let Some(number) = self.entries.next_due(now_ms) else { return };
             let entry = &mut self.entries[number];
             if entry.is_expired_and_unused(now_ms) {
-                self.forget(number);
+                self.remove_expired(number);
                 continue;
             }
             if entry.expires_ms <= now_ms {
                 entry.expires_ms = now_ms + TEMPLATE_EXTENSION_MS;
             }
-            let due_ms = self.share(number, now_ms);
+            let due_ms = self.announce_if_due(number, now_ms);
             self.entries.postpone(number, due_ms);
         }
     }
@@ -190,7 +190,7 @@ impl Table {
         Connection {
             service: real.key,
             tuple: entry.tuple,
-            server: real.figures.server.address,
+            server: real.stats.server.address,
             forward: entry.forward,
             local: entry.local,
             state: entry.state,
@@ -202,7 +202,7 @@ impl Table {
 
     fn collect_service_stats(&self, number: usize) -> ServiceStats {
         let own = &self.services[number];
-        let servers = own.list.iter().map(|real| self.reals[*real].figures).collect();
+        let servers = own.list.iter().map(|real| self.reals[*real].stats).collect();
         ServiceStats { service: own.service.clone(), counters: own.counters, servers }
     }
 
@@ -233,7 +233,7 @@ impl Plane for Table {
         let Some(number) = self.by_key.remove(service) else { return Ok(()) };
         for real in self.services.remove(number).list {
             self.reals[real].service = None;
-            self.reals[real].figures.counters = Counters::default();
+            self.reals[real].stats.counters = Counters::default();
             self.drop_if_unused(real);
         }
         Ok(())
@@ -257,7 +257,7 @@ impl Plane for Table {
         if server.weight > 0 {
             real.last_weight = server.weight;
         }
-        real.figures.server = *server;
+        real.stats.server = *server;
         real.update_overload();
         self.servers_changed(number);
         Ok(())
@@ -281,7 +281,7 @@ impl Plane for Table {
         Ok(())
     }
 
-    fn end(
+    fn expire_connections(
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
@@ -295,7 +295,7 @@ impl Plane for Table {
         Ok(())
     }
 
-    fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
+    fn stats(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
         Ok(self.by_key.values().map(|number| self.collect_service_stats(*number)).collect())
     }
 
@@ -309,7 +309,7 @@ impl Plane for Table {
         {
             own.counters = Counters::default();
             for real in &own.list {
-                self.reals[*real].figures.counters = Counters::default();
+                self.reals[*real].stats.counters = Counters::default();
             }
         }
         Ok(())
@@ -337,13 +337,15 @@ impl Plane for Table {
         if let Some(connection) = self.entries.find(tuple, false).filter(continues) {
             return Ok(PredictedServer::Connection(self.connection(connection, now_ms)));
         }
-        if let Some(template) = self.template(number, tuple).filter(|t| self.holds(*t, number, now_ms)) {
+        if let Some(template) =
+            self.template(number, tuple).filter(|t| self.is_template_usable(*t, number, now_ms))
+        {
             return Ok(PredictedServer::Template(self.connection(template, now_ms)));
         }
         let own = &self.services[number];
         let pool = ServerPool { list: &own.list, reals: &self.reals };
-        let index = own.memory.part(tuple).pick(&own.service, pool, tuple, now_ms);
-        Ok(index.map_or(PredictedServer::Nobody, |index| {
+        let index = own.memory.clone_for(tuple).pick(&own.service, pool, tuple, now_ms);
+        Ok(index.map_or(PredictedServer::NoServer, |index| {
             PredictedServer::Scheduled(pool.at(index).server.address)
         }))
     }
@@ -357,14 +359,14 @@ impl Plane for Table {
         PathView {
             interfaces: Vec::new(),
             entries: self.entries.len() as u64,
-            room: self.room as u64,
+            capacity: self.capacity as u64,
             dropped_full: self.dropped_full,
             memory_bytes: self.entries.bytes() as u64,
             problems: self.source_exhausted.map(problem).into_iter().collect(),
         }
     }
 
-    fn watch(&mut self, enabled: bool) -> Result<(), PlaneError> {
+    fn track_changes(&mut self, enabled: bool) -> Result<(), PlaneError> {
         self.set_change_tracking(enabled);
         Ok(())
     }
@@ -374,13 +376,13 @@ impl Plane for Table {
     }
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
-        Ok(connections.iter().filter(|remote| !self.take(remote, millis(now))).count())
+        Ok(connections.iter().filter(|remote| !self.adopt_connection(remote, millis(now))).count())
     }
 
-    fn tend(&mut self, now: Mono) -> Result<(), PlaneError> {
+    fn maintain(&mut self, now: Mono) -> Result<(), PlaneError> {
         let now_ms = millis(now);
         self.expire(TIMERS_PER_CALL_MAX, now_ms);
-        self.services.iter_mut().for_each(|(_, own)| own.memory.tend(now_ms));
+        self.services.iter_mut().for_each(|(_, own)| own.memory.expire(now_ms));
         self.source_exhausted.take_if(|(_, since_ms)| now_ms > *since_ms + 60_000);
         Ok(())
     }

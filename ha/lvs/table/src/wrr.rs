@@ -4,28 +4,28 @@ pub(crate) fn gcd(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// The state of wrr. Levels go from `top` down to 1 in steps of `step`, and then start again.
+/// The state of wrr. Levels go from `first_level` down to 1 in steps of `step`, and then start again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wrr {
     /// Number of servers that the current pass has gone past.
-    pub passed: usize,
+    pub position: usize,
     /// The level of the current pass.
     pub level: u32,
     /// The greatest common divisor of the weights.
     pub step: u32,
     /// The first level, or 0 if no server has a weight.
-    pub top: u32,
+    pub first_level: u32,
 }
 
 impl Wrr {
     /// Restarts the pass at about its previous level. Call this when a server is added, removed or set (even to the same values),
     /// or when the scheduler is new.
     pub fn changed(&mut self, weights: &[u32]) {
-        self.passed = 0;
+        self.position = 0;
         self.step = weights.iter().copied().fold(0, gcd).max(1);
-        self.top = weights.iter().max().map_or(0, |max_weight| max_weight - (self.step - 1));
-        if self.level == 0 || self.level > self.top {
-            self.level = self.top;
+        self.first_level = weights.iter().max().map_or(0, |max_weight| max_weight - (self.step - 1));
+        if self.level == 0 || self.level > self.first_level {
+            self.level = self.first_level;
         } else if self.step > 1 {
             self.level = self.level / self.step * self.step + 1;
         }
@@ -33,25 +33,25 @@ impl Wrr {
 
     /// Returns the index of the next of `servers` servers. `weight` must return 0 for an overloaded server.
     pub fn pick(&mut self, servers: usize, weight: impl Fn(usize) -> u32) -> Option<usize> {
-        if self.top == 0 {
+        if self.first_level == 0 {
             return None;
         }
         let first = |from, level| (from..servers).find(|index| weight(*index) >= level);
-        let mut found = first(self.passed, self.level);
+        let mut found = first(self.position, self.level);
         if found.is_none() {
             let max_weight = (0..servers).map(&weight).max().unwrap_or(0);
             if max_weight == 0 {
-                if self.passed == 0 || self.level > self.step {
-                    (self.passed, self.level) = (0, self.top);
+                if self.position == 0 || self.level > self.step {
+                    (self.position, self.level) = (0, self.first_level);
                 }
                 return None;
             }
             // Skip all levels that only overloaded servers reach in one step, because there may be billions.
-            let next = if self.level > self.step { self.level - self.step } else { self.top };
+            let next = if self.level > self.step { self.level - self.step } else { self.first_level };
             self.level = next.min((max_weight - 1) / self.step * self.step + 1);
             found = first(0, self.level);
         }
-        self.passed = found? + 1;
+        self.position = found? + 1;
         found
     }
 

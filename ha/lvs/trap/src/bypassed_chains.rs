@@ -53,7 +53,7 @@ pub enum BaseChainKind {
 
 enum ExpressionEffect<'a> {
     Matches,
-    Leads(&'a str),
+    JumpsTo(&'a str),
 }
 
 /// In an expression, attribute 1 is the name and attribute 2 the data. In a verdict, they are the code and the chain.
@@ -74,7 +74,7 @@ fn effect(expression: ReceivedAttributes<'_>, purpose: BaseChainKind) -> Option<
         "immediate" => {
             let verdict = data.nested(2)?.nested(2)?;
             if let Some(chain) = verdict.text(2) {
-                return Some(ExpressionEffect::Leads(chain));
+                return Some(ExpressionEffect::JumpsTo(chain));
             }
             verdict.u32(1)? == DROP
         }
@@ -104,7 +104,7 @@ pub fn chains(socket: &Socket, purpose: BaseChainKind) -> io::Result<Vec<String>
         {
             match effect {
                 ExpressionEffect::Matches => found.push(chain),
-                ExpressionEffect::Leads(other) => {
+                ExpressionEffect::JumpsTo(other) => {
                     callers.entry([family, table, other]).or_default().push(chain);
                 }
             }

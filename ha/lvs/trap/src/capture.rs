@@ -39,7 +39,7 @@ impl<T> Default for LingeringMembers<T> {
 
 impl<T: Copy + Ord> LingeringMembers<T> {
     /// Adds to `new` the members that only `old` has, so that they linger.
-    fn keep(&mut self, old: &BTreeSet<T>, new: &mut BTreeSet<T>, now: Mono) {
+    fn retain_lingering(&mut self, old: &BTreeSet<T>, new: &mut BTreeSet<T>, now: Mono) {
         self.0.retain(|one, _| !new.contains(one));
         for one in old.difference(new) {
             if self.0.len() < LINGERING_MAX {
@@ -68,7 +68,7 @@ impl<T: Copy + Ord> LingeringMembers<T> {
 /// Tracks which packets to capture as a table changes.
 #[derive(Default)]
 pub struct CaptureTracker {
-    pub catch: CaptureSet,
+    pub capture_set: CaptureSet,
     services: LingeringMembers<CaptureEndpoint>,
     marks: LingeringMembers<(Family, u32)>,
     servers: LingeringMembers<CaptureEndpoint>,
@@ -94,8 +94,9 @@ impl CaptureTracker {
                 let port = if address.port() == 0 { service.key.port() } else { address.port() };
                 let ends = protocols.iter().map(|protocol| (*protocol, SocketAddr::new(address.ip(), port)));
                 // Existing connections keep their original forwarding method.
-                new.servers
-                    .extend(ends.filter(|end| forward.translates() || self.catch.servers.contains(end)));
+                new.servers.extend(
+                    ends.filter(|end| forward.translates() || self.capture_set.servers.contains(end)),
+                );
             }
         }
         new
@@ -104,28 +105,28 @@ impl CaptureTracker {
     /// Adds these services, and returns what was not captured before. The cost does not depend on the size of the table.
     pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> CaptureSet {
         let mut new = self.capture_set_for(services);
-        self.services.add(&mut self.catch.services, &mut new.services);
-        self.marks.add(&mut self.catch.marks, &mut new.marks);
-        self.servers.add(&mut self.catch.servers, &mut new.servers);
-        new.families.retain(|family| self.catch.families.insert(*family));
+        self.services.add(&mut self.capture_set.services, &mut new.services);
+        self.marks.add(&mut self.capture_set.marks, &mut new.marks);
+        self.servers.add(&mut self.capture_set.servers, &mut new.servers);
+        new.families.retain(|family| self.capture_set.families.insert(*family));
         new
     }
 
     /// Sets the whole table. Returns whether the set of captured packets has changed.
     pub fn set(&mut self, table: &[(Service, Vec<Server>)], now: Mono) -> bool {
         let mut new = self.capture_set_for(table);
-        self.services.keep(&self.catch.services, &mut new.services, now);
-        self.marks.keep(&self.catch.marks, &mut new.marks, now);
-        self.servers.keep(&self.catch.servers, &mut new.servers, now);
+        self.services.retain_lingering(&self.capture_set.services, &mut new.services, now);
+        self.marks.retain_lingering(&self.capture_set.marks, &mut new.marks, now);
+        self.servers.retain_lingering(&self.capture_set.servers, &mut new.servers, now);
         new.families.extend(new.services.iter().chain(&new.servers).map(|(_, end)| Family::of(end.ip())));
         new.families.extend(new.marks.iter().map(|(family, _)| *family));
-        std::mem::replace(&mut self.catch, new) != self.catch
+        std::mem::replace(&mut self.capture_set, new) != self.capture_set
     }
 
     /// Expires lingering members. Returns whether the set of captured packets has changed.
-    pub fn tend(&mut self, now: Mono) -> bool {
-        self.services.expire(&mut self.catch.services, SERVICE_LINGER, now)
-            | self.marks.expire(&mut self.catch.marks, SERVICE_LINGER, now)
-            | self.servers.expire(&mut self.catch.servers, SERVER_LINGER, now)
+    pub fn expire(&mut self, now: Mono) -> bool {
+        self.services.expire(&mut self.capture_set.services, SERVICE_LINGER, now)
+            | self.marks.expire(&mut self.capture_set.marks, SERVICE_LINGER, now)
+            | self.servers.expire(&mut self.capture_set.servers, SERVER_LINGER, now)
     }
 }

@@ -65,10 +65,10 @@ pub fn install(socket: &Socket, tap: u32) -> io::Result<()> {
     }
     let new = flag::CREATE | flag::EXCL;
     let qdisc = request(CLSACT_HANDLE, CLSACT, 0, &Attributes::new().text(TCA_KIND, "clsact"));
-    tolerate_errno(libc::EEXIST, socket.ask(libc::RTM_NEWQDISC, new, &qdisc))?;
+    tolerate_errno(libc::EEXIST, socket.request(libc::RTM_NEWQDISC, new, &qdisc))?;
     remove(socket)?;
     let filter = redirect(-(ETHERNET_BYTES as i32), KIND_MASK, CAPTURED, TCA_EGRESS_REDIR, tap);
-    socket.ask(libc::RTM_NEWTFILTER, new, &request(0, EGRESS, FILTER, &filter)).map(drop)
+    socket.request(libc::RTM_NEWTFILTER, new, &request(0, EGRESS, FILTER, &filter)).map(drop)
 }
 
 /// Removes the filter. The qdisc stays, because others may use it.
@@ -78,6 +78,6 @@ pub fn remove(socket: &Socket) -> io::Result<()> {
     }
     tolerate_errno(
         libc::ENOENT,
-        socket.ask(libc::RTM_DELTFILTER, 0, &request(0, EGRESS, FILTER, &Attributes::new())),
+        socket.request(libc::RTM_DELTFILTER, 0, &request(0, EGRESS, FILTER, &Attributes::new())),
     )
 }

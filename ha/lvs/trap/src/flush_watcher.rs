@@ -33,7 +33,7 @@ impl FlushWatcher {
             match rustix::io::read(&self.0, &mut buffer[..]) {
                 Ok(bytes) => {
                     let mut rest = &buffer[..bytes];
-                    if std::iter::from_fn(|| Message::take(&mut rest))
+                    if std::iter::from_fn(|| Message::parse_next(&mut rest))
                         .any(|event| event.kind == NFT_MSG_DELTABLE)
                     {
                         on_flush();

@@ -64,7 +64,7 @@ const CAPABILITIES_HINT: &str =
     "; on a director, plinthd must run as root, with CAP_NET_ADMIN and CAP_NET_RAW";
 
 /// Adds context to an error.
-fn about(context: &str) -> impl Fn(io::Error) -> io::Error {
+fn error_context(context: &str) -> impl Fn(io::Error) -> io::Error {
     move |e| {
         let hint = if e.raw_os_error() == Some(libc::EPERM) { CAPABILITIES_HINT } else { "" };
         io::Error::new(e.kind(), format!("{context}: {e}{hint}"))
@@ -91,7 +91,8 @@ pub struct TrapView {
     /// How often the rules or the device had disappeared and were recreated.
     pub repairs: u64,
     /// The administrator's input chains that can drop, but that the packets of services bypass, such as `inet filter input`.
-    pub passed_chains: Vec<String>,
+    #[serde(rename = "passed_chains")]
+    pub bypassed_chains: Vec<String>,
     /// The administrator's source NAT chains, which do not apply to packets for real servers: `ip nat POSTROUTING`.
     pub source_nat_chains: Vec<String>,
     /// Current problems.
@@ -114,9 +115,9 @@ pub struct Trap {
     /// The kernel's ruleset generation when our rules were written, or `None` if they need to be written.
     generation: Option<u32>,
     /// The handles of our rules, and when they were written.
-    written: Option<(Vec<u64>, Mono)>,
+    installed_rules: Option<(Vec<u64>, Mono)>,
     repairs: u64,
-    passed_chains: Vec<String>,
+    bypassed_chains: Vec<String>,
     source_nat_chains: Vec<String>,
     problem: Option<String>,
 }
@@ -133,9 +134,9 @@ impl Trap {
             capture_tracker: None,
             bridges: Bridges::default(),
             generation: None,
-            written: None,
+            installed_rules: None,
             repairs: 0,
-            passed_chains: Vec::new(),
+            bypassed_chains: Vec::new(),
             source_nat_chains: Vec::new(),
             problem: None,
         };
@@ -152,7 +153,7 @@ impl Trap {
     }
 
     /// Once this returns, the packets of these services and the replies of their servers are captured. After an error,
-    /// [`Self::tend`] retries.
+    /// [`Self::reconcile`] retries.
     pub fn set(&mut self, table: &[(Service, Vec<Server>)]) -> io::Result<()> {
         if self.capture_tracker.get_or_insert_default().set(table, clock::now()) {
             self.generation = None;
@@ -181,7 +182,7 @@ impl Trap {
         *base::lock(&self.closed) = services;
     }
 
-    /// Whether a firewall reload has deleted the rules, so that [`Self::tend`] is urgent.
+    /// Whether a firewall reload has deleted the rules, so that [`Self::reconcile`] is urgent.
     pub fn is_flushed(&self) -> bool {
         self.generation.is_some() && !self.nft.has_table()
     }
@@ -198,8 +199,8 @@ impl Trap {
     }
 
     /// Recreates anything that another program has removed. Call this once per second.
-    pub fn tend(&mut self) {
-        if self.capture_tracker.as_mut().is_some_and(|capture_tracker| capture_tracker.tend(clock::now())) {
+    pub fn reconcile(&mut self) {
+        if self.capture_tracker.as_mut().is_some_and(|capture_tracker| capture_tracker.expire(clock::now())) {
             self.generation = None;
         }
         let problem = match self
@@ -218,13 +219,14 @@ impl Trap {
 
     fn repair_rules(&mut self) -> io::Result<()> {
         if !self.open.as_ref().map_or(Ok(false), |(packet_thread, device)| {
-            device.tend().map(|is| is && packet_thread.is_running())
+            device.ensure_up().map(|is| is && packet_thread.is_running())
         })? {
             self.reopen()?;
             self.repairs += 1;
             tracing::warn!(device = %DEVICE, "lvs: recreated the TAP device, which was removed or changed");
         }
-        let (Some((_, device)), Some(CaptureTracker { catch, .. })) = (&self.open, &self.capture_tracker)
+        let (Some((_, device)), Some(CaptureTracker { capture_set: catch, .. })) =
+            (&self.open, &self.capture_tracker)
         else {
             return Ok(());
         };
@@ -240,7 +242,9 @@ impl Trap {
             clock::now().since(*at) < RULE_REWRITE_INTERVAL
                 && self.nft.handles().is_ok_and(|now| now == *handles)
         };
-        if self.generation.is_none_or(|ours| ours != before && !self.written.as_ref().is_some_and(is_intact))
+        if self
+            .generation
+            .is_none_or(|ours| ours != before && !self.installed_rules.as_ref().is_some_and(is_intact))
         {
             if self.generation.take().is_some() && !self.nft.has_table() {
                 self.repairs += 1;
@@ -251,7 +255,7 @@ impl Trap {
             self.nft.run(&text).or_else(|_| self.nft.run(&(rules::removal() + &text)))?;
             self.generation = Some(before.wrapping_add(1));
             let handles = self.nft.handles().ok().filter(|_| self.nft.generation().ok() == self.generation);
-            self.written = handles.map(|handles| (handles, clock::now()));
+            self.installed_rules = handles.map(|handles| (handles, clock::now()));
         }
         routed
     }
@@ -260,23 +264,23 @@ impl Trap {
         let translates = self
             .capture_tracker
             .as_ref()
-            .is_some_and(|capture_tracker| !capture_tracker.catch.servers.is_empty());
+            .is_some_and(|capture_tracker| !capture_tracker.capture_set.servers.is_empty());
         let mut find = |is_relevant: bool, purpose| {
             if is_relevant {
-                self.nft.bypassed(purpose).map_err(about("cannot inspect the firewall's chains"))
+                self.nft.bypassed(purpose).map_err(error_context("cannot inspect the firewall's chains"))
             } else {
                 Ok(Vec::new())
             }
         };
         let chains = find(self.scheduling == Scheduling::BeforeFirewall, BaseChainKind::Filter)?;
         self.source_nat_chains = find(translates, BaseChainKind::SourceNat)?;
-        for chain in chains.iter().filter(|chain| !self.passed_chains.contains(chain)) {
+        for chain in chains.iter().filter(|chain| !self.bypassed_chains.contains(chain)) {
             tracing::warn!(
                 %chain,
                 "lvs: service traffic bypasses this firewall chain, so it protects no service"
             );
         }
-        self.passed_chains = chains;
+        self.bypassed_chains = chains;
         Ok(())
     }
 
@@ -285,7 +289,7 @@ impl Trap {
             return Ok(false);
         };
         capture_tracker
-            .catch
+            .capture_set
             .families
             .iter()
             .try_fold(false, |is, family| Ok(is || raw_output::is_blocked(*family, device.index)?))
@@ -295,7 +299,8 @@ impl Trap {
     pub fn blocked(&mut self, services: impl Iterator<Item = ServiceKey>) -> io::Result<Vec<BlockedService>> {
         const REPORTED_MAX: usize = 32;
         let mut obstacles = BTreeMap::new();
-        for family in self.capture_tracker.iter().flat_map(|capture_tracker| &capture_tracker.catch.families)
+        for family in
+            self.capture_tracker.iter().flat_map(|capture_tracker| &capture_tracker.capture_set.families)
         {
             obstacles.append(&mut blocked_services::obstacles(&self.nft, *family)?);
         }
@@ -327,7 +332,7 @@ impl Trap {
             counts: counters.counts,
             unsent: counters.unsent,
             repairs: self.repairs,
-            passed_chains: self.passed_chains.clone(),
+            bypassed_chains: self.bypassed_chains.clone(),
             source_nat_chains: self.source_nat_chains.clone(),
             problems,
         }

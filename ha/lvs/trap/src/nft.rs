@@ -76,7 +76,7 @@ impl Nft {
 
     /// The ruleset generation, which increases by one with each change by any program.
     pub fn generation(&self) -> io::Result<u32> {
-        let replies = self.socket.ask(NFT_MSG_GETGEN, 0, &[0; HEADER_BYTES])?;
+        let replies = self.socket.request(NFT_MSG_GETGEN, 0, &[0; HEADER_BYTES])?;
         let generation = replies.iter().find_map(|reply| reply.attributes(HEADER_BYTES).u32(NFTA_GEN_ID));
         generation
             .map(u32::from_be)
@@ -107,7 +107,7 @@ impl Nft {
         let names = Attributes::new().text(NFTA_TABLE_NAME, TABLE_NAME).text(NFTA_SET_ELEM_LIST_SET, set);
         let request = [&[family as u8, 0, 0, 0], names.as_bytes()].concat();
         // Packets change these sets all the time, so there is no consistent dump to wait for.
-        let replies = match self.socket.ask(NFT_MSG_GETSETELEM, flag::DUMP, &request) {
+        let replies = match self.socket.request(NFT_MSG_GETSETELEM, flag::DUMP, &request) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Vec::new(),
             replies => replies?,
         };
@@ -136,6 +136,6 @@ impl Nft {
     pub fn has_table(&self) -> bool {
         let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE_NAME);
         let request = [&[libc::NFPROTO_NETDEV as u8, 0, 0, 0], name.as_bytes()].concat();
-        self.socket.ask(NFT_MSG_GETTABLE, 0, &request).is_ok()
+        self.socket.request(NFT_MSG_GETTABLE, 0, &request).is_ok()
     }
 }

@@ -46,7 +46,7 @@ impl Flows for FlowsWithClosed<'_> {
         let is_closed =
             || [by_mark, by_port(destination.port()), by_port(0)].iter().any(|key| self.1.contains(key));
         match self.0.packet(packet, now) {
-            PacketVerdict::Refuse if is_closed() => PacketVerdict::Pass,
+            PacketVerdict::Reject if is_closed() => PacketVerdict::Pass,
             verdict => verdict,
         }
     }
@@ -102,7 +102,7 @@ impl PacketThread {
             forwarder: Forwarder::new(u32::from_ne_bytes(seed)),
             routes: RouteCache::open()?,
             out: RawSockets::open()?,
-            back: Reinjector::open(device)?,
+            reinjector: Reinjector::open(device)?,
             buffer: vec![0; BUFFER_BYTES],
             frames: Vec::new(),
             output: OutputPackets::default(),
@@ -138,7 +138,7 @@ struct PacketWorker {
     forwarder: Forwarder,
     routes: RouteCache,
     out: RawSockets,
-    back: Reinjector,
+    reinjector: Reinjector,
     buffer: Vec<u8>,
     frames: Vec<Range<usize>>,
     output: OutputPackets,
@@ -169,8 +169,8 @@ impl PacketWorker {
             if now.since(last_expiry) >= ROUTE_CACHE_EXPIRY {
                 last_expiry = now;
                 probe.set_oldest(Some(Instant::now()));
-                self.routes.forget();
-                self.forwarder.tend(now);
+                self.routes.clear();
+                self.forwarder.expire(now);
             }
             let received = if self.frames.is_empty() { 0 } else { self.forward(now) };
             // Count before sending, so that any packet that has been seen to arrive is already counted.
@@ -216,12 +216,12 @@ impl PacketWorker {
         let Some(flows) = plane.flows() else { return 0 };
         let (closed, mut received) = (base::lock(&self.closed), 0);
         let flows = &mut FlowsWithClosed(flows, &closed);
-        let mut cx = ForwarderContext { now, flows, ways: &mut self.routes, output: &mut self.output };
+        let mut cx = ForwarderContext { now, flows, routes: &mut self.routes, output: &mut self.output };
         for frame in &self.frames {
             let Some((stamp, packet)) = stamp::open(&mut self.buffer[frame.clone()]) else { continue };
             let mark = if stamp.is_reply { 0 } else { stamp.mark };
-            cx.ways.set_mark(stamp.mark);
-            self.forwarder.forward(&mut cx, packet, PacketOrigin { mark, is_own: stamp.link.is_none() });
+            cx.routes.set_mark(stamp.mark);
+            self.forwarder.forward(&mut cx, packet, PacketOrigin { mark, is_local: stamp.link.is_none() });
             self.stamps.resize(cx.output.iter().len(), stamp);
             received += 1;
         }
@@ -247,7 +247,7 @@ impl PacketWorker {
                 }),
                 (_, Some(link)) => {
                     let may_begin = exit == PacketEgress::Pass && stamp.is_reply;
-                    self.back.give(link, packet, may_begin, now).unwrap_or_else(&mut *failed);
+                    self.reinjector.reinject(link, packet, may_begin, now).unwrap_or_else(&mut *failed);
                 }
                 (_, None) => outgoing.extend(Ip::quoted(packet).map(|ip| OutgoingPacket {
                     from: Some(ip.source),

@@ -17,7 +17,7 @@ use rustix::net::{
 use crate::stamp::SENT;
 use crate::sys::OutgoingPacket;
 use crate::tap_device::gateway;
-use crate::{about, sys};
+use crate::{error_context, sys};
 
 /// Packets that wait for a dead neighbour count against the buffer, and must leave space for other packets.
 const SEND_BUFFER_BYTES: usize = 32 << 20;
@@ -65,9 +65,9 @@ impl RawSockets {
     pub fn open() -> io::Result<RawSockets> {
         let v6 = match raw(Family::Inet6) {
             Err(e) if e.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
-            socket => Some(socket.map_err(about("cannot open a raw IPv6 socket"))?),
+            socket => Some(socket.map_err(error_context("cannot open a raw IPv6 socket"))?),
         };
-        Ok(RawSockets { v4: raw(Family::Inet).map_err(about("cannot open a raw IPv4 socket"))?, v6 })
+        Ok(RawSockets { v4: raw(Family::Inet).map_err(error_context("cannot open a raw IPv4 socket"))?, v6 })
     }
 
     /// Sends each packet along the route to its address, and calls `failed` for each packet that the kernel rejects.
@@ -99,17 +99,17 @@ fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
 pub struct RouteCache {
     kernel: RtnetlinkSocket,
     /// Keyed by source and mark, which only replies have, and by destination.
-    known: HashMap<(Option<(IpAddr, u32)>, IpAddr), RouteInfo>,
+    routes: HashMap<(Option<(IpAddr, u32)>, IpAddr), RouteInfo>,
     mark: u32,
 }
 
 impl RouteCache {
     pub fn open() -> io::Result<RouteCache> {
-        Ok(RouteCache { kernel: RtnetlinkSocket::open()?, known: HashMap::new(), mark: 0 })
+        Ok(RouteCache { kernel: RtnetlinkSocket::open()?, routes: HashMap::new(), mark: 0 })
     }
 
-    pub fn forget(&mut self) {
-        self.known.clear();
+    pub fn clear(&mut self) {
+        self.routes.clear();
     }
 
     fn cached_route(
@@ -117,14 +117,14 @@ impl RouteCache {
         key: (Option<(IpAddr, u32)>, IpAddr),
         look_up: impl FnOnce(&RtnetlinkSocket) -> Option<RouteInfo>,
     ) -> Option<RouteInfo> {
-        if let Some(route) = self.known.get(&key) {
+        if let Some(route) = self.routes.get(&key) {
             return Some(*route);
         }
         let route = look_up(&self.kernel)?;
-        if self.known.len() >= CACHED_ROUTES_MAX {
-            self.forget();
+        if self.routes.len() >= CACHED_ROUTES_MAX {
+            self.clear();
         }
-        self.known.insert(key, route);
+        self.routes.insert(key, route);
         Some(route)
     }
 }
@@ -137,7 +137,7 @@ impl RouteLookup for RouteCache {
         })
     }
 
-    fn back(&mut self, source: IpAddr, ip: IpAddr) -> Option<RouteInfo> {
+    fn route_to_client(&mut self, source: IpAddr, ip: IpAddr) -> Option<RouteInfo> {
         // A client on this host is reached like any other client.
         let mark = self.mark;
         let look_up = |_: &RtnetlinkSocket| {

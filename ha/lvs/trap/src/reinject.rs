@@ -14,7 +14,7 @@ use netlink::{Attributes, Protocol, Socket, flag};
 use crate::divert::{TCA_INGRESS_REDIR, TCA_KIND, redirect};
 use crate::stamp::ETHERNET_BYTES;
 use crate::tap_device::TapDevice;
-use crate::{about, tolerate_errno};
+use crate::{error_context, tolerate_errno};
 
 /// Maximum number of filters at a time. There is one per interface.
 const FILTERS_MAX: usize = 256;
@@ -49,13 +49,13 @@ impl Reinjector {
         // Detect a kernel without the required features now.
         reinjector
             .prepare(device.index, Mono::ZERO)
-            .map_err(about("cannot set up tc ingress, u32 and mirred"))?;
+            .map_err(error_context("cannot set up tc ingress, u32 and mirred"))?;
         reinjector.until = Mono::ZERO;
         Ok(reinjector)
     }
 
     /// Sends a request with a `struct tcmsg` that holds a handle, its parent and the info field.
-    fn ask(
+    fn send_tc_request(
         &self,
         kind: u16,
         flags: u16,
@@ -63,7 +63,7 @@ impl Reinjector {
         attributes: &Attributes,
     ) -> io::Result<()> {
         let header = [0, self.index, handle, parent, info].map(u32::to_ne_bytes).concat();
-        self.socket.ask(kind, flags, &[&header, attributes.as_bytes()].concat()).map(drop)
+        self.socket.request(kind, flags, &[&header, attributes.as_bytes()].concat()).map(drop)
     }
 
     fn prepare(&mut self, link: u32, now: Mono) -> io::Result<()> {
@@ -72,11 +72,11 @@ impl Reinjector {
             let ingress = Attributes::new().text(TCA_KIND, "ingress");
             tolerate_errno(
                 libc::EEXIST,
-                self.ask(libc::RTM_NEWQDISC, new, [INGRESS, TC_H_INGRESS, 0], &ingress),
+                self.send_tc_request(libc::RTM_NEWQDISC, new, [INGRESS, TC_H_INGRESS, 0], &ingress),
             )?;
             tolerate_errno(
                 libc::ENOENT,
-                self.ask(libc::RTM_DELTFILTER, 0, [0, INGRESS, 0], &Attributes::new()),
+                self.send_tc_request(libc::RTM_DELTFILTER, 0, [0, INGRESS, 0], &Attributes::new()),
             )?;
             (self.filters, self.until) = (BTreeSet::new(), now + FILTER_REFRESH_INTERVAL);
         }
@@ -85,14 +85,14 @@ impl Reinjector {
         }
         let filter = redirect(LINK_INDEX_OFFSET, u32::MAX, link, TCA_INGRESS_REDIR, link);
         let top_priority = 1 << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
-        self.ask(libc::RTM_NEWTFILTER, new, [0, INGRESS, top_priority], &filter)?;
+        self.send_tc_request(libc::RTM_NEWTFILTER, new, [0, INGRESS, top_priority], &filter)?;
         self.filters.insert(link);
         Ok(())
     }
 
     /// Reinjects `packet` as arriving on `link`. If it `may_begin` a connection, the rules capture it again after it has passed
     /// the `input` hook.
-    pub fn give(&mut self, link: u32, packet: &[u8], may_begin: bool, now: Mono) -> io::Result<()> {
+    pub fn reinject(&mut self, link: u32, packet: &[u8], may_begin: bool, now: Mono) -> io::Result<()> {
         self.prepare(link, now)?;
         let kind = if packet.first().is_some_and(|first| first >> 4 == 4) {
             libc::ETH_P_IP

@@ -10,7 +10,7 @@ use lvs_model::{Family, Scheduling};
 use crate::blocked_services::{CHECKPOINT_EXPIRY_S, Checkpoint, SELECTOR_SETS};
 use crate::bridges::Bridges;
 use crate::capture::CaptureSet;
-use crate::stamp::{CAPTURED, COPY, KIND_MASK, LINK_MASK, MAY_FRAGMENT, REPLY, SENT, SPENT};
+use crate::stamp::{CAPTURED, CONSUMED, COPY, KIND_MASK, LINK_MASK, MAY_FRAGMENT, REPLY, SENT};
 
 /// The table's name in each of the families ip, ip6 and netdev.
 pub const TABLE_NAME: &str = "plinth_lvs";
@@ -79,11 +79,11 @@ fn flag(bits: u32) -> String {
     format!("meta priority set meta priority | {}", class(bits))
 }
 
-fn note(checkpoint: Checkpoint) -> String {
+fn jump_to_checkpoint(checkpoint: Checkpoint) -> String {
     format!("jump {}", checkpoint.name())
 }
 
-fn word(family: Family) -> &'static str {
+fn family_keyword(family: Family) -> &'static str {
     if family == Family::Inet { "ip" } else { "ip6" }
 }
 
@@ -115,7 +115,7 @@ pub fn text(capture: &CaptureSet, mac: [u8; 6], bridges: &Bridges, scheduling: S
         if capture.families.contains(&family) {
             FamilyRules::new(family).text(mac, bridges, scheduling)
         } else {
-            table_removal_commands(word(family))
+            table_removal_commands(family_keyword(family))
         }
     };
     stamp_rules() + &of(Family::Inet) + &of(Family::Inet6) + &elements(capture)
@@ -148,7 +148,7 @@ pub fn elements(capture: &CaptureSet) -> String {
     let line = |((family, set), members): ((Family, String), BTreeSet<String>)| {
         format!(
             "add element {} {TABLE_NAME} {set} {{ {} }}\n",
-            word(family),
+            family_keyword(family),
             Vec::from_iter(members).join(", ")
         )
     };
@@ -190,15 +190,15 @@ struct FamilyRules {
 
 impl FamilyRules {
     fn new(family: Family) -> FamilyRules {
-        FamilyRules { family, ip: word(family), table: NftTable::new(word(family)) }
+        FamilyRules { family, ip: family_keyword(family), table: NftTable::new(family_keyword(family)) }
     }
 
-    fn of_family(&self, v4: &str, v6: &str) -> String {
+    fn select_by_family(&self, v4: &str, v6: &str) -> String {
         if self.family == Family::Inet { v4 } else { v6 }.to_owned()
     }
 
     fn text(mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
-        let address = self.of_family("ipv4_addr", "ipv6_addr");
+        let address = self.select_by_family("ipv4_addr", "ipv6_addr");
         for set in ["services", "servers"] {
             self.table.set(set, &format!("type {address} . inet_proto . inet_service"));
             self.table.set(&format!("{set}_all_ports"), &format!("type {address} . inet_proto"));
@@ -247,7 +247,7 @@ impl FamilyRules {
 
     /// In an ICMP error, the destination of the packet that caused it.
     fn quoted_destination(&self) -> String {
-        self.of_family("@th,192,32", "@th,256,128")
+        self.select_by_family("@th,192,32", "@th,256,128")
     }
 
     /// Rules that apply `action` if the source (`s`) or destination (`d`) is in `set`.
@@ -276,7 +276,7 @@ impl FamilyRules {
     /// An ICMP error about a packet to a server must not continue unchanged, so it is captured. Any other error is copied,
     /// because only the daemon knows whether it concerns a service.
     fn errors(&self, take: &str, copy: &str) -> Vec<String> {
-        let error = self.of_family("icmp type { 3, 4, 11, 12 }", "icmpv6 type < 128");
+        let error = self.select_by_family("icmp type { 3, 4, 11, 12 }", "icmpv6 type < 128");
         let quoted = self.quoted_destination();
         vec![format!("{error} {quoted} @server_hosts goto {take}"), format!("{error} goto {copy}")]
     }
@@ -307,20 +307,20 @@ impl FamilyRules {
         let untrack = "notrack accept";
         let early = [
             others.clone(),
-            vec![format!("{reinjected} accept"), note(Checkpoint::Arrived)],
+            vec![format!("{reinjected} accept"), jump_to_checkpoint(Checkpoint::Arrived)],
             established(untrack),
             self.replies(untrack),
         ];
         let leftovers = [
-            format!("iif lo meta priority {} drop", class(SPENT)),
+            format!("iif lo meta priority {} drop", class(CONSUMED)),
             // A copy comes back here if no tc filter diverts it, as after a boot with a saved ruleset.
             format!("iif lo meta priority & {} == {} drop", class(KIND_MASK), class(CAPTURED)),
-            format!("iif lo fib saddr type != local {}", note(Checkpoint::Returned)),
+            format!("iif lo fib saddr type != local {}", jump_to_checkpoint(Checkpoint::Returned)),
         ];
         let late = [
             leftovers.to_vec(),
             others,
-            vec![format!("{reinjected} goto forwarded"), note(Checkpoint::Prerouted)],
+            vec![format!("{reinjected} goto forwarded"), jump_to_checkpoint(Checkpoint::Prerouted)],
             self.errors("take_in", "copy_in"),
             established("goto take_in"),
             self.replies("goto take_reply"),
@@ -328,9 +328,9 @@ impl FamilyRules {
         ];
         let mut input = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
         input.push(format!("{reinjected} @ll,80,16 0 accept"));
-        let routed = [&input[..], &[note(Checkpoint::Routed)]].concat();
+        let routed = [&input[..], &[jump_to_checkpoint(Checkpoint::Routed)]].concat();
         self.table.chain("routed", &format!("type filter hook input priority {PRIORITY_FIRST}"), &routed);
-        input.push(note(Checkpoint::Admitted));
+        input.push(jump_to_checkpoint(Checkpoint::Admitted));
         input.extend(self.requests("goto take_in"));
         self.table.chain(
             "untrack_in",
@@ -379,14 +379,14 @@ impl FamilyRules {
             "",
             &[bits(0..6), vec![format!("{} jump link_high", has(LINK_MASK & !63))]].concat(),
         );
-        let loopback = self.of_family("127.0.0.1", "::1");
+        let loopback = self.select_by_family("127.0.0.1", "::1");
         let mut dup = vec![format!("dup to {loopback} device \"lo\"")];
         if self.family == Family::Inet {
             dup.insert(0, format!("ip frag-off & 0x4000 == 0 {}", flag(MAY_FRAGMENT)));
         }
         self.table.chain("hand_over", "", &dup);
         // A drop on the output path would cause an error on the sender's socket, and TCP would treat the segment as unsent.
-        let spend = format!("meta priority set {} {} daddr set {loopback}", class(SPENT), self.ip);
+        let spend = format!("meta priority set {} {} daddr set {loopback}", class(CONSUMED), self.ip);
         for chain in ["take_in", "take_reply"] {
             // Routing would have dropped these packets. A server must not mistake a remote sender for this host.
             self.table.chain(chain, "", &["fib saddr type { local, broadcast, multicast } drop".into()]);

@@ -22,7 +22,7 @@ pub const LINK_MASK: u32 = 0x00ff_ffff;
 /// The daemon sent the packet.
 pub const SENT: u32 = 0xa4c5_0001;
 /// The daemon has a copy of the packet, and the original is on its way to be dropped.
-pub const SPENT: u32 = 0xa4c5_0002;
+pub const CONSUMED: u32 = 0xa4c5_0002;
 
 /// The size of a frame's Ethernet header.
 pub const ETHERNET_BYTES: usize = 14;
@@ -52,6 +52,6 @@ pub fn open(frame: &mut [u8]) -> Option<(PacketStamp, &[u8])> {
     if is_v4 && priority & MAY_FRAGMENT != 0 {
         start[6] &= !0x40;
     }
-    lvs_packet::build::seal(packet);
+    lvs_packet::build::set_header_checksum(packet);
     Some((PacketStamp { link, mark, is_copy: priority & COPY != 0, is_reply: priority & REPLY != 0 }, packet))
 }

@@ -14,7 +14,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::bridges::Bridges;
 use crate::capture::CaptureSet;
-use crate::{about, divert, sys, tolerate_errno};
+use crate::{divert, error_context, sys, tolerate_errno};
 
 /// The device through which packets come to the daemon.
 pub const NAME: &str = "plinth-lvs";
@@ -55,7 +55,7 @@ fn set_sysctl(family: &str, name: &str, value: &str) -> io::Result<()> {
     let path = format!("/proc/sys/net/{family}/conf/{NAME}/{name}");
     match fs::read_to_string(&path) {
         Ok(current) if current.trim() == value => Ok(()),
-        _ => fs::write(&path, value).map_err(about(&path)),
+        _ => fs::write(&path, value).map_err(error_context(&path)),
     }
 }
 
@@ -68,7 +68,11 @@ fn attach() -> io::Result<OwnedFd> {
     for _ in 0..ATTACH_ATTEMPTS_MAX {
         match sys::attach_tap(&tun, NAME) {
             Err(e) if e.raw_os_error() == Some(libc::EBUSY) => thread::sleep(ATTACH_RETRY_DELAY),
-            done => return done.map(|()| tun).map_err(about(&format!("cannot attach to TAP device {NAME}"))),
+            done => {
+                return done
+                    .map(|()| tun)
+                    .map_err(error_context(&format!("cannot attach to TAP device {NAME}")));
+            }
         }
     }
     let message =
@@ -100,27 +104,30 @@ impl TapDevice {
         } else {
             Attributes::new()
         })?;
-        divert::install(&device.socket, device.index).map_err(about("cannot install the tc filter on lo"))?;
+        divert::install(&device.socket, device.index)
+            .map_err(error_context("cannot install the tc filter on lo"))?;
         Ok(device)
     }
 
     fn change(&self, kind: u16, flags: u32, attributes: &Attributes) -> io::Result<()> {
         let header = [0, self.index, flags, flags].map(u32::to_ne_bytes).concat();
-        self.socket.ask(kind, 0, &[&header, attributes.as_bytes()].concat()).map(drop)
+        self.socket.request(kind, 0, &[&header, attributes.as_bytes()].concat()).map(drop)
     }
 
     fn raise(&self, more: Attributes) -> io::Result<()> {
         let all = more.u32(libc::IFLA_MTU, MTU).u32(libc::IFLA_TXQLEN, QUEUE_MAX);
-        self.change(libc::RTM_SETLINK, (libc::IFF_UP | libc::IFF_NOARP) as u32, &all).map_err(about(NAME))
+        self.change(libc::RTM_SETLINK, (libc::IFF_UP | libc::IFF_NOARP) as u32, &all)
+            .map_err(error_context(NAME))
     }
 
     /// Returns whether the device is still the one that was opened, and brings it up again if it was down.
-    pub fn tend(&self) -> io::Result<bool> {
+    pub fn ensure_up(&self) -> io::Result<bool> {
         let link = match self.kernel.link(self.index) {
             Err(e) if e.raw_os_error() == Some(libc::ENODEV) => return Ok(false),
             link => link?,
         };
-        divert::install(&self.socket, self.index).map_err(about("cannot install the tc filter on lo"))?;
+        divert::install(&self.socket, self.index)
+            .map_err(error_context("cannot install the tc filter on lo"))?;
         if !link.carries || link.mtu != MTU {
             self.raise(Attributes::new())?;
         }
@@ -147,7 +154,7 @@ impl TapDevice {
             self.add_route(libc::AF_INET, &[], LOOPBACK_ROUTE_TABLE)?;
         }
         self.set_rules(&sources)
-            .map_err(about("cannot set the routing rules for real servers on loopback addresses"))
+            .map_err(error_context("cannot set the routing rules for real servers on loopback addresses"))
     }
 
     fn add_route(&self, family: i32, to: &[u8], table: u32) -> io::Result<()> {
@@ -160,12 +167,13 @@ impl TapDevice {
         } else {
             all.bytes(libc::RTA_DST, to)
         };
-        let added = self.socket.ask(
+        let added = self.socket.request(
             libc::RTM_NEWROUTE,
             flag::CREATE | flag::EXCL,
             &[&header, all.as_bytes()].concat(),
         );
-        tolerate_errno(libc::EEXIST, added).map_err(about(&format!("cannot add a route through {NAME}")))
+        tolerate_errno(libc::EEXIST, added)
+            .map_err(error_context(&format!("cannot add a route through {NAME}")))
     }
 
     fn set_rules(&self, sources: &BTreeSet<(Vec<u8>, u16)>) -> io::Result<()> {
@@ -184,7 +192,7 @@ impl TapDevice {
         // again.
         let stale: Vec<_> = rules.iter().filter(|rule| !sources.contains(&source_of(rule))).collect();
         for rule in &stale {
-            tolerate_errno(libc::ENOENT, self.socket.ask(libc::RTM_DELRULE, 0, &rule.body))?;
+            tolerate_errno(libc::ENOENT, self.socket.request(libc::RTM_DELRULE, 0, &rule.body))?;
         }
         (header[2], header[7]) = (32, FR_ACT_TO_TBL);
         for source in
@@ -200,7 +208,7 @@ impl TapDevice {
             let request = [&header, all.as_bytes()].concat();
             tolerate_errno(
                 libc::EEXIST,
-                self.socket.ask(libc::RTM_NEWRULE, flag::CREATE | flag::EXCL, &request),
+                self.socket.request(libc::RTM_NEWRULE, flag::CREATE | flag::EXCL, &request),
             )?;
         }
         Ok(())
@@ -209,8 +217,8 @@ impl TapDevice {
     /// Removes the device, and the rules and filter that lead to it.
     pub fn remove(&self) -> io::Result<()> {
         self.set_rules(&BTreeSet::new())?;
-        divert::remove(&self.socket).map_err(about("cannot remove the tc filter from lo"))?;
+        divert::remove(&self.socket).map_err(error_context("cannot remove the tc filter from lo"))?;
         tolerate_errno(libc::ENODEV, self.change(libc::RTM_DELLINK, 0, &Attributes::new()))
-            .map_err(about(NAME))
+            .map_err(error_context(NAME))
     }
 }

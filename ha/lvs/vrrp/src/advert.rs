@@ -29,13 +29,13 @@ pub struct Advert {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdvertError {
     /// The key under which the rejection is counted.
-    pub word: &'static str,
+    pub kind: &'static str,
     /// The reason, as the end of a sentence.
-    pub why: String,
+    pub reason: String,
 }
 
-fn refuse<T>(kind: &'static str, reason: impl Into<String>) -> Result<T, AdvertError> {
-    Err(AdvertError { word: kind, why: reason.into() })
+fn reject<T>(kind: &'static str, reason: impl Into<String>) -> Result<T, AdvertError> {
+    Err(AdvertError { kind, reason: reason.into() })
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {
@@ -89,24 +89,24 @@ pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpA
 pub fn read(instance: &Instance, packet: &VrrpPacket) -> Result<Advert, AdvertError> {
     check_destination_and_ttl(instance, packet)?;
     let Some((&[first, _, priority, count, high, low, _, _], rest)) = packet.bytes.split_first_chunk() else {
-        return refuse("length", format!("it is only {} bytes long", packet.bytes.len()));
+        return reject("length", format!("it is only {} bytes long", packet.bytes.len()));
     };
     let version = instance.advert_version();
     if first >> 4 != version {
-        return refuse(
+        return reject(
             "version",
             format!("it uses version {}, but this instance uses version {version}", first >> 4),
         );
     }
     if first & 15 != ADVERTISEMENT {
-        return refuse("type", format!("its type is {}, not 1", first & 15));
+        return reject("type", format!("its type is {}, not 1", first & 15));
     }
     let width = if instance.is_v6() { 16 } else { 4 };
     let listed = usize::from(count) * width;
     let expected = HEADER_BYTES + listed + if version == 2 { PASSWORD_BYTES } else { 0 };
     if packet.bytes.len() != expected {
         let bytes = packet.bytes.len();
-        return refuse(
+        return reject(
             "length",
             format!("it is {bytes} bytes long, but {count} addresses require {expected} bytes"),
         );
@@ -114,7 +114,7 @@ pub fn read(instance: &Instance, packet: &VrrpPacket) -> Result<Advert, AdvertEr
     if checksum(packet, has_pseudo_header(instance)) != 0 {
         let is_other = version == 3 && !instance.is_v6() && checksum(packet, instance.checksum_as_v2) == 0;
         let hint = if is_other { "; set v3_checksum_as_v2 on all routers or on none" } else { "" };
-        return refuse("checksum", format!("invalid checksum{hint}"));
+        return reject("checksum", format!("invalid checksum{hint}"));
     }
     let (addresses, password) = rest.split_at(listed);
     let interval_ms = match version {
@@ -123,7 +123,7 @@ pub fn read(instance: &Instance, packet: &VrrpPacket) -> Result<Advert, AdvertEr
     };
     if interval_ms == 0 || (version == 2 && interval_ms != instance.advert_ms) {
         let ours = instance.advert_ms;
-        return refuse(
+        return reject(
             "interval",
             format!("its advert_int is {interval_ms} ms, but this instance uses {ours} ms"),
         );
@@ -138,21 +138,21 @@ fn check_destination_and_ttl(instance: &Instance, packet: &VrrpPacket) -> Result
     let to = packet.destination;
     if instance.peers.is_empty() {
         if to != instance.multicast_group() {
-            return refuse(
+            return reject(
                 "destination",
                 format!("it was sent to {to}, but this instance has no unicast_peer"),
             );
         }
         if packet.ttl != TTL {
-            return refuse(
+            return reject(
                 "ttl",
                 format!("its TTL is {}, not 255, so it comes from another network", packet.ttl),
             );
         }
     } else if to.is_multicast() {
-        return refuse("destination", format!("it was sent to {to}, but this instance uses unicast_peer"));
+        return reject("destination", format!("it was sent to {to}, but this instance uses unicast_peer"));
     } else if instance.checks_source && !instance.peers.contains(&packet.source) {
-        return refuse("source", "its sender is not a unicast_peer");
+        return reject("source", "its sender is not a unicast_peer");
     }
     Ok(())
 }
@@ -161,10 +161,10 @@ fn check_password(instance: &Instance, kind: u8, password: &[u8]) -> Result<(), 
     let differs = |ours: [u8; 8]| ours.iter().zip(password).fold(0, |all, (a, b)| all | (a ^ b)) != 0;
     match (instance.password, kind) {
         (None, 0) => Ok(()),
-        (Some(ours), 1) if differs(ours) => refuse("password", "its auth_pass does not match"),
+        (Some(ours), 1) if differs(ours) => reject("password", "its auth_pass does not match"),
         (Some(_), 1) => Ok(()),
-        (Some(_), 0) => refuse("authentication", "it has no password, but this instance has one"),
-        (None, 1) => refuse("authentication", "it has a password, but this instance has none"),
-        _ => refuse("authentication", format!("its auth_type is {kind}, but only PASS (1) is supported")),
+        (Some(_), 0) => reject("authentication", "it has no password, but this instance has one"),
+        (None, 1) => reject("authentication", "it has a password, but this instance has none"),
+        _ => reject("authentication", format!("its auth_type is {kind}, but only PASS (1) is supported")),
     }
 }

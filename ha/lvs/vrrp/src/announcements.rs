@@ -20,7 +20,7 @@ const REPEAT_MAX: u32 = 32;
 #[derive(Debug, Default)]
 pub struct AnnouncementSchedule {
     first: Option<(Mono, u32)>,
-    again: Option<(Mono, u32)>,
+    second_burst: Option<(Mono, u32)>,
     refresh: Option<(Mono, u32)>,
     /// The time of the last answer to another owner, and the pause after it.
     last_claim_reply: Option<(Mono, Duration)>,
@@ -28,7 +28,7 @@ pub struct AnnouncementSchedule {
 
 impl AnnouncementSchedule {
     /// Called when the addresses are new on this host, or their link has changed.
-    pub fn begin(&mut self, settings: &GarpSettings, now: Mono) {
+    pub fn restart(&mut self, settings: &GarpSettings, now: Mono) {
         self.plan(now, settings.repeat, settings.delay_ms);
     }
 
@@ -47,7 +47,7 @@ impl AnnouncementSchedule {
     }
 
     /// Called when another host has claimed an address.
-    pub fn answer(&mut self, now: Mono) {
+    pub fn defend_address(&mut self, now: Mono) {
         if self.first.is_some() {
             return;
         }
@@ -61,12 +61,12 @@ impl AnnouncementSchedule {
 
     fn plan(&mut self, at: Mono, repeat: u32, delay_ms: u32) {
         self.first = Some((at, repeat));
-        self.again = (delay_ms > 0).then_some((at + ms(delay_ms), repeat));
+        self.second_burst = (delay_ms > 0).then_some((at + ms(delay_ms), repeat));
     }
 
     /// Takes the number of announcements that are due.
-    pub fn take(&mut self, settings: &GarpSettings, now: Mono) -> u32 {
-        let rounds = [&mut self.first, &mut self.again, &mut self.refresh];
+    pub fn take_due(&mut self, settings: &GarpSettings, now: Mono) -> u32 {
+        let rounds = [&mut self.first, &mut self.second_burst, &mut self.refresh];
         let due = rounds.into_iter().filter_map(|round| round.take_if(|(at, _)| *at <= now));
         let Some(repeat) = due.map(|(_, repeat)| repeat).max() else { return 0 };
         let pause = if settings.refresh_ms == 0 { DEFAULT_REFRESH_INTERVAL } else { ms(settings.refresh_ms) };
@@ -75,7 +75,7 @@ impl AnnouncementSchedule {
     }
 
     pub fn deadline(&self) -> Mono {
-        [self.first, self.again, self.refresh]
+        [self.first, self.second_burst, self.refresh]
             .iter()
             .flatten()
             .map(|(at, _)| *at)

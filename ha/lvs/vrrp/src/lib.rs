@@ -50,7 +50,7 @@ pub enum VrrpAction {
     /// Run a script, after those requested earlier for the same instance or group.
     Run(Script),
     /// Log an informational message.
-    Say(String),
+    LogInfo(String),
     /// Log a warning.
     Warn(String),
 }

@@ -50,7 +50,7 @@ pub struct Router {
     pub since: Mono,
     /// Why the instance entered its current state.
     pub cause: String,
-    pub standing: TrackingResult,
+    pub tracking: TrackingResult,
     pub probation: Probation,
     /// An operation that failed on the host, and until when that counts as a fault.
     pub host_failure: Option<(String, Mono)>,
@@ -65,7 +65,7 @@ pub struct Router {
     master_interval: Duration,
     preempt_at: Option<Mono>,
     yield_reminders: Option<(Mono, u8)>,
-    complaints: BTreeMap<&'static str, (String, Mono)>,
+    problems: BTreeMap<&'static str, (String, Mono)>,
 }
 
 impl Router {
@@ -75,7 +75,7 @@ impl Router {
             state: VrrpState::Init,
             since: now,
             cause: String::new(),
-            standing: TrackingResult::default(),
+            tracking: TrackingResult::default(),
             probation: Probation::default(),
             host_failure: None,
             starts_at: now + ms(instance.startup_delay_ms),
@@ -88,29 +88,29 @@ impl Router {
             master_interval: ms(instance.advert_ms),
             preempt_at: None,
             yield_reminders: None,
-            complaints: BTreeMap::new(),
+            problems: BTreeMap::new(),
             instance,
         }
     }
 
-    pub fn act(&self, action: VrrpAction, out: &mut Outbox) {
+    pub fn emit(&self, action: VrrpAction, out: &mut Outbox) {
         out.push((self.instance.name.clone(), action));
     }
 
     pub fn fault(&self) -> Option<&String> {
-        self.standing.faults.first().or(self.host_failure.as_ref().map(|(reason, _)| reason))
+        self.tracking.faults.first().or(self.host_failure.as_ref().map(|(reason, _)| reason))
     }
 
     /// Records a problem. It is logged once, however often it recurs.
-    pub fn complain(&mut self, kind: &'static str, message: String, now: Mono, out: &mut Outbox) {
-        if self.complaints.get(kind).is_none_or(|(_, last)| now > *last + PROBLEM_EXPIRY) {
-            self.act(VrrpAction::Warn(message.clone()), out);
+    pub fn record_problem(&mut self, kind: &'static str, message: String, now: Mono, out: &mut Outbox) {
+        if self.problems.get(kind).is_none_or(|(_, last)| now > *last + PROBLEM_EXPIRY) {
+            self.emit(VrrpAction::Warn(message.clone()), out);
         }
-        self.complaints.insert(kind, (message, now));
+        self.problems.insert(kind, (message, now));
     }
 
-    pub fn complaints(&self, now: Mono) -> impl Iterator<Item = &String> {
-        self.complaints
+    pub fn active_problems(&self, now: Mono) -> impl Iterator<Item = &String> {
+        self.problems
             .values()
             .filter(move |(_, last)| now <= *last + PROBLEM_EXPIRY)
             .map(|(message, _)| message)
@@ -118,7 +118,7 @@ impl Router {
 
     fn skew(&self) -> Duration {
         let unit = if self.instance.advert_version() == 2 { ms(1000) } else { self.master_interval };
-        unit * (256 - u32::from(self.standing.priority)) / 256
+        unit * (256 - u32::from(self.tracking.priority)) / 256
     }
 
     pub fn down_interval(&self) -> Duration {
@@ -126,7 +126,7 @@ impl Router {
     }
 
     /// Enters another state. If the instance stops being master, that is counted under the reason `kind`.
-    pub fn enter(&mut self, state: VrrpState, kind: &str, cause: &str, now: Mono, out: &mut Outbox) {
+    pub fn enter_state(&mut self, state: VrrpState, kind: &str, cause: &str, now: Mono, out: &mut Outbox) {
         let before = std::mem::replace(&mut self.state, state);
         (self.since, self.cause) = (now, cause.to_owned());
         (self.preempt_at, self.yield_reminders, self.announcement_schedule) =
@@ -146,7 +146,7 @@ impl Router {
                 self.counters.became_master += 1;
                 (self.master, self.master_interval) = (None, ms(self.instance.advert_ms));
                 self.advertise(now, out);
-                self.announcement_schedule.begin(&self.instance.announcements, now);
+                self.announcement_schedule.restart(&self.instance.announcements, now);
             }
             VrrpState::Backup if before != VrrpState::Master && self.instance.priority == OWNER_PRIORITY => {
                 self.down_at = now;
@@ -156,26 +156,26 @@ impl Router {
             }
             _ => {}
         }
-        let message = format!("{}: {cause}", state.word());
-        self.act(
-            if state == VrrpState::Fault { VrrpAction::Warn(message) } else { VrrpAction::Say(message) },
+        let message = format!("{}: {cause}", state.as_str());
+        self.emit(
+            if state == VrrpState::Fault { VrrpAction::Warn(message) } else { VrrpAction::LogInfo(message) },
             out,
         );
-        notify(&self.instance.notify, "INSTANCE", &self.instance.name, state, self.standing.priority, out);
+        notify(&self.instance.notify, "INSTANCE", &self.instance.name, state, self.tracking.priority, out);
     }
 
     fn send(&mut self, priority: u8, out: &mut Outbox) {
-        let Some(source) = self.standing.source else { return };
+        let Some(source) = self.tracking.source else { return };
         let group = self.instance.peers.is_empty().then(|| self.instance.multicast_group());
         // Skip this router's own address, because all routers may share the same peer list.
         for to in self.instance.peers.iter().copied().filter(|peer| *peer != source).chain(group) {
-            self.act(VrrpAction::Send(advert::write(&self.instance, priority, source, to)), out);
+            self.emit(VrrpAction::Send(advert::write(&self.instance, priority, source, to)), out);
         }
         self.counters.sent += 1;
     }
 
     pub fn advertise(&mut self, now: Mono, out: &mut Outbox) {
-        self.send(self.standing.priority, out);
+        self.send(self.tracking.priority, out);
         self.sent_at = now;
     }
 
@@ -185,11 +185,11 @@ impl Router {
             if now >= self.sent_at + ms(self.instance.advert_ms) {
                 self.advertise(now, out);
             }
-            let repeat = self.announcement_schedule.take(&self.instance.announcements, now);
+            let repeat = self.announcement_schedule.take_due(&self.instance.announcements, now);
             if repeat > 0 {
                 self.counters.announced += 1;
                 self.announced_at = now;
-                self.act(VrrpAction::Announce(repeat), out);
+                self.emit(VrrpAction::Announce(repeat), out);
             }
         }
         // After a partition heals, the winner may never have heard this router, whose MAC address the neighbours still cache. An
@@ -222,10 +222,10 @@ impl Router {
     /// Decodes a packet. Returns `None` if it is rejected.
     pub fn read(&mut self, packet: &VrrpPacket, now: Mono, out: &mut Outbox) -> Option<Advert> {
         let from = packet.source;
-        let read = advert::read(&self.instance, packet).and_then(|advert| match self.standing.source {
+        let read = advert::read(&self.instance, packet).and_then(|advert| match self.tracking.source {
             Some(own) if own == from => Err(advert::AdvertError {
-                word: "own",
-                why: "its source is this router's own address".into(),
+                kind: "own",
+                reason: "its source is this router's own address".into(),
             }),
             _ => Ok(advert),
         });
@@ -242,26 +242,26 @@ impl Router {
                         "{from} advertises different addresses for virtual_router_id {}",
                         self.instance.id
                     );
-                    self.complain("addresses", message, now, out);
+                    self.record_problem("addresses", message, now, out);
                 }
                 Some(advert)
             }
-            Err(advert::AdvertError { word: kind, why: reason }) => {
+            Err(advert::AdvertError { kind, reason }) => {
                 *self.counters.refused.entry(kind.to_owned()).or_default() += 1;
-                self.complain(kind, format!("rejected an advert from {from}: {reason}"), now, out);
+                self.record_problem(kind, format!("rejected an advert from {from}: {reason}"), now, out);
                 None
             }
         }
     }
 
     pub fn is_outranked(&self, from: IpAddr, priority: u8) -> bool {
-        (priority, Some(from)) > (self.standing.priority, self.standing.source)
+        (priority, Some(from)) > (self.tracking.priority, self.tracking.source)
     }
 
     /// Why this router does not preempt a master with `priority`, or `None` if it does.
     pub fn no_preempt_reason(&self, priority: u8, may_take_over: bool, now: Mono) -> Option<NoPreemptReason> {
         let commits_immediately = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
-        if priority >= self.standing.priority {
+        if priority >= self.tracking.priority {
             Some(NoPreemptReason::Outranked)
         } else if !self.instance.preempts && !commits_immediately {
             Some(NoPreemptReason::Nopreempt)
@@ -286,7 +286,7 @@ impl Router {
             return;
         }
         self.master = Some(LastAdvert { address: from, priority: advert.priority, at: now });
-        self.preempt_at = match advert.priority < self.standing.priority && self.state == VrrpState::Backup {
+        self.preempt_at = match advert.priority < self.tracking.priority && self.state == VrrpState::Backup {
             true => self.preempt_at.or(Some(now + ms(self.instance.preempt_delay_ms))),
             false => None,
         };
@@ -308,10 +308,10 @@ impl Router {
             "lower-ranked router {from} was also master; it may not be receiving this router's adverts"
         );
         let is_new =
-            self.complaints.get("rival").is_none_or(|(_, last)| now > *last + YIELD_REMINDER_INTERVAL * 2);
-        self.complain("rival", message, now, out);
+            self.problems.get("rival").is_none_or(|(_, last)| now > *last + YIELD_REMINDER_INTERVAL * 2);
+        self.record_problem("rival", message, now, out);
         if let Some(script) = self.instance.notify.lower_prio_received.clone().filter(|_| is_new) {
-            self.act(VrrpAction::Run(script), out);
+            self.emit(VrrpAction::Run(script), out);
         }
     }
 
@@ -326,14 +326,14 @@ impl Router {
             .filter(|_| now < self.announced_at + ANNOUNCEMENT_RACE_WINDOW)
             .map(|(at, _)| (at, 1));
         if self.state == VrrpState::Master {
-            self.counters.second_owners += 1;
-            self.announcement_schedule.answer(now);
+            self.counters.address_conflicts += 1;
+            self.announcement_schedule.defend_address(now);
             let mac = claim.mac.map(|byte| format!("{byte:02x}")).join(":");
             let message = format!(
                 "{} is also claimed by {mac} on {interface}; check that adverts (IP protocol 112) pass in both directions",
                 claim.ip
             );
-            self.complain("owner", message, now, out);
+            self.record_problem("owner", message, now, out);
         }
     }
 }
@@ -355,7 +355,7 @@ pub fn notify(
         VrrpState::Init => return,
     };
     let any = scripts.any.clone().map(|mut script| {
-        script.words.extend([kind, name, state.word(), &priority.to_string()].map(str::to_owned));
+        script.args.extend([kind, name, state.as_str(), &priority.to_string()].map(str::to_owned));
         script
     });
     out.extend(own.clone().into_iter().chain(any).map(|script| (name.to_owned(), VrrpAction::Run(script))));

@@ -47,8 +47,8 @@ fn tracks(instance: &Instance, group: Option<&SyncGroup>) -> Vec<Track> {
     let has_weights =
         instance.priority != OWNER_PRIORITY && group.is_none_or(|g| g.tracks_weights || g.members.len() < 2);
     let of_group = group.into_iter().flat_map(|group| &group.tracks);
-    let of_group = of_group.filter(|track| instance.tracks.iter().all(|own| own.what != track.what));
-    let counted = |track: &Track| match track.what {
+    let of_group = of_group.filter(|track| instance.tracks.iter().all(|own| own.object != track.object));
+    let counted = |track: &Track| match track.object {
         _ if has_weights || track.weight == 0 => Some(track.clone()),
         Tracked::Interface(_) => Some(Track { weight: 0, ..track.clone() }),
         _ => None,
@@ -87,7 +87,7 @@ impl VrrpStateMachine {
             }
         }
         for mut router in old {
-            router.enter(VrrpState::Stop, "stop", "instance stopped", now, &mut self.out);
+            router.enter_state(VrrpState::Stop, "stop", "instance stopped", now, &mut self.out);
         }
         for (group, _) in groups.iter().filter(|(one, _)| config.groups.iter().all(|g| g.name != one.name)) {
             notify(&group.notify, "GROUP", &group.name, VrrpState::Stop, 0, &mut self.out);
@@ -114,7 +114,7 @@ impl VrrpStateMachine {
         }
         let held = |one: &Instance| (one.addresses.clone(), one.excluded.clone(), one.vmac.clone());
         if router.state == VrrpState::Master && held(&before) != held(instance) {
-            router.announcement_schedule.begin(&instance.announcements, now);
+            router.announcement_schedule.restart(&instance.announcements, now);
         }
         if router.state == VrrpState::Master && before.advert_ms != instance.advert_ms {
             router.advertise(now, &mut self.out);
@@ -141,7 +141,7 @@ impl VrrpStateMachine {
     }
 
     /// Processes a received packet.
-    pub fn hear(&mut self, packet: &VrrpPacket, now: Mono) {
+    pub fn handle_packet(&mut self, packet: &VrrpPacket, now: Mono) {
         let is_meant = |one: &Instance| {
             let is_family = one.is_v6() == packet.source.is_ipv6();
             packet.bytes.get(1) == Some(&one.id) && one.interface == packet.interface && is_family
@@ -156,7 +156,13 @@ impl VrrpStateMachine {
         if let Some((instance_group, at, _)) =
             all.filter(|one| is_meant(one.2)).min_by_key(|one| !fits(one.2))
         {
-            self.instance_groups[instance_group].hear(at, packet, self.may_take_over, now, &mut self.out);
+            self.instance_groups[instance_group].handle_packet(
+                at,
+                packet,
+                self.may_take_over,
+                now,
+                &mut self.out,
+            );
         }
     }
 
@@ -192,28 +198,28 @@ impl VrrpStateMachine {
     }
 
     /// Reports another error for an instance. Each `kind` is logged once, and is shown in the status for as long as it recurs.
-    pub fn complain(&mut self, name: &str, kind: &'static str, message: String, now: Mono) {
+    pub fn record_problem(&mut self, name: &str, kind: &'static str, message: String, now: Mono) {
         let mut all = self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers);
         if let Some(router) = all.find(|router| router.instance.name == name) {
-            router.complain(kind, message, now, &mut self.out);
+            router.record_problem(kind, message, now, &mut self.out);
         }
     }
 
     fn reevaluate_tracking(&mut self, now: Mono) {
         self.is_stale = false;
         for router in self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers) {
-            let standing = self.facts.standing(&router.instance, &router.tracks);
-            router.probation.follow(&self.setup, &router.standing, &standing, now);
-            let before = std::mem::replace(&mut router.standing, standing);
-            if router.state == VrrpState::Master && before.link_changes != router.standing.link_changes {
-                router.announcement_schedule.begin(&router.instance.announcements, now);
+            let standing = self.facts.evaluate_tracking(&router.instance, &router.tracks);
+            router.probation.update(&self.setup, &router.tracking, &standing, now);
+            let before = std::mem::replace(&mut router.tracking, standing);
+            if router.state == VrrpState::Master && before.link_changes != router.tracking.link_changes {
+                router.announcement_schedule.restart(&router.instance.announcements, now);
             }
-            if router.state != VrrpState::Init && before.priority != router.standing.priority {
+            if router.state != VrrpState::Init && before.priority != router.tracking.priority {
                 let reason =
-                    router.standing.weights.iter().flat_map(|message| ["; ", message]).collect::<String>();
+                    router.tracking.weights.iter().flat_map(|message| ["; ", message]).collect::<String>();
                 let message =
-                    format!("priority is now {} (was {}){reason}", router.standing.priority, before.priority);
-                router.act(VrrpAction::Say(message), &mut self.out);
+                    format!("priority is now {} (was {}){reason}", router.tracking.priority, before.priority);
+                router.emit(VrrpAction::LogInfo(message), &mut self.out);
             }
         }
     }
@@ -260,7 +266,14 @@ impl VrrpStateMachine {
 }
 
 impl InstanceGroup {
-    fn hear(&mut self, at: usize, packet: &VrrpPacket, may_take_over: bool, now: Mono, out: &mut Outbox) {
+    fn handle_packet(
+        &mut self,
+        at: usize,
+        packet: &VrrpPacket,
+        may_take_over: bool,
+        now: Mono,
+        out: &mut Outbox,
+    ) {
         self.detect_stall(now, out);
         let (router, from) = (&mut self.routers[at], packet.source);
         let Some(advert) = router.read(packet, now, out) else { return };
@@ -271,11 +284,11 @@ impl InstanceGroup {
                 router.advertise(now, out);
             }
             router.listen(from, &advert, may_take_over, now);
-            let (peer_priority, own_priority) = (advert.priority, router.standing.priority);
+            let (peer_priority, own_priority) = (advert.priority, router.tracking.priority);
             let tie =
                 if peer_priority == own_priority { " and wins the tie with its higher address" } else { "" };
             let cause = format!("{from} has priority {peer_priority} (this router has {own_priority}){tie}");
-            self.enter(VrrpState::Backup, Some(at), "outranked", &cause, now, out);
+            self.enter_state(VrrpState::Backup, Some(at), "outranked", &cause, now, out);
         } else {
             router.defend_mastership(from, advert.priority, now, out);
             // Announce even if the other master is stepping down, because it has held the addresses.
@@ -291,7 +304,7 @@ impl InstanceGroup {
             |one: &Router| now > one.sent_at + ms(one.instance.advert_ms) + lease(&one.instance);
         if self.routers.iter().any(|one| one.state == VrrpState::Master && is_lease_expired(one)) {
             let cause = "this daemon stalled, and another router may have taken over";
-            self.enter(VrrpState::Backup, None, "stalled", cause, now, out);
+            self.enter_state(VrrpState::Backup, None, "stalled", cause, now, out);
         }
     }
 
@@ -304,22 +317,22 @@ impl InstanceGroup {
             instance_group.routers.iter().any(|router| router.state == state)
         };
         let waits = |one: &Router| {
-            one.state == VrrpState::Init && (now < one.starts_at || !one.standing.unknown.is_empty())
+            one.state == VrrpState::Init && (now < one.starts_at || !one.tracking.unknown.is_empty())
         };
         let fault = self.routers.iter().enumerate().find_map(|(at, one)| Some((at, one.fault()?)));
         if let Some((at, cause)) = fault {
             if self.state != VrrpState::Fault
                 || self.routers.iter().any(|router| router.state != VrrpState::Fault)
             {
-                self.enter(VrrpState::Fault, Some(at), "fault", &cause.clone(), now, out);
+                self.enter_state(VrrpState::Fault, Some(at), "fault", &cause.clone(), now, out);
             }
         } else if any(self, VrrpState::Master) {
-            self.enter(VrrpState::Master, None, "", "its sync group is master", now, out);
+            self.enter_state(VrrpState::Master, None, "", "its sync group is master", now, out);
         } else if !self.routers.iter().any(waits) {
             let cause = if any(self, VrrpState::Fault) { "fault cleared" } else { "instance started" };
-            self.enter(VrrpState::Backup, None, "", cause, now, out);
+            self.enter_state(VrrpState::Backup, None, "", cause, now, out);
             if may_take_over && self.routers.iter().all(|router| router.down_at <= now) {
-                self.enter(
+                self.enter_state(
                     VrrpState::Master,
                     None,
                     "",
@@ -332,7 +345,7 @@ impl InstanceGroup {
     }
 
     /// Moves all instances that are not in `state` into it. `because_of` is the instance that `cause` refers to.
-    fn enter(
+    fn enter_state(
         &mut self,
         state: VrrpState,
         because_of: Option<usize>,
@@ -345,7 +358,7 @@ impl InstanceGroup {
             .map(|at| (at, format!("sync group member {}: {cause}", self.routers[at].instance.name)));
         for (at, router) in self.routers.iter_mut().enumerate().filter(|(_, router)| router.state != state) {
             let of_other = blamed.as_ref().filter(|(blamed, _)| *blamed != at);
-            router.enter(state, kind, of_other.map_or(cause, |(_, message)| message), now, out);
+            router.enter_state(state, kind, of_other.map_or(cause, |(_, message)| message), now, out);
         }
         if let (Some(group), true) = (&self.group, std::mem::replace(&mut self.state, state) != state) {
             notify(&group.notify, "GROUP", &group.name, state, 0, out);

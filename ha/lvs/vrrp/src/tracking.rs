@@ -130,10 +130,10 @@ impl HostFacts {
         true
     }
 
-    pub fn standing(&self, instance: &Instance, tracks: &[Track]) -> TrackingResult {
+    pub fn evaluate_tracking(&self, instance: &Instance, tracks: &[Track]) -> TrackingResult {
         let mut result = TrackingResult::default();
         self.check_links(instance, &mut result);
-        let added: i64 = tracks.iter().map(|track| self.weigh(track, &mut result)).sum();
+        let added: i64 = tracks.iter().map(|track| self.priority_adjustment(track, &mut result)).sum();
         result.priority = match instance.priority {
             OWNER_PRIORITY => OWNER_PRIORITY,
             priority => (i64::from(priority) + added).clamp(1, 254) as u8,
@@ -177,8 +177,8 @@ impl HostFacts {
     }
 
     /// Returns the amount that the track adds to the priority.
-    fn weigh(&self, track: &Track, result: &mut TrackingResult) -> i64 {
-        let Track { what, is_reversed, .. } = track;
+    fn priority_adjustment(&self, track: &Track, result: &mut TrackingResult) -> i64 {
+        let Track { object: what, is_reversed, .. } = track;
         let (weight, sign) = (i64::from(track.weight), if *is_reversed { -1 } else { 1 });
         let (is_up, description) = match (what, self.verdicts.get(what)) {
             (Tracked::Interface(name), _) => {
@@ -230,7 +230,7 @@ pub struct Probation {
 }
 
 impl Probation {
-    pub fn follow(
+    pub fn update(
         &mut self,
         config: &VrrpConfig,
         before: &TrackingResult,

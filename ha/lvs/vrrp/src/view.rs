@@ -17,7 +17,7 @@ pub fn takeover_reason(router: &Router, now: Mono) -> String {
         (Some(LastAdvert { address, priority, .. }), _) => {
             format!(
                 "{address} had a lower priority ({priority}) than this router ({})",
-                router.standing.priority
+                router.tracking.priority
             )
         }
         (None, Some(advert)) => format!("{} stopped sending adverts", advert.address),
@@ -29,7 +29,7 @@ pub fn takeover_reason(router: &Router, now: Mono) -> String {
 
 fn backup_reason(router: &Router, members: &[Router], may_take_over: bool, now: Mono) -> String {
     let left = |until: Mono| format!("{:.1} s", until.since(now).as_secs_f64());
-    let own_priority = router.standing.priority;
+    let own_priority = router.tracking.priority;
     let Some(LastAdvert { address, priority, .. }) = master(router, now) else {
         return match members.iter().find(|one| one.down_at > now) {
             _ if router.down_at > now => {
@@ -62,12 +62,12 @@ fn backup_reason(router: &Router, members: &[Router], may_take_over: bool, now: 
     format!("{address} is master with priority {priority}; this router has {own_priority}{suffix}")
 }
 
-fn why(router: &Router, members: &[Router], may_take_over: bool, now: Mono) -> Vec<String> {
-    let tracking = &router.standing;
+fn state_reasons(router: &Router, members: &[Router], may_take_over: bool, now: Mono) -> Vec<String> {
+    let tracking = &router.tracking;
     let mut all: Vec<String> = match router.state {
         VrrpState::Init if now < router.starts_at => vec!["waiting for vrrp_startup_delay to expire".into()],
         VrrpState::Init => {
-            let unknown = members.iter().flat_map(|one| &one.standing.unknown);
+            let unknown = members.iter().flat_map(|one| &one.tracking.unknown);
             unknown.map(|what| format!("waiting for the first result from {what}")).collect()
         }
         VrrpState::Backup => vec![backup_reason(router, members, may_take_over, now)],
@@ -113,10 +113,10 @@ pub fn of(
         state: router.state,
         since_ms: age_ms(router.since),
         priority: instance.priority,
-        effective_priority: router.standing.priority,
+        effective_priority: router.tracking.priority,
         master: master(router, now).map(shown),
         counters: router.counters.clone(),
-        problems: router.fault().into_iter().chain(router.complaints(now)).cloned().collect(),
-        why: why(router, members, may_take_over, now),
+        problems: router.fault().into_iter().chain(router.active_problems(now)).cloned().collect(),
+        reasons: state_reasons(router, members, may_take_over, now),
     }
 }

@@ -19,18 +19,18 @@ pub struct CrmCommand {
     pub level: &'static str,
     /// The command's names, separated by `|`.
     pub names: &'static str,
-    takes: &'static str,
-    pub about: &'static str,
+    syntax: &'static str,
+    pub help: &'static str,
     pub run: CrmHandler,
 }
 
 impl CrmCommand {
     pub fn usage(&self) -> String {
-        ["crm", self.level, self.names, self.takes].join(" ").replace("  ", " ").trim_end().into()
+        ["crm", self.level, self.names, self.syntax].join(" ").replace("  ", " ").trim_end().into()
     }
 
     /// Turns a usage error into a message that shows the command's syntax.
-    pub fn explained(&self, done: Result) -> Result {
+    pub fn with_usage_message(&self, done: Result) -> Result {
         done.map_err(
             |error| if error == Error::Usage { format!("syntax: {}", self.usage()).into() } else { error },
         )
@@ -44,7 +44,7 @@ const fn command(
     about: &'static str,
     run: CrmHandler,
 ) -> CrmCommand {
-    CrmCommand { level, names, takes, about, run }
+    CrmCommand { level, names, syntax: takes, help: about, run }
 }
 
 pub static COMMANDS: &[CrmCommand] = &[
@@ -243,14 +243,18 @@ pub static COMMANDS: &[CrmCommand] = &[
         "manage",
         "ID...",
         "Return resources to cluster control",
-        CrmHandler::Change(|attempt, args| operate::switch(attempt, args, "is-managed", "true")),
+        CrmHandler::Change(|attempt, args| {
+            operate::set_meta_recursively(attempt, args, "is-managed", "true")
+        }),
     ),
     command(
         "resource",
         "unmanage",
         "ID...",
         "Prevent the cluster from starting or stopping resources",
-        CrmHandler::Change(|attempt, args| operate::switch(attempt, args, "is-managed", "false")),
+        CrmHandler::Change(|attempt, args| {
+            operate::set_meta_recursively(attempt, args, "is-managed", "false")
+        }),
     ),
     command(
         "resource",

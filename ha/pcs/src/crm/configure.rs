@@ -16,7 +16,7 @@ pub fn property(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let all = [attempt.settings(is_property), attempt.default_properties()].concat();
     for name in args {
         let value = value_of(&all, name).ok_or_else(|| format!("Property not set: {name}"))?;
-        attempt.report.line(value);
+        attempt.report.add_line(value);
         attempt.report.add_result(name, value.into());
     }
     if args.is_empty() { Err(Error::Usage) } else { Ok(()) }
@@ -82,7 +82,7 @@ fn check_stopped(attempt: &CommandAttempt, ids: &[String], what: &str) -> Result
     if attempt.force || ids.is_empty() {
         return Ok(());
     }
-    let status = attempt.around.status()?.unwrap_or_default();
+    let status = attempt.host.status()?.unwrap_or_default();
     match ids.iter().find(|id| status.instances.iter().any(|instance| instance.resource == **id)) {
         Some(id) => refuse(format!("resource {id} is running, can't {what} it")),
         None => Ok(()),
@@ -171,11 +171,11 @@ fn wipe(attempt: &mut CommandAttempt) {
     let settings = [attempt.settings(is_property), attempt.settings(is_default)].concat();
     let rm = attempt.conf.rm_mut();
     settings.iter().for_each(|(name, _)| drop(rm.unset(name)));
-    rm.take(|child| is_resource(child) || is_constraint(child) || child.tag() == "op-defaults");
+    rm.remove_children(|child| is_resource(child) || is_constraint(child) || child.tag() == "op-defaults");
 }
 
 fn all_ids(attempt: &CommandAttempt) -> Vec<String> {
-    ha_conf::draft::within(attempt.conf.rm()).iter().map(|own| own.id().into()).collect()
+    ha_conf::draft::nested_resources(attempt.conf.rm()).iter().map(|own| own.id().into()).collect()
 }
 
 pub fn erase(attempt: &mut CommandAttempt, args: &[String]) -> Result {
@@ -190,7 +190,7 @@ pub fn erase(attempt: &mut CommandAttempt, args: &[String]) -> Result {
 pub fn load(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let [how @ ("update" | "replace"), path] = strs(args)[..] else { return Err(Error::Usage) };
     let (mut statements, mut before) = (Vec::new(), all_ids(attempt));
-    for (line, args) in script(&attempt.around.read(path)?)? {
+    for (line, args) in script(&attempt.host.read(path)?)? {
         let kind = args[0].replace("master", "ms").replace("collocation", "colocation");
         match STATEMENT_KINDS.iter().position(|own| *own == kind) {
             Some(rank) => statements.push((rank, line, args)),
@@ -210,7 +210,7 @@ pub fn load(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     for (rank, line, args) in statements {
         let command = super::find("configure", &[STATEMENT_KINDS[rank].to_owned()])?.0;
         command
-            .explained(define::set(attempt, STATEMENT_KINDS[rank], &args[1..]))
+            .with_usage_message(define::set(attempt, STATEMENT_KINDS[rank], &args[1..]))
             .map_err(|error| error.at(line))?;
     }
     before.retain(|id| attempt.conf.resource(id).is_none());

@@ -6,7 +6,7 @@ use ha_conf::rm::Score;
 use crate::agents::parameter_errors;
 use crate::arguments::{
     NameValuePairs, assign, assign_meta, assign_parameters, check_id, meta, pairs, score, sections, strs,
-    take,
+    take_pair,
 };
 use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse, refuse_all};
@@ -31,7 +31,7 @@ pub const STATEMENT_KINDS: [&str; 12] = [
 pub fn new(attempt: &mut CommandAttempt, kind: &str, args: &[String]) -> Result {
     let has_id = STATEMENT_KINDS[1..8].contains(&kind);
     if let Some(id) = args.first().filter(|id| has_id && attempt.conf.is_used(id)) {
-        return refuse(taken(attempt, kind, id));
+        return refuse(duplicate_id_message(attempt, kind, id));
     }
     set(attempt, kind, args)
 }
@@ -46,7 +46,7 @@ pub fn kind_of(attempt: &CommandAttempt, id: &str) -> Option<String> {
     }
 }
 
-fn taken(attempt: &CommandAttempt, kind: &str, id: &str) -> String {
+fn duplicate_id_message(attempt: &CommandAttempt, kind: &str, id: &str) -> String {
     format!(
         "Cannot create {kind} with ID '{id}': Found existing {} with same ID.",
         kind_of(attempt, id).unwrap_or_default()
@@ -69,7 +69,7 @@ pub fn set(attempt: &mut CommandAttempt, kind: &str, args: &[String]) -> Result 
     let [id, rest @ ..] = args else { return Err(Error::Usage) };
     check_id(id, "id")?;
     if kind_of(attempt, id).is_some_and(|old| old != kind) {
-        return refuse(taken(attempt, kind, id));
+        return refuse(duplicate_id_message(attempt, kind, id));
     }
     match kind {
         "primitive" => primitive(attempt, id, rest),
@@ -101,7 +101,7 @@ fn node(attempt: &mut CommandAttempt, args: &[String]) -> Result {
             "unsupported node attribute {other}: only standby and maintenance are supported"
         ));
     }
-    if let Some((mode, value)) = given.attributes().find(|(_, value)| base::switch(value).is_none()) {
+    if let Some((mode, value)) = given.attributes().find(|(_, value)| base::parse_bool(value).is_none()) {
         return refuse(format!("invalid value '{value}' for {mode}: expected on or off"));
     }
     let name = name.trim_end_matches(":member");
@@ -156,7 +156,7 @@ fn primitive(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result 
     let [agent, rest @ ..] = args else { return Err(Error::Usage) };
     let (first, more) = sections(rest, &["params", "meta", "op", "operations", "utilization"]);
     let (mut given, mut meta, mut ops) = (pairs(first)?, NameValuePairs::new(), Vec::new());
-    meta.extend(take(&mut given, "description").map(|text| ("description".into(), text)));
+    meta.extend(take_pair(&mut given, "description").map(|text| ("description".into(), text)));
     for (keyword, own) in more {
         match (keyword, own) {
             ("params", _) => given.extend(pairs(own)?),
@@ -176,7 +176,7 @@ fn primitive(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result 
         }
     }
     if attempt.conf.is_used(id) && agent.starts_with("stonith:") == attempt.conf.resource(id).is_some() {
-        return refuse(taken(attempt, "primitive", id));
+        return refuse(duplicate_id_message(attempt, "primitive", id));
     }
     if let Some(agent) = agent.strip_prefix("stonith:") {
         let old =
@@ -186,11 +186,11 @@ fn primitive(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result 
         meta.retain(|(name, value)| name != "target-role" || value != "Started");
         return attempt.set_stonith(id, agent, [cleared, given].concat(), meta, !ops.is_empty());
     }
-    let agent = agent_name(attempt.around, agent);
+    let agent = agent_name(attempt.host, agent);
     let mut new = Element::new("primitive").with("id", id).with("agent", &agent);
     assign_meta(&mut new, &meta)?;
     assign_parameters(&mut new, &given)?;
-    let new = ops.into_iter().fold(new, Element::around);
+    let new = ops.into_iter().fold(new, Element::with_child);
     match attempt.conf.resource_mut(id) {
         Ok(old) if *old == new => return Ok(()),
         Ok(old) => *old = new,
@@ -202,7 +202,7 @@ fn primitive(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result 
 
 /// Validates the parameters against the agent's metadata.
 pub fn check(attempt: &mut CommandAttempt, id: &str, agent: &str, given: &NameValuePairs) -> Result {
-    let found = match attempt.around.agent(agent) {
+    let found = match attempt.host.agent(agent) {
         Ok(metadata) => parameter_errors(&attempt.conf, id, &metadata, given),
         Err(error) if attempt.force => {
             attempt.report.warn(format!("{agent}: no such resource agent: {error}"));
@@ -288,10 +288,10 @@ fn clone(attempt: &mut CommandAttempt, tag: &str, id: &str, args: &[String]) -> 
     replace_meta(attempt, id, &given)
 }
 
-fn put(attempt: &mut CommandAttempt, mut new: Element, options: &[String]) -> Result {
+fn add_constraint(attempt: &mut CommandAttempt, mut new: Element, options: &[String]) -> Result {
     let options: Vec<String> = options.iter().map(|word| word.trim_start_matches('$').to_owned()).collect();
     let mut options = pairs(&options)?;
-    take(&mut options, "id");
+    take_pair(&mut options, "id");
     assign(&mut new, &options, &["rsc", "with-rsc", "node", "first", "then", "score"])?;
     if let Some(id) = referenced_resources(&new)
         .find(|id| attempt.conf.resource(id).is_none() && !attempt.conf.has_rgmanager_service(id))
@@ -335,11 +335,16 @@ fn location(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
     }
     let new =
         Element::new("location").with("id", id).with("rsc", resource).with("node", &attempt.node(node)?);
-    put(attempt, new.with("score", &points(score)?.to_string()), &options)
+    add_constraint(attempt, new.with("score", &points(score)?.to_string()), &options)
 }
 
 /// Sets the attribute `name` of `constraint` to the resource in `word`, and the attribute `more` to the part after its colon.
-fn side(attempt: &CommandAttempt, constraint: Element, word: &str, [name, more]: [&str; 2]) -> Element {
+fn with_resource_operand(
+    attempt: &CommandAttempt,
+    constraint: Element,
+    word: &str,
+    [name, more]: [&str; 2],
+) -> Element {
     match word.rsplit_once(':').filter(|_| !attempt.conf.has_rgmanager_service(word)) {
         Some((id, how)) => constraint.with(name, id).with(more, how),
         None => constraint.with(name, word),
@@ -361,7 +366,7 @@ fn adjacent_pairs<'a>(
     let pairs: Vec<_> = all.windows(2).enumerate().map(|(at, two)| (name(at), two)).collect();
     let kind = kind_of(attempt, id);
     match pairs.iter().skip(1).find(|(own, _)| attempt.conf.is_used(own) && kind_of(attempt, own) != kind) {
-        Some((own, _)) => refuse(taken(attempt, "constraint", own)),
+        Some((own, _)) => refuse(duplicate_id_message(attempt, "constraint", own)),
         None if pairs.is_empty() => Err(Error::Usage),
         None => Ok(pairs),
     }
@@ -373,9 +378,14 @@ fn colocation(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result
     for (id, two) in adjacent_pairs(attempt, id, all)? {
         // With two resources, the first follows the second. In a set, each resource follows the previous one.
         let (own, with) = if all.len() == 2 { (&two[0], &two[1]) } else { (&two[1], &two[0]) };
-        let new = side(attempt, Element::new("colocation").with("id", &id), own, ["rsc", "rsc-role"]);
-        let new = side(attempt, new, with, ["with-rsc", "with-rsc-role"]);
-        put(attempt, new.with("score", &points(score)?.to_string()), &options)?;
+        let new = with_resource_operand(
+            attempt,
+            Element::new("colocation").with("id", &id),
+            own,
+            ["rsc", "rsc-role"],
+        );
+        let new = with_resource_operand(attempt, new, with, ["with-rsc", "with-rsc-role"]);
+        add_constraint(attempt, new.with("score", &points(score)?.to_string()), &options)?;
     }
     Ok(())
 }
@@ -392,8 +402,13 @@ fn order(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
         all => ("", all),
     };
     for (id, two) in adjacent_pairs(attempt, id, all)? {
-        let new = side(attempt, Element::new("order").with("id", &id), &two[0], ["first", "first-action"]);
-        let mut new = side(attempt, new, &two[1], ["then", "then-action"]);
+        let new = with_resource_operand(
+            attempt,
+            Element::new("order").with("id", &id),
+            &two[0],
+            ["first", "first-action"],
+        );
+        let mut new = with_resource_operand(attempt, new, &two[1], ["then", "then-action"]);
         // In Pacemaker, the second action defaults to the first.
         if new.get("then-action").is_none() && new.get("first-action") == Some("promote") {
             let is_promotable =
@@ -401,7 +416,7 @@ fn order(attempt: &mut CommandAttempt, id: &str, args: &[String]) -> Result {
             new.set("then-action", if is_promotable { "promote" } else { "start" });
         }
         new.assign("kind", kind);
-        put(attempt, new, &options)?;
+        add_constraint(attempt, new, &options)?;
     }
     Ok(())
 }

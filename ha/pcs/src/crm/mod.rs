@@ -93,7 +93,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             // There are no colours to switch off.
             ParsedOption::Option('D', _) => {}
             ParsedOption::Option(other, _) => read = refuse(format!("option -{other} is not supported")),
-            ParsedOption::Bad(message) => read = refuse(message),
+            ParsedOption::Invalid(message) => read = refuse(message),
         }
     }
     let mut shell = CrmShell {
@@ -103,11 +103,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         pending: Vec::new(),
     };
     let done = read.and_then(|()| shell.run(&words, file.as_deref()));
-    shell.session.end(&done, USAGE)
+    shell.session.finish(&done, USAGE)
 }
 
 /// Runs a command as far as it can run without access to the host.
-pub fn rehearse(attempt: &mut CommandAttempt, words: &[String]) -> Result {
+pub fn run_offline(attempt: &mut CommandAttempt, words: &[String]) -> Result {
     let (level, words) = level_of(words).ok_or(Error::Usage)?;
     match find(level, words)? {
         (CrmCommand { run: CrmHandler::Change(change) | CrmHandler::Show(change), .. }, words) => {
@@ -136,7 +136,7 @@ fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static CrmCommand, &'
 }
 
 fn help(level: &str) -> String {
-    let entry = |command: &CrmCommand| format!("  {}\n      {}\n", command.usage(), command.about);
+    let entry = |command: &CrmCommand| format!("  {}\n      {}\n", command.usage(), command.help);
     let own: String = COMMANDS.iter().filter(|command| command.level == level).map(entry).collect();
     if level.is_empty() { USAGE.into() } else { format!("Usage:\n{own}") }
 }
@@ -147,7 +147,7 @@ type PendingCommand = (&'static CrmCommand, Vec<String>, usize);
 fn apply(attempt: &mut CommandAttempt, steps: &[PendingCommand]) -> Result {
     for (command, words, line) in steps {
         if let CrmHandler::Change(change) | CrmHandler::Show(change) = command.run {
-            command.explained(change(attempt, words)).map_err(|error| error.at(*line))?;
+            command.with_usage_message(change(attempt, words)).map_err(|error| error.at(*line))?;
         }
     }
     Ok(())
@@ -165,7 +165,7 @@ struct CrmShell<'s, 't> {
 impl CrmShell<'_, '_> {
     fn run(&mut self, words: &[String], file: Option<&str>) -> Result {
         let reads_stdin = words.is_empty() || level_of(words).is_some_and(|(_, rest)| rest.is_empty());
-        self.line(words, false)?;
+        self.run_line(words, false)?;
         match file.filter(|file| *file != "-") {
             Some(file) => {
                 self.lines(&ha_ctl::conf_file::read(file.as_ref())?, 0, false)?;
@@ -181,7 +181,7 @@ impl CrmShell<'_, '_> {
         let begin = if before == 0 || is_interactive { 0 } else { before + 1 };
         for (number, words) in script(text).map_err(|error| error.at(begin))? {
             self.number = if is_interactive { 0 } else { before + number };
-            if !self.line(&words, is_interactive).map_err(|error| error.at(self.number))? {
+            if !self.run_line(&words, is_interactive).map_err(|error| error.at(self.number))? {
                 return Ok(false);
             }
         }
@@ -194,7 +194,7 @@ impl CrmShell<'_, '_> {
         loop {
             if is_interactive {
                 self.session.flush();
-                self.session.t.complain(&format!("crm(live){}# ", self.level));
+                self.session.t.print_stderr(&format!("crm(live){}# ", self.level));
             }
             let remaining_bytes = ha_conf::BYTES_MAX.saturating_sub(text.len()) as u64;
             let bytes = Read::take(&mut *self.session.t.input, remaining_bytes)
@@ -219,7 +219,7 @@ impl CrmShell<'_, '_> {
                 Ok(_) => return Ok(()),
                 Err(error @ Error::Refused { .. }) if is_interactive => {
                     error.messages().iter().for_each(|one| {
-                        self.session.t.complain(&format!("{}{one}\n", MESSAGE_PREFIXES.error));
+                        self.session.t.print_stderr(&format!("{}{one}\n", MESSAGE_PREFIXES.error));
                     });
                 }
                 Err(error) => return Err(error),
@@ -228,7 +228,7 @@ impl CrmShell<'_, '_> {
     }
 
     /// Runs one line, and returns whether to continue reading. If the input is interactive, mistakes are reported immediately.
-    fn line(&mut self, words: &[String], is_interactive: bool) -> Result<bool> {
+    fn run_line(&mut self, words: &[String], is_interactive: bool) -> Result<bool> {
         let is_own = !self.level.is_empty() && find(self.level, words).is_ok();
         let (level, words) = level_of(words).filter(|_| !is_own).unwrap_or((self.level, words));
         let Some(first) = words.first() else {
@@ -252,7 +252,7 @@ impl CrmShell<'_, '_> {
             "commit" => self.commit()?,
             "refresh" | "reset" if level == "configure" => self.pending.clear(),
             "version" => {
-                self.session.report.line(format!("crm 4.4.1 (plinth {})", env!("CARGO_PKG_VERSION")));
+                self.session.report.add_line(format!("crm 4.4.1 (plinth {})", env!("CARGO_PKG_VERSION")));
             }
             _ if first == "help" || (words.len() == 2 && words[1] == "help") => {
                 let level = level_of(&words[1..]).map_or(level, |(level, _)| level);
@@ -275,7 +275,9 @@ impl CrmShell<'_, '_> {
             apply(attempt, &step)
         };
         match command.run {
-            CrmHandler::Request(handler) => return command.explained(handler(&mut self.session, words)),
+            CrmHandler::Request(handler) => {
+                return command.with_usage_message(handler(&mut self.session, words));
+            }
             CrmHandler::Show(_) => {
                 let report = self.session.run_without_commit(&both)?;
                 self.session.report.append(report);

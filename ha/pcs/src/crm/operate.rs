@@ -22,7 +22,7 @@ pub fn status(session: &mut Session, args: &[String]) -> Result {
         }
     }
     let (_, snapshot) = session.snapshot_or_idle()?;
-    session.report.line(mon::text(&snapshot, layout).trim_end());
+    session.report.add_line(mon::text(&snapshot, layout).trim_end());
     session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
@@ -40,7 +40,12 @@ fn missing(id: &str) -> String {
 
 /// Sets a meta attribute on each resource, and removes it from everything inside the resource. For a resource directly inside a
 /// clone, the attribute is set on the clone.
-pub fn switch(attempt: &mut CommandAttempt, args: &[String], name: &str, value: &str) -> Result {
+pub fn set_meta_recursively(
+    attempt: &mut CommandAttempt,
+    args: &[String],
+    name: &str,
+    value: &str,
+) -> Result {
     for id in args {
         attempt.resource(id, missing(id))?;
         let own = attempt
@@ -57,7 +62,7 @@ pub fn switch(attempt: &mut CommandAttempt, args: &[String], name: &str, value: 
 }
 
 pub fn target(attempt: &mut CommandAttempt, args: &[String], role: &str) -> Result {
-    switch(attempt, args, "target-role", role)?;
+    set_meta_recursively(attempt, args, "target-role", role)?;
     for id in args {
         if role.ends_with("romoted") && !attempt.conf.enclosing_clone(id).is_some_and(is_promotable) {
             return refuse(format!("{id} is not a promotable resource"));
@@ -72,8 +77,8 @@ pub fn target(attempt: &mut CommandAttempt, args: &[String], role: &str) -> Resu
 
 pub fn maintenance(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     match strs(args)[..] {
-        [_] | [_, "on" | "true"] => switch(attempt, &args[..1], "maintenance", "true"),
-        [_, "off" | "false"] => switch(attempt, &args[..1], "maintenance", "false"),
+        [_] | [_, "on" | "true"] => set_meta_recursively(attempt, &args[..1], "maintenance", "true"),
+        [_, "off" | "false"] => set_meta_recursively(attempt, &args[..1], "maintenance", "false"),
         _ => Err(Error::Usage),
     }
 }
@@ -141,7 +146,7 @@ pub fn attribute(attempt: &mut CommandAttempt, args: &[String], is_meta: bool) -
     let Some(value) = value else {
         let all = if is_meta { meta(own) } else { parameters(own) };
         let value = value_of(&all, name).ok_or_else(|| format!("Attribute '{name}' not found for '{id}'"))?;
-        attempt.report.line(value);
+        attempt.report.add_line(value);
         attempt.report.add_result(name, value.into());
         return Ok(());
     };
@@ -164,7 +169,7 @@ pub fn node(attempt: &mut CommandAttempt, args: &[String], mode: &str, on: bool)
                 "the lifetime reboot is not supported: node modes are stored in cluster.conf and persist across reboots",
             );
         }
-        _ if nodes.is_empty() => nodes.push(attempt.own_node()?),
+        _ if nodes.is_empty() => nodes.push(attempt.local_node()?),
         _ => {}
     }
     nodes.iter().try_for_each(|node| attempt.switch_node_mode(node, mode, on))

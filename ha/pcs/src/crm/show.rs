@@ -1,6 +1,6 @@
 //! Prints the configuration as the statements that would recreate it.
 
-use ha_conf::draft::{Element, within};
+use ha_conf::draft::{Element, nested_resources};
 use ha_conf::rm::{Score, is_default, is_property};
 use serde_json::json;
 
@@ -17,7 +17,7 @@ fn format_pairs(pairs: &NameValuePairs) -> String {
 }
 
 /// Formats a line for `keyword`, unless `pairs` is empty.
-fn part(keyword: &str, pairs: &NameValuePairs) -> Option<String> {
+fn format_pairs_line(keyword: &str, pairs: &NameValuePairs) -> Option<String> {
     (!pairs.is_empty()).then(|| format!("{keyword}{}", format_pairs(pairs)))
 }
 
@@ -29,12 +29,12 @@ fn resource(own: &Element) -> Statement {
     };
     let mut lines = vec![format!("{kind} {} {what}", own.id())];
     lines.extend(own.get("description").map(|text| format!("description={}", quote(text))));
-    lines.extend(part("params", &parameters(own)));
-    for op in own.named("op") {
+    lines.extend(format_pairs_line("params", &parameters(own)));
+    for op in own.children_named("op") {
         let interval = if op.get("interval").is_some() { "" } else { " interval=0" };
         lines.push(format!("op {}{}{interval}", op.text("name"), format_pairs(&attributes(op, &["name"]))));
     }
-    lines.extend(part("meta", &meta(own)));
+    lines.extend(format_pairs_line("meta", &meta(own)));
     (kind, own.id().into(), lines)
 }
 
@@ -84,7 +84,7 @@ fn fencing(attempt: &CommandAttempt) -> Vec<Statement> {
     let device = |device: &Element| {
         let name = device.text("name");
         let mut lines = vec![format!("primitive {name} stonith:{}", device.text("agent"))];
-        lines.extend(part("params", &crate::fencing::parameters(&attempt.conf, name)));
+        lines.extend(format_pairs_line("params", &crate::fencing::parameters(&attempt.conf, name)));
         lines.extend(attempt.conf.unfences(name).then(|| "meta provides=unfencing".into()));
         ("primitive", name.to_owned(), lines)
     };
@@ -104,7 +104,7 @@ fn statements(attempt: &CommandAttempt) -> Vec<Statement> {
         let name = node.text("name");
         let modes =
             ["maintenance", "standby"].into_iter().filter(|mode| attempt.conf.is_node_in_mode(name, mode));
-        let more = part("attributes", &modes.map(|mode| (mode.into(), "on".into())).collect());
+        let more = format_pairs_line("attributes", &modes.map(|mode| (mode.into(), "on".into())).collect());
         (
             "node",
             name.to_owned(),
@@ -112,7 +112,7 @@ fn statements(attempt: &CommandAttempt) -> Vec<Statement> {
         )
     };
     let mut all: Vec<Statement> = attempt.conf.nodes().map(node).collect();
-    all.extend(within(attempt.conf.rm()).into_iter().map(resource));
+    all.extend(nested_resources(attempt.conf.rm()).into_iter().map(resource));
     all.extend(attempt.conf.constraints().into_iter().map(|(id, own)| constraint(&id, own)));
     all.extend(fencing(attempt));
     let sets = [
@@ -143,7 +143,7 @@ pub fn show(attempt: &mut CommandAttempt, args: &[String]) -> Result {
         None => all.retain(|own| args.iter().any(|word| is(own, word))),
     }
     attempt.report.is_exact = true;
-    all.iter().for_each(|(.., lines)| attempt.report.line(lines.join(" \\\n\t")));
+    all.iter().for_each(|(.., lines)| attempt.report.add_line(lines.join(" \\\n\t")));
     let object =
         |(kind, id, lines): &Statement| json!({ "kind": kind, "id": id, "statement": lines.join(" ") });
     attempt.report.add_result("objects", all.iter().map(object).collect());

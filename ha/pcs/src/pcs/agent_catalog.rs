@@ -15,20 +15,22 @@ use crate::host_info::{HostInfo, LocalHost};
 use crate::session::Session;
 
 pub fn add_result(report: &mut CommandReport, name: &str, all: &[impl AsRef<str>]) {
-    all.iter().for_each(|one| report.line(one));
+    all.iter().for_each(|one| report.add_line(one));
     report.add_result(name, all.iter().map(AsRef::as_ref).collect());
 }
 
 fn optional(args: &[String]) -> Result<&str> {
-    super::none(args.get(1..).unwrap_or_default()).map(|()| args.first().map_or("", String::as_str))
+    super::require_no_args(args.get(1..).unwrap_or_default())
+        .map(|()| args.first().map_or("", String::as_str))
 }
 
 pub fn standards(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args).map(|()| add_result(&mut session.report, "standards", ha_agents::standards()))
+    super::require_no_args(args)
+        .map(|()| add_result(&mut session.report, "standards", ha_agents::standards()))
 }
 
 pub fn providers(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)
+    super::require_no_args(args)
         .map(|()| add_result(&mut session.report, "providers", &ha_agents::providers(&session.t.root)))
 }
 
@@ -69,7 +71,7 @@ fn listed(
     let is_bare = line.has("--nodesc");
     let all: Vec<_> =
         all.iter().map(|name| (name, if is_bare { String::new() } else { short(name) })).collect();
-    all.iter().for_each(|(name, short)| report.line(title(name, short)));
+    all.iter().for_each(|(name, short)| report.add_line(title(name, short)));
     report.add_result(
         "agents",
         all.iter().map(|(name, short)| json!({ "name": name, "short": short })).collect(),
@@ -97,20 +99,20 @@ pub fn print_details_of(session: &mut Session, name: &str, full: bool) -> Result
     let report = &mut session.report;
     let metadata = ha_agents::describe(&session.t.root, name)
         .map_err(|reason| not_installed(name, &reason.to_string()))?;
-    report.line(format!("{}\n\n{}", title(name, &metadata.short), metadata.long.trim()));
+    report.add_line(format!("{}\n\n{}", title(name, &metadata.short), metadata.long.trim()));
     if !metadata.parameters.is_empty() {
-        report.line("\nResource options:");
+        report.add_line("\nResource options:");
     }
     for p in metadata.parameters.iter().filter(|p| !p.deprecated || full) {
         let marks = [(p.required, " (required)"), (p.unique, " (unique)"), (p.deprecated, " (deprecated)")];
         let marks: String = marks.iter().filter(|(is_set, _)| *is_set).map(|(_, mark)| *mark).collect();
-        report.line(format!(
+        report.add_line(format!(
             "  {}{marks}: {}",
             p.name,
             one_line(if p.long.is_empty() { &p.short } else { &p.long })
         ));
     }
-    report.line("\nDefault operations:");
+    report.add_line("\nDefault operations:");
     recommended_ops(&metadata)
         .iter()
         .for_each(|op| show_pairs(report, "  ", &format!("{}:", op.text("name")), &options(op)));
@@ -131,7 +133,7 @@ pub fn all_fence_agents() -> Vec<String> {
 
 pub fn fence_agents(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     let short = |name: &str| {
-        if let AgentProbe::Told(metadata) = ha_engine::describe_agent(name) {
+        if let AgentProbe::Metadata(metadata) = ha_engine::describe_agent(name) {
             metadata.short
         } else {
             String::new()
@@ -150,15 +152,19 @@ pub fn describe_fence_agent(session: &mut Session, line: &PcsCommandLine, args: 
 
 pub fn print_fence_agent_details(session: &mut Session, name: &str, full: bool) -> Result {
     let metadata = match LocalHost::new(&session.t.root, false).fence_agent(name) {
-        AgentProbe::Told(metadata) => metadata,
-        AgentProbe::Silent => return refuse(not_installed(name, "it returned no metadata")),
+        AgentProbe::Metadata(metadata) => metadata,
+        AgentProbe::NoMetadata => return refuse(not_installed(name, "it returned no metadata")),
         AgentProbe::Missing(reason) => return refuse(not_installed(name, &reason)),
     };
     let report = &mut session.report;
-    report.line(format!("{}\n\n{}\n\nStonith options:", title(name, &metadata.short), metadata.long.trim()));
+    report.add_line(format!(
+        "{}\n\n{}\n\nStonith options:",
+        title(name, &metadata.short),
+        metadata.long.trim()
+    ));
     let mut all = Vec::new();
     for p in metadata.parameters.iter().filter(|p| !p.deprecated || full) {
-        report.line(format!(
+        report.add_line(format!(
             "  {}{}: {}",
             p.name,
             if p.required { " (required)" } else { "" },
@@ -166,7 +172,7 @@ pub fn print_fence_agent_details(session: &mut Session, name: &str, full: bool) 
         ));
         all.push(json!({ "name": p.name, "required": p.required, "default": p.default, "short": p.short }));
     }
-    report.line("  pcmk_host_list: Nodes that the device fences: n1,n2\n  pcmk_host_map: Nodes that the device fences, each with its port: \
+    report.add_line("  pcmk_host_list: Nodes that the device fences: n1,n2\n  pcmk_host_map: Nodes that the device fences, each with its port: \
              n1:1;n2:2");
     report.add_result(
         "agent",

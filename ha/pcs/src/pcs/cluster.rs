@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use ha_conf::draft::{Draft, within};
+use ha_conf::draft::{Draft, nested_resources};
 use serde_json::json;
 
 use super::command_line::PcsCommandLine;
@@ -46,7 +46,7 @@ pub fn cib(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result
 }
 
 fn open(attempt: &CommandAttempt, path: &str) -> Result<Draft> {
-    let copy = Draft::open(&attempt.around.read(path)?).map_err(|problem| format!("{path}: {problem}"))?;
+    let copy = Draft::open(&attempt.host.read(path)?).map_err(|problem| format!("{path}: {problem}"))?;
     let (name, own) = (copy.cluster().text("name"), attempt.conf.cluster().text("name"));
     match copy.cluster().tag() {
         "cluster" if name == own => Ok(copy),
@@ -70,7 +70,7 @@ pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]
             attempt.conf.merge(&original, &new).map_err(|error| format!("unable to push cib: {error}"))?;
         }
         None => {
-            let resources = within(attempt.conf.rm()).into_iter().map(|own| own.id().to_owned());
+            let resources = nested_resources(attempt.conf.rm()).into_iter().map(|own| own.id().to_owned());
             let constraints = attempt.conf.constraints().into_iter().map(|(id, _)| id);
             let mut removed: Vec<String> = resources
                 .chain(constraints)
@@ -104,12 +104,12 @@ pub fn push(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]
 }
 
 pub fn config(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let (name, mut nodes) = (attempt.conf.cluster().text("name"), Vec::new());
-    attempt.report.line(format!("Cluster Name: {name}\nNodes:"));
+    attempt.report.add_line(format!("Cluster Name: {name}\nNodes:"));
     for node in attempt.conf.nodes() {
         let (name, id) = (node.text("name"), node.text("nodeid"));
-        attempt.report.line(format!("  {name}:\n    nodeid: {id}"));
+        attempt.report.add_line(format!("  {name}:\n    nodeid: {id}"));
         nodes.push(json!({ "name": name, "nodeid": id }));
     }
     attempt.report.add_result("cluster_name", name.into());
@@ -118,5 +118,5 @@ pub fn config(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
 }
 
 pub fn verify(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args).and_then(|()| attempt.verify())
+    super::require_no_args(args).and_then(|()| attempt.verify())
 }

@@ -12,7 +12,7 @@ const OPTIONS_WITH_VALUE: [&str; 6] = ["-f", "--group", "--before", "--after", "
 
 #[derive(Clone, Debug, Default)]
 pub struct PcsCommandLine {
-    pub words: Vec<String>,
+    pub args: Vec<String>,
     /// The options, by their current names.
     pub options: Vec<(String, Option<String>)>,
 }
@@ -21,19 +21,19 @@ impl PcsCommandLine {
     pub fn read(args: &[String]) -> Result<PcsCommandLine> {
         let (mut line, mut rest) = (PcsCommandLine::default(), args.iter());
         while let Some(arg) = rest.next() {
-            let creates = line.words.starts_with(&["resource".into(), "create".into()]);
+            let creates = line.args.starts_with(&["resource".into(), "create".into()]);
             let (name, value) = match arg.split_once('=') {
                 _ if arg == "--" => {
-                    line.words.extend(rest.by_ref().cloned());
+                    line.args.extend(rest.by_ref().cloned());
                     break;
                 }
                 _ if !arg.starts_with('-') || arg == "-" || Score::parse(arg).is_some() => {
-                    line.words.push(arg.clone());
+                    line.args.push(arg.clone());
                     continue;
                 }
                 // pcs 0.9 syntax: the clone's attributes follow.
                 _ if creates && ["--clone", "--master"].contains(&arg.as_str()) => {
-                    line.words.push(if arg == "--clone" { "clone" } else { "promotable" }.into());
+                    line.args.push(if arg == "--clone" { "clone" } else { "promotable" }.into());
                     continue;
                 }
                 _ if arg.len() > 2 && arg.starts_with("-f") => ("-f", arg.get(2..)),

@@ -26,11 +26,11 @@ pub enum PcsHandler {
 
 pub struct PcsCommand {
     /// The command's words. `|` separates synonyms.
-    pub words: &'static str,
+    pub name: &'static str,
     /// The syntax of the arguments. The command accepts the options named here, and those common to its kind.
-    pub takes: &'static str,
+    pub syntax: &'static str,
     /// The help text. Empty for an alias of another command.
-    pub about: &'static str,
+    pub help: &'static str,
     pub run: PcsHandler,
 }
 
@@ -40,7 +40,7 @@ const fn command(
     about: &'static str,
     run: PcsHandler,
 ) -> PcsCommand {
-    PcsCommand { words, takes, about, run }
+    PcsCommand { name: words, syntax: takes, help: about, run }
 }
 
 pub static COMMANDS: &[PcsCommand] = &[

@@ -12,7 +12,7 @@ use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result};
 use crate::moves::expiry;
 
-pub fn line(constraint: &Element, id: Option<&str>) -> String {
+pub fn format_constraint(constraint: &Element, id: Option<&str>) -> String {
     let get = |name| constraint.text(name);
     let action = |name| constraint.get(name).unwrap_or("start");
     let mut line = match constraint.tag() {
@@ -75,7 +75,7 @@ fn constraints_of_kind(
     only: &[&str],
 ) -> Vec<(String, Element)> {
     let is_listed = |constraint: &Element| {
-        options.has("--all") || expiry(constraint).is_none_or(|end| end > attempt.around.now())
+        options.has("--all") || expiry(constraint).is_none_or(|end| end > attempt.host.now())
     };
     let mut all = attempt.conf.constraints();
     all.retain(|(_, own)| {
@@ -90,7 +90,7 @@ fn constraints_of_kind(
     attempt.report.add_result(&format!("{tag}_set"), json!([]));
     attempt.report.add_result(tag, all.iter().map(object).collect());
     let shown = |(id, constraint): (String, &Element)| {
-        (line(constraint, options.has("--full").then_some(&id)), constraint.clone())
+        (format_constraint(constraint, options.has("--full").then_some(&id)), constraint.clone())
     };
     all.into_iter().map(shown).collect()
 }
@@ -105,59 +105,59 @@ pub fn locations(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &
         let avoids = Score::parse(location.text("score")).is_some_and(|score| score < Score::ZERO);
         by_resource.entry(location.text("rsc").into()).or_default().entry(avoids).or_default().push(line);
     }
-    attempt.report.line("Location Constraints:");
+    attempt.report.add_line("Location Constraints:");
     for (resource, sides) in by_resource {
-        attempt.report.line(format!("  Resource: {resource}"));
+        attempt.report.add_line(format!("  Resource: {resource}"));
         for (avoids, lines) in sides {
-            attempt.report.line(if avoids { "    Disabled on:" } else { "    Enabled on:" });
-            lines.iter().for_each(|line| attempt.report.line(format!("      {line}")));
+            attempt.report.add_line(if avoids { "    Disabled on:" } else { "    Enabled on:" });
+            lines.iter().for_each(|line| attempt.report.add_line(format!("      {line}")));
         }
     }
     Ok(())
 }
 
-fn plain(
+fn list_under_heading(
     attempt: &mut CommandAttempt,
     options: &PcsCommandLine,
     args: &[String],
     tag: &str,
     heading: &str,
 ) -> Result {
-    super::none(args)?;
-    attempt.report.line(heading);
+    super::require_no_args(args)?;
+    attempt.report.add_line(heading);
     constraints_of_kind(attempt, options, tag, &[])
         .iter()
-        .for_each(|(line, _)| attempt.report.line(format!("  {line}")));
+        .for_each(|(line, _)| attempt.report.add_line(format!("  {line}")));
     Ok(())
 }
 
 pub fn orders(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[String]) -> Result {
-    plain(attempt, options, args, "order", "Ordering Constraints:")
+    list_under_heading(attempt, options, args, "order", "Ordering Constraints:")
 }
 
 pub fn colocations(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[String]) -> Result {
-    plain(attempt, options, args, "colocation", "Colocation Constraints:")
+    list_under_heading(attempt, options, args, "colocation", "Colocation Constraints:")
 }
 
 pub fn all(attempt: &mut CommandAttempt, options: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     [locations, orders, colocations].iter().try_for_each(|show| show(attempt, options, args))?;
-    attempt.report.line("Ticket Constraints:");
+    attempt.report.add_line("Ticket Constraints:");
     ["ticket", "ticket_set"].iter().for_each(|name| attempt.report.add_result(name, json!([])));
     Ok(())
 }
 
 pub fn references(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let mut all = Map::new();
-    for id in super::some(args)? {
+    for id in super::require_args(args)? {
         let ids = [id.as_str(), attempt.conf.enclosing_clone(id).map_or(id, Element::id)];
         let mut found = attempt.conf.constraints();
         found.retain(|(_, constraint)| referenced_resources(constraint).any(|own| ids.contains(&own)));
         found.sort_by_key(|(_, constraint)| constraint.tag());
-        attempt.report.line(format!("Resource: {id}"));
-        found.iter().for_each(|(id, _)| attempt.report.line(format!("  {id}")));
+        attempt.report.add_line(format!("Resource: {id}"));
+        found.iter().for_each(|(id, _)| attempt.report.add_line(format!("  {id}")));
         if found.is_empty() {
-            attempt.report.line("  No Matches.");
+            attempt.report.add_line("  No Matches.");
         }
         all.insert(id.clone(), json!(found.iter().map(|(id, _)| id).collect::<Vec<_>>()));
     }

@@ -5,7 +5,7 @@ use ha_conf::rm::Score;
 
 use super::command_line::PcsCommandLine;
 use super::constraint_listing;
-use crate::arguments::{NameValuePairs, assign, check_id, pairs, role, score, sections, strs, take};
+use crate::arguments::{NameValuePairs, assign, check_id, pairs, role, score, sections, strs, take_pair};
 use crate::attempt::CommandAttempt;
 use crate::error::{Error, Result, refuse, refuse_all};
 
@@ -36,7 +36,7 @@ fn significant_attributes(constraint: &Element) -> Vec<&str> {
 
 /// Gives `constraint` its options and an ID, and adds it to the configuration.
 fn add(attempt: &mut CommandAttempt, constraint: &Element, mut options: NameValuePairs) -> Result {
-    let wanted = take(&mut options, "id");
+    let wanted = take_pair(&mut options, "id");
     let mut new = Element::new(constraint.tag()).with("id", "");
     constraint.attributes().for_each(|(name, value)| new.set(name, value));
     assign(&mut new, &options, &POSITIONAL_ATTRIBUTES)?;
@@ -59,7 +59,7 @@ fn add(attempt: &mut CommandAttempt, constraint: &Element, mut options: NameValu
     {
         return refuse(format!(
             "duplicate constraint already exists, use --force to override\n  {}",
-            constraint_listing::line(old, Some(&id))
+            constraint_listing::format_constraint(old, Some(&id))
         ));
     }
     let id = wanted.unwrap_or_else(|| attempt.conf.unused_id(&constraint_id(&new)));
@@ -101,7 +101,7 @@ pub fn location(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Str
             );
         };
         let mut options = pairs(&rest[..options])?;
-        let score = take(&mut options, "score").map_or(Ok(Score::ALWAYS), |word| score(&word))?;
+        let score = take_pair(&mut options, "score").map_or(Ok(Score::ALWAYS), |word| score(&word))?;
         return locate(attempt, id, node, score, options);
     }
     if how != "prefers" && how != "avoids" {
@@ -140,7 +140,7 @@ fn colocate(
     mut options: NameValuePairs,
 ) -> Result {
     let [(own_role, id), (other_role, other)] = pair;
-    let given = take(&mut options, "score");
+    let given = take_pair(&mut options, "score");
     let points = score(points.or(given.as_deref()).unwrap_or("INFINITY"))?;
     let mut new =
         Element::new("colocation").with("rsc", id).with("with-rsc", other).with("score", &points.to_string());
@@ -173,7 +173,7 @@ pub fn colocation(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
 
 fn sequence(attempt: &mut CommandAttempt, pair: [(&str, &str); 2], mut options: NameValuePairs) -> Result {
     let [(first_action, first), (then_action, then)] = pair;
-    if let Some(points) = take(&mut options, "score") {
+    if let Some(points) = take_pair(&mut options, "score") {
         options.push((
             "kind".into(),
             if score(&points)? > Score::ZERO { "Mandatory" } else { "Optional" }.into(),
@@ -241,7 +241,7 @@ fn adjacent_pairs<'a>(
     attempt
         .report
         .warn("resource sets are not supported; creating a constraint for each pair of adjacent resources");
-    let name = take(&mut options, "id");
+    let name = take_pair(&mut options, "id");
     let pair = |(at, two): (usize, &[&'a str])| {
         let id = name
             .iter()
@@ -264,7 +264,7 @@ pub fn colocation_set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[
 
 pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let removed = attempt.conf.remove_constraints(|id, _| args.iter().any(|word| word == id));
-    let missing = super::some(args)?.iter().filter(|id| !removed.contains(id));
+    let missing = super::require_args(args)?.iter().filter(|id| !removed.contains(id));
     refuse_all(missing.map(|id| format!("Unable to find constraint - '{id}'")).collect())
 }
 
@@ -291,7 +291,7 @@ pub fn remove_colocation(attempt: &mut CommandAttempt, _: &PcsCommandLine, args:
 }
 
 pub fn remove_orders(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::some(args)?;
+    super::require_args(args)?;
     remove_matching_constraints(attempt, "order", |old| {
         referenced_resources(old).any(|own| args.iter().any(|id| id == own))
     })

@@ -24,7 +24,7 @@ struct ResourceArgs<'a> {
     keywords: Vec<&'a str>,
 }
 
-fn parts(args: &[String]) -> Result<ResourceArgs<'_>> {
+fn parse_resource_args(args: &[String]) -> Result<ResourceArgs<'_>> {
     let (first, sections) = sections(args, &["op", "meta", "clone", "promotable"]);
     let (mut parts, mut meta) =
         (ResourceArgs { parameters: pairs(first)?, ..ResourceArgs::default() }, Vec::new());
@@ -85,10 +85,10 @@ pub fn not_installed(agent: &str, reason: &(impl Display + ?Sized)) -> String {
 }
 
 /// Returns the agent's metadata, or `None` if it is unavailable and the command is forced.
-fn ask(attempt: &mut CommandAttempt, agent: &str) -> Result<Option<OcfMetadata>> {
+fn fetch_agent_metadata(attempt: &mut CommandAttempt, agent: &str) -> Result<Option<OcfMetadata>> {
     let mut errors = Vec::new();
     let metadata = attempt
-        .around
+        .host
         .agent(agent)
         .map_err(|reason| attempt.report_forceable(not_installed(agent, &reason), &mut errors));
     refuse_all(errors).map(|()| metadata.ok())
@@ -136,7 +136,7 @@ fn check(
 
 pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
     let [id, agent, rest @ ..] = args else { return Err(Error::Usage) };
-    let ResourceArgs { parameters, mut meta, mut ops, mut clone, .. } = parts(rest)?;
+    let ResourceArgs { parameters, mut meta, mut ops, mut clone, .. } = parse_resource_args(rest)?;
     let (group, position) = (line.value("--group"), groups::group_position(line)?);
     if let Some(option) =
         ["--before", "--after"].into_iter().find(|option| group.is_none() && line.has(option))
@@ -150,8 +150,8 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
     if attempt.conf.is_used(id) {
         return refuse(format!("'{id}' already exists"));
     }
-    let agent = agent_name(attempt.around, agent, &mut attempt.report)?;
-    let metadata = ask(attempt, &agent)?;
+    let agent = agent_name(attempt.host, agent, &mut attempt.report)?;
+    let metadata = fetch_agent_metadata(attempt, &agent)?;
     let recommended = recommended_ops(&metadata.clone().unwrap_or_default());
     let is_missing = |op: &Element| {
         (op.text("name") == "monitor" || !line.has("--no-default-ops"))
@@ -173,12 +173,12 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
     let mut primitive = Element::new("primitive").with("id", id).with("agent", &agent);
     assign_meta(&mut primitive, &meta)?;
     assign_parameters(&mut primitive, &parameters)?;
-    attempt.conf.add(ops.into_iter().fold(primitive, Element::around));
+    attempt.conf.add(ops.into_iter().fold(primitive, Element::with_child));
     if let Some(metadata) = metadata {
         check(attempt, id, &agent, &metadata, &parameters, true)?;
     }
     if let Some(group) = group {
-        groups::put(attempt, group, &[id], position)?;
+        groups::add_to_group(attempt, group, &[id], position)?;
     }
     if let Some((promotable, args)) = clone {
         groups::wrap(attempt, id, promotable, &args)?;
@@ -195,7 +195,9 @@ pub fn create(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Strin
 
 pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let [id, rest @ ..] = args else { return Err(Error::Usage) };
-    let ResourceArgs { parameters, meta, ops, clone: None, .. } = parts(super::some(rest)?)? else {
+    let ResourceArgs { parameters, meta, ops, clone: None, .. } =
+        parse_resource_args(super::require_args(rest)?)?
+    else {
         return Err(Error::Usage);
     };
     let agent =
@@ -213,7 +215,7 @@ pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     ops.into_iter().for_each(|op| ops::replace(resource, op));
     match parameters.is_empty() {
         true => Ok(()),
-        false => ask(attempt, &agent)?
+        false => fetch_agent_metadata(attempt, &agent)?
             .map_or(Ok(()), |metadata| check(attempt, id, &agent, &metadata, &parameters, false)),
     }
 }

@@ -1,6 +1,6 @@
 //! Groups and clones.
 
-use ha_conf::draft::{Element, GroupPosition, is_clone, within};
+use ha_conf::draft::{Element, GroupPosition, is_clone, nested_resources};
 use serde_json::{Map, json};
 
 use super::command_line::PcsCommandLine;
@@ -18,18 +18,19 @@ pub fn group_position(line: &PcsCommandLine) -> Result<GroupPosition<'_>> {
 }
 
 pub fn list(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let mut all = Map::new();
-    for group in within(attempt.conf.rm()).into_iter().filter(|resource| resource.tag() == "group") {
+    for group in nested_resources(attempt.conf.rm()).into_iter().filter(|resource| resource.tag() == "group")
+    {
         let members: Vec<&str> = group.children().map(Element::id).collect();
-        attempt.report.line(format!("{}: {}", group.id(), members.join(" ")));
+        attempt.report.add_line(format!("{}: {}", group.id(), members.join(" ")));
         all.insert(group.id().into(), json!(members));
     }
     attempt.report.add_result("groups", all.into());
     Ok(())
 }
 
-pub fn put(
+pub fn add_to_group(
     attempt: &mut CommandAttempt,
     group: &str,
     members: &[&str],
@@ -77,7 +78,7 @@ pub fn put(
 pub fn add(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
     let [group, members @ ..] = args else { return Err(Error::Usage) };
     attempt.expect(group, ExpectedState::Anything);
-    put(attempt, group, &strs(super::some(members)?), group_position(line)?)
+    add_to_group(attempt, group, &strs(super::require_args(members)?), group_position(line)?)
 }
 
 pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {

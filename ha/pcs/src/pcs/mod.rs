@@ -60,15 +60,15 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(error) => {
             let mode =
                 CommonOptions { json: args.iter().any(|arg| arg == "--json"), ..CommonOptions::default() };
-            return Session::new(t, mode, MESSAGE_PREFIXES).end(&Err(error), USAGE);
+            return Session::new(t, mode, MESSAGE_PREFIXES).finish(&Err(error), USAGE);
         }
     };
     if line.has("--version") {
         t.print(&format!("0.11.5 (plinth {})\n", env!("CARGO_PKG_VERSION")));
         return 0;
     }
-    let help_word = line.words.iter().take(2).position(|word| word == "help").map(|at| line.words.remove(at));
-    let usage = usage(&line.words);
+    let help_word = line.args.iter().take(2).position(|word| word == "help").map(|at| line.args.remove(at));
+    let usage = usage(&line.args);
     if line.has("--help") || help_word.is_some() {
         t.print(&usage);
         return 0;
@@ -84,11 +84,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         PcsHandler::Request(handler) => handler(&mut session, &line, words),
     });
-    session.end(&done, &usage)
+    session.finish(&done, &usage)
 }
 
 /// Runs a command as far as it can run without access to the host.
-pub fn rehearse(attempt: &mut CommandAttempt, args: &[String]) -> Result {
+pub fn run_offline(attempt: &mut CommandAttempt, args: &[String]) -> Result {
     let line = PcsCommandLine::read(args)?;
     line.mode()?;
     match find(&line)? {
@@ -106,16 +106,16 @@ pub fn rehearse(attempt: &mut CommandAttempt, args: &[String]) -> Result {
 /// The number of leading `words` that match the command.
 fn shared(command: &PcsCommand, words: &[String]) -> usize {
     let fits = |(own, word): &(&str, &String)| own.split('|').any(|own| own == *word);
-    command.words.split(' ').zip(words).take_while(fits).count()
+    command.name.split(' ').zip(words).take_while(fits).count()
 }
 
 /// Finds the command that matches the most words of the line, and returns it with the remaining words.
 fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
-    if let Some(reason) = unsupported::why(&line.words) {
+    if let Some(reason) = unsupported::unsupported_command_message(&line.args) {
         return refuse(reason);
     }
-    let length = |command: &PcsCommand| command.words.split(' ').count();
-    let whole = COMMANDS.iter().filter(|command| shared(command, &line.words) == length(command));
+    let length = |command: &PcsCommand| command.name.split(' ').count();
+    let whole = COMMANDS.iter().filter(|command| shared(command, &line.args) == length(command));
     let command = whole.max_by_key(|command| length(command)).ok_or(Error::Usage)?;
     let common_options = match command.run {
         PcsHandler::Change(_) | PcsHandler::Prepared(..) => "--json -f --force --wait --dry-run",
@@ -125,7 +125,7 @@ fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
     let takes = |name: &&str| {
         common_options
             .split(' ')
-            .chain(command.takes.split([' ', '[', ']', '|', '=']))
+            .chain(command.syntax.split([' ', '[', ']', '|', '=']))
             .any(|own| own == *name)
     };
     let others: Vec<&str> =
@@ -134,7 +134,7 @@ fn find(line: &PcsCommandLine) -> Result<(&'static PcsCommand, &[String])> {
         let (s, are) = (plural(others.len()), if others.len() == 1 { "is" } else { "are" });
         return refuse(format!("Specified option{s} {} {are} not supported in this command", quoted(others)));
     }
-    Ok((command, &line.words[length(command)..]))
+    Ok((command, &line.args[length(command)..]))
 }
 
 /// The usage text of the commands that share the longest prefix with `words`.
@@ -143,14 +143,13 @@ fn usage(words: &[String]) -> String {
     if longest_match == 0 {
         return USAGE.into();
     }
-    let matching = COMMANDS
-        .iter()
-        .filter(|command| shared(command, words) == longest_match && !command.about.is_empty());
+    let matching =
+        COMMANDS.iter().filter(|command| shared(command, words) == longest_match && !command.help.is_empty());
     let entry = |command: &PcsCommand| {
         format!(
             "  {}\n      {}\n",
-            format!("pcs {} {}", command.words, command.takes).trim_end(),
-            command.about
+            format!("pcs {} {}", command.name, command.syntax).trim_end(),
+            command.help
         )
     };
     let all: String = matching.map(entry).collect();
@@ -158,11 +157,11 @@ fn usage(words: &[String]) -> String {
 }
 
 /// Requires that no arguments remain.
-fn none(words: &[String]) -> Result {
+fn require_no_args(words: &[String]) -> Result {
     if words.is_empty() { Ok(()) } else { Err(Error::Usage) }
 }
 
 /// Requires at least one argument.
-fn some(words: &[String]) -> Result<&[String]> {
+fn require_args(words: &[String]) -> Result<&[String]> {
     if words.is_empty() { Err(Error::Usage) } else { Ok(words) }
 }

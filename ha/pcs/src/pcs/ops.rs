@@ -1,6 +1,6 @@
 //! Operations of primitives.
 
-use ha_conf::draft::{Element, within};
+use ha_conf::draft::{Element, nested_resources};
 use ha_conf::rm::duration_ms;
 
 use super::command_line::PcsCommandLine;
@@ -98,8 +98,9 @@ pub fn add(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) ->
             .collect();
         format!("{name} interval={}{others} ({})", interval(old), id(own, old))
     };
-    if let Some(old) =
-        own.named("op").find(|old| has_same_name_and_interval(old, &op) && has_same_name_and_scope(old, &op))
+    if let Some(old) = own
+        .children_named("op")
+        .find(|old| has_same_name_and_interval(old, &op) && has_same_name_and_scope(old, &op))
     {
         return refuse(format!(
             "operation {name} with interval {} already specified for {resource}:\n{}",
@@ -107,7 +108,9 @@ pub fn add(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) ->
             shown(old)
         ));
     }
-    if let Some(old) = own.named("op").find(|old| has_same_name_and_scope(old, &op) && !attempt.force) {
+    if let Some(old) =
+        own.children_named("op").find(|old| has_same_name_and_scope(old, &op) && !attempt.force)
+    {
         return refuse(format!(
             "operation {name} already specified for {resource}, use --force to override:\n{}",
             shown(old)
@@ -121,9 +124,9 @@ pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     let (resource, to_remove): (String, Vec<Element>) = match args {
         [] => return Err(Error::Usage),
         [wanted] => {
-            let mut all = within(attempt.conf.rm())
+            let mut all = nested_resources(attempt.conf.rm())
                 .into_iter()
-                .flat_map(|own| own.named("op").map(move |op| (own, op)));
+                .flat_map(|own| own.children_named("op").map(move |op| (own, op)));
             let found = all.find(|(own, op)| id(own, op) == *wanted);
             let (own, op) = found.ok_or_else(|| format!("unable to find operation id: {wanted}"))?;
             (own.id().into(), vec![op.clone()])
@@ -138,12 +141,12 @@ pub fn remove(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
             let fits = |op: &&Element| {
                 op.text("name") == name && options.iter().all(|(name, value)| has(op, name, value))
             };
-            (resource.clone(), own.named("op").filter(fits).cloned().collect())
+            (resource.clone(), own.children_named("op").filter(fits).cloned().collect())
         }
     };
     if to_remove.is_empty() {
         return refuse(format!("Unable to find operation matching: {}", args[1..].join(" ")));
     }
-    attempt.conf.resource_mut(&resource)?.take(|op| to_remove.contains(op));
+    attempt.conf.resource_mut(&resource)?.remove_children(|op| to_remove.contains(op));
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Formats resources and fence devices as `pcs resource config` does, as text and as JSON.
 
-use base::text::shown;
-use ha_conf::draft::{Element, is_clone, is_resource, within};
+use base::text::escape_unprintable;
+use ha_conf::draft::{Element, is_clone, is_resource, nested_resources};
 use serde_json::{Value, json};
 
 use super::command_line::PcsCommandLine;
@@ -36,18 +36,18 @@ pub fn options(op: &Element) -> NameValuePairs {
 
 pub fn show_pairs(report: &mut CommandReport, indent: &str, heading: &str, pairs: &NameValuePairs) {
     if !pairs.is_empty() {
-        report.line(format!("{indent}{heading}"));
+        report.add_line(format!("{indent}{heading}"));
     }
     for (name, value) in pairs {
         let quote = if value.contains([' ', '=']) { "\"" } else { "" };
-        report.line(format!("{indent}  {name}={quote}{}{quote}", shown(value)));
+        report.add_line(format!("{indent}  {name}={quote}{}{quote}", escape_unprintable(value)));
     }
 }
 
 fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
     let (id, inner) = (resource.id(), format!("{indent}  "));
     let mut own = meta(resource);
-    report.line(match (resource.tag(), agent(resource)) {
+    report.add_line(match (resource.tag(), agent(resource)) {
         ("primitive", (standard, Some(provider), name)) => {
             format!("{indent}Resource: {id} (class={standard} provider={provider} type={name})")
         }
@@ -59,14 +59,14 @@ fn show(report: &mut CommandReport, indent: &str, resource: &Element) {
     });
     own.extend(implied(resource));
     if let Some(description) = resource.get("description") {
-        report.line(format!("{inner}Description: {}", shown(description)));
+        report.add_line(format!("{inner}Description: {}", escape_unprintable(description)));
     }
     show_pairs(report, &inner, &format!("Attributes: {id}-instance_attributes"), &parameters(resource));
     show_pairs(report, &inner, &format!("Meta Attributes: {id}-meta_attributes"), &own);
-    if resource.named("op").next().is_some() {
-        report.line(format!("{inner}Operations:"));
+    if resource.children_named("op").next().is_some() {
+        report.add_line(format!("{inner}Operations:"));
     }
-    for op in resource.named("op") {
+    for op in resource.children_named("op") {
         show_pairs(
             report,
             &format!("{inner}  "),
@@ -84,11 +84,11 @@ fn implied(resource: &Element) -> Option<(String, String)> {
 }
 
 pub fn set(id: &str, kind: &str, pairs: &NameValuePairs) -> Value {
-    sets(&format!("{id}-{kind}_attributes"), pairs)
+    nvsets_json(&format!("{id}-{kind}_attributes"), pairs)
 }
 
 /// Formats names and values as pcs does in JSON.
-pub fn sets(id: &str, pairs: &NameValuePairs) -> Value {
+pub fn nvsets_json(id: &str, pairs: &NameValuePairs) -> Value {
     let pair = |(name, value): &(String, String)| json!({ "id": format!("{id}-{name}"), "name": name, "value": value });
     let all: Vec<Value> = pairs.iter().map(pair).collect();
     if all.is_empty() {
@@ -120,7 +120,7 @@ fn object(resource: &Element) -> Value {
     match (resource.tag(), agent(resource)) {
         ("primitive", (standard, provider, name)) => {
             object["agent_name"] = json!({ "standard": standard, "provider": provider, "type": name });
-            object["operations"] = resource.named("op").map(operation).collect();
+            object["operations"] = resource.children_named("op").map(operation).collect();
             object["utilization"] = json!([]);
         }
         ("group", _) => object["member_ids"] = resource.children().map(Element::id).collect(),
@@ -153,13 +153,14 @@ fn report(
         if outermost.is_empty() {
             return refuse("No resource found");
         }
-        let inner: Vec<String> = outermost.iter().flat_map(within).map(|own| own.id().to_owned()).collect();
+        let inner: Vec<String> =
+            outermost.iter().flat_map(nested_resources).map(|own| own.id().to_owned()).collect();
         outermost.retain(|own| inner.iter().all(|id| id != own.id()));
     }
     outermost.sort_by_key(rank);
     outermost.iter().for_each(|resource| show(report, "", resource));
     for (wanted, name) in ["primitives", "groups", "clones", "bundles"].into_iter().enumerate() {
-        let each = outermost.iter().flat_map(|own| std::iter::once(own).chain(within(own)));
+        let each = outermost.iter().flat_map(|own| std::iter::once(own).chain(nested_resources(own)));
         if let Value::Array(list) = report.json.entry(name).or_insert(json!([])) {
             list.extend(each.filter(|own| rank(own) == wanted).map(object));
         }
@@ -172,7 +173,7 @@ pub fn resources(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Strin
         attempt.note_rgmanager_services();
     }
     let outermost = attempt.conf.rm().children().filter(|child| is_resource(child)).cloned().collect();
-    report(&mut attempt.report, &within(attempt.conf.rm()), outermost, args)
+    report(&mut attempt.report, &nested_resources(attempt.conf.rm()), outermost, args)
 }
 
 pub fn devices(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -190,9 +191,9 @@ pub fn devices(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]
 }
 
 pub fn all(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let nodes: Vec<&str> = attempt.conf.nodes().map(|node| node.text("name")).collect();
-    attempt.report.line(format!(
+    attempt.report.add_line(format!(
         "Cluster Name: {}\nPacemaker Nodes:\n {}",
         attempt.conf.cluster().text("name"),
         nodes.join(" ")

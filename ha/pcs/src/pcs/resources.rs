@@ -1,9 +1,9 @@
 //! Enables, disables, moves and deletes resources.
 
-use ha_conf::draft::within;
+use ha_conf::draft::nested_resources;
 
 use super::command_line::PcsCommandLine;
-use crate::arguments::{assign_meta, lifetime, pairs, strs, take};
+use crate::arguments::{assign_meta, lifetime, pairs, strs, take_pair};
 use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse};
 use crate::live_cluster::{DEFAULT_WAIT_TIMEOUT, instances};
@@ -12,22 +12,22 @@ use crate::session::Session;
 
 pub fn meta(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let [id, rest @ ..] = args else { return Err(Error::Usage) };
-    let given = pairs(super::some(rest)?)?;
+    let given = pairs(super::require_args(rest)?)?;
     attempt.resource(id, format!("unable to find a resource/clone/group: {id}"))?;
     attempt.expect(id, ExpectedState::Anything);
     assign_meta(attempt.conf.resource_mut(id)?, &given)
 }
 
 /// Returns the named resources, if all of them exist.
-fn named<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<&'a [String]> {
-    for id in super::some(args)? {
+fn require_existing_resources<'a>(attempt: &CommandAttempt, args: &'a [String]) -> Result<&'a [String]> {
+    for id in super::require_args(args)? {
         attempt.resource(id, format!("bundle/clone/group/resource/tag '{id}' does not exist"))?;
     }
     Ok(args)
 }
 
 pub fn enable(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    for id in named(attempt, args)? {
+    for id in require_existing_resources(attempt, args)? {
         for own in attempt.with_its_clone(id) {
             attempt.conf.resource_mut(&own)?.unset("target-role");
         }
@@ -38,7 +38,7 @@ pub fn enable(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
 }
 
 pub fn disable(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    for id in named(attempt, args)? {
+    for id in require_existing_resources(attempt, args)? {
         attempt.conf.resource_mut(id)?.set("target-role", "Stopped");
         attempt.warn_of_blocking_relatives(id, "is-managed", &["false", "0", "no", "off"]);
         attempt.expect(id, ExpectedState::Stopped);
@@ -52,7 +52,7 @@ fn set_managed(
     args: &[String],
     managed: bool,
 ) -> Result {
-    for id in named(attempt, args)? {
+    for id in require_existing_resources(attempt, args)? {
         let ancestors: Vec<String> =
             attempt.conf.path_to_resource(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
         for own in attempt.self_and_descendants(id).into_iter().chain(ancestors) {
@@ -88,7 +88,7 @@ pub fn unmanage(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[Str
 }
 
 fn check_deletable(attempt: &CommandAttempt, args: &[String]) -> Result {
-    super::some(args)?
+    super::require_args(args)?
         .iter()
         .try_for_each(|id| attempt.resource(id, format!("Resource '{id}' does not exist.")).map(drop))
 }
@@ -121,7 +121,8 @@ pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
         if own.tag() == "group" {
             attempt.report.add_message(format!("Removing group: {id} (and all resources within group)"));
         }
-        let all = std::iter::once(own).chain(within(own)).filter(|inner| inner.tag() == "primitive");
+        let all =
+            std::iter::once(own).chain(nested_resources(own)).filter(|inner| inner.tag() == "primitive");
         for primitive in all.map(|primitive| primitive.id().to_owned()).collect::<Vec<_>>() {
             let group = attempt.conf.parent(&primitive).filter(|parent| parent.tag() == "group");
             let group_note =
@@ -211,7 +212,7 @@ pub fn resource_and_node<'a>(
 ) -> Result<(Option<&'a str>, Option<String>)> {
     let id = args.first().filter(|word| !word.contains('='));
     let mut options = pairs(&args[usize::from(id.is_some())..])?;
-    let node = match (take(&mut options, "node"), line.value("--node")) {
+    let node = match (take_pair(&mut options, "node"), line.value("--node")) {
         (Some(one), Some(other)) if one != other => return refuse("node= and --node name different nodes"),
         (one, other) => one.or(other.map(Into::into)),
     };

@@ -14,7 +14,7 @@ fn object(pairs: &NameValuePairs) -> Value {
 }
 
 pub fn all_properties(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args).and_then(|()| properties(attempt, line, args))
+    super::require_no_args(args).and_then(|()| properties(attempt, line, args))
 }
 
 pub fn properties(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
@@ -29,20 +29,20 @@ pub fn properties(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[S
     }
     all.retain(|(name, _)| args.is_empty() || args.contains(name));
     all.sort();
-    attempt.report.line("Cluster Properties:");
-    all.iter().for_each(|(name, value)| attempt.report.line(format!(" {name}: {value}")));
+    attempt.report.add_line("Cluster Properties:");
+    all.iter().for_each(|(name, value)| attempt.report.add_line(format!(" {name}: {value}")));
     attempt.report.add_result("properties", object(&all));
-    attempt.report.add_result("nvsets", resource_config::sets("cib-bootstrap-options", &all));
+    attempt.report.add_result("nvsets", resource_config::nvsets_json("cib-bootstrap-options", &all));
     Ok(())
 }
 
 pub fn set(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    attempt.set_properties(&pairs(super::some(args)?)?)
+    attempt.set_properties(&pairs(super::require_args(args)?)?)
 }
 
 pub fn unset(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let mut errors = Vec::new();
-    for name in super::some(args)? {
+    for name in super::require_args(args)? {
         if !is_property(name) || attempt.conf.rm().get(name).is_none() {
             let problem = format!(
                 "Cannot remove property '{name}', it is not present in property set 'cib-bootstrap-options'"
@@ -56,7 +56,7 @@ pub fn unset(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) 
 }
 
 /// Returns the defaults to set, or `None` if the command should show them.
-fn wanted(attempt: &mut CommandAttempt, args: &[String]) -> Result<Option<NameValuePairs>> {
+fn requested_defaults(attempt: &mut CommandAttempt, args: &[String]) -> Result<Option<NameValuePairs>> {
     let mut given = match args {
         [] => return Ok(None),
         [only] if only == "config" => return Ok(None),
@@ -65,7 +65,7 @@ fn wanted(attempt: &mut CommandAttempt, args: &[String]) -> Result<Option<NameVa
                 "multiple sets of defaults are not supported; use `update NAME=VALUE` to change the defaults",
             );
         }
-        [first, rest @ ..] if first == "update" => pairs(super::some(rest)?)?,
+        [first, rest @ ..] if first == "update" => pairs(super::require_args(rest)?)?,
         _ => pairs(args)?,
     };
     given.sort();
@@ -78,7 +78,7 @@ fn wanted(attempt: &mut CommandAttempt, args: &[String]) -> Result<Option<NameVa
 fn show_defaults(attempt: &mut CommandAttempt, name: &str, mut all: NameValuePairs) {
     all.sort();
     if all.is_empty() {
-        attempt.report.line("No defaults set");
+        attempt.report.add_line("No defaults set");
     }
     show_pairs(&mut attempt.report, "", &format!("Meta Attrs: {name}-meta_attributes"), &all);
     attempt.report.add_result(name, object(&all));
@@ -87,7 +87,7 @@ fn show_defaults(attempt: &mut CommandAttempt, name: &str, mut all: NameValuePai
 }
 
 pub fn defaults(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    match wanted(attempt, args)? {
+    match requested_defaults(attempt, args)? {
         Some(given) => attempt.set_defaults(&given)?,
         None => show_defaults(attempt, "rsc_defaults", attempt.settings(is_default)),
     }
@@ -95,14 +95,14 @@ pub fn defaults(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String
 }
 
 pub fn op_defaults(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    match wanted(attempt, args)? {
+    match requested_defaults(attempt, args)? {
         Some(given) => given.iter().for_each(|(name, value)| attempt.conf.set_op_default(name, value)),
         None => show_defaults(attempt, "op_defaults", attempt.op_defaults()),
     }
     Ok(())
 }
 
-fn switch(
+fn switch_nodes_mode(
     attempt: &mut CommandAttempt,
     line: &PcsCommandLine,
     args: &[String],
@@ -112,26 +112,26 @@ fn switch(
     let nodes = match (line.has("--all"), args) {
         (true, []) => attempt.conf.nodes().map(|node| node.text("name").to_owned()).collect(),
         (true, _) => return refuse("Cannot specify both --all and a list of nodes."),
-        (false, []) => vec![attempt.own_node()?],
+        (false, []) => vec![attempt.local_node()?],
         (false, _) => args.to_vec(),
     };
     nodes.iter().try_for_each(|node| attempt.switch_node_mode(node, mode, on))
 }
 
 pub fn standby(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    switch(attempt, line, args, "standby", true)
+    switch_nodes_mode(attempt, line, args, "standby", true)
 }
 
 pub fn unstandby(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    switch(attempt, line, args, "standby", false)
+    switch_nodes_mode(attempt, line, args, "standby", false)
 }
 
 pub fn maintenance(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    switch(attempt, line, args, "maintenance", true)
+    switch_nodes_mode(attempt, line, args, "maintenance", true)
 }
 
 pub fn unmaintenance(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    switch(attempt, line, args, "maintenance", false)
+    switch_nodes_mode(attempt, line, args, "maintenance", false)
 }
 
 pub fn attributes(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -144,7 +144,7 @@ pub fn attributes(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
             );
         }
     };
-    attempt.report.line("Node Attributes:");
+    attempt.report.add_line("Node Attributes:");
     let mut all = Map::new();
     for node in attempt
         .conf
@@ -156,9 +156,9 @@ pub fn attributes(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[Stri
             ["maintenance", "standby"].into_iter().filter(|mode| attempt.conf.is_node_in_mode(node, mode));
         let own: NameValuePairs = modes.map(|mode| (mode.into(), "on".into())).collect();
         if !own.is_empty() {
-            attempt
-                .report
-                .line(own.iter().fold(format!(" {node}:"), |line, (mode, on)| format!("{line} {mode}={on}")));
+            attempt.report.add_line(
+                own.iter().fold(format!(" {node}:"), |line, (mode, on)| format!("{line} {mode}={on}")),
+            );
             all.insert(node.into(), object(&own));
         }
     }

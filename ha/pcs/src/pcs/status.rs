@@ -10,16 +10,16 @@ use crate::error::{Error, Result, refuse};
 use crate::session::Session;
 
 pub fn all(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let show = MonitorLayout {
         inactive: !line.has("--hide-inactive"),
         failcounts: line.has("--full"),
         by_node: false,
     };
     let (name, snapshot) = session.snapshot_or_idle()?;
-    session.report.line(format!("Cluster name: {name}\n{}", mon::text(&snapshot, show).trim_end()));
+    session.report.add_line(format!("Cluster name: {name}\n{}", mon::text(&snapshot, show).trim_end()));
     if session.mode.file.is_none() {
-        session.report.line("\nDaemon Status:\n  plinthd: active");
+        session.report.add_line("\nDaemon Status:\n  plinthd: active");
     }
     session.report.add_result("cluster", name.into());
     session.report.add_result("status", mon::json(&snapshot));
@@ -27,29 +27,29 @@ pub fn all(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Res
 }
 
 pub fn xml(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let (_, snapshot) = session.snapshot_or_idle()?;
-    session
-        .report
-        .line(mon::xml(&snapshot, MonitorLayout { inactive: true, ..MonitorLayout::default() }).trim_end());
+    session.report.add_line(
+        mon::xml(&snapshot, MonitorLayout { inactive: true, ..MonitorLayout::default() }).trim_end(),
+    );
     session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
 
 pub fn cluster(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let (_, snapshot) = session.snapshot_or_idle()?;
-    session.report.line("Cluster Status:");
+    session.report.add_line("Cluster Status:");
     mon::summary(&snapshot)
         .lines()
         .filter(|line| !line.is_empty())
-        .for_each(|line| session.report.line(format!(" {line}")));
+        .for_each(|line| session.report.add_line(format!(" {line}")));
     session.report.add_result("status", mon::json(&snapshot));
     Ok(())
 }
 
 pub fn all_resources(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args).and_then(|()| resources(session, line, args))
+    super::require_no_args(args).and_then(|()| resources(session, line, args))
 }
 
 pub fn resources(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
@@ -68,7 +68,7 @@ pub fn show(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Re
 }
 
 pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let snapshot = session.live_snapshot()?;
     let kinds = ["Online", "Standby", "Standby with resource(s) running", "Maintenance", "Offline"];
     let kind = |node: &ha_manager::api::NodeStatus| match snapshot
@@ -83,7 +83,7 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
         }
         _ => 0,
     };
-    session.report.line("Pacemaker Nodes:");
+    session.report.add_line("Pacemaker Nodes:");
     let mut all = Map::new();
     for (wanted, name) in kinds.into_iter().enumerate() {
         let nodes: Vec<&str> = snapshot
@@ -93,7 +93,7 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
             .filter(|node| kind(node) == wanted)
             .map(|node| node.name.as_str())
             .collect();
-        session.report.line(format!(" {name}: {}", nodes.join(" ")).trim_end());
+        session.report.add_line(format!(" {name}: {}", nodes.join(" ")).trim_end());
         all.insert(name.into(), json!(nodes));
     }
     session.report.add_result("nodes", all.into());
@@ -102,7 +102,8 @@ pub fn nodes(session: &mut Session, _: &PcsCommandLine, args: &[String]) -> Resu
 
 pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String]) -> Result {
     let ((id, node), snapshot) = (resources::resource_and_node(line, args)?, session.live_snapshot()?);
-    let Some(own) = id.map_or(Some(0..snapshot.rm.resources.len()), |id| snapshot.rm.named(id)) else {
+    let Some(own) = id.map_or(Some(0..snapshot.rm.resources.len()), |id| snapshot.rm.resources_by_name(id))
+    else {
         return refuse(format!("resource '{}' does not exist", id.unwrap_or_default()));
     };
     let mut all = snapshot.status.failures;
@@ -114,13 +115,13 @@ pub fn failcounts(session: &mut Session, line: &PcsCommandLine, args: &[String])
     if all.is_empty() {
         session
             .report
-            .line(id.map_or("No failcounts".into(), |id| format!("No failcounts for resource '{id}'")));
+            .add_line(id.map_or("No failcounts".into(), |id| format!("No failcounts for resource '{id}'")));
     }
     for of_one in all.chunk_by(|one, other| one.resource == other.resource) {
-        session.report.line(format!("Failcounts for resource '{}'", of_one[0].resource));
+        session.report.add_line(format!("Failcounts for resource '{}'", of_one[0].resource));
         of_one
             .iter()
-            .for_each(|failure| session.report.line(format!("  {}: {}", failure.node, failure.count)));
+            .for_each(|failure| session.report.add_line(format!("  {}: {}", failure.node, failure.count)));
     }
     session.report.add_result("failures", json!(all));
     Ok(())

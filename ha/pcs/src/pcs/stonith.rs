@@ -9,7 +9,7 @@ use crate::error::{Error, Result, quoted, refuse};
 use crate::session::Session;
 
 pub fn all(attempt: &mut CommandAttempt, line: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args).and_then(|()| status(attempt, line, args))
+    super::require_no_args(args).and_then(|()| status(attempt, line, args))
 }
 
 pub fn status(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
@@ -19,11 +19,11 @@ pub fn status(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
     for device in attempt.conf.devices().filter(|device| is_selected(device.text("name"))) {
         let (name, agent) = (device.text("name"), device.text("agent"));
         let nodes: Vec<&str> = attempt.conf.fenced_by(name).into_iter().map(|(node, _)| node).collect();
-        attempt.report.line(format!("  * {name}\t(stonith:{agent}):\t Fences [ {} ]", nodes.join(" ")));
+        attempt.report.add_line(format!("  * {name}\t(stonith:{agent}):\t Fences [ {} ]", nodes.join(" ")));
         all.push(json!({ "id": name, "agent": agent, "nodes": nodes }));
     }
     if all.is_empty() {
-        attempt.report.line("NO stonith devices configured");
+        attempt.report.add_line("NO stonith devices configured");
     }
     attempt.report.add_result("devices", all.into());
     Ok(())
@@ -55,11 +55,11 @@ fn agent(attempt: &CommandAttempt, name: &str) -> Result<String> {
 
 pub fn update(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let [name, rest @ ..] = args else { return Err(Error::Usage) };
-    set(attempt, name, &agent(attempt, name)?, super::some(rest)?)
+    set(attempt, name, &agent(attempt, name)?, super::require_args(rest)?)
 }
 
 pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    for name in super::some(args)? {
+    for name in super::require_args(args)? {
         agent(attempt, name)?;
         attempt.conf.delete_device(name);
         attempt.report.add_message(format!("Deleting Resource - {name}"));
@@ -68,12 +68,12 @@ pub fn delete(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String])
 }
 
 pub fn levels(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
-    super::none(args)?;
+    super::require_no_args(args)?;
     let all = attempt.conf.levels();
     for of_node in all.chunk_by(|one, other| one.0 == other.0) {
-        attempt.report.line(format!("Target: {}", of_node[0].0));
+        attempt.report.add_line(format!("Target: {}", of_node[0].0));
         of_node.iter().for_each(|(_, level, devices)| {
-            attempt.report.line(format!("  Level {level} - {}", devices.join(",")));
+            attempt.report.add_line(format!("  Level {level} - {}", devices.join(",")));
         });
     }
     let object = |(node, level, devices): &(&str, u32, Vec<&str>)| json!({ "target": node, "level": level, "devices": devices });
@@ -89,7 +89,7 @@ fn level(word: &str) -> Result<u32> {
 pub fn add_level(attempt: &mut CommandAttempt, _: &PcsCommandLine, args: &[String]) -> Result {
     let [number, node, rest @ ..] = args else { return Err(Error::Usage) };
     let (number, node) = (level(number)?, attempt.node(node.trim_start_matches("node%"))?);
-    let devices: Vec<&str> = super::some(rest)?.iter().flat_map(|word| word.split(',')).collect();
+    let devices: Vec<&str> = super::require_args(rest)?.iter().flat_map(|word| word.split(',')).collect();
     let missing: Vec<&str> =
         devices.iter().copied().filter(|name| attempt.conf.device(name).is_none()).collect();
     if !missing.is_empty() {

@@ -35,7 +35,7 @@ const NO_PCSD_HINT: &str = "there is no pcsd; nodes authenticate each other with
 const QUORUM_HINT: &str = "`cman_tool status` and `plinth cluster status` show members and votes";
 
 /// Returns the error message if `words` starts with an unimplemented command.
-pub fn why(words: &[String]) -> Option<String> {
+pub fn unsupported_command_message(words: &[String]) -> Option<String> {
     UNSUPPORTED_COMMANDS.iter().find_map(|(own, advice)| {
         let given = words.get(..own.split(' ').count())?;
         let fits = own.split(' ').zip(given).all(|(own, word)| own.split('|').any(|own| own == word));

@@ -119,7 +119,7 @@ fn cib_push_preserves_concurrent_changes() {
         "pcs cluster cib-push @G diff-against=@O",
         "priority of primitive a has a conflicting change in the cluster",
     );
-    node.0.put("cib", "<cib/>");
+    node.0.write_file("cib", "<cib/>");
     node.refuses("pcs cluster cib-push @cib", "there is no CIB");
 }
 
@@ -190,8 +190,8 @@ fn fence_device_update_preserves_all_ports_of_a_node() {
     let node = TestNode::with(TWO_SUPPLIES);
     let (shown, before) = (node.run("crm configure show").1, device_parameters(&node));
     assert!(shown.contains(r#"pcmk_host_map="n1:1,2;n2:3""#), "{shown}");
-    node.0.put("shown", &shown);
-    node.0.put("changed", shown.replace("=old", "=new"));
+    node.0.write_file("shown", &shown);
+    node.0.write_file("changed", shown.replace("=old", "=new"));
     node.ok("crm -F configure load update @shown");
     assert_eq!(node.text(), TWO_SUPPLIES);
     node.ok("crm -F configure load replace @changed
@@ -224,7 +224,7 @@ fn crm_scripts_parse_with_any_line_endings_and_whitespace() {
     for text in [plain.replace('\n', "\r"), plain.replace('\\', "\\ \t"), plain.replace(' ', "\u{a0}")] {
         let (typed, loaded) = (TestNode::with(EMPTY), TestNode::with(EMPTY));
         assert_eq!(typed.run_with("crm configure", &text).0, 0, "{text:?}");
-        loaded.0.put("file", &text);
+        loaded.0.write_file("file", &text);
         loaded.ok("crm configure load update @file");
         assert_eq!((typed.rm().resources.len(), typed.text()), (2, loaded.text()), "{text:?}");
     }
@@ -232,7 +232,7 @@ fn crm_scripts_parse_with_any_line_endings_and_whitespace() {
     let output =
         node.run_with("crm configure", &format!("{plain}group g a \\\n c\nprimitive d lsb:x\ncommit\n")).2;
     assert_eq!(output, "ERROR: 5: g refers to missing object c\n");
-    node.0.put("empty", "# the export has failed\n");
+    node.0.write_file("empty", "# the export has failed\n");
     node.refuses("crm configure load replace @empty", "contains no statements");
 }
 

@@ -13,7 +13,7 @@ use super::{EMPTY, TestNode};
 struct MockDaemonState {
     text: String,
     /// The highest version that has been allocated.
-    taken: u64,
+    highest_version: u64,
     /// The node that runs all enabled resources. If `None`, nothing runs.
     host: Option<&'static str>,
     failures: Vec<FailureStatus>,
@@ -40,7 +40,7 @@ impl MockDaemonState {
                 number: 0,
                 node,
                 role,
-                under_way: None,
+                in_flight: None,
                 failed: None,
                 took_ms: 1,
             })
@@ -57,8 +57,8 @@ impl MockDaemonState {
 
     fn configure(&mut self, text: &str) -> Result<Value, Failure> {
         let (from, to) = (self.version(), ha_conf::parse(text).unwrap().version);
-        if to <= from.max(self.taken) {
-            let refusal = UpdateError::NotNewer { current: from.max(self.taken), proposed: to };
+        if to <= from.max(self.highest_version) {
+            let refusal = UpdateError::NotNewer { current: from.max(self.highest_version), proposed: to };
             return Err(Failure::new(ha_engine::operations::NOT_NEWER, refusal.to_string()));
         }
         self.text = text.into();
@@ -112,7 +112,8 @@ fn cluster(state: MockDaemonState) -> (TestNode, Arc<MockDaemon>, ControlServer)
 
 #[test]
 fn concurrent_commands_lose_no_updates_after_a_skipped_version() {
-    let (node, daemon, _server) = cluster(MockDaemonState { taken: 5, ..MockDaemonState::default() });
+    let (node, daemon, _server) =
+        cluster(MockDaemonState { highest_version: 5, ..MockDaemonState::default() });
     std::thread::scope(|scope| {
         for thread in 0..6 {
             let node = &node;

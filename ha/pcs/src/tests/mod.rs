@@ -26,7 +26,7 @@ struct TestNode(world::TestDir);
 impl TestNode {
     fn with(conf: &str) -> TestNode {
         let node = TestNode(world::TestDir::new());
-        node.0.put(CONF, conf);
+        node.0.write_file(CONF, conf);
         node.0.program("etc/init.d/x", "exit 0");
         node
     }

@@ -79,9 +79,9 @@ fn every_accepted_option_is_read_or_documented_as_ignored() {
     let (_, ignored) = MANUAL.split_once("## Options without effect").unwrap();
     for command in COMMANDS {
         let name =
-            command.words.split(' ').filter_map(|word| word.split('|').next()).collect::<Vec<_>>().join(" ");
-        for option in command.takes.split([' ', '[', ']', '|', '=']).filter(|word| word.starts_with('-')) {
-            node.0.put(super::CONF, &conf);
+            command.name.split(' ').filter_map(|word| word.split('|').next()).collect::<Vec<_>>().join(" ");
+        for option in command.syntax.split([' ', '[', ']', '|', '=']).filter(|word| word.starts_with('-')) {
+            node.0.write_file(super::CONF, &conf);
             if !is_read(&node, &name, command, option) && !ignored.contains(&format!("`pcs {name} {option}`"))
             {
                 unread.push(format!("pcs {name} {option}"));

@@ -125,7 +125,7 @@ pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, DescribeError> 
     match agent {
         "ocf:pacemaker:controld" => return parse(include_str!("../metadata/controld.xml")),
         "ocf:linbit:drbd" | "ocf:plinth:drbd" => {
-            return parse(&output_of(environment.own("ocf-drbd").arg("meta-data"), agent)?);
+            return parse(&output_of(environment.self_command("ocf-drbd").arg("meta-data"), agent)?);
         }
         _ => {}
     }
@@ -140,16 +140,19 @@ pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, DescribeError> 
             parse(&output_of(command.arg("meta-data"), agent)?)
         }
         AgentKind::Filesystem if agent.contains(':') => {
-            parse(&output_of(environment.own(filesystem::COMMAND).arg("meta-data"), agent)?)
+            parse(&output_of(environment.self_command(filesystem::COMMAND).arg("meta-data"), agent)?)
         }
-        AgentKind::Unit(unit) => {
+        AgentKind::SystemdUnit(unit) => {
             let mut command = environment.command(systemd::systemctl(&environment.root)?);
             let state =
                 systemd::UnitState(output_of(command.args(systemd::SHOW_ARGS).args(["--", &unit]), agent)?);
             match state.get("LoadState") {
-                "loaded" => {
-                    Ok(plain(agent, &format!("systemd unit {unit}"), state.get("Description"), "100s"))
-                }
+                "loaded" => Ok(parameterless_metadata(
+                    agent,
+                    &format!("systemd unit {unit}"),
+                    state.get("Description"),
+                    "100s",
+                )),
                 load => Err(DescribeError::UnitNotLoaded(unit, load.to_owned())),
             }
         }
@@ -158,9 +161,9 @@ pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, DescribeError> 
 }
 
 fn output_of(command: &mut Command, agent: &str) -> Result<String, DescribeError> {
-    let result = process::run(command, Instant::now() + METADATA_TIMEOUT, ProcessEffect::Look);
+    let result = process::run(command, Instant::now() + METADATA_TIMEOUT, ProcessEffect::ReadOnly);
     let result = result.map_err(|e| DescribeError::Io(command.get_program().into(), e))?;
-    let last_line = base::text::shown(result.err.trim_end().lines().last().unwrap_or_default());
+    let last_line = base::text::escape_unprintable(result.err.trim_end().lines().last().unwrap_or_default());
     match result.status {
         Some(status) if status.success() => Ok(result.out),
         Some(status) => Err(DescribeError::Failed(agent.to_owned(), status, last_line.to_string())),
@@ -181,11 +184,11 @@ fn from_lsb_header(agent: &str, path: &Path) -> Result<OcfMetadata, DescribeErro
         Some([first].into_iter().chain(continuation).map(str::trim).collect::<Vec<_>>().join(" "))
     };
     let short = field("Short-Description:").unwrap_or_else(|| path.display().to_string());
-    Ok(plain(agent, &short, &field("Description:").unwrap_or_else(|| short.clone()), "15s"))
+    Ok(parameterless_metadata(agent, &short, &field("Description:").unwrap_or_else(|| short.clone()), "15s"))
 }
 
 /// Builds metadata for an agent without parameters.
-fn plain(agent: &str, short: &str, long: &str, timeout: &str) -> OcfMetadata {
+fn parameterless_metadata(agent: &str, short: &str, long: &str, timeout: &str) -> OcfMetadata {
     let action = |name: &str| OcfAction {
         name: name.to_owned(),
         timeout: Some(timeout.to_owned()),

@@ -102,7 +102,7 @@ impl AgentEnvironment {
     }
 
     /// Builds a command that runs a subcommand of this executable.
-    pub fn own(&self, name: &str) -> Command {
+    pub fn self_command(&self, name: &str) -> Command {
         let mut command = self.command("/proc/self/exe");
         command.arg0("plinth").arg(name);
         command
@@ -127,11 +127,11 @@ impl AgentEnvironment {
         }
     }
 
-    pub fn tell(&self, command: &mut Command, call: &AgentCall) {
+    pub fn set_call_variables(&self, command: &mut Command, call: &AgentCall) {
         self.set_ocf_variables(command, &call.agent);
         let own = [
             ("globally_unique", "false".to_owned()),
-            ("name", call.operation.word().to_owned()),
+            ("name", call.operation.as_str().to_owned()),
             ("timeout", call.timeout_ms.to_string()),
             ("interval", call.interval_ms.to_string()),
         ];
@@ -150,7 +150,7 @@ impl AgentEnvironment {
 /// Runs a program for `call`.
 pub fn run_to_exit(command: &mut Command, call: &AgentCall, until: Instant) -> StepResult<ProgramExit> {
     let effect =
-        if call.operation == Operation::Monitor { ProcessEffect::Look } else { ProcessEffect::Change };
+        if call.operation == Operation::Monitor { ProcessEffect::ReadOnly } else { ProcessEffect::Change };
     let ProcessResult { status, out, err } = process::run(command, until, effect).map_err(|e| {
         let code = match e.kind() {
             io::ErrorKind::NotFound => OcfCode::NotInstalled,
@@ -165,7 +165,7 @@ pub fn run_to_exit(command: &mut Command, call: &AgentCall, until: Instant) -> S
         Some(Some(signal)) => {
             AgentOutcome::because(OcfCode::Killed, &format!("the agent was killed by signal {signal}"))
         }
-        None => AgentOutcome::because(OcfCode::Late, exit.reason().unwrap_or_default()),
+        None => AgentOutcome::because(OcfCode::TimedOut, exit.reason().unwrap_or_default()),
     };
     exit.log(call, true);
     Err(outcome)
@@ -196,8 +196,12 @@ impl ProgramExit {
         let last: Vec<&str> = lines.rev().take(LOGGED_LINES).collect();
         for line in last.into_iter().rev() {
             let line: String = line.chars().take(LOGGED_CHARS).collect();
-            let line =
-                format!("{} of {}: {}", call.operation.word(), call.resource, base::text::shown(&line));
+            let line = format!(
+                "{} of {}: {}",
+                call.operation.as_str(),
+                call.resource,
+                base::text::escape_unprintable(&line)
+            );
             if has_failed {
                 tracing::warn!("{line}");
             } else if call.operation == Operation::Monitor {

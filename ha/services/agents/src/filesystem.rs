@@ -6,19 +6,20 @@ use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, OcfCode};
 
 use crate::environment::{AgentEnvironment, run_to_exit};
-use crate::parameters::{StepResult, given};
+use crate::parameters::{StepResult, nonempty_parameter};
 use crate::scripts::{run_and_record_state, service};
 use crate::start_marker::StartMarker;
 
 pub const COMMAND: &str = "ocf-filesystem";
 
 fn is_on(call: &AgentCall, name: &str) -> Option<bool> {
-    given(call, name).and_then(base::switch)
+    nonempty_parameter(call, name).and_then(base::parse_bool)
 }
 
 fn translated(call: &AgentCall) -> Vec<(String, String)> {
-    let text = |name| given(call, name).unwrap_or_default().to_owned();
-    let kind = given(call, "fstype").unwrap_or(if call.agent == "netfs" { "nfs" } else { "auto" });
+    let text = |name| nonempty_parameter(call, name).unwrap_or_default().to_owned();
+    let kind =
+        nonempty_parameter(call, "fstype").unwrap_or(if call.agent == "netfs" { "nfs" } else { "auto" });
     let (host, export) = (text("host"), text("export"));
     let device = match (call.agent.as_str(), kind) {
         ("netfs", "cifs" | "smb3") => format!("//{host}/{}", export.trim_start_matches('/')),
@@ -49,8 +50,8 @@ pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepR
         // This makes the agent reject a file system without cluster locking.
         agent_call.meta.push(("clone_max".into(), "2".into()));
     }
-    let mut command = around.own(COMMAND);
-    around.tell(command.arg(call.operation.word()), &agent_call);
+    let mut command = around.self_command(COMMAND);
+    around.set_call_variables(command.arg(call.operation.as_str()), &agent_call);
     let mut work =
         || run_to_exit(&mut command, call, until).map(|exit| exit.outcome(call, OcfCode::of(exit.code)));
     if !is_cluster_wide && (call.agent != "netfs" || is_on(call, "no_unmount") != Some(true)) {

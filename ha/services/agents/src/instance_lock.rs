@@ -6,7 +6,7 @@ use std::time::Duration;
 
 #[derive(Default)]
 pub struct InstanceLocks {
-    taken: Mutex<BTreeSet<String>>,
+    locked: Mutex<BTreeSet<String>>,
     released: Condvar,
 }
 
@@ -14,8 +14,8 @@ pub struct InstanceLocks {
 pub struct InstanceGuard(Arc<InstanceLocks>, String);
 
 impl InstanceLocks {
-    pub fn take(self: &Arc<Self>, instance: String, limit: Duration) -> Option<InstanceGuard> {
-        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn acquire(self: &Arc<Self>, instance: String, limit: Duration) -> Option<InstanceGuard> {
+        let taken = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.released.wait_timeout_while(taken, limit, |taken| taken.contains(&instance));
         let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
         taken.insert(instance.clone()).then(|| InstanceGuard(self.clone(), instance))
@@ -24,7 +24,7 @@ impl InstanceLocks {
 
 impl Drop for InstanceGuard {
     fn drop(&mut self) {
-        self.0.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.locked.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
         self.0.released.notify_all();
     }
 }

@@ -27,7 +27,7 @@ pub enum AgentKind {
     /// rgmanager's `script`.
     Script,
     Program(CallingConvention, PathBuf),
-    Unit(String),
+    SystemdUnit(String),
 }
 
 /// Whether `word` is a safe name: it cannot escape a directory or be mistaken for an option.
@@ -64,14 +64,14 @@ impl AgentKind {
             ("ocf", name) => ocf(name),
             ("lsb", name) => Some(lsb(name)),
             ("service", name) if root.join(INIT_SCRIPT_DIR).join(name).exists() => Some(lsb(name)),
-            ("systemd" | "service", name) => Some(AgentKind::Unit(unit(name))),
+            ("systemd" | "service", name) => Some(AgentKind::SystemdUnit(full_unit_name(name))),
             _ => None,
         };
         found.ok_or_else(|| InvalidAgentName(agent.to_owned()))
     }
 }
 
-fn unit(name: &str) -> String {
+fn full_unit_name(name: &str) -> String {
     const TYPES: &[&str] = &["service", "socket", "mount", "timer", "path", "target", "swap", "automount"];
     let has_type = name.rsplit_once('.').is_some_and(|(_, end)| TYPES.contains(&end));
     if has_type { name.to_owned() } else { format!("{name}.service") }

@@ -64,7 +64,7 @@ pub trait BuiltInAgent: Send + Sync {
 /// All agents of a node.
 pub struct Agents {
     all: Arc<AgentBackends>,
-    turns: Arc<InstanceLocks>,
+    instance_locks: Arc<InstanceLocks>,
     is_prerequisite_pending: Box<dyn Fn(&AgentCall) -> bool + Send + Sync>,
     review: OutcomeHook,
 }
@@ -88,7 +88,7 @@ impl Agents {
         };
         Agents {
             all: Arc::new(all),
-            turns: Arc::default(),
+            instance_locks: Arc::default(),
             is_prerequisite_pending: Box::new(|_| false),
             review: Box::new(|_, outcome| outcome),
         }
@@ -120,8 +120,8 @@ impl Agents {
     fn run_agent(&self, call: &AgentCall) -> AgentOutcome {
         let timeout = Duration::from_millis(call.timeout_ms).min(TIMEOUT_MAX);
         let started = Instant::now();
-        let Some(guard) = self.turns.take(parameters::instance(call), timeout) else {
-            return AgentOutcome::because(OcfCode::Late, "an earlier call of the agent is still running");
+        let Some(guard) = self.instance_locks.acquire(parameters::instance(call), timeout) else {
+            return AgentOutcome::because(OcfCode::TimedOut, "an earlier call of the agent is still running");
         };
         while call.operation == Operation::Start
             && started.elapsed() < timeout / 2
@@ -148,7 +148,7 @@ impl Agents {
         match receiver.recv_timeout((timeout + TIMEOUT_GRACE).saturating_sub(started.elapsed())) {
             Ok(outcome) => outcome,
             Err(RecvTimeoutError::Timeout) => {
-                AgentOutcome::because(OcfCode::Late, "the agent is still running")
+                AgentOutcome::because(OcfCode::TimedOut, "the agent is still running")
             }
             Err(RecvTimeoutError::Disconnected) => {
                 AgentOutcome::because(OcfCode::Error, "the agent panicked")
@@ -182,7 +182,7 @@ impl AgentBackends {
             Ok(AgentKind::Service) => scripts::service(around, call),
             Ok(AgentKind::Script) => scripts::script(around, call, until),
             Ok(AgentKind::Program(convention, path)) => scripts::run(around, convention, &path, call, until),
-            Ok(AgentKind::Unit(unit)) => systemd::run(around, &unit, call, until),
+            Ok(AgentKind::SystemdUnit(unit)) => systemd::run(around, &unit, call, until),
         };
         result.unwrap_or_else(|outcome| outcome)
     }

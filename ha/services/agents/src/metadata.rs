@@ -144,7 +144,7 @@ fn description(of: Node<'_, '_>, element: &'static str) -> String {
 }
 
 fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, MetadataError> {
-    let is_set = |name| of.attribute(name).and_then(base::switch) == Some(true);
+    let is_set = |name| of.attribute(name).and_then(base::parse_bool) == Some(true);
     let content = |name| children(of, "content").find_map(|content| attribute(content, name));
     Ok(OcfParameter {
         name: name(of)?,

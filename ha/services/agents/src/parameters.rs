@@ -14,7 +14,7 @@ pub fn error(reason: impl Display) -> AgentOutcome {
 }
 
 /// A configuration error, which applies to all nodes.
-pub fn wrong(reason: impl Display) -> AgentOutcome {
+pub fn config_error(reason: impl Display) -> AgentOutcome {
     AgentOutcome::because(OcfCode::NotConfigured, &reason.to_string())
 }
 
@@ -31,7 +31,7 @@ fn value<'c>(all: &'c [(String, String)], name: &str) -> Option<&'c str> {
 }
 
 /// Looks up a parameter. An empty value counts as unset.
-pub fn given<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
+pub fn nonempty_parameter<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
     value(&call.parameters, name)
 }
 
@@ -40,25 +40,27 @@ pub fn meta<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
 }
 
 pub fn required<'c>(call: &'c AgentCall, name: &str) -> StepResult<&'c str> {
-    given(call, name).ok_or_else(|| wrong(format!("missing required parameter {name}")))
+    nonempty_parameter(call, name).ok_or_else(|| config_error(format!("missing required parameter {name}")))
 }
 
 pub fn flag(call: &AgentCall, name: &str, default: bool) -> StepResult<bool> {
     let read = |word| {
-        base::switch(word).ok_or_else(|| wrong(format!("invalid {name} '{word}': expected true or false")))
+        base::parse_bool(word)
+            .ok_or_else(|| config_error(format!("invalid {name} '{word}': expected true or false")))
     };
-    given(call, name).map_or(Ok(default), read)
+    nonempty_parameter(call, name).map_or(Ok(default), read)
 }
 
 pub fn number<T: FromStr>(call: &AgentCall, name: &str, default: T) -> StepResult<T> {
-    let read =
-        |word: &str| word.parse().map_err(|_| wrong(format!("invalid {name} '{word}': expected a number")));
-    given(call, name).map_or(Ok(default), read)
+    let read = |word: &str| {
+        word.parse().map_err(|_| config_error(format!("invalid {name} '{word}': expected a number")))
+    };
+    nonempty_parameter(call, name).map_or(Ok(default), read)
 }
 
 /// The resource's name, plus the instance number if several instances of a clone may run on one node.
 pub fn instance(call: &AgentCall) -> String {
-    let is_unique = meta(call, "globally_unique").and_then(base::switch) == Some(true);
+    let is_unique = meta(call, "globally_unique").and_then(base::parse_bool) == Some(true);
     match meta(call, "clone").filter(|_| is_unique) {
         Some(number) => format!("{}:{number}", call.resource),
         None => call.resource.clone(),

@@ -32,7 +32,7 @@ pub struct ProcessResult {
 /// Whether a process only inspects a resource or changes it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ProcessEffect {
-    Look,
+    ReadOnly,
     /// The change must not take effect after its deadline. The process is killed if the daemon exits, and waited for if it hangs
     /// in the kernel.
     Change,
@@ -64,14 +64,14 @@ impl Drop for ProcessGroupGuard {
 struct OutputCapture {
     /// `None` once all writers have closed the pipe.
     pipe: Option<File>,
-    said: Vec<u8>,
+    output: Vec<u8>,
 }
 
 impl OutputCapture {
     fn of(pipe: Option<impl Into<OwnedFd>>) -> io::Result<OutputCapture> {
         let pipe = pipe.map(|pipe| File::from(pipe.into()));
         pipe.iter().try_for_each(|pipe| fcntl_setfl(pipe, OFlags::NONBLOCK))?;
-        Ok(OutputCapture { pipe, said: Vec::new() })
+        Ok(OutputCapture { pipe, output: Vec::new() })
     }
 
     fn read(&mut self) {
@@ -79,19 +79,19 @@ impl OutputCapture {
         // While a writer remains, an empty pipe returns `WouldBlock`.
         if pipe
             .take(OUTPUT_TAIL_BYTES as u64)
-            .read_to_end(&mut self.said)
+            .read_to_end(&mut self.output)
             .is_ok_and(|bytes| bytes < OUTPUT_TAIL_BYTES)
         {
             self.pipe = None;
         }
-        if self.said.len() > 2 * OUTPUT_TAIL_BYTES {
-            self.said.drain(..self.said.len() - OUTPUT_TAIL_BYTES);
+        if self.output.len() > 2 * OUTPUT_TAIL_BYTES {
+            self.output.drain(..self.output.len() - OUTPUT_TAIL_BYTES);
         }
     }
 
     /// Returns the output. A daemon that inherited the pipe would get SIGPIPE without a reader, so `cat` takes over as the
     /// reader. It can outlive this process, and exits after the last writer.
-    fn end(mut self) -> String {
+    fn finish(mut self) -> String {
         self.read();
         if let Some(pipe) = self.pipe {
             let reader = fcntl_setfl(&pipe, OFlags::empty()).map_err(io::Error::from).and_then(|()| {
@@ -100,13 +100,13 @@ impl OutputCapture {
                 cat.process_group(0).current_dir("/").spawn()
             });
             match reader {
-                Ok(reader) => service::program::leave(reader),
+                Ok(reader) => service::program::abandon_child(reader),
                 Err(e) => {
                     tracing::warn!(error = %e, "cannot start cat to drain the output of an agent's child processes");
                 }
             }
         }
-        String::from_utf8_lossy(&self.said).into_owned()
+        String::from_utf8_lossy(&self.output).into_owned()
     }
 }
 
@@ -117,7 +117,7 @@ pub fn run(command: &mut Command, until: Instant, effect: ProcessEffect) -> io::
     let pid = Pid::from_child(&child);
     let guard = (effect == ProcessEffect::Change).then(|| ProcessGroupGuard::of(pid)).transpose();
     reset_child_limits(pid);
-    let watched = guard.and_then(|_guard| watch(&mut child, until));
+    let watched = guard.and_then(|_guard| wait_and_capture(&mut child, until));
     let status = if matches!(watched, Ok((true, _))) {
         Some(child.wait()?)
     } else {
@@ -128,8 +128,8 @@ pub fn run(command: &mut Command, until: Instant, effect: ProcessEffect) -> io::
         }
         None
     };
-    service::program::leave(child);
-    let [out, err] = watched?.1.map(OutputCapture::end);
+    service::program::abandon_child(child);
+    let [out, err] = watched?.1.map(OutputCapture::finish);
     Ok(ProcessResult { status, out, err })
 }
 
@@ -147,7 +147,7 @@ fn reset_child_limits(pid: Pid) {
 }
 
 /// Returns whether the child exited in time, and its output streams.
-fn watch(child: &mut Child, until: Instant) -> io::Result<(bool, [OutputCapture; 2])> {
+fn wait_and_capture(child: &mut Child, until: Instant) -> io::Result<(bool, [OutputCapture; 2])> {
     let pid = Pid::from_child(child);
     let end = pidfd_open(pid, PidfdFlags::empty())?;
     let mut outputs = [OutputCapture::of(child.stdout.take())?, OutputCapture::of(child.stderr.take())?];

@@ -8,7 +8,7 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
 use crate::environment::{AgentEnvironment, run_to_exit};
 use crate::kind::CallingConvention;
-use crate::parameters::{StepResult, given, is_probe, roles_unsupported};
+use crate::parameters::{StepResult, is_probe, nonempty_parameter, roles_unsupported};
 use crate::start_marker::StartMarker;
 
 /// Handles a missing agent. Stopping a resource that never ran here succeeds, because a typo must not get the node fenced.
@@ -70,7 +70,7 @@ pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
 }
 
 pub fn script(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
-    let file = Path::new(given(call, "file").unwrap_or_default());
+    let file = Path::new(nonempty_parameter(call, "file").unwrap_or_default());
     if !file.is_absolute() {
         return missing(
             around,
@@ -94,7 +94,7 @@ pub fn run(
 ) -> StepResult {
     let action = match (call.operation, convention) {
         (operation, CallingConvention::Ocf) | (operation @ (Operation::Start | Operation::Stop), _) => {
-            operation.word()
+            operation.as_str()
         }
         (Operation::Monitor, _) => "status",
         (Operation::Promote | Operation::Demote, _) => return Ok(roles_unsupported(call)),
@@ -112,7 +112,7 @@ pub fn run(
         attach(around, call, until)?;
     }
     let mut command = around.command(path);
-    around.tell(command.arg(action), call);
+    around.set_call_variables(command.arg(action), call);
     run_and_record_state(around, call, || {
         let exit = run_to_exit(&mut command, call, until)?;
         let code = match (convention, OcfCode::of(exit.code)) {
@@ -132,9 +132,9 @@ pub fn run(
 
 /// Attaches the resource's volumes, because agents expect them in /dev. If that fails, the agent reports the missing device.
 fn attach(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult<()> {
-    let devices = ["device", "path"].into_iter().filter_map(|name| given(call, name));
+    let devices = ["device", "path"].into_iter().filter_map(|name| nonempty_parameter(call, name));
     for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
-        let exit = run_to_exit(around.own("attach").arg(device), call, until)?;
+        let exit = run_to_exit(around.self_command("attach").arg(device), call, until)?;
         if exit.code != 0 {
             tracing::warn!(resource = %call.resource, device, error = exit.output_tail(), "cannot attach the device");
         }

@@ -41,14 +41,14 @@ impl StartMarker {
     /// Marks the instance as started or stopped.
     pub fn set(&self, is_started: bool) -> StepResult<()> {
         let result = match (is_started, self.is()) {
-            (true, false) => self.make(),
+            (true, false) => self.create(),
             (false, true) => fs::remove_file(&self.0),
             _ => Ok(()),
         };
         result.map_err(|e| error(format!("{}: {e}", self.0.display())))
     }
 
-    fn make(&self) -> io::Result<()> {
+    fn create(&self) -> io::Result<()> {
         self.0.parent().map_or(Ok(()), fs::create_dir_all)?;
         fs::write(&self.0, "")
     }

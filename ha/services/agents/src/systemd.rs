@@ -38,7 +38,7 @@ impl UnitState {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
     }
 
-    fn runs(&self) -> bool {
+    fn is_active(&self) -> bool {
         matches!(self.get("ActiveState"), "active" | "reloading" | "refreshing")
     }
 
@@ -46,14 +46,14 @@ impl UnitState {
         matches!(self.get("ActiveState"), "inactive" | "failed")
     }
 
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         let result = Some(self.get("Result")).filter(|result| !["", "success"].contains(result));
         format!("{} ({})", self.get("ActiveState"), result.unwrap_or(self.get("SubState")))
     }
 }
 
 struct SystemdUnit<'a> {
-    around: &'a AgentEnvironment,
+    environment: &'a AgentEnvironment,
     systemctl: &'a Path,
     name: &'a str,
     call: &'a AgentCall,
@@ -65,9 +65,9 @@ pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Insta
         Ok(program) => program,
         Err(reason) => return missing(around, call, &reason.to_string()),
     };
-    let unit = SystemdUnit { around, systemctl: &systemctl, name, call, until };
+    let unit = SystemdUnit { environment: around, systemctl: &systemctl, name, call, until };
     run_and_record_state(around, call, || match call.operation {
-        Operation::Start => unit.change(UnitState::runs),
+        Operation::Start => unit.change(UnitState::is_active),
         Operation::Stop => unit.change(UnitState::is_down),
         Operation::Monitor => unit.monitor(),
         Operation::Promote | Operation::Demote => Ok(roles_unsupported(call)),
@@ -75,27 +75,27 @@ pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Insta
 }
 
 impl SystemdUnit<'_> {
-    fn ask(&self, arguments: &[&str]) -> StepResult<ProgramExit> {
-        let mut command = self.around.command(self.systemctl);
+    fn run_systemctl(&self, arguments: &[&str]) -> StepResult<ProgramExit> {
+        let mut command = self.environment.command(self.systemctl);
         run_to_exit(command.args(arguments).args(["--", self.name]), self.call, self.until)
     }
 
     /// Waits until the unit is not in a transition, and returns its state.
-    fn settled(&self) -> StepResult<UnitState> {
+    fn wait_until_settled(&self) -> StepResult<UnitState> {
         loop {
-            let exit = self.ask(&SHOW_ARGS)?;
+            let exit = self.run_systemctl(&SHOW_ARGS)?;
             let state = UnitState(exit.out.clone());
             if exit.code != 0 || state.get("ActiveState").is_empty() {
                 return Err(error(format!("systemctl show {} failed: {}", self.name, exit.output_tail())));
             }
             // A unit that is waiting to be restarted has failed.
-            if state.runs() || state.is_down() || state.get("SubState").starts_with("auto-restart") {
+            if state.is_active() || state.is_down() || state.get("SubState").starts_with("auto-restart") {
                 return Ok(state);
             }
             if Instant::now() + 2 * POLL_INTERVAL > self.until {
                 return Err(AgentOutcome::because(
-                    OcfCode::Late,
-                    &format!("{} is {}", self.name, state.words()),
+                    OcfCode::TimedOut,
+                    &format!("{} is {}", self.name, state.describe()),
                 ));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -109,18 +109,18 @@ impl SystemdUnit<'_> {
     }
 
     fn change(&self, is_done: fn(&UnitState) -> bool) -> StepResult {
-        let exit = self.ask(&[self.call.operation.word()])?;
-        let state = self.settled()?;
+        let exit = self.run_systemctl(&[self.call.operation.as_str()])?;
+        let state = self.wait_until_settled()?;
         if is_done(&state) {
             return Ok(AgentOutcome::of(OcfCode::Ok));
         }
-        let failed = || error(format!("{} is {}. {}", self.name, state.words(), exit.output_tail()));
+        let failed = || error(format!("{} is {}. {}", self.name, state.describe(), exit.output_tail()));
         Ok(self.unusable(&state).unwrap_or_else(failed))
     }
 
     fn monitor(&self) -> StepResult {
-        let state = self.settled()?;
-        if state.runs() {
+        let state = self.wait_until_settled()?;
+        if state.is_active() {
             let is_enabled = is_probe(self.call) && state.get("UnitFileState").starts_with("enabled");
             let reason = format!(
                 "{0} is also enabled in systemd, which starts it at boot; run `systemctl disable {0}`",
@@ -128,7 +128,7 @@ impl SystemdUnit<'_> {
             );
             return Ok(AgentOutcome::because(OcfCode::Ok, if is_enabled { &reason } else { "" }));
         }
-        let reason = format!("{} is {}", self.name, state.words());
+        let reason = format!("{} is {}", self.name, state.describe());
         Ok(match state.get("ActiveState") {
             "inactive" => self.unusable(&state).unwrap_or(AgentOutcome::of(OcfCode::NotRunning)),
             "failed" => AgentOutcome::because(OcfCode::NotRunning, &reason),

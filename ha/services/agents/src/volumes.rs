@@ -8,7 +8,9 @@ use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
 use crate::environment::{AgentEnvironment, ProgramExit, run_to_exit};
-use crate::parameters::{StepResult, error, flag, given, is_probe, meta, required, roles_unsupported, wrong};
+use crate::parameters::{
+    StepResult, config_error, error, flag, is_probe, meta, nonempty_parameter, required, roles_unsupported,
+};
 
 /// Tells `plinth dmsetup` (clvm/ctl/src/misc/dmsetup.rs) which code to exit with if it cannot query the daemon. The agent
 /// runs its own executable, so both sides are always of the same release.
@@ -43,7 +45,7 @@ struct VgProperties {
 }
 
 struct LvmAgent<'a> {
-    around: &'a AgentEnvironment,
+    environment: &'a AgentEnvironment,
     call: &'a AgentCall,
     until: Instant,
     group: &'a str,
@@ -54,12 +56,14 @@ struct LvmAgent<'a> {
 /// Validates an LVM name or tag, so that it cannot be mistaken for an option or close a quoted string.
 fn name<'n>(what: &str, name: &'n str) -> StepResult<&'n str> {
     if name.starts_with('-') || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"+_.-".contains(&b)) {
-        return Err(wrong(format!("invalid {what} '{name}': only letters, digits and +_.- are allowed")));
+        return Err(config_error(format!(
+            "invalid {what} '{name}': only letters, digits and +_.- are allowed"
+        )));
     }
     Ok(name)
 }
 
-fn words(list: &str) -> Vec<String> {
+fn split_comma_list(list: &str) -> Vec<String> {
     list.split(',').map(str::trim).filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
@@ -67,9 +71,9 @@ pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepR
     let is_rgmanager_agent = call.agent == "lvm";
     let (group, volume) = if is_rgmanager_agent { ("vg_name", "lv_name") } else { ("vgname", "lvname") };
     let read = || {
-        let volume = given(call, volume).map(|word| name(volume, word)).transpose()?;
+        let volume = nonempty_parameter(call, volume).map(|word| name(volume, word)).transpose()?;
         Ok(LvmAgent {
-            around,
+            environment: around,
             call,
             until,
             group: name(group, required(call, group)?)?,
@@ -102,7 +106,7 @@ impl LvmAgent<'_> {
     }
 
     fn lvm(&self, command: &str, words: &[&str]) -> StepResult<ProgramExit> {
-        let exit = run_to_exit(self.around.own(command).args(words), self.call, self.until)?;
+        let exit = run_to_exit(self.environment.self_command(command).args(words), self.call, self.until)?;
         if exit.code == 0 {
             return Ok(exit);
         }
@@ -114,15 +118,14 @@ impl LvmAgent<'_> {
     fn is_active(&self) -> StepResult<bool> {
         let volume = self.volume.map(|volume| format!(" && lv_name={volume}")).unwrap_or_default();
         let select = format!("vg_name={}{volume}", self.group);
-        let exit =
-            run_to_exit(
-                self.around
-                    .own("dmsetup")
-                    .env(UNKNOWN_STATE_VARIABLE, UNKNOWN_STATE_CODE.to_string())
-                    .args(["info", "--noheadings", "--noflush", "-c", "-S", &select]),
-                self.call,
-                self.until,
-            )?;
+        let exit = run_to_exit(
+            self.environment
+                .self_command("dmsetup")
+                .env(UNKNOWN_STATE_VARIABLE, UNKNOWN_STATE_CODE.to_string())
+                .args(["info", "--noheadings", "--noflush", "-c", "-S", &select]),
+            self.call,
+            self.until,
+        )?;
         // All other failures come from the host's own dmsetup, which runs if the daemon has no such volume.
         if exit.code == UNKNOWN_STATE_CODE {
             return Err(error(exit.output_tail()));
@@ -148,7 +151,7 @@ impl LvmAgent<'_> {
         Ok(VgProperties {
             access,
             owner: owner.to_owned(),
-            tags: words(tags),
+            tags: split_comma_list(tags),
             is_partial: attributes.get(3..4) == Some("p"),
             warnings: missing.collect::<Vec<_>>().join(" "),
         })
@@ -163,7 +166,7 @@ impl LvmAgent<'_> {
         let expected =
             ACCESS_MODES.iter().find(|(_, access)| *access == group.access).map_or("", |(word, _)| word);
         if word != expected {
-            return Err(wrong(format!(
+            return Err(config_error(format!(
                 "vg_access_mode is '{word}', but volume group {} requires {expected}",
                 self.group
             )));
@@ -178,7 +181,7 @@ impl LvmAgent<'_> {
                 "node name",
                 meta(self.call, "on_node").ok_or_else(|| error("the node's name is unknown"))?,
             ),
-            false => name("tag", given(self.call, "tag").unwrap_or("pacemaker")),
+            false => name("tag", nonempty_parameter(self.call, "tag").unwrap_or("pacemaker")),
         }
     }
 
@@ -187,7 +190,7 @@ impl LvmAgent<'_> {
     fn tagged(&self, group: &VgProperties) -> StepResult<(&'static str, String, Vec<String>)> {
         if self.is_rgmanager_agent && self.volume.is_some() {
             let tags = self.lvm("lvs", &["--noheadings", "-o", "lv_tags", &self.path()])?.out;
-            return Ok(("lvchange", self.path(), words(&tags)));
+            return Ok(("lvchange", self.path(), split_comma_list(&tags)));
         }
         Ok(("vgchange", self.group.to_owned(), group.tags.clone()))
     }
@@ -224,11 +227,11 @@ impl LvmAgent<'_> {
     }
 
     fn start(&self) -> StepResult<()> {
-        let is_shared = match given(self.call, "activation_mode") {
+        let is_shared = match nonempty_parameter(self.call, "activation_mode") {
             None | Some("exclusive") => false,
             Some("shared") => true,
             Some(other) => {
-                return Err(wrong(format!(
+                return Err(config_error(format!(
                     "invalid activation_mode '{other}': expected exclusive or shared"
                 )));
             }
@@ -245,7 +248,7 @@ impl LvmAgent<'_> {
         let has_locks = matches!(group.access, VgAccessMode::Lvmlockd | VgAccessMode::Clvmd);
         let is_clone = meta(self.call, "clone_max").is_some_and(|max| !["0", "1"].contains(&max));
         if !has_locks && (is_shared || is_clone) {
-            return Err(wrong(format!(
+            return Err(config_error(format!(
                 "{} cannot be active on several nodes because it does not use cluster locking",
                 self.group
             )));

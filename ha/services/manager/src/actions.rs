@@ -16,13 +16,13 @@ pub struct Ticket(pub(crate) u64);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ManagerAction {
     /// Send the message to the group. No message may be dropped unless the node is evicted.
-    Say(Vec<u8>),
+    Broadcast(Vec<u8>),
     /// Run an agent, and pass its result to [`crate::Manager::answered`].
     Run(Ticket, AgentCall),
     /// Save the ledger for the next daemon, before running any agent.
-    Note(Ledger),
+    SaveLedger(Ledger),
     /// Persist the settings permanently.
-    Keep(AdminSettings),
+    PersistSettings(AdminSettings),
     /// Ask the cluster to fence a member.
     Fence(NodeId),
     /// Announce the service addresses again, because the network may have healed.
@@ -32,7 +32,7 @@ pub enum ManagerAction {
     /// Call the group's `released`.
     Release,
     /// Leave the group. This is the last action.
-    Part,
+    LeaveGroup,
 }
 
 /// Why a request was refused.
@@ -41,21 +41,21 @@ pub struct RefusedRequest {
     /// The machine-readable reason.
     pub refusal: AdminRefusal,
     /// The human-readable message.
-    pub words: String,
+    pub message: String,
 }
 
 #[derive(Default)]
 pub(crate) struct ManagerOutbox {
     pub messages: Vec<ManagerMessage>,
-    pub acts: Vec<ManagerAction>,
+    pub actions: Vec<ManagerAction>,
 }
 
 impl ManagerOutbox {
-    pub fn say(&mut self, message: ManagerMessage) {
+    pub fn broadcast(&mut self, message: ManagerMessage) {
         self.messages.push(message);
     }
 
-    pub fn tell(&mut self, event: ManagerEvent) {
-        self.acts.push(ManagerAction::LogEvent(event));
+    pub fn log_event(&mut self, event: ManagerEvent) {
+        self.actions.push(ManagerAction::LogEvent(event));
     }
 }

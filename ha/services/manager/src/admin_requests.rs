@@ -14,41 +14,41 @@ use crate::replicated_state::{Absence, ReplicatedState};
 use crate::wire::{AdminChange, BATCH_BYTES_MAX, ManagerMessage};
 
 pub(crate) struct RequestValidator<'a> {
-    pub agreed: &'a ReplicatedState,
+    pub replicated: &'a ReplicatedState,
     pub catalog: &'a Catalog,
-    pub signs: &'a NodeConditions,
+    pub conditions: &'a NodeConditions,
     pub at: ClockReadings,
 }
 
 fn no<T>(refusal: AdminRefusal, words: String) -> Result<T, RefusedRequest> {
-    Err(RefusedRequest { refusal, words })
+    Err(RefusedRequest { refusal, message: words })
 }
 
 impl Catalog {
     /// Returns the resources that `name` refers to.
-    pub(crate) fn named(&self, name: &str) -> Result<std::ops::Range<usize>, RefusedRequest> {
+    pub(crate) fn resources_by_name(&self, name: &str) -> Result<std::ops::Range<usize>, RefusedRequest> {
         let direct = self.resource(name).map(|at| at..at + 1);
-        self.rm.named(name).or(direct).ok_or_else(|| {
+        self.rm.resources_by_name(name).or(direct).ok_or_else(|| {
             let hint = self
                 .config_error
                 .iter()
                 .map(|config_error| format!("; cluster.conf has an error: {config_error}"));
             RefusedRequest {
                 refusal: AdminRefusal::UnknownService,
-                words: unknown_service_message(&self.rm, name) + &hint.collect::<String>(),
+                message: unknown_service_message(&self.rm, name) + &hint.collect::<String>(),
             }
         })
     }
 
-    pub(crate) fn service_named(&self, name: &str) -> Result<usize, RefusedRequest> {
-        Ok(self.rm.resources[self.named(name)?.start].service)
+    pub(crate) fn service_by_name(&self, name: &str) -> Result<usize, RefusedRequest> {
+        Ok(self.rm.resources[self.resources_by_name(name)?.start].service)
     }
 
-    pub(crate) fn node_named(&self, name: &str) -> Result<NodeId, RefusedRequest> {
+    pub(crate) fn node_by_name(&self, name: &str) -> Result<NodeId, RefusedRequest> {
         let id = self.rm.host(name).map(|host| self.rm.hosts[host].id);
         id.ok_or_else(|| RefusedRequest {
             refusal: AdminRefusal::UnknownNode,
-            words: unknown_node_message(&self.rm, name),
+            message: unknown_node_message(&self.rm, name),
         })
     }
 }
@@ -66,9 +66,9 @@ impl RequestValidator<'_> {
             | AdminRequest::Freeze { service }
             | AdminRequest::Unfreeze { service } => service,
             AdminRequest::Cleanup { resource, node } => {
-                let resources = resource.as_ref().map(|name| catalog.named(name)).transpose()?;
+                let resources = resource.as_ref().map(|name| catalog.resources_by_name(name)).transpose()?;
                 let service = resources.as_ref().map(|all| catalog.rm.resources[all.start].service);
-                let node = node.as_ref().map(|name| catalog.node_named(name)).transpose()?;
+                let node = node.as_ref().map(|name| catalog.node_by_name(name)).transpose()?;
                 return Ok((
                     AdminChange::Cleanup { resources: resources.map(|all| self.names(all)), node },
                     service,
@@ -81,14 +81,14 @@ impl RequestValidator<'_> {
                 return Ok((AdminChange::Halt(*request == AdminRequest::Halt), None));
             }
             AdminRequest::Release { node: name } => {
-                let node = catalog.node_named(name)?;
-                if !matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) {
+                let node = catalog.node_by_name(name)?;
+                if !matches!(self.replicated.absent.get(&node), Some(Absence::Detached { .. })) {
                     return no(AdminRefusal::Impossible, format!("{name} is not detached"));
                 }
                 return Ok((AdminChange::Release(node), None));
             }
         };
-        let index = catalog.service_named(name)?;
+        let index = catalog.service_by_name(name)?;
         Ok((self.of_service(request, index)?, Some(index)))
     }
 
@@ -97,7 +97,7 @@ impl RequestValidator<'_> {
     }
 
     fn of_service(&self, request: &AdminRequest, index: usize) -> Result<AdminChange, RefusedRequest> {
-        let (kept, of) = (&self.agreed.kept, &self.catalog.rm.services[index]);
+        let (kept, of) = (&self.replicated.settings, &self.catalog.rm.services[index]);
         let (service, resources) = (of.name.clone(), self.names(of.resources.clone()));
         let is_new = !kept.enabled.contains_key(&service) && !kept.frozen.contains(&service);
         let bytes: usize = kept.enabled.keys().chain(&kept.frozen).map(|name| name.len() + 4).sum();
@@ -123,7 +123,7 @@ impl RequestValidator<'_> {
                     "services are locked; unlock them with `clusvcadm -u`".into(),
                 );
             }
-            _ if self.agreed.members.iter().all(|member| member.is_halted) => {
+            _ if self.replicated.members.iter().all(|member| member.is_halted) => {
                 return no(
                     AdminRefusal::Locked,
                     "services are halted; resume them with `plinth service resume`".into(),
@@ -131,8 +131,9 @@ impl RequestValidator<'_> {
             }
             _ => {}
         }
-        let input = PlannerInput::of(self.agreed, self.catalog, self.signs, self.at);
-        if let Some((&node, _)) = input.state.nodes.iter().find(|(_, is)| **is == NodePresence::Lost) {
+        let input = PlannerInput::of(self.replicated, self.catalog, self.conditions, self.at);
+        if let Some((&node, _)) = input.state.nodes.iter().find(|(_, is)| **is == NodePresence::AwaitingFence)
+        {
             return no(
                 AdminRefusal::Pending,
                 format!("{} has not been fenced yet", self.catalog.node_name(node)),
@@ -155,11 +156,12 @@ impl RequestValidator<'_> {
                 self.validate_move(index, &owners, self.member(node.as_deref())?, &input.state)
             }
             AdminRequest::Restart { resource } if !owners.is_empty() => {
-                let resource = self.catalog.rm.resources[self.catalog.named(resource)?.start].name.clone();
+                let resource =
+                    self.catalog.rm.resources[self.catalog.resources_by_name(resource)?.start].name.clone();
                 let is_held = |one: &Instance| {
                     one.resource == resource
                         && (self.catalog.is_unmanaged(&resource, one.node)
-                            || self.agreed.member(one.node).is_none())
+                            || self.replicated.member(one.node).is_none())
                 };
                 if input.state.running.keys().any(is_held) {
                     return no(
@@ -178,8 +180,8 @@ impl RequestValidator<'_> {
 
     fn member(&self, name: Option<&str>) -> Result<Option<NodeId>, RefusedRequest> {
         let Some(name) = name else { return Ok(None) };
-        let node = self.catalog.node_named(name)?;
-        match self.agreed.member(node) {
+        let node = self.catalog.node_by_name(name)?;
+        match self.replicated.member(node) {
             Some(_) => Ok(Some(node)),
             None => no(AdminRefusal::UnknownNode, format!("{name} is not a cluster member")),
         }
@@ -232,14 +234,14 @@ impl RequestValidator<'_> {
             service: name.clone(),
             wish: MoveTarget { to, from: owners.iter().copied().collect() },
         };
-        let after = with(self.agreed, &change);
-        let PlannerInput { rm, mut state, .. } = PlannerInput::of(&after, catalog, self.signs, self.at);
+        let after = with(self.replicated, &change);
+        let PlannerInput { rm, mut state, .. } = PlannerInput::of(&after, catalog, self.conditions, self.at);
         let explanation = explain(&rm, &state, index);
-        state.carry_out(&plan(&rm, &state));
+        state.apply_plan(&plan(&rm, &state));
         let reached = self.owners(service, &state);
         if to.map_or_else(|| reached.difference(owners).next().is_some(), |to| reached.contains(&to)) {
             state.moves.remove(name);
-            state.carry_out(&plan(&rm, &state));
+            state.apply_plan(&plan(&rm, &state));
             if service.tree.is_none() && self.owners(service, &state) == *owners {
                 let words = format!(
                     "cannot move {name}: its scores would move it back immediately (see `plinth service explain {name}`); ban it from \
@@ -261,7 +263,7 @@ impl RequestValidator<'_> {
             .chain(&explanation.promotion);
         let describe = |one: &Candidate| {
             let negative = one.terms.iter().find(|term| term.counted && term.score < Score::ZERO);
-            format!("; {}: {}", one.node, negative.map_or(&one.verdict, |term| &term.why))
+            format!("; {}: {}", one.node, negative.map_or(&one.verdict, |term| &term.reason))
         };
         let reasons = candidates.filter(|one| is_destination(&one.node)).map(describe);
         no(
@@ -275,7 +277,7 @@ impl RequestValidator<'_> {
 pub(crate) fn with(agreed: &ReplicatedState, change: &AdminChange) -> ReplicatedState {
     let mut after = agreed.clone();
     if let Some(from) = agreed.coordinator() {
-        after.hear(from, 0, &ManagerMessage::AdminCommand { ticket: 0, change: change.clone() });
+        after.apply_message(from, 0, &ManagerMessage::AdminCommand { ticket: 0, change: change.clone() });
     }
     after.members.clone_from(&agreed.members);
     after

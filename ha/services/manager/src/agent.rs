@@ -20,7 +20,7 @@ pub struct AgentCall {
     /// The values that Pacemaker passes to agents as `OCF_RESKEY_CRM_meta_NAME`, by NAME, such as `on_node`, `clone`, `clone_max`
     /// and `promoted_max`.
     pub meta: Vec<(String, String)>,
-    /// The timeout, after which the agent is killed and the result is [`OcfCode::Late`].
+    /// The timeout, after which the agent is killed and the result is [`OcfCode::TimedOut`].
     pub timeout_ms: u64,
     /// The interval of a recurring monitor, or else 0.
     pub interval_ms: u64,
@@ -69,7 +69,8 @@ pub enum OcfCode {
     Degraded,
     PromotedDegraded,
     /// The agent timed out.
-    Late,
+    #[serde(rename = "late")]
+    TimedOut,
     /// A signal killed the agent.
     Killed,
 }
@@ -87,7 +88,7 @@ const CODES: [(OcfCode, i32, &str); 14] = [
     (OcfCode::PromotedFailed, 9, "promoted (failed)"),
     (OcfCode::Degraded, 190, "OCF_DEGRADED"),
     (OcfCode::PromotedDegraded, 191, "promoted (degraded)"),
-    (OcfCode::Late, 1, "timed out"),
+    (OcfCode::TimedOut, 1, "timed out"),
     (OcfCode::Killed, 1, "killed"),
 ];
 
@@ -103,7 +104,7 @@ impl OcfCode {
     }
 
     /// Returns the description that Pacemaker's log uses.
-    pub fn words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         CODES[self as usize].2
     }
 }

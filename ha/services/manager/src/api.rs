@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent::OcfCode;
 
 /// An administrative request that does not change the configuration. Services and resources can be given by any name that
-/// [`ha_conf::rm::Rm::named`] accepts.
+/// [`ha_conf::rm::Rm::resources_by_name`] accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)]
@@ -139,7 +139,8 @@ pub struct ExplainReply {
     /// The placement decision.
     pub explanation: ha_services::Explanation,
     /// For each node that the service is planned to run on, the decision if that node fails.
-    pub deaths: Vec<(String, ha_services::Explanation)>,
+    #[serde(rename = "deaths")]
+    pub failover_plans: Vec<(String, ha_services::Explanation)>,
     /// The estimated duration of the slowest of these failovers, or `None` if nothing would be taken over.
     pub budget: Option<FailoverPhases>,
 }
@@ -166,7 +167,8 @@ pub struct PreviewRequest {
     /// The complete text of a cluster.conf to preview.
     pub text: Option<String>,
     /// An administrative request to preview.
-    pub wish: Option<AdminRequest>,
+    #[serde(rename = "wish")]
+    pub request: Option<AdminRequest>,
 }
 
 /// The request and reply for `services.score`: the promotion score that an agent sets for this node's instance of a promotable
@@ -183,7 +185,8 @@ pub struct PromotionScore {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DetachRequest {
     /// False cancels an earlier request.
-    pub wanted: bool,
+    #[serde(rename = "wanted")]
+    pub detach: bool,
 }
 
 /// The state of the services as this node sees it. Their configuration is not repeated here.
@@ -290,7 +293,7 @@ pub enum ServiceState {
 
 impl ServiceState {
     /// Returns rgmanager's name for the state.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         ["stopped", "starting", "started", "stopping", "failed", "recoverable", "recovering", "disabled"]
             [self as usize]
     }
@@ -308,7 +311,8 @@ pub struct InstanceStatus {
     /// The role, or `None` while the instance is starting.
     pub role: Option<Role>,
     /// The operation in flight, other than a monitor.
-    pub under_way: Option<Operation>,
+    #[serde(rename = "under_way")]
+    pub in_flight: Option<Operation>,
     /// The operation that failed, if the instance has not recovered yet.
     pub failed: Option<Operation>,
     /// The duration of the last start, promotion or demotion.

@@ -38,7 +38,7 @@ pub struct Catalog {
     resources: BTreeMap<String, usize>,
     services: BTreeMap<String, usize>,
     /// For each service, its constraint group: the first of the services that constraints tie it to, directly or indirectly.
-    families: Vec<usize>,
+    constraint_groups: Vec<usize>,
 }
 
 /// Everything that is needed to run a resource's agent.
@@ -65,7 +65,7 @@ impl AgentSpec {
         self.intervals_ms[role as usize]
     }
 
-    pub fn call(&self, key: &InstanceKey, operation: Operation, interval_ms: u64) -> AgentCall {
+    pub fn build_call(&self, key: &InstanceKey, operation: Operation, interval_ms: u64) -> AgentCall {
         AgentCall {
             operation,
             resource: key.resource.clone(),
@@ -113,7 +113,7 @@ impl Catalog {
             survives_quorum_loss: conf.must_power_off_for_takeover(),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
-            families: families(&rm),
+            constraint_groups: compute_constraint_groups(&rm),
             rm,
             config_error,
         })
@@ -137,13 +137,13 @@ impl Catalog {
         self.services.get(name).copied()
     }
 
-    pub(crate) fn family(&self, service: usize) -> usize {
-        self.families[service]
+    pub(crate) fn constraint_group(&self, service: usize) -> usize {
+        self.constraint_groups[service]
     }
 
     /// Returns a resource's constraint group, or `None` if the resource is not configured.
     pub(crate) fn constraint_group_of(&self, resource: &str) -> Option<usize> {
-        Some(self.family(self.rm.resources[self.resource(resource)?].service))
+        Some(self.constraint_group(self.rm.resources[self.resource(resource)?].service))
     }
 
     /// Whether the resource must not run on two nodes with the same instance number.
@@ -286,7 +286,7 @@ fn digest(resource: &Resource) -> u32 {
     strings.fold(add(0, &resource.agent), add)
 }
 
-fn families(rm: &Rm) -> Vec<usize> {
+fn compute_constraint_groups(rm: &Rm) -> Vec<usize> {
     fn head(parents: &mut [usize], mut at: usize) -> usize {
         while parents[at] != at {
             parents[at] = parents[parents[at]];

@@ -29,7 +29,7 @@ pub(crate) struct Coordinator {
     /// Whether the coordinator's last message is still undelivered, so that the state does not reflect it yet.
     awaits: bool,
     /// When each fence was requested.
-    fences: BTreeMap<NodeId, Mono>,
+    fence_requested_at: BTreeMap<NodeId, Mono>,
     /// The steps of the last plan. A plan is logged only if it has other steps.
     logged: BTreeSet<Action>,
 }
@@ -53,10 +53,10 @@ impl Coordinator {
     }
 
     pub fn done(&mut self, instance: &Instance) {
-        self.progress.take_if(|(progress, ..)| !progress.ended(instance, true) || progress.is_over());
+        self.progress.take_if(|(progress, ..)| !progress.ended(instance, true) || progress.is_finished());
     }
 
-    pub fn turn(
+    pub fn step(
         &mut self,
         agreed: &ReplicatedState,
         catalog: &Catalog,
@@ -67,11 +67,11 @@ impl Coordinator {
         if self.awaits {
             return;
         }
-        self.progress.take_if(|(_, turn, until)| *turn != agreed.turn || *until <= at.mono);
+        self.progress.take_if(|(_, turn, until)| *turn != agreed.generation || *until <= at.mono);
         let message = if self.progress.is_none() { self.plan(agreed, catalog, signs, at, out) } else { None };
-        let message = message.or_else(|| self.orders(agreed.turn, catalog.version));
+        let message = message.or_else(|| self.orders(agreed.generation, catalog.version));
         self.awaits = message.is_some();
-        message.into_iter().for_each(|message| out.say(message));
+        message.into_iter().for_each(|message| out.broadcast(message));
     }
 
     fn orders(&mut self, turn: u64, version: u64) -> Option<ManagerMessage> {
@@ -96,7 +96,7 @@ impl Coordinator {
         out: &mut ManagerOutbox,
     ) -> Option<ManagerMessage> {
         let snapshot = PlanSnapshot::of(agreed, catalog, signs, at);
-        let turn = agreed.turn;
+        let turn = agreed.generation;
         if let Some(&node) = snapshot.vacant.first() {
             return Some(ManagerMessage::Vacant { turn, node });
         }
@@ -107,7 +107,7 @@ impl Coordinator {
         }
         let mut until = snapshot.until;
         let has_reported = |node| agreed.member(node).is_some_and(|member| member.has_reported);
-        self.fences
+        self.fence_requested_at
             .retain(|node, requested_at| has_reported(*node) && at.mono < *requested_at + FENCE_RETRY_DELAY);
         for step in &snapshot.plan.steps {
             // The cluster fences lost nodes on its own. A node with a different configuration may not need the fence.
@@ -116,20 +116,20 @@ impl Coordinator {
             if let Action::Fence(node) = step.action
                 && is_current(node)
             {
-                let requested_at = *self.fences.entry(node).or_insert_with(|| {
+                let requested_at = *self.fence_requested_at.entry(node).or_insert_with(|| {
                     let line = format!(
                         "Cluster node {} will be fenced: a resource failed on it",
                         catalog.node_name(node)
                     );
-                    out.tell(ManagerEvent::Line(Level::Warning, line));
-                    out.acts.push(ManagerAction::Fence(node));
+                    out.log_event(ManagerEvent::Message(Level::Warning, line));
+                    out.actions.push(ManagerAction::Fence(node));
                     at.mono
                 });
                 until = until.min(requested_at + FENCE_RETRY_DELAY);
             }
         }
         self.log(agreed, catalog, &snapshot, out);
-        let progress = PlanProgress::new(&snapshot.plan, |_, instance| snapshot.may_begin(catalog, instance));
+        let progress = PlanProgress::new(&snapshot.plan, |_, instance| snapshot.can_start(catalog, instance));
         self.progress = Some((progress, turn, until));
         None
     }
@@ -159,12 +159,12 @@ impl Coordinator {
                 (actions.len() > LOGGED_STEPS_MAX)
                     .then(|| format!("{} more", actions.len() - LOGGED_STEPS_MAX)),
             );
-            out.tell(ManagerEvent::Line(Level::Info, format!("Actions: {}", texts.join(", "))));
+            out.log_event(ManagerEvent::Message(Level::Info, format!("Actions: {}", texts.join(", "))));
         }
         for action in actions.iter().filter(|action| !self.logged.contains(action)) {
             relocation(agreed, catalog, action)
                 .into_iter()
-                .for_each(|line| out.tell(ManagerEvent::Line(Level::Info, line)));
+                .for_each(|line| out.log_event(ManagerEvent::Message(Level::Info, line)));
         }
         self.logged = actions.into_iter().cloned().collect();
     }
@@ -210,12 +210,12 @@ fn finish_move(
     snapshot: &PlanSnapshot,
 ) -> Option<ManagerMessage> {
     let service = moving_services(agreed, catalog)
-        .find(|&service| snapshot.is_settled(Some(catalog.family(service))))?;
+        .find(|&service| snapshot.is_settled(Some(catalog.constraint_group(service))))?;
     let service = &catalog.rm.services[service];
     let root = &catalog.rm.resources[service.resources.start].name;
     let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
     let stays = owner.filter(|_| service.tree.is_some()).map(|instance| instance.node);
-    Some(ManagerMessage::MoveFinished { turn: agreed.turn, service: service.name.clone(), stays })
+    Some(ManagerMessage::MoveFinished { turn: agreed.generation, service: service.name.clone(), stays })
 }
 
 /// Drops the state for names that are no longer configured, so that it cannot affect a future service or resource with the same
@@ -236,5 +236,5 @@ fn prune_unconfigured(
         bytes < BATCH_BYTES_MAX
     };
     let names: Vec<String> = unconfigured.into_iter().take_while(fits).cloned().collect();
-    (!names.is_empty()).then_some(ManagerMessage::Forget { turn: agreed.turn, names })
+    (!names.is_empty()).then_some(ManagerMessage::Purge { turn: agreed.generation, names })
 }

@@ -35,7 +35,7 @@ pub enum ManagerEvent {
     /// A node has joined or left the group.
     Node { id: NodeId, name: String, is_member: bool },
     /// Any other message.
-    Line(Level, String),
+    Message(Level, String),
 }
 
 impl ManagerEvent {
@@ -43,7 +43,7 @@ impl ManagerEvent {
     pub fn level(&self) -> Level {
         match self {
             ManagerEvent::Result { code, expected, .. } if code != expected => Level::Error,
-            ManagerEvent::Line(level, _) => *level,
+            ManagerEvent::Message(level, _) => *level,
             _ => Level::Info,
         }
     }
@@ -56,8 +56,8 @@ impl fmt::Display for ManagerEvent {
                 resource, node, operation, interval_ms, code, reason, took_ms, ..
             } => {
                 let is_probe = *operation == Operation::Monitor && *interval_ms == 0;
-                let what = if is_probe { "probe" } else { operation.word() };
-                write!(f, "Result of {what} operation for {resource} on {node}: {}", code.words())?;
+                let what = if is_probe { "probe" } else { operation.as_str() };
+                write!(f, "Result of {what} operation for {resource} on {node}: {}", code.description())?;
                 if !reason.is_empty() {
                     write!(f, " ({reason})")?;
                 }
@@ -66,7 +66,7 @@ impl fmt::Display for ManagerEvent {
             ManagerEvent::Node { name, is_member, .. } => {
                 write!(f, "State change: {name} {}", if *is_member { "UP" } else { "DOWN" })
             }
-            ManagerEvent::Line(_, line) => f.write_str(line),
+            ManagerEvent::Message(_, line) => f.write_str(line),
         }
     }
 }

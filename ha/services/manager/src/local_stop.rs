@@ -42,12 +42,12 @@ impl LocalStop {
     }
 
     /// Cancels the remaining steps.
-    pub fn end(&mut self) {
+    pub fn cancel(&mut self) {
         *self = LocalStop::default();
     }
 
     /// Issues the next orders. Returns whether there is nothing left to do.
-    pub fn turn(
+    pub fn step(
         &mut self,
         reason: LocalStopReason,
         at: (NodeId, Mono),
@@ -57,7 +57,7 @@ impl LocalStop {
     ) -> bool {
         let ((me, now), (catalog, frozen)) = (at, config);
         worker.decline(out);
-        if self.progress.is_over() {
+        if self.progress.is_finished() {
             if now < self.backoff_until {
                 return false;
             }
@@ -77,7 +77,7 @@ impl LocalStop {
                 .for_each(|op| op.on_fail = Some(OnFail::Restart));
             let state = PlannerState {
                 nodes: [(me, NodePresence::Online)].into(),
-                running: worker.runs().map(|(key, run)| (key.on(me), run)).collect(),
+                running: worker.running_instances().map(|(key, run)| (key.on(me), run)).collect(),
                 promotion: Default::default(),
                 frozen: frozen.clone(),
                 ..PlannerState::default()
@@ -89,6 +89,6 @@ impl LocalStop {
         while let Some((operation, instance)) = self.progress.next() {
             worker.order(InstanceKey::of(&instance), PendingOrder { operation, version: None }, out);
         }
-        self.progress.is_over() && worker.is_idle()
+        self.progress.is_finished() && worker.is_idle()
     }
 }

@@ -52,7 +52,8 @@ pub(crate) struct LedgerEntry {
     /// The highest role that the instance may have.
     pub role: Role,
     /// Whether a manager started the instance.
-    pub is_ours: bool,
+    #[serde(rename = "is_ours")]
+    pub is_started_by_manager: bool,
     /// Whether an agent has begun to change the instance and has not succeeded. No monitor can then prove that nothing of it is
     /// left.
     #[serde(rename = "is_torn")]

@@ -10,7 +10,7 @@ pub(crate) struct PlanProgress {
     /// For each step: its action, the number of steps that it still waits for, and the steps that wait for it.
     steps: Vec<(Action, usize, Vec<usize>)>,
     ready: VecDeque<usize>,
-    begun: BTreeMap<Instance, usize>,
+    running_steps: BTreeMap<Instance, usize>,
 }
 
 impl PlanProgress {
@@ -41,7 +41,7 @@ impl PlanProgress {
         loop {
             let step = self.ready.pop_front()?;
             if let Action::Agent(operation, instance) = &self.steps[step].0 {
-                self.begun.insert(instance.clone(), step);
+                self.running_steps.insert(instance.clone(), step);
                 return Some((*operation, instance.clone()));
             }
             self.finish(step);
@@ -51,7 +51,7 @@ impl PlanProgress {
     /// Records that the step for `instance` has finished, and returns whether it belonged to this plan. A failed step does not
     /// release its dependents.
     pub fn ended(&mut self, instance: &Instance, is_success: bool) -> bool {
-        let step = self.begun.remove(instance);
+        let step = self.running_steps.remove(instance);
         step.filter(|_| is_success).into_iter().for_each(|step| self.finish(step));
         step.is_some()
     }
@@ -66,7 +66,7 @@ impl PlanProgress {
     }
 
     /// Whether no step is running or can start.
-    pub fn is_over(&self) -> bool {
-        self.ready.is_empty() && self.begun.is_empty()
+    pub fn is_finished(&self) -> bool {
+        self.ready.is_empty() && self.running_steps.is_empty()
     }
 }

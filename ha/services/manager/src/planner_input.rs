@@ -48,7 +48,7 @@ impl NodeConditions {
     }
 
     /// Returns the deadline for waiting for cluster members that do not have the state yet.
-    pub fn awaited(&self, agreed: &ReplicatedState, now: Mono) -> Option<Mono> {
+    pub fn join_deadline(&self, agreed: &ReplicatedState, now: Mono) -> Option<Mono> {
         let is_new = |node| !agreed.member(node).is_some_and(|member| member.has_state);
         let new = self
             .0
@@ -83,11 +83,11 @@ impl<'a> PlannerInput<'a> {
         signs: &NodeConditions,
         at: ClockReadings,
     ) -> PlannerInput<'a> {
-        let kept = agreed.kept.clone();
+        let kept = agreed.settings.clone();
         let state = PlannerState {
             now_ms: at.cluster_time_ms,
             quorate: true,
-            stays_put: true,
+            skip_rebalancing: true,
             enabled: kept.enabled,
             frozen: kept.frozen,
             locked: kept.locked,
@@ -124,9 +124,11 @@ impl<'a> PlannerInput<'a> {
         let (is_awaited, has_running_instances) = (ends.is_some(), agreed.has_running_instances(node));
         let presence = match (agreed.absent.get(&node), condition.map(|(condition, _)| condition)) {
             (None, _) if agreed.left_cleanly.contains(&node) => return,
-            (Some(Absence::Lost), _) | (_, Some(NodeCondition::Victim)) => NodePresence::Lost,
-            (Some(Absence::Detached { is_known: false }), _) => NodePresence::Joining,
-            (Some(Absence::Detached { is_known: true }), _) => {
+            (Some(Absence::AwaitingFence), _) | (_, Some(NodeCondition::Victim)) => {
+                NodePresence::AwaitingFence
+            }
+            (Some(Absence::Detached { are_services_known: false }), _) => NodePresence::Joining,
+            (Some(Absence::Detached { are_services_known: true }), _) => {
                 let host = self.rm.to_mut().hosts.iter_mut().find(|host| host.id == node);
                 host.into_iter().for_each(|host| host.maintenance = true);
                 NodePresence::Online
@@ -135,7 +137,7 @@ impl<'a> PlannerInput<'a> {
             (_, Some(NodeCondition::Stale)) if is_awaited && has_running_instances => NodePresence::Joining,
             (Some(Absence::Fenced), _) => {
                 self.vacant.push(node);
-                NodePresence::Lost
+                NodePresence::AwaitingFence
             }
             (None, _) => return,
         };
@@ -158,7 +160,7 @@ impl<'a> PlannerInput<'a> {
                     run.flaw.filter(|&flaw| flaw != StopReason::LeftOver)
                 };
             }
-            let digest = agreed.notes.get(instance).map(|info| info.digest);
+            let digest = agreed.instance_info.get(instance).map(|info| info.digest);
             if run.flaw.is_none() && digest.is_some() && digest != catalog.digest(&instance.resource) {
                 run.flaw = Some(StopReason::Outdated);
             }
@@ -216,8 +218,8 @@ impl PlanSnapshot {
             catalog.constraint_group_of(&instance.resource).filter(|_| !is_leftover)
         };
         let busy: BTreeSet<_> =
-            agreed.under_way.keys().map(|instance| constraint_group(&state, instance)).collect();
-        for (instance, operation) in &agreed.under_way {
+            agreed.in_flight.keys().map(|instance| constraint_group(&state, instance)).collect();
+        for (instance, operation) in &agreed.in_flight {
             state.done(&Action::Agent(*operation, instance.clone()));
         }
         let plan = plan(&rm, &state);
@@ -256,7 +258,7 @@ impl PlanSnapshot {
         })
     }
 
-    pub fn may_begin(&self, catalog: &Catalog, instance: &Instance) -> bool {
+    pub fn can_start(&self, catalog: &Catalog, instance: &Instance) -> bool {
         let constraint_group = catalog.constraint_group_of(&instance.resource);
         // Stopping a resource that is no longer configured may affect anything.
         !self.busy.contains(&None)

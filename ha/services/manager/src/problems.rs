@@ -15,7 +15,7 @@ impl StatusBuilder<'_> {
         let rm = &self.catalog.rm;
         let state = PlannerState {
             now_ms: self.at.cluster_time_ms,
-            failures: self.agreed.state.failures.clone(),
+            failures: self.replicated.state.failures.clone(),
             ..PlannerState::default()
         };
         let mut bans: BTreeMap<usize, Vec<Ban>> = BTreeMap::new();
@@ -25,11 +25,11 @@ impl StatusBuilder<'_> {
         let mut all = Vec::new();
         for (index, (service, status)) in rm.services.iter().zip(services).enumerate() {
             let mut lines: BTreeSet<String> = self.failed_instances(service).collect();
-            if self.is_wanted(service) {
+            if self.should_run(service) {
                 lines.extend(
                     bans.get(&index).into_iter().flatten().filter_map(|ban| self.banned(service, *ban)),
                 );
-                if lines.is_empty() && self.snapshot.is_settled(Some(self.catalog.family(index))) {
+                if lines.is_empty() && self.snapshot.is_settled(Some(self.catalog.constraint_group(index))) {
                     lines.extend(self.unplaced(service, status));
                 }
             }
@@ -39,17 +39,17 @@ impl StatusBuilder<'_> {
     }
 
     /// Whether the administrator wants the service to run.
-    fn is_wanted(&self, service: &Service) -> bool {
-        let enabled = self.agreed.kept.enabled.get(&service.name).copied();
+    fn should_run(&self, service: &Service) -> bool {
+        let enabled = self.replicated.settings.enabled.get(&service.name).copied();
         enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart))
             && !self.catalog.rm.resources[service.resources.start].meta.stopped
-            && !self.agreed.state.stopped.contains(&service.name)
+            && !self.replicated.state.stopped.contains(&service.name)
             && service.clone.is_none_or(|clone| clone.max > 0)
     }
 
     fn instances_of(&self, resource: &str) -> impl Iterator<Item = (&Instance, &RunningInstance)> {
         let bound = |number, node| Instance { resource: resource.to_owned(), number, node: NodeId(node) };
-        self.agreed.state.running.range(bound(0, 0)..=bound(usize::MAX, u32::MAX))
+        self.replicated.state.running.range(bound(0, 0)..=bound(usize::MAX, u32::MAX))
     }
 
     /// Describes the latest failure of a service's resources, on one node or on any.
@@ -59,12 +59,16 @@ impl StatusBuilder<'_> {
         node: Option<NodeId>,
     ) -> Option<String> {
         let (first, last) = node.map_or((NodeId(0), NodeId(u32::MAX)), |node| (node, node));
-        let troubles = resources
-            .flat_map(|name| self.agreed.troubles.range((name.clone(), first)..=(name.clone(), last)));
+        let troubles = resources.flat_map(|name| {
+            self.replicated.last_failures.range((name.clone(), first)..=(name.clone(), last))
+        });
         let ((resource, node), (agent_failure, _)) = troubles.max_by_key(|(_, (_, at_ms))| *at_ms)?;
-        let reason =
-            if agent_failure.reason.is_empty() { agent_failure.code.words() } else { &agent_failure.reason };
-        let (operation, node) = (agent_failure.operation.word(), self.catalog.node_name(*node));
+        let reason = if agent_failure.reason.is_empty() {
+            agent_failure.code.description()
+        } else {
+            &agent_failure.reason
+        };
+        let (operation, node) = (agent_failure.operation.as_str(), self.catalog.node_name(*node));
         Some(format!("{operation} of {resource} failed on {node} ({reason})"))
     }
 
@@ -91,7 +95,7 @@ impl StatusBuilder<'_> {
     fn banned(&self, service: &Service, ban: Ban) -> Option<String> {
         let (rm, name) = (&self.catalog.rm, &service.name);
         let host = ban.host.map(|host| &rm.hosts[host]);
-        if host.is_some_and(|host| self.agreed.member(host.id).is_none()) {
+        if host.is_some_and(|host| self.replicated.member(host.id).is_none()) {
             return None;
         }
         // A tree's ban is recorded on its root, whichever of its resources failed.
@@ -114,7 +118,7 @@ impl StatusBuilder<'_> {
         let is_suspended = rm.policy.maintenance
             || status.frozen
             || resources.iter().any(|resource| resource.meta.unmanaged)
-            || self.agreed.members.iter().all(|member| member.is_halted);
+            || self.replicated.members.iter().all(|member| member.is_halted);
         if is_suspended || !matches!(status.state, ServiceState::Started | ServiceState::Stopped) {
             return None;
         }

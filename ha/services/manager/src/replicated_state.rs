@@ -18,10 +18,12 @@ const ENTRIES_MAX: usize = RESOURCES_MAX * INSTANCES_MAX;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicatedState {
-    /// [`GroupMembers::place`].
-    pub place: u64,
+    /// [`GroupMembers::position`].
+    #[serde(rename = "place")]
+    pub sequence: u64,
     /// A generation counter that increases with every change that invalidates a plan.
-    pub turn: u64,
+    #[serde(rename = "turn")]
+    pub generation: u64,
     /// The number of cleanups. After each one, all nodes probe again.
     pub cleanups: u64,
     /// The members, oldest first.
@@ -31,17 +33,22 @@ pub(crate) struct ReplicatedState {
     /// Nodes that left with nothing running, so the cluster does not wait for their report.
     #[serde(rename = "excused")]
     pub left_cleanly: BTreeSet<NodeId>,
-    /// Nodes that left voluntarily. The [`ReplicatedState::harmless`] call that follows proves nothing about their services.
-    parted: BTreeSet<NodeId>,
-    pub kept: AdminSettings,
-    /// The planner's state, excluding the nodes and the settings in `kept`.
+    /// Nodes that left voluntarily. The [`ReplicatedState::on_node_fenced`] call that follows proves nothing about their services.
+    #[serde(rename = "parted")]
+    left_voluntarily: BTreeSet<NodeId>,
+    #[serde(rename = "kept")]
+    pub settings: AdminSettings,
+    /// The planner's state, excluding the nodes and the settings in `settings`.
     pub state: PlannerState,
     /// The orders that are in flight.
-    pub under_way: BTreeMap<Instance, Operation>,
+    #[serde(rename = "under_way")]
+    pub in_flight: BTreeMap<Instance, Operation>,
     /// Details of the running instances.
-    pub notes: BTreeMap<Instance, InstanceInfo>,
+    #[serde(rename = "notes")]
+    pub instance_info: BTreeMap<Instance, InstanceInfo>,
     /// The last failure and its time, by resource and node.
-    pub troubles: BTreeMap<(String, NodeId), (AgentFailure, u64)>,
+    #[serde(rename = "troubles")]
+    pub last_failures: BTreeMap<(String, NodeId), (AgentFailure, u64)>,
     /// The last start or stop of each resource.
     #[serde(rename = "pasts")]
     pub last_transitions: BTreeMap<String, LastTransition>,
@@ -65,11 +72,15 @@ pub(crate) struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Absence {
     /// The node has not been fenced yet.
-    Lost,
+    #[serde(rename = "Lost")]
+    AwaitingFence,
     /// The node's daemon is fenced. If the proof is only that a new daemon has started, its services are still running.
     Fenced,
-    /// The node left with its services running. `is_known` is false if the list of those services has been lost.
-    Detached { is_known: bool },
+    /// The node left with its services running. `are_services_known` is false if the list of those services has been lost.
+    Detached {
+        #[serde(rename = "is_known")]
+        are_services_known: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +111,7 @@ impl ReplicatedState {
     pub fn initial_group_state(members: &GroupMembers, now_ms: u64) -> ReplicatedState {
         let mut agreed = ReplicatedState::default();
         agreed.state.now_ms = now_ms;
-        agreed.regroup(members, &members.all);
+        agreed.on_membership_change(members, &members.all);
         agreed.mark_state_transferred();
         agreed
     }
@@ -121,28 +132,28 @@ impl ReplicatedState {
         self.members.iter_mut().for_each(|member| member.has_state = true);
     }
 
-    pub fn regroup(&mut self, members: &GroupMembers, joined: &[NodeId]) {
-        self.place = members.place;
-        self.turn = self.turn.wrapping_add(1);
+    pub fn on_membership_change(&mut self, members: &GroupMembers, joined: &[NodeId]) {
+        self.sequence = members.position;
+        self.generation = self.generation.wrapping_add(1);
         self.state.stopped.clear();
         self.state.moves.retain(|_, target| !target.from.is_empty());
         for &node in &members.left {
             if self.member(node).is_some() {
                 // The node left unannounced. If it was fenced before its absence was noticed, it is no longer listed in `feared`.
                 self.remove_member(node, false);
-                self.absent.insert(node, Absence::Lost);
+                self.absent.insert(node, Absence::AwaitingFence);
             } else {
-                self.parted.insert(node);
+                self.left_voluntarily.insert(node);
             }
         }
         for node in members
-            .feared
+            .awaiting_fence
             .iter()
             .map(|incarnation| incarnation.node)
             .filter(|node| !members.all.contains(node))
         {
-            self.parted.remove(&node);
-            self.absent.insert(node, Absence::Lost);
+            self.left_voluntarily.remove(&node);
+            self.absent.insert(node, Absence::AwaitingFence);
         }
         for &node in joined {
             self.members.retain(|member| member.node != node);
@@ -156,9 +167,9 @@ impl ReplicatedState {
             });
             self.absent.remove(&node);
             self.left_cleanly.remove(&node);
-            self.parted.remove(&node);
-            self.state.harmless(node);
-            self.notes.retain(|instance, _| instance.node != node);
+            self.left_voluntarily.remove(&node);
+            self.state.mark_fenced(node);
+            self.instance_info.retain(|instance, _| instance.node != node);
             self.state.joined(node);
         }
         self.state.nodes.clear();
@@ -169,8 +180,8 @@ impl ReplicatedState {
         let is_known = self.member(node).is_some_and(|member| member.has_reported);
         self.members.retain(|member| member.node != node);
         let (open, others) =
-            std::mem::take(&mut self.under_way).into_iter().partition(|(one, _)| one.node == node);
-        self.under_way = others;
+            std::mem::take(&mut self.in_flight).into_iter().partition(|(one, _)| one.node == node);
+        self.in_flight = others;
         for (instance, operation) in BTreeMap::into_iter(open) {
             if matches!(operation, Operation::Start | Operation::Promote) {
                 self.state.done(&Action::Agent(operation, instance));
@@ -188,30 +199,30 @@ impl ReplicatedState {
             let transition = self.last_transitions.entry(instance.resource.clone()).or_default();
             (transition.at_ms, transition.before) = (self.state.now_ms, Some((node, cause)));
         }
-        self.state.harmless(node);
-        self.notes.retain(|instance, _| instance.node != node);
+        self.state.mark_fenced(node);
+        self.instance_info.retain(|instance, _| instance.node != node);
         self.absent.remove(&node);
         self.left_cleanly.insert(node);
-        if self.kept.detached.remove(&node) {
+        if self.settings.detached.remove(&node) {
             self.bump_settings_serial();
         }
     }
 
-    pub fn harmless(&mut self, node: NodeId) {
-        if !self.parted.remove(&node) && self.absent.contains_key(&node) {
+    pub fn on_node_fenced(&mut self, node: NodeId) {
+        if !self.left_voluntarily.remove(&node) && self.absent.contains_key(&node) {
             self.absent.insert(node, Absence::Fenced);
-            self.turn = self.turn.wrapping_add(1);
+            self.generation = self.generation.wrapping_add(1);
         }
     }
 
     /// Increments the serial, to at least the current time. If two clusters continued from the same settings one after the other,
     /// the later one wins.
     fn bump_settings_serial(&mut self) {
-        self.kept.serial = self.kept.serial.saturating_add(1).max(self.state.now_ms);
+        self.settings.serial = self.settings.serial.saturating_add(1).max(self.state.now_ms);
     }
 
     /// Applies a message, and returns whether it took effect.
-    pub fn hear(&mut self, from: NodeId, at_ms: u64, message: &ManagerMessage) -> bool {
+    pub fn apply_message(&mut self, from: NodeId, at_ms: u64, message: &ManagerMessage) -> bool {
         let may_send =
             |member: &Member| member.has_state || matches!(message, ManagerMessage::Departed { .. });
         let Some(at) = self.members.iter().position(|member| member.node == from && may_send(member)) else {
@@ -220,27 +231,29 @@ impl ReplicatedState {
         let sizes = [
             self.state.running.len(),
             self.state.promotion.len(),
-            self.troubles.len(),
+            self.last_failures.len(),
             self.last_transitions.len(),
         ];
         let adds = matches!(
             message,
-            ManagerMessage::Found { .. } | ManagerMessage::Failed { .. } | ManagerMessage::Score { .. }
+            ManagerMessage::InstanceProbed { .. }
+                | ManagerMessage::Failed { .. }
+                | ManagerMessage::Score { .. }
         );
         if adds && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
             return false;
         }
         // A joining node does not apply these messages, so their timestamps must not count either.
-        if !matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::StateChunk { .. }) {
+        if !matches!(message, ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. }) {
             self.state.now_ms = self.state.now_ms.max(at_ms);
         }
         match message {
-            ManagerMessage::Nothing { .. } | ManagerMessage::StateChunk { .. } => return false,
-            ManagerMessage::Orders { turn, .. }
-            | ManagerMessage::MoveFinished { turn, .. }
-            | ManagerMessage::Vacant { turn, .. }
-            | ManagerMessage::Forget { turn, .. }
-                if *turn != self.turn || self.coordinator() != Some(from) =>
+            ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. } => return false,
+            ManagerMessage::Orders { generation: turn, .. }
+            | ManagerMessage::MoveFinished { generation: turn, .. }
+            | ManagerMessage::Vacant { generation: turn, .. }
+            | ManagerMessage::Purge { generation: turn, .. }
+                if *turn != self.generation || self.coordinator() != Some(from) =>
             {
                 return false;
             }
@@ -253,14 +266,18 @@ impl ReplicatedState {
             ManagerMessage::Failed { key, digest, agent_failure } => {
                 self.failed(&key.on(from), *digest, agent_failure);
             }
-            ManagerMessage::Declined(key) => drop(self.under_way.remove(&key.on(from))),
+            ManagerMessage::Declined(key) => drop(self.in_flight.remove(&key.on(from))),
             ManagerMessage::Recovered(key) => {
                 self.state.running.get_mut(&key.on(from)).into_iter().for_each(|run| run.failed = None);
             }
             ManagerMessage::Hello(kept) => self.hello(kept),
-            ManagerMessage::MaybeDetached(nodes) => self.doubt(nodes.iter().take(base::NODES_MAX)),
+            ManagerMessage::MaybeDetached(nodes) => {
+                self.assume_services_running(nodes.iter().take(base::NODES_MAX))
+            }
             ManagerMessage::Probing => self.members[at].probed = None,
-            ManagerMessage::Found { key, probe_result } => self.found(key.on(from), probe_result.as_ref()),
+            ManagerMessage::InstanceProbed { key, probe_result } => {
+                self.apply_probe_result(key.on(from), probe_result.as_ref())
+            }
             ManagerMessage::Probed { version, cleanups } => {
                 self.members[at].probed = (*cleanups == self.cleanups).then_some(*version);
                 self.members[at].has_reported = true;
@@ -273,17 +290,17 @@ impl ReplicatedState {
                     None => self.state.promotion.remove(&place),
                 };
             }
-            ManagerMessage::AdminCommand { change, .. } => self.wish(change),
-            ManagerMessage::MoveFinished { service, stays, .. } => self.pin(service, *stays),
+            ManagerMessage::AdminCommand { change, .. } => self.apply_admin_change(change),
+            ManagerMessage::MoveFinished { service, pin_to: stays, .. } => self.pin(service, *stays),
             ManagerMessage::Vacant { node, .. } if self.absent.get(node) == Some(&Absence::Fenced) => {
                 self.clear_node_instances(*node, StopCause::Fenced);
             }
             ManagerMessage::Vacant { .. } => return false,
-            ManagerMessage::Forget { names, .. } => self.forget(&names.iter().collect()),
+            ManagerMessage::Purge { names, .. } => self.purge_names(&names.iter().collect()),
             ManagerMessage::Leaving => self.members[at].is_leaving = true,
-            ManagerMessage::Departed { runs_nothing } => self.parting(from, *runs_nothing),
+            ManagerMessage::Departed { runs_nothing } => self.on_node_departed(from, *runs_nothing),
         }
-        self.turn = self.turn.wrapping_add(1);
+        self.generation = self.generation.wrapping_add(1);
         true
     }
 
@@ -291,32 +308,32 @@ impl ReplicatedState {
         let is_possible = |(operation, instance): &(Operation, Instance)| {
             *operation != Operation::Monitor
                 && self.member(instance.node).is_some()
-                && !self.under_way.contains_key(instance)
+                && !self.in_flight.contains_key(instance)
         };
-        let is_accepted = orders.iter().all(is_possible) && self.under_way.len() < ENTRIES_MAX;
+        let is_accepted = orders.iter().all(is_possible) && self.in_flight.len() < ENTRIES_MAX;
         if is_accepted {
-            self.under_way.extend(orders.iter().map(|(operation, instance)| (instance.clone(), *operation)));
+            self.in_flight.extend(orders.iter().map(|(operation, instance)| (instance.clone(), *operation)));
         }
         is_accepted
     }
 
     /// Records a completed operation. Returns whether it had been ordered, in which case the plan remains valid.
     fn done(&mut self, instance: &Instance, operation: Operation, info: InstanceInfo) -> bool {
-        let is_ordered = self.under_way.get(instance) == Some(&operation);
+        let is_ordered = self.in_flight.get(instance) == Some(&operation);
         if is_ordered {
-            self.under_way.remove(instance);
+            self.in_flight.remove(instance);
         } else if operation == Operation::Start {
             return false;
         }
         self.state.done(&Action::Agent(operation, instance.clone()));
         let at_ms = self.state.now_ms;
         if self.state.running.contains_key(instance) {
-            self.notes.insert(instance.clone(), info);
+            self.instance_info.insert(instance.clone(), info);
             if operation == Operation::Start {
                 let transition = self.last_transitions.entry(instance.resource.clone()).or_default();
                 (transition.at_ms, transition.started_ms) = (at_ms, at_ms);
             }
-        } else if self.notes.remove(instance).is_some() {
+        } else if self.instance_info.remove(instance).is_some() {
             let transition = self.last_transitions.entry(instance.resource.clone()).or_default();
             (transition.at_ms, transition.before) = (at_ms, Some((instance.node, StopCause::Stopped)));
         }
@@ -324,8 +341,8 @@ impl ReplicatedState {
     }
 
     fn failed(&mut self, instance: &Instance, digest: u32, agent_failure: &AgentFailure) {
-        if self.under_way.get(instance) == Some(&agent_failure.operation) {
-            self.under_way.remove(instance);
+        if self.in_flight.get(instance) == Some(&agent_failure.operation) {
+            self.in_flight.remove(instance);
         }
         let severity = match agent_failure.code {
             OcfCode::NotConfigured => Severity::Fatal,
@@ -337,24 +354,25 @@ impl ReplicatedState {
         };
         self.state.failed(instance, agent_failure.operation, severity);
         if self.state.running.contains_key(instance) {
-            self.notes.insert(instance.clone(), InstanceInfo { digest, took_ms: agent_failure.took_ms });
-            self.troubles.insert(
+            self.instance_info
+                .insert(instance.clone(), InstanceInfo { digest, took_ms: agent_failure.took_ms });
+            self.last_failures.insert(
                 (instance.resource.clone(), instance.node),
                 (agent_failure.clone(), self.state.now_ms),
             );
         }
     }
 
-    fn found(&mut self, instance: Instance, probe_result: Option<&ProbeResult>) {
+    fn apply_probe_result(&mut self, instance: Instance, probe_result: Option<&ProbeResult>) {
         let Some(probe_result) = probe_result else {
             self.state.running.remove(&instance);
-            self.notes.remove(&instance);
+            self.instance_info.remove(&instance);
             return;
         };
         let was_taken_over =
             |transition: &LastTransition| transition.before == Some((instance.node, StopCause::Fenced));
-        let is_leftover =
-            probe_result.is_ours && self.last_transitions.get(&instance.resource).is_some_and(was_taken_over);
+        let is_leftover = probe_result.is_started_by_manager
+            && self.last_transitions.get(&instance.resource).is_some_and(was_taken_over);
         let new = RunningInstance {
             role: probe_result.role,
             failed: None,
@@ -363,19 +381,19 @@ impl ReplicatedState {
         };
         let run = self.state.running.entry(instance.clone()).or_insert(new);
         (run.role, run.failed) = (probe_result.role, None);
-        self.notes.entry(instance).or_default().digest = probe_result.digest;
+        self.instance_info.entry(instance).or_default().digest = probe_result.digest;
     }
 
     fn hello(&mut self, kept: &AdminSettings) {
-        if kept.serial <= self.kept.serial {
+        if kept.serial <= self.settings.serial {
             return;
         }
-        self.kept = kept.clone();
-        self.doubt(&kept.detached);
+        self.settings = kept.clone();
+        self.assume_services_running(&kept.detached);
     }
 
     /// Assumes that services may be running on these nodes, unless their state is already known.
-    fn doubt<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
+    fn assume_services_running<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         for &node in nodes {
             if self.member(node).is_none() && !self.left_cleanly.contains(&node) {
                 self.absent.entry(node).or_insert(Absence::Detached { is_known: false });
@@ -385,16 +403,16 @@ impl ReplicatedState {
 
     fn clear_detached_if_rejoined(&mut self) {
         let is_back = |node: &NodeId| self.member(*node).is_some_and(|member| member.has_reported);
-        if !self.kept.detached.is_empty() && self.kept.detached.iter().all(is_back) {
-            self.kept.detached.clear();
+        if !self.settings.detached.is_empty() && self.settings.detached.iter().all(is_back) {
+            self.settings.detached.clear();
             self.bump_settings_serial();
         }
     }
 
-    fn parting(&mut self, node: NodeId, runs_nothing: bool) {
+    fn on_node_departed(&mut self, node: NodeId, runs_nothing: bool) {
         self.remove_member(node, runs_nothing);
         if !runs_nothing {
-            self.kept.detached.insert(node);
+            self.settings.detached.insert(node);
             self.bump_settings_serial();
         }
     }
@@ -408,7 +426,7 @@ impl ReplicatedState {
 
     fn clear_failures(&mut self, matches: impl Fn(&String, NodeId) -> bool) {
         self.state.failures.retain(|(resource, node), _| !matches(resource, *node));
-        self.troubles.retain(|(resource, node), _| !matches(resource, *node));
+        self.last_failures.retain(|(resource, node), _| !matches(resource, *node));
     }
 
     fn request_reprobe(&mut self) {
@@ -416,35 +434,35 @@ impl ReplicatedState {
         self.members.iter_mut().for_each(|member| member.probed = None);
     }
 
-    fn wish(&mut self, change: &AdminChange) {
-        let before = self.kept.clone();
+    fn apply_admin_change(&mut self, change: &AdminChange) {
+        let before = self.settings.clone();
         match change {
             AdminChange::Enable { service, resources, to } => {
-                self.kept.enabled.insert(service.clone(), true);
+                self.settings.enabled.insert(service.clone(), true);
                 self.state.stopped.remove(service);
                 self.clear_failures(|resource, _| resources.contains(resource));
                 self.pin(service, *to);
             }
             AdminChange::Disable { service } => {
-                self.kept.enabled.insert(service.clone(), false);
+                self.settings.enabled.insert(service.clone(), false);
                 self.pin(service, None);
             }
             AdminChange::Stop { service } => drop(self.state.stopped.insert(service.clone())),
-            AdminChange::Move { service, wish: target } => {
+            AdminChange::Move { service, target } => {
                 self.state.stopped.remove(service);
                 self.state.moves.insert(service.clone(), target.clone());
             }
-            AdminChange::Restart { service, resource, stays } => {
+            AdminChange::Restart { service, resource, pin_to: stays } => {
                 let all =
                     self.state.running.iter_mut().filter(|(instance, _)| instance.resource == *resource);
                 all.for_each(|(_, run)| run.flaw = run.flaw.or(Some(StopReason::Outdated)));
                 self.pin(service, *stays);
             }
             AdminChange::Freeze { service, is_frozen: true } => {
-                self.kept.frozen.insert(service.clone());
+                self.settings.frozen.insert(service.clone());
             }
             AdminChange::Freeze { service, is_frozen: false } => {
-                self.kept.frozen.remove(service);
+                self.settings.frozen.remove(service);
                 self.request_reprobe();
             }
             AdminChange::Cleanup { resources, node } => {
@@ -454,7 +472,7 @@ impl ReplicatedState {
                 });
                 self.request_reprobe();
             }
-            AdminChange::Lock(is_locked) => self.kept.locked = *is_locked,
+            AdminChange::Lock(is_locked) => self.settings.locked = *is_locked,
             AdminChange::Halt(is_halted) => {
                 self.members.iter_mut().for_each(|member| member.is_halted = *is_halted);
             }
@@ -464,7 +482,7 @@ impl ReplicatedState {
                 }
             }
         }
-        if self.kept != before {
+        if self.settings != before {
             self.bump_settings_serial();
         }
     }
@@ -472,15 +490,16 @@ impl ReplicatedState {
     /// Whether one of `resources` has failed since the last start of the first one.
     pub fn is_recovering(&self, resources: &[Resource]) -> bool {
         let transition = resources.first().and_then(|root| self.last_transitions.get(&root.name));
-        let of =
-            |name: &String| self.troubles.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)));
+        let of = |name: &String| {
+            self.last_failures.range((name.clone(), NodeId(0))..=(name.clone(), NodeId(u32::MAX)))
+        };
         let mut troubles = resources.iter().flat_map(|resource| of(&resource.name));
         troubles.any(|(_, (_, at_ms))| transition.is_none_or(|transition| *at_ms > transition.started_ms))
     }
 
     /// Returns the names of all services and resources that have any recorded state.
     pub fn names(&self) -> impl Iterator<Item = &String> {
-        let (kept, state) = (&self.kept, &self.state);
+        let (kept, state) = (&self.settings, &self.state);
         let pairs = state.failures.keys().map(|(name, _)| name);
         kept.enabled
             .keys()
@@ -491,9 +510,9 @@ impl ReplicatedState {
             .chain(self.last_transitions.keys())
     }
 
-    fn forget(&mut self, names: &BTreeSet<&String>) {
-        self.kept.enabled.retain(|name, _| !names.contains(name));
-        self.kept.frozen.retain(|name| !names.contains(name));
+    fn purge_names(&mut self, names: &BTreeSet<&String>) {
+        self.settings.enabled.retain(|name, _| !names.contains(name));
+        self.settings.frozen.retain(|name| !names.contains(name));
         self.bump_settings_serial();
         self.state.stopped.retain(|name| !names.contains(name));
         self.state.moves.retain(|name, _| !names.contains(name));

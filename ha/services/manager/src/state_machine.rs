@@ -38,8 +38,8 @@ pub struct TimeAndLease {
     pub mono: Mono,
     /// The wall-clock time in milliseconds since 1970.
     pub unix_ms: u64,
-    /// Whether the node holds a valid lease (the group's `may_act`).
-    pub may_act: bool,
+    /// Whether the node holds a valid lease (the group's `has_lease`).
+    pub has_lease: bool,
 }
 
 /// The initial state of a manager.
@@ -49,9 +49,9 @@ pub struct ManagerSetup {
     pub me: NodeId,
     /// The cluster's configuration.
     pub catalog: Catalog,
-    /// The value of the last [`ManagerAction::Keep`].
-    pub kept: AdminSettings,
-    /// The value of the last [`ManagerAction::Note`] since the host booted.
+    /// The value of the last [`ManagerAction::PersistSettings`].
+    pub settings: AdminSettings,
+    /// The value of the last [`ManagerAction::SaveLedger`] since the host booted.
     pub ledger: Ledger,
 }
 
@@ -74,30 +74,30 @@ enum ShutdownState {
     Detaching,
     /// The node leaves although its services cannot be stopped.
     Abandoning,
-    Gone,
+    Left,
 }
 
 /// One node's service manager. The crate documentation lists its invariants.
 pub struct Manager {
     me: NodeId,
     catalog: Catalog,
-    kept: AdminSettings,
+    persisted_settings: AdminSettings,
     join_state: JoinState,
     /// The nodes that were lost before this node first had the shared state. `None` once it has had the state.
     missed: Option<BTreeSet<NodeId>>,
-    way: ShutdownState,
+    shutdown_state: ShutdownState,
     /// `None` while the node is active, or else the end of the grace period.
     inactive: Option<Mono>,
     /// The agreed time, and the local time at which it was observed.
     clock: Option<(u64, Mono)>,
-    signs: NodeConditions,
+    node_conditions: NodeConditions,
     worker: Worker,
     coordinator: Coordinator,
     local_stop_state: LocalStop,
     /// The configuration version and cleanup count for which this node has reported that probing is complete.
     probed: Option<(u64, u64)>,
     /// The requests that a caller waits for, each with its service and whether the group has delivered it.
-    wishes: BTreeMap<Ticket, (Option<String>, bool)>,
+    pending_requests: BTreeMap<Ticket, (Option<String>, bool)>,
     last_request_ticket: u64,
     service_log: service_log::ServiceLog,
     automatic: auto_repair::AutoRepair,
@@ -108,25 +108,25 @@ pub struct Manager {
 impl Manager {
     /// Creates a manager, which starts probing at the first [`Manager::poll`].
     pub fn new(now: TimeAndLease, setup: ManagerSetup) -> Manager {
-        let ManagerSetup { me, catalog, kept, ledger } = setup;
+        let ManagerSetup { me, catalog, settings: kept, ledger } = setup;
         let grace = catalog.grace;
         let mut worker = Worker::new(me, ledger);
         worker.configure(&catalog);
         let mut manager = Manager {
             me,
             catalog,
-            kept,
+            persisted_settings: kept,
             join_state: JoinState::Out,
             missed: Some(BTreeSet::new()),
-            way: ShutdownState::Serving,
+            shutdown_state: ShutdownState::Serving,
             inactive: Some(now.mono + START_GRACE.max(grace)),
             clock: None,
-            signs: NodeConditions::default(),
+            node_conditions: NodeConditions::default(),
             worker,
             coordinator: Coordinator::default(),
             local_stop_state: LocalStop::default(),
             probed: None,
-            wishes: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             // An earlier daemon's requests may still be in flight, so do not reuse their tickets.
             last_request_ticket: now.unix_ms << 16,
             service_log: service_log::ServiceLog::default(),
@@ -149,8 +149,12 @@ impl Manager {
 
     /// Updates the cluster's view of its nodes, and returns whether that has changed. After each group event, the caller must
     /// look the view up again and pass it here before [`Manager::poll`].
-    pub fn see(&mut self, now: TimeAndLease, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
-        let has_changed = self.signs.set(now.mono, signs);
+    pub fn update_node_conditions(
+        &mut self,
+        now: TimeAndLease,
+        signs: &BTreeMap<NodeId, NodeCondition>,
+    ) -> bool {
+        let has_changed = self.node_conditions.set(now.mono, signs);
         if has_changed {
             self.coordinator.invalidate_plan();
         }
@@ -158,88 +162,98 @@ impl Manager {
     }
 
     /// Reports an agent's result. `is_strained` means that the host is so overloaded that anything may time out.
-    pub fn answered(&mut self, now: TimeAndLease, ticket: Ticket, outcome: &AgentOutcome, is_strained: bool) {
+    pub fn on_agent_result(
+        &mut self,
+        now: TimeAndLease,
+        ticket: Ticket,
+        outcome: &AgentOutcome,
+        is_strained: bool,
+    ) {
         let context = WorkerContext {
             now: now.mono,
-            may_act: now.may_act,
-            frozen: &self.kept.frozen,
+            has_lease: now.has_lease,
+            frozen: &self.persisted_settings.frozen,
             catalog: &self.catalog,
         };
-        self.worker.answered(ticket, outcome, is_strained, &context, &mut self.out);
+        self.worker.on_agent_result(ticket, outcome, is_strained, &context, &mut self.out);
         if self.out.messages.iter().any(|message| matches!(message, ManagerMessage::Probing)) {
             self.probed = None;
         }
     }
 
-    /// Begins the daemon's shutdown. [`ManagerAction::Part`] follows once its services have stopped or, with `detach`, once no agent is
+    /// Begins the daemon's shutdown. [`ManagerAction::LeaveGroup`] follows once its services have stopped or, with `detach`, once no agent is
     /// changing anything.
-    pub fn leave(&mut self, now: TimeAndLease, detach: bool) {
-        if self.way == ShutdownState::Serving {
-            self.way = if detach { ShutdownState::Detaching } else { ShutdownState::HandingOver(now.mono) };
+    pub fn begin_shutdown(&mut self, now: TimeAndLease, detach: bool) {
+        if self.shutdown_state == ShutdownState::Serving {
+            self.shutdown_state =
+                if detach { ShutdownState::Detaching } else { ShutdownState::HandingOver(now.mono) };
             self.out.messages.extend((!detach).then_some(ManagerMessage::Leaving));
         }
     }
 
     /// Leaves immediately, even if resources are still running. The other nodes do not take those over.
     pub fn abandon(&mut self) {
-        if self.way != ShutdownState::Gone {
-            self.way = ShutdownState::Abandoning;
+        if self.shutdown_state != ShutdownState::Left {
+            self.shutdown_state = ShutdownState::Abandoning;
         }
     }
 
     /// Handles a group event.
-    pub fn hear(&mut self, now: TimeAndLease, event: &GroupEvent) {
+    pub fn on_group_event(&mut self, now: TimeAndLease, event: &GroupEvent) {
         match event {
-            GroupEvent::Members(members) => self.regroup(members),
+            GroupEvent::Members(members) => self.on_membership_change(members),
             GroupEvent::Message { from, bytes } => match wire::decode(bytes) {
                 Ok((at_ms, message)) => self.message(now, *from, at_ms, message),
-                Err(reason) => self.line(
+                Err(reason) => self.log_line(
                     Level::Error,
                     format!("cannot decode a message from {}: {reason}", self.catalog.node_name(*from)),
                 ),
             },
-            GroupEvent::Harmless(incarnation) => match &mut self.join_state {
-                JoinState::In(agreed) => agreed.harmless(incarnation.node),
-                JoinState::New(transfer) => transfer.harmless(incarnation.node),
+            GroupEvent::Fenced(incarnation) => match &mut self.join_state {
+                JoinState::In(agreed) => agreed.on_node_fenced(incarnation.node),
+                JoinState::New(transfer) => transfer.on_node_fenced(incarnation.node),
                 JoinState::Out | JoinState::Evicted => {}
             },
             GroupEvent::Active { .. } => {
                 self.inactive = None;
-                self.out.acts.push(ManagerAction::Announce);
+                self.out.actions.push(ManagerAction::Announce);
             }
             GroupEvent::Suspended => self.inactive = self.inactive.or(Some(now.mono + self.catalog.grace)),
-            GroupEvent::Evicted { why: reason } => {
-                self.line(Level::Warning, format!("this node was evicted ({reason}); stopping its services"));
+            GroupEvent::Evicted { reason } => {
+                self.log_line(
+                    Level::Warning,
+                    format!("this node was evicted ({reason}); stopping its services"),
+                );
                 (self.join_state, self.inactive, self.probed) = (JoinState::Evicted, Some(now.mono), None);
                 self.coordinator = Coordinator::default();
-                self.wishes.clear();
+                self.pending_requests.clear();
             }
             GroupEvent::Ended { .. }
-                if matches!(self.way, ShutdownState::Serving | ShutdownState::HandingOver(_)) =>
+                if matches!(self.shutdown_state, ShutdownState::Serving | ShutdownState::HandingOver(_)) =>
             {
-                self.way = ShutdownState::ShuttingDown;
+                self.shutdown_state = ShutdownState::ShuttingDown;
             }
             GroupEvent::Ended { .. } => {}
         }
     }
 
-    fn regroup(&mut self, members: &GroupMembers) {
+    fn on_membership_change(&mut self, members: &GroupMembers) {
         let joined: Vec<NodeId> = members.joined.iter().map(|incarnation| incarnation.node).collect();
         for (nodes, is_member) in [(&members.left, false), (&joined, true)] {
             nodes.iter().for_each(|&id| {
-                self.out.tell(ManagerEvent::Node { id, name: self.catalog.node_name(id), is_member });
+                self.out.log_event(ManagerEvent::Node { id, name: self.catalog.node_name(id), is_member });
             });
         }
-        self.out.acts.push(ManagerAction::Announce);
+        self.out.actions.push(ManagerAction::Announce);
         let lost = members
-            .feared
+            .awaiting_fence
             .iter()
             .map(|incarnation| incarnation.node)
             .filter(|node| !members.all.contains(node));
         self.missed.iter_mut().for_each(|missed| missed.extend(lost.clone()));
         match &mut self.join_state {
             JoinState::In(agreed) => {
-                agreed.regroup(members, &joined);
+                agreed.on_membership_change(members, &joined);
                 if agreed.coordinator() == Some(self.me)
                     && agreed.members.iter().any(|member| !member.has_state)
                 {
@@ -249,7 +263,7 @@ impl Manager {
             JoinState::Evicted => {}
             JoinState::Out | JoinState::New(_) => {
                 self.join_state = JoinState::New(StateTransfer::new(members));
-                self.out.say(ManagerMessage::Nothing { place: members.place });
+                self.out.broadcast(ManagerMessage::NoState { place: members.position });
             }
         }
     }
@@ -258,7 +272,7 @@ impl Manager {
         let agreed = match &mut self.join_state {
             JoinState::In(agreed) => agreed,
             JoinState::New(transfer) => {
-                match transfer.hear(from, at_ms, message) {
+                match transfer.on_message(from, at_ms, message) {
                     Ok(Some(agreed)) => {
                         let is_new_group = transfer.is_new_group();
                         self.complete_group_join(now, agreed, is_new_group);
@@ -266,7 +280,7 @@ impl Manager {
                     Ok(None) => {}
                     Err(reason) => {
                         self.join_state = JoinState::Out;
-                        self.line(
+                        self.log_line(
                             Level::Error,
                             format!("cannot receive the service state from the other nodes: {reason}"),
                         );
@@ -276,8 +290,8 @@ impl Manager {
             }
             JoinState::Out | JoinState::Evicted => return,
         };
-        let is_applied = agreed.hear(from, at_ms, &message);
-        if matches!(message, ManagerMessage::StateChunk { place, is_last: true, .. } if place == agreed.place)
+        let is_applied = agreed.apply_message(from, at_ms, &message);
+        if matches!(message, ManagerMessage::StateChunk { sequence: place, is_last: true, .. } if place == agreed.sequence)
         {
             agreed.mark_state_transferred();
         }
@@ -285,18 +299,18 @@ impl Manager {
         if now_ms > self.clock_readings(now).cluster_time_ms {
             self.clock = Some((now_ms, now.mono));
         }
-        if let ShutdownState::HandingOver(last) = &mut self.way
+        if let ShutdownState::HandingOver(last) = &mut self.shutdown_state
             && matches!(message, ManagerMessage::Orders { .. } | ManagerMessage::Done { .. })
         {
             *last = now.mono;
         }
-        self.follow(from, &message, is_applied);
+        self.on_message_delivered(from, &message, is_applied);
     }
 
-    fn follow(&mut self, from: NodeId, message: &ManagerMessage, is_applied: bool) {
-        use ManagerMessage::{Forget, MoveFinished, Orders, Vacant};
+    fn on_message_delivered(&mut self, from: NodeId, message: &ManagerMessage, is_applied: bool) {
+        use ManagerMessage::{MoveFinished, Orders, Purge, Vacant};
         if from == self.me
-            && matches!(message, Orders { .. } | MoveFinished { .. } | Vacant { .. } | Forget { .. })
+            && matches!(message, Orders { .. } | MoveFinished { .. } | Vacant { .. } | Purge { .. })
         {
             self.coordinator.own_message_delivered(is_applied);
         }
@@ -307,22 +321,22 @@ impl Manager {
                     // Actions that the node has started on its own may invalidate the plan's assumptions.
                     match self.probed {
                         Some(_) => self.worker.order(InstanceKey::of(instance), order, &mut self.out),
-                        None => self.out.say(ManagerMessage::Declined(InstanceKey::of(instance))),
+                        None => self.out.broadcast(ManagerMessage::Declined(InstanceKey::of(instance))),
                     }
                 }
             }
             ManagerMessage::Done { key, .. } if is_applied => self.coordinator.done(&key.on(from)),
-            ManagerMessage::Found { key, probe_result: Some(_) } if is_applied => {
+            ManagerMessage::InstanceProbed { key, probe_result: Some(_) } if is_applied => {
                 self.log_if_multiple_active(key);
             }
             ManagerMessage::AdminCommand { ticket, change } if is_applied => {
                 if from == self.me {
-                    self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
+                    self.pending_requests.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
                 }
                 self.request_reprobe(change);
             }
             ManagerMessage::Leaving if is_applied => {
-                self.line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
+                self.log_line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
             }
             _ => {}
         }
@@ -332,11 +346,11 @@ impl Manager {
     fn request_reprobe(&mut self, change: &AdminChange) {
         let catalog = &self.catalog;
         match change {
-            AdminChange::Cleanup { resources, node } => self.worker.forget(|resource| {
+            AdminChange::Cleanup { resources, node } => self.worker.schedule_reprobe(|resource| {
                 node.is_none_or(|node| node == self.me)
                     && resources.as_ref().is_none_or(|all| all.contains(resource))
             }),
-            AdminChange::Freeze { service, is_frozen: false } => self.worker.forget(|resource| {
+            AdminChange::Freeze { service, is_frozen: false } => self.worker.schedule_reprobe(|resource| {
                 catalog.resource(resource).is_some_and(|at| catalog.rm.service_of(at).name == *service)
             }),
             _ => return,
@@ -348,17 +362,17 @@ impl Manager {
         self.clock = Some((agreed.state.now_ms, now.mono));
         (self.join_state, self.probed) = (JoinState::In(Box::new(agreed)), None);
         // Messages that were queued before the node had the state are obsolete.
-        self.out.messages.retain(|message| matches!(message, ManagerMessage::Nothing { .. }));
-        self.out.say(ManagerMessage::Hello(self.kept.clone()));
+        self.out.messages.retain(|message| matches!(message, ManagerMessage::NoState { .. }));
+        self.out.broadcast(ManagerMessage::Hello(self.persisted_settings.clone()));
         // A node that left cleanly is never fenced, and only the lost nodes knew whether its services are still running.
         if let Some(lost) = self.missed.take().filter(|lost| is_new_group && !lost.is_empty()) {
             let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
-            self.out.say(ManagerMessage::MaybeDetached(others.collect()));
+            self.out.broadcast(ManagerMessage::MaybeDetached(others.collect()));
         }
         self.worker.report(&mut self.out);
-        self.out
-            .messages
-            .extend(matches!(self.way, ShutdownState::HandingOver(_)).then_some(ManagerMessage::Leaving));
+        self.out.messages.extend(
+            matches!(self.shutdown_state, ShutdownState::HandingOver(_)).then_some(ManagerMessage::Leaving),
+        );
     }
 
     fn clock_readings(&self, now: TimeAndLease) -> ClockReadings {
@@ -372,7 +386,7 @@ impl Manager {
 
     fn announce_probing(&mut self) {
         if self.probed.take().is_some() {
-            self.out.say(ManagerMessage::Probing);
+            self.out.broadcast(ManagerMessage::Probing);
         }
     }
 
@@ -383,44 +397,45 @@ impl Manager {
 
     /// Returns the actions that result from all inputs so far.
     pub fn poll(&mut self, now: TimeAndLease) -> Vec<ManagerAction> {
-        if self.way == ShutdownState::Gone {
+        if self.shutdown_state == ShutdownState::Left {
             self.out = ManagerOutbox::default();
             return Vec::new();
         }
         self.deadline = Mono::NEVER;
         if let JoinState::In(agreed) = &self.join_state
-            && agreed.kept.serial > self.kept.serial
+            && agreed.settings.serial > self.persisted_settings.serial
         {
-            self.kept = agreed.kept.clone();
-            self.out.acts.push(ManagerAction::Keep(self.kept.clone()));
+            self.persisted_settings = agreed.settings.clone();
+            self.out.actions.push(ManagerAction::PersistSettings(self.persisted_settings.clone()));
         }
         self.process_finished_orders(now);
         let reason = self.local_stop_reason(now);
         let has_stopped = self.stop_locally(now, reason);
-        if self.way == ShutdownState::Detaching {
+        if self.shutdown_state == ShutdownState::Detaching {
             self.worker.decline(&mut self.out);
         }
-        let frozen: &BTreeSet<String> = &self.kept.frozen;
-        let context = WorkerContext { now: now.mono, may_act: now.may_act, frozen, catalog: &self.catalog };
-        self.worker.turn(&context, &mut self.out);
+        let frozen: &BTreeSet<String> = &self.persisted_settings.frozen;
+        let context =
+            WorkerContext { now: now.mono, has_lease: now.has_lease, frozen, catalog: &self.catalog };
+        self.worker.start_ready_agents(&context, &mut self.out);
         self.deadline = self.deadline.min(self.worker.deadline);
         self.log_started_operations();
         if reason.is_none() {
             self.participate(now);
         }
-        let end = self.end(now, has_stopped);
+        let end = self.final_actions(now, has_stopped);
         let at_ms = self.clock_readings(now).cluster_time_ms;
         let is_in = matches!(self.join_state, JoinState::In(_));
         let is_heard = |message: &ManagerMessage| {
-            is_in || matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Departed { .. })
+            is_in || matches!(message, ManagerMessage::NoState { .. } | ManagerMessage::Departed { .. })
         };
         let sends = self
             .out
             .messages
             .drain(..)
             .filter(is_heard)
-            .map(|message| ManagerAction::Say(wire::encode(at_ms, &message)));
-        self.out.acts.drain(..).chain(sends).chain(end).collect()
+            .map(|message| ManagerAction::Broadcast(wire::encode(at_ms, &message)));
+        self.out.actions.drain(..).chain(sends).chain(end).collect()
     }
 
     fn process_finished_orders(&mut self, now: TimeAndLease) {
@@ -438,9 +453,9 @@ impl Manager {
     fn local_stop_reason(&mut self, now: TimeAndLease) -> Option<LocalStopReason> {
         let has_lost_quorum = self.inactive.is_some_and(|until| until <= now.mono);
         self.deadline = self.deadline.min(self.inactive.filter(|_| !has_lost_quorum).unwrap_or(Mono::NEVER));
-        if let ShutdownState::HandingOver(last) = self.way {
+        if let ShutdownState::HandingOver(last) = self.shutdown_state {
             let is_waiting =
-                matches!(&self.join_state, JoinState::In(agreed) if !agreed.under_way.is_empty());
+                matches!(&self.join_state, JoinState::In(agreed) if !agreed.in_flight.is_empty());
             let is_over = last + LEAVE_STALL_TIMEOUT <= now.mono;
             let is_grace_expired =
                 self.inactive.is_some_and(|until| until.since(now.mono) + LEAVE_GRACE <= self.catalog.grace);
@@ -448,12 +463,12 @@ impl Manager {
                 self.deadline = self.deadline.min(now.mono + LEAVE_GRACE / 4);
             }
             if is_grace_expired || matches!(self.join_state, JoinState::Out) || is_over && !is_waiting {
-                self.way = ShutdownState::ShuttingDown;
+                self.shutdown_state = ShutdownState::ShuttingDown;
             } else if !is_over {
                 self.deadline = self.deadline.min(last + LEAVE_STALL_TIMEOUT);
             }
         }
-        match self.way {
+        match self.shutdown_state {
             _ if matches!(self.join_state, JoinState::Evicted) => Some(LocalStopReason::Evicted),
             ShutdownState::ShuttingDown => Some(LocalStopReason::ShuttingDown),
             ShutdownState::Detaching | ShutdownState::Abandoning => None,
@@ -464,19 +479,19 @@ impl Manager {
     /// Stops this node's services on its own if there is a reason to. Returns true once that has finished.
     fn stop_locally(&mut self, now: TimeAndLease, reason: Option<LocalStopReason>) -> bool {
         let Some(reason) = reason else {
-            self.local_stop_state.end();
+            self.local_stop_state.cancel();
             self.service_log.is_stopping_locally = false;
             return false;
         };
         self.announce_probing();
-        let config = (&self.catalog, &self.kept.frozen);
+        let config = (&self.catalog, &self.persisted_settings.frozen);
         let is_over =
-            self.local_stop_state.turn(reason, (self.me, now.mono), config, &mut self.worker, &mut self.out);
+            self.local_stop_state.step(reason, (self.me, now.mono), config, &mut self.worker, &mut self.out);
         if reason == LocalStopReason::NoQuorum
             && !is_over
             && !std::mem::replace(&mut self.service_log.is_stopping_locally, true)
         {
-            self.line(Level::Warning, "#1: Quorum Dissolved: releasing this node's services".into());
+            self.log_line(Level::Warning, "#1: Quorum Dissolved: releasing this node's services".into());
         }
         if self.local_stop_state.backoff_until > now.mono {
             self.deadline = self.deadline.min(self.local_stop_state.backoff_until);
@@ -494,16 +509,16 @@ impl Manager {
         if self.probed.is_none() && self.worker.is_fully_probed() && !self.worker.has_local_orders() {
             self.worker.attribute(&mut self.out);
             let (version, cleanups) = *self.probed.insert((self.catalog.version, agreed.cleanups));
-            self.out.say(ManagerMessage::Probed { version, cleanups });
+            self.out.broadcast(ManagerMessage::Probed { version, cleanups });
         }
         if self.inactive.is_none() && agreed.coordinator() == Some(self.me) {
-            self.coordinator.turn(agreed, &self.catalog, &self.signs, at, &mut self.out);
+            self.coordinator.step(agreed, &self.catalog, &self.node_conditions, at, &mut self.out);
             self.deadline = self.deadline.min(self.coordinator.deadline());
         }
     }
 
     /// Returns the final actions of this group membership, if they are due.
-    fn end(&mut self, now: TimeAndLease, has_stopped: bool) -> Vec<ManagerAction> {
+    fn final_actions(&mut self, now: TimeAndLease, has_stopped: bool) -> Vec<ManagerAction> {
         let mut acts = Vec::new();
         if matches!(self.join_state, JoinState::Evicted) && has_stopped {
             self.join_state = JoinState::Out;
@@ -512,26 +527,26 @@ impl Manager {
         }
         let runs_nothing = self.worker.entries().next().is_none();
         let is_steady_state = self.worker.is_idle() && self.worker.is_fully_probed();
-        let is_ready = match self.way {
-            ShutdownState::Serving | ShutdownState::Gone => false,
+        let is_ready = match self.shutdown_state {
+            ShutdownState::Serving | ShutdownState::Left => false,
             ShutdownState::ShuttingDown => has_stopped,
             ShutdownState::Abandoning => true,
             ShutdownState::Detaching => is_steady_state && !matches!(self.join_state, JoinState::Evicted),
-            ShutdownState::HandingOver(_) => is_steady_state && (runs_nothing || self.is_held(now)),
+            ShutdownState::HandingOver(_) => {
+                is_steady_state && (runs_nothing || self.is_handover_complete(now))
+            }
         };
         if !is_ready {
             return acts;
         }
-        let detaches = !runs_nothing || self.way == ShutdownState::Detaching;
+        let detaches = !runs_nothing || self.shutdown_state == ShutdownState::Detaching;
         if let JoinState::In(agreed) = &self.join_state
-            && (detaches || !agreed.kept.detached.is_empty())
+            && (detaches || !agreed.settings.detached.is_empty())
         {
             // Wait for a node that has just joined, because it may become the only one that knows about detached nodes.
-            if let Some(until) = self
-                .signs
-                .awaited(agreed, now.mono)
-                .filter(|_| !matches!(self.way, ShutdownState::ShuttingDown | ShutdownState::Abandoning))
-            {
+            if let Some(until) = self.node_conditions.join_deadline(agreed, now.mono).filter(|_| {
+                !matches!(self.shutdown_state, ShutdownState::ShuttingDown | ShutdownState::Abandoning)
+            }) {
                 self.deadline = self.deadline.min(until);
                 return acts;
             }
@@ -541,26 +556,27 @@ impl Manager {
         {
             // This node will not learn which others detach after it, and it may be the first to return.
             let nodes = agreed.members.iter().map(|member| member.node);
-            self.kept.detached.extend(nodes.filter(|&node| agreed.has_running_instances(node)));
-            self.kept.serial = self.kept.serial.saturating_add(1);
-            self.out.acts.push(ManagerAction::Keep(self.kept.clone()));
+            self.persisted_settings.detached.extend(nodes.filter(|&node| agreed.has_running_instances(node)));
+            self.persisted_settings.serial = self.persisted_settings.serial.saturating_add(1);
+            self.out.actions.push(ManagerAction::PersistSettings(self.persisted_settings.clone()));
         }
         if !runs_nothing {
             self.log_services_left_running();
         }
-        self.out.say(ManagerMessage::Departed { runs_nothing });
-        (self.way, self.deadline) = (ShutdownState::Gone, Mono::NEVER);
-        acts.push(ManagerAction::Part);
+        self.out.broadcast(ManagerMessage::Departed { runs_nothing });
+        (self.shutdown_state, self.deadline) = (ShutdownState::Left, Mono::NEVER);
+        acts.push(ManagerAction::LeaveGroup);
         acts
     }
 
     /// Whether the group knows that this node is leaving, and has nothing more for it to stop.
-    fn is_held(&self, now: TimeAndLease) -> bool {
+    fn is_handover_complete(&self, now: TimeAndLease) -> bool {
         let JoinState::In(agreed) = &self.join_state else { return false };
-        if !agreed.member(self.me).is_some_and(|me| me.is_leaving) || !agreed.under_way.is_empty() {
+        if !agreed.member(self.me).is_some_and(|me| me.is_leaving) || !agreed.in_flight.is_empty() {
             return false;
         }
-        let snapshot = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.clock_readings(now));
+        let snapshot =
+            PlanSnapshot::of(agreed, &self.catalog, &self.node_conditions, self.clock_readings(now));
         let is_known =
             self.worker.entries().all(|(key, _)| agreed.state.running.contains_key(&key.on(self.me)));
         is_known

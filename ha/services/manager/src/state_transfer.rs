@@ -26,8 +26,8 @@ pub(crate) enum StateTransferError {
 }
 
 enum BufferedEvent {
-    Said(NodeId, u64, ManagerMessage),
-    Harmless(NodeId),
+    Message(NodeId, u64, ManagerMessage),
+    Fenced(NodeId),
 }
 
 pub(crate) struct StateTransfer {
@@ -46,7 +46,7 @@ pub(crate) fn pieces(agreed: &ReplicatedState) -> Vec<ManagerMessage> {
     let bytes = encoded.unwrap_or_default();
     let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
     let piece = |(at, bytes): (usize, &[u8])| ManagerMessage::StateChunk {
-        place: agreed.place,
+        place: agreed.sequence,
         bytes: bytes.to_vec(),
         is_last: at + 1 == count,
     };
@@ -69,20 +69,20 @@ impl StateTransfer {
         self.members.all.iter().all(|node| self.members_without_state.0.contains(node))
     }
 
-    pub fn harmless(&mut self, node: NodeId) {
-        self.missed.push(BufferedEvent::Harmless(node));
+    pub fn on_node_fenced(&mut self, node: NodeId) {
+        self.missed.push(BufferedEvent::Fenced(node));
     }
 
     /// Handles a message, and returns the state once it is complete. After an error, the node has no state until the membership
     /// changes.
-    pub fn hear(
+    pub fn on_message(
         &mut self,
         from: NodeId,
         at_ms: u64,
         message: ManagerMessage,
     ) -> Result<Option<ReplicatedState>, StateTransferError> {
         let mut agreed = match message {
-            ManagerMessage::Nothing { place } if place == self.members.place => {
+            ManagerMessage::NoState { sequence: place } if place == self.members.position => {
                 let (nodes, latest_ms) = &mut self.members_without_state;
                 nodes.insert(from);
                 *latest_ms = at_ms.max(*latest_ms);
@@ -91,7 +91,9 @@ impl StateTransfer {
                 }
                 ReplicatedState::initial_group_state(&self.members, *latest_ms)
             }
-            ManagerMessage::StateChunk { place, bytes, is_last } if place == self.members.place => {
+            ManagerMessage::StateChunk { sequence: place, bytes, is_last }
+                if place == self.members.position =>
+            {
                 self.pieces.extend(bytes);
                 if self.pieces.len() > STATE_BYTES_MAX {
                     return Err(StateTransferError::TooLarge);
@@ -101,19 +103,21 @@ impl StateTransfer {
                 }
                 postcard::from_bytes(&self.pieces)?
             }
-            ManagerMessage::Nothing { .. } | ManagerMessage::StateChunk { .. } => return Ok(None),
+            ManagerMessage::NoState { .. } | ManagerMessage::StateChunk { .. } => return Ok(None),
             _ if self.missed.len() >= BACKLOG_MAX => {
                 return Err(StateTransferError::BacklogFull);
             }
             other => {
-                self.missed.push(BufferedEvent::Said(from, at_ms, other));
+                self.missed.push(BufferedEvent::Message(from, at_ms, other));
                 return Ok(None);
             }
         };
         for missed in std::mem::take(&mut self.missed) {
             match missed {
-                BufferedEvent::Said(from, at_ms, message) => drop(agreed.hear(from, at_ms, &message)),
-                BufferedEvent::Harmless(node) => agreed.harmless(node),
+                BufferedEvent::Message(from, at_ms, message) => {
+                    drop(agreed.apply_message(from, at_ms, &message))
+                }
+                BufferedEvent::Fenced(node) => agreed.on_node_fenced(node),
             }
         }
         agreed.mark_state_transferred();

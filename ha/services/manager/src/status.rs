@@ -14,7 +14,7 @@ use crate::planner_input::{ClockReadings, PlanSnapshot};
 use crate::replicated_state::{Absence, ReplicatedState};
 
 pub(crate) struct StatusBuilder<'a> {
-    pub agreed: &'a ReplicatedState,
+    pub replicated: &'a ReplicatedState,
     pub catalog: &'a Catalog,
     pub snapshot: &'a PlanSnapshot,
     pub at: ClockReadings,
@@ -26,13 +26,13 @@ struct ServiceActivity {
     owners: BTreeSet<NodeId>,
     failed: BTreeSet<Operation>,
     /// The operations in flight, followed by the planned ones.
-    begun: BTreeSet<Operation>,
+    pending_operations: BTreeSet<Operation>,
     planned: BTreeSet<Operation>,
 }
 
 impl StatusBuilder<'_> {
     pub fn status(&self) -> ManagerStatus {
-        let (agreed, catalog) = (self.agreed, self.catalog);
+        let (agreed, catalog) = (self.replicated, self.catalog);
         let node = |host: &ha_conf::rm::Host| NodeStatus {
             id: host.id,
             name: host.name.clone(),
@@ -43,7 +43,7 @@ impl StatusBuilder<'_> {
         let status = ManagerStatus {
             config_version: catalog.version,
             coordinator: agreed.coordinator().map(|node| catalog.node_name(node)),
-            locked: agreed.kept.locked,
+            locked: agreed.settings.locked,
             services: self.services(),
             instances: self.instances(),
             failures: self.failures(),
@@ -60,19 +60,19 @@ impl StatusBuilder<'_> {
 
     fn node(&self, node: NodeId) -> NodeState {
         match self.snapshot.nodes.get(&node) {
-            _ if matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) => {
+            _ if matches!(self.replicated.absent.get(&node), Some(Absence::Detached { .. })) => {
                 NodeState::Detached
             }
             // A node that is probing for a new configuration has been online all along.
             Some(NodePresence::Joining)
-                if self.agreed.member(node).is_some_and(|member| member.has_reported) =>
+                if self.replicated.member(node).is_some_and(|member| member.has_reported) =>
             {
                 NodeState::Online
             }
             Some(NodePresence::Joining) => NodeState::Pending,
             Some(NodePresence::Online) => NodeState::Online,
             Some(NodePresence::Leaving) => NodeState::Leaving,
-            Some(NodePresence::Lost) => NodeState::Unclean,
+            Some(NodePresence::AwaitingFence) => NodeState::Unclean,
             None => NodeState::Offline,
         }
     }
@@ -82,19 +82,19 @@ impl StatusBuilder<'_> {
         let of = |instance: &Instance| {
             self.catalog.resource(&instance.resource).map(|at| self.catalog.rm.resources[at].service)
         };
-        for (instance, run) in &self.agreed.state.running {
+        for (instance, run) in &self.replicated.state.running {
             let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else {
                 continue;
             };
             activity.owners.insert(instance.node);
             activity.failed.extend(run.failed.map(|(operation, _)| operation));
         }
-        for (instance, operation) in &self.agreed.under_way {
+        for (instance, operation) in &self.replicated.in_flight {
             let Some(activity) = of(instance).map(|service| all.entry(service).or_default()) else {
                 continue;
             };
             activity.owners.insert(instance.node);
-            activity.begun.insert(*operation);
+            activity.pending_operations.insert(*operation);
         }
         for step in &self.snapshot.plan.steps {
             if let Action::Agent(operation, instance) = &step.action {
@@ -107,7 +107,7 @@ impl StatusBuilder<'_> {
     }
 
     fn services(&self) -> Vec<ServiceStatus> {
-        let (agreed, rm) = (self.agreed, &self.catalog.rm);
+        let (agreed, rm) = (self.replicated, &self.catalog.rm);
         let (mut activity, off) = (self.activities(), disabled_by_failures(rm, &agreed.state));
         let one = |(index, service): (usize, &Service)| {
             let (activity, resources) =
@@ -123,7 +123,7 @@ impl StatusBuilder<'_> {
                 last_owner: transition
                     .and_then(|transition| transition.before)
                     .map(|(node, _)| self.catalog.node_name(node)),
-                frozen: agreed.kept.frozen.contains(&service.name),
+                frozen: agreed.settings.frozen.contains(&service.name),
                 restarts: failures.filter(|failure| !failure.forgiven).count(),
                 changed_unix: transition.map_or(0, |transition| self.unix(transition.at_ms)),
             }
@@ -133,22 +133,23 @@ impl StatusBuilder<'_> {
 
     fn state(&self, service: &Service, activity: &ServiceActivity, is_switched_off: bool) -> ServiceState {
         let resources = &self.catalog.rm.resources[service.resources.clone()];
-        let is_lost = |node: &NodeId| self.snapshot.nodes.get(node) == Some(&NodePresence::Lost);
+        let is_lost = |node: &NodeId| self.snapshot.nodes.get(node) == Some(&NodePresence::AwaitingFence);
         let runs = !activity.owners.is_empty();
-        let is_state_change_pending = !activity.begun.is_empty() || runs && !activity.planned.is_empty();
-        let enabled = self.agreed.kept.enabled.get(&service.name).copied();
+        let is_state_change_pending =
+            !activity.pending_operations.is_empty() || runs && !activity.planned.is_empty();
+        let enabled = self.replicated.settings.enabled.get(&service.name).copied();
         let is_disabled =
             !enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart)) || resources[0].meta.stopped;
         let has = |operation| {
-            activity.begun.contains(&operation)
-                || activity.begun.is_empty() && activity.planned.contains(&operation)
+            activity.pending_operations.contains(&operation)
+                || activity.pending_operations.is_empty() && activity.planned.contains(&operation)
         };
         match () {
             () if activity.failed.contains(&Operation::Stop) => ServiceState::Failed,
             () if runs && activity.owners.iter().all(is_lost) => ServiceState::Recoverable,
             () if is_state_change_pending
                 && (!activity.failed.is_empty()
-                    || has(Operation::Start) && self.agreed.is_recovering(resources)) =>
+                    || has(Operation::Start) && self.replicated.is_recovering(resources)) =>
             {
                 ServiceState::Recovering
             }
@@ -161,8 +162,8 @@ impl StatusBuilder<'_> {
     }
 
     fn instances(&self) -> Vec<InstanceStatus> {
-        let agreed = self.agreed;
-        let all: BTreeSet<&Instance> = agreed.state.running.keys().chain(agreed.under_way.keys()).collect();
+        let agreed = self.replicated;
+        let all: BTreeSet<&Instance> = agreed.state.running.keys().chain(agreed.in_flight.keys()).collect();
         let one = |instance: &Instance| {
             let run = agreed.state.running.get(instance);
             InstanceStatus {
@@ -170,9 +171,9 @@ impl StatusBuilder<'_> {
                 number: instance.number,
                 node: self.catalog.node_name(instance.node),
                 role: run.map(|run| run.role),
-                under_way: agreed.under_way.get(instance).copied(),
+                in_flight: agreed.in_flight.get(instance).copied(),
                 failed: run.and_then(|run| run.failed).map(|(operation, _)| operation),
-                took_ms: agreed.notes.get(instance).map_or(0, |info| info.took_ms),
+                took_ms: agreed.instance_info.get(instance).map_or(0, |info| info.took_ms),
             }
         };
         all.into_iter().map(one).collect()
@@ -180,12 +181,12 @@ impl StatusBuilder<'_> {
 
     fn failures(&self) -> Vec<FailureStatus> {
         let mut all = Vec::new();
-        for (key @ (resource, node), (agent_failure, at_ms)) in &self.agreed.troubles {
+        for (key @ (resource, node), (agent_failure, at_ms)) in &self.replicated.last_failures {
             let timeout_ms = self
                 .catalog
                 .resource(resource)
                 .and_then(|at| self.catalog.rm.resources[at].meta.failure_timeout_ms);
-            let failures = self.agreed.state.failures.get(key).into_iter().flatten();
+            let failures = self.replicated.state.failures.get(key).into_iter().flatten();
             let count = failures.filter(|failure| !failure.forgiven).count();
             if count > 0 && timeout_ms.is_none_or(|ms| self.at.cluster_time_ms < at_ms.saturating_add(ms)) {
                 all.push(FailureStatus {
@@ -206,9 +207,9 @@ impl StatusBuilder<'_> {
     }
 
     fn notices(&self, nodes: &[NodeStatus]) -> Vec<String> {
-        let (agreed, catalog) = (self.agreed, self.catalog);
+        let (agreed, catalog) = (self.replicated, self.catalog);
         let mut all = Vec::new();
-        all.extend(catalog.rm.foreign.iter().map(|(element, line)| {
+        all.extend(catalog.rm.third_party_resources.iter().map(|(element, line)| {
             format!("<{element}> on line {line} of cluster.conf is ignored: move it into a <service>, or remove it")
         }));
         for NodeStatus { id, name, state } in nodes {
@@ -236,13 +237,13 @@ impl StatusBuilder<'_> {
                 halted.join(", ")
             ));
         }
-        let frozen = agreed.kept.frozen.iter();
+        let frozen = agreed.settings.frozen.iter();
         all.extend(frozen.map(|name| {
             format!("{name} is frozen: it is neither monitored nor failed over until you run `clusvcadm -U {name}`")
         }));
         all.extend(
             agreed
-                .kept
+                .settings
                 .locked
                 .then(|| "services are locked: nothing fails over until you run `clusvcadm -u`".to_owned()),
         );

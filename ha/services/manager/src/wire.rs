@@ -38,7 +38,8 @@ pub(crate) struct ProbeResult {
     pub role: Role,
     pub digest: u32,
     /// Whether a manager started the instance.
-    pub is_ours: bool,
+    #[serde(rename = "is_ours")]
+    pub is_started_by_manager: bool,
     /// The instance's position in its node's start order.
     pub serial: u64,
 }
@@ -56,30 +57,56 @@ pub(crate) struct AgentFailure {
 /// An administrative request, resolved so that applying it needs no configuration.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum AdminChange {
-    Enable { service: String, resources: Vec<String>, to: Option<NodeId> },
-    Disable { service: String },
-    Stop { service: String },
-    Move { service: String, wish: MoveTarget },
-    Restart { service: String, resource: String, stays: Option<NodeId> },
-    Freeze { service: String, is_frozen: bool },
-    Cleanup { resources: Option<Vec<String>>, node: Option<NodeId> },
+    Enable {
+        service: String,
+        resources: Vec<String>,
+        to: Option<NodeId>,
+    },
+    Disable {
+        service: String,
+    },
+    Stop {
+        service: String,
+    },
+    Move {
+        service: String,
+        #[serde(rename = "wish")]
+        target: MoveTarget,
+    },
+    Restart {
+        service: String,
+        resource: String,
+        #[serde(rename = "stays")]
+        pin_to: Option<NodeId>,
+    },
+    Freeze {
+        service: String,
+        is_frozen: bool,
+    },
+    Cleanup {
+        resources: Option<Vec<String>>,
+        node: Option<NodeId>,
+    },
     Lock(bool),
     Release(NodeId),
     Halt(bool),
 }
 
-/// A message between managers. `place` identifies the group's membership, and `turn` is the state generation that the coordinator
+/// A message between managers. `sequence` identifies the group's membership, and `generation` is the state generation that the coordinator
 /// planned from.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ManagerMessage {
     /// The sender has no state.
-    Nothing {
-        place: u64,
+    #[serde(rename = "Nothing")]
+    NoState {
+        #[serde(rename = "place")]
+        sequence: u64,
     },
     /// A piece of the state as of that membership.
     #[serde(rename = "Piece")]
     StateChunk {
-        place: u64,
+        #[serde(rename = "place")]
+        sequence: u64,
         bytes: Vec<u8>,
         is_last: bool,
     },
@@ -87,7 +114,8 @@ pub(crate) enum ManagerMessage {
     Hello(AdminSettings),
     /// The sender's running resources are unknown until it sends `Probed`.
     Probing,
-    Found {
+    #[serde(rename = "Found")]
+    InstanceProbed {
         key: InstanceKey,
         #[serde(rename = "sight")]
         probe_result: Option<ProbeResult>,
@@ -97,7 +125,8 @@ pub(crate) enum ManagerMessage {
         cleanups: u64,
     },
     Orders {
-        turn: u64,
+        #[serde(rename = "turn")]
+        generation: u64,
         version: u64,
         orders: Vec<(Operation, Instance)>,
     },
@@ -130,18 +159,23 @@ pub(crate) enum ManagerMessage {
     /// A move has finished.
     #[serde(rename = "Arrived")]
     MoveFinished {
-        turn: u64,
+        #[serde(rename = "turn")]
+        generation: u64,
         service: String,
-        stays: Option<NodeId>,
+        #[serde(rename = "stays")]
+        pin_to: Option<NodeId>,
     },
     /// A fenced node runs nothing, and is not about to rejoin.
     Vacant {
-        turn: u64,
+        #[serde(rename = "turn")]
+        generation: u64,
         node: NodeId,
     },
     /// These names are no longer in the configuration.
-    Forget {
-        turn: u64,
+    #[serde(rename = "Forget")]
+    Purge {
+        #[serde(rename = "turn")]
+        generation: u64,
         names: Vec<String>,
     },
     /// The sender is releasing its services.

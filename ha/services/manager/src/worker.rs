@@ -31,11 +31,11 @@ struct InstanceSlot {
     run: Option<RunningAgent>,
     /// The digest with which the instance's state was last known, and whether it was unmanaged then. `None` means that it must be
     /// probed.
-    known: Option<(u32, bool)>,
+    probed_config: Option<(u32, bool)>,
     /// When the next monitor is due.
-    due: Mono,
+    next_monitor_at: Mono,
     /// Since when monitors have been timing out, and how many have.
-    late: Option<(Mono, u32)>,
+    monitor_timeouts: Option<(Mono, u32)>,
     /// The failure that was last reported to the other nodes, until the instance recovers.
     agent_failure: Option<AgentFailure>,
 }
@@ -61,7 +61,7 @@ struct RunningAgent {
 /// The context for one iteration of the worker.
 pub(crate) struct WorkerContext<'a> {
     pub now: Mono,
-    pub may_act: bool,
+    pub has_lease: bool,
     /// The frozen services, which are not monitored.
     pub frozen: &'a BTreeSet<String>,
     pub catalog: &'a Catalog,
@@ -76,7 +76,7 @@ pub(crate) struct Worker {
     /// Whether the ledger has changed since it was last written.
     is_changed: bool,
     /// The orders that have started, followed by those that have finished, each with whether it succeeded.
-    pub begun: Vec<(InstanceKey, Operation)>,
+    pub started_orders: Vec<(InstanceKey, Operation)>,
     pub ended: Vec<(InstanceKey, PendingOrder, bool)>,
     pub deadline: Mono,
 }
@@ -86,8 +86,8 @@ impl InstanceSlot {
         self.order.is_none() && self.run.as_ref().is_none_or(|run| run.order.is_none())
     }
 
-    fn forget(&mut self) {
-        self.known = None;
+    fn schedule_reprobe(&mut self) {
+        self.probed_config = None;
         self.run.iter_mut().for_each(|run| run.is_superseded = true);
     }
 }
@@ -105,7 +105,12 @@ impl Worker {
             };
             let (known, agent_failure) =
                 entry.is_incomplete.then_some(((entry.job.digest, false), agent_failure)).unzip();
-            InstanceSlot { known, agent_failure, entry: Some(entry), ..InstanceSlot::default() }
+            InstanceSlot {
+                probed_config: known,
+                agent_failure,
+                entry: Some(entry),
+                ..InstanceSlot::default()
+            }
         };
         Worker {
             me,
@@ -114,7 +119,7 @@ impl Worker {
             tickets: BTreeMap::new(),
             next_ticket: 0,
             is_changed: false,
-            begun: Vec::new(),
+            started_orders: Vec::new(),
             ended: Vec::new(),
             deadline: Mono::NEVER,
         }
@@ -130,7 +135,7 @@ impl Worker {
     }
 
     /// Returns the running instances for a node-local plan, in which a failed stop is retried.
-    pub fn runs(&self) -> impl Iterator<Item = (&InstanceKey, RunningInstance)> {
+    pub fn running_instances(&self) -> impl Iterator<Item = (&InstanceKey, RunningInstance)> {
         self.slots.iter().filter_map(|(key, slot)| {
             let entry = slot.entry.as_ref()?;
             let is_stuck = |agent_failure: &&AgentFailure| {
@@ -156,7 +161,7 @@ impl Worker {
 
     /// Whether all instances have been probed.
     pub fn is_fully_probed(&self) -> bool {
-        self.slots.values().all(|slot| slot.known.is_some())
+        self.slots.values().all(|slot| slot.probed_config.is_some())
     }
 
     pub fn configure(&mut self, catalog: &Catalog) {
@@ -172,17 +177,17 @@ impl Worker {
                     entry.job.copy_timings_from(job);
                 }
                 if entry.job != before {
-                    (self.is_changed, slot.due) = (true, Mono::ZERO);
+                    (self.is_changed, slot.next_monitor_at) = (true, Mono::ZERO);
                 }
             }
             let digest = slot.entry.as_ref().map(|entry| &entry.job).or(job.as_ref()).map(|job| job.digest);
-            match &mut slot.known {
+            match &mut slot.probed_config {
                 Some((known, was_unmanaged))
                     if Some(*known) == digest && (is_unmanaged || !*was_unmanaged) =>
                 {
                     *was_unmanaged = is_unmanaged;
                 }
-                _ => slot.forget(),
+                _ => slot.schedule_reprobe(),
             }
         }
         let is_unconfigured =
@@ -191,30 +196,37 @@ impl Worker {
     }
 
     /// Schedules the matching resources to be probed again.
-    pub fn forget(&mut self, matches: impl Fn(&String) -> bool) {
-        self.slots.iter_mut().filter(|(key, _)| matches(&key.resource)).for_each(|(_, slot)| slot.forget());
+    pub fn schedule_reprobe(&mut self, matches: impl Fn(&String) -> bool) {
+        self.slots
+            .iter_mut()
+            .filter(|(key, _)| matches(&key.resource))
+            .for_each(|(_, slot)| slot.schedule_reprobe());
     }
 
     /// Reports the complete local state to a group that knows nothing about this node.
     pub fn report(&self, out: &mut ManagerOutbox) {
-        for (key, slot) in self.slots.iter().filter(|(_, slot)| slot.known.is_some()) {
+        for (key, slot) in self.slots.iter().filter(|(_, slot)| slot.probed_config.is_some()) {
             let Some(entry) = &slot.entry else { continue };
-            out.say(found(key, Some(entry)));
+            out.broadcast(probe_message(key, Some(entry)));
             if let Some(agent_failure) = &slot.agent_failure {
                 // A failed stop has already caused its fence, so report it as a failed monitor.
                 let agent_failure = AgentFailure { operation: Operation::Monitor, ..agent_failure.clone() };
-                out.say(ManagerMessage::Failed { key: key.clone(), digest: entry.job.digest, agent_failure });
+                out.broadcast(ManagerMessage::Failed {
+                    key: key.clone(),
+                    digest: entry.job.digest,
+                    agent_failure,
+                });
             }
         }
         for (service, score) in &self.scores {
-            out.say(ManagerMessage::Score { service: service.clone(), score: Some(*score) });
+            out.broadcast(ManagerMessage::Score { service: service.clone(), score: Some(*score) });
         }
     }
 
     pub fn order(&mut self, key: InstanceKey, order: PendingOrder, out: &mut ManagerOutbox) {
         let slot = self.slots.entry(key.clone()).or_default();
         if slot.order.replace(order).is_some_and(|earlier| earlier.version.is_some()) {
-            out.say(ManagerMessage::Declined(key));
+            out.broadcast(ManagerMessage::Declined(key));
         }
     }
 
@@ -222,7 +234,7 @@ impl Worker {
     pub fn decline(&mut self, out: &mut ManagerOutbox) {
         for (key, slot) in &mut self.slots {
             if slot.order.take_if(|order| order.version.is_some()).is_some() {
-                out.say(ManagerMessage::Declined(key.clone()));
+                out.broadcast(ManagerMessage::Declined(key.clone()));
             }
         }
     }
@@ -239,12 +251,12 @@ impl Worker {
                 None => self.scores.remove(service),
             };
             self.is_changed = true;
-            out.say(ManagerMessage::Score { service: service.to_owned(), score });
+            out.broadcast(ManagerMessage::Score { service: service.to_owned(), score });
         }
     }
 
     /// Starts all agents that are ready to run.
-    pub fn turn(&mut self, context: &WorkerContext, out: &mut ManagerOutbox) {
+    pub fn start_ready_agents(&mut self, context: &WorkerContext, out: &mut ManagerOutbox) {
         let catalog = context.catalog;
         self.slots.retain(|key, slot| {
             slot.entry.is_some() || slot.order.is_some() || slot.run.is_some() || catalog.has(key)
@@ -258,12 +270,13 @@ impl Worker {
             CONCURRENT_CHANGES_MAX.saturating_sub(changes),
             CONCURRENT_MONITORS_MAX.saturating_sub(self.tickets.len() - changes),
         ];
-        let wants =
-            |slot: &InstanceSlot| slot.order.is_some() || slot.known.is_none() || slot.entry.is_some();
+        let wants = |slot: &InstanceSlot| {
+            slot.order.is_some() || slot.probed_config.is_none() || slot.entry.is_some()
+        };
         let mut free: Vec<_> =
             self.slots.iter().filter(|(_, slot)| slot.run.is_none() && wants(slot)).collect();
         // Probes come first because everything waits for them. Monitors that are always due must not starve the others.
-        free.sort_by_key(|(_, slot)| (slot.known.is_some(), slot.due));
+        free.sort_by_key(|(_, slot)| (slot.probed_config.is_some(), slot.next_monitor_at));
         let free: Vec<InstanceKey> = free.into_iter().map(|(key, _)| key.clone()).collect();
         let mut calls = Vec::new();
         self.deadline = Mono::NEVER;
@@ -279,7 +292,7 @@ impl Worker {
                 self.next_ticket += 1;
                 calls.push(ManagerAction::Run(
                     Ticket(self.next_ticket),
-                    run.job.call(&key, operation, run.interval_ms),
+                    run.job.build_call(&key, operation, run.interval_ms),
                 ));
                 slot.run = Some(run);
                 self.tickets.insert(Ticket(self.next_ticket), key);
@@ -288,9 +301,9 @@ impl Worker {
         }
         if std::mem::take(&mut self.is_changed) {
             let entries = self.entries().map(|(key, entry)| (key.clone(), entry.clone())).collect();
-            out.acts.push(ManagerAction::Note(Ledger { entries, scores: self.scores.clone() }));
+            out.actions.push(ManagerAction::SaveLedger(Ledger { entries, scores: self.scores.clone() }));
         }
-        out.acts.extend(calls);
+        out.actions.extend(calls);
     }
 
     fn next_monitor(&mut self, key: &InstanceKey, context: &WorkerContext) -> Option<RunningAgent> {
@@ -302,7 +315,7 @@ impl Worker {
             interval_ms,
             is_superseded: false,
         };
-        if slot.known.is_none() {
+        if slot.probed_config.is_none() {
             let job = slot.entry.as_ref().map(|entry| entry.job.clone());
             return Some(running(job.or_else(|| context.catalog.job(key, self.me))?, 0));
         }
@@ -310,8 +323,8 @@ impl Worker {
         let is_monitored =
             !context.frozen.contains(&entry.job.service) && !context.catalog.is_in_maintenance(self.me);
         let interval_ms = entry.job.interval_ms(entry.role).filter(|_| is_monitored)?;
-        if slot.due > context.now {
-            self.deadline = self.deadline.min(slot.due);
+        if slot.next_monitor_at > context.now {
+            self.deadline = self.deadline.min(slot.next_monitor_at);
             return None;
         }
         Some(running(entry.job.clone(), interval_ms))
@@ -326,7 +339,7 @@ impl Worker {
         let (catalog, slot) = (context.catalog, &self.slots[key]);
         let order = slot.order?;
         let needs_lease = matches!(order.operation, Operation::Start | Operation::Promote);
-        if needs_lease && !context.may_act {
+        if needs_lease && !context.has_lease {
             self.deadline = self.deadline.min(context.now + LEASE_POLL_INTERVAL);
             return None;
         }
@@ -344,21 +357,26 @@ impl Worker {
         slot.order = None;
         let Some(job) = job.filter(|_| order.version.is_none_or(|version| version == catalog.version)) else {
             if order.version.is_some() {
-                out.say(ManagerMessage::Declined(key.clone()));
+                out.broadcast(ManagerMessage::Declined(key.clone()));
             }
             self.ended.push((key.clone(), order, order.version.is_none()));
             self.deadline = context.now;
             return None;
         };
-        let new =
-            LedgerEntry { job: job.clone(), role: Role::Started, is_ours: true, is_incomplete: true, serial };
+        let new = LedgerEntry {
+            job: job.clone(),
+            role: Role::Started,
+            is_started_by_manager: true,
+            is_incomplete: true,
+            serial,
+        };
         let entry = slot.entry.get_or_insert(new);
         entry.is_incomplete = true;
         if order.operation == Operation::Promote {
             entry.role = Role::Promoted;
         }
         self.is_changed = true;
-        self.begun.push((key.clone(), order.operation));
+        self.started_orders.push((key.clone(), order.operation));
         let run = RunningAgent {
             job,
             since: context.now,
@@ -398,7 +416,7 @@ impl Worker {
         let has_root =
             |entry: &LedgerEntry| self.is_up(&InstanceKey { resource: entry.job.root.clone(), number: 0 });
         let belongs_to_other_service = |(key, entry): &(&InstanceKey, &LedgerEntry)| {
-            !entry.is_ours
+            !entry.is_started_by_manager
                 && !has_root(entry)
                 && self.slots[*key].is_idle()
                 && self.sharers(key, &entry.job).filter_map(|slot| slot.entry.as_ref()).any(has_root)
@@ -408,17 +426,17 @@ impl Worker {
         for key in keys {
             self.slots.entry(key.clone()).and_modify(|slot| (slot.entry, slot.agent_failure) = (None, None));
             self.is_changed = true;
-            out.say(found(&key, None));
+            out.broadcast(probe_message(&key, None));
         }
     }
 }
 
-fn found(key: &InstanceKey, entry: Option<&LedgerEntry>) -> ManagerMessage {
+fn probe_message(key: &InstanceKey, entry: Option<&LedgerEntry>) -> ManagerMessage {
     let probe_result = |entry: &LedgerEntry| ProbeResult {
         role: entry.role,
         digest: entry.job.digest,
-        is_ours: entry.is_ours,
+        is_started_by_manager: entry.is_started_by_manager,
         serial: entry.serial,
     };
-    ManagerMessage::Found { key: key.clone(), probe_result: entry.map(probe_result) }
+    ManagerMessage::InstanceProbed { key: key.clone(), probe_result: entry.map(probe_result) }
 }

@@ -9,28 +9,29 @@ use plinth_ha_services::{PlannerState, plan};
 
 const CONFIGURATIONS: u64 = 20;
 /// The number of runs of which the fastest counts, because the host has other load.
-const TRIES: usize = 3;
+const RUNS: usize = 3;
 
 fn main() {
     let mut cases = ["all start", "nothing to do", "a node fails"].map(|name| (name, Vec::new()));
     let (mut resources, mut constraints) = (0, 0);
     for seed in 0..CONFIGURATIONS {
-        let text = random(seed, ServiceMix { nodes: 16, services: 500, trees: true, holds: false });
+        let text =
+            random(seed, ServiceMix { nodes: 16, services: 500, trees: true, unmanaged_settings: false });
         let rm = ha_conf::rm::read(&text).expect("a random configuration is valid").rm;
         resources += rm.resources.len() as u64;
         constraints += (rm.locations.len() + rm.colocations.len() + rm.orders.len()) as u64;
         let mut state = PlannerState::empty(&rm);
         for (case, (_, times)) in cases.iter_mut().enumerate() {
             if case == 2 {
-                state.lost(NodeId(1));
+                state.mark_awaiting_fence(NodeId(1));
             }
             let timed = |_| {
                 let began = Instant::now();
                 std::hint::black_box(plan(&rm, &state));
                 began.elapsed()
             };
-            times.extend((0..TRIES).map(timed).min());
-            state.carry_out(&plan(&rm, &state));
+            times.extend((0..RUNS).map(timed).min());
+            state.apply_plan(&plan(&rm, &state));
         }
     }
     println!(

@@ -83,7 +83,7 @@ fn is_stranded(facts: &PlacementFacts, next: &Placement, service: &Service) -> b
 
 /// Returns the nodes that the service and its primaries all accept: its current one first, then by their combined scores.
 fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec<usize> {
-    let (hosts, exclusions, mut parts) = (facts.rm.hosts.len(), NodeExclusions::none(facts.rm), Vec::new());
+    let (hosts, exclusions, mut parts) = (facts.rm.hosts.len(), NodeExclusions::empty(facts.rm), Vec::new());
     let involved = colocations(facts, service).flat_map(|c| [c.resource, c.with]);
     for resource in involved.chain([service.resources.start]).collect::<BTreeSet<_>>() {
         placement_scores(facts, now, &exclusions, resource, &mut parts);

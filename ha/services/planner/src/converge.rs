@@ -6,10 +6,10 @@
 
 use crate::colocate::{ColocationPin, place_with_pins};
 use crate::facts::PlacementFacts;
-use crate::ordering::{NodeExclusions, settle};
+use crate::ordering::{NodeExclusions, enforce_ordering};
 use crate::placement::{Placement, has_same_instances};
 use crate::placement_pass::{PlacementTrace, place};
-use crate::untouchable::marked;
+use crate::untouchable::mark_untouchable;
 
 /// The maximum number of placements that are tried, after which the last one is used. Two or three are usual.
 const ROUNDS_MAX: usize = 32;
@@ -26,7 +26,7 @@ pub(crate) struct PlacementDecision {
 
 /// Decides the placement. `watch` selects the service to trace.
 pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementDecision {
-    let now = marked(facts, facts.now.clone());
+    let now = mark_untouchable(facts, facts.now.clone());
     let mut rounds = vec![round(facts, &now, watch)];
     let stable = loop {
         let (last, earlier) = (&rounds[rounds.len() - 1].0, &rounds[..rounds.len() - 1]);
@@ -36,33 +36,33 @@ pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementD
         if has_same_instances(&now, last) || rounds.len() == ROUNDS_MAX {
             break rounds.len() - 1;
         }
-        rounds.push(round(facts, &marked(facts, last.clone()), watch));
+        rounds.push(round(facts, &mark_untouchable(facts, last.clone()), watch));
     };
     // The stable placement may be unreachable, because it can rely on a resource that an intermediate round started after a
     // dependency that has since stopped.
-    let is_reachable =
-        stable == 0 || settle(facts, &now, &mut rounds[stable].0, &mut NodeExclusions::none(facts.rm));
+    let is_reachable = stable == 0
+        || enforce_ordering(facts, &now, &mut rounds[stable].0, &mut NodeExclusions::empty(facts.rm));
     let chosen = if is_reachable { stable } else { 0 };
     let (next, trace) = rounds.swap_remove(chosen);
     PlacementDecision { now, next, trace, is_from_later_round: chosen > 0 }
 }
 
 fn round(facts: &PlacementFacts, now: &Placement, watch: Option<usize>) -> (Placement, PlacementTrace) {
-    place_with_pins(facts, now, |pins| settled(facts, now, pins, watch))
+    place_with_pins(facts, now, |pins| place_until_stable(facts, now, pins, watch))
 }
 
 /// Repeats placing and settling until nothing changes. This terminates, because each pass except the last either excludes a resource
 /// from a node or lifts an order's exclusion, which happens only once per order.
-fn settled(
+fn place_until_stable(
     facts: &PlacementFacts,
     now: &Placement,
     pins: &[ColocationPin],
     watch: Option<usize>,
 ) -> (Placement, PlacementTrace) {
-    let mut exclusions = NodeExclusions::none(facts.rm);
+    let mut exclusions = NodeExclusions::empty(facts.rm);
     loop {
         let (mut next, trace) = place(facts, now, &exclusions, pins, watch);
-        if settle(facts, now, &mut next, &mut exclusions)
+        if enforce_ordering(facts, now, &mut next, &mut exclusions)
             && !exclusions.lift_order_exclusions(facts.rm, &next)
         {
             return (next, trace);

@@ -22,13 +22,15 @@ pub struct Explanation {
     /// Where the service will run.
     pub planned: Vec<InstanceLocation>,
     /// The service's position in the placement order, starting at 1.
-    pub turn: usize,
+    #[serde(rename = "turn")]
+    pub placement_order: usize,
     /// Each node's evaluation for running the service.
     pub nodes: Vec<Candidate>,
     /// For each node on which the service will run, its evaluation for promotion.
     pub promotion: Vec<Candidate>,
     /// Notes on the resources that restart, are left untouched, or do not run with the rest.
-    pub remarks: Vec<String>,
+    #[serde(rename = "remarks")]
+    pub notes: Vec<String>,
     /// The service's steps and all that they wait for. The steps in one inner list run concurrently.
     pub steps: Vec<Vec<String>>,
 }
@@ -63,7 +65,8 @@ pub struct ScoreTerm {
     /// The amount.
     pub score: Score,
     /// The reason.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// Whether the term is counted. A preference that would have left no node is not.
     pub counted: bool,
 }
@@ -80,15 +83,16 @@ pub fn explain(rm: &Rm, state: &PlannerState, service: usize) -> Explanation {
         promoted: instance.role == Role::Promoted,
     };
     let running = nodes(&decision.next[leader], Role::Started, |_| true);
-    let promotable = (0..rm.hosts.len()).filter(|&node| has(running, node) && decision.trace.sums.len() > 1);
+    let promotable =
+        (0..rm.hosts.len()).filter(|&node| has(running, node) && decision.trace.total_scores.len() > 1);
     Explanation {
         service: context.service.name.clone(),
         now: decision.now[leader].iter().map(location).collect(),
         planned: decision.next[leader].iter().map(location).collect(),
-        turn: decision.trace.turn + 1,
+        placement_order: decision.trace.placement_order + 1,
         nodes: (0..rm.hosts.len()).map(|node| context.candidate(node, Role::Started)).collect(),
         promotion: promotable.map(|node| context.candidate(node, Role::Promoted)).collect(),
-        remarks: context.remarks(),
+        notes: context.notes(),
         steps: context.steps(&graph(&facts, &decision)),
     }
 }
@@ -105,21 +109,22 @@ impl ExplainContext<'_> {
         let (rm, leader, trace) = (self.facts.rm, self.service.resources.start, &self.decision.trace);
         let mut terms: Vec<ScoreTerm> = Vec::new();
         for &(_, resource, part, counted) in
-            trace.parts.iter().filter(|(of, _, part, _)| *of == role && has(part.nodes, node))
+            trace.score_parts.iter().filter(|(of, _, part, _)| *of == role && has(part.nodes, node))
         {
             // Report a problem with the node only once. What a later group member lacks goes into the remarks.
-            let is_reported = resource != leader && (!counted || self.facts.closed[node] == Some(part.why));
+            let is_reported =
+                resource != leader && (!counted || self.facts.closed[node] == Some(part.reason));
             if part.score != Score::ZERO && !is_reported {
                 let prefix = if resource == leader {
                     String::new()
                 } else {
                     format!("{}: ", rm.resources[resource].name)
                 };
-                terms.push(ScoreTerm { score: part.score, why: prefix + &part.why.text(rm), counted });
+                terms.push(ScoreTerm { score: part.score, reason: prefix + &part.reason.text(rm), counted });
             }
         }
         let chosen = has(nodes(&self.decision.next[leader], role, |_| true), node);
-        let score = trace.sums[usize::from(role == Role::Promoted)].0.0[node];
+        let score = trace.total_scores[usize::from(role == Role::Promoted)].0.0[node];
         Candidate {
             node: rm.hosts[node].name.clone(),
             score,
@@ -132,11 +137,13 @@ impl ExplainContext<'_> {
     /// Explains a node's rank, using the same keys as the ranking.
     fn verdict(&self, node: usize, role: Role) -> String {
         let (rm, trace, leader) = (self.facts.rm, &self.decision.trace, self.service.resources.start);
-        let (sum, open) = trace.sums[usize::from(role == Role::Promoted)];
+        let (sum, open) = trace.total_scores[usize::from(role == Role::Promoted)];
         let (instances, name) = (&self.decision.next[leader], |node: usize| &rm.hosts[node].name);
         let avoided_since = |node: usize| self.facts.failure_effects.avoided_since.get(&(self.index, node));
-        if let Some(reason) =
-            instances.iter().filter(|instance| instance.node == node).find_map(|instance| instance.held)
+        if let Some(reason) = instances
+            .iter()
+            .filter(|instance| instance.node == node)
+            .find_map(|instance| instance.blocked_reason)
         {
             return format!("left unchanged: {}", reason.text(rm));
         }
@@ -167,7 +174,7 @@ impl ExplainContext<'_> {
             () if sum.0[node] > sum.0[winner] => format!("the service must not be moved from {other}"),
             () if is_on_winner
                 && (role == Role::Promoted
-                    || self.facts.state.stays_put
+                    || self.facts.state.skip_rebalancing
                     || sum.0[node] > Score::ZERO
                     || load[winner] == load[node]) =>
             {
@@ -183,23 +190,24 @@ impl ExplainContext<'_> {
         }
     }
 
-    fn remarks(&self) -> Vec<String> {
+    fn notes(&self) -> Vec<String> {
         let (rm, PlacementDecision { now, next, trace, .. }) = (self.facts.rm, self.decision);
         let (leader, mut remarks) = (self.service.resources.start, Vec::new());
         for resource in self.service.resources.clone() {
             let (name, on) =
                 (&rm.resources[resource].name, |instance: &PlacedInstance| &rm.hosts[instance.node].name);
             for instance in &next[resource] {
-                let verb = if instance.kept.is_some() { "is promoted again" } else { "restarts" };
+                let verb = if instance.retained_role.is_some() { "is promoted again" } else { "restarts" };
                 let own = instance
                     .replacement_reason
                     .filter(|reason| !matches!(reason, PlacementReason::RestartsWith(_)));
                 remarks.extend(
                     own.map(|reason| format!("{name} {verb} on {}: {}", on(instance), reason.text(rm))),
                 );
-                let own = instance.held.filter(|_| {
+                let own = instance.blocked_reason.filter(|_| {
                     resource != leader
-                        && find_same_instance(&next[leader], instance).is_none_or(|s| s.held != instance.held)
+                        && find_same_instance(&next[leader], instance)
+                            .is_none_or(|s| s.blocked_reason != instance.blocked_reason)
                 });
                 remarks.extend(own.map(|reason| {
                     format!("{name} is left unchanged on {}: {}", on(instance), reason.text(rm))
@@ -219,12 +227,14 @@ impl ExplainContext<'_> {
             for instance in
                 offered.iter().filter(|instance| find_same_instance(&next[resource], instance).is_none())
             {
-                let mut parts =
-                    trace.parts.iter().filter(|(role, of, ..)| (*role, *of) == (Role::Started, resource));
+                let mut parts = trace
+                    .score_parts
+                    .iter()
+                    .filter(|(role, of, ..)| (*role, *of) == (Role::Started, resource));
                 let ban = parts
                     .find(|(_, _, part, _)| part.score == Score::NEVER && has(part.nodes, instance.node));
                 let reason = ban.map_or("it is left unchanged on another node".into(), |(_, _, part, _)| {
-                    part.why.text(rm)
+                    part.reason.text(rm)
                 });
                 remarks.push(format!("{name} and its dependents do not run on {}: {reason}", on(instance)));
             }
@@ -311,7 +321,7 @@ impl fmt::Display for Explanation {
             }
             for Candidate { node, score, verdict, terms, .. } in candidates {
                 writeln!(f, "  {node}, score {score}: {verdict}")?;
-                for ScoreTerm { score, why: reason, counted } in terms {
+                for ScoreTerm { score, reason, counted } in terms {
                     writeln!(
                         f,
                         "    {score:>9}  {reason}{}",
@@ -320,10 +330,10 @@ impl fmt::Display for Explanation {
                 }
             }
         }
-        if !self.remarks.is_empty() {
+        if !self.notes.is_empty() {
             writeln!(f, "\nRemarks:")?;
         }
-        self.remarks.iter().try_for_each(|remark| writeln!(f, "  {remark}"))?;
+        self.notes.iter().try_for_each(|remark| writeln!(f, "  {remark}"))?;
         if !self.steps.is_empty() {
             writeln!(f, "\nSteps (steps with the same number run concurrently):")?;
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base::NodeId;
 use ha_conf::rm::{NoQuorum, OnFail, Operation, Rm, Role, Score};
 
-use crate::failures::{FailureEffects, judge, scope};
+use crate::failures::{FailureEffects, evaluate_failures, scope};
 use crate::placement::{ALL_NODES, InstanceFault, NodeMask, PlacedInstance, Placement, nodes};
 use crate::reasons::PlacementReason;
 use crate::{Instance, NodePresence, PlannerState, RunningInstance, StopReason};
@@ -16,7 +16,7 @@ pub(crate) struct PlacementFacts<'a> {
     /// Whether there is quorum, or the policy ignores it.
     pub may_start: bool,
     /// The nodes that must be fenced.
-    pub fences: BTreeMap<NodeId, PlacementReason>,
+    pub nodes_to_fence: BTreeMap<NodeId, PlacementReason>,
     /// For each node, the reason why it accepts no resources, if any.
     pub closed: Vec<Option<PlacementReason>>,
     /// For each resource, the nodes on which it may not run.
@@ -77,11 +77,11 @@ impl<'a> PlacementFacts<'a> {
             rm,
             state,
             may_start: state.quorate || rm.policy.no_quorum == NoQuorum::Ignore,
-            fences: BTreeMap::new(),
+            nodes_to_fence: BTreeMap::new(),
             closed: Vec::new(),
             bans: vec![Vec::new(); rm.resources.len()],
             untouched: Vec::new(),
-            failure_effects: judge(rm, state, &index),
+            failure_effects: evaluate_failures(rm, state, &index),
             now: vec![Vec::new(); rm.resources.len()],
             orphans: Vec::new(),
             links: ConstraintIndex::of(rm),
@@ -92,7 +92,7 @@ impl<'a> PlacementFacts<'a> {
             let resource = index.get(instance.resource.as_str()).copied();
             let is_managed = |&resource: &usize| {
                 !facts.is_unmanaged_on_node(Some(resource), instance.node)
-                    && facts.answer(Some(resource), run) != Some(OnFail::Block)
+                    && facts.on_fail_policy(Some(resource), run) != Some(OnFail::Block)
             };
             (
                 resource.filter(|resource| run.flaw != Some(StopReason::LeftOver) || !is_managed(resource)),
@@ -107,7 +107,7 @@ impl<'a> PlacementFacts<'a> {
         running
             .iter()
             .for_each(|&(resource, instance, run)| facts.add_running_instance(resource, instance, run));
-        facts.now.iter_mut().for_each(|instances| instances.sort_by_key(PlacedInstance::place));
+        facts.now.iter_mut().for_each(|instances| instances.sort_by_key(PlacedInstance::location));
         facts.propagate_failures();
         if state.locked {
             for (bans, instances) in facts.bans.iter_mut().zip(&facts.now) {
@@ -144,7 +144,7 @@ impl<'a> PlacementFacts<'a> {
             || self.node(node).is_some_and(|node| self.rm.hosts[node].maintenance)
     }
 
-    fn answer(&self, resource: Option<usize>, run: &RunningInstance) -> Option<OnFail> {
+    fn on_fail_policy(&self, resource: Option<usize>, run: &RunningInstance) -> Option<OnFail> {
         let (operation, role) = run.failed?;
         let default = if operation == Operation::Stop { OnFail::Fence } else { OnFail::Restart };
         Some(resource.map_or(default, |resource| self.rm.resources[resource].on_fail(operation, role)))
@@ -155,33 +155,37 @@ impl<'a> PlacementFacts<'a> {
         for (&node, &presence) in &self.state.nodes {
             match presence {
                 // A partition without quorum does not fence other nodes.
-                NodePresence::Lost if self.may_start => drop(self.fences.insert(node, PlacementReason::Lost)),
-                NodePresence::Lost => {}
-                _ if is_suicide => drop(self.fences.insert(node, PlacementReason::NoQuorum)),
+                NodePresence::AwaitingFence if self.may_start => {
+                    drop(self.nodes_to_fence.insert(node, PlacementReason::NodeFailed))
+                }
+                NodePresence::AwaitingFence => {}
+                _ if is_suicide => drop(self.nodes_to_fence.insert(node, PlacementReason::NoQuorum)),
                 _ => {}
             }
         }
         for &(resource, instance, run) in running {
-            let Some((operation, _)) = run.failed.filter(|_| self.is_here(instance.node)) else { continue };
-            if self.answer(resource, run) == Some(OnFail::Fence)
+            let Some((operation, _)) = run.failed.filter(|_| self.is_reachable(instance.node)) else {
+                continue;
+            };
+            if self.on_fail_policy(resource, run) == Some(OnFail::Fence)
                 && !self.is_unmanaged_on_node(resource, instance.node)
             {
-                self.fences.insert(instance.node, PlacementReason::FencedAfter(operation));
+                self.nodes_to_fence.insert(instance.node, PlacementReason::FencedAfter(operation));
             }
         }
     }
 
-    fn is_here(&self, node: NodeId) -> bool {
-        self.state.nodes.get(&node).is_some_and(|presence| *presence != NodePresence::Lost)
+    fn is_reachable(&self, node: NodeId) -> bool {
+        self.state.nodes.get(&node).is_some_and(|presence| *presence != NodePresence::AwaitingFence)
     }
 
     fn node_unavailable_reason(&self, node: usize) -> Option<PlacementReason> {
         let host = &self.rm.hosts[node];
         let after_failure =
             self.failure_effects.standby.iter().find(|(standby_node, _)| *standby_node == node);
-        self.fences.get(&host.id).copied().or(match self.state.nodes.get(&host.id) {
-            None => Some(PlacementReason::Away),
-            Some(NodePresence::Lost) => Some(PlacementReason::Lost),
+        self.nodes_to_fence.get(&host.id).copied().or(match self.state.nodes.get(&host.id) {
+            None => Some(PlacementReason::NotMember),
+            Some(NodePresence::AwaitingFence) => Some(PlacementReason::NodeFailed),
             _ if host.maintenance => Some(PlacementReason::NodeMaintenance),
             Some(NodePresence::Leaving) => Some(PlacementReason::Leaving),
             _ if host.standby => Some(PlacementReason::Standby),
@@ -223,8 +227,8 @@ impl<'a> PlacementFacts<'a> {
         instance: &'a Instance,
         run: &'a RunningInstance,
     ) {
-        let is_fenced = self.fences.contains_key(&instance.node);
-        if !is_fenced && !self.is_here(instance.node) {
+        let is_fenced = self.nodes_to_fence.contains_key(&instance.node);
+        if !is_fenced && !self.is_reachable(instance.node) {
             return;
         }
         let Some((resource, node)) = resource.zip(self.node(instance.node)) else {
@@ -233,8 +237,8 @@ impl<'a> PlacementFacts<'a> {
             }
             return;
         };
-        let fault = match self.answer(Some(resource), run) {
-            _ if is_fenced => Some(InstanceFault::Lost),
+        let fault = match self.on_fail_policy(Some(resource), run) {
+            _ if is_fenced => Some(InstanceFault::AwaitingFence),
             None | Some(OnFail::Ignore) => {
                 let is_managed = || !self.is_unmanaged_on_node(Some(resource), instance.node);
                 (run.flaw == Some(StopReason::Outdated) && is_managed()).then_some(InstanceFault::Outdated)
@@ -242,7 +246,7 @@ impl<'a> PlacementFacts<'a> {
             Some(OnFail::Demote) => (run.role == Role::Promoted).then_some(InstanceFault::Role),
             Some(OnFail::Block) => Some(InstanceFault::Blocked),
             Some(_) if matches!(run.failed, Some((Operation::Demote | Operation::Stop, _))) => {
-                Some(InstanceFault::Stuck)
+                Some(InstanceFault::DemoteFailed)
             }
             Some(_) => Some(InstanceFault::Failed),
         };

@@ -33,7 +33,11 @@ pub(crate) fn scope(rm: &Rm, mut resource: usize) -> usize {
 }
 
 /// Evaluates all recorded failures. `index` maps resource names to indexes.
-pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>) -> FailureEffects {
+pub(crate) fn evaluate_failures(
+    rm: &Rm,
+    state: &PlannerState,
+    index: &BTreeMap<&str, usize>,
+) -> FailureEffects {
     let mut failure_effects = FailureEffects::default();
     let mut scopes: BTreeMap<(usize, usize), Vec<Failure>> = BTreeMap::new();
     for ((name, id), failures) in &state.failures {
@@ -51,7 +55,7 @@ pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>
         failures.sort_by_key(|failure| failure.at_ms);
         let root = rm.service_of(resource).resources.start;
         if resource == root {
-            failure_effects.tree(rm, root, node, &failures);
+            failure_effects.apply_tree_failures(rm, root, node, &failures);
         } else {
             scopes
                 .entry((root, node))
@@ -65,7 +69,7 @@ pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>
 /// Returns the resources that their failures have stopped on all nodes until an administrator intervenes.
 pub fn disabled_by_failures(rm: &Rm, state: &PlannerState) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
-    let bans = judge(rm, state, &index).bans.into_iter();
+    let bans = evaluate_failures(rm, state, &index).bans.into_iter();
     bans.filter(|(_, _, reason)| *reason == PlacementReason::DisabledByFailure)
         .map(|(resource, ..)| resource)
         .collect()
@@ -83,7 +87,7 @@ pub struct Ban {
 /// Returns the bans that last until a cleanup, a `failure-timeout` or the node's next join.
 pub fn bans(rm: &Rm, state: &PlannerState) -> Vec<Ban> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
-    let FailureEffects { bans, standby, .. } = judge(rm, state, &index);
+    let FailureEffects { bans, standby, .. } = evaluate_failures(rm, state, &index);
     let host = |nodes: NodeMask| (nodes != ALL_NODES).then(|| nodes.trailing_zeros() as usize);
     let bans = bans.into_iter().map(|(resource, nodes, _)| Ban { resource, host: host(nodes) });
     bans.chain(standby.into_iter().map(|(host, resource)| Ban { resource, host: Some(host) })).collect()
@@ -155,7 +159,7 @@ impl FailureEffects {
         over_limit.into_iter().map(|at| failures[at]).collect()
     }
 
-    fn tree(&mut self, rm: &Rm, root: usize, node: usize, failures: &[Failure]) {
+    fn apply_tree_failures(&mut self, rm: &Rm, root: usize, node: usize, failures: &[Failure]) {
         let Some((tree, last)) = rm.service_of(root).tree.zip(failures.last()) else { return };
         if failures.iter().any(|failure| failure.operation == Operation::Start && !failure.forgiven) {
             self.bans.push((root, only(node), PlacementReason::StartFailed));

@@ -27,7 +27,7 @@ pub fn plan(rm: &Rm, state: &PlannerState) -> Plan {
 struct ResourceStep {
     operation: Operation,
     /// The node and the instance number.
-    place: (usize, usize),
+    location: (usize, usize),
     step: usize,
 }
 
@@ -35,29 +35,31 @@ struct Graph<'a> {
     rm: &'a Rm,
     steps: Vec<Step>,
     /// The steps of each resource.
-    marks: Vec<Vec<ResourceStep>>,
+    resource_steps: Vec<Vec<ResourceStep>>,
 }
 
 pub(crate) fn graph(facts: &PlacementFacts, decision: &PlacementDecision) -> Plan {
     let rm = facts.rm;
-    let mut graph = Graph { rm, steps: Vec::new(), marks: vec![Vec::new(); rm.resources.len()] };
+    let mut graph = Graph { rm, steps: Vec::new(), resource_steps: vec![Vec::new(); rm.resources.len()] };
     let fences: Vec<usize> =
-        facts.fences.keys().map(|&node| graph.add(Action::Fence(node), Vec::new())).collect();
-    let joining =
-        facts.state.nodes.iter().filter(|(node, presence)| {
-            **presence == NodePresence::Joining && !facts.fences.contains_key(node)
-        });
+        facts.nodes_to_fence.keys().map(|&node| graph.add(Action::Fence(node), Vec::new())).collect();
+    let joining = facts.state.nodes.iter().filter(|(node, presence)| {
+        **presence == NodePresence::Joining && !facts.nodes_to_fence.contains_key(node)
+    });
     let probes: Vec<usize> = joining.map(|(&node, _)| graph.add(Action::Probe(node), Vec::new())).collect();
     let first = graph.orphans(facts, &probes);
     for (resource, (now, next)) in decision.now.iter().zip(&decision.next).enumerate() {
         for instance in now {
-            let fence =
-                facts.fences.keys().position(|&node| node == rm.hosts[instance.node].id).map(|at| fences[at]);
+            let fence = facts
+                .nodes_to_fence
+                .keys()
+                .position(|&node| node == rm.hosts[instance.node].id)
+                .map(|at| fences[at]);
             graph.down(resource, instance, find_same_instance(next, instance), fence);
         }
         for instance in next {
             for (role, operation) in [(Role::Started, Start), (Role::Promoted, Promote)] {
-                if instance.role >= role && !instance.is_kept(role) {
+                if instance.role >= role && !instance.retains_role(role) {
                     graph.mark(resource, operation, instance, None);
                 }
             }
@@ -107,7 +109,7 @@ impl Graph<'_> {
             }
         };
         let step = self.add(action, fence.into_iter().collect());
-        self.marks[resource].push(ResourceStep { operation, place: instance.place(), step });
+        self.resource_steps[resource].push(ResourceStep { operation, location: instance.location(), step });
     }
 
     fn down(
@@ -117,10 +119,10 @@ impl Graph<'_> {
         wanted: Option<&PlacedInstance>,
         fence: Option<usize>,
     ) {
-        let is_kept = |role| wanted.is_some_and(|wanted| wanted.is_kept(role));
+        let is_kept = |role| wanted.is_some_and(|wanted| wanted.retains_role(role));
         if instance.role == Role::Promoted
             && !is_kept(Role::Promoted)
-            && instance.fault != Some(InstanceFault::Stuck)
+            && instance.fault != Some(InstanceFault::DemoteFailed)
         {
             self.mark(resource, Demote, instance, fence);
         }
@@ -149,9 +151,9 @@ impl Graph<'_> {
 
     /// Returns the steps of `resources` on `nodes` that perform one of `operations`.
     fn of(&self, resources: Range<usize>, operations: &[Operation], nodes: NodeMask) -> Vec<usize> {
-        let marks = self.marks[resources].iter().flatten();
+        let marks = self.resource_steps[resources].iter().flatten();
         marks
-            .filter(|mark| operations.contains(&mark.operation) && has(nodes, mark.place.0))
+            .filter(|mark| operations.contains(&mark.operation) && has(nodes, mark.location.0))
             .map(|mark| mark.step)
             .collect()
     }
@@ -175,8 +177,9 @@ impl Graph<'_> {
             (Start, &service.start),
             (Promote, &service.start),
         ] {
-            let marks = self.marks[all.clone()].iter().flatten().filter(|mark| mark.operation == operation);
-            let (mut slots, steps): (Vec<_>, Vec<_>) = marks.map(|mark| (mark.place, mark.step)).unzip();
+            let marks =
+                self.resource_steps[all.clone()].iter().flatten().filter(|mark| mark.operation == operation);
+            let (mut slots, steps): (Vec<_>, Vec<_>) = marks.map(|mark| (mark.location, mark.step)).unzip();
             if steps.is_empty() {
                 continue;
             }
@@ -206,10 +209,10 @@ impl Graph<'_> {
         before: Vec<usize>,
     ) -> Vec<usize> {
         match sequence {
-            Sequence::One(resource) => {
-                let mark = self.marks[*resource]
+            Sequence::Resource(resource) => {
+                let mark = self.resource_steps[*resource]
                     .iter()
-                    .find(|mark| (mark.operation, mark.place) == (operation, place));
+                    .find(|mark| (mark.operation, mark.location) == (operation, place));
                 let Some(&ResourceStep { step, .. }) = mark else { return before };
                 self.steps[step].after.extend(before);
                 vec![step]

@@ -16,16 +16,16 @@ pub(crate) struct NodeExclusions {
     /// For each order, whether its exclusion has already been lifted once.
     is_lifted: Vec<bool>,
     /// For each resource, the nodes on which it may not start for another reason.
-    pub unfit: Vec<Vec<(usize, PlacementReason)>>,
+    pub ineligible: Vec<Vec<(usize, PlacementReason)>>,
 }
 
 impl NodeExclusions {
-    pub fn none(rm: &Rm) -> NodeExclusions {
+    pub fn empty(rm: &Rm) -> NodeExclusions {
         let orders = rm.orders.len();
         NodeExclusions {
             by_order: vec![0; orders],
             is_lifted: vec![false; orders],
-            unfit: vec![Vec::new(); rm.resources.len()],
+            ineligible: vec![Vec::new(); rm.resources.len()],
         }
     }
 
@@ -33,7 +33,8 @@ impl NodeExclusions {
     pub fn lift_order_exclusions(&mut self, rm: &Rm, next: &Placement) -> bool {
         let mut any = false;
         for (index, order) in rm.orders.iter().enumerate() {
-            let open = self.by_order[index] & served(rm, order, next, |instance| instance.fault.is_none());
+            let open =
+                self.by_order[index] & satisfied_nodes(rm, order, next, |instance| instance.fault.is_none());
             if open != 0 && !std::mem::replace(&mut self.is_lifted[index], true) {
                 self.by_order[index] &= !open;
                 any = true;
@@ -45,13 +46,18 @@ impl NodeExclusions {
 
 /// Returns the nodes on which the `then` side of `order` has its `first` side, considering only the instances that satisfy
 /// `counts`.
-fn served(rm: &Rm, order: &Order, next: &Placement, counts: fn(&PlacedInstance) -> bool) -> NodeMask {
+fn satisfied_nodes(
+    rm: &Rm,
+    order: &Order,
+    next: &Placement,
+    counts: fn(&PlacedInstance) -> bool,
+) -> NodeMask {
     let current = nodes(&next[order.needed], order.first_role, counts);
     if current == 0 || rm.is_interleaved(order) { current } else { ALL_NODES }
 }
 
 /// Marks the instances in `next` that are kept, and removes those that are impossible. Returns whether all were possible.
-pub(crate) fn settle(
+pub(crate) fn enforce_ordering(
     facts: &PlacementFacts,
     now: &Placement,
     next: &mut Placement,
@@ -75,17 +81,18 @@ pub(crate) fn settle(
         let mut instances = std::mem::take(&mut next[resource]);
         let needs = rm.resources[resource].needs.map(|needs| (needs, next[needs].as_slice()));
         for instance in instances.iter_mut().filter(|instance| instance.role >= role) {
-            keep(instance, role, &now[resource], needs, &restarts);
+            mark_retained(instance, role, &now[resource], needs, &restarts);
         }
-        let is_free = |instance: &PlacedInstance| instance.role >= role && instance.held.is_none();
+        let is_free = |instance: &PlacedInstance| instance.role >= role && instance.blocked_reason.is_none();
         // The nodes on which the resource could continue without a start.
         let stays = nodes(&now[resource], role, |instance| instance.fault.is_none())
-            & !nodes(&instances, role, |instance| !instance.is_kept(role));
+            & !nodes(&instances, role, |instance| !instance.retains_role(role));
         let mut excluded = 0;
         for (index, order) in orders {
-            let to_stay = if order.symmetrical { served(rm, order, next, |_| true) } else { ALL_NODES };
-            let lacking =
-                ALL_NODES & !(served(rm, order, next, |instance| instance.fault.is_none()) | stays & to_stay);
+            let to_stay =
+                if order.symmetrical { satisfied_nodes(rm, order, next, |_| true) } else { ALL_NODES };
+            let lacking = ALL_NODES
+                & !(satisfied_nodes(rm, order, next, |instance| instance.fault.is_none()) | stays & to_stay);
             if nodes(&instances, role, is_free) & lacking != 0 {
                 exclusions.by_order[index] |= lacking;
                 excluded |= lacking;
@@ -99,14 +106,14 @@ pub(crate) fn settle(
                 (needs, find_same_instance(instances, instance).filter(|other| other.role >= role))
             });
             let unfit = match needed {
-                _ if role == Role::Promoted || instance.is_kept(role) => None,
+                _ if role == Role::Promoted || instance.retains_role(role) => None,
                 _ if !facts.may_start => Some(PlacementReason::NoQuorum),
                 Some((needs, Some(other))) if other.fault.is_some() => {
                     Some(PlacementReason::NeedsFailed(needs))
                 }
                 _ => None,
             };
-            exclusions.unfit[resource].extend(unfit.map(|reason| (instance.node, reason)));
+            exclusions.ineligible[resource].extend(unfit.map(|reason| (instance.node, reason)));
             if unfit.is_none() && !has(excluded, instance.node) && !matches!(needed, Some((_, None))) {
                 return true;
             }
@@ -121,7 +128,7 @@ pub(crate) fn settle(
 
 /// Records whether `instance` already has `role` and keeps it. `needs` is the resource that it depends on, with that resource's
 /// instances.
-fn keep(
+fn mark_retained(
     instance: &mut PlacedInstance,
     role: Role,
     now: &[PlacedInstance],
@@ -130,12 +137,14 @@ fn keep(
 ) {
     let current = find_same_instance(now, instance).filter(|current| current.role >= role);
     if role == Role::Started {
-        (instance.kept, instance.replacement_reason, instance.held) =
-            (None, None, current.and_then(|current| current.held));
+        (instance.retained_role, instance.replacement_reason, instance.blocked_reason) =
+            (None, None, current.and_then(|current| current.blocked_reason));
     }
-    let Some(current) = current.filter(|_| role == Role::Started || instance.kept.is_some()) else { return };
+    let Some(current) = current.filter(|_| role == Role::Started || instance.retained_role.is_some()) else {
+        return;
+    };
     let reason = match current.fault {
-        _ if current.held.is_some() => None,
+        _ if current.blocked_reason.is_some() => None,
         Some(InstanceFault::MultipleActive) => Some(PlacementReason::MultipleActive),
         Some(InstanceFault::Outdated) => Some(PlacementReason::Outdated),
         Some(fault) if fault != InstanceFault::Role || role == Role::Promoted => {
@@ -143,7 +152,7 @@ fn keep(
         }
         _ => needs
             .filter(|(_, instances)| {
-                find_same_instance(instances, instance).is_none_or(|needed| !needed.is_kept(role))
+                find_same_instance(instances, instance).is_none_or(|needed| !needed.retains_role(role))
             })
             .map(|(needs, _)| PlacementReason::RestartsWith(needs))
             .or_else(|| {
@@ -151,7 +160,7 @@ fn keep(
             }),
     };
     match reason {
-        None => instance.kept = Some(role),
+        None => instance.retained_role = Some(role),
         Some(_) => instance.replacement_reason = reason,
     }
 }
@@ -159,10 +168,10 @@ fn keep(
 /// Returns the nodes on which the `then` side of `order` must stop because of changes to its `first` side.
 fn nodes_forced_to_stop(rm: &Rm, order: &Order, now: &Placement, next: &Placement) -> NodeMask {
     let (role, now, next) = (order.first_role, &now[order.needed], &next[order.needed]);
-    let steady = nodes(next, role, |instance| instance.is_kept(role));
-    let starting = nodes(next, role, |instance| !instance.is_kept(role));
+    let steady = nodes(next, role, |instance| instance.retains_role(role));
+    let starting = nodes(next, role, |instance| !instance.retains_role(role));
     let stopping = nodes(now, role, |instance| {
-        find_same_instance(next, instance).is_none_or(|wanted| !wanted.is_kept(role))
+        find_same_instance(next, instance).is_none_or(|wanted| !wanted.retains_role(role))
     });
     let is_between_clones =
         rm.service_of(order.needed).clone.is_some() && rm.service_of(order.then.start).clone.is_some();

@@ -29,9 +29,9 @@ pub(crate) struct PlacedInstance {
     pub role: Role,
     pub fault: Option<InstanceFault>,
     /// For an existing instance: why it must not be touched.
-    pub held: Option<PlacementReason>,
+    pub blocked_reason: Option<PlacementReason>,
     /// For a desired instance: the highest role that it already has and keeps throughout the plan.
-    pub kept: Option<Role>,
+    pub retained_role: Option<Role>,
     /// For a desired instance that already exists: why it is not kept as it is.
     pub replacement_reason: Option<PlacementReason>,
 }
@@ -44,7 +44,7 @@ pub(crate) enum InstanceFault {
     /// The instance must be stopped.
     Failed,
     /// The instance must be stopped, and an attempt to demote it has failed.
-    Stuck,
+    DemoteFailed,
     /// The instance has not failed, but must be restarted.
     Outdated,
     /// The instance is also running on another node.
@@ -52,7 +52,7 @@ pub(crate) enum InstanceFault {
     /// The instance has failed and is left alone.
     Blocked,
     /// The instance ends when its node is fenced.
-    Lost,
+    AwaitingFence,
 }
 
 impl PlacedInstance {
@@ -62,23 +62,23 @@ impl PlacedInstance {
             number,
             role: Role::Started,
             fault: None,
-            held: None,
-            kept: None,
+            blocked_reason: None,
+            retained_role: None,
             replacement_reason: None,
         }
     }
 
-    pub fn place(&self) -> (usize, usize) {
+    pub fn location(&self) -> (usize, usize) {
         (self.node, self.number)
     }
 
-    pub fn is_kept(&self, role: Role) -> bool {
-        self.kept >= Some(role)
+    pub fn retains_role(&self, role: Role) -> bool {
+        self.retained_role >= Some(role)
     }
 
     /// Whether the instance is a reason to stay on its node.
     pub fn counts_for_stickiness(&self) -> bool {
-        !matches!(self.fault, Some(InstanceFault::Lost | InstanceFault::MultipleActive))
+        !matches!(self.fault, Some(InstanceFault::AwaitingFence | InstanceFault::MultipleActive))
     }
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn find_same_instance<'a>(
     instances: &'a [PlacedInstance],
     instance: &PlacedInstance,
 ) -> Option<&'a PlacedInstance> {
-    instances.iter().find(|other| other.place() == instance.place())
+    instances.iter().find(|other| other.location() == instance.location())
 }
 
 /// Returns the nodes of the `instances` that have `role` and satisfy `counts`.
@@ -104,6 +104,6 @@ pub(crate) fn nodes(
 
 /// Whether both placements have the same instances with the same nodes, roles and faults.
 pub(crate) fn has_same_instances(a: &Placement, b: &Placement) -> bool {
-    let key = |instance: &PlacedInstance| (instance.place(), instance.role, instance.fault);
+    let key = |instance: &PlacedInstance| (instance.location(), instance.role, instance.fault);
     a.iter().zip(b).all(|(a, b)| a.iter().map(key).eq(b.iter().map(key)))
 }

@@ -23,13 +23,13 @@ use crate::scores::{ScorePart, Scores, located, placement_scores, promotion_scor
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PlacementTrace {
     /// The number of services that were placed before this one.
-    pub turn: usize,
+    pub placement_order: usize,
     /// The number of resources on each node at that point.
     pub load: [usize; NODES_MAX],
     /// The score parts, each with its role, its resource, and whether it was counted.
-    pub parts: Vec<(Role, usize, ScorePart, bool)>,
+    pub score_parts: Vec<(Role, usize, ScorePart, bool)>,
     /// The total scores for running and for promotion, each with the eligible nodes.
-    pub sums: Vec<(Scores, NodeMask)>,
+    pub total_scores: Vec<(Scores, NodeMask)>,
 }
 
 struct PlacementPass<'a> {
@@ -38,9 +38,9 @@ struct PlacementPass<'a> {
     now: &'a Placement,
     exclusions: &'a NodeExclusions,
     /// Each resource's own scores.
-    own: Vec<Scores>,
+    resource_scores: Vec<Scores>,
     /// Each service's scores, combined from all its resources.
-    wishes: Vec<Scores>,
+    service_scores: Vec<Scores>,
     next: Placement,
     load: [usize; NODES_MAX],
     /// For each node, the number of non-clone services that still run there and have not been placed yet. `placed` counts those
@@ -48,9 +48,9 @@ struct PlacementPass<'a> {
     unplaced_running: [[usize; 2]; NODES_MAX],
     placed: [[usize; 2]; NODES_MAX],
     /// For each service, the last search for dependents that visited it.
-    met: Vec<usize>,
+    last_visit: Vec<usize>,
     searches: usize,
-    watch: Option<usize>,
+    traced_service: Option<usize>,
     trace: PlacementTrace,
 }
 
@@ -74,28 +74,29 @@ pub(crate) fn place(
         rm,
         now,
         exclusions,
-        own: (0..rm.resources.len()).map(own).collect(),
-        wishes: Vec::new(),
+        resource_scores: (0..rm.resources.len()).map(own).collect(),
+        service_scores: Vec::new(),
         next: vec![Vec::new(); rm.resources.len()],
         load: [0; NODES_MAX],
         unplaced_running: [[0; 2]; NODES_MAX],
         placed: [[0; 2]; NODES_MAX],
-        met: vec![0; rm.services.len()],
+        last_visit: vec![0; rm.services.len()],
         searches: 0,
-        watch,
+        traced_service: watch,
         trace: PlacementTrace::default(),
     };
-    pass.wishes = rm.services.iter().map(|service| pass.wish(service)).collect();
+    pass.service_scores = rm.services.iter().map(|service| pass.combined_scores(service)).collect();
     for pin in pins {
-        let others = pass.wishes[pin.service].0.iter_mut().enumerate().filter(|(node, _)| *node != pin.node);
+        let others =
+            pass.service_scores[pin.service].0.iter_mut().enumerate().filter(|(node, _)| *node != pin.node);
         others.for_each(|(_, score)| *score = Score::NEVER);
     }
     for service in &rm.services {
         pass.occupied_nodes(service, now).for_each(|(node, kind)| pass.unplaced_running[node][kind] += 1);
     }
-    for (turn, service) in pass.turns().into_iter().enumerate() {
+    for (turn, service) in pass.placement_order().into_iter().enumerate() {
         if watch == Some(service) {
-            (pass.trace.turn, pass.trace.load) = (turn, pass.load);
+            (pass.trace.placement_order, pass.trace.load) = (turn, pass.load);
         }
         pass.choose(&rm.services[service]);
     }
@@ -103,25 +104,31 @@ pub(crate) fn place(
 }
 
 impl PlacementPass<'_> {
-    fn held(&self, resource: usize, role: Role) -> NodeMask {
-        nodes(&self.now[resource], role, |instance| instance.held.is_some())
+    fn blocked_nodes(&self, resource: usize, role: Role) -> NodeMask {
+        nodes(&self.now[resource], role, |instance| instance.blocked_reason.is_some())
     }
 
-    fn home(&self, service: &Service, role: Role) -> NodeMask {
+    fn sticky_nodes(&self, service: &Service, role: Role) -> NodeMask {
         nodes(&self.now[service.resources.start], role, PlacedInstance::counts_for_stickiness)
     }
 
-    fn wish(&self, service: &Service) -> Scores {
-        let held =
-            service.resources.clone().fold(0, |all, resource| all | self.held(resource, Role::Started));
+    fn combined_scores(&self, service: &Service) -> Scores {
+        let held = service
+            .resources
+            .clone()
+            .fold(0, |all, resource| all | self.blocked_nodes(resource, Role::Started));
         if held != 0 && service.clone.is_none() {
             return Scores(std::array::from_fn(
                 |node| if has(held, node) { Score::ALWAYS } else { Score::NEVER },
             ));
         }
-        let mut sum = self.own[service.resources.start];
+        let mut sum = self.resource_scores[service.resources.start];
         if service.tree.is_none() && sum.open() != 0 {
-            service.resources.clone().skip(1).all(|member| sum.consider(&self.own[member]));
+            service
+                .resources
+                .clone()
+                .skip(1)
+                .all(|member| sum.add_if_feasible(&self.resource_scores[member]));
         }
         sum
     }
@@ -142,13 +149,13 @@ impl PlacementPass<'_> {
 
     /// Returns the placement order: by priority, then by which service has the most to lose. Each service comes after those that
     /// it follows or avoids.
-    fn turns(&self) -> Vec<usize> {
+    fn placement_order(&self) -> Vec<usize> {
         let rm = self.rm;
         let mut waiting: Vec<(usize, bool)> =
             (0..rm.services.len()).map(|service| (service, false)).collect();
         waiting.sort_by_cached_key(|&(index, _)| {
-            let (service, preference) = (&rm.services[index], self.wishes[index]);
-            let current_nodes = self.home(service, Role::Started);
+            let (service, preference) = (&rm.services[index], self.service_scores[index]);
+            let current_nodes = self.sticky_nodes(service, Role::Started);
             let current_score =
                 (0..NODES_MAX).find(|&node| has(current_nodes, node)).map(|node| preference.0[node]);
             (
@@ -175,9 +182,9 @@ impl PlacementPass<'_> {
         turns
     }
 
-    fn note(&mut self, role: Role, resource: usize, parts: &[ScorePart], is_counted: bool) {
-        if self.watch == Some(self.rm.resources[resource].service) {
-            self.trace.parts.extend(parts.iter().map(|part| (role, resource, *part, is_counted)));
+    fn trace_score_parts(&mut self, role: Role, resource: usize, parts: &[ScorePart], is_counted: bool) {
+        if self.traced_service == Some(self.rm.resources[resource].service) {
+            self.trace.score_parts.extend(parts.iter().map(|part| (role, resource, *part, is_counted)));
         }
     }
 
@@ -198,7 +205,10 @@ impl PlacementPass<'_> {
         for &index in &links.dependents[rm.resources[resource].service] {
             let c = &rm.colocations[index];
             if (c.with, c.with_role, c.score) == (resource, role, Score::NEVER) {
-                parts.push(ScorePart::never(self.held(c.resource, c.role), PlacementReason::Avoided(index)));
+                parts.push(ScorePart::never(
+                    self.blocked_nodes(c.resource, c.role),
+                    PlacementReason::Avoided(index),
+                ));
             }
         }
         parts
@@ -232,10 +242,13 @@ impl PlacementPass<'_> {
             let c = &self.rm.colocations[index];
             if c.role == role && !c.score.is_infinite() {
                 let existing = nodes(&self.next[c.with], c.with_role, |_| true);
-                let part =
-                    [ScorePart { nodes: existing, score: c.score, why: PlacementReason::Colocation(index) }];
-                let is_counted = sum.consider(&Scores::zero(NODES_MAX).with(&part));
-                self.note(role, resource, &part, is_counted);
+                let part = [ScorePart {
+                    nodes: existing,
+                    score: c.score,
+                    reason: PlacementReason::Colocation(index),
+                }];
+                let is_counted = sum.add_if_feasible(&Scores::zero(NODES_MAX).with(&part));
+                self.trace_score_parts(role, resource, &part, is_counted);
             }
         }
     }
@@ -252,20 +265,22 @@ impl PlacementPass<'_> {
         while let Some((index, share)) = waiting.pop() {
             let c = &rm.colocations[index];
             let (dependent, weight) = (rm.resources[c.resource].service, c.score.weighted(share));
-            let can_run = self.own[c.resource].open() | self.held(c.resource, Role::Started) != 0;
-            if !can_run || std::mem::replace(&mut self.met[dependent], self.searches) == self.searches {
+            let can_run =
+                self.resource_scores[c.resource].open() | self.blocked_nodes(c.resource, Role::Started) != 0;
+            if !can_run || std::mem::replace(&mut self.last_visit[dependent], self.searches) == self.searches
+            {
                 continue;
             }
-            let wishes = self.wishes[dependent].weighted(weight);
-            let is_counted = sum.consider(&wishes);
-            if self.watch == Some(service) {
+            let wishes = self.service_scores[dependent].weighted(weight);
+            let is_counted = sum.add_if_feasible(&wishes);
+            if self.traced_service == Some(service) {
                 let open = (0..NODES_MAX).filter(|&node| self.facts.closed.get(node) == Some(&None));
                 let part = |node| ScorePart {
                     nodes: only(node),
                     score: wishes.0[node],
-                    why: PlacementReason::Dependent(index),
+                    reason: PlacementReason::Dependent(index),
                 };
-                self.note(role, leader, &open.map(part).collect::<Vec<_>>(), is_counted);
+                self.trace_score_parts(role, leader, &open.map(part).collect::<Vec<_>>(), is_counted);
             }
             if is_counted {
                 // A service that avoids one that avoids this service has no preference about this one's node.
@@ -279,25 +294,25 @@ impl PlacementPass<'_> {
 
     fn choose(&mut self, service: &Service) {
         let leader = service.resources.start;
-        let is_watched = self.watch == Some(self.rm.resources[leader].service);
-        let (mut member_scores, mut sum, mut is_counted) = (Vec::new(), self.own[leader], true);
+        let is_watched = self.traced_service == Some(self.rm.resources[leader].service);
+        let (mut member_scores, mut sum, mut is_counted) = (Vec::new(), self.resource_scores[leader], true);
         for resource in service.resources.clone() {
             let mut parts = self.rules(resource, Role::Started);
             if resource == leader {
                 parts.extend(self.exclusion(service));
             }
-            let scores = self.own[resource].with(&parts);
+            let scores = self.resource_scores[resource].with(&parts);
             member_scores.push(scores);
             if resource == leader {
                 sum = scores;
             } else {
                 // A tree does not move for the sake of a subtree that it has abandoned.
-                is_counted = is_counted && service.tree.is_none() && sum.consider(&scores);
+                is_counted = is_counted && service.tree.is_none() && sum.add_if_feasible(&scores);
             }
             if is_watched {
                 let mut own = Vec::new();
                 placement_scores(self.facts, self.now, self.exclusions, resource, &mut own);
-                self.note(Role::Started, resource, &[own, parts].concat(), is_counted);
+                self.trace_score_parts(Role::Started, resource, &[own, parts].concat(), is_counted);
             }
             if is_counted {
                 self.prefer(&mut sum, resource, Role::Started);
@@ -308,7 +323,7 @@ impl PlacementPass<'_> {
             self.listen(&mut sum, leader, Role::Started);
         }
         // Other services' preferences only choose among the eligible nodes, and never make a node eligible.
-        let slots = self.places(service, &sum, open);
+        let slots = self.choose_nodes(service, &sum, open);
         for (resource, scores) in service.resources.clone().zip(&member_scores) {
             let is_eligible = |instance: &&PlacedInstance| {
                 if resource == leader {
@@ -326,7 +341,7 @@ impl PlacementPass<'_> {
         }
         self.occupied_nodes(service, &self.next).for_each(|(node, kind)| self.placed[node][kind] += 1);
         if is_watched {
-            self.trace.sums.push((sum, open));
+            self.trace.total_scores.push((sum, open));
         }
         if let Some(max) = service.clone.and_then(|clone| clone.promoted_max) {
             self.promote(service, max);
@@ -341,7 +356,7 @@ impl PlacementPass<'_> {
         offered: impl Iterator<Item = &'s PlacedInstance>,
     ) -> Vec<PlacedInstance> {
         let mut instances: Vec<PlacedInstance> =
-            self.now[resource].iter().filter(|instance| instance.held.is_some()).copied().collect();
+            self.now[resource].iter().filter(|instance| instance.blocked_reason.is_some()).copied().collect();
         let (max, is_anonymous) = service.clone.map_or((1, false), |clone| (clone.max, !clone.unique));
         for instance in offered {
             let is_same = |other: &PlacedInstance| {
@@ -351,19 +366,19 @@ impl PlacementPass<'_> {
                 instances.push(PlacedInstance::new(instance.node, instance.number));
             }
         }
-        instances.sort_by_key(PlacedInstance::place);
+        instances.sort_by_key(PlacedInstance::location);
         instances
     }
 
     /// Returns the nodes in `open`, best first.
     fn ranked(&self, service: &Service, sum: &Scores, open: NodeMask) -> Vec<usize> {
         let (index, current_nodes) =
-            (self.rm.resources[service.resources.start].service, self.home(service, Role::Started));
+            (self.rm.resources[service.resources.start].service, self.sticky_nodes(service, Role::Started));
         let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(open, node)).collect();
         ranked.sort_by_cached_key(|&node| {
             let (score, is_current) = (sum.0[node], has(current_nodes, node));
             // As in Pacemaker, a service with no preference at all goes to the least loaded node.
-            let stays = is_current && (score > Score::ZERO || self.facts.state.stays_put);
+            let stays = is_current && (score > Score::ZERO || self.facts.state.skip_rebalancing);
             (
                 self.facts.failure_effects.avoided_since.get(&(index, node)),
                 Reverse(score),
@@ -376,12 +391,12 @@ impl PlacementPass<'_> {
     }
 
     /// Chooses the nodes for the instances of `service`.
-    fn places(&self, service: &Service, sum: &Scores, open: NodeMask) -> Vec<PlacedInstance> {
+    fn choose_nodes(&self, service: &Service, sum: &Scores, open: NodeMask) -> Vec<PlacedInstance> {
         let (max, node_max, is_unique) =
             service.clone.map_or((1, 1, false), |c| (c.max, c.node_max, c.unique));
         let mut slots: Vec<PlacedInstance> = Vec::new();
         for instance in service.resources.clone().flat_map(|resource| &self.now[resource]) {
-            if instance.held.is_some() && find_same_instance(&slots, instance).is_none() {
+            if instance.blocked_reason.is_some() && find_same_instance(&slots, instance).is_none() {
                 slots.push(*instance);
             }
         }
@@ -419,25 +434,28 @@ impl PlacementPass<'_> {
         let mut parts = Vec::new();
         promotion_score_parts(self.facts, self.exclusions, leader, &mut parts);
         parts.extend(self.rules(leader, role));
-        let held = |role| service.resources.clone().fold(0, |all, resource| all | self.held(resource, role));
+        let held = |role| {
+            service.resources.clone().fold(0, |all, resource| all | self.blocked_nodes(resource, role))
+        };
         let (fixed, promoted) = (held(Role::Started), held(role));
         let whole = nodes(&self.next[service.resources.end - 1], Role::Started, |_| true);
         let running = if whole != 0 { whole } else { nodes(&self.next[leader], Role::Started, |_| true) };
         parts.extend([
             ScorePart::never(ALL_NODES & !running, PlacementReason::Partial),
-            ScorePart::never(fixed, PlacementReason::RoleHeld),
+            ScorePart::never(fixed, PlacementReason::RoleBlocked),
         ]);
-        self.note(role, leader, &parts, true);
+        self.trace_score_parts(role, leader, &parts, true);
         let mut sum = Scores::zero(self.rm.hosts.len()).with(&parts);
         let mut open = sum.open();
         self.prefer(&mut sum, leader, role);
         open |= sum.open();
         parts.clear();
         located(self.facts, leader, Role::Started, &mut parts);
-        let is_counted = sum.consider(&Scores::zero(NODES_MAX).with(&parts));
-        self.note(role, leader, &parts, is_counted);
+        let is_counted = sum.add_if_feasible(&Scores::zero(NODES_MAX).with(&parts));
+        self.trace_score_parts(role, leader, &parts, is_counted);
         self.listen(&mut sum, leader, role);
-        let (is_promoted, is_started) = (self.home(service, role), self.home(service, Role::Started));
+        let (is_promoted, is_started) =
+            (self.sticky_nodes(service, role), self.sticky_nodes(service, Role::Started));
         let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(open, node)).collect();
         ranked.sort_by_key(|&node| (Reverse(sum.0[node]), !has(is_promoted, node), !has(is_started, node)));
         for node in ranked.into_iter().take(max.saturating_sub(promoted.count_ones() as usize)) {
@@ -454,13 +472,13 @@ impl PlacementPass<'_> {
         }
         for member in service.resources.clone().skip(1) {
             let (before, rest) = self.next.split_at_mut(member);
-            for instance in rest[0].iter_mut().filter(|instance| instance.held.is_none()) {
+            for instance in rest[0].iter_mut().filter(|instance| instance.blocked_reason.is_none()) {
                 instance.role = find_same_instance(&before[member - 1], instance)
                     .map_or(Role::Started, |needed| needed.role);
             }
         }
-        if self.watch == Some(self.rm.resources[leader].service) {
-            self.trace.sums.push((sum, open));
+        if self.traced_service == Some(self.rm.resources[leader].service) {
+            self.trace.total_scores.push((sum, open));
         }
     }
 }

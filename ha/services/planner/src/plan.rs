@@ -55,7 +55,7 @@ impl Action {
                 } else {
                     String::new()
                 };
-                format!("{} {resource}{number} on {}", operation.word(), name(node))
+                format!("{} {resource}{number} on {}", operation.as_str(), name(node))
             }
             Action::Barrier => "wait".to_owned(),
         }

@@ -5,8 +5,8 @@ use ha_conf::rm::{NoQuorum, Operation, Rm, Role, Score};
 /// A reason for a decision. Unnamed numbers are indexes into the configuration's lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PlacementReason {
-    Away,
-    Lost,
+    NotMember,
+    NodeFailed,
     Leaving,
     Standby,
     /// A failure of this resource put the node in standby.
@@ -20,7 +20,7 @@ pub(crate) enum PlacementReason {
     Frozen,
     Blocked,
     /// The given resource must not be touched, and depends on this one.
-    HeldBy(usize),
+    BlockedBy(usize),
     Stopped,
     Unpromoted,
     Disabled,
@@ -67,7 +67,7 @@ pub(crate) enum PlacementReason {
     PromotionScore,
     NoPromotionScore,
     Partial,
-    RoleHeld,
+    RoleBlocked,
 }
 
 impl PlacementReason {
@@ -75,15 +75,15 @@ impl PlacementReason {
         let name = |resource: usize| &rm.resources[resource].name;
         let domain = |domain: usize| &rm.domains[domain].name;
         match self {
-            PlacementReason::Away => "the node is not a cluster member".into(),
-            PlacementReason::Lost => "the node has failed or is unreachable".into(),
+            PlacementReason::NotMember => "the node is not a cluster member".into(),
+            PlacementReason::NodeFailed => "the node has failed or is unreachable".into(),
             PlacementReason::Leaving => "the node is leaving or halted".into(),
             PlacementReason::Standby => "the node is in standby".into(),
             PlacementReason::StandbyAfter(resource) => {
                 format!("the node is in standby because {} failed there (on-fail)", name(resource))
             }
             PlacementReason::FencedAfter(operation) => {
-                format!("the node is being fenced because a {} operation failed there", operation.word())
+                format!("the node is being fenced because a {} operation failed there", operation.as_str())
             }
             PlacementReason::NodeMaintenance => "the node is in maintenance".into(),
             PlacementReason::Maintenance => "the cluster is in maintenance".into(),
@@ -93,7 +93,7 @@ impl PlacementReason {
             PlacementReason::Unmanaged => "it is unmanaged".into(),
             PlacementReason::Frozen => "it is frozen".into(),
             PlacementReason::Blocked => "it has failed, and on-fail is block".into(),
-            PlacementReason::HeldBy(resource) => {
+            PlacementReason::BlockedBy(resource) => {
                 format!("{} depends on it and must be left unchanged", name(resource))
             }
             PlacementReason::Stopped => "target-role is Stopped".into(),
@@ -153,7 +153,7 @@ impl PlacementReason {
             PlacementReason::Occupied => "it is exclusive, and another service occupies the node".into(),
             PlacementReason::Exclusive => "an exclusive service occupies the node".into(),
             PlacementReason::Partial => "not all of its members run there".into(),
-            PlacementReason::RoleHeld => "it must be left unchanged there, and keeps its role".into(),
+            PlacementReason::RoleBlocked => "it must be left unchanged there, and keeps its role".into(),
             PlacementReason::PromotionScore => "promotion score from its agent".into(),
             PlacementReason::NoPromotionScore => "its agent has not set a promotion score".into(),
         }

@@ -24,12 +24,12 @@ pub(crate) struct Scores(pub [Score; NODES_MAX]);
 pub(crate) struct ScorePart {
     pub nodes: NodeMask,
     pub score: Score,
-    pub why: PlacementReason,
+    pub reason: PlacementReason,
 }
 
 impl ScorePart {
     pub fn never(nodes: NodeMask, reason: PlacementReason) -> ScorePart {
-        ScorePart { nodes, score: Score::NEVER, why: reason }
+        ScorePart { nodes, score: Score::NEVER, reason }
     }
 }
 
@@ -54,7 +54,7 @@ impl Scores {
     }
 
     /// Adds other preferences unless they would leave no node. Returns whether they were added.
-    pub fn consider(&mut self, other: &Scores) -> bool {
+    pub fn add_if_feasible(&mut self, other: &Scores) -> bool {
         let sum = Scores(std::array::from_fn(|node| self.0[node] + other.0[node]));
         let is_possible = sum.open() != 0;
         if is_possible {
@@ -112,7 +112,7 @@ pub(crate) fn placement_scores(
             parts.push(ScorePart {
                 nodes: only(node),
                 score,
-                why: PlacementReason::Member { domain: index, priority },
+                reason: PlacementReason::Member { domain: index, priority },
             });
             members |= only(node);
         }
@@ -123,14 +123,14 @@ pub(crate) fn placement_scores(
             parts.push(ScorePart {
                 nodes: current_nodes & members,
                 score: Score::new(NO_FAILBACK_SCORE),
-                why: PlacementReason::NoFailback(index),
+                reason: PlacementReason::NoFailback(index),
             });
         }
     }
     parts.push(ScorePart {
         nodes: current_nodes,
         score: rm.resources[resource].meta.stickiness,
-        why: PlacementReason::Stickiness,
+        reason: PlacementReason::Stickiness,
     });
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn promotion_score_parts(
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
     for (node, host) in rm.hosts.iter().enumerate() {
         parts.push(match facts.state.promotion.get(&(service.name.clone(), host.id)) {
-            Some(&score) => ScorePart { nodes: only(node), score, why: PlacementReason::PromotionScore },
+            Some(&score) => ScorePart { nodes: only(node), score, reason: PlacementReason::PromotionScore },
             None => ScorePart::never(only(node), PlacementReason::NoPromotionScore),
         });
     }
@@ -165,13 +165,13 @@ pub(crate) fn located(facts: &PlacementFacts, resource: usize, role: Role, parts
             parts.push(ScorePart {
                 nodes: only(location.host),
                 score: location.score,
-                why: PlacementReason::Location(index),
+                reason: PlacementReason::Location(index),
             });
         }
     }
 }
 
-fn moved(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<ScorePart>) {
+fn add_move_score_parts(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<ScorePart>) {
     let service = facts.rm.service_of(resource);
     let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
     let applies = resource == service.resources.start && is_promotable == (role == Role::Promoted);
@@ -194,7 +194,11 @@ fn moved(facts: &PlacementFacts, resource: usize, role: Role, parts: &mut Vec<Sc
         if target.from.contains(&host.id) {
             parts.push(ScorePart::never(only(node), PlacementReason::MovedFrom));
         } else if target.to == Some(host.id) {
-            parts.push(ScorePart { nodes: only(node), score: Score::ALWAYS, why: PlacementReason::MovedTo });
+            parts.push(ScorePart {
+                nodes: only(node),
+                score: Score::ALWAYS,
+                reason: PlacementReason::MovedTo,
+            });
         }
     }
 }
@@ -207,7 +211,7 @@ fn constrained(
     parts: &mut Vec<ScorePart>,
 ) {
     located(facts, resource, role, parts);
-    moved(facts, resource, role, parts);
+    add_move_score_parts(facts, resource, role, parts);
     for &index in
         facts.links.orders[resource].iter().filter(|&&index| facts.rm.orders[index].then_role == role)
     {
@@ -215,7 +219,9 @@ fn constrained(
     }
     if role == Role::Started {
         parts.extend(
-            exclusions.unfit[resource].iter().map(|&(node, reason)| ScorePart::never(only(node), reason)),
+            exclusions.ineligible[resource]
+                .iter()
+                .map(|&(node, reason)| ScorePart::never(only(node), reason)),
         );
     }
 }

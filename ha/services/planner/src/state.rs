@@ -40,7 +40,8 @@ pub struct PlannerState {
     pub locked: bool,
     /// Whether services stay put instead of moving only to balance the load, as they do in Pacemaker. Such a move is an outage,
     /// and each interrupted plan would pick different services for it.
-    pub stays_put: bool,
+    #[serde(rename = "stays_put")]
+    pub skip_rebalancing: bool,
 }
 
 /// Where an administrator wants a service, or the promoted role of a promotable clone.
@@ -62,7 +63,8 @@ pub enum NodePresence {
     /// The node is releasing its services in order to leave.
     Leaving,
     /// The node is lost and not fenced, so anything may be running on it.
-    Lost,
+    #[serde(rename = "Lost")]
+    AwaitingFence,
 }
 
 /// A resource on a node.
@@ -149,7 +151,7 @@ impl PlannerState {
         match action {
             Action::Barrier => {}
             Action::Probe(node) => self.probed(*node, &[]),
-            Action::Fence(node) => self.harmless(*node),
+            Action::Fence(node) => self.mark_fenced(*node),
             Action::Agent(Operation::Start, instance) => {
                 let run = RunningInstance {
                     role: Role::Started,
@@ -171,7 +173,7 @@ impl PlannerState {
     }
 
     /// Records that all steps of `plan` succeeded.
-    pub fn carry_out(&mut self, plan: &Plan) {
+    pub fn apply_plan(&mut self, plan: &Plan) {
         plan.waves().into_iter().flatten().for_each(|step| self.done(&plan.steps[step].action));
     }
 
@@ -217,12 +219,12 @@ impl PlannerState {
     }
 
     /// Records that `node` is lost and not fenced yet.
-    pub fn lost(&mut self, node: NodeId) {
-        self.nodes.insert(node, NodePresence::Lost);
+    pub fn mark_awaiting_fence(&mut self, node: NodeId) {
+        self.nodes.insert(node, NodePresence::AwaitingFence);
     }
 
     /// Records that `node` is proven to run nothing.
-    pub fn harmless(&mut self, node: NodeId) {
+    pub fn mark_fenced(&mut self, node: NodeId) {
         self.nodes.remove(&node);
         self.running.retain(|instance, _| instance.node != node);
         self.promotion.retain(|(_, on), _| *on != node);

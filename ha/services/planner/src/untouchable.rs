@@ -9,15 +9,17 @@ use crate::placement::{InstanceFault, Placement};
 use crate::reasons::PlacementReason;
 
 /// Returns `now` with those marks applied.
-pub(crate) fn marked(facts: &PlacementFacts, mut now: Placement) -> Placement {
+pub(crate) fn mark_untouchable(facts: &PlacementFacts, mut now: Placement) -> Placement {
     let rm = facts.rm;
     let mut held: Vec<(usize, usize)> = Vec::new();
     for (resource, instances) in now.iter_mut().enumerate() {
-        for instance in instances.iter_mut().filter(|instance| instance.fault != Some(InstanceFault::Lost)) {
-            instance.held = facts.untouched[resource]
+        for instance in
+            instances.iter_mut().filter(|instance| instance.fault != Some(InstanceFault::AwaitingFence))
+        {
+            instance.blocked_reason = facts.untouched[resource]
                 .or(rm.hosts[instance.node].maintenance.then_some(PlacementReason::NodeMaintenance))
                 .or((instance.fault == Some(InstanceFault::Blocked)).then_some(PlacementReason::Blocked));
-            held.extend(instance.held.map(|_| (resource, instance.node)));
+            held.extend(instance.blocked_reason.map(|_| (resource, instance.node)));
         }
     }
     while let Some((resource, node)) = held.pop() {
@@ -26,10 +28,10 @@ pub(crate) fn marked(facts: &PlacementFacts, mut now: Placement) -> Placement {
                 // Of a clone, the instance on the same node is enough.
                 let is_local = is_local || now[other].iter().any(|instance| instance.node == node);
                 let free = now[other].iter_mut().filter(|instance| {
-                    instance.held.is_none() && instance.fault != Some(InstanceFault::Lost)
+                    instance.blocked_reason.is_none() && instance.fault != Some(InstanceFault::AwaitingFence)
                 });
                 for instance in free.filter(|instance| !is_local || instance.node == node) {
-                    instance.held = Some(PlacementReason::HeldBy(resource));
+                    instance.blocked_reason = Some(PlacementReason::BlockedBy(resource));
                     held.push((other, instance.node));
                 }
             }
@@ -41,12 +43,14 @@ pub(crate) fn marked(facts: &PlacementFacts, mut now: Placement) -> Placement {
         }
         let alive: Vec<usize> = instances
             .iter()
-            .filter(|s| s.fault != Some(InstanceFault::Lost))
+            .filter(|s| s.fault != Some(InstanceFault::AwaitingFence))
             .map(|instance| instance.number)
             .collect();
-        for instance in instances.iter_mut().filter(|instance| instance.held.is_none()) {
+        for instance in instances.iter_mut().filter(|instance| instance.blocked_reason.is_none()) {
             let is_duplicate = alive.iter().filter(|number| **number == instance.number).count() > 1;
-            if is_duplicate && !matches!(instance.fault, Some(InstanceFault::Lost | InstanceFault::Stuck)) {
+            if is_duplicate
+                && !matches!(instance.fault, Some(InstanceFault::AwaitingFence | InstanceFault::DemoteFailed))
+            {
                 instance.fault = Some(InstanceFault::MultipleActive);
             }
         }

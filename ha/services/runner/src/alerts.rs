@@ -35,7 +35,7 @@ impl Alerts {
         Ok(Alerts { queue, is_full: false })
     }
 
-    pub fn tell(&mut self, event: &ManagerEvent) {
+    pub fn notify(&mut self, event: &ManagerEvent) {
         let mut variables = match event {
             ManagerEvent::Result {
                 resource, node, operation, interval_ms, code, expected, took_ms, ..
@@ -43,11 +43,11 @@ impl Alerts {
                 ("CRM_alert_kind", "resource".into()),
                 ("CRM_alert_node", node.clone()),
                 ("CRM_alert_rsc", resource.clone()),
-                ("CRM_alert_task", operation.word().into()),
+                ("CRM_alert_task", operation.as_str().into()),
                 ("CRM_alert_interval", interval_ms.to_string()),
                 ("CRM_alert_rc", code.number().to_string()),
                 ("CRM_alert_target_rc", expected.number().to_string()),
-                ("CRM_alert_desc", code.words().into()),
+                ("CRM_alert_desc", code.description().into()),
                 ("CRM_alert_exec_time", took_ms.to_string()),
             ],
             ManagerEvent::Node { id, name, is_member } => vec![
@@ -56,7 +56,7 @@ impl Alerts {
                 ("CRM_alert_nodeid", id.to_string()),
                 ("CRM_alert_desc", if *is_member { "member" } else { "lost" }.into()),
             ],
-            ManagerEvent::Line(..) => return,
+            ManagerEvent::Message(..) => return,
         };
         variables.push(("CRM_alert_timestamp_epoch", (crate::unix_ms() / 1000).to_string()));
         let is_full = matches!(self.queue.try_send(variables), Err(TrySendError::Full(_)));

@@ -22,7 +22,7 @@ pub(crate) struct ClusterSnapshot {
     /// The text of cluster.conf, if its version differs from the known one.
     pub text: Option<String>,
     pub is_quorate: bool,
-    pub signs: BTreeMap<NodeId, NodeCondition>,
+    pub node_conditions: BTreeMap<NodeId, NodeCondition>,
     /// Nodes that were fenced without having joined. Each is off if all of its listed agents are power switches.
     pub fenced_at_startup: Vec<(NodeId, Vec<String>)>,
 }
@@ -36,7 +36,7 @@ impl ClusterSnapshot {
             let condition = |one: &ha_node::api::NodeStatus| match one.standing {
                 NodeStanding::Member => Some((one.id, NodeCondition::Member)),
                 NodeStanding::Stale => Some((one.id, NodeCondition::Stale)),
-                NodeStanding::Away => None,
+                NodeStanding::Absent => None,
             };
             let cluster = report.cluster(node);
             let mut signs: BTreeMap<NodeId, NodeCondition> =
@@ -44,25 +44,26 @@ impl ClusterSnapshot {
             signs.extend(
                 report.fencing(cx, node).victims.iter().map(|victim| (victim.node, NodeCondition::Victim)),
             );
-            let unseen = node.fence_history().into_iter().filter(|record| !node.has_seen(record.node));
-            let fenced_at_startup =
-                unseen.filter_map(|record| Some((record.node, switches(node.conf(), &record)?))).collect();
+            let unseen = node.fence_history().into_iter().filter(|record| !node.has_been_member(record.node));
+            let fenced_at_startup = unseen
+                .filter_map(|record| Some((record.node, power_fence_agents(node.conf(), &record)?)))
+                .collect();
             let version = node.conf().version;
             ClusterSnapshot {
                 me: node.me(),
                 version,
                 text: (version != known_version).then(|| node.text().to_owned()),
                 is_quorate: cluster.quorum.quorate,
-                signs,
+                node_conditions: signs,
                 fenced_at_startup,
             }
         };
-        engine.ask(CLUSTER_QUERY_TIMEOUT, query).ok()
+        engine.call(CLUSTER_QUERY_TIMEOUT, query).ok()
     }
 }
 
 /// Returns the agents that determine whether a fence has powered off its victim, or `None` if the victim may still be running.
-fn switches(conf: &ClusterConf, record: &FenceRecord) -> Option<Vec<String>> {
+fn power_fence_agents(conf: &ClusterConf, record: &FenceRecord) -> Option<Vec<String>> {
     match record.proof {
         FenceProof::Acknowledged if record.success => Some(Vec::new()),
         FenceProof::Devices if record.success => conf.assumed_power_agents(conf.node(record.node)?),

@@ -55,7 +55,7 @@ impl Runner {
         let Some((_, me)) = call.meta.iter().find(|(name, _)| name == "on_node") else { return false };
         let request = ExplainRequest { service: call.resource.clone(), without: Vec::new() };
         let Ok(explained) = self.explain(&request) else { return false };
-        let after_fence = explained.deaths.iter().find(|(node, _)| node == me);
+        let after_fence = explained.failover_plans.iter().find(|(node, _)| node == me);
         after_fence.is_some_and(|(_, after)| {
             after.planned.iter().any(|placement| !explained.explanation.planned.contains(placement))
         })

@@ -56,7 +56,7 @@ struct RunnerState {
     problem: Option<String>,
     /// The last seen version of cluster.conf, and when it was written.
     configured: (u64, u64),
-    is_ending: bool,
+    is_shutting_down: bool,
     /// The number of running commands that take the node out of its cluster.
     pending_leaves: usize,
     is_detach_requested: bool,
@@ -70,7 +70,7 @@ pub struct Runner {
     cluster: EngineSource,
     agents: Arc<Agents>,
     check: ConfChangeCheck,
-    standing: Mutex<RunnerState>,
+    state: Mutex<RunnerState>,
     changed: Condvar,
 }
 
@@ -106,18 +106,18 @@ impl Runner {
             cluster,
             agents: Arc::new(agents),
             check,
-            standing,
+            state: standing,
             changed,
         });
         let own = Arc::clone(&runner);
-        spawn("services", move || own.watch())?;
+        spawn("services", move || own.run_main_loop())?;
         Ok(runner)
     }
 
-    fn watch(&self) {
+    fn run_main_loop(&self) {
         let mut seen_version = 0;
-        while !lock(&self.standing).is_ending {
-            let is_wanted = lock(&self.standing).pending_leaves == 0;
+        while !lock(&self.state).is_shutting_down {
+            let is_wanted = lock(&self.state).pending_leaves == 0;
             let engine = (self.cluster)().filter(|_| is_wanted);
             let snapshot = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen_version));
             let mut pause = IDLE_POLL_INTERVAL;
@@ -127,7 +127,7 @@ impl Runner {
                 let version = snapshot.version;
                 let result = self.serve(engine, &snapshot);
                 seen_version = if matches!(result, Ok(false)) { version } else { 0 };
-                let mut standing = lock(&self.standing);
+                let mut standing = lock(&self.state);
                 let problem = result.as_ref().err().map(ToString::to_string);
                 if let Some(e) = problem.as_ref().filter(|_| standing.problem != problem) {
                     tracing::error!(error = %e, "cannot start the service manager");
@@ -138,32 +138,32 @@ impl Runner {
                 };
                 (standing.session, standing.problem) = (None, problem);
                 drop(standing);
-                self.note_configuration(version);
+                self.record_config_version(version);
             }
             let waits = |standing: &mut RunnerState| {
-                !standing.is_ending && !std::mem::take(&mut standing.is_poll_requested)
+                !standing.is_shutting_down && !std::mem::take(&mut standing.is_poll_requested)
             };
-            drop(self.changed.wait_timeout_while(lock(&self.standing), pause, waits));
+            drop(self.changed.wait_timeout_while(lock(&self.state), pause, waits));
         }
     }
 
     /// Runs the manager until the node leaves the group. Returns false if it has no reason to join.
     fn serve(&self, engine: Arc<Engine>, snapshot: &ClusterSnapshot) -> Result<bool, SessionStartError> {
         let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default())?;
-        let Some(session) = Session::begin(self, engine, snapshot.me, catalog)? else { return Ok(false) };
-        let mut standing = lock(&self.standing);
+        let Some(session) = Session::start(self, engine, snapshot.me, catalog)? else { return Ok(false) };
+        let mut standing = lock(&self.state);
         (standing.session, standing.problem) = (Some(Arc::clone(&session.shared)), None);
-        if standing.is_ending || standing.pending_leaves > 0 {
-            session.shared.leave(standing.is_detach_requested);
+        if standing.is_shutting_down || standing.pending_leaves > 0 {
+            session.shared.begin_shutdown(standing.is_detach_requested);
         }
         drop(standing);
-        self.note_configuration(snapshot.version);
+        self.record_config_version(snapshot.version);
         session.run();
         Ok(true)
     }
 
-    fn note_configuration(&self, version: u64) {
-        let mut standing = lock(&self.standing);
+    fn record_config_version(&self, version: u64) {
+        let mut standing = lock(&self.state);
         if standing.configured.0 != version {
             standing.configured = (version, unix_ms() / 1000);
         }
@@ -172,15 +172,18 @@ impl Runner {
 
     /// Sets whether this node's services keep running when the daemon stops.
     pub fn detach(&self, is_wanted: bool) {
-        lock(&self.standing).is_detach_requested = is_wanted;
+        lock(&self.state).is_detach_requested = is_wanted;
     }
 
     /// Releases the services because the daemon is stopping. Calls `waits` once a second with the services that remain.
     pub fn hand_over(&self, waits: impl Fn(&[String])) {
-        lock(&self.standing).is_ending = true;
+        lock(&self.state).is_shutting_down = true;
         if let Err(e) = self.step_down(waits) {
-            let standing = lock(&self.standing);
-            standing.session.iter().for_each(|shared| shared.feed(|inner, _| inner.manager.abandon()));
+            let standing = lock(&self.state);
+            standing
+                .session
+                .iter()
+                .for_each(|shared| shared.update_and_poll(|inner, _| inner.manager.abandon()));
             drop(self.changed.wait_timeout_while(standing, FAILED_STOP_GRACE, |now| now.session.is_some()));
             tracing::error!(error = %e, "exiting with services still running; no other node will take them over");
         }
@@ -188,17 +191,17 @@ impl Runner {
 
     /// Releases the services, and accepts none while `leave` runs. `leave` either takes the node out of its cluster or fails.
     pub fn without_services<T>(&self, leave: impl FnOnce() -> T) -> Result<T, StopFailed> {
-        lock(&self.standing).pending_leaves += 1;
+        lock(&self.state).pending_leaves += 1;
         let result = self.step_down(|_| ()).map(|()| leave());
-        lock(&self.standing).pending_leaves -= 1;
+        lock(&self.state).pending_leaves -= 1;
         result
     }
 
     fn step_down(&self, waits: impl Fn(&[String])) -> Result<(), StopFailed> {
-        let mut standing = lock(&self.standing);
+        let mut standing = lock(&self.state);
         self.changed.notify_all();
         let Some(shared) = standing.session.clone() else { return Ok(()) };
-        shared.leave(standing.is_detach_requested);
+        shared.begin_shutdown(standing.is_detach_requested);
         let mut stuck_since: Option<Instant> = None;
         loop {
             let waited = self
@@ -212,7 +215,7 @@ impl Runner {
                 return Err(StopFailed(services));
             }
             waits(&services);
-            standing = lock(&self.standing);
+            standing = lock(&self.state);
         }
     }
 }

@@ -41,7 +41,7 @@ pub const fn failure_kind(refusal: AdminRefusal) -> FailureKind {
     FailureKind::new(refusal.kind())
 }
 
-fn refused(RefusedRequest { refusal, words }: RefusedRequest) -> Failure {
+fn refused(RefusedRequest { refusal, message: words }: RefusedRequest) -> Failure {
     Failure::new(failure_kind(refusal), words)
 }
 
@@ -63,16 +63,16 @@ impl Runner {
             }
             GetOutline::NAME => request.serve::<GetOutline>(|(), _| self.outline().map_err(refused)),
             Administer::NAME => request.serve::<Administer>(|admin, request| {
-                self.administer(&admin, &mut |status| request.tell(status)).map_err(refused)
+                self.administer(&admin, &mut |status| request.report_progress(status)).map_err(refused)
             }),
             WaitUntilSettled::NAME => request.serve::<WaitUntilSettled>(|wait, request| {
-                self.wait(wait, &mut |status| request.tell(status)).map_err(refused)
+                self.wait(wait, &mut |status| request.report_progress(status)).map_err(refused)
             }),
             Explain::NAME => request.serve::<Explain>(|query, _| self.explain(&query).map_err(refused)),
             Preview::NAME => request.serve::<Preview>(|preview, _| self.preview(&preview).map_err(refused)),
             Score::NAME => request.serve::<Score>(|score, _| self.score(score).map_err(refused)),
             Detach::NAME => request.serve::<Detach>(|detach, _| {
-                self.detach(detach.wanted);
+                self.detach(detach.detach);
                 Ok(Done {})
             }),
             _ => Err(request.unknown()),

@@ -39,29 +39,29 @@ pub enum ConfRejection {
 }
 
 fn impossible(words: impl Display) -> RefusedRequest {
-    RefusedRequest { refusal: AdminRefusal::Impossible, words: words.to_string() }
+    RefusedRequest { refusal: AdminRefusal::Impossible, message: words.to_string() }
 }
 
 fn pending(words: impl Display) -> RefusedRequest {
-    RefusedRequest { refusal: AdminRefusal::Pending, words: words.to_string() }
+    RefusedRequest { refusal: AdminRefusal::Pending, message: words.to_string() }
 }
 
 impl Runner {
     fn running(&self) -> Option<Arc<RunnerSessionShared>> {
-        lock(&self.standing).session.clone()
+        lock(&self.state).session.clone()
     }
 
     /// Returns the session once it uses the node's current cluster.conf. There is no session if that has no services.
     fn current(&self) -> Result<(Option<Arc<RunnerSessionShared>>, ClusterSnapshot), RefusedRequest> {
         let snapshot = (self.cluster)().and_then(|engine| ClusterSnapshot::of(&engine, 0));
         let snapshot = snapshot.ok_or_else(|| pending("this node is not a cluster member"))?;
-        let mut standing = lock(&self.standing);
+        let mut standing = lock(&self.state);
         if standing.configured.0 < snapshot.version {
             standing.is_poll_requested = true;
             standing
                 .session
                 .iter()
-                .for_each(|shared| shared.feed(|inner, _| inner.needs_state_refresh = true));
+                .for_each(|shared| shared.update_and_poll(|inner, _| inner.needs_state_refresh = true));
             self.changed.notify_all();
             let waited = self.changed.wait_timeout_while(standing, CLUSTER_QUERY_TIMEOUT, |now| {
                 now.configured.0 < snapshot.version
@@ -79,27 +79,27 @@ impl Runner {
     fn wait_for_member_reports(&self) -> Result<(), RefusedRequest> {
         if let (Some(shared), ClusterSnapshot { is_quorate: true, .. }) = self.current()? {
             drop(shared.wait(shared.inner(), NEW_NODE_TIMEOUT, |inner| {
-                !inner.is_over && inner.manager.has_joining_member()
+                !inner.is_finished && inner.manager.has_joining_member()
             }));
         }
         Ok(())
     }
 
     /// Queries the manager or, if none is running, a temporary one.
-    fn ask<T>(&self, query: impl FnOnce(&Manager, TimeAndLease) -> T) -> Result<T, RefusedRequest> {
+    fn query_manager<T>(&self, query: impl FnOnce(&Manager, TimeAndLease) -> T) -> Result<T, RefusedRequest> {
         let (shared, snapshot) = self.current()?;
         if let Some(shared) = shared {
             return Ok(query(&shared.inner().manager, shared.now()));
         }
         let catalog = Catalog::read(snapshot.text.as_deref().unwrap_or_default()).map_err(pending)?;
-        let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
+        let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), has_lease: false };
         let setup = ManagerSetup {
             me: snapshot.me,
             catalog,
-            kept: AdminSettings::default(),
+            settings: AdminSettings::default(),
             ledger: Ledger::default(),
         };
-        Ok(query(&Manager::idle(now, setup, &snapshot.signs, snapshot.is_quorate), now))
+        Ok(query(&Manager::query_only(now, setup, &snapshot.node_conditions, snapshot.is_quorate), now))
     }
 
     /// Whether the service manager is running on this node.
@@ -109,7 +109,7 @@ impl Runner {
 
     /// Returns the reason why the service manager is not running although it should be.
     pub fn problem(&self) -> Option<String> {
-        lock(&self.standing).problem.clone()
+        lock(&self.state).problem.clone()
     }
 
     /// Returns the status without querying the cluster thread, or `None` if the manager is not running.
@@ -134,8 +134,8 @@ impl Runner {
 
     /// Implements `services.status`.
     pub fn status(&self) -> Result<ManagerStatus, RefusedRequest> {
-        let status = self.ask(Manager::status)?;
-        Ok(ManagerStatus { configured_unix: lock(&self.standing).configured.1, ..status })
+        let status = self.query_manager(Manager::status)?;
+        Ok(ManagerStatus { configured_unix: lock(&self.state).configured.1, ..status })
     }
 
     /// Implements `services.configuration`.
@@ -154,7 +154,7 @@ impl Runner {
     /// Implements `services.explain`.
     pub fn explain(&self, request: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
         self.wait_for_member_reports()?;
-        let explained = self.ask(|manager, now| manager.explain(now, request))??;
+        let explained = self.query_manager(|manager, now| manager.explain(now, request))??;
         Ok(ExplainReply {
             budget: explained.budget.and_then(|budget| self.with_fencing(budget)),
             ..explained
@@ -164,7 +164,7 @@ impl Runner {
     /// Adds the cluster's phases that precede the agents to the budget. Returns `None` if the cluster thread does not respond.
     fn with_fencing(&self, budget: FailoverPhases) -> Option<FailoverPhases> {
         let reply = (self.cluster)()?
-            .ask(CLUSTER_QUERY_TIMEOUT, |node, _, _| (node.timing().budget(), node.fence_history()));
+            .call(CLUSTER_QUERY_TIMEOUT, |node, _, _| (node.timing().budget(), node.fence_history()));
         let (limits, history) = reply.ok()?;
         let FailoverBudget { detection_ms, agreement_ms, post_fail_delay_ms } = limits.into();
         let last = history.iter().rfind(|record| record.success && record.proof == FenceProof::Devices);
@@ -185,13 +185,14 @@ impl Runner {
             return Err(impossible(config_error));
         }
         self.wait_for_member_reports()?;
-        self.ask(|manager, now| manager.preview(now, catalog.as_ref(), preview.wish.as_ref()))?
+        self.query_manager(|manager, now| manager.preview(now, catalog.as_ref(), preview.request.as_ref()))?
     }
 
     /// Implements `services.score`.
     pub fn score(&self, request: PromotionScore) -> Result<PromotionScore, RefusedRequest> {
         let shared = self.running().ok_or_else(|| pending("this node runs no services"))?;
-        let score = shared.feed(|inner, _| inner.manager.score(&request.resource, request.score))?;
+        let score =
+            shared.update_and_poll(|inner, _| inner.manager.score(&request.resource, request.score))?;
         Ok(PromotionScore { score, ..request })
     }
 
@@ -202,7 +203,7 @@ impl Runner {
         progress: &mut dyn FnMut(ManagerStatus),
     ) -> Result<ManagerStatus, RefusedRequest> {
         let Some(shared) = self.current()?.0 else {
-            self.preview(&PreviewRequest { text: None, wish: Some(request.clone()) })?;
+            self.preview(&PreviewRequest { text: None, request: Some(request.clone()) })?;
             return match request {
                 AdminRequest::Cleanup { .. }
                 | AdminRequest::Unlock
@@ -210,18 +211,19 @@ impl Runner {
                 | AdminRequest::Resume => self.status(),
                 _ => Err(RefusedRequest {
                     refusal: AdminRefusal::UnknownService,
-                    words: "cluster.conf has no services".into(),
+                    message: "cluster.conf has no services".into(),
                 }),
             };
         };
         self.wait_for_member_reports()?;
-        let ticket = shared.feed(|inner, now| inner.manager.wish(now, request))?;
+        let ticket = shared.update_and_poll(|inner, now| inner.manager.submit_request(now, request))?;
         let is_complete = |inner: &RunnerSessionState, now| {
-            let is_persisted = !inner.is_due && inner.pending_persist.0.is_none() && !inner.pending_persist.1;
+            let is_persisted =
+                !inner.needs_poll && inner.pending_persist.0.is_none() && !inner.pending_persist.1;
             Ok(is_persisted && inner.manager.is_request_complete(now, ticket)?)
         };
-        let waited = follow(&shared, WAIT_MAX, is_complete, progress);
-        shared.inner().manager.forget(ticket);
+        let waited = wait_until_reached(&shared, WAIT_MAX, is_complete, progress);
+        shared.inner().manager.abandon_request(ticket);
         if !waited? {
             return Err(pending("the request is still in progress"));
         }
@@ -243,7 +245,12 @@ impl Runner {
         let is_settled =
             |status: &ManagerStatus| status.settled && status.config_version >= wait.config_version;
         if let Some(shared) = self.current()?.0 {
-            follow(&shared, limit, |inner, now| Ok(is_settled(&inner.manager.status(now))), progress)?;
+            wait_until_reached(
+                &shared,
+                limit,
+                |inner, now| Ok(is_settled(&inner.manager.status(now))),
+                progress,
+            )?;
         }
         let status = self.status()?;
         Ok(ManagerStatus { settled: is_settled(&status), ..status })
@@ -251,7 +258,7 @@ impl Runner {
 }
 
 /// Waits until `is_reached` returns true, and returns whether it did so in time.
-fn follow(
+fn wait_until_reached(
     shared: &RunnerSessionShared,
     limit: Duration,
     is_reached: impl Fn(&RunnerSessionState, TimeAndLease) -> Result<bool, RefusedRequest>,
@@ -260,7 +267,7 @@ fn follow(
     let (started, mut reported_at) = (Instant::now(), Instant::now());
     loop {
         let (inner, checked_at) = (shared.inner(), Instant::now());
-        if inner.is_over {
+        if inner.is_finished {
             return Err(pending("this node left the cluster while the request was in progress"));
         }
         let is_reached = is_reached(&inner, shared.now())?;
@@ -268,10 +275,10 @@ fn follow(
             return Ok(is_reached);
         }
         // Leave most of the time to the manager.
-        let (turn, pause) = (inner.turns, POLL_INTERVAL_MIN.max(checked_at.elapsed() * 4));
+        let (turn, pause) = (inner.iterations, POLL_INTERVAL_MIN.max(checked_at.elapsed() * 4));
         let inner =
             shared.wait(inner, PROGRESS_INTERVAL.min(limit.saturating_sub(started.elapsed())), |inner| {
-                inner.turns == turn
+                inner.iterations == turn
             });
         let status = (reported_at.elapsed() >= PROGRESS_INTERVAL).then(|| inner.manager.status(shared.now()));
         drop(inner);

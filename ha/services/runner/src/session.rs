@@ -72,16 +72,16 @@ enum PersistError {
 pub(crate) struct RunnerSessionState {
     pub manager: Manager,
     /// Whether anything has happened since the manager was last polled.
-    pub is_due: bool,
+    pub needs_poll: bool,
     /// Whether the cluster's state must be read before the next poll.
     pub needs_state_refresh: bool,
     /// The settings waiting to be written, whether a write is in progress, and the error from the last write.
     pub pending_persist: (Option<AdminSettings>, bool, Option<String>),
     /// Counts the loop iterations that did work.
-    pub turns: u64,
-    pub is_over: bool,
+    pub iterations: u64,
+    pub is_finished: bool,
     /// Whether a stop has failed since the node began to leave.
-    is_stuck: bool,
+    has_failed_stop: bool,
 }
 
 pub(crate) struct RunnerSessionShared {
@@ -96,14 +96,14 @@ impl RunnerSessionShared {
     }
 
     pub fn now(&self) -> TimeAndLease {
-        TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: self.group.may_act() }
+        TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), has_lease: self.group.has_lease() }
     }
 
     /// Runs `with` on the manager, and schedules a poll.
-    pub fn feed<T>(&self, with: impl FnOnce(&mut RunnerSessionState, TimeAndLease) -> T) -> T {
+    pub fn update_and_poll<T>(&self, with: impl FnOnce(&mut RunnerSessionState, TimeAndLease) -> T) -> T {
         let mut inner = self.inner();
         let result = with(&mut inner, self.now());
-        inner.is_due = true;
+        inner.needs_poll = true;
         self.changed.notify_all();
         result
     }
@@ -117,36 +117,38 @@ impl RunnerSessionShared {
         self.changed.wait_timeout_while(inner, limit, waits).unwrap_or_else(PoisonError::into_inner).0
     }
 
-    pub fn leave(&self, detach: bool) {
-        self.feed(|inner, now| {
-            inner.is_stuck = false;
-            inner.manager.leave(now, detach);
+    pub fn begin_shutdown(&self, detach: bool) {
+        self.update_and_poll(|inner, now| {
+            inner.has_failed_stop = false;
+            inner.manager.begin_shutdown(now, detach);
         });
     }
 
     /// Returns this node's services, and whether stopping one of them has failed.
     pub fn remaining_services(&self) -> (Vec<String>, bool) {
         let inner = self.inner();
-        (inner.manager.own_services(), inner.is_stuck)
+        (inner.manager.local_services(), inner.has_failed_stop)
     }
 
     /// Ends the session, because the other nodes would no longer know what this one does.
-    fn give_up(&self, reason: String) {
+    fn abort(&self, reason: String) {
         tracing::error!(%reason, "stopping this node's services and rejoining the service group");
-        self.feed(|inner, now| inner.manager.hear(now, &GroupEvent::Ended { why: reason }));
+        self.update_and_poll(|inner, now| {
+            inner.manager.on_group_event(now, &GroupEvent::Ended { why: reason })
+        });
     }
 
     fn listen(&self) {
-        while !self.inner().is_over {
+        while !self.inner().is_finished {
             let Some(first) = self.group.next(POLL_INTERVAL / 4) else { continue };
-            let is_last = self.feed(|inner, now| {
+            let is_last = self.update_and_poll(|inner, now| {
                 let mut is_last = false;
                 for event in
                     std::iter::once(first).chain(std::iter::from_fn(|| self.group.next(Duration::ZERO)))
                 {
                     inner.needs_state_refresh |= !matches!(event, GroupEvent::Message { .. });
                     is_last = matches!(event, GroupEvent::Ended { .. });
-                    inner.manager.hear(now, &event);
+                    inner.manager.on_group_event(now, &event);
                 }
                 is_last
             });
@@ -157,24 +159,24 @@ impl RunnerSessionShared {
     }
 
     /// Sends the queued messages. A `None` entry confirms that the node has released its resources.
-    fn say(&self, queue: Receiver<Option<Vec<u8>>>) {
+    fn run_sender(&self, queue: Receiver<Option<Vec<u8>>>) {
         for message in queue {
             match message.map(|bytes| self.group.send(&bytes, SEND_TIMEOUT)) {
                 None => self.group.released(),
                 // After `NoMember`, the node has been evicted, and receives that event separately.
                 Some(Ok(()) | Err(GroupSendError::NoMember)) => {}
-                Some(Err(reason)) => self.give_up(reason.to_string()),
+                Some(Err(reason)) => self.abort(reason.to_string()),
             }
         }
     }
 
-    fn keep(&self, path: &std::path::Path) {
+    fn run_settings_writer(&self, path: &std::path::Path) {
         loop {
             let mut inner = self.wait(self.inner(), SEND_TIMEOUT, |inner| {
-                inner.pending_persist.0.is_none() && !inner.is_over
+                inner.pending_persist.0.is_none() && !inner.is_finished
             });
             let Some(settings) = inner.pending_persist.0.take() else {
-                if inner.is_over {
+                if inner.is_finished {
                     return;
                 }
                 continue;
@@ -186,7 +188,8 @@ impl RunnerSessionShared {
                 tracing::error!(error = %reason, "cannot save the administrative settings of services; they will be lost if all nodes restart");
             });
             let mut inner = self.inner();
-            (inner.pending_persist.1, inner.pending_persist.2, inner.turns) = (false, error, inner.turns + 1);
+            (inner.pending_persist.1, inner.pending_persist.2, inner.iterations) =
+                (false, error, inner.iterations + 1);
             self.changed.notify_all();
         }
     }
@@ -202,10 +205,10 @@ fn write(path: &std::path::Path, value: &impl state::Stored) -> Result<(), Persi
 /// The notices that have been logged, when all of them were last repeated, and the time and iteration of the last check for new
 /// ones.
 struct Notices {
-    told: Vec<String>,
+    logged: Vec<String>,
     repeated: Instant,
     checked_at: Instant,
-    turn: u64,
+    checked_iteration: u64,
 }
 
 pub(crate) struct Session<'a> {
@@ -218,12 +221,12 @@ pub(crate) struct Session<'a> {
     /// The threads that must finish before the group is left.
     threads: Vec<Task>,
     notices: Notices,
-    switches: PowerSwitchCache,
+    power_switches: PowerSwitchCache,
 }
 
 impl<'a> Session<'a> {
     /// Starts a session. Returns `None` if the node has no configured or running services.
-    pub fn begin(
+    pub fn start(
         runner: &'a Runner,
         engine: Arc<Engine>,
         me: NodeId,
@@ -243,24 +246,28 @@ impl<'a> Session<'a> {
             GroupJoinError::Joined(_) => SessionStartError::RejoinBlocked,
             e => SessionStartError::Join(e),
         })?;
-        let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
+        let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), has_lease: false };
         let manager =
-            Manager::new(now, ManagerSetup { me, catalog, kept: settings.unwrap_or_default(), ledger });
+            Manager::new(now, ManagerSetup { me, catalog, settings: settings.unwrap_or_default(), ledger });
         let inner = RunnerSessionState {
             manager,
-            is_due: true,
+            needs_poll: true,
             needs_state_refresh: true,
             pending_persist: Default::default(),
-            turns: 0,
-            is_over: false,
-            is_stuck: false,
+            iterations: 0,
+            is_finished: false,
+            has_failed_stop: false,
         };
         let shared =
             Arc::new(RunnerSessionShared { inner: Mutex::new(inner), changed: Condvar::new(), group });
         let (send_queue, queue) = sync_channel(UNSENT_MESSAGES_MAX);
         let alerts = Alerts::start(&runner.root)?;
-        let notices =
-            Notices { told: Vec::new(), repeated: Instant::now(), checked_at: Instant::now(), turn: 0 };
+        let notices = Notices {
+            logged: Vec::new(),
+            repeated: Instant::now(),
+            checked_at: Instant::now(),
+            checked_iteration: 0,
+        };
         let mut session = Session {
             shared,
             runner,
@@ -270,15 +277,15 @@ impl<'a> Session<'a> {
             alerts,
             threads: Vec::new(),
             notices,
-            switches: PowerSwitchCache::default(),
+            power_switches: PowerSwitchCache::default(),
         };
         let agents = Arc::clone(&runner.agents);
         session.spawn_task("services-news", RunnerSessionShared::listen)?;
-        session.spawn_task("services-say", move |shared| shared.say(queue))?;
-        session.spawn_task("services-keep", move |shared| shared.keep(&settings_path))?;
+        session.spawn_task("services-say", move |shared| shared.run_sender(queue))?;
+        session.spawn_task("services-keep", move |shared| shared.run_settings_writer(&settings_path))?;
         session.spawn_task("services-lease", move |shared| {
-            while !shared.wait(shared.inner(), POLL_INTERVAL, |inner| !inner.is_over).is_over {
-                if shared.group.may_act() {
+            while !shared.wait(shared.inner(), POLL_INTERVAL, |inner| !inner.is_finished).is_finished {
+                if shared.group.has_lease() {
                     agents.renew();
                 }
             }
@@ -315,33 +322,34 @@ impl<'a> Session<'a> {
                 .deadline()
                 .since(clock::now())
                 .min(POLL_INTERVAL.saturating_sub(checked_at.elapsed()));
-            let mut inner = shared.wait(inner, limit, |inner| !inner.is_due);
+            let mut inner = shared.wait(inner, limit, |inner| !inner.needs_poll);
             if std::mem::take(&mut inner.needs_state_refresh) || checked_at.elapsed() >= POLL_INTERVAL {
                 let version = inner.manager.config_version();
                 drop(inner);
-                self.look(version);
+                self.refresh_snapshot(version);
                 checked_at = Instant::now();
                 continue;
             }
-            if !std::mem::take(&mut inner.is_due) && clock::now() < inner.manager.deadline() {
+            if !std::mem::take(&mut inner.needs_poll) && clock::now() < inner.manager.deadline() {
                 continue;
             }
             let mut actions = inner.manager.poll(shared.now());
             // Queue this under the same lock, so that a caller that waits for a request sees that it has not been persisted yet.
-            for action in actions.extract_if(.., |action| matches!(action, ManagerAction::Keep(_))) {
+            for action in actions.extract_if(.., |action| matches!(action, ManagerAction::PersistSettings(_)))
+            {
                 inner.pending_persist.0 =
-                    if let ManagerAction::Keep(settings) = action { Some(settings) } else { None };
+                    if let ManagerAction::PersistSettings(settings) = action { Some(settings) } else { None };
             }
-            inner.turns += 1;
+            inner.iterations += 1;
             shared.changed.notify_all();
             drop(inner);
-            if !actions.into_iter().all(|action| self.carry_out(action)) {
+            if !actions.into_iter().all(|action| self.execute_action(action)) {
                 return;
             }
         }
     }
 
-    fn look(&mut self, version: u64) {
+    fn refresh_snapshot(&mut self, version: u64) {
         let Some(mut snapshot) = ClusterSnapshot::of(&self.engine, version) else {
             // Do not plan from outdated information. Either the node learns that it has left, or it is queried again.
             if self.engine.is_running() {
@@ -351,8 +359,8 @@ impl<'a> Session<'a> {
             return;
         };
         for (node, agents) in &snapshot.fenced_at_startup {
-            if agents.iter().all(|agent| self.switches.is_confirmed(agent)) {
-                snapshot.signs.entry(*node).or_insert(ha_manager::NodeCondition::PoweredOff);
+            if agents.iter().all(|agent| self.power_switches.is_confirmed(agent)) {
+                snapshot.node_conditions.entry(*node).or_insert(ha_manager::NodeCondition::PoweredOff);
             }
         }
         let catalog = snapshot.text.as_deref().map(Catalog::read).transpose();
@@ -360,11 +368,13 @@ impl<'a> Session<'a> {
             .inspect_err(|reason| tracing::error!(error = %reason, "cannot parse the cluster's cluster.conf"))
             .unwrap_or_default();
         let mut inner = self.shared.inner();
-        inner.is_due |= inner.manager.see(self.shared.now(), &snapshot.signs) || catalog.is_some();
+        inner.needs_poll |=
+            inner.manager.update_node_conditions(self.shared.now(), &snapshot.node_conditions)
+                || catalog.is_some();
         catalog.into_iter().for_each(|catalog| inner.manager.configure(catalog));
         drop(inner);
         if snapshot.version != version {
-            self.runner.note_configuration(snapshot.version);
+            self.runner.record_config_version(snapshot.version);
         }
         self.log_notices();
     }
@@ -373,33 +383,35 @@ impl<'a> Session<'a> {
     fn log_notices(&mut self) {
         let (inner, notices) = (self.shared.inner(), &mut self.notices);
         if notices.repeated.elapsed() >= NOTICE_INTERVALS.1 {
-            (notices.told, notices.repeated) = (Vec::new(), Instant::now());
-        } else if notices.checked_at.elapsed() < NOTICE_INTERVALS.0 || inner.turns == notices.turn {
+            (notices.logged, notices.repeated) = (Vec::new(), Instant::now());
+        } else if notices.checked_at.elapsed() < NOTICE_INTERVALS.0
+            || inner.iterations == notices.checked_iteration
+        {
             return;
         }
         let all = inner.manager.status(self.shared.now()).notices;
-        (notices.checked_at, notices.turn) = (Instant::now(), inner.turns);
+        (notices.checked_at, notices.checked_iteration) = (Instant::now(), inner.iterations);
         drop(inner);
         all.iter()
-            .filter(|notice| !notices.told.contains(notice))
+            .filter(|notice| !notices.logged.contains(notice))
             .for_each(|notice| tracing::warn!("Services: {notice}"));
-        notices.told = all;
+        notices.logged = all;
     }
 
     /// Performs an action. Returns false when the session ends.
-    fn carry_out(&mut self, action: ManagerAction) -> bool {
+    fn execute_action(&mut self, action: ManagerAction) -> bool {
         match action {
-            ManagerAction::Say(bytes) => self.queue(Some(bytes)),
+            ManagerAction::Broadcast(bytes) => self.queue(Some(bytes)),
             ManagerAction::Release => self.queue(None),
             ManagerAction::Run(ticket, call) => self.run_agent(ticket, call),
-            ManagerAction::Note(ledger) => {
+            ManagerAction::SaveLedger(ledger) => {
                 if let Err(reason) = write(&self.ledger, &ledger) {
                     tracing::error!(error = %reason, "cannot save the list of running resources; after a restart, the daemon will find only the services that are \
                          still configured");
                 }
             }
             ManagerAction::Fence(node) => {
-                let reply = self.engine.ask(CLUSTER_QUERY_TIMEOUT, move |own, _, cx| {
+                let reply = self.engine.call(CLUSTER_QUERY_TIMEOUT, move |own, _, cx| {
                     own.fence(cx, node).map_err(|e| e.to_string())
                 });
                 if let Err(reason) = reply.map_err(|e| e.to_string()).and_then(|result| result) {
@@ -407,16 +419,16 @@ impl<'a> Session<'a> {
                 }
             }
             ManagerAction::Announce => self.runner.agents.announce(),
-            ManagerAction::LogEvent(event) => self.tell(&event),
-            ManagerAction::Keep(_) => {}
-            ManagerAction::Part => return false,
+            ManagerAction::LogEvent(event) => self.report_event(&event),
+            ManagerAction::PersistSettings(_) => {}
+            ManagerAction::LeaveGroup => return false,
         }
         true
     }
 
     fn queue(&self, message: Option<Vec<u8>>) {
         if self.send_queue.try_send(message).is_err() {
-            self.shared.give_up(format!(
+            self.shared.abort(format!(
                 "more than {UNSENT_MESSAGES_MAX} messages are waiting to be sent to the group"
             ));
         }
@@ -426,23 +438,25 @@ impl<'a> Session<'a> {
         // Use a weak reference, so that a hung agent does not keep this node in the group.
         let (shared, agents) = (Arc::downgrade(&self.shared), Arc::clone(&self.runner.agents));
         let report = move |outcome: &AgentOutcome| {
-            let is_overloaded = outcome.code == OcfCode::Late && is_overloaded();
+            let is_overloaded = outcome.code == OcfCode::TimedOut && is_overloaded();
             shared.upgrade().inspect(|shared| {
-                shared.feed(|inner, now| inner.manager.answered(now, ticket, outcome, is_overloaded));
+                shared.update_and_poll(|inner, now| {
+                    inner.manager.on_agent_result(now, ticket, outcome, is_overloaded)
+                });
             });
         };
         let (report_failure, is_monitor) = (report.clone(), call.operation == Operation::Monitor);
         if let Err(reason) = spawn("agent", move || report(&agents.run(&call))) {
             // This failure says nothing about the resource.
             report_failure(&AgentOutcome::because(
-                if is_monitor { OcfCode::Late } else { OcfCode::Error },
+                if is_monitor { OcfCode::TimedOut } else { OcfCode::Error },
                 &reason.to_string(),
             ));
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn tell(&mut self, event: &ManagerEvent) {
+    fn report_event(&mut self, event: &ManagerEvent) {
         match event.level() {
             Level::Info => tracing::info!("{event}"),
             Level::Warning => tracing::warn!("{event}"),
@@ -450,19 +464,19 @@ impl<'a> Session<'a> {
         }
         match event {
             ManagerEvent::Result { operation: Operation::Stop, code, expected, .. } if code != expected => {
-                self.shared.inner().is_stuck = true;
+                self.shared.inner().has_failed_stop = true;
             }
             // A notice that was logged long ago may have just become relevant.
-            ManagerEvent::Node { is_member: false, .. } => self.notices.told.clear(),
+            ManagerEvent::Node { is_member: false, .. } => self.notices.logged.clear(),
             _ => {}
         }
-        self.alerts.tell(event);
+        self.alerts.notify(event);
     }
 }
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        self.shared.feed(|inner, _| inner.is_over = true);
+        self.shared.update_and_poll(|inner, _| inner.is_finished = true);
         self.send_queue = sync_channel(0).0;
         let until = Instant::now() + SHUTDOWN_TIMEOUT;
         while !self.threads.iter().all(Task::is_finished) && Instant::now() < until {

@@ -34,12 +34,12 @@ impl StagedFiles {
     }
 
     /// Records that a directory was modified.
-    pub fn touch(&mut self, dir: &Path) {
+    pub fn mark_dir_modified(&mut self, dir: &Path) {
         self.touched.insert(dir.to_owned());
     }
 
     /// Stages `text` as the new content of `path`.
-    pub fn put(&mut self, path: &Path, text: &str) -> io::Result<()> {
+    pub fn stage(&mut self, path: &Path, text: &str) -> io::Result<()> {
         let parent = path.parent().unwrap_or(&self.staging);
         // The records' directory may be on a separate file system.
         let is_same_fs = std::fs::metadata(parent)?.dev() == std::fs::metadata(&self.staging)?.dev();
@@ -58,7 +58,7 @@ impl StagedFiles {
     }
 
     /// Unstages the file for `path`.
-    pub fn forget(&mut self, path: &Path) -> io::Result<()> {
+    pub fn unstage(&mut self, path: &Path) -> io::Result<()> {
         match self.files.iter().position(|(_, at)| at == path) {
             Some(index) => ignore_not_found(std::fs::remove_file(self.files.remove(index).0)),
             None => Ok(()),
@@ -180,7 +180,7 @@ mod tests {
         let path = dir.join("record");
         let put = |path: &Path, text| {
             let mut staged = StagedFiles::new(root.path());
-            staged.put(path, text).unwrap();
+            staged.stage(path, text).unwrap();
             staged
         };
         put(&path, "old").commit().unwrap();
@@ -192,13 +192,13 @@ mod tests {
         std::fs::create_dir(dir.join("taken")).unwrap();
         assert_eq!(put(&dir.join("taken"), "x").commit().unwrap_err().0, dir.join("taken"));
         let mut staged = StagedFiles::new(root.path());
-        (0..40).for_each(|n| staged.put(&dir.join(n.to_string()), "text").unwrap());
+        (0..40).for_each(|n| staged.stage(&dir.join(n.to_string()), "text").unwrap());
         staged.link("/nowhere".into(), dir.join("link"));
         drop(std::mem::replace(&mut staged, StagedFiles::new(root.path())));
         (0..40).for_each(|n| {
             std::fs::write(root.path().join(format!("{TEMP_FILE_PREFIX}-{n}")), "killed").unwrap();
         });
-        (0..20).for_each(|n| staged.put(&dir.join(n.to_string()), "text").unwrap());
+        (0..20).for_each(|n| staged.stage(&dir.join(n.to_string()), "text").unwrap());
         staged.link("/nowhere".into(), dir.join("link"));
         staged.commit().unwrap();
         assert!(has_content(&dir.join("19"), "text") && dir.join("link").is_symlink());

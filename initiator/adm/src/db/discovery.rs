@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use initiator_records::value::Method;
 use initiator_records::{DiscoveryRecord, Record};
 
-use super::{Database, DatabaseLock, DbError, names, part, read};
+use super::{Database, DatabaseLock, DbError, names, read, validate_name_field};
 
 /// A portal, as written in its directory's name, and its record.
 pub type DiscoveryEntry = (String, Result<DiscoveryRecord, DbError>);
@@ -25,7 +25,7 @@ impl Database {
         address: &str,
         port: i32,
     ) -> Result<PathBuf, DbError> {
-        Ok(self.dir.join(record_location(method).0).join(format!("{},{port}", part(address)?)))
+        Ok(self.dir.join(record_location(method).0).join(format!("{},{port}", validate_name_field(address)?)))
     }
 
     /// Returns the record for a portal, if there is one.
@@ -39,7 +39,7 @@ impl Database {
         // In the old layout, which had no links, the record was a file in place of the directory.
         let path = if dir.is_dir() { dir.join(record_location(method).1) } else { dir };
         let Some(text) = read(&path)? else { return Ok(None) };
-        DiscoveryRecord::parse(&text).map(Some).map_err(|source| DbError::Line { path, source })
+        DiscoveryRecord::parse(&text).map(Some).map_err(|source| DbError::InvalidLine { path, source })
     }
 
     /// All records of a method.
@@ -57,12 +57,12 @@ impl Database {
     }
 
     /// Writes a record.
-    pub fn put_discovery(&self, lock: &DatabaseLock, record: &DiscoveryRecord) -> Result<(), DbError> {
+    pub fn write_discovery(&self, lock: &DatabaseLock, record: &DiscoveryRecord) -> Result<(), DbError> {
         let dir = self.discovery_path(record.method, &record.address, record.port)?;
         if dir.is_file() {
             std::fs::remove_file(&dir).map_err(DbError::system("remove", &dir))?;
         }
-        self.put(lock, &dir.join(record_location(record.method).1), &record.write())
+        self.write_file(lock, &dir.join(record_location(record.method).1), &record.write())
     }
 
     /// Removes a record and its links. The caller is responsible for the node records that it discovered.
@@ -76,7 +76,7 @@ impl Database {
         let dir = self.discovery_path(method, address, port)?;
         let removed = if dir.is_dir() { std::fs::remove_dir_all(&dir) } else { std::fs::remove_file(&dir) };
         removed.map_err(DbError::system("remove", &dir))?;
-        lock.touch(dir.parent().unwrap_or(&self.dir));
+        lock.mark_dir_modified(dir.parent().unwrap_or(&self.dir));
         Ok(())
     }
 }

@@ -6,14 +6,14 @@ use initiator_records::iface::DEFAULT;
 use initiator_records::value::BoundedString;
 use initiator_records::{IfaceRecord, Record};
 
-use super::{Database, DatabaseLock, DbError, atomic_write, names, part, read};
+use super::{Database, DatabaseLock, DbError, atomic_write, names, read, validate_name_field};
 
 /// The interfaces that exist without a record.
 pub const BUILT_IN: [&str; 2] = [DEFAULT, "iser"];
 
 impl Database {
     fn iface_path(&self, name: &str) -> Result<PathBuf, DbError> {
-        Ok(self.dir.join("ifaces").join(part(name)?))
+        Ok(self.dir.join("ifaces").join(validate_name_field(name)?))
     }
 
     /// Returns the interface with this name, if there is one.
@@ -23,7 +23,7 @@ impl Database {
         }
         let path = self.iface_path(name)?;
         let Some(text) = read(&path)? else { return Ok(None) };
-        let mut iface = IfaceRecord::parse(&text).map_err(|source| DbError::Line { path, source })?;
+        let mut iface = IfaceRecord::parse(&text).map_err(|source| DbError::InvalidLine { path, source })?;
         // open-iscsi also identifies an interface by its file name.
         iface.name = BoundedString::new(name).map_err(|_| DbError::Name(name.to_owned()))?;
         Ok(Some(iface))
@@ -37,15 +37,15 @@ impl Database {
     }
 
     /// Writes a record.
-    pub fn put_iface(&self, lock: &DatabaseLock, iface: &IfaceRecord) -> Result<(), DbError> {
-        self.put(lock, &self.iface_path(&iface.name)?, &iface.write())
+    pub fn write_iface(&self, lock: &DatabaseLock, iface: &IfaceRecord) -> Result<(), DbError> {
+        self.write_file(lock, &self.iface_path(&iface.name)?, &iface.write())
     }
 
     /// Removes a record.
     pub fn remove_iface(&self, lock: &DatabaseLock, name: &str) -> Result<(), DbError> {
         let path = self.iface_path(name)?;
         std::fs::remove_file(&path).map_err(DbError::system("remove", &path))?;
-        lock.touch(&self.dir.join("ifaces"));
+        lock.mark_dir_modified(&self.dir.join("ifaces"));
         Ok(())
     }
 
@@ -58,7 +58,7 @@ impl Database {
 
 /// Returns a built-in interface. Except for [`DEFAULT`], its transport has the same name.
 fn built_in(name: &str) -> IfaceRecord {
-    let mut iface = IfaceRecord::usual();
+    let mut iface = IfaceRecord::default_iface();
     if name != DEFAULT {
         (iface.name, iface.transport) =
             (BoundedString::new(name).unwrap_or_default(), BoundedString::new(name).unwrap_or_default());

@@ -56,13 +56,13 @@ pub enum LockError {
 
 impl DatabaseLock {
     /// Acquires the lock of `root`'s database, which is in the directory `database`.
-    pub fn take(root: &Root, database: &Path) -> Result<DatabaseLock, LockError> {
+    pub fn acquire(root: &Root, database: &Path) -> Result<DatabaseLock, LockError> {
         DatabaseLock::acquire_with_timeout(&root.join(LOCK_DIR), database, LOCK_TIMEOUT, STALE_LINK_AGE)
     }
 
     /// Records that a directory was modified.
-    pub(super) fn touch(&self, dir: &Path) {
-        self.staged().touch(dir);
+    pub(super) fn mark_dir_modified(&self, dir: &Path) {
+        self.staged().mark_dir_modified(dir);
     }
 
     /// Returns the staged changes.
@@ -108,7 +108,7 @@ impl DatabaseLock {
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(system(&link)(e)),
             }
-            if age(&link) > stale {
+            if link_age(&link) > stale {
                 std::fs::remove_file(&link).map_err(system(&link))?;
             } else {
                 wait_on(link.clone())?;
@@ -125,7 +125,7 @@ impl Drop for DatabaseLock {
 }
 
 /// Returns the link's age, using the ctime that creating a link updates.
-fn age(link: &Path) -> Duration {
+fn link_age(link: &Path) -> Duration {
     let Ok(metadata) = std::fs::symlink_metadata(link) else { return Duration::ZERO };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     now.saturating_sub(Duration::from_secs(metadata.ctime().try_into().unwrap_or(0)))

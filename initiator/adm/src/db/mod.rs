@@ -41,10 +41,10 @@ pub enum DbError {
     #[error(transparent)]
     Lock(#[from] LockError),
     /// A file cannot be read or written.
-    #[error("Could not {what} {path}: {source}", path = path.display())]
+    #[error("Could not {operation} {path}: {source}", path = path.display())]
     System {
         /// The operation that failed, such as `read` or `write`.
-        what: &'static str,
+        operation: &'static str,
         /// The file.
         path: PathBuf,
         /// The underlying error.
@@ -52,7 +52,7 @@ pub enum DbError {
     },
     /// A file contains an invalid line.
     #[error("{path}: {source}", path = path.display())]
-    Line {
+    InvalidLine {
         /// The file.
         path: PathBuf,
         /// The line, and what is wrong with it.
@@ -87,14 +87,14 @@ impl Database {
 
     /// Takes the lock.
     pub fn lock(&self) -> Result<DatabaseLock, DbError> {
-        Ok(DatabaseLock::take(&self.root, &self.dir)?)
+        Ok(DatabaseLock::acquire(&self.root, &self.dir)?)
     }
 
     /// Reads `iscsid.conf`, or returns the built-in defaults if it does not exist.
     pub fn config(&self) -> Result<IscsidConf, DbError> {
         let path = self.dir.join("iscsid.conf");
         match read(&path)? {
-            Some(text) => IscsidConf::parse(&text).map_err(|source| DbError::Line { path, source }),
+            Some(text) => IscsidConf::parse(&text).map_err(|source| DbError::InvalidLine { path, source }),
             None => Ok(IscsidConf::default()),
         }
     }
@@ -125,7 +125,7 @@ impl Database {
         let Some(text) = read(&path)? else { return Ok(None) };
         match InitiatorName::parse(&text) {
             Ok(names) => Ok(Some((text, names))),
-            Err(source) => Err(DbError::Line { path, source }),
+            Err(source) => Err(DbError::InvalidLine { path, source }),
         }
     }
 
@@ -146,9 +146,9 @@ impl Database {
             false => format!("{line}\n"),
         };
         let text: String = before.lines().map(line).collect();
-        self.put(&lock, &path, &text)?;
+        self.write_file(&lock, &path, &text)?;
         self.commit(lock)?;
-        InitiatorName::parse(&text).map_err(|source| DbError::Line { path, source })
+        InitiatorName::parse(&text).map_err(|source| DbError::InvalidLine { path, source })
     }
 
     /// Returns a database directory's path for use as a link target. It omits the configuration root, so that the tree can be
@@ -157,13 +157,14 @@ impl Database {
         Path::new(DATABASE_DIR).join(path.strip_prefix(&self.dir).unwrap_or(path))
     }
 
-    fn put(&self, lock: &DatabaseLock, path: &Path, text: &str) -> Result<(), DbError> {
+    fn write_file(&self, lock: &DatabaseLock, path: &Path, text: &str) -> Result<(), DbError> {
         if atomic_write::has_content(path, text) {
             return Ok(());
         }
         let parent = path.parent().unwrap_or(&self.dir);
-        atomic_write::make_dir(parent, &mut |d| lock.touch(d)).map_err(DbError::system("make", parent))?;
-        lock.staged().put(path, text).map_err(DbError::system("write", path))
+        atomic_write::make_dir(parent, &mut |d| lock.mark_dir_modified(d))
+            .map_err(DbError::system("make", parent))?;
+        lock.staged().stage(path, text).map_err(DbError::system("write", path))
     }
 
     /// Moves the files staged under `lock` into place, makes all changes durable, and releases the lock. Do not report success
@@ -222,7 +223,7 @@ fn names(dir: &Path) -> Result<Vec<String>, DbError> {
 }
 
 /// Validates one field of a file name. Commas separate the fields.
-fn part(name: &str) -> Result<&str, DbError> {
+fn validate_name_field(name: &str) -> Result<&str, DbError> {
     let bad = |c: char| matches!(c, '/' | ',') || c.is_control() || c.is_whitespace();
     if name.is_empty() || name.len() > 255 || name.starts_with('.') || name.contains(bad) {
         return Err(DbError::Name(name.to_owned()));

@@ -10,7 +10,7 @@ use initiator_records::value::{BoundedString, Method, Origin};
 use initiator_records::{LineError, NodeRecord, Record};
 use iscsi::name::IscsiName;
 
-use super::{Database, DatabaseLock, DbError, atomic_write, names, part, read};
+use super::{Database, DatabaseLock, DbError, atomic_write, names, read, validate_name_field};
 
 /// A node record with its file.
 #[derive(Clone, Debug)]
@@ -55,9 +55,9 @@ impl<'a> RecordLink<'a> {
 #[derive(Debug, Default)]
 pub struct NodeRecords {
     /// The readable records, sorted by target, portal and interface.
-    pub good: Vec<StoredNode>,
+    pub readable: Vec<StoredNode>,
     /// The unreadable records.
-    pub broken: Vec<UnreadableRecord>,
+    pub unreadable: Vec<UnreadableRecord>,
 }
 
 /// An unreadable record, with the fields that its path provides.
@@ -82,7 +82,7 @@ impl Database {
         let nodes_dir = self.dir.join("nodes");
         let targets = match target {
             None => names(&nodes_dir)?,
-            Some(one) => part(one).map(|one| vec![one.to_owned()]).unwrap_or_default(),
+            Some(one) => validate_name_field(one).map(|one| vec![one.to_owned()]).unwrap_or_default(),
         };
         for target in targets {
             let target = nodes_dir.join(target);
@@ -103,7 +103,7 @@ impl Database {
     /// Returns a target's name as its records spell it. Records preserve case, but names are compared case-insensitively.
     pub fn stored_target_name(&self, target: &str) -> String {
         let nodes_dir = self.dir.join("nodes");
-        if part(target).is_ok_and(|name| nodes_dir.join(name).is_dir()) {
+        if validate_name_field(target).is_ok_and(|name| nodes_dir.join(name).is_dir()) {
             return target.to_owned();
         }
         let wanted = IscsiName::parse(target);
@@ -137,11 +137,11 @@ impl Database {
 
     /// Returns the path of the file for `node`.
     fn node_path(&self, node: &NodeRecord) -> Result<PathBuf, DbError> {
-        let dir = self.dir.join("nodes").join(part(&node.name)?);
-        let portal = format!("{},{}", part(&node.conn.address)?, node.conn.port);
+        let dir = self.dir.join("nodes").join(validate_name_field(&node.name)?);
+        let portal = format!("{},{}", validate_name_field(&node.conn.address)?, node.conn.port);
         Ok(match node.tpgt {
             GROUP_UNKNOWN => dir.join(portal),
-            group => dir.join(format!("{portal},{group}")).join(part(&node.iface.name)?),
+            group => dir.join(format!("{portal},{group}")).join(validate_name_field(&node.iface.name)?),
         })
     }
 
@@ -156,7 +156,7 @@ impl Database {
     }
 
     /// Adds `node`, replacing any record for the same target, portal and interface.
-    pub fn put_node(&self, lock: &DatabaseLock, node: &NodeRecord) -> Result<(), DbError> {
+    pub fn write_node(&self, lock: &DatabaseLock, node: &NodeRecord) -> Result<(), DbError> {
         let path = self.node_path(node)?;
         let text = node.write();
         if !atomic_write::has_content(&path, &text)
@@ -166,14 +166,14 @@ impl Database {
             self.remove_link(lock, &old)?;
         }
         self.remove_untagged(lock, &path, node)?;
-        self.put(lock, &path, &text)?;
+        self.write_file(lock, &path, &text)?;
         self.make_link(lock, node, &path)
     }
 
     /// Writes a modified record.
     pub fn update_node(&self, lock: &DatabaseLock, stored: &StoredNode) -> Result<(), DbError> {
         self.remove_untagged(lock, &stored.path, &stored.node)?;
-        self.put(lock, &stored.path, &stored.node.write())
+        self.write_file(lock, &stored.path, &stored.node.write())
     }
 
     /// Removes the portal's record without a portal group tag when a tagged record is written. `-o new` creates such a record
@@ -182,18 +182,18 @@ impl Database {
         if node.tpgt == GROUP_UNKNOWN {
             return Ok(());
         }
-        let portal = format!("{},{}", part(&node.conn.address)?, node.conn.port);
-        let untagged = self.dir.join("nodes").join(part(&node.name)?).join(portal);
+        let portal = format!("{},{}", validate_name_field(&node.conn.address)?, node.conn.port);
+        let untagged = self.dir.join("nodes").join(validate_name_field(&node.name)?).join(portal);
         if untagged != path && untagged.is_file() {
-            lock.staged().forget(&untagged).map_err(DbError::system("remove", &untagged))?;
-            lock.touch(untagged.parent().unwrap_or(&self.dir));
+            lock.staged().unstage(&untagged).map_err(DbError::system("remove", &untagged))?;
+            lock.mark_dir_modified(untagged.parent().unwrap_or(&self.dir));
             std::fs::remove_file(&untagged).map_err(DbError::system("remove", &untagged))?;
         }
         Ok(())
     }
 
     /// Removes a record that cannot be read, with every link to it.
-    pub fn remove_broken(&self, lock: &DatabaseLock, broken: &UnreadableRecord) -> Result<(), DbError> {
+    pub fn remove_unreadable(&self, lock: &DatabaseLock, broken: &UnreadableRecord) -> Result<(), DbError> {
         let link = format!("{},{},{}", broken.target, broken.portal, broken.iface);
         for kind in ["send_targets", "isns", "static", "fw"] {
             let kind = self.dir.join(kind);
@@ -201,7 +201,7 @@ impl Database {
             for dir in subdirs.chain([kind.clone()]) {
                 let link = dir.join(&link);
                 if link.is_symlink() {
-                    lock.touch(&dir);
+                    lock.mark_dir_modified(&dir);
                     std::fs::remove_file(&link).map_err(DbError::system("remove", &link))?;
                 }
             }
@@ -226,7 +226,7 @@ impl Database {
                 Err(e) => return Err(DbError::system("remove", empty)(e)),
             }
         }
-        lock.touch(dir.unwrap_or(&nodes_dir));
+        lock.mark_dir_modified(dir.unwrap_or(&nodes_dir));
         Ok(())
     }
 
@@ -243,18 +243,18 @@ impl Database {
         };
         let name = format!(
             "{},{},{},{},{}",
-            part(&node.name)?,
-            part(&node.conn.address)?,
+            validate_name_field(&node.name)?,
+            validate_name_field(&node.conn.address)?,
             node.conn.port,
             node.tpgt,
-            part(&node.iface.name)?
+            validate_name_field(&node.iface.name)?
         );
         // A long target name and address can exceed the file name limit. The record is still found without its link.
         Ok((name.len() <= 255).then(|| dir.join(name)))
     }
 
     fn discovery_dir(&self, kind: &str, node: &NodeRecord) -> Result<PathBuf, DbError> {
-        let name = format!("{},{}", part(&node.discovery_address)?, node.discovery_port);
+        let name = format!("{},{}", validate_name_field(&node.discovery_address)?, node.discovery_port);
         Ok(self.dir.join(kind).join(name))
     }
 
@@ -265,14 +265,15 @@ impl Database {
             return Ok(());
         }
         let dir = link.parent().unwrap_or(&self.dir);
-        atomic_write::make_dir(dir, &mut |d| lock.touch(d)).map_err(DbError::system("make", dir))?;
+        atomic_write::make_dir(dir, &mut |d| lock.mark_dir_modified(d))
+            .map_err(DbError::system("make", dir))?;
         lock.staged().link(to, link);
         Ok(())
     }
 
     fn remove_link(&self, lock: &DatabaseLock, node: &NodeRecord) -> Result<(), DbError> {
         let Some(link) = self.link_of(node)? else { return Ok(()) };
-        lock.touch(link.parent().unwrap_or(&self.dir));
+        lock.mark_dir_modified(link.parent().unwrap_or(&self.dir));
         atomic_write::ignore_not_found(std::fs::remove_file(&link)).map_err(DbError::system("remove", &link))
     }
 }
@@ -283,8 +284,8 @@ impl NodeRecords {
             path.and_then(Path::file_name).unwrap_or_default().to_string_lossy().into_owned()
         };
         match read_node(&path) {
-            Ok(stored) => self.good.push(stored),
-            Err(error) => self.broken.push(UnreadableRecord {
+            Ok(stored) => self.readable.push(stored),
+            Err(error) => self.unreadable.push(UnreadableRecord {
                 path,
                 error,
                 target: name(portal.parent()),
@@ -305,11 +306,11 @@ fn read_node(path: &Path) -> Result<StoredNode, DbError> {
     {
         return Ok(stored(node, true));
     }
-    let line = |source| DbError::Line { path: path.to_owned(), source };
+    let line = |source| DbError::InvalidLine { path: path.to_owned(), source };
     let node = NodeRecord::parse(&text).map_err(line)?;
     if node.name.is_empty() || node.conn.address.is_empty() {
         let what = "incomplete record: node.name and node.conn[0].address are required".to_owned();
-        return Err(line(LineError { line: text.lines().count(), what }));
+        return Err(line(LineError { line: text.lines().count(), message: what }));
     }
     Ok(stored(node, false))
 }

@@ -7,7 +7,7 @@ use initiator_records::iface::{DEFAULT, TRANSPORT};
 use initiator_records::value::{BoundedString, Method, Origin};
 use initiator_records::{DiscoveryRecord, IfaceRecord, IscsidConf, NodeRecord, Record, ShowOptions};
 
-use super::node::{RecordsInUse, flat, summary_json, whole};
+use super::node::{RecordsInUse, flat, record_json, summary_json};
 use super::options::{DiscoveryType, OperationSet};
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::daemon_client::{login_reply_timeout, request};
@@ -91,7 +91,7 @@ impl Iscsiadm<'_, '_> {
         if op.has(OperationSet::NEW) && !discover {
             let record = self.new_record(method, &host, port)?;
             let lock = self.db.lock()?;
-            self.db.put_discovery(&lock, &record)?;
+            self.db.write_discovery(&lock, &record)?;
             self.db.commit(lock)?;
             self.info(&format!("New discovery record for [{host},{port}] added."));
             return Ok(());
@@ -141,7 +141,7 @@ impl Iscsiadm<'_, '_> {
     fn show_discovery(&mut self, record: &DiscoveryRecord) -> AdmResult {
         let show = ShowOptions { secrets: self.options.secrets };
         if self.options.json {
-            return self.json(&whole(record, show));
+            return self.json(&record_json(record, show));
         }
         self.t.print(&record.show(show));
         Ok(())
@@ -158,7 +158,7 @@ impl Iscsiadm<'_, '_> {
             }
         }
         let lock = self.db.lock()?;
-        self.db.put_discovery(&lock, record)?;
+        self.db.write_discovery(&lock, record)?;
         Ok(self.db.commit(lock)?)
     }
 
@@ -169,7 +169,7 @@ impl Iscsiadm<'_, '_> {
         let discovered =
             self.db.nodes_discovered_by(record.method, &record.address, record.port, &|_| false)?;
         if let Some(used) = discovered.iter().find(|s| busy.has(&s.node)) {
-            self.in_use(&used.node);
+            self.report_record_in_use(&used.node);
             return self.stop(AdmExitCode::SessionExists, "Unable to delete record!");
         }
         for stored in &discovered {
@@ -198,13 +198,13 @@ impl Iscsiadm<'_, '_> {
         }
         let nodes = self.nodes(None)?;
         if self.options.json {
-            self.json(&records.iter().map(|r| whole(r, ShowOptions::default())).collect::<Vec<_>>())?;
+            self.json(&records.iter().map(|r| record_json(r, ShowOptions::default())).collect::<Vec<_>>())?;
         } else if self.options.level < 1 {
             for r in &records {
                 self.info(&format!("{}:{} via {}", r.address, r.port, r.method.word()));
             }
         } else {
-            let nodes: Vec<&NodeRecord> = nodes.good.iter().map(|s| &s.node).collect();
+            let nodes: Vec<&NodeRecord> = nodes.readable.iter().map(|s| &s.node).collect();
             let (text, found) = discovery_tree(&records, &nodes);
             self.t.print(&text);
             return if found { Ok(()) } else { Err(EarlyExit::Reported(AdmExitCode::NothingFound)) };
@@ -221,7 +221,7 @@ impl Iscsiadm<'_, '_> {
         };
         if save_record && !op.has(OperationSet::NONPERSISTENT) {
             let lock = self.db.lock()?;
-            self.db.put_discovery(&lock, record)?;
+            self.db.write_discovery(&lock, record)?;
             self.db.commit(lock)?;
         }
         let names = self.initiator()?;
@@ -294,7 +294,7 @@ impl Iscsiadm<'_, '_> {
                 .extend(self.db.iface(&name)?.filter(|i| &*i.transport == TRANSPORT && &*i.name != DEFAULT));
         }
         if ifaces.is_empty() {
-            ifaces.push(IfaceRecord::usual());
+            ifaces.push(IfaceRecord::default_iface());
         }
         Ok(ifaces)
     }
@@ -354,7 +354,7 @@ impl Iscsiadm<'_, '_> {
                 &self.db.nodes_discovered_by(from.method, &from.address, from.port, &is_still_listed)?
             {
                 if busy.has(&stored.node) {
-                    self.in_use(&stored.node);
+                    self.report_record_in_use(&stored.node);
                 } else {
                     self.db.remove_node(&lock, stored)?;
                 }
@@ -365,7 +365,7 @@ impl Iscsiadm<'_, '_> {
             let put =
                 self.db.has_node(node).and_then(|exists| match exists && !op.has(OperationSet::UPDATE) {
                     true => Ok(()),
-                    false => self.db.put_node(&lock, node),
+                    false => self.db.write_node(&lock, node),
                 });
             if let Err(e) = put {
                 first = first.and(self.report_save_failure(node, e));
@@ -415,7 +415,7 @@ fn was_discovered_by(node: &NodeRecord, record: &DiscoveryRecord) -> bool {
 
 /// Formats the discovery records with their nodes as a tree. Also returns whether the tree has any entry.
 fn discovery_tree(records: &[DiscoveryRecord], nodes: &[&NodeRecord]) -> (String, bool) {
-    const NONE: &str = "No targets found.\n";
+    const NO_TARGETS_MESSAGE: &str = "No targets found.\n";
     let mut text = String::new();
     let mut any = false;
     let parts = [
@@ -438,7 +438,10 @@ fn discovery_tree(records: &[DiscoveryRecord], nodes: &[&NodeRecord]) -> (String
             section = tree::discovered(&discovered);
         }
         any |= !section.is_empty();
-        text.push_str(&format!("{title}:\n{}", if section.is_empty() { NONE } else { &section }));
+        text.push_str(&format!(
+            "{title}:\n{}",
+            if section.is_empty() { NO_TARGETS_MESSAGE } else { &section }
+        ));
     }
     (text, any)
 }

@@ -5,7 +5,7 @@ use initiator_records::value::BoundedString;
 use initiator_records::{IfaceRecord, NodeRecord, Record, ShowOptions};
 use serde_json::json;
 
-use super::node::{DeleteOutcome, RecordFilter, summary_json, whole};
+use super::node::{DeleteOutcome, RecordFilter, record_json, summary_json};
 use super::options::OperationSet;
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::db::BUILT_IN;
@@ -80,7 +80,8 @@ impl Iscsiadm<'_, '_> {
             return self.iface_tree(&ifaces);
         }
         if self.options.json {
-            return self.json(&ifaces.iter().map(|i| whole(i, ShowOptions::default())).collect::<Vec<_>>());
+            return self
+                .json(&ifaces.iter().map(|i| record_json(i, ShowOptions::default())).collect::<Vec<_>>());
         }
         let text: String = match name {
             Some(_) => ifaces.iter().map(|i| i.show(ShowOptions::default())).collect(),
@@ -94,20 +95,20 @@ impl Iscsiadm<'_, '_> {
     fn iface_tree(&mut self, ifaces: &[IfaceRecord]) -> AdmResult {
         let nodes = self.nodes(None)?;
         let bound = |iface: &IfaceRecord| -> Vec<&NodeRecord> {
-            nodes.good.iter().map(|s| &s.node).filter(|n| n.iface.name == iface.name).collect()
+            nodes.readable.iter().map(|s| &s.node).filter(|n| n.iface.name == iface.name).collect()
         };
         if self.options.json {
             let all = ifaces.iter().map(|i| {
                 json!({ "iface": &*i.name, "nodes": bound(i).into_iter().map(summary_json).collect::<Vec<_>>() })
             });
             self.json(&all.collect::<Vec<_>>())?;
-        } else if !nodes.good.is_empty() {
+        } else if !nodes.readable.is_empty() {
             for iface in ifaces {
                 let tree = tree::nodes(&bound(iface), "\t", false);
                 self.t.print(&format!("Iface: {}\n{tree}", iface.name));
             }
         }
-        self.report_broken_records(&nodes, &RecordFilter::default())
+        self.report_unreadable_records(&nodes, &RecordFilter::default())
     }
 
     fn new_iface(&mut self, name: &str) -> AdmResult {
@@ -125,7 +126,7 @@ impl Iscsiadm<'_, '_> {
         let mut iface = IfaceRecord::named(name_text);
         self.change_iface(&mut iface)?;
         let lock = self.db.lock()?;
-        self.db.put_iface(&lock, &iface)?;
+        self.db.write_iface(&lock, &iface)?;
         self.db.commit(lock)?;
         self.info(&format!("{name} updated."));
         self.info(&format!("New interface {name} added"));
@@ -184,15 +185,15 @@ impl Iscsiadm<'_, '_> {
         }
         self.change_iface(&mut iface)?;
         let lock = self.db.lock()?;
-        self.db.put_iface(&lock, &iface)?;
+        self.db.write_iface(&lock, &iface)?;
         let nodes = self.db.nodes(None)?;
-        for mut stored in nodes.good.iter().filter(|s| bound.matches_node(&s.node)).cloned() {
+        for mut stored in nodes.readable.iter().filter(|s| bound.matches_node(&s.node)).cloned() {
             stored.node.iface = iface.clone();
             self.db.update_node(&lock, &stored)?;
         }
         self.db.commit(lock)?;
         self.info(&format!("{name} updated."));
-        self.report_broken_records(&nodes, &bound)
+        self.report_unreadable_records(&nodes, &bound)
     }
 
     fn delete_iface(&mut self, name: &str) -> AdmResult {

@@ -35,10 +35,12 @@ impl Iscsiadm<'_, '_> {
     /// Logs in to the matching records. With `more`, adds one session regardless of how many exist.
     pub(super) fn login_to(&mut self, pattern: &RecordFilter, more: bool) -> AdmResult {
         let nodes = self.nodes(pattern.target.as_deref())?;
-        let broken = self.report_broken_records(&nodes, pattern);
+        let broken = self.report_unreadable_records(&nodes, pattern);
         self.warn_empty_records(&nodes, pattern);
-        let matching: Vec<NodeRecord> =
-            drop_untagged_duplicates(nodes.good).into_iter().filter(|n| pattern.matches_node(n)).collect();
+        let matching: Vec<NodeRecord> = drop_untagged_duplicates(nodes.readable)
+            .into_iter()
+            .filter(|n| pattern.matches_node(n))
+            .collect();
         if matching.is_empty() {
             broken?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
@@ -56,9 +58,9 @@ impl Iscsiadm<'_, '_> {
             return Err(EarlyExit::Reported(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
-        let broken = self.report_broken_records(&nodes, &RecordFilter::default());
+        let broken = self.report_unreadable_records(&nodes, &RecordFilter::default());
         let is_selected = |n: &NodeRecord| startup.is_none_or(|s| n.starts(s));
-        let (leading, all): (Vec<NodeRecord>, Vec<NodeRecord>) = drop_untagged_duplicates(nodes.good)
+        let (leading, all): (Vec<NodeRecord>, Vec<NodeRecord>) = drop_untagged_duplicates(nodes.readable)
             .into_iter()
             .filter(is_selected)
             .partition(|n| n.leading_login.on());

@@ -52,7 +52,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match done {
         Ok(()) => AdmExitCode::Done as i32,
         Err(EarlyExit::Reported(code)) => code as i32,
-        Err(EarlyExit::Fault(error)) => {
+        Err(EarlyExit::Unreported(error)) => {
             adm.error(&error.message);
             error.code as i32
         }
@@ -65,12 +65,12 @@ enum EarlyExit {
     /// The error has already been reported.
     Reported(AdmExitCode),
     /// The error still has to be reported.
-    Fault(AdmError),
+    Unreported(AdmError),
 }
 
 impl<F: Into<AdmError>> From<F> for EarlyExit {
     fn from(error: F) -> EarlyExit {
-        EarlyExit::Fault(error.into())
+        EarlyExit::Unreported(error.into())
     }
 }
 
@@ -89,7 +89,7 @@ impl Iscsiadm<'_, '_> {
     }
 
     fn error(&mut self, text: &str) {
-        self.t.complain(&format!("iscsiadm: {text}\n"));
+        self.t.print_stderr(&format!("iscsiadm: {text}\n"));
     }
 
     /// Reports an error and ends the command with `code`.

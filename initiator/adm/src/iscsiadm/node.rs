@@ -12,7 +12,7 @@ use initiator_records::{IfaceRecord, NodeRecord, Record, ShowOptions};
 use serde_json::{Value, json};
 
 use super::options::OperationSet;
-use super::portal::shown;
+use super::portal::format_portal;
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
 use crate::db::{NodeRecords, StoredNode, UnreadableRecord};
 use crate::exit_code::{AdmError, AdmExitCode};
@@ -35,7 +35,7 @@ impl RecordFilter {
         self.target.is_none() && self.host.is_none() && self.iface.is_none()
     }
 
-    fn fits(&self, target: &str, host: &str, port: i32, iface: &str) -> bool {
+    fn matches_fields(&self, target: &str, host: &str, port: i32, iface: &str) -> bool {
         self.target.as_deref().is_none_or(|t| t == target)
             && self.port.is_none_or(|p| p == port)
             && self.iface.as_deref().is_none_or(|i| i == iface)
@@ -44,13 +44,13 @@ impl RecordFilter {
 
     /// Whether the pattern matches this record.
     pub fn matches_node(&self, node: &NodeRecord) -> bool {
-        self.fits(&node.name, &node.conn.address, node.conn.port, &node.iface.name)
+        self.matches_fields(&node.name, &node.conn.address, node.conn.port, &node.iface.name)
     }
 
     /// Whether the pattern matches this session.
     pub fn matches_session(&self, s: &SessionView) -> bool {
         let target = s.connect.target.as_deref().unwrap_or_default();
-        self.fits(target, &s.connect.host, i32::from(s.connect.port), &s.connect.iface)
+        self.matches_fields(target, &s.connect.host, i32::from(s.connect.port), &s.connect.iface)
     }
 
     /// Returns the pattern that matches only `node`.
@@ -89,11 +89,11 @@ impl RecordsInUse {
 
 impl UnreadableRecord {
     /// Whether `pattern` matches this broken record, judging by its path.
-    fn fits(&self, pattern: &RecordFilter) -> bool {
+    fn matches_filter(&self, pattern: &RecordFilter) -> bool {
         let mut parts = self.portal.split(',');
         let host = parts.next().unwrap_or_default();
         let port = parts.next().and_then(|p| p.parse().ok()).unwrap_or(0);
-        pattern.fits(&self.target, host, port, &self.iface)
+        pattern.matches_fields(&self.target, host, port, &self.iface)
     }
 }
 
@@ -110,15 +110,15 @@ fn same_host(a: &str, b: &str) -> bool {
 /// The outcome of deleting the matching records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeleteOutcome {
-    Nothing,
+    NoMatch,
     All,
     SomeInUse,
 }
 
 /// Returns the first address of a host name. Each name is looked up once, with the timeout [`RESOLVE_TIMEOUT`].
 fn resolve(name: &str) -> Option<IpAddr> {
-    static KNOWN: Mutex<BTreeMap<String, Option<IpAddr>>> = Mutex::new(BTreeMap::new());
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    static RESOLVED_HOSTS: Mutex<BTreeMap<String, Option<IpAddr>>> = Mutex::new(BTreeMap::new());
+    let mut known = RESOLVED_HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(address) = known.get(name) {
         return *address;
     }
@@ -218,9 +218,13 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Reports the matching broken records, and fails if there are any.
-    pub(super) fn report_broken_records(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) -> AdmResult {
+    pub(super) fn report_unreadable_records(
+        &mut self,
+        nodes: &NodeRecords,
+        pattern: &RecordFilter,
+    ) -> AdmResult {
         let mut done = Ok(());
-        for broken in nodes.broken.iter().filter(|b| b.fits(pattern)) {
+        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(pattern)) {
             self.error(&broken.error.to_string());
             done = Err(EarlyExit::Reported(AdmExitCode::Database));
         }
@@ -230,7 +234,7 @@ impl Iscsiadm<'_, '_> {
     /// Warns about empty records, for operations in which their settings matter. A plain listing does not warn, because programs
     /// treat any output on standard error as a failure.
     pub(super) fn warn_empty_records(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) {
-        for stored in nodes.good.iter().filter(|s| s.empty && pattern.matches_node(&s.node)) {
+        for stored in nodes.readable.iter().filter(|s| s.empty && pattern.matches_node(&s.node)) {
             let path = stored.path.display();
             self.error(&format!(
                 "{path}: the record is empty, so default settings apply; recreate it with -o new"
@@ -244,10 +248,10 @@ impl Iscsiadm<'_, '_> {
             return self.stop(AdmExitCode::Invalid, &format!("Invalid info level {level}. Try 0 or 1."));
         }
         let nodes = self.nodes(None)?;
-        if nodes.good.is_empty() && nodes.broken.is_empty() {
+        if nodes.readable.is_empty() && nodes.unreadable.is_empty() {
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
-        let records: Vec<&NodeRecord> = nodes.good.iter().map(|s| &s.node).collect();
+        let records: Vec<&NodeRecord> = nodes.readable.iter().map(|s| &s.node).collect();
         if self.options.json {
             self.json(&records.iter().map(|n| summary_json(n)).collect::<Vec<_>>())?;
         } else if level == 1 {
@@ -258,7 +262,7 @@ impl Iscsiadm<'_, '_> {
             let text: String = records.iter().map(|n| flat(n, &n.tpgt.cast_unsigned().to_string())).collect();
             self.t.print(&text);
         }
-        self.report_broken_records(&nodes, &RecordFilter::default())
+        self.report_unreadable_records(&nodes, &RecordFilter::default())
     }
 
     fn show_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
@@ -266,23 +270,23 @@ impl Iscsiadm<'_, '_> {
         self.warn_empty_records(&nodes, pattern);
         let show = ShowOptions { secrets: self.options.secrets };
         let matching: Vec<&NodeRecord> =
-            nodes.good.iter().map(|s| &s.node).filter(|n| pattern.matches_node(n)).collect();
+            nodes.readable.iter().map(|s| &s.node).filter(|n| pattern.matches_node(n)).collect();
         if matching.is_empty() {
-            self.report_broken_records(&nodes, pattern)?;
+            self.report_unreadable_records(&nodes, pattern)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         if self.options.json {
-            self.json(&matching.iter().map(|n| whole(*n, show)).collect::<Vec<_>>())?;
+            self.json(&matching.iter().map(|n| record_json(*n, show)).collect::<Vec<_>>())?;
         } else {
             let text: String = matching.iter().map(|n| n.show(show)).collect();
             self.t.print(&text);
         }
-        self.report_broken_records(&nodes, pattern)
+        self.report_unreadable_records(&nodes, pattern)
     }
 
     /// Creates a record. If the target or the portal is omitted, creates a record with this interface for each existing match.
     fn new_nodes(&mut self, iface: Option<IfaceRecord>) -> AdmResult {
-        let iface = iface.unwrap_or_else(IfaceRecord::usual);
+        let iface = iface.unwrap_or_else(IfaceRecord::default_iface);
         let portal = self.options.portal.clone();
         let port = portal.as_ref().map(|p| p.port.unwrap_or(3260));
         let group = portal.as_ref().map(|p| p.group);
@@ -298,7 +302,7 @@ impl Iscsiadm<'_, '_> {
             for StoredNode { node, .. } in self
                 .db
                 .nodes(pattern.target.as_deref())?
-                .good
+                .readable
                 .iter()
                 .filter(|s| pattern.matches_node(&s.node))
             {
@@ -320,7 +324,7 @@ impl Iscsiadm<'_, '_> {
                 .map_err(|e| AdmError::invalid(format!("invalid portal address {host:?}: expected {e}")))?;
             (node.conn.port, node.tpgt, node.iface) = (port, group, iface.clone());
             node.discovery_type = Origin::Static;
-            self.db.put_node(&lock, &node)?;
+            self.db.write_node(&lock, &node)?;
             let iface = format_iface(&iface);
             added.push_str(&format!("New iSCSI node [{iface} {host},{port},{group} {target}] added\n"));
         }
@@ -359,9 +363,9 @@ impl Iscsiadm<'_, '_> {
         let lock = self.db.lock()?;
         let nodes = self.db.nodes(pattern.target.as_deref())?;
         let mut matching: Vec<StoredNode> =
-            nodes.good.iter().filter(|s| pattern.matches_node(&s.node)).cloned().collect();
+            nodes.readable.iter().filter(|s| pattern.matches_node(&s.node)).cloned().collect();
         if matching.is_empty() {
-            self.report_broken_records(&nodes, pattern)?;
+            self.report_unreadable_records(&nodes, pattern)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         // Validate every change on every record first, so that an invalid change modifies nothing.
@@ -378,12 +382,12 @@ impl Iscsiadm<'_, '_> {
             self.db.update_node(&lock, stored)?;
         }
         self.db.commit(lock)?;
-        self.report_broken_records(&nodes, pattern)
+        self.report_unreadable_records(&nodes, pattern)
     }
 
     fn delete_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
         match self.delete_records(pattern)? {
-            DeleteOutcome::Nothing => self.stop(AdmExitCode::NothingFound, "No records found"),
+            DeleteOutcome::NoMatch => self.stop(AdmExitCode::NothingFound, "No records found"),
             DeleteOutcome::All => Ok(()),
             DeleteOutcome::SomeInUse => {
                 let text = "Could not execute operation on all records: session exists";
@@ -397,15 +401,15 @@ impl Iscsiadm<'_, '_> {
         let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
         let nodes = self.db.nodes(pattern.target.as_deref())?;
-        let mut deleted = DeleteOutcome::Nothing;
-        for broken in nodes.broken.iter().filter(|b| b.fits(pattern)) {
-            self.db.remove_broken(&lock, broken)?;
+        let mut deleted = DeleteOutcome::NoMatch;
+        for broken in nodes.unreadable.iter().filter(|b| b.matches_filter(pattern)) {
+            self.db.remove_unreadable(&lock, broken)?;
             deleted = DeleteOutcome::All;
         }
         let mut any_in_use = false;
-        for stored in nodes.good.iter().filter(|s| pattern.matches_node(&s.node)) {
+        for stored in nodes.readable.iter().filter(|s| pattern.matches_node(&s.node)) {
             if busy.has(&stored.node) {
-                self.in_use(&stored.node);
+                self.report_record_in_use(&stored.node);
                 any_in_use = true;
             } else {
                 self.db.remove_node(&lock, stored)?;
@@ -416,7 +420,7 @@ impl Iscsiadm<'_, '_> {
         Ok(if any_in_use { DeleteOutcome::SomeInUse } else { deleted })
     }
 
-    pub(super) fn in_use(&mut self, node: &NodeRecord) {
+    pub(super) fn report_record_in_use(&mut self, node: &NodeRecord) {
         let text = format!(
             "This command will remove the record [iface: {}, target: {}, portal: {},{}], but a session is using it. \
              Logout session then rerun command to remove record.",
@@ -435,7 +439,7 @@ pub(super) fn target_name(name: &str) -> Result<BoundedString<223>, AdmError> {
 
 /// Formats a record as one line, with `group` as its portal group tag.
 pub(super) fn flat(node: &NodeRecord, group: &str) -> String {
-    format!("{},{group} {}\n", shown(&node.conn.address, node.conn.port), node.name)
+    format!("{},{group} {}\n", format_portal(&node.conn.address, node.conn.port), node.name)
 }
 
 /// Formats an interface for messages.
@@ -455,7 +459,7 @@ pub(super) fn summary_json(node: &NodeRecord) -> Value {
 }
 
 /// A whole record as JSON.
-pub(super) fn whole(record: &impl Record, show: ShowOptions) -> Value {
+pub(super) fn record_json(record: &impl Record, show: ShowOptions) -> Value {
     let pairs = record.show_pairs(show).into_iter();
     Value::Object(pairs.map(|(key, value)| (key.to_owned(), Value::String(value))).collect())
 }

@@ -45,10 +45,10 @@ const GRAMMAR: OptionSpec = OptionSpec {
         LongOption::value("count", 'c'),
         LongOption::value("interval", 'i'),
         LongOption::value("index", 'x'),
-        LongOption { name: "portal_type", takes: HasArg::Optional, code: 'A' },
+        LongOption { name: "portal_type", has_arg: HasArg::Optional, code: 'A' },
         LongOption::flag("no_wait", 'W'),
     ],
-    whole: &[
+    exact_only: &[
         LongOption::flag("json", JSON),
         LongOption::value("root", ROOT),
         LongOption::flag("force", FORCE),
@@ -195,8 +195,8 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
     let (mut name, mut value) = (None, None);
     for item in &items {
         let (c, argument) = match item {
-            ParsedOption::Bad(message) => {
-                t.complain(&format!("{message}\n"));
+            ParsedOption::Invalid(message) => {
+                t.print_stderr(&format!("{message}\n"));
                 continue;
             }
             ParsedOption::Option(c, argument) => (*c, argument.clone().unwrap_or_default()),
@@ -214,7 +214,7 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
                 t.print(HELP);
                 return Err(AdmExitCode::Done);
             }
-            c => o.take(c, argument, t)?,
+            c => o.apply_option(c, argument, t)?,
         }
         if let (Some(_), Some(_)) = (&name, &value) {
             o.params.extend(name.take().zip(value.take()));
@@ -231,7 +231,7 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
 }
 
 impl IscsiadmOptions {
-    fn take(&mut self, c: char, argument: String, t: &mut Terminal<'_>) -> Result<(), AdmExitCode> {
+    fn apply_option(&mut self, c: char, argument: String, t: &mut Terminal<'_>) -> Result<(), AdmExitCode> {
         match c {
             't' => self.kind = kind_of(&argument),
             'o' => {
@@ -243,7 +243,7 @@ impl IscsiadmOptions {
             'r' => match argument.parse().ok().filter(|sid| *sid > 0) {
                 Some(sid) => self.sid = Some(sid),
                 None => {
-                    t.complain(&format!("iscsiadm: {argument} is an invalid session ID or path\n"));
+                    t.print_stderr(&format!("iscsiadm: {argument} is an invalid session ID or path\n"));
                     return Err(AdmExitCode::Other);
                 }
             },
@@ -285,12 +285,12 @@ impl IscsiadmOptions {
 
 /// Prints `Try ... --help` and returns the exit code for a usage error.
 pub fn usage(t: &mut Terminal<'_>) -> AdmExitCode {
-    t.complain("Try `iscsiadm --help' for more information.\n");
+    t.print_stderr("Try `iscsiadm --help' for more information.\n");
     AdmExitCode::Invalid
 }
 
 fn invalid(t: &mut Terminal<'_>, text: &str) -> AdmExitCode {
-    t.complain(&format!("iscsiadm: {text}\n"));
+    t.print_stderr(&format!("iscsiadm: {text}\n"));
     AdmExitCode::Invalid
 }
 
@@ -320,8 +320,8 @@ fn mode_of(word: &str, items: &[ParsedOption], t: &mut Terminal<'_>) -> Result<I
         let c = match item {
             ParsedOption::Option(JSON | ROOT | FORCE, _) => continue,
             ParsedOption::Option(c, _) => *c,
-            ParsedOption::Bad(message) => {
-                t.complain(&format!("{message}\n"));
+            ParsedOption::Invalid(message) => {
+                t.print_stderr(&format!("{message}\n"));
                 '?'
             }
         };
@@ -347,10 +347,10 @@ fn parse_kill_priority(argument: &str, t: &mut Terminal<'_>) -> Result<i32, AdmE
 /// Refuses `--killiscsid`. The daemon runs more than iSCSI sessions, so only its supervisor or administrator should stop it.
 fn reject_killiscsid(priority: i32, t: &mut Terminal<'_>) -> AdmExitCode {
     if priority != 0 {
-        t.complain(&format!("iscsiadm: Invalid iscsid priority {priority}. Priority must be 0.\n"));
+        t.print_stderr(&format!("iscsiadm: Invalid iscsid priority {priority}. Priority must be 0.\n"));
         return AdmExitCode::Done;
     }
-    t.complain(
+    t.print_stderr(
         "iscsiadm: Could not stop iscsid: the sessions run in plinthd, along with all other services of this node. Log out of them \
          (iscsiadm -m session -u), or stop plinthd through its supervisor or with SIGTERM\n",
     );

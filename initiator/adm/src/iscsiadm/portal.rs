@@ -52,7 +52,7 @@ impl PortalArgument {
 }
 
 /// Formats a portal. As in open-iscsi, a host without a dot is put in brackets.
-pub fn shown(host: &str, port: i32) -> String {
+pub fn format_portal(host: &str, port: i32) -> String {
     if host.contains('.') { format!("{host}:{port}") } else { format!("[{host}]:{port}") }
 }
 
@@ -79,6 +79,9 @@ mod tests {
         for bad in ["", ":1", "a:x", "a:0", "a:65536", "a,x", "[fe80::1", "[fe80::1]x", "../x", "a b"] {
             assert!(PortalArgument::parse(bad).is_err(), "{bad}");
         }
-        assert_eq!((shown("::1", 1), shown("1.1.1.1", 2)), ("[::1]:1".into(), "1.1.1.1:2".into()));
+        assert_eq!(
+            (format_portal("::1", 1), format_portal("1.1.1.1", 2)),
+            ("[::1]:1".into(), "1.1.1.1:2".into())
+        );
     }
 }

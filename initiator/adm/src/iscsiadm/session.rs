@@ -12,7 +12,7 @@ use tool::SHORT_REQUEST_TIMEOUT;
 
 use super::node::RecordFilter;
 use super::options::OperationSet;
-use super::portal::shown;
+use super::portal::format_portal;
 use super::{AdmResult, Iscsiadm};
 use crate::daemon_client::adm_error;
 use crate::exit_code::{AdmError, AdmExitCode};
@@ -37,7 +37,7 @@ impl Iscsiadm<'_, '_> {
     pub(super) fn session(&mut self) -> AdmResult {
         let has_action = self.options.logout || self.options.rescan || self.options.stats;
         if let Some(sid) = self.options.sid {
-            return self.one_session(sid, has_action);
+            return self.run_for_sid(sid, has_action);
         }
         if self.options.op == OperationSet::NEW {
             let text = "session mode: Operation 'new' only allowed with specific session IDs";
@@ -54,7 +54,7 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Handles `--sid`, which selects either the session or the record that it was created from.
-    fn one_session(&mut self, sid: u32, has_action: bool) -> AdmResult {
+    fn run_for_sid(&mut self, sid: u32, has_action: bool) -> AdmResult {
         let Some(session) = self.sessions()?.into_iter().find(|s| s.sid == sid) else {
             return self.stop(AdmExitCode::Sysfs, &format!("Could not get session info for sid {sid}"));
         };
@@ -90,7 +90,7 @@ impl Iscsiadm<'_, '_> {
         }
         let text = match level {
             -1 | 0 => sessions.iter().map(flat).collect(),
-            1..=3 => self.tree(sessions, level)?,
+            1..=3 => self.format_session_tree(sessions, level)?,
             _ => return self.stop(AdmExitCode::Invalid, &format!("Invalid info level {level}. Try 0 - 3.")),
         };
         self.t.print(&text);
@@ -104,14 +104,14 @@ impl Iscsiadm<'_, '_> {
         Ok(all.into_iter().map(|a| (a.name.clone(), a)).collect())
     }
 
-    fn tree(&mut self, sessions: &[SessionView], level: i32) -> Result<String, AdmError> {
+    fn format_session_tree(&mut self, sessions: &[SessionView], level: i32) -> Result<String, AdmError> {
         let mut text = String::new();
         if level == 3 {
             text = format!("iSCSI Transport Class version {CLASS_VERSION}\nversion {VERSION}\n");
         }
         let disks = if level == 3 { self.disks()? } else { HashMap::new() };
         // The daemon does not reveal secrets, so read them from the records.
-        let records = if self.options.secrets { self.nodes(None)?.good } else { Vec::new() };
+        let records = if self.options.secrets { self.nodes(None)?.readable } else { Vec::new() };
         let mut previous: Option<&SessionView> = None;
         for session in sessions {
             head(&mut text, session, previous);
@@ -138,7 +138,7 @@ fn target(session: &SessionView) -> &str {
 }
 
 fn flat(s: &SessionView) -> String {
-    let portal = shown(&s.connect.host, i32::from(s.connect.port));
+    let portal = format_portal(&s.connect.host, i32::from(s.connect.port));
     format!("tcp: [{}] {portal},{} {} (non-flash)\n", s.sid, s.group, target(s))
 }
 
@@ -153,8 +153,8 @@ fn head(text: &mut String, session: &SessionView, previous: Option<&SessionView>
         text.push('\n');
         return;
     }
-    let current = shown(&session.current_host, i32::from(session.current_port));
-    let persistent = shown(&session.connect.host, i32::from(session.connect.port));
+    let current = format_portal(&session.current_host, i32::from(session.current_port));
+    let persistent = format_portal(&session.connect.host, i32::from(session.connect.port));
     let group = session.group;
     text.push_str(&format!(
         "\tCurrent Portal: {current},{group}\n\tPersistent Portal: {persistent},{group}\n"
@@ -167,7 +167,7 @@ fn heading(text: &mut String, title: &str, stars: usize) {
     text.push_str(&format!("\t\t{stars}\n\t\t{title}:\n\t\t{stars}\n"));
 }
 
-fn line(text: &mut String, name: &str, value: &str) {
+fn push_field_line(text: &mut String, name: &str, value: &str) {
     text.push_str(&format!("\t\t{name}: {value}\n"));
 }
 
@@ -180,29 +180,29 @@ fn interface(text: &mut String, session: &SessionView) {
             std::net::IpAddr::V6(local) => format!("[{local}]"),
         },
     );
-    line(text, "Iface Name", &session.connect.iface);
-    line(text, "Iface Transport", "tcp");
-    line(text, "Iface Initiatorname", &session.connect.initiator);
-    line(text, "Iface IPaddress", &address);
-    line(text, "Iface HWaddress", "default");
-    line(text, "Iface Netdev", session.connect.device.as_deref().unwrap_or("default"));
+    push_field_line(text, "Iface Name", &session.connect.iface);
+    push_field_line(text, "Iface Transport", "tcp");
+    push_field_line(text, "Iface Initiatorname", &session.connect.initiator);
+    push_field_line(text, "Iface IPaddress", &address);
+    push_field_line(text, "Iface HWaddress", "default");
+    push_field_line(text, "Iface Netdev", session.connect.device.as_deref().unwrap_or("default"));
 }
 
 fn state(text: &mut String, session: &SessionView) {
     let known = |word: &str| if word.is_empty() { "Unknown".to_owned() } else { word.to_owned() };
-    line(text, "SID", &session.sid.to_string());
-    line(text, "iSCSI Connection State", &known(&session.connection_state));
-    line(text, "iSCSI Session State", &known(&session.session_state));
-    line(text, "Internal iscsid Session State", &known(&session.internal_state));
+    push_field_line(text, "SID", &session.sid.to_string());
+    push_field_line(text, "iSCSI Connection State", &known(&session.connection_state));
+    push_field_line(text, "iSCSI Session State", &known(&session.session_state));
+    push_field_line(text, "Internal iscsid Session State", &known(&session.internal_state));
 }
 
 fn timeouts(text: &mut String, session: &SessionView) {
     let limits = &session.connect.limits;
     heading(text, "Timeouts", 9);
-    line(text, "Recovery Timeout", &limits.replacement_timeout.to_string());
-    line(text, "Target Reset Timeout", &limits.tgt_reset_timeout.to_string());
-    line(text, "LUN Reset Timeout", &limits.lu_reset_timeout.to_string());
-    line(text, "Abort Timeout", &limits.abort_timeout.to_string());
+    push_field_line(text, "Recovery Timeout", &limits.replacement_timeout.to_string());
+    push_field_line(text, "Target Reset Timeout", &limits.tgt_reset_timeout.to_string());
+    push_field_line(text, "LUN Reset Timeout", &limits.lu_reset_timeout.to_string());
+    push_field_line(text, "Abort Timeout", &limits.abort_timeout.to_string());
 }
 
 fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<&NodeRecord>) {
@@ -212,19 +212,19 @@ fn chap(text: &mut String, session: &SessionView, secrets: bool, record: Option<
     let user =
         |account: &Option<initiator_engine::api::Account>| word(account.as_ref().map(|a| a.user.as_str()));
     heading(text, "CHAP", 5);
-    line(text, "username", &user(&session.connect.account));
-    line(text, "password", &secret(auth.map(|a| &*a.password)));
-    line(text, "username_in", &user(&session.connect.target_account));
+    push_field_line(text, "username", &user(&session.connect.account));
+    push_field_line(text, "password", &secret(auth.map(|a| &*a.password)));
+    push_field_line(text, "username_in", &user(&session.connect.target_account));
     // open-iscsi labels both secrets "password" when it reveals them.
     let name = if secrets { "password" } else { "password_in" };
-    line(text, name, &secret(auth.map(|a| &*a.password_in)));
+    push_field_line(text, name, &secret(auth.map(|a| &*a.password_in)));
 }
 
 fn negotiated(text: &mut String, session: &SessionView) {
     heading(text, "Negotiated iSCSI params", 24);
     for name in NEGOTIATED_KEYS {
         if let Some((_, value)) = session.negotiated.iter().find(|(key, _)| key == name) {
-            line(text, name, value);
+            push_field_line(text, name, value);
         }
     }
 }
@@ -234,7 +234,7 @@ fn devices(text: &mut String, session: &SessionView, disks: &HashMap<String, Att
     // There is no real SCSI host. open-iscsi has one per session, numbered from 0.
     let host = session.sid.saturating_sub(1);
     text.push_str(&format!("\t\tHost Number: {host}\tState: running\n"));
-    for unit in &session.units {
+    for unit in &session.luns {
         text.push_str(&format!("\t\tscsi{host} Channel 00 Id 0 Lun: {}\n", unit.lun));
         if let Some(disk) = block_device(unit, disks) {
             text.push_str(&format!("\t\t\tAttached scsi disk {disk}\t\tState: {}\n", unit.state));
@@ -249,7 +249,7 @@ fn block_device(unit: &UnitView, disks: &HashMap<String, Attachment>) -> Option<
 }
 
 fn as_json(session: &SessionView, disks: &HashMap<String, Attachment>) -> Value {
-    let units = session.units.iter().map(|unit| {
+    let units = session.luns.iter().map(|unit| {
         let path = unit.device.as_ref().and_then(|d| disks.get(d)).map(|a| a.path.clone());
         json!({
             "lun": unit.lun, "device": unit.device, "block_device": path, "vendor": unit.vendor,
@@ -261,7 +261,7 @@ fn as_json(session: &SessionView, disks: &HashMap<String, Attachment>) -> Value 
         "port": session.connect.port, "group": session.group, "iface": session.connect.iface,
         "current_address": session.current_host, "current_port": session.current_port,
         "initiator": session.connect.initiator, "connection_state": session.connection_state,
-        "session_state": session.session_state, "why": session.why,
+        "session_state": session.session_state, "why": session.down_reason,
         "negotiated": session.negotiated.iter().cloned().collect::<HashMap<_, _>>(),
         "units": units.collect::<Vec<_>>(),
     })

@@ -36,8 +36,13 @@ impl Iscsiadm<'_, '_> {
         let nodes = self.nodes(None)?;
         let should_log_out =
             |n: &NodeRecord| n.startup != Startup::OnBoot && selected.is_none_or(|s| n.starts(s));
-        let patterns: Vec<RecordFilter> =
-            nodes.good.iter().map(|s| &s.node).filter(|n| should_log_out(n)).map(RecordFilter::of).collect();
+        let patterns: Vec<RecordFilter> = nodes
+            .readable
+            .iter()
+            .map(|s| &s.node)
+            .filter(|n| should_log_out(n))
+            .map(RecordFilter::of)
+            .collect();
         self.logout_matching(&|s| patterns.iter().any(|p| p.matches_session(s)))
     }
 

@@ -2,7 +2,7 @@
 
 use initiator_records::NodeRecord;
 
-use super::portal::shown;
+use super::portal::format_portal;
 
 /// Formats targets with their portals, starting each line with `prefix`. With `ifaces`, also lists the interfaces.
 pub fn nodes(records: &[&NodeRecord], prefix: &str, ifaces: bool) -> String {
@@ -13,7 +13,7 @@ pub fn nodes(records: &[&NodeRecord], prefix: &str, ifaces: bool) -> String {
             text.push_str(&format!("{prefix}Target: {}\n", node.name));
             target = Some(&node.name);
         }
-        let portal = shown(&node.conn.address, node.conn.port);
+        let portal = format_portal(&node.conn.address, node.conn.port);
         text.push_str(&format!("{prefix}\tPortal: {portal},{}\n", node.tpgt));
         if ifaces {
             text.push_str(&format!("\t\tIface Name: {}\n", node.iface.name));
@@ -31,7 +31,7 @@ pub fn discovered(records: &[&NodeRecord]) -> String {
             text.push_str(&format!("Target: {}\n", node.name));
             (target, portal) = (Some(&node.name), None);
         }
-        let node_portal = shown(&node.conn.address, node.conn.port);
+        let node_portal = format_portal(&node.conn.address, node.conn.port);
         if portal.as_ref() != Some(&node_portal) {
             text.push_str(&format!("\tPortal: {node_portal},{}\n", node.tpgt));
             portal = Some(node_portal);

@@ -13,8 +13,8 @@ fn call(fixture: &Fixture, line: &str, codes: &[i32]) -> (String, String) {
     (out, err)
 }
 
-fn found(fixture: &Fixture) {
-    fixture.finds(&[(A, "10.0.2.2")]);
+fn set_default_discovery(fixture: &Fixture) {
+    fixture.set_discovered_targets(&[(A, "10.0.2.2")]);
 }
 
 /// OpenStack's os-brick treats any output on stderr as a failure, whatever the exit code.
@@ -56,7 +56,7 @@ fn openstack_os_brick_workflow_succeeds() {
 #[test]
 fn kubernetes_csi_workflow_succeeds() {
     let fixture = Fixture::new();
-    found(&fixture);
+    set_default_discovery(&fixture);
     let discovery = format!("-m discoverydb -t sendtargets -p {PORTAL} -I default");
     call(&fixture, &format!("{discovery} -o new"), &[0]);
     call(&fixture, &format!("{discovery} --discover"), &[0]);
@@ -99,7 +99,7 @@ fn kubelet_workflow_succeeds() {
         &format!("{copy} -o update -n iface.initiatorname -v iqn.1993-08.org.debian:01:guest"),
         &[0],
     );
-    found(&fixture);
+    set_default_discovery(&fixture);
     let discovery = format!("-m discoverydb -t sendtargets -p {PORTAL} -I {PORTAL}:volume");
     call(&fixture, &format!("{discovery} -o new"), &[0]);
     call(&fixture, &format!("{discovery} --discover"), &[0]);
@@ -115,7 +115,7 @@ fn kubelet_workflow_succeeds() {
 fn ansible_open_iscsi_workflow_succeeds() {
     let fixture = Fixture::new();
     call(&fixture, "--mode node", &[21]);
-    found(&fixture);
+    set_default_discovery(&fixture);
     call(&fixture, &format!("--mode discovery --type sendtargets --portal {PORTAL}"), &[0]);
     let nodes = call(&fixture, "--mode node", &[0]).0;
     assert!(nodes.lines().all(|l| l.split_whitespace().count() == 2), "{nodes}");
@@ -152,7 +152,7 @@ fn libvirt_and_proxmox_workflows_succeed() {
     let ifaces = call(&fixture, "--mode iface", &[0]).0;
     let line = ifaces.lines().find(|l| l.rsplit(',').next() == Some(name)).unwrap();
     assert_eq!(line.split(' ').next(), Some("libvirt-iface-0abc"));
-    found(&fixture);
+    set_default_discovery(&fixture);
     let out = call(
         &fixture,
         &format!("--mode discovery --type sendtargets --portal {PORTAL} --op nonpersistent"),

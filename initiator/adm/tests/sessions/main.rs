@@ -6,7 +6,7 @@ mod mock_daemon;
 
 use base::Root;
 use mock_daemon::{Fixture, GOLDENS};
-use plinth_initiator_adm::startup::{RecordSessionKey, StartupRecord, wanted};
+use plinth_initiator_adm::startup::{RecordSessionKey, StartupRecord, startup_records};
 
 /// Masks host numbers, because Plinth uses session IDs while the stock tool prints the kernel's numbers.
 fn without_hosts(text: &str) -> String {
@@ -21,7 +21,10 @@ fn without_hosts(text: &str) -> String {
 #[test]
 fn output_matches_stock_iscsiadm() {
     let fixture = Fixture::new();
-    fixture.finds(&[("iqn.2020-01.com.example:a", "127.0.0.1"), ("iqn.2020-01.com.example:b", "127.0.0.1")]);
+    fixture.set_discovered_targets(&[
+        ("iqn.2020-01.com.example:a", "127.0.0.1"),
+        ("iqn.2020-01.com.example:b", "127.0.0.1"),
+    ]);
     let mut calls = 0;
     for call in GOLDENS.split("\n$ ").skip(1) {
         let (line, rest) = call.split_once('\n').unwrap();
@@ -45,7 +48,7 @@ fn output_matches_stock_iscsiadm() {
 fn hostile_target_names_cannot_escape_the_database_directory() {
     let fixture = Fixture::new();
     let long = format!("iqn.2020-01.com.example:{}", "x".repeat(300));
-    fixture.finds(&[
+    fixture.set_discovered_targets(&[
         ("iqn.2020-01.com.example:../../../../up", "10.0.0.1"),
         ("iqn.2020-01.com.example:good", "../../up"),
         ("..", "10.0.0.1"),
@@ -113,7 +116,7 @@ fn without_a_daemon_there_are_no_sessions_and_no_logins() {
 fn automatic_startup_sessions_are_listed_for_the_daemon() {
     let fixture = Fixture::new();
     let root = Root::new(fixture.dir.path());
-    assert!(wanted(&root, &[]).unwrap().is_empty());
+    assert!(startup_records(&root, &[]).unwrap().is_empty());
     for (target, set) in [
         ("auto", "node.startup -v automatic -n node.session.nr_sessions -v 2"),
         ("boot", "node.conn[0].startup -v onboot -n node.plinth.attach -v No"),
@@ -124,7 +127,7 @@ fn automatic_startup_sessions_are_listed_for_the_daemon() {
         assert_eq!(fixture.run(&format!("{node} -p 10.0.2.2,1 -o new")).0, 0);
         assert_eq!(fixture.run(&format!("{node} -o update -n {set}")).0, 0);
     }
-    let all = wanted(&root, &[]).unwrap();
+    let all = startup_records(&root, &[]).unwrap();
     let [auto, boot, wrong] = all.as_slice() else { panic!("{all:?}") };
     let qualifiers = |w: &StartupRecord| -> Vec<(u16, bool)> {
         w.logins.as_ref().unwrap().iter().map(|l| (l.connect.qualifier, l.attach)).collect()
@@ -142,7 +145,7 @@ fn automatic_startup_sessions_are_listed_for_the_daemon() {
         iface: "default".into(),
         qualifier: 0,
     });
-    let with = wanted(&root, &left).unwrap();
+    let with = startup_records(&root, &left).unwrap();
     let added: Vec<&str> =
         with.iter().map(|w| &*w.record).filter(|r| all.iter().all(|w| w.record != *r)).collect();
     assert_eq!(added, ["iqn.2020-01.com.example:manual at 10.0.2.2:3260 via iface default"]);
@@ -174,7 +177,7 @@ fn hand_edited_config_files_are_accepted() {
     let fixture = Fixture::new();
     let file = |name: &str| fixture.dir.path().join("etc/iscsi").join(name);
     let discover = || fixture.run("-m discovery -t st -p 10.0.2.2");
-    fixture.finds(&[("iqn.2020-01.com.example:a", "10.0.2.2")]);
+    fixture.set_discovered_targets(&[("iqn.2020-01.com.example:a", "10.0.2.2")]);
     let text = "\u{feff}node.startup = Automatic\r\nnode.session.auth.username =\r\nnode.starup = manual\r\n";
     std::fs::write(file("iscsid.conf"), text).unwrap();
     let (code, _, err) = discover();

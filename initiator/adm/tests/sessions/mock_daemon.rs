@@ -25,7 +25,7 @@ pub struct MockDaemonState {
     pub sessions: Vec<SessionView>,
     disks: usize,
     attachments: Vec<Value>,
-    pub found: Vec<Value>,
+    pub discovered_targets: Vec<Value>,
     /// The login requests received.
     pub logins: Vec<LoginParams>,
 }
@@ -58,13 +58,13 @@ impl MockDaemonState {
             return refused("authentication");
         }
         let units = if target.ends_with(":a") { 3 } else { 2 };
-        let units = (0..units).map(|lun| self.unit(lun)).collect();
+        let units = (0..units).map(|lun| self.lun_view(lun)).collect();
         self.sessions.push(view(self.last, connect, units));
         Ok(json!({ "sid": self.last, "attached": [], "problems": [] }))
     }
 
     /// LUN 0 is the controller.
-    fn unit(&mut self, lun: u32) -> UnitView {
+    fn lun_view(&mut self, lun: u32) -> UnitView {
         let device = (lun > 0).then(|| {
             let letter = char::from(b'a' + u8::try_from(self.disks).unwrap());
             self.disks += 1;
@@ -115,11 +115,11 @@ fn view(sid: u32, mut connect: ConnectParams, units: Vec<UnitView>) -> SessionVi
             "InitialR2T=Yes ImmediateData=Yes HeaderDigest=None DataDigest=None MaxBurstLength=262144 \
              FirstBurstLength=65536 MaxOutstandingR2T=1 MaxRecvDataSegmentLength=262144 MaxXmitDataSegmentLength=8192",
         ),
-        units,
+        luns: units,
         stats: stats.collect(),
-        why: None,
+        down_reason: None,
         connect,
-        life: None,
+        incarnation: None,
     }
 }
 
@@ -142,7 +142,7 @@ impl ControlHandler for MockDaemon {
             }
             "iscsi.rescan" => Ok(json!({})),
             "iscsi.sessions" => Ok(serde_json::to_value(&state.sessions).unwrap()),
-            "iscsi.discover" => Ok(Value::Array(state.found.clone())),
+            "iscsi.discover" => Ok(Value::Array(state.discovered_targets.clone())),
             "attachments" => Ok(Value::Array(state.attachments.clone())),
             other => panic!("unexpected operation from iscsiadm: {other}"),
         }
@@ -174,11 +174,11 @@ impl Fixture {
         Fixture { dir, daemon, server: Some(server) }
     }
 
-    pub fn finds(&self, found: &[(&str, &str)]) {
+    pub fn set_discovered_targets(&self, found: &[(&str, &str)]) {
         let found = found
             .iter()
             .map(|(target, host)| json!({ "target": target, "host": host, "port": PORT, "group": 1 }));
-        self.daemon.state.lock().unwrap().found = found.collect();
+        self.daemon.state.lock().unwrap().discovered_targets = found.collect();
     }
 
     pub fn run(&self, line: &str) -> (i32, String, String) {

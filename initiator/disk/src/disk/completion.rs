@@ -13,7 +13,7 @@ use super::path_events::{LOST_COMMAND_DELAY, PROBE_TOKEN_BIT};
 use super::replay::RecoveryPhase;
 use super::stale_writes::StaleWrite;
 use super::{Disk, NOT_READY_TIMEOUT};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskContext, PathId};
 
 /// A request's retry budget, and the cost of each kind of failure. The budget allows 60 lost paths or resets, 30 unit attentions,
@@ -38,8 +38,13 @@ impl Disk {
         let block = self.info.geometry.logical_block_bytes;
         let Some(job) = self.jobs.get_mut(key).filter(|j| j.serial == serial) else { return };
         job.serial = 0;
-        let mut disposition =
-            evaluate_outcome(&completed.outcome, job.command_kind, job.piece_span().start, job.piece, block);
+        let mut disposition = evaluate_outcome(
+            &completed.outcome,
+            job.command_kind,
+            job.chunk_span().start,
+            job.chunk_bytes,
+            block,
+        );
         if !std::mem::take(&mut job.aborted) {
             self.out -= 1;
         } else if disposition == Disposition::Done {
@@ -47,7 +52,7 @@ impl Disk {
             disposition = Disposition::Attention(0);
         }
         if let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) {
-            path.ended(cx.now, job.piece);
+            path.ended(cx.now, job.chunk_bytes);
             if disposition == Disposition::Done {
                 path.record_success(cx.now.since(job.sent), job.queued, self.config.queue_depth);
             } else {
@@ -58,14 +63,14 @@ impl Disk {
             job.map(&completed.received(), u64::from(block));
         }
         let reserved = std::mem::take(&mut job.reserved);
-        let failed_flush =
-            (job.command_kind == CommandKind::Sync && disposition != Disposition::Done).then_some(job.turn);
+        let failed_flush = (job.command_kind == CommandKind::Sync && disposition != Disposition::Done)
+            .then_some(job.send_sequence);
         self.retained.release(reserved);
         if disposition == Disposition::Done {
             self.retain_write(cx, key, &completed.bufs);
         }
         self.jobs[key].restore_bufs(completed.bufs);
-        self.settle(cx, key, disposition);
+        self.apply_disposition(cx, key, disposition);
         if let Some(turn) = failed_flush {
             self.retry_overtaking_flushes(turn);
         }
@@ -87,15 +92,15 @@ impl Disk {
         if !written
             || job.role != JobOrigin::User
             || job.command_kind == CommandKind::Sync
-            || !holds(SafetyRule::KeepWrites)
+            || !is_enforced(SafetyRule::RetainWrites)
         {
             return;
         }
-        if volatile || (!self.retained.is_empty() && holds(SafetyRule::KeepDurable)) {
+        if volatile || (!self.retained.is_empty() && is_enforced(SafetyRule::RetainDurable)) {
             if self.retained.is_empty() {
                 self.writes_retained_since = cx.now;
             }
-            self.retained.push(cx.pool, job.number, job.piece_span(), job.request.op, bufs);
+            self.retained.push(cx.pool, job.number, job.chunk_span(), job.request.op, bufs);
             if self.retained.is_half_full(cx.pool) {
                 self.start_internal_flush();
             }
@@ -118,13 +123,13 @@ impl Disk {
     /// Retries a job, or fails it with `error` if its retry budget is used up.
     fn retry(&mut self, key: usize, weight: u32, error: IoError) {
         let job = &mut self.jobs[key];
-        job.tries += weight;
-        if job.tries >= RETRY_BUDGET { self.fail(key, error) } else { self.requeue(key) }
+        job.retry_budget_used += weight;
+        if job.retry_budget_used >= RETRY_BUDGET { self.fail(key, error) } else { self.requeue(key) }
     }
 
     /// Retries a job, unless the LUN has been busy or not ready for too long.
     fn retry_later(&mut self, cx: &DiskContext<'_>, key: usize) {
-        let since = *self.jobs[key].retry_later.get_or_insert(cx.now);
+        let since = *self.jobs[key].busy_since.get_or_insert(cx.now);
         if cx.now.since(since) >= NOT_READY_TIMEOUT {
             self.fail(key, IoErrorKind::TimedOut.into());
         } else {
@@ -143,30 +148,30 @@ impl Disk {
                 if self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User {
                     self.fail_pending_flushes();
                 }
-            } else if holds(SafetyRule::LossByFlushError) {
-                self.cache_lost();
+            } else if is_enforced(SafetyRule::LossByFlushError) {
+                self.on_cache_lost();
             }
         }
         self.finish(key, Err(error));
     }
 
-    fn settle(&mut self, cx: &mut DiskContext<'_>, key: usize, disposition: Disposition) {
+    fn apply_disposition(&mut self, cx: &mut DiskContext<'_>, key: usize, disposition: Disposition) {
         let job = &self.jobs[key];
-        let (path, command_kind, turn) = (job.path, job.command_kind, job.turn);
+        let (path, command_kind, turn) = (job.path, job.command_kind, job.send_sequence);
         match disposition {
-            Disposition::Done => self.piece_done(cx.now, key),
-            Disposition::Lost { sent } => {
+            Disposition::Done => self.on_chunk_done(cx.now, key),
+            Disposition::SessionLost { sent } => {
                 self.on_command_lost(cx, key, sent);
-                self.jobs[key].retry_later = None;
+                self.jobs[key].busy_since = None;
                 self.retry(key, if sent { LOST_RETRY_COST } else { 0 }, IoErrorKind::TimedOut.into());
             }
             Disposition::Ended => self.retry(key, LOST_RETRY_COST, IoErrorKind::TimedOut.into()),
             Disposition::TimedOut => {
-                self.rest(cx, path);
+                self.back_off_path(cx, path);
                 self.retry(key, ABORTED_RETRY_COST, IoErrorKind::TimedOut.into());
             }
             Disposition::RetryLater => {
-                self.rest(cx, path);
+                self.back_off_path(cx, path);
                 self.retry_later(cx, key);
             }
             Disposition::Full => {
@@ -183,15 +188,15 @@ impl Disk {
                 self.on_access_refused(cx, path, access);
                 self.retry_later(cx, key);
             }
-            Disposition::Reserved(e) | Disposition::Absent(e) => {
-                let delay = if matches!(disposition, Disposition::Absent(_)) {
+            Disposition::Reserved(e) | Disposition::Unavailable(e) => {
+                let delay = if matches!(disposition, Disposition::Unavailable(_)) {
                     NO_MEDIUM_RETRY_DELAY
                 } else {
                     CONFLICT_RETRY_DELAY
                 };
                 // Other paths count even if they are paused because the node that takes over is busy, or if they are about to
                 // return.
-                let is_absent = matches!(disposition, Disposition::Absent(_));
+                let is_absent = matches!(disposition, Disposition::Unavailable(_));
                 let may_recover =
                     |p: &DiskPath| is_absent && matches!(p.link, PathState::Probing | PathState::Down);
                 let is_alternative =
@@ -207,27 +212,27 @@ impl Disk {
                     None => self.fail(key, e),
                 }
             }
-            Disposition::NoUnit => {
+            Disposition::LunGone => {
                 self.on_lun_missing(cx, path);
                 self.requeue(key);
             }
             Disposition::Deferred => {
                 if self.config.shared {
-                    self.doubt = true;
+                    self.has_unreported_loss = true;
                 } else {
-                    self.cache_lost();
+                    self.on_cache_lost();
                 }
                 self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Medium.into());
             }
             Disposition::Cleared => self.retry(key, LOST_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Aborted => self.retry(key, ABORTED_RETRY_COST, IoErrorKind::Other.into()),
             Disposition::Unknown(asc) => self.unknown(cx.now, key, asc),
-            Disposition::Broken(e) if command_kind == CommandKind::Sync && self.config.shared => {
+            Disposition::HardwareFailure(e) if command_kind == CommandKind::Sync && self.config.shared => {
                 self.fail(key, e);
             }
-            Disposition::Broken(e) => {
-                if command_kind == CommandKind::Sync && holds(SafetyRule::LossByFlushError) {
-                    self.cache_lost();
+            Disposition::HardwareFailure(e) => {
+                if command_kind == CommandKind::Sync && is_enforced(SafetyRule::LossByFlushError) {
+                    self.on_cache_lost();
                 }
                 self.retry(key, HARDWARE_RETRY_COST, e);
             }
@@ -237,12 +242,12 @@ impl Disk {
     }
 
     /// Handles a successful piece: sends the next piece or a flush, or finishes the request.
-    fn piece_done(&mut self, now: Mono, key: usize) {
+    fn on_chunk_done(&mut self, now: Mono, key: usize) {
         let job = &mut self.jobs[key];
-        (job.tries, job.retry_later) = (0, None);
+        (job.retry_budget_used, job.busy_since) = (0, None);
         let stale = job.epoch != self.epoch;
         if job.command_kind == CommandKind::Sync {
-            if holds(SafetyRule::FlushInOrder) && self.overtook_earlier_flush(key) {
+            if is_enforced(SafetyRule::FlushInOrder) && self.overtook_earlier_flush(key) {
                 return self.overtaking_flushes.push(key);
             }
             return self.synced(now, key, stale);
@@ -250,40 +255,44 @@ impl Disk {
         if job.command_kind == CommandKind::Read
             && stale
             && !self.retained.is_empty()
-            && holds(SafetyRule::DropStaleRead)
+            && is_enforced(SafetyRule::DropStaleRead)
         {
             // The read may have returned data from before the writes that are being replayed.
             return self.requeue(key);
         }
-        job.done += job.piece;
+        job.done += job.chunk_bytes;
         if job.done < job.request.len {
             return self.requeue(key);
         }
         let durable =
             !self.info.features.volatile_cache || job.command_kind == CommandKind::Write { fua: true };
-        if job.request.op == (Op::Write { fua: true }) && !durable && holds(SafetyRule::SyncForFua) {
+        if job.request.op == (Op::Write { fua: true }) && !durable && is_enforced(SafetyRule::SyncForFua) {
             job.syncing = true;
             return self.requeue(key);
         }
         if job.role == JobOrigin::User && !stale {
-            self.losses = 0;
+            self.lost_replays = 0;
         }
         self.finish(key, Ok(()));
     }
 
     /// Whether a flush that was sent before this one is still in flight.
     fn overtook_earlier_flush(&self, key: usize) -> bool {
-        let turn = self.jobs[key].turn;
-        self.jobs
-            .iter()
-            .any(|(_, j)| j.command_kind == CommandKind::Sync && j.serial != 0 && !j.aborted && j.turn < turn)
+        let turn = self.jobs[key].send_sequence;
+        self.jobs.iter().any(|(_, j)| {
+            j.command_kind == CommandKind::Sync && j.serial != 0 && !j.aborted && j.send_sequence < turn
+        })
     }
 
     /// Repeats the flushes that overtook the failed flush with sequence number `turn`. They may have succeeded only because a LUN
     /// reports a failure once, and then has nothing left to write.
     fn retry_overtaking_flushes(&mut self, turn: u64) {
         for key in std::mem::take(&mut self.overtaking_flushes) {
-            if self.jobs[key].turn > turn { self.requeue(key) } else { self.overtaking_flushes.push(key) }
+            if self.jobs[key].send_sequence > turn {
+                self.requeue(key)
+            } else {
+                self.overtaking_flushes.push(key)
+            }
         }
     }
 
@@ -306,20 +315,21 @@ impl Disk {
             (job.done, job.syncing) = (0, false);
             return self.requeue(key);
         }
-        if stale && holds(SafetyRule::DropStaleFlush) {
+        if stale && is_enforced(SafetyRule::DropStaleFlush) {
             return self.requeue(key);
         }
-        let covers = if holds(SafetyRule::CoverAcknowledged) { job.covers } else { self.retained.newest() };
+        let covers =
+            if is_enforced(SafetyRule::CoverAcknowledged) { job.covers } else { self.retained.newest() };
         let (must_fail, flush) = (job.must_fail, job.role == JobOrigin::User && !job.syncing);
-        self.retained.flushed(covers);
+        self.retained.discard_flushed(covers);
         self.writes_retained_since = now;
-        self.settled = self.settled.max(covers);
-        let lost = flush && (must_fail || self.doubt) && holds(SafetyRule::FailInDoubt);
-        if flush && self.doubt {
+        self.resolved_index = self.resolved_index.max(covers);
+        let lost = flush && (must_fail || self.has_unreported_loss) && is_enforced(SafetyRule::FailInDoubt);
+        if flush && self.has_unreported_loss {
             self.fail_pending_flushes();
         }
         self.finish(key, if lost { Err(IoErrorKind::Medium.into()) } else { Ok(()) });
-        self.release_held();
+        self.recheck_blocked_writes();
     }
 
     /// Handles a command that the LUN does not support, by falling back to another method if there is one.
@@ -327,7 +337,7 @@ impl Disk {
         let job = &self.jobs[key];
         let discards = job.request.op == Op::Discard;
         let error = IoError::at(IoErrorKind::Unsupported, job.request.offset);
-        if !self.unsupported_features.note(job.command_kind, discards, asc) {
+        if !self.unsupported_features.record_rejection(job.command_kind, discards, asc) {
             return self.retry(key, HARDWARE_RETRY_COST, error);
         }
         let features = self.info.features;
@@ -349,9 +359,9 @@ impl Disk {
         }
     }
 
-    fn rest(&mut self, cx: &DiskContext<'_>, path: PathId) {
+    fn back_off_path(&mut self, cx: &DiskContext<'_>, path: PathId) {
         if let Some(p) = self.paths.iter_mut().find(|p| p.id == path) {
-            p.rest(cx.now);
+            p.back_off(cx.now);
         }
     }
 
@@ -364,7 +374,7 @@ impl Disk {
             path.pause = path.pause.max(cx.now + LOST_COMMAND_DELAY);
         }
         if sent && job.number != 0 && job.command_kind != CommandKind::Sync {
-            let (number, span) = (job.number, job.piece_span());
+            let (number, span) = (job.number, job.chunk_span());
             let stale = StaleWrite { number, span, path: path.id, session: job.session, since: cx.now };
             self.add_stale_write(stale);
         }
@@ -394,8 +404,8 @@ impl Disk {
 
     /// Handles the LUN's report of a power-on or reset (SPC-4 annex F, 29h).
     pub(super) fn on_reset_reported(&mut self) {
-        if holds(SafetyRule::LossByReset) {
-            self.cache_lost();
+        if is_enforced(SafetyRule::LossByReset) {
+            self.on_cache_lost();
         }
     }
 }

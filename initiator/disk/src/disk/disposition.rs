@@ -12,7 +12,7 @@ pub(super) enum Disposition {
     /// The command succeeded.
     Done,
     /// The session was lost. If the command was sent, it may have been executed, or may still be.
-    Lost { sent: bool },
+    SessionLost { sent: bool },
     /// A reset, or an abort of all tasks, terminated the command.
     Ended,
     /// Another host has reset the LUN or aborted its commands. No part of this command is still running.
@@ -31,9 +31,9 @@ pub(super) enum Disposition {
     Reserved(IoError),
     /// On this path, the LUN has no medium, or is offline or write-protected. For example, the target node may have just started
     /// and not have its replicated device yet. Another path may work.
-    Absent(IoError),
+    Unavailable(IoError),
     /// The LUN no longer exists on this path.
-    NoUnit,
+    LunGone,
     /// An earlier, acknowledged write has failed (a deferred error). This command was not executed.
     Deferred,
     /// The command was aborted for a reason that may be transient.
@@ -41,7 +41,7 @@ pub(super) enum Disposition {
     /// The LUN does not support the command or its parameters. The value is the additional sense code.
     Unknown(u16),
     /// The medium or the hardware failed.
-    Broken(IoError),
+    HardwareFailure(IoError),
     /// A permanent error, so a retry is pointless.
     Refused(IoError),
 }
@@ -55,10 +55,10 @@ pub(super) fn evaluate_outcome(
     block: u32,
 ) -> Disposition {
     match outcome {
-        CommandOutcome::Lost { sent } => Disposition::Lost { sent: *sent },
+        CommandOutcome::ConnectionLost { sent } => Disposition::SessionLost { sent: *sent },
         CommandOutcome::Aborted => Disposition::Ended,
         CommandOutcome::TimedOut => Disposition::TimedOut,
-        CommandOutcome::Answered { status, sense, received } => match status {
+        CommandOutcome::Completed { status, sense, received } => match status {
             Status::Good | Status::ConditionMet => check_transfer_length(command_kind, piece, *received),
             Status::CheckCondition => {
                 let sense = Sense::parse(sense);
@@ -116,21 +116,21 @@ fn classify_sense(
             SenseKey::NotReady,
             0x0400 | 0x0401 | 0x0404..=0x0409 | 0x040d..=0x0411 | 0x0414 | 0x041a | 0x041b,
         ) => Disposition::RetryLater,
-        (SenseKey::NotReady, _) => Disposition::Absent(at(IoErrorKind::Other)),
+        (SenseKey::NotReady, _) => Disposition::Unavailable(at(IoErrorKind::Other)),
         // The LUN has already retried internally.
         (SenseKey::MediumError | SenseKey::BlankCheck, _) if command_kind != CommandKind::Sync => {
             Disposition::Refused(at(IoErrorKind::Medium))
         }
         (SenseKey::MediumError | SenseKey::BlankCheck | SenseKey::HardwareError, _) => {
-            Disposition::Broken(at(IoErrorKind::Medium))
+            Disposition::HardwareFailure(at(IoErrorKind::Medium))
         }
         (SenseKey::IllegalRequest, 0x2100) => Disposition::Refused(at(IoErrorKind::OutOfRange)),
-        (SenseKey::IllegalRequest, 0x2500) => Disposition::NoUnit,
+        (SenseKey::IllegalRequest, 0x2500) => Disposition::LunGone,
         (SenseKey::IllegalRequest, asc) => Disposition::Unknown(asc),
         (SenseKey::DataProtect, 0x2707) | (SenseKey::VolumeOverflow, _) => {
             Disposition::Refused(at(IoErrorKind::NoSpace))
         }
-        (SenseKey::DataProtect, _) => Disposition::Absent(at(IoErrorKind::ReadOnly)),
+        (SenseKey::DataProtect, _) => Disposition::Unavailable(at(IoErrorKind::ReadOnly)),
         _ => Disposition::Aborted,
     }
 }

@@ -75,12 +75,12 @@ pub(super) struct RequestJob {
     pub(super) syncing: bool,
     /// The kind of the current or most recent command.
     pub(super) command_kind: CommandKind,
-    pub(super) piece: u64,
+    pub(super) chunk_bytes: u64,
     /// Identifies the command in flight, or 0 if there is none.
     pub(super) serial: u32,
     pub(super) path: PathId,
     /// The command's position in the order of sending.
-    pub(super) turn: u64,
+    pub(super) send_sequence: u64,
     /// Whether a reset aborted the command. No response will arrive, and the session detects that eventually.
     pub(super) aborted: bool,
     pub(super) session: u32,
@@ -95,12 +95,12 @@ pub(super) struct RequestJob {
     /// The memory reserved for retaining the piece.
     pub(super) reserved: usize,
     /// The part of the retry budget that failed attempts have used.
-    pub(super) tries: u32,
+    pub(super) retry_budget_used: u32,
     /// The time since which the LUN has been busy or not ready for this job.
-    pub(super) retry_later: Option<Mono>,
+    pub(super) busy_since: Option<Mono>,
     /// Whether this flush must fail, because writes that it covers were lost.
     pub(super) must_fail: bool,
-    cut: BufferWindow,
+    window: BufferWindow,
 }
 
 impl RequestJob {
@@ -112,10 +112,10 @@ impl RequestJob {
             done: 0,
             syncing: false,
             command_kind: CommandKind::Read,
-            piece: 0,
+            chunk_bytes: 0,
             serial: 0,
             path: PathId(0),
-            turn: 0,
+            send_sequence: 0,
             aborted: false,
             session: 0,
             sent: Mono::ZERO,
@@ -124,10 +124,10 @@ impl RequestJob {
             began: 0,
             covers: 0,
             reserved: 0,
-            tries: 0,
-            retry_later: None,
+            retry_budget_used: 0,
+            busy_since: None,
             must_fail: false,
-            cut: BufferWindow::default(),
+            window: BufferWindow::default(),
         }
     }
 
@@ -137,9 +137,9 @@ impl RequestJob {
     }
 
     /// Returns the byte range of the current piece.
-    pub(super) fn piece_span(&self) -> ByteSpan {
+    pub(super) fn chunk_span(&self) -> ByteSpan {
         let start = self.request.offset + self.done;
-        ByteSpan { start, end: start + self.piece }
+        ByteSpan { start, end: start + self.chunk_bytes }
     }
 
     /// Whether the request leaves the block `data` at offset `at` of the device.
@@ -186,14 +186,14 @@ impl RequestJob {
         };
         let block = u64::from(info.geometry.logical_block_bytes);
         self.command_kind = command_kind;
-        self.piece = left.min((limit - limit % block).max(if limit == 0 { 0 } else { block }));
+        self.chunk_bytes = left.min((limit - limit % block).max(if limit == 0 { 0 } else { block }));
     }
 
     /// Builds the planned command.
     pub(super) fn command(&mut self, info: &UnitInfo, pool: &Pool) -> (Cdb, CommandData) {
         let block = info.geometry.logical_block_bytes;
         let lba = (self.request.offset + self.done) / u64::from(block);
-        let blocks = u32::try_from(self.piece / u64::from(block)).unwrap_or(u32::MAX);
+        let blocks = u32::try_from(self.chunk_bytes / u64::from(block)).unwrap_or(u32::MAX);
         let one = |b: Buf| CommandData::Out(std::iter::once(b).collect());
         match self.command_kind {
             CommandKind::Read => (cdb::read(lba, blocks), CommandData::In(self.take_bufs())),
@@ -208,7 +208,7 @@ impl RequestJob {
                 (cdb::write_same(lba, blocks, unmap), one(pool.get_zeroed(block as usize)))
             }
             CommandKind::Zeroes => {
-                (cdb::write(lba, blocks, false), one(pool.get_zeroed(self.piece as usize)))
+                (cdb::write(lba, blocks, false), one(pool.get_zeroed(self.chunk_bytes as usize)))
             }
             CommandKind::Status => {
                 let buf = std::iter::once(pool.get(STATUS_BYTES)).collect();
@@ -219,11 +219,11 @@ impl RequestJob {
 
     /// Takes the buffers for the current piece: either all of them, or the narrowed buffers that contain it.
     fn take_bufs(&mut self) -> Bufs {
-        self.cut.views = None;
-        if self.piece == self.request.len {
+        self.window.views = None;
+        if self.chunk_bytes == self.request.len {
             return std::mem::take(&mut self.request.bufs);
         }
-        let (from, to) = (self.done, self.done + self.piece);
+        let (from, to) = (self.done, self.done + self.chunk_bytes);
         let mut piece_bufs = Bufs::new();
         let mut end = 0;
         for (i, slot) in self.request.bufs.iter_mut().enumerate() {
@@ -237,10 +237,10 @@ impl RequestJob {
             }
             let mut b = std::mem::replace(slot, Buf::zeroed(0));
             let view = b.view();
-            match &mut self.cut.views {
+            match &mut self.window.views {
                 Some(views) => views.1 = view,
                 none => {
-                    self.cut.at = i;
+                    self.window.at = i;
                     *none = Some((view.clone(), view));
                 }
             }
@@ -255,7 +255,7 @@ impl RequestJob {
         if !matches!(self.command_kind, CommandKind::Read | CommandKind::Write { .. }) {
             return;
         }
-        let Some((first, last)) = self.cut.views.take() else {
+        let Some((first, last)) = self.window.views.take() else {
             self.request.bufs = bufs;
             return;
         };
@@ -270,7 +270,7 @@ impl RequestJob {
             };
             b.widen();
             b.narrow(view);
-            if let Some(slot) = self.request.bufs.get_mut(self.cut.at + i) {
+            if let Some(slot) = self.request.bufs.get_mut(self.window.at + i) {
                 *slot = b;
             }
         }
@@ -295,7 +295,7 @@ impl RequestJob {
             self.extent(from, end, ExtentState::Mapped);
             at = end;
         }
-        self.piece = if self.request.extents.len() >= EXTENTS_MAX { end - from } else { at - from };
+        self.chunk_bytes = if self.request.extents.len() >= EXTENTS_MAX { end - from } else { at - from };
     }
 
     /// Appends an extent to the result.

@@ -42,7 +42,7 @@ use block::{ExtentState, IoError, IoErrorKind, Op, Request, check};
 use initiator_scsi::Command;
 use slab::Slab;
 
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskConfig, DiskContext, PathView, UnitInfo};
 use job::{CommandKind, JobOrigin, RequestJob};
 use path::{DiskPath, PathState, choose};
@@ -64,13 +64,13 @@ pub struct Disk {
     /// The jobs that are waiting for a queue slot on a path.
     ready: VecDeque<usize>,
     /// The writes that are waiting for earlier writes, or for memory to retain them.
-    held: VecDeque<usize>,
+    blocked_writes: VecDeque<usize>,
     /// The successful flushes that completed before flushes that were sent earlier.
     overtaking_flushes: Vec<usize>,
     order: WriteOrder,
     unsupported_features: UnsupportedFeatures,
     /// The index of the most recently selected path.
-    turn: usize,
+    last_path_index: usize,
     serial: u32,
     /// The number of job commands ever sent (`sent`), and the number in flight that can still complete (`out`).
     sent: u64,
@@ -78,22 +78,22 @@ pub struct Disk {
     /// The time since which requests have been waiting without a usable path.
     starved: Option<Mono>,
     /// The time at which a session last recovered. Any earlier waiting counts against the session, not the LUN.
-    reached: Mono,
+    last_recovered_at: Mono,
     retained: RetainedWriteLog,
     mode: RecoveryPhase,
-    /// The parts that remain to be replayed, in reverse order (`parts`), and the replay jobs that are not yet sent (`replays`).
-    parts: Vec<retained_writes::RetainedExtent>,
+    /// The parts that remain to be replayed, in reverse order (`replay_extents`), and the replay jobs that are not yet sent (`replays`).
+    replay_extents: Vec<retained_writes::RetainedExtent>,
     replays: VecDeque<usize>,
     /// The number of times that the LUN's cache was, or may have been, lost.
     epoch: u64,
     /// The number of losses that undid a replay since requests were last served.
-    losses: u32,
+    lost_replays: u32,
     /// Whether anything was replayed since the last loss.
     repeated: bool,
-    /// The index in `retained` up to which all writes are either on stable storage, or discarded and recorded in `doubt`.
-    settled: u64,
+    /// The index in `retained` up to which all writes are either on stable storage, or discarded and recorded in `has_unreported_loss`.
+    resolved_index: u64,
     /// Whether acknowledged writes may be lost without any user having been told. If so, the next flush fails.
-    doubt: bool,
+    has_unreported_loss: bool,
     /// The time since which writes have been retained, or of the last flush that left some retained.
     writes_retained_since: Mono,
     /// Whether an internal flush is in progress.
@@ -111,25 +111,25 @@ impl Disk {
             paths: Vec::new(),
             jobs: Slab::new(),
             ready: VecDeque::new(),
-            held: VecDeque::new(),
+            blocked_writes: VecDeque::new(),
             overtaking_flushes: Vec::new(),
             order: WriteOrder::default(),
             unsupported_features: UnsupportedFeatures::default(),
-            turn: 0,
+            last_path_index: 0,
             serial: 0,
             sent: 0,
             out: 0,
             starved: None,
-            reached: Mono::ZERO,
+            last_recovered_at: Mono::ZERO,
             retained: RetainedWriteLog::default(),
             mode: RecoveryPhase::default(),
-            parts: Vec::new(),
+            replay_extents: Vec::new(),
             replays: VecDeque::new(),
             epoch: 0,
-            losses: 0,
+            lost_replays: 0,
             repeated: false,
-            settled: 0,
-            doubt: false,
+            resolved_index: 0,
+            has_unreported_loss: false,
             writes_retained_since: Mono::ZERO,
             flushing: false,
             resets: stale_writes::ResetState::default(),
@@ -147,7 +147,7 @@ impl Disk {
         if let Some(kind) = self.unreachable() {
             return self.actions.push_back(DiskAction::Finish { request, result: Err(kind.into()) });
         }
-        self.begin(request, JobOrigin::User);
+        self.start_job(request, JobOrigin::User);
         self.pump(cx);
     }
 
@@ -156,7 +156,9 @@ impl Disk {
         match request.op {
             // A flush is trivial if every acknowledged write is already on stable storage.
             Op::Flush => {
-                !self.info.features.volatile_cache && self.settled == self.retained.newest() && !self.doubt
+                !self.info.features.volatile_cache
+                    && self.resolved_index == self.retained.newest()
+                    && !self.has_unreported_loss
             }
             _ if request.len == 0 => true,
             Op::Discard => !self.info.features.discard,
@@ -171,7 +173,7 @@ impl Disk {
     }
 
     /// Creates and queues the job for a request.
-    fn begin(&mut self, request: Request, role: JobOrigin) {
+    fn start_job(&mut self, request: Request, role: JobOrigin) {
         let changes = matches!(request.op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. });
         let number = if changes { self.order.number() } else { 0 };
         let job = RequestJob::new(request, role, number);
@@ -179,9 +181,9 @@ impl Disk {
         let key = self.jobs.insert(job);
         if changes {
             let excluded = self.order.excluded(number, &span);
-            self.order.begin(number, key, span);
+            self.order.begin_write(number, key, span);
             if excluded {
-                return self.held.push_back(key);
+                return self.blocked_writes.push_back(key);
             }
         }
         self.ready.push_back(key);
@@ -202,7 +204,7 @@ impl Disk {
         loop {
             let queue = match self.mode {
                 RecoveryPhase::Serving => &self.ready,
-                RecoveryPhase::Draining if self.out > 0 && holds(SafetyRule::Drain) => return,
+                RecoveryPhase::Draining if self.out > 0 && is_enforced(SafetyRule::Drain) => return,
                 // The reset would abort the replay, and would then be reported as another loss.
                 RecoveryPhase::Draining if self.is_resetting() => return,
                 RecoveryPhase::Draining => {
@@ -228,14 +230,15 @@ impl Disk {
     fn send(&mut self, cx: &mut DiskContext<'_>, key: usize) -> bool {
         let job = &mut self.jobs[key];
         job.plan(&self.info, self.unsupported_features);
-        let (command_kind, piece, number, span) = (job.command_kind, job.piece, job.number, job.piece_span());
+        let (command_kind, piece, number, span) =
+            (job.command_kind, job.chunk_bytes, job.number, job.chunk_span());
         let replay = matches!(job.role, JobOrigin::Replay(_));
-        let chosen = choose(&self.paths, cx.now, self.config.selector, piece, &mut self.turn);
+        let chosen = choose(&self.paths, cx.now, self.config.selector, piece, &mut self.last_path_index);
         let Some(chosen) = chosen else { return false };
         let waits = match replay {
             _ if number == 0 || command_kind == CommandKind::Sync => false,
             true => self.order.conflicts_with_stale_write(number, &span),
-            false => self.order.overtaken(number, &span),
+            false => self.order.must_wait_for_recovery(number, &span),
         };
         if waits {
             // A waiting replay blocks the queue behind it. Any other write is set aside.
@@ -243,12 +246,12 @@ impl Disk {
                 return false;
             }
             self.ready.pop_front();
-            self.held.push_back(key);
+            self.blocked_writes.push_back(key);
             return true;
         }
         if number != 0 && !replay && !self.reserve_retention_memory(cx.pool, key) {
             self.ready.pop_front();
-            self.held.push_back(key);
+            self.blocked_writes.push_back(key);
             return true;
         }
         self.queue().pop_front();
@@ -258,10 +261,10 @@ impl Disk {
         job.serial = self.serial;
         job.path = path.id;
         self.sent += 1;
-        job.turn = self.sent;
+        job.send_sequence = self.sent;
         job.session = path.session;
         job.sent = cx.now;
-        job.queued = path.begun(cx.now, piece);
+        job.queued = path.on_command_sent(cx.now, piece);
         job.epoch = self.epoch;
         if job.done == 0 {
             job.began = self.epoch;
@@ -282,12 +285,12 @@ impl Disk {
     }
 
     /// Rechecks the held writes, after something that they may have waited for has finished.
-    fn release_held(&mut self) {
-        for _ in 0..self.held.len() {
-            let Some(key) = self.held.pop_front() else { return };
+    fn recheck_blocked_writes(&mut self) {
+        for _ in 0..self.blocked_writes.len() {
+            let Some(key) = self.blocked_writes.pop_front() else { return };
             let job = &self.jobs[key];
             if self.order.excluded(job.number, &job.span()) {
-                self.held.push_back(key);
+                self.blocked_writes.push_back(key);
             } else {
                 self.ready.push_back(key);
             }
@@ -298,9 +301,9 @@ impl Disk {
     fn finish(&mut self, key: usize, result: Result<(), IoError>) {
         let job = self.jobs.remove(key);
         if job.number != 0 {
-            self.order.end(key);
-            if !self.held.is_empty() {
-                self.release_held();
+            self.order.end_write(key);
+            if !self.blocked_writes.is_empty() {
+                self.recheck_blocked_writes();
             }
         }
         match job.role {
@@ -312,10 +315,10 @@ impl Disk {
 
     /// Returns the error for new requests if no path is worth waiting for.
     fn unreachable(&self) -> Option<IoErrorKind> {
-        if self.paths.iter().all(|p| p.link == PathState::Absent) {
+        if self.paths.iter().all(|p| p.link == PathState::LunGone) {
             return Some(IoErrorKind::Gone);
         }
-        let lost = |p: &DiskPath| matches!(p.link, PathState::Failed | PathState::Absent);
+        let lost = |p: &DiskPath| matches!(p.link, PathState::Failed | PathState::LunGone);
         self.paths.iter().all(lost).then_some(IoErrorKind::TimedOut)
     }
 
@@ -325,7 +328,8 @@ impl Disk {
             self.starved = None;
             return;
         }
-        let waits = !self.ready.is_empty() || !self.held.is_empty() || self.mode != RecoveryPhase::Serving;
+        let waits =
+            !self.ready.is_empty() || !self.blocked_writes.is_empty() || self.mode != RecoveryPhase::Serving;
         if !waits {
             self.starved = None;
             return;
@@ -334,7 +338,7 @@ impl Disk {
         let kind = self.unreachable().or_else(|| {
             // A lost session has its own timeout, which the engine manages.
             let may_recover = self.paths.iter().any(|p| p.link == PathState::Down);
-            (!may_recover && cx.now.since(since.max(self.reached)) >= NOT_READY_TIMEOUT)
+            (!may_recover && cx.now.since(since.max(self.last_recovered_at)) >= NOT_READY_TIMEOUT)
                 .then_some(IoErrorKind::TimedOut)
         });
         if let Some(kind) = kind {
@@ -347,13 +351,14 @@ impl Disk {
     fn fail_waiting_requests(&mut self, kind: IoErrorKind) {
         self.discard_retained_writes();
         let mut is_loss_reported = false;
-        for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.held)) {
+        for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.blocked_writes))
+        {
             is_loss_reported |=
                 self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User;
             self.finish(key, Err(kind.into()));
         }
         // If a user's flush has just failed, the loss has been reported.
-        self.doubt &= !is_loss_reported;
+        self.has_unreported_loss &= !is_loss_reported;
         self.starved = None;
     }
 
@@ -386,9 +391,9 @@ impl fmt::Debug for Disk {
             .field("paths", &self.paths)
             .field("out", &self.out)
             .field("ready", &self.ready.len())
-            .field("held", &self.held.len())
+            .field("held", &self.blocked_writes.len())
             .field("stale", &self.order.stale)
-            .field("kept", &(self.retained.newest() - self.settled))
+            .field("kept", &(self.retained.newest() - self.resolved_index))
             .finish_non_exhaustive()
     }
 }

@@ -24,14 +24,14 @@ pub(super) enum PathState {
     /// The session has been down for the replacement timeout.
     Failed,
     /// The session is up, but the LUN is gone or has been replaced by another.
-    Absent,
+    LunGone,
 }
 
 /// What the next probe on a path must query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ProbeNeeded {
     #[default]
-    Nothing,
+    NotNeeded,
     /// Only the access state.
     Access,
     /// The LUN's full identity and capabilities.
@@ -52,7 +52,7 @@ pub(super) struct DiskPath {
     bytes: u64,
     /// The current estimate of the LUN's queue depth.
     depth: u32,
-    good: u32,
+    ramp_up_count: u32,
     pub(super) pause: Mono,
     /// The time until which the path is no alternative, because of a reservation conflict or a missing medium.
     pub(super) excluded_until: Mono,
@@ -64,7 +64,7 @@ pub(super) struct DiskPath {
     /// The average service time per 64 KiB in nanoseconds, counting all bytes queued ahead.
     cost: u64,
     last: Mono,
-    pub(super) ask: ProbeNeeded,
+    pub(super) probe_needed: ProbeNeeded,
     pub(super) probe_due_at: Mono,
     pub(super) probe: Option<Box<LunProbe>>,
     /// Distinguishes this probe's responses from those of earlier probes.
@@ -87,7 +87,7 @@ impl DiskPath {
             commands: 0,
             bytes: 0,
             depth: depth.max(1),
-            good: 0,
+            ramp_up_count: 0,
             pause: Mono::ZERO,
             excluded_until: Mono::ZERO,
             is_protected: false,
@@ -95,7 +95,7 @@ impl DiskPath {
             busy: BUSY_BACKOFF.0,
             cost: 0,
             last: Mono::ZERO,
-            ask: ProbeNeeded::Nothing,
+            probe_needed: ProbeNeeded::NotNeeded,
             probe_due_at: Mono::ZERO,
             probe: None,
             probe_serial: 0,
@@ -127,7 +127,7 @@ impl DiskPath {
 
     /// Records that a command of `bytes` is sent, and returns the total bytes now in flight. [`DiskPath::ended`] records its
     /// completion.
-    pub(super) fn begun(&mut self, now: Mono, bytes: u64) -> u64 {
+    pub(super) fn on_command_sent(&mut self, now: Mono, bytes: u64) -> u64 {
         if self.commands == 0 && now.since(self.last) > Duration::from_secs(1) {
             // A path that was slow a while ago may be worth another try.
             self.cost /= 2;
@@ -152,9 +152,9 @@ impl DiskPath {
         let sample = (time.as_nanos() as u64).saturating_mul(64 * 1024) / queued.max(4096);
         self.cost = if self.cost == 0 { sample } else { (self.cost * 15 + sample) / 16 };
         if self.depth < max {
-            self.good += 1;
-            if self.good >= self.depth * QUEUE_RAMP_UP_COMMANDS {
-                self.good = 0;
+            self.ramp_up_count += 1;
+            if self.ramp_up_count >= self.depth * QUEUE_RAMP_UP_COMMANDS {
+                self.ramp_up_count = 0;
                 self.depth += 1;
             }
         }
@@ -163,14 +163,14 @@ impl DiskPath {
     /// Handles TASK SET FULL by reducing the queue depth to the number of commands in flight.
     pub(super) fn on_task_set_full(&mut self, now: Mono) {
         self.depth = self.commands.clamp(1, self.depth);
-        self.good = 0;
+        self.ramp_up_count = 0;
         if self.commands == 0 {
-            self.rest(now);
+            self.back_off(now);
         }
     }
 
     /// Pauses the path with exponential backoff, after BUSY or NOT READY.
-    pub(super) fn rest(&mut self, now: Mono) {
+    pub(super) fn back_off(&mut self, now: Mono) {
         self.pause = self.pause.max(now + self.busy);
         self.busy = (self.busy * 2).min(BUSY_BACKOFF.1);
     }
@@ -222,7 +222,7 @@ mod tests {
         while now < 1_000_000_000 {
             while out.len() < 16 {
                 let i = choose(&paths, Mono::from_nanos(now), selector, 4096, &mut turn).unwrap();
-                let queued = paths[i].begun(Mono::from_nanos(now), 4096);
+                let queued = paths[i].on_command_sent(Mono::from_nanos(now), 4096);
                 free[i] = free[i].max(now) + [100_000, 400_000][i];
                 out.push((free[i], i, now, queued));
             }
@@ -248,7 +248,7 @@ mod tests {
         let mut path = DiskPath::new(PathId(0), 0, None, 32);
         let now = Mono::from_nanos(1);
         for _ in 0..10 {
-            path.begun(now, 0);
+            path.on_command_sent(now, 0);
         }
         path.ended(now, 0);
         path.on_task_set_full(now);

@@ -9,7 +9,7 @@ use initiator_scsi::CompletedCommand;
 use super::path::{DiskPath, PathState, ProbeNeeded};
 use super::{Disk, NOT_READY_TIMEOUT};
 use crate::probe::{LunProbe, ProbeFailure};
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 use crate::{DiskAction, DiskContext, PathAccessState, PathId, UnitInfo};
 
 /// Marks the tokens of probes.
@@ -24,12 +24,13 @@ const ACCESS_POLL: Duration = Duration::from_secs(5);
 const TRANSITION_POLL: Duration = Duration::from_millis(500);
 /// The retry delay after a failed probe, and the polling interval for an absent LUN.
 const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
-const ABSENT_POLL: Duration = Duration::from_secs(5);
+const LUN_GONE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 impl DiskPath {
     /// Schedules a probe of the LUN on this path.
     pub(super) fn schedule_probe(&mut self, at: Mono, needed: ProbeNeeded) {
-        self.probe_due_at = if self.ask == ProbeNeeded::Nothing { at } else { self.probe_due_at.min(at) };
-        self.ask = self.ask.max(needed);
+        self.probe_due_at =
+            if self.probe_needed == ProbeNeeded::NotNeeded { at } else { self.probe_due_at.min(at) };
+        self.probe_needed = self.probe_needed.max(needed);
     }
 
     fn start(&mut self, probe: LunProbe, turn: u64) {
@@ -39,7 +40,7 @@ impl DiskPath {
     }
 
     fn can_probe(&self) -> bool {
-        matches!(self.link, PathState::Up | PathState::Probing | PathState::Absent)
+        matches!(self.link, PathState::Up | PathState::Probing | PathState::LunGone)
     }
 
     /// Schedules the next poll of the access state, unless the path is optimized.
@@ -67,15 +68,15 @@ impl Disk {
         new.is_protected = info.features.read_only;
         new.schedule_access_poll(cx.now);
         if !same_block_size(&info, &self.info.geometry) {
-            new.link = PathState::Absent;
-            new.schedule_probe(cx.now + ABSENT_POLL, ProbeNeeded::All);
+            new.link = PathState::LunGone;
+            new.schedule_probe(cx.now + LUN_GONE_POLL_INTERVAL, ProbeNeeded::All);
             return self.paths.push(new);
         }
         self.paths.push(new);
         self.adopt(info);
         // The scan has consumed any unit attention of the new session, so assume that the cache was lost.
-        if holds(SafetyRule::LossByPath) {
-            self.cache_lost();
+        if is_enforced(SafetyRule::LossByPath) {
+            self.on_cache_lost();
         }
         self.drive_probes(cx);
         self.pump(cx);
@@ -89,10 +90,10 @@ impl Disk {
         (p.pause, p.excluded_until) = (Mono::ZERO, Mono::ZERO);
         p.probe = None;
         p.schedule_probe(cx.now, ProbeNeeded::All);
-        self.reached = cx.now;
-        if !holds(SafetyRule::OutliveLogins) {
+        self.last_recovered_at = cx.now;
+        if !is_enforced(SafetyRule::OutliveLogins) {
             self.order.stale.retain(|g| g.path != path);
-            self.release_held();
+            self.recheck_blocked_writes();
         }
         self.drive_probes(cx);
         self.pump(cx);
@@ -100,15 +101,15 @@ impl Disk {
 
     /// Handles the loss of a path's session, which may still recover. Its commands are completed through `completed`.
     pub fn path_down(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
-        self.leave(cx, path, PathState::Down);
+        self.take_path_down(cx, path, PathState::Down);
     }
 
     /// Handles a session that has been down for the replacement timeout. Requests no longer wait for it.
     pub fn path_failed(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
-        self.leave(cx, path, PathState::Failed);
+        self.take_path_down(cx, path, PathState::Failed);
     }
 
-    fn leave(&mut self, cx: &mut DiskContext<'_>, path: PathId, link: PathState) {
+    fn take_path_down(&mut self, cx: &mut DiskContext<'_>, path: PathId, link: PathState) {
         let Some(p) = self.path_mut(path) else { return };
         p.link = link;
         p.probe = None;
@@ -133,7 +134,7 @@ impl Disk {
 
     /// Handles a power-on or reset that the LUN reported to another user of one of this disk's sessions. See
     /// [`crate::ScanResult::reset`].
-    pub fn unit_reset(&mut self, cx: &mut DiskContext<'_>) {
+    pub fn on_lun_reset(&mut self, cx: &mut DiskContext<'_>) {
         self.on_reset_reported();
         self.drive_probes(cx);
         self.pump(cx);
@@ -179,8 +180,8 @@ impl Disk {
             if !p.can_probe() {
                 continue;
             }
-            if p.probe.is_none() && p.ask != ProbeNeeded::Nothing && p.probe_due_at <= cx.now {
-                let probe = match (std::mem::take(&mut p.ask), p.group) {
+            if p.probe.is_none() && p.probe_needed != ProbeNeeded::NotNeeded && p.probe_due_at <= cx.now {
+                let probe = match (std::mem::take(&mut p.probe_needed), p.group) {
                     (ProbeNeeded::Access, Some(group)) => LunProbe::access(p.lun, group),
                     _ => LunProbe::new(p.lun),
                 };
@@ -218,7 +219,7 @@ impl Disk {
         let same = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
         let Some(p) = self.path_mut(id) else { return };
         let (was_recovering, turn) = (p.link == PathState::Probing, p.probe_start_seq);
-        let mut rescan = probe.seen().luns;
+        let mut rescan = probe.attentions().luns;
         let mut found = None;
         if probe.is_full_probe() {
             match probe.result() {
@@ -229,10 +230,10 @@ impl Disk {
                     p.is_protected = info.features.read_only;
                     found = Some(info);
                 }
-                Ok(_) | Err(ProbeFailure::Absent) => {
-                    rescan |= p.link != PathState::Absent;
-                    p.link = PathState::Absent;
-                    p.schedule_probe(cx.now + ABSENT_POLL, ProbeNeeded::All);
+                Ok(_) | Err(ProbeFailure::NoLun) => {
+                    rescan |= p.link != PathState::LunGone;
+                    p.link = PathState::LunGone;
+                    p.schedule_probe(cx.now + LUN_GONE_POLL_INTERVAL, ProbeNeeded::All);
                 }
                 Err(_) => p.schedule_probe(cx.now + PROBE_RETRY_DELAY, ProbeNeeded::All),
             }
@@ -247,12 +248,12 @@ impl Disk {
         if let Some(info) = found {
             self.adopt(info);
         }
-        if probe.seen().reset {
+        if probe.attentions().reset {
             self.on_reset_reported();
             self.aborted_by_reset(id, turn);
         }
-        if was_recovering && up && holds(SafetyRule::LossByLogin) {
-            self.cache_lost();
+        if was_recovering && up && is_enforced(SafetyRule::LossByLogin) {
+            self.on_cache_lost();
         }
         self.fail_if_no_path();
     }
@@ -282,13 +283,15 @@ impl Disk {
             }
             match &p.probe {
                 Some(probe) => at = at.min(probe.deadline()),
-                None if p.ask != ProbeNeeded::Nothing && p.can_probe() => at = at.min(p.probe_due_at),
+                None if p.probe_needed != ProbeNeeded::NotNeeded && p.can_probe() => {
+                    at = at.min(p.probe_due_at)
+                }
                 None => {}
             }
         }
         // A session that may still recover has its own timeout, which the engine manages.
         if let Some(since) = self.starved.filter(|_| self.paths.iter().all(|p| p.link != PathState::Down)) {
-            at = at.min(since.max(self.reached) + NOT_READY_TIMEOUT);
+            at = at.min(since.max(self.last_recovered_at) + NOT_READY_TIMEOUT);
         }
         at.min(self.stale_writes_deadline())
     }

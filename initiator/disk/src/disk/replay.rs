@@ -46,17 +46,17 @@ pub(super) enum RecoveryPhase {
 
 impl Disk {
     /// Starts recovery, because the LUN may have lost its cache.
-    pub(super) fn cache_lost(&mut self) {
+    pub(super) fn on_cache_lost(&mut self) {
         self.epoch += 1;
         if self.retained.is_empty() && (self.out == 0 || !self.info.features.volatile_cache) {
             return;
         }
         // Count only losses that undid a replay. Resets while the LUN's disk hangs, or reported on each path in turn, undo
         // nothing.
-        self.losses += u32::from(std::mem::take(&mut self.repeated));
+        self.lost_replays += u32::from(std::mem::take(&mut self.repeated));
         self.stop_replay();
         self.mode = RecoveryPhase::Draining;
-        if self.losses > LOST_REPLAYS_MAX {
+        if self.lost_replays > LOST_REPLAYS_MAX {
             self.discard_retained_writes();
         }
         // A reset aborts commands without a response. Probe each busy path, whose unit attention reveals whether a reset
@@ -77,7 +77,7 @@ impl Disk {
             // A shared disk must still wait for its writes, because the data of a write in flight is not available for the
             // comparison.
             let must_wait = self.config.shared && job.number != 0;
-            if job.serial != 0 && !job.aborted && job.path == path && job.turn < turn && !must_wait {
+            if job.serial != 0 && !job.aborted && job.path == path && job.send_sequence < turn && !must_wait {
                 job.aborted = true;
                 self.out -= 1;
             }
@@ -87,21 +87,21 @@ impl Disk {
     /// Discards the unflushed writes. If there were any, the next flush fails.
     pub(super) fn discard_retained_writes(&mut self) {
         self.stop_replay();
-        self.doubt |= self.settled != self.retained.newest();
-        self.settled = self.retained.newest();
+        self.has_unreported_loss |= self.resolved_index != self.retained.newest();
+        self.resolved_index = self.retained.newest();
         self.retained.clear();
         self.mode = RecoveryPhase::Serving;
     }
 
     pub(super) fn start_replay(&mut self) {
-        self.parts = self.retained.newest_parts();
+        self.replay_extents = self.retained.newest_extents();
         self.mode = RecoveryPhase::Replaying;
     }
 
     /// Creates jobs for the next parts. Returns true when the replay has finished.
     pub(super) fn fill_replay(&mut self, pool: &Pool) -> bool {
         while self.replays.len() + self.out < REPLAYS_MAX {
-            let Some(part) = self.parts.pop() else {
+            let Some(part) = self.replay_extents.pop() else {
                 let is_finished = self.replays.is_empty() && self.out == 0;
                 if is_finished {
                     self.mode = RecoveryPhase::Serving;
@@ -136,7 +136,7 @@ impl Disk {
 
     /// Cancels the parts of the replay that have not been sent.
     fn stop_replay(&mut self) {
-        self.parts.clear();
+        self.replay_extents.clear();
         for key in std::mem::take(&mut self.replays) {
             self.drop_replay(key);
         }
@@ -144,8 +144,8 @@ impl Disk {
 
     pub(super) fn drop_replay(&mut self, key: usize) {
         self.jobs.remove(key);
-        self.order.end(key);
-        self.release_held();
+        self.order.end_write(key);
+        self.recheck_blocked_writes();
     }
 
     /// Handles the result of replaying a part, or of reading it back for verification.
@@ -154,13 +154,13 @@ impl Disk {
         match result {
             Ok(()) if request.op == Op::Read => {
                 let found = request.bufs.first().map_or(&[][..], |b| b);
-                self.doubt |= self.retained.data(entry, &part.span) != Some(found)
+                self.has_unreported_loss |= self.retained.data(entry, &part.span) != Some(found)
                     && !self.matches_expected_data(entry, part.span.start, found);
             }
             Ok(()) => {}
             // Another host holds the reservation, so no old data may be written to the LUN.
             Err(IoError { kind: IoErrorKind::ReservationConflict, .. }) => self.discard_retained_writes(),
-            Err(_) => self.doubt = true,
+            Err(_) => self.has_unreported_loss = true,
         }
     }
 
@@ -170,7 +170,7 @@ impl Disk {
         let block = self.info.geometry.logical_block_bytes as usize;
         let newer = |at, b: &[u8]| {
             let jobs = self.jobs.iter().map(|j| j.1);
-            jobs.filter(|j| j.number > entry.number && j.turn > 0).any(|j| j.writes_block(at, b))
+            jobs.filter(|j| j.number > entry.number && j.send_sequence > 0).any(|j| j.writes_block(at, b))
         };
         found.chunks(block).enumerate().all(|(i, b)| {
             let at = start + (i * block) as u64;
@@ -189,7 +189,7 @@ impl Disk {
             return true;
         }
         let job = &mut self.jobs[key];
-        let bytes = super::retained_writes::cost(job.request.op, job.piece);
+        let bytes = super::retained_writes::cost(job.request.op, job.chunk_bytes);
         if job.syncing || self.retained.reserve(pool, bytes) {
             job.reserved = if job.syncing { 0 } else { bytes };
             return true;
@@ -222,6 +222,6 @@ impl Disk {
         for (_, job) in &mut self.jobs {
             job.must_fail |= job.request.op == Op::Flush && job.role == JobOrigin::User;
         }
-        self.doubt = false;
+        self.has_unreported_loss = false;
     }
 }

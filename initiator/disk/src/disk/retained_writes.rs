@@ -4,7 +4,7 @@
 //! Their data is copied on acknowledgment. Memory is bounded, and is reserved before a write is sent. When it is half full, the
 //! disk flushes automatically. When it is full, writes wait for that flush.
 //!
-//! After a loss, only the newest version of each block is replayed ([`RetainedWriteLog::newest_parts`]). Replaying an older version would
+//! After a loss, only the newest version of each block is replayed ([`RetainedWriteLog::newest_extents`]). Replaying an older version would
 //! briefly overwrite a newer, durable one, and a second loss at that moment would destroy an acknowledged FUA write. Discards
 //! need not be retained for a replay: a discarded range may contain zeroes or its previous data, and the replay restores the
 //! previous data.
@@ -15,7 +15,7 @@ use base::limits::REACTOR_BUFFER_BYTES_MAX;
 use block::{Buf, Op, Pool};
 
 use super::write_order::ByteSpan;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// The maximum memory for one disk's retained writes.
 const RETAINED_BYTES_MAX: usize = 64 << 20;
@@ -83,10 +83,10 @@ pub(super) struct RetainedWriteLog {
     /// The index of the first chunk.
     first_chunk: u64,
     /// The number of bytes used in the last chunk.
-    taken: usize,
-    spare: Vec<Buf>,
+    last_chunk_used: usize,
+    spare_chunks: Vec<Buf>,
     /// The recent peak number of chunks in use.
-    wanted: usize,
+    peak_chunks: usize,
 }
 
 /// Returns the memory needed to retain a write of `len` bytes.
@@ -150,13 +150,13 @@ impl RetainedWriteLog {
         let mut start = span.start;
         let (mut rest, mut data) = (&[][..], data.iter());
         while start < span.end {
-            if self.chunks.is_empty() || self.taken == CHUNK_BYTES {
-                self.chunks.push_back(self.spare.pop().unwrap_or_else(|| pool.get(CHUNK_BYTES)));
-                self.wanted = self.wanted.max(self.chunks.len());
-                self.taken = 0;
+            if self.chunks.is_empty() || self.last_chunk_used == CHUNK_BYTES {
+                self.chunks.push_back(self.spare_chunks.pop().unwrap_or_else(|| pool.get(CHUNK_BYTES)));
+                self.peak_chunks = self.peak_chunks.max(self.chunks.len());
+                self.last_chunk_used = 0;
             }
             let Some(chunk) = self.chunks.back_mut() else { return };
-            let at = self.taken;
+            let at = self.last_chunk_used;
             let len = (CHUNK_BYTES - at).min((span.end - start) as usize);
             let mut to = &mut chunk[at..at + len];
             while !to.is_empty() {
@@ -168,7 +168,7 @@ impl RetainedWriteLog {
                 to[..n].copy_from_slice(&rest[..n]);
                 (to, rest) = (&mut to[n..], &rest[n..]);
             }
-            self.taken += len;
+            self.last_chunk_used += len;
             self.add(number, ByteSpan { start, end: start + len as u64 }, WriteContent::Data { at });
             start += len as u64;
         }
@@ -196,7 +196,7 @@ impl RetainedWriteLog {
     }
 
     /// Discards the entries up to index `count`, which a flush has covered.
-    pub(super) fn flushed(&mut self, count: u64) {
+    pub(super) fn discard_flushed(&mut self, count: u64) {
         while self.oldest() <= count {
             let Some(e) = self.entries.pop_front() else { break };
             self.bytes -= e.bytes();
@@ -204,26 +204,26 @@ impl RetainedWriteLog {
         let first = self.entries.front().map_or(u64::MAX, |e| e.chunk);
         // Keep the last chunk, because it is still being filled.
         while self.first_chunk < first && self.chunks.len() > 1 {
-            self.spare.extend(self.chunks.pop_front());
+            self.spare_chunks.extend(self.chunks.pop_front());
             self.first_chunk += 1;
         }
         if self.entries.is_empty() {
-            self.taken = 0;
+            self.last_chunk_used = 0;
         }
         // Keep spare chunks only while they are needed repeatedly.
-        self.spare.truncate(self.wanted.saturating_sub(self.chunks.len()));
-        self.wanted = self.chunks.len().max(self.wanted - self.wanted.div_ceil(16));
+        self.spare_chunks.truncate(self.peak_chunks.saturating_sub(self.chunks.len()));
+        self.peak_chunks = self.chunks.len().max(self.peak_chunks - self.peak_chunks.div_ceil(16));
     }
 
     /// Discards all entries.
     pub(super) fn clear(&mut self) {
-        self.flushed(self.newest);
+        self.discard_flushed(self.newest);
     }
 
     /// Returns the newest write of every range, without overlaps and sorted by offset.
-    pub(super) fn newest_parts(&self) -> Vec<RetainedExtent> {
+    pub(super) fn newest_extents(&self) -> Vec<RetainedExtent> {
         let mut parts = Vec::new();
-        if !holds(SafetyRule::NewestOnly) {
+        if !is_enforced(SafetyRule::NewestOnly) {
             let all = self.entries.iter().enumerate().rev();
             return all
                 .map(|(i, e)| RetainedExtent { entry: self.oldest() + i as u64, span: e.span })
@@ -279,7 +279,7 @@ mod tests {
                 last[start as usize..end as usize].fill(log.newest());
             }
             let mut found = [0u64; 40];
-            for p in log.newest_parts() {
+            for p in log.newest_extents() {
                 for b in &mut found[p.span.start as usize..p.span.end as usize] {
                     assert_eq!(std::mem::replace(b, p.entry), 0, "parts overlap");
                 }
@@ -307,10 +307,10 @@ mod tests {
             at += len;
             if random.below(20) == 0 {
                 let (until, _) = all[random.below(all.len() as u64) as usize];
-                log.flushed(until);
+                log.discard_flushed(until);
                 all.retain(|a| a.0 > until);
             }
-            chunks = chunks.max(log.chunks.len() + log.spare.len());
+            chunks = chunks.max(log.chunks.len() + log.spare_chunks.len());
         }
         let mut found = Vec::new();
         for count in log.oldest()..=log.newest() {
@@ -323,7 +323,7 @@ mod tests {
         assert!(chunks > 4);
         log.clear();
         (0..200).for_each(|_| log.clear());
-        assert!(log.bytes == 0 && log.chunks.len() + log.spare.len() <= 1);
+        assert!(log.bytes == 0 && log.chunks.len() + log.spare_chunks.len() <= 1);
     }
 
     #[test]
@@ -336,7 +336,7 @@ mod tests {
         }
         assert!(log.bytes <= RETAINED_BYTES_MAX && log.bytes > RETAINED_BYTES_MAX - 20_000);
         assert!(log.is_half_full(&pool));
-        log.flushed(log.newest() - 1);
+        log.discard_flushed(log.newest() - 1);
         assert!(!log.is_half_full(&pool));
         // Even if others are using the memory, one write of the maximum size still fits.
         let others = pool.get(REACTOR_BUFFER_BYTES_MAX / 2 + 1);

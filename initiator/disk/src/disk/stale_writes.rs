@@ -53,7 +53,7 @@ pub(super) struct StaleWrite {
 
 impl StaleWrite {
     /// Returns the time by which the target has received all that it will ever receive of this write.
-    fn arrived(&self, paths: &[DiskPath]) -> Mono {
+    fn arrival_deadline(&self, paths: &[DiskPath]) -> Mono {
         let replaced = paths.iter().any(|p| p.id == self.path && p.session > self.session);
         if replaced { self.since } else { self.since + ARRIVAL_GRACE_PERIOD }
     }
@@ -64,7 +64,7 @@ impl StaleWrite {
 pub(super) struct ResetState {
     serial: u64,
     /// The path for the next reset, and the time since which the other paths are suspended.
-    chosen: Option<(PathId, Mono)>,
+    selected_path: Option<(PathId, Mono)>,
     /// The time at which the reset in flight was requested.
     out: Option<Mono>,
     not_before: Mono,
@@ -107,7 +107,7 @@ impl Disk {
         }
         let any_expired = self.order.stale.len() < before;
         if any_expired {
-            self.release_held();
+            self.recheck_blocked_writes();
         }
         if self.resets.out.is_some() {
             return any_expired;
@@ -123,7 +123,7 @@ impl Disk {
 
     /// Suspends the other paths, and resets the LUN once their commands have finished or taken too long.
     fn quiesce_for_reset(&mut self, now: Mono, path: PathId) {
-        let since = match self.resets.chosen {
+        let since = match self.resets.selected_path {
             Some((chosen, since)) if chosen == path => since,
             _ => now,
         };
@@ -139,7 +139,7 @@ impl Disk {
 
     /// Sets the path for the reset, and suspends the others. Returns true if this resumes suspended paths.
     fn select_reset_path(&mut self, chosen: Option<(PathId, Mono)>) -> bool {
-        let before = std::mem::replace(&mut self.resets.chosen, chosen);
+        let before = std::mem::replace(&mut self.resets.selected_path, chosen);
         self.paths.iter_mut().for_each(|p| p.is_suspended = chosen.is_some_and(|c| c.0 != p.id));
         before.is_some() && chosen.is_none()
     }
@@ -147,7 +147,7 @@ impl Disk {
     /// Returns the path for a reset. The choice does not change as long as that path works.
     fn reset_path(&self) -> Option<PathId> {
         let works = |p: &&DiskPath| p.is_usable();
-        let chosen = self.resets.chosen.map(|c| c.0);
+        let chosen = self.resets.selected_path.map(|c| c.0);
         let same = self.paths.iter().filter(works).find(|p| Some(p.id) == chosen);
         same.or_else(|| self.paths.iter().filter(works).min_by_key(|p| p.access)).map(|p| p.id)
     }
@@ -158,7 +158,7 @@ impl Disk {
 
     /// Whether a reset is in flight or imminent, so that a command sent now would be aborted.
     pub(super) fn is_resetting(&self) -> bool {
-        self.resets.out.is_some() || self.resets.chosen.is_some()
+        self.resets.out.is_some() || self.resets.selected_path.is_some()
     }
 
     /// Returns when the LUN should be reset, if a request is waiting for a stale write.
@@ -170,10 +170,10 @@ impl Disk {
             let job = &self.jobs[*key];
             job.number != 0 && self.order.conflicts_with_stale_write(job.number, &job.span())
         };
-        if !self.held.iter().chain(&self.ready).chain(self.replays.front()).any(waits) {
+        if !self.blocked_writes.iter().chain(&self.ready).chain(self.replays.front()).any(waits) {
             return None;
         }
-        let arrived = self.order.stale.iter().map(|g| g.arrived(&self.paths)).max()?;
+        let arrived = self.order.stale.iter().map(|g| g.arrival_deadline(&self.paths)).max()?;
         Some(arrived.max(self.resets.not_before))
     }
 
@@ -182,7 +182,7 @@ impl Disk {
         if self.order.stale.is_empty() {
             return Mono::NEVER;
         }
-        let mut at = match (self.lun_reset_deadline(), self.resets.chosen) {
+        let mut at = match (self.lun_reset_deadline(), self.resets.selected_path) {
             // The reset waits for a working path.
             (Some(_), _) if self.reset_path().is_none() => Mono::NEVER,
             (Some(due), Some((_, since))) => due.max(since + RESET_DRAIN_TIMEOUT),
@@ -201,22 +201,22 @@ impl Disk {
             return;
         }
         let Some(requested_at) = self.resets.out.take() else { return };
-        let chosen = self.resets.chosen.map(|c| c.0);
+        let chosen = self.resets.selected_path.map(|c| c.0);
         self.select_reset_path(None);
         self.resets.refused = end == ResetOutcome::Refused;
         self.resets.not_before = match end {
             ResetOutcome::Done => cx.now,
             ResetOutcome::Refused => cx.now + RESET_REJECTED_DELAY,
-            ResetOutcome::Lost => cx.now + RESET_LOST_DELAY,
+            ResetOutcome::NoResponse => cx.now + RESET_LOST_DELAY,
         };
         if end == ResetOutcome::Done {
             let paths = &self.paths;
-            self.order.stale.retain(|g| g.arrived(paths) > requested_at);
+            self.order.stale.retain(|g| g.arrival_deadline(paths) > requested_at);
             // The reset also aborted the commands on other paths, which will get no response.
             for p in self.paths.iter().filter(|p| Some(p.id) != chosen && p.is_usable() && p.commands > 0) {
                 self.actions.push_back(DiskAction::Abort { path: p.id, lun: p.lun });
             }
-            self.release_held();
+            self.recheck_blocked_writes();
         }
         self.pump(cx);
     }

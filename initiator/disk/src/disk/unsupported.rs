@@ -23,7 +23,7 @@ pub(super) struct UnsupportedFeatures {
 impl UnsupportedFeatures {
     /// Records that the LUN rejected a command of kind `command_kind`. `discards` says whether it was for a discard. Returns false if
     /// there is no fallback. Otherwise the next plan uses the fallback.
-    pub(super) fn note(&mut self, command_kind: CommandKind, discards: bool, asc: u16) -> bool {
+    pub(super) fn record_rejection(&mut self, command_kind: CommandKind, discards: bool, asc: u16) -> bool {
         let flag = match command_kind {
             CommandKind::Unmap => &mut self.discard,
             CommandKind::WriteSame { unmap: true } if discards => &mut self.discard,

@@ -10,7 +10,7 @@
 //! replay started check for it when they are sent, because a reset may not have aborted it, and it could still be executed.
 
 use super::stale_writes::StaleWrite;
-use crate::safety_rules::{SafetyRule, holds};
+use crate::safety_rules::{SafetyRule, is_enforced};
 
 /// A byte range of the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +37,8 @@ struct UnfinishedWrite {
 #[derive(Debug, Default)]
 pub(super) struct WriteOrder {
     last: u64,
-    begun: Vec<UnfinishedWrite>,
-    /// The number of replays in `begun`.
+    unfinished: Vec<UnfinishedWrite>,
+    /// The number of replays in `unfinished`.
     replays: usize,
     pub(super) stale: Vec<StaleWrite>,
 }
@@ -51,38 +51,38 @@ impl WriteOrder {
     }
 
     /// Records that job `key` is an unfinished write.
-    pub(super) fn begin(&mut self, number: u64, key: usize, span: ByteSpan) {
-        self.begun.push(UnfinishedWrite { number, key, span, replay: false });
+    pub(super) fn begin_write(&mut self, number: u64, key: usize, span: ByteSpan) {
+        self.unfinished.push(UnfinishedWrite { number, key, span, replay: false });
     }
 
     /// Records that job `key` replays write `number`.
     pub(super) fn begin_replay_write(&mut self, number: u64, key: usize, span: ByteSpan) {
-        self.begun.push(UnfinishedWrite { number, key, span, replay: true });
+        self.unfinished.push(UnfinishedWrite { number, key, span, replay: true });
         self.replays += 1;
     }
 
-    pub(super) fn end(&mut self, key: usize) {
-        if let Some(i) = self.begun.iter().position(|b| b.key == key) {
-            self.replays -= usize::from(self.begun.swap_remove(i).replay);
+    pub(super) fn end_write(&mut self, key: usize) {
+        if let Some(i) = self.unfinished.iter().position(|b| b.key == key) {
+            self.replays -= usize::from(self.unfinished.swap_remove(i).replay);
         }
     }
 
     /// Whether this write must wait for an earlier one.
     pub(super) fn excluded(&self, number: u64, span: &ByteSpan) -> bool {
         let earlier = |b: &UnfinishedWrite| b.number < number && b.span.overlaps(span);
-        (holds(SafetyRule::OrderWrites) && self.begun.iter().any(earlier))
+        (is_enforced(SafetyRule::OrderWrites) && self.unfinished.iter().any(earlier))
             || self.conflicts_with_stale_write(number, span)
     }
 
     /// Whether this write must wait for a replay or stale write that appeared after it began.
-    pub(super) fn overtaken(&self, number: u64, span: &ByteSpan) -> bool {
-        (self.replays > 0 && holds(SafetyRule::WaitForReplays) && self.excluded(number, span))
+    pub(super) fn must_wait_for_recovery(&self, number: u64, span: &ByteSpan) -> bool {
+        (self.replays > 0 && is_enforced(SafetyRule::WaitForReplays) && self.excluded(number, span))
             || (!self.stale.is_empty() && self.conflicts_with_stale_write(number, span))
     }
 
     /// Whether this write must wait for a stale write: either its own earlier attempt, or that of an earlier write.
     pub(super) fn conflicts_with_stale_write(&self, number: u64, span: &ByteSpan) -> bool {
-        holds(SafetyRule::WaitForStaleWrites)
+        is_enforced(SafetyRule::WaitForStaleWrites)
             && self.stale.iter().any(|g| g.number <= number && g.span.overlaps(span))
     }
 }

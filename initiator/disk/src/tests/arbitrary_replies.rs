@@ -25,7 +25,7 @@ impl CompletionHandler for PendingRequests {
 }
 
 /// Returns a reply to `command` that is only sometimes correct.
-fn answer(
+fn arbitrary_reply(
     random: &mut SeededRandom,
     command: Command,
     honest: &mut MockTarget,
@@ -39,11 +39,11 @@ fn answer(
     random.fill(&mut data);
     if honesty > 2 {
         honest.command(session, 0, &command);
-        while honest.answers.is_empty() {
+        while honest.replies.is_empty() {
             honest.advance(honest.device.next_due().unwrap_or(honest.now));
         }
-        let real = honest.answers.pop().unwrap();
-        if let CommandOutcome::Answered { status: s, sense: se, received: r } = real.outcome {
+        let real = honest.replies.pop().unwrap();
+        if let CommandOutcome::Completed { status: s, sense: se, received: r } = real.outcome {
             status = if s == Status::Good { 0 } else { 2 };
             (sense, received) = (se, r);
         }
@@ -69,19 +69,19 @@ fn answer(
     }
     let outcome = match random.below(60) {
         0 => CommandOutcome::TimedOut,
-        1 => CommandOutcome::Lost { sent: random.below(2) == 0 },
-        _ => CommandOutcome::Answered { status: Status::from_code(status), sense, received },
+        1 => CommandOutcome::ConnectionLost { sent: random.below(2) == 0 },
+        _ => CommandOutcome::Completed { status: Status::from_code(status), sense, received },
     };
     let mut bufs = command.data.into_bufs();
     super::mock_target::fill(&mut bufs, &data);
     CompletedCommand { outcome, bufs }
 }
 
-fn world(seed: u64) {
+fn run_seed(seed: u64) {
     let mut random = SeededRandom::new(seed);
-    let mut honest = MockTarget::new(config(), world::FaultConfig::calm(1 << 20, 512));
+    let mut honest = MockTarget::new(config(), world::FaultConfig::reliable(1 << 20, 512));
     let session = honest.login(1);
-    let info = scan(&mut honest, session).unwrap().units.remove(0);
+    let info = scan(&mut honest, session).unwrap().luns.remove(0);
     let pool = Pool::default();
     let mut cx = DiskContext { now: Mono::from_nanos(1), pool: &pool };
     let shared = random.below(2) == 0;
@@ -111,12 +111,12 @@ fn world(seed: u64) {
             match disk.poll_action() {
                 None => break,
                 Some(DiskAction::Issue { token, command, .. }) => {
-                    let completed = answer(&mut random, command, &mut honest, session);
+                    let completed = arbitrary_reply(&mut random, command, &mut honest, session);
                     disk.completed(&mut cx, token, completed);
                 }
                 Some(DiskAction::Finish { request, result }) => request.complete(result),
                 Some(DiskAction::Reset { token, .. }) => {
-                    let end = [ResetOutcome::Done, ResetOutcome::Refused, ResetOutcome::Lost]
+                    let end = [ResetOutcome::Done, ResetOutcome::Refused, ResetOutcome::NoResponse]
                         [random.below(3) as usize];
                     disk.reset_done(&mut cx, token, end);
                 }
@@ -140,7 +140,7 @@ fn world(seed: u64) {
     while let Some(action) = disk.poll_action() {
         match action {
             DiskAction::Issue { token, command, .. } => {
-                let outcome = CommandOutcome::Lost { sent: false };
+                let outcome = CommandOutcome::ConnectionLost { sent: false };
                 disk.completed(&mut cx, token, CompletedCommand { outcome, bufs: command.data.into_bufs() });
             }
             DiskAction::Finish { request, result } => request.complete(result),
@@ -152,21 +152,21 @@ fn world(seed: u64) {
 
 #[test]
 fn disk_tolerates_arbitrary_replies() {
-    (0..150).for_each(world);
+    (0..150).for_each(run_seed);
 }
 
 #[test]
 fn lun_scan_terminates_on_arbitrary_replies() {
     for seed in 0..2000 {
         let mut random = SeededRandom::new(seed);
-        let mut honest = MockTarget::new(config(), world::FaultConfig::calm(1 << 20, 512));
+        let mut honest = MockTarget::new(config(), world::FaultConfig::reliable(1 << 20, 512));
         let session = honest.login(1);
         let pool = Pool::default();
         let mut cx = DiskContext { now: Mono::from_nanos(1), pool: &pool };
         let mut scan = LunScan::new();
         let end = (0..100_000).find_map(|_| {
             if let Some(command) = scan.poll_command(&mut cx) {
-                let completed = answer(&mut random, command, &mut honest, session);
+                let completed = arbitrary_reply(&mut random, command, &mut honest, session);
                 scan.completed(&mut cx, completed);
             }
             cx.now = cx.now.max(scan.next_deadline().min(cx.now + Duration::from_secs(1)));

@@ -25,10 +25,10 @@ pub(crate) struct Rig {
     /// Replies that replace those of the LUN for the next commands. `None` passes a command through to the LUN.
     pub(crate) script: VecDeque<Option<CommandOutcome>>,
     /// While this is set, replies are held back.
-    pub(crate) hold: bool,
-    held: Vec<(u64, CompletedCommand)>,
+    pub(crate) hold_replies: bool,
+    held_replies: Vec<(u64, CompletedCommand)>,
     /// The path that each command took.
-    pub(crate) taken: Vec<u32>,
+    pub(crate) paths_used: Vec<u32>,
     /// The outcome of every reset.
     pub(crate) resets: ResetOutcome,
 }
@@ -37,12 +37,12 @@ pub(crate) struct Rig {
 pub(crate) fn check(key: u8, asc: u16) -> Option<CommandOutcome> {
     let [a, q] = asc.to_be_bytes();
     let sense = [0x70, 0, key, 0, 0, 0, 0, 10, 0, 0, 0, 0, a, q, 0, 0, 0, 0].into_iter().collect();
-    Some(CommandOutcome::Answered { status: Status::CheckCondition, sense, received: 0 })
+    Some(CommandOutcome::Completed { status: Status::CheckCondition, sense, received: 0 })
 }
 
 /// A status without sense data.
 pub(crate) fn with_status(status: Status) -> Option<CommandOutcome> {
-    Some(CommandOutcome::Answered { status, sense: Default::default(), received: 0 })
+    Some(CommandOutcome::Completed { status, sense: Default::default(), received: 0 })
 }
 
 macro_rules! cx {
@@ -68,11 +68,11 @@ pub(crate) fn scan(target: &mut MockTarget, session: u64) -> Result<ScanResult, 
         let mut cx = DiskContext { now, pool: &pool };
         let Some(command) = scan.poll_command(&mut cx) else { continue };
         target.command(session, 0, &command);
-        while target.answers.is_empty() {
+        while target.replies.is_empty() {
             now = now.max(target.device.next_due().unwrap_or(now));
             target.advance(now);
         }
-        let reply = target.answers.pop().expect("the target must reply immediately");
+        let reply = target.replies.pop().expect("the target must reply immediately");
         let mut bufs = command.data.into_bufs();
         fill(&mut bufs, &reply.data);
         scan.completed(&mut cx, CompletedCommand { outcome: reply.outcome, bufs });
@@ -82,14 +82,14 @@ pub(crate) fn scan(target: &mut MockTarget, session: u64) -> Result<ScanResult, 
 
 impl Rig {
     pub(crate) fn new(lu: LuConfig, disk: DiskConfig, paths: u32) -> Rig {
-        let mut target = MockTarget::new(lu, FaultConfig::calm(8 << 20, 512));
+        let mut target = MockTarget::new(lu, FaultConfig::reliable(8 << 20, 512));
         let mut sessions = Vec::new();
         let mut made = None;
         let pool = Pool::default();
         for i in 0..paths {
             let session = target.login(1 + i as u16);
             let found = scan(&mut target, session).unwrap();
-            let [info] = <[UnitInfo; 1]>::try_from(found.units).unwrap();
+            let [info] = <[UnitInfo; 1]>::try_from(found.luns).unwrap();
             assert_eq!(info.lun, LUN);
             let d = made.get_or_insert_with(|| Disk::new(info.clone(), disk));
             d.add_path(&mut DiskContext { now: Mono::ZERO, pool: &pool }, PathId(i), info);
@@ -106,9 +106,9 @@ impl Rig {
             finished: Vec::new(),
             events: Vec::new(),
             script: VecDeque::new(),
-            hold: false,
-            held: Vec::new(),
-            taken: Vec::new(),
+            hold_replies: false,
+            held_replies: Vec::new(),
+            paths_used: Vec::new(),
             resets: ResetOutcome::Done,
         }
     }
@@ -117,25 +117,25 @@ impl Rig {
         while let Some(action) = self.disk.poll_action() {
             match action {
                 DiskAction::Issue { path, token, command } => {
-                    self.taken.push(path.0);
+                    self.paths_used.push(path.0);
                     let (outcome, data) = match self.sessions[path.0 as usize] {
                         Some(_) if matches!(self.script.front(), Some(Some(_))) => {
                             (self.script.pop_front().flatten().unwrap(), Vec::new())
                         }
-                        None => (CommandOutcome::Lost { sent: false }, Vec::new()),
+                        None => (CommandOutcome::ConnectionLost { sent: false }, Vec::new()),
                         Some(session) => {
                             self.script.pop_front();
                             self.target.command(session, token, &command);
                             self.target.advance(self.now);
-                            let a = self.target.answers.pop().expect("the target must reply immediately");
+                            let a = self.target.replies.pop().expect("the target must reply immediately");
                             (a.outcome, a.data)
                         }
                     };
                     let mut bufs = command.data.into_bufs();
                     fill(&mut bufs, &data);
                     let completed = CompletedCommand { outcome, bufs };
-                    if self.hold {
-                        self.held.push((token, completed));
+                    if self.hold_replies {
+                        self.held_replies.push((token, completed));
                     } else {
                         self.disk.completed(cx!(self), token, completed);
                     }
@@ -157,7 +157,7 @@ impl Rig {
         self.run();
     }
 
-    pub(crate) fn one(&mut self, request: Request) -> (Request, Result<(), IoError>) {
+    pub(crate) fn run_request(&mut self, request: Request) -> (Request, Result<(), IoError>) {
         self.submit(request);
         assert_eq!(self.finished.len(), 1, "the request must finish exactly once");
         self.finished.pop().unwrap()
@@ -166,11 +166,11 @@ impl Rig {
     pub(crate) fn write(&mut self, offset: u64, len: usize, fill: u8) -> Result<(), IoError> {
         let mut b = Buf::zeroed(len);
         b.fill(fill);
-        self.one(Request::write(offset, Bufs::from_iter([b]), false)).1
+        self.run_request(Request::write(offset, Bufs::from_iter([b]), false)).1
     }
 
     pub(crate) fn read(&mut self, offset: u64, len: usize) -> Vec<u8> {
-        let (request, result) = self.one(Request::read(offset, Bufs::from_iter([Buf::zeroed(len)])));
+        let (request, result) = self.run_request(Request::read(offset, Bufs::from_iter([Buf::zeroed(len)])));
         result.unwrap();
         request.bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat()
     }
@@ -206,14 +206,14 @@ impl Rig {
 
     /// Delivers the replies that were held back.
     pub(crate) fn release_replies(&mut self) {
-        for (token, completed) in std::mem::take(&mut self.held) {
+        for (token, completed) in std::mem::take(&mut self.held_replies) {
             self.disk.completed(cx!(self), token, completed);
         }
     }
 
     /// Delivers the reply that was held back last.
     pub(crate) fn release_last_reply(&mut self) {
-        let (token, completed) = self.held.pop().expect("a reply must be held back");
+        let (token, completed) = self.held_replies.pop().expect("a reply must be held back");
         self.disk.completed(cx!(self), token, completed);
         self.run();
     }
@@ -256,12 +256,12 @@ fn read_returns_written_data() {
     rig.write(4096, 8192, 7).unwrap();
     assert_eq!(rig.read(8192, 8192), [[7; 4096], [0; 4096]].concat());
     assert_eq!(rig.opcodes(), [0x2a, 0x28]);
-    rig.one(Request::new(Op::WriteZeroes { unmap: true }, 4096, 512)).1.unwrap();
+    rig.run_request(Request::new(Op::WriteZeroes { unmap: true }, 4096, 512)).1.unwrap();
     assert_eq!(rig.read(4096, 1024), [[0; 512], [7; 512]].concat());
-    rig.one(Request::new(Op::Discard, 0, 64 << 10)).1.unwrap();
-    rig.one(Request::flush()).1.unwrap();
+    rig.run_request(Request::new(Op::Discard, 0, 64 << 10)).1.unwrap();
+    rig.run_request(Request::flush()).1.unwrap();
     assert_eq!(rig.opcodes(), [0x93, 0x28, 0x42, 0x35]);
-    let (request, result) = rig.one(Request::new(Op::Map, 0, 8 << 20));
+    let (request, result) = rig.run_request(Request::new(Op::Map, 0, 8 << 20));
     result.unwrap();
     assert!(request.extents.iter().all(|e| e.state == block::ExtentState::Hole), "{:?}", request.extents);
 }
@@ -274,7 +274,7 @@ fn large_request_is_split_and_its_buffers_are_returned_unchanged() {
     first.narrow(512..(3 << 20) - 512);
     let mut second = Buf::zeroed(3 << 20);
     second.fill(2);
-    let (request, result) = rig.one(Request::write(0, Bufs::from_iter([first, second]), false));
+    let (request, result) = rig.run_request(Request::write(0, Bufs::from_iter([first, second]), false));
     result.unwrap();
     assert_eq!(rig.opcodes(), [0x2a, 0x2a]);
     assert_eq!(request.bufs[0].view(), 512..(3 << 20) - 512);
@@ -290,13 +290,13 @@ fn errors_map_to_io_error_kinds() {
     let mut rig = Rig::new(config(), DiskConfig::default(), 1);
     assert_eq!(rig.write(8 << 20, 512, 1).unwrap_err().kind, IoErrorKind::OutOfRange);
     assert_eq!(rig.write(100, 512, 1).unwrap_err().kind, IoErrorKind::Misaligned);
-    let broken = world::disk::Fault::everywhere(
+    let broken = world::disk::Fault::whole_device(
         world::disk::FaultScope::Reads,
         world::disk::FaultEffect::Fail(IoErrorKind::Medium),
     );
     let id = rig.target.device.inject(broken.within(1024..1536));
     let request = Request::read(0, Bufs::from_iter([Buf::zeroed(4096)]));
-    assert_eq!(rig.one(request).1, Err(IoError::at(IoErrorKind::Medium, 1024)));
+    assert_eq!(rig.run_request(request).1, Err(IoError::at(IoErrorKind::Medium, 1024)));
     rig.target.device.clear(id);
     rig.target.unit.update(&scsi::LuChange { read_only: Some(true), ..Default::default() }).unwrap();
     assert_eq!(rig.write(0, 512, 1).unwrap_err().kind, IoErrorKind::ReadOnly);
@@ -318,8 +318,8 @@ fn io_resumes_after_a_lost_path_recovers() {
     rig.submit(Request::flush());
     rig.fail(0);
     assert_eq!(rig.finished.pop().unwrap().1.unwrap_err().kind, IoErrorKind::TimedOut);
-    assert_eq!(rig.one(Request::flush()).1.unwrap_err().kind, IoErrorKind::TimedOut);
+    assert_eq!(rig.run_request(Request::flush()).1.unwrap_err().kind, IoErrorKind::TimedOut);
     rig.up(0);
     assert_eq!(rig.read(0, 512), [9; 512]);
-    rig.one(Request::flush()).1.unwrap();
+    rig.run_request(Request::flush()).1.unwrap();
 }

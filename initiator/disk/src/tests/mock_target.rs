@@ -44,7 +44,7 @@ struct RunningTask {
     task: Task,
     /// The task was aborted, but its last operation may still be in flight on the disk.
     aborted: bool,
-    forgotten: bool,
+    is_discarded: bool,
     on_disk: bool,
 }
 
@@ -69,8 +69,8 @@ pub(crate) struct MockTarget {
     tasks: BTreeMap<u64, RunningTask>,
     next: u64,
     tokens: BTreeMap<u64, u64>,
-    woken: Arc<Mutex<Vec<u64>>>,
-    pub(crate) answers: Vec<TargetReply>,
+    woken_tasks: Arc<Mutex<Vec<u64>>>,
+    pub(crate) replies: Vec<TargetReply>,
     pub(crate) now: Mono,
     /// The CDBs received, for tests to inspect.
     pub(crate) log: Vec<[u8; 16]>,
@@ -93,8 +93,8 @@ impl MockTarget {
             tasks: BTreeMap::new(),
             next: 0,
             tokens: BTreeMap::new(),
-            woken: Arc::default(),
-            answers: Vec::new(),
+            woken_tasks: Arc::default(),
+            replies: Vec::new(),
             now: Mono::ZERO,
             log: Vec::new(),
         }
@@ -142,7 +142,7 @@ impl MockTarget {
     /// Aborts all tasks, and discards the results of their disk operations.
     pub(crate) fn lose_power(&mut self) {
         self.abort_all();
-        self.tasks.values_mut().for_each(|r| r.forgotten = true);
+        self.tasks.values_mut().for_each(|r| r.is_discarded = true);
     }
 
     /// Whether an aborted task still has an operation in flight on the disk.
@@ -173,36 +173,36 @@ impl MockTarget {
         // REPORT LUNS is sent to LUN 0, which has no logical unit.
         if command.lun != LUN && command.cdb[0] != 0xa0 {
             let reply = scsi::no_such_lun(&taken, &inventory);
-            return self.answer(session, token, reply);
+            return self.push_reply(session, token, reply);
         }
         let Some(at) = self.sessions.get_mut(&session) else { return };
         let task = Task::new(at, taken, &inventory);
         self.next += 1;
         self.tasks.insert(
             self.next,
-            RunningTask { session, task, aborted: false, forgotten: false, on_disk: false },
+            RunningTask { session, task, aborted: false, is_discarded: false, on_disk: false },
         );
         self.tokens.insert(self.next, token);
         self.drive(self.next, TaskInput::Start);
     }
 
-    fn answer(&mut self, session: u64, token: u64, reply: ScsiReply) {
+    fn push_reply(&mut self, session: u64, token: u64, reply: ScsiReply) {
         let data = match reply.data_in {
             DataIn::None => Vec::new(),
             DataIn::Bytes(b) => b,
             DataIn::Bufs(bufs) => bufs.iter().map(|b| &b[..]).collect::<Vec<_>>().concat(),
         };
-        let outcome = CommandOutcome::Answered {
+        let outcome = CommandOutcome::Completed {
             status: Status::from_code(reply.status as u8),
             sense: reply.sense.unwrap_or_default().into_iter().collect(),
             received: data.len() as u32,
         };
-        self.answers.push(TargetReply { session, token, outcome, data });
+        self.replies.push(TargetReply { session, token, outcome, data });
     }
 
     fn drive(&mut self, key: u64, mut input: TaskInput) {
         loop {
-            let woken = &self.woken;
+            let woken = &self.woken_tasks;
             let waker = || -> Waker {
                 let woken = Arc::clone(woken);
                 Box::new(move || woken.lock().unwrap().push(key))
@@ -226,7 +226,7 @@ impl MockTarget {
                     let session = running.session;
                     self.tasks.remove(&key);
                     let token = self.tokens.remove(&key).unwrap();
-                    return self.answer(session, token, reply);
+                    return self.push_reply(session, token, reply);
                 }
             };
         }
@@ -254,7 +254,7 @@ impl MockTarget {
         loop {
             self.completions.run();
             let done = std::mem::take(&mut *self.sink.0.borrow_mut());
-            let woken = std::mem::take(&mut *self.woken.lock().unwrap());
+            let woken = std::mem::take(&mut *self.woken_tasks.lock().unwrap());
             if done.is_empty() && woken.is_empty() {
                 return;
             }
@@ -262,7 +262,7 @@ impl MockTarget {
                 let Some(running) = self.tasks.get_mut(&key) else { continue };
                 running.on_disk = false;
                 if running.aborted {
-                    if !running.forgotten {
+                    if !running.is_discarded {
                         running.task.aborted_io_completed(request.result);
                     }
                     self.tasks.remove(&key);

@@ -12,7 +12,7 @@ fn bytes(hex: &str) -> Vec<u8> {
     hex.trim_matches('-').as_bytes().chunks(2).map(|c| digit(c[0]) << 4 | digit(c[1])).collect()
 }
 
-fn answer(recorded: &str, command: &Command) -> (u8, Vec<u8>, Vec<u8>) {
+fn recorded_reply(recorded: &str, command: &Command) -> (u8, Vec<u8>, Vec<u8>) {
     let c = &command.cdb;
     let name = match (c[0], c[1] & 0x1f) {
         (0x00, _) => "ready".into(),
@@ -42,15 +42,15 @@ fn scanned(recorded: &str, lun: u64) -> UnitInfo {
         if let Some(found) = scan.finish() {
             let found = found.unwrap();
             assert_eq!(found.failed, []);
-            return found.units.into_iter().find(|u| u.lun == lun << 48).unwrap();
+            return found.luns.into_iter().find(|u| u.lun == lun << 48).unwrap();
         }
         let command = scan.poll_command(&mut cx).unwrap();
-        let (status, mut data, sense) = answer(recorded, &command);
+        let (status, mut data, sense) = recorded_reply(recorded, &command);
         data.truncate(command.data.len());
         let mut bufs = command.data.into_bufs();
         fill(&mut bufs, &data);
         let (status, received) = (Status::from_code(status), data.len() as u32);
-        let outcome = CommandOutcome::Answered { status, sense: sense.into_iter().collect(), received };
+        let outcome = CommandOutcome::Completed { status, sense: sense.into_iter().collect(), received };
         scan.completed(&mut cx, CompletedCommand { outcome, bufs });
     }
 }

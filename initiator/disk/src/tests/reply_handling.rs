@@ -24,7 +24,7 @@ fn write(offset: u64, fill: u8) -> Request {
 
 /// Returns the result of the only submitted request.
 #[track_caller]
-fn end(rig: &mut Rig) -> Result<(), IoErrorKind> {
+fn only_result(rig: &mut Rig) -> Result<(), IoErrorKind> {
     assert_eq!(rig.finished.len(), 1, "{:?}", rig.disk);
     rig.finished.pop().unwrap().1.map_err(|e| e.kind)
 }
@@ -43,7 +43,7 @@ fn sense_data_and_status_map_to_io_errors() {
         let mut rig = rig(1);
         rig.script.push_back(reply.clone());
         rig.submit(write(0, 1));
-        assert_eq!(end(&mut rig), want, "{reply:?}");
+        assert_eq!(only_result(&mut rig), want, "{reply:?}");
     }
 }
 
@@ -61,7 +61,7 @@ fn not_ready_or_write_protected_path_is_retried_on_another() {
             let mut rig = rig(paths);
             (0..failing_paths).for_each(|_| rig.script.push_back(check(key, asc)));
             rig.submit(write(0, 1));
-            assert_eq!(end(&mut rig), want, "{asc:x} from {failing_paths} of {paths} paths");
+            assert_eq!(only_result(&mut rig), want, "{asc:x} from {failing_paths} of {paths} paths");
         }
     }
 }
@@ -91,7 +91,7 @@ fn busy_path_still_counts_as_an_alternative_path() {
     rig.script.extend([with_status(Status::Busy), check(0x2, 0x3a00)]);
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(5));
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn request_survives_a_reset_by_each_cluster_node() {
         .extend((0..base::NODES_MAX).flat_map(|_| [with_status(Status::TaskAborted), check(0x6, 0x2903)]));
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(20));
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
 }
 
 #[test]
@@ -117,13 +117,13 @@ fn transient_errors_are_retried() {
         check(0x4, 0x4400),
         Some(CommandOutcome::TimedOut),
         Some(CommandOutcome::Aborted),
-        Some(CommandOutcome::Lost { sent: true }),
+        Some(CommandOutcome::ConnectionLost { sent: true }),
     ] {
         let mut rig = rig(1);
         rig.script.push_back(reply.clone());
         rig.submit(write(0, 1));
         rig.wait(Duration::from_millis(1100));
-        assert_eq!(end(&mut rig), Ok(()), "{reply:?}");
+        assert_eq!(only_result(&mut rig), Ok(()), "{reply:?}");
         assert_eq!(rig.read(0, 512), [1; 512]);
     }
 }
@@ -143,7 +143,7 @@ fn retries_are_bounded() {
         rig.script.extend(std::iter::repeat_n(reply.clone(), 100_000));
         rig.submit(read(0));
         rig.wait(Duration::from_secs(61));
-        assert_eq!(end(&mut rig), Err(kind), "{reply:?}");
+        assert_eq!(only_result(&mut rig), Err(kind), "{reply:?}");
         rig.script.clear();
         assert_eq!(rig.read(0, 512), [0; 512]);
     }
@@ -152,25 +152,25 @@ fn retries_are_bounded() {
 #[test]
 fn command_on_a_lost_path_is_retried_on_another() {
     let mut rig = rig(2);
-    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.script.push_back(Some(CommandOutcome::ConnectionLost { sent: true }));
     rig.submit(read(0));
     rig.wait(Duration::from_millis(1));
-    assert_eq!(end(&mut rig), Ok(()));
-    assert_eq!(rig.taken.len(), 2);
-    assert_ne!(rig.taken[0], rig.taken[1]);
+    assert_eq!(only_result(&mut rig), Ok(()));
+    assert_eq!(rig.paths_used.len(), 2);
+    assert_ne!(rig.paths_used[0], rig.paths_used[1]);
     rig.write(0, 512, 1).unwrap();
-    let failed = rig.taken[0];
+    let failed = rig.paths_used[0];
     rig.down(failed);
-    rig.taken.clear();
+    rig.paths_used.clear();
     (0..10).for_each(|_| assert_eq!(rig.read(0, 512), [1; 512]));
-    assert!(rig.taken.iter().all(|&p| p != failed));
+    assert!(rig.paths_used.iter().all(|&p| p != failed));
     rig.up(failed);
-    rig.taken.clear();
+    rig.paths_used.clear();
     (0..10).for_each(|_| assert_eq!(rig.read(0, 512), [1; 512]));
     assert!(
-        rig.taken.contains(&0) && rig.taken.contains(&1),
+        rig.paths_used.contains(&0) && rig.paths_used.contains(&1),
         "both paths must be used again: {:?}",
-        rig.taken
+        rig.paths_used
     );
 }
 
@@ -178,11 +178,11 @@ fn command_on_a_lost_path_is_retried_on_another() {
 #[test]
 fn lost_write_is_retried_only_after_lun_reset() {
     let mut rig = rig(1);
-    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.script.push_back(Some(CommandOutcome::ConnectionLost { sent: true }));
     rig.submit(write(0, 1));
     rig.submit(write(512, 2));
     rig.wait(Duration::from_millis(100));
-    assert_eq!(end(&mut rig), Ok(()), "writes to other blocks must not wait");
+    assert_eq!(only_result(&mut rig), Ok(()), "writes to other blocks must not wait");
     rig.submit(write(0, 3));
     assert!(rig.finished.is_empty() && rig.events.is_empty());
     rig.down(0);
@@ -196,27 +196,27 @@ fn lost_write_is_retried_only_after_lun_reset() {
 #[test]
 fn lost_write_is_retried_on_another_path_after_delay_and_reset() {
     let mut rig = rig(2);
-    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.script.push_back(Some(CommandOutcome::ConnectionLost { sent: true }));
     rig.submit(write(0, 1));
-    let (lost, other) = (rig.taken[0], 1 - rig.taken[0]);
+    let (lost, other) = (rig.paths_used[0], 1 - rig.paths_used[0]);
     rig.down(lost);
     rig.wait(Duration::from_millis(990));
     assert!(rig.finished.is_empty() && rig.events.is_empty());
     rig.wait(Duration::from_millis(20));
     assert_eq!(rig.events, [format!("reset {other}")]);
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
 }
 
 #[test]
 fn lost_write_is_retried_after_a_minute_if_resets_are_refused() {
     let mut rig = rig(1);
     rig.resets = ResetOutcome::Refused;
-    rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
+    rig.script.push_back(Some(CommandOutcome::ConnectionLost { sent: true }));
     rig.submit(write(0, 1));
     rig.wait(Duration::from_secs(59));
     assert!(rig.finished.is_empty() && rig.events.len() == 6, "{:?}", rig.events);
     rig.wait(Duration::from_secs(2));
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
 }
 
 #[test]
@@ -233,13 +233,13 @@ fn stale_writes_trigger_a_reset_before_the_first_write() {
 #[test]
 fn lun_reset_aborts_pending_commands_on_other_paths() {
     let mut rig = rig(3);
-    rig.hold = true;
+    rig.hold_replies = true;
     (0..3).for_each(|i| rig.submit(read(i * 512)));
-    let mut taken = std::mem::take(&mut rig.taken);
+    let mut taken = std::mem::take(&mut rig.paths_used);
     taken.sort_unstable();
     assert_eq!(taken, [0, 1, 2]);
     rig.expect_stale_writes(0);
-    rig.hold = false;
+    rig.hold_replies = false;
     rig.submit(write(0, 1));
     assert!(rig.events.is_empty(), "pending commands must get time to complete");
     rig.wait(Duration::from_millis(600));
@@ -255,24 +255,24 @@ fn path_selection_follows_alua_access_states() {
     rig.target.unit.set_access_state(1, AccessState::ActiveNonOptimized, false);
     // The first command receives the unit attention for the change.
     rig.read(0, 512);
-    rig.taken.clear();
+    rig.paths_used.clear();
     (0..10).for_each(|_| drop(rig.read(0, 512)));
-    assert_eq!(rig.taken, [1; 10]);
+    assert_eq!(rig.paths_used, [1; 10]);
     rig.target.unit.set_access_state(2, AccessState::Standby, false);
     (0..10).for_each(|_| drop(rig.read(0, 512)));
-    assert_eq!(rig.taken.last(), Some(&0));
+    assert_eq!(rig.paths_used.last(), Some(&0));
     rig.target.unit.set_access_state(1, AccessState::Unavailable, false);
     rig.submit(read(0));
     assert!(rig.finished.is_empty(), "the read must wait for a usable path");
     rig.target.unit.set_access_state(2, AccessState::ActiveOptimized, false);
     rig.wait(Duration::from_secs(10));
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
     rig.target.unit.set_access_state(2, AccessState::Unavailable, false);
     rig.submit(read(0));
     rig.wait(Duration::from_secs(59));
     assert!(rig.finished.is_empty() && !rig.disk.waiting(rig.now).is_zero());
     rig.wait(Duration::from_secs(3));
-    assert_eq!(end(&mut rig), Err(IoErrorKind::TimedOut));
+    assert_eq!(only_result(&mut rig), Err(IoErrorKind::TimedOut));
 }
 
 #[test]
@@ -301,13 +301,13 @@ fn replaced_lun_is_not_written_to() {
     rig.target.unit.update(&LuChange { naa: Some(naa), ..LuChange::default() }).unwrap();
     rig.opcodes();
     rig.up(0);
-    assert_eq!(end(&mut rig), Err(IoErrorKind::Gone));
+    assert_eq!(only_result(&mut rig), Err(IoErrorKind::Gone));
     assert_eq!(rig.events, ["rescan 0"]);
     assert!(!rig.opcodes().contains(&0x2a));
     rig.target.unit.update(&LuChange { naa: Some(before), ..LuChange::default() }).unwrap();
     rig.wait(Duration::from_secs(6));
     rig.submit(write(0, 2));
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
 }
 
 #[test]
@@ -319,7 +319,7 @@ fn session_outage_does_not_count_toward_the_retry_timeout() {
     assert!(rig.finished.is_empty());
     rig.up(0);
     rig.wait(Duration::from_secs(1));
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
 }
 
 #[test]
@@ -329,12 +329,12 @@ fn retained_writes_are_not_replayed_after_replacement_timeout() {
     rig.down(0);
     rig.submit(write(512, 2));
     rig.fail(0);
-    assert_eq!(end(&mut rig), Err(IoErrorKind::TimedOut));
+    assert_eq!(only_result(&mut rig), Err(IoErrorKind::TimedOut));
     rig.opcodes();
     rig.up(0);
     assert!(!rig.opcodes().contains(&0x2a), "another host may have taken over the LUN");
-    assert_eq!(rig.one(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::Medium));
-    rig.one(Request::flush()).1.unwrap();
+    assert_eq!(rig.run_request(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::Medium));
+    rig.run_request(Request::flush()).1.unwrap();
 }
 
 #[test]
@@ -344,8 +344,8 @@ fn writes_are_replayed_after_flush_fails_with_no_space() {
     rig.opcodes();
     // The LUN may have dropped the data, and report success for the next flush.
     rig.script.push_back(check(0x7, 0x2707));
-    assert_eq!(rig.one(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::NoSpace));
-    rig.one(Request::flush()).1.unwrap();
+    assert_eq!(rig.run_request(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::NoSpace));
+    rig.run_request(Request::flush()).1.unwrap();
     let opcodes = rig.opcodes();
     let last = |code| opcodes.iter().rposition(|&c| c == code);
     assert!(last(0x2a).is_some() && last(0x2a) < last(0x35), "{opcodes:x?}");
@@ -357,7 +357,7 @@ fn retained_writes_are_flushed_by_size_and_idle_time() {
     let buf = Buf::zeroed(1 << 20);
     let mut request = Request::write(0, Bufs::from_iter([buf]), false);
     for _ in 0..100 {
-        request = rig.one(request).0;
+        request = rig.run_request(request).0;
     }
     let flushes = rig.opcodes().iter().filter(|&&c| c == 0x35).count();
     assert_eq!(flushes, 3, "expected one flush per 32 MiB");
@@ -372,13 +372,13 @@ fn advertised_but_rejected_unmap_and_write_same_fall_back() {
     // The LUN rejects UNMAP, and then WRITE SAME.
     let mut rig = rig(1);
     rig.script.extend([check(0x5, 0x2000), None]);
-    assert_eq!(rig.one(Request::new(Op::Discard, 0, 4096)).1, Ok(()));
+    assert_eq!(rig.run_request(Request::new(Op::Discard, 0, 4096)).1, Ok(()));
     assert!(!rig.disk.info().features.discard);
     assert_eq!(rig.events, ["changed"]);
     rig.write(0, 4096, 5).unwrap();
     rig.opcodes();
     rig.script.extend([check(0x5, 0x2400), check(0x5, 0x2000), None]);
-    assert_eq!(rig.one(Request::new(Op::WriteZeroes { unmap: true }, 0, 4096)).1, Ok(()));
+    assert_eq!(rig.run_request(Request::new(Op::WriteZeroes { unmap: true }, 0, 4096)).1, Ok(()));
     assert_eq!(rig.read(0, 4096), [0; 4096]);
     assert_eq!(rig.opcodes(), [0x2a, 0x28]);
 }
@@ -388,7 +388,7 @@ fn without_a_volatile_cache_nothing_is_flushed() {
     let lu = LuConfig { write_cache: false, ..config() };
     let mut rig = Rig::new(lu, DiskConfig::default(), 1);
     rig.write(0, 4096, 5).unwrap();
-    rig.one(Request::flush()).1.unwrap();
+    rig.run_request(Request::flush()).1.unwrap();
     assert_eq!(rig.opcodes(), [0x2a]);
     rig.down(0);
     rig.up(0);
@@ -401,8 +401,8 @@ fn removing_the_last_path_fails_pending_requests() {
     rig.down(0);
     rig.submit(read(0));
     rig.remove(0);
-    assert_eq!(end(&mut rig), Err(IoErrorKind::Gone));
-    assert_eq!(rig.one(read(0)).1, Err(IoError::new(IoErrorKind::Gone)));
+    assert_eq!(only_result(&mut rig), Err(IoErrorKind::Gone));
+    assert_eq!(rig.run_request(read(0)).1, Err(IoError::new(IoErrorKind::Gone)));
 }
 
 #[test]
@@ -411,14 +411,14 @@ fn reset_recovery_does_not_wait_for_aborted_commands() {
     rig.write(0, 512, 1).unwrap();
     // Two commands that get no reply, one on each path.
     rig.script.extend([Some(CommandOutcome::TimedOut), Some(CommandOutcome::TimedOut)]);
-    rig.hold = true;
+    rig.hold_replies = true;
     rig.submit(read(0));
     rig.submit(read(512));
     rig.target.unit.reset(scsi::ResetKind::TargetCold);
-    rig.hold = false;
+    rig.hold_replies = false;
     rig.submit(read(1024));
     rig.wait(Duration::from_millis(10));
-    assert_eq!(end(&mut rig), Ok(()), "the read must not wait for the aborted commands");
+    assert_eq!(only_result(&mut rig), Ok(()), "the read must not wait for the aborted commands");
     assert_eq!(
         rig.opcodes().iter().filter(|&&c| c == 0x2a).count(),
         2,
@@ -435,21 +435,21 @@ fn replayed_writes_complete_before_newer_writes() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
     rig.write(512, 512, 1).unwrap();
-    rig.hold = true;
+    rig.hold_replies = true;
     rig.script.push_back(check(0x6, 0x2900));
     rig.submit(read(0));
     // Both writes are resent. The LUN reports the reset in reply to the second, while the first is still in flight.
     rig.script.extend([None, check(0x6, 0x2902)]);
     rig.release_last_reply();
-    rig.hold = false;
+    rig.hold_replies = false;
     rig.release_last_reply();
-    assert_eq!(end(&mut rig), Ok(()), "the read must not wait for the first replayed write");
+    assert_eq!(only_result(&mut rig), Ok(()), "the read must not wait for the first replayed write");
     let newer = Request::write(0, Bufs::from_iter([Buf::copy_of(&[2; 1024])]), false);
     rig.submit(newer);
     assert!(rig.finished.is_empty(), "the first replayed write could overwrite the newer one");
     rig.release_replies();
     rig.run();
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
     assert_eq!(rig.read(0, 1024), [2; 1024]);
 }
 
@@ -458,11 +458,11 @@ fn replayed_writes_complete_before_newer_writes() {
 fn repeated_path_loss_before_replay_keeps_retained_writes() {
     let mut rig = rig(2);
     rig.write(0, 512, 1).unwrap();
-    rig.taken.clear();
-    rig.hold = true;
+    rig.paths_used.clear();
+    rig.hold_replies = true;
     rig.submit(read(0));
-    rig.hold = false;
-    let other = 1 - rig.taken[0];
+    rig.hold_replies = false;
+    let other = 1 - rig.paths_used[0];
     for _ in 0..50 {
         rig.down(other);
         rig.up(other);
@@ -470,7 +470,7 @@ fn repeated_path_loss_before_replay_keeps_retained_writes() {
     assert!(rig.finished.is_empty());
     rig.release_replies();
     rig.run();
-    assert_eq!(end(&mut rig), Ok(()));
+    assert_eq!(only_result(&mut rig), Ok(()));
     rig.opcodes();
-    assert_eq!(rig.one(Request::flush()).1, Ok(()));
+    assert_eq!(rig.run_request(Request::flush()).1, Ok(()));
 }

@@ -57,28 +57,28 @@ struct SimulatedPath {
     /// The current session, until the initiator loses it.
     session: Option<u64>,
     /// Earlier sessions that still exist on the target.
-    old: Vec<u64>,
-    flights: BTreeMap<u64, InFlightCommand>,
-    arrival: Mono,
-    answer: Mono,
+    old_sessions: Vec<u64>,
+    in_flight: BTreeMap<u64, InFlightCommand>,
+    last_arrival_at: Mono,
+    last_reply_at: Mono,
     /// Incremented whenever the path goes up or down, to invalidate events that were scheduled earlier.
-    turn: u32,
+    generation: u32,
     failed: bool,
 }
 
 enum SimulationEvent {
     /// A command reaches the target.
-    Arrive { session: u64, token: u64, command: Command },
+    CommandArrival { session: u64, token: u64, command: Command },
     /// A reply reaches the initiator.
-    Answer { path: usize, session: u64, token: u64, outcome: CommandOutcome, data: Vec<u8> },
+    Reply { path: usize, session: u64, token: u64, outcome: CommandOutcome, data: Vec<u8> },
     /// A user submits a request.
     Submit,
     /// A fault is injected.
     InjectFault,
     /// The initiator logs in again.
-    Up { path: usize, turn: u32 },
+    Up { path: usize, generation: u32 },
     /// The replacement timeout expires.
-    Fail { path: usize, turn: u32 },
+    Fail { path: usize, generation: u32 },
     /// The path's ALUA state returns to active/optimized.
     Access { path: usize },
     /// The reply to a LUN reset, which is sent once all aborted tasks have ended.
@@ -98,13 +98,13 @@ enum RequestKind {
 /// A violation that a simulation run found.
 pub(crate) struct Violation {
     plan: SimulationParams,
-    what: String,
+    message: String,
     trace: Trace,
 }
 
 impl fmt::Debug for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n{:?}: {}", self.trace.last(150).join("\n"), self.plan, self.what)
+        write!(f, "{}\n{:?}: {}", self.trace.last(150).join("\n"), self.plan, self.message)
     }
 }
 
@@ -120,17 +120,17 @@ struct Simulation {
     number: u64,
     oracle: Oracle,
     pending: BTreeMap<u64, RequestKind>,
-    left: u32,
+    remaining_requests: u32,
     faults_left: u32,
     /// Users may see errors, because at some point all paths failed permanently or the medium failed.
     may_fail: bool,
     /// The number of data losses. `reported_losses` counts those that a failed flush has reported.
-    losses: u32,
+    data_losses: u32,
     reported_losses: u32,
     /// The scan result for the LUN on each path.
     infos: Vec<UnitInfo>,
     /// The target raises no unit attention for a new session, like some real targets.
-    quiet: bool,
+    omits_unit_attention: bool,
     /// The LUN does not support FUA.
     no_fua: bool,
     /// A login does not abort the tasks of the previous session, as with stock tgt.
@@ -138,12 +138,12 @@ struct Simulation {
     /// The target rejects resets.
     refuses: bool,
     /// Blocks whose last write was lost with the cache. A flush must report their loss.
-    owed: BTreeSet<u64>,
+    unreported_lost_blocks: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
     /// For each block, the latest request number at the time that its last write completed.
-    answered: BTreeMap<u64, u64>,
+    write_completed_at: BTreeMap<u64, u64>,
     users: Rc<CompletionSlot>,
-    ending: bool,
+    is_finishing: bool,
     trace: Trace,
 }
 
@@ -165,14 +165,14 @@ macro_rules! cx {
 
 macro_rules! trace {
     ($self:ident, $($what:tt)*) => {
-        $self.trace.say($self.time.now(), format_args!($($what)*));
+        $self.trace.log($self.time.now(), format_args!($($what)*));
     };
 }
 
 mod faults;
 
 fn is_attention(outcome: &CommandOutcome) -> bool {
-    matches!(outcome, CommandOutcome::Answered { sense, .. } if Sense::parse(sense).key == SenseKey::UnitAttention)
+    matches!(outcome, CommandOutcome::Completed { sense, .. } if Sense::parse(sense).key == SenseKey::UnitAttention)
 }
 
 fn us(n: u64) -> Duration {
@@ -181,11 +181,11 @@ fn us(n: u64) -> Duration {
 
 /// Runs one simulation to completion.
 pub(crate) fn run(plan: SimulationParams) -> Result<(), Box<Violation>> {
-    Simulation::new(plan, TraceMode::None).run_to_completion().map_err(|_| {
+    Simulation::new(plan, TraceMode::Off).run_to_completion().map_err(|_| {
         // Repeat the same deterministic run with tracing enabled.
         let mut world = Simulation::new(plan, TraceMode::Keep);
         let what = world.run_to_completion().expect_err("the same seed must reproduce the violation");
-        Box::new(Violation { plan, what, trace: std::mem::take(&mut world.trace) })
+        Box::new(Violation { plan, message: what, trace: std::mem::take(&mut world.trace) })
     })
 }
 
@@ -211,7 +211,7 @@ impl Simulation {
         let (mut disk, mut links, mut infos) = (None, Vec::new(), Vec::new());
         for i in 0..count {
             let session = target.login(1 + i as u16);
-            let mut info = scan(&mut target, session).unwrap().units.remove(0);
+            let mut info = scan(&mut target, session).unwrap().luns.remove(0);
             info.fua &= plan.seed % 5 != 2;
             let d = disk.get_or_insert_with(|| Disk::new(info.clone(), choices));
             d.add_path(&mut DiskContext { now: Mono::ZERO, pool: &pool }, PathId(i as u32), info.clone());
@@ -229,35 +229,35 @@ impl Simulation {
             number: 0,
             oracle: Oracle::new(BLOCK as usize),
             pending: BTreeMap::new(),
-            left: plan.requests,
+            remaining_requests: plan.requests,
             faults_left: 0,
             may_fail: false,
-            losses: 0,
+            data_losses: 0,
             reported_losses: 0,
             infos,
-            quiet: plan.seed % 3 == 1,
+            omits_unit_attention: plan.seed % 3 == 1,
             no_fua: plan.seed % 5 == 2,
             lax: plan.seed % 2 == 1,
             refuses: plan.seed % 11 == 4,
-            owed: BTreeSet::new(),
+            unreported_lost_blocks: BTreeSet::new(),
             discarded: BTreeSet::new(),
-            answered: BTreeMap::new(),
+            write_completed_at: BTreeMap::new(),
             users: Rc::default(),
-            ending: false,
+            is_finishing: false,
             trace: Trace::new(trace_mode),
         };
         world.faults_left = world.random.below(12) as u32;
         for _ in 0..1 + world.random.below(8) {
-            world.soon(0, 100, SimulationEvent::Submit);
+            world.schedule(0, 100, SimulationEvent::Submit);
         }
         if world.faults_left > 0 {
-            world.soon(0, 5000, SimulationEvent::InjectFault);
+            world.schedule(0, 5000, SimulationEvent::InjectFault);
         }
         world
     }
 
     /// Schedules `event` between `min` and `max` microseconds from now.
-    fn soon(&mut self, min: u64, max: u64, event: SimulationEvent) {
+    fn schedule(&mut self, min: u64, max: u64, event: SimulationEvent) {
         self.time.after(self.random.time(us(min), us(max)), event);
     }
 
@@ -265,11 +265,11 @@ impl Simulation {
         let mut quiet_since = self.time.now();
         loop {
             if self.is_finished() {
-                if self.ending {
+                if self.is_finishing {
                     return self.evaluate_outcome();
                 }
-                self.end();
-                self.act()?;
+                self.start_final_check();
+                self.run_disk_actions()?;
             }
             let due = self.target.device.next_due().unwrap_or(Mono::NEVER);
             let at = self.time.next_due().min(due).min(self.disk.next_deadline());
@@ -280,35 +280,39 @@ impl Simulation {
                     self.disk
                 ));
             }
-            self.time.go(at);
-            if self.time.turns() > 20_000 {
+            self.time.advance_to(at);
+            if self.time.steps_at_instant() > 20_000 {
                 return Err("livelock: simulated time does not advance".into());
             }
-            if self.faults_left > 0 || self.left > 0 {
+            if self.faults_left > 0 || self.remaining_requests > 0 {
                 quiet_since = self.time.now();
             } else if self.time.now().since(quiet_since) > COMPLETION_TIMEOUT {
                 return Err(format!("{} requests never completed: {:#?}", self.pending.len(), self.disk));
             }
-            self.turn()?;
+            self.step()?;
         }
     }
 
     /// Clears all faults, then reads every block and flushes.
-    fn end(&mut self) {
-        self.ending = true;
+    fn start_final_check(&mut self) {
+        self.is_finishing = true;
         self.target.device.clear_all();
         for path in 0..self.links.len() {
             self.target.unit.set_access_state(1 + path as u16, AccessState::ActiveOptimized, false);
             if self.links[path].session.is_none() {
-                let turn = self.links[path].turn;
+                let turn = self.links[path].generation;
                 self.up(path, turn);
             }
         }
         let bufs = Bufs::from_iter([Buf::zeroed((BLOCKS * BLOCK) as usize)]);
         let read = RequestKind::Read(self.oracle.read(0..BLOCKS));
         self.submit(read, Request::read(0, bufs));
-        let flush =
-            RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.reported_losses, self.losses);
+        let flush = RequestKind::Flush(
+            self.oracle.flush(),
+            self.unreported_lost_blocks.clone(),
+            self.reported_losses,
+            self.data_losses,
+        );
         self.submit(flush, Request::flush());
     }
 
@@ -324,46 +328,46 @@ impl Simulation {
     }
 
     fn is_finished(&self) -> bool {
-        self.left == 0 && self.faults_left == 0 && self.pending.is_empty()
+        self.remaining_requests == 0 && self.faults_left == 0 && self.pending.is_empty()
     }
 
-    fn turn(&mut self) -> Result<(), String> {
+    fn step(&mut self) -> Result<(), String> {
         self.target.advance(self.time.now());
         self.process_completions();
         while let Some(event) = self.time.take_due() {
             self.event(event)?;
             self.process_completions();
-            self.act()?;
+            self.run_disk_actions()?;
         }
         if self.disk.next_deadline() <= self.time.now() {
             self.disk.tick(cx!(self));
         }
-        self.act()
+        self.run_disk_actions()
     }
 
     fn process_completions(&mut self) {
-        for a in std::mem::take(&mut self.target.answers) {
+        for a in std::mem::take(&mut self.target.replies) {
             let delay = us(5 + self.random.below(50));
             let Some(path) = self.links.iter().position(|l| l.session == Some(a.session)) else { continue };
             let link = &mut self.links[path];
-            link.answer = link.answer.max(self.time.now() + delay);
-            let mut at = link.answer;
+            link.last_reply_at = link.last_reply_at.max(self.time.now() + delay);
+            let mut at = link.last_reply_at;
             // With several connections, one of them may delay a reply.
-            let flush = link.flights.get(&a.token).is_some_and(|f| f.command.cdb[0] == SYNCHRONIZE_CACHE);
+            let flush = link.in_flight.get(&a.token).is_some_and(|f| f.command.cdb[0] == SYNCHRONIZE_CACHE);
             if flush && self.plan.seed.is_multiple_of(4) && !is_attention(&a.outcome) {
                 at = at + us(self.random.below(2000));
             }
             let TargetReply { session, token, outcome, data } = a;
-            self.time.at(at, SimulationEvent::Answer { path, session, token, outcome, data });
+            self.time.at(at, SimulationEvent::Reply { path, session, token, outcome, data });
         }
     }
 
     fn event(&mut self, event: SimulationEvent) -> Result<(), String> {
         match event {
-            SimulationEvent::Arrive { session, token, command } => {
+            SimulationEvent::CommandArrival { session, token, command } => {
                 for link in &mut self.links {
                     if link.session == Some(session)
-                        && let Some(f) = link.flights.get_mut(&token)
+                        && let Some(f) = link.in_flight.get_mut(&token)
                     {
                         f.arrived = true;
                     }
@@ -371,23 +375,23 @@ impl Simulation {
                 trace!(self, "   target: session {session} {:02x?}", &command.cdb[..10]);
                 self.target.command(session, token, &command);
             }
-            SimulationEvent::Answer { path, session, token, outcome, data } => {
+            SimulationEvent::Reply { path, session, token, outcome, data } => {
                 if self.links[path].session == Some(session) {
-                    self.answer(path, token, outcome, &data);
+                    self.send_reply(path, token, outcome, &data);
                 }
             }
             SimulationEvent::Submit => self.submit_random_request(),
             SimulationEvent::InjectFault => self.inject_fault()?,
-            SimulationEvent::Up { path, turn } => self.up(path, turn),
-            SimulationEvent::Fail { path, turn } => {
-                if self.links[path].turn == turn {
+            SimulationEvent::Up { path, generation: turn } => self.up(path, turn),
+            SimulationEvent::Fail { path, generation: turn } => {
+                if self.links[path].generation == turn {
                     trace!(self, "path {path} failed");
                     self.links[path].failed = true;
                     if self.links.iter().all(|l| l.failed) {
                         // Unflushed writes are discarded, and the next flush reports the loss.
                         self.may_fail = true;
-                        self.losses += 1;
-                        self.oracle.doubt();
+                        self.data_losses += 1;
+                        self.oracle.mark_all_in_doubt();
                     }
                     self.disk.path_failed(cx!(self), PathId(path as u32));
                 }
@@ -396,35 +400,35 @@ impl Simulation {
                 trace!(self, "path {path} is active/optimized again");
                 self.target.unit.set_access_state(1 + path as u16, AccessState::ActiveOptimized, false);
             }
-            SimulationEvent::Reset { path, session, token } => self.reset_answered(path, session, token),
+            SimulationEvent::Reset { path, session, token } => self.reply_to_reset(path, session, token),
         }
         Ok(())
     }
 
     /// Replies to a reset once the tasks that it aborted have ended.
-    fn reset_answered(&mut self, path: usize, session: Option<u64>, token: u64) {
+    fn reply_to_reset(&mut self, path: usize, session: Option<u64>, token: u64) {
         if self.links[path].session != session || session.is_none() {
-            return self.disk.reset_done(cx!(self), token, ResetOutcome::Lost);
+            return self.disk.reset_done(cx!(self), token, ResetOutcome::NoResponse);
         }
         if self.refuses {
             return self.disk.reset_done(cx!(self), token, ResetOutcome::Refused);
         }
         if self.target.is_settling() {
-            return self.soon(50, 100, SimulationEvent::Reset { path, session, token });
+            return self.schedule(50, 100, SimulationEvent::Reset { path, session, token });
         }
         trace!(self, "the reset is done");
-        self.end_silent(path);
+        self.complete_aborted_commands(path);
         self.disk.reset_done(cx!(self), token, ResetOutcome::Done);
     }
 
     /// Completes the commands that the target aborted without a reply, as the session would.
-    fn end_silent(&mut self, path: usize) {
-        let ended: Vec<u64> = self.links[path].flights.iter().filter(|f| f.1.ended).map(|f| *f.0).collect();
-        ended.into_iter().for_each(|token| self.answer(path, token, CommandOutcome::Aborted, &[]));
+    fn complete_aborted_commands(&mut self, path: usize) {
+        let ended: Vec<u64> = self.links[path].in_flight.iter().filter(|f| f.1.ended).map(|f| *f.0).collect();
+        ended.into_iter().for_each(|token| self.send_reply(path, token, CommandOutcome::Aborted, &[]));
     }
 
-    fn answer(&mut self, path: usize, token: u64, outcome: CommandOutcome, data: &[u8]) {
-        let Some(flight) = self.links[path].flights.remove(&token) else { return };
+    fn send_reply(&mut self, path: usize, token: u64, outcome: CommandOutcome, data: &[u8]) {
+        let Some(flight) = self.links[path].in_flight.remove(&token) else { return };
         trace!(self, "  path {path} {:02x?} -> {outcome:02x?}", &flight.command.cdb[..2]);
         let mut bufs = flight.command.data.into_bufs();
         fill(&mut bufs, data);
@@ -435,7 +439,7 @@ impl Simulation {
         self.disk.completed(cx!(self), token, CompletedCommand { outcome, bufs });
     }
 
-    fn act(&mut self) -> Result<(), String> {
+    fn run_disk_actions(&mut self) -> Result<(), String> {
         while let Some(action) = self.disk.poll_action() {
             match action {
                 DiskAction::Issue { path, token, command } => self.issue(path.0 as usize, token, command),
@@ -447,9 +451,9 @@ impl Simulation {
                         self.reset(ResetKind::LogicalUnit);
                     }
                     let session = self.links[path].session;
-                    self.soon(50, 100, SimulationEvent::Reset { path, session, token });
+                    self.schedule(50, 100, SimulationEvent::Reset { path, session, token });
                 }
-                DiskAction::Abort { path, .. } => self.end_silent(path.0 as usize),
+                DiskAction::Abort { path, .. } => self.complete_aborted_commands(path.0 as usize),
                 DiskAction::Changed | DiskAction::Rescan(_) => {}
             }
         }
@@ -464,12 +468,12 @@ impl Simulation {
             let link = &mut self.links[path];
             let Some(session) = link.session else { continue };
             // Replies that are already in transit still arrive, before the timeouts.
-            let at = link.answer.max(self.time.now()) + Duration::from_secs(1);
-            let lost = link.flights.iter_mut().filter(|f| f.1.arrived);
+            let at = link.last_reply_at.max(self.time.now()) + Duration::from_secs(1);
+            let lost = link.in_flight.iter_mut().filter(|f| f.1.arrived);
             let lost: Vec<u64> = lost.map(|(token, flight)| (*token, flight.ended = true).0).collect();
             for token in lost {
                 let outcome = CommandOutcome::TimedOut;
-                self.time.at(at, SimulationEvent::Answer { path, session, token, outcome, data: Vec::new() });
+                self.time.at(at, SimulationEvent::Reply { path, session, token, outcome, data: Vec::new() });
             }
         }
     }
@@ -481,7 +485,7 @@ impl Simulation {
             return self.disk.completed(
                 cx!(self),
                 token,
-                CompletedCommand { outcome: CommandOutcome::Lost { sent: false }, bufs },
+                CompletedCommand { outcome: CommandOutcome::ConnectionLost { sent: false }, bufs },
             );
         };
         let data = match &command.data {
@@ -490,21 +494,21 @@ impl Simulation {
             CommandData::Out(b) => CommandData::Out(b.iter().map(|b| Buf::copy_of(b)).collect()),
         };
         let copy = Command { data, ..command };
-        link.flights.insert(token, InFlightCommand { command, arrived: false, ended: false });
+        link.in_flight.insert(token, InFlightCommand { command, arrived: false, ended: false });
         // Commands of one session arrive in order (RFC 7143 4.2.2.1).
-        link.arrival = link.arrival.max(self.time.now() + us(5 + self.random.below(50)));
-        let mut at = link.arrival;
+        link.last_arrival_at = link.last_arrival_at.max(self.time.now() + us(5 + self.random.below(50)));
+        let mut at = link.last_arrival_at;
         // A write starts once its data has arrived, and later commands do not wait for it.
         if matches!(copy.data, CommandData::Out(_)) && !self.plan.shared && self.random.one_in(4) {
             at = at + us(self.random.below(20_000));
         }
         if self.random.one_in(200) {
             let status = self.random.pick(&[Status::Busy, Status::TaskSetFull, Status::TaskAborted]);
-            let outcome = CommandOutcome::Answered { status, sense: Default::default(), received: 0 };
-            self.time.at(at, SimulationEvent::Answer { path, session, token, outcome, data: Vec::new() });
+            let outcome = CommandOutcome::Completed { status, sense: Default::default(), received: 0 };
+            self.time.at(at, SimulationEvent::Reply { path, session, token, outcome, data: Vec::new() });
             return;
         }
-        self.time.at(at, SimulationEvent::Arrive { session, token, command: copy });
+        self.time.at(at, SimulationEvent::CommandArrival { session, token, command: copy });
     }
 
     fn span(&mut self) -> std::ops::Range<u64> {
@@ -513,10 +517,10 @@ impl Simulation {
     }
 
     fn submit_random_request(&mut self) {
-        if self.left == 0 {
+        if self.remaining_requests == 0 {
             return;
         }
-        self.left -= 1;
+        self.remaining_requests -= 1;
         let blocks = self.span();
         let (offset, len) = (blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
         let (kind, request) = match self.random.below(20) {
@@ -533,7 +537,12 @@ impl Simulation {
                 )
             }
             15..=17 => (
-                RequestKind::Flush(self.oracle.flush(), self.owed.clone(), self.reported_losses, self.losses),
+                RequestKind::Flush(
+                    self.oracle.flush(),
+                    self.unreported_lost_blocks.clone(),
+                    self.reported_losses,
+                    self.data_losses,
+                ),
                 Request::flush(),
             ),
             18 if self.random.one_in(2) => (RequestKind::Map, Request::new(Op::Map, offset, len)),
@@ -568,8 +577,7 @@ impl Simulation {
         let Some(kind) = self.pending.remove(&id) else { return Err(format!("request {id} finished twice")) };
         trace!(self, "request {id} completed: {request:?}");
         // A failed flush reports a loss. Only flushes that were submitted before that report may report the same loss again.
-        let excused =
-            matches!(kind, RequestKind::Flush(_, _, reported_losses, _) if self.losses > reported_losses);
+        let excused = matches!(kind, RequestKind::Flush(_, _, reported_losses, _) if self.data_losses > reported_losses);
         if let Err(e) = result
             && !self.may_fail
             && !(self.plan.shared && e.kind == IoErrorKind::Medium && excused)
@@ -587,9 +595,9 @@ impl Simulation {
                 if result.is_ok() {
                     let end = (request.offset + request.len) / BLOCK;
                     for block in request.offset / BLOCK..end {
-                        self.owed.remove(&block);
+                        self.unreported_lost_blocks.remove(&block);
                         self.discarded.remove(&block);
-                        self.answered.insert(block, self.number);
+                        self.write_completed_at.insert(block, self.number);
                     }
                 }
             }
@@ -597,7 +605,7 @@ impl Simulation {
                 self.oracle.discard_done(token);
                 // Discarded blocks are no longer needed, so no flush has to report their loss.
                 let blocks = request.offset / BLOCK..(request.offset + request.len) / BLOCK;
-                self.owed.retain(|b| !blocks.contains(b));
+                self.unreported_lost_blocks.retain(|b| !blocks.contains(b));
                 self.discarded.extend(blocks);
             }
             RequestKind::Flush(token, owed, _, losses) => {
@@ -606,8 +614,8 @@ impl Simulation {
                     self.reported_losses = self.reported_losses.max(losses);
                 }
                 if result.is_err() {
-                    self.owed.clear();
-                } else if let Some(block) = owed.intersection(&self.owed).next() {
+                    self.unreported_lost_blocks.clear();
+                } else if let Some(block) = owed.intersection(&self.unreported_lost_blocks).next() {
                     return Err(format!(
                         "flush {id} succeeded, but block {block}, which it covers, was lost"
                     ));
@@ -616,8 +624,8 @@ impl Simulation {
             }
             RequestKind::Map => {}
         }
-        if !self.ending {
-            self.soon(0, 300, SimulationEvent::Submit);
+        if !self.is_finishing {
+            self.schedule(0, 300, SimulationEvent::Submit);
         }
         Ok(())
     }

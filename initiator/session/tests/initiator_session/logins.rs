@@ -133,7 +133,7 @@ fn target_can_renegotiate_max_recv_data_segment_length() {
         TextResponse { final_: true, continues: false, lun: 0, itt, ttt: Tag::RESERVED, sn, data_len: 0 };
     p.send_pdu(&ResponsePdu::Text(pdu), b"MaxRecvDataSegmentLength=1024\0");
     assert_eq!(p.s.info().connections[0].1.max_send_len, 1024);
-    p.submit(1, crate::common::content(4096));
+    p.submit(1, crate::common::data_out(4096));
     assert_eq!(p.requests()[0].1.len(), 1024);
 }
 
@@ -152,7 +152,7 @@ fn additional_connection_sends_tsih_and_omits_session_type() {
 }
 
 fn cluster_node_config() -> initiator_session::SessionConfig {
-    initiator_session::SessionConfig { life: Some("mycluster/4/12/17".parse().unwrap()), ..config() }
+    initiator_session::SessionConfig { incarnation: Some("mycluster/4/12/17".parse().unwrap()), ..config() }
 }
 
 const FENCED: &str = "X-dev.plinth.life=Fenced\0";
@@ -205,14 +205,14 @@ fn fenced_incarnation_never_retries_login() {
 
     // On a reconnect, the waiting commands complete immediately.
     let mut p = ScriptedTarget::up(cluster_node_config());
-    p.command(1, crate::common::content(512));
+    p.command(1, crate::common::data_out(512));
     let conn = p.conn;
     near!(p, conn_failed, conn, "lost");
     p.down_reason();
     p.now = p.s.next_deadline();
     near!(p, tick);
     p.connect();
-    p.submit(2, crate::common::content(512));
+    p.submit(2, crate::common::data_out(512));
     let (first, _) = login_request(&mut p);
     respond(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
     assert!(matches!(&p.actions[..], [SessionAction::Ended(end)] if *end == fenced), "{:?}", p.actions);
@@ -225,11 +225,16 @@ fn fenced_incarnation_never_retries_login() {
 fn other_login_refusals_are_not_treated_as_fencing() {
     for (life, status, text) in [
         (None, LoginStatus::AuthorizationFailure, FENCED),
-        (cluster_node_config().life, LoginStatus::AuthorizationFailure, ""),
-        (cluster_node_config().life, LoginStatus::AuthorizationFailure, "X-dev.plinth.life=NotUnderstood\0"),
-        (cluster_node_config().life, LoginStatus::NotFound, FENCED),
+        (cluster_node_config().incarnation, LoginStatus::AuthorizationFailure, ""),
+        (
+            cluster_node_config().incarnation,
+            LoginStatus::AuthorizationFailure,
+            "X-dev.plinth.life=NotUnderstood\0",
+        ),
+        (cluster_node_config().incarnation, LoginStatus::NotFound, FENCED),
     ] {
-        let mut p = ScriptedTarget::connected(initiator_session::SessionConfig { life, ..config() });
+        let mut p =
+            ScriptedTarget::connected(initiator_session::SessionConfig { incarnation: life, ..config() });
         let (first, _) = login_request(&mut p);
         respond(&mut p, &first, status, text);
         let refused = SessionEndReason::Failed(LoginFailure::Refused(status));

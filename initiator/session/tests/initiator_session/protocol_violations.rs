@@ -1,7 +1,7 @@
 //! Tests targets that violate the protocol. Each violation drops the session with a message that names it, and has no other
 //! effect.
 
-use crate::common::{ScriptedTarget, config, content, data_in, read_buffer, wire};
+use crate::common::{ScriptedTarget, config, data_in, data_out, read_buffer, wire};
 use initiator_scsi::{CommandData, CommandOutcome};
 use initiator_session::{LoginFailure, SessionAction, SessionEndReason};
 use iscsi::pdu::*;
@@ -15,7 +15,7 @@ fn provoke_violation(make_bytes: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> V
     c.settings.session.initial_r2t = true;
     let mut p = ScriptedTarget::up(c);
     let read = p.command(1, read_buffer(8192));
-    let write = p.command(2, content(300 * 1024));
+    let write = p.command(2, data_out(300 * 1024));
     let bytes = make_bytes(&mut p, read, write);
     p.feed(&bytes);
     let reason = p.down_reason();
@@ -24,7 +24,10 @@ fn provoke_violation(make_bytes: impl FnOnce(&mut ScriptedTarget, Tag, Tag) -> V
     done.sort_by_key(|d| d.0);
     assert_eq!(
         done,
-        [(1, CommandOutcome::Lost { sent: true }), (2, CommandOutcome::Lost { sent: true })],
+        [
+            (1, CommandOutcome::ConnectionLost { sent: true }),
+            (2, CommandOutcome::ConnectionLost { sent: true })
+        ],
         "{reason}"
     );
     // The session reconnects.
@@ -40,7 +43,15 @@ fn assert_violation(expected: &str, make_bytes: impl FnOnce(&mut ScriptedTarget,
 }
 
 fn r2t(p: &ScriptedTarget, itt: Tag, n: u32, offset: u32, desired_len: u32) -> R2t {
-    R2t { lun: 0, itt, ttt: Tag(5), sn: p.numbers(p.stat_sn), r2t_sn: Serial(n), offset, desired_len }
+    R2t {
+        lun: 0,
+        itt,
+        ttt: Tag(5),
+        sn: p.sequence_numbers(p.stat_sn),
+        r2t_sn: Serial(n),
+        offset,
+        desired_len,
+    }
 }
 
 fn scsi(sn: TargetSequenceNumbers, itt: Tag) -> ScsiResponse {
@@ -61,7 +72,7 @@ fn scsi(sn: TargetSequenceNumbers, itt: Tag) -> ScsiResponse {
 fn invalid_data_in_is_a_protocol_error() {
     let one = |data_sn, offset, len: usize| {
         move |p: &mut ScriptedTarget, read: Tag, _: Tag| {
-            let pdu = data_in(read, p.numbers(0), data_sn, offset, None);
+            let pdu = data_in(read, p.sequence_numbers(0), data_sn, offset, None);
             wire(&ResponsePdu::DataIn(pdu), &vec![1; len])
         }
     };
@@ -70,13 +81,16 @@ fn invalid_data_in_is_a_protocol_error() {
     assert_violation("at offset 4294967295 exceeds the transfer length", one(0, u32::MAX, 512));
     assert_violation("Data-In at offset 512, expected 0", one(0, 512, 512));
     assert_violation("reads no data", |p, _, write| {
-        wire(&ResponsePdu::DataIn(data_in(write, p.numbers(0), 0, 0, None)), &[1; 512])
+        wire(&ResponsePdu::DataIn(data_in(write, p.sequence_numbers(0), 0, 0, None)), &[1; 512])
     });
     assert_violation("not in flight on this connection", |p, read, _| {
-        wire(&ResponsePdu::DataIn(data_in(Tag(read.0 ^ 0x10000), p.numbers(0), 0, 0, None)), &[1; 512])
+        wire(
+            &ResponsePdu::DataIn(data_in(Tag(read.0 ^ 0x10000), p.sequence_numbers(0), 0, 0, None)),
+            &[1; 512],
+        )
     });
     assert_violation("exceeds the MaxRecvDataSegmentLength of 262144", |p, read, _| {
-        wire(&ResponsePdu::DataIn(data_in(read, p.numbers(0), 0, 0, None)), &vec![1; 262_145])
+        wire(&ResponsePdu::DataIn(data_in(read, p.sequence_numbers(0), 0, 0, None)), &vec![1; 262_145])
     });
 }
 
@@ -100,7 +114,7 @@ fn invalid_r2t_is_a_protocol_error() {
 #[test]
 fn invalid_sequence_numbers_are_protocol_errors() {
     assert_violation("received StatSN 9, expected", |p, read, _| {
-        wire(&ResponsePdu::Scsi(scsi(p.numbers(9), read)), &[])
+        wire(&ResponsePdu::Scsi(scsi(p.sequence_numbers(9), read)), &[])
     });
     assert_violation("ExpCmdSN 1000 is ahead of the next CmdSN 3", |p, read, _| {
         let sn = TargetSequenceNumbers { exp_cmd_sn: Serial(1000), max_cmd_sn: Serial(1100), ..p.sn() };
@@ -206,7 +220,8 @@ fn rejects_async_drops_and_ping_floods_close_the_connection() {
     );
     assert_violation("is dropping the connection", message(AsyncEvent::ConnectionDrop));
     assert_violation("keeps sending pings", |p, _, _| {
-        let ping = NopIn { lun: 0, itt: Tag::RESERVED, ttt: Tag(1), sn: p.numbers(p.stat_sn), data_len: 0 };
+        let ping =
+            NopIn { lun: 0, itt: Tag::RESERVED, ttt: Tag(1), sn: p.sequence_numbers(p.stat_sn), data_len: 0 };
         (0..1000).flat_map(|_| wire(&ResponsePdu::NopIn(ping), &[])).collect()
     });
 }
@@ -222,7 +237,7 @@ fn digest_error_closes_the_connection() {
         p.submit(1, read_buffer(4096));
         let sent = p.sent();
         let itt = Tag(u32::from_be_bytes(*sent[16..].first_chunk().unwrap()));
-        let sn = p.numbers(0);
+        let sn = p.sequence_numbers(0);
         let mut bytes = wire(&ResponsePdu::DataIn(data_in(itt, sn, 0, 0, None)), &[1; 4096]);
         bytes.extend([0; 4]);
         p.feed(&bytes);
@@ -351,10 +366,10 @@ proptest! {
     #[test]
     fn commands_complete_exactly_once_under_arbitrary_pdus(pdus in prop::collection::vec(nearly_valid_pdu(), 1..30), piece in 1usize..5000, in_login: bool) {
         let mut p = if in_login { ScriptedTarget::connected(config()) } else { ScriptedTarget::up(config()) };
-        p.piece = piece;
+        p.max_receive_bytes = piece;
         let mut submitted = 0;
         for pdu in pdus {
-            for data in [read_buffer(8192), content(8192), CommandData::None] {
+            for data in [read_buffer(8192), data_out(8192), CommandData::None] {
                 p.submit(submitted, data);
                 submitted += 1;
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{ScriptedTarget, config, content, data_in, read_buffer, wire};
+use crate::common::{ScriptedTarget, config, data_in, data_out, read_buffer, wire};
 use initiator_scsi::{CommandOutcome, Status};
 use initiator_session::{InitiatorSessionState, SessionAction, SessionEndReason};
 use iscsi::pdu::*;
@@ -15,7 +15,7 @@ fn ping_timeout_fires_even_while_commands_are_sent() {
     let mut p = ScriptedTarget::up(config());
     for second in 1..=10 {
         assert!(!p.closed, "{second}");
-        p.submit(second, content(512));
+        p.submit(second, data_out(512));
         p.sent();
         p.wait(SECOND);
     }
@@ -59,7 +59,7 @@ fn respond(p: &mut ScriptedTarget, itt: Tag, response: TmfResponse) {
     p.send_pdu(&ResponsePdu::Tmf(TmfResponsePdu { response, itt, sn }), &[]);
 }
 
-fn quiet() -> initiator_session::SessionConfig {
+fn config_without_pings() -> initiator_session::SessionConfig {
     let mut c = config();
     c.timeouts.ping_interval = Duration::ZERO;
     c
@@ -68,7 +68,7 @@ fn quiet() -> initiator_session::SessionConfig {
 #[test]
 fn failed_task_management_escalates_to_a_stronger_function() {
     for refuse in [false, true] {
-        let mut p = ScriptedTarget::up(quiet());
+        let mut p = ScriptedTarget::up(config_without_pings());
         let late = p.command(1, read_buffer(512));
         p.wait(30 * SECOND);
         let times = [15 * SECOND, 30 * SECOND, 30 * SECOND];
@@ -89,13 +89,13 @@ fn failed_task_management_escalates_to_a_stronger_function() {
             }
         }
         assert!(p.down_reason().contains("neither an abort nor a reset terminated it"));
-        assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
+        assert_eq!(p.done[0].1.outcome, CommandOutcome::ConnectionLost { sent: true });
     }
 }
 
 #[test]
 fn lun_reset_ends_only_commands_sent_before_it() {
-    let mut p = ScriptedTarget::up(quiet());
+    let mut p = ScriptedTarget::up(config_without_pings());
     p.command(1, read_buffer(512));
     p.wait(20 * SECOND);
     p.command(2, read_buffer(512));
@@ -111,31 +111,31 @@ fn lun_reset_ends_only_commands_sent_before_it() {
     respond(&mut p, abort.itt, TmfResponse::Complete);
     let sn = p.sn();
     p.send_pdu(&ResponsePdu::DataIn(data_in(after, sn, 0, 0, Some(0))), &[9; 512]);
-    let CommandOutcome::Answered { status: Status::Good, received: 512, .. } = p.done[2].1.outcome else {
+    let CommandOutcome::Completed { status: Status::Good, received: 512, .. } = p.done[2].1.outcome else {
         panic!()
     };
 }
 
 #[test]
 fn command_completing_during_abort_keeps_its_response() {
-    let mut p = ScriptedTarget::up(quiet());
+    let mut p = ScriptedTarget::up(config_without_pings());
     let late = p.command(1, read_buffer(512));
     p.wait(30 * SECOND);
     let abort = function(&mut p);
     let sn = p.sn();
     p.send_pdu(&ResponsePdu::DataIn(data_in(late, sn, 0, 0, Some(0))), &[9; 512]);
     respond(&mut p, abort.itt, TmfResponse::NoTask);
-    assert!(matches!(p.done[..], [(1, ref c)] if matches!(c.outcome, CommandOutcome::Answered { .. })));
+    assert!(matches!(p.done[..], [(1, ref c)] if matches!(c.outcome, CommandOutcome::Completed { .. })));
     assert!(!p.closed);
 }
 
 #[test]
 fn command_outside_the_cmdsn_window_times_out_unsent() {
-    let mut p = ScriptedTarget::connected(quiet());
+    let mut p = ScriptedTarget::connected(config_without_pings());
     p.window = 1;
     p.login();
     p.command(1, read_buffer(512));
-    p.submit(2, content(512));
+    p.submit(2, data_out(512));
     assert!(p.sent().is_empty());
     p.wait(30 * SECOND);
     assert!(matches!(p.done[..], [(2, ref c)] if c.outcome == CommandOutcome::TimedOut));
@@ -144,7 +144,7 @@ fn command_outside_the_cmdsn_window_times_out_unsent() {
 
 #[test]
 fn command_timeout_during_logout_sends_no_abort() {
-    let mut c = quiet();
+    let mut c = config_without_pings();
     c.timeouts.logout = 60 * SECOND;
     let mut p = ScriptedTarget::up(c);
     p.command(1, read_buffer(512));
@@ -155,13 +155,13 @@ fn command_timeout_during_logout_sends_no_abort() {
     assert!(p.sent().is_empty() && p.done.is_empty());
     p.wait(SECOND);
     assert!(matches!(p.actions.last(), Some(SessionAction::Ended(SessionEndReason::LogoutTimedOut))));
-    assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
+    assert_eq!(p.done[0].1.outcome, CommandOutcome::ConnectionLost { sent: true });
 }
 
 #[test]
 fn command_completion_waits_for_the_kernel_to_return_its_buffer() {
-    let mut p = ScriptedTarget::up(quiet());
-    p.submit(1, content(4096));
+    let mut p = ScriptedTarget::up(config_without_pings());
+    p.submit(1, data_out(4096));
     let batch = near!(p, take_tx, p.conn, 64, 1 << 20).unwrap();
     near!(p, conn_failed, p.conn, "reset");
     p.poll();
@@ -172,14 +172,14 @@ fn command_completion_waits_for_the_kernel_to_return_its_buffer() {
     assert!(!p.actions.iter().any(|a| matches!(a, SessionAction::Ended(_))), "a command is still pending");
     near!(p, tx_done, p.conn, batch, 0);
     p.poll();
-    assert_eq!(p.done[0].1.outcome, CommandOutcome::Lost { sent: true });
+    assert_eq!(p.done[0].1.outcome, CommandOutcome::ConnectionLost { sent: true });
     assert_eq!(p.done[0].1.bufs[0][..], [7; 4096]);
     assert!(matches!(p.actions.last(), Some(SessionAction::Ended(_))));
 }
 
 #[test]
 fn large_read_uses_its_buffer_directly_and_returns_it_on_failure() {
-    let mut p = ScriptedTarget::up(quiet());
+    let mut p = ScriptedTarget::up(config_without_pings());
     let read = p.command(1, read_buffer(65536));
     let sn = p.sn();
     let bytes = wire(&ResponsePdu::DataIn(data_in(read, sn, 0, 0, Some(0))), &vec![3; 65536]);
@@ -193,6 +193,6 @@ fn large_read_uses_its_buffer_directly_and_returns_it_on_failure() {
     p.poll();
     assert_eq!(
         (p.done[0].1.outcome.clone(), p.done[0].1.bufs[0].len()),
-        (CommandOutcome::Lost { sent: true }, 65536)
+        (CommandOutcome::ConnectionLost { sent: true }, 65536)
     );
 }

@@ -1,6 +1,6 @@
 //! Tests write data: what is sent unsolicited, what waits for an R2T, and the order of PDUs.
 
-use crate::common::{ScriptedTarget, config, content, read_buffer};
+use crate::common::{ScriptedTarget, config, data_out, read_buffer};
 use iscsi::pdu::*;
 use iscsi::serial::Serial;
 
@@ -11,7 +11,7 @@ fn unsolicited(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usi
     c.settings.session.immediate_data = immediate;
     c.settings.session.first_burst_len = 20_000;
     let mut p = ScriptedTarget::up(c);
-    p.submit(1, content(len));
+    p.submit(1, data_out(len));
     let sent = p.requests();
     let RequestPdu::ScsiCommand(command) = sent[0].0 else { panic!() };
     assert!(command.write && !command.read && command.expected_len as usize == len);
@@ -37,7 +37,7 @@ fn unsolicited_data_follows_negotiated_parameters() {
 }
 
 fn send_r2t(p: &mut ScriptedTarget, itt: Tag, n: u32, ttt: u32, offset: u32, len: u32) {
-    let sn = p.numbers(p.stat_sn);
+    let sn = p.sequence_numbers(p.stat_sn);
     let pdu = R2t { lun: 0, itt, ttt: Tag(ttt), sn, r2t_sn: Serial(n), offset, desired_len: len };
     p.send_pdu(&ResponsePdu::R2t(pdu), &[]);
 }
@@ -45,7 +45,7 @@ fn send_r2t(p: &mut ScriptedTarget, itt: Tag, n: u32, ttt: u32, offset: u32, len
 #[test]
 fn a_small_command_does_not_wait_for_a_large_write() {
     let mut p = ScriptedTarget::up(config());
-    let write = p.command(1, content(4 << 20));
+    let write = p.command(1, data_out(4 << 20));
     send_r2t(&mut p, write, 0, 9, 262_144, 2 << 20);
     for token in 2..5 {
         p.submit(token, read_buffer(512));
@@ -60,7 +60,7 @@ fn a_small_command_does_not_wait_for_a_large_write() {
 fn outstanding_r2ts_are_served_in_order() {
     let mut p = ScriptedTarget::up(config());
     assert_eq!(p.s.info().params.max_outstanding_r2t, 8);
-    let write = p.command(1, content(1 << 20));
+    let write = p.command(1, data_out(1 << 20));
     for n in 0..8 {
         send_r2t(&mut p, write, n, 100 + n, 262_144 + n * 10_000, 10_000);
     }

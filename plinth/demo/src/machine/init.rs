@@ -27,7 +27,7 @@ pub fn main(_: &[OsString]) -> i32 {
     match run() {
         Ok(()) => 0,
         Err(e) => {
-            tool::output::complain(format_args!("plinth {COMMAND}: {e:#}\n"));
+            tool::output::print_stderr(format_args!("plinth {COMMAND}: {e:#}\n"));
             1
         }
     }

@@ -21,7 +21,7 @@ pub struct MachineHandle(pub u32);
 impl MachineHandle {
     /// Returns an nsenter command, to which the caller appends the program and its arguments.
     pub fn command(self) -> Command {
-        let mut command = process::plain("nsenter");
+        let mut command = process::clean_command("nsenter");
         command.env("HOME", "/root").args(["--target", &self.0.to_string()]);
         command.args(["--pid", "--mount", "--net", "--uts", "--ipc", "--root", "--wd", "--"]);
         command
@@ -37,11 +37,11 @@ impl MachineHandle {
 pub fn boot(folder: &DemoDir, name: &str, program: &Path) -> Result<(ChildGuard, MachineHandle)> {
     let (root, console) = (folder.root(name), folder.console(name));
     std::fs::create_dir_all(&root).with_context(|| root.display().to_string())?;
-    let mut command = process::plain("unshare");
+    let mut command = process::clean_command("unshare");
     command.args(["--pid", "--fork", "--mount", "--net", "--uts", "--ipc", "sh", "-c", BOOT_SCRIPT, "boot"]);
-    command.arg(root.canonicalize()?).arg(name).arg(program).stderr(service::lock::take(&console)?);
+    command.arg(root.canonicalize()?).arg(name).arg(program).stderr(service::lock::acquire(&console)?);
     let mut power = ChildGuard::start(&mut command)?;
-    let pid = power.line().and_then(|line| line.parse().ok()).filter(|_| power.line().is_some());
+    let pid = power.read_line().and_then(|line| line.parse().ok()).filter(|_| power.read_line().is_some());
     let console_output = || std::fs::read_to_string(&console).unwrap_or_default();
     let pid = pid.with_context(|| format!("{name} failed to boot: {}", console_output().trim_end()))?;
     Ok((power, MachineHandle(pid)))

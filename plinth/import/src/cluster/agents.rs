@@ -14,7 +14,7 @@ const TARGET_SERVICES: [&str; 6] =
     ["tgt", "tgtd", "target", "iscsi-target", "iscsitarget", "rtslib-fb-targetctl"];
 
 /// Returns the agent that replaces `agent`, and whether the parameters carry over.
-pub fn replaced(
+pub fn replacement_agent(
     id: &str,
     agent: &str,
     fstype: Option<&str>,

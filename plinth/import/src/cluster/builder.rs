@@ -107,7 +107,7 @@ impl<'a> ClusterConfBuilder<'a> {
             for setting @ (_, name, _) in &members.settings {
                 settings.push(setting);
                 if let Err(error) = validate(&members.text(&settings)?) {
-                    plan.lost(format!("{name}: {error:#}"));
+                    plan.note_not_imported(format!("{name}: {error:#}"));
                     settings.pop();
                 }
             }
@@ -153,7 +153,7 @@ impl<'a> ClusterConfBuilder<'a> {
         };
         if let Some(resource) = self.draft.resource_mut(&top).ok().filter(|resource| is_resource(resource)) {
             resource.set("target-role", "Stopped");
-            self.plan.lost(format!(
+            self.plan.note_not_imported(format!(
                 "{top} is STOPPED as a result; once it can run without what is missing, run `pcs resource enable {top}`"
             ));
         }
@@ -165,5 +165,5 @@ pub fn primitive<T: AsRef<str>>(id: &str, agent: &str, parameters: &[(T, String)
     let mut all = Element::new("params");
     parameters.iter().for_each(|(name, value)| all.assign(name.as_ref(), value));
     let primitive = Element::new("primitive").with("id", id).with("agent", agent);
-    if all.attributes().next().is_some() { primitive.around(all) } else { primitive }
+    if all.attributes().next().is_some() { primitive.with_child(all) } else { primitive }
 }

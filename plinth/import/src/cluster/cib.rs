@@ -55,7 +55,7 @@ pub fn id<'a>(node: Xml<'a, '_>) -> &'a str {
     node.attribute("id").unwrap_or_default()
 }
 
-pub fn named<'a>(node: Xml<'a, 'a>, name: &'static str) -> impl Iterator<Item = Xml<'a, 'a>> {
+pub fn children_named<'a>(node: Xml<'a, 'a>, name: &'static str) -> impl Iterator<Item = Xml<'a, 'a>> {
     node.children().filter(move |child| child.has_tag_name(name))
 }
 
@@ -63,7 +63,7 @@ pub fn named<'a>(node: Xml<'a, 'a>, name: &'static str) -> impl Iterator<Item = 
 pub fn section<'a>(document: &'a Document<'_>, name: &'static str) -> impl Iterator<Item = Xml<'a, 'a>> {
     configuration(document)
         .into_iter()
-        .flat_map(move |all| named(all, name))
+        .flat_map(move |all| children_named(all, name))
         .flat_map(|element| element.children())
         .filter(Xml::is_element)
 }
@@ -89,7 +89,7 @@ pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
         std::cmp::Reverse(set.attribute("score").and_then(ha_conf::rm::Score::parse).unwrap_or_default())
     });
     let (with_rule, plain): (Vec<Xml>, Vec<Xml>) =
-        sets.into_iter().partition(|set| named(*set, "rule").next().is_some());
+        sets.into_iter().partition(|set| children_named(*set, "rule").next().is_some());
     let mut all = Pairs::new();
     for pair in
         plain.iter().flat_map(Xml::descendants).filter(|node| node.has_tag_name("nvpair")).take(ITEMS_MAX)
@@ -103,7 +103,7 @@ pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
 }
 
 pub fn is_on(text: Option<&str>) -> Option<bool> {
-    text.and_then(base::switch)
+    text.and_then(base::parse_bool)
 }
 
 /// Completes `members` with information that only the CIB has.
@@ -149,7 +149,7 @@ struct CibReader<'a, 'b> {
     /// The default action for fence devices that do not specify one.
     action: Option<String>,
     /// Resources that were not imported completely, and must therefore stay stopped.
-    held: Vec<String>,
+    incomplete_resources: Vec<String>,
     /// Resources that are omitted because they are not needed, so constraints on them can be dropped.
     omitted_resources: BTreeSet<String>,
 }
@@ -166,17 +166,17 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
         builder,
         inherited: Pairs::new(),
         action: None,
-        held: Vec::new(),
+        incomplete_resources: Vec::new(),
         omitted_resources: BTreeSet::new(),
     };
     reader.settings();
     for node in section(document, "resources").filter(|node| tag(*node) != "template") {
         let Some(resource) = reader.resource(node, &|element| element) else { continue };
         if let Err(error) = reader.builder.change(|draft| draft.add(resource)) {
-            reader.builder.plan.lost(format!("{}: {error:#}", id(node)));
+            reader.builder.plan.note_not_imported(format!("{}: {error:#}", id(node)));
         }
     }
-    let CibReader { held, omitted_resources, .. } = reader;
+    let CibReader { incomplete_resources: held, omitted_resources, .. } = reader;
     held.iter().for_each(|id| builder.keep_stopped(id));
     super::constraints::convert(document, &omitted_resources, builder);
     for level in section(document, "fencing-topology") {
@@ -201,7 +201,7 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
         ("acls", "not supported; only root can change the cluster"),
     ] {
         section(document, name)
-            .for_each(|node| builder.plan.lost(format!("{} {}: {reason}", tag(node), id(node))));
+            .for_each(|node| builder.plan.note_not_imported(format!("{} {}: {reason}", tag(node), id(node))));
     }
     Ok(())
 }
@@ -210,14 +210,14 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
 pub fn node_attributes(document: &Document<'_>, name: &str) -> Pairs {
     let nodes = section(document, "nodes")
         .filter(|node| node.attribute("uname").is_some_and(|uname| base::text::same_name(uname, name)));
-    pairs(nodes.flat_map(|node| named(node, "instance_attributes"))).0
+    pairs(nodes.flat_map(|node| children_named(node, "instance_attributes"))).0
 }
 
 impl<'a> CibReader<'a, '_> {
     fn defaults(&mut self, name: &'static str) -> Pairs {
         let (all, has_rule) = pairs(section(self.document, name));
         if has_rule {
-            self.builder.plan.lost(format!("{name}: sets with a rule are not supported"));
+            self.builder.plan.note_not_imported(format!("{name}: sets with a rule are not supported"));
         }
         all
     }
@@ -232,7 +232,7 @@ impl<'a> CibReader<'a, '_> {
                 "is-managed-default" => self.inherited.push(("is-managed".into(), value)),
                 "stonith-action" => self.action = (value != "reboot").then(|| "off".into()),
                 "have-watchdog" | "stonith-watchdog-timeout" if is_on(Some(&value)) != Some(false) => {
-                    self.builder.plan.lost(format!(
+                    self.builder.plan.note_not_imported(format!(
                         "{name}: watchdog self-fencing does not count as fencing; each node needs a fence device"
                     ));
                 }
@@ -241,18 +241,18 @@ impl<'a> CibReader<'a, '_> {
                 _ => ignored.push(name),
             }
         }
-        self.builder.plan.idle("ignored properties", ignored);
+        self.builder.plan.note_no_effect("ignored properties", ignored);
         for pair in self.defaults("rsc_defaults") {
             if is_default(&pair.0) { properties.push(pair) } else { self.inherited.insert(0, pair) }
         }
         for (name, value) in properties {
             if let Err(error) = self.builder.change(|draft| draft.rm_mut().set(&name, &value)) {
-                self.builder.plan.lost(format!("{error:#}"));
+                self.builder.plan.note_not_imported(format!("{error:#}"));
             }
         }
         for (name, value) in op_defaults {
             if let Err(error) = self.builder.change(|draft| draft.set_op_default(&name, &value)) {
-                self.builder.plan.lost(format!("{error:#}"));
+                self.builder.plan.note_not_imported(format!("{error:#}"));
             }
         }
         for node in self.builder.nodes() {
@@ -265,14 +265,16 @@ impl<'a> CibReader<'a, '_> {
             let what = format!(
                 "attributes of {node} are not imported; rules are evaluated with their current values"
             );
-            self.builder.plan.idle(&what, others.iter().map(|(name, _)| name));
+            self.builder.plan.note_no_effect(&what, others.iter().map(|(name, _)| name));
         }
         if configuration(self.document)
             .iter()
             .flat_map(Xml::descendants)
             .any(|node| tag(node) == "utilization" && node.has_children())
         {
-            self.builder.plan.lost("utilization is not supported; resources are placed by score only");
+            self.builder
+                .plan
+                .note_not_imported("utilization is not supported; resources are placed by score only");
         }
     }
 
@@ -283,7 +285,7 @@ impl<'a> CibReader<'a, '_> {
             .attribute("template")
             .and_then(|name| section(self.document, "resources").find(|candidate| id(*candidate) == name));
         let layers = || [node].into_iter().chain(template);
-        let (mut meta, has_rule) = pairs(layers().flat_map(|layer| named(layer, "meta_attributes")));
+        let (mut meta, has_rule) = pairs(layers().flat_map(|layer| children_named(layer, "meta_attributes")));
         if has_rule {
             self.report_incomplete(node, "meta attributes with a rule are not supported");
         }
@@ -299,7 +301,7 @@ impl<'a> CibReader<'a, '_> {
                 self.container(node, is_promotable, wrap)?
             }
             other => {
-                self.builder.plan.lost(format!("{}: {other} is not supported", id(node)));
+                self.builder.plan.note_not_imported(format!("{}: {other} is not supported", id(node)));
                 return None;
             }
         };
@@ -313,15 +315,17 @@ impl<'a> CibReader<'a, '_> {
                 Err(error) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
                     self.report_incomplete(node, &format!("{error:#}"));
                 }
-                Err(error) => self.builder.plan.lost(format!("{}: {}", id(node), error_summary(&error))),
+                Err(error) => {
+                    self.builder.plan.note_not_imported(format!("{}: {}", id(node), error_summary(&error)))
+                }
             }
         }
         Some(element)
     }
 
     fn report_incomplete(&mut self, node: Xml<'_, '_>, what: &str) {
-        self.builder.plan.lost(format!("{}: {what}", id(node)));
-        self.held.extend(
+        self.builder.plan.note_not_imported(format!("{}: {what}", id(node)));
+        self.incomplete_resources.extend(
             node.ancestors()
                 .take_while(|ancestor| tag(*ancestor) != "resources")
                 .map(|ancestor| id(ancestor).to_owned()),
@@ -340,7 +344,7 @@ impl<'a> CibReader<'a, '_> {
         let members = || node.children().filter(|child| matches!(tag(*child), "primitive" | "group"));
         let mut element = empty.clone();
         for member in members() {
-            self.resource(member, &|converted| wrap(empty.clone().around(converted)))
+            self.resource(member, &|converted| wrap(empty.clone().with_child(converted)))
                 .into_iter()
                 .for_each(|converted| element.push(converted));
         }
@@ -363,11 +367,11 @@ impl<'a> CibReader<'a, '_> {
         // A primitive also inherits the parameters of its group or clone.
         let outer = node.ancestors().skip(1).take_while(|ancestor| tag(*ancestor) != "resources");
         let (mut parameters, has_rule) =
-            pairs(layers().chain(outer).flat_map(|layer| named(layer, "instance_attributes")));
+            pairs(layers().chain(outer).flat_map(|layer| children_named(layer, "instance_attributes")));
         let agent = if class == "ocf" { format!("ocf:{provider}:{kind}") } else { format!("{class}:{kind}") };
         if class == "stonith" {
             self.omitted_resources.insert(id(node).into());
-            let roles = node.ancestors().map(|ancestor| pairs(named(ancestor, "meta_attributes")).0);
+            let roles = node.ancestors().map(|ancestor| pairs(children_named(ancestor, "meta_attributes")).0);
             if roles.into_iter().any(|meta| {
                 value(&meta, "target-role").is_some_and(|role| role.eq_ignore_ascii_case("stopped"))
             }) {
@@ -375,9 +379,10 @@ impl<'a> CibReader<'a, '_> {
                     .plan
                     .changed(format!("fence device {} is omitted because it is disabled", id(node)));
             } else if has_rule {
-                self.builder
-                    .plan
-                    .lost(format!("fence device {}: parameters with a rule are not supported", id(node)));
+                self.builder.plan.note_not_imported(format!(
+                    "fence device {}: parameters with a rule are not supported",
+                    id(node)
+                ));
             } else {
                 let action = self.action.clone().filter(|_| {
                     ["action", "pcmk_reboot_action"].iter().all(|name| value(&parameters, name).is_none())
@@ -394,7 +399,12 @@ impl<'a> CibReader<'a, '_> {
             }
             return None;
         }
-        let new = super::agents::replaced(id(node), &agent, value(&parameters, "fstype"), self.builder.plan);
+        let new = super::agents::replacement_agent(
+            id(node),
+            &agent,
+            value(&parameters, "fstype"),
+            self.builder.plan,
+        );
         parameters.retain(|_| new.is_none_or(|(_, keeps)| keeps));
         let agent = new.map_or(agent, |(new, _)| new.into());
         let element = primitive(id(node), &agent, &parameters);
@@ -413,10 +423,11 @@ impl<'a> CibReader<'a, '_> {
         }
         let is_promoted = node.ancestors().any(|ancestor| {
             tag(ancestor) == "master"
-                || is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "promotable")) == Some(true)
+                || is_on(value(&pairs(children_named(ancestor, "meta_attributes")).0, "promotable"))
+                    == Some(true)
         });
         let notifies = node.ancestors().any(|ancestor| {
-            is_on(value(&pairs(named(ancestor, "meta_attributes")).0, "notify")) == Some(true)
+            is_on(value(&pairs(children_named(ancestor, "meta_attributes")).0, "notify")) == Some(true)
         });
         if is_promoted && notifies && !["drbd", "Stateful"].contains(&kind) {
             self.report_incomplete(
@@ -425,9 +436,9 @@ impl<'a> CibReader<'a, '_> {
             );
         }
         let ops = layers()
-            .flat_map(|layer| named(layer, "operations"))
+            .flat_map(|layer| children_named(layer, "operations"))
             .map(resolve_id_ref)
-            .flat_map(|all| named(all, "op"));
+            .flat_map(|all| children_named(all, "op"));
         Some(ops.take(ha_conf::rm::OPS_MAX).fold(element, |element, op| self.with_op(element, op, wrap)))
     }
 
@@ -445,7 +456,7 @@ impl<'a> CibReader<'a, '_> {
         all.retain(|(key, _)| key != "id" && key != "name" && (key != "interval" || name == "monitor"));
         // Apply the role first, because the valid failure actions depend on it.
         all.sort_by_key(|(name, _)| name != "role");
-        let allows = |op: &Element| self.builder.allows(wrap(element.clone().around(op.clone())));
+        let allows = |op: &Element| self.builder.allows(wrap(element.clone().with_child(op.clone())));
         let (mut new, mut refused) = (Element::new("op").with("name", name), Vec::new());
         let mut is_kept = allows(&new).map_err(|error| refused.push(error)).is_ok();
         for (name, value) in all.iter().filter(|_| refused.is_empty()).collect::<Vec<_>>() {
@@ -457,9 +468,9 @@ impl<'a> CibReader<'a, '_> {
                 }
             }
         }
-        refused
-            .iter()
-            .for_each(|error| self.builder.plan.lost(format!("{}, op {name}: {error:#}", element.id())));
-        if is_kept { element.around(new) } else { element }
+        refused.iter().for_each(|error| {
+            self.builder.plan.note_not_imported(format!("{}, op {name}: {error:#}", element.id()))
+        });
+        if is_kept { element.with_child(new) } else { element }
     }
 }

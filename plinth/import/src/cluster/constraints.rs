@@ -5,12 +5,12 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use anyhow::{Result, anyhow, bail};
-use ha_conf::draft::{Element, within};
+use ha_conf::draft::{Element, nested_resources};
 use ha_conf::rm::Score;
 use roxmltree::{Document, Node as Xml};
 
 use super::builder::{ClusterConfBuilder, ITEMS_MAX};
-use super::cib::{id, is_on, named, node_attributes, resolve_id_ref, section, tag, value};
+use super::cib::{children_named, id, is_on, node_attributes, resolve_id_ref, section, tag, value};
 
 /// The maximum nesting depth of rules.
 const RULE_DEPTH_MAX: usize = 8;
@@ -22,7 +22,7 @@ struct ConstraintReader<'a, 'b> {
     document: &'a Document<'a>,
     omitted_resources: &'a BTreeSet<String>,
     builder: &'a mut ClusterConfBuilder<'b>,
-    made: usize,
+    constraints_added: usize,
 }
 
 pub fn convert(
@@ -30,7 +30,7 @@ pub fn convert(
     omitted_resources: &BTreeSet<String>,
     builder: &mut ClusterConfBuilder<'_>,
 ) {
-    let mut reader = ConstraintReader { document, omitted_resources, builder, made: 0 };
+    let mut reader = ConstraintReader { document, omitted_resources, builder, constraints_added: 0 };
     for node in section(document, "constraints") {
         match tag(node) {
             "rsc_location" => reader.location(node),
@@ -53,7 +53,7 @@ impl<'a> ConstraintReader<'a, '_> {
     fn expand_name(&self, name: &'a str) -> Vec<&'a str> {
         let tagged = section(self.document, "tags")
             .filter(|element| id(*element) == name)
-            .flat_map(|element| named(element, "obj_ref"));
+            .flat_map(|element| children_named(element, "obj_ref"));
         let instances = section(self.document, "resources")
             .flat_map(|element| element.descendants())
             .filter(|element| element.attribute("template") == Some(name));
@@ -62,12 +62,12 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 
     fn members(&self, set: Xml<'a, 'a>) -> Vec<&'a str> {
-        named(set, "resource_ref").flat_map(|reference| self.expand_name(id(reference))).collect()
+        children_named(set, "resource_ref").flat_map(|reference| self.expand_name(id(reference))).collect()
     }
 
     /// The resources to which a location or ticket constraint applies.
     fn resources(&self, node: Xml<'a, 'a>) -> Vec<String> {
-        let sets = named(node, "resource_set").flat_map(|set| self.members(set));
+        let sets = children_named(node, "resource_set").flat_map(|set| self.members(set));
         node.attribute("rsc")
             .into_iter()
             .flat_map(|name| self.expand_name(name))
@@ -77,7 +77,7 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 
     fn report_incomplete<T: AsRef<str>>(&mut self, node: Xml<'_, '_>, reason: &str, held: &[T]) {
-        self.builder.plan.lost(format!("constraint {}: {reason}", id(node)));
+        self.builder.plan.note_not_imported(format!("constraint {}: {reason}", id(node)));
         held.iter().for_each(|id| self.builder.keep_stopped(id.as_ref()));
     }
 
@@ -95,8 +95,8 @@ impl<'a> ConstraintReader<'a, '_> {
             clone.into_iter().for_each(|clone| constraint.set(name, &clone));
         }
         constraint.set("id", &self.builder.draft.unused_id(id(node)));
-        self.made += 1;
-        let added = match self.made {
+        self.constraints_added += 1;
+        let added = match self.constraints_added {
             0..=ITEMS_MAX => self.builder.change(|draft| draft.rm_mut().push(constraint)),
             _ => Err(anyhow!("the limit of {ITEMS_MAX} constraints is exceeded")),
         };
@@ -109,7 +109,7 @@ impl<'a> ConstraintReader<'a, '_> {
         let mut resources = self.resources(node);
         if let Some(pattern) = node.attribute("rsc-pattern") {
             let (pattern, fits) = pattern.strip_prefix('!').map_or((pattern, true), |rest| (rest, false));
-            let all = within(self.builder.draft.rm())
+            let all = nested_resources(self.builder.draft.rm())
                 .into_iter()
                 .filter(|candidate| self.builder.draft.parent(candidate.id()).is_none());
             let all: Vec<String> = all.map(|candidate| candidate.id().into()).collect();
@@ -123,8 +123,8 @@ impl<'a> ConstraintReader<'a, '_> {
             ));
         }
         resources.retain(|candidate| !self.omitted_resources.contains(candidate));
-        let set_role = named(node, "resource_set").find_map(|set| set.attribute("role"));
-        let rules: Vec<Xml> = named(node, "rule").map(resolve_id_ref).collect();
+        let set_role = children_named(node, "resource_set").find_map(|set| set.attribute("role"));
+        let rules: Vec<Xml> = children_named(node, "rule").map(resolve_id_ref).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
             let score = rule.attribute("score").unwrap_or_default();
             // Only a lost ban stops the resource. Losing a preference is safe, even if resources run only on nodes that a
@@ -177,15 +177,15 @@ impl<'a> ConstraintReader<'a, '_> {
         }
         let mut all = Vec::new();
         for node in self.builder.nodes() {
-            all.extend(self.holds(rule, &node, 0)?.then_some(node));
+            all.extend(self.evaluate_rule(rule, &node, 0)?.then_some(node));
         }
         Ok(all)
     }
 
-    fn holds(&self, rule: Xml<'a, 'a>, node: &str, depth: usize) -> Result<bool> {
+    fn evaluate_rule(&self, rule: Xml<'a, 'a>, node: &str, depth: usize) -> Result<bool> {
         let part = |part: Xml<'a, 'a>| match tag(part) {
             "rule" if depth < RULE_DEPTH_MAX && !part.has_attribute("id-ref") => {
-                self.holds(part, node, depth + 1)
+                self.evaluate_rule(part, node, depth + 1)
             }
             "expression" => self.is_true(part, node),
             other => Err(anyhow!(
@@ -249,7 +249,7 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 
     /// Each set's members with their role or action, and whether the set is sequential.
-    fn sets(&self, node: Xml<'a, 'a>, qualifier: &str) -> Vec<(Vec<ConstraintOperand<'a>>, bool)> {
+    fn resource_sets(&self, node: Xml<'a, 'a>, qualifier: &str) -> Vec<(Vec<ConstraintOperand<'a>>, bool)> {
         let set = |set: Xml<'a, 'a>| {
             let members =
                 self.members(set).into_iter().filter(|name| !self.omitted_resources.contains(*name));
@@ -258,16 +258,16 @@ impl<'a> ConstraintReader<'a, '_> {
                 is_on(set.attribute("sequential")) != Some(false),
             )
         };
-        named(node, "resource_set").map(set).filter(|(members, _)| !members.is_empty()).collect()
+        children_named(node, "resource_set").map(set).filter(|(members, _)| !members.is_empty()).collect()
     }
 
     fn colocation(&mut self, node: Xml<'a, 'a>) {
         let score = node
             .attribute("score")
-            .or(named(node, "resource_set").find_map(|set| set.attribute("score")))
+            .or(children_named(node, "resource_set").find_map(|set| set.attribute("score")))
             .unwrap_or("0");
         let mut pairs = self.sides(node, [("rsc", "rsc-role"), ("with-rsc", "with-rsc-role")]);
-        let sets = self.sets(node, "role");
+        let sets = self.resource_sets(node, "role");
         // Within a set, each member is placed relative to those before it. A set is placed relative to the next set.
         for (members, _) in sets.iter().filter(|(_, in_sequence)| *in_sequence) {
             for at in 1..members.len() {
@@ -278,7 +278,7 @@ impl<'a> ConstraintReader<'a, '_> {
             }
         }
         for both in sets.windows(2) {
-            pairs.extend(product(end(&both[0], false), end(&both[1], true)));
+            pairs.extend(product(boundary_members(&both[0], false), boundary_members(&both[1], true)));
         }
         for [(resource, role), (with, with_role)] in pairs.into_iter().take(ITEMS_MAX + 1) {
             let held = &[resource][..usize::from(is_infinite(score))];
@@ -313,12 +313,12 @@ impl<'a> ConstraintReader<'a, '_> {
         let kind = node.attribute("kind").or(by_score).filter(|kind| *kind != "Mandatory");
         let mut pairs = self.sides(node, [("first", "first-action"), ("then", "then-action")]);
         pairs.iter_mut().for_each(|[first, then]| then.1 = then.1.or(first.1));
-        let sets = self.sets(node, "action");
+        let sets = self.resource_sets(node, "action");
         for (members, _) in sets.iter().filter(|(_, in_sequence)| *in_sequence) {
             pairs.extend(members.windows(2).map(|both| [both[0], both[1]]));
         }
         for both in sets.windows(2) {
-            pairs.extend(product(end(&both[0], true), end(&both[1], false)));
+            pairs.extend(product(boundary_members(&both[0], true), boundary_members(&both[1], false)));
         }
         if node.descendants().any(|item| is_on(item.attribute("require-all")) == Some(false)) {
             self.builder.plan.changed(format!(
@@ -354,7 +354,7 @@ impl<'a> ConstraintReader<'a, '_> {
 }
 
 /// The members that relate to a neighboring set: the first or `last` member of a sequential set, otherwise all of them.
-fn end<'s, 'a>(
+fn boundary_members<'s, 'a>(
     (members, in_sequence): &'s (Vec<ConstraintOperand<'a>>, bool),
     last: bool,
 ) -> &'s [ConstraintOperand<'a>] {

@@ -120,8 +120,11 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
         values.insert("quorum.two_node".into(), String::new());
     }
     if values.keys().any(|name| name.starts_with("quorum.device.heuristics.exec_")) {
-        plan.lost("quorum device heuristics: a witness does not support them");
+        plan.note_not_imported("quorum device heuristics: a witness does not support them");
     }
-    plan.idle("ignored Corosync settings (messages are always unicast and encrypted)", values.keys());
+    plan.note_no_effect(
+        "ignored Corosync settings (messages are always unicast and encrypted)",
+        values.keys(),
+    );
     Ok(members)
 }

@@ -87,7 +87,7 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
 }
 
 /// Sanitizes a word from the file for use in an ID.
-fn plain(text: &str) -> String {
+fn sanitize_id(text: &str) -> String {
     text.trim_matches('/')
         .chars()
         .take(40)
@@ -132,16 +132,19 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
         let added = agent(word, builder).and_then(|(agent, parameters)| {
             let kind = agent.rsplit(':').next().unwrap_or_default();
             let about = parameters.iter().find(|(name, _)| ["ip", "directory", "vgname"].contains(name));
-            let member_id = format!("{id}-{}", plain(about.map_or(kind, |(_, value)| value)));
+            let member_id = format!("{id}-{}", sanitize_id(about.map_or(kind, |(_, value)| value)));
             let member = primitive(&builder.draft.unused_id(&member_id), &agent, &parameters);
             builder.change(|draft| match draft.resource_mut(id) {
                 Ok(group) => group.push(member),
-                Err(_) => draft.add(Element::new("group").with("id", id).around(member)),
+                Err(_) => draft.add(Element::new("group").with("id", id).with_child(member)),
             })
         });
         if let Err(error) = added {
             // Omit the arguments, because they may contain passwords.
-            builder.plan.lost(format!("{at}: {}: {error:#}", word.split("::").next().unwrap_or_default()));
+            builder.plan.note_not_imported(format!(
+                "{at}: {}: {error:#}",
+                word.split("::").next().unwrap_or_default()
+            ));
             is_complete = false;
         }
     }
@@ -174,17 +177,17 @@ fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&s
 /// Adds a promotable clone for a DRBD resource, and returns its ID. Unlike `drbddisk`, which only changed the role, the clone
 /// also brings the resource up.
 fn replica(builder: &mut ClusterConfBuilder<'_>, resource: &str) -> Result<String> {
-    let id = builder.draft.unused_id(&format!("drbd-{}", plain(resource)));
+    let id = builder.draft.unused_id(&format!("drbd-{}", sanitize_id(resource)));
     let monitor = |interval| Element::new("op").with("name", "monitor").with("interval", interval);
     // Give both nodes the same promotion score if both have the data, so that the group's location preference decides.
     let parameters = [("drbd_resource", resource.into()), ("adjust_master_score", "0 0 1000 10000".into())];
     let disk = primitive(&id, "ocf:plinth:drbd", &parameters)
-        .around(monitor("20s"))
-        .around(monitor("10s").with("role", "Promoted"));
+        .with_child(monitor("20s"))
+        .with_child(monitor("10s").with("role", "Promoted"));
     let clone = Element::new("clone")
         .with("id", &format!("{id}-clone"))
         .with("promotable", "1")
         .with("clone-max", "2");
-    builder.change(|draft| draft.add(clone.around(disk)))?;
+    builder.change(|draft| draft.add(clone.with_child(disk)))?;
     Ok(format!("{id}-clone"))
 }

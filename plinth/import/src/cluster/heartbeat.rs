@@ -14,7 +14,7 @@ pub struct Heartbeat {
     pub members: ClusterBasics,
     /// Whether Pacemaker manages the resources.
     pub has_crm: bool,
-    pub fails_back: bool,
+    pub auto_failback: bool,
     /// The words of each `stonith_host` line that follow the node name.
     devices: Vec<Vec<String>>,
 }
@@ -29,7 +29,7 @@ fn time(word: &str) -> String {
 
 pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
     let members = ClusterBasics { name: Some("linux-ha".into()), ..ClusterBasics::default() };
-    let mut read = Heartbeat { members, has_crm: false, fails_back: true, devices: Vec::new() };
+    let mut read = Heartbeat { members, has_crm: false, auto_failback: true, devices: Vec::new() };
     // Heartbeat's defaults.
     read.members.set("cman", "port", "694");
     read.members.set("heartbeat", "deadtime", "30");
@@ -37,7 +37,7 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
     for (number, line) in input.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (directive, at) = (words[0].to_lowercase(), format!("{}:{number}", input.name));
-        let is_on = |word: &str| base::switch(word).unwrap_or(true);
+        let is_on = |word: &str| base::parse_bool(word).unwrap_or(true);
         match (directive.as_str(), &words[1..]) {
             ("node", names) => {
                 read.members.nodes.extend(names.iter().map(|name| Member { name: name.to_lowercase(), ..Member::default() }));
@@ -48,30 +48,30 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
             ("initdead", [word]) => read.members.set("heartbeat", "initdead", time(word)),
             ("udpport", [port]) => read.members.set("cman", "port", *port),
             ("cluster", [name]) => read.members.name = Some((*name).into()),
-            ("auto_failback", [word]) => read.fails_back = is_on(word),
-            ("nice_failback", [word]) => read.fails_back = !is_on(word),
+            ("auto_failback", [word]) => read.auto_failback = is_on(word),
+            ("nice_failback", [word]) => read.auto_failback = !is_on(word),
             ("crm" | "pacemaker", [word]) => read.has_crm = is_on(word),
             ("keepalive" | "warntime" | "deadtime" | "initdead" | "udpport" | "auto_failback" | "nice_failback" | "crm" | "pacemaker", _) => {
                 bail!("{at}: {directive} takes exactly one value");
             }
             ("stonith_host", [_, device @ ..]) => read.devices.push(device.iter().map(|word| (*word).into()).collect()),
-            ("stonith", [kind, ..]) => plan.lost(format!("{at}: stonith {kind}: create a fence device for it with `pcs stonith create`")),
+            ("stonith", [kind, ..]) => plan.note_not_imported(format!("{at}: stonith {kind}: create a fence device for it with `pcs stonith create`")),
             ("bcast" | "mcast" | "ucast" | "udp" | "mcast6" | "ucast6", _) => plan.changed(
                 "bcast, mcast and ucast are ignored: nodes communicate over the addresses that their names resolve to; for a second \
                  path, give each node an `altname`",
             ),
-            ("serial", _) => plan.lost(format!("{at}: serial links are not supported")),
+            ("serial", _) => plan.note_not_imported(format!("{at}: serial links are not supported")),
             ("ping" | "ping_group" | "hbaping", _) => {
-                plan.lost(format!("{at}: {directive}: a failed ping does not move services; set monitor_link=1 on an address resource to monitor \
+                plan.note_not_imported(format!("{at}: {directive}: a failed ping does not move services; set monitor_link=1 on an address resource to monitor \
                          its link"));
             }
-            ("respawn" | "failfast", [_, program, ..]) => plan.lost(format!("{at}: {program} will not be started")),
-            ("watchdog", _) => plan.lost(format!("{at}: watchdog: a hung node is fenced by the other nodes instead")),
+            ("respawn" | "failfast", [_, program, ..]) => plan.note_not_imported(format!("{at}: {program} will not be started")),
+            ("watchdog", _) => plan.note_not_imported(format!("{at}: watchdog: a hung node is fenced by the other nodes instead")),
             ("include", _) => bail!("{at}: include is not supported; replace it with the contents of that file"),
             _ => ignored.push(directive),
         }
     }
-    plan.idle("ignored Heartbeat settings", ignored);
+    plan.note_no_effect("ignored Heartbeat settings", ignored);
     if read.members.nodes.len() == 2 {
         read.members.set_two_node();
     }

@@ -12,12 +12,12 @@ mod stonith;
 
 use anyhow::{Error, Result, anyhow, bail};
 use ha_conf::Diagnostic;
-use ha_conf::draft::{Draft, within};
+use ha_conf::draft::{Draft, nested_resources};
 use ha_ctl::conf_file::CONFIG_PATH;
 
 use self::builder::{ClusterBasics, ClusterConfBuilder};
 use crate::HostInfo;
-use crate::input::{self, InputFile, InputKind, one};
+use crate::input::{self, InputFile, InputKind, single_of_kind};
 use crate::plan::ImportPlan;
 
 /// The rgmanager resource types that need none of rgmanager's agent scripts.
@@ -40,7 +40,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
         InputKind::Authkeys,
     ];
     let [rhcs, corosync, ha_cf, cib, commands, mut haresources, authkeys] =
-        kinds.map(|kind| one(inputs, kind, plan));
+        kinds.map(|kind| single_of_kind(inputs, kind, plan));
     if let Some(keys) = authkeys {
         plan.changed(format!("{} is not used: all messages are encrypted with the cluster key", keys.name));
     }
@@ -94,7 +94,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
         (.., Some(input)) => {
             haresources::convert(
                 input,
-                heartbeat.is_none_or(|heartbeat| heartbeat.fails_back),
+                heartbeat.is_none_or(|heartbeat| heartbeat.auto_failback),
                 &mut builder,
             )?;
         }
@@ -102,7 +102,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     }
     let mut draft = builder.draft;
     let names = draft.rm().children().filter(|child| ha_conf::draft::is_resource(child));
-    names.for_each(|resource| plan.carried(format!("{} {}", resource.tag(), resource.id())));
+    names.for_each(|resource| plan.note_imported(format!("{} {}", resource.tag(), resource.id())));
     draft.set_version(1);
     finalize(draft, "the new cluster.conf", old_services, host_info, plan)
 }
@@ -113,7 +113,7 @@ fn import_rhcs_config(input: &InputFile, host_info: &HostInfo, plan: &mut Import
     if draft.nodes().any(|node| node.get("nodeid").is_none()) {
         let (text, given) =
             ha_conf::add_node_ids(&input.text, 1).map_err(|e| anyhow!("{}: {e}", input.name))?;
-        plan.idle("assigned node IDs", given.iter().map(|(name, id)| format!("{name} {id}")));
+        plan.note_no_effect("assigned node IDs", given.iter().map(|(name, id)| format!("{name} {id}")));
         draft = open(&text)?;
     }
     if draft.devices().any(|device| device.text("agent") == "fence_pcmk") {
@@ -158,12 +158,12 @@ fn finalize(
         }
     };
     let nodes: Vec<&str> = file.conf.nodes.iter().map(|node| node.name.as_str()).collect();
-    plan.carried(format!("cluster {} with nodes {}", file.conf.name, nodes.join(", ")));
+    plan.note_imported(format!("cluster {} with nodes {}", file.conf.name, nodes.join(", ")));
     draft.devices().for_each(|device| {
-        plan.carried(format!("fence device {} ({})", device.text("name"), device.text("agent")));
+        plan.note_imported(format!("fence device {} ({})", device.text("name"), device.text("agent")));
     });
     let trees = draft.rm().children().filter(|child| matches!(child.tag(), "service" | "vm"));
-    trees.for_each(|tree| plan.carried(format!("{} {}", tree.tag(), tree.text("name"))));
+    trees.for_each(|tree| plan.note_imported(format!("{} {}", tree.tag(), tree.text("name"))));
     [file.notes, services.notes, services.warnings]
         .iter()
         .flatten()
@@ -200,12 +200,14 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, host_info: &HostInfo, pl
             "keep rgmanager's /usr/share/cluster/{element}.sh on all nodes: Plinth does not include it"
         ));
     }
-    for resource in within(draft.rm()) {
+    for resource in nested_resources(draft.rm()) {
         let implementation = resource.children().find_map(|child| child.get("implementation"));
         agents::report_problems(resource.id(), resource.text("agent"), implementation, host_info, plan);
     }
-    for agent in
-        within(draft.rm()).iter().filter_map(|resource| resource.get("agent")).filter(|_| host_info.is_real)
+    for agent in nested_resources(draft.rm())
+        .iter()
+        .filter_map(|resource| resource.get("agent"))
+        .filter(|_| host_info.is_real)
     {
         let is_installed = match agent.split(':').collect::<Vec<_>>()[..] {
             ["ocf", "linbit", "drbd"] | ["ocf", "pacemaker", "controld"] | ["systemd" | "service", _] => true,
@@ -230,7 +232,7 @@ impl HostInfo {
         if self.is_real && is_valid_agent_name {
             ha_engine::describe_agent(name)
         } else {
-            ha_conf::AgentProbe::Silent
+            ha_conf::AgentProbe::NoMetadata
         }
     }
 }

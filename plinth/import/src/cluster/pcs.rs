@@ -9,7 +9,7 @@ use crate::input::InputFile;
 use crate::plan::ImportPlan;
 
 /// Strips `-f` with its CIB copy, the shell's command terminator, and options that have no effect.
-fn plain(mut words: Vec<String>) -> Vec<String> {
+fn strip_irrelevant_args(mut words: Vec<String>) -> Vec<String> {
     if let Some(last) = words.last_mut().filter(|last| last.ends_with(';')) {
         last.pop();
     }
@@ -33,7 +33,7 @@ fn substitute_builtin_agent(mut words: Vec<String>, plan: &mut ImportPlan) -> Ve
     }
     let parameters = rest.iter().take_while(|word| word.contains('=')).count();
     let fstype = rest.iter().find_map(|word| word.strip_prefix("fstype="));
-    if let Some((new, keeps)) = agents::replaced(id, agent, fstype, plan) {
+    if let Some((new, keeps)) = agents::replacement_agent(id, agent, fstype, plan) {
         words[4] = new.into();
         words.drain(5..5 + if keeps { 0 } else { parameters });
     }
@@ -47,8 +47,10 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
     }
     let mut is_complete = true;
     for (line, words) in commands {
-        let (at, words) =
-            (format!("{}:{line}", input.name), substitute_builtin_agent(plain(words), builder.plan));
+        let (at, words) = (
+            format!("{}:{line}", input.name),
+            substitute_builtin_agent(strip_irrelevant_args(words), builder.plan),
+        );
         match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["pcs", "cluster", "cib" | "cib-push", ..] | ["cp", ..] => {}
             ["pcs", "stonith", "create", id, agent, ref rest @ ..] => {
@@ -76,7 +78,7 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
                     warnings.iter().for_each(|warning| builder.plan.changed(format!("{at}: {warning}")));
                 }
                 Err(error) => {
-                    builder.plan.lost(format!("{at}: {error:#}"));
+                    builder.plan.note_not_imported(format!("{at}: {error:#}"));
                     is_complete = false;
                 }
             },
@@ -87,7 +89,7 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
     }
     if !is_complete {
         builder.change(|draft| draft.rm_mut().set("stop-all-resources", "true"))?;
-        builder.plan.lost("ALL resources are STOPPED as a result, until you run `pcs property set stop-all-resources=false`. Importing the CIB \
+        builder.plan.note_not_imported("ALL resources are STOPPED as a result, until you run `pcs property set stop-all-resources=false`. Importing the CIB \
                  (`pcs cluster cib`) is more accurate");
     }
     Ok(())

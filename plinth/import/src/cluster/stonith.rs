@@ -30,7 +30,7 @@ pub fn add(builder: &mut ClusterConfBuilder<'_>, id: &str, agent: &str, paramete
     let before = builder.draft.clone();
     if let Err(error) = try_add_fence_device(builder, id, agent, parameters, unfences) {
         builder.draft = before;
-        builder.plan.lost(format!("fence device {id}: {error:#}"));
+        builder.plan.note_not_imported(format!("fence device {id}: {error:#}"));
     }
 }
 
@@ -76,7 +76,7 @@ fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
     // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and switches that host regardless of the
     // requested node.
     let is_switch = |agent: &str| match builder.host_info.fence_agent(agent) {
-        ha_conf::AgentProbe::Told(metadata) => {
+        ha_conf::AgentProbe::Metadata(metadata) => {
             metadata.parameters.iter().all(|parameter| parameter.name != "port_as_ip")
         }
         _ => false,
@@ -100,16 +100,16 @@ pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, 
         }
     };
     if let Err(error) = added {
-        builder
-            .plan
-            .lost(format!("fencing level {index} of {node}, including all of its devices: {error:#}"));
+        builder.plan.note_not_imported(format!(
+            "fencing level {index} of {node}, including all of its devices: {error:#}"
+        ));
         if let Some(node) = builder.draft.node(node) {
             let levels = builder.draft.levels();
             let is_alone = |name: &&str| {
                 !levels.iter().any(|(owner, _, devices)| *owner == node && devices.contains(name))
             };
             let alone: Vec<&str> = names.into_iter().filter(is_alone).collect();
-            alone.iter().for_each(|name| builder.draft.spare(&node, name));
+            alone.iter().for_each(|name| builder.draft.remove_device_from_node(&node, name));
         }
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn convert_tcmu_lun(config: &str, what: &str, plan: &mut ImportPlan) 
     }
     let (supported, ignored): (Vec<&str>, Vec<&str>) =
         words.filter(|word| !word.is_empty()).partition(|word| ["conf", "id"].contains(&key(word)));
-    plan.idle("ignored tcmu-runner options", ignored.into_iter().map(key));
+    plan.note_no_effect("ignored tcmu-runner options", ignored.into_iter().map(key));
     let mut unit = LunSection { path: image.into(), ..LunSection::default() };
     set(&mut unit.options, "bs-type", "rbd");
     set(&mut unit.options, "thin_provisioning", "1");
@@ -44,7 +44,7 @@ pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSect
     let stores =
         dump.text.lines().filter_map(|line| line.trim().strip_prefix("backing-store")).map(str::trim);
     let images: Vec<&str> = stores.filter(|path| !path.starts_with(['/', '.'])).collect();
-    for unit in target.units.values_mut() {
+    for unit in target.luns.values_mut() {
         if let Some(image) = images.iter().find(|image| directory.join(image) == Path::new(&unit.path)) {
             unit.path = (*image).into();
             set(&mut unit.options, "bs-type", "rbd");
@@ -69,12 +69,14 @@ pub(super) fn check(what: &str, unit: &mut LunSection, plan: &mut ImportPlan) {
     let (known, unknown): (Vec<&str>, Vec<&str>) =
         ceph_options.split(';').partition(|word| key(word).is_empty() || OPTIONS.contains(&key(word)));
     for name in unknown.into_iter().map(key) {
-        plan.lost(format!(
+        plan.note_not_imported(format!(
             "{what}: {name} is omitted from bsopts; put keys in a keyring, and other settings in ceph.conf"
         ));
     }
     if known.iter().filter_map(|word| word.trim().strip_prefix("conf=")).any(|path| !path.starts_with('/')) {
-        plan.lost(format!("{what} cannot be opened until conf= in its bsopts is an absolute path"));
+        plan.note_not_imported(format!(
+            "{what} cannot be opened until conf= in its bsopts is an absolute path"
+        ));
     }
     let options = known.join(";") + plinth_options;
     unit.options.extend((!options.is_empty()).then(|| ("bsopts".into(), options)));

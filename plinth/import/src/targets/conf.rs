@@ -33,7 +33,7 @@ pub struct TargetSection {
     /// If both this and `names` are empty, no initiator is admitted.
     pub addresses: Vec<String>,
     pub names: Vec<String>,
-    pub units: BTreeMap<u64, LunSection>,
+    pub luns: BTreeMap<u64, LunSection>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,8 +80,8 @@ impl TargetsConfModel {
 
     pub fn text(&self) -> String {
         let mut out = String::new();
-        self.options.iter().for_each(|(name, value)| line(&mut out, 0, name, value));
-        self.portals.iter().for_each(|portal| line(&mut out, 0, "portal", portal));
+        self.options.iter().for_each(|(name, value)| push_directive(&mut out, 0, name, value));
+        self.portals.iter().for_each(|portal| push_directive(&mut out, 0, "portal", portal));
         let bound = || {
             self.targets
                 .values()
@@ -91,20 +91,20 @@ impl TargetsConfModel {
         };
         for (user, password) in &self.accounts {
             if password.contains(char::is_whitespace) || bound().all(|bound_user| bound_user != user) {
-                line(&mut out, 0, "account", &format!("{user} {password}"));
+                push_directive(&mut out, 0, "account", &format!("{user} {password}"));
             }
         }
         self.users(&mut out, 0, &self.discovery, ["incomingdiscoveryuser", "outgoingdiscoveryuser"]);
         for (name, target) in &self.targets {
             out += &format!("\n<target {name}>\n");
-            target.options.iter().for_each(|(name, value)| line(&mut out, 1, name, value));
+            target.options.iter().for_each(|(name, value)| push_directive(&mut out, 1, name, value));
             self.users(&mut out, 1, &target.users, ["incominguser", "outgoinguser"]);
-            target.addresses.iter().for_each(|rule| line(&mut out, 1, "initiator-address", rule));
-            target.names.iter().for_each(|rule| line(&mut out, 1, "initiator-name", rule));
+            target.addresses.iter().for_each(|rule| push_directive(&mut out, 1, "initiator-address", rule));
+            target.names.iter().for_each(|rule| push_directive(&mut out, 1, "initiator-name", rule));
             if target.addresses.is_empty() && target.names.is_empty() {
-                line(&mut out, 1, "initiator-address", "none");
+                push_directive(&mut out, 1, "initiator-address", "none");
             }
-            target.units.iter().for_each(|(lun, unit)| unit.write(&mut out, *lun));
+            target.luns.iter().for_each(|(lun, unit)| unit.write(&mut out, *lun));
             out += "</target>\n";
         }
         out
@@ -120,8 +120,8 @@ impl TargetsConfModel {
             .chain(users.outgoing.iter().map(|user| (outgoing, user)));
         for (directive, user) in directives {
             match self.accounts.get(user).filter(|password| !password.contains(char::is_whitespace)) {
-                Some(password) => line(out, depth, directive, &format!("{user} {password}")),
-                None => line(out, depth, directive, user),
+                Some(password) => push_directive(out, depth, directive, &format!("{user} {password}")),
+                None => push_directive(out, depth, directive, user),
             }
         }
     }
@@ -151,7 +151,7 @@ impl TargetSection {
             users: ChapUsers::of(&read.incoming, read.outgoing.as_ref()),
             addresses: if is_open { vec!["ALL".into()] } else { texts(&read.addresses) },
             names: texts(&read.names),
-            units: read.stores.iter().map(|store| (store.lun, LunSection::of(store))).collect(),
+            luns: read.stores.iter().map(|store| (store.lun, LunSection::of(store))).collect(),
         }
     }
 
@@ -166,8 +166,8 @@ impl TargetSection {
         };
         let has_chap = !self.users.incoming.is_empty()
             || self.options.contains_key(target_control::initiator_access::ACCOUNTS_PARAMETER);
-        let units = if self.units.len() == 1 { "LUN" } else { "LUNs" };
-        format!("{} {units}, for {who}{}", self.units.len(), if has_chap { ", with CHAP" } else { "" })
+        let units = if self.luns.len() == 1 { "LUN" } else { "LUNs" };
+        format!("{} {units}, for {who}{}", self.luns.len(), if has_chap { ", with CHAP" } else { "" })
     }
 }
 
@@ -203,9 +203,9 @@ impl LunSection {
     fn write(&self, out: &mut String, lun: u64) {
         let kind = if self.is_direct { "direct-store" } else { "backing-store" };
         *out += &format!("    <{kind} {}>\n", value(&self.path));
-        line(out, 2, "lun", &lun.to_string());
-        self.options.iter().for_each(|(name, value)| line(out, 2, name, value));
-        self.lines.iter().for_each(|(name, value)| line(out, 2, name, value));
+        push_directive(out, 2, "lun", &lun.to_string());
+        self.options.iter().for_each(|(name, value)| push_directive(out, 2, name, value));
+        self.lines.iter().for_each(|(name, value)| push_directive(out, 2, name, value));
         *out += &format!("    </{kind}>\n");
     }
 }
@@ -216,10 +216,10 @@ fn value(text: &str) -> String {
     if !text.is_empty() && text.chars().all(is_plain) {
         text.into()
     } else {
-        quoted(&base::text::shown(text))
+        quoted(&base::text::escape_unprintable(text))
     }
 }
 
-fn line(out: &mut String, depth: usize, name: &str, text: &str) {
+fn push_directive(out: &mut String, depth: usize, name: &str, text: &str) {
     *out += &format!("{}{name} {}\n", "    ".repeat(depth), value(text));
 }

@@ -56,7 +56,7 @@ struct SaveConfig {
     storage_objects: Vec<StorageObject>,
     targets: Vec<FabricTarget>,
     #[serde(flatten)]
-    rest: Map,
+    other_fields: Map,
 }
 
 #[derive(Default, Deserialize)]
@@ -74,7 +74,7 @@ struct StorageObject {
     attributes: Map,
     alua_tpgs: Vec<Map>,
     #[serde(flatten)]
-    rest: Map,
+    other_fields: Map,
 }
 
 #[derive(Default, Deserialize)]
@@ -84,7 +84,7 @@ struct FabricTarget {
     fabric: String,
     tpgs: Vec<PortalGroup>,
     #[serde(flatten)]
-    rest: Map,
+    other_fields: Map,
 }
 
 /// A target portal group.
@@ -100,7 +100,7 @@ pub(super) struct PortalGroup {
     pub portals: Vec<Map>,
     /// All other fields, including the CHAP accounts.
     #[serde(flatten)]
-    pub rest: Map,
+    pub other_fields: Map,
 }
 
 #[derive(Deserialize)]
@@ -118,7 +118,7 @@ pub(super) struct Acl {
     pub attributes: Map,
     pub mapped_luns: Vec<MappedLun>,
     #[serde(flatten)]
-    pub rest: Map,
+    pub other_fields: Map,
 }
 
 #[derive(Deserialize)]
@@ -142,7 +142,7 @@ pub(super) fn flag(value: Option<&Value>) -> Option<bool> {
     match value? {
         Value::Bool(on) => Some(*on),
         Value::Number(number) => number.as_u64().map(|number| number != 0),
-        Value::String(text) => base::switch(text),
+        Value::String(text) => base::parse_bool(text),
         _ => None,
     }
 }
@@ -163,18 +163,18 @@ pub(super) fn convert(
         let name = &fabric.wwn;
         match check_target_name(name) {
             _ if fabric.fabric != "iscsi" => {
-                plan.lost(format!(
+                plan.note_not_imported(format!(
                     "target {name}: the {} fabric is not supported, only iSCSI",
                     fabric.fabric
                 ));
             }
-            Err(refusal) => plan.lost(format!("target {name}: {}", refusal.detail)),
+            Err(refusal) => plan.note_not_imported(format!("target {name}: {}", refusal.detail)),
             Ok(()) if conf.targets.contains_key(name) => {
                 bail!("{}: {name} is defined twice", input.name);
             }
             Ok(()) => {
                 let target = target(fabric, &saved, &mut conf, host_info, plan);
-                plan.carried(format!("target {name}: {}", target.summary()));
+                plan.note_imported(format!("target {name}: {}", target.summary()));
                 conf.targets.insert(name.clone(), target);
             }
         }
@@ -189,8 +189,8 @@ pub(super) fn convert(
         .collect();
     let unused =
         saved.storage_objects.iter().map(StorageObject::path).filter(|path| !used.contains(path.as_str()));
-    plan.idle("omitted storage objects that no target uses", unused);
-    plan.idle("ignored LIO tuning settings", idle(&saved));
+    plan.note_no_effect("omitted storage objects that no target uses", unused);
+    plan.note_no_effect("ignored LIO tuning settings", ignored_settings(&saved));
     if !conf.targets.is_empty() {
         plan.add_todo("stop LIO and keep it from restarting: run `targetctl clear`, and `systemctl disable` its unit (target, \
                  rtslib-fb-targetctl). Do not let a stock tgt read the new file");
@@ -199,15 +199,18 @@ pub(super) fn convert(
 }
 
 /// The names of all settings that the import ignores.
-fn idle(saved: &SaveConfig) -> impl Iterator<Item = &String> {
+fn ignored_settings(saved: &SaveConfig) -> impl Iterator<Item = &String> {
     let groups = || saved.targets.iter().flat_map(|fabric| &fabric.tpgs);
-    let objects = saved.storage_objects.iter().flat_map(|object| [&object.attributes, &object.rest]);
-    let acls = groups().flat_map(|group| &group.node_acls).flat_map(|acl| [&acl.attributes, &acl.rest]);
+    let objects = saved.storage_objects.iter().flat_map(|object| [&object.attributes, &object.other_fields]);
+    let acls =
+        groups().flat_map(|group| &group.node_acls).flat_map(|acl| [&acl.attributes, &acl.other_fields]);
     let maps = objects
         .chain(acls)
-        .chain(groups().flat_map(|group| [&group.attributes, &group.parameters, &group.rest]));
-    let names =
-        maps.chain(saved.targets.iter().map(|fabric| &fabric.rest)).chain([&saved.rest]).flat_map(Map::keys);
+        .chain(groups().flat_map(|group| [&group.attributes, &group.parameters, &group.other_fields]));
+    let names = maps
+        .chain(saved.targets.iter().map(|fabric| &fabric.other_fields))
+        .chain([&saved.other_fields])
+        .flat_map(Map::keys);
     names.filter(|name| {
         !HANDLED_ATTRIBUTES.contains(&name.as_str())
             && !name.starts_with("chap_")
@@ -218,8 +221,8 @@ fn idle(saved: &SaveConfig) -> impl Iterator<Item = &String> {
 /// Allows shared backing stores, because LIO lets several targets export one storage object.
 fn share_devices(conf: &mut TargetsConfModel) {
     let paths: Vec<String> =
-        conf.targets.values().flat_map(|t| t.units.values()).map(|unit| unit.path.clone()).collect();
-    for unit in conf.targets.values_mut().flat_map(|target| target.units.values_mut()) {
+        conf.targets.values().flat_map(|t| t.luns.values()).map(|unit| unit.path.clone()).collect();
+    for unit in conf.targets.values_mut().flat_map(|target| target.luns.values_mut()) {
         if paths.iter().filter(|path| **path == unit.path).count() > 1 {
             set(&mut unit.options, ALLOW_IN_USE, "yes");
         }
@@ -244,7 +247,7 @@ fn target(
         }
         match check_target_parameter(key, &value) {
             Ok(()) => set(&mut target.options, key, value),
-            Err(refusal) => plan.lost(format!("{name}: {}", refusal.detail)),
+            Err(refusal) => plan.note_not_imported(format!("{name}: {}", refusal.detail)),
         }
     }
     // Maps each LUN's index in the portal group to its new number.
@@ -255,7 +258,7 @@ fn target(
         let unit = object
             .with_context(|| format!("storage object {} does not exist", lun.storage_object))
             .and_then(|object| {
-                let unit = object.unit(lun, &what, plan)?;
+                let unit = object.lun_section(lun, &what, plan)?;
                 report_problems(
                     &what,
                     &unit.path,
@@ -267,11 +270,13 @@ fn target(
             });
         // Number 0 belongs to the controller. A LUN gets another number, and is only mapped to 0 for initiators.
         let is_free = |number: &u64| {
-            !target.units.contains_key(number) && group.luns.iter().all(|lun| lun.index != *number)
+            !target.luns.contains_key(number) && group.luns.iter().all(|lun| lun.index != *number)
         };
         let number = if lun.index == 0 { (1..).find(is_free).unwrap_or_default() } else { lun.index };
         match unit {
-            Ok(_) if target.units.contains_key(&number) => plan.lost(format!("{what} is defined twice")),
+            Ok(_) if target.luns.contains_key(&number) => {
+                plan.note_not_imported(format!("{what} is defined twice"))
+            }
             Ok(unit) => {
                 if number != lun.index {
                     plan.changed(format!(
@@ -279,9 +284,9 @@ fn target(
                     ));
                 }
                 numbers.insert(lun.index, number);
-                target.units.insert(number, unit);
+                target.luns.insert(number, unit);
             }
-            Err(error) => plan.lost(format!("{what}: {error:#}")),
+            Err(error) => plan.note_not_imported(format!("{what}: {error:#}")),
         }
     }
     lio_access::initiators(name, group, &numbers, &mut target, conf, plan);
@@ -329,7 +334,7 @@ impl StorageObject {
         Ok((unit, model))
     }
 
-    fn unit(&self, lun: &Lun, what: &str, plan: &mut ImportPlan) -> Result<LunSection> {
+    fn lun_section(&self, lun: &Lun, what: &str, plan: &mut ImportPlan) -> Result<LunSection> {
         let (mut unit, model) = self.store(what, plan)?;
         // tgtadm's parameters are separated by commas.
         if self.wwn.contains(',') || model.contains(',') {
@@ -367,7 +372,7 @@ impl StorageObject {
             .is_some_and(|state| state != "0" && state != "1");
         if is_passive {
             set(options, "online", "0");
-            plan.lost(format!(
+            plan.note_not_imported(format!(
                 "{what} is OFFLINE: its ALUA group is not active, and port states are not imported"
             ));
         } else if self.alua_tpgs.len() > 1 {
@@ -382,7 +387,7 @@ impl StorageObject {
         ];
         flags.iter().filter(|(_, on)| *on).for_each(|(name, _)| set(options, name, "1"));
         if self.is("pi_prot_type") {
-            plan.lost(format!(
+            plan.note_not_imported(format!(
                 "{what}: protection information (pi_prot_type) is not supported; the data is served without it"
             ));
         }

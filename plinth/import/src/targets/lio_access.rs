@@ -95,14 +95,14 @@ impl PortalGroup {
         let acl = |acl: &Acl| {
             let mapped =
                 acl.mapped_luns.iter().map(|m| (m.index, (object(m.tpg_lun), flag(Some(&m.write_protect)))));
-            let chap = (Chap::of(&acl.rest, "chap_"), flag(acl.attributes.get("authentication")));
+            let chap = (Chap::of(&acl.other_fields, "chap_"), flag(acl.attributes.get("authentication")));
             (acl.node_wwn.to_lowercase(), (mapped.collect::<BTreeMap<_, _>>(), chap))
         };
         let flags = ["authentication", "generate_node_acls", "demo_mode_write_protect"]
             .map(|name| flag(self.attributes.get(name)));
         let luns: BTreeMap<_, _> = self.luns.iter().map(|lun| (lun.index, &lun.storage_object)).collect();
         let acls: BTreeMap<_, _> = self.node_acls.iter().map(acl).collect();
-        (luns, acls, flags, Chap::of(&self.rest, "chap_"), text(&self.parameters, "AuthMethod"))
+        (luns, acls, flags, Chap::of(&self.other_fields, "chap_"), text(&self.parameters, "AuthMethod"))
     }
 
     fn addresses(&self, name: &str, plan: &mut ImportPlan) -> Vec<String> {
@@ -115,11 +115,13 @@ impl PortalGroup {
             let Some((ip, port)) =
                 host.trim_matches(['[', ']']).parse::<IpAddr>().ok().zip(port.parse().ok())
             else {
-                plan.lost(format!("{name}: portal {host} port {port} is not a valid address and port"));
+                plan.note_not_imported(format!(
+                    "{name}: portal {host} port {port} is not a valid address and port"
+                ));
                 continue;
             };
             if ["iser", "offload"].iter().any(|transport| flag(portal.get(*transport)) == Some(true)) {
-                plan.lost(format!(
+                plan.note_not_imported(format!(
                     "{name}: iSER and offload at {host} are not supported; the portal is imported for TCP"
                 ));
             }
@@ -129,7 +131,7 @@ impl PortalGroup {
             for word in [ip].into_iter().chain(also).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port))) {
                 match check_target_parameter(initiator_access::PORTALS_PARAMETER, &word) {
                     Ok(()) => all.push(word),
-                    Err(_) => plan.lost(format!(
+                    Err(_) => plan.note_not_imported(format!(
                         "{name}: portal {word}: the portal group tag must be between 1 and 4095"
                     )),
                 }
@@ -155,7 +157,7 @@ pub(super) fn portals<'a>(
         let tag = group.tag.unwrap_or(1);
         match (group.is_enabled(), group.offer() == first.offer()) {
             (true, true) => portals.extend(group.addresses(name, plan)),
-            (true, false) => plan.lost(format!(
+            (true, false) => plan.note_not_imported(format!(
                 "{name} tpg{tag} and its portals: its LUNs, initiators or passwords differ from those of tpg{}, but they must be the \
                  same on all portals of a target",
                 first.tag.unwrap_or(1)
@@ -190,9 +192,9 @@ pub(super) fn initiators(
         acl.node_wwn.contains('.') && !acl.node_wwn.contains(|c: char| c.is_whitespace() || ",/*".contains(c))
     };
     let (acls, invalid): (Vec<&Acl>, Vec<&Acl>) = group.node_acls.iter().partition(is_name);
-    invalid
-        .iter()
-        .for_each(|acl| plan.lost(format!("{name}: '{}' is not a valid initiator name", acl.node_wwn)));
+    invalid.iter().for_each(|acl| {
+        plan.note_not_imported(format!("{name}: '{}' is not a valid initiator name", acl.node_wwn))
+    });
     let is_open = group.is("generate_node_acls", false);
     match is_open {
         true => target.addresses.push("ALL".into()),
@@ -218,7 +220,7 @@ pub(super) fn initiators(
                     .map_or(hidden.clone(), |m| mapping(m.index, flag(Some(&m.write_protect)) == Some(true))),
             ));
             if let Some(second) = mapped.next() {
-                plan.lost(format!(
+                plan.note_not_imported(format!(
                     "{name}: {} sees LUN {index} only once, and not as LUN {} too",
                     acl.node_wwn, second.index
                 ));
@@ -233,7 +235,7 @@ pub(super) fn initiators(
             .map(|(initiator, mapping)| format!("{initiator}{mapping}"))
             .collect::<Vec<_>>()
             .join(" ");
-        if let Some(unit) = target.units.get_mut(number).filter(|_| words != OTHER_INITIATORS) {
+        if let Some(unit) = target.luns.get_mut(number).filter(|_| words != OTHER_INITIATORS) {
             set(&mut unit.options, "initiators", if words.is_empty() { NO_INITIATORS } else { &words });
         }
     }
@@ -266,16 +268,20 @@ fn accounts(
                 Some(users)
             }
             Err(error) => {
-                plan.lost(format!("{name}: {initiator} cannot log in: {error:#}"));
+                plan.note_not_imported(format!("{name}: {initiator} cannot log in: {error:#}"));
                 None
             }
         }
     };
     let default_users = group
         .is("generate_node_acls", false)
-        .then(|| users("an initiator without an ACL", &group.rest, is_required));
+        .then(|| users("an initiator without an ACL", &group.other_fields, is_required));
     let acl_users = |acl: &&Acl| {
-        users(&acl.node_wwn, &acl.rest, flag(acl.attributes.get("authentication")).unwrap_or(is_required))
+        users(
+            &acl.node_wwn,
+            &acl.other_fields,
+            flag(acl.attributes.get("authentication")).unwrap_or(is_required),
+        )
     };
     let per_acl: Vec<Option<ChapUsers>> = acls.iter().map(acl_users).collect();
     let common = default_users.unwrap_or_else(|| match per_acl.first() {
@@ -286,7 +292,7 @@ fn accounts(
     for (acl, own_users) in acls.iter().zip(per_acl).filter(|(_, own_users)| *own_users != common) {
         let names = own_users.map_or(vec![NO_USER.into()], |users| users.all().cloned().collect());
         match names.is_empty() {
-            true => plan.lost(format!(
+            true => plan.note_not_imported(format!(
                 "{name}: {} needed no password, but now needs the one that all other initiators use",
                 acl.node_wwn
             )),

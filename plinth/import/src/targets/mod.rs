@@ -86,7 +86,7 @@ fn build_plan(inputs: &[InputFile], host_info: &HostInfo, plan: &mut ImportPlan)
     files.files.insert(lio_path.clone(), String::new());
     let tgt_conf = tgt::convert(inputs, &main, &mut files, host_info, plan)?;
     files.files.remove(&lio_path);
-    let lio_conf = input::one(inputs, InputKind::Lio, plan)
+    let lio_conf = input::single_of_kind(inputs, InputKind::Lio, plan)
         .map(|input| lio::convert(input, host_info, plan))
         .transpose()?;
     let lio_conf = lio_conf.filter(|conf| !conf.targets.is_empty());
@@ -122,7 +122,7 @@ fn check<'a>(read: &LoadedConfig, expected: impl Iterator<Item = &'a TargetsConf
             }
             let plain = |t: &conf::TargetSection| {
                 let paths: Vec<_> = t
-                    .units
+                    .luns
                     .iter()
                     .map(|(lun, unit)| (*lun, unit.path.clone(), unit.options.get("initiators").cloned()))
                     .collect();

@@ -13,7 +13,7 @@ use target_ctl::texts::parse_target_show;
 use super::conf::{ChapUsers, LunSection, TargetSection, TargetsConfModel, logins, set};
 use super::{NO_PASSWORD, Overlay, ceph, report_problems};
 use crate::HostInfo;
-use crate::input::{InputFile, InputKind, one};
+use crate::input::{InputFile, InputKind, single_of_kind};
 use crate::plan::ImportPlan;
 
 /// The number of characters of an ID or serial number that tgt keeps.
@@ -31,7 +31,7 @@ pub(super) fn convert(
     let sources =
         inputs.iter().filter(|input| matches!(input.kind, InputKind::TargetsConf | InputKind::TgtDump));
     let (mut sources, shown): (Vec<&InputFile>, _) =
-        (sources.collect(), one(inputs, InputKind::TgtShow, plan));
+        (sources.collect(), single_of_kind(inputs, InputKind::TgtShow, plan));
     if sources.is_empty() && shown.is_none() {
         return Ok(None);
     }
@@ -45,7 +45,7 @@ pub(super) fn convert(
         read.warnings.iter().for_each(|warning| plan.changed(warning));
         refused(&read.conf, plan);
         let is_dump = input.kind == InputKind::TgtDump && !input.is_at(main);
-        for (name, mut target) in numbered(&read.conf, is_dump) {
+        for (name, mut target) in assign_target_ids(&read.conf, is_dump) {
             if is_dump {
                 ceph::find_in_dump(input, &name, &mut target, plan);
             }
@@ -54,7 +54,7 @@ pub(super) fn convert(
             }
             if !is_dump || !conf.targets.contains_key(&name) {
                 conf.targets.insert(name.clone(), target);
-            } else if let Some((_, known)) = numbered(&present, false)
+            } else if let Some((_, known)) = assign_target_ids(&present, false)
                 .into_iter()
                 .find(|(present_name, _)| *present_name == name && !imported.contains(present_name))
             {
@@ -86,7 +86,7 @@ pub(super) fn convert(
     }
     if conf.options.get("iSNS").is_some_and(|on| on == "On") {
         conf.options.remove("iSNS");
-        plan.lost("iSNS is not supported; initiators discover targets with SendTargets");
+        plan.note_not_imported("iSNS is not supported; initiators discover targets with SendTargets");
     }
     if imported.is_empty() || conf == before {
         return Ok(None);
@@ -109,11 +109,11 @@ fn unknown_discovery_password(user: &str) -> Error {
 }
 
 fn refused(read: &TargetsConf, plan: &mut ImportPlan) {
-    read.refused.iter().for_each(|(name, reason)| plan.lost(format!("target {name}: {reason}")));
+    read.refused.iter().for_each(|(name, reason)| plan.note_not_imported(format!("target {name}: {reason}")));
 }
 
 /// Returns the targets with the IDs that tgt-admin would assign in an empty daemon. A dump lists LUNs in numerical order.
-fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
+fn assign_target_ids(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
     let names: std::collections::BTreeSet<&String> = read.targets.keys().chain(read.refused.keys()).collect();
     let (mut all, mut tid) = (Vec::new(), 0_i32);
     for name in names {
@@ -125,8 +125,8 @@ fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
         if is_dump {
             let mut stores: Vec<_> = parsed.stores.iter().collect();
             stores.sort_by_key(|store| store.at.line);
-            target.units =
-                (1..).zip(stores.iter().filter_map(|store| target.units.remove(&store.lun))).collect();
+            target.luns =
+                (1..).zip(stores.iter().filter_map(|store| target.luns.remove(&store.lun))).collect();
         }
         all.push((name.clone(), target));
     }
@@ -136,7 +136,7 @@ fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, TargetSection)> {
 fn from_dump(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: &mut ImportPlan) {
     if !host_info.trusts_dump {
         set(&mut target.options, "state", "offline");
-        plan.lost(format!(
+        plan.note_not_imported(format!(
             "{name} is OFFLINE: a dump does not show which LUNs are read-only, or whether a target without rules is open or closed. \
              Specify the output of `tgtadm --mode target --op show` as well, or use --trust-dump"
         ));
@@ -195,7 +195,7 @@ fn drop_passwordless_users(
 ) -> bool {
     let had_some = !users.incoming.is_empty();
     for user in users.all().filter(|user| !accounts.contains_key(*user)) {
-        plan.lost(format!(
+        plan.note_not_imported(format!(
             "{what}: tgt does not reveal the password of {user}, who cannot log in until you add it to targets.conf"
         ));
     }
@@ -234,7 +234,7 @@ fn from_daemon(input: &InputFile, conf: &mut TargetsConfModel, plan: &mut Import
             );
         }
         for (lun, kind) in unsupported {
-            plan.lost(format!("{} LUN {lun}: {kind} is not supported", shown.name));
+            plan.note_not_imported(format!("{} LUN {lun}: {kind} is not supported", shown.name));
         }
         if !conf.targets.contains_key(&shown.name) {
             plan.changed(format!(
@@ -268,13 +268,13 @@ fn apply_live_target_state(target: &mut TargetSection, shown: &SavedTarget, plan
     target.users =
         ChapUsers { incoming: shown.bindings.incoming.clone(), outgoing: shown.bindings.outgoing.clone() };
     (target.addresses, target.names) = (shown.acl.addresses.clone(), shown.acl.names.clone());
-    let mut known: Vec<LunSection> = std::mem::take(&mut target.units).into_values().collect();
+    let mut known: Vec<LunSection> = std::mem::take(&mut target.luns).into_values().collect();
     for SavedLun(spec) in shown.luns.iter().filter(|unit| unit.0.lun != 0) {
         let path = spec.path.clone().unwrap_or_default();
         let mut unit = known.extract_if(.., |unit| unit.path == path).next().unwrap_or_default();
         unit.path = path;
         apply_live_lun_state(&mut unit, spec);
-        target.units.insert(spec.lun, unit);
+        target.luns.insert(spec.lun, unit);
     }
     for unit in known {
         plan.changed(format!(
@@ -309,7 +309,7 @@ fn apply_live_lun_state(unit: &mut LunSection, spec: &LunSpec) {
 /// Makes the values that tgt derives explicit, and reports differences in behavior.
 fn finalize(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: &mut ImportPlan) {
     let tid = target.options.get(TID).and_then(|tid| tid.parse::<u32>().ok());
-    for (lun, unit) in &mut target.units {
+    for (lun, unit) in &mut target.luns {
         let what = format!("{name} LUN {lun}");
         if let Some(tid) = tid.filter(|_| !unit.options.contains_key("naa")) {
             identify(&what, unit, tid, *lun, plan);
@@ -330,7 +330,7 @@ fn finalize(name: &str, target: &mut TargetSection, host_info: &HostInfo, plan: 
             false => format!("{name} admits only initiators that match one of its addresses AND one of its names; tgt accepted either"),
         });
     }
-    plan.carried(format!("target {name}: {}", target.summary()));
+    plan.note_imported(format!("target {name}: {}", target.summary()));
 }
 
 fn identify(what: &str, unit: &mut LunSection, tid: u32, lun: u64, plan: &mut ImportPlan) {

@@ -7,7 +7,7 @@ use crate::{TestHost, has, sample};
 #[test]
 fn nothing_is_written_without_confirmation() {
     let m = TestHost::new();
-    m.put("/etc/target/saveconfig.json", sample("saveconfig.json"));
+    m.write_file("/etc/target/saveconfig.json", sample("saveconfig.json"));
     for (input, args, code) in
         [("", &[][..], 1), ("n\n", &[], 1), ("y\n", &["--dry-run"], 0), ("y\n", &["--json"], 0)]
     {
@@ -30,7 +30,7 @@ fn default_paths_are_searched_and_replaced_files_are_backed_up() {
         ("/etc/ha.d", "ha.cf"),
         ("/etc/ha.d", "haresources"),
     ] {
-        m.put(&format!("{dir}/{name}"), sample(name));
+        m.write_file(&format!("{dir}/{name}"), sample(name));
     }
     let (code, output) = m.run("", &["--yes"]);
     assert_eq!(code, 0, "{output}");
@@ -72,7 +72,7 @@ fn encoding_and_line_endings_do_not_affect_import() {
     ] {
         let imports = forms.map(|form| {
             let texts: Vec<Vec<u8>> = names.iter().map(|name| form(&sample(name))).collect();
-            plinth_import::rehearse(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>()).0
+            plinth_import::preview_import(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>()).0
         });
         assert!(
             !imports[0].is_empty() && imports.iter().all(|files| *files == imports[0]),

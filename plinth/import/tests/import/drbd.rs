@@ -18,7 +18,7 @@ fn import_with_superblock(m: &TestHost, edit: impl FnOnce(&mut [u8]), code: i32)
     let block = &mut disk[BYTES - 4096..];
     block.copy_from_slice(&Superblock { current: 0xabc0, flags, ..Superblock::default() }.encode(&layout));
     edit(block);
-    let path = m.put("/srv/r0.img", &disk);
+    let path = m.write_file("/srv/r0.img", &disk);
     let output = m.import(&[&sample("drbd.conf").replace("/srv/r0.img", &path)], code);
     assert!(std::fs::read(path).unwrap() == disk);
     output
@@ -36,7 +36,7 @@ fn metadata_format_and_state_are_detected() {
     has(&import_with_superblock(&m, |block| block[0x3f] = 0x6c, 0), &["is unclean"]);
     has(&import_with_superblock(&m, |block| block[0x3f] = 0x6d, 3), &["found DRBD 9 (v09) metadata"]);
     has(&import_with_superblock(&m, |block| block.fill(0), 3), &["no metadata found. If the disk has grown"]);
-    m.put(
+    m.write_file(
         "/proc/drbd",
         "version: 8.4.11\n43: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n",
     );

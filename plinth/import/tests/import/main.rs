@@ -27,7 +27,7 @@ impl TestHost {
         Root::new(self.0.path()).join(name)
     }
 
-    fn put(&self, name: &str, bytes: impl AsRef<[u8]>) -> String {
+    fn write_file(&self, name: &str, bytes: impl AsRef<[u8]>) -> String {
         let path = self.path(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, bytes).unwrap();
@@ -52,8 +52,11 @@ impl TestHost {
 
     /// Imports `texts` twice and asserts that the second run changes nothing. Returns the output of the first run.
     fn import(&self, texts: &[&str], code: i32) -> String {
-        let files: Vec<String> =
-            texts.iter().enumerate().map(|(at, text)| self.put(&format!("/given/{at}"), text)).collect();
+        let files: Vec<String> = texts
+            .iter()
+            .enumerate()
+            .map(|(at, text)| self.write_file(&format!("/given/{at}"), text))
+            .collect();
         let args: Vec<&str> = files.iter().map(String::as_str).chain(["--yes"]).collect();
         let (first, second) = (self.run("", &args), self.run("", &args));
         assert_eq!(first.0, code, "{}", first.1);

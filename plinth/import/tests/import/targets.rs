@@ -115,7 +115,10 @@ fn import_keeps_the_authentication_of_existing_targets_and_of_discovery() {
         format!("<target iqn.2003-01.org.example:{name}>\n incominguser carol {password}\n</target>\n")
     };
     let m = TestHost::new();
-    m.put(TGT, format!("incomingdiscoveryuser dave SECRET-of-dave\n{}", target("old", "SECRET-of-carol")));
+    m.write_file(
+        TGT,
+        format!("incomingdiscoveryuser dave SECRET-of-dave\n{}", target("old", "SECRET-of-carol")),
+    );
     has(&m.import(&[&target("new", "SECRET-of-another")], 1), &["would change the password of carol"]);
     let as_dave = target("new", "SECRET-of-another").replace("carol", "dave");
     has(&m.import(&[&as_dave], 1), &["password of dave, who is also a user of discovery"]);
@@ -129,7 +132,7 @@ fn import_keeps_the_authentication_of_existing_targets_and_of_discovery() {
 #[test]
 fn live_tgt_state_is_merged_with_passwords_from_targets_conf() {
     let m = TestHost::new();
-    m.put(TGT, sample("targets.conf"));
+    m.write_file(TGT, sample("targets.conf"));
     has(&m.import(&[&sample("dump"), &sample("show")], 3), &["LUN 2: cd/dvd is not supported"]);
     let text = m.text(TGT);
     has(
@@ -149,8 +152,8 @@ fn live_tgt_state_is_merged_with_passwords_from_targets_conf() {
 #[test]
 fn targets_conf_already_served_by_plinth_is_unchanged() {
     let m = TestHost::new();
-    m.put(TGT, sample("targets.conf"));
-    m.put("/var/lib/plinth/instance-id", "");
+    m.write_file(TGT, sample("targets.conf"));
+    m.write_file("/var/lib/plinth/instance-id", "");
     has(&m.run("", &["--yes"]).1, &["is left unchanged", "No files need to change."]);
 }
 
@@ -193,7 +196,7 @@ fn rbd_image_in_a_dump_is_not_imported_as_a_file() {
 fn cephx_key_is_neither_imported_nor_printed() {
     let m = TestHost::new();
     let unit = "bs-type rbd\nbacking-store disks/z\nbsopts \"id=gate;cephx_key=SECRET==\"";
-    m.put(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));
+    m.write_file(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));
     let (code, output) = m.run("", &["--yes"]);
     assert_eq!(code, 3, "{output}");
     has(&output, &["cephx_key is omitted from bsopts"]);

@@ -31,7 +31,7 @@ fn run_eviction_loop(membership: &Membership, context: &Weak<NodeContext>) {
         match action {
             EvictionAction::ReportRefusal => context.state::<ClusterMember>().report_refusal(),
             EvictionAction::Release(incarnation, delay) => {
-                let release = || context.state::<RunningInitiator>().give_up(&incarnation);
+                let release = || context.state::<RunningInitiator>().end_incarnations(&incarnation);
                 release_evicted(membership, &context.state::<ClusterMember>(), delay, release);
             }
             EvictionAction::LogIn { all } => {

@@ -25,7 +25,7 @@ pub fn built_in(context: &Arc<NodeContext>) -> BuiltInFencer {
         if run.verb == DeviceAction::On && run.node == run.by.node {
             // The node is being unfenced before it becomes usable, so its sessions with the fence devices belong to the new
             // incarnation.
-            context.state::<Membership>().begin(&run.by);
+            context.state::<Membership>().begin_incarnation(&run.by);
         }
         match run.parameters.get("agent").map(String::as_str) {
             Some("fence_plinth") => Some(storage(&context.root, run)),

@@ -88,7 +88,7 @@ impl Subsystem for Cluster {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
-            about: "Cluster membership",
+            description: "Cluster membership",
             // The key is not checked here. Without one, the engine fails to start and reports why.
             is_enabled_by: is_configured,
             advice: format!("create {CONF_PATH}, and generate {KEY_PATH} with `plinth keygen`"),
@@ -133,23 +133,21 @@ impl Subsystem for Cluster {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let membership = context.state::<Membership>();
         status.evicted = membership.evicted().map(|eviction| EvictionRecord {
-            life: eviction.incarnation.to_string(),
+            incarnation: eviction.incarnation.to_string(),
             unix: eviction.unix_time,
-            why: eviction.reason,
+            reason: eviction.reason,
             has_rejoined: eviction.has_rejoined,
         });
         let owners = status.sessions.iter().map(|session| SessionOwner {
             sid: session.sid,
             target: &session.target,
-            incarnation: session.life.as_ref().and_then(|text| text.parse().ok()),
+            incarnation: session.incarnation.as_ref().and_then(|text| text.parse().ok()),
         });
-        problems.lost.extend(membership.unfenceable(&owners.collect::<Vec<_>>()));
-        problems.lost.extend(
-            status.evicted.iter().filter(|e| !e.has_rejoined).map(|e| {
-                format!("this node was evicted from its cluster and has not rejoined yet: {}", e.why)
-            }),
-        );
-        problems.lost.extend(context.state::<ClusterMember>().problems());
+        problems.failures.extend(membership.unfenceable(&owners.collect::<Vec<_>>()));
+        problems.failures.extend(status.evicted.iter().filter(|e| !e.has_rejoined).map(|e| {
+            format!("this node was evicted from its cluster and has not rejoined yet: {}", e.reason)
+        }));
+        problems.failures.extend(context.state::<ClusterMember>().problems());
         problems.missing.extend(context.state::<ClusterMember>().outages());
     }
 

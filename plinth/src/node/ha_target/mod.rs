@@ -28,7 +28,7 @@ pub fn check(old: &str, new: &str) -> Result<(), String> {
 }
 
 /// [`agents::drain`], with the signature that the load balancer requires.
-pub fn ask_away(context: &NodeContext, connections: &[ConnectionAddresses]) -> Result<(), String> {
+pub fn drain_connections(context: &NodeContext, connections: &[ConnectionAddresses]) -> Result<(), String> {
     agents::drain(context, connections).map_err(|e| e.to_string())
 }
 

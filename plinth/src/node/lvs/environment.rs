@@ -60,7 +60,7 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
             match resolved.map(|all| all.first().copied()) {
                 Ok(Some(address))
                     if own.is_none()
-                        && AddressLocality::of(address.ip()).is_ok_and(|w| w == AddressLocality::Own) =>
+                        && AddressLocality::of(address.ip()).is_ok_and(|w| w == AddressLocality::Local) =>
                 {
                     own = Some(address);
                 }
@@ -69,17 +69,19 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
             }
         }
         match (own, resolve_error) {
-            (Some(own), _) if !others.is_empty() => {
-                Ok(Some(SyncSettings { id: 0, reach: SyncTransport::Peers { own, others }, bytes_max: 0 }))
-            }
+            (Some(own), _) if !others.is_empty() => Ok(Some(SyncSettings {
+                id: 0,
+                transport: SyncTransport::Peers { own, others },
+                bytes_max: 0,
+            })),
             (_, Some(error)) => Err(error.into()),
             (Some(_), None) => Ok(None),
             (None, None) => Err("no node in cluster.conf resolves to an address of this host".into()),
         }
     }
 
-    fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError> {
-        Ok(ha_target::ask_away(
+    fn request_logout(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError> {
+        Ok(ha_target::drain_connections(
             &*self.context.upgrade().ok_or("the node daemon is shutting down")?,
             connections,
         )?)

@@ -23,11 +23,11 @@ fn servers(status: &DirectorStatus) -> impl Iterator<Item = (&ServiceReport, &Se
     status.services.iter().flat_map(|service| service.servers.iter().map(move |server| (service, server)))
 }
 
-fn one<V>(value: V) -> [(Labels, V); 1] {
+fn unlabeled<V>(value: V) -> [(Labels, V); 1] {
     [(Vec::new(), value)]
 }
 
-pub fn own(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+pub fn encode_director_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     routers(status, encoder)?;
     let service_labels = |service: &ServiceReport| vec![("service", service.service.key.to_string())];
     let server_labels = |service, server: &ServerReport| {
@@ -39,7 +39,7 @@ pub fn own(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
         encoder,
         "ready",
         "Whether the director is ready to take over the virtual addresses",
-        one(i64::from(status.is_ready)),
+        unlabeled(i64::from(status.is_ready)),
     )?;
     let served =
         status.services.iter().map(|service| (service_labels(service), i64::from(service.is_served())));
@@ -52,9 +52,8 @@ pub fn own(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
     let quorum =
         status.services.iter().map(|service| (service_labels(service), i64::from(service.has_quorum)));
     gauge(encoder, "service_quorum", "Whether enough real servers are up", quorum)?;
-    let is_up = |s: &ServerReport| {
-        i64::from(!matches!(s.standing, RealServerState::Down | RealServerState::Unchecked))
-    };
+    let is_up =
+        |s: &ServerReport| i64::from(!matches!(s.state, RealServerState::Down | RealServerState::Unchecked));
     gauge(encoder, "server_up", "Whether the real server passes its health checks", each(is_up))?;
     gauge(
         encoder,
@@ -101,7 +100,7 @@ fn table(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::R
         encoder,
         "room",
         "Capacity of the connection table, in connections and templates",
-        view(|v| v.room).filter(|(_, capacity)| *capacity > 0).map(signed),
+        view(|v| v.capacity).filter(|(_, capacity)| *capacity > 0).map(signed),
     )?;
     counter(
         encoder,
@@ -171,11 +170,11 @@ fn routers(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
 /// Writes the metrics under node_exporter's names. Does nothing for the kernel's ip_vs, because node_exporter already exports
 /// that and sums would count it twice.
 pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    if status.path.as_ref().is_none_or(|path| path.way == DataPathKind::Kernel) {
+    if status.path.as_ref().is_none_or(|path| path.kind == DataPathKind::Kernel) {
         return Ok(());
     }
     for (name, help, count) in COUNTERS {
-        counter(encoder, name, help, one(count(&status.total)))?;
+        counter(encoder, name, help, unlabeled(count(&status.total)))?;
     }
     let labels = |service: &ServiceReport, server: &ServerReport| {
         let (address, mark, protocol) = match service.service.key {
@@ -193,7 +192,7 @@ pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncod
             ("remote_port", server.view.server.address.port().to_string()),
         ]
     };
-    let existing = || servers(status).filter(|(_, server)| server.standing != RealServerState::Deleted);
+    let existing = || servers(status).filter(|(_, server)| server.state != RealServerState::Deleted);
     let each =
         |value: fn(&ServerReport) -> u32| existing().map(move |(a, b)| (labels(a, b), i64::from(value(b))));
     gauge(

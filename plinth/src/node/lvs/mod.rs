@@ -89,10 +89,10 @@ impl Subsystem for Lvs {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(director) = engine(context).map(|engine| engine.quick_status()) else { return };
         problems
-            .lost
+            .failures
             .extend(director.problems.iter().take(PROBLEMS_MAX).map(|problem| format!("lvs: {problem}")));
         let omitted = director.problems.len().saturating_sub(PROBLEMS_MAX);
-        problems.lost.extend(
+        problems.failures.extend(
             (omitted > 0)
                 .then(|| format!("lvs: and {omitted} more; run `plinth lvs status` to list all problems")),
         );
@@ -107,11 +107,12 @@ impl Subsystem for Lvs {
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        engine(context).map_or(Ok(()), |engine| metrics::own(&engine.quick_status(), &mut encoder))
+        engine(context)
+            .map_or(Ok(()), |engine| metrics::encode_director_metrics(&engine.quick_status(), &mut encoder))
     }
 
     fn hand_over(&self, context: &NodeContext) {
-        engine(context).iter().for_each(|engine| engine.hand_over());
+        engine(context).iter().for_each(|engine| engine.release_virtual_addresses());
     }
 
     fn stop(&self, context: &NodeContext, limit: Duration) {

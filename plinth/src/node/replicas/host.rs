@@ -20,7 +20,7 @@ impl ReplicaHost for NodeContext {
     }
 
     fn reactor(&self) -> &ReactorThread {
-        &self.home
+        &self.reactor
     }
 
     fn registry(&self) -> &Arc<Registry> {
@@ -60,7 +60,7 @@ impl DeviceUsers for NodeContext {
     }
 
     fn attachment_in_use(&self, device: &str) -> Option<String> {
-        attachments::attached(self)?.in_use(device)
+        attachments::attached(self)?.describe_usage(device)
     }
 
     fn detach(&self, device: &str) -> Result<(), HostError> {
@@ -71,14 +71,14 @@ impl DeviceUsers for NodeContext {
     }
 
     fn device_appeared(&self, device: &str) {
-        self.state::<RunningTarget>().came(&names_of(&self.registry, device));
+        self.state::<RunningTarget>().on_device_added(&names_of(&self.registry, device));
         if let Some(attached) = attachments::attached(self) {
-            attached.came(device);
+            attached.on_device_added(device);
         }
     }
 
     fn device_changed(&self, device: &str) {
-        self.state::<RunningTarget>().follow(device);
+        self.state::<RunningTarget>().on_device_changed(device);
     }
 
     fn device_opened(&self, device: &str, detached: Option<&Attachment>) {

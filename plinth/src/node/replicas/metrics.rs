@@ -44,7 +44,7 @@ pub fn write(all: &[ResourceStatus], encoder: &mut DescriptorEncoder<'_>) -> fmt
     gauge(encoder, "replica_primary", "Whether the device is primary on this node", rows(all, primary))?;
     let up_to_date = |v: &VolumeStatus| Some(i64::from(v.state.disk == DiskState::UpToDate));
     gauge(encoder, "replica_up_to_date", "Whether this node's disk is up to date", rows(all, up_to_date))?;
-    let suspended = |v: &VolumeStatus| Some(i64::from(v.waits()));
+    let suspended = |v: &VolumeStatus| Some(i64::from(v.is_io_suspended()));
     gauge(encoder, "replica_suspended", "Whether I/O to the device is suspended", rows(all, suspended))?;
     let label = |v: &VolumeStatus| v.state.connection.word();
     gauge(

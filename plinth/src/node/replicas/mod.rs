@@ -38,7 +38,7 @@ pub fn on(context: &NodeContext, name: &str) -> Vec<String> {
 /// All replicated devices, for the PV scan.
 pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
     let config = match replicator(context) {
-        Some(replicator) => replicator.kept(),
+        Some(replicator) => replicator.persisted_config(),
         // The previous daemon's devices are about to be restored.
         None => PersistedConfig::load(&context.root).ok().flatten().unwrap_or_default(),
     };
@@ -52,12 +52,12 @@ pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
         };
         ReplicatedDevice {
             name: format!("/dev/drbd{minor}"),
-            below: config
-                .below(minor)
+            backing_devices: config
+                .backing_paths(minor)
                 .into_iter()
                 .flat_map(super::device_users::device_name_aliases)
                 .collect(),
-            passed_over,
+            skip_reason: passed_over,
         }
     };
     config.minors().map(describe_device).collect()
@@ -70,7 +70,7 @@ impl Subsystem for Replicas {
 
     fn configuration(&self) -> Option<EnablingConfig> {
         Some(EnablingConfig {
-            about: "DRBD-compatible replicated devices",
+            description: "DRBD-compatible replicated devices",
             is_enabled_by: replicator_daemon::is_configured,
             advice: "create /etc/drbd.conf".to_owned(),
         })
@@ -103,7 +103,9 @@ impl Subsystem for Replicas {
     fn status(&self, context: &NodeContext, daemon: &mut DaemonStatus, problems: &mut Problems) {
         let replicas = context.replicas();
         let unrestored = replicas.restore_problems();
-        problems.lost.extend(unrestored.iter().map(|p| format!("cannot restore a replicated device: {p}")));
+        problems
+            .failures
+            .extend(unrestored.iter().map(|p| format!("cannot restore a replicated device: {p}")));
         let Some(all) = replicas.view() else {
             let problem =
                 "the replicator is not responding; if this persists, run `systemctl restart plinthd`";
@@ -113,7 +115,7 @@ impl Subsystem for Replicas {
         if !lines.is_empty() {
             daemon.sections.insert("Replicas".to_owned(), lines);
         }
-        problems.missing.extend(all.iter().filter(|resource| !resource.is_well()).map(status::problem));
+        problems.missing.extend(all.iter().filter(|resource| !resource.is_healthy()).map(status::problem));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

@@ -20,7 +20,7 @@ const DISK_ARRIVAL_WINDOW: Duration = Duration::from_secs(30);
 pub fn pending_disk_check(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> bool + Send + Sync + use<> {
     let joined_at = Arc::new(Mutex::new(Instant::now()));
     let (last_join, node) = (Arc::clone(&joined_at), Arc::downgrade(context));
-    context.state::<Membership>().follow(move || *lock(&last_join) = Instant::now());
+    context.state::<Membership>().subscribe(move || *lock(&last_join) = Instant::now());
     move |call| {
         let joined_recently = lock(&joined_at).elapsed() < DISK_ARRIVAL_WINDOW;
         joined_recently && node.upgrade().is_some_and(|context| is_disk_missing(&context, call))

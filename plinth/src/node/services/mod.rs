@@ -43,13 +43,13 @@ fn runner(context: &NodeContext) -> Option<Arc<Runner>> {
 /// Notices for LUNs whose resources run on this node while their target defers all logins.
 fn deferred_logins(context: &Arc<NodeContext>) -> Vec<String> {
     let target = context.state::<super::target::RunningTarget>().handle();
-    if target.is_none_or(|target| target.served().is_empty()) {
+    if target.is_none_or(|target| target.service_targets().is_empty()) {
         return Vec::new();
     }
-    let units = super::lun_state::keeper(context).report().into_iter().flat_map(|report| report.units);
+    let units = super::lun_state::ledger_store(context).report().into_iter().flat_map(|report| report.units);
     units
         .filter_map(|unit| {
-            Some(format!("{} is not accepting logins on this node: {}", unit.name, unit.waits?))
+            Some(format!("{} is not accepting logins on this node: {}", unit.name, unit.wait_reason?))
         })
         .collect()
 }
@@ -101,13 +101,13 @@ impl Subsystem for Services {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(runner) = runner(context) else { return };
         problems
-            .lost
+            .failures
             .extend(runner.problem().map(|reason| format!("the service manager is not running: {reason}")));
         let Some(api::ManagerStatus { services, notices, problems: failed, .. }) = runner.quick_status()
         else {
             return;
         };
-        problems.lost.extend(failed);
+        problems.failures.extend(failed);
         problems.missing.extend(notices);
         for service in services {
             let owners = if service.owners.is_empty() {
@@ -115,7 +115,7 @@ impl Subsystem for Services {
             } else {
                 format!(" on {}", service.owners.join(", "))
             };
-            let line = format!("{} {}{owners}", service.name, service.state.word());
+            let line = format!("{} {}{owners}", service.name, service.state.as_str());
             status.sections.entry("Services".into()).or_default().push(line);
         }
     }

@@ -35,7 +35,7 @@ fn only_static_files_are_served_without_login() {
         assert!(policy.starts_with("default-src 'none';") && !policy.contains("unsafe"), "{policy}");
     }
     assert_eq!(anonymous.send("GET /../Cargo.toml", "").status, 404);
-    assert_eq!(host.node.asked("status"), 0, "an unauthenticated request must not trigger polling");
+    assert_eq!(host.node.request_count("status"), 0, "an unauthenticated request must not trigger polling");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn sessions_end_on_logout_password_change_and_user_removal() {
     assert_eq!(host.web("remove ann", "").0, 0);
     assert_eq!(viewer.get("session").status, 401);
 
-    host.folder.put(users::FILE, "{");
+    host.directory.write_file(users::FILE, "{");
     let broken = anonymous.post("session", &json!({ "user": "ann", "password": PASSWORD }));
     assert!(broken.status == 503 && !broken.body.contains("/etc"), "{broken:?}");
     assert!(
@@ -100,7 +100,7 @@ fn sessions_end_on_logout_password_change_and_user_removal() {
 #[test]
 fn users_file_stores_hashes_and_is_owner_only() {
     let host = TestHost::new();
-    let file = host.folder.path(users::FILE);
+    let file = host.directory.path(users::FILE);
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(
         text.contains("$argon2id$") && text.contains("\"version\"") && !text.contains(PASSWORD),
@@ -157,7 +157,9 @@ fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> Ht
     let client = rustls::ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
     let login = json!({ "user": "ann", "password": PASSWORD }).to_string();
     let named = browser.with("Host", "san.example:443").with("Origin", "https://san.example:443");
-    named.over(rustls::StreamOwned::new(client, browser.connect()), "POST /api/v1/session", &login).unwrap()
+    named
+        .request_over(rustls::StreamOwned::new(client, browser.connect()), "POST /api/v1/session", &login)
+        .unwrap()
 }
 
 #[test]
@@ -166,25 +168,25 @@ fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     let fingerprint =
         |host: &TestHost| host.server.as_ref().unwrap().listening().fingerprint.clone().unwrap();
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
-    let file = host.folder.path("/var/lib/plinth/web/certificate.pem");
+    let file = host.directory.path("/var/lib/plinth/web/certificate.pem");
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let own = CertificateDer::from_pem_file(&file).unwrap();
     let sum: Vec<String> = Sha256::digest(&own).iter().map(|byte| format!("{byte:02X}")).collect();
     let response = login_with_tls(&browser, own);
     let cookie = response.header("set-cookie");
     assert!(cookie.starts_with("__Host-") && cookie.ends_with("; Secure"), "{cookie}");
-    assert!(browser.over(browser.connect(), "GET /", "").is_none(), "plain HTTP must be refused");
+    assert!(browser.request_over(browser.connect(), "GET /", "").is_none(), "plain HTTP must be refused");
     host.try_serve("0.0.0.0:0", None).unwrap();
     assert_eq!(fingerprint(&host), sum.join(":"));
 
     let [admins, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".into()]).unwrap());
-    host.folder.put("/etc/plinth/web.crt", admins.cert.pem());
+    host.directory.write_file("/etc/plinth/web.crt", admins.cert.pem());
     for key in [String::new(), other.signing_key.serialize_pem()] {
-        host.folder.put("/etc/plinth/web.key", key);
+        host.directory.write_file("/etc/plinth/web.key", key);
         let refused = format!("{:#}", host.try_serve("0.0.0.0:0", None).err().unwrap());
         assert!(refused.contains("web.key"), "{refused}");
     }
-    host.folder.put("/etc/plinth/web.key", admins.signing_key.serialize_pem());
+    host.directory.write_file("/etc/plinth/web.key", admins.signing_key.serialize_pem());
     let browser = host.try_serve("0.0.0.0:0", None).unwrap();
     assert_eq!(login_with_tls(&browser, admins.cert.der().clone()).status, 200);
 }

@@ -57,7 +57,12 @@ impl Browser {
     }
 
     /// Sends a request over `stream`. Returns `None` if the connection closes without a response.
-    pub fn over(&self, mut stream: impl Read + Write, request: &str, body: &str) -> Option<HttpResponse> {
+    pub fn request_over(
+        &self,
+        mut stream: impl Read + Write,
+        request: &str,
+        body: &str,
+    ) -> Option<HttpResponse> {
         let headers: String =
             self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
         let length = body.len();
@@ -74,7 +79,7 @@ impl Browser {
     }
 
     pub fn send(&self, request: &str, body: &str) -> HttpResponse {
-        self.over(self.connect(), request, body).unwrap()
+        self.request_over(self.connect(), request, body).unwrap()
     }
 
     pub fn get(&self, what: &str) -> HttpResponse {

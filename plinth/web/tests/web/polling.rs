@@ -14,9 +14,9 @@ use crate::rig::TestHost;
 fn only_graphs_and_timeline_are_polled_without_viewers() {
     let mut host = TestHost::new();
     let anonymous = host.serve();
-    wait_for("a second poll", || host.node.asked(ListTargets::NAME) >= 2);
+    wait_for("a second poll", || host.node.request_count(ListTargets::NAME) >= 2);
     for op in ["status", "lock.explain", "volumes.list"] {
-        assert_eq!(host.node.asked(op), 0, "{op}");
+        assert_eq!(host.node.request_count(op), 0, "{op}");
     }
     let ann = anonymous.login("ann");
     let history = ann.until("history", |all| all["series"][0]["points"][0].is_array());
@@ -37,7 +37,7 @@ fn hung_subsystem_is_reported_and_not_polled_again() {
     assert_eq!(all["level"], "warn");
     let refused = ann.post("explain", &json!({ "kind": "locks", "machine": all["machine"] }));
     assert!(refused.status == 409 && refused.body.contains("no reply"), "{refused:?}");
-    assert_eq!([host.node.asked("status"), host.node.asked("lock.explain")], [1, 1]);
+    assert_eq!([host.node.request_count("status"), host.node.request_count("lock.explain")], [1, 1]);
     host.node.hang(&[]);
     ann.until("overview", |all| !is_named(all) && all["machines"][0]["uptime_s"] == 7);
 }
@@ -47,7 +47,7 @@ fn overview_lists_hosts_with_pending_data() {
     let mut host = TestHost::new();
     host.node.hang(&["volumes.list"]);
     let ann = host.serve().login("ann");
-    ann.until("overview", |_| host.node.asked("volumes.list") > 0);
+    ann.until("overview", |_| host.node.request_count("volumes.list") > 0);
     let all = ann.get("overview").json();
     assert_eq!(all["pending"], json!([all["machine"]]));
     host.node.hang(&[]);
@@ -57,11 +57,11 @@ fn overview_lists_hosts_with_pending_data() {
 #[test]
 fn timeline_survives_restart_and_bad_file_does_not_block_login() {
     let mut host = TestHost::new();
-    host.folder.put("/var/lib/plinth/web/timeline", "{\"version\":99}");
+    host.directory.write_file("/var/lib/plinth/web/timeline", "{\"version\":99}");
     let ann = host.serve().login("ann");
-    assert!(host.folder.path("/var/lib/plinth/web/timeline.unread").exists());
+    assert!(host.directory.path("/var/lib/plinth/web/timeline.unread").exists());
     ann.until("events", |all| find(&all["events"], "text", "iqn.i logged in to iqn.t").is_object());
-    let file = host.folder.path("/var/lib/plinth/web/timeline");
+    let file = host.directory.path("/var/lib/plinth/web/timeline");
     wait_for("the file", || std::fs::read_to_string(&file).is_ok_and(|saved| saved.contains("iqn.i")));
     host.node.hang(&[ListTargets::NAME]);
     let events = host.serve().login("ann").get("events").json();
@@ -81,16 +81,16 @@ fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
     let mute = TcpListener::bind("127.0.18.5:0").unwrap();
     let at = |last: u8| Some(SocketAddr::from(([127, 0, 18, last], mute.local_addr().unwrap().port())));
     let [mut node, mut storage, mut wrong_key, mut neighbour] = [(); 4].map(|()| TestHost::new());
-    node.folder.put(
+    node.directory.write_file(
         "/etc/cluster/cluster.conf",
         conf("own", "127.0.18.1", "127.0.18.2,127.0.18.3,127.0.18.4,127.0.18.5"),
     );
-    node.folder.put("/etc/cluster/key", [1; 32]);
-    storage.folder.put("/etc/cluster/keys/own", [1; 32]);
-    wrong_key.folder.put("/etc/cluster/keys/own", [2; 32]);
-    neighbour.folder.put("/etc/cluster/keys/own", [1; 32]);
-    neighbour.folder.put("/etc/cluster/cluster.conf", conf("other", "127.0.18.4", "127.0.18.4"));
-    neighbour.folder.put("/etc/cluster/key", [3; 32]);
+    node.directory.write_file("/etc/cluster/key", [1; 32]);
+    storage.directory.write_file("/etc/cluster/keys/own", [1; 32]);
+    wrong_key.directory.write_file("/etc/cluster/keys/own", [2; 32]);
+    neighbour.directory.write_file("/etc/cluster/keys/own", [1; 32]);
+    neighbour.directory.write_file("/etc/cluster/cluster.conf", conf("other", "127.0.18.4", "127.0.18.4"));
+    neighbour.directory.write_file("/etc/cluster/key", [3; 32]);
     for (host, last) in [(&mut storage, 2), (&mut wrong_key, 3), (&mut neighbour, 4)] {
         host.try_serve("0", at(last)).unwrap();
     }
@@ -106,13 +106,13 @@ fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
             && is_unreachable(all, "127.0.18.3", "has a different key")
             && is_unreachable(all, "127.0.18.5", "no reply")
     });
-    assert_eq!(wrong_key.node.asked("status"), 0);
+    assert_eq!(wrong_key.node.request_count("status"), 0);
     let explain = |name: &str| ann.post("explain", &json!({ "kind": "machine", "machine": name }));
     assert_eq!(explain("127.0.18.2").json()["text"], "status\n");
     assert_eq!(explain("127.0.18.3").status, 503);
     assert!(explain("127.0.18.4").body.contains("not a node of that cluster"));
     // After the key is removed, even a peer that is already connected receives no more status.
-    std::fs::remove_file(neighbour.folder.path("/etc/cluster/keys/own")).unwrap();
+    std::fs::remove_file(neighbour.directory.path("/etc/cluster/keys/own")).unwrap();
     ann.until("overview", |all| {
         is_unreachable(all, "127.0.18.4", "no key for cluster own") && !has_target(all, "127.0.18.4")
     });

@@ -17,14 +17,14 @@ const ECHO: &str = "/bin/echo";
 #[derive(Default)]
 pub struct MockNode {
     /// The number of requests for each operation.
-    asked: Mutex<BTreeMap<String, u64>>,
+    request_counts: Mutex<BTreeMap<String, u64>>,
     hanging: Mutex<Vec<&'static str>>,
     changed: Condvar,
 }
 
 impl MockNode {
-    pub fn asked(&self, op: &str) -> u64 {
-        self.asked.lock().unwrap().get(op).copied().unwrap_or(0)
+    pub fn request_count(&self, op: &str) -> u64 {
+        self.request_counts.lock().unwrap().get(op).copied().unwrap_or(0)
     }
 
     /// Makes `operations` hang from now on, and lets all other operations reply.
@@ -42,9 +42,9 @@ impl ControlHandler for MockNode {
         _: Value,
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        *self.asked.lock().unwrap().entry(op.into()).or_default() += 1;
+        *self.request_counts.lock().unwrap().entry(op.into()).or_default() += 1;
         drop(self.changed.wait_while(self.hanging.lock().unwrap(), |hanging| hanging.contains(&op)));
-        let count = self.asked(op);
+        let count = self.request_count(op);
         match op {
             "status" => Ok(json!({ "uptime_s": 7, "engines": [], "sessions": [], "degraded": [] })),
             ListTargets::NAME => Ok(json!([{
@@ -60,7 +60,7 @@ pub struct TestHost {
     pub server: Option<WebServer>,
     pub node: Arc<MockNode>,
     _control: control::ControlServer,
-    pub folder: TestDir,
+    pub directory: TestDir,
 }
 
 impl TestHost {
@@ -70,12 +70,12 @@ impl TestHost {
         let control =
             control::ControlServer::bind(&dir.root().join(control::SOCKET), Arc::clone(&node) as _).unwrap();
         users::set(dir.root(), "ann", PASSWORD, None).unwrap();
-        TestHost { server: None, node, _control: control, folder: dir }
+        TestHost { server: None, node, _control: control, directory: dir }
     }
 
     pub fn try_serve(&mut self, address: &str, peers: Option<SocketAddr>) -> anyhow::Result<Browser> {
         self.server = None;
-        let (root, address) = (self.folder.root().clone(), plinth_web::address(address).unwrap());
+        let (root, address) = (self.directory.root().clone(), plinth_web::address(address).unwrap());
         let server = WebServer::start(WebOptions { root, address, peers, program: ECHO.into() })?;
         let url = &self.server.insert(server).listening().url;
         Ok(Browser::new(&format!("//127.0.0.1:{}", url.rsplit(':').next().unwrap())))
@@ -89,7 +89,7 @@ impl TestHost {
     pub fn web(&self, line: &str, input: &str) -> (i32, String, String) {
         let args: Vec<String> =
             ["web"].into_iter().chain(line.split_whitespace()).map(str::to_owned).collect();
-        tool::Terminal::capture(self.folder.root(), input, |t| plinth_web::run(&args, t))
+        tool::Terminal::capture(self.directory.root(), input, |t| plinth_web::run(&args, t))
     }
 }
 

@@ -7,7 +7,7 @@ use super::OptionSection;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Drbd9Keyword {
     /// The keyword.
-    pub word: &'static str,
+    pub keyword: &'static str,
     /// Why the keyword can be ignored, if it is irrelevant to two 8.4 nodes.
     pub ignored: Option<&'static str>,
     /// The equivalent in 8.4, or why none is needed.
@@ -15,11 +15,11 @@ pub struct Drbd9Keyword {
 }
 
 const fn ignored(word: &'static str, reason: &'static str) -> Drbd9Keyword {
-    Drbd9Keyword { word, ignored: Some(reason), equivalent: reason }
+    Drbd9Keyword { keyword: word, ignored: Some(reason), equivalent: reason }
 }
 
 const fn refused(word: &'static str, equivalent: &'static str) -> Drbd9Keyword {
-    Drbd9Keyword { word, ignored: None, equivalent }
+    Drbd9Keyword { keyword: word, ignored: None, equivalent }
 }
 
 const USE_ADDRESS_HINT: &str = "set an address in both `on` sections instead";
@@ -78,7 +78,7 @@ const HANDLERS: &[Drbd9Keyword] = &[
 ];
 
 /// Looks up `word` among the DRBD 9 keywords of `section`, or among those outside option sections.
-pub fn later(section: Option<OptionSection>, word: &str) -> Option<Drbd9Keyword> {
+pub fn find_keyword(section: Option<OptionSection>, word: &str) -> Option<Drbd9Keyword> {
     let words = match section {
         None => BLOCKS,
         Some(OptionSection::Options) => OPTIONS,
@@ -87,5 +87,5 @@ pub fn later(section: Option<OptionSection>, word: &str) -> Option<Drbd9Keyword>
         Some(OptionSection::Handlers) => HANDLERS,
         Some(OptionSection::Startup | OptionSection::Proxy) => &[],
     };
-    words.iter().find(|later| later.word == word).copied()
+    words.iter().find(|later| later.keyword == word).copied()
 }

@@ -24,6 +24,6 @@ pub const IGNORED_OPTIONS: &[(&[&str], &str)] = &[
 ];
 
 /// Why an option has no effect, or `None` if it has one.
-pub fn idle(option: &OptionSpec) -> Option<&'static str> {
+pub fn ignored_reason(option: &OptionSpec) -> Option<&'static str> {
     IGNORED_OPTIONS.iter().find(|(names, _)| names.contains(&option.name)).map(|(_, reason)| *reason)
 }

@@ -6,8 +6,8 @@ mod ignored;
 mod table;
 mod value;
 
-pub use drbd9::{Drbd9Keyword, later};
-pub use ignored::{IGNORED_OPTIONS, idle};
+pub use drbd9::{Drbd9Keyword, find_keyword};
+pub use ignored::{IGNORED_OPTIONS, ignored_reason};
 pub use table::*;
 pub use value::{InvalidOptionValue, OptionKind, OptionUnit, number};
 
@@ -83,7 +83,7 @@ pub struct OptionSpec {
     /// The first release whose manual lists it; `8.3` means 8.3 or earlier.
     pub since: &'static str,
     /// Its description.
-    pub about: &'static str,
+    pub description: &'static str,
 }
 
 /// The current option for a keyword of the old `syncer` section.

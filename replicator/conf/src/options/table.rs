@@ -31,7 +31,7 @@ trait OptionField: Sized {
 
 impl OptionField for bool {
     fn of(value: OptionValue<'_>) -> Self {
-        value == OptionValue::Switch(true)
+        value == OptionValue::Boolean(true)
     }
 
     fn text(&self) -> String {
@@ -305,19 +305,19 @@ const fn number(min: u64, max: u64, default: u64, unit: OptionUnit) -> OptionKin
 }
 
 const fn count(min: u64, max: u64, default: u64) -> OptionKind {
-    number(min, max, default, OptionUnit::One(""))
+    number(min, max, default, OptionUnit::Count(""))
 }
 
 const fn bytes(max: u64) -> OptionKind {
-    number(0, max, 0, OptionUnit::One("bytes"))
+    number(0, max, 0, OptionUnit::Count("bytes"))
 }
 
 const fn seconds(min: u64, max: u64, default: u64) -> OptionKind {
-    number(min, max, default, OptionUnit::One("seconds"))
+    number(min, max, default, OptionUnit::Count("seconds"))
 }
 
 const fn tenths(min: u64, max: u64, default: u64) -> OptionKind {
-    number(min, max, default, OptionUnit::One("tenths of a second"))
+    number(min, max, default, OptionUnit::Count("tenths of a second"))
 }
 
 const fn rate(min: u64, default: u64) -> OptionKind {
@@ -328,8 +328,8 @@ const fn sectors(max: u64, default: u64) -> OptionKind {
     number(0, max, default, OptionUnit::Sectors)
 }
 
-const ON: OptionKind = OptionKind::Switch { default: true };
-const OFF: OptionKind = OptionKind::Switch { default: false };
+const ON: OptionKind = OptionKind::Boolean { default: true };
+const OFF: OptionKind = OptionKind::Boolean { default: false };
 const ALGORITHM: OptionKind = OptionKind::Text(SECRET_BYTES_MAX);
 
 options! {
@@ -438,7 +438,7 @@ options! {
         "read-balancing" since "8.4", read_balancing: ReadBalancing = OptionKind::Choice(ReadBalancing::WORDS),
             "Which node's disk serves reads";
         "rs-discard-granularity" since "8.4", rs_discard_granularity_bytes: u32
-            = number(0, 1_048_576, 0, OptionUnit::One("bytes")), "Size of the zeroed chunks that a resync discards; 0 writes the zeroes instead";
+            = number(0, 1_048_576, 0, OptionUnit::Count("bytes")), "Size of the zeroed chunks that a resync discards; 0 writes the zeroes instead";
     }
     /// The section `startup` of a resource.
     StartupOptions in Startup {
@@ -458,7 +458,7 @@ const fn handler(name: &'static str, since: &'static str, about: &'static str) -
         section: OptionSection::Handlers,
         kind: OptionKind::Text(COMMAND_BYTES_MAX),
         since,
-        about,
+        description: about,
     }
 }
 
@@ -469,7 +469,7 @@ const fn proxy(name: &'static str) -> OptionSpec {
         section: OptionSection::Proxy,
         kind: OptionKind::Text(SECRET_BYTES_MAX),
         since: "8.3",
-        about,
+        description: about,
     }
 }
 
@@ -510,7 +510,7 @@ pub(super) const OBSOLETE_OPTIONS: &[OptionSpec] = &[OptionSpec {
     section: OptionSection::Disk,
     kind: OFF,
     since: "8.3",
-    about: "Has no effect since 8.4",
+    description: "Has no effect since 8.4",
 }];
 
 /// Former option names.

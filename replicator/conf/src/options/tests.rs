@@ -7,12 +7,12 @@ fn option_table_is_consistent() {
         let names: Vec<_> = section.options().iter().map(|spec| spec.name).collect();
         for spec in section.options() {
             assert_eq!(names.iter().filter(|name| **name == spec.name).count(), 1, "{}", spec.name);
-            assert!(spec.section == section && !spec.about.ends_with('.'), "{}", spec.name);
+            assert!(spec.section == section && !spec.description.ends_with('.'), "{}", spec.name);
             assert!(matches!(spec.since, "8.3" | "8.4"), "{}", spec.name);
             if let OptionKind::Number { min, max, default, .. } = spec.kind {
                 assert!((min..=max).contains(&default), "{}", spec.name);
             }
-            assert_eq!(later(Some(section), spec.name), None, "{}", spec.name);
+            assert_eq!(find_keyword(Some(section), spec.name), None, "{}", spec.name);
         }
     }
     assert!(SYNCER.iter().all(|(word, ..)| from_syncer_keyword(word).is_some()));
@@ -46,18 +46,18 @@ fn option_values_are_parsed_and_validated() {
     for (text, unit, expected) in [
         ("3", OptionUnit::KibPerSecond, Some(3)),
         ("10M", OptionUnit::KibPerSecond, Some(10 << 10)),
-        ("10m", OptionUnit::One(""), Some(10 << 20)),
-        ("2s", OptionUnit::One("bytes"), Some(1024)),
+        ("10m", OptionUnit::Count(""), Some(10 << 20)),
+        ("2s", OptionUnit::Count("bytes"), Some(1024)),
         ("1k", OptionUnit::Sectors, Some(2)),
         ("7s", OptionUnit::Sectors, Some(7)),
-        ("08", OptionUnit::One(""), Some(8)),
-        ("0x8", OptionUnit::One(""), None),
-        ("k", OptionUnit::One(""), None),
-        ("", OptionUnit::One(""), None),
-        ("-1", OptionUnit::One(""), None),
-        ("1.5M", OptionUnit::One(""), None),
-        ("18446744073709551615G", OptionUnit::One(""), None),
-        ("1é", OptionUnit::One(""), None),
+        ("08", OptionUnit::Count(""), Some(8)),
+        ("0x8", OptionUnit::Count(""), None),
+        ("k", OptionUnit::Count(""), None),
+        ("", OptionUnit::Count(""), None),
+        ("-1", OptionUnit::Count(""), None),
+        ("1.5M", OptionUnit::Count(""), None),
+        ("18446744073709551615G", OptionUnit::Count(""), None),
+        ("1é", OptionUnit::Count(""), None),
     ] {
         assert_eq!(number(text, unit), expected, "{text}");
     }
@@ -112,14 +112,14 @@ fn the_manual_has_all_options() {
     for spec in OptionSection::ALL.iter().flat_map(|section| section.options()) {
         let row = match (spec.section, spec.kind.default()) {
             (OptionSection::Proxy, _) => continue,
-            (OptionSection::Handlers, _) => format!("| `{}` | {} |\n", spec.name, spec.about),
+            (OptionSection::Handlers, _) => format!("| `{}` | {} |\n", spec.name, spec.description),
             (_, default) => {
                 let default = match default {
-                    OptionValue::Switch(on) => if on { "yes" } else { "no" }.to_owned(),
+                    OptionValue::Boolean(on) => if on { "yes" } else { "no" }.to_owned(),
                     OptionValue::Number(number) => number.to_string(),
                     OptionValue::Text(text) => text.to_owned(),
                 };
-                format!("| `{}` | {} | {default} | {} |\n", spec.name, spec.kind, spec.about)
+                format!("| `{}` | {} | {default} | {} |\n", spec.name, spec.kind, spec.description)
             }
         };
         if !manual.contains(&row) {

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OptionUnit {
     /// A plain count, with the unit's name if it has one.
-    One(&'static str),
+    Count(&'static str),
     /// KiB per second.
     KibPerSecond,
     /// Sectors of 512 bytes.
@@ -17,7 +17,7 @@ impl OptionUnit {
     /// Bytes (or items) per unit.
     fn size(self) -> u64 {
         match self {
-            OptionUnit::One(_) => 1,
+            OptionUnit::Count(_) => 1,
             OptionUnit::KibPerSecond => 1024,
             OptionUnit::Sectors => 512,
         }
@@ -26,7 +26,7 @@ impl OptionUnit {
     /// The name to display.
     pub fn name(self) -> &'static str {
         match self {
-            OptionUnit::One(name) => name,
+            OptionUnit::Count(name) => name,
             OptionUnit::KibPerSecond => "KiB/s",
             OptionUnit::Sectors => "sectors",
         }
@@ -37,7 +37,7 @@ impl OptionUnit {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum OptionKind {
     /// A boolean: `yes`, `no`, or no value, which means `yes`.
-    Switch {
+    Boolean {
         /// The value if the option is not set.
         default: bool,
     },
@@ -63,7 +63,7 @@ pub enum OptionKind {
 /// A parsed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OptionValue<'t> {
-    Switch(bool),
+    Boolean(bool),
     Number(u64),
     Text(&'t str),
 }
@@ -76,12 +76,16 @@ pub struct InvalidOptionValue(pub(crate) String);
 impl OptionKind {
     /// Parses `text`.
     pub(crate) fn read(self, text: &str) -> Result<OptionValue<'_>, InvalidOptionValue> {
-        let invalid =
-            || InvalidOptionValue(format!("expected {self}, found {}", crate::diagnostics::shown(text)));
+        let invalid = || {
+            InvalidOptionValue(format!(
+                "expected {self}, found {}",
+                crate::diagnostics::quote_for_display(text)
+            ))
+        };
         match self {
-            OptionKind::Switch { .. } => match text {
-                "yes" => Ok(OptionValue::Switch(true)),
-                "no" => Ok(OptionValue::Switch(false)),
+            OptionKind::Boolean { .. } => match text {
+                "yes" => Ok(OptionValue::Boolean(true)),
+                "no" => Ok(OptionValue::Boolean(false)),
                 _ => Err(invalid()),
             },
             OptionKind::Number { min, max, unit, .. } => {
@@ -114,7 +118,7 @@ impl OptionKind {
     /// The value if the option is not set.
     pub(crate) fn default(self) -> OptionValue<'static> {
         match self {
-            OptionKind::Switch { default } => OptionValue::Switch(default),
+            OptionKind::Boolean { default } => OptionValue::Boolean(default),
             OptionKind::Number { default, .. } => OptionValue::Number(default),
             OptionKind::Choice(words) => OptionValue::Text(words.first().copied().unwrap_or_default()),
             OptionKind::Text(_) | OptionKind::Volume => OptionValue::Text(""),
@@ -126,7 +130,7 @@ impl OptionKind {
 impl fmt::Display for OptionKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            OptionKind::Switch { .. } => f.write_str("yes or no"),
+            OptionKind::Boolean { .. } => f.write_str("yes or no"),
             OptionKind::Number { min, max, unit, .. } => {
                 write!(f, "a number from {min} to {max}")?;
                 let name = unit.name();

@@ -1,6 +1,6 @@
 //! A cursor over the words of a statement.
 
-use crate::diagnostics::shown;
+use crate::diagnostics::quote_for_display;
 use crate::model::{HostAddress, TransportFamily};
 use crate::options::{OptionUnit, number};
 use crate::syntax::{Statement, StatementWord, WordKind};
@@ -18,40 +18,42 @@ pub(super) type StatementResult<T> = Result<T, StatementError>;
 pub(super) struct WordCursor<'s> {
     name: &'s str,
     last: Option<&'s StatementWord>,
-    rest: &'s [StatementWord],
+    remaining: &'s [StatementWord],
 }
 
 impl<'s> WordCursor<'s> {
     /// Starts after the first word, which names the statement.
     pub fn new(statement: &'s Statement) -> WordCursor<'s> {
-        WordCursor { name: statement.name(), last: statement.words.first(), rest: statement.rest() }
+        WordCursor { name: statement.name(), last: statement.words.first(), remaining: statement.arguments() }
     }
 
-    pub fn wrong(&self, message: impl Into<String>) -> StatementError {
-        let word = self.rest.first().or(self.last);
+    pub fn error(&self, message: impl Into<String>) -> StatementError {
+        let word = self.remaining.first().or(self.last);
         StatementError { line: word.map_or(0, |word| word.line), message: message.into() }
     }
 
     pub fn peek(&self) -> Option<&'s StatementWord> {
-        self.rest.first()
+        self.remaining.first()
     }
 
     pub fn next(&mut self) -> Option<&'s StatementWord> {
-        let (first, rest) = self.rest.split_first()?;
-        (self.last, self.rest) = (Some(first), rest);
+        let (first, rest) = self.remaining.split_first()?;
+        (self.last, self.remaining) = (Some(first), rest);
         Some(first)
     }
 
     /// Consumes the next word. `what` describes it in error messages.
     pub fn text(&mut self, what: &str) -> StatementResult<&'s str> {
         match self.peek() {
-            Some(word) if matches!(word.kind, WordKind::Plain | WordKind::Quoted) => {
+            Some(word) if matches!(word.kind, WordKind::Unquoted | WordKind::Quoted) => {
                 self.next();
                 Ok(&word.text)
             }
-            Some(word) if word.is_secret => Err(self.wrong("the shared secret must be in double quotes")),
-            Some(word) => Err(self.wrong(format!("{}: expected {what}, found {}", self.name, word.shown()))),
-            None => Err(self.wrong(format!("{}: expected {what}", self.name))),
+            Some(word) if word.is_secret => Err(self.error("the shared secret must be in double quotes")),
+            Some(word) => {
+                Err(self.error(format!("{}: expected {what}, found {}", self.name, word.display_text())))
+            }
+            None => Err(self.error(format!("{}: expected {what}", self.name))),
         }
     }
 
@@ -60,15 +62,19 @@ impl<'s> WordCursor<'s> {
         let at = self.clone();
         let text = self.text(what)?;
         let value =
-            number(text, OptionUnit::One("")).and_then(|n| u32::try_from(n).ok()).filter(|n| *n <= max);
+            number(text, OptionUnit::Count("")).and_then(|n| u32::try_from(n).ok()).filter(|n| *n <= max);
         value.ok_or_else(|| {
-            at.wrong(format!("{}: expected {what} from 0 to {max}, found {}", self.name, shown(text)))
+            at.error(format!(
+                "{}: expected {what} from 0 to {max}, found {}",
+                self.name,
+                quote_for_display(text)
+            ))
         })
     }
 
     /// Consumes `word` if it is next.
-    pub fn take(&mut self, word: &str) -> bool {
-        let is_next = self.peek().is_some_and(|next| next.kind == WordKind::Plain && next.text == word);
+    pub fn consume(&mut self, word: &str) -> bool {
+        let is_next = self.peek().is_some_and(|next| next.kind == WordKind::Unquoted && next.text == word);
         if is_next {
             self.next();
         }
@@ -82,18 +88,18 @@ impl<'s> WordCursor<'s> {
                 self.next();
                 Ok(())
             }
-            _ => Err(self.wrong(format!("{}: missing {mark}{what}", self.name))),
+            _ => Err(self.error(format!("{}: missing {mark}{what}", self.name))),
         }
     }
 
     /// Checks that no words remain.
-    pub fn end(&self) -> StatementResult<()> {
+    pub fn expect_end(&self) -> StatementResult<()> {
         let Some(extra) = self.peek() else { return Ok(()) };
         let last = self.last.unwrap_or(extra);
         let message = if last.is_secret {
             "missing ';' after the shared secret; if it contains spaces, put it in double quotes".to_owned()
         } else {
-            format!("missing ';' between {} and {}", last.shown(), extra.shown())
+            format!("missing ';' between {} and {}", last.display_text(), extra.display_text())
         };
         Err(StatementError { line: last.line, message })
     }
@@ -113,7 +119,7 @@ impl<'s> WordCursor<'s> {
         }
         let at = self.clone();
         let Some(word) = self.next() else {
-            return Err(at.wrong(format!("{}: {EXPECTED}", self.name)));
+            return Err(at.error(format!("{}: {EXPECTED}", self.name)));
         };
         let is_inet6 = word.kind == WordKind::Inet6;
         let plain = word.text.split('%').next().unwrap_or_default();
@@ -123,14 +129,18 @@ impl<'s> WordCursor<'s> {
         };
         let family = family.unwrap_or(if is_inet6 { TransportFamily::Ipv6 } else { TransportFamily::Ipv4 });
         if !is_valid || is_inet6 != (family == TransportFamily::Ipv6) {
-            return Err(at.wrong(format!("{}: {EXPECTED}, found {}", self.name, shown(&word.text))));
+            return Err(at.error(format!(
+                "{}: {EXPECTED}, found {}",
+                self.name,
+                quote_for_display(&word.text)
+            )));
         }
         self.mark(":", &format!("PORT after {}; {EXPECTED}", word.text))?;
         let at = self.clone();
         let text = self.text("a port")?;
         let port = text.parse::<u16>().ok().filter(|port| *port > 0);
         let port = port.ok_or_else(|| {
-            at.wrong(format!("invalid port {}: expected a number from 1 to 65535", shown(text)))
+            at.error(format!("invalid port {}: expected a number from 1 to 65535", quote_for_display(text)))
         })?;
         Ok(HostAddress { family, ip: word.text.clone(), port })
     }

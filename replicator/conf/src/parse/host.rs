@@ -2,7 +2,7 @@
 
 use super::cursor::{StatementError, StatementResult, WordCursor};
 use super::{ConfigParser, block, expect_no_block};
-use crate::diagnostics::{SourceLocation, shown};
+use crate::diagnostics::{SourceLocation, quote_for_display};
 use crate::model::{DeviceSetting, HostAddress, HostIdentity, HostProxy, MetaDisk, OptionSections, Settings};
 use crate::options::{MINOR_MAX, OptionSection};
 use crate::syntax::Statement;
@@ -28,7 +28,7 @@ const VOLUME_KEYWORDS: &[&str] = &["device", "disk", "meta-disk", "flexible-meta
 #[derive(Clone, Debug)]
 pub(super) struct HostDraft {
     pub identity: HostIdentity,
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     pub address: Option<HostAddress>,
     pub alternate_link_address: Option<HostAddress>,
     pub proxy: Option<HostProxy>,
@@ -39,7 +39,7 @@ pub(super) struct HostDraft {
 #[derive(Clone, Debug)]
 pub(super) struct VolumeDraft {
     pub number: u16,
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     /// Defined in a `volume` section.
     pub explicit: bool,
     pub device: Option<DeviceSetting>,
@@ -63,10 +63,11 @@ impl ConfigParser<'_, '_> {
                 names: Vec::new(),
             },
         };
-        words.end()?;
-        let place = self.place(statement.line());
+        words.expect_end()?;
+        let place = self.location(statement.line());
         let (volumes, alternate_link_address, proxy) = (Vec::new(), None, None);
-        let mut host = HostDraft { identity, place, address, alternate_link_address, proxy, volumes };
+        let mut host =
+            HostDraft { identity, location: place, address, alternate_link_address, proxy, volumes };
         if statement.block.is_none() && host.identity == HostIdentity::Address {
             return Ok(host);
         }
@@ -82,19 +83,19 @@ impl ConfigParser<'_, '_> {
         let mut words = WordCursor::new(statement);
         let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
         match statement.name() {
-            "address" if host.identity == HostIdentity::Address => Err(words.wrong(
+            "address" if host.identity == HostIdentity::Address => Err(words.error(
                 "address is not allowed here: the address of a floating section goes before its block",
             )),
             "address" | "alternate-link-address" => {
                 expect_no_block(statement)?;
                 let address = words.address()?;
-                words.end()?;
+                words.expect_end()?;
                 let slot = match statement.name() {
                     "address" => &mut host.address,
                     _ => &mut host.alternate_link_address,
                 };
                 if slot.is_some() {
-                    return Err(words.wrong(format!("duplicate {}", statement.name())));
+                    return Err(words.error(format!("duplicate {}", statement.name())));
                 }
                 *slot = Some(address);
                 Ok(())
@@ -108,7 +109,7 @@ impl ConfigParser<'_, '_> {
                     "{} is not allowed here: a stacked resource uses the lower resource's device as its disk",
                     statement.name()
                 );
-                Err(words.wrong(message))
+                Err(words.error(message))
             }
             "volume" | "device" | "disk" | "meta-disk" | "flexible-meta-disk" => {
                 self.parse_volume_statement(statement, &mut host.volumes)
@@ -123,10 +124,10 @@ impl ConfigParser<'_, '_> {
         statement: &Statement,
         volumes: &mut Vec<VolumeDraft>,
     ) -> StatementResult<()> {
-        let place = self.place(statement.line());
+        let place = self.location(statement.line());
         let draft = |number, explicit| VolumeDraft {
             number,
-            place,
+            location: place,
             explicit,
             device: None,
             disk: None,
@@ -143,10 +144,10 @@ impl ConfigParser<'_, '_> {
         }
         let mut words = WordCursor::new(statement);
         let number = words.number("a volume number", u32::from(u16::MAX))?;
-        words.end()?;
+        words.expect_end()?;
         let mut volume = draft(u16::try_from(number).unwrap_or(u16::MAX), true);
         if volumes.iter().any(|other| other.explicit && other.number == volume.number) {
-            return Err(words.wrong(format!("duplicate volume {number}")));
+            return Err(words.error(format!("duplicate volume {number}")));
         }
         for line in block(statement)? {
             if let Err(StatementError { line, message }) = self.parse_volume_setting(line, &mut volume) {
@@ -165,7 +166,7 @@ impl ConfigParser<'_, '_> {
         let mut words = WordCursor::new(statement);
         let reject_duplicate = |is_set: bool| {
             let invalid =
-                || words.wrong(format!("duplicate {} for volume {}", statement.name(), volume.number));
+                || words.error(format!("duplicate {} for volume {}", statement.name(), volume.number));
             if is_set { Err(invalid()) } else { Ok(()) }
         };
         match statement.name() {
@@ -191,14 +192,14 @@ impl ConfigParser<'_, '_> {
             name => return self.handle_unknown_keyword(name, "a volume", VOLUME_KEYWORDS, statement),
         }
         expect_no_block(statement)?;
-        words.end()
+        words.expect_end()
     }
 
     /// `proxy on NAME... { inside ...; outside ...; }`
     fn host_proxy(&mut self, statement: &Statement) -> StatementResult<HostProxy> {
         let mut words = WordCursor::new(statement);
-        if !words.take("on") {
-            return Err(words.wrong("expected proxy on NAME { ... }"));
+        if !words.consume("on") {
+            return Err(words.error("expected proxy on NAME { ... }"));
         }
         let names = names(&mut words)?;
         let (mut inside, mut outside, mut sections) = (None, None, OptionSections::default());
@@ -209,15 +210,15 @@ impl ConfigParser<'_, '_> {
                 "outside" => outside = Some(words.address()?),
                 "options" => self.section(OptionSection::Proxy, block(part)?, &mut sections),
                 name => {
-                    return Err(words.wrong(format!(
+                    return Err(words.error(format!(
                         "unknown keyword {} in proxy: expected inside, outside or options",
-                        shown(name)
+                        quote_for_display(name)
                     )));
                 }
             }
-            words.end()?;
+            words.expect_end()?;
         }
-        let missing = |what| words.wrong(format!("the proxy has no {what} address"));
+        let missing = |what| words.error(format!("the proxy has no {what} address"));
         Ok(HostProxy {
             names,
             inside: inside.ok_or_else(|| missing("inside"))?,
@@ -233,7 +234,7 @@ fn names(words: &mut WordCursor<'_>) -> StatementResult<Vec<String>> {
     while words.peek().is_some() && names.len() < NAMES_MAX {
         names.push(words.text("a host name")?.to_owned());
     }
-    words.end()?;
+    words.expect_end()?;
     Ok(names)
 }
 
@@ -241,7 +242,7 @@ fn path(words: &mut WordCursor<'_>, what: &str) -> StatementResult<String> {
     let at = words.clone();
     let path = words.text(what)?;
     if path.is_empty() || path.contains(base::text::is_nonprinting) {
-        return Err(at.wrong(format!("invalid path {}: expected {what}", shown(path))));
+        return Err(at.error(format!("invalid path {}: expected {what}", quote_for_display(path))));
     }
     Ok(path.to_owned())
 }
@@ -250,16 +251,18 @@ fn path(words: &mut WordCursor<'_>, what: &str) -> StatementResult<String> {
 fn device(words: &mut WordCursor<'_>) -> StatementResult<DeviceSetting> {
     const EXPECTED: &str = "expected a form such as /dev/drbd3, minor 3, or /dev/drbd_data minor 3";
     let at = words.clone();
-    if words.take("minor") {
+    if words.consume("minor") {
         return Ok(DeviceSetting { name: None, minor: words.number("a minor number", MINOR_MAX)? });
     }
     let given = path(words, "a device such as /dev/drbd3")?;
-    let invalid = |reason: &str| at.wrong(format!("invalid device {}: {reason}; {EXPECTED}", shown(&given)));
+    let invalid = |reason: &str| {
+        at.error(format!("invalid device {}: {reason}; {EXPECTED}", quote_for_display(&given)))
+    };
     let Some(tail) = given.strip_prefix("/dev/").unwrap_or(&given).strip_prefix("drbd") else {
         return Err(invalid("the name must start with drbd"));
     };
     let name = Some(format!("/dev/drbd{tail}"));
-    let minor = if words.take("minor") { Some(words.number("a minor number", MINOR_MAX)?) } else { None };
+    let minor = if words.consume("minor") { Some(words.number("a minor number", MINOR_MAX)?) } else { None };
     let digits = !tail.is_empty() && tail.bytes().all(|b| b.is_ascii_digit());
     let own = digits.then(|| tail.parse::<u32>().ok().filter(|own| *own <= MINOR_MAX));
     match (own, minor) {
@@ -283,7 +286,7 @@ fn meta_disk(words: &mut WordCursor<'_>, may_have_index: bool) -> StatementResul
         return Ok(MetaDisk::Internal);
     }
     if !may_have_index || !words.peek().is_some_and(|word| word.is_punctuation("[")) {
-        return Ok(MetaDisk::Whole(disk));
+        return Ok(MetaDisk::Dedicated(disk));
     }
     words.mark("[", "")?;
     let index = words.number("a slot index", INDEX_MAX)?;

@@ -12,11 +12,11 @@ pub(super) fn resources(drafts: Vec<ResourceDraft>, findings: &mut DiagnosticSin
 }
 
 fn resource(draft: ResourceDraft, findings: &mut DiagnosticSink) -> ResourceSection {
-    let ResourceDraft { name, place, sections, hosts, volumes } = draft;
+    let ResourceDraft { name, location: place, sections, hosts, volumes } = draft;
     let hosts: Vec<HostSection> =
         hosts.into_iter().filter_map(|h| host(h, &name, &volumes, findings)).collect();
     check_same_volumes(&name, &hosts, findings);
-    ResourceSection { name, place, sections, hosts }
+    ResourceSection { name, location: place, sections, hosts }
 }
 
 fn host(
@@ -25,7 +25,7 @@ fn host(
     inherited: &[VolumeDraft],
     findings: &mut DiagnosticSink,
 ) -> Option<HostSection> {
-    let HostDraft { identity, place, address, alternate_link_address, proxy, mut volumes } = draft;
+    let HostDraft { identity, location: place, address, alternate_link_address, proxy, mut volumes } = draft;
     for volume in inherited {
         match volumes.iter_mut().find(|own| own.number == volume.number) {
             Some(own) => fill(own, volume),
@@ -51,7 +51,7 @@ fn host(
             complete_volume(volume, is_stacked, resource, &name_of(&identity), &place, findings)
         })
         .collect();
-    Some(HostSection { identity, place, address, alternate_link_address, proxy, explicit, volumes })
+    Some(HostSection { identity, location: place, address, alternate_link_address, proxy, explicit, volumes })
 }
 
 fn name_of(identity: &HostIdentity) -> String {
@@ -111,14 +111,14 @@ fn check_same_volumes(resource: &str, hosts: &[HostSection], findings: &mut Diag
             .chain(other_numbers.iter().map(|n| (n, &first_numbers, &two, &one)));
         for (number, _, has, lacks) in lone.filter(|(number, all, ..)| !all.contains(number)) {
             findings.problem(
-                &other.place,
+                &other.location,
                 format!("volume {number} of resource {resource} is defined on {has}, but not on {lacks}"),
             );
         }
         if first.explicit != other.explicit && first_numbers == other_numbers && !first_numbers.is_empty() {
             let message =
                 format!("the volume of resource {resource} is numbered on only one of {one} and {two}");
-            findings.problem(&other.place, message);
+            findings.problem(&other.location, message);
         }
     }
 }

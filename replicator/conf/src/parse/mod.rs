@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use self::cursor::{StatementError, StatementResult, WordCursor};
 use self::resource::ResourceDraft;
-use crate::diagnostics::{ConfigDiagnostic, DiagnosticSink, SourceLocation, shown};
+use crate::diagnostics::{ConfigDiagnostic, DiagnosticSink, SourceLocation, quote_for_display};
 use crate::model::{Configuration, GlobalSection, OptionSections};
-use crate::options::later;
+use crate::options::find_keyword;
 use crate::syntax::{self, Statement, StatementWord};
 use crate::{stacked, validate};
 
@@ -85,7 +85,8 @@ pub fn read_all(
     stacked::resolve_lower_devices(&mut configuration, "", Some(&mut findings));
     validate::check(&configuration, &mut findings);
     let DiagnosticSink { mut problems, mut warnings } = findings;
-    let order = |problem: &ConfigDiagnostic| (names.get(&*problem.place.file).copied(), problem.place.line);
+    let order =
+        |problem: &ConfigDiagnostic| (names.get(&*problem.location.file).copied(), problem.location.line);
     problems.sort_by_key(order);
     warnings.sort_by_key(order);
     if problems.is_empty() { Ok(ParsedConfig { configuration, warnings }) } else { Err(problems) }
@@ -137,36 +138,36 @@ impl ConfigParser<'_, '_> {
         self.file = outer;
     }
 
-    fn place(&self, line: u32) -> SourceLocation {
+    fn location(&self, line: u32) -> SourceLocation {
         SourceLocation { file: self.file.clone(), line }
     }
 
     fn problem(&mut self, line: u32, message: impl Into<String>) {
-        self.findings.problem(&self.place(line), message);
+        self.findings.problem(&self.location(line), message);
     }
 
     fn warn(&mut self, line: u32, message: impl Into<String>) {
-        self.findings.warn(&self.place(line), message);
+        self.findings.warn(&self.location(line), message);
     }
 
     fn statement(&mut self, statement: &Statement) -> StatementResult<()> {
         let mut words = WordCursor::new(statement);
         match statement.name() {
             "global" => {
-                words.end()?;
+                words.expect_end()?;
                 let global = self.global(block(statement)?);
-                self.once(statement, "global", |reader| &mut reader.global, global)
+                self.set_once(statement, "global", |reader| &mut reader.global, global)
             }
             "common" => {
-                words.end()?;
+                words.expect_end()?;
                 let common = self.common(block(statement)?);
-                self.once(statement, "common", |reader| &mut reader.common, common)
+                self.set_once(statement, "common", |reader| &mut reader.common, common)
             }
             "resource" => {
                 let name = words.text("a name")?;
-                words.end()?;
+                words.expect_end()?;
                 if self.resources.len() == RESOURCES_MAX {
-                    return Err(words.wrong(format!("too many resources: the limit is {RESOURCES_MAX}")));
+                    return Err(words.error(format!("too many resources: the limit is {RESOURCES_MAX}")));
                 }
                 let draft = self.resource(name, statement, block(statement)?);
                 self.resources.push(draft);
@@ -174,7 +175,7 @@ impl ConfigParser<'_, '_> {
             }
             "include" => {
                 let pattern = words.text("a file or a pattern such as drbd.d/*.res")?;
-                words.end()?;
+                words.expect_end()?;
                 self.included(pattern, statement)
             }
             name => Err(self.unknown(statement, name)),
@@ -184,26 +185,26 @@ impl ConfigParser<'_, '_> {
     fn unknown(&self, statement: &Statement, name: &str) -> StatementError {
         let message = if resource::RESOURCE_KEYWORDS.contains(&name) {
             format!("{name} is only valid inside a resource; is there an extra }} before it?")
-        } else if let Some(later) = later(None, name) {
+        } else if let Some(later) = find_keyword(None, name) {
             format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent)
         } else {
             format!(
                 "unknown top-level keyword {}{}",
-                shown(name),
+                quote_for_display(name),
                 self.findings.hint(name, TOP_LEVEL_KEYWORDS.iter().copied())
             )
         };
         StatementError { line: statement.line(), message }
     }
 
-    fn once<T>(
+    fn set_once<T>(
         &mut self,
         statement: &Statement,
         name: &str,
         slot: impl Fn(&mut Self) -> &mut Option<(SourceLocation, T)>,
         value: T,
     ) -> StatementResult<()> {
-        let place = self.place(statement.line());
+        let place = self.location(statement.line());
         let old = slot(self).get_or_insert((place.clone(), value));
         match old.0.clone() {
             first if first == place => Ok(()),
@@ -233,7 +234,7 @@ impl ConfigParser<'_, '_> {
     }
 
     fn global_option(&mut self, global: &mut GlobalSection, statement: &Statement) -> StatementResult<()> {
-        const WORDS: &[&str] = &[
+        const GLOBAL_KEYWORDS: &[&str] = &[
             "disable-ip-verification",
             "minor-count",
             "dialog-refresh",
@@ -249,7 +250,7 @@ impl ConfigParser<'_, '_> {
             let at = words.clone();
             let number = words.number("a number", max)?;
             let invalid =
-                || at.wrong(format!("{}: expected at least {min}, found {number}", statement.name()));
+                || at.error(format!("{}: expected at least {min}, found {number}", statement.name()));
             u16::try_from(number).ok().filter(|_| number >= min).ok_or_else(invalid)
         };
         match statement.name() {
@@ -266,24 +267,26 @@ impl ConfigParser<'_, '_> {
                     "no" => Some(false),
                     "ask" => None,
                     other => {
-                        return Err(words
-                            .wrong(format!("usage-count: expected yes, no or ask, found {}", shown(other))));
+                        return Err(words.error(format!(
+                            "usage-count: expected yes, no or ask, found {}",
+                            quote_for_display(other)
+                        )));
                     }
                 }
             }
             name => {
-                return Err(match later(None, name) {
+                return Err(match find_keyword(None, name) {
                     Some(later) => {
-                        words.wrong(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent))
+                        words.error(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.equivalent))
                     }
                     None => {
-                        let hint = self.findings.hint(name, WORDS.iter().copied());
-                        words.wrong(format!("unknown option {} in global{hint}", shown(name)))
+                        let hint = self.findings.hint(name, GLOBAL_KEYWORDS.iter().copied());
+                        words.error(format!("unknown option {} in global{hint}", quote_for_display(name)))
                     }
                 });
             }
         }
-        words.end()
+        words.expect_end()
     }
 }
 
@@ -300,7 +303,7 @@ fn expect_no_block(statement: &Statement) -> StatementResult<()> {
     if statement.block.is_none() {
         return Ok(());
     }
-    let last = statement.words.last().map(StatementWord::shown).unwrap_or_default();
+    let last = statement.words.last().map(StatementWord::display_text).unwrap_or_default();
     Err(StatementError {
         line: statement.line(),
         message: format!("expected ';' after {last}, found a block"),

@@ -3,9 +3,9 @@
 use super::cursor::{StatementError, StatementResult, WordCursor};
 use super::host::{HostDraft, VolumeDraft};
 use super::{ConfigParser, block, expect_no_block};
-use crate::diagnostics::{SourceLocation, shown};
+use crate::diagnostics::{SourceLocation, quote_for_display};
 use crate::model::{OptionSections, Setting};
-use crate::options::{Drbd9Keyword, OptionSection, later};
+use crate::options::{Drbd9Keyword, OptionSection, find_keyword};
 use crate::syntax::Statement;
 
 /// Maximum length of a resource name.
@@ -35,7 +35,7 @@ pub(super) const RESOURCE_KEYWORDS: &[&str] = &[
 #[derive(Clone, Debug)]
 pub(super) struct ResourceDraft {
     pub name: String,
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     pub sections: OptionSections,
     pub hosts: Vec<HostDraft>,
     pub volumes: Vec<VolumeDraft>,
@@ -48,18 +48,18 @@ impl ConfigParser<'_, '_> {
         statement: &Statement,
         inside: &[Statement],
     ) -> ResourceDraft {
-        let place = self.place(statement.line());
+        let place = self.location(statement.line());
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(base::text::is_nonprinting) {
             let message = format!(
                 "invalid resource name {}: expected 1 to {NAME_BYTES_MAX} bytes of printable characters",
-                shown(name)
+                quote_for_display(name)
             );
             self.findings.problem(&place, message);
         }
         let (hosts, volumes) = (Vec::new(), Vec::new());
         let mut draft = ResourceDraft {
             name: name.to_owned(),
-            place,
+            location: place,
             sections: OptionSections::default(),
             hosts,
             volumes,
@@ -69,13 +69,13 @@ impl ConfigParser<'_, '_> {
     }
 
     pub(super) fn common(&mut self, inside: &[Statement]) -> OptionSections {
-        let place = self.place(inside.first().map_or(0, Statement::line));
+        let place = self.location(inside.first().map_or(0, Statement::line));
         let (sections, hosts, volumes) = (OptionSections::default(), Vec::new(), Vec::new());
-        let mut draft = ResourceDraft { name: "common".into(), place, sections, hosts, volumes };
+        let mut draft = ResourceDraft { name: "common".into(), location: place, sections, hosts, volumes };
         self.body(inside, &mut draft, true);
         for volume in &draft.volumes {
             self.findings.warn(
-                &volume.place,
+                &volume.location,
                 "a volume in common has no effect: each resource defines its own volumes",
             );
         }
@@ -96,7 +96,7 @@ impl ConfigParser<'_, '_> {
                     line: statement.line(),
                     message: format!("duplicate {name} in {}; first defined on line {first}", draft.name),
                 }),
-                None => self.part(statement, draft, is_common),
+                None => self.parse_resource_statement(statement, draft, is_common),
             };
             if once {
                 seen.push((name, statement.line()));
@@ -107,7 +107,7 @@ impl ConfigParser<'_, '_> {
         }
     }
 
-    fn part(
+    fn parse_resource_statement(
         &mut self,
         statement: &Statement,
         draft: &mut ResourceDraft,
@@ -124,7 +124,7 @@ impl ConfigParser<'_, '_> {
             _ => None,
         };
         if let Some(section) = section {
-            words.end()?;
+            words.expect_end()?;
             self.section(section, block(statement)?, &mut draft.sections);
             return Ok(());
         }
@@ -135,11 +135,11 @@ impl ConfigParser<'_, '_> {
                 Ok(())
             }
             "syncer" => {
-                words.end()?;
+                words.expect_end()?;
                 self.syncer(block(statement)?, &mut draft.sections);
                 Ok(())
             }
-            "on" | "floating" | "stacked-on-top-of" if is_common => Err(words.wrong(format!(
+            "on" | "floating" | "stacked-on-top-of" if is_common => Err(words.error(format!(
                 "{} is only valid inside a resource: common cannot have hosts",
                 statement.name()
             ))),
@@ -172,7 +172,7 @@ impl ConfigParser<'_, '_> {
         statement: &Statement,
     ) -> StatementResult<()> {
         let invalid = |message| Err(StatementError { line: statement.line(), message });
-        match later(None, name) {
+        match find_keyword(None, name) {
             Some(Drbd9Keyword { ignored: Some(reason), .. }) => {
                 self.warn(
                     statement.line(),
@@ -195,7 +195,7 @@ impl ConfigParser<'_, '_> {
                 }
                 None => invalid(format!(
                     "unknown keyword {} in {context}{}",
-                    shown(name),
+                    quote_for_display(name),
                     self.findings.hint(name, keywords.iter().copied())
                 )),
             },
@@ -206,7 +206,7 @@ impl ConfigParser<'_, '_> {
 /// `connection-mesh { hosts a b; }` with two nodes and nothing else.
 fn is_two_node_mesh(statement: &Statement) -> bool {
     match statement.block.as_deref() {
-        Some([hosts]) => hosts.name() == "hosts" && hosts.rest().len() <= 2,
+        Some([hosts]) => hosts.name() == "hosts" && hosts.arguments().len() <= 2,
         _ => false,
     }
 }

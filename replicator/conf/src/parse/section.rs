@@ -2,10 +2,10 @@
 
 use super::cursor::{StatementError, StatementResult, WordCursor};
 use super::{ConfigParser, block, expect_no_block};
-use crate::diagnostics::shown;
+use crate::diagnostics::quote_for_display;
 use crate::model::{OptionSections, Setting};
 use crate::options::{
-    Drbd9Keyword, OptionKind, OptionSection, OptionSpec, from_syncer_keyword, later, negated,
+    Drbd9Keyword, OptionKind, OptionSection, OptionSpec, find_keyword, from_syncer_keyword, negated,
 };
 use crate::syntax::{Statement, WordKind};
 
@@ -25,7 +25,7 @@ impl ConfigParser<'_, '_> {
                 (OptionSection::Startup, "become-primary-on") => become_primary_on(statement, sections),
                 (OptionSection::Startup, "stacked-timeouts") => {
                     sections.stacked_timeouts = true;
-                    expect_no_block(statement).and_then(|()| WordCursor::new(statement).end())
+                    expect_no_block(statement).and_then(|()| WordCursor::new(statement).expect_end())
                 }
                 (OptionSection::Proxy, "plugin") => block(statement)
                     .and_then(|lines| lines.iter().map(plugin).collect::<StatementResult<Vec<_>>>())
@@ -66,10 +66,14 @@ impl ConfigParser<'_, '_> {
         }
         if let Some(option) = negated(section, name) {
             expect_no_block(statement)?;
-            WordCursor::new(statement).end()?;
-            return Ok(Some(Setting { option, value: "no".into(), place: self.place(statement.line()) }));
+            WordCursor::new(statement).expect_end()?;
+            return Ok(Some(Setting {
+                option,
+                value: "no".into(),
+                location: self.location(statement.line()),
+            }));
         }
-        match later(Some(section), name) {
+        match find_keyword(Some(section), name) {
             Some(Drbd9Keyword { ignored: Some(reason), .. }) => {
                 self.warn(statement.line(), format!("{name} is a DRBD 9 option and has no effect: {reason}"));
                 Ok(None)
@@ -82,10 +86,10 @@ impl ConfigParser<'_, '_> {
         expect_no_block(statement)?;
         let mut words = WordCursor::new(statement);
         let value = match option.kind {
-            OptionKind::Switch { .. } if words.peek().is_none() => "yes",
+            OptionKind::Boolean { .. } if words.peek().is_none() => "yes",
             kind => words.text(&kind.to_string())?,
         };
-        words.end()?;
+        words.expect_end()?;
         // `discard-node-NAME` is checked later, when the host names are known.
         let names_node = option.name == "after-sb-0pri" && value.starts_with("discard-node-");
         if !names_node {
@@ -95,7 +99,7 @@ impl ConfigParser<'_, '_> {
             };
             option.kind.read(value).map_err(invalid)?;
         }
-        Ok(Setting { option, value: value.to_owned(), place: self.place(statement.line()) })
+        Ok(Setting { option, value: value.to_owned(), location: self.location(statement.line()) })
     }
 
     fn unknown_option(
@@ -121,16 +125,19 @@ impl ConfigParser<'_, '_> {
                 )
                 .collect()
         };
-        let message = if let Some(later) = section.and_then(|section| later(Some(section), name)) {
+        let message = if let Some(later) = section.and_then(|section| find_keyword(Some(section), name)) {
             format!("{name} is a DRBD 9 option; in 8.4, {}", later.equivalent)
         } else if let Some(other) = elsewhere {
             format!("{name} belongs in the {} section, not in {section_name}", other.name())
         } else if statement.block.is_some() || super::resource::RESOURCE_KEYWORDS.contains(&name) {
-            format!("unknown option {} in {section_name}; is a }} missing before it?", shown(name))
+            format!(
+                "unknown option {} in {section_name}; is a }} missing before it?",
+                quote_for_display(name)
+            )
         } else {
             format!(
                 "unknown option {} in {section_name}{}",
-                shown(name),
+                quote_for_display(name),
                 self.findings.hint(name, words().into_iter())
             )
         };
@@ -146,7 +153,7 @@ fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> St
     while words.peek().is_some_and(|word| !word.is_secret) {
         names.push(words.text("a host name")?.to_owned());
     }
-    words.end()?;
+    words.expect_end()?;
     sections.become_primary_on = names;
     Ok(())
 }
@@ -155,8 +162,8 @@ fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> St
 fn plugin(statement: &Statement) -> StatementResult<String> {
     let words = WordCursor::new(statement);
     expect_no_block(statement)?;
-    if statement.words.iter().any(|word| word.kind != WordKind::Plain) {
-        return Err(words.wrong("a plugin line must consist of plain words, such as `zlib level 9;`"));
+    if statement.words.iter().any(|word| word.kind != WordKind::Unquoted) {
+        return Err(words.error("a plugin line must consist of plain words, such as `zlib level 9;`"));
     }
     Ok(statement.words.iter().map(|word| word.text.as_str()).collect::<Vec<_>>().join(" "))
 }

@@ -73,7 +73,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             let is_known = exit_code_of(&["sh-dev", &p.resource]) == 0
                 || exit_code_of(&["-S", "sh-dev", &p.resource]) == 0;
             if !is_known
-                && daemon_client::ask(&ReplicatorRequest::Down { resource: p.resource.clone() }, t).is_ok()
+                && daemon_client::send_and_print(&ReplicatorRequest::Down { resource: p.resource.clone() }, t)
+                    .is_ok()
             {
                 return Ok(None);
             }
@@ -119,13 +120,13 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     fn run_adm_or_log(&mut self, command: &[&str]) -> i32 {
         let (code, output) = self.adm(command);
         if code != 0 {
-            self.t.complain(&format!("drbdadm {} {}: {output}\n", command.join(" "), self.p.resource));
+            self.t.print_stderr(&format!("drbdadm {} {}: {output}\n", command.join(" "), self.p.resource));
         }
         code
     }
 
     /// The resource's current state. Waits for a restarting daemon, which restores the same resources.
-    fn look(&mut self) -> Result<Option<ResourceStatus>, OcfError> {
+    fn query_status(&mut self) -> Result<Option<ResourceStatus>, OcfError> {
         let until = Instant::now() + DAEMON_RESTART_TIMEOUT;
         loop {
             match daemon_client::view(self.t) {
@@ -148,7 +149,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     }
 
     /// Sleeps before a retry. Fails if the retry would exceed Pacemaker's timeout.
-    fn again(&self, what: &str) -> Result<(), OcfError> {
+    fn sleep_before_retry(&self, what: &str) -> Result<(), OcfError> {
         if Instant::now() + RETRY_DELAY >= self.until {
             return Err(generic(format!("{}: {what} in time", self.p.resource)));
         }
@@ -183,9 +184,9 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         }
         let mut failures = 0;
         loop {
-            match self.look()? {
+            match self.query_status()? {
                 Some(r) if r.role() == Role::Primary => {
-                    self.t.complain(&format!("{} is already primary; demoting it\n", self.p.resource));
+                    self.t.print_stderr(&format!("{} is already primary; demoting it\n", self.p.resource));
                     self.detach_block_devices();
                     self.run_adm_or_log(&["secondary"]);
                 }
@@ -202,12 +203,12 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                     }
                 }
             }
-            self.again("did not start")?;
+            self.sleep_before_retry("did not start")?;
         }
         if !self.p.connect_only_after_promote {
             self.connect();
         }
-        if let Some(r) = self.look()? {
+        if let Some(r) = self.query_status()? {
             self.set_score(&r);
         }
         Ok(OcfCode::Success)
@@ -233,12 +234,15 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             self.run_adm_or_log(&command);
         }
         let Some(seconds) = self.p.wait_seconds.filter(|seconds| *seconds > 0) else { return };
-        let minors: Vec<u32> =
-            self.look().ok().flatten().map_or(Vec::new(), |r| r.volumes.iter().map(|v| v.minor).collect());
+        let minors: Vec<u32> = self
+            .query_status()
+            .ok()
+            .flatten()
+            .map_or(Vec::new(), |r| r.volumes.iter().map(|v| v.minor).collect());
         for minor in minors {
             let wait = PeerWaitOptions {
                 minor,
-                usual: seconds,
+                default_timeout: seconds,
                 degraded: seconds,
                 outdated: seconds,
                 ..PeerWaitOptions::default()
@@ -261,13 +265,13 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     }
 
     pub fn stop(&mut self) -> Result<OcfCode, OcfError> {
-        while let Some(r) = self.look()? {
+        while let Some(r) = self.query_status()? {
             if r.role() == Role::Primary {
                 self.detach_block_devices();
                 self.run_adm_or_log(&["secondary"]);
             }
             if self.run_adm_or_log(&["down"]) != 0 {
-                self.again("did not stop")?;
+                self.sleep_before_retry("did not stop")?;
             }
         }
         // The resource may still exist without devices.
@@ -293,7 +297,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     pub fn promote(&mut self) -> Result<OcfCode, OcfError> {
         let mut tried = false;
         loop {
-            let Some(r) = self.look()? else {
+            let Some(r) = self.query_status()? else {
                 return Err(generic(format!("{} was not started", self.p.resource)));
             };
             if r.role() == Role::Primary {
@@ -315,7 +319,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 _ => {}
             }
             tried = true;
-            self.again("was not promoted")?;
+            self.sleep_before_retry("was not promoted")?;
         }
         if self.p.connect_only_after_promote {
             self.connect();
@@ -354,11 +358,11 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             match detached {
                 Ok(_) if link.is_symlink() => {
                     if let Err(e) = std::fs::remove_file(&link) {
-                        self.t.complain(&format!("{}: {e}\n", link.display()));
+                        self.t.print_stderr(&format!("{}: {e}\n", link.display()));
                     }
                 }
                 Err(CallError::Refused(failure)) if failure.kind == control::Failure::BUSY => {
-                    self.t.complain(&format!("{device}: {failure}\n"));
+                    self.t.print_stderr(&format!("{device}: {failure}\n"));
                 }
                 // It is not attached.
                 _ => {}
@@ -369,13 +373,13 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     pub fn demote(&mut self) -> Result<OcfCode, OcfError> {
         loop {
-            match self.look()? {
+            match self.query_status()? {
                 None => return Err(generic(format!("{} was not started", self.p.resource))),
                 Some(r) if r.role() == Role::Secondary => return Ok(OcfCode::Success),
                 Some(_) => {
                     self.detach_block_devices();
                     if self.run_adm_or_log(&["secondary"]) != 0 {
-                        self.again("was not demoted")?;
+                        self.sleep_before_retry("was not demoted")?;
                     }
                 }
             }
@@ -384,7 +388,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Reports whether the resource runs, and in which role. If `update_score` is set, also updates the promotion score.
     pub fn monitor(&mut self, update_score: bool) -> Result<OcfCode, OcfError> {
-        let Some(r) = self.look()? else { return Ok(OcfCode::NotRunning) };
+        let Some(r) = self.query_status()? else { return Ok(OcfCode::NotRunning) };
         if update_score {
             self.set_score(&r);
         }
@@ -400,7 +404,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             self.connect();
         }
         if kind == "post"
-            && let Some(r) = self.look()?
+            && let Some(r) = self.query_status()?
         {
             self.set_score(&r);
             let is_peer_unknown = r.volumes.iter().any(|v| v.state.peer_disk == DiskState::DUnknown);
@@ -417,7 +421,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     }
 
     pub fn reload(&mut self) -> Result<OcfCode, OcfError> {
-        if let Some(r) = self.look()? {
+        if let Some(r) = self.query_status()? {
             self.run_adm_or_log(&["adjust"]);
             self.set_score(&r);
         }

@@ -66,7 +66,7 @@ impl ServiceReplica {
     }
 
     /// How long a start waits for the peer.
-    pub fn patience(&self) -> Duration {
+    pub fn peer_wait_timeout(&self) -> Duration {
         Duration::from_secs(self.p.wait_seconds.unwrap_or(0).into())
     }
 

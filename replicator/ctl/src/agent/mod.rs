@@ -18,10 +18,10 @@ use self::parameters::{AgentParameters, DESCRIPTION};
 
 /// Runs an action and returns its OCF code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    DESCRIPTION.run(args, t, act)
+    DESCRIPTION.run(args, t, run_action)
 }
 
-fn act(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
+fn run_action(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let parameters = AgentParameters::read(action, t)?;
     // `None`: the resource was stopped although its configuration is unreadable.
     let Some(mut agent) = AgentInvocation::of(action, parameters, t)? else { return Ok(OcfCode::Success) };

@@ -31,10 +31,17 @@ pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
         Ok(done) if done.status.success() => {}
         Ok(done) => {
             let output = String::from_utf8_lossy(&done.stderr).into_owned();
-            t.complain(&format!("crm_master {}: {}: {}\n", arguments.join(" "), done.status, output.trim()));
+            t.print_stderr(&format!(
+                "crm_master {}: {}: {}\n",
+                arguments.join(" "),
+                done.status,
+                output.trim()
+            ));
         }
         Err(e) => {
-            t.complain(&format!("cannot run crm_master: {e}; this node's promotion score was not updated\n"));
+            t.print_stderr(&format!(
+                "cannot run crm_master: {e}; this node's promotion score was not updated\n"
+            ));
         }
     }
 }

@@ -134,7 +134,7 @@ impl AgentParameters {
     /// Reads the parameters for `action` from the environment.
     pub fn read(action: &str, t: &mut Terminal<'_>) -> Result<AgentParameters, OcfError> {
         let misconfigured = |reason: String| OcfError(OcfCode::Configured, reason);
-        let given = |name: &str| DESCRIPTION.given(t, name);
+        let given = |name: &str| DESCRIPTION.parameter_value(t, name);
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-%+./:=@_".contains(c);
         let (resource, file) = (given("drbd_resource"), given("drbdconf"));
         for (name, value) in [("drbd_resource", &resource), ("drbdconf", &file)] {
@@ -184,9 +184,9 @@ impl AgentParameters {
             given("adjust_master_score").split_whitespace().filter_map(|n| n.parse().ok()).collect();
         let scores = <[u32; 4]>::try_from(scores).ok().filter(|scores| scores.is_sorted());
         if scores.is_none() {
-            t.complain("invalid adjust_master_score: expected four numbers in non-decreasing order; using 0 10 1000 10000\n");
+            t.print_stderr("invalid adjust_master_score: expected four numbers in non-decreasing order; using 0 10 1000 10000\n");
         }
-        let given = |name: &str| DESCRIPTION.given(t, name);
+        let given = |name: &str| DESCRIPTION.parameter_value(t, name);
         Ok(AgentParameters {
             resource,
             file,

@@ -32,7 +32,7 @@ impl MockDaemon {
 }
 
 impl MockNode {
-    fn ask(&mut self, request: ReplicatorRequest) -> ReplicatorReply {
+    fn handle_request(&mut self, request: ReplicatorRequest) -> ReplicatorReply {
         let mut code = 0;
         match &request {
             ReplicatorRequest::NewMinor { .. } => {
@@ -61,7 +61,13 @@ impl MockNode {
             _ => {}
         }
         self.requests.push(request);
-        ReplicatorReply { code, said: String::new(), complaint: "refused".into(), absent: false, cause: None }
+        ReplicatorReply {
+            code,
+            stdout: String::new(),
+            stderr: "refused".into(),
+            is_device_absent: false,
+            cause: None,
+        }
     }
 }
 
@@ -75,7 +81,7 @@ impl ControlHandler for MockDaemon {
     ) -> Result<Value, Failure> {
         let mut node = self.node();
         Ok(match op {
-            api::op::Request::NAME => json!(node.ask(serde_json::from_value(body).unwrap())),
+            api::op::Request::NAME => json!(node.handle_request(serde_json::from_value(body).unwrap())),
             api::op::View::NAME => json!(node.resource.iter().collect::<Vec<_>>()),
             api::op::Configuration::NAME => {
                 json!(PersistedConfig { requests: node.requests.clone(), ..PersistedConfig::default() })
@@ -112,7 +118,7 @@ impl AgentFixture {
              on alice {{ address 10.0.0.1:7789; }} on bob {{ address 10.0.0.2:7789; }} }}\n",
             disk.display()
         );
-        dir.put("etc/drbd.conf", &text);
+        dir.write_file("etc/drbd.conf", &text);
         let log = dir.path("scores");
         let master = format!("#!/bin/sh\necho \"$*\" >> {}\n", log.display());
         for (name, script) in [("crm_master", master.as_str()), ("crm_resource", "#!/bin/sh\n")] {

@@ -7,13 +7,13 @@ use replicator_engine::api::ResourceStatus as Running;
 use replicator_wire::ConnectionState;
 
 use super::DrbdadmContext;
-use super::plan::{CommandStep, PlannedStep, end};
+use super::plan::{CommandStep, PlannedStep, format_endpoint};
 use super::selection::SelectedResource;
 
 /// The node's current configuration and state.
 #[derive(Debug, Default)]
 pub(super) struct CurrentSetup {
-    pub kept: PersistedConfig,
+    pub persisted: PersistedConfig,
     pub running: Vec<Running>,
 }
 
@@ -21,7 +21,7 @@ pub(super) struct CurrentSetup {
 const ATTACH_ONLY_OPTIONS: [&str; 2] = ["size", "max-bio-bvecs"];
 
 fn node(words: &[&str], request: ReplicatorRequest) -> PlannedStep {
-    CommandStep::ask(words.iter().map(|word| (*word).to_owned()).collect(), request).into()
+    CommandStep::node_request(words.iter().map(|word| (*word).to_owned()).collect(), request).into()
 }
 
 /// A step that sets these options and resets all others.
@@ -34,7 +34,7 @@ fn change(
     words.push("--set-defaults".to_owned());
     words.extend(settings.iter().map(|(spec, value)| format!("--{}={value}", spec.name)));
     let settings = settings.into_iter().map(|(spec, value)| (spec.name.to_owned(), value)).collect();
-    CommandStep::ask(words, request(OptionChanges { set_defaults: true, settings })).into()
+    CommandStep::node_request(words, request(OptionChanges { set_defaults: true, settings })).into()
 }
 
 impl CurrentSetup {
@@ -49,7 +49,7 @@ impl CurrentSetup {
             let mut replacement = match &**request {
                 ReplicatorRequest::NewResource { resource, options } => self.resource(resource, options),
                 ReplicatorRequest::NewMinor { resource, minor, .. } => {
-                    self.kept.volumes(resource).iter().any(|v| v.minor == *minor).then(Vec::new)
+                    self.persisted.volumes(resource).iter().any(|v| v.minor == *minor).then(Vec::new)
                 }
                 ReplicatorRequest::Attach { minor, .. } => self.disk(*minor, request),
                 ReplicatorRequest::Connect { resource, .. } => self.connection(resource, request),
@@ -79,7 +79,7 @@ impl CurrentSetup {
     }
 
     fn resource(&self, name: &str, wanted: &ResourceOptions) -> Option<Vec<PlannedStep>> {
-        let (_, options) = self.kept.resources().find(|(kept, _)| *kept == name)?;
+        let (_, options) = self.persisted.resources().find(|(kept, _)| *kept == name)?;
         if options == wanted {
             return Some(Vec::new());
         }
@@ -94,7 +94,7 @@ impl CurrentSetup {
     fn disk(&self, minor: u32, wanted: &ReplicatorRequest) -> Option<Vec<PlannedStep>> {
         let ReplicatorRequest::Attach { disk, meta_disk, options, .. } = wanted else { return None };
         let number = minor.to_string();
-        let (own, current_meta_disk, current_options) = self.kept.disk(minor)?;
+        let (own, current_meta_disk, current_options) = self.persisted.disk(minor)?;
         if (own, current_meta_disk) != (disk.as_str(), meta_disk) {
             return Some(vec![node(&["detach", &number], ReplicatorRequest::Detach { minor, force: false })]);
         }
@@ -121,16 +121,17 @@ impl CurrentSetup {
 
     fn connection(&self, name: &str, wanted: &ReplicatorRequest) -> Option<Vec<PlannedStep>> {
         let ReplicatorRequest::Connect { local, peer, options, .. } = wanted else { return None };
-        let own = self.kept.connection(name)?;
+        let own = self.persisted.connection(name)?;
         if (own.local, own.peer) != (local, peer) {
-            let (local_end, peer_end) = (end(own.local), end(own.peer));
+            let (local_end, peer_end) = (format_endpoint(own.local), format_endpoint(own.peer));
             let request = ReplicatorRequest::Disconnect {
                 local: own.local.clone(),
                 peer: own.peer.clone(),
                 force: false,
             };
             // Disconnect, then connect with the new addresses.
-            let connect = CommandStep::ask(connect_command_args(name, wanted), wanted.clone()).into();
+            let connect =
+                CommandStep::node_request(connect_command_args(name, wanted), wanted.clone()).into();
             return Some(vec![node(&["disconnect", &local_end, &peer_end], request), connect]);
         }
         let running = self.running.iter().find(|resource| resource.name == name);
@@ -139,13 +140,17 @@ impl CurrentSetup {
         }
         // Reapply the options if two primaries were allowed for a migration: that allowance ends, or becomes permanent if the
         // file has it.
-        if own.options == options && !self.kept.loans.contains_key(name) {
+        if own.options == options && !self.persisted.dual_primary_grants.contains_key(name) {
             return Some(Vec::new());
         }
         let request =
             |changes| ReplicatorRequest::NetOptions { local: local.clone(), peer: peer.clone(), changes };
         let settings = options.differences_from(&NetOptions::default());
-        Some(vec![change(&["net-options", &end(local), &end(peer)], settings, request)])
+        Some(vec![change(
+            &["net-options", &format_endpoint(local), &format_endpoint(peer)],
+            settings,
+            request,
+        )])
     }
 
     /// Steps that remove a resource's devices that are no longer in the configuration.
@@ -161,7 +166,7 @@ impl CurrentSetup {
             return Vec::new();
         }
         let is_removed = |minor: u32| !selected.me.volumes.iter().any(|v| v.device.minor == minor);
-        let volumes = self.kept.volumes(&selected.resource.name);
+        let volumes = self.persisted.volumes(&selected.resource.name);
         let removed = volumes.iter().filter(|v| is_removed(v.minor));
         removed
             .flat_map(|v| {
@@ -181,7 +186,7 @@ fn is_detach(planned: &PlannedStep) -> bool {
 
 fn connect_command_args(name: &str, request: &ReplicatorRequest) -> Vec<String> {
     let ReplicatorRequest::Connect { local, peer, options, .. } = request else { return Vec::new() };
-    let head = ["connect".to_owned(), name.to_owned(), end(local), end(peer)];
+    let head = ["connect".to_owned(), name.to_owned(), format_endpoint(local), format_endpoint(peer)];
     let settings = options.differences_from(&NetOptions::default());
     head.into_iter().chain(settings.iter().map(|(spec, value)| format!("--{}={value}", spec.name))).collect()
 }

@@ -59,7 +59,7 @@ fn backend_options(command: Option<&str>) -> Vec<(&'static str, bool)> {
         let added = section
             .iter()
             .filter(|spec| !command.is_change() || !matches!(spec.name, "size" | "max-bio-bvecs"));
-        all.extend(added.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Switch { .. }))));
+        all.extend(added.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Boolean { .. }))));
     }
     all.sort_unstable();
     all.dedup();
@@ -90,7 +90,7 @@ impl DrbdadmArguments {
                     Some((letter, takes_value)) => {
                         given.general(letter, takes_value, name, value.map(str::to_owned), &mut next)?;
                     }
-                    None => passed.push(given.passed(name, value, &all, &mut next)?),
+                    None => passed.push(given.record_backend_option(name, value, &all, &mut next)?),
                 }
             } else if let Some(cluster) = arg.strip_prefix('-').filter(|c| !c.is_empty() && !only_words) {
                 given.cluster(cluster, &mut || rest.next().cloned())?;
@@ -159,7 +159,7 @@ impl DrbdadmArguments {
     }
 
     /// Records a backend option and returns its full name.
-    fn passed(
+    fn record_backend_option(
         &mut self,
         name: &str,
         value: Option<&str>,

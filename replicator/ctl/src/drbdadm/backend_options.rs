@@ -22,7 +22,7 @@ pub(super) fn options(command: &DrbdadmCommand) -> Vec<(&'static str, bool)> {
     };
     let specs = sections.iter().flat_map(|section| section.options());
     let specs = specs.filter(|spec| !command.is_change() || !matches!(spec.name, "size" | "max-bio-bvecs"));
-    let of_file = specs.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Switch { .. })));
+    let of_file = specs.map(|spec| (spec.name, !matches!(spec.kind, OptionKind::Boolean { .. })));
     command.flags.iter().chain(more).copied().chain(of_file).collect()
 }
 

@@ -36,7 +36,7 @@ pub(super) struct DrbdadmCommand {
     pub section: Option<OptionSection>,
     /// Additional backend options, and whether each requires a value.
     pub flags: &'static [(&'static str, bool)],
-    pub about: &'static str,
+    pub description: &'static str,
 }
 
 impl DrbdadmCommand {
@@ -47,7 +47,14 @@ impl DrbdadmCommand {
 }
 
 const fn admin_command(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
-    DrbdadmCommand { name, group: CommandAudience::Administrators, scope, section: None, flags: &[], about }
+    DrbdadmCommand {
+        name,
+        group: CommandAudience::Administrators,
+        scope,
+        section: None,
+        flags: &[],
+        description: about,
+    }
 }
 
 const fn scripts(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {

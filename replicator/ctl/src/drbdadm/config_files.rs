@@ -59,7 +59,7 @@ pub(super) fn of_device(root: &Root, names: &[String]) -> Option<String> {
 }
 
 /// Whether this host has a drbd.conf.
-pub(super) fn is_there(root: &Root) -> bool {
+pub(super) fn config_exists(root: &Root) -> bool {
     CONFIG_PATHS.iter().any(|config_path| root.join(config_path).exists())
 }
 
@@ -147,7 +147,7 @@ pub(super) fn addresses() -> BTreeSet<String> {
 }
 
 /// Normalizes an address to the form used in the address lists.
-pub(super) fn plain(address: &str) -> String {
+pub(super) fn normalize_address(address: &str) -> String {
     let address = address.split('%').next().unwrap_or(address);
     address.parse::<std::net::IpAddr>().map_or_else(|_| address.to_owned(), |ip| ip.to_string())
 }

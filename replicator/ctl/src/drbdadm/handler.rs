@@ -17,12 +17,12 @@ pub const NODE_CALLER_VARIABLE: &str = "PLINTH_ASKS_HANDLER";
 pub const EXIT_HANDLER_NOT_RUN: i32 = 233;
 
 /// The exit code to return to the node.
-pub(super) fn answer(result: Result<i32, ExitError>, t: &mut Terminal<'_>) -> i32 {
+pub(super) fn exit_code_for_node(result: Result<i32, ExitError>, t: &mut Terminal<'_>) -> i32 {
     match result {
         Ok(EXIT_HANDLER_NOT_RUN) => 1,
         Ok(code) => code,
         Err(stop) => {
-            t.complain(&format!("{}\n", stop.message));
+            t.print_stderr(&format!("{}\n", stop.message));
             EXIT_HANDLER_NOT_RUN
         }
     }

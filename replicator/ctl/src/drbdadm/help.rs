@@ -35,8 +35,13 @@ pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
         out.push_str("\nRun drbdadm help COMMAND to see a command's options.\n");
         return Ok(out);
     };
-    let _ =
-        writeln!(out, "Usage: drbdadm {} [OPTION...] {}\n\n{}.", command.name, names(command), command.about);
+    let _ = writeln!(
+        out,
+        "Usage: drbdadm {} [OPTION...] {}\n\n{}.",
+        command.name,
+        names(command),
+        command.description
+    );
     let section = command.section.map_or(&[][..], OptionSection::options);
     if !command.flags.is_empty() || !section.is_empty() {
         out.push_str("\nCommand options:\n");
@@ -46,10 +51,11 @@ pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
     }
     for spec in section {
         let value = match spec.kind {
-            OptionKind::Switch { .. } => "[=yes|no]".to_owned(),
+            OptionKind::Boolean { .. } => "[=yes|no]".to_owned(),
             _ => "=...".to_owned(),
         };
-        let _ = writeln!(out, "  {:<34} {}: {}", format!("--{}{value}", spec.name), spec.about, spec.kind);
+        let _ =
+            writeln!(out, "  {:<34} {}: {}", format!("--{}{value}", spec.name), spec.description, spec.kind);
     }
     general(&mut out);
     Ok(out)
@@ -68,7 +74,7 @@ fn names(command: &DrbdadmCommand) -> &'static str {
 
 fn list(out: &mut String, group: CommandAudience) {
     for command in COMMANDS.iter().filter(|command| command.group == group) {
-        let _ = writeln!(out, "  {:<22} {}", command.name, command.about);
+        let _ = writeln!(out, "  {:<22} {}", command.name, command.description);
     }
 }
 

@@ -55,7 +55,7 @@ pub(crate) fn host_names(root: &Root, resource: &str, address: &HostAddress) -> 
 
 /// See [`crate::local_backing_disks`].
 pub(crate) fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
-    if !config_files::is_there(root) {
+    if !config_files::config_exists(root) {
         return Ok(Vec::new());
     }
     let parsed = config_files::read(root, None, &[])?;
@@ -90,7 +90,7 @@ pub fn local_host_sections(
 ) -> anyhow::Result<Vec<(String, replicator_conf::HostSection)>> {
     let host_name = name.map_or_else(config_files::host_name, Ok)?;
     let own = config_files::addresses();
-    let has_address = |address: &str| own.contains(&config_files::plain(address));
+    let has_address = |address: &str| own.contains(&config_files::normalize_address(address));
     let node = LocalHost { name: &host_name, has_address: &has_address };
     let resources = configuration.resolved_for_host(&host_name).resources;
     Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
@@ -115,11 +115,11 @@ pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let result = DrbdadmArguments::read(args)
         .map_err(|e| ExitError::new(1, format!("{e:#}")))
-        .and_then(|given| work(&given, t));
+        .and_then(|given| execute(&given, t));
     if t.variable(handler::NODE_CALLER_VARIABLE).is_some() {
-        return handler::answer(result, t);
+        return handler::exit_code_for_node(result, t);
     }
-    t.end("drbdadm", result)
+    t.finish("drbdadm", result)
 }
 
 /// This host's name in the configuration.
@@ -127,7 +127,7 @@ pub(crate) fn local_host_name(t: &Terminal<'_>) -> Result<String, ExitError> {
     t.variable(NODE_VARIABLE).map_or_else(config_files::host_name, |name| Ok(name.to_owned()))
 }
 
-fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+fn execute(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if arguments.version {
         t.print(&help::version());
         return Ok(0);
@@ -139,7 +139,7 @@ fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitE
         return Ok(0);
     }
     let Some(name) = name else {
-        t.complain(&help::text(None)?);
+        t.print_stderr(&help::text(None)?);
         return Err("no command specified".into());
     };
     let command = command::find(name).ok_or_else(|| help::unknown(name))?;
@@ -162,14 +162,14 @@ fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitE
     })?;
     // No warnings for `sh-` commands, because scripts call them constantly and parse their output.
     if !name.starts_with("sh-") {
-        parsed.warnings.iter().for_each(|warning| t.complain(&format!("drbdadm: {warning}\n")));
+        parsed.warnings.iter().for_each(|warning| t.print_stderr(&format!("drbdadm: {warning}\n")));
     }
     let host_name = local_host_name(t)?;
     if t.variable(NODE_VARIABLE).is_some() {
-        t.complain(&format!("drbdadm: using host name {host_name} from {NODE_VARIABLE}\n"));
+        t.print_stderr(&format!("drbdadm: using host name {host_name} from {NODE_VARIABLE}\n"));
     }
     let own = config_files::addresses();
-    let has_address = |address: &str| own.contains(&config_files::plain(address));
+    let has_address = |address: &str| own.contains(&config_files::normalize_address(address));
     let configuration = parsed.configuration.resolved_for_host(&host_name);
     let node = LocalHost { name: &host_name, has_address: &has_address };
     let context = DrbdadmContext { arguments, command, configuration: &configuration, node };

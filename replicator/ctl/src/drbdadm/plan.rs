@@ -23,13 +23,13 @@ pub(super) enum CommandStep {
     /// Records the size of the device's disk. Has the drbdsetup arguments.
     RecordSize(Vec<String>, u32),
     /// Prints text.
-    Say(String),
+    Print(String),
     /// Reports that something is missing. The following steps still run.
     Missing(String),
 }
 
 impl CommandStep {
-    pub fn ask(words: Vec<String>, request: ReplicatorRequest) -> CommandStep {
+    pub fn node_request(words: Vec<String>, request: ReplicatorRequest) -> CommandStep {
         CommandStep::Node(words, Box::new(request))
     }
 }
@@ -82,13 +82,13 @@ impl CommandStep {
     }
 
     /// The arguments of the equivalent program call.
-    pub fn words(&self) -> &[String] {
+    pub fn args(&self) -> &[String] {
         match self {
             CommandStep::Node(words, _)
             | CommandStep::Wait(words, _)
             | CommandStep::RecordSize(words, _)
             | CommandStep::Meta(words) => words,
-            CommandStep::Say(_) | CommandStep::Missing(_) => &[],
+            CommandStep::Print(_) | CommandStep::Missing(_) => &[],
         }
     }
 }
@@ -127,9 +127,12 @@ impl DrbdadmContext<'_> {
                 }
             }
             "status" => {
-                let words = |name: &str| self.words(["status".to_owned(), name.to_owned()]);
+                let words = |name: &str| self.with_backend_options(["status".to_owned(), name.to_owned()]);
                 let ask = |name: &String| {
-                    CommandStep::ask(words(name), ReplicatorRequest::Status { resource: Some(name.clone()) })
+                    CommandStep::node_request(
+                        words(name),
+                        ReplicatorRequest::Status { resource: Some(name.clone()) },
+                    )
                 };
                 steps.extend(chosen.iter().map(|selected| ask(&selected.resource.name).into()));
             }
@@ -163,13 +166,19 @@ impl DrbdadmContext<'_> {
                 vec![self.connection(selected, self.command.name)?.into()]
             }
             "down" => {
-                let words = self.words(["down".to_owned(), resource.clone()]);
-                vec![CommandStep::ask(words, ReplicatorRequest::Down { resource }).into()]
+                let words = self.with_backend_options(["down".to_owned(), resource.clone()]);
+                vec![CommandStep::node_request(words, ReplicatorRequest::Down { resource }).into()]
             }
             "resource-options" => {
-                let words = self.words(["resource-options".to_owned(), resource.clone()]);
+                let words = self.with_backend_options(["resource-options".to_owned(), resource.clone()]);
                 let changes = self.changes(OptionSection::Options)?;
-                vec![CommandStep::ask(words, ReplicatorRequest::ResourceOptions { resource, changes }).into()]
+                vec![
+                    CommandStep::node_request(
+                        words,
+                        ReplicatorRequest::ResourceOptions { resource, changes },
+                    )
+                    .into(),
+                ]
             }
             _ => {
                 let mut steps = Vec::new();
@@ -198,16 +207,16 @@ impl DrbdadmContext<'_> {
                 vec![CommandStep::Meta(self.meta(volume, name)).into()]
             }
             "detach" => {
-                let words = self.words([name.to_owned(), volume.device.minor.to_string()]);
+                let words = self.with_backend_options([name.to_owned(), volume.device.minor.to_string()]);
                 let request =
                     ReplicatorRequest::Detach { minor: volume.device.minor, force: self.has("force") };
-                vec![CommandStep::ask(words, request).into()]
+                vec![CommandStep::node_request(words, request).into()]
             }
             "disk-options" => {
-                let words = self.words([name.to_owned(), volume.device.minor.to_string()]);
+                let words = self.with_backend_options([name.to_owned(), volume.device.minor.to_string()]);
                 let changes = self.changes(OptionSection::Disk)?;
                 vec![
-                    CommandStep::ask(
+                    CommandStep::node_request(
                         words,
                         ReplicatorRequest::DiskOptions { minor: volume.device.minor, changes },
                     )
@@ -237,8 +246,11 @@ impl DrbdadmContext<'_> {
                 let words =
                     ["resize".to_owned(), minor.to_string()].into_iter().chain(settings_to_args(&of_file));
                 vec![
-                    CommandStep::ask(self.words(words), ReplicatorRequest::Device { minor, action: resize })
-                        .into(),
+                    CommandStep::node_request(
+                        self.with_backend_options(words),
+                        ReplicatorRequest::Device { minor, action: resize },
+                    )
+                    .into(),
                     CommandStep::RecordSize(check, volume.device.minor).into(),
                 ]
             }
@@ -269,12 +281,12 @@ impl DrbdadmContext<'_> {
     }
 
     /// Appends the backend options from the command line to `words`.
-    fn words(&self, words: impl IntoIterator<Item = String>) -> Vec<String> {
+    fn with_backend_options(&self, words: impl IntoIterator<Item = String>) -> Vec<String> {
         words.into_iter().chain(self.arguments.backend.iter().cloned()).collect()
     }
 
     /// The value of a command-line option; empty if it was given without one.
-    fn given(&self, name: &str) -> Option<&str> {
+    fn option_value(&self, name: &str) -> Option<&str> {
         self.arguments.backend.iter().rev().find_map(|word| {
             let (own, value) =
                 word.strip_prefix("--")?.split_once('=').unwrap_or((word.strip_prefix("--")?, ""));
@@ -283,12 +295,12 @@ impl DrbdadmContext<'_> {
     }
 
     fn has(&self, name: &str) -> bool {
-        self.given(name).is_some_and(|value| value != "no")
+        self.option_value(name).is_some_and(|value| value != "no")
     }
 
     fn sectors(&self, name: &str) -> Result<u64, ExitError> {
         use replicator_conf::options::{OptionUnit, number};
-        let Some(text) = self.given(name) else { return Ok(0) };
+        let Some(text) = self.option_value(name) else { return Ok(0) };
         number(text, OptionUnit::Sectors).ok_or_else(|| {
             format!("invalid value \"{text}\" for --{name}: expected a size such as 10G").into()
         })
@@ -315,8 +327,8 @@ impl DrbdadmContext<'_> {
 
     fn device(&self, name: &str, volume: &VolumeSection, action: DeviceAction) -> CommandStep {
         let minor = volume.device.minor;
-        CommandStep::ask(
-            self.words([name.to_owned(), minor.to_string()]),
+        CommandStep::node_request(
+            self.with_backend_options([name.to_owned(), minor.to_string()]),
             ReplicatorRequest::Device { minor, action },
         )
     }
@@ -326,8 +338,8 @@ impl DrbdadmContext<'_> {
         let mut options = self.configuration.resource_options(resource);
         set(&self.changes(OptionSection::Options)?.settings, |name, value| options.set(name, value))?;
         let head = ["new-resource".to_owned(), resource.name.clone()];
-        let words = self.words(head.into_iter().chain(settings_to_args(&settings)));
-        Ok(CommandStep::ask(
+        let words = self.with_backend_options(head.into_iter().chain(settings_to_args(&settings)));
+        Ok(CommandStep::node_request(
             words,
             ReplicatorRequest::NewResource { resource: resource.name.clone(), options },
         ))
@@ -344,11 +356,11 @@ impl DrbdadmContext<'_> {
             let minor = volume.device.minor;
             let (meta, index) = match meta_disk {
                 MetaDisk::Internal => (disk, "internal".to_owned()),
-                MetaDisk::Whole(disk) => (disk, "flexible".to_owned()),
+                MetaDisk::Dedicated(disk) => (disk, "flexible".to_owned()),
                 MetaDisk::Indexed(disk, index) => (disk, index.to_string()),
             };
             let head = ["attach".to_owned(), minor.to_string(), disk.clone(), meta.clone(), index];
-            let words = self.words(head.into_iter().chain(settings_to_args(&settings)));
+            let words = self.with_backend_options(head.into_iter().chain(settings_to_args(&settings)));
             let request = ReplicatorRequest::Attach {
                 minor,
                 disk: disk.clone(),
@@ -356,7 +368,7 @@ impl DrbdadmContext<'_> {
                 options,
             };
             steps.push(CommandStep::Meta(self.meta(volume, "apply-al")).into());
-            steps.push(CommandStep::ask(words, request).into());
+            steps.push(CommandStep::node_request(words, request).into());
         }
         Ok(steps)
     }
@@ -365,34 +377,34 @@ impl DrbdadmContext<'_> {
     fn meta(&self, volume: &VolumeSection, command: &str) -> Vec<String> {
         let (disk, index) = match &volume.meta_disk {
             MetaDisk::Internal => (&volume.disk, "internal".to_owned()),
-            MetaDisk::Whole(disk) => (disk, "flex-external".to_owned()),
+            MetaDisk::Dedicated(disk) => (disk, "flex-external".to_owned()),
             MetaDisk::Indexed(disk, index) => (disk, index.to_string()),
         };
         let minor = volume.device.minor.to_string();
-        self.words([minor, "v08".to_owned(), disk.clone(), index, command.to_owned()])
+        self.with_backend_options([minor, "v08".to_owned(), disk.clone(), index, command.to_owned()])
     }
 
     fn connection(&self, selected: &SelectedResource<'_>, name: &str) -> Result<CommandStep, ExitError> {
         let peer: &HostSection = match self.node.peer(selected.resource, self.arguments.peer.as_deref()) {
             Ok(peer) => peer,
-            Err(e) => return Ok(CommandStep::Missing(format!("{}: {e}", selected.resource.place))),
+            Err(e) => return Ok(CommandStep::Missing(format!("{}: {e}", selected.resource.location))),
         };
         let resource = selected.resource.name.clone();
         // If a proxy is configured, connect to the proxy instead of the peer.
         let proxy = selected.me.proxy.as_ref().map(|proxy| proxy.inside.clone());
         let (local, peer) = (selected.me.address.clone(), proxy.unwrap_or_else(|| peer.address.clone()));
-        let ends = [end(&local), end(&peer)];
+        let ends = [format_endpoint(&local), format_endpoint(&peer)];
         let head =
             |words: &[&str]| words.iter().map(|word| (*word).to_owned()).chain(ends).collect::<Vec<_>>();
         Ok(match name {
             "disconnect" => {
                 let request = ReplicatorRequest::Disconnect { local, peer, force: self.has("force") };
-                CommandStep::ask(self.words(head(&[name])), request)
+                CommandStep::node_request(self.with_backend_options(head(&[name])), request)
             }
             "net-options" => {
                 let changes = self.changes(OptionSection::Net)?;
-                CommandStep::ask(
-                    self.words(head(&[name])),
+                CommandStep::node_request(
+                    self.with_backend_options(head(&[name])),
                     ReplicatorRequest::NetOptions { local, peer, changes },
                 )
             }
@@ -404,7 +416,7 @@ impl DrbdadmContext<'_> {
                 let (discard_my_data, tentative) = (self.has("discard-my-data"), self.has("tentative"));
                 let request =
                     ReplicatorRequest::Connect { resource, local, peer, options, discard_my_data, tentative };
-                CommandStep::ask(self.words(words), request)
+                CommandStep::node_request(self.with_backend_options(words), request)
             }
         })
     }
@@ -421,13 +433,16 @@ impl DrbdadmContext<'_> {
         let wait = PeerWaitOptions {
             minor,
             sync: false,
-            usual: options.wfc_timeout_seconds,
+            default_timeout: options.wfc_timeout_seconds,
             degraded: options.degr_wfc_timeout_seconds,
             outdated: options.outdated_wfc_timeout_seconds,
             after_split_brain: options.wait_after_sb,
         };
         let head = ["wait-connect".to_owned(), minor.to_string()];
-        Ok(CommandStep::Wait(self.words(head.into_iter().chain(settings_to_args(&settings))), wait))
+        Ok(CommandStep::Wait(
+            self.with_backend_options(head.into_iter().chain(settings_to_args(&settings))),
+            wait,
+        ))
     }
 
     fn becomes_primary(&self, selected: &SelectedResource<'_>) -> bool {
@@ -438,7 +453,7 @@ impl DrbdadmContext<'_> {
     }
 
     fn sh_status(&self, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
-        let place = &selected.resource.place;
+        let place = &selected.resource.location;
         let mut text = format!(
             "_conf_res_name={}\n_conf_file_line={place}\n\n",
             quoted_for_shell(&selected.resource.name)
@@ -456,9 +471,9 @@ impl DrbdadmContext<'_> {
             _ => Default::default(),
         };
         text += &format!("_stacked_on={lower}\n_stacked_on_device={device}\n_stacked_on_minor={minor}\n");
-        let mut steps = vec![CommandStep::Say(text).into()];
+        let mut steps = vec![CommandStep::Print(text).into()];
         for volume in &selected.volumes {
-            steps.push(CommandStep::Say(format!("_conf_volume={}\n", volume.number)).into());
+            steps.push(CommandStep::Print(format!("_conf_volume={}\n", volume.number)).into());
             steps.push(self.device("sh-status", volume, DeviceAction::ShStatus).into());
         }
         steps
@@ -468,11 +483,11 @@ impl DrbdadmContext<'_> {
 fn new_minor(resource: &ResourceSection, volume: &VolumeSection) -> CommandStep {
     let (minor, volume, resource) = (volume.device.minor, volume.number, resource.name.clone());
     let words = vec!["new-minor".to_owned(), resource.clone(), minor.to_string(), volume.to_string()];
-    CommandStep::ask(words, ReplicatorRequest::NewMinor { resource, minor, volume })
+    CommandStep::node_request(words, ReplicatorRequest::NewMinor { resource, minor, volume })
 }
 
 /// `ipv4:10.0.0.1:7789`
-pub(super) fn end(address: &HostAddress) -> String {
+pub(super) fn format_endpoint(address: &HostAddress) -> String {
     let HostAddress { family, ip, port } = address;
     match family {
         TransportFamily::Ipv6 => format!("ipv6:[{ip}]:{port}"),

@@ -15,7 +15,7 @@ use crate::daemon_client::{self, RequestFailure};
 /// Runs the command and returns its exit code.
 pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if context.command.scope == CommandScope::File && !context.arguments.names.is_empty() {
-        t.complain(&format!(
+        t.print_stderr(&format!(
             "drbdadm: {} applies to the whole configuration; ignoring the resource names\n",
             context.command.name
         ));
@@ -24,7 +24,7 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
         t.print(&text);
         return Ok(0);
     }
-    let chosen = context.chosen()?;
+    let chosen = context.selected_resources()?;
     if context.command.group == CommandAudience::Handlers {
         return handler::run(context, &chosen, t);
     }
@@ -33,7 +33,7 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
         return Err("stacked resources need a third node, which Plinth does not support yet".into());
     }
     if context.command.name.starts_with("adjust") {
-        let present = present(context, t)?;
+        let present = current_setup(context, t)?;
         let removals: Vec<PlannedStep> =
             chosen.iter().flat_map(|selected| present.removal_steps(context, selected)).collect();
         steps = removals.into_iter().chain(present.drop_satisfied_steps(steps)).collect();
@@ -43,7 +43,7 @@ pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<
     }
     if matches!(context.command.name, "up" | "attach") && !context.arguments.dry_run {
         // The activity log of an attached disk is in use. The node rejects the following attach and gives the reason.
-        let persisted = daemon_client::kept(t).unwrap_or_default();
+        let persisted = daemon_client::persisted_config(t).unwrap_or_default();
         let is_attached =
             |step: &CommandStep| step.minor().is_some_and(|minor| persisted.disk(minor).is_some());
         steps.retain(|planned| !(matches!(planned.step, CommandStep::Meta(_)) && is_attached(&planned.step)));
@@ -107,8 +107,8 @@ fn run_steps(
             Ok(()) => continue,
             Err(failure) if failure.from_daemon => {
                 let ExitError { code: exit_code, message } = failure.stop;
-                let words = step.words().join(" ");
-                t.complain(&format!(
+                let words = step.args().join(" ");
+                t.print_stderr(&format!(
                     "{message}\nCommand 'drbdsetup {words}' terminated with exit code {exit_code}\n"
                 ));
                 if !brings_up && !step.is_independent_step() {
@@ -120,7 +120,7 @@ fn run_steps(
                 if matches!(step, CommandStep::Missing(_))
                     || brings_up && matches!(step, CommandStep::Meta(_)) =>
             {
-                t.end("drbdadm", Err(failure.stop))
+                t.finish("drbdadm", Err(failure.stop))
             }
             Err(failure) => return Err(failure.stop),
         };
@@ -133,9 +133,9 @@ fn run_steps(
 }
 
 /// The node's current state. With `-d`, an unreachable node is treated as empty.
-fn present(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, ExitError> {
-    let found = daemon_client::kept(t)
-        .and_then(|persisted| Ok(CurrentSetup { kept: persisted, running: daemon_client::view(t)? }));
+fn current_setup(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, ExitError> {
+    let found = daemon_client::persisted_config(t)
+        .and_then(|persisted| Ok(CurrentSetup { persisted, running: daemon_client::view(t)? }));
     match found {
         Err(_) if context.arguments.dry_run => Ok(CurrentSetup::default()),
         found => found.map_err(|e| RequestFailure::from(e).stop),
@@ -152,10 +152,10 @@ impl DrbdadmContext<'_> {
 
     fn step(&self, step: &CommandStep, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
         let arguments = self.arguments;
-        let words = step.words();
+        let words = step.args();
         let program = match step {
             CommandStep::Meta(_) => arguments.drbdmeta.as_deref().unwrap_or("drbdmeta"),
-            CommandStep::Say(text) => {
+            CommandStep::Print(text) => {
                 t.print(text);
                 return Ok(());
             }
@@ -174,11 +174,11 @@ impl DrbdadmContext<'_> {
             {
                 match crate::drbdsetup::run(&[&["drbdsetup".to_owned()], words].concat(), t) {
                     0 => Ok(()),
-                    code => Err(ExitError::said(code).into()),
+                    code => Err(ExitError::already_reported(code).into()),
                 }
             }
             CommandStep::Node(_, request) => {
-                daemon_client::ask(request, t)?;
+                daemon_client::send_and_print(request, t)?;
                 if let ReplicatorRequest::NewMinor { minor, .. } = &**request
                     && let Err(e) = config_files::record_device_config(
                         &t.root,
@@ -186,7 +186,7 @@ impl DrbdadmContext<'_> {
                         arguments.configuration.as_deref(),
                     )
                 {
-                    t.complain(&format!(
+                    t.print_stderr(&format!(
                         "drbdadm: handlers will not find the configuration of minor {minor}: {e}\n"
                     ));
                 }
@@ -196,7 +196,7 @@ impl DrbdadmContext<'_> {
             CommandStep::RecordSize(_, minor) => daemon_client::record_device_size(*minor, t),
             _ => match meta::run(arguments.drbdmeta.as_deref(), self.drbdmeta_args(words), t)? {
                 0 => Ok(()),
-                code => Err(ExitError::said(code).into()),
+                code => Err(ExitError::already_reported(code).into()),
             },
         }
     }

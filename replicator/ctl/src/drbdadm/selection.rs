@@ -18,17 +18,18 @@ pub(super) struct SelectedResource<'c> {
 impl<'j> DrbdadmContext<'j> {
     /// This host's resources: the stacked ones with `-S`, and all others without it.
     pub fn all(&self) -> Vec<SelectedResource<'j>> {
-        let local = self.configuration.resources.iter().filter_map(|resource| self.whole(resource));
+        let local =
+            self.configuration.resources.iter().filter_map(|resource| self.select_all_volumes(resource));
         local.filter(|chosen| self.node.is_stacked(chosen.resource) == self.arguments.stacked).collect()
     }
 
-    fn whole(&self, resource: &'j ResourceSection) -> Option<SelectedResource<'j>> {
+    fn select_all_volumes(&self, resource: &'j ResourceSection) -> Option<SelectedResource<'j>> {
         let me = self.node.host(resource)?;
         Some(SelectedResource { resource, me, volumes: me.volumes.iter().collect() })
     }
 
     /// The resources and volumes named on the command line.
-    pub fn chosen(&self) -> Result<Vec<SelectedResource<'j>>, ExitError> {
+    pub fn selected_resources(&self) -> Result<Vec<SelectedResource<'j>>, ExitError> {
         let names = &self.arguments.names;
         if self.command.scope == CommandScope::File
             || (self.command.scope == CommandScope::AnyResources && names.is_empty())
@@ -41,7 +42,7 @@ impl<'j> DrbdadmContext<'j> {
         if names.iter().any(|name| name == "all") {
             return self.select_all_or_error();
         }
-        names.iter().map(|name| self.named(name)).collect()
+        names.iter().map(|name| self.select_by_name(name)).collect()
     }
 
     fn select_all_or_error(&self) -> Result<Vec<SelectedResource<'j>>, ExitError> {
@@ -67,15 +68,17 @@ impl<'j> DrbdadmContext<'j> {
         })
     }
 
-    fn named(&self, name: &str) -> Result<SelectedResource<'j>, ExitError> {
+    fn select_by_name(&self, name: &str) -> Result<SelectedResource<'j>, ExitError> {
         let command = self.command.name;
         let minor = name.strip_prefix("minor-").and_then(|minor| minor.parse::<u32>().ok());
         let chosen = match minor {
             Some(minor) => {
-                self.configuration.resources.iter().filter_map(|r| self.whole(r)).find_map(|mut whole| {
-                    whole.volumes.retain(|volume| volume.device.minor == minor);
-                    (!whole.volumes.is_empty()).then_some((whole, true))
-                })
+                self.configuration.resources.iter().filter_map(|r| self.select_all_volumes(r)).find_map(
+                    |mut whole| {
+                        whole.volumes.retain(|volume| volume.device.minor == minor);
+                        (!whole.volumes.is_empty()).then_some((whole, true))
+                    },
+                )
             }
             None => self.by_name(name),
         };
@@ -106,7 +109,7 @@ impl<'j> DrbdadmContext<'j> {
 
     fn by_name(&self, name: &str) -> Option<(SelectedResource<'j>, bool)> {
         let (resource, number) = self.configuration.volume_name(name)?;
-        let mut chosen = self.whole(resource)?;
+        let mut chosen = self.select_all_volumes(resource)?;
         if let Some(number) = number {
             chosen.volumes.retain(|volume| volume.number == number);
         }

@@ -39,7 +39,7 @@ pub(super) fn text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result
             return Err("sh-lr-of applies only to stacked resources; use -S sh-lr-of".into());
         }
         "sh-resource" | "sh-lr-of" => {
-            for chosen in context.chosen()? {
+            for chosen in context.selected_resources()? {
                 let name = match &chosen.me.identity {
                     HostIdentity::Stacked { lower, .. } if context.command.name == "sh-lr-of" => lower,
                     _ => &chosen.resource.name,
@@ -48,9 +48,9 @@ pub(super) fn text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result
             }
         }
         "sh-dev" | "sh-minor" | "sh-ll-dev" | "sh-md-dev" | "sh-md-idx" | "sh-ip" | "sh-udev" => {
-            for chosen in context.chosen()? {
+            for chosen in context.selected_resources()? {
                 for volume in &chosen.volumes {
-                    out.push_str(&line(context, &chosen, volume));
+                    out.push_str(&format_volume_query(context, &chosen, volume));
                     out.push('\n');
                 }
             }
@@ -60,18 +60,22 @@ pub(super) fn text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result
     Ok(Some(out))
 }
 
-fn line(context: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
+fn format_volume_query(
+    context: &DrbdadmContext<'_>,
+    chosen: &SelectedResource<'_>,
+    volume: &VolumeSection,
+) -> String {
     match context.command.name {
         "sh-dev" => volume.device.path(),
         "sh-minor" => volume.device.minor.to_string(),
         "sh-ll-dev" => volume.disk.clone(),
         "sh-md-dev" => match &volume.meta_disk {
             MetaDisk::Internal => volume.disk.clone(),
-            MetaDisk::Whole(disk) | MetaDisk::Indexed(disk, _) => disk.clone(),
+            MetaDisk::Dedicated(disk) | MetaDisk::Indexed(disk, _) => disk.clone(),
         },
         "sh-md-idx" => match &volume.meta_disk {
             MetaDisk::Internal => "internal".into(),
-            MetaDisk::Whole(_) => "flexible".into(),
+            MetaDisk::Dedicated(_) => "flexible".into(),
             MetaDisk::Indexed(_, index) => index.to_string(),
         },
         "sh-ip" => chosen.me.address.ip.clone(),
@@ -100,7 +104,7 @@ fn dumped(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, 
             dump(context.configuration, &context.node)
         });
     }
-    let chosen = context.chosen()?;
+    let chosen = context.selected_resources()?;
     context.verify_addresses(&chosen, t)?;
     let one = |chosen: &SelectedResource<'_>| match is_xml {
         true => dump_resource_xml(chosen.resource),
@@ -123,9 +127,9 @@ impl DrbdadmContext<'_> {
         let mut errors = Vec::new();
         for chosen in all.iter().filter(|chosen| !(self.node.has_address)(&chosen.me.address.ip)) {
             let message =
-                format!("{}: {} is not an address of this host", chosen.me.place, chosen.me.address.ip);
+                format!("{}: {} is not an address of this host", chosen.me.location, chosen.me.address.ip);
             match self.node.is_stacked(chosen.resource) {
-                true => t.complain(&format!("drbdadm: {message}\n")),
+                true => t.print_stderr(&format!("drbdadm: {message}\n")),
                 false => errors.push(message),
             }
         }

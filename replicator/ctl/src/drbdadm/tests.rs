@@ -27,7 +27,7 @@ struct MockDaemon {
     requests: Mutex<Vec<ReplicatorRequest>>,
     reply: Result<ReplicatorReply, Failure>,
     /// The daemon's current configuration.
-    kept: PersistedConfig,
+    persisted: PersistedConfig,
 }
 
 impl ControlHandler for MockDaemon {
@@ -40,7 +40,7 @@ impl ControlHandler for MockDaemon {
     ) -> Result<Value, Failure> {
         match op {
             api::op::View::NAME => return Ok(json!([])),
-            api::op::Configuration::NAME => return Ok(json!(self.kept)),
+            api::op::Configuration::NAME => return Ok(json!(self.persisted)),
             _ => assert_eq!(op, api::op::Request::NAME),
         }
         self.requests.lock().unwrap().push(serde_json::from_value(body).unwrap());
@@ -50,7 +50,7 @@ impl ControlHandler for MockDaemon {
 
 fn dir() -> world::TestDir {
     let dir = world::TestDir::new();
-    dir.put("etc/drbd.conf", FILE);
+    dir.write_file("etc/drbd.conf", FILE);
     dir
 }
 
@@ -76,7 +76,7 @@ fn with(
     config: PersistedConfig,
 ) -> ((i32, String, String), Vec<ReplicatorRequest>) {
     let dir = dir();
-    let daemon = Arc::new(MockDaemon { requests: Mutex::default(), reply, kept: config });
+    let daemon = Arc::new(MockDaemon { requests: Mutex::default(), reply, persisted: config });
     let server =
         ControlServer::bind(&dir.path("run/plinth/control"), Arc::clone(&daemon) as Arc<dyn ControlHandler>)
             .unwrap();
@@ -87,7 +87,13 @@ fn with(
 }
 
 fn done(output: &str) -> Result<ReplicatorReply, Failure> {
-    Ok(ReplicatorReply { code: 0, said: output.into(), complaint: String::new(), absent: false, cause: None })
+    Ok(ReplicatorReply {
+        code: 0,
+        stdout: output.into(),
+        stderr: String::new(),
+        is_device_absent: false,
+        cause: None,
+    })
 }
 
 #[test]
@@ -111,9 +117,9 @@ fn each_command_sends_its_requests_to_the_daemon() {
 fn daemon_refusal_aborts_the_command() {
     let reply = |absent| ReplicatorReply {
         code: 17,
-        said: String::new(),
-        complaint: "no data".into(),
-        absent,
+        stdout: String::new(),
+        stderr: "no data".into(),
+        is_device_absent: absent,
         cause: None,
     };
     let ((code, _, err), requests) = with_node("primary all", Ok(reply(false)));
@@ -186,13 +192,13 @@ fn adjust_applies_only_differences() {
     // connection's.
     let loans = json!({ "requests": all, "loans": { "r": { "at": 1, "until": 2, "is_used": false } } });
     let present = super::adjust::CurrentSetup {
-        kept: serde_json::from_value(loans).unwrap(),
+        persisted: serde_json::from_value(loans).unwrap(),
         running: vec![running("r", ConnectionState::Connected), running("q", ConnectionState::Connected)],
     };
     let steps: Vec<PlannedStep> =
-        all.iter().map(|request| CommandStep::ask(Vec::new(), request.clone()).into()).collect();
+        all.iter().map(|request| CommandStep::node_request(Vec::new(), request.clone()).into()).collect();
     let left: Vec<Vec<String>> =
-        present.drop_satisfied_steps(steps).iter().map(|planned| planned.step.words().to_vec()).collect();
+        present.drop_satisfied_steps(steps).iter().map(|planned| planned.step.args().to_vec()).collect();
     let change = ["net-options", "ipv4:10.0.0.1:1", "ipv4:10.0.0.2:1", "--set-defaults", "--protocol=B"];
     assert_eq!(left, [change.map(str::to_owned).to_vec()]);
     // Add a device that is no longer in the file, a different disk, and a changed option.
@@ -249,15 +255,15 @@ fn invalid_commands_and_resource_names_are_rejected() {
 #[test]
 fn config_files_are_read_in_drbd_order() {
     let dir = dir();
-    dir.put("etc/drbd-84.conf", "global { usage-count no; } include \"/etc/x/*.res\"; include y;");
-    dir.put("etc/y", "resource y { }");
-    dir.put("etc/x/b.res", "resource b { }");
-    dir.put("etc/x/a.res", "resource a { }");
+    dir.write_file("etc/drbd-84.conf", "global { usage-count no; } include \"/etc/x/*.res\"; include y;");
+    dir.write_file("etc/y", "resource y { }");
+    dir.write_file("etc/x/b.res", "resource b { }");
+    dir.write_file("etc/x/a.res", "resource a { }");
     let (code, out, _) = run_drbdadm(&dir, "dump-xml");
     let names: Vec<_> =
         out.lines().filter_map(|l| l.trim().strip_prefix("<resource name=\"")?.split('"').next()).collect();
     assert_eq!((code, names), (0, vec!["a", "b", "y"]));
-    dir.put("etc/x/c.res", "resource c { }\nresource a { };");
+    dir.write_file("etc/x/c.res", "resource c { }\nresource a { };");
     let (code, _, err) = run_drbdadm(&dir, "sh-nop");
     assert_eq!((code, err.lines().count()), (10, 2), "{err}");
 }
@@ -267,10 +273,10 @@ fn help_and_version_output_are_complete() {
     let dir = dir();
     let (all, hidden) = (run_drbdadm(&dir, "--help").1, run_drbdadm(&dir, "hidden-commands").1);
     for command in COMMANDS {
-        let line = format!("\n  {:<22} {}\n", command.name, command.about);
+        let line = format!("\n  {:<22} {}\n", command.name, command.description);
         assert!(all.contains(&line) != hidden.contains(&line), "{}", command.name);
         let (code, text, _) = run_drbdadm(&dir, &format!("help {}", command.name));
-        assert!(code == 0 && text.contains(command.about), "{}", command.name);
+        assert!(code == 0 && text.contains(command.description), "{}", command.name);
     }
     assert!(run_drbdadm(&dir, "--version").1.contains("\nDRBD_KERNEL_VERSION_CODE=0x08040b\n"));
     assert!(run_drbdadm(&dir, "attach --help").1.contains("--resync-rate=..."));
@@ -293,11 +299,11 @@ fn handler_receives_its_event_and_returns_its_exit_code() {
     };
     assert_eq!(run_as_daemon(&dir(), "drbdadm fence-peer minor-1").0, 4);
     let dir = dir();
-    dir.put("etc/drbd.conf", "resource r { tpyo; }");
+    dir.write_file("etc/drbd.conf", "resource r { tpyo; }");
     let (code, err) = run_as_daemon(&dir, "drbdadm before-resync-source minor-1");
     assert!(code == handler::EXIT_HANDLER_NOT_RUN && err.contains("drbd.conf:1"), "{code}: {err}");
     // A device that was created from another configuration file.
-    dir.put("etc/other.conf", FILE);
+    dir.write_file("etc/other.conf", FILE);
     let other = dir.root().join("etc/other.conf");
     super::config_files::record_device_config(dir.root(), 1, other.to_str()).unwrap();
     assert_eq!(run_as_daemon(&dir, "drbdadm fence-peer minor-1").0, 4);
@@ -334,7 +340,7 @@ fn failed_disk_does_not_block_other_resources_and_devices() {
     let brought_up = |command: &str| {
         let dir = dir();
         // A fake drbdmeta that fails for the disk of minor 5.
-        dir.put("meta", "#!/bin/sh\n[ $1 != 5 ]\n");
+        dir.write_file("meta", "#!/bin/sh\n[ $1 != 5 ]\n");
         let program = dir.path("meta");
         std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
         let ((code, ..), requests) = with_node(&format!("-m {} {command} all", program.display()), done(""));
@@ -363,7 +369,7 @@ fn each_accepted_option_changes_what_is_done() {
         let arguments = &DrbdadmArguments { names: vec!["q".into()], backend, ..DrbdadmArguments::default() };
         let node = replicator_conf::LocalHost { name: "alice", has_address: &|_| true };
         let job = super::DrbdadmContext { arguments, command, configuration: &configuration, node };
-        let steps = job.plan(&job.chosen().unwrap()).unwrap();
+        let steps = job.plan(&job.selected_resources().unwrap()).unwrap();
         // A step's command line repeats every option, so it counts only if drbdmeta or `drbdsetup status` reads it.
         let effect = |planned: PlannedStep| match planned.step {
             CommandStep::Node(words, _) if command.name == "status" => words.join(" "),
@@ -381,7 +387,7 @@ fn each_accepted_option_changes_what_is_done() {
             let value = match kind {
                 Some(OptionKind::Number { max, .. }) => max.to_string(),
                 Some(OptionKind::Choice(words)) => words[1].to_owned(),
-                Some(OptionKind::Switch { default: true }) => "no".to_owned(),
+                Some(OptionKind::Boolean { default: true }) => "no".to_owned(),
                 _ => if needs_value { "7" } else { "yes" }.to_owned(),
             };
             let backend = super::backend_options::check(command, &[format!("--{name}={value}")]).unwrap();

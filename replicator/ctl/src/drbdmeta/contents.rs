@@ -7,11 +7,11 @@ pub const PROBE_BYTES: u64 = 68 << 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceContents {
     /// Only zeroes.
-    Nothing,
+    Empty,
     /// Unrecognized data.
     Data,
     /// A recognized format, with its size in bytes if the format records one.
-    Known(&'static str, Option<u64>),
+    Recognized(&'static str, Option<u64>),
 }
 
 fn number<const N: usize>(begin: &[u8], at: usize) -> u64 {
@@ -25,28 +25,31 @@ fn big<const N: usize>(begin: &[u8], at: usize) -> u64 {
 }
 
 /// Examines the first bytes of a device.
-pub fn look(begin: &[u8]) -> DeviceContents {
+pub fn detect_contents(begin: &[u8]) -> DeviceContents {
     let has = |at: usize, magic: &[u8]| begin.get(at..).is_some_and(|rest| rest.starts_with(magic));
     let lvm = (0..4).map(|sector| sector * 512).find(|&at| has(at, b"LABELONE"));
     if has(1080, &[0x53, 0xef]) {
         ext(begin)
     } else if has(0, b"XFSB") {
-        DeviceContents::Known("xfs filesystem", big::<8>(begin, 8).checked_mul(big::<4>(begin, 4)))
+        DeviceContents::Recognized("xfs filesystem", big::<8>(begin, 8).checked_mul(big::<4>(begin, 4)))
     } else if let Some(at) = [8192, 65536].into_iter().find(|at| has(at + 52, b"ReIsEr")) {
-        DeviceContents::Known("reiser filesystem", Some(number::<4>(begin, at) * number::<2>(begin, at + 44)))
+        DeviceContents::Recognized(
+            "reiser filesystem",
+            Some(number::<4>(begin, at) * number::<2>(begin, at + 44)),
+        )
     } else if has(32768, b"JFS1") {
         let size = number::<8>(begin, 32768 + 8).checked_mul(number::<4>(begin, 32768 + 24));
-        DeviceContents::Known("JFS filesystem", size)
+        DeviceContents::Recognized("JFS filesystem", size)
     } else if has(4086, b"SWAPSPACE2") || has(4086, b"SWAP-SPACE") {
-        DeviceContents::Known("swap space signature", None)
+        DeviceContents::Recognized("swap space signature", None)
     } else if let Some(at) = lvm {
         // The PV header follows the label. The size follows its 32-byte UUID.
         let header = at + number::<4>(begin, at + 20) as usize;
-        DeviceContents::Known("LVM2 physical volume signature", Some(number::<8>(begin, header + 32)))
+        DeviceContents::Recognized("LVM2 physical volume signature", Some(number::<8>(begin, header + 32)))
     } else if begin.iter().any(|&byte| byte != 0) {
         DeviceContents::Data
     } else {
-        DeviceContents::Nothing
+        DeviceContents::Empty
     }
 }
 
@@ -58,7 +61,7 @@ fn ext(begin: &[u8]) -> DeviceContents {
     let high = if is_large { number::<4>(begin, 1024 + 0x150) << 32 } else { 0 };
     let block = 1024u64.checked_shl(number::<4>(begin, 1024 + 24) as u32);
     let size = block.and_then(|block| (high | number::<4>(begin, 1024 + 4)).checked_mul(block));
-    DeviceContents::Known(if has_journal { "ext3 filesystem" } else { "ext2 filesystem" }, size)
+    DeviceContents::Recognized(if has_journal { "ext3 filesystem" } else { "ext2 filesystem" }, size)
 }
 
 #[cfg(test)]
@@ -68,21 +71,21 @@ mod tests {
     fn with(parts: &[(usize, &[u8])]) -> DeviceContents {
         let mut begin = vec![0; PROBE_BYTES as usize];
         parts.iter().for_each(|(at, bytes)| begin[*at..at + bytes.len()].copy_from_slice(bytes));
-        look(&begin)
+        detect_contents(&begin)
     }
 
     #[test]
     fn file_system_type_and_size_are_detected() {
         let ext: [(usize, &[u8]); 3] = [(1080, &[0x53, 0xef]), (1028, &[0, 0x40]), (1116, &[4])];
-        assert_eq!(with(&ext), DeviceContents::Known("ext3 filesystem", Some(16 << 20)));
-        assert_eq!(with(&ext[..2]), DeviceContents::Known("ext2 filesystem", Some(16 << 20)));
+        assert_eq!(with(&ext), DeviceContents::Recognized("ext3 filesystem", Some(16 << 20)));
+        assert_eq!(with(&ext[..2]), DeviceContents::Recognized("ext2 filesystem", Some(16 << 20)));
         let xfs: [(usize, &[u8]); 3] = [(0, b"XFSB"), (6, &[0x10, 0]), (14, &[1, 0])];
-        assert_eq!(with(&xfs), DeviceContents::Known("xfs filesystem", Some(1 << 20)));
-        assert_eq!(with(&[(4086, b"SWAPSPACE2")]), DeviceContents::Known("swap space signature", None));
+        assert_eq!(with(&xfs), DeviceContents::Recognized("xfs filesystem", Some(1 << 20)));
+        assert_eq!(with(&[(4086, b"SWAPSPACE2")]), DeviceContents::Recognized("swap space signature", None));
         let lvm: [(usize, &[u8]); 3] = [(512, b"LABELONE"), (532, &[32]), (512 + 32 + 32, &[0, 0, 0x40])];
-        assert_eq!(with(&lvm), DeviceContents::Known("LVM2 physical volume signature", Some(4 << 20)));
+        assert_eq!(with(&lvm), DeviceContents::Recognized("LVM2 physical volume signature", Some(4 << 20)));
         assert_eq!(with(&[(65592, b"_BHRfS_M")]), DeviceContents::Data);
-        assert_eq!(with(&[]), DeviceContents::Nothing);
-        assert_eq!(look(&[]), DeviceContents::Nothing);
+        assert_eq!(with(&[]), DeviceContents::Empty);
+        assert_eq!(detect_contents(&[]), DeviceContents::Empty);
     }
 }

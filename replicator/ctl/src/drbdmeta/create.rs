@@ -6,7 +6,7 @@ use replicator_ondisk::{
 };
 use tool::ExitError;
 
-use super::contents::{DeviceContents, PROBE_BYTES, look};
+use super::contents::{DeviceContents, PROBE_BYTES, detect_contents};
 use super::{DrbdmetaContext, ExistingMetadata, code, size};
 
 /// The largest request size that a peer can accept.
@@ -14,8 +14,8 @@ const PEER_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The activity log stripes from the command line, with defaults from `usual`.
 pub fn stripes(context: &DrbdmetaContext<'_, '_>, usual: LogStripes) -> Result<LogStripes, ExitError> {
-    let count = context.given.option('s').map(|text| size::parse(text, 1)).transpose()?;
-    let bytes = context.given.option('z').map(|text| size::parse(text, 1024)).transpose()?;
+    let count = context.args.option('s').map(|text| size::parse(text, 1)).transpose()?;
+    let bytes = context.args.option('z').map(|text| size::parse(text, 1024)).transpose()?;
     let number = |value: u64| u32::try_from(value).map_err(|_| refused(&LayoutError::LogTooLarge));
     let count = count.map(number).transpose()?.unwrap_or(usual.count());
     let blocks = bytes.map(|bytes| number(bytes / BLOCK_BYTES)).transpose()?.unwrap_or(usual.blocks());
@@ -29,7 +29,7 @@ pub fn refused(error: &LayoutError) -> ExitError {
 /// `create-md`
 pub fn create(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let stripes = stripes(context, LogStripes::default())?;
-    let peer = context.given.option('p').map_or(Ok(0), |text| size::parse(text, 1))?;
+    let peer = context.args.option('p').map_or(Ok(0), |text| size::parse(text, 1))?;
     if peer > PEER_REQUEST_BYTES_MAX {
         let reason =
             format!("--peer-max-bio-size {peer} is too large; the maximum is {PEER_REQUEST_BYTES_MAX}");
@@ -51,13 +51,13 @@ pub fn create(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     confirm_data_overwrite(context, &layout)?;
     let sectors = context.device.bytes / SECTOR_BYTES;
     let kib = layout.bitmap_bytes_of(sectors) / 1024;
-    context.t.complain(&format!("initializing bitmap ({}) to all zero\n", size::text(kib)));
+    context.t.print_stderr(&format!("initializing bitmap ({}) to all zero\n", size::text(kib)));
     let superblock = Superblock { peer_request_bytes: peer as u32, ..Superblock::default() };
     let superblock =
         superblock.inherit_disk_identity(found.or(moved.map(|(found, _)| found)).map(|f| f.superblock));
     context.t.print("initializing activity log\nWriting meta data...\n");
     context.device.change(&change::create(&superblock, &layout, sectors))?;
-    context.remember(&superblock);
+    context.record_device_size(&superblock);
     context.t.print("New drbd meta data block successfully created.\n");
     Ok(0)
 }
@@ -65,7 +65,7 @@ pub fn create(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
 /// Asks for confirmation before overwriting DRBD metadata that Plinth cannot use.
 fn confirm_unusable(context: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayout) -> Result<(), ExitError> {
     let block = context.device.read(layout.superblock, BLOCK_BYTES)?;
-    let kind = match Superblock::decode(&block, context.place, context.device.bytes) {
+    let kind = match Superblock::decode(&block, context.location, context.device.bytes) {
         Ok(_) | Err(SuperblockError::Magic(_)) => return Ok(()),
         Err(SuperblockError::Version09) => "DRBD 9 (v09) metadata",
         Err(_) => "metadata with a different layout",
@@ -75,7 +75,7 @@ fn confirm_unusable(context: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayo
 }
 
 pub fn layout(context: &DrbdmetaContext<'_, '_>, stripes: LogStripes) -> Result<MetadataLayout, ExitError> {
-    let layout = MetadataLayout::new(context.place, context.device.bytes, stripes);
+    let layout = MetadataLayout::new(context.location, context.device.bytes, stripes);
     layout.map_err(|e| ExitError::new(code::VALUE, format!("{}: {e}", context.device.path)))
 }
 
@@ -85,7 +85,7 @@ fn replace(
     stripes: LogStripes,
 ) -> Result<(), ExitError> {
     let (path, at) = (context.device.path.clone(), found.layout.superblock);
-    if context.place == MetadataLocation::Internal && found.layout.stripes != stripes {
+    if context.location == MetadataLocation::Internal && found.layout.stripes != stripes {
         let reason = format!(
             "{path} has metadata with a different activity log layout at byte {at}. To change only the layout, run dump-md > FILE, \
              then restore-md FILE with the new --al-stripes and --al-stripe-size-kB. To create new metadata, run wipe-md first"
@@ -103,9 +103,9 @@ pub fn confirm_data_overwrite(
     context: &mut DrbdmetaContext<'_, '_>,
     layout: &MetadataLayout,
 ) -> Result<(), ExitError> {
-    let contents = look(&context.device.read(0, PROBE_BYTES)?);
+    let contents = detect_contents(&context.device.read(0, PROBE_BYTES)?);
     let MetadataLayout { superblock, log, bitmap, .. } = *layout;
-    if contents != DeviceContents::Nothing {
+    if contents != DeviceContents::Empty {
         context.t.print(&format!("md_offset {superblock}\nal_offset {log}\nbm_offset {bitmap}\n\n"));
     }
     let refuse = |what, reason: &str| {
@@ -113,16 +113,16 @@ pub fn confirm_data_overwrite(
         Err(ExitError::new(code::DATA, format!("{what} on {}: {reason}; {advice}", context.device.path)))
     };
     match contents {
-        DeviceContents::Nothing => Ok(()),
+        DeviceContents::Empty => Ok(()),
         DeviceContents::Data => {
             context.t.print("Found some data\n\n ==> This might destroy existing data! <==\n");
             context.confirm("Do you want to proceed?")
         }
-        DeviceContents::Known(what, _) if context.place != MetadataLocation::Internal => {
+        DeviceContents::Recognized(what, _) if context.location != MetadataLocation::Internal => {
             refuse(what, "the metadata would overwrite its data")
         }
-        DeviceContents::Known(what, None) => refuse(what, "the metadata would overwrite its end"),
-        DeviceContents::Known(what, Some(used)) => {
+        DeviceContents::Recognized(what, None) => refuse(what, "the metadata would overwrite its end"),
+        DeviceContents::Recognized(what, Some(used)) => {
             context.t.print(&format!(
                 "Found {what}\n{:12} kB data area apparently used\n{:12} kB left usable by current configuration\n",
                 used / 1024,
@@ -142,7 +142,7 @@ pub fn confirm_data_overwrite(
 /// `wipe-md`
 pub fn wipe(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let Ok(found) = context.find_in(context.device.bytes) else {
-        context.t.complain("There is no metadata to wipe out.\n");
+        context.t.print_stderr("There is no metadata to wipe out.\n");
         return Ok(0);
     };
     let snapshot_warning = match found.superblock.snapshot_uuid {
@@ -154,7 +154,7 @@ pub fn wipe(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     context.confirm(&format!("{snapshot_warning}Do you really want to wipe out the DRBD meta data?"))?;
     context.t.print("Wiping meta data...\n");
     context.device.change(&change::wipe(&found.layout))?;
-    context.minor.forget(context.t);
+    context.minor.remove_size_record(context.t);
     context.t.print("DRBD meta data block successfully wiped out.\n");
     Ok(0)
 }

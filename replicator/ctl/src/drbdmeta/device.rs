@@ -39,7 +39,7 @@ impl MetadataDevice {
     }
 
     /// Opens the device for reading, even if it is in use.
-    pub fn look_at(path: &str) -> Result<MetadataDevice, ExitError> {
+    pub fn open_read_only(path: &str) -> Result<MetadataDevice, ExitError> {
         MetadataDevice::open_as(path, MetadataLocation::Internal, DiskAccess::Inspect)
     }
 

@@ -13,18 +13,18 @@ const READ_BYTES: u64 = 1 << 20;
 pub fn dump(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let (found, remark) =
         match context.find_metadata_at_old_end().filter(|_| context.find_in(context.device.bytes).is_err()) {
-            Some((found, bytes)) => (found, remark(context, bytes)),
+            Some((found, bytes)) => (found, grown_device_comment(context, bytes)),
             None => (context.find()?, String::new()),
         };
     if found.superblock.needs_recovery() {
-        context.t.complain("Found meta data is \"unclean\", please apply-al first\n");
+        context.t.print_stderr("Found meta data is \"unclean\", please apply-al first\n");
     }
     let now = time::now();
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     context.t.print(&format!(
         "# DRBD meta data dump\n# {} [{now}]\n# {host}> {}\n#\n\n",
         time::iso(now),
-        context.line
+        context.command_line
     ));
     context.t.print(&head(&found.superblock, &found.layout, &remark));
     let (mut at, mut words) = (found.layout.bitmap, BitmapPrinter::default());
@@ -39,7 +39,7 @@ pub fn dump(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     Ok(0)
 }
 
-fn remark(context: &DrbdmetaContext<'_, '_>, before: u64) -> String {
+fn grown_device_comment(context: &DrbdmetaContext<'_, '_>, before: u64) -> String {
     let now = context.device.bytes;
     let new_offset = MetadataLayout::new(MetadataLocation::Internal, now, LogStripes::default())
         .map_or(0, |layout| layout.superblock);

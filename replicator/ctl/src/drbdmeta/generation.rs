@@ -6,7 +6,7 @@ use tool::ExitError;
 use super::{DrbdmetaContext, code, size};
 
 /// `get-gi`
-pub fn get(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+pub fn get_gi(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = context.find()?;
     context.t.print(&format!("{}\n", found.superblock.generation()));
     Ok(0)
@@ -16,7 +16,7 @@ pub fn get(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
 pub fn show(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let superblock = context.find()?.superblock;
     let Superblock { size_sectors, peer_request_bytes, .. } = superblock;
-    let mut text = superblock.explained().to_string();
+    let mut text = superblock.display_explained().to_string();
     text.push_str(if superblock.needs_recovery() {
         "meta-data: need apply-al\n"
     } else {
@@ -40,7 +40,7 @@ pub fn show(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
 /// `set-gi`
 pub fn set(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = context.find()?;
-    let text = context.given.operands.get(5).map_or("", String::as_str);
+    let text = context.args.operands.get(5).map_or("", String::as_str);
     let new =
         found.superblock.with_generation(text).map_err(|e| ExitError::new(code::VALUE, e.to_string()))?;
     let (before, after) = (found.superblock.generation(), new.generation());
@@ -60,7 +60,7 @@ pub fn read_uuid(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError
 /// `write-dev-uuid`
 pub fn write_uuid(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = context.find()?;
-    let text = context.given.operands.get(5).map_or("", String::as_str);
+    let text = context.args.operands.get(5).map_or("", String::as_str);
     let digits = text.strip_prefix("0x").unwrap_or(text);
     let uuid = u64::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'));
     let device_uuid = uuid.ok_or_else(|| {
@@ -81,7 +81,7 @@ pub fn state(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
 pub fn outdate(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let found = context.find()?;
     if !found.superblock.flags.has(SuperblockFlags::CONSISTENT) {
-        context.t.complain("Device is inconsistent.\n");
+        context.t.print_stderr("Device is inconsistent.\n");
         return Ok(code::INCONSISTENT);
     }
     let flags = found.superblock.flags.with(SuperblockFlags::WAS_UP_TO_DATE, false);

@@ -46,7 +46,7 @@ impl Minor {
     }
 
     /// Records the size of a device that is in use and whose metadata is at the expected location.
-    pub fn keep(self, root: &Root, device: &str, bytes: u64) -> io::Result<()> {
+    pub fn store_size(self, root: &Root, device: &str, bytes: u64) -> io::Result<()> {
         let path = self.path(root);
         let line = format!("{bytes}\t{device}\n");
         // The rest of the record is still valid.
@@ -66,7 +66,7 @@ impl Minor {
     }
 
     /// Records the size. A write failure is only a warning, because the record is not needed until the device grows.
-    pub fn remember(self, t: &mut Terminal<'_>, device: &MetadataDevice, uuid: u64) {
+    pub fn store_size_or_warn(self, t: &mut Terminal<'_>, device: &MetadataDevice, uuid: u64) {
         let path = self.path(&t.root);
         let uuid = if uuid == 0 { String::new() } else { format!("uuid:\t{uuid:016X}\n") };
         let text = format!("{}\t{}\n{uuid}", device.bytes, device.path);
@@ -74,17 +74,19 @@ impl Minor {
             return;
         }
         if let Err(e) = write(&path, &text) {
-            t.complain(&format!(
+            t.print_stderr(&format!(
                 "cannot write {}: {e}; if the device grows, its metadata will not be found\n",
                 path.display()
             ));
         }
     }
 
-    pub fn forget(self, t: &mut Terminal<'_>) {
+    pub fn remove_size_record(self, t: &mut Terminal<'_>) {
         let path = self.path(&t.root);
         match fs::remove_file(&path) {
-            Err(e) if e.kind() != ErrorKind::NotFound => t.complain(&format!("{}: {e}\n", path.display())),
+            Err(e) if e.kind() != ErrorKind::NotFound => {
+                t.print_stderr(&format!("{}: {e}\n", path.display()))
+            }
             _ => {}
         }
     }

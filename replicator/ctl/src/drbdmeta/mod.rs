@@ -47,7 +47,7 @@ const GRAMMAR: OptionSpec = OptionSpec {
         LongOption::value("initialize-bitmap", 'b'),
         LongOption::value("node-id", 'i'),
     ],
-    whole: &[LongOption::flag("help", 'h')],
+    exact_only: &[LongOption::flag("help", 'h')],
 };
 
 const USAGE: &str = "usage: drbdmeta [--force] MINOR v08 DEVICE LOCATION COMMAND [ARGUMENT]
@@ -85,12 +85,12 @@ Options:
 /// The context of a command.
 struct DrbdmetaContext<'a, 't> {
     t: &'a mut Terminal<'t>,
-    given: &'a ParsedArgs,
+    args: &'a ParsedArgs,
     /// The command line as typed.
-    line: String,
+    command_line: String,
     minor: Minor,
     device: MetadataDevice,
-    place: MetadataLocation,
+    location: MetadataLocation,
 }
 
 /// Existing metadata.
@@ -130,7 +130,7 @@ static COMMANDS: &[DrbdmetaCommand] = &[
     DrbdmetaCommand { operand: true, ..writes("restore-md", restore::restore) },
     writes("apply-al", recover::apply),
     writes("check-resize", recover::check_resize),
-    reads("get-gi", generation::get),
+    reads("get-gi", generation::get_gi),
     reads("show-gi", generation::show),
     DrbdmetaCommand { operand: true, ..writes("set-gi", generation::set) },
     reads("read-dev-uuid", generation::read_uuid),
@@ -142,16 +142,16 @@ static COMMANDS: &[DrbdmetaCommand] = &[
 
 /// Records the size of a device's disk, so that internal metadata can be found after the disk grows. The disk may be in use.
 pub fn save_last_known_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let device = MetadataDevice::look_at(disk)?;
+    let device = MetadataDevice::open_read_only(disk)?;
     let layout = MetadataLayout::new(MetadataLocation::Internal, device.bytes, LogStripes::default());
     let block = layout.ok().and_then(|layout| device.read(layout.superblock, 4096).ok());
     let found =
         block.and_then(|block| Superblock::decode(&block, MetadataLocation::Internal, device.bytes).ok());
     let minor = Minor::from(minor);
     match found {
-        Some((superblock, _)) => minor.remember(t, &device, superblock.device_uuid),
+        Some((superblock, _)) => minor.store_size_or_warn(t, &device, superblock.device_uuid),
         // The metadata is external and does not move.
-        None => minor.forget(t),
+        None => minor.remove_size_record(t),
     }
     Ok(())
 }
@@ -159,7 +159,7 @@ pub fn save_last_known_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Res
 /// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) = ParsedArgs::read(args, &GRAMMAR, t) else {
-        t.complain(USAGE);
+        t.print_stderr(USAGE);
         return code::USAGE;
     };
     if given.has('h') {
@@ -167,7 +167,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let result = start(args, &given, t);
-    t.end("drbdmeta", result)
+    t.finish("drbdmeta", result)
 }
 
 fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
@@ -205,13 +205,20 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
         return Err(ExitError::new(code::VALUE, format!("{name} needs an argument")));
     }
     if rest.len() > operand_count {
-        t.complain("Ignoring additional arguments\n");
+        t.print_stderr("Ignoring additional arguments\n");
     }
     if is_verify_dump {
         return restore::verify(&rest[0], t);
     }
     let device = MetadataDevice::open(device, place, command.writes)?;
-    (command.run)(&mut DrbdmetaContext { t, given, line: args.join(" "), minor, device, place })
+    (command.run)(&mut DrbdmetaContext {
+        t,
+        args: given,
+        command_line: args.join(" "),
+        minor,
+        device,
+        location: place,
+    })
 }
 
 impl DrbdmetaContext<'_, '_> {
@@ -230,15 +237,15 @@ impl DrbdmetaContext<'_, '_> {
     /// Reads the metadata as if the device had the size `bytes`.
     fn find_in(&self, bytes: u64) -> anyhow::Result<ExistingMetadata> {
         // The superblock's offset does not depend on the stripes.
-        let layout = MetadataLayout::new(self.place, bytes, LogStripes::default())?;
+        let layout = MetadataLayout::new(self.location, bytes, LogStripes::default())?;
         let block = self.device.read(layout.superblock, 4096)?;
-        let (superblock, layout) = Superblock::decode(&block, self.place, bytes)?;
+        let (superblock, layout) = Superblock::decode(&block, self.location, bytes)?;
         Ok(ExistingMetadata { superblock, layout })
     }
 
     /// Looks for internal metadata at the end of the device's last recorded size.
     fn find_metadata_at_old_end(&self) -> Option<(ExistingMetadata, u64)> {
-        if self.place != MetadataLocation::Internal {
+        if self.location != MetadataLocation::Internal {
             return None;
         }
         let bytes = self.minor.known_size(self.t, &self.device.path).filter(|&b| b < self.device.bytes)?;
@@ -249,27 +256,29 @@ impl DrbdmetaContext<'_, '_> {
     fn replace(&mut self, found: &ExistingMetadata, superblock: Superblock) -> Result<(), ExitError> {
         self.device.write(found.layout.superblock, &superblock.encode(&found.layout))?;
         self.device.flush()?;
-        self.remember(&superblock);
+        self.record_device_size(&superblock);
         Ok(())
     }
 
     /// Records the device's size, so that its metadata can be found after it grows.
-    fn remember(&mut self, superblock: &Superblock) {
-        match self.place {
-            MetadataLocation::Internal => self.minor.remember(self.t, &self.device, superblock.device_uuid),
-            _ => self.minor.forget(self.t),
+    fn record_device_size(&mut self, superblock: &Superblock) {
+        match self.location {
+            MetadataLocation::Internal => {
+                self.minor.store_size_or_warn(self.t, &self.device, superblock.device_uuid)
+            }
+            _ => self.minor.remove_size_record(self.t),
         }
     }
 
     /// Prompts for `yes`, which irreversible operations require.
     fn confirm(&mut self, question: &str) -> Result<(), ExitError> {
-        self.t.complain(&format!("\n{question}\n"));
-        if self.given.has('f') {
-            self.t.complain("*** confirmation forced via --force option ***\n");
+        self.t.print_stderr(&format!("\n{question}\n"));
+        if self.args.has('f') {
+            self.t.print_stderr("*** confirmation forced via --force option ***\n");
             return Ok(());
         }
-        self.t.complain("[need to type 'yes' to confirm] ");
-        match self.t.answer("") {
+        self.t.print_stderr("[need to type 'yes' to confirm] ");
+        match self.t.prompt("") {
             Some(answer) if answer == "yes" => Ok(()),
             _ => Err(ExitError::new(code::NO, "nothing was changed")),
         }
@@ -284,7 +293,7 @@ pub fn superblock_at(
     path: &str,
     place: replicator_ondisk::MetadataLocation,
 ) -> anyhow::Result<(Vec<u8>, u64)> {
-    let device = device::MetadataDevice::look_at(path)?;
+    let device = device::MetadataDevice::open_read_only(path)?;
     let layout =
         replicator_ondisk::MetadataLayout::new(place, device.bytes, replicator_ondisk::LogStripes::default());
     let at = layout.map_err(|e| anyhow!("{path}: {e}"))?.superblock;

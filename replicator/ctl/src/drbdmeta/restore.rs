@@ -48,19 +48,19 @@ impl DumpSource {
                 Box::new(BufReader::new(file).bytes().map_while(Result::ok))
             }
         };
-        DumpReader::new(bytes).map_err(bad)
+        DumpReader::new(bytes).map_err(dump_exit_error)
     }
 
     /// Validates the whole dump.
     fn check(&mut self) -> Result<(), ExitError> {
         let mut dump = self.dump()?;
-        while dump.next_words().map_err(bad)?.is_some() {}
+        while dump.next_words().map_err(dump_exit_error)?.is_some() {}
         Ok(())
     }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "used as the argument of `map_err`")]
-fn bad(error: DumpError) -> ExitError {
+fn dump_exit_error(error: DumpError) -> ExitError {
     ExitError::new(code::VALUE, error.to_string())
 }
 
@@ -73,7 +73,7 @@ pub fn verify(path: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
 
 /// `restore-md`
 pub fn restore(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
-    let path = context.given.operands.get(5).cloned().unwrap_or_default();
+    let path = context.args.operands.get(5).cloned().unwrap_or_default();
     let mut text = DumpSource::open(&path)?;
     text.check()?;
     let mut dump = text.dump()?;
@@ -87,7 +87,7 @@ pub fn restore(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> 
     }
     let (dump_sectors, max_sectors) = (dump.superblock.size_sectors, layout.data_sectors_max());
     if dump_sectors > max_sectors {
-        let loss_warning = if context.place == MetadataLocation::Internal {
+        let loss_warning = if context.location == MetadataLocation::Internal {
             ": the end of the data would be lost"
         } else {
             ""
@@ -98,16 +98,16 @@ pub fn restore(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> 
     }
     let superblock = Superblock { size_sectors: dump_sectors.min(max_sectors), ..dump.superblock };
     let superblock = superblock.inherit_disk_identity(found.map(|found| found.superblock));
-    context.device.change(&change::begin(&layout))?;
+    context.device.change(&change::initial_steps(&layout))?;
     let mut bitmap = BitmapWriter::new(&context.device, &layout, &superblock);
-    while let Some((count, word)) = dump.next_words().map_err(bad)? {
-        bitmap.put(count, word)?;
+    while let Some((count, word)) = dump.next_words().map_err(dump_exit_error)? {
+        bitmap.write_run(count, word)?;
     }
     if bitmap.finish()? {
-        context.t.complain("The dump's bitmap is larger than the device's and was truncated.\n");
+        context.t.print_stderr("The dump's bitmap is larger than the device's and was truncated.\n");
     }
     context.device.change(&change::finish(&superblock, &layout))?;
-    context.remember(&superblock);
+    context.record_device_size(&superblock);
     context.t.print("Successfully restored meta data\n");
     Ok(0)
 }
@@ -134,7 +134,7 @@ impl<'a> BitmapWriter<'a> {
         }
     }
 
-    fn put(&mut self, mut count: u64, word: u64) -> Result<(), ExitError> {
+    fn write_run(&mut self, mut count: u64, word: u64) -> Result<(), ExitError> {
         while count > 0 && self.at < self.end {
             let blocks = (count / WORDS_PER_BLOCK).min((self.end - self.at) / BLOCK_BYTES);
             if self.words.is_empty() && word == 0 && blocks > 0 {

@@ -22,7 +22,7 @@ impl ImageFixture {
     }
 
     /// Runs `drbdmeta 0 v08 DISK internal LINE` with `input` on stdin.
-    fn typed(&self, line: &str, input: &str) -> (i32, String, String) {
+    fn run_with_input(&self, line: &str, input: &str) -> (i32, String, String) {
         let disk = self.disk.to_str().unwrap();
         let words = ["drbdmeta", "0", "v08", disk, "internal"].into_iter().chain(line.split(' '));
         let args: Vec<String> = words.map(str::to_owned).collect();
@@ -30,7 +30,7 @@ impl ImageFixture {
     }
 
     fn run(&self, line: &str) -> (i32, String, String) {
-        self.typed(line, "")
+        self.run_with_input(line, "")
     }
 
     fn stdout_of(&self, line: &str) -> String {
@@ -45,16 +45,16 @@ fn metadata_is_created_and_destroyed_only_after_confirmation() {
     let fixture = ImageFixture::new(64 << 20);
     assert!(fixture.stdout_of("create-md").ends_with("New drbd meta data block successfully created.\n"));
     assert_eq!(fixture.stdout_of("dstate"), "Inconsistent\n");
-    assert_eq!(fixture.typed("set-gi 5:6:7:8:1:1", "yes\n").0, 0);
+    assert_eq!(fixture.run_with_input("set-gi 5:6:7:8:1:1", "yes\n").0, 0);
     let generation = "0000000000000005:0000000000000006:0000000000000007:0000000000000008:1:1:0:0:0:0:0\n";
     for (line, typed) in [("create-md", "no\n"), ("create-md", ""), ("wipe-md", "y\n"), ("set-gi 9", "\n")] {
-        assert_eq!(fixture.typed(line, typed).0, 1, "{line}");
+        assert_eq!(fixture.run_with_input(line, typed).0, 1, "{line}");
         assert_eq!(fixture.stdout_of("get-gi"), generation);
     }
     assert!(
         fixture.stdout_of("show-gi").contains("\nflags: Secondary, StandAlone, UpToDate\nmeta-data: clean\n")
     );
-    assert_eq!(fixture.typed("wipe-md", "yes\n").0, 0);
+    assert_eq!(fixture.run_with_input("wipe-md", "yes\n").0, 0);
     let (code, out, err) = fixture.run("get-gi");
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.contains("no valid metadata"), "{err}");
@@ -78,7 +78,7 @@ fn create_md_preserves_divergence_snapshot_uuids() {
         let (found, _) = Superblock::decode(&block, MetadataLocation::Internal, 64 << 20).unwrap();
         assert_eq!((found.device_uuid, found.snapshot_uuid), (0xd, 0x5), "{line}");
     }
-    let (_, _, prompt) = fixture.typed("wipe-md", "no\n");
+    let (_, _, prompt) = fixture.run_with_input("wipe-md", "no\n");
     assert!(prompt.contains("This disk has divergence snapshots"), "{prompt}");
 }
 
@@ -119,7 +119,7 @@ fn a_device_in_use_is_refused() {
 fn restoring_an_invalid_dump_changes_nothing() {
     let fixture = ImageFixture::new(64 << 20);
     fixture.stdout_of("create-md");
-    fixture.typed("set-gi 5", "yes\n");
+    fixture.run_with_input("set-gi 5", "yes\n");
     let dump = fixture.dir.path().join("dump");
     let text = fixture.stdout_of("dump-md");
     assert!(text.contains("flags 0x00000080;"));

@@ -112,7 +112,7 @@ fn option(
         (Some(found), _) => *found,
         (None, [found]) => **found,
         (None, []) if command.name == "primary" && typed == "overwrite-data-of-peer" => {
-            ("force", OptionArgument::Value(OptionKind::Switch { default: false }))
+            ("force", OptionArgument::Value(OptionKind::Boolean { default: false }))
         }
         (None, []) => {
             let hint = base::nearest(typed, all.iter().map(|(name, _)| *name));
@@ -125,8 +125,8 @@ fn option(
         }
     };
     let value = match (takes, value) {
-        (OptionArgument::Nothing, Some(_)) => bail!("--{name} does not take a value"),
-        (OptionArgument::Nothing, None) | (OptionArgument::Value(OptionKind::Switch { .. }), None) => {
+        (OptionArgument::Flag, Some(_)) => bail!("--{name} does not take a value"),
+        (OptionArgument::Flag, None) | (OptionArgument::Value(OptionKind::Boolean { .. }), None) => {
             "yes".to_owned()
         }
         // A flag in 8.3, which has taken a value since then.

@@ -57,7 +57,7 @@ fn attach(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
                 "invalid metadata device {meta}: internal metadata is on the backing disk, so specify {disk}"
             );
         }
-        "flexible" | "flex-external" => MetaDisk::Whole(meta.to_owned()),
+        "flexible" | "flex-external" => MetaDisk::Dedicated(meta.to_owned()),
         index => {
             let index = index.parse();
             let index = index
@@ -113,7 +113,7 @@ fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<De
         }
         "new-current-uuid" => DeviceAction::NewCurrentUuid { clear_bitmap: given.has("clear-bitmap") },
         "state" => {
-            t.complain("'drbdsetup ... state' is deprecated, use 'drbdsetup ... role' instead.\n");
+            t.print_stderr("'drbdsetup ... state' is deprecated, use 'drbdsetup ... role' instead.\n");
             DeviceAction::Role
         }
         "role" => DeviceAction::Role,
@@ -136,7 +136,7 @@ fn set(
 }
 
 fn changes(given: &DrbdsetupArguments) -> OptionChanges {
-    let is_own = |name: &str| given.command.own.iter().any(|(own, _)| *own == name);
+    let is_own = |name: &str| given.command.specific_options.iter().any(|(own, _)| *own == name);
     let settings = given.options.iter().filter(|(name, _)| !is_own(name));
     let settings = settings.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     OptionChanges { set_defaults: given.has("set-defaults"), settings }

@@ -20,7 +20,7 @@ pub(super) enum PositionalArgument {
 /// The kind of value that an option takes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum OptionArgument {
-    Nothing,
+    Flag,
     /// An address.
     Address,
     /// Any text. The code that uses it validates it.
@@ -34,10 +34,10 @@ pub(super) struct DrbdsetupCommand {
     pub name: &'static str,
     pub arguments: &'static [PositionalArgument],
     /// Options specific to this command.
-    pub own: &'static [(&'static str, OptionArgument)],
+    pub specific_options: &'static [(&'static str, OptionArgument)],
     /// The drbd.conf section whose options the command also accepts.
     pub section: Option<OptionSection>,
-    pub about: &'static str,
+    pub description: &'static str,
 }
 
 impl DrbdsetupCommand {
@@ -53,15 +53,18 @@ impl DrbdsetupCommand {
         // These options apply only when the disk is attached.
         let is_accepted = move |name: &str| !(changes && matches!(name, "size" | "max-bio-bvecs"));
         let more = section.iter().filter(move |spec| is_accepted(spec.name));
-        self.own.iter().copied().chain(more.map(|spec| (spec.name, OptionArgument::Value(spec.kind))))
+        self.specific_options
+            .iter()
+            .copied()
+            .chain(more.map(|spec| (spec.name, OptionArgument::Value(spec.kind))))
     }
 }
 
-const YES_OR_NO: OptionArgument = OptionArgument::Value(OptionKind::Switch { default: false });
+const YES_OR_NO: OptionArgument = OptionArgument::Value(OptionKind::Boolean { default: false });
 const SECTORS: OptionArgument =
     OptionArgument::Value(OptionKind::Number { min: 0, max: 1 << 41, default: 0, unit: OptionUnit::Sectors });
 const STRIPES: OptionArgument =
-    OptionArgument::Value(OptionKind::Number { min: 1, max: 1024, default: 1, unit: OptionUnit::One("") });
+    OptionArgument::Value(OptionKind::Number { min: 1, max: 1024, default: 1, unit: OptionUnit::Count("") });
 const STRIPE_KIB: OptionArgument = OptionArgument::Value(OptionKind::Number {
     min: 4,
     max: 16_777_216,
@@ -69,7 +72,7 @@ const STRIPE_KIB: OptionArgument = OptionArgument::Value(OptionKind::Number {
     unit: OptionUnit::KibPerSecond,
 });
 const FORCE: &[(&str, OptionArgument)] = &[("force", YES_OR_NO)];
-const DEFAULTS: &[(&str, OptionArgument)] = &[("set-defaults", OptionArgument::Nothing)];
+const DEFAULTS: &[(&str, OptionArgument)] = &[("set-defaults", OptionArgument::Flag)];
 const TIMEOUTS: &[(&str, OptionArgument)] = &[
     ("wfc-timeout", OptionArgument::Text),
     ("degr-wfc-timeout", OptionArgument::Text),
@@ -82,7 +85,7 @@ const fn command(
     arguments: &'static [PositionalArgument],
     about: &'static str,
 ) -> DrbdsetupCommand {
-    DrbdsetupCommand { name, arguments, own: &[], section: None, about }
+    DrbdsetupCommand { name, arguments, specific_options: &[], section: None, description: about }
 }
 
 const fn with(
@@ -90,7 +93,7 @@ const fn with(
     own: &'static [(&'static str, OptionArgument)],
     section: Option<OptionSection>,
 ) -> DrbdsetupCommand {
-    DrbdsetupCommand { own, section, ..command }
+    DrbdsetupCommand { specific_options: own, section, ..command }
 }
 
 use PositionalArgument::{
@@ -174,8 +177,8 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     with(
         command("status", &[ResourceOrAll], "Show the status of resources"),
         &[
-            ("verbose", OptionArgument::Nothing),
-            ("statistics", OptionArgument::Nothing),
+            ("verbose", OptionArgument::Flag),
+            ("statistics", OptionArgument::Flag),
             ("color", OptionArgument::Text),
         ],
         None,
@@ -187,7 +190,7 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     command("sh-status", &[Any], "Print all states as shell variables"),
     with(
         command("show", &[Any], "Print the running configuration"),
-        &[("show-defaults", OptionArgument::Nothing)],
+        &[("show-defaults", OptionArgument::Flag)],
         None,
     ),
     command("show-gi", &[Minor], "Show the data generation identifiers, with explanations"),
@@ -195,9 +198,9 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
     with(
         command("events2", &[ResourceOrAll], "Print the current state, and then every change"),
         &[
-            ("timestamps", OptionArgument::Nothing),
-            ("statistics", OptionArgument::Nothing),
-            ("now", OptionArgument::Nothing),
+            ("timestamps", OptionArgument::Flag),
+            ("statistics", OptionArgument::Flag),
+            ("now", OptionArgument::Flag),
         ],
         None,
     ),

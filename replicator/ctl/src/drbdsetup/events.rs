@@ -21,7 +21,7 @@ pub(super) fn run(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<()
     let print = |t: &mut Terminal<'_>, events: &[EventLine]| {
         for event in events.iter().filter(|event| name.is_none_or(|name| event.resource == *name)) {
             let more = if statistics { event.statistics.as_str() } else { "" };
-            t.print(&line(event.at_us, timestamps, &format!("{}{more}", event.text)));
+            t.print(&format_event_line(event.at_us, timestamps, &format!("{}{more}", event.text)));
         }
     };
     listen(given.has("now"), t, |t, batch| {
@@ -29,14 +29,14 @@ pub(super) fn run(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<()
         if batch.is_reset {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let now = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-            t.print(&line(now, timestamps, "exists -"));
+            t.print(&format_event_line(now, timestamps, "exists -"));
         }
         Ok(())
     })
 }
 
 /// `2026-12-21T14:11:31.188140+00:00 change ...`
-fn line(at_us: u64, timestamps: bool, text: &str) -> String {
+fn format_event_line(at_us: u64, timestamps: bool, text: &str) -> String {
     if !timestamps {
         return format!("{text}\n");
     }
@@ -68,7 +68,7 @@ fn listen(
     t: &mut Terminal<'_>,
     mut on_batch: impl FnMut(&mut Terminal<'_>, &EventBatch) -> Result<(), CallError>,
 ) -> Result<(), RequestFailure> {
-    let mut batch = daemon_client::news(t)?;
+    let mut batch = daemon_client::current_events(t)?;
     let mut is_disconnected = false;
     loop {
         on_batch(t, &batch)?;
@@ -79,13 +79,13 @@ fn listen(
         let next = batch.next;
         batch = loop {
             let found = daemon_client::poll_events_since(t, next, None)
-                .and_then(|n| if n.is_reset { daemon_client::news(t) } else { Ok(n) });
+                .and_then(|n| if n.is_reset { daemon_client::current_events(t) } else { Ok(n) });
             match found {
                 Ok(batch) => break batch,
                 Err(e @ CallError::Refused(_)) => return Err(e.into()),
                 Err(e) => {
                     if !std::mem::replace(&mut is_disconnected, true) {
-                        t.complain(&format!("drbdsetup: {e}; waiting for the daemon\n"));
+                        t.print_stderr(&format!("drbdsetup: {e}; waiting for the daemon\n"));
                     }
                     std::thread::sleep(RECONNECT_DELAY);
                 }
@@ -130,7 +130,7 @@ fn legacy_event_line(count: u32, resource: &str, v: &VolumeStatus) -> String {
         "{count} ST {},{resource}[{}] {{ cs:{connection} ro:{role}/{peer} ds:{disk}/{peer_disk} {}{}{}{} }}\n",
         v.minor,
         v.number,
-        if v.waits() { 's' } else { 'r' },
+        if v.is_io_suspended() { 's' } else { 'r' },
         letter(v.state.paused_after, 'a'),
         letter(v.state.paused_by_peer, 'p'),
         letter(v.state.paused_by_user, 'u'),
@@ -144,8 +144,8 @@ mod tests {
     #[test]
     fn timestamp_includes_the_utc_offset() {
         let at = 1_798_035_091_188_140;
-        assert_eq!(line(at, false, "exists -"), "exists -\n");
-        let output = line(at, true, "exists -");
+        assert_eq!(format_event_line(at, false, "exists -"), "exists -\n");
+        let output = format_event_line(at, true, "exists -");
         let (time, rest) = output.split_once(' ').unwrap();
         assert_eq!((rest, time.len()), ("exists -\n", "2026-12-21T14:11:31.188140+00:00".len()));
         assert!(time.contains(":31.188140"), "{time}");

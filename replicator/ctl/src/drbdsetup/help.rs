@@ -16,15 +16,15 @@ const COLUMNS: usize = 80;
 pub(super) fn run(as_xml: bool, about: &[String], t: &mut Terminal<'_>) -> i32 {
     match about.first().map(|name| (name, command::find(name))) {
         Some((_, Some(command))) => {
-            t.print(&if as_xml { xml(command) } else { one(command) });
+            t.print(&if as_xml { xml(command) } else { command_usage(command) });
             0
         }
         Some((name, None)) => {
-            t.complain(&format!("drbdsetup: {}\n", unknown(name)));
+            t.print_stderr(&format!("drbdsetup: {}\n", unknown(name)));
             EXIT_OTHER_ERROR
         }
         None if as_xml => {
-            t.complain(&format!("drbdsetup: xml-help needs a command\n{}", all()));
+            t.print_stderr(&format!("drbdsetup: xml-help needs a command\n{}", all()));
             EXIT_OTHER_ERROR
         }
         None => {
@@ -56,13 +56,13 @@ pub(super) fn all() -> String {
         "Usage: drbdsetup COMMAND ARGUMENT... [OPTION...]\n\nSpecify a minor as 0, minor-0 or /dev/drbd0.\n\nCommands:\n",
     );
     for command in COMMANDS {
-        let _ = writeln!(out, "  {:<22} {}", command.name, command.about);
+        let _ = writeln!(out, "  {:<22} {}", command.name, command.description);
     }
     out.push_str("\nRun drbdsetup help COMMAND to see a command's arguments and options.\n");
     out
 }
 
-fn one(command: &DrbdsetupCommand) -> String {
+fn command_usage(command: &DrbdsetupCommand) -> String {
     let arguments = command.arguments.iter().map(|argument| match argument {
         PositionalArgument::Local | PositionalArgument::Remote => {
             format!("[{{af}}:]{{{}}}[:{{port}}]", name(*argument))
@@ -70,7 +70,7 @@ fn one(command: &DrbdsetupCommand) -> String {
         _ => format!("{{{}}}", name(*argument)),
     });
     let options = command.options().map(|(name, takes)| match takes {
-        OptionArgument::Nothing => format!("[--{name}]"),
+        OptionArgument::Flag => format!("[--{name}]"),
         OptionArgument::Address => format!("[--{name}=[{{af}}:]{{addr}}[:{{port}}]]"),
         OptionArgument::Text => format!("[--{name}=...]"),
         OptionArgument::Value(kind) => format!("[--{name}={}]", values(kind)),
@@ -85,13 +85,13 @@ fn one(command: &DrbdsetupCommand) -> String {
         line.push(' ');
         line.push_str(&word);
     }
-    let _ = writeln!(out, "{line}\n\n{}.", command.about);
+    let _ = writeln!(out, "{line}\n\n{}.", command.description);
     out
 }
 
 fn values(kind: OptionKind) -> String {
     match kind {
-        OptionKind::Switch { .. } => "{yes|no}".to_owned(),
+        OptionKind::Boolean { .. } => "{yes|no}".to_owned(),
         OptionKind::Number { min, max, .. } => format!("({min} ... {max})"),
         OptionKind::Choice(words) => format!("{{{}}}", words.join("|")),
         OptionKind::Text(_) => "<str>".to_owned(),
@@ -116,7 +116,7 @@ fn xml(command: &DrbdsetupCommand) -> String {
         }
     }
     for (name, takes) in command.options() {
-        let (kind, lines) = described(name, takes);
+        let (kind, lines) = xml_type_and_limits(name, takes);
         let _ = writeln!(out, "\t<option name=\"{name}\" type=\"{kind}\">");
         for (tag, value) in lines {
             let _ = writeln!(out, "\t\t<{tag}>{value}</{tag}>");
@@ -128,15 +128,15 @@ fn xml(command: &DrbdsetupCommand) -> String {
 }
 
 /// An option's XML type and limits.
-fn described(name: &str, takes: OptionArgument) -> (&'static str, Vec<(&'static str, String)>) {
+fn xml_type_and_limits(name: &str, takes: OptionArgument) -> (&'static str, Vec<(&'static str, String)>) {
     let kind = match takes {
-        OptionArgument::Nothing => return ("flag", Vec::new()),
+        OptionArgument::Flag => return ("flag", Vec::new()),
         OptionArgument::Address => return ("address", Vec::new()),
         OptionArgument::Text => return ("string", Vec::new()),
         OptionArgument::Value(kind) => kind,
     };
     match kind {
-        OptionKind::Switch { default } => {
+        OptionKind::Boolean { default } => {
             ("boolean", vec![("default", if default { "yes" } else { "no" }.to_owned())])
         }
         OptionKind::Choice(words) => {
@@ -152,13 +152,13 @@ fn described(name: &str, takes: OptionArgument) -> (&'static str, Vec<(&'static 
             let (prefix, unit) = match unit {
                 // Stock drbdsetup prints no unit for these options.
                 OptionUnit::KibPerSecond if name == "al-stripe-size-kB" => ("k", ""),
-                OptionUnit::One(_) if matches!(name, "rs-discard-granularity" | "socket-check-timeout") => {
+                OptionUnit::Count(_) if matches!(name, "rs-discard-granularity" | "socket-check-timeout") => {
                     ("1", "")
                 }
                 OptionUnit::KibPerSecond => ("k", "bytes/second"),
                 OptionUnit::Sectors => ("s", "bytes"),
-                OptionUnit::One("tenths of a second") => ("1", "1/10 seconds"),
-                OptionUnit::One(unit) => ("1", unit),
+                OptionUnit::Count("tenths of a second") => ("1", "1/10 seconds"),
+                OptionUnit::Count(unit) => ("1", unit),
             };
             let mut lines = vec![
                 ("min", min.to_string()),

@@ -26,7 +26,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let words = args.get(1..).unwrap_or_default();
     match words {
         [] => {
-            t.complain(&help::all());
+            t.print_stderr(&help::all());
             return EXIT_OTHER_ERROR;
         }
         [first, rest @ ..] if matches!(first.as_str(), "help" | "xml-help" | "--help" | "-h") => {
@@ -37,17 +37,17 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let given = match DrbdsetupArguments::read(words) {
         Ok(given) => given,
         Err(error) => {
-            t.complain(&format!("drbdsetup: {error:#}\n"));
+            t.print_stderr(&format!("drbdsetup: {error:#}\n"));
             return EXIT_OTHER_ERROR;
         }
     };
-    match work(&given, t) {
+    match execute(&given, t) {
         Ok(()) => 0,
         Err(failure) if failure.from_daemon => {
-            t.complain(&format!("{}\n", failure.stop.message));
+            t.print_stderr(&format!("{}\n", failure.stop.message));
             failure.stop.code
         }
-        Err(failure) => t.end("drbdsetup", Err(failure.stop)),
+        Err(failure) => t.finish("drbdsetup", Err(failure.stop)),
     }
 }
 
@@ -56,7 +56,7 @@ fn usage(error: impl std::fmt::Display) -> RequestFailure {
     ExitError::new(EXIT_OTHER_ERROR, format!("{error:#}")).into()
 }
 
-fn work(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+fn execute(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     match given.command.name {
         "status" => query::status(given, t),
         "sh-status" => query::format_sh_status(given, t),
@@ -66,7 +66,7 @@ fn work(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestF
         "events2" => events::run(given, t),
         "events" => events::run_legacy_events(given, t),
         "wait-connect" | "wait-sync" => wait(given)?.run(t),
-        _ => crate::daemon_client::ask(&build_request::request(given, t).map_err(usage)?, t),
+        _ => crate::daemon_client::send_and_print(&build_request::request(given, t).map_err(usage)?, t),
     }
 }
 
@@ -80,7 +80,7 @@ fn wait(given: &DrbdsetupArguments) -> Result<PeerWaitOptions, RequestFailure> {
     Ok(PeerWaitOptions {
         minor: given.minor(0).map_err(usage)?,
         sync: given.command.name == "wait-sync",
-        usual: seconds("wfc-timeout")?,
+        default_timeout: seconds("wfc-timeout")?,
         degraded: seconds("degr-wfc-timeout")?,
         outdated: seconds("outdated-wfc-timeout")?,
         after_split_brain: given.has("wait-after-sb"),

@@ -12,7 +12,10 @@ use super::usage;
 use crate::daemon_client::{self, RequestFailure, find};
 
 /// The named resource, or all resources.
-fn chosen(given: &DrbdsetupArguments, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, RequestFailure> {
+fn selected_resources(
+    given: &DrbdsetupArguments,
+    t: &Terminal<'_>,
+) -> Result<Vec<ResourceStatus>, RequestFailure> {
     let mut all = daemon_client::view(t)?;
     if let Some(name) = given.arguments.first().filter(|name| *name != "all") {
         all.retain(|resource| resource.name == *name);
@@ -39,7 +42,7 @@ pub(super) fn status(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result
         Some("never") => false,
         Some(_) => return Err(usage("unknown --color argument: expected always, auto or never")),
     };
-    for resource in chosen(given, t)? {
+    for resource in selected_resources(given, t)? {
         let text = show::status(&resource, style);
         t.print(&if is_colored { colored(&text) } else { text });
     }
@@ -77,7 +80,7 @@ pub(super) fn format_sh_status(
     if let Some(number) =
         name.and_then(|name| minor(name)).filter(|_| !all.iter().any(|r| Some(&r.name) == name))
     {
-        return daemon_client::ask(
+        return daemon_client::send_and_print(
             &ReplicatorRequest::Device { minor: number, action: DeviceAction::ShStatus },
             t,
         );
@@ -91,7 +94,7 @@ pub(super) fn format_sh_status(
 
 /// `show`
 pub(super) fn configuration(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-    let persisted = daemon_client::kept(t)?;
+    let persisted = daemon_client::persisted_config(t)?;
     let mut name = given.arguments.first().filter(|name| *name != "all").cloned();
     if let Some(number) = name
         .as_deref()

@@ -84,14 +84,14 @@ fn resource(state: ConnectionState) -> ResourceStatus {
         size_bytes: 1 << 20,
         state,
         write_ordering: "flush".into(),
-        last_peer_state: LastPeerState::There,
+        last_peer_state: LastPeerState::Connected,
         out_of_sync_bytes: Some(0),
         done: VolumeCounters::default(),
         pending: PendingCounts::default(),
         progress: None,
-        asks_to_return: false,
+        is_resuming_primary: false,
         suspensions: Vec::new(),
-        is_uncompared: false,
+        is_unverified: false,
         disk_stalled_seconds: None,
     };
     let connection = ConnectionStatus {
@@ -99,7 +99,7 @@ fn resource(state: ConnectionState) -> ResourceStatus {
         peer: String::new(),
         protocol: "C".into(),
         state: state.connection,
-        complaint: None,
+        last_error: None,
         disconnect_kind: None,
         encryption: None,
         congested: false,
@@ -130,13 +130,19 @@ fn run_drbdsetup(
     (said, requests)
 }
 
-fn answer(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
-    ReplicatorReply { code, said: String::new(), complaint: complaint.into(), absent, cause: None }
+fn make_reply(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
+    ReplicatorReply {
+        code,
+        stdout: String::new(),
+        stderr: complaint.into(),
+        is_device_absent: absent,
+        cause: None,
+    }
 }
 
-fn asked(line: &str) -> ReplicatorRequest {
+fn sent_request(line: &str) -> ReplicatorRequest {
     let ((code, out, err), mut requests) =
-        run_drbdsetup(line, answer(0, "", false), ConnectionState::WFConnection);
+        run_drbdsetup(line, make_reply(0, "", false), ConnectionState::WFConnection);
     assert_eq!((code, out.as_str(), err.as_str(), requests.len()), (0, "", "", 1), "{line}");
     requests.remove(0)
 }
@@ -191,20 +197,20 @@ fn each_command_maps_to_its_request() {
         ("del-minor 3", ReplicatorRequest::DelMinor { minor: 3 }),
         ("down r0", ReplicatorRequest::Down { resource }),
     ] {
-        assert_eq!(asked(line), request, "{line}");
+        assert_eq!(sent_request(line), request, "{line}");
     }
 }
 
 #[test]
 fn errors_use_drbd_messages_and_exit_codes() {
     let said = |line, answer| run_drbdsetup(line, answer, ConnectionState::Connected).0;
-    let refused = answer(17, "0: State change failed: (-2) Need access to UpToDate data\n", false);
+    let refused = make_reply(17, "0: State change failed: (-2) Need access to UpToDate data\n", false);
     let text = "0: State change failed: (-2) Need access to UpToDate data\n".to_owned();
     assert_eq!(said("primary 0", refused), (17, String::new(), text));
     // `down` succeeds for an unknown resource, because there is nothing to do.
-    assert_eq!(said("down r9", answer(10, "r9: Failure: (158) Unknown resource\n", true)).0, 0);
-    assert_eq!(said("primary 9", answer(10, "9: Failure: (127) ...\n", true)).0, 10);
-    let nothing = || answer(0, "", false);
+    assert_eq!(said("down r9", make_reply(10, "r9: Failure: (158) Unknown resource\n", true)).0, 0);
+    assert_eq!(said("primary 9", make_reply(10, "9: Failure: (127) ...\n", true)).0, 10);
+    let nothing = || make_reply(0, "", false);
     assert_eq!(said("status r9", nothing()), (10, String::new(), "r9: No such resource\n".into()));
     assert_eq!(said("attach 0 a b internal", nothing()).0, 20);
     let (code, _, err) = Terminal::capture(&base::Root::new("/nonexistent"), "", |t| {
@@ -217,7 +223,7 @@ fn errors_use_drbd_messages_and_exit_codes() {
 fn query_commands_print_drbd_compatible_output() {
     let said = |line| {
         let ((code, out, err), requests) =
-            run_drbdsetup(line, answer(0, "", false), ConnectionState::WFConnection);
+            run_drbdsetup(line, make_reply(0, "", false), ConnectionState::WFConnection);
         assert_eq!((code, err.as_str(), requests.len()), (0, "", 0), "{line}");
         out
     };
@@ -243,7 +249,7 @@ fn query_commands_print_drbd_compatible_output() {
 
 #[test]
 fn wait_commands_return_drbd_exit_codes() {
-    let code = |line, state| run_drbdsetup(line, answer(0, "", false), state).0.0;
+    let code = |line, state| run_drbdsetup(line, make_reply(0, "", false), state).0.0;
     assert_eq!(code("wait-connect 3", ConnectionState::Connected), 0);
     assert_eq!(code("wait-sync 3", ConnectionState::Connected), 0);
     // In StandAlone, no peer will ever connect, so the wait ends.
@@ -261,9 +267,16 @@ fn help_and_xml_help_cover_every_command() {
     };
     let all = help("help").1;
     for command in COMMANDS {
-        assert!(all.contains(&format!("\n  {:<22} {}\n", command.name, command.about)), "{}", command.name);
+        assert!(
+            all.contains(&format!("\n  {:<22} {}\n", command.name, command.description)),
+            "{}",
+            command.name
+        );
         let (code, text, _) = help(&format!("help {}", command.name));
-        assert!(code == 0 && text.contains(command.about) && text.lines().all(|l| l.len() < 200), "{text}");
+        assert!(
+            code == 0 && text.contains(command.description) && text.lines().all(|l| l.len() < 200),
+            "{text}"
+        );
         let (code, xml, _) = help(&format!("xml-help {}", command.name));
         assert!(code == 0 && xml.starts_with("<command name=") && xml.ends_with("</command>\n"), "{xml}");
     }
@@ -301,7 +314,7 @@ fn each_accepted_option_is_read_or_refused() {
             let value = match takes {
                 OptionArgument::Value(OptionKind::Number { max, .. }) => max.to_string(),
                 OptionArgument::Value(OptionKind::Choice(words)) => words[1].to_owned(),
-                OptionArgument::Value(OptionKind::Switch { default: true }) => "no".to_owned(),
+                OptionArgument::Value(OptionKind::Boolean { default: true }) => "no".to_owned(),
                 OptionArgument::Value(OptionKind::Volume) => "7".to_owned(),
                 _ => "yes".to_owned(),
             };

@@ -24,7 +24,7 @@ enum WrittenBy {
 impl WrittenBy {
     const ALL: [WrittenBy; 3] = [WrittenBy::ThisNode, WrittenBy::OtherNode, WrittenBy::Both];
 
-    const fn words(self) -> &'static str {
+    const fn label(self) -> &'static str {
         match self {
             WrittenBy::ThisNode => "this node",
             WrittenBy::OtherNode => "the other node",
@@ -46,14 +46,15 @@ struct VolumeDiff {
     resource: String,
     volume: u16,
     /// As for [`DivergedWrites`].
-    parted_from: String,
+    #[serde(rename = "parted_from")]
+    common_generation: String,
     listed_to: u64,
     size_bytes: u64,
     ranges: Vec<DiffRange>,
 }
 
 /// Parses `RESOURCE[/VOLUME]`.
-pub(super) fn wanted(text: &str) -> anyhow::Result<DiffRequest> {
+pub(super) fn parse_diff_request(text: &str) -> anyhow::Result<DiffRequest> {
     if text.starts_with('/') {
         bail!("expected a resource such as r0 or a volume such as r0/1, not a device path");
     }
@@ -78,7 +79,7 @@ pub(super) fn run(
         if json {
             t.json(&own)?;
         } else {
-            own.iter().for_each(|written| t.print(&alone(written)));
+            own.iter().for_each(|written| t.print(&format_local_writes(written)));
         }
         return Ok(0);
     };
@@ -146,7 +147,7 @@ fn normalize_ranges(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
 /// Determines which node wrote each range.
 fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<VolumeDiff> {
     // A node that was never written to while disconnected still has the common generation.
-    let has_diverged = |w: &DivergedWrites| w.parted_from.bytes().any(|digit| digit != b'0');
+    let has_diverged = |w: &DivergedWrites| w.common_generation.bytes().any(|digit| digit != b'0');
     // Two nodes never start the same generation.
     if has_diverged(own) && own.generation == other.generation {
         bail!(
@@ -155,7 +156,7 @@ fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Volum
         );
     }
     let [local_base, peer_base] =
-        [own, other].map(|w| if has_diverged(w) { &w.parted_from } else { &w.generation });
+        [own, other].map(|w| if has_diverged(w) { &w.common_generation } else { &w.generation });
     if local_base != peer_base {
         bail!(
             "the lists start from different data generations ({local_base} on this node, {peer_base} on the other); either one list is stale, or \
@@ -190,21 +191,21 @@ fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Volum
     Ok(VolumeDiff {
         resource: own.resource.clone(),
         volume: own.volume,
-        parted_from: own.parted_from.clone(),
+        common_generation: own.common_generation.clone(),
         listed_to,
         size_bytes: own.size_bytes,
         ranges,
     })
 }
 
-fn rest(listed_to: u64, size_bytes: u64) -> String {
+fn truncation_notice(listed_to: u64, size_bytes: u64) -> String {
     if listed_to >= size_bytes {
         return String::new();
     }
     format!("Too many ranges: those after byte {listed_to} are not listed, and there may be many more.\n")
 }
 
-fn alone(written: &DivergedWrites) -> String {
+fn format_local_writes(written: &DivergedWrites) -> String {
     let name = format!("{}/{} ({})", written.resource, written.volume, written.device);
     if written.ranges.is_empty() {
         return format!("{name}: this node has no writes that the peer lacks.\n");
@@ -213,14 +214,14 @@ fn alone(written: &DivergedWrites) -> String {
     let ranges = if n == 1 { "range" } else { "ranges" };
     let mut out =
         format!("{name}: {bytes} written on this node since the nodes diverged, in {n} {ranges}:\n");
-    let mut table = Table::new(["OFFSET", "SIZE"]).right(0).right(1).indent(2);
+    let mut table = Table::new(["OFFSET", "SIZE"]).align_right(0).align_right(1).indent(2);
     table.extend(written.ranges.iter().map(|r| [r.offset.to_string(), size::text(r.bytes)]));
     let resource = &written.resource;
     let _ = writeln!(
         out,
         "{table}{}To compare with the other node's writes, run `plinth replica diff --json {resource}` there, and then `plinth replica \
          diff {resource} --with FILE` here.",
-        rest(written.listed_to, written.size_bytes)
+        truncation_notice(written.listed_to, written.size_bytes)
     );
     out
 }
@@ -228,7 +229,7 @@ fn alone(written: &DivergedWrites) -> String {
 fn both(compared: &VolumeDiff) -> String {
     let total = |by: WrittenBy| {
         let parts = compared.ranges.iter().filter(|part| part.by == by);
-        format!("{} by {}", size::text(parts.map(|part| part.bytes.bytes).sum()), by.words())
+        format!("{} by {}", size::text(parts.map(|part| part.bytes.bytes).sum()), by.label())
     };
     let all = size::text(compared.ranges.iter().map(|part| part.bytes.bytes).sum());
     let mut out = format!(
@@ -238,26 +239,26 @@ fn both(compared: &VolumeDiff) -> String {
         WrittenBy::ALL.map(total).join(", ")
     );
     if !compared.ranges.is_empty() {
-        let mut table = Table::new(["OFFSET", "SIZE", "WRITTEN BY"]).right(0).right(1).indent(2);
+        let mut table = Table::new(["OFFSET", "SIZE", "WRITTEN BY"]).align_right(0).align_right(1).indent(2);
         let row =
-            |p: &DiffRange| [p.bytes.offset.to_string(), size::text(p.bytes.bytes), p.by.words().to_owned()];
+            |p: &DiffRange| [p.bytes.offset.to_string(), size::text(p.bytes.bytes), p.by.label().to_owned()];
         table.extend(compared.ranges.iter().map(row));
         out += &table.to_string();
     }
-    out + &rest(compared.listed_to, compared.size_bytes)
+    out + &truncation_notice(compared.listed_to, compared.size_bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn written(ranges: &[(u64, u64)]) -> DivergedWrites {
+    fn local_writes(ranges: &[(u64, u64)]) -> DivergedWrites {
         DivergedWrites {
             resource: "r0".into(),
             volume: 0,
             device: "/dev/drbd0".into(),
             generation: "FE6A24C104CC8244".into(),
-            parted_from: "55A1B82359FE3AE8".into(),
+            common_generation: "55A1B82359FE3AE8".into(),
             bytes: ranges.iter().fold(0, |sum, range| sum.saturating_add(range.1)),
             ranges: ranges.iter().map(|&(offset, bytes)| DeviceRange { offset, bytes }).collect(),
             listed_to: 1 << 20,
@@ -265,14 +266,14 @@ mod tests {
         }
     }
 
-    fn theirs(ranges: &[(u64, u64)]) -> DivergedWrites {
-        DivergedWrites { generation: "0B1E39C5D7A21F60".into(), ..written(ranges) }
+    fn peer_writes(ranges: &[(u64, u64)]) -> DivergedWrites {
+        DivergedWrites { generation: "0B1E39C5D7A21F60".into(), ..local_writes(ranges) }
     }
 
     #[test]
     fn diff_attributes_each_range_to_the_nodes_that_wrote_it() {
-        let own = written(&[(0, 8192), (16384, 4096), (65536, 4096)]);
-        let other = theirs(&[(4096, 8192), (16384, 4096), (69632, 4096)]);
+        let own = local_writes(&[(0, 8192), (16384, 4096), (65536, 4096)]);
+        let other = peer_writes(&[(4096, 8192), (16384, 4096), (69632, 4096)]);
         let found = compare(&own, &other).unwrap();
         let part = |offset, bytes, by| DiffRange { bytes: DeviceRange { offset, bytes }, by };
         let expected = [
@@ -289,13 +290,13 @@ mod tests {
             "{}",
             both(&found)
         );
-        assert_eq!(compare(&written(&[]), &theirs(&[])).unwrap().ranges, []);
+        assert_eq!(compare(&local_writes(&[]), &peer_writes(&[])).unwrap().ranges, []);
     }
 
     #[test]
     fn invalid_peer_ranges_are_clamped_and_stale_lists_are_rejected() {
-        let own = written(&[(0, 4096)]);
-        let malformed = theirs(&[
+        let own = local_writes(&[(0, 4096)]);
+        let malformed = peer_writes(&[
             (u64::MAX, u64::MAX),
             (8192, 0),
             (12288, u64::MAX),
@@ -306,17 +307,17 @@ mod tests {
         let ranges = compare(&own, &malformed).unwrap().ranges;
         let end = ranges.iter().map(|part| part.bytes.offset + part.bytes.bytes).max();
         assert_eq!((ranges.len(), end), (3, Some(1 << 20)), "{ranges:?}");
-        let old = DivergedWrites { parted_from: "1".into(), ..malformed };
+        let old = DivergedWrites { common_generation: "1".into(), ..malformed };
         assert!(compare(&own, &old).unwrap_err().to_string().contains("either one list is stale"));
     }
 
     #[test]
     fn peer_without_diverged_writes_is_compared_by_common_generation() {
-        let own = written(&[(0, 4096)]);
+        let own = local_writes(&[(0, 4096)]);
         let idle = DivergedWrites {
-            generation: own.parted_from.clone(),
-            parted_from: "0".repeat(16),
-            ..written(&[])
+            generation: own.common_generation.clone(),
+            common_generation: "0".repeat(16),
+            ..local_writes(&[])
         };
         assert_eq!(compare(&own, &idle).unwrap().ranges.len(), 1);
         let unrelated = DivergedWrites { generation: "1".into(), ..idle };
@@ -326,17 +327,25 @@ mod tests {
 
     #[test]
     fn volume_argument_uses_drbdadm_syntax() {
-        assert_eq!(wanted("r0").unwrap(), DiffRequest { resource: "r0".into(), volume: None });
-        assert_eq!(wanted("r0/1").unwrap(), DiffRequest { resource: "r0".into(), volume: Some(1) });
-        assert!(wanted("r0/x").unwrap_err().to_string().contains("from 0 to 65535"));
-        assert!(wanted("/dev/drbd0").unwrap_err().to_string().contains("expected a resource such as r0"));
+        assert_eq!(parse_diff_request("r0").unwrap(), DiffRequest { resource: "r0".into(), volume: None });
+        assert_eq!(
+            parse_diff_request("r0/1").unwrap(),
+            DiffRequest { resource: "r0".into(), volume: Some(1) }
+        );
+        assert!(parse_diff_request("r0/x").unwrap_err().to_string().contains("from 0 to 65535"));
+        assert!(
+            parse_diff_request("/dev/drbd0")
+                .unwrap_err()
+                .to_string()
+                .contains("expected a resource such as r0")
+        );
     }
 
     #[test]
     fn truncated_range_list_is_reported() {
-        let long = DivergedWrites { listed_to: 8192, ..theirs(&[(0, 4096)]) };
-        assert!(alone(&long).contains("after byte 8192 are not listed"));
-        let compared = compare(&written(&[(0, 4096), (16384, 4096)]), &long).unwrap();
+        let long = DivergedWrites { listed_to: 8192, ..peer_writes(&[(0, 4096)]) };
+        assert!(format_local_writes(&long).contains("after byte 8192 are not listed"));
+        let compared = compare(&local_writes(&[(0, 4096), (16384, 4096)]), &long).unwrap();
         assert!(compared.ranges.len() == 1 && both(&compared).contains("after byte 8192"));
     }
 }

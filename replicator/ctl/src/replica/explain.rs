@@ -10,7 +10,7 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
     if r.volumes.is_empty() {
         return vec![format!("{name} has no devices. Run `drbdadm up {name}` to create those in drbd.conf.")];
     }
-    if r.is_well() {
+    if r.is_healthy() {
         let role =
             if r.role() == Role::Primary { "is primary on this node" } else { "is secondary on this node" };
         let cipher = r.connection.as_ref().and_then(|c| c.encryption.as_ref());
@@ -45,7 +45,7 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
 
 /// Explains the devices whose initial sync was skipped.
 fn explain_skipped_sync(r: &ResourceStatus) -> impl Iterator<Item = String> {
-    r.volumes.iter().filter(|v| v.is_uncompared).map(|v| {
+    r.volumes.iter().filter(|v| v.is_unverified).map(|v| {
         format!(
             "{}: The disks were assumed to be identical without a comparison (new-current-uuid --clear-bitmap). Wherever they differ, \
              the nodes read different data. Run `drbdadm verify {}/{}` to compare them; this requires `verify-alg` in drbd.conf.",
@@ -59,7 +59,7 @@ fn explain_dual_primary(r: &ResourceStatus) -> Option<String> {
     let (name, grant) = (&r.name, r.connection.as_ref()?.dual_primary_grant_status?);
     let since = time::iso(grant.since);
     Some(match grant.until {
-        _ if grant.is_over => format!(
+        _ if grant.is_expiring => format!(
             "{name}: The migration for which two primaries were allowed has finished, so only one primary is allowed again."
         ),
         Some(until) => format!(
@@ -94,9 +94,10 @@ fn connection(r: &ResourceStatus) -> String {
     let Some(c) = &r.connection else {
         return format!("{name} has no connection configured. Run `drbdadm connect {name}` to connect it.");
     };
-    let reason = c.complaint.as_deref().map(|reason| reason.trim_end_matches(['.', '!']));
+    let reason = c.last_error.as_deref().map(|reason| reason.trim_end_matches(['.', '!']));
     let reason = reason.map_or(String::new(), |reason| format!(" The last connection ended with: {reason}."));
-    let kind = c.disconnect_kind.or_else(|| c.complaint.as_deref().map(complaint_kind_from_previous_release));
+    let kind =
+        c.disconnect_kind.or_else(|| c.last_error.as_deref().map(complaint_kind_from_previous_release));
     match c.state {
         Conn::StandAlone if matches!(kind, Some(DisconnectKind::Inconclusive | DisconnectKind::Other)) => {
             format!(
@@ -187,7 +188,7 @@ fn suspended(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
         return Some("I/O is suspended because no disk with up-to-date data is accessible (on-no-data-accessible suspend-io). It resumes \
                  when this node's disk or the peer is available again.".to_owned());
     }
-    if v.asks_to_return && s.connection < Conn::Connected {
+    if v.is_resuming_primary && s.connection < Conn::Connected {
         return Some(format!(
             "I/O is suspended because this node was primary before its daemon restarted, and the unreachable peer may have taken over \
              since then. If you are sure that it has not, run `drbdadm primary {}` to resume I/O.",
@@ -268,7 +269,7 @@ fn disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
         Disk::Consistent => {
             let peer = match v.last_peer_state {
                 LastPeerState::Outdated => "the peer had older data",
-                LastPeerState::Away | LastPeerState::There => "the peer may have newer data",
+                LastPeerState::Disconnected | LastPeerState::Connected => "the peer may have newer data",
             };
             format!(
                 "The local data is consistent, and {peer}; this is verified when the nodes connect. If the peer is down and will not \
@@ -331,14 +332,14 @@ pub(crate) mod tests {
             size_bytes: 8 << 30,
             state,
             write_ordering: "flush".into(),
-            last_peer_state: LastPeerState::There,
+            last_peer_state: LastPeerState::Connected,
             out_of_sync_bytes: Some(0),
             done: VolumeCounters::default(),
             pending: PendingCounts::default(),
             progress: None,
-            asks_to_return: false,
+            is_resuming_primary: false,
             suspensions: Vec::new(),
-            is_uncompared: false,
+            is_unverified: false,
             disk_stalled_seconds: None,
         };
         let connection = ConnectionStatus {
@@ -346,7 +347,7 @@ pub(crate) mod tests {
             peer: "10.0.0.2:7789".into(),
             protocol: "C".into(),
             state: state.connection.min(Conn::Connected),
-            complaint: None,
+            last_error: None,
             disconnect_kind: None,
             encryption: None,
             congested: false,
@@ -381,7 +382,7 @@ pub(crate) mod tests {
             let r0 = resource(state(states));
             let all = explain(&r0).join("\n");
             assert!(all.contains(expected), "{states}: {all}");
-            assert_eq!(r0.is_well(), states.ends_with("Connected UpToDate/UpToDate"), "{states}");
+            assert_eq!(r0.is_healthy(), states.ends_with("Connected UpToDate/UpToDate"), "{states}");
         }
     }
 
@@ -389,7 +390,7 @@ pub(crate) mod tests {
     fn stalled_disk_and_verify_result_come_with_advice() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         (r0.volumes[0].disk, r0.volumes[0].disk_stalled_seconds) = (Some("/dev/sdb".into()), Some(12));
-        assert!(!r0.is_well() && explain(&r0).join("\n").contains("/dev/sdb has not responded for 12 s"));
+        assert!(!r0.is_healthy() && explain(&r0).join("\n").contains("/dev/sdb has not responded for 12 s"));
         r0.volumes[0].out_of_sync_bytes = Some(4096);
         assert!(explain(&r0).join("\n").contains("Either copy may be the corrupt one"));
     }
@@ -406,7 +407,7 @@ pub(crate) mod tests {
         let mut r0 = resource(state("Primary/Unknown WFConnection UpToDate/DUnknown"));
         r0.volumes[0].state.suspended_fencing = true;
         r0.volumes[0].out_of_sync_bytes = Some(8192);
-        r0.connection.as_mut().unwrap().complaint = Some("PingAck did not arrive in time.".into());
+        r0.connection.as_mut().unwrap().last_error = Some("PingAck did not arrive in time.".into());
         let all = explain(&r0).join("\n");
         for expected in
             ["`fence-peer` handler, which has not succeeded", "8.0 KiB may differ", "PingAck did not arrive"]
@@ -414,7 +415,7 @@ pub(crate) mod tests {
             assert!(all.contains(expected), "{all}");
         }
         let mut r0 = resource(state("Secondary/Unknown WFConnection UpToDate/DUnknown"));
-        r0.volumes[0].asks_to_return = true;
+        r0.volumes[0].is_resuming_primary = true;
         assert!(explain(&r0).join("\n").contains("`drbdadm primary r0` to resume I/O"));
         let mut r0 = resource(state("Primary/Secondary PausedSyncS UpToDate/Inconsistent"));
         (r0.volumes[0].state.paused_by_user, r0.volumes[0].state.paused_after) = (true, true);
@@ -452,8 +453,9 @@ pub(crate) mod tests {
     #[test]
     fn skipped_sync_and_dual_primary_grant_are_reported_while_healthy() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
-        r0.volumes[0].is_uncompared = true;
-        let grant = DualPrimaryStatus { since: 1_000_000_000, until: Some(1_000_000_600), is_over: false };
+        r0.volumes[0].is_unverified = true;
+        let grant =
+            DualPrimaryStatus { since: 1_000_000_000, until: Some(1_000_000_600), is_expiring: false };
         r0.connection.as_mut().unwrap().dual_primary_grant_status = Some(grant);
         let all = explain(&r0).join("\n");
         for expected in [
@@ -464,6 +466,6 @@ pub(crate) mod tests {
         ] {
             assert!(all.contains(expected), "{all}");
         }
-        assert!(r0.is_well());
+        assert!(r0.is_healthy());
     }
 }

@@ -78,7 +78,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         ReplicaCommand::Diff { wanted, with } => diff::run(&wanted, with.as_deref(), json, t),
         ReplicaCommand::Kept { command } => snapshots::run(command.as_ref(), json, t),
     };
-    t.end("plinth replica", result)
+    t.finish("plinth replica", result)
 }
 
 fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, ExitError> {
@@ -97,7 +97,7 @@ fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, Exi
 }
 
 fn code(all: &[ResourceStatus]) -> i32 {
-    if all.iter().all(ResourceStatus::is_well) { 0 } else { EXIT_DEGRADED }
+    if all.iter().all(ResourceStatus::is_healthy) { 0 } else { EXIT_DEGRADED }
 }
 
 fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
@@ -112,7 +112,7 @@ fn status(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, E
 
 fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     loop {
-        let next = daemon_client::news(t).map_err(|e| RequestFailure::from(e).stop)?.next;
+        let next = daemon_client::current_events(t).map_err(|e| RequestFailure::from(e).stop)?.next;
         let all = find(name, t)?;
         if json {
             // One line per update, for programs.

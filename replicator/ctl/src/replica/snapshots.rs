@@ -51,13 +51,13 @@ pub(super) fn run(
 /// Attaches a snapshot with the same request as `plinth attach`.
 fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let snapshots = all(t)?;
-    let Some(snapshot) = snapshots.versions.iter().find(|snapshot| snapshot.id == id) else {
+    let Some(snapshot) = snapshots.snapshots.iter().find(|snapshot| snapshot.id == id) else {
         return Err(format!(
             "divergence snapshot {id} does not exist; run `plinth replica kept` to list the snapshots"
         )
         .into());
     };
-    if snapshot.disk.is_none() && !snapshot.is_cut_off {
+    if snapshot.disk.is_none() && !snapshot.is_copy_stopped {
         let (resource, reason) = (&snapshot.resource, "its unchanged blocks are stored on the original disk");
         return Err(match &snapshot.other_disk {
             Some(other) => format!(
@@ -76,7 +76,7 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         return Ok(t.json(&reply)?);
     }
     t.print(&format!("{}\n", reply["path"].as_str().unwrap_or_default()));
-    if !snapshot.is_whole {
+    if !snapshot.is_complete {
         let _ = writeln!(
             t.err,
             "snapshot {id} is incomplete: {}. Reads of missing data fail with an error",
@@ -89,7 +89,7 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 /// Describes a snapshot's state, such as missing data.
 fn state(snapshot: &DivergenceSnapshot) -> String {
     match snapshot {
-        v if v.is_cut_off => "only copied blocks remain".to_owned(),
+        v if v.is_copy_stopped => "only copied blocks remain".to_owned(),
         v if v.missing_bytes > 0 => format!("{} missing", size::text(v.missing_bytes)),
         v if v.other_disk.is_some() => "its disk was replaced".to_owned(),
         v if v.disk.is_none() => "its disk is not attached".to_owned(),
@@ -99,18 +99,18 @@ fn state(snapshot: &DivergenceSnapshot) -> String {
 
 fn table(snapshots: &DivergenceSnapshots) -> String {
     let problems: String = snapshots.problems.iter().map(|problem| format!("{problem}\n")).collect();
-    if snapshots.versions.is_empty() {
+    if snapshots.snapshots.is_empty() {
         return format!("no divergence snapshots\n{problems}");
     }
     let heading = ["ID", "VOLUME", "DISCARDED", "SIZE", "LOCAL ONLY", "COPIED", "STATE", "DEVICE"];
-    let mut table = Table::new(heading).right(0).right(3).right(4).right(5);
-    table.extend(snapshots.versions.iter().map(|v| {
+    let mut table = Table::new(heading).align_right(0).align_right(3).align_right(4).align_right(5);
+    table.extend(snapshots.snapshots.iter().map(|v| {
         [
             v.id.to_string(),
             format!("{}/{}", v.resource, v.volume),
             time::iso(v.taken_at),
             size::text(v.size_bytes),
-            size::text(v.own_bytes),
+            size::text(v.diverged_bytes),
             size::text(v.copied_bytes),
             state(v),
             v.device.clone(),
@@ -121,14 +121,14 @@ fn table(snapshots: &DivergenceSnapshots) -> String {
 
 /// Explains a resource's snapshots.
 pub(super) fn explain(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<String> {
-    let of_resource = snapshots.versions.iter().filter(|snapshot| snapshot.resource == resource);
+    let of_resource = snapshots.snapshots.iter().filter(|snapshot| snapshot.resource == resource);
     let mut sentences: Vec<String> = of_resource
         .map(|v| {
-            let missing = if v.is_whole { String::new() } else { format!(" It is incomplete: {}.", state(v)) };
+            let missing = if v.is_complete { String::new() } else { format!(" It is incomplete: {}.", state(v)) };
             let (id, drop_hint) = (v.id, format!("`plinth replica kept drop {}` to delete it", v.id));
             let advice = match v {
                 v if v.other_disk.is_some() => format!("It cannot be read without its disk; run {drop_hint}."),
-                v if v.is_cut_off => format!("Run `plinth replica kept attach {id}` to read what remains, or {drop_hint}."),
+                v if v.is_copy_stopped => format!("Run `plinth replica kept attach {id}` to read what remains, or {drop_hint}."),
                 _ => format!(
                     "Run `plinth replica kept attach {id}` to read it, or {drop_hint}. Until you delete it, the first write to each part of \
                      the disk is slower."
@@ -139,7 +139,7 @@ pub(super) fn explain(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<St
                  reached the peer.{missing} {advice}",
                 v.volume,
                 time::iso(v.taken_at),
-                size::text(v.own_bytes),
+                size::text(v.diverged_bytes),
             )
         })
         .collect();
@@ -175,7 +175,7 @@ mod tests {
     fn problems_are_selected_by_resource_and_not_by_text() {
         let message = "r1/0 is mentioned first".to_owned();
         let snapshots = DivergenceSnapshots {
-            versions: Vec::new(),
+            snapshots: Vec::new(),
             problems: vec![message.clone()],
             resource_problems: Some(vec![ResourceProblem {
                 resource: "r0".into(),
@@ -194,20 +194,21 @@ mod tests {
             device: "/dev/drbd7-kept-3".into(),
             generation: "FE6A24C104CC8244".into(),
             taken_at: 1_800_000_000,
-            own_bytes: 4 << 20,
+            diverged_bytes: 4 << 20,
             size_bytes: 8 << 30,
             copied_bytes: 3 << 20,
             missing_bytes: 0,
-            is_cut_off: false,
-            is_whole: true,
+            is_copy_stopped: false,
+            is_complete: true,
             disk: Some("/dev/vg0/r0".into()),
             other_disk: None,
             file: "/var/lib/plinth/kept/3".into(),
         };
-        let short = DivergenceSnapshot { id: 4, missing_bytes: 65536, is_whole: false, ..snapshot.clone() };
+        let short =
+            DivergenceSnapshot { id: 4, missing_bytes: 65536, is_complete: false, ..snapshot.clone() };
         let problems = vec!["r0/1: this node's data is NOT retained: no space".to_owned()];
         let snapshots =
-            DivergenceSnapshots { versions: vec![snapshot, short], problems, resource_problems: None };
+            DivergenceSnapshots { snapshots: vec![snapshot, short], problems, resource_problems: None };
         let text = table(&snapshots);
         for expected in ["r0/1", "complete", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT retained"] {
             assert!(text.contains(expected), "{expected}: {text}");
@@ -220,13 +221,13 @@ mod tests {
         );
         let replaced = DivergenceSnapshot {
             id: 5,
-            is_whole: false,
+            is_complete: false,
             disk: None,
             other_disk: Some("/dev/sdc".into()),
-            ..snapshots.versions[0].clone()
+            ..snapshots.snapshots[0].clone()
         };
         let sentences =
-            explain(&DivergenceSnapshots { versions: vec![replaced], ..Default::default() }, "r0").concat();
+            explain(&DivergenceSnapshots { snapshots: vec![replaced], ..Default::default() }, "r0").concat();
         assert!(
             sentences.contains("its disk was replaced") && !sentences.contains("kept attach"),
             "{sentences}"

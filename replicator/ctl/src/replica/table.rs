@@ -35,15 +35,15 @@ pub(super) fn table(all: &[ResourceStatus]) -> String {
         let empty = std::array::from_fn(|at| if at == 0 { resource.name.clone() } else { String::new() });
         table.row(empty);
     }
-    let mut out = table.right(2).right(7).to_string();
+    let mut out = table.align_right(2).align_right(7).to_string();
     let syncing = volumes().filter_map(|(r, v)| Some((r, v, v.progress?)));
     for (n, (_, v, progress)) in syncing.enumerate() {
         if n == 0 {
             out.push('\n');
         }
-        let _ = writeln!(out, "{}: {}", v.device, line(v, &progress));
+        let _ = writeln!(out, "{}: {}", v.device, format_progress(v, &progress));
     }
-    let mut waits = volumes().filter(|(_, v)| v.waits()).peekable();
+    let mut waits = volumes().filter(|(_, v)| v.is_io_suspended()).peekable();
     if waits.peek().is_some() {
         out.push('\n');
     }
@@ -71,7 +71,7 @@ fn waiting(r: &ResourceStatus, v: &VolumeStatus) -> String {
     out
 }
 
-fn line(v: &VolumeStatus, progress: &SyncProgress) -> String {
+fn format_progress(v: &VolumeStatus, progress: &SyncProgress) -> String {
     let activity = match v.state.connection {
         Conn::VerifyS | Conn::VerifyT => "verify",
         Conn::SyncSource => "resync to the peer",
@@ -88,7 +88,7 @@ fn line(v: &VolumeStatus, progress: &SyncProgress) -> String {
         "#".repeat(filled),
         "-".repeat(PROGRESS_BAR_WIDTH - filled),
         (progress.ratio() * 100.0).min(99.9),
-        size::text(progress.total_bytes.saturating_sub(progress.left_bytes)),
+        size::text(progress.total_bytes.saturating_sub(progress.remaining_bytes)),
         size::text(progress.total_bytes),
         size::text(progress.bytes_per_second as u64),
     )
@@ -113,7 +113,7 @@ mod tests {
         r0.volumes[0].out_of_sync_bytes = Some(3 << 30);
         r0.volumes[0].progress = Some(SyncProgress {
             total_bytes: 4 << 30,
-            left_bytes: 3 << 30,
+            remaining_bytes: 3 << 30,
             seconds: 10.0,
             bytes_per_second: f64::from(100 << 20),
             mean_bytes_per_second: f64::from(100 << 20),

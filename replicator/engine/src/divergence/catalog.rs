@@ -32,7 +32,7 @@ const NEW_STORE_SUFFIX: &str = ".new";
 
 /// All divergence snapshots of a node.
 pub(crate) struct SnapshotCatalog {
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     registry: Arc<Registry>,
     /// Oldest first.
     all: Mutex<Vec<CatalogEntry>>,
@@ -67,8 +67,8 @@ impl OriginDisk {
 }
 
 impl CatalogEntry {
-    fn about(&self) -> &SnapshotOrigin {
-        &self.snapshot.header.about
+    fn origin(&self) -> &SnapshotOrigin {
+        &self.snapshot.header.origin
     }
 }
 
@@ -78,7 +78,7 @@ fn device_name(origin: &SnapshotOrigin) -> String {
 }
 
 /// The free space that copies may use on the file system of `directory`.
-fn room(directory: &Path) -> u64 {
+fn usable_free_space(directory: &Path) -> u64 {
     let Ok(found) = rustix::fs::statvfs(directory) else { return 0 };
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     bytes(found.f_bavail).saturating_sub((bytes(found.f_blocks) / FREE_SPACE_DIVISOR).min(FREE_BYTES_MAX))
@@ -105,28 +105,30 @@ impl SnapshotCatalog {
         }
         ids.sort_unstable();
         let catalog = SnapshotCatalog {
-            folder: directory,
+            directory,
             registry: Arc::clone(registry),
             all: Mutex::default(),
             last: Mutex::new(last),
             deleted: Mutex::default(),
             problems: Mutex::default(),
         };
-        read_error.into_iter().for_each(|reason| catalog.complain(reason));
+        read_error.into_iter().for_each(|reason| catalog.record_problem(reason));
         let dependencies: Vec<(u32, u32)> =
             ids.into_iter().filter_map(|id| Some((id, catalog.load_snapshot_or_log(id)?))).collect();
         for (id, newer) in dependencies {
             let Some(entry) = catalog.find(id).filter(|_| newer != 0 && catalog.find(newer).is_none()) else {
                 continue;
             };
-            catalog
-                .end(&entry.snapshot, &format!("it depends on the newer snapshot {newer}, which is missing"));
+            catalog.cut_off(
+                &entry.snapshot,
+                &format!("it depends on the newer snapshot {newer}, which is missing"),
+            );
         }
         catalog
     }
 
     fn find(&self, id: u32) -> Option<CatalogEntry> {
-        lock(&self.all).iter().find(|entry| entry.about().id == id).cloned()
+        lock(&self.all).iter().find(|entry| entry.origin().id == id).cloned()
     }
 
     /// Loads a snapshot or reports the failure. Returns the number of the newer snapshot that it depends on, or 0.
@@ -143,37 +145,37 @@ impl SnapshotCatalog {
             |e| format!("cannot rename the file: {e}"),
             |()| format!("the file was renamed to {}", quarantine_path.display()),
         );
-        self.complain(format!(
+        self.record_problem(format!(
             "cannot load divergence snapshot {}: {reason}; the snapshot is lost; {moved}",
             path.display()
         ));
         // Older snapshots may depend on this one, and its disk is unknown.
         let older = lock(&self.all).clone();
-        older.iter().for_each(|entry| self.end(&entry.snapshot, "a newer snapshot is corrupt"));
+        older.iter().for_each(|entry| self.cut_off(&entry.snapshot, "a newer snapshot is corrupt"));
         None
     }
 
     /// Ends a snapshot. Only the data that has been copied remains readable.
-    fn end(&self, snapshot: &Snapshot, reason: &str) {
-        if snapshot.figures().is_cut_off {
+    fn cut_off(&self, snapshot: &Snapshot, reason: &str) {
+        if snapshot.stats().is_invalidated {
             return;
         }
-        let id = snapshot.header.about.id;
-        snapshot.cut_off();
+        let id = snapshot.header.origin.id;
+        snapshot.invalidate();
         let marker_note = mark(snapshot, snapshot.layout.invalidation_marker, &[1; PAGE_BYTES]);
         let marker_note = marker_note
             .map_or_else(|e| format!(" (cannot record this in its file: {e})"), |()| String::new());
-        self.complain(format!(
+        self.record_problem(format!(
             "divergence snapshot {id} retains only the data already copied: {reason}{marker_note}"
         ));
     }
 
     /// Logs a problem and retains it for later queries.
-    fn complain(&self, reason: String) {
+    fn record_problem(&self, reason: String) {
         self.report(None, reason);
     }
 
-    /// Like `complain`, for a problem that may concern one resource.
+    /// Like `record_problem`, for a problem that may concern one resource.
     pub fn report(&self, resource: Option<String>, reason: String) {
         tracing::error!("replicator: {reason}");
         let mut problems = lock(&self.problems);
@@ -182,19 +184,19 @@ impl SnapshotCatalog {
     }
 
     fn path(&self, id: u32) -> PathBuf {
-        self.folder.join(id.to_string())
+        self.directory.join(id.to_string())
     }
 
     fn load(&self, id: u32) -> Result<u32, LoadError> {
-        let store = FileDevice::take_over(&self.path(id), &FileOptions::default(), Instant::now());
+        let store = FileDevice::open_at_startup(&self.path(id), &FileOptions::default(), Instant::now());
         let store: Arc<dyn BlockDevice> = Arc::new(store?);
         let blocking = BlockingDevice::open(Arc::clone(&store))?;
         let read = |at, len: u64| blocking.read(at, len as usize);
         let header = StoreHeader::decode(&read(0, HEADER_BYTES)?)?;
         let layout = header.layout();
         let found = store.geometry().size_bytes;
-        if header.about.id != id || found < layout.bytes {
-            return Err(LoadError::HeaderMismatch { id: header.about.id, bytes: layout.bytes });
+        if header.origin.id != id || found < layout.bytes {
+            return Err(LoadError::HeaderMismatch { id: header.origin.id, bytes: layout.bytes });
         }
         let is_cut_off = read(layout.invalidation_marker, PAGE_BYTES as u64)?.iter().any(|byte| *byte != 0);
         let newer = read(layout.newer, PAGE_BYTES as u64)?;
@@ -208,7 +210,7 @@ impl SnapshotCatalog {
                 .zip(&mut pages)
                 .for_each(|(bytes, page)| map.load(page, bytes));
         }
-        let previous = self.newest(header.about.snapshot_uuid);
+        let previous = self.newest(header.origin.snapshot_uuid);
         let snapshot = self.add(header, (map, is_cut_off), store, OriginDisk::NotAttached);
         if let Some(previous) = previous {
             previous.chain_to_newer(&snapshot);
@@ -219,7 +221,7 @@ impl SnapshotCatalog {
     /// The newest snapshot with the ID `uuid`.
     fn newest(&self, uuid: u64) -> Option<Arc<Snapshot>> {
         let all = lock(&self.all);
-        let newest = all.iter().rev().find(|entry| uuid != 0 && entry.about().snapshot_uuid == uuid)?;
+        let newest = all.iter().rev().find(|entry| uuid != 0 && entry.origin().snapshot_uuid == uuid)?;
         Some(Arc::clone(&newest.snapshot))
     }
 
@@ -231,8 +233,8 @@ impl SnapshotCatalog {
         store: Arc<dyn BlockDevice>,
         disk: OriginDisk,
     ) -> Arc<Snapshot> {
-        let directory = self.folder.clone();
-        let snapshot = Snapshot::new(header, state, store, move || room(&directory));
+        let directory = self.directory.clone();
+        let snapshot = Snapshot::new(header, state, store, move || usable_free_space(&directory));
         let disk = Arc::new(Mutex::new(disk));
         let (registry, path) = (Arc::downgrade(&self.registry), Arc::clone(&disk));
         let open = move || {
@@ -241,16 +243,16 @@ impl SnapshotCatalog {
             let known = known.or_else(|| Some(remote::find(&path)? as Arc<dyn BlockDevice>));
             known.map_or_else(|| open_to_read(&path), Ok)
         };
-        let name = device_name(&snapshot.header.about);
+        let name = device_name(&snapshot.header.origin);
         if self.registry.insert(&name, Arc::new(SnapshotDevice::new(Arc::clone(&snapshot), open))).is_err() {
-            self.complain(format!("cannot register {name}: another device on this node has that name"));
+            self.record_problem(format!("cannot register {name}: another device on this node has that name"));
         }
         lock(&self.all).push(CatalogEntry { snapshot: Arc::clone(&snapshot), disk });
         snapshot
     }
 
     /// Creates a store for a disk's current contents, and assigns its number. The disk must not be written to meanwhile.
-    pub fn make(
+    pub fn create_store(
         &self,
         origin: SnapshotOrigin,
         size_bytes: u64,
@@ -267,10 +269,10 @@ impl SnapshotCatalog {
             .map_err(|cause| CreateError::Write { path: path.clone(), cause })?;
         let store = FileDevice::open(&path, FileOptions::default())
             .map_err(|cause| CreateError::Open { path, cause })?;
-        if let Some(previous) = self.newest(header.about.snapshot_uuid)
+        if let Some(previous) = self.newest(header.origin.snapshot_uuid)
             && let Err(e) = mark(&previous, previous.layout.newer, &last.to_be_bytes())
         {
-            let id = previous.header.about.id;
+            let id = previous.header.origin.id;
             tracing::error!(
                 snapshot = id, newer_snapshot = *last, error = %e,
                 "cannot record that a divergence snapshot depends on a newer one"
@@ -281,7 +283,7 @@ impl SnapshotCatalog {
 
     /// Creates the file with its map fully allocated, so that map updates never run out of space.
     fn create_snapshot_file(&self, path: &Path, header: &StoreHeader) -> io::Result<()> {
-        state::make_dir(&self.folder)?;
+        state::make_dir(&self.directory)?;
         let new = path.with_extension(&NEW_STORE_SUFFIX[1..]);
         let write = || {
             let mut file =
@@ -293,7 +295,7 @@ impl SnapshotCatalog {
             file.set_len(bytes)?;
             file.sync_all()?;
             fs::rename(&new, path)?;
-            File::open(&self.folder)?.sync_all()
+            File::open(&self.directory)?.sync_all()
         };
         write().inspect_err(|_| drop(fs::remove_file(&new)))
     }
@@ -306,24 +308,24 @@ impl SnapshotCatalog {
 
     /// Checks the snapshots of the disk at `path` before it is attached. Ends those that were absent during an earlier attach. If
     /// its snapshots are absent now, clears their ID, so that they end when they reappear.
-    pub fn meet(&self, path: &str, superblock: &mut Superblock) {
+    pub fn check_before_attach(&self, path: &str, superblock: &mut Superblock) {
         let uuid = superblock.snapshot_uuid;
         if uuid != 0 && self.newest(uuid).is_none() {
             superblock.snapshot_uuid = 0;
             if !lock(&self.deleted).remove(&uuid) {
-                self.complain(format!(
+                self.record_problem(format!(
                     "the metadata of {path} refers to divergence snapshots, but none is in {}; check that its file system is mounted. \
                      Writes to the disk now bypass the snapshots: if they reappear, only the data already copied is readable",
-                    self.folder.display()
+                    self.directory.display()
                 ));
             }
         }
         let (disk, uuid) = (superblock.device_uuid, superblock.snapshot_uuid);
         let missed_writes =
-            |e: &&CatalogEntry| e.about().device_uuid == disk && e.about().snapshot_uuid != uuid;
+            |e: &&CatalogEntry| e.origin().device_uuid == disk && e.origin().snapshot_uuid != uuid;
         let all = lock(&self.all).clone();
         all.iter().filter(missed_writes).for_each(|e| {
-            self.end(&e.snapshot, "its disk was written to while the snapshot was unavailable");
+            self.cut_off(&e.snapshot, "its disk was written to while the snapshot was unavailable");
         });
     }
 
@@ -332,18 +334,18 @@ impl SnapshotCatalog {
     pub fn attached(&self, minor: u32, path: &str, uuid: u64) -> Option<Arc<Snapshot>> {
         for entry in lock(&self.all).iter() {
             let mut disk = lock(&entry.disk);
-            if entry.about().snapshot_uuid == uuid {
+            if entry.origin().snapshot_uuid == uuid {
                 *disk = OriginDisk::At(path.to_owned());
-            } else if entry.about().minor == minor || disk.path().is_some_and(|known| known == path) {
+            } else if entry.origin().minor == minor || disk.path().is_some_and(|known| known == path) {
                 *disk = OriginDisk::Replaced(path.to_owned());
             }
         }
-        self.newest(uuid).filter(|newest| !newest.figures().is_cut_off)
+        self.newest(uuid).filter(|newest| !newest.stats().is_invalidated)
     }
 
     pub fn list(&self) -> DivergenceSnapshots {
         let describe = |entry: &CatalogEntry| {
-            let (origin, stats, disk) = (entry.about(), entry.snapshot.figures(), lock(&entry.disk).clone());
+            let (origin, stats, disk) = (entry.origin(), entry.snapshot.stats(), lock(&entry.disk).clone());
             DivergenceSnapshot {
                 id: origin.id,
                 resource: origin.resource.clone(),
@@ -351,12 +353,12 @@ impl SnapshotCatalog {
                 device: device_name(origin),
                 generation: format!("{:016X}", origin.generation),
                 taken_at: origin.taken_at,
-                own_bytes: origin.own_bytes,
+                diverged_bytes: origin.diverged_bytes,
                 size_bytes: entry.snapshot.header.size_bytes,
                 copied_bytes: stats.stored_bytes,
                 missing_bytes: stats.lost_bytes,
-                is_cut_off: stats.is_cut_off,
-                is_whole: stats.is_whole() && !matches!(disk, OriginDisk::Replaced(_)),
+                is_copy_stopped: stats.is_invalidated,
+                is_complete: stats.is_intact() && !matches!(disk, OriginDisk::Replaced(_)),
                 disk: disk.path(),
                 other_disk: if let OriginDisk::Replaced(path) = disk { Some(path) } else { None },
                 file: self.path(origin.id).display().to_string(),
@@ -368,23 +370,23 @@ impl SnapshotCatalog {
             Some(ResourceProblem { resource: resource.clone()?, message: message.clone() })
         });
         DivergenceSnapshots {
-            versions,
+            snapshots: versions,
             problems: problems.iter().map(|(_, message)| message.clone()).collect(),
             resource_problems: (!problems.is_empty()).then(|| of_resources.collect()),
         }
     }
 
     /// Removes a snapshot from the list. Older snapshots of the same disk must be removed first.
-    pub fn take(&self, id: u32) -> Result<Arc<Snapshot>, DivergenceError> {
+    pub fn remove(&self, id: u32) -> Result<Arc<Snapshot>, DivergenceError> {
         let mut all = lock(&self.all);
-        let Some(at) = all.iter().position(|entry| entry.about().id == id) else {
+        let Some(at) = all.iter().position(|entry| entry.origin().id == id) else {
             return Err(DivergenceError::NoSnapshot(id));
         };
-        let uuid = all[at].about().snapshot_uuid;
+        let uuid = all[at].origin().snapshot_uuid;
         let is_dependent =
-            |e: &&CatalogEntry| e.about().snapshot_uuid == uuid && !e.snapshot.figures().is_cut_off;
+            |e: &&CatalogEntry| e.origin().snapshot_uuid == uuid && !e.snapshot.stats().is_invalidated;
         if let Some(older) = all[..at].iter().find(is_dependent) {
-            return Err(DivergenceError::NeededByOlder { id, older: older.about().id });
+            return Err(DivergenceError::NeededByOlder { id, older: older.origin().id });
         }
         Ok(all.remove(at).snapshot)
     }
@@ -400,8 +402,8 @@ impl SnapshotCatalog {
 
     /// Deletes the device and the file of a snapshot that has been removed from the list.
     pub fn delete(&self, snapshot: &Snapshot) -> Result<(), DivergenceError> {
-        self.registry.remove(&device_name(&snapshot.header.about));
-        let path = self.path(snapshot.header.about.id);
+        self.registry.remove(&device_name(&snapshot.header.origin));
+        let path = self.path(snapshot.header.origin.id);
         fs::remove_file(&path).map_err(|cause| DivergenceError::Remove { path, cause })
     }
 }
@@ -409,7 +411,7 @@ impl SnapshotCatalog {
 impl Drop for SnapshotCatalog {
     fn drop(&mut self) {
         for entry in lock(&self.all).iter() {
-            self.registry.remove(&device_name(entry.about()));
+            self.registry.remove(&device_name(entry.origin()));
         }
     }
 }

@@ -2,7 +2,7 @@
 //! anything is overwritten.
 //!
 //! ```text
-//!   VolumeEvent::Met: this node discards its data ─▶ disk writes wait ─▶ a store is created ─▶ writes resume with copy-on-write
+//!   VolumeEvent::HandshakeDecided: this node discards its data ─▶ disk writes wait ─▶ a store is created ─▶ writes resume with copy-on-write
 //!   VolumeEvent::BeforeResync ─▶ waits for the store ─▶ before-resync-target ─▶ the resync
 //! ```
 
@@ -35,7 +35,7 @@ const BLOCK_BYTES: u64 = 4096;
 pub(crate) enum StoreCreation {
     #[default]
     No,
-    Yes,
+    InProgress,
     /// The store is being created, and a resync is waiting for it.
     Awaited,
 }
@@ -78,18 +78,18 @@ impl ReplicationEngine {
         split_brain_resolution: Option<SplitBrainResolution>,
     ) {
         let mut uuids = None;
-        self.machine(key, |m, cx| uuids = m.ensure_snapshot_ids(cx, number));
+        self.with_state_machine(key, |m, cx| uuids = m.ensure_snapshot_ids(cx, number));
         let Some([device_uuid, snapshot_uuid]) = uuids else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let generation = resource.machine.uuids(number).map_or(0, |uuids| uuids.current.0);
-        let diverged_bytes = resource.machine.out_of_sync(number).unwrap_or_default() * BLOCK_BYTES;
+        let generation = resource.state_machine.uuids(number).map_or(0, |uuids| uuids.current.0);
+        let diverged_bytes = resource.state_machine.out_of_sync(number).unwrap_or_default() * BLOCK_BYTES;
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let (minor, Some(disk)) = (volume.minor, &volume.disk) else { return };
         tracing::warn!(
             minor, diverged_kib = diverged_bytes / 1024, reason = %by(split_brain_resolution),
             "split brain: the peer's data replaces this node's"
         );
-        let Some(catalog) = self.shelf.clone() else {
+        let Some(catalog) = self.snapshot_catalog.clone() else {
             return tracing::error!(
                 minor,
                 "this node's data is NOT retained: there is no directory for divergence snapshots"
@@ -101,12 +101,12 @@ impl ReplicationEngine {
         if let Some(existing) = catalog.unmodified_snapshot(snapshot_uuid) {
             return tracing::warn!(
                 minor,
-                snapshot = existing.header.about.id,
+                snapshot = existing.header.origin.id,
                 "this node's data is already retained in a divergence snapshot"
             );
         }
-        disk.keeper.hold();
-        volume.store_creation = StoreCreation::Yes;
+        disk.cow.suspend_writes();
+        volume.store_creation = StoreCreation::InProgress;
         let origin = SnapshotOrigin {
             id: 0,
             resource: resource.name.clone(),
@@ -117,15 +117,15 @@ impl ReplicationEngine {
             snapshot_uuid,
             generation,
             taken_at: unix_us() / 1_000_000,
-            own_bytes: diverged_bytes,
+            diverged_bytes,
         };
         let (me, size, block) = (self.me.clone(), disk.data_sectors * 512, disk.block_bytes);
         let body = move || {
-            let created =
-                wait_for_snapshot_id(&me, key, number).and_then(|()| catalog.make(origin, size, block));
+            let created = wait_for_snapshot_id(&me, key, number)
+                .and_then(|()| catalog.create_store(origin, size, block));
             let clears_id = created.is_err() && catalog.has_no_snapshot(snapshot_uuid);
             // If the engine is gone, nothing writes to the disk any more.
-            let _ = me.tell(move |engine: &mut ReplicationEngine| {
+            let _ = me.post(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
                 engine.handle_store_created(key, number, created);
                 if clears_id {
@@ -140,7 +140,7 @@ impl ReplicationEngine {
 
     /// Resumes writes. The resync proceeds even without a store, because an administrator or a policy chose to discard this data.
     fn handle_store_created(&mut self, key: u32, number: u16, created: Result<Arc<Snapshot>, CreateError>) {
-        let (Some(catalog), me) = (self.shelf.clone(), self.me.clone()) else { return };
+        let (Some(catalog), me) = (self.snapshot_catalog.clone(), self.me.clone()) else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let name = resource.name.clone();
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
@@ -148,13 +148,13 @@ impl ReplicationEngine {
         let mut failed_uuid = None;
         if let Some(disk) = &volume.disk {
             let retained = created.and_then(|snapshot| {
-                if snapshot.header.about.disk != disk.path {
+                if snapshot.header.origin.disk != disk.path {
                     return Err(CreateError::DiskReplaced);
                 }
-                let retained = disk.keep(minor, &snapshot, &catalog, me);
-                retained.map(|()| snapshot.header.about.id).map_err(|e| {
-                    snapshot.cut_off();
-                    failed_uuid = Some(snapshot.header.about.snapshot_uuid);
+                let retained = disk.start_copy_on_write(minor, &snapshot, &catalog, me);
+                retained.map(|()| snapshot.header.origin.id).map_err(|e| {
+                    snapshot.invalidate();
+                    failed_uuid = Some(snapshot.header.origin.snapshot_uuid);
                     CreateError::CopyOnWrite(e)
                 })
             });
@@ -165,7 +165,7 @@ impl ReplicationEngine {
                     "retained this node's data in a divergence snapshot; `plinth replica kept` lists it"
                 ),
                 Err(error) => {
-                    disk.keeper.go_on();
+                    disk.cow.resume_writes();
                     let message = format!(
                         "{name}/{number}: cannot create a divergence snapshot: {error}; this node's data is replaced by the peer's and \
                          is NOT retained"
@@ -191,9 +191,9 @@ fn wait_for_snapshot_id(
     let deadline = Instant::now() + ENGINE_CALL_TIMEOUT;
     while Instant::now() < deadline {
         let is_saved = move |engine: &mut ReplicationEngine| {
-            engine.resources.get(key as usize).is_some_and(|resource| resource.machine.is_saved(number))
+            engine.resources.get(key as usize).is_some_and(|resource| resource.state_machine.is_saved(number))
         };
-        if engine.ask(ENGINE_CALL_TIMEOUT, is_saved)? {
+        if engine.call(ENGINE_CALL_TIMEOUT, is_saved)? {
             return Ok(());
         }
         std::thread::sleep(CONFLICT_RETRY_DELAY);
@@ -211,8 +211,8 @@ impl DiskChannels {
         engine: HandlerRef<ReplicationEngine>,
     ) -> Result<(), RequestRefusal> {
         let Some(snapshot) = catalog.attached(minor, &self.path, uuid) else { return Ok(()) };
-        self.keep(minor, &snapshot, catalog, engine).map_err(|e| {
-            let id = snapshot.header.about.id;
+        self.start_copy_on_write(minor, &snapshot, catalog, engine).map_err(|e| {
+            let id = snapshot.header.origin.id;
             let remedy = format!("to discard it, run `plinth replica kept drop {id}`");
             RequestRefusal::new(
                 104,
@@ -222,16 +222,16 @@ impl DiskChannels {
     }
 
     /// Starts copying data to `snapshot` before it is overwritten.
-    fn keep(
+    fn start_copy_on_write(
         &self,
         minor: u32,
         snapshot: &Arc<Snapshot>,
         catalog: &SnapshotCatalog,
         engine: HandlerRef<ReplicationEngine>,
     ) -> Result<(), IoError> {
-        let (id, uuid) = (snapshot.header.about.id, snapshot.header.about.snapshot_uuid);
-        let directory = catalog.folder.clone();
-        self.keeper.keep(snapshot, move |event| match event {
+        let (id, uuid) = (snapshot.header.origin.id, snapshot.header.origin.snapshot_uuid);
+        let directory = catalog.directory.clone();
+        self.cow.start_snapshot(snapshot, move |event| match event {
             SnapshotEvent::CopyFailed(IoError { kind: IoErrorKind::NoSpace, .. }) => tracing::error!(
                 minor, snapshot = id, directory = %directory.display(),
                 "divergence snapshot is now incomplete: no free space; reads of the missing data will fail"
@@ -240,13 +240,13 @@ impl DiskChannels {
                 minor, snapshot = id, %error,
                 "divergence snapshot is now incomplete; reads of the missing data will fail"
             ),
-            SnapshotEvent::CutOff { why: error, is_recorded } => {
+            SnapshotEvent::Invalidated { error, is_recorded } => {
                 tracing::error!(
                     minor, snapshot = id, %error,
                     "copying to the divergence snapshot has stopped; only the data already copied remains"
                 );
                 // The snapshot's file cannot record that it ended, so record that in the disk's metadata.
-                if !is_recorded && !engine.tell(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
+                if !is_recorded && !engine.post(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
                     tracing::error!(
                         minor, snapshot = id,
                         "cannot record that copying has stopped; after a restart, the divergence snapshot will contain newer data"

@@ -26,7 +26,9 @@ impl Replicator {
         let catalog = Arc::new(SnapshotCatalog::open(directory, &self.registry));
         if self
             .engine
-            .ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| engine.shelf = Some(catalog))
+            .call(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
+                engine.snapshot_catalog = Some(catalog)
+            })
             .is_err()
         {
             tracing::error!(
@@ -36,16 +38,17 @@ impl Replicator {
         }
     }
 
-    fn shelf(&self) -> Result<Arc<SnapshotCatalog>, DivergenceError> {
-        let catalog =
-            self.engine.ask(ENGINE_CALL_TIMEOUT, |engine: &mut ReplicationEngine| engine.shelf.clone());
+    fn snapshot_catalog(&self) -> Result<Arc<SnapshotCatalog>, DivergenceError> {
+        let catalog = self
+            .engine
+            .call(ENGINE_CALL_TIMEOUT, |engine: &mut ReplicationEngine| engine.snapshot_catalog.clone());
         catalog.map_err(|_| DivergenceError::Timeout)?.ok_or(DivergenceError::NoCatalog)
     }
 
     /// Checks, before a disk is attached, whether it was written to without its snapshots.
     pub(crate) fn check_snapshots_on_attach(&self, disk: &str, superblock: &mut Superblock) {
-        match self.shelf() {
-            Ok(catalog) => catalog.meet(disk, superblock),
+        match self.snapshot_catalog() {
+            Ok(catalog) => catalog.check_before_attach(disk, superblock),
             // No copy-on-write will take place.
             Err(_) => superblock.snapshot_uuid = 0,
         }
@@ -56,7 +59,7 @@ impl Replicator {
     /// # Errors
     /// The engine does not reply in time.
     pub fn list_divergence_snapshots(&self) -> Result<DivergenceSnapshots, DivergenceError> {
-        Ok(self.shelf()?.list())
+        Ok(self.snapshot_catalog()?.list())
     }
 
     /// Deletes a divergence snapshot, which must not be in use.
@@ -64,18 +67,18 @@ impl Replicator {
     /// # Errors
     /// The reason why it cannot be deleted.
     pub fn delete_divergence_snapshot(&self, id: u32) -> Result<(), DivergenceError> {
-        let catalog = self.shelf()?;
-        let snapshot = catalog.take(id)?;
+        let catalog = self.snapshot_catalog()?;
+        let snapshot = catalog.remove(id)?;
         let deleted = Arc::clone(&snapshot);
         let none_left =
-            Some(snapshot.header.about.snapshot_uuid).filter(|uuid| catalog.has_no_snapshot(*uuid));
+            Some(snapshot.header.origin.snapshot_uuid).filter(|uuid| catalog.has_no_snapshot(*uuid));
         let forget = move |engine: &mut ReplicationEngine| {
             let volumes = engine.resources.iter().flat_map(|(_, resource)| resource.volumes.values());
-            volumes.filter_map(|v| v.disk.as_ref()).for_each(|disk| disk.keeper.forget(&deleted));
+            volumes.filter_map(|v| v.disk.as_ref()).for_each(|disk| disk.cow.remove_snapshot(&deleted));
             none_left.into_iter().for_each(|uuid| engine.clear_snapshot_id(uuid));
         };
         // If this fails, copying continues into the unlinked file until the disk is detached.
-        let stopped = self.engine.ask(ENGINE_CALL_TIMEOUT, forget).map_err(|_| DivergenceError::Timeout);
+        let stopped = self.engine.call(ENGINE_CALL_TIMEOUT, forget).map_err(|_| DivergenceError::Timeout);
         catalog.delete(&snapshot).and(stopped)
     }
 
@@ -83,7 +86,10 @@ impl Replicator {
     ///
     /// # Errors
     /// The resource, the volume or its bitmap is not available.
-    pub fn written(&self, request: &DiffRequest) -> Result<Vec<DivergedWrites>, DivergenceError> {
+    pub fn local_diverged_writes(
+        &self,
+        request: &DiffRequest,
+    ) -> Result<Vec<DivergedWrites>, DivergenceError> {
         let all = self.view().ok_or(DivergenceError::Timeout)?;
         let name = &request.resource;
         let found = all.iter().find(|resource| resource.name == *name);
@@ -108,7 +114,7 @@ impl Replicator {
             volume: number,
             device: volume.device.clone(),
             generation: String::new(),
-            parted_from: String::new(),
+            common_generation: String::new(),
             bytes: 0,
             ranges: Vec::new(),
             listed_to: volume.size_bytes,
@@ -118,15 +124,15 @@ impl Replicator {
         while let Some(from) = next {
             let name = name.to_owned();
             let ranges_max = RANGES_MAX.saturating_sub(written.ranges.len());
-            let batch = self
-                .engine
-                .ask(ENGINE_CALL_TIMEOUT, move |engine| engine.written(&name, number, from, ranges_max));
+            let batch = self.engine.call(ENGINE_CALL_TIMEOUT, move |engine| {
+                engine.diverged_writes_batch(&name, number, from, ranges_max)
+            });
             let (batch, [generation, common_generation], blocks) =
                 batch.map_err(|_| DivergenceError::Timeout)?.ok_or_else(|| DivergenceError::NoBitmap {
                     resource: written.resource.clone(),
                     volume: number,
                 })?;
-            (written.generation, written.parted_from) =
+            (written.generation, written.common_generation) =
                 (format!("{generation:016X}"), format!("{common_generation:016X}"));
             written.bytes = blocks * 4096;
             for run in batch.runs {
@@ -161,13 +167,13 @@ impl ReplicationEngine {
         };
         let all: Vec<(u32, u16)> = self.resources.iter().flat_map(volumes).collect();
         for (key, number) in all {
-            self.machine(key, |m, cx| m.clear_snapshot_id(cx, number, uuid));
+            self.with_state_machine(key, |m, cx| m.clear_snapshot_id(cx, number, uuid));
         }
     }
 
-    /// One batch of ranges for [`Replicator::written`], the current and the last common generation, and the total number of
+    /// One batch of ranges for [`Replicator::local_diverged_writes`], the current and the last common generation, and the total number of
     /// blocks.
-    fn written(
+    fn diverged_writes_batch(
         &mut self,
         name: &str,
         number: u16,
@@ -177,8 +183,8 @@ impl ReplicationEngine {
         self.refresh_now();
         let key = self.find(name).ok()?;
         let mut found = None;
-        self.machine(key, |m, cx| found = m.differing(cx, number, from, ranges_max));
-        let machine = &mut self.resources.get_mut(key as usize)?.machine;
+        self.with_state_machine(key, |m, cx| found = m.differing(cx, number, from, ranges_max));
+        let machine = &mut self.resources.get_mut(key as usize)?.state_machine;
         let uuids = machine.uuids(number)?;
         Some((
             found?,

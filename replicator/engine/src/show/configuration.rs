@@ -17,16 +17,16 @@ struct ShowPrinter {
 }
 
 impl ShowPrinter {
-    fn line(&mut self, line: fmt::Arguments<'_>) {
+    fn write_line(&mut self, line: fmt::Arguments<'_>) {
         let _ = writeln!(self.text, "{:width$}{line}", "", width = self.indent);
     }
 
     fn block(&mut self, head: fmt::Arguments<'_>, inside: impl FnOnce(&mut Self)) {
-        self.line(format_args!("{head} {{"));
+        self.write_line(format_args!("{head} {{"));
         self.indent += 4;
         inside(self);
         self.indent -= 4;
-        self.line(format_args!("}}"));
+        self.write_line(format_args!("}}"));
     }
 
     fn settings(&mut self, settings: &[(&'static OptionSpec, String)]) {
@@ -37,27 +37,27 @@ impl ShowPrinter {
                 OptionKind::Number { unit: OptionUnit::KibPerSecond, .. } => {
                     (format!("{value}k"), "bytes/second")
                 }
-                OptionKind::Number { unit: OptionUnit::One("tenths of a second"), .. } => {
+                OptionKind::Number { unit: OptionUnit::Count("tenths of a second"), .. } => {
                     (value.clone(), "1/10 seconds")
                 }
-                OptionKind::Number { unit: OptionUnit::One(name), .. } => (value.clone(), name),
+                OptionKind::Number { unit: OptionUnit::Count(name), .. } => (value.clone(), name),
                 OptionKind::Volume if value.is_empty() => ("-1".to_owned(), ""),
                 _ => (value.clone(), ""),
             };
             let remark = if unit.is_empty() { String::new() } else { format!(" # {unit}") };
-            self.line(format_args!("{:16}\t{value};{remark}", spec.name));
+            self.write_line(format_args!("{:16}\t{value};{remark}", spec.name));
         }
     }
 
     fn volume(&mut self, volume: &PersistedVolume<'_>, defaults: bool) {
-        self.line(format_args!("device\t\t\tminor {};", volume.minor));
+        self.write_line(format_args!("device\t\t\tminor {};", volume.minor));
         let Some((disk, meta, options)) = volume.disk else { return };
-        self.line(format_args!("disk\t\t\t{};", in_quotes(disk)));
+        self.write_line(format_args!("disk\t\t\t{};", in_quotes(disk)));
         match meta {
-            MetaDisk::Internal => self.line(format_args!("meta-disk\t\t\tinternal;")),
-            MetaDisk::Whole(disk) => self.line(format_args!("meta-disk\t\t\t{};", in_quotes(disk))),
+            MetaDisk::Internal => self.write_line(format_args!("meta-disk\t\t\tinternal;")),
+            MetaDisk::Dedicated(disk) => self.write_line(format_args!("meta-disk\t\t\t{};", in_quotes(disk))),
             MetaDisk::Indexed(disk, index) => {
-                self.line(format_args!("meta-disk\t\t\t{} [ {index} ];", in_quotes(disk)));
+                self.write_line(format_args!("meta-disk\t\t\t{} [ {index} ];", in_quotes(disk)));
             }
         }
         let set = if defaults { options.settings() } else { options.differences_from(&Default::default()) };
@@ -71,7 +71,7 @@ fn in_quotes(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-fn end(address: &HostAddress) -> String {
+fn format_endpoint(address: &HostAddress) -> String {
     let HostAddress { family, ip, port } = address;
     match family {
         TransportFamily::Ipv6 => format!("ipv6 [{ip}]:{port}"),
@@ -94,17 +94,17 @@ pub fn configuration(config: &PersistedConfig, name: Option<&str>, defaults: boo
             out.block(format_args!("options"), |out| out.settings(&set));
             if let Some(PersistedConnection { peer, options, .. }) = connection {
                 let mut options = options.clone();
-                options.allow_two_primaries |= config.loans.contains_key(resource);
+                options.allow_two_primaries |= config.dual_primary_grants.contains_key(resource);
                 let set =
                     if defaults { options.settings() } else { options.differences_from(&Default::default()) };
                 out.block(format_args!("net"), |out| out.settings(&set));
                 out.block(format_args!("_remote_host"), |out| {
-                    out.line(format_args!("address\t\t\t{};", end(peer)));
+                    out.write_line(format_args!("address\t\t\t{};", format_endpoint(peer)));
                 });
             }
             out.block(format_args!("_this_host"), |out| {
                 if let Some(connection) = connection {
-                    out.line(format_args!("address\t\t\t{};", end(connection.local)));
+                    out.write_line(format_args!("address\t\t\t{};", format_endpoint(connection.local)));
                 }
                 for volume in config.volumes(resource) {
                     out.block(format_args!("volume {}", volume.number), |out| out.volume(&volume, defaults));

@@ -13,7 +13,7 @@ struct EventSubject {
 }
 
 impl EventSubject {
-    fn line(&self, verb: &str, properties: &[&(&'static str, String)]) -> String {
+    fn format_line(&self, verb: &str, properties: &[&(&'static str, String)]) -> String {
         let properties: String = properties.iter().map(|(key, value)| format!(" {key}:{value}")).collect();
         format!("{verb} {} {}{properties}", self.kind, self.name)
     }
@@ -68,14 +68,14 @@ fn event(resource: &str, at_us: u64, text: String, statistics: String) -> EventL
 
 /// The `exists` events for a resource's current state.
 pub fn exists(resource: &ResourceStatus, at_us: u64) -> Vec<EventLine> {
-    told(resource, at_us, "exists")
+    resource_events(resource, at_us, "exists")
 }
 
-fn told(resource: &ResourceStatus, at_us: u64, verb: &str) -> Vec<EventLine> {
+fn resource_events(resource: &ResourceStatus, at_us: u64, verb: &str) -> Vec<EventLine> {
     let all = objects(resource).into_iter();
     let line = |o: EventSubject| {
         let properties: Vec<_> = o.facts.iter().collect();
-        event(&resource.name, at_us, o.line(verb, &properties), o.statistics.clone())
+        event(&resource.name, at_us, o.format_line(verb, &properties), o.statistics.clone())
     };
     all.map(line).collect()
 }
@@ -91,7 +91,7 @@ pub fn changes(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>, at_us
     // Destroy dependent objects first.
     for kind in ["peer-device", "connection", "device", "resource"] {
         let gone = old.iter().filter(|o| o.kind == kind && !is_in(&new, o));
-        events.extend(gone.map(|o| event(name, at_us, o.line("destroy", &[]), String::new())));
+        events.extend(gone.map(|o| event(name, at_us, o.format_line("destroy", &[]), String::new())));
     }
     for o in &new {
         let was = old.iter().find(|other| (other.kind, &other.name) == (o.kind, &o.name));
@@ -99,13 +99,13 @@ pub fn changes(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>, at_us
             o.facts.iter().filter(|f| was.is_none_or(|was| !was.facts.contains(f))).collect();
         if !properties.is_empty() {
             let verb = if was.is_some() { "change" } else { "create" };
-            events.push(event(name, at_us, o.line(verb, &properties), o.statistics.clone()));
+            events.push(event(name, at_us, o.format_line(verb, &properties), o.statistics.clone()));
         }
     }
     events
 }
 
-fn helper(verb: &str, resource: &str, v: (u16, u32), name: &str) -> String {
+fn helper_line(verb: &str, resource: &str, v: (u16, u32), name: &str) -> String {
     let (volume, minor) = v;
     format!(
         "{verb} helper name:{resource} peer-node-id:0 conn-name:peer volume:{volume} minor:{minor} helper:{name}"
@@ -113,8 +113,8 @@ fn helper(verb: &str, resource: &str, v: (u16, u32), name: &str) -> String {
 }
 
 /// The event for calling a handler on a volume, which is given by its number and minor.
-pub(crate) fn call(resource: &str, volume: (u16, u32), name: &str, at_us: u64) -> EventLine {
-    event(resource, at_us, helper("call", resource, volume, name), String::new())
+pub(crate) fn handler_call_event(resource: &str, volume: (u16, u32), name: &str, at_us: u64) -> EventLine {
+    event(resource, at_us, helper_line("call", resource, volume, name), String::new())
 }
 
 /// The event for a handler's exit. A handler that could not run counts as failed.
@@ -125,7 +125,7 @@ pub(crate) fn response(
     code: Option<i32>,
     at_us: u64,
 ) -> EventLine {
-    let text = format!("{} status:{}", helper("response", resource, volume, name), code.unwrap_or(1));
+    let text = format!("{} status:{}", helper_line("response", resource, volume, name), code.unwrap_or(1));
     event(resource, at_us, text, String::new())
 }
 

@@ -27,5 +27,5 @@ pub fn generations(uuids: &Uuids, state: &ReplicaState) -> String {
 
 /// Formats the generation identifiers with explanations.
 pub fn explain_generations(uuids: &Uuids, state: &ReplicaState) -> String {
-    superblock(uuids, state).explained().to_string()
+    superblock(uuids, state).display_explained().to_string()
 }

@@ -19,8 +19,8 @@ mod status;
 use replicator_wire::{ConnectionState as Conn, ReplicaState};
 
 pub use configuration::{RESOURCE_UNKNOWN, configuration};
-pub(crate) use events::{call, response};
 pub use events::{changes, exists};
+pub(crate) use events::{handler_call_event, response};
 pub use generations::{explain_generations, generations};
 pub use proc::{VERSION_LINE, proc};
 pub use shell::{shell, shell_unconfigured};

@@ -88,7 +88,7 @@ fn bar(out: &mut String, progress: &SyncProgress, state: Conn) {
         if verifies { "verified" } else { "sync'ed" },
         done / 10,
         done % 10,
-        progress.left_bytes >> shift,
+        progress.remaining_bytes >> shift,
         progress.total_bytes >> shift,
     );
     let left = progress.seconds_left().unwrap_or(0.0) as u64;

@@ -22,15 +22,15 @@ fn volume(number: u16, state: ReplicaState) -> VolumeStatus {
         size_bytes: 16_344 << 10,
         state,
         write_ordering: "flush".into(),
-        last_peer_state: LastPeerState::There,
+        last_peer_state: LastPeerState::Connected,
         out_of_sync_bytes: Some(0),
         done: VolumeCounters::default(),
         pending: PendingCounts::default(),
         progress: None,
         suspensions: Vec::new(),
-        is_uncompared: false,
+        is_unverified: false,
         disk_stalled_seconds: None,
-        asks_to_return: false,
+        is_resuming_primary: false,
     }
 }
 
@@ -40,7 +40,7 @@ fn resource(volumes: Vec<VolumeStatus>, state: Option<Conn>) -> ResourceStatus {
         peer: "10.9.0.2:7789".into(),
         protocol: "C".into(),
         state,
-        complaint: None,
+        last_error: None,
         disconnect_kind: None,
         encryption: None,
         congested: false,
@@ -61,7 +61,7 @@ fn syncing() -> ResourceStatus {
     volume.out_of_sync_bytes = Some(16_344 << 10);
     volume.progress = Some(SyncProgress {
         total_bytes: 16_344 << 10,
-        left_bytes: 12_258 << 10,
+        remaining_bytes: 12_258 << 10,
         seconds: 4.0,
         bytes_per_second: 3_188.0 * 1024.0,
         mean_bytes_per_second: 1_021.0 * 1024.0,
@@ -188,7 +188,7 @@ fn events_cover_the_resource_lifecycle() {
     );
     assert_eq!(exists(&connected, 0)[0].text, "exists resource name:r0 role:Secondary suspended:no");
     assert_eq!(
-        call("r0", (0, 0), "fence-peer", 0).text,
+        handler_call_event("r0", (0, 0), "fence-peer", 0).text,
         "call helper name:r0 peer-node-id:0 conn-name:peer volume:0 minor:0 helper:fence-peer"
     );
 }
@@ -226,7 +226,7 @@ fn show_prints_the_configuration_that_ganeti_parses() {
         },
         ReplicatorRequest::DiskOptions { minor: 0, changes },
     ] {
-        config.note(&request);
+        config.record_request(&request);
     }
     let output = "resource resource0 {
     options {
@@ -260,7 +260,7 @@ fn show_prints_the_configuration_that_ganeti_parses() {
         all.contains("timeout         \t60; # 1/10 seconds") && all.contains("resync-after    \t-1;"),
         "{all}"
     );
-    config.note(&ReplicatorRequest::Down { resource: resource() });
+    config.record_request(&ReplicatorRequest::Down { resource: resource() });
     assert_eq!(config, PersistedConfig::default());
 }
 

@@ -34,7 +34,7 @@ fn write(node: &TestNode, value: u8) -> Receiver<bool> {
     received
 }
 
-fn waits(written: &Receiver<bool>) -> bool {
+fn is_blocked(written: &Receiver<bool>) -> bool {
     written.recv_timeout(Duration::from_millis(300)).is_err()
 }
 
@@ -43,7 +43,7 @@ fn is_done(written: &Receiver<bool>) -> bool {
 }
 
 /// Returns the persisted state as the next daemon would find it `seconds` later.
-fn later(config: &PersistedConfig, what: &str, seconds: u64) -> PersistedConfig {
+fn aged_config(config: &PersistedConfig, what: &str, seconds: u64) -> PersistedConfig {
     let mut json = serde_json::to_value(config).unwrap();
     let all = json[what].as_object_mut().unwrap().values_mut();
     for one in all {
@@ -70,28 +70,28 @@ fn suspension_lasts_until_last_caller_resumes_and_survives_restart() {
     let (one, other) = callers();
     assert_eq!(call_as(&a, DeviceAction::SuspendIo, &one).code, 0);
     assert_eq!(call_as(&a, DeviceAction::SuspendIo, &other).code, 0);
-    let status = a.ask(&ReplicatorRequest::Status { resource: None });
+    let status = a.call_ok(&ReplicatorRequest::Status { resource: None });
     assert!(
         status.contains("suspended:user\n") && status.matches("    suspended-by:").count() == 2,
         "{status}"
     );
     let written = write(&a, 5);
-    assert!(waits(&written));
+    assert!(is_blocked(&written));
     assert_eq!(call_as(&a, DeviceAction::ResumeIo, &one).code, 0);
-    assert!(waits(&written), "the other caller's suspension must still hold");
+    assert!(is_blocked(&written), "the other caller's suspension must still hold");
     assert_eq!(volume(&a).suspensions.len(), 1);
     // The daemon is killed.
-    let config = a.replicator.kept();
+    let config = a.replicator.persisted_config();
     a.stop();
     let a = TestNode::without_resources(dir.path(), 0);
     assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     let written = write(&a, 6);
     a.wait_for("the peer", |s| s.contains("replication:Established"));
-    assert!(waits(&written) && volume(&a).state.suspended);
+    assert!(is_blocked(&written) && volume(&a).state.suspended);
     assert_eq!(b.bytes(0, 4096), [0; 4096]);
     assert_eq!(call_as(&a, DeviceAction::ResumeIo, &other).code, 0);
     assert!(is_done(&written));
-    assert!(volume(&a).suspensions.is_empty() && a.replicator.kept().suspensions.is_empty());
+    assert!(volume(&a).suspensions.is_empty() && a.replicator.persisted_config().suspensions.is_empty());
     // As in DRBD, resuming succeeds when nothing is suspended.
     a.device(DeviceAction::ResumeIo);
     a.stop();
@@ -104,21 +104,18 @@ fn abandoned_suspension_expires_and_its_caller_gets_an_error() {
     let (a, b, _) = TestNode::two(dir.path());
     let (one, other) = callers();
     assert_eq!(call_as(&a, DeviceAction::SuspendIo, &one).code, 0);
-    let config = later(&a.replicator.kept(), "suspensions", 60);
+    let config = aged_config(&a.replicator.persisted_config(), "suspensions", 60);
     a.stop();
     let a = TestNode::without_resources(dir.path(), 0);
     assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     assert!(is_done(&write(&a, 7)));
     // Another caller's suspension still works, so its snapshot is consistent.
     assert_eq!(call_as(&a, DeviceAction::SuspendIo, &other).code, 0);
-    assert!(waits(&write(&a, 8)));
+    assert!(is_blocked(&write(&a, 8)));
     assert_eq!(call_as(&a, DeviceAction::ResumeIo, &other).code, 0);
     let late = call_as(&a, DeviceAction::ResumeIo, &one);
-    assert!(
-        late.code == 10 && late.complaint.starts_with("0: Failure: (162) the suspension by `"),
-        "{late:?}"
-    );
-    assert!(late.complaint.contains("is not a point-in-time image"), "{late:?}");
+    assert!(late.code == 10 && late.stderr.starts_with("0: Failure: (162) the suspension by `"), "{late:?}");
+    assert!(late.stderr.contains("is not a point-in-time image"), "{late:?}");
     assert_eq!(call_as(&a, DeviceAction::ResumeIo, &one).code, 0);
     a.stop();
     b.stop();
@@ -129,14 +126,14 @@ fn allow(node: &TestNode, [near, far]: [u16; 2], word: &str) {
     let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
     let settings = vec![("allow-two-primaries".to_owned(), word.to_owned())];
     let changes = OptionChanges { set_defaults: false, settings };
-    node.ask(&ReplicatorRequest::NetOptions { local: address(near), peer: address(far), changes });
+    node.call_ok(&ReplicatorRequest::NetOptions { local: address(near), peer: address(far), changes });
 }
 
 fn has_grant(node: &TestNode) -> bool {
     resource(node).connection.unwrap().dual_primary_grant_status.is_some()
 }
 
-fn promotes(node: &TestNode) -> u8 {
+fn try_promote(node: &TestNode) -> u8 {
     node.call(&ReplicatorRequest::Device {
         minor: node.minor,
         action: DeviceAction::Primary { force: false },
@@ -148,15 +145,15 @@ fn promotes(node: &TestNode) -> u8 {
 fn dual_primary_grant_is_revoked_after_migration() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(dir.path());
-    assert_eq!(promotes(&b), 11);
+    assert_eq!(try_promote(&b), 11);
     // Either node may be configured first, and one is enough.
     allow(&b, [two, one], "yes");
     wait_for("the peer receives the grant", || has_grant(&a));
     allow(&a, [one, two], "yes");
-    assert_eq!(promotes(&b), 0);
+    assert_eq!(try_promote(&b), 0);
     // One node's daemon restarts during the migration.
-    let config = b.replicator.kept();
-    b.replicator.stand_down(Duration::from_secs(10));
+    let config = b.replicator.persisted_config();
+    b.replicator.disconnect_for_shutdown(Duration::from_secs(10));
     b.stop();
     let b = TestNode::without_resources(dir.path(), 1);
     assert_eq!(b.replicator.restore(&config), Vec::<String>::new());
@@ -165,19 +162,22 @@ fn dual_primary_grant_is_revoked_after_migration() {
     assert!(has_grant(&a) && has_grant(&b));
     // The permission ends when the migration's source becomes secondary.
     a.device(DeviceAction::Secondary);
-    assert_eq!(promotes(&a), 11);
+    assert_eq!(try_promote(&a), 11);
     wait_for("the grant has ended on both nodes", || !has_grant(&a) && !has_grant(&b));
-    assert_eq!(promotes(&a), 11);
-    assert!(a.replicator.kept().loans.is_empty() && b.replicator.kept().loans.is_empty());
+    assert_eq!(try_promote(&a), 11);
+    assert!(
+        a.replicator.persisted_config().dual_primary_grants.is_empty()
+            && b.replicator.persisted_config().dual_primary_grants.is_empty()
+    );
     // In the next migration, the tool revokes the permission itself.
     allow(&a, [one, two], "yes");
     allow(&b, [two, one], "yes");
-    assert_eq!(promotes(&a), 0);
+    assert_eq!(try_promote(&a), 0);
     b.device(DeviceAction::Secondary);
     allow(&b, [two, one], "no");
     allow(&a, [one, two], "no");
     assert!(!has_grant(&a) && !has_grant(&b));
-    assert_eq!(promotes(&b), 11);
+    assert_eq!(try_promote(&b), 11);
     a.stop();
     b.stop();
 }
@@ -189,20 +189,20 @@ fn unused_dual_primary_grant_expires_and_does_not_block_reconnect() {
     allow(&a, [one, two], "yes");
     wait_for("the peer receives the grant", || has_grant(&b));
     // One node's permission has expired when its daemon restarts. The nodes still connect.
-    let config = later(&b.replicator.kept(), "loans", 700);
+    let config = aged_config(&b.replicator.persisted_config(), "loans", 700);
     b.stop();
     let b = TestNode::without_resources(dir.path(), 1);
     assert_eq!(b.replicator.restore(&config), Vec::<String>::new());
     b.wait_for("the peer", synced);
     wait_for("the timeout expires", || !has_grant(&b));
-    assert_eq!((promotes(&b), has_grant(&a)), (11, true));
+    assert_eq!((try_promote(&b), has_grant(&a)), (11, true));
     // That node's host then reboots, with only its drbd.conf.
     b.stop();
     let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
     b.wait_for("the peer", synced);
     wait_for("the grant has ended on both nodes", || !has_grant(&a) && !has_grant(&b));
-    assert_eq!(promotes(&b), 11);
+    assert_eq!(try_promote(&b), 11);
     a.stop();
     b.stop();
 }
@@ -219,10 +219,10 @@ fn dual_primary_allowed_by_connect_does_not_expire() {
     b.wait_for("both disks are up to date", synced);
     allow(&a, [one, two], "yes");
     assert!(!has_grant(&a) && !has_grant(&b));
-    assert_eq!((promotes(&a), promotes(&b)), (0, 0));
+    assert_eq!((try_promote(&a), try_promote(&b)), (0, 0));
     a.device(DeviceAction::Secondary);
     std::thread::sleep(Duration::from_secs(6));
-    assert_eq!(promotes(&a), 0);
+    assert_eq!(try_promote(&a), 0);
     a.stop();
     b.stop();
 }
@@ -237,10 +237,10 @@ fn skipped_initial_sync_is_flagged_until_a_full_verify() {
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both disks are up to date", synced);
-    let known = |a: &TestNode, b: &TestNode| (volume(a).is_uncompared, volume(b).is_uncompared);
+    let known = |a: &TestNode, b: &TestNode| (volume(a).is_unverified, volume(b).is_unverified);
     assert_eq!(known(&a, &b), (true, true));
     // The flag is persisted on the disk.
-    b.replicator.stand_down(Duration::from_secs(10));
+    b.replicator.disconnect_for_shutdown(Duration::from_secs(10));
     b.stop();
     let b = TestNode::start(dir.path(), 1);
     b.connect([two, one], false);
@@ -271,7 +271,7 @@ fn full_resync_clears_the_unverified_flag() {
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     b.wait_for("both disks are up to date", synced);
     b.device(DeviceAction::Invalidate);
-    wait_for("the resync has started", || !volume(&a).is_uncompared && !volume(&b).is_uncompared);
+    wait_for("the resync has started", || !volume(&a).is_unverified && !volume(&b).is_unverified);
     b.wait_for("the resync", synced);
     a.stop();
     b.stop();
@@ -281,7 +281,7 @@ fn full_resync_clears_the_unverified_flag() {
 fn write_during_daemon_restore_waits_and_succeeds() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(dir.path());
-    let mut config = a.replicator.kept();
+    let mut config = a.replicator.persisted_config();
     // Another device's disk never appears. Waiting for it takes a while, and the connection is made only afterwards.
     let connect = config
         .requests
@@ -319,7 +319,7 @@ fn late_backing_volume_is_attached_when_it_appears() {
     const VOLUME: &str = "/dev/plinth-test-far/one";
     let dir = tempfile::tempdir().unwrap();
     let a = TestNode::start(dir.path(), 0);
-    let (mut config, path) = (a.replicator.kept(), a.disk.clone());
+    let (mut config, path) = (a.replicator.persisted_config(), a.disk.clone());
     a.stop();
     for request in &mut config.requests {
         if let ReplicatorRequest::Attach { disk, .. } = request {
@@ -330,7 +330,7 @@ fn late_backing_volume_is_attached_when_it_appears() {
     assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
     a.wait_for("no disk", |s| s.contains("disk:Diskless"));
     let options = reactor::FileOptions::default();
-    let volume = reactor::FileDevice::take_over(&path, &options, std::time::Instant::now()).unwrap();
+    let volume = reactor::FileDevice::open_at_startup(&path, &options, std::time::Instant::now()).unwrap();
     assert!(a.registry.insert(VOLUME, Arc::new(volume)).is_ok());
     a.wait_for("the disk is attached", |s| s.contains("disk:Inconsistent"));
     a.stop();

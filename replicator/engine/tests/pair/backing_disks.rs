@@ -50,7 +50,7 @@ fn gated(directory: &Path, minor: u32, options: DiskOptions) -> (TestNode, Arc<G
 fn with_large_sectors(directory: &Path, minor: u32) -> TestNode {
     let node = TestNode::without_resources(directory, minor);
     let options = FileOptions { block_bytes: 4096, ..FileOptions::default() };
-    let file = FileDevice::take_over(&node.disk, &options, Instant::now()).unwrap();
+    let file = FileDevice::open_at_startup(&node.disk, &options, Instant::now()).unwrap();
     node.registry.insert("/dev/4kn", Arc::new(file)).unwrap();
     node.attached_to("/dev/4kn".into(), DiskOptions::default())
 }
@@ -105,7 +105,7 @@ fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
     );
     assert!(!HANDLER_CALLS.lock().unwrap().contains(&("local-io-error".into(), 80)));
     let refused = attach(&a, "/dev/gated");
-    assert!(refused.complaint.contains("still has requests in flight from its previous use"), "{refused:?}");
+    assert!(refused.stderr.contains("still has requests in flight from its previous use"), "{refused:?}");
     assert!(gate.set(GateState::Open { epoch: 3 }));
     assert_eq!(attach(&a, "/dev/gated").code, 0);
     a.wait_for("the resync", synced);
@@ -143,7 +143,7 @@ fn secondary_with_a_failed_disk_runs_its_handler_and_can_be_taken_down() {
     a.open().write(0, &[1; 4096], true).unwrap();
     wait_for("local-io-error", || HANDLER_CALLS.lock().unwrap().contains(&("local-io-error".into(), 82)));
     a.wait_for("the peer's disk is gone", |status| status.contains("peer-disk:Diskless"));
-    b.ask(&ReplicatorRequest::Down { resource: "r0".into() });
+    b.call_ok(&ReplicatorRequest::Down { resource: "r0".into() });
     a.open().write(0, &[2; 4096], true).unwrap();
     a.stop();
     b.stop();
@@ -157,7 +157,7 @@ fn rolled_back_disk_is_refused_until_it_has_new_metadata() {
     let (a, b) = (a.attached(DiskOptions::default()), TestNode::start(directory.path(), 1));
     join(&a, &b);
     let (disk, snapshot) = (a.disk.display().to_string(), directory.path().join("snapshot"));
-    let detach = || a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
+    let detach = || a.call_ok(&ReplicatorRequest::Detach { minor: 0, force: false });
     detach();
     assert_eq!(attach(&a, &disk).code, 0, "a disk that was not rolled back");
     a.wait_for("the disk is back", synced);
@@ -168,7 +168,7 @@ fn rolled_back_disk_is_refused_until_it_has_new_metadata() {
     detach();
     std::fs::copy(&snapshot, &disk).unwrap();
     let refused = attach(&a, &disk);
-    assert!(refused.complaint.contains("was rolled back"), "{refused:?}");
+    assert!(refused.stderr.contains("was rolled back"), "{refused:?}");
     create(&a.disk);
     assert_eq!(attach(&a, &disk).code, 0);
     a.wait_for("the full resync", synced);

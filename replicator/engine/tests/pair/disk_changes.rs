@@ -113,7 +113,7 @@ fn restart_after_resync_copies_nothing() {
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     // This marker would be overwritten if the block were copied.
-    let file = FileDevice::take_over(&disk, &FileOptions::default(), Instant::now()).unwrap();
+    let file = FileDevice::open_at_startup(&disk, &FileOptions::default(), Instant::now()).unwrap();
     drop(file);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all_at(&[9; 4096], 10 << 20).unwrap();
     let b = TestNode::start(dir.path(), 1);
@@ -131,11 +131,11 @@ fn crashed_primary_resumes_without_its_peer() {
     a.open().write(10 << 20, &[1; 4096], true).unwrap();
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "400k".to_owned())];
-    a.ask(&ReplicatorRequest::DiskOptions {
+    a.call_ok(&ReplicatorRequest::DiskOptions {
         minor: 0,
         changes: OptionChanges { set_defaults: false, settings },
     });
-    let config = a.replicator.kept();
+    let config = a.replicator.persisted_config();
     a.stop();
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     let a = TestNode::without_resources(dir.path(), 0);
@@ -190,9 +190,9 @@ fn failed_disk_is_outdated_when_reattached_after_reboot() {
         let [cluster, _] = mock_clusters();
         cluster.key.store(0, Ordering::Release);
         let a = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
-        let file = FileDevice::take_over(&a.disk, &FileOptions::default(), Instant::now()).unwrap();
+        let file = FileDevice::open_at_startup(&a.disk, &FileOptions::default(), Instant::now()).unwrap();
         a.registry.insert("/dev/bad", Arc::new(GatedDevice::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
-        (a.attached_on("/dev/bad".into(), MetaDisk::Whole(metadata.display().to_string())), cluster)
+        (a.attached_on("/dev/bad".into(), MetaDisk::Dedicated(metadata.display().to_string())), cluster)
     };
     // The peer's disk is larger, because it holds its metadata internally.
     create_with(&dir.path().join("disk1"), SIZE + (1 << 20));
@@ -206,9 +206,9 @@ fn failed_disk_is_outdated_when_reattached_after_reboot() {
     assert!(gate.set(GateState::Fenced { epoch: 2 }));
     device.write(0, &[2; 4096], true).unwrap();
     assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096]);
-    cluster.waits_for(&ReplicaEvent::DiskFailed { minor: 0 });
-    a.replicator.forget_disk(0);
-    let config = a.replicator.kept();
+    cluster.wait_for_event(&ReplicaEvent::DiskFailed { minor: 0 });
+    a.replicator.remove_persisted_disk(0);
+    let config = a.replicator.persisted_config();
     a.stop();
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     // The next daemon uses the peer's disk, and announces the device once that disk is available.
@@ -216,7 +216,7 @@ fn failed_disk_is_outdated_when_reattached_after_reboot() {
     cluster.key.store(0, Ordering::Release);
     let a = TestNode::of_cluster(dir.path(), 0, cluster.clone(), Arc::new(handler));
     assert_eq!(a.replicator.restore(&config), Vec::<String>::new());
-    cluster.waits_for(&ReplicaEvent::Came { minor: 0 });
+    cluster.wait_for_event(&ReplicaEvent::DeviceReady { minor: 0 });
     let size = |node: &TestNode| node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap().geometry();
     assert_eq!(size(&a).size_bytes, size(&b).size_bytes);
     assert_eq!(a.open().read(0, 4096).unwrap()[..], [2; 4096]);
@@ -262,7 +262,7 @@ fn primary_detaches_a_hung_disk() {
         });
         let reads = scope.spawn(move || reader.open().read(8192, 4096).unwrap()[..] == [0; 4096]);
         b.wait_for("the write", |_| b.bytes(0, 4096) == [1; 4096]);
-        a.ask(&ReplicatorRequest::Detach { minor: 0, force: true });
+        a.call_ok(&ReplicatorRequest::Detach { minor: 0, force: true });
         assert!(reads.join().unwrap());
     });
     let device = a.open();
@@ -273,7 +273,7 @@ fn primary_detaches_a_hung_disk() {
     assert!(gate.set(GateState::Open { epoch: 3 }));
     let disk = "/dev/slow".to_owned();
     let (meta_disk, options) = (MetaDisk::Internal, DiskOptions::default());
-    a.ask(&ReplicatorRequest::Attach { minor: 0, disk, meta_disk, options });
+    a.call_ok(&ReplicatorRequest::Attach { minor: 0, disk, meta_disk, options });
     [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
     assert_eq!(a.bytes(0, 8192), b.bytes(0, 8192));
     a.stop();
@@ -284,7 +284,7 @@ fn primary_detaches_a_hung_disk() {
 fn diskless_primary_waits_for_a_restarting_peer() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(dir.path());
-    a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
+    a.call_ok(&ReplicatorRequest::Detach { minor: 0, force: false });
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     std::thread::scope(|scope| {
@@ -325,7 +325,7 @@ fn device_grows_on_resize_once_both_disks_have_grown() {
 fn connection_is_established_once_its_address_becomes_available() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, [one, _]) = TestNode::two(dir.path());
-    let config = a.replicator.kept();
+    let config = a.replicator.persisted_config();
     a.stop();
     // The kernel may still hold the listener.
     let taken = wait_for_value("the port is free", || std::net::TcpListener::bind(("127.0.0.1", one)).ok());
@@ -343,7 +343,7 @@ fn undersized_disk_is_rejected_and_io_continues_on_the_peer() {
     let (a, b, _) = TestNode::two(dir.path());
     let device = a.open();
     device.write(SIZE - (2 << 20), &[7; 4096], true).unwrap();
-    a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
+    a.call_ok(&ReplicatorRequest::Detach { minor: 0, force: false });
     let attach = |bytes: u64| {
         let disk = dir.path().join(format!("disk of {bytes}"));
         create_with(&disk, bytes);
@@ -352,7 +352,7 @@ fn undersized_disk_is_rejected_and_io_continues_on_the_peer() {
         a.call(&ReplicatorRequest::Attach { minor: 0, disk, meta_disk: MetaDisk::Internal, options })
     };
     let reply = attach(SIZE / 2);
-    assert!(reply.complaint.contains("(111)"), "{reply:?}");
+    assert!(reply.stderr.contains("(111)"), "{reply:?}");
     assert_eq!(device.read(SIZE - (2 << 20), 4096).unwrap()[..], [7; 4096]);
     assert_eq!(attach(SIZE).code, 0);
     [&a, &b].into_iter().for_each(|node| node.wait_for("the nodes are in sync", synced));
@@ -368,7 +368,7 @@ fn only_good_disk_stays_attached_after_resync_read_error() {
     create_at(&metadata, 1 << 20, MetadataLocation::Flexible, SIZE / 512);
     let a = TestNode::without_resources(dir.path(), 0);
     let disk = a.disk.display().to_string();
-    let a = a.attached_on(disk, MetaDisk::Whole(metadata.display().to_string()));
+    let a = a.attached_on(disk, MetaDisk::Dedicated(metadata.display().to_string()));
     a.device(DeviceAction::Primary { force: true });
     let device = a.open();
     device.write(1 << 20, &[7; 4096], true).unwrap();

@@ -15,7 +15,7 @@ const MIB: u64 = 1 << 20;
 impl TestNode {
     fn connect_with_policy(&self, ports: [u16; 2], discard_my_data: bool, after_sb_0pri: AfterSb0Pri) {
         let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
-        self.ask(&ReplicatorRequest::Connect {
+        self.call_ok(&ReplicatorRequest::Connect {
             resource: "r0".into(),
             local: address(ports[0]),
             peer: address(ports[1]),
@@ -28,7 +28,7 @@ impl TestNode {
     pub fn disconnect(&self, ports: [u16; 2]) {
         let [local, peer] =
             ports.map(|port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port });
-        self.ask(&ReplicatorRequest::Disconnect { local, peer, force: false });
+        self.call_ok(&ReplicatorRequest::Disconnect { local, peer, force: false });
     }
 
     /// Promotes the node, writes `byte` to `parts`, and demotes the node again.
@@ -43,16 +43,16 @@ impl TestNode {
         self.device(DeviceAction::Secondary);
     }
 
-    fn written(&self) -> DivergedWrites {
+    fn diverged_writes(&self) -> DivergedWrites {
         let wanted = DiffRequest { resource: "r0".into(), volume: Some(0) };
-        self.replicator.written(&wanted).unwrap().remove(0)
+        self.replicator.local_diverged_writes(&wanted).unwrap().remove(0)
     }
 
-    fn versions(&self) -> Vec<DivergenceSnapshot> {
-        self.replicator.list_divergence_snapshots().unwrap().versions
+    fn snapshots(&self) -> Vec<DivergenceSnapshot> {
+        self.replicator.list_divergence_snapshots().unwrap().snapshots
     }
 
-    fn kept(&self, version: &DivergenceSnapshot) -> Vec<u8> {
+    fn read_snapshot(&self, version: &DivergenceSnapshot) -> Vec<u8> {
         let device = BlockingDevice::open(self.registry.get(&version.device).unwrap()).unwrap();
         let mut all = Vec::new();
         for at in (0..version.size_bytes).step_by(MIB as usize) {
@@ -63,7 +63,7 @@ impl TestNode {
 }
 
 /// Returns two nodes with identical data, both in StandAlone.
-fn pair(dir: &Path) -> ([TestNode; 2], [u16; 2]) {
+fn standalone_pair(dir: &Path) -> ([TestNode; 2], [u16; 2]) {
     let (a, b) = (TestNode::start(dir, 0), TestNode::start(dir, 1));
     let [one, two] = ports();
     a.connect([one, two], false);
@@ -80,11 +80,11 @@ fn pair(dir: &Path) -> ([TestNode; 2], [u16; 2]) {
 #[test]
 fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
     let dir = tempfile::tempdir().unwrap();
-    let ([a, b], _) = pair(dir.path());
-    assert_eq!((a.written().bytes, a.written().ranges), (0, vec![]));
+    let ([a, b], _) = standalone_pair(dir.path());
+    assert_eq!((a.diverged_writes().bytes, a.diverged_writes().ranges), (0, vec![]));
     a.writes(&[(0, 8192), (MIB, 4096)], 1);
     b.writes(&[(4096, 4096), (30 * MIB, 3 * MIB)], 2);
-    let (on_a, on_b) = (a.written(), b.written());
+    let (on_a, on_b) = (a.diverged_writes(), b.diverged_writes());
     let ranges =
         |written: &DivergedWrites| written.ranges.iter().map(|r| (r.offset, r.bytes)).collect::<Vec<_>>();
     assert_eq!(ranges(&on_a), [(0, 8192), (MIB, 4096)]);
@@ -93,10 +93,13 @@ fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
         [(4096, 4096), (30 * MIB, 3 * MIB)].map(|(offset, bytes)| DeviceRange { offset, bytes })
     );
     assert_eq!((on_a.bytes, on_b.bytes), (12_288, 4096 + 3 * MIB));
-    assert!(on_a.parted_from == on_b.parted_from && on_a.generation != on_b.generation, "{on_a:?} {on_b:?}");
+    assert!(
+        on_a.common_generation == on_b.common_generation && on_a.generation != on_b.generation,
+        "{on_a:?} {on_b:?}"
+    );
     let wrong = |resource: &str, volume| {
         let wanted = DiffRequest { resource: resource.into(), volume };
-        a.replicator.written(&wanted).unwrap_err().to_string()
+        a.replicator.local_diverged_writes(&wanted).unwrap_err().to_string()
     };
     assert!(
         wrong("r1", None).contains("resource r1 does not exist")
@@ -109,29 +112,29 @@ fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
 #[test]
 fn restart_during_resync_preserves_the_divergence_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let ([a, b], [one, two]) = pair(dir.path());
+    let ([a, b], [one, two]) = standalone_pair(dir.path());
     a.writes(&[(2 * MIB, 30 * MIB)], 1);
     b.writes(&[(20 * MIB, 5 * MIB), (50 * MIB, 4096)], 2);
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "4M".to_owned())];
-    b.ask(&ReplicatorRequest::DiskOptions {
+    b.call_ok(&ReplicatorRequest::DiskOptions {
         minor: 1,
         changes: OptionChanges { set_defaults: false, settings },
     });
     a.connect_with_policy([one, two], false, AfterSb0Pri::Disconnect);
     b.connect_with_policy([two, one], true, AfterSb0Pri::Disconnect);
-    b.wait_for("a part of the resync", |_| b.versions().iter().any(|version| version.copied_bytes > MIB));
-    let version = b.versions().remove(0);
-    assert!(version.is_whole && version.own_bytes >= 5 * MIB + 4096, "{version:?}");
-    let before = b.kept(&version);
+    b.wait_for("a part of the resync", |_| b.snapshots().iter().any(|version| version.copied_bytes > MIB));
+    let version = b.snapshots().remove(0);
+    assert!(version.is_complete && version.diverged_bytes >= 5 * MIB + 4096, "{version:?}");
+    let before = b.read_snapshot(&version);
     b.stop();
 
     let b = TestNode::start(dir.path(), 1);
-    assert!(b.kept(&b.versions()[0]) == before, "the restart changed the snapshot");
+    assert!(b.read_snapshot(&b.snapshots()[0]) == before, "the restart changed the snapshot");
     b.connect([two, one], false);
     b.wait_for("the rest of the resync", synced);
-    let all = b.versions();
-    assert!(all.len() == 1 && all[0].is_whole && all[0].copied_bytes >= 30 * MIB, "{all:?}");
+    let all = b.snapshots();
+    assert!(all.len() == 1 && all[0].is_complete && all[0].copied_bytes >= 30 * MIB, "{all:?}");
     assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "the disks differ although the nodes are in sync");
     // Later writes do not change the snapshot either.
     a.writes(&[(0, 60 * MIB)], 3);
@@ -139,11 +142,11 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
     for (from, to, byte) in [(0, 40 * MIB, 9), (20 * MIB, 25 * MIB, 2), (50 * MIB, 50 * MIB + 4096, 2)] {
         expected[from as usize..to as usize].fill(byte);
     }
-    assert!(before == expected && b.kept(&all[0]) == expected);
+    assert!(before == expected && b.read_snapshot(&all[0]) == expected);
 
     b.replicator.delete_divergence_snapshot(1).unwrap();
     assert!(
-        b.versions().is_empty()
+        b.snapshots().is_empty()
             && b.registry.get(&version.device).is_none()
             && !Path::new(&version.file).exists()
     );
@@ -163,14 +166,14 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
 #[test]
 fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     let dir = tempfile::tempdir().unwrap();
-    let ([a, b], [one, two]) = pair(dir.path());
+    let ([a, b], [one, two]) = standalone_pair(dir.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
     a.writes(&[(0, 2 * MIB)], 1);
     b.writes(&[(0, MIB)], 2);
     a.connect_with_policy([one, two], false, least);
     b.connect_with_policy([two, one], false, least);
     b.wait_for("the resync", synced);
-    assert!(b.versions()[0].is_whole);
+    assert!(b.snapshots()[0].is_complete);
     b.stop();
 
     let (kept, away) = (dir.path().join("kept1"), dir.path().join("away"));
@@ -187,8 +190,8 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     std::fs::rename(&away, &kept).unwrap();
     for _ in 0..2 {
         let b = TestNode::start(dir.path(), 1);
-        let version = b.versions().remove(0);
-        assert!(version.is_cut_off && !version.is_whole, "{version:?}");
+        let version = b.snapshots().remove(0);
+        assert!(version.is_copy_stopped && !version.is_complete, "{version:?}");
         let device = BlockingDevice::open(b.registry.get(&version.device).unwrap()).unwrap();
         assert_eq!(device.read(0, 4096).unwrap()[..], [2; 4096], "copied blocks must stay readable");
         assert!(device.read(10 * MIB, 4096).is_err() && device.read(30 * MIB, 4096).is_err());
@@ -200,7 +203,7 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
 #[test]
 fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
     let dir = tempfile::tempdir().unwrap();
-    let ([a, mut b], [one, two]) = pair(dir.path());
+    let ([a, mut b], [one, two]) = standalone_pair(dir.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
     for round in 1..=2 {
         a.writes(&[(0, 2 * MIB)], 10 + round);
@@ -212,17 +215,17 @@ fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
         b.disconnect([two, one]);
     }
     assert!(b.replicator.delete_divergence_snapshot(2).unwrap_err().to_string().contains("drop 1` first"));
-    let before = b.kept(&b.versions()[0]);
+    let before = b.read_snapshot(&b.snapshots()[0]);
     for exists in [true, false] {
         b.stop();
         if !exists {
             std::fs::remove_file(dir.path().join("kept1/2")).unwrap();
         }
         b = TestNode::start(dir.path(), 1);
-        let first = b.versions().remove(0);
-        assert_eq!((first.id, first.is_whole), (1, exists));
+        let first = b.snapshots().remove(0);
+        assert_eq!((first.id, first.is_complete), (1, exists));
         if exists {
-            assert!(b.kept(&first) == before);
+            assert!(b.read_snapshot(&first) == before);
         }
     }
     a.stop();
@@ -232,16 +235,16 @@ fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
 #[test]
 fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     let dir = tempfile::tempdir().unwrap();
-    let ([a, b], [one, two]) = pair(dir.path());
+    let ([a, b], [one, two]) = standalone_pair(dir.path());
     a.writes(&[(0, 2 * MIB)], 1);
     b.writes(&[(0, 4096)], 2);
     let least = AfterSb0Pri::DiscardLeastChanges;
     a.connect_with_policy([one, two], false, least);
     b.connect_with_policy([two, one], false, least);
     b.wait_for("the resync", synced);
-    let all = b.versions();
-    assert!(all.len() == 1 && a.versions().is_empty(), "{all:?}");
-    assert!(b.kept(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
+    let all = b.snapshots();
+    assert!(all.len() == 1 && a.snapshots().is_empty(), "{all:?}");
+    assert!(b.read_snapshot(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
 
     // Repeat the split brain, with a file in place of the snapshot directory.
     a.disconnect([one, two]);
@@ -255,8 +258,8 @@ fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     a.wait_for("the resync", synced);
     assert_eq!(a.bytes(0, 4096), [4; 4096]);
     let kept = a.replicator.list_divergence_snapshots().unwrap();
-    assert!(kept.versions.is_empty() && kept.problems[0].contains("is NOT retained"), "{kept:?}");
-    assert!(b.kept(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
+    assert!(kept.snapshots.is_empty() && kept.problems[0].contains("is NOT retained"), "{kept:?}");
+    assert!(b.read_snapshot(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
     a.stop();
     b.stop();
 }

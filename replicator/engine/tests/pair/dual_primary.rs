@@ -23,13 +23,13 @@ use super::{TestNode, ports, synced};
 pub struct MockCluster {
     me: u32,
     pub name: Mutex<&'static str>,
-    pub acts: AtomicBool,
+    pub has_lease: AtomicBool,
     /// Whether cluster.conf has a service for the resource.
     pub has_service: AtomicBool,
     /// The value of every byte of the cluster key, or 0 for no key.
     pub key: AtomicU8,
     /// Whether the peer may connect without encryption.
-    pub plain: AtomicBool,
+    pub allows_unencrypted: AtomicBool,
     /// The peer's most recent incarnation that has ended.
     pub ended: Mutex<Option<NodeIncarnation>>,
     pub events: Mutex<Vec<ReplicaEvent>>,
@@ -40,7 +40,16 @@ pub fn mock_clusters() -> [Arc<MockCluster>; 2] {
     [1, 2].map(|me| {
         let (name, ended, events) = (Mutex::new("c"), Mutex::default(), Mutex::default());
         let [acts, has_service, plain] = [true, false, false].map(AtomicBool::new);
-        Arc::new(MockCluster { me, name, acts, has_service, key: AtomicU8::new(1), plain, ended, events })
+        Arc::new(MockCluster {
+            me,
+            name,
+            has_lease: acts,
+            has_service,
+            key: AtomicU8::new(1),
+            allows_unencrypted: plain,
+            ended,
+            events,
+        })
     })
 }
 
@@ -61,19 +70,19 @@ impl ClusterInterface for MockCluster {
     ) -> Result<EncryptionMode, ClusterError> {
         let key = self.key.load(Ordering::Acquire);
         if key == 0 {
-            return Ok(EncryptionMode::Plain);
+            return Ok(EncryptionMode::Unencrypted);
         }
         let cluster = (*self.name.lock().unwrap()).to_owned();
         let incarnation =
             NodeIncarnation { cluster, node: NodeId(self.me), incarnation: Incarnation(1), epoch: Epoch(1) };
         let terms = HandshakeParams {
             key: ClusterKey([key; 32]),
-            own: NodeIdentity { life: incarnation, name: format!("node{}", self.me) },
+            local: NodeIdentity { incarnation, name: format!("node{}", self.me) },
             peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
             ended: None,
             ciphers: Cipher::preferred_on_this_host().to_vec(),
         };
-        let plain = self.plain.load(Ordering::Acquire);
+        let plain = self.allows_unencrypted.load(Ordering::Acquire);
         Ok(if plain {
             EncryptionMode::PlainUntilPeerEncrypts(terms)
         } else {
@@ -85,17 +94,17 @@ impl ClusterInterface for MockCluster {
         self.ended.lock().unwrap().clone().filter(|incarnation| incarnation.node == node)
     }
 
-    fn may_act(&self) -> bool {
-        self.acts.load(Ordering::Acquire)
+    fn has_lease(&self) -> bool {
+        self.has_lease.load(Ordering::Acquire)
     }
 
-    fn hear(&self, event: ReplicaEvent) {
+    fn report_event(&self, event: ReplicaEvent) {
         self.events.lock().unwrap().push(event);
     }
 }
 
 impl MockCluster {
-    pub fn waits_for(&self, what: &ReplicaEvent) {
+    pub fn wait_for_event(&self, what: &ReplicaEvent) {
         wait_for_state(&format!("{what:?}"), || &self.events, |events| events.lock().unwrap().contains(what));
     }
 }
@@ -132,11 +141,11 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
 
     // The nodes lose contact. No request completes before the cluster's verdict.
     for node in [&a, &b] {
-        node.replicator.apply_verdict("r0", &ClusterVerdict::Apart);
+        node.replicator.apply_verdict("r0", &ClusterVerdict::StayDisconnected);
     }
     mock_clusters
         .iter()
-        .for_each(|cluster| cluster.waits_for(&ReplicaEvent::Apart { resource: "r0".into() }));
+        .for_each(|cluster| cluster.wait_for_event(&ReplicaEvent::PeerLost { resource: "r0".into() }));
     // An engine that stalls for longer than a call's timeout still gives the right answer.
     assert!(a.reactor_thread.run(|_| std::thread::sleep(Duration::from_secs(6))));
     assert!(a.replicator.awaits_cluster_verdict("r0"));
@@ -148,13 +157,13 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
         });
         let finished = scope.spawn(|| b.open().write(4096, &[3; 4096], false).unwrap_err().kind);
         std::thread::sleep(Duration::from_millis(100));
-        b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the peer continues alone".into()));
+        b.replicator.apply_verdict("r0", &ClusterVerdict::Demote("the peer continues alone".into()));
         assert_eq!(finished.join().unwrap(), IoErrorKind::Fenced);
         apart.store(false, Ordering::Release);
-        a.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
+        a.replicator.apply_verdict("r0", &ClusterVerdict::Fenced);
         survivor.join().unwrap();
     });
-    mock_clusters[1].waits_for(&ReplicaEvent::Closed { device: "/dev/drbd1".into() });
+    mock_clusters[1].wait_for_event(&ReplicaEvent::Closed { device: "/dev/drbd1".into() });
 
     // The demoted node returns with its peer's data, and its old handles stay invalid.
     for node in [&a, &b] {
@@ -166,13 +175,13 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
     assert!(a.bytes(0, 1 << 20) == b.bytes(0, 1 << 20));
 
     // A node without a valid lease completes no request, even though both disks have the write.
-    mock_clusters[0].acts.store(false, Ordering::Release);
+    mock_clusters[0].has_lease.store(false, Ordering::Release);
     std::thread::scope(|scope| {
         let held = scope.spawn(|| a.open().write(8192, &[4; 4096], false));
         wait_for("the write reaches the peer", || b.bytes(8192, 4096) == [4; 4096]);
         std::thread::sleep(Duration::from_millis(200));
         assert!(!held.is_finished());
-        mock_clusters[0].acts.store(true, Ordering::Release);
+        mock_clusters[0].has_lease.store(true, Ordering::Release);
         held.join().unwrap().unwrap();
     });
     drop(on_b);
@@ -192,7 +201,7 @@ fn requests_racing_with_io_gate_close_fail_as_fenced() {
         let replicator = &b.replicator;
         scope.spawn(move || {
             sender.send(std::fs::canonicalize("/proc/thread-self/stat").unwrap()).unwrap();
-            replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the peer continues alone".into()));
+            replicator.apply_verdict("r0", &ClusterVerdict::Demote("the peer continues alone".into()));
         });
         // The thread sleeps once it has queued its message and waits for the reply.
         let stat = receiver.recv().unwrap();
@@ -214,14 +223,14 @@ fn io_gate_stays_closed_until_all_user_threads_acknowledge() {
     // This channel's thread never checks the gate, so the gate must assume that it has a request in flight.
     let ring = Ring::new().unwrap();
     let slow = b.registry.get("/dev/drbd1").unwrap().open(&ring.channel_context()).unwrap();
-    b.replicator.apply_verdict("r0", &ClusterVerdict::GiveUp("the peer continues alone".into()));
+    b.replicator.apply_verdict("r0", &ClusterVerdict::Demote("the peer continues alone".into()));
     mock_clusters[1].events.lock().unwrap().clear();
-    a.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
+    a.replicator.apply_verdict("r0", &ClusterVerdict::Fenced);
     [&a, &b].into_iter().for_each(|node| node.replicator.apply_verdict("r0", &ClusterVerdict::PeerIsMember));
     b.wait_for("the node is primary again", |s| s.contains("r0 role:Primary") && synced(s));
     assert_eq!(b.open().read(0, 4096).unwrap_err().kind, IoErrorKind::Fenced);
     drop(slow);
-    mock_clusters[1].waits_for(&ReplicaEvent::Opened { device: "/dev/drbd1".into() });
+    mock_clusters[1].wait_for_event(&ReplicaEvent::Opened { device: "/dev/drbd1".into() });
     b.open().read(0, 4096).unwrap();
     a.stop();
     b.stop();

@@ -20,7 +20,7 @@ impl TestNode {
     fn connection(&self, what: &str, found: impl Fn(Option<&str>, &str) -> bool) {
         let connection = || self.replicator.view().unwrap()[0].connection.clone().unwrap();
         wait_for_state(what, connection, |c| {
-            found(c.encryption.as_deref(), c.complaint.as_deref().unwrap_or_default())
+            found(c.encryption.as_deref(), c.last_error.as_deref().unwrap_or_default())
         });
     }
 
@@ -84,7 +84,7 @@ fn plaintext_peer_is_accepted_only_if_allowed_and_until_it_encrypts() {
     b.connect([two, one], false);
     a.wait_for_error("uses unencrypted DRBD");
     b.wait_for_error("the peer encrypts its connections");
-    mock_clusters[0].plain.store(true, Ordering::Release);
+    mock_clusters[0].allows_unencrypted.store(true, Ordering::Release);
     a.wait_for("the nodes are connected", |s| s.contains("peer-disk:Inconsistent"));
     for node in [&a, &b] {
         node.connection("the connection is unencrypted", |with, complaint| (with, complaint) == (None, ""));
@@ -92,11 +92,11 @@ fn plaintext_peer_is_accepted_only_if_allowed_and_until_it_encrypts() {
     a.device(DeviceAction::Primary { force: true });
     b.wait_for("the initial sync", synced);
     // The peer is upgraded, without any change on this node.
-    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    b.call_ok(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
     mock_clusters[1].key.store(1, Ordering::Release);
     b.connect([two, one], false);
     both_encrypted([&a, &b]);
-    mock_clusters[0].waits_for(&ReplicaEvent::Encrypted { peer: NodeId(2) });
+    mock_clusters[0].wait_for_event(&ReplicaEvent::Encrypted { peer: NodeId(2) });
     a.wait_for("the nodes are in sync", synced);
     a.stop();
     b.stop();
@@ -107,12 +107,12 @@ struct CorruptingProxy {
     port: u16,
     /// The proxy corrupts the first node's next chunk of at least this length. 0 disables corruption.
     changes_from: Arc<AtomicUsize>,
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 /// Forwards data from one socket to the other until either closes.
-fn carry(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicUsize>, Arc<AtomicBool>)>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicUsize>, Arc<AtomicBool>)>) {
     let mut bytes = vec![0; 256 << 10];
     while let Ok(count @ 1..) = from.read(&mut bytes) {
         if let Some((changes_from, refuses)) = changes {
@@ -156,17 +156,17 @@ impl CorruptingProxy {
                 let back = (called.try_clone().unwrap(), caller.try_clone().unwrap());
                 let changes = Some((Arc::clone(&flags.0), Arc::clone(&flags.1)));
                 let (there, here) = if changes_calls { (changes, None) } else { (None, changes) };
-                threads.push(std::thread::spawn(move || carry(caller, called, there.as_ref())));
-                threads.push(std::thread::spawn(move || carry(back.0, back.1, here.as_ref())));
+                threads.push(std::thread::spawn(move || forward(caller, called, there.as_ref())));
+                threads.push(std::thread::spawn(move || forward(back.0, back.1, here.as_ref())));
             }
             threads.into_iter().for_each(|thread| thread.join().unwrap());
         });
-        CorruptingProxy { port, changes_from, ends, thread }
+        CorruptingProxy { port, changes_from, stop: ends, thread }
     }
 
     /// Stops the proxy. Both nodes must have stopped already.
     fn stop(self) {
-        self.ends.store(true, Ordering::Release);
+        self.stop.store(true, Ordering::Release);
         TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).unwrap();
         self.thread.join().unwrap();
     }

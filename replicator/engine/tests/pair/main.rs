@@ -50,7 +50,7 @@ fn writes_are_replicated_and_missed_writes_are_resynced() {
     let refused =
         b.call(&ReplicatorRequest::Device { minor: 1, action: DeviceAction::Primary { force: false } });
     assert_eq!(
-        (refused.code, refused.complaint.as_str()),
+        (refused.code, refused.stderr.as_str()),
         (11, "1: State change failed: (-1) Multiple primaries not allowed by config\n")
     );
     // The peer stops, and later returns.
@@ -78,9 +78,9 @@ fn writes_are_replicated_and_missed_writes_are_resynced() {
         done.written_bytes == written && done.sent_bytes > written - (1 << 20) && done.log_writes > 0,
         "{done:?}"
     );
-    a.ask(&ReplicatorRequest::Down { resource: "r0".into() });
+    a.call_ok(&ReplicatorRequest::Down { resource: "r0".into() });
     assert_events_in_order(&a);
-    assert!(a.registry.names().is_empty() && a.replicator.kept().requests.is_empty());
+    assert!(a.registry.names().is_empty() && a.replicator.persisted_config().requests.is_empty());
     a.stop();
     b.stop();
 }
@@ -88,7 +88,7 @@ fn writes_are_replicated_and_missed_writes_are_resynced() {
 /// Checks that the event log has the expected events in order, from creation to destruction.
 fn assert_events_in_order(node: &TestNode) {
     // The log still holds all events, and they have the most recent sequence numbers.
-    let log = node.replicator.news();
+    let log = node.replicator.event_log();
     let first =
         (0..4096).map(|n| log.next() - n).take_while(|n| !log.read(*n, Duration::ZERO).is_reset).last();
     let batch = log.read(first.unwrap(), Duration::ZERO);
@@ -172,24 +172,24 @@ fn verify_mismatches_are_repaired_and_disconnect_is_graceful() {
     assert_eq!((behind(&a), b.bytes(12_288, 4096)), (Some(0), vec![1; 4096]));
     assert_eq!(b.bytes(9 << 20, 8192), [0; 8192]);
     let refused = b.call(&ReplicatorRequest::Device { minor: 1, action: DeviceAction::Outdate });
-    assert_eq!(refused.complaint, "1: State change failed: (-6) Refusing to be Outdated while Connected\n");
+    assert_eq!(refused.stderr, "1: State change failed: (-6) Refusing to be Outdated while Connected\n");
     a.device(DeviceAction::SuspendIo);
     assert!(a.replicator.view().unwrap()[0].volumes[0].state.suspended);
     a.device(DeviceAction::ResumeIo);
     let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
-    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    b.call_ok(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
     assert_eq!(b.device(DeviceAction::ConnectionState), "StandAlone\n");
     // The node that disconnected reconnects while its peer is between connection attempts.
     b.connect([two, one], false);
     b.wait_for("another connection", synced);
-    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    b.call_ok(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
     b.device(DeviceAction::Outdate);
     assert_eq!(b.device(DeviceAction::DiskState), "Outdated/DUnknown\n");
     let refused =
         b.call(&ReplicatorRequest::Device { minor: 1, action: DeviceAction::Primary { force: false } });
-    assert_eq!((refused.code, &refused.complaint[..28]), (17, "1: State change failed: (-2)"));
+    assert_eq!((refused.code, &refused.stderr[..28]), (17, "1: State change failed: (-2)"));
     let refused = b.call(&ReplicatorRequest::Device { minor: 1, action: verify });
-    assert!(refused.complaint.contains("Need a connection to start verify or resync"), "{refused:?}");
+    assert!(refused.stderr.contains("Need a connection to start verify or resync"), "{refused:?}");
     a.stop();
     b.stop();
 }
@@ -205,8 +205,8 @@ fn restarted_primary_rejects_writes_if_peer_was_promoted() {
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     a.device(DeviceAction::Primary { force: false });
     // The first daemon shuts down cleanly, and the next one crashes.
-    let mut config = a.replicator.kept();
-    a.replicator.stand_down(Duration::from_secs(10));
+    let mut config = a.replicator.persisted_config();
+    a.replicator.disconnect_for_shutdown(Duration::from_secs(10));
     a.stop();
     for _ in 0..2 {
         let a = TestNode::without_resources(dir.path(), 0);
@@ -217,7 +217,7 @@ fn restarted_primary_rejects_writes_if_peer_was_promoted() {
             (a.device(DeviceAction::Role), b.bytes(0, 4096)),
             ("Primary/Secondary\n".into(), vec![5; 4096])
         );
-        config = a.replicator.kept();
+        config = a.replicator.persisted_config();
         a.stop();
     }
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
@@ -279,7 +279,7 @@ fn resync_respects_configured_rate() {
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "100k".to_owned())];
     let slow = replicator_conf::request::OptionChanges { set_defaults: false, settings };
-    b.ask(&ReplicatorRequest::DiskOptions { minor: 1, changes: slow });
+    b.call_ok(&ReplicatorRequest::DiskOptions { minor: 1, changes: slow });
     let [one, two] = ports();
     a.connect([one, two], false);
     b.connect([two, one], false);
@@ -293,7 +293,7 @@ fn resync_respects_configured_rate() {
     let (copied, elapsed) = (before - left(), began.elapsed());
     assert!((copied as f64) < f64::from(16 << 20) * elapsed.as_secs_f64(), "{copied} bytes in {elapsed:?}");
     let fast = replicator_conf::request::OptionChanges { set_defaults: true, settings: Vec::new() };
-    b.ask(&ReplicatorRequest::DiskOptions { minor: 1, changes: fast });
+    b.call_ok(&ReplicatorRequest::DiskOptions { minor: 1, changes: fast });
     b.wait_for("the resync", synced);
     a.stop();
     b.stop();
@@ -303,7 +303,7 @@ fn resync_respects_configured_rate() {
 fn restore_waits_for_previous_process_to_release_resources() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (TestNode::start(dir.path(), 0), TestNode::without_resources(dir.path(), 0));
-    let config = old.replicator.kept();
+    let config = old.replicator.persisted_config();
     let end = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(200));
         old.stop();
@@ -334,7 +334,7 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
     }
     b.device(DeviceAction::Secondary);
     let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
-    b.ask(&ReplicatorRequest::Connect {
+    b.call_ok(&ReplicatorRequest::Connect {
         resource: "r0".into(),
         local: address(two),
         peer: address(one),
@@ -342,7 +342,7 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
         discard_my_data: true,
         tentative: false,
     });
-    a.ask(&ReplicatorRequest::Connect {
+    a.call_ok(&ReplicatorRequest::Connect {
         resource: "r0".into(),
         local: address(one),
         peer: address(two),
@@ -353,7 +353,7 @@ fn two_initial_primaries_are_reconciled_by_full_resync() {
     b.wait_for("the resync", synced);
     assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "the disks differ although the nodes are in sync");
     // Two primaries may connect only if dual primary is allowed.
-    b.ask(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
+    b.call_ok(&ReplicatorRequest::Disconnect { local: address(two), peer: address(one), force: false });
     b.device(DeviceAction::Primary { force: false });
     b.connect([two, one], false);
     a.wait_for("two primaries", |_| a.device(DeviceAction::ConnectionState) == "StandAlone\n");
@@ -443,7 +443,7 @@ fn device_size_limit_can_be_raised_and_removed() {
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     for (wanted, expected) in [(1 << 30, "exceeds the disk's capacity"), (2048, "cannot shrink the device")] {
         let refused = limit(wanted, &a);
-        let complaint = refused.complaint;
+        let complaint = refused.stderr;
         assert!(complaint.contains("(111)") && complaint.contains(expected), "{complaint}");
     }
     assert_eq!(limit(98304, &a).code, 0);
@@ -491,7 +491,7 @@ fn peer_grows_after_node_was_resized_while_disconnected() {
     a.stop();
     // The node's last writes have finished once its file lock is released.
     let (disk, now) = (dir.path().join("disk0"), Instant::now());
-    drop(FileDevice::take_over(&disk, &FileOptions::default(), now).unwrap());
+    drop(FileDevice::open_at_startup(&disk, &FileOptions::default(), now).unwrap());
     // Simulate a power loss after this node grew, but before its peer did.
     let file = std::fs::File::options().read(true).write(true).open(dir.path().join("disk0")).unwrap();
     let layout = MetadataLayout::new(MetadataLocation::Internal, SIZE, LogStripes::default()).unwrap();
@@ -531,7 +531,7 @@ fn dry_run_connect_copies_nothing_and_disconnects() {
         (b.device(DeviceAction::DiskState), b.bytes(0, 4096)),
         ("Inconsistent/DUnknown\n".into(), vec![0; 4096])
     );
-    assert_eq!(b.replicator.kept().connection("r0"), None);
+    assert_eq!(b.replicator.persisted_config().connection("r0"), None);
     // The other node still waits for a real connection.
     b.connect([two, one], false);
     b.wait_for("the resync", synced);
@@ -551,7 +551,11 @@ fn split_brain_runs_configured_handlers() {
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     let disconnect = |node: &TestNode, [local, peer]: [u16; 2]| {
         let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
-        node.ask(&ReplicatorRequest::Disconnect { local: address(local), peer: address(peer), force: false });
+        node.call_ok(&ReplicatorRequest::Disconnect {
+            local: address(local),
+            peer: address(peer),
+            force: false,
+        });
     };
     disconnect(&a, [one, two]);
     disconnect(&b, [two, one]);

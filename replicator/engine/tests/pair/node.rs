@@ -104,12 +104,12 @@ impl TestNode {
     pub fn attached_as(self, disk: String, meta_disk: MetaDisk, options: DiskOptions) -> TestNode {
         let (minor, node) = (self.minor, self);
         let resource = "r0".to_owned();
-        node.ask(&ReplicatorRequest::NewResource {
+        node.call_ok(&ReplicatorRequest::NewResource {
             resource: resource.clone(),
             options: ResourceOptions::default(),
         });
-        node.ask(&ReplicatorRequest::NewMinor { resource, minor, volume: 0 });
-        node.ask(&ReplicatorRequest::Attach { minor, disk, meta_disk, options });
+        node.call_ok(&ReplicatorRequest::NewMinor { resource, minor, volume: 0 });
+        node.call_ok(&ReplicatorRequest::Attach { minor, disk, meta_disk, options });
         node
     }
 
@@ -142,14 +142,14 @@ impl TestNode {
         self.replicator.call(request)
     }
 
-    pub fn ask(&self, request: &ReplicatorRequest) -> String {
+    pub fn call_ok(&self, request: &ReplicatorRequest) -> String {
         let reply = self.call(request);
-        assert_eq!((reply.code, reply.complaint.as_str()), (0, ""), "{request:?}");
-        reply.said
+        assert_eq!((reply.code, reply.stderr.as_str()), (0, ""), "{request:?}");
+        reply.stdout
     }
 
     pub fn device(&self, action: DeviceAction) -> String {
-        self.ask(&ReplicatorRequest::Device { minor: self.minor, action })
+        self.call_ok(&ReplicatorRequest::Device { minor: self.minor, action })
     }
 
     pub fn connect(&self, ports: [u16; 2], two_primaries: bool) {
@@ -169,7 +169,7 @@ impl TestNode {
 
     pub fn connect_with(&self, ports: [u16; 2], options: NetOptions, tentative: bool) {
         let address = |port| HostAddress { family: TransportFamily::Ipv4, ip: "127.0.0.1".into(), port };
-        self.ask(&ReplicatorRequest::Connect {
+        self.call_ok(&ReplicatorRequest::Connect {
             resource: "r0".into(),
             local: address(ports[0]),
             peer: address(ports[1]),
@@ -180,7 +180,7 @@ impl TestNode {
     }
 
     pub fn wait_for(&self, what: &str, found: impl Fn(&str) -> bool) {
-        let status = || self.ask(&ReplicatorRequest::Status { resource: Some("r0".into()) });
+        let status = || self.call_ok(&ReplicatorRequest::Status { resource: Some("r0".into()) });
         wait_for_state(what, status, |status| found(status));
     }
 

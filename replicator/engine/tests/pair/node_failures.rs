@@ -13,17 +13,17 @@ use replicator_conf::{HostAddress, TransportFamily};
 
 use super::{TestNode, ports, synced};
 
-/// The minor whose fence-peer handlers block until the test releases them. `FENCES` counts the released runs.
+/// The minor whose fence-peer handlers block until the test releases them. `FENCES_RELEASED` counts the released runs.
 pub const SLOW_FENCE_MINOR: u32 = 70;
 /// The minor whose handlers fail.
 pub const FAILING_FENCE_MINOR: u32 = 71;
-static FENCES: AtomicUsize = AtomicUsize::new(0);
-static FENCES_BEGUN: AtomicUsize = AtomicUsize::new(0);
+static FENCES_RELEASED: AtomicUsize = AtomicUsize::new(0);
+static FENCES_STARTED: AtomicUsize = AtomicUsize::new(0);
 
 /// The fence-peer handler for `SLOW_FENCE_MINOR`.
 pub fn fence_when_released() {
-    let number = FENCES_BEGUN.fetch_add(1, Ordering::SeqCst);
-    while FENCES.load(Ordering::SeqCst) <= number {
+    let number = FENCES_STARTED.fetch_add(1, Ordering::SeqCst);
+    while FENCES_RELEASED.load(Ordering::SeqCst) <= number {
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -96,7 +96,7 @@ fn late_fence_handler_result_does_not_apply_to_next_peer_loss() {
     a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
     let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
     let changes = OptionChanges { set_defaults: false, settings };
-    a.ask(&ReplicatorRequest::DiskOptions { minor: SLOW_FENCE_MINOR, changes });
+    a.call_ok(&ReplicatorRequest::DiskOptions { minor: SLOW_FENCE_MINOR, changes });
     a.device(DeviceAction::Primary { force: false });
     b.stop();
     a.wait_for("the first loss", |s| s.contains("suspended:fencing"));
@@ -108,10 +108,10 @@ fn late_fence_handler_result_does_not_apply_to_next_peer_loss() {
     let is_fenced = || a.replicator.view().unwrap()[0].has_fenced;
     assert!(!is_fenced());
     // The first handler outdated the peer, but the peer has been resynced since then.
-    FENCES.store(1, Ordering::SeqCst);
+    FENCES_RELEASED.store(1, Ordering::SeqCst);
     a.wait_for("the first handler has ended", |_| is_fenced());
     assert!(a.replicator.view().unwrap()[0].volumes[0].state.suspended_fencing);
-    FENCES.store(2, Ordering::SeqCst);
+    FENCES_RELEASED.store(2, Ordering::SeqCst);
     a.wait_for("the second handler has ended", |s| !s.contains("suspended"));
     a.stop();
 }
@@ -131,21 +131,21 @@ impl ClusterInterface for FreezingCluster {
         _: &HostAddress,
         _: &HostAddress,
     ) -> Result<EncryptionMode, ClusterError> {
-        Ok(EncryptionMode::Plain)
+        Ok(EncryptionMode::Unencrypted)
     }
 
     fn ended(&self, _: NodeId) -> Option<NodeIncarnation> {
         None
     }
 
-    fn may_act(&self) -> bool {
+    fn has_lease(&self) -> bool {
         while self.0.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(5));
         }
         true
     }
 
-    fn hear(&self, _: ReplicaEvent) {}
+    fn report_event(&self, _: ReplicaEvent) {}
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn promotion_does_not_wait_for_failed_peer_to_time_out() {
         }
         freezer.0.store(true, Ordering::SeqCst);
         std::thread::scope(|scope| {
-            scope.spawn(|| a.ask(&ReplicatorRequest::Status { resource: None }));
+            scope.spawn(|| a.call_ok(&ReplicatorRequest::Status { resource: None }));
             std::thread::sleep(Duration::from_millis(100));
             // The peer has been silent for much less than the 10 s after which it would count as lost.
             b.device(DeviceAction::Primary { force: false });
@@ -199,7 +199,7 @@ fn forced_promotion_succeeds_when_fence_handler_fails() {
     let primary =
         |force| ReplicatorRequest::Device { minor: a.minor, action: DeviceAction::Primary { force } };
     assert_eq!(a.call(&primary(false)).code, 11);
-    a.ask(&primary(true));
+    a.call_ok(&primary(true));
     a.open().write(0, &[7; 4096], true).unwrap();
     a.stop();
 }
@@ -220,6 +220,6 @@ fn discard_my_data_is_rejected_on_primary() {
         tentative: false,
     });
     assert_eq!(reply.code, 10, "{reply:?}");
-    assert!(reply.complaint.contains("(123) --discard-my-data not allowed when primary."), "{reply:?}");
+    assert!(reply.stderr.contains("(123) --discard-my-data not allowed when primary."), "{reply:?}");
     a.stop();
 }

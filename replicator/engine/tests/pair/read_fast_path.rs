@@ -29,7 +29,7 @@ impl CompletionHandler for ReadResult {
 struct RingReader {
     channel: Rc<dyn Channel>,
     ring: Rc<Ring>,
-    answer: Rc<ReadResult>,
+    result: Rc<ReadResult>,
 }
 
 impl RingReader {
@@ -38,44 +38,44 @@ impl RingReader {
         RingReader {
             channel: device.unwrap().open(&ring.channel_context()).unwrap(),
             ring,
-            answer: Rc::default(),
+            result: Rc::default(),
         }
     }
 
-    fn asks(&self, offset: u64) -> &RingReader {
+    fn submit_read(&self, offset: u64) -> &RingReader {
         let mut read = block::Request::read(offset, Bufs::from_iter([Buf::zeroed(4096)]));
-        read.push_frame(self.answer.clone(), 0);
+        read.push_frame(self.result.clone(), 0);
         self.channel.submit(read);
         self
     }
 
     /// Returns the first byte of the read, if it completes within `time`.
-    fn within(&self, time: Duration) -> Option<u8> {
+    fn result_within(&self, time: Duration) -> Option<u8> {
         let began = Instant::now();
         loop {
             self.ring.complete();
-            let reply = self.answer.0.take();
+            let reply = self.result.0.take();
             if reply.is_some() || began.elapsed() > time {
                 return reply;
             }
-            self.ring.turn(reactor::clock::now() + Duration::from_millis(5)).unwrap();
+            self.ring.submit_and_wait(reactor::clock::now() + Duration::from_millis(5)).unwrap();
             while self.ring.next_event().is_some() {}
         }
     }
 
     fn gets(&self) -> u8 {
-        self.within(Duration::from_secs(30)).unwrap()
+        self.result_within(Duration::from_secs(30)).unwrap()
     }
 
-    fn waits(&self) -> bool {
-        self.within(Duration::from_millis(200)).is_none()
+    fn is_blocked(&self) -> bool {
+        self.result_within(Duration::from_millis(200)).is_none()
     }
 
     /// Reads while the replicator's thread is blocked.
-    fn reads_past(&self, node: &TestNode, offset: u64) -> u8 {
+    fn read_while_engine_blocked(&self, node: &TestNode, offset: u64) -> u8 {
         let (release, held) = std::sync::mpsc::channel::<()>();
         assert!(node.reactor_thread.run(move |_| _ = held.recv()));
-        let first = self.asks(offset).gets();
+        let first = self.submit_read(offset).gets();
         drop(release);
         first
     }
@@ -111,13 +111,13 @@ fn read_waits_only_for_overlapping_unreplicated_write() {
     std::thread::scope(|scope| {
         scope.spawn(|| a.open().write(0, &[2; 4096], false).unwrap());
         wait_for("the local write", || a.bytes(0, 1) == [2]);
-        assert_eq!(user.reads_past(&a, 1 << 20), 1);
-        let waits = user.asks(0).waits();
+        assert_eq!(user.read_while_engine_blocked(&a, 1 << 20), 1);
+        let waits = user.submit_read(0).is_blocked();
         assert!(far.set(GateState::Open { epoch: 2 }));
         assert!(waits, "a read returned data that a failover would lose");
         assert_eq!(user.gets(), 2);
     });
-    assert_eq!(user.reads_past(&a, 0), 2);
+    assert_eq!(user.read_while_engine_blocked(&a, 0), 2);
     assert_eq!(a.replicator.view().unwrap()[0].volumes[0].done.read_bytes, 3 * 4096);
     drop(user);
     a.stop();
@@ -129,14 +129,14 @@ fn in_flight_read_is_held_when_io_is_suspended() {
     let dir = tempfile::tempdir().unwrap();
     let [(a, near), (b, _)] = behind_gates(dir.path());
     let user = RingReader::of(&a);
-    assert!(near.set(GateState::Frozen { epoch: 1 }) && user.asks(0).waits());
+    assert!(near.set(GateState::Frozen { epoch: 1 }) && user.submit_read(0).is_blocked());
     assert_eq!(a.replicator.view().unwrap()[0].volumes[0].pending.upper, 1);
     std::thread::scope(|scope| {
         scope.spawn(|| a.device(DeviceAction::SuspendIo));
         a.wait_for("I/O is suspended", |s| s.contains("suspended:user"));
         assert!(near.set(GateState::Open { epoch: 2 }));
     });
-    assert!(user.waits());
+    assert!(user.is_blocked());
     a.device(DeviceAction::ResumeIo);
     assert_eq!(user.gets(), 0);
     drop(user);
@@ -150,23 +150,26 @@ fn detach_releases_disk_and_reads_use_newly_attached_disk() {
     let (a, b, _) = TestNode::two(dir.path());
     a.open().write(0, &[1; 4096], false).unwrap();
     let user = RingReader::of(&a);
-    assert_eq!(user.reads_past(&a, 0), 1);
-    a.ask(&ReplicatorRequest::Detach { minor: a.minor, force: false });
+    assert_eq!(user.read_while_engine_blocked(&a, 0), 1);
+    a.call_ok(&ReplicatorRequest::Detach { minor: a.minor, force: false });
     a.open().write(0, &[2; 4096], false).unwrap();
-    assert_eq!(user.asks(0).gets(), 2);
+    assert_eq!(user.submit_read(0).gets(), 2);
     let began = Instant::now();
     while FileDevice::open(&a.disk, FileOptions::default()).is_err() {
-        assert!(user.waits() && began.elapsed() < Duration::from_secs(30), "a user's thread keeps the disk");
+        assert!(
+            user.is_blocked() && began.elapsed() < Duration::from_secs(30),
+            "a user's thread keeps the disk"
+        );
     }
     let (disk, options) = (a.disk.display().to_string(), DiskOptions::default());
     let meta_disk = replicator_conf::MetaDisk::Internal;
-    a.ask(&ReplicatorRequest::Attach { minor: a.minor, disk, meta_disk, options });
-    assert_eq!(user.asks(0).gets(), 2);
+    a.call_ok(&ReplicatorRequest::Attach { minor: a.minor, disk, meta_disk, options });
+    assert_eq!(user.submit_read(0).gets(), 2);
     a.wait_for("the disk is up to date", synced);
     // The source may not have acknowledged the end of the resync yet.
     a.open().write(0, &[3; 4096], false).unwrap();
     a.open().flush().unwrap();
-    assert_eq!(user.reads_past(&a, 0), 3);
+    assert_eq!(user.read_while_engine_blocked(&a, 0), 3);
     drop(user);
     a.stop();
     b.stop();
@@ -178,10 +181,10 @@ fn node_without_valid_lease_holds_reads() {
     let [a, b] = two_primaries(dir.path(), &mock_clusters);
     let user = RingReader::of(&a);
     b.open().write(0, &[1; 4096], false).unwrap();
-    assert_eq!(user.reads_past(&a, 0), 1);
-    mock_clusters[0].acts.store(false, Ordering::Release);
-    assert!(user.asks(0).waits());
-    mock_clusters[0].acts.store(true, Ordering::Release);
+    assert_eq!(user.read_while_engine_blocked(&a, 0), 1);
+    mock_clusters[0].has_lease.store(false, Ordering::Release);
+    assert!(user.submit_read(0).is_blocked());
+    mock_clusters[0].has_lease.store(true, Ordering::Release);
     assert_eq!(user.gets(), 1);
     drop(user);
     a.stop();

@@ -22,7 +22,7 @@ fn service_clusters() -> Clusters {
 }
 
 /// Returns a primary and its peer, connected and in sync.
-fn pair(directory: &Path, clusters: &Clusters, two_primaries: bool) -> [TestNode; 2] {
+fn synced_pair(directory: &Path, clusters: &Clusters, two_primaries: bool) -> [TestNode; 2] {
     let [a, b] = [0, 1].map(|n| TestNode::start_in(directory, n, clusters[n as usize].clone()));
     let [one, two] = ports();
     a.connect([one, two], two_primaries);
@@ -38,7 +38,7 @@ fn pair(directory: &Path, clusters: &Clusters, two_primaries: bool) -> [TestNode
 /// Returns a pair that connected before its nodes formed a cluster.
 fn pair_older_than_its_cluster(directory: &Path, clusters: &Clusters, two_primaries: bool) -> [TestNode; 2] {
     clusters.iter().for_each(|cluster| cluster.key.store(0, Ordering::Release));
-    let nodes = pair(directory, clusters, two_primaries);
+    let nodes = synced_pair(directory, clusters, two_primaries);
     clusters.iter().for_each(|cluster| cluster.key.store(1, Ordering::Release));
     nodes
 }
@@ -46,7 +46,7 @@ fn pair_older_than_its_cluster(directory: &Path, clusters: &Clusters, two_primar
 /// Does what `drbdadm adjust` does if drbd.conf has no disk options.
 fn reset_disk_options(node: &TestNode) {
     let changes = OptionChanges { set_defaults: true, settings: Vec::new() };
-    node.ask(&ReplicatorRequest::DiskOptions { minor: node.minor, changes });
+    node.call_ok(&ReplicatorRequest::DiskOptions { minor: node.minor, changes });
 }
 
 /// Returns a new replicator that has restored `config` for the device of `old`.
@@ -67,7 +67,7 @@ fn restart(
 fn assert_primary_waits([primary, secondary]: [TestNode; 2], cluster: &MockCluster) {
     cluster.events.lock().unwrap().clear();
     secondary.stop();
-    cluster.waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
+    cluster.wait_for_event(&ReplicaEvent::PeerLost { resource: "r0".into() });
     assert!(primary.replicator.awaits_cluster_verdict("r0"));
     primary.stop();
 }
@@ -75,7 +75,7 @@ fn assert_primary_waits([primary, secondary]: [TestNode; 2], cluster: &MockClust
 #[test]
 fn adjust_does_not_disable_fencing_of_a_marked_service() {
     let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
-    let [a, b] = pair(directory.path(), &clusters, false);
+    let [a, b] = synced_pair(directory.path(), &clusters, false);
     assert_eq!(a.replicator.mark_as_service("r0", false), Some(ServiceFencing::On));
     reset_disk_options(&a);
     assert_primary_waits([a, b], &clusters[0]);
@@ -84,8 +84,8 @@ fn adjust_does_not_disable_fencing_of_a_marked_service() {
 #[test]
 fn restored_service_has_fencing_before_its_first_monitor() {
     let (directory, clusters) = (tempfile::tempdir().unwrap(), service_clusters());
-    let [a, b] = pair(directory.path(), &clusters, false);
-    let config = a.replicator.kept();
+    let [a, b] = synced_pair(directory.path(), &clusters, false);
+    let config = a.replicator.persisted_config();
     let a = restart(a, directory.path(), &clusters[0], &config);
     reset_disk_options(&a);
     assert_eq!(a.device(DeviceAction::DiskState), "Consistent/DUnknown\n");
@@ -97,11 +97,11 @@ fn restored_service_has_fencing_before_its_first_monitor() {
 #[test]
 fn unconnected_service_is_restored_as_secondary_and_its_data_is_in_doubt() {
     let (directory, clusters) = (tempfile::tempdir().unwrap(), service_clusters());
-    let [a, b] = pair(directory.path(), &clusters, false);
-    let mut config = a.replicator.kept();
+    let [a, b] = synced_pair(directory.path(), &clusters, false);
+    let mut config = a.replicator.persisted_config();
     config.requests.retain(|request| !matches!(request, ReplicatorRequest::Connect { .. }));
     let a = restart(a, directory.path(), &clusters[0], &config);
-    assert!(!a.replicator.kept().is_primary(0));
+    assert!(!a.replicator.persisted_config().is_primary(0));
     assert_eq!(a.replicator.mark_as_service("r0", true), Some(ServiceFencing::On));
     assert_eq!(a.device(DeviceAction::Role), "Secondary/Unknown\n");
     assert_eq!(a.device(DeviceAction::DiskState), "Consistent/DUnknown\n");
@@ -112,7 +112,7 @@ fn unconnected_service_is_restored_as_secondary_and_its_data_is_in_doubt() {
 #[test]
 fn dual_primary_replica_that_cannot_listen_does_not_continue_with_stale_data() {
     let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
-    let [a, b] = pair(directory.path(), &clusters, true);
+    let [a, b] = synced_pair(directory.path(), &clusters, true);
     b.stop();
     let b = TestNode::start_in(directory.path(), 1, clusters[1].clone());
     let address = |ip: &str| HostAddress { family: TransportFamily::Ipv4, ip: ip.into(), port: 7789 };
@@ -125,7 +125,7 @@ fn dual_primary_replica_that_cannot_listen_does_not_continue_with_stale_data() {
         tentative: false,
     });
     assert_eq!(reply.code, 10, "{reply:?}");
-    b.replicator.apply_verdict("r0", &ClusterVerdict::Harmless);
+    b.replicator.apply_verdict("r0", &ClusterVerdict::Fenced);
     assert_eq!(b.device(DeviceAction::DiskState), "Consistent/DUnknown\n");
     a.stop();
     b.stop();
@@ -146,7 +146,7 @@ fn service_that_connected_before_the_cluster_existed_reconnects_with_fencing() {
 #[test]
 fn secondary_of_a_new_service_makes_its_primary_enable_fencing() {
     let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
-    let [a, b] = pair(directory.path(), &clusters, false);
+    let [a, b] = synced_pair(directory.path(), &clusters, false);
     clusters.iter().for_each(|cluster| cluster.has_service.store(true, Ordering::Release));
     assert_eq!(b.replicator.mark_as_service("r0", true), Some(ServiceFencing::Reconnecting));
     for node in [&b, &a] {
@@ -158,12 +158,12 @@ fn secondary_of_a_new_service_makes_its_primary_enable_fencing() {
 #[test]
 fn primary_that_was_writing_alone_asks_the_cluster_when_it_becomes_a_service() {
     let (directory, clusters) = (tempfile::tempdir().unwrap(), mock_clusters());
-    let [a, b] = pair(directory.path(), &clusters, false);
+    let [a, b] = synced_pair(directory.path(), &clusters, false);
     b.stop();
     a.wait_for("the loss of the peer", |s| s.contains("connection:Connecting"));
     a.open().write(0, &[1; 4096], false).unwrap();
     assert_eq!(a.replicator.mark_as_service("r0", true), Some(ServiceFencing::On));
-    clusters[0].waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
+    clusters[0].wait_for_event(&ReplicaEvent::PeerLost { resource: "r0".into() });
     assert!(a.replicator.awaits_cluster_verdict("r0"));
     a.stop();
 }
@@ -185,7 +185,7 @@ fn primary_that_was_suspended_before_its_peer_was_identified_asks_the_cluster() 
     b.stop();
     a.wait_for("the suspension", |s| s.contains("suspended"));
     clusters[0].key.store(1, Ordering::Release);
-    clusters[0].waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
+    clusters[0].wait_for_event(&ReplicaEvent::PeerLost { resource: "r0".into() });
     a.stop();
 }
 
@@ -193,8 +193,8 @@ fn primary_that_was_suspended_before_its_peer_was_identified_asks_the_cluster() 
 fn service_with_a_peer_outside_the_cluster_is_restored_as_primary() {
     let (directory, clusters) = (tempfile::tempdir().unwrap(), service_clusters());
     clusters.iter().for_each(|cluster| cluster.key.store(0, Ordering::Release));
-    let [a, b] = pair(directory.path(), &clusters, false);
-    let config = a.replicator.kept();
+    let [a, b] = synced_pair(directory.path(), &clusters, false);
+    let config = a.replicator.persisted_config();
     let a = restart(a, directory.path(), &clusters[0], &config);
     a.wait_for("the promotion", |s| s.contains("r0 role:Primary") && synced(s));
     a.stop();

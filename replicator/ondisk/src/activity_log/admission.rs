@@ -53,20 +53,20 @@ pub enum LogError {
     #[error("the disk has failed: its metadata could not be written")]
     Failed,
     /// The write has to be split.
-    #[error("write spans {count} extents of 4 MiB, but the activity log accepts at most {most} at a time")]
+    #[error("write spans {count} extents of 4 MiB, but the activity log accepts at most {max} at a time")]
     TooLarge {
         /// The number of extents that the write touches.
         count: usize,
         /// The maximum.
-        most: usize,
+        max: usize,
     },
     /// The number of slots is out of range, or does not fit into the log's blocks.
-    #[error("invalid al-extents {asked}: this activity log supports {SLOTS_MIN} to {most}")]
+    #[error("invalid al-extents {requested}: this activity log supports {SLOTS_MIN} to {max}")]
     Slots {
         /// The requested number.
-        asked: u16,
+        requested: u16,
         /// The maximum.
-        most: u16,
+        max: u16,
     },
 }
 
@@ -75,7 +75,7 @@ pub enum LogError {
 #[must_use]
 pub enum BeginResult {
     /// The write proceeds.
-    Go,
+    Proceed,
     /// The write waits for its [`WriteGrant`].
     Wait,
 }
@@ -99,7 +99,7 @@ pub enum TransactionStep {
         /// Extents that are added to the log.
         joining: Vec<u32>,
     },
-    /// Write this transaction's block to stable storage, then call [`ActivityLog::written`].
+    /// Write this transaction's block to stable storage, then call [`ActivityLog::on_transaction_written`].
     Write {
         /// The transaction's number, which determines the block's offset.
         number: u32,
@@ -120,7 +120,7 @@ struct LogSlot {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TransactionStage {
-    Begun,
+    Started,
     Preparing,
     Prepared,
     Writing,
@@ -153,7 +153,7 @@ pub struct ActivityLog {
     slots: Vec<LogSlot>,
     by_extent: HashMap<u32, u16>,
     /// Slots without users.
-    idle: Lru,
+    idle_slots: Lru,
     waiting: VecDeque<(u64, ExtentRange)>,
     granted: VecDeque<WriteGrant>,
     pending: Option<PendingTransaction>,
@@ -163,7 +163,7 @@ pub struct ActivityLog {
     /// The number of the next transaction.
     number: u32,
     /// The value at which numbers wrap. It is a multiple of the ring size, so that the order of blocks is unbroken.
-    numbers: u64,
+    sequence_modulus: u64,
     context: usize,
 }
 
@@ -180,14 +180,14 @@ impl ActivityLog {
         Ok(ActivityLog {
             slots: vec![LogSlot { extent: NO_EXTENT, logged: NO_EXTENT, users: 0 }; slots.into()],
             by_extent: HashMap::with_capacity(slots.into()),
-            idle: Lru::full(slots),
+            idle_slots: Lru::full(slots),
             waiting: VecDeque::new(),
             granted: VecDeque::new(),
             pending: None,
             is_starving: false,
             has_failed: false,
             number: 0,
-            numbers: (1 << 32) / u64::from(ring) * u64::from(ring),
+            sequence_modulus: (1 << 32) / u64::from(ring) * u64::from(ring),
             context: 0,
         })
     }
@@ -199,7 +199,7 @@ impl ActivityLog {
 
     /// The number of extents that have writes in flight, or writes that are not yet durable on both nodes.
     pub fn in_use(&self) -> usize {
-        self.slots.len() - self.idle.len()
+        self.slots.len() - self.idle_slots.len()
     }
 
     /// Requests the extents for the write `id`. If the write proceeds, call [`ActivityLog::end`] once it is durable locally and
@@ -214,7 +214,7 @@ impl ActivityLog {
         }
         if !self.is_starving && self.are_logged(extents) {
             extents.iter().for_each(|e| self.pin_active_extent(e));
-            return Ok(BeginResult::Go);
+            return Ok(BeginResult::Proceed);
         }
         self.waiting.push_back((id, extents));
         Ok(BeginResult::Wait)
@@ -227,7 +227,7 @@ impl ActivityLog {
             let users = &mut self.slots[usize::from(slot)].users;
             *users = users.saturating_sub(1);
             if *users == 0 {
-                self.idle.push(slot);
+                self.idle_slots.push(slot);
             }
         }
     }
@@ -235,11 +235,11 @@ impl ActivityLog {
     /// The next step to perform. Call this after every other call.
     pub fn next_step(&mut self) -> Option<TransactionStep> {
         if self.pending.is_none() && !self.waiting.is_empty() {
-            self.pending = self.gather();
+            self.pending = self.build_transaction();
         }
         let pending = self.pending.as_mut()?;
         match pending.stage {
-            TransactionStage::Begun => {
+            TransactionStage::Started => {
                 pending.stage = TransactionStage::Preparing;
                 let joining = pending.updates.iter().map(|u| u.1).collect();
                 Some(TransactionStep::Prepare { leaving: std::mem::take(&mut pending.leaving), joining })
@@ -264,7 +264,7 @@ impl ActivityLog {
     }
 
     /// Completes the write of a transaction's block.
-    pub fn written(&mut self, result: Result<(), LogError>) {
+    pub fn on_transaction_written(&mut self, result: Result<(), LogError>) {
         match self.pending.take() {
             Some(pending) if pending.stage == TransactionStage::Writing && result.is_ok() => {
                 for (slot, extent) in pending.updates {
@@ -300,8 +300,8 @@ impl ActivityLog {
     }
 
     /// Whether no write is in flight or waiting.
-    pub fn is_quiet(&self) -> bool {
-        self.idle.len() == self.slots.len() && self.waiting.is_empty() && self.pending.is_none()
+    pub fn is_idle(&self) -> bool {
+        self.idle_slots.len() == self.slots.len() && self.waiting.is_empty() && self.pending.is_none()
     }
 
     fn are_logged(&self, extents: ExtentRange) -> bool {
@@ -314,15 +314,15 @@ impl ActivityLog {
 
     fn pin_active_extent(&mut self, extent: u32) {
         if let Some(&slot) = self.by_extent.get(&extent) {
-            self.idle.remove(slot);
+            self.idle_slots.remove(slot);
             self.slots[usize::from(slot)].users += 1;
         }
     }
 
     /// Admits waiting writes in order, as many as fit into one transaction.
-    fn gather(&mut self) -> Option<PendingTransaction> {
+    fn build_transaction(&mut self) -> Option<PendingTransaction> {
         let mut pending = PendingTransaction {
-            stage: TransactionStage::Begun,
+            stage: TransactionStage::Started,
             updates: Vec::new(),
             leaving: Vec::new(),
             writes: Vec::new(),
@@ -350,12 +350,12 @@ impl ActivityLog {
         }
         let present = extents.iter().filter_map(|e| self.by_extent.get(&e));
         let (present, idle) = present
-            .fold((0, 0), |(all, idle), &slot| (all + 1, idle + usize::from(self.idle.contains(slot))));
+            .fold((0, 0), |(all, idle), &slot| (all + 1, idle + usize::from(self.idle_slots.contains(slot))));
         let missing = extents.count() - present;
         if pending.updates.len() + missing > UPDATES_MAX {
             return Admission::TransactionFull;
         }
-        if missing > self.idle.len() - idle {
+        if missing > self.idle_slots.len() - idle {
             return Admission::NoSlots;
         }
         // Pin the extents that are present first, so that they are not evicted.
@@ -364,7 +364,7 @@ impl ActivityLog {
             if self.by_extent.contains_key(&extent) {
                 continue;
             }
-            let Some(number) = self.idle.pop() else { break };
+            let Some(number) = self.idle_slots.pop() else { break };
             let slot = &mut self.slots[usize::from(number)];
             if slot.extent != NO_EXTENT {
                 self.by_extent.remove(&slot.extent);
@@ -380,7 +380,7 @@ impl ActivityLog {
     fn transaction(&mut self, updates: Vec<(u16, u32)>) -> TransactionStep {
         let number = self.number;
         let next = u64::from(number) + 1;
-        self.number = if next < self.numbers { next as u32 } else { 0 };
+        self.number = if next < self.sequence_modulus { next as u32 } else { 0 };
         let context = self.slots[self.context..].iter().take(CONTEXT_SLOTS).map(|s| s.logged).collect();
         let transaction = LogTransaction {
             number,

@@ -14,7 +14,7 @@ pub struct LogReplay {
     /// The number of blocks that were never written.
     pub blank: usize,
     /// The number of invalid blocks, which are torn or were never part of a log.
-    pub damaged: usize,
+    pub corrupt_blocks: usize,
 }
 
 impl LogReplay {
@@ -33,7 +33,7 @@ pub fn replay<'a>(blocks: impl IntoIterator<Item = &'a [u8]>) -> LogReplay {
         match LogTransaction::decode(block) {
             Ok(ActivityLogBlock::Blank) => found.blank += 1,
             Ok(ActivityLogBlock::Transaction(transaction)) => transactions.push(transaction),
-            Err(_) => found.damaged += 1,
+            Err(_) => found.corrupt_blocks += 1,
         }
     }
     found.transactions = transactions.len();
@@ -79,7 +79,7 @@ mod tests {
 
     fn extents(blocks: &[MetadataBlock]) -> (Vec<u32>, usize) {
         let found = replay(blocks.iter().map(|b| &b[..]));
-        (found.extents.into_iter().collect(), found.damaged)
+        (found.extents.into_iter().collect(), found.corrupt_blocks)
     }
 
     #[test]

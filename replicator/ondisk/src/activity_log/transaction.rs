@@ -54,10 +54,10 @@ pub enum LogBlockError {
     #[error("not an activity log block: bad magic number {0:#010x}")]
     Magic(u32),
     /// The block was only partially written.
-    #[error("torn activity log block: checksum is {found:#010x}, expected {expected:#010x}")]
+    #[error("torn activity log block: checksum is {stored:#010x}, expected {expected:#010x}")]
     Checksum {
         /// The stored checksum.
-        found: u32,
+        stored: u32,
         /// The computed checksum.
         expected: u32,
     },
@@ -73,11 +73,11 @@ pub enum LogBlockError {
 pub fn blank() -> MetadataBlock {
     let mut block = [0; BLOCK_BYTES as usize];
     put(&mut block, 12, &TYPE_BLANK.to_be_bytes());
-    seal(&mut block);
+    write_magic_and_checksum(&mut block);
     block
 }
 
-fn seal(block: &mut MetadataBlock) {
+fn write_magic_and_checksum(block: &mut MetadataBlock) {
     put(block, 0, &MAGIC.to_be_bytes());
     let crc = checksum(block);
     put(block, CRC_OFFSET, &crc.to_be_bytes());
@@ -109,7 +109,7 @@ impl LogTransaction {
         for (i, extent) in self.context.iter().take(CONTEXT_SLOTS).enumerate() {
             put(&mut block, CONTEXT_OFFSET + 4 * i, &extent.to_be_bytes());
         }
-        seal(&mut block);
+        write_magic_and_checksum(&mut block);
         block
     }
 
@@ -187,7 +187,7 @@ mod tests {
         block[4000] ^= 1;
         assert!(matches!(
             LogTransaction::decode(&block),
-            Err(LogBlockError::Checksum { found: 0x709c_c651, .. })
+            Err(LogBlockError::Checksum { stored: 0x709c_c651, .. })
         ));
         assert_eq!(LogTransaction::decode(&[]), Err(LogBlockError::Magic(0)));
         assert!(LogTransaction::decode(&blank()[..512]).is_err());
@@ -195,7 +195,7 @@ mod tests {
             LogTransaction { number: 0, updates: vec![], slots: 7, context_start: 0, context: vec![] }
                 .encode();
         put(&mut many, 14, &65u16.to_be_bytes());
-        seal(&mut many);
+        write_magic_and_checksum(&mut many);
         assert_eq!(LogTransaction::decode(&many), Err(LogBlockError::Updates(65)));
     }
 }

@@ -28,7 +28,7 @@ pub enum BitmapError {
     CacheFull,
     /// The page is not held, or is still being read.
     #[error("bitmap page {0} is not in memory")]
-    Absent(u32),
+    NotLoaded(u32),
     /// The block is beyond the end of the device.
     #[error("block {0} is beyond the end of the device")]
     OutOfRange(u64),
@@ -37,7 +37,7 @@ pub enum BitmapError {
     Failed,
 }
 
-/// The result of [`Bitmap::hold`].
+/// The result of [`Bitmap::pin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PinResult {
     /// The page can be used.
@@ -92,7 +92,7 @@ pub struct Bitmap {
     pages_max: usize,
     pages: HashMap<u32, CachedPage>,
     /// Unpinned pages, by time of last use.
-    idle: BTreeMap<u64, u32>,
+    unpinned: BTreeMap<u64, u32>,
     clock: u64,
     /// The number of set bits in each page.
     counts: Vec<u16>,
@@ -119,7 +119,7 @@ impl Bitmap {
             blocks,
             pages_max: pages_max.max(1),
             pages: HashMap::new(),
-            idle: BTreeMap::new(),
+            unpinned: BTreeMap::new(),
             clock: 0,
             counts: vec![UNKNOWN_BIT_COUNT; pages as usize],
             total: 0,
@@ -160,7 +160,7 @@ impl Bitmap {
     }
 
     /// Pins a page in memory until it is released.
-    pub fn hold(&mut self, number: u32) -> Result<PinResult, BitmapError> {
+    pub fn pin(&mut self, number: u32) -> Result<PinResult, BitmapError> {
         if self.has_failed {
             return Err(BitmapError::Failed);
         }
@@ -169,7 +169,7 @@ impl Bitmap {
         }
         if let Some(page) = self.pages.get_mut(&number) {
             if page.holders == 0 {
-                self.idle.remove(&page.idle_since);
+                self.unpinned.remove(&page.idle_since);
             }
             page.holders += 1;
             return Ok(if page.bits.is_some() { PinResult::Ready } else { PinResult::Loading });
@@ -197,7 +197,7 @@ impl Bitmap {
         if page.holders == 0 {
             self.clock += 1;
             page.idle_since = self.clock;
-            self.idle.insert(self.clock, number);
+            self.unpinned.insert(self.clock, number);
         }
     }
 
@@ -211,15 +211,15 @@ impl Bitmap {
             return Ok(());
         }
         let free = self
-            .idle
+            .unpinned
             .iter()
             .find(|(_, number)| self.pages.get(number).is_some_and(CachedPage::is_page_evictable));
         if let Some((&since, &number)) = free {
-            self.idle.remove(&since);
+            self.unpinned.remove(&since);
             self.pages.remove(&number);
             return Ok(());
         }
-        let oldest: Vec<u32> = self.idle.values().take(EVICTION_BATCH_PAGES).copied().collect();
+        let oldest: Vec<u32> = self.unpinned.values().take(EVICTION_BATCH_PAGES).copied().collect();
         oldest.into_iter().for_each(|number| self.queue_page_save(number));
         Err(BitmapError::CacheFull)
     }
@@ -237,9 +237,9 @@ impl Bitmap {
     fn change(&mut self, blocks: Range<u64>, set: bool) -> Result<u64, BitmapError> {
         self.check(&blocks)?;
         let mut changed = 0;
-        for (number, range) in parts(blocks) {
-            let page = self.pages.get_mut(&number).ok_or(BitmapError::Absent(number))?;
-            let bits = page.bits.as_mut().ok_or(BitmapError::Absent(number))?;
+        for (number, range) in split_by_page(blocks) {
+            let page = self.pages.get_mut(&number).ok_or(BitmapError::NotLoaded(number))?;
+            let bits = page.bits.as_mut().ok_or(BitmapError::NotLoaded(number))?;
             let count = if set { bits.set(range) } else { bits.clear(range) };
             if count == 0 {
                 continue;
@@ -251,7 +251,7 @@ impl Bitmap {
             }
             changed += count;
             let bits = u64::from(self.counts[number as usize]);
-            self.counted(number, if set { bits + count } else { bits - count });
+            self.set_bit_count(number, if set { bits + count } else { bits - count });
         }
         Ok(changed)
     }
@@ -259,7 +259,7 @@ impl Bitmap {
     /// How many of these blocks are out of sync. Their pages must be held.
     pub fn count(&self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.check(&blocks)?;
-        parts(blocks).map(|(number, range)| self.bits(number).map(|bits| bits.count(range))).sum()
+        split_by_page(blocks).map(|(number, range)| self.bits(number).map(|bits| bits.count(range))).sum()
     }
 
     /// Checks that all pages of a range are in memory, so that a change is never partial.
@@ -267,14 +267,14 @@ impl Bitmap {
         if blocks.end > self.blocks {
             return Err(BitmapError::OutOfRange(blocks.end));
         }
-        parts(blocks.clone()).try_for_each(|(number, _)| self.bits(number).map(drop))
+        split_by_page(blocks.clone()).try_for_each(|(number, _)| self.bits(number).map(drop))
     }
 
     pub(super) fn bits(&self, number: u32) -> Result<&PageBits, BitmapError> {
-        self.pages.get(&number).and_then(|p| p.bits.as_ref()).ok_or(BitmapError::Absent(number))
+        self.pages.get(&number).and_then(|p| p.bits.as_ref()).ok_or(BitmapError::NotLoaded(number))
     }
 
-    fn counted(&mut self, number: u32, bits: u64) {
+    fn set_bit_count(&mut self, number: u32, bits: u64) {
         let Some(count) = self.counts.get_mut(number as usize) else { return };
         match std::mem::replace(count, bits as u16) {
             UNKNOWN_BIT_COUNT => self.unknown -= 1,
@@ -367,7 +367,7 @@ impl Bitmap {
         let Some(page) = self.pages.get_mut(&number).filter(|p| p.bits.is_none()) else { return };
         let bits = page.bits.insert(valid(block, number, self.blocks));
         let count = bits.count(0..PAGE_BITS);
-        self.counted(number, count);
+        self.set_bit_count(number, count);
     }
 
     /// Completes the write of a page.
@@ -392,7 +392,7 @@ impl Bitmap {
         for (number, block) in (first..).zip(bytes.as_chunks().0) {
             if self.counts.get(number as usize) == Some(&UNKNOWN_BIT_COUNT) {
                 let count = valid(block, number, self.blocks).count(0..PAGE_BITS);
-                self.counted(number, count);
+                self.set_bit_count(number, count);
             }
         }
     }
@@ -410,9 +410,9 @@ impl Bitmap {
         (self.is_count_read_stale, self.count_position) =
             (self.is_count_read_in_flight, self.count_position.map(|_| 0));
         for number in pages..self.counts.len() as u32 {
-            self.forget(number);
+            self.invalidate_bit_count(number);
             if let Some(page) = self.pages.remove(&number) {
-                self.idle.remove(&page.idle_since);
+                self.unpinned.remove(&page.idle_since);
             }
         }
         self.loads.retain(|&n| n < pages);
@@ -425,17 +425,17 @@ impl Bitmap {
         if end == 0 || number >= pages {
             return;
         }
-        self.forget(number);
+        self.invalidate_bit_count(number);
         if let Some(page) = self.pages.get_mut(&number)
             && let Some(bits) = &mut page.bits
         {
             page.is_changed |= bits.clear(end..PAGE_BITS) > 0;
             let count = bits.count(0..PAGE_BITS);
-            self.counted(number, count);
+            self.set_bit_count(number, count);
         }
     }
 
-    fn forget(&mut self, number: u32) {
+    fn invalidate_bit_count(&mut self, number: u32) {
         if let Some(count) = self.counts.get_mut(number as usize)
             && *count != UNKNOWN_BIT_COUNT
         {
@@ -456,7 +456,7 @@ fn valid(block: &MetadataBlock, number: u32, blocks: u64) -> PageBits {
 }
 
 /// Splits a range by page. Each part is relative to the start of its page.
-fn parts(blocks: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
+fn split_by_page(blocks: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
     let mut at = blocks.start;
     std::iter::from_fn(move || {
         let begin = at;

@@ -9,13 +9,13 @@ use super::page::PAGE_BITS;
 #[derive(Debug, Default)]
 pub struct BitmapCursor {
     next: u64,
-    held: Option<u32>,
+    pinned_page: Option<u32>,
 }
 
 impl BitmapCursor {
     /// Creates a cursor that starts at `block`.
     pub fn at(block: u64) -> BitmapCursor {
-        BitmapCursor { next: block, held: None }
+        BitmapCursor { next: block, pinned_page: None }
     }
 
     /// The next block to examine.
@@ -41,17 +41,17 @@ impl Bitmap {
         while cursor.next < self.blocks() {
             let page = Bitmap::page_of(cursor.next);
             let begin = u64::from(page) * PAGE_BITS;
-            if cursor.held != Some(page) {
+            if cursor.pinned_page != Some(page) {
                 self.close(cursor);
                 if self.is_empty(page) {
                     cursor.next = begin + PAGE_BITS;
                     continue;
                 }
-                match self.hold(page) {
+                match self.pin(page) {
                     Err(BitmapError::CacheFull) => return Ok(CursorResult::Wait),
                     held => held?,
                 };
-                cursor.held = Some(page);
+                cursor.pinned_page = Some(page);
             }
             if !self.is_ready(page) {
                 return Ok(CursorResult::Wait);
@@ -71,7 +71,7 @@ impl Bitmap {
 
     /// Unpins a cursor's page.
     pub fn close(&mut self, cursor: &mut BitmapCursor) {
-        if let Some(page) = cursor.held.take() {
+        if let Some(page) = cursor.pinned_page.take() {
             self.release(page);
         }
     }

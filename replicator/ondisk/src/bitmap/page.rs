@@ -13,12 +13,12 @@ const PAGE_WORDS: usize = size_of::<MetadataBlock>() / 8;
 pub(super) struct PageBits(Box<[u64; PAGE_WORDS]>);
 
 impl PageBits {
-    pub fn none() -> PageBits {
+    pub fn zeroed() -> PageBits {
         PageBits(Box::new([0; PAGE_WORDS]))
     }
 
     pub fn decode(block: &MetadataBlock) -> PageBits {
-        let mut bits = PageBits::none();
+        let mut bits = PageBits::zeroed();
         for (word, bytes) in bits.0.iter_mut().zip(block.as_chunks().0) {
             *word = u64::from_le_bytes(*bytes);
         }
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn bit_layout_matches_drbd() {
-        let mut bits = PageBits::none();
+        let mut bits = PageBits::zeroed();
         assert_eq!(bits.set(1024..2048), 1024);
         let block = bits.encode();
         assert!(block[..128].iter().all(|&b| b == 0) && block[128..256].iter().all(|&b| b == 0xff));
@@ -100,7 +100,7 @@ mod tests {
     proptest! {
         #[test]
         fn range_operations_match_per_bit_model(changes in prop::collection::vec((0..300u64, 0..300u64, any::<bool>()), 0..12)) {
-            let (mut bits, mut model) = (PageBits::none(), [false; 300]);
+            let (mut bits, mut model) = (PageBits::zeroed(), [false; 300]);
             for (a, b, set) in changes {
                 let range = a.min(b)..a.max(b);
                 let model_bits = &mut model[range.start as usize..range.end as usize];

@@ -6,7 +6,7 @@ use crate::{BLOCK_BYTES, MetadataLayout, Superblock};
 /// Creates metadata with an empty bitmap for a device of `sectors` sectors. If the size is not known yet, as with external
 /// metadata, the node that attaches the disk writes the rest.
 pub fn create(new: &Superblock, layout: &MetadataLayout, sectors: u64) -> Vec<MetadataStep> {
-    let mut steps = begin(layout);
+    let mut steps = initial_steps(layout);
     steps.push(MetadataStep::Zero { offset: layout.bitmap, len: layout.bitmap_bytes_of(sectors) });
     steps.extend(finish(new, layout));
     steps
@@ -14,7 +14,7 @@ pub fn create(new: &Superblock, layout: &MetadataLayout, sectors: u64) -> Vec<Me
 
 /// The steps before a new bitmap is written. Existing metadata is invalidated first, because its bitmap would otherwise be mixed
 /// with the new one.
-pub fn begin(layout: &MetadataLayout) -> Vec<MetadataStep> {
+pub fn initial_steps(layout: &MetadataLayout) -> Vec<MetadataStep> {
     let mut steps = wipe(layout);
     steps.extend(blank_log(layout));
     steps

@@ -8,7 +8,7 @@ mod create;
 mod recover;
 mod relocate;
 
-pub use create::{begin, create, finish, wipe};
+pub use create::{create, finish, initial_steps, wipe};
 pub use recover::{LogRecovery, UnreadableLog, recover};
 pub use relocate::{RelocateError, relocate};
 

@@ -17,9 +17,9 @@ pub struct LogRecovery {
     /// The resulting superblock.
     pub clean: Superblock,
     /// The extents that are marked entirely out of sync.
-    pub marked: Vec<u32>,
+    pub marked_extents: Vec<u32>,
     /// Logged extents that are beyond the end of the device.
-    pub beyond: Vec<u32>,
+    pub extents_beyond_end: Vec<u32>,
 }
 
 /// A primary's activity log is unreadable, so it is unknown which blocks differ from the peer's.
@@ -42,20 +42,21 @@ pub fn recover(
         is_attached: false,
         ..*found
     };
-    let mut recovery = LogRecovery { steps: Vec::new(), clean, marked: Vec::new(), beyond: Vec::new() };
-    if !found.needs_recovery() && log.transactions + log.damaged == 0 {
+    let mut recovery =
+        LogRecovery { steps: Vec::new(), clean, marked_extents: Vec::new(), extents_beyond_end: Vec::new() };
+    if !found.needs_recovery() && log.transactions + log.corrupt_blocks == 0 {
         return Ok(recovery);
     }
     let bitmap_bytes = layout.bitmap_bytes_of(found.size_sectors);
     for &extent in log.extents.iter().filter(|_| was_primary) {
         let begin = u64::from(extent) * EXTENT_BITMAP_BYTES;
         if begin < bitmap_bytes {
-            recovery.marked.push(extent);
+            recovery.marked_extents.push(extent);
             recovery
                 .steps
                 .push(MetadataStep::Fill { offset: layout.bitmap + begin, len: EXTENT_BITMAP_BYTES });
         } else {
-            recovery.beyond.push(extent);
+            recovery.extents_beyond_end.push(extent);
         }
     }
     const { assert!(BLOCK_BYTES.is_multiple_of(EXTENT_BITMAP_BYTES)) };

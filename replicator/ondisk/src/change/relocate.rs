@@ -10,14 +10,14 @@ use crate::{BLOCK_BYTES, LayoutError, MetadataLayout, MetadataLocation, Superblo
 pub enum RelocateError {
     /// The data would be truncated.
     #[error(
-        "cannot move the metadata: a device of {device_bytes} bytes holds only {most} data sectors in addition to its metadata, but \
+        "cannot move the metadata: a device of {device_bytes} bytes holds only {max_sectors} data sectors in addition to its metadata, but \
          the data needs {sectors}"
     )]
     Data {
         /// The new size.
         device_bytes: u64,
         /// The number of data sectors that would fit.
-        most: u64,
+        max_sectors: u64,
         /// The current number of data sectors.
         sectors: u64,
     },

@@ -40,21 +40,21 @@ impl<I: Iterator<Item = u8>> Lexer<I> {
                 Some(b' ' | b'\t' | b'\r') => {}
                 Some(b'#') => while self.bytes.next_if(|&b| b != b'\n').is_some() {},
                 Some(b'"') => {
-                    let text = self.word(None, |b| b != b'"' && b != b'\n');
+                    let text = self.read_word(None, |b| b != b'"' && b != b'\n');
                     self.bytes.next_if_eq(&b'"');
                     return Token::Text(text);
                 }
                 Some(first @ (b';' | b'{' | b'}')) => return Token::Sign(first.into()),
                 Some(first) => {
                     let is_more = |b: u8| b.is_ascii_graphic() && !b"#\";{}".contains(&b);
-                    return token(self.word(Some(first), is_more));
+                    return token(self.read_word(Some(first), is_more));
                 }
             }
         }
     }
 
     /// Reads a word, and truncates it if it is longer than any valid word.
-    fn word(&mut self, first: Option<u8>, is_more: impl Fn(u8) -> bool) -> String {
+    fn read_word(&mut self, first: Option<u8>, is_more: impl Fn(u8) -> bool) -> String {
         let mut word: Vec<u8> = first.into_iter().collect();
         while let Some(byte) = self.bytes.next_if(|&b| is_more(b)) {
             if word.len() < WORD_BYTES_MAX {

@@ -64,12 +64,12 @@ impl BitmapPrinter {
                 *word = u64::from_le_bytes(*bytes);
             }
             self.bits += words.iter().map(|w| u64::from(w.count_ones())).sum::<u64>();
-            self.line(words, &mut text);
+            self.write_line(words, &mut text);
         }
         text
     }
 
-    fn line(&mut self, words: [u64; WORDS_PER_LINE], text: &mut String) {
+    fn write_line(&mut self, words: [u64; WORDS_PER_LINE], text: &mut String) {
         let first = words[0];
         let is_run = (first == 0 || first == u64::MAX) && words == [first; WORDS_PER_LINE];
         match &mut self.run {

@@ -20,7 +20,7 @@ fn random_bitmap(disk: &mut VolatileDisk, layout: &MetadataLayout, random: &mut 
     disk.read_all(layout.bitmap, layout.bitmap_bytes)
 }
 
-fn made(device_bytes: u64, stripes: LogStripes) -> (VolatileDisk, Superblock, MetadataLayout) {
+fn formatted_disk(device_bytes: u64, stripes: LogStripes) -> (VolatileDisk, Superblock, MetadataLayout) {
     let layout = MetadataLayout::new(MetadataLocation::Internal, device_bytes, stripes).unwrap();
     let superblock = Superblock {
         size_sectors: layout.data_sectors_max() - 64,
@@ -46,7 +46,7 @@ fn log_of(disk: &VolatileDisk, layout: &MetadataLayout) -> LogReplay {
 fn interrupted_create_never_mixes_old_and_new_metadata() {
     let mut random = SeededRandom::new(1);
     for stripes in [LogStripes::default(), LogStripes::new(3, 5).unwrap()] {
-        let (mut disk, before, old) = made(200 * MIB, LogStripes::default());
+        let (mut disk, before, old) = formatted_disk(200 * MIB, LogStripes::default());
         let bits = random_bitmap(&mut disk, &old, &mut random);
         let layout = MetadataLayout::new(MetadataLocation::Internal, 200 * MIB, stripes).unwrap();
         let steps = create(&Superblock::default(), &layout, 200 * MIB / 512);
@@ -71,7 +71,7 @@ fn interrupted_create_never_mixes_old_and_new_metadata() {
 #[test]
 fn interrupted_recovery_can_be_restarted() {
     let mut random = SeededRandom::new(2);
-    let (mut disk, superblock, layout) = made(200 * MIB, LogStripes::default());
+    let (mut disk, superblock, layout) = formatted_disk(200 * MIB, LogStripes::default());
     let crashed = Superblock { flags: SuperblockFlags::PRIMARY, is_attached: true, ..superblock };
     disk.write(layout.superblock, &crashed.encode(&layout));
     let updates = vec![(1236, 1), (1235, 3), (1234, 33), (1233, 5000)];
@@ -84,7 +84,7 @@ fn interrupted_recovery_can_be_restarted() {
         recover(&found, &layout, &log_of(disk, &layout)).unwrap()
     };
     let first = plan(&disk);
-    assert_eq!((&first.marked[..], &first.beyond[..]), (&[1, 3, 33][..], &[5000][..]));
+    assert_eq!((&first.marked_extents[..], &first.extents_beyond_end[..]), (&[1, 3, 33][..], &[5000][..]));
     for cut in 0..=first.steps.len() {
         let mut disk = disk.clone();
         disk.change(&first.steps, cut, &mut random);
@@ -100,11 +100,11 @@ fn interrupted_recovery_can_be_restarted() {
 
 #[test]
 fn damaged_activity_log_fails_recovery_only_on_primary() {
-    let (_, superblock, layout) = made(64 * MIB, LogStripes::default());
-    let nothing = LogReplay { damaged: 8, ..LogReplay::default() };
+    let (_, superblock, layout) = formatted_disk(64 * MIB, LogStripes::default());
+    let nothing = LogReplay { corrupt_blocks: 8, ..LogReplay::default() };
     let with = |flags| recover(&Superblock { flags, ..superblock }, &layout, &nothing);
     assert!(with(SuperblockFlags::PRIMARY).is_err());
-    assert!(with(SuperblockFlags::CONSISTENT).unwrap().marked.is_empty());
+    assert!(with(SuperblockFlags::CONSISTENT).unwrap().marked_extents.is_empty());
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn growing_device_preserves_bitmap() {
     ];
     for stripes in [LogStripes::default(), LogStripes::new(3, 20).unwrap()] {
         for (before, after) in sizes {
-            let (mut disk, superblock, old) = made(before, stripes);
+            let (mut disk, superblock, old) = formatted_disk(before, stripes);
             let bits = random_bitmap(&mut disk, &old, &mut random);
             let (new, steps) = relocate(&superblock, &old, after).unwrap();
             for cut in 0..=steps.len() {
@@ -154,18 +154,18 @@ fn growing_device_preserves_bitmap() {
 
 #[test]
 fn relocation_that_would_truncate_data_is_rejected() {
-    let (_, superblock, layout) = made(64 * MIB, LogStripes::default());
+    let (_, superblock, layout) = formatted_disk(64 * MIB, LogStripes::default());
     assert_eq!(relocate(&superblock, &layout, 64 * MIB + 512).unwrap(), (layout, vec![]));
     assert!(matches!(relocate(&superblock, &layout, 63 * MIB), Err(RelocateError::Data { .. })));
     // With one more sector, the bitmap needs another block.
-    let (_, mut superblock, layout) = made(128 * MIB, LogStripes::default());
+    let (_, mut superblock, layout) = formatted_disk(128 * MIB, LogStripes::default());
     superblock.size_sectors = layout.data_sectors_max();
     assert!(matches!(relocate(&superblock, &layout, 128 * MIB + 512), Err(RelocateError::Data { .. })));
 }
 
 #[test]
 fn wiped_device_has_no_metadata() {
-    let (mut disk, _, layout) = made(64 * MIB, LogStripes::default());
+    let (mut disk, _, layout) = formatted_disk(64 * MIB, LogStripes::default());
     wipe(&layout).iter().for_each(|step| disk.apply(step));
     assert!(find(&disk, 64 * MIB).is_none());
     assert_eq!(format!("{:?}", wipe(&layout)), "[Zero(67104768, 4096), Flush]");

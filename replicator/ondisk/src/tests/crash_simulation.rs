@@ -40,7 +40,7 @@ struct CrashSimulation {
     next_id: u64,
     granted: u64,
     /// Metadata writes in this range are acknowledged but dropped.
-    loses: Range<u64>,
+    dropped_write_range: Range<u64>,
 }
 
 impl CrashSimulation {
@@ -66,17 +66,17 @@ impl CrashSimulation {
             stale: BTreeSet::new(),
             next_id: 0,
             granted: 0,
-            loses: 0..0,
+            dropped_write_range: 0..0,
         }
     }
 
     fn step(&mut self) {
         self.ios.extend(std::iter::from_fn(|| self.metadata.next_io()));
         match self.random.below(8) {
-            0..=2 if self.waiting.len() + self.writing.len() < DEPTH => self.begin(),
-            3..=4 if !self.writing.is_empty() => self.end(),
+            0..=2 if self.waiting.len() + self.writing.len() < DEPTH => self.begin_random_write(),
+            3..=4 if !self.writing.is_empty() => self.end_random_write(),
             5 => self.resync(),
-            _ => self.end_io(),
+            _ => self.complete_random_io(),
         }
         while let Some(granted) = self.metadata.next_granted() {
             granted.result.unwrap();
@@ -87,27 +87,27 @@ impl CrashSimulation {
         }
     }
 
-    fn begin(&mut self) {
+    fn begin_random_write(&mut self) {
         let len = self.random.pick(&[1, 1, 2, 300, 2000]);
         // Some extents are written repeatedly.
         let place = if self.random.one_in(3) { 5 * EXTENT_BLOCKS } else { self.blocks };
         let first = self.random.below(place - len);
         let (id, blocks) = (self.next_id, first..first + len);
         self.next_id += 1;
-        match self.metadata.begin(id, &blocks).unwrap() {
-            BeginResult::Go => self.writing.push(blocks),
+        match self.metadata.begin_write(id, &blocks).unwrap() {
+            BeginResult::Proceed => self.writing.push(blocks),
             BeginResult::Wait => drop(self.waiting.insert(id, blocks)),
         }
     }
 
-    fn end(&mut self) {
+    fn end_random_write(&mut self) {
         let at = self.random.below(self.writing.len() as u64) as usize;
         let blocks = self.writing.swap_remove(at);
         if self.random.one_in(2) {
-            self.stale.extend(some_of(&blocks));
+            self.stale.extend(sample_blocks(&blocks));
             self.metadata.set(blocks.clone()).unwrap();
         }
-        self.metadata.end(&blocks);
+        self.metadata.end_write(&blocks);
     }
 
     /// Resyncs the next out-of-sync blocks that are not being written.
@@ -124,7 +124,7 @@ impl CrashSimulation {
         self.metadata.bitmap().close(&mut cursor);
     }
 
-    fn end_io(&mut self) {
+    fn complete_random_io(&mut self) {
         if self.ios.is_empty() {
             return;
         }
@@ -132,7 +132,7 @@ impl CrashSimulation {
         match io.kind {
             MetadataIoKind::Read(len) => self.metadata.done(io.id, Some(&self.disk.read_all(io.offset, len))),
             MetadataIoKind::Write(block) => {
-                if !self.loses.contains(&io.offset) {
+                if !self.dropped_write_range.contains(&io.offset) {
                     self.disk.write(io.offset, &block);
                     self.disk.flush();
                 }
@@ -149,7 +149,7 @@ impl CrashSimulation {
             }
         }
         self.disk.crash(&mut self.random);
-        self.stale.extend(self.writing.drain(..).flat_map(|w| some_of(&w)));
+        self.stale.extend(self.writing.drain(..).flat_map(|w| sample_blocks(&w)));
         self.waiting.clear();
         self.check();
         loop {
@@ -159,7 +159,7 @@ impl CrashSimulation {
             let log = self.disk.read_all(layout.log, layout.log_bytes());
             let found = replay(log.chunks(4096));
             assert!(
-                found.damaged <= 1 || !superblock.needs_recovery(),
+                found.corrupt_blocks <= 1 || !superblock.needs_recovery(),
                 "one transaction is written at a time"
             );
             let steps = recover(&superblock, &layout, &found).unwrap().steps;
@@ -199,7 +199,7 @@ impl CrashSimulation {
     }
 }
 
-fn some_of(blocks: &Range<u64>) -> [u64; 3] {
+fn sample_blocks(blocks: &Range<u64>) -> [u64; 3] {
     [blocks.start, (blocks.start + blocks.end) / 2, blocks.end - 1]
 }
 
@@ -224,7 +224,7 @@ fn simulation_detects_lost_log_or_bitmap_writes() {
             let mut world = CrashSimulation::new(seed);
             let layout = world.layout;
             let (log, bitmap) = (layout.log..layout.log + layout.log_bytes(), layout.bitmap..layout.log);
-            world.loses = if is_log { log } else { bitmap };
+            world.dropped_write_range = if is_log { log } else { bitmap };
             let run_until_crash = || {
                 (0..1500).for_each(|_| world.step());
                 world.crash();
@@ -252,16 +252,16 @@ fn waiting_writes_do_not_starve() {
             steps += 1;
             assert!(steps < 20_000, "writes {oldest:?} wait forever");
         }
-        while !world.metadata.is_settled() {
+        while !world.metadata.is_flushed() {
             world.ios.extend(std::iter::from_fn(|| world.metadata.next_io()));
             if !world.writing.is_empty() {
-                world.end();
+                world.end_random_write();
             }
-            world.end_io();
+            world.complete_random_io();
             while let Some(granted) = world.metadata.next_granted() {
                 world.writing.extend(world.waiting.remove(&granted.id));
             }
-            world.metadata.settle();
+            world.metadata.start_flush();
         }
         assert!(world.waiting.is_empty() && world.writing.is_empty());
     });
@@ -287,8 +287,8 @@ fn metadata_write_error_fails_all_waiting_writes() {
             world.waiting.remove(&granted.id).unwrap();
         }
         assert!(world.waiting.is_empty() && world.metadata.has_failed());
-        assert!(world.metadata.next_io().is_none() && world.metadata.begin(0, &(0..1)).is_err());
+        assert!(world.metadata.next_io().is_none() && world.metadata.begin_write(0, &(0..1)).is_err());
         world.ios.drain(..).for_each(|io| world.metadata.done(io.id, Some(&[0; 4096])));
-        assert!(world.metadata.next_granted().is_none() && !world.metadata.is_settled());
+        assert!(world.metadata.next_granted().is_none() && !world.metadata.is_flushed());
     });
 }

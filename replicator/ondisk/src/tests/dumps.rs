@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use crate::dump::{BitmapPrinter, DumpError, DumpReader, head};
 use crate::{LogStripes, MetadataLayout, MetadataLocation, Superblock, SuperblockFlags};
 
-fn words(text: &str) -> Vec<u64> {
+fn bitmap_words(text: &str) -> Vec<u64> {
     let mut dump = DumpReader::new(text.bytes()).unwrap();
     let mut all = Vec::new();
     while let Some((count, word)) = dump.next_words().unwrap() {
@@ -22,7 +22,7 @@ fn bitmap(words: &[u64]) -> String {
     all
 }
 
-fn made() -> (Superblock, MetadataLayout) {
+fn sample_metadata() -> (Superblock, MetadataLayout) {
     let superblock = Superblock {
         size_sectors: 32688,
         current: 0xabcd,
@@ -59,11 +59,11 @@ fn bitmap_dump_matches_drbd_format() {
 
 #[test]
 fn dump_round_trips() {
-    let (superblock, layout) = made();
+    let (superblock, layout) = sample_metadata();
     let text = head(&superblock, &layout, "") + &bitmap(&[3; 512]);
     let dump = DumpReader::new(text.bytes()).unwrap();
     assert_eq!((dump.superblock, dump.stripes), (superblock, layout.stripes));
-    assert_eq!(words(&text), [3; 512]);
+    assert_eq!(bitmap_words(&text), [3; 512]);
     // The format that DRBD 8.3 wrote.
     let old: String = text
         .lines()
@@ -75,7 +75,7 @@ fn dump_round_trips() {
 
 #[test]
 fn malformed_dump_is_rejected_with_line_number() {
-    let (superblock, layout) = made();
+    let (superblock, layout) = sample_metadata();
     let text = head(&superblock, &layout, "") + &bitmap(&[0; 512]);
     let refused = |from: &str, to: &str| {
         let changed = text.replacen(from, to, 1);
@@ -114,8 +114,8 @@ proptest! {
         let of = [0, u64::MAX, 5, 0x8000_0000_0000_0000];
         let mut all: Vec<u64> = picked.iter().flat_map(|&(i, n)| std::iter::repeat_n(of[i], n)).collect();
         all.resize(all.len().div_ceil(512) * 512, 0);
-        let (superblock, layout) = made();
-        prop_assert_eq!(words(&(head(&superblock, &layout, "") + &bitmap(&all))), all);
+        let (superblock, layout) = sample_metadata();
+        prop_assert_eq!(bitmap_words(&(head(&superblock, &layout, "") + &bitmap(&all))), all);
     }
 
     #[test]

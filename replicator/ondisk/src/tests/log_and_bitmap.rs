@@ -28,7 +28,7 @@ fn run(log: &mut ActivityLog) -> Option<(LogTransaction, Vec<u32>)> {
                     panic!()
                 };
                 last = Some((transaction, std::mem::take(&mut gone)));
-                log.written(Ok(()));
+                log.on_transaction_written(Ok(()));
             }
         }
     }
@@ -49,8 +49,8 @@ fn several_writes_share_a_transaction() {
     assert_eq!((last.number, last.updates.len(), last.context_start), (1, 36, 919));
     assert_eq!((last.updates[0], last.context[1236 - 919 - 63]), ((1172, 64), 63));
     assert_eq!(granted(&mut log), (0..100).collect::<Vec<_>>());
-    assert_eq!(log.begin(100, extent(98, 2)), Ok(BeginResult::Go));
-    assert!(log.is_used(99) && !log.is_used(100) && !log.is_quiet());
+    assert_eq!(log.begin(100, extent(98, 2)), Ok(BeginResult::Proceed));
+    assert!(log.is_used(99) && !log.is_used(100) && !log.is_idle());
 }
 
 #[test]
@@ -115,20 +115,20 @@ fn serve(bitmap: &mut Bitmap) -> Vec<u32> {
 #[test]
 fn pages_in_memory_are_bounded() {
     let mut bitmap = Bitmap::new(100 * PAGE_BITS, 2);
-    assert_eq!(bitmap.set(0..1), Err(BitmapError::Absent(0)));
-    assert_eq!((bitmap.hold(0), bitmap.hold(1)), (Ok(PinResult::Loading), Ok(PinResult::Loading)));
+    assert_eq!(bitmap.set(0..1), Err(BitmapError::NotLoaded(0)));
+    assert_eq!((bitmap.pin(0), bitmap.pin(1)), (Ok(PinResult::Loading), Ok(PinResult::Loading)));
     serve(&mut bitmap);
-    assert_eq!(bitmap.hold(2), Err(BitmapError::CacheFull));
+    assert_eq!(bitmap.pin(2), Err(BitmapError::CacheFull));
     assert_eq!(bitmap.set(PAGE_BITS - 5..PAGE_BITS + 5), Ok(10));
-    assert_eq!(bitmap.set(PAGE_BITS..2 * PAGE_BITS + 1), Err(BitmapError::Absent(2)));
+    assert_eq!(bitmap.set(PAGE_BITS..2 * PAGE_BITS + 1), Err(BitmapError::NotLoaded(2)));
     bitmap.release(0);
-    assert_eq!(bitmap.hold(2), Err(BitmapError::CacheFull), "the page has not been written back yet");
+    assert_eq!(bitmap.pin(2), Err(BitmapError::CacheFull), "the page has not been written back yet");
     assert_eq!(serve(&mut bitmap), [0]);
     assert_eq!(
-        (bitmap.hold(2), bitmap.is_ready(0), bitmap.total()),
+        (bitmap.pin(2), bitmap.is_ready(0), bitmap.total()),
         (Ok(PinResult::Loading), false, (10, 98))
     );
-    assert_eq!(bitmap.hold(100), Err(BitmapError::OutOfRange(100 * PAGE_BITS)));
+    assert_eq!(bitmap.pin(100), Err(BitmapError::OutOfRange(100 * PAGE_BITS)));
 }
 
 #[test]
@@ -138,13 +138,13 @@ fn scattered_writes_on_large_device_use_bounded_memory() {
     let mut metadata = AttachedMetadata::new(layout, pages * PAGE_BITS, 7, 0).unwrap();
     for page in 0..pages {
         let blocks = page * PAGE_BITS..page * PAGE_BITS + 1;
-        assert_eq!(metadata.begin(page, &blocks), Ok(BeginResult::Wait));
+        assert_eq!(metadata.begin_write(page, &blocks), Ok(BeginResult::Wait));
         while let Some(io) = metadata.next_io() {
             metadata.done(io.id, Some(&[0; 4096]));
         }
         assert_eq!(metadata.next_granted(), Some(WriteGrant { id: page, result: Ok(()) }));
         assert_eq!(metadata.set(blocks.clone()), Ok(1));
-        metadata.end(&blocks);
+        metadata.end_write(&blocks);
         let in_memory = (0..pages as u32).filter(|&p| metadata.bitmap().is_ready(p)).count();
         assert!(in_memory <= 7 + 64 + 64);
     }
@@ -154,7 +154,7 @@ fn scattered_writes_on_large_device_use_bounded_memory() {
 #[test]
 fn bits_set_during_page_writeback_are_written_again() {
     let mut bitmap = Bitmap::new(PAGE_BITS, 4);
-    bitmap.hold(0).unwrap();
+    bitmap.pin(0).unwrap();
     serve(&mut bitmap);
     bitmap.set(0..1).unwrap();
     let first = bitmap.write_back(0);
@@ -183,7 +183,7 @@ fn cursor_skips_empty_pages() {
     let end = bitmap.blocks();
     for range in [3..5, 9..10, end - 1..end] {
         let page = Bitmap::page_of(range.start);
-        bitmap.hold(page).unwrap();
+        bitmap.pin(page).unwrap();
         serve(&mut bitmap);
         bitmap.set(range).unwrap();
         bitmap.write_all();
@@ -208,7 +208,7 @@ fn cursor_skips_empty_pages() {
 fn resize_preserves_bits_within_new_size() {
     let mut bitmap = Bitmap::new(2 * PAGE_BITS, 4);
     bitmap.start_bit_count();
-    (0..2).for_each(|page| assert_eq!(bitmap.hold(page), Ok(PinResult::Loading)));
+    (0..2).for_each(|page| assert_eq!(bitmap.pin(page), Ok(PinResult::Loading)));
     serve(&mut bitmap);
     bitmap.set(10..2 * PAGE_BITS).unwrap();
     bitmap.resize(20);

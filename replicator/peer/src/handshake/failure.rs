@@ -12,7 +12,7 @@ use super::SettingMismatch;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterFailure {
     /// Retry after this delay.
-    TryAgain(Duration),
+    Retry(Duration),
     /// Stop, because every attempt would fail until a configuration changes.
     StandAlone,
 }
@@ -25,10 +25,10 @@ pub enum HandshakeFailure {
     Closed(&'static str),
     /// The peer did not respond in time.
     #[error("timed out waiting for the peer's {0} packet")]
-    Silent(&'static str),
+    Timeout(&'static str),
     /// The nodes have no protocol version in common.
     #[error("no common protocol version: this node supports {}-{}, the peer supports {}-{}", ours.0, ours.1, theirs.0, theirs.1)]
-    Versions {
+    VersionMismatch {
         /// This node's lowest and highest version.
         ours: (u32, u32),
         /// The peer's lowest and highest version.
@@ -41,12 +41,12 @@ pub enum HandshakeFailure {
     #[error(transparent)]
     Wire(#[from] WireError),
     /// The peer sent a packet out of order.
-    #[error("the peer sent {found} instead of {awaited}")]
+    #[error("the peer sent {found} instead of {expected}")]
     Unexpected {
         /// The packet that it sent.
         found: Command,
         /// The expected packet.
-        awaited: &'static str,
+        expected: &'static str,
     },
     /// This node requires a secret, but the peer has none.
     #[error("this node requires a shared-secret, but the peer has none")]
@@ -76,7 +76,7 @@ impl HandshakeFailure {
     pub fn is_final(&self) -> bool {
         match self {
             HandshakeFailure::Closed(_)
-            | HandshakeFailure::Silent(_)
+            | HandshakeFailure::Timeout(_)
             | HandshakeFailure::PeerRequiresSecret
             | HandshakeFailure::Unexpected { .. } => false,
             HandshakeFailure::Hello(error) => !matches!(error, HelloError::Magic(_)),
@@ -85,7 +85,7 @@ impl HandshakeFailure {
                 matches!(error, WireError::Field { command: Command::Protocol, .. })
             }
             HandshakeFailure::Auth(_)
-            | HandshakeFailure::Versions { .. }
+            | HandshakeFailure::VersionMismatch { .. }
             | HandshakeFailure::PeerWithoutSecret
             | HandshakeFailure::Settings(_)
             | HandshakeFailure::Integrity(_)

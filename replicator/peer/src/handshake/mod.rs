@@ -19,7 +19,7 @@
 //! The node that accepted the meta socket later resolves write conflicts between two primaries.
 //!
 //! The state machine handles one attempt. While it runs, the engine listens, passes it every connection from the peer's address,
-//! and executes what [`Handshake::poll_action`] returns. The engine reads at most [`Handshake::room`] bytes from a connection, so
+//! and executes what [`Handshake::poll_action`] returns. The engine reads at most [`Handshake::bytes_to_read`] bytes from a connection, so
 //! that whatever follows the handshake stays in the socket for the next reader.
 
 mod failure;
@@ -100,7 +100,7 @@ pub struct NegotiatedSockets {
     /// The meta socket.
     pub meta: SocketId,
     /// Version and features.
-    pub agreed: NegotiatedFeatures,
+    pub negotiated: NegotiatedFeatures,
     /// The format of outgoing packets, including their headers.
     pub sends: WireFormat,
     /// The format of incoming packets.
@@ -116,12 +116,12 @@ enum HandshakeStage {
     Pairing(SocketPairing),
     Negotiating {
         pair: SocketPair,
-        talk: Negotiation,
+        negotiation: Negotiation,
         until: Mono,
         /// The meta socket has closed. The reason may still arrive on the data socket.
-        broken: bool,
+        is_meta_closed: bool,
     },
-    Over,
+    Finished,
 }
 
 /// The state machine for one connection attempt.
@@ -139,7 +139,7 @@ impl Handshake {
         let name = config.settings.integrity;
         let integrity = Algorithm::from_name(name.as_str());
         let mut handshake =
-            Handshake { config, integrity, stage: HandshakeStage::Over, actions: VecDeque::new() };
+            Handshake { config, integrity, stage: HandshakeStage::Finished, actions: VecDeque::new() };
         if integrity.is_none() && !name.is_none() {
             let reason = HandshakeFailure::Integrity(name.as_str().to_owned());
             handshake.actions.push_back(HandshakeAction::Done(HandshakeOutcome::Failed {
@@ -163,17 +163,17 @@ impl Handshake {
         match &self.stage {
             HandshakeStage::Pairing(pairing) => pairing.next_deadline(),
             HandshakeStage::Negotiating { until, .. } => *until,
-            HandshakeStage::Over => Mono::NEVER,
+            HandshakeStage::Finished => Mono::NEVER,
         }
     }
 
     /// How many bytes to read from a connection now. If it is 0, the engine leaves data in the socket and only watches for the
     /// connection to close.
-    pub fn room(&self, conn: SocketId) -> usize {
+    pub fn bytes_to_read(&self, conn: SocketId) -> usize {
         match &self.stage {
-            HandshakeStage::Pairing(pairing) => pairing.room(conn),
-            HandshakeStage::Negotiating { pair, talk: negotiation, .. } if pair.data == conn => {
-                negotiation.room()
+            HandshakeStage::Pairing(pairing) => pairing.bytes_to_read(conn),
+            HandshakeStage::Negotiating { pair, negotiation, .. } if pair.data == conn => {
+                negotiation.bytes_to_read()
             }
             _ => 0,
         }
@@ -202,10 +202,10 @@ impl Handshake {
         }
     }
 
-    /// Handles received bytes, at most the connection's [`Handshake::room`].
+    /// Handles received bytes, at most the connection's [`Handshake::bytes_to_read`].
     pub fn handle_received(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId, bytes: &[u8]) {
         debug_assert!(
-            bytes.len() <= self.room(conn),
+            bytes.len() <= self.bytes_to_read(conn),
             "received {} bytes on {conn:?}, more than were requested",
             bytes.len()
         );
@@ -213,9 +213,11 @@ impl Handshake {
             HandshakeStage::Pairing(pairing) => {
                 pairing.received(now, entropy, conn, bytes, &mut self.actions);
             }
-            HandshakeStage::Negotiating { pair, talk: negotiation, until, broken } if pair.data == conn => {
+            HandshakeStage::Negotiating { pair, negotiation, until, is_meta_closed: broken }
+                if pair.data == conn =>
+            {
                 let step = negotiation.received(&self.config, entropy, bytes);
-                if !*broken && !matches!(step, Ok(NegotiationStep::More)) {
+                if !*broken && !matches!(step, Ok(NegotiationStep::Incomplete)) {
                     *until = now + self.config.ping_timeout * 4;
                 }
                 self.step(entropy, step);
@@ -228,12 +230,12 @@ impl Handshake {
     pub fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
             HandshakeStage::Pairing(pairing) => pairing.closed(now, entropy, conn),
-            HandshakeStage::Negotiating { pair, talk: negotiation, .. } if pair.data == conn => {
-                let reason = HandshakeFailure::Closed(negotiation.awaited());
+            HandshakeStage::Negotiating { pair, negotiation, .. } if pair.data == conn => {
+                let reason = HandshakeFailure::Closed(negotiation.expected_packet());
                 self.fail(entropy, reason);
                 self.actions.retain(|action| *action != HandshakeAction::Close(conn));
             }
-            HandshakeStage::Negotiating { pair, until, broken, .. } if pair.meta == conn => {
+            HandshakeStage::Negotiating { pair, until, is_meta_closed: broken, .. } if pair.meta == conn => {
                 *broken = true;
                 *until = now + self.config.ping_timeout;
             }
@@ -253,12 +255,14 @@ impl Handshake {
                         HandshakeStage::Negotiating { pair, talk: Negotiation::new(), until, broken: false };
                 }
             }
-            HandshakeStage::Negotiating { talk: negotiation, until, broken, .. } if *until <= now => {
-                let awaited = negotiation.awaited();
+            HandshakeStage::Negotiating { negotiation, until, is_meta_closed: broken, .. }
+                if *until <= now =>
+            {
+                let awaited = negotiation.expected_packet();
                 let reason = if *broken {
                     HandshakeFailure::Closed(awaited)
                 } else {
-                    HandshakeFailure::Silent(awaited)
+                    HandshakeFailure::Timeout(awaited)
                 };
                 self.fail(entropy, reason);
             }
@@ -272,13 +276,13 @@ impl Handshake {
     }
 
     fn step(&mut self, entropy: &mut dyn Entropy, step: Result<NegotiationStep, HandshakeFailure>) {
-        let HandshakeStage::Negotiating { pair, broken, .. } = &self.stage else { return };
+        let HandshakeStage::Negotiating { pair, is_meta_closed: broken, .. } = &self.stage else { return };
         let pair = *pair;
         match step {
             Ok(NegotiationStep::Done(..)) if *broken => {
                 self.fail(entropy, HandshakeFailure::Closed("PROTOCOL"));
             }
-            Ok(NegotiationStep::More) => {}
+            Ok(NegotiationStep::Incomplete) => {}
             Ok(NegotiationStep::Send(packets)) => {
                 self.actions.extend(packets.into_iter().map(|bytes| HandshakeAction::Send(pair.data, bytes)));
             }
@@ -287,14 +291,14 @@ impl Handshake {
                 let connected = NegotiatedSockets {
                     data: pair.data,
                     meta: pair.meta,
-                    agreed,
+                    negotiated: agreed,
                     sends: dialect,
                     // The algorithm names were compared, so the peer uses the same digest.
                     receives: dialect,
                     resolves_conflicts: pair.meta_accepted,
                     peer,
                 };
-                self.stage = HandshakeStage::Over;
+                self.stage = HandshakeStage::Finished;
                 self.actions
                     .push_back(HandshakeAction::Done(HandshakeOutcome::Connected(Box::new(connected))));
             }
@@ -303,11 +307,11 @@ impl Handshake {
     }
 
     fn close_all(&mut self) {
-        let open = match std::mem::replace(&mut self.stage, HandshakeStage::Over) {
+        let open = match std::mem::replace(&mut self.stage, HandshakeStage::Finished) {
             HandshakeStage::Pairing(pairing) => pairing.connections(),
-            HandshakeStage::Negotiating { pair, broken: true, .. } => vec![pair.data],
+            HandshakeStage::Negotiating { pair, is_meta_closed: true, .. } => vec![pair.data],
             HandshakeStage::Negotiating { pair, .. } => vec![pair.data, pair.meta],
-            HandshakeStage::Over => vec![],
+            HandshakeStage::Finished => vec![],
         };
         self.actions.extend(open.into_iter().map(HandshakeAction::Close));
     }
@@ -317,14 +321,14 @@ impl Handshake {
         let next = if reason.is_final() {
             AfterFailure::StandAlone
         } else {
-            AfterFailure::TryAgain(about(self.config.connect_int, entropy))
+            AfterFailure::Retry(with_jitter(self.config.connect_int, entropy))
         };
         self.actions.push_back(HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }));
     }
 }
 
 /// Adds a jitter of up to a seventh in either direction, so that the nodes do not stay in lockstep.
-fn about(time: Duration, entropy: &mut dyn Entropy) -> Duration {
+fn with_jitter(time: Duration, entropy: &mut dyn Entropy) -> Duration {
     let seventh = time / 7;
     time - seventh + Duration::from_nanos(entropy.below(seventh.as_nanos() as u64 * 2 + 1))
 }

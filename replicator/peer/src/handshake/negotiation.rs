@@ -15,7 +15,7 @@ const FEATURES_BYTES: usize = 80;
 #[derive(Debug)]
 pub(super) enum NegotiationStep {
     /// The packet is incomplete.
-    More,
+    Incomplete,
     /// Send these packets.
     Send(Vec<Vec<u8>>),
     /// The exchange is complete.
@@ -36,7 +36,7 @@ pub(super) struct Negotiation {
     current_phase: NegotiationStage,
     bytes: Vec<u8>,
     /// The packet's length, as far as it is known.
-    wanted: usize,
+    packet_len: usize,
 }
 
 fn dialect(agreed: &NegotiatedFeatures) -> WireFormat {
@@ -45,15 +45,15 @@ fn dialect(agreed: &NegotiatedFeatures) -> WireFormat {
 
 impl Negotiation {
     pub(super) fn new() -> Negotiation {
-        Negotiation { current_phase: NegotiationStage::Features, bytes: Vec::new(), wanted: HELLO_HEADER }
+        Negotiation { current_phase: NegotiationStage::Features, bytes: Vec::new(), packet_len: HELLO_HEADER }
     }
 
-    pub(super) fn room(&self) -> usize {
-        self.wanted.saturating_sub(self.bytes.len())
+    pub(super) fn bytes_to_read(&self) -> usize {
+        self.packet_len.saturating_sub(self.bytes.len())
     }
 
     /// The name of the expected packet.
-    pub(super) fn awaited(&self) -> &'static str {
+    pub(super) fn expected_packet(&self) -> &'static str {
         match self.current_phase {
             NegotiationStage::Features => "FEATURES",
             NegotiationStage::Challenge(..) => "AUTH_CHALLENGE",
@@ -69,14 +69,14 @@ impl Negotiation {
         bytes: &[u8],
     ) -> Result<NegotiationStep, HandshakeFailure> {
         self.bytes.extend_from_slice(bytes);
-        if self.bytes.len() < self.wanted {
-            return Ok(NegotiationStep::More);
+        if self.bytes.len() < self.packet_len {
+            return Ok(NegotiationStep::Incomplete);
         }
         let (stage, step) = match &self.current_phase {
             NegotiationStage::Features => match Hello::decode(&self.bytes)? {
                 None => {
-                    self.wanted = FEATURES_BYTES;
-                    return Ok(NegotiationStep::More);
+                    self.packet_len = FEATURES_BYTES;
+                    return Ok(NegotiationStep::Incomplete);
                 }
                 Some((hello, _)) => features(config, entropy, &hello)?,
             },
@@ -88,8 +88,8 @@ impl Negotiation {
                 let frame = Frame::decode(&dialect, SocketKind::Data, header)?;
                 self.in_sequence(frame.command)?;
                 if head.len() < frame.head_len() {
-                    self.wanted = dialect.header_len() + frame.head_len();
-                    return Ok(NegotiationStep::More);
+                    self.packet_len = dialect.header_len() + frame.head_len();
+                    return Ok(NegotiationStep::Incomplete);
                 }
                 let packet = DataPacket::decode(&dialect, &frame, head)?;
                 match (&self.current_phase, packet) {
@@ -99,7 +99,7 @@ impl Negotiation {
                     (NegotiationStage::Response(agreed, own), DataPacket::AuthResponse(response)) => {
                         let secret = config.secret.as_ref().ok_or(HandshakeFailure::PeerRequiresSecret)?;
                         secret.check(own, &response)?;
-                        introduce(config, *agreed)?
+                        send_protocol_settings(config, *agreed)?
                     }
                     (NegotiationStage::Protocol(agreed), DataPacket::Protocol(theirs)) => {
                         settings::compare(&config.settings, &theirs)?;
@@ -108,13 +108,13 @@ impl Negotiation {
                     _ => {
                         return Err(HandshakeFailure::Unexpected {
                             found: frame.command,
-                            awaited: self.awaited(),
+                            awaited: self.expected_packet(),
                         });
                     }
                 }
             }
         };
-        self.wanted = match &stage {
+        self.packet_len = match &stage {
             NegotiationStage::Features => HELLO_HEADER,
             NegotiationStage::Challenge(agreed, _)
             | NegotiationStage::Response(agreed, _)
@@ -135,7 +135,7 @@ impl Negotiation {
             (NegotiationStage::Protocol(_), Command::AuthChallenge) => {
                 Err(HandshakeFailure::PeerRequiresSecret)
             }
-            _ => Err(HandshakeFailure::Unexpected { found, awaited: self.awaited() }),
+            _ => Err(HandshakeFailure::Unexpected { found, awaited: self.expected_packet() }),
         }
     }
 }
@@ -151,13 +151,13 @@ fn features(
     };
     let ours = &config.offer;
     let versions =
-        HandshakeFailure::Versions { ours: (ours.min, ours.max), theirs: (theirs.min, theirs.max) };
-    let agreed = ours.agree(theirs).ok_or(versions)?;
+        HandshakeFailure::VersionMismatch { ours: (ours.min, ours.max), theirs: (theirs.min, theirs.max) };
+    let agreed = ours.negotiate(theirs).ok_or(versions)?;
     if config.settings.flags.has(ConnectFlags::DRY_RUN) && agreed.version.get() < 92 {
         return Err(HandshakeFailure::DryRun(agreed.version));
     }
     if config.secret.is_none() {
-        return introduce(config, agreed);
+        return send_protocol_settings(config, agreed);
     }
     let own = Challenge::random(entropy);
     let packet = packet(&DataPacket::AuthChallenge(Box::new(own)), &agreed)?;
@@ -171,12 +171,12 @@ fn challenged(
     peer: &Challenge,
 ) -> Result<(NegotiationStage, NegotiationStep), HandshakeFailure> {
     let secret = config.secret.as_ref().ok_or(HandshakeFailure::PeerRequiresSecret)?;
-    let response = secret.answer(&own, peer)?;
+    let response = secret.compute_response(&own, peer)?;
     let packet = packet(&DataPacket::AuthResponse(Box::new(response)), &agreed)?;
     Ok((NegotiationStage::Response(agreed, own), NegotiationStep::Send(vec![packet])))
 }
 
-fn introduce(
+fn send_protocol_settings(
     config: &HandshakeConfig,
     agreed: NegotiatedFeatures,
 ) -> Result<(NegotiationStage, NegotiationStep), HandshakeFailure> {

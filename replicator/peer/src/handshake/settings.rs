@@ -14,7 +14,7 @@ pub struct SettingMismatch {
     pub theirs: String,
 }
 
-fn yes(value: bool) -> &'static str {
+fn yes_no(value: bool) -> &'static str {
     if value { "yes" } else { "no" }
 }
 
@@ -28,12 +28,16 @@ pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Res
         ("after-sb-0pri", ours.after_sb_0pri.to_string(), after_sb_0pri.to_string()),
         ("after-sb-1pri", ours.after_sb_1pri.to_string(), theirs.after_sb_1pri.to_string()),
         ("after-sb-2pri", ours.after_sb_2pri.to_string(), theirs.after_sb_2pri.to_string()),
-        ("allow-two-primaries", yes(ours.two_primaries).to_owned(), yes(theirs.two_primaries).to_owned()),
+        (
+            "allow-two-primaries",
+            yes_no(ours.two_primaries).to_owned(),
+            yes_no(theirs.two_primaries).to_owned(),
+        ),
         ("data-integrity-alg", ours.integrity.to_string(), theirs.integrity.to_string()),
     ];
     if discard(ours) && discard(theirs) {
         let option = "discard-my-data";
-        return Err(SettingMismatch { option, ours: yes(true).to_owned(), theirs: "also yes".to_owned() });
+        return Err(SettingMismatch { option, ours: yes_no(true).to_owned(), theirs: "also yes".to_owned() });
     }
     // A node that allows two primaries only for a migration drops that if the other node does not allow them.
     let allows_temporarily = |one: &ProtocolSettings| one.two_primaries && one.flags.has(ConnectFlags::LENT);

@@ -7,7 +7,7 @@ use base::{Entropy, Mono};
 use replicator_wire::Hello;
 use replicator_wire::hello::HELLO_HEADER;
 
-use super::{HandshakeAction, HandshakeConfig, SocketId, about};
+use super::{HandshakeAction, HandshakeConfig, SocketId, with_jitter};
 
 /// Maximum number of connections that have not identified themselves. Further ones are refused.
 const UNIDENTIFIED_SOCKETS_MAX: usize = 8;
@@ -33,7 +33,7 @@ struct UnidentifiedSocket {
 pub(super) struct SocketPairing {
     connect_int: Duration,
     ping_timeout: Duration,
-    settle: Duration,
+    settle_time: Duration,
     data: Option<SocketId>,
     /// The meta connection, and whether the peer opened it.
     meta: Option<(SocketId, bool)>,
@@ -56,7 +56,7 @@ impl SocketPairing {
         let mut pairing = SocketPairing {
             connect_int: config.connect_int,
             ping_timeout: config.ping_timeout,
-            settle: if check.is_zero() { config.ping_timeout } else { check },
+            settle_time: if check.is_zero() { config.ping_timeout } else { check },
             data: None,
             meta: None,
             unidentified_sockets: Vec::new(),
@@ -79,7 +79,7 @@ impl SocketPairing {
         connect.min(identify_deadline).min(self.settled_at)
     }
 
-    pub(super) fn room(&self, conn: SocketId) -> usize {
+    pub(super) fn bytes_to_read(&self, conn: SocketId) -> usize {
         let socket = self.unidentified_sockets.iter().find(|socket| socket.conn == conn);
         socket.map_or(0, |socket| HELLO_HEADER.saturating_sub(socket.bytes.len()))
     }
@@ -98,12 +98,12 @@ impl SocketPairing {
 
     /// Starts the settling timer if both connections exist, and cancels it otherwise.
     fn changed(&mut self, now: Mono) {
-        self.settled_at = if self.is_complete() { now + self.settle } else { Mono::NEVER };
+        self.settled_at = if self.is_complete() { now + self.settle_time } else { Mono::NEVER };
     }
 
     /// Waits about connect-int for the peer's connection.
     fn wait(&mut self, now: Mono, entropy: &mut dyn Entropy) {
-        self.connect_at = now + about(self.connect_int, entropy);
+        self.connect_at = now + with_jitter(self.connect_int, entropy);
     }
 
     /// Backs off randomly after both nodes did the same thing simultaneously, so that one goes first.

@@ -39,14 +39,14 @@ pub enum AdminAction {
     LimitSize,
     /// Promote this former primary again once it is known that the peer did not take over. The peer has until the given time to
     /// connect, even if it was already absent before.
-    Return(Mono),
+    Repromote(Mono),
     /// Declare both disks identical without copying, which skips the initial resync.
-    DisksAreEqual,
+    SkipInitialSync,
 }
 
 impl ReplicatedVolume {
-    /// Performs an administrative action. [`VolumeEvent::Answered`] follows.
-    pub fn wish(&mut self, env: &mut VolumeContext<'_, '_>, action: AdminAction) {
+    /// Performs an administrative action. [`VolumeEvent::AdminResult`] follows.
+    pub fn run_admin_action(&mut self, env: &mut VolumeContext<'_, '_>, action: AdminAction) {
         match action {
             AdminAction::Invalidate => self.invalidate(env),
             AdminAction::InvalidatePeer => self.invalidate_peer(env),
@@ -88,13 +88,13 @@ impl ReplicatedVolume {
             }
             AdminAction::PeerHasSpace => self.grow_without_peer(env),
             AdminAction::LimitSize => self.limit_size(env),
-            AdminAction::Return(due) => self.schedule_repromotion(env, due),
-            AdminAction::DisksAreEqual => self.declare_disks_identical(env),
+            AdminAction::Repromote(due) => self.schedule_repromotion(env, due),
+            AdminAction::SkipInitialSync => self.declare_disks_identical(env),
         }
     }
 
     /// Sets or clears the user suspension without a waiting caller, so no `Answered` event follows.
-    pub fn hold(&mut self, env: &mut VolumeContext<'_, '_>, suspended: bool) {
+    pub fn set_user_suspended(&mut self, env: &mut VolumeContext<'_, '_>, suspended: bool) {
         self.before_resuming(env, suspended);
         self.change(env, ReplicaState { suspended, ..self.state });
         self.thaw(env);

@@ -64,7 +64,9 @@ impl ReplicatedVolume {
     pub(super) fn send_bitmap(&mut self, env: &mut VolumeContext<'_, '_>) {
         let (Some(disk), Some(link)) = (&mut self.disk, env.link.as_ref()) else { return };
         let blocks = disk.metadata.bitmap().blocks();
-        if let Some(encoder) = BitmapEncoder::new(&link.agreed.dialect, blocks, self.config.compress_bitmap) {
+        if let Some(encoder) =
+            BitmapEncoder::new(&link.parameters.dialect, blocks, self.config.compress_bitmap)
+        {
             self.exchange.start_sending(encoder);
         }
     }
@@ -145,7 +147,7 @@ impl ReplicatedVolume {
 
     /// Whether a flush covers the peer's writes from earlier connections. Starts one if necessary.
     fn is_source_durable(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let is_old = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(write) if write.is_old());
+        let is_old = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(write) if write.is_stale());
         if self.exchange.needs_source_flush()
             && !self.operations.iter().any(|(_, operation)| is_old(operation))
         {
@@ -156,7 +158,7 @@ impl ReplicatedVolume {
         self.exchange.is_source_flushed()
     }
 
-    pub(super) fn source_flushed(
+    pub(super) fn handle_source_flushed(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
@@ -176,7 +178,7 @@ impl ReplicatedVolume {
         if progress.has_failed {
             self.fail_disk(env);
         }
-        progress.moved
+        progress.made_progress
     }
 
     fn advance_outgoing(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {

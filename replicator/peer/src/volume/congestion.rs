@@ -20,7 +20,7 @@ impl ReplicatedVolume {
     /// Whether a write must wait. It waits for an old peer that has this node's bitmap and cannot be told of further blocks. It
     /// also waits for a full link under protocol A, the only protocol in which writes do not wait for the peer anyway.
     pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
-        let supports_out_of_sync = |link: &LinkState| link.agreed.dialect.has_out_of_sync();
+        let supports_out_of_sync = |link: &LinkState| link.parameters.dialect.has_out_of_sync();
         if self.state.connection == Conn::WFBitMapS && !env.link.as_ref().is_none_or(supports_out_of_sync) {
             return true;
         }
@@ -28,7 +28,7 @@ impl ReplicatedVolume {
         let max_bytes =
             self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.unacked_write_bytes_max);
         let is_full =
-            |link: &LinkState| link.agreed.protocol == Protocol::A && link.sent.bytes() >= max_bytes;
+            |link: &LinkState| link.parameters.protocol == Protocol::A && link.sent.bytes() >= max_bytes;
         self.mirrors() && env.link.as_ref().is_some_and(is_full)
     }
 
@@ -56,8 +56,8 @@ impl ReplicatedVolume {
         else {
             return;
         };
-        let policy_applies = link.agreed.protocol == Protocol::A
-            && link.agreed.dialect.has_out_of_sync()
+        let policy_applies = link.parameters.protocol == Protocol::A
+            && link.parameters.dialect.has_out_of_sync()
             && matches!(self.state.connection, Conn::Connected | Conn::SyncSource)
             && self.state.disk == DiskState::UpToDate
             && self.state.peer_disk >= DiskState::Inconsistent;
@@ -66,7 +66,7 @@ impl ReplicatedVolume {
             return;
         }
         if rule.disconnects {
-            return env.out.push_back(EngineAction::HangUp(DisconnectReason::Congested));
+            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::Congested));
         }
         self.ahead.begin(env.cx.now);
         self.exchange.restart();

@@ -9,11 +9,11 @@ use crate::generation::ComparisonRules;
 use crate::graceful_disconnect::DisconnectTerms;
 use crate::link::LinkState;
 use crate::sequence::SeenSequences;
-use crate::state_rules::{check, settle};
+use crate::state_rules::{check, sanitize_state};
 
 impl ReplicatedVolume {
     /// Handles the loss of the connection `link`. The new connection state is `connection`.
-    pub fn lost(
+    pub fn handle_connection_loss(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         link: &LinkState,
@@ -23,7 +23,8 @@ impl ReplicatedVolume {
         // In Ahead mode, the peer has this node's generation but not all of its data.
         let was_ahead = self.state.connection == Conn::Ahead;
         let was_source = matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS);
-        self.generation.connection_lost(was_source && link.agreed.policies.rules != ComparisonRules::Drbd);
+        self.generation
+            .connection_lost(was_source && link.parameters.policies.rules != ComparisonRules::Drbd);
         let has_in_doubt_writes = self.mark_unacked_out_of_sync(link) || was_ahead;
         self.drop_peer_requests();
         self.stop_bitmap_exchange();
@@ -57,7 +58,7 @@ impl ReplicatedVolume {
         self.change(env, ReplicaState { connection, ..disconnected });
         // Under DRBD's rules, blocks that a verify found are copied only from a newer generation.
         let has_untracked_differences =
-            link.agreed.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
+            link.parameters.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
         if (has_in_doubt_writes || has_untracked_differences) && self.state.role == Role::Primary {
             self.schedule_new_generation();
         }
@@ -88,7 +89,7 @@ impl ReplicatedVolume {
 
     /// Whether a disconnect on these terms is allowed.
     pub(crate) fn check_disconnect_allowed(&self, terms: DisconnectTerms) -> Result<(), StateChangeReply> {
-        check(&settle(self.state_after_disconnect(terms), &self.config.rules), &self.config.rules)
+        check(&sanitize_state(self.state_after_disconnect(terms), &self.config.rules), &self.config.rules)
     }
 
     /// Schedules a new generation because the peer will miss the following writes, unless the bitmap already has a base
@@ -130,7 +131,7 @@ impl ReplicatedVolume {
     /// Demotes this node because others may continue, or have continued, without it. All application requests fail, including
     /// those already submitted to the disk. The data is only Consistent until the peer reconnects, unless the peer cannot have
     /// newer data.
-    pub fn give_up(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub fn force_demote(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.state.connection >= Conn::WFReportParams {
             return;
         }
@@ -195,7 +196,7 @@ impl ReplicatedVolume {
             }
         }
         let waits = |operation: &VolumeOperation| match operation {
-            VolumeOperation::Write(write) => write.is_lost(),
+            VolumeOperation::Write(write) => write.is_peer_lost(),
             operation => matches!(operation, VolumeOperation::Flush(_)),
         };
         let keys: Vec<usize> =

@@ -35,7 +35,7 @@ impl DirtyMetadata {
 
 impl ReplicatedVolume {
     /// Whether the on-disk metadata is up to date for a secondary, and has no stale bits.
-    pub fn is_settled(&mut self) -> bool {
+    pub fn is_metadata_clean(&mut self) -> bool {
         let is_settled = |disk: &mut super::AttachedDisk| {
             disk.dirty_metadata_state.is_none() && disk.metadata.bitmap().is_clean()
         };

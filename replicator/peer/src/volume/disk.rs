@@ -19,7 +19,7 @@ pub(super) struct AttachedDisk {
     pub metadata: AttachedMetadata,
     pub superblock: Superblock,
     /// The disk state according to its superblock.
-    pub found: DiskState,
+    pub recorded_state: DiskState,
     pub superblock_writes: SuperblockWrites,
     /// The peer was connected when the disk was last used, and its state since then is unknown.
     pub was_connected: bool,
@@ -56,7 +56,7 @@ impl ReplicatedVolume {
             attachment,
             metadata,
             superblock,
-            found,
+            recorded_state: found,
             superblock_writes: SuperblockWrites::default(),
             was_connected: superblock.flags.has(SuperblockFlags::CONNECTED),
             crashed_primary: generations::is_crashed_primary(&superblock),
@@ -97,7 +97,7 @@ impl ReplicatedVolume {
     /// The disk's own state, which applies if there is no peer to compare with or after the comparison.
     pub(super) fn local_disk_state(&self) -> DiskState {
         match (self.state.disk, &self.disk) {
-            (DiskState::Attaching | DiskState::Negotiating, Some(disk)) => disk.found,
+            (DiskState::Attaching | DiskState::Negotiating, Some(disk)) => disk.recorded_state,
             (state, _) => state,
         }
     }
@@ -135,7 +135,7 @@ impl ReplicatedVolume {
             }
             DetachStage::Flushing => return false,
             DetachStage::Flushed => {
-                disk.metadata.settle();
+                disk.metadata.start_flush();
                 if !disk.metadata.bitmap().is_clean() {
                     return false;
                 }

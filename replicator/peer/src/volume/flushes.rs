@@ -16,7 +16,7 @@ pub(super) struct ApplicationFlush {
     covers: u64,
     /// The epoch that must be durable on the peer.
     epoch: Option<WriteEpoch>,
-    is_lost: bool,
+    is_peer_lost: bool,
 }
 
 impl ApplicationFlush {
@@ -26,14 +26,14 @@ impl ApplicationFlush {
 
     /// Records that the peer was lost and may lack some writes.
     pub(super) fn record_peer_loss(&mut self) {
-        self.is_lost |= self.epoch.take().is_some();
+        self.is_peer_lost |= self.epoch.take().is_some();
     }
 }
 
 impl ReplicatedVolume {
     pub(super) fn new_flush(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         // Protocols A and B do not wait for the peer's disk.
-        let waits = |link: &&LinkState| link.agreed.protocol == Protocol::C;
+        let waits = |link: &&LinkState| link.parameters.protocol == Protocol::C;
         let epoch = env.link.as_ref().filter(waits).and_then(|l| l.sent.newest());
         if let Some(barrier) = env.link.as_mut().and_then(|l| l.sent.close()) {
             env.out.push_back(EngineAction::Data {
@@ -43,7 +43,7 @@ impl ReplicatedVolume {
             });
         }
         let flush =
-            ApplicationFlush { request: None, covers: self.unflushed.covers(), epoch, is_lost: false };
+            ApplicationFlush { request: None, covers: self.unflushed.covers(), epoch, is_peer_lost: false };
         let key = self.operations.insert(VolumeOperation::Flush(flush));
         if self.has_disk() {
             return self.submit_disk_request(env, key, request);
@@ -64,7 +64,7 @@ impl ReplicatedVolume {
         flush.request = Some(request);
         let covers = flush.covers;
         match result {
-            Ok(()) => self.unflushed.flushed(covers),
+            Ok(()) => self.unflushed.record_flush(covers),
             Err(_) => self.fail_disk(env),
         }
         self.try_complete_flush(env, key);
@@ -83,12 +83,12 @@ impl ReplicatedVolume {
             return;
         }
         let durable = |epoch| env.link.as_ref().is_some_and(|l| l.sent.is_durable(epoch));
-        if !flush.is_lost && flush.epoch.is_some_and(|epoch| !durable(epoch)) {
+        if !flush.is_peer_lost && flush.epoch.is_some_and(|epoch| !durable(epoch)) {
             return self.waiters.push(WaitReason::PeerEpoch, key);
         }
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
         let has_valid_copy = self.has_data() || self.mirrors();
-        if flush.is_lost || !self.mirrors() {
+        if flush.is_peer_lost || !self.mirrors() {
             // The only disk on which the data is durable must first record that it is the newer one.
             if self.is_frozen() {
                 return self.waiters.push(WaitReason::Resume, key);

@@ -19,7 +19,7 @@ pub(super) fn of(superblock: &Superblock) -> Uuids {
     }
 }
 
-pub(super) fn put(superblock: &mut Superblock, uuids: &Uuids) {
+pub(super) fn store_uuids(superblock: &mut Superblock, uuids: &Uuids) {
     superblock.current = uuids.current.0;
     superblock.bitmap = uuids.bitmap.0;
     superblock.history = uuids.history.map(|uuid| uuid.0);
@@ -63,7 +63,7 @@ impl ReplicatedVolume {
             .with(UuidFlags::DISCARD_MY_DATA, discard)
             .with(UuidFlags::CRASHED_PRIMARY, disk.crashed_primary)
             .with(UuidFlags::INCONSISTENT, self.local_disk_state() == DiskState::Inconsistent)
-            .with(UuidFlags::FOUND_DIFFERING, disk.superblock.flags.has(SuperblockFlags::FOUND_DIFFERING));
+            .with(UuidFlags::FOUND_DIFFERING, disk.superblock.flags.has(SuperblockFlags::VERIFY_MISMATCH));
         Some(Uuids { bits_set, flags, ..of(&disk.superblock) })
     }
 
@@ -77,7 +77,7 @@ impl ReplicatedVolume {
         let primary = state.role == Role::Primary;
         let mark = u64::from(primary && uuids.current != Uuid::JUST_CREATED);
         uuids.current = Uuid(uuids.current.0 & !1 | mark);
-        put(&mut disk.superblock, &uuids);
+        store_uuids(&mut disk.superblock, &uuids);
         if state.disk >= DiskState::Inconsistent {
             // A disk that is being attached or detached keeps its recorded state.
             disk.superblock.flags = flags(&state, disk, before.flags);
@@ -142,16 +142,16 @@ impl ReplicatedVolume {
     pub(super) fn record_sync_skipped(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.notify(env, VolumeEvent::InitialSyncSkipped);
         if let Some(disk) = &mut self.disk {
-            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNCOMPARED, true);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNVERIFIED, true);
         }
     }
 
     /// Records that blocks differ although no generation shows which side is right.
     pub(super) fn record_blocks_differ(&mut self, env: &mut VolumeContext<'_, '_>) {
         if let Some(disk) =
-            self.disk.as_mut().filter(|disk| !disk.superblock.flags.has(SuperblockFlags::FOUND_DIFFERING))
+            self.disk.as_mut().filter(|disk| !disk.superblock.flags.has(SuperblockFlags::VERIFY_MISMATCH))
         {
-            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::FOUND_DIFFERING, true);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::VERIFY_MISMATCH, true);
             self.save_superblock(env);
         }
     }
@@ -159,16 +159,16 @@ impl ReplicatedVolume {
     /// Records that both disks were fully compared, or are being fully copied.
     pub fn record_full_comparison(&mut self, env: &mut VolumeContext<'_, '_>) {
         if let Some(disk) =
-            self.disk.as_mut().filter(|disk| disk.superblock.flags.has(SuperblockFlags::UNCOMPARED))
+            self.disk.as_mut().filter(|disk| disk.superblock.flags.has(SuperblockFlags::UNVERIFIED))
         {
-            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNCOMPARED, false);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNVERIFIED, false);
             self.save_superblock(env);
         }
     }
 
     /// Whether the disks were declared identical and have not been compared since.
     pub fn is_uncompared(&self) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.superblock.flags.has(SuperblockFlags::UNCOMPARED))
+        self.disk.as_ref().is_some_and(|disk| disk.superblock.flags.has(SuperblockFlags::UNVERIFIED))
     }
 
     /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.

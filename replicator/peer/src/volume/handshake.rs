@@ -47,7 +47,7 @@ impl ReplicatedVolume {
     }
 
     pub(super) fn send_uuids(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let discard = env.link.as_ref().is_some_and(|l| l.agreed.discard_my_data);
+        let discard = env.link.as_ref().is_some_and(|l| l.parameters.discard_my_data);
         if let Some(uuids) = self.local_uuids(discard) {
             self.send(env, DataPacket::Uuids(uuids));
         }
@@ -138,7 +138,7 @@ impl ReplicatedVolume {
         if old.connection == Conn::WFReportParams {
             new.connection = Conn::Connected;
         }
-        if env.link.as_ref().is_some_and(|link| link.agreed.tentative) {
+        if env.link.as_ref().is_some_and(|link| link.parameters.tentative) {
             self.handshake.finish_dry_run();
             if self.should_consider_resync(&old, peer, peer_disk)
                 && let Some(decision) = self.decide_sync(env, peer, peer_disk)
@@ -154,7 +154,7 @@ impl ReplicatedVolume {
         let both = new.role == Role::Primary && new.peer == Role::Primary;
         if both && !self.config.rules.two_primaries && old.peer != Role::Primary {
             // Both nodes were promoted while they were disconnected.
-            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TwoPrimaries));
+            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::TwoPrimaries));
         }
         if old.connection == Conn::WFReportParams {
             // Requests that were waiting for the peer can continue.
@@ -196,7 +196,7 @@ impl ReplicatedVolume {
         peer: &ReplicaState,
         peer_disk: DiskState,
     ) -> Option<SyncDecision> {
-        let (agreed, uuids) = (env.link.as_ref()?.agreed, self.handshake.peer_uuids()?);
+        let (agreed, uuids) = (env.link.as_ref()?.parameters, self.handshake.peer_uuids()?);
         // Both nodes must decide from the same reported values, even if more blocks were marked since.
         let reported = self.handshake.reported_bits();
         let mut local_uuids = self.local_uuids(agreed.discard_my_data)?;
@@ -206,24 +206,27 @@ impl ReplicatedVolume {
             uuids,
             crashed: uuids.flags.has(UuidFlags::CRASHED_PRIMARY),
             primary,
-            decides,
+            breaks_ties: decides,
         };
         let report = |side: NodeGenerations, disk, reported_disk| VolumeReport {
-            side,
+            generations: side,
             disk,
             discard: side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA),
-            joins: reported_disk == DiskState::Negotiating,
+            is_newly_attached: reported_disk == DiskState::Negotiating,
         };
         let follows_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
         self.handshake.set_follows_crash(follows_crash);
         let own = report(
-            side(local_uuids, self.state.role == Role::Primary, agreed.decides),
+            side(local_uuids, self.state.role == Role::Primary, agreed.resolves_conflicts),
             self.local_disk_state(),
             self.state.disk,
         );
-        let other = report(side(uuids, peer.role == Role::Primary, !agreed.decides), peer_disk, peer.disk);
+        let other =
+            report(side(uuids, peer.role == Role::Primary, !agreed.resolves_conflicts), peer_disk, peer.disk);
         // The peer corrects its own generations in the same way, without reporting that.
-        if let Some(corrected) = compare(&other.side, &own.side, agreed.policies.rules).own {
+        if let Some(corrected) =
+            compare(&other.generations, &own.generations, agreed.policies.rules).corrected_local
+        {
             let Uuids { bits_set, flags, .. } = uuids;
             self.handshake.set_peer_uuids(Some(Uuids { bits_set, flags, ..corrected }));
         }
@@ -243,14 +246,14 @@ impl ReplicatedVolume {
         {
             decision.verdict = Ok(SyncVerdict::Resync { direction, full: false });
         }
-        let agreed = env.link.as_ref()?.agreed;
-        self.notify(env, VolumeEvent::Met(Box::new(decision)));
-        if let Some(corrected) = decision.comparison.own {
+        let agreed = env.link.as_ref()?.parameters;
+        self.notify(env, VolumeEvent::HandshakeDecided(Box::new(decision)));
+        if let Some(corrected) = decision.comparison.corrected_local {
             self.save(env, |own| *own = Uuids { bits_set: 0, ..corrected });
         }
         match decision.verdict {
             Err(refusal) => {
-                env.out.push_back(EngineAction::HangUp(DisconnectReason::Refused(refusal)));
+                env.out.push_back(EngineAction::Disconnect(DisconnectReason::Refused(refusal)));
                 None
             }
             Ok(SyncVerdict::Equal) => Some(Conn::Connected),
@@ -274,7 +277,7 @@ impl ReplicatedVolume {
     fn rebase_bitmap_on_target(&mut self, env: &mut VolumeContext<'_, '_>, direction: ResyncDirection) {
         let known = |uuid: &Uuid| !uuid.is_none() && !uuid.is_same(Uuid::JUST_CREATED);
         let is_plinth_peer =
-            env.link.as_ref().is_some_and(|link| link.agreed.policies.rules != ComparisonRules::Drbd);
+            env.link.as_ref().is_some_and(|link| link.parameters.policies.rules != ComparisonRules::Drbd);
         if direction == ResyncDirection::Source
             && is_plinth_peer
             && let Some(peer_uuid) = self.handshake.peer_uuids().map(|uuids| uuids.current).filter(known)
@@ -317,7 +320,7 @@ impl ReplicatedVolume {
             && let Some(disk) = &mut self.disk
         {
             (disk.crashed_primary, disk.full_sync) = (false, FullSyncMark::None);
-            self.disk_lifecycle.caught_up();
+            self.disk_lifecycle.record_in_sync();
         }
         if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
             self.primary_return.retry();

@@ -59,7 +59,7 @@ use crate::api::{CallContext, DisconnectReason, DiskToken, EngineAction, VolumeC
 use crate::link::LinkState;
 use crate::range_locks::{RangeLockKind, RangeLockToken, RangeLocks};
 use crate::sequence::SeenSequences;
-use crate::state_rules::{StateRules, UNCONFIGURED_STATE, is_suspended, settle};
+use crate::state_rules::{StateRules, UNCONFIGURED_STATE, is_suspended, sanitize_state};
 
 pub use admin::AdminAction;
 use disk::AttachedDisk;
@@ -78,7 +78,7 @@ pub(crate) struct VolumeContext<'a, 'b> {
     pub out: &'a mut VecDeque<EngineAction>,
     /// The volume's number.
     pub volume: u16,
-    /// Application requests fail regardless of their result. See [`ReplicatedVolume::give_up`].
+    /// Application requests fail regardless of their result. See [`ReplicatedVolume::force_demote`].
     pub refuses: bool,
 }
 
@@ -225,7 +225,7 @@ impl ReplicatedVolume {
     pub fn features(&self) -> Features {
         let discard = self.disk.as_ref().is_some_and(|d| d.attachment.discards);
         Features {
-            read_only: self.state.role != Role::Primary && !self.is_returning(),
+            read_only: self.state.role != Role::Primary && !self.is_repromoting(),
             discard,
             volatile_cache: true,
             ..Features::default()
@@ -233,11 +233,11 @@ impl ReplicatedVolume {
     }
 
     /// Whether nothing is in flight or waiting.
-    pub fn is_quiet(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.operations.is_empty() && self.waiters.held_count() == 0 && self.are_bitmaps_idle()
     }
 
-    /// Whether requests from before [`ReplicatedVolume::give_up`] are still in flight.
+    /// Whether requests from before [`ReplicatedVolume::force_demote`] are still in flight.
     pub(crate) fn is_force_demoting(&self) -> bool {
         self.io_policy.is_force_demoting()
     }
@@ -258,9 +258,9 @@ impl ReplicatedVolume {
             Some(VolumeOperation::Verify(_)) => self.verify_read_done(env, key, &request, result),
             Some(VolumeOperation::Serve(_)) => self.serve_read(env, key, request, result),
             Some(VolumeOperation::InternalFlush(_)) => self.handle_internal_flush(env, key, result),
-            Some(VolumeOperation::ResyncFlush(_)) => self.resync_flushed(env, key, result),
-            Some(VolumeOperation::EpochFlush) => self.epoch_flushed(env, key, result),
-            Some(VolumeOperation::SourceFlush) => self.source_flushed(env, key, result),
+            Some(VolumeOperation::ResyncFlush(_)) => self.handle_resync_flushed(env, key, result),
+            Some(VolumeOperation::EpochFlush) => self.handle_epoch_flushed(env, key, result),
+            Some(VolumeOperation::SourceFlush) => self.handle_source_flushed(env, key, result),
             Some(VolumeOperation::SupersedingFlush) => self.handle_superseding_flush(env, key, result),
             Some(VolumeOperation::LastFlush) => self.handle_final_flush(env, key, result),
             Some(VolumeOperation::Split(_)) | None => {}
@@ -383,7 +383,7 @@ impl ReplicatedVolume {
 
     /// Locks a range for an operation, or queues the operation and returns false.
     fn lock_range_or_queue(&mut self, key: usize, sectors: Range<u64>, usage: RangeLockKind) -> bool {
-        self.ranges.take(RangeLockToken(key as u64), sectors, usage)
+        self.ranges.acquire(RangeLockToken(key as u64), sectors, usage)
     }
 
     fn release_range(&mut self, key: usize, sectors: &Range<u64>) {
@@ -428,7 +428,7 @@ impl ReplicatedVolume {
             return;
         }
         for result in self.admin.take_replies() {
-            self.notify(env, VolumeEvent::Answered(result));
+            self.notify(env, VolumeEvent::AdminResult(result));
         }
     }
 
@@ -437,7 +437,7 @@ impl ReplicatedVolume {
     }
 
     fn abort_on_protocol_error(&self, env: &mut VolumeContext<'_, '_>, reason: String) {
-        env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
+        env.out.push_back(EngineAction::Disconnect(DisconnectReason::ProtocolViolation(reason)));
     }
 
     /// Handles an unexpected reply. It is normal after either node has lost its disk, and a protocol error otherwise.
@@ -451,7 +451,7 @@ impl ReplicatedVolume {
     fn change(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
         let old = self.state;
         let suspends = self.config.rules.suspend_without_data && !self.io_policy.fails_without_data();
-        let new = settle(new, &StateRules { suspend_without_data: suspends, ..self.config.rules });
+        let new = sanitize_state(new, &StateRules { suspend_without_data: suspends, ..self.config.rules });
         if new == old {
             return;
         }
@@ -466,7 +466,7 @@ impl ReplicatedVolume {
     /// Whether requests must wait, because I/O is suspended or the nodes are still deciding which data is current.
     fn is_frozen(&self) -> bool {
         is_suspended(&self.state)
-            || self.is_returning()
+            || self.is_repromoting()
             || self.io_policy.grace_deadline().is_some()
             || self.marks.is_clearing()
             || self.state.connection == Conn::WFReportParams

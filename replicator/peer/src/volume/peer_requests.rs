@@ -40,7 +40,7 @@ impl PeerWrite {
     }
 
     /// Whether the write arrived on a connection that is gone.
-    pub(super) fn is_old(&self) -> bool {
+    pub(super) fn is_stale(&self) -> bool {
         self.epoch.is_none()
     }
 }
@@ -52,7 +52,7 @@ pub(super) struct PeerRead {
     id: BlockId,
     /// The read has been submitted to the disk.
     is_submitted: bool,
-    is_wanted: bool,
+    needs_reply: bool,
 }
 
 /// How a peer write overlaps a local write.
@@ -60,7 +60,7 @@ pub(super) struct PeerRead {
 enum WriteOverlap {
     /// This local write covers it completely.
     Covered(usize),
-    InPart,
+    Partial,
 }
 
 /// The operation of a peer write.
@@ -90,7 +90,7 @@ impl ReplicatedVolume {
         self.load.record_request(env.cx.now);
         let Some(link) = env.link.as_mut() else { return };
         let epoch = link.received.write();
-        if let Err(error) = self.peer_sequences.take(seq) {
+        if let Err(error) = self.peer_sequences.record(seq) {
             return self.abort_on_protocol_error(env, error.to_string());
         }
         let (offset, len) = (extent.sector().byte(), u64::from(extent.bytes()));
@@ -125,7 +125,7 @@ impl ReplicatedVolume {
                 continue;
             };
             let both = self.state.role == Role::Primary && self.state.peer == Role::Primary;
-            let decides = both && env.link.as_ref().is_some_and(|l| l.agreed.decides);
+            let decides = both && env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
             if decides && !self.peer_sequences.has_all_before(write.seq) {
                 return;
             }
@@ -133,7 +133,7 @@ impl ReplicatedVolume {
             let range = sectors(write.extent);
             match self.overlaps_unacked_write(&range).filter(|_| decides) {
                 Some(WriteOverlap::Covered(own)) => self.superseded.add(key, own),
-                Some(WriteOverlap::InPart) => self.reject_peer_write(env, key, MetaPacket::RetryWrite),
+                Some(WriteOverlap::Partial) => self.reject_peer_write(env, key, MetaPacket::RetryWrite),
                 None => self.accept(env, key, range),
             }
         }
@@ -148,13 +148,13 @@ impl ReplicatedVolume {
                 if own.start <= range.start && range.end <= own.end {
                     return Some(WriteOverlap::Covered(key));
                 }
-                overlap = Some(WriteOverlap::InPart);
+                overlap = Some(WriteOverlap::Partial);
             }
         }
         overlap
     }
 
-    fn forget_peer_write(&mut self, key: usize) -> Option<PeerWrite> {
+    fn remove_peer_write(&mut self, key: usize) -> Option<PeerWrite> {
         let Some(VolumeOperation::PeerWrite(write)) = self.operations.try_remove(key) else { return None };
         self.peer_writes.removed(write.data_bytes);
         Some(write)
@@ -167,9 +167,9 @@ impl ReplicatedVolume {
         key: usize,
         make_reply: fn(BlockAck) -> MetaPacket,
     ) {
-        let Some(write) = self.forget_peer_write(key) else { return };
+        let Some(write) = self.remove_peer_write(key) else { return };
         if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut()) {
-            link.received.written(epoch, false);
+            link.received.record_write_done(epoch, false);
         }
         let ack = BlockAck { extent: write.extent, id: write.id, seq: self.ids.next_seq() };
         self.send_meta(env, make_reply(ack));
@@ -188,13 +188,13 @@ impl ReplicatedVolume {
     }
 
     /// Whether the epochs before a write have finished.
-    fn may_begin(&self, env: &VolumeContext<'_, '_>, write: &PeerWrite) -> bool {
+    fn can_start_peer_write(&self, env: &VolumeContext<'_, '_>, write: &PeerWrite) -> bool {
         let (Some(epoch), Some(link)) = (write.epoch, env.link.as_ref()) else { return true };
-        link.received.may_begin(epoch, self.config.ordering)
+        link.received.can_start_write(epoch, self.config.ordering)
     }
 
     fn drop_peer_write(&mut self, key: usize) {
-        let Some(write) = self.forget_peer_write(key) else { return };
+        let Some(write) = self.remove_peer_write(key) else { return };
         self.release_range(key, &sectors(write.extent));
     }
 
@@ -204,7 +204,7 @@ impl ReplicatedVolume {
             return self.waiters.push(WaitReason::Superblock, key);
         }
         let Some(VolumeOperation::PeerWrite(write)) = self.operations.get(key) else { return };
-        if !self.may_begin(env, write) {
+        if !self.can_start_peer_write(env, write) {
             return self.peer_writes.wait_for_epoch(key);
         }
         if !self.has_disk() {
@@ -254,14 +254,14 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        let Some(write) = self.forget_peer_write(key) else { return };
+        let Some(write) = self.remove_peer_write(key) else { return };
         self.release_range(key, &sectors(write.extent));
         // A write that was never submitted, because the disk is being detached, is not a disk error.
         if result.is_err() && write.request.is_none() {
             self.handle_data_io_error(env);
         }
         if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut()) {
-            link.received.written(epoch, true);
+            link.received.record_write_done(epoch, true);
             let (extent, id) = (write.extent, write.id);
             // A write to a disk that is being detached may be lost with it.
             if result.is_err() || !self.has_disk() {
@@ -277,7 +277,7 @@ impl ReplicatedVolume {
 
     /// Records the sequence number of an acknowledgement from the meta socket.
     pub fn record_ack_seq(&mut self, env: &mut VolumeContext<'_, '_>, seq: Seq) {
-        if let Err(error) = self.peer_sequences.take(seq) {
+        if let Err(error) = self.peer_sequences.record(seq) {
             return self.abort_on_protocol_error(env, error.to_string());
         }
         self.start_sequenced_writes(env);
@@ -300,7 +300,7 @@ impl ReplicatedVolume {
         }
     }
 
-    pub(super) fn epoch_flushed(
+    pub(super) fn handle_epoch_flushed(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
@@ -333,7 +333,8 @@ impl ReplicatedVolume {
             return self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
         }
         self.load.record_request(env.cx.now);
-        let read = PeerRead { extent: request.extent, id: request.id, is_submitted: false, is_wanted: true };
+        let read =
+            PeerRead { extent: request.extent, id: request.id, is_submitted: false, needs_reply: true };
         let key = self.operations.insert(VolumeOperation::PeerRead(read));
         if self.lock_range_or_queue(key, range, RangeLockKind::Read) {
             self.start_peer_read(env, key);
@@ -363,7 +364,7 @@ impl ReplicatedVolume {
     ) {
         let Some(VolumeOperation::PeerRead(read)) = self.operations.try_remove(key) else { return };
         self.release_range(key, &sectors(read.extent));
-        if !read.is_wanted {
+        if !read.needs_reply {
             return;
         }
         let (extent, id) = (read.extent, read.id);
@@ -389,7 +390,7 @@ impl ReplicatedVolume {
                     }
                 }
                 Some(VolumeOperation::PeerRead(read)) => {
-                    read.is_wanted = false;
+                    read.needs_reply = false;
                     if !read.is_submitted {
                         let range = sectors(read.extent);
                         self.operations.remove(key);

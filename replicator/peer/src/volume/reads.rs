@@ -96,10 +96,10 @@ impl ReplicatedVolume {
             return self.submit_disk_request(env, key, request);
         }
         if self.state.connection < Conn::Connected || self.state.peer_disk != DiskState::UpToDate {
-            return self.end_read(env, key, Err(IoErrorKind::Medium.into()));
+            return self.complete_read(env, key, Err(IoErrorKind::Medium.into()));
         }
         if let Some(link) = env.link.as_mut() {
-            link.heard.get_or_insert(env.cx.now);
+            link.last_progress_at.get_or_insert(env.cx.now);
         }
         let serial = self.ids.next_serial();
         let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
@@ -128,14 +128,14 @@ impl ReplicatedVolume {
             // The peer may have the data.
             self.handle_data_io_error(env);
             if self.has_data() {
-                return self.end_read(env, key, result);
+                return self.complete_read(env, key, result);
             }
             return self.start_read(env, key);
         }
-        self.end_read(env, key, Ok(()));
+        self.complete_read(env, key, Ok(()));
     }
 
-    fn end_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, result: Result<(), IoError>) {
+    fn complete_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, result: Result<(), IoError>) {
         let Some(VolumeOperation::Read(read)) = self.operations.try_remove(key) else { return };
         self.release_range(key, &read.sectors);
         if let Some(request) = read.request {
@@ -171,12 +171,12 @@ impl ReplicatedVolume {
         }
         read.has_peer_request = false;
         let (Some(data), Some(request)) = (data, read.request.as_mut()) else {
-            return self.end_read(env, key, Err(IoErrorKind::Medium.into()));
+            return self.complete_read(env, key, Err(IoErrorKind::Medium.into()));
         };
-        buffer_copy::put(&mut request.bufs, read.done, data);
+        buffer_copy::copy_into(&mut request.bufs, read.done, data);
         read.done += u64::from(at.bytes());
         if next + u64::from(at.bytes()) / SECTOR_BYTES == read.sectors.end {
-            return self.end_read(env, key, Ok(()));
+            return self.complete_read(env, key, Ok(()));
         }
         self.start_read(env, key);
     }

@@ -41,7 +41,7 @@ enum FetchStage {
     Locking,
     /// Reading the local blocks, so that the source sends only what differs.
     Reading,
-    Asked,
+    Requested,
     /// The data has arrived but must wait for another request to the same blocks.
     Received,
     Writing,
@@ -60,7 +60,7 @@ pub(super) struct ResyncFetch {
     /// The writes to submit. `open` counts those at the disk.
     requests: Vec<Request>,
     open: usize,
-    asked: Mono,
+    requested_at: Mono,
     /// The source has the same data, so nothing is written.
     is_same: bool,
 }
@@ -102,7 +102,7 @@ impl ReplicatedVolume {
 
     /// Whether the `BeforeResync` notification has been answered. Sends it if necessary.
     pub(super) fn may_resync(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if !self.config.waits_for_resync_handler || self.exchange.is_notification_answered() {
+        if !self.config.waits_for_resync_handler || self.exchange.is_notification_acknowledged() {
             return true;
         }
         if self.exchange.begin_notification() {
@@ -113,7 +113,7 @@ impl ReplicatedVolume {
 
     /// Handles the answer to the `BeforeResync` notification.
     pub fn allow_resync_start(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if !self.exchange.answer_notification() {
+        if !self.exchange.acknowledge_notification() {
             return;
         }
         if let Some(uuid) = self.exchange.take_deferred_peer_uuid() {
@@ -136,13 +136,19 @@ impl ReplicatedVolume {
     }
 
     /// When to call [`ReplicatedVolume::tick`].
-    pub fn due(&self) -> Option<Mono> {
-        let resync = self.resync.as_ref().and_then(Resync::due);
-        let verify = self.verify.as_ref().and_then(|verify| verify.due());
-        [resync, verify, self.ahead.due(), self.primary_return.deadline(), self.io_policy.grace_deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+    pub fn next_deadline(&self) -> Option<Mono> {
+        let resync = self.resync.as_ref().and_then(Resync::next_deadline);
+        let verify = self.verify.as_ref().and_then(|verify| verify.next_deadline());
+        [
+            resync,
+            verify,
+            self.ahead.next_deadline(),
+            self.primary_return.deadline(),
+            self.io_policy.grace_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Restarts at the first block, and keeps the requests in flight of an earlier resync on this connection.
@@ -214,21 +220,21 @@ impl ReplicatedVolume {
             stage: FetchStage::Locking,
             requests: Vec::new(),
             open: 0,
-            asked: env.cx.now,
+            requested_at: env.cx.now,
             is_same: false,
         };
         let key = self.operations.insert(VolumeOperation::Fetch(fetch));
-        if self.lock_range_or_queue(key, sectors, RangeLockKind::Asked) {
+        if self.lock_range_or_queue(key, sectors, RangeLockKind::Fetching) {
             self.request_blocks(env, key);
         }
     }
 
     /// Requests blocks. If digests are compared, first reads the local blocks.
     pub(super) fn request_blocks(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let agreed = env.link.as_ref().map(|link| link.agreed);
+        let agreed = env.link.as_ref().map(|link| link.parameters);
         let compares = self.handshake.follows_crash() || !self.config.csums_after_crash_only;
         let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return };
-        fetch.asked = env.cx.now;
+        fetch.requested_at = env.cx.now;
         if compares && agreed.is_some_and(|a| a.csums.is_some()) {
             (fetch.stage, fetch.open) = (FetchStage::Reading, 1);
             let (start, len) =
@@ -255,7 +261,7 @@ impl ReplicatedVolume {
     ) {
         let id = self.block_request_id(env, key);
         let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) else { return };
-        (fetch.stage, fetch.id) = (FetchStage::Asked, id);
+        (fetch.stage, fetch.id) = (FetchStage::Requested, id);
         self.block_requests.insert(fetch.sectors.start, key);
         if let Some(extent) = extent(&fetch.sectors) {
             self.send_with_payload(env, packet(BlockRequest { extent, id }), payload);
@@ -264,7 +270,7 @@ impl ReplicatedVolume {
 
     /// Sends the digest of the local blocks to the source.
     fn send_checksum_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, data: &Bufs) {
-        let Some(algorithm) = env.link.as_ref().and_then(|link| link.agreed.csums) else {
+        let Some(algorithm) = env.link.as_ref().and_then(|link| link.parameters.csums) else {
             return self.drop_fetch(key);
         };
         let digest = buffer_copy::digest(algorithm, data);
@@ -310,7 +316,7 @@ impl ReplicatedVolume {
     /// The ID for a block request. DRBD accepts only one fixed ID in the final acknowledgement. Between two Plinth nodes each
     /// request has its own, so that a late reply is never matched to another request.
     pub(super) fn block_request_id(&mut self, env: &VolumeContext<'_, '_>, key: usize) -> BlockId {
-        let rules = env.link.as_ref().map(|link| link.agreed.policies.rules);
+        let rules = env.link.as_ref().map(|link| link.parameters.policies.rules);
         if !matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             return BlockId::SYNCER;
         }
@@ -320,7 +326,9 @@ impl ReplicatedVolume {
     pub(super) fn find_block_request(&self, at: Extent) -> Option<usize> {
         let key = self.block_requests.find(at)?;
         match self.operations.get(key) {
-            Some(VolumeOperation::Fetch(f)) if f.stage == FetchStage::Asked && f.sectors == sectors(at) => {
+            Some(VolumeOperation::Fetch(f))
+                if f.stage == FetchStage::Requested && f.sectors == sectors(at) =>
+            {
                 Some(key)
             }
             _ => None,
@@ -450,8 +458,8 @@ impl ReplicatedVolume {
             (&mut self.resync, self.operations.get(key))
         {
             let bytes = (fetch.blocks.end - fetch.blocks.start) * BLOCK_BYTES;
-            let took = now.since(fetch.asked);
-            resync.fetch_written(key, now, competing, bytes, took, self.config.resync_window_bytes);
+            let took = now.since(fetch.requested_at);
+            resync.record_fetch_written(key, now, competing, bytes, took, self.config.resync_window_bytes);
         }
         if self.disk.as_ref().is_some_and(|d| !d.attachment.volatile_cache) {
             self.ack_durable_fetches(env, usize::MAX);
@@ -467,7 +475,7 @@ impl ReplicatedVolume {
         self.submit_disk_request(env, key, Request::flush());
     }
 
-    pub(super) fn resync_flushed(
+    pub(super) fn handle_resync_flushed(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
@@ -515,7 +523,7 @@ impl ReplicatedVolume {
     /// Handles blocks that the source could not read, without which this disk stays inconsistent. They are retried, because many
     /// disk errors are transient. A DRBD source, however, considers the resync finished.
     fn handle_unreadable_blocks(&mut self, env: &mut VolumeContext<'_, '_>, blocks: u64) {
-        let rules = env.link.as_ref().map(|link| link.agreed.policies.rules);
+        let rules = env.link.as_ref().map(|link| link.parameters.policies.rules);
         if matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             self.new_resync();
             let again = self.resync.as_mut().map(|resync| resync.schedule_retry(env.cx.now));
@@ -540,12 +548,12 @@ impl ReplicatedVolume {
     pub(super) fn end_resync(&mut self, env: &mut VolumeContext<'_, '_>) {
         let as_target = self.state.connection == Conn::SyncTarget;
         let is_drbd =
-            env.link.as_ref().is_some_and(|link| link.agreed.policies.rules == ComparisonRules::Drbd);
+            env.link.as_ref().is_some_and(|link| link.parameters.policies.rules == ComparisonRules::Drbd);
         self.resync = None;
         self.resync_end.take_target_report();
         self.fallback.discard();
         if let Some(disk) = &mut self.disk {
-            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::FOUND_DIFFERING, false);
+            disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::VERIFY_MISMATCH, false);
         }
         if as_target {
             self.record_target_sync_end(env);
@@ -573,7 +581,7 @@ impl ReplicatedVolume {
         }
         if let Some(disk) = &mut self.disk {
             // Persist the cleared bits, or everything would be copied again after a crash.
-            disk.metadata.settle();
+            disk.metadata.start_flush();
         }
         self.notify(env, VolumeEvent::ResyncFinished { as_target });
     }

@@ -35,14 +35,14 @@ pub(crate) enum SourceRequestKind {
 pub(super) struct SourceRequest {
     extent: Extent,
     id: BlockId,
-    wants: SourceRequestKind,
+    kind: SourceRequestKind,
     /// The request counts toward the bytes being served. `is_submitted` is set while the disk is reading it.
     is_started: bool,
     is_submitted: bool,
     /// False once the connection is gone.
-    is_wanted: bool,
+    is_connected: bool,
     /// The number of bitmap pages that are pinned in order to clear its bits.
-    held: u32,
+    pinned_pages: u32,
 }
 
 impl ReplicatedVolume {
@@ -92,11 +92,11 @@ impl ReplicatedVolume {
         let serve = SourceRequest {
             extent: block_request.extent,
             id: block_request.id,
-            wants,
+            kind: wants,
             is_started: false,
             is_submitted: false,
-            is_wanted: true,
-            held: 0,
+            is_connected: true,
+            pinned_pages: 0,
         };
         let key = self.operations.insert(VolumeOperation::Serve(serve));
         self.serving.add();
@@ -153,8 +153,8 @@ impl ReplicatedVolume {
     ) {
         let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { return };
         serve.is_submitted = false;
-        let (extent, id, wants) = (serve.extent, serve.id, serve.wants);
-        if !serve.is_wanted {
+        let (extent, id, wants) = (serve.extent, serve.id, serve.kind);
+        if !serve.is_connected {
             return self.remove_served_request(key);
         }
         if self.state.connection == Conn::Ahead {
@@ -167,7 +167,7 @@ impl ReplicatedVolume {
             self.send_meta(env, MetaPacket::NegRsDreply(BlockAck { extent, id, seq }));
             return self.handle_sync_read_error(env);
         }
-        let agreed = env.link.as_ref().map(|link| link.agreed);
+        let agreed = env.link.as_ref().map(|link| link.parameters);
         let digest = |algorithm: Option<Algorithm>| algorithm.map(|a| buffer_copy::digest(a, &request.bufs));
         match wants {
             SourceRequestKind::ThinData if buffer_copy::is_zero(&request.bufs) => {
@@ -220,7 +220,7 @@ impl ReplicatedVolume {
     /// Handles the acknowledgement that resync blocks are durable on the peer.
     pub fn resync_acked(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck) {
         let matches_reply =
-            |s: &SourceRequest| s.id == ack.id && !matches!(s.wants, SourceRequestKind::Digest);
+            |s: &SourceRequest| s.id == ack.id && !matches!(s.kind, SourceRequestKind::Digest);
         match self
             .find_served_request(ack.extent, matches_reply)
             .filter(|key| !self.serving.is_acknowledged(*key))
@@ -238,7 +238,7 @@ impl ReplicatedVolume {
 
     /// Handles the result of the peer's digest comparison.
     pub fn handle_verify_result(&mut self, env: &mut VolumeContext<'_, '_>, result: &OvResult) {
-        match self.find_served_request(result.extent, |s| matches!(s.wants, SourceRequestKind::Digest)) {
+        match self.find_served_request(result.extent, |s| matches!(s.kind, SourceRequestKind::Digest)) {
             Some(key) => self.finish_serving(env, key),
             None => {
                 return self.handle_unexpected_reply(
@@ -247,7 +247,7 @@ impl ReplicatedVolume {
                 );
             }
         }
-        self.compared(env, blocks(&sectors(result.extent)), result.equal);
+        self.record_comparison(env, blocks(&sectors(result.extent)), result.equal);
         self.advance(env);
     }
 
@@ -263,15 +263,17 @@ impl ReplicatedVolume {
             };
             let (extent, pages) = (serve.extent, pages(serve.extent));
             let bitmap = disk.metadata.bitmap();
-            while pages.start + serve.held < pages.end {
-                match bitmap.hold(pages.start + serve.held) {
-                    Ok(_) => serve.held += 1,
+            while pages.start + serve.pinned_pages < pages.end {
+                match bitmap.pin(pages.start + serve.pinned_pages) {
+                    Ok(_) => serve.pinned_pages += 1,
                     Err(BitmapError::CacheFull) => break,
                     // The disk is failing, which ends all served requests.
                     Err(_) => return moved,
                 }
             }
-            if pages.start + serve.held < pages.end || !pages.clone().all(|page| bitmap.is_ready(page)) {
+            if pages.start + serve.pinned_pages < pages.end
+                || !pages.clone().all(|page| bitmap.is_ready(page))
+            {
                 self.serving.acknowledge(key);
                 continue;
             }
@@ -319,8 +321,8 @@ impl ReplicatedVolume {
         let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for key in keys {
             let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { continue };
-            let (first, held, out) = (pages(serve.extent).start, serve.held, serve.is_submitted);
-            (serve.is_wanted, serve.held) = (false, 0);
+            let (first, held, out) = (pages(serve.extent).start, serve.pinned_pages, serve.is_submitted);
+            (serve.is_connected, serve.pinned_pages) = (false, 0);
             if let Some(disk) = &mut self.disk {
                 (first..first + held).for_each(|page| disk.metadata.bitmap().release(page));
             }

@@ -17,7 +17,7 @@ impl ReplicatedVolume {
     /// Schedules this node's return as primary. Application requests wait until then.
     pub(super) fn schedule_repromotion(&mut self, env: &mut VolumeContext<'_, '_>, due: Mono) {
         if self.state.role != Role::Primary {
-            self.primary_return = PrimaryReturn::Due(due);
+            self.primary_return = PrimaryReturn::Scheduled(due);
             self.fallback.record_host_survived();
         }
         self.queue_admin_reply(env, Ok(()));
@@ -25,7 +25,7 @@ impl ReplicatedVolume {
     }
 
     /// Demotes because the daemon is stopping. The next daemon restores the role, so no request fails.
-    pub fn stand_down(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub fn demote_for_restart(&mut self, env: &mut VolumeContext<'_, '_>) {
         let connected = self.state.connection >= Conn::Connected;
         if self.state.role == Role::Primary {
             self.demote(env);
@@ -33,7 +33,7 @@ impl ReplicatedVolume {
         }
         if let Some(disk) = &mut self.disk {
             disk.was_connected |= connected;
-            disk.metadata.settle();
+            disk.metadata.start_flush();
         }
         self.advance(env);
     }
@@ -60,13 +60,13 @@ impl ReplicatedVolume {
     }
 
     /// Whether this node has yet to become primary again.
-    pub fn is_returning(&self) -> bool {
+    pub fn is_repromoting(&self) -> bool {
         self.primary_return != PrimaryReturn::No
     }
 
     /// Promotes as soon as that is safe. Returns whether there was progress.
     pub(super) fn advance_repromotion(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let PrimaryReturn::Due(due) = self.primary_return else { return false };
+        let PrimaryReturn::Scheduled(due) = self.primary_return else { return false };
         let is_connected = self.state.connection >= Conn::Connected;
         let waits = env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected);
         if self.is_state_change_pending() || !is_connected && waits {
@@ -84,7 +84,7 @@ impl ReplicatedVolume {
         result: Result<(), StateChangeReply>,
     ) {
         // Another node has taken over, or an administrator has decided.
-        if self.is_returning() && matches!(result, Ok(()) | Err(StateChangeReply::TWO_PRIMARIES)) {
+        if self.is_repromoting() && matches!(result, Ok(()) | Err(StateChangeReply::TWO_PRIMARIES)) {
             self.primary_return = PrimaryReturn::No;
             self.notify(env, VolumeEvent::Returned { as_primary: self.state.role == Role::Primary });
             self.thaw(env);

@@ -14,7 +14,7 @@ use crate::api::{DisconnectReason, EngineAction, VolumeEvent};
 use crate::generation::ComparisonRules;
 
 fn is_plinth_peer(env: &VolumeContext<'_, '_>) -> bool {
-    env.link.as_ref().is_some_and(|link| link.agreed.policies.rules != ComparisonRules::Drbd)
+    env.link.as_ref().is_some_and(|link| link.parameters.policies.rules != ComparisonRules::Drbd)
 }
 
 impl ReplicatedVolume {
@@ -43,7 +43,7 @@ impl ReplicatedVolume {
         };
         let sizes = Sizes {
             disk: sector(disk),
-            user: sector(known.limit()),
+            user_limit: sector(known.limit()),
             current: sector(if has_data || !is_plinth_peer(env) { known.device() } else { 0 }),
             max_request: 1 << 20,
             queue_order: 0,
@@ -58,7 +58,7 @@ impl ReplicatedVolume {
     /// Reports growth of the local disk since the handshake. Returns whether it sent anything.
     pub(super) fn advance_size(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         // The new space is copied from the primary, so wait while a returning primary is still consulting its peer.
-        if self.state.connection != Conn::Connected || self.is_returning() {
+        if self.state.connection != Conn::Connected || self.is_repromoting() {
             return false;
         }
         let has_peer_update = self.sizes.take_peer_update();
@@ -77,7 +77,9 @@ impl ReplicatedVolume {
 
     pub fn apply_size_update(&mut self, env: &mut VolumeContext<'_, '_>, sizes: &Sizes) {
         if let Err(error) = self.sector_size.peer_reported(sizes) {
-            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(error.to_string())));
+            return env
+                .out
+                .push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(error.to_string())));
         }
         let in_handshake = self.state.connection < Conn::Connected;
         let peer_device = if is_plinth_peer(env) { sizes.current.get() } else { 0 };
@@ -97,24 +99,24 @@ impl ReplicatedVolume {
                 known.peer(),
                 known.device()
             );
-            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(reason)));
+            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(reason)));
         }
-        if env.link.as_ref().is_some_and(|link| link.agreed.tentative) {
+        if env.link.as_ref().is_some_and(|link| link.parameters.tentative) {
             return;
         }
         if sectors < known.device() || sectors != known.device() && !self.has_agreed_size() {
             // A disk without consistent data loses nothing.
             self.set_size(sectors);
         } else if in_handshake && peer_device > 0 {
-            self.follow_growth(env, peer_device);
+            self.handle_uneven_growth(env, peer_device);
         }
         self.sizes.queue_peer_update();
         self.advance(env);
     }
 
     /// Handles the case in which only one node has grown.
-    fn follow_growth(&mut self, env: &mut VolumeContext<'_, '_>, peer_device: u64) {
-        let (device, capacity) = (self.sizes.device(), self.sizes.own());
+    fn handle_uneven_growth(&mut self, env: &mut VolumeContext<'_, '_>, peer_device: u64) {
+        let (device, capacity) = (self.sizes.device(), self.sizes.local_size());
         if peer_device == device || !self.has_consistent_data() {
             return;
         }
@@ -122,7 +124,7 @@ impl ReplicatedVolume {
             let reason = format!(
                 "the local disk is too small: it holds {capacity} sectors, but the peer's device has {peer_device}"
             );
-            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(reason)));
+            return env.out.push_back(EngineAction::Disconnect(DisconnectReason::PeerDiskTooSmall(reason)));
         }
         if peer_device > device {
             self.set_size(peer_device);
@@ -163,7 +165,7 @@ impl ReplicatedVolume {
             // A disk that is attached later gets these blocks along with all others that it missed.
             return;
         }
-        let decides = env.link.as_ref().is_some_and(|link| link.agreed.decides);
+        let decides = env.link.as_ref().is_some_and(|link| link.parameters.resolves_conflicts);
         let is_source =
             if self.state.role == self.state.peer { decides } else { self.state.role == Role::Primary };
         let connection = if is_source { Conn::StartingSyncS } else { Conn::StartingSyncT };
@@ -180,7 +182,7 @@ impl ReplicatedVolume {
 
     /// Grows into the local disk's new space without the peer, which follows when it reconnects.
     pub(super) fn grow_without_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let (device, sectors) = (self.sizes.device(), self.sizes.own());
+        let (device, sectors) = (self.sizes.device(), self.sizes.local_size());
         if self.state.connection >= Conn::Connected || !self.has_consistent_data() || sectors <= device {
             return self.queue_admin_reply(env, Ok(()));
         }

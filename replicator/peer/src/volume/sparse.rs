@@ -9,7 +9,7 @@ use crate::buffer_copy;
 
 /// The requests that write `data` to a disk at the offset `start`.
 pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
-    let runs = runs(&data);
+    let runs = split_zero_runs(&data);
     if let [(_, false)] = &runs[..] {
         return vec![Request::write(start, data, false)];
     }
@@ -29,7 +29,7 @@ pub(super) fn hole(at: u64, len: u64) -> Request {
 }
 
 /// Splits the data into runs, each with a flag for whether all its blocks are zero.
-fn runs(data: &Bufs) -> Vec<(Range<u64>, bool)> {
+fn split_zero_runs(data: &Bufs) -> Vec<(Range<u64>, bool)> {
     let mut runs: Vec<(Range<u64>, bool)> = Vec::new();
     let (mut at, mut block_is_zero) = (0, true);
     let mut end = |at: u64, is_zero: bool| match runs.last_mut() {

@@ -9,7 +9,7 @@ use replicator_wire::{
 
 use super::parts::PendingStateChange;
 use super::{ReplicatedVolume, VolumeContext};
-use crate::state_rules::{check, check_state_transition, settle};
+use crate::state_rules::{check, check_state_transition, sanitize_state};
 
 pub(super) fn with(state: &ReplicaState, change: StateChange) -> ReplicaState {
     ReplicaState {
@@ -23,7 +23,7 @@ pub(super) fn with(state: &ReplicaState, change: StateChange) -> ReplicaState {
 }
 
 impl ReplicatedVolume {
-    /// Promotes this node. `forced` does so regardless of the state of its data. [`VolumeEvent::Answered`] follows.
+    /// Promotes this node. `forced` does so regardless of the state of its data. [`VolumeEvent::AdminResult`] follows.
     pub fn promote(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
         let forces_up_to_date = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
         let disk = forces_up_to_date.then_some(DiskState::UpToDate);
@@ -69,14 +69,14 @@ impl ReplicatedVolume {
     }
 
     fn negotiate_change(&mut self, env: &mut VolumeContext<'_, '_>, request: PendingStateChange) {
-        if self.is_state_change_pending() || env.link.as_ref().is_some_and(|link| link.is_ending) {
+        if self.is_state_change_pending() || env.link.as_ref().is_some_and(|link| link.is_disconnecting) {
             return self.queue_admin_reply(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
         if request.change.connection == Some(self.state.connection) {
             return self.queue_admin_reply(env, Err(StateChangeReply::RESYNC_RUNNING));
         }
         let wanted = with(&self.state, request.change);
-        let new = settle(wanted, &self.config.rules);
+        let new = sanitize_state(wanted, &self.config.rules);
         let checked =
             check_state_transition(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
         if let Err(reply) = checked {
@@ -156,26 +156,26 @@ impl ReplicatedVolume {
     }
 
     /// Handles the peer's state change request.
-    pub fn take_request(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
+    pub fn handle_state_change_request(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
         let reply = self.grant(env, change.mirrored());
         self.send_meta(env, MetaPacket::StateChgReply(reply));
         self.advance(env);
     }
 
     fn grant(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) -> StateChangeReply {
-        if env.link.as_ref().is_some_and(|link| link.is_ending) {
+        if env.link.as_ref().is_some_and(|link| link.is_disconnecting) {
             return StateChangeReply::IN_TRANSIENT_STATE;
         }
-        let decides = env.link.as_ref().is_some_and(|l| l.agreed.decides);
+        let decides = env.link.as_ref().is_some_and(|l| l.parameters.resolves_conflicts);
         if self.admin.pending_change().is_some() && decides {
             return StateChangeReply::CONCURRENT_CHANGE;
         }
-        let allows_two_primaries = env.link.as_ref().is_some_and(|link| link.agreed.two_primaries);
+        let allows_two_primaries = env.link.as_ref().is_some_and(|link| link.parameters.two_primaries);
         if change.peer == Some(Role::Primary) && self.primary_return.retains_role() && !allows_two_primaries {
             return StateChangeReply::TWO_PRIMARIES;
         }
         let wanted = with(&self.state, change);
-        let new = settle(wanted, &self.config.rules);
+        let new = sanitize_state(wanted, &self.config.rules);
         if new == self.state {
             return StateChangeReply::NOTHING_TO_DO;
         }

@@ -37,7 +37,7 @@ pub(super) fn split_block_id(id: BlockId) -> (u32, usize) {
 
 /// The most data that one packet to this peer may carry or request. Old protocol versions allow less.
 pub(super) fn packet_bytes(env: &VolumeContext<'_, '_>) -> u64 {
-    let agreed = env.link.as_ref().map(|link| link.agreed.dialect.request_bytes_max());
+    let agreed = env.link.as_ref().map(|link| link.parameters.dialect.request_bytes_max());
     agreed.map_or(PART_BYTES, |max| PART_BYTES.min(max.into()))
 }
 
@@ -78,7 +78,7 @@ impl ReplicatedVolume {
             _ if request.len > self.part_bytes(env, request.op) => {
                 let whole = SplitWrite { request, next: 0, open: 0, result: Ok(()) };
                 let key = self.operations.insert(VolumeOperation::Split(whole));
-                self.next_parts(env, key);
+                self.submit_next_parts(env, key);
             }
             _ => self.new_write(env, request, None),
         }
@@ -115,11 +115,11 @@ impl ReplicatedVolume {
     }
 
     fn peer_supports_discard(&self, env: &VolumeContext<'_, '_>) -> bool {
-        !self.mirrors() || env.link.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::TRIM))
+        !self.mirrors() || env.link.as_ref().is_none_or(|l| l.parameters.dialect.features.has(Features::TRIM))
     }
 
     fn part_bytes(&self, env: &VolumeContext<'_, '_>, op: Op) -> u64 {
-        let zeroes = env.link.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::WZEROES));
+        let zeroes = env.link.as_ref().is_none_or(|l| l.parameters.dialect.features.has(Features::WZEROES));
         match op {
             Op::Discard => 4 * PART_BYTES,
             Op::WriteZeroes { .. } if zeroes => 4 * PART_BYTES,
@@ -138,10 +138,10 @@ impl ReplicatedVolume {
             whole.open -= 1;
             whole.result = whole.result.and(result);
         }
-        self.next_parts(env, key);
+        self.submit_next_parts(env, key);
     }
 
-    fn next_parts(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+    fn submit_next_parts(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         loop {
             let Some(VolumeOperation::Split(whole)) = self.operations.get(key) else { return };
             let (op, next, len) = (whole.request.op, whole.next, whole.request.len);

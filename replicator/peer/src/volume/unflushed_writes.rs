@@ -14,7 +14,7 @@ impl ReplicatedVolume {
         let mut moved = false;
         while let Some(blocks) = self.unflushed.pop_durable(env.link.as_ref()) {
             if let Some(disk) = &mut self.disk {
-                disk.metadata.end(&blocks);
+                disk.metadata.end_write(&blocks);
                 moved = true;
             }
         }

@@ -25,14 +25,14 @@ use crate::generation::ComparisonRules;
 use crate::range_locks::{RangeLockKind, RangeLockToken};
 
 /// Blocks per piece.
-const PIECE_BLOCKS: u64 = 32;
+const VERIFY_CHUNK_BLOCKS: u64 = 32;
 
 #[derive(Clone, Copy, Debug)]
 enum VerifyStage {
     Locking,
-    Asked,
+    Requested,
     /// The peer's digest has arrived. Earlier peer writes to these blocks must complete first.
-    Answered(Digest),
+    DigestReceived(Digest),
 }
 
 /// Blocks that are being compared.
@@ -42,11 +42,11 @@ pub(super) struct VerifyRequest {
     blocks: Range<u64>,
     sectors: Range<u64>,
     stage: VerifyStage,
-    asked: Mono,
+    requested_at: Mono,
     /// The disk is reading the blocks.
     is_submitted: bool,
     /// False once the connection is gone.
-    is_wanted: bool,
+    is_connected: bool,
 }
 
 impl ReplicatedVolume {
@@ -77,8 +77,9 @@ impl ReplicatedVolume {
         }
         let mut moved = false;
         // DRBD counts each result as one block.
-        let drbd = env.link.as_ref().is_some_and(|link| link.agreed.policies.rules == ComparisonRules::Drbd);
-        let piece = if drbd { 1 } else { PIECE_BLOCKS };
+        let drbd =
+            env.link.as_ref().is_some_and(|link| link.parameters.policies.rules == ComparisonRules::Drbd);
+        let piece = if drbd { 1 } else { VERIFY_CHUNK_BLOCKS };
         while let Some(blocks) = self.next_check(env.cx.now, piece) {
             moved = true;
             let end = (blocks.end * BLOCK_SECTORS).min(self.sizes.device());
@@ -88,12 +89,12 @@ impl ReplicatedVolume {
                 blocks,
                 sectors: sectors.clone(),
                 stage: VerifyStage::Locking,
-                asked: env.cx.now,
+                requested_at: env.cx.now,
                 is_submitted: false,
-                is_wanted: true,
+                is_connected: true,
             };
             let key = self.operations.insert(VolumeOperation::Verify(check));
-            if self.lock_range_or_queue(key, sectors, RangeLockKind::Asked) {
+            if self.lock_range_or_queue(key, sectors, RangeLockKind::Fetching) {
                 self.send_verify_request(env, key);
             }
         }
@@ -116,7 +117,7 @@ impl ReplicatedVolume {
     pub(super) fn send_verify_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let id = self.block_request_id(env, key);
         let Some(VolumeOperation::Verify(check)) = self.operations.get_mut(key) else { return };
-        (check.stage, check.id, check.asked) = (VerifyStage::Asked, id, env.cx.now);
+        (check.stage, check.id, check.requested_at) = (VerifyStage::Requested, id, env.cx.now);
         self.block_requests.insert(check.sectors.start, key);
         if let Some(extent) = extent(&check.sectors) {
             self.send(env, DataPacket::OvRequest(BlockRequest { extent, id }));
@@ -135,7 +136,7 @@ impl ReplicatedVolume {
         let check = match self.operations.get_mut(key) {
             Some(VolumeOperation::Verify(c))
                 if c.id == request.id
-                    && matches!(c.stage, VerifyStage::Asked)
+                    && matches!(c.stage, VerifyStage::Requested)
                     && c.sectors == sectors(request.extent) =>
             {
                 c
@@ -151,7 +152,7 @@ impl ReplicatedVolume {
             }
         };
         let Some(digest) = digest else { return };
-        check.stage = VerifyStage::Answered(digest);
+        check.stage = VerifyStage::DigestReceived(digest);
         if let Some(verify) = &mut self.verify {
             verify.digest_received(&check.blocks);
         }
@@ -172,7 +173,7 @@ impl ReplicatedVolume {
         if let Some(verify) = &mut self.verify {
             verify.peer_read_failed(&check.blocks);
         }
-        self.compared(env, check.blocks, false);
+        self.record_comparison(env, check.blocks, false);
         true
     }
 
@@ -216,13 +217,13 @@ impl ReplicatedVolume {
         if result.is_err() {
             return self.fail_disk(env);
         }
-        let algorithm = env.link.as_ref().and_then(|link| link.agreed.verify);
-        let (VerifyStage::Answered(digest), Some(algorithm), Some(extent)) =
+        let algorithm = env.link.as_ref().and_then(|link| link.parameters.verify);
+        let (VerifyStage::DigestReceived(digest), Some(algorithm), Some(extent)) =
             (check.stage, algorithm, extent(&check.sectors))
         else {
             return;
         };
-        if !check.is_wanted {
+        if !check.is_connected {
             return;
         }
         let count = check.blocks.end - check.blocks.start;
@@ -232,7 +233,7 @@ impl ReplicatedVolume {
                 now,
                 competing,
                 count,
-                now.since(check.asked),
+                now.since(check.requested_at),
                 self.config.resync_window_bytes,
             );
         }
@@ -245,14 +246,19 @@ impl ReplicatedVolume {
                 verify.recheck_individually(check.blocks);
             }
         } else {
-            self.compared(env, check.blocks, equal);
+            self.record_comparison(env, check.blocks, equal);
         }
         let seq = self.ids.next_seq();
         self.send_meta(env, MetaPacket::OvResult(OvResult { extent, equal: reported_equal, seq }));
     }
 
     /// Records the result of a comparison by either node.
-    pub(super) fn compared(&mut self, env: &mut VolumeContext<'_, '_>, blocks: Range<u64>, equal: bool) {
+    pub(super) fn record_comparison(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        blocks: Range<u64>,
+        equal: bool,
+    ) {
         if equal {
             return;
         }
@@ -297,7 +303,7 @@ impl ReplicatedVolume {
         let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for key in keys {
             let Some(VolumeOperation::Verify(check)) = self.operations.get_mut(key) else { continue };
-            check.is_wanted = false;
+            check.is_connected = false;
             if !check.is_submitted {
                 let sectors = check.sectors.clone();
                 self.block_requests.remove(sectors.start);

@@ -26,14 +26,14 @@ enum WriteStatus {
     Done,
     Failed,
     /// The peer was lost before it acknowledged the write.
-    Lost,
+    PeerLost,
 }
 
 /// The outcome for a write that lost a conflict with a peer write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ConflictOutcome {
     /// The write must be retried.
-    again: bool,
+    needs_retry: bool,
     /// The peer's write precedes this sequence number.
     seq: Seq,
 }
@@ -46,7 +46,7 @@ pub(super) struct ApplicationWrite {
     op: Op,
     sectors: Range<u64>,
     /// The larger request that this write is part of.
-    whole: Option<usize>,
+    parent: Option<usize>,
     serial: u32,
     disk: WriteStatus,
     peer: WriteStatus,
@@ -65,7 +65,7 @@ impl ApplicationWrite {
 
     /// Whether this is part of a larger request.
     pub(super) fn is_part(&self) -> bool {
-        self.whole.is_some()
+        self.parent.is_some()
     }
 
     pub(super) fn waits_for_peer(&self) -> bool {
@@ -88,8 +88,8 @@ impl ApplicationWrite {
     }
 
     /// Whether the peer was lost before it was known to have the write.
-    pub(super) fn is_lost(&self) -> bool {
-        self.peer == WriteStatus::Lost
+    pub(super) fn is_peer_lost(&self) -> bool {
+        self.peer == WriteStatus::PeerLost
     }
 
     /// Records the loss of the peer. If the write was sent to it, returns the blocks that it may lack. `has_users` means that the
@@ -99,12 +99,12 @@ impl ApplicationWrite {
             return None;
         }
         // A write that the peer rejected is not on its disk.
-        let may_be_on_peer = has_users && !self.conflict.is_some_and(|conflict| conflict.again);
-        if self.peer != WriteStatus::Lost {
+        let may_be_on_peer = has_users && !self.conflict.is_some_and(|conflict| conflict.needs_retry);
+        if self.peer != WriteStatus::PeerLost {
             self.acked_before_peer_loss = may_be_on_peer.then_some(self.peer == WriteStatus::Done);
         }
         // Under protocols A and B, even a completed write may not be on the peer's disk.
-        (self.peer, self.epoch, self.conflict) = (WriteStatus::Lost, None, None);
+        (self.peer, self.epoch, self.conflict) = (WriteStatus::PeerLost, None, None);
         self.in_log.then(|| blocks(&self.sectors))
     }
 }
@@ -122,7 +122,7 @@ impl ReplicatedVolume {
             request: Some(request),
             op,
             sectors,
-            whole,
+            parent: whole,
             serial: self.ids.next_serial(),
             disk: WriteStatus::Out,
             peer: WriteStatus::Out,
@@ -154,8 +154,8 @@ impl ReplicatedVolume {
         }
         let uses_disk = self.has_disk();
         if let Some(disk) = self.disk.as_mut().filter(|_| !in_log && uses_disk) {
-            match disk.metadata.begin(key as u64, &blocks) {
-                Ok(BeginResult::Go) => self.record_in_log(key),
+            match disk.metadata.begin_write(key as u64, &blocks) {
+                Ok(BeginResult::Proceed) => self.record_in_log(key),
                 Ok(BeginResult::Wait) => return self.waiters.add_log_waiter(),
                 Err(_) => self.fail_disk(env),
             }
@@ -296,7 +296,7 @@ impl ReplicatedVolume {
         if std::mem::take(&mut write.in_log)
             && let Some(disk) = &mut self.disk
         {
-            disk.metadata.end(&blocks(&write.sectors));
+            disk.metadata.end_write(&blocks(&write.sectors));
         }
     }
 
@@ -313,16 +313,16 @@ impl ReplicatedVolume {
         let (seq, Some(extent)) = (self.ids.next_seq(), extent(&sectors)) else {
             return (WriteStatus::Failed, None);
         };
-        let Some(link) = env.link.as_mut() else { return (WriteStatus::Lost, None) };
-        link.heard.get_or_insert(env.cx.now);
+        let Some(link) = env.link.as_mut() else { return (WriteStatus::PeerLost, None) };
+        link.last_progress_at.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
         let epoch = link.sent.write(data_bytes);
-        let (ack_flag, side) = match link.agreed.protocol {
+        let (ack_flag, side) = match link.parameters.protocol {
             Protocol::A => (DpFlags::NONE, WriteStatus::Done),
             Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::Open),
             Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::Open),
         };
-        let has_zeroes = link.agreed.dialect.features.has(Features::WZEROES);
+        let has_zeroes = link.parameters.dialect.features.has(Features::WZEROES);
         let flags = DpFlags::SYNC | ack_flag;
         let covering = |flags| RangeWrite { extent, id, seq, flags };
         match op {
@@ -415,9 +415,9 @@ impl ReplicatedVolume {
             );
         };
         write.peer = WriteStatus::Done;
-        write.conflict = Some(ConflictOutcome { again, seq: ack.seq });
+        write.conflict = Some(ConflictOutcome { needs_retry: again, seq: ack.seq });
         if let (Some(epoch), Some(link)) = (write.epoch.take(), env.link.as_mut()) {
-            link.sent.remove_rejected_write(epoch, link.agreed.policies.rules == ComparisonRules::Drbd);
+            link.sent.remove_rejected_write(epoch, link.parameters.policies.rules == ComparisonRules::Drbd);
         }
         self.try_finish(env, key);
     }
@@ -450,12 +450,12 @@ impl ReplicatedVolume {
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Yielding);
                 return self.waiters.push(WaitReason::PeerWrite, key);
             }
-            if conflict.again {
+            if conflict.needs_retry {
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Write);
                 return self.send_write(env, key);
             }
         }
-        if write.peer == WriteStatus::Lost {
+        if write.peer == WriteStatus::PeerLost {
             if self.is_frozen() {
                 return self.waiters.push(WaitReason::Resume, key);
             }
@@ -498,7 +498,7 @@ impl ReplicatedVolume {
             let _ = disk.metadata.set(blocks(&write.sectors));
             // Otherwise, the target would finish its resync with data that this disk does not have.
             if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
-                && env.link.as_ref().is_some_and(|link| link.agreed.dialect.has_out_of_sync())
+                && env.link.as_ref().is_some_and(|link| link.parameters.dialect.has_out_of_sync())
                 && let Some(extent) = extent(&write.sectors)
             {
                 self.send(env, DataPacket::OutOfSync(extent));
@@ -519,7 +519,7 @@ impl ReplicatedVolume {
             self.unflushed.push(blocks(&write.sectors), write.epoch, disk.attachment.volatile_cache);
         }
         if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut())
-            && let Some(barrier) = link.sent.answered(epoch)
+            && let Some(barrier) = link.sent.record_completion(epoch)
         {
             env.out.push_back(EngineAction::Data {
                 volume: 0,
@@ -528,7 +528,7 @@ impl ReplicatedVolume {
             });
         }
         let Some(request) = write.request else { return };
-        match write.whole {
+        match write.parent {
             None => finish(env, request, result),
             Some(whole) => {
                 self.part_done(env, whole, result);

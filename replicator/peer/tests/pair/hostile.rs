@@ -26,9 +26,9 @@ struct HostilePeer {
     now: Mono,
     node: SimNode,
     users: Rc<CompletionCollector>,
-    /// The number of requests submitted. `answered` counts those that completed.
-    asked: u64,
-    answered: u64,
+    /// The number of requests submitted. `completed` counts those that completed.
+    submitted: u64,
+    completed: u64,
 }
 
 /// Returns random packet fields, mostly with small values.
@@ -70,10 +70,10 @@ impl HostilePeer {
         let mut random = SeededRandom::new(seed);
         let mut node = SimNode::start(pair::disk(random.next_u64()), pair::config(), seed, Mono::ZERO);
         node.drain();
-        HostilePeer { random, now: Mono::ZERO, node, users: Rc::default(), asked: 0, answered: 0 }
+        HostilePeer { random, now: Mono::ZERO, node, users: Rc::default(), submitted: 0, completed: 0 }
     }
 
-    fn act(&mut self) {
+    fn random_step(&mut self) {
         match self.random.below(20) {
             0 if !self.node.resource.is_connected() => {
                 let agreed = pair::agreement(self.random.one_in(2), SimPlan::new(self.random.below(7)));
@@ -81,27 +81,27 @@ impl HostilePeer {
                     self.node.call(self.now, |r, cx| r.connected(cx, agreed));
                 }
             }
-            1 => self.ask(),
-            2 => self.wish(),
+            1 => self.submit_random_request(),
+            2 => self.random_admin_action(),
             3 if self.random.one_in(10) => self.disconnect(),
-            4..=6 => self.pass(us(300)),
+            4..=6 => self.advance_time(us(300)),
             7..=10 => self.echo(),
             11..=13 => {
                 let (frame, head) = any_packet(&mut self.random, SocketKind::Meta);
                 if let Ok(packet) = MetaPacket::decode(&frame, &head) {
-                    self.node.call(self.now, |r, cx| r.answered(cx, 0, &packet));
+                    self.node.call(self.now, |r, cx| r.handle_meta_packet(cx, 0, &packet));
                 }
             }
             _ => {
                 let (frame, head) = any_packet(&mut self.random, SocketKind::Data);
                 let Ok(packet) = DataPacket::decode(&WIRE_FORMAT, &frame, &head) else { return };
-                self.say(&packet, frame.payload);
+                self.send_packet(&packet, frame.payload);
             }
         }
-        self.work();
+        self.run_until_idle();
     }
 
-    fn say(&mut self, packet: &DataPacket, payload: u32) {
+    fn send_packet(&mut self, packet: &DataPacket, payload: u32) {
         let mut bytes = vec![0; payload as usize];
         self.random.fill(&mut bytes);
         if matches!(packet, DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_)) {
@@ -125,47 +125,47 @@ impl HostilePeer {
                 ..own
             }),
         };
-        self.say(&packet, 0);
+        self.send_packet(&packet, 0);
     }
 
-    fn ask(&mut self) {
-        let offset = pair::place(self.random.below(48));
+    fn submit_random_request(&mut self) {
+        let offset = pair::block_offset(self.random.below(48));
         let buf = self.node.buffer(&[9; 4096]);
         let mut request = match self.random.below(4) {
             0 => Request::flush(),
             1 => Request::read(offset, Bufs::from_iter([buf])),
             _ => Request::write(offset, Bufs::from_iter([buf]), false),
         };
-        request.push_frame(self.users.clone(), self.asked);
-        self.asked += 1;
+        request.push_frame(self.users.clone(), self.submitted);
+        self.submitted += 1;
         self.node.call(self.now, |r, cx| r.submit(cx, 0, request));
     }
 
-    fn wish(&mut self) {
+    fn random_admin_action(&mut self) {
         let action = match self.random.below(9) {
             0 => return self.node.call(self.now, |r, cx| r.promote(cx, 0, true)),
             1 => return self.node.call(self.now, |r, cx| r.promote(cx, 0, false)),
-            2 => return self.node.call(self.now, |r, cx| r.part(cx)),
+            2 => return self.node.call(self.now, |r, cx| r.disconnect_gracefully(cx)),
             3 => return self.node.call(self.now, |r, cx| r.detach(cx, 0, false)),
             4 => AdminAction::Invalidate,
             5 => AdminAction::InvalidatePeer,
             6 => AdminAction::Verify(0..0),
-            7 => AdminAction::DisksAreEqual,
+            7 => AdminAction::SkipInitialSync,
             _ => AdminAction::NewGeneration { clear_bitmap: false },
         };
-        self.node.call(self.now, |r, cx| r.wish(cx, 0, action));
+        self.node.call(self.now, |r, cx| r.run_admin_action(cx, 0, action));
     }
 
     fn disconnect(&mut self) {
         self.node.call(self.now, |r, cx| r.disconnected(cx, Conn::WFConnection));
     }
 
-    fn pass(&mut self, time: Duration) {
+    fn advance_time(&mut self, time: Duration) {
         self.now = self.now + time;
         self.node.process_completions(self.now);
     }
 
-    fn work(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             let outputs = self.node.drain();
             let is_quiet = outputs.is_empty();
@@ -173,9 +173,9 @@ impl HostilePeer {
                 match output {
                     EngineAction::Finish { request, result, .. } => {
                         request.complete(result);
-                        self.answered += self.users.take().len() as u64;
+                        self.completed += self.users.take().len() as u64;
                     }
-                    EngineAction::HangUp(_) => self.disconnect(),
+                    EngineAction::Disconnect(_) => self.disconnect(),
                     EngineAction::Event { event: Told::Detached, .. } => self.node.attach(self.now),
                     _ => {}
                 }
@@ -191,17 +191,17 @@ impl HostilePeer {
 fn requests_complete_despite_hostile_peer() {
     each_seed(150, |seed| {
         let mut world = HostilePeer::new(seed);
-        (0..600).for_each(|_| world.act());
+        (0..600).for_each(|_| world.random_step());
         world.disconnect();
-        world.work();
+        world.run_until_idle();
         world.node.call(world.now, |r, cx| r.mark_peer_fenced(cx));
         for _ in 0..200 {
-            world.pass(us(5000));
-            world.work();
+            world.advance_time(us(5000));
+            world.run_until_idle();
         }
         let state = world.node.resource.state(0);
-        Invariant::AtRest.demand(world.asked == world.answered, || {
-            format!("{seed}: {} of {} requests: {state:?}", world.answered, world.asked)
+        Invariant::Quiescence.check(world.submitted == world.completed, || {
+            format!("{seed}: {} of {} requests: {state:?}", world.completed, world.submitted)
         });
     });
 }
@@ -209,7 +209,7 @@ fn requests_complete_despite_hostile_peer() {
 #[test]
 fn flooding_peer_gets_backpressure() {
     let mut world = PairSimulation::new(SimPlan::new(1));
-    world.begin();
+    world.connect_and_promote();
     let now = world.time.now();
     let node = &mut world.nodes[0];
     let mut count = 0_u64;
@@ -219,11 +219,11 @@ fn flooding_peer_gets_backpressure() {
         node.call(now, |r, cx| r.received(cx, 0, &packet, Bufs::new()));
         node.drain();
         count += 1;
-        Invariant::Bounds.demand(count < 25_000, || "the peer's requests are not throttled".into());
+        Invariant::Bounds.check(count < 25_000, || "the peer's requests are not throttled".into());
     }
-    let read: u64 = node.disk.held().iter().map(|op| op.len).sum();
+    let read: u64 = node.disk.in_flight().iter().map(|op| op.len).sum();
     Invariant::Bounds
-        .demand(read <= 32 << 20, || format!("{read} bytes are read for a peer that does not receive them"));
+        .check(read <= 32 << 20, || format!("{read} bytes are read for a peer that does not receive them"));
     world.reconnect();
     let now = world.time.now();
     let node = &mut world.nodes[0];
@@ -236,7 +236,7 @@ fn flooding_peer_gets_backpressure() {
         node.call(now, |r, cx| r.received(cx, 0, &DataPacket::Data(head), data));
         node.drain();
         bytes += 1 << 20;
-        Invariant::Bounds.demand(bytes <= 65 << 20, || format!("{bytes} bytes wait for a slow disk"));
+        Invariant::Bounds.check(bytes <= 65 << 20, || format!("{bytes} bytes wait for a slow disk"));
     }
     // Both nodes become idle once the peer behaves.
     world.reconnect();

@@ -4,31 +4,31 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
     /// The users of both nodes see one disk.
-    OneDisk,
+    SingleCopyView,
     /// A completed write is on both disks, if both are up to date.
     OnBoth,
     /// If a disconnected node completes writes, its peer does not.
-    Alone,
+    SingleWriter,
     /// In the end, both disks are identical and report that they are in sync.
     Same,
     /// A replica's contents are a state that the primary had at some time.
     InOrder,
     /// Every differing block is marked on at least one disk, even after both nodes lose power.
-    Marked,
+    DifferencesMarked,
     /// Flushed data survives when both nodes lose power.
     Durable,
     /// Both nodes reach the same decision in the handshake, and that decision is a resync if blocks differ.
-    Met,
+    HandshakeAgreement,
     /// No node is promoted with inconsistent data.
-    Whole,
+    NoInconsistentPrimary,
     /// Diverged data is not merged until an administrator says how.
     Split,
     /// A verify finds exactly the blocks that differ.
     Verified,
     /// Every request completes, and both nodes end up connected and idle.
-    AtRest,
+    Quiescence,
     /// Neither node sends a packet that its peer cannot understand.
-    Words,
+    ValidPackets,
     /// No user gets an error while up-to-date data is available.
     NoError,
     /// Nothing is written outside the data area, and memory use stays within its limits.
@@ -38,7 +38,7 @@ pub enum Invariant {
 impl Invariant {
     /// Panics with this invariant's name unless `holds` is true.
     #[track_caller]
-    pub fn demand(self, holds: bool, reason: impl FnOnce() -> String) {
+    pub fn check(self, holds: bool, reason: impl FnOnce() -> String) {
         assert!(holds, "{self:?}: {}", reason());
     }
 }

@@ -45,7 +45,7 @@ mod single_node;
 use ::world::seeds::catch_panic;
 use ::world::{each_seed, each_seed_and};
 
-use simulation::{SimPlan, equal_at_once, run, split};
+use simulation::{SimPlan, run, skip_initial_sync_on_connect, split};
 
 /// The number of seeds tried for each mutation. At least one must detect it.
 const SEEDS: u64 = 25;
@@ -67,30 +67,36 @@ fn single_primary_replicates_without_faults() {
 
 #[test]
 fn single_primary_survives_link_failures() {
-    each(25, |plan| SimPlan { cuts: 4, discards: plan.seed.is_multiple_of(3), ..plan });
+    each(25, |plan| SimPlan { link_failures: 4, discards: plan.seed.is_multiple_of(3), ..plan });
 }
 
 #[test]
 fn pair_survives_node_power_loss() {
-    each(25, |plan| SimPlan { crashes: 3, cuts: 2, ..plan });
+    each(25, |plan| SimPlan { crashes: 3, link_failures: 2, ..plan });
 }
 
 #[test]
 fn pair_survives_simultaneous_power_loss() {
     each_and(40, &[91, 170], |plan| {
         let (primaries, crashes) = (1 + plan.seed as usize / 2 % 2, plan.seed as u32 % 2);
-        SimPlan { primaries, blackouts: 2, cuts: 3, crashes, ..plan }
+        SimPlan { primaries, blackouts: 2, link_failures: 3, crashes, ..plan }
     });
 }
 
 #[test]
 fn dual_primary_survives_link_failures_and_crashes() {
-    each(25, |plan| SimPlan { primaries: 2, cuts: 2, crashes: 1, ..plan });
+    each(25, |plan| SimPlan { primaries: 2, link_failures: 2, crashes: 1, ..plan });
 }
 
 #[test]
 fn dual_primary_survives_demotion_and_rejoin_of_one_node() {
-    each_and(30, &[65, 144], |plan| SimPlan { primaries: 2, cuts: 3, crashes: 1, gives_up: true, ..plan });
+    each_and(30, &[65, 144], |plan| SimPlan {
+        primaries: 2,
+        link_failures: 3,
+        crashes: 1,
+        self_fences: true,
+        ..plan
+    });
 }
 
 #[test]
@@ -105,7 +111,13 @@ fn pair_survives_link_failure_at_any_packet() {
 
 #[test]
 fn pair_survives_one_way_lag_and_late_heartbeats() {
-    each(25, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, lags: 4, timeouts: 2, cuts: 1, ..plan });
+    each(25, |plan| SimPlan {
+        primaries: 1 + plan.seed as usize % 2,
+        lags: 4,
+        timeouts: 2,
+        link_failures: 1,
+        ..plan
+    });
 }
 
 #[test]
@@ -113,14 +125,14 @@ fn pair_survives_disk_errors_on_either_node() {
     each_and(25, &[30, 33], |plan| SimPlan {
         primaries: 1 + plan.seed as usize % 2,
         disk_errors: 3,
-        cuts: plan.seed as u32 / 2 % 2,
+        link_failures: plan.seed as u32 / 2 % 2,
         ..plan
     });
 }
 
 #[test]
 fn resize_survives_link_failures_and_crashes() {
-    each(20, |plan| SimPlan { grows: true, cuts: 2, crashes: plan.seed as u32 % 2, ..plan });
+    each(20, |plan| SimPlan { grows: true, link_failures: 2, crashes: plan.seed as u32 % 2, ..plan });
 }
 
 #[test]
@@ -137,13 +149,13 @@ fn admin_actions_are_safe_during_io() {
 fn admin_actions_are_safe_during_link_failures_and_crashes() {
     each_and(25, &[106], |plan| {
         let (primaries, crashes) = if plan.seed % 2 == 0 { (1, 2) } else { (2, 0) };
-        SimPlan { primaries, crashes, cuts: 2, admin_actions: 4, ..plan }
+        SimPlan { primaries, crashes, link_failures: 2, admin_actions: 4, ..plan }
     });
 }
 
 #[test]
 fn verify_mismatches_are_resynced_under_drbd_rules() {
-    each(10, |plan| SimPlan { cuts: 1, drbd: true, ..plan });
+    each(10, |plan| SimPlan { link_failures: 1, drbd: true, ..plan });
 }
 
 #[test]
@@ -153,7 +165,7 @@ fn split_brain_data_is_not_merged() {
 
 #[test]
 fn initial_sync_can_be_skipped_during_handshake() {
-    each_seed(40, |seed| equal_at_once(SimPlan { repeats: true, ..SimPlan::new(seed) }));
+    each_seed(40, |seed| skip_initial_sync_on_connect(SimPlan { repeats: true, ..SimPlan::new(seed) }));
 }
 
 #[test]
@@ -177,5 +189,5 @@ fn each_mutation_is_detected_by_its_invariant() {
 
 #[test]
 fn ahead_mode_on_slow_link_returns_to_sync() {
-    each(25, |plan| SimPlan { cuts: (plan.seed % 3) as u32, ahead: true, ..plan });
+    each(25, |plan| SimPlan { link_failures: (plan.seed % 3) as u32, ahead: true, ..plan });
 }

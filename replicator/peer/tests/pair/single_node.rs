@@ -23,7 +23,9 @@ fn superblock_writes_are_serialized() {
     let mut last = 0;
     for _ in 0..3 {
         for _ in 0..2 {
-            node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, AdminAction::NewGeneration { clear_bitmap: false }));
+            node.call(Mono::ZERO, |r, cx| {
+                r.run_admin_action(cx, 0, AdminAction::NewGeneration { clear_bitmap: false })
+            });
         }
         let newest = node.resource.uuids(0).unwrap().current;
         let numbers = |node: &mut SimNode| -> Vec<_> {
@@ -47,10 +49,10 @@ fn superblock_writes_are_serialized() {
 fn disconnect_request_uses_packet_that_peer_version_supports() {
     for (seed, knows) in [(3, false), (5, true)] {
         let mut world = PairSimulation::new(SimPlan::new(seed));
-        world.begin();
+        world.connect_and_promote();
         let now = world.time.now();
         let node = &mut world.nodes[1];
-        node.call(now, |r, cx| r.part(cx));
+        node.call(now, |r, cx| r.disconnect_gracefully(cx));
         let packet = outputs(node).into_iter().find_map(|output| match output {
             EngineAction::Data { packet, .. } => Some(packet),
             _ => None,
@@ -73,16 +75,18 @@ fn write_during_clear_bitmap_keeps_its_bit() {
         loop {
             node.drain();
             if !node.process_completions(now) {
-                let Some(due) = node.next_due() else { return };
+                let Some(due) = node.next_deadline() else { return };
                 now = now.max(due);
             }
         }
     };
     node.call(Mono::ZERO, |r, cx| r.promote(cx, 0, true));
-    node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, AdminAction::InvalidatePeer));
+    node.call(Mono::ZERO, |r, cx| r.run_admin_action(cx, 0, AdminAction::InvalidatePeer));
     settle(&mut node);
     // Clearing takes a read and a write for each of 256 pages, and reaches the last page last.
-    node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, AdminAction::NewGeneration { clear_bitmap: true }));
+    node.call(Mono::ZERO, |r, cx| {
+        r.run_admin_action(cx, 0, AdminAction::NewGeneration { clear_bitmap: true })
+    });
     let write = Request::write(node.data_bytes() - 4096, Bufs::from_iter([Buf::zeroed(4096)]), false);
     node.call(Mono::ZERO, |r, cx| r.submit(cx, 0, write));
     settle(&mut node);

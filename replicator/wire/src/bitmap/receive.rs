@@ -19,7 +19,7 @@ pub enum BitmapError {
     Code(u8),
     /// The last run length is truncated.
     #[error("truncated bitmap run length after bit {at}")]
-    Cut {
+    Truncated {
         /// The number of bitmap bits decoded before it.
         at: u64,
     },
@@ -62,7 +62,7 @@ impl BitmapDecoder {
     ///
     /// # Errors
     /// The packet is malformed, or covers bits that the device does not have.
-    pub fn take<'a>(&mut self, packet: &DataPacket, payload: &'a [u8]) -> Result<SetRuns<'a>, BitmapError> {
+    pub fn decode<'a>(&mut self, packet: &DataPacket, payload: &'a [u8]) -> Result<SetRuns<'a>, BitmapError> {
         let (runs, to) = match packet {
             _ if self.complete => return Err(BitmapError::TooLong { bits: self.bits }),
             DataPacket::Bitmap(_) if payload.is_empty() => {
@@ -72,7 +72,7 @@ impl BitmapDecoder {
                 self.complete = true;
                 return Ok(SetRuns::NONE);
             }
-            DataPacket::Bitmap(_) => self.words(payload)?,
+            DataPacket::Bitmap(_) => self.decode_plain(payload)?,
             DataPacket::CompressedBitmap(_) => self.run_lengths(payload)?,
             _ => return Err(BitmapError::Packet),
         };
@@ -81,7 +81,7 @@ impl BitmapDecoder {
         Ok(runs)
     }
 
-    fn words<'a>(&self, payload: &'a [u8]) -> Result<(SetRuns<'a>, u64), BitmapError> {
+    fn decode_plain<'a>(&self, payload: &'a [u8]) -> Result<(SetRuns<'a>, u64), BitmapError> {
         // After run lengths, plain words start with the word that contains the next bit.
         let start = self.at / 64 * 64;
         let end = start + payload.len() as u64 * 8;
@@ -94,7 +94,7 @@ impl BitmapDecoder {
 
     fn run_lengths<'a>(&self, payload: &'a [u8]) -> Result<(SetRuns<'a>, u64), BitmapError> {
         let Some((&first, code)) = payload.split_first() else {
-            return Err(BitmapError::Cut { at: self.at });
+            return Err(BitmapError::Truncated { at: self.at });
         };
         if first & 0x0f != RUN_LENGTHS {
             return Err(BitmapError::Code(first & 0x0f));
@@ -103,14 +103,14 @@ impl BitmapDecoder {
         // Validate the whole packet first, so that the second pass cannot fail.
         let (mut lengths, mut at) = (reader.clone(), self.at);
         while let Some(length) = lengths.next() {
-            let length = length.map_err(|()| BitmapError::Cut { at })?;
+            let length = length.map_err(|()| BitmapError::Truncated { at })?;
             if length > self.bits - at {
                 return Err(BitmapError::TooLong { bits: self.bits });
             }
             at += length;
         }
         if at == self.at {
-            return Err(BitmapError::Cut { at });
+            return Err(BitmapError::Truncated { at });
         }
         Ok((SetRuns(RunEncoding::Lengths { reader, at: self.at, set: first & FIRST_SET != 0 }), at))
     }

@@ -55,7 +55,7 @@ impl<'a> RunWriter<'a> {
     }
 
     /// Writes a non-zero run length. Returns false if it does not fit.
-    pub(super) fn put(&mut self, length: u64) -> bool {
+    pub(super) fn write_run(&mut self, length: u64) -> bool {
         let Some(row) = CODE_ROWS.iter().rev().find(|row| row.from <= length) else { return false };
         let bits = (row.prefix_bits + row.data_bits) as usize;
         let data = length - row.from;
@@ -70,7 +70,7 @@ impl<'a> RunWriter<'a> {
     }
 
     /// The number of bytes written, and the number of unused bits in the last one.
-    pub(super) fn end(&self) -> (usize, u8) {
+    pub(super) fn encoded_len(&self) -> (usize, u8) {
         let bytes = self.at.div_ceil(8);
         (bytes, (bytes * 8 - self.at) as u8)
     }
@@ -83,18 +83,18 @@ pub(super) struct RunReader<'a> {
     /// The number of bits read.
     at: usize,
     /// The total number of bits.
-    end: usize,
+    total_bits: usize,
 }
 
 impl<'a> RunReader<'a> {
     /// The last `unused` bits, at most 7, are padding.
     pub(super) fn new(code: &'a [u8], unused: u8) -> Self {
-        RunReader { code, at: 0, end: (code.len() * 8).saturating_sub(usize::from(unused)) }
+        RunReader { code, at: 0, total_bits: (code.len() * 8).saturating_sub(usize::from(unused)) }
     }
 
     /// The next length, which is never 0. Returns `None` at the end, and an error if the length is truncated.
     pub(super) fn next(&mut self) -> Option<Result<u64, ()>> {
-        if self.at >= self.end {
+        if self.at >= self.total_bits {
             return None;
         }
         let mut ahead = [0; 16];
@@ -104,7 +104,7 @@ impl<'a> RunReader<'a> {
         let ahead = (u128::from_le_bytes(ahead) >> (self.at % 8)) as u64;
         let row = CODE_ROWS.iter().find(|row| ahead & ones(row.prefix_bits) == row.prefix)?;
         let bits = (row.prefix_bits + row.data_bits) as usize;
-        if bits > self.end - self.at {
+        if bits > self.total_bits - self.at {
             return Some(Err(()));
         }
         self.at += bits;
@@ -125,8 +125,8 @@ mod tests {
         lengths.extend([1 << 38, 1 << 55]);
         let mut out = vec![0xff; lengths.len() * 8];
         let mut writer = RunWriter::new(&mut out);
-        assert!(lengths.iter().all(|&length| writer.put(length)));
-        let (bytes, unused) = writer.end();
+        assert!(lengths.iter().all(|&length| writer.write_run(length)));
+        let (bytes, unused) = writer.encoded_len();
         let mut reader = RunReader::new(&out[..bytes], unused);
         let read: Vec<u64> = std::iter::from_fn(|| reader.next()).map(Result::unwrap).collect();
         assert_eq!(read, lengths);
@@ -138,7 +138,12 @@ mod tests {
         assert_eq!(from[..8], [1, 3, 5, 9, 17, 49, 305, 8497]);
         let mut out = [0; 8];
         let mut writer = RunWriter::new(&mut out);
-        assert!(!writer.put(0) && !writer.put(u64::MAX) && writer.put(CODE_ROWS[9].from) && !writer.put(1));
+        assert!(
+            !writer.write_run(0)
+                && !writer.write_run(u64::MAX)
+                && writer.write_run(CODE_ROWS[9].from)
+                && !writer.write_run(1)
+        );
     }
 
     #[test]

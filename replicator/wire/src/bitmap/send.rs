@@ -67,7 +67,7 @@ impl BitmapEncoder {
             return Some(DataPacket::CompressedBitmap(len as u32));
         }
         self.open = true;
-        Some(DataPacket::Bitmap(self.words(&mut out[..self.packet_max], &mut next) as u32))
+        Some(DataPacket::Bitmap(self.encode_plain(&mut out[..self.packet_max], &mut next) as u32))
     }
 
     /// Encodes as many runs as fit. Returns `None`, without advancing, if plain words would be more compact.
@@ -83,7 +83,7 @@ impl BitmapEncoder {
         let starts_set = run.start == at;
         while at < self.bits {
             let to = if run.start > at { run.start } else { run.end };
-            if !writer.put(to - at) {
+            if !writer.write_run(to - at) {
                 break;
             }
             at = to;
@@ -91,7 +91,7 @@ impl BitmapEncoder {
                 run = next(at).unwrap_or(self.bits..self.bits);
             }
         }
-        let (len, unused) = writer.end();
+        let (len, unused) = writer.encoded_len();
         if at == self.at || at - self.at < len as u64 * 8 {
             return None;
         }
@@ -101,7 +101,7 @@ impl BitmapEncoder {
     }
 
     /// Encodes as many plain words as fit, starting with the one that contains the next bit.
-    fn words(&mut self, out: &mut [u8], next: &mut impl FnMut(u64) -> Option<Range<u64>>) -> usize {
+    fn encode_plain(&mut self, out: &mut [u8], next: &mut impl FnMut(u64) -> Option<Range<u64>>) -> usize {
         let start = self.at / 64 * 64;
         let words = (self.bits - start).div_ceil(64).min(out.len() as u64 / 8);
         let end = (start + words * 64).min(self.bits);

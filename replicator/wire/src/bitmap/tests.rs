@@ -36,7 +36,7 @@ fn received(bits: u64, packets: &[(DataPacket, Vec<u8>)]) -> Vec<Range<u64>> {
     let mut runs: Vec<Range<u64>> = Vec::new();
     for (packet, payload) in packets {
         assert!(!receiver.is_complete());
-        for run in receiver.take(packet, payload).unwrap() {
+        for run in receiver.decode(packet, payload).unwrap() {
             match runs.last_mut() {
                 // A switch from run lengths to plain words repeats some bits.
                 Some(last) if last.end >= run.start => last.end = last.end.max(run.end),
@@ -129,8 +129,8 @@ fn largest_sparse_bitmap_fits_in_one_packet() {
 fn bitmap_packet_of_wrong_size_is_rejected_entirely() {
     let take = |bits, packet: &DataPacket, payload: &[u8]| {
         let mut receiver = BitmapDecoder::new(bits).unwrap();
-        let refused = receiver.take(packet, payload).err();
-        assert!(refused.is_none() || receiver.take(packet, &[]).is_err() || bits == 0);
+        let refused = receiver.decode(packet, payload).err();
+        assert!(refused.is_none() || receiver.decode(packet, &[]).is_err() || bits == 0);
         refused
     };
     let lengths = DataPacket::CompressedBitmap(4);
@@ -138,8 +138,8 @@ fn bitmap_packet_of_wrong_size_is_rejected_entirely() {
     assert_eq!(take(4086, &lengths, &all), None);
     assert_eq!(take(4085, &lengths, &all), Some(BitmapError::TooLong { bits: 4085 }));
     assert_eq!(take(4086, &lengths, &[0xb3, 0x3f]), Some(BitmapError::Code(3)));
-    assert_eq!(take(4086, &lengths, &[0x02, 0xff, 0xff]), Some(BitmapError::Cut { at: 0 }));
-    assert_eq!(take(4086, &lengths, &[]), Some(BitmapError::Cut { at: 0 }));
+    assert_eq!(take(4086, &lengths, &[0x02, 0xff, 0xff]), Some(BitmapError::Truncated { at: 0 }));
+    assert_eq!(take(4086, &lengths, &[]), Some(BitmapError::Truncated { at: 0 }));
     let words = DataPacket::Bitmap(8);
     assert_eq!(take(64, &words, &[0xff; 8]), None);
     assert_eq!(take(64, &words, &[0xff; 16]), Some(BitmapError::TooLong { bits: 64 }));
@@ -147,10 +147,10 @@ fn bitmap_packet_of_wrong_size_is_rejected_entirely() {
     assert_eq!(take(64, &DataPacket::UnplugRemote, &[]), Some(BitmapError::Packet));
     let mut receiver = BitmapDecoder::new(3).unwrap();
     assert_eq!(
-        receiver.take(&words, &[0xff; 8]).unwrap().collect::<Vec<_>>(),
+        receiver.decode(&words, &[0xff; 8]).unwrap().collect::<Vec<_>>(),
         [0..3],
         "no bits after the end"
     );
-    receiver.take(&DataPacket::Bitmap(0), &[]).unwrap();
-    assert_eq!(receiver.take(&words, &[0; 8]).err(), Some(BitmapError::TooLong { bits: 3 }));
+    receiver.decode(&DataPacket::Bitmap(0), &[]).unwrap();
+    assert_eq!(receiver.decode(&words, &[0; 8]).err(), Some(BitmapError::TooLong { bits: 3 }));
 }

@@ -90,13 +90,13 @@ const OV_DIFFERENT: u64 = 0x1268;
 
 fn extent(read: &FieldReader<'_>, sector: u64, bytes: u32, max: u32) -> Result<Extent, WireError> {
     if bytes > max {
-        return Err(read.bad("size", bytes, "at most the negotiated maximum"));
+        return Err(read.invalid_field("size", bytes, "at most the negotiated maximum"));
     }
     Extent::new(sector, bytes).ok_or_else(|| {
         if bytes.is_multiple_of(512) {
-            read.bad("sector", sector, "an extent that ends within 1 PiB")
+            read.invalid_field("sector", sector, "an extent that ends within 1 PiB")
         } else {
-            read.bad("size", bytes, "whole sectors of 512 bytes")
+            read.invalid_field("size", bytes, "whole sectors of 512 bytes")
         }
     })
 }
@@ -128,7 +128,7 @@ impl RangeWrite {
         let (seq, flags) = (Seq(read.u32()?), DpFlags::from_bits(read.u32()?));
         let bytes = read.u32()?;
         if bytes == 0 {
-            return Err(read.bad("size", bytes, "at least one sector"));
+            return Err(read.invalid_field("size", bytes, "at least one sector"));
         }
         let extent = extent(read, sector, bytes, dialect.discard_bytes_max())?;
         Ok(RangeWrite { extent, id, seq, flags })
@@ -145,7 +145,7 @@ impl BlockRequest {
     pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
         let (sector, id, bytes) = (read.u64()?, BlockId(read.array()?), read.u32()?);
         if bytes == 0 {
-            return Err(read.bad("size", bytes, "at least one sector"));
+            return Err(read.invalid_field("size", bytes, "at least one sector"));
         }
         Ok(BlockRequest { extent: extent(read, sector, bytes, dialect.request_bytes_max())?, id })
     }
@@ -180,7 +180,7 @@ impl OvResult {
         let equal = match id.to_u64() {
             OV_EQUAL => true,
             OV_DIFFERENT => false,
-            other => return Err(read.bad("result", other, "0x1267 (equal) or 0x1268 (different)")),
+            other => return Err(read.invalid_field("result", other, "0x1267 (equal) or 0x1268 (different)")),
         };
         Ok(OvResult { extent, equal, seq })
     }
@@ -206,7 +206,7 @@ impl DelayProbe {
 pub(super) fn decode_extent(read: &mut FieldReader<'_>) -> Result<Extent, WireError> {
     let (sector, bytes) = (read.u64()?, read.u32()?);
     if bytes == 0 {
-        return Err(read.bad("size", bytes, "at least one sector"));
+        return Err(read.invalid_field("size", bytes, "at least one sector"));
     }
     extent(read, sector, bytes, DISCARD_BYTES_MAX)
 }

@@ -2,7 +2,7 @@
 
 use super::block_io::{self, BarrierId, BlockRequest, DataHead, DelayProbe, RangeWrite};
 use super::setup::{ProtocolSettings, Sizes, SyncParam};
-use super::{finish, given};
+use super::{check_head_length, finish};
 use crate::auth::Challenge;
 use crate::fields::{FieldReader, PacketHead};
 use crate::state::InvalidStateField;
@@ -77,13 +77,16 @@ pub enum DataPacket {
     WriteSame(RangeWrite, u32),
 }
 
-fn bad_state(command: Command, InvalidStateField { field, value, expected }: InvalidStateField) -> WireError {
+fn invalid_state_error(
+    command: Command,
+    InvalidStateField { field, value, expected }: InvalidStateField,
+) -> WireError {
     WireError::Field { command, field, value: value.into(), expected }
 }
 
 fn change(read: &mut FieldReader<'_>) -> Result<StateChange, WireError> {
     let (mask, value) = (read.u32()?, read.u32()?);
-    StateChange::unpack(mask, value).map_err(|bad| bad_state(read.command, bad))
+    StateChange::unpack(mask, value).map_err(|bad| invalid_state_error(read.command, bad))
 }
 
 impl DataPacket {
@@ -93,8 +96,8 @@ impl DataPacket {
     /// A field has an invalid value.
     #[inline]
     pub fn decode(dialect: &WireFormat, frame: &Frame, head: &[u8]) -> Result<DataPacket, WireError> {
-        given(frame, head)?;
-        let read = &mut FieldReader::new(frame.command, &head[..frame.fixed as usize]);
+        check_head_length(frame, head)?;
+        let read = &mut FieldReader::new(frame.command, &head[..frame.fixed_len as usize]);
         Ok(match frame.command {
             Command::Data => DataPacket::Data(DataHead::decode(read, frame.payload)?),
             Command::DataReply => DataPacket::DataReply(DataHead::decode(read, frame.payload)?),
@@ -132,9 +135,9 @@ impl DataPacket {
             }
             Command::Uuids => DataPacket::Uuids(Uuids::decode(read)?),
             Command::Sizes => DataPacket::Sizes(Sizes::decode(read, dialect)?),
-            Command::State => {
-                DataPacket::State(ReplicaState::unpack(read.u32()?).map_err(|bad| bad_state(command, bad))?)
-            }
+            Command::State => DataPacket::State(
+                ReplicaState::unpack(read.u32()?).map_err(|bad| invalid_state_error(command, bad))?,
+            ),
             Command::SyncUuid => DataPacket::SyncUuid(Uuid(read.u64()?)),
             Command::AuthChallenge => {
                 let expected = "64 to 128 bytes";

@@ -1,7 +1,7 @@
 //! Packets of the meta socket.
 
 use super::block_io::{BarrierAck, BarrierId, BlockAck, DelayProbe, OvResult};
-use super::{finish, given};
+use super::{check_head_length, finish};
 use crate::fields::{FieldReader, PacketHead};
 use crate::state::StateChangeReply;
 use crate::{Command, Frame, SocketKind, WireError, WireFormat};
@@ -52,7 +52,7 @@ impl MetaPacket {
     /// A field has an invalid value.
     #[inline]
     pub fn decode(frame: &Frame, head: &[u8]) -> Result<MetaPacket, WireError> {
-        given(frame, head)?;
+        check_head_length(frame, head)?;
         let read = &mut FieldReader::new(frame.command, head);
         Ok(match frame.command {
             Command::Ping => MetaPacket::Ping,

@@ -22,7 +22,7 @@ pub use setup::{
 };
 
 /// Checks that a head has the length that its frame announces.
-fn given(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
+fn check_head_length(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
     if head.len() == frame.head_len() {
         return Ok(());
     }

@@ -84,7 +84,7 @@ pub struct Sizes {
     /// The size of the disk's data area, or 0 if the sender is diskless.
     pub disk: Sector,
     /// The user's size limit, or 0 for none.
-    pub user: Sector,
+    pub user_limit: Sector,
     /// The device's current size. 0 asks the peer to send its sizes.
     pub current: Sector,
     /// The largest request that the disk accepts, in bytes.
@@ -126,15 +126,15 @@ impl ProtocolSettings {
             if dialect.version.get() >= INTEGRITY { name(read, "data-integrity-alg")? } else { None };
         Ok(ProtocolSettings {
             protocol: Protocol::from_code(protocol)
-                .ok_or_else(|| read.bad("protocol", protocol, "1 to 3 (A, B, C)"))?,
+                .ok_or_else(|| read.invalid_field("protocol", protocol, "1 to 3 (A, B, C)"))?,
             after_sb_0pri: AfterSb0pri::from_code(sb0)
-                .ok_or_else(|| read.bad("after-sb-0pri", sb0, "0 to 6"))?,
+                .ok_or_else(|| read.invalid_field("after-sb-0pri", sb0, "0 to 6"))?,
             after_sb_1pri: AfterSb1pri::from_code(sb1)
-                .ok_or_else(|| read.bad("after-sb-1pri", sb1, "0 or 7 to 10"))?,
+                .ok_or_else(|| read.invalid_field("after-sb-1pri", sb1, "0 or 7 to 10"))?,
             after_sb_2pri: AfterSb2pri::from_code(sb2)
-                .ok_or_else(|| read.bad("after-sb-2pri", sb2, "0, 9 or 10"))?,
+                .ok_or_else(|| read.invalid_field("after-sb-2pri", sb2, "0, 9 or 10"))?,
             flags: ConnectFlags::from_bits(flags),
-            two_primaries: yes(read, "allow-two-primaries", two_primaries)?,
+            two_primaries: decode_bool(read, "allow-two-primaries", two_primaries)?,
             integrity: integrity.unwrap_or(AlgorithmName::NONE),
         })
     }
@@ -152,10 +152,10 @@ impl ProtocolSettings {
     }
 }
 
-fn yes(read: &FieldReader<'_>, field: &'static str, value: u32) -> Result<bool, WireError> {
+fn decode_bool(read: &FieldReader<'_>, field: &'static str, value: u32) -> Result<bool, WireError> {
     match value {
         0 | 1 => Ok(value == 1),
-        _ => Err(read.bad(field, value, "0 or 1")),
+        _ => Err(read.invalid_field(field, value, "0 or 1")),
     }
 }
 
@@ -164,14 +164,17 @@ fn name(read: &mut FieldReader<'_>, field: &'static str) -> Result<Option<Algori
     let bytes = read.rest();
     let first = bytes.first().copied().unwrap_or_default();
     let name = AlgorithmName::decode(bytes);
-    name.map(Some).ok_or_else(|| read.bad(field, first, "up to 63 printable characters and a NUL terminator"))
+    name.map(Some)
+        .ok_or_else(|| read.invalid_field(field, first, "up to 63 printable characters and a NUL terminator"))
 }
 
 /// Decodes a name in a 64-byte field.
 fn name_field(read: &mut FieldReader<'_>, field: &'static str) -> Result<AlgorithmName, WireError> {
     let bytes: [u8; NAME_BYTES_MAX] = read.array()?;
     let name = AlgorithmName::decode(&bytes);
-    name.ok_or_else(|| read.bad(field, bytes[0], "up to 63 printable characters and a NUL terminator"))
+    name.ok_or_else(|| {
+        read.invalid_field(field, bytes[0], "up to 63 printable characters and a NUL terminator")
+    })
 }
 
 impl SyncParam {
@@ -220,14 +223,14 @@ impl SyncParam {
 
 fn size(read: &mut FieldReader<'_>, field: &'static str) -> Result<Sector, WireError> {
     let sectors = read.u64()?;
-    Sector::new(sectors).ok_or_else(|| read.bad(field, sectors, "a sector count of at most 1 PiB"))
+    Sector::new(sectors).ok_or_else(|| read.invalid_field(field, sectors, "a sector count of at most 1 PiB"))
 }
 
 impl Sizes {
     pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
         Ok(Sizes {
             disk: size(read, "disk size")?,
-            user: size(read, "user size limit")?,
+            user_limit: size(read, "user size limit")?,
             current: size(read, "device size")?,
             max_request: read.u32()?,
             queue_order: read.u16()?,
@@ -241,7 +244,7 @@ impl Sizes {
     }
 
     pub(super) fn encode(&self, dialect: &WireFormat, out: &mut PacketHead) {
-        [self.disk, self.user, self.current].into_iter().for_each(|size| out.u64(size.get()));
+        [self.disk, self.user_limit, self.current].into_iter().for_each(|size| out.u64(size.get()));
         out.u32(self.max_request.min(dialect.request_bytes_max()));
         out.u16(self.queue_order);
         out.u16(self.flags.bits());

@@ -94,7 +94,7 @@ fn connection_setup_and_state_packets_match_drbd() {
     let sizes = "8620ec20 0000 000d 00000038 00000000 0000000000007fb0 0000000000000000 0000000000007fb0 \
         00100000 0000 0000 00000200 00000200 00000000 00000200 00000000 01000000";
     let DataPacket::Sizes(sizes) = data(&NEWEST_FORMAT, sizes).1 else { panic!() };
-    assert_eq!((sizes.disk.get(), sizes.user, sizes.max_request), (32688, Sector::ZERO, 1 << 20));
+    assert_eq!((sizes.disk.get(), sizes.user_limit, sizes.max_request), (32688, Sector::ZERO, 1 << 20));
     assert!(sizes.limits.discard && !sizes.limits.discard_zeroes && sizes.limits.physical_block == 512);
     let uuids = "8620ec20 0000 000c 00000030 00000000 856912a14d9d072e 0000000000000004 \
         0000000000000000 0000000000000000 0000000000000000 0000000000000008";
@@ -137,7 +137,7 @@ fn decode_error_names_the_invalid_field() {
         refused("8620ec20 0000 000e 00000004 00000000 00000003"),
         "STATE: invalid role 0x3, expected 0 to 2 (Unknown, Primary, Secondary)"
     );
-    let short = Frame { command: Command::Uuids, volume: 0, fixed: 48, digest: 0, payload: 0 };
+    let short = Frame { command: Command::Uuids, volume: 0, fixed_len: 48, digest: 0, payload: 0 };
     let refused = DataPacket::decode(&NEWEST_FORMAT, &short, &[0; 47]).unwrap_err();
     assert_eq!(refused.to_string(), "UUIDS: got 47 bytes, expected 48");
 }
@@ -152,7 +152,7 @@ fn random_sizes(random: &mut SeededRandom, dialect: &WireFormat) -> Sizes {
         QueueLimits { physical_block: 4096, logical_block: 512, discard: true, ..QueueLimits::default() };
     Sizes {
         disk: Sector::new(random.below(1 << 41)).unwrap(),
-        user: Sector::ZERO,
+        user_limit: Sector::ZERO,
         current: Sector::new(1 << 41).unwrap(),
         max_request: dialect.request_bytes_max(),
         queue_order: 0,

@@ -16,11 +16,11 @@ const PAUSED_BY_USER: StateField = (20, 1);
 const SUSPENDED_NO_DATA: StateField = (21, 1);
 const SUSPENDED_FENCING: StateField = (22, 1);
 
-const fn take(word: u32, (shift, mask): StateField) -> u32 {
+const fn extract_field(word: u32, (shift, mask): StateField) -> u32 {
     (word >> shift) & mask
 }
 
-const fn put(value: u32, (shift, _): StateField) -> u32 {
+const fn encode_field(value: u32, (shift, _): StateField) -> u32 {
     value << shift
 }
 
@@ -40,17 +40,17 @@ const VALID_DISK_STATES: &str = "0 to 8 (Diskless to UpToDate)";
 const VALID_CONNECTION_STATES: &str = "0 to 23 (StandAlone to Behind)";
 
 fn role(word: u32, field: StateField, name: &'static str) -> Result<Role, InvalidStateField> {
-    let value = take(word, field);
+    let value = extract_field(word, field);
     Role::from_code(value).ok_or(InvalidStateField { field: name, value, expected: VALID_ROLES })
 }
 
 fn disk(word: u32, field: StateField, name: &'static str) -> Result<DiskState, InvalidStateField> {
-    let value = take(word, field);
+    let value = extract_field(word, field);
     DiskState::from_code(value).ok_or(InvalidStateField { field: name, value, expected: VALID_DISK_STATES })
 }
 
 fn connection(word: u32) -> Result<ConnectionState, InvalidStateField> {
-    let value = take(word, CONNECTION);
+    let value = extract_field(word, CONNECTION);
     ConnectionState::from_code(value).ok_or(InvalidStateField {
         field: "connection state",
         value,
@@ -91,7 +91,7 @@ impl ReplicaState {
     /// # Errors
     /// The error names the first field with a value that DRBD does not define.
     pub fn unpack(word: u32) -> Result<ReplicaState, InvalidStateField> {
-        let is = |field| take(word, field) == 1;
+        let is = |field| extract_field(word, field) == 1;
         Ok(ReplicaState {
             role: role(word, ROLE, "role")?,
             peer: role(word, PEER, "peer role")?,
@@ -109,17 +109,17 @@ impl ReplicaState {
 
     /// Encodes the state word.
     pub const fn pack(self) -> u32 {
-        put(self.role.code(), ROLE)
-            | put(self.peer.code(), PEER)
-            | put(self.connection.code(), CONNECTION)
-            | put(self.disk.code(), DISK)
-            | put(self.peer_disk.code(), PEER_DISK)
-            | put(self.suspended as u32, SUSPENDED)
-            | put(self.paused_after as u32, PAUSED_AFTER)
-            | put(self.paused_by_peer as u32, PAUSED_BY_PEER)
-            | put(self.paused_by_user as u32, PAUSED_BY_USER)
-            | put(self.suspended_no_data as u32, SUSPENDED_NO_DATA)
-            | put(self.suspended_fencing as u32, SUSPENDED_FENCING)
+        encode_field(self.role.code(), ROLE)
+            | encode_field(self.peer.code(), PEER)
+            | encode_field(self.connection.code(), CONNECTION)
+            | encode_field(self.disk.code(), DISK)
+            | encode_field(self.peer_disk.code(), PEER_DISK)
+            | encode_field(self.suspended as u32, SUSPENDED)
+            | encode_field(self.paused_after as u32, PAUSED_AFTER)
+            | encode_field(self.paused_by_peer as u32, PAUSED_BY_PEER)
+            | encode_field(self.paused_by_user as u32, PAUSED_BY_USER)
+            | encode_field(self.suspended_no_data as u32, SUSPENDED_NO_DATA)
+            | encode_field(self.suspended_fencing as u32, SUSPENDED_FENCING)
     }
 }
 
@@ -138,8 +138,11 @@ pub struct StateChange {
     pub peer_disk: Option<DiskState>,
 }
 
-const CHANGEABLE_MASK: u32 =
-    put(3, ROLE) | put(3, PEER) | put(31, CONNECTION) | put(15, DISK) | put(15, PEER_DISK);
+const CHANGEABLE_MASK: u32 = encode_field(3, ROLE)
+    | encode_field(3, PEER)
+    | encode_field(31, CONNECTION)
+    | encode_field(15, DISK)
+    | encode_field(15, PEER_DISK);
 
 impl StateChange {
     /// Decodes a mask and the values that it selects.
@@ -151,7 +154,7 @@ impl StateChange {
             let expected = "only roles, disk states and the connection state";
             return Err(InvalidStateField { field: "mask", value: mask, expected });
         }
-        let is_selected = |field: StateField| match take(mask, field) {
+        let is_selected = |field: StateField| match extract_field(mask, field) {
             0 => Ok(false),
             all if all == field.1 => Ok(true),
             _ => Err(InvalidStateField { field: "mask", value: mask, expected: "whole fields" }),
@@ -177,7 +180,7 @@ impl StateChange {
             (PEER_DISK, self.peer_disk.map(DiskState::code)),
         ];
         parts.iter().fold((0, 0), |(mask, value), &(field, code)| match code {
-            Some(code) => (mask | put(field.1, field), value | put(code, field)),
+            Some(code) => (mask | encode_field(field.1, field), value | encode_field(code, field)),
             None => (mask, value),
         })
     }

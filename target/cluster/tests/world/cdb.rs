@@ -16,18 +16,18 @@ pub fn out(action: u8, key: u64, action_key: u64) -> Cmd {
     (vec![0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], data)
 }
 
-pub fn plain(cdb: &[u8]) -> Cmd {
+pub fn without_data(cdb: &[u8]) -> Cmd {
     (cdb.to_vec(), Vec::new())
 }
 
 /// PERSISTENT RESERVE IN.
 pub fn report(action: u8) -> Cmd {
-    plain(&[0x5e, action, 0, 0, 0, 0, 0, 0xff, 0xff, 0])
+    without_data(&[0x5e, action, 0, 0, 0, 0, 0, 0xff, 0xff, 0])
 }
 
 /// RESERVE(6), RELEASE(6), TEST UNIT READY.
 pub fn six(opcode: u8) -> Cmd {
-    plain(&[opcode, 0, 0, 0, 0, 0])
+    without_data(&[opcode, 0, 0, 0, 0, 0])
 }
 
 fn block(number: u64) -> Vec<u8> {
@@ -35,7 +35,7 @@ fn block(number: u64) -> Vec<u8> {
 }
 
 pub fn read() -> Cmd {
-    plain(&[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0])
+    without_data(&[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0])
 }
 
 pub fn write(lba: u8, number: u64) -> Cmd {

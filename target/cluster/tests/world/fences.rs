@@ -37,7 +37,7 @@ fn run(seed: u64, mutation: Option<Mutation>) -> usize {
         let member = world.random.below(members as u64) as usize;
         match world.random.below(2000) {
             0 | 1 => world.crash(member),
-            2 => world.lose(member),
+            2 => world.evict(member),
             3 => world.power_cut(),
             4 => world.leave(member),
             5..8 => world.close(member),
@@ -94,15 +94,15 @@ fn fences_that_are_not_stored_or_not_shared_are_detected() {
 fn unfence_reaches_a_member_that_was_down() {
     let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
-    world.settle();
+    world.run_until_idle();
     world.post(0, LedgerEvent::Fence(FenceChange::Close(closed(7, 5)), None));
-    world.settle();
+    world.run_until_idle();
     world.crash(0);
     world.fence(0);
     world.post(1, LedgerEvent::Fence(FenceChange::Open("web/7/2/6".parse().unwrap()), None));
-    world.settle();
+    world.run_until_idle();
     world.start(0);
-    world.settle();
+    world.run_until_idle();
     let expected = FencedNode { initiators: Vec::new(), ..closed(7, 5) };
     assert_eq!([entry(&world, 0, 7), entry(&world, 1, 7)], [Some(expected.clone()), Some(expected)]);
 }
@@ -113,7 +113,7 @@ fn fences_of_the_previous_release_reach_the_other_members() {
     (0..2).for_each(|member| world.start(member));
     world.post(0, LedgerEvent::TargetStarted(vec![closed(7, 5)]));
     world.post(1, LedgerEvent::TargetStarted(vec![closed(7, 9), closed(8, 1)]));
-    world.settle();
+    world.run_until_idle();
     for member in 0..2 {
         assert_eq!(
             [entry(&world, member, 7), entry(&world, member, 8)],
@@ -126,13 +126,13 @@ fn fences_of_the_previous_release_reach_the_other_members() {
 fn starting_target_shares_only_fences_that_follow_the_last_rejoin() {
     let mut world = Simulation::new(1, 2, None);
     (0..2).for_each(|member| world.start(member));
-    world.settle();
+    world.run_until_idle();
     world.post(0, LedgerEvent::Fence(FenceChange::Close(closed(7, 5)), None));
     world.post(0, LedgerEvent::Fence(FenceChange::Open("web/7/1/6".parse().unwrap()), None));
-    world.settle();
+    world.run_until_idle();
     for (epoch, initiators) in [(5, Vec::new()), (6, vec![FOREIGN.to_owned()])] {
         world.post(0, LedgerEvent::TargetStarted(vec![closed(7, epoch)]));
-        world.settle();
+        world.run_until_idle();
         assert_eq!(entry(&world, 1, 7), Some(FencedNode { initiators, ..closed(7, epoch) }));
     }
 }

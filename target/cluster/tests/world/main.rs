@@ -21,7 +21,7 @@ fn acknowledged_changes_are_never_lost_or_contradicted() {
     each_seed(40, |seed| {
         seeds += 1;
         random_faults::run(seed, None)
-            .good
+            .good_counts
             .into_iter()
             .for_each(|(kind, n)| *good.entry(kind).or_default() += n);
     });

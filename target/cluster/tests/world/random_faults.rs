@@ -27,17 +27,17 @@ enum CommandKind {
     Reserve,
     /// Holds the number of the victim's registrations when the command started, unless a registration was in flight.
     Preempt(Option<u64>),
-    Keys,
+    ReadKeys,
     Read,
     Write,
     Swap(u64),
     /// RESERVE(6). Holds the number of resets when the command started, unless a reset was in flight.
-    Take(Option<u64>),
-    Give,
+    Reserve6(Option<u64>),
+    Release6,
 }
 
 struct PendingCommand {
-    who: NodeInitiator,
+    initiator: NodeInitiator,
     kind: CommandKind,
     /// The generation and keys that were known when the command started.
     generation: u32,
@@ -55,7 +55,7 @@ pub struct InitiatorModel {
     /// A lower bound on the generation. `keys` has the last key that each port registered successfully.
     generation: u32,
     keys: BTreeMap<u64, u64>,
-    answered: u32,
+    completed_changes: u32,
     reports: BTreeMap<u32, Vec<u8>>,
     is_reserved: bool,
     registrations: u64,
@@ -64,7 +64,7 @@ pub struct InitiatorModel {
     holder: Option<NodeInitiator>,
     resets: Vec<Arc<Mutex<Option<ClusterVerdict>>>>,
     /// The number of commands that returned GOOD, by kind.
-    pub good: BTreeMap<&'static str, u64>,
+    pub good_counts: BTreeMap<&'static str, u64>,
 }
 
 impl InitiatorModel {
@@ -79,11 +79,11 @@ impl InitiatorModel {
         let resets = self.resets.iter().any(|reset| Arc::strong_count(reset) > 1);
         match (world.random.below(12), who.1) {
             (0..4, _) if self.is_legacy => {
-                (CommandKind::Take((!resets).then_some(self.resets.len() as u64)), cdb::six(0x16))
+                (CommandKind::Reserve6((!resets).then_some(self.resets.len() as u64)), cdb::six(0x16))
             }
             (4..7, _) if self.is_legacy => {
                 self.holder.take_if(|holder| *holder == who);
-                (CommandKind::Give, cdb::six(0x17))
+                (CommandKind::Release6, cdb::six(0x17))
             }
             (0..2, VICTIM) => {
                 (self.registrations, self.is_fenced) = (self.registrations + 1, false);
@@ -99,46 +99,51 @@ impl InitiatorModel {
                 let kind = CommandKind::Preempt((!registers).then_some(self.registrations));
                 (kind, cdb::out(cdb::PREEMPT_AND_ABORT, own, VICTIM_KEY))
             }
-            (0..7, _) | (_, VICTIM) if !self.is_legacy => (CommandKind::Keys, cdb::report(0)),
+            (0..7, _) | (_, VICTIM) if !self.is_legacy => (CommandKind::ReadKeys, cdb::report(0)),
             (7, _) => (CommandKind::Read, cdb::read()),
             (8, _) => (CommandKind::Write, cdb::write(0, self.serial)),
             _ => (CommandKind::Swap(self.block), cdb::compare_and_write(self.block, self.serial)),
         }
     }
 
-    fn begin(&mut self, world: &mut Simulation, who: NodeInitiator, (kind, (cdb, out)): (CommandKind, Cmd)) {
+    fn start_command(
+        &mut self,
+        world: &mut Simulation,
+        who: NodeInitiator,
+        (kind, (cdb, out)): (CommandKind, Cmd),
+    ) {
         let command = PendingCommand {
-            who,
+            initiator: who,
             kind,
-            generation: self.generation.max(self.answered),
+            generation: self.generation.max(self.completed_changes),
             keys: self.keys.clone(),
         };
         self.commands.extend(world.command(who, &cdb, &out).map(|id| (id, command)));
     }
 
-    fn act(&mut self, world: &mut Simulation) {
+    fn start_random_command(&mut self, world: &mut Simulation) {
         let who = (world.random.below(world.nodes.len() as u64) as usize, world.random.below(3) as u8);
-        if world.lun(who.0).is_some() && self.commands.values().all(|command| command.who != who) {
+        if world.lun(who.0).is_some() && self.commands.values().all(|command| command.initiator != who) {
             let chosen = self.choose(world, who);
-            self.begin(world, who, chosen);
+            self.start_command(world, who, chosen);
         }
     }
 
     fn check_observations(&mut self, world: &mut Simulation) {
         // An initiator loses its reservation if its node leaves the group or closes its session.
         self.holder.take_if(|holder| !world.has_session(*holder) || !world.members.contains(&holder.0));
-        while let Some(seen) = world.seen.pop_front() {
+        while let Some(seen) = world.observations.pop_front() {
             match seen {
-                Observation::Gone(id) => drop(self.commands.remove(&id)),
-                Observation::Write { id, over } => {
-                    let PendingCommand { who, kind, .. } = self.commands[&id];
+                Observation::Dropped(id) => drop(self.commands.remove(&id)),
+                Observation::Write { id, overwritten: over } => {
+                    let PendingCommand { initiator: who, kind, .. } = self.commands[&id];
                     assert!(!(who.1 == VICTIM && self.is_fenced), "a preempted initiator writes");
                     assert!(
                         !matches!(kind, CommandKind::Swap(old) if old != over),
                         "COMPARE AND WRITE is not atomic"
                     );
                 }
-                Observation::Answer { id, node, status, sense, data } => {
+                Observation::Reply { id, node, status, sense, data } => {
                     assert!(world.serves(node), "a node replied without a valid lease");
                     let others = (0..world.nodes.len()).filter(|&other| other != node && world.serves(other));
                     assert!(self.is_shared || others.count() == 0, "two nodes serve one LUN");
@@ -149,7 +154,7 @@ impl InitiatorModel {
                     );
                     let command = self.commands.remove(&id).unwrap();
                     if status == Status::Good {
-                        self.take_good(&command, &data, world.members.contains(&node));
+                        self.record_good_status(&command, &data, world.members.contains(&node));
                         let is_change =
                             matches!(command.kind, CommandKind::Register(_) | CommandKind::Preempt(_));
                         match world.random.below(60) {
@@ -165,11 +170,11 @@ impl InitiatorModel {
         }
     }
 
-    fn take_good(&mut self, command: &PendingCommand, data: &[u8], is_member: bool) {
+    fn record_good_status(&mut self, command: &PendingCommand, data: &[u8], is_member: bool) {
         let name = match command.kind {
             CommandKind::Register(key) => {
                 self.keys.extend((key != VICTIM_KEY).then_some((key >> 32, key)));
-                self.answered += 1;
+                self.completed_changes += 1;
                 "register"
             }
             CommandKind::Reserve => {
@@ -178,10 +183,10 @@ impl InitiatorModel {
             }
             CommandKind::Preempt(registrations) => {
                 self.is_fenced |= registrations == Some(self.registrations);
-                self.answered += 1;
+                self.completed_changes += 1;
                 "preempt"
             }
-            CommandKind::Keys => {
+            CommandKind::ReadKeys => {
                 let generation = u32::from_be_bytes(data[..4].try_into().unwrap());
                 let keys: Vec<u64> = data[8..].chunks(8).map(number).collect();
                 let has = |(port, key): (&u64, &u64)| keys.iter().any(|k| k >> 32 == *port && k >= key);
@@ -200,24 +205,24 @@ impl InitiatorModel {
                 self.block = number(data);
                 "read"
             }
-            CommandKind::Take(resets) => {
+            CommandKind::Reserve6(resets) => {
                 let is_sure = resets == Some(self.resets.len() as u64) && is_member;
-                let is_free = self.holder.is_none_or(|holder| holder == command.who);
+                let is_free = self.holder.is_none_or(|holder| holder == command.initiator);
                 assert!(is_free || !is_sure, "two initiators hold a RESERVE(6) reservation");
-                self.holder = self.holder.or(is_sure.then_some(command.who));
+                self.holder = self.holder.or(is_sure.then_some(command.initiator));
                 "take"
             }
             CommandKind::Swap(_) => "swap",
-            CommandKind::Write | CommandKind::Give => "other",
+            CommandKind::Write | CommandKind::Release6 => "other",
         };
-        *self.good.entry(name).or_default() += 1;
+        *self.good_counts.entry(name).or_default() += 1;
     }
 
     fn random_event(&mut self, world: &mut Simulation) {
         let node = world.random.below(world.nodes.len() as u64) as usize;
         match world.random.below(4000) {
             0 => world.crash(node),
-            1 => world.lose(node),
+            1 => world.evict(node),
             2 if world.random.one_in(2) => world.power_cut(),
             3 => world.leave(node),
             4 => world.close(node),
@@ -236,12 +241,12 @@ impl InitiatorModel {
             {
                 world.post(node, LedgerEvent::Accept);
             }
-            400..1400 => self.act(world),
+            400..1400 => self.start_random_command(world),
             _ => {}
         }
     }
 
-    fn settle(&mut self, world: &mut Simulation) {
+    fn run_until_idle(&mut self, world: &mut Simulation) {
         let mut is_quiet = |_| {
             self.check_observations(world);
             !world.advance()
@@ -271,24 +276,24 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> InitiatorModel {
         world.start(node);
         world.close(node);
     }
-    users.settle(&mut world);
+    users.run_until_idle(&mut world);
     for node in 0..nodes {
         world.open(node, "u", users.is_shared);
-        users.settle(&mut world);
-        let before = users.good.get("keys").copied();
+        users.run_until_idle(&mut world);
+        let before = users.good_counts.get("keys").copied();
         // The first command receives a unit attention.
         for _ in 0..2 {
-            users.begin(&mut world, (node, 0), (CommandKind::Keys, cdb::report(0)));
-            users.settle(&mut world);
+            users.start_command(&mut world, (node, 0), (CommandKind::ReadKeys, cdb::report(0)));
+            users.run_until_idle(&mut world);
         }
         assert!(
-            users.good.get("keys").copied() > before,
+            users.good_counts.get("keys").copied() > before,
             "READ KEYS did not succeed: {:?}",
             world.daemon(node).machine.report()
         );
         if !users.is_shared {
             world.close(node);
-            users.settle(&mut world);
+            users.run_until_idle(&mut world);
         }
     }
     users

@@ -20,7 +20,7 @@ enum CommandResult {
     Good(Vec<u8>),
     Conflict,
     Sense(u8, u16),
-    Nothing,
+    NoReply,
 }
 
 const GOOD: CommandResult = CommandResult::Good(Vec::new());
@@ -29,34 +29,34 @@ impl Simulation {
     fn of(nodes: usize) -> Simulation {
         let mut world = Simulation::new(1, nodes, None);
         (0..nodes).for_each(|node| world.start(node));
-        world.settle();
+        world.run_until_idle();
         world
     }
 
     fn serve(&mut self, node: usize, name: &str, is_shared: bool) -> Option<Result<(), LedgerError>> {
         self.open(node, name, is_shared);
-        self.settle();
-        *self.lun(node).unwrap().told.lock().unwrap()
+        self.run_until_idle();
+        *self.lun(node).unwrap().open_result.lock().unwrap()
     }
 
     fn result_of(&mut self, command: u64) -> CommandResult {
-        self.settle();
-        let result = self.seen.drain(..).find_map(|seen| match seen {
-            Observation::Answer { id, status, sense, data, .. } if id == command => Some(match status {
+        self.run_until_idle();
+        let result = self.observations.drain(..).find_map(|seen| match seen {
+            Observation::Reply { id, status, sense, data, .. } if id == command => Some(match status {
                 Status::Good => CommandResult::Good(data),
                 Status::ReservationConflict => CommandResult::Conflict,
                 _ => CommandResult::Sense(sense[2], u16::from_be_bytes([sense[12], sense[13]])),
             }),
             _ => None,
         });
-        result.unwrap_or(CommandResult::Nothing)
+        result.unwrap_or(CommandResult::NoReply)
     }
 
     /// Runs a command, after clearing the unit attention if the session is new.
     fn execute(&mut self, who: (usize, u8), (cdb, out): Cmd) -> CommandResult {
         if !self.has_session(who) {
             self.command(who, &[0; 6], &[]);
-            self.settle();
+            self.run_until_idle();
         }
         let id = self.command(who, &cdb, &out).unwrap();
         self.result_of(id)
@@ -71,20 +71,20 @@ impl Simulation {
     }
 
     fn unknown(&mut self, node: usize) -> String {
-        self.settle();
+        self.run_until_idle();
         self.daemon(node).machine.report().unknown.unwrap_or_default()
     }
 }
 
 fn write_cache(world: &mut Simulation, node: usize) -> bool {
-    world.data((node, 0), cdb::plain(&[0x1a, 8, 8, 0, 255, 0]))[6] & 4 != 0
+    world.data((node, 0), cdb::without_data(&[0x1a, 8, 8, 0, 255, 0]))[6] & 4 != 0
 }
 
 #[test]
 fn failover_preserves_lun_state_set_by_initiators() {
     let mut world = Simulation::of(2);
     assert_eq!(world.serve(A, "u", false), Some(Ok(())));
-    let mut page = world.data((A, 0), cdb::plain(&[0x1a, 8, 8, 0, 255, 0]));
+    let mut page = world.data((A, 0), cdb::without_data(&[0x1a, 8, 8, 0, 255, 0]));
     (page[0], page[2], page[6]) = (0, 0, page[6] & !4);
     assert_eq!(world.execute((A, 0), (vec![0x15, 0x10, 0, 0, page.len() as u8, 0], page)), GOOD);
     for initiator in [0, 1] {
@@ -96,11 +96,11 @@ fn failover_preserves_lun_state_set_by_initiators() {
     assert_eq!(world.serve(B, "u", false), Some(Ok(())));
     assert_eq!(
         world.execute((B, 1), cdb::report(3)),
-        CommandResult::Nothing,
+        CommandResult::NoReply,
         "the other node may still write"
     );
     world.fence(A);
-    world.settle();
+    world.run_until_idle();
     assert_eq!(world.data((B, 1), cdb::report(3)), status);
     assert_eq!(
         [0, 2].map(|initiator| world.execute((B, initiator), cdb::write(0, 1))),
@@ -108,9 +108,9 @@ fn failover_preserves_lun_state_set_by_initiators() {
     );
     assert!(!write_cache(&mut world, B));
     world.lun(B).unwrap().reset();
-    world.settle();
+    world.run_until_idle();
     world.close(B);
-    world.settle();
+    world.run_until_idle();
     world.serve(B, "u", false);
     assert!(write_cache(&mut world, B), "a reset must revert MODE SELECT changes");
     assert_eq!(world.data((B, 1), cdb::report(3)), status);
@@ -124,7 +124,7 @@ fn report_names_node_that_has_not_persisted_a_change() {
     world.nodes[B].is_stuck = true;
     let (cdb, out) = cdb::out(cdb::REGISTER, 0, 7);
     let command = world.command((A, 0), &cdb, &out).unwrap();
-    assert_eq!(world.result_of(command), CommandResult::Nothing);
+    assert_eq!(world.result_of(command), CommandResult::NoReply);
     assert_eq!(world.daemon(A).machine.report().units[0].unpersisted_nodes, [2]);
     world.nodes[B].is_stuck = false;
     assert_eq!(world.result_of(command), GOOD);
@@ -136,11 +136,11 @@ fn second_node_is_rejected_unless_both_serve_lun_as_shared() {
     for (first, second) in [(false, false), (false, true), (true, false)] {
         let mut world = Simulation::of(2);
         world.serve(A, "u", first);
-        assert_eq!(world.serve(B, "u", second), Some(Err(LedgerError::Taken(base::NodeId(1)))));
-        assert_eq!(world.execute((B, 0), cdb::read()), CommandResult::Nothing);
+        assert_eq!(world.serve(B, "u", second), Some(Err(LedgerError::AlreadyServed(base::NodeId(1)))));
+        assert_eq!(world.execute((B, 0), cdb::read()), CommandResult::NoReply);
         assert!(
             world.daemon(B).machine.report().units[0]
-                .waits
+                .wait_reason
                 .as_ref()
                 .unwrap()
                 .starts_with("node 1 already serves this LUN")
@@ -159,10 +159,10 @@ fn after_power_loss_stale_node_waits_for_node_with_newer_state() {
     world.power_cut();
     world.start(A);
     world.serve(A, "u", false);
-    assert_eq!(world.execute((A, 0), cdb::report(0)), CommandResult::Nothing);
+    assert_eq!(world.execute((A, 0), cdb::report(0)), CommandResult::NoReply);
     assert!(world.unknown(A).starts_with("waiting for node 2, which may have newer reservations"));
     world.start(B);
-    world.settle();
+    world.run_until_idle();
     assert_eq!(world.data((A, 0), cdb::report(0)), keys);
 }
 
@@ -227,19 +227,19 @@ fn joining_node_receives_full_luns_and_forget_propagates() {
         assert_eq!(world.execute((A, 1), cdb::out(cdb::REGISTER, 0, 1)), CommandResult::Sense(5, 0x5504));
         world.post(
             A,
-            LedgerEvent::Forget(
+            LedgerEvent::DeleteState(
                 name.into(),
                 Box::new(|result| assert!(matches!(result, Err(LedgerError::InUse(_))))),
             ),
         );
-        world.settle();
+        world.run_until_idle();
         world.close(A);
-        world.settle();
+        world.run_until_idle();
     }
     world.start(B);
-    world.settle();
-    world.post(B, LedgerEvent::Forget("u".into(), Box::new(|result| result.unwrap())));
-    world.settle();
+    world.run_until_idle();
+    world.post(B, LedgerEvent::DeleteState("u".into(), Box::new(|result| result.unwrap())));
+    world.run_until_idle();
     for node in [A, B] {
         let units = world.daemon(node).machine.report().units;
         assert_eq!(units.iter().map(|u| (&*u.name, u.keys.len())).collect::<Vec<_>>(), [("v", 512)]);
@@ -296,8 +296,8 @@ fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
         match end {
             0 => {
                 let verdict = world.lun(B).unwrap().reset();
-                world.settle();
-                assert_eq!(*verdict.lock().unwrap(), Some(ClusterVerdict::Agreed));
+                world.run_until_idle();
+                assert_eq!(*verdict.lock().unwrap(), Some(ClusterVerdict::Committed));
                 [one, other].into_iter().for_each(|who| {
                     assert_eq!(world.execute(who, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2903));
                 });
@@ -305,18 +305,18 @@ fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
             1 => world.lun(A).unwrap().end_session(0),
             _ => {
                 world.crash(A);
-                world.settle();
+                world.run_until_idle();
                 assert_eq!(
                     world.execute(other, cdb::write(0, 1)),
                     CommandResult::Conflict,
                     "the reservation must last until its node is fenced"
                 );
                 world.fence(A);
-                world.settle();
+                world.run_until_idle();
                 assert_eq!(world.execute(other, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
             }
         }
-        world.settle();
+        world.run_until_idle();
         assert_eq!(world.execute(other, cdb::write(0, 1)), GOOD);
     }
 }
@@ -325,23 +325,23 @@ fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
 fn both_nodes_report_both_port_groups_and_their_states() {
     let mut world = shared();
     let groups = |world: &mut Simulation, node| {
-        let data = world.data((node, 0), cdb::plain(&[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]));
+        let data = world.data((node, 0), cdb::without_data(&[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]));
         data[4..].chunks(12).map(|d| (u16::from_be_bytes([d[2], d[3]]), d[0])).collect::<Vec<_>>()
     };
     for (node, port) in [(A, [0, 1]), (B, [0x80, 1])] {
         assert_eq!(groups(&mut world, node), [(1, 0), (0x8001, 0)]);
         assert_eq!(
-            world.data((node, 0), cdb::plain(&[0x12, 0, 0, 0, 36, 0]))[5] & 0x30,
+            world.data((node, 0), cdb::without_data(&[0x12, 0, 0, 0, 36, 0]))[5] & 0x30,
             0x10,
             "only implicit ALUA must be reported"
         );
-        let page = world.data((node, 0), cdb::plain(&[0x12, 1, 0x83, 1, 0, 0]));
+        let page = world.data((node, 0), cdb::without_data(&[0x12, 1, 0x83, 1, 0, 0]));
         for kind in [0x94, 0x95] {
             assert!(page.windows(7).any(|w| w == [kind, 0, 4, 0, 0, port[0], port[1]]), "{page:x?}");
         }
     }
     let changed = |world: &mut Simulation| {
-        world.settle();
+        world.run_until_idle();
         assert_eq!(world.execute((B, 0), cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2a06));
         groups(world, B)
     };
@@ -374,13 +374,13 @@ fn write_on_a_paused_node_is_not_overtaken() {
     world.elapse(POLL_VALIDITY);
     let (cdb, data) = cdb::write(0, 7);
     let write = world.command((B, 2), &cdb, &data).unwrap();
-    assert_eq!(world.result_of(write), CommandResult::Nothing);
+    assert_eq!(world.result_of(write), CommandResult::NoReply);
     assert_eq!(world.execute((B, 2), cdb::six(0)), GOOD, "TEST UNIT READY does not wait");
     world.elapse(Duration::from_secs(5));
     assert_eq!(world.daemon(B).machine.report().units[0].unresponsive, [1]);
 
     world.nodes[A].is_paused = false;
-    assert_eq!(world.result_of(write), CommandResult::Nothing);
+    assert_eq!(world.result_of(write), CommandResult::NoReply);
     assert_eq!(world.execute((B, 2), cdb::write(1, 8)), GOOD, "other blocks do not wait");
     assert_eq!(world.daemon(B).machine.report().units[0].delay(), None);
     drop(stalled);
@@ -391,13 +391,13 @@ fn write_on_a_paused_node_is_not_overtaken() {
 fn write_on_a_failed_node_is_not_overtaken_before_that_node_is_fenced() {
     let (mut world, _stalled) = write_in_flight();
     world.nodes[A].is_paused = true;
-    world.lose(A);
+    world.evict(A);
     world.elapse(POLL_VALIDITY);
-    world.settle();
+    world.run_until_idle();
     world.execute((B, 2), cdb::six(0));
     let (cdb, data) = cdb::write(0, 7);
     let write = world.command((B, 2), &cdb, &data).unwrap();
-    assert_eq!(world.result_of(write), CommandResult::Nothing);
+    assert_eq!(world.result_of(write), CommandResult::NoReply);
     world.fence(A);
     assert_eq!((world.result_of(write), world.first_block()), (GOOD, 7));
 }
@@ -406,9 +406,9 @@ fn write_on_a_failed_node_is_not_overtaken_before_that_node_is_fenced() {
 fn aborted_write_gets_a_barrier_without_a_poll() {
     let (mut world, stalled) = write_in_flight();
     stalled.set_barrier();
-    world.settle();
+    world.run_until_idle();
     let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
-    assert_eq!(world.result_of(read), CommandResult::Nothing);
+    assert_eq!(world.result_of(read), CommandResult::NoReply);
     drop(stalled);
     assert!(matches!(world.result_of(read), CommandResult::Good(_)));
 }
@@ -422,7 +422,7 @@ fn more_stalled_writes_than_the_ledger_has_locks_do_not_prevent_preemption() {
     stalled.push(unit.track_write(0..512, received_at));
     world.elapse(SILENCE_MAX);
     let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
-    assert_eq!(world.result_of(read), CommandResult::Nothing);
+    assert_eq!(world.result_of(read), CommandResult::NoReply);
     assert_eq!(world.execute((B, 2), cdb::out(cdb::REGISTER, 0, 1)), GOOD);
     stalled.truncate(BARRIERS_MAX);
     assert!(matches!(world.result_of(read), CommandResult::Good(_)));

@@ -37,7 +37,7 @@ pub enum Mutation {
 type EventQueue = Arc<Mutex<VecDeque<LedgerEvent>>>;
 
 struct SimulatedLink {
-    seat: LocalLunId,
+    lun_id: LocalLunId,
     events: EventQueue,
     is_served: Arc<AtomicBool>,
     has_lease: Arc<AtomicBool>,
@@ -47,7 +47,7 @@ struct SimulatedLink {
 
 impl std::fmt::Debug for SimulatedLink {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.seat.fmt(f)
+        self.lun_id.fmt(f)
     }
 }
 
@@ -61,12 +61,12 @@ impl cluster::LunCluster for SimulatedLink {
         Mono::from_nanos(self.clock.load(Ordering::Relaxed))
     }
 
-    fn ask(&self, request: ClusterRequest) {
+    fn submit(&self, request: ClusterRequest) {
         match request {
             ClusterRequest::Lock(_, _, callback) if self.mutation == Some(Mutation::LockedOnOneNode) => {
-                callback(ClusterVerdict::Agreed);
+                callback(ClusterVerdict::Committed);
             }
-            request => self.events.lock().unwrap().push_back(LedgerEvent::LunRequest(self.seat, request)),
+            request => self.events.lock().unwrap().push_back(LedgerEvent::LunRequest(self.lun_id, request)),
         }
     }
 }
@@ -94,10 +94,10 @@ struct RunningTask {
 }
 
 pub struct SimulatedLun {
-    seat: LocalLunId,
+    lun_id: LocalLunId,
     pub unit: Arc<LogicalUnit>,
     is_served: Arc<AtomicBool>,
-    pub told: Arc<Mutex<Option<Result<(), LedgerError>>>>,
+    pub open_result: Arc<Mutex<Option<Result<(), LedgerError>>>>,
     /// The sessions, by initiator.
     sessions: BTreeMap<u8, ItNexusLun>,
     tasks: Vec<RunningTask>,
@@ -140,7 +140,7 @@ pub struct SimulatedNode {
 
 /// An event that an initiator or the disk observes.
 pub enum Observation {
-    Answer {
+    Reply {
         id: u64,
         node: usize,
         status: Status,
@@ -148,11 +148,11 @@ pub enum Observation {
         data: Vec<u8>,
     },
     /// The command ended without a reply.
-    Gone(u64),
-    /// The command's write replaces a block that began with the number `over`.
+    Dropped(u64),
+    /// The command's write replaces a block that began with the number `overwritten`.
     Write {
         id: u64,
-        over: u64,
+        overwritten: u64,
     },
 }
 
@@ -161,8 +161,8 @@ pub struct Simulation {
     pub nodes: Vec<SimulatedNode>,
     pub mutation: Option<Mutation>,
     pub members: BTreeSet<usize>,
-    pub feared: BTreeSet<usize>,
-    pub seen: VecDeque<Observation>,
+    pub awaiting_fence: BTreeSet<usize>,
+    pub observations: VecDeque<Observation>,
     disk: Vec<u8>,
     /// How much slower file writes are than messages.
     slowness: u64,
@@ -195,8 +195,8 @@ impl Simulation {
             nodes,
             mutation,
             members,
-            feared,
-            seen,
+            awaiting_fence: feared,
+            observations: seen,
             disk: vec![0; 8 * BLOCK],
             slowness: [2, 4, 8, 30][seed as usize / 2 % 4],
             count: 0,
@@ -251,11 +251,11 @@ impl Simulation {
 
     fn apply_membership(&mut self, joined: Option<usize>, left: Option<usize>) {
         let members = GroupMembers {
-            place: self.next(),
+            position: self.next(),
             all: self.members.iter().copied().map(id).collect(),
             joined: joined.map(incarnation).into_iter().collect(),
             left: left.map(id).into_iter().collect(),
-            feared: self.feared.iter().copied().map(incarnation).collect(),
+            awaiting_fence: self.awaiting_fence.iter().copied().map(incarnation).collect(),
         };
         self.publish(&GroupEvent::Members(members));
     }
@@ -266,13 +266,13 @@ impl Simulation {
         }
         let file = match self.nodes[node].file.as_deref().map(base::stored::from_bytes::<PersistedLedger>) {
             None => LedgerFile::Missing,
-            Some(Err(_)) => LedgerFile::Damaged,
+            Some(Err(_)) => LedgerFile::Corrupt,
             Some(Ok(mut ledger)) => {
                 ledger.check().unwrap();
                 if self.mutation == Some(Mutation::FileListsNoOtherHolders) {
                     ledger.ledger_holders = [id(node)].into();
                 }
-                LedgerFile::Whole(ledger)
+                LedgerFile::Valid(ledger)
             }
         };
         let (events, has_lease, inbox, outbox) = <(EventQueue, _, _, _)>::default();
@@ -300,13 +300,13 @@ impl Simulation {
     }
 
     /// Removes a node from the group. The node keeps running until its lease expires.
-    pub fn lose(&mut self, node: usize) {
+    pub fn evict(&mut self, node: usize) {
         if self.members.remove(&node) {
             self.daemon(node).is_outside = true;
-            self.feared.insert(node);
+            self.awaiting_fence.insert(node);
             self.apply_membership(None, Some(node));
             if self.mutation == Some(Mutation::FenceReportedEarly) {
-                self.publish(&GroupEvent::Harmless(incarnation(node)));
+                self.publish(&GroupEvent::Fenced(incarnation(node)));
             }
         }
     }
@@ -317,7 +317,7 @@ impl Simulation {
     }
 
     pub fn fence(&mut self, node: usize) {
-        if self.feared.remove(&node) {
+        if self.awaiting_fence.remove(&node) {
             self.suspend(node);
             let tasks = self.lun(node).into_iter().flat_map(|lun| &mut lun.tasks);
             for task in tasks.filter(|task| task.io.is_some()) {
@@ -325,17 +325,18 @@ impl Simulation {
                 (task.io, task.next) =
                     (None, Some(TaskInput::Io { result, bufs: Bufs::new(), extents: Vec::new() }));
             }
-            self.publish(&GroupEvent::Harmless(incarnation(node)));
+            self.publish(&GroupEvent::Fenced(incarnation(node)));
         }
     }
 
     pub fn crash(&mut self, node: usize) {
-        self.lose(node);
+        self.evict(node);
         let Some(daemon) = self.nodes[node].daemon.take() else { return };
         if let Some(ledger) = daemon.storing.filter(|_| self.random.one_in(2)) {
             self.nodes[node].file = Some(base::stored::to_bytes(&ledger).unwrap());
         }
-        self.seen.extend(daemon.lun.iter().flat_map(|lun| &lun.tasks).map(|task| Observation::Gone(task.id)));
+        self.observations
+            .extend(daemon.lun.iter().flat_map(|lun| &lun.tasks).map(|task| Observation::Dropped(task.id)));
     }
 
     /// Crashes all nodes at once, so that none learns of another's failure.
@@ -368,9 +369,9 @@ impl Simulation {
             <(Arc<AtomicBool>, Arc<Mutex<_>>, _, _, _)>::default();
         let (events, has_lease) = (Arc::clone(&daemon.events), Arc::clone(&daemon.has_lease));
         let clock = Arc::clone(&self.clock);
-        unit.tie(
+        unit.attach_to_cluster(
             Box::new(SimulatedLink {
-                seat,
+                lun_id: seat,
                 events,
                 is_served: Arc::clone(&is_served),
                 has_lease,
@@ -380,19 +381,34 @@ impl Simulation {
             is_shared,
         );
         unit.set_port_groups(&[1]);
-        let lun = daemon.lun.insert(SimulatedLun { seat, unit, is_served, told, sessions, tasks, after });
+        let lun = daemon.lun.insert(SimulatedLun {
+            lun_id: seat,
+            unit,
+            is_served,
+            open_result: told,
+            sessions,
+            tasks,
+            after,
+        });
         let (unit, is_served, to) =
-            (Arc::clone(&lun.unit), Arc::clone(&lun.is_served), Arc::clone(&lun.told));
+            (Arc::clone(&lun.unit), Arc::clone(&lun.is_served), Arc::clone(&lun.open_result));
         let told = Box::new(move |result| *to.lock().unwrap() = Some(result));
         self.post(
             node,
-            LedgerEvent::Open(OpenLunRequest { seat, name: name.into(), is_shared, unit, is_served, told }),
+            LedgerEvent::Open(OpenLunRequest {
+                lun_id: seat,
+                name: name.into(),
+                is_shared,
+                unit,
+                is_served,
+                on_result: told,
+            }),
         );
     }
 
     pub fn close(&mut self, node: usize) {
         if let Some(lun) = self.lun(node) {
-            lun.cut();
+            lun.drop_sessions();
             lun.after.push(DeferredAction::Close);
         }
     }
@@ -423,7 +439,7 @@ impl Simulation {
     }
 
     /// Runs one event of the given kind on a node. Returns false if there was none.
-    fn turn(&mut self, node: usize, kind: u64) -> bool {
+    fn step_node(&mut self, node: usize, kind: u64) -> bool {
         if self.nodes[node].is_paused {
             return false;
         }
@@ -431,7 +447,7 @@ impl Simulation {
         let Some(daemon) = &mut self.nodes[node].daemon else { return false };
         let event = match kind {
             0 => daemon.events.lock().unwrap().pop_front(),
-            1 => daemon.inbox.pop_front().map(LedgerEvent::News),
+            1 => daemon.inbox.pop_front().map(LedgerEvent::Group),
             2 if is_member => {
                 let Some(bytes) = daemon.outbox.pop_front() else { return false };
                 self.publish(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
@@ -452,7 +468,7 @@ impl Simulation {
                 }
                 Some(LedgerEvent::Stored)
             }
-            4 if !self.feared.contains(&node) => return self.join(node),
+            4 if !self.awaiting_fence.contains(&node) => return self.join(node),
             5 => return self.step(node),
             6 => return self.reap(node),
             _ => None,
@@ -506,12 +522,12 @@ impl Simulation {
                 return;
             }
             LedgerAction::Enforce(table) => return daemon.enforcing = Some(table),
-            LedgerAction::Released | LedgerAction::Part => {
+            LedgerAction::Released | LedgerAction::LeaveGroup => {
                 (daemon.has_joined, daemon.is_outside, daemon.inbox, daemon.outbox) = Default::default();
                 self.suspend(node);
                 if self.members.remove(&node) {
                     self.apply_membership(None, Some(node));
-                    self.publish(&GroupEvent::Harmless(incarnation(node)));
+                    self.publish(&GroupEvent::Fenced(incarnation(node)));
                 }
                 return;
             }
@@ -519,15 +535,15 @@ impl Simulation {
                 return self.post(node, LedgerEvent::Done(seat, round));
             }
             LedgerAction::Abort(seat, victims, round) => {
-                daemon.lun.iter_mut().filter(|lun| lun.seat == seat).for_each(|lun| lun.abort(&victims));
+                daemon.lun.iter_mut().filter(|lun| lun.lun_id == seat).for_each(|lun| lun.abort(&victims));
                 (seat, LedgerEvent::Done(seat, round))
             }
-            LedgerAction::Cut(seat) => {
-                daemon.lun.iter_mut().filter(|lun| lun.seat == seat).for_each(SimulatedLun::cut);
-                (seat, LedgerEvent::Cut)
+            LedgerAction::DropSessions(seat) => {
+                daemon.lun.iter_mut().filter(|lun| lun.lun_id == seat).for_each(SimulatedLun::drop_sessions);
+                (seat, LedgerEvent::SessionsDropped)
             }
         };
-        match self.lun(node).filter(|lun| lun.seat == seat) {
+        match self.lun(node).filter(|lun| lun.lun_id == seat) {
             Some(lun) => lun.after.push(DeferredAction::Event(then)),
             None => self.post(node, then),
         }
@@ -539,11 +555,11 @@ impl Simulation {
             return false;
         };
         let gone = lun.tasks.extract_if(.., |task| task.is_aborted && task.io.is_none());
-        let gone: Vec<Observation> = gone.map(|task| Observation::Gone(task.id)).collect();
+        let gone: Vec<Observation> = gone.map(|task| Observation::Dropped(task.id)).collect();
         let is_drained = !lun.tasks.iter().any(|task| task.is_aborted);
         let after = if is_drained { std::mem::take(&mut lun.after) } else { Vec::new() };
-        let (any, seat, unit) = (!gone.is_empty() || !after.is_empty(), lun.seat, Arc::clone(&lun.unit));
-        self.seen.extend(gone);
+        let (any, seat, unit) = (!gone.is_empty() || !after.is_empty(), lun.lun_id, Arc::clone(&lun.unit));
+        self.observations.extend(gone);
         for after in after {
             match after {
                 DeferredAction::Event(event) => self.post(node, event),
@@ -582,7 +598,7 @@ impl Simulation {
                 }
                 IoOp::Write { offset, bufs, .. } => {
                     let (to, bytes) = (&mut self.disk[offset as usize..], bufs.iter().flat_map(|b| b.iter()));
-                    self.seen.push_back(Observation::Write { id: running.id, over: number(to) });
+                    self.observations.push_back(Observation::Write { id: running.id, over: number(to) });
                     to.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
                 }
                 _ => {}
@@ -616,7 +632,7 @@ impl Simulation {
                     DataIn::Bufs(bufs) => bufs.iter().flat_map(|b| b.iter().copied()).collect(),
                 };
                 let id = lun.tasks.remove(at).id;
-                self.seen.push_back(Observation::Answer {
+                self.observations.push_back(Observation::Reply {
                     id,
                     node,
                     status,
@@ -634,7 +650,7 @@ impl Simulation {
         self.elapse(Duration::from_micros(200));
         let (node, kind) = (self.random.below(self.nodes.len() as u64) as usize, self.random.below(7));
         if kind != 3 || self.random.one_in(self.slowness) {
-            self.turn(node, kind);
+            self.step_node(node, kind);
         }
     }
 
@@ -642,10 +658,10 @@ impl Simulation {
     pub fn advance(&mut self) -> bool {
         let (nodes, first) = (self.nodes.len() as u64, self.random.below(1 << 20));
         // Try everything twice, because a parked task may have been picked instead of a runnable one.
-        (first..first + 14 * nodes).any(|n| self.turn((n % nodes) as usize, n / nodes % 7))
+        (first..first + 14 * nodes).any(|n| self.step_node((n % nodes) as usize, n / nodes % 7))
     }
 
-    pub fn settle(&mut self) {
+    pub fn run_until_idle(&mut self) {
         assert!((0..1_000_000).any(|_| !self.advance()), "the simulation never becomes idle");
     }
 }
@@ -662,7 +678,7 @@ impl SimulatedLun {
         self.after.push(DeferredAction::Detach(session.nexus().id));
     }
 
-    fn cut(&mut self) {
+    fn drop_sessions(&mut self) {
         while let Some(&initiator) = self.sessions.keys().next() {
             self.end_session(initiator);
         }
@@ -674,7 +690,9 @@ impl SimulatedLun {
         let to = Arc::clone(&verdict);
         self.unit.reset(ResetKind::LogicalUnit);
         self.abort(&AbortScope::All);
-        self.unit.ask(ClusterRequest::Reset(Box::new(move |result| *to.lock().unwrap() = Some(result))));
+        self.unit.submit_to_cluster(ClusterRequest::Reset(Box::new(move |result| {
+            *to.lock().unwrap() = Some(result)
+        })));
         verdict
     }
 }

@@ -73,27 +73,27 @@ pub(super) enum Statement<'t> {
     /// `</kind>`
     End(&'t str),
     /// `<kind name>`, or the self-closing `<kind name/>`.
-    Begin { kind: &'t str, name: &'t str, whole: bool },
+    Begin { kind: &'t str, name: &'t str, is_self_closing: bool },
     /// `name value`, with quotes and backslashes not yet removed.
     Option { name: &'t str, value: &'t str },
 }
 
 /// Parses a trimmed line.
 pub(super) fn statement(line: &str) -> Result<Statement<'_>, SyntaxError> {
-    match alt((end, begin, option)).parse(line) {
+    match alt((closing_tag, opening_tag, option)).parse(line) {
         Ok((_, statement)) => Ok(statement),
         Err(Err::Error(error) | Err::Failure(error)) => Err(error),
         Err(Err::Incomplete(_)) => Err(SyntaxError::Incomplete),
     }
 }
 
-fn end(line: &str) -> ParseResult<'_, Statement<'_>> {
+fn closing_tag(line: &str) -> ParseResult<'_, Statement<'_>> {
     let make_error = || SyntaxError::UnterminatedEnd(line.to_owned());
     let (after, kind) = preceded(tag("</"), or_fatal(up_to_bracket, make_error)).parse(line)?;
     Ok((after, Statement::End(kind.trim())))
 }
 
-fn begin(line: &str) -> ParseResult<'_, Statement<'_>> {
+fn opening_tag(line: &str) -> ParseResult<'_, Statement<'_>> {
     let make_error = || SyntaxError::UnterminatedBegin(line.to_owned());
     let (after, inside) = preceded(char('<'), or_fatal(up_to_bracket, make_error)).parse(line)?;
     let (inside, whole) = inside.strip_suffix('/').map_or((inside, false), |inside| (inside, true));
@@ -165,10 +165,10 @@ pub(super) fn unescape(text: &str) -> String {
 
 /// Splits at the first whitespace outside quotes into the first word and the rest.
 pub(super) fn first_word(text: &str) -> (&str, &str) {
-    fn between<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = SyntaxError> {
+    fn quoted_by<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = SyntaxError> {
         delimited(char(quote), take_till(move |c: char| c == quote), char(quote))
     }
-    let word = pair(opt(alt((between('"'), between('\'')))), take_till(char::is_whitespace));
+    let word = pair(opt(alt((quoted_by('"'), quoted_by('\'')))), take_till(char::is_whitespace));
     let parts: ParseResult<'_, &str> = terminated(recognize(word), blanks).parse(text);
     parts.map_or((text, ""), |(after, word)| (word, after))
 }

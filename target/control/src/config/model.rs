@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::normalize::{address, addresses, login, number, on_off, size, value, words, yes_no};
+use super::normalize::{address, addresses, login, number, on_off, size, split_list, value, yes_no};
 use super::tree::{ConfigBlock, ConfigEntry, ConfigSetting};
 use super::{ConfigError, SourceLocation};
 use crate::initiator_access::{LunMapping, MappedLun, OTHER_INITIATORS};
@@ -372,7 +372,7 @@ fn target(name: &str, parts: &[&ConfigBlock]) -> Result<TargetConf, ConfigError>
                 });
             }
             ConfigEntry::Option(setting) => {
-                if !shared.take(setting)? {
+                if !shared.try_apply(setting)? {
                     target_option(&mut conf, &mut duplicates, setting)?;
                 }
             }
@@ -433,9 +433,9 @@ fn target_option(
 
 /// Parses `initiator-name`. Names may contain spaces, but not commas. tgt's own dump also writes addresses here.
 fn initiator_names(conf: &mut TargetConf, value: &LocatedValue) -> Result<(), ConfigError> {
-    let is_list = value.text.contains(',') || words(&value.text).all(|w| address(w).is_ok());
+    let is_list = value.text.contains(',') || split_list(&value.text).all(|w| address(w).is_ok());
     let rules = match is_list {
-        true => words(&value.text).map(str::to_owned).collect(),
+        true => split_list(&value.text).map(str::to_owned).collect(),
         false => vec![value.text.clone()],
     };
     for text in rules {
@@ -473,7 +473,7 @@ struct LunOptionSet {
 
 impl LunOptionSet {
     /// Validates and records `setting`. Returns false if it is not a LUN option.
-    fn take(&mut self, setting: &ConfigSetting) -> Result<bool, ConfigError> {
+    fn try_apply(&mut self, setting: &ConfigSetting) -> Result<bool, ConfigError> {
         let known = LUN_OPTIONS.iter().chain(&*LUN_DIRECTIVES);
         let Some(name) = known.copied().find(|k| *k == setting.name) else { return Ok(false) };
         let v = value(setting)?;
@@ -555,7 +555,7 @@ fn stores(mut drafts: Vec<LunDraft<'_>>, shared: &LunOptionSet) -> Result<Vec<St
         for entry in draft.entries {
             match entry {
                 ConfigEntry::Option(setting) => {
-                    if !own.take(setting)? {
+                    if !own.try_apply(setting)? {
                         return Err(unknown(&setting.name, &setting.at, &[&LUN_OPTIONS, &LUN_DIRECTIVES]));
                     }
                 }
@@ -606,7 +606,7 @@ fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
     for initiator in mappings.iter().flat_map(LunMapping::initiators).collect::<BTreeSet<_>>() {
         let mut taken = BTreeMap::new();
         for (store, mapping) in stores.iter().zip(&mappings) {
-            let Some(MappedLun { lun, .. }) = mapping.sight(initiator) else { continue };
+            let Some(MappedLun { lun, .. }) = mapping.view_for(initiator) else { continue };
             if let Some(other) = taken.insert(lun, &store.at) {
                 let text = format!("{initiator} already sees the backing store at {other} as LUN {lun}");
                 return Err(ConfigError::new(&store.at, text));

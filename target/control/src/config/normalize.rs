@@ -41,7 +41,7 @@ pub(super) fn value(setting: &ConfigSetting) -> Result<LocatedValue, ConfigError
     let size = || size(value).filter(|_| is_size(name)).map(|bytes| bytes.to_string());
     let text = match boolean_keywords(name) {
         Some([on, off]) => {
-            let enabled = base::switch(value)
+            let enabled = base::parse_bool(value)
                 .ok_or_else(|| ConfigError::new(at, format!("{name} {value}: expected {on} or {off}")))?;
             (if enabled { on } else { off }).to_string()
         }
@@ -53,7 +53,7 @@ pub(super) fn value(setting: &ConfigSetting) -> Result<LocatedValue, ConfigError
 /// Parses an option whose value is yes or no.
 pub(super) fn yes_no(setting: &ConfigSetting) -> Result<bool, ConfigError> {
     let invalid = || ConfigError::new(&setting.at, format!("{} must be yes or no", setting.name));
-    base::switch(&setting.value).ok_or_else(invalid)
+    base::parse_bool(&setting.value).ok_or_else(invalid)
 }
 
 /// Parses a size in bytes. K, M, G and T are powers of 1024, and may also be written like KB or KiB.
@@ -101,11 +101,11 @@ pub(super) fn addresses(value: &LocatedValue) -> Result<Vec<LocatedValue>, Confi
         })?;
         Ok(LocatedValue { text: rule, at: value.at.clone() })
     };
-    words(&value.text).map(word).collect()
+    split_list(&value.text).map(word).collect()
 }
 
 /// Splits a list at commas and whitespace.
-pub(super) fn words(text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c == ',' || c.is_whitespace()).filter(|w| !w.is_empty())
 }
 
@@ -152,7 +152,7 @@ fn prefix(text: &str) -> Option<u32> {
 /// Normalizes a boolean option to `On` or `Off`.
 pub(super) fn on_off(setting: &ConfigSetting) -> Result<&'static str, ConfigError> {
     let invalid = || ConfigError::new(&setting.at, format!("{} must be On or Off", setting.name));
-    base::switch(&setting.value).map(|on| if on { "On" } else { "Off" }).ok_or_else(invalid)
+    base::parse_bool(&setting.value).map(|on| if on { "On" } else { "Off" }).ok_or_else(invalid)
 }
 
 /// Parses `text` as a number. `expected` describes the valid values for the error message.

@@ -42,7 +42,7 @@ pub(super) fn read(
     files: &dyn ConfigFileSource,
 ) -> Result<(Vec<SourceLine>, Vec<String>), ConfigError> {
     let mut reader =
-        SourceReader { files, lines: Vec::new(), warnings: Vec::new(), seen: BTreeSet::new(), bytes: 0 };
+        SourceReader { files, lines: Vec::new(), warnings: Vec::new(), visited: BTreeSet::new(), bytes: 0 };
     let top = SourceLocation { file: Arc::from(path), line: 0 };
     reader.file(path, &top, 0)?;
     Ok((reader.lines, reader.warnings))
@@ -52,7 +52,7 @@ struct SourceReader<'a> {
     files: &'a dyn ConfigFileSource,
     lines: Vec<SourceLine>,
     warnings: Vec<String>,
-    seen: BTreeSet<PathBuf>,
+    visited: BTreeSet<PathBuf>,
     bytes: usize,
 }
 
@@ -71,7 +71,7 @@ impl SourceReader<'_> {
         if depth > INCLUDE_DEPTH_MAX {
             return Err(failed(format!("includes are nested more than {INCLUDE_DEPTH_MAX} levels deep")));
         }
-        if !self.seen.insert(path.to_owned()) {
+        if !self.visited.insert(path.to_owned()) {
             self.warnings.push(format!(
                 "{included_at}: {} was already included; ignoring the duplicate",
                 path.display()
@@ -80,7 +80,7 @@ impl SourceReader<'_> {
         }
         let bytes = self.files.read(path).map_err(|e| failed(e.to_string()))?;
         self.bytes += bytes.len();
-        if self.seen.len() > FILES_MAX || self.bytes > BYTES_MAX {
+        if self.visited.len() > FILES_MAX || self.bytes > BYTES_MAX {
             return Err(failed(format!(
                 "the configuration exceeds {FILES_MAX} files or {BYTES_MAX} bytes in total"
             )));
@@ -112,7 +112,7 @@ impl SourceReader<'_> {
                 joined = Some((begin, whole));
                 continue;
             }
-            self.line(
+            self.process_line(
                 SourceLine {
                     at: SourceLocation { file: file.clone(), line: begin },
                     text: whole.trim().to_owned(),
@@ -125,7 +125,7 @@ impl SourceReader<'_> {
             return Err(ConfigError::new(&at, "unterminated comment: missing */"));
         }
         match joined {
-            Some((line, text)) => self.line(
+            Some((line, text)) => self.process_line(
                 SourceLine { at: SourceLocation { file: file.clone(), line }, text: text.trim().to_owned() },
                 depth,
             ),
@@ -133,7 +133,7 @@ impl SourceReader<'_> {
         }
     }
 
-    fn line(&mut self, line: SourceLine, depth: usize) -> Result<(), ConfigError> {
+    fn process_line(&mut self, line: SourceLine, depth: usize) -> Result<(), ConfigError> {
         if line.text.is_empty() {
             return Ok(());
         }

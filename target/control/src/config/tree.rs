@@ -38,8 +38,8 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
     let mut top = Vec::new();
     for SourceLine { at, text } in lines {
         let entry = match statement(text).map_err(|e| ConfigError::new(at, e.to_string()))? {
-            Statement::End(kind) => ConfigEntry::Block(end(&mut open, kind, at)?),
-            Statement::Begin { kind, name, whole } => {
+            Statement::End(kind) => ConfigEntry::Block(close_block(&mut open, kind, at)?),
+            Statement::Begin { kind, name, is_self_closing: whole } => {
                 let (kind, name) = (kind.to_owned(), unescape(name));
                 let block = ConfigBlock { kind, name, at: at.clone(), entries: Vec::new() };
                 if !whole {
@@ -70,7 +70,11 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
 }
 
 /// Closes and returns the innermost open block.
-fn end(open: &mut Vec<ConfigBlock>, kind: &str, at: &SourceLocation) -> Result<ConfigBlock, ConfigError> {
+fn close_block(
+    open: &mut Vec<ConfigBlock>,
+    kind: &str,
+    at: &SourceLocation,
+) -> Result<ConfigBlock, ConfigError> {
     let block = open.pop();
     let block =
         block.ok_or_else(|| ConfigError::new(at, format!("</{kind}> without a matching opening tag")))?;

@@ -33,12 +33,12 @@ pub enum MalformedMessage {
     #[error("payload of {0} bytes exceeds the limit of {1}")]
     TooLong(usize, usize),
     /// The payload's length differs from the length in the header.
-    #[error("payload has {got} bytes, but the header specifies {said}")]
+    #[error("payload has {actual} bytes, but the header specifies {declared}")]
     Length {
         /// The actual length.
-        got: usize,
+        actual: usize,
         /// The length in the header.
-        said: usize,
+        declared: usize,
     },
     /// Not UTF-8 text.
     #[error("payload is not valid UTF-8")]

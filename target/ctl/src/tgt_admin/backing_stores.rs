@@ -17,7 +17,7 @@ pub(super) struct BackingStoreChecker<'a> {
     /// Paths that the daemon uses now but will release.
     released_paths: BTreeSet<String>,
     /// For each path, the location of the LUN that uses it.
-    taken: BTreeMap<String, String>,
+    used_paths: BTreeMap<String, String>,
     /// The files that processes have open. Scanned when the first LUN is to be created.
     users: Option<OpenFiles>,
     /// Paths that are in use but are opened anyway.
@@ -31,14 +31,14 @@ impl<'a> BackingStoreChecker<'a> {
             current,
             force,
             released_paths: BTreeSet::new(),
-            taken: BTreeMap::new(),
+            used_paths: BTreeMap::new(),
             users: None,
             forced,
         }
     }
 
     /// Records that the daemon will release this target's backing stores.
-    pub fn spare(&mut self, target: &SavedTarget) {
+    pub fn mark_releasing(&mut self, target: &SavedTarget) {
         self.released_paths.extend(target.luns.iter().filter_map(|l| l.0.path.clone()));
     }
 
@@ -58,8 +58,8 @@ impl<'a> BackingStoreChecker<'a> {
         if store.allow_in_use || self.forced.contains(&store.path) {
             return None;
         }
-        let other = self.taken.insert(store.path.clone(), format!("the LUN at {}", store.at));
-        let user = other.or_else(|| self.stranger(&store.path))?;
+        let other = self.used_paths.insert(store.path.clone(), format!("the LUN at {}", store.at));
+        let user = other.or_else(|| self.external_user(&store.path))?;
         if self.force {
             self.forced.insert(store.path.clone());
             return None;
@@ -71,18 +71,18 @@ impl<'a> BackingStoreChecker<'a> {
     }
 
     /// Who uses the backing store. Plinth's own daemon is excluded, because it knows best whether one of its LUNs has the path.
-    fn stranger(&mut self, path: &str) -> Option<String> {
-        let daemon_checks_usage = self.current.way == ApplyMode::Batch;
+    fn external_user(&mut self, path: &str) -> Option<String> {
+        let daemon_checks_usage = self.current.apply_mode == ApplyMode::Batch;
         if self.released_paths.contains(path) {
             return None;
         }
-        if !daemon_checks_usage && devices::is_held(path) {
+        if !daemon_checks_usage && devices::is_used_by_system(path) {
             return Some("the system (mounted, used by swap?)".to_owned());
         }
         let daemon = self.current.pid;
         let users = self.users.get_or_insert_with(|| {
             let except: Vec<u32> = daemon.into_iter().chain([std::process::id()]).collect();
-            OpenFiles::look(&except)
+            OpenFiles::scan(&except)
         });
         users.of(path)
     }

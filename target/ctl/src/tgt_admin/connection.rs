@@ -21,7 +21,7 @@ pub(super) struct ConnectionFailure {
 /// Accepts requests in the form that tgtadm sends.
 pub(super) trait ControlPlane {
     /// Sends a request and returns the daemon's reply.
-    fn ask(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure>;
+    fn send_request(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure>;
 
     /// The daemon's management socket.
     fn socket(&self) -> &Path;
@@ -29,7 +29,7 @@ pub(super) trait ControlPlane {
 
 impl dyn ControlPlane {
     /// Takes a lock that blocks other tgt-admin invocations until the file is dropped.
-    pub fn alone(&self) -> Result<File, ConnectionFailure> {
+    pub fn lock_exclusive(&self) -> Result<File, ConnectionFailure> {
         let mut path = self.socket().to_owned().into_os_string();
         path.push(".admin");
         let open = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
@@ -51,7 +51,7 @@ pub(super) struct SocketClient {
 }
 
 impl ControlPlane for SocketClient {
-    fn ask(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
+    fn send_request(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
         call(&self.socket, request).map_err(|e| match e {
             ClientError::Send(_) => {
                 let reason = "Transport endpoint is not connected";
@@ -73,7 +73,7 @@ impl ControlPlane for SocketClient {
 }
 
 impl ControlPlane for tgtd::TargetHandle {
-    fn ask(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
+    fn send_request(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
         Ok(self.apply(request).into())
     }
 

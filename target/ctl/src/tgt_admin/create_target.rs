@@ -12,29 +12,29 @@ use super::step::{LunOptions, PlanStep, StepBuilder};
 /// The users that have an account, or will have one after the steps planned so far.
 #[derive(Debug, Default)]
 pub(super) struct KnownAccounts {
-    there: BTreeSet<String>,
-    made: BTreeSet<String>,
+    existing: BTreeSet<String>,
+    planned: BTreeSet<String>,
 }
 
 impl KnownAccounts {
     pub fn of(current: &DaemonState) -> KnownAccounts {
         let there = current.saved.accounts.iter().map(|a| a.user.clone()).collect();
-        KnownAccounts { there, made: BTreeSet::new() }
+        KnownAccounts { existing: there, planned: BTreeSet::new() }
     }
 
     /// Whether the account already exists.
-    pub fn is_there(&self, user: &str) -> bool {
-        self.there.contains(user)
+    pub fn exists(&self, user: &str) -> bool {
+        self.existing.contains(user)
     }
 
     /// The step that creates the account, unless it exists. It is repeated even if an earlier step creates it, because that step
     /// may fail.
-    pub fn make(&mut self, builder: &StepBuilder, login: &AccountConf) -> Option<PlanStep> {
-        if self.is_there(&login.user) {
+    pub fn create_step(&mut self, builder: &StepBuilder, login: &AccountConf) -> Option<PlanStep> {
+        if self.exists(&login.user) {
             return None;
         }
         let mut step = builder.new_account(&login.user, &Secret(login.password.clone())).at(&login.at);
-        step.is_repeat = !self.made.insert(login.user.clone());
+        step.is_repeat = !self.planned.insert(login.user.clone());
         Some(step)
     }
 }
@@ -51,7 +51,7 @@ pub(super) fn add(
     forced: &ForcedPaths,
 ) -> Vec<PlanStep> {
     let mut steps = vec![
-        PlanStep::remark(format!("# Adding target: {}", target.name)),
+        PlanStep::comment(format!("# Adding target: {}", target.name)),
         builder.new_target(tid, &target.name).at(&target.at),
     ];
     // The names are in ASCII order, like Perl's sort, so capitals come first.
@@ -60,7 +60,7 @@ pub(super) fn add(
     let set = |name: &str, v: &LocatedValue| builder.target_parameter(tid, name, &v.text).at(&v.at);
     steps.extend(protocol.into_iter().map(|(name, v)| set(name, v)));
     for store in &target.stores {
-        steps.extend(unit(builder, store, tid, forced));
+        steps.extend(create_lun_steps(builder, store, tid, forced));
     }
     for login in &target.incoming {
         steps.extend(account(builder, login, Some(tid), false, known));
@@ -88,7 +88,7 @@ pub(super) fn account(
     outgoing: bool,
     known: &mut KnownAccounts,
 ) -> Vec<PlanStep> {
-    let mut steps: Vec<PlanStep> = known.make(builder, login).into_iter().collect();
+    let mut steps: Vec<PlanStep> = known.create_step(builder, login).into_iter().collect();
     if tid.is_none() {
         steps.iter_mut().for_each(|step| step.line = step.line.replacen("--lld iscsi ", "", 1));
     }
@@ -97,7 +97,7 @@ pub(super) fn account(
 }
 
 /// The steps that create a LUN.
-pub(super) fn unit(
+pub(super) fn create_lun_steps(
     builder: &StepBuilder,
     store: &StoreConf,
     tid: i32,
@@ -105,7 +105,7 @@ pub(super) fn unit(
 ) -> Vec<PlanStep> {
     let forced = forced.contains(&store.path);
     let text = |v: &'_ Option<LocatedValue>| v.as_ref().map(|v| v.text.clone());
-    let direct = if store.direct { DirectStore::ask(&store.path) } else { DirectStore::default() };
+    let direct = if store.direct { DirectStore::probe(&store.path) } else { DirectStore::default() };
     let lun = store.lun;
     let (device_type, bs_type) = (text(&store.device_type), text(&store.bs_type));
     let (bsopts, bsoflags) = (store.backing_options(forced), text(&store.bsoflags));
@@ -137,7 +137,7 @@ pub(super) fn unit(
         }
     }
     if cache == "on" {
-        steps.push(PlanStep::remark(format!("# Write cache is enabled (default) for lun {lun}.")));
+        steps.push(PlanStep::comment(format!("# Write cache is enabled (default) for lun {lun}.")));
     }
     steps.extend(store.raw.iter().map(|v| builder.lun_parameters(tid, lun, &v.text).at(&v.at)));
     for step in &mut steps {

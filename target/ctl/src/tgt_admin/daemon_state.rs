@@ -28,7 +28,7 @@ pub(super) enum ApplyMode {
 #[derive(Clone, Debug)]
 pub(super) struct DaemonState {
     pub saved: SavedState,
-    pub way: ApplyMode,
+    pub apply_mode: ApplyMode,
     /// The number of sessions by target ID.
     pub sessions: BTreeMap<i32, usize>,
     /// The revision of this state.
@@ -41,11 +41,11 @@ pub(super) struct DaemonState {
 
 impl DaemonState {
     /// Fetches the daemon's state. If `name` is given, only that target's LUNs are included.
-    pub fn get(link: &dyn ControlPlane, name: Option<&str>) -> Result<DaemonState, ConnectionFailure> {
+    pub fn fetch(link: &dyn ControlPlane, name: Option<&str>) -> Result<DaemonState, ConnectionFailure> {
         let query = |verb: &str| {
             let request =
                 MgmtRequest { payload: verb.to_owned(), ..MgmtRequest::new(Mode::Plinth, Op::Plinth) };
-            link.ask(&request)
+            link.send_request(&request)
         };
         let parse_error = |e: &dyn std::fmt::Display| {
             let text = format!("tgt-admin: cannot parse the daemon's state: {e}");
@@ -57,7 +57,7 @@ impl DaemonState {
                 serde_json::from_str(&text).map_err(|e| parse_error(&e))?;
             return Ok(DaemonState {
                 saved,
-                way: ApplyMode::Batch,
+                apply_mode: ApplyMode::Batch,
                 sessions,
                 revision,
                 persistent,
@@ -72,7 +72,7 @@ impl DaemonState {
             ClientReply::Refused { .. } => (Self::from_stock(link, &shown)?, ApplyMode::Stock),
         };
         let sessions = sessions(&shown);
-        Ok(DaemonState { saved, way, sessions, revision: 0, persistent: false, pid: None })
+        Ok(DaemonState { saved, apply_mode: way, sessions, revision: 0, persistent: false, pid: None })
     }
 
     fn from_stock(link: &dyn ControlPlane, shown: &str) -> Result<SavedState, ConnectionFailure> {
@@ -98,7 +98,7 @@ impl DaemonState {
 
 fn text(link: &dyn ControlPlane, mode: Mode, op: Op, payload: &str) -> Result<String, ConnectionFailure> {
     let request = MgmtRequest { payload: payload.to_owned(), ..MgmtRequest::new(mode, op) };
-    match link.ask(&request)? {
+    match link.send_request(&request)? {
         ClientReply::Text(text) => Ok(text),
         ClientReply::Refused { code, detail } => {
             Err(ConnectionFailure { text: format!("tgtadm: error {code} {detail}"), code: EINVAL })
@@ -220,7 +220,7 @@ fn luns(lines: &[&str]) -> Vec<SavedLun> {
             }
             _ => {
                 let parameter = LUN_PARAMETERS.iter().find(|p| p.title() == Some(key));
-                parameter.into_iter().for_each(|p| drop(p.put(spec, value)));
+                parameter.into_iter().for_each(|p| drop(p.store(spec, value)));
             }
         }
     }

@@ -12,7 +12,7 @@ pub(super) fn unusable_reason(path: &str) -> Option<String> {
     // The daemon has its own devices under /dev that the host does not know.
     match fs::metadata(path) {
         Err(_) if path.starts_with("/dev/") => None,
-        Err(e) => Some(format!("{path}: {}", plain(&e))),
+        Err(e) => Some(format!("{path}: {}", os_error_text(&e))),
         Ok(meta) if meta.is_dir() => Some(format!("{path} is a directory")),
         Ok(meta) if !(meta.is_file() || meta.file_type().is_block_device()) => {
             Some(format!("{path} is neither a file nor a block device"))
@@ -23,7 +23,7 @@ pub(super) fn unusable_reason(path: &str) -> Option<String> {
 
 /// Creates a sparse file, unless the path already exists. Returns true if it was created.
 pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
-    let failed = |e: std::io::Error| anyhow::anyhow!("cannot create {path}: {}", plain(&e));
+    let failed = |e: std::io::Error| anyhow::anyhow!("cannot create {path}: {}", os_error_text(&e));
     if let Some(dir) = Path::new(path).parent() {
         state::make_dir(dir).map_err(failed)?;
     }
@@ -37,12 +37,12 @@ pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
     }
 }
 
-fn plain(e: &std::io::Error) -> String {
+fn os_error_text(e: &std::io::Error) -> String {
     e.to_string().split(" (os error").next().unwrap_or_default().to_owned()
 }
 
 /// Whether the system uses the device: it is mounted, used as swap, or part of another device.
-pub(super) fn is_held(path: &str) -> bool {
+pub(super) fn is_used_by_system(path: &str) -> bool {
     let is_device = fs::metadata(path).is_ok_and(|meta| meta.file_type().is_block_device());
     let exclusive = OFlags::EXCL.bits().cast_signed();
     let open = || fs::OpenOptions::new().read(true).custom_flags(exclusive).open(path);
@@ -58,7 +58,7 @@ pub(super) struct DirectStore {
 
 impl DirectStore {
     /// Reads a disk's properties from the kernel. A regular file has none.
-    pub fn ask(path: &str) -> DirectStore {
+    pub fn probe(path: &str) -> DirectStore {
         let device = fs::canonicalize(path).ok();
         let name = device.as_deref().filter(|p| p.starts_with("/dev")).and_then(Path::file_name);
         name.map_or_else(DirectStore::default, |name| {
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(unusable_reason(&name), None);
         assert!(unusable_reason(&dir.path().display().to_string()).unwrap().ends_with("is a directory"));
         assert!(unusable_reason("/dev/null").unwrap().ends_with("neither a file nor a block device"));
-        assert!(!is_held(&name));
+        assert!(!is_used_by_system(&name));
     }
 
     #[test]
@@ -141,6 +141,6 @@ mod tests {
         assert_eq!(d.block_size.as_deref(), Some("512"));
         let expected = [("vendor_id", "ATA"), ("product_id", "DISK 1"), ("scsi_sn", "S1"), ("lbppbe", "3")];
         assert_eq!(d.parameters, expected.map(|(n, v)| (n, v.to_owned())));
-        assert!(DirectStore::ask("/dev/null").parameters.is_empty());
+        assert!(DirectStore::probe("/dev/null").parameters.is_empty());
     }
 }

@@ -12,7 +12,7 @@ use super::daemon_state::{ApplyMode, DaemonState};
 /// Builds the file. For a stock daemon it contains only what can be known, with placeholders for passwords.
 pub(super) fn dump(current: &DaemonState) -> String {
     let mut out = String::from("default-driver iscsi\n\n");
-    let (saved, exact) = (&current.saved, current.way != ApplyMode::Stock);
+    let (saved, exact) = (&current.saved, current.apply_mode != ApplyMode::Stock);
     if exact {
         globals(&mut out, saved);
     }
@@ -117,18 +117,18 @@ fn target(out: &mut String, t: &SavedTarget, saved: &SavedState, exact: bool) {
         line("initiator-address", "none");
     }
     for SavedLun(spec) in t.luns.iter().filter(|l| l.0.lun != 0) {
-        unit(out, spec, exact);
+        dump_lun(out, spec, exact);
     }
 }
 
-fn unit(out: &mut String, spec: &LunSpec, exact: bool) {
+fn dump_lun(out: &mut String, spec: &LunSpec, exact: bool) {
     let path = spec.path.as_deref().unwrap_or_default();
     let _ = writeln!(out, "\t<backing-store {}>", quoted(path));
-    unit_options(out, LUN_PARAMETERS, spec, exact);
+    dump_lun_options(out, LUN_PARAMETERS, spec, exact);
     out.push_str("\t</backing-store>\n");
 }
 
-fn unit_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, exact: bool) {
+fn dump_lun_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, exact: bool) {
     let mut line = |name: &str, value: &str| {
         let _ = writeln!(out, "\t\t{name} {value}");
     };
@@ -181,7 +181,7 @@ mod tests {
         let spec = LunSpec { rotation_rate: 7200, ..LunSpec::new(1, DeviceType::Disk) };
         let dumped = |exact| {
             let mut out = String::new();
-            unit_options(&mut out, &table_with_one_more(), &spec, exact);
+            dump_lun_options(&mut out, &table_with_one_more(), &spec, exact);
             out.contains("\t\tone_more 7200\n")
         };
         assert!(dumped(true) && !dumped(false), "a stock daemon does not report the parameter");

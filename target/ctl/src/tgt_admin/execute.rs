@@ -23,13 +23,13 @@ type CreatedFiles = Vec<String>;
 
 impl Invocation<'_, '_> {
     /// Returns the exit code, or `None` if someone else changed the daemon in the meantime and the plan must be rebuilt.
-    pub(super) fn carry_out(
+    pub(super) fn execute_plan(
         &mut self,
         plan: &Plan,
         current: &DaemonState,
         forced: &mut ForcedPaths,
     ) -> Result<Option<i32>, EarlyExit> {
-        let by_step = current.way != ApplyMode::Batch;
+        let by_step = current.apply_mode != ApplyMode::Batch;
         let prints = self.options.pretend || self.options.verbose;
         if prints && (self.options.pretend || !by_step) {
             let steps = plan.groups.iter().flat_map(|g| &g.steps).filter(|s| !s.is_repeat);
@@ -40,51 +40,51 @@ impl Invocation<'_, '_> {
         } else if by_step {
             self.run_groups_stepwise(&plan.groups)
         } else {
-            match self.at_once(plan, current, forced)? {
+            match self.send_batched(plan, current, forced)? {
                 Some(failed) => failed,
                 None => return Ok(None),
             }
         };
         for problem in &plan.problems {
-            self.terminal.complain(&format!("{problem}\n"));
+            self.terminal.print_stderr(&format!("{problem}\n"));
         }
         Ok(Some(if failed { EINVAL } else { i32::from(!plan.problems.is_empty()) }))
     }
 
     /// Tries the plan on a copy of the daemon's state, if the daemon reports it. Returns true if something failed.
     fn try_dry_run(&mut self, plan: &Plan, current: &DaemonState) -> bool {
-        if current.way == ApplyMode::Stock {
+        if current.apply_mode == ApplyMode::Stock {
             return false;
         }
         let (mut control, mut backend) = (ControlState::new([0; 16]), DryRunBackend::default());
         if let Err(e) = control.restore(&current.saved, &mut backend) {
-            self.terminal.complain(&format!("cannot load the daemon's state for the dry run: {e}\n"));
+            self.terminal.print_stderr(&format!("cannot load the daemon's state for the dry run: {e}\n"));
             return true;
         }
         let groups: Vec<&StepGroup> = plan.groups.iter().collect();
-        let batch = Batch { seen: u64::MAX, groups: requests(&groups), ..Batch::default() };
+        let batch = Batch { base_revision: u64::MAX, groups: requests(&groups), ..Batch::default() };
         let failed = match control.batch(&batch, &mut backend, &mut |_| Ok(())) {
             Ok(done) => done.failed,
             Err(e) => {
-                self.terminal.complain(&format!("the dry run failed: {e}\n"));
+                self.terminal.print_stderr(&format!("the dry run failed: {e}\n"));
                 return true;
             }
         };
         for (group, failed) in groups.iter().zip(&failed) {
             let Some(failed) = failed else { continue };
-            let (location, line) = match asked(group, failed.request) {
-                Some(step) => (place(step, ": "), step.line.as_str()),
+            let (location, line) = match step_for_request(group, failed.request) {
+                Some(step) => (location_prefix(step, ": "), step.line.as_str()),
                 None => (String::new(), ""),
             };
             let text = error_text(failed.code);
-            self.terminal.complain(&format!("{location}{text}: {}\n\t{line}\n", failed.detail));
+            self.terminal.print_stderr(&format!("{location}{text}: {}\n\t{line}\n", failed.detail));
         }
         failed.iter().any(Option::is_some)
     }
 
     /// Sends the plan as one batch, or as several if it is large. Returns whether something failed, or `None` if the plan is
     /// stale.
-    fn at_once(
+    fn send_batched(
         &mut self,
         plan: &Plan,
         current: &DaemonState,
@@ -94,7 +94,7 @@ impl Invocation<'_, '_> {
         let (mut out_of_date, mut failures, mut excluded) = (false, Vec::new(), Vec::new());
         let has_requests = |g: &&StepGroup| g.steps.iter().any(|s| s.request.is_some());
         let groups: Vec<&StepGroup> = plan.groups.iter().filter(has_requests).collect();
-        for part in parts(&groups) {
+        for part in split_into_batches(&groups) {
             let mut ready: Vec<(&StepGroup, CreatedFiles)> = Vec::new();
             for group in part {
                 match create_backing_files(group) {
@@ -105,10 +105,10 @@ impl Invocation<'_, '_> {
             let part: Vec<&StepGroup> = ready.iter().map(|(group, _)| *group).collect();
             // If no reply arrives, keep the files, because the daemon may still open them.
             let done = self.send(&part, plan, seen)?;
-            out_of_date |= done.met != seen && done.failed.iter().any(Option::is_some);
+            out_of_date |= done.previous_revision != seen && done.failed.iter().any(Option::is_some);
             seen = done.revision;
             excluded.extend(done.excluded);
-            done.remarks.iter().for_each(|text| self.terminal.complain(&format!("tgt-admin: {text}")));
+            done.warnings.iter().for_each(|text| self.terminal.print_stderr(&format!("tgt-admin: {text}")));
             for ((group, created), failed) in ready.iter().zip(done.failed) {
                 let Some(failed) = failed else { continue };
                 remove_files(created);
@@ -125,8 +125,8 @@ impl Invocation<'_, '_> {
         let failed = !failures.is_empty();
         for (group, exit) in failures {
             exit.print(self.terminal);
-            if !group.what.is_empty() {
-                self.terminal.complain(&format!("tgt-admin: {}: nothing was changed\n", group.what));
+            if !group.subject.is_empty() {
+                self.terminal.print_stderr(&format!("tgt-admin: {}: nothing was changed\n", group.subject));
             }
         }
         Ok(Some(failed))
@@ -134,9 +134,9 @@ impl Invocation<'_, '_> {
 
     fn send(&self, groups: &[&StepGroup], plan: &Plan, seen: u64) -> Result<BatchResult, EarlyExit> {
         let (listed, force) = (plan.listed.clone(), plan.ends_excluded_sessions);
-        let batch = Batch { seen, listed, force, groups: requests(groups) };
+        let batch = Batch { base_revision: seen, listed, force, groups: requests(groups) };
         let json_error = |e: serde_json::Error| EarlyExit::err(format!("tgt-admin: {e}"), EINVAL);
-        match self.link.ask(&batch.request().map_err(json_error)?)? {
+        match self.link.send_request(&batch.request().map_err(json_error)?)? {
             ClientReply::Text(text) => serde_json::from_str(&text).map_err(json_error),
             ClientReply::Refused { code, detail } if detail.is_empty() => {
                 Err(EarlyExit::err(error_text(code), EINVAL))
@@ -146,8 +146,8 @@ impl Invocation<'_, '_> {
     }
 
     fn refused(&self, group: &StepGroup, failed: &FailedGroup) -> EarlyExit {
-        let reason = why(failed.code, &failed.detail);
-        match asked(group, failed.request) {
+        let reason = format_failure(failed.code, &failed.detail);
+        match step_for_request(group, failed.request) {
             Some(step) => self.failed(&step.line, &format!("{reason}{}", config_location_note(step)), EINVAL),
             None => EarlyExit::err(reason, EINVAL),
         }
@@ -162,7 +162,7 @@ impl Invocation<'_, '_> {
         };
         let text =
             format!("tgt-admin: the login of {initiator}{from} to {target} is no longer permitted: {text}\n");
-        self.terminal.complain(&text);
+        self.terminal.print_stderr(&text);
     }
 
     /// Runs each group up to its first error. Returns true if there was an error.
@@ -185,7 +185,7 @@ impl Invocation<'_, '_> {
                 }
                 // Delete only a target that this call created, because the ID may belong to someone else.
                 if let Some(tid) = created {
-                    self.roll_back_target(tid, &group.what);
+                    self.roll_back_target(tid, &group.subject);
                 }
                 break;
             }
@@ -200,9 +200,9 @@ impl Invocation<'_, '_> {
         let Some(request) = &step.request else { return Ok(()) };
         if let Some((path, bytes)) = &step.create {
             devices::create(path, *bytes)
-                .map_err(|error| EarlyExit::err(format!("{}{error}", place(step, ": ")), 1))?;
+                .map_err(|error| EarlyExit::err(format!("{}{error}", location_prefix(step, ": ")), 1))?;
         }
-        let (reason, code) = match self.link.ask(request) {
+        let (reason, code) = match self.link.send_request(request) {
             Ok(ClientReply::Text(text)) => {
                 self.terminal.print(&text);
                 return Ok(());
@@ -212,19 +212,19 @@ impl Invocation<'_, '_> {
             {
                 return Ok(());
             }
-            Ok(ClientReply::Refused { code, detail }) => (why(code, &detail), EINVAL),
+            Ok(ClientReply::Refused { code, detail }) => (format_failure(code, &detail), EINVAL),
             Err(failure) => (failure.text, failure.code),
         };
         Err(self.failed(&step.line, &format!("{reason}{}", config_location_note(step)), code))
     }
 
     fn roll_back_target(&mut self, tid: i32, name: &str) {
-        let step = self.words.delete_target(tid, true);
-        let outcome = match step.request.as_ref().map(|r| self.link.ask(r)) {
+        let step = self.step_builder.delete_target(tid, true);
+        let outcome = match step.request.as_ref().map(|r| self.link.send_request(r)) {
             Some(Ok(ClientReply::Text(_))) => format!("{name} was rolled back"),
             _ => format!("{name} could not be rolled back; it may be partially configured"),
         };
-        self.terminal.complain(&format!("tgt-admin: {outcome}\n"));
+        self.terminal.print_stderr(&format!("tgt-admin: {outcome}\n"));
     }
 }
 
@@ -233,17 +233,17 @@ fn requests(groups: &[&StepGroup]) -> Vec<Vec<MgmtRequest>> {
 }
 
 /// The step that contains the group's request with this index.
-fn asked(group: &StepGroup, request: usize) -> Option<&PlanStep> {
+fn step_for_request(group: &StepGroup, request: usize) -> Option<&PlanStep> {
     group.steps.iter().filter(|s| s.request.is_some()).nth(request)
 }
 
 /// The backing store that the request tried to open.
 fn opened(group: &StepGroup, request: usize) -> Option<&str> {
-    asked(group, request)?.request.as_ref()?.payload.strip_prefix("path=")?.split(',').next()
+    step_for_request(group, request)?.request.as_ref()?.payload.strip_prefix("path=")?.split(',').next()
 }
 
 /// Splits the groups into chunks that each fit into one request.
-fn parts<'a>(groups: &'a [&'a StepGroup]) -> Vec<&'a [&'a StepGroup]> {
+fn split_into_batches<'a>(groups: &'a [&'a StepGroup]) -> Vec<&'a [&'a StepGroup]> {
     // An upper bound on the size of a request's fields, excluding the payload.
     const FIELDS: usize = 160;
     let bytes = |group: &StepGroup| {
@@ -272,7 +272,7 @@ fn create_backing_files(group: &StepGroup) -> Result<CreatedFiles, EarlyExit> {
             Ok(false) => {}
             Err(error) => {
                 remove_files(&created);
-                return Err(EarlyExit::err(format!("{}{error}", place(step, ": ")), 1));
+                return Err(EarlyExit::err(format!("{}{error}", location_prefix(step, ": ")), 1));
             }
         }
     }
@@ -284,19 +284,19 @@ fn remove_files(created: &CreatedFiles) {
     if created.is_empty() {
         return;
     }
-    let users = OpenFiles::look(&[]);
+    let users = OpenFiles::scan(&[]);
     for path in created.iter().filter(|path| users.of(path).is_none()) {
         // If removal fails, only an empty file is left.
         let _ = std::fs::remove_file(path);
     }
 }
 
-fn why(code: u32, detail: &str) -> String {
+fn format_failure(code: u32, detail: &str) -> String {
     let detail = if detail.is_empty() { String::new() } else { format!("\ntgtadm: {detail}") };
     format!("{}{detail}", error_text(code))
 }
 
-fn place(step: &PlanStep, separator: &str) -> String {
+fn location_prefix(step: &PlanStep, separator: &str) -> String {
     step.at.as_ref().map_or(String::new(), |at| format!("{at}{separator}"))
 }
 

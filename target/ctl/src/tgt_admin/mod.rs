@@ -49,7 +49,7 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     let options = match TgtAdminOptions::read(args.get(1..).unwrap_or_default()) {
         Ok(options) => options,
         Err(error) => {
-            terminal.complain(&format!("{error:#}\n"));
+            terminal.print_stderr(&format!("{error:#}\n"));
             return 1;
         }
     };
@@ -82,7 +82,7 @@ fn finish(
     link: Option<Box<dyn ControlPlane>>,
     terminal: &mut Terminal<'_>,
 ) -> i32 {
-    match Invocation::prepare(options, conf, link, terminal).and_then(|mut run| run.act()) {
+    match Invocation::prepare(options, conf, link, terminal).and_then(|mut run| run.run_action()) {
         Ok(code) => code,
         Err(exit) => exit.print(terminal),
     }
@@ -109,7 +109,7 @@ impl EarlyExit {
     fn print(self, terminal: &mut Terminal<'_>) -> i32 {
         terminal.print(&self.out);
         if !self.err.is_empty() {
-            terminal.complain(&format!("{}\n", self.err));
+            terminal.print_stderr(&format!("{}\n", self.err));
         }
         self.code
     }
@@ -123,7 +123,7 @@ impl From<ConnectionFailure> for EarlyExit {
 
 struct Invocation<'a, 'b> {
     options: TgtAdminOptions,
-    words: StepBuilder,
+    step_builder: StepBuilder,
     link: Box<dyn ControlPlane>,
     loaded: Option<LoadedConfig>,
     ignore_errors: bool,
@@ -157,7 +157,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
             link.unwrap_or_else(|| Box::new(SocketClient { socket: socket_path(terminal, control_port) }));
         let ignore_errors = options.ignore_errors || loaded.as_ref().is_some_and(|l| l.conf.ignore_errors);
         let words = StepBuilder { control_port: control_port.to_string() };
-        Ok(Invocation { options, words, link, loaded, ignore_errors, terminal })
+        Ok(Invocation { options, step_builder: words, link, loaded, ignore_errors, terminal })
     }
 
     fn load(
@@ -180,12 +180,12 @@ impl<'a, 'b> Invocation<'a, 'b> {
         let loaded = load(&path, &SystemFiles(terminal.root.clone()))
             .map_err(|e| EarlyExit::err(e.to_string(), EINVAL))?;
         for warning in &loaded.warnings {
-            terminal.complain(&format!("{warning}\n"));
+            terminal.print_stderr(&format!("{warning}\n"));
         }
         Ok(loaded)
     }
 
-    fn act(&mut self) -> Result<i32, EarlyExit> {
+    fn run_action(&mut self) -> Result<i32, EarlyExit> {
         match self.options.action.clone() {
             TgtAdminAction::Show => self.show(),
             TgtAdminAction::Dump => self.dump(),
@@ -199,12 +199,12 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     fn show(&mut self) -> Result<i32, EarlyExit> {
-        let line = format!("tgtadm -C {} --op show --mode target", self.words.control_port);
+        let line = format!("tgtadm -C {} --op show --mode target", self.step_builder.control_port);
         if self.options.pretend {
             self.terminal.print(&format!("{line}\n"));
             return Ok(0);
         }
-        match self.link.ask(&MgmtRequest::new(Mode::Target, Op::Show)) {
+        match self.link.send_request(&MgmtRequest::new(Mode::Target, Op::Show)) {
             Ok(ClientReply::Text(text)) => {
                 self.terminal.print(&text);
                 Ok(0)
@@ -223,7 +223,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     fn dump(&mut self) -> Result<i32, EarlyExit> {
-        let current = DaemonState::get(&*self.link, None)?;
+        let current = DaemonState::fetch(&*self.link, None)?;
         let stdout = std::io::stdout();
         let is_file = self.terminal.is_stdout
             && rustix::fs::fstat(&stdout)
@@ -255,20 +255,26 @@ impl<'a, 'b> Invocation<'a, 'b> {
         let mut forced = ForcedPaths::new();
         let mut lock = None;
         for _ in 0..PLANS_MAX {
-            let current = DaemonState::get(&*self.link, only)?;
+            let current = DaemonState::fetch(&*self.link, only)?;
             let (words, force, clears_all_targets) =
-                (&self.words, self.options.force, self.clears_all_targets());
-            let planner =
-                Planner { words, conf: &conf, current: &current, force, clears_all_targets, forced: &forced };
+                (&self.step_builder, self.options.force, self.clears_all_targets());
+            let planner = Planner {
+                step_builder: words,
+                conf: &conf,
+                current: &current,
+                force,
+                clears_all_targets,
+                forced: &forced,
+            };
             let plan = build_plan(&planner);
             // Another invocation may be about to change the state, or to remove a file that it has just created.
             let needs_lock =
-                current.way != ApplyMode::Batch || plan.creates_files() || !plan.problems.is_empty();
+                current.apply_mode != ApplyMode::Batch || plan.creates_files() || !plan.problems.is_empty();
             if needs_lock && lock.is_none() {
-                lock = Some(self.link.alone()?);
+                lock = Some(self.link.lock_exclusive()?);
                 continue;
             }
-            if let Some(code) = self.carry_out(&plan, &current, &mut forced)? {
+            if let Some(code) = self.execute_plan(&plan, &current, &mut forced)? {
                 return Ok(if self.ignore_errors { 0 } else { code });
             }
         }
@@ -286,7 +292,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
         let code = self.plan_and_apply(None, |planner| planner.execute())?;
         if code != 0 && self.failure_stops_daemon()? {
             let text = "exiting with code 0 despite the errors, because a failure here would stop the service's daemon and all its targets";
-            self.terminal.complain(&format!("tgt-admin: {text}\n"));
+            self.terminal.print_stderr(&format!("tgt-admin: {text}\n"));
             return Ok(0);
         }
         Ok(code)
@@ -297,15 +303,15 @@ impl<'a, 'b> Invocation<'a, 'b> {
         // systemd sets this to the daemon's PID when it runs this command as a step of the service.
         let main = self.terminal.variable("MAINPID").and_then(|pid| pid.parse::<u32>().ok());
         let Some(main) = main else { return Ok(false) };
-        let current = DaemonState::get(&*self.link, Some(NO_LUNS))?;
+        let current = DaemonState::fetch(&*self.link, Some(NO_LUNS))?;
         Ok(current.pid == Some(main) && !current.saved.targets.is_empty())
     }
 
     fn update(&mut self, selector: &str) -> Result<i32, EarlyExit> {
-        let current = DaemonState::get(&*self.link, Some(NO_LUNS))?;
+        let current = DaemonState::fetch(&*self.link, Some(NO_LUNS))?;
         if self.clears_all_targets() && current.persistent && selector == "ALL" {
             let text = "tgtd --persist keeps its targets for the next start; use --delete ALL to remove them";
-            self.terminal.complain(&format!("tgt-admin: {text}\n"));
+            self.terminal.print_stderr(&format!("tgt-admin: {text}\n"));
             return Ok(0);
         }
         let scope = self.scope(selector, &current)?;
@@ -348,7 +354,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
                 let description = selector
                     .strip_prefix("tid=")
                     .map_or(format!("name {selector}"), |tid| format!("tid {tid}"));
-                plan.remark(format!("# Target with {description} does not exist!"));
+                plan.add_comment(format!("# Target with {description} does not exist!"));
             }
             chosen.into_iter().for_each(|target| planner.remove(target, &mut plan));
             plan
@@ -356,7 +362,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     fn state(&mut self, state: &str, selector: &str) -> Result<i32, EarlyExit> {
-        let current = DaemonState::get(&*self.link, Some(NO_LUNS))?;
+        let current = DaemonState::fetch(&*self.link, Some(NO_LUNS))?;
         let number = selector.strip_prefix("tid=").map(str::parse::<i32>);
         if let Some(Err(_)) = number {
             return Err(EarlyExit::err(format!("{selector}: expected a number"), EINVAL));
@@ -367,7 +373,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
         }
         self.plan_and_apply(Some(NO_LUNS), |planner| {
             let mut plan = Plan::default();
-            let one = |tid: i32, name: Option<&str>| planner.words.target_state(tid, name, state);
+            let one = |tid: i32, name: Option<&str>| planner.step_builder.target_state(tid, name, state);
             let targets = &planner.current.saved.targets;
             match &number {
                 Some(Ok(tid)) => plan.add("", vec![one(*tid, None)]),

@@ -19,7 +19,7 @@ use super::step::{PlanStep, StepBuilder};
 #[derive(Clone, Debug, Default)]
 pub(super) struct StepGroup {
     /// The subject of the steps, for messages. Empty if it has no name.
-    pub what: String,
+    pub subject: String,
     pub steps: Vec<PlanStep>,
 }
 
@@ -54,12 +54,12 @@ impl UpdateScope {
 impl Plan {
     pub fn add(&mut self, what: impl Into<String>, steps: Vec<PlanStep>) {
         if !steps.is_empty() {
-            self.groups.push(StepGroup { what: what.into(), steps });
+            self.groups.push(StepGroup { subject: what.into(), steps });
         }
     }
 
-    pub fn remark(&mut self, text: impl Into<String>) {
-        self.add("", vec![PlanStep::remark(text)]);
+    pub fn add_comment(&mut self, text: impl Into<String>) {
+        self.add("", vec![PlanStep::comment(text)]);
     }
 
     pub fn creates_files(&self) -> bool {
@@ -68,7 +68,7 @@ impl Plan {
 }
 
 pub(super) struct Planner<'a> {
-    pub words: &'a StepBuilder,
+    pub step_builder: &'a StepBuilder,
     pub conf: &'a TargetsConf,
     pub current: &'a DaemonState,
     pub force: bool,
@@ -81,24 +81,24 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// `--execute`: creates what is missing, removes what is no longer configured, and leaves existing targets unchanged.
     pub fn execute(&self) -> Plan {
-        let mut plan = self.begin(&UpdateScope::All);
+        let mut plan = self.initial_plan(&UpdateScope::All);
         let mut known = KnownAccounts::of(self.current);
-        self.passwords(&UpdateScope::All, &mut plan);
+        self.plan_password_changes(&UpdateScope::All, &mut plan);
         self.global(&mut known, &mut plan);
         if !self.conf.default_driver_given {
-            plan.remark("# default-driver not defined, defaulting to iscsi.\n");
+            plan.add_comment("# default-driver not defined, defaulting to iscsi.\n");
         }
         let mut stores = BackingStoreChecker::new(self.current, self.force, self.forced);
         let mut tids = TidAllocator::new(self);
         for target in self.conf.targets.values() {
             if self.current.saved.target(&target.name).is_some() {
-                plan.remark(format!("# Target {} already exists!", target.name));
+                plan.add_comment(format!("# Target {} already exists!", target.name));
                 continue;
             }
-            let created = self.make(target, &mut tids, &mut stores, &mut known);
-            self.take(&target.name, created, &mut plan);
+            let created = self.create_target_steps(target, &mut tids, &mut stores, &mut known);
+            self.add_steps(&target.name, created, &mut plan);
         }
-        plan.remark("");
+        plan.add_comment("");
         // As in tgt, a file without any target leaves the existing targets alone.
         if !(self.conf.targets.is_empty() && self.conf.refused.is_empty()) {
             self.remove_unlisted_targets(&UpdateScope::All, &mut plan);
@@ -108,10 +108,10 @@ impl Planner<'_> {
 
     /// `--update`: changes only what differs.
     pub fn update(&self, scope: &UpdateScope) -> Plan {
-        let mut plan = self.begin(scope);
+        let mut plan = self.initial_plan(scope);
         plan.ends_excluded_sessions = self.force;
         let mut known = KnownAccounts::of(self.current);
-        self.passwords(scope, &mut plan);
+        self.plan_password_changes(scope, &mut plan);
         self.remove_unlisted_targets(scope, &mut plan);
         self.global(&mut known, &mut plan);
         let mut stores = BackingStoreChecker::new(self.current, self.force, self.forced);
@@ -120,8 +120,8 @@ impl Planner<'_> {
         for target in self.conf.targets.values().filter(|t| scope.has(&t.name)) {
             let old = self.current.saved.target(&target.name);
             let steps = match old {
-                None => self.make(target, &mut tids, &mut stores, &mut known),
-                Some(old) if self.current.way == ApplyMode::Stock => {
+                None => self.create_target_steps(target, &mut tids, &mut stores, &mut known),
+                Some(old) if self.current.apply_mode == ApplyMode::Stock => {
                     self.replace(old, target, &mut tids, &mut stores, &mut known)
                 }
                 Some(old) if target.tid.is_some_and(|tid| tid != old.tid) => {
@@ -133,19 +133,19 @@ impl Planner<'_> {
                 }
                 Some(old) => self.change(old, target, &mut stores, &mut known),
             };
-            self.take(&target.name, steps, &mut plan);
+            self.add_steps(&target.name, steps, &mut plan);
         }
         // Targets whose IDs change may each need the other's ID, so delete them all first.
         let (first, then): (Vec<PlanStep>, Vec<PlanStep>) =
             moved.into_iter().partition(PlanStep::removes_target);
         plan.add("targets whose controller_tid changes", first.into_iter().chain(then).collect());
         if plan.groups.is_empty() && plan.problems.is_empty() {
-            plan.remark("# Nothing to change.");
+            plan.add_comment("# Nothing to change.");
         }
         plan
     }
 
-    fn begin(&self, scope: &UpdateScope) -> Plan {
+    fn initial_plan(&self, scope: &UpdateScope) -> Plan {
         let refused = self.conf.refused.iter().filter(|(name, _)| scope.has(name));
         Plan {
             problems: refused.map(|(_, error)| error.to_string()).collect(),
@@ -154,7 +154,7 @@ impl Planner<'_> {
         }
     }
 
-    fn take(&self, name: &str, steps: Result<Vec<PlanStep>, Vec<String>>, plan: &mut Plan) {
+    fn add_steps(&self, name: &str, steps: Result<Vec<PlanStep>, Vec<String>>, plan: &mut Plan) {
         match steps {
             Ok(steps) => plan.add(name, steps),
             Err(problems) => plan.problems.extend(problems),
@@ -162,7 +162,7 @@ impl Planner<'_> {
     }
 
     /// The steps that create a target, or the reasons why it cannot be created.
-    fn make(
+    fn create_target_steps(
         &self,
         target: &TargetConf,
         tids: &mut TidAllocator,
@@ -175,7 +175,7 @@ impl Planner<'_> {
         if !problems.is_empty() {
             return Err(problems);
         }
-        Ok(add(self.words, target, tid, known, &stores.forced))
+        Ok(add(self.step_builder, target, tid, known, &stores.forced))
     }
 
     /// Deletes and recreates a target, because its ID changes or the daemon does not report its full state.
@@ -189,18 +189,18 @@ impl Planner<'_> {
     ) -> Result<Vec<PlanStep>, Vec<String>> {
         let number = target.tid.unwrap_or(old.tid);
         let with_tid = TargetConf { tid: Some(number), ..target.clone() };
-        stores.spare(old);
-        let created = self.make(&with_tid, tids, stores, known);
+        stores.mark_releasing(old);
+        let created = self.create_target_steps(&with_tid, tids, stores, known);
         let mut problems = created.as_ref().err().cloned().unwrap_or_default();
-        problems.extend(self.in_use(old, "updated"));
+        problems.extend(self.in_use_message(old, "updated"));
         match created {
             Ok(created) if problems.is_empty() => {
                 let mut steps = vec![
-                    PlanStep::remark(format!("# Removing target: {}", old.name)),
-                    self.words.delete_target(old.tid, self.force),
-                    PlanStep::remark(""),
+                    PlanStep::comment(format!("# Removing target: {}", old.name)),
+                    self.step_builder.delete_target(old.tid, self.force),
+                    PlanStep::comment(""),
                 ];
-                if self.current.way == ApplyMode::Stock {
+                if self.current.apply_mode == ApplyMode::Stock {
                     steps.extend(self.recreate_exclusive_accounts(old, target));
                 }
                 steps.extend(created);
@@ -220,8 +220,8 @@ impl Planner<'_> {
         let own = |l: &&AccountConf| has(&old.bindings, &l.user) && !others.iter().any(|b| has(b, &l.user));
         let logins = target.incoming.iter().chain(&target.outgoing).filter(own);
         let recreate = |l: &AccountConf| {
-            let created = self.words.new_account(&l.user, &Secret(l.password.clone()));
-            [self.words.delete_account(&l.user).at(&l.at), created.at(&l.at)]
+            let created = self.step_builder.new_account(&l.user, &Secret(l.password.clone()));
+            [self.step_builder.delete_account(&l.user).at(&l.at), created.at(&l.at)]
         };
         logins.flat_map(recreate).collect()
     }
@@ -234,35 +234,40 @@ impl Planner<'_> {
         stores: &mut BackingStoreChecker<'_>,
         known: &mut KnownAccounts,
     ) -> Result<Vec<PlanStep>, Vec<String>> {
-        if self.current.way != ApplyMode::Batch {
-            stores.spare(old);
+        if self.current.apply_mode != ApplyMode::Batch {
+            stores.mark_releasing(old);
         }
         let mut problems = self.password_conflicts(target);
         if !problems.is_empty() {
             return Err(problems);
         }
         let new = self.desired(target, old).map_err(|error| vec![format!("{error:#}")])?;
-        let diff = diff::target(self.words, old, &new);
+        let diff = diff::target(self.step_builder, old, &new);
         let opened = |lun: &u64| target.stores.iter().find(|s| s.lun == *lun);
         let opened: Vec<_> = diff.opened.iter().filter_map(opened).collect();
         problems.extend(opened.iter().filter_map(|store| stores.problem(store)));
         if diff.is_disruptive {
-            problems.extend(self.in_use(old, "updated"));
+            problems.extend(self.in_use_message(old, "updated"));
         }
         if !problems.is_empty() {
             return Err(problems);
         }
         let mut steps = diff.units;
         for store in opened {
-            steps.extend(super::create_target::unit(self.words, store, old.tid, &stores.forced));
+            steps.extend(super::create_target::create_lun_steps(
+                self.step_builder,
+                store,
+                old.tid,
+                &stores.forced,
+            ));
         }
         let logins = target.incoming.iter().chain(&target.outgoing);
-        steps.extend(logins.filter_map(|l| known.make(self.words, l)));
+        steps.extend(logins.filter_map(|l| known.create_step(self.step_builder, l)));
         steps.extend(diff.access_steps);
         Ok(steps)
     }
 
-    fn in_use(&self, target: &SavedTarget, action: &str) -> Option<String> {
+    fn in_use_message(&self, target: &SavedTarget, action: &str) -> Option<String> {
         let SavedTarget { tid, name, .. } = target;
         let in_use = self.current.in_use(*tid) && !self.force;
         in_use.then(|| match action {
@@ -279,30 +284,30 @@ impl Planner<'_> {
         let named = |name: &str| self.conf.targets.contains_key(name) || self.conf.refused.contains_key(name);
         let is_unlisted = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
         for target in self.current.saved.targets.iter().filter(is_unlisted) {
-            if self.clears_all_targets || self.is_own(target) || *scope != UpdateScope::All {
+            if self.clears_all_targets || self.is_from_config(target) || *scope != UpdateScope::All {
                 self.remove(target, plan);
             } else {
-                plan.remark(format!("# Keeping target {}, which was created with tgtadm.", target.name));
+                plan.add_comment(format!("# Keeping target {}, which was created with tgtadm.", target.name));
             }
         }
     }
 
     /// Whether the target came from a configuration file. This is assumed for a stock daemon, which does not track it.
-    fn is_own(&self, target: &SavedTarget) -> bool {
-        target.from_file || self.current.way != ApplyMode::Batch
+    fn is_from_config(&self, target: &SavedTarget) -> bool {
+        target.from_file || self.current.apply_mode != ApplyMode::Batch
     }
 
     /// The steps that remove a target, unless it is in use.
     pub fn remove(&self, target: &SavedTarget, plan: &mut Plan) {
-        if let Some(problem) = self.in_use(target, "deleted") {
-            plan.remark(format!("# {problem}"));
+        if let Some(problem) = self.in_use_message(target, "deleted") {
+            plan.add_comment(format!("# {problem}"));
             plan.problems.push(problem);
             return;
         }
         let steps = vec![
-            PlanStep::remark(format!("# Removing target: {}", target.name)),
-            self.words.delete_target(target.tid, self.force && self.current.in_use(target.tid)),
-            PlanStep::remark(""),
+            PlanStep::comment(format!("# Removing target: {}", target.name)),
+            self.step_builder.delete_target(target.tid, self.force && self.current.in_use(target.tid)),
+            PlanStep::comment(""),
         ];
         plan.add(target.name.clone(), steps);
     }
@@ -311,7 +316,7 @@ impl Planner<'_> {
     fn global(&self, known: &mut KnownAccounts, plan: &mut Plan) {
         let saved = &self.current.saved;
         for (name, v) in self.conf.isns.iter().filter(|(name, v)| self.isns_differs(name, &v.text)) {
-            plan.add(name.clone(), vec![self.words.system(name, &v.text).at(&v.at)]);
+            plan.add(name.clone(), vec![self.step_builder.system(name, &v.text).at(&v.at)]);
         }
         for v in &self.conf.portals {
             let Some(wanted) = portal(v) else {
@@ -321,29 +326,37 @@ impl Planner<'_> {
                 continue;
             };
             if !saved.portals.iter().any(|o| o.address == wanted.address) {
-                plan.add(format!("portal {}", v.text), vec![self.words.portal(true, &v.text).at(&v.at)]);
+                plan.add(
+                    format!("portal {}", v.text),
+                    vec![self.step_builder.portal(true, &v.text).at(&v.at)],
+                );
             }
         }
         for login in &self.conf.accounts {
-            plan.add(format!("account {}", login.user), known.make(self.words, login).into_iter().collect());
+            plan.add(
+                format!("account {}", login.user),
+                known.create_step(self.step_builder, login).into_iter().collect(),
+            );
         }
         let mut steps = Vec::new();
         for login in &self.conf.incoming_discovery {
             if !saved.discovery.incoming.contains(&login.user) {
-                steps.extend(account(self.words, login, None, false, known));
+                steps.extend(account(self.step_builder, login, None, false, known));
             }
         }
         // Configured discovery users replace the existing ones. If none are configured, the existing ones stay.
         for user in saved.discovery.incoming.iter().filter(|_| !self.conf.incoming_discovery.is_empty()) {
             if !self.conf.incoming_discovery.iter().any(|l| l.user == *user) {
-                steps.push(self.words.account(false, None, user, false));
+                steps.push(self.step_builder.account(false, None, user, false));
             }
         }
         if let Some(login) = &self.conf.outgoing_discovery
             && saved.discovery.outgoing.as_ref() != Some(&login.user)
         {
-            steps.extend(saved.discovery.outgoing.iter().map(|u| self.words.account(false, None, u, true)));
-            steps.extend(account(self.words, login, None, true, known));
+            steps.extend(
+                saved.discovery.outgoing.iter().map(|u| self.step_builder.account(false, None, u, true)),
+            );
+            steps.extend(account(self.step_builder, login, None, true, known));
         }
         plan.add("discovery accounts", steps);
     }
@@ -351,7 +364,7 @@ impl Planner<'_> {
     fn isns_differs(&self, name: &str, value: &str) -> bool {
         let system = &self.current.saved.system;
         match name {
-            _ if self.current.way == ApplyMode::Stock => true,
+            _ if self.current.apply_mode == ApplyMode::Stock => true,
             "iSNS" => value != "Off",
             "iSNSServerIP" => system.isns_server != value,
             "iSNSServerPort" => system.isns_port.to_string() != value,
@@ -378,7 +391,7 @@ impl Planner<'_> {
     }
 
     /// Changes the password of existing accounts, by deleting, recreating and rebinding each in one group.
-    fn passwords(&self, scope: &UpdateScope, plan: &mut Plan) {
+    fn plan_password_changes(&self, scope: &UpdateScope, plan: &mut Plan) {
         let conf = self.conf;
         let of_targets = conf.targets.values().filter(|t| scope.has(&t.name));
         let of_targets = of_targets.flat_map(|t| t.incoming.iter().chain(&t.outgoing));
@@ -388,14 +401,16 @@ impl Planner<'_> {
         let users: BTreeSet<&str> = global.chain(of_targets).map(|l| l.user.as_str()).collect();
         for login in users.iter().filter_map(|user| first.get(user)) {
             let old = self.current.saved.accounts.iter().find(|a| a.user == login.user);
-            if old.is_some_and(|a| a.password.0 != login.password) && self.current.way != ApplyMode::Stock {
+            if old.is_some_and(|a| a.password.0 != login.password)
+                && self.current.apply_mode != ApplyMode::Stock
+            {
                 plan.add(format!("password of {}", login.user), self.change_password_steps(login));
             }
         }
     }
 
     fn change_password_steps(&self, login: &AccountConf) -> Vec<PlanStep> {
-        let (words, user) = (self.words, &login.user);
+        let (words, user) = (self.step_builder, &login.user);
         let saved = &self.current.saved;
         let bound = saved.targets.iter().map(|t| (Some(t), &t.bindings));
         let mut steps = vec![
@@ -413,7 +428,7 @@ impl Planner<'_> {
                 steps.push(words.account(true, tid, user, true));
             }
         }
-        if self.current.way == ApplyMode::Steps {
+        if self.current.apply_mode == ApplyMode::Steps {
             // On such a daemon the targets require no password between two steps, so take them offline for that time.
             let state = |to: &'static str| open.iter().map(move |t| words.target_state(t.tid, None, to));
             steps = state("offline").chain(steps).chain(state("ready")).collect();
@@ -424,7 +439,8 @@ impl Planner<'_> {
     /// The target as a daemon would store it. Settings that the configuration does not or cannot express keep their old values.
     fn desired(&self, target: &TargetConf, old: &SavedTarget) -> anyhow::Result<SavedTarget> {
         let mut control = ControlState::new([0; 16]);
-        let steps = add(self.words, target, old.tid, &mut KnownAccounts::default(), &Default::default());
+        let steps =
+            add(self.step_builder, target, old.tid, &mut KnownAccounts::default(), &Default::default());
         let mut backend = DryRunBackend::default();
         for step in &steps {
             let Some(request) = &step.request else { continue };
@@ -460,7 +476,7 @@ fn portal(v: &LocatedValue) -> Option<Portal> {
 /// Allocates target IDs.
 struct TidAllocator {
     /// The IDs that stay in use, with their targets' names.
-    taken: BTreeMap<i32, String>,
+    reserved: BTreeMap<i32, String>,
     used: BTreeSet<i32>,
     last: i32,
 }
@@ -472,19 +488,19 @@ impl TidAllocator {
         // The other targets are deleted or get a different ID.
         let stays = |t: &&SavedTarget| match conf.targets.get(&t.name) {
             Some(target) => target.tid.is_none_or(|tid| tid == t.tid),
-            None => !planner.is_own(t),
+            None => !planner.is_from_config(t),
         };
         let taken = existing.iter().filter(stays).map(|t| (t.tid, t.name.clone())).collect();
         let reserved = conf.targets.values().filter_map(|t| t.tid);
         let used = existing.iter().map(|t| t.tid).chain(reserved).collect();
-        TidAllocator { taken, used, last: existing.iter().map(|t| t.tid).max().unwrap_or(0) }
+        TidAllocator { reserved: taken, used, last: existing.iter().map(|t| t.tid).max().unwrap_or(0) }
     }
 
     /// The target's configured ID or, as in tgt-admin, the one after the last.
     fn next(&mut self, target: &TargetConf) -> anyhow::Result<i32> {
         if let Some(tid) = target.tid {
             self.last = tid;
-            return match self.taken.get(&tid).filter(|owner| **owner != target.name) {
+            return match self.reserved.get(&tid).filter(|owner| **owner != target.name) {
                 None => Ok(tid),
                 Some(owner) => Err(anyhow!(
                     "{}: controller_tid {tid} is already used by the running target {owner}; choose another one for {}",

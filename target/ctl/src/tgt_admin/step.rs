@@ -22,7 +22,7 @@ pub(super) struct PlanStep {
 }
 
 impl PlanStep {
-    pub fn remark(text: impl Into<String>) -> Self {
+    pub fn comment(text: impl Into<String>) -> Self {
         PlanStep { line: text.into(), request: None, at: None, create: None, is_repeat: false }
     }
 

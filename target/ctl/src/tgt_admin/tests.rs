@@ -79,8 +79,10 @@ impl TestDaemon {
 
     /// Writes targets.conf; `@` stands for the directory with the files.
     fn conf(&self, text: &str) {
-        self.test_dir
-            .put("etc/tgt/targets.conf", text.replace('@', &self.test_dir.dir().display().to_string()));
+        self.test_dir.write_file(
+            "etc/tgt/targets.conf",
+            text.replace('@', &self.test_dir.dir().display().to_string()),
+        );
     }
 
     fn apply(&self, text: &str, line: &str) {
@@ -104,7 +106,7 @@ impl TestDaemon {
     fn tgtadm(&self, mode: Mode, op: Op, tid: i32, lun: u64, payload: &str) {
         let link = SocketClient { socket: path(self.test_dir.root(), None, 0) };
         let r = MgmtRequest { tid, lun, payload: payload.into(), ..MgmtRequest::new(mode, op) };
-        assert!(matches!(link.ask(&r), Ok(ClientReply::Text(_))), "{payload}");
+        assert!(matches!(link.send_request(&r), Ok(ClientReply::Text(_))), "{payload}");
     }
 
     fn names(&self) -> Vec<String> {
@@ -134,7 +136,7 @@ impl Drop for TestDaemon {
     fn drop(&mut self) {
         let link = SocketClient { socket: path(self.test_dir.root(), None, 0) };
         let end = MgmtRequest { payload: "end".into(), ..MgmtRequest::new(Mode::Target, Op::Show) };
-        let _ = link.ask(&end);
+        let _ = link.send_request(&end);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -601,7 +603,7 @@ fn offline_ready_and_delete_work_and_report_usage_errors() {
 struct DirectControlPlane(Arc<Mutex<TestDaemonState>>, std::path::PathBuf);
 
 impl ControlPlane for DirectControlPlane {
-    fn ask(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
+    fn send_request(&self, request: &MgmtRequest) -> Result<ClientReply, ConnectionFailure> {
         let TestDaemonState { control, backend, .. } = &mut *self.0.lock().unwrap();
         Ok(control.apply(request, backend).response.into())
     }

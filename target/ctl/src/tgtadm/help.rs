@@ -87,7 +87,7 @@ const USAGES: &[(&str, &[&str])] = &[
 ];
 
 /// The help for the extensions, which a stock tgtd refuses.
-fn ours(parameters: &[LunParameter]) -> String {
+fn extensions_help(parameters: &[LunParameter]) -> String {
     let (mut synopses, mut descriptions) = (Vec::new(), Vec::new());
     for parameter in parameters {
         if let ParameterOrigin::Plinth { help, .. } = parameter.origin {
@@ -131,7 +131,7 @@ pub(super) fn text() -> String {
             out.push('\n');
         }
     }
-    out + "\nReport bugs to <stgt@vger.kernel.org>.\n" + &ours(LUN_PARAMETERS)
+    out + "\nReport bugs to <stgt@vger.kernel.org>.\n" + &extensions_help(LUN_PARAMETERS)
 }
 
 #[cfg(test)]
@@ -149,6 +149,6 @@ mod tests {
         let with_one_more = "--params naa=<text>,initiators=<text>,iops_limit=<n>,bps_limit=<n>,one_more=<n>,write-cache=<on|off>
 \tset the LUN's NAA ID (hexadecimal), select its initiators (NAME[/LUN][/ro] ...), limit its I/O rate (0: no limit), add one, enable or disable its write cache.
 --root";
-        assert!(ours(&table_with_one_more()).contains(with_one_more));
+        assert!(extensions_help(&table_with_one_more()).contains(with_one_more));
     }
 }

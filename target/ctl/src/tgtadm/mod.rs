@@ -59,7 +59,7 @@ fn build(options: &TgtadmOptions, mode: Mode, op: Op) -> Result<MgmtRequest, Ear
             (Op::Stats, true) => format!("{} {what} stat", verb::JSON),
             (Op::Stats, false) => format!("{} {what}", verb::STAT_TEXT),
             _ => {
-                return Err(EarlyExit::complaint(
+                return Err(EarlyExit::error(
                     "--json requires --op show or stat, and --extended requires --op stat",
                 ));
             }
@@ -88,7 +88,7 @@ fn mode_name(mode: Mode) -> &'static str {
 fn send(options: &TgtadmOptions, request: &MgmtRequest, terminal: &mut Terminal<'_>) -> i32 {
     let socket = socket_path(terminal, options.control_port);
     if socket.as_os_str().len() > SOCKET_PATH_MAX {
-        terminal.complain(&format!("tgtadm: management path too long: {}\n", socket.display()));
+        terminal.print_stderr(&format!("tgtadm: management path too long: {}\n", socket.display()));
         return not_connected(terminal);
     }
     match call(&socket, request) {
@@ -105,11 +105,11 @@ fn send(options: &TgtadmOptions, request: &MgmtRequest, terminal: &mut Terminal<
         }
         Err(ClientError::Send(_)) => not_connected(terminal),
         Err(ClientError::Closed) => {
-            terminal.complain("tgtadm: tgtd closed the socket\n");
+            terminal.print_stderr("tgtadm: tgtd closed the socket\n");
             EINVAL
         }
         Err(ClientError::Receive(e)) => {
-            terminal.complain(&format!("tgtadm: can't get the response, {e}\n"));
+            terminal.print_stderr(&format!("tgtadm: can't get the response, {e}\n"));
             EINVAL
         }
     }
@@ -129,26 +129,26 @@ fn refused(
 ) {
     if request.mode == Mode::Plinth.to_wire() && detail.is_empty() && code == TgtError::InvalidRequest.code()
     {
-        terminal.complain("tgtadm: this daemon does not support --json or --extended\n");
+        terminal.print_stderr("tgtadm: this daemon does not support --json or --extended\n");
         return;
     }
     if code == TgtError::Unknown.code() && !detail.is_empty() {
         // tgt has no error number for this case, and "unknown error" is not helpful.
-        terminal.complain(&format!("tgtadm: {detail}\n"));
+        terminal.print_stderr(&format!("tgtadm: {detail}\n"));
         return;
     }
     let text = TgtError::from_code(code)
         .map_or_else(|| "(unknown tgtadm_errno)".to_owned(), |error| error.to_string());
-    terminal.complain(&format!("tgtadm: {text}\n"));
+    terminal.print_stderr(&format!("tgtadm: {text}\n"));
     if options.debug && !detail.is_empty() {
-        terminal.complain(&format!("tgtadm: {detail}\n"));
+        terminal.print_stderr(&format!("tgtadm: {detail}\n"));
     }
 }
 
 /// Prints tgt's message and returns its exit code for when no daemon is listening.
 fn not_connected(terminal: &mut Terminal<'_>) -> i32 {
     let reason = "Transport endpoint is not connected";
-    terminal.complain(&format!("tgtadm: failed to send request hdr to tgt daemon, {reason}\n"));
+    terminal.print_stderr(&format!("tgtadm: failed to send request hdr to tgt daemon, {reason}\n"));
     Errno::NOTCONN.raw_os_error()
 }
 

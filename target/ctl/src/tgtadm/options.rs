@@ -15,11 +15,11 @@ pub(super) const EXTENDED: char = '\u{2}';
 pub(super) const ROOT: char = '\u{3}';
 
 const fn long(name: &'static str, code: char) -> LongOption {
-    LongOption { name, takes: HasArg::Argument, code }
+    LongOption { name, has_arg: HasArg::Argument, code }
 }
 
 const fn flag(name: &'static str, code: char) -> LongOption {
-    LongOption { name, takes: HasArg::Nothing, code }
+    LongOption { name, has_arg: HasArg::NoArgument, code }
 }
 
 /// In tgt, the short options -F and -O take an argument, but their long forms do not.
@@ -59,7 +59,7 @@ pub(super) const GRAMMAR: OptionSpec = OptionSpec {
         flag("extended", EXTENDED),
         long("root", ROOT),
     ],
-    whole: &[],
+    exact_only: &[],
 };
 
 /// An exit before any request is sent.
@@ -68,7 +68,7 @@ pub(super) enum EarlyExit {
     /// Prints to standard output and succeeds.
     Text(String),
     /// Prints to standard error.
-    Complaint {
+    Error {
         text: String,
         /// Also prints a pointer to --help.
         hint: bool,
@@ -78,12 +78,12 @@ pub(super) enum EarlyExit {
 
 impl EarlyExit {
     /// An error that prints `tgtadm: TEXT` and has the usual exit code.
-    pub fn complaint(text: impl AsRef<str>) -> Self {
-        EarlyExit::Complaint { text: format!("tgtadm: {}", text.as_ref()), hint: false, code: EINVAL }
+    pub fn error(text: impl AsRef<str>) -> Self {
+        EarlyExit::Error { text: format!("tgtadm: {}", text.as_ref()), hint: false, code: EINVAL }
     }
 
     fn misuse(text: String) -> Self {
-        EarlyExit::Complaint { text, hint: true, code: EINVAL }
+        EarlyExit::Error { text, hint: true, code: EINVAL }
     }
 
     pub fn print(self, terminal: &mut Terminal<'_>) -> i32 {
@@ -92,10 +92,10 @@ impl EarlyExit {
                 terminal.print(&text);
                 0
             }
-            EarlyExit::Complaint { text, hint, code } => {
-                terminal.complain(&format!("{text}\n"));
+            EarlyExit::Error { text, hint, code } => {
+                terminal.print_stderr(&format!("{text}\n"));
                 if hint {
-                    terminal.complain("Try `tgtadm --help' for more information.\n");
+                    terminal.print_stderr("Try `tgtadm --help' for more information.\n");
                 }
                 code
             }
@@ -123,7 +123,7 @@ pub(super) struct TgtadmOptions {
     pub extended: bool,
     pub root: Option<String>,
     /// Arguments that go into the payload, by option.
-    pub words: Vec<(char, String)>,
+    pub payload_args: Vec<(char, String)>,
     /// `--params` for a portal. As in tgt, a `--params` before `--mode portal` is taken as a LUN's.
     pub portal_params: Option<String>,
     pub lun_params_text: Option<String>,
@@ -151,7 +151,7 @@ impl TgtadmOptions {
             json: false,
             extended: false,
             root: None,
-            words: Vec::new(),
+            payload_args: Vec::new(),
             portal_params: None,
             lun_params_text: None,
             given: Vec::new(),
@@ -159,7 +159,7 @@ impl TgtadmOptions {
         let mut arguments = std::collections::BTreeMap::new();
         for item in parsed.items {
             match item {
-                ParsedOption::Bad(message) => return Err(EarlyExit::misuse(message)),
+                ParsedOption::Invalid(message) => return Err(EarlyExit::misuse(message)),
                 ParsedOption::Option(c, argument) => {
                     let argument = argument.unwrap_or_default();
                     // tgt uses the last one and drops the others, such as all but one access rule. Wrappers rely on that for the
@@ -171,7 +171,7 @@ impl TgtadmOptions {
                         )));
                     }
                     options.given.push(c);
-                    options.take(c, argument)?;
+                    options.apply_option(c, argument)?;
                 }
             }
         }
@@ -181,7 +181,7 @@ impl TgtadmOptions {
         Ok(options)
     }
 
-    fn take(&mut self, c: char, argument: String) -> Result<(), EarlyExit> {
+    fn apply_option(&mut self, c: char, argument: String) -> Result<(), EarlyExit> {
         match c {
             'L' => self.lld = argument,
             'o' => self.op = Some((parse_op(&argument)?, argument)),
@@ -204,22 +204,22 @@ impl TgtadmOptions {
             JSON => self.json = true,
             EXTENDED => self.extended = true,
             ROOT => self.root = Some(argument),
-            _ => self.words.push((c, argument)),
+            _ => self.payload_args.push((c, argument)),
         }
         Ok(())
     }
 
     /// The argument of an option that goes into the payload.
-    pub fn word(&self, c: char) -> Option<&str> {
-        self.words.iter().find(|(other, _)| *other == c).map(|(_, a)| a.as_str())
+    pub fn payload_arg(&self, c: char) -> Option<&str> {
+        self.payload_args.iter().find(|(other, _)| *other == c).map(|(_, a)| a.as_str())
     }
 
     /// The request's payload: tgt's order, joined by commas.
     pub fn payload(&self) -> String {
         let mut parts = Vec::new();
-        if let Some(name) = self.word('n') {
+        if let Some(name) = self.payload_arg('n') {
             // If the operation needs no value and none is given, tgt sends C's rendering of a null string.
-            parts.push(format!("{name}={}", self.word('v').unwrap_or("(null)")));
+            parts.push(format!("{name}={}", self.payload_arg('v').unwrap_or("(null)")));
         }
         let tape = self.device_type == device_type::TAPE;
         let keys = [
@@ -235,7 +235,7 @@ impl TgtadmOptions {
             ('p', "password"),
         ];
         for (c, key) in keys {
-            match self.word(c) {
+            match self.payload_arg(c) {
                 _ if c == 'E' && tape => parts.push(format!("{key}=ssc")),
                 Some(argument) => parts.push(format!("{key}={argument}")),
                 None => {}
@@ -262,7 +262,7 @@ fn parse_mode(text: &str) -> Result<Mode, EarlyExit> {
         "account" => Mode::Account,
         "lld" => Mode::Lld,
         _ => {
-            return Err(EarlyExit::Complaint {
+            return Err(EarlyExit::Error {
                 text: format!("tgtadm: unknown mode: {text}"),
                 hint: false,
                 code: 1,
@@ -284,7 +284,7 @@ fn parse_op(text: &str) -> Result<Op, EarlyExit> {
         "stop" => Op::Stop,
         _ => {
             let text = format!("tgtadm: unknown operation: {text}");
-            return Err(EarlyExit::Complaint { text, hint: false, code: 1 });
+            return Err(EarlyExit::Error { text, hint: false, code: 1 });
         }
     })
 }
@@ -297,7 +297,7 @@ fn parse_device_type(text: &str) -> Result<u32, EarlyExit> {
         "changer" => device_type::CHANGER,
         "osd" => device_type::OSD,
         "pt" => device_type::PASS_THROUGH,
-        _ => return Err(EarlyExit::complaint(format!("unknown target type: {text}"))),
+        _ => return Err(EarlyExit::error(format!("unknown target type: {text}"))),
     })
 }
 
@@ -349,7 +349,7 @@ fn bus_to_host(text: &str) -> Result<u32, EarlyExit> {
         let names = entries.filter_map(|e| e.ok()?.file_name().into_string().ok());
         names.filter_map(|n| n.strip_prefix("host")?.parse().ok()).last()
     };
-    found().ok_or_else(|| EarlyExit::complaint(format!("can't find bus: {bus}")))
+    found().ok_or_else(|| EarlyExit::error(format!("can't find bus: {bus}")))
 }
 
 #[cfg(test)]

@@ -7,14 +7,14 @@ use super::options::{EXTENDED, EarlyExit, JSON, ROOT, TgtadmOptions};
 /// Validates the options, and returns the mode and operation.
 pub(super) fn check(options: &mut TgtadmOptions) -> Result<(Mode, Op), EarlyExit> {
     let Some((op, name)) = options.op.clone() else {
-        return Err(EarlyExit::complaint("specify the operation type"));
+        return Err(EarlyExit::error("specify the operation type"));
     };
-    let Some(mode) = options.mode else { return Err(EarlyExit::complaint("specify the mode")) };
+    let Some(mode) = options.mode else { return Err(EarlyExit::error("specify the mode")) };
     match mode {
         Mode::System => system(options, op, &name)?,
         Mode::Target => target(options, op, &name)?,
         Mode::Account => account(options, op, &name)?,
-        Mode::Device => logical_unit(options, op, &name)?,
+        Mode::Device => validate_logical_unit(options, op, &name)?,
         Mode::Portal => portal(options, op, &name)?,
         Mode::Lld => driver(options, op)?,
         Mode::Connection if op == Op::Delete => only(options, "connection", "LmotscCF")?,
@@ -25,33 +25,33 @@ pub(super) fn check(options: &mut TgtadmOptions) -> Result<(Mode, Op), EarlyExit
 }
 
 /// The first option that is not in `allowed`. Plinth's own options always pass here; their combinations are checked later.
-fn stranger(options: &TgtadmOptions, allowed: &str) -> Option<char> {
+fn first_disallowed_option(options: &TgtadmOptions, allowed: &str) -> Option<char> {
     let known = |c: char| allowed.contains(c) || matches!(c, 'd' | JSON | EXTENDED | ROOT);
     options.given.iter().copied().find(|c| !known(*c))
 }
 
 fn only(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
-    match stranger(options, allowed) {
-        Some(c) => Err(EarlyExit::complaint(format!("{mode} mode: option '-{c}' is not allowed/supported"))),
+    match first_disallowed_option(options, allowed) {
+        Some(c) => Err(EarlyExit::error(format!("{mode} mode: option '-{c}' is not allowed/supported"))),
         None => Ok(()),
     }
 }
 
 /// Like `only`, with the different wording that tgt uses in two places.
 fn only_in(options: &TgtadmOptions, mode: &str, allowed: &str) -> Result<(), EarlyExit> {
-    match stranger(options, allowed) {
-        Some(c) => Err(EarlyExit::complaint(format!("option '-{c}' not supported in {mode} mode"))),
+    match first_disallowed_option(options, allowed) {
+        Some(c) => Err(EarlyExit::error(format!("option '-{c}' not supported in {mode} mode"))),
         None => Ok(()),
     }
 }
 
 fn unsupported(op: &str, mode: &str) -> EarlyExit {
-    EarlyExit::complaint(format!("operation {op} not supported in {mode} mode"))
+    EarlyExit::error(format!("operation {op} not supported in {mode} mode"))
 }
 
 fn need_name_and_value(options: &TgtadmOptions) -> Result<(), EarlyExit> {
-    if options.word('n').is_none() || options.word('v').is_none() {
-        return Err(EarlyExit::complaint("update operation requires 'name' and 'value' options"));
+    if options.payload_arg('n').is_none() || options.payload_arg('v').is_none() {
+        return Err(EarlyExit::error("update operation requires 'name' and 'value' options"));
     }
     Ok(())
 }
@@ -70,17 +70,17 @@ fn system(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> 
 
 fn target(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     if options.tid == 0 && op != Op::Show {
-        return Err(EarlyExit::complaint("'tid' cannot be 0"));
+        return Err(EarlyExit::error("'tid' cannot be 0"));
     }
     if options.tid < 0 && op != Op::Show {
-        return Err(EarlyExit::complaint("'tid' option is necessary"));
+        return Err(EarlyExit::error("'tid' option is necessary"));
     }
     let mode = "target";
     match op {
         Op::New => {
             only(options, mode, "LmotTC")?;
-            if options.word('T').is_none() {
-                return Err(EarlyExit::complaint("creating new target requires a name, use --targetname"));
+            if options.payload_arg('T').is_none() {
+                return Err(EarlyExit::error("creating new target requires a name, use --targetname"));
             }
             Ok(())
         }
@@ -88,11 +88,14 @@ fn target(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> 
         Op::Show | Op::Stats => only(options, mode, "LmotC"),
         Op::Bind | Op::Unbind => {
             only(options, mode, "LmotIQBHC")?;
-            if options.word('I').is_none() && options.word('Q').is_none() && options.host_no == 0 {
+            if options.payload_arg('I').is_none()
+                && options.payload_arg('Q').is_none()
+                && options.host_no == 0
+            {
                 let text = format!("{name} operation requires initiator-address, initiator-nameor bus");
-                return Err(EarlyExit::complaint(text));
+                return Err(EarlyExit::error(text));
             }
-            let has_rule = options.word('I').or(options.word('Q')).is_some();
+            let has_rule = options.payload_arg('I').or(options.payload_arg('Q')).is_some();
             only(options, mode, if has_rule { "LmotIQC" } else { "LmotBHC" })
         }
         Op::Update => {
@@ -108,8 +111,8 @@ fn account(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit>
     match op {
         Op::New => {
             only(options, mode, "LmoupfC")?;
-            if options.word('u').is_none() || options.word('p').is_none() {
-                return Err(EarlyExit::complaint("'user' and 'password' options are required"));
+            if options.payload_arg('u').is_none() || options.payload_arg('p').is_none() {
+                return Err(EarlyExit::error("'user' and 'password' options are required"));
             }
             Ok(())
         }
@@ -117,8 +120,8 @@ fn account(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit>
         Op::Delete => only(options, mode, "LmouC"),
         Op::Bind | Op::Unbind => {
             only(options, mode, "LmotuOC")?;
-            if options.word('u').is_none() {
-                return Err(EarlyExit::complaint("'user' option is necessary"));
+            if options.payload_arg('u').is_none() {
+                return Err(EarlyExit::error("'user' option is necessary"));
             }
             Ok(())
         }
@@ -126,24 +129,24 @@ fn account(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit>
     }
 }
 
-fn logical_unit(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
+fn validate_logical_unit(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> {
     let mode = "logicalunit";
     if options.tid == 0 {
-        return Err(EarlyExit::complaint("'tid' must not be 0"));
+        return Err(EarlyExit::error("'tid' must not be 0"));
     }
     if options.tid < 0 {
-        return Err(EarlyExit::complaint("'tid' option is necessary"));
+        return Err(EarlyExit::error("'tid' option is necessary"));
     }
     if options.lun == u64::MAX {
-        return Err(EarlyExit::complaint("'lun' option is necessary"));
+        return Err(EarlyExit::error("'lun' option is necessary"));
     }
     match op {
         Op::New => {
             only(options, mode, "LmofytlbEYCS")?;
             let medium_later =
                 matches!(options.device_type, device_type::CD | device_type::TAPE | device_type::DISK);
-            if options.word('b').is_none() && !medium_later {
-                return Err(EarlyExit::complaint("'backing-store' option is necessary"));
+            if options.payload_arg('b').is_none() && !medium_later {
+                return Err(EarlyExit::error("'backing-store' option is necessary"));
             }
             Ok(())
         }
@@ -158,7 +161,7 @@ fn portal(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> 
         Op::New | Op::Delete => {
             only(options, "portal", "LmoCP")?;
             if options.portal_params.is_none() {
-                return Err(EarlyExit::complaint("you must specify --param portal=<portal>"));
+                return Err(EarlyExit::error("you must specify --param portal=<portal>"));
             }
             Ok(())
         }
@@ -170,6 +173,6 @@ fn portal(options: &TgtadmOptions, op: Op, name: &str) -> Result<(), EarlyExit> 
 fn driver(options: &TgtadmOptions, op: Op) -> Result<(), EarlyExit> {
     match op {
         Op::Start | Op::Stop | Op::Show => only(options, "lld", "LmoC"),
-        _ => Err(EarlyExit::complaint(format!("option {} not supported in lld mode", op.to_wire()))),
+        _ => Err(EarlyExit::error(format!("option {} not supported in lld mode", op.to_wire()))),
     }
 }

@@ -14,15 +14,15 @@ use super::worker::{Worker, with_machine};
 const LOGOUT_TIMEOUT_SECONDS: u16 = 30;
 
 /// The address as it appears in packets, even if it comes from a dual-stack socket.
-fn plain(address: SocketAddr) -> SocketAddr {
+fn canonical_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 impl EngineBackend {
     /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
-    pub fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
+    pub fn request_logout(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
         let connections: Arc<BTreeSet<_>> = Arc::new(connections.iter().copied().collect());
-        self.ask(|reply| WorkerMessage::RequestLogout {
+        self.query_workers(|reply| WorkerMessage::RequestLogout {
             connections: Arc::clone(&connections),
             answer: reply,
         })
@@ -32,12 +32,11 @@ impl EngineBackend {
 }
 
 impl Worker {
-    pub(super) fn ask_away(&mut self, connections: &BTreeSet<(SocketAddr, SocketAddr)>) -> usize {
+    pub(super) fn request_logout(&mut self, connections: &BTreeSet<(SocketAddr, SocketAddr)>) -> usize {
         let sessions = self.machine.sessions().filter(|session| {
-            session
-                .connections
-                .iter()
-                .any(|c| connections.contains(&(plain(c.peer.local), plain(c.peer.peer))))
+            session.connections.iter().any(|c| {
+                connections.contains(&(canonical_address(c.peer.local), canonical_address(c.peer.peer)))
+            })
         });
         let ids: Vec<SessionId> = sessions.map(|session| session.id).collect();
         for &id in &ids {

@@ -45,7 +45,7 @@ pub struct EngineBackend {
     /// The addresses that it listens on only for cluster services.
     pub(super) service_only_portals: Vec<SocketAddr>,
     /// The addresses of the last opened portal that another program is using.
-    taken_portals: Vec<SocketAddr>,
+    busy_portals: Vec<SocketAddr>,
     resize_forwarders: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
     close_batch_times: (Instant, Instant),
@@ -59,20 +59,20 @@ impl EngineBackend {
             shared,
             listening: Vec::new(),
             service_only_portals: Vec::new(),
-            taken_portals: Vec::new(),
+            busy_portals: Vec::new(),
             resize_forwarders: HashMap::new(),
             close_batch_times: (now, now),
         }
     }
 
     /// Flushes a device before it is closed. The wait is bounded, because no other management request is served in the meantime.
-    fn put_away(&mut self, device: &dyn BlockDevice) {
+    fn flush_before_close(&mut self, device: &dyn BlockDevice) {
         let now = Instant::now();
         let (since, last) = &mut self.close_batch_times;
         if now.duration_since(*last) > CLOSE_SERIES_GAP {
             *since = now;
         }
-        device.put_away(CLOSE_FLUSH_TIMEOUT.saturating_sub(now.duration_since(*since)));
+        device.flush_and_release(CLOSE_FLUSH_TIMEOUT.saturating_sub(now.duration_since(*since)));
         *last = Instant::now();
     }
 
@@ -89,14 +89,19 @@ impl EngineBackend {
     /// Each LUN's statistics by session, with ended sessions summed as session 0. Unused LUNs are omitted.
     pub(crate) fn all_stats(&self) -> HashMap<LunHandle, Vec<NexusStats>> {
         let mut all: HashMap<LunHandle, Vec<NexusStats>> = HashMap::new();
-        let ended = self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.past.view()?)));
-        let active = self.ask(|reply| WorkerMessage::AllStats { answer: reply }).into_iter().flatten();
+        let ended =
+            self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.ended_session_totals.view()?)));
+        let active =
+            self.query_workers(|reply| WorkerMessage::AllStats { answer: reply }).into_iter().flatten();
         ended.chain(active).for_each(|(unit, stats)| all.entry(unit).or_default().push(stats));
         all
     }
 
     /// Sends a request to every worker and collects the replies.
-    pub(super) fn ask<T: Send>(&self, make_request: impl Fn(ReplySender<T>) -> WorkerMessage) -> Vec<T> {
+    pub(super) fn query_workers<T: Send>(
+        &self,
+        make_request: impl Fn(ReplySender<T>) -> WorkerMessage,
+    ) -> Vec<T> {
         let mailboxes = self.shared.mailboxes();
         let (reply, reply_rx): (ReplySender<T>, Receiver<T>) = sync_channel(mailboxes.len().max(1));
         let broadcast_guard = self.shared.broadcast_lock();
@@ -132,19 +137,19 @@ impl EngineBackend {
     }
 
     /// Updates all LUNs on the device called `name` to match the device's state.
-    pub fn follow(&self, name: &str) {
+    pub fn sync_with_device(&self, name: &str) {
         for unit in self.luns_backed_by(name) {
             if let Some(device) = unit.device() {
-                follow(&unit, &*device);
+                sync_lun_with_device(&unit, &*device);
             }
         }
     }
 
     /// Makes all LUNs on the device called `name` reopen it.
     pub fn reopen(&self, name: &str) {
-        self.follow(name);
+        self.sync_with_device(name);
         for unit in self.luns_backed_by(name) {
-            self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
+            self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
             unit.lu.device_reopened();
         }
     }
@@ -193,9 +198,9 @@ impl EngineBackend {
             read_only: false,
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
-            lends: spec.lun_bsopts().any(|option| option == ZERO_COPY),
+            zero_copy: spec.lun_bsopts().any(|option| option == ZERO_COPY),
         };
-        let opened = FileDevice::take_over(Path::new(path), &options, self.started).or_else(|e| {
+        let opened = FileDevice::open_at_startup(Path::new(path), &options, self.started).or_else(|e| {
             // As in tgt, an unwritable backing store is served read-only, which every MODE SENSE reports.
             let read_only = matches!(&e, FileError::Open { source, .. } if matches!(
                 source.kind(),
@@ -219,7 +224,7 @@ impl EngineBackend {
         });
         match opened {
             Ok(device) => {
-                if options.lends && !device.lends() {
+                if options.zero_copy && !device.is_zero_copy() {
                     tracing::warn!(
                         %path,
                         "zero-copy has no effect: it requires a disk, or a file on ext4 or tmpfs, that this user owns, and does not \
@@ -245,7 +250,7 @@ impl EngineBackend {
     fn watch_size(&mut self, unit: &BackedUnit, device: &dyn BlockDevice) {
         let forwarder = Arc::new(ResizeForwarder(Arc::downgrade(&unit.lu)));
         let watcher: Weak<dyn block::ResizeWatcher> = Arc::downgrade(&forwarder) as _;
-        device.watch(watcher);
+        device.watch_size(watcher);
         self.resize_forwarders.insert(unit.handle, forwarder);
     }
 
@@ -257,8 +262,8 @@ impl EngineBackend {
         };
         let old = set(None);
         *base::lock(&unit.backing_file) = None;
-        self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
-        old.iter().for_each(|old| self.put_away(&**old));
+        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
+        old.iter().for_each(|old| self.flush_before_close(&**old));
         drop(old);
         let device = self.open_device(spec).inspect_err(|reason| {
             tracing::error!(
@@ -271,22 +276,22 @@ impl EngineBackend {
             self.shared.identify(unit, spec)?;
             self.watch_path(unit, spec);
             unit.lu.resized(device.geometry());
-            follow(unit, &**device);
+            sync_lun_with_device(unit, &**device);
             self.watch_size(unit, &**device);
         }
         set(device);
         // The LUN is still offline. Commands that a rate limit has delayed in the meantime were not meant for this medium either.
-        self.ask(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
+        self.query_workers(|reply| WorkerMessage::ReopenUnit { unit: unit.handle, answer: reply });
         Ok(())
     }
 }
 
 /// Updates a LUN to match its device's state.
-fn follow(unit: &BackedUnit, device: &dyn BlockDevice) {
+fn sync_lun_with_device(unit: &BackedUnit, device: &dyn BlockDevice) {
     let mut change = convert::of_device(device);
-    if unit.served && change.at_once == Some(false) {
+    if unit.is_service && change.is_shared == Some(false) {
         // Only one node serves the LUN at a time, so its port belongs to the service.
-        change.place = Some(0);
+        change.node_index = Some(0);
     }
     if let Err(e) = unit.lu.update(&change) {
         tracing::error!(lun = %unit.name(), error = %e, "cannot update the LUN to match its device");
@@ -324,7 +329,7 @@ impl Backend for EngineBackend {
             device.as_ref().map_or((empty_geometry, Features::default()), |d| (d.geometry(), d.features()));
         let same_disk = spec.medium().filter(|_| device.is_some()).and_then(|p| self.shared.on_disk(&p));
         let lu = match same_disk {
-            Some(other) => LogicalUnit::beside(&other, config, geometry, features),
+            Some(other) => LogicalUnit::on_same_device(&other, config, geometry, features),
             None => LogicalUnit::new(config, geometry, features),
         };
         let unit = BackedUnit {
@@ -334,19 +339,19 @@ impl Backend for EngineBackend {
             device: Mutex::new(device.clone()),
             backing_file: Mutex::default(),
             throttle: Throttle::default(),
-            past: EndedSessionTotals::default(),
+            ended_session_totals: EndedSessionTotals::default(),
             identity: Mutex::default(),
             target: target.to_owned(),
             registration: Mutex::default(),
-            served: spec.served,
+            is_service: spec.is_service,
             taken_over_until: 0.into(),
         };
-        self.shared.tie(&unit, spec)?;
+        self.shared.attach_to_cluster(&unit, spec)?;
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
         if let Some(device) = &device {
             self.shared.identify(&unit, spec)?;
             self.watch_path(&unit, spec);
-            follow(&unit, &**device);
+            sync_lun_with_device(&unit, &**device);
             self.watch_size(&unit, &**device);
         }
         let handle = unit.handle;
@@ -357,7 +362,7 @@ impl Backend for EngineBackend {
     fn update_lun(&mut self, handle: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
         // After a loss of data, the device is reopened.
-        let missed = || unit.device().is_none_or(|device| device.lost().is_some());
+        let missed = || unit.device().is_none_or(|device| device.write_loss().is_some());
         if matches!(change, LunChange::Path(_)) || (*change == LunChange::Online(true) && missed()) {
             self.replace_medium(&unit, spec)?;
         }
@@ -392,7 +397,7 @@ impl Backend for EngineBackend {
 
     fn accept_loss(&mut self, handle: LunHandle) {
         let Some(unit) = self.shared.unit(handle) else { return };
-        let Some(device) = unit.device().filter(|device| device.lost().is_some()) else { return };
+        let Some(device) = unit.device().filter(|device| device.write_loss().is_some()) else { return };
         let others = self.shared.units().into_iter().filter(|other| other.handle != handle);
         others
             .filter(|other| other.shares_backing_disk(&unit))
@@ -401,15 +406,17 @@ impl Backend for EngineBackend {
     }
 
     fn is_busy(&self, handle: LunHandle) -> bool {
-        self.ask(|reply| WorkerMessage::CountTasks { unit: handle, answer: reply }).iter().any(|&n| n > 0)
+        self.query_workers(|reply| WorkerMessage::CountTasks { unit: handle, answer: reply })
+            .iter()
+            .any(|&n| n > 0)
     }
 
     fn close_lun(&mut self, handle: LunHandle) -> Result<(), MgmtError> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
-        self.ask(|reply| WorkerMessage::CloseUnit { unit: handle, answer: reply });
-        self.shared.forget(&unit);
+        self.query_workers(|reply| WorkerMessage::CloseUnit { unit: handle, answer: reply });
+        self.shared.remove_from_index(&unit);
         self.shared.remove_unit(handle);
-        unit.device().iter().for_each(|device| self.put_away(&**device));
+        unit.device().iter().for_each(|device| self.flush_before_close(&**device));
         unit.release_binding();
         self.resize_forwarders.remove(&handle);
         Ok(())
@@ -429,11 +436,11 @@ impl Backend for EngineBackend {
 
     fn lun_stats(&self, handle: LunHandle) -> Vec<NexusStats> {
         let mut all: Vec<NexusStats> = self
-            .ask(|reply| WorkerMessage::UnitStats { unit: handle, answer: reply })
+            .query_workers(|reply| WorkerMessage::UnitStats { unit: handle, answer: reply })
             .into_iter()
             .flatten()
             .collect();
-        all.extend(self.shared.unit(handle).and_then(|unit| unit.past.view()));
+        all.extend(self.shared.unit(handle).and_then(|unit| unit.ended_session_totals.view()));
         all.sort_by_key(|s| s.sid);
         all
     }
@@ -443,8 +450,11 @@ impl Backend for EngineBackend {
     }
 
     fn sessions(&self, tid: Tid) -> Vec<SessionView> {
-        let mut all: Vec<SessionView> =
-            self.ask(|reply| WorkerMessage::Sessions { tid, answer: reply }).into_iter().flatten().collect();
+        let mut all: Vec<SessionView> = self
+            .query_workers(|reply| WorkerMessage::Sessions { tid, answer: reply })
+            .into_iter()
+            .flatten()
+            .collect();
         all.sort_by_key(|s| std::cmp::Reverse(s.sid));
         all
     }
@@ -454,7 +464,8 @@ impl Backend for EngineBackend {
     }
 
     fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), MgmtError> {
-        let replies = self.ask(|reply| WorkerMessage::DropConnection { tid, sid, cid, answer: reply });
+        let replies =
+            self.query_workers(|reply| WorkerMessage::DropConnection { tid, sid, cid, answer: reply });
         match replies.iter().find(|(session, _)| *session) {
             None => Err(TgtError::NoSession.into()),
             Some((_, false)) => Err(TgtError::NoConnection.into()),
@@ -463,7 +474,7 @@ impl Backend for EngineBackend {
     }
 
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>) {
-        self.ask(|reply| WorkerMessage::DropSessions { tid, sid, answer: reply });
+        self.query_workers(|reply| WorkerMessage::DropSessions { tid, sid, answer: reply });
     }
 
     fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, MgmtError> {
@@ -488,14 +499,14 @@ impl Backend for EngineBackend {
                 }
                 Err(e) => {
                     reason = format!("cannot listen on portal {address}: {e}");
-                    missed.extend(is_taken(&e).then(|| (address, reason.clone())));
+                    missed.extend(is_address_in_use(&e).then(|| (address, reason.clone())));
                 }
             }
         }
         if opened.is_empty() {
             return Err(MgmtError::invalid(reason));
         }
-        self.taken_portals = missed.iter().map(|(address, _)| *address).collect();
+        self.busy_portals = missed.iter().map(|(address, _)| *address).collect();
         for (_, reason) in missed {
             tracing::error!(
                 error = %reason,
@@ -507,14 +518,14 @@ impl Backend for EngineBackend {
         Ok(opened)
     }
 
-    fn taken_portals(&self) -> &[SocketAddr] {
-        &self.taken_portals
+    fn busy_portals(&self) -> &[SocketAddr] {
+        &self.busy_portals
     }
 
     fn close_portal(&mut self, address: SocketAddr) -> Result<(), MgmtError> {
         let at = self.listening.iter().position(|&a| a == address).ok_or(TgtError::InvalidRequest)?;
         self.listening.remove(at);
-        self.ask(|reply| WorkerMessage::Unlisten { address, answer: reply });
+        self.query_workers(|reply| WorkerMessage::Unlisten { address, answer: reply });
         Ok(())
     }
 
@@ -524,7 +535,7 @@ impl Backend for EngineBackend {
 }
 
 /// Whether a listen error means that the address is in use, rather than that this host lacks IPv6 or the address.
-fn is_taken(e: &std::io::Error) -> bool {
+fn is_address_in_use(e: &std::io::Error) -> bool {
     let absent = [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(Errno::raw_os_error);
     !e.raw_os_error().is_some_and(|code| absent.contains(&code))
 }

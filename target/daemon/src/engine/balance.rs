@@ -24,10 +24,10 @@ const COMMAND_COST_BYTES: u64 = 8192;
 #[derive(Default)]
 pub(super) struct LoadTracker {
     sampled_at: Mono,
-    waited: Duration,
+    idle_time: Duration,
     busy: u64,
     /// The lowest load reported since the last check, and the worker that reported it.
-    least: Option<(u64, u32)>,
+    lowest_peer_load: Option<(u64, u32)>,
 }
 
 impl LoadTracker {
@@ -37,17 +37,18 @@ impl LoadTracker {
         if passed < LOAD_CHECK_INTERVAL {
             return;
         }
-        let idle = waited.saturating_sub(self.waited).as_nanos() * 1000 / passed.as_nanos();
-        (self.sampled_at, self.waited, self.busy) = (now, waited, 1000u64.saturating_sub(idle as u64));
+        let idle = waited.saturating_sub(self.idle_time).as_nanos() * 1000 / passed.as_nanos();
+        (self.sampled_at, self.idle_time, self.busy) = (now, waited, 1000u64.saturating_sub(idle as u64));
     }
 
     /// Records another worker's load.
-    pub fn heard(&mut self, busy: u64, from: u32) {
-        self.least = Some(self.least.map_or((busy, from), |least| least.min((busy, from))));
+    pub fn record_peer_load(&mut self, busy: u64, from: u32) {
+        self.lowest_peer_load =
+            Some(self.lowest_peer_load.map_or((busy, from), |least| least.min((busy, from))));
     }
 }
 
-fn work(stats: &SessionStats) -> u64 {
+fn work_total(stats: &SessionStats) -> u64 {
     stats.commands * COMMAND_COST_BYTES + stats.bytes_in + stats.bytes_out
 }
 
@@ -75,14 +76,14 @@ impl Worker {
     #[cold]
     fn check_load_balance(&mut self) {
         self.last_balance_check = self.now;
-        self.load.sample_load(self.now, self.ring.waited());
-        let (least, workers) = (self.load.least.take(), self.shared.mailboxes().len() as u32);
+        self.load.sample_load(self.now, self.ring.total_idle_time());
+        let (least, workers) = (self.load.lowest_peer_load.take(), self.shared.mailboxes().len() as u32);
         if self.load.busy < BUSY_LOAD_THRESHOLD || workers == 1 || self.leaving.is_some() {
             return;
         }
         let mut active = Vec::new();
         for (&id, state) in &mut self.sessions {
-            let all = self.machine.session(id).map_or(0, |info| work(&info.stats));
+            let all = self.machine.session(id).map_or(0, |info| work_total(&info.stats));
             let since = all.saturating_sub(std::mem::replace(&mut state.last_work_total, all));
             active.extend(Some((id, since)).filter(|_| since > 0));
         }
@@ -95,7 +96,7 @@ impl Worker {
         }
         if active.len() > 1 {
             let others = (0..workers).filter(|&to| to != self.index);
-            others.for_each(|to| self.tell(to, WorkerMessage::LoadRequest { from: self.index }));
+            others.for_each(|to| self.try_send_to(to, WorkerMessage::LoadRequest { from: self.index }));
         }
     }
 
@@ -103,14 +104,14 @@ impl Worker {
     pub fn report_load(&mut self, from: u32) {
         // After a long time without input, the average covers a long period and says little about the current load.
         let is_recent = self.now.since(self.load.sampled_at) < LOAD_CHECK_INTERVAL * 4;
-        self.load.sample_load(self.now, self.ring.waited());
+        self.load.sample_load(self.now, self.ring.total_idle_time());
         if is_recent {
-            self.tell(from, WorkerMessage::Busy { busy: self.load.busy, from: self.index });
+            self.try_send_to(from, WorkerMessage::Busy { busy: self.load.busy, from: self.index });
         }
     }
 
     /// Sends a message, or drops it if the queue is full. It is not worth waiting for.
-    fn tell(&self, to: u32, message: WorkerMessage) {
+    fn try_send_to(&self, to: u32, message: WorkerMessage) {
         let _ = self.shared.mailboxes().get(to as usize).map(|mailbox| mailbox.send(message));
     }
 }

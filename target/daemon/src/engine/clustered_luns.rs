@@ -16,7 +16,7 @@ use target_control::error::MgmtError;
 
 /// Parses `cluster=NAME` or `shared=NAME` in bsopts into the LUN's cluster-wide name, and whether several nodes serve it
 /// concurrently.
-fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
+fn parse_cluster_option(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
     let mut named = spec.lun_bsopts().map(|option| option.split_once('=').unwrap_or((option, "")));
     let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
     match (named.next(), named.next()) {
@@ -45,22 +45,22 @@ impl BackedUnit {
 
 impl EngineShared {
     /// Registers a new LUN with the cluster, if its specification asks for that.
-    pub fn tie(self: &Arc<Self>, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
-        let Some((name, is_shared)) = wanted(spec)? else { return Ok(()) };
+    pub fn attach_to_cluster(self: &Arc<Self>, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
+        let Some((name, is_shared)) = parse_cluster_option(spec)? else { return Ok(()) };
         let refusal = |reason: &str| {
             let key = if is_shared { "shared" } else { "cluster" };
             MgmtError::invalid(format!("bsopts {key}={name}: {reason}"))
         };
         let ledger = self
             .config
-            .keeper
+            .ledger_store
             .as_ref()
             .ok_or_else(|| refusal("tgtd cannot be a cluster member; use plinthd"))?;
         let engine = (Arc::downgrade(self), unit.handle);
         let engine =
             Box::new(move |operation, completion| dispatch_operation(&engine, &operation, &completion));
         let registration = ledger
-            .tie((name, is_shared), (&unit.lu, unit.name()), engine)
+            .register_lun((name, is_shared), (&unit.lu, unit.name()), engine)
             .map_err(|error| refusal(&error.to_string()))?;
         *unit.registration() = Some(registration);
         Ok(())
@@ -73,7 +73,7 @@ impl EngineShared {
                 && !remote::is_name(path)
                 && self.config.registry.get(path).is_none()
         };
-        match (wanted(spec)?, spec.medium()) {
+        match (parse_cluster_option(spec)?, spec.medium()) {
             (Some((name, true)), Some(path)) if remote::is_name(&path) && path.starts_with("nbd") => {
                 Err(MgmtError::invalid(format!(
                     "bsopts shared={name}: after a reconnect, this node would resend writes to {path} that another node has since \
@@ -92,7 +92,7 @@ impl EngineShared {
     /// Whether a target has a clustered LUN whose commands this node would not answer.
     pub fn has_unserved_clustered_lun(&self, target: &TargetSnapshot) -> bool {
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
-        self.config.keeper.as_ref().is_some_and(|ledger| ledger.is_used())
+        self.config.ledger_store.as_ref().is_some_and(|ledger| ledger.is_used())
             && units.any(|unit| {
                 unit.registration().as_ref().is_some_and(|registration| !registration.accepts_logins())
             })
@@ -107,7 +107,7 @@ fn dispatch_operation(
 ) {
     let Some(shared) = shared.upgrade() else { return };
     // An abort is one worker's job, and that worker involves the others.
-    let workers = if matches!(operation, LunOperation::Cut) { usize::MAX } else { 1 };
+    let workers = if matches!(operation, LunOperation::DropSessions) { usize::MAX } else { 1 };
     let _broadcast_guard = shared.broadcast_lock();
     for mailbox in shared.mailboxes().iter().take(workers) {
         let mut message = WorkerMessage::Order {
@@ -123,20 +123,25 @@ fn dispatch_operation(
 }
 
 impl Worker {
-    pub fn carry_out(&mut self, unit: LunHandle, operation: LunOperation, completion: Arc<CompletionGuard>) {
+    pub fn execute_lun_operation(
+        &mut self,
+        unit: LunHandle,
+        operation: LunOperation,
+        completion: Arc<CompletionGuard>,
+    ) {
         match operation {
             LunOperation::Abort(victims) => self.abort_for_cluster(unit, victims, completion),
-            LunOperation::Cut => {
+            LunOperation::DropSessions => {
                 let affected =
-                    self.sessions.iter().filter(|(_, s)| s.places.iter().any(|p| p.unit.handle == unit));
+                    self.sessions.iter().filter(|(_, s)| s.luns.iter().any(|p| p.unit.handle == unit));
                 for id in affected.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
-                    self.end_session(id, true, CloseMode::Cut);
+                    self.end_session(id, true, CloseMode::Drop);
                 }
                 // Include background work that outlives its command.
                 let tasks: Vec<usize> =
                     self.tasks.iter().filter(|(_, t)| t.is_on(unit)).map(|(key, _)| key).collect();
                 self.end_tasks(&tasks);
-                self.jobs.cuts.push((unit, completion));
+                self.jobs.draining_luns.push((unit, completion));
                 self.finish_pending_lun_closes();
             }
         }
@@ -151,7 +156,8 @@ mod tests {
     fn bsopts_select_clustered_or_shared_lun() {
         let read = |options: &str| {
             let spec = LunSpec { bsopts: Some(options.into()), ..LunSpec::default() };
-            wanted(&spec).map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))
+            parse_cluster_option(&spec)
+                .map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))
         };
         assert_eq!(read("allow-in-use:clusters=x"), Ok(None));
         assert_eq!(read("cluster=a-1"), Ok(Some(("a-1".into(), false))));

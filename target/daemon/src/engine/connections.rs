@@ -39,7 +39,7 @@ pub(super) struct ConnectionSocket {
 
 impl Worker {
     fn token(&self, value: u64) -> u64 {
-        ReactorContext::token(self.lane, value)
+        ReactorContext::token(self.token_range, value)
     }
 
     fn conn_token(&self, id: ConnId) -> u64 {
@@ -72,7 +72,7 @@ impl Worker {
     }
 
     /// Shuts down all listeners and sockets.
-    pub fn shut(&mut self) {
+    pub fn shutdown_sockets(&mut self) {
         for listener in self.listeners.iter_mut().filter(|l| l.open) {
             listener.open = false;
             net::shutdown(&*listener.handle);
@@ -85,7 +85,7 @@ impl Worker {
         let Some(listener) = self.listeners.get(index).filter(|l| l.open) else { return };
         let (handle, tag) = (Rc::clone(&listener.handle), listener.tag);
         match result {
-            Ok(socket) => self.place(socket, tag),
+            Ok(socket) => self.assign_connection(socket, tag),
             Err(e) => {
                 tracing::warn!(portal = %listener.address, error = %e, "cannot accept a connection");
                 // Out of descriptors or memory: retrying immediately would only spin the CPU.
@@ -97,7 +97,7 @@ impl Worker {
     }
 
     /// Resumes accepting on the listeners whose pause after a failure has expired.
-    pub fn accept_due(&mut self) {
+    pub fn resume_accepting(&mut self) {
         while let Some(at) = self.paused_listeners.iter().position(|&(when, _)| when <= self.now) {
             let (_, index) = self.paused_listeners.swap_remove(at);
             if let Some(listener) = self.listeners.get(index).filter(|l| l.open) {
@@ -107,7 +107,7 @@ impl Worker {
     }
 
     /// Gives a new connection to the worker that has the fewest.
-    fn place(&mut self, socket: OwnedFd, tag: u16) {
+    fn assign_connection(&mut self, socket: OwnedFd, tag: u16) {
         let addresses = net::tune(&socket).and_then(|()| Ok((net::peer(&socket)?, net::local(&socket)?)));
         // The peer has already disconnected, so nothing is lost.
         let Ok((peer, local)) = addresses else { return };
@@ -165,7 +165,10 @@ impl Worker {
     pub fn hand_over(&mut self, id: ConnId, thread: u32) {
         let Some(transfer) = self.machine.extract(id) else { return };
         let Some(conn) = self.remove_conn(id) else { return };
-        self.send(thread, WorkerMessage::Adopt { socket: conn.handle.share(), peer: conn.peer, transfer });
+        self.send(
+            thread,
+            WorkerMessage::Adopt { socket: conn.handle.shared_fd(), peer: conn.peer, transfer },
+        );
     }
 
     /// Shuts down the socket. Operations in flight on it end and are discarded.
@@ -179,7 +182,7 @@ impl Worker {
         let Some(conn) = self.conn(id) else { return };
         match result {
             Ok(n) => {
-                with_machine!(self, rx_put, id, batch, n);
+                with_machine!(self, rx_store, id, batch, n);
                 if !self.run_fast_path(id) {
                     with_machine!(self, pump, id);
                 }

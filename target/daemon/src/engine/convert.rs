@@ -1,6 +1,6 @@
 //! Converts between tgtadm's settings and the types of the SCSI and session state machines.
 
-use base::text::shown;
+use base::text::escape_unprintable;
 use block::BlockDevice;
 use iscsi::params::{DigestKind, NegotiationSettings};
 use scsi::{LuChange, LuConfig, LuKind};
@@ -96,18 +96,18 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
         write_cache: write_cache(spec),
         mode_pages: spec.mode_pages.iter().map(mode_page).collect(),
         is_protected: false,
-        at_once: false,
+        is_shared: false,
         is_cluster_managed: false,
-        place: 0,
+        node_index: 0,
     }
 }
 
 /// The LUN settings that depend on its device, which may be shared with other nodes or temporarily read-only.
 pub(super) fn of_device(device: &dyn BlockDevice) -> LuChange {
     let common = device.common();
-    let (at_once, place) = common.map_or((false, 0), |common| (common.at_once, common.place));
+    let (at_once, place) = common.map_or((false, 0), |common| (common.is_concurrent, common.node_index));
     let is_protected = Some(device.features().read_only);
-    LuChange { at_once: Some(at_once), place: Some(place), is_protected, ..LuChange::default() }
+    LuChange { is_shared: Some(at_once), node_index: Some(place), is_protected, ..LuChange::default() }
 }
 
 /// The configured NAA designator, or else one generated as tgt does it: the IEEE extended format without a company ID, filled
@@ -195,7 +195,7 @@ pub(super) fn session_view(info: &SessionInfo) -> SessionView {
     SessionView {
         sid: u64::from(info.tsih),
         initiator: info.key.initiator.to_string(),
-        alias: info.initiator_alias.as_deref().map(|alias| shown(alias).into_owned()),
+        alias: info.initiator_alias.as_deref().map(|alias| escape_unprintable(alias).into_owned()),
         connections,
         negotiated: negotiated(info),
     }

@@ -97,7 +97,7 @@ pub(crate) struct IoCounters {
 }
 
 impl IoCounters {
-    fn lane(&mut self, direction: IoDirection) -> Option<&mut DirectionCounters> {
+    fn for_direction(&mut self, direction: IoDirection) -> Option<&mut DirectionCounters> {
         match direction {
             IoDirection::Read => Some(&mut self.read),
             IoDirection::Write => Some(&mut self.write),
@@ -107,7 +107,7 @@ impl IoCounters {
 
     /// Counts the start of a command that requests `bytes`.
     pub fn began(&mut self, direction: IoDirection, bytes: u64) {
-        if let Some(counters) = self.lane(direction) {
+        if let Some(counters) = self.for_direction(direction) {
             counters.submitted += 1;
             counters.submitted_bytes += bytes;
         }
@@ -115,7 +115,7 @@ impl IoCounters {
 
     /// Counts a command that ended after `took` and transferred `bytes`.
     pub fn ended(&mut self, now: Mono, direction: IoDirection, bytes: u64, took: Duration) {
-        if let Some(counters) = self.lane(direction) {
+        if let Some(counters) = self.for_direction(direction) {
             counters.done += 1;
             counters.done_bytes += bytes;
             counters.commands.add(now, 1);

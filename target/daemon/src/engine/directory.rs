@@ -78,13 +78,13 @@ impl LoginDirectory for SharedDirectory {
             return Err(LoginRefusal::NotAuthorized);
         }
         let is_elsewhere = found
-            .served
+            .service
             .as_ref()
-            .is_some_and(|s| !s.allows_local_address(client.local) || !services.may_act());
+            .is_some_and(|s| !s.allows_local_address(client.local) || !services.has_lease());
         if !found.ready
             || is_elsewhere
             || self.0.has_unserved_clustered_lun(found)
-            || self.0.has_given_up(found)
+            || self.0.is_service_unavailable(found)
         {
             return Err(LoginRefusal::Unavailable);
         }
@@ -140,7 +140,7 @@ fn portals(
     client: &LoginInitiator,
 ) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
-    let remote_portals = target.served.iter().flat_map(|served| &served.remote_portals);
+    let remote_portals = target.service.iter().flat_map(|served| &served.remote_portals);
     let own: Vec<Portal> = target.portals().iter().chain(remote_portals).copied().collect();
     for portal in if own.is_empty() { &snapshot.portals } else { &own } {
         let at = portal.address;

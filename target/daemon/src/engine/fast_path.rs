@@ -49,7 +49,7 @@ impl<'a> FastPathContext<'a> {
         if let Some((_, lun_channel)) = self.last.filter(|(last, _)| *last == (session, lun)) {
             return Some(lun_channel);
         }
-        let session_lun = self.sessions.get(&session)?.place(iscsi::lun::decode(lun).ok()?.into())?;
+        let session_lun = self.sessions.get(&session)?.lun(iscsi::lun::decode(lun).ok()?.into())?;
         let channel =
             self.channels.get(&session_lun.unit.handle).filter(|_| !session_lun.unit.throttle.is_on())?;
         self.submitting_lun.set(Some(session_lun.unit.handle));
@@ -82,7 +82,7 @@ impl FastPathUnits for FastPathContext<'_> {
         let (session_lun, channel) = self.lookup_lun(session, lun)?;
         let found = session_lun.itl.borrow().try_fast_read(self.now, channel, cdb, len, lend)?;
         self.count(session_lun, IoDirection::Read, len.into());
-        let zeroes = || self.ring.zero_copy_zeroes(len as usize).map_or(FastRead::Zeroes, FastRead::Lent);
+        let zeroes = || self.ring.zero_copy_zeroes(len as usize).map_or(FastRead::Zeroes, FastRead::ZeroCopy);
         Some(if lend && matches!(found, FastRead::Zeroes) { zeroes() } else { found })
     }
 
@@ -92,7 +92,7 @@ impl FastPathUnits for FastPathContext<'_> {
             session_lun
                 .itl
                 .borrow()
-                .try_fast_write(*channel, cdb, data, || session_lun.party.liveness.is_confirmed())
+                .try_fast_write(*channel, cdb, data, || session_lun.owner.liveness.is_confirmed())
         });
         done.map(|(session_lun, _)| self.count(session_lun, IoDirection::Write, data.len() as u64)).is_some()
     }

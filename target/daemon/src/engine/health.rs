@@ -41,7 +41,7 @@ impl Stalls {
     #[inline]
     pub fn record_write_result(&mut self, unit: &BackedUnit, result: Result<(), IoError>) {
         if result.is_err_and(|error| error.kind == IoErrorKind::Fenced)
-            && !unit.served
+            && !unit.is_service
             && !unit.lu.is_clustered()
         {
             self.fenced.entry(unit.handle).or_insert_with(|| probe(unit)).set_failure(Some(format!(

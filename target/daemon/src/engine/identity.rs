@@ -125,7 +125,7 @@ impl IdentityMaps {
     }
 
     /// Finds a LUN of another target that is the same disk to initiators, and its state file.
-    fn twin(&self, unit: &BackedUnit, own: &LunIdentity) -> Option<(Arc<LogicalUnit>, String)> {
+    fn find_same_disk(&self, unit: &BackedUnit, own: &LunIdentity) -> Option<(Arc<LogicalUnit>, String)> {
         let same = |m: &&IndexedLun| m.target != unit.target && own.is(&m.identity);
         let twin = self.by_disk.get(&own.disk)?.iter().find(same)?;
         Some((twin.unit.upgrade()?, twin.identity.file.clone()))
@@ -183,7 +183,7 @@ impl BackedUnit {
     }
 
     /// Persists the LUN's state, and calls `done` when it is durable.
-    pub fn keep(&self, writer: &StateWriter, done: WriteCallback) {
+    pub fn persist(&self, writer: &StateWriter, done: WriteCallback) {
         let Some(LunIdentity { file, medium, .. }) = self.identity().clone() else {
             return done(Err(IoErrorKind::Gone.into()));
         };
@@ -257,7 +257,7 @@ impl EngineShared {
             let mut index = self.identities.lock();
             before.iter().for_each(|before| index.remove(unit.handle, before));
             let unshared = before.as_ref().filter(|b| !index.files.contains_key(&b.file));
-            let twin = index.twin(unit, &current);
+            let twin = index.find_same_disk(unit, &current);
             current.file = match (&twin, unshared) {
                 (Some((_, file)), _) => file.clone(),
                 (None, Some(before)) if before.naa == current.naa => before.file.clone(),
@@ -274,7 +274,7 @@ impl EngineShared {
                 if before.is_some() && unshared.is_none() {
                     unit.lu.unshare_reservations();
                 }
-                self.take_over(unit, unshared, &current)
+                self.inherit_state(unit, unshared, &current)
             }
         };
         if let Some(before) = unshared.filter(|before| done.is_ok() && before.file != current.file) {
@@ -312,7 +312,7 @@ impl EngineShared {
 
     /// Removes a deleted LUN from the index. Its state file stays, because the LUN may be recreated, as on each run of `tgt-admin
     /// -e`.
-    pub fn forget(&self, unit: &BackedUnit) {
+    pub fn remove_from_index(&self, unit: &BackedUnit) {
         let identity = unit.identity().take();
         if let Some(identity) = identity {
             self.identities.lock().remove(unit.handle, &identity);
@@ -321,7 +321,7 @@ impl EngineShared {
 
     /// Initializes a LUN's state for its new state file, either from its previous identity or from what the previous daemon
     /// persisted.
-    fn take_over(
+    fn inherit_state(
         &self,
         unit: &BackedUnit,
         before: Option<&LunIdentity>,

@@ -37,8 +37,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// What is known about whether a session's initiator is running.
 #[derive(Default)]
 pub(super) struct Liveness {
-    heard: Cell<Mono>,
-    /// The time of the latest ping, and of the first one after `heard`.
+    last_seen: Cell<Mono>,
+    /// The time of the latest ping, and of the first one after `last_seen`.
     pinged: Cell<Mono>,
     first_pinged: Cell<Mono>,
 }
@@ -50,17 +50,17 @@ impl Liveness {
     }
 
     /// When the initiator was last known to be running.
-    pub fn heard(&self) -> Mono {
-        self.heard.get()
+    pub fn last_seen(&self) -> Mono {
+        self.last_seen.get()
     }
 
     fn silence(&self) -> Duration {
-        clock::now().since(self.heard.get())
+        clock::now().since(self.last_seen.get())
     }
 
     /// The time of the first unanswered ping. The margin allows for the kernel's coarse clock.
-    fn unanswered(&self) -> Option<Mono> {
-        Some(self.first_pinged.get()).filter(|at| at.since(self.heard.get()) >= PING_INTERVAL / 2)
+    fn first_unanswered_ping(&self) -> Option<Mono> {
+        Some(self.first_pinged.get()).filter(|at| at.since(self.last_seen.get()) >= PING_INTERVAL / 2)
     }
 }
 
@@ -104,7 +104,7 @@ impl Worker {
 
     /// Asks the kernel for the time since the session's last packet.
     fn silence(&self, session: SessionId, owner: &SessionOwner) -> Duration {
-        let (now, heard) = (clock::now().as_nanos(), &owner.liveness.heard);
+        let (now, heard) = (clock::now().as_nanos(), &owner.liveness.last_seen);
         let silences = self.connections(session).filter_map(|id| net::silence(&*self.conn(id)?.handle));
         if let Some(silence) = silences.min() {
             heard.set(Mono::from_nanos(now.saturating_sub(silence.as_nanos() as u64)));
@@ -114,10 +114,13 @@ impl Worker {
 
     /// Returns whether the initiator is alive, and pings it if it has been idle.
     fn probe(&mut self, session: SessionId) -> bool {
-        let Some(owner) = self.sessions.get(&session).map(|state| &state.party) else { return false };
+        let Some(owner) = self.sessions.get(&session).map(|state| &state.owner) else { return false };
         let silence = self.silence(session, owner);
         if silence.min(self.now.since(owner.liveness.pinged.get())) >= PING_INTERVAL {
-            owner.liveness.first_pinged.set(owner.liveness.unanswered().unwrap_or_else(clock::now));
+            owner
+                .liveness
+                .first_pinged
+                .set(owner.liveness.first_unanswered_ping().unwrap_or_else(clock::now));
             owner.liveness.pinged.set(self.now);
             for conn in self.connections(session).collect::<Vec<_>>() {
                 if let Some(Err(error)) =
@@ -149,10 +152,14 @@ impl Worker {
             return;
         }
         if !self.probe(session) {
-            let Some(owner) = self.sessions.get(&session).map(|state| &state.party) else {
+            let Some(owner) = self.sessions.get(&session).map(|state| &state.owner) else {
                 return self.discard(writes);
             };
-            if owner.liveness.unanswered().is_some_and(|at| self.now.since(at) >= PING_REPLY_TIMEOUT) {
+            if owner
+                .liveness
+                .first_unanswered_ping()
+                .is_some_and(|at| self.now.since(at) >= PING_REPLY_TIMEOUT)
+            {
                 let (initiator, count) = (&owner.initiator.name, writes.len());
                 tracing::warn!(%initiator, count, "initiator is not responding; delayed writes discarded");
                 return self.discard(writes);
@@ -163,7 +170,7 @@ impl Worker {
         let mut unserved = Vec::new();
         for write in writes {
             // The node's lease may have expired in the meantime.
-            match self.tasks.get(write.key).map(|task| task.place.unit.lu.is_served()) {
+            match self.tasks.get(write.key).map(|task| task.session_lun.unit.lu.is_served()) {
                 Some(true) => match write.op {
                     Some(op) => self.submit(write.key, write.on, op),
                     None => self.confirm(write.key),

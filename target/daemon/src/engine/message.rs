@@ -30,7 +30,7 @@ pub(crate) struct AbortRequest {
     /// The nexuses whose tasks are aborted. `None` means all.
     pub nexuses: Option<Arc<[NexusId]>>,
     /// A nexus whose tasks are skipped, because its own session state machine handles them.
-    pub spare: Option<NexusId>,
+    pub exempt_nexus: Option<NexusId>,
     /// Afterwards, close this target's sessions that use the LUNs (cold reset).
     pub close: Option<Tid>,
 }
@@ -56,33 +56,33 @@ pub(crate) enum WorkerMessage {
     /// Another worker has finished its part of a job.
     AbortDone { job: u64 },
     /// The cluster's other nodes have finished their part of a job, or have failed to.
-    Elsewhere { job: u64, is_done: bool },
+    RemoteDone { job: u64, is_done: bool },
     /// Perform an operation on a LUN on behalf of the cluster.
     Order { unit: LunHandle, order: LunOperation, completion: Arc<CompletionGuard> },
     /// These targets were added, changed or removed in the snapshot: update their sessions.
-    Refresh { targets: Arc<[Tid]>, answer: ReplySender<()> },
+    Refresh { targets: Arc<[Tid]>, reply: ReplySender<()> },
     /// Start accepting connections on a socket.
-    Listen { socket: OwnedFd, address: SocketAddr, tag: u16, answer: ReplySender<()> },
+    Listen { socket: OwnedFd, address: SocketAddr, tag: u16, reply: ReplySender<()> },
     /// Stop listening on an address.
-    Unlisten { address: SocketAddr, answer: ReplySender<()> },
+    Unlisten { address: SocketAddr, reply: ReplySender<()> },
     /// Count the LUN's tasks in flight.
-    CountTasks { unit: LunHandle, answer: ReplySender<usize> },
+    CountTasks { unit: LunHandle, reply: ReplySender<usize> },
     /// Remove the LUN from every session, abort its tasks, and reply when this worker no longer uses it.
-    CloseUnit { unit: LunHandle, answer: ReplySender<()> },
+    CloseUnit { unit: LunHandle, reply: ReplySender<()> },
     /// The LUN's backing store has changed: reopen its channel.
-    ReopenUnit { unit: LunHandle, answer: ReplySender<()> },
+    ReopenUnit { unit: LunHandle, reply: ReplySender<()> },
     /// Report the LUN's counters.
-    UnitStats { unit: LunHandle, answer: ReplySender<Vec<NexusStats>> },
+    UnitStats { unit: LunHandle, reply: ReplySender<Vec<NexusStats>> },
     /// Report the counters of all LUNs.
-    AllStats { answer: ReplySender<Vec<(LunHandle, NexusStats)>> },
+    AllStats { reply: ReplySender<Vec<(LunHandle, NexusStats)>> },
     /// List a target's sessions.
-    Sessions { tid: Tid, answer: ReplySender<Vec<SessionView>> },
+    Sessions { tid: Tid, reply: ReplySender<Vec<SessionView>> },
     /// Drop a connection. The reply says whether the session, and the connection, were on this worker.
-    DropConnection { tid: Tid, sid: u64, cid: u32, answer: ReplySender<(bool, bool)> },
+    DropConnection { tid: Tid, sid: u64, cid: u32, reply: ReplySender<(bool, bool)> },
     /// Drop all sessions of a target, or only session `sid`. The reply comes when they have ended.
-    DropSessions { tid: Tid, sid: Option<u64>, answer: ReplySender<()> },
+    DropSessions { tid: Tid, sid: Option<u64>, reply: ReplySender<()> },
     /// Ask the sessions with these (local, peer) connections to log out. The reply is their number.
-    RequestLogout { connections: Arc<BTreeSet<(SocketAddr, SocketAddr)>>, answer: ReplySender<usize> },
+    RequestLogout { connections: Arc<BTreeSet<(SocketAddr, SocketAddr)>>, reply: ReplySender<usize> },
     /// Drop the sessions that a fence matches, and report what is left of them. `index` is the receiving worker's number.
-    Fence { closing: Arc<FenceParams>, index: usize, answer: ReplySender<(usize, FenceProgress)> },
+    Fence { closing: Arc<FenceParams>, index: usize, reply: ReplySender<(usize, FenceProgress)> },
 }

@@ -80,9 +80,9 @@ pub struct EngineConfig {
     pub control_port: i16,
     /// The reactor that owns the registry's devices. The first worker runs there, so its sessions reach them without a thread
     /// switch.
-    pub home: Option<ReactorThread>,
+    pub reactor: Option<ReactorThread>,
     /// The store for the state of clustered LUNs.
-    pub keeper: Option<Arc<crate::ledger_driver::LedgerStore>>,
+    pub ledger_store: Option<Arc<crate::ledger_driver::LedgerStore>>,
     /// The link to the node's cluster, for targets that are cluster services.
     pub services: Arc<ServiceTargets>,
 }
@@ -96,8 +96,8 @@ impl Default for EngineConfig {
             spin: true,
             registry: Arc::default(),
             control_port: 0,
-            home: None,
-            keeper: None,
+            reactor: None,
+            ledger_store: None,
             services: Arc::default(),
         }
     }
@@ -117,7 +117,7 @@ impl TargetEngine {
     pub fn start(config: EngineConfig) -> io::Result<TargetEngine> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let count = if config.threads == 0 { cores } else { config.threads };
-        let reactor_thread = config.home.clone();
+        let reactor_thread = config.reactor.clone();
         let shared = Arc::new(EngineShared::new(config, count)?);
         let start_error = |e: io::Error| {
             io::Error::new(e.kind(), format!("cannot start a reactor (io_uring is required): {e}"))
@@ -139,7 +139,7 @@ impl TargetEngine {
             return Err(e);
         }
         engine.shared.watch_sizes();
-        engine.shared.config.keeper.iter().for_each(|ledger| ledger.target_started(engine.admission()));
+        engine.shared.config.ledger_store.iter().for_each(|ledger| ledger.target_started(engine.admission()));
         Ok(engine)
     }
 
@@ -153,9 +153,11 @@ impl TargetEngine {
             };
             let worker = reactor_thread.install(THREAD_START_TIMEOUT, make)?;
             mailboxes.push(
-                worker.ask(THREAD_START_TIMEOUT, |worker| worker.post.clone()).map_err(io::Error::other)?,
+                worker
+                    .call(THREAD_START_TIMEOUT, |worker| worker.sender.clone())
+                    .map_err(io::Error::other)?,
             );
-            if index == 0 && self.shared.config.home.is_some() {
+            if index == 0 && self.shared.config.reactor.is_some() {
                 self.hosted_worker = Some(worker);
             }
         }
@@ -182,12 +184,12 @@ impl TargetEngine {
     pub fn stop(self) {
         self.shared.stop_watching();
         let own = &self.reactor_threads
-            [usize::from(self.shared.config.home.is_some()).min(self.reactor_threads.len())..];
+            [usize::from(self.shared.config.reactor.is_some()).min(self.reactor_threads.len())..];
         own.iter().for_each(ReactorThread::stop);
         self.hosted_worker.iter().for_each(drain_and_remove_worker);
         own.iter().for_each(ReactorThread::join);
         self.shared.units().iter().for_each(|unit| unit.release_binding());
-        self.shared.admission.let_go();
+        self.shared.admission.release_lock();
     }
 }
 
@@ -195,7 +197,7 @@ impl TargetEngine {
 fn drain_and_remove_worker(worker: &HandlerRef<Worker>) {
     // As when a thread exits, wait for outstanding disk I/O.
     while matches!(
-        worker.ask(THREAD_START_TIMEOUT, Worker::leave),
+        worker.call(THREAD_START_TIMEOUT, Worker::drain_all),
         Ok(false) | Err(ReactorCallError::TimedOut)
     ) {
         std::thread::sleep(STOP_POLL_INTERVAL);

@@ -28,7 +28,7 @@ impl EngineBackend {
         let removed = old.targets.iter().filter(|t| snapshot.target(t.tid).is_none());
         let tids: Arc<[Tid]> = changed.iter().map(|(new, _)| new.tid).chain(removed.map(|t| t.tid)).collect();
         if !tids.is_empty() {
-            self.ask(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), answer: reply });
+            self.query_workers(|reply| WorkerMessage::Refresh { targets: Arc::clone(&tids), answer: reply });
         }
         for (new, before) in changed {
             if before
@@ -67,7 +67,7 @@ impl Worker {
             let Some(mut state) = self.sessions.remove(&id) else { continue };
             match state.target(&snapshot) {
                 Some(target) => self.update_session_luns(&mut state, target),
-                None => self.end_session(id, state.served, CloseMode::DropNow),
+                None => self.end_session(id, state.is_service, CloseMode::DropNow),
             }
             self.sessions.insert(id, state);
         }

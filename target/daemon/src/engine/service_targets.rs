@@ -37,7 +37,7 @@ const PORTAL_GROUP: u16 = 1;
 /// The interface to the node's cluster. No method blocks.
 pub trait ServiceCluster: Send + Sync {
     /// Whether this node currently holds a valid lease.
-    fn may_act(&self) -> bool;
+    fn has_lease(&self) -> bool;
     /// Reports that the named target's sessions have changed.
     fn sessions_changed(&self, target: &str);
 }
@@ -80,12 +80,17 @@ impl ServiceTargets {
         self.names.read().unwrap_or_else(PoisonError::into_inner).contains(&name.to_lowercase())
     }
 
-    pub(super) fn may_act(&self) -> bool {
-        self.cluster.read().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|c| c.may_act())
+    pub(super) fn has_lease(&self) -> bool {
+        self.cluster.read().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|c| c.has_lease())
     }
 
     /// Records a new session with these addresses, or the end of a session if `addresses` is `None`.
-    pub(super) fn note(&self, nexus: NexusId, target: &str, addresses: Option<(SocketAddr, SocketAddr)>) {
+    pub(super) fn record_session(
+        &self,
+        nexus: NexusId,
+        target: &str,
+        addresses: Option<(SocketAddr, SocketAddr)>,
+    ) {
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         match addresses {
             Some((local, peer)) => sessions.insert(nexus.0, (target.to_owned(), local, peer)),
@@ -100,10 +105,10 @@ impl ServiceTargets {
 impl EngineShared {
     /// Whether a session with this service would end at its first request. After each such end, the initiator resets the LUN
     /// through its other path, which aborts the tasks of all hosts.
-    pub fn has_given_up(&self, target: &TargetSnapshot) -> bool {
+    pub fn is_service_unavailable(&self, target: &TargetSnapshot) -> bool {
         let now = reactor::clock::now().as_nanos();
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
-        target.served.is_some() && units.any(|unit| now < unit.taken_over_until.load(Ordering::Acquire))
+        target.service.is_some() && units.any(|unit| now < unit.taken_over_until.load(Ordering::Acquire))
     }
 }
 
@@ -119,28 +124,28 @@ impl Worker {
             // below.
             let _ = rustix::net::connect_unspec(&*conn.handle);
         }
-        with_machine!(self, close_session, id, CloseMode::Cut);
+        with_machine!(self, close_session, id, CloseMode::Drop);
     }
 
     /// Ends a task and its session instead of reporting the error, if the error concerns this node rather than the disk. Returns
     /// whether it did.
     pub fn suppress_node_local_error(&mut self, key: usize, error: IoError) -> bool {
-        let Some(running) = self.tasks.get(key).filter(|running| running.place.unit.served) else {
+        let Some(running) = self.tasks.get(key).filter(|running| running.session_lun.unit.is_service) else {
             return false;
         };
         let is_node_local =
             matches!(error.kind, IoErrorKind::Fenced | IoErrorKind::Frozen | IoErrorKind::Gone);
-        if !is_node_local && self.shared.config.services.may_act() {
+        if !is_node_local && self.shared.config.services.has_lease() {
             return false;
         }
         if error.kind == IoErrorKind::Fenced {
             running
-                .place
+                .session_lun
                 .unit
                 .taken_over_until
                 .store((self.now + LOGIN_DEFER_PERIOD).as_nanos(), Ordering::Release);
         }
-        self.end_session(running.session, true, CloseMode::Cut);
+        self.end_session(running.session, true, CloseMode::Drop);
         self.end_tasks(&[key]);
         true
     }
@@ -152,7 +157,7 @@ impl EngineBackend {
         for address in
             self.service_only_portals.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>()
         {
-            self.ask(|reply| WorkerMessage::Unlisten { address, answer: reply });
+            self.query_workers(|reply| WorkerMessage::Unlisten { address, answer: reply });
         }
         for &address in wanted {
             if self.listening.iter().chain(&self.service_only_portals).any(|own| covers(*own, address)) {

@@ -43,13 +43,13 @@ pub(super) struct PendingMigration {
 
 /// All of a worker's state for a session, in transit.
 pub(crate) struct MigratingSession {
-    moved: SessionHandover,
+    handover: SessionHandover,
     socket: Arc<OwnedFd>,
     peer: PeerInfo,
     nexus: Nexus,
-    served: bool,
+    is_service: bool,
     last_work_total: u64,
-    places: Vec<MigratingLun>,
+    luns: Vec<MigratingLun>,
 }
 
 /// A [`SessionLun`] in a form that can be sent to another thread.
@@ -66,13 +66,13 @@ impl Worker {
     pub fn can_migrate(&self, id: SessionId) -> bool {
         let config = &self.shared.config;
         let names =
-            if self.index == 0 && config.home.is_some() { config.registry.names() } else { Vec::new() };
+            if self.index == 0 && config.reactor.is_some() { config.registry.names() } else { Vec::new() };
         let uses_local_device = |session_lun: &Rc<SessionLun>| {
             session_lun.counters.borrow().is_some()
                 && names.iter().any(|name| self.shared.is_on(&session_lun.unit, name))
         };
         self.machine.migratable_conn(id).is_some()
-            && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(uses_local_device))
+            && self.sessions.get(&id).is_some_and(|s| !s.luns.iter().any(uses_local_device))
     }
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
@@ -107,7 +107,7 @@ impl Worker {
             _ if until <= self.now => true,
             Some(MigrationReadiness::Now) => self.migrate_out(session, conn, to).is_some(),
             Some(MigrationReadiness::No) => true,
-            Some(MigrationReadiness::Soon) | None => false,
+            Some(MigrationReadiness::AfterDrain) | None => false,
         };
         if is_finished {
             self.leaving = None;
@@ -123,23 +123,30 @@ impl Worker {
         // A background task holds a reference to its LUN state, and prevents the move.
         self.sessions
             .get(&id)
-            .filter(|state| state.places.iter().all(|session_lun| Rc::strong_count(session_lun) == 1))?;
+            .filter(|state| state.luns.iter().all(|session_lun| Rc::strong_count(session_lun) == 1))?;
         self.conn(conn)?;
         let moved = self.machine.migrate_out(id)?;
         let (state, conn) = (self.sessions.remove(&id)?, self.remove_conn(conn)?);
-        let luns = state.places.into_iter().filter_map(Rc::into_inner);
+        let luns = state.luns.into_iter().filter_map(Rc::into_inner);
         let luns = luns
             .map(|SessionLun { lun, unit, itl, counters, .. }| MigratingLun { lun, unit, itl, counters })
             .collect();
         let key = Arc::clone(&moved.info().key);
-        let socket = conn.handle.share();
-        let WorkerSession { nexus, served, last_work_total, .. } = state;
-        let migrating =
-            MigratingSession { moved, socket, peer: conn.peer, nexus, served, last_work_total, places: luns };
+        let socket = conn.handle.shared_fd();
+        let WorkerSession { nexus, is_service: served, last_work_total, .. } = state;
+        let migrating = MigratingSession {
+            handover: moved,
+            socket,
+            peer: conn.peer,
+            nexus,
+            is_service: served,
+            last_work_total,
+            luns,
+        };
         // Hold the table's lock, so that a login that finds the session on the new worker is queued behind it.
         let mut table = shared.sessions();
         match mailbox.send(WorkerMessage::Session(Box::new(migrating))) {
-            Ok(()) => table.moved(&key, to),
+            Ok(()) => table.record_move(&key, to),
             Err(full) => {
                 drop(table);
                 self.handle_message(full.0);
@@ -150,9 +157,17 @@ impl Worker {
 
     /// Takes over a session from another worker.
     pub fn migrate_in(&mut self, migrating: MigratingSession) {
-        let MigratingSession { moved, socket, peer, nexus, served, last_work_total, places: luns } =
-            migrating;
-        let (tid, tsih, incarnation) = (moved.info().tid, moved.info().tsih, moved.info().life.clone());
+        let MigratingSession {
+            handover: moved,
+            socket,
+            peer,
+            nexus,
+            is_service: served,
+            last_work_total,
+            luns,
+        } = migrating;
+        let (tid, tsih, incarnation) =
+            (moved.info().tid, moved.info().tsih, moved.info().incarnation.clone());
         tracing::debug!(
             target = %nexus.target.name,
             session = tsih,
@@ -162,17 +177,17 @@ impl Worker {
         );
         let owner = Rc::new(SessionOwner {
             initiator: Arc::clone(&nexus.initiator),
-            life: incarnation,
+            incarnation,
             liveness: Liveness::default(),
         });
         let restore_lun = |MigratingLun { lun, unit, itl, counters }| {
-            Rc::new(SessionLun { lun, unit, party: Rc::clone(&owner), itl, counters })
+            Rc::new(SessionLun { lun, unit, owner: Rc::clone(&owner), itl, counters })
         };
         let luns = luns.into_iter().map(restore_lun).collect();
         let (session, conn) = with_machine!(self, migrate_in, moved);
         self.sessions.insert(
             session,
-            WorkerSession { tid, nexus, tsih, served, party: owner, places: luns, last_work_total },
+            WorkerSession { tid, nexus, tsih, is_service: served, owner, luns, last_work_total },
         );
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }

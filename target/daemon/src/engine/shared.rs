@@ -37,14 +37,14 @@ pub(crate) struct BackedUnit {
     /// `None` unless the device was opened by a local path.
     pub backing_file: Mutex<Option<BackingFile>>,
     pub throttle: Throttle,
-    pub past: EndedSessionTotals,
+    pub ended_session_totals: EndedSessionTotals,
     /// Which disk the LUN is to initiators. `None` while it has no backing store.
     pub identity: Mutex<Option<LunIdentity>>,
     pub target: String,
     /// Set if the cluster persists the LUN's state.
     pub registration: Mutex<Option<LunRegistration>>,
     /// Whether the LUN's target is a cluster service.
-    pub served: bool,
+    pub is_service: bool,
     /// Until this time, in nanoseconds, the device is considered taken over by another node.
     pub taken_over_until: AtomicU64,
 }
@@ -85,17 +85,17 @@ impl ResizeWatcher for ResizeForwarder {
 
 #[derive(Default)]
 pub(crate) struct SessionTable {
-    places: HashMap<SessionKey, SessionLocation>,
+    locations: HashMap<SessionKey, SessionLocation>,
     used: HashSet<u16>,
     last: u16,
 }
 
 impl SessionTable {
     pub fn register(&mut self, key: &SessionKey, thread: u32) -> RegisterOutcome {
-        if let Some(location) = self.places.get(key) {
+        if let Some(location) = self.locations.get(key) {
             return RegisterOutcome::OnThread(location.thread);
         }
-        if self.places.len() >= base::limits::SESSIONS_MAX {
+        if self.locations.len() >= base::limits::SESSIONS_MAX {
             return RegisterOutcome::Full;
         }
         loop {
@@ -104,17 +104,17 @@ impl SessionTable {
                 break;
             }
         }
-        self.places.insert(key.clone(), SessionLocation { thread, tsih: self.last });
+        self.locations.insert(key.clone(), SessionLocation { thread, tsih: self.last });
         RegisterOutcome::Registered { tsih: self.last }
     }
 
     pub fn find(&self, key: &SessionKey) -> Option<SessionLocation> {
-        self.places.get(key).copied()
+        self.locations.get(key).copied()
     }
 
     /// Records that the session has moved to `thread`.
-    pub fn moved(&mut self, key: &SessionKey, thread: u32) {
-        if let Some(location) = self.places.get_mut(key) {
+    pub fn record_move(&mut self, key: &SessionKey, thread: u32) {
+        if let Some(location) = self.locations.get_mut(key) {
             location.thread = thread;
         }
     }
@@ -122,13 +122,13 @@ impl SessionTable {
     /// How many sessions each target has.
     pub fn counts(&self) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
-        self.places.keys().for_each(|key| *counts.entry(key.target.clone()).or_default() += 1);
+        self.locations.keys().for_each(|key| *counts.entry(key.target.clone()).or_default() += 1);
         counts
     }
 
     pub fn unregister(&mut self, key: &SessionKey, tsih: u16) {
-        if self.places.get(key).is_some_and(|p| p.tsih == tsih) {
-            self.places.remove(key);
+        if self.locations.get(key).is_some_and(|p| p.tsih == tsih) {
+            self.locations.remove(key);
             self.used.remove(&tsih);
         }
     }

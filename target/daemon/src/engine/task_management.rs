@@ -52,11 +52,11 @@ struct AbortJobPart {
 #[derive(Default)]
 pub(super) struct PendingJobs {
     last: u64,
-    own: HashMap<u64, AbortJob>,
+    owned_jobs: HashMap<u64, AbortJob>,
     parts: HashMap<u64, AbortJobPart>,
     closing_units: Vec<(LunHandle, ReplySender<()>)>,
     /// LUNs whose sessions were dropped, but whose tasks have not ended yet.
-    pub cuts: Vec<(LunHandle, Arc<CompletionGuard>)>,
+    pub draining_luns: Vec<(LunHandle, Arc<CompletionGuard>)>,
     closing_targets: Vec<(Tid, Option<u64>, ReplySender<()>)>,
 }
 
@@ -83,23 +83,23 @@ impl Worker {
         };
         let owner = Rc::new(SessionOwner {
             initiator: Arc::clone(&nexus.initiator),
-            life: info.life.clone(),
+            incarnation: info.incarnation.clone(),
             liveness: Liveness::default(),
         });
         let (snapshot, services) = (self.shared.snapshot(), &self.shared.config.services);
         let served = snapshot
             .target_by_name(&key.target)
-            .map_or_else(|| services.has(&key.target), |t| t.served.is_some());
+            .map_or_else(|| services.has(&key.target), |t| t.service.is_some());
         if let Some(first) = info.connections.first().filter(|_| served) {
-            services.note(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
+            services.record_session(nexus.id, &key.target, Some((first.peer.local, first.peer.peer)));
         }
         let mut state = WorkerSession {
             tid: info.tid,
             nexus,
             tsih: info.tsih,
-            served,
-            party: owner,
-            places: Vec::new(),
+            is_service: served,
+            owner,
+            luns: Vec::new(),
             last_work_total: 0,
         };
         match state.target(&snapshot) {
@@ -112,21 +112,21 @@ impl Worker {
 
     pub fn session_down(&mut self, id: SessionId, logged_out: bool) {
         let Some(state) = self.sessions.remove(&id) else { return };
-        if state.served {
-            self.shared.config.services.note(state.nexus.id, &state.nexus.target.name, None);
+        if state.is_service {
+            self.shared.config.services.record_session(state.nexus.id, &state.nexus.target.name, None);
         }
-        for session_lun in &state.places {
+        for session_lun in &state.luns {
             if logged_out {
                 session_lun.unit.lu.logged_out(state.nexus.id);
             }
-            session_lun.end(state.nexus.id);
+            session_lun.detach(state.nexus.id);
         }
         self.finish_pending_target_closes();
     }
 
     pub(super) fn update_session_luns(&mut self, state: &mut WorkerSession, target: &TargetSnapshot) {
         let units = target.visible_luns(&state.nexus.initiator.name);
-        let (retained, removed): (Vec<_>, Vec<_>) = std::mem::take(&mut state.places)
+        let (retained, removed): (Vec<_>, Vec<_>) = std::mem::take(&mut state.luns)
             .into_iter()
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
         for session_lun in removed {
@@ -137,26 +137,20 @@ impl Worker {
                     .filter(|(_, t)| t.is_session_io_on(&session_lun))
                     .for_each(|(_, t)| t.mark_medium_gone());
             }
-            session_lun.end(state.nexus.id);
+            session_lun.detach(state.nexus.id);
         }
-        state.places = retained;
+        state.luns = retained;
         for (&lun, &(handle, _)) in &units {
-            if state.places.iter().any(|p| p.unit.handle == handle) {
+            if state.luns.iter().any(|p| p.unit.handle == handle) {
                 continue;
             }
             let Some(unit) = self.shared.unit(handle) else { continue };
             let itl = RefCell::new(unit.lu.attach(&state.nexus));
-            let owner = Rc::clone(&state.party);
-            state.places.push(Rc::new(SessionLun {
-                lun,
-                unit,
-                party: owner,
-                itl,
-                counters: RefCell::default(),
-            }));
+            let owner = Rc::clone(&state.owner);
+            state.luns.push(Rc::new(SessionLun { lun, unit, owner, itl, counters: RefCell::default() }));
         }
-        state.places.sort_by_key(|p| p.lun);
-        for session_lun in &state.places {
+        state.luns.sort_by_key(|p| p.lun);
+        for session_lun in &state.luns {
             let read_only = units.get(&session_lun.lun).is_some_and(|(_, access)| access.read_only);
             session_lun.unit.lu.set_nexus_write_protect(state.nexus.id, read_only);
         }
@@ -170,9 +164,9 @@ impl Worker {
         let requester = state.nexus.id;
         let whole_target = matches!(function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
         let luns: Vec<Rc<SessionLun>> = if whole_target {
-            state.places.clone()
+            state.luns.clone()
         } else {
-            let at = iscsi::lun::decode(lun).ok().and_then(|n| state.place(u64::from(n)));
+            let at = iscsi::lun::decode(lun).ok().and_then(|n| state.lun(u64::from(n)));
             at.into_iter().map(Rc::clone).collect()
         };
         if luns.is_empty() {
@@ -205,10 +199,10 @@ impl Worker {
         let make_request =
             if function == TmfFunction::ClearTaskSet { ClusterRequest::Clear } else { ClusterRequest::Reset };
         let send_to_cluster = |unit: &Arc<BackedUnit>| {
-            let mailbox = self.post.clone();
-            unit.lu.ask(make_request(Box::new(move |verdict| {
+            let mailbox = self.sender.clone();
+            unit.lu.submit_to_cluster(make_request(Box::new(move |verdict| {
                 if mailbox
-                    .send(WorkerMessage::Elsewhere { job, is_done: verdict == ClusterVerdict::Agreed })
+                    .send(WorkerMessage::RemoteDone { job, is_done: verdict == ClusterVerdict::Committed })
                     .is_err()
                 {
                     tracing::error!(
@@ -231,7 +225,8 @@ impl Worker {
 
     /// Records whether the other nodes have also reset a LUN.
     pub fn on_remote_reset_done(&mut self, job: u64, is_done: bool) {
-        if let Some(AbortJob { after: JobCompletion::Tmf { response, .. }, .. }) = self.jobs.own.get_mut(&job)
+        if let Some(AbortJob { after: JobCompletion::Tmf { response, .. }, .. }) =
+            self.jobs.owned_jobs.get_mut(&job)
             && !is_done
         {
             *response = TmfResponse::Rejected;
@@ -277,8 +272,9 @@ impl Worker {
     ) {
         let workers = self.shared.mailboxes().len();
         own.open += workers;
-        self.jobs.own.insert(job, own);
-        let request = AbortRequest { from: self.index, job, units, nexuses, spare: skipped_nexus, close };
+        self.jobs.owned_jobs.insert(job, own);
+        let request =
+            AbortRequest { from: self.index, job, units, nexuses, exempt_nexus: skipped_nexus, close };
         // A session that is moving here has no tasks, but may have to be closed. Queue the message, so that it arrives after the
         // session.
         let needs_message = |to: &u32| *to != self.index || close.is_some();
@@ -299,15 +295,13 @@ impl Worker {
         let mut close: Vec<SessionId> = Vec::new();
         for (&id, state) in &self.sessions {
             let nexus = state.nexus.id;
-            if request.spare == Some(nexus) || request.nexuses.as_ref().is_some_and(|n| !n.contains(&nexus)) {
+            if request.exempt_nexus == Some(nexus)
+                || request.nexuses.as_ref().is_some_and(|n| !n.contains(&nexus))
+            {
                 continue;
             }
-            let hit: Vec<u64> = state
-                .places
-                .iter()
-                .filter(|p| request.units.contains(&p.unit.handle))
-                .map(|p| p.lun)
-                .collect();
+            let hit: Vec<u64> =
+                state.luns.iter().filter(|p| request.units.contains(&p.unit.handle)).map(|p| p.lun).collect();
             let fields = hit.iter().filter_map(|&lun| iscsi::lun::encode(u32::try_from(lun).ok()?));
             wanted.extend(fields.map(|field| (id, Some(field))));
             if request.close == Some(state.tid) && !hit.is_empty() {
@@ -344,12 +338,12 @@ impl Worker {
 
     /// Records that one part of this worker's job has finished.
     pub fn job_part_done(&mut self, number: u64) {
-        let Some(job) = self.jobs.own.get_mut(&number) else { return };
+        let Some(job) = self.jobs.owned_jobs.get_mut(&number) else { return };
         job.open -= 1;
         if job.open > 0 {
             return;
         }
-        let Some(job) = self.jobs.own.remove(&number) else { return };
+        let Some(job) = self.jobs.owned_jobs.remove(&number) else { return };
         match job.after {
             JobCompletion::Tmf { tmf, response } => with_machine!(self, tmf_done, tmf, response),
             JobCompletion::Cluster(completion) => drop(completion),
@@ -361,9 +355,9 @@ impl Worker {
     pub fn close_unit(&mut self, unit: LunHandle, reply: ReplySender<()>) {
         let mut aborts = Vec::new();
         for (&id, state) in &mut self.sessions {
-            let Some(at) = state.places.iter().position(|p| p.unit.handle == unit) else { continue };
-            let session_lun = state.places.remove(at);
-            session_lun.end(state.nexus.id);
+            let Some(at) = state.luns.iter().position(|p| p.unit.handle == unit) else { continue };
+            let session_lun = state.luns.remove(at);
+            session_lun.detach(state.nexus.id);
             aborts.extend(
                 u32::try_from(session_lun.lun).ok().and_then(iscsi::lun::encode).map(|field| (id, field)),
             );
@@ -382,7 +376,7 @@ impl Worker {
     /// Completes the close of each LUN that no task on this worker uses any more.
     pub fn finish_pending_lun_closes(&mut self) {
         let tasks = &self.tasks;
-        self.jobs.cuts.retain(|(unit, _)| tasks.iter().any(|(_, t)| t.is_on(*unit)));
+        self.jobs.draining_luns.retain(|(unit, _)| tasks.iter().any(|(_, t)| t.is_on(*unit)));
         if self.jobs.closing_units.is_empty() {
             return;
         }
@@ -420,7 +414,7 @@ impl Worker {
     }
 
     pub fn unit_stats(&self, unit: LunHandle) -> Vec<NexusStats> {
-        let on = |state: &WorkerSession| state.places.iter().find(|p| p.unit.handle == unit).map(Rc::clone);
+        let on = |state: &WorkerSession| state.luns.iter().find(|p| p.unit.handle == unit).map(Rc::clone);
         self.sessions.values().filter_map(|state| Some(self.stats_of(state, &*on(state)?))).collect()
     }
 
@@ -428,7 +422,7 @@ impl Worker {
     pub fn all_stats(&self) -> Vec<(LunHandle, NexusStats)> {
         let mut all = Vec::new();
         for state in self.sessions.values() {
-            let busy = state.places.iter().filter(|p| p.counters.borrow().is_some());
+            let busy = state.luns.iter().filter(|p| p.counters.borrow().is_some());
             all.extend(busy.map(|p| (p.unit.handle, self.stats_of(state, p))));
         }
         all
@@ -461,8 +455,8 @@ impl Worker {
         let ids: Vec<SessionId> = self.machine.sessions().filter(is_selected).map(|s| s.id).collect();
         for id in ids {
             // A single session is dropped only when its host has lost access. End it even if the host has stopped reading.
-            let mode = if sid.is_some() { CloseMode::Cut } else { CloseMode::DropNow };
-            self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.served), mode);
+            let mode = if sid.is_some() { CloseMode::Drop } else { CloseMode::DropNow };
+            self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.is_service), mode);
         }
         self.jobs.closing_targets.push((tid, sid, reply));
         self.finish_pending_target_closes();

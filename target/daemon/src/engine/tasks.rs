@@ -28,7 +28,7 @@ const BUFFER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The owner of a session. Tasks that outlive the session keep it too.
 pub(super) struct SessionOwner {
     pub initiator: Arc<scsi::InitiatorPort>,
-    pub life: Option<base::NodeIncarnation>,
+    pub incarnation: Option<base::NodeIncarnation>,
     pub liveness: Liveness,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct SessionOwner {
 pub(super) struct SessionLun {
     pub lun: u64,
     pub unit: Arc<BackedUnit>,
-    pub party: Rc<SessionOwner>,
+    pub owner: Rc<SessionOwner>,
     pub itl: RefCell<ItNexusLun>,
     /// `None` until the session transfers data, which never happens for most LUNs of most sessions.
     pub counters: RefCell<Option<Box<IoCounters>>>,
@@ -44,10 +44,10 @@ pub(super) struct SessionLun {
 
 impl SessionLun {
     /// Detaches the session from the LUN, because the session has ended or no longer has the LUN.
-    pub fn end(&self, nexus: scsi::NexusId) {
+    pub fn detach(&self, nexus: scsi::NexusId) {
         self.unit.lu.detach(nexus);
         if let Some(counters) = self.counters.take() {
-            self.unit.past.add(&counters);
+            self.unit.ended_session_totals.add(&counters);
         }
     }
 }
@@ -58,10 +58,10 @@ pub(super) struct WorkerSession {
     pub nexus: Nexus,
     pub tsih: u16,
     /// Whether the session's target is a cluster service.
-    pub served: bool,
-    pub party: Rc<SessionOwner>,
+    pub is_service: bool,
+    pub owner: Rc<SessionOwner>,
     /// The session's LUNs, sorted by number.
-    pub places: Vec<Rc<SessionLun>>,
+    pub luns: Vec<Rc<SessionLun>>,
     /// The session's total work at the last load check of [`super::balance`].
     pub last_work_total: u64,
 }
@@ -71,11 +71,11 @@ impl WorkerSession {
     /// service.
     pub fn target<'a>(&self, snapshot: &'a Snapshot) -> Option<&'a Arc<TargetSnapshot>> {
         let target = snapshot.target(self.tid).filter(|target| target.name == self.nexus.target.name);
-        target.filter(|target| target.ready || target.served.is_none())
+        target.filter(|target| target.ready || target.service.is_none())
     }
 
-    pub fn place(&self, lun: u64) -> Option<&Rc<SessionLun>> {
-        find_session_lun(&self.places, lun)
+    pub fn lun(&self, lun: u64) -> Option<&Rc<SessionLun>> {
+        find_session_lun(&self.luns, lun)
     }
 }
 
@@ -103,13 +103,13 @@ pub(super) struct RunningTask {
     /// `None` once the task has replied and continues in the background.
     pub id: Option<TaskId>,
     pub session: SessionId,
-    pub place: Rc<SessionLun>,
+    pub session_lun: Rc<SessionLun>,
     task: Task,
     pub serial: u64,
     began: Mono,
     /// When the task's outstanding request was submitted to the device.
     submitted: Option<Mono>,
-    way: IoDirection,
+    direction: IoDirection,
     bytes: u64,
     /// The initiator gets no reply. The session state machine is notified once nothing is running.
     pub aborted: bool,
@@ -127,7 +127,7 @@ pub(super) struct RunningTask {
 impl RunningTask {
     /// Whether the task was sent to this LUN, or has a request in flight on its device.
     pub fn is_on(&self, unit: LunHandle) -> bool {
-        self.place.unit.handle == unit || (self.busy && self.active_unit().handle == unit)
+        self.session_lun.unit.handle == unit || (self.busy && self.active_unit().handle == unit)
     }
 
     /// Whether the task is a copy that was sent to another LUN but names this one.
@@ -137,9 +137,9 @@ impl RunningTask {
 
     /// Whether the task is a read, write or copy by this session that involves this LUN.
     pub fn is_session_io_on(&self, session_lun: &SessionLun) -> bool {
-        Rc::ptr_eq(&self.place.party, &session_lun.party)
-            && (self.way != IoDirection::Other || self.cdb[0] == 0x83)
-            && (self.place.unit.handle == session_lun.unit.handle || self.names(&session_lun.unit))
+        Rc::ptr_eq(&self.session_lun.owner, &session_lun.owner)
+            && (self.direction != IoDirection::Other || self.cdb[0] == 0x83)
+            && (self.session_lun.unit.handle == session_lun.unit.handle || self.names(&session_lun.unit))
     }
 
     /// Since when the task has been waiting for its device.
@@ -153,7 +153,7 @@ impl RunningTask {
 
     /// The LUN that the task is currently working on.
     pub fn active_unit(&self) -> &Arc<BackedUnit> {
-        self.copy_unit.as_ref().unwrap_or(&self.place.unit)
+        self.copy_unit.as_ref().unwrap_or(&self.session_lun.unit)
     }
 
     /// Whether the task is persisting a change that has already been made, and so must run to completion.
@@ -186,7 +186,7 @@ impl Ord for ThrottledTask {
 impl Worker {
     pub fn execute(&mut self, id: TaskId, session: SessionId, lun: u64, command: scsi::Command) {
         // A session that the engine does not know (its target was deleted during the login) has no LUNs.
-        let luns = self.sessions.get(&session).map_or(&[][..], |s| &s.places);
+        let luns = self.sessions.get(&session).map_or(&[][..], |s| &s.luns);
         let inventory = SessionInventory(luns);
         let session_lun = iscsi::lun::decode(lun).ok().and_then(|n| find_session_lun(luns, u64::from(n)));
         let Some(session_lun) = session_lun.map(Rc::clone) else {
@@ -208,12 +208,12 @@ impl Worker {
         let key = self.tasks.insert(RunningTask {
             id: Some(id),
             session,
-            place: session_lun,
+            session_lun,
             task,
             serial: self.serial,
             began: self.now,
             submitted: None,
-            way: direction,
+            direction,
             bytes,
             aborted: false,
             busy: false,
@@ -290,7 +290,7 @@ impl Worker {
         loop {
             let Some(running) = self.tasks.get_mut(key) else { return };
             let serial = running.serial;
-            let mailbox = &self.post;
+            let mailbox = &self.sender;
             let waker = || -> scsi::Waker {
                 let mailbox = mailbox.clone();
                 Box::new(move || {
@@ -338,8 +338,8 @@ impl Worker {
         let Some(running) = self.tasks.get(key) else { return };
         if running.outdated {
             self.drive(key, failed(IoErrorKind::Gone));
-        } else if running.place.itl.borrow().is_alone()
-            || self.may_write(running.session, &running.place.party)
+        } else if running.session_lun.itl.borrow().is_sole_nexus()
+            || self.may_write(running.session, &running.session_lun.owner)
         {
             self.drive(key, TaskInput::Woken);
         } else {
@@ -354,11 +354,12 @@ impl Worker {
         let mut shared_write = None;
         // A sanitize operation was confirmed when it started, and continues without its initiator.
         if let Some(bytes) = op.changes().filter(|_| !running.task.outlives_abort())
-            && (on.is_some() || !running.place.itl.borrow().is_alone())
+            && (on.is_some() || !running.session_lun.itl.borrow().is_sole_nexus())
         {
-            let (owner, unit) = (&running.place.party, on.as_ref().unwrap_or(&running.place.unit.lu));
+            let (owner, unit) =
+                (&running.session_lun.owner, on.as_ref().unwrap_or(&running.session_lun.unit.lu));
             let may_write = self.may_write(running.session, owner);
-            shared_write = may_write.then(|| unit.track_write(bytes, owner.liveness.heard())).flatten();
+            shared_write = may_write.then(|| unit.track_write(bytes, owner.liveness.last_seen())).flatten();
             if !may_write || (shared_write.is_some() && !owner.liveness.is_confirmed()) {
                 let write = DeferredWrite { key, serial: running.serial, on, op: Some(op) };
                 return self.late_writes.defer(self.now, running.session, write);
@@ -400,7 +401,7 @@ impl Worker {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.task.not_submitted();
         // A service target withholds its errors only if this node may have lost it.
-        if self.shared.config.services.may_act() {
+        if self.shared.config.services.has_lease() {
             self.step(key, failed(IoErrorKind::Frozen));
         } else {
             self.drive(key, failed(IoErrorKind::Frozen));
@@ -420,7 +421,7 @@ impl Worker {
             return self.finish_aborted(key);
         }
         if let Err(e) = request.result {
-            let session_lun = &running.place;
+            let session_lun = &running.session_lun;
             session_lun.counters.borrow_mut().get_or_insert_default().errors += 1;
             if !matches!(e.kind, IoErrorKind::ReadOnly | IoErrorKind::Unsupported | IoErrorKind::OutOfRange) {
                 tracing::error!(
@@ -457,8 +458,8 @@ impl Worker {
     fn persist(&mut self, key: usize, serial: u64) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = true;
-        let unit = Arc::clone(&running.place.unit);
-        let mailbox = self.post.clone();
+        let unit = Arc::clone(&running.session_lun.unit);
+        let mailbox = self.sender.clone();
         let done = move |result| {
             if mailbox.send(WorkerMessage::Persisted { key, serial, result }).is_err() {
                 tracing::error!(
@@ -466,13 +467,13 @@ impl Worker {
                 );
             }
         };
-        unit.keep(&self.shared.writer, Box::new(done));
+        unit.persist(&self.shared.writer, Box::new(done));
     }
 
     fn abort_on_behalf_of(&mut self, key: usize, victims: &AbortScope) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = true;
-        let (unit, serial, session) = (running.place.unit.handle, running.serial, running.session);
+        let (unit, serial, session) = (running.session_lun.unit.handle, running.serial, running.session);
         let nexuses = match victims {
             AbortScope::All => None,
             AbortScope::Nexuses(list) => Some(list.as_slice().into()),
@@ -489,8 +490,8 @@ impl Worker {
                 DataIn::Bytes(b) => b.len() as u64,
                 DataIn::Bufs(b) => b.iter().map(|b| b.len() as u64).sum(),
             };
-            if let Some(counters) = running.place.counters.borrow_mut().as_mut() {
-                counters.ended(self.now, running.way, transferred, took);
+            if let Some(counters) = running.session_lun.counters.borrow_mut().as_mut() {
+                counters.ended(self.now, running.direction, transferred, took);
             }
             took
         } else {
@@ -507,7 +508,7 @@ impl Worker {
     fn report_slow(&mut self, key: usize, took: Duration) {
         let Some(running) = self.tasks.get(key) else { return };
         let cdb = running.cdb;
-        let unit = format!("{} lun {}", running.place.unit.target, running.place.lun);
+        let unit = format!("{} lun {}", running.session_lun.unit.target, running.session_lun.lun);
         let initiator = self.sessions.get(&running.session).map(|s| Arc::clone(&s.nexus.initiator));
         self.log_slow(initiator.as_ref().map_or("?", |port| port.name.as_str()), &unit, &cdb, took);
     }
@@ -519,7 +520,7 @@ impl Worker {
             // The task has just ended, and the state machine already knows.
             return;
         };
-        let closing = self.jobs.is_closing(running.place.unit.handle);
+        let closing = self.jobs.is_closing(running.session_lun.unit.handle);
         if !closing && running.task.outlives_abort() {
             // A sanitize operation continues without its command.
             running.id = None;
@@ -548,7 +549,7 @@ impl Worker {
             } else if let Some(channel) = self.channels.get(&running.active_unit().handle) {
                 // A request queued at a frozen I/O gate would block whoever waits for this task, and that may be the one who
                 // opens the gate.
-                channel.recall(key as u64);
+                channel.cancel(key as u64);
             }
         }
     }

@@ -46,7 +46,7 @@ impl CompletionHandler for FinishedRequests {
 pub(super) struct Worker {
     pub index: u32,
     /// The worker's token range on its reactor.
-    pub lane: u8,
+    pub token_range: u8,
     pub shared: Arc<EngineShared>,
     pub ring: Rc<Ring>,
     pub context: ChannelContext,
@@ -55,7 +55,7 @@ pub(super) struct Worker {
     pub entropy: SystemEntropy,
     pub now: Mono,
     pub mailbox: Mailbox<WorkerMessage>,
-    pub post: MailboxSender<WorkerMessage>,
+    pub sender: MailboxSender<WorkerMessage>,
     pub listeners: Vec<Listener>,
     /// Listeners that are paused after a failed accept, and until when.
     pub paused_listeners: Vec<(Mono, usize)>,
@@ -108,7 +108,7 @@ impl Worker {
     pub fn new(index: u32, shared: &Arc<EngineShared>, reactor_context: &ReactorContext, lane: u8) -> Self {
         let ring = Rc::clone(reactor_context.ring());
         ring.set_busy_polling(shared.config.spin);
-        let lock_file = Handle::new(&ring, shared.admission.alive());
+        let lock_file = Handle::new(&ring, shared.admission.io_lock());
         let mailbox = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
         let share = |all: usize| all.div_ceil(shared.load.len()).max(1);
         let machine = SessionMachine::new(MachineConfig {
@@ -119,10 +119,10 @@ impl Worker {
         });
         Worker {
             index,
-            lane,
+            token_range: lane,
             shared: Arc::clone(shared),
             context: ring.channel_context(),
-            post: mailbox.post(),
+            sender: mailbox.sender(),
             mailbox,
             ring,
             machine,
@@ -199,54 +199,54 @@ impl Worker {
             WorkerMessage::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
             WorkerMessage::Session(migrating) => self.migrate_in(*migrating),
             WorkerMessage::LoadRequest { from } => self.report_load(from),
-            WorkerMessage::Busy { busy, from } => self.load.heard(busy, from),
+            WorkerMessage::Busy { busy, from } => self.load.record_peer_load(busy, from),
             WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
             WorkerMessage::Persisted { key, serial, result } => {
                 self.wake(key, serial, scsi::TaskInput::Persisted(result));
             }
             WorkerMessage::Abort(request) => self.abort_local_tasks(&request),
             WorkerMessage::AbortDone { job } => self.job_part_done(job),
-            WorkerMessage::Elsewhere { job, is_done } => self.on_remote_reset_done(job, is_done),
+            WorkerMessage::RemoteDone { job, is_done } => self.on_remote_reset_done(job, is_done),
             WorkerMessage::Order { unit, order: operation, completion } => {
-                self.carry_out(unit, operation, completion);
+                self.execute_lun_operation(unit, operation, completion);
             }
-            WorkerMessage::Refresh { targets, answer: reply } => {
+            WorkerMessage::Refresh { targets, reply } => {
                 self.refresh_sessions(&targets);
                 let _ = reply.send(());
             }
-            WorkerMessage::Listen { socket, address, tag, answer: reply } => {
+            WorkerMessage::Listen { socket, address, tag, reply } => {
                 self.listen(socket, address, tag);
                 let _ = reply.send(());
             }
-            WorkerMessage::Unlisten { address, answer: reply } => {
+            WorkerMessage::Unlisten { address, reply } => {
                 self.unlisten(address);
                 let _ = reply.send(());
             }
-            WorkerMessage::CountTasks { unit, answer: reply } => {
+            WorkerMessage::CountTasks { unit, reply } => {
                 let _ = reply.send(self.count_lun_tasks(unit));
             }
-            WorkerMessage::CloseUnit { unit, answer: reply } => self.close_unit(unit, reply),
-            WorkerMessage::ReopenUnit { unit, answer: reply } => {
+            WorkerMessage::CloseUnit { unit, reply } => self.close_unit(unit, reply),
+            WorkerMessage::ReopenUnit { unit, reply } => {
                 self.reopen_unit(unit);
                 let _ = reply.send(());
             }
-            WorkerMessage::UnitStats { unit, answer: reply } => {
+            WorkerMessage::UnitStats { unit, reply } => {
                 let _ = reply.send(self.unit_stats(unit));
             }
-            WorkerMessage::AllStats { answer: reply } => {
+            WorkerMessage::AllStats { reply } => {
                 let _ = reply.send(self.all_stats());
             }
-            WorkerMessage::Sessions { tid, answer: reply } => {
+            WorkerMessage::Sessions { tid, reply } => {
                 let _ = reply.send(self.session_views(tid));
             }
-            WorkerMessage::DropConnection { tid, sid, cid, answer: reply } => {
+            WorkerMessage::DropConnection { tid, sid, cid, reply } => {
                 let _ = reply.send(self.drop_connection(tid, sid, cid));
             }
-            WorkerMessage::DropSessions { tid, sid, answer: reply } => self.drop_sessions(tid, sid, reply),
-            WorkerMessage::RequestLogout { connections, answer: reply } => {
-                let _ = reply.send(self.ask_away(&connections));
+            WorkerMessage::DropSessions { tid, sid, reply } => self.drop_sessions(tid, sid, reply),
+            WorkerMessage::RequestLogout { connections, reply } => {
+                let _ = reply.send(self.request_logout(&connections));
             }
-            WorkerMessage::Fence { closing: fence, index, answer: reply } => {
+            WorkerMessage::Fence { closing: fence, index, reply } => {
                 // The requester may have timed out.
                 let _ = reply.send((index, self.fence(&fence)));
             }
@@ -306,7 +306,7 @@ impl Handler for Worker {
             // A target makes no outgoing connections.
             Event::Connected { .. } | Event::Ready { .. } => {}
             Event::Woken => {
-                while let Some(message) = self.mailbox.take() {
+                while let Some(message) = self.mailbox.try_recv() {
                     self.handle_message(message);
                 }
             }
@@ -314,7 +314,7 @@ impl Handler for Worker {
     }
 
     /// Runs one loop iteration. Sends only when there is no other work, so that everything that is ready goes into one message.
-    fn turn(&mut self, now: Mono) -> bool {
+    fn poll(&mut self, now: Mono) -> bool {
         self.now = now;
         self.start_starved_reads();
         if self.progress() {
@@ -327,7 +327,7 @@ impl Handler for Worker {
             with_machine!(self, tick);
             self.start_throttled();
             self.reclaim_for_starved_reads();
-            self.accept_due();
+            self.resume_accepting();
             self.check_stalls();
             self.retry_deferred_writes();
             return true;

@@ -26,7 +26,7 @@ pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(e) => return Err(io_error("read the instance ID", e)),
     }
-    let derived = machine(&root.join(MACHINE_ID));
+    let derived = id_from_machine_id(&root.join(MACHINE_ID));
     let mut id = derived.unwrap_or_default();
     if derived.is_none() {
         getrandom::fill(&mut id).map_err(|e| io_error("generate an instance ID", io::Error::other(e)))?;
@@ -48,7 +48,7 @@ pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
 }
 
 /// Derives the ID from the machine ID. `None` if the host has none (yet).
-fn machine(path: &Path) -> Option<[u8; ID_BYTES]> {
+fn id_from_machine_id(path: &Path) -> Option<[u8; ID_BYTES]> {
     let text = fs::read_to_string(path).ok()?;
     let text = text.trim();
     if text.is_empty() || text == "uninitialized" {

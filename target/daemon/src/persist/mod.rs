@@ -31,18 +31,18 @@ const REPAIR_HINT: &str = "The file was left unchanged: repair it, or move it aw
 #[derive(Debug, thiserror::Error)]
 pub enum PersistError {
     /// The file could not be read or written.
-    #[error("{}: cannot {what}: {source}", path.display())]
+    #[error("{}: cannot {operation}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
         /// The operation that failed.
-        what: &'static str,
+        operation: &'static str,
         /// Why it failed.
         source: io::Error,
     },
     /// The file is corrupt. It was left unchanged.
     #[error("{}: {damage}. {REPAIR_HINT}", path.display())]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// What is wrong.
@@ -50,7 +50,7 @@ pub enum PersistError {
     },
     /// The file's contents are invalid. It was left unchanged.
     #[error("{}: {source}. {REPAIR_HINT}", path.display())]
-    Content {
+    Invalid {
         /// The file.
         path: PathBuf,
         /// What is wrong.
@@ -64,8 +64,8 @@ pub enum PersistError {
 impl From<StateError> for PersistError {
     fn from(e: StateError) -> Self {
         match e {
-            StateError::Io { path, what, source } => PersistError::Io { path, what, source },
-            StateError::Damaged { path, damage } => PersistError::Damaged { path, damage },
+            StateError::Io { path, operation: what, source } => PersistError::Io { path, what, source },
+            StateError::Corrupt { path, damage } => PersistError::Corrupt { path, damage },
         }
     }
 }
@@ -74,7 +74,7 @@ impl From<StateError> for PersistError {
 #[derive(Debug)]
 pub struct ConfigManager {
     control: ControlState,
-    keeper: Option<ConfigWriter>,
+    writer: Option<ConfigWriter>,
 }
 
 impl ConfigManager {
@@ -94,24 +94,24 @@ impl ConfigManager {
         control.start_driver_options(iscsi, backend).map_err(PersistError::Portal)?;
         if let (Some(saved), Some(store)) = (&saved, &store) {
             let restored = control.restore(saved, backend);
-            let content_error = |source| PersistError::Content { path: store.path().to_owned(), source };
+            let content_error = |source| PersistError::Invalid { path: store.path().to_owned(), source };
             warnings.extend(restored.map_err(content_error)?);
         }
         control.start_default_portal(backend).map_err(PersistError::Portal)?;
         let config_writer =
             store.map(|store| ConfigWriter::start(store, writer::CONFIG_WRITE_TIMEOUT)).transpose()?;
-        Ok((ConfigManager { control, keeper: config_writer }, warnings))
+        Ok((ConfigManager { control, writer: config_writer }, warnings))
     }
 
     /// Applies one request, persisting its change before it takes effect. The flag is true if the daemon must exit after
     /// replying.
     pub fn apply(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> (MgmtResponse, bool) {
-        let config_writer = &mut self.keeper;
+        let config_writer = &mut self.writer;
         let outcome = self.control.apply_and_persist(request, backend, &mut |change| {
-            let result = config_writer.as_mut().map_or(Ok(()), |config_writer| config_writer.keep(change));
+            let result = config_writer.as_mut().map_or(Ok(()), |config_writer| config_writer.persist(change));
             result.map_err(|e| MgmtError::new(TgtError::Unknown, format!("{e}; nothing was changed")))
         });
-        self.keeper.iter_mut().for_each(|config_writer| config_writer.holds(&self.control));
+        self.writer.iter_mut().for_each(|config_writer| config_writer.record_rollback(&self.control));
         (outcome.response, outcome.shutdown)
     }
 
@@ -132,7 +132,7 @@ impl ConfigManager {
 
     /// Compacts the state at shutdown, so that a person can read and edit the file.
     pub fn finish(&mut self) {
-        if let Some(Err(e)) = self.keeper.as_mut().map(|config_writer| config_writer.gather(&self.control)) {
+        if let Some(Err(e)) = self.writer.as_mut().map(|config_writer| config_writer.compact(&self.control)) {
             tracing::warn!(error = %e, "cannot compact the configuration; it is still persisted");
         }
     }

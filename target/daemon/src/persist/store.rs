@@ -64,7 +64,7 @@ impl ConfigStore {
     /// Loads the last persisted state, or `None` if there is none. Appends messages for the log to `warnings`.
     pub fn load(&mut self, warnings: &mut Vec<String>) -> Result<Option<SavedState>, PersistError> {
         let Some(bytes) = read(&self.path)? else { return Ok(None) };
-        let damaged = |damage| PersistError::Damaged { path: self.path.clone(), damage };
+        let damaged = |damage| PersistError::Corrupt { path: self.path.clone(), damage };
         let mut state: SavedState = state::from_bytes(&bytes).map_err(damaged)?;
         let base = checksum(&bytes);
         if let Some(changes) = read(&self.changes_path)? {
@@ -106,7 +106,7 @@ impl ConfigStore {
             match change {
                 Ok(change) => change.apply(state),
                 Err(damage) if record.is_some_and(|r| r.len() < rest.len()) => {
-                    return Err(PersistError::Damaged { path: self.changes_path.clone(), damage });
+                    return Err(PersistError::Corrupt { path: self.changes_path.clone(), damage });
                 }
                 Err(_) => break,
             }
@@ -169,7 +169,7 @@ impl ConfigStore {
             match (&mut self.changes, &self.base) {
                 (Some(changes), _) => changes.add(&record)?,
                 (None, Some((base, _))) => {
-                    self.changes = Some(ChangeLog::begin(&self.changes_path, base, &record)?);
+                    self.changes = Some(ChangeLog::create(&self.changes_path, base, &record)?);
                 }
                 (None, None) => {
                     return Err(io::Error::other("there is no state file for the change log to build on"));
@@ -190,7 +190,7 @@ struct ChangeLog {
 }
 
 impl ChangeLog {
-    fn begin(path: &Path, base: &str, record: &[u8]) -> io::Result<ChangeLog> {
+    fn create(path: &Path, base: &str, record: &[u8]) -> io::Result<ChangeLog> {
         let bytes = [format!("{base}\n").as_bytes(), record].concat();
         state::write_durably(path, &bytes, MODE)?;
         ChangeLog::open(path, bytes.len() as u64)
@@ -267,7 +267,7 @@ mod tests {
         }
 
         /// The state that a new daemon would load, and its warnings.
-        fn found(&self) -> Result<(Option<SavedState>, Vec<String>), PersistError> {
+        fn load(&self) -> Result<(Option<SavedState>, Vec<String>), PersistError> {
             let mut warnings = Vec::new();
             let state = ConfigStore::new(self.dir.path().join("tgtd.0.json"))?.load(&mut warnings)?;
             Ok((state, warnings))
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn changes_are_persisted_incrementally_and_survive_compaction() {
         let mut rig = Rig::new();
-        assert_eq!(rig.found().unwrap(), (None, vec![]));
+        assert_eq!(rig.load().unwrap(), (None, vec![]));
         for tid in 1..=400 {
             let before = fs::metadata(rig.store.path()).map_or(0, |m| m.len());
             rig.target(tid).unwrap();
@@ -293,10 +293,10 @@ mod tests {
             );
         }
         assert!(rig.changes().exists());
-        assert_eq!(rig.found().unwrap(), (Some(rig.control.saved()), vec![]));
+        assert_eq!(rig.load().unwrap(), (Some(rig.control.saved()), vec![]));
         rig.store.plan_compaction(&rig.control).unwrap()(&mut rig.store).unwrap();
         assert!(!rig.changes().exists());
-        assert_eq!(rig.found().unwrap(), (Some(rig.control.saved()), vec![]));
+        assert_eq!(rig.load().unwrap(), (Some(rig.control.saved()), vec![]));
     }
 
     #[test]
@@ -308,28 +308,28 @@ mod tests {
             let (state, warnings) = found.unwrap();
             (state.unwrap().targets.len(), warnings.len())
         };
-        assert_eq!(names(rig.found()), (3, 0));
+        assert_eq!(names(rig.load()), (3, 0));
         let last = whole.iter().rposition(|b| *b == b'{').map(|_| {
             let text = String::from_utf8_lossy(&whole);
             text.rfind("{\"version\"").unwrap()
         });
         for cut in last.unwrap() + 1..whole.len() {
             fs::write(rig.changes(), &whole[..cut]).unwrap();
-            assert_eq!(names(rig.found()), (2, 1), "cut at {cut}");
+            assert_eq!(names(rig.load()), (2, 1), "cut at {cut}");
         }
         // The next change replaces the truncated one.
         let mut store = ConfigStore::new(rig.store.path()).unwrap();
         store.load(&mut Vec::new()).unwrap();
         rig.store = store;
         rig.target(4).unwrap();
-        assert_eq!(names(rig.found()), (3, 0));
+        assert_eq!(names(rig.load()), (3, 0));
         let mut damaged = whole.clone();
         let first = damaged.iter().position(|b| *b == b'{').unwrap();
         damaged[first + 20] ^= 1;
         fs::write(rig.changes(), &damaged).unwrap();
-        assert!(rig.found().unwrap_err().to_string().contains("tgtd.0.changes: checksum mismatch"));
+        assert!(rig.load().unwrap_err().to_string().contains("tgtd.0.changes: checksum mismatch"));
         // A log that belongs to another state is ignored.
         fs::write(rig.changes(), [b"x", &whole[..]].concat()).unwrap();
-        assert_eq!(names(rig.found()), (1, 1));
+        assert_eq!(names(rig.load()), (1, 1));
     }
 }

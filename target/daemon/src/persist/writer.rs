@@ -24,16 +24,16 @@ struct StoreWrite {
     store: ConfigStore,
     write: StoreOperation,
     /// Receives the result, unless the requester has timed out.
-    told: SyncSender<StoreWriteResult>,
+    result_tx: SyncSender<StoreWriteResult>,
     /// Supplies the state to write instead, if the requester has timed out.
     replacement_state: Receiver<SavedState>,
-    home: Sender<ConfigStore>,
+    store_return: Sender<ConfigStore>,
 }
 
 #[derive(Debug)]
 enum StoreSlot {
-    Here(Box<ConfigStore>),
-    Away(Receiver<ConfigStore>),
+    Idle(Box<ConfigStore>),
+    Writing(Receiver<ConfigStore>),
 }
 
 /// The configuration store and the thread that writes it.
@@ -41,7 +41,7 @@ enum StoreSlot {
 pub(super) struct ConfigWriter {
     path: PathBuf,
     wait: Duration,
-    place: StoreSlot,
+    store_slot: StoreSlot,
     jobs: Sender<StoreWrite>,
     /// The channel for the replacement state of a write that timed out.
     replacement_state: Option<Sender<SavedState>>,
@@ -56,24 +56,24 @@ impl ConfigWriter {
         Ok(ConfigWriter {
             path,
             wait,
-            place: StoreSlot::Here(Box::new(store)),
+            store_slot: StoreSlot::Idle(Box::new(store)),
             jobs,
             replacement_state: None,
         })
     }
 
-    /// Makes `change` durable, or fails. After a failure, the caller must call [`ConfigWriter::holds`].
-    pub fn keep(&mut self, change: &PendingChange<'_>) -> Result<(), PersistError> {
+    /// Makes `change` durable, or fails. After a failure, the caller must call [`ConfigWriter::record_rollback`].
+    pub fn persist(&mut self, change: &PendingChange<'_>) -> Result<(), PersistError> {
         self.write(|store| Some(store.plan(change)))
     }
 
     /// Compacts the change log into the state file.
-    pub fn gather(&mut self, control: &ControlState) -> Result<(), PersistError> {
+    pub fn compact(&mut self, control: &ControlState) -> Result<(), PersistError> {
         self.write(|store| store.plan_compaction(control))
     }
 
     /// Supplies the state that is in effect after a failed change was rolled back.
-    pub fn holds(&mut self, control: &ControlState) {
+    pub fn record_rollback(&mut self, control: &ControlState) {
         if let Some(replacement_state) = self.replacement_state.take() {
             // The thread is waiting for this, or it has exited and writes nothing more.
             let _ = replacement_state.send(control.saved_for_next_start());
@@ -89,39 +89,35 @@ impl ConfigWriter {
         };
         let exited_error =
             || refused(&self.path, "write the file", io::Error::other("the writer thread has exited"));
-        if let StoreSlot::Away(store_return) = &self.place {
+        if let StoreSlot::Writing(store_return) = &self.store_slot {
             match store_return.try_recv() {
-                Ok(store) => self.place = StoreSlot::Here(Box::new(store)),
+                Ok(store) => self.store_slot = StoreSlot::Idle(Box::new(store)),
                 Err(TryRecvError::Disconnected) => return Err(exited_error()),
                 Err(TryRecvError::Empty) => {}
             }
         }
-        let StoreSlot::Here(store) = &self.place else {
+        let StoreSlot::Idle(store) = &self.store_slot else {
             return Err(timeout_error(
                 "the disk is not responding; an earlier write has not finished yet".into(),
             ));
         };
         let Some(write) = plan(store) else { return Ok(()) };
         let (store_return, store_rx) = channel();
-        let StoreSlot::Here(store) = std::mem::replace(&mut self.place, StoreSlot::Away(store_rx)) else {
+        let StoreSlot::Idle(store) = std::mem::replace(&mut self.store_slot, StoreSlot::Writing(store_rx))
+        else {
             return Ok(());
         };
         // A rendezvous channel, so that the thread knows if the result was not received in time.
         let (result_tx, result_rx) = sync_channel(0);
         let (replacement_state, replacement_rx) = channel();
-        let job = StoreWrite {
-            store: *store,
-            write,
-            told: result_tx,
-            replacement_state: replacement_rx,
-            home: store_return,
-        };
+        let job =
+            StoreWrite { store: *store, write, result_tx, replacement_state: replacement_rx, store_return };
         if self.jobs.send(job).is_err() {
             return Err(exited_error());
         }
         match result_rx.recv_timeout(self.wait) {
             Ok((store, result)) => {
-                self.place = StoreSlot::Here(Box::new(store));
+                self.store_slot = StoreSlot::Idle(Box::new(store));
                 result
             }
             Err(RecvTimeoutError::Disconnected) => Err(exited_error()),
@@ -134,7 +130,7 @@ impl ConfigWriter {
 }
 
 fn serve(jobs: &Receiver<StoreWrite>) {
-    for StoreWrite { mut store, write, told: result_tx, replacement_state, home: store_return } in jobs {
+    for StoreWrite { mut store, write, result_tx, replacement_state, store_return } in jobs {
         let result = write(&mut store);
         let Err(undelivered) = result_tx.send((store, result)) else { continue };
         let (mut store, _) = undelivered.0;
@@ -172,7 +168,7 @@ mod tests {
         });
         let text = |result: Result<(), PersistError>| result.unwrap_err().to_string();
         assert!(text(writer.write(|_| Some(hangs))).contains("has not responded"));
-        writer.holds(&control);
+        writer.record_rollback(&control);
         assert!(text(writer.write(|_| Some(Box::new(|_| Ok(()))))).contains("an earlier write"));
         unblock.send(()).unwrap();
         while writer.write(|_| Some(Box::new(|_| Ok(())))).is_err() {

@@ -70,7 +70,7 @@ fn read_only_initiator_cannot_modify_data_or_restrict_others() {
 #[test]
 fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
-    let source = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let source = FaultDevice::new(FaultConfig::reliable(MIB, BLOCK));
     let devices: Vec<(&str, Arc<dyn BlockDevice>)> =
         vec![("source", Arc::new(InlineProgressDevice(source.clone()))), ("disk", Arc::new(disk.clone()))];
     let rig = start(dir.path(), devices);
@@ -91,9 +91,9 @@ fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
         copy(&mut client, initiators);
         assert!(client.ended().unwrap() != 0 && is_blank(&disk), "{initiators}");
     }
-    let stall = source.inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Stall));
+    let stall = source.inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Stall));
     copy(&mut client, "*");
-    wait_for("a stalled request", || !source.held().is_empty());
+    wait_for("a stalled request", || !source.in_flight().is_empty());
     map(&rig, 2, READER);
     source.clear(stall);
     // The disk completes a stalled request when it receives the next one. The first of these commands receives a unit attention.
@@ -132,7 +132,8 @@ fn removed_portal_rejects_logins_and_force_closes_its_sessions() {
     let mut client = log_in_to(&rig, TARGET, WEB1);
     let excluded = |payload: String| {
         let change = MgmtRequest { tid: 1, payload, ..MgmtRequest::new(Mode::Target, Op::Update) };
-        let batch = Batch { seen: u64::MAX, force: true, groups: vec![vec![change]], listed: vec![] };
+        let batch =
+            Batch { base_revision: u64::MAX, force: true, groups: vec![vec![change]], listed: vec![] };
         let reply = mgmt_socket::call(rig.daemon.socket_path(), &batch.request().unwrap()).unwrap();
         let ClientReply::Text(text) = reply else { panic!("{reply:?}") };
         let done: BatchResult = serde_json::from_str(&text).unwrap();

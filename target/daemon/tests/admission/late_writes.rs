@@ -8,13 +8,13 @@ use super::*;
 #[test]
 fn stalled_write_does_not_land_after_a_write_from_another_session() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let disk = FaultDevice::new(FaultConfig::reliable(MIB, BLOCK));
     let rig = start(dir.path(), vec![("sticky", Arc::new(InlineProgressDevice(disk.clone())))]);
     rig.configure("sticky");
     let mut fenced = log_in_to(&rig, TARGET, WEB1);
-    let stall = disk.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).within(0..512));
+    let stall = disk.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall).within(0..512));
     fenced.write(0, 4096, &[1; 4096]).unwrap();
-    wait_for("a stalled request", || !disk.held().is_empty());
+    wait_for("a stalled request", || !disk.in_flight().is_empty());
     let mut survivor = log_in_to(&rig, TARGET, &format!("{WEB1}.survivor"));
     survivor.write(1, 512, &[2; 512]).unwrap();
     survivor.write(100, 512, &[3; 512]).unwrap();

@@ -28,16 +28,16 @@ pub fn log_in_to(rig: &Rig, target: &str, initiator: &str) -> Client {
 #[test]
 fn reset_waits_for_writes_received_through_another_target() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let disk = FaultDevice::new(FaultConfig::reliable(MIB, BLOCK));
     let rig = start(dir.path(), vec![("sticky", Arc::new(InlineProgressDevice(disk.clone())))]);
     for (tid, name) in [(1, TARGET), (2, OTHER)] {
         rig.target(tid, name, "sticky");
         rig.manage(tid, (Mode::Device, Op::Update), 1, "scsi_id=one,scsi_sn=one");
     }
     let (mut first, mut second) = (log_in_to(&rig, TARGET, WEB1), log_in_to(&rig, OTHER, WEB1));
-    let stall = disk.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
+    let stall = disk.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall));
     first.write(0, 4096, &[7; 4096]).unwrap();
-    wait_for("a stalled request", || !disk.held().is_empty());
+    wait_for("a stalled request", || !disk.in_flight().is_empty());
     assert!(!second.reset_unit(Duration::from_millis(200)).unwrap(), "the write is still in flight");
     disk.clear(stall);
     // The disk completes a request on the thread that submitted it.
@@ -77,7 +77,7 @@ fn queued_writes_do_not_reach_replacement_backing_store() {
 #[test]
 fn xcopy_does_not_continue_on_replacement_backing_store() {
     let dir = tempfile::tempdir().unwrap();
-    let source = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let source = FaultDevice::new(FaultConfig::reliable(MIB, BLOCK));
     let (old, new) = (MemoryDevice::new(MIB, BLOCK), MemoryDevice::new(MIB, BLOCK));
     let devices: Vec<(&str, Arc<dyn BlockDevice>)> = vec![
         ("source", Arc::new(InlineProgressDevice(source.clone()))),
@@ -95,9 +95,9 @@ fn xcopy_does_not_continue_on_replacement_backing_store() {
     let mut client = log_in_to(&rig, TARGET, WEB1);
     client.copy("second", 8).unwrap();
     assert_eq!(client.ended().unwrap(), 0, "an undisturbed copy must succeed");
-    let stall = source.inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Stall));
+    let stall = source.inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Stall));
     client.copy("second", 8).unwrap();
-    wait_for("a stalled request", || !source.held().is_empty());
+    wait_for("a stalled request", || !source.in_flight().is_empty());
     let delete = MgmtRequest { tid: 1, lun: 2, ..MgmtRequest::new(Mode::Device, Op::Delete) };
     let reply = mgmt_socket::call(rig.daemon.socket_path(), &delete).unwrap();
     assert!(!matches!(reply, ClientReply::Text(_)), "deleting a LUN that is in use must fail: {reply:?}");
@@ -141,7 +141,7 @@ fn lun_identity_cannot_change_during_sanitize() {
 #[test]
 fn backing_store_is_flushed_before_lun_releases_it() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = FaultDevice::new(FaultConfig { volatile_cache: true, ..FaultConfig::calm(MIB, BLOCK) });
+    let disk = FaultDevice::new(FaultConfig { volatile_cache: true, ..FaultConfig::reliable(MIB, BLOCK) });
     let other = MemoryDevice::new(MIB, BLOCK);
     let devices: Vec<(&str, Arc<dyn BlockDevice>)> =
         vec![("sticky", Arc::new(InlineProgressDevice(disk.clone()))), ("other", Arc::new(other))];

@@ -71,10 +71,10 @@ impl Rig {
             spin: false,
             root: Root::new(dir),
             registry: Arc::clone(registry),
-            home: None,
+            reactor: None,
             services,
         };
-        Ok(Rig { daemon: TargetDaemon::start(options, ShutdownReceiver::default().teller())?, at })
+        Ok(Rig { daemon: TargetDaemon::start(options, ShutdownReceiver::default().sender())?, at })
     }
 
     /// Creates the default target with LUN 1 on `path`.
@@ -231,11 +231,11 @@ impl BlockDevice for InlineProgressDevice {
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
         Ok(Rc::new(InlineProgressChannel(self.0.clone(), self.0.open(context)?)))
     }
-    fn put_away(&self, _: Duration) {
+    fn flush_and_release(&self, _: Duration) {
         BlockingDevice::open(Arc::new(InlineProgressDevice(self.0.clone()))).unwrap().flush().unwrap();
     }
-    fn watch(&self, watcher: Weak<dyn ResizeWatcher>) {
-        self.0.watch(watcher);
+    fn watch_size(&self, watcher: Weak<dyn ResizeWatcher>) {
+        self.0.watch_size(watcher);
     }
 }
 
@@ -249,16 +249,16 @@ impl Channel for InlineProgressChannel {
 #[test]
 fn fence_reports_hung_backing_store_and_is_not_confirmed() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let disk = FaultDevice::new(FaultConfig::reliable(MIB, BLOCK));
     let registry = Arc::new(Registry::default());
     registry.insert("sticky", Arc::new(InlineProgressDevice(disk.clone()))).unwrap();
     let rig = Rig::start(dir.path(), &registry);
     rig.configure("sticky");
     let admission = rig.daemon.admission();
-    let stall = disk.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall));
+    let stall = disk.inject(Fault::whole_device(FaultScope::Writes, FaultEffect::Stall));
     let mut client = rig.login("4/12/17").unwrap();
     client.write(0, 4096, &[7; 4096]).unwrap();
-    wait_for("a stalled request", || !disk.held().is_empty());
+    wait_for("a stalled request", || !disk.in_flight().is_empty());
     for _ in 0..2 {
         // Every attempt must fail, but the error names the LUN only if the reactor has replied within the timeout.
         let close =
@@ -282,6 +282,6 @@ fn fence_reports_hung_backing_store_and_is_not_confirmed() {
     });
     let _others: Vec<Client> = others.collect();
     admission.close(&node("4/12/17"), &[], TEST_TIMEOUT).unwrap();
-    assert!(disk.held().is_empty());
+    assert!(disk.in_flight().is_empty());
     rig.daemon.stop();
 }

@@ -13,14 +13,14 @@ use super::*;
 struct Lease(AtomicBool);
 
 impl ServiceCluster for Lease {
-    fn may_act(&self) -> bool {
+    fn has_lease(&self) -> bool {
         self.0.load(Ordering::Acquire)
     }
 
     fn sessions_changed(&self, _: &str) {}
 }
 
-fn again() -> Option<LoginRejected> {
+fn service_unavailable() -> Option<LoginRejected> {
     Some(LoginRejected(LoginStatus::ServiceUnavailable, String::new()))
 }
 
@@ -30,8 +30,8 @@ fn target(portals: Vec<SocketAddr>) -> ServiceTargetOp {
     ServiceTargetOp::Target(Box::new(ServiceTarget { addresses: vec!["ALL".into()], ..target }))
 }
 
-fn unit() -> ServiceTargetOp {
-    ServiceTargetOp::Unit(Box::new(service_lun_spec(TARGET, 1, "path=disk", &[]).unwrap()))
+fn ensure_lun() -> ServiceTargetOp {
+    ServiceTargetOp::EnsureLun(Box::new(service_lun_spec(TARGET, 1, "path=disk", &[]).unwrap()))
 }
 
 fn rig(dir: &Path, disk: Arc<dyn BlockDevice>) -> (Rig, Arc<ServiceTargets>, Arc<Lease>) {
@@ -49,20 +49,24 @@ fn logins_are_deferred_before_target_opens_and_after_it_closes() {
     let (rig, services, lease) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
     rig.manage(1, (Mode::Target, Op::New), 0, "targetname=iqn.2001-04.com.example:other");
     let serve = |what: ServiceTargetOp| rig.daemon.handle().serve(TARGET, &what).unwrap();
-    for step in [target(Vec::new()), unit(), ServiceTargetOp::Open] {
-        assert_eq!(rig.login("4/1/1").err(), again(), "before {step:?}");
+    for step in [target(Vec::new()), ensure_lun(), ServiceTargetOp::Open] {
+        assert_eq!(rig.login("4/1/1").err(), service_unavailable(), "before {step:?}");
         serve(step);
     }
     let mut client = rig.login("4/1/1").unwrap();
     assert_eq!(client.read(0).unwrap(), 0);
     assert_eq!(services.connections(TARGET).iter().map(|ends| ends.0).collect::<Vec<_>>(), [rig.at]);
     lease.0.store(false, Ordering::Release);
-    assert_eq!(rig.login("4/1/1").err(), again(), "logins must be deferred without a valid lease");
+    assert_eq!(
+        rig.login("4/1/1").err(),
+        service_unavailable(),
+        "logins must be deferred without a valid lease"
+    );
     lease.0.store(true, Ordering::Release);
-    for step in [ServiceTargetOp::Closed, ServiceTargetOp::NoUnit(1), ServiceTargetOp::NoTarget] {
+    for step in [ServiceTargetOp::Closed, ServiceTargetOp::RemoveLun(1), ServiceTargetOp::NoTarget] {
         serve(step);
         assert!(client.read(0).is_err() && services.connections(TARGET).is_empty());
-        assert_eq!(rig.login("4/1/1").err(), again());
+        assert_eq!(rig.login("4/1/1").err(), service_unavailable());
     }
     rig.daemon.stop();
 }
@@ -74,12 +78,12 @@ fn service_target_is_reachable_only_on_its_own_portals() {
     let taken = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, reserve_port())).unwrap();
     let (own, daemon) = (taken.local_addr().unwrap(), rig.daemon.handle());
     assert!(daemon.serve(TARGET, &target(vec![own])).unwrap_err().detail.contains(&own.to_string()));
-    assert!(daemon.served().is_empty());
+    assert!(daemon.service_targets().is_empty());
     drop(taken);
-    [target(vec![own]), unit(), ServiceTargetOp::Open]
+    [target(vec![own]), ensure_lun(), ServiceTargetOp::Open]
         .iter()
         .for_each(|step| daemon.serve(TARGET, step).unwrap());
-    assert_eq!(rig.login("4/1/1").err(), again());
+    assert_eq!(rig.login("4/1/1").err(), service_unavailable());
     assert_eq!(Client::login(own, WEB1, None).unwrap().unwrap().read(0).unwrap(), 0);
     daemon.serve(TARGET, &ServiceTargetOp::NoTarget).unwrap();
     assert!(Client::login(own, WEB1, None).is_err());
@@ -93,7 +97,7 @@ fn fenced_device_closes_session_without_scsi_response() {
     let (rig, ..) =
         rig(dir.path(), Arc::new(GatedDevice::new(Arc::new(NullDevice::new(MIB, BLOCK)), Arc::clone(&gate))));
     let daemon = rig.daemon.handle();
-    [target(Vec::new()), unit(), ServiceTargetOp::Open]
+    [target(Vec::new()), ensure_lun(), ServiceTargetOp::Open]
         .iter()
         .for_each(|step| daemon.serve(TARGET, step).unwrap());
     let mut client = rig.login("4/1/1").unwrap();
@@ -103,7 +107,7 @@ fn fenced_device_closes_session_without_scsi_response() {
     // After a while, one login is admitted to probe whether the device has returned.
     let mut refusals =
         (0..5).filter_map(|_| rig.login("4/1/1").map(|mut late| late.read(0).unwrap_err()).err());
-    assert_eq!(refusals.next(), again());
+    assert_eq!(refusals.next(), service_unavailable());
     daemon.serve(TARGET, &ServiceTargetOp::NoTarget).unwrap();
     rig.daemon.stop();
 }
@@ -111,15 +115,15 @@ fn fenced_device_closes_session_without_scsi_response() {
 #[test]
 fn disk_error_is_reported_only_while_node_holds_valid_lease() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
+    let disk = FaultDevice::new(FaultConfig::reliable(MIB, BLOCK));
     let (rig, _, lease) = rig(dir.path(), Arc::new(InlineProgressDevice(disk.clone())));
     let daemon = rig.daemon.handle();
-    [target(Vec::new()), unit(), ServiceTargetOp::Open]
+    [target(Vec::new()), ensure_lun(), ServiceTargetOp::Open]
         .iter()
         .for_each(|step| daemon.serve(TARGET, step).unwrap());
     let mut client = rig.login("4/1/1").unwrap();
     assert_eq!(client.read(0).unwrap(), 0);
-    disk.inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)));
+    disk.inject(Fault::whole_device(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)));
     assert_eq!(client.read(0).unwrap(), 2, "CHECK CONDITION");
     lease.0.store(false, Ordering::Release);
     assert!(client.read(0).is_err());

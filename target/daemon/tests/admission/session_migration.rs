@@ -29,7 +29,7 @@ impl BlockDevice for BlockingDevice {
         Ok(Rc::new(BlockingChannel(self.0.open(context)?, Arc::clone(&self.1))))
     }
 
-    fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
+    fn watch_size(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
 impl Channel for BlockingChannel {

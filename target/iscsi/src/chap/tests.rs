@@ -111,7 +111,7 @@ fn target_with_accounts_requires_chap() {
     let error = run(&mut InitiatorAuth::new(None, None, &[]).unwrap(), &mut t, 1).unwrap_err();
     assert!(matches!(error, AuthError::NoMethod { ours: "CHAP", .. }));
     assert!(!t.is_satisfied());
-    assert_eq!(t.step(&[], &mut random, &mut TextWriter::new()), Err(AuthError::Over));
+    assert_eq!(t.step(&[], &mut random, &mut TextWriter::new()), Err(AuthError::AlreadyFinished));
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn challenged(outgoing: Option<Account>) -> (TargetAuth, Text) {
     (t, parse(&out))
 }
 
-fn right_response(challenge: &Text) -> String {
+fn correct_response(challenge: &Text) -> String {
     let identifier = value::number(challenge.get("CHAP_I").unwrap()).unwrap() as u8;
     let bytes = value::binary(challenge.get("CHAP_C").unwrap(), 1024).unwrap();
     value::Base64(&Algorithm::Md5.response(identifier, b"right", &bytes)).to_string()
@@ -149,7 +149,7 @@ fn right_response(challenge: &Text) -> String {
 #[test]
 fn base64_response_is_accepted() {
     let (mut t, sent) = challenged(None);
-    let response = right_response(&sent);
+    let response = correct_response(&sent);
     let keys = [(Key::ChapN, "alice"), (Key::ChapR, &response)];
     assert_eq!(t.step(&keys, &mut SeededRandom::new(1), &mut TextWriter::new()), Ok(AuthProgress::Done));
 }
@@ -157,7 +157,7 @@ fn base64_response_is_accepted() {
 #[test]
 fn reflection_is_refused() {
     let (mut t, sent) = challenged(Some(account("t", "other")));
-    let response = right_response(&sent);
+    let response = correct_response(&sent);
     let keys = [
         (Key::ChapN, "alice"),
         (Key::ChapR, &response),
@@ -177,7 +177,7 @@ fn one_secret_for_both_directions_is_refused() {
         AuthError::SameSecret
     );
     let (mut t, sent) = challenged(Some(both));
-    let response = right_response(&sent);
+    let response = correct_response(&sent);
     let keys = [(Key::ChapN, "alice"), (Key::ChapR, &response), (Key::ChapI, "1"), (Key::ChapC, "0x0102")];
     let mut out = TextWriter::new();
     assert_eq!(t.step(&keys, &mut SeededRandom::new(1), &mut out), Err(AuthError::SameSecret));
@@ -221,7 +221,7 @@ fn initiator_rejects_target_that_fails_mutual_chap() {
 #[test]
 fn malformed_chap_steps_are_rejected() {
     let (t, sent) = challenged(None);
-    let response = right_response(&sent);
+    let response = correct_response(&sent);
     let long = Hex(&[1; 1025]).to_string();
     let r = response.as_str();
     let cases: &[(&[(Key, &str)], LoginStatus)] = &[
@@ -250,7 +250,10 @@ fn malformed_chap_steps_are_rejected() {
         let error = t.step(keys, &mut SeededRandom::new(1), &mut TextWriter::new()).unwrap_err();
         assert_eq!(error.login_status(), *status, "{keys:?}: {error}");
         assert!(!t.is_satisfied());
-        assert_eq!(t.step(keys, &mut SeededRandom::new(1), &mut TextWriter::new()), Err(AuthError::Over));
+        assert_eq!(
+            t.step(keys, &mut SeededRandom::new(1), &mut TextWriter::new()),
+            Err(AuthError::AlreadyFinished)
+        );
     }
     let mut t = TargetAuth::new(vec![account("a", "b")], None, &[Algorithm::Sha1]);
     t.step(&[(Key::AuthMethod, "CHAP")], &mut SeededRandom::new(1), &mut TextWriter::new()).unwrap();

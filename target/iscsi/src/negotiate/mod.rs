@@ -8,7 +8,7 @@
 //!
 //! The session state machine passes each complete text to [`Negotiator::receive`], which writes its answers to a [`TextWriter`]
 //! and returns the authentication keys and SendTargets. It calls [`Negotiator::offer`] when this side sends in the operational
-//! stage. A target must not complete the login until [`Negotiator::is_settled`] is true.
+//! stage. A target must not complete the login until [`Negotiator::is_complete`] is true.
 //!
 //! Invariants:
 //! * A key is negotiated only once per login. A second time is an error (RFC 7143 6.3).
@@ -61,7 +61,7 @@ pub enum NegotiationError {
     Repeated(Key),
     /// The peer sent a key that its role must not send.
     #[error("the peer is not allowed to send {}", .0.name())]
-    WrongSide(Key),
+    WrongRole(Key),
     /// A key was sent in the wrong stage.
     #[error("{} is not allowed in the {stage:?} stage", key.name())]
     WrongStage {
@@ -72,7 +72,7 @@ pub enum NegotiationError {
     },
     /// An inadmissible declaration.
     #[error("invalid {}={value}: {expected}", key.name())]
-    BadDeclaration {
+    InvalidDeclaration {
         /// The key.
         key: Key,
         /// The received value.
@@ -82,7 +82,7 @@ pub enum NegotiationError {
     },
     /// An invalid iSCSI name.
     #[error("invalid {}: {error}", key.name())]
-    BadName {
+    InvalidName {
         /// The key.
         key: Key,
         /// Why the name is invalid.
@@ -90,7 +90,7 @@ pub enum NegotiationError {
     },
     /// A session type that RFC 7143 13.21 does not define.
     #[error("invalid SessionType={0}: expected Normal or Discovery")]
-    BadSessionType(String),
+    InvalidSessionType(String),
     /// An answer that does not follow from the proposal.
     #[error("{}={value} is not a valid reply to the proposal {}={proposed}", key.name(), key.name())]
     InvalidReply {
@@ -103,7 +103,7 @@ pub enum NegotiationError {
     },
     /// An answer to a key that this side did not propose.
     #[error("unexpected reply {}={value}: the key was not proposed", key.name())]
-    Unasked {
+    UnsolicitedAnswer {
         /// The key.
         key: Key,
         /// The received value.
@@ -133,7 +133,7 @@ impl NegotiationError {
     /// The Login Response status for this error (RFC 7143 11.13.5).
     pub const fn login_status(&self) -> LoginStatus {
         match self {
-            NegotiationError::BadSessionType(_) => LoginStatus::SessionTypeNotSupported,
+            NegotiationError::InvalidSessionType(_) => LoginStatus::SessionTypeNotSupported,
             _ => LoginStatus::InitiatorError,
         }
     }
@@ -157,7 +157,7 @@ pub struct PeerDeclarations {
     /// SessionType. If none was declared, the session is Normal.
     pub session_type: Option<SessionType>,
     /// The cluster node and incarnation that the initiator belongs to.
-    pub life: Option<NodeIncarnation>,
+    pub incarnation: Option<NodeIncarnation>,
 }
 
 /// The keys of a text that the negotiation leaves to the caller.
@@ -239,7 +239,7 @@ impl Negotiator {
     }
 
     /// Whether every proposal of this side that needs an answer has one.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         Key::ALL.iter().all(|&key| self.state[key as usize] != KeyState::Proposed || self.needs_no_reply(key))
     }
 
@@ -307,7 +307,7 @@ impl Negotiator {
             // Other targets answer that they do not know the key. A Plinth target uses it to say why it refuses a login.
             return Ok(());
         }
-        self.check_side(key)?;
+        self.check_sender_role(key)?;
         if !stage_allows(key, stage) {
             let negotiated = !matches!(key.rule(), NegotiationRule::Declared | NegotiationRule::Security);
             if stage == LoginStage::FullFeature && negotiated {
@@ -335,23 +335,23 @@ impl Negotiator {
                 }
                 KeyState::Idle => {
                     if let Some(value) = RESERVED_VALUES.into_iter().find(|&constant| constant == value) {
-                        return Err(NegotiationError::Unasked { key, value });
+                        return Err(NegotiationError::UnsolicitedAnswer { key, value });
                     }
                     self.state[key as usize] = KeyState::Done;
-                    self.answer(key, value, out)
+                    self.respond_to_proposal(key, value, out)
                 }
             },
         }
     }
 
-    fn check_side(&self, key: Key) -> Result<(), NegotiationError> {
+    fn check_sender_role(&self, key: Key) -> Result<(), NegotiationError> {
         let by_initiator = self.role == Role::Target;
         let is_allowed = match key.usage() {
             KeyUse::LoginByInitiator | KeyUse::ByInitiator | KeyUse::FullFeatureByInitiator => by_initiator,
             KeyUse::ByTarget => !by_initiator,
             _ => true,
         };
-        if is_allowed { Ok(()) } else { Err(NegotiationError::WrongSide(key)) }
+        if is_allowed { Ok(()) } else { Err(NegotiationError::WrongRole(key)) }
     }
 
     fn declare(&mut self, key: Key, value: &str, stage: LoginStage) -> Result<(), NegotiationError> {
@@ -380,31 +380,31 @@ impl Negotiator {
         value: &str,
         stage: LoginStage,
     ) -> Result<(), NegotiationError> {
-        let bad = |expected| NegotiationError::BadDeclaration { key, value: value.to_owned(), expected };
+        let bad = |expected| NegotiationError::InvalidDeclaration { key, value: value.to_owned(), expected };
         match key {
             Key::SessionType => {
                 self.declared.session_type = Some(match value {
                     "Normal" => SessionType::Normal,
                     "Discovery" => SessionType::Discovery,
-                    other => return Err(NegotiationError::BadSessionType(other.to_owned())),
+                    other => return Err(NegotiationError::InvalidSessionType(other.to_owned())),
                 });
             }
             Key::InitiatorName => {
                 let name =
-                    IscsiName::parse(value).map_err(|error| NegotiationError::BadName { key, error })?;
+                    IscsiName::parse(value).map_err(|error| NegotiationError::InvalidName { key, error })?;
                 self.declared.initiator_name = Some(name);
             }
             Key::TargetName => {
                 if value.is_empty() || value.len() > NAME_BYTES_MAX {
                     let error = NameError::Length(value.len());
-                    return Err(NegotiationError::BadName { key, error });
+                    return Err(NegotiationError::InvalidName { key, error });
                 }
                 self.declared.target_name = Some(value.to_owned());
             }
             Key::Life => {
                 let incarnation =
                     value.parse().map_err(|_| bad("expected CLUSTER/NODE/INCARNATION/EPOCH"))?;
-                self.declared.life = Some(incarnation);
+                self.declared.incarnation = Some(incarnation);
             }
             Key::InitiatorAlias => self.declared.initiator_alias = Some(value.to_owned()),
             Key::TargetAlias => self.declared.target_alias = Some(value.to_owned()),
@@ -427,7 +427,12 @@ impl Negotiator {
     }
 
     /// Answers a proposal.
-    fn answer(&mut self, key: Key, value: &str, out: &mut TextWriter) -> Result<(), NegotiationError> {
+    fn respond_to_proposal(
+        &mut self,
+        key: Key,
+        value: &str,
+        out: &mut TextWriter,
+    ) -> Result<(), NegotiationError> {
         let name = key.name();
         if key.rule() == NegotiationRule::Obsolete {
             // RFC 7143 13.25: a responder should answer Reject, but No and Irrelevant are allowed, and old initiators that
@@ -447,7 +452,7 @@ impl Negotiator {
         match self.combine(key, value) {
             ProposalOutcome::Agreed(agreed) => {
                 out.pair(name, agreed.text(key.rule()));
-                self.agree(key, agreed);
+                self.store_result(key, agreed);
             }
             ProposalOutcome::Inadmissible => out.pair(name, REJECT),
             ProposalOutcome::Impossible => {
@@ -479,7 +484,7 @@ impl Negotiator {
         }
         match self.validate_reply(key, value) {
             Some(agreed) => {
-                self.agree(key, agreed);
+                self.store_result(key, agreed);
                 Ok(())
             }
             None => Err(self.invalid_reply_error(key, value)),
@@ -525,7 +530,7 @@ impl Negotiator {
         }
         for &key in Key::ALL {
             if self.state[key as usize] == KeyState::Proposed && self.needs_no_reply(key) {
-                self.agree(key, NegotiatedValue::Number(u32::from(key.rule() == NegotiationRule::Or)));
+                self.store_result(key, NegotiatedValue::Number(u32::from(key.rule() == NegotiationRule::Or)));
             }
         }
     }

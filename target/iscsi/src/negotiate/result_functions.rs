@@ -52,14 +52,14 @@ impl Negotiator {
 
     /// This side's value. FirstBurstLength is capped at the MaxBurstLength agreed so far.
     fn limit(&self, key: Key) -> Option<u32> {
-        let ours = self.settings.wanted(key)?;
+        let ours = self.settings.effective_value(key)?;
         Some(if key == Key::FirstBurstLength { ours.min(self.session.max_burst_len) } else { ours })
     }
 
     /// The value that this side proposes. An initiator proposes both burst lengths together, so the MaxBurstLength agreed so far
     /// does not cap FirstBurstLength.
     fn proposed(&self, key: Key) -> Option<u32> {
-        if self.role == Role::Initiator { self.settings.wanted(key) } else { self.limit(key) }
+        if self.role == Role::Initiator { self.settings.effective_value(key) } else { self.limit(key) }
     }
 
     /// Picks the first element of the proposer's list that this side accepts, skipping unknown ones (RFC 7143 6.2.1).
@@ -111,7 +111,7 @@ impl Negotiator {
     }
 
     /// Stores an agreed value.
-    pub(super) fn agree(&mut self, key: Key, agreed: NegotiatedValue) {
+    pub(super) fn store_result(&mut self, key: Key, agreed: NegotiatedValue) {
         match agreed {
             NegotiatedValue::Number(n) => self.session.set(key, n),
             NegotiatedValue::Reporting(reporting) => self.session.task_reporting = reporting,

@@ -10,7 +10,7 @@ fn text(pairs: &str) -> Text {
     Text::parse(bytes.into_bytes(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap()
 }
 
-fn written(out: &TextWriter) -> String {
+fn written_pairs(out: &TextWriter) -> String {
     let text = String::from_utf8(out.as_bytes().to_vec()).unwrap();
     text.split_terminator('\0').collect::<Vec<_>>().join(" ")
 }
@@ -20,10 +20,10 @@ fn target() -> Negotiator {
 }
 
 /// Returns the reply of `negotiator` to `pairs` in the operational stage.
-fn answer(negotiator: &mut Negotiator, pairs: &str) -> Result<String, NegotiationError> {
+fn response_to(negotiator: &mut Negotiator, pairs: &str) -> Result<String, NegotiationError> {
     let mut out = TextWriter::new();
     negotiator.receive(&text(pairs), LoginStage::Operational, &mut out)?;
-    Ok(written(&out))
+    Ok(written_pairs(&out))
 }
 
 fn with(settings: &[(&str, &str)]) -> NegotiationSettings {
@@ -96,7 +96,7 @@ fn each_key_is_answered_by_its_negotiation_rule() {
         ("InitiatorAlias=me", ""),
     ] {
         let mut n = Negotiator::leading(Role::Target, settings.clone());
-        assert_eq!(answer(&mut n, proposal).unwrap(), expected, "{proposal}");
+        assert_eq!(response_to(&mut n, proposal).unwrap(), expected, "{proposal}");
         let key = Key::parse(proposal.split('=').next().unwrap());
         if expected.ends_with("=Reject") {
             assert_eq!(n.session(), &SessionParams::default());
@@ -120,8 +120,8 @@ fn key_cannot_be_negotiated_twice() {
         ("IFMarker=No", "IFMarker=No"),
     ] {
         let mut n = target();
-        answer(&mut n, key).unwrap();
-        let error = answer(&mut n, again).unwrap_err();
+        response_to(&mut n, key).unwrap();
+        let error = response_to(&mut n, again).unwrap_err();
         assert!(matches!(error, NegotiationError::Repeated(_)), "{error}");
         assert_eq!(error.login_status(), LoginStatus::InitiatorError);
     }
@@ -129,12 +129,12 @@ fn key_cannot_be_negotiated_twice() {
         ["SessionType=Normal", "InitiatorName=iqn.2026-11.org.plinth:a", "MaxRecvDataSegmentLength=512"]
     {
         let mut n = target();
-        answer(&mut n, same).unwrap();
-        assert!(answer(&mut n, same).is_ok(), "libiscsi declares {same} twice");
+        response_to(&mut n, same).unwrap();
+        assert!(response_to(&mut n, same).is_ok(), "libiscsi declares {same} twice");
     }
     let mut n = target();
-    answer(&mut n, "MaxConnections=0").unwrap();
-    assert!(answer(&mut n, "MaxConnections=1").is_err(), "a rejected key must not be negotiated again");
+    response_to(&mut n, "MaxConnections=0").unwrap();
+    assert!(response_to(&mut n, "MaxConnections=1").is_err(), "a rejected key must not be negotiated again");
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn declarative_keys_are_recorded_and_validated() {
     let mut n = target();
     let pairs = "InitiatorName=IQN.2001-04.com.example:Host InitiatorAlias=x SessionType=Normal \
                  TargetName=iqn.2001-04.com.example:Disk MaxRecvDataSegmentLength=0x10000";
-    assert_eq!(answer(&mut n, pairs).unwrap(), "");
+    assert_eq!(response_to(&mut n, pairs).unwrap(), "");
     assert_eq!(n.declared().initiator_name.as_ref().unwrap().as_str(), "IQN.2001-04.com.example:Host");
     assert_eq!(n.declared().target_name.as_deref(), Some("iqn.2001-04.com.example:Disk"));
     assert_eq!(n.connection().max_send_len, 65536);
@@ -165,10 +165,10 @@ fn declarative_keys_are_recorded_and_validated() {
         "AuthMethod=None",
         "CHAP_A=5",
     ] {
-        let error = answer(&mut target(), bad).unwrap_err();
+        let error = response_to(&mut target(), bad).unwrap_err();
         assert_eq!(error.login_status(), LoginStatus::InitiatorError, "{bad}: {error}");
     }
-    let error = answer(&mut target(), "SessionType=Other").unwrap_err();
+    let error = response_to(&mut target(), "SessionType=Other").unwrap_err();
     assert_eq!(error.login_status(), LoginStatus::SessionTypeNotSupported);
 }
 
@@ -179,7 +179,7 @@ fn keys_are_accepted_only_in_their_login_stage() {
         let text = text(pairs);
         target().receive(&text, stage, &mut out).map(|received| {
             let security: Vec<_> = received.security.iter().map(|&(key, v)| (key, v.to_owned())).collect();
-            (written(&out), security, received.send_targets.map(str::to_owned))
+            (written_pairs(&out), security, received.send_targets.map(str::to_owned))
         })
     };
     let (out, security, _) =
@@ -205,7 +205,7 @@ fn incarnation_can_be_declared_in_any_login_stage() {
     for stage in [LoginStage::Security, LoginStage::Operational] {
         let (mut n, mut out) = (target(), TextWriter::new());
         n.receive(&life, stage, &mut out).unwrap();
-        assert_eq!(n.declared().life.as_ref().unwrap().to_string(), "mycluster/4/12/17");
+        assert_eq!(n.declared().incarnation.as_ref().unwrap().to_string(), "mycluster/4/12/17");
         assert!(out.is_empty(), "a declaration must get no reply");
         assert!(n.receive(&text("X-dev.plinth.life=mycluster/4/12/18"), stage, &mut out).is_err());
     }
@@ -221,7 +221,7 @@ fn incarnation_can_be_declared_in_any_login_stage() {
 #[test]
 fn segment_length_can_be_redeclared_in_full_feature_phase() {
     let mut n = target();
-    answer(&mut n, "MaxRecvDataSegmentLength=4096").unwrap();
+    response_to(&mut n, "MaxRecvDataSegmentLength=4096").unwrap();
     let mut out = TextWriter::new();
     for len in [8192u32, 65536] {
         let text = text(&format!("MaxRecvDataSegmentLength={len}"));
@@ -234,7 +234,7 @@ fn segment_length_can_be_redeclared_in_full_feature_phase() {
 #[test]
 fn discovery_makes_session_keys_irrelevant_in_any_key_order() {
     let mut n = target();
-    let out = answer(
+    let out = response_to(
         &mut n,
         "MaxConnections=1 InitialR2T=No DefaultTime2Wait=0 HeaderDigest=None SessionType=Discovery",
     );
@@ -250,39 +250,40 @@ fn first_burst_length_never_exceeds_max_burst_length() {
     // Both keys in one request, in either order.
     let mut n = target();
     assert_eq!(
-        answer(&mut n, "FirstBurstLength=65536 MaxBurstLength=4096").unwrap(),
+        response_to(&mut n, "FirstBurstLength=65536 MaxBurstLength=4096").unwrap(),
         "MaxBurstLength=4096 FirstBurstLength=4096"
     );
     // Without unsolicited data, FirstBurstLength is irrelevant.
     let mut n = target();
     assert_eq!(
-        answer(&mut n, "FirstBurstLength=65536 ImmediateData=No InitialR2T=Yes MaxBurstLength=512").unwrap(),
+        response_to(&mut n, "FirstBurstLength=65536 ImmediateData=No InitialR2T=Yes MaxBurstLength=512")
+            .unwrap(),
         "ImmediateData=No InitialR2T=Yes MaxBurstLength=512 FirstBurstLength=Irrelevant"
     );
     assert_eq!(n.session().first_burst_len, 512);
     // If the initiator does not propose FirstBurstLength, the target does.
     let mut n = target();
-    answer(&mut n, "MaxBurstLength=4096 MaxRecvDataSegmentLength=8192").unwrap();
+    response_to(&mut n, "MaxBurstLength=4096 MaxRecvDataSegmentLength=8192").unwrap();
     let mut out = TextWriter::new();
     n.offer(&mut out);
-    assert_eq!(written(&out), "MaxRecvDataSegmentLength=262144 FirstBurstLength=4096");
-    assert!(!n.is_settled());
+    assert_eq!(written_pairs(&out), "MaxRecvDataSegmentLength=262144 FirstBurstLength=4096");
+    assert!(!n.is_complete());
     assert!(matches!(
-        answer(&mut n.clone(), "FirstBurstLength=8192"),
+        response_to(&mut n.clone(), "FirstBurstLength=8192"),
         Err(NegotiationError::InvalidReply { .. })
     ));
     assert!(matches!(
-        answer(&mut n.clone(), "FirstBurstLength=Reject"),
+        response_to(&mut n.clone(), "FirstBurstLength=Reject"),
         Err(NegotiationError::InvalidReply { .. })
     ));
-    answer(&mut n, "FirstBurstLength=1024").unwrap();
-    assert!(n.is_settled());
+    response_to(&mut n, "FirstBurstLength=1024").unwrap();
+    assert!(n.is_complete());
     assert_eq!(n.session().first_burst_len, 1024);
     // A later MaxBurstLength that is smaller than the agreed FirstBurstLength.
     let mut n = target();
-    answer(&mut n, "FirstBurstLength=65536").unwrap();
+    response_to(&mut n, "FirstBurstLength=65536").unwrap();
     assert_eq!(
-        answer(&mut n, "MaxBurstLength=512"),
+        response_to(&mut n, "MaxBurstLength=512"),
         Err(NegotiationError::BurstLengths { first: 65536, max: 512 })
     );
 }
@@ -291,7 +292,7 @@ fn first_burst_length_never_exceeds_max_burst_length() {
 fn target_proposes_only_required_keys() {
     let mut out = TextWriter::new();
     target().offer(&mut out);
-    assert_eq!(written(&out), "MaxRecvDataSegmentLength=262144");
+    assert_eq!(written_pairs(&out), "MaxRecvDataSegmentLength=262144");
 
     let strict = with(&[
         ("HeaderDigest", "CRC32C"),
@@ -306,22 +307,22 @@ fn target_proposes_only_required_keys() {
     n.offer(&mut out);
     let proposals =
         "HeaderDigest=CRC32C ImmediateData=No MaxBurstLength=8192 FirstBurstLength=4096 DefaultTime2Wait=5";
-    assert_eq!(written(&out), proposals);
-    assert_eq!(answer(&mut n, proposals).unwrap(), "", "a reply must get no reply");
-    assert!(n.is_settled());
+    assert_eq!(written_pairs(&out), proposals);
+    assert_eq!(response_to(&mut n, proposals).unwrap(), "", "a reply must get no reply");
+    assert!(n.is_complete());
     assert_eq!(n.connection().header_digest, DigestKind::Crc32c);
     let mut again = TextWriter::new();
     n.offer(&mut again);
     assert!(again.is_empty(), "keys must be offered only once");
 
     let mut n = Negotiator::leading(Role::Target, strict.clone());
-    let error = answer(&mut n, "HeaderDigest=None").unwrap_err();
+    let error = response_to(&mut n, "HeaderDigest=None").unwrap_err();
     assert!(matches!(error, NegotiationError::NoCommonValue { key: Key::HeaderDigest, .. }), "{error}");
 
     for refused in ["HeaderDigest=None", "HeaderDigest=Reject", "ImmediateData=Yes", "DefaultTime2Wait=1"] {
         let mut n = Negotiator::leading(Role::Target, strict.clone());
         n.offer(&mut TextWriter::new());
-        let error = answer(&mut n, refused).unwrap_err();
+        let error = response_to(&mut n, refused).unwrap_err();
         assert!(matches!(error, NegotiationError::InvalidReply { .. }), "{error}");
     }
 }
@@ -332,12 +333,12 @@ fn additional_connection_cannot_change_session_parameters() {
         SessionParams { max_connections: 3, max_burst_len: 1024, first_burst_len: 512, ..Default::default() };
     let mut n = Negotiator::joining(Role::Target, NegotiationSettings::default(), session.clone());
     assert_eq!(
-        answer(&mut n, "MaxConnections=8 HeaderDigest=CRC32C MaxBurstLength=65536").unwrap(),
+        response_to(&mut n, "MaxConnections=8 HeaderDigest=CRC32C MaxBurstLength=65536").unwrap(),
         "MaxConnections=Reject HeaderDigest=CRC32C MaxBurstLength=Reject"
     );
     let mut out = TextWriter::new();
     n.offer(&mut out);
-    assert_eq!(written(&out), "MaxRecvDataSegmentLength=262144");
+    assert_eq!(written_pairs(&out), "MaxRecvDataSegmentLength=262144");
     assert_eq!(n.session(), &session);
 }
 
@@ -363,7 +364,7 @@ fn negotiate(
         t.offer(&mut to_initiator);
         to_target = TextWriter::new();
         i.receive(&parse(&to_initiator), LoginStage::Operational, &mut to_target)?;
-        if i.is_settled() && t.is_settled() {
+        if i.is_complete() && t.is_complete() {
             return Ok((i, t));
         }
     }
@@ -393,8 +394,8 @@ fn initiator_tolerates_target_without_newer_keys() {
     );
     let mut out = TextWriter::new();
     i.offer(&mut out);
-    assert!(written(&out).contains("TaskReporting=FastAbort,RFC3720 iSCSIProtocolLevel=2"));
-    answer(&mut i, "TaskReporting=NotUnderstood iSCSIProtocolLevel=NotUnderstood MaxBurstLength=512 FirstBurstLength=65536").unwrap();
+    assert!(written_pairs(&out).contains("TaskReporting=FastAbort,RFC3720 iSCSIProtocolLevel=2"));
+    response_to(&mut i, "TaskReporting=NotUnderstood iSCSIProtocolLevel=NotUnderstood MaxBurstLength=512 FirstBurstLength=65536").unwrap();
     assert_eq!(i.session().task_reporting, TaskReporting::Rfc3720);
     assert_eq!(
         (i.session().max_burst_len, i.session().first_burst_len),
@@ -402,7 +403,7 @@ fn initiator_tolerates_target_without_newer_keys() {
         "the initiator must lower FirstBurstLength"
     );
     assert!(
-        answer(&mut i, "InitiatorName=iqn.2001-04.com.example").is_err(),
+        response_to(&mut i, "InitiatorName=iqn.2001-04.com.example").is_err(),
         "a target must not send InitiatorName"
     );
 }
@@ -413,18 +414,18 @@ fn boolean_key_decided_by_proposal_needs_no_reply() {
     let settings = with(&[("ImmediateData", "No"), ("InitialR2T", "Yes")]);
     let mut n = Negotiator::leading(Role::Initiator, settings);
     n.offer(&mut TextWriter::new());
-    assert!(!n.is_settled());
+    assert!(!n.is_complete());
     let others = "HeaderDigest=None DataDigest=None MaxConnections=1 MaxBurstLength=262144 FirstBurstLength=65536 \
         DefaultTime2Wait=2 DefaultTime2Retain=20 MaxOutstandingR2T=1";
-    assert_eq!(answer(&mut n, others).unwrap(), "");
-    assert!(!n.is_settled(), "ErrorRecoveryLevel still needs a reply");
-    answer(&mut n, "ErrorRecoveryLevel=0").unwrap();
-    assert!(n.is_settled());
+    assert_eq!(response_to(&mut n, others).unwrap(), "");
+    assert!(!n.is_complete(), "ErrorRecoveryLevel still needs a reply");
+    response_to(&mut n, "ErrorRecoveryLevel=0").unwrap();
+    assert!(n.is_complete());
     let s = n.session();
     assert!(!s.immediate_data && s.initial_r2t && s.data_pdu_in_order && s.data_sequence_in_order);
     // A reply may still arrive, and must then have the correct value.
-    assert!(answer(&mut n, "ImmediateData=No").is_ok());
-    assert!(answer(&mut n, "InitialR2T=No").is_err());
+    assert!(response_to(&mut n, "ImmediateData=No").is_ok());
+    assert!(response_to(&mut n, "InitialR2T=No").is_err());
 }
 
 fn any_settings() -> impl Strategy<Value = NegotiationSettings> {
@@ -511,7 +512,7 @@ proptest! {
         {
             // A target still has to propose a smaller FirstBurstLength where the default is too large.
             n.offer(&mut out);
-            prop_assert!(!n.is_settled() || n.session().first_burst_len <= n.session().max_burst_len);
+            prop_assert!(!n.is_complete() || n.session().first_burst_len <= n.session().max_burst_len);
         }
     }
 }

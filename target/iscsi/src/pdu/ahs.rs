@@ -26,35 +26,37 @@ impl<'a> Ahs<'a> {
         let mut rest = bytes;
         while !rest.is_empty() {
             let &[hi, lo, kind, reserved, ..] = rest else {
-                return bad("an additional header segment is shorter than its header");
+                return invalid_field("an additional header segment is shorter than its header");
             };
             let _ = reserved;
             let len = usize::from(u16::from_be_bytes([hi, lo]));
             // AHSLength counts from the reserved byte on, and each segment is padded to 4 (RFC 7143 11.2.2.1).
             let Some(body) = rest.get(3..3 + len) else {
-                return bad("AHSLength exceeds TotalAHSLength");
+                return invalid_field("AHSLength exceeds TotalAHSLength");
             };
             match (kind, body) {
                 (TYPE_EXTENDED_CDB, [_, cdb @ ..]) if !cdb.is_empty() => {
                     if !ahs.cdb_rest.is_empty() {
-                        return bad("duplicate extended CDB");
+                        return invalid_field("duplicate extended CDB");
                     }
                     if cdb.len() > CDB_BYTES_MAX - 16 {
-                        return bad("the extended CDB is longer than 260 bytes");
+                        return invalid_field("the extended CDB is longer than 260 bytes");
                     }
                     ahs.cdb_rest = cdb;
                 }
-                (TYPE_EXTENDED_CDB, _) => return bad("empty extended CDB"),
+                (TYPE_EXTENDED_CDB, _) => return invalid_field("empty extended CDB"),
                 (TYPE_BIDI_READ_LENGTH, &[_, a, b, c, d]) => {
                     if ahs.bidi_read_len.is_some() {
-                        return bad("duplicate bidirectional read length");
+                        return invalid_field("duplicate bidirectional read length");
                     }
                     ahs.bidi_read_len = Some(u32::from_be_bytes([a, b, c, d]));
                 }
                 (TYPE_BIDI_READ_LENGTH, _) => {
-                    return bad("AHSLength of a bidirectional read length must be 5");
+                    return invalid_field("AHSLength of a bidirectional read length must be 5");
                 }
-                _ => return bad("AHSType must be 1 (extended CDB) or 2 (bidirectional read length)"),
+                _ => {
+                    return invalid_field("AHSType must be 1 (extended CDB) or 2 (bidirectional read length)");
+                }
             }
             rest = rest.get((3 + len).next_multiple_of(4)..).unwrap_or_default();
         }
@@ -70,7 +72,7 @@ impl<'a> Ahs<'a> {
     /// Appends the padded segments to `out`. A CDB longer than [`CDB_BYTES_MAX`] is a caller's bug, and is refused.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), PduError> {
         if self.cdb_rest.len() > CDB_BYTES_MAX - 16 {
-            return bad("the extended CDB is longer than 260 bytes");
+            return invalid_field("the extended CDB is longer than 260 bytes");
         }
         if !self.cdb_rest.is_empty() {
             let len = self.cdb_rest.len() as u16 + 1;
@@ -87,7 +89,7 @@ impl<'a> Ahs<'a> {
     }
 }
 
-fn bad<T>(problem: &'static str) -> Result<T, PduError> {
+fn invalid_field<T>(problem: &'static str) -> Result<T, PduError> {
     Err(PduError::Field { opcode: Opcode::ScsiCommand, problem })
 }
 

@@ -95,7 +95,7 @@ impl NopOut {
         r.must_be_final()?;
         let itt = r.tag(16);
         if itt.is_reserved() && !r.immediate() {
-            return r.bad("a NOP-Out without an Initiator Task Tag must be immediate");
+            return r.invalid_field("a NOP-Out without an Initiator Task Tag must be immediate");
         }
         Ok(NopOut {
             immediate: r.immediate(),
@@ -159,17 +159,17 @@ impl ScsiCommand {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, read, write) = (r.flag(FINAL), r.flag(0x40), r.flag(0x20));
         let Some(attribute) = TaskAttribute::from_code(r.u8(1) & 0x07) else {
-            return r.bad("ATTR must be 0 to 4");
+            return r.invalid_field("ATTR must be 0 to 4");
         };
         if !final_ && !write {
-            return r.bad("F and W must not both be 0: unsolicited data can only follow a write");
+            return r.invalid_field("F and W must not both be 0: unsolicited data can only follow a write");
         }
         if !write && r.data_len() != 0 {
-            return r.bad("immediate data in a command whose W bit is 0");
+            return r.invalid_field("immediate data in a command whose W bit is 0");
         }
         let itt = r.tag(16);
         if itt.is_reserved() {
-            return r.bad("the Initiator Task Tag must not be 0xffffffff");
+            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
         }
         let mut cdb = [0; 16];
         cdb.copy_from_slice(&r.bhs[32..48]);
@@ -239,7 +239,7 @@ impl TmfRequest {
         r.no_data()?;
         let itt = r.tag(16);
         if itt.is_reserved() {
-            return r.bad("the Initiator Task Tag must not be 0xffffffff");
+            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
         }
         Ok(TmfRequest {
             immediate: r.immediate(),
@@ -360,11 +360,11 @@ impl TextRequest {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, continues) = (r.flag(FINAL), r.flag(CONTINUE));
         if final_ && continues {
-            return r.bad("F and C must not both be 1: continued text cannot be final");
+            return r.invalid_field("F and C must not both be 1: continued text cannot be final");
         }
         let itt = r.tag(16);
         if itt.is_reserved() {
-            return r.bad("the Initiator Task Tag must not be 0xffffffff");
+            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
         }
         Ok(TextRequest {
             immediate: r.immediate(),
@@ -464,7 +464,7 @@ impl LogoutRequest {
         r.no_data()?;
         let itt = r.tag(16);
         if itt.is_reserved() {
-            return r.bad("the Initiator Task Tag must not be 0xffffffff");
+            return r.invalid_field("the Initiator Task Tag must not be 0xffffffff");
         }
         Ok(LogoutRequest {
             immediate: r.immediate(),
@@ -501,7 +501,7 @@ pub struct Snack {
     /// ExpStatSN.
     pub exp_stat_sn: Serial,
     /// The first missing number. For a DataACK, the next expected DataSN.
-    pub begin: Serial,
+    pub beg_run: Serial,
     /// The number of missing PDUs, or 0 for all.
     pub run_len: u32,
 }
@@ -516,7 +516,7 @@ impl Snack {
             itt: r.tag(16),
             ttt: r.tag(20),
             exp_stat_sn: r.serial(28),
-            begin: r.serial(40),
+            beg_run: r.serial(40),
             run_len: r.u32(44),
         })
     }
@@ -528,7 +528,7 @@ impl Snack {
             .tag(16, self.itt)
             .tag(20, self.ttt)
             .serial(28, self.exp_stat_sn)
-            .serial(40, self.begin)
+            .serial(40, self.beg_run)
             .u32(44, self.run_len);
     }
 }
@@ -549,17 +549,17 @@ pub(super) fn read_stages(r: &BhsReader<'_>) -> Result<(LoginStage, Option<Login
     let continues = r.flag(CONTINUE);
     let stage = match LoginStage::from_code((r.u8(1) >> 2) & 3) {
         Some(stage @ (LoginStage::Security | LoginStage::Operational)) => stage,
-        _ => return r.bad("CSG must be 0 (security) or 1 (operational)"),
+        _ => return r.invalid_field("CSG must be 0 (security) or 1 (operational)"),
     };
     if !r.flag(FINAL) {
         return Ok((stage, None, continues));
     }
     if continues {
-        return r.bad("T and C must not both be 1: continued text cannot end a stage");
+        return r.invalid_field("T and C must not both be 1: continued text cannot end a stage");
     }
     match LoginStage::from_code(r.u8(1) & 3) {
         Some(next) if next > stage => Ok((stage, Some(next), false)),
-        _ => r.bad("NSG must be a stage after CSG"),
+        _ => r.invalid_field("NSG must be a stage after CSG"),
     }
 }
 

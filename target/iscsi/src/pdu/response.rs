@@ -134,7 +134,7 @@ impl Residual {
             (false, false) => Ok(Residual::None),
             (true, false) => Ok(Residual::Overflow(r.u32(at))),
             (false, true) => Ok(Residual::Underflow(r.u32(at))),
-            (true, true) => r.bad("the residual overflow and underflow bits must not both be 1"),
+            (true, true) => r.invalid_field("the residual overflow and underflow bits must not both be 1"),
         }
     }
 }
@@ -173,7 +173,7 @@ impl NopIn {
             .lun(self.lun)
             .tag(16, self.itt)
             .tag(20, self.ttt)
-            .numbers(self.sn);
+            .sequence_numbers(self.sn);
     }
 }
 
@@ -227,7 +227,7 @@ impl ScsiResponse {
             .data_len(self.data_len)
             .tag(16, self.itt)
             .u32(20, self.snack_tag)
-            .numbers(self.sn)
+            .sequence_numbers(self.sn)
             .serial(36, self.exp_data_sn)
             .u32(40, self.bidi_residual.count())
             .u32(44, self.residual.count());
@@ -261,7 +261,7 @@ impl TmfResponsePdu {
         BhsWriter::new(out, Opcode::TmfResponse, FINAL)
             .u8(2, self.response.code())
             .tag(16, self.itt)
-            .numbers(self.sn);
+            .sequence_numbers(self.sn);
     }
 }
 
@@ -324,7 +324,7 @@ impl LoginResponse {
                 .data_len(self.data_len)
                 .u16(14, self.tsih)
                 .tag(16, self.itt)
-                .numbers(self.sn)
+                .sequence_numbers(self.sn)
                 .u16(36, self.status.code());
         w.0[8..14].copy_from_slice(&self.isid);
     }
@@ -353,11 +353,13 @@ impl TextResponse {
     fn read(r: &BhsReader<'_>) -> Result<Self, PduError> {
         let (final_, continues) = (r.flag(FINAL), r.flag(CONTINUE));
         if final_ && continues {
-            return r.bad("F and C must not both be 1: continued text cannot be final");
+            return r.invalid_field("F and C must not both be 1: continued text cannot be final");
         }
         let ttt = r.tag(20);
         if final_ != ttt.is_reserved() {
-            return r.bad("the Target Transfer Tag must be 0xffffffff if and only if the response is final");
+            return r.invalid_field(
+                "the Target Transfer Tag must be 0xffffffff if and only if the response is final",
+            );
         }
         Ok(TextResponse {
             final_,
@@ -377,7 +379,7 @@ impl TextResponse {
             .lun(self.lun)
             .tag(16, self.itt)
             .tag(20, self.ttt)
-            .numbers(self.sn);
+            .sequence_numbers(self.sn);
     }
 }
 
@@ -414,11 +416,11 @@ impl DataIn {
         let final_ = r.flag(FINAL);
         let status = r.flag(STATUS).then(|| r.u8(3));
         if status.is_some() && !final_ {
-            return r.bad("F must be 1 if S is 1");
+            return r.invalid_field("F must be 1 if S is 1");
         }
         let residual = Residual::read(r, OVERFLOW, UNDERFLOW, 44)?;
         if status.is_none() && residual != Residual::None {
-            return r.bad("a residual is not allowed without a status");
+            return r.invalid_field("a residual is not allowed without a status");
         }
         Ok(DataIn {
             final_,
@@ -448,7 +450,7 @@ impl DataIn {
             .lun(self.lun)
             .tag(16, self.itt)
             .tag(20, self.ttt)
-            .numbers(self.sn)
+            .sequence_numbers(self.sn)
             .serial(36, self.data_sn)
             .u32(40, self.offset)
             .u32(44, self.residual.count());
@@ -488,7 +490,7 @@ impl LogoutResponsePdu {
         BhsWriter::new(out, Opcode::LogoutResponse, FINAL)
             .u8(2, self.response.code())
             .tag(16, self.itt)
-            .numbers(self.sn)
+            .sequence_numbers(self.sn)
             .u16(40, self.time2wait)
             .u16(42, self.time2retain);
     }
@@ -519,10 +521,10 @@ impl R2t {
         r.no_data()?;
         let (ttt, desired_len) = (r.tag(20), r.u32(44));
         if ttt.is_reserved() {
-            return r.bad("the Target Transfer Tag must not be 0xffffffff");
+            return r.invalid_field("the Target Transfer Tag must not be 0xffffffff");
         }
         if desired_len == 0 {
-            return r.bad("the Desired Data Transfer Length must not be 0");
+            return r.invalid_field("the Desired Data Transfer Length must not be 0");
         }
         Ok(R2t {
             lun: r.lun(),
@@ -541,7 +543,7 @@ impl R2t {
             .lun(self.lun)
             .tag(16, self.itt)
             .tag(20, self.ttt)
-            .numbers(self.sn)
+            .sequence_numbers(self.sn)
             .serial(36, self.r2t_sn)
             .u32(40, self.offset)
             .u32(44, self.desired_len);
@@ -590,7 +592,7 @@ impl AsyncMessage {
             .data_len(self.data_len)
             .lun(self.lun)
             .tag(16, Tag::RESERVED)
-            .numbers(self.sn)
+            .sequence_numbers(self.sn)
             .u8(36, self.event.code())
             .u8(37, self.vendor_code)
             .u16(38, self.parameter1)
@@ -629,7 +631,7 @@ impl Reject {
             .u8(2, self.reason.code())
             .data_len(self.data_len)
             .tag(16, Tag::RESERVED)
-            .numbers(self.sn)
+            .sequence_numbers(self.sn)
             .serial(36, self.data_sn);
     }
 }

@@ -52,7 +52,7 @@ impl<'a> BhsReader<'a> {
         }
     }
 
-    pub(super) fn bad<T>(&self, problem: &'static str) -> Result<T, PduError> {
+    pub(super) fn invalid_field<T>(&self, problem: &'static str) -> Result<T, PduError> {
         Err(PduError::Field { opcode: self.opcode, problem })
     }
 
@@ -94,21 +94,23 @@ impl<'a> BhsReader<'a> {
 
     pub(super) fn no_ahs(&self) -> Result<(), PduError> {
         if self.bhs[4] != 0 {
-            return self.bad("TotalAHSLength must be 0: only a SCSI Command has additional header segments");
+            return self.invalid_field(
+                "TotalAHSLength must be 0: only a SCSI Command has additional header segments",
+            );
         }
         Ok(())
     }
 
     pub(super) fn no_data(&self) -> Result<(), PduError> {
         if self.data_len() != 0 {
-            return self.bad("DataSegmentLength must be 0: this PDU has no data segment");
+            return self.invalid_field("DataSegmentLength must be 0: this PDU has no data segment");
         }
         Ok(())
     }
 
     pub(super) fn must_be_final(&self) -> Result<(), PduError> {
         if !self.flag(0x80) {
-            return self.bad("bit 7 of byte 1 (final) must be 1");
+            return self.invalid_field("bit 7 of byte 1 (final) must be 1");
         }
         Ok(())
     }
@@ -165,7 +167,7 @@ impl<'a> BhsWriter<'a> {
         self.u32(8, (v >> 32) as u32).u32(12, v as u32)
     }
 
-    pub(super) fn numbers(self, v: super::TargetSequenceNumbers) -> Self {
+    pub(super) fn sequence_numbers(self, v: super::TargetSequenceNumbers) -> Self {
         v.stamp(self.0);
         self
     }

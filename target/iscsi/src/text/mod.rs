@@ -31,14 +31,14 @@ pub struct TextLimits {
     /// Maximum number of bytes in a whole sequence.
     pub bytes: usize,
     /// Maximum number of pairs in a whole sequence.
-    pub keys: usize,
+    pub max_keys: usize,
 }
 
 impl TextLimits {
     /// For logins, and for text requests.
-    pub const NEGOTIATION: TextLimits = TextLimits { bytes: TEXT_BYTES_MAX, keys: TEXT_KEYS_MAX };
+    pub const NEGOTIATION: TextLimits = TextLimits { bytes: TEXT_BYTES_MAX, max_keys: TEXT_KEYS_MAX };
     /// For an initiator that reads a SendTargets response, which may list thousands of targets with several portals each.
-    pub const DISCOVERY: TextLimits = TextLimits { bytes: 16 * 1024 * 1024, keys: 128 * 1024 };
+    pub const DISCOVERY: TextLimits = TextLimits { bytes: 16 * 1024 * 1024, max_keys: 128 * 1024 };
 }
 
 /// Whether a key may appear more than once.
@@ -69,7 +69,7 @@ pub enum TextError {
     #[error(
         "invalid key name {0:?}: expected 1 to {KEY_BYTES_MAX} letters, digits or any of . - + @ _ #, starting with a letter"
     )]
-    BadKey(String),
+    InvalidKey(String),
     /// A value is too long.
     #[error("the value of {key} is too long: {len} bytes (limit {max})")]
     ValueTooLong {
@@ -108,8 +108,8 @@ impl Text {
         let mut pairs = Vec::new();
         let mut at = 0;
         while at < end {
-            if pairs.len() == limits.keys {
-                return Err(TextError::TooManyKeys(limits.keys));
+            if pairs.len() == limits.max_keys {
+                return Err(TextError::TooManyKeys(limits.max_keys));
             }
             let len = bytes[at..].iter().position(|&b| b == 0).unwrap_or(bytes.len() - at);
             let (key, value) = split_pair(&bytes[at..at + len])?;
@@ -168,7 +168,7 @@ fn split_pair(pair: &[u8]) -> Result<(usize, usize), TextError> {
     };
     let (key, value) = (&pair[..key_len], &pair[key_len + 1..]);
     if !is_key(key) {
-        return Err(TextError::BadKey(lossy(key)));
+        return Err(TextError::InvalidKey(lossy(key)));
     }
     let long_element = value.split(|&b| b == b',').any(|element| element.len() > VALUE_BYTES_MAX);
     let (len, max) = match long_element && !is_large_binary(value) {

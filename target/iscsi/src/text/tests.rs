@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 
-const LIMITS: TextLimits = TextLimits { bytes: 20_000, keys: 8 };
+const LIMITS: TextLimits = TextLimits { bytes: 20_000, max_keys: 8 };
 
 fn parse(bytes: &[u8]) -> Result<Text, TextError> {
     Text::parse(bytes.to_vec(), LIMITS, DuplicateKeyPolicy::Refused)
@@ -31,11 +31,11 @@ fn malformed_text_is_rejected() {
         (b"A=1".to_vec(), |e| matches!(e, E::Unterminated)),
         (b"A=1\0\0B=2\0".to_vec(), |e| matches!(e, E::NoEqualsSign(_))),
         (b"A\0".to_vec(), |e| matches!(e, E::NoEqualsSign(_))),
-        (b"=1\0".to_vec(), |e| matches!(e, E::BadKey(_))),
-        (b"1A=1\0".to_vec(), |e| matches!(e, E::BadKey(_))),
-        (b"A B=1\0".to_vec(), |e| matches!(e, E::BadKey(_))),
-        (b"A\xff=1\0".to_vec(), |e| matches!(e, E::BadKey(_))),
-        (long_key.into_bytes(), |e| matches!(e, E::BadKey(_))),
+        (b"=1\0".to_vec(), |e| matches!(e, E::InvalidKey(_))),
+        (b"1A=1\0".to_vec(), |e| matches!(e, E::InvalidKey(_))),
+        (b"A B=1\0".to_vec(), |e| matches!(e, E::InvalidKey(_))),
+        (b"A\xff=1\0".to_vec(), |e| matches!(e, E::InvalidKey(_))),
+        (long_key.into_bytes(), |e| matches!(e, E::InvalidKey(_))),
         (b"A=1\0B=\xff\xfe\0".to_vec(), |e| *e == E::NotUtf8("B".into())),
         (b"A=1\0B=2\0A=1\0".to_vec(), |e| *e == E::Repeated("A".into())),
         (format!("A={}\0", "v".repeat(256)).into_bytes(), |e| matches!(e, E::ValueTooLong { max: 255, .. })),
@@ -65,7 +65,7 @@ fn target_records_may_repeat() {
 
 #[test]
 fn accumulates_up_to_the_limit() {
-    let mut acc = TextAccumulator::new(TextLimits { bytes: 8, keys: 8 });
+    let mut acc = TextAccumulator::new(TextLimits { bytes: 8, max_keys: 8 });
     assert_eq!(acc.push(b"AB", true, DuplicateKeyPolicy::Refused), Ok(None));
     assert!(!acc.is_empty());
     assert_eq!(acc.push(b"", true, DuplicateKeyPolicy::Refused), Ok(None));

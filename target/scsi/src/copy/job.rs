@@ -70,7 +70,7 @@ struct ResolvedSegment {
 impl ResolvedSegment {
     /// The piece after the first `done` bytes, as its offset in the segment and its length. It covers whole destination blocks if
     /// possible, and otherwise part of one block.
-    fn piece(&self, done: u64) -> (u64, u64) {
+    fn next_chunk(&self, done: u64) -> (u64, u64) {
         let block = 1u64 << self.destination.shift;
         let left = self.len - done;
         if self.backward {
@@ -119,8 +119,8 @@ pub(super) struct CopyJob {
     done: u64,
     /// Bytes copied in all segments.
     total: u64,
-    piece: (u64, u64),
-    hold: Option<CopyRangeGuard>,
+    chunk: (u64, u64),
+    range_guard: Option<CopyRangeGuard>,
     phase: CopyPhase,
     ended: bool,
 }
@@ -128,7 +128,7 @@ pub(super) struct CopyJob {
 impl Drop for CopyJob {
     fn drop(&mut self) {
         if !self.ended {
-            self.copy_manager.lock().copies.forget(self.record);
+            self.copy_manager.lock().copies.remove(self.record);
         }
     }
 }
@@ -138,7 +138,7 @@ impl CommandJob for CopyJob {
         match self.advance(call, input) {
             Ok(step) => {
                 if matches!(step, TaskStep::Done(_)) {
-                    self.end(None);
+                    self.record_end(None);
                 }
                 Ok(step)
             }
@@ -146,8 +146,8 @@ impl CommandJob for CopyJob {
                 // The segment number goes into the third and fourth bytes (SPC-4 5.16.7.4).
                 let segment = u32::try_from(self.at).unwrap_or(u32::MAX) & 0xffff;
                 let sense = Sense { command_specific: Some(segment), ..sense };
-                self.hold = None;
-                self.end(Some(sense));
+                self.range_guard = None;
+                self.record_end(Some(sense));
                 Err(sense.into())
             }
         }
@@ -168,14 +168,14 @@ impl CopyJob {
             plan: None,
             done: 0,
             total: 0,
-            piece: (0, 0),
-            hold: None,
+            chunk: (0, 0),
+            range_guard: None,
             phase: CopyPhase::Next,
             ended: false,
         }
     }
 
-    fn end(&mut self, failed: Option<Sense>) {
+    fn record_end(&mut self, failed: Option<Sense>) {
         self.ended = true;
         let mut state = self.copy_manager.lock();
         state.copies.progress(self.record, self.at, self.total);
@@ -188,7 +188,7 @@ impl CopyJob {
             CopyPhase::Source => self.read(call),
             CopyPhase::Read => {
                 let bufs = completed(input)?;
-                self.hold = None;
+                self.range_guard = None;
                 let bufs = self.trim(call, bufs)?;
                 self.lock_destination(call, bufs)
             }
@@ -199,9 +199,9 @@ impl CopyJob {
             }
             CopyPhase::Write => {
                 completed(input)?;
-                self.hold = None;
-                self.done += self.piece.1;
-                self.total += self.piece.1;
+                self.range_guard = None;
+                self.done += self.chunk.1;
+                self.total += self.chunk.1;
                 self.copy_manager.lock().copies.progress(self.record, self.at, self.total);
                 self.next(call)
             }
@@ -212,7 +212,7 @@ impl CopyJob {
     fn next(&mut self, call: &mut CommandContext<'_>) -> Result<TaskStep, Sense> {
         loop {
             let Some(segment) = self.list.segments.get(self.at).copied() else {
-                return Ok(TaskStep::Done(call.good()));
+                return Ok(TaskStep::Done(call.good_reply()));
             };
             let plan = match self.plan.take() {
                 Some(plan) => plan,
@@ -221,11 +221,11 @@ impl CopyJob {
             if self.done < plan.len {
                 usable(call, &plan.source, false)?;
                 usable(call, &plan.destination, true)?;
-                self.piece = plan.piece(self.done);
-                let range = whole_blocks(&plan.source, plan.from + self.piece.0, self.piece.1);
+                self.chunk = plan.next_chunk(self.done);
+                let range = covering_blocks(&plan.source, plan.from + self.chunk.0, self.chunk.1);
                 let unit = Arc::clone(&plan.source);
                 self.plan = Some(plan);
-                return if self.hold(call, unit, range, RangeAccess::Read(call.nexus_id())) {
+                return if self.lock_range(call, unit, range, RangeAccess::Read(call.nexus_id())) {
                     self.read(call)
                 } else {
                     self.wait(CopyPhase::Source)
@@ -241,7 +241,7 @@ impl CopyJob {
         Ok(TaskStep::Wait)
     }
 
-    fn hold(
+    fn lock_range(
         &mut self,
         call: &CommandContext<'_>,
         unit: Arc<LogicalUnit>,
@@ -250,12 +250,12 @@ impl CopyJob {
     ) -> bool {
         let (ticket, held) = unit.ranges.acquire(range, access, call.cx.waker);
         let _atomic = (access == RangeAccess::Exclusive).then(|| unit.atomic_write());
-        self.hold = Some(CopyRangeGuard { unit, ticket, _atomic });
+        self.range_guard = Some(CopyRangeGuard { unit, ticket, _atomic });
         held
     }
 
     fn granted(&self) -> bool {
-        self.hold.as_ref().is_some_and(|h| h.unit.ranges.granted(h.ticket))
+        self.range_guard.as_ref().is_some_and(|h| h.unit.ranges.granted(h.ticket))
     }
 
     fn current(&self) -> Result<&ResolvedSegment, Sense> {
@@ -268,7 +268,7 @@ impl CopyJob {
             return self.wait(CopyPhase::Source);
         }
         let plan = self.current()?;
-        let range = whole_blocks(&plan.source, plan.from + self.piece.0, self.piece.1);
+        let range = covering_blocks(&plan.source, plan.from + self.chunk.0, self.chunk.1);
         let op = IoOp::Read { offset: range.start, len: (range.end - range.start) as u32 };
         let on = other(call.at, &plan.source);
         self.phase = CopyPhase::Read;
@@ -278,7 +278,7 @@ impl CopyJob {
     /// Extracts the piece from the whole blocks that were read.
     fn trim(&self, call: &CommandContext<'_>, bufs: Bufs) -> Result<Bufs, Sense> {
         let plan = self.current()?;
-        let (offset, len) = self.piece;
+        let (offset, len) = self.chunk;
         let skip = (plan.from + offset) % (1u64 << plan.source.shift);
         let have: u64 = bufs.iter().map(|b| b.len() as u64).sum();
         if have < skip + len {
@@ -297,8 +297,8 @@ impl CopyJob {
     /// The range of the destination that the piece changes, and whether it changes a block only in part.
     fn target(&self) -> Result<(ByteRange, bool), Sense> {
         let plan = self.current()?;
-        let (start, len) = (plan.to + self.piece.0, self.piece.1);
-        let range = whole_blocks(&plan.destination, start, len);
+        let (start, len) = (plan.to + self.chunk.0, self.chunk.1);
+        let range = covering_blocks(&plan.destination, start, len);
         Ok((range, range.end - range.start != len))
     }
 
@@ -306,7 +306,7 @@ impl CopyJob {
         let (range, partly) = self.target()?;
         let unit = Arc::clone(&self.current()?.destination);
         let access = if partly { RangeAccess::Exclusive } else { RangeAccess::Write(call.nexus_id()) };
-        if self.hold(call, unit, range, access) {
+        if self.lock_range(call, unit, range, access) {
             self.write(call, bufs)
         } else {
             self.wait(CopyPhase::Destination(bufs))
@@ -338,7 +338,7 @@ impl CopyJob {
     /// Merges the piece into the block that was read for it.
     fn overlay(&mut self, call: &CommandContext<'_>, bufs: &Bufs, block: &Bufs) -> Result<TaskStep, Sense> {
         let (range, _) = self.target()?;
-        let skip = (self.current()?.to + self.piece.0 - range.start) as usize;
+        let skip = (self.current()?.to + self.chunk.0 - range.start) as usize;
         let mut out: Buf = call.cx.pool.get((range.end - range.start) as usize);
         let old = block.iter().flat_map(|b| b.iter());
         out.iter_mut().zip(old).for_each(|(to, from)| *to = *from);
@@ -349,8 +349,8 @@ impl CopyJob {
 
     /// Checks a segment against its LUNs. A failure here ends the copy after the preceding segments (SPC-4 5.16.7.4).
     fn plan(&self, call: &CommandContext<'_>, s: SegmentDescriptor) -> Result<ResolvedSegment, Sense> {
-        let source = self.unit(call, s.source)?;
-        let destination = self.unit(call, s.destination)?;
+        let source = self.resolve_cscd(call, s.source)?;
+        let destination = self.resolve_cscd(call, s.destination)?;
         let (from_block, to_block) = (1u64 << source.shift, 1u64 << destination.shift);
         let (from_offset, to_offset, len) = match s.amount {
             SegmentLength::Blocks { count, of_destination } => {
@@ -368,14 +368,14 @@ impl CopyJob {
         if len > u64::from(SEGMENT_BYTES_MAX) || from_offset >= from_block || to_offset >= to_block {
             return Err(aborted(Asc::INVALID_FIELD_IN_PARAMETER_LIST));
         }
-        let from = place(&source, s.source_lba, from_offset, len)?;
-        let to = place(&destination, s.destination_lba, to_offset, len)?;
+        let from = segment_offset(&source, s.source_lba, from_offset, len)?;
+        let to = segment_offset(&destination, s.destination_lba, to_offset, len)?;
         let backward = Arc::ptr_eq(&source, &destination) && from < to && to < from + len;
         Ok(ResolvedSegment { source, destination, from, to, len, backward })
     }
 
     /// The LUN that a CSCD ID names.
-    fn unit(&self, call: &CommandContext<'_>, id: u16) -> Result<Arc<LogicalUnit>, Sense> {
+    fn resolve_cscd(&self, call: &CommandContext<'_>, id: u16) -> Result<Arc<LogicalUnit>, Sense> {
         if id == THIS_UNIT {
             return Ok(Arc::clone(call.unit()));
         }
@@ -406,13 +406,13 @@ fn completed(input: TaskInput) -> Result<Bufs, Sense> {
 }
 
 /// The blocks that `len` bytes at `start` touch.
-fn whole_blocks(unit: &LogicalUnit, start: u64, len: u64) -> ByteRange {
+fn covering_blocks(unit: &LogicalUnit, start: u64, len: u64) -> ByteRange {
     let block = 1u64 << unit.shift;
     ByteRange { start: start / block * block, end: (start + len).next_multiple_of(block) }
 }
 
 /// The byte offset of a segment on a LUN. The whole segment must lie within the LUN.
-fn place(unit: &LogicalUnit, lba: u64, offset: u64, len: u64) -> Result<u64, Sense> {
+fn segment_offset(unit: &LogicalUnit, lba: u64, offset: u64, len: u64) -> Result<u64, Sense> {
     let size = unit.blocks();
     let outside = aborted(Asc::NONE).at(lba);
     if lba > size {

@@ -81,7 +81,7 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
 /// Parses the parameter list of an EXTENDED COPY and resolves its LUNs. Does nothing for other commands.
 pub(crate) fn prepare(command: &Command, inventory: &dyn LunInventory) -> InventoryResults {
     if command.cdb.get(1).is_none_or(|b| b & 0x1f != 0) {
-        return InventoryResults::Nothing;
+        return InventoryResults::None;
     }
     let len = be32(&command.cdb, 10) as usize;
     InventoryResults::Copy(Box::new(parameter_list::gather(&command.data_out, len).and_then(|bytes| {

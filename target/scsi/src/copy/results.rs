@@ -32,7 +32,7 @@ struct CopyRecord {
     discards: bool,
     segments: u16,
     bytes: u64,
-    end: CopyStatus,
+    status: CopyStatus,
 }
 
 /// A LUN's running copies, and the results of finished ones. A result is retained until its list identifier is reused, the nexus
@@ -52,15 +52,15 @@ impl CopyResults {
         discards: bool,
     ) -> Result<CopyRecordId, Sense> {
         let same = |r: &CopyRecord| list_id.is_some() && r.nexus == nexus && r.list_id == list_id;
-        if self.records.iter().any(|r| same(r) && r.end == CopyStatus::Running) {
+        if self.records.iter().any(|r| same(r) && r.status == CopyStatus::Running) {
             return Err(Sense::illegal(OPERATION_IN_PROGRESS));
         }
-        if self.records.iter().filter(|r| r.end == CopyStatus::Running).count() >= RUNNING_MAX {
+        if self.records.iter().filter(|r| r.status == CopyStatus::Running).count() >= RUNNING_MAX {
             return Err(Sense::illegal(INSUFFICIENT_RESOURCES));
         }
         self.records.retain(|r| !same(r));
         if self.records.len() >= RETAINED_RESULTS_MAX
-            && let Some(oldest) = self.records.iter().position(|r| r.end != CopyStatus::Running)
+            && let Some(oldest) = self.records.iter().position(|r| r.status != CopyStatus::Running)
         {
             self.records.remove(oldest);
         }
@@ -73,7 +73,7 @@ impl CopyResults {
             discards,
             segments: 0,
             bytes: 0,
-            end: CopyStatus::Running,
+            status: CopyStatus::Running,
         });
         Ok(id)
     }
@@ -90,24 +90,24 @@ impl CopyResults {
     pub(super) fn end(&mut self, id: CopyRecordId, failed: Option<Sense>) {
         let end = failed.map_or(CopyStatus::Finished, |s| CopyStatus::Failed(s.to_bytes(false)));
         if let Some(r) = self.records.iter_mut().find(|r| r.id == id) {
-            r.end = end;
+            r.status = end;
         }
         self.records.retain(|r| r.id != id || r.list_id.is_some());
     }
 
     /// Removes the record of an aborted copy.
-    pub(super) fn forget(&mut self, id: CopyRecordId) {
+    pub(super) fn remove(&mut self, id: CopyRecordId) {
         self.records.retain(|r| r.id != id);
     }
 
     /// Drops the results of a lost nexus.
     pub(crate) fn detach(&mut self, nexus: NexusId) {
-        self.records.retain(|r| r.nexus != nexus || r.end == CopyStatus::Running);
+        self.records.retain(|r| r.nexus != nexus || r.status == CopyStatus::Running);
     }
 
     /// Drops all results after a LUN reset.
     pub(crate) fn reset(&mut self) {
-        self.records.retain(|r| r.end == CopyStatus::Running);
+        self.records.retain(|r| r.status == CopyStatus::Running);
     }
 
     fn find(&self, nexus: NexusId, list_id: u8) -> Result<&CopyRecord, Sense> {
@@ -124,7 +124,7 @@ fn parameter_data(call: &CommandContext<'_>, mut b: ParameterDataBuilder) -> Han
 pub(super) fn status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let state = call.unit().lock();
     let r = state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?;
-    let code = match r.end {
+    let code = match r.status {
         CopyStatus::Running => 0x00,
         CopyStatus::Finished => 0x01,
         CopyStatus::Failed(_) => 0x02,
@@ -150,7 +150,7 @@ pub(super) fn status(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Co
 pub(super) fn data(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let running = {
         let state = call.unit().lock();
-        state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.end == CopyStatus::Running
+        state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.status == CopyStatus::Running
     };
     if running {
         return Err(Sense::field(2).into());
@@ -190,7 +190,7 @@ pub(super) fn failure_details(call: &mut CommandContext<'_>) -> Result<HandlerOu
     let state = call.unit().lock();
     let mut b = ParameterDataBuilder::default();
     b.u32(0);
-    match &state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.end {
+    match &state.copies.find(call.at.nexus.id, u8_at(call.cdb(), 2))?.status {
         CopyStatus::Running => return Err(Sense::field(2).into()),
         CopyStatus::Finished => {}
         CopyStatus::Failed(sense) => {
@@ -219,7 +219,7 @@ mod tests {
         let again = c.begin(NexusId(1), Some(7), false).unwrap();
         assert_eq!(c.records.len(), 2, "the new copy replaces the old result");
         c.end(again, Some(Sense::illegal(Asc::NONE)));
-        c.forget(b);
+        c.remove(b);
         for n in 0..300u64 {
             let id = c.begin(NexusId(100 + n), Some(1), false).unwrap();
             c.end(id, None);

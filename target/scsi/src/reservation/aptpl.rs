@@ -52,7 +52,7 @@ pub enum ImageError {
     Version(u32),
     /// More registrations than fit.
     #[error("persistent reservations: {0} registrations exceed the limit of {1}")]
-    TooMany(usize, usize),
+    TooManyRegistrations(usize, usize),
     /// A registration has an invalid field.
     #[error("persistent reservations: registration {0}: {1}")]
     Registration(usize, InvalidRegistration),
@@ -104,7 +104,7 @@ impl Reservations {
                 key: format!("{:016x}", r.key),
             })
             .collect();
-        let reservation = self.held.as_ref().map(|h| ReservationImage {
+        let reservation = self.reservation.as_ref().map(|h| ReservationImage {
             kind: h.kind as u8,
             // The nexus that created an all registrants reservation may have unregistered. Any registrant then stands in for it.
             holder: self.position(&h.initiator, h.via).unwrap_or(0),
@@ -121,7 +121,7 @@ impl Reservations {
             return Err(ImageError::Version(image.version));
         }
         if image.registrations.len() > self.capacity {
-            return Err(ImageError::TooMany(image.registrations.len(), self.capacity));
+            return Err(ImageError::TooManyRegistrations(image.registrations.len(), self.capacity));
         }
         let mut registrants: Vec<Registrant> = Vec::with_capacity(image.registrations.len());
         let mut targets = self.targets.clone();
@@ -146,7 +146,7 @@ impl Reservations {
         };
         self.targets = targets;
         self.registrants = registrants;
-        self.held = held;
+        self.reservation = held;
         self.aptpl = true;
         self.has_stored_registrations = true;
         self.epoch += 1;

@@ -12,7 +12,7 @@ use super::{
     InvalidReservations, PersistentReservation, Registrant, ReservationAttention,
     ReservationError as Refused, ReservationType, Reservations, TargetPortId,
 };
-use crate::cluster::{ClusterRequest, ClusterVerdict, PendingVerdict, again};
+use crate::cluster::{ClusterRequest, ClusterVerdict, PendingVerdict, retry_later};
 use crate::sense::CommandError;
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
 use crate::{InitiatorPort, LogicalUnit, NexusId, TaskInput, TaskStep};
@@ -69,8 +69,8 @@ impl ReservationRegistry {
             return Err(InvalidReservations::InitiatorName);
         }
         let mut trial = Reservations::default();
-        trial.take(self);
-        if trial.held.is_some() != self.reservation.is_some() {
+        trial.load_registry(self);
+        if trial.reservation.is_some() != self.reservation.is_some() {
             return Err(InvalidReservations::InvalidReservation);
         }
         trial.check()
@@ -81,9 +81,9 @@ impl ReservationRegistry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LegacyHolder {
     /// A nexus of this node.
-    Here(NexusId),
+    Local(NexusId),
     /// A nexus of another node.
-    Elsewhere,
+    Remote,
 }
 
 /// The command that caused a change, as far as it affects other nexuses.
@@ -121,18 +121,18 @@ pub(super) struct ClusteredState {
     number: u64,
     /// A change is not yet durable, or not yet known to all nodes. Until it is, nothing is reported or proposed.
     pub(super) is_unsettled: bool,
-    pub(super) place: u16,
+    pub(super) node_index: u16,
     /// The target ports of all nodes, if several serve the LUN.
     pub(super) ports: Vec<u16>,
 }
 
 impl Reservations {
-    pub(crate) fn tie(&mut self) {
+    pub(crate) fn enable_clustering(&mut self) {
         (self.cluster_state, self.capacity) = (Some(ClusteredState::default()), REGISTRATIONS_MAX);
     }
 
     pub(crate) fn set_node_index(&mut self, node_index: u16) {
-        self.cluster_state.iter_mut().for_each(|clustered| clustered.place = node_index);
+        self.cluster_state.iter_mut().for_each(|clustered| clustered.node_index = node_index);
     }
 
     pub(crate) fn set_all_ports(&mut self, ports: Vec<u16>) {
@@ -154,18 +154,18 @@ impl Reservations {
             generation: self.generation,
             aptpl: self.aptpl,
             registrations: self.registrants.iter().map(registration).collect(),
-            reservation: self.held.as_ref().map(|h| (h.kind as u8, holder(h))),
+            reservation: self.reservation.as_ref().map(|h| (h.kind as u8, holder(h))),
         }
     }
 
-    fn take(&mut self, registry: &ReservationRegistry) {
+    fn load_registry(&mut self, registry: &ReservationRegistry) {
         let registrant = |r: &Registration| Registrant {
             initiator: Arc::new(InitiatorPort { name: r.initiator.clone(), isid: r.isid }),
             via: TargetPortId { target: 0, group: r.port },
             key: r.key,
         };
         self.registrants = registry.registrations.iter().map(registrant).collect();
-        self.held = registry.reservation.and_then(|(kind, holder)| {
+        self.reservation = registry.reservation.and_then(|(kind, holder)| {
             let r = self.registrants.get(usize::from(holder))?;
             Some(PersistentReservation {
                 kind: ReservationType::from_code(kind)?,
@@ -178,11 +178,11 @@ impl Reservations {
     }
 
     /// A copy to try a command on.
-    fn trial(&self) -> Reservations {
+    fn scratch_copy(&self) -> Reservations {
         Reservations {
             registrants: self.registrants.clone(),
-            held: self.held.clone(),
-            present: self.present.clone(),
+            reservation: self.reservation.clone(),
+            attached: self.attached.clone(),
             targets: self.targets.clone(),
             groups: self.groups.clone(),
             cluster_state: self.cluster_state.clone(),
@@ -197,10 +197,11 @@ impl Reservations {
         registry: &ReservationRegistry,
         cause: ChangeCause,
     ) -> Vec<(NexusId, ReservationAttention)> {
-        let (before, held) = (std::mem::take(&mut self.registrants), self.held.as_ref().map(|h| h.kind));
-        self.take(registry);
+        let (before, held) =
+            (std::mem::take(&mut self.registrants), self.reservation.as_ref().map(|h| h.kind));
+        self.load_registry(registry);
         let preempts = matches!(cause, ChangeCause::Preempt | ChangeCause::PreemptAndAbort);
-        let is_released = match (held, self.held.as_ref().map(|h| h.kind)) {
+        let is_released = match (held, self.reservation.as_ref().map(|h| h.kind)) {
             (Some(old), None) => cause == ChangeCause::Other && old.registrants_have_access(),
             (Some(old), Some(new)) => preempts && old != new,
             (None, _) => false,
@@ -234,8 +235,8 @@ impl LogicalUnit {
         let mut attentions = r.transition_registry(registry, cause);
         attentions.retain(|&(id, _)| change.is_some() && Some(id) != by);
         r.legacy = match reserver {
-            Some(LegacyHolder::Here(id)) => r.present.iter().any(|n| n.id == id).then_some(id),
-            Some(LegacyHolder::Elsewhere) => Some(REMOTE_NEXUS),
+            Some(LegacyHolder::Local(id)) => r.attached.iter().any(|n| n.id == id).then_some(id),
+            Some(LegacyHolder::Remote) => Some(REMOTE_NEXUS),
             None => None,
         };
         r.cluster_state
@@ -243,7 +244,7 @@ impl LogicalUnit {
             .for_each(|clustered| (clustered.number, clustered.is_unsettled) = (number, true));
         drop(r);
         shared.advance_epoch();
-        shared.tell(&attentions);
+        shared.raise_attentions(&attentions);
         attentions.retain(|&(_, attention)| {
             cause == ChangeCause::PreemptAndAbort && attention == ReservationAttention::RegistrationsPreempted
         });
@@ -251,7 +252,7 @@ impl LogicalUnit {
     }
 
     /// Records that everything installed so far is durable and known to all nodes.
-    pub fn settled(&self) {
+    pub fn mark_committed(&self) {
         let shared = Arc::clone(&self.lock().reservations);
         shared.lock().cluster_state.iter_mut().for_each(|clustered| clustered.is_unsettled = false);
         shared.discard_pending();
@@ -279,14 +280,14 @@ impl ProposalJob {
         if current.busy(call.cx.waker) {
             return Ok(TaskStep::Wait);
         }
-        let mut next = current.trial();
+        let mut next = current.scratch_copy();
         (self.command)(&mut next, call, &self.data)?;
         let registry = next.registry();
         let changes = next.legacy != current.legacy || registry != current.registry();
         let (true, Some(link), Some(clustered)) =
-            (changes, call.unit().tie.get(), &mut current.cluster_state)
+            (changes, call.unit().cluster_link.get(), &mut current.cluster_state)
         else {
-            return Ok(TaskStep::Done(call.good()));
+            return Ok(TaskStep::Done(call.good_reply()));
         };
         clustered.is_unsettled = true;
         let cause = match call.cdb() {
@@ -299,7 +300,7 @@ impl ProposalJob {
         drop(current);
         let proposal = ReservationProposal { base, by, cause, registry, reserves };
         self.pending_verdict =
-            Some(link.ask((call.cx.waker)(), |callback| ClusterRequest::Reserve(proposal, callback)));
+            Some(link.submit((call.cx.waker)(), |callback| ClusterRequest::Reserve(proposal, callback)));
         Ok(TaskStep::Wait)
     }
 }
@@ -309,11 +310,11 @@ impl CommandJob for ProposalJob {
         let Some(pending) = &self.pending_verdict else { return self.propose(call) };
         match pending.verdict() {
             None => Ok(TaskStep::Wait),
-            Some(ClusterVerdict::Agreed) => Ok(TaskStep::Done(call.good())),
+            Some(ClusterVerdict::Committed) => Ok(TaskStep::Done(call.good_reply())),
             Some(ClusterVerdict::Full) => Err(Refused::NoRegistrationResources.into()),
-            Some(ClusterVerdict::Again) => {
+            Some(ClusterVerdict::Retry) => {
                 self.pending_verdict = None;
-                Ok(again(call.cx))
+                Ok(retry_later(call.cx))
             }
         }
     }

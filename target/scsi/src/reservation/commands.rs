@@ -34,7 +34,7 @@ const fn entry(
         service_action,
         name,
         usage,
-        access: MediumAccess::Own,
+        access: MediumAccess::CheckedByHandler,
         needs: NEEDS,
         seconds: 10,
         handler,
@@ -165,7 +165,7 @@ fn reservations(call: &CommandContext<'_>) -> Arc<SharedDiskState> {
 }
 
 fn reserve(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    if call.unit().tie.get().is_some() {
+    if call.unit().cluster_link.get().is_some() {
         return Ok(ProposalJob::job(|r, call, _| r.reserve(&call.at.nexus, call.cdb()), Vec::new()));
     }
     let done = change(call, |r| r.reserve(&call.at.nexus, call.cdb()))?;
@@ -173,7 +173,7 @@ fn reserve(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError
 }
 
 fn release(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    if call.unit().tie.get().is_some() {
+    if call.unit().cluster_link.get().is_some() {
         return Ok(ProposalJob::job(|r, call, _| r.release(&call.at.nexus, call.cdb()), Vec::new()));
     }
     let done = change(call, |r| r.release(&call.at.nexus, call.cdb()))?;
@@ -229,7 +229,7 @@ fn persist_error(error: IoError) -> CommandError {
 fn handle_pr_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let len = be32(call.cdb(), 5) as usize;
     let data = call.parameter_list(len, PARAMETERS_MAX)?;
-    if call.unit().tie.get().is_some() {
+    if call.unit().cluster_link.get().is_some() {
         return Ok(ProposalJob::job(
             |r, call, data| r.handle_pr_out(&call.at.nexus, call.cdb(), data).map(drop),
             data,
@@ -243,7 +243,7 @@ fn handle_pr_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Comman
     };
     let aborts = cdb.get(1).is_some_and(|b| b & 0x1f == PREEMPT_AND_ABORT);
     if effect.persist.is_none() {
-        shared.tell(&effect.attentions);
+        shared.raise_attentions(&effect.attentions);
         if effect.abort.is_empty() {
             return Ok(HandlerOutcome::Good);
         }
@@ -273,7 +273,7 @@ impl CommitJob {
         }
         // A port that lost its registration may have reconnected with a new session in the meantime.
         let lost = self.shared.commit(ticket);
-        self.shared.tell(&self.effect.attentions);
+        self.shared.raise_attentions(&self.effect.attentions);
         if self.aborts {
             self.effect.abort = lost.into_iter().filter(|id| *id != nexus).collect();
         }
@@ -302,7 +302,7 @@ impl CommandJob for CommitJob {
         if !self.effect.abort.is_empty() {
             return Ok(TaskStep::Abort(AbortScope::Nexuses(std::mem::take(&mut self.effect.abort))));
         }
-        Ok(TaskStep::Done(call.good()))
+        Ok(TaskStep::Done(call.good_reply()))
     }
 
     fn outlives_abort(&self) -> bool {

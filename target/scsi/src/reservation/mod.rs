@@ -232,11 +232,11 @@ struct PersistentReservation {
 #[derive(Debug)]
 pub struct Reservations {
     registrants: Vec<Registrant>,
-    held: Option<PersistentReservation>,
+    reservation: Option<PersistentReservation>,
     generation: u32,
     aptpl: bool,
     legacy: Option<NexusId>,
-    present: Vec<Nexus>,
+    attached: Vec<Nexus>,
     /// The names of the known targets. The first is empty if a file from an earlier release did not record it, and is then set by
     /// the first nexus that attaches.
     targets: Vec<String>,
@@ -265,11 +265,11 @@ impl Reservations {
     pub fn new(capacity: usize) -> Self {
         Reservations {
             registrants: Vec::new(),
-            held: None,
+            reservation: None,
             generation: 0,
             aptpl: false,
             legacy: None,
-            present: Vec::new(),
+            attached: Vec::new(),
             targets: Vec::new(),
             groups: Vec::new(),
             capacity,
@@ -295,7 +295,7 @@ impl Reservations {
         match &self.cluster_state {
             // The port number identifies the port, whatever the target is called on this node.
             Some(clustered) => {
-                TargetPortId { target: 0, group: crate::config::port_number(clustered.place, group) }
+                TargetPortId { target: 0, group: crate::config::port_number(clustered.node_index, group) }
             }
             None => TargetPortId { target: number_of(&self.targets, &nexus.target.name), group },
         }
@@ -305,12 +305,12 @@ impl Reservations {
     pub fn attach(&mut self, nexus: &Nexus) {
         self.detach(nexus.id);
         intern_target(&mut self.targets, &nexus.target.name);
-        self.present.push(nexus.clone());
+        self.attached.push(nexus.clone());
     }
 
     /// Handles the loss of a nexus. Its SCSI-2 reservation ends (SPC-2 5.5.1), but its registration stays.
     pub fn detach(&mut self, id: NexusId) {
-        self.present.retain(|n| n.id != id);
+        self.attached.retain(|n| n.id != id);
         if self.legacy == Some(id) {
             self.legacy = None;
             self.epoch += 1;
@@ -334,8 +334,8 @@ impl Reservations {
         if let Some(holder) = self.legacy {
             return if holder == nexus.id { NexusAccess::Free } else { NexusAccess::Legacy };
         }
-        let Some(held) = &self.held else { return NexusAccess::Free };
-        if self.holds(nexus) || (held.kind.registrants_have_access() && self.find(nexus).is_some()) {
+        let Some(held) = &self.reservation else { return NexusAccess::Free };
+        if self.is_held_by(nexus) || (held.kind.registrants_have_access() && self.find(nexus).is_some()) {
             NexusAccess::Free
         } else if held.kind.excludes_reads() {
             NexusAccess::ExclusiveAccess
@@ -346,7 +346,7 @@ impl Reservations {
 
     /// Whether a SCSI-2 or persistent reservation exists.
     pub fn reserved(&self) -> bool {
-        self.legacy.is_some() || self.held.is_some()
+        self.legacy.is_some() || self.reservation.is_some()
     }
 
     /// RESERVE(6), RESERVE(10) (SPC-2 7.21, 7.22, with the exceptions of SPC-3 5.6.3).
@@ -382,8 +382,8 @@ impl Reservations {
     /// Whether `nexus` has access through a persistent reservation. Its RESERVE and RELEASE then return GOOD and do nothing (SPC-3
     /// 5.6.3, as CRH=1 declares).
     fn legacy_reserve_is_noop(&self, nexus: &Nexus) -> bool {
-        self.held.as_ref().is_some_and(|h| {
-            self.holds(nexus) || (h.kind.registrants_have_access() && self.find(nexus).is_some())
+        self.reservation.as_ref().is_some_and(|h| {
+            self.is_held_by(nexus) || (h.kind.registrants_have_access() && self.find(nexus).is_some())
         })
     }
 
@@ -401,7 +401,7 @@ impl Reservations {
 
     /// The persistent reservation's type and, except for all registrants types, its holder.
     pub fn reservation(&self) -> Option<(ReservationType, Option<(&InitiatorPort, u16)>)> {
-        self.held
+        self.reservation
             .as_ref()
             .map(|h| (h.kind, (!h.kind.all_registrants()).then_some((&*h.initiator, h.via.group))))
     }
@@ -418,7 +418,7 @@ impl Reservations {
         if r.iter().enumerate().any(|(i, x)| r[..i].iter().any(|y| y.is(&x.initiator, x.via))) {
             return Err(InvalidReservations::DuplicateNexus);
         }
-        if let Some(h) = &self.held {
+        if let Some(h) = &self.reservation {
             if r.is_empty() {
                 return Err(InvalidReservations::NoRegistrants);
             }
@@ -440,12 +440,12 @@ impl Reservations {
         self.position(&nexus.initiator, self.via(nexus)).map(|i| &self.registrants[i])
     }
 
-    fn holds(&self, nexus: &Nexus) -> bool {
+    fn is_held_by(&self, nexus: &Nexus) -> bool {
         self.find(nexus).is_some_and(|r| self.is_holder(r))
     }
 
     fn is_holder(&self, r: &Registrant) -> bool {
-        self.held.as_ref().is_some_and(|h| h.kind.all_registrants() || r.is(&h.initiator, h.via))
+        self.reservation.as_ref().is_some_and(|h| h.kind.all_registrants() || r.is(&h.initiator, h.via))
     }
 
     /// All known target ports.
@@ -456,7 +456,7 @@ impl Reservations {
         let mut all: Vec<TargetPortId> = targets
             .flat_map(|target| groups.iter().map(move |&group| TargetPortId { target, group }))
             .collect();
-        all.extend(self.present.iter().map(|n| self.via(n)));
+        all.extend(self.attached.iter().map(|n| self.via(n)));
         all.extend(self.registrants.iter().map(|r| r.via));
         all.sort_unstable();
         all.dedup();
@@ -467,7 +467,7 @@ impl Reservations {
     fn known_initiator_ports(&self, name: &str) -> Vec<Arc<InitiatorPort>> {
         let mut found: Vec<Arc<InitiatorPort>> = Vec::new();
         let all =
-            self.present.iter().map(|n| &n.initiator).chain(self.registrants.iter().map(|r| &r.initiator));
+            self.attached.iter().map(|n| &n.initiator).chain(self.registrants.iter().map(|r| &r.initiator));
         for port in all.filter(|p| same_name(&p.name, name)) {
             if !found.iter().any(|f| same_port(f, port)) {
                 found.push(Arc::clone(port));
@@ -478,7 +478,7 @@ impl Reservations {
 
     /// The current session of this registration, if there is one.
     fn session_of<'a>(&'a self, r: &'a Registrant) -> impl Iterator<Item = NexusId> + 'a {
-        self.present.iter().filter(|n| r.is(&n.initiator, self.via(n))).map(|n| n.id)
+        self.attached.iter().filter(|n| r.is(&n.initiator, self.via(n))).map(|n| n.id)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{NexusId, Waker};
 #[derive(Clone, Debug)]
 struct ReservationSnapshot {
     registrants: Vec<Registrant>,
-    held: Option<PersistentReservation>,
+    reservation: Option<PersistentReservation>,
     generation: u32,
     aptpl: bool,
 }
@@ -81,14 +81,14 @@ impl Reservations {
     }
 
     fn core(&self) -> ReservationSnapshot {
-        let (registrants, held) = (self.registrants.clone(), self.held.clone());
-        ReservationSnapshot { registrants, held, generation: self.generation, aptpl: self.aptpl }
+        let (registrants, held) = (self.registrants.clone(), self.reservation.clone());
+        ReservationSnapshot { registrants, reservation: held, generation: self.generation, aptpl: self.aptpl }
     }
 
     fn exchange(&mut self, new: ReservationSnapshot) -> ReservationSnapshot {
         ReservationSnapshot {
             registrants: std::mem::replace(&mut self.registrants, new.registrants),
-            held: std::mem::replace(&mut self.held, new.held),
+            reservation: std::mem::replace(&mut self.reservation, new.reservation),
             generation: std::mem::replace(&mut self.generation, new.generation),
             aptpl: std::mem::replace(&mut self.aptpl, new.aptpl),
         }

@@ -81,10 +81,10 @@ impl Reservations {
         match action {
             0x00 => self.register(nexus, &p, false),
             0x06 => self.register(nexus, &p, true),
-            0x01 => self.persistent_reserve(nexus, &p, kind.ok_or(bad_type(scope))?),
+            0x01 => self.persistent_reserve(nexus, &p, kind.ok_or(invalid_scope_or_type(scope))?),
             0x02 => self.persistent_release(nexus, &p, kind),
             0x03 => self.clear(nexus, &p),
-            _ => self.preempt(nexus, &p, kind.ok_or(bad_type(scope)), action == 0x05),
+            _ => self.preempt(nexus, &p, kind.ok_or(invalid_scope_or_type(scope)), action == 0x05),
         }
     }
 
@@ -197,7 +197,7 @@ impl Reservations {
         let ends = self.removal_ends_reservation(removed);
         self.remove(removed);
         if ends
-            && let Some(held) = self.held.take()
+            && let Some(held) = self.reservation.take()
             && held.kind.registrants_have_access()
         {
             self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsReleased);
@@ -208,7 +208,7 @@ impl Reservations {
 
     /// Whether removing these registrations ends the reservation.
     fn removal_ends_reservation(&self, removed: &[usize]) -> bool {
-        self.held.as_ref().is_some_and(|h| match h.kind.all_registrants() {
+        self.reservation.as_ref().is_some_and(|h| match h.kind.all_registrants() {
             true => removed.len() == self.registrants.len(),
             false => removed.iter().any(|&i| self.is_holder(&self.registrants[i])),
         })
@@ -245,12 +245,12 @@ impl Reservations {
         kind: ReservationType,
     ) -> Result<ReservationEffect, ReservationError> {
         self.authorize(nexus, p.key)?;
-        match &self.held {
+        match &self.reservation {
             // The holder may repeat its reservation. This also writes any state that an earlier failure left unwritten.
-            Some(held) if self.holds(nexus) && held.kind == kind => Ok(self.unchanged()),
+            Some(held) if self.is_held_by(nexus) && held.kind == kind => Ok(self.unchanged()),
             Some(_) => Err(ReservationError::Conflict),
             None => {
-                self.held = Some(self.held_by(nexus, kind));
+                self.reservation = Some(self.reservation_for(nexus, kind));
                 Ok(self.changed(ReservationEffect::default(), false))
             }
         }
@@ -264,14 +264,14 @@ impl Reservations {
         kind: Option<ReservationType>,
     ) -> Result<ReservationEffect, ReservationError> {
         self.authorize(nexus, p.key)?;
-        let Some(held) = self.held.as_ref().filter(|_| self.holds(nexus)) else {
+        let Some(held) = self.reservation.as_ref().filter(|_| self.is_held_by(nexus)) else {
             return Ok(self.unchanged());
         };
         let held = held.kind;
         if kind != Some(held) {
             return Err(ReservationError::InvalidRelease);
         }
-        self.held = None;
+        self.reservation = None;
         let mut effect = ReservationEffect::default();
         if held.registrants_have_access() {
             self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsReleased);
@@ -288,7 +288,7 @@ impl Reservations {
         self.authorize(nexus, p.key)?;
         let mut effect = ReservationEffect::default();
         self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsPreempted);
-        self.held = None;
+        self.reservation = None;
         self.registrants.clear();
         Ok(self.changed(effect, true))
     }
@@ -304,8 +304,8 @@ impl Reservations {
         self.authorize(nexus, p.key)?;
         let own = self.via(nexus);
         let is_own = |r: &Registrant| r.is(&nexus.initiator, own);
-        let all = self.held.as_ref().is_some_and(|h| h.kind.all_registrants());
-        let takeover = match &self.held {
+        let all = self.reservation.as_ref().is_some_and(|h| h.kind.all_registrants());
+        let takeover = match &self.reservation {
             None => false,
             Some(_) if all => p.action_key == 0,
             Some(_) => self.registrants.iter().any(|r| r.key == p.action_key && self.is_holder(r)),
@@ -339,11 +339,11 @@ impl Reservations {
             }
         }
         if ends {
-            self.held = None;
+            self.reservation = None;
         }
         if let Some(kind) = takeover {
-            let held = self.held_by(nexus, kind);
-            let before = self.held.replace(held);
+            let held = self.reservation_for(nexus, kind);
+            let before = self.reservation.replace(held);
             if before.is_some_and(|b| b.kind != kind) {
                 self.notify_registrants(&mut effect, nexus, ReservationAttention::ReservationsReleased);
             }
@@ -362,7 +362,7 @@ impl Reservations {
         }
         let (key, action_key, flags) = (be64(data, 0), be64(data, 8), data[17]);
         let Some(own) = self.find(nexus) else { return Err(ReservationError::Conflict) };
-        let Some(held) = self.held.clone().filter(|_| self.holds(nexus)) else {
+        let Some(held) = self.reservation.clone().filter(|_| self.is_held_by(nexus)) else {
             return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
         };
         // An all registrants reservation cannot be moved.
@@ -394,7 +394,7 @@ impl Reservations {
             self.registrants.remove(i);
         }
         self.set_key(Arc::clone(port), via, action_key);
-        self.held = Some(PersistentReservation { kind: held.kind, initiator: Arc::clone(port), via });
+        self.reservation = Some(PersistentReservation { kind: held.kind, initiator: Arc::clone(port), via });
         self.aptpl = flags & APTPL != 0;
         Ok(self.changed(ReservationEffect::default(), true))
     }
@@ -413,7 +413,7 @@ impl Reservations {
         }
     }
 
-    fn held_by(&self, nexus: &Nexus, kind: ReservationType) -> PersistentReservation {
+    fn reservation_for(&self, nexus: &Nexus, kind: ReservationType) -> PersistentReservation {
         PersistentReservation { kind, initiator: Arc::clone(&nexus.initiator), via: self.via(nexus) }
     }
 
@@ -440,6 +440,6 @@ impl Reservations {
 }
 
 /// The error for a scope other than LU_SCOPE, or for an invalid type.
-fn bad_type(scope: u8) -> ReservationError {
+fn invalid_scope_or_type(scope: u8) -> ReservationError {
     ReservationError::InvalidFieldInCdb(2, Some(if scope == 0 { 3 } else { 7 }))
 }

@@ -60,7 +60,7 @@ impl SharedDiskState {
     }
 
     /// Raises unit attentions for nexuses, on whichever LUN they use.
-    pub(crate) fn tell(&self, attentions: &[(NexusId, ReservationAttention)]) {
+    pub(crate) fn raise_attentions(&self, attentions: &[(NexusId, ReservationAttention)]) {
         if attentions.is_empty() {
             return;
         }
@@ -75,13 +75,13 @@ impl SharedDiskState {
         }
     }
 
-    pub(crate) fn enter(&self, unit: &Arc<LogicalUnit>) {
+    pub(crate) fn add_lun(&self, unit: &Arc<LogicalUnit>) {
         let mut units = self.units.lock().unwrap_or_else(PoisonError::into_inner);
         units.retain(|u| u.strong_count() > 0);
         units.push(Arc::downgrade(unit));
     }
 
-    fn leave(&self, unit: &LogicalUnit) {
+    fn remove_lun(&self, unit: &LogicalUnit) {
         let mut units = self.units.lock().unwrap_or_else(PoisonError::into_inner);
         units.retain(|u| !std::ptr::eq(u.as_ptr(), unit));
     }
@@ -89,8 +89,8 @@ impl SharedDiskState {
 
 impl Reservations {
     /// Detaches nexuses that move to another set of reservations. Their SCSI-2 reservation ends.
-    fn part(&mut self, ids: &[NexusId]) -> Vec<Nexus> {
-        let detached: Vec<Nexus> = self.present.iter().filter(|n| ids.contains(&n.id)).cloned().collect();
+    fn detach_nexuses(&mut self, ids: &[NexusId]) -> Vec<Nexus> {
+        let detached: Vec<Nexus> = self.attached.iter().filter(|n| ids.contains(&n.id)).cloned().collect();
         ids.iter().for_each(|id| self.detach(*id));
         detached
     }
@@ -122,7 +122,7 @@ impl LogicalUnit {
         let old = std::mem::replace(&mut state.reservations, Arc::clone(new));
         let nexuses: Vec<NexusId> = state.nexuses.keys().copied().collect();
         let mut before = old.lock();
-        let (present, groups) = (before.part(&nexuses), before.groups.clone());
+        let (present, groups) = (before.detach_nexuses(&nexuses), before.groups.clone());
         drop(before);
         let mut current = new.lock();
         current.set_ports(groups);
@@ -137,8 +137,8 @@ impl LogicalUnit {
             _ => {}
         }
         drop(state);
-        old.leave(self);
-        new.enter(self);
+        old.remove_lun(self);
+        new.add_lun(self);
         old.advance_epoch();
         new.advance_epoch();
     }

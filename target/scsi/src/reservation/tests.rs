@@ -599,7 +599,7 @@ fn corrupt_aptpl_image_is_rejected_with_error_location() {
         assert_eq!(fresh.registrations().count(), 0);
     }
     let small = Reservations::new(2).restore(&r.image().unwrap());
-    assert_eq!(small, Err(ImageError::TooMany(3, 2)));
+    assert_eq!(small, Err(ImageError::TooManyRegistrations(3, 2)));
     let mut extra = good;
     extra["more"] = 1.into();
     assert!(serde_json::from_value::<AptplImage>(extra).is_err());
@@ -607,16 +607,16 @@ fn corrupt_aptpl_image_is_rejected_with_error_location() {
 
 #[derive(Clone, Debug)]
 enum RandomStep {
-    Out { who: u8, action: u8, kind: u8, key: u64, action_key: u64, flags: u8, other: u8 },
-    Raw { who: u8, cdb: [u8; 10], data: Vec<u8> },
+    Out { nexus: u8, action: u8, kind: u8, key: u64, action_key: u64, flags: u8, other: u8 },
+    Raw { nexus: u8, cdb: [u8; 10], data: Vec<u8> },
     Reserve(u8),
     Release(u8),
-    Lose(u8),
-    Return(u8),
+    Detach(u8),
+    Attach(u8),
     Reset,
 }
 
-fn moves() -> impl Strategy<Value = RandomStep> {
+fn step_strategy() -> impl Strategy<Value = RandomStep> {
     let who = 0..5u8;
     let fields = (0..8u8, prop_oneof![1..9u8, Just(0x11)], 0..4u64, 0..4u64, prop_oneof![0..16u8]);
     prop_oneof![
@@ -627,8 +627,8 @@ fn moves() -> impl Strategy<Value = RandomStep> {
             .prop_map(|(who, cdb, data)| RandomStep::Raw { who, cdb, data }),
         1 => who.clone().prop_map(RandomStep::Reserve),
         1 => who.clone().prop_map(RandomStep::Release),
-        1 => who.clone().prop_map(RandomStep::Lose),
-        1 => who.prop_map(RandomStep::Return),
+        1 => who.clone().prop_map(RandomStep::Detach),
+        1 => who.prop_map(RandomStep::Attach),
         1 => Just(RandomStep::Reset),
     ]
 }
@@ -656,46 +656,46 @@ proptest! {
 
     /// The state machine's invariants hold after any command sequence, and each nexus's access follows from the registrations.
     #[test]
-    fn any_sequence_keeps_the_invariants(sequence in proptest::collection::vec(moves(), 1..60)) {
+    fn any_sequence_keeps_the_invariants(sequence in proptest::collection::vec(step_strategy(), 1..60)) {
         let mut r = Reservations::new(6);
         for n in 0..5 {
             r.attach(&nexus_of(n));
         }
         for m in sequence {
-            let before = (r.registrants.clone(), r.held.clone(), r.generation);
+            let before = (r.registrants.clone(), r.reservation.clone(), r.generation);
             let epoch = r.epoch();
             let views: Vec<_> = (0..5).map(|n| r.view(&nexus_of(n))).collect();
             let outcome = match m {
-                RandomStep::Out { who, action, kind, key, action_key, flags, other } => {
+                RandomStep::Out { nexus: who, action, kind, key, action_key, flags, other } => {
                     let data = list(action, key, action_key, flags, other);
                     Some((nexus_of(who), r.handle_pr_out(&nexus_of(who), &cdb(action, kind, data.len()), &data)))
                 }
-                RandomStep::Raw { who, cdb, data } => {
+                RandomStep::Raw { nexus: who, cdb, data } => {
                     let _ = r.handle_pr_in(&nexus_of(who), &cdb);
                     Some((nexus_of(who), r.handle_pr_out(&nexus_of(who), &cdb, &data)))
                 }
                 RandomStep::Reserve(n) => { let _ = r.reserve(&nexus_of(n), &[0x16, 0, 0, 0, 0, 0]); None }
                 RandomStep::Release(n) => { let _ = r.release(&nexus_of(n), &[0x17, 0, 0, 0, 0, 0]); None }
-                RandomStep::Lose(n) => { r.detach(nexus_of(n).id); None }
-                RandomStep::Return(n) => { r.attach(&nexus_of(n)); None }
+                RandomStep::Detach(n) => { r.detach(nexus_of(n).id); None }
+                RandomStep::Attach(n) => { r.attach(&nexus_of(n)); None }
                 RandomStep::Reset => { r.reset(); None }
             };
             prop_assert_eq!(r.check(), Ok(()));
             match outcome {
-                None => prop_assert_eq!(&before, &(r.registrants.clone(), r.held.clone(), r.generation)),
+                None => prop_assert_eq!(&before, &(r.registrants.clone(), r.reservation.clone(), r.generation)),
                 Some((_, Err(_))) => {
-                    prop_assert_eq!(&before, &(r.registrants.clone(), r.held.clone(), r.generation));
+                    prop_assert_eq!(&before, &(r.registrants.clone(), r.reservation.clone(), r.generation));
                 }
                 Some((who, Ok(effect))) => {
                     prop_assert!(effect.attentions.iter().all(|a| a.0 != who.id), "the sender got a unit attention");
                     prop_assert!(!effect.abort.contains(&who.id), "the sender's own tasks were aborted");
-                    prop_assert!(effect.attentions.iter().all(|a| r.present.iter().any(|n| n.id == a.0)));
+                    prop_assert!(effect.attentions.iter().all(|a| r.attached.iter().any(|n| n.id == a.0)));
                     if let Some(ticket) = effect.persist {
                         r.persisted(ticket);
                     }
                 }
             }
-            views_follow(&r)?;
+            check_access_matches_model(&r)?;
             let now: Vec<_> = (0..5).map(|n| r.view(&nexus_of(n))).collect();
             prop_assert!(views == now || r.epoch() != epoch, "a view changed within an epoch");
             if let Some(image) = r.image() {
@@ -726,7 +726,7 @@ proptest! {
 }
 
 /// Checks each nexus's access against a model derived only from what PERSISTENT RESERVE IN reports.
-fn views_follow(r: &Reservations) -> Result<(), TestCaseError> {
+fn check_access_matches_model(r: &Reservations) -> Result<(), TestCaseError> {
     let unregistered = nexus(40, 9);
     let Ok(full) = r.handle_pr_in(&unregistered, &[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]) else {
         // With a SCSI-2 reservation, only the holder has access.

@@ -55,13 +55,19 @@ struct RandomCommand {
     out: Vec<u8>,
     expected_in: u32,
     fails: bool,
-    second: bool,
+    uses_second_nexus: bool,
 }
 
 fn sent() -> impl Strategy<Value = RandomCommand> {
     let expected_in = prop_oneof![Just(0), 1..600u32, Just(65536), Just(u32::MAX)];
     (cdb(), data(), expected_in, prop::bool::weighted(0.05), any::<bool>()).prop_map(
-        |(cdb, out, expected_in, fails, second)| RandomCommand { cdb, out, expected_in, fails, second },
+        |(cdb, out, expected_in, fails, second)| RandomCommand {
+            cdb,
+            out,
+            expected_in,
+            fails,
+            uses_second_nexus: second,
+        },
     )
 }
 
@@ -90,7 +96,7 @@ proptest! {
             if sent.fails {
                 *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
             }
-            let at = &mut nexuses[usize::from(sent.second)];
+            let at = &mut nexuses[usize::from(sent.uses_second_nexus)];
             let reply = rig.run(at, &sent.cdb, &sent.out, sent.expected_in);
             *rig.fail.borrow_mut() = None;
             prop_assert!(reply.data.len() as u64 <= reply.transfer_len, "{:02x?}", sent);
@@ -100,7 +106,7 @@ proptest! {
         }
         // Whatever was reserved, ejected or failed: INQUIRY is answered.
         let inquiry = rig.run(&mut nexuses[0], &[0x12, 0, 0, 0, 96, 0], b"", 96);
-        prop_assert_eq!(inquiry.good().len(), 96);
+        prop_assert_eq!(inquiry.expect_good().len(), 96);
     }
 
     #[test]

@@ -75,7 +75,7 @@ fn copy(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> TestReply {
 }
 
 /// Runs a copy, and sends each operation to the rig of the LUN that it names. The first rig owns the task.
-fn run_over(rigs: &[&Rig], at: &mut ItNexusLun, list: &[u8]) -> TestReply {
+fn run_copy_across(rigs: &[&Rig], at: &mut ItNexusLun, list: &[u8]) -> TestReply {
     let mut task = rigs[0].task(at, &cdb(list.len()), list, 0);
     let mut input = TaskInput::Start;
     loop {
@@ -119,12 +119,12 @@ fn copies_blocks_within_a_unit() {
     );
     let reply = copy(&rig, &mut at, &l);
     assert_eq!(reply.transfer_len, l.len() as u64);
-    reply.good();
+    reply.expect_good();
     assert_eq!(rig.peek(8192 * 512, 2 << 20), data);
     // Empty lists succeed.
-    copy(&rig, &mut at, &[]).good();
-    copy(&rig, &mut at, &list(0, 3, &[], &[])).good();
-    copy(&rig, &mut at, &list(0, 3, &[cscd(9, 512)], &[])).good();
+    copy(&rig, &mut at, &[]).expect_good();
+    copy(&rig, &mut at, &list(0, 3, &[], &[])).expect_good();
+    copy(&rig, &mut at, &list(0, 3, &[cscd(9, 512)], &[])).expect_good();
 }
 
 #[test]
@@ -135,14 +135,14 @@ fn copies_between_luns_with_different_block_sizes() {
     let data = noise(64 << 10);
     fill(&one, 512 * 7, &data);
     let cscds = [cscd(1, 512), cscd(2, 4096)];
-    run_over(&[&two, &one], &mut at, &list(3, 0, &cscds, &[blocks(0, 1, 128, 7, 5)])).good();
+    run_copy_across(&[&two, &one], &mut at, &list(3, 0, &cscds, &[blocks(0, 1, 128, 7, 5)])).expect_good();
     assert_eq!(two.peek(5 * 4096, 64 << 10), data);
     // With DC set, the count refers to the destination's blocks.
     let mut counted = blocks(0, 1, 2, 7, 100);
     counted[1] = 0x02;
-    run_over(&[&two, &one], &mut at, &list(3, 0, &cscds, &[counted])).good();
+    run_copy_across(&[&two, &one], &mut at, &list(3, 0, &cscds, &[counted])).expect_good();
     assert_eq!(two.peek(100 * 4096, 12288), [&data[..8192], &[0; 4096]].concat());
-    let inexact = run_over(&[&two, &one], &mut at, &list(3, 0, &cscds, &[blocks(0, 1, 9, 0, 0)]));
+    let inexact = run_copy_across(&[&two, &one], &mut at, &list(3, 0, &cscds, &[blocks(0, 1, 9, 0, 0)]));
     inexact.sense_is(0xa, 0x260a);
 }
 
@@ -151,10 +151,13 @@ fn results_are_kept_by_list_identifier_and_nexus() {
     let rig = rig(1, 512);
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     rig.run(&mut a, &results(0, 5), b"", 1024).sense_is(5, 0x2400);
-    copy(&rig, &mut a, &list(5, 0, &[cscd(1, 512)], &[blocks(0, 0, 16, 0, 100)])).good();
-    assert_eq!(rig.run(&mut a, &results(0, 5), b"", 1024).good(), [0, 0, 0, 8, 1, 0, 1, 0, 0, 0, 0x20, 0]);
-    assert_eq!(rig.run(&mut a, &results(1, 5), b"", 1024).good(), [0; 4]);
-    assert_eq!(rig.run(&mut a, &results(4, 5), b"", 1024).good(), [0; 4]);
+    copy(&rig, &mut a, &list(5, 0, &[cscd(1, 512)], &[blocks(0, 0, 16, 0, 100)])).expect_good();
+    assert_eq!(
+        rig.run(&mut a, &results(0, 5), b"", 1024).expect_good(),
+        [0, 0, 0, 8, 1, 0, 1, 0, 0, 0, 0x20, 0]
+    );
+    assert_eq!(rig.run(&mut a, &results(1, 5), b"", 1024).expect_good(), [0; 4]);
+    assert_eq!(rig.run(&mut a, &results(4, 5), b"", 1024).expect_good(), [0; 4]);
     rig.run(&mut b, &results(0, 5), b"", 1024).sense_is(5, 0x2400);
     // The second of three segments fails.
     let l = list(
@@ -166,8 +169,11 @@ fn results_are_kept_by_list_identifier_and_nexus() {
     let failed = copy(&rig, &mut a, &l);
     failed.sense_is(0xa, 0x0000);
     assert_eq!(failed.sense[8..12], [0, 0, 0, 1], "index of the failed segment");
-    assert_eq!(rig.run(&mut a, &results(0, 5), b"", 1024).good(), [0, 0, 0, 8, 2, 0, 1, 0, 0, 0, 2, 0]);
-    let details = rig.run(&mut a, &results(4, 5), b"", 1024).good();
+    assert_eq!(
+        rig.run(&mut a, &results(0, 5), b"", 1024).expect_good(),
+        [0, 0, 0, 8, 2, 0, 1, 0, 0, 0, 2, 0]
+    );
+    let details = rig.run(&mut a, &results(4, 5), b"", 1024).expect_good();
     assert_eq!(details[..4], (details.len() as u32 - 4).to_be_bytes());
     assert_eq!((details[56], &details[58..60], &details[60..]), (2, &[0, 18][..], &failed.sense[..]));
     rig.unit.detach(NexusId(1));
@@ -184,13 +190,13 @@ fn list_identifier_cannot_be_reused_while_active() {
     let mut task = rig.task(&mut a, &cdb(l.len()), &l, 0);
     let TaskStep::Io { .. } = rig.step(&mut task, TaskInput::Start) else { panic!("must read") };
     copy(&rig, &mut a, &l).sense_is(5, 0x0016);
-    copy(&rig, &mut b, &l).good();
-    assert_eq!(rig.run(&mut a, &results(0, 7), b"", 1024).good()[4..7], [0, 0, 0]);
+    copy(&rig, &mut b, &l).expect_good();
+    assert_eq!(rig.run(&mut a, &results(0, 7), b"", 1024).expect_good()[4..7], [0, 0, 0]);
     rig.run(&mut a, &results(1, 7), b"", 1024).sense_is(5, 0x2400);
     // Aborting the copy removes its result, and releases its range.
     drop(task);
     rig.run(&mut a, &results(0, 7), b"", 1024).sense_is(5, 0x2400);
-    copy(&rig, &mut a, &l).good();
+    copy(&rig, &mut a, &l).expect_good();
 }
 
 #[test]
@@ -224,11 +230,11 @@ fn malformed_lists_are_refused_as_a_whole() {
     ];
     for (what, l, asc) in cases {
         let reply = copy(&rig, &mut at, &l);
-        assert_eq!(reply.fixed(), (5, asc), "{what}");
+        assert_eq!(reply.fixed_sense(), (5, asc), "{what}");
     }
     assert_eq!(rig.peek(9 * 512, 512), [0; 512]);
     // LU ID TYPE and NUL are obsolete.
-    copy(&rig, &mut at, &with(&|l| l[17] = 0xe0)).good();
+    copy(&rig, &mut at, &with(&|l| l[17] = 0xe0)).expect_good();
     assert_eq!(rig.peek(9 * 512, 512), [7; 512]);
 }
 
@@ -251,13 +257,13 @@ fn invalid_or_unreachable_segment_aborts_the_copy() {
         ("too long", cscd(1, 512), bytes(0, 0, u32::MAX, (0, 0), (9, 0)), 0x2600),
     ];
     for (what, c, s, asc) in cases {
-        assert_eq!(copy(&rig, &mut at, &list(1, 0, &[c], &[s])).fixed(), (0xa, asc), "{what}");
+        assert_eq!(copy(&rig, &mut at, &list(1, 0, &[c], &[s])).fixed_sense(), (0xa, asc), "{what}");
     }
     *rig.fail.borrow_mut() = Some(IoError::new(IoErrorKind::Medium));
     let l = list(1, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
     copy(&rig, &mut at, &l).sense_is(0xa, 0x0d01);
     // The failed copy has released everything that it held.
-    copy(&rig, &mut at, &l).good();
+    copy(&rig, &mut at, &l).expect_good();
 }
 
 #[test]
@@ -268,18 +274,18 @@ fn copy_is_subject_to_access_rights_of_its_nexus() {
     let cscds = [cscd(1, 512), cscd(2, 512)];
     let (pull, push) =
         (list(1, 0, &cscds, &[blocks(0, 1, 1, 0, 9)]), list(1, 0, &cscds, &[blocks(1, 0, 1, 0, 9)]));
-    let go = |at: &mut ItNexusLun, l: &[u8]| run_over(&[&two, &one], at, l);
+    let go = |at: &mut ItNexusLun, l: &[u8]| run_copy_across(&[&two, &one], at, l);
     let register = [&[0; 8][..], &7u64.to_be_bytes(), &[0; 8]].concat();
     let hold = [&7u64.to_be_bytes()[..], &[0; 16]].concat();
-    one.run(&mut other, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &register, 0).good();
-    one.run(&mut other, &[0x5f, 1, 1, 0, 0, 0, 0, 0, 24, 0], &hold, 0).good();
-    go(&mut at, &pull).good();
+    one.run(&mut other, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &register, 0).expect_good();
+    one.run(&mut other, &[0x5f, 1, 1, 0, 0, 0, 0, 0, 24, 0], &hold, 0).expect_good();
+    go(&mut at, &pull).expect_good();
     go(&mut at, &push).sense_is(0xa, 0x0d01);
-    one.run(&mut other, &[0x5f, 3, 0, 0, 0, 0, 0, 0, 24, 0], &hold, 0).good();
-    go(&mut at, &push).good();
+    one.run(&mut other, &[0x5f, 3, 0, 0, 0, 0, 0, 0, 24, 0], &hold, 0).expect_good();
+    go(&mut at, &push).expect_good();
     one.unit.update(&LuChange { read_only: Some(true), ..LuChange::default() }).unwrap();
     go(&mut at, &push).sense_is(0xa, 0x2700);
-    go(&mut at, &pull).good();
+    go(&mut at, &pull).expect_good();
     one.unit.set_access_state(1, crate::alua::AccessState::Standby, false);
     go(&mut at, &pull).sense_is(0xa, 0x040b);
     one.unit.set_access_state(1, crate::alua::AccessState::ActiveOptimized, false);
@@ -320,13 +326,13 @@ fn copy_waits_for_atomic_command_on_its_range() {
 fn copy_capabilities_and_limits_are_reported() {
     let rig = rig(1, 512);
     let mut at = rig.attach(1);
-    let parameters = rig.run(&mut at, &results(3, 0), b"", 1024).good();
+    let parameters = rig.run(&mut at, &results(3, 0), b"", 1024).expect_good();
     assert_eq!(parameters.len(), 47);
     assert_eq!(parameters[..4], [0, 0, 0, 43]);
     assert_eq!(parameters[8..16], [0, 16, 0, 64, 0, 0, 16, 0]);
     assert_eq!(parameters[43..], [3, 0x02, 0x0a, 0xe4]);
-    assert_eq!(rig.run(&mut at, &[0x12, 0, 0, 0, 96, 0], b"", 96).good()[5] & 0x08, 0x08, "3PC");
-    let page = rig.run(&mut at, &[0x12, 1, 0x8f, 4, 0, 0], b"", 1024).good();
+    assert_eq!(rig.run(&mut at, &[0x12, 0, 0, 0, 96, 0], b"", 96).expect_good()[5] & 0x08, 0x08, "3PC");
+    let page = rig.run(&mut at, &[0x12, 1, 0x8f, 4, 0, 0], b"", 1024).expect_good();
     assert_eq!(usize::from(u16::from_be_bytes([page[2], page[3]])), page.len() - 4);
     let mut kinds = Vec::new();
     let mut position = 4;
@@ -357,7 +363,7 @@ proptest! {
         let mut model = noise(2 << 20);
         fill(&rig, 0, &model);
         let l = list(1, 0, &[cscd(1, 512)], &[bytes(0, 0, len, from, to)]);
-        copy(&rig, &mut at, &l).good();
+        copy(&rig, &mut at, &l).expect_good();
         let position = |(lba, offset): (u64, u16)| lba as usize * 512 + usize::from(offset);
         model.copy_within(position(from)..position(from) + len as usize, position(to));
         prop_assert!(rig.peek(0, 2 << 20) == model);
@@ -382,7 +388,7 @@ proptest! {
 fn copy_counts_as_write_by_its_host_for_zero_copy_reads() {
     let rig = rig(1, 512);
     let (mut copier, reader) = (rig.attach(1), rig.attach(2));
-    copy(&rig, &mut copier, &list(0, 3, &[cscd(1, 512)], &[blocks(0, 0, 8, 0, 100)])).good();
+    copy(&rig, &mut copier, &list(0, 3, &[cscd(1, 512)], &[blocks(0, 0, 8, 0, 100)])).expect_good();
     let is_open = |at: &ItNexusLun| rig.unit.lending().can_lend_to(at.attached.host);
     assert!(is_open(&copier) && !is_open(&reader));
 }

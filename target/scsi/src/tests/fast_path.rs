@@ -28,7 +28,7 @@ impl Channel for ImmediateChannel<'_> {
     fn read_now(&self, offset: u64, _: u32, lend: bool) -> Option<FastRead> {
         self.at.set(Some(offset));
         (self.meanwhile)();
-        Some(if lend { FastRead::Lent(PageLoan::new(())) } else { FastRead::Zeroes })
+        Some(if lend { FastRead::ZeroCopy(PageLoan::new(())) } else { FastRead::Zeroes })
     }
 
     fn write_now(&self, offset: u64, _: &[u8]) -> bool {
@@ -55,7 +55,7 @@ fn task_reads(rig: &Rig, at: &mut ItNexusLun) -> TestReply {
 }
 
 fn task_writes(rig: &Rig, at: &mut ItNexusLun) {
-    rig.run(at, &cdb10(0x2a, 0, 8, 1), &[1; 512], 0).good();
+    rig.run(at, &cdb10(0x2a, 0, 8, 1), &[1; 512], 0).expect_good();
 }
 
 fn compare_and_write(rig: &Rig, at: &mut ItNexusLun) -> Task {
@@ -64,9 +64,9 @@ fn compare_and_write(rig: &Rig, at: &mut ItNexusLun) -> Task {
 
 #[test]
 fn fast_path_takes_exactly_the_plain_reads_and_writes() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let (mut at, mut random, mut done) = (rig.attach(1), SeededRandom::new(1), 0);
-    task_reads(&rig, &mut at).good();
+    task_reads(&rig, &mut at).expect_good();
     task_writes(&rig, &mut at);
     for _ in 0..20_000 {
         let write = random.below(2) == 1;
@@ -101,15 +101,15 @@ fn fast_path_takes_exactly_the_plain_reads_and_writes() {
 fn lun_change_sends_next_command_to_slow_path() {
     let changes: [fn(&Rig, &mut ItNexusLun); 4] = [
         |rig, _| rig.unit.reset(ResetKind::LogicalUnit),
-        |rig, other| drop(rig.run(other, &[0x16, 0, 0, 0, 0, 0], b"", 0).good()),
+        |rig, other| drop(rig.run(other, &[0x16, 0, 0, 0, 0, 0], b"", 0).expect_good()),
         |rig, _| rig.unit.update(&LuChange { online: Some(false), ..LuChange::default() }).unwrap(),
         |rig, _| rig.unit.set_nexus_write_protect(NexusId(1), true),
     ];
     for (number, change) in changes.into_iter().enumerate() {
-        let rig = Rig::plain();
+        let rig = Rig::with_defaults();
         let (mut at, mut other) = (rig.attach(1), rig.attach(2));
         assert!(read(&at, &quick(), false).is_none() && !writes(&at), "before any task has passed");
-        task_reads(&rig, &mut at).good();
+        task_reads(&rig, &mut at).expect_good();
         assert!(!writes(&at), "a read must not enable the fast path for writes");
         task_writes(&rig, &mut at);
         assert!(read(&at, &quick(), false).is_some() && writes(&at));
@@ -127,11 +127,11 @@ fn lun_change_sends_next_command_to_slow_path() {
 
 #[test]
 fn fast_path_neither_tears_nor_overtakes_atomic_write() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let (mut at, other) = (rig.attach(1), RefCell::new(rig.attach(2)));
-    task_reads(&rig, &mut at).good();
+    task_reads(&rig, &mut at).expect_good();
     task_writes(&rig, &mut at);
-    let meanwhile = || drop(rig.finish(&mut compare_and_write(&rig, &mut other.borrow_mut())).good());
+    let meanwhile = || drop(rig.finish(&mut compare_and_write(&rig, &mut other.borrow_mut())).expect_good());
     assert!(read(&at, &ImmediateChannel { meanwhile: &meanwhile, ..quick() }, false).is_none());
     let mut comparing = compare_and_write(&rig, &mut other.borrow_mut());
     assert!(matches!(rig.step(&mut comparing, TaskInput::Start), TaskStep::Io { .. }) && !writes(&at));
@@ -141,13 +141,13 @@ fn fast_path_neither_tears_nor_overtakes_atomic_write() {
 
 #[test]
 fn zero_copy_reads_are_limited_to_the_only_writing_host() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let (mut one, mut two) = (rig.attach(1), rig.attach(2));
     let mut path = rig.unit.attach(&Nexus { id: NexusId(3), ..nexus(1) });
     task_reads(&rig, &mut path).sense_is(6, 0x2900);
     let lent = |at: &mut ItNexusLun| {
-        task_reads(&rig, at).good();
-        matches!(read(at, &quick(), true).unwrap(), FastRead::Lent(_))
+        task_reads(&rig, at).expect_good();
+        matches!(read(at, &quick(), true).unwrap(), FastRead::ZeroCopy(_))
     };
     assert!(lent(&mut one) && lent(&mut two));
     task_writes(&rig, &mut one);
@@ -158,10 +158,10 @@ fn zero_copy_reads_are_limited_to_the_only_writing_host() {
 
 #[test]
 fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
-    task_reads(&rig, &mut at).good();
-    assert!(matches!(read(&at, &quick(), true), Some(FastRead::Lent(_))));
+    task_reads(&rig, &mut at).expect_good();
+    assert!(matches!(read(&at, &quick(), true), Some(FastRead::ZeroCopy(_))));
     let mut atomic = compare_and_write(&rig, &mut at);
     let TaskStep::Pause(now) = rig.step(&mut atomic, TaskInput::Start) else {
         panic!("the atomic write did not wait")
@@ -174,7 +174,7 @@ fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
 
 #[test]
 fn fast_path_does_not_overtake_another_nexus_or_write_for_a_silent_one() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let silent =
         |at: &ItNexusLun| at.try_fast_write(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || false);
     let mut one = rig.attach(1);
@@ -183,7 +183,7 @@ fn fast_path_does_not_overtake_another_nexus_or_write_for_a_silent_one() {
     let mut two = rig.attach(2);
     for at in [&mut one, &mut two] {
         task_writes(&rig, at);
-        task_reads(&rig, at).good();
+        task_reads(&rig, at).expect_good();
     }
     assert!(!silent(&one) && writes(&one));
     let mut stalled = rig.task(&mut one, &cdb10(0x2a, 0, 8, 1), &[1; 512], 0);

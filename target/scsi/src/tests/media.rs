@@ -11,7 +11,7 @@ fn thin() -> Rig {
 }
 
 fn fill(rig: &Rig, at: &mut ItNexusLun, lba: u64, blocks: u32, byte: u8) {
-    rig.run(at, &cdb16(0x8a, 0, lba, blocks), &vec![byte; blocks as usize * 512], 0).good();
+    rig.run(at, &cdb16(0x8a, 0, lba, blocks), &vec![byte; blocks as usize * 512], 0).expect_good();
 }
 
 fn caw(lba: u64, n: u8) -> Vec<u8> {
@@ -22,11 +22,11 @@ fn caw(lba: u64, n: u8) -> Vec<u8> {
 
 #[test]
 fn compare_and_write_writes_only_on_match() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 4, 2, 1);
     let mut data = [vec![1; 1024], vec![2; 1024]].concat();
-    rig.run(&mut at, &caw(4, 2), &data, 0).good();
+    rig.run(&mut at, &caw(4, 2), &data, 0).expect_good();
     assert_eq!(rig.peek(4 * 512, 1024), vec![2; 1024]);
     data[..1024].fill(2);
     data[700] = 9;
@@ -38,19 +38,19 @@ fn compare_and_write_writes_only_on_match() {
         rig.run(&mut at, &caw(4, 2), &vec![2; wrong], 0).sense_is(5, asc);
     }
     rig.run(&mut at, &caw(BLOCKS - 1, 2), &data, 0).sense_is(5, 0x2100);
-    rig.run(&mut at, &caw(0, 0), b"", 0).good();
+    rig.run(&mut at, &caw(0, 0), b"", 0).expect_good();
 }
 
 #[test]
 fn orwrite_merges_data_and_write_atomic_checks_limits() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 4, 0x0f);
-    rig.run(&mut at, &cdb16(0x8b, 0, 1, 2), &[0xa0; 1024], 0).good();
+    rig.run(&mut at, &cdb16(0x8b, 0, 1, 2), &[0xa0; 1024], 0).expect_good();
     assert_eq!(rig.peek(0, 2048), [vec![0x0f; 512], vec![0xaf; 1024], vec![0x0f; 512]].concat());
     // A physical block has eight logical blocks, and atomic writes must cover whole physical blocks.
     let mut atomic = cdb16(0x9c, 0, 8, 8);
-    rig.run(&mut at, &atomic, &[7; 4096], 0).good();
+    rig.run(&mut at, &atomic, &[7; 4096], 0).expect_good();
     assert_eq!(rig.peek(4096, 4096), vec![7; 4096]);
     rig.run(&mut at, &atomic, &[7; 512], 0).sense_is(5, 0x0e03);
     rig.run(&mut at, &cdb16(0x9c, 0, 4, 8), &[7; 4096], 0).sense_is(5, 0x2400);
@@ -58,13 +58,13 @@ fn orwrite_merges_data_and_write_atomic_checks_limits() {
     rig.run(&mut at, &cdb16(0x9c, 0, 0, 264), &vec![7; 264 * 512], 0).sense_is(5, 0x2400);
     atomic[11] = 1;
     rig.run(&mut at, &atomic, &[7; 4096], 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &cdb16(0x9c, 0, 8, 0), b"", 0).good();
+    rig.run(&mut at, &cdb16(0x9c, 0, 8, 0), b"", 0).expect_good();
 }
 
 /// Interleaves the steps of several tasks manually.
 #[test]
 fn atomic_write_excludes_writes_and_retries_concurrent_reads() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 2, 1);
     // COMPARE AND WRITE waits for a range that a write holds.
@@ -94,26 +94,26 @@ fn atomic_write_excludes_writes_and_retries_concurrent_reads() {
     let TaskStep::Io { op, .. } = rig.step(&mut read, TaskInput::Woken) else { panic!() };
     let input = rig.io(op);
     let TaskStep::Done(reply) = rig.step(&mut read, input) else { panic!() };
-    assert_eq!(TestReply::from(reply).good(), vec![8; 1024]);
+    assert_eq!(TestReply::from(reply).expect_good(), vec![8; 1024]);
     // Aborting a task releases the range that it holds.
     let TaskStep::Io { .. } = rig.step(&mut late, TaskInput::Woken) else { panic!() };
     drop(late);
-    rig.run(&mut at, &caw(0, 1), &[vec![8; 512], vec![9; 512]].concat(), 0).good();
+    rig.run(&mut at, &caw(0, 1), &[vec![8; 512], vec![9; 512]].concat(), 0).expect_good();
     // Later reads are not repeated.
     rig.take_log();
-    rig.run(&mut at, &cdb16(0x88, 0, 0, 2), b"", 1024).good();
+    rig.run(&mut at, &cdb16(0x88, 0, 0, 2), b"", 1024).expect_good();
     assert_eq!(rig.take_log().len(), 1);
 }
 
 #[test]
 fn verify_detects_miscompares_and_read_errors() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 3000, 3);
     let whole = vec![3; 3000 * 512];
-    rig.run(&mut at, &cdb10(0x2f, 0, 0, 3000), b"", 0).good();
-    rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 3000), &whole, 0).good();
-    rig.run(&mut at, &cdb10(0x2f, 0x06, 0, 3000), &[3; 512], 0).good();
+    rig.run(&mut at, &cdb10(0x2f, 0, 0, 3000), b"", 0).expect_good();
+    rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 3000), &whole, 0).expect_good();
+    rig.run(&mut at, &cdb10(0x2f, 0x06, 0, 3000), &[3; 512], 0).expect_good();
     let mut off = whole.clone();
     off[3000 * 512 - 1] = 0;
     rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 3000), &off, 0).sense_is(0xe, 0x1d00);
@@ -123,22 +123,22 @@ fn verify_detects_miscompares_and_read_errors() {
     *rig.fail.borrow_mut() = Some(IoError::new(IoErrorKind::Medium));
     rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), b"", 0).sense_is(3, 0x1100);
     // Unneeded data is ignored.
-    rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), &[9; 512], 0).good();
+    rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), &[9; 512], 0).expect_good();
 }
 
 #[test]
 fn write_and_verify_writes_with_fua() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     for byte1 in [0, 2] {
         rig.take_log();
-        rig.run(&mut at, &cdb10(0x2e, byte1, 8, 2), &[4; 1024], 0).good();
+        rig.run(&mut at, &cdb10(0x2e, byte1, 8, 2), &[4; 1024], 0).expect_good();
         let log = rig.take_log();
         assert_eq!((log.len(), log[0].as_str()), (2, "write 4096+1024 fua=true"));
     }
     let a = rig.run(&mut at, &cdb10(0x2e, 2, 0, 2), &[5; 512], 0);
     assert_eq!(a.transfer_len, 1024);
-    a.good();
+    a.expect_good();
     assert_eq!(rig.peek(0, 1024), [vec![5; 512], vec![0; 512]].concat());
     rig.run(&mut at, &cdb10(0x2e, 6, 0, 1), &[5; 512], 0).sense_is(5, 0x2400);
 }
@@ -164,13 +164,13 @@ fn unmapped_blocks_read_as_zeroes_and_are_holes() {
     let rig = thin();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 64, 1);
-    run_unmap(&rig, &mut at, &unmap_list(&[(8, 16), (1, 1), (5, 0), (BLOCKS, 0)])).good();
+    run_unmap(&rig, &mut at, &unmap_list(&[(8, 16), (1, 1), (5, 0), (BLOCKS, 0)])).expect_good();
     let mut want = vec![1; 64 * 512];
     want[8 * 512..24 * 512].fill(0);
     want[512..1024].fill(0);
     assert_eq!(rig.peek(0, 64 * 512), want);
     let mut status = cdb16(0x9e, 0x12, 0, 512);
-    let d = rig.run(&mut at, &status, b"", 512).good();
+    let d = rig.run(&mut at, &status, b"", 512).expect_good();
     let found: Vec<(u64, u32, u8)> = d[8..]
         .chunks(16)
         .map(|c| {
@@ -183,7 +183,7 @@ fn unmapped_blocks_read_as_zeroes_and_are_holes() {
         .collect();
     assert_eq!(found, [(0, 8, 0), (8, 16, 1), (24, 40, 0), (64, BLOCKS as u32 - 64, 1)]);
     status[12..14].copy_from_slice(&[0, 24]);
-    let first = rig.run(&mut at, &status, b"", 24).good();
+    let first = rig.run(&mut at, &status, b"", 24).expect_good();
     assert_eq!((first.len(), first[3]), (24, 20));
     rig.run(&mut at, &cdb16(0x9e, 0x12, BLOCKS, 24), b"", 24).sense_is(5, 0x2100);
 }
@@ -194,7 +194,7 @@ fn unmap_zeroes_ranges_of_different_lengths_if_the_device_cannot() {
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 64, 1);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Unsupported.into());
-    run_unmap(&rig, &mut at, &unmap_list(&[(0, 1), (8, 16), (32, 1)])).good();
+    run_unmap(&rig, &mut at, &unmap_list(&[(0, 1), (8, 16), (32, 1)])).expect_good();
     assert_eq!(rig.peek(8 * 512, 16 * 512), vec![0; 16 * 512]);
 }
 
@@ -205,15 +205,15 @@ fn unmap_rejects_invalid_requests() {
     run_unmap(&rig, &mut at, &unmap_list(&[(BLOCKS, 1)])).sense_is(5, 0x2100);
     run_unmap(&rig, &mut at, &unmap_list(&[(u64::MAX, u32::MAX)])).sense_is(5, 0x2600);
     run_unmap(&rig, &mut at, &unmap_list(&vec![(0, 0); 257])).sense_is(5, 0x2600);
-    run_unmap(&rig, &mut at, &unmap_list(&vec![(0, 1); 256])).good();
+    run_unmap(&rig, &mut at, &unmap_list(&vec![(0, 1); 256])).expect_good();
     rig.run(&mut at, &cdb10(0x42, 0, 0, 24), &[0; 7], 0).sense_is(5, 0x1a00);
     rig.run(&mut at, &cdb10(0x42, 0, 0, 8), &[0, 22, 0, 16, 0, 0, 0, 0], 0).sense_is(5, 0x1a00);
     rig.run(&mut at, &cdb10(0x42, 1, 0, 8), &[0; 8], 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &cdb10(0x42, 0, 0, 0), b"", 0).good();
-    let plain = Rig::plain();
+    rig.run(&mut at, &cdb10(0x42, 0, 0, 0), b"", 0).expect_good();
+    let plain = Rig::with_defaults();
     let mut at = plain.attach(1);
     run_unmap(&plain, &mut at, &unmap_list(&[(0, 1)])).sense_is(5, 0x2000);
-    assert_eq!(plain.run(&mut at, &cdb16(0x9e, 0x12, 0, 24), b"", 24).good()[20], 0, "mapped");
+    assert_eq!(plain.run(&mut at, &cdb16(0x9e, 0x12, 0, 24), b"", 24).expect_good()[20], 0, "mapped");
 }
 
 #[test]
@@ -221,14 +221,14 @@ fn write_same_writes_patterns_and_zeroes_within_limits() {
     let rig = thin();
     let mut at = rig.attach(1);
     let pattern: Vec<u8> = (0..512).map(|n| n as u8).collect();
-    rig.run(&mut at, &cdb10(0x41, 0, 3, 5000), &pattern, 0).good();
+    rig.run(&mut at, &cdb10(0x41, 0, 3, 5000), &pattern, 0).expect_good();
     assert_eq!(rig.peek(3 * 512, 5000 * 512), pattern.repeat(5000));
     assert_eq!(rig.peek(5003 * 512, 512), vec![0; 512]);
     // With the UNMAP bit and nonzero data, the data is written.
-    rig.run(&mut at, &cdb16(0x93, 0x08, 0, 8), &pattern, 0).good();
+    rig.run(&mut at, &cdb16(0x93, 0x08, 0, 8), &pattern, 0).expect_good();
     assert_eq!(rig.peek(0, 8 * 512), pattern.repeat(8));
     rig.take_log();
-    rig.run(&mut at, &cdb16(0x93, 0x09, 0, 8), b"", 0).good();
+    rig.run(&mut at, &cdb16(0x93, 0x09, 0, 8), b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["WriteZeroes { offset: 0, len: 4096, unmap: true }"]);
     // A block count of zero is rejected because of WSNZ.
     rig.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).sense_is(5, 0x2400);
@@ -238,44 +238,44 @@ fn write_same_writes_patterns_and_zeroes_within_limits() {
     rig.run(&mut at, &cdb16(0x93, 0, BLOCKS, 0), &pattern, 0).sense_is(5, 0x2100);
     // If the device does not support writing zeroes, they are written as ordinary data.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Unsupported.into());
-    rig.run(&mut at, &cdb16(0x93, 0, 3, 2), &[0; 512], 0).good();
+    rig.run(&mut at, &cdb16(0x93, 0, 3, 2), &[0; 512], 0).expect_good();
     assert_eq!(rig.peek(3 * 512, 1024), vec![0; 1024]);
-    let plain = Rig::plain();
+    let plain = Rig::with_defaults();
     let mut at = plain.attach(1);
     plain.run(&mut at, &cdb16(0x93, 0x08, 0, 1), &[0; 512], 0).sense_is(5, 0x2400);
     // Here, a block count of zero means up to the end of the medium.
-    plain.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).good();
+    plain.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).expect_good();
     assert_eq!(plain.peek((BLOCKS - 10) * 512, 5120), pattern.repeat(10));
     let big = Rig::sized(LuConfig::default(), 512 << 20);
     let mut at = big.attach(1);
     big.run(&mut at, &cdb16(0x93, 0, 0, 0), &[0; 512], 0).sense_is(5, 0x2400);
-    big.run(&mut at, &cdb16(0x93, 0, 0, 65_535), &[0; 512], 0).good();
+    big.run(&mut at, &cdb16(0x93, 0, 0, 65_535), &[0; 512], 0).expect_good();
     big.run(&mut at, &cdb16(0x93, 0, 0, 65_536), &[0; 512], 0).sense_is(5, 0x2400);
 }
 
 #[test]
 fn synchronize_cache_flushes_and_pre_fetch_checks_range() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
-    rig.run(&mut at, &cdb10(0x35, 0, 0, 0), b"", 0).good();
+    rig.run(&mut at, &cdb10(0x35, 0, 0, 0), b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["Flush"]);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Other.into());
     rig.run(&mut at, &cdb16(0x91, 0, 0, 0), b"", 0).sense_is(3, 0x0c00);
     rig.run(&mut at, &cdb16(0x91, 0, BLOCKS, 0), b"", 0).sense_is(5, 0x2100);
     // With IMMED, the status is returned first, and the next command reports the error as deferred.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Other.into());
-    rig.run(&mut at, &cdb10(0x35, 2, 0, 0), b"", 0).good();
-    rig.run(&mut at, &[0x12, 0, 0, 0, 96, 0], b"", 96).good();
+    rig.run(&mut at, &cdb10(0x35, 2, 0, 0), b"", 0).expect_good();
+    rig.run(&mut at, &[0x12, 0, 0, 0, 96, 0], b"", 96).expect_good();
     let late = rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512);
     assert_eq!((late.sense[0], late.sense[2], late.sense[12]), (0x71, 3, 0x0c));
-    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).good();
+    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).expect_good();
     let fetched = rig.run(&mut at, &cdb10(0x34, 0, 0, 8), b"", 0);
     assert_eq!(fetched.status, Status::ConditionMet);
     assert_eq!(rig.run(&mut at, &cdb16(0x90, 2, 0, 0), b"", 0).status, Status::ConditionMet);
     rig.run(&mut at, &cdb16(0x90, 0, BLOCKS, 0), b"", 0).sense_is(5, 0x2100);
     let big = Rig::sized(LuConfig::default(), 64 << 20);
     let mut at = big.attach(1);
-    big.run(&mut at, &cdb16(0x90, 0, 0, 0), b"", 0).good();
+    big.run(&mut at, &cdb16(0x90, 0, 0, 0), b"", 0).expect_good();
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn eject_requires_removable_medium_and_no_removal_prevention() {
     let mut other = rig.attach(2);
     let eject = [0x1b, 0, 0, 0, 2, 0];
     let load = [0x1b, 0, 0, 0, 3, 0];
-    rig.run(&mut at, &[0x1e, 0, 0, 0, 1, 0], b"", 0).good();
+    rig.run(&mut at, &[0x1e, 0, 0, 0, 1, 0], b"", 0).expect_good();
     for nexus in [&mut at, &mut other] {
         rig.run(nexus, &eject, b"", 0).sense_is(5, 0x5302);
     }
@@ -293,39 +293,39 @@ fn eject_requires_removable_medium_and_no_removal_prevention() {
     rig.unit.detach(NexusId(1));
     let mut at = rig.attach(1);
     rig.take_log();
-    rig.run(&mut at, &eject, b"", 0).good();
+    rig.run(&mut at, &eject, b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["Flush"]);
     rig.run(&mut at, &[0; 6], b"", 0).sense_is(2, 0x3a00);
     rig.run(&mut other, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(2, 0x3a00);
     rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[0; 512], 0).sense_is(2, 0x3a00);
-    rig.run(&mut at, &eject, b"", 0).good();
-    rig.run(&mut at, &[0x1e, 0, 0, 0, 1, 0], b"", 0).good();
+    rig.run(&mut at, &eject, b"", 0).expect_good();
+    rig.run(&mut at, &[0x1e, 0, 0, 0, 1, 0], b"", 0).expect_good();
     rig.run(&mut at, &load, b"", 0).sense_is(5, 0x5302);
-    rig.run(&mut at, &[0x1e, 0, 0, 0, 0, 0], b"", 0).good();
-    rig.run(&mut at, &load, b"", 0).good();
-    rig.run(&mut at, &[0; 6], b"", 0).good();
+    rig.run(&mut at, &[0x1e, 0, 0, 0, 0, 0], b"", 0).expect_good();
+    rig.run(&mut at, &load, b"", 0).expect_good();
+    rig.run(&mut at, &[0; 6], b"", 0).expect_good();
     rig.run(&mut other, &[0; 6], b"", 0).sense_is(6, 0x2800);
     // Neither a power condition nor STOP alone ejects the medium.
-    rig.run(&mut at, &[0x1b, 0, 0, 0, 0x12, 0], b"", 0).good();
-    rig.run(&mut at, &[0x1b, 0, 0, 0, 0, 0], b"", 0).good();
-    rig.run(&mut at, &[0; 6], b"", 0).good();
-    let fixed = Rig::plain();
+    rig.run(&mut at, &[0x1b, 0, 0, 0, 0x12, 0], b"", 0).expect_good();
+    rig.run(&mut at, &[0x1b, 0, 0, 0, 0, 0], b"", 0).expect_good();
+    rig.run(&mut at, &[0; 6], b"", 0).expect_good();
+    let fixed = Rig::with_defaults();
     let mut at = fixed.attach(1);
     fixed.run(&mut at, &eject, b"", 0).sense_is(5, 0x2400);
-    assert_eq!(fixed.run(&mut at, &cdb10(0x37, 0, 0x1d00_0000, 4), b"", 4).good(), [0, 0x1d, 0, 0]);
+    assert_eq!(fixed.run(&mut at, &cdb10(0x37, 0, 0x1d00_0000, 4), b"", 4).expect_good(), [0, 0x1d, 0, 0]);
     let defects = [0xb7, 0x1d, 0, 0, 0, 0, 0, 0, 0, 32, 0, 0];
-    assert_eq!(fixed.run(&mut at, &defects, b"", 32).good(), [0, 0x1d, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(fixed.run(&mut at, &defects, b"", 32).expect_good(), [0, 0x1d, 0, 0, 0, 0, 0, 0]);
 }
 
 #[test]
 fn reported_opcodes_and_task_management_functions_match_support() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     let report = |at: &mut ItNexusLun, option: u8, op: u8, sa: u16| {
         let [a, b] = sa.to_be_bytes();
         rig.run(at, &[0xa3, 0x0c, option, op, a, b, 0, 0, 255, 255, 0, 0], b"", 65535)
     };
-    let all = report(&mut at, 0, 0, 0).good();
+    let all = report(&mut at, 0, 0, 0).expect_good();
     assert_eq!(all.len() - 4, u32::from_be_bytes(all[..4].try_into().unwrap()) as usize);
     let mut last = (0, 0);
     for d in all[4..].chunks(8) {
@@ -333,34 +333,34 @@ fn reported_opcodes_and_task_management_functions_match_support() {
         assert!((op, sa) >= last);
         last = (op, sa);
         let (right, wrong) = if has_sa { (2, 1) } else { (1, 2) };
-        let one = report(&mut at, right, op, sa).good();
+        let one = report(&mut at, right, op, sa).expect_good();
         assert_eq!((one[1], one[4], one.len()), (3, op, 4 + usize::from(d[7])));
         report(&mut at, wrong, op, sa).sense_is(5, 0x2400);
     }
-    assert_eq!(report(&mut at, 1, 0x42, 0).good()[1], 1, "UNMAP must be unsupported on a thick LUN");
-    assert_eq!(report(&mut at, 3, 0x48, 2).good()[1], 1);
-    let timed = report(&mut at, 0x80, 0, 0).good();
+    assert_eq!(report(&mut at, 1, 0x42, 0).expect_good()[1], 1, "UNMAP must be unsupported on a thick LUN");
+    assert_eq!(report(&mut at, 3, 0x48, 2).expect_good()[1], 1);
+    let timed = report(&mut at, 0x80, 0, 0).expect_good();
     assert_eq!(timed.len() - 4, (all.len() - 4) / 8 * 20);
     assert!(timed[4..].chunks(20).all(|d| d[5] & 2 != 0 && d[8..10] == [0, 10]));
     let functions = [0xa3, 0x0d, 0, 0, 0, 0, 0, 0, 0, 16, 0, 0];
-    assert_eq!(rig.run(&mut at, &functions, b"", 16).good(), [0xda, 0, 0, 0]);
+    assert_eq!(rig.run(&mut at, &functions, b"", 16).expect_good(), [0xda, 0, 0, 0]);
 }
 
 #[test]
 fn send_diagnostic_runs_self_test_and_log_sense_returns_pages() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
-    rig.run(&mut at, &[0x1d, 4, 0, 0, 0, 0], b"", 0).good();
+    rig.run(&mut at, &[0x1d, 4, 0, 0, 0, 0], b"", 0).expect_good();
     assert_eq!(rig.take_log(), ["Read { offset: 0, len: 512 }", "Flush"]);
     rig.run(&mut at, &[0x1d, 0x24, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
-    rig.run(&mut at, &[0x1d, 0x10, 0, 0, 4, 0], &[0; 4], 0).good();
+    rig.run(&mut at, &[0x1d, 0x10, 0, 0, 4, 0], &[0; 4], 0).expect_good();
     rig.run(&mut at, &[0x1d, 0x10, 0, 0, 4, 0], &[7, 0, 0, 0], 0).sense_is(5, 0x2600);
-    assert_eq!(rig.run(&mut at, &[0x1c, 1, 0, 0, 32, 0], b"", 32).good(), [0, 0, 0, 1, 0]);
+    assert_eq!(rig.run(&mut at, &[0x1c, 1, 0, 0, 32, 0], b"", 32).expect_good(), [0, 0, 0, 1, 0]);
     let log = |at: &mut ItNexusLun, page: u8, sub: u8| {
         rig.run(at, &[0x4d, 0, 0x40 | page, sub, 0, 0, 0, 0, 255, 0], b"", 255)
     };
-    assert_eq!(log(&mut at, 0, 0).good(), [0, 0, 0, 2, 0, 0x2f]);
-    assert_eq!(log(&mut at, 0x2f, 0).good().len(), 12);
+    assert_eq!(log(&mut at, 0, 0).expect_good(), [0, 0, 0, 2, 0, 0x2f]);
+    assert_eq!(log(&mut at, 0x2f, 0).expect_good().len(), 12);
     log(&mut at, 0x31, 0).sense_is(5, 0x2400);
 }
 
@@ -371,7 +371,7 @@ fn overwrite(list: &[u8], byte1: u8) -> Vec<u8> {
 
 #[test]
 fn sanitize_overwrites_everything() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     let mut other = rig.attach(2);
     fill(&rig, &mut at, 0, 100, 1);
@@ -395,10 +395,10 @@ fn sanitize_overwrites_everything() {
     }
     rig.run(&mut other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).sense_is(2, 0x041b);
     rig.run(&mut other, &overwrite(&list, 0), &list, 0).sense_is(2, 0x041b);
-    let sense = rig.run(&mut other, &[3, 0, 0, 0, 18, 0], b"", 18).good();
+    let sense = rig.run(&mut other, &[3, 0, 0, 0, 18, 0], b"", 18).expect_good();
     assert_eq!((sense[2], sense[12], sense[15]), (2, 4, 0x80));
     assert!(u16::from_be_bytes([sense[16], sense[17]]) > 0, "progress");
-    rig.run(&mut other, &[0x12, 0, 0, 0, 96, 0], b"", 96).good();
+    rig.run(&mut other, &[0x12, 0, 0, 0, 96, 0], b"", 96).expect_good();
     rig.unit.reset(ResetKind::LogicalUnit);
     let mut input = rig.io(op);
     loop {
@@ -409,7 +409,7 @@ fn sanitize_overwrites_everything() {
                 TaskInput::Woken
             }
             TaskStep::Persist => TaskInput::Persisted(Ok(())),
-            TaskStep::Done(reply) => break drop(TestReply::from(reply).good()),
+            TaskStep::Done(reply) => break drop(TestReply::from(reply).expect_good()),
             step => panic!("{step:?}"),
         };
     }
@@ -418,12 +418,12 @@ fn sanitize_overwrites_everything() {
     assert_eq!(rig.peek(0, 8 << 20), block.repeat(BLOCKS as usize));
     assert_eq!(rig.take_log().iter().filter(|l| *l == "Flush").count(), 3);
     rig.run(&mut other, &[0; 6], b"", 0).sense_is(6, 0x2903);
-    rig.run(&mut other, &[0; 6], b"", 0).good();
+    rig.run(&mut other, &[0; 6], b"", 0).expect_good();
 }
 
 #[test]
 fn sanitize_state_is_reported_on_every_path_to_the_disk() {
-    let (rig, other) = (Rig::plain(), Rig::plain());
+    let (rig, other) = (Rig::with_defaults(), Rig::with_defaults());
     other.unit.share_reservations(&rig.unit);
     let (mut at, mut by_other) = (rig.attach(1), other.attach(2));
     let list = [1, 0, 0, 1, 9];
@@ -438,24 +438,24 @@ fn sanitize_state_is_reported_on_every_path_to_the_disk() {
     drop(task);
     assert!(!other.unit.is_being_sanitized());
     other.run(&mut by_other, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
-    rig.run(&mut at, &overwrite(&list, 0), &list, 0).good();
-    other.run(&mut by_other, &[0; 6], b"", 0).good();
+    rig.run(&mut at, &overwrite(&list, 0), &list, 0).expect_good();
+    other.run(&mut by_other, &[0; 6], b"", 0).expect_good();
 }
 
 #[test]
 fn sanitize_validates_parameters_and_failure_state_is_sticky() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let mut at = rig.attach(1);
     for list in [&[1, 0, 0, 1][..], &[0, 0, 0, 1, 9], &[1, 0, 0, 0, 9], &[1, 0, 0, 2, 9], &[0x21, 0, 0, 1, 9]]
     {
-        assert_eq!(rig.run(&mut at, &overwrite(list, 0), list, 0).fixed().0, 5, "{list:?}");
+        assert_eq!(rig.run(&mut at, &overwrite(list, 0), list, 0).fixed_sense().0, 5, "{list:?}");
     }
     let long = vec![1; 517];
     rig.run(&mut at, &overwrite(&long, 0), &long, 0).sense_is(5, 0x2400);
     for action in [0, 2, 3, 4, 0x1e] {
         rig.run(&mut at, &[0x48, action, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
     }
-    rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).good();
+    rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_good();
     let list = [1, 0, 0, 1, 9];
     // This bit is not ignored as a SCSI-2 LUN field, because the adjacent bits have a meaning in this command.
     rig.run(&mut at, &overwrite(&list, 0x40), &list, 0).sense_is(5, 0x2400);
@@ -464,19 +464,19 @@ fn sanitize_validates_parameters_and_failure_state_is_sticky() {
     rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
     rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
     // The failed state survives a restart.
-    let again = Rig::plain();
+    let again = Rig::with_defaults();
     again.unit.restore(&rig.unit.durable_state()).unwrap();
     let mut at2 = again.attach_anyhow(1);
     again.run(&mut at2, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
     // With AUSE, the failure mode can be exited. Another sanitize also ends it, and runs in the background with IMMED.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
-    rig.run(&mut at, &overwrite(&list, 0xa0), &list, 0).good();
+    rig.run(&mut at, &overwrite(&list, 0xa0), &list, 0).expect_good();
     rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
-    rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).good();
-    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).good();
-    rig.run(&mut at, &overwrite(&list, 0x80), &list, 0).good();
+    rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_good();
+    rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).expect_good();
+    rig.run(&mut at, &overwrite(&list, 0x80), &list, 0).expect_good();
     assert_eq!(rig.peek(0, 512), vec![9; 512]);
-    rig.run(&mut at, &[0; 6], b"", 0).good();
+    rig.run(&mut at, &[0; 6], b"", 0).expect_good();
 }
 
 #[test]
@@ -486,16 +486,16 @@ fn block_erase_overwrites_and_unmaps_and_format_zeroes() {
     fill(&rig, &mut at, 100, 50, 1);
     fill(&rig, &mut at, BLOCKS - 3, 3, 1);
     rig.take_log();
-    rig.run(&mut at, &[0x48, 2, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).good();
+    rig.run(&mut at, &[0x48, 2, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).expect_good();
     let log = rig.take_log();
     assert!(log.iter().any(|l| l.starts_with("write ")), "{log:?}");
     assert_eq!(rig.peek(0, 8 << 20), vec![0; 8 << 20]);
-    let status = rig.run(&mut at, &cdb16(0x9e, 0x12, 0, 256), b"", 256).good();
+    let status = rig.run(&mut at, &cdb16(0x9e, 0x12, 0, 256), b"", 256).expect_good();
     assert_eq!((status.len(), status[20]), (24, 1), "one hole");
     rig.run(&mut at, &[0x48, 2, 0, 0, 0, 0, 0, 0, 8, 0], &[0; 8], 0).sense_is(5, 0x2400);
     fill(&rig, &mut at, 0, 8, 1);
-    rig.run(&mut at, &[0x04, 0, 0, 0, 0, 0], b"", 0).good();
+    rig.run(&mut at, &[0x04, 0, 0, 0, 0, 0], b"", 0).expect_good();
     assert_eq!(rig.peek(0, 4096), vec![0; 4096]);
-    rig.run(&mut at, &[0x04, 0x10, 0, 0, 0, 0], &[0, 2, 0, 0], 0).good();
+    rig.run(&mut at, &[0x04, 0x10, 0, 0, 0, 0], &[0, 2, 0, 0], 0).expect_good();
     rig.run(&mut at, &[0x04, 0x10, 0, 0, 0, 0], &[0, 8, 0, 0], 0).sense_is(5, 0x2600);
 }

@@ -79,19 +79,19 @@ impl From<ScsiReply> for TestReply {
 
 impl TestReply {
     /// Returns the sense key, and the additional sense code with its qualifier, from fixed-format sense data.
-    pub(crate) fn fixed(&self) -> (u8, u16) {
+    pub(crate) fn fixed_sense(&self) -> (u8, u16) {
         assert_eq!(self.status, Status::CheckCondition, "{self:?}");
         assert_eq!(self.sense[0] & 0x7f, 0x70);
         (self.sense[2], u16::from_be_bytes([self.sense[12], self.sense[13]]))
     }
     #[track_caller]
-    pub(crate) fn good(self) -> Vec<u8> {
+    pub(crate) fn expect_good(self) -> Vec<u8> {
         assert_eq!(self.status, Status::Good, "{self:02x?}");
         self.data
     }
     #[track_caller]
     pub(crate) fn sense_is(&self, key: u8, asc: u16) {
-        assert_eq!(self.fixed(), (key, asc), "{self:02x?}");
+        assert_eq!(self.fixed_sense(), (key, asc), "{self:02x?}");
     }
 }
 
@@ -129,7 +129,7 @@ impl Rig {
         }
     }
 
-    pub(crate) fn plain() -> Rig {
+    pub(crate) fn with_defaults() -> Rig {
         Rig::new(LuConfig::default())
     }
 
@@ -152,7 +152,7 @@ impl Rig {
     /// Attaches a nexus to a LUN that may not be ready.
     pub(crate) fn attach_anyhow(&self, n: u64) -> ItNexusLun {
         let mut at = self.unit.attach(&nexus(n));
-        self.run(&mut at, &[3, 0, 0, 0, 18, 0], b"", 18).good();
+        self.run(&mut at, &[3, 0, 0, 0, 18, 0], b"", 18).expect_good();
         at
     }
 

@@ -18,7 +18,7 @@ fn complete(rig: &Rig, task: &mut Task, mut step: TaskStep) -> Vec<u8> {
     loop {
         step = match step {
             TaskStep::Io { op, .. } => rig.step(task, rig.io(op)),
-            TaskStep::Done(reply) => return TestReply::from(reply).good(),
+            TaskStep::Done(reply) => return TestReply::from(reply).expect_good(),
             other => panic!("{task:?}: {other:?}"),
         };
     }
@@ -33,8 +33,8 @@ fn stalled_write_delays_only_overlapping_commands_of_other_nexuses() {
             let (mut fenced, mut survivor) = (rig.attach(1), rig.attach(2));
             let mut first = rig.task(&mut fenced, &first_cdb, &first_data, 0);
             let stalled = rig.step(&mut first, TaskInput::Start);
-            rig.run(&mut fenced, &cdb, &data, 512).good();
-            rig.run(&mut survivor, &cdb10(0x2a, 0, 9, 1), &[2; 512], 0).good();
+            rig.run(&mut fenced, &cdb, &data, 512).expect_good();
+            rig.run(&mut survivor, &cdb10(0x2a, 0, 9, 1), &[2; 512], 0).expect_good();
 
             let mut second = rig.task(&mut survivor, &cdb, &data, 512);
             assert!(
@@ -53,17 +53,21 @@ fn stalled_write_delays_only_overlapping_commands_of_other_nexuses() {
 
 #[test]
 fn nexus_is_alone_until_another_one_reaches_its_disk() {
-    let rig = Rig::plain();
+    let rig = Rig::with_defaults();
     let first = rig.attach(1);
-    assert!(first.is_alone());
-    let beside =
-        LogicalUnit::beside(&rig.unit, LuConfig::default(), rig.device.geometry(), rig.device.features());
+    assert!(first.is_sole_nexus());
+    let beside = LogicalUnit::on_same_device(
+        &rig.unit,
+        LuConfig::default(),
+        rig.device.geometry(),
+        rig.device.features(),
+    );
     let second = beside.attach(&nexus(2));
-    assert!(!first.is_alone() && !second.is_alone());
+    assert!(!first.is_sole_nexus() && !second.is_sole_nexus());
     drop(second);
-    assert!(!first.is_alone(), "the other nexus may have written");
+    assert!(!first.is_sole_nexus(), "the other nexus may have written");
     drop(first);
-    assert!(rig.attach(3).is_alone());
+    assert!(rig.attach(3).is_sole_nexus());
 }
 
 #[test]
@@ -71,15 +75,15 @@ fn sanitize_and_format_of_an_unconfirmed_initiator_change_nothing() {
     let sanitize = (vec![0x48, 0x81, 0, 0, 0, 0, 0, 0, 5, 0], vec![1, 0, 0, 1, 9]);
     for (cdb, list) in [sanitize, (vec![0x04, 0, 0, 0, 0, 0], Vec::new())] {
         for is_aborted in [false, true] {
-            let rig = Rig::plain();
+            let rig = Rig::with_defaults();
             let (mut fenced, mut survivor) = (rig.attach(1), rig.attach(2));
-            rig.run(&mut survivor, &cdb10(0x2a, 0, 8, 1), &[2; 512], 0).good();
+            rig.run(&mut survivor, &cdb10(0x2a, 0, 8, 1), &[2; 512], 0).expect_good();
             let stored = rig.unit.durable_state();
             let mut task = rig.task(&mut fenced, &cdb, &list, 0);
             assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Confirm));
             assert!(!task.outlives_abort());
             assert_eq!(rig.unit.durable_state(), stored);
-            assert_eq!(rig.run(&mut survivor, &cdb10(0x2a, 0, 8, 1), &[3; 512], 0).fixed().0, 2);
+            assert_eq!(rig.run(&mut survivor, &cdb10(0x2a, 0, 8, 1), &[3; 512], 0).fixed_sense().0, 2);
             if !is_aborted {
                 let result = Err(block::IoErrorKind::Frozen.into());
                 let step =
@@ -87,7 +91,7 @@ fn sanitize_and_format_of_an_unconfirmed_initiator_change_nothing() {
                 assert!(matches!(step, TaskStep::Done(reply) if reply.status != Status::Good));
             }
             drop(task);
-            assert_eq!(rig.run(&mut survivor, &cdb10(0x28, 0, 8, 1), b"", 512).good(), [2; 512]);
+            assert_eq!(rig.run(&mut survivor, &cdb10(0x28, 0, 8, 1), b"", 512).expect_good(), [2; 512]);
         }
     }
 }
@@ -111,7 +115,7 @@ impl cluster::LunCluster for LockRequests {
         Mono::ZERO
     }
 
-    fn ask(&self, request: cluster::ClusterRequest) {
+    fn submit(&self, request: cluster::ClusterRequest) {
         if let cluster::ClusterRequest::Lock(_, _, callback) = request {
             self.0.lock().unwrap().push(callback);
         }
@@ -120,17 +124,17 @@ impl cluster::LunCluster for LockRequests {
 
 #[test]
 fn poll_is_repeated_if_it_or_a_barrier_was_refused() {
-    use cluster::ClusterVerdict::{Again, Agreed};
+    use cluster::ClusterVerdict::{Committed, Retry};
 
-    let (rig, requests) = (Rig::plain(), LockRequests::default());
+    let (rig, requests) = (Rig::with_defaults(), LockRequests::default());
     let mut at = rig.attach(1);
-    rig.unit.tie(Box::new(requests.clone()), true);
+    rig.unit.attach_to_cluster(Box::new(requests.clone()), true);
     let mut task = rig.task(&mut at, &cdb10(0x28, 0, 8, 1), b"", 512);
     let mut step = rig.step(&mut task, TaskInput::Start);
-    for (verdict, lacks_barrier) in [(Again, false), (Agreed, true), (Agreed, false)] {
+    for (verdict, lacks_barrier) in [(Retry, false), (Committed, true), (Committed, false)] {
         assert!(matches!(step, TaskStep::Wait), "{step:?}");
         if lacks_barrier {
-            rig.unit.lock_was_refused();
+            rig.unit.record_lock_refused();
         }
         let callback = requests.0.lock().unwrap().pop().unwrap();
         callback(verdict);
@@ -138,6 +142,6 @@ fn poll_is_repeated_if_it_or_a_barrier_was_refused() {
     }
     assert_eq!(rig.wakes.load(Ordering::SeqCst), 3);
     complete(&rig, &mut task, step);
-    rig.run(&mut at, &cdb10(0x28, 0, 8, 1), b"", 512).good();
+    rig.run(&mut at, &cdb10(0x28, 0, 8, 1), b"", 512).expect_good();
     assert!(requests.0.lock().unwrap().is_empty(), "a valid poll was repeated");
 }

@@ -21,7 +21,7 @@ fn serve(w: &mut Harness) {
             match action {
                 TargetAction::Execute { task, command, .. } => {
                     let n = (command.expected_in as usize).min(10_000);
-                    w.good(task, &pattern(n), n as u64);
+                    w.complete_good(task, &pattern(n), n as u64);
                 }
                 TargetAction::AbortTask { task } => w.m.task_aborted(cx!(w), task),
                 TargetAction::Manage { tmf, .. } => {
@@ -30,7 +30,7 @@ fn serve(w: &mut Harness) {
                 _ => {}
             }
         }
-        w.turn();
+        w.run_until_idle();
     }
     panic!("the engine never becomes idle");
 }
@@ -62,7 +62,7 @@ fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
     for conn in [i.conn, other.conn] {
         w.m.conn_failed(cx!(w), conn);
     }
-    w.turn();
+    w.run_until_idle();
     serve(&mut w);
     w.wait(3600);
     serve(&mut w);
@@ -138,7 +138,7 @@ fn valid_stream() -> Vec<u8> {
                 itt: Tag(1),
                 ttt: Tag::RESERVED,
                 exp_stat_sn: iscsi::serial::Serial(2),
-                begin: iscsi::serial::Serial(0),
+                beg_run: iscsi::serial::Serial(0),
                 run_len: 0,
             }),
             &[],
@@ -269,6 +269,6 @@ fn large_writes_that_send_no_data_hold_bounded_memory() {
     }
     assert!(w.m.held_bytes() <= 36 << 20, "{} bytes are held", w.m.held_bytes());
     w.m.conn_failed(cx!(w), i.conn);
-    w.turn();
+    w.run_until_idle();
     assert_eq!(w.m.held_bytes(), 0);
 }

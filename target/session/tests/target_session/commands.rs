@@ -15,11 +15,11 @@ fn read_status_is_sent_in_last_data_in() {
     assert_eq!((lun, command.expected_in, command.expected_out), (1 << 48, 20_000, 0));
     assert_eq!(&command.cdb[..], &[0x28, 0, 0, 0, 0, 0, 0, 0, 8, 0]);
     let data = pattern(20_000);
-    w.good(task, &data, 20_000);
+    w.complete_good(task, &data, 20_000);
     let (got, last) = i.recv_data(&mut w);
     assert!(got == data);
     assert_eq!((last.itt, last.status, last.residual, last.data_sn.0), (itt, Some(0), Residual::None, 2));
-    assert!(i.silent(&w));
+    assert!(i.has_received_nothing(&w));
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn long_reads_end_bursts_with_final_bit_and_survive_short_sends() {
     i.start(&mut w, read);
     let (task, ..) = w.executed();
     let data = pattern(1_000_000);
-    w.good(task, &data, 1_000_000);
+    w.complete_good(task, &data, 1_000_000);
     let mut got: Vec<u8> = vec![];
     loop {
         let (ResponsePdu::DataIn(p), data) = i.recv(&mut w) else { panic!() };
@@ -68,12 +68,12 @@ fn digests_are_sent_and_verified() {
     i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(1001));
     let (task, _, command) = w.executed();
     assert!(bytes_of(&command) == pattern(1001));
-    w.good(task, &[], 1001);
+    w.complete_good(task, &[], 1001);
     assert_eq!(i.recv_scsi(&mut w).0.residual, Residual::None);
     let read = i.read10(1001);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
-    w.good(task, &pattern(1001), 1001);
+    w.complete_good(task, &pattern(1001), 1001);
     assert!(i.recv_data(&mut w).0 == pattern(1001));
     // A corrupted header closes the connection, and at error recovery level 0 also the session.
     let read = i.read10(512);
@@ -97,7 +97,7 @@ fn write_accepts_immediate_unsolicited_and_solicited_data() {
     let mut write = i.write10(40_000);
     write.final_ = false;
     i.send(&mut w, &RequestPdu::ScsiCommand(write), &data[..1024]);
-    assert!(i.silent(&w), "no R2T while unsolicited data is coming");
+    assert!(i.has_received_nothing(&w), "no R2T while unsolicited data is coming");
     i.data_out(&mut w, write.itt, Tag::RESERVED, 0, 1024, &data[1024..3000], false);
     i.data_out(&mut w, write.itt, Tag::RESERVED, 1, 3000, &data[3000..4096], true);
     let mut at = 4096;
@@ -120,7 +120,7 @@ fn write_accepts_immediate_unsolicited_and_solicited_data() {
     }
     let (task, _, command) = w.executed();
     assert!(bytes_of(&command) == data);
-    w.good(task, &[], 40_000);
+    w.complete_good(task, &[], 40_000);
     let (p, _) = i.recv_scsi(&mut w);
     assert_eq!((p.itt, p.status, p.residual), (write.itt, 0, Residual::None));
     let stats = w.m.session(s).unwrap().stats;
@@ -144,7 +144,7 @@ fn large_writes_are_received_directly_into_their_buffers() {
     let (task, _, command) = w.executed();
     assert!(bytes_of(&command) == data);
     assert!(w.used_direct > 30, "{} receives in place", w.used_direct);
-    w.good(task, &[], len as u64);
+    w.complete_good(task, &[], len as u64);
     assert_eq!(i.recv_scsi(&mut w).0.status, 0);
 }
 
@@ -160,12 +160,12 @@ fn commands_work_when_transferred_byte_by_byte() {
         i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(n as usize));
         let (task, _, command) = w.executed();
         assert!(bytes_of(&command) == pattern(n as usize));
-        w.good(task, &[], n.into());
+        w.complete_good(task, &[], n.into());
         i.recv_scsi(&mut w);
         let read = i.read10(n);
         i.start(&mut w, read);
         let (task, ..) = w.executed();
-        w.good(task, &pattern(n as usize), n.into());
+        w.complete_good(task, &pattern(n as usize), n.into());
         assert!(i.recv_data(&mut w).0 == pattern(n as usize));
     }
 }
@@ -184,7 +184,7 @@ fn residual_underflow_and_overflow_are_reported() {
         let read = i.read10(expected);
         i.start(&mut w, read);
         let (task, ..) = w.executed();
-        w.good(task, &pattern(n), transfer);
+        w.complete_good(task, &pattern(n), transfer);
         if n == 0 {
             assert_eq!(i.recv_scsi(&mut w).0.residual, residual);
         } else {
@@ -193,14 +193,14 @@ fn residual_underflow_and_overflow_are_reported() {
         let write = i.write10(expected);
         i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(expected as usize));
         let (task, ..) = w.executed();
-        w.good(task, &[], transfer);
+        w.complete_good(task, &[], transfer);
         assert_eq!(i.recv_scsi(&mut w).0.residual, residual);
     }
     // The target never sends more than the expected length.
     let read = i.read10(100);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
-    w.good(task, &pattern(300), 300);
+    w.complete_good(task, &pattern(300), 300);
     let (data, last) = i.recv_data(&mut w);
     assert_eq!((data.len(), last.residual), (100, Residual::Overflow(200)));
 }
@@ -243,7 +243,7 @@ fn wrong_data_sn_fails_the_command() {
         let read = i.read10(512);
         i.start(&mut w, read);
         let (task, ..) = w.executed();
-        w.good(task, &pattern(512), 512);
+        w.complete_good(task, &pattern(512), 512);
         i.recv_data(&mut w);
     }
 }
@@ -281,7 +281,7 @@ fn command_window_is_enforced() {
     let read = i.read10(512);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
-    w.good(task, &pattern(512), 512);
+    w.complete_good(task, &pattern(512), 512);
     i.recv_data(&mut w);
     assert_eq!(i.max_cmd_sn, i.cmd_sn + 127);
     // A command outside the window and a duplicate are both ignored.
@@ -291,7 +291,7 @@ fn command_window_is_enforced() {
     let mut low = i.read10(512);
     low.cmd_sn = read.cmd_sn;
     i.start(&mut w, low);
-    assert!(i.silent(&w) && w.executes() == 0);
+    assert!(i.has_received_nothing(&w) && w.executes() == 0);
     i.cmd_sn -= 2;
     // A full queue.
     let mut tags = vec![];
@@ -303,7 +303,7 @@ fn command_window_is_enforced() {
     assert_eq!(w.m.session(s).unwrap().tasks, 128);
     for tag in &tags[..128] {
         let (task, ..) = w.executed();
-        w.good(task, &[], 0);
+        w.complete_good(task, &[], 0);
         assert_eq!(i.recv_scsi(&mut w).0.itt, *tag);
     }
     assert_eq!(i.max_cmd_sn, i.exp_cmd_sn + 127);
@@ -384,13 +384,13 @@ fn unread_replies_cause_backpressure_and_then_timeout() {
     let read = i.read10(200_000);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
-    w.good(task, &pattern(200_000), 200_000);
+    w.complete_good(task, &pattern(200_000), 200_000);
     let read = i.read10(512);
     i.start(&mut w, read);
     assert_eq!(w.executes(), 0, "the connection is not read while too much is queued");
     w.tx_chunk = usize::MAX;
     w.drain_tx(i.conn);
-    w.turn();
+    w.run_until_idle();
     assert_eq!(w.executes(), 1);
     // A peer that reads nothing is dropped.
     let (task, ..) = w.executed();

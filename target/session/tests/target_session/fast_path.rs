@@ -19,7 +19,7 @@ impl FastPathUnits for FastPathLuns {
     fn read(&mut self, _: SessionId, lun: u64, _: &[u8; 16], len: u32, lend: bool) -> Option<FastRead> {
         let found = match lun >> 48 {
             2 => FastRead::Zeroes,
-            3 if lend => FastRead::Lent(PageLoan::new(())),
+            3 if lend => FastRead::ZeroCopy(PageLoan::new(())),
             1 | 3 => FastRead::Bytes(Buf::copy_of(&pattern(len as usize))),
             _ => return None,
         };
@@ -47,7 +47,7 @@ fn receive(
         let n = bytes.len().min(space.len()).min(w.rx_chunk);
         space[..n].copy_from_slice(&bytes[..n]);
         bytes = &bytes[n..];
-        w.m.rx_put(cx!(w), conn, batch, n);
+        w.m.rx_store(cx!(w), conn, batch, n);
         if w.m.pump_fast_path(cx!(w), conn, units, bytes_max) {
             return true;
         }
@@ -57,7 +57,7 @@ fn receive(
 
 fn send_fast(w: &mut Harness, i: &TestInitiator, units: &mut FastPathLuns, bytes: &[u8]) {
     assert!(!receive(w, i.conn, units, bytes, usize::MAX));
-    w.turn();
+    w.run_until_idle();
 }
 
 fn bytes(i: &TestInitiator, pdu: ScsiCommand, data: &[u8]) -> Vec<u8> {
@@ -85,11 +85,11 @@ fn fast_and_slow_path_produce_same_bytes_and_statistics() {
             let (sent, read) = if write { (&data[..], &[][..]) } else { (&[][..], &data[..]) };
             slow.send(i.conn, &bytes(&i, pdu, sent));
             let (task, ..) = slow.executed();
-            slow.good(task, read, len.into());
+            slow.complete_good(task, read, len.into());
             send_fast(&mut w, &i, &mut units, &bytes(&i, pdu, sent));
             if write && i.data_digest {
                 let (task, ..) = w.executed();
-                w.good(task, &[], len.into());
+                w.complete_good(task, &[], len.into());
             } else if write {
                 assert!(units.written.pop() == Some(data));
             }
@@ -152,7 +152,7 @@ fn invalid_commands_fall_back_to_slow_path() {
     send_fast(&mut w, &i, &mut units, &bytes(&i, same_tag, &[]));
     assert!(matches!(i.recv(&mut w).0, ResponsePdu::Reject(_)));
     send_fast(&mut w, &i, &mut units, &bytes(&i, ScsiCommand { itt: Tag(77), ..running }, &[]));
-    assert!(i.silent(&w), "a duplicate CmdSN must be ignored");
+    assert!(i.has_received_nothing(&w), "a duplicate CmdSN must be ignored");
     let pdu = i.read10(512);
     let mut corrupted = bytes(&i, pdu, &[]);
     corrupted[50] ^= 1;
@@ -183,7 +183,7 @@ fn fast_path_stops_at_send_limit_and_slow_path_continues() {
     let mut units = FastPathLuns::default();
     assert!(receive(&mut w, i.conn, &mut units, &all, 20_000));
     w.m.pump(cx!(w), i.conn);
-    w.turn();
+    w.run_until_idle();
     assert_eq!((units.reads, w.executes()), (5, 5));
 }
 
@@ -195,7 +195,8 @@ fn zero_copy_read_requires_no_data_digest_and_uses_one_send() {
         let read = ScsiCommand { lun: 3 << 48, ..i.read10(1 << 20) };
         receive(&mut w, i.conn, &mut FastPathLuns::default(), &bytes(&i, read, &[]), usize::MAX);
         let batch = w.m.take_tx(cx!(w), i.conn, 128, 100_000).unwrap();
-        let pieces = batch.segments.iter().filter(|&&piece| piece == Segment::Lent { index: 0, len: 65536 });
+        let pieces =
+            batch.segments.iter().filter(|&&piece| piece == Segment::ZeroCopy { index: 0, len: 65536 });
         assert_eq!((pieces.count(), batch.loans.len()), (lent, lent.min(1)), "{keys:?}");
     }
 }
@@ -206,10 +207,10 @@ fn session_migrates_in_the_middle_of_a_pdu() {
         logged_in(&[("HeaderDigest", "CRC32C"), ("MaxRecvDataSegmentLength", "1024")]);
     let (read, write, mut units) = (i.read10(512), i.write10(8192), FastPathLuns::default());
     i.start(&mut w, read);
-    assert_eq!(w.m.leaving(session), MigrationReadiness::Soon);
+    assert_eq!(w.m.leaving(session), MigrationReadiness::AfterDrain);
     assert!(w.m.migrate_out(session).is_none());
     let (task, ..) = w.executed();
-    w.good(task, &[7; 512], 512);
+    w.complete_good(task, &[7; 512], 512);
     i.recv_data(&mut w);
     let write = bytes(&i, write, &pattern(8192));
     send_fast(&mut w, &i, &mut units, &write[..7000]);

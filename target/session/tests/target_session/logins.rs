@@ -53,12 +53,12 @@ fn status_in(w: &mut Harness, data: &[u8], stage: LoginStage) -> LoginStatus {
     pdu.status
 }
 
-const LIFE: &str = "mycluster/4/12/17";
+const INCARNATION: &str = "mycluster/4/12/17";
 
-/// Fences the incarnation [`LIFE`].
+/// Fences the incarnation [`INCARNATION`].
 fn close_admission(w: &Harness) {
-    w.dir.0.borrow_mut().fenced = Box::new(|who| match &who.life {
-        Some(life) if life.to_string() == LIFE => Err(FenceScope::Life),
+    w.dir.0.borrow_mut().fenced = Box::new(|who| match &who.incarnation {
+        Some(life) if life.to_string() == INCARNATION => Err(FenceScope::Incarnation),
         _ => Ok(()),
     });
 }
@@ -67,15 +67,16 @@ fn close_admission(w: &Harness) {
 fn fenced_incarnation_cannot_log_in() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
-    i.login(&mut w, &[(base::INCARNATION_KEY, LIFE)]);
+    i.login(&mut w, &[(base::INCARNATION_KEY, INCARNATION)]);
     let id = w.session_up();
-    assert_eq!(w.m.session(id).unwrap().life, Some(LIFE.parse().unwrap()));
+    assert_eq!(w.m.session(id).unwrap().incarnation, Some(INCARNATION.parse().unwrap()));
     // The incarnation is fenced during its login. It makes no difference whether the first request or a later one names it.
     for first in [true, false] {
         w.dir.0.borrow_mut().fenced = Box::new(|_| Ok(()));
         let mut i = TestInitiator::new(&mut w);
         i.isid[5] = 9;
-        let names = [("InitiatorName", INITIATOR), ("TargetName", TARGET), (base::INCARNATION_KEY, LIFE)];
+        let names =
+            [("InitiatorName", INITIATOR), ("TargetName", TARGET), (base::INCARNATION_KEY, INCARNATION)];
         let (pdu, _) =
             i.login_step(&mut w, Operational, None, &text(if first { &names } else { &names[..2] }));
         assert!(pdu.status.is_success());
@@ -116,7 +117,7 @@ fn late_session_type_does_not_bypass_discovery_chap() {
 fn login_is_checked_against_policy_at_completion() {
     type Change = fn(&mut Harness);
     let changes: [(Change, LoginStatus); 4] = [
-        (|w| w.dir.0.borrow_mut().refuse = Some(LoginRefusal::NotFound), LoginStatus::NotFound),
+        (|w| w.dir.0.borrow_mut().refusal = Some(LoginRefusal::NotFound), LoginStatus::NotFound),
         (
             |w| w.dir.0.borrow_mut().auth.incoming = vec![account("joe", "secret")],
             LoginStatus::ServiceUnavailable,
@@ -147,11 +148,11 @@ fn all_connections_of_a_session_must_have_same_incarnation() {
     let mut w = Harness::new();
     w.dir.0.borrow_mut().params.session.max_connections = 4;
     let mut i = TestInitiator::new(&mut w);
-    i.login(&mut w, &[(base::INCARNATION_KEY, LIFE), ("MaxConnections", "4")]);
+    i.login(&mut w, &[(base::INCARNATION_KEY, INCARNATION), ("MaxConnections", "4")]);
     for (life, status) in [
         (Some("mycluster/4/12/18"), LoginStatus::CannotIncludeInSession),
         (None, LoginStatus::CannotIncludeInSession),
-        (Some(LIFE), LoginStatus::Success),
+        (Some(INCARNATION), LoginStatus::Success),
     ] {
         let mut other = TestInitiator::new(&mut w);
         (other.tsih, other.cid) = (i.tsih, 1);
@@ -225,7 +226,7 @@ fn rejected_logins_return_matching_status() {
         (LoginRefusal::OutOfResources, LoginStatus::OutOfResources),
     ] {
         let mut w = Harness::new();
-        w.dir.0.borrow_mut().refuse = Some(no);
+        w.dir.0.borrow_mut().refusal = Some(no);
         assert_eq!(status_in(&mut w, &names, Operational), status);
         w.assert_empty();
     }
@@ -237,7 +238,7 @@ fn redirect_returns_moved_status_and_target_address() {
     {
         let mut w = Harness::new();
         let to = PortalAddress::Socket("[fe80::1]:3261".parse().unwrap());
-        w.dir.0.borrow_mut().refuse = Some(LoginRefusal::Redirect { to, permanent });
+        w.dir.0.borrow_mut().refusal = Some(LoginRefusal::Redirect { to, permanent });
         let mut i = TestInitiator::new(&mut w);
         let (pdu, response) = i.login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES));
         assert_eq!((pdu.status, response.as_str()), (status, "TargetAddress=[fe80::1]:3261\0"));
@@ -481,12 +482,12 @@ fn session_reinstatement_waits_for_the_old_tasks() {
     let mut new = TestInitiator::new(&mut w);
     new.send_login(&mut w, Operational, Some(FullFeature), &text(&NAMES));
     assert!(w.closed(old.conn));
-    assert!(new.silent(&w), "the old session's task still runs");
+    assert!(new.has_received_nothing(&w), "the old session's task still runs");
     assert!(
         matches!(w.action(|a| matches!(a, TargetAction::AbortTask { .. })), Some(TargetAction::AbortTask { task: t }) if t == task)
     );
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     let order: Vec<bool> = w
         .actions
         .iter()
@@ -511,11 +512,11 @@ fn session_reinstatement_waits_for_the_old_tasks() {
             transfer_len: 0,
         },
     );
-    w.turn();
-    assert!(new.silent(&w), "a stale id is ignored");
+    w.run_until_idle();
+    assert!(new.has_received_nothing(&w), "a stale id is ignored");
 }
 
-fn second(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
+fn second_connection(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
     let mut j = TestInitiator::new(w);
     (j.tsih, j.cid, j.cmd_sn) = (i.tsih, cid, i.cmd_sn);
     j
@@ -524,10 +525,11 @@ fn second(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
 #[test]
 fn session_supports_multiple_connections_up_to_the_limit() {
     let (mut w, mut i, s) = logged_in(&[("MaxConnections", "2"), ("ImmediateData", "Yes")]);
-    let mut j = second(&mut w, &i, 1);
+    let mut j = second_connection(&mut w, &i, 1);
     j.login(&mut w, &[]);
     assert_eq!(w.m.session(s).unwrap().connections.len(), 2);
-    let third = second(&mut w, &i, 2).login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES)).0;
+    let third =
+        second_connection(&mut w, &i, 2).login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES)).0;
     assert_eq!(third.status, LoginStatus::TooManyConnections);
     // Commands on both connections run in CmdSN order, whatever their order of arrival.
     let first = i.read10(512);
@@ -542,8 +544,8 @@ fn session_supports_multiple_connections_up_to_the_limit() {
     let (t2, _, c2) = w.executed();
     assert_eq!((c1.cdb[0], c2.cdb[0]), (0x28, 0x2a));
     assert!(bytes_of(&c2) == pattern(100));
-    w.good(t2, &[], 100);
-    w.good(t1, &pattern(512), 512);
+    w.complete_good(t2, &[], 100);
+    w.complete_good(t1, &pattern(512), 512);
     assert_eq!(j.recv_scsi(&mut w).0.itt, Tag(1000));
     i.recv_data(&mut w);
     // Logging out one connection leaves the other open.
@@ -562,11 +564,11 @@ fn connection_reinstatement_waits_for_old_tasks_and_keeps_session() {
     let read = i.read10(512);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
-    let mut again = second(&mut w, &i, 0);
+    let mut again = second_connection(&mut w, &i, 0);
     again.send_login(&mut w, Operational, Some(FullFeature), &text(&NAMES));
-    assert!(w.closed(i.conn) && again.silent(&w));
+    assert!(w.closed(i.conn) && again.has_received_nothing(&w));
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     let mut response = again.recv_login(&mut w).0;
     if response.transit.is_none() {
         response = again.login_step(&mut w, Operational, Some(FullFeature), &[]).0;
@@ -577,17 +579,17 @@ fn connection_reinstatement_waits_for_old_tasks_and_keeps_session() {
     let read = again.read10(512);
     again.start(&mut w, read);
     let (task, ..) = w.executed();
-    w.good(task, &pattern(512), 512);
+    w.complete_good(task, &pattern(512), 512);
     again.recv_data(&mut w);
 }
 
 #[test]
 fn connection_loss_ends_session_at_recovery_level_0() {
     let (mut w, i, _) = logged_in(&[("MaxConnections", "2")]);
-    let mut j = second(&mut w, &i, 1);
+    let mut j = second_connection(&mut w, &i, 1);
     j.login(&mut w, &[]);
     w.m.conn_failed(cx!(w), j.conn);
-    w.turn();
+    w.run_until_idle();
     assert!(w.closed(i.conn) && w.session_down());
     w.assert_empty();
 }
@@ -601,14 +603,14 @@ fn new_connection_is_handed_over_to_thread_of_its_session() {
     i.login(&mut a, &[("MaxConnections", "4")]);
     let id = a.session_up();
     // The second connection arrives on the other thread, with its names split across two requests.
-    let mut j = second(&mut b, &i, 1);
+    let mut j = second_connection(&mut b, &i, 1);
     let data = text(&NAMES);
     let pdu = j.login_request(Operational, None, true);
     b.send(j.conn, &wire(&RequestPdu::Login(pdu), &[], &data[..30], false, false));
     let (first, _) = j.recv_login(&mut b);
     let pdu = j.login_request(Operational, Some(FullFeature), false);
     b.send(j.conn, &wire(&RequestPdu::Login(pdu), &[], &data[30..], false, false));
-    assert!(j.silent(&b));
+    assert!(j.has_received_nothing(&b));
     let Some(TargetAction::Handover { conn, thread }) = b.actions.pop() else { panic!() };
     assert_eq!((conn, thread), (j.conn, 0));
     let transfer = b.m.extract(conn).unwrap();
@@ -619,7 +621,7 @@ fn new_connection_is_handed_over_to_thread_of_its_session() {
     };
     let adopted = a.m.adopt(cx!(a), peer, transfer).unwrap();
     a.wires.insert(adopted, SimulatedLink::default());
-    a.turn();
+    a.run_until_idle();
     j.conn = adopted;
     assert_eq!(j.exp_stat_sn, first.sn.stat_sn.0 + 1);
     let mut response = j.recv_login(&mut a).0;

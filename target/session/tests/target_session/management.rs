@@ -34,12 +34,12 @@ fn abort_task_aborts_running_and_not_yet_received_commands() {
     let itt = i.start(&mut w, read);
     let (task, ..) = w.executed();
     let tmf = i.tmf(&mut w, F::AbortTask, itt, read.cmd_sn.0);
-    assert!(i.silent(&w), "the task still runs");
+    assert!(i.has_received_nothing(&w), "the task still runs");
     assert_eq!(aborts(&mut w), [task]);
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     assert_eq!(i.recv_tmf(&mut w), (tmf, R::Complete));
-    assert!(i.silent(&w), "no response for the aborted command");
+    assert!(i.has_received_nothing(&w), "no response for the aborted command");
     // A task that is still receiving data is aborted immediately, and its data is dropped.
     let write = i.write10(512);
     i.start(&mut w, write);
@@ -47,13 +47,13 @@ fn abort_task_aborts_running_and_not_yet_received_commands() {
     i.tmf(&mut w, F::AbortTask, write.itt, write.cmd_sn.0);
     assert_eq!(i.recv_tmf(&mut w).1, R::Complete);
     i.data_out(&mut w, write.itt, r.ttt, 0, 0, &pattern(512), true);
-    assert!(i.silent(&w) && w.executes() == 0);
+    assert!(i.has_received_nothing(&w) && w.executes() == 0);
     // Abort a task that completes meanwhile, a task that never existed, and a task that has not arrived yet.
     let read = i.read10(512);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
     i.tmf(&mut w, F::AbortTask, read.itt, read.cmd_sn.0);
-    w.good(task, &pattern(512), 512);
+    w.complete_good(task, &pattern(512), 512);
     assert_eq!(i.recv_tmf(&mut w).1, R::Complete, "the command's reply must be discarded");
     i.tmf(&mut w, F::AbortTask, Tag(4711), read.cmd_sn.0);
     assert_eq!(i.recv_tmf(&mut w).1, R::NoTask);
@@ -79,12 +79,12 @@ fn forced_session_close_waits_for_tasks_but_not_for_peer() {
     i.start(&mut w, write);
     // The peer stops reading.
     w.tx_chunk = 0;
-    w.m.close_session(cx!(w), s, CloseMode::Cut);
-    w.turn();
+    w.m.close_session(cx!(w), s, CloseMode::Drop);
+    w.run_until_idle();
     assert!(w.closed(i.conn) && !w.session_down(), "the engine still runs a task");
     assert_eq!(aborts(&mut w), [task]);
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     assert!(w.session_down());
     w.assert_empty();
 }
@@ -115,13 +115,13 @@ fn task_set_functions_and_resets_abort_tasks_before_completing() {
         let (tmf, lun, requested) = manage(&mut w);
         assert_eq!((lun, requested), (if all { 0 } else { 1 << 48 }, function));
         for task in gone {
-            assert!(i.silent(&w));
+            assert!(i.has_received_nothing(&w));
             w.m.task_aborted(cx!(w), task);
         }
-        w.turn();
-        assert!(i.silent(&w), "the engine is not done");
+        w.run_until_idle();
+        assert!(i.has_received_nothing(&w), "the engine is not done");
         w.m.tmf_done(cx!(w), tmf, TmfResponse::Complete);
-        w.turn();
+        w.run_until_idle();
         assert_eq!(i.recv_tmf(&mut w).1, R::Complete);
         assert_eq!(w.closed(i.conn), f == F::TargetColdReset);
         assert_eq!(w.session_down(), f == F::TargetColdReset);
@@ -140,13 +140,13 @@ fn unsupported_and_excess_task_management_functions_are_rejected() {
     i.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
     let (tmf, ..) = manage(&mut w);
     w.m.tmf_done(cx!(w), tmf, TmfResponse::LunDoesNotExist);
-    w.turn();
+    w.run_until_idle();
     assert_eq!(i.recv_tmf(&mut w).1, R::NoLun);
     // The number of pending task management functions is limited.
     for _ in 0..16 {
         i.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
     }
-    assert!(i.silent(&w));
+    assert!(i.has_received_nothing(&w));
     i.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
     let ResponsePdu::Reject(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.reason, RejectReason::ImmediateCommandReject);
@@ -168,7 +168,7 @@ fn a_reset_waits_for_commands_that_were_sent_before_it() {
     let (tmf, ..) = manage(&mut w);
     w.m.tmf_done(cx!(w), tmf, TmfResponse::Complete);
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     assert_eq!(j.recv_tmf(&mut w).1, R::Complete);
 }
 
@@ -185,18 +185,18 @@ fn abort_on_behalf_of_another_nexus_reports_completion() {
     i.start(&mut w, write);
     i.recv_r2t(&mut w);
     assert_eq!(w.m.abort_tasks(cx!(w), s, Some(1 << 48), Some(requester), 5), 2);
-    w.turn();
+    w.run_until_idle();
     assert_eq!(aborts(&mut w), [task]);
     let over = |w: &mut Harness| w.action(|a| matches!(a, TargetAction::TasksAborted { token: 5 })).is_some();
     assert!(!over(&mut w));
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     assert!(over(&mut w) && w.m.session(s).unwrap().tasks == 1);
     assert_eq!(w.m.abort_tasks(cx!(w), s, Some(7 << 48), None, 5), 0);
-    w.turn();
+    w.run_until_idle();
     assert!(over(&mut w));
     assert_eq!(w.m.abort_tasks(cx!(w), target_session::SessionId(99), None, None, 5), 0);
-    w.turn();
+    w.run_until_idle();
     assert!(over(&mut w));
 }
 
@@ -221,7 +221,7 @@ fn pings_are_echoed_and_unanswered_pings_close_connection() {
         let mut response = i.nop(Tag::RESERVED.0);
         response.ttt = p.ttt;
         i.send(&mut w, &RequestPdu::NopOut(response), &[]);
-        assert!(i.silent(&w));
+        assert!(i.has_received_nothing(&w));
     }
     w.wait(5);
     w.wait(5);
@@ -241,7 +241,7 @@ fn pings_are_echoed_and_unanswered_pings_close_connection() {
 fn management_can_request_logout_or_drop_connections() {
     let (mut w, mut i, s) = logged_in(&[]);
     w.m.close_session(cx!(w), s, CloseMode::AsyncLogout { seconds: 10 });
-    w.turn();
+    w.run_until_idle();
     let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!((p.event, p.parameter3), (iscsi::pdu::AsyncEvent::LogoutRequest, 10));
     w.wait(9);
@@ -253,18 +253,18 @@ fn management_can_request_logout_or_drop_connections() {
     i.start(&mut w, read);
     let (task, ..) = w.executed();
     w.m.close_session(cx!(w), s, CloseMode::DropNow);
-    w.turn();
+    w.run_until_idle();
     let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.event, iscsi::pdu::AsyncEvent::SessionDrop);
     assert!(w.closed(i.conn) && !w.session_down(), "its task still runs");
     assert_eq!(aborts(&mut w), [task]);
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     assert!(w.session_down());
     w.assert_empty();
     let (mut w, mut i, _) = logged_in(&[]);
     w.m.drop_connection(cx!(w), i.conn);
-    w.turn();
+    w.run_until_idle();
     let ResponsePdu::Async(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.event, iscsi::pdu::AsyncEvent::ConnectionDrop);
     assert!(w.closed(i.conn) && w.session_down());
@@ -274,7 +274,7 @@ fn management_can_request_logout_or_drop_connections() {
 fn scsi_events_are_sent_as_async_messages() {
     let (mut w, mut i, s) = logged_in(&[]);
     w.m.send_async(cx!(w), s, AsyncEvent::Scsi { lun: 1 << 48, sense: vec![0x70; 18] });
-    w.turn();
+    w.run_until_idle();
     let (ResponsePdu::Async(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.lun, &data[..2], data.len()), (1 << 48, &[0, 18][..], 20));
 }
@@ -286,9 +286,9 @@ fn logout_waits_for_running_tasks() {
     i.start(&mut w, read);
     let (task, ..) = w.executed();
     i.logout(&mut w, LogoutReason::CloseSession, 0);
-    assert!(i.silent(&w));
+    assert!(i.has_received_nothing(&w));
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     let ResponsePdu::Logout(p) = i.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
     assert!(w.session_down() && w.closed(i.conn));
@@ -337,7 +337,7 @@ fn idle_connections_hold_little_memory() {
             let r = i.recv_r2t(&mut w);
             i.data_out(&mut w, write.itt, r.ttt, 0, 60_000, &pattern(140_000), true);
             let (task, ..) = w.executed();
-            w.good(task, &[], 200_000);
+            w.complete_good(task, &[], 200_000);
             i.recv_scsi(&mut w);
         }
         for _ in 0..5 {
@@ -351,7 +351,7 @@ fn idle_connections_hold_little_memory() {
         assert_eq!(batch.staging.capacity(), 4096);
         w.m.rx_done(cx!(w), i.conn, batch, 0);
     }
-    w.turn();
+    w.run_until_idle();
     w.assert_empty();
 }
 
@@ -367,18 +367,18 @@ fn task_aborted_by_another_nexus_gets_task_aborted_status() {
     let r2t = i.recv_r2t(&mut w);
     let tmf = i.tmf(&mut w, F::AbortTask, own.itt, own.cmd_sn.0);
     w.m.abort_tasks(cx!(w), s, Some(1 << 48), None, 5);
-    w.turn();
+    w.run_until_idle();
     let response = i.recv_scsi(&mut w).0;
     assert_eq!((response.itt, response.status), (write.itt, 0x40));
     i.data_out(&mut w, write.itt, r2t.ttt, 0, 0, &pattern(512), true);
-    assert!(i.silent(&w), "the read still runs");
+    assert!(i.has_received_nothing(&w), "the read still runs");
     w.m.task_aborted(cx!(w), task);
     w.m.task_aborted(cx!(w), self_aborted);
-    w.turn();
+    w.run_until_idle();
     let response = i.recv_scsi(&mut w).0;
     assert_eq!((response.itt, response.status), (read.itt, 0x40));
     assert_eq!(i.recv_tmf(&mut w), (tmf, R::Complete));
-    assert!(i.silent(&w), "a task that its own initiator aborted must get no status");
+    assert!(i.has_received_nothing(&w), "a task that its own initiator aborted must get no status");
 }
 
 #[test]
@@ -396,7 +396,7 @@ fn abort_matches_lun_in_any_addressing_method() {
             Some(function) => drop(i.tmf(&mut w, function, flat.itt, flat.cmd_sn.0)),
             None => drop(w.m.abort_tasks(cx!(w), session, Some(1 << 48), None, 7)),
         }
-        w.turn();
+        w.run_until_idle();
         assert_eq!(aborts(&mut w), [task], "{function:?}");
     }
 }

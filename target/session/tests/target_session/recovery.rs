@@ -33,7 +33,7 @@ fn snack(i: &TestInitiator, kind: SnackType, itt: Tag, begin: u32, run_len: u32)
         itt,
         ttt: Tag::RESERVED,
         exp_stat_sn: Serial(i.exp_stat_sn),
-        begin: Serial(begin),
+        beg_run: Serial(begin),
         run_len,
     })
 }
@@ -42,7 +42,7 @@ fn read_done(w: &mut Harness, i: &mut TestInitiator, len: usize) -> (ScsiCommand
     let read = i.read10(len as u32);
     i.start(w, read);
     let (task, ..) = w.executed();
-    w.good(task, &pattern(len), len as u64);
+    w.complete_good(task, &pattern(len), len as u64);
     let mut last = None;
     let mut all = vec![];
     while let Some((ResponsePdu::DataIn(p), data)) = i.try_recv(w) {
@@ -103,7 +103,7 @@ fn snack_retransmits_data_and_status() {
         itt: read.itt,
         ttt: Tag::RESERVED,
         exp_stat_sn: Serial(seen),
-        begin: Serial(0),
+        beg_run: Serial(0),
         run_len: 1,
     });
     i.send(&mut w, &request, &[]);
@@ -173,7 +173,7 @@ fn corrupt_data_fails_command_at_recovery_level_0() {
     assert_eq!((p.status, data[14], data[15]), (2, 0x47, 0x05));
 }
 
-fn second(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
+fn second_connection(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
     let mut j = TestInitiator::new(w);
     (j.tsih, j.cid, j.cmd_sn, j.itt) = (i.tsih, cid, i.cmd_sn, i.itt);
     j.login(w, &[]);
@@ -195,11 +195,11 @@ fn tasks_can_be_reassigned_to_another_connection() {
     i.start(&mut w, write);
     i.recv_r2t(&mut w);
     w.m.conn_failed(cx!(w), i.conn);
-    w.turn();
+    w.run_until_idle();
     assert!(w.closed(i.conn) && !w.session_down(), "the session must be retained for recovery");
     // The running task completes while there is no connection.
-    w.good(task, &pattern(512), 512);
-    let mut j = second(&mut w, &i, 1);
+    w.complete_good(task, &pattern(512), 512);
+    let mut j = second_connection(&mut w, &i, 1);
     j.logout(&mut w, LogoutReason::RemoveForRecovery, 0);
     let ResponsePdu::Logout(p) = j.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
@@ -217,7 +217,7 @@ fn tasks_can_be_reassigned_to_another_connection() {
     let (task, _, command) = w.executed();
     assert!(bytes_of(&command) == data);
     assert_eq!(reassign(&mut j, &mut w, write.itt), R::StillAllegiant);
-    w.good(task, &[], 5000);
+    w.complete_good(task, &[], 5000);
     j.recv_scsi(&mut w);
     assert_eq!(reassign(&mut j, &mut w, Tag(4711)), R::NoTask);
     assert_eq!(w.m.session(s).unwrap().tasks, 0);
@@ -230,13 +230,13 @@ fn failed_session_is_retained_until_timeout() {
     i.start(&mut w, read);
     let (task, ..) = w.executed();
     w.m.conn_failed(cx!(w), i.conn);
-    w.turn();
+    w.run_until_idle();
     w.wait(21);
     assert!(!w.session_down());
     w.wait(2);
     assert!(w.action(|a| matches!(a, TargetAction::AbortTask { .. })).is_some());
     w.m.task_aborted(cx!(w), task);
-    w.turn();
+    w.run_until_idle();
     assert!(w.session_down());
     w.assert_empty();
 }
@@ -251,7 +251,7 @@ fn data_retained_for_recovery_is_bounded() {
         let read = i.read10(16_384);
         i.start(&mut w, read);
         let (task, ..) = w.executed();
-        w.good(task, &pattern(16_384), 16_384);
+        w.complete_good(task, &pattern(16_384), 16_384);
         w.wires.get_mut(&i.conn).unwrap().inbox.clear();
     }
     assert_eq!(w.m.session(s).unwrap().stats.commands, 1500);

@@ -13,7 +13,7 @@ fn from(ip: &str) -> PeerInfo {
 fn connect(w: &mut Harness, ip: &str) -> Result<ConnId, ConnectionRefusal> {
     let id = w.m.accept(cx!(w), from(ip))?;
     w.wires.insert(id, SimulatedLink::default());
-    w.turn();
+    w.run_until_idle();
     Ok(id)
 }
 
@@ -63,7 +63,7 @@ fn lingering_discovery_sessions_count_as_unauthenticated() {
 }
 
 /// Sets up buffer space for two 16 MiB writes, and an initiator that takes all of it.
-fn crowded() -> (Harness, TestInitiator, SessionId) {
+fn exhaust_write_buffers() -> (Harness, TestInitiator, SessionId) {
     let limits = MachineConfig { write_bytes_max: 32 << 20, ..MachineConfig::default() };
     let mut w = Harness::with(MockDirectory::new(), limits);
     let mut i = initiator(&mut w, "10.0.0.66", 1);
@@ -78,14 +78,14 @@ fn crowded() -> (Harness, TestInitiator, SessionId) {
 
 #[test]
 fn session_with_least_buffer_credit_is_served_first() {
-    let (mut w, mut a, _) = crowded();
+    let (mut w, mut a, _) = exhaust_write_buffers();
     assert_eq!((a.recv_r2t(&mut w).itt, a.recv_r2t(&mut w).itt), (Tag(1), Tag(2)));
-    assert!(a.silent(&w), "its other commands wait");
+    assert!(a.has_received_nothing(&w), "its other commands wait");
     let mut b = initiator(&mut w, "10.0.0.2", 2);
     b.login(&mut w, &[]);
     let write = b.write10(512);
     b.start(&mut w, write);
-    assert!(b.silent(&w));
+    assert!(b.has_received_nothing(&w));
     // When the first command ends, its buffer space goes to the other session, although the first session asked earlier.
     a.tmf(&mut w, iscsi::pdu::TmfFunction::AbortTask, Tag(1), 100);
     assert_eq!(b.recv_r2t(&mut w).desired_len, 512);
@@ -93,7 +93,7 @@ fn session_with_least_buffer_credit_is_served_first() {
 
 #[test]
 fn buffer_credit_of_stalled_host_goes_to_waiting_session() {
-    let (mut w, a, _) = crowded();
+    let (mut w, a, _) = exhaust_write_buffers();
     let mut b = initiator(&mut w, "10.0.0.2", 2);
     b.login(&mut w, &[]);
     let write = b.write10(512);
@@ -101,7 +101,7 @@ fn buffer_credit_of_stalled_host_goes_to_waiting_session() {
     for _ in 0..4 {
         w.wait(1);
     }
-    assert!(!w.closed(a.conn) && b.silent(&w), "a network may be slow for a moment");
+    assert!(!w.closed(a.conn) && b.has_received_nothing(&w), "a network may be slow for a moment");
     for _ in 0..3 {
         w.wait(1);
     }
@@ -113,7 +113,7 @@ fn buffer_credit_of_stalled_host_goes_to_waiting_session() {
 
 #[test]
 fn host_that_sends_data_keeps_its_buffer_credit() {
-    let (mut w, mut a, _) = crowded();
+    let (mut w, mut a, _) = exhaust_write_buffers();
     let (first, second) = (a.recv_r2t(&mut w), a.recv_r2t(&mut w));
     let mut b = initiator(&mut w, "10.0.0.2", 2);
     b.login(&mut w, &[]);
@@ -133,14 +133,14 @@ fn unread_reply_buffers_are_reclaimed_under_memory_pressure() {
     let read = i.read10(1 << 20);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
-    w.good(task, &pattern(1 << 20), 1 << 20);
+    w.complete_good(task, &pattern(1 << 20), 1 << 20);
     let batch = w.m.take_tx(cx!(w), i.conn, 256, 1 << 20).unwrap();
     w.m.reclaim_buffers(cx!(w), 1);
-    w.turn();
+    w.run_until_idle();
     assert!(!w.closed(i.conn), "it may just be slow");
     w.wait(5);
     w.m.reclaim_buffers(cx!(w), 1);
-    w.turn();
+    w.run_until_idle();
     drop(batch);
     assert!(w.closed(i.conn));
     assert_eq!(w.m.held_bytes(), 0);

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 #[derive(Default)]
 struct TimestampedLines {
     all: Mutex<Vec<(Instant, String)>>,
-    more: Condvar,
+    line_added: Condvar,
 }
 
 impl TimestampedLines {
@@ -19,13 +19,13 @@ impl TimestampedLines {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn follow(self: Arc<Self>, pipe: impl Read + Send + 'static) {
+    fn spawn_reader(self: Arc<Self>, pipe: impl Read + Send + 'static) {
         std::thread::spawn(move || {
             let mut pipe = BufReader::new(pipe);
             let mut line = Vec::new();
             while pipe.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
                 self.lock().push((Instant::now(), String::from_utf8_lossy(&line).trim_end().to_owned()));
-                self.more.notify_all();
+                self.line_added.notify_all();
                 line.clear();
             }
         });
@@ -45,8 +45,8 @@ impl LoggedDaemon {
         let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
         let lines = Arc::<TimestampedLines>::default();
         let (out, err) = (child.stdout.take(), child.stderr.take());
-        out.into_iter().for_each(|pipe| Arc::clone(&lines).follow(pipe));
-        err.into_iter().for_each(|pipe| Arc::clone(&lines).follow(pipe));
+        out.into_iter().for_each(|pipe| Arc::clone(&lines).spawn_reader(pipe));
+        err.into_iter().for_each(|pipe| Arc::clone(&lines).spawn_reader(pipe));
         Ok(LoggedDaemon { child, lines })
     }
 
@@ -91,7 +91,7 @@ impl LoggedDaemon {
                     lines.iter().rev().take(20).rev().map(|(_, line)| line.as_str()).collect();
                 bail!("no line about {what} within {limit:?}; the last ones:\n{}", tail.join("\n"));
             }
-            let waited = self.lines.more.wait_timeout(lines, left);
+            let waited = self.lines.line_added.wait_timeout(lines, left);
             lines = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
     }

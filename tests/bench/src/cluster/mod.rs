@@ -38,7 +38,7 @@ pub fn run(wishes: &ClusterBenchArgs, plinth: &Path, dir: &Path) -> Result<()> {
     let most = wishes.nodes.iter().copied().max().context("--nodes names no cluster")?;
     ensure!(wishes.nodes.iter().all(|n| (3..=16).contains(n)), "a cluster of --nodes has 3 to 16");
     ensure!(wishes.runs > 0, "--runs is at least 1");
-    let star = StarNetwork::make(most)?;
+    let star = StarNetwork::create(most)?;
     let mut table = String::from(
         "| nodes | cluster | crash to new view, median ms | worst ms | what it prints as its limit, ms |\n\
          |---:|---|---:|---:|---:|\n",
@@ -50,10 +50,11 @@ pub fn run(wishes: &ClusterBenchArgs, plinth: &Path, dir: &Path) -> Result<()> {
             let name = cluster.name()?;
             let mut times = Vec::new();
             for run in 0..wishes.runs {
-                std::thread::sleep(SETTLE_TIME + moment(run));
+                std::thread::sleep(SETTLE_TIME + kill_jitter(run));
                 let victim = (run % u32::from(nodes)) as u8 + 1;
-                let time =
-                    cluster.lose(victim).with_context(|| format!("{name}, {nodes} nodes, kill {run}"))?;
+                let time = cluster
+                    .measure_node_failure(victim)
+                    .with_context(|| format!("{name}, {nodes} nodes, kill {run}"))?;
                 eprintln!(
                     "{name}, {nodes} nodes: node {victim} killed, a new view after {} ms",
                     time.as_millis()
@@ -71,7 +72,7 @@ pub fn run(wishes: &ClusterBenchArgs, plinth: &Path, dir: &Path) -> Result<()> {
 }
 
 /// Returns a fraction of a second that differs for each run and is evenly distributed over all runs.
-fn moment(run: u32) -> Duration {
+fn kill_jitter(run: u32) -> Duration {
     let golden = 0.618_033_988_75;
     Duration::from_secs_f64((f64::from(run) * golden).fract())
 }

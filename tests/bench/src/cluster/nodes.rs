@@ -68,16 +68,16 @@ impl<'a> BenchCluster<'a> {
             let node = cluster.launch(id)?;
             cluster.nodes.push(node);
         }
-        cluster.settle()?;
+        cluster.wait_until_healthy()?;
         Ok(cluster)
     }
 
-    fn home(&self, id: u8) -> PathBuf {
+    fn node_directory(&self, id: u8) -> PathBuf {
         self.dir.join(id.to_string())
     }
 
     fn prepare(&self, id: u8, nodes: u8) -> Result<()> {
-        let home = self.home(id);
+        let home = self.node_directory(id);
         match self.kind {
             ClusterStack::Corosync => {
                 std::fs::create_dir_all(home.join("state"))?;
@@ -94,7 +94,7 @@ impl<'a> BenchCluster<'a> {
                     init.env("PLINTH_ROOT", &home).success()?;
                 } else {
                     for file in ["cluster.conf", "key"] {
-                        std::fs::copy(self.home(1).join("etc/cluster").join(file), etc.join(file))?;
+                        std::fs::copy(self.node_directory(1).join("etc/cluster").join(file), etc.join(file))?;
                     }
                 }
                 std::fs::write(etc.join("nodename"), Host(id).address().to_string())?;
@@ -104,7 +104,7 @@ impl<'a> BenchCluster<'a> {
     }
 
     fn launch(&self, id: u8) -> Result<LoggedDaemon> {
-        let home = self.home(id);
+        let home = self.node_directory(id);
         // nsenter execs the program, so the process that is killed is the daemon itself.
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.star.namespace(Host(id))));
@@ -122,19 +122,19 @@ impl<'a> BenchCluster<'a> {
     }
 
     /// Waits until every node sees all nodes.
-    pub fn settle(&self) -> Result<()> {
+    pub fn wait_until_healthy(&self) -> Result<()> {
         (1..).zip(&self.nodes).try_for_each(|(id, node)| {
             until(EVENT_TIMEOUT, &format!("node {id} of {:?} sees all others", self.kind), || {
-                Ok(self.is_well(id, node)?.then_some(()))
+                Ok(self.is_healthy(id, node)?.then_some(()))
             })
         })
     }
 
-    fn is_well(&self, id: u8, node: &LoggedDaemon) -> Result<bool> {
+    fn is_healthy(&self, id: u8, node: &LoggedDaemon) -> Result<bool> {
         match self.kind {
             ClusterStack::Plinth => {
                 let status = TestCommand::new(self.plinth).args(["cluster", "status"]);
-                Ok(status.env("PLINTH_ROOT", self.home(id)).output()?.ok())
+                Ok(status.env("PLINTH_ROOT", self.node_directory(id)).output()?.ok())
             }
             ClusterStack::Corosync => {
                 let members = node.last(|line| line.contains("[QUORUM] Members["));
@@ -146,7 +146,7 @@ impl<'a> BenchCluster<'a> {
 
     /// Kills a node and returns the time until the last survivor has a view without it. Before returning, restarts the node and
     /// waits until all nodes are healthy.
-    pub fn lose(&mut self, id: u8) -> Result<Duration> {
+    pub fn measure_node_failure(&mut self, id: u8) -> Result<Duration> {
         let index = usize::from(id) - 1;
         let killed = self.nodes[index].kill()?;
         let mut last = killed;
@@ -161,7 +161,7 @@ impl<'a> BenchCluster<'a> {
             }
         }
         self.nodes[index] = self.launch(id)?;
-        self.settle()?;
+        self.wait_until_healthy()?;
         Ok(last - killed)
     }
 

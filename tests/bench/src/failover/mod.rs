@@ -98,20 +98,20 @@ trait ClusterUnderTest {
     /// Logs the initiator in and returns the block device.
     fn log_in(&self) -> Result<PathBuf>;
     /// Waits until both nodes are able to run the target and the cluster is idle. Returns the node that runs the target.
-    fn well(&self) -> Result<u8>;
-    /// Like `well`, but called before a crash to choose the victim.
+    fn wait_until_healthy(&self) -> Result<u8>;
+    /// Like `wait_until_healthy`, but called before a crash to choose the victim.
     fn victim(&self) -> Result<u8> {
-        self.well()
+        self.wait_until_healthy()
     }
     fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()>;
     /// Moves the target to node `id` and waits until it runs there.
     fn move_to(&self, id: u8) -> Result<()>;
     /// Waits until node `id` runs the target. Returns the node's log lines after `since`.
-    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<LogLine>>;
+    fn wait_for_takeover(&self, id: u8, since: Duration) -> Result<Vec<LogLine>>;
     /// Returns the log text that marks the end of each of [`STEPS`] except the last.
-    fn ends_of_steps(&self) -> [&'static str; 4];
+    fn step_end_markers(&self) -> [&'static str; 4];
     /// Restarts a node after its crash.
-    fn revive(&mut self, id: u8, accident: FailoverTrigger) -> Result<()>;
+    fn restart(&mut self, id: u8, accident: FailoverTrigger) -> Result<()>;
     /// Returns the tail of both nodes' logs.
     fn logs(&self) -> String;
 }
@@ -127,13 +127,13 @@ struct FailoverResults {
 /// Runs the benchmark and prints the tables for docs/reference/performance.md. If one cluster fails, its results so far are kept
 /// and the other clusters still run.
 pub fn run(wishes: &FailoverBenchArgs, dir: &Path) -> Result<()> {
-    testkit::interrupt::catch()?;
+    testkit::interrupt::install_handler()?;
     let programs = Programs::locate(Implementation::Ours, dir)?;
     if wishes.of.iter().any(|whose| *whose != FailoverStack::Plinth) {
         pacemaker::unpacked()?;
     }
     let (mut results, mut failed) = (FailoverResults::default(), Vec::new());
-    for (turn, &whose) in wishes.of.iter().enumerate().take_while(|_| !testkit::interrupt::asked()) {
+    for (turn, &whose) in wishes.of.iter().enumerate().take_while(|_| !testkit::interrupt::is_requested()) {
         let began = Instant::now();
         if let Err(error) = subject(whose, wishes, &programs, &dir.join(turn.to_string()), &mut results) {
             eprintln!("{}: {error:#}", whose.name());
@@ -147,7 +147,7 @@ pub fn run(wishes: &FailoverBenchArgs, dir: &Path) -> Result<()> {
         print!("\n{}", report::budget(&results.runs, budget));
     }
     ensure!(failed.is_empty(), "not all runs were made of: {}", failed.join("; "));
-    ensure!(!testkit::interrupt::asked(), "not all runs were made");
+    ensure!(!testkit::interrupt::is_requested(), "not all runs were made");
     Ok(())
 }
 
@@ -159,7 +159,7 @@ fn subject(
     results: &mut FailoverResults,
 ) -> Result<()> {
     std::fs::create_dir(dir)?;
-    let star = StarNetwork::make(4)?;
+    let star = StarNetwork::create(4)?;
     let (mut subject, runs): (Box<dyn ClusterUnderTest>, u32) = if whose == FailoverStack::Plinth {
         let ours = PlinthCluster::start(&star, programs, dir, &wishes.init)?;
         results.budget = Some(ours.budget()?);
@@ -169,33 +169,34 @@ fn subject(
         (Box::new(PacemakerCluster::start(&star, programs, dir, token)?), wishes.peer_runs)
     };
     results.versions.push(subject.versions()?);
-    subject.well().with_context(|| subject.logs())?;
+    subject.wait_until_healthy().with_context(|| subject.logs())?;
     let writer = SyncWriter::start(&subject.log_in()?)?;
     for &accident in &wishes.accidents {
         for run in 0..runs {
-            let took = once(&mut *subject, &writer, accident, run);
+            let took = measure_failover(&mut *subject, &writer, accident, run);
             let (whole, steps) =
                 took.with_context(|| format!("{}, run {run}\n{}", accident.name(), subject.logs()))?;
             let ms: Vec<u128> = steps.iter().map(Duration::as_millis).collect();
             eprintln!("{}, {}: {} ms {ms:?}", whose.name(), accident.name(), whole.as_millis());
-            results.runs.push(FailoverTiming { whose, accident, whole, steps });
+            results.runs.push(FailoverTiming { stack: whose, accident, total: whole, steps });
         }
     }
-    writer.end()
+    writer.stop()
 }
 
 /// Runs one crash or move. Returns the total time and, for a crash, the time of each step.
-fn once(
+fn measure_failover(
     subject: &mut dyn ClusterUnderTest,
     writer: &SyncWriter,
     accident: FailoverTrigger,
     run: u32,
 ) -> Result<(Duration, Vec<Duration>)> {
-    let owner = if accident == FailoverTrigger::Move { subject.well()? } else { subject.victim()? };
+    let owner =
+        if accident == FailoverTrigger::Move { subject.wait_until_healthy()? } else { subject.victim()? };
     let other = 3 - owner;
     // Spread the delay evenly, so that runs hit the daemons' timers at different phases.
     std::thread::sleep(SETTLE_TIME + SETTLE_TIME.mul_f64((f64::from(run) * 0.618_033_988_75).fract()));
-    writer.forget()?;
+    writer.reset_slowest()?;
     let began = now();
     if accident == FailoverTrigger::Move {
         subject.move_to(other)?;
@@ -205,9 +206,9 @@ fn once(
     subject.crash(owner, accident)?;
     // Wait for the write first, because polling the cluster would take CPU time from the takeover.
     let (_, written) = writer.longest()?;
-    let lines = subject.takes_over(other, began)?;
+    let lines = subject.wait_for_takeover(other, began)?;
     let (mut steps, mut last) = (Vec::new(), began);
-    for (step, words) in STEPS.iter().zip(subject.ends_of_steps()) {
+    for (step, words) in STEPS.iter().zip(subject.step_end_markers()) {
         let line = lines.iter().find(|line| line.at >= last && line.text.contains(words));
         let at = line.with_context(|| format!("no end of the step {step}"))?.at;
         // The write may complete before the start is logged.
@@ -215,6 +216,6 @@ fn once(
         last = at;
     }
     steps.push(written.saturating_sub(last));
-    subject.revive(owner, accident)?;
+    subject.restart(owner, accident)?;
     Ok((written.saturating_sub(began), steps))
 }

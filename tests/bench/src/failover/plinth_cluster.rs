@@ -21,7 +21,7 @@ impl<'a> PlinthCluster<'a> {
         let disks = [1, 2].map(|id| dir.join(format!("disk{id}")));
         disks.iter().try_for_each(|disk| sparse_file(disk, DISK_BYTES))?;
         let pair = HaPair::start(star, programs, dir, disks)?;
-        pair.made(1, &format!("--witness {} {init}", WITNESS_HOST.address()))?;
+        pair.init_ok(1, &format!("--witness {} {init}", WITNESS_HOST.address()))?;
         Ok(PlinthCluster(pair))
     }
 
@@ -43,8 +43,8 @@ impl ClusterUnderTest for PlinthCluster<'_> {
         Ok(self.0.log_in()?.1)
     }
 
-    fn well(&self) -> Result<u8> {
-        self.0.well()
+    fn wait_until_healthy(&self) -> Result<u8> {
+        self.0.wait_until_healthy()
     }
 
     fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
@@ -55,12 +55,12 @@ impl ClusterUnderTest for PlinthCluster<'_> {
         self.0.move_to(id)
     }
 
-    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<LogLine>> {
-        self.0.takes_over(id)?;
+    fn wait_for_takeover(&self, id: u8, since: Duration) -> Result<Vec<LogLine>> {
+        self.0.wait_for_takeover(id)?;
         Ok(log::read(self.0.node(id).log())?.into_iter().filter(|line| line.at >= since).collect())
     }
 
-    fn ends_of_steps(&self) -> [&'static str; 4] {
+    fn step_end_markers(&self) -> [&'static str; 4] {
         [
             "[TOTEM] entering GATHER",
             "[SYNC] This node is within the primary component",
@@ -69,7 +69,7 @@ impl ClusterUnderTest for PlinthCluster<'_> {
         ]
     }
 
-    fn revive(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
+    fn restart(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
         if accident == FailoverTrigger::PowerOff { self.0.power_on(id) } else { self.0.node_mut(id).launch() }
     }
 

@@ -17,9 +17,9 @@ const MOVE_WORST_LIMIT_MS: u64 = 300;
 /// The timing of one crash or move.
 #[derive(Debug)]
 pub struct FailoverTiming {
-    pub whose: FailoverStack,
+    pub stack: FailoverStack,
     pub accident: FailoverTrigger,
-    pub whole: Duration,
+    pub total: Duration,
     /// For a crash, the duration of each of [`STEPS`].
     pub steps: Vec<Duration>,
 }
@@ -56,15 +56,15 @@ pub fn comparison(all: &[FailoverTiming]) -> String {
         "---:|".repeat(3 + STEPS.len())
     );
     let mut sorted: Vec<&FailoverTiming> = all.iter().collect();
-    sorted.sort_by_key(|took| (took.accident, took.whose));
-    for runs in sorted.chunk_by(|a, b| (a.accident, a.whose) == (b.accident, b.whose)) {
-        let wholes = SortedTimes::of(runs, |took| Some(took.whole));
+    sorted.sort_by_key(|took| (took.accident, took.stack));
+    for runs in sorted.chunk_by(|a, b| (a.accident, a.stack) == (b.accident, b.stack)) {
+        let wholes = SortedTimes::of(runs, |took| Some(took.total));
         let step = |n: usize| cell(SortedTimes::of(runs, |took| took.steps.get(n).copied()).median());
         let _ = writeln!(
             table,
             "| {} | {} | {} | {} | {} | {} |",
             runs[0].accident.name(),
-            runs[0].whose.name(),
+            runs[0].stack.name(),
             runs.len(),
             cell(wholes.median()),
             cell(wholes.worst()),
@@ -77,14 +77,14 @@ pub fn comparison(all: &[FailoverTiming]) -> String {
 /// Returns the budget table. Timers bound the first two steps. The other steps wait for no timer except `post_fail_delay`, and
 /// share the rest of the time allowed for a crash.
 pub fn budget(all: &[FailoverTiming], budget: FailoverBudget) -> String {
-    let ours = all.iter().filter(|took| took.whose == FailoverStack::Plinth);
+    let ours = all.iter().filter(|took| took.stack == FailoverStack::Plinth);
     let (moves, crashes): (Vec<&FailoverTiming>, Vec<&FailoverTiming>) =
         ours.partition(|took| took.accident == FailoverTrigger::Move);
     let steps = |from: usize, to: usize| {
         SortedTimes::of(&crashes, |took| Some(took.steps.get(from..to)?.iter().sum()))
     };
     let left = CRASH_WORST_LIMIT_MS.saturating_sub(budget.detection_ms + budget.agreement_ms);
-    let whole = |runs| SortedTimes::of(runs, |took| Some(took.whole));
+    let whole = |runs| SortedTimes::of(runs, |took| Some(took.total));
     let rows = [
         (STEPS[0], Some(budget.detection_ms), steps(0, 1)),
         (STEPS[1], Some(budget.agreement_ms), steps(1, 2)),
@@ -121,10 +121,10 @@ pub fn budget(all: &[FailoverTiming], budget: FailoverBudget) -> String {
 mod tests {
     use super::*;
 
-    fn runs() -> Vec<FailoverTiming> {
+    fn sample_timings() -> Vec<FailoverTiming> {
         let crash = |whose, steps: [u64; 5]| {
             let steps = steps.map(Duration::from_millis).to_vec();
-            FailoverTiming { whose, accident: FailoverTrigger::Kill, whole: steps.iter().sum(), steps }
+            FailoverTiming { stack: whose, accident: FailoverTrigger::Kill, total: steps.iter().sum(), steps }
         };
         let whole = Duration::from_millis(120);
         vec![
@@ -132,9 +132,9 @@ mod tests {
             crash(FailoverStack::Plinth, [480, 400, 10, 900, 400]),
             crash(FailoverStack::Plinth, [490, 60, 20, 20, 50]),
             FailoverTiming {
-                whose: FailoverStack::Plinth,
+                stack: FailoverStack::Plinth,
                 accident: FailoverTrigger::Move,
-                whole,
+                total: whole,
                 steps: Vec::new(),
             },
             crash(FailoverStack::Pacemaker, [3000, 3600, 100, 300, 200]),
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn comparison_table_groups_rows_by_fault() {
-        let table = comparison(&runs());
+        let table = comparison(&sample_timings());
         let rows = [
             "| kill -9 | Plinth | 3 | 640 | 2190 | 490 | 60 | 10 | 30 | 50 |",
             "| kill -9 | pacemaker | 1 | 7200 | 7200 | 3000 | 3600 | 100 | 300 | 200 |",
@@ -154,8 +154,10 @@ mod tests {
 
     #[test]
     fn budget_table_highlights_runs_over_budget() {
-        let table =
-            budget(&runs(), FailoverBudget { detection_ms: 550, agreement_ms: 210, post_fail_delay_ms: 0 });
+        let table = budget(
+            &sample_timings(),
+            FailoverBudget { detection_ms: 550, agreement_ms: 210, post_fail_delay_ms: 0 },
+        );
         for row in [
             "| detect | 550 | 490 | 500 | in all 3 |",
             "| agree | 210 | 60 | 400 | **in 2 of 3** |",

@@ -22,12 +22,12 @@ struct WriteStats {
     longest: (Duration, Duration),
     /// The start time of the last completed write.
     last: Duration,
-    ends: bool,
+    stop_requested: bool,
 }
 
 /// A thread that writes to a block device and tracks the slowest write.
 pub struct SyncWriter {
-    seen: Arc<Mutex<WriteStats>>,
+    stats: Arc<Mutex<WriteStats>>,
     thread: JoinHandle<Result<()>>,
 }
 
@@ -52,7 +52,7 @@ impl SyncWriter {
                     seen.longest = (began, ended);
                 }
                 seen.last = began;
-                if seen.ends {
+                if seen.stop_requested {
                     break;
                 }
                 drop(seen);
@@ -60,33 +60,33 @@ impl SyncWriter {
             }
             Ok(())
         });
-        Ok(SyncWriter { seen, thread })
+        Ok(SyncWriter { stats: seen, thread })
     }
 
     /// Waits until a write that starts after this call has completed.
-    fn goes_on(&self) -> Result<()> {
+    fn wait_for_progress(&self) -> Result<()> {
         let asked = now();
         until(EVENT_TIMEOUT, "a write is acknowledged", || {
             ensure!(!self.thread.is_finished(), "a write has failed");
-            Ok((lock(&self.seen).last > asked).then_some(()))
+            Ok((lock(&self.stats).last > asked).then_some(()))
         })
     }
 
     /// Resets the slowest write, so that earlier writes do not count.
-    pub fn forget(&self) -> Result<()> {
-        self.goes_on()?;
-        lock(&self.seen).longest = Default::default();
+    pub fn reset_slowest(&self) -> Result<()> {
+        self.wait_for_progress()?;
+        lock(&self.stats).longest = Default::default();
         Ok(())
     }
 
     /// Waits until writes complete again, then returns the start and end times of the slowest write since the last reset.
     pub fn longest(&self) -> Result<(Duration, Duration)> {
-        self.goes_on()?;
-        Ok(lock(&self.seen).longest)
+        self.wait_for_progress()?;
+        Ok(lock(&self.stats).longest)
     }
 
-    pub fn end(self) -> Result<()> {
-        lock(&self.seen).ends = true;
+    pub fn stop(self) -> Result<()> {
+        lock(&self.stats).stop_requested = true;
         self.thread.join().map_err(|_| anyhow!("the writer panicked"))?
     }
 }

@@ -31,7 +31,7 @@ pub enum FileSystemKind {
 pub struct BenchNodes {
     programs: Programs,
     nodes: Vec<Node>,
-    alone: Node,
+    standalone: Node,
     dir: PathBuf,
     _star: StarNetwork,
 }
@@ -40,13 +40,14 @@ pub struct MountedFileSystem<'a> {
     bench: &'a BenchNodes,
     pub kind: FileSystemKind,
     image: PathBuf,
-    places: Vec<PathBuf>,
-    home: Option<ReactorThread>,
+    mount_points: Vec<PathBuf>,
+    reactor: Option<ReactorThread>,
 }
 
 impl BenchNodes {
     pub fn start(dir: &Path) -> Result<BenchNodes> {
-        let (programs, star) = (Programs::locate(target::Implementation::Ours, dir)?, StarNetwork::make(2)?);
+        let (programs, star) =
+            (Programs::locate(target::Implementation::Ours, dir)?, StarNetwork::create(2)?);
         let (addresses, first) = ([1, 2].map(|id| Host(id).address().to_string()), dir.join("1/root"));
         let init =
             TestCommand::new(target::our_binary()?).args(["cluster", "init", "bench"]).args(&addresses);
@@ -67,11 +68,11 @@ impl BenchNodes {
             })?;
         }
         let alone = Node::start(&programs, &dir.join("alone"), None)?;
-        Ok(BenchNodes { programs, nodes, alone, dir: dir.to_owned(), _star: star })
+        Ok(BenchNodes { programs, nodes, standalone: alone, dir: dir.to_owned(), _star: star })
     }
 
     /// Builds a Plinth command whose mounts are visible to this program.
-    fn ours(&self, node: &Node, name: &str) -> TestCommand {
+    fn plinth_command(&self, node: &Node, name: &str) -> TestCommand {
         TestCommand::new(self.programs.dir.join(name)).env("PLINTH_ROOT", node.root())
     }
 
@@ -79,7 +80,7 @@ impl BenchNodes {
         let (image, count) =
             (self.dir.join("image"), if let FileSystemKind::Cluster(count) = kind { count } else { 1 });
         sparse_file(&image, IMAGE_BYTES)?;
-        let mkfs = self.ours(&self.alone, "mkfs.gfs2").args(["-O", "-q", "-J128"]);
+        let mkfs = self.plinth_command(&self.standalone, "mkfs.gfs2").args(["-O", "-q", "-J128"]);
         match kind {
             FileSystemKind::Through => None,
             FileSystemKind::Ext4 | FileSystemKind::Fuse2fs => Some(TestCommand::new("mkfs.ext4").args([
@@ -94,7 +95,7 @@ impl BenchNodes {
         .transpose()?;
         let places: Vec<PathBuf> = (0..count).map(|node| self.dir.join(format!("mount{node}"))).collect();
         places.iter().try_for_each(std::fs::create_dir_all)?;
-        let mut subject = MountedFileSystem { bench: self, kind, image, places, home: None };
+        let mut subject = MountedFileSystem { bench: self, kind, image, mount_points: places, reactor: None };
         subject.mount()?;
         Ok(subject)
     }
@@ -105,21 +106,22 @@ impl BenchNodes {
         let mut subject = self.subject(FileSystemKind::Nolock)?;
         load(subject.at(0))?;
         std::fs::File::open(subject.at(0))?.sync_all()?;
-        let (at, image) = (std::mem::take(&mut subject.places).remove(0), std::mem::take(&mut subject.image));
+        let (at, image) =
+            (std::mem::take(&mut subject.mount_points).remove(0), std::mem::take(&mut subject.image));
         drop(subject);
-        self.alone.kill()?;
+        self.standalone.kill()?;
         TestCommand::new("umount").args(["-i", "-l"]).arg(&at).success()?;
-        self.alone.launch()?;
+        self.standalone.launch()?;
         let mut subject = MountedFileSystem {
             bench: self,
             kind: FileSystemKind::Nolock,
             image,
-            places: vec![at],
-            home: None,
+            mount_points: vec![at],
+            reactor: None,
         };
         let began = Instant::now();
         subject.mount()?;
-        let (time, log) = (began.elapsed(), std::fs::read_to_string(self.alone.log())?);
+        let (time, log) = (began.elapsed(), std::fs::read_to_string(self.standalone.log())?);
         let lines =
             log.lines().filter(|line| line.contains("eplayed")).filter_map(|line| line.rsplit(": ").next());
         Ok((lines.collect::<Vec<_>>().join(", "), time))
@@ -128,23 +130,23 @@ impl BenchNodes {
 
 impl MountedFileSystem<'_> {
     pub fn at(&self, node: usize) -> &Path {
-        &self.places[node]
+        &self.mount_points[node]
     }
 
     fn node(&self, number: usize) -> &Node {
-        if self.kind == FileSystemKind::Nolock { &self.bench.alone } else { &self.bench.nodes[number] }
+        if self.kind == FileSystemKind::Nolock { &self.bench.standalone } else { &self.bench.nodes[number] }
     }
 
     fn mount(&mut self) -> Result<()> {
-        for (number, at) in self.places.iter().enumerate() {
+        for (number, at) in self.mount_points.iter().enumerate() {
             let run = match self.kind {
                 FileSystemKind::Through => {
-                    self.home = Some(passthrough::mount(&self.image, at)?);
+                    self.reactor = Some(passthrough::mount(&self.image, at)?);
                     continue;
                 }
                 FileSystemKind::Ext4 => TestCommand::new("mount").args(["-o", "loop"]),
                 FileSystemKind::Fuse2fs => TestCommand::new("fuse2fs"),
-                _ => self.bench.ours(self.node(number), "mount.gfs2"),
+                _ => self.bench.plinth_command(self.node(number), "mount.gfs2"),
             };
             run.arg(&self.image).arg(at).success()?;
         }
@@ -152,17 +154,17 @@ impl MountedFileSystem<'_> {
     }
 
     fn unmount(&mut self) -> Result<()> {
-        for (number, at) in self.places.iter().enumerate() {
+        for (number, at) in self.mount_points.iter().enumerate() {
             let is_ours = matches!(self.kind, FileSystemKind::Nolock | FileSystemKind::Cluster(_));
             if is_ours {
-                self.bench.ours(self.node(number), "umount.fuse.gfs2")
+                self.bench.plinth_command(self.node(number), "umount.fuse.gfs2")
             } else {
                 TestCommand::new("umount")
             }
             .arg(at)
             .success()?;
         }
-        self.home.take().iter().for_each(ReactorThread::stop);
+        self.reactor.take().iter().for_each(ReactorThread::stop);
         if self.kind == FileSystemKind::Fuse2fs {
             // fuse2fs keeps writing after the unmount.
             let is_over =
@@ -173,7 +175,7 @@ impl MountedFileSystem<'_> {
     }
 
     /// Unmounts and mounts again, so that only the image file remains cached.
-    pub fn mount_again(&mut self) -> Result<()> {
+    pub fn remount(&mut self) -> Result<()> {
         self.unmount()?;
         self.mount()
     }
@@ -204,14 +206,14 @@ impl MountedFileSystem<'_> {
     }
 
     /// Returns the total number of glocks that the nodes have released.
-    pub fn moves(&self) -> Result<u64> {
+    pub fn released_glocks(&self) -> Result<u64> {
         let of = |number| {
             let text = self.node(number).plinth(&["gfs2", "status", "--json"])?.success()?.stdout;
             serde_json::from_str::<serde_json::Value>(&text)?[0]["counts"]["lock_moves"]
                 .as_u64()
                 .context("no lock_moves")
         };
-        (0..self.places.len()).map(of).sum()
+        (0..self.mount_points.len()).map(of).sum()
     }
 }
 

@@ -38,7 +38,7 @@ pub fn run(wishes: &Gfs2BenchArgs, dir: &Path, time: Duration) -> Result<()> {
     let wants = |name: &str| wishes.only.is_empty() || wishes.only.iter().any(|only| only == name);
     let bench = BenchNodes::start(dir)?;
     if wants("alone") {
-        alone(&bench, wishes, time)?;
+        bench_single_node(&bench, wishes, time)?;
     }
     if wants("two") {
         two(&bench, wishes, time)?;
@@ -74,7 +74,7 @@ fn column(
     if has_names {
         all[0] = Some(workloads::create(&at.join("tree"), files)?);
         all[1] = Some(workloads::stat(&at.join("tree"), files)?);
-        subject.mount_again()?;
+        subject.remount()?;
         all[2] = Some(workloads::walk(&at.join("tree"))?);
         all[3] = Some(workloads::unlink(&at.join("tree"), files)?);
     }
@@ -93,7 +93,7 @@ fn column(
     Ok(all)
 }
 
-fn alone(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration) -> Result<()> {
+fn bench_single_node(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration) -> Result<()> {
     let kinds = [
         FileSystemKind::Ext4,
         FileSystemKind::Through,
@@ -133,7 +133,7 @@ fn two(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration) -> Result<()>
     row("readdir + stat on one node of what the other one has just made", workloads::walk(&tree(1))?);
     row("the same again, alone", workloads::walk(&tree(1))?);
     row("the same on both, each", both(|node| workloads::walk(&tree(node)))? / 2.0);
-    subject.mount_again()?;
+    subject.remount()?;
     let is_over = AtomicBool::new(false);
     let cold = std::thread::scope(|scope| {
         let writer = scope.spawn(|| workloads::stir(&tree(0), wishes.files, &is_over));
@@ -154,9 +154,12 @@ fn two(bench: &BenchNodes, wishes: &Gfs2BenchArgs, time: Duration) -> Result<()>
     row("one node that has one processor", pinned(0, "pinned")?);
     row("both, each with a processor of its own, together", both(|node| pinned(node, "beside"))?);
     row("appends to one file, one node", workloads::append(&at[0].join("one"), false, time)?);
-    let (before, began) = (subject.moves()?, Instant::now());
+    let (before, began) = (subject.released_glocks()?, Instant::now());
     row("the same on both, together", both(|node| workloads::append(&at[node].join("one"), false, time))?);
-    row("glocks that move meanwhile", (subject.moves()? - before) as f64 / began.elapsed().as_secs_f64());
+    row(
+        "glocks that move meanwhile",
+        (subject.released_glocks()? - before) as f64 / began.elapsed().as_secs_f64(),
+    );
     row("fcntl locks and unlocks of one range, one node", workloads::lock(&at[0].join("one"), time)?);
     row("the same on both, together", both(|node| workloads::lock(&at[node].join("one"), time))?);
     Ok(())

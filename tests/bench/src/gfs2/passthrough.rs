@@ -22,11 +22,11 @@ pub const FILE_NAME: &str = "large";
 const CACHE_TTL: Duration = Duration::from_secs(3600);
 
 struct PassthroughFs {
-    below: File,
-    room: RefCell<Vec<u8>>,
+    backing_file: File,
+    read_buffer: RefCell<Vec<u8>>,
 }
 
-fn end<T>(reply: Reply, result: io::Result<T>, answer: impl FnOnce(Reply, T)) {
+fn send_reply<T>(reply: Reply, result: io::Result<T>, answer: impl FnOnce(Reply, T)) {
     match result {
         Ok(value) => answer(reply, value),
         Err(e) => reply.error(e.raw_os_error().unwrap_or(libc::EIO)),
@@ -40,7 +40,7 @@ impl PassthroughFs {
             ino: node,
             mode,
             nlink: 1,
-            size: self.below.metadata()?.len(),
+            size: self.backing_file.metadata()?.len(),
             ..Attributes::default()
         })
     }
@@ -51,32 +51,38 @@ impl FileSystem for PassthroughFs {
         feature::HANDLE_KILLPRIV_V2
     }
 
-    fn call(&self, request: &Request<'_>, reply: Reply) {
+    fn handle_request(&self, request: &Request<'_>, reply: Reply) {
         match request.operation {
             Operation::Lookup { name } if name == FILE_NAME.as_bytes() => {
-                end(reply, self.attributes(2), |reply, attributes| {
+                send_reply(reply, self.attributes(2), |reply, attributes| {
                     reply.entry(&Entry { node: 2, attributes, valid: CACHE_TTL, ..Entry::default() });
                 });
             }
             Operation::Getattr => {
-                end(reply, self.attributes(request.node), |reply, found| reply.attributes(&found, CACHE_TTL));
+                send_reply(reply, self.attributes(request.node), |reply, found| {
+                    reply.attributes(&found, CACHE_TTL)
+                });
             }
             Operation::Open { .. } => {
                 reply.opened(&OpenOut { flags: OpenOut::KEEP_CACHE, ..OpenOut::default() });
             }
             Operation::Read(range) => {
-                let room = &mut self.room.borrow_mut()[..range.len as usize];
-                end(reply, self.below.read_at(room, range.offset), |reply, len| reply.bytes(&room[..len]));
+                let room = &mut self.read_buffer.borrow_mut()[..range.len as usize];
+                send_reply(reply, self.backing_file.read_at(room, range.offset), |reply, len| {
+                    reply.bytes(&room[..len])
+                });
             }
-            Operation::Fsync { .. } => end(reply, self.below.sync_data(), |reply, ()| reply.done()),
+            Operation::Fsync { .. } => {
+                send_reply(reply, self.backing_file.sync_data(), |reply, ()| reply.done())
+            }
             _ => reply.error(libc::ENOSYS),
         }
     }
 
     fn write(&self, _: &Request<'_>, range: Range, data: Bufs, reply: Reply) {
         let parts: Vec<IoSlice<'_>> = data.iter().map(|buf| IoSlice::new(buf)).collect();
-        let written = rustix::io::pwritev(&self.below, &parts, range.offset);
-        end(reply, written.map_err(Into::into), |reply, len| reply.written(len as u32));
+        let written = rustix::io::pwritev(&self.backing_file, &parts, range.offset);
+        send_reply(reply, written.map_err(Into::into), |reply, len| reply.written(len as u32));
     }
 }
 
@@ -89,9 +95,10 @@ pub fn mount(below: &Path, at: &Path) -> Result<ReactorThread> {
         home.install(CACHE_TTL, |context, lane| Ok(FuseServer::new(context, lane)))?,
         Arc::clone(&mounted.fuse),
     );
-    let through = PassthroughFs { below, room: RefCell::new(vec![0; TRANSFER_BYTES_MAX]) };
+    let through =
+        PassthroughFs { backing_file: below, read_buffer: RefCell::new(vec![0; TRANSFER_BYTES_MAX]) };
     server
-        .ask(CACHE_TTL, move |server| server.add::<io::Error>(fuse, false, |_, _| Ok(Rc::new(through))))??;
+        .call(CACHE_TTL, move |server| server.add::<io::Error>(fuse, false, |_, _| Ok(Rc::new(through))))??;
     rustix::fs::fstat(&mounted.root)?;
     let (major, minor) = mounted.device()?;
     // Set the same readahead as mount.gfs2.

@@ -21,7 +21,7 @@ fn name(tree: &Path, number: usize) -> PathBuf {
     tree.join(format!("{}/file{number}", number / FILES_PER_DIRECTORY))
 }
 
-fn counted(count: usize, mut one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
+fn measure_rate(count: usize, mut one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     let began = Instant::now();
     (0..count).try_for_each(&mut one)?;
     Ok(count as f64 / began.elapsed().as_secs_f64())
@@ -41,7 +41,7 @@ fn timed(time: Duration, one: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     until(|| began.elapsed() >= time, one)
 }
 
-fn make(tree: &Path, number: usize) -> Result<File> {
+fn create_file(tree: &Path, number: usize) -> Result<File> {
     if number.is_multiple_of(FILES_PER_DIRECTORY) {
         fs::create_dir_all(tree.join((number / FILES_PER_DIRECTORY).to_string()))?;
     }
@@ -49,15 +49,15 @@ fn make(tree: &Path, number: usize) -> Result<File> {
 }
 
 pub fn create(tree: &Path, files: usize) -> Result<f64> {
-    counted(files, |number| make(tree, number).map(drop))
+    measure_rate(files, |number| create_file(tree, number).map(drop))
 }
 
 pub fn stat(tree: &Path, files: usize) -> Result<f64> {
-    counted(files, |number| Ok(fs::metadata(name(tree, number)).map(drop)?))
+    measure_rate(files, |number| Ok(fs::metadata(name(tree, number)).map(drop)?))
 }
 
 pub fn unlink(tree: &Path, files: usize) -> Result<f64> {
-    counted(files, |number| Ok(fs::remove_file(name(tree, number))?))
+    measure_rate(files, |number| Ok(fs::remove_file(name(tree, number))?))
 }
 
 pub fn walk(tree: &Path) -> Result<f64> {
@@ -93,7 +93,7 @@ pub fn write(path: &Path, mib: u64) -> Result<f64> {
         }
         Ok(())
     };
-    Ok(counted(mib as usize, one)? * MIB as f64 / 1e6)
+    Ok(measure_rate(mib as usize, one)? * MIB as f64 / 1e6)
 }
 
 /// Reads a file sequentially after dropping its cached pages. The image file under the file system stays in memory.
@@ -104,7 +104,7 @@ pub fn read(path: &Path) -> Result<f64> {
     // freed.
     std::io::copy(&mut File::open(path)?, &mut std::io::sink())?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
-    Ok(counted(mib, |_| Ok(file.read_exact(&mut bytes)?))? * MIB as f64 / 1e6)
+    Ok(measure_rate(mib, |_| Ok(file.read_exact(&mut bytes)?))? * MIB as f64 / 1e6)
 }
 
 pub fn random(path: &Path, writes: bool, time: Duration) -> Result<f64> {
@@ -136,7 +136,7 @@ pub fn append(path: &Path, syncs: bool, time: Duration) -> Result<f64> {
 
 pub fn small(tree: &Path, syncs: bool, time: Duration) -> Result<f64> {
     timed(time, |number| {
-        let mut file = make(tree, number)?;
+        let mut file = create_file(tree, number)?;
         file.write_all(&[1; PAGE])?;
         if syncs {
             file.sync_all()?;

@@ -83,20 +83,20 @@ pub struct DirectorVariant {
     pub path: DataPath,
     /// Whether connections are synced to a backup director.
     pub sync: bool,
-    pub way: ForwardingMethod,
+    pub method: ForwardingMethod,
 }
 
 /// A row of the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DirectorKind {
     Rival(OtherBalancer),
-    Ours(DirectorVariant),
+    Plinth(DirectorVariant),
 }
 
 impl DirectorKind {
-    pub fn way(self) -> ForwardingMethod {
+    pub fn forwarding_method(self) -> ForwardingMethod {
         match self {
-            DirectorKind::Ours(variant) => variant.way,
+            DirectorKind::Plinth(variant) => variant.method,
             DirectorKind::Rival(OtherBalancer::Dnat) => ForwardingMethod::Nat,
             DirectorKind::Rival(OtherBalancer::Bare | OtherBalancer::Fwd) => ForwardingMethod::Dr,
             DirectorKind::Rival(OtherBalancer::Masquerade | OtherBalancer::Haproxy) => {
@@ -109,7 +109,7 @@ impl DirectorKind {
 impl fmt::Display for DirectorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DirectorKind::Ours(DirectorVariant { path, sync, way }) => {
+            DirectorKind::Plinth(DirectorVariant { path, sync, method: way }) => {
                 write!(f, "Plinth {}, {}{}", path.name(), way.name(), if *sync { ", sync" } else { "" })
             }
             DirectorKind::Rival(OtherBalancer::Bare) => f.write_str("bare XDP"),
@@ -133,7 +133,7 @@ pub struct DirectorSetup<'a> {
 
 /// A running director.
 pub enum RunningDirector {
-    Ours(Box<PlinthDirector>),
+    Plinth(Box<PlinthDirector>),
     Haproxy(ChildGuard),
     /// nftables rules or an XDP program, which are removed with the network.
     Kernel,
@@ -149,13 +149,13 @@ impl RunningDirector {
         room: Option<u32>,
     ) -> Result<Self> {
         let rules = match subject {
-            DirectorKind::Ours(variant) => {
-                return Ok(RunningDirector::Ours(Box::new(PlinthDirector::start(
+            DirectorKind::Plinth(variant) => {
+                return Ok(RunningDirector::Plinth(Box::new(PlinthDirector::start(
                     variant, net, kit, dir, room,
                 )?)));
             }
             DirectorKind::Rival(OtherBalancer::Bare) => {
-                return xdp_programs::bare(net).map(|()| RunningDirector::Kernel);
+                return xdp_programs::attach_bare_director(net).map(|()| RunningDirector::Kernel);
             }
             DirectorKind::Rival(OtherBalancer::Haproxy) => {
                 return start_haproxy(net, kit.haproxy.context("no haproxy")?, dir)
@@ -166,7 +166,7 @@ impl RunningDirector {
             DirectorKind::Rival(OtherBalancer::Masquerade) => nat_rules("ct status dnat masquerade"),
         };
         net.command(Host::Director, "nft").args(["-f", "-"]).input(&rules).success()?;
-        if !subject.way().bypasses() {
+        if !subject.forwarding_method().bypasses() {
             // A NIC would have verified the checksums.
             net.set(Host::Director, "netfilter/nf_conntrack_checksum", "0")?;
         }
@@ -176,14 +176,14 @@ impl RunningDirector {
     /// Returns the director's process ID, if it has a process.
     pub fn pid(&self) -> Result<Option<u32>> {
         match self {
-            RunningDirector::Ours(ours) => ours.pid().map(Some),
+            RunningDirector::Plinth(ours) => ours.pid().map(Some),
             RunningDirector::Haproxy(guard) => Ok(Some(guard.pid())),
             RunningDirector::Kernel => Ok(None),
         }
     }
 
-    pub fn ours(&self) -> Option<&PlinthDirector> {
-        if let RunningDirector::Ours(ours) = self { Some(ours) } else { None }
+    pub fn as_plinth(&self) -> Option<&PlinthDirector> {
+        if let RunningDirector::Plinth(ours) = self { Some(ours) } else { None }
     }
 }
 
@@ -191,12 +191,12 @@ fn service_match() -> String {
     format!("ip daddr {} meta l4proto {{ tcp, udp }} th dport {}", SERVICE.ip(), SERVICE.port())
 }
 
-fn numbered(values: impl Iterator<Item = String>) -> String {
+fn format_numbered_map(values: impl Iterator<Item = String>) -> String {
     values.enumerate().map(|(n, value)| format!("{n} : {value}")).collect::<Vec<_>>().join(", ")
 }
 
 fn nat_rules(leaving: &str) -> String {
-    let (service, map) = (service_match(), numbered(servers().map(|server| server.to_string())));
+    let (service, map) = (service_match(), format_numbered_map(servers().map(|server| server.to_string())));
     format!(
         "table ip balance {{\n\
          chain coming {{ type nat hook prerouting priority dstnat\n\
@@ -206,7 +206,7 @@ fn nat_rules(leaving: &str) -> String {
 }
 
 fn fwd_rules(net: &BenchNetwork) -> String {
-    let (service, map) = (service_match(), numbered(servers().map(|_| VethEnd::In.mac_text())));
+    let (service, map) = (service_match(), format_numbered_map(servers().map(|_| VethEnd::In.mac_text())));
     let (front, back, own) = (net.name(VethEnd::Front), net.name(VethEnd::Back), VethEnd::Back.mac_text());
     format!(
         "table netdev balance {{\n\
@@ -243,7 +243,7 @@ fn start_haproxy(net: &BenchNetwork, root: &Path, dir: &Path) -> Result<ChildGua
     let run = run.arg(variable).arg(root.join("usr/sbin/haproxy")).args(["-db", "-f"]).arg(file);
     let mut guard = run.background(&log)?;
     until(Duration::from_secs(20), "haproxy listens", || {
-        ensure!(guard.runs(), "haproxy has ended:\n{}", tail(&log, 10));
+        ensure!(guard.is_running(), "haproxy has ended:\n{}", tail(&log, 10));
         let listening = net.command(Host::Director, "ss").arg("-Hltn").success()?.stdout;
         Ok(listening.contains(&SERVICE.to_string()).then_some(()))
     })?;

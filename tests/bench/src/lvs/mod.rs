@@ -105,14 +105,18 @@ impl LoadKind {
         match (self, subject) {
             (_, DirectorKind::Rival(OtherBalancer::Haproxy)) => self == LoadKind::Tcp,
             // Each repeated run would prepend another header to the frame, until the headroom runs out.
-            (LoadKind::Program | LoadKind::ProgramNew, _) if subject.way() == ForwardingMethod::Tun => false,
-            (LoadKind::Apart | LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Ours(variant)) => {
+            (LoadKind::Program | LoadKind::ProgramNew, _)
+                if subject.forwarding_method() == ForwardingMethod::Tun =>
+            {
+                false
+            }
+            (LoadKind::Apart | LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Plinth(variant)) => {
                 variant.path == DataPath::Xdp && !variant.sync
             }
             (LoadKind::Program | LoadKind::ProgramNew, DirectorKind::Rival(rival)) => {
                 rival == OtherBalancer::Bare
             }
-            (LoadKind::Million, DirectorKind::Ours(DirectorVariant { path, sync, way })) => {
+            (LoadKind::Million, DirectorKind::Plinth(DirectorVariant { path, sync, method: way })) => {
                 !sync
                     && (way == ForwardingMethod::Nat || (way, path) == (ForwardingMethod::Dr, DataPath::Xdp))
             }
@@ -127,19 +131,19 @@ impl LvsBenchArgs {
     fn subjects(&self) -> Vec<DirectorKind> {
         let mut all: Vec<DirectorKind> = self.rivals.iter().copied().map(DirectorKind::Rival).collect();
         for (&path, &way) in self.paths.iter().flat_map(|path| self.ways.iter().map(move |way| (path, way))) {
-            all.push(DirectorKind::Ours(DirectorVariant { path, sync: false, way }));
+            all.push(DirectorKind::Plinth(DirectorVariant { path, sync: false, method: way }));
             if !self.without_sync && (path == DataPath::Xdp || way == ForwardingMethod::Nat) {
-                all.push(DirectorKind::Ours(DirectorVariant { path, sync: true, way }));
+                all.push(DirectorKind::Plinth(DirectorVariant { path, sync: true, method: way }));
             }
         }
-        all.sort_by_key(|subject| (subject.way(), *subject));
+        all.sort_by_key(|subject| (subject.forwarding_method(), *subject));
         all.dedup();
         all
     }
 
     /// Returns the directors of a round, each with its loads. The million-connection load gets a separate director and connection
     /// table.
-    fn turns(&self) -> Vec<(DirectorKind, Vec<LoadKind>)> {
+    fn round_plan(&self) -> Vec<(DirectorKind, Vec<LoadKind>)> {
         let mut turns = Vec::new();
         for subject in self.subjects() {
             let wanted = |load: &LoadKind| self.loads.contains(load) && load.is_for(subject);
@@ -164,9 +168,9 @@ impl LvsBenchArgs {
 
 /// Runs the benchmark and prints the tables for docs/reference/performance.md.
 pub fn run(wishes: &LvsBenchArgs, dir: &Path) -> Result<()> {
-    testkit::interrupt::catch()?;
+    testkit::interrupt::install_handler()?;
     interop::apt::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;
-    let mut turns = wishes.turns();
+    let mut turns = wishes.round_plan();
     ensure!(!turns.is_empty(), "none of these loads is for one of these directors");
     let has_haproxy =
         turns.iter().any(|(subject, _)| *subject == DirectorKind::Rival(OtherBalancer::Haproxy));
@@ -181,12 +185,12 @@ pub fn run(wishes: &LvsBenchArgs, dir: &Path) -> Result<()> {
     cpu::pin(None, CLIENT_CORE).context("the bench needs two cores")?;
     let (mut samples, mut failures, began) = (Samples::default(), 0, Instant::now());
     for round in 1..=wishes.rounds {
-        for (subject, loads) in turns.iter().take_while(|_| !testkit::interrupt::asked()) {
+        for (subject, loads) in turns.iter().take_while(|_| !testkit::interrupt::is_requested()) {
             let mut keep = |load: LoadKind, sample: Sample| {
                 eprintln!("round {round}: {subject}: {load:?}: {:.0} ns", sample.ns);
                 samples.add(load, *subject, round, sample);
             };
-            if let Err(error) = turn(*subject, loads, wishes, &kit, dir, &mut keep) {
+            if let Err(error) = run_director_loads(*subject, loads, wishes, &kit, dir, &mut keep) {
                 eprintln!("round {round}: {subject}: {error:#}");
                 failures += 1;
             }
@@ -197,7 +201,7 @@ pub fn run(wishes: &LvsBenchArgs, dir: &Path) -> Result<()> {
     println!("{}{}", samples.tables(wishes.million), versions(&kit)?);
     eprintln!("ended after {} s", began.elapsed().as_secs());
     ensure!(failures == 0, "{failures} turns have failed, and are not or not wholly in the tables");
-    ensure!(!testkit::interrupt::asked(), "not all rounds were made");
+    ensure!(!testkit::interrupt::is_requested(), "not all rounds were made");
     Ok(())
 }
 
@@ -215,7 +219,7 @@ fn versions(kit: &DirectorSetup<'_>) -> Result<String> {
 }
 
 /// Creates a new network and director, and runs `loads` in sequence.
-fn turn(
+fn run_director_loads(
     subject: DirectorKind,
     loads: &[LoadKind],
     wishes: &LvsBenchArgs,
@@ -224,14 +228,14 @@ fn turn(
     keep: &mut dyn FnMut(LoadKind, Sample),
 ) -> Result<()> {
     let dir = tempfile::tempdir_in(dir)?;
-    let net = BenchNetwork::make(subject.way().bypasses())?;
-    let datagrams = UdpLoad::start(&net, subject.way())?;
+    let net = BenchNetwork::create(subject.forwarding_method().bypasses())?;
+    let datagrams = UdpLoad::start(&net, subject.forwarding_method())?;
     let room =
         loads.contains(&LoadKind::Million).then_some(wishes.million + wishes.million / 20 + 2 * STEADY_FLOWS);
     let director = RunningDirector::start(subject, &net, kit, dir.path(), room)?;
-    let stand = Testbed { net: &net, director: &director, datagrams: &datagrams, wishes };
+    let stand = Testbed { net: &net, director: &director, datagrams: &datagrams, args: wishes };
     for &load in loads {
-        let log = || director.ours().map(|ours| format!("; the daemon's log:\n{}\n", ours.log()));
+        let log = || director.as_plinth().map(|ours| format!("; the daemon's log:\n{}\n", ours.log()));
         keep(load, stand.measure(load).with_context(|| format!("{load:?}{}", log().unwrap_or_default()))?);
     }
     Ok(())
@@ -242,56 +246,60 @@ struct Testbed<'a> {
     net: &'a BenchNetwork,
     director: &'a RunningDirector,
     datagrams: &'a UdpLoad,
-    wishes: &'a LvsBenchArgs,
+    args: &'a LvsBenchArgs,
 }
 
 impl Testbed<'_> {
     fn measure(&self, load: LoadKind) -> Result<Sample> {
-        let time = Duration::from_millis(self.wishes.milliseconds.into());
-        self.net.servers_apart(matches!(load, LoadKind::Apart | LoadKind::Tcp))?;
+        let time = Duration::from_millis(self.args.milliseconds.into());
+        self.net.set_separate_server_core(matches!(load, LoadKind::Apart | LoadKind::Tcp))?;
         let threads = self.net.pin()?;
         let steady = FlowRange { first: 0, count: STEADY_FLOWS };
         let more = |count| FlowRange { first: 2 * STEADY_FLOWS, count };
         if load == LoadKind::Tcp {
             let mut connections = TcpLoad::listen(self.net)?;
-            self.warm(|| connections.make(Duration::ZERO).map(drop))?;
+            self.warm(|| connections.run_for(Duration::ZERO).map(drop))?;
             self.net.coalesce(true)?;
-            let sample = self.meter(&threads, true, || connections.make(time))?;
+            let sample = self.meter(&threads, true, || connections.run_for(time))?;
             return self.net.coalesce(false).map(|()| sample);
         }
         self.warm(|| self.datagrams.open(steady))?;
         match load {
-            LoadKind::New => self.meter(&threads, true, || self.datagrams.once(more(self.wishes.new_flows))),
+            LoadKind::New => {
+                self.meter(&threads, true, || self.datagrams.send_once(more(self.args.new_flows)))
+            }
             LoadKind::Million => {
-                let flows = more(self.wishes.million);
+                let flows = more(self.args.million);
                 self.datagrams.open(flows)?;
-                let sample = self.meter(&threads, false, || self.datagrams.repeat(flows, time))?;
+                let sample = self.meter(&threads, false, || self.datagrams.send_for(flows, time))?;
                 self.check(flows.count.into()).map(|()| sample)
             }
-            LoadKind::Program => self.test_runs(steady, self.wishes.milliseconds * RUNS_PER_MILLISECOND),
+            LoadKind::Program => {
+                self.measure_xdp_test_runs(steady, self.args.milliseconds * RUNS_PER_MILLISECOND)
+            }
             LoadKind::ProgramNew => {
                 let flows = FlowRange {
-                    first: 3 * STEADY_FLOWS + self.wishes.new_flows,
-                    count: self.wishes.new_flows / 2,
+                    first: 3 * STEADY_FLOWS + self.args.new_flows,
+                    count: self.args.new_flows / 2,
                 };
-                let sample = self.test_runs(flows, flows.count)?;
+                let sample = self.measure_xdp_test_runs(flows, flows.count)?;
                 self.check(flows.count.into()).map(|()| sample)
             }
-            _ => self.meter(&threads, false, || self.datagrams.repeat(steady, time)),
+            _ => self.meter(&threads, false, || self.datagrams.send_for(steady, time)),
         }
     }
 
     /// Warms up: the first packets resolve the neighbours and create the connections.
     fn warm(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
         work()?;
-        let Some(ours) = self.director.ours() else { return Ok(()) };
-        ours.warm(work).and_then(|()| ours.settle(1))
+        let Some(ours) = self.director.as_plinth() else { return Ok(()) };
+        ours.warm(work).and_then(|()| ours.wait_for_sync(1))
     }
 
-    fn test_runs(&self, flows: FlowRange, packets: u32) -> Result<Sample> {
-        let ns = self.datagrams.test_runs(self.net, flows, packets)?.into();
+    fn measure_xdp_test_runs(&self, flows: FlowRange, packets: u32) -> Result<Sample> {
+        let ns = self.datagrams.measure_xdp_test_runs(self.net, flows, packets)?.into();
         let moved = TrafficCounts { offered: packets.into(), delivered: 0 };
-        Ok(Sample { ns, process_ns: 0.0, trapped: None, moved, memory: None })
+        Ok(Sample { ns, process_ns: 0.0, trapped: None, traffic: moved, memory: None })
     }
 
     /// Measures the CPU time that the kernel `threads` and the director's process use for `work`. `new` is true if `work` creates
@@ -302,7 +310,7 @@ impl Testbed<'_> {
         new: bool,
         work: impl FnOnce() -> Result<TrafficCounts>,
     ) -> Result<Sample> {
-        let ours = self.director.ours();
+        let ours = self.director.as_plinth();
         let process = self.director.pid()?;
         let used = || -> Result<(Duration, Duration)> {
             let kernel = threads.iter().copied().map(cpu::process_time).sum::<Result<Duration>>()?;
@@ -311,7 +319,7 @@ impl Testbed<'_> {
         let trapped = ours.map(PlinthDirector::trapped).transpose()?;
         let before = used()?;
         let moved = work()?;
-        ours.filter(|_| new).map(|ours| ours.settle(moved.delivered)).transpose()?;
+        ours.filter(|_| new).map(|ours| ours.wait_for_sync(moved.delivered)).transpose()?;
         let after = used()?;
         ensure!(moved.delivered > 0, "nothing of {} was delivered", moved.offered);
         let each = |time: Duration| time.as_nanos() as f64 / moved.delivered as f64;
@@ -320,10 +328,10 @@ impl Testbed<'_> {
             ours.map(PlinthDirector::trapped).transpose()?.zip(trapped).map(|(now, then)| now - then);
         let memory = ours.map(PlinthDirector::memory).transpose()?;
         self.check(if new { moved.delivered } else { STEADY_FLOWS.into() })?;
-        Ok(Sample { ns: kernel_ns + process_ns, process_ns, trapped, moved, memory })
+        Ok(Sample { ns: kernel_ns + process_ns, process_ns, trapped, traffic: moved, memory })
     }
 
     fn check(&self, connections: u64) -> Result<()> {
-        self.director.ours().map_or(Ok(()), |ours| ours.check(self.net, connections))
+        self.director.as_plinth().map_or(Ok(()), |ours| ours.check(self.net, connections))
     }
 }

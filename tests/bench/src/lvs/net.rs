@@ -140,7 +140,7 @@ pub struct BenchNetwork {
 
 impl BenchNetwork {
     /// Creates the network. If replies `bypass` the director, the servers also have the service's address.
-    pub fn make(bypass: bool) -> Result<BenchNetwork> {
+    pub fn create(bypass: bool) -> Result<BenchNetwork> {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed) % 0x1000;
         let hosts = HOSTS.iter().map(|host| Namespace::new(&format!("{host:?}"))).collect::<Result<_>>()?;
@@ -154,14 +154,15 @@ impl BenchNetwork {
         }
         let mut cables = String::new();
         for (one, other) in VETH_PAIRS {
-            let _ = writeln!(cables, "link add {} type veth peer {}", net.end(one), net.end(other));
+            let _ =
+                writeln!(cables, "link add {} type veth peer {}", net.veth_args(one), net.veth_args(other));
         }
         net.host(Host::Client).ip(&cables)?;
         HOSTS.into_iter().try_for_each(|host| net.configure(host, bypass))?;
         Ok(net)
     }
 
-    fn end(&self, port: VethEnd) -> String {
+    fn veth_args(&self, port: VethEnd) -> String {
         let (name, namespace) = (self.name(port), self.namespace(port.host()));
         let queues = "numrxqueues 1 numtxqueues 1";
         format!("name {name} index {} address {} {queues} netns {namespace}", port.index(), port.mac_text())
@@ -235,18 +236,24 @@ impl BenchNetwork {
         self.host(host).command(program)
     }
 
-    pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        self.host(host).inside(work)
+    pub fn run_in_namespace<T: Send>(
+        &self,
+        host: Host,
+        work: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
+        self.host(host).run_inside(work)
     }
 
     /// Writes a file under /proc/sys/net.
     pub fn set(&self, host: Host, name: &str, value: &str) -> Result<()> {
         let path = format!("/proc/sys/net/{name}");
-        self.inside(host, || std::fs::write(&path, value).with_context(|| format!("cannot set {path}")))
+        self.run_in_namespace(host, || {
+            std::fs::write(&path, value).with_context(|| format!("cannot set {path}"))
+        })
     }
 
     /// Sets whether the servers receive on their own core, or immediately on the director's core as it transmits.
-    pub fn servers_apart(&self, apart: bool) -> Result<()> {
+    pub fn set_separate_server_core(&self, apart: bool) -> Result<()> {
         let file = format!("/sys/class/net/{}/threaded", self.name(VethEnd::In));
         self.shell(Host::Servers, &format!("echo {} >{file}", u8::from(apart)))
     }

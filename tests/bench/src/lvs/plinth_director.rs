@@ -40,13 +40,13 @@ impl PlinthDirector {
     ) -> Result<PlinthDirector> {
         let start = |host: Host, core: usize| {
             let around = ["taskset", "-c", &core.to_string()].map(str::to_owned).to_vec();
-            let place = DaemonEnv { namespace: Some(net.namespace(host)), around };
+            let place = DaemonEnv { namespace: Some(net.namespace(host)), wrapper: around };
             let node = Node::start_in(kit.programs, &dir.join(format!("{host:?}")), place)?;
             let path = node.plinth(&["balancer", "path", &format!("--{}", variant.path.name())])?;
             path.args(["--schedule", kit.schedule])
                 .args(room.iter().flat_map(|room| ["--connections".to_owned(), room.to_string()]))
                 .success()?;
-            node.command("ipvsadm").arg("-R").input(&rules(variant.way, kit.scheduler)).success()?;
+            node.command("ipvsadm").arg("-R").input(&rules(variant.method, kit.scheduler)).success()?;
             anyhow::Ok(node)
         };
         let node = start(Host::Director, SERVER_CORE)?;
@@ -62,7 +62,7 @@ impl PlinthDirector {
                 Ok(status::<sync::SyncView>(&node, "/sync")?
                     .peers
                     .iter()
-                    .any(|peer| peer.hears_us)
+                    .any(|peer| peer.receives_from_us)
                     .then_some(()))
             })?;
         }
@@ -79,7 +79,7 @@ impl PlinthDirector {
 
     /// Waits until the backup director has at least `connections` connections and sync traffic has stopped. Syncing is part of a
     /// connection's cost.
-    pub fn settle(&self, connections: u64) -> Result<()> {
+    pub fn wait_for_sync(&self, connections: u64) -> Result<()> {
         let Some(peer) = &self.peer else { return Ok(()) };
         let mut before = None;
         until(
@@ -127,12 +127,12 @@ impl PlinthDirector {
 
     /// Returns the daemon's resident memory plus the size of its BPF maps as accounted by the kernel, in bytes.
     pub fn memory(&self) -> Result<u64> {
-        let maps = self.descriptors("map_id:", "memlock:")?;
-        Ok(cpu::resident(self.pid()?)? + maps.values().sum::<u64>())
+        let maps = self.fdinfo_map("map_id:", "memlock:")?;
+        Ok(cpu::resident_bytes(self.pid()?)? + maps.values().sum::<u64>())
     }
 
     /// Maps the fdinfo field `key` to the field `value`, for each of the daemon's descriptors that has both.
-    fn descriptors(&self, key: &str, value: &str) -> Result<BTreeMap<u64, u64>> {
+    fn fdinfo_map(&self, key: &str, value: &str) -> Result<BTreeMap<u64, u64>> {
         let pair = |text: String| {
             let number = |name| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
             number(key).zip(number(value))

@@ -20,7 +20,7 @@ pub struct Sample {
     pub process_ns: f64,
     /// The number of packets that reached Plinth's daemon.
     pub trapped: Option<u64>,
-    pub moved: TrafficCounts,
+    pub traffic: TrafficCounts,
     /// Plinth's memory use, in bytes.
     pub memory: Option<u64>,
 }
@@ -49,7 +49,7 @@ impl SortedValues {
 }
 
 /// Returns the goal for Plinth's cost, as a maximum fraction of the cost of nftables.
-fn nftables_aim(load: LoadKind, way: ForwardingMethod) -> Option<f64> {
+fn nftables_goal(load: LoadKind, way: ForwardingMethod) -> Option<f64> {
     match (load, way) {
         (
             LoadKind::Steady | LoadKind::Apart | LoadKind::New,
@@ -62,7 +62,7 @@ fn nftables_aim(load: LoadKind, way: ForwardingMethod) -> Option<f64> {
 }
 
 /// Formats two cells: a ratio, and whether it meets its goal.
-fn judged(ratio: Option<SortedValues>, aim: Option<f64>) -> String {
+fn format_goal_cells(ratio: Option<SortedValues>, aim: Option<f64>) -> String {
     let Some(ratio) = ratio else { return " | ".to_owned() };
     let verdict =
         |aim: f64| format!("{aim:.2}: {}", if ratio.median() <= aim { "met" } else { "**not met**" });
@@ -74,7 +74,7 @@ impl Samples {
         self.0.entry((load, subject)).or_default().insert(round, sample);
     }
 
-    fn spread(
+    fn sorted_values(
         &self,
         row: (LoadKind, DirectorKind),
         value: impl Fn(&Sample) -> Option<f64>,
@@ -110,7 +110,13 @@ impl Samples {
                 format!("| {what} | {unit} | in a process | packets to the daemon | delivered | {more} |");
             let _ = writeln!(text, "{head}\n|---|{}", "---:|".repeat(head.matches('|').count() - 2));
             for row in self.0.keys().filter(|(own, _)| *own == load) {
-                let _ = writeln!(text, "| {} | {} | {} |", row.1, self.figures(*row), self.comparisons(*row));
+                let _ = writeln!(
+                    text,
+                    "| {} | {} | {} |",
+                    row.1,
+                    self.format_stats(*row),
+                    self.comparisons(*row)
+                );
             }
             text.push('\n');
         }
@@ -126,7 +132,7 @@ impl Samples {
         }
         let mut text = String::from("| the program alone | ns a packet | ns a new flow |\n|---|---:|---:|\n");
         for subject in subjects {
-            let cell = |load| self.spread((load, subject), |s| Some(s.ns)).map(|all| all.text(0));
+            let cell = |load| self.sorted_values((load, subject), |s| Some(s.ns)).map(|all| all.text(0));
             let _ = writeln!(
                 text,
                 "| {subject} | {} |",
@@ -136,14 +142,15 @@ impl Samples {
         text + "\n"
     }
 
-    fn figures(&self, row: (LoadKind, DirectorKind)) -> String {
+    fn format_stats(&self, row: (LoadKind, DirectorKind)) -> String {
         let (divisor, digits) = if row.0 == LoadKind::Tcp { (1000.0, 1) } else { (1.0, 0) };
-        let cost = self.spread(row, |sample| Some(sample.ns / divisor)).map(|all| all.text(digits));
-        let process = self.spread(row, |sample| Some(100.0 * sample.process_ns / sample.ns));
+        let cost = self.sorted_values(row, |sample| Some(sample.ns / divisor)).map(|all| all.text(digits));
+        let process = self.sorted_values(row, |sample| Some(100.0 * sample.process_ns / sample.ns));
         let process = process.map(|all| format!("{:.0}%", all.median()));
-        let delivered = self.spread(row, |s| Some(s.moved.delivered as f64 / s.moved.offered as f64));
+        let delivered =
+            self.sorted_values(row, |s| Some(s.traffic.delivered as f64 / s.traffic.offered as f64));
         let worst = delivered.map(|all| format!("{:.3}", all.0[0]));
-        let trapped = self.spread(row, |s| Some(s.trapped? as f64 / s.moved.delivered as f64));
+        let trapped = self.sorted_values(row, |s| Some(s.trapped? as f64 / s.traffic.delivered as f64));
         [cost, process, trapped.map(|all| format!("{:.2}", all.median())), worst]
             .map(Option::unwrap_or_default)
             .join(" | ")
@@ -151,17 +158,22 @@ impl Samples {
 
     fn comparisons(&self, row: (LoadKind, DirectorKind)) -> String {
         let (load, subject) = row;
-        let is_ours = matches!(subject, DirectorKind::Ours(_));
+        let is_ours = matches!(subject, DirectorKind::Plinth(_));
         let against = |rival| self.ratio(row, (load, DirectorKind::Rival(rival))).filter(|_| is_ours);
         let plain = |rival| against(rival).map(|ratio| ratio.text(2)).unwrap_or_default();
-        let nftables = judged(against(subject.way().in_nftables()), nftables_aim(load, subject.way()));
+        let nftables = format_goal_cells(
+            against(subject.forwarding_method().in_nftables()),
+            nftables_goal(load, subject.forwarding_method()),
+        );
         match load {
             LoadKind::Million => {
                 let mib = |load| {
-                    let all = self.spread((load, subject), |s| Some(s.memory? as f64 / f64::from(1 << 20)));
+                    let all =
+                        self.sorted_values((load, subject), |s| Some(s.memory? as f64 / f64::from(1 << 20)));
                     all.map(|all| format!("{:.0}", all.median())).unwrap_or_default()
                 };
-                let ratio = judged(self.ratio(row, (LoadKind::Steady, subject)), Some(MILLION_FLOWS_GOAL));
+                let ratio =
+                    format_goal_cells(self.ratio(row, (LoadKind::Steady, subject)), Some(MILLION_FLOWS_GOAL));
                 format!("{ratio} | {} | {}", mib(LoadKind::Million), mib(LoadKind::Steady))
             }
             LoadKind::Tcp => {
@@ -169,7 +181,10 @@ impl Samples {
             }
             LoadKind::New => format!("{nftables} | {}", plain(OtherBalancer::Bare)),
             _ => {
-                format!("{nftables} | {}", judged(against(OtherBalancer::Bare), Some(BARE_RATIO_GOAL)))
+                format!(
+                    "{nftables} | {}",
+                    format_goal_cells(against(OtherBalancer::Bare), Some(BARE_RATIO_GOAL))
+                )
             }
         }
     }

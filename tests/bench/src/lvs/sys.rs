@@ -48,8 +48,8 @@ pub fn load_for_devices(code: &[Insn]) -> io::Result<OwnedFd> {
 }
 
 /// Sets an entry of a device map or program map.
-pub fn put(map: &Map, index: u32, value: &[u32]) -> io::Result<()> {
-    if (map.shape().key_bytes, map.shape().value_bytes as usize) != (4, size_of_val(value)) {
+pub fn set_map_entry(map: &Map, index: u32, value: &[u32]) -> io::Result<()> {
+    if (map.definition().key_bytes, map.definition().value_bytes as usize) != (4, size_of_val(value)) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     let mut attr = BpfAttr::new(map.fd() as u32).pointer(8, &raw const index).pointer(16, value.as_ptr());

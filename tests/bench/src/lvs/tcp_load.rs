@@ -28,17 +28,18 @@ pub struct TcpLoad<'a> {
 
 impl<'a> TcpLoad<'a> {
     pub fn listen(net: &'a BenchNetwork) -> Result<Self> {
-        let listener =
-            net.inside(Host::Servers, || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, SERVICE.port()))?))?;
+        let listener = net.run_in_namespace(Host::Servers, || {
+            Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, SERVICE.port()))?)
+        })?;
         // Accepted sockets inherit this timeout.
         set_socket_timeout(&listener, Timeout::Recv, Some(SOCKET_TIMEOUT))?;
         Ok(TcpLoad { net, listener, next_port: 1024 })
     }
 
     /// Makes connections for `time` or until the ports run out, but at least one batch. A failed connection is an error.
-    pub fn make(&mut self, time: Duration) -> Result<TrafficCounts> {
+    pub fn run_for(&mut self, time: Duration) -> Result<TrafficCounts> {
         let (net, began) = (self.net, Instant::now());
-        net.inside(Host::Client, || {
+        net.run_in_namespace(Host::Client, || {
             let mut made = 0;
             while let Some(end) = self.next_port.checked_add(BATCH_SIZE) {
                 self.exchange(self.next_port..end).with_context(|| format!("after {made} connections"))?;

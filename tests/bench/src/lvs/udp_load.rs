@@ -21,7 +21,7 @@ const IN_FLIGHT_MAX: u64 = 224;
 /// Frames in flight count as lost if none has arrived for this long.
 const LOSS_TIMEOUT: Duration = Duration::from_millis(200);
 /// The limit on consecutive timeouts, and on attempts to open flows.
-const TRIES_MAX: u32 = 10;
+const ATTEMPTS_MAX: u32 = 10;
 /// A prime stride, so that consecutive flows are not adjacent in a connection table's memory.
 const FLOW_STRIDE: u64 = 2_654_435_761;
 const SHARED_MAP_BYTES: usize = 4096;
@@ -38,7 +38,7 @@ pub struct FlowRange {
 /// The client and server ends of the UDP load.
 pub struct UdpLoad {
     trigger: UdpSocket,
-    words: Map,
+    shared_map: Map,
     memory: MappedMemory,
 }
 
@@ -60,30 +60,30 @@ impl UdpLoad {
         xdp_programs::sink(net, &words, way)?;
         let numberer =
             sys::load_for_devices(&xdp_programs::numberer(&words)?.insns).context("the load's program")?;
-        let trigger = net.inside(Host::Client, || {
+        let trigger = net.run_in_namespace(Host::Client, || {
             let devices = array(MAP_TYPE_DEVMAP, 8, FRAMES_PER_TRIGGER, 0)?;
             for copy in 0..FRAMES_PER_TRIGGER {
-                sys::put(&devices, copy, &[VethEnd::Out.index(), numberer.as_raw_fd() as u32])?;
+                sys::set_map_entry(&devices, copy, &[VethEnd::Out.index(), numberer.as_raw_fd() as u32])?;
             }
             xdp_programs::relays(net, &devices)?;
             Ok(UdpSocket::bind((CLIENT, 0))?)
         })?;
         trigger.connect(SERVICE)?;
-        Ok(UdpLoad { trigger, memory: words.share(0, SHARED_MAP_BYTES, true)?, words })
+        Ok(UdpLoad { trigger, memory: words.mmap(0, SHARED_MAP_BYTES, true)?, shared_map: words })
     }
 
-    fn get(&self, word: SharedMapField) -> u64 {
+    fn read_field(&self, word: SharedMapField) -> u64 {
         self.memory.words()[word as usize].load(Ordering::Relaxed)
     }
 
-    fn aim(&self, flows: FlowRange, stride: u64) {
+    fn select_flows(&self, flows: FlowRange, stride: u64) {
         let place = [
             (SharedMapField::First, flows.first.into()),
             (SharedMapField::Count, flows.count.into()),
             (SharedMapField::Stride, stride),
         ];
         for (word, value) in
-            [(SharedMapField::Made, 0), (SharedMapField::Delivered, 0)].into_iter().chain(place)
+            [(SharedMapField::Generated, 0), (SharedMapField::Delivered, 0)].into_iter().chain(place)
         {
             self.memory.words()[word as usize].store(value, Ordering::Relaxed);
         }
@@ -91,25 +91,25 @@ impl UdpLoad {
 
     /// Sends packets until the director knows all `flows`. The first packets may be lost while it resolves its neighbours.
     pub fn open(&self, flows: FlowRange) -> Result<()> {
-        let mut moved = self.once(flows)?;
-        for _ in 0..TRIES_MAX {
+        let mut moved = self.send_once(flows)?;
+        for _ in 0..ATTEMPTS_MAX {
             if moved.delivered >= moved.offered {
                 return Ok(());
             }
-            moved = self.once(flows)?;
+            moved = self.send_once(flows)?;
         }
         anyhow::bail!("packets are lost again and again: {moved:?}")
     }
 
     /// Sends one packet of each flow. The number of flows is rounded up to a multiple of [`FRAMES_PER_TRIGGER`].
-    pub fn once(&self, flows: FlowRange) -> Result<TrafficCounts> {
-        self.aim(FlowRange { count: flows.count.next_multiple_of(FRAMES_PER_TRIGGER), ..flows }, 1);
+    pub fn send_once(&self, flows: FlowRange) -> Result<TrafficCounts> {
+        self.select_flows(FlowRange { count: flows.count.next_multiple_of(FRAMES_PER_TRIGGER), ..flows }, 1);
         self.send(|made| made < flows.count.into())
     }
 
     /// Cycles through all `flows` for `time`.
-    pub fn repeat(&self, flows: FlowRange, time: Duration) -> Result<TrafficCounts> {
-        self.aim(flows, FLOW_STRIDE);
+    pub fn send_for(&self, flows: FlowRange, time: Duration) -> Result<TrafficCounts> {
+        self.select_flows(flows, FLOW_STRIDE);
         let began = Instant::now();
         self.send(|made| made == 0 || began.elapsed() < time)
     }
@@ -119,7 +119,7 @@ impl UdpLoad {
         let (mut sent, mut lost, mut silences) = (0, 0, 0);
         let mut heard = (0, Instant::now());
         loop {
-            let delivered = self.get(SharedMapField::Delivered);
+            let delivered = self.read_field(SharedMapField::Delivered);
             if delivered != heard.0 {
                 (heard, silences) = ((delivered, Instant::now()), 0);
             }
@@ -133,10 +133,10 @@ impl UdpLoad {
             } else if heard.1.elapsed() > LOSS_TIMEOUT {
                 (lost, silences, heard.1) = (lost + under_way, silences + 1, Instant::now());
                 ensure!(
-                    silences < TRIES_MAX,
+                    silences < ATTEMPTS_MAX,
                     "nothing comes to the servers any more, after {delivered} packets"
                 );
-                ensure!(!testkit::interrupt::asked(), "asked to end");
+                ensure!(!testkit::interrupt::is_requested(), "asked to end");
             } else {
                 std::thread::sleep(Duration::from_micros(1));
             }
@@ -145,14 +145,14 @@ impl UdpLoad {
 
     /// Test-runs the director's XDP program alone on `packets` packets, which are not transmitted. Returns the time per packet in
     /// ns, including the time to generate it.
-    pub fn test_runs(&self, net: &BenchNetwork, flows: FlowRange, packets: u32) -> Result<u32> {
+    pub fn measure_xdp_test_runs(&self, net: &BenchNetwork, flows: FlowRange, packets: u32) -> Result<u32> {
         let program = array(MAP_TYPE_PROG_ARRAY, 4, 1, 0)?;
-        let feeder = xdp_programs::feeder(&self.words, &program)?;
+        let feeder = xdp_programs::feeder(&self.shared_map, &program)?;
         let director = xdp_programs::attached(net, VethEnd::Front)?;
-        sys::put(&program, 0, &[director.fd() as u32])?;
-        self.aim(flows, FLOW_STRIDE);
+        sys::set_map_entry(&program, 0, &[director.fd() as u32])?;
+        self.select_flows(flows, FLOW_STRIDE);
         let run = || Ok(sys::run_at(&feeder, VethEnd::Front.index(), &[0; FRAME_BYTES], packets)?);
-        let [verdict, ns] = net.inside(Host::Director, run)?;
+        let [verdict, ns] = net.run_in_namespace(Host::Director, run)?;
         ensure!(verdict == XDP_REDIRECT, "the program does not forward: its verdict is {verdict}");
         Ok(ns)
     }

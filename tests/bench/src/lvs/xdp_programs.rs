@@ -30,7 +30,7 @@ const UDP: u8 = 17;
 #[derive(Clone, Copy, Debug)]
 pub enum SharedMapField {
     /// The number of frames generated.
-    Made,
+    Generated,
     /// Frame n belongs to flow `First` + n * `Stride` mod `Count`.
     First,
     Stride,
@@ -81,7 +81,7 @@ fn first_frame() -> Vec<u8> {
     frame
 }
 
-fn sum(bytes: &[u8]) -> u32 {
+fn sum_be16(bytes: &[u8]) -> u32 {
     bytes.as_chunks::<2>().0.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum()
 }
 
@@ -96,17 +96,19 @@ fn checksum(a: &mut Asm, at: i16) -> &mut Asm {
 /// Emits code that overwrites the frame with the next flow's frame.
 fn next_frame<'a>(a: &'a mut Asm, words: &Map) -> &'a mut Asm {
     let frame = first_frame();
-    bounds(a.set(R6, R1), FRAME_BYTES, XDP_DROP).inside(R8, words, 0).set(R4, SharedMapField::Made.of(R8));
-    a.add(SharedMapField::Made.of(R8), 1);
+    bounds(a.set(R6, R1), FRAME_BYTES, XDP_DROP)
+        .map_value_pointer(R8, words, 0)
+        .set(R4, SharedMapField::Generated.of(R8));
+    a.add(SharedMapField::Generated.of(R8), 1);
     a.mul(R4, SharedMapField::Stride.of(R8))
         .rem(R4, SharedMapField::Count.of(R8))
         .add(R4, SharedMapField::First.of(R8));
     write(a, &frame).set(R5, R4).and(R5, 0x7fff);
     a.set(R2, R4).add(R2, FIRST_SOURCE.to_bits()).swap(R2, 32).set(R7.u32(26), R2);
     a.set(R2, R5).add(R2, FIRST_PORT).swap(R2, 16).set(R7.u16(34), R2);
-    checksum(a.set(R2, R4).add(R2, sum(&frame[14..34])), 24);
-    let pseudo_header = u32::from(UDP) + sum(&frame[38..40]);
-    checksum(a.set(R2, R4).add(R2, R5).add(R2, pseudo_header + sum(&frame[26..])), 40)
+    checksum(a.set(R2, R4).add(R2, sum_be16(&frame[14..34])), 24);
+    let pseudo_header = u32::from(UDP) + sum_be16(&frame[38..40]);
+    checksum(a.set(R2, R4).add(R2, R5).add(R2, pseudo_header + sum_be16(&frame[26..])), 40)
 }
 
 /// Returns the program that rewrites each outgoing copy for the next flow. See [`relays`].
@@ -169,12 +171,12 @@ pub fn sink(net: &BenchNetwork, words: &Map, way: ForwardingMethod) -> Result<()
     if way == ForwardingMethod::FullNat {
         a.when(R7.u32(26).not(native(DIRECTOR_BACK_IP)), |a| a.exit(XDP_DROP));
     }
-    a.inside(R8, words, 0).add(SharedMapField::Delivered.of(R8), 1).exit(XDP_DROP);
+    a.map_value_pointer(R8, words, 0).add(SharedMapField::Delivered.of(R8), 1).exit(XDP_DROP);
     attach(net, VethEnd::In, a)
 }
 
 /// Attaches the minimal director, which forwards all IPv4 frames to the servers' link-layer address.
-pub fn bare(net: &BenchNetwork) -> Result<()> {
+pub fn attach_bare_director(net: &BenchNetwork) -> Result<()> {
     let mut a = Asm::new();
     write(ipv4(&mut a, 14, XDP_PASS), &ethernet(VethEnd::Back, VethEnd::In));
     a.set(R1, VethEnd::Back.index()).set(R2, 0).call(BpfHelper::Redirect).exit(R0);
@@ -184,14 +186,14 @@ pub fn bare(net: &BenchNetwork) -> Result<()> {
 /// Attaches a program for the lifetime of the network.
 fn attach(net: &BenchNetwork, port: VethEnd, code: Asm) -> Result<()> {
     let program = Program::load(ProgramType::Xdp, "bench", &code.finish()?)?;
-    let attached =
-        net.inside(port.host(), || Ok(Hooks::open()?.set_xdp(port.index(), None, Some(&program))?));
+    let attached = net
+        .run_in_namespace(port.host(), || Ok(Hooks::open()?.set_xdp(port.index(), None, Some(&program))?));
     attached.with_context(|| format!("no XDP program at {port:?}"))
 }
 
 /// Returns the XDP program that is attached to `port`.
 pub fn attached(net: &BenchNetwork, port: VethEnd) -> Result<Program> {
-    let devices = net.inside(port.host(), || Ok(Hooks::open()?.devices()?))?;
+    let devices = net.run_in_namespace(port.host(), || Ok(Hooks::open()?.devices()?))?;
     let id = devices.iter().find(|device| device.index == port.index()).and_then(|device| device.xdp);
     Ok(Program::by_id(id.with_context(|| format!("{port:?} has no XDP program"))?)?)
 }

@@ -33,14 +33,14 @@ struct ReplicaResult {
     iops: f64,
     /// The median latency, in microseconds.
     median: f64,
-    late: f64,
+    tail_latency: f64,
     /// CPU time per request of the primary and of its peer, in microseconds.
     cpu: Option<(f64, f64)>,
 }
 
 impl ReplicaResult {
     fn print(&self, load: &str, depth: u32, on: &str, first: &ReplicaResult) {
-        let ReplicaResult { iops, median, late, cpu } = self;
+        let ReplicaResult { iops, median, tail_latency: late, cpu } = self;
         let cpu = cpu.map_or(" | ".to_owned(), |(own, peer)| format!("{own:.1} | {peer:.1}"));
         let part = iops / first.iops;
         println!(
@@ -75,8 +75,8 @@ pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -
     let wanted = |table: ReplicaBenchmark| only.is_empty() || only.contains(&table);
     let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
     let memory = memory.context("a folder in /dev/shm")?;
-    let (memory, star) = (memory.path(), StarNetwork::make(2)?);
-    star.inside(PRIMARY_HOST, || {
+    let (memory, star) = (memory.path(), StarNetwork::create(2)?);
+    star.run_in_namespace(PRIMARY_HOST, || {
         let pair = ReplicaPair::start(&star, dir, memory)?;
         println!(
             "| 4 KiB at random | on | IOPS | of the first | p50 / p99 us | CPU us, node | CPU us, peer |"
@@ -91,11 +91,12 @@ pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -
                 during_resync(&pair, writes, time, rounds)?;
             }
             if wanted(ReplicaBenchmark::Alone) {
-                pair.own.run("drbdadm disconnect r0")?;
+                pair.local.run("drbdadm disconnect r0")?;
                 let load = |lun| pair.load(lun, writes, time);
-                let [plain, alone] = in_turns(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN)])?;
+                let [plain, alone] =
+                    best_of_alternating(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN)])?;
                 alone.print("writes", depth, "/dev/drbd0 without its peer", &plain);
-                pair.own.run("drbdadm connect r0")?;
+                pair.local.run("drbdadm connect r0")?;
                 pair.settles()?;
             }
             if wanted(ReplicaBenchmark::Reads) {
@@ -117,7 +118,7 @@ pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[ReplicaBenchmark]) -
 }
 
 /// Returns the best round of each measurement. The measurements alternate because the host's speed varies.
-fn in_turns<const N: usize>(
+fn best_of_alternating<const N: usize>(
     rounds: u32,
     measures: [&dyn Fn() -> Result<ReplicaResult>; N],
 ) -> Result<[ReplicaResult; N]> {
@@ -133,9 +134,9 @@ fn in_turns<const N: usize>(
 
 fn reads(pair: &ReplicaPair, reads: IoPattern, time: Duration, rounds: u32) -> Result<()> {
     let (load, second) =
-        (|lun| pair.load(lun, reads, time), || pair.second_load(REPLICATED_LUN, reads, time));
+        (|lun| pair.load(lun, reads, time), || pair.measure_on_second_session(REPLICATED_LUN, reads, time));
     let [plain, mirrored, second] =
-        in_turns(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second])?;
+        best_of_alternating(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second])?;
     for (on, row) in [("a file", plain), ("/dev/drbd0", mirrored), (OTHER_THREAD_LABEL, second)] {
         row.print("reads", reads.depth, on, &plain);
     }
@@ -150,16 +151,18 @@ fn mirrored(
     how: (Duration, u32),
 ) -> Result<()> {
     let ((time, rounds), depth) = (how, writes.depth);
-    let way = || if depth == 1 { bare(star, memory, writes, time) } else { Ok(ReplicaResult::default()) };
+    let way = || {
+        if depth == 1 { measure_baseline(star, memory, writes, time) } else { Ok(ReplicaResult::default()) }
+    };
     let (load, second) =
-        (|lun| pair.load(lun, writes, time), || pair.second_load(REPLICATED_LUN, writes, time));
+        (|lun| pair.load(lun, writes, time), || pair.measure_on_second_session(REPLICATED_LUN, writes, time));
     let [plain, both, second, way] =
-        in_turns(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second, &way])?;
+        best_of_alternating(rounds, [&|| load(PLAIN_LUN), &|| load(REPLICATED_LUN), &second, &way])?;
     plain.print("writes", depth, "a file", &plain);
     if depth == 1 {
         // The lower bound: a plain write plus one more round trip to a server that writes.
-        let (median, late) = (plain.median + way.median, plain.late.max(way.late));
-        ReplicaResult { iops: 1e6 / median, median, late, cpu: None }.print(
+        let (median, late) = (plain.median + way.median, plain.tail_latency.max(way.tail_latency));
+        ReplicaResult { iops: 1e6 / median, median, tail_latency: late, cpu: None }.print(
             "writes",
             depth,
             "the floor",
@@ -172,15 +175,22 @@ fn mirrored(
 }
 
 /// Measures a server on the other host that receives 4 KiB, writes it to a file and replies.
-fn bare(star: &StarNetwork, memory: &Path, writes: IoPattern, time: Duration) -> Result<ReplicaResult> {
+fn measure_baseline(
+    star: &StarNetwork,
+    memory: &Path,
+    writes: IoPattern,
+    time: Duration,
+) -> Result<ReplicaResult> {
     let (file, address) = (memory.join("plain.img"), SocketAddr::from((PEER_HOST.address(), 7790)));
-    let start = |command: &mut std::process::Command| star.inside(PEER_HOST, || Ok(command.spawn()?));
-    let server = RunningServer::bare_on(address, &file, 1, 50, start).context("start the bare ring")?;
+    let start =
+        |command: &mut std::process::Command| star.run_in_namespace(PEER_HOST, || Ok(command.spawn()?));
+    let server =
+        RunningServer::start_baseline_on(address, &file, 1, 50, start).context("start the bare ring")?;
     let session: (_, Box<dyn WireProtocol>, _) = (server.connect()?, Box::new(BareProtocol), SIZE_BYTES);
     let load = LoadGenerator::new(vec![session], writes, Duration::ZERO, server.pid())?;
     let outcome: LoadResult = load.run(Duration::from_millis(300), time)?;
     let [median, late, _] = outcome.latency_us.map(f64::from);
-    Ok(ReplicaResult { iops: outcome.iops(), median, late, cpu: None })
+    Ok(ReplicaResult { iops: outcome.iops(), median, tail_latency: late, cpu: None })
 }
 
 /// Measures writes during a full resync. Reports the round with the median increase in 99th percentile latency.
@@ -194,7 +204,7 @@ fn during_resync(pair: &ReplicaPair, writes: IoPattern, time: Duration, rounds: 
         let (after, took) = (pair.peer.out_of_sync()?, began.elapsed());
         ensure!(after > 0, "the copy was over before the writes were: try fewer --seconds");
         let speed = before.saturating_sub(after) as f64 / 1e6 / took.as_secs_f64();
-        all.push((row.late / alone.late, speed, row, alone));
+        all.push((row.tail_latency / alone.tail_latency, speed, row, alone));
         pair.settles()?;
     }
     all.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -208,16 +218,16 @@ fn during_resync(pair: &ReplicaPair, writes: IoPattern, time: Duration, rounds: 
 /// all extents of the device, it is not written again.
 fn log_cost(pair: &ReplicaPair, time: Duration, rounds: u32) -> Result<()> {
     let with = |extents: u32| -> Result<ReplicaResult> {
-        pair.own.run("drbdadm detach r0")?;
-        let disk = pair.own.disk.display();
-        pair.own.run(&format!("drbdsetup attach 0 {disk} {disk} internal --al-extents={extents}"))?;
+        pair.local.run("drbdadm detach r0")?;
+        let disk = pair.local.disk.display();
+        pair.local.run(&format!("drbdsetup attach 0 {disk} {disk} internal --al-extents={extents}"))?;
         pair.settles()?;
         let pattern = IoPattern { write: true, random: false, bytes: 64 << 10, depth: 8 };
         // Write the whole device once.
         pair.load(REPLICATED_LUN, pattern, Duration::from_secs(2))?;
         pair.load(REPLICATED_LUN, pattern, time)
     };
-    let [all, few] = in_turns(rounds, [&|| with(1237), &|| with(67)])?;
+    let [all, few] = best_of_alternating(rounds, [&|| with(1237), &|| with(67)])?;
     let (speed, cost) = (all.iops * 0.065_536, (1.0 - few.iops / all.iops) * 100.0);
     println!("\nSequential writes: {speed:.0} MB/s; the activity log costs {cost:.1}% of that.");
     Ok(())
@@ -232,13 +242,13 @@ fn huge(star: &StarNetwork, dir: &Path, memory: &Path, time: Duration) -> Result
     std::fs::create_dir(dir)?;
     let pair = ReplicaPair::on(star, dir, memory, make)?;
     let most = || -> Result<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", pair.own.node.pid()?))?;
+        let status = std::fs::read_to_string(format!("/proc/{}/status", pair.local.node.pid()?))?;
         let kib = status.split("VmHWM:").nth(1).and_then(|rest| rest.split_whitespace().next());
         Ok(kib.context("the kernel names no VmHWM")?.parse::<u64>()? >> 10)
     };
     let before = most()?;
     for line in ["-- --force create-md r0", "up r0", "primary --force r0"] {
-        pair.own.run(&format!("drbdadm {line}"))?;
+        pair.local.run(&format!("drbdadm {line}"))?;
     }
     pair.serve(memory, make)?;
     let row =

@@ -42,12 +42,12 @@ impl ReplicaNode {
     }
 
     /// Starts a resync or verify, and waits for it to finish without polling.
-    pub fn sees_through(&self, line: &str) -> Result<()> {
+    pub fn run_to_completion(&self, line: &str) -> Result<()> {
         self.run(line)?;
         self.run("drbdsetup wait-sync 0").map(drop)
     }
 
-    fn waits_for(&self, what: &str) -> Result<()> {
+    fn wait_for_status(&self, what: &str) -> Result<()> {
         let says = || Ok(self.run("drbdadm status r0")?.contains(what).then_some(()));
         until(Duration::from_secs(120), what, says)
     }
@@ -62,7 +62,7 @@ impl ReplicaNode {
 
 /// The primary and its peer.
 pub struct ReplicaPair {
-    pub own: ReplicaNode,
+    pub local: ReplicaNode,
     pub peer: ReplicaNode,
 }
 
@@ -70,12 +70,12 @@ impl ReplicaPair {
     /// Starts both nodes, completes the initial sync and creates the LUNs.
     pub fn start(star: &StarNetwork, dir: &Path, memory: &Path) -> Result<ReplicaPair> {
         let pair = ReplicaPair::on(star, dir, memory, fill)?;
-        for side in [&pair.own, &pair.peer] {
+        for side in [&pair.local, &pair.peer] {
             side.run("drbdadm -- --force create-md r0")?;
             side.run("drbdadm up r0")?;
         }
-        pair.own.waits_for("peer-disk:Inconsistent")?;
-        pair.own.run("drbdadm primary --force r0")?;
+        pair.local.wait_for_status("peer-disk:Inconsistent")?;
+        pair.local.run("drbdadm primary --force r0")?;
         pair.settles()?;
         pair.serve(memory, fill)?;
         Ok(pair)
@@ -105,10 +105,10 @@ impl ReplicaPair {
             make(&disk(name))?;
             // The daemon's handlers also need the node name.
             let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
-            let place = DaemonEnv { around, namespace: Some(star.namespace(host)) };
+            let place = DaemonEnv { wrapper: around, namespace: Some(star.namespace(host)) };
             Ok(ReplicaNode { name, node: Node::start_in(&programs, &own, place)?, disk: disk(name) })
         };
-        Ok(ReplicaPair { own: start(HOSTS[0])?, peer: start(HOSTS[1])? })
+        Ok(ReplicaPair { local: start(HOSTS[0])?, peer: start(HOSTS[1])? })
     }
 
     /// Creates the LUNs. `make` creates the plain LUN's file.
@@ -122,21 +122,21 @@ impl ReplicaPair {
             format!("--mode logicalunit --op new --tid 1 --lun {REPLICATED_LUN} -b /dev/drbd0"),
             "--mode target --op bind --tid 1 -I ALL".to_owned(),
         ] {
-            self.own.run(&format!("tgtadm --lld iscsi {line}"))?;
+            self.local.run(&format!("tgtadm --lld iscsi {line}"))?;
         }
         Ok(())
     }
 
     /// Runs a command on both nodes.
     pub fn both(&self, line: &str) -> Result<()> {
-        self.own.run(line)?;
+        self.local.run(line)?;
         self.peer.run(line).map(drop)
     }
 
     /// Waits until no resync or verify is running.
     pub fn settles(&self) -> Result<()> {
-        self.peer.waits_for("disk:UpToDate\n  peer role:Primary\n    replication:Established")?;
-        self.own.waits_for("replication:Established peer-disk:UpToDate")
+        self.peer.wait_for_status("disk:UpToDate\n  peer role:Primary\n    replication:Established")?;
+        self.local.wait_for_status("replication:Established peer-disk:UpToDate")
     }
 
     /// Measures a load on a LUN after half a second of warm-up. As the only session, it runs on the replicator's thread.
@@ -146,21 +146,26 @@ impl ReplicaPair {
     }
 
     /// Measures the same load on a second session, which runs on a different thread.
-    pub fn second_load(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
+    pub fn measure_on_second_session(
+        &self,
+        lun: u32,
+        pattern: IoPattern,
+        time: Duration,
+    ) -> Result<ReplicaResult> {
         self.has_no_sessions()?;
         let _first = IscsiProtocol::login(PORTAL.into(), IQN, lun, 0)?;
         self.measure(lun, pattern, time)
     }
 
     fn has_no_sessions(&self) -> Result<()> {
-        let show = || self.own.run("tgtadm --lld iscsi --mode conn --op show --tid 1");
+        let show = || self.local.run("tgtadm --lld iscsi --mode conn --op show --tid 1");
         until(Duration::from_secs(10), "no session is left", || Ok(show()?.trim().is_empty().then_some(())))
     }
 
     fn measure(&self, lun: u32, pattern: IoPattern, time: Duration) -> Result<ReplicaResult> {
         let (socket, wire, size) = IscsiProtocol::login(PORTAL.into(), IQN, lun, pattern.depth)?;
         let sessions = vec![(socket, Box::new(wire) as _, size)];
-        let load = LoadGenerator::new(sessions, pattern, Duration::ZERO, self.own.node.pid()?)?;
+        let load = LoadGenerator::new(sessions, pattern, Duration::ZERO, self.local.node.pid()?)?;
         let peer = self.peer.node.pid()?;
         let (before, began) = (cpu::process_time(peer)?, Instant::now());
         let outcome: LoadResult = load.run(Duration::from_millis(500), time)?;
@@ -169,7 +174,12 @@ impl ReplicaPair {
         let used = (cpu::process_time(peer)? - before).as_secs_f64() * share;
         let [median, late, _] = outcome.latency_us.map(f64::from);
         let peer = used * 1e6 / outcome.count.max(1) as f64;
-        Ok(ReplicaResult { iops: outcome.iops(), median, late, cpu: Some((outcome.cpu_us(), peer)) })
+        Ok(ReplicaResult {
+            iops: outcome.iops(),
+            median,
+            tail_latency: late,
+            cpu: Some((outcome.cpu_us(), peer)),
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 use testkit::wait::until;
 
 use super::pair::{PEER_HOST, fill};
-use super::{DEPTHS, ReplicaResult, SIZE_BYTES, in_turns};
+use super::{DEPTHS, ReplicaResult, SIZE_BYTES, best_of_alternating};
 
 /// A process that is killed on drop.
 struct ChildGuard(Child);
@@ -58,7 +58,7 @@ pub fn run(star: &StarNetwork, memory: &Path, time: Duration, rounds: u32) -> Re
     let _plain = storage_daemon(&plain, &arguments)?;
     let mut arguments = file("remote", &at("qemu-remote.img"))?.to_vec();
     arguments.extend(export("remote", format!("addr.type=inet,addr.host={far},addr.port=10809")));
-    let _remote = star.inside(PEER_HOST, || storage_daemon(&at("remote"), &arguments))?;
+    let _remote = star.run_in_namespace(PEER_HOST, || storage_daemon(&at("remote"), &arguments))?;
     let mut arguments = file("local", &at("qemu-local.img"))?.to_vec();
     arguments.extend([
         "--blockdev".to_owned(),
@@ -70,7 +70,8 @@ pub fn run(star: &StarNetwork, memory: &Path, time: Duration, rounds: u32) -> Re
     arguments.extend(export("both", unix(&both)));
     let _both = storage_daemon(&both, &arguments)?;
     for depth in DEPTHS {
-        let [first, second] = in_turns(rounds, [&|| fio(&plain, depth, time), &|| fio(&both, depth, time)])?;
+        let [first, second] =
+            best_of_alternating(rounds, [&|| fio(&plain, depth, time), &|| fio(&both, depth, time)])?;
         first.print("writes", depth, "qemu: an export of a file", &first);
         second.print("writes", depth, "qemu: quorum of two", &first);
     }
@@ -93,5 +94,5 @@ fn fio(socket: &Path, depth: u32, time: Duration) -> Result<ReplicaResult> {
     let late =
         |percentile: &str| write["clat_ns"]["percentile"][percentile].as_f64().unwrap_or_default() / 1e3;
     let iops = write["iops"].as_f64().context("fio names no IOPS")?;
-    Ok(ReplicaResult { iops, median: late("50.000000"), late: late("99.000000"), cpu: None })
+    Ok(ReplicaResult { iops, median: late("50.000000"), tail_latency: late("99.000000"), cpu: None })
 }

@@ -17,9 +17,9 @@ use super::pair::{PEER_HOST, ReplicaPair};
 pub fn run(star: &StarNetwork, pair: &ReplicaPair, spare: &Path, rounds: u32) -> Result<()> {
     pair.both("drbdadm net-options --verify-alg=crc32c r0")?;
     let ways: [(&str, &dyn Fn() -> Result<()>); 3] = [
-        ("the limit: a disk through TCP to another one", &|| bare(star, &pair.own.disk, spare)),
-        ("a full resync", &|| pair.peer.sees_through("drbdadm invalidate r0")),
-        ("a verify, by crc32c", &|| pair.own.sees_through("drbdadm verify r0")),
+        ("the limit: a disk through TCP to another one", &|| copy_over_tcp(star, &pair.local.disk, spare)),
+        ("a full resync", &|| pair.peer.run_to_completion("drbdadm invalidate r0")),
+        ("a verify, by crc32c", &|| pair.local.run_to_completion("drbdadm verify r0")),
     ];
     let mut speeds = [0.0_f64; 3];
     for _ in 0..rounds.max(1) {
@@ -38,8 +38,8 @@ pub fn run(star: &StarNetwork, pair: &ReplicaPair, spare: &Path, rounds: u32) ->
     Ok(())
 }
 
-fn bare(star: &StarNetwork, from: &Path, to: &Path) -> Result<()> {
-    let listener = star.inside(PEER_HOST, || Ok(TcpListener::bind((PEER_HOST.address(), 0))?))?;
+fn copy_over_tcp(star: &StarNetwork, from: &Path, to: &Path) -> Result<()> {
+    let listener = star.run_in_namespace(PEER_HOST, || Ok(TcpListener::bind((PEER_HOST.address(), 0))?))?;
     let sender = TcpStream::connect(listener.local_addr()?)?;
     let (receiver, _) = listener.accept()?;
     let (from, to) = (File::open(from)?, File::options().write(true).open(to)?);

@@ -12,7 +12,7 @@ use clvm_metadata::commit::text_for;
 use clvm_metadata::vg::{CreationInfo, SegmentArea};
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::commit::{MetadataChange, commit_group};
-use clvm_store::{look, scanner};
+use clvm_store::{scan_selected, scanner};
 use clvm_volume::create::{CreateLv, create};
 use clvm_volume::group::tag_group;
 use clvm_volume::{ChangeContext, SizeSpec};
@@ -43,7 +43,7 @@ pub fn run(rounds: u32) -> Result<()> {
                     change[who].push(does(&mut twin, is_ours, line)?);
                 }
             }
-            commits.push(alone(&twin)?);
+            commits.push(time_commit_only(&twin)?);
         }
         last = median(commits);
         let [report, change] = [report, change]
@@ -66,17 +66,17 @@ fn ms(time: Duration) -> f64 {
 
 fn does(twin: &mut Twin, is_ours: bool, line: &str) -> Result<Duration> {
     let began = Instant::now();
-    let said = if is_ours { twin.ours(line) } else { twin.lvm2(line)? };
+    let said = if is_ours { twin.run_plinth(line) } else { twin.lvm2(line)? };
     let took = began.elapsed();
-    ensure!(said.ok(), "{line}: {}", said.trouble.join("\n"));
+    ensure!(said.ok(), "{line}: {}", said.diagnostics.join("\n"));
     Ok(took)
 }
 
 /// Creates a group of `count` LVs and returns the size of its metadata text in bytes.
 fn fill(twin: &Twin, count: u32) -> Result<usize> {
     for line in ["pvcreate --metadatasize 16m P0", "vgcreate -s 64k vg P0"] {
-        let said = twin.ours(line);
-        ensure!(said.ok(), "{line}: {}", said.trouble.join("\n"));
+        let said = twin.run_plinth(line);
+        ensure!(said.ok(), "{line}: {}", said.diagnostics.join("\n"));
     }
     let mut random = SeededRandom::new(1);
     let empty = twin.rig.group()?.group;
@@ -86,7 +86,7 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
     for number in 0..count {
         let mut lv = one.clone();
         (lv.name, lv.uuid) = (format!("volume-{number:05}"), Uuid::random(occasion.entropy));
-        for part in lv.segments.iter_mut().flat_map(|segment| segment.parts_mut()) {
+        for part in lv.segments.iter_mut().flat_map(|segment| segment.areas_mut()) {
             if let SegmentArea::Pv { extent, .. } = part {
                 *extent = number * 2;
             }
@@ -99,15 +99,17 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
 }
 
 /// Times only the commit: the new metadata text is formatted, parsed again, checked, and written with its three flushes.
-fn alone(twin: &Twin) -> Result<Duration> {
+fn time_commit_only(twin: &Twin) -> Result<Duration> {
     let open = |device: &interop::lvm::Device| clvm_store::open(device.path.as_ref());
-    let looked =
-        look(twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?, scanner::DEVICE_SCAN_TIMEOUT);
-    let group: &VolumeGroup = &looked.named("vg").next().context("the group")?.group;
+    let looked = scan_selected(
+        twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?,
+        scanner::DEVICE_SCAN_TIMEOUT,
+    );
+    let group: &VolumeGroup = &looked.groups_named("vg").next().context("the group")?.group;
     let next = tag_group(group, &["b"], &[])?;
     let began = Instant::now();
     next.check()?;
-    let text = text_for(&next, &CreationInfo::default(), &targets(&next, &looked.found));
+    let text = text_for(&next, &CreationInfo::default(), &targets(&next, &looked.pvs));
     commit_group(&looked, &MetadataChange { uuid: group.uuid, from: group.seqno, text: &text }, Some(&next))?;
     Ok(began.elapsed())
 }

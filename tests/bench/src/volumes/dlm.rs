@@ -20,7 +20,7 @@ const GOALS: (f64, f64) = (1e6, 2.0);
 const NOW: Mono = Mono::from_nanos(1_000_000_000);
 
 /// Returns this thread's CPU time in seconds, which excludes other load on the host.
-fn spent() -> f64 {
+fn thread_cpu_seconds() -> f64 {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     t.tv_sec as f64 + t.tv_nsec as f64 / 1e9
 }
@@ -28,29 +28,32 @@ fn spent() -> f64 {
 /// Nodes whose messages are delivered immediately.
 struct DlmNodes {
     all: Vec<Option<Lockspace>>,
-    place: u64,
+    sequence: u64,
     /// The number of frames delivered, and their total size in bytes.
-    carried: (u64, u64),
+    delivered: (u64, u64),
     done: u64,
 }
 
-fn life(node: usize) -> NodeIncarnation {
+fn incarnation_of(node: usize) -> NodeIncarnation {
     let (node, incarnation, epoch) = (NodeId(node as u32 + 1), Incarnation(1), Epoch(1));
     NodeIncarnation { cluster: "rates".into(), node, incarnation, epoch }
 }
 
 impl DlmNodes {
     fn new(count: usize, tail: u8) -> DlmNodes {
-        let mut nodes = DlmNodes { all: Vec::new(), place: 0, carried: (0, 0), done: 0 };
+        let mut nodes = DlmNodes { all: Vec::new(), sequence: 0, delivered: (0, 0), done: 0 };
         for node in 0..count {
             let me = NodeId(node as u32 + 1);
             nodes.all.push(Some(Lockspace::new(LockspaceConfig { me, id: 1, tail })));
-            nodes.members(vec![life(node)], Vec::new(), Vec::new());
+            nodes.members(vec![incarnation_of(node)], Vec::new(), Vec::new());
             nodes.each(|machine| {
-                machine.handle_group_event(NOW, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
+                machine.handle_group_event(
+                    NOW,
+                    &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
+                );
                 machine.handle_lease(NOW, Mono::NEVER);
             });
-            nodes.carry();
+            nodes.deliver_all();
         }
         nodes
     }
@@ -60,11 +63,17 @@ impl DlmNodes {
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: Vec<NodeId>, feared: Vec<NodeIncarnation>) {
-        self.place += 1;
+        self.sequence += 1;
         let all = self.all.iter().flatten().map(Lockspace::me).collect();
-        let news = GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared });
+        let news = GroupEvent::Members(GroupMembers {
+            position: self.sequence,
+            all,
+            joined,
+            left,
+            awaiting_fence: feared,
+        });
         self.each(|machine| machine.handle_group_event(NOW, &news));
-        self.carry();
+        self.deliver_all();
     }
 
     fn node(&mut self, node: usize) -> &mut Lockspace {
@@ -72,7 +81,7 @@ impl DlmNodes {
     }
 
     /// Delivers messages until no node has any left to send.
-    fn carry(&mut self) {
+    fn deliver_all(&mut self) {
         loop {
             let mut moved = false;
             for from in 0..self.all.len() {
@@ -85,8 +94,8 @@ impl DlmNodes {
                 }
                 moved |= frame.is_some() || word.is_some();
                 if let Some((to, frame)) = frame {
-                    self.carried.0 += 1;
-                    self.carried.1 += frame.len() as u64;
+                    self.delivered.0 += 1;
+                    self.delivered.1 += frame.len() as u64;
                     if let Some(to) = self.all[to.0 as usize - 1].as_mut() {
                         to.handle_frame(NOW, me, &frame).expect("a frame");
                     }
@@ -114,11 +123,11 @@ fn lock(machine: &mut Lockspace, name: &[u8], mode: Mode) -> Option<LockId> {
     let request = LockRequest { name, mode, flags: Flags::NONE, pid: 1, token: 0 };
     match machine.lock(NOW, &request).expect("it may") {
         LockReply::Done(done) => Some(done.lock),
-        LockReply::Waits(_) => None,
+        LockReply::Pending(_) => None,
     }
 }
 
-fn tell(what: &str, count: u32, seconds: f64) -> f64 {
+fn print_rate(what: &str, count: u32, seconds: f64) -> f64 {
     let rate = f64::from(count) / seconds;
     println!("| {what} | {:.0} | {:.0} |", rate, 1e9 / rate);
     rate
@@ -130,21 +139,21 @@ fn local() -> f64 {
     let mut slowest = f64::MAX;
     for (what, names) in [("lock and unlock, one name", 1), ("lock and unlock, of 1,000 names", 1000)] {
         let names: Vec<_> = (0..names).map(name).collect();
-        let begin = spent();
+        let begin = thread_cpu_seconds();
         for n in 0..LOCKS {
             let id = lock(machine, &names[n as usize % names.len()], Mode::Ex).expect("granted at once");
             machine.unlock(NOW, id, Flags::NONE, 0, None).expect("it is there");
         }
-        slowest = slowest.min(tell(what, LOCKS, spent() - begin));
+        slowest = slowest.min(print_rate(what, LOCKS, thread_cpu_seconds() - begin));
     }
-    let begin = spent();
+    let begin = thread_cpu_seconds();
     let all: Vec<LockId> = (0..LOCKS).filter_map(|n| lock(machine, &name(n), Mode::Pr)).collect();
-    tell("a new lock on a new name", LOCKS, spent() - begin);
-    let begin = spent();
+    print_rate("a new lock on a new name", LOCKS, thread_cpu_seconds() - begin);
+    let begin = thread_cpu_seconds();
     for id in &all {
         machine.convert(NOW, *id, (Mode::Ex, Flags::NONE), 0, None).expect("it is there");
     }
-    tell("a conversion", LOCKS, spent() - begin);
+    print_rate("a conversion", LOCKS, thread_cpu_seconds() - begin);
     slowest
 }
 
@@ -153,29 +162,33 @@ fn remote() {
     let mut nodes = DlmNodes::new(2, 0);
     let names: Vec<_> = (0..).map(name).filter(|n| nodes.node(0).master(n) == NodeId(1)).take(100).collect();
     let rounds = LOCKS / 10 / names.len() as u32;
-    let (begin, before) = (spent(), nodes.carried);
+    let (begin, before) = (thread_cpu_seconds(), nodes.delivered);
     for _ in 0..rounds {
         let mut ids = Vec::new();
         for name in &names {
             let request = LockRequest { name, mode: Mode::Pr, flags: Flags::NONE, pid: 1, token: 0 };
             match nodes.node(1).lock(NOW, &request).expect("it may") {
-                LockReply::Waits(id) => ids.push(id),
+                LockReply::Pending(id) => ids.push(id),
                 LockReply::Done(done) => panic!("{done:?} of another master"),
             }
         }
-        nodes.carry();
+        nodes.deliver_all();
         for id in &ids {
             nodes.node(1).convert(NOW, *id, (Mode::Ex, Flags::NONE), 0, None).expect("it is there");
         }
-        nodes.carry();
+        nodes.deliver_all();
         for id in &ids {
             nodes.node(1).unlock(NOW, *id, Flags::NONE, 0, None).expect("it is there");
         }
-        nodes.carry();
+        nodes.deliver_all();
     }
     let count = rounds * names.len() as u32 * 3;
-    tell("an operation at another node, 100 at a time, both nodes together", count, spent() - begin);
-    let (frames, bytes) = (nodes.carried.0 - before.0, nodes.carried.1 - before.1);
+    print_rate(
+        "an operation at another node, 100 at a time, both nodes together",
+        count,
+        thread_cpu_seconds() - begin,
+    );
+    let (frames, bytes) = (nodes.delivered.0 - before.0, nodes.delivered.1 - before.1);
     println!(
         "\nA frame has {:.0} operations or answers, of {:.0} bytes each.\n",
         f64::from(count) * 2.0 / frames as f64,
@@ -189,27 +202,27 @@ fn remote() {
 fn recovery(locks: u32) -> (f64, f64) {
     let mut nodes = DlmNodes::new(3, 0);
     nodes.each(|machine| machine.tick(NOW + Duration::from_secs(1)));
-    nodes.carry();
+    nodes.deliver_all();
     for n in 0..locks {
         lock(nodes.node(n as usize % 3), &name(n), Mode::Pr);
         if n % 10_000 == 0 {
-            nodes.carry();
+            nodes.deliver_all();
         }
     }
-    nodes.carry();
+    nodes.deliver_all();
     nodes.all[0] = None;
-    let begin = spent();
-    nodes.members(Vec::new(), vec![NodeId(1)], vec![life(0)]);
-    let told = spent();
-    nodes.each(|machine| machine.handle_group_event(NOW, &GroupEvent::Harmless(life(0))));
-    nodes.carry();
-    let over = spent();
+    let begin = thread_cpu_seconds();
+    nodes.members(Vec::new(), vec![NodeId(1)], vec![incarnation_of(0)]);
+    let told = thread_cpu_seconds();
+    nodes.each(|machine| machine.handle_group_event(NOW, &GroupEvent::Fenced(incarnation_of(0))));
+    nodes.deliver_all();
+    let over = thread_cpu_seconds();
     let change = nodes.node(1).change();
     assert!(change.sequence.0 == change.sequence.1 && change.fencing.is_empty(), "{change:?}");
     let left: usize = [1, 2].iter().map(|n| nodes.node(*n).counts().1).sum();
     assert_eq!(left, locks as usize - locks.div_ceil(3) as usize, "theirs are there");
     let late = NOW + Duration::from_secs(20);
-    assert!(nodes.node(1).why(late, &name(1)).waits_for.is_empty());
+    assert!(nodes.node(1).contention_report(late, &name(1)).blockers.is_empty());
     (told - begin, over - told)
 }
 

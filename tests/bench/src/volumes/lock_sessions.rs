@@ -28,11 +28,11 @@ impl LockClient {
                 Some(matches!(done.status, LockStatus::Granted | LockStatus::Unlocked).then_some(done.lock))
             }
             LockSessionEvent::Refused { .. } | LockSessionEvent::Lost => Some(None),
-            LockSessionEvent::Waits { .. }
+            LockSessionEvent::Pending { .. }
             | LockSessionEvent::Blocks { .. }
             | LockSessionEvent::AwaitingFence(_)
-            | LockSessionEvent::Harmless(_)
-            | LockSessionEvent::Said(..) => None,
+            | LockSessionEvent::Fenced(_)
+            | LockSessionEvent::Broadcast(..) => None,
         };
         let hear = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
             let ends: Vec<_> = all.iter().filter_map(end).collect();
@@ -47,10 +47,10 @@ impl LockClient {
     fn does(&self, asks: Vec<LockSessionRequest>) -> Result<Vec<LockId>> {
         let count = asks.len();
         self.0.submit(asks)?;
-        self.hears(count)
+        self.wait_for_grants(count)
     }
 
-    fn hears(&self, count: usize) -> Result<Vec<LockId>> {
+    fn wait_for_grants(&self, count: usize) -> Result<Vec<LockId>> {
         let mut locks = Vec::with_capacity(count);
         while locks.len() < count {
             for end in self.1.recv_timeout(REPLY_TIMEOUT)? {
@@ -70,8 +70,10 @@ fn lock(number: u32, mode: Mode) -> LockSessionRequest {
 fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
     let mut all = Vec::new();
     for number in 0..count * 20 + 100 {
-        let why = nodes.node(1).why(LOCKSPACE, &String::from_utf8_lossy(&super::dlm::name(number)))?;
-        all.extend((why.master == master && why.waits_for.is_empty()).then_some(number));
+        let why = nodes
+            .node(1)
+            .explain_contention(LOCKSPACE, &String::from_utf8_lossy(&super::dlm::name(number)))?;
+        all.extend((why.master == master && why.blockers.is_empty()).then_some(number));
         if all.len() == count as usize {
             return Ok(all);
         }
@@ -146,13 +148,13 @@ pub fn recovery(locks: u32) -> Result<f64> {
     // These resources cover all masters: the failed node, and the survivors that had to remove its locks.
     let asks = |at: u32| (0..BATCH).map(|n| lock(6 * n + 3 * at + 2, Mode::Ex)).collect();
     (0..).zip(&users[..2]).try_for_each(|(at, user)| user.0.submit(asks(at)))?;
-    users[..2].iter().try_for_each(|user| user.hears(BATCH as usize).map(drop))?;
+    users[..2].iter().try_for_each(|user| user.wait_for_grants(BATCH as usize).map(drop))?;
     let took = began.elapsed().as_secs_f64();
     let mut own = 0;
     for node in [1, 2] {
         let space = nodes.node(node).lockspaces()?.remove(0);
         ensure!(space.changes.0 == space.changes.1 && space.fencing.is_empty(), "it is not over: {space:?}");
-        own += space.own_locks;
+        own += space.local_locks;
     }
     ensure!(own == (locks - locks / 3 + 2 * BATCH) as usize, "{own} locks are left");
     let theirs = ResourceName::new(&super::dlm::name(0)).context("a name")?;

@@ -39,14 +39,14 @@ pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let (node, portal) = serve(dir, memory.path())?;
     // Write every LUN first, to allocate the thin volume's blocks and copy the origin's data into the snapshot.
     for lun in 1..=LUNS.len() as u32 {
-        once(&node, portal, lun, PATTERNS[3].1, time.max(Duration::from_secs(2)))?;
+        measure_load(&node, portal, lun, PATTERNS[3].1, time.max(Duration::from_secs(2)))?;
     }
     println!("| | a unit on | IOPS | MiB/s | of the file | CPU us/IO |");
     println!("|---|---|---:|---:|---:|---:|");
     for (what, pattern) in PATTERNS {
         let mut first = None;
         for (lun, (on, _)) in (1..).zip(LUNS) {
-            let all = (0..rounds.max(1)).map(|_| once(&node, portal, lun, pattern, time));
+            let all = (0..rounds.max(1)).map(|_| measure_load(&node, portal, lun, pattern, time));
             let all = all.collect::<Result<Vec<_>>>()?;
             let best = all.into_iter().max_by(|a, b| a.iops().total_cmp(&b.iops())).context("no round")?;
             let (iops, cpu) = (best.iops(), best.cpu_us());
@@ -59,7 +59,13 @@ pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     Ok(())
 }
 
-fn once(node: &Node, portal: SocketAddr, lun: u32, pattern: IoPattern, time: Duration) -> Result<LoadResult> {
+fn measure_load(
+    node: &Node,
+    portal: SocketAddr,
+    lun: u32,
+    pattern: IoPattern,
+    time: Duration,
+) -> Result<LoadResult> {
     let (socket, wire, size) = IscsiProtocol::login(portal, IQN, lun, pattern.depth)?;
     let load =
         LoadGenerator::new(vec![(socket, Box::new(wire), size)], pattern, Duration::ZERO, node.pid()?)?;

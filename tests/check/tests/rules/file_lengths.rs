@@ -13,7 +13,10 @@ pub fn check(source: &SourceFile) -> Option<String> {
     let max = if source.is_test() { TEST_LINES_MAX } else { LINES_MAX };
     let lines = source.product().lines().count();
     (lines > max).then(|| {
-        format!("{}: {lines} lines, and {max} are allowed; a part of it is a job of its own", source.shown())
+        format!(
+            "{}: {lines} lines, and {max} are allowed; a part of it is a job of its own",
+            source.display_path()
+        )
     })
 }
 

@@ -11,13 +11,13 @@ use syn::{ItemUse, Path, UseTree};
 #[derive(Clone, Debug)]
 pub struct Module {
     path: Vec<String>,
-    named: BTreeSet<Vec<String>>,
+    referenced_paths: BTreeSet<Vec<String>>,
 }
 
 impl Module {
     /// Parses the source text of the module `path`.
     pub fn parse(path: Vec<String>, text: &str) -> Result<Self> {
-        let mut module = Module { path, named: BTreeSet::new() };
+        let mut module = Module { path, referenced_paths: BTreeSet::new() };
         module.visit_file(&syn::parse_file(text)?);
         Ok(module)
     }
@@ -34,17 +34,17 @@ impl Module {
         let rest = words
             .iter()
             .skip(above.max(usize::from(words.first().is_some_and(|w| w == "crate" || w == "self"))));
-        self.named.insert(base.iter().chain(rest).cloned().collect());
+        self.referenced_paths.insert(base.iter().chain(rest).cloned().collect());
     }
 
-    fn tree(&mut self, tree: &UseTree, before: &mut Vec<String>) {
+    fn add_use_tree(&mut self, tree: &UseTree, before: &mut Vec<String>) {
         match tree {
             UseTree::Path(path) => {
                 before.push(path.ident.to_string());
-                self.tree(&path.tree, before);
+                self.add_use_tree(&path.tree, before);
                 before.pop();
             }
-            UseTree::Group(group) => group.items.iter().for_each(|item| self.tree(item, before)),
+            UseTree::Group(group) => group.items.iter().for_each(|item| self.add_use_tree(item, before)),
             UseTree::Name(name) => self.name(&[&before[..], &[name.ident.to_string()]].concat()),
             UseTree::Rename(name) => self.name(&[&before[..], &[name.ident.to_string()]].concat()),
             UseTree::Glob(_) => self.name(before),
@@ -54,7 +54,7 @@ impl Module {
 
 impl<'ast> Visit<'ast> for Module {
     fn visit_item_use(&mut self, item: &'ast ItemUse) {
-        self.tree(&item.tree, &mut Vec::new());
+        self.add_use_tree(&item.tree, &mut Vec::new());
     }
 
     fn visit_path(&mut self, path: &'ast Path) {
@@ -71,9 +71,9 @@ pub fn circles(modules: &[Module]) -> Vec<String> {
     let all: BTreeSet<&[String]> = modules.iter().map(|m| &m.path[..]).collect();
     let mut uses: BTreeMap<&[String], BTreeMap<&[String], String>> = BTreeMap::new();
     for module in modules {
-        for named in &module.named {
+        for named in &module.referenced_paths {
             let Some(used) = (1..=named.len()).rev().find_map(|n| all.get(&named[..n])) else { continue };
-            let (from, to) = (folder(&module.path, &all), folder(used, &all));
+            let (from, to) = (module_directory(&module.path, &all), module_directory(used, &all));
             if !from.starts_with(to) && !to.starts_with(from) {
                 let import = || format!("{} uses {}", module.path.join("::"), used.join("::"));
                 uses.entry(from).or_default().entry(to).or_insert_with(import);
@@ -97,7 +97,7 @@ pub fn circles(modules: &[Module]) -> Vec<String> {
 }
 
 /// Returns the directory of a module. A module with submodules belongs to its own directory.
-fn folder<'a>(path: &'a [String], all: &BTreeSet<&[String]>) -> &'a [String] {
+fn module_directory<'a>(path: &'a [String], all: &BTreeSet<&[String]>) -> &'a [String] {
     let has_below = all.iter().any(|other| other.len() > path.len() && other.starts_with(path));
     if has_below { path } else { &path[..path.len() - 1] }
 }
@@ -106,7 +106,7 @@ fn folder<'a>(path: &'a [String], all: &BTreeSet<&[String]>) -> &'a [String] {
 mod tests {
     use super::*;
 
-    fn found(files: &[(&str, &str)]) -> Vec<String> {
+    fn cycles_in(files: &[(&str, &str)]) -> Vec<String> {
         let module = |(path, text): &(&str, &str)| {
             Module::parse(path.split("::").map(str::to_owned).collect(), text).unwrap()
         };
@@ -117,18 +117,18 @@ mod tests {
     fn import_cycles_between_directories_are_found_in_any_syntax() {
         let circle = ["a uses b::x, and back", "b::x uses a, and back"];
         let b = ("b::x", "use super::super::a::{self, Thing as Other};");
-        assert_eq!(found(&[("a::deep", ""), ("a", "fn f() { crate::b::x::g() }"), b]), circle);
-        assert_eq!(found(&[("a::deep", ""), ("a", "use crate::b::{x::{T, *}};"), b]), circle);
+        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "fn f() { crate::b::x::g() }"), b]), circle);
+        assert_eq!(cycles_in(&[("a::deep", ""), ("a", "use crate::b::{x::{T, *}};"), b]), circle);
         assert!(
-            found(&[("a::deep", ""), ("a", "use b::x::T; use std::fmt;"), b]).is_empty(),
+            cycles_in(&[("a::deep", ""), ("a", "use b::x::T; use std::fmt;"), b]).is_empty(),
             "another crate's b"
         );
     }
 
     #[test]
     fn imports_within_a_directory_or_its_children_are_not_cycles() {
-        assert!(found(&[("a", "use crate::b::T;"), ("b", "use super::a::U;")]).is_empty());
-        assert!(found(&[("a", "mod b; use b::T;"), ("a::b", "use super::U;")]).is_empty());
-        assert!(found(&[("a::x", "use crate::b::x::T;"), ("b::x", "")]).is_empty());
+        assert!(cycles_in(&[("a", "use crate::b::T;"), ("b", "use super::a::U;")]).is_empty());
+        assert!(cycles_in(&[("a", "mod b; use b::T;"), ("a::b", "use super::U;")]).is_empty());
+        assert!(cycles_in(&[("a::x", "use crate::b::x::T;"), ("b::x", "")]).is_empty());
     }
 }

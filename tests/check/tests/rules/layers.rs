@@ -171,13 +171,18 @@ pub fn check(graph: &[Crate]) -> Vec<Violation> {
             continue;
         };
         for dependency in &krate.dependencies {
-            violations.extend(check_one(graph, &name, at, dependency));
+            violations.extend(check_dependency(graph, &name, at, dependency));
         }
     }
     violations
 }
 
-fn check_one(graph: &[Crate], name: &str, at: LayerPosition, dependency: &Dependency) -> Option<Violation> {
+fn check_dependency(
+    graph: &[Crate],
+    name: &str,
+    at: LayerPosition,
+    dependency: &Dependency,
+) -> Option<Violation> {
     let (name, uses) = (name.to_owned(), dependency.name.clone());
     if !dependency.workspace {
         let refused = at.layer.sans_io() && !dependency.dev && IO_PACKAGES.contains(&uses.as_str());

@@ -58,8 +58,9 @@ fn product_contains_no_test_code() -> Result<()> {
         }
         let entry_points =
             sources_of(&metadata, package)?.into_iter().filter(test_layout::has_ungated_fuzz_code);
-        violations
-            .extend(entry_points.map(|s| format!("{}: fuzz code without the feature fuzzing", s.shown())));
+        violations.extend(
+            entry_points.map(|s| format!("{}: fuzz code without the feature fuzzing", s.display_path())),
+        );
     }
     assert_none(&violations);
     Ok(())

@@ -11,7 +11,7 @@ use super::imports::Module;
 #[derive(Clone, Debug)]
 pub struct SourceFile {
     /// The crate's directory.
-    folder: String,
+    crate_directory: String,
     /// The path relative to the crate's directory.
     pub path: String,
     pub text: String,
@@ -20,12 +20,12 @@ pub struct SourceFile {
 impl SourceFile {
     /// Creates the source file `path` of the crate in `folder`.
     pub fn new(folder: &str, path: &str, text: String) -> Self {
-        Self { folder: folder.to_owned(), path: path.to_owned(), text }
+        Self { crate_directory: folder.to_owned(), path: path.to_owned(), text }
     }
 
     /// Returns the path to show in messages.
-    pub fn shown(&self) -> String {
-        format!("{}/{}", self.folder, self.path)
+    pub fn display_path(&self) -> String {
+        format!("{}/{}", self.crate_directory, self.path)
     }
 
     /// Whether the file contains only tests.
@@ -45,7 +45,7 @@ impl SourceFile {
             return None;
         }
         let path = inner.strip_suffix("/mod").unwrap_or(inner).split('/').map(str::to_owned).collect();
-        Some(Module::parse(path, self.product()).with_context(|| self.shown()))
+        Some(Module::parse(path, self.product()).with_context(|| self.display_path()))
     }
 }
 

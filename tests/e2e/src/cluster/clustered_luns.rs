@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use interop::node::Node;
-use interop::star_network::{Host, STORAGE, between};
+use interop::star_network::{Host, STORAGE, pairs_between};
 use interop::target::{sparse_file, tail};
 use testkit::wait::until;
 
 use super::ClusterEnv;
-use super::dual_primary::{self, INITIATOR, NODES, NOP_OUT_SETTINGS, Writers, both_say, drbdadm};
+use super::dual_primary::{
+    self, INITIATOR, NODES, NOP_OUT_SETTINGS, Writers, drbdadm, wait_for_both_outputs,
+};
 use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
 use super::storage_server::StorageServer;
 use crate::initiator::fixture::only;
@@ -37,7 +39,7 @@ fn portal(id: u8) -> SocketAddr {
 }
 
 fn connect(cluster: &TestCluster<'_>, id: u8, initiator: u32) -> Result<RawInitiator> {
-    cluster.star.inside(INITIATOR, || RawInitiator::login(portal(id), initiator, IQN))
+    cluster.star.run_in_namespace(INITIATOR, || RawInitiator::login(portal(id), initiator, IQN))
 }
 
 /// Retries until the node accepts a login, and returns the session.
@@ -45,7 +47,7 @@ fn login(cluster: &TestCluster<'_>, id: u8, initiator: u32) -> Result<RawInitiat
     let client =
         until(WAIT_TIMEOUT, &format!("web{id} accepts a login"), || Ok(connect(cluster, id, initiator).ok()));
     let mut client = client.with_context(|| tail(cluster.member(id).node.log(), 30))?;
-    client.settle(LUN)?;
+    client.clear_unit_attentions(LUN)?;
     Ok(client)
 }
 
@@ -69,15 +71,15 @@ fn delete_lun(member: &Member) -> Result<()> {
 /// Sends PERSISTENT RESERVE OUT without APTPL, with the type Write Exclusive - Registrants Only.
 fn reserve_out(client: &mut RawInitiator, action: u8, key: u64, action_key: u64) -> Result<()> {
     let data = [&key.to_be_bytes()[..], &action_key.to_be_bytes(), &[0; 8]].concat();
-    client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &data, 0)?.good().map(drop)
+    client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &data, 0)?.expect_good().map(drop)
 }
 
 fn full_status(client: &mut RawInitiator) -> Result<Vec<u8>> {
-    client.command(LUN, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], &[], 1024)?.good()
+    client.command(LUN, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], &[], 1024)?.expect_good()
 }
 
 fn page(client: &mut RawInitiator, code: u8) -> Result<Vec<u8>> {
-    client.command(LUN, &[0x12, 1, code, 4, 0, 0], &[], 1024)?.good()
+    client.command(LUN, &[0x12, 1, code, 4, 0, 0], &[], 1024)?.expect_good()
 }
 
 fn send_cdb6(client: &mut RawInitiator, opcode: u8) -> Result<CommandResult> {
@@ -126,7 +128,8 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     sparse_file(&disk, 1 << 20)?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
-    let mut cluster = world.cluster("units", &ClusterSpec { more, join: 1, ..ClusterSpec::nodes(2) })?;
+    let mut cluster =
+        world.cluster("units", &ClusterSpec { extra_config: more, join: 1, ..ClusterSpec::nodes(2) })?;
     cluster.settles(&NODES)?;
     let lun = new_lun(&format!("{} --bsopts allow-in-use:cluster=disk1", disk.display()));
     let serial = format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params scsi_sn=disk1");
@@ -225,8 +228,8 @@ fn forget_lun(cluster: &TestCluster<'_>) -> Result<()> {
 
 /// Returns the target port groups and their ALUA states.
 fn groups(client: &mut RawInitiator) -> Result<Vec<(u16, u8)>> {
-    client.settle(LUN)?;
-    let data = client.command(LUN, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0], &[], 28)?.good()?;
+    client.clear_unit_attentions(LUN)?;
+    let data = client.command(LUN, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0], &[], 28)?.expect_good()?;
     Ok(data[4..].chunks(12).map(|group| (u16::from_be_bytes([group[2], group[3]]), group[0])).collect())
 }
 
@@ -240,7 +243,7 @@ fn count(client: &mut RawInitiator) -> Result<u64> {
         let cdb = [0x89, 0, 0, 0, 0, 0, a, b, c, d, 0, 0, 0, 1, 0, 0];
         match client.command(LUN, &cdb, &[old, new].concat(), 0)? {
             CommandResult { sense: Some((0xe, ..)), .. } => missed += 1,
-            response => done += response.good().map(|_| 1)?,
+            response => done += response.expect_good().map(|_| 1)?,
         }
     }
     Ok(missed)
@@ -282,11 +285,11 @@ fn check_across_nodes(one: &mut RawInitiator, two: &mut RawInitiator) -> Result<
     );
     let sum = one.read(LUN, LBA, 1)?;
     ensure!(sum[..8] == (2 * SWAPS).to_be_bytes(), "COMPARE AND WRITE is not atomic: {:?}", &sum[..8]);
-    send_cdb6(one, 0x16)?.good()?;
+    send_cdb6(one, 0x16)?.expect_good()?;
     ensure!(write_status(two)? == RESERVATION_CONFLICT, "RESERVE(6) is not enforced on the other node");
     reset(two)?;
     expect_unit_attention(one, (0x29, 3))?;
-    two.settle(LUN)?;
+    two.clear_unit_attentions(LUN)?;
     ensure!(write_status(two)? == 0, "a reset did not release the other node's RESERVE(6)");
     reserve_out(one, REGISTER, 0, 0xa1)?;
     reserve_out(two, REGISTER, 0, 0xb1)?;
@@ -352,7 +355,7 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
             count(other).map(drop).context("COMPARE AND WRITE on the surviving node")
         })?;
         cluster.launch(victim)?;
-        dual_primary::whole(cluster)?;
+        dual_primary::wait_until_both_primary(cluster)?;
         until(WAIT_TIMEOUT, "both ports are active", || {
             Ok(groups(&mut other)?.iter().all(|g| g.1 == 0).then_some(()))
         })?;
@@ -363,7 +366,7 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
     }
     dual_primary::both_paths(&initiator)?;
     let written =
-        writers.end().with_context(|| format!("the initiator's log:\n{}", tail(initiator.log(), 60)))?;
+        writers.finish().with_context(|| format!("the initiator's log:\n{}", tail(initiator.log(), 60)))?;
     for id in NODES {
         initiator.logout(IQN, &portal(id).to_string())?;
     }
@@ -375,14 +378,14 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
 }
 
 /// Cuts node 1 off from the initiator, as a power switch would.
-fn cut_off_initiator(cluster: &TestCluster<'_>) -> Result<()> {
-    cluster.star.lose(&between(&[INITIATOR], &[Host(1)]))
+fn isolate_from_initiator(cluster: &TestCluster<'_>) -> Result<()> {
+    cluster.star.drop_traffic(&pairs_between(&[INITIATOR], &[Host(1)]))
 }
 
-/// Logs in to node 1 from a host that [`cut_off_initiator`] does not affect.
+/// Logs in to node 1 from a host that [`isolate_from_initiator`] does not affect.
 fn login_neighbor(cluster: &TestCluster<'_>) -> Result<RawInitiator> {
-    let mut neighbor = cluster.star.inside(Host(2), || RawInitiator::login(portal(1), 6, IQN))?;
-    neighbor.settle(LUN)?;
+    let mut neighbor = cluster.star.run_in_namespace(Host(2), || RawInitiator::login(portal(1), 6, IQN))?;
+    neighbor.clear_unit_attentions(LUN)?;
     Ok(neighbor)
 }
 
@@ -400,19 +403,19 @@ fn await_discarded_write(member: &Member) -> Result<()> {
 fn queued_format_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
     let (member, mut dead) = (cluster.member(1), login(cluster, 1, 3)?);
     let mut survivor = login_neighbor(cluster)?;
-    survivor.write(LUN, LBA + 1, &[0xa5; 512])?.good()?;
+    survivor.write(LUN, LBA + 1, &[0xa5; 512])?.expect_good()?;
     limit_iops(member, 1)?;
     for _ in 0..10 {
         dead.start(LUN, &rw(0x28, LBA, 1, 0), &[], 512)?;
     }
     dead.start_with_attribute(ORDERED, LUN, &[0x04, 0, 0, 0, 0, 0], &[], 0)?;
-    cut_off_initiator(cluster)?;
+    isolate_from_initiator(cluster)?;
     await_discarded_write(member)?;
     limit_iops(member, 0)?;
     until(WAIT_TIMEOUT, "the LUN is ready", || Ok((send_cdb6(&mut survivor, 0)?.status == 0).then_some(())))?;
     ensure!(survivor.read(LUN, LBA + 1, 1)? == [0xa5; 512], "the dead initiator erased the LUN");
     drop(dead);
-    cluster.star.lose(&[])
+    cluster.star.drop_traffic(&[])
 }
 
 /// A write that stalls on one node is ordered before the survivor's I/O through the other.
@@ -422,17 +425,17 @@ fn stalled_write_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
     dead.start(LUN, &rw(0x2a, LBA, 1, FUA), &[0xde; 512], 0)?;
     survivor.stream().set_read_timeout(Some(Duration::from_secs(3)))?;
     until(WAIT_TIMEOUT, "a read waits for the stalled write", || Ok(survivor.read(LUN, LBA, 1).err()))?;
-    cut_off_initiator(cluster)?;
+    isolate_from_initiator(cluster)?;
     survivor.stream().set_read_timeout(Some(WAIT_TIMEOUT))?;
     survivor.read(LUN, LBA + 1, 1).context("reading another block")?;
     let write = survivor.start(LUN, &rw(0x2a, LBA, 1, 0), &[0x5a; 512], 0)?;
     drbdadm(cluster.member(1), "resume-io r0")?;
     let mut pending = vec![write - 2, write];
     while !pending.is_empty() {
-        let tag = survivor.receive()?.get(16);
+        let tag = survivor.receive()?.field_u32(16);
         pending.retain(|&other| other != tag);
     }
-    cluster.star.lose(&[])?;
+    cluster.star.drop_traffic(&[])?;
     for id in NODES {
         ensure!(
             login(cluster, id, 5)?.read(LUN, LBA, 1)? == [0x5a; 512],
@@ -451,16 +454,16 @@ fn queued_writes_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
         dead.start(LUN, &rw(0x2a, LBA, 1, FUA), &[0xde; 512], 0)?;
     }
     let ready = dead.start(LUN, &[0; 6], &[], 0)?;
-    while dead.receive()?.get(16) != ready {}
-    cut_off_initiator(cluster)?;
+    while dead.receive()?.field_u32(16) != ready {}
+    isolate_from_initiator(cluster)?;
     // The time that a failover takes.
     std::thread::sleep(Duration::from_secs(2));
-    survivor.write(LUN, LBA, &[0xa5; 512])?.good()?;
+    survivor.write(LUN, LBA, &[0xa5; 512])?.expect_good()?;
     await_discarded_write(member)?;
     ensure!(survivor.read(LUN, LBA, 1)? == [0xa5; 512], "the dead initiator overwrote the survivor's block");
-    neighbor.sync(LUN)?.good().context("a discarded write counts as lost data")?;
+    neighbor.sync(LUN)?.expect_good().context("a discarded write counts as lost data")?;
     limit_iops(member, 0)?;
-    cluster.star.lose(&[])
+    cluster.star.drop_traffic(&[])
 }
 
 /// Both primaries of a replicated device serve one LUN.
@@ -470,16 +473,22 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     dual_primary::prepare(&dir)?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
-    let mut cluster = world
-        .cluster("shared", &ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) })?;
+    let mut cluster = world.cluster(
+        "shared",
+        &ClusterSpec {
+            device: StorageServer::fence_device_attributes(),
+            extra_config: more,
+            ..ClusterSpec::nodes(2)
+        },
+    )?;
     cluster.settles(&NODES)?;
     for member in &cluster.members {
         drbdadm(member, "-- --force create-md r0")?;
         drbdadm(member, "up r0")?;
     }
-    both_say(&cluster, "cstate", "Connected")?;
+    wait_for_both_outputs(&cluster, "cstate", "Connected")?;
     drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
-    both_say(&cluster, "dstate", "UpToDate/UpToDate")?;
+    wait_for_both_outputs(&cluster, "dstate", "UpToDate/UpToDate")?;
     for member in &cluster.members {
         drbdadm(member, "primary r0")?;
         await_unit_output(member, "UNIT")?;

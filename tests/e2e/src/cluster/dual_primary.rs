@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use interop::node::{Node, readable};
-use interop::star_network::{Host, STORAGE, between};
+use interop::star_network::{Host, STORAGE, pairs_between};
 use interop::target::{sparse_file, tail};
 use testkit::wait::until;
 
@@ -66,14 +66,14 @@ impl Writers {
         let (device, stop_flag) = (device.to_owned(), Arc::clone(&stop));
         let fio = std::thread::spawn(move || {
             while !stop_flag.load(Ordering::Acquire) {
-                FioLoad::on_part(&device, FIO_MIB, &log_dir, FIO_SECONDS)?.finish(FIO_SECONDS)?;
+                FioLoad::start_on_range(&device, FIO_MIB, &log_dir, FIO_SECONDS)?.finish(FIO_SECONDS)?;
             }
             Ok(())
         });
         Self { stop, threads, fio }
     }
 
-    pub fn end(self) -> Result<Vec<WriteHistory>> {
+    pub fn finish(self) -> Result<Vec<WriteHistory>> {
         self.stop.store(true, Ordering::Release);
         let ended = self.threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a writer panicked"))?);
         let written: Result<Vec<WriteHistory>> = ended.collect();
@@ -184,7 +184,7 @@ pub fn drbdadm(member: &Member, line: &str) -> Result<String> {
 }
 
 /// Waits until the drbdadm `command` prints `expected` on both nodes.
-pub fn both_say(cluster: &TestCluster<'_>, command: &str, expected: &str) -> Result<()> {
+pub fn wait_for_both_outputs(cluster: &TestCluster<'_>, command: &str, expected: &str) -> Result<()> {
     for id in NODES {
         let (member, mut last) = (cluster.member(id), String::new());
         let result = until(WAIT_TIMEOUT, &format!("web{id}: drbdadm {command} prints {expected}"), || {
@@ -207,9 +207,9 @@ fn is_encrypted(cluster: &TestCluster<'_>) -> Result<()> {
     Ok(())
 }
 
-pub fn whole(cluster: &TestCluster<'_>) -> Result<()> {
-    both_say(cluster, "role", "Primary/Primary")?;
-    both_say(cluster, "dstate", "UpToDate/UpToDate")
+pub fn wait_until_both_primary(cluster: &TestCluster<'_>) -> Result<()> {
+    wait_for_both_outputs(cluster, "role", "Primary/Primary")?;
+    wait_for_both_outputs(cluster, "dstate", "UpToDate/UpToDate")
 }
 
 fn export(member: &Member) -> Result<()> {
@@ -236,14 +236,14 @@ pub fn both_paths(initiator: &Node) -> Result<()> {
 }
 
 /// Waits until the attachment of a force-detached device is back and readable.
-fn attached_again(member: &Member) -> Result<()> {
+fn wait_until_reattached(member: &Member) -> Result<()> {
     until(WAIT_TIMEOUT, "the device is attached again", || {
         let status: serde_json::Value = serde_json::from_str(&member.run("plinth status --json")?.stdout)?;
         let path = status["attachments"][0]["path"].as_str();
         Ok(path.map(|path| readable(Path::new(path), WAIT_TIMEOUT)).transpose()?.filter(|works| *works))
     })?;
     // The replica and the attachment manager can each detach the device, and their log lines differ.
-    member.says(Duration::ZERO, &["block device ", " detached", "; its users ", "get I/O errors"])?;
+    member.wait_for_log(Duration::ZERO, &["block device ", " detached", "; its users ", "get I/O errors"])?;
     member.ok("plinth detach /dev/drbd0").map(drop)
 }
 
@@ -287,7 +287,7 @@ fn inject_fault(
             cluster.story.mark("port 7789 is open");
         }
         _ => {
-            cluster.lose("web1 and web2 lose contact", &between(&[Host(1)], &[Host(2)]))?;
+            cluster.drop_traffic("web1 and web2 lose contact", &pairs_between(&[Host(1)], &[Host(2)]))?;
             std::thread::sleep(OUTAGE_DURATION);
             cluster.heal()?;
         }
@@ -297,14 +297,18 @@ fn inject_fault(
 
 /// Cuts the link, cuts only the replication connection, kills a daemon, pauses a daemon and fills a disk. Each of the `runs`
 /// repeats these faults with different timing.
-pub fn lost(world: &ClusterEnv) -> Result<()> {
+pub fn loses_no_writes(world: &ClusterEnv) -> Result<()> {
     let dir = world.scratch.at().join("dual");
     let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
     let _disks = [mount(1)?, mount(2)?];
     prepare(&dir)?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
-    let spec = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
+    let spec = ClusterSpec {
+        device: StorageServer::fence_device_attributes(),
+        extra_config: more,
+        ..ClusterSpec::nodes(2)
+    };
     let mut cluster = world.cluster("dual", &spec)?;
     cluster.settles(&NODES)?;
     // Simulate a web2 that has not been upgraded yet.
@@ -314,13 +318,13 @@ pub fn lost(world: &ClusterEnv) -> Result<()> {
         drbdadm(member, "-- --force create-md r0")?;
         drbdadm(member, "up r0")?;
     }
-    both_say(&cluster, "cstate", "Connected")?;
+    wait_for_both_outputs(&cluster, "cstate", "Connected")?;
     is_encrypted(&cluster)?;
     until(WAIT_TIMEOUT, "web2's permission to connect unencrypted is revoked", || {
         Ok((!permission.exists()).then_some(()))
     })?;
     drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
-    both_say(&cluster, "dstate", "UpToDate/UpToDate")?;
+    wait_for_both_outputs(&cluster, "dstate", "UpToDate/UpToDate")?;
     for member in &cluster.members {
         drbdadm(member, "primary r0")?;
         export(member)?;
@@ -348,16 +352,16 @@ pub fn lost(world: &ClusterEnv) -> Result<()> {
             std::thread::sleep(delay);
             let started = Instant::now();
             inject_fault(&mut cluster, fault, (run, victim), (&dir, &device))?;
-            whole(&cluster).with_context(|| format!("after: {fault}"))?;
+            wait_until_both_primary(&cluster).with_context(|| format!("after: {fault}"))?;
             is_encrypted(&cluster).with_context(|| format!("after: {fault}"))?;
             both_paths(&initiator).with_context(|| format!("after: {fault}"))?;
             if fault == "SIGSTOP" {
-                attached_again(cluster.member(victim))?;
+                wait_until_reattached(cluster.member(victim))?;
             }
             marks.push((fault, started, Instant::now()));
         }
     }
-    let written = writers.end().with_context(|| {
+    let written = writers.finish().with_context(|| {
         format!("the initiator saw an error despite having two paths; log:\n{}", tail(initiator.log(), 200))
     })?;
     for (fault, from, to) in marks {

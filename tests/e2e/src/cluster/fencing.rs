@@ -17,15 +17,15 @@ pub fn has(text: &str, expected: &[&str]) -> Result<()> {
     })
 }
 
-pub fn stuck(world: &ClusterEnv) -> Result<()> {
+pub fn failed_fencing_waits_for_ack(world: &ClusterEnv) -> Result<()> {
     let mut cluster = world.cluster("stuck", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
-    cluster.answer(false)?;
+    cluster.set_fence_device_works(false)?;
     let since = cluster.kill(3)?;
-    cluster.go_on(&[1, 2], &since)?;
+    cluster.wait_for_failover(&[1, 2], &since)?;
     // The cluster keeps retrying.
     until(WAIT_TIMEOUT, "the fence device was called three times", || {
-        Ok((cluster.asked()?.len() > 2).then_some(()))
+        Ok((cluster.fence_requests()?.len() > 2).then_some(()))
     })?;
     let domain = cluster.show(1, "fence_tool ls")?;
     has_lines(&domain, &["member count  2", "victim count  1", "victim now    3", "wait state    fencing"])?;
@@ -54,20 +54,20 @@ pub fn stuck(world: &ClusterEnv) -> Result<()> {
 }
 
 /// Kills the same nodes as the quorum disk test, but without a quorum disk.
-pub fn too_few(world: &ClusterEnv) -> Result<()> {
+pub fn survivors_lose_quorum(world: &ClusterEnv) -> Result<()> {
     let _storage = world.storage("san")?;
-    let spec = ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(4) };
+    let spec = ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(4) };
     // The votes of fenced nodes are no longer expected, so the cluster survives one more failure.
     kill_one_by_one(&mut world.cluster("few", &spec)?, 2)?;
     let mut unfenced = world.cluster("unfenced", &ClusterSpec::nodes(4))?;
-    unfenced.answer(false)?;
+    unfenced.set_fence_device_works(false)?;
     kill_one_by_one(&mut unfenced, 1).context("fencing fails for all nodes")
 }
 
 /// Kills nodes one by one. After more than `tolerated` failures, quorum is lost until the nodes return.
 fn kill_one_by_one(cluster: &mut TestCluster<'_>, tolerated: usize) -> Result<()> {
     cluster.settles(&cluster.ids())?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     let mut left = cluster.ids();
     for (n, victim) in KILL_ORDER.into_iter().enumerate() {
         left.retain(|&id| id != victim);
@@ -76,19 +76,19 @@ fn kill_one_by_one(cluster: &mut TestCluster<'_>, tolerated: usize) -> Result<()
             await_quorum_loss(cluster, &left)?;
             continue;
         }
-        cluster.go_on(&left, &since)?;
+        cluster.wait_for_failover(&left, &since)?;
         if tolerated > 1 {
             cluster.settles(&left)?;
         }
     }
     let since = cluster.mark("all nodes restart").at;
-    cluster.answer(true)?;
+    cluster.set_fence_device_works(true)?;
     for id in KILL_ORDER {
         cluster.launch(id)?;
     }
-    cluster.member(left[0]).says(since, &["quorum regained"]).context("all nodes have returned")?;
+    cluster.member(left[0]).wait_for_log(since, &["quorum regained"]).context("all nodes have returned")?;
     cluster.settles(&cluster.ids())?;
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }
 
 /// Waits until the survivors have lost quorum and report why.

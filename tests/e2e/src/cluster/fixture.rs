@@ -59,7 +59,7 @@ pub struct ClusterSpec {
     /// The attributes of the fence device.
     pub device: String,
     /// Additional elements of cluster.conf.
-    pub more: String,
+    pub extra_config: String,
     /// The seconds that nodes have to join at startup before they are fenced.
     pub join: u32,
     /// The token timeout in milliseconds.
@@ -72,7 +72,7 @@ impl ClusterSpec {
         Self {
             nodes,
             device: format!("agent=\"{FENCE_AGENT}\""),
-            more: String::new(),
+            extra_config: String::new(),
             join: 20,
             dead_ms: TOKEN_MS,
         }
@@ -94,7 +94,7 @@ impl ClusterSpec {
              <heartbeat deadtime=\"{}ms\"/>\n  <fence_daemon post_join_delay=\"{}\"/>\n  \
              <clusternodes>\n{nodes}  </clusternodes>\n  \
              <fencedevices><fencedevice name=\"device\" {}/></fencedevices>\n  {}\n</cluster>\n",
-            self.dead_ms, self.join, self.device, self.more
+            self.dead_ms, self.join, self.device, self.extra_config
         )
     }
 }
@@ -164,7 +164,7 @@ impl Member {
 
     /// Fetches the daemon's Prometheus metrics.
     pub fn metrics(&self, star: &StarNetwork) -> Result<String> {
-        star.inside(Host(self.id), || {
+        star.run_in_namespace(Host(self.id), || {
             let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, 9260))?;
             server.set_read_timeout(Some(WAIT_TIMEOUT))?;
             server.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
@@ -190,7 +190,7 @@ impl Member {
     }
 
     /// Waits for the first log line after `since` that contains all of `words`.
-    pub fn says(&self, since: Duration, words: &[&str]) -> Result<LogLine> {
+    pub fn wait_for_log(&self, since: Duration, words: &[&str]) -> Result<LogLine> {
         let what = format!("{} logs {words:?}", self.name());
         let found = until(WAIT_TIMEOUT, &what, || {
             let wanted = |l: &LogLine| l.at >= since && words.iter().all(|w| l.text.contains(w));
@@ -200,7 +200,7 @@ impl Member {
     }
 
     /// Waits for a quorate view of exactly `nodes` that was current at `since` or later, and returns when it was installed.
-    pub fn went_on(&self, since: Duration, nodes: &BTreeSet<u32>) -> Result<Duration> {
+    pub fn wait_for_quorate_view(&self, since: Duration, nodes: &BTreeSet<u32>) -> Result<Duration> {
         let what = format!("{} has a quorate view of {nodes:?}", self.name());
         let found = until(WAIT_TIMEOUT, &what, || {
             let views: Vec<_> = self.log()?.iter().filter_map(|l| Some((l.at, log::view(l)?))).collect();
@@ -237,7 +237,7 @@ impl<'a> TestCluster<'a> {
         dir: &Path,
         spec: &ClusterSpec,
     ) -> Result<Self> {
-        star.lose(&[])?;
+        star.drop_traffic(&[])?;
         (1..=spec.nodes).try_for_each(|id| star.cable(Host(id), true))?;
         story.mark(format!("{} nodes start", spec.nodes));
         std::fs::create_dir_all(dir.join("agents"))?;
@@ -261,11 +261,11 @@ impl<'a> TestCluster<'a> {
                 ["env", &node_variable, "unshare", "--mount", "sh", "-c", DAEMON_WRAPPER].map(str::to_owned);
             let dir_argument = dir.to_str().context("the directory's path must be UTF-8")?.to_owned();
             let namespace = Some(star.namespace(Host(id)));
-            let env = DaemonEnv { namespace, around: around.into_iter().chain([dir_argument]).collect() };
+            let env = DaemonEnv { namespace, wrapper: around.into_iter().chain([dir_argument]).collect() };
             Ok(Member { id, node: Node::start_in(programs, &node_dir, env)? })
         };
         let mut cluster = Self { star, story, members: Vec::new(), dir: dir.to_owned() };
-        cluster.answer(true)?;
+        cluster.set_fence_device_works(true)?;
         let members = std::thread::scope(|scope| {
             let threads: Vec<_> = (1..=spec.nodes).map(|id| scope.spawn(move || start(id))).collect();
             let all = threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a thread panicked"))?);
@@ -283,7 +283,7 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Sets whether the fence device succeeds from now on.
-    pub fn answer(&self, succeeds: bool) -> Result<()> {
+    pub fn set_fence_device_works(&self, succeeds: bool) -> Result<()> {
         // Replace the file atomically, because an agent may be reading it.
         let (new, code) =
             (self.dir.join("code.new"), self.dir.join("agents").join(format!("{FENCE_AGENT}.code")));
@@ -298,7 +298,7 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Returns the requests that the fence device has received, such as `off web3`, in order.
-    pub fn asked(&self) -> Result<Vec<String>> {
+    pub fn fence_requests(&self) -> Result<Vec<String>> {
         let path = self.dir.join("agents").join(format!("{FENCE_AGENT}.asked"));
         let text = match std::fs::read_to_string(path) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -344,16 +344,16 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Starts polling all nodes for their quorum state.
-    pub fn watch(&self) -> QuorumMonitor {
-        QuorumMonitor::begin(self.members.iter().map(|m| (m.id.into(), Root::new(m.node.root()))))
+    pub fn start_quorum_monitor(&self) -> QuorumMonitor {
+        QuorumMonitor::start(self.members.iter().map(|m| (m.id.into(), Root::new(m.node.root()))))
     }
 
     /// Stops a watch, and asserts from the nodes' replies and logs that there were never two quorate partitions.
-    pub fn one_side(&self, watch: QuorumMonitor) -> Result<()> {
-        let replies = watch.judge(self.budget()?)?;
+    pub fn assert_no_split_brain(&self, watch: QuorumMonitor) -> Result<()> {
+        let replies = watch.stop_and_verify(self.budget()?)?;
         ensure!(replies > 0, "no node replied");
         let logs = self.members.iter().map(Member::log).collect::<Result<Vec<_>>>()?;
-        let views = log::one_side(logs.iter().map(Vec::as_slice))?;
+        let views = log::assert_no_split_brain(logs.iter().map(Vec::as_slice))?;
         self.story.mark(format!(
             "never two quorate partitions: {views} quorate views, {replies} replies from nodes"
         ));
@@ -379,15 +379,15 @@ impl<'a> TestCluster<'a> {
     }
 
     /// Makes the network drop the traffic of exactly these host pairs.
-    pub fn lose(&self, what: &str, pairs: &[(Host, Host)]) -> Result<Stopwatch> {
+    pub fn drop_traffic(&self, what: &str, pairs: &[(Host, Host)]) -> Result<Stopwatch> {
         let since = self.mark(what);
-        self.star.lose(pairs)?;
+        self.star.drop_traffic(pairs)?;
         Ok(since)
     }
 
     /// Restores all network links.
     pub fn heal(&self) -> Result<()> {
-        self.lose("the network is healed", &[]).map(drop)
+        self.drop_traffic("the network is healed", &[]).map(drop)
     }
 
     /// Runs a command that must succeed on a node, and records its output in the timeline.
@@ -401,7 +401,7 @@ impl<'a> TestCluster<'a> {
 
     /// Parses the daemon's logged failover budget: the time to detect a dead node, and the time to install a view without it.
     fn failover_timing(&self) -> Result<(Duration, Duration)> {
-        let line = self.member(1).says(Duration::ZERO, &["failover budget: "])?.text;
+        let line = self.member(1).wait_for_log(Duration::ZERO, &["failover budget: "])?.text;
         let number = |text: &str| Some(Duration::from_millis(text.split(' ').next()?.parse().ok()?));
         let read = || {
             let (view, rest) = line.split_once("failover budget: ")?.1.split_once('(')?;
@@ -435,11 +435,12 @@ impl<'a> TestCluster<'a> {
 
     /// Waits until `ids` have a quorate view without the other nodes, and returns how long that took. Only the simulator checks
     /// the failover budget, because real time depends on the host's load.
-    pub fn go_on(&self, ids: &[u8], since: &Stopwatch) -> Result<Duration> {
+    pub fn wait_for_failover(&self, ids: &[u8], since: &Stopwatch) -> Result<Duration> {
         let wanted = ids.iter().map(|&id| id.into()).collect();
         let mut longest = Duration::ZERO;
         for &id in ids {
-            longest = longest.max(self.member(id).went_on(since.at, &wanted)?.saturating_sub(since.at));
+            longest = longest
+                .max(self.member(id).wait_for_quorate_view(since.at, &wanted)?.saturating_sub(since.at));
         }
         self.story.mark(format!("{ids:?} had a new view after {} ms", longest.as_millis()));
         Ok(longest)
@@ -453,7 +454,7 @@ fn write_hosts(dir: &Path, ids: &[u8]) -> Result<()> {
 }
 
 fn is_settled(status: &ClusterStatusJson, wanted: &BTreeSet<u32>) -> bool {
-    let is_present = |n: &&ha_node::api::NodeStatus| n.standing != NodeStanding::Away;
+    let is_present = |n: &&ha_node::api::NodeStatus| n.standing != NodeStanding::Absent;
     let members: Vec<_> = status.cluster.nodes.iter().filter(is_present).collect();
     status.cluster.quorum.quorate
         && status.fencing.victims.is_empty()
@@ -465,7 +466,7 @@ impl Drop for TestCluster<'_> {
     fn drop(&mut self) {
         // Kill all nodes first, so that no survivor reacts to the others' deaths. Each node then cleans up its leftovers.
         for member in &mut self.members {
-            if member.node.runs()
+            if member.node.is_running()
                 && let Err(error) = member.node.kill()
             {
                 eprintln!("cannot kill {}: {error:#}", member.name());

@@ -27,21 +27,21 @@ const ACCOUNTS: [&str; 4] = [
 ];
 
 fn connect(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
-    world
-        .star
-        .inside(INITIATOR, || RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), initiator, IQN))
+    world.star.run_in_namespace(INITIATOR, || {
+        RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), initiator, IQN)
+    })
 }
 
 fn session(world: &ClusterEnv, initiator: u32) -> Result<RawInitiator> {
     let mut client =
         until(EVENT_TIMEOUT, "the target accepts a login", || Ok(connect(world, initiator).ok()))?;
-    client.settle(LUN)?;
+    client.clear_unit_attentions(LUN)?;
     Ok(client)
 }
 
 fn register(client: &mut RawInitiator, key: u8) -> Result<()> {
     let list = [[0; 8], [key; 8], [0; 8]].concat();
-    client.command(LUN, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good().map(drop)
+    client.command(LUN, &[0x5f, 6, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.expect_good().map(drop)
 }
 
 fn fill(disk: &Tmpfs) -> Result<()> {
@@ -55,19 +55,20 @@ fn fill(disk: &Tmpfs) -> Result<()> {
 
 /// Checks registration, fencing of the owner and failover while no host has free space for a file.
 fn without_free_space(world: &ClusterEnv, pair: &mut HaPair<'_>, disks: &[Tmpfs]) -> Result<()> {
-    let owner = pair.well()?;
+    let owner = pair.wait_until_healthy()?;
     for initiator in [1, 2] {
         disks.iter().try_for_each(fill)?;
         register(&mut session(world, initiator)?, initiator as u8)?;
     }
     disks.iter().try_for_each(fill)?;
     pair.node_mut(owner).kill()?;
-    pair.takes_over(3 - owner)?;
-    let keys = session(world, 1)?.command(LUN, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 24, 0], &[], 24)?.good()?;
+    pair.wait_for_takeover(3 - owner)?;
+    let keys =
+        session(world, 1)?.command(LUN, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 24, 0], &[], 24)?.expect_good()?;
     ensure!(keys == [[0, 0, 0, 2, 0, 0, 0, 16], [1; 8], [2; 8]].concat(), "unexpected keys: {keys:02x?}");
     ensure!(connect(world, 3).is_err(), "an initiator without an access rule logged in after the failover");
     pair.node_mut(owner).launch()?;
-    pair.well().context("a node starts on a full disk")?;
+    pair.wait_until_healthy().context("a node starts on a full disk")?;
     disks.iter().try_for_each(|disk| Ok(std::fs::remove_file(disk.at().join("filler"))?))
 }
 
@@ -85,21 +86,25 @@ fn can_log_in(world: &ClusterEnv, initiator: u32, [host_secret, target_secret]: 
 }
 
 fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
-    const RIGHT: [&str; 2] = ["the-host", "the-san"];
+    const VALID_CREDENTIALS: [&str; 2] = ["the-host", "the-san"];
     let pcs =
         |arguments: &[&str]| pair.node(1).plinth(&[&["pcs", "resource"], arguments].concat())?.success();
     pcs(&[&["update", "san-target"], &ACCOUNTS[..]].concat())?;
     for moves in [false, true] {
         if moves {
-            let other = Host(3 - pair.well()?).address().to_string();
+            let other = Host(3 - pair.wait_until_healthy()?).address().to_string();
             pcs(&["move", "san-disk-clone", &other, "--promoted"])?;
         }
         until(EVENT_TIMEOUT, "mutual CHAP is required", || {
-            Ok((connect(world, 1).is_err() && can_log_in(world, 1, RIGHT)?).then_some(()))
+            Ok((connect(world, 1).is_err() && can_log_in(world, 1, VALID_CREDENTIALS)?).then_some(()))
         })?;
-        pair.well()?;
+        pair.wait_until_healthy()?;
         ensure!(connect(world, 1).is_err(), "a login without CHAP succeeded");
-        for (initiator, secrets) in [(3, RIGHT), (1, ["another", RIGHT[1]]), (1, [RIGHT[0], "another"])] {
+        for (initiator, secrets) in [
+            (3, VALID_CREDENTIALS),
+            (1, ["another", VALID_CREDENTIALS[1]]),
+            (1, [VALID_CREDENTIALS[0], "another"]),
+        ] {
             ensure!(
                 !can_log_in(world, initiator, secrets)?,
                 "initiator {initiator} logged in with {secrets:?}"
@@ -111,7 +116,7 @@ fn with_accounts(world: &ClusterEnv, pair: &HaPair<'_>) -> Result<()> {
 
 /// Checks that a change that cannot start is refused, DRBD's by-res device name is accepted, and a resize is not a failure.
 fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<()> {
-    let owner = pair.node(pair.well()?);
+    let owner = pair.node(pair.wait_until_healthy()?);
     let update = |arguments| {
         owner.plinth(&["pcs", "resource", "update", "san-lun1", arguments, "--wait=60"])?.output()
     };
@@ -119,9 +124,10 @@ fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<(
     ensure!(!invalid.ok() && invalid.text().contains("san-lun1 could not start"), "{}", invalid.text());
     let named = update("path=/dev/drbd/by-res/san/0")?;
     ensure!(named.ok(), "{}", named.text());
-    let owner = pair.node(pair.well()?);
+    let owner = pair.node(pair.wait_until_healthy()?);
     let last_block = || -> Result<u32> {
-        let data = session(world, 1)?.command(LUN, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.good()?;
+        let data =
+            session(world, 1)?.command(LUN, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[], 8)?.expect_good()?;
         Ok(u32::from_be_bytes(data[..4].try_into()?))
     };
     for mib in (0..world.options.runs).map(|run| 6 + u64::from(run)) {
@@ -129,7 +135,7 @@ fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<(
         disks.iter().try_for_each(|disk| File::options().write(true).open(disk)?.set_len(mib << 20))?;
         owner.plinth(&["drbdadm", "resize", "san"])?.success()?;
         until(EVENT_TIMEOUT, "the LUN has grown", || Ok(last_block().ok().filter(|now| *now > before)))?;
-        pair.well()?;
+        pair.wait_until_healthy()?;
     }
     let status = owner.plinth(&["crm_mon", "-1"])?.success()?.stdout;
     ensure!(!status.contains("Failed"), "{status}");
@@ -137,8 +143,8 @@ fn changed(world: &ClusterEnv, pair: &HaPair<'_>, disks: &[PathBuf]) -> Result<(
 }
 
 /// Repeating the setup command adopts a replacement disk on which the replica has failed to start.
-fn replaced(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
-    let owner = pair.well()?;
+fn adopts_replacement_disk(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
+    let owner = pair.wait_until_healthy()?;
     let (other, disk) = (Host(3 - owner).address().to_string(), &disks[usize::from(2 - owner)]);
     let pcs = |what| pair.node(owner).plinth(&["pcs", "node", what, &other, "--wait=60"])?.output();
     ensure!(pcs("standby")?.ok(), "`pcs node standby` failed");
@@ -147,8 +153,8 @@ fn replaced(pair: &HaPair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
     pcs("unstandby")?;
     let status = pair.node(owner).plinth(&["crm_mon", "-1"])?.success()?.stdout;
     ensure!(status.contains("Failed"), "{status}");
-    pair.made(owner, options)?;
-    pair.well().map(drop)
+    pair.init_ok(owner, options)?;
+    pair.wait_until_healthy().map(drop)
 }
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
@@ -163,12 +169,12 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
         format!("--witness {} --token 1000 --initiator {INITIATOR_PREFIX}:1", WITNESS_HOST.address());
     let far = pair.init(1, &format!("{options} --address 10.80.0.50"))?;
     ensure!(far.stdout.is_empty() && far.stderr.contains("in the subnet of 10.80.0.50"), "{}", far.text());
-    pair.made(1, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))?;
+    pair.init_ok(1, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))?;
     let fewer = pair.init(1, &options)?;
     ensure!(!fewer.ok() && fewer.stderr.contains("different access rules"), "{}", fewer.text());
     without_free_space(world, &mut pair, &states).with_context(|| pair.logs())?;
     changed(world, &pair, &disks).with_context(|| pair.logs())?;
-    replaced(&pair, &disks, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))
+    adopts_replacement_disk(&pair, &disks, &format!("{options} --initiator {INITIATOR_PREFIX}:2"))
         .with_context(|| pair.logs())?;
     with_accounts(world, &pair).with_context(|| pair.logs())
 }

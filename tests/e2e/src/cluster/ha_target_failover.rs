@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use interop::ha_pair::{ADDRESSES, HaPair, INITIATOR, IQN, WITNESS_HOST};
-use interop::star_network::{Host, between};
+use interop::star_network::{Host, pairs_between};
 use interop::target::{sparse_file, tail};
 use testkit::command::TestCommand;
 
@@ -43,10 +43,10 @@ pub fn start<'w>(world: &'w ClusterEnv, name: &str) -> Result<(HaPair<'w>, std::
 
 /// Opens a raw session to the service address and clears its unit attentions.
 fn session(world: &ClusterEnv) -> Result<RawInitiator> {
-    let mut client = world
-        .star
-        .inside(INITIATOR, || RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), 7, IQN))?;
-    client.settle(1)?;
+    let mut client = world.star.run_in_namespace(INITIATOR, || {
+        RawInitiator::login(SocketAddr::from((ADDRESSES[0], 3260)), 7, IQN)
+    })?;
+    client.clear_unit_attentions(1)?;
     Ok(client)
 }
 
@@ -55,16 +55,16 @@ fn identity(world: &ClusterEnv) -> Result<Vec<Vec<u8>>> {
     let mut client = session(world)?;
     let mut all = Vec::new();
     for (lun, page) in [(0, 0x80), (0, 0x83), (1, 0x80), (1, 0x83)] {
-        all.push(client.command_despite_resets(lun, &[0x12, 1, page, 4, 0, 0], 1024)?.good()?);
+        all.push(client.command_despite_resets(lun, &[0x12, 1, page, 4, 0, 0], 1024)?.expect_good()?);
     }
-    all.push(client.command_despite_resets(1, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], 1024)?.good()?);
+    all.push(client.command_despite_resets(1, &[0x5e, 3, 0, 0, 0, 0, 0, 4, 0, 0], 1024)?.expect_good()?);
     Ok(all)
 }
 
 /// Registers a key without APTPL. It does not reserve, because a reservation would block the load.
 fn register(world: &ClusterEnv) -> Result<()> {
     let list = [&[0; 8][..], &RESERVATION_KEY, &[0; 8]].concat();
-    session(world)?.command(1, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good().map(drop)
+    session(world)?.command(1, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.expect_good().map(drop)
 }
 
 /// Checks that `plinth ha init` refuses to destroy data, and that a dry run changes nothing.
@@ -102,7 +102,7 @@ fn pause_owner(world: &ClusterEnv, pair: &HaPair<'_>, owner: u8) -> Result<()> {
     for _ in 0..4 {
         client.start(1, &rw(0x28, 0, 1, 0), &[], 512)?;
     }
-    pair.takes_over(3 - owner)?;
+    pair.wait_for_takeover(3 - owner)?;
     drop(stopped);
     loop {
         match client.receive() {
@@ -133,7 +133,7 @@ fn inject_fault(world: &ClusterEnv, pair: &mut HaPair<'_>, fault: &str, owner: u
             } else {
                 pair.node_mut(victim).kill()?;
             }
-            pair.takes_over(3 - victim)?;
+            pair.wait_for_takeover(3 - victim)?;
             pair.node_mut(victim).launch()
         }
         "power off" => {
@@ -141,16 +141,16 @@ fn inject_fault(world: &ClusterEnv, pair: &mut HaPair<'_>, fault: &str, owner: u
             let mut idle = session(world)?;
             std::thread::sleep(Duration::from_millis(300));
             pair.power_off(owner)?;
-            pair.takes_over(other)?;
+            pair.wait_for_takeover(other)?;
             let end = idle.receive().err().context("an idle session received a PDU")?;
             ensure!(!is_timeout(&end), "an idle connection was not reset");
             pair.power_on(owner)
         }
         "SIGSTOP" => pause_owner(world, pair, owner),
         _ => {
-            world.star.lose(&between(&[Host(owner)], &[Host(other), WITNESS_HOST]))?;
-            pair.takes_over(other)?;
-            world.star.lose(&[])
+            world.star.drop_traffic(&pairs_between(&[Host(owner)], &[Host(other), WITNESS_HOST]))?;
+            pair.wait_for_takeover(other)?;
+            world.star.drop_traffic(&[])
         }
     }
 }
@@ -168,19 +168,20 @@ fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, faults: &[&str]
     let mut marks = Vec::new();
     for run in 0..world.options.runs {
         for &fault in faults {
-            let owner = pair.well()?;
+            let owner = pair.wait_until_healthy()?;
             std::thread::sleep(FAULT_DELAY + Duration::from_millis(u64::from(run) * 137 % 500));
             world.story.mark(format!("{fault}, with the service on node {owner}"));
             let started = Instant::now();
             inject_fault(world, pair, fault, owner)
-                .and_then(|()| pair.well())
+                .and_then(|()| pair.wait_until_healthy())
                 .with_context(|| fault.to_owned())?;
             ensure!(identity(world)? == before, "the disk's identity or registration changed after {fault}");
             marks.push((fault, started, Instant::now()));
         }
     }
-    let written =
-        writers.end().with_context(|| format!("the initiator's log:\n{}", tail(pair.initiator.log(), 60)))?;
+    let written = writers
+        .finish()
+        .with_context(|| format!("the initiator's log:\n{}", tail(pair.initiator.log(), 60)))?;
     println!("    | fault | runs | longest stall, median ms | worst ms |\n    |---|---:|---:|---:|");
     for fault in faults {
         let own = marks.iter().filter(|mark| mark.0 == *fault);
@@ -195,7 +196,7 @@ fn endure(world: &ClusterEnv, pair: &mut HaPair<'_>, dir: &Path, faults: &[&str]
         );
     }
     pair.initiator.iscsiadm_ok(&["-m", "node", "-T", IQN, "--logout"])?;
-    pair.well()?;
+    pair.wait_until_healthy()?;
     same(dir, &written)
 }
 
@@ -205,15 +206,15 @@ pub fn with_witness(world: &ClusterEnv, faults: &[&str]) -> Result<()> {
     let options =
         format!("--address {}/24 --witness {} {TOKEN_OPTION}", ADDRESSES[1], WITNESS_HOST.address());
     init_protects_data(&pair, &dir, &options)?;
-    let output = pair.made(1, &format!("{options} --keep-data --overwrite"))?;
+    let output = pair.init_ok(1, &format!("{options} --keep-data --overwrite"))?;
     ensure!(
         output.contains("10.79.0.2# drbdadm -- --force create-md san"),
         "init does not list the commands that it ran:\n{output}"
     );
-    let owner = pair.well()?;
-    let again = pair.made(2, &format!("{options} --overwrite"))?;
+    let owner = pair.wait_until_healthy()?;
+    let again = pair.init_ok(2, &format!("{options} --overwrite"))?;
     ensure!(
-        again.contains("Everything was already set up") && pair.well()? == owner,
+        again.contains("Everything was already set up") && pair.wait_until_healthy()? == owner,
         "a second init made changes:\n{again}"
     );
     let at = format!("iscsi://{}", Host(3 - owner).address());
@@ -262,8 +263,8 @@ pub fn with_quorum_disk(world: &ClusterEnv) -> Result<()> {
         let by_id = devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/"));
         by_id.context("the disk has no by-id name")?.clone_into(&mut name);
     }
-    pair.made(1, &format!("--quorum-disk {name} --overwrite {TOKEN_OPTION}"))?;
-    pair.well()?;
+    pair.init_ok(1, &format!("--quorum-disk {name} --overwrite {TOKEN_OPTION}"))?;
+    pair.wait_until_healthy()?;
     key_change_is_refused(&pair, &dir)?;
     endure(world, &mut pair, &dir, &["kill -9", "kill -9 of the other node"])
 }

@@ -17,7 +17,7 @@ fn await_status(cluster: &TestCluster<'_>, id: u8, expected: &str) -> Result<()>
     result.with_context(|| last)
 }
 
-pub fn room(world: &ClusterEnv) -> Result<()> {
+pub fn node_without_writable_state_drops_out(world: &ClusterEnv) -> Result<()> {
     let mut cluster = world.cluster("room", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
     let state_dir = cluster.member(2).node.root().join("var/lib/plinth/cluster");

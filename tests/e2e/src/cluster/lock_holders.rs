@@ -25,8 +25,8 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     }
     orphaned(&cluster, &dir)?;
     deadlock(&cluster, &dir)?;
-    left(&cluster, &dir)?;
-    cut_off(&cluster, &dir)
+    graceful_leave_stops_holders(&cluster, &dir)?;
+    quorum_loss_stops_holders(&cluster, &dir)
 }
 
 /// Starts `plinth lock` on a node, with a shell that runs `script`.
@@ -112,7 +112,7 @@ fn deadlock(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
 
 /// A node leaves gracefully and is not fenced. Its lock holders must exit before other nodes get their locks, and holders on
 /// other nodes must be unaffected by the membership change.
-fn left(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+fn graceful_leave_stops_holders(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let mut unaffected = holder(cluster, 1, "calm", "sleep 600", dir)?;
     for name in ["watched", "unwatched"] {
         let file = dir.join(name);
@@ -128,18 +128,18 @@ fn left(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
         cluster.member(2).ok("cman_tool join -w -q")?;
         cluster.settles(&[1, 2, 3])?;
     }
-    ensure!(unaffected.runs(), "a command was terminated because another node left and rejoined");
+    ensure!(unaffected.is_running(), "a command was terminated because another node left and rejoined");
     Ok(())
 }
 
 /// On loss of quorum, a command is terminated together with all its child processes.
-fn cut_off(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
+fn quorum_loss_stops_holders(cluster: &TestCluster<'_>, dir: &Path) -> Result<()> {
     let file = dir.join("child");
     let mut lost =
         holder(cluster, 3, "lost", &format!("sleep 600 & echo $! > {}; wait", file.display()), dir)?;
     let child = await_pid(&file)?;
     let pairs = [1, 2].into_iter().flat_map(|id| [(Host(id), Host(3)), (Host(3), Host(id))]);
-    cluster.lose("web3 is cut off", &pairs.collect::<Vec<_>>())?;
+    cluster.drop_traffic("web3 is cut off", &pairs.collect::<Vec<_>>())?;
     let (status, _) = lost.wait(WAIT_TIMEOUT)?;
     ensure!(status.code() == Some(75), "a command without quorum exited with {status}");
     ensure!(!is_running(child), "the command's child process is still running");

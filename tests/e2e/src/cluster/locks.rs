@@ -13,7 +13,7 @@ use super::membership::has_lines;
 /// The number of commands per node that compete for the same lock.
 const ROUNDS: u32 = 10;
 
-pub fn taken(world: &ClusterEnv) -> Result<()> {
+pub fn cluster_locks_smoke_test(world: &ClusterEnv) -> Result<()> {
     let mut cluster = world.cluster("locks", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
     concurrent_increments(world, &cluster)?;
@@ -49,7 +49,7 @@ fn concurrent_increments(world: &ClusterEnv, cluster: &TestCluster<'_>) -> Resul
 
 /// The node that holds a lock dies. The lock is granted again only after that node has been fenced.
 fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
-    cluster.answer(false)?;
+    cluster.set_fence_device_works(false)?;
     let holder = &cluster.member(3).node;
     let held = holder.plinth(&["lock", "vg", "--", "sleep", "600"])?;
     thread::scope(|scope| {
@@ -65,13 +65,13 @@ fn holder_node_dies(cluster: &mut TestCluster<'_>) -> Result<()> {
         kill(cluster.member(3).node.pid()?)?;
         let output = holds.join().ok().context("a thread panicked")??;
         ensure!(output.code == Some(75), "the command continued without the lock: {output:?}");
-        one.says(since.at, &["fencing node \"web3\""])?;
+        one.wait_for_log(since.at, &["fencing node \"web3\""])?;
         let early = one.run("plinth lock -t 1 vg -- true")?;
         ensure!(early.code == Some(75), "the lock was taken before its holder was fenced: {early:?}");
         has(&early.stderr, &["lock vg is blocked pending the fencing of node 3"])?;
         has(&cluster.show(1, "plinth dlm why vg")?, &["the fencing of node 3"])?;
         has(&cluster.show(2, "plinth dlm explain")?, &["Recovery is waiting for the fencing of node 3"])?;
-        cluster.answer(true)?;
+        cluster.set_fence_device_works(true)?;
         one.ok("plinth lock -t 50 vg -- true")?;
         has(
             &cluster.show(1, "dlm_tool dump")?,

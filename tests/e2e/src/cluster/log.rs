@@ -41,7 +41,7 @@ pub fn longest_pause(lines: &[LogLine], since: Duration, until: Duration) -> Dur
 
 /// Asserts that there was never more than one quorate partition, and returns the number of quorate views. Each view must be
 /// identical on all nodes, each epoch has at most one quorate view, and consecutive quorate views share a member.
-pub fn one_side<'a>(logs: impl IntoIterator<Item = &'a [LogLine]>) -> Result<usize> {
+pub fn assert_no_split_brain<'a>(logs: impl IntoIterator<Item = &'a [LogLine]>) -> Result<usize> {
     let mut all: BTreeMap<(u64, u32), View> = BTreeMap::new();
     for found in logs.into_iter().flatten().filter_map(view) {
         let known = all.entry(found.id).or_insert_with(|| found.clone());
@@ -58,7 +58,7 @@ pub fn one_side<'a>(logs: impl IntoIterator<Item = &'a [LogLine]>) -> Result<usi
 
 #[cfg(test)]
 mod tests {
-    use interop::log::line;
+    use interop::log::parse_log_line;
 
     use super::*;
 
@@ -68,16 +68,16 @@ mod tests {
 
     #[test]
     fn log_timestamps_are_parsed() {
-        let found = line("2026-12-17T09:23:33.25Z  INFO [SYNC] text").unwrap();
+        let found = parse_log_line("2026-12-17T09:23:33.25Z  INFO [SYNC] text").unwrap();
         assert_eq!(
             (found.at, found.text.as_str()),
             (Duration::from_millis(1_797_499_413_250), "[SYNC] text")
         );
         assert_eq!(
-            line("2000-02-29T00:00:00Z INFO leap").map(|l| l.at),
+            parse_log_line("2000-02-29T00:00:00Z INFO leap").map(|l| l.at),
             Some(Duration::from_secs(951_782_400))
         );
-        assert_eq!(line("thread 'main' panicked at x"), None);
+        assert_eq!(parse_log_line("thread 'main' panicked at x"), None);
     }
 
     #[test]
@@ -101,12 +101,12 @@ mod tests {
     fn conflicting_quorate_views_are_detected() {
         let good = lines(&["1.1: nodes 1 2 3, quorate", "3.1: nodes 1 2, quorate"]);
         let lonely = lines(&["1.1: nodes 1 2 3, quorate", "2.3: nodes 3, not quorate"]);
-        assert!(one_side([&good[..], &lonely]).is_ok());
+        assert!(assert_no_split_brain([&good[..], &lonely]).is_ok());
         let other = lines(&["4.3: nodes 3, quorate"]);
-        assert!(one_side([&good[..], &other]).is_err());
+        assert!(assert_no_split_brain([&good[..], &other]).is_err());
         let same_epoch = lines(&["3.3: nodes 2 3, quorate"]);
-        assert!(one_side([&good[..], &same_epoch]).is_err());
+        assert!(assert_no_split_brain([&good[..], &same_epoch]).is_err());
         let other_content = lines(&["3.1: nodes 1 2 3, quorate"]);
-        assert!(one_side([&good[..], &other_content]).is_err());
+        assert!(assert_no_split_brain([&good[..], &other_content]).is_err());
     }
 }

@@ -17,13 +17,13 @@ pub fn has_lines(text: &str, lines: &[&str]) -> Result<()> {
 }
 
 /// Returns the status letters of all nodes in the output of `cman_tool nodes` on node `at`.
-fn letters(cluster: &TestCluster<'_>, at: u8) -> Result<String> {
+fn status_letters(cluster: &TestCluster<'_>, at: u8) -> Result<String> {
     let text = cluster.member(at).ok("cman_tool nodes")?;
     let letter = |l: &str| l.split_whitespace().nth(1).map(str::to_owned);
     Ok(text.lines().skip(1).filter_map(letter).collect())
 }
 
-pub fn together(world: &ClusterEnv) -> Result<()> {
+pub fn nodes_join_and_leave(world: &ClusterEnv) -> Result<()> {
     let cluster = world.cluster("together", &ClusterSpec::nodes(5))?;
     for member in &cluster.members {
         member.ok("cman_tool wait -q -t 60")?;
@@ -33,18 +33,22 @@ pub fn together(world: &ClusterEnv) -> Result<()> {
     let (leaver, others) = (cluster.member(3), [1, 2, 4, 5]);
     cluster.show(3, "cman_tool leave")?;
     cluster.settles(&others)?;
-    ensure!(letters(&cluster, 1)? == "MMXMM", "{}", cluster.member(1).ok("cman_tool nodes")?);
+    ensure!(status_letters(&cluster, 1)? == "MMXMM", "{}", cluster.member(1).ok("cman_tool nodes")?);
     let after_leave = leaver.run("cman_tool status")?;
     ensure!(after_leave.code == Some(1) && after_leave.stderr.contains("is it running ?"), "{after_leave:?}");
     cluster.show(3, "cman_tool join -w -q -t 60")?;
     cluster.settles(&cluster.ids())?;
-    ensure!(letters(&cluster, 5)? == "MMMMM", "{}", cluster.member(5).ok("cman_tool nodes")?);
+    ensure!(status_letters(&cluster, 5)? == "MMMMM", "{}", cluster.member(5).ok("cman_tool nodes")?);
     for id in [5, 4, 3, 2] {
         cluster.show(id, "cman_tool leave remove")?;
         cluster.settles(&(1..id).collect::<Vec<_>>()).context("after the other nodes left permanently")?;
     }
     has_lines(&cluster.show(1, "cman_tool status")?, &["Expected votes: 1", "Total votes: 1", "Quorum: 1"])?;
-    ensure!(cluster.asked()?.is_empty(), "a node that left gracefully was fenced: {:?}", cluster.asked()?);
+    ensure!(
+        cluster.fence_requests()?.is_empty(),
+        "a node that left gracefully was fenced: {:?}",
+        cluster.fence_requests()?
+    );
     Ok(())
 }
 
@@ -73,7 +77,7 @@ fn check_tool_output(cluster: &TestCluster<'_>) -> Result<()> {
     )?;
     let nodes = cluster.show(1, "cman_tool nodes -a")?;
     has_lines(&nodes, &["Node  Sts   Inc   Joined               Name", "       Addresses: 10.79.0.5"])?;
-    ensure!(letters(cluster, 1)? == "MMMMM", "{nodes}");
+    ensure!(status_letters(cluster, 1)? == "MMMMM", "{nodes}");
     has_lines(
         &one.ok("cman_tool services")?,
         &["fence domain", "member count  5", "members       1 2 3 4 5"],
@@ -100,25 +104,25 @@ const EXPECTED_LOG_LINES: [&str; 10] = [
     "fenced: fence \"web5\" success",
 ];
 
-pub fn killed(world: &ClusterEnv) -> Result<()> {
+pub fn killed_node_is_fenced(world: &ClusterEnv) -> Result<()> {
     let mut cluster = world.cluster("killed", &ClusterSpec::nodes(5))?;
     let (all, survivors) = (cluster.ids(), [1, 2, 3, 4]);
     cluster.settles(&all)?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     let mut times = Vec::new();
     for _ in 0..world.options.runs.max(1) {
         let since = cluster.kill(5)?;
-        times.push(cluster.go_on(&survivors, &since)?);
+        times.push(cluster.wait_for_failover(&survivors, &since)?);
         let since = since.at;
-        cluster.member(1).says(since, &[EXPECTED_LOG_LINES[EXPECTED_LOG_LINES.len() - 1]])?;
+        cluster.member(1).wait_for_log(since, &[EXPECTED_LOG_LINES[EXPECTED_LOG_LINES.len() - 1]])?;
         steps(&cluster.member(1).log()?, since, &EXPECTED_LOG_LINES)?;
-        cluster.member(1).says(since, &["[TOTEM] lost the link to web5"])?;
+        cluster.member(1).wait_for_log(since, &["[TOTEM] lost the link to web5"])?;
         cluster.settles(&survivors)?;
         cluster.launch(5)?;
         cluster.settles(&all)?;
     }
-    cluster.one_side(watch)?;
-    let fence_requests = cluster.asked()?;
+    cluster.assert_no_split_brain(watch)?;
+    let fence_requests = cluster.fence_requests()?;
     ensure!(
         fence_requests.iter().all(|a| a.ends_with("web5")),
         "other nodes were fenced: {fence_requests:?}"

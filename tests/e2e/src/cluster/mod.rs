@@ -31,8 +31,8 @@ mod unauthenticated;
 mod upgrade;
 mod volume_failover;
 
-pub use gfs2::own_mounts;
-pub use tutorials::fits;
+pub use gfs2::unshare_mounts;
+pub use tutorials::output_matches;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -109,27 +109,39 @@ impl ClusterEnv {
 type Case = (&'static str, u8, fn(&ClusterEnv) -> Result<()>);
 
 const CASES: &[Case] = &[
-    ("e2e::cluster::five_nodes_join_and_leave", 5, membership::together),
-    ("e2e::cluster::killed_node_is_fenced", 5, membership::killed),
+    ("e2e::cluster::five_nodes_join_and_leave", 5, membership::nodes_join_and_leave),
+    ("e2e::cluster::killed_node_is_fenced", 5, membership::killed_node_is_fenced),
     ("e2e::cluster::partitions_leave_one_quorate_side", 5, partitions::all),
-    ("e2e::cluster::failed_fencing_waits_for_manual_ack", 3, fencing::stuck),
-    ("e2e::cluster::survivors_lose_quorum_without_quorum_disk", 4, fencing::too_few),
-    ("e2e::cluster::unauthenticated_traffic_changes_nothing", 3, unauthenticated::strangers),
+    ("e2e::cluster::failed_fencing_waits_for_manual_ack", 3, fencing::failed_fencing_waits_for_ack),
+    ("e2e::cluster::survivors_lose_quorum_without_quorum_disk", 4, fencing::survivors_lose_quorum),
+    (
+        "e2e::cluster::unauthenticated_traffic_changes_nothing",
+        3,
+        unauthenticated::unauthenticated_traffic_is_ignored,
+    ),
     ("e2e::cluster::paused_node_is_fenced_by_storage", 3, paused_node::stopped),
     ("e2e::cluster::quorum_disk_keeps_last_node_quorate", 4, |w| {
-        quorum_disk::three_die(w, quorum_disk::KILL_ORDER)
+        quorum_disk::survives_three_failures(w, quorum_disk::KILL_ORDER)
     }),
-    ("e2e::cluster::quorum_disk_master_outlives_all_others", 4, |w| quorum_disk::three_die(w, [4, 3, 2])),
-    ("e2e::cluster::quorum_disk_master_dies_three_times", 4, |w| quorum_disk::three_die(w, [1, 2, 3])),
+    ("e2e::cluster::quorum_disk_master_outlives_all_others", 4, |w| {
+        quorum_disk::survives_three_failures(w, [4, 3, 2])
+    }),
+    ("e2e::cluster::quorum_disk_master_dies_three_times", 4, |w| {
+        quorum_disk::survives_three_failures(w, [1, 2, 3])
+    }),
     ("e2e::cluster::quorum_disk_breaks_tie", 4, quorum_disk::halves),
-    ("e2e::cluster::one_of_two_nodes_survives_partition", 2, two_nodes::alone),
+    ("e2e::cluster::one_of_two_nodes_survives_partition", 2, two_nodes::one_node_survives_partition),
     ("e2e::cluster::lone_node_fences_peer_at_startup", 2, two_nodes::starts),
-    ("smoke::cluster", 3, locks::taken),
+    ("smoke::cluster", 3, locks::cluster_locks_smoke_test),
     ("e2e::cluster::lock_lasts_as_long_as_its_command", 3, lock_holders::all),
-    ("e2e::cluster::node_without_writable_state_drops_out", 3, host_failures::room),
+    (
+        "e2e::cluster::node_without_writable_state_drops_out",
+        3,
+        host_failures::node_without_writable_state_drops_out,
+    ),
     ("e2e::cluster::waits_for_unresolvable_node_names", 2, host_failures::names),
     ("e2e::upgrade::rolling_restart_goes_unnoticed", 3, upgrade::restarts),
-    ("e2e::replica::dual_primary_loses_no_writes", 4, dual_primary::lost),
+    ("e2e::replica::dual_primary_loses_no_writes", 4, dual_primary::loses_no_writes),
     ("e2e::ha_target::fails_over_with_witness", 4, |w| {
         ha_target_failover::with_witness(w, &ha_target_failover::FAULTS)
     }),
@@ -187,13 +199,13 @@ fn run(
     let world = ClusterEnv {
         programs: Programs::locate(Implementation::Ours, scratch)?,
         scratch: Tmpfs::mount(&scratch.join("cluster"), SCRATCH_MIB)?,
-        star: StarNetwork::make(hosts)?,
+        star: StarNetwork::create(hosts)?,
         options: options.clone(),
         story: Timeline::default(),
     };
     let result = body(&world);
     let saved = logs(&world).and_then(|logs| {
-        world.story.tell(&logs)?;
+        world.story.print_and_clear(&logs)?;
         save_logs(&logs, &testkit::suite::logs()?)
     });
     result.and(saved)

@@ -7,34 +7,42 @@ use anyhow::{Context, Result, ensure};
 
 use super::ClusterEnv;
 use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
-use interop::star_network::{Host, between, one_way};
+use interop::star_network::{Host, one_way_pairs, pairs_between};
 use testkit::wait::until;
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
     let cluster = world.cluster("partitions", &ClusterSpec::nodes(5))?;
     cluster.settles(&cluster.ids())?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     for _ in 0..world.options.runs.max(1) {
-        let halves = between(&[2, 4].map(Host), &[1, 3, 5].map(Host));
+        let halves = pairs_between(&[2, 4].map(Host), &[1, 3, 5].map(Host));
         without(&cluster, "the network splits in two", &[2, 4], &halves)?;
         two_and_two_and_one(&cluster).context("three partitions")?;
-        one_of_two(&cluster, "web5 does not receive from web2", &one_way(&[Host(2)], &[Host(5)]))?;
-        one_of_two(&cluster, "only web2 and web5 lose contact", &between(&[Host(2)], &[Host(5)]))?;
+        excludes_one_of_two(
+            &cluster,
+            "web5 does not receive from web2",
+            &one_way_pairs(&[Host(2)], &[Host(5)]),
+        )?;
+        excludes_one_of_two(
+            &cluster,
+            "only web2 and web5 lose contact",
+            &pairs_between(&[Host(2)], &[Host(5)]),
+        )?;
         let four = [1, 2, 3, 5].map(Host);
-        without(&cluster, "web4 receives from no node", &[4], &one_way(&four, &[Host(4)]))?;
-        without(&cluster, "no node receives from web4", &[4], &one_way(&[Host(4)], &four))?;
-        let alone = between(&[Host(1)], &[2, 3, 4, 5].map(Host));
+        without(&cluster, "web4 receives from no node", &[4], &one_way_pairs(&four, &[Host(4)]))?;
+        without(&cluster, "no node receives from web4", &[4], &one_way_pairs(&[Host(4)], &four))?;
+        let alone = pairs_between(&[Host(1)], &[2, 3, 4, 5].map(Host));
         without(&cluster, "web1 is cut off", &[1], &alone)?;
         flapping(&cluster).context("a flapping link")?;
     }
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }
 
 /// Heals the network and waits for all nodes. Only nodes in `lost` may appear in the fence requests after the first `since`.
 fn heal(cluster: &TestCluster<'_>, lost: &[u8], since: usize) -> Result<()> {
     cluster.heal()?;
     cluster.settles(&cluster.ids()).context("after the network was healed")?;
-    let fence_requests = cluster.asked()?.split_off(since);
+    let fence_requests = cluster.fence_requests()?.split_off(since);
     let spared = |a: &&String| !lost.iter().any(|&id| a.ends_with(&cluster.member(id).name()));
     ensure!(
         !fence_requests.iter().any(|a| spared(&a)),
@@ -58,9 +66,9 @@ fn blocked(cluster: &TestCluster<'_>, ids: &[u8]) -> Result<()> {
 /// Cuts the links in `pairs`, and asserts that the nodes in `lost` are excluded while the others continue.
 fn without(cluster: &TestCluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, Host)]) -> Result<()> {
     let others: Vec<u8> = cluster.ids().into_iter().filter(|id| !lost.contains(id)).collect();
-    let fence_requests = cluster.asked()?.len();
-    let since = cluster.lose(what, pairs)?;
-    let result = cluster.go_on(&others, &since).and_then(|_| {
+    let fence_requests = cluster.fence_requests()?.len();
+    let since = cluster.drop_traffic(what, pairs)?;
+    let result = cluster.wait_for_failover(&others, &since).and_then(|_| {
         blocked(cluster, lost)?;
         cluster.settles(&others)?;
         heal(cluster, lost, fence_requests)
@@ -70,18 +78,19 @@ fn without(cluster: &TestCluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, H
 
 /// No partition has a majority.
 fn two_and_two_and_one(cluster: &TestCluster<'_>) -> Result<()> {
-    let fence_requests = cluster.asked()?.len();
+    let fence_requests = cluster.fence_requests()?.len();
     let (some, others, last) = ([1, 2].map(Host), [3, 4].map(Host), [Host(5)]);
-    let lost = [between(&some, &others), between(&some, &last), between(&others, &last)].concat();
-    cluster.lose("the network splits in three", &lost)?;
+    let lost =
+        [pairs_between(&some, &others), pairs_between(&some, &last), pairs_between(&others, &last)].concat();
+    cluster.drop_traffic("the network splits in three", &lost)?;
     blocked(cluster, &cluster.ids())?;
     heal(cluster, &[], fence_requests)
 }
 
 /// Exactly one of web2 and web5 must be excluded, and no other node.
-fn one_of_two(cluster: &TestCluster<'_>, what: &str, lost: &[(Host, Host)]) -> Result<()> {
-    let fence_requests = cluster.asked()?.len();
-    let since = cluster.lose(what, lost)?;
+fn excludes_one_of_two(cluster: &TestCluster<'_>, what: &str, lost: &[(Host, Host)]) -> Result<()> {
+    let fence_requests = cluster.fence_requests()?.len();
+    let since = cluster.drop_traffic(what, lost)?;
     let partitions = [[1, 2, 3, 4], [1, 3, 4, 5]];
     let as_views = partitions.map(|side| side.map(u32::from).into_iter().collect::<BTreeSet<u32>>());
     let winner = until(WAIT_TIMEOUT, "a quorate view without one of the two", || {
@@ -89,13 +98,13 @@ fn one_of_two(cluster: &TestCluster<'_>, what: &str, lost: &[(Host, Host)]) -> R
         let views = lines.iter().filter(|l| l.at >= since.at).filter_map(super::log::view);
         Ok(views.filter(|v| v.quorate).find_map(|v| as_views.iter().position(|side| *side == v.nodes)))
     })?;
-    cluster.go_on(&partitions[winner], &since)?;
+    cluster.wait_for_failover(&partitions[winner], &since)?;
     cluster.settles(&partitions[winner])?;
     heal(cluster, &[2, 5], fence_requests)
 }
 
 fn flapping(cluster: &TestCluster<'_>) -> Result<()> {
-    let (host, others, fence_requests) = (Host(5), [1, 2, 3, 4], cluster.asked()?.len());
+    let (host, others, fence_requests) = (Host(5), [1, 2, 3, 4], cluster.fence_requests()?.len());
     let since = cluster.mark("web5's link flaps");
     // Outages shorter than, close to and longer than the failure detection time.
     for ms in [300, 900, 1100, 1500, 2500] {
@@ -109,7 +118,7 @@ fn flapping(cluster: &TestCluster<'_>) -> Result<()> {
     cluster.settles(&cluster.ids()).context("after the link was restored")?;
     let since = cluster.mark("the link stays down");
     cluster.star.cable(host, false)?;
-    let result = cluster.go_on(&others, &since).and_then(|_| cluster.settles(&others));
+    let result = cluster.wait_for_failover(&others, &since).and_then(|_| cluster.settles(&others));
     cluster.star.cable(host, true)?;
     result?;
     heal(cluster, &[5], fence_requests)

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use interop::node::AttachedDisk;
-use interop::star_network::{Host, between};
+use interop::star_network::{Host, pairs_between};
 use interop::target::tail;
 use testkit::command::{ChildGuard, TestCommand};
 use testkit::wait::until;
@@ -33,8 +33,10 @@ fn writer(device: &Path, log: &Path) -> Result<ChildGuard> {
 
 pub fn stopped(world: &ClusterEnv) -> Result<()> {
     let storage = world.storage("san")?;
-    let cluster = world
-        .cluster("stopped", &ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(3) })?;
+    let cluster = world.cluster(
+        "stopped",
+        &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(3) },
+    )?;
     cluster.settles(&[1, 2, 3])?;
     let three = cluster.member(3);
     StorageServer::import(three, DATA_IQN, true)?.context("the disk is not attached")?;
@@ -54,15 +56,18 @@ fn pause_and_resume(cluster: &TestCluster<'_>, storage: &StorageServer, alone: b
 
     let since = cluster.mark("SIGSTOP of web3, with writes in flight");
     let stopped = PauseGuard::new(three.node.pid()?)?;
-    cluster.go_on(&[1, 2], &since)?;
+    cluster.wait_for_failover(&[1, 2], &since)?;
     cluster.settles(&[1, 2])?;
-    cluster.member(1).says(since.at, &["fence \"web3\" success"])?;
+    cluster.member(1).wait_for_log(since.at, &["fence \"web3\" success"])?;
     // From here on, other nodes may use the blocks that web3 was writing.
     let fenced = content()?;
     std::thread::sleep((since.at + cluster.detection()? * 2).saturating_sub(now()));
-    ensure!(writer.runs(), "the writer exited while its node was paused:\n{}", tail(&log, 20));
+    ensure!(writer.is_running(), "the writer exited while its node was paused:\n{}", tail(&log, 20));
     if alone {
-        cluster.lose("web3 loses contact with the other nodes", &between(&[Host(3)], &[Host(1), Host(2)]))?;
+        cluster.drop_traffic(
+            "web3 loses contact with the other nodes",
+            &pairs_between(&[Host(3)], &[Host(1), Host(2)]),
+        )?;
     }
     let resumed_at = cluster.mark("SIGCONT of web3").at;
     drop(stopped);
@@ -73,9 +78,9 @@ fn pause_and_resume(cluster: &TestCluster<'_>, storage: &StorageServer, alone: b
     let error = writer_log.lines().rfind(|l| l.contains("error")).unwrap_or_default();
     cluster.story.mark(format!("the writer exited with {status}: {error}"));
     if alone {
-        three.says(resumed_at, &["the storage refuses this node"])?;
+        three.wait_for_log(resumed_at, &["the storage refuses this node"])?;
     }
-    three.says(resumed_at, &["this node was evicted from its cluster; ending its iSCSI sessions"])?;
+    three.wait_for_log(resumed_at, &["this node was evicted from its cluster; ending its iSCSI sessions"])?;
     ensure!(content()? == fenced, "a write of a fenced node reached the storage");
     cluster.story.mark("the disk is unchanged since web3 was fenced");
     cluster.heal()?;

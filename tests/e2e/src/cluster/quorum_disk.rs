@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::star_network::{Host, STORAGE, between};
+use interop::star_network::{Host, STORAGE, pairs_between};
 use testkit::wait::until;
 
 use super::ClusterEnv;
@@ -34,7 +34,11 @@ const FULL_CLUSTER_STATUS: [&str; 5] =
 fn with_disk<'a>(world: &'a ClusterEnv, name: &str) -> Result<(StorageServer, TestCluster<'a>)> {
     let storage = world.storage(&format!("san-{name}"))?;
     let more = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"2\" label=\"{LABEL}\"/>");
-    let spec = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(4) };
+    let spec = ClusterSpec {
+        device: StorageServer::fence_device_attributes(),
+        extra_config: more,
+        ..ClusterSpec::nodes(4)
+    };
     let cluster = world.cluster(name, &spec)?;
     cluster.settles(&cluster.ids())?;
     for member in &cluster.members {
@@ -50,16 +54,16 @@ fn with_disk<'a>(world: &'a ClusterEnv, name: &str) -> Result<(StorageServer, Te
 /// In a two-two split, the quorum disk breaks the tie in favor of a partition that can reach it.
 pub fn halves(world: &ClusterEnv) -> Result<()> {
     let (_storage, cluster) = with_disk(world, "halves")?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     let (low, high) = ([1, 2], [3, 4]);
-    let cut = between(&low.map(Host), &high.map(Host));
+    let cut = pairs_between(&low.map(Host), &high.map(Host));
     // The master is web1 or web2. In the second scenario, these two also lose access to the disk.
-    let no_disk = [&cut[..], &between(&low.map(Host), &[STORAGE])].concat();
+    let no_disk = [&cut[..], &pairs_between(&low.map(Host), &[STORAGE])].concat();
     for (what, lost, winners, losers) in [
         ("the network splits in two", cut, low, high),
         ("the network splits in two, and web1 and web2 lose the disk", no_disk, high, low),
     ] {
-        cluster.lose(what, &lost)?;
+        cluster.drop_traffic(what, &lost)?;
         cluster.settles(&winners).with_context(|| format!("{winners:?} without {losers:?}"))?;
         await_status_lines(&cluster, winners[0], &["Quorum device votes: 2"])?;
         for id in losers {
@@ -72,14 +76,14 @@ pub fn halves(world: &ClusterEnv) -> Result<()> {
         cluster.settles(&cluster.ids()).with_context(|| format!("{losers:?} rejoin"))?;
         await_status_lines(&cluster, losers[0], &FULL_CLUSTER_STATUS)?;
     }
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }
 
 /// Kills three of four nodes. The disk's votes are lost with its master until the lowest surviving node takes over.
-pub fn three_die(world: &ClusterEnv, victims: [u8; 3]) -> Result<()> {
+pub fn survives_three_failures(world: &ClusterEnv, victims: [u8; 3]) -> Result<()> {
     let (_storage, mut cluster) = with_disk(world, &victims.map(|id| id.to_string()).concat())?;
     let mut left = cluster.ids();
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     leave_and_rejoin(&cluster, left[1])?;
     for victim in victims {
         left.retain(|&id| id != victim);
@@ -95,7 +99,7 @@ pub fn three_die(world: &ClusterEnv, victims: [u8; 3]) -> Result<()> {
     }
     await_status_lines(&cluster, left[0], &FULL_CLUSTER_STATUS).context("all nodes have returned")?;
     cluster.settles(&cluster.ids())?;
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }
 
 /// A node leaves gracefully and rejoins without any fencing.
@@ -120,9 +124,9 @@ fn fenced(cluster: &TestCluster<'_>, survivors: &[u8], victim: u8, since: Durati
     let (last, fencing) =
         (format!("fenced: fence {name:?} success"), format!("fenced: fencing node {name:?}"));
     let not_a_member = format!("fenced: {name} not a cluster member after 0 sec post_fail_delay");
-    one.says(since, &[&last])?;
+    one.wait_for_log(since, &[&last])?;
     let lines = steps(&one.log()?, since, &["[CLM] Members Left:", &not_a_member, &fencing, &last])?;
-    let evicted = one.says(since, &[&format!("qdiskd: Node {victim} evicted")])?;
+    let evicted = one.wait_for_log(since, &[&format!("qdiskd: Node {victim} evicted")])?;
     let after = |line: &LogLine| line.at.saturating_sub(since).as_millis();
     cluster.story.mark(format!(
         "{name} was out of the view after {} ms, fenced by the target after {} ms, evicted from the quorum disk after {} ms",

@@ -55,7 +55,7 @@ fn poll_node(node: u32, root: &Root, stop: &AtomicBool, sender: &mpsc::Sender<Qu
             continue;
         };
         let members =
-            status.nodes.iter().filter(|n| n.standing != NodeStanding::Away).map(|n| n.id.0).collect();
+            status.nodes.iter().filter(|n| n.standing != NodeStanding::Absent).map(|n| n.id.0).collect();
         let (epoch, quorate) = (status.generation, status.quorum.quorate);
         let at = Instant::now();
         if sender
@@ -70,12 +70,12 @@ fn poll_node(node: u32, root: &Root, stop: &AtomicBool, sender: &mpsc::Sender<Qu
 /// Returns the daemon's run-queue wait time, or zero if the daemon is gone.
 fn run_queue_delay(root: &Root) -> Duration {
     let pid = std::fs::read_to_string(root.join("/run/plinth/plinthd.pid")).ok();
-    pid.and_then(|pid| scheduling_delay::stood(pid.trim().parse().ok()?).ok()).unwrap_or_default()
+    pid.and_then(|pid| scheduling_delay::run_queue_wait(pid.trim().parse().ok()?).ok()).unwrap_or_default()
 }
 
 impl QuorumMonitor {
     /// Starts polling the nodes with these root directories.
-    pub fn begin(nodes: impl IntoIterator<Item = (u32, Root)>) -> Self {
+    pub fn start(nodes: impl IntoIterator<Item = (u32, Root)>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (sender, samples) = mpsc::channel();
         let thread = |(node, root): (u32, Root)| {
@@ -88,7 +88,7 @@ impl QuorumMonitor {
 
     /// Stops polling, and asserts that no node claimed quorum for longer than `limit` after others had formed a view without it.
     /// Returns the number of replies.
-    pub fn judge(mut self, limit: Duration) -> Result<usize> {
+    pub fn stop_and_verify(mut self, limit: Duration) -> Result<usize> {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
             thread.join().map_err(|_| anyhow!("a polling thread panicked"))?;
@@ -106,7 +106,7 @@ impl Drop for QuorumMonitor {
     }
 }
 
-/// Implements the check of [`QuorumMonitor::judge`]. `samples` must be sorted by time.
+/// Implements the check of [`QuorumMonitor::stop_and_verify`]. `samples` must be sorted by time.
 fn check(samples: &[QuorumSample], limit: Duration) -> Result<()> {
     // The first reply of each quorate view.
     let mut views: Vec<&QuorumSample> = Vec::new();

@@ -41,7 +41,7 @@ impl PacketCapture {
     }
 
     /// Captures the cluster's datagrams with their IP headers for `time`. A datagram may appear more than once.
-    pub fn hear(&self, time: Duration) -> Result<Vec<Vec<u8>>> {
+    pub fn capture(&self, time: Duration) -> Result<Vec<Vec<u8>>> {
         let end = Instant::now() + time;
         let (mut captured, mut buffer) = (Vec::new(), vec![0; 65_536]);
         while Instant::now() < end {

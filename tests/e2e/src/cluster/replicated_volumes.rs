@@ -12,7 +12,9 @@ use interop::target::tail;
 use testkit::wait::until;
 
 use super::ClusterEnv;
-use super::dual_primary::{BLOCK, DISK_MIB, aligned, both_say, drbdadm, prepare, whole};
+use super::dual_primary::{
+    BLOCK, DISK_MIB, aligned, drbdadm, prepare, wait_for_both_outputs, wait_until_both_primary,
+};
 use super::fixture::{ClusterSpec, Member, TestCluster, WAIT_TIMEOUT};
 use super::log::LogLine;
 use super::storage_server::StorageServer;
@@ -32,7 +34,7 @@ fn volumes(member: &Member) -> Result<Vec<String>> {
     Ok(all)
 }
 
-fn both_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
+fn assert_volumes_on_both(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
     for member in &cluster.members {
         let seen = volumes(member)?;
         ensure!(seen == expected, "{} sees {seen:?}, expected {expected:?}", member.name());
@@ -101,7 +103,7 @@ pub fn is_refused(member: &Member, command: &str, expected: &str) -> Result<()> 
 fn exclusive_activation(cluster: &TestCluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     is_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
-    both_see(cluster, &["shared:a"])?;
+    assert_volumes_on_both(cluster, &["shared:a"])?;
     let device = one.ok("plinth attach /dev/vg0/shared")?;
     testkit::command::TestCommand::new("mkfs.ext4").args(["-q", "-F", device.trim(), "8M"]).success()?;
     one.ok("plinth detach /dev/vg0/shared")?;
@@ -143,14 +145,14 @@ fn renamed(cluster: &TestCluster<'_>) -> Result<()> {
 }
 
 /// Brings the replica up with identical disks and both nodes secondary.
-fn pair(cluster: &TestCluster<'_>) -> Result<()> {
+fn bring_up_replica(cluster: &TestCluster<'_>) -> Result<()> {
     for member in &cluster.members {
         drbdadm(member, "-- --force create-md r0")?;
         drbdadm(member, "up r0")?;
     }
-    both_say(cluster, "cstate", "Connected")?;
+    wait_for_both_outputs(cluster, "cstate", "Connected")?;
     drbdadm(cluster.member(1), "-- --clear-bitmap new-current-uuid r0")?;
-    both_say(cluster, "dstate", "UpToDate/UpToDate")
+    wait_for_both_outputs(cluster, "dstate", "UpToDate/UpToDate")
 }
 
 /// Configures no filter. Each node scans only the directory of its own disk, and none of the test host's devices.
@@ -231,7 +233,7 @@ fn concurrent_creates(cluster: &TestCluster<'_>) -> Result<Vec<String>> {
     })?;
     let names: Vec<String> = NODES.into_iter().flat_map(names).collect();
     let inactive: Vec<String> = names.iter().map(|name| format!("{name}:")).collect();
-    both_see(
+    assert_volumes_on_both(
         cluster,
         &std::iter::once("shared:a").chain(inactive.iter().map(String::as_str)).collect::<Vec<_>>(),
     )?;
@@ -265,11 +267,11 @@ fn dies_with_the_lock(cluster: &mut TestCluster<'_>, dir: &Path) -> Result<()> {
     drop(holder);
     cluster.launch(1)?;
     cluster.settles(&NODES)?;
-    whole(cluster)
+    wait_until_both_primary(cluster)
 }
 
 fn await_both_see(cluster: &TestCluster<'_>, expected: &[&str]) -> Result<()> {
-    until(WAIT_TIMEOUT, "both nodes see all volumes", || Ok(both_see(cluster, expected).ok()))
+    until(WAIT_TIMEOUT, "both nodes see all volumes", || Ok(assert_volumes_on_both(cluster, expected).ok()))
         .with_context(|| format!("{:?}", cluster.members.iter().map(volumes).collect::<Vec<_>>()))
 }
 
@@ -289,7 +291,7 @@ fn stopped_and_rebooted(cluster: &mut TestCluster<'_>) -> Result<()> {
     }
     cluster.settles(&NODES)?;
     cluster.members.iter().try_for_each(|member| drbdadm(member, "up r0").map(drop))?;
-    both_say(cluster, "dstate", "UpToDate/UpToDate")?;
+    wait_for_both_outputs(cluster, "dstate", "UpToDate/UpToDate")?;
     cluster.members.iter().try_for_each(|member| drbdadm(member, "primary r0").map(drop))?;
     await_both_see(cluster, &["after:", "alone:a", "shared:a"])?;
     let device = attach(cluster.member(2))?;
@@ -309,11 +311,15 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     settings(&dir)?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
-    let spec = ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) };
+    let spec = ClusterSpec {
+        device: StorageServer::fence_device_attributes(),
+        extra_config: more,
+        ..ClusterSpec::nodes(2)
+    };
     let mut cluster = world.cluster("volumes", &spec)?;
     cluster.members.iter().try_for_each(|member| member.ok("lvmconf --enable-cluster").map(drop))?;
     cluster.settles(&NODES)?;
-    pair(&cluster)?;
+    bring_up_replica(&cluster)?;
 
     let (one, two) = (cluster.member(1), cluster.member(2));
     drbdadm(one, "primary r0")?;
@@ -322,7 +328,7 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     one.ok("lvcreate -y -L 8M -n shared vg0")?;
     only_primaries_have_it(&cluster, &dir)?;
     drbdadm(two, "primary r0")?;
-    whole(&cluster)?;
+    wait_until_both_primary(&cluster)?;
     await_both_see(&cluster, &["shared:a"])?;
     extended(&cluster)?;
 
@@ -332,9 +338,9 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
     is_refused(two, "lvchange -aey vg0/shared", "in use on node 1")?;
     one.ok("lvchange -an vg0/shared")?;
     two.ok("lvchange -ay vg0/shared")?;
-    both_see(&cluster, &["shared:a"])?;
+    assert_volumes_on_both(&cluster, &["shared:a"])?;
     exclusive_activation(&cluster)?;
-    both_see(&cluster, &["shared:a"])?;
+    assert_volumes_on_both(&cluster, &["shared:a"])?;
     renamed(&cluster)?;
 
     let names: Vec<String> = concurrent_creates(&cluster)?.iter().map(|name| format!("vg0/{name}")).collect();

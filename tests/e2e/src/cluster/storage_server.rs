@@ -55,7 +55,7 @@ impl StorageServer {
     }
 
     /// Returns the attributes of a fence device that uses this server.
-    pub fn fences() -> String {
+    pub fn fence_device_attributes() -> String {
         format!("agent=\"fence_plinth\" ipaddr=\"{}\"", STORAGE.address())
     }
 

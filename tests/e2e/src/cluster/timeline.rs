@@ -54,7 +54,7 @@ impl Timeline {
     }
 
     /// Prints the timeline and clears it.
-    pub fn tell(&self, logs: &[DaemonLog]) -> Result<()> {
+    pub fn print_and_clear(&self, logs: &[DaemonLog]) -> Result<()> {
         let mut marks = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
         marks.sort_by_key(|m| m.at);
         let Some(end) = marks.last().map(|m| m.at) else { return Ok(()) };
@@ -65,13 +65,13 @@ impl Timeline {
                 all.filter(|l| l.at <= end && INCLUDED_PREFIXES.iter().any(|t| l.text.starts_with(t)));
             lines.extend(included.map(|line| (line, by.clone())));
         }
-        print!("{}", text(&marks, &gather(lines)));
+        print!("{}", text(&marks, &merge_identical_lines(lines)));
         Ok(())
     }
 }
 
 /// Merges identical lines that nodes logged at about the same time.
-fn gather(mut lines: Vec<(LogLine, String)>) -> Vec<TimelineEntry> {
+fn merge_identical_lines(mut lines: Vec<(LogLine, String)>) -> Vec<TimelineEntry> {
     lines.sort_by_key(|(line, _)| line.at);
     let mut all: Vec<TimelineEntry> = Vec::new();
     let mut last: BTreeMap<String, usize> = BTreeMap::new();
@@ -114,7 +114,7 @@ mod tests {
         let line = |ms, text: &str| LogLine { at: Duration::from_millis(ms), text: text.to_owned() };
         let lines = [(1020, "x", "web2"), (1000, "x", "web1"), (900, "early", "web1"), (3000, "x", "web1")];
         let lines = lines.map(|(ms, text, name)| (line(ms, text), name.to_owned())).to_vec();
-        let output = text(&[line(950, "kill"), line(2000, "start")], &gather(lines));
+        let output = text(&[line(950, "kill"), line(2000, "start")], &merge_identical_lines(lines));
         let wanted = "  00:00:00.950 kill\n       +50 ms  web1 web2: x\n  00:00:02.000 start\n     +1000 ms  web1: x\n";
         assert_eq!(output, wanted);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use interop::star_network::{Host, STORAGE, between};
+use interop::star_network::{Host, STORAGE, pairs_between};
 use testkit::wait::until;
 
 use super::ClusterEnv;
@@ -11,16 +11,20 @@ use super::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
 use super::log::view;
 use super::storage_server::StorageServer;
 
-pub fn alone(world: &ClusterEnv) -> Result<()> {
+pub fn one_node_survives_partition(world: &ClusterEnv) -> Result<()> {
     let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-    let cluster = world.cluster("two", &ClusterSpec { more, ..ClusterSpec::nodes(2) })?;
+    let cluster = world.cluster("two", &ClusterSpec { extra_config: more, ..ClusterSpec::nodes(2) })?;
     cluster.power()?;
     partition_and_kill(cluster).context("with two_node")?;
     let _storage = world.storage("san")?;
     let more = format!("<quorumd witness=\"{}\"/>", STORAGE.address());
     let cluster = world.cluster(
         "witness",
-        &ClusterSpec { device: StorageServer::fences(), more, ..ClusterSpec::nodes(2) },
+        &ClusterSpec {
+            device: StorageServer::fence_device_attributes(),
+            extra_config: more,
+            ..ClusterSpec::nodes(2)
+        },
     )?;
     partition_and_kill(cluster).context("with a witness")
 }
@@ -28,24 +32,25 @@ pub fn alone(world: &ClusterEnv) -> Result<()> {
 /// Restarts the first node while the second is dead.
 pub fn starts(world: &ClusterEnv) -> Result<()> {
     let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-    let mut cluster = world.cluster("start", &ClusterSpec { more, join: 1, ..ClusterSpec::nodes(2) })?;
+    let mut cluster =
+        world.cluster("start", &ClusterSpec { extra_config: more, join: 1, ..ClusterSpec::nodes(2) })?;
     cluster.power()?;
     cluster.settles(&[1, 2])?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     cluster.kill(2)?;
     cluster.settles(&[1])?;
-    let before = cluster.asked()?.len();
+    let before = cluster.fence_requests()?.len();
     cluster.member_mut(1).node.stop()?;
     cluster.launch(1)?;
     cluster.settles(&[1]).context("the node starts alone")?;
-    let fence_requests = cluster.asked()?.split_off(before);
+    let fence_requests = cluster.fence_requests()?.split_off(before);
     ensure!(
         fence_requests.iter().any(|a| a == "off web2"),
         "web2 was not fenced at startup: {fence_requests:?}"
     );
     cluster.launch(2)?;
     cluster.settles(&[1, 2])?;
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }
 
 /// Waits until one of the two nodes continues alone, and returns its ID.
@@ -63,15 +68,16 @@ fn winner(cluster: &TestCluster<'_>, since: Duration) -> Result<u8> {
 
 fn partition_and_kill(mut cluster: TestCluster<'_>) -> Result<()> {
     cluster.settles(&[1, 2])?;
-    let watch = cluster.watch();
-    let since = cluster.lose("the two nodes lose contact", &between(&[Host(1)], &[Host(2)]))?.at;
+    let watch = cluster.start_quorum_monitor();
+    let since =
+        cluster.drop_traffic("the two nodes lose contact", &pairs_between(&[Host(1)], &[Host(2)]))?.at;
     let winner = winner(&cluster, since)?;
     let loser = 3 - winner;
     cluster.settles(&[winner])?;
     // The loser is either powered off or knows that it has no quorum.
-    let is_off = !cluster.member_mut(loser).node.runs();
+    let is_off = !cluster.member_mut(loser).node.is_running();
     ensure!(is_off || cluster.member(loser).run("clustat -Q")?.code == Some(1), "both nodes are quorate");
-    ensure!(cluster.member_mut(winner).node.runs(), "the nodes fenced each other");
+    ensure!(cluster.member_mut(winner).node.is_running(), "the nodes fenced each other");
     cluster.heal()?;
     if is_off {
         cluster.launch(loser)?;
@@ -81,9 +87,9 @@ fn partition_and_kill(mut cluster: TestCluster<'_>) -> Result<()> {
     for victim in [1, 2] {
         let since = cluster.kill(victim)?.at;
         cluster.settles(&[3 - victim]).with_context(|| format!("after web{victim} was killed"))?;
-        cluster.member(3 - victim).says(since, &[&format!("fence \"web{victim}\" success")])?;
+        cluster.member(3 - victim).wait_for_log(since, &[&format!("fence \"web{victim}\" success")])?;
         cluster.launch(victim)?;
         cluster.settles(&[1, 2])?;
     }
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }

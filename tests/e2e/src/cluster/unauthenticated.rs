@@ -30,7 +30,7 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 struct NodeSnapshot {
     epoch: u64,
     handshakes: f64,
-    foreign: f64,
+    foreign_datagrams: f64,
     /// The number of datagrams that the node has read.
     read: u64,
     cpu_ticks: u64,
@@ -42,7 +42,7 @@ fn state(cluster: &TestCluster<'_>, member: &Member) -> Result<NodeSnapshot> {
     Ok(NodeSnapshot {
         epoch: member.status()?.context("the node is not in a cluster")?.cluster.generation,
         handshakes: member.metric(cluster.star, "handshakes_total")?,
-        foreign: member.metric(cluster.star, "foreign_datagrams_total")?,
+        foreign_datagrams: member.metric(cluster.star, "foreign_datagrams_total")?,
         read: datagrams_read(&std::fs::read_to_string(format!("/proc/{pid}/net/snmp"))?)
             .context("/proc/PID/net/snmp")?,
         cpu_ticks: cpu_ticks(pid)?,
@@ -64,7 +64,7 @@ fn assert_unaffected(
 ) -> Result<()> {
     let before = cluster.members.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
     let since = cluster.mark(what).at;
-    let count = cluster.star.inside(NON_MEMBER, act).with_context(|| what.to_owned())?;
+    let count = cluster.star.run_in_namespace(NON_MEMBER, act).with_context(|| what.to_owned())?;
     // Wait longer than it takes to declare a silent node dead.
     std::thread::sleep(cluster.budget()?);
     cluster.settles(&cluster.ids()).with_context(|| what.to_owned())?;
@@ -90,17 +90,19 @@ fn assert_unaffected(
         cluster.story.mark(format!(
             "{name}: same view, no node fenced; {count} datagrams sent, {read} read, {} counted as foreign, no handshake, {} ms of \
              CPU, {grown} KiB",
-            after.foreign - before.foreign,
+            after.foreign_datagrams - before.foreign_datagrams,
             used.as_millis()
         ));
     }
     Ok(())
 }
 
-pub fn strangers(world: &ClusterEnv) -> Result<()> {
+pub fn unauthenticated_traffic_is_ignored(world: &ClusterEnv) -> Result<()> {
     let storage = world.storage("san")?;
-    let cluster = world
-        .cluster("strangers", &ClusterSpec { device: StorageServer::fences(), ..ClusterSpec::nodes(3) })?;
+    let cluster = world.cluster(
+        "strangers",
+        &ClusterSpec { device: StorageServer::fence_device_attributes(), ..ClusterSpec::nodes(3) },
+    )?;
     cluster.settles(&[1, 2, 3])?;
     let captured = capture_traffic(&cluster)?;
     let nodes = [1, 2, 3].map(|id| Host(id).address());
@@ -188,8 +190,9 @@ fn send_witness_garbage(to: Ipv4Addr) -> Result<()> {
 /// Captures the traffic while a node leaves and rejoins, so that the capture includes a handshake.
 fn capture_traffic(cluster: &TestCluster<'_>) -> Result<Vec<Vec<u8>>> {
     let captured = std::thread::scope(|scope| {
-        let listening =
-            scope.spawn(|| cluster.star.at_switch(|| PacketCapture::open()?.hear(Duration::from_secs(3))));
+        let listening = scope.spawn(|| {
+            cluster.star.run_in_switch_namespace(|| PacketCapture::open()?.capture(Duration::from_secs(3)))
+        });
         let three = cluster.member(3);
         let rejoined = three.ok("cman_tool leave").and_then(|_| three.ok("cman_tool join -w -q -t 60"));
         let captured = listening.join().map_err(|_| anyhow::anyhow!("the listener panicked"))?;
@@ -211,7 +214,7 @@ fn wrong_key(cluster: &TestCluster<'_>) -> Result<()> {
     std::fs::write(&key, [7; CLUSTER_KEY.len()])?;
     let since = cluster.mark("web3 joins with a different key").at;
     three.ok("cman_tool join")?;
-    three.says(since, &["[TOTEM] view ", ": nodes 3, not quorate"])?;
+    three.wait_for_log(since, &["[TOTEM] view ", ": nodes 3, not quorate"])?;
     std::thread::sleep(cluster.budget()?);
     ensure!(three.run("clustat -Q")?.code == Some(1), "web3 is quorate with a different key");
     for (member, before) in others.iter().zip(before) {

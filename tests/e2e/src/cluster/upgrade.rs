@@ -79,7 +79,7 @@ pub fn rolling(world: &ClusterEnv) -> Result<()> {
 pub fn mixed(world: &ClusterEnv) -> Result<()> {
     let (_storage, mut cluster) = start(world, &release(world)?, "mixed")?;
     upgrade(world, &mut cluster, 2)?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     for (version, id) in [(2, 1), (3, 2)] {
         configure(&cluster, id, version)?;
     }
@@ -94,7 +94,7 @@ pub fn mixed(world: &ClusterEnv) -> Result<()> {
         cluster.launch(victim)?;
         cluster.settles(&NODES)?;
     }
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }
 
 fn release(world: &ClusterEnv) -> Result<Programs> {
@@ -107,7 +107,12 @@ fn start<'a>(world: &'a ClusterEnv, old: &Programs, name: &str) -> Result<(Stora
     let storage = StorageServer::start(&world.star, old, &dir(&format!("san-{name}")), DATA_BYTES)?;
     let more = format!("<quorumd interval=\"1\" tko=\"5\" votes=\"2\" label=\"{LABEL}\"/>");
     let dead_ms = world.options.token.into();
-    let spec = ClusterSpec { device: StorageServer::fences(), more, dead_ms, ..ClusterSpec::nodes(3) };
+    let spec = ClusterSpec {
+        device: StorageServer::fence_device_attributes(),
+        extra_config: more,
+        dead_ms,
+        ..ClusterSpec::nodes(3)
+    };
     let cluster = TestCluster::start((&world.star, &world.story), old, &dir(name), &spec)?;
     cluster.settles(&NODES)?;
     for member in &cluster.members {
@@ -139,13 +144,13 @@ fn roll(
     order: &[UpgradeHost],
 ) -> Result<()> {
     let mut loads = cluster.members.iter().map(load).collect::<Result<Vec<_>>>()?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     all_write(&storage.data, &mut loads)?;
     for &host in order {
         match host {
             UpgradeHost::Node(id) => {
                 let index = usize::from(id) - 1;
-                end(cluster, id, loads.remove(index))?;
+                finish_load(cluster, id, loads.remove(index))?;
                 upgrade(world, cluster, id)?;
                 loads.insert(index, load(cluster.member(id))?);
             }
@@ -158,9 +163,9 @@ fn roll(
         all_write(&storage.data, &mut loads)?;
     }
     for (id, load) in NODES.into_iter().zip(loads) {
-        end(cluster, id, load)?;
+        finish_load(cluster, id, load)?;
     }
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }
 
 fn disk(member: &Member) -> Result<PathBuf> {
@@ -172,8 +177,8 @@ fn load(member: &Member) -> Result<FioLoad> {
     FioLoad::steady(&disk(member)?, first..first + MIB_PER_NODE, member.node.root())
 }
 
-fn end(cluster: &TestCluster<'_>, id: u8, load: FioLoad) -> Result<()> {
-    let slowest = load.end().with_context(|| format!("the load of web{id}"))?.as_millis();
+fn finish_load(cluster: &TestCluster<'_>, id: u8, load: FioLoad) -> Result<()> {
+    let slowest = load.stop_and_verify().with_context(|| format!("the load of web{id}"))?.as_millis();
     cluster.story.mark(format!("web{id}: no errors or mismatches; the slowest request took {slowest} ms"));
     Ok(())
 }
@@ -183,7 +188,7 @@ fn end(cluster: &TestCluster<'_>, id: u8, load: FioLoad) -> Result<()> {
 fn all_write(data: &Path, loads: &mut [FioLoad]) -> Result<()> {
     let before = std::fs::read(data)?;
     until(WAIT_TIMEOUT, "each node writes", || {
-        loads.iter_mut().try_for_each(FioLoad::goes_on)?;
+        loads.iter_mut().try_for_each(FioLoad::assert_running)?;
         let now = std::fs::read(data)?;
         let size = (MIB_PER_NODE << 20) as usize;
         let mut parts = before.chunks(size).zip(now.chunks(size)).skip(1);

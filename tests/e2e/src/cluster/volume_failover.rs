@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use interop::star_network::{Host, between};
+use interop::star_network::{Host, pairs_between};
 use interop::target::sparse_file;
 use testkit::wait::until;
 
@@ -91,7 +91,7 @@ fn concurrent_changes(cluster: &TestCluster<'_>) -> Result<()> {
 }
 
 /// The owner dies and the other node takes over the volume group. The former owner must not reactivate it after rejoining.
-fn taken_over(cluster: &mut TestCluster<'_>) -> Result<()> {
+fn volume_group_fails_over(cluster: &mut TestCluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     one.ok("vgchange --systemid web1 ha")?;
     one.ok("vgchange -ay ha")?;
@@ -108,7 +108,10 @@ fn taken_over(cluster: &mut TestCluster<'_>) -> Result<()> {
     cluster.launch(1)?;
     cluster.settles(&NODES)?;
     let (one, two) = (cluster.member(1), cluster.member(2));
-    one.says(since, &["cannot reactivate the volume yet", "vg=ha lv=data ", "its system ID is web2"])?;
+    one.wait_for_log(
+        since,
+        &["cannot reactivate the volume yet", "vg=ha lv=data ", "its system ID is web2"],
+    )?;
     is_refused(one, "vgchange -ay ha", "system ID web2")?;
     assert_active_on(cluster, "ha/data", &[2])?;
     one.ok("vgchange -an ha")?;
@@ -206,8 +209,8 @@ fn node_by_node(cluster: &TestCluster<'_>) -> Result<()> {
 /// Node 1 is cut off and cannot be fenced. It must refuse changes with a reason, but can still report and deactivate.
 fn without_quorum(cluster: &TestCluster<'_>) -> Result<()> {
     let one = cluster.member(1);
-    cluster.answer(false)?;
-    cluster.lose("web1 is cut off", &between(&[Host(1)], &[Host(2), Host(3)]))?;
+    cluster.set_fence_device_works(false)?;
+    cluster.drop_traffic("web1 is cut off", &pairs_between(&[Host(1)], &[Host(2), Host(3)]))?;
     until(WAIT_TIMEOUT, "web1 has no quorum", || {
         Ok(one.status()?.filter(|status| !status.cluster.quorum.quorate))
     })?;
@@ -222,7 +225,7 @@ fn without_quorum(cluster: &TestCluster<'_>) -> Result<()> {
     );
     one.ok("lvchange -an vg/data")?;
     assert_active_on(cluster, "vg/data", &[])?;
-    cluster.answer(true)?;
+    cluster.set_fence_device_works(true)?;
     cluster.heal()?;
     cluster.settles(&NODES)?;
     cluster.member(2).ok("lvchange -aey vg/data").map(drop)
@@ -243,7 +246,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
         devices.split_whitespace().find(|word| word.starts_with("/dev/disk/by-id/")).context("no LUN")?;
     unshared(&cluster, lun).context("a group without locks")?;
     concurrent_changes(&cluster).context("concurrent changes")?;
-    taken_over(&mut cluster).context("a takeover")?;
+    volume_group_fails_over(&mut cluster).context("a takeover")?;
     not_seen_by_all(&cluster, &dir, lun).context("a group that one node does not see")?;
     just_joined(&cluster, &dir).context("a node that has just joined")?;
     placeholder_daemons(&cluster).context("clvmd and lvmlockd")?;

@@ -26,7 +26,7 @@ pub struct FioLoad {
 }
 
 impl FioLoad {
-    /// Runs two jobs on files in `dir` until [`FioLoad::end`]: one with a deep queue and direct I/O, and one that syncs often.
+    /// Runs two jobs on files in `dir` until [`FioLoad::stop_and_verify`]: one with a deep queue and direct I/O, and one that syncs often.
     pub fn on_files(dir: &Path) -> Result<Self> {
         let at = format!("--directory={}", dir.display());
         let synced = ["--name=synced", "--ioengine=psync", "--bs=4k", "--size=8m", "--fsync=16"];
@@ -38,20 +38,20 @@ impl FioLoad {
         )
     }
 
-    /// Runs on the first 128 MiB of a device until [`FioLoad::end`].
+    /// Runs on the first 128 MiB of a device until [`FioLoad::stop_and_verify`].
     pub fn on_device(device: &Path, log_dir: &Path) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         Self::start(&at, &[&DEEP_QUEUE_JOB[..], &["--size=128m", JSON]].concat(), log_dir, ENDLESS_SECONDS)
     }
 
     /// Runs on the range `mib` of a device for `seconds`.
-    pub fn on_part(device: &Path, mib: Range<u64>, log_dir: &Path, seconds: u64) -> Result<Self> {
+    pub fn start_on_range(device: &Path, mib: Range<u64>, log_dir: &Path, seconds: u64) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
         Self::start(&at, &[&DEEP_QUEUE_JOB[..], &[&offset, &size]].concat(), log_dir, seconds)
     }
 
-    /// Runs on the range `mib` of a device at a modest rate until [`FioLoad::end`].
+    /// Runs on the range `mib` of a device at a modest rate until [`FioLoad::stop_and_verify`].
     pub fn steady(device: &Path, mib: Range<u64>, log_dir: &Path) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
@@ -61,18 +61,18 @@ impl FioLoad {
         Self::start(&at, &[&job[..], &more].concat(), log_dir, ENDLESS_SECONDS)
     }
 
-    /// Lets the load run for at least `seconds` in total, then calls [`FioLoad::end`].
-    pub fn end_after(mut self, seconds: u64) -> Result<()> {
+    /// Lets the load run for at least `seconds` in total, then calls [`FioLoad::stop_and_verify`].
+    pub fn stop_after(mut self, seconds: u64) -> Result<()> {
         let duration = Duration::from_secs(seconds);
         until(duration, "the load has run long enough", || {
-            self.goes_on().map(|()| (self.started.elapsed() >= duration).then_some(()))
+            self.assert_running().map(|()| (self.started.elapsed() >= duration).then_some(()))
         })?;
-        self.end().map(drop)
+        self.stop_and_verify().map(drop)
     }
 
     /// Stops an endless load, and asserts that no I/O or verification failed. Returns the latency of the slowest request.
-    pub fn end(mut self) -> Result<Duration> {
-        self.goes_on()?;
+    pub fn stop_and_verify(mut self) -> Result<Duration> {
+        self.assert_running()?;
         TestCommand::new("kill").args(["-INT", &self.fio.pid().to_string()]).success()?;
         ensure!(!self.fio.wait(VERIFY_TIMEOUT)?.1, "fio did not exit; its log:\n{}", tail(&self.log, 30));
         let text = std::fs::read_to_string(&self.log).context("fio's log")?;
@@ -120,8 +120,8 @@ impl FioLoad {
     }
 
     /// Asserts that fio is still running.
-    pub fn goes_on(&mut self) -> Result<()> {
-        ensure!(self.fio.runs(), "fio ended early:\n{}", tail(&self.log, 30));
+    pub fn assert_running(&mut self) -> Result<()> {
+        ensure!(self.fio.is_running(), "fio ended early:\n{}", tail(&self.log, 30));
         Ok(())
     }
 
@@ -143,14 +143,14 @@ impl FioLoad {
 
 /// The kernel log from a given time on. The log is a ring buffer, so old lines may be lost.
 pub struct KernelLog {
-    begin_s: f64,
+    start_seconds: f64,
 }
 
 impl KernelLog {
     /// Starts at the current end of the log.
     pub fn new() -> Result<Self> {
         let begin_s = lines()?.iter().map(|(at, _)| *at).fold(0.0, f64::max);
-        Ok(Self { begin_s })
+        Ok(Self { start_seconds: begin_s })
     }
 
     /// Returns the lines since the start that report errors of `device`.
@@ -158,7 +158,7 @@ impl KernelLog {
         let name = device.file_name().and_then(|n| n.to_str()).context("a device's name")?;
         let of_device = |l: &str| l.contains(&format!("dev {name},")) || l.contains(&format!("({name})"));
         let mut lines = lines()?;
-        lines.retain(|(at, l)| *at > self.begin_s && l.contains("rror") && of_device(l));
+        lines.retain(|(at, l)| *at > self.start_seconds && l.contains("rror") && of_device(l));
         Ok(lines.into_iter().map(|(_, l)| l).collect())
     }
 }

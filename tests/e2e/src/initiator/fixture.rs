@@ -89,7 +89,7 @@ pub fn only(mut disks: Vec<AttachedDisk>) -> Result<AttachedDisk> {
 }
 
 /// Waits until the node has a disk in the state `running`.
-pub fn comes_back(node: &Node) -> Result<AttachedDisk> {
+pub fn wait_for_running_disk(node: &Node) -> Result<AttachedDisk> {
     until(DISK_APPEAR_TIMEOUT, "a running disk", || {
         let disks = node.attached()?;
         Ok(disks.into_iter().find(|d| d.state == "running"))

@@ -17,7 +17,7 @@ use crate::CaseRegistry;
 use crate::net::{TARGET, TARGET_SECOND_LINK, portal};
 use crate::target_fixture::{IQN, PauseGuard, TargetEnv};
 use fio_load::{FioLoad, KernelLog};
-use fixture::{MountGuard, check_file_system, comes_back, make_file_system, only, paths};
+use fixture::{MountGuard, check_file_system, make_file_system, only, paths, wait_for_running_disk};
 use testkit::command::TestCommand;
 
 const MIB: u64 = 1 << 20;
@@ -56,8 +56,9 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
         daemon_killed(world, intensity)
     });
     registry.add_on_two_hosts("smoke::initiator", automatic);
-    registry.add_on_two_hosts("e2e::initiator::stuck_target_blocks_no_command", stuck);
-    registry.add_on_two_hosts("e2e::initiator::uses_open_iscsi_records", taken_over);
+    registry
+        .add_on_two_hosts("e2e::initiator::stuck_target_blocks_no_command", stuck_target_blocks_no_command);
+    registry.add_on_two_hosts("e2e::initiator::uses_open_iscsi_records", adopts_open_iscsi_database);
 }
 
 /// Kills and restarts the target `kills` times, spread evenly over the load's duration.
@@ -73,12 +74,12 @@ fn survives(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     let pause = Duration::from_secs(intensity.load_seconds) / (intensity.kills + 1);
     for _ in 0..intensity.kills {
         std::thread::sleep(pause.saturating_sub(TARGET_DOWNTIME));
-        load.goes_on()?;
+        load.assert_running()?;
         target.kill()?;
         std::thread::sleep(TARGET_DOWNTIME);
         target.restart()?;
     }
-    load.end_after(intensity.load_seconds)?;
+    load.stop_after(intensity.load_seconds)?;
     mounted.unmount()?;
     check_file_system(&disk.device)?;
     let errors = kernel.errors(&disk.device)?;
@@ -130,26 +131,26 @@ fn two_paths(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     both("two active paths")?;
     let mut load = FioLoad::on_device(&disk.device, &world.scratch.join("two-paths/load"))?;
     std::thread::sleep(Duration::from_secs(2));
-    world.net.side(false)?;
+    world.net.set_second_link(false)?;
     let noticed = until(DEFAULT_TIMEOUT, "one failed path", || {
         let paths = paths(&node)?;
         Ok(paths.iter().any(|p| p.1 == "failed").then_some(paths))
     });
-    load.goes_on()?;
-    world.net.side(true)?;
+    load.assert_running()?;
+    world.net.set_second_link(true)?;
     let cut = noticed?;
     ensure!(
         cut.iter().all(|p| (p.0 == SECOND_LINK_PORTAL) == (p.1 == "failed")),
         "the wrong path has failed: {cut:?}"
     );
     let before = both("both paths again")?;
-    load.goes_on()?;
+    load.assert_running()?;
     until(DEFAULT_TIMEOUT, "commands on both paths again", || {
         let now = paths(&node)?;
         let more = |p: &(String, String, u64)| before.iter().any(|b| b.0 == p.0 && b.2 < p.2);
         Ok(now.iter().all(more).then_some(()))
     })?;
-    load.end_after(intensity.load_seconds)?;
+    load.stop_after(intensity.load_seconds)?;
     node.logout(IQN, SECOND_LINK_PORTAL)?;
     ensure!(
         readable(&disk.device, Duration::from_secs(20))?,
@@ -166,13 +167,13 @@ fn daemon_killed(world: &TargetEnv, intensity: LoadIntensity) -> Result<()> {
     let mounted = MountGuard::new(&disk.device, &world.scratch.join("killed/mnt"))?;
     let mut load = FioLoad::on_files(&mounted.at)?;
     std::thread::sleep(Duration::from_secs(intensity.load_seconds) / 3);
-    load.goes_on()?;
+    load.assert_running()?;
     node.kill()?;
     std::thread::sleep(TARGET_DOWNTIME);
     node.launch()?;
-    let back = comes_back(&node)?;
+    let back = wait_for_running_disk(&node)?;
     ensure!(back.device == disk.device, "{} is {} now", disk.device.display(), back.device.display());
-    load.end_after(intensity.load_seconds)?;
+    load.stop_after(intensity.load_seconds)?;
     mounted.unmount()?;
     check_file_system(&disk.device)?;
     node.logout(IQN, PORTAL)?;
@@ -187,7 +188,7 @@ fn automatic(world: &TargetEnv) -> Result<()> {
     pattern.write(&disk.device, 4)?;
     node.stop()?;
     node.launch()?;
-    let disk = comes_back(&node)?;
+    let disk = wait_for_running_disk(&node)?;
     pattern.compare(&disk.device, 4)?;
     node.logout(IQN, PORTAL)?;
     node.iscsiadm_ok(&[
@@ -211,7 +212,7 @@ fn automatic(world: &TargetEnv) -> Result<()> {
     Ok(())
 }
 
-fn stuck(world: &TargetEnv) -> Result<()> {
+fn stuck_target_blocks_no_command(world: &TargetEnv) -> Result<()> {
     let target = world.target("stuck", &[portal(TARGET)], 64 * MIB, "")?;
     let node = world.node("stuck")?;
     let times = [
@@ -253,7 +254,7 @@ fn stuck(world: &TargetEnv) -> Result<()> {
 }
 
 /// Writes a record file with the directory permissions that open-iscsi uses.
-fn put(path: &Path, text: &str) -> Result<()> {
+fn write_record(path: &Path, text: &str) -> Result<()> {
     let dir = path.parent().context("no parent directory")?;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
@@ -261,11 +262,11 @@ fn put(path: &Path, text: &str) -> Result<()> {
 
 /// A database written by open-iscsi 2.1.8 for a target with mutual CHAP must be found, used to log in at startup, and left
 /// unchanged.
-fn taken_over(world: &TargetEnv) -> Result<()> {
-    const THEIRS: &str = "iqn.2026-11.org.example:disks";
+fn adopts_open_iscsi_database(world: &TargetEnv) -> Result<()> {
+    const OPEN_ISCSI_TARGET_IQN: &str = "iqn.2026-11.org.example:disks";
     let (record, found) = (include_str!("../../open-iscsi/node"), include_str!("../../open-iscsi/st_config"));
     let mut target: Target = world.target("taken-over", &[portal(TARGET)], 64 * MIB, "")?;
-    target.add_target(2, THEIRS)?;
+    target.add_target(2, OPEN_ISCSI_TARGET_IQN)?;
     let path = world.scratch.join("taken-over/theirs.img");
     sparse_file(&path, 64 * MIB)?;
     target.add_lun(2, &Lun { number: 1, path, ..Lun::default() })?;
@@ -276,23 +277,23 @@ fn taken_over(world: &TargetEnv) -> Result<()> {
     }
 
     let iscsi = world.scratch.join("taken-over/node/root/etc/iscsi");
-    let nodes = format!("nodes/{THEIRS}/10.77.0.1,3260,1");
+    let nodes = format!("nodes/{OPEN_ISCSI_TARGET_IQN}/10.77.0.1,3260,1");
     let file = iscsi.join(&nodes).join("default");
-    put(&file, record)?;
+    write_record(&file, record)?;
     let discovered = iscsi.join("send_targets/10.77.0.1,3260");
-    put(&discovered.join("st_config"), found)?;
-    let link = discovered.join(format!("{THEIRS},10.77.0.1,3260,1,default"));
+    write_record(&discovered.join("st_config"), found)?;
+    let link = discovered.join(format!("{OPEN_ISCSI_TARGET_IQN},10.77.0.1,3260,1,default"));
     std::os::unix::fs::symlink(format!("/etc/iscsi/{nodes}"), link)?;
 
     let node: Node = world.node("taken-over")?;
-    let disk = comes_back(&node)?;
-    ensure!(disk.iqn == THEIRS, "unexpected target: {disk:?}");
+    let disk = wait_for_running_disk(&node)?;
+    ensure!(disk.iqn == OPEN_ISCSI_TARGET_IQN, "unexpected target: {disk:?}");
     ensure!(readable(&disk.device, Duration::from_secs(20))?, "the disk cannot be read");
-    let line = format!("{PORTAL},1 {THEIRS}\n");
+    let line = format!("{PORTAL},1 {OPEN_ISCSI_TARGET_IQN}\n");
     ensure!(node.iscsiadm_ok(&["-m", "node"])? == line, "-m node does not list the record");
     let known = node.iscsiadm_ok(&["-m", "discovery"])?;
     ensure!(known == format!("{PORTAL} via sendtargets\n"), "-m discovery printed {known:?}");
-    node.logout(THEIRS, PORTAL)?;
+    node.logout(OPEN_ISCSI_TARGET_IQN, PORTAL)?;
     ensure!(std::fs::read_to_string(&file)? == record, "the record was changed");
     Ok(())
 }

@@ -26,7 +26,7 @@ pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 pub struct ServerReply {
     pub server: u8,
     pub peer: SocketAddr,
-    pub own: SocketAddr,
+    pub local: SocketAddr,
     /// The client address from TCP option 254.
     pub client: Option<SocketAddr>,
 }
@@ -46,10 +46,10 @@ impl Flow {
         static OPENED: AtomicU16 = AtomicU16::new(0);
         let family = if to.is_ipv4() { Family::V4 } else { Family::V6 };
         let port = OPENED.fetch_add(1, Ordering::Relaxed) % 60_000 + 2000;
-        Flow::between(protocol, Address::client(client).at(family, port), to)
+        Flow::connect_from(protocol, Address::client(client).at(family, port), to)
     }
 
-    pub fn between(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Result<Flow> {
+    pub fn connect_from(protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Result<Flow> {
         let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let kind = if protocol == Protocol::Tcp { SocketType::STREAM } else { SocketType::DGRAM };
         let socket = TcpStream::from(socket_with(family, kind, SocketFlags::CLOEXEC, None)?);
@@ -63,9 +63,9 @@ impl Flow {
     }
 
     /// Opens a flow and returns it with the number of its server.
-    pub fn served(protocol: Protocol, client: u16, to: SocketAddr) -> Result<(Flow, u8)> {
+    pub fn open_with_server_id(protocol: Protocol, client: u16, to: SocketAddr) -> Result<(Flow, u8)> {
         let flow = Flow::open(protocol, client, to)?;
-        let server = flow.who()?.server;
+        let server = flow.identify_server()?.server;
         Ok((flow, server))
     }
 
@@ -92,18 +92,18 @@ impl Flow {
         };
         let (server, peer, own, client) = (server.parse()?, peer.parse()?, own.parse()?, client.parse().ok());
         Ok((
-            ServerReply { server, peer, own, client },
+            ServerReply { server, peer, local: own, client },
             buffer.get(line.len() + 1..length).unwrap_or_default().to_vec(),
         ))
     }
 
-    pub fn hear(&self) -> Result<ServerReply> {
+    pub fn receive_reply(&self) -> Result<ServerReply> {
         Ok(self.receive_with_data(0)?.0)
     }
 
-    pub fn who(&self) -> Result<ServerReply> {
+    pub fn identify_server(&self) -> Result<ServerReply> {
         self.send(b"who\n")?;
-        self.hear()
+        self.receive_reply()
     }
 
     /// Asserts that a datagram of `bytes` bytes is echoed intact.
@@ -122,7 +122,7 @@ impl Flow {
     }
 
     /// Reads and verifies the next `bytes` bytes of a download, at offset `before`.
-    pub fn take(&self, before: usize, bytes: usize) -> Result<()> {
+    pub fn verify_download(&self, before: usize, bytes: usize) -> Result<()> {
         let mut got = vec![0; bytes];
         self.with_flow_context((&self.socket).read_exact(&mut got), "download")?;
         ensure!(got == pattern(before + bytes)[before..], "a download from {} is corrupt", self.to);
@@ -131,7 +131,7 @@ impl Flow {
 
     pub fn download(self, bytes: usize) -> Result<()> {
         self.send(format!("get {bytes}\n").as_bytes())?;
-        self.take(0, bytes)
+        self.verify_download(0, bytes)
     }
 
     pub fn upload(self, bytes: usize) -> Result<()> {
@@ -153,7 +153,7 @@ impl AsFd for Flow {
 
 /// Opens and closes a connection, and returns the server that it reached.
 pub fn visit(protocol: Protocol, client: u16, to: SocketAddr) -> Result<u8> {
-    Ok(Flow::served(protocol, client, to)?.1)
+    Ok(Flow::open_with_server_id(protocol, client, to)?.1)
 }
 
 /// Like `visit`, but returns `None` if the connection is refused.
@@ -167,7 +167,7 @@ pub fn knock(protocol: Protocol, client: u16, to: SocketAddr) -> Result<Option<u
 }
 
 /// Opens `count` connections and returns how many reached each server.
-pub fn spread(protocol: Protocol, count: u16, to: SocketAddr) -> Result<[u16; 4]> {
+pub fn connections_per_server(protocol: Protocol, count: u16, to: SocketAddr) -> Result<[u16; 4]> {
     let mut counts = [0; 4];
     for client in 1..=count {
         counts[usize::from(visit(protocol, client, to)?) - 1] += 1;

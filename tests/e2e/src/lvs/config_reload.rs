@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
-use super::client::{Flow, knock, spread};
+use super::client::{Flow, connections_per_server, knock};
 use super::failover::instance;
 use super::fixture::LvsFixture;
 use super::load::ConnectionLoad;
@@ -27,16 +27,16 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
         + &virtual_server(names, ForwardingMethod::Nat, "protocol UDP", &SERVERS, "");
     let file =
         |servers: &[u8]| fixed.clone() + &virtual_server(web, ForwardingMethod::Nat, "", servers, "weight 1");
-    director.take(CONFIG_FILE, &file(&SERVERS))?;
+    director.apply_config(CONFIG_FILE, &file(&SERVERS))?;
     becomes("the director has the address", &true, || rig.net.has_vip(1))?;
     let more = || Ok(rig.net.run(Host::Director(1), "ip -4 address show eth0")?.matches("inet ").count());
     becomes("its addresses", &21, more)?;
-    becomes("log lines for MASTER transitions", &20, || director.said(&["vrrp: ", ": MASTER"]))?;
+    becomes("log lines for MASTER transitions", &20, || director.count_log_lines(&["vrrp: ", ": MASTER"]))?;
     step("a service is added", || {
-        let (load, vrrp_lines) = (ConnectionLoad::start(&[web], 40)?, director.said(&["vrrp: "])?);
+        let (load, vrrp_lines) = (ConnectionLoad::start(&[web], 40)?, director.count_log_lines(&["vrrp: "])?);
         let mut datagrams = Worker::start(Flow::open(Udp, 1, names)?, |flow| {
             std::thread::sleep(std::time::Duration::from_millis(1));
-            flow.who().map(drop)
+            flow.identify_server().map(drop)
         });
         let secure = VIP.at(Family::V4, 443);
         director.reload(
@@ -44,9 +44,9 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
             &(file(&SERVERS) + &virtual_server(secure, ForwardingMethod::Route, "", &[1, 2], "weight 0")),
         )?;
         same("the server chosen if all weights are 0", &knock(Tcp, 1, secure)?, &None)?;
-        load.is_whole()?;
+        load.assert_none_lost()?;
         step("no datagram is lost", || datagrams.finish())?;
-        same("VRRP log lines", &director.said(&["vrrp: "])?, &vrrp_lines)
+        same("VRRP log lines", &director.count_log_lines(&["vrrp: "])?, &vrrp_lines)
     })?;
     step("a server is removed from the file during 200 downloads", || {
         // More than a client buffers before it reads.
@@ -54,13 +54,13 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
         let begin = |client| {
             let flow = Flow::open(Tcp, client, web)?;
             flow.send(format!("get {BYTES}\n").as_bytes())?;
-            flow.take(0, 1000).map(|()| flow)
+            flow.verify_download(0, 1000).map(|()| flow)
         };
         let downloads = (1..=200).map(begin).collect::<Result<Vec<_>>>()?;
         director.reload(CONFIG_FILE, &file(&[2, 3, 4]))?;
-        same("new connections", &spread(Tcp, 30, web)?, &[0, 10, 10, 10])?;
+        same("new connections", &connections_per_server(Tcp, 30, web)?, &[0, 10, 10, 10])?;
         has(&director.status()?, &["leaving"])?;
-        downloads.into_iter().try_for_each(|flow| flow.take(1000, BYTES - 1000))
+        downloads.into_iter().try_for_each(|flow| flow.verify_download(1000, BYTES - 1000))
     })?;
     let (good, table) = (file(&SERVERS), director.ok("ipvsadm -S -n")?);
     let bad = [
@@ -86,7 +86,7 @@ pub fn reloads(rig: &mut LvsFixture) -> Result<()> {
 }
 
 pub fn hands(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let (director, web) = (rig.director(1), VIP.at(Family::V4, 80));
     let file = |last: u8| {
         let (first, last) = (Address::server(1).ip(Family::V4), Address::server(last).ip(Family::V4));
@@ -95,13 +95,13 @@ pub fn hands(rig: &mut LvsFixture) -> Result<()> {
              \tservice=http\n\trequest=\"ok.html\"\n\treceive=\"fine\"\n\tscheduler=rr\n\tchecktype=negotiate\n"
         )
     };
-    director.take("ldirectord.cf", &file(3))?;
+    director.apply_config("ldirectord.cf", &file(3))?;
     director.weighs(web, [Some(1), Some(1), Some(1), None])?;
     step("a server is deleted manually", || {
         director.ok(&format!("ipvsadm -d -t {web} -r {}", ForwardingMethod::Route.server(1, web)))?;
         let enough = rig.state(2).checks + 3;
         becomes("three rounds", &true, || Ok(rig.state(2).checks >= enough))?;
-        same("new connections", &spread(Tcp, 8, web)?, &[0, 4, 4, 0])?;
+        same("new connections", &connections_per_server(Tcp, 8, web)?, &[0, 4, 4, 0])?;
         has(&director.status()?, &["deleted"])
     })?;
     step("the file changes and is reloaded automatically", || {
@@ -114,7 +114,7 @@ pub fn hands(rig: &mut LvsFixture) -> Result<()> {
             has(&director.status()?, &["deleted manually"])?;
             director.ok("plinth lvs reload")?;
             director.weighs(web, [Some(1); 4])?;
-            same("new connections", &spread(Tcp, 8, web)?, &[2; 4])
+            same("new connections", &connections_per_server(Tcp, 8, web)?, &[2; 4])
         })?;
     }
     rig.state(1).fails_each = 1;
@@ -123,11 +123,11 @@ pub fn hands(rig: &mut LvsFixture) -> Result<()> {
 
 /// Checks a file that is unreadable at startup, an edit without a reload, and keepalived's signals.
 pub fn unloaded(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let [web, mail] = [80, 25].map(|port| VIP.at(Family::V4, port));
     let file = |service, servers: &[u8]| virtual_server(service, ForwardingMethod::Nat, "", servers, "");
-    rig.director(1).take(CONFIG_FILE, &file(web, &[1]))?;
-    rig.director(1).take("late.conf", &file(mail, &[1]))?;
+    rig.director(1).apply_config(CONFIG_FILE, &file(web, &[1]))?;
+    rig.director(1).apply_config("late.conf", &file(mail, &[1]))?;
     rig.daemon(1).stop()?;
     rig.director(1).ok("plinth lvs withdraw")?;
     rig.director(1).write("late.conf", "include missing.conf\n")?;
@@ -147,7 +147,7 @@ pub fn unloaded(rig: &mut LvsFixture) -> Result<()> {
     for (signal, count) in ["USR1", "USR2", "RTMIN+2"].into_iter().zip(1..) {
         let kill = format!("kill -{signal} {}", director.node.pid()?);
         testkit::command::TestCommand::new("bash").args(["-c", &kill]).success()?;
-        becomes("ignored signals", &count, || director.said(&["ignoring a signal"]))?;
+        becomes("ignored signals", &count, || director.count_log_lines(&["ignoring a signal"]))?;
     }
     director.weighs(mail, first)
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use interop::node::Node;
 use interop::target::tail;
 use testkit::command::Output;
-use testkit::netns::inside;
+use testkit::netns::run_inside;
 
 use super::client::Protocol;
 use super::fixture::METRICS_PORT;
@@ -103,7 +103,7 @@ impl Director {
     }
 
     /// Writes a configuration file and makes the director use it.
-    pub fn take(&self, name: &str, text: &str) -> Result<()> {
+    pub fn apply_config(&self, name: &str, text: &str) -> Result<()> {
         self.ok(&format!("plinth lvs use {}", self.write(name, text)?.display())).map(drop)
     }
 
@@ -118,17 +118,17 @@ impl Director {
     }
 
     /// Counts the log lines that contain all of `words`.
-    pub fn said(&self, words: &[&str]) -> Result<usize> {
+    pub fn count_log_lines(&self, words: &[&str]) -> Result<usize> {
         Ok(self.log()?.lines().filter(|line| words.iter().all(|word| line.contains(word))).count())
     }
 
     /// Waits for a log line that contains all of `words`.
-    pub fn says(&self, words: &[&str]) -> Result<()> {
-        becomes(&format!("a log line with {words:?}"), &true, || Ok(self.said(words)? > 0))
+    pub fn wait_for_log(&self, words: &[&str]) -> Result<()> {
+        becomes(&format!("a log line with {words:?}"), &true, || Ok(self.count_log_lines(words)? > 0))
     }
 
     pub fn metrics(&self) -> Result<String> {
-        inside(&self.namespace, || {
+        run_inside(&self.namespace, || {
             let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, METRICS_PORT))?;
             server.set_read_timeout(Some(WAIT_TIMEOUT))?;
             server.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;

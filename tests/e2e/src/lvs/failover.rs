@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
-use super::client::{Flow, spread, visit};
+use super::client::{Flow, connections_per_server, visit};
 use super::director::ACTIVE_COLUMN;
 use super::fixture::LvsFixture;
 use super::load::{ConnectionLoad, OutageProbe};
@@ -55,12 +55,12 @@ fn services() -> String {
 
 pub fn by_vrrp(rig: &mut LvsFixture) -> Result<()> {
     // Use a longer interval when other cases run in parallel, because a director may stall for a while.
-    let seconds = if rig.world.runs > 1 { 0.2 } else { 0.4 };
+    let seconds = if rig.env.runs > 1 { 0.2 } else { 0.4 };
     for (id, priority) in [(1, 150), (2, 100)] {
         rig.start()?;
         let sync = "global_defs {\nlvs_sync_daemon eth1 VI\n}\n";
         rig.director(id)
-            .take("keepalived.conf", &[sync, &instance(priority, seconds), &services()].concat())?;
+            .apply_config("keepalived.conf", &[sync, &instance(priority, seconds), &services()].concat())?;
     }
     run_failures(rig, &format!("VRRP each {seconds} s"))
 }
@@ -92,7 +92,7 @@ pub fn cluster(rig: &mut LvsFixture, services: &str) -> Result<()> {
          <heartbeat deadtime=\"{}ms\"/>\n<fence_daemon post_join_delay=\"120\"/>\n<clusternodes>\n{}</clusternodes>\n\
          <fencedevices><fencedevice name=\"switch\" agent=\"{}\"/></fencedevices>\n\
          <rm>\n{services}\n</rm>\n</cluster>\n",
-        2 * rig.world.token_ms,
+        2 * rig.env.token_ms,
         [1, 2].map(node).concat(),
         switch.display(),
     );
@@ -149,7 +149,7 @@ fn wait_for_connections(rig: &LvsFixture, id: u8, services: &[SocketAddr], count
 }
 
 fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
-    let (services, count) = (FORWARDING_METHODS.map(address), if rig.world.runs > 1 { 2000 } else { 500 });
+    let (services, count) = (FORWARDING_METHODS.map(address), if rig.env.runs > 1 { 2000 } else { 500 });
     becomes("all addresses of director 1", &FLOATING_ADDRESSES.len(), || {
         let own = rig.net.run(Host::Director(1), "ip -4 address show")?;
         Ok(FLOATING_ADDRESSES
@@ -166,14 +166,16 @@ fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
         format!("lvs: {by} on {}, {count} connections each by NAT, DR, TUN and full NAT", rig.path.name());
     let mut after = |rig: &LvsFixture, what: &str, id: u8, other_is_alive: bool| {
         wait_for_master(rig, id, other_is_alive)?;
-        load.is_whole()?;
+        load.assert_none_lost()?;
         write!(table, "\n       {what:<10} silent for {:>5} ms, 0 lost", probe.silence()?.as_millis())?;
         // Reverse the order, so that rescheduling would assign different servers.
         let found = (1..=6).rev().map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>()?;
         same("the servers of persistent clients", &found, &expected)?;
-        services.iter().try_for_each(|&to| same("new connections", &spread(Tcp, 4, to)?, &[1; 4]))
+        services
+            .iter()
+            .try_for_each(|&to| same("new connections", &connections_per_server(Tcp, 4, to)?, &[1; 4]))
     };
-    for failure in ["kill -9", "power off"].into_iter().cycle().take(2 * rig.world.runs as usize) {
+    for failure in ["kill -9", "power off"].into_iter().cycle().take(2 * rig.env.runs as usize) {
         step(failure, || {
             wait_for_connections(rig, 2, &services, count)?;
             becomes("templates of director 2", &7, || {
@@ -194,16 +196,19 @@ fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
         })?;
         step(format!("the return after {failure}"), || {
             // Open connections that the first director has never seen.
-            let later = services.iter().map(|&to| Flow::served(Tcp, 7, to)).collect::<Result<Vec<_>>>()?;
+            let later = services
+                .iter()
+                .map(|&to| Flow::open_with_server_id(Tcp, 7, to))
+                .collect::<Result<Vec<_>>>()?;
             if failure == "power off" {
                 rig.net.reboot(1)?;
                 std::fs::remove_dir_all(rig.daemon(1).root().join("run"))?;
             }
             rig.daemon(1).launch()?;
             after(rig, "back", 1, true)?;
-            later
-                .iter()
-                .try_for_each(|(flow, server)| same("a later connection", &flow.who()?.server, server))
+            later.iter().try_for_each(|(flow, server)| {
+                same("a later connection", &flow.identify_server()?.server, server)
+            })
         })?;
     }
     println!("{table}");
@@ -212,7 +217,7 @@ fn run_failures(rig: &mut LvsFixture, by: &str) -> Result<()> {
 
 /// Blocked connection synchronization must be reported immediately, rather than discovered at failover.
 pub fn blocked(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     rig.start()?;
     let web = VIP.at(Family::V6, 80);
     for (id, role) in [(1, "master"), (2, "backup")] {
@@ -227,7 +232,11 @@ pub fn blocked(rig: &mut LvsFixture) -> Result<()> {
     rig.net.nft(Host::Router, &format!("table bridge block {{\n{chain}\n}}"))?;
     let _during = ConnectionLoad::start(&[web], 10)?;
     for (id, other) in [(1, 2), (2, 1)] {
-        rig.director(id).says(&["WARN", "lvs: ", &Address::director(other).ip(Family::V4).to_string()])?;
+        rig.director(id).wait_for_log(&[
+            "WARN",
+            "lvs: ",
+            &Address::director(other).ip(Family::V4).to_string(),
+        ])?;
     }
     let age = rig.director(2).metric("plinth_lvs_sync_peer_age_seconds", &[&first])?;
     ensure!(age > 1.0, "the metrics report that the other director was last seen {age} s ago");

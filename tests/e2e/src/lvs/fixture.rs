@@ -42,7 +42,7 @@ struct RealServer {
 
 /// The network, real servers and directors of one case.
 pub struct LvsFixture<'a> {
-    pub world: &'a LvsEnv,
+    pub env: &'a LvsEnv,
     pub path: ForwardingPath,
     /// The directory for the case's files.
     pub dir: PathBuf,
@@ -54,16 +54,16 @@ pub struct LvsFixture<'a> {
 
 impl<'a> LvsFixture<'a> {
     /// Builds the fixture without starting a daemon, and moves the calling thread into the clients' namespace.
-    pub fn make(world: &'a LvsEnv, path: ForwardingPath) -> Result<LvsFixture<'a>> {
+    pub fn create(world: &'a LvsEnv, path: ForwardingPath) -> Result<LvsFixture<'a>> {
         let dir = world.scratch.at().to_owned();
         // Paths other than XDP get frames as containers send them: merged and without checksums.
-        let net = LvsNetwork::make(path == ForwardingPath::Xdp).context("cannot create the network")?;
+        let net = LvsNetwork::create(path == ForwardingPath::Xdp).context("cannot create the network")?;
         net.host(Host::Clients).enter()?;
-        let mut rig = LvsFixture { world, path, dir, directors: Vec::new(), servers: Vec::new(), net };
+        let mut rig = LvsFixture { env: world, path, dir, directors: Vec::new(), servers: Vec::new(), net };
         for id in SERVERS {
-            let tunnel = rig.net.inside(Host::Server(id), Tunnel::start)?;
+            let tunnel = rig.net.run_in_namespace(Host::Server(id), Tunnel::start)?;
             rig.servers.push(RealServer { state: Arc::default(), worker: None, tunnel });
-            rig.revive(id)?;
+            rig.restart_director(id)?;
         }
         Ok(rig)
     }
@@ -76,15 +76,15 @@ impl<'a> LvsFixture<'a> {
             self.net.add_director()?;
         }
         let namespace = self.net.host(Host::Director(id)).name().to_owned();
-        let env = DaemonEnv { namespace: Some(namespace.clone()), around: around.map(str::to_owned).into() };
-        let node = Node::start_in(&self.world.programs, &self.dir.join(id.to_string()), env)?;
+        let env = DaemonEnv { namespace: Some(namespace.clone()), wrapper: around.map(str::to_owned).into() };
+        let node = Node::start_in(&self.env.programs, &self.dir.join(id.to_string()), env)?;
         self.directors.push(Director { node, namespace });
         self.director(id).ok(&format!("plinth lvs path --{}", self.path.name())).map(drop)
     }
 
     /// Starts only the first director, with all addresses.
-    pub fn alone(&mut self) -> Result<()> {
-        self.net.settle(1)?;
+    pub fn start_single_director(&mut self) -> Result<()> {
+        self.net.assign_all_vips(1)?;
         self.start()
     }
 
@@ -122,9 +122,10 @@ impl<'a> LvsFixture<'a> {
         self.servers[usize::from(id) - 1].worker = None;
     }
 
-    pub fn revive(&mut self, id: u8) -> Result<()> {
+    pub fn restart_director(&mut self, id: u8) -> Result<()> {
         let real = &mut self.servers[usize::from(id) - 1];
-        real.worker = Some(self.net.inside(Host::Server(id), || real_server::start(id, real.state.clone()))?);
+        real.worker =
+            Some(self.net.run_in_namespace(Host::Server(id), || real_server::start(id, real.state.clone()))?);
         Ok(())
     }
 
@@ -134,7 +135,7 @@ impl<'a> LvsFixture<'a> {
     }
 
     /// Saves the daemons' logs, and asserts that none contains a panic.
-    pub fn keep_logs(&self) -> Result<()> {
+    pub fn save_logs(&self) -> Result<()> {
         for (director, id) in self.directors.iter().zip(1..) {
             let log = director.log()?;
             std::fs::write(testkit::suite::logs()?.join(format!("director{id}.log")), &log)?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use super::client::Protocol::{Tcp, Udp};
-use super::client::{Flow, spread, visit};
+use super::client::{Flow, connections_per_server, visit};
 use super::fixture::LvsFixture;
 use super::load::ConnectionLoad;
 use super::net::{Address, FAMILIES, Family, Host};
@@ -23,7 +23,7 @@ const FIREWALL: &str = "table inet filter {
 }";
 
 pub fn changes(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let all = || {
         FAMILIES.into_iter().flat_map(|family| {
             FORWARDING_METHODS.map(|method| (method, Address::pool(method as u8 + 1).at(family, 80)))
@@ -38,8 +38,10 @@ pub fn changes(rig: &mut LvsFixture) -> Result<()> {
     let change = |what: &str, work: &dyn Fn() -> Result<()>| {
         step(what, || {
             work()?;
-            load.is_whole()?;
-            services.iter().try_for_each(|&to| same("new connections", &spread(Tcp, 4, to)?, &[1; 4]))?;
+            load.assert_none_lost()?;
+            services
+                .iter()
+                .try_for_each(|&to| same("new connections", &connections_per_server(Tcp, 4, to)?, &[1; 4]))?;
             services.iter().try_for_each(|&to| Flow::open(Udp, 1, to)?.echo(1000).map(drop))
         })
     };
@@ -62,8 +64,8 @@ pub fn changes(rig: &mut LvsFixture) -> Result<()> {
 }
 
 /// A program on the director connects to the virtual service, as a monitor would.
-pub fn own_clients(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+pub fn clients_on_director(rig: &mut LvsFixture) -> Result<()> {
+    rig.start_single_director()?;
     // Servers reply from an address that the director also has. ip_vs needs the same setting.
     rig.net.sysctl(DIRECTOR, "ipv4/conf/all/accept_local=1")?;
     for (family, method) in
@@ -73,10 +75,10 @@ pub fn own_clients(rig: &mut LvsFixture) -> Result<()> {
         rig.director(1)
             .restore(&[Tcp, Udp].map(|protocol| service(protocol, to, "-s rr", method, &[1])).concat())?;
         step(format!("{method:?}"), || {
-            rig.net.inside(DIRECTOR, || {
-                Flow::between(Udp, from, to)?.echo(1000)?;
-                Flow::between(Tcp, from, to)?.download(200_000)?;
-                Flow::between(Tcp, from, to)?.upload(200_000)
+            rig.net.run_in_namespace(DIRECTOR, || {
+                Flow::connect_from(Udp, from, to)?.echo(1000)?;
+                Flow::connect_from(Tcp, from, to)?.download(200_000)?;
+                Flow::connect_from(Tcp, from, to)?.upload(200_000)
             })
         })?;
     }
@@ -85,7 +87,7 @@ pub fn own_clients(rig: &mut LvsFixture) -> Result<()> {
 
 /// A full table must not evict existing connections, and can be enlarged while they continue.
 pub fn full(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let (director, web) = (rig.director(1), Address::pool(1).at(Family::V4, 80));
     director.ok("plinth lvs path --connections 64")?;
     director.restore(
@@ -98,11 +100,11 @@ pub fn full(rig: &mut LvsFixture) -> Result<()> {
     becomes("the status reports a full table", &true, || {
         Ok(director.status()?.contains("the table was full"))
     })?;
-    load.is_whole()?;
+    load.assert_none_lost()?;
     let entries = director.list("-c")?.0.lines().skip(2).count();
     ensure!(entries == 64, "a table with a capacity of 64 has {entries} entries");
     director.ok("plinth lvs path --connections 1000")?;
     has(&director.status()?, &["of 1000 entries"])?;
     visit(Udp, 1, web)?;
-    load.is_whole()
+    load.assert_none_lost()
 }

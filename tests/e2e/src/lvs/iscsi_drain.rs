@@ -18,7 +18,7 @@ const LOGOUT: u8 = 0x46;
 
 /// Both nodes serve the target, and the first is also their director.
 pub fn drained(rig: &mut LvsFixture) -> Result<()> {
-    rig.net.settle(1)?;
+    rig.net.assign_all_vips(1)?;
     let params = format!("<params iqn=\"{IQN}\" portals=\"10.2.0.11 10.2.0.12\"/>");
     let target = format!("<primitive id=\"target\" agent=\"ocf:plinth:iSCSITarget\">{params}</primitive>");
     cluster(rig, &format!("<clone id=\"both\">{target}</clone>"))?;

@@ -8,7 +8,7 @@ use interop::apt;
 use testkit::command::TestCommand;
 
 use super::client::Protocol::Tcp;
-use super::client::spread;
+use super::client::connections_per_server;
 use super::fixture::LvsFixture;
 use super::net::{Family, VIP};
 use super::{becomes, same, step};
@@ -38,7 +38,7 @@ fn unpacked() -> Result<PathBuf> {
 }
 
 pub fn drives(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let (root, web, log) = (unpacked()?, VIP.at(Family::V4, 80), rig.dir.join("ldirectord.log"));
     let file = |weight: u8| {
         format!(
@@ -54,19 +54,19 @@ pub fn drives(rig: &mut LvsFixture) -> Result<()> {
         .node
         .command("unshare")
         .args(["--mount", "sh", "-c", MOUNT_WRAPPER])
-        .arg(&rig.world.programs.dir);
+        .arg(&rig.env.programs.dir);
     let run = run.arg(root.join(PROGRAM)).arg(path).arg("start").env("PERL5LIB", modules(&root)?);
     let stock = run.background(&log)?;
     let done = (|| {
         rig.director(1).weighs(web, [Some(2), Some(1), Some(1), None])?;
-        same("new connections", &spread(Tcp, 8, web)?, &[4, 2, 2, 0])?;
+        same("new connections", &connections_per_server(Tcp, 8, web)?, &[4, 2, 2, 0])?;
         rig.director(1).write("stock.cf", &file(5))?;
         TestCommand::new("kill").args(["-HUP", &stock.pid().to_string()]).success()?;
         step("its file changes", || rig.director(1).weighs(web, [Some(5), Some(1), Some(1), None]))?;
         (1..=3).for_each(|id| rig.kill(id));
         step("all servers die", || rig.director(1).weighs(web, [None, None, None, Some(1)]))?;
-        same("new connections", &spread(Tcp, 2, web)?, &[0, 0, 0, 2])?;
-        rig.revive(3)?;
+        same("new connections", &connections_per_server(Tcp, 2, web)?, &[0, 0, 0, 2])?;
+        rig.restart_director(3)?;
         step("one server recovers", || rig.director(1).weighs(web, [None, None, Some(1), None]))?;
         TestCommand::new("kill").arg(stock.pid().to_string()).success()?;
         becomes("the table after ldirectord has exited", &String::new(), || {

@@ -20,13 +20,13 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Default)]
 struct LoadStats {
     replies: usize,
-    lost: Vec<String>,
+    lost_connections: Vec<String>,
 }
 
 /// TCP connections that each repeatedly ask their server to identify itself.
 pub struct ConnectionLoad {
     count: usize,
-    tally: Arc<Mutex<LoadStats>>,
+    stats: Arc<Mutex<LoadStats>>,
     _worker: Worker<Vec<(Flow, ServerReply)>>,
 }
 
@@ -35,7 +35,7 @@ impl ConnectionLoad {
     pub fn start(services: &[SocketAddr], count: u16) -> Result<ConnectionLoad> {
         let open = |(client, &to): (u16, &SocketAddr)| {
             let flow = Flow::open(Protocol::Tcp, client, to)?;
-            flow.who().map(|reply| (flow, reply))
+            flow.identify_server().map(|reply| (flow, reply))
         };
         let all = (1..=count).flat_map(|client| services.iter().map(move |to| (client, to)));
         let (flows, tally) =
@@ -43,30 +43,35 @@ impl ConnectionLoad {
         let (shared, count, mut at) = (tally.clone(), flows.len(), 0);
         let worker = Worker::start(flows, move |flows| {
             // Stop after the first lost connection, because each costs a full timeout and the case has already failed.
-            if lock(&shared).lost.is_empty() {
+            if lock(&shared).lost_connections.is_empty() {
                 let batch = &flows[at..flows.len().min(at + BATCH)];
                 let sent = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
-                let heard =
-                    |(flow, reply): &(Flow, ServerReply)| super::same("a reply", &flow.hear()?, reply);
+                let heard = |(flow, reply): &(Flow, ServerReply)| {
+                    super::same("a reply", &flow.receive_reply()?, reply)
+                };
                 let lost = sent.and_then(|()| batch.iter().try_for_each(heard)).err();
                 at = (at + batch.len()) % flows.len();
                 let mut tally = lock(&shared);
-                tally.lost.extend(lost.map(|error| format!("{error:#}")));
+                tally.lost_connections.extend(lost.map(|error| format!("{error:#}")));
                 tally.replies += batch.len();
             }
             std::thread::sleep(REQUEST_INTERVAL);
             Ok(())
         });
-        Ok(ConnectionLoad { count, tally, _worker: worker })
+        Ok(ConnectionLoad { count, stats: tally, _worker: worker })
     }
 
     /// Waits until each connection has had a new response from its own server, and asserts that none was ever lost.
-    pub fn is_whole(&self) -> Result<()> {
-        let enough = lock(&self.tally).replies + self.count + BATCH;
+    pub fn assert_none_lost(&self) -> Result<()> {
+        let enough = lock(&self.stats).replies + self.count + BATCH;
         // Each response has its own timeout, so wait longer than that.
         testkit::wait::until(2 * super::WAIT_TIMEOUT, "all connections have a reply", || {
-            let tally = lock(&self.tally);
-            ensure!(tally.lost.is_empty(), "a connection is lost: {}", tally.lost.concat());
+            let tally = lock(&self.stats);
+            ensure!(
+                tally.lost_connections.is_empty(),
+                "a connection is lost: {}",
+                tally.lost_connections.concat()
+            );
             Ok((tally.replies >= enough).then_some(()))
         })
     }
@@ -80,7 +85,7 @@ struct ProbeStats {
 
 /// Sends a datagram every few milliseconds.
 pub struct OutageProbe {
-    heard: Arc<Mutex<ProbeStats>>,
+    stats: Arc<Mutex<ProbeStats>>,
     _worker: Worker<UdpSocket>,
 }
 
@@ -101,13 +106,13 @@ impl OutageProbe {
             }
             Ok(())
         });
-        Ok(OutageProbe { heard, _worker: worker })
+        Ok(OutageProbe { stats: heard, _worker: worker })
     }
 
     /// Waits for responses, and returns the longest silence since the previous call.
     pub fn silence(&self) -> Result<Duration> {
-        let enough = lock(&self.heard).replies + 5;
-        becomes("the virtual address responds", &true, || Ok(lock(&self.heard).replies >= enough))?;
-        Ok(std::mem::take(&mut lock(&self.heard).longest))
+        let enough = lock(&self.stats).replies + 5;
+        becomes("the virtual address responds", &true, || Ok(lock(&self.stats).replies >= enough))?;
+        Ok(std::mem::take(&mut lock(&self.stats).longest))
     }
 }

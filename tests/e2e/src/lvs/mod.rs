@@ -57,25 +57,25 @@ const CASES: &[(&str, CaseBody)] = &[
     ("schedulers_match_ip_vs", scheduling::matrix),
     ("thresholds_weights_and_flags", scheduling::limits),
     ("persistence", persistence::kinds),
-    ("firewall_marks", persistence::marks),
+    ("firewall_marks", persistence::firewall_marks),
     ("transfers_are_intact", packets::transfers),
     ("icmp_errors_and_path_mtu", packets::errors),
     ("fragments", packets::fragments),
     ("local_real_servers", packets::local),
     ("restarts_keep_flows", restarts::all),
     ("host_changes_keep_flows", host_network::changes),
-    ("clients_on_director", host_network::own_clients),
+    ("clients_on_director", host_network::clients_on_director),
     ("full_table_keeps_flows", host_network::full),
     ("ldirectord_drives_ipvsadm", ldirectord::drives),
-    ("health_checks_and_drain", health_checks::lives),
+    ("health_checks_and_drain", health_checks::health_checks_and_drain),
     ("drain_moves_iscsi_sessions", iscsi_drain::drained),
-    ("equal_checks_are_merged", health_checks::rhythm),
+    ("equal_checks_are_merged", health_checks::equal_checks_are_merged),
     ("reload_changes_only_differences", config_reload::reloads),
     ("manual_changes_last_until_reload", config_reload::hands),
     ("counters_and_metrics", scripting::counters),
     ("save_and_restore", scripting::saved),
     ("init_scripts", scripting::scripts),
-    ("fixture_works_with_nftables", scripting::rig_alone),
+    ("fixture_works_with_nftables", scripting::fixture_works_with_nftables),
 ];
 
 /// Registers the cases.
@@ -110,9 +110,9 @@ fn run(
         runs: options.runs,
         token_ms: options.token,
     };
-    let mut rig = LvsFixture::make(&world, path)?;
+    let mut rig = LvsFixture::create(&world, path)?;
     let done = body(&mut rig).map_err(|error| anyhow!("{error:#}{}", rig.account()));
-    done.and(rig.keep_logs())
+    done.and(rig.save_logs())
 }
 
 /// Asserts that `found` equals `expected`.

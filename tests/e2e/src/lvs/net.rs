@@ -112,14 +112,15 @@ pub struct LvsNetwork {
     servers: Vec<Namespace>,
     directors: Vec<Namespace>,
     /// Whether frames reach the directors as from a physical NIC: with checksums, and no longer than the MTU.
-    is_plain: bool,
+    emulates_physical_nic: bool,
 }
 
 impl LvsNetwork {
-    pub fn make(is_plain: bool) -> Result<LvsNetwork> {
+    pub fn create(is_plain: bool) -> Result<LvsNetwork> {
         let servers = SERVERS.iter().map(|_| Namespace::new("server")).collect::<Result<_>>()?;
         let (clients, router) = (Namespace::new("clients")?, Namespace::new("router")?);
-        let mut net = LvsNetwork { clients, router, servers, directors: Vec::new(), is_plain };
+        let mut net =
+            LvsNetwork { clients, router, servers, directors: Vec::new(), emulates_physical_nic: is_plain };
         for host in [Host::Clients, Host::Router].into_iter().chain(SERVERS.map(Host::Server)) {
             net.sysctl(host, COMMON_SYSCTLS)?;
         }
@@ -181,7 +182,7 @@ impl LvsNetwork {
             self.run(Host::Router, &format!("ethtool -K {port} tx off"))?;
         }
         // A real switch does not reassemble fragments.
-        if self.inside(Host::Router, || Ok(std::fs::exists("/proc/sys/net/bridge")?))? {
+        if self.run_in_namespace(Host::Router, || Ok(std::fs::exists("/proc/sys/net/bridge")?))? {
             self.sysctl(Host::Router, "bridge/bridge-nf-call-iptables=0 bridge/bridge-nf-call-ip6tables=0")?;
         }
         Ok(())
@@ -218,7 +219,7 @@ impl LvsNetwork {
             self.router.plug(switch, &format!("{switch}{id}"), self.host(host), device, &mac)?;
             own += &Address(net, 10 + u16::from(id)).on(device);
         }
-        for switch in ["front", "back"].into_iter().filter(|_| self.is_plain) {
+        for switch in ["front", "back"].into_iter().filter(|_| self.emulates_physical_nic) {
             // A veth accepts XDP frames from its peer only if GRO is on.
             self.run(Host::Router, &format!("ethtool -K {switch}{id} tx off gro on"))?;
         }
@@ -226,7 +227,7 @@ impl LvsNetwork {
     }
 
     /// Permanently assigns all virtual addresses to a director.
-    pub fn settle(&self, id: u8) -> Result<()> {
+    pub fn assign_all_vips(&self, id: u8) -> Result<()> {
         let lines = FLOATING_ADDRESSES.map(|(address, device)| address.on(device)).concat()
             + &ONE_ARMED_VIP.on("eth1");
         // Deprecate the addresses, because IPv6 would otherwise use them as the source of the director's own packets.
@@ -235,7 +236,9 @@ impl LvsNetwork {
 
     /// Whether a director has [`VIP`].
     pub fn has_vip(&self, id: u8) -> Result<bool> {
-        self.inside(Host::Director(id), || Ok(std::net::UdpSocket::bind(VIP.at(Family::V4, 0)).is_ok()))
+        self.run_in_namespace(Host::Director(id), || {
+            Ok(std::net::UdpSocket::bind(VIP.at(Family::V4, 0)).is_ok())
+        })
     }
 
     /// Whether the router or a server has an ARP entry that maps a floating address to director `id`.
@@ -248,7 +251,7 @@ impl LvsNetwork {
         };
         for host in SERVERS.map(Host::Server).into_iter().chain([Host::Router]) {
             if self
-                .inside(host, || Ok(std::fs::read_to_string("/proc/thread-self/net/arp")?))?
+                .run_in_namespace(host, || Ok(std::fs::read_to_string("/proc/thread-self/net/arp")?))?
                 .lines()
                 .any(leads_there)
             {
@@ -271,13 +274,17 @@ impl LvsNetwork {
     }
 
     /// Runs `work` on a thread in a host's network namespace.
-    pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        self.host(host).inside(work)
+    pub fn run_in_namespace<T: Send>(
+        &self,
+        host: Host,
+        work: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
+        self.host(host).run_inside(work)
     }
 
     /// Applies `settings`, a list of `PATH=VALUE` with paths below /proc/sys/net.
     pub fn sysctl(&self, host: Host, settings: &str) -> Result<()> {
-        self.inside(host, || {
+        self.run_in_namespace(host, || {
             settings.split_whitespace().filter_map(|word| word.split_once('=')).try_for_each(
                 |(path, value)| {
                     std::fs::write(format!("/proc/sys/net/{path}"), value)
@@ -288,7 +295,7 @@ impl LvsNetwork {
     }
 
     fn run_with_input(&self, host: Host, command: &str, input: &str) -> Result<String> {
-        self.inside(host, || {
+        self.run_in_namespace(host, || {
             let mut words = command.split(' ');
             let run = TestCommand::new(words.next().unwrap_or_default()).args(words).input(input);
             Ok(run.success().with_context(|| format!("on {host:?}, with {input:?}"))?.stdout)

@@ -9,7 +9,7 @@ use super::client::Protocol::{Tcp, Udp};
 use super::client::{Flow, PROTOCOLS, Protocol, knock, visit};
 use super::fixture::LvsFixture;
 use super::net::{Address, FAMILIES, Family, Host, ONE_ARMED_VIP, VIP};
-use super::service_config::{FORWARDING_METHODS, ForwardingMethod, named, service};
+use super::service_config::{FORWARDING_METHODS, ForwardingMethod, service, service_args};
 use super::tunnel::{Encapsulation, GUE_PORT};
 use super::{real_server, same, step};
 
@@ -45,7 +45,7 @@ fn both_directions(client: u16, address: SocketAddr) -> Result<()> {
 }
 
 pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     each_method(rig, 1, Tcp, |_, client, address| both_directions(client, address))?;
     let gue = format!("--tun-type gue --tun-port {GUE_PORT}");
     let tunnels = [
@@ -63,8 +63,8 @@ pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
                 rig.director(1)
                     .restore(&format!("-A -t {address}\n-a -t {address} -r {server} -i {options}\n"))?;
                 let flow = Flow::open(Tcp, 1, address)?;
-                ForwardingMethod::Tunnel.judge(&flow, flow.who()?)?;
-                let seen = rig.tunnel(2).seen();
+                ForwardingMethod::Tunnel.check_addresses(&flow, flow.identify_server()?)?;
+                let seen = rig.tunnel(2).take_encapsulations();
                 ensure!(seen.contains(encapsulation), "the server has unwrapped {seen:?}");
                 flow.upload(200_000)
             })?;
@@ -82,7 +82,7 @@ pub fn transfers(rig: &mut LvsFixture) -> Result<()> {
 }
 
 pub fn errors(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let towards_clients = |more: &str| {
         let routes = ["10.100.0.0/16 via 10.0.0.2", "fd00:100::/64 via fd00::2"];
         rig.net.ip(Host::Router, &routes.map(|route| format!("route replace {route} {more}\n")).concat())
@@ -110,7 +110,7 @@ pub fn errors(rig: &mut LvsFixture) -> Result<()> {
 }
 
 pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     each_method(rig, 1, Udp, |method, client, address| {
         // Send fragments both as the first datagram of a flow and as a later one.
         for sizes in [[3000, 100, 20_000], [1400, 1452, 1472], [60_000, 1473, 1]] {
@@ -127,7 +127,7 @@ pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
                     }
                     reply => reply,
                 };
-                method.judge(&flow, reply?)?;
+                method.check_addresses(&flow, reply?)?;
             }
         }
         Ok(())
@@ -135,10 +135,12 @@ pub fn fragments(rig: &mut LvsFixture) -> Result<()> {
 }
 
 pub fn local(rig: &mut LvsFixture) -> Result<()> {
-    const OWN: u8 = 9;
-    rig.alone()?;
+    const LOCAL_SERVER_ID: u8 = 9;
+    rig.start_single_director()?;
     rig.net.sysctl(Host::Director(1), super::net::NONLOCAL_BIND_SYSCTL)?;
-    let _server = rig.net.inside(Host::Director(1), || real_server::start(OWN, Arc::default()))?;
+    let _server = rig
+        .net
+        .run_in_namespace(Host::Director(1), || real_server::start(LOCAL_SERVER_ID, Arc::default()))?;
     let own = Address::director(1);
     let locals = [
         (own.at(Family::V4, 80), "-g"),
@@ -153,13 +155,13 @@ pub fn local(rig: &mut LvsFixture) -> Result<()> {
             step(format!("{local} {flag}, {protocol:?}"), || {
                 let rules = service(protocol, address, "-s rr", ForwardingMethod::Route, &[1]);
                 rig.director(1)
-                    .restore(&format!("{rules}-a {} -r {local} {flag}\n", named(protocol, address)))?;
+                    .restore(&format!("{rules}-a {} -r {local} {flag}\n", service_args(protocol, address)))?;
                 let flow = Flow::open(protocol, 1, address)?;
-                let reply = flow.who()?;
+                let reply = flow.identify_server()?;
                 same(
                     "the server's reply",
-                    &(reply.server, reply.peer, reply.own.port()),
-                    &(OWN, flow.from, local.port()),
+                    &(reply.server, reply.peer, reply.local.port()),
+                    &(LOCAL_SERVER_ID, flow.from, local.port()),
                 )?;
                 same("the next server", &visit(protocol, 1, address)?, &1)?;
                 if protocol == Udp {
@@ -174,12 +176,16 @@ pub fn local(rig: &mut LvsFixture) -> Result<()> {
         let address = VIP.at(family, 80);
         rig.director(1).restore(&service(Tcp, address, "-s rr", ForwardingMethod::Nat, &[1]))?;
         let servers = [visit(Tcp, 1, address)?, visit(Tcp, 1, VIP.at(family, 443))?, visit(Udp, 1, address)?];
-        same("a service, another port and another protocol", &servers, &[1, OWN, OWN])?;
+        same(
+            "a service, another port and another protocol",
+            &servers,
+            &[1, LOCAL_SERVER_ID, LOCAL_SERVER_ID],
+        )?;
         step("a real server by its own address", || {
             Flow::open(Tcp, 1, ForwardingMethod::Nat.server(1, address))?.download(LARGE_BYTES)
         })?;
         rig.director(1).ok(&format!("ipvsadm -D -t {address}"))?;
-        same("a service that is deleted", &visit(Tcp, 1, address)?, &OWN)?;
+        same("a service that is deleted", &visit(Tcp, 1, address)?, &LOCAL_SERVER_ID)?;
     }
     Ok(())
 }

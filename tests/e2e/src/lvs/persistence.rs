@@ -23,7 +23,7 @@ fn visits(all: &[(Protocol, u16, SocketAddr, u8)]) -> Result<()> {
 }
 
 /// Returns the rules of a firewall-mark service whose servers use the port that the client connects to.
-fn marked(mark: u32, family: Family, options: &str, method: ForwardingMethod) -> String {
+fn fwmark_service_rules(mark: u32, family: Family, options: &str, method: ForwardingMethod) -> String {
     let name = format!("-f {mark}{}", if family == Family::V6 { " -6" } else { "" });
     let server = |id| format!("-a {name} -r {} {}\n", Address::server(id).at(family, 0), method.flag());
     format!("-A {name} {options}\n{}", SERVERS.map(server).concat())
@@ -43,7 +43,7 @@ fn mark(rig: &LvsFixture, mark: u32, (first, last): (u8, u8), ports: &str) -> Re
 }
 
 pub fn kinds(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     for method in FORWARDING_METHODS {
         let n = method as u8 * 10;
         mark(rig, u32::from(n) + 1, (n + 4, n + 5), "80, 443")?;
@@ -52,7 +52,7 @@ pub fn kinds(rig: &mut LvsFixture) -> Result<()> {
         })?;
     }
     step("a quiesced server", || quiesced(rig))?;
-    step("the timeout", || ends(rig))
+    step("the timeout", || template_expires(rig))
 }
 
 fn each(rig: &LvsFixture, method: ForwardingMethod, family: Family, n: u8) -> Result<()> {
@@ -63,7 +63,7 @@ fn each(rig: &LvsFixture, method: ForwardingMethod, family: Family, n: u8) -> Re
         service(Tcp, at(1, 443), "-s rr -p 300", method, &EQUAL_WEIGHTS),
         service(Udp, at(2, 53), &format!("-s rr -p 300 -M {mask}"), method, &EQUAL_WEIGHTS),
         service(Tcp, at(3, 0), "-s rr -p 300", method, &EQUAL_WEIGHTS).replace(":8080", ":0"),
-        marked(u32::from(n) + 1, family, "-s rr -p 300", method),
+        fwmark_service_rules(u32::from(n) + 1, family, "-s rr -p 300", method),
     ];
     rig.director(1).restore(&rules.concat())?;
     let (web, secure, names) = (at(1, 80), at(1, 443), at(2, 53));
@@ -80,7 +80,7 @@ fn each(rig: &LvsFixture, method: ForwardingMethod, family: Family, n: u8) -> Re
             (Tcp, 1, at(3, 53), 4),
             (Tcp, 2, at(3, 80), 3),
         ])?;
-        same("the server's port", &Flow::open(Tcp, 1, at(3, 443))?.who()?.own.port(), &443)
+        same("the server's port", &Flow::open(Tcp, 1, at(3, 443))?.identify_server()?.local.port(), &443)
     })?;
     step("by mark", || {
         visits(&[
@@ -98,7 +98,7 @@ fn each(rig: &LvsFixture, method: ForwardingMethod, family: Family, n: u8) -> Re
 fn quiesced(rig: &LvsFixture) -> Result<()> {
     let (director, address) = (rig.director(1), Address::pool(100).at(Family::V4, 80));
     director.restore(&service(Tcp, address, "-s rr -p 10800", ForwardingMethod::Route, &EQUAL_WEIGHTS))?;
-    let (flow, server) = Flow::served(Tcp, 1, address)?;
+    let (flow, server) = Flow::open_with_server_id(Tcp, 1, address)?;
     let own = ForwardingMethod::Route.server(server, address);
     director.ok(&format!("ipvsadm -e -t {address} -r {own} -g -w 0"))?;
     visits(&[(Tcp, 1, address, server)])?;
@@ -113,7 +113,7 @@ fn quiesced(rig: &LvsFixture) -> Result<()> {
     visits(&[(Tcp, 1, address, 3), (Tcp, 1, address, 3)])
 }
 
-fn ends(rig: &LvsFixture) -> Result<()> {
+fn template_expires(rig: &LvsFixture) -> Result<()> {
     let (director, address) = (rig.director(1), Address::pool(101).at(Family::V4, 53));
     // Use one-packet scheduling, because a connection that exists when the template expires extends it by another minute.
     director.restore(&service(Udp, address, "-s rr -p 1 --ops", ForwardingMethod::Route, &EQUAL_WEIGHTS))?;
@@ -122,8 +122,8 @@ fn ends(rig: &LvsFixture) -> Result<()> {
     visits(&[(Udp, 1, address, 3)])
 }
 
-pub fn marks(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+pub fn firewall_marks(rig: &mut LvsFixture) -> Result<()> {
+    rig.start_single_director()?;
     let director = rig.director(1);
     mark(rig, 7, (1, 40), "80, 53")?;
     mark(rig, 8, (41, 80), "80")?;
@@ -131,8 +131,8 @@ pub fn marks(rig: &mut LvsFixture) -> Result<()> {
     for family in FAMILIES {
         let at = |host: u8, port| Address::pool(host).at(family, port);
         let rules = [
-            marked(7, family, "-s dh", ForwardingMethod::Route),
-            marked(8, family, "-s lblc", ForwardingMethod::Nat),
+            fwmark_service_rules(7, family, "-s dh", ForwardingMethod::Route),
+            fwmark_service_rules(8, family, "-s lblc", ForwardingMethod::Nat),
             service(Tcp, at(1, 443), "-s rr", ForwardingMethod::Nat, &[1]),
             service(Tcp, at(41, 80), "-s rr", ForwardingMethod::Nat, &[1]),
             service(Tcp, at(81, 80), "-s rr", ForwardingMethod::Nat, &[1]),
@@ -144,7 +144,9 @@ pub fn marks(rig: &mut LvsFixture) -> Result<()> {
             .flat_map(|(host, server)| [(Tcp, 1, at(host, 80), server), (Udp, 2, at(host, 53), server)]);
         step(format!("dh, {family:?}"), || visits(&both.collect::<Vec<_>>()))?;
         step(format!("lblc, and a mark before an address, {family:?}"), || {
-            let open = (41..45).map(|host| Flow::served(Tcp, 1, at(host, 80))).collect::<Result<Vec<_>>>()?;
+            let open = (41..45)
+                .map(|host| Flow::open_with_server_id(Tcp, 1, at(host, 80)))
+                .collect::<Result<Vec<_>>>()?;
             same("the servers", &open.iter().map(|(_, server)| *server).collect(), &vec![4, 3, 2, 1])?;
             visits(&[(Tcp, 2, at(43, 80), 2), (Tcp, 3, at(41, 80), 4)])?;
             open.into_iter().try_for_each(|(flow, _)| flow.download(200_000))

@@ -77,7 +77,7 @@ pub fn start(id: u8, state: Arc<Mutex<ServerState>>) -> Result<Worker<ServerSock
     Ok(Worker::start(all, ServerSockets::step))
 }
 
-fn plain(address: SocketAddr) -> SocketAddr {
+fn canonical_address(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
@@ -98,13 +98,14 @@ impl ServerSockets {
         for ready in events.into_iter().map(|event| { event.data }.u64() as i32) {
             if let Some(listener) = self.listeners.iter().find(|l| l.as_raw_fd() == ready) {
                 if let Ok((stream, peer)) = listener.accept() {
-                    self.take(stream, peer)?;
+                    self.add_connection(stream, peer)?;
                 }
             } else if let Some(socket) = self.datagrams.iter().find(|s| s.as_raw_fd() == ready) {
                 let own_port = socket.local_addr()?.port();
-                let _ = sys::answer(socket, |datagram, peer, port, own| {
+                let _ = sys::reply_to_datagram(socket, |datagram, peer, port, own| {
                     lock(&self.state).clients += 1;
-                    let (peer, own) = (plain((peer, port).into()), plain((own, own_port).into()));
+                    let (peer, own) =
+                        (canonical_address((peer, port).into()), canonical_address((own, own_port).into()));
                     [format!("{} {peer} {own} -\n", self.id).as_bytes(), datagram].concat()
                 });
             } else if let Some(mut peer) = self.peers.remove(&ready) {
@@ -118,9 +119,15 @@ impl ServerSockets {
         Ok(())
     }
 
-    fn take(&mut self, stream: TcpStream, peer: SocketAddr) -> Result<()> {
-        let client = named_client(&sys::saved_syn(&stream)?).map_or("-".into(), |client| client.to_string());
-        let reply_line = format!("{} {} {} {client}\n", self.id, plain(peer), plain(stream.local_addr()?));
+    fn add_connection(&mut self, stream: TcpStream, peer: SocketAddr) -> Result<()> {
+        let client =
+            parse_client_option(&sys::saved_syn(&stream)?).map_or("-".into(), |client| client.to_string());
+        let reply_line = format!(
+            "{} {} {} {client}\n",
+            self.id,
+            canonical_address(peer),
+            canonical_address(stream.local_addr()?)
+        );
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.set_write_timeout(Some(WAIT_TIMEOUT))?;
         self.watch(&stream)?;
@@ -167,7 +174,7 @@ impl ServerSockets {
 }
 
 /// Parses the client's port and address from option 254 of a SYN.
-fn named_client(syn: &[u8]) -> Option<SocketAddr> {
+fn parse_client_option(syn: &[u8]) -> Option<SocketAddr> {
     let ip_bytes = if syn.first()? >> 4 == 4 { usize::from(syn[0] & 15) * 4 } else { 40 };
     let mut options = syn.get(ip_bytes + 20..)?;
     loop {

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::client::Protocol::Tcp;
-use super::client::spread;
+use super::client::connections_per_server;
 use super::director::ACTIVE_COLUMN;
 use super::fixture::{ForwardingPath, LvsFixture};
 use super::load::ConnectionLoad;
@@ -12,7 +12,7 @@ use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, service};
 use super::{becomes, same, step};
 
 pub fn all(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let all = || {
         FAMILIES.into_iter().flat_map(|family| {
             FORWARDING_METHODS.map(|method| (method, Address::pool(method as u8 + 1).at(family, 80)))
@@ -26,9 +26,11 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
     let services: Vec<_> = all().map(|(_, address)| address).collect();
     let (saved, load) = (rig.director(1).ok("ipvsadm -S -n")?, ConnectionLoad::start(&services, 20)?);
     let check_service = |rig: &LvsFixture| {
-        load.is_whole()?;
+        load.assert_none_lost()?;
         same("the table", &rig.director(1).ok("ipvsadm -S -n")?, &saved)?;
-        services.iter().try_for_each(|&to| same("new connections", &spread(Tcp, 4, to)?, &[1; 4]))?;
+        services
+            .iter()
+            .try_for_each(|&to| same("new connections", &connections_per_server(Tcp, 4, to)?, &[1; 4]))?;
         becomes("active connections", &vec![[Some(5); 4]; services.len()], || {
             let listing = rig.director(1).list("")?;
             Ok(services.iter().map(|&address| listing.column(Tcp, address, ACTIVE_COLUMN)).collect())
@@ -49,7 +51,7 @@ pub fn all(rig: &mut LvsFixture) -> Result<()> {
         })?;
         step("kill -9", || {
             rig.daemon(1).kill()?;
-            step("without a daemon", || load.is_whole())?;
+            step("without a daemon", || load.assert_none_lost())?;
             rig.daemon(1).launch()?;
             check_service(rig)
         })?;

@@ -30,9 +30,9 @@ pub struct SchedulerModel {
     pub rows: Vec<ModelServer>,
     /// A round-robin cycle or a hash table of indexes into `rows`.
     order: Vec<usize>,
-    turn: usize,
+    cursor: usize,
     /// The servers that the virtual address is bound to, most recent first.
-    near: Vec<usize>,
+    bound_servers: Vec<usize>,
 }
 
 impl SchedulerModel {
@@ -56,20 +56,21 @@ impl SchedulerModel {
             "mh" => maglev(&rows, step),
             _ => all.collect(),
         };
-        SchedulerModel { scheduler, rows, order, turn, near: Vec::new() }
+        SchedulerModel { scheduler, rows, order, cursor: turn, bound_servers: Vec::new() }
     }
 
     /// Chooses the server for a new connection.
     pub fn choose(&mut self, client: IpAddr, to: IpAddr) -> Option<&mut ModelServer> {
         let all = 0..self.rows.len();
-        let by = |load: fn(&ModelServer) -> u64| self.least(all.clone(), |row| (load(row), row.weight));
+        let by =
+            |load: fn(&ModelServer) -> u64| self.least_loaded(all.clone(), |row| (load(row), row.weight));
         let heaviest = |fits: fn(&ModelServer) -> bool| {
-            self.least(all.clone().filter(|&at| fits(&self.rows[at])), |row| (1, row.weight))
+            self.least_loaded(all.clone().filter(|&at| fits(&self.rows[at])), |row| (1, row.weight))
         };
         let ordered = |n: usize| Some(self.order[n % self.order.len()]);
         let at = match self.scheduler {
-            "rr" | "wrr" => ordered(self.turn),
-            "lc" => self.least(all.clone(), |row| (row.overhead(), 1)),
+            "rr" | "wrr" => ordered(self.cursor),
+            "lc" => self.least_loaded(all.clone(), |row| (row.overhead(), 1)),
             "wlc" => by(ModelServer::overhead),
             "sed" => by(|row| row.active + 1),
             "nq" => self.rows.iter().position(|row| row.active == 0).or_else(|| by(|row| row.active + 1)),
@@ -80,12 +81,12 @@ impl SchedulerModel {
             "mh" => ordered(siphash(2_654_435_761, folded(client))),
             _ => self.nearby(),
         };
-        self.turn += 1;
+        self.cursor += 1;
         self.rows.get_mut(at?)
     }
 
     /// Returns the first server with the smallest fraction.
-    fn least(
+    fn least_loaded(
         &self,
         among: impl Iterator<Item = usize>,
         fraction: impl Fn(&ModelServer) -> (u64, u64),
@@ -100,16 +101,16 @@ impl SchedulerModel {
     fn nearby(&mut self) -> Option<usize> {
         let load = |row: &ModelServer| (row.overhead(), row.weight);
         let any_is_idle = self.rows.iter().any(|row| row.active * 2 < row.weight);
-        let known = self.least(self.near.iter().copied(), load);
+        let known = self.least_loaded(self.bound_servers.iter().copied(), load);
         if known.is_some_and(|at| self.rows[at].active <= self.rows[at].weight || !any_is_idle) {
             return known;
         }
-        let next = self.least(0..self.rows.len(), load)?;
+        let next = self.least_loaded(0..self.rows.len(), load)?;
         if self.scheduler == "lblc" {
-            self.near.clear();
+            self.bound_servers.clear();
         }
-        if !self.near.contains(&next) {
-            self.near.insert(0, next);
+        if !self.bound_servers.contains(&next) {
+            self.bound_servers.insert(0, next);
         }
         Some(next)
     }

@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 
-use super::client::{Flow, PROTOCOLS, Protocol, knock, spread};
+use super::client::{Flow, PROTOCOLS, Protocol, connections_per_server, knock};
 use super::director::{ACTIVE_COLUMN, INACTIVE_COLUMN};
 use super::fixture::LvsFixture;
 use super::net::{Address, FAMILIES, Family, SERVERS, VIP};
 use super::scheduler_model::{ModelServer, SCHEDULERS, SchedulerModel, bucket, folded};
-use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, named, service};
+use super::service_config::{EQUAL_WEIGHTS, FORWARDING_METHODS, ForwardingMethod, service, service_args};
 use super::{becomes, same, step};
 
 /// These weights are unsorted, have a common divisor, and are small enough that lblc and ovf must overflow to a second server.
@@ -28,7 +28,7 @@ struct ModeledService {
 }
 
 pub fn matrix(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     for (family, method) in
         FAMILIES.into_iter().flat_map(|family| FORWARDING_METHODS.map(|method| (family, method)))
     {
@@ -72,8 +72,8 @@ impl ModeledService {
     fn connect(&mut self, before: u16) -> Result<()> {
         for n in before..before + CONNECTIONS_PER_ROUND {
             let flow = Flow::open(self.protocol, n * 1021 + 7, self.address)?;
-            let reply = flow.who()?;
-            self.method.judge(&flow, reply)?;
+            let reply = flow.identify_server()?;
+            self.method.check_addresses(&flow, reply)?;
             let row = self.model.choose(flow.from.ip(), self.address.ip());
             let expected = row.map(|row| {
                 *(if self.protocol == Protocol::Tcp { &mut row.active } else { &mut row.inactive }) += 1;
@@ -115,7 +115,7 @@ fn wait_for_counts(rig: &LvsFixture, cells: &[ModeledService]) -> Result<()> {
 }
 
 pub fn limits(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     for family in FAMILIES {
         step(format!("thresholds, {family:?}"), || thresholds(rig, Address::pool(1).at(family, 80)))?;
         step(format!("flags, {family:?}"), || flags(rig, family))?;
@@ -130,18 +130,18 @@ pub fn limits(rig: &mut LvsFixture) -> Result<()> {
             ForwardingMethod::Route,
             &[2, 0, 1, 1],
         ))?;
-        same("1,000 connections", &spread(Protocol::Tcp, 1000, address)?, &[500, 0, 250, 250])
+        same("1,000 connections", &connections_per_server(Protocol::Tcp, 1000, address)?, &[500, 0, 250, 250])
     })
 }
 
 /// A server that reaches its upper threshold gets no connections until it falls below the lower threshold.
 fn thresholds(rig: &LvsFixture, address: SocketAddr) -> Result<()> {
-    let (director, name) = (rig.director(1), named(Protocol::Tcp, address));
+    let (director, name) = (rig.director(1), service_args(Protocol::Tcp, address));
     let first = ForwardingMethod::Route.server(1, address);
     director.restore(&service(Protocol::Tcp, address, "-s fo", ForwardingMethod::Route, &[2, 1]))?;
     director.restore(&format!("-e {name} -r {first} -g -w 2 -x 8 -y 3\n--set 0 1 0\n"))?;
     let mut open: Vec<(Flow, u8)> =
-        (1..=10).map(|n| Flow::served(Protocol::Tcp, n, address)).collect::<Result<_>>()?;
+        (1..=10).map(|n| Flow::open_with_server_id(Protocol::Tcp, n, address)).collect::<Result<_>>()?;
     same(
         "the servers",
         &open.iter().map(|(_, server)| *server).collect(),
@@ -171,7 +171,7 @@ fn flags(rig: &LvsFixture, family: Family) -> Result<()> {
     rig.director(1).restore(&rules.concat())?;
     let at = |bucket: usize| 4 - (bucket % 4) as u8;
     for n in 1..=24 {
-        let (flow, server) = Flow::served(Protocol::Udp, 1, by_port)?;
+        let (flow, server) = Flow::open_with_server_id(Protocol::Udp, 1, by_port)?;
         same("sh-port", &server, &at(bucket(folded(flow.from.ip()).wrapping_add(flow.from.port().into()))))?;
         let own = bucket(folded(Address::client(n).ip(family)));
         same("sh", &knock(Protocol::Udp, n, strict)?, &Some(at(own)).filter(|server| *server != 2))?;
@@ -187,21 +187,21 @@ fn flags(rig: &LvsFixture, family: Family) -> Result<()> {
         ensure!(is.is_some() && (was == is) == (was != Some(2)), "mh moves a client from {was:?} to {is:?}");
     }
     let flow = Flow::open(Protocol::Udp, 1, each)?;
-    let turns = (0..6).map(|_| Ok(flow.who()?.server)).collect::<Result<Vec<_>>>()?;
+    let turns = (0..6).map(|_| Ok(flow.identify_server()?.server)).collect::<Result<Vec<_>>>()?;
     same("--ops", &turns, &vec![4, 3, 2, 1, 4, 3])
 }
 
 /// A quiesced server keeps its connections, and new clients are refused immediately.
 fn no_server(rig: &LvsFixture, address: SocketAddr) -> Result<()> {
     for protocol in PROTOCOLS {
-        let (name, server) = (named(protocol, address), ForwardingMethod::Nat.server(1, address));
+        let (name, server) = (service_args(protocol, address), ForwardingMethod::Nat.server(1, address));
         rig.director(1).restore(&service(protocol, address, "-s wlc", ForwardingMethod::Nat, &[1]))?;
-        let (flow, _) = Flow::served(protocol, 1, address)?;
+        let (flow, _) = Flow::open_with_server_id(protocol, 1, address)?;
         rig.director(1).ok(&format!("ipvsadm -e {name} -r {server} -m -w 0"))?;
         same("a new client", &knock(protocol, 2, address)?, &None)?;
-        flow.who()?;
+        flow.identify_server()?;
         rig.director(1).restore(&format!("-d {name} -r {server}\n-a {name} -r {server} -m\n"))?;
-        step("a connection whose server was deleted, and added again", || flow.who())?;
+        step("a connection whose server was deleted, and added again", || flow.identify_server())?;
     }
     Ok(())
 }

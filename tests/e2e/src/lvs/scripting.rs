@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use testkit::command::TestCommand;
 
 use super::client::Protocol::{Tcp, Udp};
-use super::client::{Flow, knock, spread};
+use super::client::{Flow, connections_per_server, knock};
 use super::fixture::LvsFixture;
 use super::net::{Address, FAMILIES, Family, Host, VIP};
 use super::scheduler_model::SCHEDULERS;
@@ -14,7 +14,7 @@ use super::service_config::{FORWARDING_METHODS, ForwardingMethod, service};
 use super::{becomes, has, same, step};
 
 pub fn counters(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let director = rig.director(1);
     let stats = |to| {
         let listing = director.list("--stats --exact")?;
@@ -32,7 +32,7 @@ pub fn counters(rig: &mut LvsFixture) -> Result<()> {
             let flow = Flow::open(Udp, client, to)?;
             for _ in 0..5 {
                 let reply = flow.echo(100)?;
-                out_bytes += format!("1 {} {} -\n", reply.peer, reply.own).len() as u64 + 100 + headers;
+                out_bytes += format!("1 {} {} -\n", reply.peer, reply.local).len() as u64 + 100 + headers;
             }
         }
         let back = u64::from(method.translates());
@@ -48,7 +48,7 @@ pub fn counters(rig: &mut LvsFixture) -> Result<()> {
     let first = Address::pool(1).at(Family::V4, 53);
     becomes("--rate has packets", &true, || {
         let flow = Flow::open(Udp, 1, first)?;
-        (0..20).try_for_each(|_| flow.who().map(drop))?;
+        (0..20).try_for_each(|_| flow.identify_server().map(drop))?;
         Ok(director.list("--rate")?.column(Udp, first, 1)[0] > Some(0))
     })?;
     director.ok("ipvsadm -Z")?;
@@ -63,7 +63,7 @@ fn connection(rig: &LvsFixture) -> Result<()> {
     {
         let to = VIP.at(Family::V4, port);
         director.restore(&service(Tcp, to, "-s rr", method, &[3]))?;
-        let (flow, server) = (Flow::served(Tcp, 1, to)?.0, method.server(1, to));
+        let (flow, server) = (Flow::open_with_server_id(Tcp, 1, to)?.0, method.server(1, to));
         let from = flow.from.to_string();
         let row = || {
             let text = director.list("-c")?.0;
@@ -96,7 +96,7 @@ fn connection(rig: &LvsFixture) -> Result<()> {
 }
 
 pub fn saved(rig: &mut LvsFixture) -> Result<()> {
-    rig.alone()?;
+    rig.start_single_director()?;
     let tunnels = ["gre", "gre --tun-csum", "gue --tun-port 6080", "gue --tun-port 6080 --tun-remcsum"];
     let methods = FORWARDING_METHODS
         .map(|method| method.flag().to_owned())
@@ -141,26 +141,26 @@ pub fn saved(rig: &mut LvsFixture) -> Result<()> {
 pub fn scripts(rig: &mut LvsFixture) -> Result<()> {
     interop::apt::require(&[("curl", "curl"), ("netbase", "/etc/services")])?;
     rig.start()?;
-    let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", rig.world.programs.dir.display());
+    let path = format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", rig.env.programs.dir.display());
     let script = |rig: &LvsFixture, action: &str| {
         let run =
             rig.director(1).node.command("sh").args(["-c", include_str!("director.sh"), "director", action]);
         run.env("PATH", &path).success().map(|output| output.text())
     };
     for id in 1..=3 {
-        rig.net.inside(Host::Server(id), || {
+        rig.net.run_in_namespace(Host::Server(id), || {
             TestCommand::new("sh").args(["-c", include_str!("real-server.sh")]).success()
         })?;
     }
     let web = SocketAddr::from(([10, 1, 0, 77], 80));
     same("the output of start", &script(rig, "start")?, &String::new())?;
-    same("new connections", &spread(Tcp, 12, web)?, &[2, 4, 6, 0])?;
+    same("new connections", &connections_per_server(Tcp, 12, web)?, &[2, 4, 6, 0])?;
     rig.kill(2);
     script(rig, "check")?;
-    same("after a check", &spread(Tcp, 12, web)?, &[3, 0, 9, 0])?;
-    rig.revive(2)?;
+    same("after a check", &connections_per_server(Tcp, 12, web)?, &[3, 0, 9, 0])?;
+    rig.restart_director(2)?;
     ["check", "save", "load"].into_iter().try_for_each(|action| script(rig, action).map(drop))?;
-    same("after a restart", &spread(Tcp, 12, web)?, &[2, 4, 6, 0])?;
+    same("after a restart", &connections_per_server(Tcp, 12, web)?, &[2, 4, 6, 0])?;
     let rows = "10.1.0.77:80\n10.2.0.21:80 1 0\n10.2.0.22:80 2 0\n10.2.0.23:80 3 0\n";
     becomes("the status", &rows.to_owned(), || script(rig, "status"))?;
     script(rig, "stop")?;
@@ -168,8 +168,8 @@ pub fn scripts(rig: &mut LvsFixture) -> Result<()> {
 }
 
 /// Runs without a Plinth director, so a failure here is a fault of the fixture or of the host's kernel.
-pub fn rig_alone(rig: &mut LvsFixture) -> Result<()> {
-    rig.net.settle(1)?;
+pub fn fixture_works_with_nftables(rig: &mut LvsFixture) -> Result<()> {
+    rig.net.assign_all_vips(1)?;
     for (family, word) in [(Family::V4, "ip"), (Family::V6, "ip6")] {
         let (nat, routed, server) =
             (VIP.at(family, 80), VIP.at(family, 443), Address::server(2).at(family, 8080));
@@ -186,9 +186,9 @@ pub fn rig_alone(rig: &mut LvsFixture) -> Result<()> {
         rig.net.nft(Host::Director(1), &rules)?;
         for (method, to, server) in [(ForwardingMethod::Nat, nat, 2), (ForwardingMethod::Route, routed, 3)] {
             let (stream, datagrams) = (Flow::open(Tcp, 1, to)?, Flow::open(Udp, 300, to)?);
-            for (flow, reply) in [(&stream, stream.who()?), (&datagrams, datagrams.echo(1000)?)] {
+            for (flow, reply) in [(&stream, stream.identify_server()?), (&datagrams, datagrams.echo(1000)?)] {
                 same("the server", &reply.server, &server)?;
-                method.judge(flow, reply)?;
+                method.check_addresses(flow, reply)?;
             }
             stream.download(1 << 20)?;
             Flow::open(Tcp, 1, to)?.upload(1 << 20)?;

@@ -41,9 +41,9 @@ impl ForwardingMethod {
     }
 
     /// Asserts that a server sees the addresses that this forwarding method should produce.
-    pub fn judge(self, flow: &Flow, reply: ServerReply) -> Result<()> {
+    pub fn check_addresses(self, flow: &Flow, reply: ServerReply) -> Result<()> {
         let own = if self.translates() { self.server(reply.server, flow.to) } else { flow.to };
-        let mut expected = ServerReply { server: reply.server, peer: flow.from, own, client: None };
+        let mut expected = ServerReply { server: reply.server, peer: flow.from, local: own, client: None };
         if self == ForwardingMethod::FullNat {
             let sources =
                 [FULL_NAT_SOURCE, Address::director(1), super::net::GATEWAY].map(|a| a.ip(family(flow.to)));
@@ -57,7 +57,7 @@ impl ForwardingMethod {
 }
 
 /// Returns the ipvsadm arguments that identify a service.
-pub fn named(protocol: Protocol, address: SocketAddr) -> String {
+pub fn service_args(protocol: Protocol, address: SocketAddr) -> String {
     format!("{} {address}", if protocol == Protocol::Tcp { "-t" } else { "-u" })
 }
 
@@ -69,7 +69,7 @@ pub fn service(
     method: ForwardingMethod,
     weights: &[u64],
 ) -> String {
-    let name = named(protocol, address);
+    let name = service_args(protocol, address);
     let server =
         |(id, weight)| format!("-a {name} -r {} {} -w {weight}\n", method.server(id, address), method.flag());
     format!("-A {name} {options}\n{}", SERVERS.into_iter().zip(weights).map(server).collect::<String>())

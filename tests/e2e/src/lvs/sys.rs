@@ -45,7 +45,7 @@ struct PktinfoCmsg(libc::cmsghdr, libc::in6_pktinfo);
 
 /// Answers a datagram from the address it was sent to. `reply` gets the datagram, its source address and port, and its
 /// destination address.
-pub fn answer(
+pub fn reply_to_datagram(
     socket: &UdpSocket,
     reply: impl FnOnce(&[u8], [u8; 16], u16, [u8; 16]) -> Vec<u8>,
 ) -> io::Result<()> {

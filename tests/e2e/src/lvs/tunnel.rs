@@ -32,7 +32,7 @@ pub enum Encapsulation {
 
 /// A thread that decapsulates IPIP, GRE and GUE packets.
 pub struct Tunnel {
-    seen: Arc<Mutex<BTreeSet<Encapsulation>>>,
+    encapsulations: Arc<Mutex<BTreeSet<Encapsulation>>>,
     _worker: Worker<File>,
 }
 
@@ -73,12 +73,12 @@ impl Tunnel {
             }
             Ok(())
         });
-        Ok(Tunnel { seen, _worker: worker })
+        Ok(Tunnel { encapsulations: seen, _worker: worker })
     }
 
     /// Returns the encapsulations seen since the previous call.
-    pub fn seen(&self) -> BTreeSet<Encapsulation> {
-        std::mem::take(&mut lock(&self.seen))
+    pub fn take_encapsulations(&self) -> BTreeSet<Encapsulation> {
+        std::mem::take(&mut lock(&self.encapsulations))
     }
 }
 
@@ -90,8 +90,12 @@ fn unwrapped(wrapping: Encapsulation, payload: &[u8]) -> Option<(Encapsulation, 
         (Encapsulation::Gue, [0, 41, 0, 0]) => (wrapping, 4, 6),
         (Encapsulation::Gre, [0, 0, 8, 0]) => (wrapping, 4, 4),
         (Encapsulation::Gre, [0, 0, 0x86, 0xdd]) => (wrapping, 4, 6),
-        (Encapsulation::Gre, [0x80, 0, 8, 0]) if sum(payload) == 0 => (Encapsulation::SummedGre, 8, 4),
-        (Encapsulation::Gre, [0x80, 0, 0x86, 0xdd]) if sum(payload) == 0 => (Encapsulation::SummedGre, 8, 6),
+        (Encapsulation::Gre, [0x80, 0, 8, 0]) if internet_checksum(payload) == 0 => {
+            (Encapsulation::SummedGre, 8, 4)
+        }
+        (Encapsulation::Gre, [0x80, 0, 0x86, 0xdd]) if internet_checksum(payload) == 0 => {
+            (Encapsulation::SummedGre, 8, 6)
+        }
         _ => return None,
     };
     let inner = payload.get(length..)?;
@@ -99,7 +103,7 @@ fn unwrapped(wrapping: Encapsulation, payload: &[u8]) -> Option<(Encapsulation, 
 }
 
 /// The RFC 1071 sum, which is 0 if the bytes contain a correct checksum.
-fn sum(bytes: &[u8]) -> u64 {
+fn internet_checksum(bytes: &[u8]) -> u64 {
     let word = |pair: &[u8]| u64::from(pair[0]) << 8 | u64::from(pair.get(1).copied().unwrap_or(0));
     bytes.chunks(2).map(word).sum::<u64>() % 0xffff
 }

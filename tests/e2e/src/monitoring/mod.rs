@@ -37,7 +37,9 @@ const TOLERATED_ALERTS: [&str; 2] = ["PlinthSlowFailover", "PlinthSlowDisk"];
 /// Registers the cases.
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     registry.add("e2e::monitoring::promtool_accepts_alert_rules", prometheus::check_rules);
-    registry.add("e2e::monitoring::prometheus_fills_dashboard_and_alerts", watched).timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::monitoring::prometheus_fills_dashboard_and_alerts", prometheus_fills_dashboard)
+        .timeout(LONG_TIMEOUT);
     if registry.options.grafana {
         registry.add("e2e::monitoring::dashboard_matches_grafana_schema", schema);
     }
@@ -59,13 +61,13 @@ fn schema(dir: &Path) -> Result<()> {
         .map(drop)
 }
 
-fn watched(scratch: &Path) -> Result<()> {
+fn prometheus_fills_dashboard(scratch: &Path) -> Result<()> {
     let demo = Demo::start(scratch, 3)?;
-    let hosts: Vec<_> = demo.status()?.machines.iter().map(|host| host.metrics).collect();
-    let texts = hosts.iter().map(|at| demo.desk.get(&format!("http://{at}/metrics")));
-    all_are_served(&texts.collect::<Result<String>>()?)?;
-    let prometheus = Prometheus::start(&demo.desk, &hosts)?;
-    is_filled(&prometheus)?;
+    let hosts: Vec<_> = demo.status()?.hosts.iter().map(|host| host.metrics).collect();
+    let texts = hosts.iter().map(|at| demo.user_host.get(&format!("http://{at}/metrics")));
+    assert_metrics_declared(&texts.collect::<Result<String>>()?)?;
+    let prometheus = Prometheus::start(&demo.user_host, &hosts)?;
+    assert_dashboard_has_data(&prometheus)?;
     let is_quiet =
         |alerts: &BTreeSet<String>| alerts.iter().all(|alert| TOLERATED_ALERTS.contains(&alert.as_str()));
     alerts(&prometheus, "no alert is active", is_quiet)?;
@@ -74,7 +76,7 @@ fn watched(scratch: &Path) -> Result<()> {
         NODE_DOWN_ALERTS.iter().all(|alert| alerts.contains(*alert))
     })?;
     demo.verb("start web2").success()?;
-    demo.well()?;
+    demo.wait_until_healthy()?;
     alerts(&prometheus, "the alerts clear", is_quiet)
 }
 
@@ -88,7 +90,7 @@ fn alerts(prometheus: &Prometheus<'_>, what: &str, fit: impl Fn(&BTreeSet<String
 }
 
 /// Asserts that each query of the dashboard is valid and returns data.
-fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
+fn assert_dashboard_has_data(prometheus: &Prometheus<'_>) -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     for panel in dashboard["panels"].as_array().context("no panels")? {
         let title = panel["title"].as_str().context("a panel without a title")?;
@@ -105,7 +107,7 @@ fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
 }
 
 /// Asserts that the daemons declare every metric that the dashboard and rules use, including those that have no samples now.
-fn all_are_served(text: &str) -> Result<()> {
+fn assert_metrics_declared(text: &str) -> Result<()> {
     let served: BTreeSet<String> = text.lines().flat_map(samples).collect();
     let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = [DASHBOARD, RULES].into_iter().flat_map(|file| file.split(|c| !word(c)));

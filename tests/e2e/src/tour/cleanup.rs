@@ -15,14 +15,14 @@ const BARE_ARGS: [&str; 2] = ["2", "--bare"];
 
 /// Sends SIGINT at each of [`INTERRUPT_STEPS`], or at each of the other steps.
 pub fn interrupted(scratch: &Path, at_main_steps: bool) -> Result<()> {
-    let host = UserHost::make(scratch)?;
+    let host = UserHost::create(scratch)?;
     let script = host.command("plinth").args(["demo", "--cluster", "--print"]).success()?.stdout;
     let steps = 1 + script.matches("\necho '== ").count();
     for step in (1..=steps).filter(|step| INTERRUPT_STEPS.contains(step) == at_main_steps) {
         let mut demo = Demo::launch(&host, "demo", &["2"])?;
-        demo.says(&format!("[{step:>2}/{steps},"))?;
+        demo.wait_for_output(&format!("[{step:>2}/{steps},"))?;
         let code = demo.signal(Signal::INT)?;
-        demo.says("The demo has stopped")?;
+        demo.wait_for_output("The demo has stopped")?;
         ensure!(code == Some(0), "exit code {code:?} at step {step}");
         host.is_clean("demo")?;
     }
@@ -62,8 +62,8 @@ impl LoopDevice {
     }
 }
 
-pub fn killed(scratch: &Path) -> Result<()> {
-    let host = UserHost::make(scratch)?;
+pub fn killed_demo_leaves_no_device(scratch: &Path) -> Result<()> {
+    let host = UserHost::create(scratch)?;
     let mut demo = Demo::launch(&host, "demo", &BARE_ARGS)?.ready()?;
     let (first, second) = (LoopDevice::busy_on(&demo, "web1")?, LoopDevice::busy_on(&demo, "web2")?);
     demo.verb("kill web1").success()?;
@@ -77,19 +77,19 @@ pub fn killed(scratch: &Path) -> Result<()> {
     demo.signal(Signal::KILL)?;
     second.wait_until_detached()?;
     until(WAIT_TIMEOUT, "only files are left", || {
-        Ok((host.left_of("demo")? == ["its directory"] && host.interfaces()?.is_empty()).then_some(()))
+        Ok((host.leftovers("demo")? == ["its directory"] && host.interfaces()?.is_empty()).then_some(()))
     })?;
     refuses(demo.verb("status"), 20, "no cluster is running in demo")?;
     let mut next = Demo::launch(&host, "demo", &BARE_ARGS)?.ready()?;
     next.on("web1", "test ! -e /srv/disk").success()?;
     next.signal(Signal::KILL)?;
     next.verb("stop").success()?;
-    ensure!(host.left_of("demo")?.is_empty(), "`stop` did not clean up after a killed demo");
+    ensure!(host.leftovers("demo")?.is_empty(), "`stop` did not clean up after a killed demo");
     Ok(())
 }
 
-pub fn side_by_side(scratch: &Path) -> Result<()> {
-    let host = UserHost::make(scratch)?;
+pub fn two_demos_run_concurrently(scratch: &Path) -> Result<()> {
+    let host = UserHost::create(scratch)?;
     // The second demo's name is too long for a socket path.
     let long = "b".repeat(120);
     let (one, other) = (Demo::launch(&host, "a", &["2"])?, Demo::launch(&host, &long, &["2"])?);
@@ -101,7 +101,7 @@ pub fn side_by_side(scratch: &Path) -> Result<()> {
     ensure!((page(&one)?, page(&other)?) == ("a".into(), long.clone()), "the demos share something");
     refuses(one.verb("--cluster"), 1, "a demo is already running in a;")?;
     one.verb("stop").success()?;
-    ensure!(host.left_of("a")?.is_empty() && page(&other)? == long, "the wrong demo was stopped");
+    ensure!(host.leftovers("a")?.is_empty() && page(&other)? == long, "the wrong demo was stopped");
     ensure!(other.signal(Signal::HUP)? == Some(0), "the demo failed when its terminal was closed");
     host.is_clean(&long)
 }
@@ -116,7 +116,7 @@ fn refuses(command: TestCommand, code: i32, words: &str) -> Result<()> {
 }
 
 pub fn refusals(scratch: &Path) -> Result<()> {
-    let host = UserHost::make(scratch)?;
+    let host = UserHost::create(scratch)?;
     let demo = |words: &str| host.command("plinth").arg("demo").args(words.split(' '));
     refuses(demo("--cluster 1"), 2, "2..=16")?;
     refuses(demo("--print"), 2, "--cluster")?;

@@ -23,7 +23,7 @@ pub struct UserHost {
 }
 
 impl UserHost {
-    pub fn make(scratch: &Path) -> Result<Arc<UserHost>> {
+    pub fn create(scratch: &Path) -> Result<Arc<UserHost>> {
         interop::apt::require(&[("iproute2", "ip"), ("nftables", "nft"), ("curl", "curl")])?;
         let dir = tempfile::Builder::new().prefix("desk-").tempdir_in(scratch)?;
         std::fs::create_dir(dir.path().join("bin"))?;
@@ -48,7 +48,7 @@ impl UserHost {
     }
 
     /// Lists what a demo in the directory `name` has left behind: its files and its hosts' processes.
-    pub fn left_of(&self, name: &str) -> Result<Vec<String>> {
+    pub fn leftovers(&self, name: &str) -> Result<Vec<String>> {
         let dir = self.dir().canonicalize()?.join(name);
         let mut left = Vec::from_iter(dir.exists().then(|| "its directory".to_owned()));
         // The process that holds a host's namespaces has the host's directory among its arguments, and exits last.
@@ -71,7 +71,7 @@ impl UserHost {
 
     /// Asserts that nothing is left of the only demo.
     pub fn is_clean(&self, name: &str) -> Result<()> {
-        let left = [self.left_of(name)?, self.interfaces()?].concat();
+        let left = [self.leftovers(name)?, self.interfaces()?].concat();
         ensure!(left.is_empty(), "the demo left behind {left:?}");
         Ok(())
     }
@@ -86,7 +86,8 @@ pub struct DemoStatus {
     pub user: String,
     pub password: String,
     /// The hosts: san1, web1, web2 and so on.
-    pub machines: Vec<DemoHost>,
+    #[serde(rename = "machines")]
+    pub hosts: Vec<DemoHost>,
     /// The nodes that hold the web site's address.
     pub directors: Vec<String>,
     pub problems: Vec<String>,
@@ -104,7 +105,7 @@ pub struct DemoHost {
 /// A running demo, which is stopped on drop.
 pub struct Demo {
     /// The host from which the demo's addresses are reachable.
-    pub desk: Arc<UserHost>,
+    pub user_host: Arc<UserHost>,
     /// The demo's directory on that host.
     pub name: String,
     process: ChildGuard,
@@ -113,7 +114,7 @@ pub struct Demo {
 impl Demo {
     /// Starts a demo of `nodes` nodes on its own host, and waits until it is healthy.
     pub fn start(scratch: &Path, nodes: u8) -> Result<Demo> {
-        Demo::launch(&UserHost::make(scratch)?, "demo", &[&nodes.to_string()])?.ready()
+        Demo::launch(&UserHost::create(scratch)?, "demo", &[&nodes.to_string()])?.ready()
     }
 
     /// Starts a demo with `args` after `--cluster`, without waiting.
@@ -121,23 +122,23 @@ impl Demo {
         let log = desk.dir().join(format!("{name}.log"));
         std::fs::write(&log, "")?;
         let run = desk.command("plinth").args(["demo", "--dir", name, "--cluster"]).args(args);
-        Ok(Demo { desk: Arc::clone(desk), name: name.to_owned(), process: run.background(&log)? })
+        Ok(Demo { user_host: Arc::clone(desk), name: name.to_owned(), process: run.background(&log)? })
     }
 
     pub fn ready(mut self) -> Result<Demo> {
-        self.says(" ready after ")?;
-        self.well()?;
+        self.wait_for_output(" ready after ")?;
+        self.wait_until_healthy()?;
         Ok(self)
     }
 
     fn log(&self) -> PathBuf {
-        self.desk.dir().join(format!("{}.log", self.name))
+        self.user_host.dir().join(format!("{}.log", self.name))
     }
 
     /// Waits until the demo has printed `text`.
-    pub fn says(&mut self, text: &str) -> Result<()> {
+    pub fn wait_for_output(&mut self, text: &str) -> Result<()> {
         let result = until(WAIT_TIMEOUT, &format!("the demo prints {text:?}"), || {
-            let runs = self.process.runs();
+            let runs = self.process.is_running();
             let is_printed = std::fs::read_to_string(self.log())?.contains(text);
             ensure!(is_printed || runs, "the demo exited");
             Ok(is_printed.then_some(()))
@@ -147,7 +148,7 @@ impl Demo {
 
     /// Builds a `plinth demo` command with `args`.
     pub fn verb(&self, args: &str) -> TestCommand {
-        self.desk.command("plinth").args(["demo", "--dir", &self.name]).args(args.split(' '))
+        self.user_host.command("plinth").args(["demo", "--dir", &self.name]).args(args.split(' '))
     }
 
     /// Builds a shell command on one of the demo's hosts.
@@ -161,13 +162,13 @@ impl Demo {
     }
 
     /// Waits until the demo is healthy.
-    pub fn well(&self) -> Result<()> {
+    pub fn wait_until_healthy(&self) -> Result<()> {
         self.verb("status --wait 180").success().map(drop)
     }
 
     /// Sends the demo a signal, waits for it to exit, and returns its exit code.
     pub fn signal(&mut self, signal: Signal) -> Result<Option<i32>> {
-        ensure!(self.process.runs(), "the demo exited: {}", tail(&self.log(), 40));
+        ensure!(self.process.is_running(), "the demo exited: {}", tail(&self.log(), 40));
         kill_process(Pid::from_raw(self.process.pid().cast_signed()).context("invalid process ID")?, signal)?;
         let (status, timed_out) = self.process.wait(WAIT_TIMEOUT)?;
         ensure!(!timed_out, "the demo did not exit: {}", tail(&self.log(), 40));
@@ -177,7 +178,7 @@ impl Demo {
 
 impl Drop for Demo {
     fn drop(&mut self) {
-        if self.process.runs()
+        if self.process.is_running()
             && let Err(error) = self.signal(Signal::TERM)
         {
             eprintln!("{error:#}");

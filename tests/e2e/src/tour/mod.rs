@@ -27,15 +27,19 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
             cleanup::interrupted(scratch, false)
         })
         .timeout(LONG_TIMEOUT);
-    registry.add("e2e::tour::killed_demo_leaves_no_device", cleanup::killed).timeout(LONG_TIMEOUT);
-    registry.add("e2e::tour::two_demos_run_side_by_side", cleanup::side_by_side).timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::tour::killed_demo_leaves_no_device", cleanup::killed_demo_leaves_no_device)
+        .timeout(LONG_TIMEOUT);
+    registry
+        .add("e2e::tour::two_demos_run_side_by_side", cleanup::two_demos_run_concurrently)
+        .timeout(LONG_TIMEOUT);
     registry.add("e2e::tour::invalid_requests_are_refused", cleanup::refusals).timeout(LONG_TIMEOUT);
     registry.add("e2e::tour::two_nodes_survive_one_death", two).timeout(LONG_TIMEOUT);
 }
 
 /// Runs all commands in one shell, as a reader would. The shell stops its demo on exit, whatever goes wrong.
 fn tour(scratch: &Path) -> Result<()> {
-    let (host, all) = (UserHost::make(scratch)?, parser::typed(TOUR));
+    let (host, all) = (UserHost::create(scratch)?, parser::parse_commands(TOUR));
     ensure!(all.len() > 20, "the tour has only {} commands", all.len());
     let mut script = "exec 2>&1\ntrap 'plinth demo stop >/dev/null 2>&1' EXIT\n".to_owned();
     all.iter().try_for_each(|typed| write!(script, "{}\nprintf %s '{OUTPUT_SEPARATOR}'\n", typed.command))?;
@@ -44,10 +48,10 @@ fn tour(scratch: &Path) -> Result<()> {
     for typed in &all {
         let printed = printed.next().with_context(|| format!("`{}` was not reached", typed.command))?;
         ensure!(
-            crate::cluster::fits(&typed.prints, printed),
+            crate::cluster::output_matches(&typed.expected_output, printed),
             "`{}` printed\n{printed}\nexpected\n{}\n\nThe demo's log:\n{}",
             typed.command,
-            typed.prints.join("\n"),
+            typed.expected_output.join("\n"),
             interop::target::tail(&host.dir().join("demo.log"), 25)
         );
     }
@@ -59,19 +63,19 @@ fn tour(scratch: &Path) -> Result<()> {
 fn wait_for_responses(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
     let mut pages = String::new();
     testkit::wait::until(fixture::WAIT_TIMEOUT, &format!("{nodes:?} respond"), || {
-        pages += &demo.desk.get(&format!("http://{site}/"))?;
+        pages += &demo.user_host.get(&format!("http://{site}/"))?;
         Ok(nodes.iter().all(|node| pages.contains(&format!("Hello from {node}"))).then_some(()))
     })
 }
 
 /// Runs the printed script with non-default addresses.
 fn printed(scratch: &Path) -> Result<()> {
-    let host = UserHost::make(scratch)?;
+    let host = UserHost::create(scratch)?;
     host.command("ip").args("route add blackhole 10.77.0.0/23".split(' ')).success()?;
     host.command("plinth").args("demo --cluster 3 --print make-san".split(' ')).success()?;
     host.is_clean("plinth-demo")?;
     let demo = Demo::launch(&host, "bare", &["3", "--bare"])?.ready()?;
-    let machines = demo.status()?.machines;
+    let machines = demo.status()?.hosts;
     let addresses =
         machines.iter().map(|machine| format!("{}={}", machine.name.to_uppercase(), machine.address));
     let script = host.command("env").args(addresses).args(["SITE=10.77.2.200", "SOURCE=10.77.2.201"]);
@@ -88,16 +92,16 @@ fn two(scratch: &Path) -> Result<()> {
     let status: DemoStatus = demo.status()?;
     ensure!(status.directors == ["web1"] && status.problems.is_empty(), "{status:?}");
     ensure!(status.user == "admin" && status.password.len() == 16, "{status:?}");
-    for machine in &status.machines {
-        let metrics = demo.desk.get(&format!("http://{}/metrics", machine.metrics))?;
+    for machine in &status.hosts {
+        let metrics = demo.user_host.get(&format!("http://{}/metrics", machine.metrics))?;
         ensure!(metrics.contains("plinth_degraded"), "the metrics of {}: {metrics}", machine.name);
-        let page = demo.desk.command("curl").args(["-fsSk", &machine.page]).success()?.stdout;
+        let page = demo.user_host.command("curl").args(["-fsSk", &machine.page]).success()?.stdout;
         ensure!(page.contains("<html"), "the web UI of {}: {page}", machine.name);
     }
     demo.verb("kill web2").success()?;
     demo.on("web1", "echo alone > /srv/mirror/file; sync /srv/mirror/file").success()?;
     demo.verb("start web2").success()?;
-    demo.well()?;
+    demo.wait_until_healthy()?;
     let read = demo.on("web2", "cat /srv/mirror/file").success()?.stdout;
     ensure!(read == "alone\n", "web2 reads {read:?}");
     wait_for_responses(&demo, &status.address.to_string(), &["web1", "web2"])

@@ -12,32 +12,32 @@ fn button(title: &str) -> String {
 /// Opens an action's confirmation dialog, which must list `steps` and focus the button that changes nothing.
 fn open_action(fixture: &WebUiFixture, title: &str, steps: &[&str]) -> Result<()> {
     fixture.browser.press(&button(title))?;
-    fixture.browser.sees("dialog", steps)?;
+    fixture.browser.wait_for_text("dialog", steps)?;
     fixture.browser.has_focus("#dismiss")
 }
 
 fn confirm(fixture: &WebUiFixture, result: &[&str]) -> Result<()> {
     fixture.browser.press("#agree")?;
-    fixture.browser.sees("dialog", &[&["done · requested by admin"], result].concat())?;
+    fixture.browser.wait_for_text("dialog", &[&["done · requested by admin"], result].concat())?;
     fixture.browser.audit()?;
-    fixture.browser.keys([ENTER])?;
+    fixture.browser.press_keys([ENTER])?;
     fixture.browser.counts("dialog", 0)
 }
 
 pub fn all(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("web1")?;
-    moves(fixture)?;
+    fixture.open_and_log_in("web1")?;
+    moves_service(fixture)?;
 
-    let is_drained = || anyhow::Ok(fixture.says("web2", "pcs status")?.contains("web3: standby"));
+    let is_drained = || anyhow::Ok(fixture.run_on_host("web2", "pcs status")?.contains("web3: standby"));
     open_action(fixture, "Drain web3", &["put web3 in standby", "pcs node standby web3"])?;
-    browser.keys([ESCAPE])?;
+    browser.press_keys([ESCAPE])?;
     browser.has_focus(&button("Drain web3"))?;
     ensure!(!is_drained()?, "the action ran without confirmation");
     open_action(fixture, "Drain web3", &["put web3 in standby"])?;
     confirm(fixture, &["web3 is in standby and runs no services"])?;
     ensure!(is_drained()?, "web3 is not in standby");
-    browser.sees(HOST_ROWS, &["web3", "drained"])?;
+    browser.wait_for_text(HOST_ROWS, &["web3", "drained"])?;
     browser.has_focus(&button("Undrain web3"))?;
     open_action(fixture, "Undrain web3", &["take web3 out of standby"])?;
     confirm(fixture, &["web3 can run services again"])?;
@@ -49,19 +49,19 @@ pub fn all(fixture: &WebUiFixture) -> Result<()> {
     confirm(fixture, &["No blocks are out of sync"])?;
 
     browser.tab_to("#timeline select")?;
-    browser.keys(['a'])?;
+    browser.press_keys(['a'])?;
     for action in ["Move web", "Drain web3", "Undrain web3", "Fence drill", "Verify r0"] {
-        browser.sees("#jobs li", &[action, "done, admin"])?;
-        browser.sees(EVENTS, &[action, "done", "admin on web1"])?;
+        browser.wait_for_text("#jobs li", &[action, "done, admin"])?;
+        browser.wait_for_text(EVENTS, &[action, "done", "admin on web1"])?;
     }
     browser.wait(EVENTS, "only actions", |events| events.iter().all(|event| event.contains("admin on")))?;
-    fixture.demo.well()
+    fixture.demo.wait_until_healthy()
 }
 
 /// Moves the service to the node that is not preselected.
-fn moves(fixture: &WebUiFixture) -> Result<()> {
+fn moves_service(fixture: &WebUiFixture) -> Result<()> {
     let (browser, from) = (&fixture.browser, fixture.director()?);
-    browser.sees("#services .item", &[&format!("web started on {from} "), "fails over to web"])?;
+    browser.wait_for_text("#services .item", &[&format!("web started on {from} "), "fails over to web"])?;
     open_action(fixture, "Move web", &["What will happen"])?;
     let offered = browser
         .script("return [...document.querySelectorAll('dialog option')].map((one) => one.text)", &[])?;
@@ -69,11 +69,12 @@ fn moves(fixture: &WebUiFixture) -> Result<()> {
     ensure!(offered.len() == 2 && !offered.contains(&from), "the service on {from} can move to {offered:?}");
     let to = &offered[1];
     browser.tab_to("dialog select")?;
-    browser.keys([END])?;
-    browser.sees("dialog", &[&format!("Move web to {to}?"), &format!("clusvcadm -r web -m {to}")])?;
-    browser.sees("dialog .steps", &[&from, to])?;
+    browser.press_keys([END])?;
+    browser
+        .wait_for_text("dialog", &[&format!("Move web to {to}?"), &format!("clusvcadm -r web -m {to}")])?;
+    browser.wait_for_text("dialog .steps", &[&from, to])?;
     fixture.show("dialog")?;
     confirm(fixture, &[&format!("web is started on {to}")])?;
     ensure!(fixture.director()? == *to, "the address is not on {to}");
-    browser.sees("#services .item", &[&format!("web started on {to} ")]).map(drop)
+    browser.wait_for_text("#services .item", &[&format!("web started on {to} ")]).map(drop)
 }

@@ -86,7 +86,7 @@ impl Browser {
     }
 
     /// Waits until one element contains all of `parts`, and returns its text.
-    pub fn sees(&self, selector: &str, parts: &[&str]) -> Result<String> {
+    pub fn wait_for_text(&self, selector: &str, parts: &[&str]) -> Result<String> {
         let has = |text: &String| parts.iter().all(|part| text.contains(part));
         let texts = self.wait(selector, &format!("has {parts:?}"), |texts| texts.iter().any(has))?;
         texts.into_iter().find(has).context("the matching text is missing")
@@ -98,7 +98,7 @@ impl Browser {
     }
 
     /// Presses keys one after the other.
-    pub fn keys(&self, keys: impl IntoIterator<Item = char>) -> Result<()> {
+    pub fn press_keys(&self, keys: impl IntoIterator<Item = char>) -> Result<()> {
         self.strokes(keys.into_iter().flat_map(|key| [("keyDown", key), ("keyUp", key)]))
     }
 
@@ -118,7 +118,7 @@ impl Browser {
             const stops = [...document.querySelectorAll('a, button, input, select, [tabindex=\"0\"]')].filter((e) => e.checkVisibility());
             const steps = (a, b) => 1 + stops.filter((e) => before(a, e) && before(e, b)).length;
             return before(here, goal) ? steps(here, goal) : -steps(goal, here)";
-        self.sees(selector, &[])?;
+        self.wait_for_text(selector, &[])?;
         for _ in 0..FOCUS_ATTEMPTS_MAX {
             let steps = self
                 .script(count_tabs, &[selector])?
@@ -136,7 +136,7 @@ impl Browser {
 
     pub fn press(&self, selector: &str) -> Result<()> {
         self.tab_to(selector)?;
-        self.keys([ENTER])
+        self.press_keys([ENTER])
     }
 
     /// Waits until the focus is on an element that matches.
@@ -170,7 +170,7 @@ impl Browser {
     }
 
     /// Returns the console's warnings and errors since the previous call.
-    pub fn complaints(&self) -> Result<Vec<String>> {
+    pub fn console_errors(&self) -> Result<Vec<String>> {
         let lines = self.log("browser")?;
         let severe = lines.iter().filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
         Ok(severe.map(|line| line["message"].as_str().unwrap_or_default().to_owned()).collect())

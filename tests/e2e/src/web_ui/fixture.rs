@@ -28,12 +28,12 @@ impl WebUiFixture {
     pub fn start(scratch: &Path, pictures: &Path) -> Result<WebUiFixture> {
         interop::apt::require(&[("chromium", "chromium"), ("chromium-driver", "chromedriver")])?;
         let demo = Demo::start(scratch, NODES)?;
-        let browser = Browser::start(demo.desk.namespace.name(), scratch, pictures)?;
+        let browser = Browser::start(demo.user_host.namespace.name(), scratch, pictures)?;
         Ok(WebUiFixture { browser, status: demo.status()?, demo })
     }
 
     /// Runs a command on a host and returns its stdout.
-    pub fn says(&self, machine: &str, command: &str) -> Result<String> {
+    pub fn run_on_host(&self, machine: &str, command: &str) -> Result<String> {
         Ok(self.demo.on(machine, command).success()?.stdout)
     }
 
@@ -43,14 +43,14 @@ impl WebUiFixture {
 
     /// Loads a host's web UI, and returns whether it asks for a login.
     pub fn open(&self, machine: &str) -> Result<bool> {
-        let known = self.status.machines.iter().find(|one| one.name == machine).context("no such machine")?;
+        let known = self.status.hosts.iter().find(|one| one.name == machine).context("no such machine")?;
         self.browser.window(DESKTOP)?;
         self.browser.prefer("light")?;
         self.browser.open(&known.page)?;
-        self.asks_for_login()
+        self.shows_login_form()
     }
 
-    pub fn asks_for_login(&self) -> Result<bool> {
+    pub fn shows_login_form(&self) -> Result<bool> {
         self.browser.counts("#login, #headline", 1)?;
         Ok(!self.browser.texts("#login")?.is_empty())
     }
@@ -58,21 +58,21 @@ impl WebUiFixture {
     /// Fills in and submits the login form, which must be empty.
     pub fn log_in(&self, user: &str, password: &str) -> Result<()> {
         self.browser.tab_to("#user")?;
-        self.browser.keys(user.chars())?;
+        self.browser.press_keys(user.chars())?;
         self.browser.tab_to("#password")?;
-        self.browser.keys(password.chars().chain([ENTER]))
+        self.browser.press_keys(password.chars().chain([ENTER]))
     }
 
     /// Opens a host's web UI as the demo's user, and waits until it reports a healthy cluster.
-    pub fn enter(&self, machine: &str) -> Result<()> {
+    pub fn open_and_log_in(&self, machine: &str) -> Result<()> {
         if self.open(machine)? {
             self.log_in(&self.status.user, &self.status.password)?;
         }
-        self.is_well()
+        self.wait_until_healthy()
     }
 
-    pub fn is_well(&self) -> Result<()> {
-        self.browser.sees("#verdict", &["No problems"]).map(drop)
+    pub fn wait_until_healthy(&self) -> Result<()> {
+        self.browser.wait_for_text("#verdict", &["No problems"]).map(drop)
     }
 
     /// Takes a screenshot and audits the page.
@@ -83,23 +83,23 @@ impl WebUiFixture {
     }
 
     /// Asserts that the console shows only refused or unanswered API requests, and that all requests went to the hosts' web UIs.
-    pub fn was_quiet(&self) -> Result<()> {
+    pub fn assert_no_console_errors(&self) -> Result<()> {
         let is_api = |line: &str| {
             line.contains("/api/v1/") && (line.contains("status of 401") || line.contains("net::ERR_"))
         };
-        let mut console_errors = self.browser.complaints()?;
+        let mut console_errors = self.browser.console_errors()?;
         console_errors.retain(|line| !is_api(line));
         ensure!(console_errors.is_empty(), "the console has {console_errors:#?}");
         let mut requests = self.browser.requests()?;
         ensure!(!requests.is_empty(), "no request was recorded");
-        requests.retain(|url| !self.status.machines.iter().any(|machine| url.starts_with(&machine.page)));
+        requests.retain(|url| !self.status.hosts.iter().any(|machine| url.starts_with(&machine.page)));
         ensure!(requests.is_empty(), "the page requested foreign URLs: {requests:#?}");
         Ok(())
     }
 
     pub fn picture_of_failure(&self, case: &str) -> String {
         let name = format!("failed-{}", case.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
-        let console = self.browser.complaints().unwrap_or_default();
+        let console = self.browser.console_errors().unwrap_or_default();
         match self.browser.picture(&name, true) {
             Ok(()) => format!("see {name}.png; the console has {console:#?}"),
             Err(error) => format!("no screenshot ({error:#})"),

@@ -30,7 +30,7 @@ const VIEW_STEPS: &[UiStep] = &[
 const CHANGE_STEPS: &[UiStep] = &[
     ("actions by keyboard", actions::all),
     ("another node dies", node_failures::other),
-    ("the serving node dies", node_failures::own),
+    ("the serving node dies", node_failures::serving_node_dies),
 ];
 
 /// Registers the cases.
@@ -46,7 +46,7 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 fn run(scratch: &Path, steps: &[UiStep]) -> Result<()> {
     let fixture = WebUiFixture::start(scratch, &testkit::suite::logs()?)?;
     steps.iter().try_for_each(|(name, step)| {
-        let result = step(&fixture).and_then(|()| fixture.was_quiet());
+        let result = step(&fixture).and_then(|()| fixture.assert_no_console_errors());
         result.with_context(|| format!("{name}: {}", fixture.picture_of_failure(name)))
     })
 }

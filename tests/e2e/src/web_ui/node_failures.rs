@@ -8,15 +8,18 @@ use super::fixture::{EVENTS, HOST_ROWS, PROBLEMS, WebUiFixture};
 /// Kills one of the two replica nodes. The page must update without a reload.
 pub fn other(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("web1")?;
+    fixture.open_and_log_in("web1")?;
     fixture.demo.verb("kill web2").success()?;
-    browser.sees(PROBLEMS, &["web2 was fenced"])?;
-    browser.sees(HOST_ROWS, &["web2 fenced"])?;
-    browser.sees("#machines", &["2 of 3 nodes in the cluster", "Quorum quorate", "No status from web2"])?;
-    browser.sees("#replicas tr", &["web1", "Primary / Unknown"])?;
-    browser.sees("#file-systems .item", &["demo:www", "2 mounts"])?;
-    browser.sees("#balancers .item", &["2 of 3 servers up"])?;
-    browser.sees(EVENTS, &["web2 was fenced in"])?;
+    browser.wait_for_text(PROBLEMS, &["web2 was fenced"])?;
+    browser.wait_for_text(HOST_ROWS, &["web2 fenced"])?;
+    browser.wait_for_text(
+        "#machines",
+        &["2 of 3 nodes in the cluster", "Quorum quorate", "No status from web2"],
+    )?;
+    browser.wait_for_text("#replicas tr", &["web1", "Primary / Unknown"])?;
+    browser.wait_for_text("#file-systems .item", &["demo:www", "2 mounts"])?;
+    browser.wait_for_text("#balancers .item", &["2 of 3 servers up"])?;
+    browser.wait_for_text(EVENTS, &["web2 was fenced in"])?;
     let title = browser.script("return document.title", &[])?;
     ensure!(!title.to_string().contains("No problems"), "the title is {title}");
     fixture.show("degraded")?;
@@ -25,39 +28,42 @@ pub fn other(fixture: &WebUiFixture) -> Result<()> {
     fixture.show("degraded-phone")?;
     browser.window(DESKTOP)?;
     browser.press("[aria-label^='Why? web2 was fenced']")?;
-    browser.sees("dialog", &["fenced", "plinth cluster explain web2"])?;
+    browser.wait_for_text("dialog", &["fenced", "plinth cluster explain web2"])?;
     fixture.show("explain")?;
-    browser.keys([ESCAPE])?;
+    browser.press_keys([ESCAPE])?;
 
     fixture.demo.verb("start web2").success()?;
-    fixture.demo.well()?;
-    fixture.is_well()?;
-    browser.sees(HOST_ROWS, &["web2 member"])?;
-    browser.sees("#replicas tr", &["web2 Connected Primary / Primary UpToDate / UpToDate"])?;
+    fixture.demo.wait_until_healthy()?;
+    fixture.wait_until_healthy()?;
+    browser.wait_for_text(HOST_ROWS, &["web2 member"])?;
+    browser.wait_for_text("#replicas tr", &["web2 Connected Primary / Primary UpToDate / UpToDate"])?;
     // The problem entry that had the focus has disappeared.
     browser.has_focus("#verdict")
 }
 
-pub fn own(fixture: &WebUiFixture) -> Result<()> {
+pub fn serving_node_dies(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("web3")?;
+    fixture.open_and_log_in("web3")?;
     browser.counts("#file-systems tbody tr", 5)?;
     fixture.demo.verb("kill web3").success()?;
-    browser.sees("#stale", &["No response from web3", "The data shown is from", "Try another host: web"])?;
-    browser.sees("#verdict", &["The current state is unknown", "Last known state: "])?;
+    browser.wait_for_text(
+        "#stale",
+        &["No response from web3", "The data shown is from", "Try another host: web"],
+    )?;
+    browser.wait_for_text("#verdict", &["The current state is unknown", "Last known state: "])?;
     browser.counts("#contents .mark.ok, .action:not([aria-disabled])", 0)?;
     browser.press("[aria-label='Fence drill']")?;
     browser.counts("dialog", 0)?;
     fixture.show("stale")?;
 
-    let other = browser.sees("#stale a", &["web"])?;
+    let other = browser.wait_for_text("#stale a", &["web"])?;
     browser.press("#stale a")?;
     browser.counts("#stale a", 0)?;
-    if fixture.asks_for_login()? {
+    if fixture.shows_login_form()? {
         fixture.log_in(&fixture.status.user, &fixture.status.password)?;
     }
-    browser.sees("#bar", &[&format!("demo on {other}")])?;
-    browser.sees(PROBLEMS, &["web3 was fenced"])?;
+    browser.wait_for_text("#bar", &[&format!("demo on {other}")])?;
+    browser.wait_for_text(PROBLEMS, &["web3 was fenced"])?;
     fixture.demo.verb("start web3").success()?;
-    fixture.demo.well()
+    fixture.demo.wait_until_healthy()
 }

@@ -13,14 +13,14 @@ pub fn login(fixture: &WebUiFixture) -> Result<()> {
     fixture.open("web3")?;
     browser.has_focus("#user")?;
     fixture.log_in(&status.user, "not the password")?;
-    browser.sees("#refusal", &["Incorrect user name or password"])?;
+    browser.wait_for_text("#refusal", &["Incorrect user name or password"])?;
     browser.has_focus("#password")?;
     fixture.show("login")?;
-    browser.keys(status.password.chars())?;
+    browser.press_keys(status.password.chars())?;
     browser.press("#login button")?;
-    browser.sees("#bar", &["demo on web3", &status.user])?;
+    browser.wait_for_text("#bar", &["demo on web3", &status.user])?;
     ensure!(!fixture.open("web3")?, "a reload has ended the session");
-    fixture.is_well()?;
+    fixture.wait_until_healthy()?;
 
     browser.press(LOGOUT_SELECTOR)?;
     browser.has_focus("#user")?;
@@ -32,8 +32,8 @@ pub fn login(fixture: &WebUiFixture) -> Result<()> {
 
 pub fn sections(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("web1")?;
-    let cman = fixture.says("web1", "cman_tool status")?;
+    fixture.open_and_log_in("web1")?;
+    let cman = fixture.run_on_host("web1", "cman_tool status")?;
     let field = |name: &str| {
         cman.lines().find_map(|line| line.strip_prefix(name)).map(str::trim).context(cman.clone())
     };
@@ -43,32 +43,43 @@ pub fn sections(fixture: &WebUiFixture) -> Result<()> {
         field("Expected votes:")?,
         field("Quorum:")?
     );
-    browser.sees(".tiles > div", &["Quorum quorate", &votes])?;
-    browser.sees(".tiles > div", &["Can still lose 1 node"])?;
-    for machine in &fixture.status.machines {
+    browser.wait_for_text(".tiles > div", &["Quorum quorate", &votes])?;
+    browser.wait_for_text(".tiles > div", &["Can still lose 1 node"])?;
+    for machine in &fixture.status.hosts {
         let state = if machine.name == "san1" { " up " } else { " member " };
-        browser.sees(HOST_ROWS, &[&machine.name, state, env!("CARGO_PKG_VERSION")])?;
+        browser.wait_for_text(HOST_ROWS, &[&machine.name, state, env!("CARGO_PKG_VERSION")])?;
     }
 
     let director = fixture.director()?;
-    browser.sees("#services .item", &[&format!("web started on {director} "), "Can move to web"])?;
-    browser.sees("#services .item", &["r0-clone", "web1, web2", "Cannot move to another node"])?;
-    browser.sees("#balancers .item", &[&format!("{}:80", fixture.status.address), "3 of 3 servers up"])?;
+    browser.wait_for_text("#services .item", &[&format!("web started on {director} "), "Can move to web"])?;
+    browser.wait_for_text("#services .item", &["r0-clone", "web1, web2", "Cannot move to another node"])?;
+    browser.wait_for_text(
+        "#balancers .item",
+        &[&format!("{}:80", fixture.status.address), "3 of 3 servers up"],
+    )?;
     browser.counts("#replicas tbody tr", 2)?;
-    browser.sees("#replicas tr", &["web2 Connected Primary / Primary UpToDate / UpToDate /dev/drbd0"])?;
-    browser.sees("#volumes .head", &["data complete clustered, on 3 hosts 2 disks"])?;
-    browser.sees("#volumes tr", &["www linear 512 MiB web1, web2, web3"])?;
-    browser.sees("#file-systems .item", &["demo:www", "3 journals 3 mounts", "web3 mounted /srv/www"])?;
-    browser.sees("#file-systems .item", &["demo:mirror", "2 journals 2 mounts"])?;
-    browser.sees("#locks", &["no waiters"])?;
-    browser.sees("#disks .item", &["LUN 2 1 GiB", "Reachable from 3 of 3 hosts"])?;
-    browser.sees("#targets tr", &["LUN 2 online 1 GiB /srv/luns/1-data.img"])?;
+    browser.wait_for_text(
+        "#replicas tr",
+        &["web2 Connected Primary / Primary UpToDate / UpToDate /dev/drbd0"],
+    )?;
+    browser.wait_for_text("#volumes .head", &["data complete clustered, on 3 hosts 2 disks"])?;
+    browser.wait_for_text("#volumes tr", &["www linear 512 MiB web1, web2, web3"])?;
+    browser.wait_for_text(
+        "#file-systems .item",
+        &["demo:www", "3 journals 3 mounts", "web3 mounted /srv/www"],
+    )?;
+    browser.wait_for_text("#file-systems .item", &["demo:mirror", "2 journals 2 mounts"])?;
+    browser.wait_for_text("#locks", &["no waiters"])?;
+    browser.wait_for_text("#disks .item", &["LUN 2 1 GiB", "Reachable from 3 of 3 hosts"])?;
+    browser.wait_for_text("#targets tr", &["LUN 2 online 1 GiB /srv/luns/1-data.img"])?;
     for node in 1..=NODES {
-        let line = fixture
-            .says(&format!("web{node}"), "sed -n 's/^InitiatorName=//p' /etc/iscsi/initiatorname.iscsi")?;
-        browser.sees(
+        let line = fixture.run_on_host(
+            &format!("web{node}"),
+            "sed -n 's/^InitiatorName=//p' /etc/iscsi/initiatorname.iscsi",
+        )?;
+        browser.wait_for_text(
             "#targets tr",
-            &[line.trim(), &format!("{} web{node}", fixture.status.machines[usize::from(node)].address)],
+            &[line.trim(), &format!("{} web{node}", fixture.status.hosts[usize::from(node)].address)],
         )?;
     }
     explanations(fixture)
@@ -91,10 +102,10 @@ fn explanations(fixture: &WebUiFixture) -> Result<()> {
         let state = format!("#{section} .state");
         browser.press(&state)?;
         browser
-            .sees("dialog .shell", &[command])
+            .wait_for_text("dialog .shell", &[command])
             .with_context(|| format!("{:?}", browser.texts("dialog")))?;
         browser.wait("dialog pre", "an explanation", |texts| texts.concat().len() > 40)?;
-        browser.keys([ESCAPE])?;
+        browser.press_keys([ESCAPE])?;
         browser.has_focus(&state)?;
     }
     // The clock in the top bar advances with each update.
@@ -105,10 +116,11 @@ fn explanations(fixture: &WebUiFixture) -> Result<()> {
 
 pub fn graphs(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("web1")?;
+    fixture.open_and_log_in("web1")?;
     browser.counts("#targets .chart", 3)?;
     let write = "while [ -e /run/writes ]; do dd if=/dev/zero of=/srv/www/zeros bs=1M count=1 conv=fsync,notrunc; sleep 0.2; done";
-    fixture.says("web2", &format!("touch /run/writes; ({write}; rm /srv/www/zeros) >/dev/null 2>&1 &"))?;
+    fixture
+        .run_on_host("web2", &format!("touch /run/writes; ({write}; rm /srv/www/zeros) >/dev/null 2>&1 &"))?;
     // The quorum disk alone causes a few KiB per second.
     let exceeds_idle_rate = |text: &str| {
         text.ends_with("MiB/s")
@@ -119,22 +131,22 @@ pub fn graphs(fixture: &WebUiFixture) -> Result<()> {
             .iter()
             .any(|line| line.starts_with("write") && line.ends_with("iB/s") && exceeds_idle_rate(line))
     })?;
-    fixture.says("web2", "rm /run/writes")?;
-    browser.sees("#targets .chart", &["Throughput", "iB/s"])?;
+    fixture.run_on_host("web2", "rm /run/writes")?;
+    browser.wait_for_text("#targets .chart", &["Throughput", "iB/s"])?;
     browser
         .wait("#targets .chart:last-child .scale", "a latency scale", |axis| axis.concat().contains("s "))?;
 
     let moment = "#targets .chart:last-child figcaption";
     browser.tab_to("#targets .plot")?;
     let newest = browser.texts(moment)?;
-    browser.keys([HOME])?;
+    browser.press_keys([HOME])?;
     browser.counts("#targets .cursor", 3)?;
     ensure!(browser.texts(moment)? != newest, "the Home key did not move the cursor");
-    browser.keys([END])?;
+    browser.press_keys([END])?;
     browser.counts("#targets .cursor", 0)?;
     for section in ["replicas", "file-systems", "balancers"] {
         browser.press(&format!("#{section} .graphs .toggle"))?;
-        browser.sees(&format!("#{section} .chart"), &["/s"])?;
+        browser.wait_for_text(&format!("#{section} .chart"), &["/s"])?;
     }
     fixture.show("graphs")
 }
@@ -142,7 +154,7 @@ pub fn graphs(fixture: &WebUiFixture) -> Result<()> {
 pub fn themes(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
     let background = || browser.script("return getComputedStyle(document.body).backgroundColor", &[]);
-    fixture.enter("web1")?;
+    fixture.open_and_log_in("web1")?;
     let light = background()?;
     fixture.show("desktop-light")?;
     browser.prefer("dark")?;
@@ -155,10 +167,10 @@ pub fn themes(fixture: &WebUiFixture) -> Result<()> {
     browser.press(&state_of("web2"))?;
     browser.counts("dialog pre", 1)?;
     fixture.show("phone-explain")?;
-    browser.keys([ESCAPE])?;
+    browser.press_keys([ESCAPE])?;
 
     browser.press("[aria-label='Dark theme']")?;
-    fixture.enter("web1")?;
+    fixture.open_and_log_in("web1")?;
     ensure!(background()? == dark, "the chosen theme did not survive a reload");
     browser.press("[aria-label='Light theme']")?;
     ensure!(background()? == light, "the light theme was not restored");
@@ -167,34 +179,34 @@ pub fn themes(fixture: &WebUiFixture) -> Result<()> {
 
 pub fn lock(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("web1")?;
+    fixture.open_and_log_in("web1")?;
     let hold = "sh -c 'touch /run/held; while [ -e /run/held ]; do sleep 0.2; done'";
     let in_background = ">/dev/null 2>&1 &";
-    fixture.says(
+    fixture.run_on_host(
         "web2",
         &format!(
             "plinth lock '{MARKUP}' -- {hold} {in_background} until [ -e /run/held ]; do sleep 0.1; done"
         ),
     )?;
-    fixture.says("web3", &format!("plinth lock --shared '{MARKUP}' -- true {in_background}"))?;
-    browser.sees("#locks tr", &[MARKUP, "1 waiting"])?;
-    browser.sees("#locks [data-title='Requested by']", &["web3", "PR"])?;
-    browser.sees("#locks [data-title='Held by']", &["web2", "EX"])?;
-    browser.sees(PROBLEMS, &[MARKUP])?;
+    fixture.run_on_host("web3", &format!("plinth lock --shared '{MARKUP}' -- true {in_background}"))?;
+    browser.wait_for_text("#locks tr", &[MARKUP, "1 waiting"])?;
+    browser.wait_for_text("#locks [data-title='Requested by']", &["web3", "PR"])?;
+    browser.wait_for_text("#locks [data-title='Held by']", &["web2", "EX"])?;
+    browser.wait_for_text(PROBLEMS, &[MARKUP])?;
     fixture.show("lock")?;
     browser.press("#locks .state")?;
-    browser.sees("dialog pre", &[MARKUP, "is held as EX"])?;
+    browser.wait_for_text("dialog pre", &[MARKUP, "is held as EX"])?;
     browser.audit()?;
-    fixture.says("web2", "rm /run/held")?;
-    browser.sees("#locks", &["no waiters"])?;
+    fixture.run_on_host("web2", "rm /run/held")?;
+    browser.wait_for_text("#locks", &["no waiters"])?;
     // The button that opened the dialog has disappeared.
-    browser.keys([ESCAPE])?;
+    browser.press_keys([ESCAPE])?;
     browser.has_focus("#locks")
 }
 
 pub fn storage(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("san1")?;
+    fixture.open_and_log_in("san1")?;
     browser.wait("#contents a", "the sections of a storage host", |links| {
         links == ["Hosts", "Targets", "Timeline"]
     })?;
@@ -202,41 +214,41 @@ pub fn storage(fixture: &WebUiFixture) -> Result<()> {
     browser.counts("#targets .chart", 3)?;
     fixture.show("storage")?;
 
-    fixture.says("web3", "echo only-looking | plinth web passwd guest --view-only --stdin")?;
+    fixture.run_on_host("web3", "echo only-looking | plinth web passwd guest --view-only --stdin")?;
     fixture.open("web3")?;
     fixture.log_in("guest", "only-looking")?;
-    browser.sees("#bar", &["guest (view-only)"])?;
-    browser.sees("#services .item", &["Can move to web"])?;
+    browser.wait_for_text("#bar", &["guest (view-only)"])?;
+    browser.wait_for_text("#services .item", &["Can move to web"])?;
     browser.counts(".action", 0)?;
     browser.press(&state_of("web1"))?;
     browser.counts("dialog pre", 1)?;
-    fixture.says("web3", "plinth web remove guest")?;
-    browser.sees("#refusal", &["Your session has ended"])?;
+    fixture.run_on_host("web3", "plinth web remove guest")?;
+    browser.wait_for_text("#refusal", &["Your session has ended"])?;
     browser.counts("dialog, .card", 0)
 }
 
 pub fn large(fixture: &WebUiFixture) -> Result<()> {
     let browser = &fixture.browser;
-    fixture.enter("web1")?;
+    fixture.open_and_log_in("web1")?;
     let tail = format!("{MARKUP}{}", "W".repeat(40));
     browser.script(include_str!("large.js"), &[&tail])?;
-    browser.sees("#headline", &["2 faults, 38 warnings"])?;
+    browser.wait_for_text("#headline", &["2 faults, 38 warnings"])?;
     browser.counts(HOST_ROWS, 16)?;
-    browser.sees("#services .item:first-of-type", &["service444", "failed"])?;
-    browser.sees("#replicas .meter", &["resync 99.9 % at 3 MiB/s, 2 min left"])?;
-    browser.sees("#timeline li", &[MARKUP])?;
-    browser.sees("#targets .pager", &["1–16 of 1,000"])?;
+    browser.wait_for_text("#services .item:first-of-type", &["service444", "failed"])?;
+    browser.wait_for_text("#replicas .meter", &["resync 99.9 % at 3 MiB/s, 2 min left"])?;
+    browser.wait_for_text("#timeline li", &[MARKUP])?;
+    browser.wait_for_text("#targets .pager", &["1–16 of 1,000"])?;
     browser.press("[aria-label^='Next sessions']")?;
-    browser.sees("#targets .pager", &["17–32 of 1,000"])?;
+    browser.wait_for_text("#targets .pager", &["17–32 of 1,000"])?;
     let filter = "[aria-label^='Filter sessions']";
     browser.tab_to(filter)?;
-    browser.keys("HOST-99".chars())?;
-    browser.sees("#targets .pager", &["1–11 of 11"])?;
+    browser.press_keys("HOST-99".chars())?;
+    browser.wait_for_text("#targets .pager", &["1–11 of 11"])?;
     let before = browser.texts("#bar .moment")?;
     browser.wait("#bar .moment", "a later update", |now| now != before)?;
-    browser.keys("7".chars())?;
-    browser.sees("#targets .pager", &["1–1 of 1"])?;
-    browser.sees("#targets tr", &["host-997.", MARKUP, "2001:db8::997"])?;
+    browser.press_keys("7".chars())?;
+    browser.wait_for_text("#targets .pager", &["1–1 of 1"])?;
+    browser.wait_for_text("#targets tr", &["host-997.", MARKUP, "2001:db8::997"])?;
     for size in [DESKTOP, (900, 700), PHONE] {
         browser.window(size)?;
         browser.picture(&format!("large-{}", size.0), false)?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use testkit::command::{ChildGuard, TestCommand, find_program};
-use testkit::netns::inside;
+use testkit::netns::run_inside;
 use testkit::wait::until;
 
 /// The timeout for starting a browser and for each command, on a busy host.
@@ -42,7 +42,7 @@ impl WebDriverSession {
         let home = tempfile::Builder::new().prefix("browser-").tempdir_in(scratch)?.keep();
         let log = home.join("chromedriver.log");
         let run = TestCommand::new("chromedriver").arg("--port=0").env("HOME", &home);
-        let driver = inside(namespace, || run.background(&log))?;
+        let driver = run_inside(namespace, || run.background(&log))?;
         let port = until(COMMAND_TIMEOUT, "chromedriver listens", || {
             let output = std::fs::read_to_string(&log)?;
             Ok(output
@@ -89,7 +89,7 @@ impl Drop for WebDriverSession {
 }
 
 fn request(namespace: &str, port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
-    let (status, mut response) = inside(namespace, || exchange(port, method, path, &body.to_string()))
+    let (status, mut response) = run_inside(namespace, || exchange(port, method, path, &body.to_string()))
         .with_context(|| format!("{method} {path}"))?;
     ensure!(status.contains(" 200 "), "{method} {path}: {}", response["value"]["message"]);
     Ok(response["value"].take())

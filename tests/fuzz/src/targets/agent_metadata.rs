@@ -5,8 +5,12 @@ use ha_agents::OcfMetadata;
 use crate::FuzzTarget;
 
 /// The input is the output of `meta-data`.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "agents", about: "the descriptions of resource agents", input_bytes_max: 8192, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "agents",
+    description: "the descriptions of resource agents",
+    input_bytes_max: 8192,
+    run,
+};
 
 fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);

@@ -24,7 +24,7 @@ use crate::FuzzTarget;
 /// length (in units of 8 bytes). The CDB and the data follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "cdb",
-    about: "SCSI commands with their parameter lists, on units in memory",
+    description: "SCSI commands with their parameter lists, on units in memory",
     input_bytes_max: 8192,
     run,
 };
@@ -66,7 +66,7 @@ struct RunningTask {
 }
 
 struct Executor {
-    units: Luns,
+    luns: Luns,
     channels: Vec<Rc<dyn Channel>>,
     context: ChannelContext,
     paths: Vec<ItNexusLun>,
@@ -97,7 +97,7 @@ impl Executor {
     fn new(choice: u8) -> Executor {
         let context = ChannelContext::in_memory_only();
         let mut engine = Executor {
-            units: Luns(Vec::new()),
+            luns: Luns(Vec::new()),
             channels: Vec::new(),
             context,
             paths: Vec::new(),
@@ -122,7 +122,7 @@ impl Executor {
                 swp: choice & 32 != 0,
                 ..LuConfig::default()
             };
-            engine.units.0.push(LogicalUnit::new(config, geometry, device.features()));
+            engine.luns.0.push(LogicalUnit::new(config, geometry, device.features()));
             let Ok(channel) = device.open(&engine.context) else { panic!("a memory device opens") };
             engine.channels.push(channel);
         }
@@ -133,8 +133,8 @@ impl Executor {
             };
             let target = TargetPort { name: "iqn.2001-04.com.example:t".into(), portal_group: 1 };
             let nexus = Nexus { id: NexusId(id), initiator: Arc::new(initiator), target: Arc::new(target) };
-            engine.paths.push(engine.units.0[0].attach(&nexus));
-            drop(engine.units.0[1].attach(&nexus));
+            engine.paths.push(engine.luns.0[0].attach(&nexus));
+            drop(engine.luns.0[1].attach(&nexus));
         }
         // Clear the initial unit attention of every nexus.
         for id in 0..NEXUSES {
@@ -156,7 +156,7 @@ impl Executor {
             expected_out: data.len() as u32,
             data_out,
         };
-        let task = Task::new(&mut self.paths[nexus as usize], command, &self.units);
+        let task = Task::new(&mut self.paths[nexus as usize], command, &self.luns);
         let woken = Arc::new(AtomicBool::new(false));
         self.tasks.push(RunningTask {
             task,
@@ -260,7 +260,7 @@ impl Executor {
                 continue;
             }
             let command = Command { cdb: [0; 6][..].into(), ..Command::default() };
-            let task = Task::new(&mut self.paths[nexus as usize], command, &self.units);
+            let task = Task::new(&mut self.paths[nexus as usize], command, &self.luns);
             let woken = Arc::new(AtomicBool::new(false));
             self.tasks[i] = RunningTask {
                 task,
@@ -271,12 +271,12 @@ impl Executor {
                 replied: false,
             };
         }
-        self.units.0[0].tasks_cleared(id, victims);
+        self.luns.0[0].tasks_cleared(id, victims);
     }
 
     fn io(&self, on: Option<&Arc<LogicalUnit>>, op: IoOp) -> TaskInput {
         let device = match on {
-            Some(unit) if Arc::ptr_eq(unit, &self.units.0[1]) => 1,
+            Some(unit) if Arc::ptr_eq(unit, &self.luns.0[1]) => 1,
             _ => 0,
         };
         let mut request = match op {
@@ -307,9 +307,9 @@ impl Executor {
 
     /// Checks that the state persisted for APTPL can be restored.
     fn durable(&self) {
-        let state = self.units.0[0].durable_state();
+        let state = self.luns.0[0].durable_state();
         let device = MemoryDevice::new(LUN_BYTES, 512);
-        let again = LogicalUnit::new(self.units.0[0].config(), device.geometry(), device.features());
+        let again = LogicalUnit::new(self.luns.0[0].config(), device.geometry(), device.features());
         let restored = again.restore(&state);
         assert!(restored.is_ok(), "{restored:?}");
         assert_eq!(again.durable_state(), state);

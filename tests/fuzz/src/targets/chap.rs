@@ -12,7 +12,7 @@ use crate::FuzzTarget;
 /// to the state machine's last challenge.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "chap",
-    about: "AuthMethod and CHAP, of target and initiator",
+    description: "AuthMethod and CHAP, of target and initiator",
     input_bytes_max: 4096,
     run,
 };
@@ -55,7 +55,7 @@ fn run(input: &[u8]) {
         else {
             continue;
         };
-        let response = challenge.as_ref().and_then(right_response);
+        let response = challenge.as_ref().and_then(correct_response);
         let mut keys: Vec<(Key, &str)> = Vec::new();
         for (name, value) in text.iter() {
             let Some(key) = Key::parse(name) else { continue };
@@ -98,7 +98,7 @@ fn run(input: &[u8]) {
     }
 }
 
-fn right_response(sent: &Text) -> Option<String> {
+fn correct_response(sent: &Text) -> Option<String> {
     let identifier = u8::try_from(value::number(sent.get("CHAP_I")?)?).ok()?;
     let challenge = value::binary(sent.get("CHAP_C")?, 1024)?;
     // An initiator's challenge has no CHAP_A. Its length identifies the algorithm, which the input chose.

@@ -9,7 +9,7 @@ use crate::FuzzTarget;
 /// The input is one file.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "cluster",
-    about: "cluster.conf and fence agents' metadata",
+    description: "cluster.conf and fence agents' metadata",
     input_bytes_max: 8192,
     run,
 };

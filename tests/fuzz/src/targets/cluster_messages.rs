@@ -4,7 +4,7 @@
 use crate::FuzzTarget;
 
 const fn target(name: &'static str, about: &'static str, run: fn(&[u8])) -> FuzzTarget {
-    FuzzTarget { name, about, input_bytes_max: 8192, run }
+    FuzzTarget { name, description: about, input_bytes_max: 8192, run }
 }
 
 /// Datagrams from unauthenticated senders and from a peer.

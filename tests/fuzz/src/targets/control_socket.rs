@@ -9,8 +9,12 @@ use initiator_engine::api::ConnectParams;
 use crate::FuzzTarget;
 
 /// The input is a sequence of lines.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "control", about: "lines of plinthd's control socket", input_bytes_max: 4096, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "control",
+    description: "lines of plinthd's control socket",
+    input_bytes_max: 4096,
+    run,
+};
 
 fn run(input: &[u8]) {
     // Use a small buffer, so that lines arrive in pieces.

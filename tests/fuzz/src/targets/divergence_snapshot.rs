@@ -6,8 +6,12 @@ use replicator_snapshot::{MAP_PAGE_BYTES, StoreHeader};
 use crate::FuzzTarget;
 
 /// The input is the header's text.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "kept-disk", about: "a disk's kept version, its header", input_bytes_max: 4096, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "kept-disk",
+    description: "a disk's kept version, its header",
+    input_bytes_max: 4096,
+    run,
+};
 
 fn run(input: &[u8]) {
     let Ok(header) = StoreHeader::decode(input) else { return };

@@ -9,7 +9,7 @@ use crate::FuzzTarget;
 
 /// The input is one file. Each include resolves to the including file's own name and to an empty file.
 pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "drbd-conf", about: "drbd.conf", input_bytes_max: 8192, run };
+    FuzzTarget { name: "drbd-conf", description: "drbd.conf", input_bytes_max: 8192, run };
 
 const NODE: LocalHost<'_> = LocalHost { name: "alice", has_address: &|address| address == "10.1.1.31" };
 
@@ -21,13 +21,13 @@ fn run(input: &[u8]) {
             let again = parse(&printed);
             let (again, _) = again.unwrap_or_else(|problems| panic!("{printed}\n{problems:#?}"));
             assert_eq!(
-                without_places(&dump(&again, &NODE)),
-                without_places(&printed),
+                strip_line_annotations(&dump(&again, &NODE)),
+                strip_line_annotations(&printed),
                 "printed and read again"
             );
             assert_eq!(
-                without_places(&dump_xml(&again)),
-                without_places(&dump_xml(&conf)),
+                strip_line_annotations(&dump_xml(&again)),
+                strip_line_annotations(&dump_xml(&conf)),
                 "the same as XML"
             );
             every_option(&conf);
@@ -40,7 +40,7 @@ fn run(input: &[u8]) {
     };
     let lines = u32::try_from(text.split('\n').count()).unwrap_or(u32::MAX);
     for problem in problems {
-        assert!((1..=lines).contains(&problem.place.line) && !problem.message.is_empty(), "{problem}");
+        assert!((1..=lines).contains(&problem.location.line) && !problem.message.is_empty(), "{problem}");
     }
 }
 
@@ -51,7 +51,7 @@ fn parse(text: &str) -> Result<(Configuration, Vec<ConfigDiagnostic>), Vec<Confi
 }
 
 /// Removes the annotations that give the line on which a resource begins.
-fn without_places(text: &str) -> String {
+fn strip_line_annotations(text: &str) -> String {
     let lines = text.lines().filter(|line| !line.starts_with("# defined at"));
     lines.map(|line| line.split(" conf-file-line=").next().unwrap_or(line)).collect::<Vec<_>>().join("\n")
 }

@@ -14,7 +14,7 @@ const WORDS_MAX: usize = 4096;
 /// The first input byte selects what follows: a superblock, activity log blocks, or a dump.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "replica",
-    about: "metadata of a replicated device, and dumps of them",
+    description: "metadata of a replicated device, and dumps of them",
     input_bytes_max: 8192,
     run,
 };
@@ -47,20 +47,20 @@ fn superblock(input: &[u8]) {
             _ => layout.bitmap + layout.bitmap_bytes,
         };
         if let Ok(recovery) = recover(&found, &layout, &log) {
-            within(&recovery.steps, layout.bitmap.min(layout.superblock)..end, &layout);
+            assert_steps_within(&recovery.steps, layout.bitmap.min(layout.superblock)..end, &layout);
         }
         // Larger bitmaps produce too many steps to check.
         if place == MetadataLocation::Internal && layout.bitmap_bytes < 1 << 24 {
             let grown = device_bytes.saturating_add(u64::from(found.log_extents) * 512);
             if let Ok((new, steps)) = relocate(&found, &layout, grown) {
                 assert!(new.bitmap / 512 >= found.size_sectors, "the data keep their end");
-                within(&steps, layout.bitmap.min(new.bitmap)..new.superblock + 4096, &new);
+                assert_steps_within(&steps, layout.bitmap.min(new.bitmap)..new.superblock + 4096, &new);
             }
         }
     }
 }
 
-fn within(steps: &[MetadataStep], area: std::ops::Range<u64>, layout: &MetadataLayout) {
+fn assert_steps_within(steps: &[MetadataStep], area: std::ops::Range<u64>, layout: &MetadataLayout) {
     for step in steps {
         let (offset, len) = match step {
             MetadataStep::Write { offset, .. } => (*offset, 4096),
@@ -99,9 +99,9 @@ fn log(input: &[u8]) {
         blocks.push(block);
     }
     let found = replay(blocks.iter().map(|block| &block[..]));
-    assert_eq!((found.transactions, found.damaged), (blocks.len(), 0));
+    assert_eq!((found.transactions, found.corrupt_blocks), (blocks.len(), 0));
     let raw = replay(input.chunks(4096));
-    assert!(raw.transactions + raw.blank + raw.damaged == input.len().div_ceil(4096));
+    assert!(raw.transactions + raw.blank + raw.corrupt_blocks == input.len().div_ceil(4096));
 }
 
 fn dump(input: &[u8]) {

@@ -23,8 +23,12 @@ const OUTPUTS_MAX: usize = 100_000;
 
 /// The input is a sequence of steps. Each starts with a byte that selects the action. A packet adds its command, its length in
 /// units of 4 bytes, and its fields.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "drbd-peer", about: "what a connected DRBD peer says", input_bytes_max: 2048, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "drbd-peer",
+    description: "what a connected DRBD peer says",
+    input_bytes_max: 2048,
+    run,
+};
 
 struct Node {
     resource: ReplicatedResource,
@@ -50,10 +54,10 @@ fn run(input: &[u8]) {
     while let Some((&step, after)) = rest.split_first() {
         rest = after;
         node.step(step, &mut rest);
-        node.work();
+        node.process_outputs();
     }
     node.call(|r, cx| r.disconnected(cx, ConnectionState::StandAlone));
-    node.work();
+    node.process_outputs();
 }
 
 impl Node {
@@ -86,7 +90,7 @@ impl Node {
             0 if self.resource.can_connect() => {
                 let agreed = ConnectionParameters {
                     dialect: DIALECT,
-                    decides: step & 16 == 0,
+                    resolves_conflicts: step & 16 == 0,
                     protocol: Protocol::C,
                     two_primaries: step & 32 == 0,
                     policies: Default::default(),
@@ -99,18 +103,18 @@ impl Node {
             }
             0 => self.call(|r, cx| r.disconnected(cx, ConnectionState::WFConnection)),
             1 => self.call(|r, cx| r.promote(cx, 0, true)),
-            2 => self.call(|r, cx| r.wish(cx, 0, AdminAction::DisksAreEqual)),
+            2 => self.call(|r, cx| r.run_admin_action(cx, 0, AdminAction::SkipInitialSync)),
             3 => {
                 let data = Bufs::from_iter([Buf::zeroed(4096)]);
                 self.call(|r, cx| r.submit(cx, 0, Request::write(u64::from(step) * 4096, data, false)));
             }
-            4..=7 => self.hear(SocketKind::Meta, rest),
-            _ => self.hear(SocketKind::Data, rest),
+            4..=7 => self.deliver_next_packet(SocketKind::Meta, rest),
+            _ => self.deliver_next_packet(SocketKind::Data, rest),
         }
     }
 
     /// Delivers the next packet of the input, if there is one.
-    fn hear(&mut self, socket: SocketKind, rest: &mut &[u8]) {
+    fn deliver_next_packet(&mut self, socket: SocketKind, rest: &mut &[u8]) {
         let Some((&[code, words], after)) = rest.split_first_chunk() else { return };
         *rest = after;
         let mut header = [0; 16];
@@ -121,7 +125,7 @@ impl Node {
         *rest = after;
         if socket == SocketKind::Meta {
             if let Ok(packet) = MetaPacket::decode(&frame, head) {
-                self.call(|r, cx| r.answered(cx, 0, &packet));
+                self.call(|r, cx| r.handle_meta_packet(cx, 0, &packet));
             }
             return;
         }
@@ -135,7 +139,7 @@ impl Node {
     }
 
     /// Processes all outputs, completing disk I/O immediately.
-    fn work(&mut self) {
+    fn process_outputs(&mut self) {
         for _ in 0..OUTPUTS_MAX {
             match self.resource.poll_output() {
                 None => return,
@@ -156,7 +160,7 @@ impl Node {
                 Some(EngineAction::Superblock { number, .. }) => {
                     self.call(|r, cx| r.superblock_saved(cx, 0, number, true));
                 }
-                Some(EngineAction::HangUp(_)) => {
+                Some(EngineAction::Disconnect(_)) => {
                     self.call(|r, cx| r.disconnected(cx, ConnectionState::WFConnection));
                 }
                 Some(EngineAction::Finish { request, .. }) => request.abandon(),

@@ -15,7 +15,7 @@ use crate::FuzzTarget;
 /// The input is one byte for the version (4 bits), socket and digests, one byte of features, and then a stream of packets.
 pub const PACKETS: FuzzTarget = FuzzTarget {
     name: "drbd-packets",
-    about: "packets of DRBD's data and meta socket",
+    description: "packets of DRBD's data and meta socket",
     input_bytes_max: 4096,
     run: packets,
 };
@@ -24,7 +24,7 @@ pub const PACKETS: FuzzTarget = FuzzTarget {
 /// two-byte length and the payload.
 pub const BITMAPS: FuzzTarget = FuzzTarget {
     name: "drbd-bitmaps",
-    about: "DRBD's bitmaps in packets",
+    description: "DRBD's bitmaps in packets",
     input_bytes_max: 8192,
     run: bitmaps,
 };
@@ -108,7 +108,7 @@ fn bitmaps(input: &[u8]) {
             1 => DataPacket::CompressedBitmap(len as u32),
             _ => DataPacket::Bitmap(len as u32),
         };
-        let Ok(runs) = receiver.take(&packet, payload) else { return };
+        let Ok(runs) = receiver.decode(&packet, payload) else { return };
         for run in runs {
             assert!(run.start < run.end && run.end <= bits, "{run:?} of {bits}");
             match set.last_mut() {
@@ -118,7 +118,7 @@ fn bitmaps(input: &[u8]) {
         }
         rest = after;
         if receiver.is_complete() {
-            assert!(receiver.take(&packet, payload).is_err(), "nothing follows the end");
+            assert!(receiver.decode(&packet, payload).is_err(), "nothing follows the end");
             resend(bits, &set);
             return;
         }
@@ -137,7 +137,7 @@ fn resend(bits: u64, set: &[Range<u64>]) {
     let next = |from| set.get(set.partition_point(|run| run.end <= from)).cloned();
     let mut count = 0;
     while let Some(packet) = sender.fill(&mut out, next) {
-        let runs = receiver.take(&packet, &out[..packet.payload() as usize]);
+        let runs = receiver.decode(&packet, &out[..packet.payload() as usize]);
         let runs = runs.unwrap_or_else(|e| panic!("{packet:?}: {e}"));
         count += runs.map(|run| run.end - run.start).sum::<u64>();
     }

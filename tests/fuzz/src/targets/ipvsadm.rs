@@ -8,10 +8,10 @@ use crate::FuzzTarget;
 
 /// The input is one command per line.
 pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "ipvsadm", about: "command lines of ipvsadm", input_bytes_max: 512, run };
+    FuzzTarget { name: "ipvsadm", description: "command lines of ipvsadm", input_bytes_max: 512, run };
 
 fn run(bytes: &[u8]) {
-    let names = NameResolver::none();
+    let names = NameResolver::numeric();
     let order = |line: &str| read(&line.split(' ').collect::<Vec<_>>(), &names);
     for line in String::from_utf8_lossy(bytes).lines() {
         let Ok(IpvsadmAction::Change(change)) = order(line) else { continue };

@@ -15,7 +15,7 @@ use crate::FuzzTarget;
 /// the stage), a length byte and its data.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "text",
-    about: "key=value text, login and text negotiation of target and initiator",
+    description: "key=value text, login and text negotiation of target and initiator",
     input_bytes_max: 8192,
     run,
 };
@@ -25,14 +25,14 @@ const STAGES: [LoginStage; 4] =
 
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
-    let mut machine = machine(choice);
+    let mut machine = new_negotiator(choice);
     let mut out = TextWriter::new();
     if choice & 2 != 0 {
         machine.offer(&mut out);
     }
     let repeats =
         if choice & 4 != 0 { DuplicateKeyPolicy::TargetRecords } else { DuplicateKeyPolicy::Refused };
-    let mut accumulator = TextAccumulator::new(TextLimits { bytes: 4096, keys: 64 });
+    let mut accumulator = TextAccumulator::new(TextLimits { bytes: 4096, max_keys: 64 });
     let mut over = false;
     while let [flags, len, tail @ ..] = rest {
         let (segment, after) = tail.split_at(tail.len().min(usize::from(*len)));
@@ -53,12 +53,12 @@ fn run(input: &[u8]) {
                 over = true;
             }
         }
-        answers(&out);
-        agreed(&machine, over);
+        assert_output_parses(&out);
+        assert_negotiated_values_valid(&machine, over);
     }
 }
 
-fn machine(choice: u8) -> Negotiator {
+fn new_negotiator(choice: u8) -> Negotiator {
     let mut settings = NegotiationSettings::default();
     if choice & 8 != 0 {
         for (key, text) in [
@@ -81,7 +81,7 @@ fn machine(choice: u8) -> Negotiator {
 }
 
 /// Checks that the other side can parse this side's output.
-fn answers(out: &TextWriter) {
+fn assert_output_parses(out: &TextWriter) {
     let text = Text::parse(out.as_bytes().to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
     assert!(text.is_ok(), "{text:?}");
     let mut other = Negotiator::leading(Role::Initiator, NegotiationSettings::default());
@@ -93,9 +93,9 @@ fn answers(out: &TextWriter) {
 }
 
 /// Checks that the negotiated values are within the ranges of RFC 7143 13.
-fn agreed(machine: &Negotiator, over: bool) {
+fn assert_negotiated_values_valid(machine: &Negotiator, over: bool) {
     let (session, connection) = (machine.session(), machine.connection());
-    if !over && machine.is_settled() {
+    if !over && machine.is_complete() {
         assert!(session.first_burst_len <= session.max_burst_len, "{session:?}");
     }
     assert!((1..=8).contains(&session.max_connections) && session.error_recovery_level <= 2);
@@ -108,7 +108,7 @@ fn agreed(machine: &Negotiator, over: bool) {
 
 fn values(text: &Text) {
     let answer = parse_records(text);
-    assert!(answer.records.len() + answer.left_out.len() <= text.len());
+    assert!(answer.records.len() + answer.skipped.len() <= text.len());
     let mut settings = NegotiationSettings::default();
     for (key, value) in text.iter() {
         if let Ok(name) = IscsiName::parse(value) {

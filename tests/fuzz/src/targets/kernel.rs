@@ -9,77 +9,77 @@ use crate::FuzzTarget;
 /// The input is one request.
 pub const FUSE: FuzzTarget = FuzzTarget {
     name: "fuse",
-    about: "requests of the kernel's FUSE client",
+    description: "requests of the kernel's FUSE client",
     input_bytes_max: 4096,
     run: fuse,
 };
 /// The input is the result of one receive.
 pub const NETLINK: FuzzTarget = FuzzTarget {
     name: "netlink",
-    about: "messages and attributes of netlink",
+    description: "messages and attributes of netlink",
     input_bytes_max: 4096,
     run: netlink,
 };
 /// The input is the socket's byte stream, without the data of writes.
 pub const NBD: FuzzTarget = FuzzTarget {
     name: "nbd",
-    about: "requests of the kernel's NBD client",
+    description: "requests of the kernel's NBD client",
     input_bytes_max: 4096,
     run: attach::fuzz_nbd,
 };
 /// The input is everything that a server sends.
 pub const NBD_SERVER: FuzzTarget = FuzzTarget {
     name: "nbd-server",
-    about: "the handshake and the replies of an NBD server",
+    description: "the handshake and the replies of an NBD server",
     input_bytes_max: 16384,
     run: nbd::fuzz_server,
 };
 /// The input is a URI, or an image name with its options.
 pub const REMOTE_NAME: FuzzTarget = FuzzTarget {
     name: "remote-name",
-    about: "names of NBD exports and of Ceph's images",
+    description: "names of NBD exports and of Ceph's images",
     input_bytes_max: 512,
     run: remote::fuzz_name,
 };
 
 fn fuse(input: &[u8]) {
-    judge(parse(input, input.len()).ok());
+    check_request(parse(input, input.len()).ok());
     // Most inputs fail the length check, so also try with a corrected length.
     let mut whole = input.to_vec();
     let Some(len) = whole.first_chunk_mut() else { return };
     *len = (input.len() as u32).to_ne_bytes();
     let request = parse(&whole, whole.len()).ok();
-    judge(request);
+    check_request(request);
     if let Some(Request { operation: Operation::Write(range), .. }) = request {
         assert!(is_write(&whole) && range.len as usize + HEAD_BYTES == whole.len());
     }
     // For a write, the server has only the head in a contiguous buffer.
     if is_write(&whole) {
-        judge(parse(&whole[..whole.len().min(HEAD_BYTES)], whole.len()).ok());
+        check_request(parse(&whole[..whole.len().min(HEAD_BYTES)], whole.len()).ok());
     }
 }
 
-fn judge(request: Option<Request<'_>>) {
+fn check_request(request: Option<Request<'_>>) {
     let Some(request) = request else { return };
     match request.operation {
-        Operation::Init(offer) => drop(offer.answer(64, u64::MAX)),
+        Operation::Init(offer) => drop(offer.negotiate(64, u64::MAX)),
         Operation::Read(range) | Operation::Write(range) | Operation::Readdir { range, .. } => {
             assert!(range.len as usize <= TRANSFER_BYTES_MAX, "{range:?}");
         }
         Operation::Symlink { name, target: other } | Operation::Rename { name, new_name: other, .. } => {
             assert!(!name.contains(&0) && !other.contains(&0), "{request:?}");
         }
-        Operation::ForgetAll(nodes) => assert!(nodes.count() <= 4096 / 16),
+        Operation::BatchForget(nodes) => assert!(nodes.count() <= 4096 / 16),
         _ => {}
     }
 }
 
 fn netlink(input: &[u8]) {
     let (mut rest, mut bytes) = (input, 0);
-    while let Some(message) = Message::take(&mut rest) {
+    while let Some(message) = Message::parse_next(&mut rest) {
         let written = message.to_bytes();
         bytes += written.len();
-        assert_eq!(Message::take(&mut &written[..]).as_ref(), Some(&message));
+        assert_eq!(Message::parse_next(&mut &written[..]).as_ref(), Some(&message));
         // The header sizes of generic netlink, address and link messages.
         [4, 8, 16].iter().for_each(|&header| attributes(message.attributes(header), 0));
     }

@@ -15,22 +15,26 @@ use crate::FuzzTarget;
 /// Any text must either be rejected with one printable line, or yield services within the limits.
 pub const KEEPALIVED: FuzzTarget = FuzzTarget {
     name: "keepalived-conf",
-    about: "keepalived.conf",
+    description: "keepalived.conf",
     input_bytes_max: 4096,
     run: |input| file("/a.conf", input),
 };
 /// Applies the keepalived.conf target's checks to ldirectord.cf.
 pub const LDIRECTORD: FuzzTarget = FuzzTarget {
     name: "ldirectord-cf",
-    about: "ldirectord.cf",
+    description: "ldirectord.cf",
     input_bytes_max: 4096,
     run: |input| file("/a.cf", input),
 };
 /// The first input byte selects the probe. A server on the loopback interface sends the rest.
-pub const CHECK_REPLIES: FuzzTarget =
-    FuzzTarget { name: "lvs-answers", about: "answers to health checks", input_bytes_max: 4096, run: answer };
+pub const CHECK_REPLIES: FuzzTarget = FuzzTarget {
+    name: "lvs-answers",
+    description: "answers to health checks",
+    input_bytes_max: 4096,
+    run: fuzz_probe_reply,
+};
 
-fn is_harmless(text: &str) -> bool {
+fn is_printable(text: &str) -> bool {
     !text.is_empty() && !text.contains(base::text::is_nonprinting)
 }
 
@@ -40,16 +44,20 @@ fn file(path: &str, input: &[u8]) {
     {
         Ok(wanted) => {
             assert!(wanted.services.len() <= SERVICES_MAX && wanted.vrrp.check().is_ok());
-            assert!(wanted.notices.iter().all(|notice| is_harmless(notice)));
+            assert!(wanted.notices.iter().all(|notice| is_printable(notice)));
             for one in wanted.services {
                 assert!(one.servers.len() <= SERVERS_MAX && one.hysteresis < one.quorum);
                 let mut checks = one.servers.iter().flat_map(|server| &server.checks);
                 assert!(
-                    checks.all(|check| check.fall > 0 && check.timeout_ms > 0 && is_harmless(&check.words()))
+                    checks.all(|check| check.fall > 0
+                        && check.timeout_ms > 0
+                        && is_printable(&check.describe()))
                 );
             }
         }
-        Err(error) => assert!(error.place.starts_with('/') && is_harmless(&error.to_string()), "{error:?}"),
+        Err(error) => {
+            assert!(error.location.starts_with('/') && is_printable(&error.to_string()), "{error:?}")
+        }
     }
 }
 
@@ -73,7 +81,7 @@ fn probe(choice: u8) -> Probe {
     Probe::Dialogue(dialogue, None)
 }
 
-fn answer(input: &[u8]) {
+fn fuzz_probe_reply(input: &[u8]) {
     static LISTENER: LazyLock<TcpListener> =
         LazyLock::new(|| TcpListener::bind("127.0.0.1:0").expect("a port"));
     let Some((choice, answer)) = input.split_first() else { return };
@@ -87,9 +95,9 @@ fn answer(input: &[u8]) {
                 stream.read_to_end(&mut Vec::new()),
             );
         });
-        lvs_checks::once(&check)
+        lvs_checks::run_check_once(&check)
     });
     if let CheckOutcome::Failed(why) = outcome {
-        assert!(is_harmless(&why) && why.len() < 1024, "{why:?}");
+        assert!(is_printable(&why) && why.len() < 1024, "{why:?}");
     }
 }

@@ -18,13 +18,13 @@ use crate::FuzzTarget;
 
 pub const TABLE: FuzzTarget = FuzzTarget {
     name: "lvs-table",
-    about: "changes and packets to a director's table",
+    description: "changes and packets to a director's table",
     input_bytes_max: 1024,
     run: table,
 };
 pub const SYNC: FuzzTarget = FuzzTarget {
     name: "lvs-sync",
-    about: "datagrams to a director's sync port",
+    description: "datagrams to a director's sync port",
     input_bytes_max: 1024,
     run: sync,
 };
@@ -61,7 +61,7 @@ fn server(a: u8, b: u8) -> Server {
     Server { upper: (b >> 5).into(), ..Server::new(address, ways[usize::from(b >> 3 & 3)], weight) }
 }
 
-fn seen(a: u8, b: u8) -> PacketInfo {
+fn make_packet_info(a: u8, b: u8) -> PacketInfo {
     let protocol = if a & 1 == 0 { Protocol::Tcp } else { Protocol::Udp };
     let source = ([11, 0, 0, a >> 1 & 3], u16::from(a >> 3 & 3)).into();
     let destination = ([192, 0, 2, 1 + (a >> 5 & 1)], 80 + u16::from(a >> 6 & 1)).into();
@@ -80,7 +80,7 @@ fn checked(table: &mut Table, now: Mono) -> Vec<Connection> {
     assert_eq!(table.walk(0, now, &mut all), Ok(None));
     assert!(all.len() <= TABLE_CAPACITY as usize);
     assert_eq!(all.iter().map(|c| (c.tuple, c.is_template)).collect::<BTreeSet<_>>().len(), all.len());
-    for service in table.figures().unwrap_or_default() {
+    for service in table.stats().unwrap_or_default() {
         for f in service.servers {
             let mut counts = [0; 3];
             for c in all.iter().filter(|c| (c.service, c.server) == (service.service.key, f.server.address)) {
@@ -103,14 +103,14 @@ fn table(input: &[u8]) {
             (1 | 2, _) => drop(table.set_server(&key(a), &server(a, b))),
             (3, _) if b < 224 => drop(table.remove_server(&key(a), server(a, b).address)),
             (3, _) => drop(table.remove_service(&key(a))),
-            (4, _) => drop(table.end(
+            (4, _) => drop(table.expire_connections(
                 &key(a),
                 server(a, b).address,
                 if b < 128 { ExpireScope::Unbound } else { ExpireScope::All },
             )),
             (5, _) => now = now + Duration::from_millis(u64::from(a) << (b % 20)),
-            (6, _) => drop(table.tend(now)),
-            (7, _) if a < 64 => drop(table.watch(b < 192)),
+            (6, _) => drop(table.maintain(now)),
+            (7, _) if a < 64 => drop(table.track_changes(b < 192)),
             (7, _) => {
                 assert!(table.changes(now).is_ok_and(|news| news.connections.iter().all(|c| !c.is_adopted)));
             }
@@ -121,17 +121,20 @@ fn table(input: &[u8]) {
                 assert!(table.adopt(&[told], now).is_ok());
             }
             (9, Some(c)) => {
-                _ = table.packet(&PacketInfo { tuple: c.reply().unwrap_or(c.tuple), ..seen(0, b) }, now);
+                _ = table.packet(
+                    &PacketInfo { tuple: c.reply().unwrap_or(c.tuple), ..make_packet_info(0, b) },
+                    now,
+                );
             }
-            (10, _) => drop(table.predict(&key(b), &seen(a, b).tuple, now)),
-            _ => _ = table.packet(&seen(a, b), now),
+            (10, _) => drop(table.predict(&key(b), &make_packet_info(a, b).tuple, now)),
+            _ => _ = table.packet(&make_packet_info(a, b), now),
         }
         all = checked(&mut table, now);
     }
     // Templates outlive their connections by a minute.
     for _ in 0..2 {
         now = now + Duration::from_secs(3600);
-        assert!(table.tend(now).is_ok());
+        assert!(table.maintain(now).is_ok());
     }
     assert_eq!(checked(&mut table, now), []);
 }
@@ -140,8 +143,11 @@ fn table(input: &[u8]) {
 /// sealed status or data message from a director that the receiver knows.
 fn sync(mut input: &[u8]) {
     let reach = SyncTransport::Group { interface: "eth0".into(), address: IPVS_SYNC_GROUP, ttl: 1 };
-    let (settings, from, mut now) =
-        (SyncSettings { id: 7, reach, bytes_max: 0 }, SocketAddr::from(([10, 0, 0, 1], 8848)), Mono::ZERO);
+    let (settings, from, mut now) = (
+        SyncSettings { id: 7, transport: reach, bytes_max: 0 },
+        SocketAddr::from(([10, 0, 0, 1], 8848)),
+        Mono::ZERO,
+    );
     let mut both = [1, 2]
         .map(|seed| (SyncStateMachine::new(&settings, None, seed, now), Table::new(TABLE_CAPACITY, seed)));
     for n in 0..4 {
@@ -153,14 +159,14 @@ fn sync(mut input: &[u8]) {
     let mut head = Vec::new();
     for turn in 0..6 {
         let (machine, table) = &mut both[turn % 2];
-        machine.work(table, now);
+        machine.exchange_with_plane(table, now);
         while let Some((_, bytes)) = both[turn % 2].0.transmit(now) {
             both[1 - turn % 2].0.receive(from, &bytes, now);
             head = bytes[..40].to_vec();
         }
     }
     let [(mut machine, mut table), _] = both;
-    assert!(machine.view(now).peers[0].hears_us);
+    assert!(machine.view(now).peers[0].receives_from_us);
     while let [how, length, rest @ ..] = input {
         let piece;
         (piece, input) = rest.split_at(rest.len().min((*length).into()));
@@ -169,11 +175,11 @@ fn sync(mut input: &[u8]) {
             SyncCodec::new(7, None).seal([if how & 3 == 3 { &[][..] } else { &head }, piece].concat());
         machine.receive(from, if how & 3 == 0 { piece } else { &sealed }, now);
         now = now + Duration::from_millis(u64::from(how >> 2).pow(3));
-        machine.work(&mut table, now);
+        machine.exchange_with_plane(&mut table, now);
         assert!(std::iter::from_fn(|| machine.transmit(now)).take(1000).count() < 1000);
         assert!(machine.view(now).peers.len() <= lvs_sync::PEERS_MAX);
         for c in checked(&mut table, now) {
-            table.packet(&PacketInfo { tuple: c.tuple, ..seen(0, *length) }, now);
+            table.packet(&PacketInfo { tuple: c.tuple, ..make_packet_info(0, *length) }, now);
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::FuzzTarget;
 /// controller device), payload length and payload. Mode 255 is followed by a complete raw header.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "mgmt",
-    about: "requests of tgtadm, and what the daemon saves",
+    description: "requests of tgtadm, and what the daemon saves",
     input_bytes_max: 8192,
     run,
 };

@@ -107,7 +107,7 @@ pub const TARGETS: &[FuzzTarget] = &[
 /// provides both.
 pub const SELF_CHECK: FuzzTarget = FuzzTarget {
     name: "self-check",
-    about: "a planted bug, which the runner must find",
+    description: "a planted bug, which the runner must find",
     input_bytes_max: 64,
     run: |input| {
         let [a, b, c, d, rest @ ..] = input else { return };

@@ -8,8 +8,12 @@ use initiator_records::{
 use crate::FuzzTarget;
 
 /// The input is the text of a file.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "records", about: "open-iscsi's records and iscsid.conf", input_bytes_max: 4096, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "records",
+    description: "open-iscsi's records and iscsid.conf",
+    input_bytes_max: 4096,
+    run,
+};
 
 fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);

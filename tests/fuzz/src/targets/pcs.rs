@@ -2,7 +2,7 @@
 //! unchanged text must be preserved byte for byte.
 
 use ha_conf::draft::Draft;
-use ha_pcs::rehearse;
+use ha_pcs::apply_offline;
 
 use crate::FuzzTarget;
 
@@ -10,7 +10,7 @@ use crate::FuzzTarget;
 /// one is used.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "pcs",
-    about: "command lines of pcs and crm, on a cluster.conf",
+    description: "command lines of pcs and crm, on a cluster.conf",
     input_bytes_max: 2048,
     run,
 };
@@ -26,7 +26,7 @@ fn run(bytes: &[u8]) {
     let (mut text, mut copy) = (first.to_owned(), first.to_owned());
     for line in lines.split('\n').take(12) {
         // Any file that a command names contains the last output, or the configuration before the last change.
-        let Some((next, shown)) = rehearse(line, &text, &copy) else { continue };
+        let Some((next, shown)) = apply_offline(line, &text, &copy) else { continue };
         if next != text {
             let read = ha_conf::rm::read(&next);
             assert!(read.is_ok(), "{line}: {:?}\n{next}", read.err());

@@ -9,7 +9,7 @@ use crate::FuzzTarget;
 /// The input is one or more PDUs, as received on a connection without digests.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "pdu",
-    about: "iSCSI headers, both directions, with additional header segments",
+    description: "iSCSI headers, both directions, with additional header segments",
     input_bytes_max: 4096,
     run,
 };

@@ -2,7 +2,7 @@
 //! blocks must round-trip. A corrupt block must never count as a heartbeat.
 
 use base::NodeId;
-use ha_conf::qdisk::{Header, Layout, SLOTS, SlotLiveness, StatusBlock, beat};
+use ha_conf::qdisk::{Header, Layout, SLOTS, SlotLiveness, StatusBlock, slot_liveness};
 
 use crate::FuzzTarget;
 
@@ -10,7 +10,7 @@ const SHARED_HEADER_BYTES: usize = 32;
 
 /// The input is a mode byte and a block. If the mode is odd, the block's checksums are corrected first.
 pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "qdisk", about: "blocks of a quorum disk", input_bytes_max: 1024, run };
+    FuzzTarget { name: "qdisk", description: "blocks of a quorum disk", input_bytes_max: 1024, run };
 
 fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, |sum, &byte| {
@@ -19,7 +19,7 @@ fn crc32(bytes: &[u8]) -> u32 {
 }
 
 /// Corrects the checksums and reduces the length field to fit the block.
-fn seal(block: &mut [u8]) {
+fn fix_checksums(block: &mut [u8]) {
     let Some((shared, data)) = block.split_at_mut_checked(SHARED_HEADER_BYTES) else { return };
     let length = u32::from_le_bytes([shared[12], shared[13], 0, 0]) as usize % (data.len() + 1);
     shared[12..16].copy_from_slice(&(length as u32).to_le_bytes());
@@ -34,7 +34,7 @@ fn run(input: &[u8]) {
     let Some((&how, block)) = input.split_first() else { return };
     let mut block = block.to_vec();
     if how % 2 == 1 {
-        seal(&mut block);
+        fix_checksums(&mut block);
     }
     let Some(layout) = Layout::new(512) else { return };
     if let Ok(header) = Header::decode(&block) {
@@ -45,7 +45,7 @@ fn run(input: &[u8]) {
     }
     for node in (0..=SLOTS as u32 + 1).map(NodeId) {
         let Ok(status) = StatusBlock::decode(node, &block) else {
-            assert_eq!(beat(None, &StatusBlock::decode(node, &block)), SlotLiveness::Silent);
+            assert_eq!(slot_liveness(None, &StatusBlock::decode(node, &block)), SlotLiveness::NoHeartbeat);
             continue;
         };
         assert_eq!(
@@ -53,7 +53,11 @@ fn run(input: &[u8]) {
             Ok(status.clone()),
             "written and read again"
         );
-        assert_eq!(beat(Some(&status), &Ok(status.clone())), SlotLiveness::Silent, "the same block twice");
+        assert_eq!(
+            slot_liveness(Some(&status), &Ok(status.clone())),
+            SlotLiveness::NoHeartbeat,
+            "the same block twice"
+        );
         assert!(status.online.iter().chain(status.members.iter()).all(|n| layout.slot(n).is_some()));
         status.listing(|s| s.to_string());
     }

@@ -16,7 +16,7 @@ use crate::FuzzTarget;
 /// the SCSI status, the sense length and the data length follow, and then the sense data and the data.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "unit",
-    about: "answers of a target to the initiator's scan and disk",
+    description: "answers of a target to the initiator's scan and disk",
     input_bytes_max: 16384,
     run,
 };
@@ -25,7 +25,7 @@ const STEPS_MAX: u32 = 200_000;
 const REQUESTS: u64 = 12;
 
 /// Returns the standard reply of a 16 MiB disk that supports every feature.
-fn good(cdb: &[u8; 16]) -> Vec<u8> {
+fn standard_reply(cdb: &[u8; 16]) -> Vec<u8> {
     match (cdb[0], cdb[1] & 0x1f, cdb[2]) {
         (0xa0, ..) => [&[0, 0, 0, 8, 0, 0, 0, 0][..], &[0; 8]].concat(),
         (0x12, 0, _) => b"\x00\x00\x06\x02\x1f\x10\x00\x02PLINTH  UNIT            0001".to_vec(),
@@ -73,12 +73,12 @@ impl<'a> FuzzedReplies<'a> {
         };
         let outcome = match how {
             0xff => CommandOutcome::TimedOut,
-            0xfe => CommandOutcome::Lost { sent: true },
+            0xfe => CommandOutcome::ConnectionLost { sent: true },
             0..0x80 => {
-                let data = good(&cdb);
+                let data = standard_reply(&cdb);
                 fill(&data);
                 let received = if data.is_empty() { len } else { data.len().min(len) } as u32;
-                CommandOutcome::Answered { status: Status::Good, sense: Default::default(), received }
+                CommandOutcome::Completed { status: Status::Good, sense: Default::default(), received }
             }
             _ => {
                 let (status, sense_len, data_len) = (self.byte(), self.byte(), self.byte());
@@ -86,7 +86,7 @@ impl<'a> FuzzedReplies<'a> {
                 let data = self.take(usize::from(data_len));
                 fill(data);
                 let received = data.len().min(len) as u32;
-                CommandOutcome::Answered { status: Status::from_code(status), sense, received }
+                CommandOutcome::Completed { status: Status::from_code(status), sense, received }
             }
         };
         CompletedCommand { outcome, bufs }
@@ -137,7 +137,7 @@ fn run(input: &[u8]) {
     let choices = answers.byte();
     let pool = Pool::default();
     let mut cx = DiskContext { now: Mono::from_nanos(1), pool: &pool };
-    let mut units = scan(&mut cx, &mut answers).units;
+    let mut units = scan(&mut cx, &mut answers).luns;
     units.retain(|u| u.device_type == 0);
     let Some(info) = units.pop() else { return };
     let mut disk = Disk::new(info.clone(), DiskConfig { shared: choices & 1 != 0, ..DiskConfig::default() });

@@ -10,7 +10,7 @@ use crate::FuzzTarget;
 /// The input is one file.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "services",
-    about: "the services of cluster.conf, and plans for them",
+    description: "the services of cluster.conf, and plans for them",
     input_bytes_max: 8192,
     run,
 };
@@ -25,20 +25,20 @@ fn run(input: &[u8]) {
         Err(problems) => return problems.iter().for_each(|problem| placed(&text, problem)),
     };
     let mut state = PlannerState::empty(&rm);
-    carry_out(&rm, &mut state);
+    plan_and_apply(&rm, &mut state);
     if let Some(instance) = state.running.keys().next_back().cloned() {
         state.failed(&instance, Operation::Monitor, Severity::Soft);
     }
-    state.lost(rm.hosts[0].id);
+    state.mark_awaiting_fence(rm.hosts[0].id);
     if let Some(last) = rm.services.len().checked_sub(1) {
         assert!(explain(&rm, &state, last).to_string().starts_with(&rm.services[last].name));
     }
-    carry_out(&rm, &mut state);
+    plan_and_apply(&rm, &mut state);
 }
 
-fn carry_out(rm: &Rm, state: &mut PlannerState) {
+fn plan_and_apply(rm: &Rm, state: &mut PlannerState) {
     let plan = plan(rm, state);
     let actions = plan.steps.iter().filter(|step| step.action != Action::Barrier).count();
     assert_eq!(plan.waves().concat().len(), actions, "steps wait for each other");
-    state.carry_out(&plan);
+    state.apply_plan(&plan);
 }

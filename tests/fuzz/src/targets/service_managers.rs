@@ -17,7 +17,7 @@ use crate::FuzzTarget;
 /// node's state files.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "managers",
-    about: "what the managers of services say to each other, and their files",
+    description: "what the managers of services say to each other, and their files",
     input_bytes_max: 1024,
     run,
 };
@@ -37,34 +37,37 @@ thread_local! {
 struct ManagerPair<'a> {
     input: &'a [u8],
     managers: Vec<Manager>,
-    news: VecDeque<GroupEvent>,
-    said: u8,
+    events: VecDeque<GroupEvent>,
+    messages_sent: u8,
     now: TimeAndLease,
 }
 
-fn life(node: u32) -> NodeIncarnation {
+fn incarnation_of(node: u32) -> NodeIncarnation {
     NodeIncarnation { cluster: "c".into(), node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
 fn run(input: &[u8]) {
-    let now = TimeAndLease { mono: Mono::ZERO, unix_ms: 1 << 40, may_act: true };
-    let mut pair = ManagerPair { input, managers: Vec::new(), news: VecDeque::new(), said: 0, now };
+    let now = TimeAndLease { mono: Mono::ZERO, unix_ms: 1 << 40, has_lease: true };
+    let mut pair =
+        ManagerPair { input, managers: Vec::new(), events: VecDeque::new(), messages_sent: 0, now };
     for node in 1..=2 {
         let (kept, ledger) =
             (stored::from_bytes(input).unwrap_or_default(), stored::from_bytes(input).unwrap_or_default());
         pair.managers.push(Manager::new(
             now,
-            ManagerSetup { me: NodeId(node), catalog: CATALOG.with(Clone::clone), kept, ledger },
+            ManagerSetup { me: NodeId(node), catalog: CATALOG.with(Clone::clone), settings: kept, ledger },
         ));
         let members = GroupMembers {
-            place: node.into(),
+            position: node.into(),
             all: (1..=node).map(NodeId).collect(),
-            joined: vec![life(node)],
+            joined: vec![incarnation_of(node)],
             ..GroupMembers::default()
         };
-        pair.news
-            .extend([GroupEvent::Members(members), GroupEvent::Active { life: life(node), epoch: Epoch(1) }]);
-        pair.talk();
+        pair.events.extend([
+            GroupEvent::Members(members),
+            GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) },
+        ]);
+        pair.exchange_messages();
     }
     let service = || "s".to_owned();
     for wish in [
@@ -72,11 +75,11 @@ fn run(input: &[u8]) {
         AdminRequest::Restart { resource: service() },
         AdminRequest::Cleanup { resource: None, node: None },
     ] {
-        let _ = pair.managers[1].wish(pair.now, &wish);
-        pair.talk();
+        let _ = pair.managers[1].submit_request(pair.now, &wish);
+        pair.exchange_messages();
     }
-    pair.managers[0].leave(pair.now, false);
-    pair.talk();
+    pair.managers[0].begin_shutdown(pair.now, false);
+    pair.exchange_messages();
     for manager in &pair.managers {
         assert_eq!(manager.status(pair.now).services.len(), 2);
         let _ = manager.explain(pair.now, &ExplainRequest { service: service(), without: Vec::new() });
@@ -84,16 +87,16 @@ fn run(input: &[u8]) {
 }
 
 impl ManagerPair<'_> {
-    fn talk(&mut self) {
+    fn exchange_messages(&mut self) {
         for _ in 0..MESSAGES_MAX {
             self.now.mono = self.now.mono + Duration::from_millis(100);
-            let news = self.news.pop_front();
+            let news = self.events.pop_front();
             let mut is_quiet = news.is_none();
             for node in 0..self.managers.len() {
-                news.iter().for_each(|news| self.managers[node].hear(self.now, news));
+                news.iter().for_each(|news| self.managers[node].on_group_event(self.now, news));
                 for act in self.managers[node].poll(self.now) {
                     is_quiet = false;
-                    self.carry_out(node, act);
+                    self.execute_action(node, act);
                 }
             }
             if is_quiet {
@@ -102,10 +105,10 @@ impl ManagerPair<'_> {
         }
     }
 
-    fn carry_out(&mut self, node: usize, act: ManagerAction) {
+    fn execute_action(&mut self, node: usize, act: ManagerAction) {
         match act {
-            ManagerAction::Say(mut bytes) if self.said < MESSAGES_MAX => {
-                for change in self.input.chunks_exact(4).filter(|change| change[0] == self.said) {
+            ManagerAction::Broadcast(mut bytes) if self.messages_sent < MESSAGES_MAX => {
+                for change in self.input.chunks_exact(4).filter(|change| change[0] == self.messages_sent) {
                     let at = usize::from(change[1]) % (bytes.len() + 1);
                     match change[2] % 4 {
                         0 => bytes.truncate(at),
@@ -113,15 +116,15 @@ impl ManagerPair<'_> {
                         _ => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte = change[3]),
                     }
                 }
-                self.said += 1;
-                self.news
+                self.messages_sent += 1;
+                self.events
                     .push_back(GroupEvent::Message { from: NodeId(node as u32 + 1), bytes: bytes.into() });
             }
             ManagerAction::Run(ticket, call) => {
                 let code =
                     if call.operation == Operation::Monitor { OcfCode::NotRunning } else { OcfCode::Ok };
                 let outcome = AgentOutcome { promotion: Some(Score::new(1)), ..AgentOutcome::of(code) };
-                self.managers[node].answered(self.now, ticket, &outcome, false);
+                self.managers[node].on_agent_result(self.now, ticket, &outcome, false);
             }
             _ => {}
         }

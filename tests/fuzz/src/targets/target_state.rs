@@ -13,7 +13,7 @@ use crate::FuzzTarget;
 /// The input is the text of a file, optionally followed by a zero byte and the text of a delta to apply.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "kept",
-    about: "the target's saved state, fenced nodes and reservations",
+    description: "the target's saved state, fenced nodes and reservations",
     input_bytes_max: 8192,
     run,
 };
@@ -30,16 +30,16 @@ fn run(input: &[u8]) {
     if let Ok(table) = AdmissionTable::from_bytes(text) {
         assert_eq!(AdmissionTable::from_bytes(&table.to_bytes()).as_ref(), Ok(&table));
     }
-    let unit = unit();
+    let unit = new_logical_unit();
     if unit.restore(text).is_ok() {
-        let (kept, again) = (unit.durable_state(), self::unit());
+        let (kept, again) = (unit.durable_state(), self::new_logical_unit());
         let restored = again.restore(&kept);
         assert!(restored.is_ok(), "{restored:?}: {}", String::from_utf8_lossy(&kept));
         assert_eq!(again.durable_state(), kept);
     }
 }
 
-fn unit() -> std::sync::Arc<LogicalUnit> {
+fn new_logical_unit() -> std::sync::Arc<LogicalUnit> {
     let device = MemoryDevice::new(1 << 20, 512);
     LogicalUnit::new(LuConfig::default(), device.geometry(), device.features())
 }

@@ -11,8 +11,12 @@ use lvs_vrrp::{AddressClaim, TrackedLink, VrrpAction, VrrpPacket, VrrpStateMachi
 use crate::FuzzTarget;
 
 /// The input is a sequence of records: a mode byte, a time byte, a length byte, and that many bytes.
-pub const TARGET: FuzzTarget =
-    FuzzTarget { name: "vrrp", about: "adverts and claims for virtual routers", input_bytes_max: 1024, run };
+pub const TARGET: FuzzTarget = FuzzTarget {
+    name: "vrrp",
+    description: "adverts and claims for virtual routers",
+    input_bytes_max: 1024,
+    run,
+};
 
 fn ip(is_v6: bool, last: u8) -> IpAddr {
     if is_v6 { Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, last.into()).into() } else { [10, 0, 0, last].into() }
@@ -56,7 +60,10 @@ fn run(mut input: &[u8]) {
         let other = Instance { advert_ms: u32::from(*time) * 160, ..instance.clone() };
         let from = ip(instance.is_v6(), how >> 6);
         let whole = advert::write(if how & 8 == 0 { instance } else { &other }, *length, from, to);
-        machine.hear(&if how & 4 == 0 { whole } else { VrrpPacket { bytes: bytes.to_vec(), ..whole } }, now);
+        machine.handle_packet(
+            &if how & 4 == 0 { whole } else { VrrpPacket { bytes: bytes.to_vec(), ..whole } },
+            now,
+        );
         for claim in
             [AddressClaim::of_arp(bytes), AddressClaim::of_advertisement(bytes)].into_iter().flatten()
         {

@@ -5,7 +5,7 @@ use crate::FuzzTarget;
 /// The input is one header per line, and a body.
 pub const REQUEST: FuzzTarget = FuzzTarget {
     name: "web-request",
-    about: "a browser's request to the page",
+    description: "a browser's request to the page",
     input_bytes_max: 2048,
     run: web::fuzz_request,
 };
@@ -13,7 +13,7 @@ pub const REQUEST: FuzzTarget = FuzzTarget {
 /// The input is JSON.
 pub const REPORT: FuzzTarget = FuzzTarget {
     name: "web-report",
-    about: "what a machine tells the page of another one",
+    description: "what a machine tells the page of another one",
     input_bytes_max: 8192,
     run: web::fuzz_report,
 };

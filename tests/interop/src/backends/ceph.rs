@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use testkit::command::{ChildGuard, TestCommand};
 
-use super::put;
 use super::store::{DISK_MIB, Network, RemoteStore};
+use super::write_file;
 use crate::apt;
 
 const PACKAGES: [&str; 8] = [
@@ -81,8 +81,8 @@ impl Ceph {
         })?;
         let dir = network.dir.clone();
         let (conf, keyring) = (format!("{}/ceph.conf", dir.display()), format!("{}/keyring", dir.display()));
-        put(Path::new(&conf), &configuration(&root, &dir))?;
-        put(Path::new(&keyring), "")?;
+        write_file(Path::new(&conf), &configuration(&root, &dir))?;
+        write_file(Path::new(&keyring), "")?;
         let mut ceph = Ceph { osd: None, monitor: None, root, conf, network };
         let keys = [
             ("mon.", "allow *", "allow *"),
@@ -99,7 +99,7 @@ impl Ceph {
         ceph.monitor = Some(ceph.tool("ceph-mon")?.args(["-i", "a", "-d"]).background(&dir.join("mon.log"))?);
         ceph.tool("ceph-osd")?.args(["-i", "0", "--mkfs", "--osd-uuid", OSD, "--no-mon-config"]).success()?;
         ceph.tool("ceph")?.args(["osd", "new", OSD]).success()?;
-        ceph.revive()?;
+        ceph.restart()?;
         ceph.tool("ceph")?.args(["osd", "pool", "create", POOL, "1"]).success()?;
         Ok(ceph)
     }
@@ -127,7 +127,7 @@ impl RemoteStore for Ceph {
         &self.network
     }
 
-    fn make(&mut self, disk: &str) -> Result<String> {
+    fn create_disk(&mut self, disk: &str) -> Result<String> {
         self.create(disk)
     }
 
@@ -148,7 +148,7 @@ impl RemoteStore for Ceph {
         self.osd = None;
     }
 
-    fn revive(&mut self) -> Result<()> {
+    fn restart(&mut self) -> Result<()> {
         let log = self.network.dir.join("osd.log");
         self.osd = Some(self.tool("ceph-osd")?.args(["-i", "0", "-d"]).background(&log)?);
         Ok(())

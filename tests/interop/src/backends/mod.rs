@@ -62,13 +62,13 @@ pub fn register(suite: &mut Suite<'_>, args: &Args) {
 
 fn with_nbd(test: impl FnOnce(&mut QemuNbd, &Programs) -> Result<()>) -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let mut nbd = QemuNbd::new(Network::make("nbd", scratch.path())?);
+    let mut nbd = QemuNbd::new(Network::create("nbd", scratch.path())?);
     test(&mut nbd, &Programs::locate(Implementation::Ours, scratch.path())?)
 }
 
 fn with_ceph(test: impl FnOnce(&mut Ceph, &Programs) -> Result<()>) -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let mut ceph = Ceph::start(Network::make("ceph", scratch.path())?).context("cannot start Ceph")?;
+    let mut ceph = Ceph::start(Network::create("ceph", scratch.path())?).context("cannot start Ceph")?;
     test(&mut ceph, &Programs::locate(Implementation::Ours, scratch.path())?)
 }
 
@@ -77,13 +77,13 @@ fn stacked(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
     type Step = fn(&mut StackFixture<'_>) -> Result<()>;
     let all: [(&str, Step); 6] = [
         ("data passes both ways between the store and a LUN, a replica, a volume and an attachment", |s| {
-            s.both_ways()
+            s.data_matches_in_both_directions()
         }),
-        ("devices, status and explain show the remote disks", |s| s.shown()),
+        ("devices, status and explain show the remote disks", |s| s.status_lists_devices()),
         ("the server is killed and restarted under load", |s| s.killed_under_load()),
         ("a flush after a server crash persists earlier writes", |s| s.unflushed()),
         ("the daemon restarts while the server is down, and all devices recover", |s| s.restarted()),
-        ("pvmove and teardown", |s| s.taken_away()),
+        ("pvmove and teardown", |s| s.migrates_off_remote_disks()),
     ];
     let name = store.network().name;
     let mut stack =
@@ -95,7 +95,7 @@ fn stacked(store: &mut dyn RemoteStore, programs: &Programs) -> Result<()> {
     Ok(())
 }
 
-fn put(path: &Path, text: &str) -> Result<()> {
+fn write_file(path: &Path, text: &str) -> Result<()> {
     std::fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
     std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -57,7 +57,7 @@ impl QemuNbd {
 
     /// Tests invalid names, a read-only export, and an export that returns with a different size.
     pub fn refusals(&mut self, programs: &Programs) -> Result<()> {
-        let name = self.make("odd")?;
+        let name = self.create_disk("odd")?;
         let node = Node::start(programs, &self.network.dir.join("odd"), Some(self.network.namespace.name()))?;
         let invalid =
             [(name.replace("odd", "even"), "no export `even`"), ("nbd://127.0.0.1:9/a".into(), "refused")];
@@ -86,7 +86,7 @@ impl RemoteStore for QemuNbd {
         &self.network
     }
 
-    fn make(&mut self, disk: &str) -> Result<String> {
+    fn create_disk(&mut self, disk: &str) -> Result<String> {
         let size = format!("{DISK_MIB}M");
         TestCommand::new("qemu-img")
             .args(["create", "-f", "qcow2", &self.file(disk, "qcow2"), &size])
@@ -117,7 +117,7 @@ impl RemoteStore for QemuNbd {
         self.servers.values_mut().for_each(|(_, server)| *server = None);
     }
 
-    fn revive(&mut self) -> Result<()> {
+    fn restart(&mut self) -> Result<()> {
         self.servers.keys().cloned().collect::<Vec<_>>().iter().try_for_each(|disk| self.serve(disk, &[]))
     }
 }

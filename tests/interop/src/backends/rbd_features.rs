@@ -28,7 +28,7 @@ pub fn run(ceph: &Ceph, programs: &Programs) -> Result<()> {
         RbdFixture { ceph, programs, target: Target::start(programs, &network.dir.join("tgtd"), options)? };
     rig.target.add_target(1, IQN)?;
     ceph.create("one")?;
-    step("bstype rbd and bsopts appear in a dump and survive a kill", || rig.plain())?;
+    step("bstype rbd and bsopts appear in a dump and survive a kill", || rig.basic_lun())?;
     step("a snapshot is read-only, and discarded blocks are released", || rig.snapshot())?;
     step("a resize is detected", || rig.resized())?;
     step("errors are reported", || rig.refusals())?;
@@ -41,35 +41,35 @@ impl RbdFixture<'_> {
         Ok(self.ceph.tool("rbd")?.args(["-p", POOL]).args(words.split(' ')).success()?.stdout)
     }
 
-    fn unit(&self, lun: &str, words: &[&str]) -> Result<Output> {
+    fn lun_command(&self, lun: &str, words: &[&str]) -> Result<Output> {
         self.target.admin_output(&[&["-m", "logicalunit", "-t", "1", "-l", lun], words].concat())
     }
 
     fn new_lun(&self, lun: &str, image: &str, more: &str) -> Result<Output> {
         let options = format!("conf={};id=san;cluster=far{more}", self.ceph.conf);
-        self.unit(lun, &["-o", "new", "--bstype", "rbd", "-b", image, "--bsopts", &options])
+        self.lun_command(lun, &["-o", "new", "--bstype", "rbd", "-b", image, "--bsopts", &options])
     }
 
     fn io(&self, lun: u64, options: &[&str]) -> TestCommand {
         self.ceph.network().run("qemu-io").args(["-f", "raw"]).args(options).arg(self.target.url(0, IQN, lun))
     }
 
-    fn plain(&mut self) -> Result<()> {
-        good(&self.new_lun("1", "disks/one", "")?)?;
-        good(&self.unit("1", &["-o", "update", "--params", "thin_provisioning=1"])?)?;
+    fn basic_lun(&mut self) -> Result<()> {
+        ensure_success(&self.new_lun("1", "disks/one", "")?)?;
+        ensure_success(&self.lun_command("1", &["-o", "update", "--params", "thin_provisioning=1"])?)?;
         let dump = self.target.environment(TestCommand::new(self.programs.dir.join("tgt-admin")));
         let dump = dump.args(["-C", &self.target.control().to_string(), "--dump"]).success()?.stdout;
         let lines = ["<backing-store \"disks/one\">", "bs-type rbd", ";id=san;cluster=far"];
         ensure!(lines.iter().all(|line| dump.contains(line)), "{dump}");
         self.target.restart()?;
-        self.shows("Online: Yes", 2)?;
+        self.wait_for_show_output("Online: Yes", 2)?;
         self.io(1, &["-c", "write -P 7 0 8M", "-c", "write -z 1M 1M"]).success()?;
         let read =
             ["-r", "-f", "raw", "-c", "read -P 7 0 1M", "-c", "read -P 0 1M 1M", "-c", "read -P 7 2M 6M"];
         self.ceph.network().run("qemu-io").args(read).arg(self.ceph.name("one")).success().map(drop)
     }
 
-    fn shows(&self, words: &str, times: usize) -> Result<()> {
+    fn wait_for_show_output(&self, words: &str, times: usize) -> Result<()> {
         until(WAIT_TIMEOUT, words, || {
             let shown = self.target.admin_output(&["-m", "target", "-o", "show"])?.stdout;
             Ok((shown.matches(words).count() >= times).then_some(()))
@@ -78,18 +78,18 @@ impl RbdFixture<'_> {
 
     fn snapshot(&self) -> Result<()> {
         self.rbd("snap create one@then")?;
-        good(&self.new_lun("2", "disks/one@then", "")?)?;
+        ensure_success(&self.new_lun("2", "disks/one@then", "")?)?;
         self.io(1, &["-d", "unmap", "-c", "write -P 8 0 1M", "-c", "discard 4M 4M", "-c", "read -P 0 4M 4M"])
             .success()?;
         self.io(2, &["-r", "-c", "read -P 7 0 1M", "-c", "read -P 7 4M 4M"]).success()?;
         let result = self.io(2, &["-c", "write 0 4k"]).output()?;
         ensure!(!result.ok() && result.text().contains("write protected"), "{}", result.text());
-        good(&self.unit("2", &["-o", "delete"])?)
+        ensure_success(&self.lun_command("2", &["-o", "delete"])?)
     }
 
     fn resized(&self) -> Result<()> {
         self.rbd(&format!("resize one --size {}", 2 * DISK_MIB))?;
-        self.shows("Size: 134 MB", 1)?;
+        self.wait_for_show_output("Size: 134 MB", 1)?;
         self.io(1, &["-c", "write -P 9 127M 1M", "-c", "read -P 9 127M 1M"]).success().map(drop)
     }
 
@@ -121,13 +121,13 @@ impl RbdFixture<'_> {
             Ok(Some(write()?).filter(|result| !result.ok() && !result.timed_out))
         })?;
         ensure!(!write()?.ok(), "the blocklisted client recovered without a reopen");
-        good(&self.unit("1", &["-o", "update", "--params", "online=0"])?)?;
-        good(&self.unit("1", &["-o", "update", "--params", "online=1"])?)?;
-        good(&write()?)
+        ensure_success(&self.lun_command("1", &["-o", "update", "--params", "online=0"])?)?;
+        ensure_success(&self.lun_command("1", &["-o", "update", "--params", "online=1"])?)?;
+        ensure_success(&write()?)
     }
 }
 
-fn good(result: &Output) -> Result<()> {
+fn ensure_success(result: &Output) -> Result<()> {
     ensure!(result.ok(), "exit code {:?}: {}", result.code, result.text());
     Ok(())
 }

@@ -12,8 +12,8 @@ use serde_json::Value;
 use testkit::command::TestCommand;
 use testkit::wait::until;
 
-use super::put;
 use super::store::{RemoteStore, WAIT_TIMEOUT};
+use super::write_file;
 use crate::node::Node;
 use crate::pattern::Pattern;
 use crate::target::{Programs, tail};
@@ -46,11 +46,11 @@ pub struct StackFixture<'a> {
 pub fn node_with_lun(store: &dyn RemoteStore, programs: &Programs, disk: &str) -> Result<Node> {
     let dir = store.network().dir.join("node");
     let etc = dir.join("root/etc");
-    put(
+    write_file(
         &etc.join("tgt/targets.conf"),
         &format!("<target {IQN}>\n{}\n</target>\n", store.backing_store(disk)),
     )?;
-    put(&etc.join("lvm/lvm.conf"), &format!("devices {{ scan = [ {:?} ] }}\n", etc.join("lvm")))?;
+    write_file(&etc.join("lvm/lvm.conf"), &format!("devices {{ scan = [ {:?} ] }}\n", etc.join("lvm")))?;
     Node::start(programs, &dir, Some(store.network().namespace.name()))
 }
 
@@ -65,7 +65,7 @@ fn dd(words: &[String]) -> Result<()> {
 impl<'a> StackFixture<'a> {
     pub fn build(store: &'a mut dyn RemoteStore, programs: &Programs) -> Result<StackFixture<'a>> {
         let disks = ["lun", "replica", "volume", "plain"];
-        let names = disks.iter().map(|disk| store.make(disk)).collect::<Result<Vec<_>>>()?;
+        let names = disks.iter().map(|disk| store.create_disk(disk)).collect::<Result<Vec<_>>>()?;
         let node = node_with_lun(store, programs, "lun")?;
         let client = Node::start(
             programs,
@@ -89,7 +89,7 @@ impl<'a> StackFixture<'a> {
             host.trim(),
             names[1]
         );
-        put(&self.node.root().join("etc/drbd.conf"), &resource)?;
+        write_file(&self.node.root().join("etc/drbd.conf"), &resource)?;
         ["create-md r0", "up r0", "primary --force r0"]
             .iter()
             .try_for_each(|words| self.run(&format!("drbdadm {words}")).map(drop))?;
@@ -149,7 +149,7 @@ impl<'a> StackFixture<'a> {
             .with_context(|| format!("the store's {}", front.disk))
     }
 
-    pub fn both_ways(&mut self) -> Result<()> {
+    pub fn data_matches_in_both_directions(&mut self) -> Result<()> {
         for front in &self.fronts {
             Pattern::new(self.seed).write(&front.device, WRITTEN_MIB).context(front.disk)?;
             self.store_has_pattern(front, 0, self.seed)?;
@@ -166,7 +166,7 @@ impl<'a> StackFixture<'a> {
         Ok(())
     }
 
-    pub fn shown(&mut self) -> Result<()> {
+    pub fn status_lists_devices(&mut self) -> Result<()> {
         self.wait_until(false)?;
         let (devices, list) = (self.run("devices")?, self.run("remote list")?);
         let status = self.node.plinth(&["status"])?.output()?.stdout;
@@ -219,7 +219,7 @@ impl<'a> StackFixture<'a> {
             let outage = wait_for_progress().and_then(|()| {
                 self.store.kill();
                 let noticed = self.wait_until(true);
-                self.store.revive().and(noticed).and_then(|()| wait_for_progress())
+                self.store.restart().and(noticed).and_then(|()| wait_for_progress())
             });
             stop.store(true, SeqCst);
             loads
@@ -247,7 +247,7 @@ impl<'a> StackFixture<'a> {
             dd(&[&operands[..], &["oflag=direct", "seek=8"].map(Into::into)].concat())?;
         }
         self.store.kill();
-        self.store.revive()?;
+        self.store.restart()?;
         held.iter().try_for_each(File::sync_all)?;
         self.fronts.iter().try_for_each(|front| self.store_has_pattern(front, 8, 1000))
     }
@@ -265,7 +265,7 @@ impl<'a> StackFixture<'a> {
         let noticed =
             until(WAIT_TIMEOUT, "the LUN's read waits", || Ok(self.degraded()?.contains(name).then_some(())));
         let restarted = noticed.and_then(|()| self.node.stop()).and_then(|()| self.node.launch());
-        self.store.revive().and(restarted)?;
+        self.store.restart().and(restarted)?;
         // The read may fail, because the LUN has no backing store for a while.
         drop(waits.join());
         for front in &self.fronts {
@@ -282,10 +282,10 @@ impl<'a> StackFixture<'a> {
         self.wait_until(false)
     }
 
-    pub fn taken_away(&mut self) -> Result<()> {
+    pub fn migrates_off_remote_disks(&mut self) -> Result<()> {
         let next = ExportedDevice {
             disk: "next",
-            name: self.store.make("next")?,
+            name: self.store.create_disk("next")?,
             offset: 1 << 20,
             device: PathBuf::new(),
         };

@@ -21,7 +21,7 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn make(name: &'static str, within: &Path) -> Result<Network> {
+    pub fn create(name: &'static str, within: &Path) -> Result<Network> {
         let dir = within.join(name);
         std::fs::create_dir(&dir)?;
         Ok(Network { name, namespace: Namespace::new(name)?, dir })
@@ -38,7 +38,7 @@ impl Network {
 pub trait RemoteStore {
     fn network(&self) -> &Network;
     /// Creates a disk and returns the name that Plinth and QEMU use for it.
-    fn make(&mut self, disk: &str) -> Result<String>;
+    fn create_disk(&mut self, disk: &str) -> Result<String>;
     /// Returns the targets.conf lines for a LUN on the disk.
     fn backing_store(&self, disk: &str) -> String;
     /// Returns the disk's format and location, so that QEMU can read it independently of Plinth.
@@ -47,5 +47,5 @@ pub trait RemoteStore {
     fn change(&mut self, disk: &str, command: &str) -> Result<()>;
     /// Kills the server that holds the data with SIGKILL.
     fn kill(&mut self);
-    fn revive(&mut self) -> Result<()>;
+    fn restart(&mut self) -> Result<()>;
 }

@@ -48,7 +48,7 @@ pub fn data_loss(suite: &str, kind: LunKind) -> bool {
 
 /// Whether each test of the suite needs its own process, and therefore its own sessions. Sanitize.Reservations leaves its
 /// RESERVE(6) on the second session, so later tests in the same process would get a reservation conflict.
-pub fn one_by_one(suite: &str) -> bool {
+pub fn needs_process_per_test(suite: &str) -> bool {
     suite == "Sanitize"
 }
 
@@ -63,7 +63,7 @@ pub fn not_applicable(test: &str, kind: LunKind) -> Option<&'static str> {
 
 /// Returns the result of stock tgt 1.0.85: `F` if the test fails on some LUN kind, `s` if it is skipped on every kind, and `.` if
 /// it passes.
-pub fn stock(test: &str) -> &'static str {
+pub fn stock_result(test: &str) -> &'static str {
     if STOCK_FAILS.contains(&test) {
         "F"
     } else if STOCK_SKIPS.contains(&test) {

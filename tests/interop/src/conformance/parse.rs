@@ -18,7 +18,7 @@ pub enum TestOutcome {
     /// The test ran completely and passed.
     Passed,
     /// The test passed, but omitted steps that do not apply to this LUN kind.
-    InPart(String),
+    PartiallyPassed(String),
     /// The test was skipped, or stopped early at a step.
     Skipped(String),
     /// The test failed, crashed or timed out.
@@ -47,10 +47,10 @@ pub fn parse(log: &str) -> (BTreeMap<String, TestOutcome>, Option<String>) {
             rest = after;
         }
         let Some(test) = &mut open else { continue };
-        test.line(rest);
+        test.parse_line(rest);
         let verdict = match rest {
             _ if rest.starts_with("passed") => test.outcome(),
-            _ if rest.starts_with("FAILED") => TestOutcome::Failed(test.why_failed()),
+            _ if rest.starts_with("FAILED") => TestOutcome::Failed(test.failure_reason()),
             _ => continue,
         };
         outcomes.insert(test.name.clone(), verdict);
@@ -64,19 +64,19 @@ pub fn parse(log: &str) -> (BTreeMap<String, TestOutcome>, Option<String>) {
 struct RunningTest {
     name: String,
     skipped: Option<String>,
-    left_out: Option<String>,
+    omitted_step: Option<String>,
     failed: Option<String>,
     last_sent: String,
 }
 
 impl RunningTest {
-    fn line(&mut self, line: &str) {
+    fn parse_line(&mut self, line: &str) {
         let text = line.trim();
         if text.starts_with("Send ") {
             text.clone_into(&mut self.last_sent);
         }
         if OMITTED_STEP_MESSAGES.iter().any(|s| text.contains(s)) {
-            self.left_out.get_or_insert_with(|| text.to_owned());
+            self.omitted_step.get_or_insert_with(|| text.to_owned());
         } else if text.contains("[SKIPPED]") {
             self.skipped.get_or_insert_with(|| text.replace("[SKIPPED] ", ""));
         } else if text.contains("[FAILED]") {
@@ -86,14 +86,14 @@ impl RunningTest {
     }
 
     fn outcome(&self) -> TestOutcome {
-        match (&self.skipped, &self.left_out) {
+        match (&self.skipped, &self.omitted_step) {
             (Some(reason), _) => TestOutcome::Skipped(reason.clone()),
-            (None, Some(what)) => TestOutcome::InPart(what.clone()),
+            (None, Some(what)) => TestOutcome::PartiallyPassed(what.clone()),
             (None, None) => TestOutcome::Passed,
         }
     }
 
-    fn why_failed(&self) -> String {
+    fn failure_reason(&self) -> String {
         self.failed.clone().unwrap_or_else(|| format!("an assertion failed (after: {})", self.last_sent))
     }
 }
@@ -136,7 +136,7 @@ passed
             .map(|(name, outcome)| {
                 let what = match outcome {
                     TestOutcome::Passed => "passed",
-                    TestOutcome::InPart(_) => "in part",
+                    TestOutcome::PartiallyPassed(_) => "in part",
                     TestOutcome::Skipped(_) => "skipped",
                     TestOutcome::Failed(_) => "failed",
                     TestOutcome::NotApplicable(_) => "n/a",

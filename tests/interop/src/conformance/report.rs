@@ -8,9 +8,9 @@ use super::run::Results;
 /// A test's result across all LUN kinds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    Good,
+    Passes,
     Fails,
-    NeverWhole,
+    NeverFullyPassed,
 }
 
 struct Row<'a> {
@@ -32,9 +32,9 @@ impl Row<'_> {
         if self.cells.iter().any(fails) {
             Verdict::Fails
         } else if self.cells.iter().any(|(_, o)| matches!(o, Some(TestOutcome::Passed))) {
-            Verdict::Good
+            Verdict::Passes
         } else {
-            Verdict::NeverWhole
+            Verdict::NeverFullyPassed
         }
     }
 
@@ -46,8 +46,8 @@ impl Row<'_> {
                 None => format!("FAILED {cause}"),
                 Some(c) => format!("AGAINST {}: {}", c.clause, c.reason),
             }),
-            Some(TestOutcome::Skipped(cause) | TestOutcome::InPart(cause))
-                if self.verdict() == Verdict::NeverWhole =>
+            Some(TestOutcome::Skipped(cause) | TestOutcome::PartiallyPassed(cause))
+                if self.verdict() == Verdict::NeverFullyPassed =>
             {
                 Some(format!("SKIPPED {cause}"))
             }
@@ -58,7 +58,7 @@ impl Row<'_> {
     fn symbol(&self, kind: LunKind, outcome: Option<&TestOutcome>) -> &'static str {
         match outcome {
             Some(TestOutcome::Passed) => ".",
-            Some(TestOutcome::InPart(_)) => "p",
+            Some(TestOutcome::PartiallyPassed(_)) => "p",
             Some(TestOutcome::Skipped(_)) => "s",
             Some(TestOutcome::Failed(_)) if self.is_excused(kind) => "C",
             Some(TestOutcome::Failed(_)) | None => "F",
@@ -79,13 +79,13 @@ pub fn print(results: &Results, prints_baseline: bool) -> bool {
         .collect();
     table(&rows, results);
     details(&rows);
-    for death in &results.deaths {
+    for death in &results.crashes {
         println!("the target died in {death}");
     }
     if prints_baseline {
         baseline(&rows);
     }
-    judgement(&rows, results) && results.deaths.is_empty()
+    judgement(&rows, results) && results.crashes.is_empty()
 }
 
 fn table(rows: &[Row<'_>], results: &Results) {
@@ -96,7 +96,7 @@ fn table(rows: &[Row<'_>], results: &Results) {
     for row in rows {
         print!("{:width$} ", row.test);
         row.cells.iter().for_each(|(kind, o)| print!(" {:>9}", row.symbol(*kind, *o)));
-        println!("   {:>9}", known_results::stock(row.test));
+        println!("   {:>9}", known_results::stock_result(row.test));
     }
     println!(
         ". passed completely   p passed, with steps omitted   s skipped   F failed   C failed, but contradicts the standard   - not run"
@@ -107,7 +107,7 @@ fn table(rows: &[Row<'_>], results: &Results) {
             "{:10} {:3} passed, {:2} in part, {:2} skipped, {:2} failed, {:2} not run",
             kind.name(),
             count(|o| matches!(o, TestOutcome::Passed)),
-            count(|o| matches!(o, TestOutcome::InPart(_))),
+            count(|o| matches!(o, TestOutcome::PartiallyPassed(_))),
             count(|o| matches!(o, TestOutcome::Skipped(_))),
             count(|o| matches!(o, TestOutcome::Failed(_))),
             count(|o| matches!(o, TestOutcome::NotApplicable(_))),
@@ -134,7 +134,7 @@ fn details(rows: &[Row<'_>]) {
 }
 
 fn baseline(rows: &[Row<'_>]) {
-    for (name, wanted) in [("FAILS", Verdict::Fails), ("SKIPS", Verdict::NeverWhole)] {
+    for (name, wanted) in [("FAILS", Verdict::Fails), ("SKIPS", Verdict::NeverFullyPassed)] {
         println!("const STOCK_{name}: &[&str] = &[");
         rows.iter().filter(|r| r.verdict() == wanted).for_each(|r| println!("    \"{}\",", r.test));
         println!("];");
@@ -143,7 +143,8 @@ fn baseline(rows: &[Row<'_>]) {
 
 fn judgement(rows: &[Row<'_>], results: &Results) -> bool {
     let count = |wanted: Verdict| rows.iter().filter(|r| r.verdict() == wanted).count();
-    let (good, never, fails) = (count(Verdict::Good), count(Verdict::NeverWhole), count(Verdict::Fails));
+    let (good, never, fails) =
+        (count(Verdict::Passes), count(Verdict::NeverFullyPassed), count(Verdict::Fails));
     println!(
         "{} tests on {} kinds: {good} pass completely on at least one kind and fail on none, {never} only skipped, {fails} fail",
         rows.len(),

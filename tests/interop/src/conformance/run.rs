@@ -27,7 +27,7 @@ pub struct Results {
     /// One column for each kind.
     pub columns: Vec<(LunKind, KindOutcomes)>,
     /// One entry for each crash of the daemon, naming the suite.
-    pub deaths: Vec<String>,
+    pub crashes: Vec<String>,
 }
 
 /// All tests of the tool, as `Suite.Test`.
@@ -54,12 +54,12 @@ pub fn run(target: Implementation, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -
     }
     let scratch = tempfile::tempdir()?;
     let programs = Programs::locate(target, scratch.path())?;
-    let mut results = Results { tests, columns: Vec::new(), deaths: Vec::new() };
+    let mut results = Results { tests, columns: Vec::new(), crashes: Vec::new() };
     for &kind in kinds {
         let mut round = KindRun::start(&programs, scratch.path(), kind)?;
         round.run(&results.tests)?;
         results.columns.push((kind, round.column));
-        results.deaths.extend(round.deaths);
+        results.crashes.extend(round.crashes);
     }
     Ok(results)
 }
@@ -71,7 +71,7 @@ struct KindRun {
     target: Target,
     logs: PathBuf,
     column: KindOutcomes,
-    deaths: Vec<String>,
+    crashes: Vec<String>,
 }
 
 impl KindRun {
@@ -87,7 +87,7 @@ impl KindRun {
         let lun =
             Lun { number: 1, path: file, block_size: kind.block_size(), params: kind.params().to_owned() };
         target.add_lun(1, &lun).with_context(|| format!("cannot create the {} LUN", kind.name()))?;
-        Ok(Self { kind, iqn, target, logs, column: KindOutcomes::new(), deaths: Vec::new() })
+        Ok(Self { kind, iqn, target, logs, column: KindOutcomes::new(), crashes: Vec::new() })
     }
 
     fn run(&mut self, tests: &[String]) -> Result<()> {
@@ -113,7 +113,7 @@ impl KindRun {
         if pending.is_empty() {
             return Ok(());
         }
-        if !known_results::one_by_one(suite) {
+        if !known_results::needs_process_per_test(suite) {
             self.process(suite, suite, &mut pending)?;
         }
         while let Some(test) = pending.first().cloned() {
@@ -144,9 +144,9 @@ impl KindRun {
                 self.column.insert(test, outcome);
             }
         }
-        let died = !self.target.runs();
+        let died = !self.target.is_running();
         if died {
-            self.deaths.push(format!("{what} on {}: {}", self.kind.name(), tail(&self.target.log(), 5)));
+            self.crashes.push(format!("{what} on {}: {}", self.kind.name(), tail(&self.target.log(), 5)));
             self.target.restart()?;
         }
         if let Some(test) = open {

@@ -12,7 +12,7 @@ use crate::case_group::CaseGroup;
 use crate::target::our_binary;
 
 /// The drbdadm of DRBD 8.4. /usr/sbin/drbdadm would choose a version according to the kernel.
-const STOCK: &str = "/usr/lib/drbd/drbdadm-84";
+const STOCK_DRBDADM: &str = "/usr/lib/drbd/drbdadm-84";
 /// The host names to run as. The last one appears in no file.
 const NODES: [&str; 3] = ["alice", "bob", "zed"];
 /// The commands to run with both tools.
@@ -105,7 +105,7 @@ fn read(text: &str) -> Vec<Case> {
 }
 
 /// Writes a case's files to a temporary directory.
-fn written(case: &Case, line_end: &str) -> Result<tempfile::TempDir> {
+fn write_case_files(case: &Case, line_end: &str) -> Result<tempfile::TempDir> {
     let dir = tempfile::Builder::new().prefix("plinth-drbd-").tempdir()?;
     for (name, text) in &case.files {
         let path = dir.path().join(name);
@@ -115,7 +115,7 @@ fn written(case: &Case, line_end: &str) -> Result<tempfile::TempDir> {
     Ok(dir)
 }
 
-fn ask(program: TestCommand, dir: &Path, command: &str, node: &str) -> Result<Output> {
+fn run_drbdadm(program: TestCommand, dir: &Path, command: &str, node: &str) -> Result<Output> {
     let main = dir.join("drbd.conf");
     let program =
         program.args(["-s", "/bin/true", "-m", "/bin/true", "-c"]).arg(main).args(command.split(' '));
@@ -123,12 +123,12 @@ fn ask(program: TestCommand, dir: &Path, command: &str, node: &str) -> Result<Ou
 }
 
 fn both(binary: &Path, dir: &Path, command: &str, node: &str) -> Result<(Output, Output)> {
-    let stock = ask(TestCommand::new(STOCK).args(["-p", "/bin/true"]), dir, command, node)?;
-    Ok((stock, ask(TestCommand::new(binary).arg("drbdadm"), dir, command, node)?))
+    let stock = run_drbdadm(TestCommand::new(STOCK_DRBDADM).args(["-p", "/bin/true"]), dir, command, node)?;
+    Ok((stock, run_drbdadm(TestCommand::new(binary).arg("drbdadm"), dir, command, node)?))
 }
 
 fn same(case: &Case, binary: &Path, line_end: &str) -> Result<()> {
-    let dir = written(case, line_end)?;
+    let dir = write_case_files(case, line_end)?;
     for node in NODES {
         for command in COMMANDS {
             let (stock, ours) = both(binary, dir.path(), command, node)?;
@@ -155,7 +155,7 @@ fn same(case: &Case, binary: &Path, line_end: &str) -> Result<()> {
 }
 
 fn refused(case: &Case, binary: &Path) -> Result<()> {
-    let dir = written(case, "\n")?;
+    let dir = write_case_files(case, "\n")?;
     let (stock, ours) = both(binary, dir.path(), "dump", "alice")?;
     ensure!(ours.code == Some(10), "Plinth exited with {:?}: {}", ours.code, ours.text());
     for text in &case.expected {

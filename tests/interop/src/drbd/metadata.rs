@@ -47,10 +47,10 @@ struct DrbdmetaPair<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tool {
     Stock,
-    Ours,
+    Plinth,
 }
 
-const TOOLS: [Tool; 2] = [Tool::Stock, Tool::Ours];
+const TOOLS: [Tool; 2] = [Tool::Stock, Tool::Plinth];
 
 impl DrbdmetaPair<'_> {
     fn new(binary: &Path) -> Result<DrbdmetaPair<'_>> {
@@ -70,7 +70,7 @@ impl DrbdmetaPair<'_> {
 
     fn run(&self, tool: Tool, image: &Path, location: &str, args: &[&str]) -> Result<Output> {
         let run = match tool {
-            Tool::Ours => TestCommand::new(self.binary).arg("drbdmeta").env("PLINTH_ROOT", self.dir.path()),
+            Tool::Plinth => TestCommand::new(self.binary).arg("drbdmeta").env("PLINTH_ROOT", self.dir.path()),
             Tool::Stock => {
                 let private = "mount --bind \"$0\" /var/lib/drbd && exec drbdmeta \"$@\"";
                 let run = TestCommand::new("unshare").args([
@@ -102,7 +102,7 @@ impl DrbdmetaPair<'_> {
             .map(|(&tool, image)| self.run(tool, image, location, args).map(|o| o.code))
             .collect::<Result<_>>()?;
         ensure!(codes[0] == codes[1], "{args:?}: exit codes {codes:?}");
-        equal(images[0], images[1]).with_context(|| format!("{args:?}"))
+        assert_images_equal(images[0], images[1]).with_context(|| format!("{args:?}"))
     }
 }
 
@@ -132,12 +132,12 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     blocks(from)?.iter().try_for_each(|(&at, block)| Ok(file.write_all_at(block, at)?))
 }
 
-fn equal(stock: &Path, ours: &Path) -> Result<()> {
-    equal_beside(stock, ours, 0..0)
+fn assert_images_equal(stock: &Path, ours: &Path) -> Result<()> {
+    assert_images_equal_outside(stock, ours, 0..0)
 }
 
 /// Checks that two images are equal outside the byte range `part`.
-fn equal_beside(stock: &Path, ours: &Path, part: Range<u64>) -> Result<()> {
+fn assert_images_equal_outside(stock: &Path, ours: &Path, part: Range<u64>) -> Result<()> {
     let (stock, ours) = (blocks(stock)?, blocks(ours)?);
     let differ = |at: &&u64| !part.contains(at) && stock.get(at) != ours.get(at);
     if let Some(at) = stock.keys().chain(ours.keys()).find(differ) {
@@ -162,7 +162,7 @@ pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("metadata_dumps_are_interchangeable", || restore(&DrbdmetaPair::new(&our_binary()?)?));
     round.add("activity_log_is_applied_like_stock", || crash(&DrbdmetaPair::new(&our_binary()?)?));
     round.add("metadata_follows_a_growing_device", || grow(&DrbdmetaPair::new(&our_binary()?)?));
-    round.add("metadata_errors_match_stock", || refuse(&DrbdmetaPair::new(&our_binary()?)?));
+    round.add("metadata_errors_match_stock", || errors_match_stock(&DrbdmetaPair::new(&our_binary()?)?));
 }
 
 fn create(both: &DrbdmetaPair<'_>) -> Result<()> {
@@ -185,7 +185,7 @@ fn create(both: &DrbdmetaPair<'_>) -> Result<()> {
                 let run_tool = |tool, image| {
                     both.run(tool, image, location, &["dump-md"]).map(|o| (o.code, facts(&o.stdout)))
                 };
-                let (stock, ours) = (run_tool(Tool::Stock, &images[1])?, run_tool(Tool::Ours, &images[0])?);
+                let (stock, ours) = (run_tool(Tool::Stock, &images[1])?, run_tool(Tool::Plinth, &images[0])?);
                 ensure!(stock == ours, "{}: dumps differ:\n{stock:?}\n{ours:?}", what());
             }
         }
@@ -219,7 +219,8 @@ fn change(both: &DrbdmetaPair<'_>) -> Result<()> {
             for query in ["get-gi", "dstate", "read-dev-uuid"] {
                 let run_query =
                     |tool, image| both.run(tool, image, location, &[query]).map(|o| (o.code, o.stdout));
-                let (stock, ours) = (run_query(Tool::Stock, &images[1])?, run_query(Tool::Ours, &images[0])?);
+                let (stock, ours) =
+                    (run_query(Tool::Stock, &images[1])?, run_query(Tool::Plinth, &images[0])?);
                 ensure!(stock == ours, "{query} after {line}: stock {stock:?}, ours {ours:?}");
             }
         }
@@ -277,7 +278,7 @@ fn restore(both: &DrbdmetaPair<'_>) -> Result<()> {
             std::fs::write(&path, both.done(tool, &original, "internal", &["dump-md"])?)?;
             Ok(path)
         };
-        let (theirs, ours) = (dump(Tool::Stock, "stock.txt")?, dump(Tool::Ours, "ours.txt")?);
+        let (theirs, ours) = (dump(Tool::Stock, "stock.txt")?, dump(Tool::Plinth, "ours.txt")?);
         let (a, b) = (std::fs::read_to_string(&theirs)?, std::fs::read_to_string(&ours)?);
         ensure!(facts(&a) == facts(&b), "the dumps of {bytes} bytes differ");
         for tool in TOOLS {
@@ -290,7 +291,7 @@ fn restore(both: &DrbdmetaPair<'_>) -> Result<()> {
                 File::options().write(true).open(&original)?.write_all_at(&expected, layout.superblock)?;
                 // The stock tool does not write an activity log on a new device.
                 let log = layout.log..layout.log + if tool == Tool::Stock { layout.log_bytes() } else { 0 };
-                equal_beside(&original, &image, log)
+                assert_images_equal_outside(&original, &image, log)
                     .with_context(|| format!("{bytes} bytes, {tool:?} from {}", text.display()))?;
             }
         }
@@ -318,11 +319,14 @@ fn write(
                 TransactionStep::Prepare { .. } => log.prepared(Ok(())),
                 TransactionStep::Write { number, block } => {
                     file.write_all_at(&block[..], layout.log_block(number))?;
-                    log.written(Ok(()));
+                    log.on_transaction_written(Ok(()));
                 }
             }
         }
-        ensure!(begun == BeginResult::Go || log.next_granted().is_some(), "a write waits without a reason");
+        ensure!(
+            begun == BeginResult::Proceed || log.next_granted().is_some(),
+            "a write waits without a reason"
+        );
         log.end(touched);
     }
     Ok(())
@@ -352,12 +356,12 @@ fn crash(both: &DrbdmetaPair<'_>) -> Result<()> {
                 }
                 copy(&images[0], &images[1])?;
                 let run_tool = |tool, image| both.run(tool, image, "internal", &["apply-al"]);
-                let (stock, ours) = (run_tool(Tool::Stock, &images[0])?, run_tool(Tool::Ours, &images[1])?);
+                let (stock, ours) = (run_tool(Tool::Stock, &images[0])?, run_tool(Tool::Plinth, &images[1])?);
                 let marked =
                     |o: &Output| o.stderr.lines().find(|l| l.starts_with("Marked")).map(str::to_owned);
                 let (a, b) = ((stock.code, marked(&stock)), (ours.code, marked(&ours)));
                 ensure!(a == b, "{}: stock {a:?}, ours {b:?}", what());
-                equal(&images[0], &images[1]).with_context(what)?;
+                assert_images_equal(&images[0], &images[1]).with_context(what)?;
                 both.same([&images[0], &images[1]], "internal", &["apply-al"]).with_context(what)?;
             }
         }
@@ -376,14 +380,14 @@ fn grow(both: &DrbdmetaPair<'_>) -> Result<()> {
             used(image, before, LogStripes::default(), flags)?;
             both.done(tool, image, "internal", &["set-gi", "5"])?;
             let bits = |text: &str| text.split_once("\nbm {").map(|parts| parts.1.to_owned());
-            let dumped = bits(&both.done(Tool::Ours, image, "internal", &["dump-md"])?);
+            let dumped = bits(&both.done(Tool::Plinth, image, "internal", &["dump-md"])?);
             File::options().write(true).open(image)?.set_len(after)?;
             // Each tool uses the other tool's record to find the old location of the metadata.
             let code =
                 both.run(TOOLS[usize::from(tool == Tool::Stock)], image, "internal", &["get-gi"])?.code;
             ensure!(code == Some(1), "metadata was found although the device has grown: {code:?}");
             both.done(tool, image, "internal", &["check-resize"])?;
-            let moved = bits(&both.done(Tool::Ours, image, "internal", &["dump-md"])?);
+            let moved = bits(&both.done(Tool::Plinth, image, "internal", &["dump-md"])?);
             let is_larger = before.div_ceil(128 * MIB) != after.div_ceil(128 * MIB);
             ensure!(
                 moved == dumped || (tool == Tool::Stock && is_larger),
@@ -394,7 +398,7 @@ fn grow(both: &DrbdmetaPair<'_>) -> Result<()> {
     Ok(())
 }
 
-fn refuse(both: &DrbdmetaPair<'_>) -> Result<()> {
+fn errors_match_stock(both: &DrbdmetaPair<'_>) -> Result<()> {
     let small = both.image("small", 69120)?;
     let empty = both.image("empty", 64 * MIB)?;
     let absent = both.dir.path().join("absent");

@@ -16,20 +16,20 @@ use crate::target::our_binary;
 use crate::target::{Implementation, Programs, sparse_file};
 
 /// The drbdsetup of DRBD 8.4. It is run only to print its help.
-const STOCK: &str = "/usr/lib/drbd/drbdsetup-84";
+const STOCK_DRBDSETUP: &str = "/usr/lib/drbd/drbdsetup-84";
 const HOST_NAMES: [&str; 2] = ["alice", "bob"];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Registers the cases.
 pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("drbdsetup_options_match_stock", || options(&our_binary()?));
-    round.add("pair_output_matches_recorded_drbd", pair);
+    round.add("pair_output_matches_recorded_drbd", pair_output_matches_recording);
     round.add("resource_agent_moves_the_primary", agent);
 }
 
 /// Returns the commands that the stock tool's help lists.
 fn commands() -> Result<Vec<String>> {
-    let help = TestCommand::new(STOCK).arg("help").output()?;
+    let help = TestCommand::new(STOCK_DRBDSETUP).arg("help").output()?;
     let text = help.text();
     let (_, list) = text.split_once("Commands are:").context("the help lists no commands")?;
     let (list, _) =
@@ -54,7 +54,7 @@ fn options(binary: &Path) -> Result<()> {
     let all = commands()?;
     ensure!(all.len() > 30, "{all:?}");
     for command in all {
-        let stock = TestCommand::new(STOCK).args(["xml-help", &command]).success()?.stdout;
+        let stock = TestCommand::new(STOCK_DRBDSETUP).args(["xml-help", &command]).success()?.stdout;
         let ours = TestCommand::new(binary).args(["drbdsetup", "xml-help", &command]).success()?.stdout;
         let (stock, ours) = (facts(&stock), facts(&ours));
         let missing: Vec<_> = stock.difference(&ours).collect();
@@ -87,7 +87,7 @@ fn start(dir: &Path) -> Result<[Node; 2]> {
         std::fs::write(dir.join("root/etc/drbd.conf"), &text)?;
         // The daemon's handlers also need the node name.
         let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
-        let node = Node::start_in(&programs, &dir, DaemonEnv { around, ..DaemonEnv::default() })?;
+        let node = Node::start_in(&programs, &dir, DaemonEnv { wrapper: around, ..DaemonEnv::default() })?;
         adm(&node, name, "drbdadm -- --force create-md r0").success()?;
         Ok::<_, anyhow::Error>(node)
     };
@@ -167,7 +167,7 @@ fn output_of(node: &Node, name: &str, line: &str) -> Result<String> {
     Ok(output.stdout + &errors + &code)
 }
 
-fn pair() -> Result<()> {
+fn pair_output_matches_recording() -> Result<()> {
     let dir = tempfile::Builder::new().prefix("plinth-said-").tempdir()?;
     let nodes = start(dir.path())?;
     let mut lines = include_str!("said.txt").lines().skip_while(|line| !line.starts_with("== ")).peekable();

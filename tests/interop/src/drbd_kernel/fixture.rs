@@ -132,9 +132,9 @@ impl DrbdFixture {
             forwards,
         };
         rig.boot()?;
-        rig.ours("-- --force create-md all")?;
+        rig.plinth_drbdadm("-- --force create-md all")?;
         rig.peer("drbdadm -- --force create-md all")?;
-        rig.ours("up all")?;
+        rig.plinth_drbdadm("up all")?;
         rig.peer("drbdadm up all")?;
         Ok(rig)
     }
@@ -150,7 +150,7 @@ impl DrbdFixture {
         let disks = (0..self.specs.len()).map(|minor| self.dir.join(format!("peer{minor}.img")));
         let guest_config = GuestConfig {
             forwards: self.forwards.clone(),
-            kept_disks: disks.collect(),
+            persistent_disks: disks.collect(),
             ..GuestConfig::new(GUEST_LIFETIME)
         };
         let values = [("configuration", std::fs::read_to_string(self.dir.join("peer.conf"))?)];
@@ -182,7 +182,7 @@ impl DrbdFixture {
     }
 
     /// Runs Plinth's drbdadm, which must succeed, and returns its output.
-    pub fn ours(&self, line: &str) -> Result<String> {
+    pub fn plinth_drbdadm(&self, line: &str) -> Result<String> {
         let run = self.with_node(|n| n.command("drbdadm").args(line.split(' ')));
         let result = run.output()?;
         lock(&self.cached_states).take();
@@ -226,7 +226,7 @@ impl DrbdFixture {
     }
 
     /// Looks up a resource by name.
-    pub fn pair(&self, name: &str) -> Result<ResourcePair<'_>> {
+    pub fn resource(&self, name: &str) -> Result<ResourcePair<'_>> {
         let minor = self.specs.iter().position(|spec| spec.name == name);
         let minor = minor.with_context(|| format!("no resource {name}"))?;
         Ok(ResourcePair { rig: self, minor, name: self.specs[minor].name })
@@ -243,8 +243,8 @@ pub struct ResourcePair<'a> {
 
 impl ResourcePair<'_> {
     /// Runs `drbdadm WORDS RESOURCE` on the Plinth node.
-    pub fn ours(&self, words: &str) -> Result<String> {
-        self.rig.ours(&format!("{words} {}", self.name))
+    pub fn plinth_drbdadm(&self, words: &str) -> Result<String> {
+        self.rig.plinth_drbdadm(&format!("{words} {}", self.name))
     }
 
     /// Runs `drbdadm WORDS RESOURCE` in the guest.
@@ -271,7 +271,7 @@ impl ResourcePair<'_> {
     /// Cuts or restores the link.
     pub fn link(&self, up: bool) -> Result<()> {
         for relay in lock(&self.rig.links[self.minor]).iter_mut() {
-            if up { relay.mend()? } else { relay.cut() }
+            if up { relay.restore()? } else { relay.cut() }
         }
         lock(&self.rig.cached_states).take();
         Ok(())
@@ -320,7 +320,7 @@ impl ResourcePair<'_> {
 
     /// Waits until both nodes have been in these connection states. It searches the logs, because polling could miss a brief
     /// state.
-    pub fn was(&self, connections: [&str; 2]) -> Result<()> {
+    pub fn wait_for_logged_states(&self, connections: [&str; 2]) -> Result<()> {
         let [own, peer] = connections;
         let (volume, transition) = (format!("block drbd{}: conn(", self.minor), format!("-> {own} )"));
         until(WAIT_TIMEOUT, &format!("{}: {connections:?} in the logs", self.name), || {

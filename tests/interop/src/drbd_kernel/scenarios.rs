@@ -43,39 +43,44 @@ pub const SPECS: &[ResourceSpec] = &[
 pub fn run(rig: &DrbdFixture, deaths: u32) -> Result<()> {
     type Scenario = fn(ResourcePair<'_>) -> Result<()>;
     let scenarios: [(&str, &str, Scenario); 6] = [
-        ("cut", "the link is cut", cut),
-        ("moves", "a file system moves between the nodes", moves),
+        ("cut", "the link is cut", resyncs_after_link_cut),
+        ("moves", "a file system moves between the nodes", takes_over_from_kernel),
         ("both", "two primaries", both_write),
         ("digests", "protocol B, digests, verify", digests),
         ("behind", "protocol A, a full bitmap", behind),
-        ("ahead", "a congested link", ahead),
+        ("ahead", "a congested link", pulls_ahead_when_congested),
     ];
     let results = std::thread::scope(|scope| {
         let threads = scenarios
-            .map(|(resource, name, run)| scope.spawn(move || step(name, || run(rig.pair(resource)?))));
+            .map(|(resource, name, run)| scope.spawn(move || step(name, || run(rig.resource(resource)?))));
         threads.map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
     let failures: Vec<_> =
         results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n\n"));
 
-    let killed = || step("our daemon is killed while both write", || deaths_of(rig, DrbdFixture::kill));
+    let killed =
+        || step("our daemon is killed while both write", || writes_survive_crash(rig, DrbdFixture::kill));
     killed()?;
     for _ in 0..deaths {
         killed()?;
         step("our daemon is killed during resyncs", || in_resyncs(rig, DrbdFixture::kill))?;
-        step("the kernel loses power while both write", || deaths_of(rig, DrbdFixture::cut_power))?;
+        step("the kernel loses power while both write", || {
+            writes_survive_crash(rig, DrbdFixture::cut_power)
+        })?;
         step("the kernel loses power during resyncs", || in_resyncs(rig, DrbdFixture::cut_power))?;
-        step("both crash while writing, and swap disks", || deaths_of(rig, DrbdFixture::exchange_disks))?;
+        step("both crash while writing, and swap disks", || {
+            writes_survive_crash(rig, DrbdFixture::exchange_disks)
+        })?;
     }
     Ok(())
 }
 
 /// The initial sync goes from Plinth to the kernel. The link is then cut while Plinth writes, and only the changed blocks are
 /// resynced.
-fn cut(pair: ResourcePair<'_>) -> Result<()> {
+fn resyncs_after_link_cut(pair: ResourcePair<'_>) -> Result<()> {
     pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
-    pair.ours("primary --force")?;
+    pair.plinth_drbdadm("primary --force")?;
     let device = pair.attach()?;
     scatter(&device, 1, 60, 5000)?;
     pair.same(PRIMARY_SECONDARY)?;
@@ -98,12 +103,12 @@ fn cut(pair: ResourcePair<'_>) -> Result<()> {
     pair.peer("connect")?;
     pair.same(PRIMARY_SECONDARY)?;
     pair.detach()?;
-    pair.ours("secondary")?;
+    pair.plinth_drbdadm("secondary")?;
     pair.same(BOTH_SECONDARY)
 }
 
 /// The initial sync comes from the kernel, which creates a file system. Plinth then becomes primary and verifies it.
-fn moves(pair: ResourcePair<'_>) -> Result<()> {
+fn takes_over_from_kernel(pair: ResourcePair<'_>) -> Result<()> {
     pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
     pair.peer("primary --force")?;
     let device = pair.device();
@@ -113,7 +118,7 @@ fn moves(pair: ResourcePair<'_>) -> Result<()> {
     ))?;
     pair.same(["Secondary", "Primary"])?;
     pair.peer("secondary")?;
-    pair.ours("primary")?;
+    pair.plinth_drbdadm("primary")?;
     let device = pair.attach()?;
     TestCommand::new("e2fsck").args(["-f", "-n"]).arg(&device).limit(Duration::from_secs(60)).success()?;
     for line in sums.lines() {
@@ -129,9 +134,9 @@ fn moves(pair: ResourcePair<'_>) -> Result<()> {
 /// Both nodes write, first mostly to different blocks and then to the same blocks.
 fn both_write(pair: ResourcePair<'_>) -> Result<()> {
     pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
-    pair.ours("-- --clear-bitmap new-current-uuid")?;
+    pair.plinth_drbdadm("-- --clear-bitmap new-current-uuid")?;
     pair.same(BOTH_SECONDARY)?;
-    pair.ours("primary")?;
+    pair.plinth_drbdadm("primary")?;
     pair.peer("primary")?;
     pair.same(["Primary"; 2])?;
     let device = pair.attach()?;
@@ -155,7 +160,7 @@ fn digests(pair: ResourcePair<'_>) -> Result<()> {
     // Each node finds the corruption on the other's disk. If there is a primary, DRBD resyncs the blocks from it at the next
     // connection.
     for ours in [true, false] {
-        let adm = |on_ours, command| if on_ours { pair.ours(command) } else { pair.peer(command) };
+        let adm = |on_ours, command| if on_ours { pair.plinth_drbdadm(command) } else { pair.peer(command) };
         let roles = if ours { ["Secondary", "Primary"] } else { PRIMARY_SECONDARY };
         adm(!ours, "primary")?;
         pair.corrupt(ours, &[7, 900, 901, 4000])?;
@@ -177,15 +182,15 @@ fn digests(pair: ResourcePair<'_>) -> Result<()> {
 /// blocks must still reach Plinth.
 fn behind(pair: ResourcePair<'_>) -> Result<()> {
     pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
-    pair.ours("primary --force")?;
+    pair.plinth_drbdadm("primary --force")?;
     let device = pair.attach()?;
     pair.same(PRIMARY_SECONDARY)?;
     scatter(&device, 5, 100, 4096)?;
     pair.same(PRIMARY_SECONDARY)?;
     pair.detach()?;
-    pair.ours("secondary")?;
+    pair.plinth_drbdadm("secondary")?;
     pair.same(BOTH_SECONDARY)?;
-    pair.ours("disconnect")?;
+    pair.plinth_drbdadm("disconnect")?;
     pair.peer("primary")?;
     let last = pair.bytes()? / 4096 - 1;
     let write = "dd if=/dev/urandom bs=4k count=1 oflag=direct";
@@ -195,37 +200,37 @@ fn behind(pair: ResourcePair<'_>) -> Result<()> {
     for command in ["secondary", "down", "up"] {
         pair.peer(command)?;
     }
-    pair.ours("connect")?;
+    pair.plinth_drbdadm("connect")?;
     pair.same(BOTH_SECONDARY)
 }
 
 /// The writing node pulls ahead of a congested link, and later resyncs the blocks that it only marked in its bitmap.
-fn ahead(pair: ResourcePair<'_>) -> Result<()> {
+fn pulls_ahead_when_congested(pair: ResourcePair<'_>) -> Result<()> {
     pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
-    pair.ours("-- --clear-bitmap new-current-uuid")?;
+    pair.plinth_drbdadm("-- --clear-bitmap new-current-uuid")?;
     pair.same(BOTH_SECONDARY)?;
-    pair.ours("primary")?;
+    pair.plinth_drbdadm("primary")?;
     let device = pair.attach()?;
     scatter(&device, 7, 200, 4000)?;
-    pair.was(["Ahead", "Behind"])?;
+    pair.wait_for_logged_states(["Ahead", "Behind"])?;
     pair.same(PRIMARY_SECONDARY)?;
     pair.detach()?;
-    pair.ours("secondary")?;
+    pair.plinth_drbdadm("secondary")?;
     pair.peer("primary")?;
     pair.rig
         .peer(&format!("dd if=/dev/urandom of={} bs=64k count=60 conv=fsync & writer=$!", pair.device()))?;
-    pair.was(["Behind", "Ahead"])?;
+    pair.wait_for_logged_states(["Behind", "Ahead"])?;
     pair.rig.peer("wait $writer")?;
     pair.same(["Secondary", "Primary"])
 }
 
 /// Returns two resources that are in sync, regardless of which scenarios ran before.
 fn two(rig: &DrbdFixture) -> Result<[ResourcePair<'_>; 2]> {
-    let pairs = [rig.pair("cut")?, rig.pair("moves")?];
+    let pairs = [rig.resource("cut")?, rig.resource("moves")?];
     for pair in &pairs {
         if pair.states()?[0].disks[0] == "Inconsistent" {
             pair.both(BOTH_SECONDARY, ["Inconsistent"; 2])?;
-            pair.ours("-- --clear-bitmap new-current-uuid")?;
+            pair.plinth_drbdadm("-- --clear-bitmap new-current-uuid")?;
             pair.same(BOTH_SECONDARY)?;
         }
     }
@@ -233,10 +238,10 @@ fn two(rig: &DrbdFixture) -> Result<[ResourcePair<'_>; 2]> {
 }
 
 /// A node crashes and restarts while each node writes to a different device. Every acknowledged write must end up on both disks.
-fn deaths_of(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
+fn writes_survive_crash(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
     let [cut, moves] = two(rig)?;
-    cut.ours("primary")?;
-    moves.ours("secondary")?;
+    cut.plinth_drbdadm("primary")?;
+    moves.plinth_drbdadm("secondary")?;
     moves.peer("primary")?;
     let device = cut.attach()?;
     rig.peer(&format!("scatter {} 1000 6000 & writer=$!", moves.device()))?;
@@ -248,7 +253,7 @@ fn deaths_of(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<(
     })?;
     cut.same(PRIMARY_SECONDARY)?;
     cut.detach()?;
-    cut.ours("secondary")?;
+    cut.plinth_drbdadm("secondary")?;
     rig.peer("kill ${writer:-} 2>/dev/null; wait; sleep 1")?;
     moves.peer("secondary")?;
     moves.same(BOTH_SECONDARY)
@@ -257,8 +262,8 @@ fn deaths_of(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<(
 /// A node crashes during full resyncs in both directions.
 fn in_resyncs(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<()> {
     let [cut, moves] = two(rig)?;
-    cut.ours("primary")?;
-    cut.ours("invalidate-remote")?;
+    cut.plinth_drbdadm("primary")?;
+    cut.plinth_drbdadm("invalidate-remote")?;
     moves.peer("primary")?;
     moves.peer("invalidate-remote")?;
     until(Duration::from_secs(30), "both resyncs are in progress", || {
@@ -269,7 +274,7 @@ fn in_resyncs(rig: &DrbdFixture, die: fn(&DrbdFixture) -> Result<()>) -> Result<
     })?;
     die(rig)?;
     cut.same(PRIMARY_SECONDARY)?;
-    cut.ours("secondary")?;
+    cut.plinth_drbdadm("secondary")?;
     if moves.states()?[1].roles[0] == "Primary" {
         moves.peer("secondary")?;
     }

@@ -45,7 +45,7 @@ impl<'a> DaemonMount<'a> {
     }
 
     /// Checks that the quota usage matches the files, except for the owner IDs in `except`.
-    pub fn has_counted(&self, except: &[u32]) -> Result<()> {
+    pub fn check_quota_usage(&self, except: &[u32]) -> Result<()> {
         let result = self.node.command("gfs2_quota").args(["check", "-f"]).arg(&self.at).output()?;
         let is_excused = |line: &str| except.iter().any(|id| line.contains(&format!(" {id}: scan")));
         let is_right = result.ok() || result.stderr.is_empty() && result.stdout.lines().all(is_excused);
@@ -78,7 +78,7 @@ impl<'a> DaemonMount<'a> {
         std::thread::scope(|scope| {
             let loads = [
                 scope.spawn(|| (1..).try_for_each(|number| write_synced(&load, number, &synced))),
-                scope.spawn(|| (0..).try_for_each(|number| come_and_go(&churn, number))),
+                scope.spawn(|| (0..).try_for_each(|number| create_and_remove_files(&churn, number))),
             ];
             let has_ended_early = || loads.iter().any(|load| load.is_finished());
             let busy = until(Duration::from_secs(60), "files are synced", || {
@@ -115,7 +115,7 @@ fn write_synced(load: &Path, number: usize, synced: &AtomicUsize) -> Result<()> 
 }
 
 /// Creates and removes files without syncing, so that metadata blocks are reused as data blocks.
-fn come_and_go(churn: &Path, number: usize) -> Result<()> {
+fn create_and_remove_files(churn: &Path, number: usize) -> Result<()> {
     let new = file(churn, "new", number as u64 % 3 * 3_000_000, number % 7 * 3000)?;
     fs::rename(new, churn.join((number % 5).to_string()))?;
     Ok(fs::remove_dir(directory(churn, "directory")?)?)

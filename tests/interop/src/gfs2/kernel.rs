@@ -9,7 +9,7 @@ use testkit::command::{TestCommand, find_program};
 use testkit::wait::until;
 
 use super::daemon_mount::{ACL_UID, DaemonMount, LINES, MOUNT_OPTIONS, OWNER_UID};
-use super::{clean, make};
+use super::{clean, make_file_system};
 use crate::kernel::guest::GuestConfig;
 use crate::kernel::image::Image;
 use crate::kernel::shell::GuestShell;
@@ -41,7 +41,7 @@ const WORKLOAD_SCRIPT: &str = "mkdir theirs && cd theirs && mkdir many deep spec
     cd ../ours && mv many/0 sizes && rm many/*77 && echo more >> sizes/size-3864 && mkdir special/theirs && cd .. && sync";
 
 /// Returns a shell command that succeeds if the ACL and the quota limit that Plinth set are enforced.
-fn rights() -> String {
+fn permission_check_command() -> String {
     let other_uid = ACL_UID + 1;
     let write = "dd if=/dev/zero of=ours/special/large bs=256k count=16 conv=fsync";
     format!(
@@ -78,7 +78,7 @@ fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<Str
 ///
 /// All files are created beforehand. The kernel allocates, initializes and links an inode in three transactions, so a power cut
 /// during a create can leak the inode, which both checkers would report.
-fn cut_off(mut shell: GuestShell) -> Result<usize> {
+fn cut_power_during_writes(mut shell: GuestShell) -> Result<usize> {
     let synced = format!(
         "for i in $(seq 200); do seq $i $((i * {LINES})) > their-load/$i && sync their-load/$i their-load && echo $i >> /tmp/synced; done"
     );
@@ -106,15 +106,15 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
         Node::start(&Programs::locate(Implementation::Ours, scratch)?, &scratch.join("node"), None)?;
     let [whole, cut, copy] = ["whole", "cut", "copy"].map(|name| scratch.join(name));
 
-    make(&whole, 120 + entries as u64 / 150, 4096, 1)?;
+    make_file_system(&whole, 120 + entries as u64 / 150, 4096, 1)?;
     let served = DaemonMount::mount(&mut node, &whole)?;
     served.fill("ours", entries)?;
     let written = served.run(DESCRIBE_TREE_SCRIPT, timeout)?;
-    served.has_counted(&[])?;
+    served.check_quota_usage(&[])?;
     served.unmount()?;
     clean(&whole).context("after Plinth wrote to it")?;
 
-    make(&cut, 120, 4096, 1)?;
+    make_file_system(&cut, 120, 4096, 1)?;
     let served = DaemonMount::mount(&mut node, &cut)?;
     served.fill("ours", ENTRIES)?;
     let ours_synced = served.kill()?;
@@ -122,11 +122,11 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     std::fs::copy(&cut, &copy)?;
     let served = DaemonMount::mount(&mut node, &copy)?;
     let replayed = served.run(DESCRIBE_TREE_SCRIPT, timeout)?;
-    served.has_counted(&[]).context("after a kill")?;
+    served.check_quota_usage(&[]).context("after a kill")?;
     served.unmount()?;
 
     let guest_config =
-        GuestConfig { kept_disks: vec![whole.clone(), cut.clone()], ..GuestConfig::new(timeout * 5) };
+        GuestConfig { persistent_disks: vec![whole.clone(), cut.clone()], ..GuestConfig::new(timeout * 5) };
     let mut shell = boot(image, logs, &guest_config)?;
     for (name, device, ours) in [("whole", "vda", written), ("cut", "vdb", replayed)] {
         shell
@@ -136,12 +136,12 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     }
     shell.run("dmesg | grep 'vdb.*Replayed [1-9]'").context("the kernel had nothing to replay")?;
     has_load("load", ours_synced, |line| shell.run(line))?;
-    shell.run(&format!("cd /mnt/whole && {} && {WORKLOAD_SCRIPT}", rights()))?;
+    shell.run(&format!("cd /mnt/whole && {} && {WORKLOAD_SCRIPT}", permission_check_command()))?;
     let whole_seen = shell.run_for(DESCRIBE_TREE_SCRIPT, timeout)?;
     shell.run(&format!("cd /mnt/cut && umount /mnt/whole && {WORKLOAD_SCRIPT}"))?;
     let of_theirs = format!("cd theirs && {DESCRIBE_TREE_SCRIPT}");
     let cut_seen = shell.run(&of_theirs)?;
-    let theirs_synced = cut_off(shell)?;
+    let theirs_synced = cut_power_during_writes(shell)?;
     clean(&whole).context("after the kernel wrote to it")?;
 
     for (disk, line, theirs) in [(&whole, DESCRIBE_TREE_SCRIPT, whole_seen), (&cut, &of_theirs, cut_seen)] {
@@ -152,7 +152,7 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
             has_load("their-load", theirs_synced, |line| served.run(line, timeout))?;
         }
         // The kernel does not count root's usage.
-        served.has_counted(&[0])?;
+        served.check_quota_usage(&[0])?;
         served.fill("ours-again", ENTRIES)?;
         served.unmount()?;
         clean(disk).with_context(|| format!("{}, after both wrote to it", disk.display()))?;

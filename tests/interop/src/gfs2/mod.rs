@@ -32,8 +32,12 @@ pub struct Args {
 /// Registers the cases.
 pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
     let mut round = CaseGroup::new(suite, "gfs2", &[("gfs2-utils", "fsck.gfs2"), ("attr", "getfattr")]);
-    round.add("our_file_systems_pass_stock_fsck", || ours(tempfile::tempdir()?.path()));
-    round.add("stock_file_systems_pass_fsck_after_our_writes", || theirs(tempfile::tempdir()?.path()));
+    round.add("our_file_systems_pass_stock_fsck", || {
+        plinth_mkfs_passes_stock_fsck(tempfile::tempdir()?.path())
+    });
+    round.add("stock_file_systems_pass_fsck_after_our_writes", || {
+        stock_mkfs_passes_fsck_after_writes(tempfile::tempdir()?.path())
+    });
     round.add("mkfs_output_matches_stock", || tools::mkfs(tempfile::tempdir()?.path()));
     round.add("tunegfs2_and_fsck_match_stock", || tools::tune(tempfile::tempdir()?.path()));
     round.add("gfs2_edit_output_matches_stock", || tools::edit(tempfile::tempdir()?.path()));
@@ -52,7 +56,7 @@ fn mounted(image: &Path) -> Result<BlockingMount<FileDisk>> {
     Ok(BlockingMount::open(FileDisk::open(image, true)?, options, now()?)?.0)
 }
 
-fn make(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> Result<()> {
+fn make_file_system(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> Result<()> {
     let Timestamp(now, _) = now()?;
     let options = gfs2_make::MkfsOptions {
         block_bytes,
@@ -75,11 +79,11 @@ fn clean(image: &Path) -> Result<()> {
     Ok(())
 }
 
-fn ours(scratch: &Path) -> Result<()> {
+fn plinth_mkfs_passes_stock_fsck(scratch: &Path) -> Result<()> {
     let image = scratch.join("ours");
     for (block_bytes, journals) in [(512, 2), (1024, 1), (2048, 5), (4096, 1), (4096, 30)] {
         let what = || format!("block size {block_bytes}, {journals} journals");
-        make(&image, 400, block_bytes, journals)?;
+        make_file_system(&image, 400, block_bytes, journals)?;
         clean(&image).with_context(what)?;
         let mut mount = mounted(&image)?;
         fill(&mut mount, b"ours", 3000)?;
@@ -96,7 +100,7 @@ fn ours(scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-fn theirs(scratch: &Path) -> Result<()> {
+fn stock_mkfs_passes_fsck_after_writes(scratch: &Path) -> Result<()> {
     let image = scratch.join("theirs");
     for (block_bytes, journals) in [("512", "1"), ("4096", "3")] {
         FileDisk::create(&image, 200 << 20)?;

@@ -25,7 +25,7 @@ const ALICE: &str =
     "authmethod=CHAP username=alice password=SECRET-of-alice username_in=store password_in=SECRET#of-store";
 
 pub fn same() -> Result<()> {
-    let (star, dir, image) = (StarNetwork::make(1)?, tempfile::tempdir()?, image::prepare()?);
+    let (star, dir, image) = (StarNetwork::create(1)?, tempfile::tempdir()?, image::prepare()?);
     let (dir, namespace) = (dir.path(), star.namespace(Host(1)));
     let (stock, shown) = tgt(dir, &namespace)?;
     let (name, saved) = sample!("saveconfig.json");
@@ -36,7 +36,7 @@ pub fn same() -> Result<()> {
 
     let script =
         format!("{}\n{}", include_str!("../../guest/import.sh"), configfs(&serde_json::from_str(saved)?));
-    let mut guest = star.inside(Host(1), || {
+    let mut guest = star.run_in_namespace(Host(1), || {
         GuestShell::boot(&image, &dir.join("guest"), &[], &script, &GuestConfig::new(GUEST_LIFETIME))
     })?;
     // The old portal, the new port, the target, the initiator, its account, and the number of disks that it sees.
@@ -110,7 +110,7 @@ fn each<'a>(value: &'a Value, name: &str) -> impl Iterator<Item = &'a Value> + u
     value[name].as_array().into_iter().flatten()
 }
 
-fn word(value: &Value) -> String {
+fn attribute_text(value: &Value) -> String {
     value.as_str().map_or_else(
         || value.as_bool().map_or_else(|| value.to_string(), |on| u8::from(on).to_string()),
         str::to_owned,
@@ -119,7 +119,7 @@ fn word(value: &Value) -> String {
 
 /// Translates a saveconfig.json into shell commands for configfs, because the guest has no Python for rtslib.
 fn configfs(saved: &Value) -> String {
-    let put = |file: String, value: &Value| format!("printf %s '{}' >{file}\n", word(value));
+    let put = |file: String, value: &Value| format!("printf %s '{}' >{file}\n", attribute_text(value));
     let attributes = |at: &str, of: &Value| -> String {
         let all = of["attributes"].as_object().into_iter().flatten();
         all.map(|(name, value)| put(format!("{at}/attrib/{name}"), value)).collect()
@@ -129,8 +129,10 @@ fn configfs(saved: &Value) -> String {
     };
     let mut out = String::new();
     for object in each(saved, "storage_objects") {
-        let (at, [file, size, buffered]) =
-            (core(&word(&object["name"])), ["dev", "size", "write_back"].map(|name| word(&object[name])));
+        let (at, [file, size, buffered]) = (
+            core(&attribute_text(&object["name"])),
+            ["dev", "size", "write_back"].map(|name| attribute_text(&object[name])),
+        );
         let buffered = if buffered == "1" { ",fd_buffered_io=1" } else { "" };
         out += &format!(
             "mkdir -p {at}\ntruncate -s {size} {file}\necho fd_dev_name={file},fd_dev_size={size}{buffered} >{at}/control\n"
@@ -144,21 +146,24 @@ fn configfs(saved: &Value) -> String {
     for (target, group) in
         each(saved, "targets").flat_map(|target| each(target, "tpgs").map(move |group| (target, group)))
     {
-        let at = format!("/sys/kernel/config/target/iscsi/{}/tpgt_{}", word(&target["wwn"]), group["tag"]);
-        out += &format!("mkdir -p {at}\n{}", attributes(&at, group));
-        out.extend(
-            each(group, "portals")
-                .map(|portal| format!("mkdir {at}/np/{}:{}\n", word(&portal["ip_address"]), portal["port"])),
+        let at = format!(
+            "/sys/kernel/config/target/iscsi/{}/tpgt_{}",
+            attribute_text(&target["wwn"]),
+            group["tag"]
         );
+        out += &format!("mkdir -p {at}\n{}", attributes(&at, group));
+        out.extend(each(group, "portals").map(|portal| {
+            format!("mkdir {at}/np/{}:{}\n", attribute_text(&portal["ip_address"]), portal["port"])
+        }));
         for lun in each(group, "luns") {
             out += &format!(
                 "mkdir {at}/lun/lun_{0}\nln -s {1} {at}/lun/lun_{0}/disk\n",
                 lun["index"],
-                core(&word(&lun["storage_object"]))
+                core(&attribute_text(&lun["storage_object"]))
             );
         }
         for acl in each(group, "node_acls") {
-            let own = format!("{at}/acls/{}", word(&acl["node_wwn"]));
+            let own = format!("{at}/acls/{}", attribute_text(&acl["node_wwn"]));
             out += &format!("mkdir {own}\n");
             for name in ["userid", "password"] {
                 let both = [

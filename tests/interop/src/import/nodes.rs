@@ -40,7 +40,7 @@ fn start(star: &StarNetwork, dir: &Path) -> Result<Vec<Node>> {
 
 /// Checks that the service address in `files` starts on the second node, as the files specify.
 pub fn service(files: &[(&str, &str)]) -> Result<()> {
-    let (star, dir) = (StarNetwork::make(2)?, tempfile::tempdir()?);
+    let (star, dir) = (StarNetwork::create(2)?, tempfile::tempdir()?);
     let files: Vec<_> = files.iter().map(|(name, text)| (*name, placed(text))).collect();
     HOSTS.iter().try_for_each(|host| import(&dir.path().join(host.0.to_string()), &files).map(drop))?;
     TestCommand::new(our_binary()?).arg("keygen").env("PLINTH_ROOT", dir.path().join("1/root")).success()?;
@@ -62,7 +62,7 @@ pub fn service(files: &[(&str, &str)]) -> Result<()> {
 
 /// Imports the metadata of two disks that were up to date when DRBD stopped.
 pub fn replica() -> Result<()> {
-    let (star, dir) = (StarNetwork::make(2)?, tempfile::tempdir()?);
+    let (star, dir) = (StarNetwork::create(2)?, tempfile::tempdir()?);
     for host in HOSTS {
         let (own, disk) = (dir.path().join(host.0.to_string()), dir.path().join(format!("{}.img", host.0)));
         sparse_file(&disk, 8 << 20)?;
@@ -75,7 +75,7 @@ pub fn replica() -> Result<()> {
         }
         let (name, text) = sample!("drbd.conf");
         let text = placed(text).replace("/srv/r0.img", &disk.to_string_lossy());
-        let report = star.inside(host, || import(&own, &[(name, text)]))?;
+        let report = star.run_in_namespace(host, || import(&own, &[(name, text)]))?;
         ensure!(report.contains("generation 123456789ABCDEF0"), "{report}");
     }
     let nodes = start(&star, dir.path())?;

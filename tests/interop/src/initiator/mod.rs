@@ -21,7 +21,7 @@ pub enum PeerKind {
     /// Debian's tgt.
     Stock,
     /// Plinth's target.
-    Ours,
+    Plinth,
     /// A stock kernel's LIO target, in QEMU.
     Lio,
 }
@@ -40,7 +40,7 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
     let mut round =
         CaseGroup::new(suite, "initiator", &[("util-linux", "blkdiscard"), ("fuse3", "fusermount3")]);
     round.add("works_with_stock_tgtd", || run(PeerKind::Stock, args.mib));
-    round.add("works_with_our_tgtd", || run(PeerKind::Ours, args.mib));
+    round.add("works_with_our_tgtd", || run(PeerKind::Plinth, args.mib));
     round.add("qemu_works_with_lio", || run(PeerKind::Lio, args.mib)).timeout(LONG_TIMEOUT);
 }
 
@@ -56,6 +56,6 @@ fn run(against: PeerKind, mib: u64) -> Result<()> {
             round.patterns(digest)
         })?;
     }
-    step("a second login, and two logouts", || round.twice())?;
+    step("a second login, and two logouts", || round.repeated_login_and_logout())?;
     step("both daemons stop cleanly", || round.finish())
 }

@@ -26,7 +26,7 @@ pub struct PeerTarget {
     /// The portal's address as seen from this host.
     pub portal: String,
     /// The portal's address as reported by discovery.
-    pub named: String,
+    pub advertised_portal: String,
 }
 
 enum PeerProcess {
@@ -44,9 +44,13 @@ impl PeerTarget {
                     LioConfig { iqn: IQN, size_bytes, account: ACCOUNT, target_account: TARGET_ACCOUNT };
                 let lio = Lio::start(&image::prepare()?, logs, &config, GUEST_LIFETIME)?;
                 let portal = lio.portal().to_string();
-                Ok(Self { running: PeerProcess::Lio(lio), portal, named: Lio::NAMED.to_string() })
+                Ok(Self {
+                    running: PeerProcess::Lio(lio),
+                    portal,
+                    advertised_portal: Lio::GUEST_PORTAL.to_string(),
+                })
             }
-            PeerKind::Ours => Self::tgt(ours, dir, logs, size_bytes),
+            PeerKind::Plinth => Self::tgt(ours, dir, logs, size_bytes),
             PeerKind::Stock => {
                 Self::tgt(&Programs::locate(Implementation::Stock, dir)?, dir, logs, size_bytes)
             }
@@ -74,13 +78,13 @@ impl PeerTarget {
         let portal = target.portals().first().context("the target has no portal")?.to_string();
         Ok(Self {
             running: PeerProcess::Tgt { target, file, logs: logs.to_owned() },
-            named: portal.clone(),
+            advertised_portal: portal.clone(),
             portal,
         })
     }
 
     /// Checks that at most `mib` MiB of the LUN are allocated, if its backing file is on this host.
-    pub fn allocated_at_most(&self, mib: u64) -> Result<()> {
+    pub fn assert_allocated_at_most(&self, mib: u64) -> Result<()> {
         if let PeerProcess::Tgt { file, .. } = &self.running {
             let allocated = std::fs::metadata(file)?.blocks() / 2048;
             ensure!(
@@ -97,7 +101,7 @@ impl PeerTarget {
             PeerProcess::Lio(lio) => lio.finish(),
             PeerProcess::Tgt { mut target, logs, .. } => {
                 std::fs::copy(target.log(), logs.join("tgtd.log"))?;
-                ensure!(target.runs(), "the target died");
+                ensure!(target.is_running(), "the target died");
                 Ok(())
             }
         }

@@ -35,7 +35,7 @@ impl PeerFixture {
     pub fn discovery(&self) -> Result<()> {
         let discovered =
             self.node.iscsiadm_ok(&["-m", "discovery", "-t", "sendtargets", "-p", &self.portal])?;
-        let wanted = format!("{},1 {IQN}\n", self.peer()?.named);
+        let wanted = format!("{},1 {IQN}\n", self.peer()?.advertised_portal);
         ensure!(discovered == wanted, "discovery printed {discovered:?}, expected {wanted:?}");
         let nodes = self.node.iscsiadm_ok(&["-m", "node"])?;
         ensure!(nodes == wanted, "the records are {nodes:?} instead of {wanted:?}");
@@ -113,7 +113,7 @@ impl PeerFixture {
         let length = (self.mib << 20).to_string();
         discard(&disk.device, &["--length", &length])?;
         pattern::zeroes(&disk.device, self.mib).context("after the unmap")?;
-        self.peer()?.allocated_at_most(1)?;
+        self.peer()?.assert_allocated_at_most(1)?;
         // A write-zeroes command must yield zeroes on any LUN, thin or not.
         pattern.write(&disk.device, self.mib.min(8)).context("writing again")?;
         discard(&disk.device, &["--zeroout", "--length", &(self.mib.min(8) << 20).to_string()])?;
@@ -122,7 +122,7 @@ impl PeerFixture {
     }
 
     /// Checks that a repeated login and a repeated logout each have their own exit code.
-    pub fn twice(&self) -> Result<()> {
+    pub fn repeated_login_and_logout(&self) -> Result<()> {
         self.settings(ACCOUNT.1, TARGET_ACCOUNT.1, "None")?;
         let disk = self.login("None")?;
         let node = ["-m", "node", "-T", IQN, "-p", self.portal.as_str()];

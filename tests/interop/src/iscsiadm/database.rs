@@ -31,7 +31,7 @@ fn read(dir: &Path) -> Result<BTreeMap<String, String>> {
 }
 
 /// Returns the first difference between two databases.
-pub fn difference(stock: &Path, ours: &Path) -> Result<Option<String>> {
+pub fn first_difference(stock: &Path, ours: &Path) -> Result<Option<String>> {
     let (stock, ours) = (read(stock)?, read(ours)?);
     let absent = "nothing".to_owned();
     for path in stock.keys().chain(ours.keys()) {

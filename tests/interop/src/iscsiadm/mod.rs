@@ -86,7 +86,7 @@ fn compare(dir: &Path, verbose: bool) -> Result<()> {
             Some(text) => {
                 wrong += 1;
                 println!("iscsiadm {}: {text}", step.line);
-                database::replace(&stage.stock.join("etc/iscsi"), &stage.ours.join("etc/iscsi"))?;
+                database::replace(&stage.stock_path.join("etc/iscsi"), &stage.plinth_path.join("etc/iscsi"))?;
             }
         }
         if count % CALLS_PER_SWAP == 0 {
@@ -103,12 +103,12 @@ fn compare(dir: &Path, verbose: bool) -> Result<()> {
     }
     println!("\n{same} identical, {intended} differ as intended, {wrong} wrong");
     ensure!(wrong == 0, "{wrong} calls differ from stock iscsiadm");
-    stress::together(&stage.binary).context("concurrent updates of one record")
+    stress::concurrent_updates(&stage.binary).context("concurrent updates of one record")
 }
 
 struct IscsiadmFixture {
-    stock: PathBuf,
-    ours: PathBuf,
+    stock_path: PathBuf,
+    plinth_path: PathBuf,
     port: u16,
     binary: PathBuf,
     _plinthd: control::ControlServer,
@@ -134,29 +134,39 @@ impl IscsiadmFixture {
         }
         mock_daemons::iscsid()?;
         let plinthd = mock_daemons::plinthd(&ours, port)?;
-        Ok(IscsiadmFixture { stock, ours, port, binary: our_binary()?, _plinthd: plinthd })
+        Ok(IscsiadmFixture {
+            stock_path: stock,
+            plinth_path: ours,
+            port,
+            binary: our_binary()?,
+            _plinthd: plinthd,
+        })
     }
 
     /// Runs a step and returns a description of any mismatch.
     fn step(&self, step: &Step, verbose: bool) -> Result<Option<String>> {
         if let Some(text) = &step.text {
-            for root in [&self.stock, &self.ours] {
+            for root in [&self.stock_path, &self.plinth_path] {
                 std::fs::write(root.join("etc/iscsi").join(&step.line), text)?;
             }
             return Ok(None);
         }
-        let words: Vec<String> = words(&step.line.replace("$P", &self.port.to_string()));
+        let words: Vec<String> = split_args(&step.line.replace("$P", &self.port.to_string()));
         let call = |run: TestCommand| -> Result<CallOutput> {
             let done = run.args(&words).limit(Duration::from_secs(60)).output()?;
             let text = |text: String| if step.sorted { sorted(&text) } else { text };
             Ok(CallOutput { code: done.code, out: text(done.stdout), err: text(done.stderr) })
         };
         let stock = call(TestCommand::new("iscsiadm"))?;
-        let ours = call(TestCommand::new(&self.binary).arg("iscsiadm").env("PLINTH_ROOT", &self.ours))?;
+        let ours =
+            call(TestCommand::new(&self.binary).arg("iscsiadm").env("PLINTH_ROOT", &self.plinth_path))?;
         if verbose {
             println!("$ iscsiadm {}\nstock: {stock:#?}\nours: {ours:#?}", step.line);
         }
-        let trees = database::difference(&self.stock.join("etc/iscsi"), &self.ours.join("etc/iscsi"))?;
+        let trees = database::first_difference(
+            &self.stock_path.join("etc/iscsi"),
+            &self.plinth_path.join("etc/iscsi"),
+        )?;
         let Some(difference) = &step.difference else {
             return Ok(match trees {
                 _ if stock != ours => Some(format!("differs\n  stock: {stock:?}\n  ours:  {ours:?}")),
@@ -164,7 +174,7 @@ impl IscsiadmFixture {
                 None => None,
             });
         };
-        database::replace(&self.ours.join("etc/iscsi"), &self.stock.join("etc/iscsi"))?;
+        database::replace(&self.plinth_path.join("etc/iscsi"), &self.stock_path.join("etc/iscsi"))?;
         let text = format!("{}{}", ours.out, ours.err);
         Ok(match difference.substrings.iter().find(|part| !text.contains(**part)) {
             Some(part) => Some(format!("the output lacks {part:?}\n  ours: {ours:?}")),
@@ -178,8 +188,8 @@ impl IscsiadmFixture {
 
     /// Swaps the databases, so that each tool continues with what the other wrote.
     fn exchange(&self) -> Result<()> {
-        let (stock, ours) = (self.stock.join("etc/iscsi"), self.ours.join("etc/iscsi"));
-        let spare = self.ours.join("spare");
+        let (stock, ours) = (self.stock_path.join("etc/iscsi"), self.plinth_path.join("etc/iscsi"));
+        let spare = self.plinth_path.join("spare");
         std::fs::create_dir_all(&spare)?;
         database::replace(&stock, &spare)?;
         database::replace(&ours, &stock)?;
@@ -194,7 +204,7 @@ fn sorted(text: &str) -> String {
 }
 
 /// Splits a line at whitespace, except within double quotes.
-fn words(line: &str) -> Vec<String> {
+fn split_args(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (at, part) in line.split('"').enumerate() {
         if at % 2 == 1 {
@@ -215,6 +225,6 @@ mod tests {
         let steps = script::steps();
         let differing = steps.iter().filter(|s| s.difference.is_some()).count();
         assert!(steps.len() >= 300 && differing * 5 < steps.len(), "{differing} of {}", steps.len());
-        assert_eq!(words("-m node -v \"a b\" -T \"\""), ["-m", "node", "-v", "a b", "-T", ""]);
+        assert_eq!(split_args("-m node -v \"a b\" -T \"\""), ["-m", "node", "-v", "a b", "-T", ""]);
     }
 }

@@ -59,7 +59,7 @@ fn write(file: impl Into<String>, text: impl Into<String>) -> Step {
 pub(super) fn steps() -> Vec<Step> {
     [
         command_lines(),
-        nothing_there(),
+        empty_database_steps(),
         node_records(),
         node_values(),
         bad_node_values(),
@@ -144,7 +144,7 @@ fn command_lines() -> Vec<Step> {
     steps
 }
 
-fn nothing_there() -> Vec<Step> {
+fn empty_database_steps() -> Vec<Step> {
     [
         "-m session",
         "-m session -P 1",

@@ -24,7 +24,7 @@ const KEYS: [&str; 12] = [
 ];
 
 /// Both tools concurrently update different keys of one record in /etc/iscsi. No update may be lost.
-pub fn together(ours: &Path) -> Result<()> {
+pub fn concurrent_updates(ours: &Path) -> Result<()> {
     let adm = |own: bool| match own {
         true => (ours, &["iscsiadm"][..]),
         false => (Path::new("iscsiadm"), &[][..]),

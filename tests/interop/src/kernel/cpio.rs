@@ -18,13 +18,13 @@ pub struct Archive<W: Write> {
     out: W,
     inode: u32,
     at: u64,
-    made: BTreeSet<PathBuf>,
+    added_paths: BTreeSet<PathBuf>,
 }
 
 impl<W: Write> Archive<W> {
     /// Creates an empty archive.
     pub fn new(out: W) -> Self {
-        Self { out, inode: 0, at: 0, made: BTreeSet::new() }
+        Self { out, inode: 0, at: 0, added_paths: BTreeSet::new() }
     }
 
     fn bytes(&mut self, bytes: &[u8]) -> Result<()> {
@@ -54,13 +54,13 @@ impl<W: Write> Archive<W> {
     /// Adds a directory and its parents, unless they were already added.
     pub fn directory(&mut self, path: &Path) -> Result<()> {
         let path = path.strip_prefix("/").unwrap_or(path);
-        if path.as_os_str().is_empty() || self.made.contains(path) {
+        if path.as_os_str().is_empty() || self.added_paths.contains(path) {
             return Ok(());
         }
         if let Some(parent) = path.parent() {
             self.directory(parent)?;
         }
-        self.made.insert(path.to_owned());
+        self.added_paths.insert(path.to_owned());
         self.entry(text(path)?, DIRECTORY | 0o755, &[])
     }
 
@@ -79,7 +79,7 @@ impl<W: Write> Archive<W> {
         if let Some(parent) = path.parent() {
             self.directory(parent)?;
         }
-        if !self.made.insert(path.to_owned()) {
+        if !self.added_paths.insert(path.to_owned()) {
             return Ok(());
         }
         self.entry(text(path)?, mode, content)

@@ -34,9 +34,9 @@ pub struct GuestConfig {
     /// Disk images. The guest's writes to them are discarded when it stops.
     pub disks: Vec<PathBuf>,
     /// Further disk images, which receive the guest's writes immediately and keep them after a power cut.
-    pub kept_disks: Vec<PathBuf>,
+    pub persistent_disks: Vec<PathBuf>,
     /// Whether the job runs as the init process, without any prior setup.
-    pub bare: bool,
+    pub runs_as_init: bool,
     /// The guest's maximum lifetime.
     pub lifetime: Duration,
 }
@@ -49,8 +49,8 @@ impl GuestConfig {
             forwards: Vec::new(),
             tap: None,
             disks: Vec::new(),
-            kept_disks: Vec::new(),
-            bare: false,
+            persistent_disks: Vec::new(),
+            runs_as_init: false,
             lifetime,
         }
     }
@@ -70,7 +70,7 @@ pub struct Guest {
     qemu: ChildGuard,
     lines: Receiver<String>,
     console: PathBuf,
-    ends: Instant,
+    deadline: Instant,
     status: Option<i32>,
 }
 
@@ -126,14 +126,14 @@ impl Guest {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,snapshot=on")]);
         }
-        for disk in &config.kept_disks {
+        for disk in &config.persistent_disks {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,cache=unsafe,discard=unmap")]);
         }
         // On a busy host, the kernel's timer check fails and the kernel panics.
         let mut line =
             "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check".to_owned();
-        if config.bare {
+        if config.runs_as_init {
             // The words after the dashes are the init process's arguments.
             line.push_str(" rdinit=/sbin/bash -- /job/script");
         }
@@ -148,17 +148,17 @@ impl Guest {
         if let Some(err) = qemu.0.stderr.take() {
             read_lines(err, log, send);
         }
-        Ok(Self { qemu, lines, console, ends: Instant::now() + config.lifetime, status: None })
+        Ok(Self { qemu, lines, console, deadline: Instant::now() + config.lifetime, status: None })
     }
 
     /// Returns the next console line, or `None` once the console has closed.
     pub(super) fn next(&mut self, until: Instant) -> Result<Option<String>> {
-        let until = until.min(self.ends);
+        let until = until.min(self.deadline);
         let line = loop {
             let left = until.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left.min(INTERRUPT_POLL_INTERVAL)) {
                 Err(RecvTimeoutError::Timeout) if !left.is_zero() => {
-                    ensure!(!interrupt::asked(), "interrupted while waiting for the guest");
+                    ensure!(!interrupt::is_requested(), "interrupted while waiting for the guest");
                 }
                 received => break received,
             }
@@ -196,7 +196,7 @@ impl Guest {
     }
 
     /// Sends `word` to the script.
-    pub fn say(&mut self, word: &str) -> Result<()> {
+    pub fn send(&mut self, word: &str) -> Result<()> {
         let input = self.qemu.0.stdin.as_mut().context("the guest has no input")?;
         writeln!(input, "{word}")?;
         input.flush()?;
@@ -205,7 +205,7 @@ impl Guest {
 
     /// Waits for the script to finish and checks that its status is 0.
     pub fn finish(mut self) -> Result<()> {
-        let until = self.ends;
+        let until = self.deadline;
         while self.status.is_none() && self.next(until)?.is_some() {}
         match self.status {
             Some(0) => Ok(()),

@@ -55,18 +55,18 @@ impl Lio {
         Ok(Self { guest, portal })
     }
 
-    /// Returns the portal's address on the host. Discovery reports the guest's own address, [`Self::NAMED`].
+    /// Returns the portal's address on the host. Discovery reports the guest's own address, [`Self::GUEST_PORTAL`].
     pub fn portal(&self) -> SocketAddr {
         self.portal
     }
 
     /// The portal's address inside the guest.
-    pub const NAMED: SocketAddr =
+    pub const GUEST_PORTAL: SocketAddr =
         SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(10, 0, 2, 15)), ISCSI_PORT);
 
     /// Stops the guest and checks that its kernel logged no errors.
     pub fn finish(mut self) -> Result<()> {
-        self.guest.say("end")?;
+        self.guest.send("end")?;
         self.guest.finish()
     }
 }

@@ -32,7 +32,7 @@ impl Relay {
         let reserved = bound(0)?;
         let port = SocketAddrV4::try_from(rustix::net::getsockname(&reserved)?)?.port();
         let mut relay = Self { to, port, _reserved: reserved, open: Arc::default(), listening: None };
-        relay.mend()?;
+        relay.restore()?;
         Ok(relay)
     }
 
@@ -41,7 +41,7 @@ impl Relay {
         self.port
     }
 
-    /// Closes all connections and refuses new ones until [`Self::mend`]. It does not accept and then drop them, because iscsid
+    /// Closes all connections and refuses new ones until [`Self::restore`]. It does not accept and then drop them, because iscsid
     /// hangs forever if a connection closes between the connect and the login.
     pub fn cut(&mut self) {
         let Some(listening) = self.listening.take() else { return };
@@ -56,7 +56,7 @@ impl Relay {
     }
 
     /// Lets connections through again.
-    pub fn mend(&mut self) -> Result<()> {
+    pub fn restore(&mut self) -> Result<()> {
         if self.listening.is_some() {
             return Ok(());
         }
@@ -130,7 +130,7 @@ mod tests {
         assert_eq!(near.read(&mut got).unwrap_or(0), 0);
         let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port())).expect_err("the relay is cut");
         assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
-        relay.mend().expect("mended");
+        relay.restore().expect("mended");
         let mut again = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port())).expect("connected");
         let (mut far, _) = listener.accept().expect("accepted");
         again.write_all(b"again").expect("written");

@@ -106,11 +106,11 @@ impl ScenarioEnv {
         for relay in &mut relays {
             guest.mark("wrote", STEP_TIMEOUT)?;
             relay.cut();
-            guest.say("cut")?;
+            guest.send("cut")?;
             guest.mark("one path", STEP_TIMEOUT)?;
             guest.mark("wrote", STEP_TIMEOUT)?;
-            relay.mend()?;
-            guest.say("restored")?;
+            relay.restore()?;
+            guest.send("restored")?;
             guest.mark("both paths", STEP_TIMEOUT)?;
         }
         guest.finish()?;
@@ -125,7 +125,7 @@ impl ScenarioEnv {
         guest.mark("reserved", STEP_TIMEOUT)?;
         stage.target.kill()?;
         stage.target.restart()?;
-        guest.say("restarted")?;
+        guest.send("restarted")?;
         guest.finish()
     }
 }

@@ -52,7 +52,7 @@ impl GuestShell {
     /// Like `run`, but with the timeout `limit`.
     pub fn run_for(&mut self, line: &str, limit: Duration) -> Result<String> {
         ensure!(!line.contains('\n'), "a command must be a single line: {line:?}");
-        self.0.say(line)?;
+        self.0.send(line)?;
         let until = Instant::now() + limit;
         let mut output = String::new();
         while let Some(received) = self.0.next(until).with_context(|| format!("in the guest: {line}"))? {

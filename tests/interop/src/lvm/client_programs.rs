@@ -193,7 +193,7 @@ const LIBBLOCKDEV: Calls = &[
 ];
 
 /// plugins/modules of community.general, and LINSTOR's LvmCommands.java
-const OTHERS: Calls = &[
+const ANSIBLE_AND_LINSTOR_CALLS: Calls = &[
     ("vgcreate -y data P0", &["successfully created"]),
     ("lvcreate --yes -n one -L 8m data", &["created."]),
     ("lvs -a --noheadings --nosuffix --units m --separator ; data", &["  one;data;-wi-a-----;8.00;"]),
@@ -224,7 +224,7 @@ pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("calls_of_proxmox_thin", || with_daemon(PROXMOX_THIN));
     round.add("calls_of_cinder_thin", || with_daemon(CINDER_THIN));
     round.add("calls_of_libblockdev", || with_daemon(LIBBLOCKDEV));
-    round.add("calls_of_ansible_and_linstor", || with_daemon(OTHERS));
+    round.add("calls_of_ansible_and_linstor", || with_daemon(ANSIBLE_AND_LINSTOR_CALLS));
 }
 
 /// Runs the calls on a rig's devices, with a node daemon.
@@ -237,14 +237,14 @@ fn with_daemon(calls: Calls) -> Result<()> {
     let programs = Programs::locate(Implementation::Ours, rig.dir())?;
     let node = Node::start(&programs, rig.dir(), None)?;
     for (line, expected) in calls {
-        call(&rig, &node, line, expected)
+        run_and_check(&rig, &node, line, expected)
             .with_context(|| format!("{line}; the log is {}", node.log().display()))?;
     }
     println!("       {} calls", calls.len());
     Ok(())
 }
 
-fn call(rig: &LvmFixture, node: &Node, line: &str, expected: &[&str]) -> Result<()> {
+fn run_and_check(rig: &LvmFixture, node: &Node, line: &str, expected: &[&str]) -> Result<()> {
     // No shell quoting is needed, because no argument contains a space.
     let with_devices = |text: &str| {
         let named = rig.devices.iter().enumerate();

@@ -39,14 +39,14 @@ pub fn register(round: &mut CaseGroup<'_, '_>) {
 }
 
 /// Runs a Plinth command with the rig's settings.
-pub fn ours(rig: &LvmFixture, binary: &Path, words: &[String]) -> Result<Output> {
+pub fn run_plinth(rig: &LvmFixture, binary: &Path, words: &[String]) -> Result<Output> {
     let run =
         TestCommand::new(binary).args(words).env("LVM_SYSTEM_DIR", rig.dir()).env("PLINTH_ROOT", rig.dir());
     run.env("TZ", "UTC").output()
 }
 
 /// Splits a line into words as a shell does, and substitutes the rig's device paths.
-pub fn words(rig: &LvmFixture, line: &str) -> Vec<String> {
+pub fn split_args(rig: &LvmFixture, line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for character in line.chars() {
         match (quote, character) {
@@ -68,7 +68,7 @@ pub fn words(rig: &LvmFixture, line: &str) -> Vec<String> {
 }
 
 /// Normalises output by removing what varies between devices and between calls.
-fn plain(rig: &LvmFixture, text: &str) -> String {
+fn normalize_output(rig: &LvmFixture, text: &str) -> String {
     let mut text = text.replace(&*rig.dir().to_string_lossy(), "DIR");
     // Replace longer names first, because loop1 is a prefix of loop12.
     let mut devices: Vec<(usize, &str)> =
@@ -87,17 +87,17 @@ fn plain(rig: &LvmFixture, text: &str) -> String {
 }
 
 fn normalized(rig: &LvmFixture, output: &Output) -> (Option<i32>, String, String) {
-    let errors = plain(rig, &output.stderr);
+    let errors = normalize_output(rig, &output.stderr);
     // Move this warning to the end, because its position depends on when lvm2 releases a group.
     let (last, mut errors): (Vec<&str>, Vec<&str>) =
         errors.lines().partition(|line| line.contains("NOT backed up"));
     errors.extend(last);
-    (output.code, plain(rig, &output.stdout), errors.join("\n"))
+    (output.code, normalize_output(rig, &output.stdout), errors.join("\n"))
 }
 
 /// Splits a line into words and adds `--driverloaded n`, so that the command ignores which volumes are active.
 fn without_kernel(rig: &LvmFixture, line: &str) -> Vec<String> {
-    let mut words = words(rig, line);
+    let mut words = split_args(rig, line);
     words.splice(1..1, ["--driverloaded".to_owned(), "n".to_owned()]);
     words
 }
@@ -108,12 +108,12 @@ fn changes(lines: &str) -> Result<()> {
     let (theirs, own) = (LvmFixture::new(&SIZES)?, LvmFixture::new(&SIZES)?);
     let mut count = 0;
     for line in lines.lines().filter(|line| !line.is_empty()) {
-        let lvm2 = normalized(&theirs, &theirs.run(&words(&theirs, line))?);
-        let plinth = normalized(&own, &ours(&own, &binary, &without_kernel(&own, line))?);
+        let lvm2 = normalized(&theirs, &theirs.run(&split_args(&theirs, line))?);
+        let plinth = normalized(&own, &run_plinth(&own, &binary, &without_kernel(&own, line))?);
         ensure!(lvm2 == plinth, "{line}:\nlvm2 {lvm2:#?}\nours {plinth:#?}");
         // Use lvm2 to read the devices of both.
         let left = [&theirs, &own]
-            .map(|rig| Ok::<_, anyhow::Error>(normalized(rig, &rig.run(&words(rig, STATE_REPORT))?)));
+            .map(|rig| Ok::<_, anyhow::Error>(normalized(rig, &rig.run(&split_args(rig, STATE_REPORT))?)));
         let [lvm2, plinth] = left;
         let (lvm2, plinth) = (lvm2?, plinth?);
         ensure!(lvm2 == plinth, "{line}: the resulting metadata differs\nlvm2 {lvm2:#?}\nours {plinth:#?}");
@@ -132,8 +132,8 @@ fn reports(lines: &str) -> Result<()> {
     rig.commit(&every_group("vgx", &pvs[..2])?)?;
     let mut count = 0;
     for line in lines.lines().filter(|line| !line.is_empty()) {
-        let lvm2 = rig.run(&words(&rig, line))?;
-        let plinth = ours(&rig, &binary, &without_kernel(&rig, line))?;
+        let lvm2 = rig.run(&split_args(&rig, line))?;
+        let plinth = run_plinth(&rig, &binary, &without_kernel(&rig, line))?;
         // Compare exactly, including the column widths.
         let comparable = |output: &Output| {
             let is_kernel = |line: &&str| !NO_DM_MESSAGES.iter().any(|words| line.contains(words));

@@ -70,7 +70,7 @@ impl Device {
     /// Scans the backing file, because the loop device's page cache misses lvm2's direct writes.
     fn scan(&self) -> Result<Option<FoundPv>> {
         let mut scan = DeviceScan::default();
-        while let Some(wanted) = scan.wanted() {
+        while let Some(wanted) = scan.next_range() {
             let mut bytes = vec![0; (wanted.end - wanted.start) as usize];
             self.image.read_exact_at(&mut bytes, wanted.start)?;
             scan.read(Some(&bytes));
@@ -101,7 +101,7 @@ impl LvmFixture {
     }
 
     /// Like `new`, but commands scan only a directory of symlinks to the devices. Scanning /dev takes half of their run time.
-    pub fn linked(sizes: &[u64]) -> Result<LvmFixture> {
+    pub fn with_symlinked_devices(sizes: &[u64]) -> Result<LvmFixture> {
         let mut rig = LvmFixture::new(sizes)?;
         let directory = rig.path("links");
         std::fs::create_dir(&directory)?;
@@ -158,7 +158,7 @@ impl LvmFixture {
 
     /// Runs an lvm2 command whose arguments may contain spaces.
     pub fn run(&self, words: &[String]) -> Result<Output> {
-        ensure!(!interrupt::asked(), "interrupted");
+        ensure!(!interrupt::is_requested(), "interrupted");
         let (command, words) = words.split_first().context("empty command line")?;
         let run = TestCommand::new("lvm").args([command, "--driverloaded", "n"]).args(words);
         let run = run.env("LVM_SYSTEM_DIR", self.dir.path()).env("TZ", "UTC");
@@ -166,7 +166,7 @@ impl LvmFixture {
     }
 
     /// Runs an lvm2 command line, which must succeed without unexpected warnings.
-    pub fn quiet(&self, line: &str) -> Result<String> {
+    pub fn run_without_warnings(&self, line: &str) -> Result<String> {
         let result = self.lvm(line)?;
         let warnings: Vec<&str> = result
             .stderr
@@ -221,12 +221,12 @@ impl LvmFixture {
             }
         }
         let mut survey = AssembledGroups::of(&found);
-        ensure!(survey.lost.is_empty(), "{:?}", survey.lost);
+        ensure!(survey.orphan_findings.is_empty(), "{:?}", survey.orphan_findings);
         let (Some(group), true) = (survey.groups.pop(), survey.groups.is_empty()) else {
             bail!("expected exactly one volume group")
         };
         ensure!(group.findings.is_empty(), "{:?}", group.findings);
-        let again = group.group.print(&group.made, TextFormat::Disk);
+        let again = group.group.print(&group.creation_info, TextFormat::Disk);
         if again != *group.text {
             let differs = |(one, other): &(&str, &str)| one != other;
             bail!(
@@ -238,7 +238,7 @@ impl LvmFixture {
     }
 
     /// Creates a PV, as `pvcreate` does.
-    pub fn make_pv(&self, device: usize, uuid: Uuid, plan: &PvLayout) -> Result<Label> {
+    pub fn create_pv(&self, device: usize, uuid: Uuid, plan: &PvLayout) -> Result<Label> {
         let device = &self.devices[device];
         let label = Label::plan(uuid, device.bytes, plan)?;
         for area in &label.metadata {
@@ -249,7 +249,7 @@ impl LvmFixture {
     }
 
     /// Starts a commit to all PVs of a group.
-    pub fn begin(&self, group: &VolumeGroup) -> Result<MetadataCommit> {
+    pub fn begin_commit(&self, group: &VolumeGroup) -> Result<MetadataCommit> {
         let targets = targets(group, &self.scan()?);
         let made =
             CreationInfo { by: "Plinth".to_owned(), host: "node1".to_owned(), ..CreationInfo::default() };
@@ -265,7 +265,7 @@ impl LvmFixture {
     /// Commits a group, and updates the labels of PVs that joined or left it.
     pub fn commit(&self, group: &VolumeGroup) -> Result<()> {
         let found = self.scan()?;
-        let mut commit = self.begin(group)?;
+        let mut commit = self.begin_commit(group)?;
         loop {
             let writes = commit.next_step();
             if writes.is_empty() {
@@ -289,11 +289,15 @@ impl LvmFixture {
     /// Checks that lvm2 reports no problem with the group.
     pub fn check(&self, name: &str) -> Result<()> {
         for device in &self.devices {
-            self.quiet(&format!("pvck --dump headers {}", device.path))?;
-            self.quiet(&format!("pvck --dump metadata_all {}", device.path))?;
+            self.run_without_warnings(&format!("pvck --dump headers {}", device.path))?;
+            self.run_without_warnings(&format!("pvck --dump metadata_all {}", device.path))?;
         }
         for line in ["vgck", "vgs", "lvs -a", "pvs --segments"] {
-            self.quiet(&if line.starts_with("pvs") { line.to_owned() } else { format!("{line} {name}") })?;
+            self.run_without_warnings(&if line.starts_with("pvs") {
+                line.to_owned()
+            } else {
+                format!("{line} {name}")
+            })?;
         }
         Ok(())
     }

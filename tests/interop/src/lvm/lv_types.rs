@@ -13,9 +13,9 @@ use clvm_volume::group::{
     CreateGroup, NewPv, create_group, remove_missing, set_clustered, set_lock, set_system_id,
 };
 use clvm_volume::pv_selection::PvSelection;
-use clvm_volume::pvmove::{PvMoveRequest, abort, begin, finish};
+use clvm_volume::pvmove::{PvMoveRequest, abort, finish, start_move};
 use clvm_volume::snapshot::{CreateSnapshot, create_snapshot};
-use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, create_pool, create_thin, told};
+use clvm_volume::thin::{CreatePool, CreateThin, ThinSource, clear_pool_messages, create_pool, create_thin};
 use clvm_volume::{ChangeContext, SizeSpec, convert};
 
 use super::fixture::LvmFixture;
@@ -24,19 +24,19 @@ use crate::case_group::CaseGroup;
 /// Registers the cases.
 pub fn register(round: &mut CaseGroup<'_, '_>) {
     round.add("pv_layout_matches_lvm2", pvcreate);
-    round.add("lvm2_reads_and_changes_our_volumes", ours);
-    round.add("lvm2_reads_operations_in_progress", under_way);
-    round.add("interrupted_commit", cut_off);
-    round.add("missing_pv", away);
-    round.add("groups_with_restricted_access", guarded);
+    round.add("lvm2_reads_and_changes_our_volumes", lvm2_changes_plinth_volumes);
+    round.add("lvm2_reads_operations_in_progress", intermediate_states);
+    round.add("interrupted_commit", interrupted_commits);
+    round.add("missing_pv", missing_pvs);
+    round.add("groups_with_restricted_access", group_ownership);
     round.add("full_metadata_area", full_area);
-    round.add("group_with_2000_volumes", many);
+    round.add("group_with_2000_volumes", many_volumes);
 }
 
 /// Creates PVs with Plinth on all of a rig's devices.
 pub fn new_pvs(rig: &LvmFixture, random: &mut SeededRandom, plan: &PvLayout) -> Result<Vec<NewPv>> {
     let new = |(number, device): (usize, &super::fixture::Device)| {
-        Ok(NewPv::of(&rig.make_pv(number, Uuid::random(random), plan)?, &device.path))
+        Ok(NewPv::of(&rig.create_pv(number, Uuid::random(random), plan)?, &device.path))
     };
     rig.devices.iter().enumerate().map(new).collect()
 }
@@ -57,7 +57,7 @@ fn pvcreate() -> Result<()> {
         ("--dataalignment 1m --dataalignmentoffset 7s", PvLayout { alignment_offset: 7 * 512, ..usual }),
         ("--bootloaderareasize 1m", PvLayout { bootloader_bytes: 1 << 20, ..usual }),
     ] {
-        rig.quiet(&format!("pvcreate -ff -y {options} {}", device.path))?;
+        rig.run_without_warnings(&format!("pvcreate -ff -y {options} {}", device.path))?;
         let found = rig.scan()?.remove(0).context("no PV found")?;
         let ours = Label::plan(found.label.uuid, device.bytes, &plan)?;
         ensure!(ours == found.label, "{options}: lvm2 has {:#?}, ours is {ours:#?}", found.label);
@@ -65,15 +65,15 @@ fn pvcreate() -> Result<()> {
             continue;
         }
         let extents = |listed: &str| listed.trim().parse::<u32>();
-        rig.quiet(&format!("vgcreate -s 64k vgx {}", device.path))?;
-        let theirs = rig.quiet("vgs --noheadings -o vg_extent_count vgx")?;
+        rig.run_without_warnings(&format!("vgcreate -s 64k vgx {}", device.path))?;
+        let theirs = rig.run_without_warnings("vgs --noheadings -o vg_extent_count vgx")?;
         let pv = NewPv::of(&ours, &device.path);
         let mut random = SeededRandom::new(1);
         let mut ctx = ChangeContext::new(&mut random, 1, "node1");
         let request = CreateGroup { extent_size: 128, ..CreateGroup::new("vgx") };
         let count = create_group(&request, &[pv], &mut ctx)?.pvs[0].pe_count;
         ensure!(extents(&theirs)? == count, "{options}: lvm2 has {theirs} extents, ours would be {count}");
-        rig.quiet("vgremove -y vgx")?;
+        rig.run_without_warnings("vgremove -y vgx")?;
     }
     Ok(())
 }
@@ -108,7 +108,7 @@ fn every_kind(group: &VolumeGroup, ctx: &mut ChangeContext<'_>) -> Result<Volume
     let thin =
         CreateThin { name: Some("thin1"), pool: "pool", content: ThinSource::New(SizeSpec::Extents(4)) };
     next = create_thin(&next, &thin, ctx)?;
-    next = told(&next, "pool")?;
+    next = clear_pool_messages(&next, "pool")?;
     let again = CreateThin { name: Some("thin2"), pool: "pool", content: ThinSource::Snapshot("thin1") };
     Ok(create_thin(&next, &again, ctx)?)
 }
@@ -121,7 +121,7 @@ pub fn every_group(name: &str, pvs: &[NewPv]) -> Result<VolumeGroup> {
     every_kind(&empty, &mut ctx)
 }
 
-fn ours() -> Result<()> {
+fn lvm2_changes_plinth_volumes() -> Result<()> {
     let rig = LvmFixture::new(&[64, 64, 64])?;
     let mut random = SeededRandom::new(1);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
@@ -133,15 +133,16 @@ fn ours() -> Result<()> {
     let full = every_kind(&empty, &mut ctx)?;
     rig.commit(&full)?;
     rig.check("vgx")?;
-    same_letters(&rig, &full)?;
+    assert_same_attributes(&rig, &full)?;
     same_backup(&rig, &full)?;
-    let listed =
-        rig.quiet("lvs --noheadings -a -o lv_name,seg_type,lv_size --units s --nosuffix --separator : vgx")?;
+    let listed = rig.run_without_warnings(
+        "lvs --noheadings -a -o lv_name,seg_type,lv_size --units s --nosuffix --separator : vgx",
+    )?;
     let mut listed: Vec<String> = listed.lines().map(|line| line.trim().replace(['[', ']'], "")).collect();
     listed.sort();
     let line = |lv: &clvm_metadata::LogicalVolume| {
         let kind = match lv.segments[0].type_name() {
-            "striped" if lv.segments[0].parts().len() == 1 => "linear",
+            "striped" if lv.segments[0].areas().len() == 1 => "linear",
             other => other,
         };
         format!("{}:{kind}:{}", lv.name, u64::from(lv.extents()) * 2048)
@@ -151,8 +152,8 @@ fn ours() -> Result<()> {
     expected.sort();
     ensure!(listed == expected, "lvs has {listed:#?}, expected {expected:#?}");
     // lvm2 changes the group, and Plinth continues from there.
-    rig.quiet("lvcreate -an -Zn -Wn -y -n theirs -L 3m vgx")?;
-    rig.quiet("lvextend -L +2m vgx/lin")?;
+    rig.run_without_warnings("lvcreate -an -Zn -Wn -y -n theirs -L 3m vgx")?;
+    rig.run_without_warnings("lvextend -L +2m vgx/lin")?;
     let theirs = rig.group()?.group;
     ensure!(theirs.seqno == full.seqno + 2 && theirs.lv("theirs").is_some_and(|lv| lv.extents() == 3));
     let last = clvm_volume::remove::remove(&theirs, "pool")?;
@@ -163,9 +164,10 @@ fn ours() -> Result<()> {
 }
 
 /// Checks that `lvs`, `vgs` and `pvs` show the same attribute letters as Plinth.
-fn same_letters(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
+fn assert_same_attributes(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
     let letters = LvAttributes::of(group);
-    let listed = rig.quiet(&format!("lvs --noheadings -a -o lv_name,lv_attr {}", group.name))?;
+    let listed =
+        rig.run_without_warnings(&format!("lvs --noheadings -a -o lv_name,lv_attr {}", group.name))?;
     for line in listed.lines() {
         let (name, reported) = line.trim().split_once(' ').context("expected a name and attributes")?;
         let lv = group
@@ -174,9 +176,9 @@ fn same_letters(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
         let ours = letters.lv(lv, LvRuntimeState::UNKNOWN);
         ensure!(ours == reported.trim(), "lvm2 reports {reported} for {name}, Plinth {ours}");
     }
-    let of_group = rig.quiet(&format!("vgs --noheadings -o vg_attr {}", group.name))?;
+    let of_group = rig.run_without_warnings(&format!("vgs --noheadings -o vg_attr {}", group.name))?;
     ensure!(of_group.trim() == attributes::group(group), "the group has {of_group}");
-    let of_pvs = rig.quiet("pvs --noheadings -o pv_attr")?;
+    let of_pvs = rig.run_without_warnings("pvs --noheadings -o pv_attr")?;
     ensure!(of_pvs.lines().map(str::trim).eq(group.pvs.iter().map(attributes::pv)), "PVs have {of_pvs}");
     Ok(())
 }
@@ -184,7 +186,7 @@ fn same_letters(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
 /// Checks that Plinth parses the file that `vgcfgbackup` writes, and prints it identically.
 fn same_backup(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
     let path = rig.path("backup");
-    rig.quiet(&format!("vgcfgbackup -f {} {}", path.display(), group.name))?;
+    rig.run_without_warnings(&format!("vgcfgbackup -f {} {}", path.display(), group.name))?;
     let text = std::fs::read_to_string(path)?;
     let (read, made) = VolumeGroup::parse(&text)?;
     ensure!(read == *group, "the backup describes a different group");
@@ -199,7 +201,7 @@ fn same_backup(rig: &LvmFixture, group: &VolumeGroup) -> Result<()> {
 }
 
 /// Tests the intermediate states that a crash may leave.
-fn under_way() -> Result<()> {
+fn intermediate_states() -> Result<()> {
     let rig = LvmFixture::new(&[64, 64, 64])?;
     let mut random = SeededRandom::new(2);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
@@ -209,7 +211,7 @@ fn under_way() -> Result<()> {
     let whole = |pv: usize| (pv, std::iter::once(0..full.pvs[pv].pe_count).collect());
     let choice = PvSelection::all(&full);
     let moving = PvMoveRequest { from: whole(0), lv: None, choice: choice.clone(), allocation: None };
-    let moving = begin(&full, &moving, &mut ctx)?;
+    let moving = start_move(&full, &moving, &mut ctx)?;
     let merging = convert::merge_snapshot(&full, "snap")?;
     let filling = convert::add_image(&full, "r1", &choice, &mut ctx)?;
     let states = [moving.clone(), finish(&moving, "pvmove0")?, abort(&moving, "pvmove0")?, merging, filling];
@@ -218,14 +220,14 @@ fn under_way() -> Result<()> {
         rig.commit(&state)?;
         rig.check("vgx").with_context(|| format!("state {seqno}"))?;
         ensure!(rig.group()?.group == state);
-        same_letters(&rig, &state).with_context(|| format!("state {seqno}"))?;
+        assert_same_attributes(&rig, &state).with_context(|| format!("state {seqno}"))?;
         same_backup(&rig, &state)?;
     }
     Ok(())
 }
 
 /// Tests both tools with 2000 LVs, whose metadata wraps around its ring buffer.
-fn many() -> Result<()> {
+fn many_volumes() -> Result<()> {
     let rig = LvmFixture::new(&[256, 256])?;
     let mut random = SeededRandom::new(3);
     let pvs =
@@ -242,7 +244,7 @@ fn many() -> Result<()> {
     rig.check("vgx")?;
     for line in ["lvremove -f vgx/lvol7", "lvcreate -an -Zn -Wn -y -l 5 -n one vgx", "lvrename vgx lvol8 two"]
     {
-        rig.quiet(line)?;
+        rig.run_without_warnings(line)?;
     }
     let theirs = rig.group()?.group;
     ensure!(theirs.lvs.len() == 2000 && theirs.lv("two").is_some());
@@ -252,7 +254,7 @@ fn many() -> Result<()> {
 
 /// Interrupts a commit after every subset of the writes of each step. lvm2 must choose the same metadata version as Plinth, and a
 /// commit by either tool must repair the other copies.
-fn cut_off() -> Result<()> {
+fn interrupted_commits() -> Result<()> {
     let rig = LvmFixture::new(&[20, 20])?;
     let mut random = SeededRandom::new(4);
     let pvs = new_pvs(&rig, &mut random, &PvLayout { copies: 2, ..PvLayout::default() })?;
@@ -264,7 +266,7 @@ fn cut_off() -> Result<()> {
     for steps in 0..3 {
         for subset in 0u32..16 {
             let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut ctx)?;
-            let mut commit = rig.begin(&next)?;
+            let mut commit = rig.begin_commit(&next)?;
             for _ in 0..steps {
                 commit.next_step().iter().try_for_each(|write| rig.write(write))?;
             }
@@ -298,7 +300,7 @@ fn cut_off() -> Result<()> {
 }
 
 /// `vgreduce --removemissing` keeps the LVs on a missing PV. With `--force`, it removes the same LVs as Plinth.
-fn away() -> Result<()> {
+fn missing_pvs() -> Result<()> {
     let mut rig = LvmFixture::new(&[20, 20, 20, 20])?;
     let mut random = SeededRandom::new(5);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;
@@ -348,7 +350,7 @@ fn full_area() -> Result<()> {
     rig.commit(&group)?;
     loop {
         let next = create(&group, &CreateLv::linear(&group, SizeSpec::Extents(1)), &mut ctx)?;
-        match rig.begin(&next) {
+        match rig.begin_commit(&next) {
             Ok(_) => rig.commit(&next)?,
             Err(error) => {
                 ensure!(error.to_string().contains("metadata too large"), "{error}");
@@ -366,7 +368,7 @@ fn full_area() -> Result<()> {
 }
 
 /// Tests shared, clustered and single-host groups. lvm2 must show their owner, and show them as writable.
-fn guarded() -> Result<()> {
+fn group_ownership() -> Result<()> {
     let rig = LvmFixture::new(&[20])?;
     let mut random = SeededRandom::new(7);
     let pvs = new_pvs(&rig, &mut random, &PvLayout::default())?;

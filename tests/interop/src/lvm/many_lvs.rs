@@ -8,17 +8,17 @@ use crate::case_group::CaseGroup;
 
 /// Registers the cases.
 pub fn register<'a>(round: &mut CaseGroup<'_, 'a>, args: &'a Args) {
-    round.add("we_change_many_volumes_of_lvm2", || many(args.volumes, false));
-    round.add("lvm2_changes_many_volumes_of_ours", || many(args.volumes, true));
+    round.add("we_change_many_volumes_of_lvm2", || change_many_volumes(args.volumes, false));
+    round.add("lvm2_changes_many_volumes_of_ours", || change_many_volumes(args.volumes, true));
 }
 
 fn does(twin: &mut Twin, is_ours: bool, line: &str) -> Result<()> {
-    let result = if is_ours { twin.ours(line) } else { twin.lvm2(line)? };
-    ensure!(result.ok(), "{line}: {}", result.trouble.join("\n"));
+    let result = if is_ours { twin.run_plinth(line) } else { twin.lvm2(line)? };
+    ensure!(result.ok(), "{line}: {}", result.diagnostics.join("\n"));
     Ok(())
 }
 
-fn many(count: u32, is_ours: bool) -> Result<()> {
+fn change_many_volumes(count: u32, is_ours: bool) -> Result<()> {
     let mut twin = Twin::new(&[512])?;
     let twin = &mut twin;
     does(twin, is_ours, "pvcreate --metadatasize 8m P0")?;

@@ -32,14 +32,14 @@ struct CrashedDevices {
 
 impl CrashedDevices {
     /// Updates the devices to contain `images`.
-    fn put(&mut self, images: &[DiskImage]) -> Result<()> {
-        const NOTHING: [u8; SECTOR as usize] = [0; SECTOR as usize];
+    fn load_images(&mut self, images: &[DiskImage]) -> Result<()> {
+        const ZERO_SECTOR: [u8; SECTOR as usize] = [0; SECTOR as usize];
         for ((device, old), new) in self.twin.rig.devices.iter().zip(&self.images).zip(images) {
-            for (number, bytes) in old.written().filter(|(number, _)| !new.has(*number)) {
-                ensure!(bytes.len() == NOTHING.len(), "sector {number}");
-                device.image().write_all_at(&NOTHING, number * SECTOR)?;
+            for (number, bytes) in old.written_sectors().filter(|(number, _)| !new.has(*number)) {
+                ensure!(bytes.len() == ZERO_SECTOR.len(), "sector {number}");
+                device.image().write_all_at(&ZERO_SECTOR, number * SECTOR)?;
             }
-            for (number, bytes) in new.written() {
+            for (number, bytes) in new.written_sectors() {
                 device.image().write_all_at(bytes, number * SECTOR)?;
             }
         }
@@ -48,16 +48,16 @@ impl CrashedDevices {
     }
 
     /// Checks that lvm2 finds the same groups and can change them.
-    fn go_on(&mut self, old: &[VolumeGroup], survey: &AssembledGroups) -> Result<()> {
+    fn check_with_lvm2(&mut self, old: &[VolumeGroup], survey: &AssembledGroups) -> Result<()> {
         // While only some PVs have a group's new name, lvm2 sees two groups with the same UUID. Its own vgrename can leave the
         // same state.
         let has_two_names = |found: &&AssembledGroup| {
             old.iter().any(|old| old.uuid == found.group.uuid && old.name != found.group.name)
-                && found.findings.iter().any(|finding| matches!(finding.what, AreaFault::Stale { .. }))
+                && found.findings.iter().any(|finding| matches!(finding.fault, AreaFault::Stale { .. }))
         };
         for found in survey.groups.iter().filter(has_two_names) {
-            let result = self.twin.ours(&format!("vgck --updatemetadata {}", found.group.name));
-            ensure!(result.ok(), "Plinth cannot repair the group: {}", result.trouble.join("\n"));
+            let result = self.twin.run_plinth(&format!("vgck --updatemetadata {}", found.group.name));
+            ensure!(result.ok(), "Plinth cannot repair the group: {}", result.diagnostics.join("\n"));
         }
         let mut found: Vec<&VolumeGroup> = survey.groups.iter().map(|found| &found.group).collect();
         found.sort_by_key(|group| &group.name);
@@ -84,9 +84,9 @@ impl CrashedDevices {
         for line in ["vgck", "vgs", "lvs -a", "pvs --segments"] {
             let result = self.twin.lvm2(line)?;
             ensure!(
-                result.ok() && result.trouble.is_empty(),
+                result.ok() && result.diagnostics.is_empty(),
                 "afterwards, {line} reports {}",
-                result.trouble.join("\n")
+                result.diagnostics.join("\n")
             );
         }
         // Clear the devices, because `images` does not include lvm2's writes.
@@ -97,7 +97,7 @@ impl CrashedDevices {
 
     fn does(&mut self, line: &str) -> Result<()> {
         let result = self.twin.lvm2(line)?;
-        ensure!(result.ok(), "{line}: {}", result.trouble.join("\n"));
+        ensure!(result.ok(), "{line}: {}", result.diagnostics.join("\n"));
         Ok(())
     }
 }
@@ -109,14 +109,14 @@ fn all() -> Result<()> {
     let mut random = SeededRandom::new(1);
     let (mut cuts, mut faults) = (0, Vec::new());
     for case in COMMAND_CASES {
-        ensure!(!interrupt::asked(), "interrupted after {cuts} cuts: {}", faults.join("\n"));
+        ensure!(!interrupt::is_requested(), "interrupted after {cuts} cuts: {}", faults.join("\n"));
         let disks = case.disks(&host, &first);
-        let ran = host.run(&disks, case.line);
+        let ran = host.run(&disks, case.command_line);
         if ran.code != 0 {
-            faults.push(format!("{}: {}", case.line, ran.said));
+            faults.push(format!("{}: {}", case.command_line, ran.output));
             continue;
         }
-        let old = groups(&host.look(&disks));
+        let old = groups(&host.scan(&disks));
         let mut fault = None;
         power_cuts(&disks, &ran.events, &mut random, |number, left, images| {
             // Alternate between the two kinds of cut, because the lvm2 checks are slow.
@@ -128,18 +128,18 @@ fn all() -> Result<()> {
             if fault.is_some() || !is_chosen {
                 return;
             }
-            let now = host.look(images).survey;
-            let recovered = found.put(images).and_then(|()| found.go_on(&old, &now));
+            let now = host.scan(images).assembled;
+            let recovered = found.load_images(images).and_then(|()| found.check_with_lvm2(&old, &now));
             fault = recovered.with_context(|| format!("write {number}, {left:?}")).err();
             cuts += 1;
         });
-        faults.extend(fault.map(|fault| shown(case, &fault)));
+        faults.extend(fault.map(|fault| describe_failure(case, &fault)));
     }
     println!("       {cuts} cuts");
     ensure!(faults.is_empty(), "{}", faults.join("\n"));
     Ok(())
 }
 
-fn shown(case: &CommandCase, fault: &anyhow::Error) -> String {
-    format!("{} after {:?}: {fault:#}", case.line, case.before)
+fn describe_failure(case: &CommandCase, fault: &anyhow::Error) -> String {
+    format!("{} after {:?}: {fault:#}", case.command_line, case.before)
 }

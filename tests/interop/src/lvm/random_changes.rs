@@ -41,7 +41,7 @@ fn pick<'a, T>(random: &mut SeededRandom, all: &'a [T]) -> Option<&'a T> {
 }
 
 /// Returns random PV arguments, sometimes with extent ranges and sometimes none.
-fn some_pvs(random: &mut SeededRandom, group: &VolumeGroup) -> Vec<String> {
+fn random_pv_args(random: &mut SeededRandom, group: &VolumeGroup) -> Vec<String> {
     if random.below(3) > 0 {
         return Vec::new();
     }
@@ -67,7 +67,7 @@ fn some_pvs(random: &mut SeededRandom, group: &VolumeGroup) -> Vec<String> {
 
 fn step(random: &mut SeededRandom, vg: &VolumeGroup, number: usize) -> Step {
     let lv = pick(random, &vg.lvs).map(|lv| lv.name.clone());
-    let pvs = some_pvs(random, vg);
+    let pvs = random_pv_args(random, vg);
     let arguments: Vec<&str> = pvs.iter().map(String::as_str).collect();
     let chosen = PvSelection::parse(vg, &arguments);
     let policies = [Allocation::Contiguous, Allocation::Cling, Allocation::Normal, Allocation::Anywhere];
@@ -156,7 +156,7 @@ fn of_pvs(random: &mut SeededRandom, vg: &VolumeGroup) -> Step {
 }
 
 /// Copies the random UUIDs and the creation times from lvm2's group into Plinth's, so that the two can be compared.
-fn alike(mut ours: VolumeGroup, theirs: &VolumeGroup) -> VolumeGroup {
+fn with_same_ids_and_times(mut ours: VolumeGroup, theirs: &VolumeGroup) -> VolumeGroup {
     for lv in &mut ours.lvs {
         if let Some(LogicalVolume { uuid, created, .. }) = theirs.lv(&lv.name) {
             (lv.uuid, lv.created) = (*uuid, created.clone());
@@ -180,7 +180,7 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
     let mut random = SeededRandom::new(seed);
     let pvs = new_pvs(&rig, &mut random, &plan)?;
     let devices: Vec<&str> = pvs.iter().map(|pv| pv.device.as_str()).collect();
-    rig.quiet(&format!("vgcreate -s 1m vgx {}", devices.join(" ")))?;
+    rig.run_without_warnings(&format!("vgcreate -s 1m vgx {}", devices.join(" ")))?;
     let (mut refused, mut made) = (0, 0);
     for number in 0..changes {
         let before = rig.group()?.group;
@@ -205,14 +205,19 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
             Ok(ours) if result.ok() => {
                 made += 1;
                 // Ignore the seqno, because some lvm2 commands commit without a change, or commit twice.
-                let ours = VolumeGroup { seqno: theirs.seqno, ..alike(ours, &theirs) };
+                let ours = VolumeGroup { seqno: theirs.seqno, ..with_same_ids_and_times(ours, &theirs) };
                 if ours != theirs {
                     let lvs = [&before, &ours, &theirs]
                         .map(|group| group.print(&CreationInfo::default(), TextFormat::Disk));
                     let differs = |(one, other): &(&str, &str)| one != other;
                     let line = lvs[1].lines().zip(lvs[2].lines()).find(differs);
-                    let group = [&before, &ours, &theirs].map(shown);
-                    bail!("{}: {line:?}\nfree {:#?}\n{}", context(), places(&before), group.join("\n"));
+                    let group = [&before, &ours, &theirs].map(format_extents);
+                    bail!(
+                        "{}: {line:?}\nfree {:#?}\n{}",
+                        context(),
+                        free_extents_per_pv(&before),
+                        group.join("\n")
+                    );
                 }
             }
             Err(refusal) if !result.ok() => {
@@ -222,9 +227,16 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
                 ensure!(is_same, "{}: lvm2 reports {}, Plinth reports {text}", context(), result.stderr);
                 refused += 1;
             }
-            Ok(_) => bail!("{}: lvm2 refuses: {}\n{:#?}", context(), result.stderr, places(&before)),
+            Ok(_) => {
+                bail!("{}: lvm2 refuses: {}\n{:#?}", context(), result.stderr, free_extents_per_pv(&before))
+            }
             Err(refusal) => {
-                bail!("{}: Plinth refuses: {refusal}\n{}{:#?}", context(), result.text(), places(&before))
+                bail!(
+                    "{}: Plinth refuses: {refusal}\n{}{:#?}",
+                    context(),
+                    result.text(),
+                    free_extents_per_pv(&before)
+                )
             }
         }
     }
@@ -233,13 +245,13 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
 }
 
 /// Formats the extents of each LV.
-fn shown(group: &VolumeGroup) -> String {
+fn format_extents(group: &VolumeGroup) -> String {
     let mut text = String::new();
     for lv in &group.lvs {
         text += &format!("{}:", lv.name);
         for segment in &lv.segments {
             text += &format!(" {}+{}", segment.start_extent, segment.extent_count);
-            for part in segment.parts() {
+            for part in segment.areas() {
                 if let SegmentArea::Pv { pv, extent } = part {
                     text += &format!(" pv{pv}:{extent}");
                 }
@@ -251,7 +263,7 @@ fn shown(group: &VolumeGroup) -> String {
 }
 
 /// Free extents of each PV.
-fn places(group: &VolumeGroup) -> Vec<String> {
+fn free_extents_per_pv(group: &VolumeGroup) -> Vec<String> {
     let space = clvm_volume::extent_map::ExtentMap::of(group);
     let free = |(at, pv): (usize, &clvm_metadata::vg::PhysicalVolume)| {
         format!("pv{at} {} {:?}", pv.device, space.free(at, 0..pv.pe_count))

@@ -43,7 +43,7 @@ fn all(seeds: &[u64], args: &Args) -> Result<()> {
                     refused.fetch_add(no, Ordering::Relaxed);
                 }
                 // The interrupt also stopped lvm2, so this is not a real failure.
-                Err(_) if interrupt::asked() => return Ok(()),
+                Err(_) if interrupt::is_requested() => return Ok(()),
                 Err(fault) => {
                     let mut faults = faults.lock().unwrap_or_else(PoisonError::into_inner);
                     faults.push(format!("{fault:#}"));
@@ -65,7 +65,7 @@ fn all(seeds: &[u64], args: &Args) -> Result<()> {
     println!("       {done} of {} passed: {made} commands applied, {refused} refused by both", seeds.len());
     let faults = faults.into_inner().unwrap_or_else(PoisonError::into_inner);
     ensure!(faults.is_empty(), "{}", faults.join("\n\n"));
-    ensure!(!interrupt::asked(), "interrupted");
+    ensure!(!interrupt::is_requested(), "interrupted");
     Ok(())
 }
 
@@ -74,11 +74,11 @@ fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
     let mut random = SeededRandom::new(seed);
     let (mut steps, mut outcomes) = (Vec::new(), Vec::new());
     let fault = loop {
-        let has_diverged = outcomes.last() == Some(&StepOutcome::Apart);
+        let has_diverged = outcomes.last() == Some(&StepOutcome::Diverged);
         if steps.len() == lines || has_diverged {
             match if has_diverged { Ok(()) } else { twins.check() } {
                 Ok(()) => {
-                    let made = outcomes.iter().filter(|outcome| **outcome == StepOutcome::Made).count();
+                    let made = outcomes.iter().filter(|outcome| **outcome == StepOutcome::Succeeded).count();
                     return Ok((made as u64, (outcomes.len() - made) as u64));
                 }
                 Err(fault) => break fault,
@@ -91,11 +91,11 @@ fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
             Err(fault) => break fault,
         }
     };
-    if interrupt::asked() {
+    if interrupt::is_requested() {
         return Err(fault);
     }
     let (steps, fault) = shorter(twins, steps, fault);
-    let shown: String = steps.iter().map(|step| format!("\n    {:?}: {}", step.who, step.line)).collect();
+    let shown: String = steps.iter().map(|step| format!("\n    {:?}: {}", step.tools, step.line)).collect();
     bail!("seed {seed}: {fault:#}\nafter{shown}")
 }
 
@@ -147,10 +147,10 @@ impl ExistingObjects {
     }
 
     fn step(&self, random: &mut SeededRandom, number: usize) -> Step {
-        let who = if random.below(2) == 0 { ToolAssignment::Lvm2First } else { ToolAssignment::OursFirst };
+        let who = if random.below(2) == 0 { ToolAssignment::Lvm2First } else { ToolAssignment::PlinthFirst };
         let size = ["1m", "512k", "2m"][random.below(3) as usize];
         if number == 0 {
-            return Step { line: format!("vgcreate -y -s {size} va P0 P1 P2"), who };
+            return Step { line: format!("vgcreate -y -s {size} va P0 P1 P2"), tools: who };
         }
         let mut picker = ArgumentPicker { scene: self, random };
         let line = match picker.below(40) {
@@ -159,10 +159,10 @@ impl ExistingObjects {
             15..=17 => format!("lvremove -f {}", picker.volume()),
             18 => format!("lvrename {} {}", picker.volume(), picker.name()),
             19..=21 => picker.change(),
-            22..=31 => picker.group_line(size),
-            _ => return Step { line: picker.of_ours(), who: ToolAssignment::Ours },
+            22..=31 => picker.group_command(size),
+            _ => return Step { line: picker.plinth_only_command(), tools: ToolAssignment::PlinthOnly },
         };
-        Step { line, who }
+        Step { line, tools: who }
     }
 }
 
@@ -177,18 +177,18 @@ impl ArgumentPicker<'_> {
         self.random.below(end)
     }
 
-    fn one<'a>(&mut self, all: &[&'a str]) -> &'a str {
+    fn choose<'a>(&mut self, all: &[&'a str]) -> &'a str {
         all[self.random.below(all.len() as u64) as usize]
     }
 
     fn name(&mut self) -> &'static str {
-        self.one(&["a", "b", "c", "d", "e", "f"])
+        self.choose(&["a", "b", "c", "d", "e", "f"])
     }
 
     fn group(&mut self) -> String {
         let groups = &self.scene.groups;
         if groups.is_empty() || self.random.below(20) == 0 {
-            return self.one(&["va", "vb"]).to_owned();
+            return self.choose(&["va", "vb"]).to_owned();
         }
         groups[self.random.below(groups.len() as u64) as usize].name.clone()
     }
@@ -218,7 +218,7 @@ impl ArgumentPicker<'_> {
     }
 
     /// Chooses the PVs for new extents, often none to allow any PV.
-    fn places(&mut self, group: &str) -> String {
+    fn choose_pvs(&mut self, group: &str) -> String {
         let mut places = String::new();
         if self.below(3) == 0 {
             for _ in 0..=self.below(2) {
@@ -237,7 +237,7 @@ impl ArgumentPicker<'_> {
     }
 
     fn policy(&mut self) -> &'static str {
-        self.one(&[
+        self.choose(&[
             "",
             "",
             "",
@@ -267,9 +267,18 @@ impl ArgumentPicker<'_> {
             4 => " --type error".to_owned(),
             _ => String::new(),
         };
-        let more =
-            self.one(&["", "", "", "", " -pr", " --addtag new", " -ky", " --setautoactivation n", " -r 64"]);
-        let places = if kind.contains("type") { String::new() } else { self.places(&group) };
+        let more = self.choose(&[
+            "",
+            "",
+            "",
+            "",
+            " -pr",
+            " --addtag new",
+            " -ky",
+            " --setautoactivation n",
+            " -r 64",
+        ]);
+        let places = if kind.contains("type") { String::new() } else { self.choose_pvs(&group) };
         format!("lvcreate -y -an -Zn -Wn -n {name} {size}{kind}{policy}{more} {group}{places}")
     }
 
@@ -281,12 +290,12 @@ impl ArgumentPicker<'_> {
             1 => format!("lvreduce -y -f {size} {volume}"),
             2 => format!("lvresize -y -f {size} {volume}"),
             3 => format!("lvextend -y {size}{policy} {volume}"),
-            _ => format!("lvextend -y -l +{}{policy} {volume}{}", 1 + self.below(9), self.places(&group)),
+            _ => format!("lvextend -y -l +{}{policy} {volume}{}", 1 + self.below(9), self.choose_pvs(&group)),
         }
     }
 
     fn change(&mut self) -> String {
-        let what = self.one(&[
+        let what = self.choose(&[
             "--addtag t1",
             "--addtag t2",
             "--deltag t1",
@@ -306,35 +315,35 @@ impl ArgumentPicker<'_> {
     }
 
     /// Returns a random command for PVs or groups.
-    fn group_line(&mut self, size: &str) -> String {
+    fn group_command(&mut self, size: &str) -> String {
         let group = self.group();
         let own = self.device(Some(&group));
         let free = self.device(None);
-        let tag = self.one(&["t1", "t2"]);
+        let tag = self.choose(&["t1", "t2"]);
         match self.below(20) {
             0 => format!("vgextend -y {group} {free}"),
             1..=3 => format!("vgreduce {group} {own}"),
-            4 => format!("vgrename {group} {}", self.one(&["va", "vb", "vc"])),
-            5 => format!("vgcreate -y -s {size} {} {free}", self.one(&["va", "vb"])),
+            4 => format!("vgrename {group} {}", self.choose(&["va", "vb", "vc"])),
+            5 => format!("vgcreate -y -s {size} {} {free}", self.choose(&["va", "vb"])),
             6 => format!("vgremove -f {group}"),
             7 => format!("vgchange --addtag {tag} {group}"),
             8 => format!("vgchange --deltag {tag} {group}"),
             9 => format!(
                 "vgchange {} {group}",
-                self.one(&["-s 256k", "-s 1m", "-s 2m", "-l 3", "-l 0", "-p 3", "-p 0", "-xn", "-xy"])
+                self.choose(&["-s 256k", "-s 1m", "-s 2m", "-l 3", "-l 0", "-p 3", "-p 0", "-xn", "-xy"])
             ),
             10 => format!(
                 "vgchange --alloc {} {group}",
-                self.one(&["contiguous", "cling", "normal", "anywhere"])
+                self.choose(&["contiguous", "cling", "normal", "anywhere"])
             ),
-            11 => format!("pvchange -x{} {own}", self.one(&["n", "y", "y"])),
+            11 => format!("pvchange -x{} {own}", self.choose(&["n", "y", "y"])),
             12 => format!("pvchange --addtag {tag} {own}"),
-            13 => format!("pvchange --metadataignore {} {own}", self.one(&["y", "n"])),
+            13 => format!("pvchange --metadataignore {} {own}", self.choose(&["y", "n"])),
             14 => format!("pvresize -y --setphysicalvolumesize {}m {own}", 8 + self.below(9)),
             15 => format!("pvresize {own}"),
             16 => format!(
                 "pvcreate -y {} {free}",
-                self.one(&["", "--metadatacopies 2", "--metadatasize 2m", "--metadatacopies 0"])
+                self.choose(&["", "--metadatacopies 2", "--metadatasize 2m", "--metadatacopies 0"])
             ),
             17 => format!("pvremove {free}"),
             18 => format!("vgexport {group}"),
@@ -343,7 +352,7 @@ impl ArgumentPicker<'_> {
     }
 
     /// Returns a random command for which lvm2 would need device-mapper.
-    fn of_ours(&mut self) -> String {
+    fn plinth_only_command(&mut self) -> String {
         let (group, volume, name) = (self.group(), self.volume(), self.name());
         let own = self.device(Some(&group));
         let size = 1 + self.below(8);

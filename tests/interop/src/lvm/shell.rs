@@ -31,7 +31,7 @@ pub struct LvmOutput {
     /// The rows of a report.
     pub rows: Vec<String>,
     /// Warnings and errors.
-    pub trouble: Vec<String>,
+    pub diagnostics: Vec<String>,
 }
 
 impl LvmOutput {
@@ -83,7 +83,7 @@ impl LvmShell {
 
     /// Runs a command line with `--driverloaded n`, which ignores active volumes.
     pub fn run(&mut self, line: &str) -> Result<LvmOutput> {
-        ensure!(!interrupt::asked(), "interrupted");
+        ensure!(!interrupt::is_requested(), "interrupted");
         let (command, rest) = line.split_once(' ').unwrap_or((line, ""));
         let input = self.input.as_mut().context("the lvm shell has exited")?;
         input.write_all(format!("{command} --driverloaded n {rest}\n{END_MARKER}\n").as_bytes())?;
@@ -114,7 +114,7 @@ fn read(lines: &[String]) -> LvmOutput {
     let is_warning = |line: &&String| line.contains("WARNING") || line.contains("unrecognized option");
     let rows = report[title..].iter().filter(|row| !row.trim().is_empty()).cloned().collect();
     let trouble = report.iter().filter(is_warning).cloned().collect();
-    let mut printed = LvmOutput { trouble, rows, ..LvmOutput::default() };
+    let mut printed = LvmOutput { diagnostics: trouble, rows, ..LvmOutput::default() };
     for row in log.iter().skip(3) {
         let mut words = row.trim().splitn(2, ' ');
         let (kind, rest) = (words.next().unwrap_or_default(), words.next().unwrap_or_default().trim());
@@ -123,10 +123,10 @@ fn read(lines: &[String]) -> LvmOutput {
             "status" => printed.code = code.parse().map_or(5, |code: i32| if code == 1 { 0 } else { code }),
             "print" => {}
             _ if IGNORED_WARNINGS.iter().any(|usual| row.contains(usual)) => {}
-            _ => printed.trouble.push(words.trim().to_owned()),
+            _ => printed.diagnostics.push(words.trim().to_owned()),
         }
     }
-    if printed.trouble.iter().any(|words| words.starts_with("Error during parsing")) {
+    if printed.diagnostics.iter().any(|words| words.starts_with("Error during parsing")) {
         // After a parse error, the logged codes belong to the previous command.
         printed.code = 3;
     }
@@ -146,13 +146,13 @@ mod tests {
         let report = "  Logical Volume\n  ==============\n  l1;4\n  l7;8\n  \n  Command Log\n  ===========\n  LogType RetCode Msg\n  \
                       warn          0 WARNING: Activation disabled. No\n  status        1 success\n";
         let report = parse(report);
-        assert_eq!((report.code, report.rows.len(), report.trouble.len()), (0, 2, 0), "{report:?}");
+        assert_eq!((report.code, report.rows.len(), report.diagnostics.len()), (0, 2, 0), "{report:?}");
         let refused = "  Command Log\n  ===========\n  LogType RetCode Msg\n  error         0 No room\n  status        5 failure\n";
         let refused = parse(refused);
-        assert_eq!((refused.code, &refused.trouble[..]), (5, &["No room".to_owned()][..]));
+        assert_eq!((refused.code, &refused.diagnostics[..]), (5, &["No room".to_owned()][..]));
         let stray = parse(
             "lvs: unrecognized option\n  Command Log\n  ===========\n  LogType RetCode Msg\n  error         0 Error during parsing of command line.\n  status        1 success\n",
         );
-        assert_eq!((stray.code, stray.trouble.len()), (3, 2));
+        assert_eq!((stray.code, stray.diagnostics.len()), (3, 2));
     }
 }

@@ -8,7 +8,7 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use rustix::fs::{FallocateFlags, fallocate};
 use tool::Terminal;
 
-use super::commands::{STATE_REPORT, words};
+use super::commands::{STATE_REPORT, split_args};
 use super::fixture::{IGNORED_WARNINGS, LvmFixture};
 use super::shell::{LvmOutput, LvmShell};
 
@@ -40,45 +40,45 @@ pub enum ToolAssignment {
     /// lvm2 on the first twin, and Plinth on the second.
     Lvm2First,
     /// Plinth on the first twin, and lvm2 on the second.
-    OursFirst,
+    PlinthFirst,
     /// Plinth on both, because lvm2 would need device-mapper.
-    Ours,
+    PlinthOnly,
 }
 
 /// A command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub line: String,
-    pub who: ToolAssignment,
+    pub tools: ToolAssignment,
 }
 
 /// The outcome of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StepOutcome {
     /// Both tools succeeded.
-    Made,
+    Succeeded,
     /// Both tools rejected the command.
     Refused,
     /// Only Plinth rejected the command, as intended. The twins differ from now on.
-    Apart,
+    Diverged,
 }
 
 impl Twin {
     /// Creates a twin with devices of these sizes in MiB.
     pub fn new(sizes: &[u64]) -> Result<Twin> {
-        let rig = LvmFixture::linked(sizes)?;
+        let rig = LvmFixture::with_symlinked_devices(sizes)?;
         Ok(Twin { shell: LvmShell::new(&rig)?, rig, last: Vec::new() })
     }
 
     /// Runs a line with lvm2.
     pub fn lvm2(&mut self, line: &str) -> Result<LvmOutput> {
-        let line = words(&self.rig, line).join(" ");
+        let line = split_args(&self.rig, line).join(" ");
         self.shell.run(&line)
     }
 
     /// Runs a line with Plinth, in this process.
-    pub fn ours(&self, line: &str) -> LvmOutput {
-        let words = words(&self.rig, line);
+    pub fn run_plinth(&self, line: &str) -> LvmOutput {
+        let words = split_args(&self.rig, line);
         let dir = self.rig.dir().to_string_lossy().into_owned();
         let (code, out, err) = Terminal::capture(&Root::new(self.rig.dir()), "", |t| {
             t.variables.insert("LVM_SYSTEM_DIR".to_owned(), dir);
@@ -86,7 +86,7 @@ impl Twin {
         });
         let is_usual = |line: &&str| IGNORED_WARNINGS.iter().any(|usual| line.contains(usual));
         let trouble = err.lines().filter(|line| !is_usual(line)).map(|line| line.trim().to_owned()).collect();
-        LvmOutput { code, rows: out.lines().map(str::to_owned).collect(), trouble }
+        LvmOutput { code, rows: out.lines().map(str::to_owned).collect(), diagnostics: trouble }
     }
 
     /// Scans the devices and returns whether they changed since the last scan.
@@ -120,10 +120,10 @@ impl Twin {
         for report in reports {
             let line = format!("{report} --noheadings --separator ; --units s");
             let theirs = self.lvm2(&line)?;
-            let ours = self.ours(&line.replacen(' ', " --driverloaded n ", 1));
-            ensure!(theirs.trouble.is_empty(), "lvm2 warns: {}", theirs.trouble.join("\n"));
-            ensure!(ours.trouble.is_empty(), "Plinth warns: {}", ours.trouble.join("\n"));
-            let (theirs, ours) = (self.plain(theirs.rows), self.plain(ours.rows));
+            let ours = self.run_plinth(&line.replacen(' ', " --driverloaded n ", 1));
+            ensure!(theirs.diagnostics.is_empty(), "lvm2 warns: {}", theirs.diagnostics.join("\n"));
+            ensure!(ours.diagnostics.is_empty(), "Plinth warns: {}", ours.diagnostics.join("\n"));
+            let (theirs, ours) = (self.normalize_rows(theirs.rows), self.normalize_rows(ours.rows));
             ensure!(theirs == ours, "reports differ: {}", difference(&theirs, &ours));
             all.extend(theirs);
         }
@@ -131,7 +131,7 @@ impl Twin {
     }
 
     /// Replaces device paths with P0, P1 and so on, and sorts the rows.
-    fn plain(&self, rows: Vec<String>) -> Vec<String> {
+    fn normalize_rows(&self, rows: Vec<String>) -> Vec<String> {
         let mut devices: Vec<(usize, &str)> =
             self.rig.devices.iter().enumerate().map(|(at, device)| (at, device.path.as_str())).collect();
         // Replace longer names first, because loop1 is a prefix of loop12.
@@ -167,17 +167,17 @@ impl Twin {
         for line in lines {
             let result = self.lvm2(&line)?;
             ensure!(
-                result.ok() && result.trouble.is_empty(),
+                result.ok() && result.diagnostics.is_empty(),
                 "lvm2 reports a problem for {line}: {}",
-                result.trouble.join("\n")
+                result.diagnostics.join("\n")
             );
         }
         let survey = AssembledGroups::of(&self.rig.scan()?);
         let findings: Vec<_> = survey.groups.iter().flat_map(|group| &group.findings).collect();
         ensure!(
-            findings.is_empty() && survey.lost.is_empty(),
+            findings.is_empty() && survey.orphan_findings.is_empty(),
             "Plinth warns: {findings:?} {:?}",
-            survey.lost
+            survey.orphan_findings
         );
         Ok(())
     }
@@ -209,17 +209,18 @@ impl Twins {
     pub fn step(&mut self, step: &Step) -> Result<StepOutcome> {
         let [first, second] = &mut self.0;
         let (theirs, own) =
-            if step.who == ToolAssignment::OursFirst { (second, first) } else { (first, second) };
-        let ours = own.ours(&step.line);
-        let lvm2 = if step.who == ToolAssignment::Ours {
-            theirs.ours(&step.line)
+            if step.tools == ToolAssignment::PlinthFirst { (second, first) } else { (first, second) };
+        let ours = own.run_plinth(&step.line);
+        let lvm2 = if step.tools == ToolAssignment::PlinthOnly {
+            theirs.run_plinth(&step.line)
         } else {
             theirs.lvm2(&step.line)?
         };
         let is_kernel = |result: &LvmOutput| {
-            result.trouble.iter().any(|words| NO_DM_ERRORS.iter().any(|kernel| words.contains(kernel)))
+            result.diagnostics.iter().any(|words| NO_DM_ERRORS.iter().any(|kernel| words.contains(kernel)))
         };
-        let lvm2 = if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.ours(&step.line) } else { lvm2 };
+        let lvm2 =
+            if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.run_plinth(&step.line) } else { lvm2 };
         // If a percentage is one extent less than the total of a RAID's images, lvm2 treats it as the size of each image.
         let is_raid = |lv: &LogicalVolume| lv.segments.iter().any(|segment| segment.type_name() == "raid1");
         let is_named = |lv: &&LogicalVolume| step.line.ends_with(&format!("/{}", lv.name));
@@ -231,17 +232,17 @@ impl Twins {
             INTENDED_REJECTIONS.iter().any(|refused| words.contains(refused))
                 || words.contains("matches existing size") && is_share_of_raid()
         };
-        if lvm2.ok() && !ours.ok() && ours.trouble.iter().any(is_intended) {
-            return Ok(StepOutcome::Apart);
+        if lvm2.ok() && !ours.ok() && ours.diagnostics.iter().any(is_intended) {
+            return Ok(StepOutcome::Diverged);
         }
         // If there is no space to grow a volume by a percentage, lvm2 reports that it was resized to its current size. The
         // metadata is the same for both tools.
         let has_no_space = step.line.contains('%')
-            && ours.trouble.iter().any(|words| words.starts_with("Insufficient suitable"));
+            && ours.diagnostics.iter().any(|words| words.starts_with("Insufficient suitable"));
         // lvm2 does the same if a snapshot is reduced to more than its maximum size.
-        let is_no_less = ours.trouble.iter().any(|words| words.contains("not less than existing size"));
+        let is_no_less = ours.diagnostics.iter().any(|words| words.contains("not less than existing size"));
         if lvm2.ok() != ours.ok() && !has_no_space && !is_no_less {
-            let words = |result: &LvmOutput| format!("{} {}", result.code, result.trouble.join("\n"));
+            let words = |result: &LvmOutput| format!("{} {}", result.code, result.diagnostics.join("\n"));
             bail!("only one tool refuses: lvm2 {}\nours {}", words(&lvm2), words(&ours));
         }
         let [first, second] = &mut self.0;
@@ -253,7 +254,7 @@ impl Twins {
             let lines = |groups| format!("{groups:#?}").lines().map(str::to_owned).collect::<Vec<_>>();
             ensure!(one == other, "groups differ: {}", difference(&lines(&one), &lines(&other)));
         }
-        Ok(if ours.ok() { StepOutcome::Made } else { StepOutcome::Refused })
+        Ok(if ours.ok() { StepOutcome::Succeeded } else { StepOutcome::Refused })
     }
 
     /// Runs all of lvm2's checks on both twins.
@@ -265,7 +266,7 @@ impl Twins {
     pub fn play(&mut self, steps: &[Step]) -> Result<(), (usize, anyhow::Error)> {
         self.clear().map_err(|error| (0, error))?;
         for (at, step) in steps.iter().enumerate() {
-            if self.step(step).map_err(|error| (at, error))? == StepOutcome::Apart {
+            if self.step(step).map_err(|error| (at, error))? == StepOutcome::Diverged {
                 return Ok(());
             }
         }

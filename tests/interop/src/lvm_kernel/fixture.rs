@@ -43,7 +43,7 @@ pub struct GroupSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ActiveHost {
     /// Plinth's node daemon.
-    Ours,
+    Plinth,
     /// The guest.
     Kernel,
 }
@@ -54,7 +54,7 @@ struct GroupState {
     /// The report line of each volume.
     lines: Vec<String>,
     /// The checksum of each volume's data.
-    sums: BTreeMap<String, String>,
+    checksums: BTreeMap<String, String>,
 }
 
 /// Both hosts and their disks.
@@ -95,18 +95,18 @@ impl LvmKernelFixture {
             node: RefCell::default(),
             shell: RefCell::default(),
         };
-        rig.start_ours()?;
+        rig.start_plinth()?;
         Ok(rig)
     }
 
     /// Starts Plinth's daemon, as after a reboot.
-    pub fn start_ours(&self) -> Result<()> {
+    pub fn start_plinth(&self) -> Result<()> {
         *self.node.borrow_mut() = Some(Node::start(&self.programs, &self.dir, None)?);
         Ok(())
     }
 
     /// Simulates a power loss of Plinth's host, which leaves operations in progress unfinished.
-    pub fn cut_ours(&self) -> Result<()> {
+    pub fn cut_plinth_power(&self) -> Result<()> {
         let mut node = self.node.take().context("Plinth's daemon is not running")?;
         node.kill()?;
         drop(node);
@@ -115,7 +115,8 @@ impl LvmKernelFixture {
 
     fn boot(&self) -> Result<GuestShell> {
         let disks = self.specs.iter().flat_map(|spec| (0..spec.disks).map(|n| self.disk(spec.name, n)));
-        let guest_config = GuestConfig { kept_disks: disks.collect(), ..GuestConfig::new(GUEST_LIFETIME) };
+        let guest_config =
+            GuestConfig { persistent_disks: disks.collect(), ..GuestConfig::new(GUEST_LIFETIME) };
         let conf = "devices { global_filter=[\"a|^/dev/vd|\",\"r|.*|\"] use_devicesfile=0 hints=\"none\" \
             obtain_device_list_from_udev=0 external_device_info_source=\"none\" }\n\
             global { use_lvmpolld=0 event_activation=0 notify_dbus=0 thin_check_executable=\"/sbin/thin_check\" }\n\
@@ -126,7 +127,7 @@ impl LvmKernelFixture {
     }
 
     /// Cuts the guest's power.
-    pub fn cut_kernel(&self) {
+    pub fn cut_kernel_power(&self) {
         self.shell.take();
     }
 
@@ -144,7 +145,7 @@ impl LvmKernelFixture {
     }
 
     /// Returns the disk's device name in the guest.
-    pub fn disk_there(&self, group: &str, number: usize) -> Result<String> {
+    pub fn guest_disk_name(&self, group: &str, number: usize) -> Result<String> {
         let before = self.specs.iter().take_while(|spec| spec.name != group).map(|spec| spec.disks);
         let letter = u8::try_from(before.sum::<usize>() + number)? + b'a';
         Ok(format!("/dev/vd{}", char::from(letter)))
@@ -165,10 +166,10 @@ impl LvmKernelFixture {
         if self.shell.borrow().is_some() {
             self.peer("lvm vgchange -an")?;
         }
-        let known = self.lvm(ActiveHost::Ours, "vgs --noheadings -o vg_name")?;
+        let known = self.lvm(ActiveHost::Plinth, "vgs --noheadings -o vg_name")?;
         known
             .split_whitespace()
-            .try_for_each(|group| self.lvm(ActiveHost::Ours, &format!("vgremove -f {group}")).map(drop))?;
+            .try_for_each(|group| self.lvm(ActiveHost::Plinth, &format!("vgremove -f {group}")).map(drop))?;
         self.specs.iter().try_for_each(|spec| self.create(spec.name))
     }
 
@@ -176,7 +177,7 @@ impl LvmKernelFixture {
     pub fn create(&self, group: &str) -> Result<()> {
         let disks = self.disks(group)?.map(|number| self.disk(group, number).display().to_string());
         let disks: Vec<String> = disks.collect();
-        self.lvm(ActiveHost::Ours, &format!("vgcreate -s 1M {group} {}", disks.join(" "))).map(drop)
+        self.lvm(ActiveHost::Plinth, &format!("vgcreate -s 1M {group} {}", disks.join(" "))).map(drop)
     }
 
     fn disks(&self, group: &str) -> Result<std::ops::Range<usize>> {
@@ -191,8 +192,8 @@ impl LvmKernelFixture {
         let written = self.with_node(|node| {
             let activate = ["-ay", "--activationmode", "degraded", group];
             node.command("vgchange").args(activate).success()?;
-            self.scatter(ActiveHost::Ours, volume, 8)?;
-            let sum = self.sum(ActiveHost::Ours, volume, None)?;
+            self.scatter(ActiveHost::Plinth, volume, 8)?;
+            let sum = self.checksum(ActiveHost::Plinth, volume, None)?;
             node.command("vgchange").args(["-an", group]).success()?;
             Ok(sum)
         });
@@ -238,11 +239,11 @@ impl LvmKernelFixture {
     }
 
     /// The checksum of a volume's data, or of its first blocks of 64 KiB.
-    pub fn sum(&self, side: ActiveHost, volume: &str, blocks: Option<usize>) -> Result<String> {
+    pub fn checksum(&self, side: ActiveHost, volume: &str, blocks: Option<usize>) -> Result<String> {
         let count = blocks.map(|blocks| blocks.to_string()).unwrap_or_default();
         let result = match side {
             ActiveHost::Kernel => self.peer(&format!("sum /dev/{volume} {count}"))?,
-            ActiveHost::Ours => self.attached(volume, |device| {
+            ActiveHost::Plinth => self.attached(volume, |device| {
                 let count = if count.is_empty() { count } else { format!("count={count}") };
                 let read =
                     format!("dd if={} bs=64k {count} iflag=direct status=none | md5sum", device.display());
@@ -255,7 +256,7 @@ impl LvmKernelFixture {
     /// Writes to scattered blocks of a volume.
     pub fn scatter(&self, side: ActiveHost, volume: &str, seed: u64) -> Result<()> {
         match side {
-            ActiveHost::Ours => self.attached(volume, |device| {
+            ActiveHost::Plinth => self.attached(volume, |device| {
                 pattern::scatter(device, seed, 100, pattern::size(device)? / 4096)
             }),
             ActiveHost::Kernel => {
@@ -266,7 +267,7 @@ impl LvmKernelFixture {
     }
 
     /// Waits until all RAID syncs and snapshot merges in a group have finished, then returns the report of its volumes.
-    pub fn settled(&self, side: ActiveHost, group: &str) -> Result<Vec<String>> {
+    pub fn report_when_idle(&self, side: ActiveHost, group: &str) -> Result<Vec<String>> {
         let line =
             format!("lvs --noheadings --units b --nosuffix --separator : -o {FIELDS} -O lv_name {group}");
         let mut lines = Vec::new();
@@ -279,33 +280,33 @@ impl LvmKernelFixture {
     }
 
     fn state(&self, side: ActiveHost, group: &str) -> Result<GroupState> {
-        let lines = self.settled(side, group)?;
+        let lines = self.report_when_idle(side, group)?;
         let mut sums = BTreeMap::new();
         for line in &lines {
             let mut fields = line.split(':');
             let name = fields.next().unwrap_or_default();
             // A pool has no data to read.
             if fields.nth(1).is_some_and(|attributes| !attributes.starts_with('t')) {
-                sums.insert(name.to_owned(), self.sum(side, &format!("{group}/{name}"), None)?);
+                sums.insert(name.to_owned(), self.checksum(side, &format!("{group}/{name}"), None)?);
             }
         }
         ensure!(!sums.is_empty(), "{group} has no volumes: {lines:?}");
-        Ok(GroupState { lines, sums })
+        Ok(GroupState { lines, checksums: sums })
     }
 
     /// Hands a group over to the side `to`, which must report the same state and read the same data.
-    pub fn give(&self, group: &str, to: ActiveHost) -> Result<()> {
-        let from = if to == ActiveHost::Ours { ActiveHost::Kernel } else { ActiveHost::Ours };
+    pub fn hand_over(&self, group: &str, to: ActiveHost) -> Result<()> {
+        let from = if to == ActiveHost::Plinth { ActiveHost::Kernel } else { ActiveHost::Plinth };
         let before = self.state(from, group).with_context(|| format!("{group}, before {to:?} has it"))?;
         self.lvm(from, &format!("vgchange -an {group}"))?;
-        self.take(group, to)?;
+        self.activate(group, to)?;
         let after = self.state(to, group).with_context(|| format!("{group}, once {to:?} has it"))?;
         ensure!(before == after, "{group} differs on {to:?}:\n{before:#?}\n{after:#?}");
         Ok(())
     }
 
     /// Activates a group that is inactive on both sides. On Plinth, also checks its on-disk metadata.
-    pub fn take(&self, group: &str, side: ActiveHost) -> Result<()> {
+    pub fn activate(&self, group: &str, side: ActiveHost) -> Result<()> {
         self.lvm(side, &format!("vgchange -ay {group}"))?;
         if side == ActiveHost::Kernel {
             return Ok(());
@@ -319,7 +320,7 @@ impl LvmKernelFixture {
     /// Reads an inactive LV directly from the disks. This also works for sub-LVs.
     pub fn raw(&self, group: &str, name: &str) -> Result<Vec<u8>> {
         let result = self.lvm(
-            ActiveHost::Ours,
+            ActiveHost::Plinth,
             &format!(
                 "lvs -a --segments --noheadings --units b --nosuffix -o lv_name,seg_size,devices {group}"
             ),
@@ -336,7 +337,7 @@ impl LvmKernelFixture {
                 .and_then(|location| location.split_once('('))
                 .context("expected DEVICE(EXTENT)")?;
             let start = self.lvm(
-                ActiveHost::Ours,
+                ActiveHost::Plinth,
                 &format!("pvs --noheadings --units b --nosuffix -o pe_start {path}"),
             )?;
             let at = start.trim().parse::<u64>()? + extent.parse::<u64>()? * EXTENT;

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use testkit::command::TestCommand;
 use testkit::wait::until;
 
-use super::fixture::ActiveHost::{self, Kernel, Ours};
+use super::fixture::ActiveHost::{self, Kernel, Plinth};
 use super::fixture::LvmKernelFixture;
 use super::lv_types::{SPECS, check_pool, same_images};
 use crate::case_group::step;
@@ -26,8 +26,10 @@ const BLOCKS_MIN: usize = 8;
 /// Runs all power loss scenarios.
 pub fn run(rig: &LvmKernelFixture) -> Result<()> {
     step("power loss: the kernel, during writes, a move and a merge", || kernel(rig))?;
-    step("power loss: Plinth, and the kernel takes over", || ours(rig))?;
-    step("power loss: the kernel, between the two commits that finish a move", || ending(rig))
+    step("power loss: Plinth, and the kernel takes over", || plinth_loses_power(rig))?;
+    step("power loss: the kernel, between the two commits that finish a move", || {
+        power_loss_at_pvmove_end(rig)
+    })
 }
 
 /// Creates new groups, active on Plinth.
@@ -44,13 +46,13 @@ fn prepare(rig: &LvmKernelFixture) -> Result<()> {
         "lvcreate -y -T -L 40M --poolmetadatasize 2M thin/pool",
         "lvcreate -y -V 8M --thinpool thin/pool -n one",
     ] {
-        rig.lvm(Ours, line)?;
+        rig.lvm(Plinth, line)?;
     }
     for (seed, volume) in (1..).zip(["plain/linear", "raid/r1", "cow/merged", "thin/one"]) {
-        rig.scatter(Ours, volume, seed)?;
+        rig.scatter(Plinth, volume, seed)?;
     }
-    rig.lvm(Ours, "lvcreate -y -kn -s -n shares thin/one")?;
-    SPECS.iter().try_for_each(|spec| rig.settled(Ours, spec.name).map(drop))
+    rig.lvm(Plinth, "lvcreate -y -kn -s -n shares thin/one")?;
+    SPECS.iter().try_for_each(|spec| rig.report_when_idle(Plinth, spec.name).map(drop))
 }
 
 /// Checksums of volumes that are not written.
@@ -58,7 +60,7 @@ type ExpectedChecksums = [(&'static str, String); 3];
 
 /// Returns the checksums that the volumes must keep, including those about to be moved or merged with their snapshots.
 fn expected_checksums(rig: &LvmKernelFixture, side: ActiveHost) -> Result<ExpectedChecksums> {
-    let sum = |volume: &str| rig.sum(side, volume, None);
+    let sum = |volume: &str| rig.checksum(side, volume, None);
     Ok([
         ("plain/linear", sum("plain/linear")?),
         ("cow/merged", sum("cow/back")?),
@@ -67,17 +69,17 @@ fn expected_checksums(rig: &LvmKernelFixture, side: ActiveHost) -> Result<Expect
 }
 
 /// Starts a snapshot merge and a pvmove. The power is cut before they finish.
-fn begin(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
+fn start_merge_and_pvmove(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
     let disk = match side {
-        Ours => rig.disk("plain", 0).display().to_string(),
-        Kernel => rig.disk_there("plain", 0)?,
+        Plinth => rig.disk("plain", 0).display().to_string(),
+        Kernel => rig.guest_disk_name("plain", 0)?,
     };
     rig.lvm(side, "lvconvert -b --merge cow/back")?;
     rig.lvm(side, &format!("pvmove -b -n linear {disk}")).map(drop)
 }
 
 /// Waits until the pvmove has finished.
-fn moved(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
+fn wait_for_pvmove(rig: &LvmKernelFixture, side: ActiveHost) -> Result<()> {
     if side == Kernel {
         // lvm2 resumes a move only on request.
         rig.lvm(Kernel, "pvmove -i 1")?;
@@ -105,24 +107,24 @@ fn check(
 ) -> Result<()> {
     for spec in SPECS {
         rig.lvm(side, &format!("vgchange -ay {}", spec.name))?;
-        if side == Ours {
+        if side == Plinth {
             // The power may have failed between writing two copies of the metadata.
-            rig.lvm(Ours, &format!("vgck --updatemetadata {}", spec.name))?;
-            rig.lvm(Ours, &format!("vgck {}", spec.name))?;
+            rig.lvm(Plinth, &format!("vgck --updatemetadata {}", spec.name))?;
+            rig.lvm(Plinth, &format!("vgck {}", spec.name))?;
         }
     }
     for spec in SPECS {
-        rig.settled(side, spec.name)?;
+        rig.report_when_idle(side, spec.name)?;
     }
     for (volume, blocks) in synced {
         let all: String = (0..*blocks).map(block).collect();
         let expected = TestCommand::new("md5sum").input(&all).success()?.stdout;
-        let found = rig.sum(side, volume, Some(*blocks))?;
+        let found = rig.checksum(side, volume, Some(*blocks))?;
         ensure!(expected.starts_with(&found), "{volume} lacks some of the {blocks} synced blocks");
     }
-    moved(rig, side)?;
+    wait_for_pvmove(rig, side)?;
     for (volume, sum) in checksums {
-        ensure!(rig.sum(side, volume, None)? == *sum, "the data of {volume} has changed");
+        ensure!(rig.checksum(side, volume, None)? == *sum, "the data of {volume} has changed");
     }
     for spec in SPECS {
         rig.lvm(side, &format!("vgchange -an {}", spec.name))?;
@@ -134,8 +136,8 @@ fn check(
 fn kernel(rig: &LvmKernelFixture) -> Result<()> {
     prepare(rig)?;
     for spec in SPECS {
-        rig.lvm(Ours, &format!("vgchange -an {}", spec.name))?;
-        rig.take(spec.name, Kernel)?;
+        rig.lvm(Plinth, &format!("vgchange -an {}", spec.name))?;
+        rig.activate(spec.name, Kernel)?;
     }
     let checksums = expected_checksums(rig, Kernel)?;
     for (number, volume) in VOLUMES.iter().enumerate() {
@@ -148,36 +150,36 @@ fn kernel(rig: &LvmKernelFixture) -> Result<()> {
         Ok(has_enough.then_some(counts))
     };
     until(Duration::from_secs(60), "all volumes have some blocks", counts)?;
-    begin(rig, Kernel)?;
+    start_merge_and_pvmove(rig, Kernel)?;
     let synced = until(Duration::from_secs(10), "all volumes still have their blocks", counts)?;
     let synced = VOLUMES.iter().map(ToString::to_string).zip(synced).collect();
-    rig.cut_kernel();
-    check(rig, Ours, &checksums, &synced)
+    rig.cut_kernel_power();
+    check(rig, Plinth, &checksums, &synced)
 }
 
 /// Cuts the power between the two commits that end a pvmove. lvm2 stops at that point if the move's LV is open.
-fn ending(rig: &LvmKernelFixture) -> Result<()> {
+fn power_loss_at_pvmove_end(rig: &LvmKernelFixture) -> Result<()> {
     rig.renew()?;
-    rig.lvm(Ours, "lvcreate -y -L 4M -n linear plain")?;
-    rig.scatter(Ours, "plain/linear", 1)?;
-    let checksums = rig.sum(Ours, "plain/linear", None)?;
-    rig.lvm(Ours, "vgchange -an plain")?;
-    rig.take("plain", Kernel)?;
-    let (disk, hold) = (rig.disk_there("plain", 0)?, "/dev/mapper/plain-pvmove0");
+    rig.lvm(Plinth, "lvcreate -y -L 4M -n linear plain")?;
+    rig.scatter(Plinth, "plain/linear", 1)?;
+    let checksums = rig.checksum(Plinth, "plain/linear", None)?;
+    rig.lvm(Plinth, "vgchange -an plain")?;
+    rig.activate("plain", Kernel)?;
+    let (disk, hold) = (rig.guest_disk_name("plain", 0)?, "/dev/mapper/plain-pvmove0");
     rig.peer(&format!(
         "(until [ -e {hold} ]; do sleep 0.1; done; sleep 600 <{hold}) >/dev/null 2>&1 & true"
     ))?;
     let output =
         rig.peer(&format!("lvm pvmove --config activation/retry_deactivation=0 -i +3 {disk} 2>&1 || true"))?;
-    rig.cut_kernel();
-    let left = rig.lvm(Ours, "lvs -a --noheadings -o lv_name,segtype plain")?;
+    rig.cut_kernel_power();
+    let left = rig.lvm(Plinth, "lvs -a --noheadings -o lv_name,segtype plain")?;
     ensure!(
         left.contains("pvmove0") && left.contains("error"),
         "lvm2 left an unexpected state:\n{output}\n{left}"
     );
-    rig.lvm(Ours, "vgchange -ay plain")?;
-    moved(rig, Ours)?;
-    ensure!(rig.sum(Ours, "plain/linear", None)? == checksums, "the data of plain/linear has changed");
+    rig.lvm(Plinth, "vgchange -ay plain")?;
+    wait_for_pvmove(rig, Plinth)?;
+    ensure!(rig.checksum(Plinth, "plain/linear", None)? == checksums, "the data of plain/linear has changed");
     Ok(())
 }
 
@@ -194,9 +196,9 @@ fn count_up(device: &Path, synced: &AtomicUsize) -> Result<()> {
     Ok(())
 }
 
-fn ours(rig: &LvmKernelFixture) -> Result<()> {
+fn plinth_loses_power(rig: &LvmKernelFixture) -> Result<()> {
     prepare(rig)?;
-    let checksums = expected_checksums(rig, Ours)?;
+    let checksums = expected_checksums(rig, Plinth)?;
     let devices = VOLUMES.iter().map(|volume| rig.attach(volume)).collect::<Result<Vec<_>>>()?;
     let counts: Vec<AtomicUsize> = devices.iter().map(|_| AtomicUsize::new(0)).collect();
     std::thread::scope(|scope| -> Result<()> {
@@ -206,12 +208,12 @@ fn ours(rig: &LvmKernelFixture) -> Result<()> {
         let enough = until(Duration::from_secs(60), "all volumes have some blocks", || {
             Ok(counts.iter().all(|count| count.load(Ordering::SeqCst) >= BLOCKS_MIN).then_some(()))
         });
-        let enough = enough.and_then(|()| begin(rig, Ours));
-        rig.cut_ours()?;
+        let enough = enough.and_then(|()| start_merge_and_pvmove(rig, Plinth));
+        rig.cut_plinth_power()?;
         writers.into_iter().try_for_each(|writer| writer.join().ok().context("a writer panicked")?)?;
         enough
     })?;
-    rig.start_ours()?;
+    rig.start_plinth()?;
     let synced =
         std::iter::zip(VOLUMES, counts).map(|(volume, count)| (volume.to_owned(), count.into_inner()));
     check(rig, Kernel, &checksums, &synced.collect())

@@ -40,8 +40,8 @@ pub struct Director {
     pub node: Option<Node>,
     /// The director's network.
     pub net: LvsNetwork,
-    who: Forwarder,
-    _folder: tempfile::TempDir,
+    forwarder: Forwarder,
+    _directory: tempfile::TempDir,
 }
 
 impl Director {
@@ -62,7 +62,7 @@ impl Director {
             ours.plinth(&["lvs", "path", &format!("--{}", who.name())])?.success()?;
             node = Some(ours);
         }
-        Ok(Director { node, net, who, _folder: directory })
+        Ok(Director { node, net, forwarder: who, _directory: directory })
     }
 
     /// Runs a program of the host in the director's namespace.
@@ -71,11 +71,11 @@ impl Director {
             .args(line.split_whitespace())
             .input(input)
             .limit(COMMAND_TIMEOUT);
-        self.net.director.inside(|| run.output())
+        self.net.director.run_inside(|| run.output())
     }
 
     /// Runs the director's ipvsadm, which may fail.
-    pub fn call(&self, line: &str, input: &str) -> Result<Output> {
+    pub fn ipvsadm(&self, line: &str, input: &str) -> Result<Output> {
         match &self.node {
             None => self.run("ipvsadm", line, input),
             Some(node) => node
@@ -88,8 +88,8 @@ impl Director {
     }
 
     /// Runs the director's ipvsadm, which must succeed without warnings, and returns its output.
-    pub fn ask(&self, line: &str, input: &str) -> Result<String> {
-        let result = self.call(line, input)?;
+    pub fn ipvsadm_ok(&self, line: &str, input: &str) -> Result<String> {
+        let result = self.ipvsadm(line, input)?;
         ensure!(
             result.ok() && result.stderr.is_empty(),
             "ipvsadm {line}: {:?}: {}\n{input}",
@@ -101,21 +101,22 @@ impl Director {
 
     /// Checks that the client-side interface has its BPF program at the requested hook.
     pub fn check_path(&self) -> Result<()> {
-        let Some(node) = self.node.as_ref().filter(|_| matches!(self.who, Forwarder::Tc | Forwarder::Xdp))
+        let Some(node) =
+            self.node.as_ref().filter(|_| matches!(self.forwarder, Forwarder::Tc | Forwarder::Xdp))
         else {
             return Ok(());
         };
         let result = node.plinth(&["lvs", "status", "--json"])?.success()?.stdout;
         let squeezed: String = result.split_whitespace().collect();
         ensure!(
-            squeezed.contains(&format!("[\"eth0\",\"{}\",", self.who.name())),
+            squeezed.contains(&format!("[\"eth0\",\"{}\",", self.forwarder.name())),
             "eth0 uses a different data path: {result:.3000}"
         );
         Ok(())
     }
 
     /// Adds the tail of the daemon's log to `done` if it is an error.
-    pub fn explained<T>(&self, done: Result<T>) -> Result<T> {
+    pub fn with_log_tail<T>(&self, done: Result<T>) -> Result<T> {
         match &self.node {
             Some(node) => done.with_context(|| format!("plinthd's log:\n{}\n", tail(node.log(), 15))),
             None => done,
@@ -124,7 +125,7 @@ impl Director {
 }
 
 /// Formats the first difference between two outputs.
-pub fn difference(title: &str, stock: &str, ours: &str) -> String {
+pub fn first_difference(title: &str, stock: &str, ours: &str) -> String {
     let (stock, ours): (Vec<&str>, Vec<&str>) = (stock.split('\n').collect(), ours.split('\n').collect());
     let at = (0..stock.len().max(ours.len())).find(|n| stock.get(*n) != ours.get(*n)).unwrap_or(0);
     let shown = |lines: &[&str]| {
@@ -140,7 +141,7 @@ pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
     for (title, result) in ours {
         let (_, wanted) =
             stock.iter().find(|(own, _)| own == title).with_context(|| format!("stock lacks: {title}"))?;
-        differences.extend((wanted != result).then(|| difference(title, wanted, result)));
+        differences.extend((wanted != result).then(|| first_difference(title, wanted, result)));
     }
     if !differences.is_empty() {
         bail!("{} of {} differ:{}", differences.len(), ours.len(), differences.concat());

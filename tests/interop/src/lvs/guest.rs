@@ -49,11 +49,11 @@ pub fn play(part: TestSection, forwarder: Forwarder, connections: u16) -> Result
         TestSection::Schedulers => scenarios::play(&director, scenarios::SCHEDULERS, Some(connections)),
         TestSection::Ways => director
             .net
-            .end_tunnels()
+            .create_tunnel_endpoints()
             .and_then(|()| scenarios::play(&director, scenarios::FORWARDING_METHODS, None)),
         TestSection::Driven => kernel_ipvs::play(&mut director).map(|()| Transcript::new()),
     };
-    director.explained(done)
+    director.with_log_tail(done)
 }
 
 #[derive(Parser)]
@@ -86,7 +86,7 @@ impl LvsGuest {
     pub fn boot(logs: &Path) -> Result<LvsGuest> {
         let image = image::prepare()?;
         let scratch = tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?;
-        let mut programs = stock()?;
+        let mut programs = stock_ipvsadm_files()?;
         for name in ["nft", "ethtool", "nsenter"] {
             programs.push(find_program(name).with_context(|| format!("{name} is not installed"))?);
         }
@@ -114,7 +114,7 @@ impl LvsGuest {
 }
 
 /// Returns the paths of Debian's ipvsadm and of its libraries that the host lacks.
-fn stock() -> Result<Vec<PathBuf>> {
+fn stock_ipvsadm_files() -> Result<Vec<PathBuf>> {
     let program = |root: &Path| {
         ["sbin", "usr/sbin"].map(|d| root.join(d).join("ipvsadm")).into_iter().find(|p| p.is_file())
     };

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::director::{Director, Transcript, difference};
+use super::director::{Director, Transcript, first_difference};
 
 /// Returns each call, with a reason if Plinth's output is intended to differ.
 fn calls() -> impl Iterator<Item = (&'static str, Option<&'static str>)> {
@@ -16,7 +16,7 @@ pub fn play(director: &Director) -> Result<Transcript> {
     let run_call = |(call, _): (&str, _)| {
         let (line, input) = call.split_once(" < ").unwrap_or((call, ""));
         let input = if input == "saved" { saved.clone() } else { input.replace(';', "\n") + "\n" };
-        let result = director.call(line.trim_start_matches("ipvsadm"), &input)?;
+        let result = director.ipvsadm(line.trim_start_matches("ipvsadm"), &input)?;
         if line == "-Sn" {
             saved.clone_from(&result.stdout);
         }
@@ -42,7 +42,7 @@ pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
             }
             Some(reason) if has_same_status != reason.starts_with("status:") => {}
             None if stock == ours => {}
-            _ => faults += &difference(call, stock, ours),
+            _ => faults += &first_difference(call, stock, ours),
         }
     }
     ensure!(faults.is_empty(), "of {count} calls:{faults}");

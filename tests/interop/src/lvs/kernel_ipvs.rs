@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use super::director::{Director, difference};
+use super::director::{Director, first_difference};
 use super::traffic::Servers;
 
 const TABLE: &str = "\
@@ -21,50 +21,51 @@ const TABLE: &str = "\
 --start-daemon backup --mcast-interface eth1 --mcast-group ff02::81 --mcast-port 9000 --mcast-ttl 3
 ";
 
-fn agree(director: &Director) -> Result<()> {
+fn assert_tables_match(director: &Director) -> Result<()> {
     let listings = "-Ln --tun-info\n-Ln --thresholds\n-L --timeout\n-L --daemon\n";
-    let (stock, ours) = (director.run("ipvsadm", "-R", listings)?.text(), director.ask("-R", listings)?);
-    ensure!(stock == ours, "{}", difference("the table", &stock, &ours));
+    let (stock, ours) =
+        (director.run("ipvsadm", "-R", listings)?.text(), director.ipvsadm_ok("-R", listings)?);
+    ensure!(stock == ours, "{}", first_difference("the table", &stock, &ours));
     Ok(())
 }
 
 /// A client that reuses its port must move off a drained server, although ip_vs has no drain operation.
 fn drain(director: &Director) -> Result<()> {
     let (from, to) = ("10.8.0.1:5000", "10.6.0.2:53");
-    director.ask(
+    director.ipvsadm_ok(
         "-R",
         &format!("-A -u {to} -s fo\n-a -u {to} -r 10.9.1.2:80 -m -w 2\n-a -u {to} -r 10.9.2.2:80 -m\n"),
     )?;
     let (servers, node) =
         (Servers::start(&director.net)?, director.node.as_ref().context("stock has no daemon")?);
-    let server = || director.net.client.inside(|| servers.ask(from.parse()?, to.parse()?));
+    let server = || director.net.client.run_inside(|| servers.exchange_datagram(from.parse()?, to.parse()?));
     ensure!(server()? == Some(1), "the server with the higher weight was not chosen first");
     let result = node.plinth(&["lvs", "explain", &format!("udp:{to}"), from, "--json"])?.success()?.stdout;
     ensure!(result.contains(from) && result.contains("expires_ms"), "explain finds no connection: {result}");
     node.plinth(&["lvs", "drain", "10.9.1.2:80", "--no-wait"])?.success()?;
     ensure!(server()? == Some(2), "the client still uses a drained server");
     node.plinth(&["lvs", "undrain", "10.9.1.2:80"])?.success()?;
-    agree(director).context("after a drain")
+    assert_tables_match(director).context("after a drain")
 }
 
 /// Fills the table, kills the daemon, and empties the table.
 pub fn play(director: &mut Director) -> Result<()> {
-    director.ask("-R", TABLE)?;
-    agree(director)?;
-    let result = director.call("-a -t 10.6.0.1:443 -r 10.9.4.2 --fullnat", "")?;
+    director.ipvsadm_ok("-R", TABLE)?;
+    assert_tables_match(director)?;
+    let result = director.ipvsadm("-a -t 10.6.0.1:443 -r 10.9.4.2 --fullnat", "")?;
     ensure!(
         result.code == Some(255) && result.stderr.contains("does not support full NAT"),
         "full NAT: {}",
         result.text()
     );
     drain(director)?;
-    let saved = director.ask("-Sn", "")?;
+    let saved = director.ipvsadm_ok("-Sn", "")?;
     let node = director.node.as_mut().context("stock has no daemon")?;
     node.kill()?;
     node.launch()?;
-    let restored = director.ask("-Sn", "")?;
-    ensure!(restored == saved, "{}", difference("the table of the next daemon", &saved, &restored));
-    agree(director).context("after kill -9")?;
-    director.ask("-R", "--stop-daemon master\n--stop-daemon backup\n-C\n")?;
-    agree(director).context("emptied")
+    let restored = director.ipvsadm_ok("-Sn", "")?;
+    ensure!(restored == saved, "{}", first_difference("the table of the next daemon", &saved, &restored));
+    assert_tables_match(director).context("after kill -9")?;
+    director.ipvsadm_ok("-R", "--stop-daemon master\n--stop-daemon backup\n-C\n")?;
+    assert_tables_match(director).context("emptied")
 }

@@ -64,7 +64,7 @@ impl LvsNetwork {
                 std::fs::write(format!("/proc/sys/net/{path}"), value).context(path.to_string())
             };
             let namespace = Namespace::new(label)?;
-            namespace.inside(|| SETTINGS.iter().try_for_each(set))?;
+            namespace.run_inside(|| SETTINGS.iter().try_for_each(set))?;
             Ok(namespace)
         };
         let servers = (1..=SERVERS).map(|n| host(&format!("server{n}"))).collect::<Result<_>>()?;
@@ -104,7 +104,7 @@ impl LvsNetwork {
 
     /// Creates the kernel's tunnel endpoints on the servers, which needs a kernel that supports them. All servers accept GUE and
     /// IP-in-IP for both address families. The second accepts GRE only with a checksum, and the others only without.
-    pub fn end_tunnels(&self) -> Result<()> {
+    pub fn create_tunnel_endpoints(&self) -> Result<()> {
         for n in 1..=SERVERS {
             let checksum = if n == 2 { " icsum" } else { "" };
             let script = format!(
@@ -124,7 +124,7 @@ impl LvsNetwork {
         let table =
             "table inet calm { chain out { type filter hook output priority 0; tcp flags rst drop; }; }";
         let nft = || TestCommand::new("nft").arg(table).limit(COMMAND_TIMEOUT).success();
-        self.endpoints().try_for_each(|host| host.inside(nft).map(drop))
+        self.endpoints().try_for_each(|host| host.run_inside(nft).map(drop))
     }
 
     /// Configures the veth peers as XDP requires: with complete checksums, and a queue for redirected frames.
@@ -135,6 +135,6 @@ impl LvsNetwork {
                 .limit(COMMAND_TIMEOUT)
                 .success()
         };
-        self.endpoints().try_for_each(|host| host.inside(ethtool).map(drop))
+        self.endpoints().try_for_each(|host| host.run_inside(ethtool).map(drop))
     }
 }

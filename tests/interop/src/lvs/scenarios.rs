@@ -79,10 +79,10 @@ struct ScenarioRun<'a> {
     /// The scenario's number, from 1. It is used as the firewall mark and as part of the addresses.
     number: u8,
     random: u64,
-    held: Vec<ConnectionEnds>,
+    open_connections: Vec<ConnectionEnds>,
     opened: u16,
     /// The server of each connection, with 50 connections per line.
-    seen: String,
+    server_sequence: String,
 }
 
 impl ScenarioRun<'_> {
@@ -125,7 +125,7 @@ impl ScenarioRun<'_> {
     }
 
     fn change(&self, changes: &[(&str, u8, &str)]) -> Result<()> {
-        self.director.ask("-R", &self.lines(changes)).map(drop)
+        self.director.ipvsadm_ok("-R", &self.lines(changes)).map(drop)
     }
 
     /// Returns the lines that create the service. If `has_changes` is true, the fourth server is added later.
@@ -148,13 +148,13 @@ impl ScenarioRun<'_> {
             let (from, to) = (SocketAddr::new(client, 10_000 + self.opened), self.service(host));
             let server = self
                 .connection(from, to, bytes)
-                .with_context(|| format!("from {from} to {to}, after {}", self.seen))?;
+                .with_context(|| format!("from {from} to {to}, after {}", self.server_sequence))?;
             self.opened += 1;
-            self.seen.push(server.map_or('-', |n| char::from(b'0' + n)));
-            self.seen.extend(self.opened.is_multiple_of(50).then_some('\n'));
-            if self.below(3) > 0 && !self.held.is_empty() {
-                let (which, server_first) = (self.below(self.held.len()), self.below(2) == 0);
-                self.held.swap_remove(which).close(server_first)?;
+            self.server_sequence.push(server.map_or('-', |n| char::from(b'0' + n)));
+            self.server_sequence.extend(self.opened.is_multiple_of(50).then_some('\n'));
+            if self.below(3) > 0 && !self.open_connections.is_empty() {
+                let (which, server_first) = (self.below(self.open_connections.len()), self.below(2) == 0);
+                self.open_connections.swap_remove(which).close(server_first)?;
             }
         }
         Ok(())
@@ -162,14 +162,14 @@ impl ScenarioRun<'_> {
 
     fn connection(&mut self, from: SocketAddr, to: SocketAddr, bytes: usize) -> Result<Option<u8>> {
         if self.has("-u") {
-            return self.servers.ask(from, to);
+            return self.servers.exchange_datagram(from, to);
         }
         let Some(mut pair) = self.servers.connect(from, to)? else { return Ok(None) };
         if bytes > 0 {
             pair.exchange(bytes)?;
         }
         let server = pair.server;
-        self.held.push(pair);
+        self.open_connections.push(pair);
         Ok(Some(server))
     }
 
@@ -188,7 +188,7 @@ impl ScenarioRun<'_> {
             ("-e", 3, if self.has("-p") { "-w 1" } else { "-w 0" }),
         ])?;
         self.connections(part, 0)?;
-        for pair in self.held.extract_if(.., |pair| pair.server == 4) {
+        for pair in self.open_connections.extract_if(.., |pair| pair.server == 4) {
             pair.close(false)?;
         }
         self.change(&[("-d", 4, ""), ("-e", 3, "-w 30")])?;
@@ -198,7 +198,7 @@ impl ScenarioRun<'_> {
     /// Summarises the `-c` listing as row counts by state and server, and a digest of all rows. Plinth's templates are never
     /// ASSURED.
     fn listed(&self) -> Result<String> {
-        let listing = self.director.ask("-Lnc", "")?.replace("ASSURED", "NONE");
+        let listing = self.director.ipvsadm_ok("-Lnc", "")?.replace("ASSURED", "NONE");
         let is_own = |client: &str| match client.parse().map(|client: SocketAddr| client.ip()) {
             Ok(IpAddr::V4(ip)) => ip.octets()[2] == self.number,
             Ok(IpAddr::V6(ip)) => ip.octets()[14] == self.number,
@@ -222,19 +222,19 @@ impl ScenarioRun<'_> {
     }
 
     /// Waits for the counters and returns them. ip_vs sums them only every two seconds.
-    fn counted(&self) -> Result<String> {
-        let replies = self.seen.chars().filter(char::is_ascii_digit).count().to_string();
+    fn wait_for_counters(&self) -> Result<String> {
+        let replies = self.server_sequence.chars().filter(char::is_ascii_digit).count().to_string();
         let line = format!("-Ln {} --stats --exact", self.key());
         let mut output = String::new();
         let summed = until(COMMAND_TIMEOUT / 4, "all replies are counted", || {
-            output = self.director.ask(&line, "")?;
+            output = self.director.ipvsadm_ok(&line, "")?;
             std::thread::sleep(std::time::Duration::from_millis(200));
             let packets = output.lines().nth(2).and_then(|row| row.split_whitespace().nth(4));
             Ok((packets == Some(&replies)).then_some(()))
         });
         summed.context(output)?;
         // Query again, because the servers' sums may be updated after the service's.
-        self.director.ask(&line, "")
+        self.director.ipvsadm_ok(&line, "")
     }
 
     fn run(&mut self, count: Option<u16>) -> Result<Vec<(&'static str, String)>> {
@@ -242,13 +242,14 @@ impl ScenarioRun<'_> {
             Some(count) => self.with_changes(count)?,
             None => self.connections(FORWARDING_LOAD.0, FORWARDING_LOAD.1)?,
         }
-        let table = self.director.ask(&format!("-Ln {} --persistent-conn --nosort", self.key()), "")?;
-        let mut seen = vec![("servers", self.seen.clone()), ("table", table)];
+        let table =
+            self.director.ipvsadm_ok(&format!("-Ln {} --persistent-conn --nosort", self.key()), "")?;
+        let mut seen = vec![("servers", self.server_sequence.clone()), ("table", table)];
         if usize::from(self.number) <= LISTED_SCENARIOS {
             seen.push(("connections", self.listed()?));
         }
         if self.has("-u") {
-            seen.push(("counters", self.counted()?));
+            seen.push(("counters", self.wait_for_counters()?));
         }
         Ok(seen)
     }
@@ -282,17 +283,18 @@ pub fn play(director: &Director, plays: &[Scenario], count: Option<u16>) -> Resu
             play: *play,
             number,
             random: number.into(),
-            held,
+            open_connections: held,
             opened: 0,
-            seen,
+            server_sequence: seen,
         }
     };
     let stages: Vec<ScenarioRun<'_>> = (1..).zip(plays).map(stage).collect();
-    director.ask("-R", &stages.iter().map(|stage| stage.beginning(count.is_some())).collect::<String>())?;
+    director
+        .ipvsadm_ok("-R", &stages.iter().map(|stage| stage.beginning(count.is_some())).collect::<String>())?;
     let mut transcript = Transcript::new();
     for mut stage in stages {
         let name = format!("scenario {} ({} {})", stage.number, stage.play.0, stage.play.1.join(", "));
-        let seen = director.net.client.inside(|| stage.run(count)).context(name.clone())?;
+        let seen = director.net.client.run_inside(|| stage.run(count)).context(name.clone())?;
         transcript.extend(seen.into_iter().map(|(what, output)| (format!("{name}: {what}"), output)));
     }
     director.check_path()?;

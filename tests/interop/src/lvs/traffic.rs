@@ -62,7 +62,7 @@ impl Servers {
     /// Opens the listening sockets of all servers.
     pub fn start(net: &LvsNetwork) -> Result<Servers> {
         let any = (Ipv6Addr::UNSPECIFIED, PORT);
-        let both = |n| net.server(n).inside(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)));
+        let both = |n| net.server(n).run_inside(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)));
         let (tcp, udp) = (1..=SERVERS).map(both).collect::<Result<_>>()?;
         Ok(Servers { tcp, udp })
     }
@@ -93,7 +93,7 @@ impl Servers {
     }
 
     /// Sends a datagram and its reply. Returns the number of the server, or `None` if the datagram is refused.
-    pub fn ask(&self, from: SocketAddr, to: SocketAddr) -> Result<Option<u8>> {
+    pub fn exchange_datagram(&self, from: SocketAddr, to: SocketAddr) -> Result<Option<u8>> {
         let (client, mut bytes) = (UdpSocket::bind(from)?, [0; 64]);
         client.connect(to)?;
         client.set_read_timeout(Some(SOCKET_TIMEOUT))?;

@@ -111,7 +111,7 @@ impl Drop for RunningContainer {
 /// Runs the case on the Debian in `base`, with the package in `job`.
 pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
     apt::require(&[("buildah", "buildah"), ("golang-github-containers-common", DEFAULT_PROFILE)])?;
-    let (star, dir) = (StarNetwork::make(2)?, scratch.join("container"));
+    let (star, dir) = (StarNetwork::create(2)?, scratch.join("container"));
     for subdirectory in ["state", "disks", "tgt", "keys"] {
         fs::create_dir_all(dir.join(subdirectory))?;
     }

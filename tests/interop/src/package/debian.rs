@@ -31,7 +31,7 @@ fn cached(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathB
 }
 
 /// Returns a bootable system with systemd. Its apt cache contains [`REPLACED_PACKAGES`] and their dependencies.
-pub fn whole() -> Result<PathBuf> {
+pub fn bootable_system() -> Result<PathBuf> {
     cached("whole", |root, archive, release| {
         apt::require(&[("debootstrap", "debootstrap")])?;
         let words = ["--variant=minbase", &format!("--include={FULL_SYSTEM_PACKAGES}"), release];
@@ -58,7 +58,7 @@ pub fn whole() -> Result<PathBuf> {
 
 /// Returns a system that builds in seconds, because a few packages are unpacked and none is configured. Its apt cache contains
 /// the package files of [`REPLACED_PACKAGES`], without their dependencies.
-pub fn bare() -> Result<PathBuf> {
+pub fn minimal_system() -> Result<PathBuf> {
     cached("bare", |root, _, _| {
         let make = || {
             let script = TestCommand::online("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);

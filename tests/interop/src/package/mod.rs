@@ -53,15 +53,17 @@ pub fn register(suite: &mut Suite<'_>) {
     add("deb_coexists_with_unpacked_stock_packages", |job, dir| in_chroot(false, job, dir, NAMES));
     add("deb_coexists_with_installed_stock_packages", |job, dir| in_chroot(true, job, dir, NAMES));
     add("rpm_installs_upgrades_and_erases", |job, dir| in_chroot(false, job, dir, RPM));
-    add("container_serves_as_target_and_witness", |job, dir| container::run(&debian::bare()?, job, dir));
+    add("container_serves_as_target_and_witness", |job, dir| {
+        container::run(&debian::minimal_system()?, job, dir)
+    });
     add("qemu_upgrades_under_load_reboots_and_purges", |job, dir| {
-        systemd_guest::run(&debian::whole()?, job, dir, &logs()?)
+        systemd_guest::run(&debian::bootable_system()?, job, dir, &logs()?)
     });
 }
 
 /// Runs `script` in a chroot of [`debian::whole`] or [`debian::bare`], with the packages in `job`.
 fn in_chroot(is_whole: bool, job: &Path, dir: &Path, script: &str) -> Result<()> {
-    let root = if is_whole { debian::whole()? } else { debian::bare()? };
+    let root = if is_whole { debian::bootable_system()? } else { debian::minimal_system()? };
     let (log, overlay) = (logs()?.join("chroot.log"), dir.join("chroot"));
     fs::create_dir(&overlay)?;
     let script = format!("{LIBRARY}others='{}' whole={is_whole}\n{script}", debian::REPLACED_PACKAGES);

@@ -67,8 +67,8 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
         memory_mib: 1536,
         forwards: vec![(remote.port(), 7789), (portal.port(), 3260)],
         disks: vec![jobs],
-        kept_disks: vec![root, own],
-        bare: true,
+        persistent_disks: vec![root, own],
+        runs_as_init: true,
         ..GuestConfig::new(GUEST_LIFETIME)
     };
     let boot = |name: &str| {
@@ -80,7 +80,7 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
     through_the_upgrade(&mut guest, &peer, &portal.to_string())?;
     guest.mark("switched off", GUEST_LIFETIME)?;
     guest.finish()?;
-    [dir.join("lun1.img"), copy].iter().try_for_each(|disk| was_unmounted(disk))?;
+    [dir.join("lun1.img"), copy].iter().try_for_each(|disk| assert_cleanly_unmounted(disk))?;
     let mut guest = boot("second")?;
     guest.mark("the RPM", GUEST_LIFETIME)?;
     guest.finish()
@@ -95,7 +95,7 @@ fn through_the_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<(
     let (end, ended) = channel();
     let written = std::thread::scope(|scope| {
         let writer = scope.spawn(move || write_until(device, &ended));
-        let upgraded = guest.say("logged in").and_then(|()| guest.mark("upgraded", GUEST_LIFETIME));
+        let upgraded = guest.send("logged in").and_then(|()| guest.mark("upgraded", GUEST_LIFETIME));
         drop(end);
         upgraded.and(writer.join().map_err(|_| anyhow!("a thread panicked"))?)
     })?;
@@ -107,7 +107,7 @@ fn through_the_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<(
     );
     println!("       {written} writes of the host's session survived the upgrade");
     peer.logout(GUEST_IQN, portal)?;
-    guest.say("logged out")
+    guest.send("logged out")
 }
 
 fn dd() -> TestCommand {
@@ -133,7 +133,7 @@ fn write_until(device: &Path, ended: &Receiver<()>) -> Result<usize> {
 }
 
 /// Checks that the ext4 in `disk` needs no recovery and contains the last data written.
-fn was_unmounted(disk: &Path) -> Result<()> {
+fn assert_cleanly_unmounted(disk: &Path) -> Result<()> {
     let debugfs = |request| {
         TestCommand::new("debugfs").args(["-R", request]).arg(disk).success().map(|result| result.stdout)
     };

@@ -53,7 +53,7 @@ struct Call<'a> {
 
 impl Call<'_> {
     /// Returns the call's arguments for `tool`, operating on `file`.
-    fn words(&self, tool: &str, file: &str) -> Vec<String> {
+    fn args(&self, tool: &str, file: &str) -> Vec<String> {
         let of_agents = ["standards", "agents", "list", "describe"]
             .iter()
             .any(|word| self.line.starts_with(&format!("resource {word}")));
@@ -70,7 +70,7 @@ impl Call<'_> {
     }
 }
 
-fn calls(text: &str) -> Result<Vec<Call<'_>>> {
+fn parse_calls(text: &str) -> Result<Vec<Call<'_>>> {
     let (mut all, mut reason) = (Vec::new(), None);
     for line in text.lines() {
         if line.starts_with('#') {
@@ -88,7 +88,7 @@ fn calls(text: &str) -> Result<Vec<Call<'_>>> {
 }
 
 /// Formats a result as it appears in a transcript.
-fn written((code, out, err): &CallOutput) -> String {
+fn format_result((code, out, err): &CallOutput) -> String {
     let json = serde_json::from_str::<serde_json::Value>(out).ok().filter(serde_json::Value::is_object);
     let out = json.map_or_else(|| out.clone(), |json| json.to_string());
     let lines =
@@ -97,7 +97,7 @@ fn written((code, out, err): &CallOutput) -> String {
 }
 
 /// Installs the agents that both sides use under `root`.
-fn put_agents(root: &Path) -> Result<()> {
+fn install_agents(root: &Path) -> Result<()> {
     let ocf =
         ["shop/Thing", "shop/Pair", "heartbeat/Plain"].map(|agent| format!("usr/lib/ocf/resource.d/{agent}"));
     for agent in ocf.iter().map(String::as_str).chain(["usr/sbin/fence_plinth"]).map(|agent| root.join(agent))
@@ -125,12 +125,12 @@ pub fn register<'a>(suite: &mut Suite<'a>, args: &'a Args) {
 }
 
 fn record(stock: &stock::StockTools, tool: &str, old: &str) -> Result<String> {
-    let (calls, mut text) = (calls(old)?, String::new());
+    let (calls, mut text) = (parse_calls(old)?, String::new());
     let outputs =
-        stock.ask(tool, &calls.iter().map(|call| call.words(tool, stock::CIB)).collect::<Vec<_>>())?;
+        stock.run_calls(tool, &calls.iter().map(|call| call.args(tool, stock::CIB)).collect::<Vec<_>>())?;
     for (call, output) in calls.iter().zip(&outputs) {
         text.extend(call.reason.map(|reason| format!("{reason}\n")));
-        write!(text, "$ {}\n{}", call.line, written(output))?;
+        write!(text, "$ {}\n{}", call.line, format_result(output))?;
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/pcs/{tool}.txt"));
     std::fs::write(&path, &text).with_context(|| path.display().to_string())?;
@@ -139,14 +139,17 @@ fn record(stock: &stock::StockTools, tool: &str, old: &str) -> Result<String> {
 
 fn compare(binary: &Path, tool: &str, transcript: &str, least: usize) -> Result<()> {
     let root = tempfile::tempdir()?;
-    put_agents(root.path())?;
+    install_agents(root.path())?;
     std::fs::write(root.path().join("copy"), CLUSTER)?;
-    let (calls, mut same, mut wrong) = (calls(transcript)?, 0, String::new());
+    let (calls, mut same, mut wrong) = (parse_calls(transcript)?, 0, String::new());
     for call in &calls {
-        let run = TestCommand::new(binary).arg(tool).args(call.words(tool, "copy")).dir(root.path());
+        let run = TestCommand::new(binary).arg(tool).args(call.args(tool, "copy")).dir(root.path());
         let result = run.env(base::root::ROOT_VARIABLE, root.path()).env("CIB_file", "copy").output()?;
-        let ours =
-            written(&(result.code.context("the tool was killed by a signal")?, result.stdout, result.stderr));
+        let ours = format_result(&(
+            result.code.context("the tool was killed by a signal")?,
+            result.stdout,
+            result.stderr,
+        ));
         let wanted = match (ours == call.recorded, ours.lines().next() == call.recorded.lines().next()) {
             (true, _) => None,
             (false, true) => Some(WORDING_DIFF_PREFIX),

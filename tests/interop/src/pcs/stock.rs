@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use tempfile::TempDir;
 use testkit::command::TestCommand;
 
-use super::{CallOutput, put_agents};
+use super::{CallOutput, install_agents};
 use crate::apt;
 
 pub const CIB: &str = "cib.xml";
@@ -68,13 +68,13 @@ impl StockTools {
                 .arg(directory.path().join("root"))
                 .success()?;
         }
-        put_agents(&directory.path().join("root"))?;
+        install_agents(&directory.path().join("root"))?;
         std::fs::write(directory.path().join("stock.py"), include_str!("stock.py"))?;
         Ok(StockTools(directory))
     }
 
     /// Runs each of `calls` with `tool`, starting from an empty CIB, and returns the results.
-    pub fn ask(&self, tool: &str, calls: &[Vec<String>]) -> Result<Vec<CallOutput>> {
+    pub fn run_calls(&self, tool: &str, calls: &[Vec<String>]) -> Result<Vec<CallOutput>> {
         std::fs::write(self.0.path().join(CIB), EMPTY_CIB)?;
         let run = TestCommand::new("unshare")
             .args(["--mount", "--net", "sh", "-ec", OVERLAY_SCRIPT, "sh", tool])

@@ -25,12 +25,12 @@ pub fn compare(simulator: &CrmSimulate, seed: u64, directory: &Path) -> Result<b
             nodes: 2 + seed as usize % 4,
             services: 2 + seed as usize % 5,
             trees: false,
-            holds: false,
+            unmanaged_settings: false,
         },
     );
     let (before, after) = (directory.join("before.xml"), directory.join("after.xml"));
     std::fs::write(&before, cib::of(&text)?)?;
-    if !simulator.carry_out(&before, &after)? {
+    if !simulator.simulate_transition(&before, &after)? {
         return Ok(false);
     }
     let xml = simulator.monitor(&after, "--output-as=xml")?;
@@ -80,7 +80,7 @@ fn instances(xml: &str) -> Result<Vec<InstanceStatus>> {
                 number,
                 node,
                 role,
-                under_way: None,
+                in_flight: None,
                 failed: None,
                 took_ms: 0,
             });

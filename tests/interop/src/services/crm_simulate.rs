@@ -45,7 +45,7 @@ impl CrmSimulate {
 
     /// Writes the CIB that results from the next transition of `file`. Returns false if Pacemaker cannot execute its own
     /// transition.
-    pub fn carry_out(&self, file: &Path, after: &Path) -> Result<bool> {
+    pub fn simulate_transition(&self, file: &Path, after: &Path) -> Result<bool> {
         let run = self
             .program()?
             .env("CIB_shadow_dir", file.parent().context("the CIB's path has no parent directory")?);

@@ -10,7 +10,8 @@ const SCORE_TIE: &str = "nodes with equal scores: the less loaded one depends on
 const STACKED_INSTANCES: &str = "Pacemaker stacks instances of a clone on one node while another node has none; Plinth spreads them first";
 const NEGATIVE_SCORE_LIFTED: &str =
     "Pacemaker lets a dependent's preference allow a node whose own score is below 0; Plinth does not";
-const PROMOTED_APART: &str = "Pacemaker promotes although an INFINITY colocation is not met; Plinth does not";
+const PROMOTED_WITHOUT_COLOCATION: &str =
+    "Pacemaker promotes although an INFINITY colocation is not met; Plinth does not";
 const DEPENDENT_PREFERENCES: &str = "the preferences of dependents are weighed differently: Plinth counts each once, applies rules first, and excludes no node for them";
 const COLOCATION_OUTWEIGHS: &str = "in Plinth, a finite colocation can outweigh a clone's negative location score; Pacemaker still excludes the node";
 const PLACED_NOWHERE: &str =
@@ -42,14 +43,15 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
     let state = PlannerState::empty(rm);
     let all = (0..rm.services.len()).filter(differs).map(|service| (service, explain(rm, &state, service)));
     let (service, explanation) = all
-        .min_by_key(|(_, explanation)| explanation.turn)
+        .min_by_key(|(_, explanation)| explanation.placement_order)
         .ok_or("Pacemaker has resources that Plinth lacks")?;
     let members = &rm.resources[rm.services[service].resources.clone()];
-    let tied = tied(rm, service, ours, theirs);
+    let tied = colocation_traits(rm, service, ours, theirs);
     let theirs = theirs.get(&members[0].name).map_or(&[][..], Vec::as_slice);
-    let has = |candidate: &Candidate, text: &str| candidate.terms.iter().any(|term| term.why.contains(text));
+    let has =
+        |candidate: &Candidate, text: &str| candidate.terms.iter().any(|term| term.reason.contains(text));
     let dislikes =
-        |c: &Candidate| c.terms.iter().any(|t| t.score < Score::ZERO && t.why.starts_with("location"));
+        |c: &Candidate| c.terms.iter().any(|t| t.score < Score::ZERO && t.reason.starts_with("location"));
     let count = |candidate: &Candidate| theirs.iter().filter(|(node, _)| *node == candidate.node).count();
     let is_promoted = |candidate: &Candidate| theirs.contains(&(candidate.node.clone(), true));
     let moved: Vec<&Candidate> = explanation.nodes.iter().filter(|c| c.chosen != (count(c) > 0)).collect();
@@ -64,13 +66,16 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
         ),
         (COLOCATION_OUTWEIGHS, moved.iter().any(|c| c.chosen && dislikes(c) && has(c, "there (colocation"))),
         (PLACED_NOWHERE, theirs.is_empty() && moved.iter().any(|c| c.terms.iter().any(|term| !term.counted))),
-        (PROMOTED_APART, promoted.iter().any(|c| !c.chosen && has(c, "it must be placed where"))),
+        (
+            PROMOTED_WITHOUT_COLOCATION,
+            promoted.iter().any(|c| !c.chosen && has(c, "it must be placed where")),
+        ),
         (DEPENDENT_PREFERENCES, moved.iter().chain(&promoted).any(|c| has(c, "preference of "))),
         (CLONED_GROUP_LOCATION, members.len() > 1 && promoted.iter().any(|c| c.chosen && has(c, "location"))),
     ];
-    let remarks = |words: &str| explanation.remarks.iter().any(|remark| remark.contains(words));
+    let remarks = |words: &str| explanation.notes.iter().any(|remark| remark.contains(words));
     let bare = |c: &Candidate| {
-        let terms = c.terms.iter().filter(|term| term.counted && !term.why.contains("stickiness"));
+        let terms = c.terms.iter().filter(|term| term.counted && !term.reason.contains("stickiness"));
         terms.fold(Score::ZERO, |sum, term| sum + term.score)
     };
     let is_theirs = |text| moved.iter().any(|c| !c.chosen && c.score == Score::NEVER && has(c, text));
@@ -107,7 +112,7 @@ struct ColocationTraits {
     when_promoted: bool,
 }
 
-fn tied(rm: &Rm, service: usize, ours: &Placement, theirs: &Placement) -> ColocationTraits {
+fn colocation_traits(rm: &Rm, service: usize, ours: &Placement, theirs: &Placement) -> ColocationTraits {
     let of = |resource: usize| rm.resources[resource].service;
     let runs = |all: &Placement, resource: usize| all.contains_key(&rm.resources[resource].name);
     let its = || rm.colocations.iter().filter(|c| of(c.resource) == service || of(c.with) == service);

@@ -79,7 +79,7 @@ fn status(args: &Args) -> Result<()> {
 
 fn compare(simulator: &CrmSimulate, seed: u64, file: &Path) -> Result<&'static str> {
     let (nodes, services) = (2 + seed as usize % 4, 2 + seed as usize % 5);
-    let text = random(seed, ServiceMix { nodes, services, trees: false, holds: false });
+    let text = random(seed, ServiceMix { nodes, services, trees: false, unmanaged_settings: false });
     let rm = ha_conf::rm::read(&text).map_err(|problems| anyhow!("{problems:?}"))?.rm;
     let ours = placement(&rm);
     std::fs::write(file, cib::of(&text)?)?;
@@ -95,7 +95,7 @@ fn compare(simulator: &CrmSimulate, seed: u64, file: &Path) -> Result<&'static s
 
 fn placement(rm: &Rm) -> Placement {
     let mut state = PlannerState::empty(rm);
-    state.carry_out(&plan(rm, &state));
+    state.apply_plan(&plan(rm, &state));
     let mut placement = Placement::new();
     for (instance, run) in state.running {
         placement

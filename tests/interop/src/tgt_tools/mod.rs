@@ -30,32 +30,32 @@ use crate::target::{Implementation, Programs, Target, TargetOptions};
 pub(crate) enum ToolDaemonPair {
     /// The reference combination.
     StockStock,
-    OursOurs,
-    StockOurs,
-    OursStock,
+    PlinthPlinth,
+    StockPlinth,
+    PlinthStock,
 }
 
 impl ToolDaemonPair {
     fn tools(self) -> Implementation {
         match self {
-            ToolDaemonPair::StockStock | ToolDaemonPair::StockOurs => Implementation::Stock,
-            ToolDaemonPair::OursOurs | ToolDaemonPair::OursStock => Implementation::Ours,
+            ToolDaemonPair::StockStock | ToolDaemonPair::StockPlinth => Implementation::Stock,
+            ToolDaemonPair::PlinthPlinth | ToolDaemonPair::PlinthStock => Implementation::Ours,
         }
     }
 
     fn daemon(self) -> Implementation {
         match self {
-            ToolDaemonPair::StockStock | ToolDaemonPair::OursStock => Implementation::Stock,
-            ToolDaemonPair::OursOurs | ToolDaemonPair::StockOurs => Implementation::Ours,
+            ToolDaemonPair::StockStock | ToolDaemonPair::PlinthStock => Implementation::Stock,
+            ToolDaemonPair::PlinthPlinth | ToolDaemonPair::StockPlinth => Implementation::Ours,
         }
     }
 
     fn name(self) -> &'static str {
         match self {
             ToolDaemonPair::StockStock => "stock+stock",
-            ToolDaemonPair::OursOurs => "ours+ours",
-            ToolDaemonPair::StockOurs => "stock+ours",
-            ToolDaemonPair::OursStock => "ours+stock",
+            ToolDaemonPair::PlinthPlinth => "ours+ours",
+            ToolDaemonPair::StockPlinth => "stock+ours",
+            ToolDaemonPair::PlinthStock => "ours+stock",
         }
     }
 }
@@ -76,7 +76,7 @@ impl DifferenceSource {
         match self {
             DifferenceSource::Daemon => pair.daemon() == Implementation::Ours,
             DifferenceSource::Tool => pair.tools() == Implementation::Ours,
-            DifferenceSource::Both => pair == ToolDaemonPair::OursOurs,
+            DifferenceSource::Both => pair == ToolDaemonPair::PlinthPlinth,
         }
     }
 }
@@ -111,11 +111,11 @@ pub(crate) enum StepAction {
 /// A step of the script.
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
-    pub what: StepAction,
+    pub action: StepAction,
     pub line: String,
     pub differences: Vec<Difference>,
     /// Whether the output is ignored. Such steps realign the daemons' states after a difference.
-    pub quiet: bool,
+    pub ignores_output: bool,
     /// Whether the order of lines is ignored.
     pub sorted: bool,
     /// If set, the call is repeated until its output is non-empty (true) or empty (false).
@@ -134,8 +134,8 @@ impl Step {
         self
     }
 
-    fn quiet(mut self) -> Step {
-        self.quiet = true;
+    fn ignore_output(mut self) -> Step {
+        self.ignores_output = true;
         self
     }
 
@@ -145,19 +145,19 @@ impl Step {
     }
 
     /// Repeats the call until it prints something.
-    fn waits(mut self) -> Step {
+    fn until_output(mut self) -> Step {
         self.until = Some(true);
         self
     }
 
     /// Repeats the call until it prints nothing.
-    fn waits_for_none(mut self) -> Step {
+    fn until_no_output(mut self) -> Step {
         self.until = Some(false);
         self
     }
 
     fn program(&self) -> &'static str {
-        match self.what {
+        match self.action {
             StepAction::Adm => "tgtadm",
             StepAction::Admin => "tgt-admin",
             StepAction::Img => "tgtimg",
@@ -186,9 +186,9 @@ impl CallOutput {
 pub fn register(suite: &mut Suite<'_>, verbose: bool) {
     let mut round =
         CaseGroup::new(suite, "transcript", &[("tgt", "/usr/sbin/tgtd"), ("libiscsi-bin", "iscsi-perf")]);
-    round.add("our_tools_with_our_daemon", move || check(ToolDaemonPair::OursOurs, verbose));
-    round.add("stock_tools_with_our_daemon", move || check(ToolDaemonPair::StockOurs, verbose));
-    round.add("our_tools_with_stock_daemon", move || check(ToolDaemonPair::OursStock, verbose));
+    round.add("our_tools_with_our_daemon", move || check(ToolDaemonPair::PlinthPlinth, verbose));
+    round.add("stock_tools_with_our_daemon", move || check(ToolDaemonPair::StockPlinth, verbose));
+    round.add("our_tools_with_stock_daemon", move || check(ToolDaemonPair::PlinthStock, verbose));
 }
 
 fn check(pair: ToolDaemonPair, verbose: bool) -> Result<()> {
@@ -210,7 +210,7 @@ fn play(pair: ToolDaemonPair, steps: &[Step], scratch: &Path, verbose: bool) -> 
         if verbose {
             println!("[{}] $ {} {}\n{}", pair.name(), step.program(), step.line, actual.text());
         }
-        if !stage.target.runs() {
+        if !stage.target.is_running() {
             bail!("{}: the daemon exited during: {} {}", pair.name(), step.program(), step.line);
         }
         all.push(actual);
@@ -257,14 +257,15 @@ impl TgtFixture {
     fn run(&mut self, step: &Step) -> Result<CallOutput> {
         let line = self.fill_in(&step.line);
         let nothing = CallOutput { code: Some(0), out: String::new(), err: String::new() };
-        match step.what {
+        match step.action {
             StepAction::Write => {
                 let (name, text) = line.split_once('\n').unwrap_or((&line, ""));
                 std::fs::write(self.dir.join(name), text)?;
                 Ok(nothing)
             }
             StepAction::Login => {
-                let run = TestCommand::new("iscsi-perf").args(words(&line)).limit(Duration::from_secs(600));
+                let run =
+                    TestCommand::new("iscsi-perf").args(split_args(&line)).limit(Duration::from_secs(600));
                 self.initiator = Some(run.background(&self.dir.join("initiator.log"))?);
                 Ok(nothing)
             }
@@ -273,10 +274,10 @@ impl TgtFixture {
                 Ok(nothing)
             }
             StepAction::Adm | StepAction::Admin | StepAction::Img => {
-                let mut actual = self.call(step, &line)?;
+                let mut actual = self.run_step(step, &line)?;
                 if let Some(wanted) = step.until {
                     actual = until(Duration::from_secs(10), &step.line, || {
-                        let actual = self.call(step, &line)?;
+                        let actual = self.run_step(step, &line)?;
                         Ok((actual.out.is_empty() != wanted).then_some(actual))
                     })?;
                 }
@@ -285,23 +286,23 @@ impl TgtFixture {
         }
     }
 
-    fn call(&self, step: &Step, line: &str) -> Result<CallOutput> {
+    fn run_step(&self, step: &Step, line: &str) -> Result<CallOutput> {
         let mut run = TestCommand::new(self.tools.dir.join(step.program())).dir(&self.dir);
-        if step.what != StepAction::Img {
+        if step.action != StepAction::Img {
             run = run.args(["-C", &self.control]);
         }
         // The stock tgt-admin runs the first tgtadm in PATH.
         let path = std::env::var("PATH").unwrap_or_default();
         let run = run.env("PATH", format!("{}:{path}", self.tools.dir.display()));
-        let output = self.target.environment(run.args(words(line))).output()?;
+        let output = self.target.environment(run.args(split_args(line))).output()?;
         if output.timed_out {
             bail!("timed out after 30 s:\n{}", output.text());
         }
-        Ok(self.normal(&output))
+        Ok(self.normalize_output(&output))
     }
 
     /// Replaces paths and ports in the output with placeholders.
-    fn normal(&self, output: &Output) -> CallOutput {
+    fn normalize_output(&self, output: &Output) -> CallOutput {
         let text = |text: &str| {
             let text = text
                 .replace(&format!("{}/", self.tools.dir.display()), "")
@@ -309,14 +310,14 @@ impl TgtFixture {
                 .replace(&format!(":{},", self.ports[0]), ":$P,")
                 .replace(&format!(":{},", self.ports[1]), ":$Q,")
                 .replace(&format!("-C {}", self.control), "-C $C");
-            text.lines().map(normal_line).collect::<String>()
+            text.lines().map(normalize_line).collect::<String>()
         };
         CallOutput { code: output.code, out: text(&output.stdout), err: text(&output.stderr) }
     }
 }
 
 /// Replaces numbers that the daemon generates with placeholders.
-fn normal_line(line: &str) -> String {
+fn normalize_line(line: &str) -> String {
     let indent: String = line.chars().take_while(|c| *c == ' ').collect();
     let is_generated = |value: &str| {
         value.starts_with("beaf") || (value.len() == 16 && value.bytes().all(|b| b.is_ascii_hexdigit()))
@@ -344,7 +345,7 @@ fn sorted(actual: &CallOutput) -> CallOutput {
 }
 
 /// Splits a line at whitespace, except within double quotes.
-fn words(line: &str) -> Vec<String> {
+fn split_args(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quoted = false;
@@ -365,7 +366,9 @@ fn words(line: &str) -> Vec<String> {
 /// Returns the number of calls that differ unexpectedly.
 fn compare(pair: ToolDaemonPair, steps: &[Step], reference: &[CallOutput], actual: &[CallOutput]) -> usize {
     let (mut same, mut intended, mut wrong) = (0, 0, 0);
-    for ((step, expected), actual) in steps.iter().zip(reference).zip(actual).filter(|((s, _), _)| !s.quiet) {
+    for ((step, expected), actual) in
+        steps.iter().zip(reference).zip(actual).filter(|((s, _), _)| !s.ignores_output)
+    {
         // A difference for tools and daemon together takes precedence over one for either alone.
         let concerning = || step.differences.iter().filter(|d| d.by.concerns(pair));
         let difference =
@@ -436,7 +439,7 @@ mod tests {
     #[test]
     fn script_has_enough_steps_and_few_expected_differences() {
         let steps = script::steps();
-        let compared = steps.iter().filter(|s| !s.quiet).count();
+        let compared = steps.iter().filter(|s| !s.ignores_output).count();
         let differing = steps.iter().filter(|s| !s.differences.is_empty()).count();
         assert!(compared >= 100, "{compared}");
         assert!(differing * 3 < compared, "{differing} of {compared}");
@@ -444,9 +447,9 @@ mod tests {
 
     #[test]
     fn words_are_split_and_generated_serials_are_normalized() {
-        assert_eq!(words("a \"b c\" \"\" d"), ["a", "b c", "", "d"]);
-        assert_eq!(normal_line("    SCSI SN: beaf11"), "    SCSI SN: $SN\n");
-        assert_eq!(normal_line("    SCSI SN: 0123456789abcdef"), "    SCSI SN: $SN\n");
-        assert_eq!(normal_line("    SCSI SN: mine"), "    SCSI SN: mine\n");
+        assert_eq!(split_args("a \"b c\" \"\" d"), ["a", "b c", "", "d"]);
+        assert_eq!(normalize_line("    SCSI SN: beaf11"), "    SCSI SN: $SN\n");
+        assert_eq!(normalize_line("    SCSI SN: 0123456789abcdef"), "    SCSI SN: $SN\n");
+        assert_eq!(normalize_line("    SCSI SN: mine"), "    SCSI SN: mine\n");
     }
 }

@@ -3,7 +3,14 @@
 use super::{DifferenceSource, Step, StepAction};
 
 fn step(what: StepAction, line: &str) -> Step {
-    Step { what, line: line.to_owned(), differences: Vec::new(), quiet: false, sorted: false, until: None }
+    Step {
+        action: what,
+        line: line.to_owned(),
+        differences: Vec::new(),
+        ignores_output: false,
+        sorted: false,
+        until: None,
+    }
 }
 
 fn adm(line: &str) -> Step {
@@ -19,7 +26,7 @@ fn img(line: &str) -> Step {
 }
 
 fn write(name: &str, text: &str) -> Step {
-    step(StepAction::Write, &format!("{name}\n{text}")).quiet()
+    step(StepAction::Write, &format!("{name}\n{text}")).ignore_output()
 }
 
 /// Returns all steps in order.
@@ -28,15 +35,15 @@ pub(super) fn steps() -> Vec<Step> {
         command_lines(),
         system(),
         targets(),
-        units(),
-        unit_parameters(),
+        lun_steps(),
+        lun_parameters(),
         accounts(),
         rules(),
         portals_and_drivers(),
         sessions(),
         clean_up(),
         admin_execute(),
-        admin_rest(),
+        admin_remaining_steps(),
         images(),
         stop_driver(),
     ]
@@ -181,7 +188,7 @@ fn targets() -> Vec<Step> {
             &["invalid request"],
             DIFF_EXACT_OPTIONS,
         ),
-        adm("-m target -o delete -t 4").quiet(),
+        adm("-m target -o delete -t 4").ignore_output(),
         adm("-m target -o show"),
         adm("-m lld -o show").differs(
             DifferenceSource::Daemon,
@@ -235,7 +242,7 @@ fn targets() -> Vec<Step> {
     ]
 }
 
-fn units() -> Vec<Step> {
+fn lun_steps() -> Vec<Step> {
     vec![
         adm("-m logicalunit -o new -t 1 -l 1 -b $D/d1"),
         adm("-m lu -o new -t 1 -l 1 -b $D/d2"),
@@ -258,21 +265,21 @@ fn units() -> Vec<Step> {
             &["invalid request"],
             DIFF_EXACT_OPTIONS,
         ),
-        adm("-m lu -o delete -t 1 -l 30").quiet(),
+        adm("-m lu -o delete -t 1 -l 30").ignore_output(),
         adm("-m lu -o new -t 1 -l 30 -b $D/d5,more").differs(
             DifferenceSource::Daemon,
             22,
             &["invalid request"],
             DIFF_EXACT_OPTIONS,
         ),
-        adm("-m lu -o delete -t 1 -l 30").quiet(),
+        adm("-m lu -o delete -t 1 -l 30").ignore_output(),
         adm("-m lu -o new -t 1 -l 30 -b $D/d1").differs(
             DifferenceSource::Daemon,
             22,
             &["invalid request"],
             DIFF_IN_USE,
         ),
-        adm("-m lu -o delete -t 1 -l 30").quiet(),
+        adm("-m lu -o delete -t 1 -l 30").ignore_output(),
         adm("-m lu -o new -t 1 -l 30 -b $D/d1 -S allow-in-use"),
         adm("-m lu -o delete -t 1 -l 30"),
         adm("-m lu -o new -t 1 -l 30 -Y cd").differs(
@@ -281,21 +288,21 @@ fn units() -> Vec<Step> {
             &["isn't supported"],
             DIFF_UNSUPPORTED_TYPES,
         ),
-        adm("-m lu -o delete -t 1 -l 30").quiet(),
+        adm("-m lu -o delete -t 1 -l 30").ignore_output(),
         adm("-m lu -o new -t 1 -l 30 -Y osd -b $D/d5").differs(
             DifferenceSource::Daemon,
             22,
             &["isn't supported"],
             DIFF_UNSUPPORTED_TYPES,
         ),
-        adm("-m lu -o delete -t 1 -l 30").quiet(),
+        adm("-m lu -o delete -t 1 -l 30").ignore_output(),
         adm("-m lu -o new -t 1 -l 99999 -E null -b x").differs(
             DifferenceSource::Daemon,
             22,
             &["invalid request"],
             DIFF_LUN_RANGE,
         ),
-        adm("-m lu -o delete -t 1 -l 99999").quiet(),
+        adm("-m lu -o delete -t 1 -l 99999").ignore_output(),
         adm("-m target -o show"),
         adm("-m lu -o stat -t 1 -l 1"),
         adm("-m lu -o stat -t 1 -l 77"),
@@ -308,7 +315,7 @@ fn units() -> Vec<Step> {
     ]
 }
 
-fn unit_parameters() -> Vec<Step> {
+fn lun_parameters() -> Vec<Step> {
     let update = |params: &str| adm(&format!("-m lu -o update -t 1 -l 1 -P {params}"));
     vec![
         update("scsi_id=my-id,scsi_sn=my-sn"),
@@ -324,7 +331,7 @@ fn unit_parameters() -> Vec<Step> {
             &["invalid request"],
             DIFF_EXACT_OPTIONS,
         ),
-        update("mode_page=8:0:18:0x10:0:0xff:0xff").quiet(),
+        update("mode_page=8:0:18:0x10:0:0xff:0xff").ignore_output(),
         update("zork=1"),
         update("vendor_id="),
         update("zork=1,online=1").differs(
@@ -334,7 +341,7 @@ fn unit_parameters() -> Vec<Step> {
             DIFF_ATOMIC_UPDATE,
         ),
         update("scsi_sn=0123456789012345678901234567890123456789"),
-        update("scsi_sn=my-sn").quiet(),
+        update("scsi_sn=my-sn").ignore_output(),
         update("path=$D/d5"),
         update("online=0"),
         update("path=$D/nosuch"),
@@ -354,10 +361,10 @@ fn unit_parameters() -> Vec<Step> {
             &["invalid request"],
             DIFF_NO_MEDIUM,
         ),
-        adm("-m lu -o update -t 1 -l 5 -P online=0").quiet(),
+        adm("-m lu -o update -t 1 -l 5 -P online=0").ignore_output(),
         adm("-m lu -o update -t 1 -l 5 -P path=$D/d3"),
         update("iops_limit=1000,bps_limit=0").differs(DifferenceSource::Daemon, 0, &[], DIFF_IO_LIMITS),
-        update("iops_limit=0").quiet(),
+        update("iops_limit=0").ignore_output(),
         adm("-m target -o show"),
         adm("-m target -o show --json")
             .differs(DifferenceSource::Tool, 22, &["does not support --json"], DIFF_JSON)
@@ -411,7 +418,7 @@ fn accounts() -> Vec<Step> {
         adm("-m account -o show"),
         adm("-m target -o show"),
         // Deleting bob removed the target's last account. Stock tgtd then admits every initiator, but Plinth admits none.
-        adm("-m target -o update -t 1 -n AuthMethod -v None").quiet(),
+        adm("-m target -o update -t 1 -n AuthMethod -v None").ignore_output(),
     ]
 }
 
@@ -479,14 +486,14 @@ fn sessions() -> Vec<Step> {
     let login =
         "-i iqn.2001-04.com.example:initiator -m 1 -t 600 iscsi://127.0.0.1:$P/iqn.2001-04.com.example:one/1";
     let one = vec![
-        adm("-m target -o update -t 1 -n nop_interval -v 0").quiet(),
-        step(StepAction::Login, login).quiet(),
-        adm("-m conn -o show -t 1").waits(),
+        adm("-m target -o update -t 1 -n nop_interval -v 0").ignore_output(),
+        step(StepAction::Login, login).ignore_output(),
+        adm("-m conn -o show -t 1").until_output(),
         adm("-m target -o show"),
         adm("-m target -o delete -t 1"),
         adm("-m lu -o update -t 1 -l 2 -P online=0"),
-        step(StepAction::Logout, "").quiet(),
-        adm("-m conn -o show -t 1").waits_for_none(),
+        step(StepAction::Logout, "").ignore_output(),
+        adm("-m conn -o show -t 1").until_no_output(),
     ];
     [none, one].concat()
 }
@@ -495,7 +502,7 @@ fn clean_up() -> Vec<Step> {
     vec![
         adm("-m target -o delete --force -t 1"),
         adm("-m target -o delete -t 7"),
-        adm("-m target -o delete -t 3").quiet(),
+        adm("-m target -o delete -t 3").ignore_output(),
         adm("-m target -o show"),
         adm("-m account -o delete -u dave"),
         adm("-m account -o show"),
@@ -593,7 +600,7 @@ fn admin_execute() -> Vec<Step> {
     ]
 }
 
-fn admin_rest() -> Vec<Step> {
+fn admin_remaining_steps() -> Vec<Step> {
     let names = "<target iqn.names>\n backing-store $D/d1\n initiator-name iqn.i\n</target>\n";
     let missing = "<target iqn.missing>\n backing-store $D/nosuch\n</target>\n";
     let unknown = "<target iqn.unknown>\n zork 1\n</target>\n";
@@ -616,7 +623,7 @@ fn admin_rest() -> Vec<Step> {
             &["missing.conf:2: $D/nosuch: No such file"],
             DIFF_MISSING_STORE,
         ),
-        admin("--delete ALL").quiet(),
+        admin("--delete ALL").ignore_output(),
         write("unknown.conf", unknown),
         admin("-e -c unknown.conf").differs(
             DifferenceSource::Tool,
@@ -624,7 +631,7 @@ fn admin_rest() -> Vec<Step> {
             &["unknown.conf:2: unknown or misplaced option zork"],
             DIFF_UNKNOWN_DIRECTIVE,
         ),
-        admin("--delete ALL").quiet(),
+        admin("--delete ALL").ignore_output(),
         write("plain.conf", plain),
         admin("-e -c plain.conf"),
         write("plain.conf", more),

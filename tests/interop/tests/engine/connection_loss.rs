@@ -52,7 +52,7 @@ impl Load {
         wait_for("the load makes progress", || self.rounds.load(Ordering::Relaxed) >= want);
     }
 
-    fn end(self) {
+    fn finish(self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
             thread.join().unwrap();
@@ -72,7 +72,7 @@ fn target_restart_causes_no_io_errors() {
         rig.target.restart().unwrap();
     }
     load.proceed(100);
-    load.end();
+    load.finish();
     let session = &rig.initiator.sessions().unwrap()[0];
     assert_eq!((session.sid, &session.session_state[..]), (sid, "LOGGED_IN"));
 }
@@ -80,7 +80,7 @@ fn target_restart_causes_no_io_errors() {
 /// A TCP relay to a portal that can be cut and restored.
 struct TcpRelay {
     address: SocketAddr,
-    cut: Arc<AtomicBool>,
+    is_cut: Arc<AtomicBool>,
     streams: Arc<Mutex<Vec<TcpStream>>>,
 }
 
@@ -89,7 +89,7 @@ impl TcpRelay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (cut, streams) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let relay = TcpRelay { address, cut: Arc::clone(&cut), streams: Arc::clone(&streams) };
+        let relay = TcpRelay { address, is_cut: Arc::clone(&cut), streams: Arc::clone(&streams) };
         std::thread::spawn(move || {
             for near in listener.incoming().map_while(Result::ok) {
                 if cut.load(Ordering::Acquire) {
@@ -115,14 +115,14 @@ impl TcpRelay {
     }
 
     fn cut(&self) {
-        self.cut.store(true, Ordering::Release);
+        self.is_cut.store(true, Ordering::Release);
         for stream in self.streams.lock().unwrap().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
     fn restore(&self) {
-        self.cut.store(false, Ordering::Release);
+        self.is_cut.store(false, Ordering::Release);
     }
 }
 
@@ -150,7 +150,7 @@ fn io_continues_when_one_of_two_paths_fails() {
         relay.restore();
         wait_for_state("both paths are active", states, |states| *states == ["active", "active"]);
     }
-    load.end();
+    load.finish();
     let disk = &rig.initiator.disks().unwrap()[0];
     assert!(disk.paths.iter().all(|p| p.done > 0), "{disk:?}");
 }
@@ -164,7 +164,7 @@ fn replacement_timeout_fails_requests_and_logout_still_works() {
     disk.write(0, &[7; 4096], true).unwrap();
     rig.target.kill().unwrap();
     assert!(disk.read(0, 4096).is_err());
-    assert_eq!(rig.initiator.sessions().unwrap()[0].units[1].state, "offline");
+    assert_eq!(rig.initiator.sessions().unwrap()[0].luns[1].state, "offline");
     rig.target.restart().unwrap();
     // The session keeps retrying, and recovers.
     wait_for("the session recovers", || disk.read(0, 4096).is_ok());
@@ -195,7 +195,7 @@ fn hung_target_is_detected_and_logout_still_works() {
     signal(&rig, Signal::STOP);
     let reader = std::thread::spawn(move || BlockingDevice::open(device).unwrap().read(0, 4096).map(drop));
     wait_for("the session fails", || rig.initiator.sessions().unwrap()[0].session_state == "FAILED");
-    assert_eq!(rig.initiator.sessions().unwrap()[0].units[1].state, "blocked");
+    assert_eq!(rig.initiator.sessions().unwrap()[0].luns[1].state, "blocked");
     signal(&rig, Signal::CONT);
     reader.join().unwrap().unwrap();
 

@@ -15,7 +15,7 @@ fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
     let connect = rig.connect(0);
     let sid = rig.initiator.login(&connect).unwrap();
     let events = rig.events.first(1);
-    let DiskChange::Came { device: name, sid: by } = &events[0] else { panic!("{events:?}") };
+    let DiskChange::Added { device: name, sid: by } = &events[0] else { panic!("{events:?}") };
     assert_eq!(*by, sid);
     let device = rig.device(name);
     assert!(name.starts_with("/dev/disk/by-id/scsi-"), "{name}");
@@ -55,7 +55,7 @@ fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
     assert!(back[..4096].iter().all(|&b| b == 1) && back[4096..].iter().all(|&b| b == 0));
 
     rig.initiator.logout(sid).unwrap();
-    assert_eq!(rig.events.first(2)[1], DiskChange::Went { device: name.clone(), fenced: false });
+    assert_eq!(rig.events.first(2)[1], DiskChange::Removed { device: name.clone(), fenced: false });
     assert!(rig.registry.names().is_empty());
     assert_eq!(disk.read(0, 512).unwrap_err().kind, IoErrorKind::Gone);
     assert!(
@@ -79,7 +79,7 @@ fn added_resized_and_removed_luns_are_detected() {
     let first = rig.only_device();
     let sizes = Arc::new(ResizeRecorder::default());
     let watcher: Weak<ResizeRecorder> = Arc::downgrade(&sizes);
-    first.watch(watcher);
+    first.watch_size(watcher);
 
     rig.add_lun(2, 8 * MIB);
     rig.initiator.rescan(sid).unwrap();

@@ -20,7 +20,7 @@ fn ending_incarnation_closes_its_sessions_and_next_gets_new_disks() {
     let rig = EngineFixture::new(1);
     let old = incarnation("c/1/3/7");
     let sid = rig.initiator.login_as(&rig.connect(0), old.clone()).unwrap();
-    assert_eq!(rig.initiator.sessions().unwrap()[0].life.as_deref(), Some("c/1/3/7"));
+    assert_eq!(rig.initiator.sessions().unwrap()[0].incarnation.as_deref(), Some("c/1/3/7"));
     let disk = BlockingDevice::open(rig.only_device()).unwrap();
     disk.write(0, &[1; 4096], false).unwrap();
     // A session without an incarnation must not be a path to the same disk, because it would bypass fencing.
@@ -31,7 +31,7 @@ fn ending_incarnation_closes_its_sessions_and_next_gets_new_disks() {
     assert!(rig.initiator.end_incarnations(&old.clone().unwrap()).unwrap());
     assert_eq!(disk.write(0, &[2; 4096], false).unwrap_err().kind, IoErrorKind::Gone);
     let events = rig.events.first(3);
-    assert!(matches!(&events[2], DiskChange::Went { fenced: true, .. }), "{events:?}");
+    assert!(matches!(&events[2], DiskChange::Removed { fenced: true, .. }), "{events:?}");
     let left: Vec<_> = rig.initiator.sessions().unwrap().iter().map(|s| s.sid).collect();
     assert!(left == [other] && sid != other);
     for ended in ["c/1/3/7", "c/1/3/0", "c/1/2/5"] {
@@ -47,8 +47,9 @@ fn raw_command_returns_status_and_validates_lun_and_length() {
     let rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let limit = Duration::from_secs(20);
-    let send =
-        |lun, cdb, room| rig.initiator.command(sid, lun, RawCommand { cdb, out: Vec::new(), room, limit });
+    let send = |lun, cdb, room| {
+        rig.initiator.command(sid, lun, RawCommand { cdb, out: Vec::new(), data_in_len: room, limit })
+    };
     let reply = send(1, cdb::inquiry(None, 96), 96).unwrap();
     assert!(reply.status == Status::Good && reply.data.len() >= 36, "{reply:?}");
     let refused = send(1, [0xff; 16], 0).unwrap();
@@ -69,7 +70,7 @@ fn writes_use_registered_path_if_other_path_is_unregistered() {
         let raw = RawCommand {
             cdb: cdb::persistent_reserve_out(action),
             out,
-            room: 0,
+            data_in_len: 0,
             limit: Duration::from_secs(20),
         };
         assert_eq!(rig.initiator.command(sid, 1, raw).unwrap().status, Status::Good);

@@ -31,11 +31,11 @@ fn session_is_listed_accurately_and_duplicate_login_fails() {
     assert_eq!((&s.current_host, s.current_port, s.group), (&connect.host, connect.port, 1));
     assert_eq!(s.local.unwrap().to_string(), "127.0.0.1");
     assert!(s.negotiated.contains(&("HeaderDigest".into(), "CRC32C".into())), "{:?}", s.negotiated);
-    assert_eq!(s.why, None);
+    assert_eq!(s.down_reason, None);
     let count = |key: &str| s.stats.iter().find(|(k, _)| k == key).unwrap().1;
     assert!(count("scsicmd_pdus") > 0 && count("scsirsp_pdus") > 0 && count("login_pdus") > 0);
     // LUN 0 is the target's controller.
-    let kinds: Vec<_> = s.units.iter().map(|u| (u.lun, u.device_type, u.device.is_some())).collect();
+    let kinds: Vec<_> = s.luns.iter().map(|u| (u.lun, u.device_type, u.device.is_some())).collect();
     assert_eq!(kinds, [(0, 0x0c, false), (1, 0, true)]);
 
     rig.initiator.logout(sid).unwrap();

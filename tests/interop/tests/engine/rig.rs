@@ -17,20 +17,20 @@ pub const MIB: u64 = 1 << 20;
 #[derive(Default)]
 pub struct DiskEvents {
     all: Mutex<Vec<DiskChange>>,
-    more: Condvar,
+    event_added: Condvar,
 }
 
 impl DiskEvents {
     fn add(&self, change: DiskChange) {
         self.all.lock().unwrap().push(change);
-        self.more.notify_all();
+        self.event_added.notify_all();
     }
 
     /// Waits until at least `count` changes have been reported, and returns all of them.
     pub fn first(&self, count: usize) -> Vec<DiskChange> {
         let all = self.all.lock().unwrap();
         let fewer = |all: &mut Vec<DiskChange>| all.len() < count;
-        let (all, late) = self.more.wait_timeout_while(all, Duration::from_secs(20), fewer).unwrap();
+        let (all, late) = self.event_added.wait_timeout_while(all, Duration::from_secs(20), fewer).unwrap();
         assert!(!late.timed_out(), "timed out waiting for {count} changes; got {all:?}");
         all.clone()
     }

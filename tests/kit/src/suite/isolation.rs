@@ -19,7 +19,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs the case `name`. If `captures`, its output is part of the error; otherwise it goes to this process's output.
 pub(super) fn run(name: &str, timeout: Duration, captures: bool) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "this test creates namespaces and mounts: run it as root");
-    ensure!(!interrupt::asked(), "interrupted");
+    ensure!(!interrupt::is_requested(), "interrupted");
     let logs = logs_of(name);
     if logs.exists() {
         fs::remove_dir_all(&logs).with_context(|| format!("cannot remove {}", logs.display()))?;
@@ -45,7 +45,7 @@ pub(super) fn run(name: &str, timeout: Duration, captures: bool) -> Result<()> {
             return scratch.close().context("cannot remove the test's temporary directory");
         }
         Some(status) => status.to_string(),
-        None if interrupt::asked() => "interrupted".to_owned(),
+        None if interrupt::is_requested() => "interrupted".to_owned(),
         None => format!("timed out after {} s", timeout.as_secs()),
     };
     let output = if captures { fs::read(&output)? } else { Vec::new() };
@@ -54,7 +54,7 @@ pub(super) fn run(name: &str, timeout: Duration, captures: bool) -> Result<()> {
 
 /// Returns `None` if the child had to be terminated.
 fn wait(child: &mut Child, timeout: Duration) -> Result<Option<ExitStatus>> {
-    let status = wait_while(child, Instant::now() + timeout, || !interrupt::asked())?;
+    let status = wait_while(child, Instant::now() + timeout, || !interrupt::is_requested())?;
     if status.is_none() {
         // Only the case gets SIGTERM: it needs its daemons to unmount their file systems and detach their loop devices.
         let is_cleaning_up = case_process(child).is_some_and(|case| kill_process(case, Signal::TERM).is_ok());

@@ -74,14 +74,14 @@ struct Cli<O: clap::Args> {
 /// Parses libtest's arguments and the suite's own options `O`, lets `register` add the cases, and lists or runs them.
 pub fn main<O: clap::Args>(register: impl for<'a> FnOnce(&'a O, &mut Suite<'a>)) -> ExitCode {
     let cli = Cli::<O>::parse();
-    if let Err(error) = interrupt::catch() {
+    if let Err(error) = interrupt::install_handler() {
         eprintln!("{error:#}");
         return ExitCode::FAILURE;
     }
     let mut suite = Suite::default();
     register(&cli.options, &mut suite);
     if let Ok(name) = std::env::var(CASE_VARIABLE) {
-        return run_here(suite, &name);
+        return run_in_process(suite, &name);
     }
     let captures = !cli.libtest.nocapture;
     let trial = |Case { name, timeout, .. }| {
@@ -94,7 +94,7 @@ pub fn main<O: clap::Args>(register: impl for<'a> FnOnce(&'a O, &mut Suite<'a>))
 }
 
 /// Runs one case in this process, which is already isolated.
-fn run_here(suite: Suite<'_>, name: &str) -> ExitCode {
+fn run_in_process(suite: Suite<'_>, name: &str) -> ExitCode {
     let case = suite.cases.into_iter().find(|case| case.name == name);
     let result = case.with_context(|| format!("no test is named {name}")).and_then(|case| {
         catch_unwind(AssertUnwindSafe(case.body)).unwrap_or_else(|_| Err(anyhow!("the test panicked")))

@@ -27,7 +27,7 @@ impl ConfigFile {
     }
 
     fn write(&mut self, job: &ConfigurationJob) {
-        match &job.work {
+        match &job.kind {
             ConfJobKind::Prepare { record, .. } => {
                 if let Some(record) = record {
                     self.file.record = record.clone();
@@ -36,7 +36,7 @@ impl ConfigFile {
             ConfJobKind::Install { text, record } => {
                 self.file = StoredConf { text: text.clone(), record: record.clone() }
             }
-            ConfJobKind::Keep(record) => self.file.record = record.clone(),
+            ConfJobKind::PersistRecord(record) => self.file.record = record.clone(),
         }
     }
 
@@ -45,7 +45,7 @@ impl ConfigFile {
         for job in std::mem::take(&mut self.jobs).iter().take(arrived) {
             let record = self.file.record.clone();
             self.write(job);
-            if arrived.is_multiple_of(2) && matches!(job.work, ConfJobKind::Install { .. }) {
+            if arrived.is_multiple_of(2) && matches!(job.kind, ConfJobKind::Install { .. }) {
                 self.file.record = record;
                 break;
             }
@@ -59,7 +59,7 @@ pub(super) struct ConfigHistory {
     valid: BTreeMap<u64, String>,
     refused: BTreeSet<String>,
     /// The version that each node uses.
-    present: BTreeMap<NodeId, u64>,
+    active_versions: BTreeMap<NodeId, u64>,
     /// The proposed texts by node and incarnation, in ticket order.
     proposed: BTreeMap<(NodeId, u64), Vec<String>>,
     count: u64,
@@ -67,7 +67,7 @@ pub(super) struct ConfigHistory {
 
 impl ConfigHistory {
     fn record_use(&mut self, id: NodeId, number: u64, text: &str) -> Result<(), Failure> {
-        let before = self.present.insert(id, number).unwrap_or(0);
+        let before = self.active_versions.insert(id, number).unwrap_or(0);
         if number < before {
             fail!("node {id} went back to cluster.conf version {number} from version {before}");
         }
@@ -80,7 +80,7 @@ impl ConfigHistory {
         Ok(())
     }
 
-    fn refuse(&mut self, text: String) -> Result<(), Failure> {
+    fn record_rejection(&mut self, text: String) -> Result<(), Failure> {
         if let Some((number, _)) = self.valid.iter().find(|(_, t)| **t == text) {
             fail!("cluster.conf version {number} is in use, but it was refused");
         }
@@ -99,7 +99,7 @@ impl ClusterSim {
     }
 
     fn propose_change(&mut self, id: NodeId, random_value: usize) {
-        let host = &self.machines[&id];
+        let host = &self.hosts[&id];
         let Some(node) = host.node.as_ref().filter(|_| host.paused <= self.now()) else { return };
         let mut conf = node.conf().clone();
         conf.version += 1 + random_value as u64 % 2;
@@ -114,19 +114,19 @@ impl ClusterSim {
         let text = format!("{}<!-- {} -->\n", ha_conf::write(&conf), self.texts.count);
         // Tickets start at 1 in each incarnation.
         self.texts.proposed.entry((id, host.incarnation)).or_default().push(text.clone());
-        self.note("configure", &[u64::from(id.0), conf.version, self.texts.count]);
+        self.trace_event("configure", &[u64::from(id.0), conf.version, self.texts.count]);
         self.with(id, |n, cx| n.propose(cx, text));
     }
 
     pub(super) fn configure(&mut self, id: NodeId, job: ConfigurationJob) {
         let after = self.random.below(5 * MS);
         if let (Some(Mutation::WriteEarly), ConfJobKind::Prepare { record: Some(record), .. }) =
-            (self.mutation, &job.work)
+            (self.mutation, &job.kind)
             && let Some(prepared) = &record.prepared
         {
-            self.machine(id).files.file.text.clone_from(&prepared.text);
+            self.host_mut(id).files.file.text.clone_from(&prepared.text);
         }
-        let host = self.machine(id);
+        let host = self.host_mut(id);
         host.files.jobs.push_back(job);
         let (incarnation, waiting) = (host.incarnation, host.files.jobs.len() as u64);
         self.push(after + waiting * 5 * MS, ClusterEvent::Configured { node: id, incarnation });
@@ -135,47 +135,52 @@ impl ClusterSim {
     /// Completes or fails a host's oldest configuration job.
     pub(super) fn configured(&mut self, id: NodeId) {
         let (full, paths) = (self.random.below(40) == 0, self.paths);
-        let Some(job) = self.machine(id).files.jobs.pop_front() else { return };
+        let Some(job) = self.host_mut(id).files.jobs.pop_front() else { return };
         let result = if full {
             Err("no space left on device".to_owned())
         } else {
-            self.machine(id).files.write(&job);
-            Ok(match &job.work {
+            self.host_mut(id).files.write(&job);
+            Ok(match &job.kind {
                 ConfJobKind::Prepare { conf, .. } => host::addresses(conf, paths),
-                ConfJobKind::Install { .. } | ConfJobKind::Keep(_) => Addresses::new(),
+                ConfJobKind::Install { .. } | ConfJobKind::PersistRecord(_) => Addresses::new(),
             })
         };
         self.with(id, |n, cx| n.configured(cx, job.number, result));
     }
 
     /// Checks the result given to a proposer: either all members of its view have the text, or no node ever will.
-    pub(super) fn answered(&mut self, id: NodeId, ticket: u64, result: &Result<ConfChange, ConfRejection>) {
-        let incarnation = self.machines[&id].incarnation;
+    pub(super) fn check_proposal_result(
+        &mut self,
+        id: NodeId,
+        ticket: u64,
+        result: &Result<ConfChange, ConfRejection>,
+    ) {
+        let incarnation = self.hosts[&id].incarnation;
         let kind = match result {
             Ok(change) => change.to << 8,
             Err(ConfRejection::Busy(_)) => 1,
             Err(ConfRejection::Text(_)) => 2,
-            Err(ConfRejection::Refused(_) | ConfRejection::Unclear(_)) => 3,
+            Err(ConfRejection::Refused(_) | ConfRejection::OutcomeUnknown(_)) => 3,
         };
-        self.note("reply", &[u64::from(id.0), ticket, kind]);
+        self.trace_event("reply", &[u64::from(id.0), ticket, kind]);
         let proposed =
             self.texts.proposed.get(&(id, incarnation)).and_then(|all| all.get(ticket as usize - 1)).cloned();
         let Some(text) = proposed else { return };
         let checked = match result {
-            Ok(change) if change.later.is_empty() => self.all_have(id, change.to),
+            Ok(change) if change.deferred.is_empty() => self.all_have(id, change.to),
             Ok(_) => Ok(()),
-            Err(ConfRejection::Unclear(_)) => Ok(()),
-            Err(_) => self.texts.refuse(text),
+            Err(ConfRejection::OutcomeUnknown(_)) => Ok(()),
+            Err(_) => self.texts.record_rejection(text),
         };
         self.check(checked);
     }
 
     fn all_have(&self, id: NodeId, version: u64) -> Result<(), Failure> {
         // A node that joins in the next view receives the text before it participates.
-        let view = self.machines[&id].told.as_ref();
+        let view = self.hosts[&id].reported_view.as_ref();
         for member in view.into_iter().flat_map(|v| v.active()) {
             // A node that must discard its state does not participate, and receives the text afterwards.
-            let active = self.machines[&member].node.as_ref().filter(|n| n.is_active());
+            let active = self.hosts[&member].node.as_ref().filter(|n| n.is_active());
             let has = active.map_or(u64::MAX, |n| n.conf().version);
             if has < version {
                 fail!(
@@ -187,18 +192,18 @@ impl ClusterSim {
     }
 
     /// Checks whether the node has switched to another text.
-    pub(super) fn look_at_text(&mut self, id: NodeId) {
-        let Some(node) = &self.machines[&id].node else { return };
+    pub(super) fn check_active_config(&mut self, id: NodeId) {
+        let Some(node) = &self.hosts[&id].node else { return };
         let number = node.conf().version;
-        if self.texts.present.get(&id) != Some(&number) {
+        if self.texts.active_versions.get(&id) != Some(&number) {
             let result = self.texts.record_use(id, number, node.text());
-            self.note("config version", &[u64::from(id.0), number]);
+            self.trace_event("config version", &[u64::from(id.0), number]);
             self.check(result);
         }
     }
 
     pub(super) fn goes_by_one_text(&self) -> bool {
-        let texts = || self.machines.values().filter_map(|m| m.node.as_ref()).map(Node::text);
+        let texts = || self.hosts.values().filter_map(|m| m.node.as_ref()).map(Node::text);
         texts().all(|text| Some(text) == texts().next())
     }
 }

@@ -25,11 +25,11 @@ const POWER_REPLY_DELAY: u64 = 50 * MS;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum DeviceCondition {
     #[default]
-    Works,
+    Working,
     Fails,
-    Hangs,
+    Hung,
     /// The device acts, but replies only after the request has timed out.
-    Late,
+    RepliesLate,
 }
 
 /// The state of the storage and of the power switches.
@@ -46,7 +46,7 @@ pub(super) struct FenceDevices {
 }
 
 /// Adds `last` to the list, and removes the earlier incarnations that it covers.
-pub(super) fn keep(all: &mut Vec<NodeIncarnation>, last: NodeIncarnation) {
+pub(super) fn record_latest(all: &mut Vec<NodeIncarnation>, last: NodeIncarnation) {
     all.retain(|l| !l.is_covered_by(&last));
     all.push(last);
 }
@@ -67,17 +67,17 @@ impl FenceDevices {
         *busy = until.max(*busy);
     }
 
-    pub fn mend(&mut self) {
-        (self.storage, self.power) = (DeviceCondition::Works, DeviceCondition::Works);
+    pub fn clear_faults(&mut self) {
+        (self.storage, self.power) = (DeviceCondition::Working, DeviceCondition::Working);
     }
 
     /// Sets the condition of the storage, or of the power switches.
     pub fn set(&mut self, storage: bool, condition: u32) {
         let condition = match condition {
             1 => DeviceCondition::Fails,
-            2 => DeviceCondition::Hangs,
-            3 => DeviceCondition::Late,
-            _ => DeviceCondition::Works,
+            2 => DeviceCondition::Hung,
+            3 => DeviceCondition::RepliesLate,
+            _ => DeviceCondition::Working,
         };
         *(if storage { &mut self.storage } else { &mut self.power }) = condition;
     }
@@ -90,7 +90,7 @@ pub(super) fn configuration(n: u32, kind: u64, mutation: Option<Mutation>) -> Cl
     let node = |id: u32| {
         let method = |name: &str| {
             let mut parameters = Parameters::from([("port".to_owned(), id.to_string())]);
-            if mutation == Some(Mutation::ShootAtOnce) {
+            if mutation == Some(Mutation::FenceWithoutDelay) {
                 parameters.insert("delay".into(), "0".into());
             }
             Method { name: name.into(), devices: vec![MethodDevice { name: name.into(), parameters }] }
@@ -118,7 +118,7 @@ pub(super) fn configuration(n: u32, kind: u64, mutation: Option<Mutation>) -> Cl
 pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut SeededRandom) {
     let n = conf.nodes.len();
     // A single node that is faulty, is reinstalled or is left alone must not have as many votes as all others.
-    let equal = scenario.one || scenario.last || scenario.renewals || scenario.story.is_some();
+    let equal = scenario.single_faulty_node || scenario.last || scenario.renewals || scenario.story.is_some();
     if n > 2 && !equal && random.below(4) == 0 {
         conf.nodes.iter_mut().for_each(|node| node.votes = random.below(4) as u32);
         conf.nodes[n - 1].votes += 1;
@@ -143,31 +143,31 @@ impl ClusterSim {
     }
 
     /// Returns the node's incarnation that is currently using the storage.
-    pub(super) fn life(&self, id: NodeId) -> Option<NodeIncarnation> {
-        let host = &self.machines[&id];
+    pub(super) fn active_incarnation(&self, id: NodeId) -> Option<NodeIncarnation> {
+        let host = &self.hosts[&id];
         host.uses.map(|epoch| self.until(id, Incarnation(host.incarnation), epoch))
     }
 
-    pub(super) fn ask_device(&mut self, by: NodeId, run: &FenceRun) {
-        self.note("device", &[u64::from(by.0), u64::from(run.node.0), run.id]);
+    pub(super) fn send_fence_request(&mut self, by: NodeId, run: &FenceRun) {
+        self.trace_event("device", &[u64::from(by.0), u64::from(run.node.0), run.id]);
         let storage = run.device == STORAGE;
         let condition = if storage { self.devices.storage } else { self.devices.power };
         let quick = if storage { 20 * MS } else { S };
         let after = self.random.below(quick);
         let limit = u64::try_from(run.limit.as_nanos()).unwrap_or(u64::MAX);
         let fakes_success = self.mutation == Some(Mutation::TimeoutIsSuccess);
-        let (incarnation, id) = (self.machines[&by].incarnation, run.id);
-        let answer = |result| ClusterEvent::Answer { node: by, incarnation, id, result };
+        let (incarnation, id) = (self.hosts[&by].incarnation, run.id);
+        let answer = |result| ClusterEvent::FenceReply { node: by, incarnation, id, result };
         match condition {
-            DeviceCondition::Hangs if fakes_success => self.push(after, answer(Ok(()))),
-            DeviceCondition::Works => {
+            DeviceCondition::Hung if fakes_success => self.push(after, answer(Ok(()))),
+            DeviceCondition::Working => {
                 self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: after });
             }
-            DeviceCondition::Late => {
+            DeviceCondition::RepliesLate => {
                 self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: limit });
             }
             DeviceCondition::Fails => self.push(after, answer(Err("no route to host".to_owned()))),
-            DeviceCondition::Hangs => {}
+            DeviceCondition::Hung => {}
         }
     }
 
@@ -177,14 +177,14 @@ impl ClusterSim {
         let storage = run.device == STORAGE;
         if storage && self.devices.refuses(&run.by) {
             let result = Err("the requesting node is itself fenced".to_owned());
-            self.push(answer, ClusterEvent::Answer { node: by, incarnation, id, result });
+            self.push(answer, ClusterEvent::FenceReply { node: by, incarnation, id, result });
             // The refusal tells the node that its peer continues, as a refused write would. The engine reports it after the
             // reply.
             self.push(answer + 1, ClusterEvent::Refused { node: by, incarnation, what: run.by.clone() });
             return;
         }
-        if !storage && self.mutation == Some(Mutation::FalseSwitch) {
-            self.push(answer, ClusterEvent::Answer { node: by, incarnation, id, result: Ok(()) });
+        if !storage && self.mutation == Some(Mutation::FalsePowerOff) {
+            self.push(answer, ClusterEvent::FenceReply { node: by, incarnation, id, result: Ok(()) });
             return;
         }
         let on = matches!(run.verb, DeviceAction::On);
@@ -195,38 +195,38 @@ impl ClusterSim {
         let rest = if storage { 0 } else { POWER_REPLY_DELAY };
         self.push(
             answer.max(busy).max(rest),
-            ClusterEvent::Answer { node: by, incarnation, id, result: Ok(()) },
+            ClusterEvent::FenceReply { node: by, incarnation, id, result: Ok(()) },
         );
         if run.verb == DeviceAction::Status {
             return;
         }
-        self.note("effect", &[u64::from(node.0), u64::from(on), run.epoch.0]);
+        self.trace_event("effect", &[u64::from(node.0), u64::from(on), run.epoch.0]);
         if storage {
             if !on {
                 let incarnation = run.incarnation.unwrap_or(Incarnation(u64::MAX));
                 let last = self.until(node, incarnation, run.epoch);
-                keep(&mut self.devices.closed, last);
+                record_latest(&mut self.devices.closed, last);
             }
         } else if on {
-            self.machine(node).powered = true;
+            self.host_mut(node).powered = true;
             let after = 500 * MS + self.random.below(2 * S);
             self.push(after, ClusterEvent::Boot(node));
         } else {
             // Fail if the victim rejoined and was admitted while the requester knew of its own pending request.
-            let requester = &self.machines[&by];
+            let requester = &self.hosts[&by];
             let awake = requester.incarnation == incarnation && requester.paused <= self.now();
             let active = awake && requester.node.as_ref().is_some_and(Node::is_active);
             let knows = |since| active && requester.uses.is_some_and(|own| own < since);
-            if self.machines[&node].uses.is_some_and(|since| since > run.epoch && knows(since)) {
+            if self.hosts[&node].uses.is_some_and(|since| since > run.epoch && knows(since)) {
                 let text = format!(
                     "node {by} powered off node {node}, which had already rejoined and been admitted"
                 );
                 self.check(Err(Failure(text)));
             }
             self.crash(node);
-            self.machine(node).powered = false;
+            self.host_mut(node).powered = false;
             // I8.
-            if self.machines.values().all(|m| !m.powered) {
+            if self.hosts.values().all(|m| !m.powered) {
                 self.check(Err(Failure("the nodes have powered each other off".into())));
             }
         }
@@ -234,31 +234,31 @@ impl ClusterSim {
 
     /// Issues a write if the node may use the storage. A paused node only has writes that it issued earlier.
     pub(super) fn write(&mut self, id: NodeId) {
-        let host = &self.machines[&id];
-        let stops = host.stops && self.mutation != Some(Mutation::KeepState);
-        if let Some(writer) = self.life(id).filter(|_| host.paused <= self.now() && !stops) {
+        let host = &self.hosts[&id];
+        let stops = host.is_stopping && self.mutation != Some(Mutation::KeepState);
+        if let Some(writer) = self.active_incarnation(id).filter(|_| host.paused <= self.now() && !stops) {
             let after = self.random.below(MS);
             self.push(after, ClusterEvent::Write(writer));
         }
     }
 
     /// A write arrives at the storage. If it is refused, the node learns that it was fenced.
-    pub(super) fn written(&mut self, writer: NodeIncarnation) {
+    pub(super) fn handle_storage_write(&mut self, writer: NodeIncarnation) {
         let id = writer.node;
         if !self.devices.refuses(&writer) {
             let takes = self.random.below(WRITE_LATENCY_MAX);
             self.devices.is_busy(id, self.time.now().as_nanos() + takes);
-            self.push(takes, ClusterEvent::Reached(writer));
-        } else if self.life(id).as_ref() == Some(&writer) {
+            self.push(takes, ClusterEvent::WritePersisted(writer));
+        } else if self.active_incarnation(id).as_ref() == Some(&writer) {
             self.push(
                 MS,
-                ClusterEvent::Refused { node: id, incarnation: self.machines[&id].incarnation, what: writer },
+                ClusterEvent::Refused { node: id, incarnation: self.hosts[&id].incarnation, what: writer },
             );
         }
     }
 
     /// I5: checks a write that has reached stable storage.
-    pub(super) fn reached(&mut self, writer: &NodeIncarnation) {
+    pub(super) fn check_persisted_write(&mut self, writer: &NodeIncarnation) {
         if let Some(last) = self.devices.fenced.iter().find(|last| writer.is_covered_by(last)) {
             let text = format!(
                 "a write of incarnation {writer} reached stable storage, although all incarnations up to {last} were fenced"
@@ -275,17 +275,18 @@ impl ClusterSim {
         incarnation: Option<Incarnation>,
         epoch: Epoch,
     ) {
-        self.note("fenced", &[u64::from(at.0), u64::from(node.0), epoch.0]);
+        self.trace_event("fenced", &[u64::from(at.0), u64::from(node.0), epoch.0]);
         // If the victim was never seen, use its current incarnation.
-        let last =
-            incarnation.map(|incarnation| self.until(node, incarnation, epoch)).or_else(|| self.life(node));
+        let last = incarnation
+            .map(|incarnation| self.until(node, incarnation, epoch))
+            .or_else(|| self.active_incarnation(node));
         let Some(last) = last else { return };
-        let uses = self.life(node).filter(|writer| writer.is_covered_by(&last));
+        let uses = self.active_incarnation(node).filter(|writer| writer.is_covered_by(&last));
         if let Some(uses) = uses.filter(|writer| !self.devices.refuses(writer)) {
             let text =
                 format!("node {at} considers node {node} fenced, but its incarnation {uses} still writes");
             self.check(Err(Failure(text)));
         }
-        keep(&mut self.devices.fenced, last);
+        record_latest(&mut self.devices.fenced, last);
     }
 }

@@ -4,7 +4,7 @@ use base::{Entropy, NodeId, NodeIncarnation};
 use ha_node::Node;
 use ha_node::group::GroupEvent;
 
-use super::fence_devices::keep;
+use super::fence_devices::record_latest;
 use super::{ClusterEvent, ClusterSim, MS, Mutation};
 use crate::Failure;
 
@@ -18,66 +18,70 @@ fn number(member: &NodeIncarnation) -> u64 {
 
 impl ClusterSim {
     /// Sends a message from the node, if it is allowed to.
-    pub(super) fn talk(&mut self, id: NodeId) -> Option<u64> {
+    pub(super) fn send_group_message(&mut self, id: NodeId) -> Option<u64> {
         self.messages += 1;
         let message = u64::from(id.0) << 32 | self.messages;
-        let awake = self.machines[&id].paused <= self.now();
-        let active = awake && self.machines[&id].node.as_ref().is_some_and(Node::is_active);
+        let awake = self.hosts[&id].paused <= self.now();
+        let active = awake && self.hosts[&id].node.as_ref().is_some_and(Node::is_active);
         let bytes = message.to_le_bytes();
         let taken = active.then(|| self.with(id, |n, cx| n.send(cx, GROUP, &bytes).is_ok())).flatten();
         taken.filter(|&t| t).map(|_| message)
     }
 
     /// Handles a group event on a node.
-    pub(super) fn news(&mut self, id: NodeId, event: GroupEvent) {
+    pub(super) fn handle_group_event(&mut self, id: NodeId, event: GroupEvent) {
         match event {
             GroupEvent::Message { bytes, .. } => self.receive_message(id, &bytes),
-            GroupEvent::Members(members) => self.machine(id).members = members.all,
-            GroupEvent::Active { life: member, .. } => self.machine(id).acts = Some(member),
-            GroupEvent::Suspended => self.machine(id).acts = None,
+            GroupEvent::Members(members) => self.host_mut(id).members = members.all,
+            GroupEvent::Active { incarnation: member, .. } => self.host_mut(id).active_as = Some(member),
+            GroupEvent::Suspended => self.host_mut(id).active_as = None,
             GroupEvent::Evicted { .. } => {
-                let host = self.machine(id);
-                host.acts = None;
+                let host = self.host_mut(id);
+                host.active_as = None;
                 host.members.clear();
             }
-            GroupEvent::Harmless(member) => {
-                self.note("group fenced", &[u64::from(id.0), u64::from(member.node.0), member.epoch.0]);
-                if !self.parted.contains(&member) {
+            GroupEvent::Fenced(member) => {
+                self.trace_event(
+                    "group fenced",
+                    &[u64::from(id.0), u64::from(member.node.0), member.epoch.0],
+                );
+                if !self.left_group.contains(&member) {
                     let result = self.checks.delivered(id, number(&member));
                     self.check(result);
                 }
-                keep(&mut self.taken, member);
-                self.ids().into_iter().for_each(|id| self.act(id));
+                record_latest(&mut self.taken_over, member);
+                self.ids().into_iter().for_each(|id| self.use_group_state(id));
             }
             GroupEvent::Ended { .. } => {
-                let incarnation = self.machines[&id].incarnation;
+                let incarnation = self.hosts[&id].incarnation;
                 let after = self.random.below(100 * MS);
-                self.push(after, ClusterEvent::Part { node: id, incarnation });
+                self.push(after, ClusterEvent::LeaveGroup { node: id, incarnation });
             }
         }
     }
 
     /// The group's client has stopped, so the node leaves the group.
-    pub(super) fn part(&mut self, id: NodeId) {
-        let member = self.machine(id).node.as_ref().map(Node::life);
-        self.parted.extend(member);
-        self.machine(id).acts = None;
-        self.with(id, |n, cx| n.part(cx, GROUP));
+    pub(super) fn leave_group(&mut self, id: NodeId) {
+        let member = self.host_mut(id).node.as_ref().map(Node::incarnation);
+        self.left_group.extend(member);
+        self.host_mut(id).active_as = None;
+        self.with(id, |n, cx| n.leave_group(cx, GROUP));
     }
 
     /// Lets the group's client use its state if its lease is valid, and checks that no other node has taken that state over.
-    pub(super) fn act(&mut self, id: NodeId) {
-        let host = &self.machines[&id];
+    pub(super) fn use_group_state(&mut self, id: NodeId) {
+        let host = &self.hosts[&id];
         // A node whose clock was stopped cannot detect that its lease has expired.
-        let Some(member) = host.acts.as_ref().filter(|_| host.paused <= self.now() && !host.froze) else {
+        let Some(member) = host.active_as.as_ref().filter(|_| host.paused <= self.now() && !host.froze)
+        else {
             return;
         };
-        let until = host.node.as_ref().and_then(Node::acts_until);
+        let until = host.node.as_ref().and_then(Node::lease_expiry);
         let has_lease = until.is_some_and(|until| host.when(until) > self.now());
-        if !has_lease && self.mutation != Some(Mutation::ActLate) {
+        if !has_lease && self.mutation != Some(Mutation::ActWithoutLease) {
             return;
         }
-        if let Some(last) = self.taken.iter().find(|last| member.is_covered_by(last)) {
+        if let Some(last) = self.taken_over.iter().find(|last| member.is_covered_by(last)) {
             let text = format!(
                 "incarnation {member} uses state that was taken over from all incarnations up to {last}"
             );
@@ -91,21 +95,21 @@ impl ClusterSim {
         if id == NodeId(1) {
             match self.mutation {
                 Some(Mutation::LoseMessage) if self.random.below(50) == 0 => return,
-                Some(Mutation::SwapMessages) if self.held.is_none() => {
-                    self.held = Some(message);
+                Some(Mutation::SwapMessages) if self.held_message.is_none() => {
+                    self.held_message = Some(message);
                     return;
                 }
                 Some(Mutation::SwapMessages) => {
-                    let held = self.held.replace(message);
+                    let held = self.held_message.replace(message);
                     message = held.unwrap_or(message);
                     if self.random.below(20) == 0 {
-                        message = self.held.replace(message).unwrap_or(message);
+                        message = self.held_message.replace(message).unwrap_or(message);
                     }
                 }
                 _ => {}
             }
         }
-        self.note("message", &[u64::from(id.0), message]);
+        self.trace_event("message", &[u64::from(id.0), message]);
         let result = self.checks.delivered(id, message);
         self.check(result);
     }

@@ -38,14 +38,14 @@ pub(super) struct SimHost {
     /// Writes in flight to stable storage.
     pub writes: VecDeque<PersistedMembership>,
     /// The time at which the last of these writes completes.
-    pub written: u64,
+    pub writes_done_at: u64,
     /// cluster.conf and its associated record.
     pub files: ConfigFile,
     /// The last view that the node reported. Its outputs refer to this view until it reports the next.
-    pub told: Option<View>,
+    pub reported_view: Option<View>,
     /// When the node last started, and when it stopped if it is down.
-    pub born: u64,
-    pub died: Option<u64>,
+    pub started_at: u64,
+    pub stopped_at: Option<u64>,
     /// The host never boots again.
     pub host_failure: bool,
     /// The process has exited, and the host refuses datagrams sent to it.
@@ -55,12 +55,12 @@ pub(super) struct SimHost {
     /// The epoch in which the incarnation that uses the storage joined.
     pub uses: Option<Epoch>,
     /// The node is stopping its storage clients and issues no more writes.
-    pub stops: bool,
+    pub is_stopping: bool,
     /// The incarnation as which the client may act until the node revokes it, and the group's members.
-    pub acts: Option<NodeIncarnation>,
+    pub active_as: Option<NodeIncarnation>,
     pub members: Vec<NodeId>,
     /// The events passed from the node to its replicator.
-    pub post: super::replica::ReplicaSharedState,
+    pub replica_state: super::replica::ReplicaSharedState,
     /// The events passed from the node to its volume threads.
     pub threads: super::volumes::VolumeSharedState,
     /// The clock was stopped during this incarnation.
@@ -70,7 +70,7 @@ pub(super) struct SimHost {
     /// The extra time that a write to stable storage may take.
     pub slow: u64,
     /// How long the node stays down after leaving.
-    pub rest: u64,
+    pub downtime: u64,
     /// The error of the wall clock, in seconds.
     pub calendar: i64,
     clock: SkewedClock,
@@ -92,24 +92,24 @@ impl SimHost {
             stored: PersistedMembership::default(),
             mark: StartupRecord::default(),
             writes: VecDeque::new(),
-            written: 0,
+            writes_done_at: 0,
             files: ConfigFile::new(conf),
-            told: None,
-            born: 0,
-            died: Some(0),
+            reported_view: None,
+            started_at: 0,
+            stopped_at: Some(0),
             host_failure: false,
             ended: false,
             paused: 0,
             uses: None,
-            stops: false,
-            acts: None,
+            is_stopping: false,
+            active_as: None,
             members: Vec::new(),
-            post: super::replica::ReplicaSharedState::default(),
+            replica_state: super::replica::ReplicaSharedState::default(),
             threads: super::volumes::VolumeSharedState::default(),
             froze: false,
             powered: true,
             slow: 0,
-            rest: 0,
+            downtime: 0,
             calendar: 0,
             clock,
             random,
@@ -120,7 +120,7 @@ impl SimHost {
 
     pub fn start(&mut self, now: u64, paths: usize) {
         self.incarnation += 1;
-        (self.born, self.died, self.written, self.ended) = (now, None, 0, false);
+        (self.started_at, self.stopped_at, self.writes_done_at, self.ended) = (now, None, 0, false);
         let conf = self.files.conf();
         let config = NodeConfig {
             me: self.id,
@@ -154,17 +154,17 @@ impl SimHost {
 
     /// Crashes the host. Some of the writes in flight are persisted.
     pub fn crash(&mut self, now: u64) {
-        self.died.get_or_insert(now);
+        self.stopped_at.get_or_insert(now);
         let arrived = self.random.below(self.writes.len() as u64 + 1) as usize;
         self.writes.truncate(arrived);
         if let Some(last) = self.writes.pop_back() {
             self.stored = last;
         }
         self.writes.clear();
-        (self.disk, self.told) = (None, None);
+        (self.disk, self.reported_view) = (None, None);
         self.files.crash(self.random.below(8) as usize);
         (self.node, self.uses, self.paused) = (None, None, 0);
-        (self.stops, self.froze, self.acts) = (false, false, None);
+        (self.is_stopping, self.froze, self.active_as) = (false, false, None);
         self.members.clear();
     }
 
@@ -218,7 +218,7 @@ impl SimHost {
     }
 
     /// Returns when the host's next timer expires.
-    pub fn due(&self) -> u64 {
+    pub fn next_deadline(&self) -> u64 {
         let disk = if self.disk.is_some() { self.disk_deadline } else { u64::MAX };
         if self.node.is_some() { self.deadline.min(disk).max(self.paused) } else { u64::MAX }
     }

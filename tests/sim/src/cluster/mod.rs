@@ -10,13 +10,13 @@
 //! | | in a two-node cluster, a node that starts alone continues only after its peer has stopped | `viewed` | `FalseSwitch` |
 //! | | one node at a time holds the quorum device | `quorum_disk` | `LongLease` |
 //! | I3, I6 | an incarnation counts as fenced only when it can no longer write; a device timeout is not a success | `fence_devices::is_fenced` | `TimeoutIsSuccess` |
-//! | I4 | a node that discarded its state or was fenced starts a new incarnation only after the old one has stopped writing | `told` | `KeepState` |
+//! | I4 | a node that discarded its state or was fenced starts a new incarnation only after the old one has stopped writing | `handle_node_event` | `KeepState` |
 //! | I5 | once an incarnation counts as fenced, none of its writes reaches stable storage, not even one in flight | `fence_devices::reached` | `SkipDrain` |
 //! | I7 | all nodes see the same views and the same message order, without gaps | `invariants::delivered` | `SwapMessages`, `LoseMessage` |
 //! | | no group client acts on state that was taken over from it | `group_client` | `ActLate` |
 //! | I8 | nodes do not fence each other until none is left | `fence_devices::affect` | `ShootAtOnce` |
 //! | I10 | all nodes use the same cluster.conf, and an online change applies to all nodes or to none | `configuration` | `WriteEarly` |
-//! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `come_together`, `lose_one` | `SlowStorage` |
+//! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `wait_for_convergence`, `lose_one` | `SlowStorage` |
 //! | | the last node stays quorate if all others have left permanently | `scripted_faults` | `KeepVotes` |
 //! | I15 | one faulty node does not separate the others | `viewed` | `WaitForSlow` |
 //! | | a paused node is not mistaken for one that has exited | `scripted_faults` | `RefuseForPaused` |
@@ -87,15 +87,15 @@ enum ClusterEvent {
         node: NodeId,
         incarnation: u64,
     },
-    /// A fence device performs its action, and replies after `answer`.
+    /// A fence device performs its action, and replies after `reply_delay`.
     Effect {
         by: NodeId,
         incarnation: u64,
         run: FenceRun,
-        answer: u64,
+        reply_delay: u64,
     },
     /// A fence device's reply arrives.
-    Answer {
+    FenceReply {
         node: NodeId,
         incarnation: u64,
         id: u64,
@@ -104,15 +104,15 @@ enum ClusterEvent {
     /// A write arrives at the storage.
     Write(NodeIncarnation),
     /// A write reaches stable storage.
-    Reached(NodeIncarnation),
+    WritePersisted(NodeIncarnation),
     /// The node learns that the storage refused it.
     Refused {
         node: NodeId,
         incarnation: u64,
         /// The incarnation that the storage refused.
-        what: NodeIncarnation,
+        fenced: NodeIncarnation,
     },
-    GaveUp {
+    StateReleased {
         node: NodeId,
         incarnation: u64,
     },
@@ -122,7 +122,7 @@ enum ClusterEvent {
         incarnation: u64,
     },
     /// The client of the node's group has stopped.
-    Part {
+    LeaveGroup {
         node: NodeId,
         incarnation: u64,
     },
@@ -141,10 +141,10 @@ impl ClusterEvent {
         match self {
             ClusterEvent::Datagram { to, .. } | ClusterEvent::Refusal { to, .. } => Some(*to),
             ClusterEvent::Persisted { node, .. }
-            | ClusterEvent::Answer { node, .. }
-            | ClusterEvent::GaveUp { node, .. }
+            | ClusterEvent::FenceReply { node, .. }
+            | ClusterEvent::StateReleased { node, .. }
             | ClusterEvent::Leave { node, .. }
-            | ClusterEvent::Part { node, .. }
+            | ClusterEvent::LeaveGroup { node, .. }
             | ClusterEvent::Configured { node, .. }
             | ClusterEvent::Refused { node, .. } => Some(*node),
             ClusterEvent::Disk(event) => event.needs(),
@@ -152,7 +152,7 @@ impl ClusterEvent {
             ClusterEvent::Volumes(event) => event.needs(),
             ClusterEvent::Effect { .. }
             | ClusterEvent::Write(_)
-            | ClusterEvent::Reached(_)
+            | ClusterEvent::WritePersisted(_)
             | ClusterEvent::Boot(_) => None,
         }
     }
@@ -168,31 +168,31 @@ pub struct ClusterSim {
     /// The initial configuration.
     conf: ClusterConf,
     paths: usize,
-    machines: BTreeMap<NodeId, SimHost>,
+    hosts: BTreeMap<NodeId, SimHost>,
     net: DatagramNetwork,
     devices: fence_devices::FenceDevices,
     /// The quorum disk, if one is configured.
     disk: Option<quorum_disk::SimQuorumDisk>,
     /// A device that two of the nodes replicate.
-    pair: Option<Box<replica::ReplicaSim>>,
+    replica_pair: Option<Box<replica::ReplicaSim>>,
     /// A volume group that all nodes share.
     volumes: Option<Box<volumes::VolumeSim>>,
     checks: InvariantChecker,
     texts: configuration::ConfigHistory,
     /// The faulty node, in scenarios where faults affect only one node.
-    bad: Option<NodeId>,
+    faulty_node: Option<NodeId>,
     /// The cluster has converged at least once.
     formed: bool,
     messages: u64,
     /// The latest incarnations that were taken over from, and the incarnations that had already left the group.
-    taken: Vec<NodeIncarnation>,
-    parted: Vec<NodeIncarnation>,
+    taken_over: Vec<NodeIncarnation>,
+    left_group: Vec<NodeIncarnation>,
     /// A message that is held back on one node ([`Mutation::SwapMessages`]).
-    held: Option<u64>,
+    held_message: Option<u64>,
     failure: Option<Failure>,
     trace: Trace,
     crashes: u64,
-    cuts: u64,
+    cut_count: u64,
 }
 
 impl ClusterSim {
@@ -217,7 +217,7 @@ impl ClusterSim {
             conf.fence_daemon.post_fail_delay = 3;
         }
         let disk = match scenario.disk {
-            scenario::QuorumDiskUse::Some if n <= 5 => random.below(3) == 0,
+            scenario::QuorumDiskUse::Sometimes if n <= 5 => random.below(3) == 0,
             disk => disk == scenario::QuorumDiskUse::Always,
         };
         if disk {
@@ -235,9 +235,10 @@ impl ClusterSim {
             conf.timers = Timers { keepalive: Some(250), deadtime: Some(10_000), ..Timers::default() };
         }
         let ids = (1..=n).map(NodeId);
-        let bad = scenario.one.then(|| NodeId(1 + random.below(u64::from(n)) as u32));
+        let bad = scenario.single_faulty_node.then(|| NodeId(1 + random.below(u64::from(n)) as u32));
         let paths = 1 + random.below(2) as usize;
-        let draw = || schedule::draw(scenario, &mut SeededRandom::new(!seed), n, paths as u32, bad);
+        let draw =
+            || schedule::generate_schedule(scenario, &mut SeededRandom::new(!seed), n, paths as u32, bad);
         let mut cluster = ClusterSim {
             scenario,
             mutation,
@@ -245,27 +246,27 @@ impl ClusterSim {
             time: Timeline::default(),
             paths,
             random,
-            machines: ids.map(|id| (id, SimHost::new(id, seed, &conf))).collect(),
+            hosts: ids.map(|id| (id, SimHost::new(id, seed, &conf))).collect(),
             conf,
-            net: DatagramNetwork::new(paths, NetworkConditions::CALM),
+            net: DatagramNetwork::new(paths, NetworkConditions::RELIABLE),
             devices: fence_devices::FenceDevices::default(),
             disk,
-            pair: None,
+            replica_pair: None,
             volumes: scenario.volumes.then(|| Box::new(volumes::VolumeSim::new(seed))),
             checks: InvariantChecker::default(),
             texts: configuration::ConfigHistory::default(),
-            bad,
+            faulty_node: bad,
             formed: false,
             messages: 0,
-            taken: Vec::new(),
-            parted: Vec::new(),
-            held: None,
+            taken_over: Vec::new(),
+            left_group: Vec::new(),
+            held_message: None,
             failure: None,
             trace: Trace::new(verbose.into()),
             crashes: 0,
-            cuts: 0,
+            cut_count: 0,
         };
-        cluster.pair = scenario.replica.then(|| Box::new(replica::ReplicaSim::new(&cluster, seed)));
+        cluster.replica_pair = scenario.replica.then(|| Box::new(replica::ReplicaSim::new(&cluster, seed)));
         for id in cluster.ids() {
             let after = cluster.random.below(300 * MS);
             cluster.push(after, ClusterEvent::Boot(id));
@@ -285,46 +286,46 @@ impl ClusterSim {
             hash: self.trace.hash(),
             events: self.trace.events(),
             crashes: self.crashes,
-            cuts: self.cuts,
+            cuts: self.cut_count,
             ..RunSummary::default()
         };
         result.map(|()| summary).map_err(|failure| (failure, summary))
     }
 
     fn live(&mut self) -> Result<(), Failure> {
-        self.come_together()?;
-        self.replicas_go_on()?;
+        self.wait_for_convergence()?;
+        self.wait_for_replica_recovery()?;
         self.formed = true;
         for fault in self.schedule.clone().0 {
-            self.talk_for(u64::from(fault.after_ms) * MS)?;
+            self.exchange_messages_for(u64::from(fault.after_ms) * MS)?;
             if let Some(script) = self.scenario.story {
-                self.tell(script, &fault)?;
+                self.run_scripted_fault(script, &fault)?;
             } else if self.scenario.last {
-                self.bury(fault.node)?;
+                self.kill_permanently(fault.node)?;
             } else if self.scenario.budget {
-                self.lose_one(fault.node)?;
+                self.check_failover_budget(fault.node)?;
             } else {
                 self.accident(&fault);
             }
         }
-        self.talk_for(S)?;
-        self.make_peace();
+        self.exchange_messages_for(S)?;
+        self.end_all_faults();
         if self.disk.is_some() {
             // A node that could not reach the quorum disk may still be evicted for that.
-            self.talk_for(15 * S)?;
+            self.exchange_messages_for(15 * S)?;
         }
-        self.come_together()?;
+        self.wait_for_convergence()?;
         self.compare_replicas()?;
         self.volumes_come_to_rest()?;
         self.check_final_messages()
     }
 
     /// I14: waits until all nodes are usable in one quorate view and no fencing is pending.
-    fn come_together(&mut self) -> Result<(), Failure> {
+    fn wait_for_convergence(&mut self) -> Result<(), Failure> {
         let limit = self.now() + CONVERGENCE_TIMEOUT;
         while self.now() < limit {
             let pause = 50 * MS;
-            self.talk_for(pause)?;
+            self.exchange_messages_for(pause)?;
             if self.has_converged() {
                 return Ok(());
             }
@@ -339,7 +340,7 @@ impl ClusterSim {
 
     /// Describes a node's state for a failure report.
     fn state(&mut self, id: NodeId) -> String {
-        let uses = self.machines[&id].uses;
+        let uses = self.hosts[&id].uses;
         let description = self.with(id, |node, cx| {
             let view = node.view().map(|v| (v.id.to_string(), v.members.len(), v.quorate));
             let fencing = node.explain_fencing(cx, id).join(" ");
@@ -351,7 +352,7 @@ impl ClusterSim {
     }
 
     fn has_converged(&mut self) -> bool {
-        let n = self.machines.len();
+        let n = self.hosts.len();
         // A pending fence request may still power a node off.
         if self.time.planned().any(|what| matches!(what, ClusterEvent::Effect { .. })) {
             return false;
@@ -362,7 +363,7 @@ impl ClusterSim {
             let is_participating = m.uses.is_some() && m.members.len() == n && m.paused <= self.now();
             view.filter(|_| is_participating).map(|v| v.id)
         };
-        let views: Vec<_> = self.machines.values().map(converged_view).collect();
+        let views: Vec<_> = self.hosts.values().map(converged_view).collect();
         if views.iter().any(|v| v.is_none() || *v != views[0]) {
             return false;
         }
@@ -375,10 +376,11 @@ impl ClusterSim {
 
     /// Sends one message from every node, and checks that every node receives all of them.
     fn check_final_messages(&mut self) -> Result<(), Failure> {
-        let messages: Vec<u64> = self.ids().into_iter().filter_map(|id| self.talk(id)).collect();
+        let messages: Vec<u64> =
+            self.ids().into_iter().filter_map(|id| self.send_group_message(id)).collect();
         self.run_until(self.now() + S)?;
-        if messages.len() < self.machines.len() {
-            fail!("only {} of {} nodes can send messages", messages.len(), self.machines.len());
+        if messages.len() < self.hosts.len() {
+            fail!("only {} of {} nodes can send messages", messages.len(), self.hosts.len());
         }
         for id in self.ids() {
             if let Some(message) = messages.iter().find(|&&w| !self.checks.has(id, w)) {
@@ -389,11 +391,11 @@ impl ClusterSim {
     }
 
     fn ids(&self) -> Vec<NodeId> {
-        self.machines.keys().copied().collect()
+        self.hosts.keys().copied().collect()
     }
 
-    fn note(&mut self, what: &'static str, numbers: &[u64]) {
-        self.trace.note(self.time.now(), what, numbers);
+    fn trace_event(&mut self, what: &'static str, numbers: &[u64]) {
+        self.trace.record(self.time.now(), what, numbers);
     }
 
     /// Returns the simulation time in nanoseconds.
@@ -411,14 +413,14 @@ impl ClusterSim {
         }
     }
 
-    fn talk_for(&mut self, time: u64) -> Result<(), Failure> {
+    fn exchange_messages_for(&mut self, time: u64) -> Result<(), Failure> {
         let end = self.now() + time;
         // Scale the rate, so that a large cluster sends no more messages in total than a small one.
-        let quiet = self.machines.len().max(4) as u64 * 2;
+        let quiet = self.hosts.len().max(4) as u64 * 2;
         while self.now() < end {
             for id in self.ids() {
                 if self.random.below(quiet) == 0 {
-                    self.talk(id);
+                    self.send_group_message(id);
                 }
                 if self.random.below(2) == 0 {
                     self.write(id);
@@ -435,20 +437,20 @@ impl ClusterSim {
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
             }
-            let due = self.machines.values().map(|m| (m.due(), m.id)).min();
+            let due = self.hosts.values().map(|m| (m.next_deadline(), m.id)).min();
             let (due, id) = due.unwrap_or((u64::MAX, NodeId(0)));
-            let (due, replica_due) = (Mono::from_nanos(due), self.replica_due());
+            let (due, replica_due) = (Mono::from_nanos(due), self.replica_deadline());
             match self.time.next(due.min(replica_due), Mono::from_nanos(until)) {
                 TimelineStep::Event(what) => self.happen(what),
                 TimelineStep::Deadline if replica_due < due => self.at_replica(None),
                 TimelineStep::Deadline => self.tick(id)?,
-                TimelineStep::Over => return Ok(()),
+                TimelineStep::Finished => return Ok(()),
             }
         }
     }
 
     fn tick(&mut self, id: NodeId) -> Result<(), Failure> {
-        if self.machines[&id].is_disk_due(self.now()) {
+        if self.hosts[&id].is_disk_due(self.now()) {
             self.with_disk(id, |disk, cx| disk.tick(cx));
         }
         self.with(id, |node, cx| {
@@ -456,19 +458,19 @@ impl ClusterSim {
                 node.tick(cx);
             }
         });
-        if self.machines[&id].due() <= self.now() && self.failure.is_none() {
+        if self.hosts[&id].next_deadline() <= self.now() && self.failure.is_none() {
             fail!("the deadline of node {id} does not advance");
         }
         Ok(())
     }
 
     fn happen(&mut self, what: ClusterEvent) {
-        let paused_until = what.needs().map_or(0, |id| self.machines[&id].paused);
+        let paused_until = what.needs().map_or(0, |id| self.hosts[&id].paused);
         if paused_until > self.now() {
             if let (ClusterEvent::Datagram { to, path, from, .. }, Some(Mutation::RefuseForPaused)) =
                 (&what, self.mutation)
             {
-                self.refuse(*to, *path, *from);
+                self.send_refusal(*to, *path, *from);
             }
             // A socket buffer is limited, so a paused node loses some datagrams.
             if !matches!(what, ClusterEvent::Datagram { .. }) || self.random.below(4) > 0 {
@@ -476,39 +478,39 @@ impl ClusterSim {
             }
             return;
         }
-        let is_current = |id: &NodeId, incarnation: u64| self.machines[id].incarnation == incarnation;
+        let is_current = |id: &NodeId, incarnation: u64| self.hosts[id].incarnation == incarnation;
         match what {
             ClusterEvent::Datagram { to, path, from, bytes } => {
                 let taken = self.with(to, |node, cx| node.handle_datagram(cx, path, from, &bytes));
-                if taken.is_none() && self.machines[&to].ended {
-                    self.refuse(to, path, from);
+                if taken.is_none() && self.hosts[&to].ended {
+                    self.send_refusal(to, path, from);
                 }
             }
             ClusterEvent::Refusal { to, path, at } => {
                 self.with(to, |node, cx| node.port_unreachable(cx, path, at));
             }
             ClusterEvent::Persisted { node, incarnation, number } if is_current(&node, incarnation) => {
-                let host = self.machine(node);
+                let host = self.host_mut(node);
                 if let Some(stored) = host.writes.pop_front() {
                     host.stored = stored;
                 }
                 self.with(node, |n, cx| n.persisted(cx, number));
             }
-            ClusterEvent::Answer { node, incarnation, id, result } if is_current(&node, incarnation) => {
+            ClusterEvent::FenceReply { node, incarnation, id, result } if is_current(&node, incarnation) => {
                 self.with(node, |n, cx| n.device_done(cx, id, result));
             }
-            ClusterEvent::GaveUp { node, incarnation } if is_current(&node, incarnation) => {
-                self.note("state discarded", &[u64::from(node.0)]);
+            ClusterEvent::StateReleased { node, incarnation } if is_current(&node, incarnation) => {
+                self.trace_event("state discarded", &[u64::from(node.0)]);
                 if self.mutation != Some(Mutation::KeepState) {
-                    let host = self.machine(node);
-                    (host.uses, host.stops) = (None, false);
+                    let host = self.host_mut(node);
+                    (host.uses, host.is_stopping) = (None, false);
                 }
                 // The node could not rejoin the group yet while other groups still hold state.
                 let parts = self.random.below(3) == 0 && self.volumes.is_none();
-                self.machine(node).acts = None;
+                self.host_mut(node).active_as = None;
                 self.with(node, |n, cx| {
                     if parts {
-                        n.part(cx, GROUP);
+                        n.leave_group(cx, GROUP);
                     } else {
                         n.released(cx, GROUP);
                     }
@@ -519,10 +521,10 @@ impl ClusterSim {
                     }
                 });
             }
-            ClusterEvent::Refused { node, incarnation, what } if is_current(&node, incarnation) => {
+            ClusterEvent::Refused { node, incarnation, fenced: what } if is_current(&node, incarnation) => {
                 // The node may have rejoined since.
-                if self.machines[&node].node.as_ref().is_some_and(|n| n.life().is_covered_by(&what)) {
-                    self.note("refused", &[u64::from(node.0)]);
+                if self.hosts[&node].node.as_ref().is_some_and(|n| n.incarnation().is_covered_by(&what)) {
+                    self.trace_event("refused", &[u64::from(node.0)]);
                     self.with(node, |n, cx| n.refused(cx));
                 }
             }
@@ -530,23 +532,25 @@ impl ClusterSim {
                 self.configured(node);
             }
             ClusterEvent::Leave { node, incarnation } if is_current(&node, incarnation) => {
-                self.machine(node).uses = None;
+                self.host_mut(node).uses = None;
                 self.with(node, |n, cx| n.leave(cx));
             }
-            ClusterEvent::Part { node, incarnation } if is_current(&node, incarnation) => self.part(node),
+            ClusterEvent::LeaveGroup { node, incarnation } if is_current(&node, incarnation) => {
+                self.leave_group(node)
+            }
             // Ignore events for a previous incarnation.
             ClusterEvent::Persisted { .. }
-            | ClusterEvent::Answer { .. }
-            | ClusterEvent::GaveUp { .. }
+            | ClusterEvent::FenceReply { .. }
+            | ClusterEvent::StateReleased { .. }
             | ClusterEvent::Leave { .. }
-            | ClusterEvent::Part { .. }
+            | ClusterEvent::LeaveGroup { .. }
             | ClusterEvent::Configured { .. }
             | ClusterEvent::Refused { .. } => {}
-            ClusterEvent::Effect { by, incarnation, run, answer: reply_delay } => {
+            ClusterEvent::Effect { by, incarnation, run, reply_delay } => {
                 self.affect(by, incarnation, &run, reply_delay);
             }
-            ClusterEvent::Write(writer) => self.written(writer),
-            ClusterEvent::Reached(writer) => self.reached(&writer),
+            ClusterEvent::Write(writer) => self.handle_storage_write(writer),
+            ClusterEvent::WritePersisted(writer) => self.check_persisted_write(&writer),
             ClusterEvent::Boot(id) => self.boot(id),
             ClusterEvent::Disk(event) => self.at_disk(event),
             ClusterEvent::Replica(event) => self.at_replica(Some(event)),
@@ -555,27 +559,27 @@ impl ClusterSim {
     }
 
     /// Makes host `by` report to the sender that nothing listens at its address.
-    fn refuse(&mut self, by: NodeId, path: usize, from: std::net::SocketAddr) {
+    fn send_refusal(&mut self, by: NodeId, path: usize, from: std::net::SocketAddr) {
         let Some(to) = DatagramNetwork::owner(from) else { return };
         let at = DatagramNetwork::address(by, path);
-        for after in self.net.carry(self.time.now(), by, to, path, &mut self.random) {
+        for after in self.net.delivery_delays(self.time.now(), by, to, path, &mut self.random) {
             self.time.after(after, ClusterEvent::Refusal { to, path, at });
         }
     }
 
-    fn machine(&mut self, id: NodeId) -> &mut SimHost {
-        self.machines.get_mut(&id).unwrap_or_else(|| panic!("node {id} is not in the cluster"))
+    fn host_mut(&mut self, id: NodeId) -> &mut SimHost {
+        self.hosts.get_mut(&id).unwrap_or_else(|| panic!("node {id} is not in the cluster"))
     }
 
     fn boot(&mut self, id: NodeId) {
         let (now, paths) = (self.now(), self.paths);
-        let host = self.machine(id);
+        let host = self.host_mut(id);
         if host.node.is_some() || !host.powered || host.host_failure {
             return;
         }
         host.start(now, paths);
         let incarnation = host.incarnation;
-        self.note("boot", &[u64::from(id.0), incarnation]);
+        self.trace_event("boot", &[u64::from(id.0), incarnation]);
         self.with(id, |node, cx| node.join(cx, GROUP));
         self.open_disk(id);
         self.replica_starts(id);
@@ -583,8 +587,8 @@ impl ClusterSim {
     }
 
     fn crash(&mut self, id: NodeId) {
-        if self.machines[&id].node.is_some() {
-            self.note("crash", &[u64::from(id.0)]);
+        if self.hosts[&id].node.is_some() {
+            self.trace_event("crash", &[u64::from(id.0)]);
             self.crashes += 1;
             self.stop(id);
         }
@@ -592,11 +596,11 @@ impl ClusterSim {
 
     fn stop(&mut self, id: NodeId) {
         let now = self.now();
-        self.replica_stops(id);
-        self.machine(id).crash(now);
+        self.stop_replica(id);
+        self.host_mut(id).crash(now);
         self.checks.forget(id);
         if let Some(disk) = &mut self.disk {
-            disk.forget(id);
+            disk.drop_lease(id);
         }
         self.volumes_stop(id);
     }
@@ -604,17 +608,17 @@ impl ClusterSim {
     /// Calls a node and executes its outputs.
     fn with<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Node, &mut Cx<'_>) -> T) -> Option<T> {
         // The node's clients run on their own threads, and may act first.
-        self.act(id);
+        self.use_group_state(id);
         let now = self.now();
-        let (result, datagrams, outputs) = self.machine(id).call(now, f)?;
+        let (result, datagrams, outputs) = self.host_mut(id).call(now, f)?;
         for datagram in datagrams {
             let Some(to) = DatagramNetwork::owner(datagram.to) else { continue };
             if self.mutation == Some(Mutation::WaitForSlow) {
-                let until = self.machines[&to].paused;
-                let own = &mut self.machine(id).paused;
+                let until = self.hosts[&to].paused;
+                let own = &mut self.host_mut(id).paused;
                 *own = until.max(*own);
             }
-            let arrivals = self.net.carry(self.time.now(), id, to, datagram.path, &mut self.random);
+            let arrivals = self.net.delivery_delays(self.time.now(), id, to, datagram.path, &mut self.random);
             let from = DatagramNetwork::address(id, datagram.path);
             for after in arrivals {
                 let (path, bytes) = (datagram.path, datagram.bytes.clone());
@@ -622,7 +626,7 @@ impl ClusterSim {
             }
         }
         outputs.into_iter().for_each(|output| self.execute_output(id, output));
-        self.look_at_text(id);
+        self.check_active_config(id);
         Some(result)
     }
 
@@ -630,58 +634,59 @@ impl ClusterSim {
         match output {
             NodeOutput::Persist { number, stored } => {
                 let slow = self.random.below(50) == 0;
-                let slower = self.machines[&id].slow;
+                let slower = self.hosts[&id].slow;
                 let usual = self.random.below(slower + if slow { 30 * MS } else { 3 * MS });
                 let forgets = self.mutation == Some(Mutation::ForgetStored);
                 let extra_delay = if self.mutation == Some(Mutation::SlowStorage) { 150 * MS } else { 0 };
                 let done = self.now() + usual + extra_delay;
-                let host = self.machine(id);
+                let host = self.host_mut(id);
                 let first = Some(host.stored.clone()).filter(|s| forgets && s.views.len() > 1);
                 host.writes.push_back(first.unwrap_or(stored));
                 // Writes complete in order.
-                host.written = host.written.max(done);
-                let (incarnation, after) = (host.incarnation, host.written - self.now());
+                host.writes_done_at = host.writes_done_at.max(done);
+                let (incarnation, after) = (host.incarnation, host.writes_done_at - self.now());
                 self.push(after, ClusterEvent::Persisted { node: id, incarnation, number });
             }
-            NodeOutput::Mark(mark) => self.machine(id).mark = mark,
+            NodeOutput::Mark(mark) => self.host_mut(id).mark = mark,
             NodeOutput::StoreRecord { number, memory } => {
-                self.with_disk(id, |disk, cx| disk.remember(cx, number, memory));
+                self.with_disk(id, |disk, cx| disk.store_record(cx, number, memory));
             }
-            NodeOutput::Run(run) => self.ask_device(id, &run),
+            NodeOutput::Run(run) => self.send_fence_request(id, &run),
             NodeOutput::Configure(job) => self.configure(id, job),
-            NodeOutput::Answer { ticket, result } => self.answered(id, ticket, &result),
-            NodeOutput::Event(event) => self.told(id, event),
-            NodeOutput::Log(text) => self.trace.say(self.time.now(), format_args!("{id}: {text}")),
+            NodeOutput::ProposalResult { ticket, result } => self.check_proposal_result(id, ticket, &result),
+            NodeOutput::Event(event) => self.handle_node_event(id, event),
+            NodeOutput::Log(text) => self.trace.log(self.time.now(), format_args!("{id}: {text}")),
             NodeOutput::FenceLog(text) => {
-                self.trace.say(self.time.now(), format_args!("{id}: fenced: {text}"));
+                self.trace.log(self.time.now(), format_args!("{id}: fenced: {text}"));
             }
         }
     }
 
-    fn told(&mut self, id: NodeId, event: NodeEvent) {
+    fn handle_node_event(&mut self, id: NodeId, event: NodeEvent) {
         match event {
             NodeEvent::View(view) => {
                 self.viewed(id, &view);
-                self.tell_disk(id);
+                self.notify_quorum_disk(id);
             }
-            NodeEvent::News { group, news: group_event } if group == replica::GROUP => {
-                self.replica_hears(id, group_event);
+            NodeEvent::Group { group, event: group_event } if group == replica::GROUP => {
+                self.handle_replica_group_event(id, group_event);
             }
-            NodeEvent::News { group, news: group_event } if self.volumes_hear(id, &group, &group_event) => {}
-            NodeEvent::News { news: group_event, .. } => self.news(id, group_event),
+            NodeEvent::Group { group, event: group_event }
+                if self.queue_volume_group_event(id, &group, &group_event) => {}
+            NodeEvent::Group { event: group_event, .. } => self.handle_group_event(id, group_event),
             NodeEvent::Fenced { node, incarnation, epoch } => {
                 self.is_fenced(id, node, incarnation, epoch);
-                let by = self.machines[&id].node.as_ref();
-                if by.is_some_and(|n| n.is_over(node, incarnation)) {
+                let by = self.hosts[&id].node.as_ref();
+                if by.is_some_and(|n| n.has_incarnation_ended(node, incarnation)) {
                     // The fenced node may still believe that it holds the device, but that has no effect.
-                    self.disk.iter_mut().for_each(|disk| disk.forget(node));
+                    self.disk.iter_mut().for_each(|disk| disk.drop_lease(node));
                     self.with_disk(id, |disk, cx| disk.fenced(cx, node, incarnation));
                 }
             }
             NodeEvent::Unfenced { node, epoch, .. } if node == id => {
-                self.note("uses", &[u64::from(id.0), epoch.0]);
+                self.trace_event("uses", &[u64::from(id.0), epoch.0]);
                 // I4.
-                if let Some(old) = self.machine(id).uses.replace(epoch).filter(|&old| old != epoch) {
+                if let Some(old) = self.host_mut(id).uses.replace(epoch).filter(|&old| old != epoch) {
                     let text = format!(
                         "node {id} starts an incarnation in epoch {epoch}, but the one from epoch {old} still writes"
                     );
@@ -693,20 +698,20 @@ impl ClusterSim {
                 self.with(id, |n, cx| n.set_expected(cx, 1));
             }
             NodeEvent::Evicted { .. } => {
-                self.note("evicted", &[u64::from(id.0)]);
+                self.trace_event("evicted", &[u64::from(id.0)]);
                 if self.scenario.moments {
                     self.check(Err(Failure(format!("node {id} was evicted, although no node was fenced"))));
                 }
                 self.checks.forget(id);
-                let incarnation = self.machines[&id].incarnation;
-                self.machine(id).stops = true;
+                let incarnation = self.hosts[&id].incarnation;
+                self.host_mut(id).is_stopping = true;
                 let after = fence_devices::WRITE_DRAIN_TIME + self.random.below(100 * MS);
-                self.push(after, ClusterEvent::GaveUp { node: id, incarnation });
+                self.push(after, ClusterEvent::StateReleased { node: id, incarnation });
             }
             NodeEvent::Left => {
-                self.note("left", &[u64::from(id.0)]);
+                self.trace_event("left", &[u64::from(id.0)]);
                 self.stop(id);
-                let after = self.machines[&id].rest;
+                let after = self.hosts[&id].downtime;
                 self.push(after, ClusterEvent::Boot(id));
             }
             _ => {}
@@ -715,11 +720,11 @@ impl ClusterSim {
 
     fn viewed(&mut self, id: NodeId, view: &View) {
         let numbers = [u64::from(id.0), view.id.epoch.0, view.members.len() as u64, u64::from(view.quorate)];
-        self.note("view", &numbers);
-        self.machine(id).told = Some(view.clone());
-        let froze = self.machines[&id].froze;
+        self.trace_event("view", &numbers);
+        self.host_mut(id).reported_view = Some(view.clone());
+        let froze = self.hosts[&id].froze;
         let running =
-            self.machines.values().filter(|m| m.node.is_some()).map(|m| (m.id, Incarnation(m.incarnation)));
+            self.hosts.values().filter(|m| m.node.is_some()).map(|m| (m.id, Incarnation(m.incarnation)));
         let result = self.checks.viewed(id, view, froze, &running.collect::<Vec<_>>());
         self.check(result);
         self.check_solo_start(id, view);
@@ -727,7 +732,7 @@ impl ClusterSim {
             self.checks.forget(id);
         }
         // I15.
-        if let Some(bad) = self.bad.filter(|&bad| self.formed && bad != id) {
+        if let Some(bad) = self.faulty_node.filter(|&bad| self.formed && bad != id) {
             if !view.quorate {
                 self.check(Err(Failure(format!(
                     "node {id} has no quorum in view {}, although only node {bad} is faulty",
@@ -753,7 +758,7 @@ impl ClusterSim {
         let is_active = |m: &&SimHost| {
             m.id != id && m.paused <= self.now() && m.node.as_ref().is_some_and(Node::is_active)
         };
-        if let Some(other) = self.machines.values().find(is_active).map(|m| m.id) {
+        if let Some(other) = self.hosts.values().find(is_active).map(|m| m.id) {
             let text = format!(
                 "two quorate partitions: node {id} started alone and is quorate while node {other} is still active"
             );

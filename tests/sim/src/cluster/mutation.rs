@@ -10,7 +10,7 @@ pub enum Mutation {
     /// A fence device's timeout is treated as success.
     TimeoutIsSuccess,
     /// Two nodes fence each other without any delay.
-    ShootAtOnce,
+    FenceWithoutDelay,
     /// A node that should discard its state keeps using it.
     KeepState,
     /// Messages are reordered on one node.
@@ -26,25 +26,25 @@ pub enum Mutation {
     /// A node keeps using the quorum device after its lease has expired.
     LongLease,
     /// Old slots of the quorum disk look as if they were just written.
-    OldSlots,
+    StaleSlotsLookFresh,
     /// A node writes cluster.conf before all nodes have agreed to it.
     WriteEarly,
     /// The votes of a node that leaves permanently stay in the expected count.
     KeepVotes,
     /// A power switch reports success without doing anything.
-    FalseSwitch,
+    FalsePowerOff,
     /// The host of a paused node reports that the process has exited.
     RefuseForPaused,
     /// A group's client acts until it is told to stop, even if its node's lease has long expired.
-    ActLate,
+    ActWithoutLease,
     /// The replicator completes requests while its node holds no valid lease.
-    AnswerLate,
+    CompleteWithoutLease,
     /// A node that should be demoted keeps using the replicated device.
     KeepPrimary,
     /// One of the two replicated disks loses the final writes.
     LoseCopy,
     /// A replicated device is not told that its peer was fenced.
-    LoseWord,
+    LoseFenceVerdict,
     /// A new lock master is told that holders have weaker modes than they do.
     HideLock,
     /// The locks of a failed node are released before it is fenced.
@@ -58,7 +58,7 @@ pub enum Mutation {
     /// A command modifies the volume group as its node first read it.
     KeepGroup,
     /// A metadata text and the headers that point to it are written concurrently.
-    CommitAtOnce,
+    CommitUnordered,
     /// A command that changes the volume group releases its lock before it writes.
     WriteUnlocked,
     /// I/O to volumes is not suspended while they are changed.
@@ -75,7 +75,7 @@ impl Mutation {
         Mutation::ForceQuorum,
         Mutation::ForgetStored,
         Mutation::TimeoutIsSuccess,
-        Mutation::ShootAtOnce,
+        Mutation::FenceWithoutDelay,
         Mutation::KeepState,
         Mutation::SwapMessages,
         Mutation::LoseMessage,
@@ -83,23 +83,23 @@ impl Mutation {
         Mutation::SlowStorage,
         Mutation::SkipDrain,
         Mutation::LongLease,
-        Mutation::OldSlots,
+        Mutation::StaleSlotsLookFresh,
         Mutation::WriteEarly,
         Mutation::KeepVotes,
-        Mutation::FalseSwitch,
+        Mutation::FalsePowerOff,
         Mutation::RefuseForPaused,
-        Mutation::ActLate,
-        Mutation::AnswerLate,
+        Mutation::ActWithoutLease,
+        Mutation::CompleteWithoutLease,
         Mutation::KeepPrimary,
         Mutation::LoseCopy,
-        Mutation::LoseWord,
+        Mutation::LoseFenceVerdict,
         Mutation::HideLock,
         Mutation::FreeEarly,
         Mutation::LoseValue,
         Mutation::AnswerTwice,
         Mutation::LoseUnlock,
         Mutation::KeepGroup,
-        Mutation::CommitAtOnce,
+        Mutation::CommitUnordered,
         Mutation::WriteUnlocked,
         Mutation::SkipSuspend,
         Mutation::ActivateBusy,

@@ -24,19 +24,21 @@ pub(super) enum QuorumDiskEvent {
     /// A node's read arrives at the disk.
     Read { node: NodeId, incarnation: u64, offset: u64, bytes: usize, since: u64 },
     /// Part of a write is persisted, unless the node has issued other I/O since, because its new session ended the old one.
-    Landed { node: NodeId, number: u64, offset: u64, data: Vec<u8> },
+    Persisted { node: NodeId, number: u64, offset: u64, data: Vec<u8> },
     /// The node receives the completion of a read.
     HasRead { node: NodeId, incarnation: u64, result: Result<Vec<u8>, String> },
     /// The node receives the completion of a write.
-    HasWritten { node: NodeId, incarnation: u64, result: Result<(), String> },
+    WriteCompleted { node: NodeId, incarnation: u64, result: Result<(), String> },
 }
 
 impl QuorumDiskEvent {
     /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
-            QuorumDiskEvent::HasRead { node, .. } | QuorumDiskEvent::HasWritten { node, .. } => Some(*node),
-            QuorumDiskEvent::Read { .. } | QuorumDiskEvent::Landed { .. } => None,
+            QuorumDiskEvent::HasRead { node, .. } | QuorumDiskEvent::WriteCompleted { node, .. } => {
+                Some(*node)
+            }
+            QuorumDiskEvent::Read { .. } | QuorumDiskEvent::Persisted { .. } => None,
         }
     }
 }
@@ -47,13 +49,13 @@ pub(super) struct SimQuorumDisk {
     layout: Layout,
     medium: Vec<u8>,
     /// The nodes that cannot reach the disk.
-    pub cut: BTreeSet<NodeId>,
+    pub disconnected: BTreeSet<NodeId>,
     /// The number of I/O requests per thousand that fail.
-    pub trouble: u64,
+    pub errors_per_mille: u64,
     /// The time since which all nodes reach the disk, no I/O fails, and no earlier failure is still pending.
-    pub calm: u64,
+    pub healthy_since: u64,
     /// The number of reads and writes that each node has issued.
-    begun: BTreeMap<NodeId, u64>,
+    io_counts: BTreeMap<NodeId, u64>,
     /// The nodes that hold the device, and when their leases expire.
     holders: BTreeMap<NodeId, u64>,
 }
@@ -71,25 +73,25 @@ impl SimQuorumDisk {
         Some(SimQuorumDisk {
             layout,
             medium,
-            cut: BTreeSet::new(),
-            trouble: 0,
-            calm: 0,
-            begun: BTreeMap::new(),
+            disconnected: BTreeSet::new(),
+            errors_per_mille: 0,
+            healthy_since: 0,
+            io_counts: BTreeMap::new(),
             holders: BTreeMap::new(),
         })
     }
 
     /// Drops the lease of a node that is no longer running.
-    pub fn forget(&mut self, node: NodeId) {
+    pub fn drop_lease(&mut self, node: NodeId) {
         self.holders.remove(&node);
     }
 
     pub fn heal(&mut self, now: u64) {
-        if self.trouble > 0 || !self.cut.is_empty() {
-            self.calm = self.calm.max(now);
+        if self.errors_per_mille > 0 || !self.disconnected.is_empty() {
+            self.healthy_since = self.healthy_since.max(now);
         }
-        self.cut.clear();
-        self.trouble = 0;
+        self.disconnected.clear();
+        self.errors_per_mille = 0;
     }
 
     fn range(&self, offset: u64, bytes: usize) -> Option<std::ops::Range<usize>> {
@@ -104,7 +106,7 @@ impl ClusterSim {
     /// Starts a node's quorum disk state machine.
     pub(super) fn open_disk(&mut self, id: NodeId) {
         let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
-        let host = &self.machines[&id];
+        let host = &self.hosts[&id];
         let Some(node) = &host.node else { return };
         let config = DiskConfig {
             me: id,
@@ -115,31 +117,31 @@ impl ClusterSim {
             handover: node.timing().handover(),
         };
         let now = self.now();
-        self.machine(id).open_disk(now, config);
+        self.host_mut(id).open_disk(now, config);
         self.with_disk(id, |disk, cx| disk.set_heuristic_score(cx, 1));
-        self.tell_disk(id);
+        self.notify_quorum_disk(id);
     }
 
     /// Tells a node's quorum disk state machine which partition it would hold the device for.
-    pub(super) fn tell_disk(&mut self, id: NodeId) {
-        let side = self.machines[&id].node.as_ref().map(Node::side);
+    pub(super) fn notify_quorum_disk(&mut self, id: NodeId) {
+        let side = self.hosts[&id].node.as_ref().map(Node::local_partition);
         if let Some(side) = side.filter(|_| self.disk.is_some()) {
-            self.with_disk(id, |disk, cx| disk.side(cx, side));
+            self.with_disk(id, |disk, cx| disk.set_partition(cx, side));
         }
     }
 
     /// Calls a node's quorum disk state machine and executes its outputs.
     pub(super) fn with_disk(&mut self, id: NodeId, f: impl FnOnce(&mut Qdisk, Cx)) {
         let now = self.now();
-        let outputs = self.machine(id).call_disk(now, f);
+        let outputs = self.host_mut(id).call_disk(now, f);
         outputs.into_iter().for_each(|output| self.execute_disk_output(id, output));
     }
 
     fn execute_disk_output(&mut self, id: NodeId, output: QdiskOutput) {
-        let incarnation = self.machines[&id].incarnation;
+        let incarnation = self.hosts[&id].incarnation;
         if let (QdiskOutput::Read { .. } | QdiskOutput::Write { .. }, Some(disk)) = (&output, &mut self.disk)
         {
-            *disk.begun.entry(id).or_default() += 1;
+            *disk.io_counts.entry(id).or_default() += 1;
         }
         match output {
             QdiskOutput::Read { offset, bytes } => {
@@ -151,31 +153,31 @@ impl ClusterSim {
                 );
             }
             QdiskOutput::Write { offset, data } => self.write_disk(id, incarnation, offset, data),
-            QdiskOutput::Holds { until, memory } => {
-                let global = self.machines[&id].when(until);
-                self.held(id, global);
+            QdiskOutput::VoteHeld { until, memory } => {
+                let global = self.hosts[&id].when(until);
+                self.check_single_holder(id, global);
                 let late = if self.mutation == Some(Mutation::LongLease) { 20 } else { 0 };
                 let until = until + std::time::Duration::from_secs(late);
                 self.with(id, |node, cx| {
-                    node.recall(cx, &memory);
+                    node.adopt_device_record(cx, &memory);
                     node.set_device(cx, Some(until));
                 });
             }
-            QdiskOutput::ReleaseVote { why: reason } => {
-                self.trace.say(self.time.now(), format_args!("{id}: {reason}"));
+            QdiskOutput::ReleaseVote { reason } => {
+                self.trace.log(self.time.now(), format_args!("{id}: {reason}"));
                 if self.mutation != Some(Mutation::LongLease) {
                     self.with(id, |node, cx| node.set_device(cx, None));
                     self.holders().remove(&id);
                 }
-                self.with_disk(id, Qdisk::let_go);
+                self.with_disk(id, Qdisk::confirm_release);
             }
             QdiskOutput::RecordStored(number) => {
-                self.with(id, |node, cx| node.remembered(cx, number));
+                self.with(id, |node, cx| node.record_stored(cx, number));
             }
             QdiskOutput::Kill(node) => {
                 self.with(id, |n, cx| n.fence(cx, node).is_ok());
             }
-            QdiskOutput::Log(text) => self.trace.say(self.time.now(), format_args!("{id}: {text}")),
+            QdiskOutput::Log(text) => self.trace.log(self.time.now(), format_args!("{id}: {text}")),
             QdiskOutput::Ended => {}
         }
     }
@@ -185,10 +187,10 @@ impl ClusterSim {
     }
 
     /// Checks that at most one node holds the device at any time, even if nodes are paused.
-    fn held(&mut self, id: NodeId, until: u64) {
+    fn check_single_holder(&mut self, id: NodeId, until: u64) {
         let (now, mutated) = (self.now(), self.mutation == Some(Mutation::LongLease));
         let until = if mutated { until + 20 * S } else { until };
-        self.note("holds", &[u64::from(id.0), until]);
+        self.trace_event("holds", &[u64::from(id.0), until]);
         let holders = self.holders();
         holders.retain(|_, until| *until > now);
         holders.insert(id, until);
@@ -207,12 +209,12 @@ impl ClusterSim {
             ))));
             return;
         }
-        let number = disk.begun.get(&node).copied().unwrap_or(0);
-        let (cut, bad) = (disk.cut.contains(&node), self.random.below(1000) < disk.trouble);
+        let number = disk.io_counts.get(&node).copied().unwrap_or(0);
+        let (cut, bad) = (disk.disconnected.contains(&node), self.random.below(1000) < disk.errors_per_mille);
         let after = self.random.below(5 * MS);
-        let done = |result| ClusterEvent::Disk(QuorumDiskEvent::HasWritten { node, incarnation, result });
+        let done = |result| ClusterEvent::Disk(QuorumDiskEvent::WriteCompleted { node, incarnation, result });
         if !cut && !bad {
-            self.push(after, ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data }));
+            self.push(after, ClusterEvent::Disk(QuorumDiskEvent::Persisted { node, number, offset, data }));
             self.push(after, done(Ok(())));
             return;
         }
@@ -220,7 +222,7 @@ impl ClusterSim {
         let failed = self.random.below(IO_TIMEOUT);
         self.push(failed, done(Err("path failed".to_owned())));
         let failed_at = self.now() + failed;
-        self.disk.iter_mut().for_each(|disk| disk.calm = disk.calm.max(failed_at));
+        self.disk.iter_mut().for_each(|disk| disk.healthy_since = disk.healthy_since.max(failed_at));
         if cut && self.random.below(2) == 0 {
             return;
         }
@@ -229,19 +231,19 @@ impl ClusterSim {
         let torn = self.random.below(atoms as u64) as usize * ATOMIC_WRITE_BYTES * usize::from(bad);
         let rest = self.random.below(S);
         if torn == 0 {
-            self.push(after, ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data }));
+            self.push(after, ClusterEvent::Disk(QuorumDiskEvent::Persisted { node, number, offset, data }));
             return;
         }
         let (first, last) = data.split_at(torn);
         self.push(
             after,
-            ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data: first.to_vec() }),
+            ClusterEvent::Disk(QuorumDiskEvent::Persisted { node, number, offset, data: first.to_vec() }),
         );
         if self.random.below(2) == 0 {
             let offset = offset + torn as u64;
             self.push(
                 after + rest,
-                ClusterEvent::Disk(QuorumDiskEvent::Landed { node, number, offset, data: last.to_vec() }),
+                ClusterEvent::Disk(QuorumDiskEvent::Persisted { node, number, offset, data: last.to_vec() }),
             );
         }
     }
@@ -250,16 +252,23 @@ impl ClusterSim {
     pub(super) fn check_disk(&mut self) {
         let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
         let timeout = u64::from(settings.interval * (settings.tko + 4)) * S;
-        let since = disk.calm.max(self.now().saturating_sub(timeout));
-        if disk.trouble > 0 || !disk.cut.is_empty() || disk.calm + timeout > self.now() {
+        let since = disk.healthy_since.max(self.now().saturating_sub(timeout));
+        if disk.errors_per_mille > 0
+            || !disk.disconnected.is_empty()
+            || disk.healthy_since + timeout > self.now()
+        {
             return;
         }
-        let dead: Vec<NodeId> =
-            self.machines.values().filter(|m| m.died.is_some_and(|at| at <= since)).map(|m| m.id).collect();
-        let awake = self
-            .machines
+        let dead: Vec<NodeId> = self
+            .hosts
             .values()
-            .filter(|m| m.paused + timeout <= self.now() && m.born + timeout <= self.now());
+            .filter(|m| m.stopped_at.is_some_and(|at| at <= since))
+            .map(|m| m.id)
+            .collect();
+        let awake = self
+            .hosts
+            .values()
+            .filter(|m| m.paused + timeout <= self.now() && m.started_at + timeout <= self.now());
         let seen = awake.filter_map(|m| Some((m.id, m.disk_status(self.now())?.nodes)));
         let wrong =
             seen.into_iter().find_map(|(id, nodes)| Some((id, *nodes.iter().find(|n| dead.contains(n))?)));
@@ -271,8 +280,8 @@ impl ClusterSim {
         }
     }
 
-    /// Makes an old slot look freshly written ([`Mutation::OldSlots`]).
-    fn revive(&mut self, node: NodeId) {
+    /// Makes an old slot look freshly written ([`Mutation::StaleSlotsLookFresh`]).
+    fn refresh_stale_slot(&mut self, node: NodeId) {
         let Some(disk) = &mut self.disk else { return };
         let Some(range) = disk.layout.slot(node).and_then(|slot| disk.range(slot, disk.layout.sector()))
         else {
@@ -289,11 +298,11 @@ impl ClusterSim {
         match event {
             QuorumDiskEvent::Read { node, incarnation, offset, bytes, since } => {
                 let Some(disk) = &self.disk else { return };
-                let cut = disk.cut.contains(&node);
-                if self.mutation == Some(Mutation::OldSlots) {
+                let cut = disk.disconnected.contains(&node);
+                if self.mutation == Some(Mutation::StaleSlotsLookFresh) {
                     let dead: Vec<NodeId> =
-                        self.machines.values().filter(|m| m.node.is_none()).map(|m| m.id).collect();
-                    dead.into_iter().for_each(|id| self.revive(id));
+                        self.hosts.values().filter(|m| m.node.is_none()).map(|m| m.id).collect();
+                    dead.into_iter().for_each(|id| self.refresh_stale_slot(id));
                 }
                 let Some(disk) = &self.disk else { return };
                 if cut && self.now() < since + IO_TIMEOUT {
@@ -304,14 +313,14 @@ impl ClusterSim {
                     return;
                 }
                 let found = disk.range(offset, bytes).and_then(|r| disk.medium.get(r)).map(<[u8]>::to_vec);
-                let bad = cut || self.random.below(1000) < disk.trouble;
+                let bad = cut || self.random.below(1000) < disk.errors_per_mille;
                 let result = found.filter(|_| !bad).ok_or_else(|| "path failed".to_owned());
                 let after = self.random.below(3 * MS);
                 self.push(after, ClusterEvent::Disk(QuorumDiskEvent::HasRead { node, incarnation, result }));
             }
-            QuorumDiskEvent::Landed { node, number, offset, data } => {
+            QuorumDiskEvent::Persisted { node, number, offset, data } => {
                 let Some(disk) = &mut self.disk else { return };
-                if disk.begun.get(&node) != Some(&number) {
+                if disk.io_counts.get(&node) != Some(&number) {
                     return;
                 }
                 let from = offset as usize;
@@ -320,16 +329,16 @@ impl ClusterSim {
                 }
             }
             QuorumDiskEvent::HasRead { node, incarnation, result }
-                if self.machines[&node].incarnation == incarnation =>
+                if self.hosts[&node].incarnation == incarnation =>
             {
                 self.with_disk(node, |disk, cx| disk.read_done(cx, result));
             }
-            QuorumDiskEvent::HasWritten { node, incarnation, result }
-                if self.machines[&node].incarnation == incarnation =>
+            QuorumDiskEvent::WriteCompleted { node, incarnation, result }
+                if self.hosts[&node].incarnation == incarnation =>
             {
                 self.with_disk(node, |disk, cx| disk.write_done(cx, result));
             }
-            QuorumDiskEvent::HasRead { .. } | QuorumDiskEvent::HasWritten { .. } => {}
+            QuorumDiskEvent::HasRead { .. } | QuorumDiskEvent::WriteCompleted { .. } => {}
         }
     }
 }

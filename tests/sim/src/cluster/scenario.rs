@@ -8,7 +8,7 @@ pub struct Scenario {
     /// The name used on the command line.
     pub name: &'static str,
     /// A one-line description.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The possible cluster sizes, of which the seed chooses one.
     pub nodes: &'static [u32],
     /// The number of faults.
@@ -30,7 +30,7 @@ pub struct Scenario {
     /// cluster.conf changes.
     pub configures: bool,
     /// All faults affect one node, and the other nodes must stay together.
-    pub one: bool,
+    pub single_faulty_node: bool,
     /// One node crashes at a time, and the others must continue within their stated failover budget.
     pub budget: bool,
     /// Two nodes lose contact for less than the delay before fencing, which must have no consequences.
@@ -53,14 +53,14 @@ pub enum QuorumDiskUse {
     /// Never.
     No,
     /// For some seeds, and then the disk has faults too.
-    Some,
+    Sometimes,
     /// For all seeds.
     Always,
 }
 
 const BASELINE: Scenario = Scenario {
     name: "cluster-calm",
-    about: "nodes join, send messages, leave and rejoin",
+    description: "nodes join, send messages, leave and rejoin",
     nodes: &[2, 3, 4, 5],
     accidents: 4,
     crashes: false,
@@ -71,7 +71,7 @@ const BASELINE: Scenario = Scenario {
     devices: false,
     leaves: true,
     configures: true,
-    one: false,
+    single_faulty_node: false,
     budget: false,
     moments: false,
     replica: false,
@@ -86,7 +86,7 @@ pub const ALL: &[Scenario] = &[
     BASELINE,
     Scenario {
         name: "cluster-budget",
-        about: "nodes crash one at a time, and the others resume within the failover budget",
+        description: "nodes crash one at a time, and the others resume within the failover budget",
         leaves: false,
         configures: false,
         budget: true,
@@ -94,7 +94,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-moments",
-        about: "two nodes briefly lose contact, and neither is evicted",
+        description: "two nodes briefly lose contact, and neither is evicted",
         nodes: &[2],
         accidents: 8,
         leaves: false,
@@ -103,7 +103,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-one",
-        about: "one node is slow, unreachable or down, and the others keep their membership",
+        description: "one node is slow, unreachable or down, and the others keep their membership",
         nodes: &[3, 4, 5],
         accidents: 8,
         crashes: true,
@@ -111,12 +111,12 @@ pub const ALL: &[Scenario] = &[
         partitions: true,
         leaves: false,
         configures: false,
-        one: true,
+        single_faulty_node: true,
         ..BASELINE
     },
     Scenario {
         name: "cluster-partitions",
-        about: "the network partitions in every way and loses datagrams",
+        description: "the network partitions in every way and loses datagrams",
         nodes: &[3, 4, 5],
         accidents: 12,
         partitions: true,
@@ -126,7 +126,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-two",
-        about: "two nodes that can fence each other, with all kinds of faults",
+        description: "two nodes that can fence each other, with all kinds of faults",
         nodes: &[2],
         accidents: 10,
         crashes: true,
@@ -138,7 +138,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-disk",
-        about: "nodes share a quorum disk that is slow, tears and loses writes, and becomes unreachable",
+        description: "nodes share a quorum disk that is slow, tears and loses writes, and becomes unreachable",
         nodes: &[2, 3, 4, 5],
         accidents: 14,
         crashes: true,
@@ -150,7 +150,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-last",
-        about: "nodes with a quorum disk fail one by one, and the last one stays quorate",
+        description: "nodes with a quorum disk fail one by one, and the last one stays quorate",
         nodes: &[2, 3, 4],
         accidents: 3,
         leaves: false,
@@ -160,14 +160,14 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-leavers",
-        about: "nodes leave permanently one by one, and the last one stays quorate",
+        description: "nodes leave permanently one by one, and the last one stays quorate",
         nodes: &[3, 4, 5],
-        story: Some(FaultScript::Leavers),
+        story: Some(FaultScript::PermanentLeaves),
         ..BASELINE
     },
     Scenario {
         name: "cluster-alone",
-        about: "one of two nodes starts while its peer is off or unreachable",
+        description: "one of two nodes starts while its peer is off or unreachable",
         nodes: &[2],
         accidents: 2,
         story: Some(FaultScript::Starts),
@@ -175,7 +175,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-ended",
-        about: "exited processes are detected immediately, and paused ones are not declared dead",
+        description: "exited processes are detected immediately, and paused ones are not declared dead",
         nodes: &[3, 4, 5],
         accidents: 6,
         story: Some(FaultScript::Ended),
@@ -183,14 +183,14 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-fenced",
-        about: "an operator fences a live member, and the others keep or regain quorum",
+        description: "an operator fences a live member, and the others keep or regain quorum",
         nodes: &[2, 2, 2, 3],
         story: Some(FaultScript::Fenced),
         ..BASELINE
     },
     Scenario {
         name: "cluster-everything",
-        about: "two to five nodes, occasionally sixteen, with all kinds of faults",
+        description: "two to five nodes, occasionally sixteen, with all kinds of faults",
         nodes: &[2, 3, 4, 5, 2, 3, 4, 5, 16],
         accidents: 16,
         crashes: true,
@@ -198,12 +198,12 @@ pub const ALL: &[Scenario] = &[
         partitions: true,
         noise: true,
         devices: true,
-        disk: QuorumDiskUse::Some,
+        disk: QuorumDiskUse::Sometimes,
         ..BASELINE
     },
     Scenario {
         name: "cluster-renewal",
-        about: "nodes crash, and one is reinstalled without its persisted state",
+        description: "nodes crash, and one is reinstalled without its persisted state",
         nodes: &[3, 4, 5],
         accidents: 10,
         crashes: true,
@@ -214,7 +214,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-sixteen",
-        about: "sixteen nodes, with all kinds of faults",
+        description: "sixteen nodes, with all kinds of faults",
         nodes: &[16],
         accidents: 8,
         crashes: true,
@@ -226,7 +226,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-replica",
-        about: "two of three nodes write to one replicated device, with all kinds of faults",
+        description: "two of three nodes write to one replicated device, with all kinds of faults",
         nodes: &[3],
         accidents: 8,
         crashes: true,
@@ -239,7 +239,7 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "cluster-volumes",
-        about: "nodes change one volume group and use its volumes, with all kinds of faults",
+        description: "nodes change one volume group and use its volumes, with all kinds of faults",
         nodes: &[2, 3, 4, 5],
         accidents: 8,
         crashes: true,

@@ -11,13 +11,13 @@ use super::Scenario;
 use super::scenario::QuorumDiskUse;
 use super::scripted_faults::FaultScript;
 
-/// The kind of a fault. Each variant explains the meaning of the fault's `what` and `ms`.
+/// The kind of a fault. Each variant explains the meaning of the fault's `parameter` and `ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
     /// A node loses power and restarts after `ms`.
     Crash,
     /// A node's process exits while its host stays up.
-    End,
+    ProcessExit,
     /// All nodes lose power at once, and restart one by one within `ms`.
     Blackout,
     /// A node loses power and its disk, and restarts as a new node after `ms`.
@@ -27,61 +27,61 @@ pub enum FaultKind {
     /// Like `Pause`, but the node's clock stops too, as in a suspended virtual machine. With a quorum disk, the clock keeps
     /// running.
     Freeze,
-    /// The nodes in the bit mask `what` are partitioned from the others.
+    /// The nodes in the bit mask `parameter` are partitioned from the others.
     Halves,
-    /// A node and node `what` cannot reach each other.
-    Pair,
-    /// A node cannot reach node `what`, but the reverse direction works.
-    OneWay,
+    /// A node and node `parameter` cannot reach each other.
+    PairCut,
+    /// A node cannot reach node `parameter`, but the reverse direction works.
+    OneWayCut,
     /// A node receives nothing, but can still send.
-    Deaf,
+    InboundCut,
     /// A node cannot send, but still receives everything.
-    Mute,
-    /// A node's address number `what` is unreachable.
+    OutboundCut,
+    /// A node's address number `parameter` is unreachable.
     Path,
-    /// The link between a node and node `what` (0: all nodes) alternates between down and up, for `ms` each.
+    /// The link between a node and node `parameter` (0: all nodes) alternates between down and up, for `ms` each.
     Flap,
-    /// `what` datagrams per thousand are lost, and others are duplicated or delayed.
+    /// `parameter` datagrams per thousand are lost, and others are duplicated or delayed.
     Noise,
-    /// Fence requests to the storage fail (`what` = 1), hang (2) or are answered late (3).
+    /// Fence requests to the storage fail (`parameter` = 1), hang (2) or are answered late (3).
     Storage,
     /// Like `Storage`, for the power switches.
     Power,
     /// Each write to a node's stable storage takes up to `ms`.
     SlowStore,
-    /// A node's wall clock jumps by `what` hours, backwards if `ms` is odd.
+    /// A node's wall clock jumps by `parameter` hours, backwards if `ms` is odd.
     Calendar,
     /// A node cannot reach the quorum disk.
     DiskCut,
-    /// `what` reads and writes per thousand fail on the quorum disk.
-    DiskTrouble,
+    /// `parameter` reads and writes per thousand fail on the quorum disk.
+    DiskErrors,
     /// A node leaves, and rejoins after `ms`.
     Leave,
-    /// A node proposes a new cluster.conf, and node `what` (0: none) concurrently proposes another. `ms` is a random number that
+    /// A node proposes a new cluster.conf, and node `parameter` (0: none) concurrently proposes another. `ms` is a random number that
     /// selects the changes.
     Configure,
     /// The replication connection breaks and cannot be re-established for `ms`, and one node notices immediately. The connections
     /// of that node's lock manager also break.
-    Line,
-    /// The disk of a replicated device fails (`what` = 1), hangs (2) or is slower by `ms` (3).
+    ConnectionCut,
+    /// The disk of a replicated device fails (`parameter` = 1), hangs (2) or is slower by `ms` (3).
     Medium,
     /// All ongoing faults end.
-    Calm,
+    ClearAll,
 }
 
 /// All kinds, with the names used in the text form of a schedule.
 const FAULT_NAMES: [(FaultKind, &str); 25] = [
     (FaultKind::Crash, "crash"),
-    (FaultKind::End, "end"),
+    (FaultKind::ProcessExit, "end"),
     (FaultKind::Blackout, "blackout"),
     (FaultKind::Renew, "renew"),
     (FaultKind::Pause, "pause"),
     (FaultKind::Freeze, "freeze"),
     (FaultKind::Halves, "halves"),
-    (FaultKind::Pair, "pair"),
-    (FaultKind::OneWay, "oneway"),
-    (FaultKind::Deaf, "deaf"),
-    (FaultKind::Mute, "mute"),
+    (FaultKind::PairCut, "pair"),
+    (FaultKind::OneWayCut, "oneway"),
+    (FaultKind::InboundCut, "deaf"),
+    (FaultKind::OutboundCut, "mute"),
     (FaultKind::Path, "path"),
     (FaultKind::Flap, "flap"),
     (FaultKind::Noise, "noise"),
@@ -90,12 +90,12 @@ const FAULT_NAMES: [(FaultKind, &str); 25] = [
     (FaultKind::SlowStore, "slowstore"),
     (FaultKind::Calendar, "calendar"),
     (FaultKind::DiskCut, "diskcut"),
-    (FaultKind::DiskTrouble, "disktrouble"),
+    (FaultKind::DiskErrors, "disktrouble"),
     (FaultKind::Leave, "leave"),
     (FaultKind::Configure, "configure"),
-    (FaultKind::Line, "line"),
+    (FaultKind::ConnectionCut, "line"),
     (FaultKind::Medium, "medium"),
-    (FaultKind::Calm, "calm"),
+    (FaultKind::ClearAll, "calm"),
 ];
 
 impl FaultKind {
@@ -114,7 +114,7 @@ pub struct ScheduledFault {
     /// The affected node.
     pub node: NodeId,
     /// A parameter whose meaning depends on the [`FaultKind`].
-    pub what: u32,
+    pub parameter: u32,
     /// A time in milliseconds whose meaning depends on the [`FaultKind`].
     pub ms: u32,
 }
@@ -123,28 +123,28 @@ pub struct ScheduledFault {
 pub type Schedule = world::Schedule<ScheduledFault>;
 
 /// Generates a seed's schedule for `nodes` nodes with `paths` addresses each. If `bad` is set, all faults affect that node.
-pub(super) fn draw(
+pub(super) fn generate_schedule(
     scenario: &Scenario,
     random: &mut SeededRandom,
     nodes: u32,
     paths: u32,
     bad: Option<NodeId>,
 ) -> Schedule {
-    let mut draw = FaultGenerator { random, nodes, paths, bad };
+    let mut draw = FaultGenerator { random, nodes, paths, faulty_node: bad };
     let indexes = 0..scenario.accidents;
     if scenario.moments {
-        return world::Schedule(indexes.map(|n| draw.moment(n % 2 == 1)).collect());
+        return world::Schedule(indexes.map(|n| draw.link_toggle_fault(n % 2 == 1)).collect());
     }
     if scenario.last {
         let first = draw.below(nodes);
         let node = |n| NodeId(1 + (first + n) % nodes);
         let crash =
-            |n| ScheduledFault { after_ms: 1000, kind: FaultKind::Crash, node: node(n), what: 0, ms: 0 };
+            |n| ScheduledFault { after_ms: 1000, kind: FaultKind::Crash, node: node(n), parameter: 0, ms: 0 };
         return world::Schedule(indexes.take(nodes as usize - 1).map(crash).collect());
     }
     if let Some(script) = scenario.story {
         let first = draw.below(nodes);
-        let all = if script == FaultScript::Leavers { nodes - 1 } else { scenario.accidents };
+        let all = if script == FaultScript::PermanentLeaves { nodes - 1 } else { scenario.accidents };
         return world::Schedule(
             (0..all).map(|n| draw.scripted_fault(script, 1 + (first + n) % nodes)).collect(),
         );
@@ -156,7 +156,7 @@ struct FaultGenerator<'a> {
     random: &'a mut SeededRandom,
     nodes: u32,
     paths: u32,
-    bad: Option<NodeId>,
+    faulty_node: Option<NodeId>,
 }
 
 impl FaultGenerator<'_> {
@@ -165,93 +165,94 @@ impl FaultGenerator<'_> {
     }
 
     /// Returns a fault that cuts or restores the link between the first two nodes.
-    fn moment(&mut self, ends: bool) -> ScheduledFault {
+    fn link_toggle_fault(&mut self, ends: bool) -> ScheduledFault {
         let (kind, after_ms) =
-            if ends { (FaultKind::Calm, 1 + self.below(1800)) } else { (FaultKind::Pair, 1500) };
-        ScheduledFault { after_ms, kind, node: NodeId(1), what: 2, ms: 0 }
+            if ends { (FaultKind::ClearAll, 1 + self.below(1800)) } else { (FaultKind::PairCut, 1500) };
+        ScheduledFault { after_ms, kind, node: NodeId(1), parameter: 2, ms: 0 }
     }
 
     /// Returns the next fault of a script.
     fn scripted_fault(&mut self, script: FaultScript, node: u32) -> ScheduledFault {
         let kinds = match script {
-            FaultScript::Leavers => [FaultKind::Leave; 3],
-            FaultScript::Starts => [FaultKind::Crash, FaultKind::Blackout, FaultKind::Pair],
-            FaultScript::Ended => [FaultKind::End, FaultKind::End, FaultKind::Pause],
-            FaultScript::Fenced => [FaultKind::Calm, FaultKind::Crash, FaultKind::Pair],
+            FaultScript::PermanentLeaves => [FaultKind::Leave; 3],
+            FaultScript::Starts => [FaultKind::Crash, FaultKind::Blackout, FaultKind::PairCut],
+            FaultScript::Ended => [FaultKind::ProcessExit, FaultKind::ProcessExit, FaultKind::Pause],
+            FaultScript::Fenced => [FaultKind::ClearAll, FaultKind::Crash, FaultKind::PairCut],
         };
         let kind = kinds[self.below(3) as usize];
         let ms = if kind == FaultKind::Pause { 500 + self.below(6000) } else { self.below(4000) };
         // Vary the scale, because broadcasts take about a millisecond and fence devices up to a second.
         let ms = if script == FaultScript::Fenced { ms >> self.below(13) } else { ms };
-        ScheduledFault { after_ms: 1 + self.below(1500), kind, node: NodeId(node), what: 0, ms }
+        ScheduledFault { after_ms: 1 + self.below(1500), kind, node: NodeId(node), parameter: 0, ms }
     }
 
     fn random_fault(&mut self, s: &Scenario) -> ScheduledFault {
         use FaultKind::{
-            Calendar, Calm, Configure, Crash, Deaf, DiskCut, DiskTrouble, End, Flap, Freeze, Halves, Leave,
-            Line, Medium, Mute, Noise, OneWay, Pair, Path, Pause, Power, Renew, SlowStore, Storage,
+            Calendar, ClearAll, Configure, ConnectionCut, Crash, DiskCut, DiskErrors, Flap, Freeze, Halves,
+            InboundCut, Leave, Medium, Noise, OneWayCut, OutboundCut, PairCut, Path, Pause, Power,
+            ProcessExit, Renew, SlowStore, Storage,
         };
         let after_ms = 1 + self.below(1500);
         // If a single pair is cut, it is impossible to tell which of the two nodes is faulty.
-        let one = self.bad.is_some();
+        let one = self.faulty_node.is_some();
         let groups: [(bool, &[FaultKind]); 12] = [
-            (s.crashes, &[Crash, Crash, End]),
+            (s.crashes, &[Crash, Crash, ProcessExit]),
             // A node whose clock was stopped would answer requests without knowing that its lease has expired.
             (s.pauses, if s.replica || s.volumes { &[Pause] } else { &[Pause, Freeze] }),
             (
                 s.partitions,
                 if one {
-                    &[Halves, Deaf, Mute, Path]
+                    &[Halves, InboundCut, OutboundCut, Path]
                 } else {
-                    &[Halves, Pair, OneWay, Deaf, Mute, Path, Flap]
+                    &[Halves, PairCut, OneWayCut, InboundCut, OutboundCut, Path, Flap]
                 },
             ),
             (s.renewals, &[Renew]),
             (s.noise, &[Noise]),
             (s.devices, &[Storage, Power, SlowStore, Calendar]),
-            (s.disk != QuorumDiskUse::No, &[DiskCut, DiskTrouble]),
+            (s.disk != QuorumDiskUse::No, &[DiskCut, DiskErrors]),
             (s.leaves, &[Leave]),
             (s.configures, &[Configure]),
-            (s.replica, &[Line, Line, Medium]),
-            (s.volumes, &[Line]),
-            (!s.budget, &[Calm]),
+            (s.replica, &[ConnectionCut, ConnectionCut, Medium]),
+            (s.volumes, &[ConnectionCut]),
+            (!s.budget, &[ClearAll]),
         ];
         let on: Vec<_> = groups.into_iter().filter(|g| g.0).map(|g| g.1).collect();
         let group = if s.budget { &[Crash][..] } else { on[self.below(on.len() as u32) as usize] };
         let kind = group[self.below(group.len() as u32) as usize];
         let kind = if kind == Crash && !one && self.below(12) == 0 { FaultKind::Blackout } else { kind };
-        let node = self.bad.unwrap_or(NodeId(1 + self.below(self.nodes)));
+        let node = self.faulty_node.unwrap_or(NodeId(1 + self.below(self.nodes)));
         // Always reinstall the same node. If several lose their state, the cluster cannot know what was agreed.
         let node = if kind == Renew { NodeId(self.nodes) } else { node };
         let other = 1 + (node.0 + self.below(self.nodes - 1)) % self.nodes;
         let (what, ms) = match kind {
-            Crash | End | Renew | FaultKind::Blackout => (0, self.below(4000)),
+            Crash | ProcessExit | Renew | FaultKind::Blackout => (0, self.below(4000)),
             Pause if s.replica || s.volumes => (0, self.below(6000)),
             Pause | Freeze | Leave => (0, self.below(2000)),
-            Line => (0, self.below(1500)),
+            ConnectionCut => (0, self.below(1500)),
             Medium => (1 + self.below(3), self.below(50)),
             Halves if one => (1 << (node.0 - 1), 0),
             Halves => (self.below(1 << self.nodes), 0),
-            Pair | OneWay => (other, 0),
+            PairCut | OneWayCut => (other, 0),
             Flap => (if self.below(2) == 0 { 0 } else { other }, 20 + self.below(1500)),
             Path => (self.below(self.paths), 0),
-            Noise | DiskTrouble => (self.below(200), 0),
+            Noise | DiskErrors => (self.below(200), 0),
             Storage | Power => (1 + self.below(3), 0),
             // A disk may also hang.
             SlowStore if self.below(4) == 0 => (0, self.below(8000)),
             SlowStore => (0, self.below(500)),
             Configure => (if self.below(3) == 0 { other } else { 0 }, self.below(1000)),
             Calendar => (self.below(10_000), self.below(2)),
-            Deaf | Mute | DiskCut | Calm => (0, 0),
+            InboundCut | OutboundCut | DiskCut | ClearAll => (0, 0),
         };
-        ScheduledFault { after_ms, kind, node, what, ms }
+        ScheduledFault { after_ms, kind, node, parameter: what, ms }
     }
 }
 
 impl ScheduledFault {
     /// Describes the fault in prose.
-    pub fn words(&self) -> String {
-        let ScheduledFault { after_ms, kind, node, what, ms } = *self;
+    pub fn describe(&self) -> String {
+        let ScheduledFault { after_ms, kind, node, parameter: what, ms } = *self;
         let behavior =
             ["works", "fails", "hangs", "replies late"].get(what as usize).copied().unwrap_or("works");
         let side = || {
@@ -260,7 +261,7 @@ impl ScheduledFault {
         };
         let text = match kind {
             FaultKind::Crash => format!("node {node} loses power and restarts after {ms} ms"),
-            FaultKind::End => format!("the process of node {node} exits"),
+            FaultKind::ProcessExit => format!("the process of node {node} exits"),
             FaultKind::Blackout => format!("all nodes lose power and restart within {ms} ms"),
             FaultKind::Renew => {
                 format!("node {node} loses power and its disk, and restarts as a new node after {ms} ms")
@@ -268,10 +269,10 @@ impl ScheduledFault {
             FaultKind::Pause => format!("node {node} pauses for {ms} ms"),
             FaultKind::Freeze => format!("node {node} pauses for {ms} ms, and its clock stops"),
             FaultKind::Halves => format!("nodes {} are partitioned from the others", side()),
-            FaultKind::Pair => format!("nodes {node} and {what} cannot reach each other"),
-            FaultKind::OneWay => format!("node {node} cannot reach node {what}"),
-            FaultKind::Deaf => format!("node {node} cannot receive"),
-            FaultKind::Mute => format!("node {node} cannot send"),
+            FaultKind::PairCut => format!("nodes {node} and {what} cannot reach each other"),
+            FaultKind::OneWayCut => format!("node {node} cannot reach node {what}"),
+            FaultKind::InboundCut => format!("node {node} cannot receive"),
+            FaultKind::OutboundCut => format!("node {node} cannot send"),
             FaultKind::Path => format!("address {what} of node {node} is unreachable"),
             FaultKind::Flap if what == 0 => format!("the links of node {node} flap every {ms} ms"),
             FaultKind::Flap => format!("the link between nodes {node} and {what} flaps every {ms} ms"),
@@ -286,11 +287,11 @@ impl ScheduledFault {
             }
             FaultKind::Calendar => format!("the wall clock of node {node} jumps forward by {what} hours"),
             FaultKind::DiskCut => format!("node {node} cannot reach the quorum disk"),
-            FaultKind::DiskTrouble => format!("{what} in 1000 reads and writes fail on the quorum disk"),
+            FaultKind::DiskErrors => format!("{what} in 1000 reads and writes fail on the quorum disk"),
             FaultKind::Leave => format!("node {node} leaves and rejoins after {ms} ms"),
             FaultKind::Configure if what == 0 => format!("node {node} changes cluster.conf"),
             FaultKind::Configure => format!("nodes {node} and {what} change cluster.conf concurrently"),
-            FaultKind::Line => {
+            FaultKind::ConnectionCut => {
                 format!("the replication or lock manager connections of node {node} break for {ms} ms")
             }
             FaultKind::Medium => {
@@ -298,7 +299,7 @@ impl ScheduledFault {
                     ["fails", "hangs"].get((what as usize).wrapping_sub(1)).copied().unwrap_or("is slow");
                 format!("the replicated disk of node {node} {behavior}")
             }
-            FaultKind::Calm => "all ongoing faults end".to_owned(),
+            FaultKind::ClearAll => "all ongoing faults end".to_owned(),
         };
         format!("after {after_ms} ms: {text}")
     }
@@ -306,7 +307,7 @@ impl ScheduledFault {
 
 impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{}-{}-{}", self.kind.name(), self.node, self.what, self.ms, self.after_ms)
+        write!(f, "{}-{}-{}-{}-{}", self.kind.name(), self.node, self.parameter, self.ms, self.after_ms)
     }
 }
 
@@ -319,7 +320,7 @@ impl FromStr for ScheduledFault {
         let numbers: Vec<u32> = parts.filter_map(|n| n.parse().ok()).collect();
         match (kind, &numbers[..]) {
             (Some(kind), &[node, what, ms, after_ms]) => {
-                Ok(ScheduledFault { after_ms, kind, node: NodeId(node), what, ms })
+                Ok(ScheduledFault { after_ms, kind, node: NodeId(node), parameter: what, ms })
             }
             _ => Err(format!("invalid fault {text:?}: expected KIND-NODE-WHAT-MS-AFTER")),
         }
@@ -334,9 +335,9 @@ mod tests {
     fn schedule_round_trips_through_text() {
         for scenario in super::super::ALL {
             for seed in 0..50 {
-                let drawn = draw(scenario, &mut SeededRandom::new(seed), 5, 2, None);
+                let drawn = generate_schedule(scenario, &mut SeededRandom::new(seed), 5, 2, None);
                 assert_eq!(drawn.to_string().parse(), Ok(drawn.clone()));
-                assert!(drawn.0.iter().all(|fault| fault.words().starts_with("after")));
+                assert!(drawn.0.iter().all(|fault| fault.describe().starts_with("after")));
             }
         }
         assert!("crash-1-2-3".parse::<Schedule>().is_err() && "fire-1-2-3-4".parse::<Schedule>().is_err());

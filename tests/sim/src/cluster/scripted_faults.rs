@@ -23,7 +23,7 @@ const FAILOVER_TIMEOUT: u64 = 15 * S;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultScript {
     /// Nodes leave permanently until one is left, which must stay quorate.
-    Leavers,
+    PermanentLeaves,
     /// One of two nodes starts while its peer is down or unreachable.
     Starts,
     /// Some processes exit while their hosts stay up, and others are only paused.
@@ -38,16 +38,23 @@ fn is_active(host: &SimHost) -> bool {
 
 impl ClusterSim {
     /// Injects one fault and checks its outcome.
-    pub(super) fn tell(&mut self, script: FaultScript, fault: &ScheduledFault) -> Result<(), Failure> {
+    pub(super) fn run_scripted_fault(
+        &mut self,
+        script: FaultScript,
+        fault: &ScheduledFault,
+    ) -> Result<(), Failure> {
         let ids = self.ids();
         let Some(&node) = ids.iter().find(|id| **id == fault.node) else { return Ok(()) };
         let time = u64::from(fault.ms) * MS;
-        self.note("scripted fault", &[fault.kind as u64, u64::from(node.0), u64::from(fault.what), time]);
+        self.trace_event(
+            "scripted fault",
+            &[fault.kind as u64, u64::from(node.0), u64::from(fault.parameter), time],
+        );
         match (script, fault.kind) {
-            (FaultScript::Leavers, _) => self.leave_permanently(node),
+            (FaultScript::PermanentLeaves, _) => self.leave_permanently(node),
             (FaultScript::Starts, kind) => self.start_alone(node, kind, time),
             (FaultScript::Ended, FaultKind::Pause) => self.pause_processing(node, time),
-            (FaultScript::Ended, _) => self.end_process(node),
+            (FaultScript::Ended, _) => self.check_process_exit(node),
             (FaultScript::Fenced, kind) => self.fence_member(node, kind, time),
         }
     }
@@ -64,17 +71,16 @@ impl ClusterSim {
                 let states: Vec<String> = self.ids().into_iter().map(|id| self.state(id)).collect();
                 fail!("after {} s, {what}: {}", limit / S, states.join("; "));
             }
-            self.talk_for(50 * MS)?;
+            self.exchange_messages_for(50 * MS)?;
         }
         Ok(())
     }
 
     fn leave_permanently(&mut self, node: NodeId) -> Result<(), Failure> {
-        if self.machines.values().filter(|m| !m.host_failure).count() < 2 || self.machines[&node].host_failure
-        {
+        if self.hosts.values().filter(|m| !m.host_failure).count() < 2 || self.hosts[&node].host_failure {
             return Ok(());
         }
-        let host = self.machine(node);
+        let host = self.host_mut(node);
         // The node does not restart automatically.
         (host.host_failure, host.uses) = (true, None);
         let keeps = self.mutation == Some(Mutation::KeepVotes);
@@ -84,50 +90,50 @@ impl ClusterSim {
             let view = m.node.as_ref().and_then(Node::view);
             is_active(m) && view.is_some_and(|v| v.member(node).is_none())
         };
-        self.wait(LEAVE_TIMEOUT, &what, |c| c.machines.values().filter(|m| !m.host_failure).all(has_resumed))
+        self.wait(LEAVE_TIMEOUT, &what, |c| c.hosts.values().filter(|m| !m.host_failure).all(has_resumed))
     }
 
     /// Starts a node while its peer `absent` is unavailable. The peer is permanently off, since the same moment or earlier, or only
     /// cut off.
     fn start_alone(&mut self, absent: NodeId, kind: FaultKind, rest: u64) -> Result<(), Failure> {
         let other = self.ids().into_iter().find(|id| *id != absent).unwrap_or(absent);
-        if kind == FaultKind::Pair {
-            self.cut(absent, other);
-            self.cut(other, absent);
-            self.talk_for(rest)?;
+        if kind == FaultKind::PairCut {
+            self.cut_link(absent, other);
+            self.cut_link(other, absent);
+            self.exchange_messages_for(rest)?;
         } else {
             self.crash(absent);
-            self.machine(absent).host_failure = true;
+            self.host_mut(absent).host_failure = true;
         }
         if kind == FaultKind::Crash {
             let what = format!("node {other} has not resumed without node {absent}");
-            self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.machines[&other]))?;
+            self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.hosts[&other]))?;
         }
         self.crash(other);
-        let in_fence_race = self.machines[&other].mark.last == LastPeerState::Race;
+        let in_fence_race = self.hosts[&other].mark.last == LastPeerState::Race;
         let after = self.random.below(S);
         self.push(after, super::ClusterEvent::Boot(other));
-        if kind == FaultKind::Pair || in_fence_race {
+        if kind == FaultKind::PairCut || in_fence_race {
             // Whichever node wins the fence race, only one may be quorate at a time.
-            self.talk_for(PARTITION_DURATION)?;
+            self.exchange_messages_for(PARTITION_DURATION)?;
         } else {
             let what = format!("node {other} started alone and has not become active without node {absent}");
-            self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.machines[&other]))?;
+            self.wait(STARTUP_FENCE_TIMEOUT, &what, |c| is_active(&c.hosts[&other]))?;
         }
-        self.make_peace();
-        self.come_together()
+        self.end_all_faults();
+        self.wait_for_convergence()
     }
 
     /// Pauses a node. No other node may declare it dead, because it is silent but does not refuse datagrams.
     fn pause_processing(&mut self, node: NodeId, time: u64) -> Result<(), Failure> {
         let views = |c: &ClusterSim| {
-            let others = c.machines.values().filter(|m| m.id != node);
+            let others = c.hosts.values().filter(|m| m.id != node);
             let view = |m: &SimHost| m.node.as_ref().and_then(Node::view).map(|v| v.id);
             others.map(view).collect::<Vec<_>>()
         };
         let before = views(self);
-        self.machine(node).paused = self.now() + time;
-        self.talk_for(time + S)?;
+        self.host_mut(node).paused = self.now() + time;
+        self.exchange_messages_for(time + S)?;
         if views(self) != before {
             fail!("node {node} was paused for {} ms, and the other nodes continued without it", time / MS);
         }
@@ -139,41 +145,42 @@ impl ClusterSim {
     fn fence_member(&mut self, victim: NodeId, kind: FaultKind, delay: u64) -> Result<(), Failure> {
         let ids = self.ids();
         let requester = ids[self.random.below(ids.len() as u64) as usize];
-        let Some(incarnation) = self.life(victim) else { fail!("node {victim} is not using the storage") };
+        let Some(incarnation) = self.active_incarnation(victim) else {
+            fail!("node {victim} is not using the storage")
+        };
         if self.with(requester, |node, cx| node.fence(cx, victim)) != Some(Ok(())) {
             fail!("node {requester} refused the request to fence node {victim}");
         }
         // The victim does not boot when the switch turns it back on.
-        self.machine(victim).host_failure = true;
+        self.host_mut(victim).host_failure = true;
         self.run_until(self.now() + delay)?;
         match kind {
             FaultKind::Crash => self.crash(victim),
-            FaultKind::Pair => {
+            FaultKind::PairCut => {
                 for &other in ids.iter().filter(|&&id| id != victim) {
-                    self.cut(victim, other);
-                    self.cut(other, victim);
+                    self.cut_link(victim, other);
+                    self.cut_link(other, victim);
                 }
             }
             _ => {}
         }
-        if kind == FaultKind::Pair {
+        if kind == FaultKind::PairCut {
             // Either side may win a fence race; the invariants check that only one does.
-            self.talk_for(FAILOVER_TIMEOUT)?;
+            self.exchange_messages_for(FAILOVER_TIMEOUT)?;
         } else {
             let what =
                 format!("the other nodes have not resumed without node {victim}, which was to be fenced");
-            let others_active =
-                |c: &ClusterSim| c.machines.values().filter(|m| m.id != victim).all(is_active);
+            let others_active = |c: &ClusterSim| c.hosts.values().filter(|m| m.id != victim).all(is_active);
             self.wait(FAILOVER_TIMEOUT, &what, |c| c.devices.is_fenced(&incarnation) && others_active(c))?;
         }
-        self.make_peace();
-        self.come_together()
+        self.end_all_faults();
+        self.wait_for_convergence()
     }
 
-    fn end_process(&mut self, node: NodeId) -> Result<(), Failure> {
-        let died = Incarnation(self.machines[&node].incarnation);
+    fn check_process_exit(&mut self, node: NodeId) -> Result<(), Failure> {
+        let died = Incarnation(self.hosts[&node].incarnation);
         self.crash(node);
-        self.machine(node).ended = true;
+        self.host_mut(node).ended = true;
         let what = format!("the other nodes are still waiting for node {node}, whose process has exited");
         let has_resumed = |m: &SimHost| {
             let view = m.node.as_ref().and_then(Node::view);
@@ -181,10 +188,10 @@ impl ClusterSim {
             is_active(m) && without
         };
         self.wait(EXIT_DETECTION_TIMEOUT, &what, |c| {
-            c.machines.values().filter(|m| m.id != node).all(has_resumed)
+            c.hosts.values().filter(|m| m.id != node).all(has_resumed)
         })?;
-        self.talk_for(S)?;
-        self.make_peace();
-        self.come_together()
+        self.exchange_messages_for(S)?;
+        self.end_all_faults();
+        self.wait_for_convergence()
     }
 }

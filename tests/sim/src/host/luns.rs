@@ -40,15 +40,15 @@ impl Host {
 
     /// The disk behind a session's LUN field.
     pub(super) fn disk_at(&mut self, at: usize, lun: u64) -> Option<(&mut Disk, DiskContext<'_>)> {
-        let path = self.carriers[at].paths.get(&lun)?;
+        let path = self.sessions[at].paths.get(&lun)?;
         let (_, _, disk) = self.paths.get(path)?;
         Some((self.disks.get_mut(disk)?, DiskContext { now: self.now, pool: &self.pool }))
     }
 
     /// Notifies the disks of all of a session's paths.
-    pub(super) fn tell_paths(&mut self, at: usize, what: fn(&mut Disk, &mut DiskContext<'_>, PathId)) {
+    pub(super) fn notify_paths(&mut self, at: usize, what: fn(&mut Disk, &mut DiskContext<'_>, PathId)) {
         let mut cx = DiskContext { now: self.now, pool: &self.pool };
-        for path in self.carriers[at].paths.values() {
+        for path in self.sessions[at].paths.values() {
             let disk = self.paths.get(path).and_then(|p| self.disks.get_mut(&p.2));
             if let Some(disk) = disk {
                 what(disk, &mut cx, *path);
@@ -59,7 +59,7 @@ impl Host {
     /// Runs one step of a session's scan, if a scan is due or in progress.
     pub(super) fn scan(&mut self, at: usize, trace: &mut Trace) -> Result<bool, Failure> {
         let now = self.now;
-        let c = &mut self.carriers[at];
+        let c = &mut self.sessions[at];
         if c.scan.is_none() {
             if !c.up || c.scan_at > now {
                 return Ok(false);
@@ -95,24 +95,24 @@ impl Host {
         result: Result<ScanResult, ScanError>,
         trace: &mut Trace,
     ) -> Result<(), Failure> {
-        let found = result.as_ref().map_or(0, |r| r.units.len());
-        trace.note(self.now, "scanned", &[at as u64, found as u64]);
+        let found = result.as_ref().map_or(0, |r| r.luns.len());
+        trace.record(self.now, "scanned", &[at as u64, found as u64]);
         let again = match &result {
-            Ok(scanned) => !scanned.failed.is_empty() || scanned.units.is_empty(),
+            Ok(scanned) => !scanned.failed.is_empty() || scanned.luns.is_empty(),
             Err(_) => true,
         };
         if again {
             let pause = Duration::from_millis(10 + self.random.below(1000));
-            self.carriers[at].scan_at = self.now + pause;
+            self.sessions[at].scan_at = self.now + pause;
         }
         let Ok(scanned) = result else { return Ok(()) };
         for lun in scanned.reset {
             if let Some((disk, mut cx)) = self.disk_at(at, lun) {
-                disk.unit_reset(&mut cx);
+                disk.on_lun_reset(&mut cx);
             }
         }
-        for unit in scanned.units {
-            if self.carriers[at].paths.contains_key(&unit.lun) {
+        for unit in scanned.luns {
+            if self.sessions[at].paths.contains_key(&unit.lun) {
                 continue;
             }
             if unit.device_type != 0 || unit.designator.is_empty() {
@@ -130,7 +130,7 @@ impl Host {
         }
         self.next += 1;
         let path = PathId(self.next as u32);
-        self.carriers[at].paths.insert(unit.lun, path);
+        self.sessions[at].paths.insert(unit.lun, path);
         self.paths.insert(path, (at, unit.lun, name.clone()));
         let config = self.config.disk;
         let disk = self.disks.entry(name).or_insert_with(|| Disk::new(unit.clone(), config));
@@ -167,7 +167,7 @@ impl Host {
                         };
                         self.next += 1;
                         let number = self.next;
-                        trace.note(self.now, "reset requested", &[at as u64, number, lun]);
+                        trace.record(self.now, "reset requested", &[at as u64, number, lun]);
                         self.resets.insert((at, number), CommandIssuer::Disk { disk: name.clone(), token });
                         if session!(self, at, manage, number, TmfFunction::LogicalUnitReset, lun).is_none() {
                             self.managed(at, number, None, trace)?;
@@ -185,10 +185,10 @@ impl Host {
                             self.managed(at, number, None, trace)?;
                         }
                     }
-                    DiskAction::Changed => trace.note(self.now, "changed", &[]),
+                    DiskAction::Changed => trace.record(self.now, "changed", &[]),
                     DiskAction::Rescan(path) => {
                         if let Some((at, ..)) = self.paths.get(&path) {
-                            self.carriers[*at].scan_at = self.now;
+                            self.sessions[*at].scan_at = self.now;
                         }
                     }
                 }
@@ -211,9 +211,9 @@ impl Host {
         let end = match response {
             Some(TmfResponse::Complete) => ResetOutcome::Done,
             Some(_) => ResetOutcome::Refused,
-            None => ResetOutcome::Lost,
+            None => ResetOutcome::NoResponse,
         };
-        trace.note(self.now, "reset completed", &[at as u64, number, u64::from(end == ResetOutcome::Done)]);
+        trace.record(self.now, "reset completed", &[at as u64, number, u64::from(end == ResetOutcome::Done)]);
         if let CommandIssuer::Disk { disk, token } = owner
             && let Some(disk) = self.disks.get_mut(&disk)
         {
@@ -233,8 +233,8 @@ impl Host {
         let Some(owner) = self.commands.remove(&(at, token)) else {
             fail!("session {at}: command {token} completed, but was not outstanding");
         };
-        trace.note(self.now, "completed", &[at as u64, token, outcome_number(&completed.outcome)]);
-        if let CommandOutcome::Answered { status, sense, .. } = &mut completed.outcome
+        trace.record(self.now, "completed", &[at as u64, token, outcome_number(&completed.outcome)]);
+        if let CommandOutcome::Completed { status, sense, .. } = &mut completed.outcome
             && *status == Status::CheckCondition
             && sense_key(sense) == Some(6)
             && self.config.mutation == Some(Mutation::HideLoss)
@@ -245,8 +245,8 @@ impl Host {
         let mut cx = DiskContext { now: self.now, pool: &self.pool };
         match owner {
             CommandIssuer::Scan => {
-                self.carriers[at].scanning = false;
-                if let Some(scan) = &mut self.carriers[at].scan {
+                self.sessions[at].scanning = false;
+                if let Some(scan) = &mut self.sessions[at].scan {
                     scan.completed(&mut cx, completed);
                 }
             }
@@ -276,13 +276,13 @@ pub(super) fn extent(cdb: &[u8; 16]) -> (u64, u64) {
 /// Encodes an outcome as a number for the trace.
 fn outcome_number(outcome: &CommandOutcome) -> u64 {
     match outcome {
-        CommandOutcome::Answered { status: Status::Good, .. } => 0,
-        CommandOutcome::Answered { status: Status::CheckCondition, sense, .. } => {
+        CommandOutcome::Completed { status: Status::Good, .. } => 0,
+        CommandOutcome::Completed { status: Status::CheckCondition, sense, .. } => {
             let code = |at: usize| sense.get(at).copied().map_or(0, u64::from);
             0x1_0000 | code(12) << 8 | code(13)
         }
-        CommandOutcome::Answered { .. } => 1,
-        CommandOutcome::Lost { sent } => 2 + u64::from(*sent),
+        CommandOutcome::Completed { .. } => 1,
+        CommandOutcome::ConnectionLost { sent } => 2 + u64::from(*sent),
         CommandOutcome::TimedOut => 4,
         CommandOutcome::Aborted => 5,
     }

@@ -46,7 +46,7 @@ use world::streams::{LinkId, StreamNetwork};
 macro_rules! session {
     ($self:ident, $at:expr, $method:ident $(, $arg:expr)*) => {{
         let mut cx = initiator_session::SessionContext { now: $self.now, pool: &$self.pool, entropy: &mut $self.entropy };
-        $self.carriers[$at].session.as_mut().map(|s| s.$method(&mut cx $(, $arg)*))
+        $self.sessions[$at].session.as_mut().map(|s| s.$method(&mut cx $(, $arg)*))
     }};
 }
 use session;
@@ -77,7 +77,7 @@ pub struct HostConfig {
 struct HostSession {
     session: Option<Session>,
     /// When to start a new session if there is none.
-    again: Mono,
+    retry_at: Mono,
     up: bool,
     /// The scan in progress.
     scan: Option<LunScan>,
@@ -124,7 +124,7 @@ pub struct Host {
     pool: Pool,
     entropy: SeededRandom,
     random: SeededRandom,
-    carriers: Vec<HostSession>,
+    sessions: Vec<HostSession>,
     disks: BTreeMap<String, Disk>,
     /// The session, LUN field and disk of each path.
     paths: BTreeMap<PathId, (usize, u64, String)>,
@@ -133,7 +133,7 @@ pub struct Host {
     resets: BTreeMap<(usize, u64), CommandIssuer>,
     sockets: BTreeMap<LinkId, Socket>,
     links: BTreeMap<(usize, ConnId), LinkId>,
-    calls: Vec<ConnectAttempt>,
+    connect_attempts: Vec<ConnectAttempt>,
     pending_buffers: Vec<PendingBuffers>,
     finished: Rc<CompletionQueue>,
     next: u64,
@@ -149,7 +149,7 @@ impl Host {
     pub fn start(now: Mono, config: HostConfig, seed: u64) -> Self {
         let carriers = config.portals.iter().map(|_| HostSession {
             session: None,
-            again: now,
+            retry_at: now,
             up: false,
             scan: None,
             scanning: false,
@@ -158,7 +158,7 @@ impl Host {
             conns: BTreeSet::new(),
         });
         Host {
-            carriers: carriers.collect(),
+            sessions: carriers.collect(),
             config,
             now,
             pool: Pool::default(),
@@ -170,7 +170,7 @@ impl Host {
             resets: BTreeMap::new(),
             sockets: BTreeMap::new(),
             links: BTreeMap::new(),
-            calls: Vec::new(),
+            connect_attempts: Vec::new(),
             pending_buffers: Vec::new(),
             finished: Rc::default(),
             next: 0,
@@ -190,38 +190,38 @@ impl Host {
     }
 
     /// Whether, since the previous call, a disk was told that requests need no longer wait for one of its paths.
-    pub fn has_lost_paths(&mut self) -> bool {
+    pub fn take_lost_paths(&mut self) -> bool {
         std::mem::take(&mut self.lost_paths)
     }
 
     /// Returns when the next timer expires.
-    pub fn next_due(&self) -> Mono {
-        let sessions = self.carriers.iter().map(|c| match &c.session {
+    pub fn next_deadline(&self) -> Mono {
+        let sessions = self.sessions.iter().map(|c| match &c.session {
             Some(s) if !c.up => s.next_deadline(),
             Some(s) => s.next_deadline().min(c.scan.as_ref().map_or(c.scan_at, LunScan::next_deadline)),
             None if self.leaving => Mono::NEVER,
-            None => c.again,
+            None => c.retry_at,
         });
         let disks = self.disks.values().map(Disk::next_deadline);
         let pending_buffers = self.pending_buffers.iter().map(|r| r.at);
-        let calls = self.calls.iter().map(|c| c.due);
+        let calls = self.connect_attempts.iter().map(|c| c.due);
         sessions.chain(disks).chain(pending_buffers).chain(calls).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Takes the connection attempts that are due. Answer each with [`Host::answered`], or postpone it with [`Host::put_off`].
-    pub fn due_calls(&mut self, now: Mono) -> Vec<ConnectAttempt> {
-        let (due, rest) = self.calls.iter().copied().partition(|c| c.due <= now);
-        self.calls = rest;
+    /// Takes the connection attempts that are due. Answer each with [`Host::complete_connect`], or postpone it with [`Host::postpone_connect`].
+    pub fn take_due_connects(&mut self, now: Mono) -> Vec<ConnectAttempt> {
+        let (due, rest) = self.connect_attempts.iter().copied().partition(|c| c.due <= now);
+        self.connect_attempts = rest;
         due
     }
 
     /// Postpones a connection attempt that has had no answer yet.
-    pub fn put_off(&mut self, call: ConnectAttempt, until: Mono) {
-        self.calls.push(ConnectAttempt { due: until, ..call });
+    pub fn postpone_connect(&mut self, call: ConnectAttempt, until: Mono) {
+        self.connect_attempts.push(ConnectAttempt { due: until, ..call });
     }
 
     /// Completes a connection attempt with a link, or as refused.
-    pub fn answered(&mut self, now: Mono, call: ConnectAttempt, link: Option<LinkId>) {
+    pub fn complete_connect(&mut self, now: Mono, call: ConnectAttempt, link: Option<LinkId>) {
         self.now = now;
         let (at, conn) = call.id;
         match link {
@@ -244,8 +244,8 @@ impl Host {
                 fail!("the host is in an endless loop without time advancing");
             }
             let mut any = self.tick();
-            any |= self.give_back();
-            any |= self.machines(net, trace)?;
+            any |= self.return_buffers();
+            any |= self.run_state_machines(net, trace)?;
             any |= self.sockets(net, trace);
             if !any {
                 return Ok(());
@@ -255,11 +255,11 @@ impl Host {
     }
 
     /// Executes the actions of all state machines until none are left.
-    fn machines(&mut self, net: &mut StreamNetwork, trace: &mut Trace) -> Result<bool, Failure> {
+    fn run_state_machines(&mut self, net: &mut StreamNetwork, trace: &mut Trace) -> Result<bool, Failure> {
         let mut any = false;
-        for at in 0..self.carriers.len() {
+        for at in 0..self.sessions.len() {
             let mut end_reason = None;
-            while let Some(action) = self.carriers[at].session.as_mut().and_then(Session::poll_action) {
+            while let Some(action) = self.sessions[at].session.as_mut().and_then(Session::poll_action) {
                 any = true;
                 match action {
                     // Defer this action, because completions of commands submitted after the session ended may follow it.
@@ -278,14 +278,14 @@ impl Host {
 
     fn tick(&mut self) -> bool {
         let mut any = false;
-        for at in 0..self.carriers.len() {
-            let c = &self.carriers[at];
+        for at in 0..self.sessions.len() {
+            let c = &self.sessions[at];
             match &c.session {
                 Some(s) if s.next_deadline() <= self.now => {
                     session!(self, at, tick);
                     any = true;
                 }
-                None if c.again <= self.now && !self.leaving => {
+                None if c.retry_at <= self.now && !self.leaving => {
                     self.start_session(at);
                     any = true;
                 }
@@ -305,7 +305,7 @@ impl Host {
             initiator: "iqn.2026-11.plinth.sim:host".to_owned(),
             alias: None,
             purpose: SessionPurpose::Normal { target: TARGET.to_owned() },
-            life: None,
+            incarnation: None,
             isid: Isid([0x80, 0, 0, 1, 0, at as u8]),
             portal: TargetAddress::of(self.config.portals[at], None),
             credentials: ChapCredentials::default(),
@@ -317,7 +317,7 @@ impl Host {
         };
         let mut cx =
             initiator_session::SessionContext { now: self.now, pool: &self.pool, entropy: &mut self.entropy };
-        self.carriers[at].session = Some(Session::new(&mut cx, config));
+        self.sessions[at].session = Some(Session::new(&mut cx, config));
     }
 
     fn action(
@@ -332,12 +332,16 @@ impl Host {
                 let HostName::Ip(ip) = to.host else {
                     fail!("session {at} connects to {to}, which is not an IP address")
                 };
-                if !self.carriers[at].conns.insert(conn) {
+                if !self.sessions[at].conns.insert(conn) {
                     fail!("session {at} uses {conn:?} twice");
                 }
-                trace.note(self.now, "call", &[at as u64, u64::from(conn.0)]);
+                trace.record(self.now, "call", &[at as u64, u64::from(conn.0)]);
                 let due = self.now + Duration::from_micros(50 + self.random.below(500));
-                self.calls.push(ConnectAttempt { id: (at, conn), to: SocketAddr::new(ip, to.port), due });
+                self.connect_attempts.push(ConnectAttempt {
+                    id: (at, conn),
+                    to: SocketAddr::new(ip, to.port),
+                    due,
+                });
             }
             SessionAction::Transmit(conn) => {
                 if let Some(s) = self.socket(at, conn) {
@@ -350,34 +354,34 @@ impl Host {
                 }
             }
             SessionAction::Close(conn) => {
-                if !self.carriers[at].conns.remove(&conn) {
+                if !self.sessions[at].conns.remove(&conn) {
                     fail!("session {at} closes {conn:?}, which is not open");
                 }
-                trace.note(self.now, "disconnect", &[at as u64, u64::from(conn.0)]);
-                self.calls.retain(|c| c.id != (at, conn));
-                self.hang_up(at, conn, net);
+                trace.record(self.now, "disconnect", &[at as u64, u64::from(conn.0)]);
+                self.connect_attempts.retain(|c| c.id != (at, conn));
+                self.close_socket(at, conn, net);
             }
             SessionAction::Completed { token, completed } => self.completed(at, token, completed, trace)?,
             SessionAction::Managed { token, response } => self.managed(at, token, response, trace)?,
             SessionAction::Up => self.session_up(at, trace),
             SessionAction::Down { .. } => {
-                trace.note(self.now, "session down", &[at as u64]);
-                self.carriers[at].up = false;
+                trace.record(self.now, "session down", &[at as u64]);
+                self.sessions[at].up = false;
                 if self.config.mutation != Some(Mutation::HideLoss) {
-                    self.tell_paths(at, Disk::path_down);
+                    self.notify_paths(at, Disk::path_down);
                 }
             }
             SessionAction::ReplacementTimedOut => {
-                trace.note(self.now, "replacement timeout", &[at as u64]);
+                trace.record(self.now, "replacement timeout", &[at as u64]);
                 self.lost_paths = true;
                 if self.config.mutation != Some(Mutation::ForgetPathFailed) {
-                    self.tell_paths(at, Disk::path_failed);
+                    self.notify_paths(at, Disk::path_failed);
                 }
             }
             SessionAction::Discovered(_) => {
                 fail!("session {at} reported a discovery result, but is not a discovery session")
             }
-            SessionAction::UnitEvent { lun, .. } => {
+            SessionAction::LunEvent { lun, .. } => {
                 if let Some((disk, mut cx)) = self.disk_at(at, lun) {
                     disk.refresh(&mut cx);
                 }
@@ -388,8 +392,8 @@ impl Host {
     }
 
     fn session_up(&mut self, at: usize, trace: &mut Trace) {
-        trace.note(self.now, "session up", &[at as u64]);
-        let c = &mut self.carriers[at];
+        trace.record(self.now, "session up", &[at as u64]);
+        let c = &mut self.sessions[at];
         c.up = true;
         if c.paths.is_empty() {
             c.scan_at = self.now;
@@ -397,13 +401,13 @@ impl Host {
         match self.config.mutation {
             Some(Mutation::HideLoss) => {}
             Some(Mutation::ForgetPathUp) if self.random.below(2) == 0 => {}
-            _ => self.tell_paths(at, Disk::path_up),
+            _ => self.notify_paths(at, Disk::path_up),
         }
     }
 
     fn session_ended(&mut self, at: usize, end: &SessionEndReason, trace: &mut Trace) -> Result<(), Failure> {
-        trace.note(self.now, "session ended", &[at as u64, u64::from(*end == SessionEndReason::LoggedOut)]);
-        let c = &mut self.carriers[at];
+        trace.record(self.now, "session ended", &[at as u64, u64::from(*end == SessionEndReason::LoggedOut)]);
+        let c = &mut self.sessions[at];
         if !c.conns.is_empty() {
             fail!("session {at} ended ({end:?}) and left connections open: {:?}", c.conns);
         }
@@ -412,18 +416,18 @@ impl Host {
         }
         c.session = None;
         c.up = false;
-        c.again = self.now + Duration::from_millis(1 + self.random.below(500));
+        c.retry_at = self.now + Duration::from_millis(1 + self.random.below(500));
         if let Some(lost) = self.commands.keys().chain(self.resets.keys()).find(|k| k.0 == at) {
             fail!("session {at} ended ({end:?}) with command {} outstanding", lost.1);
         }
-        self.carriers[at].scan = None;
-        self.carriers[at].scanning = false;
+        self.sessions[at].scan = None;
+        self.sessions[at].scanning = false;
         // Let the disks' pending commands on these paths return as not sent, and then remove the paths.
-        self.tell_paths(at, Disk::path_down);
+        self.notify_paths(at, Disk::path_down);
         self.run_disks(trace)?;
         self.lost_paths = true;
-        self.tell_paths(at, Disk::remove_path);
-        for path in std::mem::take(&mut self.carriers[at].paths).into_values() {
+        self.notify_paths(at, Disk::remove_path);
+        for path in std::mem::take(&mut self.sessions[at].paths).into_values() {
             self.paths.remove(&path);
         }
         Ok(())
@@ -441,22 +445,22 @@ impl Host {
         let token = self.next;
         let (from, blocks) = luns::extent(&command.cdb);
         let numbers = [at as u64, token, command.lun >> 48, u64::from(command.cdb[0]), from, blocks];
-        trace.note(self.now, "command", &numbers);
+        trace.record(self.now, "command", &numbers);
         self.commands.insert((at, token), owner);
         if self.config.mutation == Some(Mutation::DropFua) && matches!(command.cdb[0], 0x2a | 0x8a) {
             command.cdb[1] &= !0x08;
         }
         let flush = matches!(command.cdb[0], 0x35 | 0x91);
-        if self.carriers[at].session.is_none() || (self.config.mutation == Some(Mutation::SkipFlush) && flush)
+        if self.sessions[at].session.is_none() || (self.config.mutation == Some(Mutation::SkipFlush) && flush)
         {
-            let outcome = if flush && self.carriers[at].session.is_some() {
-                CommandOutcome::Answered {
+            let outcome = if flush && self.sessions[at].session.is_some() {
+                CommandOutcome::Completed {
                     status: initiator_scsi::Status::Good,
                     sense: smallvec::SmallVec::new(),
                     received: 0,
                 }
             } else {
-                CommandOutcome::Lost { sent: false }
+                CommandOutcome::ConnectionLost { sent: false }
             };
             let completed = CompletedCommand { outcome, bufs: command.data.into_bufs() };
             return self.completed(at, token, completed, trace);
@@ -466,49 +470,49 @@ impl Host {
     }
 
     /// Logs every session out.
-    pub fn leave(&mut self, now: Mono) {
+    pub fn log_out_all(&mut self, now: Mono) {
         self.now = now;
         self.leaving = true;
-        for at in 0..self.carriers.len() {
+        for at in 0..self.sessions.len() {
             session!(self, at, logout);
         }
     }
 
     /// Whether every session is logged out.
-    pub fn has_left(&self) -> bool {
-        self.leaving && self.carriers.iter().all(|c| c.session.is_none()) && self.pending_buffers.is_empty()
+    pub fn is_logged_out(&self) -> bool {
+        self.leaving && self.sessions.iter().all(|c| c.session.is_none()) && self.pending_buffers.is_empty()
     }
 
     /// Kills the host's process. Its state machines are shut down without any network traffic so that they return what they hold.
     /// A request that they do not return is a failure.
-    pub fn die(mut self, now: Mono, open: usize) -> Result<(), Failure> {
+    pub fn kill(mut self, now: Mono, open: usize) -> Result<(), Failure> {
         self.now = now;
         self.leaving = true;
         let (mut void, mut silence) =
             (StreamNetwork::new(world::streams::StreamConfig::default(), 0), Trace::default());
         self.sockets.values_mut().for_each(Socket::fail);
-        for at in 0..self.carriers.len() {
+        for at in 0..self.sessions.len() {
             session!(self, at, logout);
         }
         let limit = self.now + Duration::from_secs(3600);
-        while !self.has_left() {
+        while !self.is_logged_out() {
             self.pump(self.now, &mut void, &mut silence)?;
-            self.calls.clear();
+            self.connect_attempts.clear();
             if self.now > limit {
                 fail!("the host's sessions did not end after losing their connections");
             }
             self.now = self
-                .next_due()
+                .next_deadline()
                 .max(self.now + Duration::from_nanos(1))
                 .min(self.now + Duration::from_secs(1));
         }
         self.pump(self.now, &mut void, &mut silence)?;
-        self.check_over(open)
+        self.check_no_leaks(open)
     }
 
     /// Checks that nothing is held after the last session has ended. `open` is the number of requests that were still
     /// outstanding.
-    pub fn check_over(&mut self, open: usize) -> Result<(), Failure> {
+    pub fn check_no_leaks(&mut self, open: usize) -> Result<(), Failure> {
         let finished = self.finished();
         if finished.len() != open {
             fail!(

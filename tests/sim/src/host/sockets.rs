@@ -78,7 +78,7 @@ impl Host {
     }
 
     /// Closes a socket. The session's buffers that the kernel holds are returned slightly later.
-    pub(super) fn hang_up(&mut self, at: usize, conn: ConnId, net: &mut StreamNetwork) {
+    pub(super) fn close_socket(&mut self, at: usize, conn: ConnId, net: &mut StreamNetwork) {
         let Some(link) = self.links.remove(&(at, conn)) else { return };
         net.close(self.now, link, LinkSide::Caller);
         let Some(socket) = self.sockets.remove(&link) else { return };
@@ -90,7 +90,7 @@ impl Host {
     }
 
     /// Returns the buffers that the kernel has released.
-    pub(super) fn give_back(&mut self) -> bool {
+    pub(super) fn return_buffers(&mut self) -> bool {
         let now = self.now;
         let (due, rest): (Vec<_>, Vec<_>) = self.pending_buffers.drain(..).partition(|r| r.at <= now);
         self.pending_buffers = rest;
@@ -144,7 +144,7 @@ impl Host {
         let Some(mut batch) = s.armed.take() else { return false };
         let n = partial_io::fill(&mut batch, &mut s.inbox, &mut self.random);
         s.rearm = n > 0;
-        trace.note(self.now, "host rx", &[link.0, n as u64]);
+        trace.record(self.now, "host rx", &[link.0, n as u64]);
         session!(self, at, rx_done, conn, batch, n);
         true
     }
@@ -161,7 +161,7 @@ impl Host {
             s.sending = batch;
         }
         let Some(s) = self.sockets.get_mut(&link) else { return true };
-        let capacity = net.room(link, LinkSide::Caller);
+        let capacity = net.send_capacity(link, LinkSide::Caller);
         if capacity == 0 {
             return false;
         }
@@ -169,7 +169,7 @@ impl Host {
         let bytes = partial_io::gather(&batch, capacity, &mut self.random);
         let n = net.send(self.now, link, LinkSide::Caller, &bytes);
         s.transmit = true;
-        trace.note(self.now, "host tx", &[link.0, n as u64]);
+        trace.record(self.now, "host tx", &[link.0, n as u64]);
         session!(self, at, tx_done, conn, batch, n);
         true
     }

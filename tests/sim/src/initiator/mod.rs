@@ -60,16 +60,16 @@ pub enum InitiatorEvent {
         /// The token that was given with the command.
         token: u64,
         /// The command's LUN.
-        unit: u32,
+        lun: u32,
         /// The result.
-        end: CommandEnd,
+        result: CommandEnd,
     },
     /// A task management function was answered with Function Complete.
     Managed {
         /// The function.
         function: TmfFunction,
         /// The LUN.
-        unit: u32,
+        lun: u32,
     },
 }
 
@@ -79,7 +79,7 @@ pub struct CommandRequest {
     /// A token that is returned with the result.
     pub token: u64,
     /// The LUN.
-    pub unit: u32,
+    pub lun: u32,
     /// CDB.
     pub cdb: [u8; 16],
     /// The number of bytes to read.
@@ -89,9 +89,9 @@ pub struct CommandRequest {
 }
 
 struct PendingCommand {
-    ask: CommandRequest,
+    request: CommandRequest,
     cmd_sn: Serial,
-    got: Vec<u8>,
+    data_in: Vec<u8>,
     data_sn: u32,
     r2t_sn: u32,
     deadline: Mono,
@@ -100,7 +100,7 @@ struct PendingCommand {
 
 struct PendingTmf {
     function: TmfFunction,
-    unit: u32,
+    lun: u32,
     reference: Option<u32>,
     /// The function affects the commands before this CmdSN.
     before: Serial,
@@ -127,7 +127,7 @@ enum SessionPhase {
     Login { link: LinkId, deadline: Mono },
     Up { link: LinkId },
     Leaving { link: LinkId, deadline: Mono },
-    Gone,
+    LoggedOut,
 }
 
 /// A simulated initiator that validates the target's responses.
@@ -147,10 +147,10 @@ pub struct Initiator {
     tasks: BTreeMap<u32, PendingCommand>,
     managing: BTreeMap<u32, (PendingTmf, Mono)>,
     limbo: Vec<(u64, u32)>,
-    told: Vec<InitiatorEvent>,
+    events: Vec<InitiatorEvent>,
     /// The LUNs to which the session has sent a command.
-    greeted: BTreeSet<u32>,
-    leave: bool,
+    accessed_luns: BTreeSet<u32>,
+    logout_requested: bool,
     /// The epoch of its incarnation, if the initiator is a cluster node.
     epoch: Option<u64>,
     /// The incarnation is fenced, or about to be.
@@ -179,9 +179,9 @@ impl Initiator {
             tasks: BTreeMap::new(),
             managing: BTreeMap::new(),
             limbo: Vec::new(),
-            told: Vec::new(),
-            greeted: BTreeSet::new(),
-            leave: false,
+            events: Vec::new(),
+            accessed_luns: BTreeSet::new(),
+            logout_requested: false,
             epoch,
             fenced: false,
             must_fail: false,
@@ -189,8 +189,8 @@ impl Initiator {
     }
 
     /// Takes the pending events.
-    pub fn told(&mut self) -> Vec<InitiatorEvent> {
-        std::mem::take(&mut self.told)
+    pub fn take_events(&mut self) -> Vec<InitiatorEvent> {
+        std::mem::take(&mut self.events)
     }
 
     /// Whether it is logged in.
@@ -199,12 +199,12 @@ impl Initiator {
     }
 
     /// Whether the initiator has logged out permanently.
-    pub fn is_gone(&self) -> bool {
-        self.phase == SessionPhase::Gone
+    pub fn is_logged_out(&self) -> bool {
+        self.phase == SessionPhase::LoggedOut
     }
 
     /// Returns the initiator's incarnation, if it is a cluster node.
-    pub fn life(&self) -> Option<NodeIncarnation> {
+    pub fn incarnation(&self) -> Option<NodeIncarnation> {
         let node = NodeId(self.index as u32);
         let epoch = Epoch(self.epoch?);
         Some(NodeIncarnation { cluster: "sim".into(), node, incarnation: Incarnation(1), epoch })
@@ -216,7 +216,7 @@ impl Initiator {
     }
 
     /// Drops the link and resolves all outstanding commands.
-    pub fn give_up(&mut self, now: Mono, net: &mut StreamNetwork) {
+    pub fn abandon_session(&mut self, now: Mono, net: &mut StreamNetwork) {
         if self.link().is_some() {
             self.drop_link(now, net);
         }
@@ -225,14 +225,14 @@ impl Initiator {
 
     /// Restarts the initiator as a new incarnation.
     pub fn reborn(&mut self, now: Mono, net: &mut StreamNetwork) {
-        self.give_up(now, net);
+        self.abandon_session(now, net);
         self.epoch = self.epoch.map(|e| e + 1);
         self.fenced = false;
     }
 
     fn resolve(&mut self) {
         for (token, unit) in std::mem::take(&mut self.limbo) {
-            self.told.push(InitiatorEvent::Ended { token, unit, end: CommandEnd::Resolved });
+            self.events.push(InitiatorEvent::Ended { token, unit, end: CommandEnd::Resolved });
         }
     }
 
@@ -247,7 +247,7 @@ impl Initiator {
             SessionPhase::Login { link, .. }
             | SessionPhase::Up { link }
             | SessionPhase::Leaving { link, .. } => Some(link),
-            SessionPhase::Idle { .. } | SessionPhase::Gone => None,
+            SessionPhase::Idle { .. } | SessionPhase::LoggedOut => None,
         }
     }
 
@@ -263,16 +263,16 @@ impl Initiator {
 
     /// Records a command to `unit`, and returns whether it is the session's first.
     pub fn greets(&mut self, unit: u32) -> bool {
-        self.greeted.insert(unit)
+        self.accessed_luns.insert(unit)
     }
 
     /// Logs out once nothing is in flight any more.
-    pub fn leave(&mut self) {
-        self.leave = true;
+    pub fn request_logout(&mut self) {
+        self.logout_requested = true;
     }
 
     /// Returns when the next timer expires.
-    pub fn next_due(&self) -> Mono {
+    pub fn next_deadline(&self) -> Mono {
         match self.phase {
             SessionPhase::Idle { at } => at,
             SessionPhase::Login { deadline, .. } | SessionPhase::Leaving { deadline, .. } => deadline,
@@ -280,7 +280,7 @@ impl Initiator {
                 let tasks = self.tasks.values().filter(|t| !t.aborting).map(|t| t.deadline);
                 tasks.chain(self.managing.values().map(|m| m.1)).min().unwrap_or(Mono::NEVER)
             }
-            SessionPhase::Gone => Mono::NEVER,
+            SessionPhase::LoggedOut => Mono::NEVER,
         }
     }
 
@@ -309,7 +309,7 @@ impl Initiator {
                 for itt in late {
                     self.abort(now, itt);
                 }
-                if self.leave && self.in_flight() == 0 {
+                if self.logout_requested && self.in_flight() == 0 {
                     self.logout(now);
                 }
             }
@@ -320,23 +320,23 @@ impl Initiator {
     }
 
     /// Handles the end of the link.
-    pub fn link_over(&mut self, now: Mono) {
+    pub fn handle_link_closed(&mut self, now: Mono) {
         let pause = Duration::from_micros(100 + self.random.below(200_000));
         let leaving = matches!(self.phase, SessionPhase::Leaving { .. }) && self.in_flight() == 0;
-        self.phase = if leaving { SessionPhase::Gone } else { SessionPhase::Idle { at: now + pause } };
+        self.phase = if leaving { SessionPhase::LoggedOut } else { SessionPhase::Idle { at: now + pause } };
         self.rx.clear();
         self.out.clear();
         let tasks = std::mem::take(&mut self.tasks);
-        self.limbo.extend(tasks.into_values().map(|t| (t.ask.token, t.ask.unit)));
+        self.limbo.extend(tasks.into_values().map(|t| (t.request.token, t.request.lun)));
         self.managing.clear();
-        self.told.push(InitiatorEvent::Down);
+        self.events.push(InitiatorEvent::Down);
     }
 
     fn drop_link(&mut self, now: Mono, net: &mut StreamNetwork) {
         if let Some(link) = self.link() {
             net.close(now, link, LinkSide::Caller);
         }
-        self.link_over(now);
+        self.handle_link_closed(now);
     }
 
     /// Sends as many queued bytes as the link accepts.
@@ -369,7 +369,7 @@ impl Initiator {
                 _ => TaskAttribute::Simple,
             },
             priority: 0,
-            lun: iscsi::lun::encode(request.unit).unwrap_or(0),
+            lun: iscsi::lun::encode(request.lun).unwrap_or(0),
             itt: Tag(itt),
             expected_len: request.read.max(len),
             cmd_sn,
@@ -381,11 +381,11 @@ impl Initiator {
         let mut bhs = [0; BHS_LEN];
         command.encode(&mut bhs);
         let data = request.data[..immediate as usize].to_vec();
-        self.put(&bhs, &data);
+        self.queue_pdu(&bhs, &data);
         let pending = PendingCommand {
-            ask: request,
+            request,
             cmd_sn,
-            got: Vec::new(),
+            data_in: Vec::new(),
             data_sn: 0,
             r2t_sn: 0,
             deadline: now + COMMAND_TIMEOUT,
@@ -416,7 +416,7 @@ impl Initiator {
     fn abort(&mut self, now: Mono, itt: u32) {
         let Some(t) = self.tasks.get_mut(&itt) else { return };
         t.aborting = true;
-        let (unit, cmd_sn) = (t.ask.unit, t.cmd_sn);
+        let (unit, cmd_sn) = (t.request.lun, t.cmd_sn);
         self.tmf(now, TmfFunction::AbortTask, unit, Some((itt, cmd_sn)));
     }
 
@@ -435,8 +435,9 @@ impl Initiator {
         };
         let mut bhs = [0; BHS_LEN];
         request.encode(&mut bhs);
-        self.put(&bhs, &[]);
-        let managing = PendingTmf { function, unit, reference: reference.map(|r| r.0), before: self.cmd_sn };
+        self.queue_pdu(&bhs, &[]);
+        let managing =
+            PendingTmf { function, lun: unit, reference: reference.map(|r| r.0), before: self.cmd_sn };
         self.managing.insert(itt, (managing, now + REPLY_TIMEOUT));
     }
 
@@ -452,7 +453,7 @@ impl Initiator {
         };
         let mut bhs = [0; BHS_LEN];
         request.encode(&mut bhs);
-        self.put(&bhs, &[]);
+        self.queue_pdu(&bhs, &[]);
         self.phase = SessionPhase::Leaving { link, deadline: now + REPLY_TIMEOUT };
     }
 
@@ -462,7 +463,7 @@ impl Initiator {
     }
 
     /// Appends a PDU to the send queue.
-    fn put(&mut self, bhs: &Bhs, data: &[u8]) {
+    fn queue_pdu(&mut self, bhs: &Bhs, data: &[u8]) {
         self.out.extend_from_slice(bhs);
         if self.settings.header_digest {
             self.out.extend_from_slice(&digest::header(bhs, &[]));
@@ -483,11 +484,11 @@ impl Initiator {
             let n = self.settings.out_segment.min(offset + len - at);
             let n = if n > 512 && self.random.below(3) == 0 { 512 } else { n };
             let Some(t) = self.tasks.get(&itt) else { return };
-            let data = t.ask.data[at as usize..(at + n) as usize].to_vec();
+            let data = t.request.data[at as usize..(at + n) as usize].to_vec();
             let mut bhs = [0; BHS_LEN];
             DataOut {
                 final_: at + n == offset + len,
-                lun: iscsi::lun::encode(t.ask.unit).unwrap_or(0),
+                lun: iscsi::lun::encode(t.request.lun).unwrap_or(0),
                 itt: Tag(itt),
                 ttt,
                 exp_stat_sn: self.exp_stat_sn,
@@ -496,7 +497,7 @@ impl Initiator {
                 data_len: n,
             }
             .encode(&mut bhs);
-            self.put(&bhs, &data);
+            self.queue_pdu(&bhs, &data);
             at += n;
             number += 1;
         }
@@ -530,7 +531,7 @@ impl Initiator {
             "DefaultTime2Retain=0".to_owned(),
             "ErrorRecoveryLevel=0".to_owned(),
         ];
-        let incarnation = self.life().map(|incarnation| format!("{INCARNATION_KEY}={incarnation}"));
+        let incarnation = self.incarnation().map(|incarnation| format!("{INCARNATION_KEY}={incarnation}"));
         let text: Vec<u8> = text.iter().chain(&incarnation).flat_map(|t| t.bytes().chain([0])).collect();
         let request = LoginRequest {
             continues: false,
@@ -548,7 +549,7 @@ impl Initiator {
         };
         let mut bhs = [0; BHS_LEN];
         request.encode(&mut bhs);
-        self.put(&bhs, &text);
+        self.queue_pdu(&bhs, &text);
     }
 }
 

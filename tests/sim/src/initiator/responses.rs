@@ -97,8 +97,8 @@ impl Initiator {
             }
             ResponsePdu::NopIn(n) => {
                 if n.itt.is_reserved() {
-                    self.numbers(&n.sn)?;
-                    self.answer_nop(n.ttt, n.lun);
+                    self.update_sequence_numbers(&n.sn)?;
+                    self.reply_to_nop(n.ttt, n.lun);
                     Ok(())
                 } else {
                     fail!("received a NOP-In that matches no NOP-Out: {n:?}")
@@ -173,14 +173,14 @@ impl Initiator {
         }
         self.settings = agreed;
         self.phase = SessionPhase::Up { link };
-        self.told.push(InitiatorEvent::Up);
-        self.greeted.clear();
+        self.events.push(InitiatorEvent::Up);
+        self.accessed_luns.clear();
         self.resolve();
         Ok(())
     }
 
     /// Processes the sequence numbers of a PDU without status.
-    fn numbers(&mut self, sn: &TargetSequenceNumbers) -> Result<(), Failure> {
+    fn update_sequence_numbers(&mut self, sn: &TargetSequenceNumbers) -> Result<(), Failure> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
             fail!("received ExpCmdSN {}, but the next CmdSN is {}", sn.exp_cmd_sn, self.cmd_sn);
         }
@@ -199,10 +199,10 @@ impl Initiator {
             fail!("received StatSN {}, expected {}", sn.stat_sn, self.exp_stat_sn);
         }
         self.exp_stat_sn = sn.stat_sn.next();
-        self.numbers(sn)
+        self.update_sequence_numbers(sn)
     }
 
-    fn answer_nop(&mut self, ttt: Tag, lun: u64) {
+    fn reply_to_nop(&mut self, ttt: Tag, lun: u64) {
         if ttt.is_reserved() {
             return;
         }
@@ -217,14 +217,14 @@ impl Initiator {
         };
         let mut bhs = [0; BHS_LEN];
         nop.encode(&mut bhs);
-        self.put(&bhs, &[]);
+        self.queue_pdu(&bhs, &[]);
     }
 
     fn data_in(&mut self, d: &DataIn, data: &[u8]) -> Result<(), Failure> {
         if d.status.is_some() {
             self.status(&d.sn)?;
         } else {
-            self.numbers(&d.sn)?;
+            self.update_sequence_numbers(&d.sn)?;
         }
         let Some(t) = self.tasks.get_mut(&d.itt.0) else {
             fail!(
@@ -232,22 +232,22 @@ impl Initiator {
                 d.itt.0
             );
         };
-        if d.data_sn != Serial(t.data_sn) || d.offset as usize != t.got.len() {
+        if d.data_sn != Serial(t.data_sn) || d.offset as usize != t.data_in.len() {
             fail!(
                 "received Data-In {} at offset {}, expected {} at offset {}",
                 d.data_sn,
                 d.offset,
                 t.data_sn,
-                t.got.len()
+                t.data_in.len()
             );
         }
         t.data_sn += 1;
-        t.got.extend_from_slice(data);
-        if t.got.len() > t.ask.read as usize {
-            fail!("received {} bytes of data, but requested {}", t.got.len(), t.ask.read);
+        t.data_in.extend_from_slice(data);
+        if t.data_in.len() > t.request.read as usize {
+            fail!("received {} bytes of data, but requested {}", t.data_in.len(), t.request.read);
         }
         if let Some(status) = d.status {
-            let missing = t.ask.read as usize - t.got.len();
+            let missing = t.request.read as usize - t.data_in.len();
             check_residual(d.residual, missing)?;
             return self.ended(d.itt.0, status, &[]);
         }
@@ -262,8 +262,8 @@ impl Initiator {
                 r.itt.0
             );
         };
-        if t.ask.read > 0 && r.status == 0 {
-            check_residual(r.residual, t.ask.read as usize - t.got.len())?;
+        if t.request.read > 0 && r.status == 0 {
+            check_residual(r.residual, t.request.read as usize - t.data_in.len())?;
         }
         let sense = match data {
             [] => &[],
@@ -278,13 +278,13 @@ impl Initiator {
 
     fn ended(&mut self, itt: u32, status: u8, sense: &[u8]) -> Result<(), Failure> {
         let Some(t) = self.tasks.remove(&itt) else { return Ok(()) };
-        let end = CommandEnd::Status { status, sense: sense.to_vec(), data: t.got };
-        self.told.push(InitiatorEvent::Ended { token: t.ask.token, unit: t.ask.unit, end });
+        let end = CommandEnd::Status { status, sense: sense.to_vec(), data: t.data_in };
+        self.events.push(InitiatorEvent::Ended { token: t.request.token, unit: t.request.lun, end });
         Ok(())
     }
 
     fn r2t(&mut self, r: &R2t) -> Result<(), Failure> {
-        self.numbers(&r.sn)?;
+        self.update_sequence_numbers(&r.sn)?;
         let max_burst = self.settings.max_burst;
         let Some(t) = self.tasks.get_mut(&r.itt.0) else {
             fail!(
@@ -293,12 +293,12 @@ impl Initiator {
             );
         };
         let end = u64::from(r.offset) + u64::from(r.desired_len);
-        if r.desired_len > max_burst || end > t.ask.data.len() as u64 {
+        if r.desired_len > max_burst || end > t.request.data.len() as u64 {
             fail!(
                 "invalid R2T for {} bytes at offset {} of {}; MaxBurstLength is {max_burst}",
                 r.desired_len,
                 r.offset,
-                t.ask.data.len()
+                t.request.data.len()
             );
         }
         if r.r2t_sn != Serial(t.r2t_sn) {
@@ -319,20 +319,20 @@ impl Initiator {
                 m.reference.into_iter().filter(|r| self.tasks.contains_key(r)).collect()
             }
             (TmfFunction::TargetWarmReset, TmfResponse::Complete) => self.before(m.before, |_| true),
-            (_, TmfResponse::Complete) => self.before(m.before, |t| t.ask.unit == m.unit),
+            (_, TmfResponse::Complete) => self.before(m.before, |t| t.request.lun == m.lun),
             (function, response) => fail!("{function:?} was answered with {response:?}"),
         };
         for itt in aborted {
             if let Some(t) = self.tasks.remove(&itt) {
-                self.told.push(InitiatorEvent::Ended {
-                    token: t.ask.token,
-                    unit: t.ask.unit,
+                self.events.push(InitiatorEvent::Ended {
+                    token: t.request.token,
+                    unit: t.request.lun,
                     end: CommandEnd::Resolved,
                 });
             }
         }
         if response == TmfResponse::Complete {
-            self.told.push(InitiatorEvent::Managed { function: m.function, unit: m.unit });
+            self.events.push(InitiatorEvent::Managed { function: m.function, unit: m.lun });
         }
         Ok(())
     }

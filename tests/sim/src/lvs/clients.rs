@@ -17,9 +17,9 @@ const SYNC_DELAY_MAX: Duration = Duration::from_millis(50);
 struct Flow {
     tuple: Tuple,
     server: SocketAddr,
-    born: Mono,
+    opened_at: Mono,
     /// One bit for each director that must know the connection, according to the scenario rather than the director's own reports.
-    owed_by: u8,
+    required_on: u8,
 }
 
 #[derive(Default)]
@@ -30,7 +30,7 @@ pub struct Clients {
     opened: u32,
     /// The numbers of packets that were forwarded, were refused, belonged to a connection that no director had to know, and were
     /// lost.
-    pub ends: [u64; 4],
+    pub outcome_counts: [u64; 4],
 }
 
 fn send(director: &mut Director, tuple: Tuple, flags: u8, now: Mono) -> PacketVerdict {
@@ -39,21 +39,24 @@ fn send(director: &mut Director, tuple: Tuple, flags: u8, now: Mono) -> PacketVe
 
 impl Clients {
     /// Called on a healthy network: every director in `alive` must know the connections that any of them knows.
-    pub fn spread(&mut self, alive: u8, now: Mono) {
-        for flow in self.flows.iter_mut().filter(|flow| flow.owed_by != 0 && now > flow.born + SYNC_DELAY_MAX)
+    pub fn require_synced(&mut self, alive: u8, now: Mono) {
+        for flow in self
+            .flows
+            .iter_mut()
+            .filter(|flow| flow.required_on != 0 && now > flow.opened_at + SYNC_DELAY_MAX)
         {
-            flow.owed_by |= alive;
+            flow.required_on |= alive;
         }
     }
 
-    pub fn forgive(&mut self, at: usize) {
-        self.flows.iter_mut().for_each(|flow| flow.owed_by &= !(1 << at));
+    pub fn clear_requirements(&mut self, at: usize) {
+        self.flows.iter_mut().for_each(|flow| flow.required_on &= !(1 << at));
     }
 
     /// Checks that a master knows all the connections that it must, because a packet for any of them could arrive now.
     pub fn check(&self, at: usize, director: &mut Director, now: Mono) -> Result<(), Failure> {
-        for Flow { tuple, server, .. } in self.flows.iter().filter(|flow| flow.owed_by & 1 << at != 0) {
-            let found = director.table.find(tuple, now).map(|found| found.course.destination);
+        for Flow { tuple, server, .. } in self.flows.iter().filter(|flow| flow.required_on & 1 << at != 0) {
+            let found = director.table.find(tuple, now).map(|found| found.forwarding.destination);
             if found != Some(*server) {
                 fail!(
                     "I13: director {} is master, but has {found:?} for {} instead of {server}",
@@ -66,7 +69,7 @@ impl Clients {
     }
 
     /// A client opens a connection, uses one, or closes one.
-    pub fn act(
+    pub fn random_action(
         &mut self,
         (at, director): (usize, &mut Director),
         balance: &BalancerConfig,
@@ -79,9 +82,9 @@ impl Clients {
         let which = random.below(self.flows.len() as u64) as usize;
         let (flow, closes) = (&self.flows[which], random.one_in(4));
         let flags = if closes { TcpFlags::ACK | TcpFlags::FIN } else { TcpFlags::ACK };
-        let must_know = director.is_master() && flow.owed_by & 1 << at != 0;
+        let must_know = director.is_master() && flow.required_on & 1 << at != 0;
         let end = match send(director, flow.tuple, flags, now) {
-            PacketVerdict::Forward(found) if found.course.destination == flow.server => 0,
+            PacketVerdict::Forward(found) if found.forwarding.destination == flow.server => 0,
             // Without the address, the director's kernel drops the packet. With it, the kernel resets the connection.
             PacketVerdict::Pass if !director.is_master() => 3,
             PacketVerdict::Pass if !must_know => 2,
@@ -92,7 +95,7 @@ impl Clients {
                 at + 1
             ),
         };
-        self.ends[end] += 1;
+        self.outcome_counts[end] += 1;
         if closes || end == 2 {
             self.flows.swap_remove(which);
         }
@@ -111,13 +114,13 @@ impl Clients {
         let tuple = Tuple { protocol: Protocol::Tcp, source, destination: VIP };
         let found = match send(director, tuple, TcpFlags::SYN, now) {
             PacketVerdict::Forward(found) => found,
-            PacketVerdict::Refuse if balance.is_closed() => {
-                self.ends[1] += 1;
+            PacketVerdict::Reject if balance.is_closed() => {
+                self.outcome_counts[1] += 1;
                 return Ok(());
             }
             other => fail!("a new connection got {other:?} with {balance:?}"),
         };
-        let to = found.course.destination;
+        let to = found.forwarding.destination;
         if !(0..SERVERS).any(|number| server(number) == to && balance.weights[number] > 0) {
             fail!("I13: a new connection goes to {to}, which has weight 0: {balance:?}");
         }
@@ -126,8 +129,8 @@ impl Clients {
             send(director, reply, TcpFlags::SYN | TcpFlags::ACK, now);
         }
         send(director, tuple, TcpFlags::ACK, now);
-        self.ends[0] += 1;
-        self.flows.push(Flow { tuple, server: to, born: now, owed_by: 1 << at });
+        self.outcome_counts[0] += 1;
+        self.flows.push(Flow { tuple, server: to, opened_at: now, required_on: 1 << at });
         Ok(())
     }
 }

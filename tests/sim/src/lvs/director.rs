@@ -53,7 +53,7 @@ pub struct Director {
     link_changes: u64,
     pub deadline: Mono,
     /// Log lines for the trace.
-    pub said: Vec<String>,
+    pub log_lines: Vec<String>,
 }
 
 impl Director {
@@ -76,7 +76,7 @@ impl Director {
         Director {
             table: Table::new(TABLE_CAPACITY, seed),
             sync: lvs_sync::SyncStateMachine::new(
-                &SyncSettings { id: 1, reach, bytes_max: 0 },
+                &SyncSettings { id: 1, transport: reach, bytes_max: 0 },
                 None,
                 seed,
                 now,
@@ -87,7 +87,7 @@ impl Director {
             has_announced: false,
             link_changes: 0,
             deadline: now,
-            said: Vec::new(),
+            log_lines: Vec::new(),
         }
     }
 
@@ -95,7 +95,7 @@ impl Director {
         self.vrrp.masters().next().is_some()
     }
 
-    pub fn has_left(&self) -> bool {
+    pub fn has_shut_down(&self) -> bool {
         self.sync.has_left()
     }
 
@@ -116,7 +116,7 @@ impl Director {
     }
 
     /// Shuts down gracefully, as on SIGTERM.
-    pub fn leave(&mut self, now: Mono) {
+    pub fn shut_down(&mut self, now: Mono) {
         self.vrrp.set(&VrrpConfig::default(), now);
         self.sync.leave(now);
         self.deadline = now;
@@ -124,9 +124,9 @@ impl Director {
 
     pub fn receive(&mut self, from: NodeId, message: &Message, now: Mono) {
         match (message, self.mutation) {
-            (Message::Advert(_), Some(Mutation::DeafMaster)) if self.is_master() => {}
+            (Message::Advert(_), Some(Mutation::MasterIgnoresAdverts)) if self.is_master() => {}
             (Message::Sync(..), Some(Mutation::DropSync)) => {}
-            (Message::Advert(packet), _) => self.vrrp.hear(packet, now),
+            (Message::Advert(packet), _) => self.vrrp.handle_packet(packet, now),
             (Message::Announcement, _) => {
                 self.vrrp.claimed(INTERFACE, AddressClaim { ip: VIP.ip(), mac: [from.0 as u8; 6] }, now);
             }
@@ -136,24 +136,25 @@ impl Director {
     }
 
     /// Handles expired timers and returns the messages to send.
-    pub fn turn(&mut self, now: Mono) -> Vec<Message> {
-        self.sync.work(&mut self.table, now);
+    pub fn handle_timers(&mut self, now: Mono) -> Vec<Message> {
+        self.sync.exchange_with_plane(&mut self.table, now);
         let outgoing = std::iter::from_fn(|| self.sync.transmit(now));
         let mut sent: Vec<Message> = outgoing.map(|(to, bytes)| Message::Sync(to, bytes)).collect();
-        self.said.extend(std::iter::from_fn(|| self.sync.notice()).map(|notice| format!("{notice:?}")));
-        self.vrrp.set_may_become_master(self.sync.is_whole() || self.mutation == Some(Mutation::TakeEarly));
+        self.log_lines.extend(std::iter::from_fn(|| self.sync.notice()).map(|notice| format!("{notice:?}")));
+        self.vrrp
+            .set_may_become_master(self.sync.is_synced() || self.mutation == Some(Mutation::TakeOverEarly));
         self.deadline = self.vrrp.tick(now).min(self.sync.deadline());
         self.has_announced &= self.is_master();
         for (_, action) in self.vrrp.actions() {
             match action {
                 VrrpAction::Send(packet) => sent.push(Message::Advert(packet)),
                 VrrpAction::Announce(_)
-                    if self.has_announced && self.mutation == Some(Mutation::SilentHeal) => {}
+                    if self.has_announced && self.mutation == Some(Mutation::NoAnnounceAfterHeal) => {}
                 VrrpAction::Announce(repeat) => {
                     self.has_announced = true;
                     sent.extend((0..repeat).map(|_| Message::Announcement));
                 }
-                VrrpAction::Say(text) | VrrpAction::Warn(text) => self.said.push(text),
+                VrrpAction::LogInfo(text) | VrrpAction::Warn(text) => self.log_lines.push(text),
                 VrrpAction::Run(_) => {}
             }
         }

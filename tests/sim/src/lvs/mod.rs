@@ -30,7 +30,7 @@ use crate::{Failure, fail};
 /// The scenario's name.
 pub const NAME: &str = "lvs";
 /// The scenario's description.
-pub const ABOUT: &str =
+pub const DESCRIPTION: &str =
     "directors with VRRP and connection sync: crashes, partitions, packet loss and changing weights";
 
 const CLIENTS: NodeId = NodeId(9);
@@ -71,7 +71,7 @@ pub struct LvsSim {
     balance: BalancerConfig,
     clients: Clients,
     /// The time from which the network counts as healthy.
-    calm_at: Mono,
+    healthy_at: Mono,
     summary: RunSummary,
 }
 
@@ -110,13 +110,13 @@ impl LvsSim {
         LvsSim {
             random,
             time: Timeline::default(),
-            net: DatagramNetwork::new(1, NetworkConditions::CALM),
+            net: DatagramNetwork::new(1, NetworkConditions::RELIABLE),
             trace: Trace::new(verbose.into()),
             mutation,
             hosts,
             balance: BalancerConfig { scheduler, forward, weights: [1; SERVERS] },
             clients: Clients::default(),
-            calm_at: Mono::NEVER,
+            healthy_at: Mono::NEVER,
             summary: RunSummary::default(),
         }
     }
@@ -124,15 +124,15 @@ impl LvsSim {
     /// Runs the simulation to its end.
     pub fn run(mut self) -> Result<RunSummary, (Failure, RunSummary)> {
         let ended = self.run_episodes();
-        let (hash, events, ends) = (self.trace.hash(), self.trace.events(), self.clients.ends);
-        let summary = RunSummary { hash, events, ends, ..self.summary };
+        let (hash, events, ends) = (self.trace.hash(), self.trace.events(), self.clients.outcome_counts);
+        let summary = RunSummary { hash, events, outcome_counts: ends, ..self.summary };
         ended.map(|()| summary).map_err(|failure| (failure, summary))
     }
 
     fn run_episodes(&mut self) -> Result<(), Failure> {
         self.time.after(ms(1), LvsEvent::Client);
         self.end_faults()?;
-        self.settle(SYNC_SETTLE_MS + 1000)?;
+        self.advance_and_check(SYNC_SETTLE_MS + 1000)?;
         for _ in 0..EPISODES {
             match self.random.below(4) {
                 0 | 1 => self.failover()?,
@@ -150,12 +150,12 @@ impl LvsSim {
         self.take_down(at, how);
         if self.random.one_in(3) {
             let pause = self.random.below(700);
-            self.pass(pause)?;
+            self.advance_time(pause)?;
         } else {
-            self.settle(1600)?;
+            self.advance_and_check(1600)?;
         }
         self.end_faults()?;
-        self.settle(SYNC_SETTLE_MS + 1000)
+        self.advance_and_check(SYNC_SETTLE_MS + 1000)
     }
 
     /// Cuts one director off from the others, and possibly from the clients, while its link stays up.
@@ -168,10 +168,10 @@ impl LvsSim {
         }
         self.disturb("partition", at);
         let length = 1000 + self.random.below(1000);
-        self.pass(length)?;
+        self.advance_time(length)?;
         self.end_faults()?;
-        self.settle(1600)?;
-        self.settle(SYNC_SETTLE_MS - 1400)
+        self.advance_and_check(1600)?;
+        self.advance_and_check(SYNC_SETTLE_MS - 1400)
     }
 
     fn storm(&mut self) -> Result<(), Failure> {
@@ -181,36 +181,36 @@ impl LvsSim {
             self.disturb("storm", at);
             match self.random.below(8) {
                 how @ 0..3 => self.take_down(at, how),
-                3 | 4 => self.bring_back(at)?,
+                3 | 4 => self.restore_director(at)?,
                 5 => self.net.cut(self.time.now(), node(at), node(to)),
                 6 => self.net.cut(self.time.now(), node(at), CLIENTS),
                 _ => self.net.restore(),
             }
             let pause = self.random.below(900);
-            self.pass(pause)?;
+            self.advance_time(pause)?;
         }
         self.end_faults()?;
-        self.settle(u64::from(REFRESH_MS) + SYNC_SETTLE_MS)
+        self.advance_and_check(u64::from(REFRESH_MS) + SYNC_SETTLE_MS)
     }
 
     fn disturb(&mut self, what: &'static str, at: usize) {
-        self.trace.note(self.time.now(), what, &[node(at).0.into()]);
+        self.trace.record(self.time.now(), what, &[node(at).0.into()]);
         self.summary.cuts += 1;
-        self.calm_at = Mono::NEVER;
+        self.healthy_at = Mono::NEVER;
     }
 
     /// Takes a director down by a crash, a graceful stop or an unplugged cable.
     fn take_down(&mut self, at: usize, how: u64) {
         let (now, host) = (self.time.now(), &mut self.hosts[at]);
         let Some(director) = &mut host.director else { return };
-        self.trace.note(now, ["crash", "stop", "unplug"][how as usize], &[node(at).0.into()]);
+        self.trace.record(now, ["crash", "stop", "unplug"][how as usize], &[node(at).0.into()]);
         match how {
             0 => {
                 self.summary.crashes += 1;
                 self.remove_director(at);
             }
             1 => {
-                director.leave(now);
+                director.shut_down(now);
                 host.is_leaving = true;
             }
             _ => {
@@ -223,16 +223,16 @@ impl LvsSim {
 
     fn remove_director(&mut self, at: usize) {
         (self.hosts[at].director, self.hosts[at].is_leaving) = (None, false);
-        self.clients.forgive(at);
+        self.clients.clear_requirements(at);
     }
 
-    fn bring_back(&mut self, at: usize) -> Result<(), Failure> {
+    fn restore_director(&mut self, at: usize) -> Result<(), Failure> {
         if self.hosts[at].is_leaving {
             self.remove_director(at);
         }
         let (now, host) = (self.time.now(), &mut self.hosts[at]);
         if host.director.is_none() {
-            self.trace.note(now, "start", &[node(at).0.into()]);
+            self.trace.record(now, "start", &[node(at).0.into()]);
             let mut director =
                 Director::start(node(at), &host.instance, self.random.next_u64(), self.mutation, now);
             director.set(&self.balance).map_err(|fault| Failure(fault.0))?;
@@ -247,25 +247,25 @@ impl LvsSim {
 
     /// Ends all faults.
     fn end_faults(&mut self) -> Result<(), Failure> {
-        self.trace.note(self.time.now(), "faults end", &[]);
+        self.trace.record(self.time.now(), "faults end", &[]);
         self.net.restore();
-        self.net.weather = NetworkConditions::CALM;
-        (0..self.hosts.len()).try_for_each(|at| self.bring_back(at))?;
-        self.calm_at = self.calm_at.min(self.time.now() + ms(SYNC_SETTLE_MS));
-        self.spread();
+        self.net.weather = NetworkConditions::RELIABLE;
+        (0..self.hosts.len()).try_for_each(|at| self.restore_director(at))?;
+        self.healthy_at = self.healthy_at.min(self.time.now() + ms(SYNC_SETTLE_MS));
+        self.require_synced();
         Ok(())
     }
 
-    fn spread(&mut self) {
-        if self.time.now() >= self.calm_at {
+    fn require_synced(&mut self) {
+        if self.time.now() >= self.healthy_at {
             let alive = self.hosts.iter().enumerate().filter(|(_, host)| host.director.is_some());
-            self.clients.spread(alive.fold(0, |all, (at, _)| all | 1 << at), self.time.now());
+            self.clients.require_synced(alive.fold(0, |all, (at, _)| all | 1 << at), self.time.now());
         }
     }
 
     /// Lets time pass, and then checks I12.
-    fn settle(&mut self, count_ms: u64) -> Result<(), Failure> {
-        self.pass(count_ms)?;
+    fn advance_and_check(&mut self, count_ms: u64) -> Result<(), Failure> {
+        self.advance_time(count_ms)?;
         let is_master = |at: &usize| self.hosts[*at].director.as_ref().is_some_and(Director::is_master);
         let masters: Vec<usize> = (0..self.hosts.len()).filter(is_master).collect();
         let [master] = masters[..] else {
@@ -281,18 +281,18 @@ impl LvsSim {
         }
     }
 
-    fn pass(&mut self, count_ms: u64) -> Result<(), Failure> {
+    fn advance_time(&mut self, count_ms: u64) -> Result<(), Failure> {
         let until = self.time.now() + ms(count_ms);
         loop {
             let deadlines = self.hosts.iter().enumerate();
             let first = deadlines.filter_map(|(at, host)| Some((host.director.as_ref()?.deadline, at))).min();
             let (deadline, at) = first.unwrap_or((Mono::NEVER, 0));
             match self.time.next(deadline, until) {
-                TimelineStep::Over => return Ok(()),
-                TimelineStep::Deadline => self.turn(at)?,
+                TimelineStep::Finished => return Ok(()),
+                TimelineStep::Deadline => self.run_director(at)?,
                 TimelineStep::Event(LvsEvent::Client) => self.client()?,
                 TimelineStep::Event(LvsEvent::Arrives { from, to: CLIENTS, .. }) => {
-                    self.trace.note(self.time.now(), "announced", &[node(from).0.into()]);
+                    self.trace.record(self.time.now(), "announced", &[node(from).0.into()]);
                     self.clients.neighbour = Some(from);
                 }
                 TimelineStep::Event(LvsEvent::Arrives { from, to, message }) => {
@@ -306,14 +306,14 @@ impl LvsSim {
         }
     }
 
-    fn turn(&mut self, at: usize) -> Result<(), Failure> {
+    fn run_director(&mut self, at: usize) -> Result<(), Failure> {
         let (now, count, host) = (self.time.now(), self.hosts.len(), &mut self.hosts[at]);
         let Some(director) = &mut host.director else { return Ok(()) };
         let was_master = director.is_master();
-        let sent = director.turn(now);
-        director.said.drain(..).for_each(|text| self.trace.say(now, format_args!("{}: {text}", at + 1)));
+        let sent = director.handle_timers(now);
+        director.log_lines.drain(..).for_each(|text| self.trace.log(now, format_args!("{}: {text}", at + 1)));
         if director.is_master() && !was_master {
-            self.trace.note(now, "master", &[node(at).0.into()]);
+            self.trace.record(now, "master", &[node(at).0.into()]);
             self.clients.check(at, director, now)?;
         }
         for message in sent.into_iter().filter(|_| host.is_plugged) {
@@ -328,12 +328,12 @@ impl LvsSim {
                 }
             };
             for to in (0..count).filter(|to| *to != at).map(node).chain([CLIENTS]).filter(is_for) {
-                for delay in self.net.carry(now, node(at), to, 0, &mut self.random) {
+                for delay in self.net.delivery_delays(now, node(at), to, 0, &mut self.random) {
                     self.time.after(delay, LvsEvent::Arrives { from: at, to, message: message.clone() });
                 }
             }
         }
-        if director.has_left() {
+        if director.has_shut_down() {
             self.remove_director(at);
         }
         Ok(())
@@ -342,11 +342,11 @@ impl LvsSim {
     fn client(&mut self) -> Result<(), Failure> {
         let now = self.time.now();
         self.time.after(self.random.time(ms(1), ms(40)), LvsEvent::Client);
-        self.spread();
+        self.require_synced();
         if self.random.one_in(30) {
             self.balance.weights[self.random.below(SERVERS as u64) as usize] =
                 self.random.pick(&[0, 0, 1, 2, 5]);
-            self.trace.note(now, "weights", &self.balance.weights.map(u64::from));
+            self.trace.record(now, "weights", &self.balance.weights.map(u64::from));
             for director in self.hosts.iter_mut().filter_map(|host| host.director.as_mut()) {
                 director.set(&self.balance).map_err(|fault| Failure(fault.0))?;
             }
@@ -354,10 +354,10 @@ impl LvsSim {
         let reached = self.clients.neighbour.filter(|at| self.net.cut_since(CLIENTS, node(*at)).is_none());
         match reached.map(|at| (at, &mut self.hosts[at])) {
             Some((at, DirectorHost { director: Some(director), is_plugged: true, .. })) => {
-                self.clients.act((at, director), &self.balance, &mut self.random, now)
+                self.clients.random_action((at, director), &self.balance, &mut self.random, now)
             }
             _ => {
-                self.clients.ends[3] += 1;
+                self.clients.outcome_counts[3] += 1;
                 Ok(())
             }
         }

@@ -4,24 +4,24 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
     /// A master ignores adverts.
-    DeafMaster,
+    MasterIgnoresAdverts,
     /// The address is announced only when it is taken over.
-    SilentHeal,
+    NoAnnounceAfterHeal,
     /// Weight 0 is treated as 1.
     WeightAtLeastOne,
     /// Sync messages from other directors are dropped.
     DropSync,
     /// The address is taken over without waiting for connection sync.
-    TakeEarly,
+    TakeOverEarly,
 }
 
 impl Mutation {
     /// All mutations.
     pub const ALL: [Mutation; 5] = [
-        Mutation::DeafMaster,
-        Mutation::SilentHeal,
+        Mutation::MasterIgnoresAdverts,
+        Mutation::NoAnnounceAfterHeal,
         Mutation::WeightAtLeastOne,
         Mutation::DropSync,
-        Mutation::TakeEarly,
+        Mutation::TakeOverEarly,
     ];
 }

@@ -37,7 +37,7 @@ pub(super) struct Portal {
 
 /// An event that ends a fault.
 pub(super) enum FaultEnd {
-    Go(LinkId),
+    ResumeLink(LinkId),
     Open(usize),
     Clear { node: usize, disk: usize, fault: FaultId },
 }
@@ -52,16 +52,16 @@ impl SanSim {
     /// Injects a random fault.
     pub(super) fn accident(&mut self) -> Result<(), Failure> {
         self.next_accident = match self.random.below(6) {
-            0 | 1 => self.soon(100, 30_000),
-            2 => self.soon(30_000, 10_000_000),
+            0 | 1 => self.random_deadline(100, 30_000),
+            2 => self.random_deadline(30_000, 10_000_000),
             _ => Mono::NEVER,
         };
         let list = self.scenario.accidents;
         let fault_kind = list[self.random.below(list.len() as u64) as usize];
-        self.trace.note(self.time.now(), "random fault", &[fault_kind as u64]);
+        self.trace.record(self.time.now(), "random fault", &[fault_kind as u64]);
         let replacement = self.config.timeouts.replacement;
         match fault_kind {
-            FaultKind::Cut => self.cut(),
+            FaultKind::Cut => self.cut_random_link(),
             FaultKind::Freeze => self.freeze(),
             FaultKind::Portal => {
                 let portal = self.random.below(self.portals.len() as u64) as usize;
@@ -71,27 +71,27 @@ impl SanSim {
                 };
                 if self.portals.iter().enumerate().any(others) {
                     let time = self.length(2 * replacement);
-                    self.shut(portal, time);
+                    self.take_portal_down(portal, time);
                 }
             }
             FaultKind::Blackout => {
                 let time = self.length(replacement * 2 / 3);
-                self.shut_node(time);
+                self.take_node_down(time);
             }
             FaultKind::LongBlackout => {
                 let time = replacement + Duration::from_secs(10) + self.length(replacement);
-                self.shut_node(time);
+                self.take_node_down(time);
             }
             FaultKind::Kill => self.crash(false)?,
             FaultKind::Power => self.crash(true)?,
-            FaultKind::Stall => self.fault(FaultEffect::Stall),
+            FaultKind::Stall => self.inject_disk_fault(FaultEffect::Stall),
             FaultKind::Fail => {
                 let kinds = [IoErrorKind::Medium, IoErrorKind::NoSpace, IoErrorKind::Other];
                 let kind = kinds[self.random.below(3) as usize];
-                self.fault(FaultEffect::Fail(kind));
+                self.inject_disk_fault(FaultEffect::Fail(kind));
             }
             FaultKind::Reset => self.reset(),
-            FaultKind::HostDeath => self.kill_host()?,
+            FaultKind::HostCrash => self.kill_host()?,
         }
         Ok(())
     }
@@ -107,30 +107,30 @@ impl SanSim {
     }
 
     /// One of the host's links, and its portal.
-    fn some_link(&mut self) -> Option<(LinkId, usize)> {
+    fn random_link(&mut self) -> Option<(LinkId, usize)> {
         let net = &self.net;
         self.routes.retain(|&link, _| net.exists(link));
         let n = self.random.below(self.routes.len().max(1) as u64) as usize;
         self.routes.iter().nth(n).map(|(&l, &p)| (l, p))
     }
 
-    fn cut(&mut self) {
-        let Some((link, portal)) = self.some_link() else { return };
+    fn cut_random_link(&mut self) {
+        let Some((link, portal)) = self.random_link() else { return };
         self.summary.cuts += 1;
-        self.trace.note(self.time.now(), "cut", &[link.0]);
-        let caller = self.soon(1, 500);
+        self.trace.record(self.time.now(), "cut", &[link.0]);
+        let caller = self.random_deadline(1, 500);
         // Sometimes only the host notices for a long time, so that its new login finds the old session still alive at the target.
         let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
-        let callee = self.soon(1, most);
+        let callee = self.random_deadline(1, most);
         self.net.cut(link, caller, callee);
         self.hurt(portal);
-        self.portals[portal].health.mend(self.time.now());
+        self.portals[portal].health.record_fault_end(self.time.now());
     }
 
     fn freeze(&mut self) {
-        let Some((link, portal)) = self.some_link() else { return };
+        let Some((link, portal)) = self.random_link() else { return };
         let direction = self.random.below(3);
-        self.trace.note(self.time.now(), "freeze", &[link.0, direction]);
+        self.trace.record(self.time.now(), "freeze", &[link.0, direction]);
         if direction != 0 {
             self.net.stop(link, LinkSide::Caller);
         }
@@ -138,9 +138,9 @@ impl SanSim {
             self.net.stop(link, LinkSide::Callee);
         }
         let time = self.length(Duration::from_secs(90));
-        self.time.after(time, FaultEnd::Go(link));
+        self.time.after(time, FaultEnd::ResumeLink(link));
         self.hurt(portal);
-        self.portals[portal].health.mend(self.time.now());
+        self.portals[portal].health.record_fault_end(self.time.now());
     }
 
     fn hurt(&mut self, portal: usize) {
@@ -156,18 +156,18 @@ impl SanSim {
         }
     }
 
-    fn mend_node(&mut self, node: usize) {
+    fn clear_node_fault(&mut self, node: usize) {
         let now = self.time.now();
-        self.portals.iter_mut().filter(|p| p.node == node).for_each(|p| p.health.mend(now));
+        self.portals.iter_mut().filter(|p| p.node == node).for_each(|p| p.health.record_fault_end(now));
     }
 
     /// Takes a portal down for `time`.
-    fn shut(&mut self, portal: usize, time: Duration) {
+    fn take_portal_down(&mut self, portal: usize, time: Duration) {
         if self.portals[portal].gate != PortalMode::Open {
             return;
         }
         let silent = self.random.below(2) == 0;
-        self.trace.note(
+        self.trace.record(
             self.time.now(),
             "shut",
             &[portal as u64, u64::from(silent), time.as_micros() as u64],
@@ -179,7 +179,7 @@ impl SanSim {
                 self.net.stop(link, LinkSide::Caller);
                 self.net.stop(link, LinkSide::Callee);
             } else {
-                let (caller, callee) = (self.soon(1, 500), self.soon(1, 500));
+                let (caller, callee) = (self.random_deadline(1, 500), self.random_deadline(1, 500));
                 self.net.cut(link, caller, callee);
             }
         }
@@ -188,19 +188,19 @@ impl SanSim {
     }
 
     /// Takes all portals of a target down for about `time`.
-    fn shut_node(&mut self, time: Duration) {
+    fn take_node_down(&mut self, time: Duration) {
         let node = self.random.below(self.nodes.len() as u64) as usize;
         for portal in 0..self.portals.len() {
             if self.portals[portal].node == node {
                 let more = Duration::from_micros(self.random.below(1_000_000));
-                self.shut(portal, time + more);
+                self.take_portal_down(portal, time + more);
             }
         }
     }
 
     fn crash(&mut self, power: bool) -> Result<(), Failure> {
         let node = self.random.below(self.nodes.len() as u64) as usize;
-        if !self.nodes[node].runs() {
+        if !self.nodes[node].is_running() {
             return Ok(());
         }
         self.summary.crashes += 1;
@@ -210,7 +210,7 @@ impl SanSim {
             links.extend(self.other.as_ref().and_then(crate::initiator::Initiator::link));
         }
         for link in links {
-            let noticed_at = self.soon(1, 2_000);
+            let noticed_at = self.random_deadline(1, 2_000);
             self.net.cut(link, noticed_at, self.time.now());
         }
         let rest = self.length(Duration::from_secs(20));
@@ -219,21 +219,21 @@ impl SanSim {
         self.hurt_node(node);
         if power {
             for (i, disk) in self.nodes[node].disks.iter().enumerate() {
-                self.requests.power_lost(node * self.scenario.units + i, BLOCKS, disk)?;
+                self.requests.record_power_loss(node * self.scenario.lun_count + i, BLOCKS, disk)?;
             }
         }
         Ok(())
     }
 
-    fn fault(&mut self, effect: FaultEffect) {
+    fn inject_disk_fault(&mut self, effect: FaultEffect) {
         let node = self.random.below(self.nodes.len() as u64) as usize;
-        let disk = self.random.below(self.scenario.units as u64) as usize;
+        let disk = self.random.below(self.scenario.lun_count as u64) as usize;
         let on = [FaultScope::Reads, FaultScope::Writes, FaultScope::Flushes, FaultScope::All]
             [self.random.below(4) as usize];
         let times = 1 + self.random.below(8) as u32;
-        let fault = self.nodes[node].disks[disk].inject(Fault::everywhere(on, effect).times(times));
-        self.trace.note(self.time.now(), "fault", &[node as u64, disk as u64]);
-        self.failing[node * self.scenario.units + disk] |= effect != FaultEffect::Stall;
+        let fault = self.nodes[node].disks[disk].inject(Fault::whole_device(on, effect).times(times));
+        self.trace.record(self.time.now(), "fault", &[node as u64, disk as u64]);
+        self.failing[node * self.scenario.lun_count + disk] |= effect != FaultEffect::Stall;
         let time = self.length(Duration::from_secs(40));
         self.hurt_node(node);
         self.time.after(time, FaultEnd::Clear { node, disk, fault });
@@ -244,10 +244,10 @@ impl SanSim {
         let functions =
             [TmfFunction::LogicalUnitReset, TmfFunction::ClearTaskSet, TmfFunction::TargetWarmReset];
         let function = functions[self.random.below(3) as usize];
-        let unit = self.random.below(self.scenario.units as u64) as u32;
+        let unit = self.random.below(self.scenario.lun_count as u64) as u32;
         let Some(other) = &mut self.other else { return };
         if other.is_up() && !other.is_managing() {
-            self.trace.note(self.time.now(), "reset", &[u64::from(function.code()), u64::from(unit)]);
+            self.trace.record(self.time.now(), "reset", &[u64::from(function.code()), u64::from(unit)]);
             other.manage(self.time.now(), &mut self.net, function, unit);
         }
     }
@@ -255,48 +255,48 @@ impl SanSim {
     fn kill_host(&mut self) -> Result<(), Failure> {
         let Some(host) = self.host.take() else { return Ok(()) };
         self.summary.crashes += 1;
-        self.trace.note(self.time.now(), "host dies", &[self.requests.open() as u64]);
+        self.trace.record(self.time.now(), "host dies", &[self.requests.open() as u64]);
         for link in self.routes.keys().copied().collect::<Vec<_>>() {
-            let noticed_at = self.soon(1, 2_000);
+            let noticed_at = self.random_deadline(1, 2_000);
             self.net.cut(link, self.time.now(), noticed_at);
         }
-        host.die(self.time.now(), self.requests.open())?;
-        self.requests.host_died();
-        self.host_rests = self.soon(5_000, 2_000_000);
+        host.kill(self.time.now(), self.requests.open())?;
+        self.requests.record_host_crash();
+        self.host_restart_at = self.random_deadline(5_000, 2_000_000);
         Ok(())
     }
 
     /// Ends a fault whose time is up.
-    pub(super) fn end(&mut self, ending: &FaultEnd) {
+    pub(super) fn end_fault(&mut self, ending: &FaultEnd) {
         match *ending {
-            FaultEnd::Go(link) => {
+            FaultEnd::ResumeLink(link) => {
                 // A link to a silent portal stays frozen until the portal reopens.
                 let portal = self.routes.get(&link).map(|&p| &self.portals[p]);
                 if portal.is_none_or(|p| p.gate != PortalMode::Silent) {
-                    self.net.go(link);
+                    self.net.resume(link);
                 }
             }
             FaultEnd::Open(portal) => {
-                self.trace.note(self.time.now(), "open", &[portal as u64]);
+                self.trace.record(self.time.now(), "open", &[portal as u64]);
                 self.portals[portal].gate = PortalMode::Open;
-                self.portals[portal].health.mend(self.time.now());
+                self.portals[portal].health.record_fault_end(self.time.now());
                 let links: Vec<LinkId> =
                     self.routes.iter().filter(|r| *r.1 == portal).map(|r| *r.0).collect();
-                links.into_iter().for_each(|l| self.net.go(l));
+                links.into_iter().for_each(|l| self.net.resume(l));
             }
             FaultEnd::Clear { node, disk, fault } => {
                 self.nodes[node].disks[disk].clear(fault);
-                self.mend_node(node);
+                self.clear_node_fault(node);
             }
         }
     }
 
     /// Ends all faults and injects no more.
-    pub(super) fn make_peace(&mut self) -> Result<(), Failure> {
+    pub(super) fn end_all_faults(&mut self) -> Result<(), Failure> {
         self.peace = true;
-        self.trace.note(self.time.now(), "faults end", &[]);
+        self.trace.record(self.time.now(), "faults end", &[]);
         self.net.config.slow_one_in = 0;
-        self.time.cancel_all(|_| true).iter().for_each(|ending| self.end(ending));
+        self.time.cancel_all(|_| true).iter().for_each(|ending| self.end_fault(ending));
         self.restart()
     }
 
@@ -304,21 +304,21 @@ impl SanSim {
     pub(super) fn restart(&mut self) -> Result<(), Failure> {
         for node in 0..self.nodes.len() {
             if self.nodes[node].restart(self.time.now(), self.peace, &mut self.trace)? {
-                self.mend_node(node);
+                self.clear_node_fault(node);
             }
         }
-        if self.host.is_some() || self.host_rests > self.time.now() {
+        if self.host.is_some() || self.host_restart_at > self.time.now() {
             return Ok(());
         }
         // Delay the restart until the previous host's tasks have finished, because the target could not tell the two hosts apart.
         let busy = self.nodes.iter_mut().filter_map(|n| n.target()).any(|t| t.tasks() > 0);
         if busy {
-            self.host_rests = self.time.now() + Duration::from_millis(20);
+            self.host_restart_at = self.time.now() + Duration::from_millis(20);
             return Ok(());
         }
-        self.host_rests = Mono::NEVER;
+        self.host_restart_at = Mono::NEVER;
         self.host_starts += 1;
-        self.trace.note(self.time.now(), "host starts", &[self.host_starts]);
+        self.trace.record(self.time.now(), "host starts", &[self.host_starts]);
         let seed = self.seed ^ self.host_starts << 48;
         self.host = Some(Host::start(self.time.now(), self.config.clone(), seed));
         self.loads.iter_mut().for_each(|l| l.next = self.time.now());
@@ -326,54 +326,56 @@ impl SanSim {
     }
 
     /// Accepts, refuses or ignores the host's connection attempts.
-    pub(super) fn answer_calls(&mut self) {
+    pub(super) fn handle_connect_attempts(&mut self) {
         let calls: Vec<ConnectAttempt> =
-            self.host.as_mut().map(|h| h.due_calls(self.time.now())).unwrap_or_default();
+            self.host.as_mut().map(|h| h.take_due_connects(self.time.now())).unwrap_or_default();
         for call in calls {
             let Some(at) = self.portals.iter().position(|p| p.address == call.to) else { continue };
             let portal = self.portals[at];
             let Some(host) = &mut self.host else { return };
             let target = self.nodes[portal.node].target();
             match (portal.gate, target) {
-                (PortalMode::Silent, _) => host.put_off(call, self.time.now() + Duration::from_secs(1)),
+                (PortalMode::Silent, _) => {
+                    host.postpone_connect(call, self.time.now() + Duration::from_secs(1))
+                }
                 (PortalMode::Open, Some(target)) => {
                     let link = self.net.connect();
-                    self.trace.note(self.time.now(), "connect", &[at as u64, link.0]);
+                    self.trace.record(self.time.now(), "connect", &[at as u64, link.0]);
                     self.routes.insert(link, at);
                     target.accept(self.time.now(), link, &mut self.net);
-                    host.answered(self.time.now(), call, Some(link));
+                    host.complete_connect(self.time.now(), call, Some(link));
                 }
-                _ => host.answered(self.time.now(), call, None),
+                _ => host.complete_connect(self.time.now(), call, None),
             }
         }
     }
 
     /// Returns how long all paths to a target have been down, or `None` if one may be working.
-    fn lost_for(&self, node: usize) -> Option<Duration> {
+    fn all_paths_down_for(&self, node: usize) -> Option<Duration> {
         let recovery = self.recovery();
         let paths = self.portals.iter().filter(|p| p.node == node);
         let lost = paths.map(|p| {
-            p.health.lost_since(self.time.now(), recovery).map(|since| self.time.now().since(since))
+            p.health.possibly_down_since(self.time.now(), recovery).map(|since| self.time.now().since(since))
         });
         lost.min().flatten()
     }
 
     /// When the host abandons a target's disks, it forgets the writes that it would have replayed. It may do so only after the
     /// replacement timeout.
-    pub(super) fn forget(&mut self) {
-        if !self.host.as_mut().is_some_and(Host::has_lost_paths) {
+    pub(super) fn forget_abandoned_writes(&mut self) {
+        if !self.host.as_mut().is_some_and(Host::take_lost_paths) {
             return;
         }
         for unit in 0..self.loads.len() {
-            let lost = self.lost_for(unit / self.scenario.units);
+            let lost = self.all_paths_down_for(unit / self.scenario.lun_count);
             if lost.is_some_and(|l| l >= self.config.timeouts.replacement) {
-                self.requests.may_be_lost(unit);
+                self.requests.mark_possibly_lost(unit);
             }
         }
     }
 
     /// Checks an error, which is valid only if all paths to the LUN have been down for the replacement timeout.
-    pub(super) fn judge_error(&self, unit: usize, token: u64, kind: IoErrorKind) -> Result<(), Failure> {
+    pub(super) fn check_io_error(&self, unit: usize, token: u64, kind: IoErrorKind) -> Result<(), Failure> {
         // A failing disk causes errors, and a failed flush may cause one later.
         if self.failing[unit] {
             return Ok(());
@@ -381,7 +383,7 @@ impl SanSim {
         if !is_absence(kind) {
             fail!("LUN {unit}: request {token} failed with {kind:?}, although the disk is healthy");
         }
-        let lost = self.lost_for(unit / self.scenario.units);
+        let lost = self.all_paths_down_for(unit / self.scenario.lun_count);
         if lost.is_none_or(|l| l < self.config.timeouts.replacement) {
             fail!(
                 "LUN {unit}: request {token} failed with {kind:?} before the replacement timeout; time without any path: {lost:?}"
@@ -395,14 +397,14 @@ impl SanSim {
         let t = &self.config.timeouts;
         let timeout = t.replacement + t.ping_interval + t.ping + ERROR_DELAY_MAX;
         for node in 0..self.nodes.len() {
-            let runs = self.nodes[node].runs();
+            let runs = self.nodes[node].is_running();
             let is_unreachable =
                 self.portals.iter().all(|p| p.node != node || p.gate != PortalMode::Open || !runs);
             let since = *self.dark[node].get_or_insert(self.time.now());
             if !is_unreachable {
                 self.dark[node] = None;
             } else if self.time.now().since(since) > timeout {
-                for unit in node * self.scenario.units..(node + 1) * self.scenario.units {
+                for unit in node * self.scenario.lun_count..(node + 1) * self.scenario.lun_count {
                     if let Some((token, waited)) = self.requests.oldest(unit, self.time.now())
                         && waited > ERROR_DELAY_MAX
                     {

@@ -67,13 +67,13 @@ pub struct SanSim {
     config: HostConfig,
     host: Option<Host>,
     /// When the host restarts, if it is down.
-    host_rests: Mono,
+    host_restart_at: Mono,
     host_starts: u64,
     /// A second initiator of the first target, which only sends resets.
     other: Option<Initiator>,
     requests: RequestChecker,
     loads: Vec<LunWorkload>,
-    asked: u64,
+    requests_issued: u64,
     next_accident: Mono,
     /// For each target, since when none of its portals has accepted connections.
     dark: Vec<Option<Mono>>,
@@ -106,7 +106,7 @@ impl SanSim {
         let portals: Vec<Portal> = (0..scenario.nodes * scenario.portals).map(portal).collect();
         let shared = scenario.accidents.contains(&FaultKind::Power) && random.below(4) == 0;
         let config = host_config(scenario, &portals, shared, mutation, &mut random);
-        let units = scenario.nodes * scenario.units;
+        let units = scenario.nodes * scenario.lun_count;
         let other = scenario.accidents.contains(&FaultKind::Reset).then(|| Initiator::new(0, None, seed));
         let mut world = SanSim {
             scenario: *scenario,
@@ -119,12 +119,12 @@ impl SanSim {
             routes: BTreeMap::new(),
             host: Some(Host::start(Mono::ZERO, config.clone(), seed)),
             config,
-            host_rests: Mono::NEVER,
+            host_restart_at: Mono::NEVER,
             host_starts: 1,
             other,
             requests: RequestChecker::new(units, shared),
             loads: (0..units).map(|_| LunWorkload::new(&mut random)).collect(),
-            asked: 0,
+            requests_issued: 0,
             next_accident: Mono::NEVER,
             dark: vec![None; scenario.nodes],
             failing: vec![false; units],
@@ -132,9 +132,9 @@ impl SanSim {
             peace: false,
             summary: RunSummary::default(),
         };
-        world.trace.note(Mono::ZERO, "shared", &[u64::from(shared)]);
+        world.trace.record(Mono::ZERO, "shared", &[u64::from(shared)]);
         if !scenario.accidents.is_empty() {
-            world.next_accident = world.soon(500, 20_000);
+            world.next_accident = world.random_deadline(500, 20_000);
         }
         Ok(world)
     }
@@ -144,20 +144,20 @@ impl SanSim {
         let outcome = self.live();
         self.summary.hash = self.trace.hash();
         self.summary.events = self.trace.events();
-        let ends = self.requests.ends;
-        self.summary.ends = [ends.good, 0, ends.failed, 0];
+        let ends = self.requests.completions;
+        self.summary.outcome_counts = [ends.succeeded, 0, ends.failed, 0];
         outcome.map(|()| self.summary).map_err(|e| (e, self.summary))
     }
 
     fn live(&mut self) -> Result<(), Failure> {
         let limit = Mono::ZERO + Duration::from_secs(7200);
-        while self.asked < self.scenario.requests {
+        while self.requests_issued < self.scenario.requests {
             if self.time.now() > limit {
                 fail!("the host no longer accepts requests; {}", self.state());
             }
             self.step()?;
         }
-        self.make_peace()?;
+        self.end_all_faults()?;
         let limit = self.time.now() + RECOVERY_TIMEOUT + self.config.timeouts.replacement;
         self.until(limit, "requests did not finish", |w| w.requests.open() == 0)?;
         self.until(limit, "paths did not recover", SanSim::all_usable)?;
@@ -170,21 +170,22 @@ impl SanSim {
 
     fn log_out(&mut self) -> Result<(), Failure> {
         if let Some(host) = &mut self.host {
-            host.leave(self.time.now());
+            host.log_out_all(self.time.now());
         }
         if let Some(other) = &mut self.other {
-            other.leave();
+            other.request_logout();
         }
         let limit = self.time.now() + RECOVERY_TIMEOUT;
         self.until(limit, "logouts did not finish", |w| {
-            w.host.as_ref().is_none_or(Host::has_left) && w.other.as_ref().is_none_or(Initiator::is_gone)
+            w.host.as_ref().is_none_or(Host::is_logged_out)
+                && w.other.as_ref().is_none_or(Initiator::is_logged_out)
         })?;
         let deadline = self.time.now() + Duration::from_secs(40);
         self.until(deadline, "the target's sessions and connections did not close", |w| {
             w.nodes.iter().all(TargetNode::is_idle)
         })?;
-        self.nodes.iter().try_for_each(TargetNode::check_over)?;
-        self.host.take().map_or(Ok(()), |mut h| h.check_over(0))
+        self.nodes.iter().try_for_each(TargetNode::check_no_leaks)?;
+        self.host.take().map_or(Ok(()), |mut h| h.check_no_leaks(0))
     }
 
     fn until(
@@ -212,13 +213,13 @@ impl SanSim {
     /// Whether every disk has all its paths, and all are usable.
     fn all_usable(&mut self) -> bool {
         let Some(host) = &self.host else { return false };
-        (0..self.scenario.nodes * self.scenario.units).all(|unit| {
+        (0..self.scenario.nodes * self.scenario.lun_count).all(|unit| {
             let paths = host.paths(&designator(unit));
             paths.len() == self.scenario.portals && paths.iter().all(|p| p.usable)
         })
     }
 
-    fn soon(&mut self, least_us: u64, most_us: u64) -> Mono {
+    fn random_deadline(&mut self, least_us: u64, most_us: u64) -> Mono {
         self.time.now() + Duration::from_micros(least_us + self.random.below(most_us - least_us))
     }
 
@@ -226,10 +227,10 @@ impl SanSim {
     fn step(&mut self) -> Result<(), Failure> {
         let mut next = self.net.next_due();
         let mut or = |t: Mono| next = next.min(t);
-        self.nodes.iter().map(TargetNode::next_due).for_each(&mut or);
-        self.host.iter().map(Host::next_due).for_each(&mut or);
-        self.other.iter().map(Initiator::next_due).for_each(&mut or);
-        or(self.host_rests);
+        self.nodes.iter().map(TargetNode::next_deadline).for_each(&mut or);
+        self.host.iter().map(Host::next_deadline).for_each(&mut or);
+        self.other.iter().map(Initiator::next_deadline).for_each(&mut or);
+        or(self.host_restart_at);
         if !self.peace {
             self.loads.iter().map(|l| l.next).for_each(&mut or);
             or(self.time.next_due());
@@ -237,11 +238,11 @@ impl SanSim {
         }
         // Always advance the time, so that a timer that is immediately due again cannot stall it.
         let now = self.time.now();
-        self.time.go(next.max(now + Duration::from_nanos(1)).min(now + Duration::from_secs(1)));
+        self.time.advance_to(next.max(now + Duration::from_nanos(1)).min(now + Duration::from_secs(1)));
         self.pump()?;
-        self.answer_calls();
+        self.handle_connect_attempts();
         for (link, side, arrival) in self.net.arrivals(self.time.now()) {
-            self.arrive(link, side, &arrival)?;
+            self.handle_arrival(link, side, &arrival)?;
         }
         self.pump()?;
         self.tick_other()?;
@@ -249,7 +250,7 @@ impl SanSim {
         if !self.peace {
             self.load();
             while let Some(ending) = self.time.take_due() {
-                self.end(&ending);
+                self.end_fault(&ending);
             }
             if self.next_accident <= self.time.now() {
                 self.accident()?;
@@ -272,25 +273,25 @@ impl SanSim {
         Ok(())
     }
 
-    fn arrive(&mut self, link: LinkId, side: LinkSide, arrival: &Arrival) -> Result<(), Failure> {
-        let failed = *arrival == Arrival::End && self.random.below(2) == 0;
+    fn handle_arrival(&mut self, link: LinkId, side: LinkSide, arrival: &Arrival) -> Result<(), Failure> {
+        let failed = *arrival == Arrival::Closed && self.random.below(2) == 0;
         let node = self.routes.get(&link).map_or(0, |&p| self.portals[p].node);
         let target = self.nodes[node].target();
         match (side, arrival) {
             (LinkSide::Callee, Arrival::Bytes(b)) => target.into_iter().for_each(|t| t.receive(link, b)),
-            (LinkSide::Callee, Arrival::End) => target.into_iter().for_each(|t| t.ended(link, failed)),
+            (LinkSide::Callee, Arrival::Closed) => target.into_iter().for_each(|t| t.ended(link, failed)),
             (LinkSide::Caller, _) if self.other.as_ref().is_some_and(|o| o.link() == Some(link)) => {
                 if let Some(other) = &mut self.other {
                     match arrival {
                         Arrival::Bytes(b) => other.receive(self.time.now(), &mut self.net, b)?,
-                        Arrival::End => other.link_over(self.time.now()),
+                        Arrival::Closed => other.handle_link_closed(self.time.now()),
                     }
                 }
             }
             (LinkSide::Caller, Arrival::Bytes(b)) => {
                 self.host.iter_mut().for_each(|h| h.receive(link, b));
             }
-            (LinkSide::Caller, Arrival::End) => self.host.iter_mut().for_each(|h| h.ended(link, failed)),
+            (LinkSide::Caller, Arrival::Closed) => self.host.iter_mut().for_each(|h| h.ended(link, failed)),
         }
         Ok(())
     }
@@ -298,7 +299,7 @@ impl SanSim {
     fn tick_other(&mut self) -> Result<(), Failure> {
         let Some(other) = &mut self.other else { return Ok(()) };
         let opened = other.tick(self.time.now(), &mut self.net);
-        drop(other.told());
+        drop(other.take_events());
         if let Some(link) = opened {
             match self.nodes[0].target() {
                 Some(target) => target.accept(self.time.now(), link, &mut self.net),
@@ -310,20 +311,20 @@ impl SanSim {
 
     /// Checks the completed requests.
     fn check_completions(&mut self) -> Result<(), Failure> {
-        self.forget();
+        self.forget_abandoned_writes();
         let finished = self.host.as_mut().map(Host::finished).unwrap_or_default();
         for (token, request) in finished {
             let error = request.result.err();
-            self.trace.note(self.time.now(), "ended", &[token, u64::from(error.is_some())]);
+            self.trace.record(self.time.now(), "ended", &[token, u64::from(error.is_some())]);
             let (unit, reports_loss) = self.requests.ended(token, &request)?;
-            self.wake(unit, error.is_some());
+            self.schedule_next_request(unit, error.is_some());
             if let Some(e) = error {
                 if !reports_loss {
-                    self.judge_error(unit, token, e.kind)?;
+                    self.check_io_error(unit, token, e.kind)?;
                 }
             } else if matches!(request.op, Op::Flush | Op::Write { fua: true }) {
-                let node = unit / self.scenario.units;
-                let disk = &self.nodes[node].disks[unit % self.scenario.units];
+                let node = unit / self.scenario.lun_count;
+                let disk = &self.nodes[node].disks[unit % self.scenario.lun_count];
                 self.requests.check_medium(unit, BLOCKS, disk)?;
             }
         }
@@ -338,7 +339,7 @@ fn designator(unit: usize) -> String {
 
 fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> Result<TargetNode, Failure> {
     let disk = |i: usize| {
-        let seed = seed ^ ((n * scenario.units + i) as u64) << 32;
+        let seed = seed ^ ((n * scenario.lun_count + i) as u64) << 32;
         let mut config = FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, seed);
         config.timing = Timing::Timed(Latency { slow_one_in: 200, ..Latency::default() });
         FaultDevice::new(config)
@@ -350,11 +351,11 @@ fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> 
         params,
         nop_interval: random.below(6) as u32,
         block_bytes: BLOCK as u32,
-        first_unit: n * scenario.units,
+        first_lun: n * scenario.lun_count,
         orders_writes: false,
         mutation: None,
     };
-    let disks = (0..scenario.units).map(disk).collect();
+    let disks = (0..scenario.lun_count).map(disk).collect();
     TargetNode::start(Mono::ZERO, config, disks, seed ^ (n as u64) << 40)
 }
 
@@ -372,7 +373,7 @@ fn host_config(
         ping_interval: seconds(1, 5),
         ping: seconds(1, 5),
         abort: seconds(1, 15),
-        unit_reset: seconds(1, 15),
+        lun_reset: seconds(1, 15),
         target_reset: seconds(1, 15),
         replacement: scenario.replacement,
         retry: (Duration::from_millis(20), seconds(1, 5)),

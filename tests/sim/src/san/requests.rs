@@ -29,9 +29,9 @@ enum RequestKind {
 }
 
 struct InFlightRequest {
-    unit: usize,
+    lun: usize,
     submitted_at: Mono,
-    work: RequestKind,
+    kind: RequestKind,
     op: Op,
     range: (u64, u64),
     /// The addresses and lengths of the request's buffers, which must be returned.
@@ -41,7 +41,7 @@ struct InFlightRequest {
 /// The possible contents of a LUN.
 struct LunModel {
     /// The oracle for reads.
-    known: Oracle,
+    oracle: Oracle,
     loss: Option<PossibleLoss>,
     /// Flushes issued before this request number may report a medium error.
     may_report_before: u64,
@@ -63,7 +63,7 @@ impl LunModel {
         if let Some(loss) = &mut self.loss {
             what(&mut loss.oracle);
         }
-        what(&mut self.known)
+        what(&mut self.oracle)
     }
 }
 
@@ -71,42 +71,42 @@ impl LunModel {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompletionCounts {
     /// The number of successful requests.
-    pub good: u64,
+    pub succeeded: u64,
     /// The number of failed requests.
     pub failed: u64,
 }
 
 /// The outstanding requests and the model of each LUN.
 pub struct RequestChecker {
-    units: Vec<LunModel>,
+    luns: Vec<LunModel>,
     open: BTreeMap<u64, InFlightRequest>,
     next: u64,
     /// Other hosts also write, so this host never replays writes.
     shared: bool,
     /// The counts of completed requests.
-    pub ends: CompletionCounts,
+    pub completions: CompletionCounts,
 }
 
 impl RequestChecker {
     /// Creates a model of `units` LUNs.
     pub fn new(units: usize, shared: bool) -> Self {
         RequestChecker {
-            units: (0..units)
-                .map(|_| LunModel { known: Oracle::new(BLOCK as usize), loss: None, may_report_before: 0 })
+            luns: (0..units)
+                .map(|_| LunModel { oracle: Oracle::new(BLOCK as usize), loss: None, may_report_before: 0 })
                 .collect(),
             open: BTreeMap::new(),
             next: 0,
             shared,
-            ends: CompletionCounts::default(),
+            completions: CompletionCounts::default(),
         }
     }
 
     fn track(&mut self, now: Mono, unit: usize, work: RequestKind, request: Request) -> (u64, Request) {
         self.next += 1;
         let open = InFlightRequest {
-            unit,
+            lun: unit,
             submitted_at: now,
-            work,
+            kind: work,
             op: request.op,
             range: (request.offset, request.len),
             bufs: buffer_ranges(&request),
@@ -124,8 +124,9 @@ impl RequestChecker {
         pieces: u64,
         pool: &Pool,
     ) -> (u64, Request) {
-        let token = self.units[unit].both(|o| o.read(blocks.clone()));
-        let bufs = cut(&blocks, pieces).map(|r| pool.get_zeroed(((r.end - r.start) * BLOCK) as usize));
+        let token = self.luns[unit].both(|o| o.read(blocks.clone()));
+        let bufs =
+            split_range(&blocks, pieces).map(|r| pool.get_zeroed(((r.end - r.start) * BLOCK) as usize));
         let request = Request::read(blocks.start * BLOCK, bufs.collect());
         self.track(now, unit, RequestKind::Read(token), request)
     }
@@ -140,8 +141,8 @@ impl RequestChecker {
         fua: bool,
         pool: &Pool,
     ) -> (u64, Request) {
-        let (token, data) = self.units[unit].both(|o| o.write(blocks.clone(), fua));
-        let bufs = cut(&blocks, pieces).map(|r| {
+        let (token, data) = self.luns[unit].both(|o| o.write(blocks.clone(), fua));
+        let bufs = split_range(&blocks, pieces).map(|r| {
             let at = |b: u64| ((b - blocks.start) * BLOCK) as usize;
             let mut buf = pool.get(at(r.end) - at(r.start));
             buf.copy_from_slice(&data[at(r.start)..at(r.end)]);
@@ -153,7 +154,7 @@ impl RequestChecker {
 
     /// A discard or a write of zeroes.
     pub fn zero(&mut self, now: Mono, unit: usize, blocks: Range<u64>, op: Op) -> (u64, Request) {
-        let token = self.units[unit].both(|o| o.zero(blocks.clone()));
+        let token = self.luns[unit].both(|o| o.zero(blocks.clone()));
         let work = if op == Op::Discard { RequestKind::Discard(token) } else { RequestKind::Write(token) };
         let request = Request::new(op, blocks.start * BLOCK, (blocks.end - blocks.start) * BLOCK);
         self.track(now, unit, work, request)
@@ -161,14 +162,14 @@ impl RequestChecker {
 
     /// A flush.
     pub fn flush(&mut self, now: Mono, unit: usize) -> (u64, Request) {
-        let token = self.units[unit].both(Oracle::flush);
+        let token = self.luns[unit].both(Oracle::flush);
         self.track(now, unit, RequestKind::Flush(token), Request::flush())
     }
 
     /// Checks a completed request. Returns its LUN, and whether it is a flush that had a loss to report.
     pub fn ended(&mut self, token: u64, request: &Request) -> Result<(usize, bool), Failure> {
         let Some(open) = self.open.remove(&token) else { fail!("request {token} completed twice") };
-        let InFlightRequest { unit, work, .. } = open;
+        let InFlightRequest { lun: unit, kind: work, .. } = open;
         if open.op != request.op
             || open.range != (request.offset, request.len)
             || open.bufs != buffer_ranges(request)
@@ -181,11 +182,11 @@ impl RequestChecker {
         }
         let ok = request.result.is_ok();
         if ok {
-            self.ends.good += 1;
+            self.completions.succeeded += 1;
         } else {
-            self.ends.failed += 1;
+            self.completions.failed += 1;
         }
-        let model = &mut self.units[unit];
+        let model = &mut self.luns[unit];
         let is_medium_error = request.result.is_err_and(|e| e.kind == IoErrorKind::Medium);
         let reports_loss = request.op == Op::Flush && is_medium_error && token < model.may_report_before;
         match work {
@@ -194,7 +195,7 @@ impl RequestChecker {
                 if let Some(loss) = &mut model.loss {
                     loss.oracle.read_failed(t);
                 }
-                model.known.read_done(t, &data).map_err(|v| Failure(format!("LUN {unit}: {v}")))?;
+                model.oracle.read_done(t, &data).map_err(|v| Failure(format!("LUN {unit}: {v}")))?;
             }
             RequestKind::Read(t) => model.both(|o| o.read_failed(t)),
             RequestKind::Write(t) => model.both(|o| o.write_done(t, ok)),
@@ -209,7 +210,7 @@ impl RequestChecker {
                     Some(loss) if token > loss.reported_until => model.loss = None,
                     Some(loss) if token >= loss.since => {
                         // The flush succeeded, so nothing was lost.
-                        model.known = loss.oracle.clone();
+                        model.oracle = loss.oracle.clone();
                         model.loss = None;
                     }
                     _ => {}
@@ -224,7 +225,7 @@ impl RequestChecker {
         let mut bytes = vec![0; BLOCK as usize];
         for b in 0..blocks {
             disk.medium(b * BLOCK, &mut bytes);
-            if let Err(v) = self.units[unit].known.check_after_crash(b, &bytes) {
+            if let Err(v) = self.luns[unit].oracle.check_after_crash(b, &bytes) {
                 fail!("LUN {unit}, stable storage: {v}");
             }
         }
@@ -232,41 +233,44 @@ impl RequestChecker {
     }
 
     /// A disk lost its power.
-    pub fn power_lost(&mut self, unit: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
+    pub fn record_power_loss(&mut self, unit: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
         self.check_medium(unit, blocks, disk)?;
         if self.shared {
-            self.may_be_lost(unit);
+            self.mark_possibly_lost(unit);
         }
         Ok(())
     }
 
     /// Marks acknowledged but unflushed writes as possibly lost. If they are lost, the next flush must report it.
-    pub fn may_be_lost(&mut self, unit: usize) {
-        let (model, next) = (&mut self.units[unit], self.next + 1);
+    pub fn mark_possibly_lost(&mut self, unit: usize) {
+        let (model, next) = (&mut self.luns[unit], self.next + 1);
         match &mut model.loss {
             Some(loss) => (loss.since, loss.reported_until) = (next, u64::MAX),
             None => {
-                model.loss =
-                    Some(PossibleLoss { oracle: model.known.clone(), since: next, reported_until: u64::MAX });
+                model.loss = Some(PossibleLoss {
+                    oracle: model.oracle.clone(),
+                    since: next,
+                    reported_until: u64::MAX,
+                });
             }
         }
         model.may_report_before = u64::MAX;
-        model.known.doubt();
+        model.oracle.mark_all_in_doubt();
     }
 
     /// Records the host's death. Outstanding requests may or may not have taken effect, and unflushed writes are forgotten.
-    pub fn host_died(&mut self) {
+    pub fn record_host_crash(&mut self) {
         for (_, open) in std::mem::take(&mut self.open) {
-            let oracle = &mut self.units[open.unit].known;
-            match open.work {
+            let oracle = &mut self.luns[open.lun].oracle;
+            match open.kind {
                 RequestKind::Read(t) => oracle.read_failed(t),
                 RequestKind::Write(t) | RequestKind::Discard(t) => oracle.write_done(t, false),
                 RequestKind::Flush(t) => oracle.flush_lost(t),
             }
         }
-        for model in &mut self.units {
+        for model in &mut self.luns {
             (model.loss, model.may_report_before) = (None, 0);
-            model.known.doubt();
+            model.oracle.mark_all_in_doubt();
         }
     }
 
@@ -277,19 +281,19 @@ impl RequestChecker {
 
     /// Returns the number of outstanding requests on one LUN.
     pub fn open_of(&self, unit: usize) -> usize {
-        self.open.values().filter(|o| o.unit == unit).count()
+        self.open.values().filter(|o| o.lun == unit).count()
     }
 
     /// Whether `blocks` overlap an outstanding write on the LUN.
-    pub fn is_written(&self, unit: usize, blocks: &Range<u64>) -> bool {
+    pub fn overlaps_pending_write(&self, unit: usize, blocks: &Range<u64>) -> bool {
         let (from, to) = (blocks.start * BLOCK, blocks.end * BLOCK);
         let overlaps = |o: &InFlightRequest| o.range.0 < to && from < o.range.0 + o.range.1;
-        self.open.values().any(|o| o.unit == unit && !matches!(o.work, RequestKind::Read(_)) && overlaps(o))
+        self.open.values().any(|o| o.lun == unit && !matches!(o.kind, RequestKind::Read(_)) && overlaps(o))
     }
 
     /// Returns the LUN's oldest outstanding request and its age.
     pub fn oldest(&self, unit: usize, now: Mono) -> Option<(u64, Duration)> {
-        let outstanding = self.open.iter().filter(|(_, o)| o.unit == unit);
+        let outstanding = self.open.iter().filter(|(_, o)| o.lun == unit);
         outstanding.map(|(&t, o)| (t, now.since(o.submitted_at))).max_by_key(|o| o.1)
     }
 }
@@ -304,7 +308,7 @@ fn buffer_ranges(request: &Request) -> Vec<(usize, usize)> {
 }
 
 /// Splits `blocks` into about `pieces` parts.
-fn cut(blocks: &Range<u64>, pieces: u64) -> impl Iterator<Item = Range<u64>> + use<> {
+fn split_range(blocks: &Range<u64>, pieces: u64) -> impl Iterator<Item = Range<u64>> + use<> {
     let step = (blocks.end - blocks.start).div_ceil(pieces).max(1);
     let end = blocks.end;
     (blocks.start..end).step_by(step as usize).map(move |b| b..(b + step).min(end))

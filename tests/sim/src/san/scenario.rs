@@ -26,7 +26,7 @@ pub enum FaultKind {
     /// Another initiator resets a LUN or the target.
     Reset,
     /// The host is killed and started again.
-    HostDeath,
+    HostCrash,
 }
 
 /// The topology and faults of a host simulation.
@@ -41,7 +41,7 @@ pub struct Scenario {
     /// The number of portals per target. The host has a session with each.
     pub portals: usize,
     /// The number of LUNs per target, each on its own disk.
-    pub units: usize,
+    pub lun_count: usize,
     /// The total number of requests over all LUNs.
     pub requests: u64,
     /// `node.session.timeo.replacement_timeout`.
@@ -55,13 +55,13 @@ const BASELINE: Scenario = Scenario {
     about: "a host with its sessions and disks, without faults",
     nodes: 1,
     portals: 2,
-    units: 2,
+    lun_count: 2,
     requests: 400,
     replacement: Duration::from_secs(120),
     accidents: &[],
 };
 
-use FaultKind::{Blackout, Cut, Fail, Freeze, HostDeath, Kill, LongBlackout, Portal, Power, Reset, Stall};
+use FaultKind::{Blackout, Cut, Fail, Freeze, HostCrash, Kill, LongBlackout, Portal, Power, Reset, Stall};
 
 /// All scenarios.
 pub const ALL: &[Scenario] = &[
@@ -77,7 +77,7 @@ pub const ALL: &[Scenario] = &[
         name: "host-paths",
         about: "a host with several paths, one of which stays up",
         nodes: 2,
-        units: 1,
+        lun_count: 1,
         portals: 3,
         accidents: &[Portal, Portal, Cut, Freeze, Stall, Reset],
         ..BASELINE
@@ -85,7 +85,7 @@ pub const ALL: &[Scenario] = &[
     Scenario {
         name: "host-power",
         about: "a host whose target is killed or loses power",
-        accidents: &[Power, Power, Kill, Cut, HostDeath],
+        accidents: &[Power, Power, Kill, Cut, HostCrash],
         ..BASELINE
     },
     Scenario {
@@ -114,7 +114,7 @@ pub const ALL: &[Scenario] = &[
         about: "a host with all kinds of faults",
         nodes: 2,
         replacement: Duration::from_secs(60),
-        accidents: &[Cut, Freeze, Portal, Blackout, LongBlackout, Kill, Power, Stall, Reset, HostDeath],
+        accidents: &[Cut, Freeze, Portal, Blackout, LongBlackout, Kill, Power, Stall, Reset, HostCrash],
         ..BASELINE
     },
 ];

@@ -17,7 +17,7 @@ pub(super) struct LunWorkload {
     /// The time of the next request. `NEVER` means after the next completion.
     pub next: Mono,
     /// The number of requests until the next pause.
-    left: u64,
+    remaining: u64,
     /// The queue depth.
     depth: usize,
     /// Whether writes may overlap writes in flight, which file systems avoid.
@@ -28,7 +28,7 @@ impl LunWorkload {
     pub(super) fn new(random: &mut SeededRandom) -> Self {
         LunWorkload {
             next: Mono::ZERO,
-            left: 20,
+            remaining: 20,
             depth: 1 + random.below(16) as usize,
             overlaps: random.below(2) == 0,
         }
@@ -46,8 +46,9 @@ impl SanSim {
     }
 
     /// Schedules the next request after a completion. After an error, the workload backs off.
-    pub(super) fn wake(&mut self, unit: usize, failed: bool) {
-        let next = if failed { self.soon(10_000, 1_000_000) } else { self.soon(1, 200) };
+    pub(super) fn schedule_next_request(&mut self, unit: usize, failed: bool) {
+        let next =
+            if failed { self.random_deadline(10_000, 1_000_000) } else { self.random_deadline(1, 200) };
         let load = &mut self.loads[unit];
         if load.next == Mono::NEVER || failed {
             load.next = next;
@@ -63,19 +64,19 @@ impl SanSim {
         if self.requests.open_of(unit) >= self.loads[unit].depth {
             return Mono::NEVER;
         }
-        if self.loads[unit].left == 0 {
+        if self.loads[unit].remaining == 0 {
             return self.pause(unit);
         }
-        self.loads[unit].left -= 1;
+        self.loads[unit].remaining -= 1;
         self.request(unit, &name);
-        self.soon(5, 400)
+        self.random_deadline(5, 400)
     }
 
     /// Ends a burst. The next burst has a high chance of a fault.
     fn pause(&mut self, unit: usize) -> Mono {
-        self.loads[unit].left = 10 + self.random.below(50);
+        self.loads[unit].remaining = 10 + self.random.below(50);
         let most = [5_000, 300_000, 8_000_000][self.random.below(3) as usize];
-        let next = self.soon(1_000, most);
+        let next = self.random_deadline(1_000, most);
         if !self.scenario.accidents.is_empty() && self.random.below(3) > 0 {
             let fault_at = next + Duration::from_micros(self.random.below(6_000));
             self.next_accident = self.next_accident.min(fault_at);
@@ -92,7 +93,7 @@ impl SanSim {
         let (blocks, pieces) = (self.blocks(), 1 + self.random.below(3));
         let what = self.random.below(100);
         let changes = (40..87).contains(&what);
-        if changes && !self.loads[unit].overlaps && self.requests.is_written(unit, &blocks) {
+        if changes && !self.loads[unit].overlaps && self.requests.overlaps_pending_write(unit, &blocks) {
             return;
         }
         let Some(host) = &mut self.host else { return };
@@ -110,8 +111,8 @@ impl SanSim {
             }
             _ => requests.flush(now, unit),
         };
-        self.asked += 1;
-        self.trace.note(
+        self.requests_issued += 1;
+        self.trace.record(
             now,
             "submit",
             &[unit as u64, token, what, request.offset / BLOCK, request.len / BLOCK],

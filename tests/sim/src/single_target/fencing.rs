@@ -13,53 +13,53 @@ pub(super) enum FenceProgress {
     #[default]
     None,
     /// The target was asked and has not confirmed it.
-    Asked,
+    Requested,
     /// The initiator is fenced, and keeps retrying as the same incarnation until `reborn`.
-    Over { reborn: Mono },
+    Fenced { reborn: Mono },
 }
 
 impl TargetSim {
     /// Returns when the next fenced initiator comes back as a new incarnation.
     pub(super) fn next_birth(&self) -> Mono {
         let restarts = self.fences.iter().filter_map(|f| match f {
-            FenceProgress::Over { reborn } => Some(*reborn),
+            FenceProgress::Fenced { reborn } => Some(*reborn),
             _ => None,
         });
         restarts.min().unwrap_or(Mono::NEVER)
     }
 
     /// Fences a random initiator that is a cluster node.
-    pub(super) fn fence_some(&mut self) {
+    pub(super) fn fence_random_initiator(&mut self) {
         let i = 1 + self.random.below(self.initiators.len() as u64 - 1) as usize;
         if self.fences[i] == FenceProgress::None {
-            self.trace.note(self.time.now(), "fence", &[i as u64]);
-            self.fences[i] = FenceProgress::Asked;
+            self.trace.record(self.time.now(), "fence", &[i as u64]);
+            self.fences[i] = FenceProgress::Requested;
             self.initiators[i].fence();
         }
     }
 
     /// Repeats unconfirmed fence requests, disconnects fenced initiators, and restarts them when that is due.
-    pub(super) fn go_on_fencing(&mut self) -> Result<(), Failure> {
+    pub(super) fn advance_fencing(&mut self) -> Result<(), Failure> {
         for i in 0..self.fences.len() {
             match self.fences[i] {
                 FenceProgress::None => {}
-                FenceProgress::Asked => {
-                    let Some(incarnation) = self.initiators[i].life() else { continue };
+                FenceProgress::Requested => {
+                    let Some(incarnation) = self.initiators[i].incarnation() else { continue };
                     if self.node.target().is_some_and(|t| t.fence(&incarnation)) {
-                        self.trace.note(self.time.now(), "fenced", &[i as u64]);
-                        self.fences[i] = FenceProgress::Over { reborn: self.soon(100, 40_000) };
+                        self.trace.record(self.time.now(), "fenced", &[i as u64]);
+                        self.fences[i] = FenceProgress::Fenced { reborn: self.random_deadline(100, 40_000) };
                         // From here on, none of the initiator's commands may take effect.
-                        self.initiators[i].give_up(self.time.now(), &mut self.net);
-                        self.hear(i)?;
+                        self.initiators[i].abandon_session(self.time.now(), &mut self.net);
+                        self.check_initiator_events(i)?;
                     }
                 }
-                FenceProgress::Over { reborn } if reborn <= self.time.now() => {
-                    self.trace.note(self.time.now(), "rejoin", &[i as u64]);
+                FenceProgress::Fenced { reborn } if reborn <= self.time.now() => {
+                    self.trace.record(self.time.now(), "rejoin", &[i as u64]);
                     self.fences[i] = FenceProgress::None;
                     self.initiators[i].reborn(self.time.now(), &mut self.net);
-                    self.hear(i)?;
+                    self.check_initiator_events(i)?;
                 }
-                FenceProgress::Over { .. } => {}
+                FenceProgress::Fenced { .. } => {}
             }
         }
         Ok(())

@@ -41,7 +41,7 @@ enum UnitAttentionPhase {
     /// The first TEST UNIT READY is in flight, and must report a unit attention.
     First,
     /// A later TEST UNIT READY is in flight.
-    Again,
+    Retrying,
     /// The LUN is ready for use.
     Done,
 }
@@ -93,7 +93,7 @@ impl TargetSim {
             params,
             nop_interval,
             block_bytes: BLOCK as u32,
-            first_unit: 0,
+            first_lun: 0,
             orders_writes: !scenario.fences,
             mutation,
         };
@@ -116,7 +116,7 @@ impl TargetSim {
             faults_ended: false,
             summary: RunSummary::default(),
         };
-        world.next_fault = world.soon(5_000, 40_000);
+        world.next_fault = world.random_deadline(5_000, 40_000);
         world.checker.errors_expected = scenario.errors || scenario.flips;
         Ok(world)
     }
@@ -126,7 +126,7 @@ impl TargetSim {
         let outcome = self.live();
         self.summary.hash = self.trace.hash();
         self.summary.events = self.trace.events();
-        self.summary.ends = self.checker.ends;
+        self.summary.outcome_counts = self.checker.outcome_counts;
         outcome.map(|()| self.summary).map_err(|e| (e, self.summary))
     }
 
@@ -142,11 +142,11 @@ impl TargetSim {
         })?;
         self.read_everything()?;
         self.until(limit, "the final reads did not finish", |w| w.checker.open() == 0)?;
-        self.initiators.iter_mut().for_each(Initiator::leave);
-        self.until(limit, "logouts did not finish", |w| w.initiators.iter().all(Initiator::is_gone))?;
+        self.initiators.iter_mut().for_each(Initiator::request_logout);
+        self.until(limit, "logouts did not finish", |w| w.initiators.iter().all(Initiator::is_logged_out))?;
         let deadline = self.time.now() + Duration::from_secs(40);
         self.until(deadline, "the cleanup of sessions and connections did not finish", |w| w.node.is_idle())?;
-        self.node.check_over()
+        self.node.check_no_leaks()
     }
 
     fn until(&mut self, limit: Mono, what: &str, done: impl Fn(&TargetSim) -> bool) -> Result<(), Failure> {
@@ -172,7 +172,7 @@ impl TargetSim {
 
     fn end_faults(&mut self) -> Result<(), Failure> {
         self.faults_ended = true;
-        self.trace.note(self.time.now(), "faults end", &[]);
+        self.trace.record(self.time.now(), "faults end", &[]);
         self.node.disks.iter().for_each(FaultDevice::clear_all);
         self.time.cancel_all(|_| true);
         self.net.config.slow_one_in = 0;
@@ -195,9 +195,9 @@ impl TargetSim {
     fn step(&mut self, load: bool) -> Result<(), Failure> {
         let mut next = self.net.next_due();
         let mut or = |t: Mono| next = next.min(t);
-        or(self.node.next_due());
+        or(self.node.next_deadline());
         or(self.next_birth());
-        self.initiators.iter().map(Initiator::next_due).for_each(&mut or);
+        self.initiators.iter().map(Initiator::next_deadline).for_each(&mut or);
         if load {
             self.next_load.iter().copied().for_each(&mut or);
             or(self.time.next_due());
@@ -205,14 +205,14 @@ impl TargetSim {
         }
         // Always advance the time, so that a timer that is immediately due again cannot stall it.
         let now = self.time.now();
-        self.time.go(next.max(now + Duration::from_nanos(1)).min(now + Duration::from_secs(1)));
+        self.time.advance_to(next.max(now + Duration::from_nanos(1)).min(now + Duration::from_secs(1)));
         self.pump()?;
         for (link, side, arrival) in self.net.arrivals(self.time.now()) {
             match (side, arrival) {
                 (LinkSide::Callee, Arrival::Bytes(b)) => {
                     self.node.target().into_iter().for_each(|t| t.receive(link, &b));
                 }
-                (LinkSide::Callee, Arrival::End) => {
+                (LinkSide::Callee, Arrival::Closed) => {
                     let failed = self.random.below(2) == 0;
                     self.node.target().into_iter().for_each(|t| t.ended(link, failed));
                 }
@@ -221,10 +221,10 @@ impl TargetSim {
         }
         self.pump()?;
         for i in 0..self.initiators.len() {
-            if self.initiators[i].next_due() <= self.time.now() || self.initiators[i].is_up() {
+            if self.initiators[i].next_deadline() <= self.time.now() || self.initiators[i].is_up() {
                 self.tick(i);
             }
-            self.hear(i)?;
+            self.check_initiator_events(i)?;
             self.clear_unit_attentions(i);
             if load && self.next_load[i] <= self.time.now() {
                 self.load(i);
@@ -235,7 +235,7 @@ impl TargetSim {
             self.node.disks[disk].clear(fault);
         }
         self.restart_if_due(false)?;
-        self.go_on_fencing()?;
+        self.advance_fencing()?;
         if load && self.next_fault <= self.time.now() {
             self.inject_random_fault()?;
         }
@@ -250,21 +250,21 @@ impl TargetSim {
         let Some(i) = self.initiators.iter().position(|i| i.link() == Some(link)) else { return Ok(()) };
         match arrival {
             Arrival::Bytes(b) => {
-                self.trace.note(self.time.now(), "response", &[i as u64, b.len() as u64]);
+                self.trace.record(self.time.now(), "response", &[i as u64, b.len() as u64]);
                 self.initiators[i].receive(self.time.now(), &mut self.net, b)?;
             }
-            Arrival::End => {
-                self.trace.note(self.time.now(), "end", &[i as u64]);
-                self.initiators[i].link_over(self.time.now());
+            Arrival::Closed => {
+                self.trace.record(self.time.now(), "end", &[i as u64]);
+                self.initiators[i].handle_link_closed(self.time.now());
             }
         }
-        self.hear(i)
+        self.check_initiator_events(i)
     }
 
     fn tick(&mut self, i: usize) {
         let opened = self.initiators[i].tick(self.time.now(), &mut self.net);
         if let Some(link) = opened {
-            self.trace.note(self.time.now(), "connect", &[i as u64, link.0]);
+            self.trace.record(self.time.now(), "connect", &[i as u64, link.0]);
             match self.node.target() {
                 Some(target) => target.accept(self.time.now(), link, &mut self.net),
                 // The target is down.
@@ -274,32 +274,32 @@ impl TargetSim {
     }
 
     /// Checks an initiator's events.
-    fn hear(&mut self, i: usize) -> Result<(), Failure> {
-        for event in self.initiators[i].told() {
+    fn check_initiator_events(&mut self, i: usize) -> Result<(), Failure> {
+        for event in self.initiators[i].take_events() {
             match event {
                 InitiatorEvent::Up => {
-                    self.trace.note(self.time.now(), "logged in", &[i as u64]);
+                    self.trace.record(self.time.now(), "logged in", &[i as u64]);
                     self.attention_phases[i].fill(UnitAttentionPhase::No);
                     let flip = self.scenario.flips && !self.faults_ended && self.initiators[i].has_digests();
                     if let Some(link) = self.initiators[i].link().filter(|_| flip) {
-                        self.net.flip(link, 3000);
+                        self.net.set_bit_flip_rate(link, 3000);
                     }
                 }
                 InitiatorEvent::Down => self.attention_phases[i].fill(UnitAttentionPhase::No),
-                InitiatorEvent::Managed { function, unit } => {
-                    self.trace.note(
+                InitiatorEvent::Managed { function, lun: unit } => {
+                    self.trace.record(
                         self.time.now(),
                         "managed",
                         &[i as u64, u64::from(function.code()), u64::from(unit)],
                     );
                 }
-                InitiatorEvent::Ended { token, unit, end } => {
+                InitiatorEvent::Ended { token, lun: unit, result: end } => {
                     let kind = match &end {
                         crate::initiator::CommandEnd::Status { status, .. } => u64::from(*status),
                         crate::initiator::CommandEnd::Resolved => 0x100,
                     };
-                    self.trace.note(self.time.now(), "ended", &[i as u64, token, kind]);
-                    let verdict = self.checker.end(token, &end)?;
+                    self.trace.record(self.time.now(), "ended", &[i as u64, token, kind]);
+                    let verdict = self.checker.check_completion(token, &end)?;
                     self.check_unit_attention(i, unit as usize, verdict)?;
                 }
             }
@@ -317,9 +317,9 @@ impl TargetSim {
                     "initiator {i}, LUN {unit}: the first command of a new nexus returned {v:?} instead of unit attention 29h"
                 )
             }
-            (UnitAttentionPhase::Again, Verdict::Ready) => *phase = UnitAttentionPhase::Done,
+            (UnitAttentionPhase::Retrying, Verdict::Ready) => *phase = UnitAttentionPhase::Done,
             (UnitAttentionPhase::First, Verdict::Unknown)
-            | (UnitAttentionPhase::Again, Verdict::Attention(_) | Verdict::Unknown) => {
+            | (UnitAttentionPhase::Retrying, Verdict::Attention(_) | Verdict::Unknown) => {
                 *phase = UnitAttentionPhase::No;
             }
             _ => {}
@@ -333,20 +333,20 @@ impl TargetSim {
             if self.attention_phases[i][unit] == UnitAttentionPhase::No && self.initiators[i].may_send() {
                 let first = self.initiators[i].greets(unit as u32);
                 self.attention_phases[i][unit] =
-                    if first { UnitAttentionPhase::First } else { UnitAttentionPhase::Again };
+                    if first { UnitAttentionPhase::First } else { UnitAttentionPhase::Retrying };
                 let request = self.checker.ready(i, unit as u32);
                 self.initiators[i].send(self.time.now(), &mut self.net, request);
             }
         }
     }
 
-    fn soon(&mut self, least_us: u64, most_us: u64) -> Mono {
+    fn random_deadline(&mut self, least_us: u64, most_us: u64) -> Mono {
         self.time.now() + Duration::from_micros(least_us + self.random.below(most_us - least_us))
     }
 
     /// Sends an initiator's next command or task management function.
     fn load(&mut self, i: usize) {
-        self.next_load[i] = self.soon(5, 800);
+        self.next_load[i] = self.random_deadline(5, 800);
         let unit = self.random.below(self.scenario.units as u64) as u32;
         let initiator = &mut self.initiators[i];
         if !initiator.may_send() || initiator.in_flight() >= 12 || initiator.is_managing() {
@@ -363,7 +363,7 @@ impl TargetSim {
                 3 => TmfFunction::TargetWarmReset,
                 _ => TmfFunction::AbortTask,
             };
-            self.trace.note(
+            self.trace.record(
                 self.time.now(),
                 "manage",
                 &[i as u64, u64::from(function.code()), u64::from(unit)],
@@ -389,7 +389,7 @@ impl TargetSim {
             }
             _ => self.checker.flush(i, unit),
         };
-        self.trace.note(self.time.now(), "submit", &[i as u64, request.token, u64::from(request.cdb[0])]);
+        self.trace.record(self.time.now(), "submit", &[i as u64, request.token, u64::from(request.cdb[0])]);
         self.initiators[i].send(self.time.now(), &mut self.net, request);
     }
 
@@ -404,46 +404,46 @@ impl TargetSim {
 
     /// Injects a random fault.
     fn inject_random_fault(&mut self) -> Result<(), Failure> {
-        self.next_fault = self.soon(2_000, 25_000);
+        self.next_fault = self.random_deadline(2_000, 25_000);
         let s = self.scenario;
         match self.random.below(12) {
-            0..4 if s.cuts => self.cut_some(),
+            0..4 if s.cuts => self.cut_random_link(),
             4 if s.power => self.crash(true)?,
             5 if s.kills => self.crash(false)?,
-            6 | 7 if s.stalls => self.fault(FaultEffect::Stall),
+            6 | 7 if s.stalls => self.inject_disk_fault(FaultEffect::Stall),
             8 | 9 if s.errors => {
                 let kinds = [IoErrorKind::Medium, IoErrorKind::NoSpace, IoErrorKind::Other];
                 let kind = kinds[self.random.below(3) as usize];
-                self.fault(FaultEffect::Fail(kind));
+                self.inject_disk_fault(FaultEffect::Fail(kind));
             }
             10 => {
                 // Pause long enough for pings, timeouts and other pending work.
-                let pause = self.soon(10_000, 200_000);
+                let pause = self.random_deadline(10_000, 200_000);
                 self.next_load.fill(pause);
             }
-            _ if s.fences => self.fence_some(),
+            _ if s.fences => self.fence_random_initiator(),
             _ => {}
         }
         Ok(())
     }
 
-    fn cut_some(&mut self) {
+    fn cut_random_link(&mut self) {
         let links: Vec<_> = self.net.links().collect();
         if links.is_empty() {
             return;
         }
         let link = links[self.random.below(links.len() as u64) as usize];
         self.summary.cuts += 1;
-        self.trace.note(self.time.now(), "cut", &[link.0]);
-        let caller = self.soon(1, 500);
+        self.trace.record(self.time.now(), "cut", &[link.0]);
+        let caller = self.random_deadline(1, 500);
         // Sometimes only the initiator notices for a long time, so that its new login finds the old session still alive at the
         // target.
         let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
-        let callee = self.soon(1, most);
+        let callee = self.random_deadline(1, most);
         self.net.cut(link, caller, callee);
     }
 
-    fn fault(&mut self, effect: FaultEffect) {
+    fn inject_disk_fault(&mut self, effect: FaultEffect) {
         let disk = self.random.below(self.node.disks.len() as u64) as usize;
         let on = [
             FaultScope::Reads,
@@ -455,25 +455,25 @@ impl TargetSim {
         let from = self.random.below(BLOCKS);
         let to = (from + 1 + self.random.below(BLOCKS)).min(BLOCKS);
         let times = 1 + self.random.below(5) as u32;
-        let fault = Fault::everywhere(on, effect).within(from * BLOCK..to * BLOCK).times(times);
+        let fault = Fault::whole_device(on, effect).within(from * BLOCK..to * BLOCK).times(times);
         let id = self.node.disks[disk].inject(fault);
-        self.trace.note(self.time.now(), "fault", &[disk as u64, from, to]);
-        let until = self.soon(1_000, 60_000);
+        self.trace.record(self.time.now(), "fault", &[disk as u64, from, to]);
+        let until = self.random_deadline(1_000, 60_000);
         self.time.at(until, (disk, id));
     }
 
     /// Crashes the node. With `power` its disks lose power too, and otherwise only the target's process dies.
     fn crash(&mut self, power: bool) -> Result<(), Failure> {
-        if !self.node.runs() {
+        if !self.node.is_running() {
             return Ok(());
         }
         self.summary.crashes += 1;
         let links: Vec<_> = self.net.links().collect();
         for link in links {
-            let noticed_at = self.soon(1, 2_000);
+            let noticed_at = self.random_deadline(1, 2_000);
             self.net.cut(link, noticed_at, self.time.now());
         }
-        let rest = self.soon(500, 20_000) - self.time.now();
+        let rest = self.random_deadline(500, 20_000) - self.time.now();
         self.node.crash(self.time.now(), power, rest, &mut self.trace);
         if power {
             for (unit, disk) in self.node.disks.iter().enumerate() {
@@ -481,7 +481,7 @@ impl TargetSim {
             }
         } else {
             self.time.cancel_all(|_| true);
-            self.checker.killed();
+            self.checker.record_target_killed();
         }
         Ok(())
     }

@@ -45,9 +45,9 @@ impl LoginDirectory for SimDirectory {
     }
 
     fn admit(&self, initiator: &LoginInitiator) -> Result<(), FenceScope> {
-        match &initiator.life {
+        match &initiator.incarnation {
             Some(incarnation) if self.fenced.iter().any(|last| incarnation.is_covered_by(last)) => {
-                Err(FenceScope::Life)
+                Err(FenceScope::Incarnation)
             }
             _ => Ok(()),
         }

@@ -27,7 +27,7 @@ impl Channel for Cache<'_> {
 struct FastPathLuns<'a> {
     now: Mono,
     sessions: &'a BTreeMap<SessionId, Session>,
-    units: &'a [SimLun],
+    luns: &'a [SimLun],
     pool: &'a Pool,
     random: &'a mut SeededRandom,
 }
@@ -42,8 +42,8 @@ impl FastPathUnits for FastPathLuns<'_> {
         lend: bool,
     ) -> Option<FastRead> {
         let unit = iscsi::lun::decode(lun).ok().filter(|_| self.random.below(2) == 0)? as usize;
-        let nexus_lun = self.sessions.get(&session)?.places.get(unit)?;
-        nexus_lun.try_fast_read(self.now, &Cache(&self.units[unit].disk, self.pool), cdb, len, lend)
+        let nexus_lun = self.sessions.get(&session)?.nexus_luns.get(unit)?;
+        nexus_lun.try_fast_read(self.now, &Cache(&self.luns[unit].disk, self.pool), cdb, len, lend)
     }
 
     fn write(&mut self, _: SessionId, _: u64, _: &[u8; 16], _: &[u8]) -> bool {
@@ -53,11 +53,11 @@ impl FastPathUnits for FastPathLuns<'_> {
 
 impl Target {
     /// Processes what a connection has received. Mutations apply only to the slow path.
-    pub(super) fn look_at(&mut self, id: ConnId) {
-        let Target { now, sessions, units, pool, random, entropy, directory, .. } = self;
-        let mut luns = FastPathLuns { now: *now, sessions, units, pool, random };
+    pub(super) fn process_received(&mut self, id: ConnId) {
+        let Target { now, sessions, luns: units, pool, random, entropy, directory, .. } = self;
+        let mut luns = FastPathLuns { now: *now, sessions, luns: units, pool, random };
         let mut cx = MachineContext { now: *now, pool, entropy, directory };
-        if self.mutation.is_some() || self.machine.pump_fast_path(&mut cx, id, &mut luns, 64 * 1024) {
+        if self.mutation.is_some() || self.state_machine.pump_fast_path(&mut cx, id, &mut luns, 64 * 1024) {
             machine!(self, pump, id);
         }
     }

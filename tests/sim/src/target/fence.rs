@@ -19,23 +19,23 @@ impl Target {
         }
         let text = fenced.iter().map(|l| format!("{l}\n")).collect::<String>().into_bytes();
         // The fence state is stored after the LUNs' states.
-        let index = self.units.len();
+        let index = self.luns.len();
         let persisted = self.durable[index] == text;
         if !persisted && !self.persisting.iter().any(|p| p.bytes == text) {
             let at = self.now + Duration::from_micros(100 + self.random.below(3000));
             let at = self.persisting.iter().map(|p| p.at).max().unwrap_or(at).max(at);
-            self.persisting.push(PendingStateWrite { at, key: 0, unit: index, bytes: text });
+            self.persisting.push(PendingStateWrite { at, key: 0, lun: index, bytes: text });
         }
         let is_fenced = |incarnation: &Option<NodeIncarnation>| {
             incarnation.as_ref().is_some_and(|l| l.is_covered_by(last))
         };
         let sessions: Vec<SessionId> =
-            self.machine.sessions().filter(|s| is_fenced(&s.life)).map(|s| s.id).collect();
+            self.state_machine.sessions().filter(|s| is_fenced(&s.incarnation)).map(|s| s.id).collect();
         for &session in &sessions {
-            machine!(self, close_session, session, CloseMode::Cut);
+            machine!(self, close_session, session, CloseMode::Drop);
         }
         let tasks: Vec<u64> =
-            self.tasks.iter().filter(|(_, t)| is_fenced(&t.life)).map(|(&key, _)| key).collect();
+            self.tasks.iter().filter(|(_, t)| is_fenced(&t.incarnation)).map(|(&key, _)| key).collect();
         for key in &tasks {
             let Some(running) = self.tasks.get_mut(key).filter(|t| !t.task.settles()) else { continue };
             running.aborted = true;

@@ -45,7 +45,7 @@ macro_rules! machine {
             entropy: &mut $self.entropy,
             directory: &mut $self.directory,
         };
-        $self.machine.$method(&mut cx $(, $arg)*)
+        $self.state_machine.$method(&mut cx $(, $arg)*)
     }};
 }
 use machine;
@@ -65,7 +65,7 @@ pub struct TargetConfig {
     /// The logical block size in bytes.
     pub block_bytes: u32,
     /// The number used in the first LUN's name. LUN names are unique across the simulation.
-    pub first_unit: usize,
+    pub first_lun: usize,
     /// Whether writes from different sessions are ordered. That would hide the faults of a fence, or of an initiator.
     pub orders_writes: bool,
     /// The deliberate bug, if any.
@@ -80,21 +80,21 @@ struct SimLun {
 
 struct Session {
     nexus: Nexus,
-    life: Option<base::NodeIncarnation>,
-    places: Vec<ItNexusLun>,
+    incarnation: Option<base::NodeIncarnation>,
+    nexus_luns: Vec<ItNexusLun>,
 }
 
 struct RunningTask {
     id: Option<TaskId>,
-    unit: usize,
+    lun: usize,
     task: Task,
     aborted: bool,
     busy: bool,
-    life: Option<base::NodeIncarnation>,
+    incarnation: Option<base::NodeIncarnation>,
     /// Used only by mutations.
     session: SessionId,
     retry: Option<Command>,
-    tried: SessionId,
+    last_tried_session: SessionId,
 }
 
 struct Conn {
@@ -123,7 +123,7 @@ struct AbortJob {
 struct PendingStateWrite {
     at: Mono,
     key: u64,
-    unit: usize,
+    lun: usize,
     bytes: Vec<u8>,
 }
 
@@ -138,23 +138,23 @@ impl CompletionHandler for CompletionQueue {
 
 /// A simulated target with its LUNs, sessions and tasks.
 pub struct Target {
-    machine: SessionMachine,
+    state_machine: SessionMachine,
     directory: SimDirectory,
     entropy: SeededRandom,
     random: SeededRandom,
     pool: Pool,
     context: ChannelContext,
     finished: Rc<CompletionQueue>,
-    units: Vec<SimLun>,
+    luns: Vec<SimLun>,
     sessions: BTreeMap<SessionId, Session>,
     tasks: BTreeMap<u64, RunningTask>,
     by_id: BTreeMap<TaskId, u64>,
-    wakes: Arc<Mutex<Vec<u64>>>,
+    wakeups: Arc<Mutex<Vec<u64>>>,
     persisting: Vec<PendingStateWrite>,
     /// The contents of the node's own disk: the state of each LUN, followed by the fenced incarnations.
     durable: Vec<Vec<u8>>,
     /// Paused tasks, with the times at which they resume.
-    pauses: Vec<(Mono, u64)>,
+    paused_tasks: Vec<(Mono, u64)>,
     jobs: BTreeMap<u64, AbortJob>,
     conns: BTreeMap<LinkId, Conn>,
     links: BTreeMap<ConnId, LinkId>,
@@ -178,7 +178,7 @@ impl Target {
         let pool = context.pool.clone();
         let mut units = Vec::new();
         for (i, disk) in disks.iter().enumerate() {
-            let name = config.first_unit + i;
+            let name = config.first_lun + i;
             let lu_config = LuConfig {
                 block_bytes: config.block_bytes,
                 serial: format!("sim{name}"),
@@ -203,7 +203,7 @@ impl Target {
                     Arc::new(WriteLossTracker::default()).guard(
                         channel,
                         volatile,
-                        Some(Box::new(move || error_source.news())),
+                        Some(Box::new(move || error_source.take_writeback_error())),
                     )
                 }
                 Err(e) => crate::fail!("cannot open a channel to disk {i}: {e}"),
@@ -211,7 +211,7 @@ impl Target {
             units.push(SimLun { lu, channel, disk: disk.clone() });
         }
         Ok(Target {
-            machine: SessionMachine::new(MachineConfig::default()),
+            state_machine: SessionMachine::new(MachineConfig::default()),
             directory: SimDirectory {
                 config: config.clone(),
                 sessions: BTreeMap::new(),
@@ -224,13 +224,13 @@ impl Target {
             context,
             finished: Rc::default(),
             durable: (0..=units.len()).map(|i| durable.get(i).cloned().unwrap_or_default()).collect(),
-            units,
+            luns: units,
             sessions: BTreeMap::new(),
             tasks: BTreeMap::new(),
             by_id: BTreeMap::new(),
-            wakes: Arc::default(),
+            wakeups: Arc::default(),
             persisting: Vec::new(),
-            pauses: Vec::new(),
+            paused_tasks: Vec::new(),
             jobs: BTreeMap::new(),
             conns: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -248,10 +248,10 @@ impl Target {
     }
 
     /// Returns when the next timer expires.
-    pub fn next_due(&self) -> Mono {
+    pub fn next_deadline(&self) -> Mono {
         let persisted = self.persisting.iter().map(|p| p.at).min().unwrap_or(Mono::NEVER);
-        let pause = self.pauses.iter().map(|p| p.0).min().unwrap_or(Mono::NEVER);
-        self.machine.next_deadline().min(persisted).min(pause)
+        let pause = self.paused_tasks.iter().map(|p| p.0).min().unwrap_or(Mono::NEVER);
+        self.state_machine.next_deadline().min(persisted).min(pause)
     }
 
     /// Returns the number of unfinished tasks.
@@ -261,7 +261,7 @@ impl Target {
 
     /// Returns the number of sessions.
     pub fn sessions(&self) -> usize {
-        self.machine.sessions().count()
+        self.state_machine.sessions().count()
     }
 
     /// Returns the number of open connections.
@@ -321,7 +321,7 @@ impl Target {
         trace: &mut Trace,
     ) -> Result<(), crate::Failure> {
         self.now = now;
-        if self.machine.next_deadline() <= now {
+        if self.state_machine.next_deadline() <= now {
             machine!(self, tick);
         }
         for iteration in 0.. {
@@ -330,12 +330,12 @@ impl Target {
             }
             let mut any = self.completions(trace);
             any |= self.persisted(trace);
-            if let Some(at) = self.pauses.iter().position(|p| p.0 <= now) {
+            if let Some(at) = self.paused_tasks.iter().position(|p| p.0 <= now) {
                 any = true;
-                let (_, key) = self.pauses.remove(at);
+                let (_, key) = self.paused_tasks.remove(at);
                 self.resume(key, TaskInput::Woken);
             }
-            while let Some(action) = self.machine.poll_action() {
+            while let Some(action) = self.state_machine.poll_action() {
                 any = true;
                 self.action(action, net, trace);
             }
@@ -357,14 +357,14 @@ impl Target {
         let mut any = self.context.completions.run() > 0;
         let finished = std::mem::take(&mut *self.finished.0.borrow_mut());
         for (key, request) in finished {
-            trace.note(
+            trace.record(
                 self.now,
                 "disk",
                 &[key, request.offset, request.len, u64::from(request.result.is_ok())],
             );
             self.request_done(key, request);
         }
-        let wakes = std::mem::take(&mut *self.wakes.lock().unwrap_or_else(PoisonError::into_inner));
+        let wakes = std::mem::take(&mut *self.wakeups.lock().unwrap_or_else(PoisonError::into_inner));
         any |= !wakes.is_empty();
         for key in wakes {
             if self.mutation == Some(Mutation::LoseWakeup) {
@@ -378,9 +378,9 @@ impl Target {
     fn persisted(&mut self, trace: &mut Trace) -> bool {
         let Some(at) = self.persisting.iter().position(|p| p.at <= self.now) else { return false };
         let p = self.persisting.remove(at);
-        trace.note(self.now, "persisted", &[p.key, p.bytes.len() as u64]);
-        if self.mutation != Some(Mutation::ForgetReservations) || p.unit == self.units.len() {
-            self.durable[p.unit] = p.bytes;
+        trace.record(self.now, "persisted", &[p.key, p.bytes.len() as u64]);
+        if self.mutation != Some(Mutation::ForgetReservations) || p.lun == self.luns.len() {
+            self.durable[p.lun] = p.bytes;
         }
         if let Some(r) = self.tasks.get_mut(&p.key) {
             r.busy = false;
@@ -402,26 +402,26 @@ impl Target {
                 }
             }
             TargetAction::Execute { task, session, lun, command } => {
-                trace.note(self.now, "execute", &[task.0, lun, u64::from(command.cdb[0])]);
+                trace.record(self.now, "execute", &[task.0, lun, u64::from(command.cdb[0])]);
                 self.execute(task, session, lun, command);
             }
             TargetAction::AbortTask { task } => {
-                trace.note(self.now, "abort", &[task.0]);
+                trace.record(self.now, "abort", &[task.0]);
                 self.abort(task);
             }
             TargetAction::Manage { tmf, session, lun, function } => {
-                trace.note(self.now, "manage", &[tmf.0, lun, function as u64]);
+                trace.record(self.now, "manage", &[tmf.0, lun, function as u64]);
                 self.manage(tmf, session, lun, function);
             }
-            TargetAction::TasksAborted { token } => self.part_done(token),
+            TargetAction::TasksAborted { token } => self.complete_job_part(token),
             TargetAction::SessionUp { session } => {
-                trace.note(self.now, "up", &[session.0]);
+                trace.record(self.now, "up", &[session.0]);
                 self.session_up(session);
             }
             TargetAction::SessionDown { session, logged_out } => {
-                trace.note(self.now, "down", &[session.0]);
+                trace.record(self.now, "down", &[session.0]);
                 if let Some(s) = self.sessions.remove(&session) {
-                    for unit in &self.units {
+                    for unit in &self.luns {
                         if logged_out {
                             unit.lu.logged_out(s.nexus.id);
                         }
@@ -433,7 +433,7 @@ impl Target {
             TargetAction::Handover { conn, .. } => machine!(self, drop_connection, conn),
             TargetAction::Close(id) => {
                 if let Some(link) = self.links.remove(&id) {
-                    trace.note(self.now, "close", &[link.0]);
+                    trace.record(self.now, "close", &[link.0]);
                     self.conns.remove(&link);
                     net.close(self.now, link, LinkSide::Callee);
                 }
@@ -446,25 +446,25 @@ impl Target {
     }
 
     fn session_up(&mut self, id: SessionId) {
-        let Some(info) = self.machine.session(id) else { return };
-        let (key, incarnation) = (Arc::clone(&info.key), info.life.clone());
+        let Some(info) = self.state_machine.session(id) else { return };
+        let (key, incarnation) = (Arc::clone(&info.key), info.incarnation.clone());
         self.next += 1;
         let initiator = scsi::InitiatorPort { name: key.initiator.to_string(), isid: key.isid };
         let target = scsi::TargetPort { name: key.target.clone(), portal_group: key.portal_group };
         let nexus =
             Nexus { id: NexusId(self.next), initiator: Arc::new(initiator), target: Arc::new(target) };
-        let nexus_luns = self.units.iter().map(|u| u.lu.attach(&nexus)).collect();
-        self.sessions.insert(id, Session { nexus, life: incarnation, places: nexus_luns });
+        let nexus_luns = self.luns.iter().map(|u| u.lu.attach(&nexus)).collect();
+        self.sessions.insert(id, Session { nexus, incarnation, nexus_luns });
     }
 
     fn execute(&mut self, id: TaskId, session: SessionId, lun: u64, command: Command) {
-        let inventory = AllLuns(&self.units);
+        let inventory = AllLuns(&self.luns);
         let Some(state) = self.sessions.get_mut(&session) else {
             return machine!(self, task_aborted, id);
         };
-        let incarnation = state.life.clone();
+        let incarnation = state.incarnation.clone();
         let unit = iscsi::lun::decode(lun).map_or(usize::MAX, |n| n as usize);
-        let Some(nexus_lun) = state.places.get_mut(unit) else {
+        let Some(nexus_lun) = state.nexus_luns.get_mut(unit) else {
             let reply = scsi::no_such_lun(&command, &inventory);
             return machine!(self, task_done, id, reply);
         };
@@ -476,14 +476,14 @@ impl Target {
         self.by_id.insert(id, key);
         let running = RunningTask {
             id: Some(id),
-            unit,
+            lun: unit,
             task,
             aborted: false,
             busy: false,
-            life: incarnation,
+            incarnation,
             session,
             retry,
-            tried: SessionId(0),
+            last_tried_session: SessionId(0),
         };
         self.tasks.insert(key, running);
         self.drive(key, TaskInput::Start);
@@ -502,7 +502,7 @@ impl Target {
         let mut input = input;
         loop {
             let Some(r) = self.tasks.get_mut(&key) else { return };
-            let wakes = &self.wakes;
+            let wakes = &self.wakeups;
             let waker = || -> scsi::Waker {
                 let wakes = Arc::clone(wakes);
                 Box::new(move || wakes.lock().unwrap_or_else(PoisonError::into_inner).push(key))
@@ -511,14 +511,14 @@ impl Target {
             match r.task.step(&cx, input) {
                 TaskStep::Io { on, op } => {
                     let unit = match on {
-                        None => Some(r.unit),
-                        Some(lu) => self.units.iter().position(|u| Arc::ptr_eq(&u.lu, &lu)),
+                        None => Some(r.lun),
+                        Some(lu) => self.luns.iter().position(|u| Arc::ptr_eq(&u.lu, &lu)),
                     };
                     return self.submit(key, unit.unwrap_or(0), op);
                 }
                 TaskStep::Abort(victims) => {
                     r.busy = true;
-                    let (unit, session) = (r.unit, r.session);
+                    let (unit, session) = (r.lun, r.session);
                     let spare = self.sessions.get(&session).map(|s| s.nexus.id);
                     let nexuses = match victims {
                         AbortScope::All => None,
@@ -534,16 +534,16 @@ impl Target {
                 }
                 TaskStep::Persist => {
                     r.busy = true;
-                    let bytes = self.units[r.unit].lu.durable_state();
+                    let bytes = self.luns[r.lun].lu.durable_state();
                     let at = self.now + Duration::from_micros(100 + self.random.below(3000));
                     // Files are written one at a time, as by the daemon's writer.
                     let at = self.persisting.iter().map(|p| p.at).max().unwrap_or(at).max(at);
-                    let unit = r.unit;
-                    return self.persisting.push(PendingStateWrite { at, key, unit, bytes });
+                    let unit = r.lun;
+                    return self.persisting.push(PendingStateWrite { at, key, lun: unit, bytes });
                 }
                 TaskStep::Confirm => return self.drive(key, TaskInput::Woken),
                 TaskStep::Wait => return,
-                TaskStep::Pause(at) => return self.pauses.push((at, key)),
+                TaskStep::Pause(at) => return self.paused_tasks.push((at, key)),
                 TaskStep::Reply(reply) => {
                     if let Some(id) = r.id.take() {
                         self.deliver(key, id, reply);
@@ -578,16 +578,17 @@ impl Target {
         let session = match self.mutation {
             Some(Mutation::DropUnitAttention) if attention => Some(r.session),
             Some(Mutation::SkipReservations) if conflict => {
-                let next = self.sessions.keys().copied().find(|&s| s > r.tried);
-                r.tried = next.unwrap_or(r.tried);
+                let next = self.sessions.keys().copied().find(|&s| s > r.last_tried_session);
+                r.last_tried_session = next.unwrap_or(r.last_tried_session);
                 next
             }
             _ => None,
         };
-        let unit = r.unit;
-        let nexus_lun = session.and_then(|s| self.sessions.get_mut(&s)).and_then(|s| s.places.get_mut(unit));
+        let unit = r.lun;
+        let nexus_lun =
+            session.and_then(|s| self.sessions.get_mut(&s)).and_then(|s| s.nexus_luns.get_mut(unit));
         let Some(nexus_lun) = nexus_lun else { return false };
-        r.task = Task::new(nexus_lun, command, &AllLuns(&self.units));
+        r.task = Task::new(nexus_lun, command, &AllLuns(&self.luns));
         true
     }
 
@@ -631,7 +632,7 @@ impl Target {
             || (self.mutation == Some(Mutation::AckFlushEarly) && request.op == Op::Flush);
         if early {
             request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, u64::MAX);
-            self.units[unit].channel.submit(request);
+            self.luns[unit].channel.submit(request);
             let bufs = block::Bufs::new();
             return self.drive(key, TaskInput::Io { result: Ok(()), bufs, extents: Vec::new() });
         }
@@ -639,7 +640,7 @@ impl Target {
             r.busy = true;
         }
         request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, key);
-        self.units[unit].channel.submit(request);
+        self.luns[unit].channel.submit(request);
     }
 
     fn request_done(&mut self, key: u64, mut request: Request) {
@@ -688,7 +689,7 @@ impl Target {
 impl Drop for Target {
     /// Discards the I/O in flight without completing it.
     fn drop(&mut self) {
-        self.units.clear();
+        self.luns.clear();
         self.context.completions.abandon();
     }
 }

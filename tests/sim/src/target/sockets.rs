@@ -41,9 +41,9 @@ impl Target {
         }
         let n = partial_io::fill(&mut batch, &mut c.inbox, &mut self.random);
         c.rearm = true;
-        trace.note(self.now, "rx", &[link.0, n as u64]);
-        machine!(self, rx_put, id, batch, n);
-        self.look_at(id);
+        trace.record(self.now, "rx", &[link.0, n as u64]);
+        machine!(self, rx_store, id, batch, n);
+        self.process_received(id);
         true
     }
 
@@ -59,7 +59,7 @@ impl Target {
             c.sending = batch;
         }
         let Some(c) = self.conns.get_mut(&link) else { return true };
-        let capacity = net.room(link, LinkSide::Callee);
+        let capacity = net.send_capacity(link, LinkSide::Callee);
         if capacity == 0 {
             return false;
         }
@@ -70,7 +70,7 @@ impl Target {
             net.send(self.now, link, LinkSide::Callee, &bytes);
         }
         c.transmit = true;
-        trace.note(self.now, "tx", &[link.0, n as u64]);
+        trace.record(self.now, "tx", &[link.0, n as u64]);
         machine!(self, tx_done, id, batch, n);
         true
     }

@@ -13,16 +13,16 @@ impl Target {
         };
         let whole = matches!(function, TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset);
         let units: Vec<usize> = if whole {
-            (0..self.units.len()).collect()
+            (0..self.luns.len()).collect()
         } else {
             let n = iscsi::lun::decode(lun).map_or(usize::MAX, |n| n as usize);
-            (0..self.units.len()).filter(|&u| u == n).collect()
+            (0..self.luns.len()).filter(|&u| u == n).collect()
         };
         if units.is_empty() {
             return machine!(self, tmf_done, tmf, TmfResponse::LunDoesNotExist);
         }
         for &u in &units {
-            let lu = &self.units[u].lu;
+            let lu = &self.luns[u].lu;
             match function {
                 TmfFunction::AbortTaskSet => {}
                 TmfFunction::ClearTaskSet => lu.tasks_cleared(by, &AbortScope::All),
@@ -62,10 +62,10 @@ impl Target {
                 machine!(self, close_session, session, CloseMode::DropNow);
             }
         }
-        self.part_done(job);
+        self.complete_job_part(job);
     }
 
-    pub(super) fn part_done(&mut self, job: u64) {
+    pub(super) fn complete_job_part(&mut self, job: u64) {
         let Some(j) = self.jobs.get_mut(&job) else { return };
         j.open -= 1;
         if j.open > 0 {

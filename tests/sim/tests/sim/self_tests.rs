@@ -1,7 +1,7 @@
 //! Tests of the simulator itself: seeds pass and replay, and each mutation of the target and of the host is detected.
 
 use plinth_sim::cluster::ScheduledFault;
-use plinth_sim::run::{AnyMutation, AnyScenario, first_failure, one, scheduled};
+use plinth_sim::run::{AnyMutation, AnyScenario, first_failure, run_seed, scheduled};
 use plinth_sim::shrink::shrink;
 use plinth_sim::{cluster, host, target};
 
@@ -42,7 +42,7 @@ fn some_seeds_of_every_scenario_pass() {
 #[test]
 fn a_seed_replays_exactly_and_another_does_not() {
     for scenario in AnyScenario::all() {
-        let run = |seed| one(scenario, seed, None, false).unwrap();
+        let run = |seed| run_seed(scenario, seed, None, false).unwrap();
         assert_eq!(run(7), run(7), "{}", scenario.name());
         assert_ne!(run(7).hash, run(8).hash, "{}", scenario.name());
     }
@@ -57,7 +57,7 @@ fn a_failing_seed_replays_exactly() {
     for (name, mutation) in cases {
         let plan = AnyScenario::by_name(name).unwrap();
         let first = first_failure(plan, 0..SEEDS, Some(mutation)).unwrap();
-        let again = one(plan, first.seed, Some(mutation), false).unwrap_err();
+        let again = run_seed(plan, first.seed, Some(mutation), false).unwrap_err();
         assert_eq!(first, again);
     }
 }
@@ -68,7 +68,7 @@ fn a_failing_schedule_shrinks_and_replays() {
     let mutation = Some(AnyMutation::Cluster(cluster::Mutation::TimeoutIsSuccess));
     let failed = first_failure(plan, 0..SEEDS, mutation).unwrap();
     let small = shrink(plan, mutation, &failed).unwrap();
-    let descriptions: Vec<String> = small.schedule.0.iter().map(ScheduledFault::words).collect();
+    let descriptions: Vec<String> = small.schedule.0.iter().map(ScheduledFault::describe).collect();
     let left = descriptions.len();
     // The failure needs a hung fence device and a fault that separates a node from the others.
     assert!((2..=6).contains(&left) && left < small.before, "{descriptions:?}");
@@ -79,7 +79,7 @@ fn a_failing_schedule_shrinks_and_replays() {
 
 /// Asserts that some seed detects `mutation` with a failure that contains `expected`. With other seeds, another check may trigger
 /// first.
-fn is_found(name: &str, mutation: AnyMutation, expected: &str) {
+fn assert_detected(name: &str, mutation: AnyMutation, expected: &str) {
     let scenario = AnyScenario::by_name(name).expect("the scenario exists");
     let mut first = 0;
     while let Some(failed) = first_failure(scenario, first..SEEDS, Some(mutation)) {
@@ -112,7 +112,7 @@ macro_rules! mutations {
         $(
             #[test]
             fn $test() {
-                is_found($scenario, wrong!($side $mutation), $says);
+                assert_detected($scenario, wrong!($side $mutation), $says);
             }
         )*
 
@@ -141,11 +141,11 @@ mutations! {
     data_of_another_read: target WrongBuffer in "calm" says "holds";
     buffers_that_leak: target LeakBuffers in "calm" says "bytes of buffers";
     wake_ups_that_are_lost: target LoseWakeup in "calm" says "did not finish";
-    masters_that_hear_nobody: lvs DeafMaster in "lvs" says "2 masters";
-    heals_without_an_announcement: lvs SilentHeal in "lvs" says "the clients still send to";
+    masters_that_hear_nobody: lvs MasterIgnoresAdverts in "lvs" says "2 masters";
+    heals_without_an_announcement: lvs NoAnnounceAfterHeal in "lvs" says "the clients still send to";
     weight_0_that_gets_connections: lvs WeightAtLeastOne in "lvs" says "which has weight 0";
     connections_that_are_not_told: lvs DropSync in "lvs" says "is master, but has None";
-    addresses_that_are_taken_early: lvs TakeEarly in "lvs" says "is master, but has None";
+    addresses_that_are_taken_early: lvs TakeOverEarly in "lvs" says "is master, but has None";
     fua_that_a_host_drops: host DropFua in "host-calm" says "stable storage: block";
     flushes_that_a_host_drops: host SkipFlush in "host-calm" says "stable storage: block";
     units_that_are_taken_for_one: host JoinAll in "host-calm" says "holds";
@@ -157,7 +157,7 @@ mutations! {
     quorum_that_is_forced: cluster ForceQuorum in "cluster-everything" says "two quorate partitions";
     nodes_that_forget_what_they_stored: cluster ForgetStored in "cluster-everything" says "a view of epoch";
     devices_that_do_not_answer: cluster TimeoutIsSuccess in "cluster-everything" says "still writes";
-    two_nodes_that_shoot_at_once: cluster ShootAtOnce in "cluster-two" says "powered each other off";
+    two_nodes_that_shoot_at_once: cluster FenceWithoutDelay in "cluster-two" says "powered each other off";
     state_that_is_not_given_up: cluster KeepState in "cluster-two" says "still writes";
     messages_out_of_order: cluster SwapMessages in "cluster-calm" says "was next";
     messages_that_are_lost: cluster LoseMessage in "cluster-calm" says "was next";
@@ -165,23 +165,23 @@ mutations! {
     files_that_are_written_too_early: cluster WriteEarly in "cluster-everything" says "was refused";
     writes_that_come_after_their_fence: cluster SkipDrain in "cluster-partitions" says "reached stable storage";
     votes_that_stay_where_a_node_left: cluster KeepVotes in "cluster-leavers" says "left permanently";
-    switches_that_do_nothing: cluster FalseSwitch in "cluster-alone" says "still writes";
+    switches_that_do_nothing: cluster FalsePowerOff in "cluster-alone" says "still writes";
     machines_that_refuse_for_a_node_that_is_there: cluster RefuseForPaused in "cluster-ended" says "was taken over from";
-    members_that_act_too_long: cluster ActLate in "cluster-everything" says "was taken over from";
+    members_that_act_too_long: cluster ActWithoutLease in "cluster-everything" says "was taken over from";
     a_quorum_device_that_is_kept_too_long: cluster LongLease in "cluster-disk" says "hold the quorum device";
-    old_slots_that_count: cluster OldSlots in "cluster-last" says "as alive on the quorum disk";
+    old_slots_that_count: cluster StaleSlotsLookFresh in "cluster-last" says "as alive on the quorum disk";
     storage_that_is_too_slow: cluster SlowStorage in "cluster-budget" says "other nodes have not resumed";
-    answers_of_a_node_that_may_not_act: cluster AnswerLate in "cluster-replica" says "do not see a single disk";
+    answers_of_a_node_that_may_not_act: cluster CompleteWithoutLease in "cluster-replica" says "do not see a single disk";
     primaries_that_do_not_give_up: cluster KeepPrimary in "cluster-replica" says "refused each other";
     replicas_that_lose_writes: cluster LoseCopy in "cluster-replica" says "the disks differ";
-    replicas_that_are_not_told: cluster LoseWord in "cluster-replica" says "are not both primary";
+    replicas_that_are_not_told: cluster LoseFenceVerdict in "cluster-replica" says "are not both primary";
     locks_that_a_new_master_does_not_hear_of: cluster HideLock in "cluster-volumes" says "which has a valid lease, holds";
     locks_that_are_free_too_early: cluster FreeEarly in "cluster-volumes" says "which is not fenced, holds";
     value_blocks_that_are_lost: cluster LoseValue in "cluster-volumes" says "was written last";
     requests_that_end_twice: cluster AnswerTwice in "cluster-volumes" says "request";
     locks_that_stay: cluster LoseUnlock in "cluster-volumes" says "are still waiting";
     groups_that_are_changed_as_they_were: cluster KeepGroup in "cluster-volumes" says "seqno";
-    texts_that_count_before_they_are_there: cluster CommitAtOnce in "cluster-volumes" says "a metadata scan found";
+    texts_that_count_before_they_are_there: cluster CommitUnordered in "cluster-volumes" says "a metadata scan found";
     texts_that_are_written_without_a_lock: cluster WriteUnlocked in "cluster-volumes" says "without its lock";
     users_who_do_not_wait_for_a_change: cluster SkipSuspend in "cluster-volumes" says "wrote data of";
     volumes_that_are_active_twice: cluster ActivateBusy in "cluster-volumes" says "that is active on";

@@ -52,11 +52,11 @@ pub struct ReportField {
     /// The minimum column width.
     pub width: usize,
     /// Whether the column is right-aligned, as numbers are.
-    pub is_right: bool,
+    pub is_right_aligned: bool,
     /// The type of object that the field describes.
-    pub about: ObjectType,
+    pub object_type: ObjectType,
     /// The help text.
-    pub words: &'static str,
+    pub help: &'static str,
     /// Computes the field's value for a row.
     pub value: fn(&ReportRow<'_>) -> FieldValue,
 }
@@ -67,9 +67,9 @@ macro_rules! fields {
             name: $name,
             heading: $heading,
             width: $width,
-            is_right: $right == '>',
-            about: $about,
-            words: $words,
+            is_right_aligned: $right == '>',
+            object_type: $about,
+            help: $words,
             value: $value,
         }),*];
     };

@@ -6,12 +6,12 @@ use clvm_metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 
 use super::field::ObjectType::Lv;
 use super::relations::{
-    self, ancestors, descendants, layout, modules, origin, part_of, pool, pool_of, roles,
+    self, ancestors, descendants, layout, modules, origin, parent_and_role, pool, pool_of, roles,
 };
 use crate::daemon::DaemonState;
 use crate::report::row::ReportRow;
 use crate::report::value::FieldValue::{
-    self, Blank, Is, List, Named, Number, Percent, Size, Text, Time, Word,
+    self, Blank, Is, List, LvName, NamedNumber, Number, Percent, Size, Text, Time,
 };
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
@@ -19,13 +19,14 @@ fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
 }
 
 /// Returns the name of a related LV, in brackets if that LV is hidden.
-fn named(row: &ReportRow<'_>, other: Option<&LogicalVolume>) -> FieldValue {
-    let shown = |lv: &LogicalVolume| row.view.map(|view| Named(view.shown(&lv.name), lv.name.clone()));
+fn lv_display_name(row: &ReportRow<'_>, other: Option<&LogicalVolume>) -> FieldValue {
+    let shown =
+        |lv: &LogicalVolume| row.view.map(|view| LvName(view.display_name(&lv.name), lv.name.clone()));
     other.and_then(shown).unwrap_or(Blank)
 }
 
 /// Returns the name of a related LV, without brackets.
-fn plain(other: Option<&LogicalVolume>) -> FieldValue {
+fn lv_bare_name(other: Option<&LogicalVolume>) -> FieldValue {
     FieldValue::text(other.map(|lv| &lv.name))
 }
 
@@ -40,22 +41,23 @@ fn other<'v>(
     find(row.group()?, row.lv()?)
 }
 
-fn words(
+fn string_list_field(
     row: &ReportRow<'_>,
     words: impl Fn(&clvm_metadata::VolumeGroup, &LogicalVolume) -> Vec<String>,
 ) -> FieldValue {
-    row.group().zip(row.lv()).map_or(Blank, |(group, lv)| List(words(group, lv), ','))
+    row.group().zip(row.lv()).map_or(Blank, |(group, lv)| List(string_list_field(group, lv), ','))
 }
 
 fn active<'v>(row: &ReportRow<'v>) -> Option<&'v ActiveVolume> {
-    row.world.states.active(row.lv()?)
+    row.inventory.states.active(row.lv()?)
 }
 
 /// Whether the LV is active, or `None` if that is unknown.
 fn is_active(row: &ReportRow<'_>) -> Option<bool> {
     let (group, lv) = row.group().zip(row.lv())?;
-    let is_known = !matches!(row.world.states.daemon, DaemonState::NotQueried | DaemonState::Silent(_));
-    is_known.then(|| row.world.states.is_active(group, lv))
+    let is_known =
+        !matches!(row.inventory.states.daemon, DaemonState::NotQueried | DaemonState::Unresponsive(_));
+    is_known.then(|| row.inventory.states.is_active(group, lv))
 }
 
 /// Whether the LV is active here in a mode that excludes other nodes.
@@ -83,13 +85,13 @@ fn percent(row: &ReportRow<'_>, percent: impl Fn(&ActiveVolume) -> Option<u32>) 
 
 fn attributes(row: &ReportRow<'_>) -> Option<String> {
     let (view, lv) = row.view.zip(row.lv())?;
-    Some(view.attributes.lv(lv, row.world.states.state(view.group, lv)))
+    Some(view.attributes.lv(lv, row.inventory.states.state(view.group, lv)))
 }
 
 /// Returns the source PV of a pvmove.
 fn pvmove_source<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_metadata::vg::PhysicalVolume> {
     let lv = row.lv().filter(|lv| lv.flags.has(&Flags::PVMOVE))?;
-    match lv.segments.first()?.parts().first()? {
+    match lv.segments.first()?.areas().first()? {
         SegmentArea::Pv { pv, .. } => row.group()?.pvs.get(*pv),
         SegmentArea::Lv { .. } => None,
     }
@@ -147,8 +149,8 @@ fn health(row: &ReportRow<'_>) -> FieldValue {
 
 fn read_ahead(row: &ReportRow<'_>) -> FieldValue {
     match row.lv().map(|lv| lv.read_ahead) {
-        Some(None) => Word("auto", -1),
-        Some(Some(-1)) => Word("none", 0),
+        Some(None) => NamedNumber("auto", -1),
+        Some(Some(-1)) => NamedNumber("none", 0),
         Some(Some(sectors)) => Size(sectors.unsigned_abs()),
         None => Size(0),
     }
@@ -156,22 +158,22 @@ fn read_ahead(row: &ReportRow<'_>) -> FieldValue {
 
 super::field::fields! { Lv;
     "lv_uuid" "LV UUID" 38 '<' "Unique identifier" |r| uuid(r.lv());
-    "lv_name" "LV" 4 '<' "Name, in brackets if the LV is part of another LV" |r| named(r, r.lv());
+    "lv_name" "LV" 4 '<' "Name, in brackets if the LV is part of another LV" |r| lv_display_name(r, r.lv());
     "lv_full_name" "LV" 0 '<' "Full name, as VG/LV" |r| path(r, "", false);
     "lv_path" "Path" 0 '<' "Device path; blank if the LV is part of another LV"
         |r| if is_visible(r) && r.lv().and_then(pool).is_none() { path(r, "/dev/", false) } else { Blank };
     "lv_dm_path" "DMPath" 0 '<' "Device-mapper path" |r| path(r, "/dev/mapper/", true);
-    "lv_parent" "Parent" 0 '<' "LV that this LV is part of" |r| plain(other(r, |group, lv| part_of(group, lv).map(|(parent, _)| parent)));
+    "lv_parent" "Parent" 0 '<' "LV that this LV is part of" |r| lv_bare_name(other(r, |group, lv| parent_and_role(group, lv).map(|(parent, _)| parent)));
     "lv_layout" "Layout" 10 '<' "Layout of the LV" |r| r.lv().map_or(Text("unknown".into()), |lv| List(layout(lv), ','));
     "lv_role" "Role" 10 '<' "Role of the LV in relation to other LVs" |r| {
         let is_visible = is_visible(r);
-        words(r, move |group, lv| roles(group, lv, is_visible))
+        string_list_field(r, move |group, lv| roles(group, lv, is_visible))
     };
     "lv_initial_image_sync" "InitImgSync" 10 '>' "Whether the images are synced when the LV is created"
         |r| Is(Some(is_raid_or_mirror(r) && r.lv().is_some_and(|lv| !lv.flags.has(&Flags::NOTSYNCED))), "initial image sync");
     "lv_image_synced" "ImgSynced" 10 '>' "Whether the image is in sync" |r| {
-        let image = other(r, |group, lv| part_of(group, lv).filter(|(_, part)| part[1] == "image").map(|(parent, _)| parent));
-        let is_synced = |parent| r.world.states.active(parent).is_some_and(|active| active.sync == Some(10_000));
+        let image = other(r, |group, lv| parent_and_role(group, lv).filter(|(_, part)| part[1] == "image").map(|(parent, _)| parent));
+        let is_synced = |parent| r.inventory.states.active(parent).is_some_and(|active| active.sync == Some(10_000));
         Is(Some(image.is_some_and(is_synced)), "image synced")
     };
     "lv_merging" "Merging" 10 '>' "Whether a snapshot is being merged into its origin"
@@ -204,16 +206,16 @@ super::field::fields! { Lv;
     "lv_size" "LSize" 0 '>' "Size of the LV" |r| if r.lv.is_none() { Size(0) } else { size(r, r.lv()) };
     "lv_metadata_size" "MSize" 0 '>' "Size of a thin pool's metadata" |r| size(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
     "seg_count" "#Seg" 0 '>' "Number of segments" |r| Number(r.lv().map_or(0, |lv| lv.segments.len() as i64));
-    "origin" "Origin" 0 '<' "Origin of a snapshot" |r| named(r, other(r, origin));
+    "origin" "Origin" 0 '<' "Origin of a snapshot" |r| lv_display_name(r, other(r, origin));
     "origin_uuid" "Origin UUID" 38 '<' "UUID of the origin" |r| uuid(other(r, origin));
     "origin_size" "OSize" 0 '>' "Size of the origin" |r| {
         let is_thick = |group: &clvm_metadata::VolumeGroup, lv: &LogicalVolume| clvm_volume::snapshot::has_snapshots(group, &lv.name);
         size(r, other(r, |group, lv| origin(group, lv).filter(|_| relations::thin(lv).is_none()).or(is_thick(group, lv).then_some(lv))))
     };
-    "lv_ancestors" "Ancestors" 0 '<' "Origin of the LV, its origin, and so on" |r| words(r, ancestors);
-    "lv_full_ancestors" "FAncestors" 0 '<' "Same as lv_ancestors" |r| words(r, ancestors);
-    "lv_descendants" "Descendants" 0 '<' "Snapshots of the LV, their snapshots, and so on" |r| words(r, descendants);
-    "lv_full_descendants" "FDescendants" 0 '<' "Same as lv_descendants" |r| words(r, descendants);
+    "lv_ancestors" "Ancestors" 0 '<' "Origin of the LV, its origin, and so on" |r| string_list_field(r, ancestors);
+    "lv_full_ancestors" "FAncestors" 0 '<' "Same as lv_ancestors" |r| string_list_field(r, ancestors);
+    "lv_descendants" "Descendants" 0 '<' "Snapshots of the LV, their snapshots, and so on" |r| string_list_field(r, descendants);
+    "lv_full_descendants" "FDescendants" 0 '<' "Same as lv_descendants" |r| string_list_field(r, descendants);
     "raid_mismatch_count" "Mismatches" 0 '<' "" |_| Blank;
     "raid_sync_action" "SyncAction" 0 '<' "" |_| Blank;
     "raid_write_behind" "WBehind" 0 '<' "" |_| Blank;
@@ -227,13 +229,13 @@ super::field::fields! { Lv;
     "move_pv_uuid" "Move UUID" 38 '<' "UUID of the source PV of a pvmove" |r| FieldValue::text(pvmove_source(r).map(|pv| pv.uuid));
     "convert_lv" "Convert" 0 '<' "" |_| Blank;
     "convert_lv_uuid" "Convert UUID" 38 '<' "" |_| Blank;
-    "mirror_log" "Log" 0 '<' "LV that holds a mirror's log" |r| named(r, mirror_log(r));
+    "mirror_log" "Log" 0 '<' "LV that holds a mirror's log" |r| lv_display_name(r, mirror_log(r));
     "mirror_log_uuid" "Log UUID" 38 '<' "UUID of the mirror log LV" |r| uuid(mirror_log(r));
-    "data_lv" "Data" 0 '<' "LV that holds a thin pool's data" |r| named(r, other(r, |group, lv| group.lv(&pool(lv)?.data)));
+    "data_lv" "Data" 0 '<' "LV that holds a thin pool's data" |r| lv_display_name(r, other(r, |group, lv| group.lv(&pool(lv)?.data)));
     "data_lv_uuid" "Data UUID" 38 '<' "UUID of the data LV" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.data)));
-    "metadata_lv" "Meta" 0 '<' "LV that holds a thin pool's metadata" |r| named(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
+    "metadata_lv" "Meta" 0 '<' "LV that holds a thin pool's metadata" |r| lv_display_name(r, other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
     "metadata_lv_uuid" "Meta UUID" 38 '<' "UUID of the metadata LV" |r| uuid(other(r, |group, lv| group.lv(&pool(lv)?.metadata)));
-    "pool_lv" "Pool" 0 '<' "Pool of a thin volume" |r| named(r, other(r, pool_of));
+    "pool_lv" "Pool" 0 '<' "Pool of a thin volume" |r| lv_display_name(r, other(r, pool_of));
     "pool_lv_uuid" "Pool UUID" 38 '<' "UUID of the pool" |r| uuid(other(r, pool_of));
     "lv_tags" "LV Tags" 0 '<' "Tags of the LV" |r| FieldValue::sorted(r.lv().map_or_else(Vec::new, |lv| lv.tags.clone()));
     "lv_profile" "LProfile" 0 '<' "Configuration profile of the LV" |r| FieldValue::text(r.lv().and_then(|lv| lv.profile.as_ref()));
@@ -242,7 +244,7 @@ super::field::fields! { Lv;
     "lv_time_removed" "RTime" 26 '<' "" |_| Blank;
     "lv_host" "Host" 10 '<' "Host on which the LV was created"
         |r| FieldValue::text(r.lv().and_then(|lv| lv.created.as_ref()).map(|(_, host)| host));
-    "lv_modules" "Modules" 0 '<' "Device-mapper modules that the LV would require" |r| words(r, modules);
+    "lv_modules" "Modules" 0 '<' "Device-mapper modules that the LV would require" |r| string_list_field(r, modules);
     "lv_historical" "Historical" 0 '<' "" |_| Blank;
     "writecache_block_size" "WCacheBlkSize" 0 '>' "" |_| Number(-1);
     "lv_kernel_major" "KMaj" 0 '>' "" |_| Number(-1);
@@ -258,7 +260,7 @@ super::field::fields! { Lv;
     "lv_inactive_table" "InactiveTable" 20 '>' "Whether the LV has an inactive table"
         |r| active_only_flag(r, "inactive table present", |_| false);
     "lv_device_open" "DevOpen" 10 '>' "Whether the device is open" |r| {
-        let open = r.group().zip(r.lv()).filter(|_| active(r).is_some()).map(|(group, lv)| r.world.states.is_open(group, lv));
+        let open = r.group().zip(r.lv()).filter(|_| active(r).is_some()).map(|(group, lv)| r.inventory.states.is_open(group, lv));
         Is(open, "open")
     };
     "data_percent" "Data%" 6 '>' "Percentage used of a snapshot or thin pool, or allocated of a thin volume"

@@ -14,11 +14,11 @@ use crate::report::row::ReportRow;
 use crate::report::value::FieldValue::{self, Blank, Is, Number, Size, Text};
 
 fn label<'v>(row: &ReportRow<'v>) -> Option<&'v Label> {
-    row.found().map(|found| &found.label)
+    row.scanned_pv().map(|found| &found.label)
 }
 
 fn areas<'v>(row: &ReportRow<'v>) -> &'v [FoundArea] {
-    row.found().map_or(&[], |found| &found.areas)
+    row.scanned_pv().map_or(&[], |found| &found.areas)
 }
 
 fn flag(row: &ReportRow<'_>, flag: &Flags, word: &'static str) -> FieldValue {
@@ -31,7 +31,7 @@ fn extents(row: &ReportRow<'_>, extents: impl Fn(&crate::inventory::VgView<'_>, 
 
 /// Returns the size of the device in sectors.
 fn device_sectors(row: &ReportRow<'_>) -> u64 {
-    let device = row.device.and_then(|at| row.world.looked.devices.get(at));
+    let device = row.device.and_then(|at| row.inventory.scan.devices.get(at));
     device.map_or(0, |device| device.size_bytes() / 512)
 }
 
@@ -48,7 +48,7 @@ fn sectors(
 }
 
 fn number(row: &ReportRow<'_>, number: impl Fn(u64) -> u32) -> FieldValue {
-    let path = row.device.and_then(|at| row.world.looked.devices.get(at)).map(|device| device.name());
+    let path = row.device.and_then(|at| row.inventory.scan.devices.get(at)).map(|device| device.name());
     let device = path.and_then(|path| fs::metadata(path).ok()).map(|known| known.rdev());
     // A missing device or a regular file has no device number.
     FieldValue::text(Some(device.map_or(0, number)))
@@ -60,7 +60,7 @@ super::field::fields! { Pv;
     "dev_size" "DevSize" 0 '>' "Size of the underlying device" |r| Size(device_sectors(r));
     "pv_name" "PV" 10 '<' "Device name" |r| match (r.pv(), r.device) {
         (Some(pv), _) => Text(pv.device.clone()),
-        (None, at) => FieldValue::text(at.and_then(|at| r.world.looked.devices.get(at)).map(|device| device.name())),
+        (None, at) => FieldValue::text(at.and_then(|at| r.inventory.scan.devices.get(at)).map(|device| device.name())),
     };
     "pv_major" "Maj" 0 '<' "Major device number" |r| number(r, rustix::fs::major);
     "pv_minor" "Min" 0 '<' "Minor device number" |r| number(r, rustix::fs::minor);
@@ -107,7 +107,7 @@ fn bootloader(row: &ReportRow<'_>, part: impl Fn(&clvm_metadata::label::Area) ->
     let areas = label(row)
         .and_then(|label| label.extension.as_ref())
         .map_or(&[][..], |extension| &extension.bootloader);
-    match row.found() {
+    match row.scanned_pv() {
         None if row.pv.is_none() => Blank,
         _ => Size(areas.first().map_or(0, part) / 512),
     }

@@ -73,7 +73,7 @@ pub fn descendants(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
 }
 
 /// Returns the parent of a sub-LV and its role there: `image` or `metadata` in a raid, `data` or `metadata` in a pool.
-pub fn part_of<'g>(
+pub fn parent_and_role<'g>(
     group: &'g VolumeGroup,
     lv: &LogicalVolume,
 ) -> Option<(&'g LogicalVolume, [&'static str; 2])> {
@@ -93,7 +93,7 @@ pub fn part_of<'g>(
 /// `lv_role`
 pub fn roles(group: &VolumeGroup, lv: &LogicalVolume, is_visible: bool) -> Vec<String> {
     let mut roles = vec![if is_visible && pool(lv).is_none() { "public" } else { "private" }];
-    if let Some((_, part)) = part_of(group, lv) {
+    if let Some((_, part)) = parent_and_role(group, lv) {
         roles.extend(part);
     }
     if lv.flags.has(&Flags::PVMOVE) {
@@ -131,7 +131,7 @@ pub fn layout(lv: &LogicalVolume) -> Vec<String> {
 pub fn modules(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     let mut names: Vec<&str> = Vec::new();
     for segment in &lv.segments {
-        let lies_on_move = segment.parts().iter().any(|part| {
+        let lies_on_move = segment.areas().iter().any(|part| {
             matches!(part, SegmentArea::Lv { name, .. } if group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::PVMOVE)))
         });
         match segment.descriptor().modules {

@@ -9,7 +9,7 @@ use crate::report::row::ReportRow;
 use crate::report::value::FieldValue::{self, Blank, Is, List, Number, Size, Text};
 
 /// Returns the areas that a segment maps to: for each, the name, whether it is an LV, the first extent and the extent count.
-fn places(row: &ReportRow<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
+fn segment_areas(row: &ReportRow<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
     let (Some(group), Some(segment)) = (row.group(), row.segment()) else { return Vec::new() };
     let lv = |name: &str| {
         (name.to_owned(), true, 0, group.lv(name).map_or(0, clvm_metadata::LogicalVolume::extents))
@@ -29,29 +29,29 @@ fn places(row: &ReportRow<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32
             let one = |part: &SegmentArea| match part {
                 SegmentArea::Pv { pv, extent } => {
                     let name = group.pvs.get(*pv).map_or("[unknown]", |pv| &pv.device);
-                    (name.to_owned(), false, *extent, segment.part_extents())
+                    (name.to_owned(), false, *extent, segment.area_extents())
                 }
-                SegmentArea::Lv { name, extent } => (name.clone(), true, *extent, segment.part_extents()),
+                SegmentArea::Lv { name, extent } => (name.clone(), true, *extent, segment.area_extents()),
             };
-            segment.parts().iter().map(one).collect()
+            segment.areas().iter().map(one).collect()
         }
     }
 }
 
 fn devices(row: &ReportRow<'_>, is_metadata: bool) -> FieldValue {
     let shown = |(name, _, start, _): (String, bool, u32, u32)| format!("{name}({start})");
-    List(places(row, is_metadata).into_iter().map(shown).collect(), ',')
+    List(segment_areas(row, is_metadata).into_iter().map(shown).collect(), ',')
 }
 
 fn ranges(row: &ReportRow<'_>, is_metadata: bool, separator: char) -> FieldValue {
     let shown = |(name, is_lv, start, count): (String, bool, u32, u32)| {
         let name = match row.view {
-            Some(view) if is_lv && separator == ',' => view.shown(&name),
+            Some(view) if is_lv && separator == ',' => view.display_name(&name),
             _ => name,
         };
         format!("{name}:{start}-{}", (start + count).saturating_sub(1))
     };
-    List(places(row, is_metadata).into_iter().map(shown).collect(), separator)
+    List(segment_areas(row, is_metadata).into_iter().map(shown).collect(), separator)
 }
 
 /// Returns the pool that the LV is, or the pool that contains it.
@@ -64,7 +64,7 @@ fn legs(segment: &Segment) -> usize {
     match &segment.kind {
         SegmentKind::Raid(raid) => raid.legs.len(),
         SegmentKind::ThinPool(_) => 1,
-        _ => segment.parts().len(),
+        _ => segment.areas().len(),
     }
 }
 

@@ -11,15 +11,15 @@ use crate::report::value::FieldValue::{self, Is, Number, Size, Text};
 
 /// Returns the free space for metadata in a metadata area, in sectors.
 pub fn free(area: &FoundArea) -> u64 {
-    let used = area.kept().map_or(0, |copy| copy.place.bytes);
+    let used = area.protected_text().map_or(0, |copy| copy.location.bytes);
     text_bytes_max(area.area.bytes).saturating_sub(used) / 512
 }
 
 /// Returns the metadata areas of a VG's PVs.
 fn areas<'v>(row: &ReportRow<'v>) -> Vec<&'v FoundArea> {
-    let looked = &row.world.looked;
+    let looked = &row.inventory.scan;
     let pvs = row.group().into_iter().flat_map(|group| &group.pvs);
-    let found = pvs.filter_map(|pv| looked.found.get(looked.place(pv.uuid)?)?.as_ref());
+    let found = pvs.filter_map(|pv| looked.pvs.get(looked.device_index(pv.uuid)?)?.as_ref());
     found.flat_map(|found| &found.areas).collect()
 }
 
@@ -84,7 +84,7 @@ super::field::fields! { Vg;
     "vg_mda_size" "VMdaSize" 9 '>' "Size of the smallest metadata area"
         |r| Size(areas(r).iter().map(|area| area.area.bytes / 512).min().unwrap_or(0));
     "vg_mda_copies" "#VMdaCps" 0 '>' "Target number of metadata areas in use" |r| match r.group().map_or(0, |g| g.metadata_copies) {
-        0 => FieldValue::Word("unmanaged", 0),
+        0 => FieldValue::NamedNumber("unmanaged", 0),
         copies => Number(copies.into()),
     };
 }

@@ -161,7 +161,7 @@ const SEGMENT_TYPES: &[SegmentType] = &[
 
 impl SegmentType {
     /// Returns the descriptor of the type with this name in the metadata.
-    pub fn named(name: &str) -> &'static SegmentType {
+    pub fn by_name(name: &str) -> &'static SegmentType {
         let matches = |known: &&SegmentType| {
             known.name.strip_suffix('*').map_or(known.name == name, |prefix| name.starts_with(prefix))
         };
@@ -183,10 +183,10 @@ mod tests {
     fn every_descriptor_is_reachable_and_creates_its_own_type() {
         for known in SEGMENT_TYPES {
             let name = known.name.replace('*', "x");
-            assert_eq!(SegmentType::named(&name).name, known.name);
+            assert_eq!(SegmentType::by_name(&name).name, known.name);
             assert_eq!((known.new_kind)(&name).fields().type_name(), name);
         }
-        assert_eq!(SegmentType::named("vdo").support, SegmentSupport::ReportOnly);
+        assert_eq!(SegmentType::by_name("vdo").support, SegmentSupport::ReportOnly);
     }
 
     #[test]

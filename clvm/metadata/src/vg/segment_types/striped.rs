@@ -51,7 +51,7 @@ impl SegmentFields for Striped {
     fn write(&self, out: &mut TextPrinter<'_>, _: u32) {
         out.number("stripe_count", self.stripes.len() as u64);
         if self.stripes.len() == 1 {
-            out.remark(|_| "linear".to_owned());
+            out.trailing_comment(|_| "linear".to_owned());
         } else {
             out.number("stripe_size", self.stripe_size);
             out.push_size_comment(self.stripe_size.into());

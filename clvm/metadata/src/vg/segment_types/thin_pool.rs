@@ -128,12 +128,12 @@ impl SegmentFields for ThinPool {
             if number == 0 {
                 out.space();
             }
-            out.begin(&format!("message{}", number + 1), &[]);
+            out.begin_section(&format!("message{}", number + 1), &[]);
             match message {
                 ThinMessage::Create(name) => out.text("create", name),
                 ThinMessage::Delete(device) => out.number("delete", *device),
             }
-            out.end();
+            out.end_section();
         }
     }
 
@@ -163,14 +163,14 @@ fn read_message(reader: &mut TextReader<'_>, name: &str) -> ReadResult<ThinMessa
     let mut message = None;
     loop {
         match fields.next()? {
-            ParseEvent::End => break,
+            ParseEvent::SectionEnd => break,
             ParseEvent::Field(key, item) if key == "create" => {
                 message = Some(ThinMessage::Create(fields.text(&key, item)?));
             }
             ParseEvent::Field(key, item) if key == "delete" => {
                 message = Some(ThinMessage::Delete(fields.number(&key, &item)?));
             }
-            ParseEvent::Field(key, _) | ParseEvent::Begin(key) => {
+            ParseEvent::Field(key, _) | ParseEvent::SectionStart(key) => {
                 return Err(fields.error(format_args!("unknown thin pool message {key}")));
             }
         }

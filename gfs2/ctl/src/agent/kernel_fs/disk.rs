@@ -21,9 +21,10 @@ const RECORD_DIRECTORY: &str = "/run/plinth/agents/disks.1";
 
 #[derive(Serialize, Deserialize)]
 pub struct MountedDisk {
-    /// `directory` and `given` are the two parameters that identify the resource.
+    /// `directory` and `configured_device` are the two parameters that identify the resource.
     directory: PathBuf,
-    given: String,
+    #[serde(rename = "given")]
+    configured_device: String,
     device: PathBuf,
     pub number: DeviceNumber,
     /// The kernel's `diskseq`, which distinguishes the disk from a later one with the same device number.
@@ -49,7 +50,7 @@ fn records(p: &Parameters, t: &Terminal<'_>) -> Vec<(PathBuf, MountedDisk)> {
     let all = files.filter_map(|file| {
         Some((file.clone(), serde_json::from_slice::<MountedDisk>(&fs::read(file).ok()?).ok()?))
     });
-    all.filter(|(_, disk)| disk.directory == p.directory && disk.given == p.device).collect()
+    all.filter(|(_, disk)| disk.directory == p.directory && disk.configured_device == p.device).collect()
 }
 
 impl MountedDisk {
@@ -57,12 +58,20 @@ impl MountedDisk {
     pub fn of(entry: &MountEntry, p: &Parameters) -> Option<MountedDisk> {
         let number = number_of(&entry.source).filter(|number| is_on(entry, *number))?;
         let (directory, given, device) = (p.directory.clone(), p.device.clone(), entry.source.clone());
-        MountedDisk { directory, given, device, number, sequence: sequence(number), _open: None }.opened()
+        MountedDisk {
+            directory,
+            configured_device: given,
+            device,
+            number,
+            sequence: sequence(number),
+            _open: None,
+        }
+        .opened()
     }
 
     /// The resource's recorded disk, if it is still in use.
-    pub fn held(p: &Parameters, t: &Terminal<'_>) -> Option<MountedDisk> {
-        records(p, t).into_iter().filter_map(|(_, disk)| disk.opened()).find(MountedDisk::is_held)
+    pub fn find_in_use(p: &Parameters, t: &Terminal<'_>) -> Option<MountedDisk> {
+        records(p, t).into_iter().filter_map(|(_, disk)| disk.opened()).find(MountedDisk::is_in_use)
     }
 
     /// Whether the disk of `entry` is recorded. Does not open any device.
@@ -80,17 +89,17 @@ impl MountedDisk {
     }
 
     /// Records the disk. An error is only logged, because a full /run is no reason to fence the node.
-    pub fn note(&self, t: &mut Terminal<'_>) {
+    pub fn save_record(&self, t: &mut Terminal<'_>) {
         let record_dir = t.root.join(RECORD_DIRECTORY);
         let file = record_dir.join(format!("{}:{}", self.number.0, self.number.1));
         if let Err(e) =
             fs::create_dir_all(record_dir).and_then(|()| fs::write(&file, serde_json::to_vec(self)?))
         {
-            t.complain(&format!("{}: {e}\n", file.display()));
+            t.print_stderr(&format!("{}: {e}\n", file.display()));
         }
     }
 
-    pub fn forget(p: &Parameters, t: &Terminal<'_>) -> Result<(), OcfError> {
+    pub fn remove_records(p: &Parameters, t: &Terminal<'_>) -> Result<(), OcfError> {
         let remove = |(file, _): (PathBuf, _)| {
             fs::remove_file(&file).map_err(|e| generic(format!("{}: {e}", file.display())))
         };
@@ -98,7 +107,7 @@ impl MountedDisk {
     }
 
     /// Whether the disk is in use. A file system holds its device exclusively until it has written its last block.
-    pub fn is_held(&self) -> bool {
+    pub fn is_in_use(&self) -> bool {
         matches!(open(&self.device, OFlags::EXCL), Err(Errno::BUSY))
     }
 }

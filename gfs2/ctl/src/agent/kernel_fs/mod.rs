@@ -17,8 +17,8 @@ use tool::ocf::{OcfCode, OcfError, generic};
 
 use self::disk::MountedDisk;
 pub use self::stop::stop;
-use super::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, places, program};
-use super::parameters::{Parameters, wrong};
+use super::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, mount_table, program};
+use super::parameters::{Parameters, config_error};
 use crate::mounts::MountEntry;
 
 /// Types that several nodes may mount concurrently from a shared disk.
@@ -56,34 +56,34 @@ fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfEr
         // Only file systems without a disk get major number 0.
         None => !is_network_fs || (entry.number.0 == 0 && entry.kind != BTRFS),
     };
-    Ok(places()?.into_iter().rfind(|entry| entry.at == p.directory && fits(entry)))
+    Ok(mount_table()?.into_iter().rfind(|entry| entry.at == p.directory && fits(entry)))
 }
 
 /// Whether the resource owns the whole file system, rather than one additional mount of it. Each btrfs subvolume may be a
 /// separate resource.
-fn is_whole(own: &MountEntry, all: &[MountEntry], p: &Parameters) -> bool {
+fn owns_whole_fs(own: &MountEntry, all: &[MountEntry], p: &Parameters) -> bool {
     let mut others = all.iter().take_while(|entry| *entry != own || own.kind == BTRFS);
     is_local(p) && others.all(|entry| entry == own || entry.number != own.number)
 }
 
 /// Records the disk of a mount. Skips btrfs, because another resource may come to hold the same disk.
-fn note(own: &MountEntry, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), OcfError> {
+fn record_disk(own: &MountEntry, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), OcfError> {
     if own.kind != BTRFS
-        && is_whole(own, &places()?, p)
+        && owns_whole_fs(own, &mount_table()?, p)
         && !MountedDisk::is_recorded(own, p, t)
         && let Some(disk) = MountedDisk::of(own, p)
     {
-        disk.note(t);
+        disk.save_record(t);
     }
     Ok(())
 }
 
 pub fn validate(p: &Parameters) -> Result<(), OcfError> {
     if p.device.is_empty() {
-        return Err(wrong("the device parameter is required".into()));
+        return Err(config_error("the device parameter is required".into()));
     }
     if p.is_shared && is_local(p) && !p.is_read_only_mount() && !CLUSTER_FS_TYPES.contains(&p.kind.as_str()) {
-        return Err(wrong(format!(
+        return Err(config_error(format!(
             "running as a clone would corrupt {}: its file system does not support writes from several nodes",
             p.device
         )));
@@ -108,19 +108,19 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
     validate(p)?;
     if let Some(own) = mounted(p, t)? {
         check_attachment(&own, p, t)?;
-        return note(&own, p, t).map(|()| OcfCode::Success);
+        return record_disk(&own, p, t).map(|()| OcfCode::Success);
     }
     check_no_hidden_mounts(&p.directory)?;
     let source = source(p, t)?;
     let number = is_local(p).then(|| number_of(&source)).flatten();
-    if let Some(other) = places()?.iter().find(|entry| Some(entry.number) == number) {
+    if let Some(other) = mount_table()?.iter().find(|entry| Some(entry.number) == number) {
         return Err(generic(format!("{} is already mounted at {}", p.device, other.at.display())));
     }
     let kind = Some(p.kind.as_str()).filter(|kind| !["", "auto"].contains(kind)).map(|kind| ["-t", kind]);
     let checks =
         p.run_fsck == "force" || (p.run_fsck != "no" && UNJOURNALED_FS_TYPES.contains(&p.kind.as_str()));
-    if checks && is_local(p) && MountedDisk::held(p, t).is_none() {
-        t.complain(&program(
+    if checks && is_local(p) && MountedDisk::find_in_use(p, t).is_none() {
+        t.print_stderr(&program(
             "fsck",
             Command::new("fsck").args(kind.iter().flatten()).arg("-p").arg(&source),
             FSCK_UNCORRECTED,
@@ -134,28 +134,32 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
     mount
         .args(kind.iter().flatten())
         .args((!p.options.is_empty()).then_some(["-o", &p.options]).iter().flatten());
-    t.complain(&program("mount", mount.arg("--source").arg(&source).arg("--target").arg(&p.directory), 1)?);
+    t.print_stderr(&program(
+        "mount",
+        mount.arg("--source").arg(&source).arg("--target").arg(&p.directory),
+        1,
+    )?);
     // With `nofail` or `bg`, mount(8) can succeed without mounting anything.
     let own = mounted(p, t)?;
     let own = own.ok_or_else(|| {
         generic(format!("mount succeeded, but nothing is mounted at {}", p.directory.display()))
     })?;
-    MountedDisk::forget(p, t)?;
-    note(&own, p, t).map(|()| OcfCode::Success)
+    MountedDisk::remove_records(p, t)?;
+    record_disk(&own, p, t).map(|()| OcfCode::Success)
 }
 
 pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let Some(entry) = mounted(p, t)? else {
-        return match MountedDisk::held(p, t) {
+        return match MountedDisk::find_in_use(p, t) {
             Some(_) => Err(generic(format!(
                 "{} is no longer mounted at {}, but is still in use",
                 p.device,
                 p.directory.display()
             ))),
-            None => MountedDisk::forget(p, t).map(|()| OcfCode::NotRunning),
+            None => MountedDisk::remove_records(p, t).map(|()| OcfCode::NotRunning),
         };
     };
-    note(&entry, p, t)?;
+    record_disk(&entry, p, t)?;
     check_attachment(&entry, p, t)?;
     match p.depth()? {
         10 if number_of(&entry.source).is_some() => {

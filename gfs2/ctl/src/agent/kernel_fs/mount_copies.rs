@@ -27,22 +27,22 @@ impl MountCopies {
         let mut seen = BTreeSet::new();
         // A process's mount table shows only the mounts below its root.
         let view = |process: &Process| {
-            ["ns/mnt", "root"].map(|link| fs::read_link(process.folder().join(link)).ok())
+            ["ns/mnt", "root"].map(|link| fs::read_link(process.proc_directory().join(link)).ok())
         };
         let holder = |process: Process| {
-            let mut all = service::mounts::of_process(&process.folder()).ok()?;
+            let mut all = service::mounts::of_process(&process.proc_directory()).ok()?;
             all.retain(|entry| super::is_on(entry, disk));
             (!all.is_empty()).then_some((process, all))
         };
         MountCopies(Process::all().filter(|process| seen.insert(view(process))).filter_map(holder).collect())
     }
 
-    pub fn places(&self) -> Vec<MountEntry> {
+    pub fn mount_entries(&self) -> Vec<MountEntry> {
         self.0.iter().flat_map(|(_, all)| all).cloned().collect()
     }
 
     /// Describes which processes have a copy. If `should_unmount` is set, also unmounts the copies.
-    pub fn tell(&self, should_unmount: bool) -> String {
+    pub fn describe_holders(&self, should_unmount: bool) -> String {
         let mut description = String::new();
         for (process, all) in &self.0 {
             let MountEntry { at, number: (major, minor), .. } = &all[0];
@@ -62,12 +62,13 @@ impl MountCopies {
 pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
     let pid = pid.parse().map_err(io::Error::other)?;
     // The other namespace's /proc may not show this process.
-    let (own, namespace) = (File::open("/proc/self")?, File::open(Process(pid).folder().join("ns/mnt"))?);
+    let (own, namespace) =
+        (File::open("/proc/self")?, File::open(Process(pid).proc_directory().join("ns/mnt"))?);
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
     let mut table = Vec::new();
     File::from(rustix::fs::openat(own, "mountinfo", OFlags::RDONLY, Mode::empty())?)
         .read_to_end(&mut table)?;
-    for entry in service::mounts::places(&table).iter().rev() {
+    for entry in service::mounts::parse_mountinfo(&table).iter().rev() {
         if format!("{}:{}", entry.number.0, entry.number.1) != number || entry.at == Path::new("/") {
             continue;
         }

@@ -9,8 +9,8 @@ use tool::{POLL_INTERVAL, Terminal};
 
 use super::disk::MountedDisk;
 use super::mount_copies::MountCopies;
-use super::{BTRFS, is_local, is_whole, mounted};
-use crate::agent::helpers::places;
+use super::{BTRFS, is_local, mounted, owns_whole_fs};
+use crate::agent::helpers::mount_table;
 use crate::agent::kill_users::UserTermination;
 use crate::agent::parameters::Parameters;
 use crate::mounts::MountEntry;
@@ -20,13 +20,13 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     if p.directory == Path::new("/") {
         return Ok(OcfCode::Success);
     }
-    let mut eviction = UserTermination::begin(p, t);
-    let mut held = MountedDisk::held(p, t);
+    let mut eviction = UserTermination::new(p, t);
+    let mut held = MountedDisk::find_in_use(p, t);
     while let Some(own) = mounted(p, t)? {
-        let all = places()?;
+        let all = mount_table()?;
         let later = all.iter().skip_while(|entry| **entry != own).skip(1);
         let below: Vec<&MountEntry> = later.filter(|entry| entry.at.starts_with(&own.at)).collect();
-        let is_whole = is_whole(&own, &all, p);
+        let is_whole = owns_whole_fs(&own, &all, p);
         if !is_whole
             && !below.is_empty()
             && all.iter().any(|entry| *entry != own && entry.number == own.number)
@@ -40,7 +40,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
         }
         match is_whole.then(|| MountedDisk::of(&own, p)).flatten() {
             Some(disk) => {
-                disk.note(t);
+                disk.save_record(t);
                 held = Some(disk);
                 // Detach the mount first, so that no new users arrive while the old ones exit. Not for btrfs, whose users can be
                 // found only through its mounts.
@@ -51,7 +51,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
             // If several subvolumes are stopped concurrently, the last stop waits for the disk.
             None if own.kind == BTRFS && is_local(p) => {
                 unmount_entry(&own, false, p, &mut eviction, t)?;
-                if places()?.iter().all(|entry| entry.number != own.number) {
+                if mount_table()?.iter().all(|entry| entry.number != own.number) {
                     held = MountedDisk::of(&own, p);
                 }
             }
@@ -60,12 +60,12 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
             None => unmount_entry(&own, !is_whole, p, &mut eviction, t)?,
         }
     }
-    while let Some(disk) = held.as_ref().filter(|disk| disk.is_held()) {
+    while let Some(disk) = held.as_ref().filter(|disk| disk.is_in_use()) {
         let copies = MountCopies::of(disk.number);
-        let users = users::users_of_mounts(Some(disk.number), &copies.places());
-        let should_unmount =
-            p.kills_users && (users.is_empty() || copies.places().iter().all(|copy| copy.kind != BTRFS));
-        let mut reason = format!("{} is still in use.{}", p.device, copies.tell(should_unmount));
+        let users = users::users_of_mounts(Some(disk.number), &copies.mount_entries());
+        let should_unmount = p.kills_users
+            && (users.is_empty() || copies.mount_entries().iter().all(|copy| copy.kind != BTRFS));
+        let mut reason = format!("{} is still in use.{}", p.device, copies.describe_holders(should_unmount));
         if users.is_empty() {
             reason += " No process is using it, but a loop device, swap or an NFS export may be.";
         }
@@ -75,7 +75,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    MountedDisk::forget(p, t).map(|()| OcfCode::Success)
+    MountedDisk::remove_records(p, t).map(|()| OcfCode::Success)
 }
 
 /// Unmounts one mount. With `may_linger`, detaches it lazily if its users do not exit or new ones keep arriving.
@@ -88,7 +88,7 @@ fn unmount_entry(
 ) -> Result<(), OcfError> {
     let (one, may_linger) = (std::slice::from_ref(entry), may_linger && p.kills_users);
     let mut first = None;
-    while places()?.contains(entry) {
+    while mount_table()?.contains(entry) {
         let Err(e) = unmount(&entry.at, UnmountFlags::empty()) else { continue };
         let users = users::users_of_mounts(None, one);
         let first = first.get_or_insert_with(|| users.clone());

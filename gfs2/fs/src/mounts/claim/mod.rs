@@ -110,7 +110,7 @@ impl Claim {
                 let name = name_in(&cluster).unwrap_or(FALLBACK_LOCKSPACE).to_owned();
                 (Some(Lockspace { locks, name }), is_clustered && name_in(&cluster).is_some())
             }
-            ClusterState::Inquorate { cluster, why }
+            ClusterState::Inquorate { cluster, reason: why }
                 if is_clustered && name_in(&cluster).is_some() && matches!(usage, ClaimUsage::Exclusive) =>
             {
                 return Err(ClaimError::NoQuorum(why));
@@ -187,7 +187,7 @@ impl Admission {
         }
     }
 
-    fn go_on(&self) -> Result<(), ClaimError> {
+    fn check_not_abandoned(&self) -> Result<(), ClaimError> {
         if self.is_abandoned.load(Ordering::Acquire) { Err(ClaimError::Timeout) } else { Ok(()) }
     }
 
@@ -196,7 +196,8 @@ impl Admission {
     }
 
     fn run(&self) -> Result<Option<ClaimSession>, ClaimError> {
-        let (session, check_abandoned) = (ClaimSession::open(&self.lockspace)?, &|| self.go_on());
+        let (session, check_abandoned) =
+            (ClaimSession::open(&self.lockspace)?, &|| self.check_not_abandoned());
         let gate = session.lock(&self.lock_name("gate"), Mode::Ex, check_abandoned)?;
         let own = match &self.usage {
             ClaimUsage::Shared(own) | ClaimUsage::Spectator(own) => Some(own.name.clone()),
@@ -247,9 +248,9 @@ impl Admission {
     /// Waits until the list of a lock's holders is certain to be complete.
     fn holders(&self, session: &ClaimSession, name: &str) -> Result<Vec<LockParty>, ClaimError> {
         loop {
-            self.go_on()?;
-            let mut contention = self.lockspace.locks.why(&self.lockspace.name, name)?;
-            if !contention.is_partial && contention.waits_for.is_empty() && !session.awaits_fence() {
+            self.check_not_abandoned()?;
+            let mut contention = self.lockspace.locks.explain_contention(&self.lockspace.name, name)?;
+            if !contention.is_partial && contention.blockers.is_empty() && !session.awaits_fence() {
                 contention.holders.retain(|holder| holder.mode.is_some_and(|mode| mode != Mode::Nl));
                 return Ok(contention.holders);
             }

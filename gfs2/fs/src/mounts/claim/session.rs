@@ -81,9 +81,9 @@ impl ClaimEvents {
                 self.is_lost = true;
             }
             LockSessionEvent::Done(done) => self.done = Some(Ok(*done)),
-            LockSessionEvent::Refused { why: refusal, .. } => self.done = Some(Err(*refusal)),
+            LockSessionEvent::Refused { reason: refusal, .. } => self.done = Some(Err(*refusal)),
             LockSessionEvent::AwaitingFence(nodes) => self.awaits_fence = !nodes.is_empty(),
-            LockSessionEvent::Said(_, bytes) => {
+            LockSessionEvent::Broadcast(_, bytes) => {
                 match bytes.strip_prefix(PREFIX).map(serde_json::from_slice) {
                     Some(Ok(ClaimMessage::Challenge { uuid, to, nonce }))
                         if self
@@ -99,9 +99,9 @@ impl ClaimEvents {
                     _ => {}
                 }
             }
-            LockSessionEvent::Waits { .. }
+            LockSessionEvent::Pending { .. }
             | LockSessionEvent::Blocks { .. }
-            | LockSessionEvent::Harmless(_) => {}
+            | LockSessionEvent::Fenced(_) => {}
         }
     }
 }
@@ -116,11 +116,11 @@ impl SharedClaimState {
 
     fn send(&self, message: &ClaimMessage) -> Result<(), ClaimError> {
         let body = serde_json::to_vec(message).map_err(std::io::Error::from)?;
-        self.with_session(|session| session.say([PREFIX, &body].concat()))
+        self.with_session(|session| session.broadcast([PREFIX, &body].concat()))
     }
 
     fn stamp(&self, responder: &Responder, nonce: u64) -> Result<(), ClaimError> {
-        if self.with_session(|session| Ok(reactor::clock::now() < session.acts_until()))? {
+        if self.with_session(|session| Ok(reactor::clock::now() < session.lease_expiry()))? {
             responder.medium.write(nonce)?;
             self.send(&ClaimMessage::Stamped { nonce, lockspace: responder.lockspace.clone() })?;
         }

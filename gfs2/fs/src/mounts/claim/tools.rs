@@ -16,7 +16,7 @@ use super::{Claim, LossHandler};
 const TOOL_CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Holds `claim` for the process that connects to `path` after `announce` was called.
-pub(crate) fn hold(claim: Claim, path: &Path, announce: impl FnOnce()) -> io::Result<()> {
+pub(crate) fn hold_for_tool(claim: Claim, path: &Path, announce: impl FnOnce()) -> io::Result<()> {
     path.parent().map_or(Ok(()), |dir| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir))?;
     // A killed daemon may have left the socket behind.
     let _ = std::fs::remove_file(path);

@@ -31,24 +31,24 @@ pub enum WitnessClientError {
     Key(String),
     /// An established connection failed.
     #[error("connection to {0} failed: {1}")]
-    Broken(String, String),
+    ConnectionLost(String, String),
     /// The operation timed out.
     #[error("{0} did not answer in time")]
-    Late(String),
+    TimedOut(String),
 }
 
 /// A connection to a server that has the cluster's key.
 pub struct WitnessClient {
     socket: TcpStream,
     frames: FrameBuffer,
-    sealed: ChannelCipher,
+    cipher: ChannelCipher,
     name: String,
 }
 
 /// Returns the time remaining until the deadline.
-fn left(until: Instant, name: &str) -> Result<Duration, WitnessClientError> {
+fn time_remaining(until: Instant, name: &str) -> Result<Duration, WitnessClientError> {
     let left = until.saturating_duration_since(Instant::now());
-    if left.is_zero() { Err(WitnessClientError::Late(name.to_owned())) } else { Ok(left) }
+    if left.is_zero() { Err(WitnessClientError::TimedOut(name.to_owned())) } else { Ok(left) }
 }
 
 fn connect(server: &str, until: Instant) -> Result<TcpStream, WitnessClientError> {
@@ -57,12 +57,12 @@ fn connect(server: &str, until: Instant) -> Result<TcpStream, WitnessClientError
     let (host, port) = ha_conf::server(server).ok_or_else(invalid_address)?;
     let port = port.unwrap_or(PORT);
     // Leave half of the time for connecting to the name's cached address.
-    let all = resolver::find(host, port, left(until, server)? / 2);
+    let all = resolver::find(host, port, time_remaining(until, server)? / 2);
     let all = all.map_err(|error| WitnessClientError::Name(server.to_owned(), error.to_string()))?;
     let mut last = io::Error::other("the name has no address");
     for (n, address) in all.iter().enumerate() {
         // Divide the remaining time among the addresses.
-        let part = left(until, server)? / u32::try_from(all.len() - n).unwrap_or(1);
+        let part = time_remaining(until, server)? / u32::try_from(all.len() - n).unwrap_or(1);
         match TcpStream::connect_timeout(address, part) {
             Ok(socket) => return Ok(socket),
             Err(e) => last = e,
@@ -81,31 +81,34 @@ impl WitnessClient {
     ) -> Result<WitnessClient, WitnessClientError> {
         let until = Instant::now() + timeout;
         let mut socket = connect(server, until)?;
-        let broken = |e: io::Error| broken(server, &e);
+        let broken = |e: io::Error| connection_error(server, &e);
         socket.set_nodelay(true).map_err(broken)?;
         let explain = |fault: ChannelError| explain(server, cluster, &fault);
-        let (handshake, first) = ClientHandshake::begin(cluster, key, &mut SystemEntropy).map_err(explain)?;
-        socket.set_write_timeout(Some(left(until, server)?)).map_err(broken)?;
+        let (handshake, first) =
+            ClientHandshake::initiate(cluster, key, &mut SystemEntropy).map_err(explain)?;
+        socket.set_write_timeout(Some(time_remaining(until, server)?)).map_err(broken)?;
         socket.write_all(&first).map_err(broken)?;
         let mut frames = FrameBuffer::default();
         let reply = receive(&mut socket, &mut frames, until, server, |f| f.next(MESSAGE_BYTES_MAX))?;
         let sealed = handshake.finish(&reply).map_err(explain)?;
-        Ok(WitnessClient { socket, frames, sealed, name: server.to_owned() })
+        Ok(WitnessClient { socket, frames, cipher: sealed, name: server.to_owned() })
     }
 
     /// Sends a request and waits for the reply. After an error, the channel is unusable.
-    pub fn ask(
+    pub fn request(
         &mut self,
         request: &WitnessRequest,
         timeout: Duration,
     ) -> Result<WitnessReply, WitnessClientError> {
         let until = Instant::now() + timeout;
         let name = self.name.clone();
-        let fault = |fault: ChannelError| WitnessClientError::Broken(name.clone(), fault.to_string());
-        let frame = self.sealed.seal(&request.encode()).map_err(fault)?;
-        self.socket.set_write_timeout(Some(left(until, &name)?)).map_err(|e| broken(&name, &e))?;
-        self.socket.write_all(&frame).map_err(|e| broken(&name, &e))?;
-        let sealed = &mut self.sealed;
+        let fault = |fault: ChannelError| WitnessClientError::ConnectionLost(name.clone(), fault.to_string());
+        let frame = self.cipher.seal(&request.encode()).map_err(fault)?;
+        self.socket
+            .set_write_timeout(Some(time_remaining(until, &name)?))
+            .map_err(|e| connection_error(&name, &e))?;
+        self.socket.write_all(&frame).map_err(|e| connection_error(&name, &e))?;
+        let sealed = &mut self.cipher;
         let reply = receive(&mut self.socket, &mut self.frames, until, &name, |f| sealed.open(f))?;
         WitnessReply::decode(&reply).ok_or_else(|| fault(ChannelError::Malformed))
     }
@@ -115,11 +118,11 @@ fn is_timeout(e: &io::Error) -> bool {
     matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-fn broken(name: &str, e: &io::Error) -> WitnessClientError {
+fn connection_error(name: &str, e: &io::Error) -> WitnessClientError {
     if is_timeout(e) {
-        WitnessClientError::Late(name.to_owned())
+        WitnessClientError::TimedOut(name.to_owned())
     } else {
-        WitnessClientError::Broken(name.to_owned(), e.to_string())
+        WitnessClientError::ConnectionLost(name.to_owned(), e.to_string())
     }
 }
 
@@ -134,18 +137,23 @@ fn receive(
     let mut buffer = [0; READ_BUFFER_BYTES];
     loop {
         if let Some(message) =
-            next(frames).map_err(|f| WitnessClientError::Broken(name.to_owned(), f.to_string()))?
+            next(frames).map_err(|f| WitnessClientError::ConnectionLost(name.to_owned(), f.to_string()))?
         {
             return Ok(message);
         }
-        socket.set_read_timeout(Some(left(until, name)?)).map_err(|e| broken(name, &e))?;
+        socket
+            .set_read_timeout(Some(time_remaining(until, name)?))
+            .map_err(|e| connection_error(name, &e))?;
         match socket.read(&mut buffer) {
             Ok(0) => {
-                return Err(WitnessClientError::Broken(name.to_owned(), "closed by the server".into()));
+                return Err(WitnessClientError::ConnectionLost(
+                    name.to_owned(),
+                    "closed by the server".into(),
+                ));
             }
-            Ok(n) => frames.put(&buffer[..n]),
+            Ok(n) => frames.push_bytes(&buffer[..n]),
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) => return Err(broken(name, &e)),
+            Err(e) => return Err(connection_error(name, &e)),
         }
     }
 }
@@ -158,7 +166,7 @@ fn explain(server: &str, cluster: &str, fault: &ChannelError) -> WitnessClientEr
     WitnessClientError::Key(match fault {
         ChannelError::UnknownCluster(_) => format!("{server} has no key for cluster {cluster}: {remedy}"),
         ChannelError::WrongKey(_) => format!("{server} has a different key for cluster {cluster}: {remedy}"),
-        ChannelError::Foreign => {
+        ChannelError::UnknownProtocol => {
             format!("{server} runs an incompatible version of plinthd")
         }
         ChannelError::AuthenticationFailed => {

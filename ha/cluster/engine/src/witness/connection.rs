@@ -27,18 +27,18 @@ pub(super) struct ClientConnection {
     /// Whether the client has authenticated by sending a request encrypted with this connection's keys.
     pub is_authenticated: bool,
     frames: FrameBuffer,
-    sealed: Option<(String, ChannelCipher)>,
+    session: Option<(String, ChannelCipher)>,
     output: Vec<u8>,
 }
 
 /// The result of processing a connection.
 pub(super) enum PollOutcome {
     /// The connection is waiting for I/O.
-    Waits,
+    Pending,
     /// A request for the named cluster has arrived.
     RequestReceived(String, WitnessRequest),
     /// The connection has ended, with the reason if that is worth logging.
-    Over(Option<ChannelError>),
+    Closed(Option<ChannelError>),
 }
 
 impl ClientConnection {
@@ -54,7 +54,7 @@ impl ClientConnection {
             busy: false,
             is_authenticated: false,
             frames,
-            sealed,
+            session: sealed,
             output,
         })
     }
@@ -68,22 +68,22 @@ impl ClientConnection {
     }
 
     /// Handles a readiness event on the socket.
-    pub fn turn(&mut self, keys: &ClusterKeys) -> PollOutcome {
+    pub fn handle_readiness(&mut self, keys: &ClusterKeys) -> PollOutcome {
         if !self.flush() {
-            return PollOutcome::Over(None);
+            return PollOutcome::Closed(None);
         }
         if !self.wants_to_read() {
-            return PollOutcome::Waits;
+            return PollOutcome::Pending;
         }
         let mut buffer = [0; READ_BYTES_MAX];
         match self.socket.read(&mut buffer) {
-            Ok(0) => return PollOutcome::Over(None),
-            Ok(n) => self.frames.put(&buffer[..n]),
+            Ok(0) => return PollOutcome::Closed(None),
+            Ok(n) => self.frames.push_bytes(&buffer[..n]),
             Err(e) if matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
-            Err(_) => return PollOutcome::Over(None),
+            Err(_) => return PollOutcome::Closed(None),
         }
-        match self.hear(keys) {
-            Ok(None) => PollOutcome::Waits,
+        match self.read_request(keys) {
+            Ok(None) => PollOutcome::Pending,
             Ok(Some((cluster, request))) => {
                 (self.busy, self.is_authenticated, self.deadline) = (true, true, Mono::NEVER);
                 PollOutcome::RequestReceived(cluster, request)
@@ -92,20 +92,20 @@ impl ClientConnection {
                 // The error message is only a hint for administrators, so drop whatever the socket does not accept now.
                 self.output = fault.refusal_frame().unwrap_or_default();
                 self.flush();
-                PollOutcome::Over(Some(fault))
+                PollOutcome::Closed(Some(fault))
             }
         }
     }
 
-    fn hear(&mut self, keys: &ClusterKeys) -> Result<Option<(String, WitnessRequest)>, ChannelError> {
-        if self.sealed.is_none() {
+    fn read_request(&mut self, keys: &ClusterKeys) -> Result<Option<(String, WitnessRequest)>, ChannelError> {
+        if self.session.is_none() {
             let Some(first) = first(&mut self.frames)? else { return Ok(None) };
             let (cluster, sealed, reply) = accept(&first, keys, &mut SystemEntropy)?;
-            self.sealed = Some((cluster, sealed));
+            self.session = Some((cluster, sealed));
             self.output.extend(reply);
             self.flush();
         }
-        let Some((cluster, sealed)) = &mut self.sealed else { return Ok(None) };
+        let Some((cluster, sealed)) = &mut self.session else { return Ok(None) };
         let Some(message) = sealed.open(&mut self.frames)? else { return Ok(None) };
         // A client must wait for the reply before it sends another request.
         let request = WitnessRequest::decode(&message)
@@ -115,14 +115,14 @@ impl ClientConnection {
     }
 
     /// Sends the reply to the current request.
-    pub fn answer(&mut self, now: Mono, reply: &WitnessReply) -> PollOutcome {
-        let Some((_, sealed)) = &mut self.sealed else { return PollOutcome::Over(None) };
+    pub fn send_reply(&mut self, now: Mono, reply: &WitnessReply) -> PollOutcome {
+        let Some((_, sealed)) = &mut self.session else { return PollOutcome::Closed(None) };
         match sealed.seal(&reply.encode()) {
             Ok(frame) => self.output.extend(frame),
-            Err(fault) => return PollOutcome::Over(Some(fault)),
+            Err(fault) => return PollOutcome::Closed(Some(fault)),
         }
         (self.busy, self.deadline) = (false, now + IDLE_TIMEOUT);
-        if self.flush() { PollOutcome::Waits } else { PollOutcome::Over(None) }
+        if self.flush() { PollOutcome::Pending } else { PollOutcome::Closed(None) }
     }
 
     /// Sends as much as the socket accepts. Returns false if the connection is broken.

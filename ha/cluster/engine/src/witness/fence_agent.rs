@@ -61,12 +61,12 @@ pub fn fence_plinth(run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentEr
         return Err(ParameterError::InitiatorTooLong((*name).to_owned()).into());
     }
     for server in servers {
-        ask(run, key, server, &initiators, until)?;
+        send_fence_request(run, key, server, &initiators, until)?;
     }
     Ok(())
 }
 
-fn ask(
+fn send_fence_request(
     run: &FenceRun,
     key: &ClusterKey,
     server: &str,
@@ -79,8 +79,8 @@ fn ask(
         .map_err(|e| match e {
             WitnessClientError::Name(..)
             | WitnessClientError::Unreachable(..)
-            | WitnessClientError::Late(_) => FenceAgentError::Unreachable(e.to_string()),
-            WitnessClientError::Key(_) | WitnessClientError::Broken(..) => failed(e),
+            | WitnessClientError::TimedOut(_) => FenceAgentError::Unreachable(e.to_string()),
+            WitnessClientError::Key(_) | WitnessClientError::ConnectionLost(..) => failed(e),
         })?;
     let limit = left();
     let request = WitnessRequest::Fence {
@@ -90,7 +90,7 @@ fn ask(
         initiators: initiators.iter().map(|&i| i.to_owned()).collect(),
         limit_ms: limit.saturating_sub(REPLY_MARGIN).as_millis().try_into().unwrap_or(u32::MAX),
     };
-    match channel.ask(&request, limit).map_err(failed)? {
+    match channel.request(&request, limit).map_err(failed)? {
         WitnessReply::Done => Ok(()),
         WitnessReply::Refused(reason) if run.verb != DeviceAction::Status => {
             Err(FenceAgentError::Refused(format!("{server}: {reason}")))
@@ -98,7 +98,7 @@ fn ask(
         WitnessReply::Refused(reason) | WitnessReply::Failed(reason) => {
             Err(FenceAgentError::Failed(format!("{server}: {reason}")))
         }
-        WitnessReply::Granted { .. } | WitnessReply::Taken { .. } => {
+        WitnessReply::Granted { .. } | WitnessReply::HeldByOther { .. } => {
             Err(FenceAgentError::Failed(format!("{server} sent a reply that does not match the request")))
         }
     }

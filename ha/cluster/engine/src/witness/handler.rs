@@ -12,7 +12,7 @@ use ha_witness::lease::VoteLease;
 use ha_witness::{VoteRequest, WitnessReply, WitnessRequest};
 
 use super::vote_files::{self, UnreadableVote};
-use crate::hurry;
+use crate::enable_realtime;
 
 /// The cap on a fence request's timeout, regardless of what the client asks for.
 const FENCE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ pub trait Admission: Send + Sync {
 pub(super) enum HandlerResult {
     Now(WitnessReply),
     /// Work that may wait for a disk, and so runs on a worker thread.
-    Later(Box<dyn FnOnce() -> WitnessReply + Send>),
+    Deferred(Box<dyn FnOnce() -> WitnessReply + Send>),
 }
 
 /// The request handler for fencing and votes.
@@ -74,24 +74,27 @@ impl RequestHandler {
         match request {
             WitnessRequest::Fence { by, verb, last, initiators, limit_ms } => {
                 let (admission, fenced) = (Arc::clone(&self.admission), Arc::clone(&self.fenced));
-                let (by, last) = (by.life(cluster), last.life(cluster));
+                let (by, last) = (by.to_node_incarnation(cluster), last.to_node_incarnation(cluster));
                 let limit = Duration::from_millis(limit_ms.into()).min(FENCE_TIMEOUT_MAX);
-                HandlerResult::Later(Box::new(move || {
+                HandlerResult::Deferred(Box::new(move || {
                     fence(&*admission, &fenced, &by, verb, &last, &initiators, limit)
                 }))
             }
-            WitnessRequest::Vote(claim) => match lock(&self.fenced).refusal(&claim.by.life(cluster)) {
-                Some(reason) => HandlerResult::Now(WitnessReply::Refused(reason)),
-                None => self.votes.claim(now, cluster, &claim),
-            },
+            WitnessRequest::Vote(claim) => {
+                match lock(&self.fenced).refusal(&claim.by.to_node_incarnation(cluster)) {
+                    Some(reason) => HandlerResult::Now(WitnessReply::Refused(reason)),
+                    None => self.votes.claim(now, cluster, &claim),
+                }
+            }
             WitnessRequest::ReleaseVote { by, number } => {
                 HandlerResult::Now(self.votes.with(cluster, |lease| {
-                    lease.let_go(now, by, number);
+                    lease.release(now, by, number);
                     WitnessReply::Done
                 }))
             }
             WitnessRequest::StoreRecord { by, number, memory } => {
-                self.votes.remember(now, cluster, |lease| lease.remember(now, by, number, memory))
+                self.votes
+                    .update_and_persist(now, cluster, |lease| lease.store_record(now, by, number, memory))
             }
         }
     }
@@ -189,18 +192,18 @@ impl VoteTable {
             Ok(first) => {
                 writes = first;
                 // The current holder already has the record.
-                let memory = if claim.holds { Vec::new() } else { lease.kept().memory.clone() };
+                let memory = if claim.holds_vote { Vec::new() } else { lease.persisted().memory.clone() };
                 WitnessReply::Granted { memory }
             }
             Err(busy) => {
-                let left_ms = busy.left.as_millis().try_into().unwrap_or(u32::MAX);
-                WitnessReply::Taken { by: busy.by, left_ms }
+                let left_ms = busy.remaining.as_millis().try_into().unwrap_or(u32::MAX);
+                WitnessReply::HeldByOther { by: busy.by, left_ms }
             }
         });
-        if writes { self.written(cluster, reply) } else { HandlerResult::Now(reply) }
+        if writes { self.persist_then_reply(cluster, reply) } else { HandlerResult::Now(reply) }
     }
 
-    fn remember(
+    fn update_and_persist(
         self: &Arc<Self>,
         now: Mono,
         cluster: &str,
@@ -210,17 +213,21 @@ impl VoteTable {
             if is_taken(lease) {
                 WitnessReply::Done
             } else {
-                WitnessReply::Taken { by: lease.holder(now), left_ms: 0 }
+                WitnessReply::HeldByOther { by: lease.holder(now), left_ms: 0 }
             }
         });
-        if reply == WitnessReply::Done { self.written(cluster, reply) } else { HandlerResult::Now(reply) }
+        if reply == WitnessReply::Done {
+            self.persist_then_reply(cluster, reply)
+        } else {
+            HandlerResult::Now(reply)
+        }
     }
 
     /// Returns work that persists the current state and then sends `reply`.
-    fn written(self: &Arc<Self>, cluster: &str, reply: WitnessReply) -> HandlerResult {
+    fn persist_then_reply(self: &Arc<Self>, cluster: &str, reply: WitnessReply) -> HandlerResult {
         let (votes, cluster) = (Arc::clone(self), cluster.to_owned());
-        HandlerResult::Later(Box::new(move || {
-            hurry();
+        HandlerResult::Deferred(Box::new(move || {
+            enable_realtime();
             match votes.write(&cluster) {
                 Ok(()) => reply,
                 Err(reason) => {
@@ -234,7 +241,7 @@ impl VoteTable {
     fn write(&self, cluster: &str) -> Result<(), VoteError> {
         let _guard = lock(&self.writing);
         let persisted = match lock(&self.leases).get(cluster) {
-            Some(Ok(lease)) => lease.kept().clone(),
+            Some(Ok(lease)) => lease.persisted().clone(),
             _ => return Err(VoteError::NotServed(cluster.into())),
         };
         vote_files::write(&self.dir, cluster, &persisted).map_err(VoteError::Write)?;

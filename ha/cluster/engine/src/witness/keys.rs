@@ -24,7 +24,7 @@ enum KeyError {
     #[error("{}: {}", path.display(), problem.as_ref().map_or_else(|| "invalid configuration".into(), ToString::to_string))]
     Conf { path: PathBuf, problem: Option<ha_conf::Diagnostic> },
     #[error(transparent)]
-    Own(#[from] SetupError),
+    LocalKey(#[from] SetupError),
 }
 
 /// Whether any cluster key is configured below `root`.
@@ -41,7 +41,7 @@ fn key(path: &Path) -> Result<ClusterKey, KeyError> {
 }
 
 /// Returns the name and key of the cluster that this host is a node of.
-fn own(root: &Root) -> Result<Option<(String, ClusterKey)>, KeyError> {
+fn local_cluster_key(root: &Root) -> Result<Option<(String, ClusterKey)>, KeyError> {
     if !crate::is_configured(root) {
         return Ok(None);
     }
@@ -81,7 +81,7 @@ pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
             Err(error) => problems.push(error.to_string()),
         }
     }
-    match own(root) {
+    match local_cluster_key(root) {
         Ok(Some((name, key))) => {
             if keys.get(&name).is_some_and(|other| other.0 != key.0) {
                 let other = dir.join(&name);
@@ -107,7 +107,7 @@ mod tests {
         let dir = world::TestDir::new();
         let root = dir.root().clone();
         assert!(!is_configured(&root) && read(&root).0.is_empty());
-        let write = |path: &str, bytes: &[u8]| drop(dir.put(path, bytes));
+        let write = |path: &str, bytes: &[u8]| drop(dir.write_file(path, bytes));
         write("/etc/cluster/keys/storage", &[1; 32]);
         write("/etc/cluster/keys/short", &[1; 31]);
         write("/etc/cluster/keys/sixteen_letters_", &[1; 32]);

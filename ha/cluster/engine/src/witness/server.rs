@@ -27,7 +27,7 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::connection::{ClientConnection, PollOutcome};
 use super::handler::{Admission, HandlerResult, RequestHandler};
-use crate::hurry;
+use crate::enable_realtime;
 use crate::liveness::thread_probe;
 
 /// The maximum number of unauthenticated connections.
@@ -68,7 +68,7 @@ struct ServerShared {
     key_source: OnceLock<KeySource>,
     /// Replies from worker threads, by connection number.
     done: Mutex<Vec<(u64, WitnessReply)>>,
-    wake: OwnedFd,
+    wake_fd: OwnedFd,
     is_shutting_down: AtomicBool,
     requests: AtomicU64,
     refused: AtomicU64,
@@ -88,7 +88,7 @@ impl ServerShared {
 
     fn wake(&self) {
         // The write fails only if the counter is full, in which case the thread wakes anyway.
-        let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.wake_fd, &1u64.to_ne_bytes());
     }
 }
 
@@ -117,7 +117,7 @@ impl Server {
             keys: Mutex::new(Arc::new(keys)),
             key_source: OnceLock::new(),
             done: Mutex::default(),
-            wake: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+            wake_fd: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
             is_shutting_down: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -127,7 +127,7 @@ impl Server {
             listener,
             connections: BTreeMap::new(),
             last: 0,
-            working: 0,
+            jobs_in_flight: 0,
             last_warning_at: None,
             key_reload: None,
             accept_retry_at: None,
@@ -182,7 +182,7 @@ struct ServerLoop {
     connections: BTreeMap<u64, ClientConnection>,
     /// The number given to the most recent connection.
     last: u64,
-    working: usize,
+    jobs_in_flight: usize,
     last_warning_at: Option<Mono>,
     /// The last thread that read the keys again, and when it started.
     key_reload: Option<(task::Task, Mono)>,
@@ -192,7 +192,7 @@ struct ServerLoop {
 
 impl ServerLoop {
     fn run(mut self) {
-        hurry();
+        enable_realtime();
         let probe = thread_probe("the witness service", health::FailureScope::Report, STALL_TIMEOUT);
         while !self.shared.is_shutting_down.load(Ordering::Acquire) {
             let ready = match self.sleep() {
@@ -202,16 +202,17 @@ impl ServerLoop {
                     return;
                 }
             };
-            let _busy = probe.begin();
+            let _busy = probe.track_request();
             let keys = Arc::clone(&lock(&self.shared.keys));
             let now = clock::now();
-            self.tell(now);
+            self.send_worker_replies(now);
             for (number, hung_up) in ready {
                 let Some(connection) = self.connections.get_mut(&number) else { continue };
                 // The client has hung up and no longer waits for its reply.
                 let hung_up = hung_up && !connection.wants_to_read();
-                let outcome = if hung_up { PollOutcome::Over(None) } else { connection.turn(&keys) };
-                self.follow(now, number, outcome);
+                let outcome =
+                    if hung_up { PollOutcome::Closed(None) } else { connection.handle_readiness(&keys) };
+                self.handle_outcome(now, number, outcome);
             }
             self.connections.retain(|_, connection| connection.deadline > now);
             self.accept(now);
@@ -222,7 +223,7 @@ impl ServerLoop {
     fn sleep(&self) -> io::Result<Vec<(u64, bool)>> {
         let mut numbers = Vec::with_capacity(self.connections.len());
         let mut all = vec![
-            PollFd::from_borrowed_fd(self.shared.wake.as_fd(), PollFlags::IN),
+            PollFd::from_borrowed_fd(self.shared.wake_fd.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(
                 self.listener.as_fd(),
                 if self.accept_retry_at.is_some() { PollFlags::empty() } else { PollFlags::IN },
@@ -257,29 +258,29 @@ impl ServerLoop {
     }
 
     /// Sends the replies that worker threads have produced.
-    fn tell(&mut self, now: Mono) {
+    fn send_worker_replies(&mut self, now: Mono) {
         // An empty counter is not an error.
-        let _ = rustix::io::read(&self.shared.wake, &mut [0; 8]);
+        let _ = rustix::io::read(&self.shared.wake_fd, &mut [0; 8]);
         let done = std::mem::take(&mut *lock(&self.shared.done));
         for (number, reply) in done {
-            self.working -= 1;
-            self.answer(now, number, &reply);
+            self.jobs_in_flight -= 1;
+            self.send_reply(now, number, &reply);
         }
     }
 
-    fn answer(&mut self, now: Mono, number: u64, reply: &WitnessReply) {
+    fn send_reply(&mut self, now: Mono, number: u64, reply: &WitnessReply) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
         if let Some(connection) = self.connections.get_mut(&number) {
-            let outcome = connection.answer(now, reply);
-            self.follow(now, number, outcome);
+            let outcome = connection.send_reply(now, reply);
+            self.handle_outcome(now, number, outcome);
         }
     }
 
-    fn follow(&mut self, now: Mono, number: u64, outcome: PollOutcome) {
+    fn handle_outcome(&mut self, now: Mono, number: u64, outcome: PollOutcome) {
         match outcome {
-            PollOutcome::Waits => {}
+            PollOutcome::Pending => {}
             PollOutcome::RequestReceived(cluster, request) => self.serve(now, number, &cluster, request),
-            PollOutcome::Over(fault) => {
+            PollOutcome::Closed(fault) => {
                 let connection = self.connections.remove(&number);
                 if let (Some(connection), Some(fault)) = (connection, fault) {
                     self.log_refusal(now, connection.from, &fault);
@@ -294,17 +295,17 @@ impl ServerLoop {
             let reply = WitnessReply::Failed(format!(
                 "cluster {cluster} is no longer served by this host: its key was removed"
             ));
-            return self.answer(now, number, &reply);
+            return self.send_reply(now, number, &reply);
         }
         match self.shared.service.handle(now, cluster, request) {
-            HandlerResult::Now(reply) => self.answer(now, number, &reply),
-            HandlerResult::Later(_) if self.working >= JOBS_MAX => {
+            HandlerResult::Now(reply) => self.send_reply(now, number, &reply),
+            HandlerResult::Deferred(_) if self.jobs_in_flight >= JOBS_MAX => {
                 let reply = WitnessReply::Failed(format!(
                     "the server is busy: {JOBS_MAX} requests are already in progress"
                 ));
-                self.answer(now, number, &reply);
+                self.send_reply(now, number, &reply);
             }
-            HandlerResult::Later(work) => {
+            HandlerResult::Deferred(work) => {
                 let shared = Arc::clone(&self.shared);
                 let body = move || {
                     let reply = work();
@@ -312,9 +313,9 @@ impl ServerLoop {
                     shared.wake();
                 };
                 match task::detach("witness-job", body) {
-                    Ok(()) => self.working += 1,
+                    Ok(()) => self.jobs_in_flight += 1,
                     Err(e) => {
-                        self.answer(
+                        self.send_reply(
                             now,
                             number,
                             &WitnessReply::Failed(format!("cannot start a thread for the request: {e}")),

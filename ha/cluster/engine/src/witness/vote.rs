@@ -14,7 +14,7 @@ use reactor::clock;
 
 use super::{WitnessClient, WitnessClientError};
 use crate::driver::{Driver, Inbox};
-use crate::hurry;
+use crate::enable_realtime;
 use crate::liveness::{Liveness, thread_probe};
 use crate::quorum_device::{QuorumDevice, QuorumDeviceContext};
 
@@ -32,22 +32,22 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The cluster thread's requests, and the witness thread's status.
 struct VoteState {
-    side: Option<LocalPartition>,
-    life: NodeIncarnation,
-    remember: Option<(u64, Vec<u8>)>,
+    partition: Option<LocalPartition>,
+    incarnation: NodeIncarnation,
+    pending_record: Option<(u64, Vec<u8>)>,
     is_stopping: bool,
     online: bool,
     state: String,
 }
 
 struct VoteShared {
-    post: Mutex<VoteState>,
+    state: Mutex<VoteState>,
     changed: Condvar,
 }
 
 impl VoteShared {
-    fn post(&self) -> MutexGuard<'_, VoteState> {
-        self.post.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, VoteState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -64,14 +64,14 @@ impl WitnessThread {
         let deadtime = node.timing().timers.deadtime;
         let state = "not contacted yet".to_owned();
         let vote = VoteState {
-            side: None,
-            life: node.life(),
-            remember: None,
+            partition: None,
+            incarnation: node.incarnation(),
+            pending_record: None,
             is_stopping: false,
             online: false,
             state,
         };
-        let shared = Arc::new(VoteShared { post: Mutex::new(vote), changed: Condvar::new() });
+        let shared = Arc::new(VoteShared { state: Mutex::new(vote), changed: Condvar::new() });
         let (end, ended) = sync_channel(1);
         let worker = VoteWorker {
             server: server.to_owned(),
@@ -88,31 +88,31 @@ impl WitnessThread {
         if let Err(e) = task::detach("cluster-witness", move || worker.run(&end)) {
             let reason = format!("cannot start the thread that requests the vote: {e}");
             tracing::error!(witness = %server, error = %e, "cannot start the thread that requests the witness's vote");
-            shared.post().state = reason;
+            shared.lock_state().state = reason;
         }
         WitnessThread { server: server.to_owned(), shared, ended }
     }
 
-    fn tell(&self, f: impl FnOnce(&mut VoteState)) {
-        f(&mut self.shared.post());
+    fn update_state(&self, f: impl FnOnce(&mut VoteState)) {
+        f(&mut self.shared.lock_state());
         self.shared.changed.notify_one();
     }
 }
 
 impl QuorumDevice for WitnessThread {
-    fn side(&self, partition: LocalPartition, incarnation: NodeIncarnation) {
-        self.tell(|vote| (vote.side, vote.life) = (Some(partition), incarnation));
+    fn set_partition(&self, partition: LocalPartition, incarnation: NodeIncarnation) {
+        self.update_state(|vote| (vote.partition, vote.incarnation) = (Some(partition), incarnation));
     }
 
-    fn remember(&self, number: u64, memory: Vec<u8>) {
-        self.tell(|vote| vote.remember = Some((number, memory)));
+    fn store_record(&self, number: u64, memory: Vec<u8>) {
+        self.update_state(|vote| vote.pending_record = Some((number, memory)));
     }
 
     /// Does nothing, because the fenced node's lease expires soon enough.
     fn fenced(&self, _: NodeId, _: Option<Incarnation>) {}
 
     fn status(&self) -> QuorumDeviceStatus {
-        let vote = self.shared.post();
+        let vote = self.shared.lock_state();
         QuorumDeviceStatus {
             device: format!("witness {}", self.server),
             online: vote.online,
@@ -122,7 +122,7 @@ impl QuorumDevice for WitnessThread {
     }
 
     fn stop(self: Box<Self>) {
-        self.tell(|vote| vote.is_stopping = true);
+        self.update_state(|vote| vote.is_stopping = true);
         // The thread may still be in a request. It then finishes shortly, or the lease expires.
         let _ = self.ended.recv_timeout(STOP_TIMEOUT);
     }
@@ -146,7 +146,7 @@ struct VoteWorker {
 
 impl VoteWorker {
     fn run(mut self, end: &SyncSender<()>) {
-        hurry();
+        enable_realtime();
         // If this thread stalls, the vote expires and the node continues without it.
         let probe = thread_probe(
             "the thread that renews the witness's vote",
@@ -154,15 +154,15 @@ impl VoteWorker {
             STALL_TIMEOUT,
         );
         while self.listen() {
-            let _busy = probe.begin();
+            let _busy = probe.track_request();
             match self.holder.next(clock::now()) {
                 HolderAction::Wait(_) => {}
-                HolderAction::Ask => self.ask(),
-                HolderAction::ReleaseVote => self.let_go("the cluster cannot use it"),
+                HolderAction::Request => self.request_vote(),
+                HolderAction::ReleaseVote => self.release_vote("the cluster cannot use it"),
             }
-            self.remember();
+            self.store_record();
         }
-        if self.holder.holds(clock::now()) {
+        if self.holder.holds_vote(clock::now()) {
             self.send_release();
         }
         // The caller may have timed out.
@@ -172,17 +172,17 @@ impl VoteWorker {
     /// Waits until there is work. Returns false when the thread should exit.
     fn listen(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
-        let mut vote = shared.post();
+        let mut vote = shared.lock_state();
         loop {
             if vote.is_stopping {
                 return false;
             }
-            if let Some(partition) = vote.side.take() {
-                self.holder.side(clock::now(), partition);
+            if let Some(partition) = vote.partition.take() {
+                self.holder.set_partition(clock::now(), partition);
             }
             let now = clock::now();
             let HolderAction::Wait(until) = self.holder.next(now) else { return true };
-            if vote.remember.is_some() && self.holder.holds(now) {
+            if vote.pending_record.is_some() && self.holder.holds_vote(now) {
                 return true;
             }
             vote = if until == Mono::NEVER {
@@ -194,16 +194,16 @@ impl VoteWorker {
         }
     }
 
-    fn life(&self) -> IncarnationId {
-        IncarnationId::from(&self.shared.post().life)
+    fn incarnation(&self) -> IncarnationId {
+        IncarnationId::from(&self.shared.lock_state().incarnation)
     }
 
     /// Runs `work` on the cluster thread.
-    fn put(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
+    fn queue_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let shared = Arc::clone(&self.shared);
-        self.inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
+        self.inbox.push(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
             // The node may be using another device by now.
-            if !shared.post().is_stopping {
+            if !shared.lock_state().is_stopping {
                 work(&mut driver.node, cx);
             }
         }));
@@ -213,7 +213,7 @@ impl VoteWorker {
     /// purpose.
     fn run_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let (done_tx, done_rx) = sync_channel(1);
-        self.put(move |node, cx| {
+        self.queue_on_cluster_thread(move |node, cx| {
             work(node, cx);
             // The receiver waits below.
             let _ = done_tx.send(());
@@ -227,7 +227,7 @@ impl VoteWorker {
             self.channel =
                 Some(WitnessClient::open(&self.server, &self.cluster, &self.key, CONNECT_TIMEOUT)?);
         }
-        self.channel.as_mut().ok_or_else(|| WitnessClientError::Late(self.server.clone()))
+        self.channel.as_mut().ok_or_else(|| WitnessClientError::TimedOut(self.server.clone()))
     }
 
     /// Sends one vote request. Returns whether this node claimed to hold the vote, and the reply.
@@ -238,10 +238,10 @@ impl VoteWorker {
         }
         // Build the claim after the handshake, because a restarted witness may trust only a claim that was true while it was
         // running.
-        let by = self.life();
+        let by = self.incarnation();
         let claim = self.holder.claim(clock::now(), by);
-        let timeout = self.holder.patience();
-        Ok((claim.holds, self.channel()?.ask(&WitnessRequest::Vote(claim), timeout)?))
+        let timeout = self.holder.reply_timeout();
+        Ok((claim.holds_vote, self.channel()?.request(&WitnessRequest::Vote(claim), timeout)?))
     }
 
     /// Lets the vote expire, so that a healthy node can take it.
@@ -251,18 +251,18 @@ impl VoteWorker {
             tracing::error!(witness = %self.server, reason = %problem, "this node has stopped requesting the witness's vote");
         }
         self.holder.failed(clock::now());
-        let mut vote = self.shared.post();
+        let mut vote = self.shared.lock_state();
         (vote.online, vote.state) = (false, state);
     }
 
-    fn ask(&mut self) {
+    fn request_vote(&mut self) {
         if let Some(problem) = self.liveness.problem() {
             return self.let_vote_expire(&problem);
         }
         self.is_withheld = false;
         let was_connected = self.channel.is_some();
         let mut result = self.start_request();
-        if was_connected && matches!(result, Err(WitnessClientError::Broken(..))) {
+        if was_connected && matches!(result, Err(WitnessClientError::ConnectionLost(..))) {
             // The witness has closed the idle connection, or has restarted.
             self.channel = None;
             result = self.start_request();
@@ -271,28 +271,28 @@ impl VoteWorker {
             Ok(response) => response,
             Err(e) => return self.failed(&e.to_string()),
         };
-        match self.holder.answered(clock::now(), reply) {
+        match self.holder.handle_reply(clock::now(), reply) {
             VoteOutcome::Held(until, memory) => {
-                self.works("this node holds the vote".into());
-                self.put(move |node, cx| {
+                self.mark_online("this node holds the vote".into());
+                self.queue_on_cluster_thread(move |node, cx| {
                     if let Some(memory) = memory {
-                        node.recall(cx, &memory);
+                        node.adopt_device_record(cx, &memory);
                     }
                     node.set_device(cx, Some(until));
                 });
             }
-            VoteOutcome::Taken(by) => {
-                self.works(match by {
+            VoteOutcome::HeldByOther(by) => {
+                self.mark_online(match by {
                     Some(by) => format!("node {by} holds the vote"),
                     None => "the witness has just started, and is waiting for any earlier lease on its vote to expire".into(),
                 });
                 if held {
-                    self.put(|node, cx| node.set_device(cx, None));
+                    self.queue_on_cluster_thread(|node, cx| node.set_device(cx, None));
                 }
             }
             VoteOutcome::Refused(reason) => {
-                self.works(format!("the witness refuses this node: {reason}"));
-                self.put(|node, cx| {
+                self.mark_online(format!("the witness refuses this node: {reason}"));
+                self.queue_on_cluster_thread(|node, cx| {
                     node.set_device(cx, None);
                     node.refused(cx);
                 });
@@ -302,28 +302,30 @@ impl VoteWorker {
     }
 
     /// Asks the witness to persist the node's latest record, if this node holds the vote.
-    fn remember(&mut self) {
-        if !self.holder.holds(clock::now()) {
+    fn store_record(&mut self) {
+        if !self.holder.holds_vote(clock::now()) {
             return;
         }
-        let Some((number, memory)) = self.shared.post().remember.take() else { return };
+        let Some((number, memory)) = self.shared.lock_state().pending_record.take() else { return };
         let request =
-            WitnessRequest::StoreRecord { by: self.life(), number: clock::now().as_nanos(), memory };
-        match self.channel().and_then(|c| c.ask(&request, PERSIST_TIMEOUT)) {
-            Ok(WitnessReply::Done) => self.put(move |node, cx| node.remembered(cx, number)),
+            WitnessRequest::StoreRecord { by: self.incarnation(), number: clock::now().as_nanos(), memory };
+        match self.channel().and_then(|c| c.request(&request, PERSIST_TIMEOUT)) {
+            Ok(WitnessReply::Done) => {
+                self.queue_on_cluster_thread(move |node, cx| node.record_stored(cx, number))
+            }
             // The node repeats the request in the next view that needs it.
-            Ok(WitnessReply::Taken { .. }) => {}
+            Ok(WitnessReply::HeldByOther { .. }) => {}
             Ok(WitnessReply::Failed(reason)) => self.failed(&reason),
             Ok(_) => self.failed("the witness sent a reply that does not match the request"),
             Err(e) => self.failed(&e.to_string()),
         }
     }
 
-    fn works(&mut self, state: String) {
+    fn mark_online(&mut self, state: String) {
         if self.last_error.take().is_some() {
             tracing::info!(witness = %self.server, "the witness is responding again");
         }
-        let mut vote = self.shared.post();
+        let mut vote = self.shared.lock_state();
         if vote.state != state {
             tracing::info!(witness = %self.server, %state, "the witness's vote has changed state");
         }
@@ -337,23 +339,23 @@ impl VoteWorker {
             tracing::error!(witness = %self.server, error = %reason, "witness request failed");
             self.last_error = Some(reason.to_owned());
         }
-        let mut vote = self.shared.post();
+        let mut vote = self.shared.lock_state();
         (vote.online, vote.state) = (false, reason.to_owned());
     }
 
     /// Releases the vote. The node stops using it before the witness is told.
-    fn let_go(&mut self, reason: &str) {
+    fn release_vote(&mut self, reason: &str) {
         self.run_on_cluster_thread(|node, cx| node.set_device(cx, None));
         tracing::info!(witness = %self.server, %reason, "releasing the witness's vote");
         self.send_release();
-        self.holder.let_go();
-        self.shared.post().state =
+        self.holder.release();
+        self.shared.lock_state().state =
             "this node released the vote because it would not be enough for quorum".into();
     }
 
     fn send_release(&mut self) {
-        let request = WitnessRequest::ReleaseVote { by: self.life(), number: clock::now().as_nanos() };
-        if self.channel().and_then(|c| c.ask(&request, RELEASE_TIMEOUT)).is_err() {
+        let request = WitnessRequest::ReleaseVote { by: self.incarnation(), number: clock::now().as_nanos() };
+        if self.channel().and_then(|c| c.request(&request, RELEASE_TIMEOUT)).is_err() {
             // If the witness did not receive the release, the lease expires instead.
             self.channel = None;
         }

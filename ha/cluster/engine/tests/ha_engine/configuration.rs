@@ -39,7 +39,7 @@ fn members(engines: &[&Engine], count: usize) {
     let usable = |c: &ClusterStatus| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == NodeStanding::Member).map(|n| n.usable).collect()
     };
-    let status = |e: &&Engine| e.ask(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap();
+    let status = |e: &&Engine| e.call(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap();
     wait_for_state(
         &format!("{count} members"),
         || engines.iter().map(status).collect::<Vec<ClusterStatus>>(),
@@ -53,7 +53,7 @@ fn configure(engine: &Engine, text: String) -> Result<ConfChange, ConfRejection>
 
 /// Waits until the node uses the configuration `text`, and checks that its file matches.
 fn wait_for_config(engine: &Engine, root: &Root, text: &str) {
-    let current = || engine.ask(TEST_TIMEOUT, |node, _, _| node.text().to_owned()).unwrap();
+    let current = || engine.call(TEST_TIMEOUT, |node, _, _| node.text().to_owned()).unwrap();
     wait_for_state("the new configuration", current, |current| current == text);
     assert_eq!(std::fs::read_to_string(root.join(CONF_PATH)).unwrap(), text);
 }
@@ -68,7 +68,7 @@ fn configuration_update_applies_to_all_nodes_or_none() {
 
     let second = text(port, 2, 3, "<totem consensus=\"400\"/>");
     let change = configure(&one, second.clone()).unwrap();
-    assert_eq!((change.from, change.to, change.later.len()), (1, 2, 1), "{change:?}");
+    assert_eq!((change.from, change.to, change.deferred.len()), (1, 2, 1), "{change:?}");
     for (engine, root) in [&one, &two, &three].into_iter().zip(&roots) {
         wait_for_config(engine, root, &second);
         let old = std::fs::read_to_string(root.join("/etc/cluster/cluster.conf.old")).unwrap();

@@ -48,7 +48,7 @@ fn start(root: &Root) -> Engine {
 }
 
 fn status(engine: &Engine) -> ClusterStatus {
-    engine.ask(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap()
+    engine.call(TEST_TIMEOUT, |node, report, _| report.cluster(node)).unwrap()
 }
 
 /// Waits until the status of every engine satisfies `condition`.
@@ -73,7 +73,7 @@ fn three_nodes_form_cluster_and_one_leaves_and_rejoins() {
     let [one, two, three] = [0, 1, 2].map(|n| start(&roots[n]));
     members(&[&one, &two, &three], 3);
     let second = start(&roots[0]);
-    let error = second.ask(TEST_TIMEOUT, |_, _, _| ()).unwrap_err().to_string();
+    let error = second.call(TEST_TIMEOUT, |_, _, _| ()).unwrap_err().to_string();
     assert!(
         error.contains("locked by another cluster node instance") && second.problems() == [error.clone()],
         "{error}"
@@ -82,14 +82,14 @@ fn three_nodes_form_cluster_and_one_leaves_and_rejoins() {
 
     let incarnation = |engine: &Engine| {
         engine
-            .ask(TEST_TIMEOUT, |node, _, _| node.view().unwrap().member(node.me()).unwrap().incarnation.0)
+            .call(TEST_TIMEOUT, |node, _, _| node.view().unwrap().member(node.me()).unwrap().incarnation.0)
             .unwrap()
     };
     let first = incarnation(&three);
     three.leave(TEST_TIMEOUT).unwrap();
-    assert!(!three.is_running() && three.ask(TEST_TIMEOUT, |_, _, _| ()).is_err());
+    assert!(!three.is_running() && three.call(TEST_TIMEOUT, |_, _, _| ()).is_err());
     members(&[&one, &two], 2);
-    let domain = one.ask(TEST_TIMEOUT, |node, report, cx| report.fencing(cx, node)).unwrap();
+    let domain = one.call(TEST_TIMEOUT, |node, report, cx| report.fencing(cx, node)).unwrap();
     assert!(
         domain.victims.is_empty() && domain.history.is_empty(),
         "a node that left cleanly must not be fenced: {domain:?}"
@@ -120,7 +120,7 @@ fn group_members_receive_same_events_and_one_leaves() {
     };
     let both = |event: &GroupEvent| matches!(event, GroupEvent::Members(m) if m.all.len() == 2);
     groups.iter().for_each(|group| wait_for_event(group, &both));
-    wait_for("valid leases", || groups.iter().all(Group::may_act));
+    wait_for("valid leases", || groups.iter().all(Group::has_lease));
     groups[0].send(b"hello", TEST_TIMEOUT).unwrap();
     let hello = |event: &GroupEvent| matches!(event, GroupEvent::Message { from: NodeId(1), bytes } if **bytes == *b"hello");
     groups.iter().for_each(|group| wait_for_event(group, &hello));
@@ -128,13 +128,13 @@ fn group_members_receive_same_events_and_one_leaves() {
     drop(one);
     wait_for_event(
         &two,
-        &|event| matches!(event, GroupEvent::Harmless(incarnation) if incarnation.node == NodeId(1)),
+        &|event| matches!(event, GroupEvent::Fenced(incarnation) if incarnation.node == NodeId(1)),
     );
     let [first, second] = engines;
     let leaves = std::thread::spawn(move || second.leave(TEST_TIMEOUT));
     wait_for_event(&two, &|event| matches!(event, GroupEvent::Ended { .. }));
     assert!(
-        two.may_act() && two.send(b"last message", TEST_TIMEOUT).is_ok(),
+        two.has_lease() && two.send(b"last message", TEST_TIMEOUT).is_ok(),
         "the lease must stay valid while the member releases its resources"
     );
     std::thread::sleep(Duration::from_millis(100));
@@ -295,7 +295,7 @@ fn joined_node_unfences_itself_at_storage_fence_device() {
         Engine::start(&root, DaemonServices { agent: Arc::new(agent), ..DaemonServices::default() }).unwrap();
     let runs = [run_rx.recv_timeout(TEST_TIMEOUT).unwrap(), run_rx.recv_timeout(TEST_TIMEOUT).unwrap()];
     assert_eq!(runs[0], runs[1], "the retry must repeat the same request");
-    let incarnation = engine.ask(TEST_TIMEOUT, |node, _, _| node.life()).unwrap();
+    let incarnation = engine.call(TEST_TIMEOUT, |node, _, _| node.incarnation()).unwrap();
     assert!(
         runs[0].verb == DeviceAction::On && runs[0].last() == incarnation && incarnation.epoch.0 > 0,
         "{runs:?}"
@@ -338,7 +338,7 @@ fn witness_vote_moves_away_from_an_unhealthy_or_stuck_node() {
         stuck.send(()).unwrap();
         resumed.recv()
     };
-    assert!(engines[1].ask(Duration::ZERO, block).is_err());
+    assert!(engines[1].call(Duration::ZERO, block).is_err());
     is_stuck.recv().unwrap();
     unhealthy.store(0, Ordering::Relaxed);
     holds(1);
@@ -396,7 +396,7 @@ fn reinstalled_node_joins_after_a_restart_although_its_clock_is_behind() {
     wait_for("the refusal", || two.problems().iter().any(|p| p.contains("run `systemctl restart plinthd`")));
     two.leave(TEST_TIMEOUT).unwrap();
     let two = start(&roots[1]);
-    wait_for("the restart", || two.ask(TEST_TIMEOUT, |_, _, _| ()).is_ok());
+    wait_for("the restart", || two.call(TEST_TIMEOUT, |_, _, _| ()).is_ok());
     members(&[&one, &two], 2);
     [one, two].iter().for_each(|engine| engine.leave(TEST_TIMEOUT).unwrap());
 }

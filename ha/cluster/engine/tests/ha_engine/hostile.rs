@@ -26,15 +26,15 @@ const FLOOD_MAX: u64 = 1_000_000;
 type StateSnapshot = (u64, u64, bool, u64);
 
 fn snapshot(engine: &Engine) -> StateSnapshot {
-    let seen = engine.ask(TEST_TIMEOUT, |node, _, _| {
+    let seen = engine.call(TEST_TIMEOUT, |node, _, _| {
         let epoch = node.view().map_or(0, |v| v.id.epoch.0);
         (node.counts().views, epoch, node.quorum().quorate, node.handshakes())
     });
     seen.unwrap()
 }
 
-fn foreign(engine: &Engine) -> u64 {
-    engine.ask(TEST_TIMEOUT, |node, _, _| node.foreign()).unwrap()
+fn foreign_datagrams(engine: &Engine) -> u64 {
+    engine.call(TEST_TIMEOUT, |node, _, _| node.foreign_datagrams()).unwrap()
 }
 
 /// The link layer of the cluster's third node, with either the correct key or a wrong one.
@@ -121,7 +121,7 @@ fn traffic_without_cluster_key_has_no_effect() {
     drop(third);
     let connected = |engine: &Engine| {
         let count = engine
-            .ask(TEST_TIMEOUT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
+            .call(TEST_TIMEOUT, |node, _, _| node.links().iter().filter(|l| l.incarnation.is_some()).count());
         count.unwrap()
     };
     wait_for("the third node's links to time out", || engines.iter().all(|e| connected(e) == 1));
@@ -160,10 +160,10 @@ fn traffic_without_cluster_key_has_no_effect() {
     }
     assert_unchanged("random and oversized datagrams");
 
-    let counted = engines.iter().map(foreign).sum::<u64>();
+    let counted = engines.iter().map(foreign_datagrams).sum::<u64>();
     std::thread::scope(|scope| (0..FLOODERS).for_each(|_| drop(scope.spawn(|| flood(&targets)))));
     assert_unchanged("a flood");
-    assert!(engines.iter().map(foreign).sum::<u64>() > counted, "the flood must reach the nodes");
+    assert!(engines.iter().map(foreign_datagrams).sum::<u64>() > counted, "the flood must reach the nodes");
     assert!(unauthenticated.recv_from(&mut [0; 64]).is_err(), "a node replied to an unauthenticated sender");
     for engine in engines {
         engine.leave(TEST_TIMEOUT).unwrap();

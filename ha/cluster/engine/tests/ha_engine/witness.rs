@@ -138,7 +138,13 @@ fn number() -> u64 {
 
 fn claim(node: u32, holds: bool) -> WitnessRequest {
     let by = IncarnationId::from(&node_incarnation(node, 1));
-    WitnessRequest::Vote(VoteRequest { by, number: number(), lease_ms: 60_000, handover_ms: 0, holds })
+    WitnessRequest::Vote(VoteRequest {
+        by,
+        number: number(),
+        lease_ms: 60_000,
+        handover_ms: 0,
+        holds_vote: holds,
+    })
 }
 
 #[test]
@@ -280,12 +286,12 @@ fn idle_unauthenticated_connections_do_not_block_clients() {
     assert_eq!(world.fence(1, 2), Ok(()));
     drop(slow);
     // This connection had sent no request yet, so it counted as unauthenticated. A client that is evicted reconnects.
-    if known.ask(&claim(1, false), TEST_TIMEOUT).is_err() {
+    if known.request(&claim(1, false), TEST_TIMEOUT).is_err() {
         known = world.open();
-        known.ask(&claim(1, false), TEST_TIMEOUT).unwrap();
+        known.request(&claim(1, false), TEST_TIMEOUT).unwrap();
     }
     assert_eq!(
-        known.ask(&claim(1, true), TEST_TIMEOUT).unwrap(),
+        known.request(&claim(1, true), TEST_TIMEOUT).unwrap(),
         WitnessReply::Granted { memory: Vec::new() }
     );
 }
@@ -294,14 +300,14 @@ fn idle_unauthenticated_connections_do_not_block_clients() {
 fn cluster_is_refused_after_its_key_is_removed() {
     let world = world();
     let mut channel = world.open();
-    assert!(matches!(channel.ask(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
+    assert!(matches!(channel.request(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
     world.server.set_keys(ClusterKeys::new());
     assert!(
-        matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(reason)) if reason.contains("its key was removed"))
+        matches!(channel.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Failed(reason)) if reason.contains("its key was removed"))
     );
     assert!(WitnessClient::open(&world.name(), "mycluster", &ClusterKey(KEY), TEST_TIMEOUT).is_err());
     world.server.set_keys(keys());
-    assert!(matches!(channel.ask(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
+    assert!(matches!(channel.request(&claim(1, true), TEST_TIMEOUT), Ok(WitnessReply::Granted { .. })));
 }
 
 #[test]
@@ -310,7 +316,7 @@ fn concurrent_claims_give_vote_to_one_node() {
     let count_grants = |node| {
         let mut channel = world.open();
         let replies: Vec<WitnessReply> =
-            (0..20).map(|_| channel.ask(&claim(node, false), TEST_TIMEOUT).unwrap()).collect();
+            (0..20).map(|_| channel.request(&claim(node, false), TEST_TIMEOUT).unwrap()).collect();
         replies.iter().filter(|a| matches!(a, WitnessReply::Granted { .. })).count()
     };
     let won: Vec<usize> = std::thread::scope(|scope| {
@@ -329,32 +335,32 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
     let world = world();
     let mut one = world.open();
     assert_eq!(
-        one.ask(&claim(1, false), TEST_TIMEOUT).unwrap(),
+        one.request(&claim(1, false), TEST_TIMEOUT).unwrap(),
         WitnessReply::Granted { memory: Vec::new() }
     );
     let by = IncarnationId::from(&node_incarnation(1, 1));
     let remember = || WitnessRequest::StoreRecord { by, number: number(), memory: vec![1, 2, 3] };
-    assert_eq!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Done);
+    assert_eq!(one.request(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Done);
     let World { server, dir, .. } = world;
     drop(server);
-    assert!(one.ask(&claim(1, true), TEST_TIMEOUT).is_err());
+    assert!(one.request(&claim(1, true), TEST_TIMEOUT).is_err());
 
     let world = start("127.0.0.1:0", dir);
     let mut two = world.open();
-    let reply = two.ask(&claim(2, false), TEST_TIMEOUT).unwrap();
-    assert!(matches!(reply, WitnessReply::Taken { by: None, left_ms: 1.. }), "{reply:?}");
+    let reply = two.request(&claim(2, false), TEST_TIMEOUT).unwrap();
+    assert!(matches!(reply, WitnessReply::HeldByOther { by: None, remaining_ms: 1.. }), "{reply:?}");
     let mut one = world.open();
     assert!(
-        matches!(one.ask(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::Taken { .. }),
+        matches!(one.request(&remember(), TEST_TIMEOUT).unwrap(), WitnessReply::HeldByOther { .. }),
         "the node must request the vote before it can store a record"
     );
-    assert!(matches!(one.ask(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Granted { .. }));
+    assert!(matches!(one.request(&claim(1, true), TEST_TIMEOUT).unwrap(), WitnessReply::Granted { .. }));
     assert_eq!(
-        one.ask(&WitnessRequest::ReleaseVote { by, number: number() }, TEST_TIMEOUT).unwrap(),
+        one.request(&WitnessRequest::ReleaseVote { by, number: number() }, TEST_TIMEOUT).unwrap(),
         WitnessReply::Done
     );
     assert_eq!(
-        two.ask(&claim(2, false), TEST_TIMEOUT).unwrap(),
+        two.request(&claim(2, false), TEST_TIMEOUT).unwrap(),
         WitnessReply::Granted { memory: vec![1, 2, 3] }
     );
 }

@@ -41,7 +41,7 @@ struct Net {
     log: Vec<InFlightDatagram>,
     events: Vec<(Mono, u32, LinkEvent)>,
     /// Pairs of sender and path on which all datagrams are dropped.
-    cut: Vec<(u32, usize)>,
+    blocked_paths: Vec<(u32, usize)>,
     /// Pairs of node and path on which the node's host reports that the port is closed.
     closed: Vec<(u32, usize)>,
 }
@@ -62,7 +62,7 @@ impl Net {
         let time = Timeline::starting(Mono::from_nanos(1_000_000_000));
         let (log, events, cut, closed) = Default::default();
         let random = SeededRandom::new(1);
-        let mut net = Net { time, random, nodes: [None, None], log, events, cut, closed };
+        let mut net = Net { time, random, nodes: [None, None], log, events, blocked_paths: cut, closed };
         configs.into_iter().for_each(|config| net.start(config));
         net
     }
@@ -106,7 +106,7 @@ impl Net {
                 let in_flight =
                     InFlightDatagram { at, from: id, to: 3 - id, path: datagram.path, bytes: datagram.bytes };
                 self.log.push(in_flight.clone());
-                if !self.cut.contains(&(id, datagram.path)) {
+                if !self.blocked_paths.contains(&(id, datagram.path)) {
                     self.time.at(at, in_flight);
                 }
             }
@@ -131,7 +131,7 @@ impl Net {
             let due = self.nodes.iter().flatten().map(Links::next_deadline).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, until) {
                 TimelineStep::Event(datagram) => self.deliver(&datagram),
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
                 TimelineStep::Deadline => {
                     let now = self.now();
                     for links in self.nodes.iter_mut().flatten().filter(|l| l.next_deadline() <= now) {
@@ -163,7 +163,7 @@ impl Net {
     fn changes(&mut self) -> Vec<String> {
         let name = |(_, id, event): (Mono, u32, LinkEvent)| match event {
             LinkEvent::Up { .. } => Some(format!("{id} up")),
-            LinkEvent::Down { why: reason, .. } => Some(format!("{id} down: {reason}")),
+            LinkEvent::Down { reason, .. } => Some(format!("{id} down: {reason}")),
             _ => None,
         };
         std::mem::take(&mut self.events).into_iter().filter_map(name).collect()
@@ -242,7 +242,7 @@ fn wrong_key_cluster_or_node_gets_no_reply() {
             net.log.iter().all(|f| f.bytes.len() < 40),
             "only the first datagrams of a handshake may be sent"
         );
-        assert!(net.nodes.iter().flatten().all(|l| l.foreign() > 5));
+        assert!(net.nodes.iter().flatten().all(|l| l.foreign_datagrams() > 5));
     }
     let mut net = Net::new([config(1, 1, 1), config(2, 1, 1)]);
     let mut cx = Cx { now: net.now(), entropy: &mut net.random };
@@ -312,7 +312,7 @@ fn silent_peer_is_declared_down_after_deadtime() {
     let (at, _, _) = net.events.iter().find(|(_, _, e)| matches!(e, LinkEvent::Down { .. })).unwrap();
     let took = at.since(killed);
     assert!(took > 450 * MS - ONE_WAY_DELAY && took <= 500 * MS + ONE_WAY_DELAY, "{took:?}");
-    assert!(net.events.iter().any(|(_, _, e)| matches!(e, LinkEvent::Late { .. })));
+    assert!(net.events.iter().any(|(_, _, e)| matches!(e, LinkEvent::HeartbeatLate { .. })));
     assert_eq!(net.send(1, b"?"), Err(LinkSendError::Down(NodeId(2))));
 }
 
@@ -320,14 +320,14 @@ fn silent_peer_is_declared_down_after_deadtime() {
 fn one_way_failure_is_detected_by_both_ends_within_deadtime() {
     for deaf in [1, 2] {
         let mut net = Net::up(2);
-        net.cut = vec![(3 - deaf, 0), (3 - deaf, 1)];
+        net.blocked_paths = vec![(3 - deaf, 0), (3 - deaf, 1)];
         net.run(500 * MS + 2 * ONE_WAY_DELAY);
         let mut downs: Vec<_> = net.downs().into_iter().map(|(id, _)| id).collect();
         downs.sort_unstable();
         assert_eq!(downs, [1, 2]);
         net.run(2000 * MS);
         assert_eq!(net.downs().len(), 2, "no link may come up while one end receives nothing");
-        net.cut.clear();
+        net.blocked_paths.clear();
         net.run(250 * MS);
         assert_eq!(net.changes().iter().filter(|c| c.ends_with("up")).count(), 2);
     }
@@ -344,7 +344,7 @@ fn node_tracks_last_datagram_its_peer_received() {
         "the age is at most two keepalives plus the latency"
     );
     // Node 1 still receives from node 2.
-    net.cut.extend([(1, 0), (1, 1)]);
+    net.blocked_paths.extend([(1, 0), (1, 1)]);
     let last = net.now();
     net.run(400 * MS);
     let (sent, _) = net.with(1, |l, _| l.last_acked_by_peer(NodeId(2))).unwrap();
@@ -384,7 +384,7 @@ fn path_failover_is_transparent() {
             net.with(1, |l, _| l.status()[0].paths.iter().position(|path| path.active).unwrap())
         };
         let first = active(&mut net);
-        net.cut = if both { vec![(1, first), (2, first)] } else { vec![(1, first)] };
+        net.blocked_paths = if both { vec![(1, first), (2, first)] } else { vec![(1, first)] };
         for n in 0..100 {
             net.send(1, &[n]).unwrap();
             net.run(MS);
@@ -393,11 +393,11 @@ fn path_failover_is_transparent() {
         assert!(net.messages(2).into_iter().eq((0..100).map(|n| vec![n])));
         assert_ne!(active(&mut net), first);
         net.run(400 * MS);
-        let left = |(_, _, e): &(Mono, u32, LinkEvent)| matches!(e, LinkEvent::Path { works: false, path, .. } if *path == first);
+        let left = |(_, _, e): &(Mono, u32, LinkEvent)| matches!(e, LinkEvent::Path { is_up: false, path, .. } if *path == first);
         assert_eq!(net.events.iter().filter(|e| left(e)).count(), 2, "both ends must report the failed path");
-        net.cut.clear();
+        net.blocked_paths.clear();
         net.run(200 * MS);
-        let works = |l: &Links| l.status()[0].paths.iter().all(|path| path.works);
+        let works = |l: &Links| l.status()[0].paths.iter().all(|path| path.is_up);
         assert!(net.nodes.iter().flatten().all(works));
         assert_eq!(net.changes(), [""; 0]);
         net.run(600 * MS);
@@ -448,13 +448,13 @@ fn new_keys_are_used_once_the_peer_has_them() {
     let first = index(&net);
     net.run(599_890 * MS);
     // The reply to the rekey request is lost repeatedly, while the requester keeps sending.
-    net.cut = vec![(2, 0)];
+    net.blocked_paths = vec![(2, 0)];
     for _ in 0..20 {
         net.send(1, b"more").unwrap();
         net.run(10 * MS);
     }
     assert_eq!(index(&net), first);
-    net.cut.clear();
+    net.blocked_paths.clear();
     net.run(400 * MS);
     assert_ne!(index(&net), first);
     assert_eq!(net.messages(2).len(), 20);
@@ -471,7 +471,7 @@ fn peers_can_be_added_removed_and_readdressed() {
     net.run(100 * MS);
     assert_eq!(net.messages(2), [b"before"]);
     assert_eq!(net.changes(), [""; 0]);
-    assert_eq!(net.with(1, |l, _| l.status()[0].paths.iter().filter(|p| p.works).count()), 2);
+    assert_eq!(net.with(1, |l, _| l.status()[0].paths.iter().filter(|p| p.is_up).count()), 2);
     net.with(1, |l, cx| l.set_peers(cx, vec![]));
     net.run(ONE_WAY_DELAY);
     assert_eq!(

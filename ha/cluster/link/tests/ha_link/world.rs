@@ -22,7 +22,14 @@ const LATENCY_MAX: Duration = Duration::from_millis(5);
 /// Returns network conditions with the given rates of loss, duplication and delay, per thousand datagrams.
 fn weather(lost: u64, twice: u64, late: u64) -> NetworkConditions {
     let least = MS / 10;
-    NetworkConditions { least, most: least, lateness: LATENCY_MAX - least, lost, late, twice }
+    NetworkConditions {
+        min_latency: least,
+        max_latency: least,
+        lateness: LATENCY_MAX - least,
+        loss_per_mille: lost,
+        delay_per_mille: late,
+        duplicate_per_mille: twice,
+    }
 }
 
 /// One end's state of an association.
@@ -46,7 +53,7 @@ struct Node {
     /// When the node started, or last resumed and read its socket's backlog.
     resumed: Mono,
     socket: VecDeque<(usize, SocketAddr, Vec<u8>)>,
-    ends: BTreeMap<NodeId, AssociationEnd>,
+    associations: BTreeMap<NodeId, AssociationEnd>,
     counts: BTreeMap<NodeId, u64>,
 }
 
@@ -67,7 +74,7 @@ struct World {
     injection_rate: u64,
     nodes: BTreeMap<NodeId, Node>,
     /// When a path was last repaired.
-    healed: Mono,
+    healed_at: Mono,
     recorded: VecDeque<Vec<u8>>,
     trace: Trace,
     delivered: u64,
@@ -87,7 +94,7 @@ impl World {
                 paused: false,
                 resumed: start,
                 socket,
-                ends,
+                associations: ends,
                 counts,
             };
             (NodeId(id), node)
@@ -99,7 +106,7 @@ impl World {
             net: DatagramNetwork::new(paths, weather),
             injection_rate,
             nodes: (1..=n).map(node).collect(),
-            healed: Mono::ZERO,
+            healed_at: Mono::ZERO,
             recorded: VecDeque::new(),
             trace: Trace::from_trace_env(),
             delivered: 0,
@@ -114,10 +121,10 @@ impl World {
     }
 
     /// Adds an event to the trace, with the node's ID and numbers that encode `bytes` uniquely.
-    fn note(&mut self, what: &'static str, id: NodeId, bytes: &[u8]) {
+    fn record_trace(&mut self, what: &'static str, id: NodeId, bytes: &[u8]) {
         let words = bytes.chunks(8).map(|c| c.iter().fold(c.len() as u64, |n, b| n << 8 | u64::from(*b)));
         let numbers: Vec<u64> = std::iter::once(u64::from(id.0)).chain(words).collect();
-        self.trace.note(self.time.now(), what, &numbers);
+        self.trace.record(self.time.now(), what, &numbers);
     }
 
     fn ids(&self) -> Vec<NodeId> {
@@ -130,7 +137,7 @@ impl World {
         let now = self.now();
         let node = self.nodes.get_mut(&id).unwrap();
         node.current_incarnation += 1;
-        node.ends.clear();
+        node.associations.clear();
         node.socket.clear();
         (node.paused, node.resumed) = (false, now);
         let config = LinkConfig {
@@ -151,7 +158,7 @@ impl World {
         }
         let node = self.nodes.get_mut(&id).unwrap();
         node.links = None;
-        node.ends.clear();
+        node.associations.clear();
     }
 
     fn with<T: Default>(&mut self, id: NodeId, f: impl FnOnce(&mut Links, &mut Cx<'_>) -> T) -> T {
@@ -171,20 +178,20 @@ impl World {
             if let Some(event) = links.poll_event() {
                 self.handle_event(id, event);
             } else if let Some(datagram) = links.poll_datagram(&mut Cx { now, entropy: &mut node.entropy }) {
-                self.carry(id, datagram);
+                self.transmit(id, datagram);
             } else {
                 return;
             }
         }
     }
 
-    fn carry(&mut self, from: NodeId, datagram: Datagram) {
+    fn transmit(&mut self, from: NodeId, datagram: Datagram) {
         let Datagram { path, to, bytes } = datagram;
         assert!(bytes.len() <= 1400);
-        self.note("datagram", from, &bytes);
+        self.record_trace("datagram", from, &bytes);
         let to = self.ids().into_iter().find(|id| DatagramNetwork::address(*id, path) == to);
         let to = to.expect("the address must belong to the datagram's path");
-        let arrivals = self.net.carry(self.now(), from, to, path, &mut self.random);
+        let arrivals = self.net.delivery_delays(self.now(), from, to, path, &mut self.random);
         if arrivals.is_empty() {
             return;
         }
@@ -225,10 +232,10 @@ impl World {
 
     fn handle_event(&mut self, id: NodeId, event: LinkEvent) {
         match &event {
-            LinkEvent::Message { bytes, .. } => self.note("message", id, bytes),
+            LinkEvent::Message { bytes, .. } => self.record_trace("message", id, bytes),
             other => {
-                self.note("event", id, format!("{other:?}").as_bytes());
-                self.trace.say(self.time.now(), format_args!("{id}: {other:?}"));
+                self.record_trace("event", id, format!("{other:?}").as_bytes());
+                self.trace.log(self.time.now(), format_args!("{id}: {other:?}"));
             }
         }
         let now = self.now();
@@ -243,16 +250,16 @@ impl World {
                     since: now,
                     ..AssociationEnd::default()
                 };
-                assert!(node.ends.insert(peer, end).is_none(), "{id}: {peer} is up twice");
+                assert!(node.associations.insert(peer, end).is_none(), "{id}: {peer} is up twice");
                 assert!(incarnation.0 <= self.nodes[&peer].current_incarnation);
             }
             LinkEvent::Down { peer, .. } => {
-                assert!(node.ends.remove(&peer).is_some(), "{id}: {peer} was not up");
+                assert!(node.associations.remove(&peer).is_some(), "{id}: {peer} was not up");
                 self.downs += 1;
             }
             LinkEvent::Message { peer, bytes } => {
                 let end = node
-                    .ends
+                    .associations
                     .get_mut(&peer)
                     .unwrap_or_else(|| panic!("{id}: message from {peer}, which is down"));
                 let field = |n: usize| u64::from_le_bytes(bytes[8 * n..8 * n + 8].try_into().unwrap());
@@ -273,11 +280,11 @@ impl World {
             LinkEvent::Outdated { peer, .. } => {
                 panic!("{id}: {peer} has seen a later incarnation of this node")
             }
-            LinkEvent::Late { peer, silent } => {
-                assert!(node.ends.contains_key(&peer) && silent >= 250 * MS);
+            LinkEvent::HeartbeatLate { peer, silence: silent } => {
+                assert!(node.associations.contains_key(&peer) && silent >= 250 * MS);
             }
             LinkEvent::Path { peer, path, .. } => {
-                assert!(node.ends.contains_key(&peer) && path < self.paths);
+                assert!(node.associations.contains_key(&peer) && path < self.paths);
             }
         }
     }
@@ -288,9 +295,9 @@ impl World {
             let due = |n: &Node| n.links.as_ref().filter(|_| !n.paused).map(Links::next_deadline);
             let due = self.nodes.values().filter_map(due).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, until) {
-                TimelineStep::Event(flight) => self.arrive(flight),
+                TimelineStep::Event(flight) => self.deliver(flight),
                 TimelineStep::Deadline => self.tick(),
-                TimelineStep::Over => return self.check(),
+                TimelineStep::Finished => return self.check(),
             }
         }
     }
@@ -308,7 +315,7 @@ impl World {
         }
     }
 
-    fn arrive(&mut self, InFlightDatagram { from, to, path, bytes }: InFlightDatagram) {
+    fn deliver(&mut self, InFlightDatagram { from, to, path, bytes }: InFlightDatagram) {
         let node = self.nodes.get_mut(&to).unwrap();
         let from = DatagramNetwork::address(from, path);
         if node.paused {
@@ -322,7 +329,7 @@ impl World {
     /// the goodbye may be lost.
     fn check(&self) {
         for (&id, node) in &self.nodes {
-            for (&peer, end) in node.ends.iter().filter(|_| !node.paused) {
+            for (&peer, end) in node.associations.iter().filter(|_| !node.paused) {
                 let resumed = node.resumed.max(self.nodes[&peer].resumed);
                 let since = |from, to| self.net.cut_since(from, to).map(|at| at.max(end.since).max(resumed));
                 if let Some(since) = since(peer, id) {
@@ -334,8 +341,8 @@ impl World {
                 let other = &self.nodes[&peer];
                 let receives = other.links.is_some() && !other.paused && since(peer, id).is_none();
                 if let Some(since) = since(id, peer).filter(|_| receives) {
-                    let again = if self.net.weather.lost == 0 { 1 } else { 8 };
-                    let since = since.max(self.healed);
+                    let again = if self.net.weather.loss_per_mille == 0 { 1 } else { 8 };
+                    let since = since.max(self.healed_at);
                     let late = since + (2 * LATENCY_MAX + DEADTIME + again * KEEPALIVE);
                     assert!(self.now() <= late, "{id} does not notice that {peer} receives nothing");
                 }
@@ -352,7 +359,7 @@ impl World {
             return;
         }
         (node.paused, node.resumed) = (false, now);
-        let before: Vec<_> = node.ends.iter().map(|(peer, end)| (*peer, end.count)).collect();
+        let before: Vec<_> = node.associations.iter().map(|(peer, end)| (*peer, end.count)).collect();
         let socket = std::mem::take(&mut node.socket);
         if self.random.one_in(2) {
             self.with(id, |links, cx| links.tick(cx));
@@ -363,7 +370,7 @@ impl World {
         self.with(id, |links, cx| links.tick(cx));
         let node = &self.nodes[&id];
         for (peer, count) in before.into_iter().filter(|_| time >= DEADTIME) {
-            let same = node.ends.get(&peer).is_some_and(|end| end.count == count);
+            let same = node.associations.get(&peer).is_some_and(|end| end.count == count);
             assert!(!same, "{id} was paused for {time:?}, but kept its association with {peer}");
         }
     }
@@ -374,7 +381,7 @@ impl World {
             return false;
         }
         let current_incarnation = node.current_incarnation;
-        let Some(end) = node.ends.get_mut(&peer) else {
+        let Some(end) = node.associations.get_mut(&peer) else {
             let refused = self.with(id, |links, cx| links.send(cx, peer, b"lost").err());
             assert_eq!(refused, Some(LinkSendError::Down(peer)));
             return false;
@@ -389,7 +396,7 @@ impl World {
         end.sent += 1;
         let refused = self.with(id, |links, cx| links.send(cx, peer, &bytes).err());
         if refused.is_some()
-            && let Some(end) = self.nodes.get_mut(&id).unwrap().ends.get_mut(&peer)
+            && let Some(end) = self.nodes.get_mut(&id).unwrap().associations.get_mut(&peer)
         {
             end.sent -= 1;
         }
@@ -417,7 +424,7 @@ impl World {
         let other = self.random.pick(&others);
         let path = self.random.below(self.paths as u64) as usize;
         let (now, what) = (self.now(), self.random.below(12));
-        self.trace.say(now, format_args!("fault {what}: {one}, {other}, path {path}"));
+        self.trace.log(now, format_args!("fault {what}: {one}, {other}, path {path}"));
         match what {
             0 | 1 if self.nodes[&one].links.is_some() => {
                 let gracefully = self.random.one_in(2);
@@ -439,11 +446,11 @@ impl World {
             }
             9 => {
                 self.net.restore_path(path);
-                self.healed = now;
+                self.healed_at = now;
             }
             _ => {
                 self.net.restore();
-                self.healed = now;
+                self.healed_at = now;
             }
         }
     }
@@ -457,14 +464,14 @@ impl World {
             }
         }
         // If one of a handshake's five datagrams is lost, the handshake restarts up to four keepalives later.
-        let dead_times = if self.net.weather.lost == 0 { 2 } else { 10 };
+        let dead_times = if self.net.weather.loss_per_mille == 0 { 2 } else { 10 };
         self.run(dead_times * DEADTIME);
         let ids = self.ids();
         let pairs: BTreeSet<_> =
             ids.iter().flat_map(|a| ids.iter().map(move |b| (*a, *b))).filter(|(a, b)| a != b).collect();
         for &(a, b) in &pairs {
             assert!(
-                self.nodes[&a].ends.contains_key(&b),
+                self.nodes[&a].associations.contains_key(&b),
                 "{a} has no association with {b} after all faults were repaired"
             );
             assert!(self.send_message(a, b, 5000));
@@ -474,7 +481,7 @@ impl World {
             self.run(20 * MS);
         }
         for &(a, b) in &pairs {
-            let (from, to) = (&self.nodes[&a].ends[&b], &self.nodes[&b].ends[&a]);
+            let (from, to) = (&self.nodes[&a].associations[&b], &self.nodes[&b].associations[&a]);
             assert_eq!(to.source, Some((self.nodes[&a].current_incarnation, from.count)));
             assert_eq!(from.sent, to.next, "not all messages from {a} arrived at {b}");
         }

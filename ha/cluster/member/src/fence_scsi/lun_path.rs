@@ -35,7 +35,8 @@ pub(super) struct LunPath<'a> {
 
 impl LunPath<'_> {
     fn send(&self, cdb: Cdb, out: &[u8], response_bytes: u16) -> Result<RawResponse, LunError> {
-        let raw = RawCommand { cdb, out: out.to_vec(), room: response_bytes.into(), limit: COMMAND_TIMEOUT };
+        let raw =
+            RawCommand { cdb, out: out.to_vec(), data_in_len: response_bytes.into(), limit: COMMAND_TIMEOUT };
         let mut last = PathFault::NoPath;
         for attempts in 1..=ATTEMPTS_MAX {
             let response = self.initiator.command(self.sid, self.lun, raw.clone());
@@ -67,8 +68,8 @@ impl LunPath<'_> {
 
     pub fn keys(&self) -> Result<Vec<u64>, LunError> {
         let response = self.send(cdb::read_keys(KEYS_BYTES), &[], KEYS_BYTES)?;
-        let (keys, all) =
-            parameter_data::keys(&response.data).ok_or_else(|| self.error(LunFault::ShortResponse))?;
+        let (keys, all) = parameter_data::parse_read_keys(&response.data)
+            .ok_or_else(|| self.error(LunFault::ShortResponse))?;
         // Reject a truncated list, because a key that is cut off would appear to have been removed.
         if all > response.data.len() {
             return Err(self.error(LunFault::TooManyKeys));

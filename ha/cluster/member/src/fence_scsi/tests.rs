@@ -22,7 +22,7 @@ const IQN: &str = "iqn.2026-01.com.example:shared";
 /// A cluster node with its own iSCSI session.
 struct Host {
     id: NodeId,
-    home: ReactorThread,
+    reactor: ReactorThread,
     registry: Arc<Registry>,
     initiator: Initiator,
     registered: RegisteredKey,
@@ -46,7 +46,7 @@ impl Host {
         let registrations = Registrations { is_joining: true, ..Registrations::default() };
         Host {
             id: NodeId(id),
-            home,
+            reactor: home,
             registry,
             initiator,
             registered: RegisteredKey::default(),
@@ -108,7 +108,7 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         self.initiator.stop(Duration::from_secs(10));
-        self.home.stop();
+        self.reactor.stop();
     }
 }
 
@@ -121,7 +121,7 @@ fn start(dir: &world::TestDir) -> (TargetDaemon, [Host; 3]) {
     let image = dir.path("lun");
     std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();
     let conf = format!("<target {IQN}>\n backing-store {}\n</target>\n", image.display());
-    dir.put("/etc/tgt/targets.conf", conf);
+    dir.write_file("/etc/tgt/targets.conf", conf);
     let port = testkit::ports::reserve_port();
     let options = TgtdOptions {
         foreground: true,
@@ -136,10 +136,10 @@ fn start(dir: &world::TestDir) -> (TargetDaemon, [Host; 3]) {
         spin: true,
         root: dir.root().clone(),
         registry: Arc::default(),
-        home: None,
+        reactor: None,
         services: Arc::default(),
     };
-    let target = TargetDaemon::start(options, ShutdownReceiver::default().teller()).unwrap();
+    let target = TargetDaemon::start(options, ShutdownReceiver::default().sender()).unwrap();
     let (code, _, errors) =
         tool::Terminal::capture(dir.root(), "", |t| target_ctl::update_target(target.handle(), t));
     assert_eq!(code, 0, "{errors}");
@@ -179,7 +179,8 @@ fn startup_fence_stops_a_node_that_has_a_members_key() {
     let path = one.initiator.disks().unwrap().remove(0).paths.remove(0);
     let (out, limit) = (cdb::reserve_list(0, 0, false).to_vec(), COMMAND_TIMEOUT);
     let cdb = cdb::persistent_reserve_out(ReserveAction::RegisterAndIgnore);
-    let unregistered = one.initiator.command(path.sid, path.lun, RawCommand { cdb, out, room: 0, limit });
+    let unregistered =
+        one.initiator.command(path.sid, path.lun, RawCommand { cdb, out, data_in_len: 0, limit });
     assert_eq!(unregistered.unwrap().status, Status::Good);
     one.registrations.is_joining = false;
     one.run(DeviceAction::Off, 2, &[]).unwrap();

@@ -9,15 +9,15 @@ use crate::{MembershipConfig, PersistedMembership, QuorumJudge, QuorumVerdict};
 struct NullJudge;
 
 impl QuorumJudge for NullJudge {
-    fn knowledge(&self) -> Vec<u8> {
+    fn encoded_state(&self) -> Vec<u8> {
         Vec::new()
     }
 
-    fn judge(&mut self, _case: &QuorumInput<'_>) -> QuorumVerdict {
+    fn evaluate(&mut self, _case: &QuorumInput<'_>) -> QuorumVerdict {
         QuorumVerdict::default()
     }
 
-    fn learn(&mut self, _knowledge: &[u8]) {}
+    fn adopt_state(&mut self, _knowledge: &[u8]) {}
 
     fn installed(&mut self, _view: &View) {}
 }
@@ -32,12 +32,12 @@ fn member(me: u32) -> Membership {
         nodes: 3,
         me: NodeId(me),
         incarnation: Incarnation(1),
-        weight: 1,
+        votes: 1,
         stored: PersistedMembership::default(),
         consensus: Duration::from_millis(1000),
         persist_timeout: Duration::from_millis(5000),
-        settle: Duration::from_millis(1),
-        spread: Duration::from_millis(10),
+        settle_delay: Duration::from_millis(1),
+        detection_skew: Duration::from_millis(10),
         silence: Duration::from_millis(100),
         join: Duration::from_millis(200),
     };
@@ -114,12 +114,12 @@ fn view_is_invalidated_when_a_member_forfeits_it() {
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
     machine.evaluate_view(&mut cx);
-    assert!(!machine.broken);
+    assert!(!machine.needs_new_view);
     let present = machine.view.as_ref().map(|v| v.id);
     let row = machine.rows[&NodeId(2)].clone();
     machine.merge_rows(NodeId(2), vec![StatusRow { version: row.version + 1, forfeits: present, ..row }]);
     machine.evaluate_view(&mut cx);
-    assert!(machine.broken);
+    assert!(machine.needs_new_view);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn link_wait_timer_is_suspended_during_view_change_and_shutdown() {
     let mut machine = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO + Duration::from_millis(500), judge: &mut judge };
-    machine.update_own_row(|row| row.waits = true);
+    machine.update_own_row(|row| row.is_waiting = true);
     machine.joining_since = Some(Mono::ZERO);
     assert!(machine.next_deadline() <= cx.now);
     let ballot = ViewId { epoch: Epoch(5), proposer: 2 };
@@ -232,7 +232,7 @@ fn accepted_view_blocks_other_proposals_until_its_round_ends() {
     machine.proposed(&mut cx, NodeId(2), ballot(5, 2), &all);
     let promises = all.iter().map(|m| (m.0, machine.own_promise(&cx))).collect();
     let install = machine.compose(&mut cx, ballot(5, 2), &all, &promises, &ViewDecision::default());
-    machine.offered(&mut cx, NodeId(2), install);
+    machine.handle_install(&mut cx, NodeId(2), install);
     machine.proposed(&mut cx, NodeId(1), ballot(6, 1), &all);
     assert!(
         matches!(machine.phase, ViewChangePhase::Accepted { .. }),

@@ -30,7 +30,7 @@ pub(super) fn decide(all: &BTreeMap<NodeId, VersionReport>) -> Option<(ConfVersi
 }
 
 fn is_void(all: &BTreeMap<NodeId, VersionReport>, (ballot, _): (Ballot, ConfVersion)) -> bool {
-    all.values().any(|h| h.settled >= ballot.epoch && h.prepared.is_none_or(|p| p.0 < ballot))
+    all.values().any(|h| h.last_used_epoch >= ballot.epoch && h.prepared.is_none_or(|p| p.0 < ballot))
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
         let ballot = |epoch| Ballot { epoch: Epoch(epoch), number: 1 };
         VersionReport {
             file,
-            settled: Epoch(settled),
+            last_used_epoch: Epoch(settled),
             prepared: prepared.map(|(e, v)| (ballot(e), v)),
             current: None,
         }

@@ -22,33 +22,33 @@ pub(super) struct Fetch {
     /// This node's last announcement.
     last_reported: VersionAnnouncement,
     /// The outstanding request: the peer, the version and the deadline.
-    asked: Option<(NodeId, ConfVersion, Mono)>,
-    turn: usize,
+    outstanding: Option<(NodeId, ConfVersion, Mono)>,
+    next_source: usize,
     text_assembler: TextAssembler,
 }
 
 impl Fetch {
     pub fn until(&self) -> Option<Mono> {
-        self.asked.map(|a| a.2)
+        self.outstanding.map(|a| a.2)
     }
 }
 
 impl Configuration {
     /// Reports a new link to `peer`.
-    pub fn linked(&mut self, peer: NodeId) {
+    pub fn handle_link_up(&mut self, peer: NodeId) {
         self.fetch.links.insert(peer, None);
-        let (version, valid) = self.here();
-        self.send(peer, &DirectMessage::Here { version, valid });
+        let (version, valid) = self.local_version();
+        self.send(peer, &DirectMessage::Announce { version, valid });
     }
 
     /// Reports that the link to `peer` has ended.
     pub fn unlinked(&mut self, now: Mono, peer: NodeId) {
         self.fetch.links.remove(&peer);
-        self.fetch.asked = self.fetch.asked.filter(|a| a.0 != peer);
+        self.fetch.outstanding = self.fetch.outstanding.filter(|a| a.0 != peer);
         self.fetch_missing_conf(now);
     }
 
-    fn here(&self) -> (ConfVersion, bool) {
+    fn local_version(&self) -> (ConfVersion, bool) {
         (self.file, self.current == Some(self.file))
     }
 
@@ -58,34 +58,34 @@ impl Configuration {
 
     /// Announces this node's version to all peers, if it has changed.
     pub(super) fn announce(&mut self) {
-        let here = self.here();
+        let here = self.local_version();
         if self.fetch.last_reported.replace(here) != Some(here) {
             let (version, valid) = here;
             for peer in self.fetch.links.keys().copied().collect::<Vec<_>>() {
-                self.send(peer, &DirectMessage::Here { version, valid });
+                self.send(peer, &DirectMessage::Announce { version, valid });
             }
         }
     }
 
     /// Handles a message from a peer's link.
-    pub fn heard(&mut self, now: Mono, peer: NodeId, bytes: &[u8]) {
+    pub fn handle_peer_message(&mut self, now: Mono, peer: NodeId, bytes: &[u8]) {
         match DirectMessage::decode(bytes) {
-            Some(DirectMessage::Here { version, valid }) => {
+            Some(DirectMessage::Announce { version, valid }) => {
                 self.fetch.links.insert(peer, Some((version, valid)));
                 self.fetch_missing_conf(now);
             }
-            Some(DirectMessage::Ask(version)) if version == self.file => {
+            Some(DirectMessage::Request(version)) if version == self.file => {
                 for piece in TextChunk::all(&self.text) {
                     self.send(peer, &DirectMessage::Text { version, piece });
                 }
             }
-            Some(DirectMessage::Text { version, piece }) => self.take(peer, version, &piece),
-            Some(DirectMessage::Ask(_)) | None => {}
+            Some(DirectMessage::Text { version, chunk: piece }) => self.handle_chunk(peer, version, &piece),
+            Some(DirectMessage::Request(_)) | None => {}
         }
     }
 
     /// Returns the version that this node should have but lacks.
-    fn wanted(&self) -> Option<ConfVersion> {
+    fn missing_version(&self) -> Option<ConfVersion> {
         let valid = self.fetch.links.values().flatten().filter(|h| h.1).map(|h| h.0);
         let current = self.current.or_else(|| valid.max())?;
         (current != self.file && current.number >= self.file.number).then_some(current)
@@ -93,47 +93,48 @@ impl Configuration {
 
     /// Requests the missing text from a member.
     pub(super) fn fetch_missing_conf(&mut self, now: Mono) {
-        if self.fetch.asked.is_some_and(|a| a.2 <= now) {
-            self.fetch.asked = None;
-            self.fetch.turn += 1;
+        if self.fetch.outstanding.is_some_and(|a| a.2 <= now) {
+            self.fetch.outstanding = None;
+            self.fetch.next_source += 1;
         }
-        let Some(version) =
-            self.wanted().filter(|v| self.fetch.asked.is_none() && self.conf_being_written(*v).is_none())
+        let Some(version) = self
+            .missing_version()
+            .filter(|v| self.fetch.outstanding.is_none() && self.conf_being_written(*v).is_none())
         else {
             return;
         };
         let prepared = self.record.prepared.as_ref().filter(|p| p.version == version);
         if let Some(Ok(new)) = prepared.map(|p: &PreparedConf| VersionedConf::read(p.text.clone())) {
-            self.run(JobPurpose::Follow(new));
+            self.run(JobPurpose::CatchUp(new));
             return;
         }
         let has = |here: &VersionAnnouncement| *here == Some((version, true));
         let sources: Vec<NodeId> =
             self.fetch.links.iter().filter(|(_, here)| has(here)).map(|(&id, _)| id).collect();
-        if let Some(&from) = sources.get(self.fetch.turn % sources.len().max(1)) {
-            self.fetch.asked = Some((from, version, now + FETCH_TIMEOUT));
-            self.send(from, &DirectMessage::Ask(version));
+        if let Some(&from) = sources.get(self.fetch.next_source % sources.len().max(1)) {
+            self.fetch.outstanding = Some((from, version, now + FETCH_TIMEOUT));
+            self.send(from, &DirectMessage::Request(version));
         }
     }
 
-    fn take(&mut self, peer: NodeId, version: ConfVersion, piece: &TextChunk) {
-        if self.fetch.asked.is_none_or(|a| (a.0, a.1) != (peer, version)) {
+    fn handle_chunk(&mut self, peer: NodeId, version: ConfVersion, piece: &TextChunk) {
+        if self.fetch.outstanding.is_none_or(|a| (a.0, a.1) != (peer, version)) {
             return;
         }
-        let Some(text) = self.fetch.text_assembler.take(piece) else { return };
+        let Some(text) = self.fetch.text_assembler.push_chunk(piece) else { return };
         // If the text is invalid, another member is asked once this request times out.
         match VersionedConf::read(text) {
             Ok(new) if new.conf.node(self.me).is_none() => {
                 self.log("this node is no longer listed in the cluster's cluster.conf".into());
             }
             Ok(new) if new.version == version && new.conf.name == self.conf.name => {
-                self.fetch.asked = None;
+                self.fetch.outstanding = None;
                 let name = self.name(peer);
                 self.log(format!(
                     "the cluster uses cluster.conf version {}, but this node has version {}; updating from {name}",
                     version.number, self.file.number
                 ));
-                self.run(JobPurpose::Follow(new));
+                self.run(JobPurpose::CatchUp(new));
             }
             Ok(_) => self.log(format!(
                 "the cluster.conf from {} does not match what that node announced",

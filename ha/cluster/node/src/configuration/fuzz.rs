@@ -29,7 +29,7 @@ fn text(version: u64) -> String {
 /// A correct member and its files.
 struct CorrectNode {
     id: NodeId,
-    machine: Configuration,
+    state_machine: Configuration,
     file: StoredConf,
     version: u64,
 }
@@ -40,19 +40,19 @@ impl CorrectNode {
         let conf = ha_conf::parse(&file.text).unwrap_or_default();
         CorrectNode {
             id: NodeId(id),
-            machine: Configuration::new(NodeId(id), &conf, file.clone()),
+            state_machine: Configuration::new(NodeId(id), &conf, file.clone()),
             file,
             version: 7,
         }
     }
 
-    fn work(&mut self, now: Mono, ConfigurationJob { number, work }: ConfigurationJob) {
+    fn run_job(&mut self, now: Mono, ConfigurationJob { number, kind: work }: ConfigurationJob) {
         match work {
             ConfJobKind::Prepare { record, .. } => {
                 self.file.record = record.unwrap_or(self.file.record.clone());
             }
             ConfJobKind::Install { text, record } => self.file = StoredConf { text, record },
-            ConfJobKind::Keep(record) => self.file.record = record,
+            ConfJobKind::PersistRecord(record) => self.file.record = record,
         }
         let conf = ha_conf::parse(&self.file.text);
         let version = conf.as_ref().map_or(0, |c| c.version);
@@ -63,7 +63,7 @@ impl CorrectNode {
             self.file.text
         );
         self.version = version;
-        self.machine.done(now, number, Ok(Addresses::new()));
+        self.state_machine.done(now, number, Ok(Addresses::new()));
     }
 }
 
@@ -92,22 +92,22 @@ impl World {
         for h in &mut self.honest {
             let seen =
                 QuorateView { epoch: Epoch(epoch), members: members.clone(), continuing: continuing.clone() };
-            h.machine.view(self.now, Some(seen));
-            h.machine.group(&members);
-            members.iter().filter(|m| **m != h.id).for_each(|&m| h.machine.linked(m));
+            h.state_machine.view(self.now, Some(seen));
+            h.state_machine.group(&members);
+            members.iter().filter(|m| **m != h.id).for_each(|&m| h.state_machine.handle_link_up(m));
         }
         let version = ConfVersion::of(7, &text(7));
         let have = super::wire::VersionReport { file: version, ..Default::default() };
         self.order.push_back((FAULTY_NODE, ConfBroadcast::Have { epoch: Epoch(epoch), have }.encode()));
-        self.settle();
+        self.run_until_idle();
     }
 
-    fn settle(&mut self) -> usize {
+    fn run_until_idle(&mut self) -> usize {
         let mut count = 0;
         loop {
             let before = count;
             for h in &mut self.honest {
-                while let Some(output) = h.machine.poll_output() {
+                while let Some(output) = h.state_machine.poll_output() {
                     count += 1;
                     assert!(count < OUTPUTS_MAX, "endless output loop: {output:?}");
                     match output {
@@ -115,18 +115,18 @@ impl World {
                         ConfOutput::Send { to, bytes } if to != FAULTY_NODE => {
                             self.links.push_back((h.id, to, bytes));
                         }
-                        ConfOutput::Consider(_) => h.machine.conf_offer_checked(None),
-                        ConfOutput::Job(job) => h.work(self.now, job),
+                        ConfOutput::CheckOffer(_) => h.state_machine.conf_offer_checked(None),
+                        ConfOutput::Job(job) => h.run_job(self.now, job),
                         _ => {}
                     }
                 }
             }
             while let Some((from, bytes)) = self.order.pop_front() {
-                self.honest.iter_mut().for_each(|h| h.machine.delivered(self.now, from, &bytes));
+                self.honest.iter_mut().for_each(|h| h.state_machine.delivered(self.now, from, &bytes));
             }
             while let Some((from, to, bytes)) = self.links.pop_front() {
                 let to = self.honest.iter_mut().filter(|h| h.id == to);
-                to.for_each(|h| h.machine.heard(self.now, from, &bytes));
+                to.for_each(|h| h.state_machine.handle_peer_message(self.now, from, &bytes));
             }
             if count == before {
                 return count;
@@ -161,7 +161,7 @@ pub fn fuzz_configuration(input: &[u8]) {
         if kind == 3 {
             world.now = world.now + Duration::from_millis(length as u64);
             let now = world.now;
-            world.honest.iter_mut().for_each(|h| h.machine.tick(now));
+            world.honest.iter_mut().for_each(|h| h.state_machine.tick(now));
         } else if kind == 5 {
             epoch += 1;
             world.view(epoch, low % 2 == 0);
@@ -170,7 +170,7 @@ pub fn fuzz_configuration(input: &[u8]) {
             rest = after;
             inject(&mut world, kind, epoch, bytes);
         }
-        world.settle();
+        world.run_until_idle();
     }
 }
 
@@ -187,7 +187,7 @@ fn inject(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
         }
         return;
     }
-    world.settle();
+    world.run_until_idle();
     let (before, now) = (world.files(), world.now);
     let (broadcast, direct) = (ConfBroadcast::decode(bytes), DirectMessage::decode(bytes));
     assert!(broadcast.as_ref().is_none_or(|w| ConfBroadcast::decode(&w.encode()).as_ref() == Some(w)));
@@ -195,9 +195,9 @@ fn inject(world: &mut World, kind: u8, epoch: u64, bytes: &[u8]) {
     if kind == 0 {
         world.order.push_back((FAULTY_NODE, bytes.to_vec()));
     } else {
-        world.honest[usize::from(kind) - 1].machine.heard(now, FAULTY_NODE, bytes);
+        world.honest[usize::from(kind) - 1].state_machine.handle_peer_message(now, FAULTY_NODE, bytes);
     }
-    world.settle();
+    world.run_until_idle();
     let is_invalid = if kind == 0 { broadcast.is_none() } else { direct.is_none() };
     assert!(!is_invalid || before == world.files(), "an invalid message changed a file");
 }
@@ -220,7 +220,7 @@ mod tests {
         let have = VersionReport {
             file: ConfVersion::of(9, "x"),
             prepared: None,
-            settled: epoch,
+            last_used_epoch: epoch,
             current: Some(current),
         };
         let broadcasts = [
@@ -231,8 +231,8 @@ mod tests {
         ];
         let version = ConfVersion::of(9, "");
         let direct = [
-            DirectMessage::Here { version, valid: true },
-            DirectMessage::Ask(current),
+            DirectMessage::Announce { version, valid: true },
+            DirectMessage::Request(current),
             DirectMessage::Text { version, piece: piece("") },
         ];
         let samples: Vec<(u8, Vec<u8>)> = broadcasts

@@ -130,7 +130,8 @@ pub struct PreparedConf {
 #[serde(default)]
 pub struct ConfRecord {
     /// The last view in which the cluster used the accompanying cluster.conf.
-    pub settled: Epoch,
+    #[serde(rename = "settled")]
+    pub last_used_epoch: Epoch,
     /// The prepared text whose outcome this node does not know.
     pub prepared: Option<PreparedConf>,
 }
@@ -157,7 +158,7 @@ pub struct ConfigurationJob {
     /// The number to pass to `configured`.
     pub number: u64,
     /// The work to do.
-    pub work: ConfJobKind,
+    pub kind: ConfJobKind,
 }
 
 /// The work of a [`ConfigurationJob`].
@@ -180,7 +181,7 @@ pub enum ConfJobKind {
         record: ConfRecord,
     },
     /// Persist the record.
-    Keep(ConfRecord),
+    PersistRecord(ConfRecord),
 }
 
 /// The result once every member has agreed to a cluster.conf and uses it.
@@ -191,7 +192,7 @@ pub struct ConfChange {
     /// The new `config_version`.
     pub to: u64,
     /// What has not taken effect yet: settings that apply from each node's next start, and nodes that could not write the file.
-    pub later: Vec<String>,
+    pub deferred: Vec<String>,
 }
 
 /// Why a proposed cluster.conf was not adopted.
@@ -208,7 +209,7 @@ pub enum ConfRejection {
     Refused(String),
     /// This node was cut off before it learned the outcome, so the text may have been committed.
     #[error("{0}")]
-    Unclear(String),
+    OutcomeUnknown(String),
 }
 
 impl ConfRejection {
@@ -222,7 +223,7 @@ impl ConfRejection {
 }
 
 /// Describes the changes that take effect only at a node's next start.
-fn later(old: &ClusterConf, new: &ClusterConf) -> Vec<String> {
+fn deferred_changes(old: &ClusterConf, new: &ClusterConf) -> Vec<String> {
     let mut notes = Vec::new();
     if old.timers != new.timers {
         notes.push("the totem and heartbeat timers take effect when each node next starts".to_owned());

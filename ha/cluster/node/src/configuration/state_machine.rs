@@ -37,13 +37,13 @@ pub(crate) enum ConfOutput {
     /// Send over a link. The message may be lost.
     Send { to: NodeId, bytes: Vec<u8> },
     /// Check the offered configuration for objections. [`Configuration::conf_offer_checked`] follows immediately.
-    Consider(Box<ClusterConf>),
+    CheckOffer(Box<ClusterConf>),
     /// Pass the job to the driver.
     Job(ConfigurationJob),
     /// Use this configuration from now on.
     Apply { conf: Box<ClusterConf>, addresses: Addresses },
     /// Reply to the request with this ticket.
-    Answer { ticket: u64, result: Result<ConfChange, ConfRejection> },
+    Reply { ticket: u64, result: Result<ConfChange, ConfRejection> },
     /// A log line.
     Log(String),
 }
@@ -69,9 +69,9 @@ pub(super) enum JobPurpose {
     /// Prepare this node's vote on an offer.
     Vote(Ballot),
     /// Catch up with a configuration that the cluster already uses.
-    Follow(VersionedConf),
+    CatchUp(VersionedConf),
     Install(VersionedConf, Addresses),
-    Keep,
+    PersistRecord,
 }
 
 /// A vote of all members on one text.
@@ -81,10 +81,10 @@ struct VoteRound {
     by: NodeId,
     /// Whether the text is being offered again after all nodes have just started. It may have been committed before, so no member
     /// refuses it.
-    again: bool,
+    is_reoffer: bool,
     new: VersionedConf,
     members: Vec<NodeId>,
-    yes: BTreeSet<NodeId>,
+    yes_votes: BTreeSet<NodeId>,
     /// The addresses from this node's preparation, if it needed one.
     addresses: Option<Addresses>,
 }
@@ -118,16 +118,16 @@ pub(crate) struct Configuration {
     /// The version of this node's cluster.conf, which it also uses.
     pub(super) file: ConfVersion,
     pub(super) record: ConfRecord,
-    seen: Option<QuorateView>,
+    view: Option<QuorateView>,
     group: BTreeSet<NodeId>,
     is_report_sent: bool,
-    heard: BTreeMap<NodeId, VersionReport>,
+    reports: BTreeMap<NodeId, VersionReport>,
     /// The version that the cluster uses. `None` until this node knows it, and after it has lost the other members.
     pub(super) current: Option<ConfVersion>,
     /// The highest version that had been issued when the current view began.
-    pub taken: HighestVersion,
+    pub highest_version: HighestVersion,
     /// Whether all members of the current view know the cluster's version.
-    pub(super) settled: bool,
+    pub(super) is_version_agreed: bool,
     /// The version that must be agreed on first, after all nodes have just started.
     in_doubt_version: Option<ConfVersion>,
     /// The version of each member's file.
@@ -140,7 +140,7 @@ pub(crate) struct Configuration {
     pub(super) fetch: Fetch,
     jobs: BTreeMap<u64, JobPurpose>,
     last_job: u64,
-    again: Vec<(Mono, JobPurpose)>,
+    retries: Vec<(Mono, JobPurpose)>,
     pub(super) outputs: VecDeque<ConfOutput>,
 }
 
@@ -154,13 +154,13 @@ impl Configuration {
             conf: conf.clone(),
             text,
             record,
-            seen: None,
+            view: None,
             group: BTreeSet::new(),
             is_report_sent: false,
-            heard: BTreeMap::new(),
+            reports: BTreeMap::new(),
             current: None,
-            taken: HighestVersion::default(),
-            settled: false,
+            highest_version: HighestVersion::default(),
+            is_version_agreed: false,
             in_doubt_version: None,
             has: BTreeMap::new(),
             offers: BTreeMap::new(),
@@ -171,7 +171,7 @@ impl Configuration {
             fetch: Fetch::default(),
             jobs: BTreeMap::new(),
             last_job: 0,
-            again: Vec::new(),
+            retries: Vec::new(),
             outputs: VecDeque::new(),
         }
     }
@@ -213,15 +213,15 @@ impl Configuration {
     /// Whether `from` may offer `version`. A new text needs a number that has not been issued, but a node may offer the file that
     /// it already has.
     fn is_free(&self, from: NodeId, version: ConfVersion) -> bool {
-        self.taken.allows(version) || self.has.get(&from) == Some(&version)
+        self.highest_version.allows(version) || self.has.get(&from) == Some(&version)
     }
 
     fn not_newer(&self, version: ConfVersion) -> UpdateError {
-        UpdateError::NotNewer { current: self.taken.number(), proposed: version.number }
+        UpdateError::NotNewer { current: self.highest_version.number(), proposed: version.number }
     }
 
-    /// Requests that all members switch to a new cluster.conf. An [`ConfOutput::Answer`] with the returned ticket follows.
-    pub fn ask(&mut self, now: Mono, text: String) -> u64 {
+    /// Requests that all members switch to a new cluster.conf. An [`ConfOutput::Reply`] with the returned ticket follows.
+    pub fn propose(&mut self, now: Mono, text: String) -> u64 {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
         let checked = ha_conf::update(&self.conf, &text).map_err(ConfRejection::Text);
@@ -244,7 +244,7 @@ impl Configuration {
                 });
                 self.offer_requested_conf();
             }
-            Err(reason) => self.outputs.push_back(ConfOutput::Answer { ticket, result: Err(reason) }),
+            Err(reason) => self.outputs.push_back(ConfOutput::Reply { ticket, result: Err(reason) }),
         }
         ticket
     }
@@ -253,10 +253,10 @@ impl Configuration {
         ConfRejection::Busy(format!("the members are voting on a cluster.conf from {}", self.name(by)))
     }
 
-    fn answer(&mut self, result: Result<ConfChange, ConfRejection>) {
+    fn send_reply(&mut self, result: Result<ConfChange, ConfRejection>) {
         let Some(pending_request) = self.pending_request.take() else { return };
         match (pending_request.ticket, result) {
-            (Some(ticket), result) => self.outputs.push_back(ConfOutput::Answer { ticket, result }),
+            (Some(ticket), result) => self.outputs.push_back(ConfOutput::Reply { ticket, result }),
             (None, Ok(_)) => {}
             (None, Err(reason)) => self.log(format!(
                 "this node has cluster.conf version {}, but the cluster uses version {} and rejected this node's file; this node is \
@@ -267,18 +267,18 @@ impl Configuration {
         }
     }
 
-    fn refuse(&mut self, reason: String) {
-        self.answer(Err(ConfRejection::Refused(reason)));
+    fn reject_request(&mut self, reason: String) {
+        self.send_reply(Err(ConfRejection::Refused(reason)));
     }
 
     /// Reports a new view. `seen` is `None` if the view is inquorate or this node is not active in it.
     pub fn view(&mut self, now: Mono, seen: Option<QuorateView>) {
-        (self.settled, self.is_report_sent, self.in_doubt_version) = (false, false, None);
-        self.heard.clear();
+        (self.is_version_agreed, self.is_report_sent, self.in_doubt_version) = (false, false, None);
+        self.reports.clear();
         self.offers.clear();
         match &seen {
             Some(seen) if seen.continuing.contains(&self.me) => self.carry_over_to_view(seen),
-            Some(_) => self.forget(),
+            Some(_) => self.discard_cluster_state(),
             // Messages from the previous quorate view may still be delivered.
             None => {}
         }
@@ -287,7 +287,7 @@ impl Configuration {
             self.has.retain(|id, _| seen.members.contains(id));
             self.rounds = 0;
         }
-        self.seen = seen;
+        self.view = seen;
         self.announce();
         self.send_version_report();
         self.fetch_missing_conf(now);
@@ -295,7 +295,7 @@ impl Configuration {
 
     /// Continues from one quorate view to the next. All continuing members have received all messages of the old view.
     fn carry_over_to_view(&mut self, seen: &QuorateView) {
-        if self.round.take().is_some_and(|round| !round.again) {
+        if self.round.take().is_some_and(|round| !round.is_reoffer) {
             self.drop_prepared();
         }
         let Some(pending_request) = &mut self.pending_request else { return };
@@ -304,7 +304,7 @@ impl Configuration {
                 members.iter().copied().filter(|m| !seen.members.contains(m)).collect()
             }
             RequestStage::Withdrawn => {
-                return self.refuse("not all members agreed in time; nothing was changed".into());
+                return self.reject_request("not all members agreed in time; nothing was changed".into());
             }
             RequestStage::Waiting | RequestStage::Valid(_) => return,
         };
@@ -312,14 +312,14 @@ impl Configuration {
             pending_request.stage = RequestStage::Waiting;
         } else {
             let names = self.names(lost);
-            self.refuse(format!("{names} left before all members had agreed; nothing was changed"));
+            self.reject_request(format!("{names} left before all members had agreed; nothing was changed"));
         }
     }
 
     /// Forgets the cluster's state, because the others continued without this node or it discarded its state. A text that it
     /// prepared may or may not have been committed.
-    pub fn forget(&mut self) {
-        (self.current, self.round, self.settled) = (None, None, false);
+    pub fn discard_cluster_state(&mut self) {
+        (self.current, self.round, self.is_version_agreed) = (None, None, false);
         self.has.clear();
         match self.pending_request.as_ref().map(|w| &w.stage) {
             Some(RequestStage::Valid(_)) => {
@@ -330,7 +330,7 @@ impl Configuration {
             Some(RequestStage::Offered(_) | RequestStage::Withdrawn) => {
                 let reason = "this node lost contact with the cluster before the outcome was known; check `cman_tool version` after it has \
                          rejoined";
-                self.answer(Err(ConfRejection::Unclear(reason.into())));
+                self.send_reply(Err(ConfRejection::OutcomeUnknown(reason.into())));
             }
             Some(RequestStage::Waiting) | None => {}
         }
@@ -338,7 +338,7 @@ impl Configuration {
 
     fn drop_prepared(&mut self) {
         if self.record.prepared.take().is_some() {
-            self.run(JobPurpose::Keep);
+            self.run(JobPurpose::PersistRecord);
         }
     }
 
@@ -350,12 +350,12 @@ impl Configuration {
 
     /// Broadcasts this node's versions once all members can receive them.
     fn send_version_report(&mut self) {
-        let Some(seen) = self.seen.as_ref().filter(|_| !self.is_report_sent) else { return };
+        let Some(seen) = self.view.as_ref().filter(|_| !self.is_report_sent) else { return };
         if seen.members.iter().all(|m| self.group.contains(m)) {
             let have = VersionReport {
                 file: self.file,
                 prepared: self.record.prepared.as_ref().map(|p| (p.ballot, p.version)),
-                settled: self.record.settled,
+                last_used_epoch: self.record.last_used_epoch,
                 current: self.current,
             };
             let broadcast = ConfBroadcast::Have { epoch: seen.epoch, have };
@@ -377,23 +377,23 @@ impl Configuration {
             ));
             return;
         };
-        let present = self.seen.as_ref().map(|s| s.epoch);
+        let present = self.view.as_ref().map(|s| s.epoch);
         match broadcast {
-            ConfBroadcast::Have { epoch, have } if Some(epoch) == present && !self.settled => {
+            ConfBroadcast::Have { epoch, have } if Some(epoch) == present && !self.is_version_agreed => {
                 self.has.insert(from, have.file);
-                self.heard.insert(from, have);
-                self.conclude(now);
+                self.reports.insert(from, have);
+                self.determine_version(now);
             }
-            ConfBroadcast::Offer { epoch, version, piece } if Some(epoch) == present => {
-                if let Some(text) = self.offers.entry(from).or_default().take(&piece) {
-                    self.offered(from, version, text);
+            ConfBroadcast::Offer { epoch, version, chunk: piece } if Some(epoch) == present => {
+                if let Some(text) = self.offers.entry(from).or_default().push_chunk(&piece) {
+                    self.handle_offer(from, version, text);
                 }
             }
             ConfBroadcast::Yes(ballot) => {
                 let Some(round) = self.round.as_mut().filter(|r| r.ballot == ballot) else { return };
-                round.yes.insert(from);
-                if round.members.iter().all(|m| round.yes.contains(m)) {
-                    self.agreed(now);
+                round.yes_votes.insert(from);
+                if round.members.iter().all(|m| round.yes_votes.contains(m)) {
+                    self.commit_round(now);
                 }
             }
             ConfBroadcast::No(ballot, reason) if self.round.as_ref().is_some_and(|r| r.ballot == ballot) => {
@@ -408,18 +408,18 @@ impl Configuration {
     }
 
     /// Determines the cluster's version once all members have reported. Every member reaches the same result.
-    fn conclude(&mut self, now: Mono) {
-        let all = self.seen.iter().flat_map(|s| &s.members).all(|m| self.heard.contains_key(m));
+    fn determine_version(&mut self, now: Mono) {
+        let all = self.view.iter().flat_map(|s| &s.members).all(|m| self.reports.contains_key(m));
         if !all {
             return;
         }
-        if let Some(current) = self.heard.values().filter_map(|h| h.current).max() {
-            self.settle(now, current);
+        if let Some(current) = self.reports.values().filter_map(|h| h.current).max() {
+            self.mark_version_agreed(now, current);
             return;
         }
-        let Some((version, holder)) = decide(&self.heard) else { return };
-        if self.heard.values().all(|h| h.file == version) {
-            self.settle(now, version);
+        let Some((version, holder)) = decide(&self.reports) else { return };
+        if self.reports.values().all(|h| h.file == version) {
+            self.mark_version_agreed(now, version);
             return;
         }
         self.log(format!(
@@ -436,18 +436,18 @@ impl Configuration {
     }
 
     /// Records that all members know the cluster's version.
-    fn settle(&mut self, now: Mono, current: ConfVersion) {
-        let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
+    fn mark_version_agreed(&mut self, now: Mono, current: ConfVersion) {
+        let Some(epoch) = self.view.as_ref().map(|s| s.epoch) else { return };
         let has_joined = self.current.replace(current).is_none();
-        (self.settled, self.in_doubt_version) = (true, None);
+        (self.is_version_agreed, self.in_doubt_version) = (true, None);
         let record = self.record.clone();
         if self.file == current {
-            self.record = ConfRecord { settled: epoch, prepared: None };
+            self.record = ConfRecord { last_used_epoch: epoch, prepared: None };
         } else if record.prepared.as_ref().is_some_and(|p| p.version != current) {
             self.record.prepared = None;
         }
         if self.record != record {
-            self.run(JobPurpose::Keep);
+            self.run(JobPurpose::PersistRecord);
         }
         self.log_conflicting_confs(current);
         if let Some(warning) = self.used_version_warning().filter(|_| has_joined) {
@@ -474,7 +474,7 @@ impl Configuration {
 
     /// Returns a warning if absent nodes may have a later cluster.conf than the cluster.
     pub fn used_version_warning(&self) -> Option<String> {
-        let (current, taken) = (self.current?.number, self.taken.number());
+        let (current, taken) = (self.current?.number, self.highest_version.number());
         (taken > current).then(|| {
             format!(
                 "the cluster uses cluster.conf version {current}, but absent nodes may have versions up to {taken}; the next version \
@@ -498,7 +498,7 @@ impl Configuration {
     }
 
     fn offer(&mut self, version: ConfVersion, text: &str) {
-        let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
+        let Some(epoch) = self.view.as_ref().map(|s| s.epoch) else { return };
         for piece in TextChunk::all(text) {
             self.send_broadcast(&ConfBroadcast::Offer { epoch, version, piece });
         }
@@ -506,7 +506,7 @@ impl Configuration {
 
     /// Offers the requested text once the cluster's version is known.
     fn offer_requested_conf(&mut self) {
-        let Some(seen) = self.seen.as_ref().filter(|_| self.settled) else { return };
+        let Some(seen) = self.view.as_ref().filter(|_| self.is_version_agreed) else { return };
         let Some(pending_request) =
             self.pending_request.as_mut().filter(|w| w.stage == RequestStage::Waiting)
         else {
@@ -518,9 +518,9 @@ impl Configuration {
     }
 
     /// Handles an offer. The first one starts a round, and concurrent offers are refused.
-    fn offered(&mut self, from: NodeId, version: ConfVersion, text: String) {
-        let Some(seen) = &self.seen else { return };
-        let again = !self.settled;
+    fn handle_offer(&mut self, from: NodeId, version: ConfVersion, text: String) {
+        let Some(seen) = &self.view else { return };
+        let again = !self.is_version_agreed;
         let objection = match (&self.round, self.current) {
             (Some(round), _) => Some(self.busy(round.by)),
             (None, Some(current)) if !again && version.number <= current.number => {
@@ -534,7 +534,7 @@ impl Configuration {
         }
         if let Some(reason) = objection {
             if from == self.me && !again {
-                self.answer(Err(reason));
+                self.send_reply(Err(reason));
             }
             return;
         }
@@ -552,7 +552,15 @@ impl Configuration {
         };
         let conf = new.conf.clone();
         let yes = BTreeSet::new();
-        self.round = Some(VoteRound { ballot, by: from, again, new, members, yes, addresses: None });
+        self.round = Some(VoteRound {
+            ballot,
+            by: from,
+            is_reoffer: again,
+            new,
+            members,
+            yes_votes: yes,
+            addresses: None,
+        });
         if let Some(reason) = problem {
             self.reject(ballot, reason);
         } else if again && self.file == version {
@@ -560,7 +568,7 @@ impl Configuration {
         } else if again {
             self.run(JobPurpose::Vote(ballot));
         } else {
-            self.outputs.push_back(ConfOutput::Consider(conf));
+            self.outputs.push_back(ConfOutput::CheckOffer(conf));
         }
     }
 
@@ -578,14 +586,15 @@ impl Configuration {
     }
 
     /// Commits the text, which all members have voted for.
-    fn agreed(&mut self, now: Mono) {
+    fn commit_round(&mut self, now: Mono) {
         let Some(round) = self.round.take() else { return };
-        let VoteRound { new, addresses, by, again, .. } = round;
+        let VoteRound { new, addresses, by, is_reoffer: again, .. } = round;
         let version = new.version;
         let from = self.current.unwrap_or(self.file).number;
         if let Some(pending_request) = self.pending_request.as_mut().filter(|_| by == self.me && !again) {
-            let later = super::later(&self.conf, &new.conf);
-            pending_request.stage = RequestStage::Valid(ConfChange { from, to: version.number, later });
+            let later = super::deferred_changes(&self.conf, &new.conf);
+            pending_request.stage =
+                RequestStage::Valid(ConfChange { from, to: version.number, deferred: later });
         }
         self.log(format!(
             "all members agreed to cluster.conf version {} (previously {from})",
@@ -596,7 +605,7 @@ impl Configuration {
             self.run(JobPurpose::Install(new, addresses));
         }
         if again {
-            self.settle(now, version);
+            self.mark_version_agreed(now, version);
         }
         self.finish();
     }
@@ -605,12 +614,12 @@ impl Configuration {
         let Some(round) = self.round.take() else { return };
         let reason = format!("{}: {reason}", self.name(from));
         self.log(format!("cluster.conf version {} was rejected: {reason}", round.new.version.number));
-        if round.again {
+        if round.is_reoffer {
             return;
         }
         self.drop_prepared();
         if round.by == self.me {
-            self.refuse(reason);
+            self.reject_request(reason);
         }
         self.offer_requested_conf();
     }
@@ -621,9 +630,9 @@ impl Configuration {
             return;
         };
         let has = |m: &NodeId| self.has.get(m).is_some_and(|v| v.number >= change.to);
-        if self.settled && self.seen.iter().flat_map(|s| &s.members).all(has) {
+        if self.is_version_agreed && self.view.iter().flat_map(|s| &s.members).all(has) {
             let change = change.clone();
-            self.answer(Ok(change));
+            self.send_reply(Ok(change));
             self.offer_requested_conf();
         }
     }
@@ -634,38 +643,38 @@ impl Configuration {
             JobPurpose::Vote(ballot) => {
                 let Some(round) = self.round.as_ref().filter(|r| r.ballot == *ballot) else { return };
                 let VersionedConf { version, text, conf } = round.new.clone();
-                let is_new = !round.again;
+                let is_new = !round.is_reoffer;
                 self.record.prepared = Some(PreparedConf { ballot: *ballot, version, text });
                 ConfJobKind::Prepare { conf, record: Some(self.record.clone()), is_new }
             }
-            JobPurpose::Follow(new) | JobPurpose::Install(new, _)
+            JobPurpose::CatchUp(new) | JobPurpose::Install(new, _)
                 if new.version.number < self.file.number =>
             {
                 return;
             }
-            JobPurpose::Follow(new) => {
+            JobPurpose::CatchUp(new) => {
                 ConfJobKind::Prepare { conf: new.conf.clone(), record: None, is_new: false }
             }
             JobPurpose::Install(new, _) => {
                 let newer = |p: &PreparedConf| p.version.number > new.version.number;
                 self.record.prepared = self.record.prepared.take().filter(newer);
-                if let Some(seen) = self.seen.as_ref().filter(|_| self.current == Some(new.version)) {
-                    self.record.settled = seen.epoch;
+                if let Some(seen) = self.view.as_ref().filter(|_| self.current == Some(new.version)) {
+                    self.record.last_used_epoch = seen.epoch;
                 }
                 ConfJobKind::Install { text: new.text.clone(), record: self.record.clone() }
             }
-            JobPurpose::Keep => ConfJobKind::Keep(self.record.clone()),
+            JobPurpose::PersistRecord => ConfJobKind::PersistRecord(self.record.clone()),
         };
         self.last_job += 1;
         self.jobs.insert(self.last_job, purpose);
-        self.outputs.push_back(ConfOutput::Job(ConfigurationJob { number: self.last_job, work }));
+        self.outputs.push_back(ConfOutput::Job(ConfigurationJob { number: self.last_job, kind: work }));
     }
 
     /// Returns the configuration with this version, if it is being written.
     pub(super) fn conf_being_written(&self, version: ConfVersion) -> Option<&ClusterConf> {
-        let delayed = self.again.iter().map(|(_, purpose)| purpose);
+        let delayed = self.retries.iter().map(|(_, purpose)| purpose);
         self.jobs.values().chain(delayed).find_map(|purpose| match purpose {
-            JobPurpose::Follow(new) | JobPurpose::Install(new, _) if new.version == version => {
+            JobPurpose::CatchUp(new) | JobPurpose::Install(new, _) if new.version == version => {
                 Some(&*new.conf)
             }
             _ => None,
@@ -677,16 +686,16 @@ impl Configuration {
         let Some(purpose) = self.jobs.remove(&number) else { return };
         match (purpose, result) {
             (JobPurpose::Vote(ballot), result) => self.vote(now, ballot, result),
-            (JobPurpose::Follow(new), Ok(addresses)) => self.run(JobPurpose::Install(new, addresses)),
+            (JobPurpose::CatchUp(new), Ok(addresses)) => self.run(JobPurpose::Install(new, addresses)),
             (JobPurpose::Install(new, addresses), Ok(_)) => self.installed(now, new, addresses),
-            (JobPurpose::Keep, Ok(_)) => {}
+            (JobPurpose::PersistRecord, Ok(_)) => {}
             (purpose, Err(reason)) => self.retry_job_later(now, purpose, &reason),
         }
     }
 
     fn retry_job_later(&mut self, now: Mono, purpose: JobPurpose, reason: &str) {
         self.log(format!("ERROR: cannot store cluster.conf: {reason}; retrying"));
-        self.again.push((now + RETRY_DELAY, purpose));
+        self.retries.push((now + RETRY_DELAY, purpose));
     }
 
     fn vote(&mut self, now: Mono, ballot: Ballot, result: Result<Addresses, String>) {
@@ -696,7 +705,7 @@ impl Configuration {
                 round.addresses = Some(addresses);
                 self.send_broadcast(&ConfBroadcast::Yes(ballot));
             }
-            Err(reason) if round.again => self.retry_job_later(now, JobPurpose::Vote(ballot), &reason),
+            Err(reason) if round.is_reoffer => self.retry_job_later(now, JobPurpose::Vote(ballot), &reason),
             Err(reason) => self.reject(ballot, reason),
         }
     }
@@ -706,7 +715,7 @@ impl Configuration {
         self.log(format!("cluster.conf version {} -> {}", self.file.number, version.number));
         (self.file, self.text, self.conf) = (version, text, (*conf).clone());
         self.outputs.push_back(ConfOutput::Apply { conf, addresses });
-        if self.seen.is_some() {
+        if self.view.is_some() {
             self.send_broadcast(&ConfBroadcast::Has(version));
         }
         self.announce();
@@ -715,15 +724,15 @@ impl Configuration {
 
     /// Returns the latest time at which [`Configuration::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let again = self.again.iter().map(|(at, _)| *at);
+        let again = self.retries.iter().map(|(at, _)| *at);
         let pending_request = self.pending_request.as_ref().map(|w| w.until);
         again.chain(pending_request).chain(self.fetch.until()).min().unwrap_or(Mono::NEVER)
     }
 
     /// Handles expired timers.
     pub fn tick(&mut self, now: Mono) {
-        let (due, rest) = std::mem::take(&mut self.again).into_iter().partition(|(at, _)| *at <= now);
-        self.again = rest;
+        let (due, rest) = std::mem::take(&mut self.retries).into_iter().partition(|(at, _)| *at <= now);
+        self.retries = rest;
         let due: Vec<(Mono, JobPurpose)> = due;
         due.into_iter().for_each(|(_, purpose)| self.run(purpose));
         self.abandon_stalled_request(now);
@@ -734,21 +743,21 @@ impl Configuration {
         let Some(pending_request) = self.pending_request.as_mut().filter(|w| w.until <= now) else { return };
         match &pending_request.stage {
             RequestStage::Waiting => {
-                let missing = match (&self.seen, &self.in_doubt_version) {
+                let missing = match (&self.view, &self.in_doubt_version) {
                     (None, _) => "there is no quorum",
                     (_, Some(_)) => {
                         "the members are still agreeing on the cluster.conf that they started with"
                     }
                     _ => "the members are not responding",
                 };
-                self.refuse(format!("{missing}; nothing was changed"));
+                self.reject_request(format!("{missing}; nothing was changed"));
             }
             RequestStage::Offered(_) => {
                 pending_request.stage = RequestStage::Withdrawn;
                 pending_request.until = now + VOTE_TIMEOUT;
                 let own = self.round.as_ref().filter(|r| r.by == self.me);
                 let silent = own.map(|r| {
-                    let all = r.members.iter().copied().filter(|m| !r.yes.contains(m));
+                    let all = r.members.iter().copied().filter(|m| !r.yes_votes.contains(m));
                     (r.ballot, all.collect())
                 });
                 if let Some((ballot, silent)) = silent {
@@ -760,12 +769,12 @@ impl Configuration {
             RequestStage::Withdrawn => {
                 let reason =
                     "the members are not responding; check which version is in use with `cman_tool version`";
-                self.answer(Err(ConfRejection::Unclear(reason.into())));
+                self.send_reply(Err(ConfRejection::OutcomeUnknown(reason.into())));
             }
             RequestStage::Valid(change) => {
                 let version = change.to;
                 let slow = |m: &NodeId| self.has.get(m).is_none_or(|v| v.number < version);
-                let slow = self.seen.iter().flat_map(|s| s.members.iter().copied()).filter(slow).collect();
+                let slow = self.view.iter().flat_map(|s| s.members.iter().copied()).filter(slow).collect();
                 self.close(format!("{} could not write the file yet and will retry", self.names(slow)));
             }
         }
@@ -775,8 +784,8 @@ impl Configuration {
     fn close(&mut self, caveat: String) {
         if let Some(LocalRequest { stage: RequestStage::Valid(change), .. }) = &self.pending_request {
             let mut change = change.clone();
-            change.later.push(caveat);
-            self.answer(Ok(change));
+            change.deferred.push(caveat);
+            self.send_reply(Ok(change));
         }
     }
 

@@ -76,7 +76,7 @@ impl World {
             node.view(now, members.contains(&id.0).then_some(seen));
             if members.contains(&id.0) {
                 node.group(&ids(members));
-                members.iter().filter(|m| **m != id.0).for_each(|&m| node.linked(NodeId(m)));
+                members.iter().filter(|m| **m != id.0).for_each(|&m| node.handle_link_up(NodeId(m)));
             }
         }
         self.run();
@@ -88,15 +88,15 @@ impl World {
             if let Some((from, bytes)) = self.order.pop_front() {
                 self.nodes.values_mut().for_each(|(node, _)| node.delivered(self.now, from, &bytes));
             } else if let Some((from, to, bytes)) = self.links.pop_front() {
-                self.nodes.get_mut(&to).unwrap().0.heard(self.now, from, &bytes);
+                self.nodes.get_mut(&to).unwrap().0.handle_peer_message(self.now, from, &bytes);
             } else if let Some((id, job)) = self.jobs.pop_front().filter(|_| !self.slow) {
                 let (node, file) = self.nodes.get_mut(&id).unwrap();
-                match job.work {
+                match job.kind {
                     ConfJobKind::Prepare { record, .. } => {
                         file.record = record.unwrap_or(file.record.clone());
                     }
                     ConfJobKind::Install { text, record } => *file = StoredConf { text, record },
-                    ConfJobKind::Keep(record) => file.record = record,
+                    ConfJobKind::PersistRecord(record) => file.record = record,
                 }
                 node.done(self.now, job.number, Ok(Addresses::new()));
             } else {
@@ -111,19 +111,19 @@ impl World {
                 match output {
                     ConfOutput::Broadcast(bytes) => self.order.push_back((id, bytes)),
                     ConfOutput::Send { to, bytes } => self.links.push_back((id, to, bytes)),
-                    ConfOutput::Consider(_) => node.conf_offer_checked(self.objections.get(&id).cloned()),
+                    ConfOutput::CheckOffer(_) => node.conf_offer_checked(self.objections.get(&id).cloned()),
                     ConfOutput::Job(job) => self.jobs.push_back((id, job)),
                     ConfOutput::Apply { .. } => {}
-                    ConfOutput::Answer { result, .. } => self.results.push(result),
+                    ConfOutput::Reply { result, .. } => self.results.push(result),
                     ConfOutput::Log(line) => self.lines.push(format!("{id}: {line}")),
                 }
             }
         }
     }
 
-    fn ask(&mut self, id: u32, text: &str) -> Result<ConfChange, ConfRejection> {
+    fn propose(&mut self, id: u32, text: &str) -> Result<ConfChange, ConfRejection> {
         let now = self.now;
-        self.node(id).ask(now, text.to_owned());
+        self.node(id).propose(now, text.to_owned());
         self.run();
         self.results.pop().unwrap()
     }
@@ -140,15 +140,18 @@ fn config_change_applies_to_all_nodes_or_none() {
     world.view(&[1, 2, 3], &[]);
     // Longer than the maximum message size.
     let two = text(2, &"x".repeat(600_000));
-    assert_eq!(world.ask(2, &two), Ok(ConfChange { from: 1, to: 2, later: vec![] }));
+    assert_eq!(world.propose(2, &two), Ok(ConfChange { from: 1, to: 2, deferred: vec![] }));
     assert_eq!(world.texts(), [&two; 3]);
-    assert!(matches!(world.ask(3, &two), Err(ConfRejection::Text(ha_conf::UpdateError::NotNewer { .. }))));
+    assert!(matches!(
+        world.propose(3, &two),
+        Err(ConfRejection::Text(ha_conf::UpdateError::NotNewer { .. }))
+    ));
 
     world.objections.insert(NodeId(3), "no".into());
-    assert_eq!(world.ask(1, &text(3, "")), Err(ConfRejection::Refused("web3: no".into())));
+    assert_eq!(world.propose(1, &text(3, "")), Err(ConfRejection::Refused("web3: no".into())));
     assert!(world.nodes.values().all(|(_, file)| file.text == two && file.record.prepared.is_none()));
     world.objections.clear();
-    assert_eq!(world.ask(1, &text(3, "")).unwrap().to, 3);
+    assert_eq!(world.propose(1, &text(3, "")).unwrap().to, 3);
 }
 
 #[test]
@@ -157,9 +160,9 @@ fn only_one_concurrent_config_change_succeeds() {
     let mut world = World::new([one.clone(), one.clone(), one]);
     world.view(&[1, 2, 3], &[]);
     let now = world.now;
-    world.node(2).ask(now, text(2, "from web2"));
-    world.node(1).ask(now, text(2, "from web1"));
-    world.node(1).ask(now, text(3, "concurrent"));
+    world.node(2).propose(now, text(2, "from web2"));
+    world.node(1).propose(now, text(2, "from web1"));
+    world.node(1).propose(now, text(3, "concurrent"));
     world.run();
     let kind = |result: &Result<_, ConfRejection>| match result {
         Ok(_) => "ok",
@@ -180,7 +183,7 @@ fn change_is_aborted_if_a_member_fails_before_voting() {
     world.view(&[1, 2, 3], &[]);
     world.slow = true;
     let now = world.now;
-    world.node(1).ask(now, text(2, ""));
+    world.node(1).propose(now, text(2, ""));
     world.run();
     world.slow = false;
     // Node 3's disk stored the proposal in time, but no other node learned of that.
@@ -194,7 +197,7 @@ fn change_is_aborted_if_a_member_fails_before_voting() {
     assert_eq!(world.texts(), [&one; 3]);
     assert!(world.nodes.values().all(|(_, file)| file.record.prepared.is_none()));
     // This also holds if node 3 returns to nodes that no longer know of the proposal.
-    assert_eq!(world.ask(3, &text(2, "again")).unwrap().to, 2);
+    assert_eq!(world.propose(3, &text(2, "again")).unwrap().to, 2);
 }
 
 #[test]
@@ -206,7 +209,8 @@ fn prepared_change_is_committed_after_power_failure() {
     let prepared = Some(PreparedConf { ballot, version: ConfVersion::of(2, &two), text: two.clone() });
     // Node 1 had installed the new file. Before it returns, the others work out that it may have.
     for (id, file) in [(1, &two), (2, &one), (3, &one)] {
-        let record = ConfRecord { prepared: prepared.clone().filter(|_| id > 1), settled: ballot.epoch };
+        let record =
+            ConfRecord { prepared: prepared.clone().filter(|_| id > 1), last_used_epoch: ballot.epoch };
         world.boot(NodeId(id), StoredConf { text: file.clone(), record });
     }
     world.blackout();
@@ -214,7 +218,7 @@ fn prepared_change_is_committed_after_power_failure() {
     assert_eq!(world.texts()[1..], [&two; 2]);
     world.view(&[1, 2, 3], &[2, 3]);
     assert_eq!(world.texts(), [&two; 3]);
-    assert_eq!(world.ask(1, &text(3, "")).unwrap().from, 2);
+    assert_eq!(world.propose(1, &text(3, "")).unwrap().from, 2);
 }
 
 #[test]
@@ -243,7 +247,7 @@ fn manually_edited_configs_are_reconciled() {
     assert!(world.node(1).has_conflicting_conf(NodeId(3)) && !world.node(1).has_conflicting_conf(NodeId(2)));
     assert!(world.lines.iter().any(|l| l.starts_with("3: this node has cluster.conf version 9")));
     world.objections.clear();
-    assert_eq!(world.ask(1, &text(10, "")).unwrap().from, 4);
+    assert_eq!(world.propose(1, &text(10, "")).unwrap().from, 4);
     assert_eq!(world.texts(), [&text(10, ""); 3]);
     assert!(!world.node(1).has_conflicting_conf(NodeId(3)));
 }
@@ -254,8 +258,8 @@ fn version_used_by_an_absent_node_is_not_reused() {
     let mut world = World::new([one.clone(), one.clone(), three.clone()]);
     // The other nodes continued, and know only the version of node 3's change.
     let taken = HighestVersion::from(ConfVersion::of(3, &three));
-    world.node(1).taken = taken;
-    world.node(2).taken = taken;
+    world.node(1).highest_version = taken;
+    world.node(2).highest_version = taken;
     world.view(&[1, 2], &[1, 2]);
     assert!(
         world.lines.iter().any(|l| l.contains("absent nodes may have versions up to 3")),
@@ -264,22 +268,22 @@ fn version_used_by_an_absent_node_is_not_reused() {
     );
     assert!(world.node(1).used_version_warning().is_some_and(|message| message.contains("up to 3")));
     let not_newer = |proposed| Err(UpdateError::NotNewer { current: 3, proposed }.into());
-    assert_eq!(world.ask(1, &text(3, "another")), not_newer(3));
-    assert_eq!(world.ask(1, &text(2, "")), not_newer(2));
+    assert_eq!(world.propose(1, &text(3, "another")), not_newer(3));
+    assert_eq!(world.propose(1, &text(2, "")), not_newer(2));
     // A node that does not know that the version is taken learns it from a node that does.
-    world.node(1).taken = HighestVersion::default();
-    let message = world.ask(1, &text(3, "another")).unwrap_err();
+    world.node(1).highest_version = HighestVersion::default();
+    let message = world.propose(1, &text(3, "another")).unwrap_err();
     assert!(
         matches!(&message, ConfRejection::Refused(reason) if reason.starts_with("web2: Proposed")),
         "{message}"
     );
     assert_eq!(world.texts()[..2], [&one; 2]);
     // The configuration comes back with node 3.
-    world.node(1).taken = taken.and(ConfVersion::of(4, "lost").into());
-    world.node(2).taken = world.node(1).taken;
+    world.node(1).highest_version = taken.and(ConfVersion::of(4, "lost").into());
+    world.node(2).highest_version = world.node(1).highest_version;
     world.view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&three; 3]);
-    assert_eq!(world.ask(1, &text(5, "")).unwrap().from, 3);
+    assert_eq!(world.propose(1, &text(5, "")).unwrap().from, 3);
 }
 
 #[test]
@@ -299,7 +303,7 @@ fn config_change_timeout_reports_its_cause() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one]);
     let now = world.now;
-    world.node(1).ask(now, text(2, ""));
+    world.node(1).propose(now, text(2, ""));
     world.now = world.node(1).next_deadline();
     let now = world.now;
     world.node(1).tick(now);
@@ -311,7 +315,7 @@ fn config_change_timeout_reports_its_cause() {
 
     world.view(&[1, 2, 3], &[]);
     world.slow = true;
-    world.node(1).ask(now, text(2, ""));
+    world.node(1).propose(now, text(2, ""));
     world.run();
     world.now = world.node(1).next_deadline();
     let now = world.now;

@@ -19,7 +19,8 @@ pub(super) struct VersionReport {
     /// The text that the member prepared without learning the outcome.
     pub prepared: Option<(Ballot, ConfVersion)>,
     /// See [`super::ConfRecord::settled`].
-    pub settled: Epoch,
+    #[serde(rename = "settled")]
+    pub last_used_epoch: Epoch,
     /// The cluster's version, if the member has followed the previous views.
     pub current: Option<ConfVersion>,
 }
@@ -35,7 +36,8 @@ pub(super) enum ConfBroadcast {
     Offer {
         epoch: Epoch,
         version: ConfVersion,
-        piece: TextChunk,
+        #[serde(rename = "piece")]
+        chunk: TextChunk,
     },
     Yes(Ballot),
     No(Ballot, String),
@@ -47,15 +49,15 @@ pub(super) enum ConfBroadcast {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum DirectMessage {
     /// Announces the sender's cluster.conf. `valid` says whether its cluster uses that version, as far as the sender knows.
-    Here {
-        version: ConfVersion,
-        valid: bool,
-    },
+    #[serde(rename = "Here")]
+    Announce { version: ConfVersion, valid: bool },
     /// Requests the text of a version.
-    Ask(ConfVersion),
+    #[serde(rename = "Ask")]
+    Request(ConfVersion),
     Text {
         version: ConfVersion,
-        piece: TextChunk,
+        #[serde(rename = "piece")]
+        chunk: TextChunk,
     },
 }
 
@@ -95,7 +97,7 @@ pub(super) struct TextAssembler(Option<String>);
 impl TextAssembler {
     /// Adds a piece, and returns the complete text after the last one. A text that is too long or lacks its first piece is
     /// dropped.
-    pub fn take(&mut self, piece: &TextChunk) -> Option<String> {
+    pub fn push_chunk(&mut self, piece: &TextChunk) -> Option<String> {
         if piece.first {
             self.0 = Some(String::new());
         }
@@ -158,17 +160,17 @@ mod tests {
             let mut assembler = TextAssembler::default();
             let pieces = TextChunk::all(&text);
             assert!(pieces.iter().all(|p| p.text.len() <= CHUNK_BYTES));
-            let got: Vec<Option<String>> = pieces.into_iter().map(|p| assembler.take(&p)).collect();
+            let got: Vec<Option<String>> = pieces.into_iter().map(|p| assembler.push_chunk(&p)).collect();
             assert_eq!(got.last().unwrap().as_ref(), Some(&text));
             assert!(got[..got.len() - 1].iter().all(Option::is_none));
         }
         let piece = |first, last| TextChunk { first, last, text: "x".repeat(CHUNK_BYTES) };
         let mut assembler = TextAssembler::default();
-        assert_eq!(assembler.take(&piece(false, true)), None, "the first chunk is missing");
-        assembler.take(&piece(true, false));
+        assert_eq!(assembler.push_chunk(&piece(false, true)), None, "the first chunk is missing");
+        assembler.push_chunk(&piece(true, false));
         for _ in 0..10 {
-            assembler.take(&piece(false, false));
+            assembler.push_chunk(&piece(false, false));
         }
-        assert_eq!(assembler.take(&piece(false, true)), None, "too long");
+        assert_eq!(assembler.push_chunk(&piece(false, true)), None, "too long");
     }
 }

@@ -9,11 +9,11 @@ use crate::configuration::{Addresses, ConfOutput};
 use crate::{ConfRejection, Cx, NodeOutput, Timing};
 
 impl Node {
-    /// Proposes a new cluster.conf, which either all members adopt or none. An [`NodeOutput::Answer`] with the returned ticket
+    /// Proposes a new cluster.conf, which either all members adopt or none. An [`NodeOutput::ProposalResult`] with the returned ticket
     /// reports the outcome.
     pub fn propose(&mut self, cx: &mut Cx<'_>, text: String) -> u64 {
         self.check_leases(cx);
-        let ticket = self.configuration.ask(cx.now, text);
+        let ticket = self.configuration.propose(cx.now, text);
         self.process_outputs(cx);
         ticket
     }
@@ -41,7 +41,7 @@ impl Node {
     }
 
     /// Updates the other nodes' addresses after more of their names have resolved.
-    pub fn found(&mut self, cx: &mut Cx<'_>, found: Addresses) {
+    pub fn update_addresses(&mut self, cx: &mut Cx<'_>, found: Addresses) {
         self.check_leases(cx);
         for (id, addresses) in found.into_iter().filter(|(id, _)| *id != self.me) {
             if let Some(less) = self.addresses.get_mut(&id).filter(|known| known.len() < addresses.len()) {
@@ -64,10 +64,10 @@ impl Node {
 
     /// Returns the current text with one node's votes changed and with the next free version. The default node is the local one.
     pub fn with_votes(&self, name: Option<&str>, votes: u32) -> Result<String, ConfRejection> {
-        let node = name.map_or_else(|| self.conf.node(self.me), |name| self.conf.node_named(name));
+        let node = name.map_or_else(|| self.conf.node(self.me), |name| self.conf.node_by_name(name));
         let unknown = || format!("cluster.conf has no node {}", name.unwrap_or("entry for this host"));
         let node = node.ok_or_else(|| ConfRejection::Refused(unknown()))?;
-        let taken = self.configuration.taken.number();
+        let taken = self.configuration.highest_version.number();
         ha_conf::set_votes(self.text(), &node.name, votes, taken)
             .map_err(|e| ConfRejection::Refused(e.to_string()))
     }
@@ -82,18 +82,19 @@ impl Node {
                 // A lost message is requested again.
                 let _ = self.links.send(&mut link_cx(cx), to, &bytes);
             }
-            ConfOutput::Consider(conf) => {
+            ConfOutput::CheckOffer(conf) => {
                 let objection = self.objection(cx, &conf);
                 // Persist the version first, because any partition that continues later must know that its number is taken.
-                self.pending_persist = objection.is_none().then(|| self.member(cx, |m, cx| m.keep(cx)));
+                self.pending_persist =
+                    objection.is_none().then(|| self.member(cx, |m, cx| m.persist_quorum_state(cx)));
                 if objection.is_some() {
                     self.configuration.conf_offer_checked(objection);
                 }
             }
             ConfOutput::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
             ConfOutput::Apply { conf, addresses } => self.apply(cx, *conf, addresses),
-            ConfOutput::Answer { ticket, result } => {
-                self.outputs.push_back(NodeOutput::Answer { ticket, result });
+            ConfOutput::Reply { ticket, result } => {
+                self.outputs.push_back(NodeOutput::ProposalResult { ticket, result });
             }
             ConfOutput::Log(text) => self.log(format!("[CMAN] {text}")),
         }
@@ -114,7 +115,7 @@ impl Node {
         if cman != self.conf.cman {
             self.last_man = last_man(&self.conf);
             let quorate = matches!(self.quorate, Some((true, _)));
-            self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
+            self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.absent_nodes());
         }
         if votes {
             self.arbiter.quorum.set_rules(rules(&self.conf));
@@ -192,13 +193,13 @@ impl Node {
         let device = self.device_holder().is_some();
         // The previous voters judge the first view, whose members then agree on the new voters.
         for _ in 0..2 {
-            let known = [(self.me, quorum.knowledge())];
-            let case = QuorumInput { members, left_cleanly: &[], known: &known, continues: true };
-            let decision = quorum.judge(&case, device);
-            quorum.learn(&decision.knowledge);
+            let known = [(self.me, quorum.encoded_state())];
+            let case = QuorumInput { members, left_cleanly: &[], reported_states: &known, continues: true };
+            let decision = quorum.evaluate(&case, device);
+            quorum.adopt_state(&decision.encoded_state);
             quorum.installed(members, decision.quorate, device);
         }
         let status = quorum.status();
-        (!status.quorate).then(|| format!("the cluster would lose quorum: {}", status.why))
+        (!status.quorate).then(|| format!("the cluster would lose quorum: {}", status.reason))
     }
 }

@@ -13,26 +13,26 @@ use crate::configuration::{self, QuorateView};
 use crate::{Cx, FenceRun, LastPeerState, NodeEvent, NodeOutput, device_lease, log_lines};
 
 impl Node {
-    pub(super) fn linked(&mut self, cx: &mut Cx<'_>, event: LinkEvent) {
+    pub(super) fn handle_link_event(&mut self, cx: &mut Cx<'_>, event: LinkEvent) {
         match event {
             LinkEvent::Up { peer, incarnation } => {
                 self.counter_tracker.up(peer);
                 self.refused_by.remove(&peer);
                 let deadtime = self.links().iter().find(|l| l.id == peer).and_then(|l| l.deadtime);
                 if let Some(longer) = deadtime.filter(|&time| time > self.timing.timers.deadtime) {
-                    self.log(log_lines::slower(&self.name(peer), longer));
+                    self.log(log_lines::longer_deadtime(&self.name(peer), longer));
                 }
                 self.member(cx, |m, cx| m.peer_up(cx, peer, incarnation));
-                self.configuration.linked(peer);
+                self.configuration.handle_link_up(peer);
             }
-            LinkEvent::Down { peer, why: reason } => {
+            LinkEvent::Down { peer, reason } => {
                 self.log(format!("[TOTEM] lost the link to {}: {reason}", self.name(peer)));
                 self.counter_tracker.down(cx.now, peer, self.timing.timers.deadtime);
                 self.member(cx, |m, cx| m.peer_down(cx, peer));
                 self.configuration.unlinked(cx.now, peer);
             }
             LinkEvent::Message { peer, bytes } if configuration::is_conf_message(&bytes) => {
-                self.configuration.heard(cx.now, peer, &bytes);
+                self.configuration.handle_peer_message(cx.now, peer, &bytes);
             }
             LinkEvent::Message { peer, bytes } => {
                 self.member(cx, |m, cx| m.handle_message(cx, peer, &bytes));
@@ -48,11 +48,11 @@ impl Node {
                     self.log(format!("[TOTEM] {}", log_lines::outdated(&self.name(peer), self.is_new)));
                 }
             }
-            LinkEvent::Late { peer, silent } => {
-                self.counter_tracker.late(cx.now, peer, silent);
-                self.log(log_lines::late(&self.name(peer), silent));
+            LinkEvent::HeartbeatLate { peer, silence: silent } => {
+                self.counter_tracker.record_late_heartbeat(cx.now, peer, silent);
+                self.log(log_lines::late_heartbeat(&self.name(peer), silent));
             }
-            LinkEvent::Path { peer, path, works } => {
+            LinkEvent::Path { peer, path, is_up: works } => {
                 let state = if works { "up" } else { "down" };
                 self.log(format!("[TOTEM] ring {path} to {} is {state}", self.name(peer)));
             }
@@ -75,15 +75,15 @@ impl Node {
         }
     }
 
-    pub(super) fn agreed(&mut self, cx: &mut Cx<'_>, output: MembershipOutput) {
+    pub(super) fn handle_membership_output(&mut self, cx: &mut Cx<'_>, output: MembershipOutput) {
         self.counter_tracker.counts.messages += u64::from(matches!(output, MembershipOutput::Deliver { .. }));
         match output {
             MembershipOutput::Send { to, bytes } => self.send_to(cx, to, &bytes),
             MembershipOutput::Persist { number, stored } => {
-                if self.hold.until.is_some() {
+                if self.device_lease.until.is_some() {
                     if self.arbiter.view_relies_on_device() {
                         // The other members wait `persist_timeout` for this write. Release the device while they are still waiting.
-                        self.hold.wait(cx.now, self.timing.persist_timeout / 2, number);
+                        self.device_lease.wait(cx.now, self.timing.persist_timeout / 2, number);
                     }
                     let memory = device_lease::memory(stored.clone());
                     self.outputs.push_back(NodeOutput::StoreRecord { number, memory });
@@ -94,8 +94,8 @@ impl Node {
                 self.fence.interrupted(fence_cx(cx));
                 self.emit_event(NodeEvent::Interrupted);
             }
-            MembershipOutput::View { view, place } => self.viewed(cx, view, place),
-            MembershipOutput::Deliver { group, from, bytes, place } if group == FENCE_GROUP => {
+            MembershipOutput::View { view, position: place } => self.viewed(cx, view, place),
+            MembershipOutput::Deliver { group, from, bytes, position: place } if group == FENCE_GROUP => {
                 if !self.evicted {
                     self.fence.delivered(fence_cx(cx), from, &bytes);
                     // Do this here, so that all members of a group learn of it at the same position in the total order.
@@ -123,7 +123,7 @@ impl Node {
                     self.emit_group_events();
                 }
             }
-            MembershipOutput::Group { group, members, joined, left, place } => {
+            MembershipOutput::Group { group, members, joined, left, position: place } => {
                 if !self.evicted {
                     self.groups.changed(&self.fence, place, &group, &members, (&joined, &left));
                     self.emit_group_events();
@@ -145,12 +145,12 @@ impl Node {
         for &(id, incarnation) in &view.left {
             // A node that does not reply, or whose partition has too few votes, is left out even though it is heard.
             if let Some(until) = self.links.dead_at(id, incarnation) {
-                self.fence.acts(id, until);
+                self.fence.record_peer_lease(id, until);
             }
         }
         let seen = self.view_for_fencing(&view);
         if self.arbiter.is_in_race() {
-            let alone = self.arbiter.begins().then(|| self.alone());
+            let alone = self.arbiter.is_starting().then(|| self.lone_start_policy());
             self.fence.race(fence_cx(cx), seen, alone);
         } else {
             self.fence.view(fence_cx(cx), seen);
@@ -160,25 +160,28 @@ impl Node {
             self.emit_group_events();
         }
         self.update_startup_record(&view, quorate);
-        (self.configuration.taken, self.pending_persist) = (self.arbiter.taken, None);
+        (self.configuration.highest_version, self.pending_persist) = (self.arbiter.highest_version, None);
         self.configuration.view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
-        self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
+        self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.absent_nodes());
         self.emit_event(NodeEvent::View(view));
-        let reason =
-            if must_discard_state { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
+        let reason = if must_discard_state {
+            log_lines::stale(own).into()
+        } else {
+            self.arbiter.quorum.status().reason
+        };
         self.notify_quorum_change(quorate, reason);
         if must_discard_state {
             self.evict(log_lines::stale(own));
         }
         match self.leave_stage {
-            LeaveStage::Asked(_) if !quorate => self.depart(cx),
+            LeaveStage::Requested(_) if !quorate => self.announce_departure(cx),
             LeaveStage::Resigning(_) => self.continue_resigning(cx, quorate),
             _ => {}
         }
     }
 
     /// Returns the policy for fencing the peer in a two-node cluster if this node has not met it since starting.
-    fn alone(&self) -> LoneStartPolicy {
+    fn lone_start_policy(&self) -> LoneStartPolicy {
         let waits = self.conf.cman.wait_for_all == Some(true);
         let is_lower = self.conf.nodes.iter().all(|n| n.id >= self.me);
         LoneStartPolicy { max_wait: self.start.max_wait(is_lower).filter(|_| !waits) }
@@ -186,13 +189,13 @@ impl Node {
 
     /// Updates the mark that is persisted for the next start.
     fn update_startup_record(&mut self, view: &View, quorate: bool) {
-        self.outputs.extend(self.start.met(view).map(NodeOutput::Mark));
+        self.outputs.extend(self.start.record_view(view).map(NodeOutput::Mark));
         let alone = view.active().all(|id| id == self.me);
         let last = match (quorate, alone) {
             (true, false) => Some(LastPeerState::Both),
             (true, true) => Some(LastPeerState::Alone),
             (false, _) => {
-                (self.arbiter.is_in_race() && !self.arbiter.begins()).then_some(LastPeerState::Race)
+                (self.arbiter.is_in_race() && !self.arbiter.is_starting()).then_some(LastPeerState::Race)
             }
         };
         let mark = self.start.viewed(last.filter(|_| self.conf.cman.two_node));
@@ -211,9 +214,9 @@ impl Node {
     }
 
     /// Stops expecting the votes of the nodes in `absent`. All members do this, and the first one requests a new view.
-    pub(super) fn give_up(&mut self, cx: &Cx<'_>, absent: &BTreeSet<NodeId>) {
+    pub(super) fn stop_expecting(&mut self, cx: &Cx<'_>, absent: &BTreeSet<NodeId>) {
         let first = self.view().and_then(|v| v.active().next());
-        if self.arbiter.quorum.give_up(absent) && first == Some(self.me) {
+        if self.arbiter.quorum.stop_expecting(absent) && first == Some(self.me) {
             let names: Vec<String> = absent.iter().map(|&id| self.name(id)).collect();
             self.log(format!(
                 "[CMAN] last_man_standing: no longer expecting votes from {}",
@@ -236,8 +239,8 @@ impl Node {
 
     pub(super) fn evict(&mut self, reason: &str) {
         if !self.evicted {
-            (self.evicted, self.holds) = (true, true);
-            self.configuration.forget();
+            (self.evicted, self.is_discard_pending) = (true, true);
+            self.configuration.discard_cluster_state();
             self.log(format!("[CMAN] {reason}"));
             self.groups.evict(reason);
             self.emit_group_events();
@@ -259,9 +262,9 @@ impl Node {
                 limit,
             } => {
                 if matches!(verb, DeviceAction::Off | DeviceAction::Reboot) {
-                    self.arbiter.asked(node);
+                    self.arbiter.record_fence_request(node);
                 }
-                let (by, other_keys) = (self.life(), self.conf.other_reservation_keys(node));
+                let (by, other_keys) = (self.incarnation(), self.conf.other_reservation_keys(node));
                 let registrations = self.fence.registrations(node, &ha_conf::reserved_disks(&parameters));
                 let run = FenceRun {
                     id,
@@ -275,11 +278,11 @@ impl Node {
                     by,
                     limit,
                     cluster_id: self.conf.cluster_id(),
-                    has_seen_all: self.conf.nodes.iter().all(|node| self.has_seen(node.id)),
+                    has_seen_all: self.conf.nodes.iter().all(|node| self.has_been_member(node.id)),
                     other_keys,
                     registrations,
                 };
-                self.counter_tracker.asked(&run);
+                self.counter_tracker.record_device_request(&run);
                 self.outputs.push_back(NodeOutput::Run(run));
             }
             ha_fence::FenceOutput::Broadcast(bytes) => self.queued_broadcasts.push_back((FENCE_GROUP, bytes)),
@@ -299,7 +302,7 @@ impl Node {
                 self.emit_event(NodeEvent::Unfenced { node, incarnation, epoch });
             }
             ha_fence::FenceOutput::Evicted => self.evict("this node was fenced; discarding its state"),
-            ha_fence::FenceOutput::Released => self.depart(cx),
+            ha_fence::FenceOutput::Released => self.announce_departure(cx),
             ha_fence::FenceOutput::DrillFinished(checks) => self.emit_event(NodeEvent::DrillFinished(checks)),
             ha_fence::FenceOutput::Log(text) => self.outputs.push_back(NodeOutput::FenceLog(text)),
         }

@@ -23,7 +23,7 @@ fn usable(deadtime: Duration) -> Duration {
 }
 
 impl Node {
-    /// Joins a group as soon as this node is admitted. The group's events arrive as [`NodeEvent::News`].
+    /// Joins a group as soon as this node is admitted. The group's events arrive as [`NodeEvent::Group`].
     pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) -> Result<(), GroupJoinError> {
         self.check_leases(cx);
         if is_internal_group(group) {
@@ -47,9 +47,9 @@ impl Node {
     }
 
     /// Leaves a group. Its user must have stopped all activity, including I/O in flight to storage.
-    pub fn part(&mut self, cx: &mut Cx<'_>, group: &str) {
+    pub fn leave_group(&mut self, cx: &mut Cx<'_>, group: &str) {
         self.check_leases(cx);
-        self.groups.part(group);
+        self.groups.leave(group);
         self.rejoin(cx);
         self.process_outputs(cx);
     }
@@ -69,7 +69,7 @@ impl Node {
 
     /// Returns the expiry of the lease on this node's clock, or `None` if group members may not act. No other member of the view
     /// declares this node dead before that time. Further heartbeats extend it.
-    pub fn acts_until(&self) -> Option<Mono> {
+    pub fn lease_expiry(&self) -> Option<Mono> {
         self.lease.map(|lease| lease.until)
     }
 
@@ -79,14 +79,14 @@ impl Node {
         let has_expired = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
         if has_expired && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
             self.log("[CPG] this node was paused; its groups are suspended until the next view".into());
-            self.lapsed = self.view().map(|v| v.id);
+            self.lease_lapsed_in = self.view().map(|v| v.id);
             self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
 
     /// Rejoins without state once the driver and all group users have released theirs.
     pub(super) fn rejoin(&mut self, cx: &mut Cx<'_>) {
-        if self.evicted && !self.holds && !self.groups.hold() {
+        if self.evicted && !self.is_discard_pending && !self.groups.is_release_pending() {
             self.evicted = false;
             self.queued_broadcasts.clear();
             // Include the groups whose user has left since the eviction, because nothing else would remove this node from them.
@@ -144,13 +144,13 @@ impl Node {
         let since = self.fence.since(self.me).unwrap_or_default();
         let view = self.view().map(|v| v.id.epoch).filter(|_| self.lease.is_some());
         let mut groups = std::mem::replace(&mut self.groups, Groups::new(self.me));
-        groups.act(view.map(|epoch| (since, epoch)), || self.life());
+        groups.set_active(view.map(|epoch| (since, epoch)), || self.incarnation());
         self.groups = groups;
         self.emit_group_events();
     }
 
     fn lease(&self, now: Mono) -> Option<GroupLease> {
-        let view = self.view().filter(|v| self.lapsed != Some(v.id))?;
+        let view = self.view().filter(|v| self.lease_lapsed_in != Some(v.id))?;
         let is_member =
             self.is_participating() && self.membership.is_operational() && self.is_usable(self.me);
         if !is_member || self.membership.is_behind() {
@@ -168,7 +168,7 @@ impl Node {
 
     pub(super) fn emit_group_events(&mut self) {
         for (group, news) in self.groups.take_pending_events() {
-            self.emit_event(NodeEvent::News { group, news });
+            self.emit_event(NodeEvent::Group { group, news });
         }
     }
 }

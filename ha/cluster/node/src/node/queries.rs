@@ -39,7 +39,7 @@ impl Node {
     }
 
     /// Returns the incarnation that this node presents to storage. Its epoch is 0 until the node has joined.
-    pub fn life(&self) -> NodeIncarnation {
+    pub fn incarnation(&self) -> NodeIncarnation {
         let epoch = self.fence.since(self.me).unwrap_or_default();
         NodeIncarnation {
             cluster: self.conf.name.clone(),
@@ -51,7 +51,7 @@ impl Node {
 
     /// Whether this start of a node and all earlier ones no longer take part in anything. A node that discarded its state is
     /// fenced for its past membership, but keeps running under the same incarnation number.
-    pub fn is_over(&self, node: NodeId, incarnation: Option<Incarnation>) -> bool {
+    pub fn has_incarnation_ended(&self, node: NodeId, incarnation: Option<Incarnation>) -> bool {
         let member = self.view().and_then(|v| v.member(node));
         member.is_none_or(|m| incarnation.is_some_and(|last| last < m.incarnation))
     }
@@ -71,7 +71,7 @@ impl Node {
         let status = self.arbiter.quorum.status();
         match &self.quorate {
             Some((false, reason)) if status.quorate => {
-                QuorumStatus { quorate: false, why: reason.clone(), ..status }
+                QuorumStatus { quorate: false, reason: reason.clone(), ..status }
             }
             _ => status,
         }
@@ -102,8 +102,8 @@ impl Node {
     }
 
     /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.
-    pub fn foreign(&self) -> u64 {
-        self.links.foreign()
+    pub fn foreign_datagrams(&self) -> u64 {
+        self.links.foreign_datagrams()
     }
 
     /// Counts the handshakes computed. Only a sender that has the key can cause one.
@@ -127,8 +127,8 @@ impl Node {
     }
 
     /// Whether `node` has been a member since the cluster started.
-    pub fn has_seen(&self, node: NodeId) -> bool {
-        self.fence.has_seen(node)
+    pub fn has_been_member(&self, node: NodeId) -> bool {
+        self.fence.has_been_member(node)
     }
 
     /// The disks that the other nodes have reported.

@@ -12,32 +12,32 @@ impl Node {
     /// nothing on this node relies on device votes that it does not have.
     pub fn set_device(&mut self, cx: &mut Cx<'_>, until: Option<Mono>) {
         self.check_leases(cx);
-        match (self.hold.until, until.filter(|until| *until > cx.now)) {
+        match (self.device_lease.until, until.filter(|until| *until > cx.now)) {
             (None, Some(until)) => {
-                self.hold.until = Some(until);
-                self.arbiter.holds = true;
+                self.device_lease.until = Some(until);
+                self.arbiter.holds_device = true;
                 self.member(cx, |m, cx| m.reevaluate_quorum(cx));
             }
-            (Some(_), None) => self.let_go(cx),
-            (_, until) => self.hold.until = until,
+            (Some(_), None) => self.release_device(cx),
+            (_, until) => self.device_lease.until = until,
         }
         self.process_outputs(cx);
     }
 
     /// Adopts the quorum device's record. Call this before [`Node::set_device`] reports that this node holds the device.
-    pub fn recall(&mut self, cx: &mut Cx<'_>, memory: &[u8]) {
+    pub fn adopt_device_record(&mut self, cx: &mut Cx<'_>, memory: &[u8]) {
         self.check_leases(cx);
         if let Some(stored) = device_lease::decode_device_record(memory) {
-            self.membership.recall(&stored);
-            self.arbiter.recall(&stored.knowledge);
+            self.membership.adopt_device_state(&stored);
+            self.arbiter.adopt_device_state(&stored.quorum_state);
         }
         self.process_outputs(cx);
     }
 
     /// Reports that the quorum device has persisted an [`crate::NodeOutput::StoreRecord`] and all earlier ones.
-    pub fn remembered(&mut self, cx: &mut Cx<'_>, number: u64) {
+    pub fn record_stored(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.check_leases(cx);
-        let number = self.hold.remembered(number);
+        let number = self.device_lease.mark_persisted(number);
         self.stored(cx, number);
         self.process_outputs(cx);
     }
@@ -51,16 +51,16 @@ impl Node {
             self.fence.resumed_from_stall(fence_cx(cx));
         }
         self.check_lease_expiry(cx);
-        if self.hold.end() <= cx.now {
+        if self.device_lease.expiry() <= cx.now {
             self.log("[CMAN] lost contact with quorum device".into());
-            self.let_go(cx);
+            self.release_device(cx);
             self.process_outputs(cx);
         }
     }
 
-    pub(super) fn let_go(&mut self, cx: &mut Cx<'_>) {
-        let number = self.hold.let_go();
-        self.arbiter.holds = false;
+    pub(super) fn release_device(&mut self, cx: &mut Cx<'_>) {
+        let number = self.device_lease.release();
+        self.arbiter.holds_device = false;
         let relies_on_device =
             self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_stay_quorate(false);
         if relies_on_device || !self.membership.is_operational() {
@@ -73,7 +73,7 @@ impl Node {
 
     /// Returns the partition that would get the quorum device's votes if this node held it, and whether those votes would
     /// suffice.
-    pub fn side(&self) -> LocalPartition {
+    pub fn local_partition(&self) -> LocalPartition {
         let members = self.view().into_iter().flat_map(|v| v.members.iter().map(|m| (m.id, m.incarnation)));
         let enough = self.is_participating() && self.arbiter.quorum.would_stay_quorate(true);
         // If peers were started with longer timers, those apply, and their heartbeats are less frequent too.
@@ -135,7 +135,7 @@ mod tests {
             }
             if let Some(&(_, number)) = device_writes.front().filter(|(done, _)| *done <= cx.now) {
                 device_writes.pop_front();
-                node.remembered(cx, number);
+                node.record_stored(cx, number);
             }
         }
         node.device_holder() == Some(NodeId(1)) && node.view().is_some_and(|view| view.quorate)

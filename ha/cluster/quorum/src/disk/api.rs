@@ -65,7 +65,7 @@ pub enum QdiskOutput {
         data: Vec<u8>,
     },
     /// This node holds the disk until the given time on its own clock. The output is repeated for each renewal.
-    Holds {
+    VoteHeld {
         /// The time at which the lease expires unconditionally.
         until: Mono,
         /// The latest record that this holder or earlier ones have stored on the disk.
@@ -75,7 +75,7 @@ pub enum QdiskOutput {
     /// are told only after that.
     ReleaseVote {
         /// A human-readable reason.
-        why: String,
+        reason: String,
     },
     /// The record passed to `remember` is on the disk, and this node held the disk throughout.
     RecordStored(u64),
@@ -105,5 +105,6 @@ pub struct DiskStatus {
     /// The nodes that write to the disk, sorted by ID.
     pub nodes: Vec<NodeId>,
     /// A description of why this node is or is not the master.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }

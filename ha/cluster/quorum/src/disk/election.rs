@@ -76,7 +76,7 @@ impl Qdisk {
         }
         if claims.iter().any(|c| c.1 != DiskClaim::Bid) {
             self.free_since = None;
-        } else if self.free_since.is_none() || self.peers.iter().any(|p| p.left) {
+        } else if self.free_since.is_none() || self.peers.iter().any(|p| p.just_resigned) {
             self.free_since = Some(cx.now);
         }
         match self.role {
@@ -94,7 +94,7 @@ impl Qdisk {
     /// Makes a bid, or votes on the bids of other nodes.
     fn run_non_master_cycle(&mut self, cx: Cx, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
         let rival = self.peers.iter().any(|p| p.node < self.config.me && p.is_candidate());
-        let ready = self.meets_min_score() && self.side.enough && cx.now >= self.wait_until;
+        let ready = self.meets_min_score() && self.partition.enough && cx.now >= self.wait_until;
         if ready && claims.is_empty() && !rival {
             self.log("Making bid for master".into());
             self.bid = self.bid.wrapping_add(1);
@@ -123,7 +123,7 @@ impl Qdisk {
             agreed &= vote == Some(true);
         }
         let lower = claims.iter().any(|c| c.1 == DiskClaim::Bid && c.0 < me);
-        if refused || lower || master.is_some() || !self.meets_min_score() || !self.side.enough {
+        if refused || lower || master.is_some() || !self.meets_min_score() || !self.partition.enough {
             self.step_down(cx);
             return;
         }
@@ -149,7 +149,7 @@ impl Qdisk {
         // The other nodes have had time to publish their current partitions.
         let settled = cx.now >= self.partition_changed_at + self.interval;
         if settled
-            && !self.side.enough
+            && !self.partition.enough
             && let Some(better) = self.peers.iter().find(|p| p.is_candidate()).map(|p| p.node)
         {
             let reason = format!(
@@ -166,16 +166,16 @@ impl Qdisk {
         for (node, incarnation) in overdue {
             self.notices.push(node);
             // The slot says nothing yet about a member that has restarted.
-            let member = self.side.members.get(&node).map(|i| i.0);
+            let member = self.partition.members.get(&node).map(|i| i.0);
             if self.config.settings.allow_kill && member.is_some() && member == incarnation {
                 self.log(format!("Telling the cluster to kill node {node}"));
-                self.put(QdiskOutput::Kill(node));
+                self.emit(QdiskOutput::Kill(node));
             }
         }
     }
 
     /// Explains why this node is or is not the master.
-    pub(super) fn why(&self, cx: Cx) -> String {
+    pub(super) fn explain_role(&self, cx: Cx) -> String {
         let needed = self.score_needed();
         match (self.role, self.master()) {
             (ElectionRole::Master { .. }, _) => {
@@ -186,7 +186,7 @@ impl Qdisk {
             _ if !self.meets_min_score() => {
                 format!("no master; this node's score is {}, but {needed} is required", self.score)
             }
-            _ if !self.side.enough => {
+            _ if !self.partition.enough => {
                 "no master; this partition would lack quorum even with the disk's votes".into()
             }
             (ElectionRole::Bidding { .. }, _) => "no master yet; this node is bidding".into(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_conf::qdisk::{BlockError, ElectionMessage, SlotLiveness, SlotState, StatusBlock, beat};
+use ha_conf::qdisk::{BlockError, ElectionMessage, SlotLiveness, SlotState, StatusBlock, slot_liveness};
 
 /// A slot flag: this node's partition would be inquorate even with the disk's votes. qdiskd has no such flag.
 pub(super) const INQUORATE_WITH_DISK: u16 = 8;
@@ -17,7 +17,7 @@ const HANDOVER_STEP: Duration = Duration::from_millis(500);
 const HANDOVER_MAX: Duration = Duration::from_secs(600);
 
 /// Returns the flags of a node that was the master a moment ago. Its term may have been too short for others to see.
-pub(super) fn was_master(handover: Duration) -> u16 {
+pub(super) fn was_master_flags(handover: Duration) -> u16 {
     let steps = handover.min(HANDOVER_MAX).as_millis().div_ceil(HANDOVER_STEP.as_millis());
     WAS_MASTER | u16::try_from(steps).unwrap_or_default() << HANDOVER_SHIFT
 }
@@ -27,7 +27,7 @@ pub(super) fn was_master(handover: Duration) -> u16 {
 pub(super) enum PeerChange {
     Up,
     /// The node has stopped writing.
-    Lost,
+    TimedOut,
     /// The node has announced its shutdown.
     Shutdown,
     /// Another node has written an eviction notice for it.
@@ -46,9 +46,9 @@ pub(super) struct PeerSlot {
     /// The end of the read that first showed the latest write. That write began earlier.
     changed: Mono,
     /// Whether there has been no new write for longer than any claim lasts.
-    silent: bool,
+    is_stale: bool,
     /// The number of new writes seen from the current incarnation.
-    seen: u32,
+    writes_seen: u32,
     /// Whether enough writes have been seen for the node to count as up.
     pub up: bool,
     /// Set if the incarnation that wrote last is proven fenced. The value says whether a read has shown its final write since
@@ -59,7 +59,7 @@ pub(super) struct PeerSlot {
     /// Whether this node has requested that notice.
     noticed: bool,
     /// Whether the last read was the first to show that the node was the master until a moment ago.
-    pub left: bool,
+    pub just_resigned: bool,
 }
 
 impl PeerSlot {
@@ -70,13 +70,13 @@ impl PeerSlot {
             last: None,
             is_status_unknown: true,
             changed: now,
-            silent: false,
-            seen: 0,
+            is_stale: false,
+            writes_seen: 0,
             up: false,
             fenced: None,
             evicted: false,
             noticed: false,
-            left: false,
+            just_resigned: false,
         }
     }
 
@@ -93,38 +93,45 @@ impl PeerSlot {
         let own = slot.as_ref().ok().filter(|s| s.updated_by == s.node || s.updated_by == NodeId(0));
         self.is_status_unknown = own.is_none();
         let evicted = slot.as_ref().is_ok_and(|s| s.state == SlotState::Evicted && own.is_none());
-        let liveness = own.map_or(SlotLiveness::Silent, |now| beat(before, &Ok(now.clone())));
+        let liveness = own.map_or(SlotLiveness::NoHeartbeat, |now| slot_liveness(before, &Ok(now.clone())));
         let was_recent_master = |s: &StatusBlock| s.flags & WAS_MASTER != 0;
-        self.left = liveness != SlotLiveness::Silent
+        self.just_resigned = liveness != SlotLiveness::NoHeartbeat
             && own.is_some_and(was_recent_master)
             && !before.is_some_and(was_recent_master);
         // A node that keeps writing was only fenced from some storage, and keeps its claims until it releases them.
-        self.fenced = self.fenced.filter(|shown| liveness == SlotLiveness::Silent || !shown).map(|_| true);
-        if liveness != SlotLiveness::Silent {
+        self.fenced =
+            self.fenced.filter(|shown| liveness == SlotLiveness::NoHeartbeat || !shown).map(|_| true);
+        if liveness != SlotLiveness::NoHeartbeat {
             let was = before.map_or(SlotState::None, |s| s.state);
-            self.seen = if liveness == SlotLiveness::New { 0 } else { self.seen.saturating_add(1) };
-            (self.changed, self.silent) = (ended, false);
+            self.writes_seen =
+                if liveness == SlotLiveness::New { 0 } else { self.writes_seen.saturating_add(1) };
+            (self.changed, self.is_stale) = (ended, false);
             (self.evicted, self.noticed) = (false, false);
             self.last = own.cloned();
-            return self.wrote(liveness, was, tko_up);
+            return self.handle_new_write(liveness, was, tko_up);
         }
         // The read began after all claims in the node's last write had expired, and showed nothing new.
         let claim_timeout = if self.fenced.is_some() { fenced_timeout } else { claim_timeout };
-        if !self.silent && began >= self.changed + claim_timeout {
-            self.silent = true;
+        if !self.is_stale && began >= self.changed + claim_timeout {
+            self.is_stale = true;
             let was_up = std::mem::take(&mut self.up);
-            return was_up.then_some(PeerChange::Lost);
+            return was_up.then_some(PeerChange::TimedOut);
         }
         (evicted && !std::mem::replace(&mut self.evicted, true)).then_some(PeerChange::Evicted)
     }
 
-    fn wrote(&mut self, liveness: SlotLiveness, was: SlotState, tko_up: u32) -> Option<PeerChange> {
+    fn handle_new_write(
+        &mut self,
+        liveness: SlotLiveness,
+        was: SlotState,
+        tko_up: u32,
+    ) -> Option<PeerChange> {
         let state = self.state();
         if self.up && (liveness == SlotLiveness::New || state == SlotState::None) {
             self.up = false;
             return Some(PeerChange::Shutdown);
         }
-        if !self.up && self.seen >= tko_up && state >= SlotState::Initializing {
+        if !self.up && self.writes_seen >= tko_up && state >= SlotState::Initializing {
             self.up = true;
             return Some(if state == SlotState::Master { PeerChange::Master } else { PeerChange::Up });
         }
@@ -151,8 +158,8 @@ impl PeerSlot {
     /// Returns the node's claim if it may be the master or be about to become it. No other node may then be the master.
     pub fn claims(&self) -> Option<DiskClaim> {
         match &self.last {
-            _ if self.silent => None,
-            _ if self.is_status_unknown => Some(DiskClaim::Unclear),
+            _ if self.is_stale => None,
+            _ if self.is_status_unknown => Some(DiskClaim::Unreadable),
             Some(s) if s.state == SlotState::Master => Some(DiskClaim::Master),
             Some(s) if s.message == ElectionMessage::Bid => Some(DiskClaim::Bid),
             _ => None,
@@ -167,19 +174,19 @@ impl PeerSlot {
 
     /// Returns that time for a node that was the master a moment ago. Earlier releases do not publish it, which gives `None`.
     pub fn last_handover(&self) -> Option<Duration> {
-        let flags = self.last.as_ref().filter(|_| self.left)?.flags;
+        let flags = self.last.as_ref().filter(|_| self.just_resigned)?.flags;
         Some(HANDOVER_STEP * u32::from(flags >> HANDOVER_SHIFT)).filter(|time| !time.is_zero())
     }
 
     /// Whether the node is running, and its partition would be quorate with the disk's votes.
     pub fn is_candidate(&self) -> bool {
         let fit = |s: &StatusBlock| s.state >= SlotState::Running && s.flags & INQUORATE_WITH_DISK == 0;
-        self.up && !self.silent && self.last.as_ref().is_some_and(fit)
+        self.up && !self.is_stale && self.last.as_ref().is_some_and(fit)
     }
 
     /// Whether the node claimed to be running but has been silent for too long, judged from reads that have worked since `since`.
     pub fn is_overdue(&self, since: Mono, now: Mono, claim_timeout: Duration) -> bool {
-        let runs = self.silent && self.state() >= SlotState::Initializing;
+        let runs = self.is_stale && self.state() >= SlotState::Initializing;
         runs && !self.evicted && !self.noticed && now >= since + claim_timeout
     }
 
@@ -208,5 +215,5 @@ pub(super) enum DiskClaim {
     /// The node is bidding.
     Bid,
     /// The node's slot cannot be interpreted.
-    Unclear,
+    Unreadable,
 }

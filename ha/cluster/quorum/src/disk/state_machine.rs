@@ -7,7 +7,7 @@ use base::{Mono, NodeId};
 use ha_conf::qdisk::{ElectionMessage, SLOTS, SlotState, StatusBlock};
 use ha_conf::qdisk_record::{BLOCK_BYTES, QdiskRecord};
 
-use super::peer::{INQUORATE_WITH_DISK, PeerChange, PeerSlot, was_master};
+use super::peer::{INQUORATE_WITH_DISK, PeerChange, PeerSlot, was_master_flags};
 use super::{Cx, DiskConfig, DiskStatus, LocalPartition, QdiskOutput};
 
 /// This node's role in the election.
@@ -52,7 +52,7 @@ pub struct Qdisk {
     /// How long another node must be silent before its claim has expired.
     pub(super) claim_timeout: Duration,
     pub(super) score: u32,
-    pub(super) side: LocalPartition,
+    pub(super) partition: LocalPartition,
     /// When `side.enough` last changed.
     pub(super) partition_changed_at: Mono,
     /// The other nodes' slots. Empty before the first read.
@@ -71,7 +71,7 @@ pub struct Qdisk {
     /// The time since which no other node can have been the master.
     pub(super) free_since: Option<Mono>,
     /// When this node stopped being the master.
-    pub(super) left: Option<Mono>,
+    pub(super) resigned_at: Option<Mono>,
     /// The time since which reads and writes have worked.
     pub(super) healthy_since: Option<Mono>,
     /// The nodes whose slots need an eviction notice.
@@ -86,15 +86,15 @@ pub struct Qdisk {
     /// The index of the newest record.
     newest: usize,
     /// The number of the newest record, if it is not on the disk yet.
-    unsaved: Option<u64>,
+    unsaved_record: Option<u64>,
     writes: u64,
     io: Option<(InFlightIo, Mono)>,
-    /// When the current cycle began. `due` is the start of the next one.
+    /// When the current cycle began. `next_cycle` is the start of the next one.
     began: Mono,
-    due: Mono,
+    next_cycle: Mono,
     cycle_last: Duration,
     cycle_average: Duration,
-    ending: bool,
+    is_stopping: bool,
     ended: bool,
     outputs: VecDeque<QdiskOutput>,
 }
@@ -111,7 +111,7 @@ impl Qdisk {
             // One clock may be 1% too fast and another 1% too slow.
             claim_timeout: lease + lease / 32,
             score: 0,
-            side: LocalPartition::default(),
+            partition: LocalPartition::default(),
             partition_changed_at: cx.now,
             peers: Vec::new(),
             role: ElectionRole::None,
@@ -121,7 +121,7 @@ impl Qdisk {
             wait_until: Mono::ZERO,
             handover: config.handover,
             free_since: None,
-            left: None,
+            resigned_at: None,
             healthy_since: None,
             notices: Vec::new(),
             urgent: false,
@@ -129,14 +129,14 @@ impl Qdisk {
             records: [QdiskRecord::default(), QdiskRecord::default()],
             safe: 0,
             newest: 0,
-            unsaved: None,
+            unsaved_record: None,
             writes: 0,
             io: None,
             began: cx.now,
-            due: cx.now,
+            next_cycle: cx.now,
             cycle_last: Duration::ZERO,
             cycle_average: Duration::ZERO,
-            ending: false,
+            is_stopping: false,
             ended: false,
             outputs: VecDeque::new(),
             config,
@@ -155,7 +155,7 @@ impl Qdisk {
     /// Returns the latest time at which [`Qdisk::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let next = match (&self.io, self.ended) {
-            (None, false) => self.due,
+            (None, false) => self.next_cycle,
             _ => Mono::NEVER,
         };
         next.min(self.claim_until.unwrap_or(Mono::NEVER))
@@ -191,7 +191,7 @@ impl Qdisk {
                 if self.io_error.take().is_some() {
                     self.log("the quorum disk is accessible again".into());
                 }
-                self.take(cx, began, &bytes);
+                self.process_slots(cx, began, &bytes);
             }
             Ok(bytes) => {
                 let reason = format!("read {} bytes, expected {}", bytes.len(), self.slots_bytes());
@@ -201,7 +201,8 @@ impl Qdisk {
         }
         let bids = matches!(self.role, ElectionRole::Bidding { .. });
         let pause = if bids { self.interval / 4 } else { self.interval };
-        self.due = if std::mem::take(&mut self.urgent) { cx.now } else { (self.began + pause).max(cx.now) };
+        self.next_cycle =
+            if std::mem::take(&mut self.urgent) { cx.now } else { (self.began + pause).max(cx.now) };
         self.start_next_io(cx);
     }
 
@@ -214,13 +215,15 @@ impl Qdisk {
         self.io = None;
         let last = matches!(operation, InFlightIo::Write { last: true, .. });
         match (result, operation) {
-            (Ok(()), InFlightIo::Write { claim, memory, .. }) => self.wrote(cx, began, claim, memory),
+            (Ok(()), InFlightIo::Write { claim, memory, .. }) => {
+                self.handle_write_done(cx, began, claim, memory)
+            }
             (Ok(()), _) => {}
             (Err(reason), _) => self.fail("writing to", &reason),
         }
         if last {
             self.ended = true;
-            self.put(QdiskOutput::Ended);
+            self.emit(QdiskOutput::Ended);
         } else if matches!(operation, InFlightIo::Write { .. }) {
             self.begin_read(cx);
         }
@@ -228,8 +231,8 @@ impl Qdisk {
     }
 
     /// Handles a successful write of this node's slot, which has its content as of `began`.
-    fn wrote(&mut self, cx: Cx, began: Mono, claim: Option<u16>, memory: Option<u64>) {
-        self.safe = if memory == self.unsaved { self.newest } else { self.safe };
+    fn handle_write_done(&mut self, cx: Cx, began: Mono, claim: Option<u16>, memory: Option<u64>) {
+        self.safe = if memory == self.unsaved_record { self.newest } else { self.safe };
         // The previous claim had not expired, because `expire` would have dropped it at the start of this call.
         if claim != Some(self.bid) || matches!(self.role, ElectionRole::None | ElectionRole::Leaving) {
             return;
@@ -240,10 +243,10 @@ impl Qdisk {
         if let ElectionRole::Master { .. } = self.role {
             // The first of these writes contains the start of this node's term.
             let memory_bytes = self.records[self.newest].bytes.clone();
-            self.put(QdiskOutput::Holds { until, memory: memory_bytes });
-            if let Some(number) = memory.filter(|n| self.unsaved == Some(*n)) {
-                self.unsaved = None;
-                self.put(QdiskOutput::RecordStored(number));
+            self.emit(QdiskOutput::VoteHeld { until, memory: memory_bytes });
+            if let Some(number) = memory.filter(|n| self.unsaved_record == Some(*n)) {
+                self.unsaved_record = None;
+                self.emit(QdiskOutput::RecordStored(number));
             }
         }
     }
@@ -259,7 +262,7 @@ impl Qdisk {
         };
         self.newest = 1 - self.safe;
         self.records[self.newest] = term;
-        self.unsaved = None;
+        self.unsaved_record = None;
     }
 
     fn fail(&mut self, operation: &str, reason: &str) {
@@ -281,7 +284,7 @@ impl Qdisk {
             let reason = self.io_error.clone().unwrap_or_else(|| "the disk is not responding".into());
             let reason = format!("no write to the quorum disk succeeded for {:?}: {reason}", self.lease);
             self.log(format!("{reason}; this node is no longer the master"));
-            self.put(QdiskOutput::ReleaseVote { why: reason });
+            self.emit(QdiskOutput::ReleaseVote { why: reason });
         }
         self.step_down(cx);
     }
@@ -289,7 +292,7 @@ impl Qdisk {
     /// Withdraws this node's claim. The next write tells the other nodes.
     pub(super) fn step_down(&mut self, cx: Cx) {
         if !matches!(self.role, ElectionRole::None | ElectionRole::Bidding { .. }) {
-            (self.left, self.handover) = (Some(cx.now), self.own_handover());
+            (self.resigned_at, self.handover) = (Some(cx.now), self.own_handover());
         }
         (self.role, self.claim_until, self.free_since) = (ElectionRole::None, None, None);
         self.wait_until = cx.now + self.interval * self.config.settings.upgrade_wait;
@@ -297,7 +300,7 @@ impl Qdisk {
     }
 
     /// Confirms, in response to [`QdiskOutput::ReleaseVote`], that nothing on this node relies on the disk's votes.
-    pub fn let_go(&mut self, cx: Cx) {
+    pub fn confirm_release(&mut self, cx: Cx) {
         self.expire(cx);
         if self.role == ElectionRole::Leaving {
             self.step_down(cx);
@@ -308,32 +311,32 @@ impl Qdisk {
     /// Starts the next cycle as soon as possible.
     pub(super) fn run_cycle_now(&mut self, cx: Cx) {
         self.urgent = true;
-        self.due = cx.now;
+        self.next_cycle = cx.now;
     }
 
     /// Replaces the disk's record with `memory`. [`QdiskOutput::RecordStored`] follows if this node is still the master by then. A later
     /// record supersedes earlier ones.
-    pub fn remember(&mut self, cx: Cx, number: u64, memory: Vec<u8>) {
+    pub fn store_record(&mut self, cx: Cx, number: u64, memory: Vec<u8>) {
         self.expire(cx);
         if matches!(self.role, ElectionRole::Master { .. }) {
             let order = self.records[self.newest].order + 1;
             self.newest = 1 - self.safe;
             self.records[self.newest] =
                 QdiskRecord { disk_created_s: self.config.disk_created_s, order, bytes: memory };
-            self.unsaved = Some(number);
+            self.unsaved_record = Some(number);
             self.run_cycle_now(cx);
         }
         self.start_next_io(cx);
     }
 
     /// Reports a change in this node's partition.
-    pub fn side(&mut self, cx: Cx, side: LocalPartition) {
+    pub fn set_partition(&mut self, cx: Cx, side: LocalPartition) {
         self.expire(cx);
-        if side.enough != self.side.enough {
+        if side.enough != self.partition.enough {
             self.partition_changed_at = cx.now;
             self.run_cycle_now(cx);
         }
-        self.side = side;
+        self.partition = side;
         self.start_next_io(cx);
     }
 
@@ -350,7 +353,7 @@ impl Qdisk {
     /// Announces on the disk that this node has stopped. [`QdiskOutput::Ended`] follows.
     pub fn shut_down(&mut self, cx: Cx) {
         self.expire(cx);
-        self.ending = true;
+        self.is_stopping = true;
         if let ElectionRole::Master { .. } = self.role {
             self.release("this node is shutting down".into());
         } else if self.role != ElectionRole::Leaving {
@@ -363,18 +366,18 @@ impl Qdisk {
     /// Gives up the master role: first the node stops using the votes, then the disk is updated.
     pub(super) fn release(&mut self, reason: String) {
         self.role = ElectionRole::Leaving;
-        self.put(QdiskOutput::ReleaseVote { why: reason });
+        self.emit(QdiskOutput::ReleaseVote { why: reason });
     }
 
     /// Starts the next I/O, if one is due.
     fn start_next_io(&mut self, cx: Cx) {
-        if self.io.is_some() || self.ended || cx.now < self.due && self.notices.is_empty() {
+        if self.io.is_some() || self.ended || cx.now < self.next_cycle && self.notices.is_empty() {
             return;
         }
         if self.peers.is_empty() {
-            if self.ending {
+            if self.is_stopping {
                 self.ended = true;
-                self.put(QdiskOutput::Ended);
+                self.emit(QdiskOutput::Ended);
                 return;
             }
             self.began = cx.now;
@@ -395,7 +398,7 @@ impl Qdisk {
     fn begin_read(&mut self, cx: Cx) {
         let offset = self.config.layout.slot(NodeId(1)).unwrap_or_default();
         self.io = Some((InFlightIo::Read, cx.now));
-        self.put(QdiskOutput::Read { offset, bytes: self.slots_bytes() });
+        self.emit(QdiskOutput::Read { offset, bytes: self.slots_bytes() });
     }
 
     fn begin_eviction_notice(&mut self, cx: Cx, node: NodeId) {
@@ -410,7 +413,7 @@ impl Qdisk {
         };
         self.log(format!("Writing eviction notice for node {node}"));
         self.io = Some((InFlightIo::Notice, cx.now));
-        self.put(QdiskOutput::Write { offset, data: status.encode(self.config.layout) });
+        self.emit(QdiskOutput::Write { offset, data: status.encode(self.config.layout) });
     }
 
     fn begin_write(&mut self, cx: Cx) {
@@ -420,18 +423,18 @@ impl Qdisk {
         let mut data = status.encode(self.config.layout);
         data.resize(usize::try_from(self.config.layout.block()).unwrap_or(BLOCK_BYTES), 0);
         for (index, memory) in self.records.iter().enumerate().filter(|(_, m)| m.order > 0) {
-            memory.put(&mut data, index == 1);
+            memory.write_to(&mut data, index == 1);
         }
         let claim = (self.role != ElectionRole::None).then_some(self.bid);
-        let last = self.ending && self.role == ElectionRole::None;
-        self.io = Some((InFlightIo::Write { claim, memory: self.unsaved, last }, cx.now));
-        self.put(QdiskOutput::Write { offset, data });
+        let last = self.is_stopping && self.role == ElectionRole::None;
+        self.io = Some((InFlightIo::Write { claim, memory: self.unsaved_record, last }, cx.now));
+        self.emit(QdiskOutput::Write { offset, data });
     }
 
     fn state(&self) -> SlotState {
         match self.role {
             ElectionRole::Master { .. } | ElectionRole::Leaving => SlotState::Master,
-            _ if self.ending => SlotState::None,
+            _ if self.is_stopping => SlotState::None,
             _ if self.meets_min_score() => SlotState::Running,
             _ => SlotState::Initializing,
         }
@@ -452,18 +455,18 @@ impl Qdisk {
             ElectionMessage::Bid => 3,
             ElectionMessage::Ack | ElectionMessage::Nack => 5,
         };
-        let was_recent_master = self.left.is_some_and(|left| cx.now < left + self.interval * 3);
+        let was_recent_master = self.resigned_at.is_some_and(|left| cx.now < left + self.interval * 3);
         let mark = |is_set: bool, flag: u16| if is_set { flag } else { 0 };
         let short = |score: u32| u16::try_from(score).unwrap_or(u16::MAX);
         let master = matches!(self.role, ElectionRole::Master { .. });
-        let members = self.side.members.keys().copied().filter(|_| master).collect();
+        let members = self.partition.members.keys().copied().filter(|_| master).collect();
         StatusBlock {
             updated_by: me,
             writes: self.writes,
             state: self.state(),
             flags: kind
-                | mark(!self.side.enough, INQUORATE_WITH_DISK)
-                | mark(was_recent_master, was_master(self.own_handover())),
+                | mark(!self.partition.enough, INQUORATE_WITH_DISK)
+                | mark(was_recent_master, was_master_flags(self.own_handover())),
             score: short(self.score),
             score_max: short(self.score_max()),
             cycle_average: self.cycle_average,
@@ -480,7 +483,7 @@ impl Qdisk {
 
     /// Returns how long this node's partition continues without it.
     pub(super) fn own_handover(&self) -> Duration {
-        self.side.handover.max(self.config.handover)
+        self.partition.handover.max(self.config.handover)
     }
 
     /// Returns the handover time for the slot's message argument, which qdiskd does not use while there is no message.
@@ -489,7 +492,7 @@ impl Qdisk {
     }
 
     /// Processes all slots from a read that started at `began`.
-    fn take(&mut self, cx: Cx, began: Mono, bytes: &[u8]) {
+    fn process_slots(&mut self, cx: Cx, began: Mono, bytes: &[u8]) {
         let (me, first) = (self.config.me, self.peers.is_empty());
         if first {
             // Give the other nodes as much time to be seen as this node needs.
@@ -506,10 +509,10 @@ impl Qdisk {
         for (block, node) in blocks {
             let slot = StatusBlock::decode(node, block);
             if let Some((memory, second)) = QdiskRecord::find(block, self.config.disk_created_s) {
-                self.recall(memory, (node == me && first).then_some(usize::from(second)));
+                self.adopt_record(memory, (node == me && first).then_some(usize::from(second)));
             }
             if node == me {
-                self.own_slot(first, slot.ok());
+                self.process_own_slot(first, slot.ok());
             } else if let Some(peer) = self.peers.iter_mut().find(|p| p.node == node) {
                 let tko_up = self.config.settings.tko_up;
                 let change = peer.read((began, cx.now), &slot, claim_timeout, tko_up);
@@ -519,7 +522,7 @@ impl Qdisk {
         for (node, change) in changes {
             self.log(match change {
                 PeerChange::Up => format!("Node {node} is UP"),
-                PeerChange::Lost => format!("Node {node} DOWN"),
+                PeerChange::TimedOut => format!("Node {node} DOWN"),
                 PeerChange::Shutdown => format!("Node {node} shutdown"),
                 PeerChange::Evicted => format!("Node {node} evicted"),
                 PeerChange::Master => format!("Node {node} is the master"),
@@ -529,17 +532,17 @@ impl Qdisk {
     }
 
     /// Adopts a record from any slot if it is newer. `index` is its position if it is in this node's own slot.
-    fn recall(&mut self, memory: QdiskRecord, index: Option<usize>) {
+    fn adopt_record(&mut self, memory: QdiskRecord, index: Option<usize>) {
         if memory.order <= self.records[self.newest].order {
             return;
         }
         self.newest = index.unwrap_or(1 - self.safe);
         self.safe = index.unwrap_or(self.safe);
         self.records[self.newest] = memory;
-        self.unsaved = None;
+        self.unsaved_record = None;
     }
 
-    fn own_slot(&mut self, first: bool, slot: Option<StatusBlock>) {
+    fn process_own_slot(&mut self, first: bool, slot: Option<StatusBlock>) {
         let Some(slot) = slot else { return };
         if first {
             (self.bid, self.writes) = (slot.sequence, slot.writes);
@@ -562,19 +565,19 @@ impl Qdisk {
             score_max: self.score_max(),
             score_needed: self.score_needed(),
             nodes: online,
-            why: match &self.io_error {
+            reason: match &self.io_error {
                 Some(error) => error.clone(),
                 None if hangs => "the disk is not responding".into(),
-                None => self.why(cx),
+                None => self.explain_role(cx),
             },
         }
     }
 
-    pub(super) fn put(&mut self, output: QdiskOutput) {
+    pub(super) fn emit(&mut self, output: QdiskOutput) {
         self.outputs.push_back(output);
     }
 
     pub(super) fn log(&mut self, text: String) {
-        self.put(QdiskOutput::Log(text));
+        self.emit(QdiskOutput::Log(text));
     }
 }

@@ -26,12 +26,12 @@ impl Cluster {
     /// Proposes a view of `members`, and returns whether it is quorate. The first `accepted` members store it, and it is
     /// installed only if all do.
     fn view(&mut self, members: &[NodeId], continues: bool, accepted: usize) -> bool {
-        let known: Vec<_> = members.iter().map(|id| (*id, self.0[id].knowledge())).collect();
+        let known: Vec<_> = members.iter().map(|id| (*id, self.0[id].encoded_state())).collect();
         let device = self.1.is_some_and(|holder| members.contains(&holder));
-        let case = QuorumInput { members, left_cleanly: &[], known: &known, continues };
-        let ruling = self.0[&members[0]].judge(&case, device);
+        let case = QuorumInput { members, left_cleanly: &[], reported_states: &known, continues };
+        let ruling = self.0[&members[0]].evaluate(&case, device);
         for id in members.iter().take(accepted) {
-            self.0.get_mut(id).unwrap().learn(&ruling.knowledge);
+            self.0.get_mut(id).unwrap().adopt_state(&ruling.encoded_state);
         }
         if accepted >= members.len() {
             members
@@ -46,11 +46,11 @@ impl Cluster {
     }
 
     /// Makes the members stop expecting the votes of absent nodes.
-    fn give_up(&mut self, members: &[NodeId]) {
+    fn stop_expecting(&mut self, members: &[NodeId]) {
         for id in members {
             let node = self.0.get_mut(id).unwrap();
-            let away = node.away();
-            node.give_up(&away);
+            let away = node.absent_nodes();
+            node.stop_expecting(&away);
         }
     }
 
@@ -87,7 +87,7 @@ fn last_of_four_nodes_loses_quorum_without_a_quorum_disk() {
     assert!(c.all(&[2, 3, 4]) && c.all(&[3, 4]));
     c.fence(&[3, 4], 2);
     assert!(c.all(&[3, 4]) && !c.all(&[4]));
-    let reason = c.0[&NodeId(4)].status().why;
+    let reason = c.0[&NodeId(4)].status().reason;
     assert_eq!(reason, "1 of 3 votes present, 2 needed; missing: node 2, node 3");
     c.0.get_mut(&NodeId(4)).unwrap().set_expected(1).unwrap();
     assert!(c.all(&[4]), "cman_tool expected -e 1");
@@ -160,9 +160,9 @@ fn two_node_survivor_is_quorate_after_fencing_its_peer() {
     let start = ids(&[1]);
     assert!(!c.view(&start, false, usize::MAX), "the peer's state is unknown");
     assert!(c.all(&[1, 2]) && !c.all(&[1]));
-    let known = [(NodeId(1), c.0[&NodeId(1)].knowledge())];
-    let case = QuorumInput { members: &start, left_cleanly: &[], known: &known, continues: true };
-    assert!(c.0[&NodeId(1)].judge(&case, false).may_fence);
+    let known = [(NodeId(1), c.0[&NodeId(1)].encoded_state())];
+    let case = QuorumInput { members: &start, left_cleanly: &[], reported_states: &known, continues: true };
+    assert!(c.0[&NodeId(1)].evaluate(&case, false).may_fence);
     c.fence(&[1], 2);
     assert!(c.all(&[1]));
     assert!(!c.view(&ids(&[2]), false, usize::MAX), "a restarted node must wait for its peer");
@@ -176,7 +176,7 @@ fn last_man_standing_survives_sequential_node_losses() {
         assert!(c.all(&[1, 2, 3, 4, 5, 6, 7, 8]));
         for members in [&[1, 2, 3, 4, 5][..], &[1, 2, 3], &[1, 2]] {
             assert!(c.all(members));
-            c.give_up(&ids(members));
+            c.stop_expecting(&ids(members));
             assert!(c.all(members));
             let status = c.0[&NodeId(1)].status();
             assert_eq!((status.expected, status.total), (members.len() as u32, members.len() as u32));
@@ -206,7 +206,7 @@ fn any_two_of_three_nodes_are_quorate_after_full_shutdown() {
             c.all(&left[1..]);
             for absent in 1..=3 {
                 let mut c = Cluster(c.0.clone(), None);
-                c.0.values_mut().for_each(|node| *node = Quorum::new(rules(3, 0), &node.knowledge()));
+                c.0.values_mut().for_each(|node| *node = Quorum::new(rules(3, 0), &node.encoded_state()));
                 let present: Vec<u32> = (1..=3).filter(|n| *n != absent).collect();
                 let reason = || c.0[&NodeId(present[0])].status();
                 let quorate = {
@@ -246,7 +246,7 @@ fn two_partitions_are_never_both_quorate() {
             if device > 0 && random.below(4) == 0 {
                 let holder = NodeId(1 + random.below(u64::from(n)) as u32);
                 (c.1, term) = (Some(holder), term + 1);
-                c.0.get_mut(&holder).unwrap().recall(&memory);
+                c.0.get_mut(&holder).unwrap().adopt_device_state(&memory);
             }
             let mut members: Vec<NodeId> = all.iter().copied().filter(|_| random.below(5) > 1).collect();
             if members.is_empty() {
@@ -255,17 +255,21 @@ fn two_partitions_are_never_both_quorate() {
             let proposer = random.below(members.len() as u64) as usize;
             members.swap(0, proposer);
             let accepted = if random.below(2) == 0 { usize::MAX } else { random.below(8) as usize };
-            let known: Vec<_> = members.iter().map(|id| (*id, c.0[id].knowledge())).collect();
-            let without =
-                QuorumInput { members: &members, left_cleanly: &[], known: &known, continues: true };
+            let known: Vec<_> = members.iter().map(|id| (*id, c.0[id].encoded_state())).collect();
+            let without = QuorumInput {
+                members: &members,
+                left_cleanly: &[],
+                reported_states: &known,
+                continues: true,
+            };
             // If the device's votes are decisive, the device must store the view.
-            let needed = !c.0[&members[0]].judge(&without, false).quorate;
+            let needed = !c.0[&members[0]].evaluate(&without, false).quorate;
             let quorate = c.view(&members, true, accepted);
             let whole = accepted >= members.len();
             if let Some(holder) = c.1.filter(|h| members.iter().take(accepted).any(|m| m == h))
                 && (needed || random.below(2) == 0)
             {
-                memory = c.0[&holder].knowledge();
+                memory = c.0[&holder].encoded_state();
             }
             for id in &members {
                 let stands = (quorate && whole && !c.0[id].would_stay_quorate(false)).then_some(term);
@@ -287,7 +291,7 @@ fn two_partitions_are_never_both_quorate() {
                     }
                 }
                 if random.below(4) == 0 {
-                    c.give_up(&members);
+                    c.stop_expecting(&members);
                 }
                 if random.below(4) == 0 {
                     let expected = 1 + random.below(u64::from(n + device)) as u32;
@@ -316,7 +320,7 @@ fn node_without_history_does_not_vote_among_nodes_with_history() {
     c.0.insert(NodeId(3), Quorum::new(rules(3, 0), &[]));
     assert!(!c.all(&[2, 3]), "neither node knows the previous view");
     assert!(!c.all(&[2, 3]), "a second view must not change that");
-    let reason = c.0[&NodeId(2)].status().why;
+    let reason = c.0[&NodeId(2)].status().reason;
     assert!(reason.contains("node 3 has no stored state"), "{reason}");
     assert!(c.all(&[1, 2, 3]) && c.all(&[2, 3]));
 }
@@ -328,12 +332,12 @@ fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
     assert!(c.all(&[1, 2]) && c.all(&[2]));
     c.fence(&[2], 1);
     // The device is written when a view is accepted, not when it is installed.
-    let case = QuorumInput { members: &ids(&[2]), left_cleanly: &[], known: &[], continues: true };
-    let memory = c.0[&NodeId(2)].judge(&case, true).knowledge;
-    c.0.get_mut(&NodeId(1)).unwrap().recall(&memory);
+    let case = QuorumInput { members: &ids(&[2]), left_cleanly: &[], reported_states: &[], continues: true };
+    let memory = c.0[&NodeId(2)].evaluate(&case, true).encoded_state;
+    c.0.get_mut(&NodeId(1)).unwrap().adopt_device_state(&memory);
     assert!(!c.view(&ids(&[1]), false, 1));
     let first = c.0.get_mut(&NodeId(1)).unwrap();
-    let reason = first.status().why;
+    let reason = first.status().reason;
     assert!(reason.contains("node 1 has no vote") && !reason.contains("quorum device"), "{reason}");
     // Apply the repair that `plinth cluster explain` suggests.
     first.set_expected(1).unwrap();

@@ -55,7 +55,7 @@ fn lowest_node_becomes_master_and_is_replaced_on_failure() {
     assert_eq!(w.holders(), [2]);
     assert!(w.has_logged(2, "Node 1 is UP"));
     // A master that shuts down announces it, so the others do not wait for its lease to expire.
-    w.call(2, Qdisk::shut_down);
+    w.with_qdisk(2, Qdisk::shut_down);
     let took = w.master(1);
     assert!(took < 5000, "{took} ms");
     assert!(w.all[&2].ended && w.has_logged(3, "Node 2 shutdown"), "{:#?}", w.logs());
@@ -66,7 +66,7 @@ fn fenced_master_is_replaced_without_waiting_for_its_lease() {
     let mut w = started(3, 2);
     w.stop(1);
     for id in [2, 3] {
-        w.call(id, |d, cx| d.fenced(cx, NodeId(1), Some(Incarnation(1))));
+        w.with_qdisk(id, |d, cx| d.fenced(cx, NodeId(1), Some(Incarnation(1))));
     }
     let took = w.master(2);
     assert!(took < 4500, "{took} ms: the new master must not wait for the lease");
@@ -77,12 +77,12 @@ fn fenced_master_is_replaced_without_waiting_for_its_lease() {
 fn fenced_master_that_still_writes_is_replaced_only_after_release() {
     let mut w = started(3, 8);
     for id in [2, 3] {
-        w.call(id, |d, cx| d.fenced(cx, NodeId(1), Some(Incarnation(1))));
+        w.with_qdisk(id, |d, cx| d.fenced(cx, NodeId(1), Some(Incarnation(1))));
     }
     w.run(seconds(20));
     assert_eq!(w.holders(), [1]);
     // Node 1 learns that it was fenced, and has no use for the votes until it rejoins.
-    w.call(1, |d, cx| d.side(cx, LocalPartition::default()));
+    w.with_qdisk(1, |d, cx| d.set_partition(cx, LocalPartition::default()));
     w.master(2);
     w.run(seconds(20));
     assert_eq!(w.holders(), [2]);
@@ -92,13 +92,13 @@ fn fenced_master_that_still_writes_is_replaced_only_after_release() {
 #[test]
 fn new_master_waits_for_the_previous_masters_handover_time() {
     let mut w = started(3, 9);
-    let side = LocalPartition { handover: seconds(9), ..w.all[&1].side.clone() };
-    w.call(1, |d, cx| d.side(cx, side));
+    let side = LocalPartition { handover: seconds(9), ..w.all[&1].partition.clone() };
+    w.with_qdisk(1, |d, cx| d.set_partition(cx, side));
     w.run(seconds(3));
-    w.call(1, Qdisk::shut_down);
+    w.with_qdisk(1, Qdisk::shut_down);
     let took = w.master(2);
     assert!((9000..12_000).contains(&took), "{took} ms");
-    w.call(2, Qdisk::shut_down);
+    w.with_qdisk(2, Qdisk::shut_down);
     let took = w.master(3);
     assert!(took < 5000, "{took} ms: an earlier master's handover time must no longer apply");
 }
@@ -106,14 +106,14 @@ fn new_master_waits_for_the_previous_masters_handover_time() {
 #[test]
 fn master_that_cannot_write_steps_down_and_logs_why() {
     let mut w = started(2, 3);
-    w.at(1).cut = true;
+    w.at(1).is_disk_unreachable = true;
     w.master(2);
     let reasons = &w.all[&1].release_reasons;
     assert!(
         reasons.len() == 1 && reasons[0].contains("no write to the quorum disk succeeded for 4.5s"),
         "{reasons:?}"
     );
-    w.at(1).cut = false;
+    w.at(1).is_disk_unreachable = false;
     w.run(LONG_WAIT);
     assert_eq!(w.holders(), [2]);
 }
@@ -121,19 +121,19 @@ fn master_that_cannot_write_steps_down_and_logs_why() {
 #[test]
 fn master_steps_down_on_low_score_or_if_it_cannot_use_the_votes() {
     let mut w = started(4, 4);
-    w.call(1, |d, cx| d.set_heuristic_score(cx, 0));
+    w.with_qdisk(1, |d, cx| d.set_heuristic_score(cx, 0));
     assert_eq!(w.holders(), [0; 0]);
     w.master(2);
     let reason = &w.all[&1].release_reasons[0];
     assert_eq!(reason, "Score insufficient for master operation (0/1; required=1); downgrading");
     w.run(seconds(5));
     // Node 2 is alone, while nodes 1, 3 and 4 would be quorate with the disk.
-    w.call(1, |d, cx| d.set_heuristic_score(cx, 1));
-    w.call(2, |d, cx| d.side(cx, LocalPartition::default()));
+    w.with_qdisk(1, |d, cx| d.set_heuristic_score(cx, 1));
+    w.with_qdisk(2, |d, cx| d.set_partition(cx, LocalPartition::default()));
     w.master(1);
     // If no partition can use the disk's votes, the master stays the same.
     for id in [1, 3, 4] {
-        w.call(id, |d, cx| d.side(cx, LocalPartition::default()));
+        w.with_qdisk(id, |d, cx| d.set_partition(cx, LocalPartition::default()));
     }
     w.run(LONG_WAIT);
     assert_eq!(w.holders(), [1]);
@@ -189,16 +189,17 @@ fn quorum_disk_never_has_two_holders() {
                 0 => {
                     let incarnation = Incarnation(w.stop(id));
                     for other in (1..=4).filter(|o| *o != id) {
-                        w.call(other, |d, cx| d.fenced(cx, NodeId(id), Some(incarnation)));
+                        w.with_qdisk(other, |d, cx| d.fenced(cx, NodeId(id), Some(incarnation)));
                     }
                 }
                 1 | 2 => w.start(id),
                 3 => w.at(id).paused = w.now() + w.random.time(Duration::ZERO, seconds(12)),
-                4 => w.at(id).cut = true,
-                5..8 => w.all.values_mut().for_each(|m| m.cut = false),
+                4 => w.at(id).is_disk_unreachable = true,
+                5..8 => w.all.values_mut().for_each(|m| m.is_disk_unreachable = false),
                 8 => {
-                    let side = LocalPartition { enough: w.random.below(4) > 0, ..w.all[&id].side.clone() };
-                    w.call(id, |d, cx| d.side(cx, side));
+                    let side =
+                        LocalPartition { enough: w.random.below(4) > 0, ..w.all[&id].partition.clone() };
+                    w.with_qdisk(id, |d, cx| d.set_partition(cx, side));
                 }
                 _ => {}
             }
@@ -206,14 +207,14 @@ fn quorum_disk_never_has_two_holders() {
                 masters += 1;
                 w.number += 1;
                 let number = w.number;
-                w.call(id, |d, cx| d.remember(cx, number, number.to_le_bytes().to_vec()));
+                w.with_qdisk(id, |d, cx| d.store_record(cx, number, number.to_le_bytes().to_vec()));
             }
             let time = w.random.time(Duration::ZERO, seconds(2));
             w.run(time);
         }
         w.faults = false;
         for id in 1..=4 {
-            (w.at(id).paused, w.at(id).cut) = (Mono::ZERO, false);
+            (w.at(id).paused, w.at(id).is_disk_unreachable) = (Mono::ZERO, false);
             w.start(id);
         }
         w.run(LONG_WAIT);

@@ -28,13 +28,13 @@ pub struct SimHost {
     pub disk: Option<Qdisk>,
     incarnation: u64,
     clock: SkewedClock,
-    waits: bool,
+    has_io_in_flight: bool,
     pub paused: Mono,
     /// The host cannot reach the disk.
-    pub cut: bool,
+    pub is_disk_unreachable: bool,
     /// When the host's lease on the disk expires, by its own clock.
-    holds: Option<Mono>,
-    pub side: LocalPartition,
+    lease_expiry: Option<Mono>,
+    pub partition: LocalPartition,
     log: Vec<String>,
     pub killed: Vec<NodeId>,
     pub release_reasons: Vec<String>,
@@ -49,7 +49,7 @@ pub struct World {
     /// Whether writes are torn, lost and delayed.
     pub faults: bool,
     /// The latest number that the disk confirmed as persisted.
-    remembered: u64,
+    last_persisted: u64,
     /// The latest number that the disk was asked to persist.
     pub number: u64,
 }
@@ -71,14 +71,14 @@ impl World {
             let members = (1..=nodes).map(|n| (NodeId(n), Incarnation(1))).collect();
             let host = SimHost {
                 clock: SkewedClock { origin: 0, rate: 990 + random.below(21) },
-                side: LocalPartition { members, enough: true, handover: HANDOVER },
+                partition: LocalPartition { members, enough: true, handover: HANDOVER },
                 ..SimHost::default()
             };
             (id, host)
         };
         let all = (1..=nodes).map(&mut host).collect();
         let time = Timeline::starting(Mono::ZERO + 1000 * MS);
-        World { time, random, bytes, all, faults: false, remembered: 0, number: 0 }
+        World { time, random, bytes, all, faults: false, last_persisted: 0, number: 0 }
     }
 
     pub fn at(&mut self, id: u32) -> &mut SimHost {
@@ -108,19 +108,19 @@ impl World {
             handover: HANDOVER,
         };
         m.disk = Some(Qdisk::new(cx, config));
-        let side = m.side.clone();
-        self.call(id, |d, cx| d.set_heuristic_score(cx, 1));
-        self.call(id, |d, cx| d.side(cx, side));
+        let side = m.partition.clone();
+        self.with_qdisk(id, |d, cx| d.set_heuristic_score(cx, 1));
+        self.with_qdisk(id, |d, cx| d.set_partition(cx, side));
     }
 
     /// Crashes a node, and returns the incarnation that ended. Its write in flight may still reach the disk.
     pub fn stop(&mut self, id: u32) -> u64 {
         let m = self.at(id);
-        (m.disk, m.holds, m.ended, m.waits) = (None, None, false, false);
+        (m.disk, m.lease_expiry, m.ended, m.has_io_in_flight) = (None, None, false, false);
         m.incarnation
     }
 
-    pub fn call(&mut self, id: u32, f: impl FnOnce(&mut Qdisk, Cx)) {
+    pub fn with_qdisk(&mut self, id: u32, f: impl FnOnce(&mut Qdisk, Cx)) {
         let cx = self.cx(id);
         let Some(disk) = self.at(id).disk.as_mut() else { return };
         f(disk, cx);
@@ -130,27 +130,27 @@ impl World {
     }
 
     fn execute(&mut self, id: u32, output: QdiskOutput) {
-        let remembered = self.remembered;
+        let remembered = self.last_persisted;
         let m = self.at(id);
         match output {
-            QdiskOutput::Read { offset, bytes } => self.begin(id, Io::Read { offset, bytes }),
-            QdiskOutput::Write { offset, data } => self.begin(id, Io::Write { offset, data }),
-            QdiskOutput::Holds { until, memory } => {
-                if m.holds.is_none() {
+            QdiskOutput::Read { offset, bytes } => self.start_io(id, Io::Read { offset, bytes }),
+            QdiskOutput::Write { offset, data } => self.start_io(id, Io::Write { offset, data }),
+            QdiskOutput::VoteHeld { until, memory } => {
+                if m.lease_expiry.is_none() {
                     // A new holder must know everything that earlier holders persisted.
                     let last = memory.try_into().map_or(0, u64::from_le_bytes);
                     assert!(last >= remembered, "node {id} starts from {last}, not {remembered}");
                 }
-                m.holds = Some(until);
+                m.lease_expiry = Some(until);
             }
-            QdiskOutput::ReleaseVote { why: reason } => {
+            QdiskOutput::ReleaseVote { reason } => {
                 m.release_reasons.push(reason);
-                m.holds = None;
-                self.call(id, Qdisk::let_go);
+                m.lease_expiry = None;
+                self.with_qdisk(id, Qdisk::confirm_release);
             }
             QdiskOutput::RecordStored(number) => {
-                assert!(m.holds.is_some());
-                self.remembered = number;
+                assert!(m.lease_expiry.is_some());
+                self.last_persisted = number;
             }
             QdiskOutput::Kill(node) => m.killed.push(node),
             QdiskOutput::Log(text) => m.log.push(text),
@@ -158,17 +158,17 @@ impl World {
         }
     }
 
-    fn begin(&mut self, id: u32, io: Io) {
+    fn start_io(&mut self, id: u32, io: Io) {
         let hangs = self.faults && self.random.one_in(60);
         let time = self.random.time(MS, if hangs { 12_000 * MS } else { 20 * MS });
         let m = self.at(id);
-        assert!(!std::mem::replace(&mut m.waits, true), "only one request may be in flight");
+        assert!(!std::mem::replace(&mut m.has_io_in_flight, true), "only one request may be in flight");
         let done = IoCompletion(id, m.incarnation, io);
         self.time.after(time, done);
     }
 
     /// Applies a write to the disk: all of it if `whole` is set, otherwise a random subset of its sectors.
-    fn arrive(&mut self, offset: u64, data: &[u8], whole: bool) {
+    fn apply_write(&mut self, offset: u64, data: &[u8], whole: bool) {
         for (n, sector) in data.chunks(512).enumerate() {
             if whole || self.random.one_in(2) {
                 let at = offset as usize + n * 512;
@@ -184,7 +184,7 @@ impl World {
             // The write of a crashed node may still reach the disk.
             if let Io::Write { offset, data } = io {
                 let whole = !self.random.one_in(3);
-                self.arrive(offset, &data, whole);
+                self.apply_write(offset, &data, whole);
             }
             return;
         }
@@ -193,21 +193,21 @@ impl World {
             self.time.at(paused, IoCompletion(id, incarnation, io));
             return;
         }
-        m.waits = false;
-        let cut = m.cut;
+        m.has_io_in_flight = false;
+        let cut = m.is_disk_unreachable;
         let fails = cut || self.faults && self.random.one_in(40);
         let error = || "I/O error".to_owned();
         match io {
             Io::Read { offset, bytes } => {
                 let data = self.bytes[offset as usize..offset as usize + bytes].to_vec();
-                self.call(id, |d, cx| d.read_done(cx, if fails { Err(error()) } else { Ok(data) }));
+                self.with_qdisk(id, |d, cx| d.read_done(cx, if fails { Err(error()) } else { Ok(data) }));
             }
             Io::Write { offset, data } => {
                 // After a write error, the data on the disk is undefined.
                 if !cut {
-                    self.arrive(offset, &data, !fails);
+                    self.apply_write(offset, &data, !fails);
                 }
-                self.call(id, |d, cx| d.write_done(cx, if fails { Err(error()) } else { Ok(()) }));
+                self.with_qdisk(id, |d, cx| d.write_done(cx, if fails { Err(error()) } else { Ok(()) }));
             }
         }
     }
@@ -220,7 +220,7 @@ impl World {
             match self.time.next(due, end) {
                 TimelineStep::Event(done) => self.finish(done),
                 TimelineStep::Deadline => self.tick(),
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
             }
             let holders = self.holders();
             assert!(holders.len() <= 1, "more than one node holds the disk: {holders:?}: {:#?}", self.logs());
@@ -231,13 +231,13 @@ impl World {
         for id in 1..=self.all.len() as u32 {
             let (cx, m) = (self.cx(id), &self.all[&id]);
             if m.paused <= self.now() && m.disk.as_ref().is_some_and(|d| d.next_deadline() <= cx.now) {
-                self.call(id, Qdisk::tick);
+                self.with_qdisk(id, Qdisk::tick);
             }
         }
     }
 
     pub fn holders(&self) -> Vec<u32> {
-        let holds = |m: &SimHost, id: &u32| m.holds.is_some_and(|until| until > self.cx(*id).now);
+        let holds = |m: &SimHost, id: &u32| m.lease_expiry.is_some_and(|until| until > self.cx(*id).now);
         self.all.iter().filter(|(id, m)| holds(m, id)).map(|(id, _)| *id).collect()
     }
 

@@ -34,15 +34,16 @@ pub(crate) fn is_middle_conversion(mode: Option<Mode>, wanted: Mode, flags: Flag
 impl Lock {
     /// The alternate mode that the lock accepts. An up-conversion never ends in a weaker mode than the lock already holds.
     fn alternate_mode(&self) -> Option<Mode> {
-        let is_less = |other: &Mode| self.mode.is_some_and(|held| held.gives_up(*other) && held != *other);
-        self.flags.alternate_mode(self.wanted).filter(|other| !is_less(other))
+        let is_less =
+            |other: &Mode| self.mode.is_some_and(|held| held.is_down_conversion(*other) && held != *other);
+        self.flags.alternate_mode(self.requested).filter(|other| !is_less(other))
     }
 }
 
 impl LockTable {
     /// Whether another lock holds a mode that conflicts with `wanted`.
     fn is_blocked(&self, lock: &Lock, wanted: Mode) -> bool {
-        let held = &self.resource(lock.resource).held;
+        let held = &self.resource(lock.resource).granted_counts;
         let own = |mode: Mode| lock.queue != LockQueue::Unqueued && lock.mode == Some(mode);
         let blocks = |mode: &Mode| held[*mode as usize] > u32::from(own(*mode));
         Mode::ALL.iter().filter(|mode| !wanted.is_compatible(**mode)).any(blocks)
@@ -69,7 +70,7 @@ impl LockTable {
     /// The mode that can be granted now: the requested mode, or else the alternate mode.
     fn grantable_mode(&self, l: u32, is_new: bool) -> Option<Mode> {
         let lock = self.lock(l);
-        let mut modes = [Some(lock.wanted), lock.alternate_mode()].into_iter().flatten();
+        let mut modes = [Some(lock.requested), lock.alternate_mode()].into_iter().flatten();
         modes.find(|mode| self.can_grant(l, *mode, is_new))
     }
 
@@ -83,7 +84,7 @@ impl LockTable {
     /// Whether another lock's mode `held` blocks lock `waits`, in both its requested and its alternate mode.
     pub fn blocks_waiter(&self, held: Mode, waits: u32) -> bool {
         let lock = self.lock(waits);
-        !held.is_compatible(lock.wanted)
+        !held.is_compatible(lock.requested)
             && lock.alternate_mode().is_none_or(|other| !held.is_compatible(other))
     }
 
@@ -95,43 +96,43 @@ impl LockTable {
         // Unless grants are allowed, another node may know a newer value.
         value.valid &= !reads || self.gate == GrantGate::Open;
         let done = RequestDone {
-            who: lock.who,
+            holder: lock.holder,
             id: lock.id,
             token: lock.token,
-            family: resource.family,
+            shard: resource.shard,
             op: lock.op,
             status,
             mode: lock.mode,
-            marks: lock.marks,
+            status_flags: lock.status_flags,
             reads,
             value,
         };
-        lock.marks &= ORPHANED;
+        lock.status_flags &= ORPHANED;
         lock.pending = PendingOp::Nothing;
         self.effects.push(HolderNotification::Done(done));
     }
 
     /// Grants `mode` to a lock.
     pub fn grant(&mut self, now: Mono, l: u32, mode: Mode) {
-        self.take(l);
+        self.dequeue(l);
         let lock = self.lock_mut(l);
         let reads = Mode::value_block_effect(lock.mode, mode) == ValueBlockEffect::Read
             && lock.flags.has(Flags::VALBLK);
-        if mode != lock.wanted {
-            lock.marks |= ALTMODE;
+        if mode != lock.requested {
+            lock.status_flags |= ALTMODE;
         }
-        (lock.mode, lock.told, lock.since) = (Some(mode), None, now);
-        self.put(l, LockQueue::Granted, false);
+        (lock.mode, lock.notified_mode, lock.since) = (Some(mode), None, now);
+        self.enqueue(l, LockQueue::Granted, false);
         self.done(l, LockStatus::Granted, reads);
     }
 
     /// Refuses a request. An existing lock keeps its mode, and a new lock is freed.
     pub fn refuse(&mut self, now: Mono, l: u32, status: LockStatus) {
-        self.take(l);
+        self.dequeue(l);
         let held = self.lock(l).mode.is_some();
         if held {
             self.lock_mut(l).since = now;
-            self.put(l, LockQueue::Granted, false);
+            self.enqueue(l, LockQueue::Granted, false);
         }
         self.done(l, status, false);
         if !held {
@@ -159,7 +160,7 @@ impl LockTable {
             self.wait(now, l, LockQueue::Waiting);
             self.notify_blocking_holders(r);
         }
-        self.rest(now, r);
+        self.mark_idle(now, r);
     }
 
     /// Queues a request, or refuses it if it has NOQUEUE.
@@ -174,13 +175,13 @@ impl LockTable {
             self.queue(l, queue);
             self.notify_blocking_holders(resource);
         }
-        self.refuse(now, l, LockStatus::Again);
+        self.refuse(now, l, LockStatus::WouldBlock);
     }
 
     /// Defers a request while grants are not allowed.
     fn defer(&mut self, now: Mono, l: u32, queue: LockQueue) {
         if self.is_refused(l) {
-            self.refuse(now, l, LockStatus::Again);
+            self.refuse(now, l, LockStatus::WouldBlock);
         } else {
             self.queue(l, queue);
             self.stall(self.lock(l).resource);
@@ -191,7 +192,7 @@ impl LockTable {
     /// and not if the previous master may have granted the request. Callers take a refusal as proof that another holder has the
     /// lock or may have it.
     pub fn is_refused(&self, l: u32) -> bool {
-        let Lock { mode, wanted, flags, .. } = *self.lock(l);
+        let Lock { mode, requested: wanted, flags, .. } = *self.lock(l);
         flags.has(Flags::NOQUEUE)
             && self.gate == GrantGate::Fenced
             && !is_middle_conversion(mode, wanted, flags)
@@ -206,15 +207,15 @@ impl LockTable {
 
     /// Queues a lock: at the head if it has HEADQUE, and otherwise at the tail.
     pub fn queue(&mut self, l: u32, queue: LockQueue) {
-        self.take(l);
+        self.dequeue(l);
         let first = self.lock(l).flags.has(Flags::HEADQUE);
-        self.put(l, queue, first);
+        self.enqueue(l, queue, first);
     }
 
     /// Processes a conversion of a granted lock.
     pub fn convert(&mut self, now: Mono, l: u32) {
-        let Lock { resource: r, wanted, flags, mode, .. } = *self.lock(l);
-        if mode.is_some_and(|mode| mode.gives_up(wanted)) {
+        let Lock { resource: r, requested: wanted, flags, mode, .. } = *self.lock(l);
+        if mode.is_some_and(|mode| mode.is_down_conversion(wanted)) {
             self.grant(now, l, wanted);
         } else if self.gate != GrantGate::Open {
             self.defer(now, l, LockQueue::Converting);
@@ -239,14 +240,14 @@ impl LockTable {
 
     /// Demotes a converting lock to NL.
     pub fn demote(&mut self, l: u32) {
-        let Lock { queue, who: holder, id, resource, .. } = *self.lock(l);
-        let family = self.resource(resource).family;
+        let Lock { queue, holder, id, resource, .. } = *self.lock(l);
+        let family = self.resource(resource).shard;
         self.effects.push(HolderNotification::Demoted { who: holder, id, family });
-        self.take(l);
+        self.dequeue(l);
         let lock = self.lock_mut(l);
-        (lock.mode, lock.marks) = (Some(Mode::Nl), lock.marks | DEMOTED);
+        (lock.mode, lock.status_flags) = (Some(Mode::Nl), lock.status_flags | DEMOTED);
         if queue != LockQueue::Unqueued {
-            self.put(l, queue, false);
+            self.enqueue(l, queue, false);
         }
     }
 
@@ -255,11 +256,11 @@ impl LockTable {
         let r = self.lock(l).resource;
         self.remove(l, LockStatus::Unlocked);
         self.grant_waiting(now, r);
-        self.rest(now, r);
+        self.mark_idle(now, r);
     }
 
     fn remove(&mut self, l: u32, status: LockStatus) {
-        self.take(l);
+        self.dequeue(l);
         self.lock_mut(l).mode = None;
         self.done(l, status, false);
         self.free(l);
@@ -267,19 +268,19 @@ impl LockTable {
 
     /// Cancels a lock's request, unless it has already been granted.
     pub fn cancel(&mut self, now: Mono, l: u32, status: LockStatus) {
-        let Lock { queue, resource: r, mode, wanted, flags, .. } = *self.lock(l);
+        let Lock { queue, resource: r, mode, requested: wanted, flags, .. } = *self.lock(l);
         let is_rebuilt = matches!(self.gate, GrantGate::Rebuilding | GrantGate::Fenced);
         if queue == LockQueue::Converting && is_rebuilt && is_middle_conversion(mode, wanted, flags) {
-            self.lock_mut(l).marks |= CANCELLED;
+            self.lock_mut(l).status_flags |= CANCELLED;
         } else if matches!(queue, LockQueue::Waiting | LockQueue::Converting) {
             self.refuse(now, l, status);
             self.grant_waiting(now, r);
-            self.rest(now, r);
+            self.mark_idle(now, r);
         }
     }
 
     /// Adopts `value` if it is newer. A report of the same value can still mark it as invalid.
-    pub fn learn(&mut self, r: u32, value: ValueBlock) {
+    pub fn merge_value_block(&mut self, r: u32, value: ValueBlock) {
         let known = &mut self.resource_mut(r).value;
         if value.number > known.number && value.number < VALUE_SEQUENCE_MAX {
             *known = value;
@@ -323,8 +324,8 @@ impl LockTable {
         loop {
             let free = |l: &u32| {
                 let lock = self.lock(*l);
-                let may = rebuilt && !self.is_blocked(lock, lock.wanted);
-                if may { Some(lock.wanted) } else { self.grantable_mode(*l, false) }
+                let may = rebuilt && !self.is_blocked(lock, lock.requested);
+                if may { Some(lock.requested) } else { self.grantable_mode(*l, false) }
             };
             let next = self.queued(r, LockQueue::Converting).find_map(|l| free(&l).map(|mode| (l, mode)));
             let Some((l, mode)) = next else { return };
@@ -336,7 +337,7 @@ impl LockTable {
     fn notify_blocking_holders(&mut self, r: u32) {
         let mut wanted = [0u32; 6];
         for queue in [LockQueue::Converting, LockQueue::Waiting] {
-            self.queued(r, queue).for_each(|l| wanted[self.lock(l).wanted as usize] += 1);
+            self.queued(r, queue).for_each(|l| wanted[self.lock(l).requested as usize] += 1);
         }
         if wanted == [0; 6] {
             return;
@@ -352,22 +353,22 @@ impl LockTable {
     }
 
     fn notify_holder(&mut self, l: u32, wanted: &[u32; 6]) {
-        let family = self.resource(self.lock(l).resource).family;
+        let family = self.resource(self.lock(l).resource).shard;
         let lock = self.lock_mut(l);
         let Some(held) = lock.mode else { return };
-        let own = |mode: Mode| u32::from(lock.queue == LockQueue::Converting && lock.wanted == mode);
+        let own = |mode: Mode| u32::from(lock.queue == LockQueue::Converting && lock.requested == mode);
         let blocks = |mode: &&Mode| !held.is_compatible(**mode) && wanted[**mode as usize] > own(**mode);
         let Some(&mode) = Mode::ALL.iter().rfind(blocks) else { return };
-        if lock.told.is_none_or(|notified_mode| notified_mode < mode) {
-            lock.told = Some(mode);
-            let Lock { who: holder, id, token, .. } = *lock;
+        if lock.notified_mode.is_none_or(|notified_mode| notified_mode < mode) {
+            lock.notified_mode = Some(mode);
+            let Lock { holder, id, token, .. } = *lock;
             self.effects.push(HolderNotification::Blocks { who: holder, id, token, family, mode });
         }
     }
 
     /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. Grants
     /// that their holders never received are lost. `moved` means that another node was master and knew the value.
-    pub fn settle(&mut self, now: Mono, r: u32, moved: bool) {
+    pub fn finish_rebuild(&mut self, now: Mono, r: u32, moved: bool) {
         self.recover_demotions(r);
         self.recover_middle_conversions(now, r);
         if moved {
@@ -379,18 +380,18 @@ impl LockTable {
         self.complete_deferred(now, r);
         self.break_rebuilt_deadlocks(now, r);
         self.notify_blocking_holders(r);
-        self.rest(now, r);
+        self.mark_idle(now, r);
     }
 
     /// Completes the cancelled and NOQUEUE requests that were queued only because grants were not allowed.
     pub fn complete_deferred(&mut self, now: Mono, r: u32) {
         for queue in [LockQueue::Converting, LockQueue::Waiting] {
             for l in self.queued(r, queue).collect::<Vec<_>>() {
-                let Lock { marks, flags, .. } = *self.lock(l);
+                let Lock { status_flags: marks, flags, .. } = *self.lock(l);
                 if marks & CANCELLED != 0 {
                     self.cancel(now, l, LockStatus::Cancelled);
                 } else if flags.has(Flags::NOQUEUE) {
-                    self.cancel(now, l, LockStatus::Again);
+                    self.cancel(now, l, LockStatus::WouldBlock);
                 }
             }
         }
@@ -400,10 +401,10 @@ impl LockTable {
     /// such holder and the previous master has gone, a newer value may have been lost.
     fn recover_value_block(&mut self, r: u32) {
         let resource = self.resource_mut(r);
-        let held = |mode: &Mode| resource.held[*mode as usize] > 0;
+        let held = |mode: &Mode| resource.granted_counts[*mode as usize] > 0;
         let reads = Mode::ALL[Mode::Cw as usize..].iter().any(held);
-        resource.value.valid &= resource.known || reads;
-        resource.known = true;
+        resource.value.valid &= resource.is_value_reported || reads;
+        resource.is_value_reported = true;
     }
 
     /// Demotes all CONVDEADLK conversions. The previous master may have demoted one and granted a conflicting mode, so its holder
@@ -420,7 +421,7 @@ impl LockTable {
     /// PR and CW conflict, and each can be converted to the other. If both are held, the previous master had granted a conversion
     /// whose reply did not arrive, so it is granted again.
     fn recover_middle_conversions(&mut self, now: Mono, r: u32) {
-        let held = self.resource(r).held;
+        let held = self.resource(r).granted_counts;
         if held[Mode::Cw as usize] == 0 || held[Mode::Pr as usize] == 0 {
             return;
         }
@@ -429,7 +430,7 @@ impl LockTable {
         let any = || self.queued(r, LockQueue::Converting).find_map(|l| middle(self.lock(l).mode));
         let Some(effective_mode) = granted_mode.or_else(any) else { return };
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
-            let Lock { mode, wanted, flags, .. } = *self.lock(l);
+            let Lock { mode, requested: wanted, flags, .. } = *self.lock(l);
             let becomes = wanted == effective_mode || flags.alternate_mode(wanted) == Some(effective_mode);
             if middle(mode).is_some_and(|mode| mode != effective_mode) && becomes {
                 self.grant(now, l, effective_mode);
@@ -463,12 +464,12 @@ impl LockTable {
         }
         let key = |l: &u32| {
             let lock = self.lock(*l);
-            (!lock.flags.has(Flags::HEADQUE), lock.since, lock.who, lock.id)
+            (!lock.flags.has(Flags::HEADQUE), lock.since, lock.holder, lock.id)
         };
         all.sort_by_key(key);
         for l in all {
-            self.take(l);
-            self.put(l, queue, false);
+            self.dequeue(l);
+            self.enqueue(l, queue, false);
         }
     }
 }

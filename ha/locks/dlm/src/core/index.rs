@@ -34,14 +34,14 @@ impl ResourceIndex {
             let slots = vec![NONE; (self.slots.len() * 2).max(64)];
             let old = std::mem::replace(&mut self.slots, slots);
             for r in old.into_iter().filter(|r| *r != NONE) {
-                self.place(resources[r as usize].hash, r);
+                self.insert_slot(resources[r as usize].hash, r);
             }
         }
-        self.place(hash, r);
+        self.insert_slot(hash, r);
         self.count += 1;
     }
 
-    fn place(&mut self, hash: u32, r: u32) {
+    fn insert_slot(&mut self, hash: u32, r: u32) {
         let mut at = hash as usize & self.mask();
         while self.slots[at] != NONE {
             at = (at + 1) & self.mask();

@@ -91,7 +91,7 @@ pub(crate) const ALTMODE: u8 = 2;
 /// The lock's request is to be cancelled as soon as its granted mode is known.
 pub(crate) const CANCELLED: u8 = 4;
 /// The lock's pending down-conversion or unlock wrote the value block.
-pub(crate) const WROTE: u8 = 8;
+pub(crate) const WROTE_VALUE: u8 = 8;
 /// The lock's process has exited.
 pub(crate) const ORPHANED: u8 = 16;
 
@@ -112,33 +112,33 @@ pub(crate) struct Lock {
     pub op: u32,
     pub pid: u32,
     pub flags: Flags,
-    pub who: u8,
+    pub holder: u8,
     pub queue: LockQueue,
     pub mode: Option<Mode>,
-    pub wanted: Mode,
+    pub requested: Mode,
     /// The strongest mode for which the holder has received a blocking notification.
-    pub told: Option<Mode>,
-    pub marks: u8,
+    pub notified_mode: Option<Mode>,
+    pub status_flags: u8,
     pub pending: PendingOp,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Resource {
     pub name: ResourceName,
-    pub family: u16,
+    pub shard: u16,
     hash: u32,
     pub lists: [LockList; 3],
     /// The number of locks that hold each mode.
-    pub held: [u32; 6],
+    pub granted_counts: [u32; 6],
     pub value: ValueBlock,
     /// During a rebuild: the previous master has reported the value.
-    pub known: bool,
+    pub is_value_reported: bool,
     /// The resource must be reexamined once grants are allowed again.
     pub stalled: bool,
     next: u32,
     previous: u32,
     /// Since when the resource has had no locks, and its neighbours in the idle list.
-    idle: Mono,
+    idle_since: Mono,
     idle_next: u32,
     idle_previous: u32,
 }
@@ -161,32 +161,32 @@ pub(crate) enum GrantGate {
 pub(crate) enum HolderNotification {
     Done(RequestDone),
     Blocks {
-        who: u8,
+        holder: u8,
         id: u64,
         token: u64,
-        family: u16,
+        shard: u16,
         mode: Mode,
     },
     /// A conversion has lost its old mode, and is still waiting.
     Demoted {
-        who: u8,
+        holder: u8,
         id: u64,
-        family: u16,
+        shard: u16,
     },
 }
 
 /// The completion of a request.
 #[derive(Clone, Debug)]
 pub(crate) struct RequestDone {
-    pub who: u8,
+    pub holder: u8,
     pub id: u64,
     pub token: u64,
-    pub family: u16,
+    pub shard: u16,
     pub op: u32,
     pub status: crate::LockStatus,
     /// The mode that the lock now holds.
     pub mode: Option<Mode>,
-    pub marks: u8,
+    pub status_flags: u8,
     /// The caller wants to read the value block.
     pub reads: bool,
     pub value: ValueBlock,
@@ -208,9 +208,9 @@ pub(crate) struct LockTable {
     pub resource_count: usize,
     index: ResourceIndex,
     /// The first resource of each shard.
-    families: Vec<u32>,
+    shard_heads: Vec<u32>,
     /// Resources without locks, longest idle first.
-    idle: LockList,
+    idle_list: LockList,
     idle_count: usize,
     /// The greatest sequence number of any dropped value. A recreated resource starts from it, because a holder may still report
     /// what it wrote before the resource was dropped.
@@ -239,8 +239,8 @@ impl LockTable {
             free_resource_head: NONE,
             resource_count: 0,
             index: ResourceIndex::default(),
-            families: vec![NONE; SHARDS],
-            idle: EMPTY,
+            shard_heads: vec![NONE; SHARDS],
+            idle_list: EMPTY,
             idle_count: 0,
             max_dropped_sequence: 0,
             copies: HashMap::new(),
@@ -281,19 +281,19 @@ impl LockTable {
         if let Some(r) = self.index.find(hash, is_match) {
             return r;
         }
-        let next = self.families[usize::from(family)];
+        let next = self.shard_heads[usize::from(family)];
         let resource = Resource {
             name: *name,
-            family,
+            shard: family,
             hash,
             lists: [EMPTY; 3],
-            held: [0; 6],
+            granted_counts: [0; 6],
             value: ValueBlock { valid: true, ..ValueBlock::default() },
-            known: false,
+            is_value_reported: false,
             stalled: false,
             next,
             previous: NONE,
-            idle: Mono::NEVER,
+            idle_since: Mono::NEVER,
             idle_next: NONE,
             idle_previous: NONE,
         };
@@ -309,7 +309,7 @@ impl LockTable {
         if next != NONE {
             self.resource_mut(next).previous = r;
         }
-        self.families[usize::from(family)] = r;
+        self.shard_heads[usize::from(family)] = r;
         self.resource_count += 1;
         self.index.insert(hash, r, &self.resources);
         r
@@ -317,14 +317,14 @@ impl LockTable {
 
     /// All resources of a shard.
     pub fn shard_resources(&self, family: u16) -> Vec<u32> {
-        let first = self.families[usize::from(family)];
+        let first = self.shard_heads[usize::from(family)];
         let next = |r: &u32| Some(self.resource(*r).next).filter(|r| *r != NONE);
         std::iter::successors(Some(first).filter(|r| *r != NONE), next).collect()
     }
 
     /// Whether a shard has no resources.
     pub fn is_unused(&self, family: u16) -> bool {
-        self.families[usize::from(family)] == NONE
+        self.shard_heads[usize::from(family)] == NONE
     }
 
     /// Whether a resource has no locks.
@@ -333,58 +333,58 @@ impl LockTable {
     }
 
     /// Moves a resource without locks to the idle list, where it is retained for a while.
-    pub fn rest(&mut self, now: Mono, r: u32) {
-        if !self.is_idle(r) || self.resource(r).idle != Mono::NEVER {
+    pub fn mark_idle(&mut self, now: Mono, r: u32) {
+        if !self.is_idle(r) || self.resource(r).idle_since != Mono::NEVER {
             return;
         }
-        let tail = self.idle.tail;
+        let tail = self.idle_list.tail;
         let resource = self.resource_mut(r);
-        (resource.idle, resource.idle_previous, resource.idle_next) = (now, tail, NONE);
+        (resource.idle_since, resource.idle_previous, resource.idle_next) = (now, tail, NONE);
         match tail {
-            NONE => self.idle.head = r,
+            NONE => self.idle_list.head = r,
             _ => self.resource_mut(tail).idle_next = r,
         }
-        self.idle.tail = r;
+        self.idle_list.tail = r;
         self.idle_count += 1;
         if self.idle_count > IDLE_RESOURCES_MAX {
-            self.drop_resource(self.idle.head);
+            self.drop_resource(self.idle_list.head);
         }
     }
 
-    fn wake(&mut self, r: u32) {
+    fn unmark_idle(&mut self, r: u32) {
         let resource = self.resource_mut(r);
-        if resource.idle == Mono::NEVER {
+        if resource.idle_since == Mono::NEVER {
             return;
         }
-        resource.idle = Mono::NEVER;
+        resource.idle_since = Mono::NEVER;
         self.idle_count -= 1;
         let resource = self.resource(r);
         let (previous, next) = (resource.idle_previous, resource.idle_next);
         match previous {
-            NONE => self.idle.head = next,
+            NONE => self.idle_list.head = next,
             _ => self.resource_mut(previous).idle_next = next,
         }
         match next {
-            NONE => self.idle.tail = previous,
+            NONE => self.idle_list.tail = previous,
             _ => self.resource_mut(next).idle_previous = previous,
         }
     }
 
     /// The resource that has been idle longest, and since when.
     pub fn longest_idle(&self) -> Option<(u32, Mono)> {
-        Some(self.idle.head).filter(|r| *r != NONE).map(|r| (r, self.resource(r).idle))
+        Some(self.idle_list.head).filter(|r| *r != NONE).map(|r| (r, self.resource(r).idle_since))
     }
 
     /// Drops a resource that has no locks.
     pub fn drop_resource(&mut self, r: u32) {
         debug_assert!(self.is_idle(r), "cannot drop a resource that has locks");
-        self.wake(r);
+        self.unmark_idle(r);
         self.max_dropped_sequence = self.max_dropped_sequence.max(self.resource(r).value.number);
-        let (hash, family) = (self.resource(r).hash, self.resource(r).family);
+        let (hash, family) = (self.resource(r).hash, self.resource(r).shard);
         self.index.remove(hash, r, &self.resources);
         let (previous, next) = (self.resource(r).previous, self.resource(r).next);
         match previous {
-            NONE => self.families[usize::from(family)] = next,
+            NONE => self.shard_heads[usize::from(family)] = next,
             _ => self.resource_mut(previous).next = next,
         }
         if next != NONE {
@@ -399,7 +399,7 @@ impl LockTable {
 
     /// Creates a lock that is in no queue yet. This node's locks get their ID here, and other nodes' locks keep `id`.
     pub fn create_lock(&mut self, r: u32, who: u8, id: u64) -> u32 {
-        self.wake(r);
+        self.unmark_idle(r);
         let mut lock = Lock {
             resource: r,
             next: NONE,
@@ -411,12 +411,12 @@ impl LockTable {
             op: 0,
             pid: 0,
             flags: Flags::NONE,
-            who,
+            holder: who,
             queue: LockQueue::Unqueued,
             mode: None,
-            wanted: Mode::Nl,
-            told: None,
-            marks: 0,
+            requested: Mode::Nl,
+            notified_mode: None,
+            status_flags: 0,
             pending: PendingOp::Nothing,
         };
         let l = if self.free_lock_head == NONE {
@@ -443,10 +443,10 @@ impl LockTable {
     }
 
     /// This node's lock with this ID.
-    pub fn own(&self, id: u64) -> Option<u32> {
+    pub fn local_lock(&self, id: u64) -> Option<u32> {
         let l = id as u32;
         let lock = self.locks.get(l as usize)?;
-        let is_live = lock.who == LOCAL_HOLDER && lock.id == id && lock.resource != NONE;
+        let is_live = lock.holder == LOCAL_HOLDER && lock.id == id && lock.resource != NONE;
         is_live.then_some(l)
     }
 
@@ -462,7 +462,7 @@ impl LockTable {
         debug_assert_eq!(self.lock(l).queue, LockQueue::Unqueued);
         let next = self.free_lock_head;
         let lock = self.lock_mut(l);
-        let key = (lock.who, lock.id);
+        let key = (lock.holder, lock.id);
         (lock.resource, lock.next) = (NONE, next);
         lock.generation = lock.generation.wrapping_add(1);
         self.free_lock_head = l;
@@ -493,10 +493,10 @@ impl LockTable {
     }
 
     /// Appends a lock to a queue, or prepends it if `first` is set.
-    pub fn put(&mut self, l: u32, queue: LockQueue, first: bool) {
+    pub fn enqueue(&mut self, l: u32, queue: LockQueue, first: bool) {
         let r = self.lock(l).resource;
         if let Some(mode) = self.lock(l).mode {
-            self.resource_mut(r).held[mode as usize] += 1;
+            self.resource_mut(r).granted_counts[mode as usize] += 1;
         }
         self.waiting_count += usize::from(queue != LockQueue::Granted);
         let list = &mut self.resources[r as usize].lists[queue as usize];
@@ -515,7 +515,7 @@ impl LockTable {
     }
 
     /// Removes a lock from its queue.
-    pub fn take(&mut self, l: u32) {
+    pub fn dequeue(&mut self, l: u32) {
         let lock = self.lock_mut(l);
         let (r, queue, mode) = (lock.resource, lock.queue, lock.mode);
         let (previous, next) = (lock.previous, lock.next);
@@ -524,7 +524,7 @@ impl LockTable {
         }
         lock.queue = LockQueue::Unqueued;
         if let Some(mode) = mode {
-            self.resource_mut(r).held[mode as usize] -= 1;
+            self.resource_mut(r).granted_counts[mode as usize] -= 1;
         }
         self.waiting_count -= usize::from(queue != LockQueue::Granted);
         let list = &mut self.resources[r as usize].lists[queue as usize];

@@ -22,7 +22,7 @@ impl SingleResource {
     fn submit(&mut self, mode: Mode, flags: Flags) -> u32 {
         let l = self.core.create_lock(self.r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
-        (lock.wanted, lock.flags, lock.since) = (mode, flags, self.now);
+        (lock.requested, lock.flags, lock.since) = (mode, flags, self.now);
         self.core.request(self.now, l);
         l
     }
@@ -35,7 +35,7 @@ impl SingleResource {
 
     fn convert(&mut self, l: u32, mode: Mode, flags: Flags) {
         let lock = self.core.lock_mut(l);
-        (lock.wanted, lock.flags) = (mode, flags);
+        (lock.requested, lock.flags) = (mode, flags);
         self.core.convert(self.now, l);
     }
 
@@ -149,7 +149,7 @@ fn conversion_deadlock_is_detected_and_resolved() {
     let done = std::mem::take(&mut one.core.effects);
     let Some(HolderNotification::Done(last)) = done.last() else { panic!("{done:?}") };
     assert_eq!(
-        (last.id as u32, last.status, last.mode, last.marks),
+        (last.id as u32, last.status, last.mode, last.status_flags),
         (b, LockStatus::Granted, Some(Ex), DEMOTED)
     );
 }
@@ -161,10 +161,10 @@ fn alternate_mode_is_granted_if_compatible() {
     one.submit(Ex, Flags::ALTPR);
     let done = std::mem::take(&mut one.core.effects);
     let Some(HolderNotification::Done(last)) = done.first() else { panic!("{done:?}") };
-    assert_eq!((last.status, last.mode, last.marks), (LockStatus::Granted, Some(Pr), ALTMODE));
+    assert_eq!((last.status, last.mode, last.status_flags), (LockStatus::Granted, Some(Pr), ALTMODE));
     let other = one.submit(Ex, Flags::ALTCW);
     assert_eq!(one.completed(), [], "the alternate mode is incompatible too");
-    assert_eq!(one.core.lock(other).wanted, Ex);
+    assert_eq!(one.core.lock(other).requested, Ex);
 }
 
 #[test]
@@ -200,13 +200,13 @@ fn recovered_pr_cw_conversion_gets_compatible_mode() {
     // lock's owner never got that reply.
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Pr), one.has(Nl));
-    one.core.take(a);
-    one.core.lock_mut(a).wanted = Cw;
-    one.core.put(a, LockQueue::Converting, false);
-    one.core.take(b);
+    one.core.dequeue(a);
+    one.core.lock_mut(a).requested = Cw;
+    one.core.enqueue(a, LockQueue::Converting, false);
+    one.core.dequeue(b);
     one.core.lock_mut(b).mode = Some(Cw);
-    one.core.put(b, LockQueue::Granted, false);
-    one.core.settle(one.now, one.r, true);
+    one.core.enqueue(b, LockQueue::Granted, false);
+    one.core.finish_rebuild(one.now, one.r, true);
     assert_eq!((one.completed(), one.core.lock(a).mode), (vec![(a, LockStatus::Granted)], Some(Cw)));
 }
 
@@ -231,7 +231,7 @@ fn lock_and_resource_slots_are_reused() {
     let id = core.lock(old).id;
     core.free(old);
     assert_eq!(
-        (core.create_lock(r, LOCAL_HOLDER, 0), core.own(id)),
+        (core.create_lock(r, LOCAL_HOLDER, 0), core.local_lock(id)),
         (old, None),
         "the ID of the slot's previous lock must not be found"
     );

@@ -22,7 +22,7 @@ use base::{Mono, NodeId};
 use super::Lockspace;
 use crate::core::{LOCAL_HOLDER, Lock, LockQueue, PendingOp};
 use crate::mode::Flags;
-use crate::name::family;
+use crate::name::shard_of;
 use crate::types::{LockEvent, LockStatus};
 use crate::wire::{LockVersion, Message, Process, WaitEdge};
 
@@ -45,15 +45,15 @@ pub(super) struct DeadlockSearch {
     /// How many rounds all members have answered. 0 if no search is running.
     round: u8,
     /// The members that have not replied yet.
-    asked: BTreeSet<NodeId>,
+    awaiting_reply: BTreeSet<NodeId>,
     /// The edges that were in every round so far, and the results of the current round.
     persistent_edges: Option<WaitGraph>,
-    heard: WaitGraph,
-    gone: BTreeSet<(NodeId, u64)>,
+    round_edges: WaitGraph,
+    released_locks: BTreeSet<(NodeId, u64)>,
     /// The master of a victim, until it confirms the cancellation.
     victim_master: Option<NodeId>,
     /// This node was the victim's master itself, and another search follows.
-    is_due: bool,
+    is_repeat_pending: bool,
 }
 
 impl Lockspace {
@@ -82,13 +82,13 @@ impl Lockspace {
     /// Starts a search, unless one is running.
     pub(super) fn start_deadlock_search(&mut self, now: Mono) {
         while self.first() == Some(self.me)
-            && self.search.asked.is_empty()
+            && self.search.awaiting_reply.is_empty()
             && self.search.victim_master.is_none()
         {
             let number = self.search.number;
             self.search = DeadlockSearch { number, ..DeadlockSearch::default() };
             self.start_search_round(now);
-            if !self.search.is_due {
+            if !self.search.is_repeat_pending {
                 return;
             }
         }
@@ -96,7 +96,7 @@ impl Lockspace {
 
     /// Starts the next search if one is due, because a member's reply may have ended the last one.
     pub(super) fn continue_deadlock_search(&mut self, now: Mono) {
-        if std::mem::take(&mut self.search.is_due) {
+        if std::mem::take(&mut self.search.is_repeat_pending) {
             self.start_deadlock_search(now);
         }
     }
@@ -106,33 +106,36 @@ impl Lockspace {
         self.search.number = (self.search.number + 1).max(self.epoch << 16);
         let number = self.search.number;
         let all = self.members.synced_members();
-        self.search.asked = all.iter().copied().collect();
+        self.search.awaiting_reply = all.iter().copied().collect();
         for node in all {
             // `send_message` skips this node itself.
             self.send_message(node, &Message::Search { number });
         }
-        let local_edges = self.waits(now);
+        let local_edges = self.wait_edges(now);
         self.handle_wait_edges(now, self.me, number, true, local_edges);
     }
 
     pub(super) fn send_wait_edges(&mut self, now: Mono, to: NodeId, number: u64) {
-        let (waits, released) = self.waits(now);
+        let (waits, released) = self.wait_edges(now);
         for waits in waits.chunks(WAITS_PER_MESSAGE) {
             let waits = waits.to_vec();
-            self.send_message(to, &Message::Waits { number, is_last: false, waits, gone: Vec::new() });
+            self.send_message(to, &Message::WaitEdges { number, is_last: false, waits, gone: Vec::new() });
         }
         for released in released.chunks(WAITS_PER_MESSAGE) {
             let released = released.to_vec();
             self.send_message(
                 to,
-                &Message::Waits { number, is_last: false, waits: Vec::new(), gone: released },
+                &Message::WaitEdges { number, is_last: false, waits: Vec::new(), gone: released },
             );
         }
-        self.send_message(to, &Message::Waits { number, is_last: true, waits: Vec::new(), gone: Vec::new() });
+        self.send_message(
+            to,
+            &Message::WaitEdges { number, is_last: true, waits: Vec::new(), gone: Vec::new() },
+        );
     }
 
     /// The wait-for edges of the resources that this node masters, and its locks whose release is still in flight.
-    fn waits(&self, now: Mono) -> (Vec<WaitEdge>, Vec<u64>) {
+    fn wait_edges(&self, now: Mono) -> (Vec<WaitEdge>, Vec<u64>) {
         let mut waits = Vec::new();
         let mut released = Vec::new();
         for l in self.core.all() {
@@ -144,7 +147,7 @@ impl Lockspace {
             let is_queued = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
             if !is_queued
                 || !is_deadlock_candidate(lock)
-                || !self.is_master(resource.family)
+                || !self.is_master(resource.shard)
                 || waits.len() >= WAITS_MAX
             {
                 continue;
@@ -152,16 +155,20 @@ impl Lockspace {
             let age_ms = now.since(lock.since).as_millis() as u64;
             let name = resource.name.as_bytes();
             let blockers = self.blocking_entries(l).into_iter();
-            let wait = |holds| WaitEdge { waits: self.claim(lock), holds, name: name.to_vec(), age_ms };
+            let wait =
+                |holds| WaitEdge { waiter: self.claim(lock), blocker: holds, name: name.to_vec(), age_ms };
             waits.extend(blockers.map(wait).take(WAITS_MAX));
         }
         (waits, released)
     }
 
     fn claim(&self, lock: &Lock) -> LockVersion {
-        let node = self.members.get(lock.who).map_or(self.me, |m| m.node);
-        let mode =
-            if lock.queue == LockQueue::Granted { lock.mode.unwrap_or(lock.wanted) } else { lock.wanted };
+        let node = self.members.get(lock.holder).map_or(self.me, |m| m.node);
+        let mode = if lock.queue == LockQueue::Granted {
+            lock.mode.unwrap_or(lock.requested)
+        } else {
+            lock.requested
+        };
         LockVersion { process: Process { node, pid: lock.pid }, id: lock.id, op: lock.op, mode }
     }
 
@@ -191,21 +198,21 @@ impl Lockspace {
         (waits, released): (Vec<WaitEdge>, Vec<u64>),
     ) {
         let search = &mut self.search;
-        if number != search.number || !search.asked.contains(&from) {
+        if number != search.number || !search.awaiting_reply.contains(&from) {
             return;
         }
-        let capacity = (WAITS_MAX * base::NODES_MAX).saturating_sub(search.heard.len());
+        let capacity = (WAITS_MAX * base::NODES_MAX).saturating_sub(search.round_edges.len());
         let waits = waits.into_iter().take(capacity);
-        search.heard.extend(waits.map(|wait| ((wait.waits, wait.holds), (wait.name, wait.age_ms))));
-        search.gone.extend(released.into_iter().take(capacity).map(|id| (from, id)));
+        search.round_edges.extend(waits.map(|wait| ((wait.waiter, wait.blocker), (wait.name, wait.age_ms))));
+        search.released_locks.extend(released.into_iter().take(capacity).map(|id| (from, id)));
         if !is_last {
             return;
         }
-        search.asked.remove(&from);
-        if !search.asked.is_empty() {
+        search.awaiting_reply.remove(&from);
+        if !search.awaiting_reply.is_empty() {
             return;
         }
-        let mut edges = std::mem::take(&mut search.heard);
+        let mut edges = std::mem::take(&mut search.round_edges);
         if let Some(persistent_edges) = &search.persistent_edges {
             edges.retain(|wait, _| persistent_edges.contains_key(wait));
         }
@@ -214,7 +221,7 @@ impl Lockspace {
             search.persistent_edges = Some(edges);
             return self.start_search_round(now);
         }
-        let released = std::mem::take(&mut search.gone);
+        let released = std::mem::take(&mut search.released_locks);
         edges.retain(|(_, holds), _| !released.contains(&(holds.process.node, holds.id)));
         self.break_deadlock(now, &edges);
     }
@@ -222,17 +229,18 @@ impl Lockspace {
     /// Finds a cycle, and cancels the request in it that has waited for the shortest time.
     fn break_deadlock(&mut self, now: Mono, waits: &WaitGraph) {
         let Some(mut cycle) = cycle(waits) else { return };
-        let youngest = (0..cycle.len()).min_by_key(|n| (cycle[*n].age_ms, cycle[*n].waits));
+        let youngest = (0..cycle.len()).min_by_key(|n| (cycle[*n].age_ms, cycle[*n].waiter));
         cycle.rotate_left(youngest.unwrap_or_default());
-        let WaitEdge { name, waits, .. } = cycle[0].clone();
+        let WaitEdge { name, waiter: waits, .. } = cycle[0].clone();
         self.events.push_back(LockEvent::Deadlock(cycle));
-        let master = self.families[usize::from(family(&name, self.tail))].master;
+        let master = self.shards[usize::from(shard_of(&name, self.tail))].master;
         if master == self.me {
             let waiting = self.core.waiting_count;
-            self.judge(now, &name, waits);
+            self.cancel_victim(now, &name, waits);
             // A victim may have to stay until its shard is rebuilt. A lone node would find it again immediately, in an endless
             // loop.
-            self.search.is_due = self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
+            self.search.is_repeat_pending =
+                self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
         } else {
             self.search.victim_master = Some(master);
             self.send_message(master, &Message::Victim { name: &name, waits });
@@ -247,22 +255,22 @@ impl Lockspace {
         waits: LockVersion,
     ) {
         if self.first() == Some(from) {
-            self.judge(now, name, waits);
+            self.cancel_victim(now, name, waits);
             self.send_message(from, &Message::VictimCancelled);
         }
     }
 
-    fn judge(&mut self, now: Mono, name: &[u8], waits: LockVersion) {
+    fn cancel_victim(&mut self, now: Mono, name: &[u8], waits: LockVersion) {
         let Some(who) = self.members.find(waits.process.node) else { return };
         let l = if who == LOCAL_HOLDER {
-            self.core.own(waits.id)
+            self.core.local_lock(waits.id)
         } else {
             self.core.copies.get(&(who, waits.id)).copied()
         };
         let Some(l) = l else { return };
         let lock = self.core.lock(l);
         let resource = self.core.resource(lock.resource);
-        let family = resource.family;
+        let family = resource.shard;
         if lock.op == waits.op && resource.name.as_bytes() == name && self.is_master(family) {
             self.prepare_core_for_shard(now, family);
             self.core.cancel(now, l, LockStatus::Deadlock);
@@ -305,7 +313,7 @@ fn cycle(waits: &WaitGraph) -> Option<Vec<WaitEdge>> {
                 let wait = |(process, next): &(Process, usize)| {
                     let (claim, holds) = of[process][next - 1];
                     let (name, age_ms) = waits[&(*claim, *holds)].clone();
-                    WaitEdge { waits: *claim, holds: *holds, name, age_ms }
+                    WaitEdge { waiter: *claim, blocker: *holds, name, age_ms }
                 };
                 return Some(path[first..].iter().map(wait).collect());
             }
@@ -324,26 +332,26 @@ mod tests {
         LockVersion { process: Process { node: NodeId(1), pid }, id, op: 1, mode: Mode::Ex }
     }
 
-    fn found(pairs: &[(u32, u32)]) -> Option<Vec<u32>> {
+    fn cycle_pids(pairs: &[(u32, u32)]) -> Option<Vec<u32>> {
         let wait = |(n, (waits, holds)): (usize, &(u32, u32))| {
             ((claim(*waits, n as u64), claim(*holds, 99)), (b"r".to_vec(), 5))
         };
         let waits: WaitGraph = pairs.iter().enumerate().map(wait).collect();
-        Some(cycle(&waits)?.iter().map(|wait| wait.waits.process.pid).collect())
+        Some(cycle(&waits)?.iter().map(|wait| wait.waiter.process.pid).collect())
     }
 
     #[test]
     fn only_cycles_are_reported_as_deadlocks() {
-        assert_eq!(found(&[(1, 2), (1, 3), (2, 4), (3, 4), (4, 5)]), None);
-        assert_eq!(found(&[(1, 2), (2, 3), (2, 4), (4, 1)]), Some(vec![1, 2, 4]));
+        assert_eq!(cycle_pids(&[(1, 2), (1, 3), (2, 4), (3, 4), (4, 5)]), None);
+        assert_eq!(cycle_pids(&[(1, 2), (2, 3), (2, 4), (4, 1)]), Some(vec![1, 2, 4]));
         assert_eq!(
-            found(&[(9, 1), (1, 2), (2, 1)]),
+            cycle_pids(&[(9, 1), (1, 2), (2, 1)]),
             Some(vec![1, 2]),
             "a process that only waits for the cycle is not part of it"
         );
-        assert_eq!(found(&[(3, 3)]), Some(vec![3]), "a process that waits for itself is a cycle");
+        assert_eq!(cycle_pids(&[(3, 3)]), Some(vec![3]), "a process that waits for itself is a cycle");
         // Each process is visited once, however many paths there are.
         let ladder: Vec<(u32, u32)> = (1..200).flat_map(|n| [(n, n + 1), (n, n + 2)]).collect();
-        assert_eq!(found(&ladder), None);
+        assert_eq!(cycle_pids(&ladder), None);
     }
 }

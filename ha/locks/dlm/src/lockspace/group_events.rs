@@ -30,23 +30,23 @@ const EVENT_COUNTER_BITS: u32 = 20;
 pub(super) struct PendingJoin {
     /// The group's members, and the failed nodes that are not fenced yet.
     all: Vec<NodeId>,
-    feared: Vec<NodeIncarnation>,
+    awaiting_fence: Vec<NodeIncarnation>,
     /// The position in the group's order.
-    place: u64,
+    position: u64,
     /// The current members that may have the state.
     before: BTreeSet<NodeId>,
     /// There has been such a member.
-    has_met: bool,
+    had_state_source: bool,
     /// The number of this node's last state request.
-    asked: u64,
+    last_state_request: u64,
     /// The last state request that the group delivered, and the unfenced nodes at that time.
-    heard: Option<(u64, Vec<NodeIncarnation>)>,
-    later: Vec<GroupEvent>,
+    delivered_state_request: Option<(u64, Vec<NodeIncarnation>)>,
+    backlog: Vec<GroupEvent>,
 }
 
 impl PendingJoin {
     fn is_matching_response(&self, me: NodeId, broadcast: &LockspaceBroadcast) -> bool {
-        let asked = self.heard.as_ref().map(|(number, _)| *number);
+        let asked = self.delivered_state_request.as_ref().map(|(number, _)| *number);
         matches!(broadcast, LockspaceBroadcast::State { to, number, .. } if *to == me && Some(*number) == asked)
     }
 }
@@ -60,39 +60,39 @@ impl Lockspace {
                 self.resume_grants(now);
             }
             GroupEvent::Suspended => self.is_active = false,
-            GroupEvent::Evicted { why: reason } => {
-                let was_joined = matches!(self.standing, JoinState::In);
-                self.lose(reason);
+            GroupEvent::Evicted { reason } => {
+                let was_joined = matches!(self.join_state, JoinState::In);
+                self.discard_all_locks(reason);
                 if !was_joined {
                     // Report the loss even if there were no locks, because the node rejoins only after all of its groups have
                     // confirmed their release.
                     self.events.push_back(LockEvent::Lost { why: reason.clone() });
                 }
             }
-            GroupEvent::Ended { why: reason } => self.lose(reason),
+            GroupEvent::Ended { reason } => self.discard_all_locks(reason),
             GroupEvent::Members(group)
                 if group.joined.iter().any(|incarnation| incarnation.node == self.me) =>
             {
                 self.begin_join(now, group);
             }
-            _ => match &mut self.standing {
+            _ => match &mut self.join_state {
                 JoinState::Out => {}
-                JoinState::Joining(_) => self.learn(now, event),
+                JoinState::Joining(_) => self.handle_event_while_joining(now, event),
                 JoinState::In => {
                     self.apply(now, event);
-                    self.read_ahead(now);
+                    self.process_early_frames(now);
                 }
             },
         }
     }
 
     /// Drops all of this node's locks and state.
-    fn lose(&mut self, reason: &str) {
+    fn discard_all_locks(&mut self, reason: &str) {
         for l in self.core.all().collect::<Vec<_>>() {
-            self.core.take(l);
+            self.core.dequeue(l);
             let lock = self.core.lock_mut(l);
             lock.mode = None;
-            if lock.who == LOCAL_HOLDER && lock.pending != crate::core::PendingOp::Nothing {
+            if lock.holder == LOCAL_HOLDER && lock.pending != crate::core::PendingOp::Nothing {
                 let (lock, token) = (LockId(lock.id), lock.token);
                 self.events.push_back(LockEvent::Done(Completion::lost(lock, token)));
             }
@@ -103,13 +103,13 @@ impl Lockspace {
         }
         self.core.effects.clear();
         self.core.stalled.clear();
-        if matches!(self.standing, JoinState::In) {
+        if matches!(self.join_state, JoinState::In) {
             self.events.push_back(LockEvent::Lost { why: reason.to_owned() });
         }
         self.last = self.last.max(self.epoch);
-        (self.standing, self.is_active, self.epoch) = (JoinState::Out, false, 0);
+        (self.join_state, self.is_active, self.epoch) = (JoinState::Out, false, 0);
         self.shard_rebuilds.clear();
-        self.words.clear();
+        self.pending_broadcasts.clear();
         self.pending_releases.clear();
         (self.is_retiring, self.is_departing, self.needs_rebalance) = (false, false, false);
         let links = std::mem::take(&mut self.members.links);
@@ -118,51 +118,75 @@ impl Lockspace {
     }
 
     fn begin_join(&mut self, now: Mono, group: &Group) {
-        if !matches!(self.standing, JoinState::Out) {
-            self.lose("this node has rejoined the lockspace's group");
+        if !matches!(self.join_state, JoinState::Out) {
+            self.discard_all_locks("this node has rejoined the lockspace's group");
         }
         self.record_membership_change(group);
         let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
-        let (all, feared, place) = (group.all.clone(), group.feared.clone(), group.place);
+        let (all, feared, place) = (group.all.clone(), group.awaiting_fence.clone(), group.position);
         // A reply to an earlier join of this node may still arrive. It has another number, because each join has its own position
         // in the group's order.
         let asked = place << EVENT_COUNTER_BITS;
-        self.standing =
-            JoinState::Joining(PendingJoin { all, feared, place, before, asked, ..PendingJoin::default() });
+        self.join_state = JoinState::Joining(PendingJoin {
+            all,
+            awaiting_fence: feared,
+            position: place,
+            before,
+            last_state_request: asked,
+            ..PendingJoin::default()
+        });
         self.request_or_create_state(now);
     }
 
     fn request_or_create_state(&mut self, now: Mono) {
-        let JoinState::Joining(join) = &mut self.standing else { return };
+        let JoinState::Joining(join) = &mut self.join_state else { return };
         if join.before.is_empty() {
-            let PendingJoin { all, feared, place, has_met, .. } = std::mem::take(join);
+            let PendingJoin {
+                all, awaiting_fence: feared, position: place, had_state_source: has_met, ..
+            } = std::mem::take(join);
             // Exceed all earlier epochs, whose frames may still be in flight. The group's order restarts if all nodes had left.
             self.epoch = (place << EVENT_COUNTER_BITS)
                 .max(((self.last >> EVENT_COUNTER_BITS) + 1) << EVENT_COUNTER_BITS);
-            self.begin(now, &all, &feared, !has_met && feared.is_empty());
+            self.create_initial_state(now, &all, &feared, !has_met && feared.is_empty());
         } else {
-            join.has_met = true;
-            join.asked += 1;
-            let number = join.asked;
-            self.say(&LockspaceBroadcast::Ask { number });
+            join.had_state_source = true;
+            join.last_state_request += 1;
+            let number = join.last_state_request;
+            self.queue_broadcast(&LockspaceBroadcast::StateRequest { number });
         }
     }
 
     /// Starts afresh, because no member has the state. `is_first` means that there was no earlier state.
-    fn begin(&mut self, now: Mono, all: &[NodeId], feared: &[NodeIncarnation], is_first: bool) {
-        let present = |id: &NodeId| MemberEntry { node: *id, knows: *id == self.me, leaves: false, asked: 0 };
+    fn create_initial_state(
+        &mut self,
+        now: Mono,
+        all: &[NodeId],
+        feared: &[NodeIncarnation],
+        is_first: bool,
+    ) {
+        let present = |id: &NodeId| MemberEntry {
+            node: *id,
+            is_synced: *id == self.me,
+            is_leaving: false,
+            last_state_request: 0,
+        };
         let others = all.iter().map(present).collect::<Vec<_>>();
         self.add_members(&others, feared);
-        self.enter(now);
+        self.complete_join(now);
         let moves: Vec<(u16, NodeId)> = (0..SHARDS as u16).map(|family| (family, self.me)).collect();
         self.transfer(now, &moves, !is_first);
     }
 
     /// Adds the current members, and the failed nodes that are not among them.
     fn add_members(&mut self, all: &[MemberEntry], feared: &[NodeIncarnation]) {
-        self.feared = feared.to_vec();
-        for &MemberEntry { node, knows, leaves, asked } in all {
-            let member = Member { knows, leaves, asked, ..Member::new(node) };
+        self.awaiting_fence = feared.to_vec();
+        for &MemberEntry { node, is_synced: knows, is_leaving: leaves, last_state_request: asked } in all {
+            let member = Member {
+                is_synced: knows,
+                is_leaving: leaves,
+                last_state_request: asked,
+                ..Member::new(node)
+            };
             if node == self.me {
                 self.members.all[usize::from(LOCAL_HOLDER)] = Some(member);
             } else {
@@ -171,27 +195,30 @@ impl Lockspace {
         }
         for incarnation in feared.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node))
         {
-            let lost =
-                Member { life: Some(incarnation.clone()), is_lost: true, ..Member::new(incarnation.node) };
+            let lost = Member {
+                incarnation: Some(incarnation.clone()),
+                has_failed: true,
+                ..Member::new(incarnation.node)
+            };
             self.members.add(lost);
         }
     }
 
-    fn enter(&mut self, now: Mono) {
-        (self.standing, self.last_maintenance) = (JoinState::In, now);
+    fn complete_join(&mut self, now: Mono) {
+        (self.join_state, self.last_maintenance) = (JoinState::In, now);
         self.events.push_back(LockEvent::Joined);
     }
 
     /// Handles a group event while this node is still waiting for the state.
-    fn learn(&mut self, now: Mono, event: &GroupEvent) {
-        let JoinState::Joining(join) = &mut self.standing else { return };
+    fn handle_event_while_joining(&mut self, now: Mono, event: &GroupEvent) {
+        let JoinState::Joining(join) = &mut self.join_state else { return };
         match event {
             GroupEvent::Members(group) => {
                 self.record_membership_change(group);
-                let JoinState::Joining(join) = &mut self.standing else { return };
+                let JoinState::Joining(join) = &mut self.join_state else { return };
                 join.all.clone_from(&group.all);
-                join.feared.clone_from(&group.feared);
-                join.place = group.place;
+                join.awaiting_fence.clone_from(&group.awaiting_fence);
+                join.position = group.position;
                 group.left.iter().for_each(|id| {
                     join.before.remove(id);
                 });
@@ -200,13 +227,13 @@ impl Lockspace {
                     self.request_or_create_state(now);
                 }
             }
-            GroupEvent::Harmless(incarnation) => {
-                join.feared.retain(|feared| !feared.is_covered_by(incarnation));
+            GroupEvent::Fenced(incarnation) => {
+                join.awaiting_fence.retain(|feared| !feared.is_covered_by(incarnation));
             }
             GroupEvent::Message { from, bytes } => match LockspaceBroadcast::decode(bytes) {
-                Some(LockspaceBroadcast::Ask { number }) if *from == self.me => {
-                    join.heard = Some((number, join.feared.clone()));
-                    join.later.clear();
+                Some(LockspaceBroadcast::StateRequest { number }) if *from == self.me => {
+                    join.delivered_state_request = Some((number, join.awaiting_fence.clone()));
+                    join.backlog.clear();
                     return;
                 }
                 Some(broadcast @ LockspaceBroadcast::State { .. })
@@ -222,12 +249,12 @@ impl Lockspace {
             },
             _ => {}
         }
-        let JoinState::Joining(join) = &mut self.standing else { return };
-        if join.heard.is_some() {
-            join.later.push(event.clone());
+        let JoinState::Joining(join) = &mut self.join_state else { return };
+        if join.delivered_state_request.is_some() {
+            join.backlog.push(event.clone());
         }
-        if join.later.len() > BACKLOG_MAX {
-            (join.heard, join.later) = (None, Vec::new());
+        if join.backlog.len() > BACKLOG_MAX {
+            (join.delivered_state_request, join.backlog) = (None, Vec::new());
             self.request_or_create_state(now);
         }
     }
@@ -235,24 +262,24 @@ impl Lockspace {
     /// Adopts the state as of this node's request, and then applies the events since.
     fn adopt_state(&mut self, now: Mono, state: &LockspaceBroadcast, event: &GroupEvent) {
         let LockspaceBroadcast::State { epoch, tail, members, masters, .. } = state else { return };
-        let JoinState::Joining(join) = &mut self.standing else { return };
-        let Some((_, feared)) = join.heard.take() else { return };
-        let later = std::mem::take(&mut join.later);
+        let JoinState::Joining(join) = &mut self.join_state else { return };
+        let Some((_, feared)) = join.delivered_state_request.take() else { return };
+        let later = std::mem::take(&mut join.backlog);
         (self.epoch, self.tail) = (*epoch, *tail);
         self.add_members(members, &feared);
         let each = masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
-        for (family, master) in self.families.iter_mut().zip(each) {
+        for (family, master) in self.shards.iter_mut().zip(each) {
             (family.master, family.since) = (master, *epoch);
-            (family.rebuilds, family.moved) = (0, false);
+            (family.rebuilds, family.is_migrating_in) = (0, false);
             (family.is_missing_report, family.may_have_lost_values) = (false, false);
         }
-        self.standing = JoinState::In;
+        self.join_state = JoinState::In;
         for earlier in &later {
             self.apply(now, earlier);
         }
         self.apply(now, event);
-        self.enter(now);
-        self.read_ahead(now);
+        self.complete_join(now);
+        self.process_early_frames(now);
     }
 
     /// Applies a group event to the shared state.
@@ -262,7 +289,7 @@ impl Lockspace {
         self.search = super::deadlock::DeadlockSearch::default();
         match event {
             GroupEvent::Members(group) => self.handle_membership_change(now, group),
-            GroupEvent::Harmless(incarnation) => self.release(now, incarnation),
+            GroupEvent::Fenced(incarnation) => self.release(now, incarnation),
             GroupEvent::Message { from, bytes } => {
                 if let Some(broadcast) = LockspaceBroadcast::decode(bytes) {
                     self.handle_broadcast(now, *from, &broadcast);
@@ -275,31 +302,31 @@ impl Lockspace {
 
     fn handle_broadcast(&mut self, now: Mono, from: NodeId, broadcast: &LockspaceBroadcast) {
         match broadcast {
-            LockspaceBroadcast::Ask { number } => {
+            LockspaceBroadcast::StateRequest { number } => {
                 let Some(member) = self.members.find_mut(from) else { return };
-                member.asked = *number;
+                member.last_state_request = *number;
                 if self.members.synced_members().first() == Some(&self.me) {
                     self.broadcast_state(from, *number);
                 }
             }
             LockspaceBroadcast::State { to, number, .. } => self.mark_synced(*to, *number),
-            LockspaceBroadcast::Move { to, families } => {
+            LockspaceBroadcast::Move { to, shards: families } => {
                 let knows = self.members.synced_members().contains(to);
                 let is_senders =
-                    |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
+                    |f: &&u16| self.shards.get(usize::from(**f)).is_some_and(|f| f.master == from);
                 let moves: Vec<_> = families.iter().filter(is_senders).map(|family| (*family, *to)).collect();
                 // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
                 // fenced.
-                if knows && *to != from && self.feared.is_empty() {
+                if knows && *to != from && self.awaiting_fence.is_empty() {
                     self.transfer(now, &moves, false);
                     self.continue_retiring(now);
                 }
             }
             LockspaceBroadcast::Leave => {
-                self.members.find_mut(from).into_iter().for_each(|m| m.leaves = true);
+                self.members.find_mut(from).into_iter().for_each(|m| m.is_leaving = true);
                 self.continue_retiring(now);
             }
-            LockspaceBroadcast::Broken { peer, since } => {
+            LockspaceBroadcast::LinkBroken { peer, since } => {
                 let other = if from == self.me { *peer } else { from };
                 if from == self.me || *peer == self.me {
                     self.recover_link(now, other, *since);
@@ -310,28 +337,30 @@ impl Lockspace {
 
     fn broadcast_state(&mut self, to: NodeId, number: u64) {
         let mut masters: Vec<(NodeId, u16)> = Vec::new();
-        for family in &self.families {
+        for family in &self.shards {
             match masters.last_mut() {
                 Some((master, count)) if *master == family.master => *count += 1,
                 _ => masters.push((family.master, 1)),
             }
         }
-        let present = self.members.iter().filter(|(_, m)| !m.is_lost);
+        let present = self.members.iter().filter(|(_, m)| !m.has_failed);
         let members = present.map(|(_, m)| {
-            let Member { node, knows, leaves, asked, .. } = *m;
-            MemberEntry { node, knows, leaves, asked }
+            let Member { node, is_synced: knows, is_leaving: leaves, last_state_request: asked, .. } = *m;
+            MemberEntry { node, is_synced: knows, is_leaving: leaves, last_state_request: asked }
         });
         let members = members.collect();
         let (epoch, tail) = (self.epoch, self.tail);
-        self.say(&LockspaceBroadcast::State { to, number, epoch, tail, members, masters });
+        self.queue_broadcast(&LockspaceBroadcast::State { to, number, epoch, tail, members, masters });
     }
 
     /// Records that a member has received the state. From now on, all members exchange frames with it.
     fn mark_synced(&mut self, to: NodeId, number: u64) {
-        let Some(member) = self.members.find_mut(to).filter(|m| m.asked == number && !m.knows) else {
+        let Some(member) =
+            self.members.find_mut(to).filter(|m| m.last_state_request == number && !m.is_synced)
+        else {
             return;
         };
-        member.knows = true;
+        member.is_synced = true;
         let others = if to == self.me { self.members.synced_members() } else { vec![to] };
         for other in others.into_iter().filter(|id| *id != self.me) {
             self.members.link(other).open(self.epoch);
@@ -341,13 +370,14 @@ impl Lockspace {
 
     /// Handles a membership change.
     fn handle_membership_change(&mut self, now: Mono, group: &Group) {
-        self.feared.clone_from(&group.feared);
+        self.awaiting_fence.clone_from(&group.awaiting_fence);
         let mut touched = Vec::new();
         for node in &group.left {
             let Some(who) = self.members.find(*node) else { continue };
             if let Some(member) = self.members.find_mut(*node) {
-                member.is_lost = true;
-                member.life = group.feared.iter().find(|incarnation| incarnation.node == *node).cloned();
+                member.has_failed = true;
+                member.incarnation =
+                    group.awaiting_fence.iter().find(|incarnation| incarnation.node == *node).cloned();
             }
             self.members.link(*node).close();
             touched.extend(self.stop_waiting(now, who));
@@ -358,7 +388,7 @@ impl Lockspace {
         self.record_membership_change(group);
         let masters = self.members.eligible_masters();
         let orphaned = |f: &(usize, &super::Shard)| group.left.contains(&f.1.master);
-        let families = self.families.iter().enumerate().filter(orphaned).map(|(family, _)| family as u16);
+        let families = self.shards.iter().enumerate().filter(orphaned).map(|(family, _)| family as u16);
         let moves: Vec<_> = families.filter_map(|f| Some((f, choose(f, &masters)?))).collect();
         if !moves.is_empty() {
             self.transfer(now, &moves, true);
@@ -370,7 +400,7 @@ impl Lockspace {
     fn stop_waiting(&mut self, now: Mono, who: u8) -> Vec<u32> {
         let waits = |l: &u32| {
             let lock = self.core.lock(*l);
-            lock.who == who && matches!(lock.queue, LockQueue::Waiting | LockQueue::Converting)
+            lock.holder == who && matches!(lock.queue, LockQueue::Waiting | LockQueue::Converting)
         };
         let all: Vec<u32> = self.core.all().filter(waits).collect();
         let touched = all.iter().map(|l| self.core.lock(*l).resource).collect();
@@ -385,11 +415,11 @@ impl Lockspace {
         touched.sort_unstable();
         touched.dedup();
         for r in touched {
-            let family = self.core.resource(r).family;
+            let family = self.core.resource(r).shard;
             if self.is_master(family) {
                 self.prepare_core_for_shard(now, family);
                 self.core.grant_waiting(now, r);
-                self.core.rest(now, r);
+                self.core.mark_idle(now, r);
             }
         }
         self.deliver_effects(None);
@@ -397,11 +427,11 @@ impl Lockspace {
 
     /// Frees the locks of an incarnation that has been fenced or has left.
     fn release(&mut self, now: Mono, incarnation: &NodeIncarnation) {
-        self.feared.retain(|feared| !feared.is_covered_by(incarnation));
+        self.awaiting_fence.retain(|feared| !feared.is_covered_by(incarnation));
         let is_covered = |m: &Member| {
-            m.is_lost
+            m.has_failed
                 && m.node == incarnation.node
-                && m.life.as_ref().is_none_or(|lost| lost.is_covered_by(incarnation))
+                && m.incarnation.as_ref().is_none_or(|lost| lost.is_covered_by(incarnation))
         };
         let ended: Vec<u8> = self.members.iter().filter(|(_, m)| is_covered(m)).map(|(who, _)| who).collect();
         for who in ended {
@@ -424,7 +454,7 @@ impl Lockspace {
         let (touched, mut writers) = self.remove_holder_locks(who);
         writers.extend(self.stop_awaiting_report(who));
         let (mut local_shards, mut peer_shards) = (Vec::new(), Vec::new());
-        for (family, entry) in self.families.iter().enumerate() {
+        for (family, entry) in self.shards.iter().enumerate() {
             if entry.master == self.me {
                 local_shards.push(family as u16);
             } else if entry.master == other {
@@ -432,7 +462,7 @@ impl Lockspace {
             }
         }
         peer_shards.into_iter().for_each(|family| self.report_shard_locks(now, family));
-        self.send_message(other, &Message::Told { epoch: self.epoch });
+        self.send_message(other, &Message::LocksReported { epoch: self.epoch });
         if !local_shards.is_empty() {
             self.start_rebuild(now, local_shards, 1 << who, writers);
         }

@@ -7,7 +7,7 @@ use super::master::MessageOrigin;
 use crate::LockStatus;
 use crate::core::{
     ALTMODE, CANCELLED, DEMOTED, GrantGate, LOCAL_HOLDER, Lock, LockQueue, LockTable, ORPHANED, PendingOp,
-    VALUE_SEQUENCE_MAX, ValueBlock, WROTE,
+    VALUE_SEQUENCE_MAX, ValueBlock, WROTE_VALUE,
 };
 use crate::mode::{Flags, Mode, ValueBlockEffect};
 use crate::types::{LockEvent, LockId};
@@ -15,8 +15,8 @@ use crate::wire::Message;
 
 impl Lockspace {
     /// Whether the sender is the shard's master, and already was when it sent the message.
-    fn decides(&self, (_, node, epoch): MessageOrigin, family: u16) -> bool {
-        let entry = self.families.get(usize::from(family));
+    fn is_from_current_master(&self, (_, node, epoch): MessageOrigin, family: u16) -> bool {
+        let entry = self.shards.get(usize::from(family));
         entry.is_some_and(|entry| entry.master == node && entry.since <= epoch)
     }
 
@@ -28,9 +28,12 @@ impl Lockspace {
         (status, mode, marks): (LockStatus, Option<Mode>, u8),
         value: Option<ValueBlock>,
     ) {
-        let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
-        let Lock { pending, op: pending_op, resource: r, mode: held, wanted, flags, .. } = *self.core.lock(l);
-        if pending == PendingOp::Nothing || pending_op != op || self.core.resource(r).family != family {
+        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, family)) else {
+            return;
+        };
+        let Lock { pending, op: pending_op, resource: r, mode: held, requested: wanted, flags, .. } =
+            *self.core.lock(l);
+        if pending == PendingOp::Nothing || pending_op != op || self.core.resource(r).shard != family {
             return;
         }
         if let Some(value) =
@@ -38,7 +41,7 @@ impl Lockspace {
         {
             self.core.resource_mut(r).value = value;
         }
-        self.core.take(l);
+        self.core.dequeue(l);
         let lock = self.core.lock_mut(l);
         let is_retained = pending != PendingOp::Unlock && mode.is_some();
         let used = if pending == PendingOp::Release {
@@ -48,20 +51,20 @@ impl Lockspace {
         };
         let reads =
             status == LockStatus::Granted && flags.has(Flags::VALBLK) && used == ValueBlockEffect::Read;
-        lock.marks = lock.marks & (ORPHANED | DEMOTED) | marks & (DEMOTED | ALTMODE);
+        lock.status_flags = lock.status_flags & (ORPHANED | DEMOTED) | marks & (DEMOTED | ALTMODE);
         lock.since = now;
         // The value is as the master reported it, so the local grant state must not invalidate it.
         self.core.gate = GrantGate::Open;
         let lock = self.core.lock_mut(l);
         if is_retained {
             lock.mode = mode;
-            self.core.put(l, LockQueue::Granted, false);
+            self.core.enqueue(l, LockQueue::Granted, false);
             self.core.done(l, status, reads);
         } else {
             lock.mode = None;
             self.core.done(l, status, false);
             self.core.free(l);
-            self.core.forget(r);
+            self.core.trim_remote_resource(r);
         }
         self.deliver_effects(None);
     }
@@ -71,14 +74,18 @@ impl Lockspace {
     fn has_newer_value(&self, r: u32, value: &ValueBlock) -> bool {
         let is_in_flight = |l: u32| {
             let lock = self.core.lock(l);
-            lock.who == LOCAL_HOLDER && lock.pending != PendingOp::Nothing && lock.marks & WROTE != 0
+            lock.holder == LOCAL_HOLDER
+                && lock.pending != PendingOp::Nothing
+                && lock.status_flags & WROTE_VALUE != 0
         };
         value.number < self.core.resource(r).value.number
             && self.core.locks_of(r).into_iter().any(is_in_flight)
     }
 
     pub(super) fn handle_blocking_notice(&mut self, from: MessageOrigin, family: u16, id: u64, mode: Mode) {
-        let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
+        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, family)) else {
+            return;
+        };
         let lock = self.core.lock(l);
         if lock.mode.is_some_and(|held| !held.is_compatible(mode)) && lock.pending != PendingOp::Unlock {
             self.events.push_back(LockEvent::Blocks { lock: LockId(id), token: lock.token, mode });
@@ -86,31 +93,34 @@ impl Lockspace {
     }
 
     pub(super) fn handle_demoted(&mut self, from: MessageOrigin, family: u16, id: u64) {
-        let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
+        let Some(l) = self.core.local_lock(id).filter(|_| self.is_from_current_master(from, family)) else {
+            return;
+        };
         if self.core.lock(l).pending == PendingOp::Convert {
-            self.core.take(l);
+            self.core.dequeue(l);
             let lock = self.core.lock_mut(l);
-            (lock.mode, lock.marks) = (Some(Mode::Nl), lock.marks | DEMOTED);
-            self.core.put(l, LockQueue::Granted, false);
+            (lock.mode, lock.status_flags) = (Some(Mode::Nl), lock.status_flags | DEMOTED);
+            self.core.enqueue(l, LockQueue::Granted, false);
         }
     }
 
     /// Reports one of this node's locks to its master: the granted mode and any request in flight.
     pub(super) fn report_lock_to_master(&mut self, now: Mono, l: u32) {
         let lock = self.core.lock(l);
-        let Lock { id, op, mode, wanted, flags, pid, pending, marks, since, .. } = *lock;
+        let Lock { id, op, mode, requested: wanted, flags, pid, pending, status_flags: marks, since, .. } =
+            *lock;
         let resource = self.core.resource(lock.resource);
-        let (family, name) = (resource.family, resource.name);
+        let (family, name) = (resource.shard, resource.name);
         let known_value = Some(resource.value).filter(|v| v.number > 0 || !v.valid);
-        let to: NodeId = self.families[usize::from(family)].master;
+        let to: NodeId = self.shards[usize::from(family)].master;
         let name = name.as_bytes();
         let age_us = now.since(since).as_micros() as u64;
         if pending == PendingOp::Unlock {
-            let value = known_value.filter(|_| marks & WROTE != 0);
-            self.send_message(to, &Message::Gone { name, id, op, value });
+            let value = known_value.filter(|_| marks & WROTE_VALUE != 0);
+            self.send_message(to, &Message::ResentUnlock { name, id, op, value });
             return;
         }
-        let awaits_grant = lock.asks();
+        let awaits_grant = lock.is_awaiting_grant();
         let value = known_value.filter(|_| mode.is_some());
         let wanted = Some(wanted).filter(|_| awaits_grant);
         self.send_message(to, &Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value });
@@ -126,7 +136,7 @@ impl Lockspace {
 impl LockTable {
     /// Trims a resource that another node masters. The resource is kept while this node has a lock on it. The value is kept only
     /// while a lock is granted, because the master may drop it afterwards.
-    pub fn forget(&mut self, r: u32) {
+    pub fn trim_remote_resource(&mut self, r: u32) {
         if self.is_idle(r) {
             self.drop_resource(r);
         } else if self.queued(r, LockQueue::Granted).next().is_none() {

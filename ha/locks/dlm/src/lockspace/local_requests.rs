@@ -10,10 +10,10 @@ use base::{Mono, NodeId};
 
 use super::{JoinState, LOCAL_LOCKS_MAX, Lockspace};
 use crate::core::{
-    CANCELLED, LOCAL_HOLDER, Lock, LockQueue, ORPHANED, PendingOp, VALUE_BYTES, ValueBlock, WROTE,
+    CANCELLED, LOCAL_HOLDER, Lock, LockQueue, ORPHANED, PendingOp, VALUE_BYTES, ValueBlock, WROTE_VALUE,
 };
 use crate::mode::{Flags, Mode, ValueBlockEffect};
-use crate::name::{ResourceName, family};
+use crate::name::{ResourceName, shard_of};
 use crate::types::{Completion, LockId, LockRefusal, LockReply, LockRequest, LockStatus};
 use crate::wire::Message;
 
@@ -22,8 +22,8 @@ const RETAINED_FLAGS: u32 = Flags::PERSISTENT.0;
 
 impl Lockspace {
     fn check_request_allowed(&self, now: Mono) -> Result<(), LockRefusal> {
-        match self.standing {
-            JoinState::In if self.acts(now) => Ok(()),
+        match self.join_state {
+            JoinState::In if self.has_lease(now) => Ok(()),
             JoinState::In => Err(LockRefusal::NoQuorum),
             _ => Err(LockRefusal::NoMember),
         }
@@ -45,11 +45,11 @@ impl Lockspace {
         if self.core.local_lock_count >= LOCAL_LOCKS_MAX {
             return Err(LockRefusal::Full);
         }
-        let family = family(request.name, self.tail);
+        let family = shard_of(request.name, self.tail);
         let r = self.core.find_or_create_resource(&name, family);
         let l = self.core.create_lock(r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
-        (lock.wanted, lock.flags, lock.pid, lock.token) = (mode, flags, pid, token);
+        (lock.requested, lock.flags, lock.pid, lock.token) = (mode, flags, pid, token);
         (lock.since, lock.op, lock.pending) = (now, 1, PendingOp::Request);
         let id = lock.id;
         if self.is_master(family) {
@@ -57,7 +57,7 @@ impl Lockspace {
             self.vote(family, LOCAL_HOLDER);
             self.core.request(now, l);
         } else {
-            self.core.put(l, LockQueue::Waiting, false);
+            self.core.enqueue(l, LockQueue::Waiting, false);
             self.report_lock_to_master(now, l);
         }
         Ok(self.reply(id))
@@ -66,8 +66,9 @@ impl Lockspace {
     /// Takes over a lock whose process has exited.
     fn adopt_orphan(&mut self, request: &LockRequest<'_>) -> Result<LockReply, LockRefusal> {
         let r = self.core.find(request.name).ok_or(LockRefusal::NoOrphan)?;
-        let orphan =
-            |l: &u32| self.core.lock(*l).who == LOCAL_HOLDER && self.core.lock(*l).marks & ORPHANED != 0;
+        let orphan = |l: &u32| {
+            self.core.lock(*l).holder == LOCAL_HOLDER && self.core.lock(*l).status_flags & ORPHANED != 0
+        };
         let orphans: Vec<u32> = self.core.queued(r, LockQueue::Granted).filter(orphan).collect();
         if orphans.is_empty() {
             return Err(LockRefusal::NoOrphan);
@@ -79,7 +80,7 @@ impl Lockspace {
         }
         let value = self.core.resource(r).value;
         let lock = self.core.lock_mut(l);
-        lock.marks &= !ORPHANED;
+        lock.status_flags &= !ORPHANED;
         (lock.pid, lock.token) = (request.pid, request.token);
         let reads = request.flags.has(Flags::VALBLK);
         Ok(LockReply::Done(Completion {
@@ -89,13 +90,13 @@ impl Lockspace {
             mode: lock.mode,
             is_demoted: false,
             is_alternate_mode: false,
-            is_value_lost: reads && !value.valid,
+            is_value_invalid: reads && !value.valid,
             value: reads.then_some(value.bytes),
         }))
     }
 
     fn idle_lock(&self, lock: LockId) -> Result<u32, LockRefusal> {
-        let l = self.core.own(lock.0).ok_or(LockRefusal::Unknown)?;
+        let l = self.core.local_lock(lock.0).ok_or(LockRefusal::Unknown)?;
         if self.core.lock(l).pending == PendingOp::Nothing { Ok(l) } else { Err(LockRefusal::Busy) }
     }
 
@@ -111,7 +112,7 @@ impl Lockspace {
         let l = self.idle_lock(lock)?;
         let Lock { resource: r, mode: held, .. } = *self.core.lock(l);
         let held = held.ok_or(LockRefusal::Busy)?;
-        let is_down_conversion = held.gives_up(mode);
+        let is_down_conversion = held.is_down_conversion(mode);
         if !is_down_conversion {
             self.check_request_allowed(now)?;
         }
@@ -119,24 +120,24 @@ impl Lockspace {
         let writes = Mode::value_block_effect(Some(held), mode) == ValueBlockEffect::Write;
         let written = if writes { self.write(r, flags, value) } else { None };
         let entry = self.core.lock_mut(l);
-        (entry.token, entry.wanted, entry.op) = (token, mode, entry.op.wrapping_add(1));
+        (entry.token, entry.requested, entry.op) = (token, mode, entry.op.wrapping_add(1));
         entry.flags = Flags(flags.0 | entry.flags.0 & RETAINED_FLAGS);
         entry.pending = if is_down_conversion { PendingOp::Release } else { PendingOp::Convert };
         let op = entry.op;
-        let family = self.core.resource(r).family;
+        let family = self.core.resource(r).shard;
         if self.is_master(family) {
             self.prepare_core_for_shard(now, family);
             self.vote(family, LOCAL_HOLDER);
             self.core.convert(now, l);
         } else {
-            set_mark_bit(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
+            set_mark_bit(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
             self.core.lock_mut(l).since = now;
             if is_down_conversion {
-                self.core.take(l);
+                self.core.dequeue(l);
                 self.core.lock_mut(l).mode = Some(mode);
-                self.core.put(l, LockQueue::Granted, false);
+                self.core.enqueue(l, LockQueue::Granted, false);
             }
-            let master = self.families[usize::from(family)].master;
+            let master = self.shards[usize::from(family)].master;
             let message = Message::Convert { family, id: lock.0, op, wanted: mode, flags, value: written };
             self.send_message(master, &message);
         }
@@ -153,7 +154,7 @@ impl Lockspace {
         token: u64,
         value: Option<&[u8; VALUE_BYTES]>,
     ) -> Result<LockReply, LockRefusal> {
-        let l = self.core.own(lock.0).ok_or(LockRefusal::Unknown)?;
+        let l = self.core.local_lock(lock.0).ok_or(LockRefusal::Unknown)?;
         let Lock { resource: r, mode: held, pending, .. } = *self.core.lock(l);
         match pending {
             PendingOp::Nothing => {}
@@ -170,14 +171,14 @@ impl Lockspace {
         let entry = self.core.lock_mut(l);
         (entry.token, entry.op, entry.pending) = (token, entry.op.wrapping_add(1), PendingOp::Unlock);
         let op = entry.op;
-        let family = self.core.resource(r).family;
+        let family = self.core.resource(r).shard;
         if self.is_master(family) {
             self.prepare_core_for_shard(now, family);
             self.vote(family, LOCAL_HOLDER);
             self.core.unlock(now, l);
         } else {
-            set_mark_bit(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
-            let master = self.families[usize::from(family)].master;
+            set_mark_bit(&mut self.core.lock_mut(l).status_flags, WROTE_VALUE, written.is_some());
+            let master = self.shards[usize::from(family)].master;
             self.send_message(master, &Message::Unlock { family, id: lock.0, op, value: written });
         }
         Ok(self.reply(lock.0))
@@ -186,19 +187,19 @@ impl Lockspace {
     /// Cancels a lock's pending request. The request completes with [`LockStatus::Cancelled`], or with its normal result if that is
     /// already on its way.
     pub fn cancel(&mut self, now: Mono, lock: LockId) -> Result<(), LockRefusal> {
-        let l = self.core.own(lock.0).ok_or(LockRefusal::Unknown)?;
+        let l = self.core.local_lock(lock.0).ok_or(LockRefusal::Unknown)?;
         let Lock { resource: r, pending, op, .. } = *self.core.lock(l);
         if !matches!(pending, PendingOp::Request | PendingOp::Convert) {
-            return Err(LockRefusal::Idle);
+            return Err(LockRefusal::NothingToCancel);
         }
-        let family = self.core.resource(r).family;
+        let family = self.core.resource(r).shard;
         if self.is_master(family) {
             self.prepare_core_for_shard(now, family);
             self.core.cancel(now, l, LockStatus::Cancelled);
             self.deliver_effects(None);
         } else {
-            self.core.lock_mut(l).marks |= CANCELLED;
-            let master = self.families[usize::from(family)].master;
+            self.core.lock_mut(l).status_flags |= CANCELLED;
+            let master = self.shards[usize::from(family)].master;
             self.send_message(master, &Message::Cancel { family, id: lock.0, op });
         }
         Ok(())
@@ -213,7 +214,7 @@ impl Lockspace {
             Some(bytes) if flags.has(Flags::VALBLK) => ValueBlock { number, valid: true, bytes: *bytes },
             _ => return None,
         };
-        self.core.learn(r, new);
+        self.core.merge_value_block(r, new);
         Some(new)
     }
 
@@ -226,25 +227,27 @@ impl Lockspace {
     pub fn abandon(&mut self, now: Mono, is_abandoned: impl Fn(u32, u64) -> bool) {
         let is_match = |l: &u32| {
             let lock = self.core.lock(*l);
-            lock.who == LOCAL_HOLDER && is_abandoned(lock.pid, lock.token) && lock.marks & ORPHANED == 0
+            lock.holder == LOCAL_HOLDER
+                && is_abandoned(lock.pid, lock.token)
+                && lock.status_flags & ORPHANED == 0
         };
         for l in self.core.all().filter(is_match).collect::<Vec<_>>() {
             let lock = self.core.lock_mut(l);
             let becomes_orphan = lock.flags.has(Flags::PERSISTENT) && lock.mode.is_some();
             let id = LockId(lock.id);
             if becomes_orphan {
-                lock.marks |= ORPHANED;
+                lock.status_flags |= ORPHANED;
                 // Cancel a waiting conversion, whose requester has gone.
                 let _ = self.cancel(now, id);
             } else {
-                self.give_up(now, id);
+                self.release_abandoned(now, id);
             }
         }
     }
 
     /// Releases a lock whose owner is gone as soon as possible, and invalidates a value that the owner may have been writing.
-    pub fn give_up(&mut self, now: Mono, id: LockId) {
-        let Some(l) = self.core.own(id.0) else { return };
+    pub fn release_abandoned(&mut self, now: Mono, id: LockId) {
+        let Some(l) = self.core.local_lock(id.0) else { return };
         let writes = self.core.lock(l).flags.has(Flags::VALBLK);
         let flags = if writes { Flags::FORCEUNLOCK | Flags::IVVALBLK } else { Flags::FORCEUNLOCK };
         if self.unlock(now, id, flags, 0, None) == Err(LockRefusal::Busy) {
@@ -254,7 +257,7 @@ impl Lockspace {
 
     /// Retries the release of exited processes' locks that were busy.
     pub(super) fn retry_releases(&mut self, now: Mono) {
-        std::mem::take(&mut self.pending_releases).into_iter().for_each(|id| self.give_up(now, id));
+        std::mem::take(&mut self.pending_releases).into_iter().for_each(|id| self.release_abandoned(now, id));
     }
 
     /// Releases the orphans of process `pid` on `node`, or all of that node's orphans if `pid` is 0.
@@ -265,10 +268,10 @@ impl Lockspace {
         }
         let is_match = |l: &u32| {
             let lock = self.core.lock(*l);
-            lock.who == LOCAL_HOLDER && lock.marks & ORPHANED != 0 && (pid == 0 || lock.pid == pid)
+            lock.holder == LOCAL_HOLDER && lock.status_flags & ORPHANED != 0 && (pid == 0 || lock.pid == pid)
         };
         for l in self.core.all().filter(is_match).collect::<Vec<_>>() {
-            self.give_up(now, LockId(self.core.lock(l).id));
+            self.release_abandoned(now, LockId(self.core.lock(l).id));
         }
     }
 }

@@ -8,7 +8,7 @@ use super::{IDLE_RESOURCE_TTL, LOCKS_MAX, Lockspace};
 use crate::LockStatus;
 use crate::core::{Lock, LockQueue, PendingOp, ValueBlock};
 use crate::mode::{Flags, Mode};
-use crate::name::{ResourceName, family};
+use crate::name::{ResourceName, shard_of};
 use crate::wire::Message;
 
 /// The sender of a message: its holder number, its node ID and its epoch.
@@ -20,7 +20,7 @@ struct ReportedLock<'a> {
     id: u64,
     op: u32,
     mode: Option<Mode>,
-    wanted: Option<Mode>,
+    requested: Option<Mode>,
     flags: Flags,
     pid: u32,
     since: Mono,
@@ -30,60 +30,63 @@ struct ReportedLock<'a> {
 impl Lockspace {
     pub(super) fn handle_message(&mut self, now: Mono, from: MessageOrigin, message: Message<'_>) {
         match message {
-            Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value } => {
+            Message::Lock { name, id, op, mode, requested: wanted, flags, pid, age_us, value } => {
                 let since = Mono::from_nanos(now.as_nanos().saturating_sub(age_us.saturating_mul(1000)));
-                let reported = ReportedLock { name, id, op, mode, wanted, flags, pid, since, value };
+                let reported =
+                    ReportedLock { name, id, op, mode, requested: wanted, flags, pid, since, value };
                 self.handle_lock(now, from, &reported);
             }
-            Message::Convert { family, id, op, wanted, flags, value } => {
+            Message::Convert { shard: family, id, op, requested: wanted, flags, value } => {
                 self.handle_convert(now, from, (family, id, op), (wanted, flags), value);
             }
-            Message::Unlock { family, id, op, value } => {
+            Message::Unlock { shard: family, id, op, value } => {
                 self.handle_unlock(now, from, (family, id, op), value);
             }
-            Message::Gone { name, id, op, value } => {
+            Message::ResentUnlock { name, id, op, value } => {
                 self.handle_resent_unlock(now, from, name, (id, op), value);
             }
-            Message::Cancel { family, id, op } => self.handle_cancel(now, from, (family, id, op)),
-            Message::Done { family, id, op, status, mode, marks, value } => {
+            Message::Cancel { shard: family, id, op } => self.handle_cancel(now, from, (family, id, op)),
+            Message::Done { shard: family, id, op, status, mode, status_flags: marks, value } => {
                 self.handle_completion(now, from, (family, id, op), (status, mode, marks), value);
             }
-            Message::Blocks { family, id, mode } => self.handle_blocking_notice(from, family, id, mode),
-            Message::Demoted { family, id } => self.handle_demoted(from, family, id),
+            Message::Blocks { shard: family, id, mode } => {
+                self.handle_blocking_notice(from, family, id, mode)
+            }
+            Message::Demoted { shard: family, id } => self.handle_demoted(from, family, id),
             Message::Value { name, value } => self.handle_value_block(from, name, value),
-            Message::ValuesLost { family } => self.handle_shard_in_doubt(now, from, family),
-            Message::Told { epoch } => self.handle_locks_reported(now, from.0, epoch),
+            Message::ValuesLost { shard: family } => self.handle_shard_in_doubt(now, from, family),
+            Message::LocksReported { epoch } => self.handle_locks_reported(now, from.0, epoch),
             Message::Purge { pid } => self.purge(now, self.me, pid),
             Message::Suspect => self.start_deadlock_search(now),
             Message::Search { number } => self.send_wait_edges(now, from.1, number),
-            Message::Waits { number, is_last, waits, gone } => {
+            Message::WaitEdges { number, is_last, edges: waits, released: gone } => {
                 self.handle_wait_edges(now, from.1, number, is_last, (waits, gone));
                 self.continue_deadlock_search(now);
             }
-            Message::Victim { name, waits } => self.handle_deadlock_victim(now, from.1, name, waits),
+            Message::Victim { name, waiter: waits } => self.handle_deadlock_victim(now, from.1, name, waits),
             Message::VictimCancelled => self.handle_victim_cancelled(now, from.1),
         }
     }
 
     /// Whether this node is the master that the sender addressed.
     fn is_addressed_master(&self, (_, _, epoch): MessageOrigin, family: u16) -> bool {
-        let entry = self.families.get(usize::from(family));
+        let entry = self.shards.get(usize::from(family));
         entry.is_some_and(|entry| entry.master == self.me && entry.since <= epoch)
     }
 
     fn handle_lock(&mut self, now: Mono, from: MessageOrigin, reported: &ReportedLock<'_>) {
         let Some(name) = ResourceName::new(reported.name) else { return };
-        let family = family(reported.name, self.tail);
+        let family = shard_of(reported.name, self.tail);
         let who = from.0;
         if !self.is_addressed_master(from, family) || self.core.copies.contains_key(&(who, reported.id)) {
             return;
         }
         let is_new = reported.mode.is_none();
-        if reported.wanted.is_some_and(|wanted| check(reported.flags, wanted, is_new).is_err()) {
+        if reported.requested.is_some_and(|wanted| check(reported.flags, wanted, is_new).is_err()) {
             return;
         }
         // Granted locks are accepted only while their shard is being rebuilt.
-        if is_new && reported.wanted.is_none() || !is_new && !self.is_awaited(family, who) {
+        if is_new && reported.requested.is_none() || !is_new && !self.is_awaiting_report(family, who) {
             return;
         }
         if is_new && self.core.lock_count >= LOCKS_MAX {
@@ -94,23 +97,24 @@ impl Lockspace {
         }
         let r = self.core.find_or_create_resource(&name, family);
         if let Some(value) = reported.value.filter(|_| !is_new) {
-            self.core.learn(r, value);
+            self.core.merge_value_block(r, value);
         }
         let l = self.core.create_lock(r, who, reported.id);
         let lock = self.core.lock_mut(l);
         (lock.op, lock.pid, lock.flags, lock.since) =
             (reported.op, reported.pid, reported.flags, reported.since);
-        (lock.mode, lock.wanted) = (reported.mode, reported.wanted.or(reported.mode).unwrap_or(Mode::Nl));
+        (lock.mode, lock.requested) =
+            (reported.mode, reported.requested.or(reported.mode).unwrap_or(Mode::Nl));
         self.prepare_core_for_shard(now, family);
         if is_new {
             self.vote(family, who);
             self.core.request(now, l);
-        } else if reported.wanted.is_none() {
-            self.core.put(l, LockQueue::Granted, false);
+        } else if reported.requested.is_none() {
+            self.core.enqueue(l, LockQueue::Granted, false);
         } else if self.core.is_refused(l) {
-            self.core.refuse(now, l, LockStatus::Again);
+            self.core.refuse(now, l, LockStatus::WouldBlock);
         } else {
-            self.core.put(l, LockQueue::Converting, false);
+            self.core.enqueue(l, LockQueue::Converting, false);
         }
         self.deliver_effects(None);
     }
@@ -118,7 +122,7 @@ impl Lockspace {
     /// Finds another member's lock. It may be gone, if both sides ended it at the same time.
     fn copy(&self, from: MessageOrigin, (family, id, _): (u16, u64, u32)) -> Option<u32> {
         let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_addressed_master(from, family))?;
-        (self.core.resource(self.core.lock(l).resource).family == family).then_some(l)
+        (self.core.resource(self.core.lock(l).resource).shard == family).then_some(l)
     }
 
     fn handle_convert(
@@ -135,10 +139,10 @@ impl Lockspace {
             return;
         }
         if let Some(value) = value {
-            self.core.learn(r, value);
+            self.core.merge_value_block(r, value);
         }
         let lock = self.core.lock_mut(l);
-        (lock.op, lock.wanted, lock.flags, lock.since) = (key.2, wanted, flags, now);
+        (lock.op, lock.requested, lock.flags, lock.since) = (key.2, wanted, flags, now);
         self.prepare_core_for_shard(now, key.0);
         self.vote(key.0, from.0);
         self.core.convert(now, l);
@@ -161,7 +165,7 @@ impl Lockspace {
             return;
         };
         if let Some(value) = value {
-            self.core.learn(self.core.lock(l).resource, value);
+            self.core.merge_value_block(self.core.lock(l).resource, value);
         }
         self.core.lock_mut(l).op = key.2;
         self.prepare_core_for_shard(now, key.0);
@@ -186,14 +190,14 @@ impl Lockspace {
         value: Option<ValueBlock>,
     ) {
         let Some(resource_name) = ResourceName::new(name) else { return };
-        let family = family(name, self.tail);
+        let family = shard_of(name, self.tail);
         if !self.is_addressed_master(from, family) {
             return;
         }
         if let Some(value) = value {
             let r = self.core.find_or_create_resource(&resource_name, family);
-            self.core.learn(r, value);
-            self.core.rest(now, r);
+            self.core.merge_value_block(r, value);
+            self.core.mark_idle(now, r);
         }
         self.send_unlock_reply(from.1, (family, id, op));
     }
@@ -208,18 +212,18 @@ impl Lockspace {
     /// Handles the previous master's report of a value block.
     fn handle_value_block(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
         let Some(resource_name) = ResourceName::new(name) else { return };
-        let family = family(name, self.tail);
-        if !self.is_addressed_master(from, family) || !self.is_awaited(family, from.0) {
+        let family = shard_of(name, self.tail);
+        if !self.is_addressed_master(from, family) || !self.is_awaiting_report(family, from.0) {
             return;
         }
         let r = self.core.find_or_create_resource(&resource_name, family);
-        self.core.learn(r, value);
-        self.core.resource_mut(r).known = true;
+        self.core.merge_value_block(r, value);
+        self.core.resource_mut(r).is_value_reported = true;
     }
 
     fn handle_shard_in_doubt(&mut self, now: Mono, from: MessageOrigin, family: u16) {
-        if self.is_addressed_master(from, family) && self.is_awaited(family, from.0) {
-            self.families[usize::from(family)].may_have_lost_values = true;
+        if self.is_addressed_master(from, family) && self.is_awaiting_report(family, from.0) {
+            self.shards[usize::from(family)].may_have_lost_values = true;
             self.in_doubt_until = now + IDLE_RESOURCE_TTL;
         }
     }
@@ -227,7 +231,7 @@ impl Lockspace {
 
 impl Lock {
     /// Whether this node's lock has a request or conversion that awaits a grant.
-    pub fn asks(&self) -> bool {
+    pub fn is_awaiting_grant(&self) -> bool {
         matches!(self.pending, PendingOp::Request | PendingOp::Convert)
     }
 }

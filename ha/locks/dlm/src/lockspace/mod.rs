@@ -56,7 +56,7 @@ struct Shard {
     /// The number of rebuilds that include this shard. Nothing is granted until all have finished.
     rebuilds: u16,
     /// The shard has moved here from another master, and its rebuild has not finished.
-    moved: bool,
+    is_migrating_in: bool,
     /// A holder was fenced before it reported to this master, so the values that it could write are unknown.
     is_missing_report: bool,
     /// The previous master has failed, and the values of its idle resources are lost. For as long as it would have retained them,
@@ -84,20 +84,20 @@ pub struct Lockspace {
     id: u32,
     tail: u8,
     pub(crate) core: LockTable,
-    standing: JoinState,
+    join_state: JoinState,
     /// Counts the group events, identically on all members.
     epoch: u64,
     /// The epoch that this node had reached when it last left the lockspace.
     last: u64,
     members: MemberTable,
     /// The failed nodes that are not fenced yet, whether or not they were in this group. All members have the same list.
-    feared: Vec<NodeIncarnation>,
+    awaiting_fence: Vec<NodeIncarnation>,
     /// When the `may_have_lost_values` marks of the shards expire.
     in_doubt_until: Mono,
-    families: Vec<Shard>,
+    shards: Vec<Shard>,
     shard_rebuilds: Vec<ShardRebuild>,
     is_active: bool,
-    acts_until: Mono,
+    lease_expiry: Mono,
     /// A member has joined, and may be given some of the unused shards.
     needs_rebalance: bool,
     /// A shard has been used often enough to check who its main user is.
@@ -109,7 +109,7 @@ pub struct Lockspace {
     change: MembershipChange,
     pending_releases: Vec<LockId>,
     search: DeadlockSearch,
-    words: VecDeque<Vec<u8>>,
+    pending_broadcasts: VecDeque<Vec<u8>>,
     events: VecDeque<LockEvent>,
 }
 
@@ -121,7 +121,7 @@ impl Lockspace {
             master: me,
             since: 0,
             rebuilds: 0,
-            moved: false,
+            is_migrating_in: false,
             is_missing_report: false,
             may_have_lost_values: false,
             favourite: LOCAL_HOLDER,
@@ -133,16 +133,16 @@ impl Lockspace {
             id,
             tail,
             core: LockTable::new(),
-            standing: JoinState::Out,
+            join_state: JoinState::Out,
             epoch: 0,
             last: 0,
             members: MemberTable::new(me),
-            feared: Vec::new(),
+            awaiting_fence: Vec::new(),
             in_doubt_until: Mono::NEVER,
-            families: vec![family; SHARDS],
+            shards: vec![family; SHARDS],
             shard_rebuilds: Vec::new(),
             is_active: false,
-            acts_until: Mono::ZERO,
+            lease_expiry: Mono::ZERO,
             needs_rebalance: false,
             has_votes: false,
             is_retiring: false,
@@ -151,7 +151,7 @@ impl Lockspace {
             change: MembershipChange::default(),
             pending_releases: Vec::new(),
             search: DeadlockSearch::default(),
-            words: VecDeque::new(),
+            pending_broadcasts: VecDeque::new(),
             events: VecDeque::new(),
         }
     }
@@ -163,20 +163,20 @@ impl Lockspace {
 
     /// Sets the end of this node's lease, from `ha_node::Node::acts_until`. Nothing is granted after that time.
     pub fn handle_lease(&mut self, now: Mono, until: Mono) {
-        let was_active = self.acts(now);
-        self.acts_until = until;
-        if !was_active && self.acts(now) {
+        let was_active = self.has_lease(now);
+        self.lease_expiry = until;
+        if !was_active && self.has_lease(now) {
             self.resume_grants(now);
         }
     }
 
-    fn acts(&self, now: Mono) -> bool {
-        self.is_active && now < self.acts_until
+    fn has_lease(&self, now: Mono) -> bool {
+        self.is_active && now < self.lease_expiry
     }
 
     /// When to call [`Lockspace::tick`].
     pub fn next_deadline(&self) -> Mono {
-        if matches!(self.standing, JoinState::In) {
+        if matches!(self.join_state, JoinState::In) {
             self.last_maintenance + MAINTENANCE_INTERVAL
         } else {
             Mono::NEVER
@@ -196,11 +196,11 @@ impl Lockspace {
         }
         if now >= self.in_doubt_until {
             self.in_doubt_until = Mono::NEVER;
-            self.families.iter_mut().for_each(|family| family.may_have_lost_values = false);
+            self.shards.iter_mut().for_each(|family| family.may_have_lost_values = false);
         }
         self.resume_grants(now);
         self.retry_releases(now);
-        self.spread(now);
+        self.rebalance(now);
         self.check_long_waits(now);
     }
 
@@ -208,14 +208,14 @@ impl Lockspace {
     /// [`Lockspace::handle_connection_closed`].
     pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), FrameError> {
         let epoch = wire::epoch(frame)?;
-        if matches!(self.standing, JoinState::Out) {
+        if matches!(self.join_state, JoinState::Out) {
             return Ok(());
         }
         let link = self.members.link(from);
-        if !matches!(self.standing, JoinState::In) || link.is_ahead() || epoch > self.epoch {
-            return link.keep(frame);
+        if !matches!(self.join_state, JoinState::In) || link.has_early_frames() || epoch > self.epoch {
+            return link.buffer_early_frame(frame);
         }
-        if !link.hears(epoch) {
+        if !link.accepts_epoch(epoch) {
             return Ok(());
         }
         self.read(now, from, epoch, frame)
@@ -224,7 +224,7 @@ impl Lockspace {
     /// Whether more frames from a node can be accepted. While the node is in a later epoch than this one, its connection is not
     /// read.
     pub fn can_accept_frames(&self, from: NodeId) -> bool {
-        !self.members.links.get(&from).is_some_and(crate::members::PeerChannel::is_ahead)
+        !self.members.links.get(&from).is_some_and(crate::members::PeerChannel::has_early_frames)
     }
 
     fn read(&mut self, now: Mono, from: NodeId, epoch: u64, frame: &[u8]) -> Result<(), FrameError> {
@@ -236,10 +236,10 @@ impl Lockspace {
     }
 
     /// Processes the buffered frames whose epoch this node has now reached.
-    fn read_ahead(&mut self, now: Mono) {
+    fn process_early_frames(&mut self, now: Mono) {
         let nodes: Vec<NodeId> = self.members.links.keys().copied().collect();
         for node in nodes {
-            while let Some(frame) = self.members.link(node).take_ahead(self.epoch) {
+            while let Some(frame) = self.members.link(node).pop_early_frame(self.epoch) {
                 let epoch = wire::epoch(&frame).unwrap_or_default();
                 if self.read(now, node, epoch, &frame).is_err() {
                     self.handle_connection_closed(now, node);
@@ -253,20 +253,20 @@ impl Lockspace {
     pub fn handle_connection_closed(&mut self, _now: Mono, peer: NodeId) {
         let link = self.members.link(peer);
         let (since, was_broken) = (link.since, link.is_broken);
-        link.end();
+        link.handle_disconnect();
         if let Some(since) = since.filter(|_| !was_broken) {
-            self.say(&LockspaceBroadcast::Broken { peer, since });
+            self.queue_broadcast(&LockspaceBroadcast::LinkBroken { peer, since });
         }
     }
 
     /// The next frame to send, with its recipient.
     pub fn poll_frame(&mut self) -> Option<(NodeId, Vec<u8>)> {
-        self.members.links.iter_mut().find_map(|(node, link)| Some((*node, link.take()?)))
+        self.members.links.iter_mut().find_map(|(node, link)| Some((*node, link.poll_frame()?)))
     }
 
     /// The next message to broadcast to the group.
     pub fn poll_broadcast(&mut self) -> Option<Vec<u8>> {
-        self.words.pop_front()
+        self.pending_broadcasts.pop_front()
     }
 
     /// The next event for users.
@@ -274,8 +274,8 @@ impl Lockspace {
         self.events.pop_front()
     }
 
-    fn say(&mut self, broadcast: &LockspaceBroadcast) {
-        self.words.push_back(broadcast.encode());
+    fn queue_broadcast(&mut self, broadcast: &LockspaceBroadcast) {
+        self.pending_broadcasts.push_back(broadcast.encode());
     }
 
     fn send_message(&mut self, to: NodeId, message: &Message<'_>) {
@@ -284,11 +284,11 @@ impl Lockspace {
 
     /// The grant state of a shard that this node masters.
     fn gate(&self, now: Mono, family: u16) -> GrantGate {
-        if self.families[usize::from(family)].rebuilds == 0 {
-            return if self.acts(now) { GrantGate::Open } else { GrantGate::NoLease };
+        if self.shards[usize::from(family)].rebuilds == 0 {
+            return if self.has_lease(now) { GrantGate::Open } else { GrantGate::NoLease };
         }
-        let present = self.members.bits(|m| !m.is_lost);
-        let rebuilds = self.shard_rebuilds.iter().filter(|g| g.families.binary_search(&family).is_ok());
+        let present = self.members.bits(|m| !m.has_failed);
+        let rebuilds = self.shard_rebuilds.iter().filter(|g| g.shards.binary_search(&family).is_ok());
         match rebuilds.fold(0, |all, g| all | g.awaits) {
             // If no member is awaited, the rebuild ends as soon as this node has a valid lease.
             awaits if awaits == 0 || awaits & present != 0 => GrantGate::Rebuilding,
@@ -299,19 +299,19 @@ impl Lockspace {
     /// Prepares the core to process a shard that this node masters.
     fn prepare_core_for_shard(&mut self, now: Mono, family: u16) {
         self.core.gate = self.gate(now, family);
-        self.core.may_have_lost_values = self.families[usize::from(family)].may_have_lost_values;
+        self.core.may_have_lost_values = self.shards[usize::from(family)].may_have_lost_values;
     }
 
     /// Grants the requests that were deferred while grants were not allowed.
     fn resume_grants(&mut self, now: Mono) {
         self.finish(now);
-        if !self.acts(now) || self.core.stalled.is_empty() {
+        if !self.has_lease(now) || self.core.stalled.is_empty() {
             return;
         }
         for r in std::mem::take(&mut self.core.stalled) {
             let resource = self.core.resource_mut(r);
-            if std::mem::take(&mut resource.stalled) && self.is_master(self.core.resource(r).family) {
-                self.prepare_core_for_shard(now, self.core.resource(r).family);
+            if std::mem::take(&mut resource.stalled) && self.is_master(self.core.resource(r).shard) {
+                self.prepare_core_for_shard(now, self.core.resource(r).shard);
                 if self.core.gate == GrantGate::Open {
                     self.core.grant_waiting(now, r);
                     self.core.complete_deferred(now, r);
@@ -322,7 +322,7 @@ impl Lockspace {
     }
 
     fn is_master(&self, family: u16) -> bool {
-        self.families[usize::from(family)].master == self.me
+        self.shards[usize::from(family)].master == self.me
     }
 
     /// Notifies holders of the core's decisions. The completion of `requested_lock`, a lock of this node, is returned instead.
@@ -331,7 +331,7 @@ impl Lockspace {
         let mut effects = std::mem::take(&mut self.core.effects);
         for effect in effects.drain(..) {
             match effect {
-                HolderNotification::Done(done) if done.who == LOCAL_HOLDER => {
+                HolderNotification::Done(done) if done.holder == LOCAL_HOLDER => {
                     let completion = completion(&done);
                     if requested_lock == Some(done.id) && reply.is_none() {
                         reply = Some(completion);
@@ -339,15 +339,15 @@ impl Lockspace {
                         self.events.push_back(LockEvent::Done(completion));
                     }
                 }
-                HolderNotification::Done(done) => self.answer(&done),
-                HolderNotification::Blocks { who: LOCAL_HOLDER, id, token, mode, .. } => {
+                HolderNotification::Done(done) => self.send_completion(&done),
+                HolderNotification::Blocks { holder: LOCAL_HOLDER, id, token, mode, .. } => {
                     self.events.push_back(LockEvent::Blocks { lock: LockId(id), token, mode });
                 }
-                HolderNotification::Blocks { who, id, family, mode, .. } => {
+                HolderNotification::Blocks { holder: who, id, shard: family, mode, .. } => {
                     self.notify_holder(who, &Message::Blocks { family, id, mode });
                 }
-                HolderNotification::Demoted { who: LOCAL_HOLDER, .. } => {}
-                HolderNotification::Demoted { who, id, family } => {
+                HolderNotification::Demoted { holder: LOCAL_HOLDER, .. } => {}
+                HolderNotification::Demoted { holder: who, id, shard: family } => {
                     self.notify_holder(who, &Message::Demoted { family, id });
                 }
             }
@@ -357,19 +357,19 @@ impl Lockspace {
     }
 
     fn notify_holder(&mut self, who: u8, message: &Message<'_>) {
-        if let Some(to) = self.members.get(who).filter(|m| !m.is_lost).map(|m| m.node) {
+        if let Some(to) = self.members.get(who).filter(|m| !m.has_failed).map(|m| m.node) {
             self.send_message(to, message);
         }
     }
 
-    fn answer(&mut self, done: &RequestDone) {
-        let RequestDone { family, id, op, status, mode, marks, .. } = *done;
+    fn send_completion(&mut self, done: &RequestDone) {
+        let RequestDone { shard: family, id, op, status, mode, status_flags: marks, .. } = *done;
         let value = Some(done.value).filter(|v| status == LockStatus::Granted && (v.number > 0 || !v.valid));
-        self.notify_holder(done.who, &Message::Done { family, id, op, status, mode, marks, value });
+        self.notify_holder(done.holder, &Message::Done { family, id, op, status, mode, marks, value });
     }
 
     fn reply(&mut self, id: u64) -> LockReply {
-        self.deliver_effects(Some(id)).map_or(LockReply::Waits(LockId(id)), LockReply::Done)
+        self.deliver_effects(Some(id)).map_or(LockReply::Pending(LockId(id)), LockReply::Done)
     }
 }
 
@@ -377,7 +377,16 @@ impl Completion {
     fn lost(lock: LockId, token: u64) -> Completion {
         let (is_demoted, is_alternate_mode, is_value_lost) = (false, false, false);
         let (status, mode, value) = (LockStatus::Lost, None, None);
-        Completion { lock, token, status, mode, is_demoted, is_alternate_mode, is_value_lost, value }
+        Completion {
+            lock,
+            token,
+            status,
+            mode,
+            is_demoted,
+            is_alternate_mode,
+            is_value_invalid: is_value_lost,
+            value,
+        }
     }
 }
 
@@ -389,9 +398,9 @@ fn completion(done: &RequestDone) -> Completion {
         token: done.token,
         status: done.status,
         mode: done.mode,
-        is_demoted: done.marks & DEMOTED != 0,
-        is_alternate_mode: done.marks & crate::core::ALTMODE != 0,
-        is_value_lost: granted && done.reads && !valid,
+        is_demoted: done.status_flags & DEMOTED != 0,
+        is_alternate_mode: done.status_flags & crate::core::ALTMODE != 0,
+        is_value_invalid: granted && done.reads && !valid,
         value: (granted && done.reads).then_some(bytes),
     }
 }

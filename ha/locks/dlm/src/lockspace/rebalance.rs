@@ -21,7 +21,7 @@ const REBALANCE_USES: u32 = 128;
 impl Lockspace {
     /// Counts a use of a shard in a majority vote. If one user has more than half of the uses, it ends up as the favourite.
     pub(super) fn vote(&mut self, family: u16, who: u8) {
-        let family = &mut self.families[usize::from(family)];
+        let family = &mut self.shards[usize::from(family)];
         family.uses = family.uses.saturating_add(1);
         self.has_votes |= family.uses >= REBALANCE_USES;
         if family.favourite == who {
@@ -34,8 +34,8 @@ impl Lockspace {
     }
 
     /// Hands shards over to the nodes that should master them.
-    pub(super) fn spread(&mut self, now: Mono) {
-        if !self.feared.is_empty() || !self.acts(now) {
+    pub(super) fn rebalance(&mut self, now: Mono) {
+        if !self.awaiting_fence.is_empty() || !self.has_lease(now) {
             return;
         }
         let masters = self.members.eligible_masters();
@@ -50,7 +50,7 @@ impl Lockspace {
         }
         let mut moves: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
         for family in 0..SHARDS as u16 {
-            let entry = self.families[usize::from(family)];
+            let entry = self.shards[usize::from(family)];
             if entry.master != self.me || entry.rebuilds > 0 {
                 self.has_votes |= entry.uses >= REBALANCE_USES;
                 continue;
@@ -72,15 +72,15 @@ impl Lockspace {
             self.finish_retiring_if_done();
         }
         for (to, families) in moves {
-            self.say(&LockspaceBroadcast::Move { to, families });
+            self.queue_broadcast(&LockspaceBroadcast::Move { to, families });
         }
     }
 
     /// The node that had three quarters of the shard's uses since the last check, if any.
     fn favourite(&mut self, family: u16) -> Option<NodeId> {
-        let entry = &mut self.families[usize::from(family)];
+        let entry = &mut self.shards[usize::from(family)];
         let (votes, uses) = (std::mem::take(&mut entry.votes), std::mem::take(&mut entry.uses));
-        let member = self.members.get(entry.favourite).filter(|m| !m.leaves && !m.is_lost);
+        let member = self.members.get(entry.favourite).filter(|m| !m.is_leaving && !m.has_failed);
         member.map(|m| m.node).filter(|_| votes >= uses / 2)
     }
 
@@ -88,32 +88,32 @@ impl Lockspace {
     /// [`LockEvent::Retired`] follows. Leaving without this call loses only value blocks.
     pub fn retire(&mut self, now: Mono) {
         self.is_departing = true;
-        if !matches!(self.standing, JoinState::In) {
+        if !matches!(self.join_state, JoinState::In) {
             // There is nothing to hand over.
             self.events.push_back(LockEvent::Retired);
             return;
         }
         self.is_retiring = true;
-        self.say(&LockspaceBroadcast::Leave);
-        self.spread(now);
+        self.queue_broadcast(&LockspaceBroadcast::Leave);
+        self.rebalance(now);
     }
 
     pub(super) fn continue_retiring(&mut self, now: Mono) {
         if self.is_retiring {
-            self.spread(now);
+            self.rebalance(now);
         }
     }
 
-    fn leaves(&self) -> bool {
-        self.members.get(LOCAL_HOLDER).is_some_and(|m| m.leaves)
+    fn is_leaving(&self) -> bool {
+        self.members.get(LOCAL_HOLDER).is_some_and(|m| m.is_leaving)
     }
 
     fn finish_retiring_if_done(&mut self) {
         if !self.is_retiring {
             return;
         }
-        let has_no_shards = self.families.iter().all(|family| family.master != self.me);
-        let is_last = self.members.eligible_masters() == self.members.synced_members() && self.leaves();
+        let has_no_shards = self.shards.iter().all(|family| family.master != self.me);
+        let is_last = self.members.eligible_masters() == self.members.synced_members() && self.is_leaving();
         if has_no_shards || is_last {
             self.is_retiring = false;
             self.events.push_back(LockEvent::Retired);

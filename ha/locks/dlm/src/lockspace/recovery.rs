@@ -32,11 +32,11 @@ pub(super) struct ShardRebuild {
     /// The epoch in which the rebuild began.
     pub epoch: u64,
     /// The shards, sorted.
-    pub families: Vec<u16>,
+    pub shards: Vec<u16>,
     /// A bitmask of the incarnations whose locks this node does not know yet.
     pub awaits: u64,
     /// Some of those incarnations are current members.
-    asks: bool,
+    awaits_live_members: bool,
     /// The resources whose value blocks the awaited holders could write. A holder that fails before it has reported may have
     /// meant to write them.
     writers: Vec<(u8, ResourceName)>,
@@ -54,18 +54,18 @@ impl Lockspace {
         let mut gained = Vec::new();
         let mut masters = Vec::new();
         for &(family, to) in moves {
-            let entry = &mut self.families[usize::from(family)];
+            let entry = &mut self.shards[usize::from(family)];
             let from = std::mem::replace(&mut entry.master, to);
-            let was_complete = !entry.moved;
+            let was_complete = !entry.is_migrating_in;
             (entry.since, entry.rebuilds) = (self.epoch, 0);
-            (entry.moved, entry.is_missing_report) = (to == self.me, false);
+            (entry.is_migrating_in, entry.is_missing_report) = (to == self.me, false);
             let was_doubtful = std::mem::replace(&mut entry.may_have_lost_values, is_lost && to == self.me);
             (entry.favourite, entry.votes, entry.uses) = (LOCAL_HOLDER, 0, 0);
             if to != self.me && !masters.contains(&to) {
                 masters.push(to);
             }
             if from == self.me && from != to {
-                self.shard_rebuilds.iter_mut().for_each(|g| g.families.retain(|f| *f != family));
+                self.shard_rebuilds.iter_mut().for_each(|g| g.shards.retain(|f| *f != family));
                 self.stop_mastering(family, to, was_complete);
                 if was_doubtful {
                     self.send_message(to, &Message::ValuesLost { family });
@@ -79,14 +79,14 @@ impl Lockspace {
         }
         masters.sort_unstable();
         for to in masters {
-            self.send_message(to, &Message::Told { epoch: self.epoch });
+            self.send_message(to, &Message::LocksReported { epoch: self.epoch });
         }
         if gained.is_empty() {
             return;
         }
         gained.sort_unstable();
         gained.iter().for_each(|family| self.adopt(now, *family));
-        let awaits = self.members.bits(|m| m.is_lost || m.knows) & !(1 << LOCAL_HOLDER);
+        let awaits = self.members.bits(|m| m.has_failed || m.is_synced) & !(1 << LOCAL_HOLDER);
         self.start_rebuild(now, gained, awaits, Vec::new());
     }
 
@@ -98,8 +98,14 @@ impl Lockspace {
         awaits: u64,
         writers: Vec<(u8, ResourceName)>,
     ) {
-        families.iter().for_each(|family| self.families[usize::from(*family)].rebuilds += 1);
-        self.shard_rebuilds.push(ShardRebuild { epoch: self.epoch, families, awaits, asks: true, writers });
+        families.iter().for_each(|family| self.shards[usize::from(*family)].rebuilds += 1);
+        self.shard_rebuilds.push(ShardRebuild {
+            epoch: self.epoch,
+            shards: families,
+            awaits,
+            awaits_live_members: true,
+            writers,
+        });
         self.progress(now);
     }
 
@@ -109,45 +115,45 @@ impl Lockspace {
         for r in self.core.shard_resources(family) {
             let resource = self.core.resource(r);
             let (name, value) = (resource.name, resource.value);
-            if is_complete || resource.known {
+            if is_complete || resource.is_value_reported {
                 self.send_message(to, &Message::Value { name: name.as_bytes(), value });
             }
             for l in self.core.locks_of(r) {
-                if self.core.lock(l).who != LOCAL_HOLDER {
-                    self.core.take(l);
+                if self.core.lock(l).holder != LOCAL_HOLDER {
+                    self.core.dequeue(l);
                     self.core.free(l);
                 } else if self.core.lock(l).queue == LockQueue::Converting {
-                    self.core.take(l);
-                    self.core.put(l, LockQueue::Granted, false);
+                    self.core.dequeue(l);
+                    self.core.enqueue(l, LockQueue::Granted, false);
                 }
             }
-            self.core.forget(r);
+            self.core.trim_remote_resource(r);
         }
     }
 
     /// Starts mastering a shard, beginning with this node's own locks.
     fn adopt(&mut self, now: Mono, family: u16) {
         for r in self.core.shard_resources(family) {
-            self.core.resource_mut(r).known = false;
+            self.core.resource_mut(r).is_value_reported = false;
             for l in self.core.locks_of(r) {
-                self.core.lock_mut(l).told = None;
+                self.core.lock_mut(l).notified_mode = None;
                 match self.core.lock(l).pending {
                     PendingOp::Nothing | PendingOp::Request => {}
                     PendingOp::Convert => {
-                        self.core.take(l);
-                        self.core.put(l, LockQueue::Converting, false);
+                        self.core.dequeue(l);
+                        self.core.enqueue(l, LockQueue::Converting, false);
                     }
                     // The down-conversion took effect when it was requested.
                     PendingOp::Release => self.core.done(l, LockStatus::Granted, false),
                     PendingOp::Unlock => {
-                        self.core.take(l);
+                        self.core.dequeue(l);
                         self.core.lock_mut(l).mode = None;
                         self.core.done(l, LockStatus::Unlocked, false);
                         self.core.free(l);
                     }
                 }
             }
-            self.core.rest(now, r);
+            self.core.mark_idle(now, r);
         }
         self.deliver_effects(None);
     }
@@ -163,10 +169,10 @@ impl Lockspace {
     }
 
     /// Whether a shard is being rebuilt and is waiting for the report of holder `who`.
-    pub(super) fn is_awaited(&self, family: u16, who: u8) -> bool {
+    pub(super) fn is_awaiting_report(&self, family: u16, who: u8) -> bool {
         self.shard_rebuilds
             .iter()
-            .any(|g| g.awaits & 1 << who != 0 && g.families.binary_search(&family).is_ok())
+            .any(|g| g.awaits & 1 << who != 0 && g.shards.binary_search(&family).is_ok())
     }
 
     pub(super) fn handle_locks_reported(&mut self, now: Mono, who: u8, epoch: u64) {
@@ -184,8 +190,8 @@ impl Lockspace {
         for rebuild in self.shard_rebuilds.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
             rebuild.awaits &= !(1 << who);
             writers.extend(rebuild.writers.extract_if(.., |writer| writer.0 == who));
-            for family in &rebuild.families {
-                self.families[usize::from(*family)].may_have_lost_values = true;
+            for family in &rebuild.shards {
+                self.shards[usize::from(*family)].may_have_lost_values = true;
             }
         }
         writers
@@ -195,8 +201,8 @@ impl Lockspace {
     /// to this node or to a new master that knows none of its locks.
     pub(super) fn invalidate_writer_values(&mut self, who: u8, mut writers: Vec<(u8, ResourceName)>) {
         for rebuild in self.shard_rebuilds.iter().filter(|g| g.awaits & 1 << who != 0) {
-            for family in &rebuild.families {
-                self.families[usize::from(*family)].is_missing_report = true;
+            for family in &rebuild.shards {
+                self.shards[usize::from(*family)].is_missing_report = true;
             }
         }
         writers.extend(self.stop_awaiting_report(who));
@@ -209,11 +215,13 @@ impl Lockspace {
 
     /// Checks whether a rebuild has finished, or is now waiting only for fencing.
     pub(super) fn progress(&mut self, now: Mono) {
-        let present = self.members.bits(|m| !m.is_lost);
+        let present = self.members.bits(|m| !m.has_failed);
         let mut families: Vec<u16> = Vec::new();
-        for rebuild in self.shard_rebuilds.iter_mut().filter(|g| g.asks && g.awaits & present == 0) {
-            rebuild.asks = false;
-            families.extend(&rebuild.families);
+        for rebuild in
+            self.shard_rebuilds.iter_mut().filter(|g| g.awaits_live_members && g.awaits & present == 0)
+        {
+            rebuild.awaits_live_members = false;
+            families.extend(&rebuild.shards);
         }
         families.retain(|family| !self.core.is_unused(*family));
         for family in families {
@@ -232,34 +240,36 @@ impl Lockspace {
             let queues = [LockQueue::Converting, LockQueue::Waiting];
             let all = queues.into_iter().flat_map(|queue| self.core.queued(r, queue));
             for l in all.filter(|l| self.core.is_refused(*l)).collect::<Vec<_>>() {
-                self.core.refuse(now, l, LockStatus::Again);
+                self.core.refuse(now, l, LockStatus::WouldBlock);
             }
-            self.core.rest(now, r);
+            self.core.mark_idle(now, r);
         }
     }
 
     /// Finishes the rebuilds that have all reports, and resumes granting in their shards.
     pub(super) fn finish(&mut self, now: Mono) {
-        if !self.acts(now) {
+        if !self.has_lease(now) {
             return;
         }
         let is_finished = |g: &mut ShardRebuild| g.awaits == 0;
         for rebuild in self.shard_rebuilds.extract_if(.., is_finished).collect::<Vec<_>>() {
-            for family in rebuild.families {
-                let entry = &mut self.families[usize::from(family)];
+            for family in rebuild.shards {
+                let entry = &mut self.shards[usize::from(family)];
                 entry.rebuilds -= 1;
                 if entry.rebuilds > 0 {
                     continue;
                 }
-                let (moved, is_missing_report) =
-                    (std::mem::take(&mut entry.moved), std::mem::take(&mut entry.is_missing_report));
+                let (moved, is_missing_report) = (
+                    std::mem::take(&mut entry.is_migrating_in),
+                    std::mem::take(&mut entry.is_missing_report),
+                );
                 if entry.may_have_lost_values {
                     self.in_doubt_until = now + IDLE_RESOURCE_TTL;
                 }
                 self.core.gate = GrantGate::Open;
                 for r in self.core.shard_resources(family) {
-                    self.core.resource_mut(r).known &= !(moved && is_missing_report);
-                    self.core.settle(now, r, moved);
+                    self.core.resource_mut(r).is_value_reported &= !(moved && is_missing_report);
+                    self.core.finish_rebuild(now, r, moved);
                 }
             }
         }
@@ -272,7 +282,7 @@ impl Lockspace {
         let (mut touched, mut writers) = (Vec::new(), Vec::new());
         for l in 0..self.core.locks.len() as u32 {
             let lock = self.core.lock(l);
-            if lock.who != who || lock.resource == NONE {
+            if lock.holder != who || lock.resource == NONE {
                 continue;
             }
             let r = lock.resource;
@@ -280,7 +290,7 @@ impl Lockspace {
             if wrote {
                 writers.push((who, self.core.resource(r).name));
             }
-            self.core.take(l);
+            self.core.dequeue(l);
             self.core.free(l);
             touched.push(r);
         }

@@ -7,25 +7,25 @@ use ha_node::group::GroupMembers as Group;
 
 use super::Lockspace;
 use crate::core::{LOCAL_HOLDER, LockQueue, ORPHANED, PendingOp};
-use crate::name::{ResourceName, family};
+use crate::name::{ResourceName, shard_of};
 use crate::types::{ContentionReport, GrantBlocker, Holder, LockId, MembershipChange};
 
 impl Lockspace {
     /// The holders and waiters of a resource, and what blocks grants. If another node is its master, only this node's locks are
     /// listed, so ask the master.
-    pub fn why(&self, now: Mono, name: &[u8]) -> ContentionReport {
-        let family = family(name, self.tail);
+    pub fn contention_report(&self, now: Mono, name: &[u8]) -> ContentionReport {
+        let family = shard_of(name, self.tail);
         let mut report = ContentionReport {
-            master: self.families[usize::from(family)].master,
+            master: self.shards[usize::from(family)].master,
             holders: Vec::new(),
             waiters: Vec::new(),
-            waits_for: self.grant_blockers(now, Some(family)),
+            blockers: self.grant_blockers(now, Some(family)),
         };
         if let Some(r) = self.core.find(name) {
             for queue in [LockQueue::Converting, LockQueue::Waiting, LockQueue::Granted] {
                 for l in self.core.queued(r, queue) {
                     let holder = self.holder(now, l);
-                    if holder.wanted.is_some() {
+                    if holder.requested.is_some() {
                         report.waiters.push(holder.clone());
                     }
                     if holder.mode.is_some() {
@@ -39,22 +39,22 @@ impl Lockspace {
 
     fn holder(&self, now: Mono, l: u32) -> Holder {
         let lock = self.core.lock(l);
-        let member = self.members.get(lock.who);
+        let member = self.members.get(lock.holder);
         let waits = lock.queue != LockQueue::Granted || lock.pending == PendingOp::Convert;
         Holder {
             node: member.map_or(self.me, |m| m.node),
             pid: lock.pid,
             lock: lock.id,
             mode: lock.mode,
-            wanted: waits.then_some(lock.wanted),
+            requested: waits.then_some(lock.requested),
             age: now.since(lock.since),
-            is_lost: member.is_some_and(|m| m.is_lost),
-            is_orphan: lock.who == LOCAL_HOLDER && lock.marks & ORPHANED != 0,
+            is_awaiting_fence: member.is_some_and(|m| m.has_failed),
+            is_orphan: lock.holder == LOCAL_HOLDER && lock.status_flags & ORPHANED != 0,
         }
     }
 
     /// What this node must wait for before it can grant locks on some of the resources that it masters.
-    pub fn waits_for(&self, now: Mono) -> Vec<GrantBlocker> {
+    pub fn recovery_blockers(&self, now: Mono) -> Vec<GrantBlocker> {
         self.grant_blockers(now, None)
     }
 
@@ -67,22 +67,20 @@ impl Lockspace {
         let mut seen = BTreeSet::new();
         let resources =
             waits.into_iter().filter(|(_, r)| seen.insert(*r)).map(|(_, r)| self.core.resource(r));
-        resources.filter(|resource| self.is_master(resource.family)).map(|resource| resource.name).collect()
+        resources.filter(|resource| self.is_master(resource.shard)).map(|resource| resource.name).collect()
     }
 
     fn grant_blockers(&self, now: Mono, family: Option<u16>) -> Vec<GrantBlocker> {
         let mut all = Vec::new();
-        if !self.acts(now) {
+        if !self.has_lease(now) {
             all.push(GrantBlocker::Quorum);
         }
-        let rebuilds = self
-            .shard_rebuilds
-            .iter()
-            .filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
+        let rebuilds =
+            self.shard_rebuilds.iter().filter(|g| family.is_none_or(|f| g.shards.binary_search(&f).is_ok()));
         let awaits = rebuilds.fold(0, |bits, g| bits | g.awaits);
         for (_, member) in self.members.iter().filter(|(who, _)| awaits & 1 << who != 0) {
-            let (lost, node) = (member.is_lost, member.node);
-            all.push(if lost { GrantBlocker::Fencing(node) } else { GrantBlocker::Answer(node) });
+            let (lost, node) = (member.has_failed, member.node);
+            all.push(if lost { GrantBlocker::Fencing(node) } else { GrantBlocker::LockReport(node) });
         }
         all.sort();
         all
@@ -90,15 +88,17 @@ impl Lockspace {
 
     /// The last membership change.
     pub fn change(&self) -> MembershipChange {
-        let fencing = self.members.iter().filter(|(_, m)| m.is_lost).map(|(_, m)| m.node).collect();
+        let fencing = self.members.iter().filter(|(_, m)| m.has_failed).map(|(_, m)| m.node).collect();
         let mut change = MembershipChange { fencing, ..self.change.clone() };
         change.sequence.1 = change.sequence.0 - u64::from(!self.shard_rebuilds.is_empty());
         change
     }
 
     pub(super) fn record_membership_change(&mut self, group: &Group) {
-        let failed =
-            group.left.iter().filter(|id| group.feared.iter().any(|incarnation| incarnation.node == **id));
+        let failed = group
+            .left
+            .iter()
+            .filter(|id| group.awaiting_fence.iter().any(|incarnation| incarnation.node == **id));
         self.change = MembershipChange {
             members: group.all.clone(),
             joined: group.joined.len(),
@@ -116,7 +116,7 @@ impl Lockspace {
 
     /// Whether this node holds or is waiting for this lock.
     pub fn has(&self, lock: LockId) -> bool {
-        self.core.own(lock.0).is_some()
+        self.core.local_lock(lock.0).is_some()
     }
 
     /// Every lock that this node knows of, with the name of its resource, for `dlm_tool lockdump`.
@@ -132,6 +132,6 @@ impl Lockspace {
 
     /// The master of a resource in this node's current epoch.
     pub fn master(&self, name: &[u8]) -> NodeId {
-        self.families[usize::from(family(name, self.tail))].master
+        self.shards[usize::from(shard_of(name, self.tail))].master
     }
 }

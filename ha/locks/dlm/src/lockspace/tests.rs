@@ -13,7 +13,7 @@ use crate::{
 struct Nodes {
     all: Vec<Option<Lockspace>>,
     now: Mono,
-    place: u64,
+    position: u64,
     frames: usize,
     events: Vec<(usize, LockEvent)>,
 }
@@ -26,13 +26,13 @@ fn incarnation_of(node: usize) -> NodeIncarnation {
 impl Nodes {
     fn new(count: usize, tail: u8) -> Nodes {
         let (now, events) = (Mono::from_nanos(1_000_000_000), Vec::new());
-        let mut nodes = Nodes { all: Vec::new(), now, place: 0, frames: 0, events };
-        (0..count).for_each(|_| nodes.begin_join(tail));
+        let mut nodes = Nodes { all: Vec::new(), now, position: 0, frames: 0, events };
+        (0..count).for_each(|_| nodes.add_node(tail));
         nodes.wait(2);
         nodes
     }
 
-    fn begin_join(&mut self, tail: u8) {
+    fn add_node(&mut self, tail: u8) {
         let node = self.all.len();
         self.all.push(Some(Lockspace::new(LockspaceConfig { me: incarnation_of(node).node, id: 1, tail })));
         self.members(vec![incarnation_of(node)], &[]);
@@ -40,7 +40,7 @@ impl Nodes {
         self.node(node)
             .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) });
         self.node(node).handle_lease(now, Mono::NEVER);
-        self.carry();
+        self.deliver_all();
         assert!(self.events.contains(&(node, LockEvent::Joined)));
     }
 
@@ -51,23 +51,29 @@ impl Nodes {
     fn deliver(&mut self, event: &GroupEvent) {
         let now = self.now;
         self.all.iter_mut().flatten().for_each(|machine| machine.handle_group_event(now, event));
-        self.carry();
+        self.deliver_all();
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: &[usize]) {
-        self.place += 1;
+        self.position += 1;
         let all = self.all.iter().flatten().map(Lockspace::me).collect();
         let feared = left.iter().map(|n| incarnation_of(*n)).collect();
         let left = left.iter().map(|n| incarnation_of(*n).node).collect();
-        self.deliver(&GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared }));
+        self.deliver(&GroupEvent::Members(GroupMembers {
+            position: self.position,
+            all,
+            joined,
+            left,
+            awaiting_fence: feared,
+        }));
     }
 
-    fn lose(&mut self, node: usize) {
+    fn evict(&mut self, node: usize) {
         self.all[node] = None;
         self.members(Vec::new(), &[node]);
     }
 
-    fn carry(&mut self) {
+    fn deliver_all(&mut self) {
         let mut moved = true;
         while std::mem::take(&mut moved) {
             for n in 0..self.all.len() {
@@ -96,16 +102,16 @@ impl Nodes {
             self.now = self.now + Duration::from_secs(1);
             let now = self.now;
             self.all.iter_mut().flatten().for_each(|machine| machine.tick(now));
-            self.carry();
+            self.deliver_all();
         }
     }
 
     /// Returns the completion of a request, if it has completed.
     fn result(&mut self, node: usize, reply: Result<LockReply, LockRefusal>) -> Option<Completion> {
-        self.carry();
+        self.deliver_all();
         match reply.unwrap() {
             LockReply::Done(done) => Some(done),
-            LockReply::Waits(id) => self.events.iter().rev().find_map(|(n, event)| match event {
+            LockReply::Pending(id) => self.events.iter().rev().find_map(|(n, event)| match event {
                 LockEvent::Done(done) if *n == node && done.lock == id => Some(*done),
                 _ => None,
             }),
@@ -147,14 +153,14 @@ fn masters_are_distributed_and_agreed_by_all_nodes() {
     }
     (0..3).for_each(|n| drop(nodes.name_of(n)));
     // A node that joins later also knows the masters, and locks the resources that it masters without sending messages.
-    nodes.begin_join(0);
+    nodes.add_node(0);
     nodes.wait(2);
     let name = nodes.name_of(3);
     let frames = nodes.frames;
     nodes.has(3, &name, Mode::Ex);
     assert_eq!(nodes.frames, frames);
     let refused = nodes.lock(0, &name, Mode::Cr, Flags::NOQUEUE).unwrap();
-    assert_eq!((refused.status, refused.mode), (LockStatus::Again, None));
+    assert_eq!((refused.status, refused.mode), (LockStatus::WouldBlock, None));
 }
 
 #[test]
@@ -181,7 +187,7 @@ fn value_blocks_survive_unlock_and_master_change() {
     let writer = nodes.has(1, &name, Mode::Ex);
     nodes.unlock(1, writer, Flags::VALBLK, 5).unwrap();
     let read = nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap();
-    assert_eq!((read.value, read.is_value_lost), (Some([5; VALUE_BYTES]), false));
+    assert_eq!((read.value, read.is_value_invalid), (Some([5; VALUE_BYTES]), false));
     // The value survives when the master retires voluntarily.
     let now = nodes.now;
     nodes.node(0).retire(now);
@@ -195,13 +201,13 @@ fn value_blocks_survive_unlock_and_master_change() {
         "a departing node takes no lock"
     );
     let read = nodes.lock(1, &name, Mode::Cr, Flags::VALBLK).unwrap();
-    assert_eq!((read.value, read.is_value_lost), (Some([5; VALUE_BYTES]), false));
+    assert_eq!((read.value, read.is_value_invalid), (Some([5; VALUE_BYTES]), false));
     // A writer invalidates the value.
     let reader = only_lock(&mut nodes, 2);
     nodes.unlock(2, reader, Flags::NONE, 0).unwrap();
     let writer = nodes.has(1, &name, Mode::Pw);
     nodes.unlock(1, writer, Flags::IVVALBLK, 0).unwrap();
-    assert!(nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap().is_value_lost);
+    assert!(nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap().is_value_invalid);
 }
 
 /// A node releases the lock that wrote the value block while the reply to another request is in flight. The connection then
@@ -225,7 +231,7 @@ fn undelivered_value_block_is_not_replaced_by_older_value() {
     nodes.node(0).handle_connection_closed(now, incarnation_of(1).node);
     nodes.node(1).handle_connection_closed(now, incarnation_of(0).node);
     let read = nodes.lock(0, &name, Mode::Pr, Flags::VALBLK).unwrap();
-    assert_eq!((read.value, read.is_value_lost), (Some([9; VALUE_BYTES]), false));
+    assert_eq!((read.value, read.is_value_invalid), (Some([9; VALUE_BYTES]), false));
 }
 
 fn only_lock(nodes: &mut Nodes, node: usize) -> LockId {
@@ -239,7 +245,7 @@ fn locks_of_failed_node_are_held_until_it_is_fenced() {
     let (held, orphaned, free) = (nodes.name_of(1), nodes.name_of(0), nodes.name_of(2));
     nodes.has(0, &held, Mode::Ex);
     nodes.has(1, &orphaned, Mode::Pr);
-    nodes.lose(0);
+    nodes.evict(0);
     nodes.has(1, &free, Mode::Ex);
     assert_eq!(nodes.lock(2, &held, Mode::Cr, Flags::VALBLK), None, "the failed node still holds the lock");
     assert_eq!(
@@ -248,17 +254,17 @@ fn locks_of_failed_node_are_held_until_it_is_fenced() {
         "the failed master may have granted the lock to an unknown holder"
     );
     let tried = nodes.lock(2, &orphaned, Mode::Cr, Flags::NOQUEUE).unwrap();
-    assert_eq!(tried.status, LockStatus::Again, "a NOQUEUE request must be refused immediately");
+    assert_eq!(tried.status, LockStatus::WouldBlock, "a NOQUEUE request must be refused immediately");
     let now = nodes.now;
-    let why = nodes.node(1).why(now, held.as_bytes());
-    assert!(why.holders[0].is_lost && why.waiters.len() == 1 && why.waits_for.is_empty(), "{why:?}");
+    let why = nodes.node(1).contention_report(now, held.as_bytes());
+    assert!(why.holders[0].is_awaiting_fence && why.waiters.len() == 1 && why.blockers.is_empty(), "{why:?}");
     let master = nodes.node(1).master(orphaned.as_bytes()).0 as usize - 1;
-    let why = nodes.node(master).why(now, orphaned.as_bytes());
-    assert_eq!(why.waits_for, [GrantBlocker::Fencing(NodeId(1))]);
+    let why = nodes.node(master).contention_report(now, orphaned.as_bytes());
+    assert_eq!(why.blockers, [GrantBlocker::Fencing(NodeId(1))]);
     nodes.events.clear();
-    nodes.deliver(&GroupEvent::Harmless(incarnation_of(0)));
+    nodes.deliver(&GroupEvent::Fenced(incarnation_of(0)));
     let done = |event: &(usize, LockEvent)| match event {
-        (2, LockEvent::Done(done)) => Some((done.status, done.is_value_lost)),
+        (2, LockEvent::Done(done)) => Some((done.status, done.is_value_invalid)),
         _ => None,
     };
     let done: Vec<_> = nodes.events.iter().filter_map(done).collect();
@@ -274,7 +280,7 @@ fn orphan_locks_outlive_their_process() {
         let held = nodes.lock(0, &name, Mode::Ex, Flags::PERSISTENT).unwrap();
         let now = nodes.now;
         nodes.node(0).exit(now, 1);
-        assert_eq!(nodes.lock(1, &name, Mode::Cr, Flags::NOQUEUE).unwrap().status, LockStatus::Again);
+        assert_eq!(nodes.lock(1, &name, Mode::Cr, Flags::NOQUEUE).unwrap().status, LockStatus::WouldBlock);
         let ask = |mode| LockRequest { name: name.as_bytes(), mode, flags: Flags::ORPHAN, pid: 2, token: 9 };
         assert_eq!(nodes.node(0).lock(now, &ask(Mode::Pr)), Err(LockRefusal::OtherMode));
         assert_eq!(nodes.node(1).lock(now, &ask(Mode::Ex)), Err(LockRefusal::NoOrphan));
@@ -286,10 +292,10 @@ fn orphan_locks_outlive_their_process() {
             "an adopted lock is no longer an orphan"
         );
         // A purge from another node releases only the orphans of the given process.
-        for (process, expected) in [(3, LockStatus::Again), (2, LockStatus::Granted)] {
+        for (process, expected) in [(3, LockStatus::WouldBlock), (2, LockStatus::Granted)] {
             nodes.node(0).exit(now, 2);
             nodes.node(1).purge(now, NodeId(1), process);
-            nodes.carry();
+            nodes.deliver_all();
             assert_eq!(nodes.lock(1, &name, Mode::Cr, Flags::NOQUEUE).unwrap().status, expected);
         }
     }
@@ -309,8 +315,8 @@ fn no_lock_is_granted_without_quorum() {
         }
         let request = LockRequest { name: b"new", mode: Mode::Nl, flags: Flags::NONE, pid: 1, token: 1 };
         assert_eq!(nodes.node(0).lock(now, &request), Err(LockRefusal::NoQuorum));
-        let why = nodes.node(0).why(now, name.as_bytes());
-        assert_eq!(why.waits_for, [GrantBlocker::Quorum]);
+        let why = nodes.node(0).contention_report(now, name.as_bytes());
+        assert_eq!(why.blockers, [GrantBlocker::Quorum]);
         nodes
             .node(0)
             .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(0), epoch: Epoch(2) });
@@ -319,7 +325,7 @@ fn no_lock_is_granted_without_quorum() {
     assert_eq!(nodes.unlock(0, held, Flags::NONE, 0).unwrap().status, LockStatus::Unlocked);
     assert!(nodes.events.is_empty(), "the next request must keep waiting");
     nodes.node(0).handle_lease(now, Mono::NEVER);
-    nodes.carry();
+    nodes.deliver_all();
     assert!(matches!(nodes.events[..], [(1, LockEvent::Done(done))] if done.status == LockStatus::Granted));
 }
 
@@ -331,23 +337,23 @@ fn suspended_master_does_not_refuse_free_lock() {
         let mut nodes = Nodes::new(3, 0);
         let name = nodes.name_of(was_master);
         nodes.has(if is_free { 2 } else { 0 }, &name, Mode::Ex);
-        nodes.lose(2);
+        nodes.evict(2);
         let now = nodes.now;
         let master =
             (0..2).find(|n| nodes.node(*n).master(name.as_bytes()) == incarnation_of(*n).node).unwrap();
         nodes.node(master).handle_group_event(now, &GroupEvent::Suspended);
-        nodes.deliver(&GroupEvent::Harmless(incarnation_of(2)));
+        nodes.deliver(&GroupEvent::Fenced(incarnation_of(2)));
         nodes.events.clear();
         assert_eq!(nodes.lock(1 - master, &name, Mode::Ex, Flags::NOQUEUE), None);
         nodes
             .node(master)
             .handle_group_event(now, &GroupEvent::Active { life: incarnation_of(master), epoch: Epoch(2) });
-        nodes.carry();
+        nodes.deliver_all();
         let ends = nodes.events.iter().filter_map(|(node, event)| match event {
             LockEvent::Done(done) => Some((*node, done.status)),
             _ => None,
         });
-        let expected = if is_free { LockStatus::Granted } else { LockStatus::Again };
+        let expected = if is_free { LockStatus::Granted } else { LockStatus::WouldBlock };
         assert_eq!(ends.collect::<Vec<_>>(), [(1 - master, expected)], "{was_master} was master");
     }
 }
@@ -360,18 +366,21 @@ fn request_completes_once_despite_cancel_or_forced_unlock() {
     let now = nodes.now;
     let request = LockRequest { name: name.as_bytes(), mode: Mode::Ex, flags: Flags::NONE, pid: 1, token: 1 };
     for forced in [false, true] {
-        let Ok(LockReply::Waits(id)) = nodes.node(1).lock(now, &request) else {
+        let Ok(LockReply::Pending(id)) = nodes.node(1).lock(now, &request) else {
             panic!("the request must wait")
         };
-        nodes.carry();
+        nodes.deliver_all();
         nodes.events.clear();
         assert_eq!(nodes.node(1).unlock(now, id, Flags::NONE, 2, None), Err(LockRefusal::Busy));
         if forced {
-            assert_eq!(nodes.node(1).unlock(now, id, Flags::FORCEUNLOCK, 2, None), Ok(LockReply::Waits(id)));
+            assert_eq!(
+                nodes.node(1).unlock(now, id, Flags::FORCEUNLOCK, 2, None),
+                Ok(LockReply::Pending(id))
+            );
         } else {
             assert_eq!(nodes.node(1).cancel(now, id), Ok(()));
         }
-        nodes.carry();
+        nodes.deliver_all();
         let ends = nodes.events.iter().filter_map(|(_, event)| match event {
             LockEvent::Done(done) => Some((done.token, done.status)),
             _ => None,
@@ -380,7 +389,7 @@ fn request_completes_once_despite_cancel_or_forced_unlock() {
         assert_eq!(ends.collect::<Vec<_>>(), expected[..1 + usize::from(forced)]);
         assert_eq!(nodes.node(1).cancel(now, id), Err(LockRefusal::Unknown));
     }
-    assert_eq!(nodes.node(0).cancel(now, held), Err(LockRefusal::Idle));
+    assert_eq!(nodes.node(0).cancel(now, held), Err(LockRefusal::NothingToCancel));
     assert_eq!((nodes.node(0).counts().0, nodes.node(1).counts()), (1, (0, 0, 0)));
 }
 
@@ -395,9 +404,9 @@ fn conversions_are_batched_in_one_frame() {
     assert!(ids.len() > 100);
     for id in &ids {
         let reply = nodes.node(1).convert(now, *id, (Mode::Ex, Flags::NONE), 3, None);
-        assert_eq!(reply, Ok(LockReply::Waits(*id)));
+        assert_eq!(reply, Ok(LockReply::Pending(*id)));
     }
-    nodes.carry();
+    nodes.deliver_all();
     assert_eq!(nodes.frames, frames + 2, "one frame in each direction");
 }
 
@@ -410,7 +419,7 @@ fn evicted_node_is_notified_of_lost_locks() {
     nodes.events.clear();
     let now = nodes.now;
     nodes.node(1).handle_group_event(now, &GroupEvent::Evicted { why: "it was fenced".into() });
-    nodes.carry();
+    nodes.deliver_all();
     let Some((_, LockEvent::Done(done))) = nodes.events.first() else { panic!("{:?}", nodes.events) };
     assert_eq!((done.status, done.mode), (LockStatus::Lost, None));
     assert_eq!(nodes.events[1], (1, LockEvent::Lost { why: "it was fenced".into() }));
@@ -439,7 +448,7 @@ fn node_evicted_before_joining_lockspace_is_notified() {
     let mut machine = Lockspace::new(LockspaceConfig { me: incarnation_of(1).node, id: 1, tail: 0 });
     let all = vec![incarnation_of(0).node, incarnation_of(1).node];
     let join_event = GroupEvent::Members(GroupMembers {
-        place: 1,
+        position: 1,
         all,
         joined: vec![incarnation_of(1)],
         ..GroupMembers::default()
@@ -474,17 +483,17 @@ fn node_failure_after_disconnect_invalidates_value_blocks() {
         } else {
             nodes.node(0).handle_connection_closed(now, incarnation_of(1).node);
         }
-        nodes.carry();
+        nodes.deliver_all();
         let moved = names
             .iter()
             .filter(|name| nodes.node(2).master(name.as_bytes()) == incarnation_of(2).node)
             .count();
         assert_eq!(moved > 0, moves);
         nodes.members(Vec::new(), &[1]);
-        nodes.deliver(&GroupEvent::Harmless(incarnation_of(1)));
+        nodes.deliver(&GroupEvent::Fenced(incarnation_of(1)));
         for name in &names {
             let read = nodes.lock(2, name, Mode::Pr, Flags::VALBLK).unwrap();
-            assert!(read.is_value_lost, "{moves}: {name}: {read:?}");
+            assert!(read.is_value_invalid, "{moves}: {name}: {read:?}");
         }
     }
 }

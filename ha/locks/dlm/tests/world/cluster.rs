@@ -22,12 +22,12 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(60);
 
 #[derive(Default)]
 pub struct Cluster {
-    place: u64,
+    position: u64,
     epoch: u64,
     /// The group's members and their incarnations.
     pub group: BTreeMap<usize, NodeIncarnation>,
     /// Nodes that have failed and are not yet fenced.
-    pub feared: BTreeMap<usize, NodeIncarnation>,
+    pub awaiting_fence: BTreeMap<usize, NodeIncarnation>,
     /// The undelivered events for each node.
     pub inbox: Vec<VecDeque<GroupEvent>>,
     last: Vec<Mono>,
@@ -49,19 +49,19 @@ impl Cluster {
 
 impl World {
     /// Returns whether the node is off, partitioned or paused.
-    pub fn is_away(&self, node: usize) -> bool {
+    pub fn is_unreachable(&self, node: usize) -> bool {
         let n = &self.nodes[node];
-        n.machine.is_none() || n.is_cut || n.is_paused
+        n.lockspace.is_none() || n.is_partitioned || n.is_paused
     }
 
     fn is_quorate(&self) -> bool {
-        let present = (0..self.nodes.len()).filter(|n| !self.is_away(*n)).count();
+        let present = (0..self.nodes.len()).filter(|n| !self.is_unreachable(*n)).count();
         // In a two-node cluster, the node that wins the race may continue.
         present * 2 > self.nodes.len() || self.nodes.len() == 2 && present == 1
     }
 
     /// Queues an event for a node, after all of its earlier events.
-    fn inform(&mut self, node: usize, event: GroupEvent) {
+    fn queue_group_event(&mut self, node: usize, event: GroupEvent) {
         let longest = if self.random.one_in(10) { 60 } else { 8 };
         let after = self.random.time(ms(1), ms(longest));
         let at = self.cluster.last[node].max(self.time.now() + after);
@@ -73,18 +73,18 @@ impl World {
     /// Queues an event for all members, at the same position in the total order.
     fn publish(&mut self, event: &GroupEvent) {
         for node in self.cluster.group.keys().copied().collect::<Vec<_>>() {
-            self.inform(node, event.clone());
+            self.queue_group_event(node, event.clone());
         }
     }
 
     fn members(&mut self, joined: Vec<NodeIncarnation>, left: &[usize]) {
-        self.cluster.place += 1;
+        self.cluster.position += 1;
         let event = GroupEvent::Members(GroupMembers {
-            place: self.cluster.place,
+            position: self.cluster.position,
             all: self.cluster.group.keys().map(|n| id(*n)).collect(),
             joined,
             left: left.iter().map(|n| id(*n)).collect(),
-            feared: self.cluster.feared.values().cloned().collect(),
+            awaiting_fence: self.cluster.awaiting_fence.values().cloned().collect(),
         });
         self.publish(&event);
         self.activate();
@@ -95,7 +95,7 @@ impl World {
         self.cluster.epoch += 1;
         let epoch = Epoch(self.cluster.epoch);
         for (node, incarnation) in self.cluster.group.clone() {
-            self.inform(node, GroupEvent::Active { life: incarnation, epoch });
+            self.queue_group_event(node, GroupEvent::Active { life: incarnation, epoch });
         }
     }
 
@@ -103,7 +103,7 @@ impl World {
     pub fn join(&mut self, node: usize) {
         let incarnation = self.nodes[node].incarnation;
         let known = self.cluster.group.get(&node).map(|known| known.incarnation.0);
-        if known == Some(incarnation) || self.is_away(node) {
+        if known == Some(incarnation) || self.is_unreachable(node) {
             return;
         }
         if !self.is_quorate() || known.is_some() {
@@ -120,8 +120,8 @@ impl World {
             epoch: Epoch(self.cluster.epoch),
         };
         say!(self, "{node} joins");
-        if self.cluster.group.is_empty() && self.cluster.feared.is_empty() {
-            self.users.forget_values();
+        if self.cluster.group.is_empty() && self.cluster.awaiting_fence.is_empty() {
+            self.users.allow_value_loss();
         }
         self.cluster.group.insert(node, incarnation.clone());
         self.cluster.inbox[node].clear();
@@ -130,54 +130,54 @@ impl World {
 
     /// Confirms that the node is fenced, by any means.
     pub fn confirm_fenced(&mut self, node: usize) {
-        let Some(incarnation) = self.cluster.feared.remove(&node) else { return };
+        let Some(incarnation) = self.cluster.awaiting_fence.remove(&node) else { return };
         say!(self, "{node} is fenced");
-        self.users.void(self.time.now(), node, incarnation.incarnation.0);
-        self.publish(&GroupEvent::Harmless(incarnation));
+        self.users.drop_locks_of(self.time.now(), node, incarnation.incarnation.0);
+        self.publish(&GroupEvent::Fenced(incarnation));
     }
 
     /// Runs a heartbeat round, which renews the leases if all members are reachable.
-    pub fn beat(&mut self) {
-        self.time.after(HEARTBEAT_INTERVAL, SimEvent::Beat);
+    pub fn run_heartbeat(&mut self) {
+        self.time.after(HEARTBEAT_INTERVAL, SimEvent::Heartbeat);
         self.distort_dice();
         let group: Vec<usize> = self.cluster.group.keys().copied().collect();
-        if group.iter().any(|node| self.is_away(*node)) || !self.is_quorate() {
+        if group.iter().any(|node| self.is_unreachable(*node)) || !self.is_quorate() {
             return;
         }
         let until = self.time.now() + LEASE;
         for node in group {
             self.nodes[node].lease = until;
             let reported = self.distort_lease(until);
-            self.call(node, |machine, now| machine.handle_lease(now, reported));
+            self.with_lockspace(node, |machine, now| machine.handle_lease(now, reported));
         }
     }
 
     /// Starts the timeout after which the others may declare an unreachable node failed.
-    pub fn miss(&mut self, node: usize) {
+    pub fn start_failure_timeout(&mut self, node: usize) {
         let incarnation = self.nodes[node].incarnation;
-        self.nodes[node].gone = self.time.now();
+        self.nodes[node].unreachable_at = self.time.now();
         self.time.after(FAILURE_TIMEOUT, SimEvent::Declare(node, incarnation));
     }
 
     pub fn declare(&mut self, node: usize, incarnation: u64) {
         let is_current = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == incarnation);
-        if !is_current || !self.is_away(node) && self.nodes[node].incarnation == incarnation {
+        if !is_current || !self.is_unreachable(node) && self.nodes[node].incarnation == incarnation {
             return;
         }
-        if self.time.now() < self.nodes[node].gone + FAILURE_TIMEOUT {
+        if self.time.now() < self.nodes[node].unreachable_at + FAILURE_TIMEOUT {
             // The node returned in the meantime.
             return;
         }
         if !self.is_quorate() {
-            for other in (0..self.nodes.len()).filter(|n| !self.is_away(*n)).collect::<Vec<_>>() {
-                self.inform(other, GroupEvent::Suspended);
+            for other in (0..self.nodes.len()).filter(|n| !self.is_unreachable(*n)).collect::<Vec<_>>() {
+                self.queue_group_event(other, GroupEvent::Suspended);
             }
             self.time.after(ms(300), SimEvent::Declare(node, incarnation));
             return;
         }
         say!(self, "{node} is declared dead");
         let Some(lost) = self.cluster.group.remove(&node) else { return };
-        self.cluster.feared.insert(node, lost);
+        self.cluster.awaiting_fence.insert(node, lost);
         self.cluster.inbox[node].clear();
         self.members(Vec::new(), &[node]);
         let longest = if self.random.one_in(3) { 8000 } else { 500 };
@@ -185,25 +185,25 @@ impl World {
         self.time.after(after, SimEvent::Fence(node, incarnation));
         if self.does(Mutation::FenceEarly) {
             // Report the node as fenced before it actually is.
-            let incarnation = self.cluster.feared[&node].clone();
-            self.publish(&GroupEvent::Harmless(incarnation));
+            let incarnation = self.cluster.awaiting_fence[&node].clone();
+            self.publish(&GroupEvent::Fenced(incarnation));
         }
     }
 
     /// Powers off a failed node, as its fence device would.
     pub fn fence(&mut self, node: usize, incarnation: u64) {
-        if self.cluster.feared.get(&node).is_none_or(|l| l.incarnation.0 != incarnation) {
+        if self.cluster.awaiting_fence.get(&node).is_none_or(|l| l.incarnation.0 != incarnation) {
             return;
         }
-        if self.nodes[node].incarnation == incarnation && self.nodes[node].machine.is_some() {
-            self.turn_off(node);
+        if self.nodes[node].incarnation == incarnation && self.nodes[node].lockspace.is_some() {
+            self.power_off(node);
         }
         self.confirm_fenced(node);
     }
 
     /// Reconnects a node that was unreachable.
-    pub fn come_back(&mut self, node: usize) {
-        if self.is_away(node) {
+    pub fn reconnect(&mut self, node: usize) {
+        if self.is_unreachable(node) {
             return;
         }
         let incarnation = self.nodes[node].incarnation;
@@ -213,9 +213,9 @@ impl World {
             self.activate();
             return;
         }
-        if is_current(self.cluster.feared.get(&node)) {
+        if is_current(self.cluster.awaiting_fence.get(&node)) {
             say!(self, "{node} discards its state");
-            self.call(node, |machine, now| {
+            self.with_lockspace(node, |machine, now| {
                 machine.handle_group_event(
                     now,
                     &GroupEvent::Evicted { why: "the other nodes continued without this node".into() },
@@ -232,20 +232,20 @@ impl World {
         if !is_member || self.nodes[node].incarnation != incarnation {
             return;
         }
-        if self.nodes[node].is_cut {
+        if self.nodes[node].is_partitioned {
             self.time.after(ms(10), SimEvent::Broadcast(node, incarnation, broadcast));
             return;
         }
-        self.cluster.place += 1;
+        self.cluster.position += 1;
         self.publish(&GroupEvent::Message { from: id(node), bytes: Bytes::from(broadcast) });
     }
 
     /// Delivers the next event to a node.
     pub fn deliver(&mut self, node: usize, incarnation: u64) {
-        if self.nodes[node].incarnation != incarnation || self.nodes[node].machine.is_none() {
+        if self.nodes[node].incarnation != incarnation || self.nodes[node].lockspace.is_none() {
             return;
         }
-        if self.is_away(node) {
+        if self.is_unreachable(node) {
             if self.cluster.group.contains_key(&node) {
                 self.time.after(ms(10), SimEvent::Deliver(node, incarnation));
             }
@@ -253,32 +253,32 @@ impl World {
         }
         let Some(event) = self.cluster.inbox[node].pop_front() else { return };
         if let Some(event) = self.distort_event(node, event) {
-            self.call(node, |machine, now| machine.handle_group_event(now, &event));
+            self.with_lockspace(node, |machine, now| machine.handle_group_event(now, &event));
         }
     }
 
     /// Removes a node that has released everything and is leaving cleanly.
-    pub fn part(&mut self, node: usize, incarnation: u64) {
+    pub fn leave_cleanly(&mut self, node: usize, incarnation: u64) {
         if self.nodes[node].incarnation != incarnation || !self.nodes[node].is_leaving {
             return;
         }
-        if self.is_away(node) || self.wires.has_frames_of(node) {
-            self.time.after(ms(5), SimEvent::Part(node, incarnation));
+        if self.is_unreachable(node) || self.wires.has_frames_of(node) {
+            self.time.after(ms(5), SimEvent::FinishLeave(node, incarnation));
             return;
         }
         say!(self, "{node} leaves");
         let Some(incarnation) = self.cluster.group.remove(&node) else { return };
         self.members(Vec::new(), &[node]);
-        self.users.void(self.time.now(), node, incarnation.incarnation.0);
-        self.publish(&GroupEvent::Harmless(incarnation));
-        self.turn_off(node);
+        self.users.drop_locks_of(self.time.now(), node, incarnation.incarnation.0);
+        self.publish(&GroupEvent::Fenced(incarnation));
+        self.power_off(node);
     }
 
     pub fn handle_lock_event(&mut self, node: usize, event: LockEvent) {
         match event {
             LockEvent::Retired => {
                 let incarnation = self.nodes[node].incarnation;
-                self.time.after(ms(1), SimEvent::Part(node, incarnation));
+                self.time.after(ms(1), SimEvent::FinishLeave(node, incarnation));
             }
             LockEvent::Joined => say!(self, "{node} can use the lockspace"),
             event => self.notify_users(node, &event),

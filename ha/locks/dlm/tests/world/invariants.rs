@@ -8,15 +8,15 @@ pub enum Invariant {
     /// Members that received the same events agree on the masters.
     OneMaster,
     /// When the system is idle, the master and the holder agree on the state of each lock.
-    Agree,
+    ConsistentCopies,
     /// Requests are granted in arrival order.
     InOrder,
     /// A request that is no longer blocked is granted.
-    AtRest,
+    Progress,
     /// Each request completes exactly once.
-    Once,
+    ExactlyOnce,
     /// A holder that blocks a request is notified.
-    Told,
+    BlockerNotified,
     /// A reader gets the latest value block, or is told that the value may be invalid.
     Value,
     /// A failed node keeps its locks until it is fenced.
@@ -40,7 +40,7 @@ pub enum Invariant {
 impl Invariant {
     /// Panics with this invariant's name unless `holds` is true.
     #[track_caller]
-    pub fn demand(self, holds: bool, describe: impl FnOnce() -> String) {
+    pub fn check(self, holds: bool, describe: impl FnOnce() -> String) {
         assert!(holds, "{self:?}: {}", describe());
     }
 }

@@ -73,7 +73,7 @@ fn invariants_hold_when_nodes_crash() {
 fn invariants_hold_under_partitions_and_pauses() {
     // With this seed, an isolated node detects a deadlock whose victim cannot back off yet.
     each_seed_and(25, &[1352], |seed| {
-        run(SimParameters { cuts: 3, pauses: 2, ..SimParameters::new(seed) });
+        run(SimParameters { partitions: 3, pauses: 2, ..SimParameters::new(seed) });
     });
 }
 
@@ -83,7 +83,7 @@ fn invariants_hold_when_recovery_is_interrupted() {
     each_seed_and(25, &[6257, 7772], |seed| {
         run(SimParameters {
             crashes: 3,
-            cuts: 3,
+            partitions: 3,
             pauses: 2,
             flaps: 5,
             leaves: 1,
@@ -102,7 +102,7 @@ fn pr_cw_conversions_survive_master_failures() {
 fn exclusive_locks_are_granted_in_order() {
     each(25, |plan| SimParameters {
         modes: Modes::Exclusive,
-        keeps: ms(3),
+        release_delay: ms(3),
         crashes: (plan.seed % 3) as u32,
         ..plan
     });
@@ -111,7 +111,15 @@ fn exclusive_locks_are_granted_in_order() {
 /// Returns a plan in which processes keep their locks while they wait for more.
 fn greedy(plan: SimParameters) -> SimParameters {
     let (modes, keeps) = (Modes::Exclusive, ms(50));
-    SimParameters { deadlocks: true, modes, keeps, locks_each: 3, resources: 8, requests: 300, ..plan }
+    SimParameters {
+        deadlocks: true,
+        modes,
+        release_delay: keeps,
+        locks_each: 3,
+        resources: 8,
+        requests: 300,
+        ..plan
+    }
 }
 
 #[test]
@@ -127,13 +135,19 @@ fn deadlocks_are_resolved_during_node_failures() {
 /// Runs a simulation twice and checks that the traces match.
 fn replay(plan: SimParameters) {
     let (first, again) = (run(plan), run(plan));
-    Invariant::Replay.demand(first == again, || format!("{first:x} and {again:x}"));
+    Invariant::Replay.check(first == again, || format!("{first:x} and {again:x}"));
 }
 
 #[test]
 fn simulation_is_deterministic_per_seed() {
     each_seed(4, |seed| {
-        replay(SimParameters { crashes: 2, cuts: 2, flaps: 2, cancels: true, ..SimParameters::new(seed) });
+        replay(SimParameters {
+            crashes: 2,
+            partitions: 2,
+            flaps: 2,
+            cancels: true,
+            ..SimParameters::new(seed)
+        });
     });
 }
 

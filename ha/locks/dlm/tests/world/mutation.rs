@@ -21,35 +21,35 @@ pub enum Mutation {
     /// Nodes are told that their leases last longer than they do.
     LongLease,
     /// One node misses changes of master.
-    LoseMove,
+    DropMove,
     /// Frames are relabeled with the receiver's current epoch.
-    OldAsNew,
+    RelabelEpoch,
     /// A new master is told a weaker mode than the holder has.
-    TellLess,
+    ReportWeakerMode,
     /// A holder is not told that it was demoted during a conversion.
-    LoseDemoted,
+    DropDemoted,
     /// One node's requests jump to the head of the queue.
     PushIn,
     /// The master's replies are dropped during the final phase.
-    LoseAnswer,
+    DropReply,
     /// Completions are delivered to users twice.
-    AnswerTwice,
+    DuplicateCompletion,
     /// Blocking notifications are dropped.
-    LoseBlocks,
+    DropBlocks,
     /// The value block written with an unlock is dropped.
-    LoseValue,
+    DropValue,
     /// A new master never learns that it has received all locks.
-    LoseTold,
+    DropLocksReported,
     /// The message that names a deadlock victim never reaches the victim's master.
-    LoseVictim,
+    DropVictim,
     /// Each waiter is reported as waiting for itself.
-    WrongWaits,
+    SelfWaitEdges,
     /// The NOQUEUE flag is removed from requests to the master.
-    ForgetNoQueue,
+    StripNoQueue,
     /// Timers never fire, so unused resources are not reclaimed.
     SkipTicks,
     /// For conversions between PR and CW, a new master is told that the requested mode is the granted mode.
-    ForgetMiddle,
+    MisreportMiddleConversion,
     /// The random numbers differ between runs.
     OtherDice,
 }
@@ -66,27 +66,31 @@ pub fn all() -> Vec<(Mutation, Invariant, SimParameters)> {
         (mutation, check, SimParameters { mutation: Some(mutation), ..plan })
     };
     vec![
-        of(FenceEarly, Invariant::Fenced, SimParameters { cuts: 4, crashes: 2, ..plan }),
-        of(LongLease, Invariant::Quorum, SimParameters { cuts: 4, ..plan }),
-        of(LoseMove, Invariant::OneMaster, plan),
-        of(OldAsNew, Invariant::Agree, SimParameters { flaps: 25, ..plan }),
-        of(TellLess, Invariant::Exclusive, SimParameters { flaps: 6, ..plan }),
-        of(LoseDemoted, Invariant::Agree, SimParameters { resources: 2, keeps: ms(200), ..plan }),
+        of(FenceEarly, Invariant::Fenced, SimParameters { partitions: 4, crashes: 2, ..plan }),
+        of(LongLease, Invariant::Quorum, SimParameters { partitions: 4, ..plan }),
+        of(DropMove, Invariant::OneMaster, plan),
+        of(RelabelEpoch, Invariant::ConsistentCopies, SimParameters { flaps: 25, ..plan }),
+        of(ReportWeakerMode, Invariant::Exclusive, SimParameters { flaps: 6, ..plan }),
+        of(
+            DropDemoted,
+            Invariant::ConsistentCopies,
+            SimParameters { resources: 2, release_delay: ms(200), ..plan },
+        ),
         of(
             PushIn,
             Invariant::InOrder,
-            SimParameters { modes: Modes::Exclusive, resources: 2, keeps: ms(20), ..plan },
+            SimParameters { modes: Modes::Exclusive, resources: 2, release_delay: ms(20), ..plan },
         ),
-        of(LoseAnswer, Invariant::AtRest, plan),
-        of(AnswerTwice, Invariant::Once, plan),
-        of(LoseBlocks, Invariant::Told, plan),
-        of(LoseValue, Invariant::Value, plan),
-        of(LoseTold, Invariant::Recovered, deaths),
-        of(LoseVictim, Invariant::Deadlock, greedy),
-        of(WrongWaits, Invariant::Deadlock, greedy),
-        of(ForgetNoQueue, Invariant::NoWait, SimParameters { keeps: ms(400), ..plan }),
+        of(DropReply, Invariant::Progress, plan),
+        of(DuplicateCompletion, Invariant::ExactlyOnce, plan),
+        of(DropBlocks, Invariant::BlockerNotified, plan),
+        of(DropValue, Invariant::Value, plan),
+        of(DropLocksReported, Invariant::Recovered, deaths),
+        of(DropVictim, Invariant::Deadlock, greedy),
+        of(SelfWaitEdges, Invariant::Deadlock, greedy),
+        of(StripNoQueue, Invariant::NoWait, SimParameters { release_delay: ms(400), ..plan }),
         of(SkipTicks, Invariant::NoLeak, plan),
-        of(ForgetMiddle, Invariant::Middle, SimParameters { flaps: 8, crashes: 3, ..middle }),
+        of(MisreportMiddleConversion, Invariant::Middle, SimParameters { flaps: 8, crashes: 3, ..middle }),
         of(OtherDice, Invariant::Replay, plan),
     ]
 }
@@ -109,7 +113,7 @@ impl World {
 
     /// Applies the mutation to an event that arrives at a node. Returns `None` to drop the event.
     pub fn distort_event(&mut self, node: usize, event: GroupEvent) -> Option<GroupEvent> {
-        if !self.does(LoseMove) || node != 1 {
+        if !self.does(DropMove) || node != 1 {
             return Some(event);
         }
         let moves = |event: &GroupEvent| match event {
@@ -137,7 +141,7 @@ impl World {
 
     /// Applies the mutation to an incoming frame.
     pub fn distort_epoch(&self, to: usize, frame: &mut [u8]) {
-        if let Some(machine) = self.nodes[to].machine.as_ref().filter(|_| self.does(OldAsNew)) {
+        if let Some(machine) = self.nodes[to].lockspace.as_ref().filter(|_| self.does(RelabelEpoch)) {
             let epoch = machine.epoch().max(wire::epoch(frame).unwrap());
             frame[5..wire::HEADER_BYTES].copy_from_slice(&epoch.to_le_bytes());
         }
@@ -146,19 +150,24 @@ impl World {
     fn distort<'a>(&mut self, from: usize, mut message: Message<'a>) -> Option<Message<'a>> {
         let active_mutation = self.active_mutation?;
         match (active_mutation, &mut message) {
-            (TellLess, Message::Lock { mode: Some(mode), .. }) if *mode != Mode::Nl => *mode = Mode::Cr,
-            (LoseDemoted, Message::Demoted { .. }) => return None,
-            (PushIn, Message::Lock { flags, .. }) if from == 1 => *flags = *flags | Flags::HEADQUE,
-            (LoseAnswer, Message::Done { .. }) if self.phase == Phase::Drain => return None,
-            (LoseBlocks, Message::Blocks { .. }) => return None,
-            (LoseValue, Message::Unlock { value, .. }) => *value = None,
-            (LoseTold, Message::Told { .. }) => return None,
-            (LoseVictim, Message::Victim { .. }) => return None,
-            (WrongWaits, Message::Waits { waits, .. }) => {
-                waits.iter_mut().for_each(|wait| wait.holds.process = wait.waits.process);
+            (ReportWeakerMode, Message::Lock { mode: Some(mode), .. }) if *mode != Mode::Nl => {
+                *mode = Mode::Cr
             }
-            (ForgetNoQueue, Message::Lock { flags, .. }) => *flags = flags.without(Flags::NOQUEUE),
-            (ForgetMiddle, Message::Lock { mode: mode @ Some(Mode::Cw | Mode::Pr), wanted, .. }) => {
+            (DropDemoted, Message::Demoted { .. }) => return None,
+            (PushIn, Message::Lock { flags, .. }) if from == 1 => *flags = *flags | Flags::HEADQUE,
+            (DropReply, Message::Done { .. }) if self.phase == Phase::Drain => return None,
+            (DropBlocks, Message::Blocks { .. }) => return None,
+            (DropValue, Message::Unlock { value, .. }) => *value = None,
+            (DropLocksReported, Message::LocksReported { .. }) => return None,
+            (DropVictim, Message::Victim { .. }) => return None,
+            (SelfWaitEdges, Message::WaitEdges { edges: waits, .. }) => {
+                waits.iter_mut().for_each(|wait| wait.blocker.process = wait.waiter.process);
+            }
+            (StripNoQueue, Message::Lock { flags, .. }) => *flags = flags.without(Flags::NOQUEUE),
+            (
+                MisreportMiddleConversion,
+                Message::Lock { mode: mode @ Some(Mode::Cw | Mode::Pr), requested: wanted, .. },
+            ) => {
                 *wanted = wanted.and(*mode);
             }
             _ => {}

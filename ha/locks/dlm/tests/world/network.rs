@@ -18,7 +18,7 @@ pub struct SimConnection {
     /// The frames in flight to each side.
     flight: [VecDeque<(u64, Vec<u8>)>; 2],
     /// The frames that each side has queued for the next connection.
-    waits: [Vec<Vec<u8>>; 2],
+    queued_frames: [Vec<Vec<u8>>; 2],
     last: [Mono; 2],
 }
 
@@ -29,7 +29,7 @@ pub struct SimNetwork {
 }
 
 /// Returns the key of the wire between two nodes, and the side of `from`.
-fn ends(from: usize, to: usize) -> ((usize, usize), usize) {
+fn wire_key_and_side(from: usize, to: usize) -> ((usize, usize), usize) {
     ((from.min(to), from.max(to)), usize::from(from > to))
 }
 
@@ -38,7 +38,7 @@ impl SimNetwork {
         let of = |(ends, wire): (&(usize, usize), &SimConnection)| {
             let side = usize::from(ends.1 == node);
             (ends.0 == node || ends.1 == node)
-                && !(wire.flight[1 - side].is_empty() && wire.waits[side].is_empty())
+                && !(wire.flight[1 - side].is_empty() && wire.queued_frames[side].is_empty())
         };
         self.all.iter().any(of)
     }
@@ -47,10 +47,10 @@ impl SimNetwork {
 impl World {
     pub fn send(&mut self, from: usize, to: usize, frame: Vec<u8>) {
         let frame = self.distort_frame(from, frame);
-        let (ends, side) = ends(from, to);
+        let (ends, side) = wire_key_and_side(from, to);
         let wire = self.wires.all.entry(ends).or_default();
         match wire.sides[side] {
-            0 => wire.waits[side].push(frame),
+            0 => wire.queued_frames[side].push(frame),
             // The frame is sent on a broken connection and is lost.
             number if number != wire.number => {}
             number => {
@@ -65,9 +65,9 @@ impl World {
         }
     }
 
-    pub fn arrive(&mut self, from: usize, to: usize, number: u64) {
-        let (ends, side) = ends(to, from);
-        let is_late = self.nodes[from].is_cut || self.is_away(to);
+    pub fn deliver_frame(&mut self, from: usize, to: usize, number: u64) {
+        let (ends, side) = wire_key_and_side(to, from);
+        let is_late = self.nodes[from].is_partitioned || self.is_unreachable(to);
         let Some(wire) = self.wires.all.get_mut(&ends) else { return };
         if wire.flight[side].front().is_none_or(|first| first.0 != number) || wire.sides[side] != number {
             return;
@@ -77,16 +77,16 @@ impl World {
             return;
         }
         let Some((_, mut frame)) = wire.flight[side].pop_front() else { return };
-        self.trace.note(self.time.now(), "frame", &[from as u64, to as u64, frame.len() as u64]);
+        self.trace.record(self.time.now(), "frame", &[from as u64, to as u64, frame.len() as u64]);
         self.distort_epoch(to, &mut frame);
         let mut good = true;
-        self.call(to, |machine, now| good = machine.handle_frame(now, id(from), &frame).is_ok());
+        self.with_lockspace(to, |machine, now| good = machine.handle_frame(now, id(from), &frame).is_ok());
         assert!(good, "{to} cannot decode a frame from {from}");
     }
 
     /// Breaks a connection. Frames in flight are lost, and each side notices the break later.
     pub fn break_wire(&mut self, a: usize, b: usize) {
-        let (ends, _) = ends(a, b);
+        let (ends, _) = wire_key_and_side(a, b);
         let wire = self.wires.all.entry(ends).or_default();
         wire.number = 0;
         // Some frames may still be read after the break, as if they belonged to the next connection.
@@ -94,7 +94,7 @@ impl World {
             for (_, frame) in frames.drain(..) {
                 let after = self.random.time(ms(100), ms(400));
                 if self.random.one_in(3) {
-                    self.time.after(after, SimEvent::Late(from, to, frame));
+                    self.time.after(after, SimEvent::StaleFrame(from, to, frame));
                 }
             }
         }
@@ -106,10 +106,10 @@ impl World {
     }
 
     /// Delivers a frame from a broken connection. It must have no effect.
-    pub fn arrive_late(&mut self, from: usize, to: usize, mut frame: Vec<u8>) {
-        if !self.is_away(to) && !self.is_away(from) {
+    pub fn deliver_stale_frame(&mut self, from: usize, to: usize, mut frame: Vec<u8>) {
+        if !self.is_unreachable(to) && !self.is_unreachable(from) {
             self.distort_epoch(to, &mut frame);
-            self.call(to, |machine, now| {
+            self.with_lockspace(to, |machine, now| {
                 let _ = machine.handle_frame(now, id(from), &frame);
             });
         }
@@ -120,27 +120,27 @@ impl World {
             self.time.after(ms(10), SimEvent::Notice(node, peer, number));
             return;
         }
-        let (ends, side) = ends(node, peer);
+        let (ends, side) = wire_key_and_side(node, peer);
         let Some(wire) = self.wires.all.get_mut(&ends) else { return };
         if number != 0 && wire.sides[side] == number {
             wire.sides[side] = 0;
-            self.call(node, |machine, now| machine.handle_connection_closed(now, id(peer)));
+            self.with_lockspace(node, |machine, now| machine.handle_connection_closed(now, id(peer)));
         }
-        self.connect_soon(node, peer);
+        self.schedule_connect(node, peer);
     }
 
-    fn connect_soon(&mut self, a: usize, b: usize) {
+    fn schedule_connect(&mut self, a: usize, b: usize) {
         let after = self.random.time(us(100), ms(10));
         self.time.after(after, SimEvent::Connect(a, b));
     }
 
     /// Establishes a new connection if both sides are ready.
     pub fn connect(&mut self, a: usize, b: usize) {
-        if self.nodes[a].machine.is_none() || self.nodes[b].machine.is_none() {
+        if self.nodes[a].lockspace.is_none() || self.nodes[b].lockspace.is_none() {
             return;
         }
-        let (ends, _) = ends(a, b);
-        let is_away = self.is_away(a) || self.is_away(b);
+        let (ends, _) = wire_key_and_side(a, b);
+        let is_away = self.is_unreachable(a) || self.is_unreachable(b);
         let wire = self.wires.all.entry(ends).or_default();
         if wire.sides != [0, 0] {
             return;
@@ -151,7 +151,7 @@ impl World {
         }
         self.wires.next += 1;
         (wire.number, wire.sides) = (self.wires.next, [self.wires.next; 2]);
-        let waits = std::mem::take(&mut wire.waits);
+        let waits = std::mem::take(&mut wire.queued_frames);
         for (frames, (from, to)) in waits.into_iter().zip([(ends.0, ends.1), (ends.1, ends.0)]) {
             for frame in frames {
                 self.resend(from, to, frame);
@@ -166,13 +166,13 @@ impl World {
     }
 
     /// Closes all connections of a node that was powered off. Its peers notice later.
-    pub fn cut_off(&mut self, node: usize) {
+    pub fn close_connections(&mut self, node: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != node).collect::<Vec<_>>() {
             self.break_wire(node, other);
-            let (ends, side) = ends(node, other);
+            let (ends, side) = wire_key_and_side(node, other);
             if let Some(wire) = self.wires.all.get_mut(&ends) {
                 wire.sides[side] = 0;
-                wire.waits[side].clear();
+                wire.queued_frames[side].clear();
             }
         }
     }
@@ -190,7 +190,7 @@ impl World {
 
     pub fn drain(&mut self, node: usize) {
         loop {
-            let Some(machine) = &mut self.nodes[node].machine else { return };
+            let Some(machine) = &mut self.nodes[node].lockspace else { return };
             if let Some((to, frame)) = machine.poll_frame() {
                 self.send(node, slot_index_of(to), frame);
             } else if let Some(broadcast) = machine.poll_broadcast() {

@@ -41,11 +41,11 @@ pub struct SimParameters {
     /// Users keep their locks while they wait for more.
     pub deadlocks: bool,
     /// How long a holder takes to release its lock after a blocking notification.
-    pub keeps: Duration,
+    pub release_delay: Duration,
     /// The number of node power failures.
     pub crashes: u32,
     /// The number of times that a node is partitioned from the network.
-    pub cuts: u32,
+    pub partitions: u32,
     /// The number of times that a node is paused.
     pub pauses: u32,
     /// The number of times that a connection between healthy nodes breaks.
@@ -70,11 +70,11 @@ impl SimParameters {
 
     /// Returns whether the plan has no failures or departures.
     pub fn is_steady_state(&self) -> bool {
-        self.crashes + self.cuts + self.pauses + self.flaps + self.leaves == 0
+        self.crashes + self.partitions + self.pauses + self.flaps + self.leaves == 0
     }
 
     /// Returns whether users make requests without optional flags.
-    pub fn is_plain(&self) -> bool {
+    pub fn uses_no_flags(&self) -> bool {
         self.deadlocks || self.modes == Modes::Exclusive
     }
 }
@@ -82,33 +82,33 @@ impl SimParameters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// The nodes form the cluster.
-    Begin,
+    Startup,
     /// Users make requests, and failures are injected.
     Busy,
     /// Users are idle.
-    Still,
+    Idle,
     /// Users release their locks.
     Drain,
 }
 
 #[derive(Debug)]
 pub enum SimEvent {
-    Beat,
+    Heartbeat,
     Deliver(usize, u64),
     Broadcast(usize, u64, Vec<u8>),
     Frame(usize, usize, u64),
-    Late(usize, usize, Vec<u8>),
+    StaleFrame(usize, usize, Vec<u8>),
     Notice(usize, usize, u64),
     Connect(usize, usize),
-    User(usize, usize, u64),
+    ProcessStep(usize, usize, u64),
     Release(usize, u64, LockId),
     Join(usize, u64),
     Declare(usize, u64),
     Fence(usize, u64),
-    Part(usize, u64),
+    FinishLeave(usize, u64),
     Crash,
     Start(usize),
-    Cut,
+    Partition,
     Heal(usize),
     Pause,
     Resume(usize, u64),
@@ -117,18 +117,18 @@ pub enum SimEvent {
 }
 
 pub struct Node {
-    pub machine: Option<Lockspace>,
+    pub lockspace: Option<Lockspace>,
     /// The incarnation, which counts the node's starts.
     pub incarnation: u64,
-    pub is_cut: bool,
+    pub is_partitioned: bool,
     pub is_paused: bool,
     /// The node is leaving, so its users make no more requests.
     pub is_leaving: bool,
     /// When the node's lease expires.
     pub lease: Mono,
-    /// When the node last became unreachable. `back` is when it last returned.
-    pub gone: Mono,
-    pub back: Mono,
+    /// When the node last became unreachable. `reconnected_at` is when it last returned.
+    pub unreachable_at: Mono,
+    pub reconnected_at: Mono,
     /// When the node's latest broadcast will be ordered.
     pub last_broadcast: Mono,
 }
@@ -155,7 +155,7 @@ pub fn ms(n: u64) -> Duration {
 }
 
 macro_rules! say {
-    ($self:ident, $($what:tt)*) => { $self.trace.say($self.time.now(), format_args!($($what)*)) };
+    ($self:ident, $($what:tt)*) => { $self.trace.log($self.time.now(), format_args!($($what)*)) };
 }
 pub(crate) use say;
 
@@ -169,19 +169,19 @@ pub fn run(plan: SimParameters) -> u64 {
 impl World {
     pub fn new(plan: SimParameters) -> World {
         let node = |_| Node {
-            machine: None,
+            lockspace: None,
             incarnation: 0,
-            is_cut: false,
+            is_partitioned: false,
             is_paused: false,
             is_leaving: false,
             lease: Mono::ZERO,
-            gone: Mono::ZERO,
-            back: Mono::ZERO,
+            unreachable_at: Mono::ZERO,
+            reconnected_at: Mono::ZERO,
             last_broadcast: Mono::ZERO,
         };
         World {
             plan,
-            phase: Phase::Begin,
+            phase: Phase::Startup,
             time: Timeline::starting(Mono::from_nanos(1_000_000_000)),
             random: SeededRandom::new(plan.seed),
             nodes: (0..plan.nodes).map(node).collect(),
@@ -194,7 +194,7 @@ impl World {
     }
 
     fn live(&mut self) {
-        self.time.after(ms(1), SimEvent::Beat);
+        self.time.after(ms(1), SimEvent::Heartbeat);
         for node in 0..self.plan.nodes {
             self.start(node);
         }
@@ -202,15 +202,15 @@ impl World {
         (self.phase, self.active_mutation) = (Phase::Busy, self.plan.mutation);
         self.plan_faults();
         let requests = self.plan.requests;
-        let is_over = |w: &World| w.users.request_count >= requests && w.is_whole();
+        let is_over = |w: &World| w.users.request_count >= requests && w.is_cluster_healthy();
         self.run_until(Duration::from_secs(100), is_over);
         // If a mutation is active, leave the failure to a more specific check.
-        Invariant::AtRest.demand(is_over(self) || self.active_mutation.is_some(), || {
+        Invariant::Progress.check(is_over(self) || self.active_mutation.is_some(), || {
             "the busy phase does not end".to_owned()
         });
-        self.phase = Phase::Still;
+        self.phase = Phase::Idle;
         self.run_for(Duration::from_secs(3));
-        self.run_until(Duration::from_secs(1), World::is_still);
+        self.run_until(Duration::from_secs(1), World::is_quiescent);
         self.check_members();
         self.check_copies();
         self.check_waits();
@@ -219,9 +219,9 @@ impl World {
         self.check_rest();
         self.run_for(Duration::from_secs(25));
         for (n, node) in self.nodes.iter().enumerate() {
-            let counts = node.machine.as_ref().map(Lockspace::counts);
+            let counts = node.lockspace.as_ref().map(Lockspace::counts);
             let is_empty = counts.is_none_or(|counts| counts == (0, 0, 0));
-            Invariant::NoLeak.demand(is_empty, || format!("{n} still has {counts:?}"));
+            Invariant::NoLeak.check(is_empty, || format!("{n} still has {counts:?}"));
         }
     }
 
@@ -229,7 +229,7 @@ impl World {
         let plan = self.plan;
         let all: [(u32, fn() -> SimEvent); 5] = [
             (plan.crashes, || SimEvent::Crash),
-            (plan.cuts, || SimEvent::Cut),
+            (plan.partitions, || SimEvent::Partition),
             (plan.pauses, || SimEvent::Pause),
             (plan.flaps, || SimEvent::Flap),
             (plan.leaves, || SimEvent::Leave),
@@ -243,18 +243,21 @@ impl World {
     }
 
     /// Returns whether all nodes are members and no failure is scheduled.
-    fn is_whole(&self) -> bool {
+    fn is_cluster_healthy(&self) -> bool {
         let accident = |event: &SimEvent| {
             use SimEvent::*;
-            matches!(event, Crash | Start(_) | Cut | Heal(_) | Pause | Resume(..) | Flap | Leave | Part(..))
+            matches!(
+                event,
+                Crash | Start(_) | Partition | Heal(_) | Pause | Resume(..) | Flap | Leave | FinishLeave(..)
+            )
         };
         self.cluster.group.len() == self.nodes.len()
-            && !(0..self.nodes.len()).any(|node| self.is_away(node) || self.nodes[node].is_leaving)
+            && !(0..self.nodes.len()).any(|node| self.is_unreachable(node) || self.nodes[node].is_leaving)
             && !self.time.planned().any(accident)
     }
 
     /// Returns whether no message is in flight.
-    fn is_still(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         !self
             .time
             .planned()
@@ -268,7 +271,7 @@ impl World {
     fn run_until(&mut self, most: Duration, is_over: impl Fn(&World) -> bool) {
         let end = self.time.now() + most;
         while !is_over(self) {
-            let on = self.nodes.iter().filter(|n| !n.is_paused).filter_map(|n| n.machine.as_ref());
+            let on = self.nodes.iter().filter(|n| !n.is_paused).filter_map(|n| n.lockspace.as_ref());
             let skips = self.does(Mutation::SkipTicks);
             let due = on.map(Lockspace::next_deadline).min().filter(|_| !skips).unwrap_or(Mono::NEVER);
             match self.time.next(due, end) {
@@ -277,34 +280,36 @@ impl World {
                     for node in
                         (0..self.nodes.len()).filter(|n| !self.nodes[*n].is_paused).collect::<Vec<_>>()
                     {
-                        self.call(node, |machine, now| machine.tick(now));
+                        self.with_lockspace(node, |machine, now| machine.tick(now));
                     }
                 }
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
             }
         }
     }
 
     /// Calls a node's state machine and dispatches its output.
-    pub fn call(&mut self, node: usize, f: impl FnOnce(&mut Lockspace, Mono)) {
+    pub fn with_lockspace(&mut self, node: usize, f: impl FnOnce(&mut Lockspace, Mono)) {
         let now = self.time.now();
-        let Some(machine) = &mut self.nodes[node].machine else { return };
+        let Some(machine) = &mut self.nodes[node].lockspace else { return };
         f(machine, now);
         self.drain(node);
     }
 
     fn dispatch(&mut self, event: SimEvent) {
         match event {
-            SimEvent::Beat => self.beat(),
+            SimEvent::Heartbeat => self.run_heartbeat(),
             SimEvent::Deliver(node, incarnation) => self.deliver(node, incarnation),
             SimEvent::Broadcast(node, incarnation, broadcast) => {
                 self.handle_broadcast(node, incarnation, broadcast)
             }
-            SimEvent::Frame(from, to, number) => self.arrive(from, to, number),
-            SimEvent::Late(from, to, frame) => self.arrive_late(from, to, frame),
+            SimEvent::Frame(from, to, number) => self.deliver_frame(from, to, number),
+            SimEvent::StaleFrame(from, to, frame) => self.deliver_stale_frame(from, to, frame),
             SimEvent::Notice(node, peer, number) => self.notice(node, peer, number),
             SimEvent::Connect(a, b) => self.connect(a, b),
-            SimEvent::User(node, process, incarnation) => self.step_process(node, process, incarnation),
+            SimEvent::ProcessStep(node, process, incarnation) => {
+                self.step_process(node, process, incarnation)
+            }
             SimEvent::Release(node, incarnation, lock) => self.release_blocking_lock(node, incarnation, lock),
             SimEvent::Join(node, incarnation) if self.nodes[node].incarnation == incarnation => {
                 self.join(node)
@@ -312,23 +317,25 @@ impl World {
             SimEvent::Join(..) => {}
             SimEvent::Declare(node, incarnation) => self.declare(node, incarnation),
             SimEvent::Fence(node, incarnation) => self.fence(node, incarnation),
-            SimEvent::Part(node, incarnation) => self.part(node, incarnation),
+            SimEvent::FinishLeave(node, incarnation) => self.leave_cleanly(node, incarnation),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Flap => self.flap(),
             SimEvent::Heal(node) => {
                 say!(self, "{node} is connected again");
-                self.nodes[node].is_cut = false;
-                self.nodes[node].back = self.time.now();
-                self.come_back(node);
+                self.nodes[node].is_partitioned = false;
+                self.nodes[node].reconnected_at = self.time.now();
+                self.reconnect(node);
             }
             SimEvent::Resume(node, incarnation) if self.nodes[node].incarnation == incarnation => {
                 say!(self, "{node} resumes");
                 self.nodes[node].is_paused = false;
-                self.nodes[node].back = self.time.now();
-                self.come_back(node);
+                self.nodes[node].reconnected_at = self.time.now();
+                self.reconnect(node);
             }
             SimEvent::Resume(..) => {}
-            SimEvent::Crash | SimEvent::Cut | SimEvent::Pause | SimEvent::Leave => self.accident(&event),
+            SimEvent::Crash | SimEvent::Partition | SimEvent::Pause | SimEvent::Leave => {
+                self.accident(&event)
+            }
         }
     }
 
@@ -339,19 +346,19 @@ impl World {
                 .get(node)
                 .is_some_and(|incarnation| incarnation.incarnation.0 == self.nodes[*node].incarnation)
         };
-        let is_healthy = |node: &usize| !self.is_away(*node) && is_member(node);
+        let is_healthy = |node: &usize| !self.is_unreachable(*node) && is_member(node);
         let all: Vec<usize> = (0..self.nodes.len()).filter(is_healthy).collect();
         if all.is_empty() {
             return;
         }
         let node = self.random.pick(&all);
-        self.trace.note(self.time.now(), "accident", &[node as u64]);
+        self.trace.record(self.time.now(), "accident", &[node as u64]);
         say!(self, "{node}: {event:?}");
         match event {
-            SimEvent::Crash => self.turn_off(node),
-            SimEvent::Cut => {
-                self.nodes[node].is_cut = true;
-                self.miss(node);
+            SimEvent::Crash => self.power_off(node),
+            SimEvent::Partition => {
+                self.nodes[node].is_partitioned = true;
+                self.start_failure_timeout(node);
                 let after = self.random.time(ms(10), ms(3000));
                 self.time.after(after, SimEvent::Heal(node));
                 for other in (0..self.nodes.len()).filter(|other| *other != node).collect::<Vec<_>>() {
@@ -362,7 +369,7 @@ impl World {
             }
             SimEvent::Pause => {
                 self.nodes[node].is_paused = true;
-                self.miss(node);
+                self.start_failure_timeout(node);
                 let after = self.random.time(ms(10), ms(2000));
                 self.time.after(after, SimEvent::Resume(node, self.nodes[node].incarnation));
             }
@@ -375,17 +382,17 @@ impl World {
                     self.unlock(node, token, plinth_ha_dlm::Flags::FORCEUNLOCK);
                 }
                 self.nodes[node].is_leaving = true;
-                self.call(node, |machine, now| machine.retire(now));
+                self.with_lockspace(node, |machine, now| machine.retire(now));
             }
         }
     }
 
-    pub fn turn_off(&mut self, node: usize) {
+    pub fn power_off(&mut self, node: usize) {
         say!(self, "{node} is off");
-        self.nodes[node].machine = None;
+        self.nodes[node].lockspace = None;
         self.nodes[node].is_paused = false;
-        self.cut_off(node);
-        self.miss(node);
+        self.close_connections(node);
+        self.start_failure_timeout(node);
         let after = self.random.time(ms(10), ms(3000));
         self.time.after(after, SimEvent::Start(node));
     }
@@ -393,14 +400,14 @@ impl World {
     fn start(&mut self, node: usize) {
         let n = &mut self.nodes[node];
         n.incarnation += 1;
-        (n.lease, n.back, n.is_leaving) = (Mono::ZERO, self.time.now(), false);
-        n.machine = Some(Lockspace::new(LockspaceConfig { me: id(node), id: 1, tail: 0 }));
+        (n.lease, n.reconnected_at, n.is_leaving) = (Mono::ZERO, self.time.now(), false);
+        n.lockspace = Some(Lockspace::new(LockspaceConfig { me: id(node), id: 1, tail: 0 }));
         let incarnation = n.incarnation;
         say!(self, "{node} starts as incarnation {incarnation}");
         self.time.after(ms(1), SimEvent::Join(node, incarnation));
         for process in 0..self.plan.processes {
             let after = self.random.time(ms(10), ms(30));
-            self.time.after(after, SimEvent::User(node, process, incarnation));
+            self.time.after(after, SimEvent::ProcessStep(node, process, incarnation));
         }
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             self.time.after(us(500), SimEvent::Connect(node, other));
@@ -410,77 +417,84 @@ impl World {
     /// Checks that all members agree and that no recovery is in progress.
     fn check_members(&self) {
         self.check_masters();
-        for (n, machine) in self.machines() {
+        for (n, machine) in self.lockspaces() {
             let change = machine.change();
             let over = change.sequence.0 == change.sequence.1 && change.fencing.is_empty();
-            Invariant::Recovered.demand(over && change.members.len() == self.nodes.len(), || {
-                format!("{n}: {change:?}, {:?}", machine.why(self.time.now(), &crate::users::name(0)))
+            Invariant::Recovered.check(over && change.members.len() == self.nodes.len(), || {
+                format!(
+                    "{n}: {change:?}, {:?}",
+                    machine.contention_report(self.time.now(), &crate::users::name(0))
+                )
             });
         }
     }
 
     fn check_masters(&self) {
         let mut masters: BTreeMap<(u64, usize), _> = BTreeMap::new();
-        for (_, machine) in self.machines() {
+        for (_, machine) in self.lockspaces() {
             for resource in 0..self.plan.resources as usize {
                 let master = machine.master(&crate::users::name(resource));
                 let known = *masters.entry((machine.epoch(), resource)).or_insert(master);
-                Invariant::OneMaster.demand(known == master, || format!("{resource}: {known} and {master}"));
+                Invariant::OneMaster.check(known == master, || format!("{resource}: {known} and {master}"));
             }
         }
         let epochs = masters.keys().map(|(epoch, _)| *epoch).collect::<std::collections::BTreeSet<_>>();
         Invariant::OneMaster
-            .demand(epochs.len() == 1, || format!("the members are in different epochs: {epochs:?}"));
+            .check(epochs.len() == 1, || format!("the members are in different epochs: {epochs:?}"));
     }
 
-    fn machines(&self) -> impl Iterator<Item = (usize, &Lockspace)> {
-        self.nodes.iter().enumerate().filter_map(|(n, node)| Some((n, node.machine.as_ref()?)))
+    fn lockspaces(&self) -> impl Iterator<Item = (usize, &Lockspace)> {
+        self.nodes.iter().enumerate().filter_map(|(n, node)| Some((n, node.lockspace.as_ref()?)))
     }
 
     /// Checks that the master and the holder agree on the state of each lock.
     fn check_copies(&self) {
         let now = self.time.now();
         let mut copies: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (n, machine) in self.machines() {
+        for (n, machine) in self.lockspaces() {
             for (name, lock) in machine.dump(now) {
                 let is_master = machine.master(name.as_bytes()) == id(n);
-                Invariant::Agree
-                    .demand(is_master || lock.node == id(n), || format!("{n} has {name} {lock:?}"));
+                Invariant::ConsistentCopies
+                    .check(is_master || lock.node == id(n), || format!("{n} has {name} {lock:?}"));
                 let key = (name.to_string(), lock.node, lock.lock);
-                copies.entry(key).or_default().push((is_master, lock.mode, lock.wanted));
+                copies.entry(key).or_default().push((is_master, lock.mode, lock.requested));
             }
         }
         for ((name, node, lock), copies) in copies {
             let own_master = copies.len() == 1
                 && copies[0].0
-                && self.machines().any(|(n, m)| id(n) == node && m.master(name.as_bytes()) == node);
+                && self.lockspaces().any(|(n, m)| id(n) == node && m.master(name.as_bytes()) == node);
             let same = copies.len() == 2 && (copies[0].1, copies[0].2) == (copies[1].1, copies[1].2);
-            Invariant::Agree.demand(own_master || same, || format!("{name} {node} {lock}: {copies:?}"));
+            Invariant::ConsistentCopies
+                .check(own_master || same, || format!("{name} {node} {lock}: {copies:?}"));
         }
     }
 
     /// Checks that no request is still waiting after users have released their locks.
     fn check_rest(&self) {
-        let Some((token, own)) = self.users.locks.iter().find(|(_, o)| o.under.is_some()) else { return };
-        let Some(under) = own.under else { return };
+        let Some((token, own)) = self.users.locks.iter().find(|(_, o)| o.in_flight.is_some()) else { return };
+        let Some(under) = own.in_flight else { return };
         let middle =
-            under.ask == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
+            under.kind == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
         let holders: Vec<_> = self.users.locks.values().filter(|o| o.resource == own.resource).collect();
-        let is_unnotified = holders.iter().any(|o| o.under.is_none() && !o.told);
+        let is_unnotified = holders.iter().any(|o| o.in_flight.is_none() && !o.is_notified);
         let check = if self.plan.deadlocks {
             Invariant::Deadlock
         } else if middle {
             Invariant::Middle
         } else if is_unnotified {
-            Invariant::Told
+            Invariant::BlockerNotified
         } else {
-            Invariant::AtRest
+            Invariant::Progress
         };
         let explain = |(n, machine): (usize, &Lockspace)| {
-            format!("{n}: {:?}", machine.why(self.time.now(), &crate::users::name(own.resource)))
+            format!(
+                "{n}: {:?}",
+                machine.contention_report(self.time.now(), &crate::users::name(own.resource))
+            )
         };
-        check.demand(false, || {
-            let all: Vec<String> = self.machines().map(explain).collect();
+        check.check(false, || {
+            let all: Vec<String> = self.lockspaces().map(explain).collect();
             format!(
                 "{token} is still waiting: {own:?}; the resource's locks are {holders:?}\n{}",
                 all.join("\n")

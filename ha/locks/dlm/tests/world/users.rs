@@ -23,7 +23,7 @@ pub enum RequestKind {
 
 #[derive(Clone, Copy, Debug)]
 pub struct InFlightRequest {
-    pub ask: RequestKind,
+    pub kind: RequestKind,
     pub mode: Mode,
     pub flags: Flags,
     pub since: Mono,
@@ -42,11 +42,11 @@ pub struct UserLock {
     pub resource: usize,
     pub id: Option<LockId>,
     pub held: Option<Mode>,
-    pub under: Option<InFlightRequest>,
+    pub in_flight: Option<InFlightRequest>,
     /// The process has received a blocking notification for this lock.
-    pub told: bool,
+    pub is_notified: bool,
     /// The process keeps the lock until it receives a blocking notification.
-    keeps: bool,
+    holds_until_notified: bool,
     /// When the process requested the mode that it holds.
     since: Mono,
 }
@@ -76,7 +76,7 @@ pub struct Users {
     next: u64,
     values: BTreeMap<usize, ValueHistory>,
     /// The tokens of outstanding requests of processes that have exited.
-    left: BTreeSet<u64>,
+    abandoned_tokens: BTreeSet<u64>,
     /// Past requests and locks, each with the time at which it ended.
     ended: Vec<(Mono, UserLock)>,
     pub request_count: u32,
@@ -95,13 +95,13 @@ pub fn is_middle_conversion(held: Option<Mode>, wanted: Mode, flags: Flags) -> b
 
 impl UserLock {
     /// Returns the mode that the process may rely on.
-    fn relies_on(&self) -> Option<Mode> {
+    fn usable_mode(&self) -> Option<Mode> {
         let held = self.held?;
-        match self.under {
+        match self.in_flight {
             None => Some(held),
-            Some(InFlightRequest { ask: RequestKind::Unlock, .. }) => None,
+            Some(InFlightRequest { kind: RequestKind::Unlock, .. }) => None,
             Some(InFlightRequest { flags, .. }) if flags.has(Flags::CONVDEADLK) => Some(Mode::Nl),
-            Some(InFlightRequest { mode, .. }) if held.gives_up(mode) => Some(mode),
+            Some(InFlightRequest { mode, .. }) if held.is_down_conversion(mode) => Some(mode),
             Some(InFlightRequest { mode, flags, .. }) if is_middle_conversion(Some(held), mode, flags) => {
                 Some(Mode::Cr)
             }
@@ -116,23 +116,23 @@ pub fn name(resource: usize) -> Vec<u8> {
 
 impl Users {
     /// Drops the locks of an incarnation that can no longer act.
-    pub fn void(&mut self, now: Mono, node: usize, incarnation: u64) {
+    pub fn drop_locks_of(&mut self, now: Mono, node: usize, incarnation: u64) {
         let is_over = |own: &UserLock| own.node == node && own.incarnation <= incarnation;
         self.ended.extend(self.locks.values().filter(|own| is_over(own)).map(|own| (now, own.clone())));
         self.locks.retain(|_, own| !is_over(own));
-        self.lose_writes(node, incarnation);
-        self.look_for_free(now);
+        self.mark_writes_in_doubt(node, incarnation);
+        self.track_idle_resources(now);
     }
 
     /// Marks an incarnation's unacknowledged writes as in doubt.
-    fn lose_writes(&mut self, node: usize, incarnation: u64) {
+    fn mark_writes_in_doubt(&mut self, node: usize, incarnation: u64) {
         let open = self.values.values_mut().flat_map(|written| written.open.values_mut());
         open.filter(|by| by.0 == node && by.1 <= incarnation).for_each(|by| *by = NO_WRITER);
     }
 
-    fn look_for_free(&mut self, now: Mono) {
+    fn track_idle_resources(&mut self, now: Mono) {
         for (resource, written) in &mut self.values {
-            let has = |own: &UserLock| own.resource == *resource && own.relies_on().is_some();
+            let has = |own: &UserLock| own.resource == *resource && own.usable_mode().is_some();
             if self.locks.values().any(has) {
                 written.free = None;
             } else if now.since(*written.free.get_or_insert(now)) >= IDLE_RESOURCE_TTL {
@@ -142,7 +142,7 @@ impl Users {
     }
 
     /// Allows all values to be lost, because no node that knew them remains.
-    pub fn forget_values(&mut self) {
+    pub fn allow_value_loss(&mut self) {
         self.values.values_mut().for_each(|written| written.freed = written.last);
     }
 
@@ -157,20 +157,20 @@ impl World {
     pub fn step_process(&mut self, node: usize, process: usize, incarnation: u64) {
         let n = &self.nodes[node];
         let is_over = self.phase == Phase::Drain && self.users.locks.is_empty();
-        if n.incarnation != incarnation || n.machine.is_none() || is_over {
+        if n.incarnation != incarnation || n.lockspace.is_none() || is_over {
             return;
         }
         let most = if self.plan.deadlocks { 60_000 } else { 25_000 };
         let after = self.random.time(us(200), us(most));
-        self.time.after(after, SimEvent::User(node, process, incarnation));
-        if n.is_paused || n.is_leaving || matches!(self.phase, Phase::Begin | Phase::Still) {
+        self.time.after(after, SimEvent::ProcessStep(node, process, incarnation));
+        if n.is_paused || n.is_leaving || matches!(self.phase, Phase::Startup | Phase::Idle) {
             return;
         }
         let own = |(_, own): &(&u64, &UserLock)| {
             (own.node, own.incarnation, own.process) == (node, incarnation, process)
         };
         let all: Vec<u64> = self.users.locks.iter().filter(own).map(|(token, _)| *token).collect();
-        let busy = all.iter().copied().find(|token| self.users.locks[token].under.is_some());
+        let busy = all.iter().copied().find(|token| self.users.locks[token].in_flight.is_some());
         if let Some(token) = busy {
             if self.plan.cancels && self.phase == Phase::Busy && self.random.one_in(50) {
                 return self.exit(node, process);
@@ -189,7 +189,9 @@ impl World {
         if self.plan.cancels && self.random.one_in(50) {
             return self.exit(node, process);
         }
-        let may = |token: &u64| !self.users.locks[token].keeps || self.users.locks[token].told;
+        let may = |token: &u64| {
+            !self.users.locks[token].holds_until_notified || self.users.locks[token].is_notified
+        };
         let free: Vec<u64> = all.iter().copied().filter(may).collect();
         match self.random.below(10) {
             _ if all.is_empty() => self.lock(node, process),
@@ -216,26 +218,26 @@ impl World {
         for token in all.collect::<Vec<_>>() {
             let Some(own) = self.users.locks.remove(&token) else { continue };
             self.users.ended.push((self.time.now(), own.clone()));
-            let Some(under) = own.under else { continue };
-            self.users.left.insert(token);
+            let Some(under) = own.in_flight else { continue };
+            self.users.abandoned_tokens.insert(token);
             let open = &mut self.users.values.entry(own.resource).or_default().open;
             open.entry(under.writes.unwrap_or_default()).and_modify(|by| *by = NO_WRITER);
         }
-        self.call(node, |machine, now| machine.exit(now, process as u32 + 1));
-        self.users.look_for_free(self.time.now());
+        self.with_lockspace(node, |machine, now| machine.exit(now, process as u32 + 1));
+        self.users.track_idle_resources(self.time.now());
     }
 
     /// Occasionally cancels a waiting request or force-unlocks its lock.
     fn abandon_stalled_request(&mut self, node: usize, token: u64) {
         let own = &self.users.locks[&token];
-        let (Some(under), Some(id)) = (own.under, own.id) else { return };
-        if !self.plan.cancels || under.ask == RequestKind::Unlock || self.phase != Phase::Busy {
+        let (Some(under), Some(id)) = (own.in_flight, own.id) else { return };
+        if !self.plan.cancels || under.kind == RequestKind::Unlock || self.phase != Phase::Busy {
             return;
         }
         match self.random.below(12) {
             0 => {
                 say!(self, "{node} cancels {token}");
-                self.call(node, |machine, now| {
+                self.with_lockspace(node, |machine, now| {
                     let _ = machine.cancel(now, id);
                 });
             }
@@ -244,7 +246,7 @@ impl World {
         }
     }
 
-    fn draw_mode(&mut self) -> Mode {
+    fn random_mode(&mut self) -> Mode {
         let all: &[Mode] = match self.plan.modes {
             Modes::Any => &[Mode::Nl, Mode::Cr, Mode::Cw, Mode::Pr, Mode::Pr, Mode::Pw, Mode::Ex],
             Modes::Middle => &[Mode::Pr, Mode::Cw, Mode::Pr, Mode::Cw, Mode::Nl],
@@ -259,10 +261,10 @@ impl World {
         if self.users.locks.values().any(held) {
             return;
         }
-        let mode = self.draw_mode();
+        let mode = self.random_mode();
         let mut flags = Flags::VALBLK;
         match self.random.below(12) {
-            _ if self.plan.is_plain() => {}
+            _ if self.plan.uses_no_flags() => {}
             0 | 1 => flags = flags | Flags::NOQUEUE,
             2 => flags = flags | Flags::NOQUEUE | Flags::NOQUEUEBAST,
             3 => flags = flags | Flags::NOORDER,
@@ -273,7 +275,7 @@ impl World {
             _ => {}
         }
         let token = self.users.token();
-        let under = self.under(resource, RequestKind::New, mode, flags, None);
+        let under = self.new_request(resource, RequestKind::New, mode, flags, None);
         let keeps = self.random.one_in(2);
         let incarnation = self.nodes[node].incarnation;
         let (id, held, told) = (None, None, false);
@@ -284,9 +286,9 @@ impl World {
             resource,
             id,
             held,
-            under,
-            told,
-            keeps,
+            in_flight: under,
+            is_notified: told,
+            holds_until_notified: keeps,
             since: self.time.now(),
         };
         say!(self, "{node}.{process} requests {mode:?} on {resource}: {token} {flags:?}");
@@ -296,11 +298,11 @@ impl World {
         let pid = process as u32 + 1;
         let request = LockRequest { name: &name, mode, flags, pid, token };
         let mut reply = Err(LockRefusal::NoMember);
-        self.call(node, |machine, now| reply = machine.lock(now, &request));
-        self.take_reply(node, token, reply);
+        self.with_lockspace(node, |machine, now| reply = machine.lock(now, &request));
+        self.handle_reply(node, token, reply);
     }
 
-    fn under(
+    fn new_request(
         &mut self,
         resource: usize,
         ask: RequestKind,
@@ -309,13 +311,13 @@ impl World {
         writes: Option<u64>,
     ) -> Option<InFlightRequest> {
         let committed = self.users.values.entry(resource).or_default().committed;
-        Some(InFlightRequest { ask, mode, flags, since: self.time.now(), writes, committed })
+        Some(InFlightRequest { kind: ask, mode, flags, since: self.time.now(), writes, committed })
     }
 
     /// Allocates the next value, if this change of mode may write the value block.
     fn write(&mut self, node: usize, resource: usize, held: Option<Mode>, to: Option<Mode>) -> Option<u64> {
         let held = held.filter(|mode| mode.writes())?;
-        if to.is_some_and(|to| !held.gives_up(to)) {
+        if to.is_some_and(|to| !held.is_down_conversion(to)) {
             return None;
         }
         let incarnation = self.nodes[node].incarnation;
@@ -327,11 +329,11 @@ impl World {
 
     fn convert(&mut self, node: usize, token: u64) {
         let Some(mut own) = self.users.locks.remove(&token) else { return };
-        let (mode, held) = (self.draw_mode(), own.held);
+        let (mode, held) = (self.random_mode(), own.held);
         let mut flags = Flags::VALBLK;
-        let gives_up = held.is_some_and(|held| held.gives_up(mode));
+        let gives_up = held.is_some_and(|held| held.is_down_conversion(mode));
         match self.random.below(10) {
-            _ if self.plan.is_plain() || gives_up => {}
+            _ if self.plan.uses_no_flags() || gives_up => {}
             0 | 1 => flags = flags | Flags::NOQUEUE,
             2..5 => flags = flags | Flags::CONVDEADLK,
             5 => flags = flags | Flags::QUECVT,
@@ -340,26 +342,26 @@ impl World {
             _ => {}
         }
         let writes = self.write(node, own.resource, held, Some(mode));
-        own.under = self.under(own.resource, RequestKind::Convert, mode, flags, writes);
-        own.told = false;
+        own.in_flight = self.new_request(own.resource, RequestKind::Convert, mode, flags, writes);
+        own.is_notified = false;
         let (id, token) = (own.id.unwrap(), self.users.token());
         say!(self, "{node} converts {held:?} of {} to {mode:?}: {token} {flags:?} {writes:?}", own.resource);
         self.users.locks.insert(token, own);
         self.users.request_count += 1;
         let value = writes.map(bytes);
         let mut reply = Err(LockRefusal::NoMember);
-        self.call(node, |m, now| reply = m.convert(now, id, (mode, flags), token, value.as_ref()));
-        self.take_reply(node, token, reply);
+        self.with_lockspace(node, |m, now| reply = m.convert(now, id, (mode, flags), token, value.as_ref()));
+        self.handle_reply(node, token, reply);
     }
 
     pub fn unlock(&mut self, node: usize, token: u64, force: Flags) {
         let Some(own) = self.users.locks.get(&token).cloned() else { return };
-        let (Some(id), is_busy) = (own.id, own.under.is_some()) else { return };
-        if own.under.is_some_and(|under| under.ask == RequestKind::Unlock) {
+        let (Some(id), is_busy) = (own.id, own.in_flight.is_some()) else { return };
+        if own.in_flight.is_some_and(|under| under.kind == RequestKind::Unlock) {
             return;
         }
         let writes = if is_busy { None } else { self.write(node, own.resource, own.held, None) };
-        let under = self.under(own.resource, RequestKind::Unlock, Mode::Nl, force, writes);
+        let under = self.new_request(own.resource, RequestKind::Unlock, Mode::Nl, force, writes);
         let next = self.users.token();
         say!(self, "{node} releases {}: {next} {force:?} {writes:?}", own.resource);
         let value = writes.map(bytes);
@@ -368,47 +370,49 @@ impl World {
             self.users.locks.remove(&token);
         }
         // A forced unlock first ends the pending request, whose completion is still reported.
-        self.users.locks.insert(next, UserLock { under, ..own });
+        self.users.locks.insert(next, UserLock { in_flight: under, ..own });
         let mut reply = Err(LockRefusal::NoMember);
-        self.call(node, |machine, now| reply = machine.unlock(now, id, flags, next, value.as_ref()));
-        self.take_reply(node, next, reply);
+        self.with_lockspace(node, |machine, now| {
+            reply = machine.unlock(now, id, flags, next, value.as_ref())
+        });
+        self.handle_reply(node, next, reply);
     }
 
-    fn take_reply(&mut self, node: usize, token: u64, reply: Result<LockReply, LockRefusal>) {
+    fn handle_reply(&mut self, node: usize, token: u64, reply: Result<LockReply, LockRefusal>) {
         match reply {
             Ok(LockReply::Done(done)) => {
                 let acts = self.time.now() < self.nodes[node].lease;
                 let rises = self.users.locks.get(&token).is_some_and(|own| {
-                    let wanted = own.under.map(|u| u.mode);
-                    own.held.is_none_or(|held| wanted.is_some_and(|wanted| !held.gives_up(wanted)))
+                    let wanted = own.in_flight.map(|u| u.mode);
+                    own.held.is_none_or(|held| wanted.is_some_and(|wanted| !held.is_down_conversion(wanted)))
                 });
-                Invariant::Quorum.demand(acts || !rises || done.status != LockStatus::Granted, || {
+                Invariant::Quorum.check(acts || !rises || done.status != LockStatus::Granted, || {
                     format!("{node} grants {token} without a valid lease")
                 });
                 self.done(node, &done);
             }
-            Ok(LockReply::Waits(id)) => {
+            Ok(LockReply::Pending(id)) => {
                 if let Some(own) = self.users.locks.get_mut(&token) {
                     own.id = Some(id);
                 }
             }
             Err(refusal) => self.refused(token, refusal),
         }
-        self.users.look_for_free(self.time.now());
+        self.users.track_idle_resources(self.time.now());
     }
 
     /// Handles a request that was rejected without being started.
     fn refused(&mut self, token: u64, refusal: LockRefusal) {
         say!(self, "{token}: {refusal}");
         let Some(mut own) = self.users.locks.remove(&token) else { return };
-        let forced = own.under.is_some_and(|under| under.flags.has(Flags::FORCEUNLOCK));
+        let forced = own.in_flight.is_some_and(|under| under.flags.has(Flags::FORCEUNLOCK));
         let fair = matches!(refusal, LockRefusal::NoMember | LockRefusal::NoQuorum)
             || refusal == LockRefusal::Busy && forced;
-        Invariant::Once.demand(fair, || format!("{token} is refused: {refusal}"));
+        Invariant::ExactlyOnce.check(fair, || format!("{token} is refused: {refusal}"));
         if refusal == LockRefusal::Busy {
             return;
         }
-        if let Some(number) = own.under.take().and_then(|under| under.writes) {
+        if let Some(number) = own.in_flight.take().and_then(|under| under.writes) {
             self.users.values.entry(own.resource).or_default().open.remove(&number);
         }
         if own.held.is_some() {
@@ -420,40 +424,40 @@ impl World {
         match event {
             LockEvent::Done(done) => {
                 self.done(node, done);
-                if self.does(Mutation::AnswerTwice) {
+                if self.does(Mutation::DuplicateCompletion) {
                     self.done(node, done);
                 }
             }
-            LockEvent::Blocks { lock, mode, .. } => self.told(node, *lock, *mode),
+            LockEvent::Blocks { lock, mode, .. } => self.handle_blocking_notice(node, *lock, *mode),
             LockEvent::Lost { .. } => {
                 let incarnation = self.nodes[node].incarnation;
                 self.nodes[node].is_leaving = false;
                 self.users.locks.retain(|_, own| (own.node, own.incarnation) != (node, incarnation));
-                self.users.lose_writes(node, incarnation);
+                self.users.mark_writes_in_doubt(node, incarnation);
             }
             _ => {}
         }
-        self.users.look_for_free(self.time.now());
+        self.users.track_idle_resources(self.time.now());
     }
 
-    fn told(&mut self, node: usize, lock: LockId, mode: Mode) {
+    fn handle_blocking_notice(&mut self, node: usize, lock: LockId, mode: Mode) {
         let incarnation = self.nodes[node].incarnation;
         self.users.notified_at.insert((node, incarnation, lock), self.time.now());
         let is_match =
             |own: &&mut UserLock| (own.node, own.incarnation, own.id) == (node, incarnation, Some(lock));
         let Some(own) = self.users.locks.values_mut().find(is_match) else { return };
-        own.told = true;
+        own.is_notified = true;
         say!(self, "{node} blocks a request for {mode:?}");
-        let after = self.plan.keeps.max(us(100));
+        let after = self.plan.release_delay.max(us(100));
         self.time.after(after, SimEvent::Release(node, incarnation, lock));
     }
 
     /// Releases a lock after a blocking notification, even though the process may be waiting for another lock.
     pub fn release_blocking_lock(&mut self, node: usize, incarnation: u64, lock: LockId) {
-        if self.nodes[node].incarnation != incarnation || self.nodes[node].machine.is_none() {
+        if self.nodes[node].incarnation != incarnation || self.nodes[node].lockspace.is_none() {
             return;
         }
-        if self.nodes[node].is_paused || self.phase == Phase::Still {
+        if self.nodes[node].is_paused || self.phase == Phase::Idle {
             self.time.after(ms(20), SimEvent::Release(node, incarnation, lock));
             return;
         }
@@ -463,31 +467,32 @@ impl World {
         let Some((&token, own)) = self.users.locks.iter().find(is_match) else { return };
         let process = own.process;
         let waits = |own: &UserLock| {
-            (own.node, own.incarnation, own.process) == (node, incarnation, process) && own.under.is_some()
+            (own.node, own.incarnation, own.process) == (node, incarnation, process)
+                && own.in_flight.is_some()
         };
         let is_stuck = self.plan.deadlocks && self.users.locks.values().any(waits);
-        if own.under.is_some() || is_stuck {
+        if own.in_flight.is_some() || is_stuck {
             self.time.after(ms(5), SimEvent::Release(node, incarnation, lock));
-        } else if own.told {
+        } else if own.is_notified {
             self.unlock(node, token, Flags::NONE);
         }
     }
 
     fn done(&mut self, node: usize, done: &Completion) {
         let token = done.token;
-        if token == 0 || self.users.left.remove(&token) {
+        if token == 0 || self.users.abandoned_tokens.remove(&token) {
             return;
         }
         let Some(mut own) = self.users.locks.remove(&token) else {
             panic!("Once: {node} got a second completion for {token}: {done:?}")
         };
-        let Some(under) = own.under.take() else {
+        let Some(under) = own.in_flight.take() else {
             panic!("Once: {node} got a completion for {token} without a request: {done:?}")
         };
         say!(self, "{node}: {token} is {:?}, {:?}", done.status, done.mode);
-        self.trace.note(self.time.now(), "done", &[node as u64, token, done.status as u64]);
+        self.trace.record(self.time.now(), "done", &[node as u64, token, done.status as u64]);
         self.check_time(node, token, &under);
-        let ended = match (under.ask, done.status) {
+        let ended = match (under.kind, done.status) {
             (_, LockStatus::Lost) => return,
             (RequestKind::Unlock, status) => status == LockStatus::Unlocked && done.mode.is_none(),
             (_, LockStatus::Granted) => {
@@ -500,14 +505,14 @@ impl World {
             }
         };
         let is_pr_or_cw =
-            under.ask == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
-        let check = if is_pr_or_cw { Invariant::Middle } else { Invariant::Once };
-        check.demand(ended, || format!("{own:?} requested {under:?}, and got {done:?}"));
+            under.kind == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
+        let check = if is_pr_or_cw { Invariant::Middle } else { Invariant::ExactlyOnce };
+        check.check(ended, || format!("{own:?} requested {under:?}, and got {done:?}"));
         if done.status == LockStatus::Deadlock {
             self.check_deadlock(token, &own, &under);
         }
         if self.plan.cancels || !self.plan.is_steady_state() {
-            self.users.ended.push((self.time.now(), UserLock { under: Some(under), ..own.clone() }));
+            self.users.ended.push((self.time.now(), UserLock { in_flight: Some(under), ..own.clone() }));
         }
         let written = self.users.values.entry(own.resource).or_default();
         if let Some(number) = under.writes {
@@ -539,7 +544,7 @@ impl World {
         for resource in 0..self.plan.resources as usize {
             let all = || self.users.locks.iter().filter(|(_, own)| own.resource == resource);
             let waits: Vec<(&u64, Mode)> =
-                all().filter_map(|(token, own)| Some((token, own.under?.mode))).collect();
+                all().filter_map(|(token, own)| Some((token, own.in_flight?.mode))).collect();
             let is_blocking = |(token, own): &(&u64, &UserLock)| {
                 let blocks = |held: Mode| {
                     waits.iter().any(|(other, wanted)| other != token && !held.is_compatible(*wanted))
@@ -547,13 +552,13 @@ impl World {
                 own.held.is_some_and(blocks)
             };
             let holders: Vec<&UserLock> = all().filter(is_blocking).map(|(_, own)| own).collect();
-            Invariant::AtRest.demand(waits.is_empty() || !holders.is_empty(), || {
+            Invariant::Progress.check(waits.is_empty() || !holders.is_empty(), || {
                 format!("{waits:?} are waiting, but no holder blocks them")
             });
-            for own in holders.into_iter().filter(|own| own.relies_on() == own.held) {
+            for own in holders.into_iter().filter(|own| own.usable_mode() == own.held) {
                 let notified_at =
                     own.id.and_then(|id| self.users.notified_at.get(&(own.node, own.incarnation, id)));
-                Invariant::Told.demand(notified_at.is_some_and(|at| *at >= own.since), || {
+                Invariant::BlockerNotified.check(notified_at.is_some_and(|at| *at >= own.since), || {
                     format!("{own:?} blocks {waits:?}, but was not notified")
                 });
             }
@@ -562,30 +567,33 @@ impl World {
 
     /// Checks that no other lock is incompatible with this one.
     fn check_others(&self, token: u64, own: &UserLock) {
-        let Some(mode) = own.relies_on() else { return };
+        let Some(mode) = own.usable_mode() else { return };
         for (other, their) in &self.users.locks {
-            let Some(theirs) = their.relies_on().filter(|_| their.resource == own.resource) else { continue };
+            let Some(theirs) = their.usable_mode().filter(|_| their.resource == own.resource) else {
+                continue;
+            };
             if mode.is_compatible(theirs) {
                 continue;
             }
             let node = &self.nodes[their.node];
-            let is_lost =
-                node.incarnation != their.incarnation || self.is_away(their.node) || node.machine.is_none();
+            let is_lost = node.incarnation != their.incarnation
+                || self.is_unreachable(their.node)
+                || node.lockspace.is_none();
             let check = if is_lost { Invariant::Fenced } else { Invariant::Exclusive };
-            check.demand(false, || format!("{token} {own:?} conflicts with {other} {their:?}"));
+            check.check(false, || format!("{token} {own:?} conflicts with {other} {their:?}"));
         }
     }
 
     fn check_value(&self, own: &UserLock, under: &InFlightRequest, done: &Completion) {
-        let (Some(value), false) = (done.value, done.is_value_lost) else { return };
+        let (Some(value), false) = (done.value, done.is_value_invalid) else { return };
         let written = &self.users.values[&own.resource];
         let read = u64::from_le_bytes(value[..8].try_into().unwrap());
         let is_gone = |by: &(usize, u64)| {
             let (node, incarnation) = by;
             *by == NO_WRITER
                 || self.nodes[*node].incarnation != *incarnation
-                || self.nodes[*node].machine.is_none()
-                || self.is_away(*node)
+                || self.nodes[*node].lockspace.is_none()
+                || self.is_unreachable(*node)
         };
         // Expect the latest value, ignoring writes whose writers failed before completion.
         let mut least = written.last;
@@ -596,7 +604,7 @@ impl World {
             least = least.min(under.committed);
         }
         let is_valid = (least..=written.last).contains(&read) || read == 0 && least <= written.freed;
-        Invariant::Value.demand(is_valid, || {
+        Invariant::Value.check(is_valid, || {
             format!(
                 "{own:?} reads {read}, but the last write was {} and the last durable one {least}; values up to {} may have been dropped",
                 written.last, written.freed
@@ -609,17 +617,17 @@ impl World {
         if self.plan.modes != Modes::Exclusive
             || self.plan.deadlocks
             || !self.plan.is_steady_state()
-            || under.ask != RequestKind::New
+            || under.kind != RequestKind::New
         {
             return;
         }
         let waits = |o: &UserLock| {
-            let earlier = |u: InFlightRequest| u.ask == RequestKind::New && u.since + ms(100) < under.since;
-            o.resource == own.resource && o.under.is_some_and(earlier)
+            let earlier = |u: InFlightRequest| u.kind == RequestKind::New && u.since + ms(100) < under.since;
+            o.resource == own.resource && o.in_flight.is_some_and(earlier)
         };
         let first = self.users.locks.iter().find(|(_, o)| waits(o));
         Invariant::InOrder
-            .demand(first.is_none(), || format!("{token} {own:?} {under:?} was granted before {first:?}"));
+            .check(first.is_none(), || format!("{token} {own:?} {under:?} was granted before {first:?}"));
     }
 
     fn check_time(&self, node: usize, token: u64, under: &InFlightRequest) {
@@ -627,14 +635,14 @@ impl World {
             return;
         }
         let most = if self.plan.is_steady_state() { ms(200) } else { Duration::from_secs(5) };
-        let took = self.time.now().since(under.since.max(self.nodes[node].back));
-        Invariant::NoWait.demand(took <= most, || format!("{token} of {node} took {took:?}: {under:?}"));
+        let took = self.time.now().since(under.since.max(self.nodes[node].reconnected_at));
+        Invariant::NoWait.check(took <= most, || format!("{token} of {node} took {took:?}: {under:?}"));
     }
 
     /// Checks that a deadlock victim was part of a cycle.
     fn check_deadlock(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
         let mut all = self.users.locks.clone();
-        all.insert(token, UserLock { under: Some(*under), ..own.clone() });
+        all.insert(token, UserLock { in_flight: Some(*under), ..own.clone() });
         // A member of the cycle may have canceled its request before the victim was notified.
         let late = self.users.ended.iter().filter(|(at, _)| *at >= under.since).map(|(_, own)| own.clone());
         all.extend((u64::MAX / 2..).zip(late));
@@ -642,12 +650,12 @@ impl World {
         let mut reached = vec![key(own)];
         let mut at = 0;
         while at < reached.len() {
-            let waiting = all.values().filter(|o| key(o) == reached[at] && o.under.is_some());
+            let waiting = all.values().filter(|o| key(o) == reached[at] && o.in_flight.is_some());
             let mut next = Vec::new();
             for waits in waiting {
-                let wanted = waits.under.map_or(Mode::Nl, |u| u.mode);
+                let wanted = waits.in_flight.map_or(Mode::Nl, |u| u.mode);
                 let blocks = |o: &&UserLock| {
-                    let queued = o.under.is_some_and(|u| u.ask != RequestKind::Unlock);
+                    let queued = o.in_flight.is_some_and(|u| u.kind != RequestKind::Unlock);
                     let held = o.held.is_some_and(|held| !held.is_compatible(wanted));
                     o.resource == waits.resource && (held || queued) && (key(o) != key(waits))
                 };
@@ -662,7 +670,7 @@ impl World {
             reached.extend(next);
             at += 1;
         }
-        Invariant::Deadlock.demand(false, || format!("{token} {own:?} {under:?} was not part of a deadlock"));
+        Invariant::Deadlock.check(false, || format!("{token} {own:?} {under:?} was not part of a deadlock"));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use lvs_model::Scheduling;
 
-use super::entries::{share, stamp};
+use super::entries::{load_contribution, stamp};
 use super::track::{ExitLabels, SERVER};
 use super::{CodeEmitter, MAIN_CONTEXT, run, run_with};
 use crate::asm::{Asm, Label, MemOperand, Operand, R0, R1, R2, R6, R7, R8, R9};
@@ -18,7 +18,7 @@ const ENTRY: MemOperand<Entry> = R7.to();
 /// The request buffer holds the index of the next request, the number of requests, and then the requests.
 pub(super) fn write(a: &mut Asm, emitters: [CodeEmitter<'_>; 2], request_buffer: &Map) {
     let (idle, reply) = (a.label(), a.label());
-    a.inside(R6, request_buffer, 0)
+    a.map_value_pointer(R6, request_buffer, 0)
         .set(R1, R6.u64(0))
         .jump_if(R1.ge(R6.u64(8)), idle)
         .jump_if(R1.ge(CONTROL_REQUESTS_MAX), idle);
@@ -28,7 +28,7 @@ pub(super) fn write(a: &mut Asm, emitters: [CodeEmitter<'_>; 2], request_buffer:
         |a| emitters[1].serve(a, reply),
         |a| emitters[0].serve(a, reply),
     );
-    a.place(reply).set(MAIN_CONTEXT.verdict(), R0).copy(R6.to(), MAIN_CONTEXT).place(idle).exit(0);
+    a.bind_label(reply).set(MAIN_CONTEXT.verdict(), R0).copy(R6.to(), MAIN_CONTEXT).bind_label(idle).exit(0);
 }
 
 impl CodeEmitter<'_> {
@@ -36,7 +36,7 @@ impl CodeEmitter<'_> {
     fn serve(self, a: &mut Asm, reply: Label) -> &mut Asm {
         let (flow, exits, retry) = (MAIN_CONTEXT.flow(), ExitLabels::new(a), a.label());
         let case = |a: &mut Asm, request: u8, body: &dyn Fn(&mut Asm) -> &mut Asm| {
-            a.when(MAIN_CONTEXT.request().is(request), |a| body(a).go(reply));
+            a.when(MAIN_CONTEXT.request().is(request), |a| body(a).goto(reply));
         };
         case(a, request::PACKET, &|a| {
             // The daemon's packets have already passed the firewall.
@@ -50,10 +50,11 @@ impl CodeEmitter<'_> {
             run_with(a, self.all.schedule, MAIN_CONTEXT, R7.to::<Plan>())
         });
         case(a, request::INSERT, &|a| {
-            run(stamp(a, flow, flow.entry()), self.own.tie, flow);
-            run(a, self.own.insert, flow).when(R0.is(verdict::DONE), |a| run(a, self.own.link, flow))
+            run(stamp(a, flow, flow.entry()), self.family_functions.tie, flow);
+            run(a, self.family_functions.insert, flow)
+                .when(R0.is(verdict::DONE), |a| run(a, self.family_functions.link, flow))
         });
-        case(a, request::REMOVE, &|a| run(a, self.own.end, flow));
+        case(a, request::REMOVE, &|a| run(a, self.family_functions.end, flow));
         self.look_up(a, flow.key(), R7, exits.pass)
             .set(R9, ENTRY.word())
             .jump_if(R9.le(word::DEAD), exits.pass);
@@ -65,11 +66,11 @@ impl CodeEmitter<'_> {
         });
         case(a, request::SWEEP, &|a| self.sweep(a, reply, retry));
         let verdicts =
-            [(exits.pass, verdict::PASS), (exits.drop, verdict::DROP), (exits.refuse, verdict::REFUSE)];
+            [(exits.pass, verdict::PASS), (exits.drop, verdict::DROP), (exits.reject, verdict::REJECT)];
         let repeated =
-            [(retry, verdict::AGAIN), (exits.expired, verdict::EXPIRED), (exits.replaced, verdict::REPLACED)];
+            [(retry, verdict::RETRY), (exits.expired, verdict::EXPIRED), (exits.replaced, verdict::REPLACED)];
         a.each(verdicts.into_iter().chain(repeated), |a, (label, verdict)| {
-            a.place(label).set(R0, verdict).go(reply)
+            a.bind_label(label).set(R0, verdict).goto(reply)
         })
     }
 
@@ -84,10 +85,13 @@ impl CodeEmitter<'_> {
     fn replace(self, a: &mut Asm, retry: Label) -> &mut Asm {
         let (flow, entry) = (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry());
         Self::exchange(a.jump_if(R9.not(MAIN_CONTEXT.scan().load()), retry), retry);
-        stamp(a, flow, ENTRY).when(flow.key().kind().lacks(kind::TEMPLATE), |a| {
-            share(a, R1, entry.word());
-            share(a, R2, R9).sub(R1, R2).atomic_add(SERVER.load(), R1).set(entry.serial(), ENTRY.serial());
-            run(a, self.own.tie, flow).set(ENTRY.serial(), entry.serial())
+        stamp(a, flow, ENTRY).when(flow.key().kind().has_no_bits(kind::TEMPLATE), |a| {
+            load_contribution(a, R1, entry.word());
+            load_contribution(a, R2, R9)
+                .sub(R1, R2)
+                .atomic_add(SERVER.load(), R1)
+                .set(entry.serial(), ENTRY.serial());
+            run(a, self.family_functions.tie, flow).set(ENTRY.serial(), entry.serial())
         });
         a.set(R0, verdict::DONE)
     }
@@ -96,15 +100,15 @@ impl CodeEmitter<'_> {
     /// directors' copies.
     fn sweep(self, a: &mut Asm, reply: Label, retry: Label) -> &mut Asm {
         let (flow, entry, key) =
-            (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry(), MAIN_CONTEXT.scan().part(0));
+            (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry(), MAIN_CONTEXT.scan().field_at(0));
         self.copy_entry(a, entry, ENTRY).set(entry.word(), R9);
         a.set(R1, R9).shr(R1, word::EXPIRY_AT).when(R1.le(flow.now()), |a| {
             a.block(|a, referenced| {
                 a.block(|a, expired| {
-                    a.jump_if(flow.key().kind().lacks(kind::TEMPLATE), expired);
+                    a.jump_if(flow.key().kind().has_no_bits(kind::TEMPLATE), expired);
                     self.users(a, key, entry.serial(), expired).jump_if(R1.u64(0).not(0), referenced)
                 });
-                run(a, self.own.end, flow).go(reply)
+                run(a, self.family_functions.end, flow).goto(reply)
             });
             a.set(R1, flow.now())
                 .add(R1, TEMPLATE_EXTENSION_MS)
@@ -119,7 +123,7 @@ impl CodeEmitter<'_> {
             .shr(R2, SYNC_TIME_SHIFT);
         a.all(&[R1.is(word::SHARED | word::PROLONGED), R2.ge(entry.next_sync_at())], |a| {
             Self::exchange(a.xor(entry.word(), word::PROLONGED), retry);
-            self.tell(stamp(a, flow, ENTRY), flow)
+            self.queue_sync_change(stamp(a, flow, ENTRY), flow)
         });
         a.set(R0, verdict::DONE)
     }

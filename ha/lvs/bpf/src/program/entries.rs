@@ -12,12 +12,12 @@ use crate::maps::key_bytes;
 /// Stack slots in a function, for map keys and values.
 pub(super) const KEY: MemOperand<Key> = STACK.at(-48);
 const VALUE: MemOperand<Entry> = STACK.at(-96);
-const REPLY: MemOperand<Reply> = VALUE.part(0);
+const REPLY: MemOperand<Reply> = VALUE.field_at(0);
 /// BPF_RB_NO_WAKEUP, because the daemon polls.
 const BPF_RB_NO_WAKEUP: u32 = 1;
 
 /// `to` = the amount that a connection with `word` adds to [`ServerRow::load`]. Clobbers R5.
-pub(super) fn share(a: &mut Asm, to: Reg, word: impl Operand) -> &mut Asm {
+pub(super) fn load_contribution(a: &mut Asm, to: Reg, word: impl Operand) -> &mut Asm {
     let active = FlowState::ALL.iter().filter(|(state, _)| lvs_table::is_active(*state));
     let active = active.fold(0u32, |all, (state, _)| all | 1 << *state as u32);
     a.set(R5, word).and(R5, word::STATE).set(to, active).shr(to, R5).and(to, 1).shl(to, 5);
@@ -42,7 +42,7 @@ fn update_overload(a: &mut Asm, server: MemOperand<ServerRow>) -> &mut Asm {
 
 impl CodeEmitter<'_> {
     /// Queues `flow` as a change, if it is synchronised to other directors.
-    pub(super) fn tell(self, a: &mut Asm, flow: MemOperand<Flow>) -> &mut Asm {
+    pub(super) fn queue_sync_change(self, a: &mut Asm, flow: MemOperand<Flow>) -> &mut Asm {
         a.set(R2, flow.entry().word()).and(R2, word::SHARED | word::ADOPTED);
         self.global_state(a, R1, GLOBAL_STATE.is_change_tracking_on()).all(
             &[R2.is(word::SHARED), R1.u64(0).not(0)],
@@ -61,15 +61,15 @@ impl CodeEmitter<'_> {
 
     /// Ends `flow` before it expires, here and on the other directors.
     pub(super) fn finish(self, a: &mut Asm, flow: MemOperand<Flow>) -> &mut Asm {
-        super::run(a, self.own.end, flow).when(R0.is(verdict::DONE), |a| {
+        super::run(a, self.family_functions.end, flow).when(R0.is(verdict::DONE), |a| {
             a.and(flow.entry().word(), (1 << word::EXPIRY_AT) - 1);
-            self.tell(a, flow).set(R0, verdict::DONE)
+            self.queue_sync_change(a, flow).set(R0, verdict::DONE)
         })
     }
 
     /// Sets `key` to the key of a template's reference count.
     fn build_refcount_key(self, a: &mut Asm, key: MemOperand<Key>, serial: MemOperand<u32>) -> &mut Asm {
-        a.clear(key).set(key.ports().part::<u32>(0), serial).set(key.kind(), kind::USERS | self.kind())
+        a.clear(key).set(key.ports().field_at::<u32>(0), serial).set(key.kind(), kind::USERS | self.kind())
     }
 
     /// Points R1 at the reference count of the template with `serial`, or jumps to `missing` if there is no such template.
@@ -93,7 +93,7 @@ impl CodeEmitter<'_> {
         of: MemOperand<Key>,
         plan: MemOperand<Plan>,
     ) -> &mut Asm {
-        a.each(self.words(), |a, n| {
+        a.each(self.address_word_indexes(), |a, n| {
             a.set(R1, self.source(of).nth(n)).and(R1, plan.mask().nth(n)).set(self.source(to).nth(n), R1)
         });
         self.copy_address(a, self.destination(to), plan.name().address());
@@ -124,11 +124,16 @@ impl CodeEmitter<'_> {
 
     /// Stores [`VALUE`] under [`KEY`]. R0 receives 0 or a 32-bit error number.
     fn store(self, a: &mut Asm, flags: u32) -> &mut Asm {
-        self.flows(a).point(R2, KEY).point(R3, VALUE).set(R4, flags).call(BpfHelper::MapUpdate).set32(R0, R0)
+        self.load_flows_map(a)
+            .point(R2, KEY)
+            .point(R3, VALUE)
+            .set(R4, flags)
+            .call(BpfHelper::MapUpdate)
+            .set32(R0, R0)
     }
 
     fn delete(self, a: &mut Asm) -> &mut Asm {
-        self.flows(a).point(R2, KEY).call(BpfHelper::MapDelete)
+        self.load_flows_map(a).point(R2, KEY).call(BpfHelper::MapDelete)
     }
 
     /// Stores a reply record that points to [`FLOW`]. Sets R0 like [`Self::store`].
@@ -159,7 +164,7 @@ impl CodeEmitter<'_> {
         a.either(
             FLOW.key().kind().has(kind::TEMPLATE),
             |a| a.atomic_add(server.templates(), sign),
-            |a| share(a, R1, FLOW.entry().word()).mul(R1, sign).atomic_add(server.load(), R1),
+            |a| load_contribution(a, R1, FLOW.entry().word()).mul(R1, sign).atomic_add(server.load(), R1),
         );
         self.global_state(a, R1, GLOBAL_STATE.entries()).atomic_add(R1.u64(0), sign)
     }
@@ -178,32 +183,32 @@ impl CodeEmitter<'_> {
 
     pub(super) fn emit_entry_functions(self, a: &mut Asm) {
         let flow = [size_of::<Flow>()];
-        a.function("tie", self.own.tie, &flow, |a| self.tie(a));
-        a.function("insert", self.own.insert, &flow, |a| self.insert(a));
-        a.function("link", self.own.link, &flow, |a| self.link(a));
-        a.function("end", self.own.end, &flow, |a| self.end(a));
+        a.function("tie", self.family_functions.tie, &flow, |a| self.link_template(a));
+        a.function("insert", self.family_functions.insert, &flow, |a| self.insert(a));
+        a.function("link", self.family_functions.link, &flow, |a| self.link(a));
+        a.function("end", self.family_functions.end, &flow, |a| self.remove_entry(a));
         // Called if the connection could not be inserted. A sweep deletes the reply record that was reserved for it.
-        a.function("abandon", self.own.abandon, &flow, |a| {
+        a.function("abandon", self.family_functions.abandon, &flow, |a| {
             self.unlink(a, |a| a.set(R1.u64(0), word::DEAD)).exit(verdict::DONE)
         });
     }
 
     /// Makes a connection reference its client's template, if the template has the same server. The caller stores the serial.
-    fn tie(self, a: &mut Asm) -> &mut Asm {
+    fn link_template(self, a: &mut Asm) -> &mut Asm {
         let (server, plan, template): (MemOperand<ServerRow>, MemOperand<Plan>, MemOperand<Entry>) =
             (R8.to(), R7.to(), R9.to());
         let serial = FLOW.entry().serial();
         a.block(|a, done| {
             a.jump_if(FLOW.key().kind().has(kind::TEMPLATE), done);
-            a.block(|a, loose| self.users(a.jump_if(serial.is(0), loose), KEY, serial, loose).go(done));
+            a.block(|a, loose| self.users(a.jump_if(serial.is(0), loose), KEY, serial, loose).goto(done));
             self.server(a, FLOW.entry().word(), R8, done);
             self.service(a, server.service(), R9, R7, done)
-                .jump_if(plan.flags().lacks(plan::PERSISTENT), done);
+                .jump_if(plan.flags().has_no_bits(plan::PERSISTENT), done);
             self.template_key(a, KEY, FLOW.key(), plan);
             self.look_up(a, KEY, R9, done);
             a.set(R1, template.word()).xor(R1, FLOW.entry().word()).jump_if(R1.has(word::SLOT), done);
             self.users(a, KEY, template.serial(), done).atomic_add(R1.u64(0), 1);
-            a.set(serial, KEY.ports().part::<u32>(0))
+            a.set(serial, KEY.ports().field_at::<u32>(0))
         })
         .exit(verdict::DONE)
     }
@@ -229,7 +234,7 @@ impl CodeEmitter<'_> {
             // `release_binding` may safely delete the new template's reference count, because no other program knows its serial.
             a.set(R7, R0).add32(R7, libc::EEXIST);
             self.account(a, server, -1);
-            self.release_binding(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));
+            self.release_binding(a).when(R7.is(0), |a| a.exit(verdict::RETRY));
             self.global_state(a, R1, GLOBAL_STATE.dropped_full()).atomic_add(R1.u64(0), 1)
         })
         .exit(verdict::DROP)
@@ -251,14 +256,14 @@ impl CodeEmitter<'_> {
             a.block(|a, failed| {
                 self.look_up(a, KEY, R7, failed).jump_if(other.word().not(word::REPLY), failed);
                 a.block(|a, differs| {
-                    a.jump_unless_equal(other.key(), FLOW.key(), key_bytes(self.family), differs).go(done)
+                    a.jump_unless_equal(other.key(), FLOW.key(), key_bytes(self.family), differs).goto(done)
                 });
                 self.copy_key(a, KEY, other.key()).block(|a, gone| {
                     displace(a, gone);
                     a
                 });
                 // In place, because an update would free the old element.
-                self.copy_key(a, other.key(), FLOW.key()).go(done)
+                self.copy_key(a, other.key(), FLOW.key()).goto(done)
             });
             displace(self.copy_key(a, KEY, FLOW.key()), done);
             a
@@ -267,7 +272,7 @@ impl CodeEmitter<'_> {
     }
 
     /// Removes the entry if it still has the given word. Its tuple is freed only after all related records are gone.
-    fn end(self, a: &mut Asm) -> &mut Asm {
+    fn remove_entry(self, a: &mut Asm) -> &mut Asm {
         let (entry, server): (MemOperand<Entry>, MemOperand<ServerRow>) = (R7.to(), R8.to());
         a.block(|a, changed| {
             a.set(R9, FLOW.entry().word()).jump_if(R9.le(word::DEAD), changed);
@@ -276,12 +281,13 @@ impl CodeEmitter<'_> {
             self.look_up(a, KEY, R7, changed);
             a.set(R1, word::DEAD).set(R0, R9).compare_exchange(entry.word(), R1).jump_if(R0.not(R9), changed);
             self.copy_entry(a, FLOW.entry(), entry).set(FLOW.entry().word(), R9);
-            let translates = [FLOW.entry().way().le(way::FULL_NAT), FLOW.key().kind().lacks(kind::TEMPLATE)];
+            let translates =
+                [FLOW.entry().way().le(way::FULL_NAT), FLOW.key().kind().has_no_bits(kind::TEMPLATE)];
             a.all(&translates, |a| self.unlink(a, |a| self.delete(a)));
             self.release_binding(a);
             self.delete(self.copy_key(a, KEY, FLOW.key()));
             update_overload(self.account(a, server, -1), server).exit(verdict::DONE)
         })
-        .exit(verdict::AGAIN)
+        .exit(verdict::RETRY)
     }
 }

@@ -62,20 +62,31 @@ pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], hook: ProgramTyp
     let in_link: MemOperand<Link> = R7.to();
     a.set(R6, R1)
         .only(hook == ProgramType::Tc, |a| four.make_linear(a.jump_if(SKB_HAS_VLAN.not(0), exits.pass)));
-    row(a.set(R1, four.arrival()).and(R1, LINK_ROWS - 1), &writers[0].maps.links.map, R1, R7, exits.pass);
-    a.set(R1, in_link.index()).jump_if(R1.not(four.arrival()), exits.pass);
-    four.reach(a, ETHERNET_BYTES, exits.pass).jump_unless_equal(R2.to(), in_link.mac(), 6, exits.pass);
+    row(
+        a.set(R1, four.ingress_ifindex()).and(R1, LINK_ROWS - 1),
+        &writers[0].maps.links.map,
+        R1,
+        R7,
+        exits.pass,
+    );
+    a.set(R1, in_link.index()).jump_if(R1.not(four.ingress_ifindex()), exits.pass);
+    four.load_and_check_bounds(a, ETHERNET_BYTES, exits.pass).jump_unless_equal(
+        R2.to(),
+        in_link.mac(),
+        6,
+        exits.pass,
+    );
     for (frames, ether_type) in [four, six].into_iter().zip(ETHER_TYPES) {
         a.when(R2.u16(12).is(be(ether_type)), |a| frames.forward(a, scheduling));
     }
     // XDP_PASS and XDP_DROP, or TC_ACT_UNSPEC (so that the next filter runs) and TC_ACT_SHOT.
     let (pass, drop) = if hook == ProgramType::Xdp { (2, 1) } else { (-1, 2) };
-    a.place(exits.pass).exit(pass).place(exits.drop).exit(drop);
+    a.bind_label(exits.pass).exit(pass).bind_label(exits.drop).exit(drop);
 }
 
 impl FrameEmitter<'_> {
     /// The index of the incoming interface.
-    fn arrival(self) -> MemOperand<u32> {
+    fn ingress_ifindex(self) -> MemOperand<u32> {
         R6.at(if self.hook == ProgramType::Xdp { 12 } else { 40 })
     }
 
@@ -95,7 +106,7 @@ impl FrameEmitter<'_> {
     }
 
     /// R2 and R3 = the beginning and the end of the frame.
-    fn ends(self, a: &mut Asm) -> &mut Asm {
+    fn load_frame_bounds(self, a: &mut Asm) -> &mut Asm {
         let at = if self.hook == ProgramType::Xdp { 0 } else { 76 };
         a.set(R2, R6.u32(at)).set(R3, R6.u32(at + 4))
     }
@@ -105,19 +116,22 @@ impl FrameEmitter<'_> {
         a.set(R0, R2).add(R0, i32::from(bytes)).jump_if(R0.gt(R3), short)
     }
 
-    /// Combines `ends` and `need`.
-    pub fn reach(self, a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
-        Self::need(self.ends(a), bytes, short)
+    /// Combines `load_frame_bounds` and `need`.
+    pub fn load_and_check_bounds(self, a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
+        Self::need(self.load_frame_bounds(a), bytes, short)
     }
 
-    /// `to` = the frame's length. Call after [`Self::reach`].
+    /// `to` = the frame's length. Call after [`Self::load_and_check_bounds`].
     pub fn length(self, a: &mut Asm, to: Reg) -> &mut Asm {
         if self.hook == ProgramType::Xdp { a.set(to, R3).sub(to, R2) } else { a.set(to, SKB_LENGTH) }
     }
 
     /// Pulls the headers into the linear area, because at tc they may be in page fragments.
     fn make_linear(self, a: &mut Asm) -> &mut Asm {
-        self.ends(a).sub(R3, R2).set(R2, SKB_LENGTH).when(R2.gt(HEADERS_MAX), |a| a.set(R2, HEADERS_MAX));
+        self.load_frame_bounds(a)
+            .sub(R3, R2)
+            .set(R2, SKB_LENGTH)
+            .when(R2.gt(HEADERS_MAX), |a| a.set(R2, HEADERS_MAX));
         a.when(R3.lt(R2), |a| a.set(R1, R6).call(BpfHelper::SkbPullData))
     }
 
@@ -179,23 +193,26 @@ impl FrameEmitter<'_> {
             // If a virtual NIC left the checksum incomplete, the field holds the sum of the pseudo header. Only tc can ensure
             // that it gets completed.
             a.set(R4, R1).add(R4, R7).swap(R4, 16);
-            fold(a.each(0..2 * self.writer.words().len(), |a, n| a.add(R4, self.addresses().nth(n))))
-                .jump_if(R4.is(R8), pass);
+            fold(a.each(0..2 * self.writer.address_word_indexes().len(), |a, n| {
+                a.add(R4, self.addresses().nth(n))
+            }))
+            .jump_if(R4.is(R8), pass);
         }
-        a.set(key.ports().part::<u32>(0), R2.u32(at)).or(R7, self.writer.kind()).set(key.kind(), R7);
-        a.copy_first(key.addresses(), self.addresses(), 8 * self.writer.words().len())
+        a.set(key.ports().field_at::<u32>(0), R2.u32(at)).or(R7, self.writer.kind()).set(key.kind(), R7);
+        a.copy_first(key.addresses(), self.addresses(), 8 * self.writer.address_word_indexes().len())
     }
 
     /// Sets [`HOP`], [`OUT_LINK`] and [`MTU`].
     fn lookup_next_hop(self, a: &mut Asm) -> &mut Asm {
-        let (writer, pass, hop) = (self.writer, self.exits.pass, HOP.part::<u64>(0));
-        let (prefix, route): (MemOperand<Prefix>, MemOperand<Route>) = (MAIN_CONTEXT.scan().part(0), R1.to());
+        let (writer, pass, hop) = (self.writer, self.exits.pass, HOP.field_at::<u64>(0));
+        let (prefix, route): (MemOperand<Prefix>, MemOperand<Route>) =
+            (MAIN_CONTEXT.scan().field_at(0), R1.to());
         a.either(
             MAIN_CONTEXT.is_outbound().is(0),
             |a| a.set(MTU, SERVER.mtu()).set(R1, SERVER.hop()),
             |a| {
                 writer.copy_address(a, prefix.address(), writer.source(MAIN_CONTEXT.flow().key()));
-                a.set(prefix.length(), 32 * writer.words().len())
+                a.set(prefix.length(), 32 * writer.address_word_indexes().len())
                     .map(R1, &writer.maps.routes[writer.family as usize]);
                 a.point(R2, prefix).call(BpfHelper::MapLookup).jump_if(R0.is(0), pass).set(R1, R0);
                 a.when(route.is_used().is(0), |a| a.set(route.is_used(), 1))
@@ -206,8 +223,12 @@ impl FrameEmitter<'_> {
         a.jump_if(R1.is(0), pass).set(hop, R1);
         row(a, &writer.maps.links.map, HOP.link(), R1, pass).copy(OUT_LINK, R1.to());
         a.set(R1, OUT_LINK.index()).jump_if(R1.is(0), pass).only(self.hook == ProgramType::Xdp, |a| {
-            a.either(R1.is(self.arrival()), |a| a.set(R1, link::RETURNS), |a| a.set(R1, link::SENDS));
-            a.jump_if(R1.lacks(OUT_LINK.flags()), pass)
+            a.either(
+                R1.is(self.ingress_ifindex()),
+                |a| a.set(R1, link::CAN_XDP_TX),
+                |a| a.set(R1, link::SENDS),
+            );
+            a.jump_if(R1.has_no_bits(OUT_LINK.flags()), pass)
         })
     }
 
@@ -224,7 +245,7 @@ impl FrameEmitter<'_> {
         self.lookup_next_hop(a).set(R1, LARGEST_PACKET_BYTES).jump_if(R1.gt(MTU), pass).set(ADDED_BYTES, 0);
         a.block(|a, ready| {
             a.jump_if(MAIN_CONTEXT.is_outbound().not(0), ready);
-            a.when(entry.way().gt(way::ROUTE), |a| self.grow_for_tunnel(a).go(ready));
+            a.when(entry.way().gt(way::ROUTE), |a| self.grow_for_tunnel(a).goto(ready));
             a.set(R1, MAIN_CONTEXT.flow().key().kind()).and(R1, kind::PROTOCOL);
             a.all(&[entry.way().is(way::FULL_NAT), R1.is(TCP)], |a| self.grow_for_client_option(a))
         });
@@ -232,24 +253,27 @@ impl FrameEmitter<'_> {
     }
 
     fn forward(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
-        const ENTER: u64 = 1;
-        const LEAVE: u64 = (1 << 32) - 1;
+        const READER_ENTER: u64 = 1;
+        const READER_EXIT: u64 = (1 << 32) - 1;
         let (global_state, tracking): (MemOperand<GlobalState>, _) = (R1.to(), ExitLabels::new(a));
         self.parse(a).call(BpfHelper::CoarseNow).set(R2, R0);
         self.writer
             .global_state(a, R1, GLOBAL_STATE)
             .div(R2, global_state.divisor())
             .add(R2, global_state.ahead());
-        self.increment_run_counter(a.set(MAIN_CONTEXT.flow().now(), R2), ENTER);
+        self.increment_run_counter(a.set(MAIN_CONTEXT.flow().now(), R2), READER_ENTER);
         FrameEmitter { exits: tracking, ..self }.track(a, scheduling);
-        self.increment_run_counter(a, LEAVE);
+        self.increment_run_counter(a, READER_EXIT);
         self.rewrite(a).only(self.hook == ProgramType::Xdp, |a| {
             const XDP_TX: u32 = 3;
-            a.set(R1, OUT_LINK.index()).when(R1.is(self.arrival()), |a| a.exit(XDP_TX))
+            a.set(R1, OUT_LINK.index()).when(R1.is(self.ingress_ifindex()), |a| a.exit(XDP_TX))
         });
         a.set(R1, OUT_LINK.index()).set(R2, 0).call(BpfHelper::Redirect).exit(R0);
-        a.place(tracking.pass).place(tracking.refuse).place(tracking.expired).place(tracking.replaced);
-        self.increment_run_counter(a, LEAVE).go(self.exits.pass);
-        self.increment_run_counter(a.place(tracking.drop), LEAVE).go(self.exits.drop)
+        a.bind_label(tracking.pass)
+            .bind_label(tracking.reject)
+            .bind_label(tracking.expired)
+            .bind_label(tracking.replaced);
+        self.increment_run_counter(a, READER_EXIT).goto(self.exits.pass);
+        self.increment_run_counter(a.bind_label(tracking.drop), READER_EXIT).goto(self.exits.drop)
     }
 }

@@ -26,7 +26,7 @@ use lvs_model::{Family, FlowState, Scheduling};
 
 use crate::asm::{Asm, BpfHelper, Bytecode, Label, MemOperand, Operand, R0, R1, R2, R6, Reg, STACK};
 use crate::layout::{Entry, Flow, Key, ServiceRow, Work, kind, word};
-use crate::maps::{FAMILIES, GLOBAL_STATE, Maps, entry_bytes, key_bytes, words};
+use crate::maps::{FAMILIES, GLOBAL_STATE, Maps, address_words, entry_bytes, key_bytes};
 use crate::sys::{Map, ProgramType};
 
 /// The stack slot for a row's key, in every function.
@@ -68,7 +68,7 @@ functions!(OfAll: schedule turn probes probe locality first lc wlc sed nq fo ovf
 struct CodeEmitter<'a> {
     maps: &'a Maps,
     family: Family,
-    own: OfFamily,
+    family_functions: OfFamily,
     all: OfAll,
 }
 
@@ -83,28 +83,28 @@ impl CodeEmitter<'_> {
     }
 
     /// The word indexes of an address.
-    fn words(self) -> std::ops::Range<usize> {
-        0..words(self.family)
+    fn address_word_indexes(self) -> std::ops::Range<usize> {
+        0..address_words(self.family)
     }
 
     fn kind(self) -> u32 {
         if self.is_inet6() { kind::INET6 } else { 0 }
     }
 
-    fn flows(self, a: &mut Asm) -> &mut Asm {
+    fn load_flows_map(self, a: &mut Asm) -> &mut Asm {
         a.map(R1, &self.maps.flows[self.family as usize])
     }
 
     fn source(self, key: MemOperand<Key>) -> MemOperand<[u32; 4]> {
-        key.addresses().part(0)
+        key.addresses().field_at(0)
     }
 
     fn destination(self, key: MemOperand<Key>) -> MemOperand<[u32; 4]> {
-        key.addresses().part(4 * words(self.family))
+        key.addresses().field_at(4 * address_words(self.family))
     }
 
     fn copy_address(self, a: &mut Asm, to: MemOperand<[u32; 4]>, from: MemOperand<[u32; 4]>) -> &mut Asm {
-        a.copy_first(to, from, 4 * words(self.family))
+        a.copy_first(to, from, 4 * address_words(self.family))
     }
 
     fn copy_key(self, a: &mut Asm, to: MemOperand<Key>, from: MemOperand<Key>) -> &mut Asm {
@@ -117,12 +117,16 @@ impl CodeEmitter<'_> {
 
     /// Points `to` at a field of [`GLOBAL_STATE`].
     fn global_state<T>(self, a: &mut Asm, to: Reg, part: MemOperand<T>) -> &mut Asm {
-        a.inside(to, &self.maps.global_state.map, part.offset())
+        a.map_value_pointer(to, &self.maps.global_state.map, part.offset())
     }
 
     /// Points `to` at the entry for `key`.
     fn look_up(self, a: &mut Asm, key: MemOperand<Key>, to: Reg, missing: Label) -> &mut Asm {
-        self.flows(a).point(R2, key).call(BpfHelper::MapLookup).jump_if(R0.is(0), missing).set(to, R0)
+        self.load_flows_map(a)
+            .point(R2, key)
+            .call(BpfHelper::MapLookup)
+            .jump_if(R0.is(0), missing)
+            .set(to, R0)
     }
 
     /// Points `to` at the server row of an entry with `word`.
@@ -170,7 +174,8 @@ fn run_with<T, U>(a: &mut Asm, function: Label, first: MemOperand<T>, second: Me
 fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [CodeEmitter<'_>; 2])) -> io::Result<Bytecode> {
     let a = &mut Asm::new();
     let all = OfAll::new(a);
-    let writers = FAMILIES.map(|family| CodeEmitter { maps, family, own: OfFamily::new(a), all });
+    let writers =
+        FAMILIES.map(|family| CodeEmitter { maps, family, family_functions: OfFamily::new(a), all });
     main(a, writers);
     for writer in writers {
         writer.emit_new_conn_functions(a);

@@ -37,9 +37,9 @@ fn if_udp(a: &mut Asm, then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
 impl CodeEmitter<'_> {
     pub(super) fn emit_new_conn_functions(self, a: &mut Asm) {
         let both = [size_of::<Work>(), size_of::<Plan>()];
-        a.function("begin", self.own.begin, &both[..1], |a| self.begin(a));
-        a.function("choose", self.own.choose, &both, |a| self.choose(a));
-        a.function("claim", self.own.claim, &both, |a| self.claim(a));
+        a.function("begin", self.family_functions.begin, &both[..1], |a| self.create_connection(a));
+        a.function("choose", self.family_functions.choose, &both, |a| self.choose(a));
+        a.function("claim", self.family_functions.claim, &both, |a| self.claim(a));
     }
 
     /// Sets [`Work::service`].
@@ -51,7 +51,7 @@ impl CodeEmitter<'_> {
         };
         // The firewall runs after this program, and a mark that it sets would take precedence over any address.
         self.global_state(a, R1, GLOBAL_STATE.marks().nth(self.family as usize));
-        a.all(&[R1.u64(0).not(0), CONTEXT.request().is(0)], |a| a.go(pass));
+        a.all(&[R1.u64(0).not(0), CONTEXT.request().is(0)], |a| a.goto(pass));
         a.clear(NAME).set(NAME.is_inet6(), u8::from(self.is_inet6()));
         a.set(R1, CONTEXT.mark()).when(R1.not(0), |a| {
             look_up_name(a.swap(R1, 32).set(NAME.address().nth(0), R1));
@@ -60,10 +60,10 @@ impl CodeEmitter<'_> {
         self.copy_address(a, NAME.address(), self.destination(key)).set(NAME.protocol(), key.kind());
         look_up_name(a.set(NAME.port(), key.ports().nth(1)));
         look_up_name(a.set(NAME.port(), 0));
-        a.go(pass).place(found).set(R1, R0.u32(0)).set(CONTEXT.service(), R1)
+        a.goto(pass).bind_label(found).set(R1, R0.u32(0)).set(CONTEXT.service(), R1)
     }
 
-    fn begin(self, a: &mut Asm) -> &mut Asm {
+    fn create_connection(self, a: &mut Asm) -> &mut Asm {
         let (entry, pass, drop) = (FLOW.entry(), a.label(), a.label());
         self.lookup_service(a, pass);
         self.service(a, CONTEXT.service(), R8, R7, pass);
@@ -73,43 +73,51 @@ impl CodeEmitter<'_> {
             if_udp(a, |a| a.jump_if(PLAN.flags().has(plan::ONE_PACKET), pass))
         });
         a.times(R9, RACE_ATTEMPTS_MAX, |a, chosen| {
-            run_with(a, self.own.choose, CONTEXT, PLAN).jump_if(R0.not(verdict::AGAIN), chosen)
+            run_with(a, self.family_functions.choose, CONTEXT, PLAN).jump_if(R0.not(verdict::RETRY), chosen)
         });
-        a.jump_if(R0.is(verdict::AGAIN), drop).when(R0.not(verdict::DONE), |a| a.exit(R0));
+        a.jump_if(R0.is(verdict::RETRY), drop).when(R0.not(verdict::DONE), |a| a.exit(R0));
         copy_forward_method(row(a, &self.maps.servers.map, CONTEXT.scan().best(), R8, drop), entry);
         let timeout = |state| GLOBAL_STATE.timeouts().nth(state as usize);
         self.global_state(a, R2, timeout(FlowState::None)).set(R2, R2.u64(0)).set(R3, FlowState::None as u8);
         if_udp(a, |a| {
-            a.set(R3, FlowState::Udp as u64 | word::ONCE).when(PLAN.flags().lacks(plan::ONE_PACKET), |a| {
-                self.global_state(a, R2, timeout(FlowState::Udp))
-                    .set(R2, R2.u64(0))
-                    .set(R3, FlowState::Udp as u64 | word::SHARED)
-            })
+            a.set(R3, FlowState::Udp as u64 | word::ONE_SHOT).when(
+                PLAN.flags().has_no_bits(plan::ONE_PACKET),
+                |a| {
+                    self.global_state(a, R2, timeout(FlowState::Udp))
+                        .set(R2, R2.u64(0))
+                        .set(R3, FlowState::Udp as u64 | word::SHARED)
+                },
+            )
         });
         stamp(build_state_word(a, entry), FLOW, entry);
         a.when(entry.way().is(way::FULL_NAT), |a| {
             a.block(|a, claimed| {
                 a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
-                    run_with(a, self.own.claim, CONTEXT, PLAN).jump_if(R0.is(verdict::DONE), claimed)
+                    run_with(a, self.family_functions.claim, CONTEXT, PLAN)
+                        .jump_if(R0.is(verdict::DONE), claimed)
                 });
                 self.global_state(a, R1, GLOBAL_STATE.source_exhausted_row())
                     .set(R2, CONTEXT.scan().best())
                     .add(R2, 1)
                     .set(R1.u64(0), R2)
-                    .go(drop)
+                    .goto(drop)
             })
         });
-        a.when(PLAN.flags().has(plan::PERSISTENT), |a| run(a, self.own.tie, FLOW));
-        run(a, self.own.insert, FLOW).when(R0.not(verdict::DONE), |a| {
-            a.set(R9, R0).when(entry.way().is(way::FULL_NAT), |a| run(a, self.own.abandon, FLOW));
+        a.when(PLAN.flags().has(plan::PERSISTENT), |a| run(a, self.family_functions.tie, FLOW));
+        run(a, self.family_functions.insert, FLOW).when(R0.not(verdict::DONE), |a| {
+            a.set(R9, R0)
+                .when(entry.way().is(way::FULL_NAT), |a| run(a, self.family_functions.abandon, FLOW));
             a.exit(R9)
         });
-        a.all(&[entry.way().is(way::NAT), entry.word().lacks(word::ONCE)], |a| run(a, self.own.link, FLOW));
-        a.block(|a, counted| {
-            self.tally(a, entry.word(), counted).atomic_add(R1.to::<TrafficCounters>().connections(), 1)
+        a.all(&[entry.way().is(way::NAT), entry.word().has_no_bits(word::ONE_SHOT)], |a| {
+            run(a, self.family_functions.link, FLOW)
         });
-        self.tell(a, FLOW).exit(verdict::DONE);
-        a.place(pass).exit(verdict::PASS).place(drop).exit(verdict::DROP)
+        a.block(|a, counted| {
+            self.point_at_counters(a, entry.word(), counted)
+                .atomic_add(R1.to::<TrafficCounters>().connections(), 1)
+        });
+        self.queue_sync_change(a, FLOW).exit(verdict::DONE);
+        a.bind_label(pass).exit(verdict::PASS).bind_label(drop).exit(verdict::DROP)
     }
 
     /// Sets [`crate::layout::Scan::best`] from the client's template or from the scheduler, if the table has space.
@@ -141,7 +149,7 @@ impl CodeEmitter<'_> {
                         .and(R1, word::SLOT)
                         .shr(R1, word::SLOT_AT)
                         .set(best, R1)
-                        .go(lookup_done)
+                        .goto(lookup_done)
                 });
                 a.add(R9, 1)
             });
@@ -164,15 +172,15 @@ impl CodeEmitter<'_> {
         });
         a.when(entry.word().gt(word::DEAD), |a| a.copy(FLOW, TEMPLATE).exit(verdict::REPLACED));
         self.prepare_scan(a);
-        run_with(a, self.all.schedule, CONTEXT, PLAN).when(best.is(NO_SERVER), |a| a.exit(verdict::REFUSE));
-        a.when(PLAN.flags().lacks(plan::PERSISTENT), |a| a.exit(verdict::DONE));
+        run_with(a, self.all.schedule, CONTEXT, PLAN).when(best.is(NO_SERVER), |a| a.exit(verdict::REJECT));
+        a.when(PLAN.flags().has_no_bits(plan::PERSISTENT), |a| a.exit(verdict::DONE));
         copy_forward_method(row(a, &self.maps.servers.map, best, R8, retry), entry);
         a.set(R2, PLAN.timeout_ms()).set(R3, FlowState::None as u64 | word::SHARED);
         stamp(build_state_word(a, entry), TEMPLATE, entry);
         // A client's first two connections may arrive concurrently. The connection that loses the race to insert its template
         // uses the other's template.
-        run(a, self.own.insert, TEMPLATE).when(R0.not(verdict::DONE), |a| a.exit(R0));
-        self.tell(a, TEMPLATE).exit(verdict::DONE).place(retry).exit(verdict::AGAIN)
+        run(a, self.family_functions.insert, TEMPLATE).when(R0.not(verdict::DONE), |a| a.exit(R0));
+        self.queue_sync_change(a, TEMPLATE).exit(verdict::DONE).bind_label(retry).exit(verdict::RETRY)
     }
 
     /// Tries several sources for a full NAT connection, and reserves the reply tuple of the first free source.
@@ -198,6 +206,6 @@ impl CodeEmitter<'_> {
             self.copy_address(a.shl(R2, 4).add(R1, R2), entry.local(), R1.to());
             self.store_reply_record(a, SERVER, BPF_NOEXIST).when(R0.is(0), |a| a.exit(verdict::DONE))
         });
-        a.place(none).exit(verdict::DROP)
+        a.bind_label(none).exit(verdict::DROP)
     }
 }

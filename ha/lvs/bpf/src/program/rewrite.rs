@@ -54,7 +54,7 @@ fn is_udp(a: &mut Asm) -> crate::asm::JumpCondition {
 pub(super) fn emit_tcp_option_check(a: &mut Asm, label: Label) {
     const BYTES: usize = 4 * OPTION_WORDS as usize;
     let (length, at): (MemOperand<u32>, MemOperand<u32>) =
-        (CONTEXT.scan().part(BYTES), CONTEXT.scan().part(BYTES + 4));
+        (CONTEXT.scan().field_at(BYTES), CONTEXT.scan().field_at(BYTES + 4));
     a.function("options", label, &[size_of::<Work>()], |a| {
         let (valid, invalid) = (a.label(), a.label());
         a.set(at, 0).times(R9, BYTES, |a, _| {
@@ -67,14 +67,14 @@ pub(super) fn emit_tcp_option_check(a: &mut Asm, label: Label) {
             a.when(R3.not(1), |a| a.set(R3, R1.u8(1)).jump_if(R3.lt(2), invalid));
             a.add(R2, R3).jump_if(R2.gt(length), invalid).set(at, R2)
         });
-        a.place(valid).exit(0).place(invalid).exit(1)
+        a.bind_label(valid).exit(0).bind_label(invalid).exit(1)
     });
 }
 
 impl FrameEmitter<'_> {
     /// The size of [`CLIENT_OPTION`].
     fn option_bytes(self) -> i16 {
-        4 + 4 * self.writer.words().len() as i16
+        4 + 4 * self.writer.address_word_indexes().len() as i16
     }
 
     /// For full NAT: passes a segment in which the client sent the option itself, and grows a handshake segment to fit our
@@ -82,23 +82,27 @@ impl FrameEmitter<'_> {
     pub fn grow_for_client_option(self, a: &mut Asm) -> &mut Asm {
         let (pass, options, grown) =
             (self.exits.pass, self.transport() + TCP_BYTES, i32::from(self.option_bytes()));
-        self.reach(a, options, pass).set(R1, HEADER_BYTES).sub(R1, i32::from(TCP_BYTES));
-        a.set(MAIN_CONTEXT.scan().part::<u32>(4 * OPTION_WORDS as usize), R1).block(|a, copied| {
+        self.load_and_check_bounds(a, options, pass).set(R1, HEADER_BYTES).sub(R1, i32::from(TCP_BYTES));
+        a.set(MAIN_CONTEXT.scan().field_at::<u32>(4 * OPTION_WORDS as usize), R1).block(|a, copied| {
             a.each(0..OPTION_WORDS, |a, n| {
                 Self::need(a.jump_if(R1.le(i32::from(4 * n)), copied), options + 4 * n + 4, pass);
-                a.set(MAIN_CONTEXT.scan().part::<u32>(4 * n as usize), R2.u32(options + 4 * n))
+                a.set(MAIN_CONTEXT.scan().field_at::<u32>(4 * n as usize), R2.u32(options + 4 * n))
             })
         });
         run(a, self.writer.all.options, MAIN_CONTEXT).jump_if(R0.not(0), pass).block(|a, without| {
             let opening = HANDSHAKE_STATES.iter().fold(0u32, |all, state| all | 1 << *state as u32);
-            a.set(R1, R9).and(R1, word::STATE).set(R2, opening).shr(R2, R1).jump_if(R2.lacks(1), without);
+            a.set(R1, R9)
+                .and(R1, word::STATE)
+                .set(R2, opening)
+                .shr(R2, R1)
+                .jump_if(R2.has_no_bits(1), without);
             a.jump_if(MAIN_CONTEXT.flags().has(TcpFlags::RST | TcpFlags::FIN), without);
             a.set(R1, HEADER_BYTES).jump_if(R1.gt(60 - grown), without);
             // The payload would have to be moved.
             a.add(R1, i32::from(self.ip_bytes())).jump_if(R1.not(MAIN_CONTEXT.bytes()), pass);
             a.add(R1, grown).jump_if(R1.gt(MTU), without).add(R1, i32::from(ETHERNET_BYTES));
             if self.hook == ProgramType::Xdp {
-                self.length(self.reach(a, ETHERNET_BYTES, pass), R4).set(R2, R1).sub(R2, R4);
+                self.length(self.load_and_check_bounds(a, ETHERNET_BYTES, pass), R4).set(R2, R1).sub(R2, R4);
                 a.set(R1, R6).call(BpfHelper::XdpAdjustTail)
             } else {
                 a.set(R2, R1).set(R1, R6).set(R3, 0).call(BpfHelper::SkbChangeTail)
@@ -129,17 +133,19 @@ impl FrameEmitter<'_> {
     /// Rewrites the frame for transmission. R8 points to the server.
     pub fn rewrite(self, a: &mut Asm) -> &mut Asm {
         let (drop, way) = (self.exits.drop, MAIN_CONTEXT.flow().entry().way());
-        self.reach(a, self.transport() + 8, drop).copy(R2.to(), HOP.mac()).copy(R2.at(6), OUT_LINK.mac());
+        self.load_and_check_bounds(a, self.transport() + 8, drop)
+            .copy(R2.to(), HOP.mac())
+            .copy(R2.at(6), OUT_LINK.mac());
         a.block(|a, done| {
-            a.when(way.le(way::FULL_NAT), |a| self.translate(a).go(done)).set(PSEUDO_HEADER_DELTA, 0);
-            a.when(way.is(way::ROUTE), |a| self.decrement_ttl(a, ETHERNET_BYTES).go(done));
+            a.when(way.le(way::FULL_NAT), |a| self.translate(a).goto(done)).set(PSEUDO_HEADER_DELTA, 0);
+            a.when(way.is(way::ROUTE), |a| self.decrement_ttl(a, ETHERNET_BYTES).goto(done));
             a.each([false, true], |a, is_inet6| {
                 a.each(TUNNELS, |a, (method, encap_bytes, _)| {
                     let conditions = [way.is(method), SERVER.is_inet6().is(u8::from(is_inet6))];
-                    a.all(&conditions, |a| self.wrap(a, is_inet6, method, encap_bytes).go(done))
+                    a.all(&conditions, |a| self.wrap(a, is_inet6, method, encap_bytes).goto(done))
                 })
             })
-            .go(drop)
+            .goto(drop)
         })
     }
 
@@ -160,7 +166,7 @@ impl FrameEmitter<'_> {
         address: MemOperand<[u32; 4]>,
         port: impl Operand,
     ) -> &mut Asm {
-        let words = self.writer.words();
+        let words = self.writer.address_word_indexes();
         a.each(words.clone(), |a, n| {
             replace(a, PSEUDO_HEADER_DELTA, self.addresses().nth(end * words.len() + n), address.nth(n))
         });
@@ -236,7 +242,7 @@ impl FrameEmitter<'_> {
             a.each(0..OPTION_WORDS - bytes / 4, |a, n| {
                 a.jump_if(HEADER_BYTES.le(i32::from(TCP_BYTES + 4 * n)), copied);
                 Self::need(a, at + bytes + 4 * n + 4, drop);
-                a.set(R2.u32(at + bytes + 4 * n), MAIN_CONTEXT.scan().part::<u32>(4 * n as usize))
+                a.set(R2.u32(at + bytes + 4 * n), MAIN_CONTEXT.scan().field_at::<u32>(4 * n as usize))
             })
         })
     }
@@ -249,7 +255,7 @@ impl FrameEmitter<'_> {
         let inner_protocol: u8 = if is_inner6 { 41 } else { 4 };
         let protocol = [inner_protocol, 47, UDP as u8][usize::from(way - way::IPIP)];
         a.only(!is_inet6, |a| a.call(BpfHelper::Random).set(R9, R0));
-        self.decrement_ttl(self.reach(a, inner + self.ip_bytes(), self.exits.drop), inner);
+        self.decrement_ttl(self.load_and_check_bounds(a, inner + self.ip_bytes(), self.exits.drop), inner);
         a.set(R2.u16(12), be(ETHER_TYPES[usize::from(is_inet6)]));
         // R1: the traffic class. Per RFC 3168 9.1.1, an earlier congestion mark is not copied to the outer header.
         if is_inner6 {
@@ -285,8 +291,8 @@ impl FrameEmitter<'_> {
         a.only(way == way::GUE, |a| {
             // The same source port for all packets of a connection.
             let key = MAIN_CONTEXT.flow().key();
-            a.set(R4, key.ports().part::<u32>(0))
-                .each(self.writer.words(), |a, n| a.add(R4, self.writer.source(key).nth(n)));
+            a.set(R4, key.ports().field_at::<u32>(0))
+                .each(self.writer.address_word_indexes(), |a, n| a.add(R4, self.writer.source(key).nth(n)));
             fold(a).swap(R4, 16).mul(R4, 40503).and(R4, 0xffff).shr(R4, 2).or(R4, 0xc000).swap(R4, 16);
             a.set(R2.u16(encap_offset), R4).set(R2.u16(encap_offset + 2), MAIN_CONTEXT.flow().entry().port());
             length(a, R2.u16(encap_offset + 4), encap_bytes);

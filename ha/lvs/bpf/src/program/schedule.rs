@@ -49,7 +49,7 @@ fn shifted(a: &mut Asm, to: Reg, list: MemOperand<List>, index: Reg) -> &mut Asm
 }
 
 /// Records the scan's current server as the best so far, with the load in [`ACTIVE`].
-fn take(a: &mut Asm) -> &mut Asm {
+fn record_best_server(a: &mut Asm) -> &mut Asm {
     a.set(SCAN.best(), super::INDEX)
         .set(SCAN.best_index(), R8)
         .set(SCAN.load(), ACTIVE)
@@ -65,7 +65,7 @@ fn compare(a: &mut Asm, next: Label, is_worse: fn(Reg, Reg) -> crate::asm::JumpC
             .mul(R5, WEIGHT)
             .jump_if(is_worse(R4, R5), next)
     });
-    take(a)
+    record_best_server(a)
 }
 
 fn overhead(a: &mut Asm) -> &mut Asm {
@@ -101,13 +101,13 @@ impl CodeEmitter<'_> {
     pub(super) fn prepare_scan(self, a: &mut Asm) -> &mut Asm {
         let key = FLOW.key();
         let fold = |a: &mut Asm, address: MemOperand<[u32; 4]>| {
-            a.set(R1, 0).each(self.words(), |a, n| a.xor(R1, address.nth(n))).swap(R1, 32);
+            a.set(R1, 0).each(self.address_word_indexes(), |a, n| a.xor(R1, address.nth(n))).swap(R1, 32);
         };
         a.block(|a, done| {
             fold(a, self.destination(key));
             a.jump_if(PLAN.scheduler().is(Scheduler::Dh as u8), done);
             fold(a, self.source(key));
-            a.jump_if(PLAN.flags().lacks(plan::PORT), done)
+            a.jump_if(PLAN.flags().has_no_bits(plan::PORT), done)
                 .set(R2, key.ports().nth(0))
                 .swap(R2, 16)
                 .add(R1, R2)
@@ -118,7 +118,7 @@ impl CodeEmitter<'_> {
     pub(super) fn emit_schedulers(self, a: &mut Asm) {
         let (all, with_plan) = (self.all, [size_of::<Work>(), size_of::<Plan>()]);
         a.function("schedule", all.schedule, &with_plan, |a| self.schedule(a));
-        a.function("turn", all.turn, &with_plan, |a| self.turn(a));
+        a.function("turn", all.turn, &with_plan, |a| self.round_robin(a));
         a.function("locality", all.locality, &with_plan, |a| self.locality(a));
         a.function("probes", all.probes, &with_plan, |a| {
             a.times(R9, PROBES_PER_CALL, |a, _| {
@@ -157,20 +157,24 @@ impl CodeEmitter<'_> {
                     body(a.set(ACTIVE, SERVER.load()).set32(INACTIVE, ACTIVE).shr(ACTIVE, 32), next)
                 })
             });
-            a.exit(0).place(finished).exit(SCAN_DONE)
+            a.exit(0).bind_label(finished).exit(SCAN_DONE)
         });
     }
 
     fn emit_scans(self, a: &mut Asm) {
         let all = self.all;
         self.emit_scan(a, "first", all.first, |a, next| {
-            take(a.jump_if(WEIGHT.lt(SCAN.level()), next)).exit(SCAN_DONE)
+            record_best_server(a.jump_if(WEIGHT.lt(SCAN.level()), next)).exit(SCAN_DONE)
         });
         self.emit_scan(a, "lc", all.lc, |a, next| compare(overhead(a).set(WEIGHT, 1), next, Reg::ge));
         self.emit_scan(a, "wlc", all.wlc, |a, next| compare(overhead(a), next, Reg::ge));
         self.emit_scan(a, "sed", all.sed, |a, next| compare(a.add(ACTIVE, 1), next, Reg::ge));
         self.emit_scan(a, "nq", all.nq, |a, next| {
-            compare(a.when(ACTIVE.is(0), |a| take(a).exit(SCAN_DONE)).add(ACTIVE, 1), next, Reg::ge)
+            compare(
+                a.when(ACTIVE.is(0), |a| record_best_server(a).exit(SCAN_DONE)).add(ACTIVE, 1),
+                next,
+                Reg::ge,
+            )
         });
         self.emit_scan(a, "fo", all.fo, |a, next| compare(a.set(ACTIVE, 1), next, Reg::ge));
         self.emit_scan(a, "ovf", all.ovf, |a, next| {
@@ -180,10 +184,10 @@ impl CodeEmitter<'_> {
         self.emit_scan(a, "member", all.member, |a, next| compare(overhead(a), next, Reg::gt));
         self.emit_scan(a, "crowded", all.crowded, |a, next| compare(overhead(a), next, Reg::lt));
         self.emit_scan(a, "idle", all.idle, |a, next| {
-            take(a.add(ACTIVE, ACTIVE).jump_if(ACTIVE.ge(WEIGHT), next)).exit(SCAN_DONE)
+            record_best_server(a.add(ACTIVE, ACTIVE).jump_if(ACTIVE.ge(WEIGHT), next)).exit(SCAN_DONE)
         });
         self.emit_scan(a, "same", all.same, |a, next| {
-            take(a.set(R5, super::INDEX).jump_if(R5.not(SCAN.level()), next)).exit(SCAN_DONE)
+            record_best_server(a.set(R5, super::INDEX).jump_if(R5.not(SCAN.level()), next)).exit(SCAN_DONE)
         });
         a.function("shift", all.shift, &[size_of::<Work>(), size_of::<List>()], |a| {
             let slots = R1.to::<List>().slots();
@@ -224,7 +228,7 @@ impl CodeEmitter<'_> {
                 a.jump_if(PLAN.buckets().is(0), done).set(SCAN.level(), 0);
                 run_with(a, all.probe, CONTEXT, PLAN).jump_if(SCAN.best().not(NO_SERVER), done);
                 a.jump_if(PLAN.scheduler().is(Dh as u8), done)
-                    .jump_if(PLAN.flags().lacks(plan::FALLBACK), done);
+                    .jump_if(PLAN.flags().has_no_bits(plan::FALLBACK), done);
                 // If all servers are down, avoid computing thousands of hashes per client.
                 scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
                 a.set(SCAN.best(), NO_SERVER).set(SCAN.place(), 0).set(SCAN.first_bucket(), SCAN.bucket());
@@ -261,20 +265,20 @@ impl CodeEmitter<'_> {
     }
 
     /// Implements rr and wrr. Returns [`SCAN_DONE`] unless another processor moved the cursor concurrently.
-    fn turn(self, a: &mut Asm) -> &mut Asm {
-        const OLD: MemOperand<u64> = STACK.at(-16);
+    fn round_robin(self, a: &mut Asm) -> &mut Asm {
+        const OLD_CURSOR: MemOperand<u64> = STACK.at(-16);
         let (service, all, level, finished): (MemOperand<ServiceRow>, _, _, _) =
             (R8.to(), self.all, SCAN.level(), a.label());
         row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R8, finished);
-        a.set(R1, service.cursor()).set(OLD, R1).set(level, R1).shr(R1, 32).set(SCAN.place(), R1);
+        a.set(R1, service.cursor()).set(OLD_CURSOR, R1).set(level, R1).shr(R1, 32).set(SCAN.place(), R1);
         a.when(PLAN.scheduler().is(Scheduler::Rr as u8), |a| a.set(level, 0));
         a.block(|a, moved| {
             continue_scan(a, all.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
                 a.when(PLAN.scheduler().is(Scheduler::Wrr as u8), |a| {
                     scan(a.jump_if(PLAN.top().is(0), finished), all.fo, PLAN.list());
                     a.set(R1, level).set(R2, PLAN.step()).when(SCAN.best().is(NO_SERVER), |a| {
-                        a.set(R3, OLD).shr(R3, 32).all(&[R3.not(0), R1.le(R2)], |a| a.go(finished));
-                        a.set(R1, PLAN.top()).go(moved)
+                        a.set(R3, OLD_CURSOR).shr(R3, 32).all(&[R3.not(0), R1.le(R2)], |a| a.goto(finished));
+                        a.set(R1, PLAN.top()).goto(moved)
                     });
                     a.either(R1.gt(R2), |a| a.sub(R1, R2), |a| a.set(R1, PLAN.top()));
                     a.set(R3, SCAN.weight()).sub(R3, 1).div(R3, R2).mul(R3, R2).add(R3, 1);
@@ -285,8 +289,11 @@ impl CodeEmitter<'_> {
             a.set(R1, SCAN.best_index()).add(R1, 1).shl(R1, 32).or(R1, level)
         });
         a.jump_if(CONTEXT.request().is(request::PREDICT), finished);
-        a.set(R2, OLD).set(R0, R2).compare_exchange(service.cursor(), R1).when(R0.not(R2), |a| a.exit(0));
-        a.place(finished).exit(SCAN_DONE)
+        a.set(R2, OLD_CURSOR)
+            .set(R0, R2)
+            .compare_exchange(service.cursor(), R1)
+            .when(R0.not(R2), |a| a.exit(0));
+        a.bind_label(finished).exit(SCAN_DONE)
     }
 
     /// Removes the server at [`Scan::place`] from `set`.
@@ -321,28 +328,28 @@ impl CodeEmitter<'_> {
     /// Implements lblc and lblcr. Processors that change a set concurrently may drop one of its servers, which is then chosen
     /// again.
     fn locality(self, a: &mut Asm) -> &mut Asm {
-        const PLACE: MemOperand<LblcKey> = STACK.at(-32);
+        const LBLC_KEY: MemOperand<LblcKey> = STACK.at(-32);
         let (set, all, chosen, done): (MemOperand<Set>, _, _, _) =
             (R8.to(), self.all, SCAN.level(), a.label());
         let look_up = |a: &mut Asm, missing| {
             a.map(R1, &self.maps.sets)
-                .point(R2, PLACE)
+                .point(R2, LBLC_KEY)
                 .call(BpfHelper::MapLookup)
                 .jump_if(R0.is(0), missing)
                 .set(R8, R0);
         };
         row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R1, done);
-        a.clear(PLACE).set(PLACE.memory(), R1.to::<ServiceRow>().memory()).either(
+        a.clear(LBLC_KEY).set(LBLC_KEY.memory(), R1.to::<ServiceRow>().memory()).either(
             FLOW.key().kind().has(kind::INET6),
-            |a| a.copy(PLACE.address(), FLOW.key().addresses().part(16)),
-            |a| a.set(PLACE.address().nth(0), FLOW.key().addresses().nth(1)),
+            |a| a.copy(LBLC_KEY.address(), FLOW.key().addresses().field_at(16)),
+            |a| a.set(LBLC_KEY.address().nth(0), FLOW.key().addresses().nth(1)),
         );
         a.block(|a, unknown| {
             look_up(a, unknown);
             self.pick_from_server_set(a, set)
         });
         scan(a, all.wlc, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
-        a.jump_if(CONTEXT.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, PLACE);
+        a.jump_if(CONTEXT.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, LBLC_KEY);
         self.global_state(a, R3, GLOBAL_STATE.blank()).set(R4, BPF_NOEXIST).call(BpfHelper::MapUpdate);
         look_up(a, done);
         a.set(set.used(), FLOW.now()).set(chosen, SCAN.best());
@@ -355,6 +362,6 @@ impl CodeEmitter<'_> {
             shifted(a, R1, set.list(), R2).set(R1.to::<List>().slots().nth(0), chosen);
             a.add(R2, 1).set(set.list().count(), R2).set(set.changed(), FLOW.now())
         });
-        a.set(SCAN.best(), chosen).place(done).exit(0)
+        a.set(SCAN.best(), chosen).bind_label(done).exit(0)
     }
 }

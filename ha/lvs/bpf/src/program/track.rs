@@ -2,7 +2,7 @@
 
 use lvs_model::{FlowState, Scheduling, TcpFlags};
 
-use super::entries::{share, stamp};
+use super::entries::{load_contribution, stamp};
 use super::{
     BPF_NOEXIST, CONTEXT, CodeEmitter, FLOW, GLOBAL_STATE, MAIN_CONTEXT, RACE_ATTEMPTS_MAX, UDP, row, run,
     run_with,
@@ -20,7 +20,7 @@ pub(super) const SERVER: MemOperand<ServerRow> = R8.to();
 pub(super) struct ExitLabels {
     pub pass: Label,
     pub drop: Label,
-    pub refuse: Label,
+    pub reject: Label,
     /// See [`verdict::EXPIRED`].
     pub expired: Label,
     /// See [`verdict::REPLACED`].
@@ -32,7 +32,7 @@ impl ExitLabels {
         ExitLabels {
             pass: a.label(),
             drop: a.label(),
-            refuse: a.label(),
+            reject: a.label(),
             expired: a.label(),
             replaced: a.label(),
         }
@@ -81,18 +81,18 @@ impl CodeEmitter<'_> {
                 a.when(MAIN_CONTEXT.is_outbound().is(0), |a| {
                     // A SYN that reuses the ports of an old connection must pass the firewall too.
                     a.only(scheduling == Scheduling::AfterFirewall, |a| {
-                        a.block(|a, other| expect_syn(a, other).go(exits.pass))
+                        a.block(|a, other| expect_syn(a, other).goto(exits.pass))
                     });
                     jump_if_must_reschedule(a, exits.replaced)
                 });
-                a.jump_if(SERVER.service().not(0), found).go(exits.drop)
+                a.jump_if(SERVER.service().not(0), found).goto(exits.drop)
             });
             if scheduling == Scheduling::AfterFirewall {
-                return a.go(exits.pass);
+                return a.goto(exits.pass);
             }
             a.set(R1, key.kind()).and(R1, kind::PROTOCOL).when(R1.not(UDP), |a| expect_syn(a, exits.pass));
-            run(a, self.own.begin, MAIN_CONTEXT).jump_if(R0.is(verdict::PASS), exits.pass);
-            a.jump_if(R0.is(verdict::DROP), exits.drop).jump_if(R0.is(verdict::REFUSE), exits.refuse);
+            run(a, self.family_functions.begin, MAIN_CONTEXT).jump_if(R0.is(verdict::PASS), exits.pass);
+            a.jump_if(R0.is(verdict::DROP), exits.drop).jump_if(R0.is(verdict::REJECT), exits.reject);
             a.jump_if(R0.is(verdict::REPLACED), exits.replaced);
             take(self.look_up(a, key, R7, exits.drop));
             a.jump_if(R9.le(word::DEAD), exits.drop)
@@ -111,11 +111,11 @@ impl CodeEmitter<'_> {
         a.set(R2, old).and(R2, word::STATE).shl(R2, 2).shr(R4, R2).and(R4, word::STATE);
         self.global_state(a, R1, GLOBAL_STATE.timeouts()).set(R2, R4).shl(R2, 3).add(R1, R2);
         a.set(R3, R1.u64(0)).add(R3, work.flow().now()).shl(R3, word::EXPIRY_AT).or(R3, R4);
-        a.set(R2, old).and(R2, word::SLOT | word::SHARED | word::ONCE).or(R3, R2).or(R3, word::PROLONGED)
+        a.set(R2, old).and(R2, word::SLOT | word::SHARED | word::ONE_SHOT).or(R3, R2).or(R3, word::PROLONGED)
     }
 
     /// Points R1 at this processor's counters for the server of `of`.
-    pub(super) fn tally(self, a: &mut Asm, of: impl Operand, missing: Label) -> &mut Asm {
+    pub(super) fn point_at_counters(self, a: &mut Asm, of: impl Operand, missing: Label) -> &mut Asm {
         a.call(BpfHelper::Processor).set(R2, R0).and(R2, STRIPES_MAX - 1).mul(R2, SERVER_ROWS);
         a.set(R1, of).and(R1, word::SLOT).shr(R1, word::SLOT_AT).add(R1, R2);
         row(a, &self.maps.server_counters.map, R1, R1, missing)
@@ -126,7 +126,7 @@ impl CodeEmitter<'_> {
     pub(super) fn advance(self, a: &mut Asm, is_alone: bool) -> &mut Asm {
         let tally: MemOperand<TrafficCounters> = R1.to();
         a.block(|a, counted| {
-            self.tally(a, R9, counted)
+            self.point_at_counters(a, R9, counted)
                 .when(MAIN_CONTEXT.is_outbound().not(0), |a| a.add(R1, 8))
                 .set(R2, MAIN_CONTEXT.bytes());
             let (packets, bytes) = (tally.packets().nth(0), tally.bytes().nth(0));
@@ -138,30 +138,32 @@ impl CodeEmitter<'_> {
         });
         self.next_word(a, MAIN_CONTEXT, R9).set(R4, R3).xor(R4, R9);
         a.block(|a, done| {
-            let is_plain =
-                [R4.lacks(word::STATE | word::ADOPTED), MAIN_CONTEXT.flow().entry().is_displaced().is(0)];
+            let is_plain = [
+                R4.has_no_bits(word::STATE | word::ADOPTED),
+                MAIN_CONTEXT.flow().entry().is_displaced().is(0),
+            ];
             a.all(&is_plain, |a| {
                 // If the exchange fails, the winner has also extended the entry.
                 a.shr(R4, word::EXPIRY_AT)
                     .jump_if(R4.is(0), done)
                     .set(R0, R9)
                     .compare_exchange(ENTRY.word(), R3)
-                    .go(done)
+                    .goto(done)
             });
-            run_with(a, self.own.step, MAIN_CONTEXT, ENTRY)
+            run_with(a, self.family_functions.step, MAIN_CONTEXT, ENTRY)
         })
     }
 
     /// Adjusts the server's load after the word of [`FLOW`] has changed from `old`.
     pub(super) fn adjust_server_load(self, a: &mut Asm, server: MemOperand<ServerRow>, old: Reg) -> &mut Asm {
-        share(a, R1, FLOW.entry().word());
-        share(a, R2, old).sub(R1, R2).when(R1.not(0), |a| a.atomic_add(server.load(), R1))
+        load_contribution(a, R1, FLOW.entry().word());
+        load_contribution(a, R2, old).sub(R1, R2).when(R1.not(0), |a| a.atomic_add(server.load(), R1))
     }
 
     /// Emits the function for a packet that does more than extend its connection's lifetime.
     pub(super) fn write_step(self, a: &mut Asm) {
         let server: MemOperand<ServerRow> = R9.to();
-        a.function("step", self.own.step, &[size_of::<Work>(), entry_bytes(self.family)], |a| {
+        a.function("step", self.family_functions.step, &[size_of::<Work>(), entry_bytes(self.family)], |a| {
             let (gone, won) = (a.label(), a.label());
             a.times(R9, RACE_ATTEMPTS_MAX, |a, _| {
                 a.set(R8, ENTRY.word()).jump_if(R8.le(word::DEAD), gone);
@@ -172,15 +174,15 @@ impl CodeEmitter<'_> {
                 });
                 a.set(R0, R8).compare_exchange(ENTRY.word(), R3).jump_if(R0.is(R8), won)
             });
-            a.go(gone).place(won).set(FLOW.entry().word(), R3);
+            a.goto(gone).bind_label(won).set(FLOW.entry().word(), R3);
             self.server(a, R8, R9, gone);
             self.adjust_server_load(a, server, R8);
             a.when(R8.has(word::ADOPTED), |a| {
-                run(a, self.own.tie, FLOW).set(ENTRY.serial(), FLOW.entry().serial())
+                run(a, self.family_functions.tie, FLOW).set(ENTRY.serial(), FLOW.entry().serial())
             });
             a.set(R1, R8)
                 .xor(R1, FLOW.entry().word())
-                .when(R1.has(word::STATE), |a| self.tell(stamp(a, FLOW, ENTRY), FLOW));
+                .when(R1.has(word::STATE), |a| self.queue_sync_change(stamp(a, FLOW, ENTRY), FLOW));
             self.global_state(a, R1, GLOBAL_STATE.is_reclaiming()).all(
                 &[R1.u64(0).is(0), ENTRY.is_displaced().not(0)],
                 |a| {
@@ -188,7 +190,7 @@ impl CodeEmitter<'_> {
                         .when(R0.is(0), |a| a.set(ENTRY.is_displaced(), 0))
                 },
             );
-            a.place(gone).exit(verdict::DONE)
+            a.bind_label(gone).exit(verdict::DONE)
         });
     }
 }

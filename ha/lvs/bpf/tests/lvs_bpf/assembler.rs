@@ -7,9 +7,9 @@ use plinth_lvs_bpf::sys::{Program, ProgramType};
 fn loops_branches_and_calls_compute_correctly_needs_root() {
     let mut a = Asm::new();
     let double = a.label();
-    a.set(R6, 0)
-        .set(R2, 0)
-        .repeat(|a, again, end| a.add(R2, 1).jump_if(R2.gt(9), end).jump_if(R2.lacks(1), again).add(R6, R2));
+    a.set(R6, 0).set(R2, 0).emit_loop(|a, again, end| {
+        a.add(R2, 1).jump_if(R2.gt(9), end).jump_if(R2.has_no_bits(1), again).add(R6, R2)
+    });
     a.set(STACK.u64(-8), R6).point(R1, STACK.u64(-8)).run(double).exit(R0);
     a.function("double", double, &[8], |a| a.set(R3, R6.u64(0)).add(R3, R3).exit(R3));
     let program = Program::load(ProgramType::Tc, "sum", &a.finish().unwrap()).expect("this test needs root");

@@ -46,9 +46,9 @@ pub fn open(net: &TestHost, hook: Hook, room: u32) -> Accelerator {
 }
 
 fn open_with(net: &TestHost, hook: Hook, room: u32, scheduling: Scheduling) -> Accelerator {
-    let settings = AcceleratorOptions { hook, interfaces: Vec::new(), room, scheduling };
-    let mut plane = net.within(|| Accelerator::open(&settings).unwrap_or_else(|e| panic!("{e}")));
-    plane.tend(Mono::ZERO).unwrap();
+    let settings = AcceleratorOptions { hook, interfaces: Vec::new(), capacity: room, scheduling };
+    let mut plane = net.in_namespace(|| Accelerator::open(&settings).unwrap_or_else(|e| panic!("{e}")));
+    plane.maintain(Mono::ZERO).unwrap();
     plane
 }
 
@@ -68,7 +68,7 @@ pub fn frame(packet: &[u8]) -> Vec<u8> {
 /// the kernel.
 pub fn run(plane: &mut Accelerator, hook: ProgramType, frame: &[u8], now: Mono) -> Result<Vec<u8>, bool> {
     let mut out = vec![0; 2048];
-    let run = plane.rehearse(hook, frame, &mut out, 1, now).unwrap();
+    let run = plane.test_run(hook, frame, &mut out, 1, now).unwrap();
     out.truncate(run.bytes);
     match (hook, run.verdict) {
         (ProgramType::Xdp, 4) | (ProgramType::Tc, 7) => Ok(out),
@@ -110,9 +110,9 @@ impl Flows for Oracle<'_> {
     fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
         let mut verdict = self.table.packet(&PacketInfo { tuple: self.tuple, ..*seen }, now);
         if let PacketVerdict::Forward(found) = &mut verdict
-            && found.course.local.is_some()
+            && found.forwarding.local.is_some()
         {
-            found.course.local = self.plane.find(&seen.tuple, now).unwrap().course.local;
+            found.forwarding.local = self.plane.find(&seen.tuple, now).unwrap().forwarding.local;
         }
         verdict
     }
@@ -144,10 +144,10 @@ fn without_local(all: Vec<Connection>) -> Vec<Connection> {
 fn without_id(mut packet: Vec<u8>) -> Vec<u8> {
     if packet[0] == 0x45 && packet[12..16] == [10, 2, 0, 254] {
         let header = packet[..20].to_vec();
-        build::seal(&mut packet);
+        build::set_header_checksum(&mut packet);
         assert_eq!(packet[..20], header);
         packet[4..6].fill(0);
-        build::seal(&mut packet);
+        build::set_header_checksum(&mut packet);
     }
     packet
 }
@@ -238,7 +238,7 @@ impl DifferentialPair {
             5..=7 => drop(self.both("remove_server", |plane| plane.remove_server(&key, server.address))),
             8 | 9 => {
                 let which = self.pick(&[ExpireScope::All, ExpireScope::Unbound]);
-                self.both("end", |plane| plane.end(&key, server.address, which)).unwrap();
+                self.both("end", |plane| plane.expire_connections(&key, server.address, which)).unwrap();
             }
             10 => drop(self.both("zero", |plane| plane.zero(Some(&key)))),
             11 => {
@@ -336,7 +336,7 @@ impl DifferentialPair {
         if self.one_in(8) {
             self.damage(&mut packet);
         }
-        build::seal(&mut packet);
+        build::set_header_checksum(&mut packet);
         packet
     }
 
@@ -378,7 +378,7 @@ impl DifferentialPair {
         ]);
         let found = [self.plane.find(&tuple, self.now), self.table.find(&tuple, self.now)];
         let replies = found.map(|found| {
-            let course = found?.course;
+            let course = found?.forwarding;
             let reply = Tuple {
                 source: course.destination,
                 destination: course.local.unwrap_or(tuple.source),
@@ -399,11 +399,11 @@ impl DifferentialPair {
         let is_marked = [Family::Inet, Family::Inet6]
             .iter()
             .any(|f| (100..103).any(|n| tuple.destination.ip() == ip(*f, 9, n)));
-        let arrival = PacketOrigin { mark: if is_marked { 5 } else { 0 }, is_own: false };
+        let arrival = PacketOrigin { mark: if is_marked { 5 } else { 0 }, is_local: false };
         let forward = |flows: &mut dyn Flows| {
             let mut output = OutputPackets::default();
             Forwarder::new(0).forward(
-                &mut ForwarderContext { now, flows, ways: &mut MockRoutes, output: &mut output },
+                &mut ForwarderContext { now, flows, routes: &mut MockRoutes, output: &mut output },
                 &packet,
                 arrival,
             );
@@ -434,7 +434,7 @@ impl DifferentialPair {
         // Whether a template is retained depends on the processing order within one instant. The second call is for lblc's
         // tables.
         for _ in 0..2 {
-            self.both("tend", |plane| plane.tend(now)).unwrap();
+            self.both("tend", |plane| plane.maintain(now)).unwrap();
         }
         let held = |plane: &mut dyn Plane| -> BTreeSet<_> {
             walk(plane, now).iter().map(|one| (one.tuple, one.is_template)).collect()
@@ -468,14 +468,14 @@ impl DifferentialPair {
             15..=17 => drop(self.both("walk", |plane| without_local(walk(plane, now)))),
             _ => self.packet(),
         }
-        let (actual, reference) = (self.plane.figures().unwrap(), self.table.figures().unwrap());
+        let (actual, reference) = (self.plane.stats().unwrap(), self.table.stats().unwrap());
         assert_eq!(actual.len(), reference.len());
         actual.iter().zip(&reference).for_each(|(actual, reference)| assert_eq!(actual, reference));
         self.both("entries", |plane| (plane.path().entries, plane.path().dropped_full));
     }
 }
 
-fn pair(net: &TestHost, seed: u64) -> DifferentialPair {
+fn differential_pair(net: &TestHost, seed: u64) -> DifferentialPair {
     let room = if seed % 4 == 3 { 40 } else { 4096 };
     let mut table = Table::new(room, seed);
     let shards = [Family::Inet, Family::Inet6];
@@ -511,7 +511,7 @@ fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
     let (net, first) = (director(), number("FIRST_SEED", 0));
     for seed in first..first + number("SEEDS", 13) {
         println!("seed {seed}");
-        let mut pair = pair(&net, seed);
+        let mut pair = differential_pair(&net, seed);
         for key in pair.keys.clone() {
             pair.set_service(key);
             for _ in 0..4 {
@@ -519,7 +519,7 @@ fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
                 pair.both("set_server", |plane| plane.set_server(&key, &server)).unwrap();
             }
         }
-        pair.plane.tend(pair.now).unwrap();
+        pair.plane.maintain(pair.now).unwrap();
         (0..STEPS).for_each(|_| pair.step());
         assert!(pair.fast > STEPS / 20, "the programs forwarded only {} packets", pair.fast);
         pair.plane.close().unwrap();
@@ -529,7 +529,7 @@ fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
 #[test]
 fn every_scheduler_reaches_last_of_1024_servers_needs_root() {
     let net = director();
-    let mut pair = pair(&net, 0);
+    let mut pair = differential_pair(&net, 0);
     let (key, now) = (pair.keys[0], pair.now);
     let server = |n: usize, weight| {
         Server::new((ip(Family::Inet, 3, n as u8), 80 + (n >> 8) as u16).into(), ForwardMethod::Route, weight)

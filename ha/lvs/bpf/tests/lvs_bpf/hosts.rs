@@ -20,8 +20,8 @@ impl TestHost {
     }
 
     /// Runs `work` inside the namespace. Sockets that it opens stay in the namespace.
-    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        self.0.inside(|| Ok(work())).unwrap()
+    pub fn in_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        self.0.run_inside(|| Ok(work())).unwrap()
     }
 
     /// Waits until the host's IPv6 addresses are usable.
@@ -32,6 +32,6 @@ impl TestHost {
     /// Runs a script that must succeed, and returns its output.
     pub fn sh(&self, script: &str) -> String {
         let run = TestCommand::new("sh").args(["-ec", script]).limit(DEFAULT_TIMEOUT);
-        self.0.inside(|| run.success()).unwrap().stdout
+        self.0.run_inside(|| run.success()).unwrap().stdout
     }
 }

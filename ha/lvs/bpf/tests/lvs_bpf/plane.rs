@@ -23,7 +23,7 @@ fn at(seconds: u64) -> Mono {
     Mono::from_nanos(1_000_000_000) + Duration::from_secs(seconds)
 }
 
-fn end(net: u8, host: u8, port: u16) -> SocketAddr {
+fn socket_addr(net: u8, host: u8, port: u16) -> SocketAddr {
     SocketAddr::new(ip(Family::Inet, net, host), port)
 }
 
@@ -33,10 +33,10 @@ fn segment(from: SocketAddr, to: SocketAddr, flags: u8) -> Vec<u8> {
 
 /// Adds the service 10.9.0.1:80, forwarded by NAT to 10.2.0.1:8080.
 fn serve(plane: &mut Accelerator, protocol: Protocol, persistence: Option<Persistence>) -> ServiceKey {
-    let key = ServiceKey::Port { protocol, address: end(9, 1, 80) };
+    let key = ServiceKey::Port { protocol, address: socket_addr(9, 1, 80) };
     plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Rr) }).unwrap();
-    plane.set_server(&key, &Server::new(end(2, 1, 8080), ForwardMethod::Nat, 1)).unwrap();
-    plane.tend(at(0)).unwrap();
+    plane.set_server(&key, &Server::new(socket_addr(2, 1, 8080), ForwardMethod::Nat, 1)).unwrap();
+    plane.maintain(at(0)).unwrap();
     key
 }
 
@@ -45,12 +45,12 @@ fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Xdp, 100);
     serve(&mut plane, Protocol::Tcp, None);
-    let (client, service) = (end(7, 1, 1000), end(9, 1, 80));
+    let (client, service) = (socket_addr(7, 1, 1000), socket_addr(9, 1, 80));
     let good = segment(client, service, TcpFlags::SYN);
     let with = |at: usize, byte: u8| {
         let mut odd = good.clone();
         odd[at] = byte;
-        build::seal(&mut odd[14..]);
+        build::set_header_checksum(&mut odd[14..]);
         odd
     };
     let mut unsealed = good.clone();
@@ -71,8 +71,8 @@ fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
         ("from a multicast address", with(26, 224)),
         ("a short TCP header", with(46, 0x40)),
         ("a long TCP header", with(46, 0x60)),
-        ("no SYN", segment(end(7, 2, 1000), service, TcpFlags::ACK)),
-        ("another port", segment(client, end(9, 1, 81), TcpFlags::SYN)),
+        ("no SYN", segment(socket_addr(7, 2, 1000), service, TcpFlags::ACK)),
+        ("another port", segment(client, socket_addr(9, 1, 81), TcpFlags::SYN)),
         ("too large", frame(&build::tcp(client, service, &large))),
     ];
     for hook in [ProgramType::Xdp, ProgramType::Tc] {
@@ -85,7 +85,7 @@ fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
         .copy_from_slice(&OnesComplementSum::pseudo(client.ip(), service.ip(), 6, 20).folded().to_be_bytes());
     assert_eq!(run(&mut plane, ProgramType::Xdp, &unfinished, at(0)), Err(false));
     // The oversized packet was assigned a server, which the daemon will look up.
-    assert_eq!(plane.figures().unwrap()[0].counters, Counters { connections: 1, ..Counters::default() });
+    assert_eq!(plane.stats().unwrap()[0].counters, Counters { connections: 1, ..Counters::default() });
     assert!(run(&mut plane, ProgramType::Xdp, &good, at(0)).is_ok());
 }
 
@@ -95,13 +95,18 @@ fn connection_changes_are_reported_for_sync_needs_root() {
     let mut plane = open(&net, Hook::Tc, 100);
     let key =
         serve(&mut plane, Protocol::Tcp, Some(Persistence { timeout_s: 30, mask: Family::Inet.mask(32) }));
-    plane.watch(true).unwrap();
+    plane.track_changes(true).unwrap();
     let mut changes_after = |flags: &[u8], seconds| {
         for flags in flags {
-            run(&mut plane, ProgramType::Tc, &segment(end(7, 1, 1000), end(9, 1, 80), *flags), at(seconds))
-                .unwrap();
+            run(
+                &mut plane,
+                ProgramType::Tc,
+                &segment(socket_addr(7, 1, 1000), socket_addr(9, 1, 80), *flags),
+                at(seconds),
+            )
+            .unwrap();
         }
-        plane.tend(at(seconds)).unwrap();
+        plane.maintain(at(seconds)).unwrap();
         let all = plane.changes(at(seconds)).unwrap().connections;
         all.iter().map(|one| (one.state, one.expires_ms / 1000)).collect::<Vec<_>>()
     };
@@ -127,13 +132,14 @@ fn connection_changes_are_reported_for_sync_needs_root() {
 
     let synced =
         Connection { state: FlowState::Established, expires_ms: 9000, ..walk(&mut plane, at(404))[1] };
-    let synced = Connection { tuple: lvs_model::Tuple { source: end(7, 2, 1), ..synced.tuple }, ..synced };
+    let synced =
+        Connection { tuple: lvs_model::Tuple { source: socket_addr(7, 2, 1), ..synced.tuple }, ..synced };
     assert_eq!(plane.adopt(&[synced], at(404)), Ok(0));
-    plane.end(&key, end(2, 1, 8080), ExpireScope::All).unwrap();
+    plane.expire_connections(&key, socket_addr(2, 1, 8080), ExpireScope::All).unwrap();
     let ended = plane.changes(at(404)).unwrap().connections;
     assert_eq!(
         ended.iter().map(|one| (one.tuple.source.ip(), one.expires_ms)).collect::<Vec<_>>(),
-        [(end(7, 1, 0).ip(), 0); 2]
+        [(socket_addr(7, 1, 0).ip(), 0); 2]
     );
     assert_eq!(plane.path().entries, 0);
 }
@@ -144,12 +150,12 @@ fn large_table_overflows_ring_and_is_scanned_in_batches_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, COUNT);
     serve(&mut plane, Protocol::Udp, None);
-    plane.watch(true).unwrap();
-    let mut datagram = frame(&build::udp(end(7, 1, 0), end(9, 1, 80), b""));
+    plane.track_changes(true).unwrap();
+    let mut datagram = frame(&build::udp(socket_addr(7, 1, 0), socket_addr(9, 1, 80), b""));
     let mut send = |plane: &mut Accelerator, n: u32, seconds| {
         datagram[29] = 1 + (n >> 16) as u8;
         datagram[34..36].copy_from_slice(&(n as u16).to_be_bytes());
-        build::seal(&mut datagram[14..]);
+        build::set_header_checksum(&mut datagram[14..]);
         run(plane, ProgramType::Tc, &datagram, at(seconds)).map(drop)
     };
     (0..COUNT).for_each(|n| send(&mut plane, n, 1).unwrap());
@@ -162,8 +168,8 @@ fn large_table_overflows_ring_and_is_scanned_in_batches_needs_root() {
         assert!(all.len() - before <= 4096);
     }
     assert_eq!(all.len(), COUNT as usize);
-    (0..10).for_each(|_| plane.tend(at(400)).unwrap());
-    assert_eq!((plane.path().entries, plane.figures().unwrap()[0].servers[0].inactive), (0, 0));
+    (0..10).for_each(|_| plane.maintain(at(400)).unwrap());
+    assert_eq!((plane.path().entries, plane.stats().unwrap()[0].servers[0].inactive), (0, 0));
     // These entries wrap around the end of the ring buffer.
     (0..5000).for_each(|n| send(&mut plane, n, 400).unwrap());
     let changes = plane.changes(at(400)).unwrap();
@@ -176,12 +182,12 @@ fn next_hop_follows_routes_and_neighbours_not_packets_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
     serve(&mut plane, Protocol::Tcp, None);
-    let (client, server) = (end(7, 1, 1000), end(2, 1, 8080));
-    let mut request = segment(client, end(9, 1, 80), TcpFlags::SYN);
+    let (client, server) = (socket_addr(7, 1, 1000), socket_addr(2, 1, 8080));
+    let mut request = segment(client, socket_addr(9, 1, 80), TcpFlags::SYN);
     request[11] = 0x66;
     let mut after = |script: &str| {
         net.sh(script);
-        plane.tend(at(1)).unwrap();
+        plane.maintain(at(1)).unwrap();
         let next = [&request, &segment(server, client, TcpFlags::ACK)]
             .map(|frame| run(&mut plane, ProgramType::Tc, frame, at(1)));
         (next.map(|sent| sent.ok().map(|frame| [frame[5], frame[10]])), plane.path().problems.len())
@@ -224,7 +230,7 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
     let mut a = Asm::new();
     a.exit(2);
     let other = Program::load(ProgramType::Xdp, "other", &a.finish().unwrap()).unwrap();
-    net.within(|| Hooks::open().unwrap().set_xdp(index, None, Some(&other)).unwrap());
+    net.in_namespace(|| Hooks::open().unwrap().set_xdp(index, None, Some(&other)).unwrap());
     let has = |plane: &mut Accelerator, wanted: &[(&str, &str, &str)]| {
         let all = plane.path().interfaces;
         assert_eq!(all.len(), wanted.len(), "{all:?}");
@@ -243,15 +249,15 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
         (("jumbo", "tc", "at MTU 9000"), ("taken", "tc", "(other)"), ("br0", "tc", "does not support XDP"));
     has(&mut first, &[("plain", "xdp", ""), jumbo, taken, bridge]);
     net.sh("ip link del jumbo; ip address add 10.0.0.1/32 dev bare; tc qdisc del dev br0 clsact");
-    first.tend(at(0)).unwrap();
+    first.maintain(at(0)).unwrap();
     has(&mut first, &[("plain", "xdp", ""), ("bare", "xdp", ""), taken, bridge]);
 
     let interfaces = ["plain", "br0", "nosuch"].map(str::to_owned).into();
-    let mut second = net.within(|| {
+    let mut second = net.in_namespace(|| {
         Accelerator::open(&AcceleratorOptions {
             hook: Hook::Auto,
             interfaces,
-            room: 100,
+            capacity: 100,
             scheduling: lvs_model::Scheduling::default(),
         })
         .unwrap()
@@ -260,7 +266,7 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
         net.sh("ip link show plain").contains("xdp"),
         "the hooks must not change before the first maintenance run"
     );
-    second.tend(at(0)).unwrap();
+    second.maintain(at(0)).unwrap();
     first.close().unwrap();
     has(&mut second, &[("plain", "tc", "veth device"), ("br0", "tc", "bridge device")]);
     assert_eq!(second.path().problems, ["Ethernet interface nosuch not found"]);
@@ -272,7 +278,7 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
     second.close().unwrap();
     are_gone();
     drop(open(&net, Hook::Xdp, 100));
-    net.within(plinth_lvs_bpf::withdraw).unwrap();
+    net.in_namespace(plinth_lvs_bpf::withdraw).unwrap();
     are_gone();
 }
 
@@ -280,17 +286,18 @@ fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
 fn shared_reply_tuple_maps_to_newest_live_connection_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
-    let (client, server) = (end(7, 1, 1000), end(2, 1, 8080));
+    let (client, server) = (socket_addr(7, 1, 1000), socket_addr(2, 1, 8080));
     serve(&mut plane, Protocol::Udp, None);
-    let other = ServiceKey::Port { protocol: Protocol::Udp, address: end(9, 2, 80) };
+    let other = ServiceKey::Port { protocol: Protocol::Udp, address: socket_addr(9, 2, 80) };
     plane.set_service(&Service::new(other, Scheduler::Rr)).unwrap();
     plane.set_server(&other, &Server::new(server, ForwardMethod::Nat, 1)).unwrap();
     let answered_by = |plane: &mut Accelerator, host| {
-        run(plane, ProgramType::Tc, &frame(&build::udp(client, end(9, host, 80), b"")), at(1)).unwrap();
+        run(plane, ProgramType::Tc, &frame(&build::udp(client, socket_addr(9, host, 80), b"")), at(1))
+            .unwrap();
         run(plane, ProgramType::Tc, &frame(&build::udp(server, client, b"")), at(1)).unwrap()[29]
     };
     assert_eq!([1, 2, 1].map(|host| answered_by(&mut plane, host)), [1, 2, 2]);
-    plane.end(&other, server, ExpireScope::All).unwrap();
+    plane.expire_connections(&other, server, ExpireScope::All).unwrap();
     assert_eq!(answered_by(&mut plane, 1), 1);
 }
 
@@ -298,35 +305,45 @@ fn shared_reply_tuple_maps_to_newest_live_connection_needs_root() {
 fn table_fills_to_its_limits_and_reuses_rows_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100_000);
-    let key = |port| ServiceKey::Port { protocol: Protocol::Tcp, address: end(9, 1, port) };
-    let server = Server::new(end(2, 1, 80), ForwardMethod::Route, 1);
+    let key = |port| ServiceKey::Port { protocol: Protocol::Tcp, address: socket_addr(9, 1, port) };
+    let server = Server::new(socket_addr(2, 1, 80), ForwardMethod::Route, 1);
     for port in 1..=lvs_model::SERVICES_MAX as u16 {
         plane.set_service(&Service::new(key(port), Scheduler::Wlc)).unwrap();
         plane.set_server(&key(port), &server).unwrap();
     }
     let refusal = plane.set_service(&Service::new(key(0), Scheduler::Rr)).unwrap_err();
     assert!(refusal.0.contains("limit of 16384 services"), "{refusal}");
-    run(&mut plane, ProgramType::Tc, &segment(end(7, 1, 1), end(9, 1, 16_384), TcpFlags::SYN), at(0))
-        .unwrap();
+    run(
+        &mut plane,
+        ProgramType::Tc,
+        &segment(socket_addr(7, 1, 1), socket_addr(9, 1, 16_384), TcpFlags::SYN),
+        at(0),
+    )
+    .unwrap();
 
     // Each connection refers to a different, unknown server.
     let first = walk(&mut plane, at(0))[0];
     let synced = (0..50_000).map(|n| {
-        let tuple = lvs_model::Tuple { source: end(7, 2, n), ..first.tuple };
-        Connection { tuple, server: end(3, 1, n), ..first }
+        let tuple = lvs_model::Tuple { source: socket_addr(7, 2, n), ..first.tuple };
+        Connection { tuple, server: socket_addr(3, 1, n), ..first }
     });
     assert_eq!(plane.adopt(&synced.collect::<Vec<_>>(), at(0)), Ok(50_000 + 16_384 - 49_152));
-    let new = Server { address: end(2, 2, 80), ..server };
+    let new = Server { address: socket_addr(2, 2, 80), ..server };
     assert!(plane.set_server(&key(1), &new).unwrap_err().0.contains("still have connections"));
-    (0..4).for_each(|_| plane.tend(at(100)).unwrap());
+    (0..4).for_each(|_| plane.maintain(at(100)).unwrap());
     plane.set_server(&key(1), &new).unwrap();
-    let stats = plane.figures().unwrap();
+    let stats = plane.stats().unwrap();
     drop(plane);
     let mut next = open(&net, Hook::Tc, 100_000);
-    assert!(next.figures().unwrap() == stats);
+    assert!(next.stats().unwrap() == stats);
     assert_eq!(
-        run(&mut next, ProgramType::Tc, &segment(end(7, 1, 1), end(9, 1, 1), TcpFlags::SYN), at(100))
-            .unwrap()[5],
+        run(
+            &mut next,
+            ProgramType::Tc,
+            &segment(socket_addr(7, 1, 1), socket_addr(9, 1, 1), TcpFlags::SYN),
+            at(100)
+        )
+        .unwrap()[5],
         2
     );
 }
@@ -336,11 +353,16 @@ fn removing_server_from_all_services_avoids_repeated_scans_needs_root() {
     const COUNT: u16 = 1000;
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100_000);
-    let key = |port| ServiceKey::Port { protocol: Protocol::Udp, address: end(9, 1, port) };
-    let [lost, other] = [1, 2].map(|host| Server::new(end(2, host, 80), ForwardMethod::Route, 1));
+    let key = |port| ServiceKey::Port { protocol: Protocol::Udp, address: socket_addr(9, 1, port) };
+    let [lost, other] = [1, 2].map(|host| Server::new(socket_addr(2, host, 80), ForwardMethod::Route, 1));
     let send = |plane: &mut Accelerator, from, port| {
-        run(plane, ProgramType::Tc, &frame(&build::udp(end(7, 1, from), end(9, 1, port), b"")), at(1))
-            .unwrap()[5]
+        run(
+            plane,
+            ProgramType::Tc,
+            &frame(&build::udp(socket_addr(7, 1, from), socket_addr(9, 1, port), b"")),
+            at(1),
+        )
+        .unwrap()[5]
     };
     for port in 1..=COUNT {
         plane.set_service(&Service::new(key(port), Scheduler::Rr)).unwrap();
@@ -351,14 +373,14 @@ fn removing_server_from_all_services_avoids_repeated_scans_needs_root() {
     }
     assert_eq!(walk(&mut plane, at(1)).len(), 2 * usize::from(COUNT));
     for port in 1..=COUNT {
-        plane.end(&key(port), lost.address, ExpireScope::Unbound).unwrap();
+        plane.expire_connections(&key(port), lost.address, ExpireScope::Unbound).unwrap();
     }
     let left = walk(&mut plane, at(1));
     assert!(left.len() == usize::from(COUNT) && left.iter().all(|one| one.server == other.address));
 
     // A server that is added again keeps the connections that it gets afterwards.
-    plane.end(&key(1), other.address, ExpireScope::All).unwrap();
-    plane.end(&key(2), other.address, ExpireScope::All).unwrap();
+    plane.expire_connections(&key(1), other.address, ExpireScope::All).unwrap();
+    plane.expire_connections(&key(2), other.address, ExpireScope::All).unwrap();
     plane.set_server(&key(2), &other).unwrap();
     assert_eq!(send(&mut plane, 3, 2), 2);
     assert_eq!(plane.path().entries, u64::from(COUNT) - 1);
@@ -370,11 +392,11 @@ fn large_routing_table_is_polled_less_often_but_tracked_needs_root() {
     net.sh("for a in $(seq 100 116); do seq -f \"route add 10.$a.%g.0/24 via 10.2.0.2\" 0 255; done | ip -batch -");
     let mut plane = open(&net, Hook::Tc, 100);
     serve(&mut plane, Protocol::Tcp, None);
-    let (client, server) = (end(7, 1, 1000), end(2, 1, 8080));
-    run(&mut plane, ProgramType::Tc, &segment(client, end(9, 1, 80), TcpFlags::SYN), at(1)).unwrap();
+    let (client, server) = (socket_addr(7, 1, 1000), socket_addr(2, 1, 8080));
+    run(&mut plane, ProgramType::Tc, &segment(client, socket_addr(9, 1, 80), TcpFlags::SYN), at(1)).unwrap();
     net.sh("ip route add 10.7.0.0/16 via 10.2.0.3");
     let gateways = [(); 3].map(|()| {
-        plane.tend(at(1)).unwrap();
+        plane.maintain(at(1)).unwrap();
         run(&mut plane, ProgramType::Tc, &segment(server, client, TcpFlags::ACK), at(1)).unwrap()[5]
     });
     assert_eq!(gateways, [0xfe, 0xfe, 3]);

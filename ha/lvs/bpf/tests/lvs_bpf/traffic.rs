@@ -64,7 +64,7 @@ impl TestNetwork {
     }
 
     /// Runs maintenance until the client and the server are known neighbors and the program forwards a probe in both directions.
-    fn settle(&self, plane: &mut Accelerator) {
+    fn wait_until_forwarding(&self, plane: &mut Accelerator) {
         for family in FAMILIES {
             let (client, server) =
                 (SocketAddr::new(ip(family, 1, 1), 9), SocketAddr::new(ip(family, 2, 1), 9));
@@ -78,13 +78,13 @@ impl TestNetwork {
                 if probes.iter().all(|probe| run(plane, ProgramType::Tc, probe, now()).is_ok()) {
                     return true;
                 }
-                self.director.within(|| {
+                self.director.in_namespace(|| {
                     UdpSocket::bind((ip(family, 1, 254), 0)).unwrap().send_to(b"", client).unwrap()
                 });
-                plane.tend(now()).unwrap();
+                plane.maintain(now()).unwrap();
                 false
             });
-            plane.end(&key, server, ExpireScope::All).unwrap();
+            plane.expire_connections(&key, server, ExpireScope::All).unwrap();
             plane.remove_service(&key).unwrap();
         }
     }
@@ -104,12 +104,12 @@ impl TestNetwork {
         );
         let listener = self
             .server
-            .within(|| TcpListener::bind(if forward.translates() { server } else { address }).unwrap());
+            .in_namespace(|| TcpListener::bind(if forward.translates() { server } else { address }).unwrap());
         let persistence = Some(Persistence { timeout_s: 300, mask: family.mask(24) });
         plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Wlc) }).unwrap();
         plane.set_server(&key, &Server { upper: 50, ..Server::new(server, forward, 3) }).unwrap();
-        plane.tend(now()).unwrap();
-        let client = self.client.within(|| TcpStream::connect_timeout(&address, TEST_TIMEOUT).unwrap());
+        plane.maintain(now()).unwrap();
+        let client = self.client.in_namespace(|| TcpStream::connect_timeout(&address, TEST_TIMEOUT).unwrap());
         let (server, seen) = listener.accept().unwrap();
         assert_eq!(
             seen.ip(),
@@ -120,7 +120,7 @@ impl TestNetwork {
 }
 
 /// Sends `bytes` bytes in each direction and verifies them.
-fn talk(ends: &[TcpStream; 2], bytes: usize) {
+fn exchange_data(ends: &[TcpStream; 2], bytes: usize) {
     let data: Vec<u8> = (0..251).collect::<Vec<u8>>().repeat(bytes / 251 + 1);
     for (mut from, mut to) in [(&ends[0], &ends[1]), (&ends[1], &ends[0])] {
         let mut got = vec![0; bytes];
@@ -134,10 +134,10 @@ fn talk(ends: &[TcpStream; 2], bytes: usize) {
 }
 
 /// Tests each forwarding method, and returns the largest mean size of client packets among the services.
-fn all_ways(hook: Hook, offloads: bool) -> u64 {
+fn test_all_forward_methods(hook: Hook, offloads: bool) -> u64 {
     let site = TestNetwork::new(offloads);
     let mut plane = open(&site.director, hook, 1000);
-    site.settle(&mut plane);
+    site.wait_until_forwarding(&mut plane);
     if !offloads {
         // Remove the tc program, so that XDP must handle everything.
         site.director.sh("tc qdisc del dev e1 clsact; tc qdisc del dev e2 clsact; tc qdisc add dev e1 ingress; tc qdisc add dev e2 ingress
@@ -150,7 +150,7 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
         for (forward, port) in
             [(ForwardMethod::Nat, 80), (ForwardMethod::FullNat, 81), (ForwardMethod::Route, 82)]
         {
-            talk(&site.connect(&mut plane, [family; 2], forward, port), 2 << 20);
+            exchange_data(&site.connect(&mut plane, [family; 2], forward, port), 2 << 20);
         }
         let (address, server) =
             (SocketAddr::new(ip(family, 9, 1), 53), SocketAddr::new(ip(family, 2, 1), 53));
@@ -164,9 +164,10 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
             )
             .unwrap();
         let port = if family == Family::Inet { 6080 } else { 53 };
-        let socket = site.server.within(|| UdpSocket::bind((server.ip(), port)).unwrap());
-        site.client
-            .within(|| UdpSocket::bind((ip(family, 1, 1), 0)).unwrap().send_to(b"query", address).unwrap());
+        let socket = site.server.in_namespace(|| UdpSocket::bind((server.ip(), port)).unwrap());
+        site.client.in_namespace(|| {
+            UdpSocket::bind((ip(family, 1, 1), 0)).unwrap().send_to(b"query", address).unwrap()
+        });
         let mut got = [0; 100];
         let bytes = socket.set_read_timeout(Some(TEST_TIMEOUT)).and_then(|()| socket.recv(&mut got)).unwrap();
         assert!(got[..bytes].ends_with(b"query"));
@@ -177,7 +178,7 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
     let errors = "awk '/^Tcp: [0-9]/ { print $16 }' /proc/net/snmp";
     assert_eq!([site.client.sh(errors), site.server.sh(errors)], ["0\n"; 2], "wrong checksums");
     plane
-        .figures()
+        .stats()
         .unwrap()
         .iter()
         .map(|service| service.counters.in_bytes / service.counters.in_packets)
@@ -187,17 +188,17 @@ fn all_ways(hook: Hook, offloads: bool) -> u64 {
 
 #[test]
 fn tcp_flows_at_xdp_needs_root() {
-    assert!(all_ways(Hook::Xdp, false) <= 1500);
+    assert!(test_all_forward_methods(Hook::Xdp, false) <= 1500);
 }
 
 #[test]
 fn xdp_leaves_unfinished_checksums_to_tc_needs_root() {
-    all_ways(Hook::Xdp, true);
+    test_all_forward_methods(Hook::Xdp, true);
 }
 
 #[test]
 fn tcp_flows_at_tc_in_large_packets_needs_root() {
-    assert!(all_ways(Hook::Auto, true) > 1500);
+    assert!(test_all_forward_methods(Hook::Auto, true) > 1500);
 }
 
 /// Returns a decapsulator for the server's end of a tunnel, because this kernel may lack support for it. Inner packets are
@@ -211,13 +212,15 @@ fn unwrap(
     let raw = |family, protocol| {
         let family = if family == Family::Inet { AddressFamily::INET } else { AddressFamily::INET6 };
         let protocol = NonZeroU32::new(protocol).map(rustix::net::Protocol::from_raw);
-        UdpSocket::from(server.within(|| socket(family, SocketType::RAW, protocol).unwrap()))
+        UdpSocket::from(server.in_namespace(|| socket(family, SocketType::RAW, protocol).unwrap()))
     };
     let header = if outer == Family::Inet { 20 } else { 0 };
     let (from, before) = match tunnel {
         Tunnel::Ipip => (raw(outer, if outer == Family::Inet { 4 } else { 41 }), header),
         Tunnel::Gre { .. } => (raw(outer, 47), header + 4),
-        Tunnel::Gue { port, .. } => (server.within(|| UdpSocket::bind((ip(outer, 2, 1), port)).unwrap()), 4),
+        Tunnel::Gue { port, .. } => {
+            (server.in_namespace(|| UdpSocket::bind((ip(outer, 2, 1), port)).unwrap()), 4)
+        }
     };
     let to = FAMILIES.map(|family| raw(family, 255));
     set_socket_recv_buffer_size_force(&from, 4 << 20).unwrap();
@@ -239,7 +242,7 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
     // Lower the client's MTU, because nothing would tell it about the tunnel's smaller one.
     site.client.sh("ip link set eth0 mtu 1400");
     let mut plane = open(&site.director, Hook::Tc, 1000);
-    site.settle(&mut plane);
+    site.wait_until_forwarding(&mut plane);
     let ([four, six], gre) = (FAMILIES, Tunnel::Gre { checksum: false });
     let gue = Tunnel::Gue { port: 6080, checksum: TunnelChecksum::None };
     let all = [
@@ -254,23 +257,24 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
         std::thread::scope(|scope| {
             scope.spawn(unwrap(&site.server, tunnel, outer, &is_finished));
             let talking = || {
-                talk(&site.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port), 500_000);
+                exchange_data(
+                    &site.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port),
+                    500_000,
+                );
             };
             let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(talking));
             is_finished.store(true, Ordering::Relaxed);
             assert!(done.is_ok(), "{tunnel:?}, {inner:?} in {outer:?}");
         });
     }
-    assert!(
-        plane.figures().unwrap().iter().any(|own| own.counters.in_bytes / own.counters.in_packets > 1500)
-    );
+    assert!(plane.stats().unwrap().iter().any(|own| own.counters.in_bytes / own.counters.in_packets > 1500));
 }
 
 #[test]
 fn connections_survive_daemon_restart_needs_root() {
     let site = TestNetwork::new(false);
     let mut first = open(&site.director, Hook::Xdp, 1000);
-    site.settle(&mut first);
+    site.wait_until_forwarding(&mut first);
     let connections =
         FAMILIES.map(|family| site.connect(&mut first, [family; 2], ForwardMethod::FullNat, 80));
     let marked = Service {
@@ -283,7 +287,7 @@ fn connections_survive_daemon_restart_needs_root() {
             own.servers.iter().map(|s| (s.server, s.active, s.templates)).collect::<Vec<_>>()
         };
         let services: Vec<_> = plane
-            .figures()
+            .stats()
             .unwrap()
             .iter()
             .map(|own| (own.service.clone(), own.counters.connections, servers(own)))
@@ -300,12 +304,12 @@ fn connections_survive_daemon_restart_needs_root() {
     assert_eq!((before.0.len(), before.1.len()), (3, 4));
     drop(first);
     for hook in [Hook::Xdp, Hook::Tc] {
-        connections.iter().for_each(|ends| talk(ends, 100_000));
+        connections.iter().for_each(|ends| exchange_data(ends, 100_000));
         assert_eq!(table(&mut open(&site.director, hook, 1000)), before);
     }
     let mut larger = open(&site.director, Hook::Tc, 2000);
     assert_eq!(table(&mut larger), (Vec::new(), Vec::new()));
-    site.settle(&mut larger);
+    site.wait_until_forwarding(&mut larger);
     for (service, _, servers) in &before.0 {
         larger.set_service(service).unwrap();
         servers.iter().for_each(|(server, ..)| larger.set_server(&service.key, server).unwrap());
@@ -320,15 +324,15 @@ fn connections_survive_daemon_restart_needs_root() {
             now(),
         )
         .unwrap();
-    larger.tend(now()).unwrap();
-    connections.iter().for_each(|ends| talk(ends, 100_000));
+    larger.maintain(now()).unwrap();
+    connections.iter().for_each(|ends| exchange_data(ends, 100_000));
 }
 
 #[test]
 fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
     let site = TestNetwork::new(false);
     let mut plane = open(&site.director, Hook::Tc, 1000);
-    site.settle(&mut plane);
+    site.wait_until_forwarding(&mut plane);
     let address = SocketAddr::new(ip(Family::Inet, 9, 1), 80);
     let key = ServiceKey::Port { protocol: Protocol::Tcp, address };
     let servers =
@@ -349,14 +353,16 @@ fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
                     };
                     let packet =
                         build::tcp(SocketAddr::new(ip(Family::Inet, 1, 1), n % 3), address, &segment);
-                    sender.rehearse(ProgramType::Tc, &frame(&packet), &mut [0; 64], 1, now()).unwrap();
+                    sender.test_run(ProgramType::Tc, &frame(&packet), &mut [0; 64], 1, now()).unwrap();
                 }
             })
         });
         scope.spawn(|| {
             while !is_finished.load(Ordering::Relaxed) {
                 let connections = walk(&mut plane, now());
-                servers.iter().for_each(|server| plane.end(&key, server.address, ExpireScope::All).unwrap());
+                servers.iter().for_each(|server| {
+                    plane.expire_connections(&key, server.address, ExpireScope::All).unwrap()
+                });
                 plane.adopt(&connections, now()).unwrap();
             }
         });
@@ -365,7 +371,7 @@ fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
         assert!(done.iter().all(Result::is_ok));
     });
     let all = walk(&mut plane, now());
-    for stats in &plane.figures().unwrap()[0].servers {
+    for stats in &plane.stats().unwrap()[0].servers {
         let own = || all.iter().filter(|one| one.server == stats.server.address);
         let (templates, active) = (
             own().filter(|one| one.is_template).count(),

@@ -105,15 +105,15 @@ pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> ProbeResul
     let call = hex::encode(&random::<8>()?);
     if over_tcp {
         let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
-        stream.send(options(user, "TCP", stream.own_address()?, &call)).await?;
+        stream.send(options(user, "TCP", stream.local_address()?, &call)).await?;
         loop {
-            if let Some(response) = sip_status(&stream.line().await?) {
+            if let Some(response) = sip_status(&stream.require_line().await?) {
                 return response;
             }
         }
     }
     let socket = DatagramSocket::udp(check).await?;
-    let query = options(user, "UDP", socket.own_address()?, &call);
+    let query = options(user, "UDP", socket.local_address()?, &call);
     exchange(&socket, query.as_bytes(), None, |response| {
         sip_status(response.split(|byte| *byte == b'\r').next()?)
     })

@@ -16,7 +16,7 @@ const NAME_PARTS_MAX: usize = 256;
 const RECORDS_MAX: usize = 256;
 const RCODE_NAMES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
 
-pub(super) async fn ask(check: &Check, dns: &Dns) -> ProbeResult {
+pub(super) async fn probe_dns(check: &Check, dns: &Dns) -> ProbeResult {
     let id: [u8; 2] = random()?;
     let mut query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
     for label in dns.name.split('.').filter(|label| !label.is_empty()) {
@@ -37,16 +37,16 @@ pub(super) async fn ask(check: &Check, dns: &Dns) -> ProbeResult {
                 .await?;
         let is_truncated = response[2] & 2 != 0;
         if !is_truncated || dns.expect.is_none() {
-            return judge(dns, &response);
+            return check_reply(dns, &response);
         }
     }
     let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
     stream.send([&(query.len() as u16).to_be_bytes(), &query[..]].concat()).await?;
     let length = u16::from_be_bytes(stream.array().await?);
-    judge(dns, &stream.exactly(length.into()).await?)
+    check_reply(dns, &stream.exactly(length.into()).await?)
 }
 
-fn judge(dns: &Dns, message: &[u8]) -> ProbeResult {
+fn check_reply(dns: &Dns, message: &[u8]) -> ProbeResult {
     let mut rest = ReplyReader(message);
     let (_id, flags, questions, answers) =
         (rest.bytes(2)?, rest.number(2)?, rest.number(2)?, rest.number(2)?);

@@ -36,7 +36,7 @@ struct ResponseBody {
     digest: Md5,
 }
 
-pub(super) async fn ask(check: &Check, http: &Http) -> ProbeResult {
+pub(super) async fn probe_http(check: &Check, http: &Http) -> ProbeResult {
     let host = http.host.clone().unwrap_or_else(|| check.address.to_string());
     let mut page =
         HttpTarget { host, path: http.path.clone(), port: check.address.port(), tls: http.tls.clone() };
@@ -51,23 +51,23 @@ pub(super) async fn ask(check: &Check, http: &Http) -> ProbeResult {
             head = self::head(&mut stream).await?;
         }
         match &head.location {
-            Some(location) if http.follows && matches!(head.status, 301..=303 | 307 | 308) => {
-                page.follow(check, location)?;
+            Some(location) if http.follows_redirects && matches!(head.status, 301..=303 | 307 | 308) => {
+                page.follow_redirect(check, location)?;
             }
-            _ => return judge(http, &head, &mut stream).await,
+            _ => return check_response(http, &head, &mut stream).await,
         }
     }
     fail(format!("more than {REDIRECTIONS_MAX} redirects"))
 }
 
 async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
-    let first = stream.line().await?;
+    let first = stream.require_line().await?;
     if !first.starts_with(b"HTTP/") {
         return fail_with_reply("not an HTTP response", &first);
     }
     let mut bytes = [&first[..], b"\r\n"].concat();
     while !bytes.ends_with(b"\r\n\r\n") {
-        bytes.extend(stream.line().await?);
+        bytes.extend(stream.require_line().await?);
         bytes.extend(b"\r\n");
         if bytes.len() > HEAD_BYTES_MAX {
             return fail(format!("the response headers exceed {HEAD_BYTES_MAX} bytes"));
@@ -95,7 +95,7 @@ async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
     })
 }
 
-async fn judge(http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> ProbeResult {
+async fn check_response(http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> ProbeResult {
     let accepted = if http.statuses.is_empty() { &[(200, 299)] } else { &http.statuses[..] };
     if !accepted.iter().any(|(low, high)| (low..=high).contains(&&head.status)) {
         return fail(format!("status {}", head.status));
@@ -106,7 +106,7 @@ async fn judge(http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> Pr
     if !http.is_head && !matches!(head.status, 101 | 204 | 304) {
         body.read(http, head, stream).await?;
     }
-    stream.end().await;
+    stream.shutdown_write().await;
     if let (Some(wanted), Some(framed)) = (http.digest, stream.tap.take()) {
         let digest = std::mem::take(&mut body.digest).finalize();
         if digest[..] != wanted && framed.finalize()[..] != wanted {
@@ -135,14 +135,16 @@ impl ResponseBody {
     async fn read(&mut self, http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> ProbeResult {
         if !head.is_chunked {
             // Neither keepalived nor ldirectord fails a body that is shorter than its declared length.
-            return self.take(http, stream, head.length.unwrap_or(usize::MAX)).await.map(drop);
+            return self.read_bytes(http, stream, head.length.unwrap_or(usize::MAX)).await.map(drop);
         }
         loop {
-            let line = stream.line().await?;
+            let line = stream.require_line().await?;
             let digits = String::from_utf8_lossy(line.split(|byte| *byte == b';').next().unwrap_or_default());
             match usize::from_str_radix(digits.trim(), 16) {
                 Ok(0) => break,
-                Ok(length) if self.take(http, stream, length).await? && stream.line().await?.is_empty() => {}
+                Ok(length)
+                    if self.read_bytes(http, stream, length).await?
+                        && stream.require_line().await?.is_empty() => {}
                 _ => return fail("invalid chunked encoding"),
             }
         }
@@ -151,9 +153,14 @@ impl ResponseBody {
     }
 
     /// Reads `length` bytes of the body. Returns false if the stream ends first.
-    async fn take(&mut self, http: &Http, stream: &mut ProbeStream, mut length: usize) -> ProbeResult<bool> {
+    async fn read_bytes(
+        &mut self,
+        http: &Http,
+        stream: &mut ProbeStream,
+        mut length: usize,
+    ) -> ProbeResult<bool> {
         while length > 0 {
-            let bytes = stream.some(length).await?;
+            let bytes = stream.read_up_to(length).await?;
             if bytes.is_empty() {
                 return Ok(false);
             }
@@ -180,7 +187,7 @@ fn authority(text: &str) -> (&str, Option<u16>) {
 
 impl HttpTarget {
     /// Follows a redirect. A check never connects to another server, whatever the redirect says.
-    fn follow(&mut self, check: &Check, location: &str) -> ProbeResult {
+    fn follow_redirect(&mut self, check: &Check, location: &str) -> ProbeResult {
         let location = location.split('#').next().unwrap_or_default();
         let refuse =
             |reason| fail_with_reply(reason, location.split('?').next().unwrap_or_default().as_bytes());

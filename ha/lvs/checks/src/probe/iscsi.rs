@@ -14,7 +14,11 @@ use crate::stream::ProbeStream;
 /// Maximum number of PDUs in a login, and before the logout response.
 const PDUS_MAX: usize = 16;
 
-pub(super) async fn ask(stream: &mut ProbeStream, initiator: &str, target: Option<&str>) -> ProbeResult {
+pub(super) async fn probe_iscsi(
+    stream: &mut ProbeStream,
+    initiator: &str,
+    target: Option<&str>,
+) -> ProbeResult {
     let mut text = TextWriter::new();
     text.pair("InitiatorName", initiator);
     text.pair("SessionType", if target.is_some() { "Normal" } else { "Discovery" });

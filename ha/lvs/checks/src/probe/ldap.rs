@@ -17,7 +17,12 @@ const SEARCH_RESULT_REFERENCE: u8 = 0x73;
 const UNBIND_REQUEST: u8 = 0x42;
 const MESSAGES_MAX: usize = 64;
 
-pub(super) async fn ask(stream: &mut ProbeStream, login: &Login, base: &str, expect: &str) -> ProbeResult {
+pub(super) async fn probe_ldap(
+    stream: &mut ProbeStream,
+    login: &Login,
+    base: &str,
+    expect: &str,
+) -> ProbeResult {
     // A name without a password would be an unauthenticated bind, which proves nothing (RFC 4513 5.1.2).
     let is_named = !login.user.is_empty() && !login.password.text.is_empty();
     let (user, password) =

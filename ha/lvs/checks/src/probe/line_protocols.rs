@@ -11,12 +11,12 @@ const LINES_MAX: usize = 1000;
 
 /// Reads a reply with a status code, and returns its last line (RFC 5321 4.2.1, RFC 959 4.2).
 async fn reply(stream: &mut ProbeStream) -> ProbeResult<Vec<u8>> {
-    let first = stream.line().await?;
+    let first = stream.require_line().await?;
     if first.get(3) != Some(&b'-') {
         return Ok(first);
     }
     for _ in 0..LINES_MAX {
-        let line = stream.line().await?;
+        let line = stream.require_line().await?;
         if line.starts_with(&first[..3]) && line.get(3) != Some(&b'-') {
             return Ok(line);
         }
@@ -47,18 +47,18 @@ pub(super) async fn smtp(stream: &mut ProbeStream, name: &str) -> ProbeResult {
 
 /// RFC 3977 5.1.
 pub(super) async fn nntp(stream: &mut ProbeStream) -> ProbeResult {
-    expect_prefix("unexpected greeting", &stream.line().await?, "2")?;
+    expect_prefix("unexpected greeting", &stream.require_line().await?, "2")?;
     let _ = stream.send("QUIT\r\n").await;
     Ok(())
 }
 
 /// RFC 1939 7.
 pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
-    expect_prefix("unexpected greeting", &stream.line().await?, "+OK")?;
+    expect_prefix("unexpected greeting", &stream.require_line().await?, "+OK")?;
     if !login.user.is_empty() {
         for (verb, value) in [("USER", &login.user), ("PASS", &login.password.text)] {
             stream.send(format!("{verb} {value}\r\n")).await?;
-            expect_prefix(verb, &stream.line().await?, "+OK")?;
+            expect_prefix(verb, &stream.require_line().await?, "+OK")?;
         }
     }
     quit(stream).await
@@ -66,7 +66,7 @@ pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult 
 
 /// RFC 9051 6.2.3.
 pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
-    let greeting = stream.line().await?;
+    let greeting = stream.require_line().await?;
     if !greeting.starts_with(b"* PREAUTH") {
         expect_prefix("unexpected greeting", &greeting, "* OK")?;
         if !login.user.is_empty() {
@@ -84,7 +84,7 @@ pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult
 async fn tagged(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
     stream.send(format!("a {line}\r\n")).await?;
     for _ in 0..LINES_MAX {
-        if let Some(response) = stream.line().await?.strip_prefix(b"a ") {
+        if let Some(response) = stream.require_line().await?.strip_prefix(b"a ") {
             return Ok(response.into());
         }
     }
@@ -115,7 +115,7 @@ pub(super) async fn ftp(
     expect_prefix("RETR", &command(stream, &format!("RETR {path}")).await?, "1")?;
     let mut file = Vec::new();
     loop {
-        let bytes = data.some(TEXT_BYTES_MAX).await?;
+        let bytes = data.read_up_to(TEXT_BYTES_MAX).await?;
         if bytes.is_empty() {
             break;
         }
@@ -139,10 +139,10 @@ fn data_port(response: &str) -> Option<u16> {
     }
 }
 
-pub(super) async fn plain(stream: &mut ProbeStream, send: &str, expect: &str) -> ProbeResult {
+pub(super) async fn send_and_expect(stream: &mut ProbeStream, send: &str, expect: &str) -> ProbeResult {
     let (expect, mut bytes) = (compile(expect)?, 0);
     stream.send(send).await?;
-    stream.end().await;
+    stream.shutdown_write().await;
     while let Some(line) = stream.next_line().await?.filter(|_| bytes < TEXT_BYTES_MAX) {
         if expect.is_match(&String::from_utf8_lossy(&line)) {
             return Ok(());

@@ -9,7 +9,7 @@ use lvs_model::WEIGHT_MAX;
 use lvs_model::desired::Script;
 
 use super::run_blocking;
-use crate::failure::{ProbeFailure, ProbeResult, fail, own};
+use crate::failure::{ProbeFailure, ProbeResult, director_side_failure, fail};
 use crate::system_files::read_file_prefix;
 
 const NUMBER_BYTES_MAX: usize = 128;
@@ -33,7 +33,7 @@ pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) ->
         Ok(text) => number(&String::from_utf8_lossy(&text))
             .ok_or(ProbeFailure::DirectorSide(format!("{path} does not contain a number"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        Err(error) => Err(own(&path, error)),
+        Err(error) => Err(director_side_failure(&path, error)),
     });
     let number = number.await?;
     let weight_delta = number.saturating_mul(i64::from(factor) * if reverse { -1 } else { 1 });
@@ -52,7 +52,7 @@ fn number(text: &str) -> Option<i64> {
 pub(super) async fn maintenance(paths: &[String]) -> ProbeResult {
     let paths = paths.to_vec();
     run_blocking(move || match paths.iter().find(|path| Path::new(path).exists()) {
-        Some(path) => fail(format!("in maintenance: {} exists", base::text::shown(path))),
+        Some(path) => fail(format!("in maintenance: {} exists", base::text::escape_unprintable(path))),
         None => Ok(()),
     })
     .await

@@ -32,19 +32,19 @@ pub(crate) async fn run(check: &Check, successes: u32) -> CheckOutcome {
         Probe::Interleaved(..) => &Probe::Tcp,
         probe => probe,
     };
-    match ask(check, probe).await {
+    match run_probe(check, probe).await {
         Ok(weight) => CheckOutcome::Passed(weight),
         Err(ProbeFailure::Server(message)) => CheckOutcome::Failed(message),
         Err(ProbeFailure::ServerReply(context, text)) => {
             CheckOutcome::Failed(format!("{context}: {}", quote(&text, &secrets(probe))))
         }
         Err(ProbeFailure::DirectorSide(message)) => {
-            CheckOutcome::NotRun(base::text::shown(&message).into_owned())
+            CheckOutcome::NotRun(base::text::escape_unprintable(&message).into_owned())
         }
     }
 }
 
-async fn ask(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
+async fn run_probe(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
     let limit = Duration::from_millis(check.timeout_ms.into());
     match probe {
         Probe::Script { script, sets_weight } => return local::script(script, *sets_weight, limit).await,
@@ -53,22 +53,24 @@ async fn ask(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
         }
         Probe::Maintenance(paths) => local::maintenance(paths).await,
         Probe::Udp(udp) => datagram::udp(check, udp, limit).await,
-        Probe::Ping(tries) => within(limit, datagram::ping(check, *tries, limit)).await,
-        Probe::Dns(dns) => within(limit, dns::ask(check, dns)).await,
-        Probe::Http(http) => within(limit, http::ask(check, http)).await,
-        Probe::Sip { user, over_tcp } => within(limit, datagram::sip(check, user, *over_tcp)).await,
-        Probe::Radius { login, secret } => within(limit, datagram::radius(check, login, &secret.text)).await,
+        Probe::Ping(tries) => with_timeout(limit, datagram::ping(check, *tries, limit)).await,
+        Probe::Dns(dns) => with_timeout(limit, dns::probe_dns(check, dns)).await,
+        Probe::Http(http) => with_timeout(limit, http::probe_http(check, http)).await,
+        Probe::Sip { user, over_tcp } => with_timeout(limit, datagram::sip(check, user, *over_tcp)).await,
+        Probe::Radius { login, secret } => {
+            with_timeout(limit, datagram::radius(check, login, &secret.text)).await
+        }
         Probe::Tcp | Probe::Interleaved(..) => {
-            within(limit, socket::tcp(check, check.address.port())).await.map(drop)
+            with_timeout(limit, socket::tcp(check, check.address.port())).await.map(drop)
         }
         Probe::Dialogue(dialogue, tls) => {
             let all = async {
                 let mut stream = ProbeStream::connect(check, check.address.port(), tls.as_ref()).await?;
                 run_exchange(check, dialogue, &mut stream).await?;
-                stream.end().await;
+                stream.shutdown_write().await;
                 Ok(())
             };
-            within(limit, all).await
+            with_timeout(limit, all).await
         }
     }
     .map(|()| None)
@@ -83,11 +85,15 @@ async fn run_exchange(check: &Check, dialogue: &Dialogue, stream: &mut ProbeStre
         Dialogue::Ftp { login, path, expect } => {
             line_protocols::ftp(check, stream, login, path.as_deref(), expect).await
         }
-        Dialogue::Plain { send, expect } => line_protocols::plain(stream, &send.text, expect).await,
-        Dialogue::Ldap { login, base, expect } => ldap::ask(stream, login, base, expect).await,
-        Dialogue::Mysql(query) => mysql::ask(stream, query).await,
-        Dialogue::Pgsql(query) => pgsql::ask(stream, query).await,
-        Dialogue::Iscsi { initiator, target } => iscsi::ask(stream, initiator, target.as_deref()).await,
+        Dialogue::SendExpect { send, expect } => {
+            line_protocols::send_and_expect(stream, &send.text, expect).await
+        }
+        Dialogue::Ldap { login, base, expect } => ldap::probe_ldap(stream, login, base, expect).await,
+        Dialogue::Mysql(query) => mysql::probe_mysql(stream, query).await,
+        Dialogue::Pgsql(query) => pgsql::probe_pgsql(stream, query).await,
+        Dialogue::Iscsi { initiator, target } => {
+            iscsi::probe_iscsi(stream, initiator, target.as_deref()).await
+        }
     }
 }
 
@@ -104,7 +110,7 @@ fn secrets(probe: &Probe) -> Vec<&str> {
     }
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = ProbeResult<T>>) -> ProbeResult<T> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = ProbeResult<T>>) -> ProbeResult<T> {
     let timed_out = |_| fail(format!("no reply within {} s", limit.as_secs_f32()));
     tokio::time::timeout(limit, work).await.unwrap_or_else(timed_out)
 }

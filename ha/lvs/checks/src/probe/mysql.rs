@@ -51,7 +51,7 @@ impl MysqlPacketStream<'_> {
     }
 }
 
-pub(super) async fn ask(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResult {
+pub(super) async fn probe_mysql(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResult {
     let mut packets = MysqlPacketStream { stream, number: 0 };
     log_in(&mut packets, query).await?;
     packets.command(3, &query.text).await?;
@@ -80,7 +80,7 @@ async fn count(packets: &mut MysqlPacketStream<'_>) -> ProbeResult<usize> {
 }
 
 /// Parses the server's capabilities, its nonce and its proposed authentication method.
-fn greeting(packet: &[u8]) -> ProbeResult<(u32, Vec<u8>, &[u8])> {
+fn parse_greeting(packet: &[u8]) -> ProbeResult<(u32, Vec<u8>, &[u8])> {
     let mut rest = ReplyReader(packet);
     if rest.number(1)? != 10 {
         return fail("not a MySQL greeting");
@@ -109,7 +109,7 @@ fn proof(method: &[u8], password: &str, nonce: &[u8]) -> ProbeResult<Vec<u8>> {
 
 async fn log_in(packets: &mut MysqlPacketStream<'_>, query: &SqlQuery) -> ProbeResult {
     let (packet, password) = (packets.receive().await?, &query.login.password.text);
-    let (offered, nonce, method) = greeting(&packet)?;
+    let (offered, nonce, method) = parse_greeting(&packet)?;
     let method = if method == SHA2 { SHA2 } else { NATIVE };
     let mut flags =
         LONG_PASSWORD | PROTOCOL_41 | SECURE_CONNECTION | MULTI_RESULTS | offered & (SSL | PLUGIN_AUTH);

@@ -17,7 +17,7 @@ const SCRAM: &[u8] = b"SCRAM-SHA-256";
 const ITERATIONS_MAX: u32 = 100_000;
 const SALT_BYTES_MAX: usize = 256;
 
-pub(super) async fn ask(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResult {
+pub(super) async fn probe_pgsql(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResult {
     stream.send(SSL_REQUEST).await?;
     match &stream.array().await? {
         b"S" => stream.secure(&Tls::default()).await?,

@@ -19,7 +19,7 @@ fn local(probe: Probe) -> Check {
 }
 
 fn sh(text: &str) -> Script {
-    Script { words: vec!["sh".into(), "-c".into(), text.into()], ..Script::default() }
+    Script { args: vec!["sh".into(), "-c".into(), text.into()], ..Script::default() }
 }
 
 #[test]
@@ -89,7 +89,11 @@ fn guarded_script_must_be_writable_only_by_root_needs_root() {
     symlink("inner/program", &link).unwrap();
     let run = |is_guarded| {
         run_script(
-            &Script { words: vec![link.display().to_string()], is_guarded, ..Script::default() },
+            &Script {
+                args: vec![link.display().to_string()],
+                requires_secure_path: is_guarded,
+                ..Script::default()
+            },
             TEST_TIMEOUT,
         )
     };

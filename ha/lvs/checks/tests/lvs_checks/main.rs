@@ -10,7 +10,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::thread::{JoinHandle, spawn};
 
 use lvs_model::check::{Check, Probe};
-use plinth_lvs_checks::once;
+use plinth_lvs_checks::run_check_once;
 use plinth_lvs_checks::schedule::CheckOutcome;
 
 fn check(address: SocketAddr, probe: Probe) -> Check {
@@ -19,7 +19,7 @@ fn check(address: SocketAddr, probe: Probe) -> Check {
 
 /// Runs the check once, and returns "up" or the reason for failure.
 fn verdict(check: &Check) -> String {
-    match once(check) {
+    match run_check_once(check) {
         CheckOutcome::Passed(None) => "up".into(),
         CheckOutcome::Passed(Some(weight)) => format!("weight {weight}"),
         CheckOutcome::Failed(reason) => reason,

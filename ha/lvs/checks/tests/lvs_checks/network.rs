@@ -17,7 +17,7 @@ fn login() -> Login {
     Login { user: "probe".into(), password: Secret { text: "s3cret".into() } }
 }
 
-fn talk(dialogue: Dialogue) -> Probe {
+fn dialogue_probe(dialogue: Dialogue) -> Probe {
     Probe::Dialogue(dialogue, None)
 }
 
@@ -88,7 +88,7 @@ fn http_check_validates_responses_and_follows_redirects() {
         (page(|_| {}), &"x".repeat(40_000), "the server sent a line longer than"),
         (page(|_| {}), "", "the server closed the connection"),
         (
-            page(|http| http.follows = true),
+            page(|http| http.follows_redirects = true),
             "HTTP/1.1 302 x\r\nLocation: http://other/\r\n\r\n",
             "redirect to another host",
         ),
@@ -100,9 +100,9 @@ fn http_check_validates_responses_and_follows_redirects() {
     let (address, received) =
         server(vec!["HTTP/1.1 301 x\r\nLocation: http://shop/new\r\n\r\n".into(), plain.into()]);
     let whole = check(address, page(|http| http.path = "/http://u:s3cret@shop/a".into()));
-    assert_eq!(whole.words(), format!("HTTP {address} shop/a"));
-    let moved = check(address, page(|http| http.follows = true));
-    assert_eq!((verdict(&moved), moved.words()), ("up".into(), format!("HTTP {address} /ok")));
+    assert_eq!(whole.describe(), format!("HTTP {address} shop/a"));
+    let moved = check(address, page(|http| http.follows_redirects = true));
+    assert_eq!((verdict(&moved), moved.describe()), ("up".into(), format!("HTTP {address} /ok")));
     assert!(String::from_utf8(received.join().unwrap()).unwrap().contains("GET /new "));
 }
 
@@ -162,31 +162,36 @@ fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
 
 #[test]
 fn line_protocol_checks_validate_server_replies() {
-    let plain = || talk(Dialogue::Plain { send: Secret { text: "PING\n".into() }, expect: "^.PONG$".into() });
-    let smtp = || talk(Dialogue::Smtp("lb1".into()));
+    let plain = || {
+        dialogue_probe(Dialogue::SendExpect {
+            send: Secret { text: "PING\n".into() },
+            expect: "^.PONG$".into(),
+        })
+    };
+    let smtp = || dialogue_probe(Dialogue::Smtp("lb1".into()));
     for (probe, reply, wanted, expected_request) in [
         (smtp(), "220-a\r\n220 b\r\n250 hi\r\n221 bye\r\n", "up", "HELO lb1\r\nQUIT\r\n"),
         (smtp(), "421 busy\r\n", "unexpected greeting: 421 busy", ""),
         (
-            talk(Dialogue::Pop(login())),
+            dialogue_probe(Dialogue::Pop(login())),
             "+OK\r\n+OK\r\n+OK\r\n",
             "up",
             "USER probe\r\nPASS s3cret\r\nQUIT\r\n",
         ),
         (
-            talk(Dialogue::Pop(login())),
+            dialogue_probe(Dialogue::Pop(login())),
             "+OK\r\n+OK\r\n-ERR not s3cret\r\n",
             "PASS: -ERR not ***",
             "USER probe",
         ),
         (
-            talk(Dialogue::Imap(login())),
+            dialogue_probe(Dialogue::Imap(login())),
             "* OK\r\n* CAPABILITY\r\na OK\r\n",
             "up",
             "a LOGIN \"probe\" \"s3cret\"\r\n",
         ),
-        (talk(Dialogue::Imap(login())), "* OK\r\na NO way\r\n", "LOGIN: NO way", "a LOGIN"),
-        (talk(Dialogue::Nntp), "400 later\r\n", "unexpected greeting: 400 later", ""),
+        (dialogue_probe(Dialogue::Imap(login())), "* OK\r\na NO way\r\n", "LOGIN: NO way", "a LOGIN"),
+        (dialogue_probe(Dialogue::Nntp), "400 later\r\n", "unexpected greeting: 400 later", ""),
         (plain(), "hello\r\n+PONG", "up", "PING\n"),
         (plain(), "-LOADING\r\n", "the reply does not contain the expected text", "PING\n"),
         (
@@ -202,7 +207,8 @@ fn line_protocol_checks_validate_server_replies() {
     }
     for (file, wanted) in [("all fine", "up"), ("no", "the file does not contain the expected text")] {
         let [high, low] = server(vec![file.into()]).0.port().to_be_bytes();
-        let ftp = talk(Dialogue::Ftp { login: login(), path: Some("/ok".into()), expect: "fine".into() });
+        let ftp =
+            dialogue_probe(Dialogue::Ftp { login: login(), path: Some("/ok".into()), expect: "fine".into() });
         assert_eq!(
             against(
                 &ftp,
@@ -268,7 +274,7 @@ fn udp_protocol_checks_validate_server_replies() {
 
 #[test]
 fn ldap_and_database_checks_validate_server_replies() {
-    let ldap = talk(Dialogue::Ldap { login: login(), base: "o=x".into(), expect: "o=x".into() });
+    let ldap = dialogue_probe(Dialogue::Ldap { login: login(), base: "o=x".into(), expect: "o=x".into() });
     let result = |operation: u8, code: u8| vec![0x30, 12, 2, 1, 1, operation, 7, 10, 1, code, 4, 0, 4, 0];
     let entry = b"\x30\x81\x0c\x02\x01\x02\x64\x07\x04\x03o=x\x30\0".to_vec();
     assert_eq!(against(&ldap, [result(0x61, 0), entry, result(0x65, 0)].concat()).0, "up");
@@ -288,7 +294,7 @@ fn ldap_and_database_checks_validate_server_replies() {
     .concat();
     let mysql = |packets: &[&[u8]]| {
         let framed = packets.iter().map(|packet| [&[packet.len() as u8, 0, 0, 0], *packet].concat());
-        against(&talk(Dialogue::Mysql(query.clone())), framed.collect::<Vec<_>>().concat()).0
+        against(&dialogue_probe(Dialogue::Mysql(query.clone())), framed.collect::<Vec<_>>().concat()).0
     };
     assert_eq!(mysql(&[&hello, b"\0", b"\x01", b"column", b"\xfe", b"\x011", b"\xfe"]), "up");
     assert_eq!(mysql(&[&hello, b"\0", b"\x01", b"column", b"\xfe", b"\xfe"]), "the query returned no rows");
@@ -297,7 +303,7 @@ fn ldap_and_database_checks_validate_server_replies() {
         let framed = messages.iter().map(|message| {
             format!("{}\0\0\0{}{}", &message[..1], char::from(message.len() as u8 + 3), &message[1..])
         });
-        against(&talk(Dialogue::Pgsql(query.clone())), format!("N{}", framed.collect::<String>())).0
+        against(&dialogue_probe(Dialogue::Pgsql(query.clone())), format!("N{}", framed.collect::<String>())).0
     };
     assert_eq!(pgsql(&["R\0\0\0\x05salt", "R\0\0\0\0", "ZI", "Drow", "CSELECT 1\0", "ZI"]), "up");
     assert_eq!(pgsql(&["R\0\0\0\0", "ZI", "CSELECT 0\0", "ZI"]), "the query returned no rows");
@@ -319,7 +325,10 @@ fn iscsi_check_interprets_login_status() {
     ];
     let of = |target: Option<&str>, reply: &[u8]| {
         against(
-            &talk(Dialogue::Iscsi { initiator: "iqn.2026-01.a:b".into(), target: target.map(String::from) }),
+            &dialogue_probe(Dialogue::Iscsi {
+                initiator: "iqn.2026-01.a:b".into(),
+                target: target.map(String::from),
+            }),
             reply,
         )
         .0

@@ -14,7 +14,7 @@ fn checks(count: u16, fall: u32, rise: u32) -> BTreeSet<Check> {
     (1..=count).map(|port| Check { interval_ms: 1000, retry_ms: 100, fall, rise, ..one(port) }).collect()
 }
 
-fn begin(checks: &BTreeSet<Check>) -> CheckSchedule {
+fn new_schedule(checks: &BTreeSet<Check>) -> CheckSchedule {
     let mut schedule = CheckSchedule::default();
     schedule.set(checks, START);
     schedule
@@ -28,13 +28,13 @@ fn health(schedule: &CheckSchedule) -> CheckHealth {
 /// unknown).
 fn play(schedule: &mut CheckSchedule, results: &str) -> String {
     let step = |result| {
-        let now = schedule.due().unwrap().max(START);
+        let now = schedule.next_deadline().unwrap().max(START);
         let outcome = match result {
             '+' => CheckOutcome::Passed(None),
             '-' => CheckOutcome::Failed("no".into()),
             _ => CheckOutcome::NotRun("no descriptor".into()),
         };
-        let (id, before) = (schedule.take(now).unwrap().id, health(schedule).is_up);
+        let (id, before) = (schedule.pop_due(now).unwrap().id, health(schedule).is_up);
         assert_eq!(schedule.done(id, outcome, now), before != health(schedule).is_up);
         health(schedule).is_up.map_or('.', |is_up| if is_up { 'U' } else { 'D' })
     };
@@ -43,10 +43,10 @@ fn play(schedule: &mut CheckSchedule, results: &str) -> String {
 
 #[test]
 fn health_changes_only_at_fall_and_rise_thresholds() {
-    assert_eq!(play(&mut begin(&checks(1, 3, 2)), "+--+---+-++"), "UUUUUUDDDDU");
-    assert_eq!(play(&mut begin(&checks(1, 3, 1)), "-+"), "DU", "the first result is a verdict");
+    assert_eq!(play(&mut new_schedule(&checks(1, 3, 2)), "+--+---+-++"), "UUUUUUDDDDU");
+    assert_eq!(play(&mut new_schedule(&checks(1, 3, 1)), "-+"), "DU", "the first result is a verdict");
     assert_eq!(
-        play(&mut begin(&checks(1, 1, 1)), "?+??-?"),
+        play(&mut new_schedule(&checks(1, 1, 1)), "?+??-?"),
         ".UUUDD",
         "a failure on the director does not count"
     );
@@ -54,26 +54,26 @@ fn health_changes_only_at_fall_and_rise_thresholds() {
 
 #[test]
 fn flapping_check_is_damped() {
-    let mut patient = begin(&checks(1, 2, 1));
+    let mut patient = new_schedule(&checks(1, 2, 1));
     play(&mut patient, &"++-".repeat(100));
     assert_eq!(health(&patient).changes, 0);
-    let mut strict = begin(&checks(1, 1, 1));
+    let mut strict = new_schedule(&checks(1, 1, 1));
     play(&mut strict, &"++-".repeat(100));
     assert_eq!((health(&strict).changes, health(&strict).is_up), (3, Some(false)));
     assert_eq!(play(&mut strict, "++"), "DD");
-    assert_eq!(health(&strict).why.unwrap(), "flapping: 2 of 3 consecutive successes so far");
+    assert_eq!(health(&strict).last_error.unwrap(), "flapping: 2 of 3 consecutive successes so far");
     play(&mut strict, &"+".repeat(300));
     assert_eq!(play(&mut strict, "-+"), "DU", "the flap penalty has expired");
 }
 
 #[test]
 fn health_survives_reload_and_stale_result_is_dropped() {
-    let mut schedule = begin(&checks(1, 1, 1));
+    let mut schedule = new_schedule(&checks(1, 1, 1));
     play(&mut schedule, "+-");
-    let (known, due) = (health(&schedule), schedule.due());
+    let (known, due) = (health(&schedule), schedule.next_deadline());
     schedule.set(&checks(2, 1, 1), START);
-    let new = schedule.take(START).unwrap();
-    assert_eq!((new.check.address.port(), health(&schedule), schedule.due()), (2, known, due));
+    let new = schedule.pop_due(START).unwrap();
+    assert_eq!((new.check.address.port(), health(&schedule), schedule.next_deadline()), (2, known, due));
     schedule.set(&checks(1, 1, 1), START);
     schedule.set(&checks(2, 1, 1), START);
     assert!(!schedule.done(new.id, CheckOutcome::Passed(None), START));
@@ -82,15 +82,15 @@ fn health_survives_reload_and_stale_result_is_dropped() {
 
 #[test]
 fn checks_are_limited_in_flight_and_spread_over_the_interval() {
-    let mut schedule = begin(&checks(1000, 1, 1));
+    let mut schedule = new_schedule(&checks(1000, 1, 1));
     for wanted in [IN_FLIGHT_MAX, IN_FLIGHT_MAX, IN_FLIGHT_MAX, 1000 - 3 * IN_FLIGHT_MAX] {
-        let runs: Vec<_> = std::iter::from_fn(|| schedule.take(START)).collect();
+        let runs: Vec<_> = std::iter::from_fn(|| schedule.pop_due(START)).collect();
         assert_eq!(runs.len(), wanted);
         assert!(runs.iter().all(|run| schedule.done(run.id, CheckOutcome::Passed(None), START)));
     }
     for tenth in 1..=30 {
         let (now, mut count) = (START + Duration::from_millis(100 * tenth), 0);
-        while let Some(run) = schedule.take(now) {
+        while let Some(run) = schedule.pop_due(now) {
             schedule.done(run.id, CheckOutcome::Passed(None), now);
             count += 1;
         }

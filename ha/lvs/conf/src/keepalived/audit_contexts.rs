@@ -25,7 +25,7 @@ const HEAVY_SERVER: &str = "real_server 10.0.0.2 80 {;weight 9;};";
 const GET: &str = "HTTP_GET {;url {;path /;};};";
 
 /// Builds contexts that try the keywords of `table` at the end of each of the unclosed `blocks`.
-fn within<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<AuditContext> {
+fn contexts_in_blocks<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<AuditContext> {
     let context = |parts: &&[&str]| {
         let open = parts.concat();
         let closing = "};".repeat(open.matches('{').count() - open.matches('}').count());
@@ -38,7 +38,7 @@ fn within<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<AuditContext> {
         AuditContext {
             path: "/a.conf",
             text: format!("{DEFINITIONS}{others};{open}@@;{closing}"),
-            words: table.words().collect(),
+            keywords: table.keywords().collect(),
         }
     };
     blocks.iter().map(context).collect()
@@ -48,20 +48,23 @@ fn within<T>(table: &KeywordTable<T>, blocks: &[&[&str]]) -> Vec<AuditContext> {
 pub(crate) fn contexts() -> Vec<Vec<AuditContext>> {
     let by_mark = "virtual_server fwmark 1 {;lvs_method TUN;";
     let mut all = vec![
-        within(&global::TABLE, &[&["global_defs {;"]]),
-        within(&global::SSL, &[&["SSL {;"], &["SSL {;certificate /certificate;"]]),
-        within(&tracked::SCRIPT, &[&[SCRIPT]]),
-        within(&tracked::FILE, &[&[FILE]]),
-        within(&tracked::PROCESS, &[&[PROCESS], &["vrrp_track_process used {;process x;"]]),
-        within(&instance::TABLE, &[&[INSTANCE, PASSWORD, "};"], &[INSTANCE, "nopreempt;use_vmac;"]]),
-        within(&instance::AUTHENTICATION, &[&[INSTANCE, PASSWORD]]),
-        within(&instance::GROUP, &[&["vrrp_sync_group G {;group {;six;};"]]),
-        within(
+        contexts_in_blocks(&global::TABLE, &[&["global_defs {;"]]),
+        contexts_in_blocks(&global::SSL, &[&["SSL {;"], &["SSL {;certificate /certificate;"]]),
+        contexts_in_blocks(&tracked::SCRIPT, &[&[SCRIPT]]),
+        contexts_in_blocks(&tracked::FILE, &[&[FILE]]),
+        contexts_in_blocks(&tracked::PROCESS, &[&[PROCESS], &["vrrp_track_process used {;process x;"]]),
+        contexts_in_blocks(
+            &instance::TABLE,
+            &[&[INSTANCE, PASSWORD, "};"], &[INSTANCE, "nopreempt;use_vmac;"]],
+        ),
+        contexts_in_blocks(&instance::AUTHENTICATION, &[&[INSTANCE, PASSWORD]]),
+        contexts_in_blocks(&instance::GROUP, &[&["vrrp_sync_group G {;group {;six;};"]]),
+        contexts_in_blocks(
             &virtual_server::TABLE,
             &[&[SERVICE, HEAVY_SERVER, SERVER, GET, "};"], &[by_mark, SERVER, "};"]],
         ),
-        within(&virtual_server::REAL_SERVER, &[&[SERVICE, SERVER, "uthreshold 99;", GET]]),
-        within(&checker::URL, &[&[SERVICE, SERVER, "SSL_GET {;url {;path /;regex a;"]]),
+        contexts_in_blocks(&virtual_server::REAL_SERVER, &[&[SERVICE, SERVER, "uthreshold 99;", GET]]),
+        contexts_in_blocks(&checker::URL, &[&[SERVICE, SERVER, "SSL_GET {;url {;path /;regex a;"]]),
     ];
     for (table, _) in &checker::CHECKER_KINDS {
         let needed = match table.name {
@@ -71,12 +74,12 @@ pub(crate) fn contexts() -> Vec<Vec<AuditContext>> {
             "FILE_CHECK" => "track_file used;",
             _ => "",
         };
-        all.push(within(table, &[&[SERVICE, SERVER, table.name, " {;", needed]]));
+        all.push(contexts_in_blocks(table, &[&[SERVICE, SERVER, table.name, " {;", needed]]));
     }
     // The keywords that open the blocks above have been tried with them.
-    let mut top = within(&TOP_LEVEL, &[&[]]);
+    let mut top = contexts_in_blocks(&TOP_LEVEL, &[&[]]);
     top[0]
-        .words
+        .keywords
         .retain(|word| !all.iter().flatten().any(|context| context.text.contains(&format!(";{word} "))));
     all.push(top);
     all

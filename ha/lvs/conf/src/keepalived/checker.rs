@@ -52,7 +52,7 @@ pub(super) trait HasCheckTiming: AsMut<CheckTiming> + Sized + 'static {
         ("delay_before_retry", Set(|t, a| a.seconds(0).map(|ms| t.as_mut().retry_ms = Some(ms)))),
         ("retry nb_get_retry", Set(|t, a| a.number(0..=COUNT_MAX).map(|n| t.as_mut().retries = Some(n)))),
         ("rise", Set(|t, a| a.number(1..=COUNT_MAX).map(|n| t.as_mut().rise = Some(n)))),
-        ("alpha", Set(|t, a| a.switch().map(|on| t.as_mut().alpha = Some(on)))),
+        ("alpha", Set(|t, a| a.parse_bool().map(|on| t.as_mut().alpha = Some(on)))),
         ("warmup", Skip("a new check runs immediately, and its later runs are spread over the interval")),
         ("log_all_failures", Skip(LOG_NOTICE)),
     ];
@@ -63,7 +63,7 @@ pub(super) trait HasCheckTiming: AsMut<CheckTiming> + Sized + 'static {
 /// The settings of a checker block of any kind.
 #[derive(Clone, Default)]
 pub(super) struct CheckerDraft {
-    pub rhythm: CheckTiming,
+    pub timing: CheckTiming,
     ip: Option<IpAddr>,
     port: Option<u16>,
     source: Option<IpAddr>,
@@ -88,7 +88,7 @@ pub(super) struct CheckerDraft {
 
 impl AsMut<CheckTiming> for CheckerDraft {
     fn as_mut(&mut self) -> &mut CheckTiming {
-        &mut self.rhythm
+        &mut self.timing
     }
 }
 
@@ -109,10 +109,10 @@ const HTTP: Keywords<CheckerDraft> = &[
         "http_protocol",
         Set(|d, a| a.choice(&[("1.0", false), ("1.0C", false), ("1.1", true)]).map(|is| d.is_1_1 = is)),
     ),
-    ("enable_sni", Set(|d, a| a.switch().map(|on| d.has_sni = on))),
+    ("enable_sni", Set(|d, a| a.parse_bool().map(|on| d.has_sni = on))),
     ("sni_name", Set(|d, a| a.parse(sni).map(|name| (d.name, d.has_sni) = (Some(name), true)))),
     // This is already the behaviour.
-    ("fast_recovery tls_compliant", Set(|_, a| a.switch().map(drop))),
+    ("fast_recovery tls_compliant", Set(|_, a| a.parse_bool().map(drop))),
 ];
 
 const NO_PORTS: Keywords<CheckerDraft> = &[("connect_port bind_port", Skip("ICMP has no ports"))];
@@ -175,8 +175,8 @@ const UDP: Keywords<CheckerDraft> = &[
 
 const MISC: Keywords<CheckerDraft> = &[
     ("misc_path", Set(|d, a| tracked::command(a).map(|script| d.script = Some(script)))),
-    ("misc_timeout", Set(|d, a| a.seconds(0).map(|ms| d.rhythm.timeout_ms = Some(ms).filter(|ms| *ms > 0)))),
-    ("misc_dynamic", Set(|d, a| a.switch().map(|on| d.sets_weight = on))),
+    ("misc_timeout", Set(|d, a| a.seconds(0).map(|ms| d.timing.timeout_ms = Some(ms).filter(|ms| *ms > 0)))),
+    ("misc_dynamic", Set(|d, a| a.parse_bool().map(|on| d.sets_weight = on))),
     ("user", Set(|d, a| a.user().map(|user| d.user = Some(user)))),
 ];
 
@@ -261,12 +261,12 @@ pub(super) const URL: KeywordTable<Url> = KeywordTable {
         ),
         ("virtualhost", Set(|u, a| a.text().map(|host| u.http.host = Some(host)))),
         ("regex", Set(|u, a| a.text().map(|text| u.pattern = Some((text, a.last_value_location()))))),
-        ("regex_no_match", Set(|u, a| a.switch().map(|on| u.text.is_unwanted = on))),
+        ("regex_no_match", Set(|u, a| a.parse_bool().map(|on| u.text.is_unwanted = on))),
         ("regex_options", Set(regex_options)),
         ("regex_min_offset", Set(|u, a| a.number(0..=u32::MAX).map(|n| u.text.from = n))),
         ("regex_max_offset", Set(|u, a| a.number(0..=u32::MAX).map(|n| u.text.to = Some(n)))),
         ("regex_stack", Skip("the regex engine does not use a stack")),
-        ("tls_compliant", Set(|_, a| a.switch().map(drop))),
+        ("tls_compliant", Set(|_, a| a.parse_bool().map(drop))),
     ]],
 };
 
@@ -350,7 +350,7 @@ fn bytes(args: &mut KeywordArgs<'_>) -> Result<Vec<(u8, u8)>> {
 /// A parsed checker block.
 pub(super) struct CheckerBlock {
     kind: &'static (KeywordTable<CheckerDraft>, ProbeBuilder),
-    place: SourceLocation,
+    location: SourceLocation,
     pub draft: CheckerDraft,
 }
 
@@ -358,7 +358,7 @@ pub(super) struct CheckerBlock {
 pub(super) struct CheckerContext<'a> {
     pub server: SocketAddr,
     pub weight: u32,
-    pub rhythm: CheckTiming,
+    pub timing: CheckTiming,
     pub tls: &'a Tls,
     pub hostname: &'a str,
     pub definitions: &'a TrackerDefinitions,
@@ -368,7 +368,7 @@ pub(super) struct CheckerContext<'a> {
 pub(super) fn read(into: &mut Vec<CheckerBlock>, args: &mut KeywordArgs<'_>) -> Result {
     let kind = CHECKER_KINDS
         .iter()
-        .find(|(table, _)| table.name == args.word.raw)
+        .find(|(table, _)| table.name == args.keyword.raw)
         .ok_or_else(|| args.error("unknown checker"))?;
     let mut draft = CheckerDraft::default();
     if args.has_block() {
@@ -383,16 +383,16 @@ pub(super) fn read(into: &mut Vec<CheckerBlock>, args: &mut KeywordArgs<'_>) -> 
     let hosts = std::mem::take(&mut draft.hosts);
     let is_own_check = hosts.is_empty() || draft.ip.is_some() || draft.port.is_some();
     for host in hosts {
-        let draft = CheckerDraft { rhythm: host.rhythm.or(&draft.rhythm), name: draft.name.clone(), ..host };
-        into.push(CheckerBlock { kind, place: args.place(), draft });
+        let draft = CheckerDraft { timing: host.timing.or(&draft.timing), name: draft.name.clone(), ..host };
+        into.push(CheckerBlock { kind, location: args.location(), draft });
     }
-    into.extend(is_own_check.then(|| CheckerBlock { kind, place: args.place(), draft }));
+    into.extend(is_own_check.then(|| CheckerBlock { kind, location: args.location(), draft }));
     Ok(())
 }
 
 impl CheckerBlock {
     pub fn checks(&self, context: &CheckerContext<'_>) -> Result<Vec<Check>> {
-        let (draft, timing) = (&self.draft, self.draft.rhythm.or(&context.rhythm));
+        let (draft, timing) = (&self.draft, self.draft.timing.or(&context.timing));
         let address = SocketAddr::new(
             draft.ip.unwrap_or(context.server.ip()),
             draft.port.unwrap_or(context.server.port()),
@@ -425,7 +425,7 @@ impl CheckerBlock {
     }
 
     fn missing_setting(&self, what: &str) -> crate::Error {
-        self.place.error(format!("{} requires {what}", self.kind.0.name))
+        self.location.error(format!("{} requires {what}", self.kind.0.name))
     }
 
     fn http(&self, context: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
@@ -435,7 +435,7 @@ impl CheckerBlock {
         }
         check.retry_ms = 3000;
         let probe = |url: &Http| {
-            let host = url.host.clone().or(draft.rhythm.or(&context.rhythm).host);
+            let host = url.host.clone().or(draft.timing.or(&context.timing).host);
             let name =
                 draft.name.clone().or(host.as_deref().and_then(value::server_name)).filter(|_| draft.has_sni);
             let tls = (self.kind.0.name == "SSL_GET").then(|| Tls { name, ..context.tls.clone() });
@@ -469,7 +469,7 @@ impl CheckerBlock {
     }
 
     fn misc(&self, _: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
-        (check.fall, check.timeout_ms) = (1, self.draft.rhythm.timeout_ms.unwrap_or(check.interval_ms));
+        (check.fall, check.timeout_ms) = (1, self.draft.timing.timeout_ms.unwrap_or(check.interval_ms));
         let script = self.draft.script.clone().ok_or_else(|| self.missing_setting("a misc_path"))?;
         Ok(vec![Probe::Script { script, sets_weight: self.draft.sets_weight }])
     }
@@ -478,9 +478,9 @@ impl CheckerBlock {
         (check.fall, check.interval_ms) = (1, FILE_INTERVAL_MS);
         let name = self.draft.name.as_ref().ok_or_else(|| self.missing_setting("a track_file"))?;
         let reference = TrackerReference {
-            what: Tracked::File(name.clone()),
+            object: Tracked::File(name.clone()),
             weight: self.draft.weight,
-            place: self.place.clone(),
+            location: self.location.clone(),
         };
         let track = context.definitions.resolve(&reference)?;
         let file = context.definitions.files.get(name).ok_or_else(|| self.missing_setting("a track_file"))?;

@@ -7,7 +7,7 @@ use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
 use lvs_model::vrrp::GarpSettings;
 use lvs_model::{Timeouts, vrrp};
 
-use super::keywords::KeywordAction::{Refuse, Set, Skip};
+use super::keywords::KeywordAction::{Reject, Set, Skip};
 use super::keywords::{KeywordArgs, KeywordTable, Keywords};
 use crate::diagnostics::{Result, SourceLocation};
 use crate::encoding;
@@ -35,7 +35,7 @@ pub(super) struct GlobalDefs {
     pub timeouts: Option<Timeouts>,
     pub sync: Option<SyncDaemonDraft>,
     /// `nftables_ipvs`
-    pub marks_groups: bool,
+    pub has_nftables_ipvs: bool,
     pub authority: Option<String>,
     certificate: Option<String>,
     key: Option<String>,
@@ -58,7 +58,7 @@ pub(super) struct VrrpDefaults {
 
 /// `lvs_sync_daemon`
 pub(super) struct SyncDaemonDraft {
-    pub place: SourceLocation,
+    pub location: SourceLocation,
     pub interface: String,
     pub instance: Option<String>,
     id: Option<u8>,
@@ -77,27 +77,27 @@ impl AsMut<VrrpDefaults> for GlobalDefs {
 pub(super) trait HasVrrpDefaults: AsMut<VrrpDefaults> + Sized + 'static {
     const DEFAULTS: Keywords<Self> = &[
         ("vrrp_version version", Set(|t, a| a.number(2..=3).map(|n| t.as_mut().version = Some(n)))),
-        ("vrrp_strict strict_mode", Set(|t, a| a.switch().map(|on| t.as_mut().is_strict = on))),
+        ("vrrp_strict strict_mode", Set(|t, a| a.parse_bool().map(|on| t.as_mut().is_strict = on))),
         (
             "vrrp_down_timer_adverts down_timer_adverts",
             Set(|t, a| a.number(1..=100).map(|n| t.as_mut().down_adverts = Some(n))),
         ),
         (
             "vrrp_check_unicast_src check_unicast_src",
-            Set(|t, a| a.switch().map(|on| t.as_mut().checks_source = on)),
+            Set(|t, a| a.parse_bool().map(|on| t.as_mut().checks_source = on)),
         ),
         (
             "vrrp_skip_check_adv_addr skip_check_adv_addr",
-            Set(|t, a| a.switch().map(|on| t.as_mut().skips_address_check = on)),
+            Set(|t, a| a.parse_bool().map(|on| t.as_mut().skips_address_check = on)),
         ),
-        ("v3_checksum_as_v2", Set(|t, a| a.switch().map(|on| t.as_mut().checksum_as_v2 = on))),
+        ("v3_checksum_as_v2", Set(|t, a| a.parse_bool().map(|on| t.as_mut().checksum_as_v2 = on))),
         (
             "vrrp_lower_prio_no_advert lower_prio_no_advert",
-            Set(|t, a| a.switch().map(|on| t.as_mut().ignores_lower_priority = on)),
+            Set(|t, a| a.parse_bool().map(|on| t.as_mut().ignores_lower_priority = on)),
         ),
         (
             "vrrp_higher_prio_send_advert higher_prio_send_advert",
-            Set(|t, a| a.switch().map(|on| t.as_mut().replies_to_higher_prio = on)),
+            Set(|t, a| a.parse_bool().map(|on| t.as_mut().replies_to_higher_prio = on)),
         ),
         (
             "vrrp_garp_master_delay garp_master_delay",
@@ -158,7 +158,10 @@ const KEYWORDS: Keywords<GlobalDefs> = &[
     ),
     ("include_check", Set(include_check)),
     ("script_user", Set(|_, a| a.user().map(|who| (a.reader.script.user, a.reader.script.group) = who))),
-    ("enable_script_security", Set(|_, a| a.switch().map(|on| a.reader.script.is_guarded = on))),
+    (
+        "enable_script_security",
+        Set(|_, a| a.parse_bool().map(|on| a.reader.script.requires_secure_path = on)),
+    ),
     ("vrrp_mcast_group4", Set(|g, a| group(a, true).map(|ip| g.groups.0 = Some(ip)))),
     ("vrrp_mcast_group6", Set(|g, a| group(a, false).map(|ip| g.groups.1 = Some(ip)))),
     (
@@ -171,21 +174,21 @@ const KEYWORDS: Keywords<GlobalDefs> = &[
     ("default_interface", Set(|g, a| a.parse(value::interface).map(|name| g.default_interface = Some(name)))),
     ("lvs_timeouts", Set(timeouts)),
     ("lvs_sync_daemon", Set(|g, a| SyncDaemonDraft::read(a).map(|sync| g.sync = Some(sync)))),
-    ("nftables_ipvs", Set(marks_groups)),
+    ("nftables_ipvs", Set(parse_nftables_ipvs)),
 ];
 
 const OTHER_KEYWORDS: Keywords<GlobalDefs> = &[
     (
         "startup_script shutdown_script",
-        Refuse(
+        Reject(
             "run the script from ExecStartPre= or ExecStopPost= in a drop-in for the daemon's systemd unit",
         ),
     ),
     (
         "notify_fifo notify_fifo_script vrrp_notify_fifo vrrp_notify_fifo_script lvs_notify_fifo lvs_notify_fifo_script",
-        Refuse("use notify, notify_up and notify_down, or read `plinth lvs watch --json`"),
+        Reject("use notify, notify_up and notify_down, or read `plinth lvs watch --json`"),
     ),
-    ("reload_time_file reload_repeat", Refuse("run `plinth lvs reload` from a timer")),
+    ("reload_time_file reload_repeat", Reject("run `plinth lvs reload` from a timer")),
     (
         "notification_email notification_email_from smtp_server smtp_helo_name smtp_connect_timeout smtp_alert smtp_alert_vrrp \
          smtp_alert_checker no_email_faults no_checker_emails",
@@ -252,14 +255,14 @@ fn delay_after_boot(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Resu
 }
 
 fn min_garp(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
-    if args.switch()? {
+    if args.parse_bool()? {
         (global.vrrp.announcements.repeat, global.vrrp.announcements.delay_ms) = (1, 0);
     }
     Ok(())
 }
 
-fn marks_groups(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
-    global.marks_groups = true;
+fn parse_nftables_ipvs(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
+    global.has_nftables_ipvs = true;
     args.skip("each address of a virtual_server_group is a separate service")
 }
 
@@ -280,9 +283,9 @@ fn timeouts(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
 
 impl SyncDaemonDraft {
     pub fn read(args: &mut KeywordArgs<'_>) -> Result<SyncDaemonDraft> {
-        let (location, interface) = (args.place(), args.parse(value::interface)?);
+        let (location, interface) = (args.location(), args.parse(value::interface)?);
         let mut sync = SyncDaemonDraft {
-            place: location,
+            location,
             interface,
             instance: None,
             id: None,
@@ -313,11 +316,11 @@ impl SyncDaemonDraft {
             let instance = config.instances.iter().find(|instance| instance.name == *name);
             instance
                 .map(|instance| instance.id)
-                .ok_or_else(|| self.place.error(format!("vrrp_instance {name} is not defined")))
+                .ok_or_else(|| self.location.error(format!("vrrp_instance {name} is not defined")))
         };
         let id = self.id.or(self.instance.as_ref().map(id_of).transpose()?).unwrap_or(0);
         let reach = SyncTransport::Group { interface: self.interface, address: self.address, ttl: self.ttl };
-        Ok(SyncSettings { id, reach, bytes_max: self.bytes_max })
+        Ok(SyncSettings { id, transport: reach, bytes_max: self.bytes_max })
     }
 }
 

@@ -8,7 +8,7 @@ use super::addresses::{addresses, routes};
 use super::global::{
     FIFO_NOTICE, GlobalDefs, HasVrrpDefaults, MAIL_NOTICE, PROCESS_NOTICE, SyncDaemonDraft, VrrpDefaults,
 };
-use super::keywords::KeywordAction::{Refuse, Set, Skip};
+use super::keywords::KeywordAction::{Reject, Set, Skip};
 use super::keywords::{KeywordArgs, KeywordTable, Keywords};
 use super::tracked::{self, TrackerDefinitions, TrackerReference};
 use crate::diagnostics::{Notices, Result, SourceLocation};
@@ -38,9 +38,9 @@ trait HasTrackAndNotify: AsMut<TrackAndNotify> + Sized + 'static {
         ("notify_stop", Set(|t, a| a.script().map(|script| t.as_mut().notify.stop = script))),
         (
             "notify_deleted",
-            Set(|_, a| if a.has_more() { a.refuse(DELETED_NOTICE) } else { a.skip(DELETED_NOTICE) }),
+            Set(|_, a| if a.has_more() { a.reject(DELETED_NOTICE) } else { a.skip(DELETED_NOTICE) }),
         ),
-        ("track_bfd", Refuse(BFD_HINT)),
+        ("track_bfd", Reject(BFD_HINT)),
         ("smtp_alert", Skip(MAIL_NOTICE)),
     ];
 }
@@ -95,44 +95,44 @@ const KEYWORDS: Keywords<InstanceDraft> = &[
     ("virtual_router_id", Set(|d, a| a.number(1..=255).map(|id| d.it.id = id))),
     ("priority", Set(|d, a| a.number(1..=255).map(|n| d.it.priority = n))),
     ("advert_int", Set(|d, a| a.seconds(10).map(|ms| d.it.advert_ms = ms))),
-    ("nopreempt", Set(|d, a| a.switch().map(|on| d.nopreempt = on.then(|| a.place())))),
-    ("preempt", Set(|d, a| a.switch().map(|on| d.nopreempt = (!on).then(|| a.place())))),
+    ("nopreempt", Set(|d, a| a.parse_bool().map(|on| d.nopreempt = on.then(|| a.location())))),
+    ("preempt", Set(|d, a| a.parse_bool().map(|on| d.nopreempt = (!on).then(|| a.location())))),
     ("preempt_delay", Set(|d, a| a.seconds(0).map(|ms| d.it.preempt_delay_ms = ms))),
     ("authentication", Set(|d, a| a.block(&AUTHENTICATION, d))),
     ("mcast_src_ip unicast_src_ip", Set(|d, a| a.ip().map(|ip| d.it.source = Some(ip)))),
     ("mcast_dst_ip", Set(|d, a| a.parse(multicast).map(|ip| d.it.group = Some(ip)))),
     ("unicast_peer", Set(|d, a| a.list(|entry| peer(&mut d.it.peers, entry)))),
-    ("unicast_fault_no_peer", Set(|d, a| a.switch().map(|on| d.needs_peers = on))),
+    ("unicast_fault_no_peer", Set(|d, a| a.parse_bool().map(|on| d.needs_peers = on))),
     ("virtual_ipaddress", Set(|d, a| addresses(&mut d.it.addresses, a))),
     ("virtual_ipaddress_excluded", Set(|d, a| addresses(&mut d.it.excluded, a))),
     ("virtual_routes", Set(|d, a| routes(&mut d.it.routes, a))),
     ("use_vmac", Set(vmac)),
-    ("vmac_xmit_base", Set(|d, a| a.switch().map(|on| d.it.vmac_xmit_base = on))),
-    ("dont_track_primary", Set(|d, a| a.switch().map(|on| d.it.tracks_interface = !on))),
+    ("vmac_xmit_base", Set(|d, a| a.parse_bool().map(|on| d.it.vmac_xmit_base = on))),
+    ("dont_track_primary", Set(|d, a| a.parse_bool().map(|on| d.it.tracks_interface = !on))),
     (
         "notify_master_rx_lower_pri",
         Set(|d, a| a.script().map(|script| d.common.notify.lower_prio_received = script)),
     ),
     ("lvs_sync_daemon_interface", Set(|d, a| SyncDaemonDraft::read(a).map(|sync| d.sync = Some(sync)))),
     // This is already the behaviour.
-    ("accept native_ipv6 no_virtual_ipaddress", Set(|_, a| a.switch().map(drop))),
-    ("no_accept", Refuse("use an nftables rule to drop packets to the virtual addresses")),
+    ("accept native_ipv6 no_virtual_ipaddress", Set(|_, a| a.parse_bool().map(drop))),
+    ("no_accept", Reject("use an nftables rule to drop packets to the virtual addresses")),
     (
         "virtual_rules",
-        Refuse("add the rules with `ip rule` in notify_master, and remove them in the other notify scripts"),
+        Reject("add the rules with `ip rule` in notify_master, and remove them in the other notify scripts"),
     ),
     (
         "use_ipvlan use_vmac_addr",
-        Refuse("create the interface beforehand, and name it with `dev` after the address"),
+        Reject("create the interface beforehand, and name it with `dev` after the address"),
     ),
-    ("vrf", Refuse("set `interface` to an interface in the VRF")),
-    ("auth_hmac", Refuse("adverts are not signed; in a cluster, the address does not need VRRP")),
-    ("track_src_ip", Refuse("track a script that checks for the address")),
+    ("vrf", Reject("set `interface` to an interface in the VRF")),
+    ("auth_hmac", Reject("adverts are not signed; in a cluster, the address does not need VRRP")),
+    ("track_src_ip", Reject("track a script that checks for the address")),
     (
         "old_unicast_checksum",
         Set(|_, a| {
             a.one_of(&["never"])
-                .map_or_else(|| a.refuse("upgrade the other router to keepalived 1.3.6 or later"), |_| Ok(()))
+                .map_or_else(|| a.reject("upgrade the other router to keepalived 1.3.6 or later"), |_| Ok(()))
         }),
     ),
     (
@@ -141,7 +141,7 @@ const KEYWORDS: Keywords<InstanceDraft> = &[
             if a.number(0..=255u8)? == 255 {
                 Ok(())
             } else {
-                a.refuse("adverts are always sent with a TTL of 255")
+                a.reject("adverts are always sent with a TTL of 255")
             }
         }),
     ),
@@ -224,7 +224,7 @@ pub(super) fn read(
     global: &mut GlobalDefs,
     definitions: &TrackerDefinitions,
 ) -> Result<Instance> {
-    let (location, name) = (args.place(), args.text()?);
+    let (location, name) = (args.location(), args.text()?);
     let mut draft = InstanceDraft {
         it: Instance::new(name.clone(), location.short()),
         defaults: global.vrrp.clone(),
@@ -254,10 +254,10 @@ impl TrackAndNotify {
         let mut tracks = std::collections::BTreeMap::new();
         for (at, reference) in self.tracks.iter().enumerate() {
             let track = definitions.resolve(reference)?;
-            if tracks.entry(&reference.what).or_insert((at, track)).0 != at {
-                notices.say(
-                    &reference.place,
-                    format!("{} is tracked twice; using the first entry", reference.what),
+            if tracks.entry(&reference.object).or_insert((at, track)).0 != at {
+                notices.record(
+                    &reference.location,
+                    format!("{} is tracked twice; using the first entry", reference.object),
                 );
             }
         }
@@ -333,18 +333,19 @@ impl InstanceDraft {
     }
 
     fn warn(&self, args: &mut KeywordArgs<'_>) {
-        let (name, location) = (&self.it.name, self.nopreempt.as_ref().unwrap_or(&args.word.place));
+        let (name, location) = (&self.it.name, self.nopreempt.as_ref().unwrap_or(&args.keyword.location));
         if self.it.starts_as_master && (!self.it.preempts || self.it.preempt_delay_ms > 0) {
             let word = if self.it.preempts { "preempt_delay" } else { "nopreempt" };
-            args.reader
-                .notices
-                .say(location, format!("{name}: {word} has no effect with state MASTER; use state BACKUP"));
+            args.reader.notices.record(
+                location,
+                format!("{name}: {word} has no effect with state MASTER; use state BACKUP"),
+            );
         }
         if self.it.checks_source && self.it.peers.is_empty() {
             let text = format!(
                 "{name}: check_unicast_src has no effect without unicast_peer: adverts from any host are accepted"
             );
-            args.reader.notices.say(&args.word.place, text);
+            args.reader.notices.record(&args.keyword.location, text);
         }
         let Instance { addresses, excluded, routes, notify, .. } = &self.it;
         if addresses.is_empty()
@@ -353,7 +354,7 @@ impl InstanceDraft {
             && *notify == NotifyScripts::default()
         {
             let text = format!("{name} has no virtual_ipaddress, route or notify script");
-            args.reader.notices.say(&args.word.place, text);
+            args.reader.notices.record(&args.keyword.location, text);
         }
         warn_about_track_weights(&self.it, &self.it.tracks, location, &mut args.reader.notices);
     }
@@ -367,15 +368,15 @@ fn warn_about_track_weights(
 ) {
     let name = &instance.name;
     // A file's value can cause a fault regardless of its weight.
-    let Some(Track { what, .. }) =
-        tracks.iter().find(|track| track.weight != 0 && !matches!(track.what, Tracked::File(_)))
+    let Some(Track { object: what, .. }) =
+        tracks.iter().find(|track| track.weight != 0 && !matches!(track.object, Tracked::File(_)))
     else {
         return;
     };
     if !instance.preempts && !instance.starts_as_master {
         let reason = "a backup with nopreempt takes over only if there is no master, however low the master's priority; use weight 0 to \
                  trigger a failover";
-        notices.say(location, format!("{name}: nopreempt conflicts with the weight of {what}: {reason}"));
+        notices.record(location, format!("{name}: nopreempt conflicts with the weight of {what}: {reason}"));
     }
 }
 
@@ -400,7 +401,7 @@ pub(super) const GROUP: KeywordTable<GroupDraft> = KeywordTable {
             ("group", Set(|d, a| a.list(|entry| entry.text().map(|name| d.it.members.push(name))))),
             (
                 "sync_group_tracking_weight global_tracking",
-                Set(|d, a| a.switch().map(|on| d.it.tracks_weights = on)),
+                Set(|d, a| a.parse_bool().map(|on| d.it.tracks_weights = on)),
             ),
             ("notify_priority_changes", Skip(FIFO_NOTICE)),
         ],
@@ -414,12 +415,12 @@ pub(super) fn read_group(
     config: &VrrpConfig,
     definitions: &TrackerDefinitions,
 ) -> Result<SyncGroup> {
-    let (location, name, mut draft) = (args.place(), args.text()?, GroupDraft::default());
+    let (location, name, mut draft) = (args.location(), args.text()?, GroupDraft::default());
     // The oldest files list the members without `group`.
     let is_member = |word: &str| config.instances.iter().any(|instance| instance.name == word);
     let members = args.block_with_names(&GROUP, &mut draft, is_member)?;
     let (mut group, notices) =
-        (SyncGroup { name, place: location.short(), ..draft.it }, &mut args.reader.notices);
+        (SyncGroup { name, location: location.short(), ..draft.it }, &mut args.reader.notices);
     group.members.extend(members);
     group.tracks = draft.common.resolve(definitions, notices)?;
     group.notify = draft.common.notify;
@@ -429,14 +430,14 @@ pub(super) fn read_group(
     for instance in config.instances.iter().filter(|instance| group.members.contains(&instance.name)) {
         let mut weighted = instance.tracks.iter().chain(&group.tracks).filter(|track| track.weight != 0);
         match weighted.next().filter(|_| group.members.len() > 1 && !group.tracks_weights) {
-            Some(Track { what, .. }) => {
+            Some(Track { object: what, .. }) => {
                 let effect = if matches!(what, Tracked::Interface(_)) {
                     "is treated as having weight 0"
                 } else {
                     "is not tracked"
                 };
                 let remedy = "use weight 0 or sync_group_tracking_weight";
-                notices.say(
+                notices.record(
                     &location,
                     format!("{}: {what} has a weight, so it {effect} in a sync group; {remedy}", group.name),
                 );

@@ -20,7 +20,7 @@ pub(super) enum KeywordAction<T> {
     /// The keyword has no effect, for the given reason.
     Skip(&'static str),
     /// The file is rejected, with the given workaround.
-    Refuse(&'static str),
+    Reject(&'static str),
 }
 
 /// Pairs of space-separated spellings and their handling.
@@ -33,7 +33,7 @@ pub(super) struct KeywordTable<T: 'static> {
 }
 
 impl<T> KeywordTable<T> {
-    pub fn words(&self) -> impl Iterator<Item = &'static str> + use<T> {
+    pub fn keywords(&self) -> impl Iterator<Item = &'static str> + use<T> {
         self.parts.iter().copied().flatten().flat_map(|(names, _)| names.split(' '))
     }
 
@@ -57,21 +57,28 @@ impl<T> KeywordTable<T> {
     ) -> Result {
         let is_word = |word: &str| self.find(word).is_some();
         for line in lines {
-            let (mut rest, mut block) = (&line.words[..], line.block.as_deref());
+            let (mut rest, mut block) = (&line.tokens[..], line.block.as_deref());
             while let Some((word, after)) =
                 rest.split_first().filter(|(word, _)| !word.starts_slash_comment() || block.is_some())
             {
                 let action = self.find(&word.raw).ok_or_else(|| self.unknown(word, reader))?;
-                let mut args =
-                    KeywordArgs { word, last: word, rest: after, block, is_word: &is_word, files, reader };
+                let mut args = KeywordArgs {
+                    keyword: word,
+                    last: word,
+                    rest: after,
+                    block,
+                    is_keyword: &is_word,
+                    files,
+                    reader,
+                };
                 args.apply(action, into)?;
                 match args.rest.first() {
                     Some(next) if is_word(&next.raw) => {
                         let text = "keepalived reads only the first statement on a line, but Plinth applies all of them";
-                        args.reader.notices.say(&next.place, text);
+                        args.reader.notices.record(&next.location, text);
                     }
                     Some(next) if next.starts_slash_comment() && args.block.is_none() => break,
-                    _ => args.end()?,
+                    _ => args.expect_end()?,
                 }
                 (rest, block) = (&after[after.len() - args.rest.len()..], args.block.and(block));
             }
@@ -80,7 +87,7 @@ impl<T> KeywordTable<T> {
     }
 
     fn unknown(&self, word: &ConfigToken, reader: &ParserState) -> Error {
-        word.place.error(match (reader.block_of)(&word.raw) {
+        word.location.error(match (reader.block_of)(&word.raw) {
             Some(valid_block) => {
                 format!(
                     "{} belongs in {valid_block}, not in {}; check the preceding braces",
@@ -91,7 +98,7 @@ impl<T> KeywordTable<T> {
                 "unknown keyword {} in {}{}",
                 quoted(&word.raw),
                 self.name,
-                hint(&word.raw, self.words())
+                hint(&word.raw, self.keywords())
             ),
         })
     }
@@ -109,12 +116,12 @@ pub(super) struct ParserState {
 
 /// The arguments and block that follow a keyword.
 pub(super) struct KeywordArgs<'a> {
-    pub word: &'a ConfigToken,
+    pub keyword: &'a ConfigToken,
     /// The most recently consumed value.
     last: &'a ConfigToken,
     rest: &'a [ConfigToken],
     block: Option<&'a [ConfigLine]>,
-    is_word: &'a dyn Fn(&str) -> bool,
+    is_keyword: &'a dyn Fn(&str) -> bool,
     pub files: &'a mut dyn HostAccess,
     pub reader: &'a mut ParserState,
 }
@@ -124,25 +131,27 @@ impl<'a> KeywordArgs<'a> {
         match action {
             KeywordAction::Set(set) => set(into, self),
             KeywordAction::Skip(reason) => self.skip(reason),
-            KeywordAction::Refuse(workaround) => self.refuse(workaround),
+            KeywordAction::Reject(workaround) => self.reject(workaround),
         }
     }
 
-    fn end(&self) -> Result {
+    fn expect_end(&self) -> Result {
         match (self.rest.first(), self.block) {
-            (Some(more), _) => Err(more.place.error(format!(
+            (Some(more), _) => Err(more.location.error(format!(
                 "{}: unexpected extra value {}",
-                self.word.raw,
+                self.keyword.raw,
                 quoted(&more.raw)
             ))),
-            (None, Some(_)) => Err(self.word.place.error(format!("{} does not take a block", self.word.raw))),
+            (None, Some(_)) => {
+                Err(self.keyword.location.error(format!("{} does not take a block", self.keyword.raw)))
+            }
             (None, None) => Ok(()),
         }
     }
 
     /// Skips the statement, with a notice that it has no effect.
     pub fn skip(&mut self, reason: &str) -> Result {
-        self.reader.notices.warn_no_effect(&self.word.place, &self.word.raw, reason);
+        self.reader.notices.warn_no_effect(&self.keyword.location, &self.keyword.raw, reason);
         self.drop_rest();
         // A missing `}` must not cause the rest of the file to be skipped.
         let mut inside = self
@@ -150,18 +159,23 @@ impl<'a> KeywordArgs<'a> {
             .take_if(|_| self.rest.is_empty())
             .into_iter()
             .flatten()
-            .filter_map(|line| line.words.first());
+            .filter_map(|line| line.tokens.first());
         match inside.find(|word| matches!(&*word.raw, "vrrp_instance" | "virtual_server" | "real_server")) {
-            Some(word) => Err(word.place.error(format!("{} does not belong in {}", word.raw, self.word.raw))),
+            Some(word) => {
+                Err(word.location.error(format!("{} does not belong in {}", word.raw, self.keyword.raw)))
+            }
             None => Ok(()),
         }
     }
 
     /// Rejects an unsupported statement. An empty block is accepted, because it requests nothing.
-    pub fn refuse(&mut self, workaround: &str) -> Result {
+    pub fn reject(&mut self, workaround: &str) -> Result {
         match self.block.take_if(|lines| lines.is_empty() && self.rest.is_empty()) {
             Some(_) => Ok(()),
-            None => Err(self.word.place.error(format!("{} is not supported: {workaround}", self.word.raw))),
+            None => Err(self
+                .keyword
+                .location
+                .error(format!("{} is not supported: {workaround}", self.keyword.raw))),
         }
     }
 
@@ -172,18 +186,18 @@ impl<'a> KeywordArgs<'a> {
 
     /// Builds an error located at the most recently consumed value.
     pub fn error(&self, reason: impl Display) -> Error {
-        self.last.place.error(format!("{}: {reason}", self.word.raw))
+        self.last.location.error(format!("{}: {reason}", self.keyword.raw))
     }
 
     pub fn notice(&mut self, text: impl Into<String>) {
-        self.reader.notices.say(&self.word.place, text);
+        self.reader.notices.record(&self.keyword.location, text);
     }
 
-    pub fn place(&self) -> SourceLocation {
-        self.word.place.clone()
+    pub fn location(&self) -> SourceLocation {
+        self.keyword.location.clone()
     }
 
-    fn take(&mut self) -> Result<&'a ConfigToken> {
+    fn next_token(&mut self) -> Result<&'a ConfigToken> {
         let (word, rest) = self.rest.split_first().ok_or_else(|| self.error("missing value"))?;
         (self.last, self.rest) = (word, rest);
         Ok(word)
@@ -191,7 +205,7 @@ impl<'a> KeywordArgs<'a> {
 
     /// Whether the next word is a value rather than the next statement.
     pub fn has_more(&self) -> bool {
-        self.rest.first().is_some_and(|word| !(self.is_word)(&word.raw) && !word.starts_slash_comment())
+        self.rest.first().is_some_and(|word| !(self.is_keyword)(&word.raw) && !word.starts_slash_comment())
     }
 
     pub fn optional(&mut self) -> Option<String> {
@@ -201,17 +215,17 @@ impl<'a> KeywordArgs<'a> {
     /// Consumes the next value if it is one of `names`.
     pub fn one_of(&mut self, names: &[&'static str]) -> Option<&'static str> {
         let name = names.iter().find(|name| self.rest.first().is_some_and(|word| word.raw == **name))?;
-        self.take().ok().map(|_| *name)
+        self.next_token().ok().map(|_| *name)
     }
 
     /// Consumes the next value if `parse` accepts it.
     pub fn maybe<T>(&mut self, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
         let value = parse(&self.rest.first()?.text())?;
-        self.take().ok().map(|_| value)
+        self.next_token().ok().map(|_| value)
     }
 
     pub fn text(&mut self) -> Result<String> {
-        self.take().map(ConfigToken::text)
+        self.next_token().map(ConfigToken::text)
     }
 
     pub fn parse<T>(&mut self, parse: impl FnOnce(&str) -> ValueResult<T>) -> Result<T> {
@@ -236,7 +250,7 @@ impl<'a> KeywordArgs<'a> {
     pub fn is_miscased(&mut self, names: &[&str]) -> bool {
         let of = |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
         let Some(name) = self.maybe(of) else { return false };
-        let statement = format!("{} {}", self.word.raw, self.last.raw);
+        let statement = format!("{} {}", self.keyword.raw, self.last.raw);
         self.notice(format!("{statement} has no effect, as in keepalived; did you mean {name}?"));
         self.drop_rest();
         true
@@ -244,7 +258,7 @@ impl<'a> KeywordArgs<'a> {
 
     /// In a list, whether no value of the current line has been consumed yet.
     pub fn begins_line(&self) -> bool {
-        std::ptr::eq(self.last, self.word)
+        std::ptr::eq(self.last, self.keyword)
     }
 
     pub fn ip(&mut self) -> Result<IpAddr> {
@@ -257,8 +271,8 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// Parses an optional boolean, which defaults to on.
-    pub fn switch(&mut self) -> Result<bool> {
-        if self.has_more() { self.parse(value::switch) } else { Ok(true) }
+    pub fn parse_bool(&mut self) -> Result<bool> {
+        if self.has_more() { self.parse(value::parse_bool) } else { Ok(true) }
     }
 
     /// Parses `WEIGHT [reverse|noreverse]`.
@@ -268,11 +282,11 @@ impl<'a> KeywordArgs<'a> {
 
     /// Parses one value as a program and its arguments.
     pub fn command(&mut self) -> Result<Script> {
-        let command =
-            syntax_tree::split(&self.take()?.raw).and_then(|words| syntax_tree::split(&words.join(" ")));
+        let command = syntax_tree::split(&self.next_token()?.raw)
+            .and_then(|words| syntax_tree::split(&words.join(" ")));
         match command.ok_or_else(|| self.error("unclosed quote"))? {
             words if words.is_empty() => Err(self.error("no program specified")),
-            words => Ok(Script { words, ..self.reader.script.clone() }),
+            words => Ok(Script { args: words, ..self.reader.script.clone() }),
         }
     }
 
@@ -296,16 +310,16 @@ impl<'a> KeywordArgs<'a> {
 
     /// Reports any problems with a script, as an error or as notices.
     pub fn validate_script(&mut self, script: &Script) -> Result {
-        let program = script.words.first().map_or("", String::as_str);
+        let program = script.args.first().map_or("", String::as_str);
         let is_operator = |word: &String| {
             matches!(&**word, "|" | "||" | "&&" | ";")
                 || word.starts_with(['<', '>'])
                 || word.starts_with("2>")
         };
-        let wants_shell = script.words.iter().any(is_operator);
+        let wants_shell = script.args.iter().any(is_operator);
         let workaround =
             "the command is not run by a shell, so put it in a script file or use \"/bin/bash -c '...'\"";
-        match self.files.unfit(script) {
+        match self.files.script_problem(script) {
             Some(ScriptProblem::Refused(reason)) => return Err(self.error(format!("{program}: {reason}"))),
             Some(ScriptProblem::Missing) if wants_shell => {
                 return Err(self.error(format!("{program} is not an executable program; {workaround}")));
@@ -315,7 +329,7 @@ impl<'a> KeywordArgs<'a> {
                     "{program} is missing or not executable, and will fail until that is fixed"
                 ));
             }
-            Some(ScriptProblem::Exposed(reason)) => {
+            Some(ScriptProblem::Insecure(reason)) => {
                 self.notice(format!("{program} runs as root, and {reason}"));
             }
             None if wants_shell => {
@@ -336,11 +350,10 @@ impl<'a> KeywordArgs<'a> {
 
     fn lines(&mut self) -> Result<&'a [ConfigLine]> {
         match self.rest.first() {
-            Some(_) => self.end().map(|()| &[][..]),
-            None => self
-                .block
-                .take()
-                .ok_or_else(|| self.word.place.error(format!("{} requires a block in {{ }}", self.word.raw))),
+            Some(_) => self.expect_end().map(|()| &[][..]),
+            None => self.block.take().ok_or_else(|| {
+                self.keyword.location.error(format!("{} requires a block in {{ }}", self.keyword.raw))
+            }),
         }
     }
 
@@ -361,22 +374,22 @@ impl<'a> KeywordArgs<'a> {
         is_name: impl Fn(&str) -> bool,
     ) -> Result<Vec<String>> {
         let are_names =
-            |line: &&ConfigLine| line.block.is_none() && line.words.iter().all(|word| is_name(&word.raw));
+            |line: &&ConfigLine| line.block.is_none() && line.tokens.iter().all(|word| is_name(&word.raw));
         let (names, others): (Vec<_>, Vec<_>) = self.lines()?.iter().partition(are_names);
         table.read(others, into, self.files, self.reader)?;
-        Ok(names.iter().flat_map(|line| &line.words).map(ConfigToken::text).collect())
+        Ok(names.iter().flat_map(|line| &line.tokens).map(ConfigToken::text).collect())
     }
 
     /// Parses a block that is a list. `entry` consumes the words of one entry, and a line may hold several entries.
     pub fn list(&mut self, mut entry: impl FnMut(&mut KeywordArgs<'_>) -> Result) -> Result {
         for line in self.lines()? {
-            let (word, rest, block) = (self.word, &line.words[..], line.block.as_deref());
+            let (word, rest, block) = (self.keyword, &line.tokens[..], line.block.as_deref());
             let mut args = KeywordArgs {
-                word,
+                keyword: word,
                 last: word,
                 rest,
                 block,
-                is_word: &|_| false,
+                is_keyword: &|_| false,
                 files: self.files,
                 reader: self.reader,
             };
@@ -392,6 +405,6 @@ impl<'a> KeywordArgs<'a> {
 
     /// The location of the most recently consumed value.
     pub fn last_value_location(&self) -> SourceLocation {
-        self.last.place.clone()
+        self.last.location.clone()
     }
 }

@@ -19,7 +19,7 @@ use lvs_model::vrrp::{INSTANCES_MAX, VrrpConfig, VrrpConfigError};
 #[cfg(test)]
 pub(crate) use self::audit_contexts::contexts;
 use self::global::{GARP_PACING_NOTICE, GlobalDefs, LINKS_NOTICE, PROCESS_NOTICE};
-use self::keywords::KeywordAction::{Refuse, Set, Skip};
+use self::keywords::KeywordAction::{Reject, Set, Skip};
 use self::keywords::{KeywordArgs, KeywordTable, ParserState};
 use self::tracked::TrackerDefinitions;
 use self::virtual_server::{VirtualServerContext, VirtualServerGroups};
@@ -54,14 +54,14 @@ const TOP_LEVEL: KeywordTable<KeepalivedFile> = KeywordTable {
         ("virtual_server", Set(KeepalivedFile::service)),
         ("static_ipaddress", Set(|f, a| addresses::addresses(&mut f.setup.static_addresses, a))),
         ("static_routes", Set(|f, a| addresses::routes(&mut f.setup.static_routes, a))),
-        ("static_rules", Refuse("add the rules to the host's network configuration")),
-        ("bfd_instance", Refuse(instance::BFD_HINT)),
-        ("net_namespace net_namespace_ipvs", Refuse("start the daemon in that namespace")),
+        ("static_rules", Reject("add the rules to the host's network configuration")),
+        ("bfd_instance", Reject(instance::BFD_HINT)),
+        ("net_namespace net_namespace_ipvs", Reject("start the daemon in that namespace")),
         (
             "interface_up_down_delays",
-            Refuse("set dont_track_primary, and track a script with `fall` and `rise` that checks the link"),
+            Reject("set dont_track_primary, and track a script with `fall` and `rise` that checks the link"),
         ),
-        ("track_group", Refuse("track a script that checks for the address")),
+        ("track_group", Reject("track a script that checks for the address")),
         ("instance use_pid_dir child_wait_time namespace_with_ipsets", Skip(PROCESS_NOTICE)),
         ("linkbeat_use_polling linkbeat_interfaces", Skip(LINKS_NOTICE)),
         ("garp_group", Skip(GARP_PACING_NOTICE)),
@@ -70,7 +70,7 @@ const TOP_LEVEL: KeywordTable<KeepalivedFile> = KeywordTable {
 
 /// Orders the blocks so that each is parsed after those that it can refer to, regardless of its position in the file.
 fn rank(line: &syntax_tree::ConfigLine) -> u8 {
-    match line.words.first().map_or("", |word| &word.raw) {
+    match line.tokens.first().map_or("", |word| &word.raw) {
         "vrrp_script" => 1,
         "vrrp_instance" | "virtual_server" => 2,
         "vrrp_sync_group" => 3,
@@ -110,7 +110,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
     for address in &mut setup.static_addresses {
         address.interface.get_or_insert_with(|| global.default_interface.as_deref().unwrap_or("eth0").into());
     }
-    definitions.hand_over(&mut setup, &mut reader.notices);
+    definitions.move_into(&mut setup, &mut reader.notices);
     setup.check().map_err(|error| locate(path, error))?;
     let sync = global.sync.map(|sync| sync.settings(&setup)).transpose()?;
     let (timeouts, notices) = (global.timeouts, reader.notices.lines);
@@ -119,9 +119,9 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
 
 /// Reports an error at its instance or group, or otherwise for the whole file.
 fn locate(path: &str, error: VrrpConfigError) -> Error {
-    let file = SourceLocation::whole(path);
+    let file = SourceLocation::whole_file(path);
     match error {
-        VrrpConfigError::Block { location, block } => Error { place: location, ..file.error(block) },
+        VrrpConfigError::Block { location, block } => Error { location, ..file.error(block) },
         error => file.error(error),
     }
 }

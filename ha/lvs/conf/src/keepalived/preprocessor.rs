@@ -32,7 +32,7 @@ pub(super) struct Preprocessor<'a> {
     /// The files that are being read, the innermost last.
     open: Vec<String>,
     files_requested: usize,
-    work: usize,
+    processed_bytes: usize,
     /// `include_check wildcard_match`
     requires_wildcard_match: bool,
     out: Vec<(String, SourceLocation)>,
@@ -59,14 +59,14 @@ impl Preprocessor<'_> {
             random,
             open,
             files_requested: 0,
-            work: 0,
+            processed_bytes: 0,
             requires_wildcard_match: false,
             out,
         };
         lines.file(path, text, 0)?;
         if let Some((location, false)) = &lines.conditions {
             let host = lines.variables.get("_INSTANCE").unwrap_or(&lines.host);
-            lines.notices.say(
+            lines.notices.record(
                 location,
                 format!(
                     "no @ condition names this host ({host}); to replace keepalived's -i NAME, set $_INSTANCE=NAME first"
@@ -79,7 +79,8 @@ impl Preprocessor<'_> {
     fn file(&mut self, path: &str, text: &str, depth: usize) -> Result {
         self.open.push(path.into());
         self.notices.warn_if_non_root_writable(path, self.files);
-        let (file_location, wanted_matches) = (SourceLocation::whole(path), self.requires_wildcard_match);
+        let (file_location, wanted_matches) =
+            (SourceLocation::whole_file(path), self.requires_wildcard_match);
         self.charge_bytes(text.len(), &file_location)?;
         let mut lines = text.lines().zip(1..);
         while let Some((first, number)) = lines.next() {
@@ -94,7 +95,7 @@ impl Preprocessor<'_> {
                 encoding::check(&next, &file_location.at(number, 1))?;
                 line.extend([if is_definition { "\n" } else { " " }, next.trim_start()]);
             }
-            self.line(&line, location, depth)?;
+            self.process_line(&line, location, depth)?;
         }
         self.open.pop();
         self.requires_wildcard_match = wanted_matches;
@@ -102,8 +103,8 @@ impl Preprocessor<'_> {
     }
 
     fn charge_bytes(&mut self, bytes: usize, location: &SourceLocation) -> Result {
-        self.work += bytes + LINE_COST;
-        if self.work > PROCESSED_BYTES_MAX {
+        self.processed_bytes += bytes + LINE_COST;
+        if self.processed_bytes > PROCESSED_BYTES_MAX {
             return Err(location.error(format!(
                 "includes, loops and variables expand to more than {} MiB of text",
                 PROCESSED_BYTES_MAX >> 20
@@ -112,7 +113,7 @@ impl Preprocessor<'_> {
         Ok(())
     }
 
-    fn line(&mut self, text: &str, mut location: SourceLocation, depth: usize) -> Result {
+    fn process_line(&mut self, text: &str, mut location: SourceLocation, depth: usize) -> Result {
         if depth > DEPTH_MAX {
             return Err(location.error(format!(
                 "includes, loops and variables are nested more than {DEPTH_MAX} levels deep"
@@ -125,7 +126,7 @@ impl Preprocessor<'_> {
             location = location.after(&text[..text.len() - line.len()]);
             let (first, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
             if let Some(name) = first.strip_prefix('@').filter(|name| !name.contains('$')) {
-                if !self.holds(name, &location) {
+                if !self.evaluate_condition(name, &location) {
                     return Ok(());
                 }
                 location = location.after(&line[..line.len() - rest.len()]);
@@ -134,14 +135,14 @@ impl Preprocessor<'_> {
                 self.variables.insert(name.into(), value.trim().into());
                 return Ok(());
             } else if line.starts_with('~') {
-                return self.repeat(line, &location, depth);
+                return self.expand_loop(line, &location, depth);
             } else if line.len() > encoding::LINE_BYTES_MAX {
                 return encoding::check(line, &location);
             } else if let Some(replaced) = self.replace_one(line, &location)? {
                 if replaced.contains('\n') {
                     return replaced
                         .split('\n')
-                        .try_for_each(|part| self.line(part, location.clone(), depth + 1));
+                        .try_for_each(|part| self.process_line(part, location.clone(), depth + 1));
                 }
                 text = replaced;
             } else {
@@ -152,7 +153,7 @@ impl Preprocessor<'_> {
     }
 
     /// Evaluates `@NAME` or `@^NAME`.
-    fn holds(&mut self, condition: &str, location: &SourceLocation) -> bool {
+    fn evaluate_condition(&mut self, condition: &str, location: &SourceLocation) -> bool {
         let name = condition.trim_start_matches('^');
         let is_own = name == self.variables.get("_INSTANCE").unwrap_or(&self.host);
         self.conditions.get_or_insert_with(|| (location.clone(), false)).1 |= is_own;
@@ -229,7 +230,7 @@ impl Preprocessor<'_> {
             if self.requires_wildcard_match || !is_optional {
                 return Err(refuse("no such file (use includer for an optional file)".into()));
             }
-            self.notices.say(location, format!("include {} matches no file", quoted(name)));
+            self.notices.record(location, format!("include {} matches no file", quoted(name)));
         }
         Ok(())
     }
@@ -278,7 +279,7 @@ impl Preprocessor<'_> {
     }
 
     /// Expands `~SEQ(..) LINE`, `~SEQx(..) LINE` or `~LST(..) LINE`.
-    fn repeat(&mut self, line: &str, location: &SourceLocation, depth: usize) -> Result {
+    fn expand_loop(&mut self, line: &str, location: &SourceLocation, depth: usize) -> Result {
         let syntax_error = || {
             location
                 .error("invalid loop: expected ~SEQ(NAME, [FIRST, [STEP,]] LAST) or ~LST(NAME, VALUE, ...), followed by the line to repeat")
@@ -306,7 +307,7 @@ impl Preprocessor<'_> {
             for (at, name) in names.iter().enumerate() {
                 self.variables.insert(name.clone(), row.get(at).cloned().unwrap_or_default());
             }
-            self.line(rest, location.after(&line[..=head.len()]), depth + 1)?;
+            self.process_line(rest, location.after(&line[..=head.len()]), depth + 1)?;
         }
         for (name, value) in names.iter().zip(before) {
             self.variables.remove(name);

@@ -18,8 +18,8 @@ pub(super) struct StopScriptDetector(BTreeMap<String, bool>);
 impl StopScriptDetector {
     /// Checks the command line, and the contents of the files named by its first two words, because the first may be a shell.
     pub fn stops_keepalived(&mut self, script: &Script, files: &mut dyn HostAccess) -> bool {
-        let mut paths = script.words.iter().take(2).filter(|word| word.starts_with('/'));
-        is_stop_command(&script.words.join(" ")) || paths.any(|path| self.of_file(path, files))
+        let mut paths = script.args.iter().take(2).filter(|word| word.starts_with('/'));
+        is_stop_command(&script.args.join(" ")) || paths.any(|path| self.of_file(path, files))
     }
 
     fn of_file(&mut self, path: &str, files: &mut dyn HostAccess) -> bool {

@@ -8,7 +8,7 @@ const DEPTH_MAX: usize = 16;
 pub(super) struct ConfigToken {
     /// The word exactly as written.
     pub raw: String,
-    pub place: SourceLocation,
+    pub location: SourceLocation,
 }
 
 impl ConfigToken {
@@ -32,7 +32,7 @@ impl ConfigToken {
 /// The words of a line up to a brace. There is at least one word.
 #[derive(Debug)]
 pub(super) struct ConfigLine {
-    pub words: Vec<ConfigToken>,
+    pub tokens: Vec<ConfigToken>,
     pub block: Option<Vec<ConfigLine>>,
 }
 
@@ -52,13 +52,13 @@ pub(super) fn build(lines: &[(String, SourceLocation)]) -> Result<Vec<ConfigLine
     let mut tree = SyntaxTreeBuilder::default();
     for (text, location) in lines {
         let mut begins = true;
-        for word in words(text, location)? {
+        for word in tokenize_line(text, location)? {
             let is_brace = matches!(&*word.raw, "{" | "}");
             match (&*word.raw, tree.lines.last_mut()) {
-                ("{", _) => tree.open(word.place, location.column)?,
-                ("}", _) => tree.close(word.place, location.column)?,
-                (_, Some(line)) if !begins => line.words.push(word),
-                _ => tree.lines.push(ConfigLine { words: vec![word], block: None }),
+                ("{", _) => tree.open(word.location, location.column)?,
+                ("}", _) => tree.close(word.location, location.column)?,
+                (_, Some(line)) if !begins => line.tokens.push(word),
+                _ => tree.lines.push(ConfigLine { tokens: vec![word], block: None }),
             }
             begins = is_brace;
         }
@@ -106,7 +106,7 @@ impl SyntaxTreeBuilder {
     }
 }
 
-fn words(line: &str, start: &SourceLocation) -> Result<Vec<ConfigToken>> {
+fn tokenize_line(line: &str, start: &SourceLocation) -> Result<Vec<ConfigToken>> {
     let (mut words, mut rest, mut location) = (Vec::new(), line, start.clone());
     loop {
         let text = rest.trim_start();
@@ -115,7 +115,7 @@ fn words(line: &str, start: &SourceLocation) -> Result<Vec<ConfigToken>> {
             return Ok(words);
         }
         let length = word_length(text).ok_or_else(|| location.error("unclosed quote"))?;
-        words.push(ConfigToken { raw: text[..length].into(), place: location.clone() });
+        words.push(ConfigToken { raw: text[..length].into(), location: location.clone() });
         (location, rest) = (location.after(&text[..length]), &text[length..]);
     }
 }

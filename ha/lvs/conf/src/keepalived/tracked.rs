@@ -20,7 +20,7 @@ const WEIGHT_MAX: i32 = 254;
 #[derive(Default)]
 pub(super) struct TrackerDefinitions {
     weights: BTreeMap<Tracked, (i32, bool)>,
-    places: BTreeMap<Tracked, SourceLocation>,
+    locations: BTreeMap<Tracked, SourceLocation>,
     /// Scripts that cannot run. That is an error only if something tracks them.
     unusable: BTreeMap<Tracked, Error>,
     pub scripts: BTreeMap<String, TrackedScript>,
@@ -44,7 +44,7 @@ pub(super) const SCRIPT: KeywordTable<TrackerDraft<TrackedScript>> = KeywordTabl
         ("rise", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.it.rise = n))),
         ("fall", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.it.fall = n))),
         ("user", Set(|d, a| a.user().map(|user| d.user = Some(user)))),
-        ("init_fail", Set(|d, a| a.switch().map(|on| d.it.starts_failed = on))),
+        ("init_fail", Set(|d, a| a.parse_bool().map(|on| d.it.starts_failed = on))),
     ]],
 };
 
@@ -82,7 +82,7 @@ pub(super) const PROCESS: KeywordTable<TrackerDraft<TrackedProcess>> = KeywordTa
         (
             "process",
             Set(|d, a| {
-                d.it.words = [a.text()?].into_iter().chain(std::iter::from_fn(|| a.optional())).collect();
+                d.it.args = [a.text()?].into_iter().chain(std::iter::from_fn(|| a.optional())).collect();
                 Ok(())
             }),
         ),
@@ -100,7 +100,7 @@ pub(super) const PROCESS: KeywordTable<TrackerDraft<TrackedProcess>> = KeywordTa
         ("fork_delay", Set(|d, a| a.seconds(0).map(|ms| d.it.up_delay_ms = ms))),
         ("terminate_delay", Set(|d, a| a.seconds(0).map(|ms| d.it.down_delay_ms = ms))),
         ("delay", Set(|d, a| a.seconds(0).map(|ms| (d.it.up_delay_ms, d.it.down_delay_ms) = (ms, ms)))),
-        ("full_command", Set(|d, a| a.switch().map(|on| d.it.full_command = on))),
+        ("full_command", Set(|d, a| a.parse_bool().map(|on| d.it.full_command = on))),
     ]],
 };
 
@@ -123,7 +123,7 @@ impl TrackerDefinitions {
             user: None,
         };
         args.block(table, &mut draft)?;
-        self.places.insert(what.clone(), args.place());
+        self.locations.insert(what.clone(), args.location());
         self.weights.insert(what, (draft.weight.0, draft.weight.1.unwrap_or(false)));
         Ok((name, draft))
     }
@@ -131,7 +131,7 @@ impl TrackerDefinitions {
     pub fn script(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         let (name, TrackerDraft { it: mut definition, user, .. }) =
             self.draft(args, Tracked::Script, &SCRIPT, TrackedScript::new(Script::default()))?;
-        if definition.script.words.is_empty() {
+        if definition.script.args.is_empty() {
             return Err(args.error("script is missing"));
         }
         if let Some(who) = user {
@@ -160,10 +160,10 @@ impl TrackerDefinitions {
         // `quorum_max 0` means that no such process may run.
         definition.quorum =
             if definition.quorum_max == 0 && definition.quorum == 1 { 0 } else { definition.quorum };
-        if definition.words.is_empty() || definition.quorum > definition.quorum_max {
+        if definition.args.is_empty() || definition.quorum > definition.quorum_max {
             return Err(args.error("requires a process, and a quorum that does not exceed quorum_max"));
         }
-        if definition.words.len() > 1 {
+        if definition.args.len() > 1 {
             definition.arguments.get_or_insert(ArgumentMatch::Exact);
         }
         definition.full_command |= definition.arguments.is_some();
@@ -173,45 +173,45 @@ impl TrackerDefinitions {
 
     /// Resolves a reference to a definition. If the reference has no weight, the definition's weight applies.
     pub fn resolve(&self, reference: &TrackerReference) -> Result<Track> {
-        if let Some(error) = self.unusable.get(&reference.what) {
+        if let Some(error) = self.unusable.get(&reference.object) {
             return Err(error.clone());
         }
-        let (kind, name) = (std::mem::discriminant(&reference.what), name_of(&reference.what));
-        let (weight, is_reversed) = match self.weights.get(&reference.what) {
+        let (kind, name) = (std::mem::discriminant(&reference.object), name_of(&reference.object));
+        let (weight, is_reversed) = match self.weights.get(&reference.object) {
             Some(weight) => *weight,
-            None if matches!(reference.what, Tracked::Interface(_)) => (0, false),
+            None if matches!(reference.object, Tracked::Interface(_)) => (0, false),
             None => {
                 let known =
                     self.weights.keys().filter(|other| std::mem::discriminant(*other) == kind).map(name_of);
-                return Err(reference.place.error(format!(
+                return Err(reference.location.error(format!(
                     "{} is not defined{}",
-                    reference.what,
+                    reference.object,
                     hint(name, known)
                 )));
             }
         };
         let (weight, reverse) = reference.weight.unwrap_or((weight, None));
-        Ok(Track { what: reference.what.clone(), weight, is_reversed: reverse.unwrap_or(is_reversed) })
+        Ok(Track { object: reference.object.clone(), weight, is_reversed: reverse.unwrap_or(is_reversed) })
     }
 
     /// Moves the definitions that its instances and groups track into `config`.
-    pub fn hand_over(mut self, config: &mut VrrpConfig, notices: &mut Notices) {
+    pub fn move_into(mut self, config: &mut VrrpConfig, notices: &mut Notices) {
         let tracks = config
             .instances
             .iter()
             .flat_map(|one| &one.tracks)
             .chain(config.groups.iter().flat_map(|one| &one.tracks));
         for track in tracks {
-            self.places.remove(&track.what);
-            match &track.what {
+            self.locations.remove(&track.object);
+            match &track.object {
                 Tracked::Interface(_) => {}
                 Tracked::Script(name) => config.scripts.extend(self.scripts.remove_entry(name)),
                 Tracked::File(name) => config.files.extend(self.files.remove_entry(name)),
                 Tracked::Process(name) => config.processes.extend(self.processes.remove_entry(name)),
             }
         }
-        for (what, location) in self.places.iter().filter(|(what, _)| !matches!(what, Tracked::File(_))) {
-            notices.say(location, format!("{what} is unused: no instance or group tracks it"));
+        for (what, location) in self.locations.iter().filter(|(what, _)| !matches!(what, Tracked::File(_))) {
+            notices.record(location, format!("{what} is unused: no instance or group tracks it"));
         }
     }
 }
@@ -224,15 +224,15 @@ fn name_of(what: &Tracked) -> &str {
 
 /// An entry of `track_script` or a similar list.
 pub(super) struct TrackerReference {
-    pub what: Tracked,
+    pub object: Tracked,
     pub weight: Option<(i32, Option<bool>)>,
-    pub place: SourceLocation,
+    pub location: SourceLocation,
 }
 
 /// Reads `track_interface`, `track_script`, `track_file` or `track_process`.
 pub(super) fn list(into: &mut Vec<TrackerReference>, args: &mut KeywordArgs<'_>) -> Result {
     args.list(|entry| {
-        let what = match &*entry.word.raw {
+        let what = match &*entry.keyword.raw {
             "track_interface" => Tracked::Interface(entry.parse(value::interface)?),
             "track_script" => Tracked::Script(entry.text()?),
             "track_file" => Tracked::File(entry.text()?),
@@ -240,7 +240,7 @@ pub(super) fn list(into: &mut Vec<TrackerReference>, args: &mut KeywordArgs<'_>)
         };
         let location = entry.last_value_location();
         let weight = entry.one_of(&["weight"]).map(|_| entry.weight(WEIGHT_MAX)).transpose()?;
-        into.push(TrackerReference { what, weight, place: location });
+        into.push(TrackerReference { object: what, weight, location });
         Ok(())
     })
 }

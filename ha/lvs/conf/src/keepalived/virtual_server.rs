@@ -12,7 +12,7 @@ use lvs_model::{
 use super::checker::{self, CheckTiming, CheckerBlock, CheckerContext, HasCheckTiming};
 use super::global::{GlobalDefs, MAIL_NOTICE, SNMP_NOTICE};
 use super::instance::BFD_HINT;
-use super::keywords::KeywordAction::{Refuse, Set, Skip};
+use super::keywords::KeywordAction::{Reject, Set, Skip};
 use super::keywords::{KeywordArgs, KeywordTable, Keywords};
 use super::tracked::TrackerDefinitions;
 use crate::diagnostics::{Notices, Result, SourceLocation, hint};
@@ -91,7 +91,7 @@ fn local_addresses(into: &mut Vec<IpAddr>, args: &mut KeywordArgs<'_>) -> Result
     }
 }
 
-fn named<'a, T>(
+fn find_definition<'a, T>(
     all: &'a BTreeMap<String, T>,
     name: &str,
     what: &str,
@@ -105,19 +105,19 @@ fn named<'a, T>(
 /// Settings that a virtual server provides for its real servers, and that each real server can override.
 #[derive(Default)]
 pub(super) struct InheritedSettings {
-    rhythm: CheckTiming,
+    timing: CheckTiming,
     forward: Option<ForwardMethod>,
     weight: Option<u32>,
     inhibit: Option<bool>,
 }
 
 trait HasInheritedSettings: Sized + 'static {
-    fn own(&mut self) -> &mut InheritedSettings;
+    fn settings_mut(&mut self) -> &mut InheritedSettings;
 
     const INHERITED: Keywords<Self> = &[
-        ("lvs_method lb_kind", Set(|t, a| forward(a).map(|method| t.own().forward = method))),
-        ("weight", Set(|t, a| a.number(0..=WEIGHT_MAX).map(|n| t.own().weight = Some(n)))),
-        ("inhibit_on_failure", Set(|t, a| a.switch().map(|on| t.own().inhibit = Some(on)))),
+        ("lvs_method lb_kind", Set(|t, a| forward(a).map(|method| t.settings_mut().forward = method))),
+        ("weight", Set(|t, a| a.number(0..=WEIGHT_MAX).map(|n| t.settings_mut().weight = Some(n)))),
+        ("inhibit_on_failure", Set(|t, a| a.parse_bool().map(|on| t.settings_mut().inhibit = Some(on)))),
         ("smtp_alert", Skip(MAIL_NOTICE)),
         ("snmp_name", Skip(SNMP_NOTICE)),
     ];
@@ -125,7 +125,7 @@ trait HasInheritedSettings: Sized + 'static {
 
 #[derive(Default)]
 pub(super) struct VirtualServerDraft {
-    own: InheritedSettings,
+    settings: InheritedSettings,
     scheduler: Option<Scheduler>,
     flags: SchedulerFlags,
     one_packet: bool,
@@ -150,7 +150,7 @@ pub(super) struct VirtualServerDraft {
 
 #[derive(Default)]
 pub(super) struct RealServerDraft {
-    own: InheritedSettings,
+    settings: InheritedSettings,
     upper: u32,
     lower: u32,
     notify_up: Option<Script>,
@@ -159,26 +159,26 @@ pub(super) struct RealServerDraft {
 }
 
 impl HasInheritedSettings for VirtualServerDraft {
-    fn own(&mut self) -> &mut InheritedSettings {
-        &mut self.own
+    fn settings_mut(&mut self) -> &mut InheritedSettings {
+        &mut self.settings
     }
 }
 
 impl HasInheritedSettings for RealServerDraft {
-    fn own(&mut self) -> &mut InheritedSettings {
-        &mut self.own
+    fn settings_mut(&mut self) -> &mut InheritedSettings {
+        &mut self.settings
     }
 }
 
 impl AsMut<CheckTiming> for VirtualServerDraft {
     fn as_mut(&mut self) -> &mut CheckTiming {
-        &mut self.own.rhythm
+        &mut self.settings.timing
     }
 }
 
 impl AsMut<CheckTiming> for RealServerDraft {
     fn as_mut(&mut self) -> &mut CheckTiming {
-        &mut self.own.rhythm
+        &mut self.settings.timing
     }
 }
 
@@ -200,9 +200,9 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ("lvs_sched lb_algo", Set(|v, a| a.parse(value::scheduler).map(|one| v.scheduler = Some(one)))),
     (
         "flag-1 flag-2 flag-3 sh-port sh-fallback mh-port mh-fallback",
-        Set(|v, a| value::scheduler_flag(&a.word.raw, &mut v.flags).map_err(|why| a.error(why))),
+        Set(|v, a| value::scheduler_flag(&a.keyword.raw, &mut v.flags).map_err(|why| a.error(why))),
     ),
-    ("ops", Set(|v, a| a.switch().map(|on| v.one_packet = on))),
+    ("ops", Set(|v, a| a.parse_bool().map(|on| v.one_packet = on))),
     (
         "protocol",
         Set(|v, a| {
@@ -219,13 +219,13 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
         }),
     ),
     ("persistence_granularity", Set(|v, a| a.parse(value::mask).map(|mask| v.mask = Some(mask)))),
-    ("omega", Set(|v, a| a.switch().map(|on| v.omega = on))),
+    ("omega", Set(|v, a| a.parse_bool().map(|on| v.omega = on))),
     ("quorum", Set(|v, a| a.number(0..=u32::MAX).map(|n| v.quorum = Some(n.max(1))))),
     ("hysteresis", Set(|v, a| a.number(0..=u32::MAX).map(|n| v.hysteresis = n))),
     ("quorum_up", Set(|v, a| a.script().map(|script| v.quorum_up = script))),
     ("quorum_down", Set(|v, a| a.script().map(|script| v.quorum_down = script))),
     ("sorry_server", Set(sorry_server)),
-    ("sorry_server_inhibit", Set(|v, a| a.switch().map(|on| v.lists_idle_sorry_server = on))),
+    ("sorry_server_inhibit", Set(|v, a| a.parse_bool().map(|on| v.lists_idle_sorry_server = on))),
     ("sorry_server_lvs_method", Set(|v, a| forward(a).map(|method| v.sorry_forward = method))),
     ("slow_start", Set(|v, a| a.seconds(0).map(|ms| v.slow_start_ms = ms))),
     ("drain_timeout", Set(|v, a| a.seconds(0).map(|ms| v.drain_ms = Some(ms)))),
@@ -236,7 +236,7 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ),
     (
         "persistence_engine",
-        Refuse("persistence is by client address; for persistence by SIP Call-ID, put a SIP proxy in front"),
+        Reject("persistence is by client address; for persistence by SIP Call-ID, put a SIP proxy in front"),
     ),
     (
         "ha_suspend",
@@ -257,7 +257,7 @@ pub(super) const REAL_SERVER: KeywordTable<RealServerDraft> = KeywordTable {
             ("lthreshold", Set(|r, a| a.number(0..=WEIGHT_MAX).map(|n| r.lower = n))),
             ("notify_up", Set(|r, a| a.script().map(|script| r.notify_up = script))),
             ("notify_down", Set(|r, a| a.script().map(|script| r.notify_down = script))),
-            ("BFD_CHECK", Refuse(BFD_HINT)),
+            ("BFD_CHECK", Reject(BFD_HINT)),
         ],
         RealServerDraft::INHERITED,
         RealServerDraft::TIMING_KEYWORDS,
@@ -274,7 +274,7 @@ fn address(args: &mut KeywordArgs<'_>) -> Result<SocketAddr> {
 }
 
 fn sorry_server(into: &mut VirtualServerDraft, args: &mut KeywordArgs<'_>) -> Result {
-    if let Some((first, _)) = into.sorry.replace((address(args)?, args.place())) {
+    if let Some((first, _)) = into.sorry.replace((address(args)?, args.location())) {
         args.notice(format!(
             "sorry_server {first} has no effect: a service has only one sorry server, and the last one is used"
         ));
@@ -287,7 +287,7 @@ fn real_server(into: &mut VirtualServerDraft, args: &mut KeywordArgs<'_>) -> Res
     if args.has_block() {
         args.block(&REAL_SERVER, &mut real)?;
     }
-    into.servers.push((address, args.place(), real));
+    into.servers.push((address, args.location(), real));
     Ok(())
 }
 
@@ -343,10 +343,10 @@ pub(super) fn read(
     context: &VirtualServerContext<'_>,
     services: &mut ServiceCollector,
 ) -> Result {
-    let (location, mut draft) = (args.place(), VirtualServerDraft::default());
+    let (location, mut draft) = (args.location(), VirtualServerDraft::default());
     let entries = match args.one_of(&["fwmark", "group"]) {
         Some("fwmark") => vec![VirtualAddressOrMark::Mark(args.number(1..=u32::MAX)?, None)],
-        Some(_) => named(
+        Some(_) => find_definition(
             &context.groups.entries,
             &args.text()?,
             "virtual_server_group",
@@ -358,16 +358,16 @@ pub(super) fn read(
     args.block(&TABLE, &mut draft)?;
     let (hostname, notices) = (args.files.hostname(), &mut args.reader.notices);
     if draft.servers.is_empty() {
-        notices.say(
+        notices.record(
             &location,
             format!("ignoring the virtual_server on line {} because it has no real_server", location.line),
         );
         return Ok(());
     }
     if let Some((name, location)) = &draft.local_group {
-        draft.local.extend(named(&context.groups.local, name, "local_address_group", location)?);
+        draft.local.extend(find_definition(&context.groups.local, name, "local_address_group", location)?);
     }
-    if context.global.marks_groups
+    if context.global.has_nftables_ipvs
         && entries.len() > 1
         && draft.persistence_s.is_some_and(|seconds| seconds > 0)
     {
@@ -393,12 +393,14 @@ pub(super) fn read(
 fn clamp_quorum(desired: &mut DesiredService, location: &SourceLocation, notices: &mut Notices) {
     let all = desired.servers.iter().fold(0u32, |all, one| all.saturating_add(one.server.weight)).max(1);
     if desired.quorum > all {
-        notices
-            .say(location, format!("quorum {} exceeds the sum of all weights; using {all}", desired.quorum));
+        notices.record(
+            location,
+            format!("quorum {} exceeds the sum of all weights; using {all}", desired.quorum),
+        );
         desired.quorum = all;
     }
     if desired.hysteresis >= desired.quorum {
-        notices.say(
+        notices.record(
             location,
             format!(
                 "hysteresis {} is not below the quorum; using {}",
@@ -420,7 +422,7 @@ impl VirtualServerDraft {
         match entry {
             VirtualAddressOrMark::Address(address) => {
                 if self.protocol.is_none() {
-                    notices.say(
+                    notices.record(
                         location,
                         format!(
                             "the virtual_server on line {} has no protocol, \
@@ -459,7 +461,7 @@ impl VirtualServerDraft {
         let mut timeout_s =
             self.persistence_s.or(self.mask.map(|_| DEFAULT_PERSISTENCE_S)).filter(|seconds| *seconds > 0);
         if timeout_s.is_none() && matches!(key, ServiceKey::Port { address, .. } if address.port() == 0) {
-            notices.say(
+            notices.record(
                 location,
                 format!(
                     "a service for all ports is always persistent, for {DEFAULT_PERSISTENCE_S} s \
@@ -482,8 +484,9 @@ impl VirtualServerDraft {
         };
         let mut desired = DesiredService::new(service, location.short());
         if let Some((address, location)) = &self.sorry {
-            let forward = self.sorry_forward.or(self.own.forward).unwrap_or(ForwardMethod::Nat);
-            desired.sorry = Some(fit(Server::new(*address, forward, 1), key, location, notices)?);
+            let forward = self.sorry_forward.or(self.settings.forward).unwrap_or(ForwardMethod::Nat);
+            desired.sorry =
+                Some(adapt_server_to_service(Server::new(*address, forward, 1), key, location, notices)?);
         }
         (desired.lists_idle_sorry_server, desired.omega) = (self.lists_idle_sorry_server, self.omega);
         (desired.quorum, desired.hysteresis) = (self.quorum.unwrap_or(1), self.hysteresis);
@@ -500,9 +503,9 @@ impl VirtualServerDraft {
         (context, hostname): (&VirtualServerContext<'_>, &str),
         notices: &mut Notices,
     ) -> Result<DesiredServer> {
-        let forward = real.own.forward.or(self.own.forward).unwrap_or(ForwardMethod::Nat);
-        let weight = real.own.weight.or(self.own.weight).unwrap_or(1);
-        let server = fit(
+        let forward = real.settings.forward.or(self.settings.forward).unwrap_or(ForwardMethod::Nat);
+        let weight = real.settings.weight.or(self.settings.weight).unwrap_or(1);
+        let server = adapt_server_to_service(
             Server { address, forward, weight, upper: real.upper, lower: real.lower },
             key,
             location,
@@ -510,11 +513,11 @@ impl VirtualServerDraft {
         )?;
         // Checks use the configured port, even if packets go to a different port.
         let checked = if address.port() == 0 { server.address } else { address };
-        let (timing, tls) = (real.own.rhythm.or(&self.own.rhythm), &context.global.tls());
+        let (timing, tls) = (real.settings.timing.or(&self.settings.timing), &context.global.tls());
         let checker_context = CheckerContext {
             server: checked,
             weight,
-            rhythm: timing,
+            timing,
             tls,
             hostname,
             definitions: context.definitions,
@@ -522,25 +525,25 @@ impl VirtualServerDraft {
         let mut desired = DesiredServer::new(server);
         for checker in &real.checkers {
             desired.checks.extend(checker.checks(&checker_context)?);
-            desired.alpha |= checker.draft.rhythm.alpha.or(checker_context.rhythm.alpha).unwrap_or(false);
+            desired.alpha |= checker.draft.timing.alpha.or(checker_context.timing.alpha).unwrap_or(false);
             if desired.checks.len() > CHECKS_MAX {
                 return Err(location
                     .error(format!("too many checks for one real server (the limit is {CHECKS_MAX})")));
             }
         }
-        desired.inhibit = real.own.inhibit.or(self.own.inhibit).unwrap_or(false);
+        desired.inhibit = real.settings.inhibit.or(self.settings.inhibit).unwrap_or(false);
         (desired.notify_up, desired.notify_down) = (real.notify_up.clone(), real.notify_down.clone());
         Ok(desired)
     }
 }
 
-fn fit(
+fn adapt_server_to_service(
     mut server: Server,
     key: ServiceKey,
     location: &SourceLocation,
     notices: &mut Notices,
 ) -> Result<Server> {
-    services::fit(&mut server, key, location, notices)?;
+    services::adapt_server_to_service(&mut server, key, location, notices)?;
     if matches!(key, ServiceKey::Mark { .. }) && !server.forward.translates() {
         server.address.set_port(0);
     }

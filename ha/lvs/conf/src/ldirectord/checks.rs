@@ -44,10 +44,10 @@ const ISCSI_PORT: u16 = 3260;
 const MAINTENANCE_POLL_MS: u32 = 1000;
 
 pub(super) struct CheckBuilder<'a> {
-    top: &'a LdirectordSettings,
-    own: &'a LdirectordSettings,
+    global: &'a LdirectordSettings,
+    section: &'a LdirectordSettings,
     key: ServiceKey,
-    place: &'a SourceLocation,
+    location: &'a SourceLocation,
     service: (&'static str, u16),
     hostname: String,
 }
@@ -57,7 +57,7 @@ struct RequestAndResponse<'a> {
     request: (&'a str, &'a SourceLocation),
     receive: (&'a str, &'a SourceLocation),
     /// Whether the pair comes from the server's own line.
-    is_own: bool,
+    is_server_specific: bool,
 }
 
 fn text(value: &Option<DeferredValue>) -> &str {
@@ -74,10 +74,10 @@ impl<'a> CheckBuilder<'a> {
     ) -> Result<CheckBuilder<'a>> {
         let service = match &own.service {
             Some(name) => value::choice(&name.text, &SERVICES.map(|one| (one.0, one)))
-                .map_err(|error| name.place.error(format!("service: {error}")))?,
+                .map_err(|error| name.location.error(format!("service: {error}")))?,
             None => SERVICES.into_iter().find(|(_, port)| *port == key.port()).unwrap_or(("none", 0)),
         };
-        Ok(CheckBuilder { top, own, key, place: location, service, hostname })
+        Ok(CheckBuilder { global: top, section: own, key, location, service, hostname })
     }
 
     fn is_udp(&self) -> bool {
@@ -92,7 +92,7 @@ impl<'a> CheckBuilder<'a> {
         resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result<Vec<Check>> {
-        let (top, own) = (self.top, self.own);
+        let (top, own) = (self.global, self.section);
         let ports = [
             own.check_port.unwrap_or(0),
             server.port(),
@@ -137,7 +137,7 @@ impl<'a> CheckBuilder<'a> {
                     "the servers of {} are not checked; set checktype=connect, or specify a service",
                     self.key
                 );
-                notices.say(self.place, text);
+                notices.record(self.location, text);
                 return Ok(all);
             }
             CheckType::Combined(_) if self.service.0 == "none" => Probe::Tcp,
@@ -148,7 +148,10 @@ impl<'a> CheckBuilder<'a> {
                     .or(top.negotiate_timeout_ms)
                     .or(top.check_timeout_ms);
                 check.timeout_ms = timeouts.unwrap_or(30_000);
-                match (self.negotiation(&self.pair(pair), &mut check.address, resolver)?, kind) {
+                match (
+                    self.negotiation(&self.request_and_response(pair), &mut check.address, resolver)?,
+                    kind,
+                ) {
                     (probe, CheckType::Combined(between @ 1..)) if !self.is_udp() => {
                         Probe::Interleaved(Box::new(probe), between)
                     }
@@ -159,7 +162,9 @@ impl<'a> CheckBuilder<'a> {
         match check.probe {
             Probe::Ping(_) | Probe::Script { .. } => check.address.set_port(0),
             _ if check.address.port() == 0 => {
-                return Err(self.place.error(format!("{} has no port to check; set checkport", server.ip())));
+                return Err(self
+                    .location
+                    .error(format!("{} has no port to check; set checkport", server.ip())));
             }
             _ => {}
         }
@@ -167,20 +172,23 @@ impl<'a> CheckBuilder<'a> {
         Ok(all)
     }
 
-    fn pair<'p>(&'p self, own: Option<(&'p (String, String), &'p SourceLocation)>) -> RequestAndResponse<'p> {
+    fn request_and_response<'p>(
+        &'p self,
+        own: Option<(&'p (String, String), &'p SourceLocation)>,
+    ) -> RequestAndResponse<'p> {
         let of = |value: &'p Option<DeferredValue>| {
-            value.as_ref().map_or(("", self.place), |value| (&*value.text, &value.place))
+            value.as_ref().map_or(("", self.location), |value| (&*value.text, &value.location))
         };
         match own {
             Some(((request, receive), location)) => RequestAndResponse {
                 request: (request, location),
                 receive: (receive, location),
-                is_own: true,
+                is_server_specific: true,
             },
             None => RequestAndResponse {
-                request: of(&self.own.request),
-                receive: of(&self.own.receive),
-                is_own: false,
+                request: of(&self.section.request),
+                receive: of(&self.section.receive),
+                is_server_specific: false,
             },
         }
     }
@@ -192,8 +200,11 @@ impl<'a> CheckBuilder<'a> {
         resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Probe {
-        let (program, location) =
-            self.own.command.as_ref().map_or(("/bin/true", self.place), |value| (&value.text, &value.place));
+        let (program, location) = self
+            .section
+            .command
+            .as_ref()
+            .map_or(("/bin/true", self.location), |value| (&value.text, &value.location));
         let words = [
             program.into(),
             service_name(self.key),
@@ -202,15 +213,15 @@ impl<'a> CheckBuilder<'a> {
             server.port().to_string(),
         ];
         let perl = (kind == CheckType::Perl).then(|| "perl".to_owned());
-        let script = Script { words: perl.into_iter().chain(words).collect(), ..Script::default() };
-        let program = &script.words[0];
-        match resolver.files.unfit(&script) {
-            Some(ScriptProblem::Missing) => notices.say(
+        let script = Script { args: perl.into_iter().chain(words).collect(), ..Script::default() };
+        let program = &script.args[0];
+        match resolver.files.script_problem(&script) {
+            Some(ScriptProblem::Missing) => notices.record(
                 location,
                 format!("{program} is missing or not executable, and will fail until that is fixed"),
             ),
-            Some(ScriptProblem::Exposed(error) | ScriptProblem::Refused(error)) => {
-                notices.say(location, format!("{program} runs as root, and {error}"));
+            Some(ScriptProblem::Insecure(error) | ScriptProblem::Refused(error)) => {
+                notices.record(location, format!("{program} runs as root, and {error}"));
             }
             None => {}
         }
@@ -221,7 +232,10 @@ impl<'a> CheckBuilder<'a> {
         let or = |value, default: &str| {
             Some(text(value)).filter(|text| !text.is_empty()).unwrap_or(default).to_owned()
         };
-        Login { user: or(&self.own.login, user), password: Secret { text: or(&self.own.password, password) } }
+        Login {
+            user: or(&self.section.login, user),
+            password: Secret { text: or(&self.section.password, password) },
+        }
     }
 
     fn negotiation(
@@ -234,7 +248,7 @@ impl<'a> CheckBuilder<'a> {
         let expect =
             || perl_regex::translate(pair.receive.0, "").map_err(|error| pair.receive.1.error(error));
         let (login, default_address) = (self.login("", ""), format!("ldirectord@{}", self.hostname));
-        let location = self.own.service.as_ref().map_or(self.place, |value| &value.place);
+        let location = self.section.service.as_ref().map_or(self.location, |value| &value.location);
         let dialogue = match service {
             "http" | "https" | "http_proxy" => return self.http(pair, expect()?, address, resolver),
             "dns" => {
@@ -255,7 +269,10 @@ impl<'a> CheckBuilder<'a> {
                 ));
             }
             "radius" => {
-                return Ok(Probe::Radius { login, secret: Secret { text: text(&self.own.secret).into() } });
+                return Ok(Probe::Radius {
+                    login,
+                    secret: Secret { text: text(&self.section.secret).into() },
+                });
             }
             "smtp" | "submission" => Dialogue::Smtp(self.hostname.clone()),
             "pop" | "pops" => Dialogue::Pop(login),
@@ -273,9 +290,10 @@ impl<'a> CheckBuilder<'a> {
             "simpletcp" if self.is_udp() => {
                 return Err(location.error("simpletcp over UDP is not supported: use checktype=external"));
             }
-            "simpletcp" => {
-                Dialogue::Plain { send: Secret { text: request.replace("\\n", "\n") }, expect: expect()? }
-            }
+            "simpletcp" => Dialogue::SendExpect {
+                send: Secret { text: request.replace("\\n", "\n") },
+                expect: expect()?,
+            },
             "mysql" | "pgsql" if login.user.is_empty() || request.is_empty() => {
                 return Err(location.error(format!(
                     "a {service} check requires a login and a request; checktype=connect requires neither"
@@ -283,7 +301,7 @@ impl<'a> CheckBuilder<'a> {
             }
             "mysql" | "pgsql" => {
                 let query =
-                    SqlQuery { login, database: text(&self.own.database).into(), text: request.into() };
+                    SqlQuery { login, database: text(&self.section.database).into(), text: request.into() };
                 if service == "mysql" { Dialogue::Mysql(query) } else { Dialogue::Pgsql(query) }
             }
             "iscsi" => {
@@ -318,7 +336,7 @@ impl<'a> CheckBuilder<'a> {
         let request = request.trim_start_matches('/');
         let url = request.strip_prefix(if service == "https" { "https://" } else { "http://" });
         let url = url.map(|rest| rest.split_once('/').unwrap_or((rest, "")));
-        let mut host = self.own.host.as_ref().map(|value| value.text.clone());
+        let mut host = self.section.host.as_ref().map(|value| value.text.clone());
         let path = match (service, url) {
             ("http_proxy", Some((authority, _))) => {
                 host = authority.rsplit('@').next().map(String::from);
@@ -327,7 +345,7 @@ impl<'a> CheckBuilder<'a> {
             ("http_proxy", None) => {
                 return Err(location.error("the request for a proxy must be a URL that starts with http://"));
             }
-            (_, Some((authority, path))) if pair.is_own => {
+            (_, Some((authority, path))) if pair.is_server_specific => {
                 let (name, port) = split(authority);
                 let port = port.map_or(Ok(self.service.1), |port| resolver.port(port));
                 let both = resolver
@@ -339,7 +357,7 @@ impl<'a> CheckBuilder<'a> {
             }
             _ => format!("/{request}"),
         };
-        if self.own.is_head && !pattern.is_empty() {
+        if self.section.is_head && !pattern.is_empty() {
             return Err(pair
                 .receive
                 .1
@@ -350,9 +368,9 @@ impl<'a> CheckBuilder<'a> {
             tls: (service == "https")
                 .then(|| Tls { name: host.as_deref().and_then(value::server_name), ..Tls::default() }),
             host: host.or(Some(bracketed(address.ip()))),
-            is_head: self.own.is_head,
+            is_head: self.section.is_head,
             is_1_1: true,
-            follows: true,
+            follows_redirects: true,
             text: (!pattern.is_empty()).then(|| BodyMatch { pattern, ..BodyMatch::default() }),
             ..Http::default()
         })))

@@ -27,34 +27,34 @@ struct VirtualSection {
     family: Family,
     /// The value of `virtual`.
     value: DeferredValue,
-    own: LdirectordSettings,
+    settings: LdirectordSettings,
 }
 
 #[derive(Default)]
 struct LdirectordFile {
-    top: LdirectordSettings,
+    global: LdirectordSettings,
     sections: Vec<VirtualSection>,
     is_in_section: bool,
     /// The line on which each keyword was set, at the top level or in the section with the given number.
-    seen: BTreeMap<(Option<usize>, String), usize>,
+    keyword_lines: BTreeMap<(Option<usize>, String), usize>,
     notices: Notices,
 }
 
 pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig> {
-    let (file_location, mut file) = (SourceLocation::whole(path), LdirectordFile::default());
+    let (file_location, mut file) = (SourceLocation::whole_file(path), LdirectordFile::default());
     file.notices.warn_if_non_root_writable(path, files);
     for (line, number) in text.lines().zip(1..) {
         let (line, location) = (without_comment(line).trim_end(), file_location.at(number, 1));
         encoding::check(line, &location)?;
         if !line.is_empty() {
-            file.line(line, &location)?;
+            file.parse_line(line, &location)?;
         }
     }
     let (mut names, mut services) = (CachingResolver::new(files), ServiceCollector::default());
-    let LdirectordFile { top, sections, mut notices, .. } = file;
+    let LdirectordFile { global: top, sections, mut notices, .. } = file;
     for section in &sections {
         let desired = section.service(&top, &mut names, &mut notices)?;
-        services.add(desired, &section.value.place, &mut notices)?;
+        services.add(desired, &section.value.location, &mut notices)?;
     }
     Ok(DesiredConfig {
         services: services.all,
@@ -84,7 +84,7 @@ fn without_comment(line: &str) -> &str {
 }
 
 impl LdirectordFile {
-    fn line(&mut self, line: &str, start: &SourceLocation) -> Result {
+    fn parse_line(&mut self, line: &str, start: &SourceLocation) -> Result {
         let statement = line.trim_start();
         let location = start.after(&line[..line.len() - statement.len()]);
         let (word, text) = match statement.split_once('=') {
@@ -100,7 +100,7 @@ impl LdirectordFile {
         };
         let value = DeferredValue {
             text: text.into(),
-            place: start.after(line.strip_suffix(text).unwrap_or_default()),
+            location: start.after(line.strip_suffix(text).unwrap_or_default()),
         };
         if let Some(family) =
             [("virtual", Family::Inet), ("virtual6", Family::Inet6)].iter().find(|(name, _)| *name == word)
@@ -111,7 +111,7 @@ impl LdirectordFile {
             self.sections.push(VirtualSection {
                 family: family.1,
                 value,
-                own: LdirectordSettings::default(),
+                settings: LdirectordSettings::default(),
             });
             self.is_in_section = true;
             return Ok(());
@@ -137,7 +137,7 @@ impl LdirectordFile {
         };
         let scope = self.is_in_section.then_some(self.sections.len());
         let into = match (self.sections.last_mut().filter(|_| self.is_in_section), valid_scope) {
-            (Some(_), KeywordScope::Top) => {
+            (Some(_), KeywordScope::Global) => {
                 return Err(location.error(format!("{word} is a global setting; remove its indentation")));
             }
             (None, KeywordScope::Section) => {
@@ -152,29 +152,29 @@ impl LdirectordFile {
                 {
                     return Err(location.error("use fallback with virtual, and fallback6 with virtual6"));
                 }
-                &mut section.own
+                &mut section.settings
             }
-            (None, _) => &mut self.top,
+            (None, _) => &mut self.global,
         };
         match action {
             SettingAction::Set(_) if value.text.is_empty() => {
-                return Err(value.place.error(format!("{word}: missing value")));
+                return Err(value.location.error(format!("{word}: missing value")));
             }
             SettingAction::Set(set) => {
-                set(into, value).map_err(|reason| value.place.error(format!("{word}: {reason}")))?;
+                set(into, value).map_err(|reason| value.location.error(format!("{word}: {reason}")))?;
             }
             SettingAction::Skip(reason) => self.notices.warn_no_effect(location, word, reason),
-            SettingAction::Refuse(workaround) => {
+            SettingAction::Reject(workaround) => {
                 return Err(location.error(format!("{word} is not supported: {workaround}")));
             }
         }
         if let Some(line) = self
-            .seen
+            .keyword_lines
             .insert((scope, word.into()), location.line)
             .filter(|_| !REPEATABLE_KEYWORDS.contains(&word))
         {
             self.notices
-                .say(location, format!("{word} is already set on line {line}; using the later value"));
+                .record(location, format!("{word} is already set on line {line}; using the later value"));
         }
         Ok(())
     }
@@ -182,8 +182,8 @@ impl LdirectordFile {
 
 impl VirtualSection {
     fn key(&self, names: &mut CachingResolver<'_>) -> Result<ServiceKey> {
-        let (text, family) = (self.value.plain(), self.family);
-        let invalid = |reason| self.value.place.error(format!("virtual: {reason}"));
+        let (text, family) = (self.value.unquoted_text(), self.family);
+        let invalid = |reason| self.value.location.error(format!("virtual: {reason}"));
         let address = match resolver::split(text) {
             (host, Some(port)) => SocketAddr::new(
                 names.host(host, family).map_err(invalid)?,
@@ -192,7 +192,7 @@ impl VirtualSection {
             (mark, None) => {
                 let mark = value::number(mark, 1..=u32::MAX)
                     .map_err(|_| invalid(ValueError::VirtualService(text.into())))?;
-                return match &self.own.protocol {
+                return match &self.settings.protocol {
                     Some((Some(_), location)) => {
                         Err(location.error("the protocol of a firewall mark service must be fwm"))
                     }
@@ -200,14 +200,14 @@ impl VirtualSection {
                 };
             }
         };
-        let protocol = match &self.own.protocol {
+        let protocol = match &self.settings.protocol {
             Some((protocol, location)) => protocol.ok_or_else(|| {
                 location.error("the protocol of a service with an address must be tcp or udp")
             })?,
             None if address.port() == 53 => Protocol::Udp,
             None => Protocol::Tcp,
         };
-        if address.port() == 0 && self.own.persistence_s.is_none() {
+        if address.port() == 0 && self.settings.persistence_s.is_none() {
             return Err(invalid(ValueError::PortZeroNotPersistent));
         }
         Ok(ServiceKey::Port { protocol, address })
@@ -219,7 +219,7 @@ impl VirtualSection {
         names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result<DesiredService> {
-        let (own, location, key) = (&self.own, &self.value.place, self.key(names)?);
+        let (own, location, key) = (&self.settings, &self.value.location, self.key(names)?);
         let service = Service {
             flags: own.flags,
             persistence: own
@@ -239,7 +239,7 @@ impl VirtualSection {
         desired.drain_ms = own.drain_ms.or(top.drain_ms).unwrap_or(desired.drain_ms);
         self.servers(&mut desired, top, names, notices)?;
         if own.check_type == Some(CheckType::Off) {
-            notices.say(location, format!("with checktype=off, no server of {key} receives connections"));
+            notices.record(location, format!("with checktype=off, no server of {key} receives connections"));
             desired.servers.iter_mut().for_each(|one| one.server.weight = 0);
         } else {
             self.fallback(&mut desired, top, names, notices)?;
@@ -255,18 +255,19 @@ impl VirtualSection {
         notices: &mut Notices,
     ) -> Result {
         let (key, inhibit) = (desired.service.key, desired.lists_idle_sorry_server);
-        let checks = CheckBuilder::new(top, &self.own, key, &self.value.place, names.files.hostname())?;
-        for DeferredValue { text, place: location } in &self.own.servers {
+        let checks =
+            CheckBuilder::new(top, &self.settings, key, &self.value.location, names.files.hostname())?;
+        for DeferredValue { text, location } in &self.settings.servers {
             let real = real_server::real(text, self.family, names)
                 .map_err(|reason| location.error(format!("real: {reason}")))?;
             for mut server in real.servers {
                 let checks = checks.of(
                     server.address,
-                    real.pair.as_ref().map(|pair| (pair, location)),
+                    real.request_and_response.as_ref().map(|pair| (pair, location)),
                     names,
                     notices,
                 )?;
-                services::fit(&mut server, key, location, notices)?;
+                services::adapt_server_to_service(&mut server, key, location, notices)?;
                 services::is_new(desired, &server, location)?;
                 desired.servers.push(DesiredServer {
                     alpha: !checks.is_empty(),
@@ -290,13 +291,13 @@ impl VirtualSection {
         let of_family = |all: &LdirectordSettings| {
             if self.family == Family::Inet { all.fallback.clone() } else { all.fallback6.clone() }
         };
-        if let Some(DeferredValue { text, place: location }) = of_family(&self.own).or(of_family(top)) {
+        if let Some(DeferredValue { text, location }) = of_family(&self.settings).or(of_family(top)) {
             let mut server = real_server::fallback(&text, self.family, names)
                 .map_err(|reason| location.error(format!("fallback: {reason}")))?;
-            services::fit(&mut server, key, &location, notices)?;
+            services::adapt_server_to_service(&mut server, key, &location, notices)?;
             desired.sorry = Some(server);
         }
-        if let Some(command) = self.own.fallback_command.as_ref().or(top.fallback_command.as_ref()) {
+        if let Some(command) = self.settings.fallback_command.as_ref().or(top.fallback_command.as_ref()) {
             let protocol = match key {
                 ServiceKey::Port { protocol, .. } => protocol.to_string().to_lowercase(),
                 ServiceKey::Mark { .. } => "fwm".into(),
@@ -304,7 +305,7 @@ impl VirtualSection {
             let script = |what: &str| {
                 let line =
                     format!("{} {what} '{}:{}' {protocol}", command.text, service_name(key), key.port());
-                Some(Script { words: vec!["/bin/sh".into(), "-c".into(), line], ..Script::default() })
+                Some(Script { args: vec!["/bin/sh".into(), "-c".into(), line], ..Script::default() })
             };
             (desired.quorum_down, desired.quorum_up) = (script("start"), script("stop"));
             desired.notifies_at_start = true;
@@ -330,5 +331,5 @@ pub(crate) fn contexts() -> Vec<crate::keyword_audit::AuditContext> {
     let texts = kinds.map(|kind| section(kind) + "\t@@").into_iter();
     let texts = texts.chain([format!("@@;{}", section("service=http")), format!("{six}\t@@")]);
     let words = || KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
-    texts.map(|text| crate::keyword_audit::AuditContext { path: "/a.cf", text, words: words() }).collect()
+    texts.map(|text| crate::keyword_audit::AuditContext { path: "/a.cf", text, keywords: words() }).collect()
 }

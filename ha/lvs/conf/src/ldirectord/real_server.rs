@@ -21,10 +21,10 @@ pub(super) struct RealServerLine {
     /// The servers, with their ports as written.
     pub servers: Vec<Server>,
     /// The line's own request and expected response.
-    pub pair: Option<(String, String)>,
+    pub request_and_response: Option<(String, String)>,
 }
 
-fn word<'a>(rest: &mut &'a str) -> &'a str {
+fn next_word<'a>(rest: &mut &'a str) -> &'a str {
     let (word, after) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     *rest = after.trim_start();
     word
@@ -36,22 +36,23 @@ pub(super) fn real(
     family: Family,
     resolver: &mut CachingResolver<'_>,
 ) -> ValueResult<RealServerLine> {
-    let (hosts, port) = split(word(&mut rest));
+    let (hosts, port) = split(next_word(&mut rest));
     let (first, last) = hosts.split_once("->").unwrap_or((hosts, hosts));
-    let all = value::between(resolver.host(first, family)?, resolver.host(last, family)?, SERVERS_MAX)?;
+    let all =
+        value::addresses_in_range(resolver.host(first, family)?, resolver.host(last, family)?, SERVERS_MAX)?;
     let port = port.map_or(Ok(0), |port| resolver.port(port))?;
     if rest.is_empty() {
         return Err(ValueError::MissingForwardMethod);
     }
     let mut server = Server::new(
         SocketAddr::new(family.mask(0), port),
-        value::choice(word(&mut rest), &FORWARDING_METHODS)?,
+        value::choice(next_word(&mut rest), &FORWARDING_METHODS)?,
         1,
     );
     // ldirectord ignores a `-w` here, so some guides include it.
     rest = rest.strip_prefix("-w").map_or(rest, str::trim_start);
     if rest.starts_with(|c: char| c.is_ascii_digit() || c == '-') {
-        server.weight = value::number(word(&mut rest), 0..=WEIGHT_MAX)?;
+        server.weight = value::number(next_word(&mut rest), 0..=WEIGHT_MAX)?;
     }
     // ldirectord's manual shows thresholds in quotes and angle brackets, but the program expects them without.
     loop {
@@ -65,14 +66,15 @@ pub(super) fn real(
         rest = before.trim_end();
     }
     let invalid = || ValueError::RealServerOptions(rest.into());
-    let pair = if rest.is_empty() { None } else { Some(pair(rest).ok_or_else(invalid)?) };
+    let pair =
+        if rest.is_empty() { None } else { Some(parse_request_and_response(rest).ok_or_else(invalid)?) };
     Ok(RealServerLine {
         servers: all.into_iter().map(|ip| Server { address: SocketAddr::new(ip, port), ..server }).collect(),
-        pair,
+        request_and_response: pair,
     })
 }
 
-fn pair(text: &str) -> Option<(String, String)> {
+fn parse_request_and_response(text: &str) -> Option<(String, String)> {
     let (request, rest) = text.strip_prefix('"')?.split_once('"')?;
     let receive = rest.trim_start_matches([',', ' ', '\t']).strip_prefix('"')?.strip_suffix('"')?;
     Some((request.into(), receive.into()))
@@ -84,7 +86,7 @@ pub(super) fn fallback(
     family: Family,
     resolver: &mut CachingResolver<'_>,
 ) -> ValueResult<Server> {
-    let (host, port) = split(word(&mut rest));
+    let (host, port) = split(next_word(&mut rest));
     let address =
         SocketAddr::new(resolver.host(host, family)?, port.map_or(Ok(0), |port| resolver.port(port))?);
     Ok(Server::new(

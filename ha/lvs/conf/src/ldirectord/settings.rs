@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use lvs_model::{LOCAL_ADDRESSES_MAX, Protocol, Scheduler, SchedulerFlags};
 
-use self::KeywordScope::{Both, Section, Top};
-use self::SettingAction::{Refuse, Set, Skip};
+use self::KeywordScope::{Both, Global, Section};
+use self::SettingAction::{Reject, Set, Skip};
 use crate::diagnostics::SourceLocation;
 use crate::value::{self, COUNT_MAX, SECONDS_MAX, ValueResult};
 use crate::value_error::ValueError;
@@ -14,28 +14,28 @@ use crate::value_error::ValueError;
 #[derive(Clone, Debug)]
 pub(super) struct DeferredValue {
     pub text: String,
-    pub place: SourceLocation,
+    pub location: SourceLocation,
 }
 
 impl DeferredValue {
     /// The value without its surrounding quotes.
-    pub fn plain(&self) -> &str {
+    pub fn unquoted_text(&self) -> &str {
         self.text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(&self.text)
     }
 
     fn unquoted(&self) -> ValueResult<Option<DeferredValue>> {
-        if self.text.starts_with('"') && self.plain().len() == self.text.len() {
+        if self.text.starts_with('"') && self.unquoted_text().len() == self.text.len() {
             return Err(ValueError::UnclosedQuote);
         }
-        Ok(Some(DeferredValue { text: self.plain().into(), place: self.place.clone() }))
+        Ok(Some(DeferredValue { text: self.unquoted_text().into(), location: self.location.clone() }))
     }
 
     fn seconds(&self) -> ValueResult<Option<u32>> {
-        value::seconds(self.plain(), 10).map(Some)
+        value::seconds(self.unquoted_text(), 10).map(Some)
     }
 
     fn count(&self) -> ValueResult<Option<u32>> {
-        value::number(self.plain(), 1..=COUNT_MAX).map(Some)
+        value::number(self.unquoted_text(), 1..=COUNT_MAX).map(Some)
     }
 }
 
@@ -94,7 +94,7 @@ pub(super) struct LdirectordSettings {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeywordScope {
-    Top,
+    Global,
     Section,
     Both,
 }
@@ -104,7 +104,7 @@ pub(super) enum SettingAction {
     /// The keyword has no effect, for the given reason.
     Skip(&'static str),
     /// The file is rejected, with the given workaround.
-    Refuse(&'static str),
+    Reject(&'static str),
 }
 
 /// All keywords. Alternative spellings are separated by spaces.
@@ -115,20 +115,24 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
     ("checkcount", Both, Set(|s, v| v.count().map(|n| s.pings = n))),
     ("failurecount", Both, Set(|s, v| v.count().map(|n| s.fall = n))),
     ("rise", Both, Set(|s, v| v.count().map(|n| s.rise = n))),
-    ("quiescent", Both, Set(|s, v| value::switch(v.plain()).map(|on| s.is_quiescent = Some(on)))),
+    ("quiescent", Both, Set(|s, v| value::parse_bool(v.unquoted_text()).map(|on| s.is_quiescent = Some(on)))),
     ("fallback", Both, Set(|s, v| v.unquoted().map(|v| s.fallback = v))),
     ("fallback6", Both, Set(|s, v| v.unquoted().map(|v| s.fallback6 = v))),
     ("fallbackcommand", Both, Set(|s, v| v.unquoted().map(|v| s.fallback_command = v))),
-    ("slow_start", Both, Set(|s, v| value::seconds(v.plain(), 0).map(|ms| s.slow_start_ms = Some(ms)))),
-    ("drain_timeout", Both, Set(|s, v| value::seconds(v.plain(), 0).map(|ms| s.drain_ms = Some(ms)))),
-    ("autoreload", Top, Set(|s, v| value::switch(v.plain()).map(|on| s.auto_reloads = on))),
-    ("maintenancedir", Top, Set(|s, v| v.unquoted().map(|v| s.maintenance = v))),
+    (
+        "slow_start",
+        Both,
+        Set(|s, v| value::seconds(v.unquoted_text(), 0).map(|ms| s.slow_start_ms = Some(ms))),
+    ),
+    ("drain_timeout", Both, Set(|s, v| value::seconds(v.unquoted_text(), 0).map(|ms| s.drain_ms = Some(ms)))),
+    ("autoreload", Global, Set(|s, v| value::parse_bool(v.unquoted_text()).map(|on| s.auto_reloads = on))),
+    ("maintenancedir", Global, Set(|s, v| v.unquoted().map(|v| s.maintenance = v))),
     ("real real6", Section, Set(|s, v| v.unquoted().map(|v| s.servers.extend(v)))),
-    ("checktype", Section, Set(|s, v| check_type(v.plain()).map(|kind| s.check_type = Some(kind)))),
+    ("checktype", Section, Set(|s, v| check_type(v.unquoted_text()).map(|kind| s.check_type = Some(kind)))),
     (
         "checkport",
         Section,
-        Set(|s, v| value::number(v.plain(), 1..=u16::MAX).map(|port| s.check_port = Some(port))),
+        Set(|s, v| value::number(v.unquoted_text(), 1..=u16::MAX).map(|port| s.check_port = Some(port))),
     ),
     ("checkcommand", Section, Set(|s, v| v.unquoted().map(|v| s.command = v))),
     ("service", Section, Set(|s, v| v.unquoted().map(|v| s.service = v))),
@@ -137,40 +141,51 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
     (
         "httpmethod",
         Section,
-        Set(|s, v| value::choice(v.plain(), &[("GET", false), ("HEAD", true)]).map(|is| s.is_head = is)),
+        Set(|s, v| {
+            value::choice(v.unquoted_text(), &[("GET", false), ("HEAD", true)]).map(|is| s.is_head = is)
+        }),
     ),
     ("virtualhost", Section, Set(|s, v| v.unquoted().map(|v| s.host = v))),
     ("login", Section, Set(|s, v| v.unquoted().map(|v| s.login = v))),
     ("passwd", Section, Set(|s, v| v.unquoted().map(|v| s.password = v))),
     ("database", Section, Set(|s, v| v.unquoted().map(|v| s.database = v))),
     ("secret", Section, Set(|s, v| v.unquoted().map(|v| s.secret = v))),
-    ("scheduler", Section, Set(|s, v| value::scheduler(v.plain()).map(|one| s.scheduler = Some(one)))),
+    (
+        "scheduler",
+        Section,
+        Set(|s, v| value::scheduler(v.unquoted_text()).map(|one| s.scheduler = Some(one))),
+    ),
     (
         "schedflags",
         Section,
         Set(|s, v| {
-            v.plain().split(',').try_for_each(|flag| value::scheduler_flag(flag.trim(), &mut s.flags))
+            v.unquoted_text().split(',').try_for_each(|flag| value::scheduler_flag(flag.trim(), &mut s.flags))
         }),
     ),
     (
         "persistent",
         Section,
         Set(|s, v| {
-            value::number(v.plain(), 0..=SECONDS_MAX).map(|n| s.persistence_s = Some(n).filter(|n| *n > 0))
+            value::number(v.unquoted_text(), 0..=SECONDS_MAX)
+                .map(|n| s.persistence_s = Some(n).filter(|n| *n > 0))
         }),
     ),
-    ("netmask", Section, Set(|s, v| value::mask(v.plain()).map(|mask| s.mask = Some(mask)))),
+    ("netmask", Section, Set(|s, v| value::mask(v.unquoted_text()).map(|mask| s.mask = Some(mask)))),
     (
         "protocol",
         Section,
-        Set(|s, v| value::choice(v.plain(), &PROTOCOLS).map(|one| s.protocol = Some((one, v.place.clone())))),
+        Set(|s, v| {
+            value::choice(v.unquoted_text(), &PROTOCOLS)
+                .map(|one| s.protocol = Some((one, v.location.clone())))
+        }),
     ),
-    ("ops", Section, Set(|s, v| value::switch(v.plain()).map(|on| s.one_packet = on))),
+    ("ops", Section, Set(|s, v| value::parse_bool(v.unquoted_text()).map(|on| s.one_packet = on))),
     (
         "local_address",
         Section,
         Set(|s, v| {
-            value::range(&v.plain().replace("->", "-"), LOCAL_ADDRESSES_MAX).map(|all| s.local.extend(all))
+            value::range(&v.unquoted_text().replace("->", "-"), LOCAL_ADDRESSES_MAX)
+                .map(|all| s.local.extend(all))
         }),
     ),
     // These names are used only in mail, and are effectively comments.
@@ -181,13 +196,13 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
         Skip("Plinth sends no email; alert on the metrics instead"),
     ),
     ("logfile monitorfile", Both, Skip("changes are written to the daemon's log")),
-    ("fork supervised", Top, Skip("the node daemon runs all checks concurrently")),
+    ("fork supervised", Global, Skip("the node daemon runs all checks concurrently")),
     ("cleanstop", Both, Skip("the table outlives the daemon; `plinth lvs forget` removes a file's services")),
-    ("readdquiescent", Top, Skip("a manually deleted server stays deleted until the file changes")),
-    ("callback", Top, Skip("the callback is not run; copy the file to the other director yourself")),
+    ("readdquiescent", Global, Skip("a manually deleted server stays deleted until the file changes")),
+    ("callback", Global, Skip("the callback is not run; copy the file to the other director yourself")),
     ("load", Section, Skip("ldirectord also ignores it")),
-    ("execute", Top, Refuse("load that file as well with `plinth lvs use`")),
-    ("timeout connecttimeout", Both, Refuse("use checktimeout or negotiatetimeout")),
+    ("execute", Global, Reject("load that file as well with `plinth lvs use`")),
+    ("timeout connecttimeout", Both, Reject("use checktimeout or negotiatetimeout")),
 ];
 
 const PROTOCOLS: [(&str, Option<Protocol>); 3] =

@@ -27,11 +27,11 @@ fn table(wanted: &DesiredConfig) -> Vec<String> {
             let checks = real
                 .checks
                 .iter()
-                .map(|it| format!(", {} {}/{}/{}", it.words(), it.interval_ms, it.timeout_ms, it.fall));
+                .map(|it| format!(", {} {}/{}/{}", it.describe(), it.interval_ms, it.timeout_ms, it.fall));
             lines.push(format!(
                 "{} {} {}{}",
                 real.server.address,
-                real.server.forward.word(),
+                real.server.forward.as_str(),
                 real.server.weight,
                 checks.collect::<String>()
             ));
@@ -76,8 +76,8 @@ fn vrrp_instances_and_sync_groups_are_parsed() {
         (instance.password, instance.preempts, instance.tracks[0].weight),
         (Some(*b"longer-t"), false, -60)
     );
-    assert_eq!(script.script.words, ["/bin/sh", "-c", "exec 3</dev/null"]);
-    assert_eq!(instance.notify.master.as_ref().unwrap().words, ["/bin/echo", "master", "two words"]);
+    assert_eq!(script.script.args, ["/bin/sh", "-c", "exec 3</dev/null"]);
+    assert_eq!(instance.notify.master.as_ref().unwrap().args, ["/bin/echo", "master", "two words"]);
     notices(&wanted, &["first 8 bytes", ":9: VI_1: nopreempt conflicts with the weight of script api"]);
     notices(&changed("kubernetes.conf", "weight -60", "").unwrap(), &["first 8 bytes"]);
 
@@ -166,7 +166,7 @@ fn groups_templates_and_plinth_keywords_are_parsed() {
         ]
     );
     assert!(
-        matches!(probe(&wanted, 1, 0), Probe::Script { script, sets_weight: true } if script.words[1..] == ["lb1", "1"])
+        matches!(probe(&wanted, 1, 0), Probe::Script { script, sets_weight: true } if script.args[1..] == ["lb1", "1"])
     );
     assert_eq!(wanted.services[0].servers[0].checks, wanted.services[1].servers[0].checks);
 
@@ -220,7 +220,7 @@ fn ldirectord_configs_are_parsed() {
 
     let wanted = file("marks.cf");
     assert!(
-        matches!(probe(&wanted, 0, 0), Probe::Script { script, .. } if script.words[1..] == ["1", "0", "10.9.1.1", "0"])
+        matches!(probe(&wanted, 0, 0), Probe::Script { script, .. } if script.args[1..] == ["1", "0", "10.9.1.1", "0"])
     );
     assert_eq!(table(&wanted)[2], "UDP [2001:db8::5]:53 wrr sorry [::1]:53");
     assert!(
@@ -281,7 +281,7 @@ fn include_expands_globs_in_sorted_order() {
         table(&wanted),
         ["TCP 10.9.0.5:1 wlc", "10.9.1.1:1 Masq 1", "TCP 10.9.0.5:2 wlc", "10.9.1.1:2 Masq 1"]
     );
-    assert_eq!(wanted.services[1].place, "/conf.d/b.conf:1");
+    assert_eq!(wanted.services[1].location, "/conf.d/b.conf:1");
     notices(&wanted, &["matches no file"]);
 }
 

@@ -48,7 +48,7 @@ pub enum ListingKind {
 pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, CommandLineError> {
     let mut tokens = ArgTokenizer::new(line);
     let Some(Ok(first)) = tokens.next() else { return Err(CommandLineError::NoCommand) };
-    let TokenKind::Command(command) = first.known.meaning else { return Err(CommandLineError::NoCommand) };
+    let TokenKind::Command(command) = first.spec.meaning else { return Err(CommandLineError::NoCommand) };
     let role = match (command, first.value) {
         (IpvsadmCommand::Help, _) => return Ok(IpvsadmAction::Help),
         (IpvsadmCommand::Version, _) => return Ok(IpvsadmAction::Version),
@@ -59,7 +59,7 @@ pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, Comman
     };
     let mut options = IpvsadmOptions::new();
     for token in tokens.by_ref() {
-        options.take(token?, names)?;
+        options.apply(token?, names)?;
     }
     let (timeouts, rest) = match (command, tokens.operands.as_slice()) {
         (IpvsadmCommand::Set, [tcp, tcp_fin, udp, rest @ ..]) => {
@@ -146,7 +146,8 @@ fn service(
             "The sip persistence engine is not supported: persistence is by client address only (-p, -M)";
         return Err(CommandLineError::Refused(text.into()));
     }
-    let Some(scheduler) = Scheduler::named(options.scheduler).filter(|_| options.engine.is_empty()) else {
+    let Some(scheduler) = Scheduler::from_name(options.scheduler).filter(|_| options.engine.is_empty())
+    else {
         return Err(CommandLineError::Refused("Scheduler or persistence engine not found".into()));
     };
     let mask = options.mask.unwrap_or(key.family().mask(128));
@@ -166,7 +167,8 @@ fn server(
     if !is_tunnel && Family::of(address.ip()) != key.family() {
         return Err("Different address family is allowed only for tunneling servers".into());
     }
-    if !is_tunnel && options.given.range(OptionKind::TunnelType..=OptionKind::RemoteChecksum).next().is_some()
+    if !is_tunnel
+        && options.specified.range(OptionKind::TunnelType..=OptionKind::RemoteChecksum).next().is_some()
     {
         return Err("Tunnel options conflict with forward method".into());
     }
@@ -190,7 +192,7 @@ fn daemon(options: &IpvsadmOptions<'_>) -> sync::SyncSettings {
         address: options.group,
         ttl: options.ttl,
     };
-    sync::SyncSettings { id: options.sync_id, reach, bytes_max: options.bytes_max }
+    sync::SyncSettings { id: options.sync_id, transport: reach, bytes_max: options.bytes_max }
 }
 
 fn subject(options: &IpvsadmOptions<'_>) -> Result<ListingKind, CommandLineError> {
@@ -221,7 +223,7 @@ fn layout(options: &IpvsadmOptions<'_>) -> ListingOptions {
         (OptionKind::TunnelInfo, Columns::Tunnels),
     ];
     ListingOptions {
-        columns: all.iter().find(|(kind, _)| options.has(*kind)).map_or(Columns::Usual, |found| found.1),
+        columns: all.iter().find(|(kind, _)| options.has(*kind)).map_or(Columns::Standard, |found| found.1),
         is_numeric: options.has(OptionKind::Numeric),
         is_exact: options.has(OptionKind::Exact),
         is_unsorted: options.has(OptionKind::NoSort),

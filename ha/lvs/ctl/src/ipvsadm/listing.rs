@@ -20,7 +20,7 @@ pub(super) const BANNER: &str = "IP Virtual Server version 1.2.1 (size=4096)\n";
 pub enum Columns {
     /// Forwarding methods, weights and connections.
     #[default]
-    Usual,
+    Standard,
     /// `--stats`
     Stats,
     /// `--rate`
@@ -90,7 +90,7 @@ fn sort_wrapping<T>(all: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
 pub(super) fn title(columns: Columns) -> String {
     let (service, server) = ("Prot LocalAddress:Port", "  -> RemoteAddress:Port");
     let figures = match columns {
-        Columns::Usual | Columns::Tunnels => {
+        Columns::Standard | Columns::Tunnels => {
             let tunnel = if columns == Columns::Tunnels { "TunnelInfo    " } else { "" };
             return format!(
                 "{service} Scheduler Flags\n{server:<33} Forward {tunnel}Weight ActiveConn InActConn\n"
@@ -108,24 +108,30 @@ pub(super) fn title(columns: Columns) -> String {
 pub(super) fn service(view: &ServiceView, layout: ListingOptions, names: &NameResolver) -> String {
     let service = &view.service;
     let name = match service.key {
-        ServiceKey::Port { protocol, address } => format!("{protocol:<4} {}", cut(address, service, names)),
+        ServiceKey::Port { protocol, address } => {
+            format!("{protocol:<4} {}", format_truncated_address(address, service, names))
+        }
         ServiceKey::Mark { mark, family: Family::Inet } => format!("FWM  {mark}"),
         ServiceKey::Mark { mark, family: Family::Inet6 } => format!("FWM  {mark} IPv6"),
     };
     let mut text = match layout.columns {
-        Columns::Stats => format!("{name:<33}{}\n", figures(view.counters, layout)),
-        Columns::Rates => format!("{name:<33}{}\n", figures(view.rates, layout)),
+        Columns::Stats => format!("{name:<33}{}\n", format_counters(view.counters, layout)),
+        Columns::Rates => format!("{name:<33}{}\n", format_counters(view.rates, layout)),
         _ => format!("{name} {}\n", settings(service)),
     };
     for server in &view.servers {
-        text += &format!("  -> {:<28}{}\n", cut(server.server.address, service, names), row(server, layout));
+        text += &format!(
+            "  -> {:<28}{}\n",
+            format_truncated_address(server.server.address, service, names),
+            row(server, layout)
+        );
     }
     text
 }
 
 /// Formats an address. An IPv4 name is truncated to fit its column.
-fn cut(address: SocketAddr, service: &Service, names: &NameResolver) -> String {
-    let shown = names.shown(address, Some(protocol(&service.key)));
+fn format_truncated_address(address: SocketAddr, service: &Service, names: &NameResolver) -> String {
+    let shown = names.format_address(address, Some(protocol(&service.key)));
     if address.is_ipv4() { format!("{shown:.28}") } else { shown }
 }
 
@@ -164,13 +170,13 @@ pub(super) fn mask(persistence: Persistence) -> Option<String> {
 fn row(view: &ServerView, layout: ListingOptions) -> String {
     let ServerView { server, active, inactive, templates, counters, rates } = view;
     let (method, weight, connections) =
-        (server.forward.word(), server.weight, format!("{active:<10} {inactive:<10}"));
+        (server.forward.as_str(), server.weight, format!("{active:<10} {inactive:<10}"));
     match layout.columns {
-        Columns::Usual => format!(" {method:<7} {weight:<6} {connections}"),
+        Columns::Standard => format!(" {method:<7} {weight:<6} {connections}"),
         Columns::Tunnels => format!(" {method:<7} {:<13} {weight:<6} {connections}", tunnel(server.forward)),
         Columns::Thresholds => format!(" {:<10} {:<10} {connections}", server.upper, server.lower),
         Columns::Templates => format!(" {weight:<9} {templates:<11} {connections}"),
-        Columns::Stats => figures(*counters, layout),
+        Columns::Stats => format_counters(*counters, layout),
         Columns::Rates => {
             let counts = [rates.connections, rates.in_packets, rates.out_packets].map(|n| format!(" {n:>8}"));
             counts.concat() + &[rates.in_bytes, rates.out_bytes].map(|n| large(n, layout)).concat()
@@ -195,7 +201,7 @@ fn tunnel(forward: ForwardMethod) -> String {
     }
 }
 
-fn figures(c: Counters, layout: ListingOptions) -> String {
+fn format_counters(c: Counters, layout: ListingOptions) -> String {
     [c.connections, c.in_packets, c.out_packets, c.in_bytes, c.out_bytes].map(|n| large(n, layout)).concat()
 }
 
@@ -223,7 +229,7 @@ pub(super) fn connection(c: &Connection, names: &NameResolver) -> String {
     let is_any_protocol = c.is_template && matches!(c.service, ServiceKey::Mark { .. });
     let protocol = Some(c.tuple.protocol).filter(|_| !is_any_protocol);
     let [source, service, server] =
-        [c.tuple.source, c.tuple.destination, c.destination()].map(|a| names.shown(a, protocol));
+        [c.tuple.source, c.tuple.destination, c.destination()].map(|a| names.format_address(a, protocol));
     let (protocol, seconds) = (protocol.map_or("IP".into(), |p| p.to_string()), c.expires_ms / 1000);
     let expires = format!("{:02}:{:02}", seconds / 60, seconds % 60);
     format!("{protocol:<3} {expires:<6} {:<11} {source:<18} {service:<18} {server}\n", c.state.name())
@@ -233,7 +239,7 @@ pub(super) fn connection(c: &Connection, names: &NameResolver) -> String {
 pub(super) fn daemon(role: SyncDaemonRole, settings: &sync::SyncSettings) -> String {
     let role = if role == SyncDaemonRole::Master { "master" } else { "backup" };
     let id = settings.id;
-    match &settings.reach {
+    match &settings.transport {
         sync::SyncTransport::Group { interface, address, ttl } => {
             let default_bytes = if address.is_ipv4() { 1472 } else { 1452 };
             let bytes = if settings.bytes_max == 0 { default_bytes } else { settings.bytes_max };
@@ -242,7 +248,7 @@ pub(super) fn daemon(role: SyncDaemonRole, settings: &sync::SyncSettings) -> Str
                 "{role} sync daemon (mcast={interface}, syncid={id}, maxlen={bytes}, group={group}, port={port}, ttl={ttl})\n"
             )
         }
-        sync::SyncTransport::Peers { own, others } => {
+        sync::SyncTransport::Peers { local: own, peers: others } => {
             let others: Vec<String> = others.iter().map(SocketAddr::to_string).collect();
             format!("{role} sync daemon (own={own}, syncid={id}, peers={})\n", others.join(" "))
         }

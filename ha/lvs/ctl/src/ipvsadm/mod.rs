@@ -66,7 +66,7 @@ pub fn ipvsadm_restore(args: &[OsString]) -> i32 {
 /// Runs `ipvsadm` on the given terminal.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let line: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
-    CommandBatch::run(t, |batch| batch.line(if line.is_empty() { &["-L"] } else { &line }, false))
+    CommandBatch::run(t, |batch| batch.run_line(if line.is_empty() { &["-L"] } else { &line }, false))
 }
 
 /// Runs `ipvsadm-save` on the given terminal.
@@ -74,9 +74,9 @@ pub fn run_save(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let options: Vec<&str> = args.iter().skip(1).map(String::as_str).filter(|a| a.starts_with('-')).collect();
     match options.iter().find(|option| **option != "-n") {
         Some(option) => help(SAVE_HELP, option, t),
-        None => {
-            CommandBatch::run(t, |batch| batch.line(&[if options.is_empty() { "-S" } else { "-Sn" }], false))
-        }
+        None => CommandBatch::run(t, |batch| {
+            batch.run_line(&[if options.is_empty() { "-S" } else { "-Sn" }], false)
+        }),
     }
 }
 
@@ -97,7 +97,7 @@ fn help(text: &str, argument: &str, t: &mut Terminal<'_>) -> i32 {
     if is_requested {
         t.print(text);
     } else {
-        t.complain(text);
+        t.print_stderr(text);
     }
     i32::from(!is_requested)
 }
@@ -121,13 +121,13 @@ impl CommandBatch<'_, '_> {
         match work(&mut batch).and_then(|()| batch.send()) {
             Ok(()) => batch.code,
             Err(error) => {
-                batch.t.complain(&format!("{}\n", error.message));
+                batch.t.print_stderr(&format!("{}\n", error.message));
                 error.code
             }
         }
     }
 
-    fn line(&mut self, line: &[&str], is_restored: bool) -> Result<(), ExitError> {
+    fn run_line(&mut self, line: &[&str], is_restored: bool) -> Result<(), ExitError> {
         let action = read(line, &self.names);
         if !matches!(action, Ok(IpvsadmAction::Change(_))) || self.changes.len() >= CHANGES_MAX {
             self.send()?;
@@ -153,7 +153,7 @@ impl CommandBatch<'_, '_> {
     }
 
     fn refused(&mut self, text: &str) {
-        self.t.complain(&format!("{text}\n"));
+        self.t.print_stderr(&format!("{text}\n"));
         self.code = EXIT_REJECTED;
     }
 
@@ -176,7 +176,7 @@ impl CommandBatch<'_, '_> {
             let words = line.split_ascii_whitespace().take_while(|word| !word.starts_with('#'));
             let words: Vec<&str> = words.filter(|word| *word != "ipvsadm").collect();
             if !words.is_empty() {
-                self.line(&words, true)?;
+                self.run_line(&words, true)?;
             }
         }
     }

@@ -19,7 +19,7 @@ const DATAGRAM_BYTES_MAX: u16 = 65_507;
 /// The options of a command line, with defaults for those not given.
 #[derive(Debug)]
 pub(super) struct IpvsadmOptions<'a> {
-    pub(super) given: BTreeSet<OptionKind>,
+    pub(super) specified: BTreeSet<OptionKind>,
     pub(super) key: Option<ServiceKey>,
     pub(super) is_sctp: bool,
     pub(super) scheduler: &'a str,
@@ -123,7 +123,7 @@ fn illegal(what: &str) -> CommandLineError {
 impl<'a> IpvsadmOptions<'a> {
     pub(super) fn new() -> IpvsadmOptions<'a> {
         IpvsadmOptions {
-            given: BTreeSet::new(),
+            specified: BTreeSet::new(),
             key: None,
             is_sctp: false,
             scheduler: "wlc",
@@ -148,7 +148,7 @@ impl<'a> IpvsadmOptions<'a> {
     }
 
     pub(super) fn has(&self, kind: OptionKind) -> bool {
-        self.given.contains(&kind)
+        self.specified.contains(&kind)
     }
 
     pub(super) fn has_any(&self, kinds: &[OptionKind]) -> bool {
@@ -156,16 +156,22 @@ impl<'a> IpvsadmOptions<'a> {
     }
 
     /// Applies the next option. Its meaning may depend on a service given earlier on the line.
-    pub(super) fn take(&mut self, token: ArgToken<'a>, names: &NameResolver) -> Result<(), CommandLineError> {
-        match (token.known.meaning, &mut self.key) {
-            (TokenKind::Command(_), _) => Err(format!("invalid option `{}'", token.typed).into()),
+    pub(super) fn apply(
+        &mut self,
+        token: ArgToken<'a>,
+        names: &NameResolver,
+    ) -> Result<(), CommandLineError> {
+        match (token.spec.meaning, &mut self.key) {
+            (TokenKind::Command(_), _) => Err(format!("invalid option `{}'", token.last_arg).into()),
             (TokenKind::Sort, _) => Ok(()),
             (TokenKind::Ipv6, Some(ServiceKey::Mark { family, .. })) => {
                 (*family, self.mask) = (Family::Inet6, None);
                 Ok(())
             }
             (TokenKind::Ipv6, _) => Err("-6 used before -f\n".into()),
-            (TokenKind::NamedOption(kind), _) if self.given.insert(kind) => self.value(kind, token, names),
+            (TokenKind::NamedOption(kind), _) if self.specified.insert(kind) => {
+                self.value(kind, token, names)
+            }
             (TokenKind::NamedOption(kind), _) => {
                 Err(format!("multiple '{}' options specified", kind.name()).into())
             }
@@ -182,7 +188,7 @@ impl<'a> IpvsadmOptions<'a> {
         let count = |what| number(text, 0, WEIGHT_MAX).ok_or_else(|| illegal(what));
         let short = |what, max| number(text, 1, max).ok_or_else(|| illegal(what));
         match kind {
-            OptionKind::Service => self.service(token.known.name, text, names)?,
+            OptionKind::Service => self.service(token.spec.name, text, names)?,
             OptionKind::Scheduler if !text.is_empty() => self.scheduler = text,
             OptionKind::Persistent => {
                 self.persistence_s = Some(token.value.map_or(Ok(DEFAULT_PERSISTENCE_S), |t| timeout(t, 1))?);
@@ -201,7 +207,7 @@ impl<'a> IpvsadmOptions<'a> {
                 self.server = Some(SocketAddr::new(ip, port.or(self.key.map(|key| key.port())).unwrap_or(0)));
             }
             OptionKind::Forward => {
-                self.forward = match token.known.name {
+                self.forward = match token.spec.name {
                     "masquerading" => ForwardMethod::Nat,
                     "ipip" => ForwardMethod::Tunnel(Tunnel::Ipip),
                     "fullnat" => ForwardMethod::FullNat,
@@ -232,7 +238,7 @@ impl<'a> IpvsadmOptions<'a> {
             }
             // An empty value selects the default, as in ipvsadm.
             OptionKind::Scheduler | OptionKind::Interface => {}
-            // These have no value. `read` takes them from `given`.
+            // These have no value. `read` takes them from `specified`.
             OptionKind::Numeric
             | OptionKind::Connection
             | OptionKind::Timeout
@@ -271,7 +277,7 @@ impl<'a> IpvsadmOptions<'a> {
 
     /// Checks that the options are valid with `command`.
     pub(super) fn check(&self, command: IpvsadmCommand) -> Result<(), CommandLineError> {
-        allowed_options(command).check(&self.given, &format!("'{}' command", command.name()))
+        allowed_options(command).check(&self.specified, &format!("'{}' command", command.name()))
     }
 
     /// Checks that the tunnel options are valid with the tunnel type.
@@ -282,7 +288,7 @@ impl<'a> IpvsadmOptions<'a> {
             "gre" => AllowedOptions(&[], &[], &[NoChecksum, Checksum]),
             _ => AllowedOptions(&[], &[], &[]),
         };
-        let given = self.given.range(TunnelPort..=RemoteChecksum).copied().collect();
+        let given = self.specified.range(TunnelPort..=RemoteChecksum).copied().collect();
         allowed_options.check(&given, &format!("'{}' tunnel type", self.tunnel))
     }
 }

@@ -27,7 +27,7 @@ pub struct NameResolver {
 
 impl NameResolver {
     /// A resolver that knows no names, so that everything is numeric.
-    pub fn none() -> NameResolver {
+    pub fn numeric() -> NameResolver {
         NameResolver::default()
     }
 
@@ -102,7 +102,7 @@ impl NameResolver {
     }
 
     /// Formats an address for a listing. Without a protocol, the port is numeric.
-    pub(super) fn shown(&self, address: SocketAddr, protocol: Option<Protocol>) -> String {
+    pub(super) fn format_address(&self, address: SocketAddr, protocol: Option<Protocol>) -> String {
         let host = self.host(address.ip()).unwrap_or_else(|| address.ip().to_string());
         let named = self.ports().iter().find(|p| Some(p.protocol) == protocol && p.number == address.port());
         let port = named.and_then(|p| p.names.first().cloned()).unwrap_or_else(|| address.port().to_string());
@@ -111,9 +111,9 @@ impl NameResolver {
 
     /// Formats an address for saving. Uses names only if they resolve back to the same address.
     pub(super) fn saved(&self, address: SocketAddr, protocol: Protocol) -> String {
-        let shown = self.shown(address, Some(protocol));
+        let shown = self.format_address(address, Some(protocol));
         let round_trips = self.endpoint(&shown, protocol) == Some((address.ip(), Some(address.port())));
-        if round_trips { shown } else { NameResolver::none().shown(address, None) }
+        if round_trips { shown } else { NameResolver::numeric().format_address(address, None) }
     }
 }
 

@@ -26,7 +26,11 @@ pub fn rules(service: &Service, servers: &[Server], names: &NameResolver) -> Str
     text.push('\n');
     text.extend(service.local_addresses.iter().map(|ip| format!("-P {key} -z {ip}\n")));
     for server in servers {
-        text += &format!("-a {key} -r {} {}", names.saved(server.address, protocol), way(server));
+        text += &format!(
+            "-a {key} -r {} {}",
+            names.saved(server.address, protocol),
+            format_forwarding_options(server)
+        );
         let thresholds = [('x', server.upper), ('y', server.lower)].into_iter().filter(|(_, n)| *n > 0);
         text.extend(thresholds.map(|(letter, n)| format!(" -{letter} {n}")));
         text.push('\n');
@@ -34,7 +38,7 @@ pub fn rules(service: &Service, servers: &[Server], names: &NameResolver) -> Str
     text
 }
 
-fn way(server: &Server) -> String {
+fn format_forwarding_options(server: &Server) -> String {
     let weight = server.weight;
     let tunnel = match server.forward {
         ForwardMethod::Nat => return format!("-m -w {weight}"),

@@ -22,7 +22,7 @@ pub(super) fn show(
     layout: ListingOptions,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
-    let names = if layout.is_numeric { NameResolver::none() } else { NameResolver::from_host_settings() };
+    let names = if layout.is_numeric { NameResolver::numeric() } else { NameResolver::from_host_settings() };
     match subject {
         ListingKind::Connections => connections(layout, &names, t)?,
         ListingKind::LocalAddresses(only) => local_addresses(&services(only, layout, t)?, layout, t)?,
@@ -56,7 +56,7 @@ pub(super) fn show(
 }
 
 fn table(only: Option<ServiceKey>, t: &Terminal<'_>) -> Result<TableView, ExitError> {
-    crate::chunked_reply::gather::<op::Table, _>(&t.root, &only, |table| &mut table.services)
+    crate::chunked_reply::request_chunked::<op::Table, _>(&t.root, &only, |table| &mut table.services)
         .map_err(|e| call_exit_error(&e))
 }
 

@@ -94,7 +94,7 @@ enum ArgumentRule {
 pub(super) struct OptionSpec {
     pub(super) name: &'static str,
     letters: &'static str,
-    takes: ArgumentRule,
+    argument: ArgumentRule,
     pub(super) meaning: TokenKind,
 }
 
@@ -104,7 +104,7 @@ const fn command(
     takes: ArgumentRule,
     command: IpvsadmCommand,
 ) -> OptionSpec {
-    OptionSpec { name, letters, takes, meaning: TokenKind::Command(command) }
+    OptionSpec { name, letters, argument: takes, meaning: TokenKind::Command(command) }
 }
 
 const fn option(
@@ -113,7 +113,7 @@ const fn option(
     takes: ArgumentRule,
     kind: OptionKind,
 ) -> OptionSpec {
-    OptionSpec { name, letters, takes, meaning: TokenKind::NamedOption(kind) }
+    OptionSpec { name, letters, argument: takes, meaning: TokenKind::NamedOption(kind) }
 }
 
 static OPTION_SPECS: &[OptionSpec] = &[
@@ -178,8 +178,8 @@ static OPTION_SPECS: &[OptionSpec] = &[
     option("tun-remcsum", "", Nothing, OptionKind::RemoteChecksum),
     option("laddr", "z", Argument, OptionKind::LocalAddress),
     option("json", "", Nothing, OptionKind::Json),
-    OptionSpec { name: "ipv6", letters: "6", takes: Nothing, meaning: TokenKind::Ipv6 },
-    OptionSpec { name: "sort", letters: "", takes: Nothing, meaning: TokenKind::Sort },
+    OptionSpec { name: "ipv6", letters: "6", argument: Nothing, meaning: TokenKind::Ipv6 },
+    OptionSpec { name: "sort", letters: "", argument: Nothing, meaning: TokenKind::Sort },
 ];
 
 fn name_of(meaning: TokenKind) -> &'static str {
@@ -207,16 +207,16 @@ impl OptionKind {
 /// A recognised word of a command line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ArgToken<'a> {
-    pub(super) known: &'static OptionSpec,
+    pub(super) spec: &'static OptionSpec,
     pub(super) value: Option<&'a str>,
     /// The last command-line argument consumed for this word.
-    pub(super) typed: &'a str,
+    pub(super) last_arg: &'a str,
 }
 
 /// Iterates over the recognised words of a line, or popt's error messages.
 pub(super) struct ArgTokenizer<'a> {
     rest: Iter<'a, &'a str>,
-    typed: &'a str,
+    last_arg: &'a str,
     cluster: &'a str,
     /// The non-option arguments seen so far.
     pub(super) operands: Vec<&'a str>,
@@ -224,29 +224,29 @@ pub(super) struct ArgTokenizer<'a> {
 
 impl<'a> ArgTokenizer<'a> {
     pub(super) fn new(line: &'a [&'a str]) -> ArgTokenizer<'a> {
-        ArgTokenizer { rest: line.iter(), typed: "", cluster: "", operands: Vec::new() }
+        ArgTokenizer { rest: line.iter(), last_arg: "", cluster: "", operands: Vec::new() }
     }
 
-    fn word(
+    fn option_token(
         &mut self,
         known: Option<&'static OptionSpec>,
         joined: Option<&'a str>,
     ) -> Result<ArgToken<'a>, CommandLineError> {
-        let typed = self.typed;
+        let typed = self.last_arg;
         let refused = |problem| CommandLineError::Refused(format!("{typed}: {problem}"));
         let known = known.ok_or_else(|| refused("unknown option"))?;
         let is_followed = self.rest.as_slice().first().is_some_and(|next| !next.starts_with('-'));
-        let value = match (known.takes, joined) {
+        let value = match (known.argument, joined) {
             (Nothing, Some(_)) => return Err(refused("option does not take an argument")),
             (_, Some(joined)) => Some(joined),
             (Nothing, None) => None,
             (Optional, None) if !is_followed => None,
             (_, None) => {
-                self.typed = self.rest.next().ok_or_else(|| refused("missing argument"))?;
-                Some(self.typed)
+                self.last_arg = self.rest.next().ok_or_else(|| refused("missing argument"))?;
+                Some(self.last_arg)
             }
         };
-        Ok(ArgToken { known, value, typed: self.typed })
+        Ok(ArgToken { spec: known, value, last_arg: self.last_arg })
     }
 }
 
@@ -255,25 +255,25 @@ impl<'a> Iterator for ArgTokenizer<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         while self.cluster.is_empty() {
-            self.typed = self.rest.next()?;
-            if self.typed == "--" {
+            self.last_arg = self.rest.next()?;
+            if self.last_arg == "--" {
                 self.operands.extend(self.rest.by_ref());
-            } else if let Some(long) = self.typed.strip_prefix("--") {
+            } else if let Some(long) = self.last_arg.strip_prefix("--") {
                 let (name, joined) = long.split_once('=').map_or((long, None), |(name, v)| (name, Some(v)));
-                return Some(self.word(OPTION_SPECS.iter().find(|known| known.name == name), joined));
-            } else if let Some(cluster) = self.typed.strip_prefix('-').filter(|c| !c.is_empty()) {
+                return Some(self.option_token(OPTION_SPECS.iter().find(|known| known.name == name), joined));
+            } else if let Some(cluster) = self.last_arg.strip_prefix('-').filter(|c| !c.is_empty()) {
                 self.cluster = cluster;
             } else {
-                self.operands.push(self.typed);
+                self.operands.push(self.last_arg);
             }
         }
         let mut letters = self.cluster.chars();
         let letter = letters.next()?;
         self.cluster = letters.as_str();
         let known = OPTION_SPECS.iter().find(|known| known.letters.contains(letter));
-        let takes_rest = known.is_some_and(|known| known.takes != Nothing) && !self.cluster.is_empty();
+        let takes_rest = known.is_some_and(|known| known.argument != Nothing) && !self.cluster.is_empty();
         let joined = takes_rest.then(|| std::mem::take(&mut self.cluster));
-        Some(self.word(known, joined.map(|joined| joined.strip_prefix('=').unwrap_or(joined))))
+        Some(self.option_token(known, joined.map(|joined| joined.strip_prefix('=').unwrap_or(joined))))
     }
 }
 
@@ -312,10 +312,10 @@ mod tests {
         let no_effect =
             manual.split("\n## ").find(|section| section.starts_with("Options without effect")).unwrap();
         let parse =
-            |line: &str| read(&line.split_whitespace().collect::<Vec<_>>(), &NameResolver::none()).ok();
+            |line: &str| read(&line.split_whitespace().collect::<Vec<_>>(), &NameResolver::numeric()).ok();
         let mut ignored = Vec::new();
         for known in OPTION_SPECS.iter().filter(|known| !matches!(known.meaning, TokenKind::Command(_))) {
-            let values = if known.takes == Argument { &VALUES[..] } else { &[""] };
+            let values = if known.argument == Argument { &VALUES[..] } else { &[""] };
             let row = no_effect.lines().find(|row| row.starts_with(&format!("| `--{}` |", known.name)));
             for line in LINES {
                 let plain = parse(line).unwrap();

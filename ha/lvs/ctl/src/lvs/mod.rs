@@ -145,7 +145,7 @@ struct DataPathKindArgs {
 }
 
 /// Whether a command line that starts with `lvs` continues with one of this command's subcommands.
-pub fn is_meant(args: &[OsString]) -> bool {
+pub fn matches_subcommand(args: &[OsString]) -> bool {
     let word = args.iter().skip(1).find(|word| *word != "--json").and_then(|word| word.to_str());
     word.is_some_and(|word| word == "help" || LvsCommand::has_subcommand(word))
 }
@@ -155,7 +155,7 @@ pub fn lvs(args: &[OsString]) -> i32 {
     Terminal::run("plinth lvs", args, |args, t| match arguments::<LvsArgs>(args, t) {
         Ok(arguments) => {
             let result = run(arguments, t);
-            t.end("plinth lvs", result.map(|()| 0))
+            t.finish("plinth lvs", result.map(|()| 0))
         }
         Err(code) => code,
     })
@@ -206,7 +206,7 @@ fn run(LvsArgs { command, json }: LvsArgs, t: &mut Terminal<'_>) -> Result<(), E
         }
     };
     if !json {
-        loaded.notices.iter().for_each(|notice| t.complain(&format!("{notice}\n")));
+        loaded.notices.iter().for_each(|notice| t.print_stderr(&format!("{notice}\n")));
     }
     show(&loaded, json, text::loaded, t)
 }
@@ -219,7 +219,7 @@ fn absolute_path(file: &Path) -> Result<String, ExitError> {
 }
 
 fn fetch_status(t: &Terminal<'_>) -> Result<DirectorStatus, control::CallError> {
-    crate::chunked_reply::gather::<op::Status, _>(&t.root, &(), |status| &mut status.services)
+    crate::chunked_reply::request_chunked::<op::Status, _>(&t.root, &(), |status| &mut status.services)
 }
 
 fn show<T: serde::Serialize>(
@@ -264,7 +264,7 @@ fn explain(
 ) -> Result<(), ExitError> {
     let status = fetch_status(t)?;
     match (client, status.routers.iter().find(|router| router.name == name)) {
-        (None, Some(router)) => show(router, json, text::why, t),
+        (None, Some(router)) => show(router, json, text::format_instance_explanation, t),
         (None, None) => {
             let key = names::service(name, &status, None)?;
             Err(ExitError::new(2, format!("{key} is a service: specify a client address as well")))
@@ -348,7 +348,7 @@ fn path(args: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), Exit
     let mut status = fetch_status(t)?;
     if kind.is_some() || args.connections.is_some() || args.schedule.is_some() || !args.interface.is_empty() {
         let mut settings = status.settings;
-        settings.way = kind.unwrap_or(settings.way);
+        settings.kind = kind.unwrap_or(settings.kind);
         settings.connections = args.connections.unwrap_or(settings.connections);
         settings.scheduling = match args.schedule {
             Some(SchedulingArg::AfterFirewall) => Scheduling::AfterFirewall,

@@ -38,7 +38,7 @@ pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> R
     match matching.as_slice() {
         [] => Err(format!(
             "no service or virtual router '{}' on this host; run `plinth lvs status` to list them",
-            base::text::shown(name)
+            base::text::escape_unprintable(name)
         )
         .into()),
         [ServiceKey::Port { .. }, _] => {

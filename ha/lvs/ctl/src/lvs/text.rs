@@ -9,7 +9,7 @@ use lvs_engine::api::{
 use lvs_model::{Scheduling, sync, vrrp};
 use tool::{Table, size};
 
-fn counted(count: usize, what: &str) -> String {
+fn pluralize(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
@@ -22,8 +22,8 @@ pub fn loaded(loaded: &LoadedFilesSummary) -> String {
     ];
     format!(
         "{}: {}\n",
-        counted(loaded.files.len(), "file"),
-        counts.map(|(n, what)| counted(n, what)).join(", ")
+        pluralize(loaded.files.len(), "file"),
+        counts.map(|(n, what)| pluralize(n, what)).join(", ")
     )
 }
 
@@ -32,7 +32,7 @@ pub fn summary(status: &DirectorStatus) -> Vec<String> {
     let servers = || status.services.iter().flat_map(|service| &service.servers);
     let services = status.path.iter().map(|path| {
         let (accepting, all) = (servers().filter(|s| s.view.server.weight > 0).count(), servers().count());
-        let (services, entries) = (counted(status.services.len(), "service"), path.view.entries);
+        let (services, entries) = (pluralize(status.services.len(), "service"), path.view.entries);
         format!("{services}; {accepting} of {all} real servers accept connections; entries: {entries}")
     });
     services.chain(status.routers.iter().map(router)).chain(admission_notes(status)).collect()
@@ -50,17 +50,21 @@ fn admission_notes(status: &DirectorStatus) -> Vec<String> {
             "no new connections for {first}{more}: the address is not local; unless this host is a standby, run `ip address add {first} dev lo`"
         )
     });
-    let blocked = status.blocked.iter().take(SHOWN_MAX).map(|message| base::text::shown(message).to_string());
+    let blocked = status
+        .blocked
+        .iter()
+        .take(SHOWN_MAX)
+        .map(|message| base::text::escape_unprintable(message).to_string());
     absent.into_iter().chain(blocked).collect()
 }
 
 pub fn status(status: &DirectorStatus) -> String {
     let mut text = path(status);
     if !status.loaded.files.is_empty() {
-        text += &format!("Files: {}\n", base::text::shown(&status.loaded.files.join(", ")));
+        text += &format!("Files: {}\n", base::text::escape_unprintable(&status.loaded.files.join(", ")));
     }
-    text.extend(status.sync.iter().map(others));
-    text.extend(status.routers.iter().map(why));
+    text.extend(status.sync.iter().map(format_sync_status));
+    text.extend(status.routers.iter().map(format_instance_explanation));
     if !status.drains.is_empty() {
         let drains: Vec<String> = status.drains.iter().map(ToString::to_string).collect();
         text += &format!("Drained: {}\n", drains.join(", "));
@@ -71,7 +75,9 @@ pub fn status(status: &DirectorStatus) -> String {
     }
     if !status.problems.is_empty() {
         text += "\nProblems:\n";
-        text.extend(status.problems.iter().map(|problem| format!("  {}\n", base::text::shown(problem))));
+        text.extend(
+            status.problems.iter().map(|problem| format!("  {}\n", base::text::escape_unprintable(problem))),
+        );
     }
     text
 }
@@ -83,18 +89,24 @@ pub fn path(status: &DirectorStatus) -> String {
     } else {
         format!(" on {}", settings.interfaces.join(", "))
     };
-    let chosen = format!("Path: {}{only}", settings.way.word());
+    let chosen = format!("Path: {}{only}", settings.kind.as_str());
     let Some(path) = &status.path else {
         return format!("{chosen}, capacity {} connections; not in use\n", settings.connections);
     };
     let view = &path.view;
-    if path.way == DataPathKind::Kernel {
+    if path.kind == DataPathKind::Kernel {
         return format!("{chosen}; {} entries\n", view.entries);
     }
-    let mut text =
-        format!("{chosen}; {} of {} entries, {}\n", view.entries, view.room, size::text(view.memory_bytes));
+    let mut text = format!(
+        "{chosen}; {} of {} entries, {}\n",
+        view.entries,
+        view.capacity,
+        size::text(view.memory_bytes)
+    );
     text.extend(
-        path.why.iter().map(|reason| format!("  the daemon forwards all packets itself: {reason}\n")),
+        path.fallback_reason
+            .iter()
+            .map(|reason| format!("  the daemon forwards all packets itself: {reason}\n")),
     );
     for (name, kind, reason) in &view.interfaces {
         text += &format!(
@@ -112,13 +124,15 @@ pub fn path(status: &DirectorStatus) -> String {
             addresses.join(", ")
         );
     }
-    text.extend(status.blocked.iter().map(|message| format!("  {}\n", base::text::shown(message))));
+    text.extend(
+        status.blocked.iter().map(|message| format!("  {}\n", base::text::escape_unprintable(message))),
+    );
     for chain in path.daemon.iter().flat_map(|daemon| &daemon.source_nat_chains) {
         text += &format!(
             "  SNAT and MASQUERADE in `{chain}` do not apply to services: if a real server has another gateway, use full NAT\n"
         );
     }
-    for chain in path.daemon.iter().flat_map(|daemon| &daemon.passed_chains) {
+    for chain in path.daemon.iter().flat_map(|daemon| &daemon.bypassed_chains) {
         text += &format!("  service traffic bypasses the firewall chain `{chain}`\n");
     }
     if view.dropped_full > 0 {
@@ -130,14 +144,14 @@ pub fn path(status: &DirectorStatus) -> String {
     text
 }
 
-fn others(sync: &sync::SyncView) -> String {
-    let progress = if sync.is_whole { "complete" } else { "fetching" };
+fn format_sync_status(sync: &sync::SyncView) -> String {
+    let progress = if sync.is_synced { "complete" } else { "fetching" };
     let authentication =
         if sync.is_keyed { "authenticated with the cluster key" } else { "not authenticated" };
     let mut text =
         format!("Sync: {progress}, {authentication}; {} sent, {} received\n", sync.sent, sync.received);
     for peer in &sync.peers {
-        let one_way = if peer.hears_us { "" } else { ", not receiving from this director" };
+        let one_way = if peer.receives_from_us { "" } else { ", not receiving from this director" };
         let age = peer.age_ms as f64 / 1000.0;
         text += &format!(
             "  {}: {} entries, last seen {age:.1} s ago{one_way}\n",
@@ -148,8 +162,8 @@ fn others(sync: &sync::SyncView) -> String {
     text
 }
 
-pub fn why(view: &vrrp::VrrpInstanceView) -> String {
-    view.why.iter().fold(router(view) + "\n", |text, reason| text + "  " + reason + "\n")
+pub fn format_instance_explanation(view: &vrrp::VrrpInstanceView) -> String {
+    view.reasons.iter().fold(router(view) + "\n", |text, reason| text + "  " + reason + "\n")
 }
 
 fn router(router: &vrrp::VrrpInstanceView) -> String {
@@ -167,30 +181,30 @@ fn router(router: &vrrp::VrrpInstanceView) -> String {
 fn service(report: &ServiceReport) -> String {
     let service = &report.service;
     let persistent = service.persistence.map(|p| format!(" persistent {}", p.timeout_s)).unwrap_or_default();
-    let owner = match (&report.place, report.is_manual) {
+    let owner = match (&report.location, report.is_manual) {
         (Some(location), true) => Some(format!("from {location}, changed manually")),
         (Some(location), false) => Some(format!("from {location}")),
         (None, is_manual) => is_manual.then(|| "added manually".to_owned()),
     };
     let notes =
-        [owner, report.remark.clone(), (!report.has_quorum).then(|| "too few real servers".to_owned())];
+        [owner, report.status_note.clone(), (!report.has_quorum).then(|| "too few real servers".to_owned())];
     let notes: Vec<String> = notes.into_iter().flatten().collect();
     let heading = ["SERVER", "FORWARD", "STATE", "WEIGHT", "ACTIVE", "INACTIVE", "CONN/S", "CHECKS"];
-    let mut table = (3..7).fold(Table::new(heading).indent(2), Table::right);
+    let mut table = (3..7).fold(Table::new(heading).indent(2), Table::align_right);
     for server in &report.servers {
         let view = &server.view;
-        let mut state = if server.is_overloaded && server.standing == RealServerState::Up {
+        let mut state = if server.is_overloaded && server.state == RealServerState::Up {
             "full"
         } else {
-            server.standing.word()
+            server.state.as_str()
         }
         .to_owned();
-        if server.is_manual && report.place.is_some() {
+        if server.is_manual && report.location.is_some() {
             state += " (manual)";
         }
         table.row([
             view.server.address.to_string(),
-            view.server.forward.word().into(),
+            view.server.forward.as_str().into(),
             state,
             view.server.weight.to_string(),
             view.active.to_string(),
@@ -204,7 +218,7 @@ fn service(report: &ServiceReport) -> String {
 }
 
 fn checks(server: &ServerReport) -> String {
-    let results = server.checks.iter().map(|(check, health)| match (health.is_up, &health.why) {
+    let results = server.checks.iter().map(|(check, health)| match (health.is_up, &health.last_error) {
         (Some(false), Some(reason)) => format!("{check}: {reason}"),
         (None, _) => format!("{check}: pending"),
         _ if health.failures > 0 => format!("{check} ({} of {} failed)", health.failures, health.runs),
@@ -214,9 +228,9 @@ fn checks(server: &ServerReport) -> String {
 }
 
 pub fn explanation(explanation: &ClientExplanation) -> String {
-    let mut text = explanation.why.join("\n") + "\n";
+    let mut text = explanation.reasons.join("\n") + "\n";
     if !explanation.connections.is_empty() {
-        let mut table = Table::new(["CLIENT", "SERVER", "STATE", "EXPIRES"]).indent(2).right(3);
+        let mut table = Table::new(["CLIENT", "SERVER", "STATE", "EXPIRES"]).indent(2).align_right(3);
         for c in &explanation.connections {
             let expires = format!("{} s", c.expires_ms.div_ceil(1000));
             table.row([c.tuple.source.to_string(), c.server.to_string(), c.state.name().into(), expires]);

@@ -7,10 +7,10 @@ use super::*;
 #[test]
 fn failed_server_keeps_tcp_connections_and_loses_udp_flows() {
     let dns = key(Protocol::Udp, 53);
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1]), wanted(dns, &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1]), desired_service(dns, &[1])]);
     let (port, _) = fixture.connect(web());
     assert_eq!(fixture.packet(dns, 7, 0), Some(at(1)));
-    fixture.load(&[wanted(web(), &[1, 2]), wanted(dns, &[1, 2])]);
+    fixture.load(&[desired_service(web(), &[1, 2]), desired_service(dns, &[1, 2])]);
     fixture.verdict(1, false);
     assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1)]);
     assert_eq!(fixture.packet(dns, 7, 0), Some(at(2)));
@@ -20,11 +20,11 @@ fn failed_server_keeps_tcp_connections_and_loses_udp_flows() {
 
 #[test]
 fn health_survives_reload_check_change_and_restart() {
-    let mut service = wanted(web(), &[1, 2]);
+    let mut service = desired_service(web(), &[1, 2]);
     service.servers[1].alpha = true;
     let mut fixture = DirectorFixture::new(std::slice::from_ref(&service));
     assert_eq!(
-        [fixture.standing(1), fixture.standing(2)],
+        [fixture.server_state(1), fixture.server_state(2)],
         [Some(RealServerState::Up), Some(RealServerState::Unchecked)]
     );
     fixture.verdict(1, false);
@@ -46,7 +46,7 @@ fn sorry_server_is_used_below_quorum_with_hysteresis() {
         quorum_up: script("gained"),
         quorum_down: script("lost"),
         omega: true,
-        ..wanted(web(), &[1, 2, 3, 4])
+        ..desired_service(web(), &[1, 2, 3, 4])
     };
     (service.servers[0].notify_up, service.servers[0].notify_down) = (script("up"), script("down"));
     let mut fixture = DirectorFixture::new(&[service]);
@@ -57,39 +57,39 @@ fn sorry_server_is_used_below_quorum_with_hysteresis() {
     assert_eq!((fixture.scripts(), fixture.listed(web()).unwrap()), (vec!["lost".into()], vec![(at(9), 1)]));
     [2, 3].into_iter().for_each(|host| fixture.verdict(host, true));
     assert_eq!(
-        (fixture.connect(web()).1, fixture.standing(4)),
+        (fixture.connect(web()).1, fixture.server_state(4)),
         (Some(at(9)), Some(RealServerState::NoQuorum))
     );
     fixture.verdict(1, true);
     assert_eq!(
-        (fixture.scripts(), fixture.standing(9)),
-        (vec!["up".into(), "gained".into()], Some(RealServerState::Spare))
+        (fixture.scripts(), fixture.server_state(9)),
+        (vec!["up".into(), "gained".into()], Some(RealServerState::Standby))
     );
     assert!((0..8).all(|_| fixture.connect(web()).1 != Some(at(9))));
-    fixture.director.end();
+    fixture.director.shutdown();
     assert_eq!(fixture.scripts(), ["down", "lost"]);
 }
 
 #[test]
 fn slow_start_ramps_up_recovered_server_even_with_weight_one() {
     let mut fixture =
-        DirectorFixture::new(&[DesiredService { slow_start_ms: 9000, ..wanted(web(), &[1, 2]) }]);
+        DirectorFixture::new(&[DesiredService { slow_start_ms: 9000, ..desired_service(web(), &[1, 2]) }]);
     let share =
         |fixture: &mut DirectorFixture| (0..660).filter(|_| fixture.connect(web()).1 == Some(at(1))).count();
     assert_eq!(share(&mut fixture), 330, "a server that is up from the start gets its full weight");
     fixture.verdict(1, false);
-    fixture.pass(20);
+    fixture.advance(20);
     fixture.verdict(1, true);
     assert_eq!((share(&mut fixture), fixture.listed(web()).unwrap()), (60, vec![(at(1), 1), (at(2), 1)]));
-    fixture.pass(4);
-    assert_eq!((share(&mut fixture), fixture.standing(1)), (220, Some(RealServerState::Starting)));
-    fixture.pass(5);
-    assert_eq!((share(&mut fixture), fixture.standing(1)), (330, Some(RealServerState::Up)));
+    fixture.advance(4);
+    assert_eq!((share(&mut fixture), fixture.server_state(1)), (220, Some(RealServerState::Starting)));
+    fixture.advance(5);
+    assert_eq!((share(&mut fixture), fixture.server_state(1)), (330, Some(RealServerState::Up)));
 }
 
 #[test]
 fn manual_weight_overrides_script_weight() {
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1])]);
     fixture
         .health
         .insert(check(1), CheckHealth { is_up: Some(true), weight: Some(7), ..CheckHealth::default() });
@@ -102,10 +102,10 @@ fn manual_weight_overrides_script_weight() {
 #[test]
 fn drain_requests_logout_once_and_only_for_iscsi() {
     let iscsi = key(Protocol::Tcp, 3260);
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1]), wanted(iscsi, &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1]), desired_service(iscsi, &[1])]);
     let (port, _) = fixture.connect(iscsi);
     fixture.director.set_drains(&[DrainedServer { ip: at(1).ip(), port: None }]);
-    fixture.pass(2);
+    fixture.advance(2);
     let request: Vec<_> = fixture
         .director
         .take_effects()
@@ -119,14 +119,14 @@ fn drain_requests_logout_once_and_only_for_iscsi() {
 #[test]
 fn rates_converge_and_totals_survive_service_removal() {
     let dns = key(Protocol::Udp, 53);
-    let mut fixture = DirectorFixture::new(&[wanted(dns, &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(dns, &[1])]);
     for _ in 0..60 {
         (0..100).for_each(|_| assert!(fixture.packet(dns, 7, 0).is_some()));
-        fixture.pass(1);
+        fixture.advance(1);
     }
     let rates = fixture.director.table().services[0].servers[0].rates;
     assert_eq!((rates.in_packets, rates.in_bytes.div_ceil(10)), (100, 600));
-    fixture.pass(120);
+    fixture.advance(120);
     assert_eq!(fixture.director.table().services[0].rates, lvs_model::Counters::default());
     fixture.change(&TableChange::Clear).unwrap();
     fixture.round();
@@ -158,7 +158,7 @@ fn hashing_schedulers_serve_all_clients_with_a_failed_or_a_sorry_server() {
     for (scheduler, inhibit, has_sorry) in
         [Sh, Mh, Dh].into_iter().flat_map(|one| [(one, false, false), (one, true, false), (one, false, true)])
     {
-        let mut service = wanted(web(), &[1, 2, 3]);
+        let mut service = desired_service(web(), &[1, 2, 3]);
         (service.service.scheduler, service.sorry) = (scheduler, has_sorry.then(|| server(9, 1)));
         service.servers.iter_mut().for_each(|server| server.inhibit = inhibit);
         let mut fixture = DirectorFixture::new(std::slice::from_ref(&service));
@@ -175,7 +175,7 @@ fn hashing_schedulers_serve_all_clients_with_a_failed_or_a_sorry_server() {
 
 #[test]
 fn fallback_command_runs_for_a_service_that_begins_without_servers() {
-    let mut service = wanted(web(), &[1]);
+    let mut service = desired_service(web(), &[1]);
     (service.servers[0].alpha, service.notifies_at_start, service.quorum_down) =
         (true, true, script("start"));
     let mut fixture = DirectorFixture::new(&[service]);
@@ -187,7 +187,7 @@ fn fallback_command_runs_for_a_service_that_begins_without_servers() {
 fn hashing_schedulers_serve_all_clients_when_a_check_sets_weight_0() {
     use lvs_model::Scheduler::{Dh, Mh, Sh};
     for scheduler in [Sh, Mh, Dh] {
-        let mut service = wanted(web(), &[1, 2]);
+        let mut service = desired_service(web(), &[1, 2]);
         service.service.scheduler = scheduler;
         let mut fixture = DirectorFixture::new(&[service]);
         fixture.health.entry(check(2)).or_default().weight = Some(0);
@@ -200,7 +200,7 @@ fn hashing_schedulers_serve_all_clients_when_a_check_sets_weight_0() {
 fn hashing_schedulers_find_the_last_server_among_many_inhibited_ones() {
     use lvs_model::Scheduler::{Mh, Sh};
     for (scheduler, count, survivor) in [(Sh, 300, 0), (Sh, 300, 299), (Mh, 100, 0), (Mh, 100, 99)] {
-        let mut service = wanted(web(), &[1]);
+        let mut service = desired_service(web(), &[1]);
         let model = service.servers[0].clone();
         let numbered = |n: u16| {
             let (mut one, host) = (model.clone(), if n == survivor { 1 } else { 2 });

@@ -4,33 +4,33 @@ use super::*;
 
 #[test]
 fn removed_server_drains_until_last_connection_or_timeout() {
-    let with = |hosts: &[u8]| [DesiredService { drain_ms: 60_000, ..wanted(web(), hosts) }];
+    let with = |hosts: &[u8]| [DesiredService { drain_ms: 60_000, ..desired_service(web(), hosts) }];
     let mut fixture = DirectorFixture::new(&with(&[1, 2]));
     let mut open = [fixture.connect(web()), fixture.connect(web())];
     open.sort_by_key(|(_, server)| *server);
     fixture.load(&with(&[3]));
     assert_eq!((fixture.listed(web()).unwrap(), fixture.connect(web()).1), (vec![(at(3), 1)], Some(at(3))));
     assert_eq!(fixture.packet(web(), open[0].0, TcpFlags::RST), Some(at(1)));
-    fixture.pass(59);
-    assert_eq!([fixture.standing(1), fixture.standing(2)], [None, Some(RealServerState::Leaving)]);
+    fixture.advance(59);
+    assert_eq!([fixture.server_state(1), fixture.server_state(2)], [None, Some(RealServerState::Leaving)]);
     assert_eq!(fixture.packet(web(), open[1].0, TcpFlags::ACK), Some(at(2)));
-    fixture.pass(1);
-    assert_eq!((fixture.standing(2), fixture.packet(web(), open[1].0, TcpFlags::ACK)), (None, None));
+    fixture.advance(1);
+    assert_eq!((fixture.server_state(2), fixture.packet(web(), open[1].0, TcpFlags::ACK)), (None, None));
 }
 
 #[test]
 fn removed_service_drains_until_its_last_connection_ends() {
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1])]);
     let (port, _) = fixture.connect(web());
     fixture.load(&[]);
     assert_eq!((fixture.listed(web()), fixture.packet(web(), port, TcpFlags::RST)), (None, Some(at(1))));
-    fixture.pass(15);
-    assert!(!fixture.director.has_services() && fixture.table.figures().unwrap().is_empty());
+    fixture.advance(15);
+    assert!(!fixture.director.has_services() && fixture.table.stats().unwrap().is_empty());
 }
 
 #[test]
 fn manual_changes_persist_until_the_config_file_changes() {
-    let services = [wanted(web(), &[1, 2])];
+    let services = [desired_service(web(), &[1, 2])];
     let mut fixture = DirectorFixture::new(&services);
     fixture.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
     fixture.change(&TableChange::AddServer(web(), server(5, 3))).unwrap();
@@ -38,14 +38,14 @@ fn manual_changes_persist_until_the_config_file_changes() {
     fixture.restart();
     fixture.load(&services);
     assert_eq!(fixture.listed(web()).unwrap(), [(at(2), 1), (at(5), 3)]);
-    assert_eq!(fixture.standing(1), Some(RealServerState::Deleted));
-    fixture.load(&[wanted(web(), &[1, 2, 3])]);
+    assert_eq!(fixture.server_state(1), Some(RealServerState::Deleted));
+    fixture.load(&[desired_service(web(), &[1, 2, 3])]);
     assert_eq!(fixture.listed(web()).unwrap(), [(at(1), 1), (at(2), 1), (at(3), 1)]);
 }
 
 #[test]
 fn manually_restored_server_is_managed_by_the_config_file_again() {
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1])]);
     fixture.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
     fixture.change(&TableChange::AddServer(web(), server(1, 1))).unwrap();
     assert!(!fixture.director.report()[0].is_manual);
@@ -55,11 +55,11 @@ fn manually_restored_server_is_managed_by_the_config_file_again() {
 
 #[test]
 fn reload_restores_deleted_service_with_its_connections() {
-    let services = [wanted(web(), &[1])];
+    let services = [desired_service(web(), &[1])];
     let mut fixture = DirectorFixture::new(&services);
     let (port, _) = fixture.connect(web());
     fixture.change(&TableChange::Clear).unwrap();
-    fixture.pass(3);
+    fixture.advance(3);
     assert_eq!(
         (fixture.listed(web()), fixture.change(&TableChange::DeleteService(web()))),
         (None, Err(TableChangeError::NoService))
@@ -70,12 +70,12 @@ fn reload_restores_deleted_service_with_its_connections() {
 
 #[test]
 fn unreadable_config_at_startup_keeps_all_services() {
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1, 2])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1, 2])]);
     fixture.change(&TableChange::EditServer(web(), server(2, 0))).unwrap();
     fixture.restart();
-    fixture.pass(2);
+    fixture.advance(2);
     assert_eq!(fixture.listed(web()).unwrap(), [(at(1), 1), (at(2), 0)]);
-    let (before, taken_back) = (fixture.director.kept(), key(Protocol::Tcp, 443));
+    let (before, taken_back) = (fixture.director.retained_state(), key(Protocol::Tcp, 443));
     fixture.change(&TableChange::AddService(Service::new(taken_back, Scheduler::Rr))).unwrap();
     fixture.director.restore(before);
     fixture.round();
@@ -85,11 +85,12 @@ fn unreadable_config_at_startup_keeps_all_services() {
 
 #[test]
 fn foreign_services_are_kept_and_external_changes_are_repaired() {
-    let (mut fixture, theirs) = (DirectorFixture::new(&[wanted(web(), &[1])]), key(Protocol::Tcp, 443));
+    let (mut fixture, theirs) =
+        (DirectorFixture::new(&[desired_service(web(), &[1])]), key(Protocol::Tcp, 443));
     fixture.table.set_service(&Service::new(theirs, Scheduler::Rr)).unwrap();
     fixture.table.set_server(&theirs, &server(7, 1)).unwrap();
     fixture.table.remove_service(&web()).unwrap();
-    fixture.pass(2);
+    fixture.advance(2);
     assert_eq!(
         [fixture.listed(web()).unwrap(), fixture.listed(theirs).unwrap()],
         [[(at(1), 1)], [(at(7), 1)]]
@@ -100,11 +101,11 @@ fn foreign_services_are_kept_and_external_changes_are_repaired() {
 
 #[test]
 fn invalid_config_files_leave_the_table_unchanged() {
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1])]);
     let wrong = [
-        vec![wanted(web(), &[1]), wanted(web(), &[2])],
-        vec![wanted(web(), &[2, 2])],
-        vec![wanted(key(Protocol::Tcp, 0), &[1])],
+        vec![desired_service(web(), &[1]), desired_service(web(), &[2])],
+        vec![desired_service(web(), &[2, 2])],
+        vec![desired_service(key(Protocol::Tcp, 0), &[1])],
     ];
     for (services, expected) in
         wrong.iter().zip(["a service can be defined only once", "is listed twice", "requires persistence"])
@@ -118,8 +119,9 @@ fn invalid_config_files_leave_the_table_unchanged() {
 
 #[test]
 fn records_of_single_services_add_up_to_the_whole_state() {
-    let (mut fixture, other) = (DirectorFixture::new(&[wanted(web(), &[1])]), key(Protocol::Udp, 53));
-    let mut journaled = fixture.director.kept();
+    let (mut fixture, other) =
+        (DirectorFixture::new(&[desired_service(web(), &[1])]), key(Protocol::Udp, 53));
+    let mut journaled = fixture.director.retained_state();
     for change in [
         TableChange::AddService(Service::new(other, Scheduler::Rr)),
         TableChange::AddServer(other, server(2, 1)),
@@ -128,17 +130,17 @@ fn records_of_single_services_add_up_to_the_whole_state() {
     ] {
         fixture.change(&change).unwrap();
         journaled.apply(change.service().iter().map(|key| fixture.director.record(key)));
-        assert_eq!(journaled, fixture.director.kept(), "{change:?}");
+        assert_eq!(journaled, fixture.director.retained_state(), "{change:?}");
     }
 }
 
 #[test]
 fn unreadable_file_at_the_start_leaves_its_services_and_the_other_files_in_force() {
     let other = key(Protocol::Udp, 53);
-    let mut fixture = DirectorFixture::new(&[wanted(web(), &[1])]);
+    let mut fixture = DirectorFixture::new(&[desired_service(web(), &[1])]);
     fixture.restart();
-    let readable = LoadedConfigFile { path: "other".into(), ..file(&[wanted(other, &[2])]) };
+    let readable = LoadedConfigFile { path: "other".into(), ..file(&[desired_service(other, &[2])]) };
     fixture.director.set_partial_files(&[readable]).unwrap();
-    fixture.pass(2);
+    fixture.advance(2);
     assert_eq!([fixture.listed(web()), fixture.listed(other)], [1, 2].map(|host| Some(vec![(at(host), 1)])));
 }

@@ -42,11 +42,11 @@ fn check(host: u8) -> Check {
 }
 
 fn script(word: &str) -> Option<Script> {
-    Some(Script { words: vec![word.into()], ..Script::default() })
+    Some(Script { args: vec![word.into()], ..Script::default() })
 }
 
 /// Builds a service with a server and a check for each of `hosts`.
-fn wanted(key: ServiceKey, hosts: &[u8]) -> DesiredService {
+fn desired_service(key: ServiceKey, hosts: &[u8]) -> DesiredService {
     let one = |&host: &u8| DesiredServer { checks: vec![check(host)], ..DesiredServer::new(server(host, 1)) };
     let service = DesiredService::new(Service::new(key, Scheduler::Wrr), "file:1".into());
     DesiredService { servers: hosts.iter().map(one).collect(), ..service }
@@ -58,7 +58,7 @@ fn file(services: &[DesiredService]) -> LoadedConfigFile {
     LoadedConfigFile {
         path: "file".into(),
         print,
-        wanted: DesiredConfig { services: services.to_vec(), ..DesiredConfig::default() },
+        desired: DesiredConfig { services: services.to_vec(), ..DesiredConfig::default() },
     }
 }
 
@@ -80,13 +80,13 @@ impl DirectorFixture {
     }
 
     fn round(&mut self) {
-        self.table.tend(self.now).unwrap();
-        self.director.look(self.table.figures().unwrap(), self.now);
+        self.table.maintain(self.now).unwrap();
+        self.director.update_stats(self.table.stats().unwrap(), self.now);
         self.director.set_health(self.health.clone());
         self.director.direct(&mut self.table, self.now);
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..seconds * 4 {
             self.now = self.now + Duration::from_millis(250);
             self.round();
@@ -100,7 +100,7 @@ impl DirectorFixture {
 
     /// Restarts the director. The table survives, as BPF maps do.
     fn restart(&mut self) {
-        let persisted = serde_json::to_string(&self.director.kept()).unwrap();
+        let persisted = serde_json::to_string(&self.director.retained_state()).unwrap();
         self.director = Director::new(serde_json::from_str(&persisted).unwrap());
         self.health.clear();
     }
@@ -111,7 +111,7 @@ impl DirectorFixture {
     }
 
     fn change(&mut self, change: &TableChange) -> Result<(), TableChangeError> {
-        self.director.look(self.table.figures().unwrap(), self.now);
+        self.director.update_stats(self.table.stats().unwrap(), self.now);
         self.director.change(change, Some(&mut self.table), self.now)
     }
 
@@ -119,7 +119,7 @@ impl DirectorFixture {
         let ServiceKey::Port { protocol, address } = service else { panic!("{service}") };
         let tuple = Tuple { protocol, source: ([10, 9, 0, 1], port).into(), destination: address };
         match self.table.packet(&PacketInfo { tuple, flags: TcpFlags(flags), mark: 0, bytes: 60 }, self.now) {
-            PacketVerdict::Forward(found) => Some(SocketAddr::new(found.course.destination.ip(), 80)),
+            PacketVerdict::Forward(found) => Some(SocketAddr::new(found.forwarding.destination.ip(), 80)),
             _ => None,
         }
     }
@@ -139,17 +139,14 @@ impl DirectorFixture {
         Some(servers)
     }
 
-    fn standing(&self, host: u8) -> Option<RealServerState> {
+    fn server_state(&self, host: u8) -> Option<RealServerState> {
         let servers = self.director.report().into_iter().flat_map(|report| report.servers);
-        servers
-            .into_iter()
-            .find(|server| server.view.server.address == at(host))
-            .map(|server| server.standing)
+        servers.into_iter().find(|server| server.view.server.address == at(host)).map(|server| server.state)
     }
 
     fn scripts(&mut self) -> Vec<String> {
         let run = |effect| {
-            if let DirectorEffect::Run(script) = effect { script.words.first().cloned() } else { None }
+            if let DirectorEffect::Run(script) = effect { script.args.first().cloned() } else { None }
         };
         self.director.take_effects().into_iter().filter_map(run).collect()
     }

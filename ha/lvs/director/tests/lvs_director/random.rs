@@ -66,7 +66,7 @@ proptest! {
                 }
                 fixture.load(&[]);
             }
-            fixture.director.look(fixture.table.figures().unwrap(), fixture.now);
+            fixture.director.update_stats(fixture.table.stats().unwrap(), fixture.now);
             prop_assert_eq!(fixture.director.services(), model.values().cloned().collect::<Vec<_>>());
         }
     }
@@ -80,7 +80,7 @@ proptest! {
             match kind {
                 0 => {
                     let hosts: Vec<u8> = hosts.into_iter().collect();
-                    services = vec![DesiredService { sorry: Some(server(4, 1)), ..wanted(web(), &hosts) }];
+                    services = vec![DesiredService { sorry: Some(server(4, 1)), ..desired_service(web(), &hosts) }];
                     services.truncate(usize::from(host > 1));
                     fixture.load(&services);
                 }

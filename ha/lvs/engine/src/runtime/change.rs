@@ -45,11 +45,11 @@ impl DirectorRuntime {
         let keys: Option<BTreeSet<ServiceKey>> = changes.iter().map(TableChange::service).collect();
         let keys = keys.filter(|_| self.path.is_some());
         // ip_vs may have the services of another program.
-        let is_kernel = self.settings.path.way == DataPathKind::Kernel;
+        let is_kernel = self.settings.path.kind == DataPathKind::Kernel;
         let refreshed = match &keys {
-            Some(keys) if !is_kernel => keys.iter().try_for_each(|key| self.look_at(key)),
+            Some(keys) if !is_kernel => keys.iter().try_for_each(|key| self.refresh_service_stats(key)),
             _ if is_kernel || self.needs_path() || changes.iter().any(Director::needs_plane) => {
-                self.open().and_then(|()| self.look())
+                self.open().and_then(|()| self.refresh_stats())
             }
             _ => Ok(()),
         };
@@ -57,7 +57,7 @@ impl DirectorRuntime {
             return fail_all(error.to_string());
         }
         let undo = keys.as_ref().map_or_else(
-            || UndoRecord::Table(self.director.kept()),
+            || UndoRecord::Table(self.director.retained_state()),
             |keys| UndoRecord::Services(self.records(keys)),
         );
         let plane = self.plane();
@@ -103,7 +103,7 @@ impl DirectorRuntime {
     /// Like `commit_services`. A sync error counts only if a change starts a sync daemon.
     fn commit_table(&mut self, changes: &[TableChange]) -> Result<(), CommitError> {
         let starts = changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..)));
-        let (shared, captured, saved) = (self.share(), self.catch(), self.save());
+        let (shared, captured, saved) = (self.reconcile_sync(), self.update_capture(), self.save());
         captured?;
         saved?;
         if starts { Ok(shared?) } else { Ok(()) }
@@ -119,9 +119,9 @@ impl DirectorRuntime {
         self.round();
     }
 
-    pub(super) fn look_at(&mut self, key: &ServiceKey) -> Result<(), DataPathError> {
+    pub(super) fn refresh_service_stats(&mut self, key: &ServiceKey) -> Result<(), DataPathError> {
         let stats = self.plane().map_or(Ok(None), |plane| lock(&plane).stats_for_service(key));
-        self.director.look_at(key, stats?);
+        self.director.update_service_stats(key, stats?);
         Ok(())
     }
 
@@ -133,16 +133,21 @@ impl DirectorRuntime {
     fn capture_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), DataPathError> {
         let services: Vec<_> = keys.iter().filter_map(|key| self.director.listed_service(key)).collect();
         let path = self.path.as_mut().filter(|_| self.initial_sync_since.is_none());
-        if path.map_or(Ok(false), |path| path.extend_capture(&services))? { Ok(()) } else { self.catch() }
+        if path.map_or(Ok(false), |path| path.extend_capture(&services))? {
+            Ok(())
+        } else {
+            self.update_capture()
+        }
     }
 
     fn record(&mut self, keys: &BTreeSet<ServiceKey>) -> io::Result<()> {
-        let has_base =
-            self.left.is_open && self.left.generation != 0 && !self.complaints.contains_key("save");
+        let has_base = self.saved_state.is_open
+            && self.saved_state.generation != 0
+            && !self.problems.contains_key("save");
         if has_base && self.journal_entries < journal::ENTRIES_MAX {
             self.journal_entries += 1;
             // If the disk is full, `save` has blocks in reserve. It also reports any other error.
-            if journal::append(&self.root, self.left.generation, self.records(keys)).is_ok() {
+            if journal::append(&self.root, self.saved_state.generation, self.records(keys)).is_ok() {
                 return Ok(());
             }
         }

@@ -50,7 +50,7 @@ pub struct DirectorRuntime {
     shared_flags: Arc<SharedFlags>,
     settings: PersistedSettings,
     /// The state as last written to its file.
-    left: RestartState,
+    saved_state: RestartState,
     /// The number of entries in the journal.
     journal_entries: usize,
     director: Director,
@@ -62,7 +62,7 @@ pub struct DirectorRuntime {
     empty_since: Option<Instant>,
     /// The number of connections dropped because the table was full, and the time of the last drop.
     dropped: (u64, Option<Instant>),
-    others: Option<SyncPeers>,
+    sync_peers: Option<SyncPeers>,
     conn_sync: ConnectionSync,
     /// The sync daemons that ip_vs was told to run.
     kernel_daemons: Vec<(SyncDaemonRole, sync::SyncSettings)>,
@@ -72,7 +72,7 @@ pub struct DirectorRuntime {
     /// When the last round ended, and how long it took.
     last_round: (Instant, Duration),
     last_reconciled_at: Instant,
-    complaints: BTreeMap<&'static str, String>,
+    problems: BTreeMap<&'static str, String>,
     has_ended: bool,
 }
 
@@ -97,7 +97,7 @@ impl DirectorRuntime {
             node,
             shared_flags: flags,
             settings,
-            left: restart_state,
+            saved_state: restart_state,
             journal_entries,
             director,
             loaded: LoadedFilesSummary::default(),
@@ -106,7 +106,7 @@ impl DirectorRuntime {
             initial_sync_since: None,
             empty_since: None,
             dropped: (0, None),
-            others: None,
+            sync_peers: None,
             conn_sync: ConnectionSync::default(),
             kernel_daemons: Vec::new(),
             checker: None,
@@ -114,7 +114,7 @@ impl DirectorRuntime {
             scripts: ScriptQueue::default(),
             last_round: (Instant::now(), Duration::ZERO),
             last_reconciled_at: Instant::now(),
-            complaints: BTreeMap::new(),
+            problems: BTreeMap::new(),
             has_ended: false,
         };
         running.set_error("settings", settings_error);
@@ -125,22 +125,22 @@ impl DirectorRuntime {
     /// Records an error under `topic` and logs it once. `None` clears the error.
     pub fn set_error(&mut self, topic: &'static str, text: Option<String>) {
         match text {
-            Some(text) if self.complaints.get(topic) == Some(&text) => {}
+            Some(text) if self.problems.get(topic) == Some(&text) => {}
             Some(text) => {
                 tracing::error!("lvs: {text}");
-                self.complaints.insert(topic, text);
+                self.problems.insert(topic, text);
             }
-            None => drop(self.complaints.remove(topic)),
+            None => drop(self.problems.remove(topic)),
         }
     }
 
     pub fn has_work(&self) -> bool {
-        let has_files = !self.loaded.files.is_empty() || self.complaints.contains_key("files");
+        let has_files = !self.loaded.files.is_empty() || self.problems.contains_key("files");
         !self.has_ended && (self.path.is_some() || self.needs_path() || has_files)
     }
 
     fn needs_path(&self) -> bool {
-        self.director.has_services() || self.left.is_open
+        self.director.has_services() || self.saved_state.is_open
     }
 
     pub fn plane(&self) -> Option<SharedPlane> {
@@ -148,7 +148,7 @@ impl DirectorRuntime {
     }
 
     pub fn set_peer_nodes(&mut self, peers: Option<SyncPeers>) {
-        self.others = peers.map(|peers| peers.or(self.others.take()));
+        self.sync_peers = peers.map(|peers| peers.or(self.sync_peers.take()));
     }
 
     pub fn load(
@@ -158,17 +158,17 @@ impl DirectorRuntime {
         let unread = read.as_ref().ok().and_then(|read| read.first_error.as_ref()).map(ToString::to_string);
         let loaded = read.map_err(LoadError::Config).and_then(|read| self.apply_config_files(read));
         if loaded.is_ok() {
-            self.complaints.remove(TOPIC_FILE_EDITED);
+            self.problems.remove(TOPIC_FILE_EDITED);
         }
         match loaded.as_ref().err().map(ToString::to_string).or(unread) {
-            None => self.complaints.remove("files"),
+            None => self.problems.remove("files"),
             Some(error) => self
-                .complaints
+                .problems
                 .insert("files", format!("the table does not match the configuration files: {error}")),
         };
         self.update_readiness();
         let loaded = loaded?;
-        let fault = self.complaints.get(TOPIC_DATA_PATH).or(self.director.faults().next());
+        let fault = self.problems.get(TOPIC_DATA_PATH).or(self.director.faults().next());
         fault.map_or(Ok(loaded), |fault| Err(LoadError::NotApplied(fault.clone())))
     }
 
@@ -252,11 +252,11 @@ impl DirectorRuntime {
     }
 
     /// Performs one housekeeping step. Returns whether more will follow.
-    pub fn tend(&mut self) -> bool {
+    pub fn maintain(&mut self) -> bool {
         if !self.has_work() {
             return false;
         }
-        let tended = self.plane().map_or(Ok(()), |plane| lock(&plane).tend(now()));
+        let tended = self.plane().map_or(Ok(()), |plane| lock(&plane).maintain(now()));
         self.set_error("tend", tended.err().map(|fault| fault.0));
         if self.last_reconciled_at.elapsed() >= RECONCILE_INTERVAL
             || self.path.as_ref().is_some_and(DataPath::is_flushed)
@@ -282,12 +282,12 @@ impl DirectorRuntime {
         let (began, mut forwards) = (Instant::now(), Ok(()));
         if self.needs_path() || self.path.is_some() {
             forwards = self.open().and_then(|()| self.direct());
-            let shared = self.share();
+            let shared = self.reconcile_sync();
             self.set_error(
                 "sync",
                 shared.err().map(|error| format!("cannot sync connections with other directors: {error}")),
             );
-            forwards = forwards.and_then(|()| self.catch());
+            forwards = forwards.and_then(|()| self.update_capture());
             self.apply_effects();
             self.close_if_empty();
         }
@@ -304,14 +304,14 @@ impl DirectorRuntime {
         self.last_round = (Instant::now(), began.elapsed());
     }
 
-    fn look(&mut self) -> Result<(), DataPathError> {
-        let stats = self.plane().map_or(Ok(Vec::new()), |plane| lock(&plane).figures());
-        self.director.look(stats?, now());
+    fn refresh_stats(&mut self) -> Result<(), DataPathError> {
+        let stats = self.plane().map_or(Ok(Vec::new()), |plane| lock(&plane).stats());
+        self.director.update_stats(stats?, now());
         Ok(())
     }
 
     fn direct(&mut self) -> Result<(), DataPathError> {
-        self.look()?;
+        self.refresh_stats()?;
         self.director.set_health(self.checker.as_ref().map(Checker::health).unwrap_or_default());
         if let Some(path) = &self.path {
             if path.kernel.is_none() {
@@ -322,19 +322,19 @@ impl DirectorRuntime {
         Ok(())
     }
 
-    fn catch(&mut self) -> Result<(), DataPathError> {
+    fn update_capture(&mut self) -> Result<(), DataPathError> {
         if self.initial_sync_since.is_some_and(|since| since.elapsed() < INITIAL_SYNC_WAIT)
             && !self.conn_sync.is_done()
         {
             return Ok(());
         }
         self.initial_sync_since = None;
-        self.path
-            .as_mut()
-            .map_or(Ok(()), |path| path.catch(&self.director.services(), self.director.closed_services()))
+        self.path.as_mut().map_or(Ok(()), |path| {
+            path.capture_services(&self.director.services(), self.director.closed_services())
+        })
     }
 
-    fn share(&mut self) -> Result<(), SyncError> {
+    fn reconcile_sync(&mut self) -> Result<(), SyncError> {
         let Some(path) = &self.path else { return Ok(()) };
         let manual_daemons = self.director.daemons();
         if let Some(kernel) = &path.kernel {
@@ -352,7 +352,7 @@ impl DirectorRuntime {
             }
             return Ok(());
         }
-        let peers = self.others.get_or_insert_with(|| SyncPeers::of(self.node.as_ref()));
+        let peers = self.sync_peers.get_or_insert_with(|| SyncPeers::of(self.node.as_ref()));
         self.conn_sync.set(
             manual_daemons.values().next().or(self.configured_sync.as_ref()),
             peers,
@@ -364,22 +364,27 @@ impl DirectorRuntime {
 
     fn update_readiness(&mut self) {
         let is_ready =
-            !self.has_ended && !self.complaints.contains_key(TOPIC_DATA_PATH) && self.conn_sync.is_done();
-        *lock(&self.shared_flags.unfit) = self.unfit();
+            !self.has_ended && !self.problems.contains_key(TOPIC_DATA_PATH) && self.conn_sync.is_done();
+        *lock(&self.shared_flags.not_forwarding_reason) = self.not_forwarding_reason();
         self.shared_flags.is_ready.store(is_ready && self.initial_sync_since.is_none(), Ordering::Release);
     }
 
     fn save(&mut self) -> io::Result<()> {
-        self.leave(self.path.is_some() || (self.left.is_open && self.empty_since.is_none()))
+        self.save_restart_state(
+            self.path.is_some() || (self.saved_state.is_open && self.empty_since.is_none()),
+        )
     }
 
-    fn leave(&mut self, is_open: bool) -> io::Result<()> {
-        let mut restart_state =
-            RestartState { is_open, director: self.director.kept(), generation: self.left.generation };
-        if restart_state != self.left || self.journal_entries > 0 {
+    fn save_restart_state(&mut self, is_open: bool) -> io::Result<()> {
+        let mut restart_state = RestartState {
+            is_open,
+            director: self.director.retained_state(),
+            generation: self.saved_state.generation,
+        };
+        if restart_state != self.saved_state || self.journal_entries > 0 {
             restart_state.generation += 1;
             state::write_reserved(&self.root.join(RESTART_STATE_PATH), &restart_state, STATE_FILE_MODE)?;
-            (self.left, self.journal_entries) = (restart_state, 0);
+            (self.saved_state, self.journal_entries) = (restart_state, 0);
             if let Err(e) = journal::remove(&self.root) {
                 tracing::warn!(error = %e, "lvs: cannot remove the obsolete journal");
             }
@@ -411,13 +416,13 @@ impl DirectorRuntime {
     fn apply_effects(&mut self) {
         for effect in self.director.take_effects() {
             match effect {
-                DirectorEffect::Note(text) => tracing::info!("lvs: {text}"),
+                DirectorEffect::LogInfo(text) => tracing::info!("lvs: {text}"),
                 DirectorEffect::Warning(text) => tracing::warn!("lvs: {text}"),
                 DirectorEffect::Run(script) => self.scripts.run(script),
                 DirectorEffect::RequestLogout(service, server) => {
                     let (Some(plane), node) = (self.plane(), Arc::clone(&self.node)) else { continue };
-                    self.scripts.later("iSCSI logout request", move || {
-                        if let Err(error) = ask_away(&plane, node.as_ref(), service, server) {
+                    self.scripts.enqueue("iSCSI logout request", move || {
+                        if let Err(error) = request_logout(&plane, node.as_ref(), service, server) {
                             tracing::warn!(
                                 %service,
                                 %server,
@@ -431,14 +436,14 @@ impl DirectorRuntime {
         }
     }
 
-    pub fn hand_over(&mut self) {
+    pub fn release_virtual_addresses(&mut self) {
         if let Some(routers) = self.routers.take() {
             routers.stop();
         }
     }
 
     pub fn stop(&mut self, limit: Duration) {
-        self.hand_over();
+        self.release_virtual_addresses();
         self.has_ended = true;
         self.update_readiness();
         self.checker = None;
@@ -447,7 +452,7 @@ impl DirectorRuntime {
         self.path.iter_mut().for_each(DataPath::pause_processing);
         self.conn_sync = ConnectionSync::default();
         if self.path.is_some() {
-            self.director.end();
+            self.director.shutdown();
             self.apply_effects();
             self.close_if_empty();
             if let Err(error) = self.save().map_err(DataPathError::Io).and(self.save_connections()) {
@@ -459,7 +464,7 @@ impl DirectorRuntime {
     }
 }
 
-fn ask_away(
+fn request_logout(
     plane: &SharedPlane,
     node: &dyn DirectorHost,
     service: ServiceKey,
@@ -477,7 +482,7 @@ fn ask_away(
         );
     })?;
     if !endpoints.is_empty() {
-        node.ask_away(&endpoints)?;
+        node.request_logout(&endpoints)?;
         tracing::info!(
             %service,
             %server,

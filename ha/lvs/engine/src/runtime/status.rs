@@ -22,10 +22,12 @@ impl DirectorRuntime {
         let view = self.plane().map(|plane| crate::lock(&plane).path()).unwrap_or_default();
         let last = if view.dropped_full > self.dropped.0 { Some(Instant::now()) } else { self.dropped.1 };
         self.dropped = (view.dropped_full, last.filter(|last| last.elapsed() < TABLE_FULL_REPORT_TIME));
-        let percent = if self.complaints.contains_key("room") { 80 } else { 90 };
+        let percent = if self.problems.contains_key("room") { 80 } else { 90 };
         let state = match self.dropped.1 {
             Some(_) => Some("full, and new connections are dropped"),
-            None => (view.room > 0 && view.entries * 100 >= view.room * percent).then_some("nearly full"),
+            None => {
+                (view.capacity > 0 && view.entries * 100 >= view.capacity * percent).then_some("nearly full")
+            }
         };
         let capacity = self.settings.path.connections;
         let advice = format!("run `plinth lvs path --connections N` to raise its capacity above {capacity}");
@@ -34,31 +36,31 @@ impl DirectorRuntime {
 
     pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, DataPathError> {
         if let Some(key) = only.filter(|_| self.path.is_some()) {
-            self.look_at(&key)?;
+            self.refresh_service_stats(&key)?;
             return Ok(self.director.table_with(&key));
         }
-        if self.path.is_none() && self.settings.path.way == crate::api::DataPathKind::Kernel {
+        if self.path.is_none() && self.settings.path.kind == crate::api::DataPathKind::Kernel {
             // ip_vs may have the services of another program.
             let path = DataPath::open(&self.settings.path)?;
-            let stats = crate::lock(&path.plane).figures();
+            let stats = crate::lock(&path.plane).stats();
             path.close(&[], true)?;
-            self.director.look(stats?, reactor::clock::now());
+            self.director.update_stats(stats?, reactor::clock::now());
             return Ok(self.director.table());
         }
-        self.look()?;
+        self.refresh_stats()?;
         Ok(self.director.table())
     }
 
-    pub(super) fn unfit(&self) -> Option<String> {
+    pub(super) fn not_forwarding_reason(&self) -> Option<String> {
         let empty =
             || "this director has no services: add some with `plinth lvs use FILE` or ipvsadm".to_owned();
         let is_empty = self.director.is_table_empty();
-        let config_error = self.complaints.get("files").filter(|_| is_empty);
-        self.complaints.get(TOPIC_DATA_PATH).or(config_error).cloned().or_else(|| is_empty.then(empty))
+        let config_error = self.problems.get("files").filter(|_| is_empty);
+        self.problems.get(TOPIC_DATA_PATH).or(config_error).cloned().or_else(|| is_empty.then(empty))
     }
 
     pub fn status(&mut self) -> DirectorStatus {
-        let refresh_error = self.look().err().map(|error| error.to_string());
+        let refresh_error = self.refresh_stats().err().map(|error| error.to_string());
         let mut status = DirectorStatus {
             settings: self.settings.path.clone(),
             path: self.path.as_ref().map(DataPath::status),
@@ -72,7 +74,7 @@ impl DirectorRuntime {
             blocked: Vec::new(),
             routers: self.routers.as_ref().map(lvs_router::Routers::views).unwrap_or_default(),
             problems: self
-                .complaints
+                .problems
                 .values()
                 .chain(self.director.faults())
                 .cloned()
@@ -134,10 +136,10 @@ impl DirectorRuntime {
 /// Describes the problem of a service whose checks fail, or that does not match its file.
 fn service_problem(report: &ServiceReport) -> Option<String> {
     let key = report.service.key;
-    if let Some(remark) = report.remark.as_ref().filter(|_| report.place.is_some()) {
+    if let Some(remark) = report.status_note.as_ref().filter(|_| report.location.is_some()) {
         return Some(format!("{key}: {remark}"));
     }
-    let down = report.servers.iter().filter(|server| server.standing == RealServerState::Down);
+    let down = report.servers.iter().filter(|server| server.state == RealServerState::Down);
     let down: Vec<String> = down.map(|server| server.view.server.address.to_string()).collect();
     let quorum = if report.has_quorum { "" } else { " has too few real servers" };
     (!down.is_empty()).then(|| format!("{key}{quorum}: servers down: {}", down.join(", ")))

@@ -31,7 +31,7 @@ fn has_interface(name: &str) -> Result<(), SwitchPathError> {
 /// A sync daemon starts only with the first service, so errors that can be detected earlier are rejected here.
 pub fn check_daemon(change: &TableChange) -> Result<(), TableChangeError> {
     match change {
-        TableChange::StartDaemon(_, settings) => match &settings.reach {
+        TableChange::StartDaemon(_, settings) => match &settings.transport {
             SyncTransport::Group { interface, .. } => {
                 has_interface(interface).map_err(|error| TableChangeError::Invalid(error.to_string()))
             }
@@ -46,7 +46,7 @@ impl DirectorRuntime {
         if self.path.is_some() {
             return Ok(());
         }
-        let was_open = self.left.is_open;
+        let was_open = self.saved_state.is_open;
         let path = if was_open {
             DataPath::open(&self.settings.path)
         } else {
@@ -55,14 +55,15 @@ impl DirectorRuntime {
         // A table that survived the daemon is more current than the connections that the daemon saved.
         let is_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
         self.initial_sync_since = is_lost.then(Instant::now);
-        let started = self.begin(path, &if is_lost { self.load_saved_connections() } else { Vec::new() });
+        let started =
+            self.activate_path(path, &if is_lost { self.load_saved_connections() } else { Vec::new() });
         self.remove_saved_connections();
         started
     }
 
     /// Loads the connections before attaching the program, because their clients would otherwise be rescheduled.
-    fn begin(&mut self, path: DataPath, connections: &[Connection]) -> Result<(), DataPathError> {
-        self.director.look(Vec::new(), now());
+    fn activate_path(&mut self, path: DataPath, connections: &[Connection]) -> Result<(), DataPathError> {
+        self.director.update_stats(Vec::new(), now());
         self.path = Some(path);
         self.direct()?;
         let Some(path) = &self.path else { return Ok(()) };
@@ -79,7 +80,7 @@ impl DirectorRuntime {
     pub(super) fn close(&mut self, trap_stays: bool) -> Result<(), DataPathError> {
         (self.conn_sync, self.initial_sync_since) = (ConnectionSync::default(), None);
         let owned: Vec<ServiceKey> = self.director.owned().copied().collect();
-        self.director.look(Vec::new(), now());
+        self.director.update_stats(Vec::new(), now());
         self.kernel_daemons.clear();
         self.path.take().map_or(Ok(()), |path| path.close(&owned, trap_stays))
     }
@@ -90,13 +91,15 @@ impl DirectorRuntime {
             return Err(SwitchPathError::InvalidCapacity);
         }
         path.interfaces.iter().try_for_each(|name| has_interface(name))?;
-        if path == self.settings.path && self.path.as_ref().is_none_or(|open| open.status().why.is_none()) {
+        if path == self.settings.path
+            && self.path.as_ref().is_none_or(|open| open.status().fallback_reason.is_none())
+        {
             return Ok(());
         }
         let (old, new) = (self.settings.path.clone(), PersistedSettings { path, ..self.settings.clone() });
         let Some(open) = &self.path else {
             // Test the path now, so that the administrator does not learn of a failure only when the first service is added.
-            if !matches!(new.path.way, DataPathKind::Auto | DataPathKind::Packet) {
+            if !matches!(new.path.kind, DataPathKind::Auto | DataPathKind::Packet) {
                 DataPath::open(&new.path)?.close(&[], true)?;
             }
             self.store(new)?;
@@ -108,7 +111,7 @@ impl DirectorRuntime {
             return Err(SwitchPathError::CapacityTooSmall { entries, capacity: new.path.connections });
         }
         // The old path keeps forwarding during this test.
-        if new.path.way == DataPathKind::Kernel {
+        if new.path.kind == DataPathKind::Kernel {
             DataPath::open(&new.path)?.close(&[], true)?;
         }
         // During the switch, only the rules keep the kernel from resetting connections, and only the file survives a crash.
@@ -120,9 +123,9 @@ impl DirectorRuntime {
             );
         }
         let mut connections = Vec::new();
-        let result = self.switch(&new.path, &mut connections).and_then(|()| Ok(self.store(new)?));
+        let result = self.replace_path(&new.path, &mut connections).and_then(|()| Ok(self.store(new)?));
         if result.is_err()
-            && let Err(error) = self.switch(&old, &mut connections)
+            && let Err(error) = self.replace_path(&old, &mut connections)
         {
             tracing::error!(%error, "lvs: cannot restore the previous data path");
         }
@@ -130,32 +133,32 @@ impl DirectorRuntime {
         self.round();
         result.inspect(|()| {
             tracing::info!(
-                path = %self.settings.path.way.word(),
+                path = %self.settings.path.kind.as_str(),
                 "lvs: switched the data path"
             );
         })
     }
 
     /// If `connections` is empty, it is filled from the old path.
-    fn switch(
+    fn replace_path(
         &mut self,
         to: &PathSettings,
         connections: &mut Vec<Connection>,
     ) -> Result<(), SwitchPathError> {
-        let ipvs = self.path.take_if(|path| path.kernel.is_some() && to.way != DataPathKind::Kernel);
+        let ipvs = self.path.take_if(|path| path.kernel.is_some() && to.kind != DataPathKind::Kernel);
         // The old path's connections are read once no packet can change them. ip_vs must keep running until the trap is in front
         // of it.
         let old = ipvs.as_ref().or(self.path.as_ref()).map(|path| Arc::clone(&path.plane));
-        self.close(to.way != DataPathKind::Kernel)?;
+        self.close(to.kind != DataPathKind::Kernel)?;
         if let Some(old) = old.filter(|_| connections.is_empty()) {
             *connections = data_path::connections(&old)?;
         }
-        self.begin(DataPath::open(to)?, connections)?;
+        self.activate_path(DataPath::open(to)?, connections)?;
         self.director
             .faults()
             .next()
             .map_or(Ok(()), |fault| Err(SwitchPathError::NotApplied(fault.clone())))?;
-        self.catch()?;
+        self.update_capture()?;
         let (Some(ipvs), Some(new)) = (ipvs, &self.path) else { return Ok(()) };
         let mut late = data_path::connections(&ipvs.plane)?;
         late.iter_mut().for_each(|connection| connection.is_adopted = true);

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use crate::fixture::{
-    CLIENT, DIRECTOR, ForwarderFixture, ROUTER, SERVER, VIRTUAL, behind, course, host, mended, packet, read,
-    with_extras, with_ttl,
+    CLIENT, DIRECTOR, ForwarderFixture, ROUTER, SERVER, VIRTUAL, behind, forwarding_info, host, packet, read,
+    with_extras, with_fixed_header, with_ttl,
 };
 use crate::{TUNNELS, bytes, protocols};
 
@@ -29,54 +29,54 @@ proptest! {
         is_v4: bool, has_extras: bool, protocol in protocols(), data in bytes(60), lacking in 0_usize..60,
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route][..]),
     ) {
-        let (course, host) = (course(is_v4, protocol, forward), |last| host(is_v4, last));
+        let (course, host) = (forwarding_info(is_v4, protocol, forward), |last| host(is_v4, last));
         let mut fixture = ForwarderFixture::new(course);
         let error = |from, tuple: lvs_model::Tuple| {
-            let about = if has_extras { with_extras } else { mended }(packet(&tuple, &[], &data));
+            let about = if has_extras { with_extras } else { with_fixed_header }(packet(&tuple, &[], &data));
             // Quote whole 16-bit words after the ports.
             let bytes = about.len() - read(&about).payload.len() + (read(&about).payload.len().saturating_sub(lacking).max(8) & !1);
             too_big(host(from), tuple.source.ip(), 1300, &about[..bytes])
         };
-        let sent = fixture.one(&error(ROUTER, course.tuple.reversed()), host(SERVER));
+        let sent = fixture.forward_one(&error(ROUTER, course.tuple.reversed()), host(SERVER));
         let from = if forward == ForwardMethod::FullNat { DIRECTOR } else { ROUTER };
-        prop_assert_eq!(read(&sent).rest, 0);
+        prop_assert_eq!(read(&sent).checksum_residue, 0);
         prop_assert_eq!(sent, with_ttl(error(from, behind(&course).reversed()), 63));
         if forward.translates() {
-            let sent = fixture.one(&error(ROUTER, behind(&course)), host(CLIENT));
+            let sent = fixture.forward_one(&error(ROUTER, behind(&course)), host(CLIENT));
             prop_assert_eq!(sent, with_ttl(error(VIRTUAL, course.tuple), 63));
         }
-        prop_assert_eq!(&fixture.flows.seen, &[]);
+        prop_assert_eq!(&fixture.flows.received, &[]);
     }
 
     #[test]
     fn tunnel_mtu_is_reported_to_the_client_and_cached(is_v4: bool, outer_is_v4: bool, tunnel in select(&TUNNELS[..])) {
-        let mut course = course(is_v4, Protocol::Tcp, ForwardMethod::Tunnel(tunnel));
+        let mut course = forwarding_info(is_v4, Protocol::Tcp, ForwardMethod::Tunnel(tunnel));
         let (server, own, router) = (host(outer_is_v4, SERVER), host(outer_is_v4, DIRECTOR), host(outer_is_v4, ROUTER));
         course.destination.set_ip(server);
         let (mut fixture, client) = (ForwarderFixture::new(course), host(is_v4, CLIENT));
         let (large, room) = (packet(&course.tuple, &[], &[7; 1380]), 1400 - tunnel_bytes(tunnel, server));
-        let outer = fixture.one(&large, server);
-        let icmp_error = fixture.one(&too_big(router, own, 1400, &outer[..200]), client);
+        let outer = fixture.forward_one(&large, server);
+        let icmp_error = fixture.forward_one(&too_big(router, own, 1400, &outer[..200]), client);
         let inside = &outer[tunnel_bytes(tunnel, server)..200];
         prop_assert_eq!(icmp_error, too_big(host(is_v4, VIRTUAL), client, room, inside));
-        prop_assert_eq!(fixture.one(&large, client), too_big(host(is_v4, VIRTUAL), client, room, quote(&large)));
+        prop_assert_eq!(fixture.forward_one(&large, client), too_big(host(is_v4, VIRTUAL), client, room, quote(&large)));
         fixture.now = fixture.now + Duration::from_secs(600);
-        fixture.one(&large, server);
+        fixture.forward_one(&large, server);
 
         let lost = build::icmp(router, own, if outer_is_v4 { [11, 0] } else { [3, 0] }, 0, &outer[..200]);
-        prop_assert_eq!(&read(&fixture.one(&lost, client)).payload[..2], if is_v4 { [3, 1] } else { [1, 3] });
-        fixture.flows.course.destination.set_ip(router);
+        prop_assert_eq!(&read(&fixture.forward_one(&lost, client)).payload[..2], if is_v4 { [3, 1] } else { [1, 3] });
+        fixture.flows.forwarding.destination.set_ip(router);
         prop_assert_eq!(fixture.all(&lost), [(PacketEgress::Pass, lost)]);
     }
 }
 
 #[test]
 fn icmp_error_for_tunneled_server_is_encapsulated() {
-    let course = course(true, Protocol::Tcp, ForwardMethod::Tunnel(Tunnel::Ipip));
+    let course = forwarding_info(true, Protocol::Tcp, ForwardMethod::Tunnel(Tunnel::Ipip));
     let error =
         too_big(host(true, ROUTER), host(true, VIRTUAL), 1300, &packet(&course.tuple.reversed(), &[], b""));
     assert_eq!(
-        read(&ForwarderFixture::new(course).one(&error, host(true, SERVER))).payload,
+        read(&ForwarderFixture::new(course).forward_one(&error, host(true, SERVER))).payload,
         with_ttl(error, 63)
     );
 }
@@ -84,7 +84,7 @@ fn icmp_error_for_tunneled_server_is_encapsulated() {
 #[test]
 fn corrupt_or_misdirected_icmp_errors_pass_unchanged() {
     for is_v4 in [true, false] {
-        let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
+        let course = forwarding_info(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let about = packet(&course.tuple.reversed(), &[], b"abc");
         let mut corrupted = too_big(host(is_v4, ROUTER), host(is_v4, VIRTUAL), 1300, &about);
         *corrupted.last_mut().unwrap() ^= 1;
@@ -97,20 +97,24 @@ fn corrupt_or_misdirected_icmp_errors_pass_unchanged() {
 #[test]
 fn undeliverable_packet_returns_icmp_error_to_sender() {
     for is_v4 in [true, false] {
-        let (course, host) = (course(is_v4, Protocol::Tcp, ForwardMethod::Nat), |last| host(is_v4, last));
+        let (course, host) =
+            (forwarding_info(is_v4, Protocol::Tcp, ForwardMethod::Nat), |last| host(is_v4, last));
         let mut fixture = ForwarderFixture::new(course);
         for (tuple, from) in [(course.tuple, VIRTUAL), (behind(&course).reversed(), DIRECTOR)] {
             let (large, to) = (packet(&tuple, &[], &[7; 1461]), tuple.source.ip());
-            assert_eq!(fixture.one(&large, to), too_big(host(from), to, 1500, quote(&large)));
+            assert_eq!(fixture.forward_one(&large, to), too_big(host(from), to, 1500, quote(&large)));
             let last = with_ttl(packet(&tuple, &[], b""), 1);
             assert_eq!(
-                fixture.one(&last, to),
+                fixture.forward_one(&last, to),
                 build::icmp(host(from), to, if is_v4 { [11, 0] } else { [3, 0] }, 0, &last)
             );
         }
         fixture.mtu.0 = None;
-        let lost = read(&fixture.one(&packet(&course.tuple, &[], b""), host(CLIENT)));
-        assert_eq!((lost.rest, &lost.payload[..2]), (0, if is_v4 { &[3, 1][..] } else { &[1, 3] }));
+        let lost = read(&fixture.forward_one(&packet(&course.tuple, &[], b""), host(CLIENT)));
+        assert_eq!(
+            (lost.checksum_residue, &lost.payload[..2]),
+            (0, if is_v4 { &[3, 1][..] } else { &[1, 3] })
+        );
         let counts = fixture.forwarder.counts();
         assert_eq!((counts.too_big, counts.expired, counts.unroutable, counts.errors_sent), (2, 2, 1, 5));
     }
@@ -121,9 +125,9 @@ fn no_icmp_error_for_icmp_errors_or_non_unicast_addresses() {
     for (is_v4, many) in
         [(true, "224.0.0.1"), (true, "255.255.255.255"), (true, "0.0.0.0"), (false, "ff02::1"), (false, "::")]
     {
-        let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
+        let course = forwarding_info(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let (mut fixture, mut tuple) = (ForwarderFixture::new(course), course.tuple);
-        fixture.flows.otherwise = PacketVerdict::Refuse;
+        fixture.flows.default_verdict = PacketVerdict::Reject;
         tuple.source.set_ip(many.parse().unwrap());
         let error = too_big(
             host(is_v4, ROUTER),
@@ -139,18 +143,18 @@ fn no_icmp_error_for_icmp_errors_or_non_unicast_addresses() {
 
 #[test]
 fn icmp_rejects_are_rate_limited_without_starving_mtu_errors() {
-    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let course = forwarding_info(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut fixture, client) = (ForwarderFixture::new(course), course.tuple.source);
-    fixture.flows.otherwise = PacketVerdict::Refuse;
+    fixture.flows.default_verdict = PacketVerdict::Reject;
     let refused = build::udp(client, (host(true, VIRTUAL), 81).into(), b"");
     assert_eq!(
-        fixture.one(&refused, client.ip()),
+        fixture.forward_one(&refused, client.ip()),
         build::icmp(host(true, VIRTUAL), client.ip(), [3, 3], 0, &refused)
     );
     let flood =
         |fixture: &mut ForwarderFixture| (0..500).map(|_| fixture.all(&refused).len() as u32).sum::<u32>();
     assert_eq!(flood(&mut fixture), ERROR_BURST_MAX - 1);
-    fixture.one(&packet(&course.tuple, &[], &[0; 1500]), client.ip());
+    fixture.forward_one(&packet(&course.tuple, &[], &[0; 1500]), client.ip());
     fixture.now = fixture.now + Duration::from_millis(10);
     assert_eq!(flood(&mut fixture), 10);
 }

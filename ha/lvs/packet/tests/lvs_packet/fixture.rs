@@ -21,7 +21,7 @@ pub const DIRECTOR: u8 = 3;
 pub const SERVER: u8 = 4;
 pub const ROUTER: u8 = 5;
 
-pub fn course(is_v4: bool, protocol: Protocol, forward: ForwardMethod) -> ForwardingInfo {
+pub fn forwarding_info(is_v4: bool, protocol: Protocol, forward: ForwardMethod) -> ForwardingInfo {
     let at = |last, port| SocketAddr::new(host(is_v4, last), port);
     ForwardingInfo {
         tuple: Tuple { protocol, source: at(CLIENT, 40_000), destination: at(VIRTUAL, 80) },
@@ -52,25 +52,25 @@ pub fn packet(tuple: &Tuple, options: &[u8], data: &[u8]) -> Vec<u8> {
 }
 
 pub struct SingleFlow {
-    pub course: ForwardingInfo,
-    pub is_opening: bool,
-    pub otherwise: PacketVerdict,
-    pub seen: Vec<PacketInfo>,
+    pub forwarding: ForwardingInfo,
+    pub is_in_handshake: bool,
+    pub default_verdict: PacketVerdict,
+    pub received: Vec<PacketInfo>,
 }
 
 impl Flows for SingleFlow {
     fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
-        self.seen.push(*seen);
-        self.find(&seen.tuple, now).map_or(self.otherwise, PacketVerdict::Forward)
+        self.received.push(*seen);
+        self.find(&seen.tuple, now).map_or(self.default_verdict, PacketVerdict::Forward)
     }
 
     fn find(&mut self, tuple: &Tuple, _: Mono) -> Option<FlowMatch> {
-        let is_reply = self.course.forward.translates() && *tuple == behind(&self.course).reversed();
+        let is_reply = self.forwarding.forward.translates() && *tuple == behind(&self.forwarding).reversed();
         let direction = if is_reply { Direction::Outbound } else { Direction::Inbound };
-        (is_reply || *tuple == self.course.tuple).then_some(FlowMatch {
+        (is_reply || *tuple == self.forwarding.tuple).then_some(FlowMatch {
             direction,
-            course: self.course,
-            is_opening: self.is_opening,
+            forwarding: self.forwarding,
+            is_in_handshake: self.is_in_handshake,
         })
     }
 }
@@ -89,19 +89,23 @@ pub struct ForwarderFixture {
     pub flows: SingleFlow,
     pub mtu: Mtu,
     pub now: Mono,
-    pub arrival: PacketOrigin,
+    pub origin: PacketOrigin,
 }
 
 impl ForwarderFixture {
     pub fn new(course: ForwardingInfo) -> ForwarderFixture {
-        let flows =
-            SingleFlow { course, is_opening: false, otherwise: PacketVerdict::Pass, seen: Vec::new() };
+        let flows = SingleFlow {
+            forwarding: course,
+            is_in_handshake: false,
+            default_verdict: PacketVerdict::Pass,
+            received: Vec::new(),
+        };
         ForwarderFixture {
             forwarder: Forwarder::new(1),
             flows,
             mtu: Mtu(Some(1500)),
             now: Mono::ZERO,
-            arrival: PacketOrigin::default(),
+            origin: PacketOrigin::default(),
         }
     }
 
@@ -110,81 +114,84 @@ impl ForwarderFixture {
         let mut cx = ForwarderContext {
             now: self.now,
             flows: &mut self.flows,
-            ways: &mut self.mtu,
+            routes: &mut self.mtu,
             output: &mut output,
         };
-        self.forwarder.forward(&mut cx, packet, self.arrival);
+        self.forwarder.forward(&mut cx, packet, self.origin);
         output.iter().map(|(exit, packet)| (exit, packet.to_vec())).collect()
     }
 
     /// Forwards a packet and returns the single resulting packet, which must go to `to`.
-    pub fn one(&mut self, packet: &[u8], to: IpAddr) -> Vec<u8> {
+    pub fn forward_one(&mut self, packet: &[u8], to: IpAddr) -> Vec<u8> {
         let mut all = self.all(packet);
         assert_eq!(all.iter().map(|(exit, _)| *exit).collect::<Vec<_>>(), [PacketEgress::To(to)]);
         all.remove(0).1
     }
 }
 
-pub fn word(bytes: &[u8], at: usize) -> usize {
+pub fn read_u16(bytes: &[u8], at: usize) -> usize {
     usize::from(bytes[at]) * 256 + usize::from(bytes[at + 1])
 }
 
 /// Returns the ones' complement sum, which is 0 if the checksum is correct.
-pub fn rest(bytes: &[u8]) -> usize {
+pub fn checksum_residue(bytes: &[u8]) -> usize {
     bytes.iter().enumerate().map(|(at, byte)| usize::from(*byte) * [256, 1][at % 2]).sum::<usize>() % 0xffff
 }
 
 /// A parsed packet whose length and header checksum have been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ParsedPacket {
-    pub ends: (IpAddr, IpAddr),
+    pub endpoints: (IpAddr, IpAddr),
     pub ttl: u8,
     pub protocol: u8,
     pub payload: Vec<u8>,
-    /// [`rest`] of the payload, including the pseudo-header if the protocol has one.
-    pub rest: usize,
+    /// [`checksum_residue`] of the payload, including the pseudo-header if the protocol has one.
+    pub checksum_residue: usize,
 }
 
 pub fn read(packet: &[u8]) -> ParsedPacket {
     let (addresses, ttl, mut protocol, mut at) = if packet[0] >> 4 == 4 {
         let at = usize::from(packet[0] & 15) * 4;
-        assert_eq!((word(packet, 2), rest(&packet[..at])), (packet.len(), 0));
+        assert_eq!((read_u16(packet, 2), checksum_residue(&packet[..at])), (packet.len(), 0));
         (&packet[12..20], packet[8], packet[9], at)
     } else {
-        assert_eq!(word(packet, 4) + 40, packet.len());
+        assert_eq!(read_u16(packet, 4) + 40, packet.len());
         (&packet[8..40], packet[7], packet[6], 40)
     };
     while [0, 43, 60].contains(&protocol) {
         (protocol, at) = (packet[at], at + 8 + 8 * usize::from(packet[at + 1]));
     }
     let payload = packet[at..].to_vec();
-    let pseudo =
-        if [1, 47].contains(&protocol) { 0 } else { rest(addresses) + usize::from(protocol) + payload.len() };
+    let pseudo = if [1, 47].contains(&protocol) {
+        0
+    } else {
+        checksum_residue(addresses) + usize::from(protocol) + payload.len()
+    };
     let ip = |bytes: &[u8]| {
         <[u8; 4]>::try_from(bytes).map_or_else(|_| <[u8; 16]>::try_from(bytes).unwrap().into(), IpAddr::from)
     };
     let (source, destination) = addresses.split_at(addresses.len() / 2);
     ParsedPacket {
-        ends: (ip(source), ip(destination)),
+        endpoints: (ip(source), ip(destination)),
         ttl,
         protocol,
-        rest: (pseudo + rest(&payload)) % 0xffff,
+        checksum_residue: (pseudo + checksum_residue(&payload)) % 0xffff,
         payload,
     }
 }
 
 /// Fixes the length field and header checksum after a change to the header or the length.
-pub fn mended(mut packet: Vec<u8>) -> Vec<u8> {
+pub fn with_fixed_header(mut packet: Vec<u8>) -> Vec<u8> {
     let (at, bytes) = if packet[0] >> 4 == 4 { (2, packet.len()) } else { (4, packet.len() - 40) };
     packet[at..at + 2].copy_from_slice(&(bytes as u16).to_be_bytes());
-    build::seal(&mut packet);
+    build::set_header_checksum(&mut packet);
     packet
 }
 
 pub fn with_ttl(mut packet: Vec<u8>, ttl: u8) -> Vec<u8> {
     let at = if packet[0] >> 4 == 4 { 8 } else { 7 };
     packet[at] = ttl;
-    mended(packet)
+    with_fixed_header(packet)
 }
 
 /// Adds a timestamp option and an option that is copied into fragments (IPv4), or hop-by-hop, routing and destination headers
@@ -200,7 +207,7 @@ pub fn with_extras(mut packet: Vec<u8>) -> Vec<u8> {
             [[43, 0, 1, 4, 0, 0, 0, 0], [60, 0, 4, 0, 0, 0, 0, 0], [last, 0, 1, 4, 0, 0, 0, 0]].concat(),
         );
     }
-    mended(packet)
+    with_fixed_header(packet)
 }
 
 /// Builds the fragment with payload bytes `from..to`. The packet must have no options or extension headers.
@@ -213,7 +220,7 @@ pub fn fragment(packet: &[u8], id: u16, from: usize, to: usize) -> Vec<u8> {
         let next = std::mem::replace(&mut head[6], 44);
         head.extend([u16::from(next) << 8, from as u16 | more, 0, id].map(u16::to_be_bytes).concat());
     }
-    mended([&head, &payload[from..to.min(payload.len())]].concat())
+    with_fixed_header([&head, &payload[from..to.min(payload.len())]].concat())
 }
 
 /// Reassembles the payload of fragments, which must be in order and belong to one datagram.
@@ -222,8 +229,13 @@ pub fn joined(fragments: &[Vec<u8>]) -> Vec<u8> {
     for (n, fragment) in fragments.iter().enumerate() {
         let payload = read(fragment).payload;
         let (offset, more, id, data) = match fragment[0] >> 4 {
-            4 => (word(fragment, 6) % 0x2000 * 8, fragment[6] & 0x20 != 0, word(fragment, 4), &payload[..]),
-            _ => (word(&payload, 2) & !7, payload[3] & 1 != 0, word(&payload, 6), &payload[8..]),
+            4 => (
+                read_u16(fragment, 6) % 0x2000 * 8,
+                fragment[6] & 0x20 != 0,
+                read_u16(fragment, 4),
+                &payload[..],
+            ),
+            _ => (read_u16(&payload, 2) & !7, payload[3] & 1 != 0, read_u16(&payload, 6), &payload[8..]),
         };
         assert_eq!((offset, more), (whole.len(), n + 1 < fragments.len()));
         whole.extend(data);

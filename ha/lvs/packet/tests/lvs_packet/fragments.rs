@@ -5,8 +5,8 @@ use plinth_lvs_packet::{FRAGMENT_BYTES_MAX, PacketEgress, REASSEMBLY_TIMEOUT};
 use proptest::prelude::*;
 
 use crate::fixture::{
-    CLIENT, ForwarderFixture, SERVER, behind, course, fragment, host, joined, mended, packet, read,
-    with_extras, with_ttl, word,
+    CLIENT, ForwarderFixture, SERVER, behind, forwarding_info, fragment, host, joined, packet, read,
+    read_u16, with_extras, with_fixed_header, with_ttl,
 };
 use crate::protocols;
 
@@ -20,27 +20,27 @@ proptest! {
         is_v4: bool, is_ours: bool, protocol in protocols(), eighths in 1_usize..150, twice in 0_usize..7,
         order in Just(Vec::from_iter(0..8_usize)).prop_shuffle(),
     ) {
-        let (course, piece) = (course(is_v4, protocol, ForwardMethod::Nat), eighths * 8);
+        let (course, piece) = (forwarding_info(is_v4, protocol, ForwardMethod::Nat), eighths * 8);
         let (received, left) = if is_ours { (course.tuple, behind(&course)) } else { (course.tuple.reversed(), course.tuple.reversed()) };
         let data = Vec::from_iter((0..8 * piece - if protocol == Protocol::Tcp { 23 } else { 11 }).map(|n| (n % 251) as u8));
         let (mut fixture, whole) = (ForwarderFixture::new(course), packet(&received, &[], &data));
         let mut sent = Vec::new();
         for n in order[..7].iter().chain([&order[twice], &order[7]]) {
             prop_assert_eq!(&sent, &[]);
-            fixture.arrival.mark = *n as u32 + 1;
+            fixture.origin.mark = *n as u32 + 1;
             sent = fixture.all(&fragment(&whole, 77, n * piece, (n + 1) * piece));
         }
         let exit = if is_ours { PacketEgress::To(host(is_v4, SERVER)) } else { PacketEgress::Pass };
         prop_assert!(sent.iter().all(|(own, packet)| *own == exit && packet.len() <= fragment(&whole, 77, 0, piece).len()));
         prop_assert_eq!(joined(&packets(sent)), read(&packet(&left, &[], &data)).payload);
-        prop_assert_eq!((fixture.flows.seen.len(), fixture.flows.seen[0].mark, fixture.forwarder.fragment_bytes()), (1, 1, 0));
+        prop_assert_eq!((fixture.flows.received.len(), fixture.flows.received[0].mark, fixture.forwarder.fragment_bytes()), (1, 1, 0));
     }
 }
 
 #[test]
 fn conflicting_fragments_discard_their_datagram() {
     for is_v4 in [true, false] {
-        let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
+        let course = forwarding_info(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let [whole, longer] = [56, 100].map(|bytes| packet(&course.tuple, &[], &vec![7; bytes]));
         for (bad, from, to) in [
             (&whole, 8, 24),
@@ -61,7 +61,7 @@ fn conflicting_fragments_discard_their_datagram() {
 
 #[test]
 fn reassembled_datagram_over_64_kib_is_dropped() {
-    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let course = forwarding_info(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut fixture, mut whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b""));
     whole.resize(66_000, 0);
     assert_eq!(
@@ -75,7 +75,7 @@ fn reassembled_datagram_over_64_kib_is_dropped() {
 
 #[test]
 fn reassembly_is_bounded_in_memory_and_time() {
-    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let course = forwarding_info(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut fixture, whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1500]));
     for id in 1..=5000 {
         fixture.all(&fragment(&whole, id, 0, 1400));
@@ -86,16 +86,16 @@ fn reassembly_is_bounded_in_memory_and_time() {
         [0, 2],
         "the oldest datagram was evicted"
     );
-    fixture.forwarder.tend(fixture.now + REASSEMBLY_TIMEOUT);
+    fixture.forwarder.expire(fixture.now + REASSEMBLY_TIMEOUT);
     assert_eq!(fixture.forwarder.fragment_bytes(), 0);
 }
 
 #[test]
 fn ipv4_fragmentation_repeats_only_options_with_the_copy_flag() {
-    let course = course(true, Protocol::Udp, ForwardMethod::Route);
+    let course = forwarding_info(true, Protocol::Udp, ForwardMethod::Route);
     let mut whole = with_extras(packet(&course.tuple, &[], &[7; 3000]));
     whole[6] = 0;
-    let whole = mended(whole);
+    let whole = with_fixed_header(whole);
     let sent = packets(ForwarderFixture::new(course).all(&whole));
     assert_eq!(sent.iter().map(Vec::len).collect::<Vec<_>>(), [1500, 1500, 92]);
     assert_eq!((&sent[0][20..28], &sent[1][20..28]), (&whole[20..28], &[1, 1, 1, 1, 148, 4, 0, 0][..]));
@@ -104,11 +104,11 @@ fn ipv4_fragmentation_repeats_only_options_with_the_copy_flag() {
 
 #[test]
 fn only_locally_generated_ipv6_is_fragmented() {
-    let course = course(false, Protocol::Udp, ForwardMethod::Route);
+    let course = forwarding_info(false, Protocol::Udp, ForwardMethod::Route);
     let (mut fixture, whole) =
         (ForwarderFixture::new(course), with_extras(packet(&course.tuple, &[], &[7; 3000])));
-    assert_eq!(word(&fixture.one(&whole, host(false, CLIENT)), 46), 1500);
-    fixture.arrival.is_own = true;
+    assert_eq!(read_u16(&fixture.forward_one(&whole, host(false, CLIENT)), 46), 1500);
+    fixture.origin.is_local = true;
     let sent = packets(fixture.all(&whole));
     assert!(sent.iter().all(|fragment| fragment.len() <= 1500 && fragment[48] == 44 && fragment[56] == 60));
     assert_eq!(joined(&sent), whole[56..]);
@@ -116,9 +116,12 @@ fn only_locally_generated_ipv6_is_fragmented() {
 
 #[test]
 fn outer_packet_is_fragmented_if_tunnel_mtu_is_below_ipv6_minimum() {
-    let course = course(false, Protocol::Udp, ForwardMethod::Tunnel(Tunnel::Ipip));
+    let course = forwarding_info(false, Protocol::Udp, ForwardMethod::Tunnel(Tunnel::Ipip));
     let (mut fixture, min) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1232]));
     fixture.mtu.0 = Some(1280);
     assert_eq!(joined(&packets(fixture.all(&min))), with_ttl(min, 63));
-    assert_eq!(word(&fixture.one(&packet(&course.tuple, &[], &[7; 1233]), host(false, CLIENT)), 46), 1280);
+    assert_eq!(
+        read_u16(&fixture.forward_one(&packet(&course.tuple, &[], &[7; 1233]), host(false, CLIENT)), 46),
+        1280
+    );
 }

@@ -7,8 +7,8 @@ mod fixture;
 mod fragments;
 
 use fixture::{
-    CLIENT, DIRECTOR, ForwarderFixture, SERVER, behind, course, host, mended, packet, read, with_extras,
-    with_ttl, word,
+    CLIENT, DIRECTOR, ForwarderFixture, SERVER, behind, forwarding_info, host, packet, read, read_u16,
+    with_extras, with_fixed_header, with_ttl,
 };
 use lvs_model::{ForwardMethod, PacketVerdict, Protocol, Tunnel, TunnelChecksum, Tuple};
 use plinth_lvs_packet::{Headers, PacketEgress, build};
@@ -54,15 +54,15 @@ proptest! {
         is_v4: bool, has_extras: bool, protocol in protocols(), port in 1_u16.., data in bytes(300),
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route][..]),
     ) {
-        let mut course = course(is_v4, protocol, forward);
+        let mut course = forwarding_info(is_v4, protocol, forward);
         course.tuple.source.set_port(port);
         let mut fixture = ForwarderFixture::new(course);
-        let make = |tuple: Tuple| if has_extras { with_extras } else { mended }(packet(&tuple, &[], &data));
-        let sent = fixture.one(&make(course.tuple), host(is_v4, SERVER));
-        prop_assert_eq!(read(&sent).rest, 0);
+        let make = |tuple: Tuple| if has_extras { with_extras } else { with_fixed_header }(packet(&tuple, &[], &data));
+        let sent = fixture.forward_one(&make(course.tuple), host(is_v4, SERVER));
+        prop_assert_eq!(read(&sent).checksum_residue, 0);
         prop_assert_eq!(sent, with_ttl(make(behind(&course)), 63));
         if forward.translates() {
-            let sent = fixture.one(&make(behind(&course).reversed()), host(is_v4, CLIENT));
+            let sent = fixture.forward_one(&make(behind(&course).reversed()), host(is_v4, CLIENT));
             prop_assert_eq!(sent, with_ttl(make(course.tuple.reversed()), 63));
         }
     }
@@ -72,12 +72,12 @@ proptest! {
         is_v4: bool, is_opening: bool, protocol in protocols(), options in bytes(40), data in bytes(99), harm in 1_u8..,
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat][..]),
     ) {
-        let course = course(is_v4, protocol, forward);
+        let course = forwarding_info(is_v4, protocol, forward);
         let mut fixture = ForwarderFixture::new(course);
-        fixture.flows.is_opening = is_opening;
+        fixture.flows.is_in_handshake = is_opening;
         let mut corrupted = packet(&course.tuple, &options, &[&data[..], b"x"].concat());
         *corrupted.last_mut().unwrap() ^= harm;
-        let (received, left) = (read(&corrupted).rest, read(&fixture.one(&corrupted, host(is_v4, SERVER))).rest);
+        let (received, left) = (read(&corrupted).checksum_residue, read(&fixture.forward_one(&corrupted, host(is_v4, SERVER))).checksum_residue);
         prop_assert!(received != 0 && left == received);
     }
 
@@ -86,15 +86,15 @@ proptest! {
         is_v4: bool, is_opening: bool, data in bytes(40), room in 0_usize..40,
         options in vec(select(&[0_u8, 1, 1, 1, 2, 3, 4, 8, 20, 254, 254][..]), 0..=40),
     ) {
-        let course = course(is_v4, Protocol::Tcp, ForwardMethod::FullNat);
+        let course = forwarding_info(is_v4, Protocol::Tcp, ForwardMethod::FullNat);
         let (mut fixture, received) = (ForwarderFixture::new(course), packet(&course.tuple, &options, &data));
-        (fixture.flows.is_opening, fixture.mtu.0) = (is_opening, Some(received.len() + room));
-        let left = read(&fixture.one(&received, host(is_v4, SERVER)));
+        (fixture.flows.is_in_handshake, fixture.mtu.0) = (is_opening, Some(received.len() + room));
+        let left = read(&fixture.forward_one(&received, host(is_v4, SERVER)));
         let ours: &[u8] = if is_v4 { &[254, 8, 156, 64, 10, 0, 0, 1] } else { &[254, 20, 156, 64, 0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1] };
         let fits = options.len().next_multiple_of(4) + ours.len() <= 40 && ours.len() <= room;
         let mut expected = Vec::from_iter((is_opening && fits).then(|| ours.to_vec()));
         expected.extend(options_of(&read(&received).payload).into_iter().filter(|option| option[0] != 254));
-        prop_assert_eq!((left.rest, options_of(&left.payload)), (0, expected));
+        prop_assert_eq!((left.checksum_residue, options_of(&left.payload)), (0, expected));
         prop_assert_eq!(&left.payload[usize::from(left.payload[12] >> 4) * 4..], data);
     }
 
@@ -102,23 +102,23 @@ proptest! {
     fn tunnel_encapsulation_writes_correct_headers(
         is_v4: bool, outer_is_v4: bool, protocol in protocols(), data in bytes(300), tunnel in select(&TUNNELS[..]),
     ) {
-        let mut course = course(is_v4, protocol, ForwardMethod::Tunnel(tunnel));
+        let mut course = forwarding_info(is_v4, protocol, ForwardMethod::Tunnel(tunnel));
         course.destination.set_ip(host(outer_is_v4, SERVER));
         let inner = packet(&course.tuple, &[], &data);
-        let sent = ForwarderFixture::new(course).one(&inner, course.destination.ip());
+        let sent = ForwarderFixture::new(course).forward_one(&inner, course.destination.ip());
         let (outer, (kind, ether)) = (read(&sent), if is_v4 { (4, 0x0800) } else { (41, 0x86dd) });
-        prop_assert_eq!((outer.ends, outer.ttl), ((host(outer_is_v4, DIRECTOR), host(outer_is_v4, SERVER)), 63));
+        prop_assert_eq!((outer.endpoints, outer.ttl), ((host(outer_is_v4, DIRECTOR), host(outer_is_v4, SERVER)), 63));
         prop_assert!(!outer_is_v4 || (sent[6] == 0x40) == is_v4, "DF is the inner packet's");
         let (between, inside) = outer.payload.split_at(outer.payload.len() - inner.len());
         prop_assert_eq!(inside, with_ttl(inner, 63));
-        let expected: Vec<_> = (0..between.len() / 2).map(|n| word(between, 2 * n)).collect();
+        let expected: Vec<_> = (0..between.len() / 2).map(|n| read_u16(between, 2 * n)).collect();
         match tunnel {
             Tunnel::Ipip => prop_assert_eq!((outer.protocol, expected), (kind, vec![])),
             Tunnel::Gre { checksum: false } => prop_assert_eq!((outer.protocol, expected), (47, vec![0, ether])),
-            Tunnel::Gre { checksum: true } => prop_assert_eq!((outer.protocol, outer.rest, &expected[..]), (47, 0, &[0x8000, ether, expected[2], 0][..])),
+            Tunnel::Gre { checksum: true } => prop_assert_eq!((outer.protocol, outer.checksum_residue, &expected[..]), (47, 0, &[0x8000, ether, expected[2], 0][..])),
             Tunnel::Gue { checksum, .. } => {
                 prop_assert_eq!((outer.protocol, &expected[1..]), (17, &[6080, outer.payload.len(), expected[3], kind.into(), 0][..]));
-                prop_assert_eq!(0, if checksum == TunnelChecksum::None { expected[3] } else { outer.rest });
+                prop_assert_eq!(0, if checksum == TunnelChecksum::None { expected[3] } else { outer.checksum_residue });
             }
         }
     }
@@ -128,7 +128,7 @@ proptest! {
         is_v4: bool, protocol in protocols(), choices: [u8; 2], shape in 0..5, data in bytes(1400),
         harms in vec((0_usize..130, any::<u8>()), 0..4), cut in 0_usize..2000,
     ) {
-        let tuple = course(is_v4, protocol, ForwardMethod::Nat).tuple;
+        let tuple = forwarding_info(is_v4, protocol, ForwardMethod::Nat).tuple;
         let (plain, kind) = (packet(&tuple, &[254, 4, 0, 0], &data), if is_v4 { [3, 4] } else { [2, 0] });
         let mut packets = match shape {
             0 => vec![plain],
@@ -148,22 +148,25 @@ proptest! {
 
 #[test]
 fn translation_preserves_presence_or_absence_of_udp_checksum() {
-    let course = course(true, Protocol::Udp, ForwardMethod::Nat);
+    let course = forwarding_info(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut fixture, mut bare) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
     bare[26..28].fill(0);
-    assert_eq!(word(&fixture.one(&bare, host(true, SERVER)), 26), 0);
+    assert_eq!(read_u16(&fixture.forward_one(&bare, host(true, SERVER)), 26), 0);
     // This payload makes the checksum of the translated packet 0.
     let data = packet(&behind(&course), &[], &[0, 0])[26..28].to_vec();
-    assert_eq!(word(&fixture.one(&packet(&course.tuple, &[], &data), host(true, SERVER)), 26), 0xffff);
+    assert_eq!(
+        read_u16(&fixture.forward_one(&packet(&course.tuple, &[], &data), host(true, SERVER)), 26),
+        0xffff
+    );
 }
 
 #[test]
 fn unrelated_packets_pass_unchanged_and_malformed_ones_are_dropped() {
     for is_v4 in [true, false] {
-        let course = course(is_v4, Protocol::Tcp, ForwardMethod::Nat);
+        let course = forwarding_info(is_v4, Protocol::Tcp, ForwardMethod::Nat);
         let (mut fixture, ours) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
         let other = with_ttl(packet(&course.tuple.reversed(), &[], b"abc"), 1);
-        let short = mended(ours[..ours.len() - 10].to_vec());
+        let short = with_fixed_header(ours[..ours.len() - 10].to_vec());
         let echo = build::icmp(
             host(is_v4, CLIENT),
             host(is_v4, DIRECTOR),
@@ -174,16 +177,16 @@ fn unrelated_packets_pass_unchanged_and_malformed_ones_are_dropped() {
         for packet in [&other, &short, &echo] {
             assert_eq!(fixture.all(&[packet, &[0; 6][..]].concat()), [(PacketEgress::Pass, packet.clone())]);
         }
-        fixture.flows.otherwise = PacketVerdict::Drop;
+        fixture.flows.default_verdict = PacketVerdict::Drop;
         assert_eq!((fixture.all(&other), fixture.all(&ours[..ours.len() - 1])), (vec![], vec![]));
         let counts = fixture.forwarder.counts();
         assert_eq!((counts.passed, counts.dropped, counts.malformed, counts.forwarded), (3, 1, 1, 0));
     }
-    let mut wrong = packet(&course(true, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b"");
+    let mut wrong = packet(&forwarding_info(true, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b"");
     wrong[8] -= 1;
     assert_eq!(Headers::parse(&wrong), None);
     let mut in_transit =
-        with_extras(packet(&course(false, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b""));
+        with_extras(packet(&forwarding_info(false, Protocol::Tcp, ForwardMethod::Nat).tuple, &[], b""));
     in_transit[51] = 1;
     assert_eq!(Headers::parse(&in_transit), None, "a routing header with a segment left");
 }

@@ -14,14 +14,14 @@ const JOIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const IPVS_PEER_EXPIRY: Duration = Duration::from_secs(900);
 
 impl SyncStateMachine {
-    /// See [`SyncView::is_whole`].
-    pub fn is_whole(&self) -> bool {
-        self.joining_since.is_none() && !self.peers.values().any(|peer| peer.is_ahead)
+    /// See [`SyncView::is_synced`].
+    pub fn is_synced(&self) -> bool {
+        self.joining_since.is_none() && !self.peers.values().any(|peer| peer.has_unreceived_changes)
     }
 
     /// The peers, excluding those that have left and earlier runs of current peers.
-    fn present(&self) -> impl Iterator<Item = &Peer> {
-        let rank = |peer: &Peer| (peer.session.is_proven, peer.last_received_at);
+    fn active_peers(&self) -> impl Iterator<Item = &Peer> {
+        let rank = |peer: &Peer| (peer.session.is_verified, peer.last_received_at);
         let is_superseded = move |peer: &Peer| {
             let mut others = self.peers.values().filter(|other| other.address == peer.address);
             others.any(|other| rank(other) > rank(peer))
@@ -31,18 +31,19 @@ impl SyncStateMachine {
 
     pub(super) fn join(&mut self, now: Mono) {
         for peer in self.peers.values_mut() {
-            peer.is_ahead &= peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT;
+            peer.has_unreceived_changes &=
+                peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT;
         }
         let Some(since) = self.joining_since else { return };
-        let incomplete = || self.present().filter(|peer| !peer.session.is_complete);
+        let incomplete = || self.active_peers().filter(|peer| !peer.session.is_complete);
         let is_progressing = |peer: &Peer| {
             peer.session.inbound.deadline() != Mono::NEVER
                 || peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT
         };
-        let is_discovery_done = match &self.settings.reach {
+        let is_discovery_done = match &self.settings.transport {
             _ if now.since(self.started_at) >= DISCOVERY_TIME => true,
-            SyncTransport::Peers { others, .. } => {
-                others.iter().all(|to| self.present().any(|peer| peer.address == *to))
+            SyncTransport::Peers { peers: others, .. } => {
+                others.iter().all(|to| self.active_peers().any(|peer| peer.address == *to))
             }
             SyncTransport::Group { .. } => false,
         };
@@ -64,20 +65,20 @@ impl SyncStateMachine {
             }
             None => (false, "no other director responded; continuing with the current table".to_owned()),
         };
-        self.report.say(is_warning, text);
+        self.report.push_notice(is_warning, text);
         self.joining_since = None;
     }
 
     /// Lists the current problems. The text of a problem stays the same for as long as it lasts.
     pub(super) fn problems(&self, now: Mono) -> Vec<String> {
         let mut problems: Vec<String> = self.report.incidents(now).collect();
-        for peer in self.present() {
+        for peer in self.active_peers() {
             let ip = peer.address.ip();
             if !peer.is_alive(now) {
                 problems.push(format!(
                     "the director at {ip} is not responding: it is down, or its datagrams do not reach this host"
                 ));
-            } else if !peer.hears_us(now) && now.since(peer.peer_handshake_at) >= JOIN_STALL_TIMEOUT {
+            } else if !peer.receives_from_us(now) && now.since(peer.peer_handshake_at) >= JOIN_STALL_TIMEOUT {
                 problems.push(format!(
                     "the director at {ip} does not receive this director's datagrams, so no connections are synced between them"
                 ));
@@ -88,10 +89,12 @@ impl SyncStateMachine {
             problems.push(format!(
                 "the director at {ip} runs stock ip_vs: its connections are adopted, but none are synced to it"
             ));
-        } else if self.present().next().is_none() && now.since(self.peer_last_seen_at) >= JOIN_STALL_TIMEOUT {
-            let endpoint = match &self.settings.reach {
+        } else if self.active_peers().next().is_none()
+            && now.since(self.peer_last_seen_at) >= JOIN_STALL_TIMEOUT
+        {
+            let endpoint = match &self.settings.transport {
                 SyncTransport::Group { interface, address, .. } => format!("{address} on {interface}"),
-                SyncTransport::Peers { own, .. } => own.to_string(),
+                SyncTransport::Peers { local: own, .. } => own.to_string(),
             };
             let id = self.settings.id;
             problems.push(format!("no other director found (UDP {endpoint}, sync id {id}): a failover would break all connections"));
@@ -105,12 +108,12 @@ impl SyncStateMachine {
             address: peer.address,
             entries: peer.entries,
             age_ms: now.since(peer.last_received_at).as_millis() as u64,
-            hears_us: peer.hears_us(now),
+            receives_from_us: peer.receives_from_us(now),
         };
-        let mut peers: Vec<SyncPeerView> = self.present().map(peer).collect();
+        let mut peers: Vec<SyncPeerView> = self.active_peers().map(peer).collect();
         peers.sort_by_key(|peer| peer.address);
         SyncView {
-            is_whole: self.is_whole(),
+            is_synced: self.is_synced(),
             is_keyed: self.wire.is_keyed(),
             peers,
             sent: self.report.sent,

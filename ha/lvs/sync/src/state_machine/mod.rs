@@ -52,7 +52,7 @@ pub struct SyncStateMachine {
     settings: SyncSettings,
     wire: SyncCodec,
     random: SeededRandom,
-    own: u64,
+    local_id: u64,
     counter: u64,
     entries: u64,
     phase: RunPhase,
@@ -87,7 +87,7 @@ impl SyncStateMachine {
         SyncStateMachine {
             settings: settings.clone(),
             wire: SyncCodec::new(settings.id, key),
-            own: random.next_u64().max(1),
+            local_id: random.next_u64().max(1),
             random,
             counter: 0,
             entries: 0,
@@ -138,7 +138,7 @@ impl SyncStateMachine {
         if self.has_left() {
             return Mono::NEVER;
         }
-        let walks = self.extend_walk_cursor.is_some() || self.peers.values().any(Peer::wants_walk);
+        let walks = self.extend_walk_cursor.is_some() || self.peers.values().any(Peer::can_continue_walk);
         let work = (self.peers.values().map(|peer| peer.session.inbound.deadline()))
             .chain([self.next_change_poll_at, if walks { self.next_walk_step_at } else { Mono::NEVER }])
             .fold(Mono::NEVER, Mono::min);
@@ -152,9 +152,9 @@ impl SyncStateMachine {
 
     /// Processes a received datagram.
     pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
-        let from = match &self.settings.reach {
+        let from = match &self.settings.transport {
             SyncTransport::Group { .. } => SocketAddr::new(from.ip(), from.port()),
-            SyncTransport::Peers { others, .. } => {
+            SyncTransport::Peers { peers: others, .. } => {
                 let mut candidates = others.iter().filter(|other| other.ip() == from.ip());
                 let Some(other) =
                     candidates.clone().find(|other| other.port() == from.port()).or(candidates.next())
@@ -169,21 +169,21 @@ impl SyncStateMachine {
                 *other
             }
         };
-        match self.wire.open(bytes, self.own) {
+        match self.wire.open(bytes, self.local_id) {
             Ok(Some((ends, DatagramBody::Status(status)))) => self.status(from, ends, &status, now),
             Ok(Some((ends, DatagramBody::Data(data)))) => self.data(ends, data, now),
             Ok(None) => {}
-            Err(DatagramError::Foreign) => self.foreign(from, bytes, now),
-            Err(error) => self.report.refuse(from, error, now),
+            Err(DatagramError::UnknownProtocol) => self.handle_ipvs_datagram(from, bytes, now),
+            Err(error) => self.report.record_rejected(from, error, now),
         }
     }
 
-    fn foreign(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
+    fn handle_ipvs_datagram(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
         match ipvs_protocol::parse(bytes) {
-            None => self.report.refuse(from, DatagramError::Foreign, now),
+            None => self.report.record_rejected(from, DatagramError::UnknownProtocol, now),
             // In ip_vs, sync ID 0 accepts all IDs.
             Some((id, _)) if ![0, id].contains(&self.settings.id) => {}
-            Some(_) if self.wire.is_keyed() => self.report.refuse(from, DatagramError::Unkeyed, now),
+            Some(_) if self.wire.is_keyed() => self.report.record_rejected(from, DatagramError::Unkeyed, now),
             Some((_, entries)) => {
                 self.ipvs_queue.extend(entries.into_iter().take(IPVS_QUEUE_MAX - self.ipvs_queue.len()));
                 let is_other = self
@@ -206,16 +206,16 @@ impl SyncStateMachine {
         if status.counter <= peer.counter || peer.has_left {
             return;
         }
-        if peer.session.is_proven && !peer.is_alive(now) {
-            self.report.say(false, format!("the director at {} is reachable again", from.ip()));
+        if peer.session.is_verified && !peer.is_alive(now) {
+            self.report.push_notice(false, format!("the director at {} is reachable again", from.ip()));
             peer.session.outbound.expedite();
-            (peer.is_ahead, peer.stream_progress_at) = (true, now);
+            (peer.has_unreceived_changes, peer.stream_progress_at) = (true, now);
         }
         (peer.address, peer.counter, peer.last_received_at, self.peer_last_seen_at) =
             (from, status.counter, now, now);
-        (peer.entries, peer.is_whole, peer.has_left) = (status.entries, status.is_whole, status.leaves);
-        if status.leaves && peer.session.is_proven {
-            self.report.say(false, format!("the director at {} has left", from.ip()));
+        (peer.entries, peer.is_synced, peer.has_left) = (status.entries, status.is_synced, status.is_leaving);
+        if status.is_leaving && peer.session.is_verified {
+            self.report.push_notice(false, format!("the director at {} has left", from.ip()));
         }
         if ends.receiver == 0 || ends.token == 0 {
             return;
@@ -225,12 +225,12 @@ impl SyncStateMachine {
                 (PeerSession { echo: ends.token, ..PeerSession::default() }, true);
         }
         if ends.echo == peer.token {
-            peer.session.outbound.acknowledged(status.next, status.held, now);
+            peer.session.outbound.acknowledged(status.next, status.received_bitmap, now);
             if status.is_receiving_from_peer {
                 peer.reachability_confirmed_at = Some(now);
-                peer.is_ahead &= status.lags;
+                peer.has_unreceived_changes &= status.lags;
             }
-            self.proven(ends.sender, now);
+            self.handle_peer_verified(ends.sender, now);
         }
     }
 
@@ -242,32 +242,33 @@ impl SyncStateMachine {
             return;
         };
         peer.is_status_due = true;
-        if peer.session.inbound.put(data, now) {
+        if peer.session.inbound.insert(data, now) {
             peer.stream_progress_at = now;
-            self.proven(ends.sender, now);
+            self.handle_peer_verified(ends.sender, now);
         }
     }
 
     /// Called when a peer has echoed our token.
-    fn proven(&mut self, sender: u64, now: Mono) {
-        let Some(peer) = self.peers.get_mut(&sender).filter(|peer| !peer.session.is_proven) else { return };
+    fn handle_peer_verified(&mut self, sender: u64, now: Mono) {
+        let Some(peer) = self.peers.get_mut(&sender).filter(|peer| !peer.session.is_verified) else { return };
         peer.session.walk = Some(TableWalk { from: 0, is_first: true, is_stale: false });
-        (peer.session.is_proven, peer.is_status_due, peer.peer_handshake_at, peer.stream_progress_at) =
+        (peer.session.is_verified, peer.is_status_due, peer.peer_handshake_at, peer.stream_progress_at) =
             (true, true, now, now);
         self.next_change_poll_at = now;
-        self.report.say(
+        self.report.push_notice(
             false,
             format!("connected to the director at {}, which has {} entries", peer.address.ip(), peer.entries),
         );
         // This director may have found no peer only because its network was not up yet, so resume waiting for the table.
-        if !self.has_joined && peer.is_whole && peer.entries > 0 {
+        if !self.has_joined && peer.is_synced && peer.entries > 0 {
             self.joining_since.get_or_insert(now);
         }
     }
 
     fn reserve_peer_slot(&mut self, now: Mono) -> bool {
         if self.peers.len() >= PEERS_MAX {
-            let spare = self.peers.iter().filter(|(_, peer)| !peer.session.is_proven || !peer.is_alive(now));
+            let spare =
+                self.peers.iter().filter(|(_, peer)| !peer.session.is_verified || !peer.is_alive(now));
             if let Some((&id, _)) =
                 spare.filter(|(_, peer)| !peer.has_forwarded).min_by_key(|(_, peer)| peer.last_received_at)
             {
@@ -277,20 +278,21 @@ impl SyncStateMachine {
         self.peers.len() < PEERS_MAX
     }
 
-    fn own_status(&mut self) -> Status {
+    fn local_status(&mut self) -> Status {
         self.counter += 1;
         let (counter, entries, is_whole, leaves) =
             (self.counter, self.entries, self.joining_since.is_none(), self.has_left());
-        Status { counter, entries, is_whole, leaves, ..Status::default() }
+        Status { counter, entries, is_synced: is_whole, is_leaving: leaves, ..Status::default() }
     }
 
     fn send_hello(&mut self, now: Mono) {
-        let status = self.own_status();
-        let hello =
-            self.wire.status(DatagramEndpoints { sender: self.own, ..DatagramEndpoints::default() }, &status);
-        let all = match &self.settings.reach {
+        let status = self.local_status();
+        let hello = self
+            .wire
+            .status(DatagramEndpoints { sender: self.local_id, ..DatagramEndpoints::default() }, &status);
+        let all = match &self.settings.transport {
             SyncTransport::Group { address, .. } => std::slice::from_ref(address),
-            SyncTransport::Peers { others, .. } => others,
+            SyncTransport::Peers { peers: others, .. } => others,
         };
         let times = if self.has_left() { GOODBYES } else { 1 };
         self.hellos = all.iter().cycle().take(times * all.len()).map(|to| (*to, hello.clone())).collect();
@@ -309,24 +311,29 @@ impl SyncStateMachine {
         if !self.hellos.is_empty() || self.has_left() {
             return self.hellos.pop_front();
         }
-        let status = self.own_status();
+        let status = self.local_status();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| !peer.has_left) {
             let ends = DatagramEndpoints {
-                sender: self.own,
+                sender: self.local_id,
                 receiver: *id,
                 token: peer.token,
                 echo: peer.session.echo,
             };
-            let to = if let SyncTransport::Group { address, .. } = self.settings.reach {
+            let to = if let SyncTransport::Group { address, .. } = self.settings.transport {
                 address
             } else {
                 peer.address
             };
             if std::mem::take(&mut peer.is_status_due) {
-                let (next, held) = (peer.session.inbound.next, peer.session.inbound.held());
+                let (next, held) = (peer.session.inbound.next, peer.session.inbound.received_bitmap());
                 let lags = peer.session.walk.is_some() || peer.session.outbound.lags(now);
-                let status =
-                    Status { next, held, lags, is_receiving_from_peer: peer.is_alive(now), ..status };
+                let status = Status {
+                    next,
+                    received_bitmap: held,
+                    lags,
+                    is_receiving_from_peer: peer.is_alive(now),
+                    ..status
+                };
                 return Some((to, self.wire.status(ends, &status)));
             }
             if let Some((number, piece)) = peer.session.outbound.transmit(now) {

@@ -37,7 +37,7 @@ fn adopt(
 
 impl SyncStateMachine {
     /// Applies received entries to the plane and collects entries to send. Both amounts are bounded.
-    pub fn work(&mut self, plane: &mut dyn Plane, now: Mono) {
+    pub fn exchange_with_plane(&mut self, plane: &mut dyn Plane, now: Mono) {
         if self.has_left() {
             return;
         }
@@ -62,8 +62,9 @@ impl SyncStateMachine {
             let waits = |peer: &Peer| peer.session.walk.is_some() || !peer.session.outbound.is_empty();
             if now >= until || !self.peers.values().any(|peer| peer.is_alive(now) && waits(peer)) {
                 (self.phase, self.next_hello_at) = (RunPhase::Left, now);
-                if let Err(error) = plane.watch(false) {
-                    self.report.say(true, format!("cannot stop tracking connection changes: {error}"));
+                if let Err(error) = plane.track_changes(false) {
+                    self.report
+                        .push_notice(true, format!("cannot stop tracking connection changes: {error}"));
                 }
             }
         }
@@ -76,7 +77,7 @@ impl SyncStateMachine {
 
     fn exchange(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
         if !self.is_tracking_changes {
-            plane.watch(true)?;
+            plane.track_changes(true)?;
             self.is_tracking_changes = true;
         }
         if now >= self.next_change_poll_at {
@@ -154,7 +155,7 @@ impl SyncStateMachine {
                         peer.address.ip(),
                         now.since(peer.peer_handshake_at).as_millis(),
                     );
-                    self.report.say(
+                    self.report.push_notice(
                         false,
                         format!("received {entries} entries from the director at {from} in {ms} ms"),
                     );
@@ -167,7 +168,8 @@ impl SyncStateMachine {
 
     fn walk(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
         let bytes_max = self.record_bytes_max();
-        for session in self.peers.values_mut().filter(|peer| peer.wants_walk()).map(|peer| &mut peer.session)
+        for session in
+            self.peers.values_mut().filter(|peer| peer.can_continue_walk()).map(|peer| &mut peer.session)
         {
             let Some(walk) = session.walk else { continue };
             let mut found = Vec::new();

@@ -57,7 +57,7 @@ fn every_entry_kind_syncs_unchanged() {
     let now = site.time.now();
     site.at(0).table.adopt(&entries, now).unwrap();
     site.start(1);
-    site.until_whole(1);
+    site.run_until_synced(1);
     let (ours, theirs) = (site.all(0), site.all(1));
     assert_eq!((ours.len(), theirs.len()), (entries.len(), entries.len()));
     for (ours, theirs) in ours.into_iter().zip(theirs) {
@@ -115,7 +115,7 @@ fn recording(key_of_both: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>
         .filter(|(node, _)| *node == 0)
         .map(|(_, bytes)| bytes)
         .collect();
-    site.at(0).table.end(&key(80), server, ExpireScope::All).unwrap();
+    site.at(0).table.expire_connections(&key(80), server, ExpireScope::All).unwrap();
     site.run(20);
     (site, datagrams)
 }
@@ -133,7 +133,7 @@ fn replayed_datagrams_add_no_entries_and_are_not_heartbeats() {
         datagrams.iter().chain(&datagrams).for_each(|bytes| site.deliver(address(0), 1, bytes));
         site.run(200);
         assert_eq!(site.entries(1), 0);
-        assert!(round == 0 || site.view(1).peers.iter().all(|peer| !peer.hears_us));
+        assert!(round == 0 || site.view(1).peers.iter().all(|peer| !peer.receives_from_us));
         assert!(round != 1 || site.view(1).peers[0].age_ms > 3000);
     }
 }

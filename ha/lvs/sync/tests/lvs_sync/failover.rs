@@ -9,7 +9,7 @@ use world::{NetworkConditions, RandomExt, each_seed};
 use crate::simulation::{ACK, PORTS, SimulatedSite, id, tuple};
 
 struct Flow {
-    course: ForwardingInfo,
+    forwarding: ForwardingInfo,
     since: Mono,
 }
 
@@ -21,7 +21,7 @@ struct FailoverScenario {
     flows: Vec<Flow>,
     ports: u16,
     /// Flows younger than this may be lost in a crash.
-    settled: Duration,
+    sync_delay: Duration,
 }
 
 impl FailoverScenario {
@@ -31,11 +31,11 @@ impl FailoverScenario {
                 self.ports += 1;
                 let new = tuple(self.site.random.pick(&PORTS), self.site.random.below(40) as u32, self.ports);
                 let course = self.site.connect(self.owner, new);
-                self.flows.push(Flow { course, since: self.site.time.now() });
+                self.flows.push(Flow { forwarding: course, since: self.site.time.now() });
             }
             while self.flows.len() > 300 {
                 let flow = self.flows.swap_remove(self.site.random.below(300) as usize);
-                self.site.send(self.owner, flow.course.tuple, TcpFlags::RST);
+                self.site.send(self.owner, flow.forwarding.tuple, TcpFlags::RST);
             }
             self.site.run(50);
         }
@@ -46,14 +46,14 @@ impl FailoverScenario {
         let others: Vec<usize> =
             self.site.directors.keys().copied().filter(|node| *node != self.owner).collect();
         self.owner = self.site.random.pick(&others);
-        self.site.until_whole(self.owner);
+        self.site.run_until_synced(self.owner);
         for flow in &self.flows {
-            assert_eq!(self.site.send(self.owner, flow.course.tuple, ACK), Some(flow.course));
+            assert_eq!(self.site.send(self.owner, flow.forwarding.tuple, ACK), Some(flow.forwarding));
         }
     }
 
-    fn keep_settled(&mut self) {
-        let (now, settled) = (self.site.time.now(), self.settled);
+    fn retain_synced_flows(&mut self) {
+        let (now, settled) = (self.site.time.now(), self.sync_delay);
         self.flows.retain(|flow| now.since(flow.since) > settled);
     }
 
@@ -64,7 +64,7 @@ impl FailoverScenario {
         );
         match self.site.random.below(5) {
             0 => {
-                self.keep_settled();
+                self.retain_synced_flows();
                 self.site.directors.remove(&owner);
                 self.move_on();
                 let away = self.site.random.pick(&[0, 500, 3000]);
@@ -74,17 +74,17 @@ impl FailoverScenario {
             // Nothing is lost if the director has time to send its updates.
             1 => {
                 let now = self.site.time.now();
-                self.site.at(owner).machine.leave(now);
+                self.site.at(owner).state_machine.leave(now);
                 self.site.run(1001);
-                assert!(self.site.directors.remove(&owner).unwrap().machine.has_left());
+                assert!(self.site.directors.remove(&owner).unwrap().state_machine.has_left());
                 self.move_on();
                 self.site.start(owner);
             }
             // A director restarts with an empty table, and takes the address as soon as it is allowed to.
             2 => {
                 self.site.start(other);
-                self.site.until_whole(other);
-                self.keep_settled();
+                self.site.run_until_synced(other);
+                self.retain_synced_flows();
                 self.move_on();
             }
             3 => {
@@ -96,7 +96,7 @@ impl FailoverScenario {
                 self.site.net.restore();
             }
             _ => {
-                self.keep_settled();
+                self.retain_synced_flows();
                 self.move_on();
             }
         }
@@ -112,7 +112,8 @@ fn flows_keep_their_server_through_loss_crashes_and_partitions() {
         site.bytes_max = site.random.pick(&[0, 300]);
         (0..nodes).for_each(|node| site.start(node));
         let settled = Duration::from_millis(if lost == 0 { 11 } else { 700 });
-        let mut scenario = FailoverScenario { site, nodes, owner: 0, flows: Vec::new(), ports: 0, settled };
+        let mut scenario =
+            FailoverScenario { site, nodes, owner: 0, flows: Vec::new(), ports: 0, sync_delay: settled };
         for _ in 0..4 {
             scenario.traffic(3000);
             scenario.accident();
@@ -120,8 +121,8 @@ fn flows_keep_their_server_through_loss_crashes_and_partitions() {
         scenario.site.run(11_000);
         for node in 0..nodes {
             let view = scenario.site.view(node);
-            assert_eq!((view.is_whole, view.peers.len(), view.problems), (true, nodes - 1, vec![]));
-            let stats = scenario.site.at(node).table.figures().unwrap();
+            assert_eq!((view.is_synced, view.peers.len(), view.problems), (true, nodes - 1, vec![]));
+            let stats = scenario.site.at(node).table.stats().unwrap();
             let counted = stats.iter().flat_map(|f| &f.servers).map(|f| f.active + f.inactive + f.templates);
             assert_eq!(counted.sum::<u32>() as usize, scenario.site.all(node).len());
         }

@@ -13,7 +13,7 @@ fn new_and_expired_connections_sync_within_11_ms() {
     let course = site.connect(1, tuple(80, 1, 1));
     site.run(11);
     assert_eq!(site.all(0)[0].server, course.destination);
-    site.at(1).table.end(&key(80), course.destination, ExpireScope::All).unwrap();
+    site.at(1).table.expire_connections(&key(80), course.destination, ExpireScope::All).unwrap();
     site.run(11);
     assert_eq!((site.entries(0), site.view(0).received, site.view(1).sent), (0, 2, 2));
 }
@@ -24,30 +24,30 @@ fn new_and_expired_connections_sync_within_11_ms() {
 fn joining_director_gets_paced_full_sync_including_adopted_entries() {
     let count: u32 = std::env::var("ENTRIES").map_or(50_000, |count| count.parse().unwrap());
     let mut site = SimulatedSite::new(1, 3, true, NetworkConditions::noisy(30));
-    site.room = count;
+    site.capacity = count;
     site.start(0);
     (0..count).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
     site.run(1100);
     site.start(1);
-    site.until_whole(1);
+    site.run_until_synced(1);
     assert_eq!(site.entries(1), u64::from(count));
-    assert!(site.under_way_most < 1500, "{}", site.under_way_most);
+    assert!(site.in_flight_max < 1500, "{}", site.in_flight_max);
     assert!(site.has_logged(1, false, &format!("received {count} entries from the director at 10.0.0.1")));
     let servers =
         |site: &mut SimulatedSite, node| site.all(node).iter().map(|c| c.server).collect::<Vec<_>>();
     let first = servers(&mut site, 0);
     site.directors.remove(&0);
     site.start(2);
-    site.until_whole(2);
+    site.run_until_synced(2);
     assert!(servers(&mut site, 2) == first);
 }
 
 #[test]
 fn change_queue_overflow_is_recovered_by_a_table_scan() {
-    let mut site = SimulatedSite::new(1, 2, false, NetworkConditions::CALM);
-    (site.room, site.bytes_max) = (1 << 17, 256);
+    let mut site = SimulatedSite::new(1, 2, false, NetworkConditions::RELIABLE);
+    (site.capacity, site.bytes_max) = (1 << 17, 256);
     (0..2).for_each(|node| site.start(node));
-    assert!(site.until_whole(1) < 10);
+    assert!(site.run_until_synced(1) < 10);
     // First overflow the table's queue, and then the stream.
     for (clients, is_cut) in [(0..70_000, false), (70_000..110_000, true)] {
         if is_cut {
@@ -65,21 +65,21 @@ fn change_queue_overflow_is_recovered_by_a_table_scan() {
 
 #[test]
 fn lone_director_proceeds_after_one_second_and_warns_once() {
-    let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::CALM);
+    let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::RELIABLE);
     site.start(0);
-    assert!((1000..1100).contains(&site.until_whole(0)));
+    assert!((1000..1100).contains(&site.run_until_synced(0)));
     site.run(30_000);
     let warning = "no other director found (UDP 224.0.0.81:8848 on eth0, sync id 7)";
     assert!(site.view(0).problems[0].starts_with(warning) && site.has_logged(0, true, warning));
     assert_eq!(site.at(0).log.len(), 2);
     site.start(1);
     site.run(10);
-    assert_eq!((site.view(0).problems.len(), site.view(0).is_whole), (0, true));
+    assert_eq!((site.view(0).problems.len(), site.view(0).is_synced), (0, true));
 }
 
 #[test]
 fn director_with_late_network_still_waits_for_full_sync() {
-    let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::CALM);
+    let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::RELIABLE);
     (0..2).for_each(|node| site.net.cut(site.time.now(), id(node), id(1 - node)));
     (0..2).for_each(|node| site.start(node));
     (0..10_000).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
@@ -88,8 +88,8 @@ fn director_with_late_network_still_waits_for_full_sync() {
     while site.entries(1) == 0 {
         site.run(1);
     }
-    assert_eq!([0, 1].map(|node| site.view(node).is_whole), [true, false]);
-    site.until_whole(1);
+    assert_eq!([0, 1].map(|node| site.view(node).is_synced), [true, false]);
+    site.run_until_synced(1);
     assert_eq!(site.entries(1), 10_000);
 }
 
@@ -104,11 +104,11 @@ fn reconnected_director_is_not_in_sync_until_it_catches_up() {
     while site.view(1).peers[0].age_ms > 1000 {
         site.run(1);
     }
-    assert!(!site.view(1).is_whole);
-    site.until_whole(1);
+    assert!(!site.view(1).is_synced);
+    site.run_until_synced(1);
     assert_eq!(site.entries(1), 10_000);
     site.run(1000);
-    assert!(site.view(0).is_whole && site.view(1).is_whole);
+    assert!(site.view(0).is_synced && site.view(1).is_synced);
 }
 
 #[test]
@@ -117,14 +117,14 @@ fn one_way_block_is_reported_on_both_directors() {
     site.connect(0, tuple(80, 1, 1));
     site.run(300);
     let peer = &site.view(1).peers[0];
-    assert!(peer.entries == 1 && peer.hears_us && peer.age_ms < 250);
+    assert!(peer.entries == 1 && peer.receives_from_us && peer.age_ms < 250);
     site.net.cut(site.time.now(), id(0), id(1));
     site.run(6000);
     assert!(
         site.has_logged(1, true, "10.0.0.1 is not responding")
             && site.has_logged(0, true, "10.0.0.2 does not receive this director's datagrams")
     );
-    assert!(site.view(1).peers[0].age_ms >= 6000 && !site.view(0).peers[0].hears_us);
+    assert!(site.view(1).peers[0].age_ms >= 6000 && !site.view(0).peers[0].receives_from_us);
     site.net.restore();
     site.run(600);
     assert!(site.has_logged(1, false, "10.0.0.1 is reachable again"));
@@ -137,7 +137,7 @@ fn wait_for_full_sync_times_out_if_peer_cannot_receive() {
     site.connect(0, tuple(80, 1, 1));
     site.net.cut(site.time.now(), id(1), id(0));
     site.start(1);
-    assert!((5000..5600).contains(&site.until_whole(1)));
+    assert!((5000..5600).contains(&site.run_until_synced(1)));
     assert!(site.has_logged(
         1,
         true,
@@ -149,9 +149,9 @@ fn wait_for_full_sync_times_out_if_peer_cannot_receive() {
 fn full_table_is_reported_as_a_problem() {
     let mut site = SimulatedSite::pair(None);
     (0..20).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
-    site.room = 10;
+    site.capacity = 10;
     site.start(1);
-    site.until_whole(1);
+    site.run_until_synced(1);
     assert!(site.view(1).problems[0].starts_with("the table is too full"));
 }
 
@@ -192,7 +192,7 @@ fn entries_do_not_expire_early_on_survivor_or_new_director() {
     let timeouts = Timeouts { tcp: 30, ..Timeouts::default() };
     let set = |site: &mut SimulatedSite, node| {
         site.at(node).table.set_timeouts(timeouts).unwrap();
-        site.at(node).machine.set_timeouts(timeouts);
+        site.at(node).state_machine.set_timeouts(timeouts);
     };
     (0..2).for_each(|node| set(&mut site, node));
     let course = site.connect(0, tuple(80, 1, 1));
@@ -220,20 +220,20 @@ fn failed_check_expires_synced_entries_only_if_peer_agrees() {
     let [udp, tcp] = [53, 443].map(|port| [1, 2].map(|client| site.connect(0, tuple(port, client, 1)))[1]);
     site.run(1000);
     for (port, course) in [(53, udp), (443, tcp)] {
-        site.at(0).table.end(&key(port), course.destination, ExpireScope::Unbound).unwrap();
+        site.at(0).table.expire_connections(&key(port), course.destination, ExpireScope::Unbound).unwrap();
     }
     site.run(1000);
     assert_eq!(site.send(1, udp.tuple, 0), Some(udp));
     assert_eq!(site.connect(1, tuple(443, 2, 2)).destination, tcp.destination);
 
     site.at(1).table.set_server(&key(53), &Server::new(udp.destination, udp.forward, 0)).unwrap();
-    site.at(1).table.end(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
+    site.at(1).table.expire_connections(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
     let late = [3, 4, 5, 6, 7].map(|client| site.connect(0, tuple(53, client, 1)))[4];
     assert_eq!(late.destination, udp.destination);
     let exists = |site: &mut SimulatedSite| site.all(1).iter().any(|c| c.tuple == late.tuple);
     site.run(1000);
     assert!(exists(&mut site));
-    site.at(0).table.end(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
+    site.at(0).table.expire_connections(&key(53), udp.destination, ExpireScope::Unbound).unwrap();
     site.run(11);
     assert!(!exists(&mut site));
 }

@@ -42,9 +42,9 @@ pub fn id(node: usize) -> NodeId {
 
 pub struct SimulatedDirector {
     pub table: Table,
-    pub machine: SyncStateMachine,
+    pub state_machine: SyncStateMachine,
     pub log: Vec<Notice>,
-    tend_at: Mono,
+    next_maintenance: Mono,
 }
 
 pub struct SimulatedSite {
@@ -54,12 +54,12 @@ pub struct SimulatedSite {
     pub directors: BTreeMap<usize, SimulatedDirector>,
     /// The key for directors that start from now on.
     pub key: Option<&'static [u8]>,
-    pub room: u32,
+    pub capacity: u32,
     pub bytes_max: u16,
     /// If `Some`, records each datagram sent, with its sender.
     pub recorded: Option<Vec<(usize, Vec<u8>)>>,
-    pub under_way_most: usize,
-    under_way: usize,
+    pub in_flight_max: usize,
+    in_flight: usize,
     nodes: usize,
     is_group: bool,
 }
@@ -72,11 +72,11 @@ impl SimulatedSite {
             random: SeededRandom::new(seed),
             directors: BTreeMap::new(),
             key: None,
-            room: 1 << 14,
+            capacity: 1 << 14,
             bytes_max: 0,
             recorded: None,
-            under_way_most: 0,
-            under_way: 0,
+            in_flight_max: 0,
+            in_flight: 0,
             nodes,
             is_group,
         }
@@ -84,7 +84,7 @@ impl SimulatedSite {
 
     /// Creates two directors in one multicast group that have discovered each other.
     pub fn pair(key: Option<&'static [u8]>) -> SimulatedSite {
-        let mut site = SimulatedSite { key, ..SimulatedSite::new(1, 2, true, NetworkConditions::CALM) };
+        let mut site = SimulatedSite { key, ..SimulatedSite::new(1, 2, true, NetworkConditions::RELIABLE) };
         site.start(0);
         site.start(1);
         site.run(1100);
@@ -92,7 +92,7 @@ impl SimulatedSite {
     }
 
     pub fn start(&mut self, node: usize) {
-        let mut table = Table::new(self.room, self.random.next_u64());
+        let mut table = Table::new(self.capacity, self.random.next_u64());
         for (port, forward) in PORTS.into_iter().zip([
             ForwardMethod::Nat,
             ForwardMethod::Route,
@@ -121,9 +121,13 @@ impl SimulatedSite {
                 others: (0..self.nodes).filter(|n| *n != node).map(address).collect(),
             }
         };
-        let (settings, now) = (SyncSettings { id: 7, reach, bytes_max: self.bytes_max }, self.time.now());
+        let (settings, now) =
+            (SyncSettings { id: 7, transport: reach, bytes_max: self.bytes_max }, self.time.now());
         let machine = SyncStateMachine::new(&settings, self.key, self.random.next_u64(), now);
-        self.directors.insert(node, SimulatedDirector { table, machine, log: Vec::new(), tend_at: now });
+        self.directors.insert(
+            node,
+            SimulatedDirector { table, state_machine: machine, log: Vec::new(), next_maintenance: now },
+        );
     }
 
     pub fn at(&mut self, node: usize) -> &mut SimulatedDirector {
@@ -131,7 +135,7 @@ impl SimulatedSite {
     }
 
     pub fn view(&self, node: usize) -> SyncView {
-        self.directors[&node].machine.view(self.time.now())
+        self.directors[&node].state_machine.view(self.time.now())
     }
 
     pub fn has_logged(&self, node: usize, is_warning: bool, expected: &str) -> bool {
@@ -157,7 +161,7 @@ impl SimulatedSite {
     pub fn send(&mut self, node: usize, tuple: Tuple, flags: u8) -> Option<ForwardingInfo> {
         let (seen, now) = (PacketInfo { tuple, flags: TcpFlags(flags), mark: 0, bytes: 64 }, self.time.now());
         if let PacketVerdict::Forward(found) = self.at(node).table.packet(&seen, now) {
-            Some(found.course)
+            Some(found.forwarding)
         } else {
             None
         }
@@ -171,55 +175,58 @@ impl SimulatedSite {
     /// Delivers a datagram immediately.
     pub fn deliver(&mut self, from: SocketAddr, to: usize, bytes: &[u8]) {
         if let Some(director) = self.directors.get_mut(&to) {
-            director.machine.receive(from, bytes, self.time.now());
-            self.turn(to);
+            director.state_machine.receive(from, bytes, self.time.now());
+            self.step_node(to);
         }
     }
 
-    fn turn(&mut self, node: usize) {
+    fn step_node(&mut self, node: usize) {
         let (now, director) = (self.time.now(), self.directors.get_mut(&node).unwrap());
-        if now >= director.tend_at {
-            director.table.tend(now).unwrap();
-            director.tend_at = now + Duration::from_millis(250);
+        if now >= director.next_maintenance {
+            director.table.maintain(now).unwrap();
+            director.next_maintenance = now + Duration::from_millis(250);
         }
-        director.machine.work(&mut director.table, now);
-        director.log.extend(std::iter::from_fn(|| director.machine.notice()));
-        while let Some((to, bytes)) = director.machine.transmit(now) {
+        director.state_machine.exchange_with_plane(&mut director.table, now);
+        director.log.extend(std::iter::from_fn(|| director.state_machine.notice()));
+        while let Some((to, bytes)) = director.state_machine.transmit(now) {
             assert!(bytes.len() <= if self.bytes_max == 0 { 1232 } else { self.bytes_max.into() });
             for other in (0..self.nodes)
                 .filter(|other| *other != node && [IPVS_SYNC_GROUP, address(*other)].contains(&to))
             {
-                for delay in self.net.carry(now, id(node), id(other), 0, &mut self.random) {
+                for delay in self.net.delivery_delays(now, id(node), id(other), 0, &mut self.random) {
                     self.time.after(delay, (node, other, bytes.clone()));
-                    self.under_way += 1;
+                    self.in_flight += 1;
                 }
             }
             self.recorded.iter_mut().for_each(|recorded| recorded.push((node, bytes.clone())));
         }
-        self.under_way_most = self.under_way_most.max(self.under_way);
+        self.in_flight_max = self.in_flight_max.max(self.in_flight);
     }
 
     pub fn run(&mut self, ms: u64) {
         let until = self.time.now() + Duration::from_millis(ms);
         loop {
-            let first =
-                self.directors.iter().map(|(node, director)| (director.machine.deadline(), *node)).min();
+            let first = self
+                .directors
+                .iter()
+                .map(|(node, director)| (director.state_machine.deadline(), *node))
+                .min();
             let (deadline, node) = first.unwrap_or((Mono::NEVER, 0));
             match self.time.next(deadline, until) {
-                TimelineStep::Deadline => self.turn(node),
+                TimelineStep::Deadline => self.step_node(node),
                 TimelineStep::Event((from, to, bytes)) => {
-                    self.under_way -= 1;
+                    self.in_flight -= 1;
                     self.deliver(address(from), to, &bytes);
                 }
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
             }
         }
     }
 
     /// Runs until the node has the complete table, and returns the elapsed milliseconds.
-    pub fn until_whole(&mut self, node: usize) -> u64 {
+    pub fn run_until_synced(&mut self, node: usize) -> u64 {
         let mut ms = 0;
-        while !self.directors[&node].machine.is_whole() {
+        while !self.directors[&node].state_machine.is_synced() {
             self.run(1);
             ms += 1;
             assert!(ms < 130_000);

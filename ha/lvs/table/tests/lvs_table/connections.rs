@@ -40,15 +40,15 @@ fn nat_maps_the_port_and_finds_replies() {
     assert_eq!([ACK, SYN | RST].map(|flags| fixture.packet(tuple, flags)), [PacketVerdict::Pass; 2]);
     let steps = [(tuple, SYN), (reply, SYN | ACK), (tuple, ACK), (reply, ACK)].map(|(tuple, flags)| {
         let PacketVerdict::Forward(found) = fixture.packet(tuple, flags) else { panic!() };
-        assert_eq!(found.course.destination, real);
-        (found.direction == Direction::Inbound, found.is_opening)
+        assert_eq!(found.forwarding.destination, real);
+        (found.direction == Direction::Inbound, found.is_in_handshake)
     });
     assert_eq!(steps, [(true, true), (false, true), (true, true), (false, false)]);
-    assert_eq!(fixture.table.find(&reply, fixture.now()).unwrap().course.tuple, tuple);
-    let counters = fixture.table.figures().unwrap()[0].counters;
+    assert_eq!(fixture.table.find(&reply, fixture.now()).unwrap().forwarding.tuple, tuple);
+    let counters = fixture.table.stats().unwrap()[0].counters;
     assert_eq!((counters.connections, counters.in_packets, counters.out_bytes), (1, 2, 200));
     fixture.table.zero(None).unwrap();
-    assert_eq!(fixture.table.figures().unwrap()[0].servers[0].counters, Default::default());
+    assert_eq!(fixture.table.stats().unwrap()[0].servers[0].counters, Default::default());
 }
 
 #[test]
@@ -67,7 +67,10 @@ fn service_lookup_prefers_mark_then_port_then_port_0() {
     }
     let to = |fixture: &mut TableFixture, protocol, client, destination| {
         fixture
-            .course(Tuple { protocol, destination: address(destination), ..fixture.tuple(client, 9) }, SYN)
+            .forwarding_info(
+                Tuple { protocol, destination: address(destination), ..fixture.tuple(client, 9) },
+                SYN,
+            )
             .destination
     };
     assert_eq!(to(&mut fixture, Protocol::Tcp, 1, "192.0.2.1:80"), server(1));
@@ -90,10 +93,10 @@ fn persistent(timeout_s: u32) -> TableFixture {
 fn a_template_lives_as_long_as_its_connections() {
     let mut fixture = persistent(5);
     assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
-    fixture.pass(800);
+    fixture.advance(800);
     assert_eq!([SYN, ACK, RST].map(|flags| fixture.to(fixture.tuple(1, 2), flags)), [2, 2, 2]);
     fixture.to(fixture.tuple(1, 1), RST);
-    fixture.pass(71);
+    fixture.advance(71);
     assert_eq!((fixture.all(), fixture.to(fixture.tuple(1, 3), SYN)), (vec![], 1));
 }
 
@@ -104,7 +107,7 @@ fn a_quiesced_server_keeps_its_clients_only_while_it_has_connections() {
     fixture.set_weight(2, 0);
     assert_eq!([SYN, ACK, FIN].map(|flags| fixture.to(fixture.tuple(1, 2), flags)), [2, 2, 2]);
     fixture.to(fixture.tuple(1, 1), FIN);
-    assert_eq!((fixture.to(fixture.tuple(1, 3), SYN), fixture.figures(2).templates), (1, 0));
+    assert_eq!((fixture.to(fixture.tuple(1, 3), SYN), fixture.server_stats(2).templates), (1, 0));
 }
 
 #[test]
@@ -115,14 +118,14 @@ fn removed_server_keeps_tcp_entries_and_udp_is_rescheduled() {
     fixture.remove(2);
     assert_eq!(fixture.packet(tuple, ACK), PacketVerdict::Drop);
     fixture.set_weight(2, 0);
-    assert_eq!((fixture.to(tuple, ACK), fixture.figures(2).active), (2, 1));
+    assert_eq!((fixture.to(tuple, ACK), fixture.server_stats(2).active), (2, 1));
 
     let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Fo, ForwardMethod::Route, &[1, 2, 3]);
     let tuple = fixture.tuple(1, 1);
     assert_eq!(fixture.to(tuple, 0), 3);
     fixture.set_weight(3, 0);
     assert_eq!(fixture.to(tuple, 0), 3);
-    fixture.table.end(&fixture.service.key, server(3), ExpireScope::Unbound).unwrap();
+    fixture.table.expire_connections(&fixture.service.key, server(3), ExpireScope::Unbound).unwrap();
     assert_eq!(fixture.to(tuple, 0), 2);
     fixture.remove(2);
     assert_eq!(fixture.to(tuple, 0), 1);
@@ -133,7 +136,7 @@ fn one_packet_scheduling_creates_no_entry() {
     let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1, 1]);
     fixture.change(|service| service.one_packet = true);
     assert_eq!([0; 3].map(|_| fixture.to(fixture.tuple(1, 1), 0)), [2, 1, 2]);
-    assert_eq!((fixture.all().len(), fixture.figures(2).counters.connections), (0, 2));
+    assert_eq!((fixture.all().len(), fixture.server_stats(2).counters.connections), (0, 2));
 }
 
 #[test]
@@ -149,7 +152,7 @@ fn full_nat_sources_are_unique_per_server_and_exhaustion_is_reported() {
     let mut taken = BTreeSet::new();
     // Open more connections than there are ports.
     for client in 0..50_000 {
-        let course = fixture.course(fixture.tuple(client, 1), 0);
+        let course = fixture.forwarding_info(fixture.tuple(client, 1), 0);
         let local = course.local.unwrap();
         assert!(
             local.ip() == own
@@ -157,14 +160,15 @@ fn full_nat_sources_are_unique_per_server_and_exhaustion_is_reported() {
                 && taken.insert((course.destination, local))
         );
         let reply = Tuple { source: course.destination, destination: local, ..course.tuple };
-        assert_eq!(fixture.course(reply, 0), course);
+        assert_eq!(fixture.forwarding_info(reply, 0), course);
     }
     let given = ["10.1.0.200:0", "[fd00::1]:0", "10.1.0.201:0"].map(|text| address(text).ip());
     fixture.change(|service| service.local_addresses = given.to_vec());
-    let used: BTreeSet<_> =
-        (0..50).map(|client| fixture.course(fixture.tuple(client, 2), 0).local.unwrap().ip()).collect();
+    let used: BTreeSet<_> = (0..50)
+        .map(|client| fixture.forwarding_info(fixture.tuple(client, 2), 0).local.unwrap().ip())
+        .collect();
     assert_eq!(used, BTreeSet::from([given[0], given[2]]));
-    fixture.pass(310);
+    fixture.advance(310);
     assert_eq!((fixture.table.path().entries, fixture.table.path().problems.len()), (0, 0));
 }
 
@@ -187,8 +191,8 @@ fn expiry_runs_in_batches() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1]);
     fixture.next(40_000);
     fixture.ms += 3_600_000;
-    fixture.table.tend(fixture.now()).unwrap();
+    fixture.table.maintain(fixture.now()).unwrap();
     assert!((1..40_000).contains(&fixture.table.path().entries));
-    fixture.pass(1);
+    fixture.advance(1);
     assert_eq!(fixture.table.path().entries, 0);
 }

@@ -83,10 +83,10 @@ impl TableFixture {
         self.table.remove_server(&self.service.key, server(n)).unwrap();
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         for _ in 0..4 * seconds {
             self.ms += 250;
-            self.table.tend(self.now()).unwrap();
+            self.table.maintain(self.now()).unwrap();
         }
     }
 
@@ -103,9 +103,9 @@ impl TableFixture {
         self.table.packet(&PacketInfo { tuple, flags, mark, bytes: 100 }, self.now())
     }
 
-    fn course(&mut self, tuple: Tuple, flags: u8) -> ForwardingInfo {
+    fn forwarding_info(&mut self, tuple: Tuple, flags: u8) -> ForwardingInfo {
         match self.packet(tuple, flags) {
-            PacketVerdict::Forward(found) => found.course,
+            PacketVerdict::Forward(found) => found.forwarding,
             other => panic!("{other:?}"),
         }
     }
@@ -113,8 +113,8 @@ impl TableFixture {
     /// Returns the number of the server that a packet goes to, or 0 if the packet is refused.
     fn to(&mut self, tuple: Tuple, flags: u8) -> u8 {
         match self.packet(tuple, flags) {
-            PacketVerdict::Forward(found) => number(found.course.destination),
-            PacketVerdict::Refuse => 0,
+            PacketVerdict::Forward(found) => number(found.forwarding.destination),
+            PacketVerdict::Reject => 0,
             other => panic!("{other:?}"),
         }
     }
@@ -128,8 +128,8 @@ impl TableFixture {
         (0..count).map(&mut one).collect()
     }
 
-    fn figures(&mut self, n: u8) -> ServerStats {
-        let servers = self.table.figures().unwrap().into_iter().flat_map(|service| service.servers);
+    fn server_stats(&mut self, n: u8) -> ServerStats {
+        let servers = self.table.stats().unwrap().into_iter().flat_map(|service| service.servers);
         servers.into_iter().find(|stats| stats.server.address == server(n)).unwrap()
     }
 

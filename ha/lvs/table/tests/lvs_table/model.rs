@@ -24,7 +24,7 @@ struct ModelEntry {
 #[derive(Default)]
 struct Model {
     list: Vec<Server>,
-    kept: Vec<ModelEntry>,
+    entries: Vec<ModelEntry>,
     ids: u32,
     /// The server that rr or wrr chose last.
     last: Option<SocketAddr>,
@@ -34,7 +34,7 @@ struct Model {
 impl Model {
     fn count(&self, server: SocketAddr) -> [u32; 3] {
         let of = |is: fn(&Connection) -> bool| {
-            self.kept.iter().filter(|k| k.c.server == server && is(&k.c)).count() as u32
+            self.entries.iter().filter(|k| k.c.server == server && is(&k.c)).count() as u32
         };
         [
             of(|c| !c.is_template && is_active(c.state)),
@@ -100,24 +100,29 @@ impl Model {
         costs.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, address)| address)
     }
 
-    fn keep(&mut self, c: Connection, template: Option<u32>) -> usize {
+    fn add_entry(&mut self, c: Connection, template: Option<u32>) -> usize {
         self.ids += 1;
-        self.kept.push(ModelEntry { c, until_ms: 0, id: self.ids, template });
-        self.kept.len() - 1
+        self.entries.push(ModelEntry { c, until_ms: 0, id: self.ids, template });
+        self.entries.len() - 1
     }
 
-    fn begin(&mut self, fixture: &TableFixture, tuple: Tuple, actual: Option<SocketAddr>) -> Option<usize> {
+    fn create_connection(
+        &mut self,
+        fixture: &TableFixture,
+        tuple: Tuple,
+        actual: Option<SocketAddr>,
+    ) -> Option<usize> {
         let Service { key, persistence, scheduler, .. } = fixture.service;
         let known = persistence.map(|p| Connection::template_tuple(&key, tuple.source.ip(), p.mask));
         let is_its = |k: &ModelEntry| k.c.is_template && Some(k.c.tuple) == known;
         let holds =
             |k: &ModelEntry| self.weight(k.c.server).is_some_and(|w| w > 0 || self.count(k.c.server)[0] > 0);
-        let held = self.kept.iter().position(|k| is_its(k) && holds(k));
+        let held = self.entries.iter().position(|k| is_its(k) && holds(k));
         if held.is_none() {
-            self.kept.retain(|k| !is_its(k));
+            self.entries.retain(|k| !is_its(k));
         }
         let server =
-            held.map(|index| self.kept[index].c.server).or_else(|| self.choose(scheduler, actual))?;
+            held.map(|index| self.entries[index].c.server).or_else(|| self.choose(scheduler, actual))?;
         let state = if tuple.protocol == Protocol::Udp { FlowState::Udp } else { FlowState::None };
         let (forward, local, is_template, is_adopted) = (fixture.forward, None, false, false);
         let c = Connection {
@@ -133,12 +138,12 @@ impl Model {
         };
         let template = known.zip(persistence).map(|(tuple, persistence)| {
             let index = held.unwrap_or_else(|| {
-                self.keep(Connection { tuple, state: FlowState::None, is_template: true, ..c }, None)
+                self.add_entry(Connection { tuple, state: FlowState::None, is_template: true, ..c }, None)
             });
-            self.kept[index].until_ms = fixture.ms + u64::from(persistence.timeout_s) * 1000;
-            self.kept[index].id
+            self.entries[index].until_ms = fixture.ms + u64::from(persistence.timeout_s) * 1000;
+            self.entries[index].id
         });
-        Some(self.keep(c, template))
+        Some(self.add_entry(c, template))
     }
 
     fn step(
@@ -148,8 +153,8 @@ impl Model {
         flags: u8,
         now_ms: u64,
     ) -> Result<SocketAddr, PacketVerdict> {
-        self.weight(self.kept[index].c.server).ok_or(PacketVerdict::Drop)?;
-        let k = &mut self.kept[index];
+        self.weight(self.entries[index].c.server).ok_or(PacketVerdict::Drop)?;
+        let k = &mut self.entries[index];
         k.c.state = next_state(k.c.state, direction, k.c.forward.translates(), TcpFlags(flags));
         k.until_ms = now_ms + u64::from(Timeouts::default().of(k.c.state)) * 1000;
         Ok(k.c.server)
@@ -163,8 +168,8 @@ impl Model {
         actual: Option<SocketAddr>,
     ) -> Result<SocketAddr, PacketVerdict> {
         let (is_udp, is_syn) = (tuple.protocol == Protocol::Udp, flags == SYN);
-        if let Some(index) = self.kept.iter().position(|k| !k.c.is_template && k.c.tuple == tuple) {
-            let (k, weight) = (&self.kept[index], self.weight(self.kept[index].c.server));
+        if let Some(index) = self.entries.iter().position(|k| !k.c.is_template && k.c.tuple == tuple) {
+            let (k, weight) = (&self.entries[index], self.weight(self.entries[index].c.server));
             let is_finished =
                 matches!(k.c.state, FlowState::TimeWait | FlowState::Close) && k.template.is_none();
             let is_quiesced = weight == Some(0);
@@ -175,12 +180,12 @@ impl Model {
             } {
                 return self.step(index, Direction::Inbound, flags, fixture.ms);
             }
-            self.kept.remove(index);
+            self.entries.remove(index);
         }
         if !is_udp && !is_syn {
             return Err(PacketVerdict::Pass);
         }
-        let index = self.begin(fixture, tuple, actual).ok_or(PacketVerdict::Refuse)?;
+        let index = self.create_connection(fixture, tuple, actual).ok_or(PacketVerdict::Reject)?;
         self.step(index, Direction::Inbound, flags, fixture.ms)
     }
 
@@ -188,10 +193,10 @@ impl Model {
     fn expire(&mut self, now_ms: u64, actual: &[Connection]) {
         let held =
             |entries: &[ModelEntry]| entries.iter().filter_map(|k| k.template).collect::<BTreeSet<u32>>();
-        let before = held(&self.kept);
-        self.kept.retain(|k| k.c.is_template || k.until_ms > now_ms);
-        let after = held(&self.kept);
-        self.kept.retain_mut(|k| {
+        let before = held(&self.entries);
+        self.entries.retain(|k| k.c.is_template || k.until_ms > now_ms);
+        let after = held(&self.entries);
+        self.entries.retain_mut(|k| {
             if k.until_ms > now_ms {
                 return true;
             }
@@ -202,10 +207,10 @@ impl Model {
 }
 
 fn outcome(verdict: PacketVerdict) -> Result<SocketAddr, PacketVerdict> {
-    if let PacketVerdict::Forward(found) = verdict { Ok(found.course.destination) } else { Err(verdict) }
+    if let PacketVerdict::Forward(found) = verdict { Ok(found.forwarding.destination) } else { Err(verdict) }
 }
 
-fn act(fixture: &mut TableFixture, model: &mut Model, random: &mut SeededRandom) {
+fn apply_random_action(fixture: &mut TableFixture, model: &mut Model, random: &mut SeededRandom) {
     let (n, flags) = (1 + random.below(5) as u8, random.pick(&[SYN, SYN, SYN, ACK, ACK, FIN, RST, 0]));
     let index = model.list.iter().position(|s| s.address == server(n));
     match random.below(100) {
@@ -228,20 +233,20 @@ fn act(fixture: &mut TableFixture, model: &mut Model, random: &mut SeededRandom)
         }
         8 => {
             let which = random.pick(&[ExpireScope::All, ExpireScope::Unbound]);
-            fixture.table.end(&fixture.service.key, server(n), which).unwrap();
+            fixture.table.expire_connections(&fixture.service.key, server(n), which).unwrap();
             let stays =
                 |c: &Connection| which == ExpireScope::Unbound && !c.is_template && c.state != FlowState::Udp;
-            model.kept.retain(|k| k.c.server != server(n) || stays(&k.c));
+            model.entries.retain(|k| k.c.server != server(n) || stays(&k.c));
         }
         9..14 => {
             // Advance by whole ticks of the table's timers.
             fixture.ms += 8000 * random.pick(&[1, 1, 2, 8, 40, 500]);
-            fixture.table.tend(fixture.now()).unwrap();
+            fixture.table.maintain(fixture.now()).unwrap();
             model.expire(fixture.ms, &fixture.all());
         }
-        14..30 if !model.kept.is_empty() => {
-            let index = random.below(model.kept.len() as u64) as usize;
-            let Some(reply) = model.kept[index].c.reply() else { return };
+        14..30 if !model.entries.is_empty() => {
+            let index = random.below(model.entries.len() as u64) as usize;
+            let Some(reply) = model.entries[index].c.reply() else { return };
             assert_eq!(
                 outcome(fixture.packet(reply, flags)),
                 model.step(index, Direction::Outbound, flags, fixture.ms)
@@ -249,7 +254,7 @@ fn act(fixture: &mut TableFixture, model: &mut Model, random: &mut SeededRandom)
         }
         _ => {
             let tuple = fixture.tuple(random.below(12) as u32, 1 + random.below(4) as u16);
-            let is_new = !model.kept.iter().any(|k| k.c.tuple == tuple);
+            let is_new = !model.entries.iter().any(|k| k.c.tuple == tuple);
             let predicted = fixture.table.predict(&fixture.service.key, &tuple, fixture.now()).unwrap();
             let actual = outcome(fixture.packet(tuple, flags));
             assert_eq!(actual, model.inbound(fixture, tuple, flags, actual.ok()));
@@ -257,7 +262,7 @@ fn act(fixture: &mut TableFixture, model: &mut Model, random: &mut SeededRandom)
                 _ if !is_new || flags != SYN => {}
                 PredictedServer::Template(c) => assert_eq!(actual, Ok(c.server)),
                 PredictedServer::Scheduled(to) => assert!(actual == Ok(to) && model.weight(to) > Some(0)),
-                other => assert_eq!((other, actual), (PredictedServer::Nobody, Err(PacketVerdict::Refuse))),
+                other => assert_eq!((other, actual), (PredictedServer::NoServer, Err(PacketVerdict::Reject))),
             }
         }
     }
@@ -277,15 +282,15 @@ fn table_matches_reference_model() {
             service.persistence = random.one_in(2).then_some(Persistence { timeout_s: 50, mask });
             service.flags.fallback = random.one_in(2);
         });
-        fixture.table.watch(random.one_in(2)).unwrap();
+        fixture.table.track_changes(random.one_in(2)).unwrap();
         for _ in 0..500 {
-            act(&mut fixture, &mut model, &mut random);
+            apply_random_action(&mut fixture, &mut model, &mut random);
             fixture.table.changes(fixture.now()).unwrap();
             let facts = |c: &Connection, left| (c.tuple, c.server, c.state, c.is_template, left);
             let actual: BTreeSet<_> =
                 fixture.all().iter().map(|c| facts(c, u64::from(c.expires_ms))).collect();
-            assert_eq!(actual, model.kept.iter().map(|k| facts(&k.c, k.until_ms - fixture.ms)).collect());
-            let servers = fixture.table.figures().unwrap().remove(0).servers;
+            assert_eq!(actual, model.entries.iter().map(|k| facts(&k.c, k.until_ms - fixture.ms)).collect());
+            let servers = fixture.table.stats().unwrap().remove(0).servers;
             let actual: Vec<_> =
                 servers.iter().map(|f| (f.server, [f.active, f.inactive, f.templates])).collect();
             assert_eq!(actual, model.list.iter().map(|s| (*s, model.count(s.address))).collect::<Vec<_>>());

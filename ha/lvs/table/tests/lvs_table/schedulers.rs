@@ -59,11 +59,11 @@ fn overload_starts_at_upper_threshold_and_ends_below_lower() {
         .unwrap();
     for _ in 0..4 {
         assert_eq!(fixture.next(1), [2]);
-        fixture.pass(10);
+        fixture.advance(10);
     }
-    fixture.pass(21);
-    assert_eq!((fixture.figures(2).active, fixture.next(1)), (3, vec![1]));
-    fixture.pass(10);
+    fixture.advance(21);
+    assert_eq!((fixture.server_stats(2).active, fixture.next(1)), (3, vec![1]));
+    fixture.advance(10);
     assert_eq!(fixture.next(3), [2, 2, 1]);
 }
 
@@ -106,7 +106,7 @@ fn quiescing_a_hashed_server_affects_only_its_own_clients() {
     }
 }
 
-fn marked(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
+fn fwmark_fixture(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
     TableFixture::of(
         Service::new(ServiceKey::Mark { mark: 7, family: Family::Inet }, scheduler),
         1000,
@@ -116,7 +116,7 @@ fn marked(scheduler: Scheduler, weights: &[u32]) -> TableFixture {
 }
 
 /// Returns the servers chosen for `count` new clients of one destination.
-fn ask(fixture: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
+fn schedule_clients(fixture: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
     let one = |_| {
         fixture.clients += 1;
         fixture.to(
@@ -129,29 +129,32 @@ fn ask(fixture: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
 
 #[test]
 fn dh_hashes_only_the_destination() {
-    let mut fixture = marked(Scheduler::Dh, &[1, 50, 1]);
+    let mut fixture = fwmark_fixture(Scheduler::Dh, &[1, 50, 1]);
     for destination in 0..30 {
         let index = dh_bucket([8, 8, 8, destination].into()) % 3;
-        assert_eq!(ask(&mut fixture, destination, 2), [3 - index as u8; 2]);
+        assert_eq!(schedule_clients(&mut fixture, destination, 2), [3 - index as u8; 2]);
     }
 }
 
 #[test]
 fn lblc_keeps_destination_until_overload_or_24_hour_expiry() {
-    let mut fixture = marked(Scheduler::Lblc, &[2, 2]);
-    assert_eq!(ask(&mut fixture, 1, 8), [2, 2, 2, 1, 1, 1, 1, 1]);
-    fixture.pass(70);
-    assert_eq!((ask(&mut fixture, 1, 1), ask(&mut fixture, 2, 1)), (vec![1], vec![2]));
-    fixture.pass(24 * 3600 + 60);
-    assert_eq!(ask(&mut fixture, 1, 1), [2]);
+    let mut fixture = fwmark_fixture(Scheduler::Lblc, &[2, 2]);
+    assert_eq!(schedule_clients(&mut fixture, 1, 8), [2, 2, 2, 1, 1, 1, 1, 1]);
+    fixture.advance(70);
+    assert_eq!(
+        (schedule_clients(&mut fixture, 1, 1), schedule_clients(&mut fixture, 2, 1)),
+        (vec![1], vec![2])
+    );
+    fixture.advance(24 * 3600 + 60);
+    assert_eq!(schedule_clients(&mut fixture, 1, 1), [2]);
 }
 
 #[test]
 fn lblcr_replicates_busy_destination_and_shrinks_after_24_hours() {
-    let mut fixture = marked(Scheduler::Lblcr, &[2, 2]);
-    assert_eq!(ask(&mut fixture, 1, 9), [2, 2, 2, 1, 1, 1, 1, 2, 1]);
-    fixture.pass(23 * 3600);
-    assert_eq!(ask(&mut fixture, 1, 2), [1, 2]);
-    fixture.pass(2 * 3600);
-    assert_eq!(ask(&mut fixture, 1, 2), [2, 2]);
+    let mut fixture = fwmark_fixture(Scheduler::Lblcr, &[2, 2]);
+    assert_eq!(schedule_clients(&mut fixture, 1, 9), [2, 2, 2, 1, 1, 1, 1, 2, 1]);
+    fixture.advance(23 * 3600);
+    assert_eq!(schedule_clients(&mut fixture, 1, 2), [1, 2]);
+    fixture.advance(2 * 3600);
+    assert_eq!(schedule_clients(&mut fixture, 1, 2), [2, 2]);
 }

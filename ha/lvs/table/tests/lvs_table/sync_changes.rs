@@ -8,8 +8,8 @@ use plinth_lvs_table::CHANGES_MAX;
 use crate::{ACK, FIN, SYN, TableFixture, server};
 
 impl TableFixture {
-    fn watched(mut self) -> TableFixture {
-        self.table.watch(true).unwrap();
+    fn with_change_tracking(mut self) -> TableFixture {
+        self.table.track_changes(true).unwrap();
         self
     }
 
@@ -28,30 +28,31 @@ impl TableFixture {
 
 #[test]
 fn tcp_is_synced_once_established_and_refreshed_before_half_timeout() {
-    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1]).watched();
+    let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1]).with_change_tracking();
     let tuple = fixture.tuple(1, 1);
     fixture.to(tuple, SYN);
     assert_eq!(fixture.reported_states(), []);
     fixture.to(tuple, ACK);
     assert_eq!(fixture.reported_states(), [(FlowState::Established, 900)]);
-    fixture.pass(100);
+    fixture.advance(100);
     fixture.to(tuple, ACK);
     assert_eq!(fixture.reported_states(), []);
-    fixture.pass(349);
+    fixture.advance(349);
     assert_eq!(fixture.reported_states(), [(FlowState::Established, 551)]);
-    fixture.pass(500);
+    fixture.advance(500);
     assert_eq!(fixture.reported_states(), []);
     fixture.to(tuple, ACK);
     assert_eq!(fixture.reported_states(), [(FlowState::Established, 900)]);
     fixture.to(tuple, FIN);
     assert_eq!(fixture.reported_states(), [(FlowState::CloseWait, 60)]);
-    fixture.table.end(&fixture.service.key, server(1), ExpireScope::All).unwrap();
+    fixture.table.expire_connections(&fixture.service.key, server(1), ExpireScope::All).unwrap();
     assert_eq!(fixture.reported_states(), [(FlowState::CloseWait, 0)]);
 }
 
 #[test]
 fn change_queue_overflow_is_reported() {
-    let mut fixture = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1]).watched();
+    let mut fixture =
+        TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1]).with_change_tracking();
     fixture.next(CHANGES_MAX + 1);
     let changes = fixture.table.changes(fixture.now()).unwrap();
     assert_eq!((changes.connections.len(), changes.overflowed), (CHANGES_MAX, true));
@@ -61,13 +62,13 @@ fn change_queue_overflow_is_reported() {
 #[test]
 fn adopted_entry_is_not_echoed_and_counts_once_its_server_is_added() {
     let [mut first, mut second] =
-        [&[1, 1][..], &[1]].map(|weights| TableFixture::tcp(Scheduler::Rr, weights).watched());
+        [&[1, 1][..], &[1]].map(|weights| TableFixture::tcp(Scheduler::Rr, weights).with_change_tracking());
     let tuple = first.tuple(1, 1);
     assert_eq!([SYN, ACK].map(|flags| first.to(tuple, flags)), [2, 2]);
     second.adopt(&first.changes());
-    second.pass(600);
+    second.advance(600);
     second.set_weight(2, 1);
-    assert_eq!((second.figures(2).active, second.reported_states()), (1, vec![]));
+    assert_eq!((second.server_stats(2).active, second.reported_states()), (1, vec![]));
     assert_eq!((second.to(tuple, ACK), second.reported_states()), (2, vec![(FlowState::Established, 900)]));
 }
 
@@ -86,7 +87,7 @@ fn local_entry_is_not_replaced_by_conflicting_or_relayed_update() {
         assert_eq!(fixture.all(), [own]);
     }
     fixture.adopt(&[Connection { state: FlowState::FinWait, ..own }]);
-    assert_eq!((fixture.all()[0].is_adopted, fixture.figures(2).inactive), (true, 1));
+    assert_eq!((fixture.all()[0].is_adopted, fixture.server_stats(2).inactive), (true, 1));
     fixture.adopt(&[Connection { expires_ms: 0, ..own }]);
     assert_eq!(fixture.all(), []);
 }
@@ -95,7 +96,7 @@ fn local_entry_is_not_replaced_by_conflicting_or_relayed_update() {
 fn most_recent_packet_wins_a_conflict_between_directors() {
     let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     assert_eq!([SYN, ACK].map(|flags| fixture.to(fixture.tuple(1, 1), flags)), [2, 2]);
-    fixture.pass(10);
+    fixture.advance(10);
     let own = fixture.all()[0];
     let other = |expires_ms| Connection { server: server(1), expires_ms, ..own };
     // Older entries, and one of unknown age.
@@ -106,13 +107,13 @@ fn most_recent_packet_wins_a_conflict_between_directors() {
         assert_eq!(fixture.all(), [own]);
     }
     fixture.adopt(&[other(895_000)]);
-    assert_eq!([1, 2].map(|n| fixture.figures(n).active), [1, 0]);
+    assert_eq!([1, 2].map(|n| fixture.server_stats(n).active), [1, 0]);
 }
 
 #[test]
 fn an_adopted_connection_keeps_its_template() {
     let [mut first, mut second] = [(); 2].map(|()| {
-        let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]).watched();
+        let mut fixture = TableFixture::tcp(Scheduler::Rr, &[1, 1]).with_change_tracking();
         fixture.change(|service| {
             service.persistence = Some(Persistence { timeout_s: 5, mask: Family::Inet.mask(32) });
         });
@@ -121,6 +122,6 @@ fn an_adopted_connection_keeps_its_template() {
     first.next(1);
     assert_eq!([SYN, ACK].map(|flags| first.to(first.tuple(9, 1), flags)), [1, 1]);
     second.adopt(&first.changes());
-    second.pass(600);
+    second.advance(600);
     assert_eq!(second.to(second.tuple(9, 2), SYN), 1);
 }

@@ -126,7 +126,7 @@ fn source_nat_chains_are_reported_needs_root() {
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     net.director
         .sh("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; masquerade; }; }'");
-    net.tend();
+    net.maintain();
     assert_eq!(net.view().source_nat_chains, ["ip nat out"]);
 }
 
@@ -220,7 +220,7 @@ fn prerouting_and_rp_filter_are_named_when_they_block_a_service_needs_root() {
 
 #[test]
 fn output_rule_that_reroutes_direct_routing_is_named_needs_root() {
-    let mut net = TestNetwork::with_way_back();
+    let mut net = TestNetwork::with_direct_return();
     for family in FAMILIES {
         let address = at(family, 9, 1, 80);
         net.services.clear();

@@ -53,14 +53,14 @@ impl TestHost {
     }
 
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        self.0.inside(|| Ok(work())).unwrap()
+        self.0.run_inside(|| Ok(work())).unwrap()
     }
 
     pub fn sh(&self, script: &str) -> String {
         let run = TestCommand::new("sh")
             .args(["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin\n{script}")])
             .limit(DEFAULT_TIMEOUT);
-        self.0.inside(|| run.success()).unwrap().stdout
+        self.0.run_inside(|| run.success()).unwrap().stdout
     }
 
     /// Connects two hosts with a veth pair. Both ends are named `nN`, where N is `net`.
@@ -141,7 +141,7 @@ impl TestNetwork {
     }
 
     /// Creates a network in which the server also has the virtual addresses, and replies to the client directly.
-    pub fn with_way_back() -> TestNetwork {
+    pub fn with_direct_return() -> TestNetwork {
         let net = TestNetwork::new();
         net.server.join(2, &net.client, 1, 3);
         net.server.sh("ip route add 10.1.0.2 via 10.3.0.1; ip route add fd00:1::2 via fd00:3::1
@@ -160,8 +160,8 @@ impl TestNetwork {
         self.director.run(|| self.trap.as_mut().unwrap().set(&self.services)).unwrap();
     }
 
-    pub fn tend(&mut self) {
-        self.director.run(|| self.trap.as_mut().unwrap().tend());
+    pub fn maintain(&mut self) {
+        self.director.run(|| self.trap.as_mut().unwrap().reconcile());
     }
 
     pub fn blocked(&mut self) -> Vec<plinth_lvs_trap::BlockedService> {

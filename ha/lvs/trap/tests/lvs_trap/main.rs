@@ -41,7 +41,7 @@ fn before_the_firewall_nat_maps_ports_whether_or_not_the_address_is_local_needs_
             assert_eq!(exchange(&net.client, service, &net.server, server), ip(family, 1, 2));
         }
     }
-    net.tend();
+    net.maintain();
     let view = net.view();
     assert_eq!(
         (view.counts.malformed, view.unsent, view.repairs, &view.problems[..]),
@@ -64,7 +64,7 @@ fn full_nat_needs_no_route_to_the_client_needs_root() {
 
 #[test]
 fn direct_routing_serves_all_ports_of_an_address_needs_root() {
-    let mut net = TestNetwork::with_way_back();
+    let mut net = TestNetwork::with_direct_return();
     for family in FAMILIES {
         net.serve(at(family, 9, 1, 0), at(family, 2, 2, 0), ForwardMethod::Route);
         net.serve(at(family, 9, 2, 80), at(family, 2, 2, 80), ForwardMethod::Route);
@@ -120,7 +120,7 @@ fn servers_and_clients_can_run_on_the_director_needs_root() {
         exchange(&net.director, service(87), &net.server, at(family, 2, 2, 8087));
     }
     assert_eq!(net.blocked(), []);
-    let stats = net.table.lock().unwrap().figures().unwrap();
+    let stats = net.table.lock().unwrap().stats().unwrap();
     assert!(stats.iter().all(|service| service.counters.connections > 0), "{stats:?}");
     net.director.run(|| net.trap.take().unwrap().close()).unwrap();
     let left = net.director.sh("nft list ruleset; ip link | sed 's/link-netns .*//'; ip rule; ip -6 route");
@@ -170,7 +170,11 @@ fn segment_without_a_connection_is_reset_by_the_host_needs_root() {
         net.table
             .lock()
             .unwrap()
-            .end(&ServiceKey::Port { protocol: Protocol::Tcp, address }, server, ExpireScope::All)
+            .expire_connections(
+                &ServiceKey::Port { protocol: Protocol::Tcp, address },
+                server,
+                ExpireScope::All,
+            )
             .unwrap();
         near.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         near.write_all(b"x").unwrap();
@@ -258,8 +262,11 @@ fn path_mtu_discovery_works_in_both_directions_needs_root() {
 #[test]
 fn client_icmp_error_reaches_the_real_server_needs_root() {
     for forward in [ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route] {
-        let mut net =
-            if forward == ForwardMethod::Route { TestNetwork::with_way_back() } else { TestNetwork::new() };
+        let mut net = if forward == ForwardMethod::Route {
+            TestNetwork::with_direct_return()
+        } else {
+            TestNetwork::new()
+        };
         for family in FAMILIES {
             let service = at(family, 9, 1, 80);
             let server = at(family, 2, 2, if forward == ForwardMethod::Route { 80 } else { 8080 });
@@ -294,7 +301,7 @@ fn deleted_rules_and_interfaces_are_restored_needs_root() {
         "rules=$(nft list ruleset); printf 'flush ruleset\n%s\n' \"$rules\" | nft -f -",
     ] {
         net.director.sh(disruption);
-        net.tend();
+        net.maintain();
         for family in FAMILIES {
             connection(&net.client, at(family, 9, 1, 80), &net.server, at(family, 2, 2, 8080));
             connection(&net.client, at(family, 9, 1, 81), &net.director, loopback(family, 8081));
@@ -303,7 +310,7 @@ fn deleted_rules_and_interfaces_are_restored_needs_root() {
     }
     assert_eq!(net.view().repairs, 2);
     let handles = net.director.sh("nft -a list chain ip plinth_lvs incoming");
-    net.tend();
+    net.maintain();
     net.set();
     assert_eq!(net.director.sh("nft -a list chain ip plinth_lvs incoming"), handles, "nothing has changed");
 }
@@ -315,10 +322,10 @@ fn blocking_output_chain_is_reported_needs_root() {
     net.serve(service, server, ForwardMethod::Nat);
     net.director
         .sh("nft 'table inet admin { chain outward { type filter hook output priority 0; policy drop; }; }'");
-    net.tend();
+    net.maintain();
     assert!(net.view().problems.concat().contains("ct state untracked accept"), "{:?}", net.view());
     net.director.sh("nft insert rule inet admin outward ct state untracked accept");
-    net.tend();
+    net.maintain();
     assert_eq!(net.view().problems, [""; 0]);
     exchange(&net.client, service, &net.server, server);
 }
@@ -386,11 +393,11 @@ fn interception_works_with_maximum_table_size_needs_root() {
 fn foreign_ruleset_change_does_not_rewrite_our_rules_needs_root() {
     let mut net = TestNetwork::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
-    net.tend();
+    net.maintain();
     let ours = |net: &TestNetwork| net.director.sh("nft --handle list chain ip plinth_lvs incoming");
     let before = ours(&net);
     net.director.sh("nft add table inet admin");
-    net.tend();
+    net.maintain();
     assert_eq!(ours(&net), before);
 }
 
@@ -426,14 +433,14 @@ fn bypassed_input_chains_are_reported_needs_root() {
     table ip6 other {
         chain shut { type filter hook input priority 0; policy drop; }
     }'");
-    net.tend();
+    net.maintain();
     assert_eq!(
-        net.view().passed_chains,
+        net.view().bypassed_chains,
         ["inet admin deep", "inet admin rude", "inet admin mapped", "ip6 other shut"]
     );
     net.director.sh("nft delete table inet admin");
-    net.tend();
-    assert_eq!(net.view().passed_chains, ["ip6 other shut"]);
+    net.maintain();
+    assert_eq!(net.view().bypassed_chains, ["ip6 other shut"]);
 }
 
 #[test]
@@ -489,7 +496,7 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
     for mac in 1..=2 {
         net.director.sh(&format!("ip link set br0 address 02:00:00:00:00:0{mac}"));
         [&net.client, &net.server].iter().for_each(|host| drop(host.sh("ip neigh flush all")));
-        net.tend();
+        net.maintain();
         for family in FAMILIES {
             let [ours, theirs] = [1, 2].map(|host| at(family, 9, host, 80 + mac));
             let server = at(family, 2, 2, 8080 + mac);

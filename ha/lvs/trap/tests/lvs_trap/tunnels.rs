@@ -50,7 +50,7 @@ fn through(net: &mut TestNetwork, tunnel: Tunnel, inner: Family, outer: Family, 
 
 #[test]
 fn tunnels_carry_all_inner_and_outer_address_families_needs_root() {
-    let mut net = TestNetwork::with_way_back();
+    let mut net = TestNetwork::with_direct_return();
     let gue = Tunnel::Gue { port: 6080, checksum: TunnelChecksum::Outer };
     let mut port = 80;
     // Each tunnel has a smaller MTU than the previous one, which the client must discover.

@@ -1,9 +1,9 @@
 use lvs_model::vrrp::{Address, GROUP_V4, Instance};
 use plinth_lvs_vrrp::{AddressClaim, VrrpPacket, advert};
 
-use crate::lan::{VIP, alone, instance};
+use crate::lan::{VIP, instance, single_instance_config};
 
-fn written(instance: &Instance) -> VrrpPacket {
+fn encoded_advert(instance: &Instance) -> VrrpPacket {
     advert::write(instance, 100, [10, 0, 0, 1].into(), GROUP_V4.into())
 }
 
@@ -11,24 +11,27 @@ fn written(instance: &Instance) -> VrrpPacket {
 fn v2_and_v3_adverts_match_the_rfc_wire_format() {
     let v2 = Instance { password: Some(*b"ab\0\0\0\0\0\0"), ..instance(100) };
     let bytes = [0x21, 51, 100, 1, 1, 1, 0x0e, 0x04, 10, 0, 0, 100, b'a', b'b', 0, 0, 0, 0, 0, 0];
-    assert_eq!(written(&v2).bytes, bytes);
+    assert_eq!(encoded_advert(&v2).bytes, bytes);
     let v3 = Instance { version: 3, ..instance(100) };
-    assert_eq!(written(&v3).bytes, [0x31, 51, 100, 1, 0, 100, 0x75, 0x73, 10, 0, 0, 100]);
-    assert_eq!(written(&Instance { checksum_as_v2: true, ..v3 }).bytes[6..8], [0x60, 0x03]);
+    assert_eq!(encoded_advert(&v3).bytes, [0x31, 51, 100, 1, 0, 100, 0x75, 0x73, 10, 0, 0, 100]);
+    assert_eq!(encoded_advert(&Instance { checksum_as_v2: true, ..v3 }).bytes[6..8], [0x60, 0x03]);
 }
 
 #[test]
 fn each_rejected_advert_reports_its_reason() {
     let ours = Instance { password: Some(*b"s3cret\0\0"), ..instance(100) };
-    let refusal_kind = |packet: VrrpPacket| advert::read(&ours, &packet).err().map(|refusal| refusal.word);
-    let good = || written(&ours);
+    let refusal_kind = |packet: VrrpPacket| advert::read(&ours, &packet).err().map(|refusal| refusal.kind);
+    let good = || encoded_advert(&ours);
     assert_eq!(refusal_kind(good()), None);
     assert_eq!(refusal_kind(VrrpPacket { ttl: 254, ..good() }), Some("ttl"));
     assert_eq!(refusal_kind(VrrpPacket { destination: VIP, ..good() }), Some("destination"));
-    assert_eq!(refusal_kind(written(&instance(100))), Some("authentication"));
-    assert_eq!(refusal_kind(written(&Instance { password: Some([1; 8]), ..ours.clone() })), Some("password"));
-    assert_eq!(refusal_kind(written(&Instance { version: 3, ..ours.clone() })), Some("version"));
-    assert_eq!(refusal_kind(written(&Instance { advert_ms: 2000, ..ours.clone() })), Some("interval"));
+    assert_eq!(refusal_kind(encoded_advert(&instance(100))), Some("authentication"));
+    assert_eq!(
+        refusal_kind(encoded_advert(&Instance { password: Some([1; 8]), ..ours.clone() })),
+        Some("password")
+    );
+    assert_eq!(refusal_kind(encoded_advert(&Instance { version: 3, ..ours.clone() })), Some("version"));
+    assert_eq!(refusal_kind(encoded_advert(&Instance { advert_ms: 2000, ..ours.clone() })), Some("interval"));
     for at in 0..good().bytes.len() {
         assert_eq!(refusal_kind(VrrpPacket { bytes: good().bytes[..at].to_vec(), ..good() }), Some("length"));
         let mut flipped = good();
@@ -36,11 +39,11 @@ fn each_rejected_advert_reports_its_reason() {
         assert!(refusal_kind(flipped).is_some(), "byte {at}");
     }
     let v3 = Instance { version: 3, ..instance(100) };
-    let other = advert::read(&v3, &written(&Instance { checksum_as_v2: true, ..v3.clone() }));
-    assert!(other.is_err_and(|refusal| refusal.why.contains("v3_checksum_as_v2")));
+    let other = advert::read(&v3, &encoded_advert(&Instance { checksum_as_v2: true, ..v3.clone() }));
+    assert!(other.is_err_and(|refusal| refusal.reason.contains("v3_checksum_as_v2")));
     let strict = Instance { peers: vec![[10, 0, 0, 9].into()], checks_source: true, ..instance(100) };
-    let unknown_sender = advert::read(&strict, &VrrpPacket { destination: VIP, ..written(&strict) });
-    assert!(unknown_sender.is_err_and(|refusal| refusal.word == "source"));
+    let unknown_sender = advert::read(&strict, &VrrpPacket { destination: VIP, ..encoded_advert(&strict) });
+    assert!(unknown_sender.is_err_and(|refusal| refusal.kind == "source"));
 }
 
 #[test]
@@ -56,13 +59,16 @@ fn address_claims_are_parsed_from_arp_and_neighbour_adverts() {
 
 #[test]
 fn conflicting_config_files_are_not_merged() {
-    let mut setup = alone(instance(100));
-    let second = Instance { name: "W".into(), place: "other:7".into(), ..instance(100) };
+    let mut setup = single_instance_config(instance(100));
+    let second = Instance { name: "W".into(), location: "other:7".into(), ..instance(100) };
     let refused = "other:7: vrrp_instance W: V (file:1) already uses virtual_router_id 51 on eth0";
-    assert_eq!(setup.merge(alone(second.clone())).unwrap_err().to_string(), refused);
-    assert_eq!(setup, alone(instance(100)));
+    assert_eq!(setup.merge(single_instance_config(second.clone())).unwrap_err().to_string(), refused);
+    assert_eq!(setup, single_instance_config(instance(100)));
     assert_eq!(
-        setup.merge(alone(Instance { addresses: vec![Address::new([9; 16].into())], ..second })),
+        setup.merge(single_instance_config(Instance {
+            addresses: vec![Address::new([9; 16].into())],
+            ..second
+        })),
         Ok(())
     );
     assert_eq!(setup.instances.len(), 2);

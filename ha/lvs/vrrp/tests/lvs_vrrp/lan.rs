@@ -14,7 +14,7 @@ pub fn instance(priority: u8) -> Instance {
     Instance { interface, id: 51, priority, addresses, ..Instance::new("V".into(), "file:1".into()) }
 }
 
-pub fn alone(instance: Instance) -> VrrpConfig {
+pub fn single_instance_config(instance: Instance) -> VrrpConfig {
     VrrpConfig { instances: vec![instance], ..VrrpConfig::default() }
 }
 
@@ -23,7 +23,7 @@ pub struct Lan {
     pub now: Mono,
     pub routers: Vec<VrrpStateMachine>,
     /// Pairs of sender and receiver between which advertisements are dropped.
-    pub deaf: Vec<(usize, usize)>,
+    pub blocked_pairs: Vec<(usize, usize)>,
     /// The link is partitioned, so announcements are dropped too.
     pub is_split: bool,
     pub done: Vec<(usize, VrrpAction)>,
@@ -54,21 +54,21 @@ impl Lan {
         self.routers[at].set_links([("eth0".to_owned(), link)].into());
     }
 
-    pub fn pass(&mut self, ms: u64) {
+    pub fn advance(&mut self, ms: u64) {
         for _ in 0..ms / 10 {
             self.now = self.now + Duration::from_millis(10);
-            (0..self.routers.len()).for_each(|at| self.turn(at));
+            (0..self.routers.len()).for_each(|at| self.step_router(at));
         }
     }
 
-    fn turn(&mut self, at: usize) {
+    fn step_router(&mut self, at: usize) {
         assert!(self.routers[at].tick(self.now) > self.now);
         for (_, action) in self.routers[at].actions() {
             let others = self.routers.iter_mut().enumerate().filter(|(to, _)| *to != at && !self.is_split);
             for (to, other) in others {
                 match &action {
-                    VrrpAction::Send(packet) if !self.deaf.contains(&(at, to)) => {
-                        other.hear(packet, self.now);
+                    VrrpAction::Send(packet) if !self.blocked_pairs.contains(&(at, to)) => {
+                        other.handle_packet(packet, self.now);
                     }
                     VrrpAction::Announce(_) => {
                         other.claimed("eth0", AddressClaim { ip: VIP, mac: [at as u8; 6] }, self.now);
@@ -87,8 +87,8 @@ impl Lan {
         self.routers[at].views(self.now).remove(0)
     }
 
-    pub fn why(&self, at: usize) -> String {
-        self.view(at).why.join("; ")
+    pub fn reasons(&self, at: usize) -> String {
+        self.view(at).reasons.join("; ")
     }
 
     pub fn states(&self) -> Vec<VrrpState> {
@@ -102,7 +102,7 @@ impl Lan {
 
     pub fn scripts(&self, of: usize) -> Vec<String> {
         let text = |action: &VrrpAction| {
-            if let VrrpAction::Run(one) = action { Some(one.words.join(" ")) } else { None }
+            if let VrrpAction::Run(one) = action { Some(one.args.join(" ")) } else { None }
         };
         self.done.iter().filter(|(at, _)| *at == of).filter_map(|(_, action)| text(action)).collect()
     }

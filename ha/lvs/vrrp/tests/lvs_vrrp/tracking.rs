@@ -5,18 +5,18 @@ use lvs_model::vrrp::{
 };
 use plinth_lvs_vrrp::TrackerReading;
 
-use crate::lan::{Lan, alone, instance};
+use crate::lan::{Lan, instance, single_instance_config};
 
 fn script(word: &str) -> Script {
-    Script { words: vec![word.into()], ..Script::default() }
+    Script { args: vec![word.into()], ..Script::default() }
 }
 
 fn tracking(mut instance: Instance, weight: i32, how: TrackedScript) -> VrrpConfig {
-    instance.tracks.push(Track { what: Tracked::Script("api".into()), weight, is_reversed: false });
-    VrrpConfig { scripts: [("api".into(), how)].into(), ..alone(instance) }
+    instance.tracks.push(Track { object: Tracked::Script("api".into()), weight, is_reversed: false });
+    VrrpConfig { scripts: [("api".into(), how)].into(), ..single_instance_config(instance) }
 }
 
-fn plain() -> TrackedScript {
+fn default_tracked_script() -> TrackedScript {
     TrackedScript::new(script("check"))
 }
 
@@ -24,14 +24,15 @@ fn plain() -> TrackedScript {
 fn ran(lan: &mut Lan, is_healthy: bool, ms: u64) {
     let reading = TrackerReading::Exited(i32::from(!is_healthy));
     lan.routers[0].read(&Tracked::Script("api".into()), reading, lan.now);
-    lan.pass(ms);
+    lan.advance(ms);
 }
 
 #[test]
 fn track_script_uses_first_result_then_fall_and_rise() {
-    let mut lan = Lan::of([tracking(instance(150), 0, TrackedScript { fall: 2, rise: 3, ..plain() })]);
-    lan.pass(10_000);
-    assert_eq!(lan.why(0), "waiting for the first result from script api");
+    let mut lan =
+        Lan::of([tracking(instance(150), 0, TrackedScript { fall: 2, rise: 3, ..default_tracked_script() })]);
+    lan.advance(10_000);
+    assert_eq!(lan.reasons(0), "waiting for the first result from script api");
     let mut states = lan.states();
     for is_healthy in [true, false, true, false, false, true, true, true] {
         ran(&mut lan, is_healthy, 4000);
@@ -48,25 +49,26 @@ fn weight_causes_failover_unless_nopreempt_and_fault_always_does() {
         (0, false, [Fault, Master], "script api is failing (exit status 1)"),
         (20, true, [Master, Backup], "+20 not applied"),
     ] {
-        let first = tracking(Instance { preempts, ..instance(150) }, weight, plain());
-        let mut lan = Lan::of([first, alone(Instance { preempts, ..instance(100) })]);
+        let first = tracking(Instance { preempts, ..instance(150) }, weight, default_tracked_script());
+        let mut lan = Lan::of([first, single_instance_config(Instance { preempts, ..instance(100) })]);
         ran(&mut lan, true, 10_000);
         ran(&mut lan, false, 10_000);
         assert_eq!(lan.states(), states);
-        assert!(lan.why(0).contains(reason), "{}", lan.why(0));
+        assert!(lan.reasons(0).contains(reason), "{}", lan.reasons(0));
     }
 }
 
 #[test]
 fn flapping_script_causes_only_one_failover() {
     for (weight, interval_ms) in [(0, 1000), (0, 3000), (0, 60_000), (-60, 5000)] {
-        let first = tracking(instance(150), weight, TrackedScript { interval_ms, ..plain() });
-        let mut lan = Lan::of([first, alone(instance(100))]);
+        let first =
+            tracking(instance(150), weight, TrackedScript { interval_ms, ..default_tracked_script() });
+        let mut lan = Lan::of([first, single_instance_config(instance(100))]);
         ran(&mut lan, true, 10_000);
         (0..300_000 / interval_ms).for_each(|run| ran(&mut lan, run % 3 > 0, interval_ms.into()));
         assert_eq!([0, 1].map(|at| lan.view(at).counters.became_master), [1, 1], "{interval_ms}");
         ran(&mut lan, true, 2000);
-        assert!(lan.why(0).contains("failed recently"), "{}", lan.why(0));
+        assert!(lan.reasons(0).contains("failed recently"), "{}", lan.reasons(0));
         ran(&mut lan, true, 185_000);
         assert_eq!(lan.states(), [Master, Backup]);
     }
@@ -74,9 +76,9 @@ fn flapping_script_causes_only_one_failover() {
 
 #[test]
 fn flap_damping_never_leaves_addresses_without_a_master() {
-    let mut lan = Lan::of([tracking(instance(150), 0, plain())]);
+    let mut lan = Lan::of([tracking(instance(150), 0, default_tracked_script())]);
     (0..21).for_each(|run| ran(&mut lan, run % 2 == 0, 1000));
-    lan.pass(2500);
+    lan.advance(2500);
     assert_eq!(lan.states(), [Master]);
 }
 
@@ -94,11 +96,13 @@ fn track_file_value_is_multiplied_by_the_weight() {
     ] {
         let what = Tracked::File("f".into());
         let one =
-            Instance { tracks: vec![Track { what: what.clone(), weight, is_reversed }], ..instance(100) };
-        let mut lan =
-            Lan::of([VrrpConfig { files: [("f".into(), TrackedFile::default())].into(), ..alone(one) }]);
+            Instance { tracks: vec![Track { object: what.clone(), weight, is_reversed }], ..instance(100) };
+        let mut lan = Lan::of([VrrpConfig {
+            files: [("f".into(), TrackedFile::default())].into(),
+            ..single_instance_config(one)
+        }]);
         lan.routers[0].read(&what, TrackerReading::Number(number), lan.now);
-        lan.pass(10);
+        lan.advance(10);
         let view = lan.view(0);
         assert_eq!((view.state != Fault).then_some(view.effective_priority), priority, "{weight} {number}");
     }
@@ -125,14 +129,17 @@ fn sync_group_fails_over_together_and_runs_notify_scripts() {
             ..setup
         }
     };
-    let mut lan = Lan::of([group(tracking(instance(150), 0, plain())), group(alone(instance(100)))]);
+    let mut lan = Lan::of([
+        group(tracking(instance(150), 0, default_tracked_script())),
+        group(single_instance_config(instance(100))),
+    ]);
     ran(&mut lan, true, 10_000);
     assert_eq!(lan.states(), [Master, Master, Backup, Backup]);
     ran(&mut lan, false, 700);
     assert_eq!(lan.states(), [Fault, Fault, Master, Master]);
-    assert_eq!(lan.routers[0].views(lan.now)[1].why, ["V: script api is failing (exit status 1)"]);
+    assert_eq!(lan.routers[0].views(lan.now)[1].reasons, ["V: script api is failing (exit status 1)"]);
     lan.routers[0].set(&VrrpConfig::default(), lan.now);
-    lan.pass(10);
+    lan.advance(10);
     let notifications = |state| [format!("any INSTANCE W {state} 150"), format!("any GROUP G {state} 0")];
     let master = notifications("MASTER").map(|any| ["up".to_owned(), any]).concat();
     assert_eq!(
@@ -141,10 +148,10 @@ fn sync_group_fails_over_together_and_runs_notify_scripts() {
     );
 
     // A router with the higher priority in only one instance takes over neither.
-    let mut mixed = group(alone(instance(150)));
+    let mut mixed = group(single_instance_config(instance(150)));
     mixed.instances[1].priority = 50;
     lan.start(0, &mixed);
-    lan.pass(20_000);
+    lan.advance(20_000);
     assert_eq!(lan.states(), [Backup, Backup, Master, Master]);
-    assert!(lan.why(0).contains("is waiting for the rest of its sync group"), "{}", lan.why(0));
+    assert!(lan.reasons(0).contains("is waiting for the rest of its sync group"), "{}", lan.reasons(0));
 }

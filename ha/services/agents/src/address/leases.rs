@@ -18,13 +18,13 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(30);
 const ANNOUNCE_SLACK: Duration = Duration::from_millis(50);
 
 struct HeldAddress {
-    wanted: AddressSpec,
+    spec: AddressSpec,
     link: u32,
-    renewed: Instant,
+    renewed_at: Instant,
     /// The link's carrier change count at the last check, or `None` if it had no carrier then.
     carrier_changes: Option<u32>,
     /// When announcements are due, in reverse order: the next one is last.
-    due: Vec<Instant>,
+    announce_at: Vec<Instant>,
     has_logged_error: bool,
 }
 
@@ -37,7 +37,7 @@ pub struct HeldAddresses {
 impl HeldAddress {
     fn restart_announcements(&mut self) {
         let now = Instant::now();
-        self.due = self.wanted.announcements.iter().rev().map(|after| now + *after).collect();
+        self.announce_at = self.spec.announcements.iter().rev().map(|after| now + *after).collect();
     }
 
     fn announce_if_due(&mut self, link: &Link, announcer: &mut Announcer) {
@@ -50,20 +50,20 @@ impl HeldAddress {
             self.restart_announcements();
         }
         let now = Instant::now();
-        if self.due.last().is_some_and(|due| *due > now + ANNOUNCE_SLACK) {
+        if self.announce_at.last().is_some_and(|due| *due > now + ANNOUNCE_SLACK) {
             return;
         }
-        match announce(announcer, link, self.wanted.ip) {
+        match announce(announcer, link, self.spec.ip) {
             Ok(()) => {
-                self.due.pop();
+                self.announce_at.pop();
                 self.has_logged_error = false;
-                if self.due.is_empty() {
-                    self.due.push(now + ANNOUNCE_INTERVAL);
+                if self.announce_at.is_empty() {
+                    self.announce_at.push(now + ANNOUNCE_INTERVAL);
                 }
             }
             Err(_) if self.has_logged_error => {}
             Err(e) => {
-                tracing::warn!(address = %self.wanted.ip, interface = %link.name, error = %e, "cannot announce the address");
+                tracing::warn!(address = %self.spec.ip, interface = %link.name, error = %e, "cannot announce the address");
                 self.has_logged_error = true;
             }
         }
@@ -83,8 +83,12 @@ fn announce(announcer: &mut Announcer, link: &Link, ip: IpAddr) -> io::Result<()
     route.and_then(|route| route.gateway).map_or(Ok(()), |gateway| announcer.solicit(link, ip, gateway))
 }
 
-pub fn put(kernel: &RtnetlinkSocket, address: &Address, wanted: &AddressSpec) -> io::Result<()> {
-    kernel.put(
+pub fn add_or_renew_address(
+    kernel: &RtnetlinkSocket,
+    address: &Address,
+    wanted: &AddressSpec,
+) -> io::Result<()> {
+    kernel.add_or_update_address(
         address,
         if wanted.is_leased { LEASE_S } else { INFINITE_LIFETIME },
         wanted.preferred_lifetime_s,
@@ -102,14 +106,14 @@ impl HeldAddresses {
         let (carrier_changes, due) =
             (link.carries.then_some(link.carrier_changes), vec![now + ANNOUNCE_INTERVAL]);
         let held = HeldAddress {
-            wanted,
+            spec: wanted,
             link: link.index,
-            renewed: now,
+            renewed_at: now,
             carrier_changes,
-            due,
+            announce_at: due,
             has_logged_error: false,
         };
-        self.all.insert(held.wanted.ip, held);
+        self.all.insert(held.spec.ip, held);
     }
 
     pub fn started(&mut self, wanted: AddressSpec, link: &Link) {
@@ -121,7 +125,7 @@ impl HeldAddresses {
         }
     }
 
-    pub fn forget(&mut self, ip: IpAddr) {
+    pub fn remove(&mut self, ip: IpAddr) {
         self.all.remove(&ip);
     }
 
@@ -131,7 +135,7 @@ impl HeldAddresses {
 
     /// Renews and announces the addresses while `has_lease` returns true. A missing address is never added again, because its service
     /// may have moved.
-    pub fn tend(&mut self, has_lease: impl Fn() -> bool) -> io::Result<()> {
+    pub fn renew_and_announce(&mut self, has_lease: impl Fn() -> bool) -> io::Result<()> {
         if self.all.is_empty() {
             return Ok(());
         }
@@ -141,7 +145,7 @@ impl HeldAddresses {
         self.all.retain(|ip, held| {
             let Some(address) = present.iter().find(|found| found.ip == *ip && found.link == held.link)
             else {
-                let cause = if held.wanted.is_leased {
+                let cause = if held.spec.is_leased {
                     "its lease expired, or it was removed"
                 } else {
                     "it was removed"
@@ -149,9 +153,9 @@ impl HeldAddresses {
                 tracing::warn!(address = %ip, reason = cause, "service address has disappeared");
                 return false;
             };
-            if held.wanted.is_leased && held.renewed.elapsed() >= RENEW_INTERVAL && has_lease() {
-                match put(&kernel, address, &held.wanted) {
-                    Ok(()) => held.renewed = Instant::now(),
+            if held.spec.is_leased && held.renewed_at.elapsed() >= RENEW_INTERVAL && has_lease() {
+                match add_or_renew_address(&kernel, address, &held.spec) {
+                    Ok(()) => held.renewed_at = Instant::now(),
                     failed => result = failed,
                 }
             }

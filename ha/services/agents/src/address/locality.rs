@@ -9,7 +9,7 @@ use interfaces::RtnetlinkSocket;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressLocality {
     /// An interface has the address.
-    Own,
+    Local,
     /// The address is in the subnet of an interface.
     OnLink,
     /// The address is in no interface's subnet.
@@ -21,7 +21,7 @@ impl AddressLocality {
     pub fn of(ip: IpAddr) -> io::Result<AddressLocality> {
         let all = RtnetlinkSocket::open()?.addresses()?;
         Ok(if ip.is_loopback() || all.iter().any(|own| own.ip == ip) {
-            AddressLocality::Own
+            AddressLocality::Local
         } else if all.iter().any(|own| own.covers(ip)) {
             AddressLocality::OnLink
         } else {

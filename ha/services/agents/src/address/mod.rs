@@ -21,7 +21,7 @@ use interfaces::{Address, Link, RtnetlinkSocket, bits};
 
 use self::leases::HeldAddresses;
 use self::spec::AddressSpec;
-use crate::parameters::{StepResult, error, given, is_probe, roles_unsupported, wrong};
+use crate::parameters::{StepResult, config_error, error, is_probe, nonempty_parameter, roles_unsupported};
 
 /// How long a confirmation of the node's cluster lease remains valid.
 const LEASE_CONFIRMATION_TTL: Duration = Duration::from_secs(1);
@@ -43,16 +43,16 @@ pub struct AddressAgent {
 }
 
 impl AddressAgentState {
-    fn held(&self) -> MutexGuard<'_, HeldAddresses> {
+    fn lock_held_addresses(&self) -> MutexGuard<'_, HeldAddresses> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tend(&self, confirmed_at: Instant) -> io::Result<()> {
-        let mut held = self.held();
+    fn renew_leases(&self, confirmed_at: Instant) -> io::Result<()> {
+        let mut held = self.lock_held_addresses();
         if self.needs_reannounce.swap(false, Ordering::Relaxed) {
             held.restart_announcements();
         }
-        held.tend(|| confirmed_at.elapsed() < LEASE_CONFIRMATION_TTL)
+        held.renew_and_announce(|| confirmed_at.elapsed() < LEASE_CONFIRMATION_TTL)
     }
 }
 
@@ -71,19 +71,20 @@ impl AddressAgent {
             Operation::Start => self.start(AddressSpec::of(call)?),
             Operation::Monitor => self.monitor(AddressSpec::of(call)?, is_probe(call)),
             // An invalid address can never have been started.
-            Operation::Stop => spec::address(call)
-                .map_or(Ok(AgentOutcome::of(OcfCode::Ok)), |(ip, _)| self.stop(ip, given(call, "nic"))),
+            Operation::Stop => spec::address(call).map_or(Ok(AgentOutcome::of(OcfCode::Ok)), |(ip, _)| {
+                self.stop(ip, nonempty_parameter(call, "nic"))
+            }),
             Operation::Promote | Operation::Demote => Ok(roles_unsupported(call)),
         }
     }
 
-    /// Starts the renewal thread if it is not running. The caller must hold the `held` lock.
+    /// Starts the renewal thread if it is not running. The caller must hold the `lock_held_addresses` lock.
     fn ensure_renewal_thread(&self) -> StepResult<()> {
         if self.renewal_sender.get().is_none() {
             let ((sender, receiver), shared) = (sync_channel(1), self.shared.clone());
             let work = move || {
                 let mut has_failed = false;
-                for result in receiver.iter().map(|at| shared.tend(at)) {
+                for result in receiver.iter().map(|at| shared.renew_leases(at)) {
                     if let (Err(e), false) = (&result, std::mem::replace(&mut has_failed, result.is_err())) {
                         tracing::warn!(error = %e, "cannot renew and announce service addresses");
                     }
@@ -102,36 +103,36 @@ impl AddressAgent {
         if InterfaceSnapshot::now()?.of(ip, None).next().is_none() {
             reset(ip);
         }
-        let mut held = self.shared.held();
+        let mut held = self.shared.lock_held_addresses();
         let snapshot = InterfaceSnapshot::now()?;
         let found =
             snapshot.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
-        let (address, link) = found.map_or_else(|| snapshot.place(&wanted), Ok)?;
-        carrier(&wanted, link)?;
+        let (address, link) = found.map_or_else(|| snapshot.choose_interface(&wanted), Ok)?;
+        require_carrier(&wanted, link)?;
         self.ensure_renewal_thread()?;
         if ip.is_ipv4() && !snapshot.has_subnet(&address) {
             enable_promote_secondaries(link)?;
         }
-        let added = leases::put(&snapshot.kernel, &address, &wanted);
+        let added = leases::add_or_renew_address(&snapshot.kernel, &address, &wanted);
         added.map_err(|e| error(format!("cannot add {ip}/{} to {}: {e}", address.prefix, link.name)))?;
         held.started(wanted, link);
         Ok(AgentOutcome::of(OcfCode::Ok))
     }
 
     fn monitor(&self, wanted: AddressSpec, is_probe: bool) -> StepResult {
-        let (mut held, ip) = (self.shared.held(), wanted.ip);
+        let (mut held, ip) = (self.shared.lock_held_addresses(), wanted.ip);
         let snapshot = InterfaceSnapshot::now()?;
         let Some((address, link)) = snapshot.of(ip, wanted.nic.as_deref()).next() else {
-            held.forget(ip);
+            held.remove(ip);
             let reason =
                 if is_probe { String::new() } else { format!("{ip} is not configured on any interface") };
             return Ok(AgentOutcome::because(OcfCode::NotRunning, &reason));
         };
-        let carrier_check = carrier(&wanted, link);
+        let carrier_check = require_carrier(&wanted, link);
         if !held.has(ip) {
             self.ensure_renewal_thread()?;
             if wanted.is_leased {
-                leases::put(&snapshot.kernel, address, &wanted)
+                leases::add_or_renew_address(&snapshot.kernel, address, &wanted)
                     .map_err(|e| error(format!("cannot set the lease of {ip}: {e}")))?;
             }
             held.adopt(wanted, link);
@@ -143,8 +144,8 @@ impl AddressAgent {
         if InterfaceSnapshot::now()?.of(ip, nic).next().is_some() {
             reset(ip);
         }
-        let mut held = self.shared.held();
-        held.forget(ip);
+        let mut held = self.shared.lock_held_addresses();
+        held.remove(ip);
         let snapshot = InterfaceSnapshot::now()?;
         for (address, link) in snapshot.of(ip, nic) {
             // An address that was found rather than started may be the primary address of its subnet.
@@ -173,7 +174,7 @@ fn reset(ip: IpAddr) {
     }
 }
 
-fn carrier(wanted: &AddressSpec, link: &Link) -> StepResult<()> {
+fn require_carrier(wanted: &AddressSpec, link: &Link) -> StepResult<()> {
     if wanted.needs_carrier && !link.carries {
         Err(error(format!("{} has no carrier", link.name)))
     } else {
@@ -231,7 +232,7 @@ impl InterfaceSnapshot {
     }
 
     /// Chooses the interface for a new address: the one with the best matching subnet.
-    fn place(&self, wanted: &AddressSpec) -> StepResult<(Address, &Link)> {
+    fn choose_interface(&self, wanted: &AddressSpec) -> StepResult<(Address, &Link)> {
         let (ip, nic) = (wanted.ip, wanted.nic.as_deref());
         let matching = self
             .on(nic)
@@ -260,7 +261,7 @@ impl InterfaceSnapshot {
         let label =
             wanted.label.as_ref().filter(|_| ip.is_ipv4()).map(|label| format!("{}:{label}", link.name));
         if let Some(label) = label.as_ref().filter(|label| label.len() > LABEL_BYTES_MAX) {
-            return Err(wrong(format!("label {label} is longer than {LABEL_BYTES_MAX} bytes")));
+            return Err(config_error(format!("label {label} is longer than {LABEL_BYTES_MAX} bytes")));
         }
         let mut address = Address {
             link: link.index,

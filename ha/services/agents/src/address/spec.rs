@@ -6,7 +6,7 @@ use std::time::Duration;
 use ha_manager::agent::AgentCall;
 use interfaces::bits;
 
-use crate::parameters::{StepResult, flag, given, meta, number, required, wrong};
+use crate::parameters::{StepResult, config_error, flag, meta, nonempty_parameter, number, required};
 
 /// IPaddr2 parameters for features that are not implemented.
 const UNSUPPORTED_PARAMETERS: &[&str] =
@@ -36,8 +36,9 @@ pub fn address(call: &AgentCall) -> StepResult<(IpAddr, Option<&str>)> {
     let text = required(call, name)?;
     let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
     let ip = ip.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified() && !ip.is_multicast());
-    let ip =
-        ip.ok_or_else(|| wrong(format!("invalid {name} '{text}': expected an IPv4 or IPv6 host address")))?;
+    let ip = ip.ok_or_else(|| {
+        config_error(format!("invalid {name} '{text}': expected an IPv4 or IPv6 host address"))
+    })?;
     let is_unique = flag(call, "unique_clone_address", false)?;
     let offset: u32 = meta(call, "clone").filter(|_| is_unique).and_then(|n| n.parse().ok()).unwrap_or(0);
     let instance_ip = match ip {
@@ -53,7 +54,7 @@ fn prefix(ip: IpAddr, text: &str) -> StepResult<u8> {
         mask.filter(|mask| mask.leading_ones() == mask.count_ones()).map(|mask| mask.count_ones() as u8);
     let found = ones.or(text.parse().ok()).filter(|prefix| (1..=bits(ip)).contains(prefix));
     found.ok_or_else(|| {
-        wrong(format!("invalid prefix '{text}' for {ip}: expected 1 to {}, or a netmask", bits(ip)))
+        config_error(format!("invalid prefix '{text}' for {ip}: expected 1 to {}, or a netmask", bits(ip)))
     })
 }
 
@@ -68,30 +69,37 @@ fn announcements(call: &AgentCall) -> StepResult<Vec<Duration>> {
 impl AddressSpec {
     pub fn of(call: &AgentCall) -> StepResult<AddressSpec> {
         let (ip, inline_prefix) = address(call)?;
-        let is_requested =
-            |name: &&&str| given(call, name).is_some_and(|value| base::switch(value) != Some(false));
+        let is_requested = |name: &&&str| {
+            nonempty_parameter(call, name).is_some_and(|value| base::parse_bool(value) != Some(false))
+        };
         if let Some(name) = UNSUPPORTED_PARAMETERS.iter().find(is_requested) {
-            return Err(wrong(format!("unsupported parameter {name}: it requires ocf:heartbeat:IPaddr2")));
+            return Err(config_error(format!(
+                "unsupported parameter {name}: it requires ocf:heartbeat:IPaddr2"
+            )));
         }
-        let text = |name| given(call, name).map(str::to_owned);
+        let text = |name| nonempty_parameter(call, name).map(str::to_owned);
         let is_clone = meta(call, "clone_max").is_some_and(|max| !["0", "1"].contains(&max));
         let is_promotable = ["promoted_max", "master_max"].iter().any(|name| meta(call, name).is_some());
         if (is_clone || is_promotable)
             && !flag(call, "unique_clone_address", false)?
-            && given(call, "nic") != Some("lo")
+            && nonempty_parameter(call, "nic") != Some("lo")
         {
-            return Err(wrong(format!(
+            return Err(config_error(format!(
                 "{ip} would be active on several nodes: a clone needs unique_clone_address or nic=lo"
             )));
         }
-        let broadcast = given(call, "broadcast").filter(|word| *word != "+").map(|word| {
-            word.parse()
-                .map_err(|_| wrong(format!("invalid broadcast '{word}': expected an IPv4 address or +")))
+        let broadcast = nonempty_parameter(call, "broadcast").filter(|word| *word != "+").map(|word| {
+            word.parse().map_err(|_| {
+                config_error(format!("invalid broadcast '{word}': expected an IPv4 address or +"))
+            })
         });
-        let is_forever = given(call, "preferred_lft") == Some("forever");
+        let is_forever = nonempty_parameter(call, "preferred_lft") == Some("forever");
         Ok(AddressSpec {
             ip,
-            prefix: inline_prefix.or(given(call, "cidr_netmask")).map(|text| prefix(ip, text)).transpose()?,
+            prefix: inline_prefix
+                .or(nonempty_parameter(call, "cidr_netmask"))
+                .map(|text| prefix(ip, text))
+                .transpose()?,
             nic: text("nic"),
             preferred_nic: text("prefer_interface"),
             broadcast: broadcast.transpose()?,

@@ -38,10 +38,10 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
             .filter_map(|found| found.body.get(SOCKID_RANGE))
             .filter(|id| id[SOURCE_OFFSET..].starts_with(&local_octets))
         {
-            match socket.ask(SOCK_DESTROY, 0, &request(family, id)) {
+            match socket.request(SOCK_DESTROY, 0, &request(family, id)) {
                 // The connection has closed since the dump. Also, older kernels cannot destroy sockets in TIME-WAIT.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {}
-                Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) && is_over(&all, id) => {}
+                Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) && is_socket_orphaned(&all, id) => {}
                 result => drop(result?),
             }
         }
@@ -50,7 +50,7 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
 }
 
 /// Whether the socket no longer has a file: its inode, the last field of `struct inet_diag_msg`, is 0.
-fn is_over(all: &[netlink::Message], id: &[u8]) -> bool {
+fn is_socket_orphaned(all: &[netlink::Message], id: &[u8]) -> bool {
     all.iter()
         .any(|found| found.body.get(SOCKID_RANGE) == Some(id) && found.body.get(68..72) == Some(&[0; 4]))
 }

@@ -31,7 +31,7 @@ fn pairs(all: &[(&str, &str)]) -> Vec<(String, String)> {
     all.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
 }
 
-fn call(operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> AgentCall {
+fn agent_call(operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> AgentCall {
     AgentCall {
         operation,
         resource: "one".into(),
@@ -61,17 +61,17 @@ impl Node {
         std::fs::read_to_string(self.root.join(name)).unwrap_or_default()
     }
 
-    fn ask(&self, operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> (OcfCode, String) {
-        let outcome = self.agents.run(&call(operation, agent, parameters));
+    fn run_agent(&self, operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> (OcfCode, String) {
+        let outcome = self.agents.run(&agent_call(operation, agent, parameters));
         (outcome.code, outcome.reason)
     }
 
     fn code(&self, operation: Operation, agent: &str, parameters: &[(&str, &str)]) -> OcfCode {
-        self.ask(operation, agent, parameters).0
+        self.run_agent(operation, agent, parameters).0
     }
 
     /// Returns whether the process whose PID is in `file` is running.
-    fn runs(&self, file: &str) -> bool {
+    fn is_running(&self, file: &str) -> bool {
         let pid: u32 = self.read(file).trim().parse().unwrap();
         std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
     }

@@ -9,7 +9,7 @@ use ha_conf::rm::Operation::{Monitor, Start, Stop};
 use plinth_ha_agents::{AgentCall, AgentOutcome, Agents, BuiltInAgent, OcfCode};
 use testkit::wait::wait_for;
 
-use crate::{AGENT, Node, OCF, call};
+use crate::{AGENT, Node, OCF, agent_call};
 
 #[test]
 fn timed_out_agent_gets_sigterm_then_is_killed_with_children() {
@@ -20,16 +20,19 @@ fn timed_out_agent_gets_sigterm_then_is_killed_with_children() {
     while node.read("term").is_empty() || node.read("child").is_empty() {
         timeout_ms *= 2;
         assert!(timeout_ms < 60_000, "the agent never received SIGTERM");
-        assert_eq!(node.agents.run(&AgentCall { timeout_ms, ..call(Stop, AGENT, &[]) }).code, OcfCode::Late);
+        assert_eq!(
+            node.agents.run(&AgentCall { timeout_ms, ..agent_call(Stop, AGENT, &[]) }).code,
+            OcfCode::TimedOut
+        );
     }
-    wait_for("the agent's child exits", || !node.runs("child"));
+    wait_for("the agent's child exits", || !node.is_running("child"));
 }
 
 #[test]
 fn exit_reason_is_captured_after_large_output() {
     let node = Node::new();
     node.write(OCF, "head -c 20000000 /dev/zero >&2; printf '\\nocf-exit-reason:enough\\n' >&2; exit 6");
-    assert_eq!(node.ask(Start, AGENT, &[]), (OcfCode::NotConfigured, "enough".into()));
+    assert_eq!(node.run_agent(Start, AGENT, &[]), (OcfCode::NotConfigured, "enough".into()));
 }
 
 #[test]
@@ -55,7 +58,7 @@ fn started_service_outlives_daemon_but_pending_start_does_not() {
     const NAME: &str = "processes::started_service_outlives_daemon_but_pending_start_does_not";
     if let Some(root) = std::env::var_os("AS_DAEMON_OF") {
         let agents = Agents::new(&Root::new(root), Vec::new());
-        return (0..2).for_each(|_| assert_eq!(agents.run(&call(Start, AGENT, &[])).code, OcfCode::Ok));
+        return (0..2).for_each(|_| assert_eq!(agents.run(&agent_call(Start, AGENT, &[])).code, OcfCode::Ok));
     }
     let node = Node::new();
     node.write(OCF, TWO_STARTS);
@@ -67,12 +70,12 @@ fn started_service_outlives_daemon_but_pending_start_does_not() {
     let before = beats();
     wait_for("the service writes output", || beats() > before + 20);
     daemon.kill().and_then(|()| daemon.wait()).unwrap();
-    wait_for("the pending start exits", || !node.runs("agent") && !node.runs("work"));
+    wait_for("the pending start exits", || !node.is_running("agent") && !node.is_running("work"));
     let before = beats();
     wait_for("the service keeps running", || beats() > before + 20);
     assert!(!node.read("told").contains("NOTIFY_SOCKET"));
     node.write("enough", "");
-    wait_for("the service exits", || !node.runs("daemon"));
+    wait_for("the service exits", || !node.is_running("daemon"));
 }
 
 /// An agent whose start operations block until they receive a message.
@@ -96,14 +99,16 @@ impl BuiltInAgent for BlockingAgent {
 fn stop_does_not_overtake_timed_out_start() {
     let (node, (sender, waiting)) = (Node::new(), channel());
     let agents = Agents::new(&node.root, vec![Arc::new(BlockingAgent(Mutex::new(waiting)))]);
-    let soon = |operation| agents.run(&AgentCall { timeout_ms: 20, ..call(operation, "service", &[]) }).code;
-    assert_eq!([soon(Start), soon(Stop)], [OcfCode::Late, OcfCode::Late]);
+    let soon =
+        |operation| agents.run(&AgentCall { timeout_ms: 20, ..agent_call(operation, "service", &[]) }).code;
+    assert_eq!([soon(Start), soon(Stop)], [OcfCode::TimedOut, OcfCode::TimedOut]);
     assert_eq!(
-        agents.run(&AgentCall { resource: "other".into(), ..call(Stop, "service", &[]) }).reason,
+        agents.run(&AgentCall { resource: "other".into(), ..agent_call(Stop, "service", &[]) }).reason,
         "built in"
     );
     sender.send(()).unwrap();
-    let codes = [Stop, Monitor, Stop].map(|operation| agents.run(&call(operation, "service", &[])).code);
+    let codes =
+        [Stop, Monitor, Stop].map(|operation| agents.run(&agent_call(operation, "service", &[])).code);
     assert_eq!(codes, [OcfCode::Ok, OcfCode::Error, OcfCode::Ok]);
 }
 
@@ -117,7 +122,7 @@ fn only_start_waits_for_pending_dependency() {
         *polls < 3
     });
     for (operation, so_far) in [(Monitor, 0), (Stop, 0), (Start, 3)] {
-        let code = agents.run(&call(operation, "service", &[])).code;
+        let code = agents.run(&agent_call(operation, "service", &[])).code;
         assert_eq!((code == OcfCode::Ok, *polls.lock().unwrap()), (operation != Monitor, so_far));
     }
 }

@@ -3,7 +3,7 @@
 use ha_conf::rm::Operation::{Monitor, Promote, Start, Stop};
 use plinth_ha_agents::{AgentCall, Agents, OcfCode};
 
-use crate::{AGENT, Node, OCF, call, pairs};
+use crate::{AGENT, Node, OCF, agent_call, pairs};
 
 const EXITS: &str = "echo $1 >>asked; exit $OCF_RESKEY_code";
 
@@ -15,7 +15,7 @@ fn ocf_agent_gets_pacemaker_environment() {
         "env >told; test -d $HA_RSCTMP -a -x $HA_SBIN_DIR/crm_attribute && command -v crm_node >found",
     );
     let meta = pairs(&[("clone", "2"), ("globally_unique", "true"), ("clone-max", "3")]);
-    let monitor = call(Monitor, AGENT, &[("text", "a 'b' $c"), ("OCF_CHECK_LEVEL", "10")]);
+    let monitor = agent_call(Monitor, AGENT, &[("text", "a 'b' $c"), ("OCF_CHECK_LEVEL", "10")]);
     assert_eq!(node.agents.run(&AgentCall { meta, interval_ms: 5000, ..monitor }).code, OcfCode::Ok);
     let (environment, ocf_root) =
         (node.read("told"), format!("OCF_ROOT={}", node.root.join("/usr/lib/ocf").display()));
@@ -50,9 +50,9 @@ fn exit_codes_and_reasons_are_propagated() {
         OCF,
         "echo ocf-exit-reason:first >&2; echo ocf-exit-reason:no disk >/dev/stderr; echo bye >&2; exit 1",
     );
-    assert_eq!(node.ask(Start, AGENT, &[]), (OcfCode::Error, "no disk".into()));
+    assert_eq!(node.run_agent(Start, AGENT, &[]), (OcfCode::Error, "no disk".into()));
     node.write(OCF, "echo trying; echo 'port in use' >&2; exit 1");
-    assert_eq!(node.ask(Start, AGENT, &[]), (OcfCode::Error, "port in use".into()));
+    assert_eq!(node.run_agent(Start, AGENT, &[]), (OcfCode::Error, "port in use".into()));
     node.write(OCF, "kill -9 $$");
     assert_eq!(node.code(Stop, AGENT, &[]), OcfCode::Killed);
 }
@@ -74,7 +74,7 @@ fn stop_with_missing_agent_succeeds_only_if_never_started() {
         let codes = [Monitor, Start, Stop].map(|operation| node.code(operation, agent, &[]));
         assert_eq!(codes, [OcfCode::NotInstalled, OcfCode::NotInstalled, OcfCode::Ok], "{agent}");
     }
-    assert!(node.ask(Start, "ocf:heartbeat:IPaddr2", &[]).1.contains("ocf:plinth:IPaddr2 is built in"));
+    assert!(node.run_agent(Start, "ocf:heartbeat:IPaddr2", &[]).1.contains("ocf:plinth:IPaddr2 is built in"));
     let agent = node.write(OCF, "");
     assert_eq!(node.code(Start, AGENT, &[]), OcfCode::Ok);
     std::fs::remove_file(agent).unwrap();
@@ -128,7 +128,7 @@ fn started_services_are_remembered_across_daemon_restart() {
         ["service:a/b".to_owned(), "service:a%2fb".into(), "..".into(), "ä".repeat(400), "ä".repeat(401)];
     let code = |operation, name: &String| {
         let agents = Agents::new(&node.root, Vec::new());
-        agents.run(&AgentCall { resource: name.clone(), ..call(operation, "service", &[]) }).code
+        agents.run(&AgentCall { resource: name.clone(), ..agent_call(operation, "service", &[]) }).code
     };
     for name in &names {
         let all = [Monitor, Stop, Start, Start, Monitor].map(|operation| code(operation, name));
@@ -153,7 +153,7 @@ fn invalid_parameters_are_reported_and_do_not_fail_stop() {
         (volumes, &[], "missing required parameter vgname"),
         ("lvm", &[("vg_name", "--all")], "invalid vg_name '--all'"),
     ] {
-        let (code, reason) = node.ask(Start, agent, parameters);
+        let (code, reason) = node.run_agent(Start, agent, parameters);
         assert!(
             code == OcfCode::NotConfigured && reason.contains(expected),
             "{parameters:?}: {code:?} {reason}"

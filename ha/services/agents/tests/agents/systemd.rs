@@ -3,7 +3,7 @@
 use ha_conf::rm::Operation::{Monitor, Start, Stop};
 use plinth_ha_agents::{AgentCall, OcfCode, describe, list};
 
-use crate::{Node, call};
+use crate::{Node, agent_call};
 
 /// Each `show` consumes the first line of `states`, except that the last line is never removed.
 const SYSTEMCTL: &str = r#"echo "$@" >>asked
@@ -50,14 +50,17 @@ fn result_follows_final_unit_state() {
     }
     assert!(node.read("asked").starts_with("start -- web.service\nshow "));
     is(&node, &[going]);
-    assert_eq!(node.agents.run(&AgentCall { timeout_ms: 300, ..call(Stop, UNIT, &[]) }).code, OcfCode::Late);
+    assert_eq!(
+        node.agents.run(&AgentCall { timeout_ms: 300, ..agent_call(Stop, UNIT, &[]) }).code,
+        OcfCode::TimedOut
+    );
 }
 
 #[test]
 fn probe_warns_about_enabled_unit() {
     let node = node();
     is(&node, &["loaded active running enabled"]);
-    let (code, reason) = node.ask(Monitor, "service:web", &[]);
+    let (code, reason) = node.run_agent(Monitor, "service:web", &[]);
     assert!(code == OcfCode::Ok && reason.ends_with("run `systemctl disable web.service`"), "{reason}");
     assert_eq!(describe(&node.root, UNIT).unwrap().long, "A server");
     assert_eq!(list(&node.root, "systemd", None), ["web"]);
@@ -68,7 +71,7 @@ fn stop_fails_if_systemd_is_unreachable() {
     let node = node();
     node.write("deaf", "");
     assert_eq!(
-        node.ask(Stop, UNIT, &[]),
+        node.run_agent(Stop, UNIT, &[]),
         (OcfCode::Error, "systemctl show web.service failed: Failed to connect to bus".into())
     );
 }

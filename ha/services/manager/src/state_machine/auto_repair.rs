@@ -72,9 +72,9 @@ impl Manager {
                 resources.join(", "),
                 key.resource
             );
-            self.line(Level::Info, line);
+            self.log_line(Level::Info, line);
             let change = AdminChange::Cleanup { resources: Some(resources), node: Some(self.me) };
-            self.out.say(ManagerMessage::AdminCommand { ticket: NO_TICKET, change });
+            self.out.broadcast(ManagerMessage::AdminCommand { ticket: NO_TICKET, change });
         }
     }
 
@@ -83,17 +83,21 @@ impl Manager {
         let JoinState::In(agreed) = &self.join_state else { return };
         let detached =
             agreed.absent.iter().filter(|(_, absence)| matches!(absence, Absence::Detached { .. }));
-        let off: BTreeSet<NodeId> =
-            detached.map(|(node, _)| *node).filter(|node| self.signs.is_powered_off(*node)).collect();
+        let off: BTreeSet<NodeId> = detached
+            .map(|(node, _)| *node)
+            .filter(|node| self.node_conditions.is_powered_off(*node))
+            .collect();
         let sent = std::mem::replace(&mut self.automatic.released, off.clone());
         for &node in off.difference(&sent) {
             let name = self.catalog.node_name(node);
-            self.line(
+            self.log_line(
                 Level::Info,
                 format!("releasing the services of detached node {name}: fencing has powered it off"),
             );
-            self.out
-                .say(ManagerMessage::AdminCommand { ticket: NO_TICKET, change: AdminChange::Release(node) });
+            self.out.broadcast(ManagerMessage::AdminCommand {
+                ticket: NO_TICKET,
+                change: AdminChange::Release(node),
+            });
         }
     }
 }

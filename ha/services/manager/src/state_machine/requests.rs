@@ -26,7 +26,7 @@ const PENDING_REQUESTS_MAX: usize = 256;
 impl Manager {
     /// Creates a manager that only answers queries, for a node without services. It treats all cluster members as group members
     /// that run nothing.
-    pub fn idle(
+    pub fn query_only(
         now: TimeAndLease,
         setup: ManagerSetup,
         signs: &BTreeMap<NodeId, NodeCondition>,
@@ -47,7 +47,7 @@ impl Manager {
             .members
             .iter_mut()
             .for_each(|member| (member.probed, member.has_reported) = (Some(version), true));
-        manager.see(now, signs);
+        manager.update_node_conditions(now, signs);
         (manager.join_state, manager.probed) = (JoinState::In(Box::new(agreed)), Some((version, 0)));
         manager.inactive = (!is_quorate).then_some(now.mono);
         manager
@@ -59,15 +59,15 @@ impl Manager {
     }
 
     /// Returns the services that have any resource running on this node.
-    pub fn own_services(&self) -> Vec<String> {
+    pub fn local_services(&self) -> Vec<String> {
         let all: BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.job.service).collect();
         all.into_iter().cloned().collect()
     }
 
-    fn agreed(&self) -> Result<&ReplicatedState, RefusedRequest> {
-        let refuse = |refusal, words: &str| Err(RefusedRequest { refusal, words: words.to_owned() });
+    fn replicated_state(&self) -> Result<&ReplicatedState, RefusedRequest> {
+        let refuse = |refusal, words: &str| Err(RefusedRequest { refusal, message: words.to_owned() });
         match &self.join_state {
-            _ if matches!(self.way, ShutdownState::ShuttingDown | ShutdownState::Gone) => {
+            _ if matches!(self.shutdown_state, ShutdownState::ShuttingDown | ShutdownState::Left) => {
                 refuse(AdminRefusal::Pending, "this node is leaving the cluster")
             }
             JoinState::Evicted => refuse(
@@ -88,7 +88,7 @@ impl Manager {
     /// Whether this node or another member has just joined, so that queries will have better answers shortly.
     pub fn has_joining_member(&self) -> bool {
         match &self.join_state {
-            JoinState::Out | JoinState::New(_) => self.way == ShutdownState::Serving,
+            JoinState::Out | JoinState::New(_) => self.shutdown_state == ShutdownState::Serving,
             JoinState::In(agreed) => {
                 self.inactive.is_some() || agreed.members.iter().any(|member| !member.has_reported)
             }
@@ -103,7 +103,8 @@ impl Manager {
         constraint_group: Option<usize>,
     ) -> bool {
         let is_in_group = |service| {
-            constraint_group.is_none_or(|constraint_group| self.catalog.family(service) == constraint_group)
+            constraint_group
+                .is_none_or(|constraint_group| self.catalog.constraint_group(service) == constraint_group)
         };
         self.probed.is_some()
             && snapshot.is_settled(constraint_group)
@@ -113,26 +114,26 @@ impl Manager {
     /// Returns the status, with every field set except `configured_unix`.
     pub fn status(&self, now: TimeAndLease) -> ManagerStatus {
         let (at, catalog) = (self.clock_readings(now), &self.catalog);
-        let known = self.agreed();
+        let known = self.replicated_state();
         let alone;
         let agreed = match known {
             Ok(agreed) => agreed,
             Err(_) => {
-                alone = self.alone();
+                alone = self.local_only_state();
                 &alone
             }
         };
-        let mut snapshot = PlanSnapshot::of(agreed, catalog, &self.signs, at);
+        let mut snapshot = PlanSnapshot::of(agreed, catalog, &self.node_conditions, at);
         if known.is_err() {
             snapshot.plan.steps.clear();
         }
-        let mut status = StatusBuilder { agreed, catalog, snapshot: &snapshot, at }.status();
+        let mut status = StatusBuilder { replicated: agreed, catalog, snapshot: &snapshot, at }.status();
         status.quorate = self.inactive.is_none();
         status.settled = known.is_ok() && self.is_settled_by(agreed, &snapshot, None);
         if let Err(refused) = known {
             status.coordinator = None;
             status.problems.clear();
-            status.notices = vec![format!("{}; showing only the services on this node", refused.words)];
+            status.notices = vec![format!("{}; showing only the services on this node", refused.message)];
             for node in &mut status.nodes {
                 node.state = match node.state {
                     _ if node.id == self.me => NodeState::Online,
@@ -146,24 +147,28 @@ impl Manager {
     }
 
     /// Returns the state that this node knows without the group.
-    fn alone(&self) -> ReplicatedState {
+    fn local_only_state(&self) -> ReplicatedState {
         let mut agreed = ReplicatedState::default();
-        agreed.kept = self.kept.clone();
+        agreed.settings = self.persisted_settings.clone();
         agreed.state.running = self
             .worker
-            .runs()
+            .running_instances()
             .map(|(key, run)| (key.on(self.me), ha_services::RunningInstance { failed: None, ..run }))
             .collect();
         agreed
     }
 
-    /// Submits an administrative request to the group. The caller must call [`Manager::forget`] when it stops waiting for the
+    /// Submits an administrative request to the group. The caller must call [`Manager::abandon_request`] when it stops waiting for the
     /// result.
-    pub fn wish(&mut self, now: TimeAndLease, request: &AdminRequest) -> Result<Ticket, RefusedRequest> {
-        let agreed = self.agreed()?;
+    pub fn submit_request(
+        &mut self,
+        now: TimeAndLease,
+        request: &AdminRequest,
+    ) -> Result<Ticket, RefusedRequest> {
+        let agreed = self.replicated_state()?;
         let pending =
-            |words: &str| Err(RefusedRequest { refusal: AdminRefusal::Pending, words: words.to_owned() });
-        if self.wishes.len() >= PENDING_REQUESTS_MAX {
+            |words: &str| Err(RefusedRequest { refusal: AdminRefusal::Pending, message: words.to_owned() });
+        if self.pending_requests.len() >= PENDING_REQUESTS_MAX {
             return pending("too many commands are waiting to complete");
         }
         if agreed.members.iter().any(|member| !member.has_reported) {
@@ -171,16 +176,16 @@ impl Manager {
             return pending("a node has not reported its running resources yet");
         }
         let (change, service) = RequestValidator {
-            agreed,
+            replicated: agreed,
             catalog: &self.catalog,
-            signs: &self.signs,
+            conditions: &self.node_conditions,
             at: self.clock_readings(now),
         }
         .change(request)?;
         self.last_request_ticket = self.last_request_ticket.wrapping_add(1);
         let service = service.map(|service| self.catalog.rm.services[service].name.clone());
-        self.wishes.insert(Ticket(self.last_request_ticket), (service, false));
-        self.out.say(ManagerMessage::AdminCommand { ticket: self.last_request_ticket, change });
+        self.pending_requests.insert(Ticket(self.last_request_ticket), (service, false));
+        self.out.broadcast(ManagerMessage::AdminCommand { ticket: self.last_request_ticket, change });
         Ok(Ticket(self.last_request_ticket))
     }
 
@@ -189,25 +194,26 @@ impl Manager {
         if self.inactive.is_some_and(|until| now.mono < until) {
             return Ok(false);
         }
-        let agreed = self.agreed()?;
-        let Some((service, is_delivered)) = self.wishes.get(&ticket) else {
+        let agreed = self.replicated_state()?;
+        let Some((service, is_delivered)) = self.pending_requests.get(&ticket) else {
             return Err(RefusedRequest {
                 refusal: AdminRefusal::NoQuorum,
-                words: "this node was evicted while the request was in progress".into(),
+                message: "this node was evicted while the request was in progress".into(),
             });
         };
         let constraint_group = service
             .as_ref()
             .and_then(|name| self.catalog.service(name))
-            .map(|service| self.catalog.family(service));
+            .map(|service| self.catalog.constraint_group(service));
         let is_busy = |instance: &ha_services::Instance| {
             constraint_group.is_none()
                 || self.catalog.constraint_group_of(&instance.resource) == constraint_group
         };
-        if !is_delivered || agreed.under_way.keys().any(is_busy) {
+        if !is_delivered || agreed.in_flight.keys().any(is_busy) {
             return Ok(false);
         }
-        let snapshot = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.clock_readings(now));
+        let snapshot =
+            PlanSnapshot::of(agreed, &self.catalog, &self.node_conditions, self.clock_readings(now));
         let steps = || snapshot.plan.steps.iter().map(|step| &step.action);
         let is_stuck = steps().any(|action| matches!(action, Action::Fence(_)))
             && !snapshot.has_ready_step(&self.catalog, constraint_group);
@@ -215,8 +221,8 @@ impl Manager {
     }
 
     /// Stops tracking a request that no caller waits for any more.
-    pub fn forget(&mut self, ticket: Ticket) {
-        self.wishes.remove(&ticket);
+    pub fn abandon_request(&mut self, ticket: Ticket) {
+        self.pending_requests.remove(&ticket);
     }
 
     /// Explains a service's placement.
@@ -225,30 +231,30 @@ impl Manager {
         now: TimeAndLease,
         request: &ExplainRequest,
     ) -> Result<ExplainReply, RefusedRequest> {
-        let service = self.catalog.service_named(&request.service)?;
-        let agreed = self.agreed()?;
+        let service = self.catalog.service_by_name(&request.service)?;
+        let agreed = self.replicated_state()?;
         let PlannerInput { rm, mut state, .. } =
-            PlannerInput::of(agreed, &self.catalog, &self.signs, self.clock_readings(now));
+            PlannerInput::of(agreed, &self.catalog, &self.node_conditions, self.clock_readings(now));
         for name in &request.without {
             state
                 .nodes
-                .entry(self.catalog.node_named(name)?)
-                .and_modify(|presence| *presence = NodePresence::Lost);
+                .entry(self.catalog.node_by_name(name)?)
+                .and_modify(|presence| *presence = NodePresence::AwaitingFence);
         }
         let explanation = explain(&rm, &state, service);
-        state.carry_out(&plan(&rm, &state));
+        state.apply_plan(&plan(&rm, &state));
         let is_planned =
             |host: &&ha_conf::rm::Host| explanation.planned.iter().any(|location| location.node == host.name);
         let mut start_ms = None;
         let after_failure = |host: &ha_conf::rm::Host| {
             let mut after = state.clone();
-            after.lost(host.id);
+            after.mark_awaiting_fence(host.id);
             start_ms = start_ms.max(self.took_ms(agreed, &plan(&rm, &after), service));
             (host.name.clone(), explain(&rm, &after, service))
         };
         let deaths = rm.hosts.iter().filter(is_planned).map(after_failure).collect();
         let budget = start_ms.map(|start_ms| FailoverPhases { start_ms, ..FailoverPhases::default() });
-        Ok(ExplainReply { explanation, deaths, budget })
+        Ok(ExplainReply { explanation, failover_plans: deaths, budget })
     }
 
     /// Estimates the duration of the steps for a service's constraint group from the slowest instance's last run. Returns `None`
@@ -256,9 +262,10 @@ impl Manager {
     fn took_ms(&self, agreed: &ReplicatedState, plan: &Plan, service: usize) -> Option<u64> {
         let of = |step: usize| match &plan.steps[step].action {
             Action::Agent(_, one)
-                if self.catalog.constraint_group_of(&one.resource) == Some(self.catalog.family(service)) =>
+                if self.catalog.constraint_group_of(&one.resource)
+                    == Some(self.catalog.constraint_group(service)) =>
             {
-                let notes = agreed.notes.iter().filter(|(other, _)| other.resource == one.resource);
+                let notes = agreed.instance_info.iter().filter(|(other, _)| other.resource == one.resource);
                 Some(notes.map(|(_, info)| info.took_ms).max().unwrap_or_default())
             }
             _ => None,
@@ -277,16 +284,18 @@ impl Manager {
         request: Option<&AdminRequest>,
     ) -> Result<Vec<Vec<String>>, RefusedRequest> {
         let (mut agreed, catalog, at) =
-            (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.clock_readings(now));
+            (self.replicated_state()?.clone(), catalog.unwrap_or(&self.catalog), self.clock_readings(now));
         // Assume that probes find nothing new.
         agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
         if let Some(request) = request {
             agreed = with(
                 &agreed,
-                &RequestValidator { agreed: &agreed, catalog, signs: &self.signs, at }.change(request)?.0,
+                &RequestValidator { replicated: &agreed, catalog, conditions: &self.node_conditions, at }
+                    .change(request)?
+                    .0,
             );
         }
-        let plan = PlanSnapshot::of(&agreed, catalog, &self.signs, at).plan;
+        let plan = PlanSnapshot::of(&agreed, catalog, &self.node_conditions, at).plan;
         let texts = |wave: Vec<usize>| {
             wave.into_iter().map(|step| plan.steps[step].action.text(&catalog.rm)).collect()
         };
@@ -302,7 +311,7 @@ impl Manager {
             .map(|(_, entry)| entry.job.service.clone());
         let service = match own {
             Some(service) => service,
-            None => self.catalog.rm.services[self.catalog.service_named(resource)?].name.clone(),
+            None => self.catalog.rm.services[self.catalog.service_by_name(resource)?].name.clone(),
         };
         if let Some(score) = score {
             self.worker.set_score(&service, score, &mut self.out);

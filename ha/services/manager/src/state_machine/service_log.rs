@@ -19,8 +19,8 @@ pub(super) struct ServiceLog {
 }
 
 impl Manager {
-    pub(super) fn line(&mut self, level: Level, line: String) {
-        self.out.tell(ManagerEvent::Line(level, line));
+    pub(super) fn log_line(&mut self, level: Level, line: String) {
+        self.out.log_event(ManagerEvent::Message(level, line));
     }
 
     pub(super) fn config_error(&self) -> Option<String> {
@@ -31,19 +31,19 @@ impl Manager {
     }
 
     pub(super) fn log_config_error(&mut self) {
-        self.config_error().into_iter().for_each(|line| self.line(Level::Error, line));
+        self.config_error().into_iter().for_each(|line| self.log_line(Level::Error, line));
     }
 
     /// Returns the rgmanager service that `key` belongs to, and whether `key` is its root.
-    fn tree(&self, key: &InstanceKey) -> Option<(&Service, bool)> {
+    fn rgmanager_service(&self, key: &InstanceKey) -> Option<(&Service, bool)> {
         let resource = self.catalog.resource(&key.resource)?;
         let service = self.catalog.rm.service_of(resource);
         service.tree.map(|_| (service, resource == service.resources.start))
     }
 
     pub(super) fn log_started_operations(&mut self) {
-        for (key, operation) in std::mem::take(&mut self.worker.begun) {
-            let Some((service, is_root)) = self.tree(&key) else { continue };
+        for (key, operation) in std::mem::take(&mut self.worker.started_orders) {
+            let Some((service, is_root)) = self.rgmanager_service(&key) else { continue };
             let name = service.name.clone();
             let line = match (operation, &self.join_state) {
                 (Operation::Start, JoinState::In(agreed)) if is_root => {
@@ -65,12 +65,12 @@ impl Manager {
                 }
                 _ => continue,
             };
-            self.line(Level::Info, line);
+            self.log_line(Level::Info, line);
         }
     }
 
     pub(super) fn log_finished_operation(&mut self, key: &InstanceKey, operation: Operation) {
-        let Some((service, is_root)) = self.tree(key) else { return };
+        let Some((service, is_root)) = self.rgmanager_service(key) else { return };
         let (name, all) = (service.name.clone(), &self.catalog.rm.resources[service.resources.clone()]);
         let is_up = || {
             all.iter().all(|one| self.worker.is_up(&InstanceKey { resource: one.name.clone(), number: 0 }))
@@ -81,7 +81,7 @@ impl Manager {
             _ => return,
         };
         self.service_log.stopping.remove(&name);
-        self.line(Level::Info, line);
+        self.log_line(Level::Info, line);
     }
 
     pub(super) fn log_if_multiple_active(&mut self, key: &InstanceKey) {
@@ -94,7 +94,7 @@ impl Manager {
         if nodes.len() > 1 && self.catalog.is_single(&key.resource) {
             let (resource, count, nodes) = (&key.resource, nodes.len(), nodes.join(", "));
             let hint = "check whether something outside the cluster starts it, for example at boot";
-            self.line(Level::Error, format!("{resource} is active on {count} nodes ({nodes}): {hint}"));
+            self.log_line(Level::Error, format!("{resource} is active on {count} nodes ({nodes}): {hint}"));
         }
     }
 
@@ -103,15 +103,17 @@ impl Manager {
             self.worker.entries().map(|(_, entry)| entry.job.service.as_str()).collect();
         let services = services.into_iter().collect::<Vec<_>>().join(", ");
         let node = self.catalog.node_name(self.me);
-        if self.way == ShutdownState::Detaching {
-            return self
-                .line(Level::Info, format!("detaching this node; these services keep running: {services}"));
+        if self.shutdown_state == ShutdownState::Detaching {
+            return self.log_line(
+                Level::Info,
+                format!("detaching this node; these services keep running: {services}"),
+            );
         }
         let line = format!(
             "these services keep running because some of their resources are unmanaged, frozen or cannot be stopped: {services}. \
              Either restart the daemon and make them managed again, or stop them manually and run `plinth service release {node}` on \
              another node"
         );
-        self.line(Level::Warning, line);
+        self.log_line(Level::Warning, line);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::Mono;
 use ha_conf::rm::{Operation, Role};
 
-use super::{InstanceSlot, RunningAgent, Worker, WorkerContext, found};
+use super::{InstanceSlot, RunningAgent, Worker, WorkerContext, probe_message};
 use crate::actions::{ManagerOutbox, Ticket};
 use crate::agent::{AgentOutcome, OcfCode};
 use crate::event::{Level, ManagerEvent};
@@ -53,7 +53,7 @@ fn agent_failure(run: &RunningAgent, outcome: &AgentOutcome, now: Mono) -> Agent
 
 impl Worker {
     /// Handles an agent's result.
-    pub fn answered(
+    pub fn on_agent_result(
         &mut self,
         ticket: Ticket,
         outcome: &AgentOutcome,
@@ -75,7 +75,7 @@ impl Worker {
         }
     }
 
-    fn tell(
+    fn report_result(
         &self,
         key: &InstanceKey,
         result: &AgentFailure,
@@ -85,7 +85,7 @@ impl Worker {
     ) {
         let AgentFailure { operation, code, reason, interval_ms, took_ms } = result.clone();
         let (resource, node) = (key.resource.clone(), context.catalog.node_name(self.me));
-        out.tell(ManagerEvent::Result {
+        out.log_event(ManagerEvent::Result {
             resource,
             node,
             operation,
@@ -117,29 +117,29 @@ impl Worker {
             (Operation::Stop, code) => code == OcfCode::NotRunning || never_ran && is_refusal(code),
             _ => false,
         };
-        (slot.due, slot.late) = (Mono::ZERO, None);
+        (slot.next_monitor_at, slot.monitor_timeouts) = (Mono::ZERO, None);
         self.is_changed = true;
         self.ended.push((key.clone(), order, is_success));
         if !is_success {
             slot.agent_failure = Some(result.clone());
-            self.tell(key, &result, OcfCode::Ok, context, out);
-            return out.say(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result });
+            self.report_result(key, &result, OcfCode::Ok, context, out);
+            return out.broadcast(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result });
         }
         match (order.operation, &mut slot.entry) {
             (Operation::Stop, _) => {
                 (slot.entry, slot.agent_failure) = (None, None);
                 if context.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
                     // The resource has not been probed here with its new parameters, and must not start elsewhere until it has.
-                    slot.known = None;
-                    out.say(ManagerMessage::Probing);
+                    slot.probed_config = None;
+                    out.broadcast(ManagerMessage::Probing);
                 }
             }
             (Operation::Demote, Some(entry)) => (entry.role, entry.is_incomplete) = (Role::Started, false),
             (_, Some(entry)) => (entry.is_incomplete, slot.agent_failure) = (false, None),
             (_, None) => {}
         }
-        self.tell(key, &result, outcome.code, context, out);
-        out.say(ManagerMessage::Done {
+        self.report_result(key, &result, outcome.code, context, out);
+        out.broadcast(ManagerMessage::Done {
             key: key.clone(),
             operation: order.operation,
             digest,
@@ -158,8 +158,8 @@ impl Worker {
         out: &mut ManagerOutbox,
     ) -> bool {
         let Some(slot) = self.slots.get_mut(key) else { return false };
-        let (since, count) = slot.late.take().unwrap_or((run.since, 0));
-        if outcome.code != OcfCode::Late || slot.agent_failure.is_some() {
+        let (since, count) = slot.monitor_timeouts.take().unwrap_or((run.since, 0));
+        if outcome.code != OcfCode::TimedOut || slot.agent_failure.is_some() {
             return false;
         }
         let grace = if is_strained { LOADED_MONITOR_GRACE } else { MONITOR_GRACE };
@@ -172,9 +172,9 @@ impl Worker {
         if count == 0 {
             let line =
                 format!("monitor of {} timed out; retrying before counting it as a failure", key.resource);
-            out.tell(ManagerEvent::Line(Level::Warning, line));
+            out.log_event(ManagerEvent::Message(Level::Warning, line));
         }
-        slot.late = (!is_failure).then_some((since, count.saturating_add(1)));
+        slot.monitor_timeouts = (!is_failure).then_some((since, count.saturating_add(1)));
         !is_failure
     }
 
@@ -197,14 +197,14 @@ impl Worker {
         let is_absent = outcome.code == OcfCode::NotRunning
             || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
         let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.job.digest);
-        slot.known = (!(is_absent && is_outdated))
+        slot.probed_config = (!(is_absent && is_outdated))
             .then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
-        (slot.agent_failure, slot.due) = (None, Mono::ZERO);
+        (slot.agent_failure, slot.next_monitor_at) = (None, Mono::ZERO);
         if is_absent {
             if slot.entry.take().is_some() {
                 self.is_changed = true;
-                out.say(found(key, None));
-                self.tell(key, &result, outcome.code, context, out);
+                out.broadcast(probe_message(key, None));
+                self.report_result(key, &result, outcome.code, context, out);
             }
             return;
         }
@@ -212,7 +212,7 @@ impl Worker {
         let new = LedgerEntry {
             job: run.job.clone(),
             role: Role::Started,
-            is_ours: false,
+            is_started_by_manager: false,
             is_incomplete: false,
             serial,
         };
@@ -224,14 +224,14 @@ impl Worker {
             entry.role
         });
         entry.is_incomplete = false;
-        slot.due = after(context.now, entry.job.interval_ms(entry.role).unwrap_or_default());
+        slot.next_monitor_at = after(context.now, entry.job.interval_ms(entry.role).unwrap_or_default());
         self.is_changed = true;
-        out.say(found(key, Some(entry)));
+        out.broadcast(probe_message(key, Some(entry)));
         if healthy_role.is_none() {
             fail(slot, key, &result, out);
         }
         if is_new || healthy_role.is_none() || !result.reason.is_empty() {
-            self.tell(
+            self.report_result(
                 key,
                 &result,
                 if healthy_role.is_some() { outcome.code } else { OcfCode::NotRunning },
@@ -253,21 +253,21 @@ impl Worker {
         let Some(entry) = &mut slot.entry else { return };
         let (result, role) = (agent_failure(run, outcome, context.now), role_of(outcome.code));
         let expected = if entry.role == Role::Promoted { OcfCode::Promoted } else { OcfCode::Ok };
-        slot.due = after(context.now, run.interval_ms);
+        slot.next_monitor_at = after(context.now, run.interval_ms);
         match (role == Some(entry.role), slot.agent_failure.is_some()) {
             (true, true) => {
                 slot.agent_failure = None;
-                out.say(ManagerMessage::Recovered(key.clone()));
-                self.tell(key, &result, outcome.code, context, out);
+                out.broadcast(ManagerMessage::Recovered(key.clone()));
+                self.report_result(key, &result, outcome.code, context, out);
             }
             (false, false) => {
                 if entry.role == Role::Started && (role.is_some() || outcome.code == OcfCode::PromotedFailed)
                 {
                     (entry.role, self.is_changed) = (Role::Promoted, true);
-                    out.say(found(key, Some(entry)));
+                    out.broadcast(probe_message(key, Some(entry)));
                 }
                 fail(slot, key, &result, out);
-                self.tell(key, &result, expected, context, out);
+                self.report_result(key, &result, expected, context, out);
             }
             _ => {}
         }
@@ -277,5 +277,5 @@ impl Worker {
 fn fail(slot: &mut InstanceSlot, key: &InstanceKey, result: &AgentFailure, out: &mut ManagerOutbox) {
     slot.agent_failure = Some(result.clone());
     let digest = slot.entry.as_ref().map_or(0, |entry| entry.job.digest);
-    out.say(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result.clone() });
+    out.broadcast(ManagerMessage::Failed { key: key.clone(), digest, agent_failure: result.clone() });
 }

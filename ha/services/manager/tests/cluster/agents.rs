@@ -16,10 +16,10 @@ pub type InstanceName = (String, usize);
 pub struct ActualResource {
     /// The highest role that the instance may be in.
     pub role: Role,
-    pub is_broken: bool,
-    pub doing: Option<Operation>,
+    pub is_failed: bool,
+    pub current_operation: Option<Operation>,
     /// A stop has failed.
-    pub is_stuck: bool,
+    pub has_failed_stop: bool,
 }
 
 pub struct AgentRun {
@@ -39,54 +39,58 @@ fn name(call: &AgentCall) -> InstanceName {
 }
 
 impl World {
-    pub fn begin(&mut self, node: usize, ticket: Ticket, call: AgentCall) {
+    pub fn start_agent(&mut self, node: usize, ticket: Ticket, call: AgentCall) {
         let (name, operation) = (name(&call), call.operation);
         if operation != Operation::Monitor {
-            self.note(node, format_args!("{} {name:?} begins", operation.word()));
+            self.log_event(node, format_args!("{} {name:?} begins", operation.as_str()));
             self.admit(node, operation, &name);
-            let all = &mut self.machines[node].real;
+            let all = &mut self.hosts[node].real;
             if operation == Operation::Start {
                 all.entry(name.clone()).or_insert(ActualResource {
                     role: Role::Started,
-                    is_broken: false,
-                    doing: None,
-                    is_stuck: false,
+                    is_failed: false,
+                    current_operation: None,
+                    has_failed_stop: false,
                 });
             }
             if let Some(real) = all.get_mut(&name) {
-                assert_eq!(real.doing.replace(operation), None, "two concurrent agents for {name:?}");
+                assert_eq!(
+                    real.current_operation.replace(operation),
+                    None,
+                    "two concurrent agents for {name:?}"
+                );
                 real.role = if operation == Operation::Promote { Role::Promoted } else { real.role };
             }
         }
-        let quick = 1 + self.below(AGENT_MS - 1);
+        let quick = 1 + self.random_below(AGENT_MS - 1);
         let rarity = if operation == Operation::Monitor { 400 } else { 40 };
         let (code, took_ms) = match (
-            self.script.get(&(call.resource.clone(), operation.word())).copied(),
-            self.below(rarity),
+            self.script.get(&(call.resource.clone(), operation.as_str())).copied(),
+            self.random_below(rarity),
         ) {
             (Some((code, took_ms)), _) => (Some(code), took_ms),
             (None, 0) if self.is_storm => (Some(OcfCode::Error), quick),
-            (None, 1) if self.is_storm => (Some(OcfCode::Late), call.timeout_ms),
-            (None, 2) if self.is_storm => (None, self.below(call.timeout_ms.min(20_000))),
+            (None, 1) if self.is_storm => (Some(OcfCode::TimedOut), call.timeout_ms),
+            (None, 2) if self.is_storm => (None, self.random_below(call.timeout_ms.min(20_000))),
             _ => (None, quick),
         };
         let is_early = self.lie == Some(Mutation::StartedBeforeItIs) && operation == Operation::Start;
         if is_early {
             let now = self.now(node);
-            self.manager(node)
-                .into_iter()
-                .for_each(|manager| manager.answered(now, ticket, &AgentOutcome::of(OcfCode::Ok), false));
-            self.soon(node, (0, 1), SimEvent::News);
+            self.manager(node).into_iter().for_each(|manager| {
+                manager.on_agent_result(now, ticket, &AgentOutcome::of(OcfCode::Ok), false)
+            });
+            self.schedule(node, (0, 1), SimEvent::DeliverGroupEvent);
         }
         let run = AgentRun { ticket: Some(ticket).filter(|_| !is_early), call, code };
-        self.soon(node, (took_ms, took_ms + 1), SimEvent::Ended(run));
+        self.schedule(node, (took_ms, took_ms + 1), SimEvent::Ended(run));
     }
 
     pub fn ended(&mut self, node: usize, AgentRun { ticket, call, code }: AgentRun) {
-        let (name, all) = (name(&call), &mut self.machines[node].real);
+        let (name, all) = (name(&call), &mut self.hosts[node].real);
         let code = code.unwrap_or(match (call.operation, all.get(&name)) {
             (Operation::Monitor | Operation::Promote, None) => OcfCode::NotRunning,
-            (Operation::Monitor, Some(real)) => match (real.role, real.is_broken) {
+            (Operation::Monitor, Some(real)) => match (real.role, real.is_failed) {
                 (Role::Started, false) => OcfCode::Ok,
                 (Role::Started, true) => OcfCode::Error,
                 (Role::Promoted, false) => OcfCode::Promoted,
@@ -95,25 +99,27 @@ impl World {
             _ => OcfCode::Ok,
         });
         if let Some(real) = all.get_mut(&name).filter(|_| call.operation != Operation::Monitor) {
-            real.doing = None;
+            real.current_operation = None;
             match (call.operation, code) {
                 (Operation::Stop, OcfCode::Ok)
                 | (Operation::Start, OcfCode::NotInstalled | OcfCode::NotConfigured) => {
                     all.remove(&name);
                 }
                 (Operation::Demote, OcfCode::Ok) => real.role = Role::Started,
-                (_, OcfCode::Ok) => real.is_broken = false,
-                (operation, _) => (real.is_broken, real.is_stuck) = (true, operation == Operation::Stop),
+                (_, OcfCode::Ok) => real.is_failed = false,
+                (operation, _) => {
+                    (real.is_failed, real.has_failed_stop) = (true, operation == Operation::Stop)
+                }
             }
         }
         let is_lie = self.lie == Some(Mutation::LateStopIsAStop)
-            && (call.operation, code) == (Operation::Stop, OcfCode::Late);
+            && (call.operation, code) == (Operation::Stop, OcfCode::TimedOut);
         let promotion = meta(&call, "promotable").map(|_| Score::new(1));
         let outcome = AgentOutcome { promotion, ..AgentOutcome::of(if is_lie { OcfCode::Ok } else { code }) };
         let now = self.now(node);
         ticket
             .zip(self.manager(node))
             .into_iter()
-            .for_each(|(ticket, manager)| manager.answered(now, ticket, &outcome, false));
+            .for_each(|(ticket, manager)| manager.on_agent_result(now, ticket, &outcome, false));
     }
 }

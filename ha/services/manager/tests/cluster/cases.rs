@@ -22,17 +22,17 @@ fn text(nodes: usize, rm: &str) -> String {
 }
 
 fn start(nodes: usize, rm: &str) -> World {
-    let mix = ServiceMix { nodes, services: 0, trees: true, holds: false };
+    let mix = ServiceMix { nodes, services: 0, trees: true, unmanaged_settings: false };
     let mut world = World::new(SeededRandom::new(1), mix, &text(nodes, rm), None);
-    world.come_to_rest(MINUTE);
+    world.wait_until_settled(MINUTE);
     world
 }
 
 impl World {
     /// Returns the nodes, numbered from 1, on which the resource actually runs.
-    fn places(&self, resource: &str) -> Vec<usize> {
+    fn nodes_running(&self, resource: &str) -> Vec<usize> {
         (1..=self.mix.nodes)
-            .filter(|node| self.machines[node - 1].real.contains_key(&(resource.into(), 0)))
+            .filter(|node| self.hosts[node - 1].real.contains_key(&(resource.into(), 0)))
             .collect()
     }
 
@@ -40,14 +40,14 @@ impl World {
         self.log.iter().filter(|line| line.contains(text)).count()
     }
 
-    fn answers(&mut self, resource: &str, operation: &'static str, code: OcfCode, took_ms: u64) {
+    fn script_result(&mut self, resource: &str, operation: &'static str, code: OcfCode, took_ms: u64) {
         self.script.insert((resource.into(), operation), (code, took_ms));
     }
 
-    fn again(&mut self, node: usize) {
-        self.soon(node, (100, 101), SimEvent::Boots);
-        self.pass(ms(200));
-        self.come_to_rest(MINUTE);
+    fn boot_and_settle(&mut self, node: usize) {
+        self.schedule(node, (100, 101), SimEvent::Boot);
+        self.run_for(ms(200));
+        self.wait_until_settled(MINUTE);
     }
 }
 
@@ -55,46 +55,46 @@ impl World {
 fn quick_daemon_restart_does_not_disturb_services() {
     let mut world = start(3, WEB);
     world.kill(0);
-    world.again(0);
-    assert_eq!((world.places(SCRIPT), world.count("begins")), (vec![1], 2));
+    world.boot_and_settle(0);
+    assert_eq!((world.nodes_running(SCRIPT), world.count("begins")), (vec![1], 2));
 }
 
 #[test]
 fn service_keeps_running_when_all_daemons_restart() {
     let mut world = start(2, WEB);
-    world.fences_at_start = false;
-    world.leave(1, true);
-    world.leave(0, true);
-    world.pass(MINUTE);
-    world.soon(1, (0, 1), SimEvent::Boots);
-    world.pass(MINUTE);
-    world.again(0);
-    assert_eq!((world.places(SCRIPT), world.count("begins")), (vec![1], 2));
+    world.startup_fencing = false;
+    world.begin_shutdown(1, true);
+    world.begin_shutdown(0, true);
+    world.run_for(MINUTE);
+    world.schedule(1, (0, 1), SimEvent::Boot);
+    world.run_for(MINUTE);
+    world.boot_and_settle(0);
+    assert_eq!((world.nodes_running(SCRIPT), world.count("begins")), (vec![1], 2));
 }
 
 #[test]
 fn detached_node_keeps_services_until_admin_releases_it() {
     let mut world = start(2, WEB);
-    world.leave(0, true);
-    world.pass(10 * MINUTE);
-    assert_eq!((world.places(SCRIPT), world.status(1).nodes[0].state), (vec![1], NodeState::Detached));
+    world.begin_shutdown(0, true);
+    world.run_for(10 * MINUTE);
+    assert_eq!((world.nodes_running(SCRIPT), world.status(1).nodes[0].state), (vec![1], NodeState::Detached));
     world.power_off(0);
     world.grant(1, &AdminRequest::Release { node: "n1".into() }).unwrap();
-    assert_eq!(world.places(SCRIPT), [2]);
+    assert_eq!(world.nodes_running(SCRIPT), [2]);
 }
 
 #[test]
 fn slow_start_does_not_block_failover_of_other_services() {
     let slow = r#"<service name="db" autostart="0"><script name="d" file="/d"/></service>"#;
     let mut world = start(3, &[WEB, slow].concat());
-    world.answers("service:db/script:d", "start", OcfCode::Ok, 200_000);
-    world.wish(1, &AdminRequest::Enable { service: "db".into(), node: Some("n3".into()) });
-    world.pass(ms(1000));
+    world.script_result("service:db/script:d", "start", OcfCode::Ok, 200_000);
+    world.submit_request(1, &AdminRequest::Enable { service: "db".into(), node: Some("n3".into()) });
+    world.run_for(ms(1000));
     world.crash(0);
-    world.pass(ms(3000));
+    world.run_for(ms(3000));
     let states: Vec<_> = world.status(1).services.iter().map(|service| service.state).collect();
     assert_eq!(
-        (world.places(SCRIPT), states),
+        (world.nodes_running(SCRIPT), states),
         (vec![2], vec![ServiceState::Started, ServiceState::Starting])
     );
     assert_eq!(world.count("Taking over service service:web from down member n1"), 1);
@@ -103,14 +103,14 @@ fn slow_start_does_not_block_failover_of_other_services() {
 #[test]
 fn monitor_timeout_is_a_failure_only_if_it_persists() {
     let mut world = start(2, &primitive("p", ""));
-    world.answers("p", "monitor", OcfCode::Late, 20_000);
-    world.pass(ms(35_000));
+    world.script_result("p", "monitor", OcfCode::TimedOut, 20_000);
+    world.run_for(ms(35_000));
     world.script.clear();
-    world.pass(MINUTE);
+    world.run_for(MINUTE);
     assert_eq!((world.count("timed out; retrying"), world.count("stop")), (1, 0));
-    world.answers("p", "monitor", OcfCode::Late, 20_000);
-    world.pass(ms(75_000));
-    assert_eq!((world.status(1).failures[0].code, world.count("stop (\"p\"")), (OcfCode::Late, 1));
+    world.script_result("p", "monitor", OcfCode::TimedOut, 20_000);
+    world.run_for(ms(75_000));
+    assert_eq!((world.status(1).failures[0].code, world.count("stop (\"p\"")), (OcfCode::TimedOut, 1));
 }
 
 #[test]
@@ -118,11 +118,11 @@ fn failure_expires_after_failure_timeout() {
     let preference = r#"<location rsc="p" node="n1" score="100"/>"#;
     let mut world =
         start(2, &(primitive("p", r#"migration-threshold="1" failure-timeout="30s""#) + preference));
-    world.machines[0].real.values_mut().for_each(|real| real.is_broken = true);
-    world.pass(ms(25_000));
-    assert_eq!(world.places("p"), [2]);
-    world.pass(ms(20_000));
-    assert_eq!((world.places("p"), world.status(0).failures), (vec![1], vec![]));
+    world.hosts[0].real.values_mut().for_each(|real| real.is_failed = true);
+    world.run_for(ms(25_000));
+    assert_eq!(world.nodes_running("p"), [2]);
+    world.run_for(ms(20_000));
+    assert_eq!((world.nodes_running("p"), world.status(0).failures), (vec![1], vec![]));
 }
 
 #[test]
@@ -130,9 +130,9 @@ fn misconfigured_resource_is_tried_once_and_causes_no_fencing() {
     let mut world = start(3, "");
     ["start", "stop", "monitor"]
         .into_iter()
-        .for_each(|operation| world.answers("p", operation, OcfCode::NotConfigured, 5));
+        .for_each(|operation| world.script_result("p", operation, OcfCode::NotConfigured, 5));
     world.configure(&text(3, &primitive("p", "")));
-    world.come_to_rest(MINUTE);
+    world.wait_until_settled(MINUTE);
     assert_eq!(
         (world.count("start (\"p\""), world.count("fenced"), world.status(2).instances),
         (1, 0, vec![])
@@ -144,29 +144,35 @@ fn impossible_move_is_rejected_and_failed_move_is_rolled_back() {
     let mut world = start(3, &(primitive("p", "") + r#"<location rsc="p" node="n3" score="-INFINITY"/>"#));
     let to = |node: &str| AdminRequest::Move { service: "p".into(), node: Some(node.into()) };
     let refused = world.grant(1, &to("n3")).unwrap_err();
-    assert!(refused.refusal == AdminRefusal::Impossible && refused.words.contains("location"), "{refused:?}");
+    assert!(
+        refused.refusal == AdminRefusal::Impossible && refused.message.contains("location"),
+        "{refused:?}"
+    );
     assert_eq!(world.count("stop"), 0);
-    world.answers("p", "start", OcfCode::Error, 5);
-    world.wish(1, &to("n2"));
+    world.script_result("p", "start", OcfCode::Error, 5);
+    world.submit_request(1, &to("n2"));
     while world.count("start (\"p\"") < 2 {
-        world.pass(ms(1));
+        world.run_for(ms(1));
     }
     world.script.clear();
-    world.come_to_rest(MINUTE);
-    assert_eq!(world.places("p"), [1]);
+    world.wait_until_settled(MINUTE);
+    assert_eq!(world.nodes_running("p"), [1]);
 }
 
 #[test]
 fn latest_admin_request_survives_cluster_wide_power_loss() {
     let mut world = start(2, WEB);
     world.crash(0);
-    world.come_to_rest(MINUTE);
+    world.wait_until_settled(MINUTE);
     world.grant(1, &AdminRequest::Disable { service: "web".into() }).unwrap();
     world.crash(1);
-    world.pass(MINUTE);
+    world.run_for(MINUTE);
     (0..2).for_each(|node| world.boot(node));
-    world.come_to_rest(MINUTE);
-    assert_eq!((world.places(SCRIPT), world.status(0).services[0].state), (vec![], ServiceState::Disabled));
+    world.wait_until_settled(MINUTE);
+    assert_eq!(
+        (world.nodes_running(SCRIPT), world.status(0).services[0].state),
+        (vec![], ServiceState::Disabled)
+    );
 }
 
 #[test]
@@ -176,23 +182,23 @@ fn config_change_restarts_only_changed_resources_and_none_if_invalid() {
     };
     let mut world = start(2, &with("/a"));
     world.configure(&text(2, &with("/b")));
-    world.come_to_rest(MINUTE);
+    world.wait_until_settled(MINUTE);
     assert_eq!((world.count("stop (\""), world.count(&format!("start (\"{SCRIPT}"))), (1, 2));
     world.configure(&text(2, "<primitive/>"));
-    world.come_to_rest(MINUTE);
-    assert!(world.status(0).notices[0].contains("has an error") && world.places(SCRIPT) == [1]);
+    world.wait_until_settled(MINUTE);
+    assert!(world.status(0).notices[0].contains("has an error") && world.nodes_running(SCRIPT) == [1]);
     world.configure(&text(2, ""));
-    world.come_to_rest(MINUTE);
-    assert!(world.machines.iter().all(|host| host.real.is_empty()));
+    world.wait_until_settled(MINUTE);
+    assert!(world.hosts.iter().all(|host| host.real.is_empty()));
 }
 
 #[test]
 fn ban_expires_automatically() {
     let ban = r#"<location rsc="p" node="n1" score="-INFINITY" expires="1800000300"/><location rsc="p" node="n1" score="9"/>"#;
     let mut world = start(2, &(primitive("p", "") + ban));
-    assert_eq!(world.places("p"), [2]);
-    world.pass(6 * MINUTE);
-    assert_eq!(world.places("p"), [1]);
+    assert_eq!(world.nodes_running("p"), [2]);
+    world.run_for(6 * MINUTE);
+    assert_eq!(world.nodes_running("p"), [1]);
 }
 
 #[test]
@@ -201,7 +207,7 @@ fn shared_resource_runs_until_its_last_service_stops() {
         <service name="a"><clusterfs ref="g"/></service><service name="b"><clusterfs ref="g"/></service>"#;
     let mut world = start(1, shared);
     // The host has a single mount, not one per service.
-    world.machines[0].real.retain(|(name, _), _| !name.starts_with("service:a/"));
+    world.hosts[0].real.retain(|(name, _), _| !name.starts_with("service:a/"));
     world.grant(0, &AdminRequest::Disable { service: "a".into() }).unwrap();
     assert_eq!((world.count("still in use by another service"), world.count("stop (\"service:a/")), (1, 0));
     world.grant(0, &AdminRequest::Disable { service: "b".into() }).unwrap();
@@ -212,11 +218,14 @@ fn shared_resource_runs_until_its_last_service_stops() {
 fn failed_stop_causes_fencing_and_failover_regardless_of_timing() {
     for delay in 0..8 {
         let mut world = start(3, WEB);
-        (0..delay).for_each(|_| _ = world.below(2));
-        world.answers(SCRIPT, "stop", OcfCode::Error, 5);
-        world.wish(1, &AdminRequest::Move { service: "web".into(), node: Some("n3".into()) });
-        world.pass(MINUTE);
-        assert_eq!((world.places(SCRIPT), world.status(1).nodes[0].state), (vec![3], NodeState::Offline));
+        (0..delay).for_each(|_| _ = world.random_below(2));
+        world.script_result(SCRIPT, "stop", OcfCode::Error, 5);
+        world.submit_request(1, &AdminRequest::Move { service: "web".into(), node: Some("n3".into()) });
+        world.run_for(MINUTE);
+        assert_eq!(
+            (world.nodes_running(SCRIPT), world.status(1).nodes[0].state),
+            (vec![3], NodeState::Offline)
+        );
     }
 }
 
@@ -225,9 +234,9 @@ fn only_the_services_of_a_node_that_leaves_move() {
     let all: String =
         (0..60).map(|number| primitive(&format!("p{number}"), r#"resource-stickiness="0""#)).collect();
     let mut world = start(3, &all);
-    world.leave(1, false);
-    world.come_to_rest(MINUTE);
-    world.again(1);
+    world.begin_shutdown(1, false);
+    world.wait_until_settled(MINUTE);
+    world.boot_and_settle(1);
     assert_eq!((world.count("stop (\""), world.count("start (\"")), (20, 80));
 }
 
@@ -236,7 +245,7 @@ fn move_that_would_immediately_revert_is_rejected() {
     let mut world = start(2, &(primitive("p", "") + r#"<location rsc="p" node="n1" score="50"/>"#));
     let refused = world.grant(1, &AdminRequest::Move { service: "p".into(), node: None }).unwrap_err();
     assert!(
-        refused.words.contains("would move it back immediately") && world.count("stop") == 0,
+        refused.message.contains("would move it back immediately") && world.count("stop") == 0,
         "{refused:?}"
     );
 }
@@ -251,25 +260,25 @@ fn halt_stops_services_in_order_and_suppresses_failover() {
     assert!(world.status(0).notices[0].contains("halted on n1, n2, n3"), "{:?}", world.status(0).notices);
     let refused = world.grant(0, &AdminRequest::Enable { service: "p".into(), node: None }).unwrap_err();
     assert_eq!(refused.refusal, AdminRefusal::Locked);
-    world.leave(0, false);
-    world.pass(MINUTE);
+    world.begin_shutdown(0, false);
+    world.run_for(MINUTE);
     assert_eq!(world.count("start (\""), 2);
     world.grant(1, &AdminRequest::Resume).unwrap();
-    assert_eq!((world.places("p").len(), world.places("q").len()), (1, 1));
+    assert_eq!((world.nodes_running("p").len(), world.nodes_running("q").len()), (1, 1));
 }
 
 #[test]
 fn detached_node_is_released_once_startup_fencing_has_switched_it_off() {
     for fences_at_start in [false, true] {
         let mut world = start(2, WEB);
-        world.fences_at_start = fences_at_start;
-        world.leave(0, true);
-        world.pass(MINUTE);
-        world.leave(1, false);
-        world.pass(MINUTE);
+        world.startup_fencing = fences_at_start;
+        world.begin_shutdown(0, true);
+        world.run_for(MINUTE);
+        world.begin_shutdown(1, false);
+        world.run_for(MINUTE);
         world.boot(1);
-        world.pass(MINUTE);
-        assert_eq!(world.places(SCRIPT), [if fences_at_start { 2 } else { 1 }]);
+        world.run_for(MINUTE);
+        assert_eq!(world.nodes_running(SCRIPT), [if fences_at_start { 2 } else { 1 }]);
     }
 }
 
@@ -280,9 +289,9 @@ fn status_reports_failed_starts_until_the_cleanup_that_it_names() {
         [(&*primitive("p", ""), "p", "p"), (&clone, "c", "p"), (WEB, "service:web", SCRIPT)]
     {
         let mut world = start(2, "");
-        world.answers(resource, "start", OcfCode::Error, 5);
+        world.script_result(resource, "start", OcfCode::Error, 5);
         world.configure(&text(2, rm));
-        world.come_to_rest(MINUTE);
+        world.wait_until_settled(MINUTE);
         let expected = ["n1", "n2"].map(|node| {
             format!(
                 "service {service} cannot run on {node}: start of {resource} failed on {node} (error); \
@@ -294,7 +303,7 @@ fn status_reports_failed_starts_until_the_cleanup_that_it_names() {
         world
             .grant(0, &AdminRequest::Cleanup { resource: Some(service.into()), node: Some("n1".into()) })
             .unwrap();
-        assert_eq!((world.places(resource), &world.status(0).problems[..]), (vec![1], &expected[1..]));
+        assert_eq!((world.nodes_running(resource), &world.status(0).problems[..]), (vec![1], &expected[1..]));
         world.grant(0, &AdminRequest::Disable { service: service.into() }).unwrap();
         assert_eq!(world.status(0).problems, [""; 0]);
     }
@@ -323,16 +332,16 @@ fn failed_start_is_retried_when_the_replica_below_is_promoted_again() {
         primitive("fs", "")
     );
     let mut world = start(1, "");
-    world.answers("fs", "start", OcfCode::Error, 5);
+    world.script_result("fs", "start", OcfCode::Error, 5);
     world.configure(&text(1, &rm));
-    world.come_to_rest(MINUTE);
+    world.wait_until_settled(MINUTE);
     let restart_replica = |world: &mut World| {
         world.grant(0, &AdminRequest::Restart { resource: "m".into() }).unwrap();
-        world.come_to_rest(MINUTE);
+        world.wait_until_settled(MINUTE);
     };
     restart_replica(&mut world);
-    assert_eq!((world.count("start (\"fs\""), world.places("fs")), (2, vec![]));
+    assert_eq!((world.count("start (\"fs\""), world.nodes_running("fs")), (2, vec![]));
     world.script.clear();
     restart_replica(&mut world);
-    assert_eq!((world.places("fs"), world.status(0).problems), (vec![1], vec![]));
+    assert_eq!((world.nodes_running("fs"), world.status(0).problems), (vec![1], vec![]));
 }

@@ -17,39 +17,39 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 impl World {
     pub fn story(&mut self) {
-        self.come_to_rest(SETTLE_TIMEOUT);
-        self.all_are_right();
-        let changes = self.below(3) == 0;
+        self.wait_until_settled(SETTLE_TIMEOUT);
+        self.assert_status_matches();
+        let changes = self.random_below(3) == 0;
         self.is_storm = true;
         for _ in 0..FAULTS_PER_SEED {
             self.accident(changes);
-            let bound = [20, 300, 2000, 20_000][self.below(4) as usize];
-            let pause = self.below(bound);
-            self.pass(ms(pause));
+            let bound = [20, 300, 2000, 20_000][self.random_below(4) as usize];
+            let pause = self.random_below(bound);
+            self.run_for(ms(pause));
         }
-        self.calm();
-        self.all_are_right();
-        self.nothing_is_missing();
-        let victim = self.below(self.mix.nodes as u64) as usize;
+        self.clear_faults();
+        self.assert_status_matches();
+        self.assert_runnable_services_run();
+        let victim = self.random_below(self.mix.nodes as u64) as usize;
         self.crash(victim);
         // In the worst case, each resource is demoted, stopped, started and promoted in sequence, on each node in turn.
         let is_ordered =
             self.rm().services.iter().any(|service| service.clone.is_some_and(|clone| clone.ordered));
         let steps = 4 * self.rm().resources.len() * if is_ordered { self.mix.nodes } else { 1 };
-        self.come_to_rest(ms(DECLARED_DEAD_MS + FENCE_MS + 100 + steps as u64 * 2 * AGENT_MS));
-        self.all_are_right();
-        self.nothing_is_missing();
+        self.wait_until_settled(ms(DECLARED_DEAD_MS + FENCE_MS + 100 + steps as u64 * 2 * AGENT_MS));
+        self.assert_status_matches();
+        self.assert_runnable_services_run();
     }
 
     /// Ends the faults, boots all hosts, and cleans up as an administrator would.
-    fn calm(&mut self) {
+    fn clear_faults(&mut self) {
         self.is_storm = false;
-        self.note(0, "fault injection ends");
+        self.log_event(0, "fault injection ends");
         for _ in 0..20 {
-            self.pass(Duration::from_secs(20));
-            (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), SimEvent::Boots));
+            self.run_for(Duration::from_secs(20));
+            (0..self.mix.nodes).for_each(|node| self.schedule(node, (0, 1000), SimEvent::Boot));
         }
-        self.come_to_rest(SETTLE_TIMEOUT);
+        self.wait_until_settled(SETTLE_TIMEOUT);
         let names: Vec<String> = self.rm().services.iter().map(|service| service.name.clone()).collect();
         let mut requests = vec![AdminRequest::Unlock, AdminRequest::Resume];
         requests.extend(names.iter().map(|name| AdminRequest::Unfreeze { service: name.clone() }));
@@ -62,43 +62,44 @@ impl World {
                 result.as_ref().err().is_none_or(|refusal| refusal.refusal == AdminRefusal::Running),
                 "I14: {request:?}: {result:?}"
             );
-            self.all_come_back();
-            self.come_to_rest(SETTLE_TIMEOUT);
+            self.boot_all_hosts();
+            self.wait_until_settled(SETTLE_TIMEOUT);
             // A power switch may act after the request has been answered.
-            while self.all_come_back() {
-                self.come_to_rest(SETTLE_TIMEOUT);
+            while self.boot_all_hosts() {
+                self.wait_until_settled(SETTLE_TIMEOUT);
             }
         }
     }
 
     /// Boots all hosts and waits until they have joined. Returns whether any was absent.
-    fn all_come_back(&mut self) -> bool {
+    fn boot_all_hosts(&mut self) -> bool {
         let began = self.time.now();
-        while self.machines.iter().any(|host| host.standing != MemberState::In) {
-            self.pass(Duration::from_secs(2));
-            (0..self.mix.nodes).for_each(|node| self.soon(node, (0, 1000), SimEvent::Boots));
+        while self.hosts.iter().any(|host| host.member_state != MemberState::In) {
+            self.run_for(Duration::from_secs(2));
+            (0..self.mix.nodes).for_each(|node| self.schedule(node, (0, 1000), SimEvent::Boot));
             assert!(self.time.now() < base::Mono::ZERO + 10 * SETTLE_TIMEOUT, "I14: a node did not rejoin");
         }
         self.time.now() > began
     }
 
-    pub fn wish(
+    pub fn submit_request(
         &mut self,
         node: usize,
         request: &AdminRequest,
     ) -> Option<Result<plinth_ha_manager::Ticket, RefusedRequest>> {
         let now = self.now(node);
-        let result = self.manager(node)?.wish(now, request);
-        self.note(node, format_args!("{request:?}: {result:?}"));
-        self.turn(node);
+        let result = self.manager(node)?.submit_request(now, request);
+        self.log_event(node, format_args!("{request:?}: {result:?}"));
+        self.poll_node(node);
         Some(result)
     }
 
     /// Submits a request, and waits until it completes or the node's manager stops.
     pub fn grant(&mut self, node: usize, request: &AdminRequest) -> Result<(), RefusedRequest> {
-        let (ticket, until) = (self.wish(node, request).unwrap()?, self.time.now() + SETTLE_TIMEOUT);
+        let (ticket, until) =
+            (self.submit_request(node, request).unwrap()?, self.time.now() + SETTLE_TIMEOUT);
         loop {
-            self.pass(ms(100));
+            self.run_for(ms(100));
             let now = self.now(node);
             if self.manager(node).is_none_or(|manager| manager.is_request_complete(now, ticket) != Ok(false))
             {
@@ -109,69 +110,70 @@ impl World {
     }
 
     pub fn crash(&mut self, node: usize) {
-        self.note(node, "crashes");
+        self.log_event(node, "crashes");
         self.power_off(node);
         self.silence(node);
     }
 
     pub fn kill(&mut self, node: usize) {
-        self.note(node, "kill -9");
-        self.end_daemon(node);
+        self.log_event(node, "kill -9");
+        self.kill_daemon(node);
         self.silence(node);
     }
 
-    pub fn leave(&mut self, node: usize, detach: bool) {
-        self.note(node, if detach { "detaches" } else { "shuts down" });
+    pub fn begin_shutdown(&mut self, node: usize, detach: bool) {
+        self.log_event(node, if detach { "detaches" } else { "shuts down" });
         let now = self.now(node);
-        self.machines[node].daemon.iter_mut().for_each(|daemon| daemon.is_ending = true);
-        self.manager(node).into_iter().for_each(|manager| manager.leave(now, detach));
-        self.turn(node);
+        self.hosts[node].daemon.iter_mut().for_each(|daemon| daemon.is_shutting_down = true);
+        self.manager(node).into_iter().for_each(|manager| manager.begin_shutdown(now, detach));
+        self.poll_node(node);
     }
 
     fn accident(&mut self, changes: bool) {
-        let (node, kind) = (self.below(self.mix.nodes as u64) as usize, self.below(16));
-        if self.machines[node].daemon.is_none() || self.machines[node].cut.is_some() {
+        let (node, kind) = (self.random_below(self.mix.nodes as u64) as usize, self.random_below(16));
+        if self.hosts[node].daemon.is_none() || self.hosts[node].unreachable_since.is_some() {
             return;
         }
         match kind {
             0 => self.crash(node),
             1 | 2 => {
                 self.kill(node);
-                self.soon(node, (1, 1500), SimEvent::Boots);
+                self.schedule(node, (1, 1500), SimEvent::Boot);
             }
             3..=5 => {
-                self.note(node, if kind == 3 { "is paused" } else { "is isolated" });
+                self.log_event(node, if kind == 3 { "is paused" } else { "is isolated" });
                 self.silence(node);
-                self.machines[node].daemon.iter_mut().for_each(|daemon| daemon.is_paused = kind == 3);
-                let bound = [600, 2000, 20_000][self.below(3) as usize];
-                self.soon(node, (1, bound), SimEvent::Heals);
+                self.hosts[node].daemon.iter_mut().for_each(|daemon| daemon.is_paused = kind == 3);
+                let bound = [600, 2000, 20_000][self.random_below(3) as usize];
+                self.schedule(node, (1, bound), SimEvent::Heals);
             }
-            6 | 7 => self.leave(node, kind == 7),
+            6 | 7 => self.begin_shutdown(node, kind == 7),
             8 if changes => {
-                self.note(node, "new configuration");
+                self.log_event(node, "new configuration");
                 let text = random(self.random.next_u64(), self.mix);
                 self.configure(&text);
             }
             8..=10 => {
-                let which = self.below(self.machines[node].real.len().max(1) as u64) as usize;
-                if let Some((name, real)) = self.machines[node].real.iter_mut().nth(which) {
-                    real.is_broken = true;
+                let which = self.random_below(self.hosts[node].real.len().max(1) as u64) as usize;
+                if let Some((name, real)) = self.hosts[node].real.iter_mut().nth(which) {
+                    real.is_failed = true;
                     let line = format!("{name:?} breaks");
-                    self.note(node, line);
+                    self.log_event(node, line);
                 }
             }
             _ => {
-                let request = self.any_wish();
-                self.wish(node, &request);
+                let request = self.random_request();
+                self.submit_request(node, &request);
             }
         }
     }
 
-    fn any_wish(&mut self) -> AdminRequest {
-        let which = self.below(self.rm().services.len() as u64) as usize;
+    fn random_request(&mut self) -> AdminRequest {
+        let which = self.random_below(self.rm().services.len() as u64) as usize;
         let service = self.rm().services[which].name.clone();
-        let node = (self.below(2) == 0).then(|| format!("n{}", 1 + self.below(self.mix.nodes as u64)));
-        match self.below(12) {
+        let node =
+            (self.random_below(2) == 0).then(|| format!("n{}", 1 + self.random_below(self.mix.nodes as u64)));
+        match self.random_below(12) {
             0 => AdminRequest::Disable { service },
             1 => AdminRequest::Stop { service },
             2 | 3 => AdminRequest::Enable { service, node },
@@ -181,7 +183,7 @@ impl World {
             7 => AdminRequest::Cleanup { resource: Some(service), node },
             8 if node.is_some() => AdminRequest::Lock,
             8 => AdminRequest::Unlock,
-            9 if self.below(4) == 0 => {
+            9 if self.random_below(4) == 0 => {
                 if node.is_some() {
                     AdminRequest::Resume
                 } else {

@@ -18,7 +18,7 @@ pub const FENCE_MS: u64 = 1000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MemberState {
     #[default]
-    Away,
+    Offline,
     /// A member of the cluster, but not of the group.
     Outside,
     In,
@@ -27,7 +27,7 @@ pub enum MemberState {
 
 #[derive(Default)]
 pub struct Group {
-    place: u64,
+    sequence: u64,
     /// Nodes that startup fencing powered off and that have not returned.
     fenced_at_start: BTreeSet<usize>,
 }
@@ -37,47 +37,51 @@ fn incarnation_of(node: usize) -> NodeIncarnation {
 }
 
 impl World {
-    pub fn those(&self, state: MemberState) -> Vec<usize> {
-        (0..self.machines.len()).filter(|&node| self.machines[node].standing == state).collect()
+    pub fn nodes_in_state(&self, state: MemberState) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|&node| self.hosts[node].member_state == state).collect()
     }
 
-    pub fn signs(&self) -> BTreeMap<NodeId, NodeCondition> {
+    pub fn node_conditions(&self) -> BTreeMap<NodeId, NodeCondition> {
         let sign = |state| match state {
-            MemberState::Away => None,
+            MemberState::Offline => None,
             MemberState::Outside if self.lie == Some(Mutation::RestartIsNotSeen) => None,
             MemberState::Victim if self.lie == Some(Mutation::FencedBeforeItIs) => None,
             MemberState::Outside | MemberState::In => Some(NodeCondition::Member),
             MemberState::Victim => Some(NodeCondition::Victim),
         };
-        self.machines
+        self.hosts
             .iter()
             .enumerate()
             .filter_map(|(node, host)| {
                 let off = self.group.fenced_at_start.contains(&node).then_some(NodeCondition::PoweredOff);
-                Some((id(node), sign(host.standing).or(off)?))
+                Some((id(node), sign(host.member_state).or(off)?))
             })
             .collect()
     }
 
     fn notify(&mut self, node: usize, event: GroupEvent) {
-        if let Some(daemon) = &mut self.machines[node].daemon {
+        if let Some(daemon) = &mut self.hosts[node].daemon {
             daemon.inbox.push_back(event);
-            self.soon(node, (0, 3), SimEvent::News);
+            self.schedule(node, (0, 3), SimEvent::DeliverGroupEvent);
         }
     }
 
     fn notify_each(&mut self, event: &GroupEvent) {
-        self.those(MemberState::In).into_iter().for_each(|node| self.notify(node, event.clone()));
+        self.nodes_in_state(MemberState::In).into_iter().for_each(|node| self.notify(node, event.clone()));
     }
 
-    fn regroup(&mut self, joined: Option<usize>, left: Option<usize>) {
-        self.group.place += 1;
+    fn change_membership(&mut self, joined: Option<usize>, left: Option<usize>) {
+        self.group.sequence += 1;
         let members = GroupMembers {
-            place: self.group.place,
-            all: self.those(MemberState::In).into_iter().map(id).collect(),
+            position: self.group.sequence,
+            all: self.nodes_in_state(MemberState::In).into_iter().map(id).collect(),
             joined: joined.map(incarnation_of).into_iter().collect(),
             left: left.map(id).into_iter().collect(),
-            feared: self.those(MemberState::Victim).into_iter().map(incarnation_of).collect(),
+            awaiting_fence: self
+                .nodes_in_state(MemberState::Victim)
+                .into_iter()
+                .map(incarnation_of)
+                .collect(),
         };
         // Quorum is suspended during the view change.
         self.notify_each(&GroupEvent::Suspended);
@@ -87,191 +91,202 @@ impl World {
 
     /// Wakes all daemons after a change in node status.
     fn wake_all(&mut self) {
-        (0..self.machines.len()).for_each(|node| self.soon(node, (0, 3), SimEvent::News));
+        (0..self.hosts.len()).for_each(|node| self.schedule(node, (0, 3), SimEvent::DeliverGroupEvent));
     }
 
     pub fn deliver(&mut self, node: usize) {
-        let (now, host) = (self.now(node), &mut self.machines[node]);
-        let Some(daemon) = host.daemon.as_mut().filter(|_| host.cut.is_none()) else { return };
+        let (now, host) = (self.now(node), &mut self.hosts[node]);
+        let Some(daemon) = host.daemon.as_mut().filter(|_| host.unreachable_since.is_none()) else { return };
         let Some(event) = daemon.inbox.pop_front() else { return };
         match event {
-            GroupEvent::Active { .. } if host.standing == MemberState::In => {
-                (daemon.lease, daemon.healed) = (Mono::NEVER, now.mono);
+            GroupEvent::Active { .. } if host.member_state == MemberState::In => {
+                (daemon.lease, daemon.lease_regained_at) = (Mono::NEVER, now.mono);
             }
             GroupEvent::Suspended | GroupEvent::Evicted { .. } => daemon.lease = Mono::ZERO,
             _ => {}
         }
-        daemon.manager.hear(now, &event);
+        daemon.manager.on_group_event(now, &event);
     }
 
     pub fn order(&mut self, node: usize) {
-        let host = &mut self.machines[node];
-        let daemon = host.daemon.as_mut().filter(|_| host.cut.is_none());
-        match (daemon.and_then(|daemon| daemon.outbox.pop_front()), host.standing) {
+        let host = &mut self.hosts[node];
+        let daemon = host.daemon.as_mut().filter(|_| host.unreachable_since.is_none());
+        match (daemon.and_then(|daemon| daemon.outbox.pop_front()), host.member_state) {
             (Some(Some(bytes)), MemberState::In) => {
                 self.notify_each(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
             }
             (Some(None), _) => {
-                self.note(node, "has released its resources");
-                self.comes_back(node);
+                self.log_event(node, "has released its resources");
+                self.rejoin_cluster(node);
             }
             _ => {}
         }
     }
 
     /// Adds the node to the cluster without state, which proves that its previous incarnation has ended.
-    pub fn comes_back(&mut self, node: usize) {
-        if matches!(self.machines[node].standing, MemberState::In | MemberState::Outside) {
-            self.lose(node);
+    pub fn rejoin_cluster(&mut self, node: usize) {
+        if matches!(self.hosts[node].member_state, MemberState::In | MemberState::Outside) {
+            self.declare_dead(node);
         }
-        if self.fences_at_start
-            && self.those(MemberState::In).is_empty()
-            && self.those(MemberState::Outside).is_empty()
+        if self.startup_fencing
+            && self.nodes_in_state(MemberState::In).is_empty()
+            && self.nodes_in_state(MemberState::Outside).is_empty()
         {
-            for other in self.those(MemberState::Away).into_iter().filter(|&other| other != node) {
-                self.machines[other].real.clear();
-                self.machines[other].ledger = Default::default();
+            for other in self.nodes_in_state(MemberState::Offline).into_iter().filter(|&other| other != node)
+            {
+                self.hosts[other].real.clear();
+                self.hosts[other].ledger = Default::default();
                 self.group.fenced_at_start.insert(other);
             }
         }
         self.group.fenced_at_start.remove(&node);
-        if std::mem::replace(&mut self.machines[node].standing, MemberState::Outside) == MemberState::Victim {
-            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
+        if std::mem::replace(&mut self.hosts[node].member_state, MemberState::Outside) == MemberState::Victim
+        {
+            self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
         }
         self.wake_all();
-        self.soon(node, (0, 1), SimEvent::Configured);
-        self.soon(node, (1, 300), SimEvent::Joins);
+        self.schedule(node, (0, 1), SimEvent::Configured);
+        self.schedule(node, (1, 300), SimEvent::Join);
     }
 
     pub fn join(&mut self, node: usize) {
-        let host = &mut self.machines[node];
-        if host.standing == MemberState::Outside && host.cut.is_none() && host.daemon.is_some() {
-            host.standing = MemberState::In;
-            self.regroup(Some(node), None);
+        let host = &mut self.hosts[node];
+        if host.member_state == MemberState::Outside
+            && host.unreachable_since.is_none()
+            && host.daemon.is_some()
+        {
+            host.member_state = MemberState::In;
+            self.change_membership(Some(node), None);
         }
     }
 
-    fn lose(&mut self, node: usize) {
-        self.note(node, "is declared dead");
+    fn declare_dead(&mut self, node: usize) {
+        self.log_event(node, "is declared dead");
         self.upset = Some(self.time.now());
-        if std::mem::replace(&mut self.machines[node].standing, MemberState::Victim) == MemberState::In {
-            self.regroup(None, Some(node));
+        if std::mem::replace(&mut self.hosts[node].member_state, MemberState::Victim) == MemberState::In {
+            self.change_membership(None, Some(node));
         }
         if self.lie == Some(Mutation::FencedBeforeItIs) {
-            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
+            self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
         }
         self.wake_all();
     }
 
     /// Makes the node unreachable.
     pub fn silence(&mut self, node: usize) {
-        let (now, host) = (self.time.now(), &mut self.machines[node]);
-        host.cut = Some(now);
+        let (now, host) = (self.time.now(), &mut self.hosts[node]);
+        host.unreachable_since = Some(now);
         host.daemon.iter_mut().for_each(|daemon| daemon.lease = daemon.lease.min(now + ms(LEASE_MS)));
-        self.soon(node, (LEASE_MS, LEASE_MS + 1), SimEvent::Suspended);
-        self.soon(node, (DECLARED_DEAD_MS, DECLARED_DEAD_MS + 1), SimEvent::Missed);
+        self.schedule(node, (LEASE_MS, LEASE_MS + 1), SimEvent::Suspended);
+        self.schedule(node, (DECLARED_DEAD_MS, DECLARED_DEAD_MS + 1), SimEvent::Missed);
     }
 
     pub fn suspend(&mut self, node: usize) {
         let now = self.now(node);
-        if self.machines[node].cut.is_some() {
-            self.manager(node).into_iter().for_each(|manager| manager.hear(now, &GroupEvent::Suspended));
+        if self.hosts[node].unreachable_since.is_some() {
+            self.manager(node)
+                .into_iter()
+                .for_each(|manager| manager.on_group_event(now, &GroupEvent::Suspended));
         }
     }
 
     pub fn missed(&mut self, node: usize) {
-        if self.machines[node].cut.is_some_and(|since| since + ms(DECLARED_DEAD_MS) <= self.time.now()) {
+        if self.hosts[node]
+            .unreachable_since
+            .is_some_and(|since| since + ms(DECLARED_DEAD_MS) <= self.time.now())
+        {
             self.expel(node);
         }
     }
 
     /// Removes the node from the cluster and fences it.
     pub fn expel(&mut self, node: usize) {
-        if self.machines[node].standing == MemberState::In
-            && self.machines[node].cut.is_none()
-            && self.below(2) == 0
+        if self.hosts[node].member_state == MemberState::In
+            && self.hosts[node].unreachable_since.is_none()
+            && self.random_below(2) == 0
         {
-            self.note(node, "is powered off before it is declared dead");
+            self.log_event(node, "is powered off before it is declared dead");
             self.power_off(node);
-            self.machines[node].standing = MemberState::Away;
-            self.regroup(None, Some(node));
-            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
+            self.hosts[node].member_state = MemberState::Offline;
+            self.change_membership(None, Some(node));
+            self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
             if self.is_storm {
-                self.soon(node, (1000, 30_000), SimEvent::Boots);
+                self.schedule(node, (1000, 30_000), SimEvent::Boot);
             }
             return;
         }
-        if matches!(self.machines[node].standing, MemberState::In | MemberState::Outside) {
-            self.lose(node);
-            if self.machines[node].cut.is_none() {
+        if matches!(self.hosts[node].member_state, MemberState::In | MemberState::Outside) {
+            self.declare_dead(node);
+            if self.hosts[node].unreachable_since.is_none() {
                 self.evict(node);
             }
         }
-        if self.machines[node].standing == MemberState::Victim {
-            let bound = if self.is_storm && self.below(3) == 0 { 60_000 } else { FENCE_MS };
-            self.soon(node, (10, bound), SimEvent::Fenced);
+        if self.hosts[node].member_state == MemberState::Victim {
+            let bound = if self.is_storm && self.random_below(3) == 0 { 60_000 } else { FENCE_MS };
+            self.schedule(node, (10, bound), SimEvent::Fenced);
         }
     }
 
     fn evict(&mut self, node: usize) {
-        if let Some(daemon) = &mut self.machines[node].daemon {
+        if let Some(daemon) = &mut self.hosts[node].daemon {
             daemon.lease = Mono::ZERO;
         }
         self.notify(node, GroupEvent::Evicted { why: "declared dead by the other nodes".into() });
     }
 
     pub fn fenced(&mut self, node: usize) {
-        if self.machines[node].standing == MemberState::Victim {
-            self.note(node, "is powered off");
+        if self.hosts[node].member_state == MemberState::Victim {
+            self.log_event(node, "is powered off");
             self.power_off(node);
-            self.machines[node].standing = MemberState::Away;
-            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
+            self.hosts[node].member_state = MemberState::Offline;
+            self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
             self.wake_all();
             if self.is_storm {
-                self.soon(node, (1000, 30_000), SimEvent::Boots);
+                self.schedule(node, (1000, 30_000), SimEvent::Boot);
             }
         }
     }
 
     pub fn heal(&mut self, node: usize) {
-        self.note(node, "is reachable again");
+        self.log_event(node, "is reachable again");
         self.upset = Some(self.time.now());
-        let host = &mut self.machines[node];
+        let host = &mut self.hosts[node];
         let Some(daemon) = &mut host.daemon else { return };
-        (host.cut, daemon.is_paused) = (None, false);
+        (host.unreachable_since, daemon.is_paused) = (None, false);
         let (held, event, outgoing) =
-            (std::mem::take(&mut daemon.held), daemon.inbox.len(), daemon.outbox.len());
-        match host.standing {
+            (std::mem::take(&mut daemon.deferred_events), daemon.inbox.len(), daemon.outbox.len());
+        match host.member_state {
             MemberState::In => {
                 self.notify(node, GroupEvent::Active { life: incarnation_of(node), epoch: Epoch(1) });
             }
-            MemberState::Outside => self.soon(node, (1, 300), SimEvent::Joins),
-            MemberState::Victim | MemberState::Away => self.evict(node),
+            MemberState::Outside => self.schedule(node, (1, 300), SimEvent::Join),
+            MemberState::Victim | MemberState::Offline => self.evict(node),
         }
-        (0..event).for_each(|_| self.soon(node, (0, 3), SimEvent::News));
-        (0..outgoing).for_each(|_| self.soon(node, (0, 3), SimEvent::Said));
-        self.soon(node, (0, 1), SimEvent::Configured);
-        held.into_iter().for_each(|what| self.soon(node, (0, 3), what));
+        (0..event).for_each(|_| self.schedule(node, (0, 3), SimEvent::DeliverGroupEvent));
+        (0..outgoing).for_each(|_| self.schedule(node, (0, 3), SimEvent::SequenceMessage));
+        self.schedule(node, (0, 1), SimEvent::Configured);
+        held.into_iter().for_each(|what| self.schedule(node, (0, 3), what));
     }
 
     /// Stops the daemon after its manager has left the group.
-    pub fn part(&mut self, node: usize) {
-        self.note(node, "exits");
-        let (state, is_reachable) = (self.machines[node].standing, self.machines[node].cut.is_none());
-        let outgoing = self.machines[node].daemon.as_mut().map(|daemon| std::mem::take(&mut daemon.outbox));
-        self.end_daemon(node);
+    pub fn stop_after_leave(&mut self, node: usize) {
+        self.log_event(node, "exits");
+        let (state, is_reachable) =
+            (self.hosts[node].member_state, self.hosts[node].unreachable_since.is_none());
+        let outgoing = self.hosts[node].daemon.as_mut().map(|daemon| std::mem::take(&mut daemon.outbox));
+        self.kill_daemon(node);
         if state == MemberState::In && is_reachable {
             for bytes in outgoing.into_iter().flatten().flatten() {
                 self.notify_each(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
             }
-            self.machines[node].standing = MemberState::Away;
-            self.regroup(None, Some(node));
-            self.notify_each(&GroupEvent::Harmless(incarnation_of(node)));
+            self.hosts[node].member_state = MemberState::Offline;
+            self.change_membership(None, Some(node));
+            self.notify_each(&GroupEvent::Fenced(incarnation_of(node)));
         } else {
             self.silence(node);
         }
         if self.is_storm {
-            self.soon(node, (100, 20_000), SimEvent::Boots);
+            self.schedule(node, (100, 20_000), SimEvent::Boot);
         }
     }
 }

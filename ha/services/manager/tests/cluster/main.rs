@@ -34,9 +34,9 @@ fn each_mutation_violates_its_invariant() {
         (Mutation::FencedBeforeItIs, "I3"),
         (Mutation::LateStopIsAStop, "I4"),
         (Mutation::StartedBeforeItIs, "I11"),
-        (Mutation::NothingIsAnnounced, "I12"),
+        (Mutation::SkipAnnounce, "I12"),
         (Mutation::NoLedger, "I14"),
-        (Mutation::NobodyFences, "I14"),
+        (Mutation::SkipFencing, "I14"),
     ];
     for (mutation, invariant) in mutations {
         let is_found = |seed| {

@@ -19,11 +19,11 @@ fn can_run_in_parallel(rm: &Rm, one: usize, other: usize) -> bool {
 }
 
 impl World {
-    fn everywhere<'a>(
+    fn instances_of<'a>(
         &'a self,
         resource: &'a str,
     ) -> impl Iterator<Item = (usize, usize, &'a ActualResource)> {
-        self.machines.iter().enumerate().flat_map(move |(node, host)| {
+        self.hosts.iter().enumerate().flat_map(move |(node, host)| {
             host.real
                 .iter()
                 .filter(move |((name, _), _)| name == resource)
@@ -33,7 +33,7 @@ impl World {
 
     /// Panics unless the operation is allowed to begin.
     pub fn admit(&self, node: usize, operation: Operation, name: &InstanceName) {
-        let rm = &self.confs[self.machines[node].daemon.as_ref().unwrap().version].2;
+        let rm = &self.confs[self.hosts[node].daemon.as_ref().unwrap().version].2;
         let Some(resource) = rm.resources.iter().position(|resource| resource.name == name.0) else { return };
         let role = if matches!(operation, Operation::Start | Operation::Stop) {
             Role::Started
@@ -45,7 +45,7 @@ impl World {
         }
         // After a configuration change, the same names may refer to different resources.
         if self.confs.len() == 1 {
-            self.keeps_constraints(rm, (node, resource, role), operation, name.1);
+            self.assert_constraints(rm, (node, resource, role), operation, name.1);
         }
     }
 
@@ -57,7 +57,7 @@ impl World {
             clone.unwrap().promoted_max.unwrap()
         };
         let others: Vec<_> = self
-            .everywhere(&name.0)
+            .instances_of(&name.0)
             .filter(|(on, number, real)| (*on, *number) != (node, name.1) && real.role >= role)
             .collect();
         let is_twice = role == Role::Started
@@ -67,10 +67,13 @@ impl World {
             return;
         }
         let invariant = match () {
-            () if others.iter().any(|(_, _, real)| real.is_stuck || real.doing == Some(Operation::Stop)) => {
+            () if others.iter().any(|(_, _, real)| {
+                real.has_failed_stop || real.current_operation == Some(Operation::Stop)
+            }) =>
+            {
                 "I4"
             }
-            () if others.iter().any(|(on, ..)| self.machines[*on].standing == MemberState::Victim) => "I3",
+            () if others.iter().any(|(on, ..)| self.hosts[*on].member_state == MemberState::Victim) => "I3",
             () => "I2",
         };
         panic!(
@@ -79,14 +82,14 @@ impl World {
         );
     }
 
-    fn keeps_constraints(
+    fn assert_constraints(
         &self,
         rm: &Rm,
         (node, resource, role): (usize, usize, Role),
         operation: Operation,
         number: usize,
     ) {
-        let here = |other: usize| self.machines[node].real.get(&(rm.resources[other].name.clone(), number));
+        let here = |other: usize| self.hosts[node].real.get(&(rm.resources[other].name.clone(), number));
         let (name, host) =
             (&rm.resources[resource].name, rm.hosts.iter().position(|host| host.id == id(node)).unwrap());
         if operation == Operation::Stop {
@@ -104,7 +107,7 @@ impl World {
         if operation == Operation::Demote {
             return;
         }
-        let is_up = |real: &ActualResource| real.doing != Some(Operation::Start);
+        let is_up = |real: &ActualResource| real.current_operation != Some(Operation::Start);
         if let Some(needs) =
             rm.resources[resource].needs.filter(|&needs| !can_run_in_parallel(rm, needs, resource))
         {
@@ -134,7 +137,7 @@ impl World {
             order.kind == OrderKind::Mandatory && (order.then.start, order.then_role) == (resource, role)
         });
         for order in orders.filter(|_| is_steady_state) {
-            let mut first = self.everywhere(&rm.resources[order.needed].name);
+            let mut first = self.instances_of(&rm.resources[order.needed].name);
             assert!(
                 first.any(|(_, _, real)| real.role >= order.first_role && is_up(real)),
                 "I11: {name} violates the order on line {}",
@@ -154,30 +157,30 @@ impl World {
     }
 
     /// Waits at most `limit` until all members report that the cluster has settled.
-    pub fn come_to_rest(&mut self, limit: Duration) {
+    pub fn wait_until_settled(&mut self, limit: Duration) {
         let until = self.time.now() + limit;
         let is_settled = |world: &World| {
             let is_there = |node: usize| {
-                (world.machines[node].standing == MemberState::In) == world.machines[node].daemon.is_some()
+                (world.hosts[node].member_state == MemberState::In) == world.hosts[node].daemon.is_some()
             };
             let is_current = |node: usize| {
                 world.status(node).settled && world.status(node).config_version == world.confs.len() as u64
             };
-            (0..world.machines.len()).all(is_there)
-                && world.those(MemberState::Victim).is_empty()
-                && world.those(MemberState::In).into_iter().all(is_current)
+            (0..world.hosts.len()).all(is_there)
+                && world.nodes_in_state(MemberState::Victim).is_empty()
+                && world.nodes_in_state(MemberState::In).into_iter().all(is_current)
         };
         let mut step = ms(50);
         loop {
-            self.pass(step.min(until.since(self.time.now())));
+            self.run_for(step.min(until.since(self.time.now())));
             if is_settled(self) {
                 break;
             }
             assert!(
                 self.time.now() < until,
                 "I14: the cluster did not settle: {:#?}",
-                self.those(MemberState::In).first().map(|&node| {
-                    let manager = self.machines[node].daemon.as_ref().map(|daemon| &daemon.manager);
+                self.nodes_in_state(MemberState::In).first().map(|&node| {
+                    let manager = self.hosts[node].daemon.as_ref().map(|daemon| &daemon.manager);
                     (manager.map(|manager| manager.preview(self.now(node), None, None)), self.status(node))
                 })
             );
@@ -187,20 +190,20 @@ impl World {
 
     /// Checks each member's status against the actual state. The cluster must have settled, and all resources must have been
     /// monitored.
-    pub fn all_are_right(&self) {
+    pub fn assert_status_matches(&self) {
         let mut truth = BTreeSet::new();
-        for (node, host) in self.machines.iter().enumerate() {
+        for (node, host) in self.hosts.iter().enumerate() {
             truth.extend(host.real.iter().map(|((name, number), real)| {
                 (name.clone(), *number, format!("n{}", node + 1), Some(real.role))
             }));
             let daemon = host.daemon.as_ref();
             assert!(
-                daemon.is_none_or(|daemon| daemon.announced >= daemon.healed),
+                daemon.is_none_or(|daemon| daemon.announced >= daemon.lease_regained_at),
                 "I12: n{} has not announced",
                 node + 1
             );
         }
-        for node in self.those(MemberState::In) {
+        for node in self.nodes_in_state(MemberState::In) {
             let reported: BTreeSet<_> = self
                 .status(node)
                 .instances
@@ -213,13 +216,13 @@ impl World {
     }
 
     /// Checks that a service that runs nowhere is unable to run. All services must be enabled and all failures cleaned up.
-    pub fn nothing_is_missing(&self) {
-        let (rm, members) = (self.rm(), self.those(MemberState::In));
+    pub fn assert_runnable_services_run(&self) {
+        let (rm, members) = (self.rm(), self.nodes_in_state(MemberState::In));
         let mut state = PlannerState::empty(rm);
         state.nodes = members.iter().map(|&node| (id(node), NodePresence::Online)).collect();
         state.enabled = rm.services.iter().map(|service| (service.name.clone(), true)).collect();
         for &node in &members {
-            for ((resource, number), real) in &self.machines[node].real {
+            for ((resource, number), real) in &self.hosts[node].real {
                 let run = RunningInstance { role: real.role, failed: None, serial: 0, flaw: None };
                 state
                     .running
@@ -237,7 +240,7 @@ impl World {
         };
         for step in plan(rm, &state).steps {
             if let Action::Agent(Operation::Start, instance) = step.action {
-                let runs = self.everywhere(&instance.resource).next().is_some();
+                let runs = self.instances_of(&instance.resource).next().is_some();
                 assert!(runs || !is_free(&instance.resource), "I14: {} does not run", instance.resource);
             }
         }

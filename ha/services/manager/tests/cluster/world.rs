@@ -26,23 +26,23 @@ pub enum Mutation {
     FencedBeforeItIs,
     LateStopIsAStop,
     StartedBeforeItIs,
-    NothingIsAnnounced,
+    SkipAnnounce,
     NoLedger,
-    NobodyFences,
+    SkipFencing,
 }
 
 /// An event for one node. It is ignored if the node's daemon or membership state has changed by the time it is due.
 pub enum SimEvent {
     /// The daemon's next group event is delivered.
-    News,
+    DeliverGroupEvent,
     /// The node's next message is assigned its position in the total order.
-    Said,
+    SequenceMessage,
     Ended(AgentRun),
     /// The other nodes declare the node dead.
     Missed,
     Fenced,
-    Boots,
-    Joins,
+    Boot,
+    Join,
     Heals,
     Suspended,
     Configured,
@@ -58,9 +58,9 @@ pub struct Daemon {
     pub lease: Mono,
     pub is_paused: bool,
     /// The events that arrived while the daemon was paused.
-    pub held: Vec<SimEvent>,
-    pub is_ending: bool,
-    pub healed: Mono,
+    pub deferred_events: Vec<SimEvent>,
+    pub is_shutting_down: bool,
+    pub lease_regained_at: Mono,
     pub announced: Mono,
 }
 
@@ -68,13 +68,13 @@ pub struct Daemon {
 pub struct SimHost {
     pub daemon: Option<Daemon>,
     /// The incarnation, which changes whenever the daemon starts or stops.
-    pub life: u64,
-    pub standing: MemberState,
+    pub incarnation: u64,
+    pub member_state: MemberState,
     /// Since when the host has been unreachable.
-    pub cut: Option<Mono>,
+    pub unreachable_since: Option<Mono>,
     pub real: BTreeMap<InstanceName, ActualResource>,
     pub ledger: Ledger,
-    pub kept: AdminSettings,
+    pub settings: AdminSettings,
     /// The offset of the host's wall clock.
     pub skew_ms: u64,
 }
@@ -86,12 +86,12 @@ pub struct World {
     pub lie: Option<Mutation>,
     /// Every version of cluster.conf so far.
     pub confs: Vec<(String, Catalog, Rm)>,
-    pub machines: Vec<SimHost>,
+    pub hosts: Vec<SimHost>,
     pub group: Group,
     /// Faults are being injected: agents fail and hang, and fencing is slow.
     pub is_storm: bool,
     /// Whether a cluster that forms powers off the missing nodes.
-    pub fences_at_start: bool,
+    pub startup_fencing: bool,
     /// Scripted agent results: the exit code and the duration, by resource and operation.
     pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::OcfCode, u64)>,
     /// When a node last left or stopped a resource on its own.
@@ -120,7 +120,7 @@ impl World {
             nodes,
             services: 1 + rng.below(6) as usize,
             trees: true,
-            holds: seed.is_multiple_of(3),
+            unmanaged_settings: seed.is_multiple_of(3),
         };
         World::new(rng, mix, &random(seed, mix), mutation)
     }
@@ -132,34 +132,34 @@ impl World {
             mix,
             lie: mutation,
             confs: Vec::new(),
-            machines: (0..mix.nodes).map(|_| SimHost::default()).collect(),
+            hosts: (0..mix.nodes).map(|_| SimHost::default()).collect(),
             group: Group::default(),
             is_storm: false,
-            fences_at_start: true,
+            startup_fencing: true,
             script: BTreeMap::new(),
             upset: None,
             log: Vec::new(),
         };
         world.configure(text);
         for node in 0..mix.nodes {
-            world.machines[node].skew_ms = world.below(100_000);
+            world.hosts[node].skew_ms = world.random_below(100_000);
             world.boot(node);
         }
         world
     }
 
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub fn random_below(&mut self, bound: u64) -> u64 {
         self.random.below(bound)
     }
 
-    pub fn note(&mut self, node: usize, what: impl std::fmt::Display) {
+    pub fn log_event(&mut self, node: usize, what: impl std::fmt::Display) {
         self.log.push(format!("{:9.3} n{}: {what}", self.time.now().as_nanos() as f64 / 1e9, node + 1));
     }
 
     /// Schedules an event after a random delay of `least..bound` milliseconds.
-    pub fn soon(&mut self, node: usize, (min, bound): (u64, u64), what: SimEvent) {
-        let delay = ms(min + self.below(bound - min));
-        self.time.after(delay, (node, self.machines[node].life, what));
+    pub fn schedule(&mut self, node: usize, (min, bound): (u64, u64), what: SimEvent) {
+        let delay = ms(min + self.random_below(bound - min));
+        self.time.after(delay, (node, self.hosts[node].incarnation, what));
     }
 
     pub fn rm(&self) -> &Rm {
@@ -172,29 +172,25 @@ impl World {
             text.replace("config_version=\"1\"", &format!("config_version=\"{}\"", self.confs.len() + 1));
         let rm = ha_conf::rm::read(&text).map(|reading| reading.rm).unwrap_or_default();
         self.confs.push((text.clone(), Catalog::read(&text).unwrap(), rm));
-        (0..self.machines.len()).for_each(|node| self.soon(node, (0, 200), SimEvent::Configured));
+        (0..self.hosts.len()).for_each(|node| self.schedule(node, (0, 200), SimEvent::Configured));
     }
 
     pub fn now(&self, node: usize) -> TimeAndLease {
-        let (mono, host) = (self.time.now(), &self.machines[node]);
+        let (mono, host) = (self.time.now(), &self.hosts[node]);
         let unix_ms = 1_800_000_000_000 + mono.as_nanos() / 1_000_000 + host.skew_ms;
         TimeAndLease {
             mono,
             unix_ms,
-            may_act: host.daemon.as_ref().is_some_and(|daemon| mono < daemon.lease),
+            has_lease: host.daemon.as_ref().is_some_and(|daemon| mono < daemon.lease),
         }
     }
 
     pub fn manager(&mut self, node: usize) -> Option<&mut Manager> {
-        self.machines[node]
-            .daemon
-            .as_mut()
-            .filter(|daemon| !daemon.is_paused)
-            .map(|daemon| &mut daemon.manager)
+        self.hosts[node].daemon.as_mut().filter(|daemon| !daemon.is_paused).map(|daemon| &mut daemon.manager)
     }
 
     pub fn status(&self, node: usize) -> ManagerStatus {
-        self.machines[node]
+        self.hosts[node]
             .daemon
             .as_ref()
             .map(|daemon| daemon.manager.status(self.now(node)))
@@ -203,123 +199,133 @@ impl World {
 
     /// Starts a daemon on a host that has none.
     pub fn boot(&mut self, node: usize) {
-        self.note(node, "starts");
-        let (now, version, host) = (self.now(node), self.confs.len() - 1, &mut self.machines[node]);
-        let (catalog, kept, ledger) = (self.confs[version].1.clone(), host.kept.clone(), host.ledger.clone());
-        host.life += 1;
-        host.cut = None;
+        self.log_event(node, "starts");
+        let (now, version, host) = (self.now(node), self.confs.len() - 1, &mut self.hosts[node]);
+        let (catalog, kept, ledger) =
+            (self.confs[version].1.clone(), host.settings.clone(), host.ledger.clone());
+        host.incarnation += 1;
+        host.unreachable_since = None;
         host.daemon = Some(Daemon {
-            manager: Manager::new(now, ManagerSetup { me: id(node), catalog, kept, ledger }),
+            manager: Manager::new(now, ManagerSetup { me: id(node), catalog, settings: kept, ledger }),
             version,
             inbox: VecDeque::new(),
             outbox: VecDeque::new(),
             lease: Mono::ZERO,
             is_paused: false,
-            held: Vec::new(),
-            is_ending: false,
-            healed: Mono::ZERO,
+            deferred_events: Vec::new(),
+            is_shutting_down: false,
+            lease_regained_at: Mono::ZERO,
             announced: Mono::ZERO,
         });
-        self.comes_back(node);
-        self.turn(node);
+        self.rejoin_cluster(node);
+        self.poll_node(node);
     }
 
     /// Terminates the daemon and its running agents.
-    pub fn end_daemon(&mut self, node: usize) {
-        let host = &mut self.machines[node];
+    pub fn kill_daemon(&mut self, node: usize) {
+        let host = &mut self.hosts[node];
         host.daemon = None;
-        host.life += 1;
-        host.real.values_mut().for_each(|real| real.is_broken |= real.doing.take().is_some());
+        host.incarnation += 1;
+        host.real.values_mut().for_each(|real| real.is_failed |= real.current_operation.take().is_some());
         self.upset = Some(self.time.now());
     }
 
     pub fn power_off(&mut self, node: usize) {
-        self.end_daemon(node);
-        let host = &mut self.machines[node];
+        self.kill_daemon(node);
+        let host = &mut self.hosts[node];
         (host.real, host.ledger) = Default::default();
     }
 
-    pub fn turn(&mut self, node: usize) {
-        let (now, signs) = (self.now(node), self.signs());
+    pub fn poll_node(&mut self, node: usize) {
+        let (now, signs) = (self.now(node), self.node_conditions());
         let Some(manager) = self.manager(node) else { return };
-        manager.see(now, &signs);
+        manager.update_node_conditions(now, &signs);
         for act in manager.poll(now) {
-            self.carry_out(node, act);
+            self.execute_action(node, act);
         }
     }
 
-    fn carry_out(&mut self, node: usize, act: ManagerAction) {
-        let (now, mutation, host) = (self.time.now(), self.lie, &mut self.machines[node]);
+    fn execute_action(&mut self, node: usize, act: ManagerAction) {
+        let (now, mutation, host) = (self.time.now(), self.lie, &mut self.hosts[node]);
         let Some(daemon) = &mut host.daemon else { return };
         match act {
-            ManagerAction::Say(_) | ManagerAction::Release => {
-                daemon.outbox.push_back(if let ManagerAction::Say(bytes) = act { Some(bytes) } else { None });
-                self.soon(node, (0, 4), SimEvent::Said);
+            ManagerAction::Broadcast(_) | ManagerAction::Release => {
+                daemon.outbox.push_back(if let ManagerAction::Broadcast(bytes) = act {
+                    Some(bytes)
+                } else {
+                    None
+                });
+                self.schedule(node, (0, 4), SimEvent::SequenceMessage);
             }
-            ManagerAction::Run(ticket, call) => self.begin(node, ticket, call),
-            ManagerAction::Note(ledger) if mutation != Some(Mutation::NoLedger) => host.ledger = ledger,
-            ManagerAction::Keep(kept) => host.kept = kept,
-            ManagerAction::Announce if mutation != Some(Mutation::NothingIsAnnounced) => {
+            ManagerAction::Run(ticket, call) => self.start_agent(node, ticket, call),
+            ManagerAction::SaveLedger(ledger) if mutation != Some(Mutation::NoLedger) => host.ledger = ledger,
+            ManagerAction::PersistSettings(kept) => host.settings = kept,
+            ManagerAction::Announce if mutation != Some(Mutation::SkipAnnounce) => {
                 daemon.announced = now;
             }
-            ManagerAction::Fence(victim) if mutation != Some(Mutation::NobodyFences) => {
+            ManagerAction::Fence(victim) if mutation != Some(Mutation::SkipFencing) => {
                 self.expel(victim.0 as usize - 1);
             }
-            ManagerAction::LogEvent(event) => self.note(node, event),
-            ManagerAction::Part => self.part(node),
-            ManagerAction::Note(_) | ManagerAction::Announce | ManagerAction::Fence(_) => {}
+            ManagerAction::LogEvent(event) => self.log_event(node, event),
+            ManagerAction::LeaveGroup => self.stop_after_leave(node),
+            ManagerAction::SaveLedger(_) | ManagerAction::Announce | ManagerAction::Fence(_) => {}
         }
     }
 
     pub fn happen(&mut self, node: usize, what: SimEvent) {
-        let is_its_own =
-            matches!(what, SimEvent::News | SimEvent::Ended(_) | SimEvent::Suspended | SimEvent::Configured);
-        if let Some(daemon) =
-            self.machines[node].daemon.as_mut().filter(|daemon| daemon.is_paused && is_its_own)
+        let is_its_own = matches!(
+            what,
+            SimEvent::DeliverGroupEvent | SimEvent::Ended(_) | SimEvent::Suspended | SimEvent::Configured
+        );
+        if let Some(daemon) = self.hosts[node].daemon.as_mut().filter(|daemon| daemon.is_paused && is_its_own)
         {
-            return daemon.held.push(what);
+            return daemon.deferred_events.push(what);
         }
         match what {
-            SimEvent::News => self.deliver(node),
-            SimEvent::Said => self.order(node),
+            SimEvent::DeliverGroupEvent => self.deliver(node),
+            SimEvent::SequenceMessage => self.order(node),
             SimEvent::Ended(run) => self.ended(node, run),
             SimEvent::Missed => self.missed(node),
             SimEvent::Fenced => self.fenced(node),
-            SimEvent::Boots if self.machines[node].daemon.is_none() => self.boot(node),
-            SimEvent::Boots => {}
-            SimEvent::Joins => self.join(node),
+            SimEvent::Boot if self.hosts[node].daemon.is_none() => self.boot(node),
+            SimEvent::Boot => {}
+            SimEvent::Join => self.join(node),
             SimEvent::Heals => self.heal(node),
             SimEvent::Suspended => self.suspend(node),
             SimEvent::Configured => {
-                let (version, host) = (self.confs.len() - 1, &mut self.machines[node]);
-                if let Some(daemon) =
-                    host.daemon.as_mut().filter(|daemon| host.cut.is_none() && daemon.version < version)
+                let (version, host) = (self.confs.len() - 1, &mut self.hosts[node]);
+                if let Some(daemon) = host
+                    .daemon
+                    .as_mut()
+                    .filter(|daemon| host.unreachable_since.is_none() && daemon.version < version)
                 {
                     daemon.version = version;
                     daemon.manager.configure(self.confs[version].1.clone());
                 }
             }
         }
-        self.turn(node);
+        self.poll_node(node);
     }
 
-    pub fn pass(&mut self, time: Duration) {
+    pub fn run_for(&mut self, time: Duration) {
         let until = self.time.now() + time;
         loop {
             let due = |host: &SimHost| {
                 let daemon = host.daemon.as_ref().filter(|daemon| !daemon.is_paused);
                 daemon.map_or(Mono::NEVER, |daemon| daemon.manager.deadline())
             };
-            let (deadline, first) = self.machines.iter().map(due).zip(0..).min().unwrap();
+            let (deadline, first) = self.hosts.iter().map(due).zip(0..).min().unwrap();
             match self.time.next(deadline, until) {
-                TimelineStep::Deadline => self.turn(first),
-                TimelineStep::Event((node, incarnation, what)) if incarnation == self.machines[node].life => {
+                TimelineStep::Deadline => self.poll_node(first),
+                TimelineStep::Event((node, incarnation, what))
+                    if incarnation == self.hosts[node].incarnation =>
+                {
                     self.happen(node, what);
                 }
                 TimelineStep::Event(_) => {}
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
             }
-            assert!(self.time.turns() < 100_000, "I14: simulated time does not advance");
+            assert!(self.time.steps_at_instant() < 100_000, "I14: simulated time does not advance");
         }
     }
 }

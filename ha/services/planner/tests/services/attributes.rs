@@ -90,7 +90,10 @@ fn third_party_element_is_skipped_but_a_misspelled_one_is_an_error() {
     let foreign = text(r#"<pvevm vmid="100" password="SECRET"/>"#);
     let outline = Draft::open(&foreign).unwrap().outline().unwrap();
     for reading in [&foreign, &outline].map(|text| rm::read(text).unwrap()) {
-        assert_eq!((reading.rm.services.len(), reading.rm.foreign.len(), reading.warnings.len()), (1, 1, 1));
+        assert_eq!(
+            (reading.rm.services.len(), reading.rm.third_party_resources.len(), reading.warnings.len()),
+            (1, 1, 1)
+        );
     }
     assert!(!outline.contains("SECRET"));
     for element in [

@@ -18,14 +18,14 @@ impl Cluster {
 
     fn running(nodes: usize, rm: &str) -> Cluster {
         let mut cluster = Cluster::new(nodes, rm);
-        cluster.go();
+        cluster.run_plan();
         cluster
     }
 
     /// Carries out the next plan and returns it as text.
-    fn go(&mut self) -> String {
+    fn run_plan(&mut self) -> String {
         let plan = plan(&self.rm, &self.state);
-        self.state.carry_out(&plan);
+        self.state.apply_plan(&plan);
         let text = |step: &usize| plan.steps[*step].action.text(&self.rm).replace("service:s/", "");
         plan.waves()
             .iter()
@@ -41,17 +41,17 @@ impl Cluster {
         let instance =
             self.state.running.keys().find(|instance| instance.resource.ends_with(name)).unwrap().clone();
         self.state.failed(&instance, operation, Severity::Soft);
-        self.go()
+        self.run_plan()
     }
 
-    fn lose(&mut self, node: u32) -> String {
-        self.state.lost(NodeId(node));
-        self.go()
+    fn fail_node(&mut self, node: u32) -> String {
+        self.state.mark_awaiting_fence(NodeId(node));
+        self.run_plan()
     }
 
     fn join(&mut self, node: u32) -> String {
         self.state.joined(NodeId(node));
-        self.go()
+        self.run_plan()
     }
 
     fn explanation(&self, service: usize) -> String {
@@ -75,15 +75,15 @@ const REPLICA: &str = r#"<clone id="m" promotable="1"><primitive id="r" agent="o
 #[test]
 fn service_fails_over_after_fencing_and_back_unless_nofailback() {
     let mut c = Cluster::new(3, &in_domain("ordered='1' restricted='1'", "", ""));
-    assert_eq!(c.go(), "start service:s on n2");
-    assert_eq!(c.lose(2), "fence n2 | start service:s on n1");
+    assert_eq!(c.run_plan(), "start service:s on n2");
+    assert_eq!(c.fail_node(2), "fence n2 | start service:s on n1");
     assert_eq!(c.join(2), "probe n2 | stop service:s on n1 | start service:s on n2");
-    assert_eq!((c.lose(1), c.lose(2)), ("fence n1".into(), "fence n2".into()));
+    assert_eq!((c.fail_node(1), c.fail_node(2)), ("fence n1".into(), "fence n2".into()));
     let mut c = Cluster::running(3, &in_domain("ordered='1' nofailback='1'", "", ""));
-    c.lose(2);
+    c.fail_node(2);
     assert_eq!(c.join(2), "probe n2");
-    c.lose(2);
-    assert_eq!(c.lose(1), "fence n1 | start service:s on n3");
+    c.fail_node(2);
+    assert_eq!(c.fail_node(1), "fence n1 | start service:s on n3");
     assert_eq!(c.join(1), "probe n1 | stop service:s on n3 | start service:s on n1");
 }
 
@@ -105,7 +105,7 @@ fn recovery_restarts_relocates_or_disables() {
     );
     let mut c = of("recovery='disable'");
     assert_eq!(c.fail("s", Operation::Monitor), "stop service:s on n2");
-    assert_eq!((c.lose(2), c.join(2)), ("fence n2".into(), "probe n2".into()));
+    assert_eq!((c.fail_node(2), c.join(2)), ("fence n2".into(), "probe n2".into()));
 }
 
 #[test]
@@ -128,10 +128,10 @@ fn addresses_and_file_systems_start_in_parallel_unless_nested() {
         .concat();
     let mut c = Cluster::new(1, &format!("<rm><service name='s'>{inner}</service></rm>"));
     let up = "start service:s | start fs:a, start fs:b | start fs:c | start ip:1, start ip:2";
-    assert_eq!(c.go().replace(" on n1", ""), up);
+    assert_eq!(c.run_plan().replace(" on n1", ""), up);
     c.state.enabled.insert("service:s".into(), false);
     assert_eq!(
-        c.go().replace(" on n1", ""),
+        c.run_plan().replace(" on n1", ""),
         "stop ip:1, stop ip:2 | stop fs:b, stop fs:c | stop fs:a | stop service:s"
     );
 }
@@ -140,28 +140,34 @@ fn addresses_and_file_systems_start_in_parallel_unless_nested() {
 fn dependents_stop_first_and_start_last_and_soft_ones_keep_running() {
     let rm = "<rm><service name='a'/><service name='b' depend='service:a'/><service name='c' depend='a' depend_mode='soft'/></rm>";
     let mut c = Cluster::new(3, rm);
-    assert_eq!(c.go().replace("service:", ""), "start a on n1 | start b on n2, start c on n3");
-    assert_eq!(c.lose(1).replace("service:", ""), "fence n1, stop b on n2 | start a on n2 | start b on n2");
+    assert_eq!(c.run_plan().replace("service:", ""), "start a on n1 | start b on n2, start c on n3");
+    assert_eq!(
+        c.fail_node(1).replace("service:", ""),
+        "fence n1, stop b on n2 | start a on n2 | start b on n2"
+    );
     c.state.enabled.insert("service:a".into(), false);
-    assert_eq!(c.go().replace("service:", ""), "stop b on n2 | stop a on n2");
-    assert_eq!(c.lose(3), "fence n3");
+    assert_eq!(c.run_plan().replace("service:", ""), "stop b on n2 | stop a on n2");
+    assert_eq!(c.fail_node(3), "fence n3");
 }
 
 #[test]
 fn exclusive_service_runs_alone_and_evicts_no_other_service() {
     let mut c =
         Cluster::new(2, "<rm><service name='a'/><service name='b'/><service name='x' exclusive='1'/></rm>");
-    assert_eq!(c.go().replace("service:", ""), "start a on n2, start b on n2, start x on n1");
-    assert_eq!(c.lose(1), "fence n1");
+    assert_eq!(c.run_plan().replace("service:", ""), "start a on n2, start b on n2, start x on n1");
+    assert_eq!(c.fail_node(1), "fence n1");
 }
 
 #[test]
 fn replica_is_promoted_where_its_dependent_prefers_to_run() {
     let mut c = Cluster::new(2, &format!("<rm>{REPLICA}</rm>"));
-    assert_eq!(c.go(), "start r on n1, start r on n2 | promote r on n2 | start t on n2 | start ip on n2");
+    assert_eq!(
+        c.run_plan(),
+        "start r on n1, start r on n2 | promote r on n2 | start t on n2 | start ip on n2"
+    );
     c.state.nodes.insert(NodeId(2), NodePresence::Leaving);
     let moved = "stop ip on n2 | stop t on n2 | demote r on n2 | stop r on n2 | promote r on n1 | start t on n1 | start ip on n1";
-    assert_eq!(c.go(), moved);
+    assert_eq!(c.run_plan(), moved);
 }
 
 #[test]
@@ -200,7 +206,7 @@ fn migration_threshold_bans_node_until_failure_timeout() {
     assert_eq!(c.fail("p", Operation::Monitor), "stop p on n1 | start p on n2");
     assert_eq!(plan(&c.rm, &c.state).recheck_ms, Some(12_000));
     c.state.now_ms = 12_000;
-    assert_eq!(c.go(), "stop p on n2 | start p on n1");
+    assert_eq!(c.run_plan(), "stop p on n2 | start p on n1");
     assert_eq!(c.fail("p", Operation::Monitor), "stop p on n1 | start p on n1");
     assert_eq!(c.fail("p", Operation::Start), "stop p on n1 | start p on n2");
 }
@@ -211,7 +217,7 @@ fn multiply_active_resource_is_stopped_everywhere_first() {
     c.state.joined(NodeId(2));
     c.state.probed(NodeId(2), &[("p".into(), 0, Role::Started)]);
     assert!(c.explanation(0).contains("p stops on n2: it was found running on more than one node"));
-    assert_eq!(c.go(), "stop p on n1, stop p on n2 | start p on n1");
+    assert_eq!(c.run_plan(), "stop p on n1, stop p on n2 | start p on n1");
 }
 
 #[test]
@@ -222,13 +228,13 @@ fn a_new_instance_restarts_dependent_clones_unless_they_interleave() {
              <clone id='b' interleave='{interleave}'><primitive id='q' agent='lsb:q'/></clone></rm>"
         );
         let mut c = Cluster::new(2, &clones);
-        c.state.harmless(NodeId(2));
-        c.go();
+        c.state.mark_fenced(NodeId(2));
+        c.run_plan();
         c.state.joined(NodeId(2));
         c
     };
-    assert_eq!(of(1).go(), "probe n2 | start p on n2 | start q on n2");
-    assert_eq!(of(0).go(), "probe n2 | start p on n2, stop q on n1 | start q on n1, start q on n2");
+    assert_eq!(of(1).run_plan(), "probe n2 | start p on n2 | start q on n2");
+    assert_eq!(of(0).run_plan(), "probe n2 | start p on n2, stop q on n1 | start q on n1, start q on n2");
     assert!(of(0).explanation(1).contains(
         "q restarts on n1: it is ordered after a, which starts or stops an instance, and it lacks interleave"
     ));
@@ -243,13 +249,13 @@ fn unmanaged_resource_pins_dependencies_and_frozen_one_stays_put() {
     };
     let mut c = Cluster { rm: Cluster::new(2, &rm(0)).rm, ..Cluster::running(2, &rm(1)) };
     c.state.nodes.insert(NodeId(1), NodePresence::Leaving);
-    assert_eq!(c.go(), "");
+    assert_eq!(c.run_plan(), "");
     assert!(c.explanation(0).contains("left unchanged: b depends on it and must be left unchanged"));
     let mut c = Cluster::running(2, &in_domain("", "", ""));
     c.state.frozen.insert("service:s".into());
-    assert_eq!(c.lose(1), "fence n1");
+    assert_eq!(c.fail_node(1), "fence n1");
     c.state.frozen.clear();
-    assert_eq!(c.go(), "start service:s on n2");
+    assert_eq!(c.run_plan(), "start service:s on n2");
 }
 
 #[test]
@@ -265,7 +271,7 @@ fn no_quorum_policy_selects_the_action() {
     ] {
         let mut c = Cluster::running(2, &format!("<rm no-quorum-policy='{policy}'>{REPLICA}</rm>"));
         c.state.quorate = false;
-        assert_eq!(c.lose(1), steps, "{policy}");
+        assert_eq!(c.fail_node(1), steps, "{policy}");
     }
 }
 
@@ -276,7 +282,7 @@ fn removed_resources_stop_first_in_reverse_order() {
         "<rm><group id='g'><primitive id='b' agent='lsb:b'/><primitive id='a' agent='lsb:a'/></group></rm>",
     );
     c.rm = Cluster::new(1, "<rm><primitive id='c' agent='lsb:c'/></rm>").rm;
-    assert_eq!(c.go(), "stop a on n1 | stop b on n1 | start c on n1");
+    assert_eq!(c.run_plan(), "stop a on n1 | stop b on n1 | start c on n1");
 }
 
 #[test]
@@ -295,11 +301,11 @@ fn service_colocated_with_two_resources_places_them_together() {
         (r#"<location rsc="m" role="Promoted" node="n1" score="-INFINITY"/>"#, "n2"),
     ] {
         let mut c = Cluster::new(2, &rm(more));
-        let steps = c.go();
+        let steps = c.run_plan();
         assert!(steps.contains(&format!("start site on {node}")), "{more}: {steps}");
-        assert_eq!(c.go(), "");
+        assert_eq!(c.run_plan(), "");
     }
     let apart = r#"<colocation rsc="address" with-rsc="files" score="-INFINITY"/>"#;
-    let steps = Cluster::new(2, &rm(apart)).go();
+    let steps = Cluster::new(2, &rm(apart)).run_plan();
     assert!(steps.contains("start address") && steps.contains("start files") && !steps.contains("site"));
 }

@@ -115,7 +115,7 @@ impl Oracle<'_> {
             }
         }
         if resource == service.resources.start {
-            self.keeps_exclusive(resource, node);
+            self.assert_exclusive(resource, node);
         }
     }
 
@@ -125,7 +125,7 @@ impl Oracle<'_> {
         self.has(needs, role, instance) || is_address(needs) && is_address(resource)
     }
 
-    fn keeps_exclusive(&self, resource: usize, node: NodeId) {
+    fn assert_exclusive(&self, resource: usize, node: NodeId) {
         let own = self.rm.service_of(resource);
         for other in self.rm.services.iter().filter(|other| other.name != own.name) {
             let excludes = [own, other].iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive));
@@ -144,7 +144,7 @@ impl Oracle<'_> {
             self.rm.resources.iter().enumerate().filter(|(_, other)| other.needs == Some(resource))
         {
             let is_address = |r: usize| self.rm.resources[r].agent == "ocf:heartbeat:IPaddr2";
-            let is_left = self.has(follower, role, instance) && !self.is_stuck(follower, role);
+            let is_left = self.has(follower, role, instance) && !self.has_failed_demote(follower, role);
             assert!(
                 !is_left || is_address(follower) && is_address(resource),
                 "{} depends on the instance",
@@ -157,7 +157,7 @@ impl Oracle<'_> {
         {
             let mut then = self.on(order.then.start, order.then_role);
             // Without quorum, the resources of a failed node are the other partition's responsibility.
-            then.retain(|node| self.state.quorate || self.state.nodes[node] != NodePresence::Lost);
+            then.retain(|node| self.state.quorate || self.state.nodes[node] != NodePresence::AwaitingFence);
             let is_last_here =
                 self.on(resource, role).iter().filter(|node| **node == instance.node).count() == 1;
             let is_needed = if self.rm.is_interleaved(order) {
@@ -166,7 +166,7 @@ impl Oracle<'_> {
                 is_last && !then.is_empty()
             };
             assert!(
-                !is_needed || self.is_stuck(order.then.start, order.then_role),
+                !is_needed || self.has_failed_demote(order.then.start, order.then_role),
                 "violates the order on line {}",
                 order.line
             );
@@ -174,7 +174,7 @@ impl Oracle<'_> {
     }
 
     /// An instance whose demotion failed stays promoted until it is stopped.
-    fn is_stuck(&self, resource: usize, role: Role) -> bool {
+    fn has_failed_demote(&self, resource: usize, role: Role) -> bool {
         let mut runs = self
             .state
             .running
@@ -185,7 +185,7 @@ impl Oracle<'_> {
 
     /// Panics unless the state matches the configuration. The cluster must be quorate and settled, and all resources must be
     /// managed.
-    pub fn at_rest(&self) {
+    pub fn assert_settled(&self) {
         let rm = self.rm;
         for (instance, run) in &self.state.running {
             let index = rm.resources.iter().position(|resource| resource.name == instance.resource).unwrap();
@@ -230,7 +230,7 @@ impl Oracle<'_> {
             {
                 assert!(self.serves(order, node), "{instance:?}, line {}", order.line);
             }
-            self.keeps_exclusive(index, node);
+            self.assert_exclusive(index, node);
         }
         self.check_all_runnable_services_run();
     }

@@ -165,7 +165,7 @@ fn outline_keeps_services_and_omits_non_identifying_parameters() {
         <service name="s"><own ref="o"/><netfs name="n" mountpoint="/n" host="h" export="/e" options="password=secret"/></service>
         <clone id="c"><primitive id="p" agent="ocf:x:y"><params word="secret"/></primitive></clone></rm>
         <fencedevices><fencedevice name="f" agent="fence_ipmilan" passwd="secret"/></fencedevices>"#;
-    let mix = ServiceMix { nodes: 4, services: 8, trees: true, holds: true };
+    let mix = ServiceMix { nodes: 4, services: 8, trees: true, unmanaged_settings: true };
     for text in (0..50).map(|seed| random(seed, mix)).chain([cluster(2, secrets)]) {
         let shown = outline(&text);
         assert!(!shown.contains("secret") && ha_conf::parse(&shown).is_ok(), "{shown}");

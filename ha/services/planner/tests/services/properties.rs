@@ -38,7 +38,7 @@ impl World {
             nodes,
             services: 1 + rng.below(8) as usize,
             trees: true,
-            holds: seed.is_multiple_of(3),
+            unmanaged_settings: seed.is_multiple_of(3),
         };
         let text = random(seed, mix);
         let rm = ha_conf::rm::read(&text).unwrap().rm;
@@ -46,44 +46,46 @@ impl World {
             random: rng,
             mix,
             text,
-            state: PlannerState { stays_put: seed.is_multiple_of(2), ..PlannerState::empty(&rm) },
+            state: PlannerState { skip_rebalancing: seed.is_multiple_of(2), ..PlannerState::empty(&rm) },
             rm,
             log: Vec::new(),
         }
     }
 
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         self.random.below(bound as u64) as usize
     }
 
     fn inject_fault(&mut self) {
         let (node, service) =
-            (NodeId(1 + self.below(self.mix.nodes) as u32), self.below(self.rm.services.len()));
+            (NodeId(1 + self.random_below(self.mix.nodes) as u32), self.random_below(self.rm.services.len()));
         let (name, is_member) =
             (self.rm.services[service].name.clone(), self.state.nodes.contains_key(&node));
-        let kind = self.below(13);
+        let kind = self.random_below(13);
         self.log.push(format!("fault {kind}: n{node}, {name}"));
-        self.state.now_ms += self.below(6000) as u64;
+        self.state.now_ms += self.random_below(6000) as u64;
         match kind {
             0..=3 if !is_member => self.join(node),
-            0 | 1 => self.state.lost(node),
+            0 | 1 => self.state.mark_awaiting_fence(node),
             2 if self.state.nodes[&node] == NodePresence::Online => {
                 self.state.nodes.insert(node, NodePresence::Leaving);
             }
-            4 if !self.state.quorate || self.below(2) == 0 => self.state.quorate ^= true,
+            4 if !self.state.quorate || self.random_below(2) == 0 => self.state.quorate ^= true,
             5 => {
-                let is_enabled = self.below(2) == 0;
+                let is_enabled = self.random_below(2) == 0;
                 self.state.enabled.insert(name, is_enabled);
             }
-            6 if self.mix.holds && !self.state.frozen.remove(&name) => drop(self.state.frozen.insert(name)),
-            7 if self.below(2) == 0 => {
+            6 if self.mix.unmanaged_settings && !self.state.frozen.remove(&name) => {
+                drop(self.state.frozen.insert(name))
+            }
+            7 if self.random_below(2) == 0 => {
                 // Switch to a new configuration, in which the same names refer to different resources.
                 self.text = random(self.random.next_u64(), self.mix);
                 self.rm = ha_conf::rm::read(&self.text).unwrap().rm;
                 self.state.promotion = PlannerState::empty(&self.rm).promotion;
             }
             _ => {
-                let which = self.below(self.state.running.len().max(1));
+                let which = self.random_below(self.state.running.len().max(1));
                 if let Some(instance) = self.state.running.keys().nth(which).cloned() {
                     self.log.push(format!("{instance:?} fails"));
                     self.state.failed(&instance, Operation::Monitor, Severity::Soft);
@@ -95,15 +97,15 @@ impl World {
     fn join(&mut self, node: NodeId) {
         self.state.joined(node);
         self.state.promotion = PlannerState::empty(&self.rm).promotion;
-        if self.below(2) == 0 {
-            let resource = self.below(self.rm.resources.len());
+        if self.random_below(2) == 0 {
+            let resource = self.random_below(self.rm.resources.len());
             self.log.push(format!("the probe finds {}", self.rm.resources[resource].name));
             self.state.probed(node, &[(self.rm.resources[resource].name.clone(), 0, Role::Started)]);
         }
     }
 
     /// Carries out the plan, and returns whether all steps succeeded.
-    fn carry_out(&mut self, plan: &Plan) -> bool {
+    fn execute_plan(&mut self, plan: &Plan) -> bool {
         let mut is_done = vec![false; plan.steps.len()];
         for _ in 0..plan.steps.len() {
             let is_ready = |&step: &usize| {
@@ -111,12 +113,12 @@ impl World {
             };
             let ready: Vec<usize> = (0..plan.steps.len()).filter(is_ready).collect();
             assert!(!ready.is_empty(), "the steps form a dependency cycle");
-            let step = ready[self.below(ready.len())];
+            let step = ready[self.random_below(ready.len())];
             let action = &plan.steps[step].action;
             self.log.push(format!("  {}", action.text(&self.rm)));
             if let Action::Agent(operation, instance) = action {
                 Oracle { rm: &self.rm, state: &self.state }.admit(*operation, instance);
-                if self.below(60) == 0 {
+                if self.random_below(60) == 0 {
                     self.log.push("  which fails".into());
                     self.state.failed(instance, *operation, Severity::Soft);
                     return false;
@@ -128,18 +130,18 @@ impl World {
         true
     }
 
-    fn come_to_rest(&mut self) {
+    fn run_until_settled(&mut self) {
         loop {
             let plan = plan(&self.rm, &self.state);
-            if self.carry_out(&plan) {
+            if self.execute_plan(&plan) {
                 break;
             }
         }
         let again: Vec<String> =
             plan(&self.rm, &self.state).steps.iter().map(|step| step.action.text(&self.rm)).collect();
         assert!(again.is_empty(), "the second plan is not empty: {again:?}");
-        if self.state.quorate && !self.mix.holds {
-            Oracle { rm: &self.rm, state: &self.state }.at_rest();
+        if self.state.quorate && !self.mix.unmanaged_settings {
+            Oracle { rm: &self.rm, state: &self.state }.assert_settled();
         }
     }
 }
@@ -148,10 +150,10 @@ impl World {
 fn plans_satisfy_constraints_at_every_step_and_converge() {
     world::each_seed(300, |seed| {
         let mut world = World::new(seed);
-        world.come_to_rest();
+        world.run_until_settled();
         for _ in 0..FAULT_ROUNDS {
-            (0..=world.below(2)).for_each(|_| world.inject_fault());
-            world.come_to_rest();
+            (0..=world.random_below(2)).for_each(|_| world.inject_fault());
+            world.run_until_settled();
         }
     });
 }
@@ -160,11 +162,11 @@ fn plans_satisfy_constraints_at_every_step_and_converge() {
 fn explanation_matches_the_plan_and_its_scores_add_up() {
     world::each_seed(100, |seed| {
         let mut world = World::new(seed);
-        world.come_to_rest();
+        world.run_until_settled();
         (0..3).for_each(|_| world.inject_fault());
         let (rm, mut after) = (&world.rm, world.state.clone());
-        after.carry_out(&plan(rm, &world.state));
-        after.running.retain(|instance, _| after.nodes[&instance.node] != NodePresence::Lost);
+        after.apply_plan(&plan(rm, &world.state));
+        after.running.retain(|instance, _| after.nodes[&instance.node] != NodePresence::AwaitingFence);
         for (index, service) in rm.services.iter().enumerate() {
             let explanation = explain(rm, &world.state, index);
             for role in [Role::Started, Role::Promoted] {

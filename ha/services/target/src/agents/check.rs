@@ -42,7 +42,7 @@ pub fn check(old: &str, new: &str) -> Result<(), InvalidResource> {
         let parsed = if call.agent == TARGET_AGENT {
             parameters::target(call).map(drop)
         } else {
-            parameters::unit(call).map(drop)
+            parameters::lun_spec(call).map(drop)
         };
         parsed.map_err(|cause| InvalidResource { resource: call.resource.clone(), cause })
     })

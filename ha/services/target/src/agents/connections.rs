@@ -85,12 +85,12 @@ pub struct ConnectionTracker {
 }
 
 impl ServiceCluster for ConnectionTracker {
-    fn may_act(&self) -> bool {
+    fn has_lease(&self) -> bool {
         self.group
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .as_ref()
-            .is_some_and(|group| group.may_act())
+            .is_some_and(|group| group.has_lease())
     }
 
     fn sessions_changed(&self, target: &str) {
@@ -153,7 +153,7 @@ pub fn drain(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> Resu
 }
 
 fn drain_locally(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> usize {
-    let session_count = host.target_engine().map_or(0, |daemon| daemon.ask_away(connections));
+    let session_count = host.target_engine().map_or(0, |daemon| daemon.request_logout(connections));
     if session_count > 0 {
         tracing::info!(
             sessions = session_count,
@@ -267,7 +267,7 @@ impl ConnectionTracker {
 /// Closes all targets after an eviction, because other nodes may have taken them over.
 fn close_all(host: &dyn TargetHost) {
     let Some(daemon) = host.target_engine() else { return };
-    for view in daemon.served() {
+    for view in daemon.service_targets() {
         before_close(host, &view.target.name);
         if let Err(refusal) = daemon.serve(&view.target.name, &ServiceTargetOp::Closed) {
             tracing::error!(target = %view.target.name, error = %refusal, "cannot close the target after this node was evicted; it stays open");

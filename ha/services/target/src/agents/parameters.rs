@@ -58,17 +58,17 @@ pub enum ParameterError {
 }
 
 /// The value of a parameter, or `None` if it is unset or empty.
-pub fn given<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
+pub fn parameter_value<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
     let found = call.parameters.iter().find(|(key, _)| key == name);
     found.map(|(_, value)| value.trim()).filter(|value| !value.is_empty())
 }
 
 pub fn required<'c>(call: &'c AgentCall, name: &'static str) -> Result<&'c str, ParameterError> {
-    given(call, name).ok_or(ParameterError::Missing(name))
+    parameter_value(call, name).ok_or(ParameterError::Missing(name))
 }
 
-fn words<'c>(call: &'c AgentCall, name: &str) -> impl Iterator<Item = &'c str> {
-    given(call, name).unwrap_or_default().split_whitespace()
+fn parameter_list<'c>(call: &'c AgentCall, name: &str) -> impl Iterator<Item = &'c str> {
+    parameter_value(call, name).unwrap_or_default().split_whitespace()
 }
 
 fn number<T: std::str::FromStr>(name: &'static str, text: &str) -> Result<T, ParameterError> {
@@ -87,7 +87,10 @@ pub fn is_clone(call: &AgentCall) -> bool {
 
 /// Reads `DIRECTION_username` and `DIRECTION_password`, where `DIRECTION` is `incoming` or `outgoing`.
 fn account(call: &AgentCall, direction: &'static str) -> Result<Option<Account>, ParameterError> {
-    match (given(call, &format!("{direction}_username")), given(call, &format!("{direction}_password"))) {
+    match (
+        parameter_value(call, &format!("{direction}_username")),
+        parameter_value(call, &format!("{direction}_password")),
+    ) {
         (Some(user), Some(password)) => {
             Ok(Some(Account { user: user.into(), password: Secret(password.into()) }))
         }
@@ -98,7 +101,7 @@ fn account(call: &AgentCall, direction: &'static str) -> Result<Option<Account>,
 
 fn accounts(call: &AgentCall) -> Result<AuthSnapshot, ParameterError> {
     let mut incoming: Vec<Account> = account(call, "incoming")?.into_iter().collect();
-    for word in words(call, "incoming_accounts") {
+    for word in parameter_list(call, "incoming_accounts") {
         let parts = word.split_once('=').filter(|(user, password)| !user.is_empty() && !password.is_empty());
         let (user, password) = parts.ok_or(ParameterError::AccountSyntax)?;
         incoming.push(Account { user: user.into(), password: Secret(password.into()) });
@@ -115,13 +118,13 @@ fn accounts(call: &AgentCall) -> Result<AuthSnapshot, ParameterError> {
 
 /// Parses a target's parameters.
 pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
-    if given(call, "iser_portals").is_some() {
+    if parameter_value(call, "iser_portals").is_some() {
         return Err(ParameterError::Iser);
     }
     let is_name =
         |rule: &String| ["iqn.", "eui.", "naa."].iter().any(|kind| rule.to_lowercase().starts_with(kind));
     let (initiators, mut addresses): (Vec<_>, Vec<_>) =
-        words(call, "allowed_initiators").map(str::to_owned).partition(is_name);
+        parameter_list(call, "allowed_initiators").map(str::to_owned).partition(is_name);
     if let Some(rule) = addresses.iter().find(|rule| !is_address_rule(rule)) {
         return Err(ParameterError::InitiatorRule(rule.clone()));
     }
@@ -133,7 +136,7 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
         parts.ok_or_else(|| ParameterError::SettingSyntax(word.to_owned()))
     };
     let mut parameters: Vec<_> =
-        words(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?;
+        parameter_list(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?;
     let auth = accounts(call)?;
     // Drop `AuthMethod=None` if there are no accounts. LIO users must specify it, but here it is implied.
     parameters.retain(|(name, value)| name != "AuthMethod" || value != "None" || !auth.incoming.is_empty());
@@ -144,11 +147,11 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
     }
     let target = ServiceTarget {
         name: required(call, "iqn")?.to_owned(),
-        tid: given(call, "tid").map(|text| number("tid", text)).transpose()?,
+        tid: parameter_value(call, "tid").map(|text| number("tid", text)).transpose()?,
         addresses,
         initiators,
         auth,
-        portals: portals::read(words(call, "portals"), is_clone(call))?,
+        portals: portals::read(parameter_list(call, "portals"), is_clone(call))?,
         remote_portals: Vec::new(),
         parameters,
     };
@@ -158,9 +161,9 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
 
 /// The backing store options, plus the option under which the cluster stores the LUN's reservations.
 fn store_options(call: &AgentCall) -> String {
-    let own = given(call, "tgt_bsopts").unwrap_or_default();
+    let own = parameter_value(call, "tgt_bsopts").unwrap_or_default();
     // For a Ceph image, `cluster=` before the first colon is Ceph's own option.
-    let is_rbd = given(call, "tgt_bstype") == Some("rbd");
+    let is_rbd = parameter_value(call, "tgt_bstype") == Some("rbd");
     let names_state = |(at, option): (usize, &str)| {
         option.starts_with("shared=") || (option.starts_with("cluster=") && (at > 0 || !is_rbd))
     };
@@ -175,24 +178,25 @@ fn store_options(call: &AgentCall) -> String {
 }
 
 /// Parses a LUN's parameters.
-pub fn unit(call: &AgentCall) -> Result<LunSpec, ParameterError> {
-    if given(call, "allowed_initiators").is_some() {
+pub fn lun_spec(call: &AgentCall) -> Result<LunSpec, ParameterError> {
+    if parameter_value(call, "allowed_initiators").is_some() {
         return Err(ParameterError::InitiatorsOnLun);
     }
-    if let Some(kind) = given(call, "tgt_device_type").filter(|kind| *kind != "disk") {
+    if let Some(kind) = parameter_value(call, "tgt_device_type").filter(|kind| *kind != "disk") {
         return Err(ParameterError::DeviceType(kind.to_owned()));
     }
     let mut options = format!("path={},bsopts={}", required(call, "path")?, store_options(call));
     for (name, option) in
         [("tgt_bstype", "bstype"), ("tgt_bsoflags", "bsoflags"), ("block_size", "blocksize")]
     {
-        options.extend(given(call, name).map(|value| format!(",{option}={value}")));
+        options.extend(parameter_value(call, name).map(|value| format!(",{option}={value}")));
     }
     let names = TGTADM_PARAMETERS.iter().map(|name| (*name, *name));
     let names =
         [("emulate_tpu", "thin_provisioning"), ("write_cache", "write-cache")].into_iter().chain(names);
-    let named = names.filter_map(|(name, parameter)| Some(format!("{parameter}={}", given(call, name)?)));
-    let more = words(call, "additional_parameters").map(str::to_owned);
+    let named =
+        names.filter_map(|(name, parameter)| Some(format!("{parameter}={}", parameter_value(call, name)?)));
+    let more = parameter_list(call, "additional_parameters").map(str::to_owned);
     let parameters: Vec<String> = named.chain(more).collect();
     service_lun_spec(required(call, "target_iqn")?, lun(call)?, &options, &parameters)
         .map_err(ParameterError::Refused)
@@ -205,7 +209,7 @@ mod tests {
     use super::*;
 
     /// Builds a call from `name=value` pairs separated by `|`.
-    fn call(parameters: &str) -> AgentCall {
+    fn agent_call(parameters: &str) -> AgentCall {
         let pairs = parameters.split('|').filter_map(|word| word.split_once('='));
         AgentCall {
             operation: Operation::Start,
@@ -220,10 +224,10 @@ mod tests {
 
     #[test]
     fn target_parameters_set_acls_accounts_and_portals() {
-        assert_eq!(target(&call("iqn=iqn.a|implementation=tgt")).unwrap().addresses, ["ALL"]);
+        assert_eq!(target(&agent_call("iqn=iqn.a|implementation=tgt")).unwrap().addresses, ["ALL"]);
         let all = "iqn=iqn.a|allowed_initiators=10.0.0.0/24 iqn.host|portals=10.0.0.5 [fd00::5]:3261 fd00::6|\
                    incoming_username=a|incoming_password=one|incoming_accounts=b=t=wo|additional_parameters=MaxBurstLength=4096";
-        let read = target(&call(all)).unwrap();
+        let read = target(&agent_call(all)).unwrap();
         assert_eq!((read.addresses, read.initiators), (vec!["10.0.0.0/24".into()], vec!["iqn.host".into()]));
         let portals: Vec<String> = read.portals.iter().map(|portal| portal.address.to_string()).collect();
         assert_eq!(portals, ["10.0.0.5:3260", "[fd00::5]:3261", "[fd00::6]:3260"]);
@@ -236,17 +240,17 @@ mod tests {
     #[test]
     fn default_time2wait_is_zero_unless_configured() {
         for (more, seconds) in [("", "0"), ("DefaultTime2Wait=5", "5")] {
-            let read = target(&call(&format!("iqn=iqn.a|additional_parameters={more}"))).unwrap();
+            let read = target(&agent_call(&format!("iqn=iqn.a|additional_parameters={more}"))).unwrap();
             assert_eq!(read.parameters, [(TIME2WAIT.to_owned(), seconds.to_owned())]);
         }
     }
 
     #[test]
     fn lun_parameters_are_parsed_and_state_is_stored_in_the_cluster() {
-        let mut lun_call = call(
+        let mut lun_call = agent_call(
             "target_iqn=iqn.a|lun=2|path=/dev/drbd0|scsi_sn=abc|iops_limit=50|emulate_tpu=1|block_size=4096",
         );
-        let read = unit(&lun_call).unwrap();
+        let read = lun_spec(&lun_call).unwrap();
         assert_eq!(
             (read.lun, read.scsi_sn.as_str(), read.limits.iops, read.block_size),
             (2, "abc", 50, 4096)
@@ -254,7 +258,7 @@ mod tests {
         assert!(read.thin_provisioning && read.bsopts.as_deref() == Some("cluster=san-lun1"));
         lun_call.meta.push(("clone_max".into(), "2".into()));
         lun_call.parameters.push(("tgt_bsopts".into(), "allow-in-use".into()));
-        assert_eq!(unit(&lun_call).unwrap().bsopts.as_deref(), Some("allow-in-use:shared=san-lun1"));
+        assert_eq!(lun_spec(&lun_call).unwrap().bsopts.as_deref(), Some("allow-in-use:shared=san-lun1"));
     }
 
     #[test]
@@ -270,7 +274,7 @@ mod tests {
             ("iqn=iqn.a|additional_parameters=state=ready", "state"),
             ("iqn=iqn.a|additional_parameters=Zork=1", "Zork"),
         ] {
-            let message = target(&call(parameters)).unwrap_err().to_string();
+            let message = target(&agent_call(parameters)).unwrap_err().to_string();
             assert!(message.contains(word), "{parameters}: {message}");
         }
         for (more, word) in [
@@ -280,7 +284,7 @@ mod tests {
             ("lun=1|path=/a|bps_limit=fast", "bps_limit"),
             ("lun=1|path=/a|allowed_initiators=iqn.host", "to the target"),
         ] {
-            let message = unit(&call(&format!("target_iqn=iqn.a|{more}"))).unwrap_err().to_string();
+            let message = lun_spec(&agent_call(&format!("target_iqn=iqn.a|{more}"))).unwrap_err().to_string();
             assert!(message.contains(word), "{more}: {message}");
         }
     }

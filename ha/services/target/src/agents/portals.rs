@@ -23,7 +23,7 @@ pub enum PortalError {
     #[error("portals of a clone must list an address for each of its nodes, as in \"10.0.0.1 10.0.0.2\"")]
     CloneNeedsNodeAddresses,
     #[error("portals lists no address of this node; a clone needs an address for each node")]
-    NoneLocal,
+    NoLocalAddress,
     #[error(
         "all portals are addresses of this node, or ip_nonlocal_bind is enabled; a clone needs an address for each node"
     )]
@@ -74,7 +74,7 @@ pub fn split_local_remote_portals(
 ) -> Result<(Vec<Portal>, Vec<Portal>), PortalError> {
     let (local, remote): (Vec<Portal>, Vec<Portal>) = all.iter().partition(|portal| is_local(portal.address));
     if local.is_empty() {
-        return Err(PortalError::NoneLocal);
+        return Err(PortalError::NoLocalAddress);
     }
     if remote.is_empty() {
         return Err(PortalError::AllLocal);

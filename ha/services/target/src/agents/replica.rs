@@ -68,19 +68,22 @@ pub fn run(host: &Arc<dyn TargetHost>, call: &AgentCall) -> Result<AgentOutcome,
         .extend(call.parameters.iter().map(|(name, value)| (format!("OCF_RESKEY_{name}"), value.clone())));
     variables
         .extend(call.meta.iter().map(|(name, value)| (format!("OCF_RESKEY_CRM_meta_{name}"), value.clone())));
-    if let Some(name) = parameters::given(call, "resource").filter(|_| call.agent == RGMANAGER_AGENT) {
+    if let Some(name) =
+        parameters::parameter_value(call, "resource").filter(|_| call.agent == RGMANAGER_AGENT)
+    {
         variables.insert("OCF_RESKEY_drbd_resource".into(), name.into());
     }
-    let replica = match (ServiceReplica::read(host.root(), call.operation.word(), variables), call.operation)
-    {
-        (Ok(replica), _) => replica,
-        // With invalid parameters, the resource can never have been started.
-        (Err(_), Operation::Stop) => return Ok(AgentOutcome::of(OcfCode::Ok)),
-        (Err(OcfError(code, reason)), _) => {
-            return Err(AgentOutcome::because(OcfCode::of(code as i32), &reason));
-        }
-    };
-    let (started, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or(DEFAULT_DRBD_CONF));
+    let replica =
+        match (ServiceReplica::read(host.root(), call.operation.as_str(), variables), call.operation) {
+            (Ok(replica), _) => replica,
+            // With invalid parameters, the resource can never have been started.
+            (Err(_), Operation::Stop) => return Ok(AgentOutcome::of(OcfCode::Ok)),
+            (Err(OcfError(code, reason)), _) => {
+                return Err(AgentOutcome::because(OcfCode::of(code as i32), &reason));
+            }
+        };
+    let (started, file) =
+        (Instant::now(), parameters::parameter_value(call, "drbdconf").unwrap_or(DEFAULT_DRBD_CONF));
     let agent = ReplicaAgent {
         host,
         replica,
@@ -148,7 +151,7 @@ fn is_connected(resource: &ResourceStatus) -> bool {
 }
 
 fn no_reply() -> AgentOutcome {
-    AgentOutcome::because(OcfCode::Late, "the replicator is not responding")
+    AgentOutcome::because(OcfCode::TimedOut, "the replicator is not responding")
 }
 
 impl ReplicaAgent<'_> {
@@ -173,8 +176,8 @@ impl ReplicaAgent<'_> {
 
     fn request(&self, request: &ReplicatorRequest) -> Result<(), StepError> {
         let replica_host: Arc<dyn ReplicaHost> = Arc::<dyn TargetHost>::clone(self.host);
-        let reply = replicator_daemon::call(&replica_host, request, 0)?;
-        if reply.code == 0 { Ok(()) } else { Err(StepError::Refused(reply.complaint)) }
+        let reply = replicator_daemon::handle_request(&replica_host, request, 0)?;
+        if reply.code == 0 { Ok(()) } else { Err(StepError::Refused(reply.stderr)) }
     }
 
     fn apply_to_volumes(&self, resource: &ResourceStatus, action: &DeviceAction) -> Result<(), StepError> {
@@ -225,7 +228,7 @@ impl ReplicaAgent<'_> {
         let lacks = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
             disk.2.fencing != Fencing::ResourceAndStonith
         };
-        let config = replicator.kept();
+        let config = replicator.persisted_config();
         for volume in
             config.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks))
         {
@@ -292,7 +295,7 @@ impl ReplicaAgent<'_> {
             return Err(AgentOutcome::because(OcfCode::NotConfigured, &reason));
         }
         self.guard(false)?;
-        let until = self.until.min(self.started + self.replica.patience());
+        let until = self.until.min(self.started + self.replica.peer_wait_timeout());
         let is_alone = |r: &ResourceStatus| {
             all(r, |v| v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated)
         };
@@ -428,7 +431,7 @@ impl ReplicaAgent<'_> {
                 break r;
             }
             self.pause(POLL_INTERVAL * 5, "")
-                .map_err(|_| AgentOutcome::because(OcfCode::Late, "the disk is still being resized"))?;
+                .map_err(|_| AgentOutcome::because(OcfCode::TimedOut, "the disk is still being resized"))?;
         };
         self.guard(identify_peer())?;
         if r.role() == Role::Primary {

@@ -62,7 +62,7 @@ pub fn run(
         }
         Operation::Start => {
             let call = replica::with_device(&host.replicas(), call)?;
-            Some(ServiceTargetOp::Unit(Box::new(parameters::unit(&call).map_err(not_configured)?)))
+            Some(ServiceTargetOp::EnsureLun(Box::new(parameters::lun_spec(&call).map_err(not_configured)?)))
         }
         _ => None,
     };
@@ -79,7 +79,7 @@ pub fn run(
         (None, Operation::Stop) if is_target => {
             served.close().and_then(|()| served.serve(&ServiceTargetOp::NoTarget))?;
         }
-        (None, Operation::Stop) => served.stop_unit(lun)?,
+        (None, Operation::Stop) => served.stop_lun(lun)?,
         (None, _) if served.view().is_some_and(|view| is_target || view.units.contains_key(&lun)) => {
             // The LUN that the target was waiting for may have been removed from cluster.conf.
             if call.interval_ms > 0 {
@@ -93,7 +93,7 @@ pub fn run(
 
 impl ManagedTarget<'_> {
     fn view(&self) -> Option<ServiceTargetView> {
-        self.daemon.served().into_iter().find(|view| same_name(&view.target.name, self.name))
+        self.daemon.service_targets().into_iter().find(|view| same_name(&view.target.name, self.name))
     }
 
     fn serve(&self, operation: &ServiceTargetOp) -> Result<(), AgentOutcome> {
@@ -122,7 +122,7 @@ impl ManagedTarget<'_> {
         self.serve(&ServiceTargetOp::Closed)
     }
 
-    fn stop_unit(&self, lun: u64) -> Result<(), AgentOutcome> {
+    fn stop_lun(&self, lun: u64) -> Result<(), AgentOutcome> {
         if !self.view().is_some_and(|view| view.units.contains_key(&lun)) {
             return Ok(());
         }
@@ -130,6 +130,6 @@ impl ManagedTarget<'_> {
         if !is_unconfigured {
             self.close()?;
         }
-        self.serve(&ServiceTargetOp::NoUnit(lun))
+        self.serve(&ServiceTargetOp::RemoveLun(lun))
     }
 }

@@ -28,7 +28,7 @@ const PROTOCOL_TCP: u8 = 6;
 const FLAGS: u8 = 0x11;
 
 struct StaleConnection {
-    ends: ConnectionAddresses,
+    addresses: ConnectionAddresses,
     /// When the connection's address arrived, and how many tickles have been sent since.
     since: Option<Instant>,
     tickles: usize,
@@ -49,22 +49,24 @@ pub fn start(connections: Vec<ConnectionAddresses>) -> io::Result<Option<Worker>
 
 fn run(mut connections: Vec<ConnectionAddresses>, stop: &StopSignal) -> io::Result<()> {
     connections.sort_unstable();
-    let mut all: Vec<StaleConnection> =
-        connections.into_iter().map(|ends| StaleConnection { ends, since: None, tickles: 0 }).collect();
+    let mut all: Vec<StaleConnection> = connections
+        .into_iter()
+        .map(|ends| StaleConnection { addresses: ends, since: None, tickles: 0 })
+        .collect();
     let began = Instant::now();
     while !all.is_empty() && !stop.is_stopped() && began.elapsed() < ADDRESS_TIMEOUT {
-        for of_address in all.chunk_by_mut(|a, b| a.ends.0.ip() == b.ends.0.ip()) {
+        for of_address in all.chunk_by_mut(|a, b| a.addresses.0.ip() == b.addresses.0.ip()) {
             let Some(first) = of_address.first() else { continue };
             let due = TICKLE_SCHEDULE_MS.get(first.tickles).map(|&ms| Duration::from_millis(ms));
             if first.since.zip(due).is_some_and(|(since, due)| since.elapsed() < due) {
                 continue;
             }
-            let Some(socket) = from(first.ends.0)? else { continue };
+            let Some(socket) = from(first.addresses.0)? else { continue };
             for old in of_address {
-                let mut to = old.ends.1;
+                let mut to = old.addresses.1;
                 to.set_port(0);
                 // Ignore errors, because a peer that is unreachable now is tickled again later.
-                let _ = net::sendto(&socket, &segment(old.ends), SendFlags::DONTWAIT, &to);
+                let _ = net::sendto(&socket, &segment(old.addresses), SendFlags::DONTWAIT, &to);
                 old.since.get_or_insert_with(Instant::now);
                 old.tickles += 1;
             }

@@ -39,7 +39,11 @@ pub enum StepAction {
     /// Installs the cluster key.
     Key { path: String, key: Vec<u8> },
     /// Runs a command with the given standard input.
-    Run { words: Vec<String>, input: String },
+    Run {
+        #[serde(rename = "words")]
+        args: Vec<String>,
+        input: String,
+    },
     /// Waits until the daemon runs these engines.
     #[serde(rename = "Engines")]
     WaitForEngines(Vec<String>),
@@ -63,8 +67,10 @@ impl StepAction {
             StepAction::Key { path, .. } => {
                 Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes on every host"))
             }
-            StepAction::Run { words, input } if input.is_empty() => Some(words.join(" ")),
-            StepAction::Run { words, input } => Some(format!("echo {} | {}", input.trim(), words.join(" "))),
+            StepAction::Run { args: words, input } if input.is_empty() => Some(words.join(" ")),
+            StepAction::Run { args: words, input } => {
+                Some(format!("echo {} | {}", input.trim(), words.join(" ")))
+            }
             StepAction::WaitForEngines(_) | StepAction::WaitForService(_) => None,
         }
     }
@@ -72,7 +78,8 @@ impl StepAction {
 
 #[derive(Serialize, Deserialize)]
 enum StepRequest {
-    Look(FactsRequest),
+    #[serde(rename = "Look")]
+    GatherFacts(FactsRequest),
     #[serde(rename = "Do")]
     Execute(StepAction),
 }
@@ -89,28 +96,28 @@ type StepReply = Result<Option<HostFacts>, String>;
 
 /// The host on which a step runs.
 pub enum StepHost<'a> {
-    Here(&'a Root, &'a dyn DaemonQueries),
-    There { ssh: &'a str, host: &'a str },
+    Local(&'a Root, &'a dyn DaemonQueries),
+    Remote { ssh: &'a str, host: &'a str },
 }
 
 impl StepHost<'_> {
-    pub fn gather(&self, facts_request: FactsRequest) -> anyhow::Result<HostFacts> {
+    pub fn gather_facts(&self, facts_request: FactsRequest) -> anyhow::Result<HostFacts> {
         let facts = self
-            .ask(StepRequest::Look(facts_request))
+            .send_request(StepRequest::GatherFacts(facts_request))
             .and_then(|facts| facts.context("the reply contains no host facts"));
         facts.map_err(|reason| {
-            if let StepHost::There { host, .. } = self { reason.context((*host).to_owned()) } else { reason }
+            if let StepHost::Remote { host, .. } = self { reason.context((*host).to_owned()) } else { reason }
         })
     }
 
     pub fn execute(&self, action: StepAction) -> anyhow::Result<()> {
-        self.ask(StepRequest::Execute(action)).map(drop)
+        self.send_request(StepRequest::Execute(action)).map(drop)
     }
 
-    fn ask(&self, request: StepRequest) -> anyhow::Result<Option<HostFacts>> {
+    fn send_request(&self, request: StepRequest) -> anyhow::Result<Option<HostFacts>> {
         let (ssh, host) = match self {
-            StepHost::Here(root, daemon) => return perform(root, *daemon, request),
-            StepHost::There { ssh, host } => (ssh, host),
+            StepHost::Local(root, daemon) => return perform(root, *daemon, request),
+            StepHost::Remote { ssh, host } => (ssh, host),
         };
         let input = serde_json::to_string(&VersionedRequest { version: VERSION, request })?;
         let mut words = ssh.split_whitespace();
@@ -151,17 +158,19 @@ fn perform(
     request: StepRequest,
 ) -> anyhow::Result<Option<HostFacts>> {
     let action = match request {
-        StepRequest::Look(facts_request) => return facts::gather(root, daemon, &facts_request).map(Some),
+        StepRequest::GatherFacts(facts_request) => {
+            return facts::gather_facts(root, daemon, &facts_request).map(Some);
+        }
         StepRequest::Execute(action) => action,
     };
     match action {
         StepAction::Write { path, text, mode } => write(root, &path, text.as_bytes(), mode),
         StepAction::Key { path, key } => write(root, &path, &key, 0o600),
-        StepAction::Run { words, input } => {
+        StepAction::Run { args: words, input } => {
             run_step_command(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
         }
         StepAction::WaitForEngines(wanted) => until(|| engines(root, daemon, &wanted)),
-        StepAction::WaitForService(service) => until(|| runs(root, daemon, &service)),
+        StepAction::WaitForService(service) => until(|| check_service_running(root, daemon, &service)),
     }
     .map(|()| None)
 }
@@ -173,7 +182,7 @@ fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()>
 }
 
 /// Resolves an argument that names a configuration file relative to the root.
-fn below(root: &Root, word: &str) -> PathBuf {
+fn resolve_under_root(root: &Root, word: &str) -> PathBuf {
     if word.starts_with("/etc/") { root.join(word) } else { word.into() }
 }
 
@@ -192,7 +201,9 @@ fn run_step_command(root: &Root, words: &[&str], input: &str) -> anyhow::Result<
             own
         }
     };
-    command.args(words.iter().skip(1).map(|word| below(root, word))).env(ROOT_VARIABLE, root.dir());
+    command
+        .args(words.iter().skip(1).map(|word| resolve_under_root(root, word)))
+        .env(ROOT_VARIABLE, root.dir());
     run_captured(command, input, false).with_context(|| words.join(" "))
 }
 
@@ -275,7 +286,7 @@ fn accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotRead
     }
 }
 
-fn runs(root: &Root, daemon: &dyn DaemonQueries, service: &str) -> Result<(), NotReady> {
+fn check_service_running(root: &Root, daemon: &dyn DaemonQueries, service: &str) -> Result<(), NotReady> {
     let status: api::ManagerStatus = tool::request::<GetStatus>(root, &(), tool::SHORT_REQUEST_TIMEOUT)?;
     let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
     let own = status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));

@@ -50,9 +50,11 @@ pub struct HostFacts {
     /// The resolved addresses of each requested name.
     pub resolved: BTreeMap<String, Vec<IpAddr>>,
     /// The requested names that resolve to this host.
-    pub own_names: BTreeSet<String>,
+    #[serde(rename = "own_names")]
+    pub local_names: BTreeSet<String>,
     /// The local and remote addresses of the route to the peer.
-    pub ends: Option<(IpAddr, IpAddr)>,
+    #[serde(rename = "ends")]
+    pub route_addresses: Option<(IpAddr, IpAddr)>,
     /// The service addresses that the host already has.
     #[serde(rename = "has_addresses")]
     pub assigned_addresses: Vec<IpAddr>,
@@ -100,7 +102,8 @@ pub struct DiskFacts {
     #[serde(rename = "begin_is_used")]
     pub start_is_used: bool,
     /// Whether the future metadata area has non-zero data, or lies within a file system or partition.
-    pub end_is_used: bool,
+    #[serde(rename = "end_is_used")]
+    pub is_metadata_area_used: bool,
 }
 
 impl DiskFacts {
@@ -116,7 +119,11 @@ pub fn host() -> String {
 }
 
 /// Gathers the facts about this host.
-pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -> anyhow::Result<HostFacts> {
+pub fn gather_facts(
+    root: &Root,
+    daemon: &dyn DaemonQueries,
+    request: &FactsRequest,
+) -> anyhow::Result<HostFacts> {
     let mut facts = HostFacts { host: host(), ..HostFacts::default() };
     for path in
         [CLUSTER_CONF, PENDING_CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &files::resource_path(&request.name)]
@@ -151,7 +158,8 @@ pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
     network(&mut facts, request).map_err(|e| anyhow!("cannot list the network interfaces: {e}"))?;
     if let Some(peer) = &request.route_to {
-        facts.ends = Some(ends(peer).map_err(|e| anyhow!("cannot find a route to {peer}: {e}"))?);
+        facts.route_addresses =
+            Some(route_addresses(peer).map_err(|e| anyhow!("cannot find a route to {peer}: {e}"))?);
     }
     if let Some(path) = &request.disk {
         if facts.files.contains_key(DRBD_CONF) {
@@ -176,7 +184,7 @@ pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -
 fn network(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {
     for &ip in &request.addresses {
         match AddressLocality::of(ip)? {
-            AddressLocality::Own => facts.assigned_addresses.push(ip),
+            AddressLocality::Local => facts.assigned_addresses.push(ip),
             AddressLocality::OnLink => {}
             AddressLocality::OffLink => facts.off_subnet_addresses.push(ip),
         }
@@ -185,7 +193,9 @@ fn network(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {
         let all: Vec<IpAddr> =
             (name.as_str(), 0).to_socket_addrs().into_iter().flatten().map(|at| at.ip()).collect();
         for &ip in &all {
-            facts.own_names.extend((AddressLocality::of(ip)? == AddressLocality::Own).then(|| name.clone()));
+            facts
+                .local_names
+                .extend((AddressLocality::of(ip)? == AddressLocality::Local).then(|| name.clone()));
         }
         facts.resolved.insert(name.clone(), all);
     }
@@ -201,7 +211,7 @@ fn read(root: &Root, path: &str) -> anyhow::Result<Option<Vec<u8>>> {
 }
 
 /// Returns the local and remote addresses for reaching `peer`. No packet is sent; the kernel only selects a route.
-fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
+fn route_addresses(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
     let remote = (peer, 1)
         .to_socket_addrs()?
         .next()
@@ -226,9 +236,9 @@ fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
 
 /// Returns the end offset of the file system or last partition, given a disk's first bytes and its size. Checking for zeroes is
 /// not enough, because their ends may be all zero.
-pub fn reach(begin: &[u8], bytes: u64) -> u64 {
+pub fn used_end_offset(begin: &[u8], bytes: u64) -> u64 {
     const SECTOR_BYTES: u64 = 512;
-    if let DeviceContents::Known(_, used) = contents::look(begin) {
+    if let DeviceContents::Recognized(_, used) = contents::detect_contents(begin) {
         return used.unwrap_or(bytes);
     }
     // Parse only an MBR. A GPT has a backup at the end of the disk, which the check for zeroes detects.
@@ -262,7 +272,7 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts>
     let metadata = bytes - (bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES);
     let mut begin = vec![0; contents::PROBE_BYTES as usize];
     file.read_exact_at(&mut begin, 0)?;
-    let end_is_used = reach(&begin, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
+    let end_is_used = used_end_offset(&begin, bytes) > metadata || !is_zero(&file, metadata, bytes)?;
     let start_is_used = !is_zero(&file, 0, EMPTY_CHECK_BYTES)?;
     let has_data = end_is_used || start_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
     drop(file);
@@ -273,7 +283,14 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts>
         None => of_metadata().map(|output| output.starts_with("Inconsistent")),
     };
     let (has_metadata, is_consistent) = (is_inconsistent.is_some(), is_inconsistent == Some(false));
-    Ok(DiskFacts { bytes, has_metadata, is_consistent, has_data, start_is_used, end_is_used })
+    Ok(DiskFacts {
+        bytes,
+        has_metadata,
+        is_consistent,
+        has_data,
+        start_is_used,
+        is_metadata_area_used: end_is_used,
+    })
 }
 
 fn attached(root: &Root, daemon: &dyn DaemonQueries, name: &str) -> anyhow::Result<Option<String>> {

@@ -106,12 +106,12 @@ pub fn with_service(
             "primitive",
             &[("id", &format!("{name}-{id}")), ("agent", &format!("ocf:plinth:{agent}"))],
         );
-        own.around(element("params", parameters)).around(monitor(interval, ""))
+        own.with_child(element("params", parameters)).with_child(monitor(interval, ""))
     };
     // These scores prevent promoting a disk that is still being synced, even if the peer could serve its reads.
     let replica =
         [("drbd_resource", name), ("attach_devices", "false"), ("adjust_master_score", "0 0 1000 10000")];
-    let replica = primitive("disk", "drbd", &replica, "1s").around(monitor("2s", "Promoted"));
+    let replica = primitive("disk", "drbd", &replica, "1s").with_child(monitor("2s", "Promoted"));
     let disk = format!("{name}-disk-clone");
     let portals: Vec<String> =
         options.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
@@ -122,8 +122,8 @@ pub fn with_service(
     ];
     let unit = [("target_iqn", iqn.as_str()), ("lun", "1"), ("path", &format!("/dev/drbd{minor}"))];
     let mut group = element("group", &[("id", name), ("resource-stickiness", "100")])
-        .around(primitive("target", "iSCSITarget", &target, "2s"))
-        .around(primitive("lun1", "iSCSILogicalUnit", &unit, "2s"));
+        .with_child(primitive("target", "iSCSITarget", &target, "2s"))
+        .with_child(primitive("lun1", "iSCSILogicalUnit", &unit, "2s"));
     for (number, address) in (1..).zip(&options.address) {
         let prefix = address.prefix.map(|bits| bits.to_string()).unwrap_or_default();
         let parameters = [("ip", &*address.ip.to_string()), ("cidr_netmask", &prefix), ("lease", "1")];
@@ -136,7 +136,7 @@ pub fn with_service(
         // stopped could not continue alone.
         rm.set("no-quorum-policy", "freeze");
     }
-    rm.push(element("clone", &[("id", &disk), ("promotable", "1"), ("clone-max", "2")]).around(replica));
+    rm.push(element("clone", &[("id", &disk), ("promotable", "1"), ("clone-max", "2")]).with_child(replica));
     rm.push(group);
     rm.push(element(
         "colocation",

@@ -127,7 +127,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) ->
         }
         Err(code) => return code,
     };
-    t.end(name, result.map(|()| 0))
+    t.finish(name, result.map(|()| 0))
 }
 
 fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> ExitError {
@@ -137,10 +137,10 @@ fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> ExitError {
 fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> anyhow::Result<()> {
     let root = t.root.clone();
     let host_of = |role| match role {
-        HostRole::Here => StepHost::Here(&root, daemon),
-        HostRole::Peer => StepHost::There { ssh: &options.ssh, host: &options.peer },
+        HostRole::Local => StepHost::Local(&root, daemon),
+        HostRole::Peer => StepHost::Remote { ssh: &options.ssh, host: &options.peer },
         HostRole::Witness => {
-            StepHost::There { ssh: &options.ssh, host: options.witness.as_deref().unwrap_or_default() }
+            StepHost::Remote { ssh: &options.ssh, host: options.witness.as_deref().unwrap_or_default() }
         }
     };
     let gather = |role, disk: Option<&String>, route_to: Option<&String>, host: Option<&String>| {
@@ -153,10 +153,10 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
             names: names.filter(|_| role != HostRole::Witness).cloned().collect(),
             addresses: options.address.iter().map(|address| address.ip).collect(),
         };
-        host_of(role).gather(request)
+        host_of(role).gather_facts(request)
     };
     let host = facts::host();
-    let here = gather(HostRole::Here, Some(&options.disk), Some(&options.peer), Some(&host))?;
+    let here = gather(HostRole::Local, Some(&options.disk), Some(&options.peer), Some(&host))?;
     let peer =
         gather(HostRole::Peer, Some(options.peer_disk.as_ref().unwrap_or(&options.disk)), None, Some(&host))?;
     let witness =
@@ -182,7 +182,7 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
         }
     }
     if options.json {
-        let all = serde_json::json!({ "target": plan.iqn, "done": !options.dry_run, "steps": shown, "remarks": plan.remarks });
+        let all = serde_json::json!({ "target": plan.iqn, "done": !options.dry_run, "steps": shown, "remarks": plan.closing_notes });
         return Ok(t.json(&all)?);
     }
     let first = if options.dry_run {
@@ -192,7 +192,7 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
     };
     first
         .into_iter()
-        .chain(plan.remarks.iter().map(String::as_str))
+        .chain(plan.closing_notes.iter().map(String::as_str))
         .for_each(|text| t.print(&format!("\n{text}\n")));
     Ok(())
 }

@@ -10,13 +10,13 @@ use super::facts::HostFacts;
 /// This host's node name in a new cluster: its host name if both nodes resolve that to this host, otherwise its address.
 pub fn local_node_name(here: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
     let is_found = peer.resolved.get(&here.host).is_some_and(|all| all.contains(&address));
-    if is_found && here.own_names.contains(&here.host) { here.host.clone() } else { address.to_string() }
+    if is_found && here.local_names.contains(&here.host) { here.host.clone() } else { address.to_string() }
 }
 
 /// Checks that the names on the command line refer to the same three hosts on both nodes. `nodes` has each node's name and facts.
 pub fn check_names(options: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> anyhow::Result<()> {
     let (peer, [(_, here), (_, peer_facts)]) = (&options.peer, nodes);
-    if here.own_names.contains(peer) {
+    if here.local_names.contains(peer) {
         bail!("the peer {peer} is this host");
     }
     for (node, facts) in nodes {
@@ -26,12 +26,12 @@ pub fn check_names(options: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> any
                 "{node} cannot resolve {name}: add the name to its /etc/hosts or to DNS, or specify an address"
             );
         }
-        if let Some(name) = options.witness.as_ref().filter(|name| facts.own_names.contains(*name)) {
+        if let Some(name) = options.witness.as_ref().filter(|name| facts.local_names.contains(*name)) {
             bail!("the witness {name} is the node {node}; it must be a third host");
         }
     }
     match peer_facts.resolved.get(peer).and_then(|all| all.first()) {
-        Some(ip) if !peer_facts.own_names.contains(peer) => {
+        Some(ip) if !peer_facts.local_names.contains(peer) => {
             Err(anyhow!("on the peer, {peer} resolves to {ip}, which is not one of the peer's addresses"))
         }
         _ => Ok(()),

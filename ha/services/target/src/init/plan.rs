@@ -29,7 +29,7 @@ const MINORS: u16 = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostRole {
-    Here,
+    Local,
     Peer,
     Witness,
 }
@@ -45,9 +45,9 @@ pub struct InitPlan {
     pub steps: Vec<Step>,
     pub iqn: String,
     /// Messages to print at the end.
-    pub remarks: Vec<String>,
+    pub closing_notes: Vec<String>,
     /// Whether the target has access rules or accounts.
-    is_guarded: bool,
+    has_access_control: bool,
     /// The host names, indexed by [`HostRole`].
     names: [String; 3],
 }
@@ -111,7 +111,7 @@ pub fn plan(
     new_key: [u8; KEY_BYTES],
 ) -> anyhow::Result<InitPlan> {
     let ends = here
-        .ends
+        .route_addresses
         .filter(|(own, remote)| own != remote)
         .ok_or_else(|| anyhow!("the peer {} is this host", options.peer))?;
     let own = network::local_node_name(here, peer, ends.0);
@@ -120,10 +120,10 @@ pub fn plan(
     let mut plan = InitPlan {
         iqn: files::iqn(options),
         names,
-        is_guarded: !options.initiator.is_empty(),
+        has_access_control: !options.initiator.is_empty(),
         ..InitPlan::default()
     };
-    let nodes = [(HostRole::Here, here), (HostRole::Peer, peer)];
+    let nodes = [(HostRole::Local, here), (HostRole::Peer, peer)];
     let (text, conf) = plan.configuration(options, &nodes, ends)?;
     let key = match (here.keys.get(KEY_PATH), peer.keys.get(KEY_PATH)) {
         (Some(own), Some(other)) if own != other => {
@@ -147,7 +147,7 @@ pub fn plan(
     }
     nodes.iter().for_each(|(at, facts)| plan.daemon(*at, facts, &["cluster", "target", "replicator"], false));
     plan.service(options, (&nodes, witness), (&text, &conf), minor, ends)?;
-    plan.add_closing_remarks(options, &conf);
+    plan.add_closing_notes(options, &conf);
     Ok(plan)
 }
 
@@ -160,7 +160,7 @@ fn first_diagnostic(all: Vec<ha_conf::Diagnostic>) -> anyhow::Error {
 }
 
 /// Whether a host's disk already belongs to the resource.
-fn is_ours(name: &str, facts: &HostFacts) -> bool {
+fn belongs_to_resource(name: &str, facts: &HostFacts) -> bool {
     facts.files.contains_key(&files::resource_path(name)) && facts.disk.has_metadata
 }
 
@@ -187,7 +187,7 @@ impl InitPlan {
     }
 
     /// The node names that the two hosts have in `conf`.
-    fn pair<'c>(
+    fn node_names<'c>(
         &self,
         conf: &'c ClusterConf,
         here: &HostFacts,
@@ -216,10 +216,10 @@ impl InitPlan {
             bail!("the hosts belong to different clusters, {} and {}", own.name, other.name);
         }
         let Some((text, conf)) = existing.into_iter().max_by_key(|(_, conf)| conf.version) else {
-            let text = files::cluster(options, [self.name_of(HostRole::Here), self.name_of(HostRole::Peer)]);
+            let text = files::cluster(options, [self.name_of(HostRole::Local), self.name_of(HostRole::Peer)]);
             return read(&text).map(|conf| (text, conf));
         };
-        if self.pair(&conf, nodes[0].1, ends).is_none() {
+        if self.node_names(&conf, nodes[0].1, ends).is_none() {
             let [own, peer, _] = &self.names;
             bail!(
                 "{CLUSTER_CONF} already exists, but does not list both {own} and {peer}; add the missing node with `ccs_tool addnode`"
@@ -279,7 +279,7 @@ impl InitPlan {
             if facts.files.get(DRBD_CONF).is_some_and(|conf| !conf.contains("drbd.d/*.res")) {
                 bail!("{}: {DRBD_CONF} must contain the line {}", self.name_of(at), INCLUDE.trim());
             }
-            if is_ours(name, facts) {
+            if belongs_to_resource(name, facts) {
                 continue;
             }
             if facts.resources.contains(&format!(" {disk};")) && !facts.files.contains_key(&path)
@@ -287,8 +287,8 @@ impl InitPlan {
             {
                 bail!("{}: {disk} is already used by another resource in drbd.conf", self.name_of(at));
             }
-            let keeps = at == HostRole::Here && options.keep_data;
-            if keeps && is_ours(name, nodes[1].1) {
+            let keeps = at == HostRole::Local && options.keep_data;
+            if keeps && belongs_to_resource(name, nodes[1].1) {
                 bail!(
                     "{} holds the data of {name}, which would overwrite {disk}; omit --keep-data",
                     options.peer
@@ -331,7 +331,7 @@ impl InitPlan {
         overwrite: bool,
     ) -> anyhow::Result<()> {
         let name = self.name_of(at);
-        if keeps && disk.end_is_used {
+        if keeps && disk.is_metadata_area_used {
             bail!(
                 "{name}: the end of {path} is in use, but is needed for metadata; grow the disk or shrink its contents by 1 MiB plus \
                  32 MiB per TiB"
@@ -341,7 +341,7 @@ impl InitPlan {
             return Ok(());
         }
         if !overwrite {
-            let keep = if at == HostRole::Here { "--keep-data to serve it, or " } else { "" };
+            let keep = if at == HostRole::Local { "--keep-data to serve it, or " } else { "" };
             bail!("{name}: {path} contains data; use {keep}--overwrite to discard it");
         }
         if disk.has_metadata {
@@ -358,7 +358,7 @@ impl InitPlan {
         }
         let path = here.quorum_disk_device.as_ref().unwrap_or(path);
         let words = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
-        self.add(HostRole::Here, StepAction::Run { words, input: "y\n".into() });
+        self.add(HostRole::Local, StepAction::Run { words, input: "y\n".into() });
         Ok(())
     }
 
@@ -411,7 +411,7 @@ impl InitPlan {
     ) -> anyhow::Result<()> {
         let name = &options.name;
         let rm = ha_conf::rm::read(text).map_err(first_diagnostic)?.rm;
-        if let Some(resources) = rm.named(name) {
+        if let Some(resources) = rm.resources_by_name(name) {
             // The agent attaches a disk only when it starts the replica.
             for (at, _) in nodes.iter().filter(|(_, facts)| facts.is_diskless) {
                 self.run(*at, &format!("drbdadm attach {name}"));
@@ -420,8 +420,9 @@ impl InitPlan {
             let is_member =
                 |facts: &HostFacts| facts.engines.iter().flatten().any(|engine| engine == "cluster");
             let clone = format!("{name}-disk-clone");
-            let replaced = nodes.iter().filter(|(_, facts)| !is_ours(name, facts) && is_member(facts));
-            for (at, _) in replaced.filter(|_| rm.named(&clone).is_some()) {
+            let replaced =
+                nodes.iter().filter(|(_, facts)| !belongs_to_resource(name, facts) && is_member(facts));
+            for (at, _) in replaced.filter(|_| rm.resources_by_name(&clone).is_some()) {
                 self.run(*at, &format!("pcs resource cleanup {clone}"));
             }
             return self.check_existing_service(options, nodes[0].1, &rm.resources[resources]);
@@ -430,35 +431,35 @@ impl InitPlan {
             nodes.map(|(at, facts)| (self.name_of(at), facts)),
             witness.map(|facts| (self.name_of(HostRole::Witness), facts)),
         )?;
-        self.run(HostRole::Here, "cman_tool wait -q -t 120");
+        self.run(HostRole::Local, "cman_tool wait -q -t 120");
         for (at, _) in nodes.iter().filter(|(_, facts)| facts.replica.is_none()) {
             self.run(*at, &format!("drbdadm adjust {name}"));
         }
-        self.run(HostRole::Here, &format!("drbdsetup wait-connect {minor} --wfc-timeout=120 --degr-wfc-timeout=120 --outdated-wfc-timeout=120"));
-        if !nodes.iter().any(|(_, facts)| is_ours(name, facts) && facts.disk.is_consistent) {
+        self.run(HostRole::Local, &format!("drbdsetup wait-connect {minor} --wfc-timeout=120 --degr-wfc-timeout=120 --outdated-wfc-timeout=120"));
+        if !nodes.iter().any(|(_, facts)| belongs_to_resource(name, facts) && facts.disk.is_consistent) {
             let peer = nodes[1].1;
-            if is_ours(name, peer) && peer.disk.start_is_used && !options.overwrite {
+            if belongs_to_resource(name, peer) && peer.disk.start_is_used && !options.overwrite {
                 bail!(
                     "the disk of {} contains data that was never replicated; run this command on that host, or use --overwrite to \
                      discard the data",
                     options.peer
                 );
             }
-            self.run(HostRole::Here, &format!("drbdadm primary --force {name}"));
+            self.run(HostRole::Local, &format!("drbdadm primary --force {name}"));
         }
-        self.run(HostRole::Here, &format!("drbdadm secondary {name}"));
-        let pair = self.pair(conf, nodes[0].1, ends).unwrap_or_default();
+        self.run(HostRole::Local, &format!("drbdadm secondary {name}"));
+        let pair = self.node_names(conf, nodes[0].1, ends).unwrap_or_default();
         let others: Vec<&str> =
             conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
         let next = files::with_service(text, options, minor, &others)?;
         ha_conf::rm::read(&next).map_err(first_diagnostic)?;
         self.add(
-            HostRole::Here,
+            HostRole::Local,
             StepAction::Write { path: PENDING_CLUSTER_CONF.into(), text: next, mode: 0o600 },
         );
-        self.run(HostRole::Here, &format!("ccs_tool update {PENDING_CLUSTER_CONF}"));
-        self.run(HostRole::Here, &format!("rm {PENDING_CLUSTER_CONF}"));
-        self.add(HostRole::Here, StepAction::WaitForService(name.clone()));
+        self.run(HostRole::Local, &format!("ccs_tool update {PENDING_CLUSTER_CONF}"));
+        self.run(HostRole::Local, &format!("rm {PENDING_CLUSTER_CONF}"));
+        self.add(HostRole::Local, StepAction::WaitForService(name.clone()));
         Ok(())
     }
 
@@ -489,26 +490,29 @@ impl InitPlan {
                 options.initiator.join(" ")
             );
         }
-        self.is_guarded = !rules.is_empty() && !rules.contains("ALL")
+        self.has_access_control = !rules.is_empty() && !rules.contains("ALL")
             || words("incoming_username").chain(words("incoming_accounts")).next().is_some();
         if here.files.contains_key(PENDING_CLUSTER_CONF) {
-            self.run(HostRole::Here, &format!("rm {PENDING_CLUSTER_CONF}"));
+            self.run(HostRole::Local, &format!("rm {PENDING_CLUSTER_CONF}"));
         }
-        self.add(HostRole::Here, StepAction::WaitForService(name.clone()));
+        self.add(HostRole::Local, StepAction::WaitForService(name.clone()));
         Ok(())
     }
 
-    fn add_closing_remarks(&mut self, options: &InitOptions, conf: &ClusterConf) {
+    fn add_closing_notes(&mut self, options: &InitOptions, conf: &ClusterConf) {
         let first = options.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
-        let access =
-            if self.is_guarded { "Allowed initiators can log in" } else { "Any initiator can log in" };
-        self.remarks.push(format!(
+        let access = if self.has_access_control {
+            "Allowed initiators can log in"
+        } else {
+            "Any initiator can log in"
+        };
+        self.closing_notes.push(format!(
             "The target is {}. {access}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\nFailover works \
              only after the initial sync has finished; see `plinth replica status`.",
             self.iqn
         ));
         if conf.nodes.iter().any(|node| node.methods.is_empty()) {
-            self.remarks.push(
+            self.closing_notes.push(
                 "These nodes have no fence device: if one fails, the other waits until you run `fence_ack_manual NODE`. To avoid this, \
                  add a power switch to cluster.conf, or create the cluster with a third vote (--witness or --quorum-disk)."
                     .into(),

@@ -11,12 +11,12 @@ const EMPTY: DiskFacts = DiskFacts {
     is_consistent: false,
     has_data: false,
     start_is_used: false,
-    end_is_used: false,
+    is_metadata_area_used: false,
 };
 const USED: DiskFacts = DiskFacts { has_data: true, start_is_used: true, ..EMPTY };
 /// A disk that belongs to a replicated resource.
 const REPLICATED: DiskFacts =
-    DiskFacts { has_metadata: true, is_consistent: true, end_is_used: true, ..USED };
+    DiskFacts { has_metadata: true, is_consistent: true, is_metadata_area_used: true, ..USED };
 
 fn options(more: &str) -> InitOptions {
     let line = format!("ha init --peer 10.0.0.2 --disk /dev/sdb --address 10.0.0.5/24 {more}");
@@ -32,7 +32,8 @@ struct SimulatedHosts([HostFacts; 3]);
 impl SimulatedHosts {
     fn with(disks: [DiskFacts; 2]) -> SimulatedHosts {
         let ends = Some(("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap()));
-        let [here, peer] = disks.map(|disk| HostFacts { disk, ends, ..HostFacts::default() });
+        let [here, peer] =
+            disks.map(|disk| HostFacts { disk, route_addresses: ends, ..HostFacts::default() });
         SimulatedHosts([here, peer, HostFacts::default()])
     }
 
@@ -49,7 +50,7 @@ impl SimulatedHosts {
     }
 
     /// Applies the effects of a step that a later probe of the hosts would see.
-    fn take(&mut self, Step { at, action }: &Step) {
+    fn apply_step(&mut self, Step { at, action }: &Step) {
         let facts = &mut self.0[*at as usize];
         match action {
             StepAction::Write { path, text, .. } => drop(facts.files.insert(path.clone(), text.clone())),
@@ -61,12 +62,16 @@ impl SimulatedHosts {
             StepAction::WaitForEngines(engines) => {
                 (facts.engines, facts.serves) = (Some(engines.clone()), vec!["san".into()]);
             }
-            StepAction::Run { words, .. } => match words.join(" ").as_str() {
+            StepAction::Run { args: words, .. } => match words.join(" ").as_str() {
                 line if line.starts_with("dd ") => facts.disk = EMPTY,
                 line if line.ends_with("wipe-md") => facts.disk = USED,
                 "drbdadm -- --force create-md san" => {
-                    facts.disk =
-                        DiskFacts { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk }
+                    facts.disk = DiskFacts {
+                        has_metadata: true,
+                        has_data: true,
+                        is_metadata_area_used: true,
+                        ..facts.disk
+                    }
                 }
                 "drbdadm primary --force san" => facts.disk.is_consistent = true,
                 line if line.starts_with("rm ") => drop(facts.files.remove(&words[1])),
@@ -84,7 +89,7 @@ impl SimulatedHosts {
 
     fn after(disks: [DiskFacts; 2], more: &str) -> SimulatedHosts {
         let mut hosts = SimulatedHosts::with(disks);
-        hosts.plan(more).unwrap().steps.iter().for_each(|step| hosts.take(step));
+        hosts.plan(more).unwrap().steps.iter().for_each(|step| hosts.apply_step(step));
         hosts
     }
 }
@@ -101,7 +106,7 @@ fn generated_config_is_valid_for_every_tiebreaker() {
         assert!(text.contains(agent) && text.contains("10.0.0.5:3260 [fd00::5]:3260"), "{text}");
         assert_eq!((reading.rm.resources.len(), reading.warnings), (5, Vec::new()), "{text}");
         assert_eq!(
-            hosts.plan(more).unwrap().remarks.iter().any(|r| r.contains("fence_ack_manual")),
+            hosts.plan(more).unwrap().closing_notes.iter().any(|r| r.contains("fence_ack_manual")),
             more.is_empty()
         );
     }
@@ -113,7 +118,7 @@ fn init_resumes_after_interruption_at_any_step() {
     let whole = SimulatedHosts::with([USED, REPLICATED]).plan(more).unwrap();
     for cut in 0..=whole.steps.len() {
         let mut hosts = SimulatedHosts::with([USED, REPLICATED]);
-        whole.steps[..cut].iter().for_each(|step| hosts.take(step));
+        whole.steps[..cut].iter().for_each(|step| hosts.apply_step(step));
         let rest = hosts.lines(more);
         let before: Vec<String> = whole.steps[..cut]
             .iter()
@@ -129,7 +134,7 @@ fn init_resumes_after_interruption_at_any_step() {
         ]
         .map(count);
         assert_eq!(counts, [0, 1, 1, 1, 1], "after {cut} steps: {rest:#?}");
-        hosts.plan(more).unwrap().steps.iter().for_each(|step| hosts.take(step));
+        hosts.plan(more).unwrap().steps.iter().for_each(|step| hosts.apply_step(step));
         assert_eq!(hosts.lines(more), [""; 0], "after {cut} steps");
         assert!(!hosts.0[0].files.contains_key(files::PENDING_CLUSTER_CONF), "after {cut} steps");
     }
@@ -142,7 +147,11 @@ fn existing_data_is_overwritten_only_with_an_explicit_option() {
         ([USED, EMPTY], "", "10.0.0.1: /dev/sdb contains data"),
         ([EMPTY, USED], "--keep-data", "10.0.0.2: /dev/sdb contains data"),
         ([EMPTY, REPLICATED], "", "10.0.0.2: /dev/sdb contains data"),
-        ([DiskFacts { end_is_used: true, ..USED }, EMPTY], "--keep-data --overwrite", "grow the disk"),
+        (
+            [DiskFacts { is_metadata_area_used: true, ..USED }, EMPTY],
+            "--keep-data --overwrite",
+            "grow the disk",
+        ),
         ([USED, small], "--keep-data", "the data needs"),
     ] {
         let message = SimulatedHosts::with(disks).plan(more).unwrap_err().to_string();
@@ -158,9 +167,9 @@ fn reinstalled_host_gets_config_and_data_from_its_peer() {
     hosts.0[0] = SimulatedHosts::with([USED; 2]).0[0].clone();
     assert!(hosts.plan("--keep-data").unwrap_err().to_string().contains("omit --keep-data"));
     let plan = hosts.plan("--overwrite").unwrap();
-    assert!(plan.steps.iter().all(|step| step.at == HostRole::Here));
+    assert!(plan.steps.iter().all(|step| step.at == HostRole::Local));
     assert!(!hosts.lines("--overwrite").iter().any(|line| line.contains("primary")));
-    plan.steps.iter().for_each(|step| hosts.take(step));
+    plan.steps.iter().for_each(|step| hosts.apply_step(step));
     assert_eq!(
         (&hosts.0[0].keys, &hosts.0[0].files[CLUSTER_CONF]),
         (&hosts.0[1].keys, &hosts.0[1].files[CLUSTER_CONF])
@@ -197,7 +206,10 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
 #[test]
 fn repeated_init_reports_the_existing_initiator_acl() {
     let is_open = |hosts: &SimulatedHosts, more| {
-        hosts.plan(more).map(|plan| plan.remarks[0].contains("Any initiator")).map_err(|e| e.to_string())
+        hosts
+            .plan(more)
+            .map(|plan| plan.closing_notes[0].contains("Any initiator"))
+            .map_err(|e| e.to_string())
     };
     let (open, guarded) =
         (SimulatedHosts::after([EMPTY; 2], ""), SimulatedHosts::after([EMPTY; 2], "--initiator iqn.a"));
@@ -233,10 +245,10 @@ fn names_and_addresses_are_validated_on_each_host() {
             "is not one of the peer's addresses",
         ),
         (
-            error_after(1, &|f| f.own_names = ["san3".into()].into()),
+            error_after(1, &|f| f.local_names = ["san3".into()].into()),
             "the witness san3 is the node 10.0.0.2; it must be a third",
         ),
-        (error_after(0, &|f| f.own_names = ["10.0.0.2".into()].into()), "is this host"),
+        (error_after(0, &|f| f.local_names = ["10.0.0.2".into()].into()), "is this host"),
         (error_after(2, &|f| f.assigned_addresses = ip("10.0.0.5")), "san3 already has the address 10.0.0.5"),
         (
             error_after(1, &|f| f.off_subnet_addresses = ip("10.0.0.5")),
@@ -246,10 +258,10 @@ fn names_and_addresses_are_validated_on_each_host() {
         assert!(message.contains(words), "{message}");
     }
     let mut hosts = SimulatedHosts::with([EMPTY; 2]);
-    (hosts.0[0].host, hosts.0[0].own_names) = ("san1".into(), ["san1".into()].into());
+    (hosts.0[0].host, hosts.0[0].local_names) = ("san1".into(), ["san1".into()].into());
     for (found, name) in [(Vec::new(), "10.0.0.1"), (ip("10.0.0.9"), "10.0.0.1"), (ip("10.0.0.1"), "san1")] {
         hosts.0[1].resolved = [("san1".into(), found)].into();
-        assert_eq!(hosts.plan("").unwrap().name_of(HostRole::Here), name);
+        assert_eq!(hosts.plan("").unwrap().name_of(HostRole::Local), name);
     }
 }
 
@@ -274,7 +286,7 @@ fn used_size_is_read_from_superblock_or_partition_table() {
     let reach = |parts: &[(usize, &[u8])]| {
         let mut begin = vec![0; 68 << 10];
         parts.iter().for_each(|(at, bytes)| begin[*at..at + bytes.len()].copy_from_slice(bytes));
-        facts::reach(&begin, 64 << 20)
+        facts::used_end_offset(&begin, 64 << 20)
     };
     assert_eq!(reach(&[(1080, &[0x53, 0xef]), (1028, &[0, 0, 1])]), 64 << 20, "ext2");
     let second: [(usize, &[u8]); 4] =

@@ -7,11 +7,11 @@ impl Simulation {
         self.faults_left = self.faults_left.saturating_sub(1);
         if self.faults_left > 0 {
             let max = if self.random.one_in(3) { 50_000 } else { 4000 };
-            self.soon(0, max, SimulationEvent::InjectFault);
+            self.schedule(0, max, SimulationEvent::InjectFault);
         }
         let path = self.random.below(self.links.len() as u64) as usize;
         match self.random.below(16) {
-            0..=6 => self.cut(path),
+            0..=6 => self.drop_session(path),
             7..=8 => return self.power_loss(),
             9..=10 => {
                 trace!(self, "the LUN loses its cache and keeps running");
@@ -36,7 +36,7 @@ impl Simulation {
                 let to = self.random.pick(&to);
                 trace!(self, "path {path} becomes {to:?}");
                 self.target.unit.set_access_state(1 + path as u16, to, false);
-                self.soon(0, 3_000_000, SimulationEvent::Access { path });
+                self.schedule(0, 3_000_000, SimulationEvent::Access { path });
             }
             14 if self.plan.seed.is_multiple_of(4) => {
                 self.may_fail = true;
@@ -44,11 +44,11 @@ impl Simulation {
                 trace!(self, "{on:?} fail once");
                 self.target
                     .device
-                    .inject(Fault::everywhere(on, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
+                    .inject(Fault::whole_device(on, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
             }
             _ => {
                 trace!(self, "the disk is slow");
-                let slow = Fault::everywhere(FaultScope::All, FaultEffect::Delay(us(20_000))).times(3);
+                let slow = Fault::whole_device(FaultScope::All, FaultEffect::Delay(us(20_000))).times(3);
                 self.target.device.inject(slow);
             }
         }
@@ -56,12 +56,12 @@ impl Simulation {
     }
 
     /// The initiator loses a session. The target may keep executing the commands that it has received for a while.
-    fn cut(&mut self, path: usize) {
+    fn drop_session(&mut self, path: usize) {
         let Some(session) = self.links[path].session.take() else { return };
         trace!(self, "path {path} is cut");
         let arrivals = self
             .time
-            .cancel_all(|e| matches!(e, SimulationEvent::Arrive { session: s, .. } if *s == session));
+            .cancel_all(|e| matches!(e, SimulationEvent::CommandArrival { session: s, .. } if *s == session));
         // A prefix of the commands in transit still arrives, late and in order.
         let received = self.random.below(arrivals.len() as u64 + 1) as usize;
         let mut late = self.time.now();
@@ -73,63 +73,63 @@ impl Simulation {
         match self.random.one_in(3) {
             true if self.lax => self.target.close(session),
             true => self.target.logout(session),
-            false => self.links[path].old.push(session),
+            false => self.links[path].old_sessions.push(session),
         }
-        self.lose(path);
+        self.notify_session_lost(path);
     }
 
     /// Notifies the disk that a path's session is lost, and schedules the path's return.
-    fn lose(&mut self, path: usize) {
+    fn notify_session_lost(&mut self, path: usize) {
         let id = PathId(path as u32);
         let first = self.random.one_in(2);
         if first {
             self.disk.path_down(cx!(self), id);
         }
-        for (token, flight) in std::mem::take(&mut self.links[path].flights) {
+        for (token, flight) in std::mem::take(&mut self.links[path].in_flight) {
             let bufs = flight.command.data.into_bufs();
-            let outcome = CommandOutcome::Lost { sent: true };
+            let outcome = CommandOutcome::ConnectionLost { sent: true };
             self.disk.completed(cx!(self), token, CompletedCommand { outcome, bufs });
         }
         if !first {
             self.disk.path_down(cx!(self), id);
         }
         let link = &mut self.links[path];
-        link.turn += 1;
-        let turn = link.turn;
+        link.generation += 1;
+        let turn = link.generation;
         let away = self.random.pick(&[500, 20_000, 3_000_000]);
-        self.soon(0, away, SimulationEvent::Up { path, turn });
+        self.schedule(0, away, SimulationEvent::Up { path, turn });
         if self.random.one_in(4) {
-            self.soon(0, away, SimulationEvent::Fail { path, turn });
+            self.schedule(0, away, SimulationEvent::Fail { path, turn });
         }
     }
 
     pub(super) fn up(&mut self, path: usize, turn: u32) {
-        if self.links[path].turn != turn {
+        if self.links[path].generation != turn {
             return;
         }
         // The login replaces the target's old sessions. Unless the target is lax, it waits for their last operations.
-        for session in std::mem::take(&mut self.links[path].old) {
+        for session in std::mem::take(&mut self.links[path].old_sessions) {
             if self.lax { self.target.close(session) } else { self.target.logout(session) }
         }
         if !self.lax && self.target.is_settling() {
-            return self.soon(50, 200, SimulationEvent::Up { path, turn });
+            return self.schedule(50, 200, SimulationEvent::Up { path, turn });
         }
         // Sometimes a new session replaces the old one, and its scan consumes the unit attention.
         let others = self.links.iter().any(|l| l.session.is_some());
         let is_new_path = others && self.random.one_in(4);
         trace!(self, "path {path} is back{}", if is_new_path { " as a new path" } else { "" });
         let session = self.target.login(1 + path as u16);
-        if self.quiet || is_new_path {
+        if self.omits_unit_attention || is_new_path {
             let cdb = [0; 16];
             self.target.command(
                 session,
                 0,
                 &Command { lun: LUN, cdb, data: CommandData::None, timeout: us(1) },
             );
-            self.target.answers.pop();
+            self.target.replies.pop();
         }
         let link = &mut self.links[path];
-        link.turn += 1;
+        link.generation += 1;
         link.session = Some(session);
         link.failed = false;
         let id = PathId(path as u32);
@@ -146,20 +146,20 @@ impl Simulation {
         trace!(self, "the target loses power");
         for path in 0..self.links.len() {
             let link = &mut self.links[path];
-            for session in std::mem::take(&mut link.old).into_iter().chain(link.session) {
+            for session in std::mem::take(&mut link.old_sessions).into_iter().chain(link.session) {
                 self.target.logout(session);
             }
         }
         self.crash()?;
         for (id, kind) in &mut self.pending {
             if let RequestKind::Flush(_, owed, ..) = kind {
-                let covered = |b: &&u64| self.answered.get(*b).is_some_and(|at| at < id);
-                owed.extend(self.owed.iter().filter(covered));
+                let covered = |b: &&u64| self.write_completed_at.get(*b).is_some_and(|at| at < id);
+                owed.extend(self.unreported_lost_blocks.iter().filter(covered));
             }
         }
         for path in 0..self.links.len() {
             if self.links[path].session.take().is_some() {
-                self.lose(path);
+                self.notify_session_lost(path);
             }
         }
         Ok(())
@@ -170,7 +170,7 @@ impl Simulation {
         self.target.lose_power();
         self.target.device.crash(InFlightPolicy::Fail);
         self.target.advance(self.time.now());
-        self.losses += 1;
+        self.data_losses += 1;
         for block in 0..BLOCKS {
             let mut bytes = [0; BLOCK as usize];
             self.target.device.medium(block * BLOCK, &mut bytes);
@@ -178,11 +178,11 @@ impl Simulation {
             let read = self.oracle.read(block..block + 1);
             let lost = self.oracle.read_done(read, &bytes).is_err();
             if lost && self.plan.shared && !self.discarded.contains(&block) {
-                self.owed.insert(block);
+                self.unreported_lost_blocks.insert(block);
             }
         }
         if self.plan.shared {
-            self.oracle.doubt();
+            self.oracle.mark_all_in_doubt();
         }
         Ok(())
     }

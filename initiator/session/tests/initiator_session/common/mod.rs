@@ -28,7 +28,7 @@ pub struct ScriptedTarget {
     pub actions: Vec<SessionAction>,
     pub done: Vec<(u64, CompletedCommand)>,
     /// The maximum number of bytes per receive.
-    pub piece: usize,
+    pub max_receive_bytes: usize,
     pub closed: bool,
 }
 
@@ -45,7 +45,7 @@ pub fn config() -> SessionConfig {
         initiator: "iqn.2026-11.plinth.test:initiator".into(),
         alias: None,
         purpose: SessionPurpose::Normal { target: "iqn.2026-11.plinth.test:target".into() },
-        life: None,
+        incarnation: None,
         isid: Isid([0x80, 1, 2, 3, 0, 1]),
         portal: TargetAddress::parse("10.0.0.1:3260").unwrap(),
         credentials: ChapCredentials::default(),
@@ -84,7 +84,7 @@ impl ScriptedTarget {
             window: 64,
             actions: vec![],
             done: vec![],
-            piece: usize::MAX,
+            max_receive_bytes: usize::MAX,
             closed: false,
         };
         p.connect();
@@ -114,10 +114,10 @@ impl ScriptedTarget {
 
     pub fn sn(&mut self) -> TargetSequenceNumbers {
         self.stat_sn = self.stat_sn.wrapping_add(1);
-        self.numbers(self.stat_sn.wrapping_sub(1))
+        self.sequence_numbers(self.stat_sn.wrapping_sub(1))
     }
 
-    pub fn numbers(&self, stat_sn: u32) -> TargetSequenceNumbers {
+    pub fn sequence_numbers(&self, stat_sn: u32) -> TargetSequenceNumbers {
         TargetSequenceNumbers {
             stat_sn: Serial(stat_sn),
             exp_cmd_sn: Serial(self.cmd_sn),
@@ -201,7 +201,7 @@ impl ScriptedTarget {
             let Some(mut batch) = near!(self, take_rx, self.conn) else { break };
             let mut n = 0;
             for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
-                let k = to.len().min(rest.len()).min(self.piece - n);
+                let k = to.len().min(rest.len()).min(self.max_receive_bytes - n);
                 to[..k].copy_from_slice(&rest[..k]);
                 rest = &rest[k..];
                 n += k;
@@ -255,7 +255,7 @@ impl ScriptedTarget {
         self.poll();
         let at = self.actions.iter().position(|a| matches!(a, SessionAction::Down { .. }));
         match at.map(|at| self.actions.remove(at)) {
-            Some(SessionAction::Down { why }) => why,
+            Some(SessionAction::Down { reason: why }) => why,
             _ => panic!("the session is still up: {:?}", self.actions),
         }
     }
@@ -265,7 +265,7 @@ pub fn read_buffer(len: usize) -> CommandData {
     CommandData::In(std::iter::once(Buf::zeroed(len)).collect())
 }
 
-pub fn content(len: usize) -> CommandData {
+pub fn data_out(len: usize) -> CommandData {
     CommandData::Out(std::iter::once(Buf::copy_of(&vec![7; len])).collect())
 }
 

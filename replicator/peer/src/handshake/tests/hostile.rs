@@ -16,16 +16,16 @@ use super::{config, with_secret};
 
 /// Returns a random handshake packet, which may be invalid in context. It uses this node's protocol version if `own` is set, and
 /// otherwise any version.
-fn words(random: &mut SeededRandom, own: bool, settings: ProtocolSettings) -> Vec<u8> {
+fn random_handshake_packet(random: &mut SeededRandom, own: bool, settings: ProtocolSettings) -> Vec<u8> {
     let version =
         if own { ProtocolVersion::MAX } else { ProtocolVersion::new(86 + random.below(16) as u32).unwrap() };
     let dialect = WireFormat::new(version, Features::ALL);
     let packet = match random.below(9) {
         0 => return Hello::InitialData.encode(),
         1 => return Hello::InitialMeta.encode(),
-        2 | 3 if own => return Hello::Features(FeatureOffer::OURS).encode(),
+        2 | 3 if own => return Hello::Features(FeatureOffer::LOCAL).encode(),
         2 | 3 => {
-            return Hello::Features(FeatureOffer { max: random.below(130) as u32, ..FeatureOffer::OURS })
+            return Hello::Features(FeatureOffer { max: random.below(130) as u32, ..FeatureOffer::LOCAL })
                 .encode();
         }
         4 | 5 => DataPacket::Protocol(Box::new(settings)),
@@ -92,14 +92,14 @@ fn hostile_peer_cannot_leak_connections() {
                     handshake.handle_deadline(now, random);
                 }
                 _ => {
-                    let mut bytes = words(random, seed % 2 == 0, config.settings);
+                    let mut bytes = random_handshake_packet(random, seed % 2 == 0, config.settings);
                     if random.one_in(20) {
                         let at = random.below(bytes.len() as u64) as usize;
                         bytes[at] ^= 1 << random.below(8);
                     }
                     for conn in any {
                         let mut rest = &bytes[..];
-                        while let n @ 1.. = handshake.room(conn).min(rest.len()) {
+                        while let n @ 1.. = handshake.bytes_to_read(conn).min(rest.len()) {
                             handshake.handle_received(now, random, conn, &rest[..n]);
                             rest = &rest[n..];
                         }

@@ -16,7 +16,7 @@ use super::HandshakeConfig;
 /// DRBD's defaults, with protocol C.
 fn config() -> HandshakeConfig {
     HandshakeConfig {
-        offer: FeatureOffer::OURS,
+        offer: FeatureOffer::LOCAL,
         settings: ProtocolSettings {
             protocol: Protocol::C,
             after_sb_0pri: AfterSb0pri::Disconnect,

@@ -65,11 +65,11 @@ impl ReplayNode {
             closed: vec![],
             outcome: None,
         };
-        node.act();
+        node.run_actions();
         node
     }
 
-    fn act(&mut self) {
+    fn run_actions(&mut self) {
         while let Some(action) = self.handshake.poll_action() {
             assert_eq!(self.outcome, None, "no action may follow the outcome");
             match action {
@@ -85,25 +85,25 @@ impl ReplayNode {
         assert!(self.connects > 0, "the node requested no connection");
         self.connects -= 1;
         self.handshake.handle_connected(self.now, &mut self.entropy, SocketId(conn));
-        self.act();
+        self.run_actions();
     }
 
     fn accepted(&mut self, conn: u64, first: &str) {
         self.handshake.handle_accepted(self.now, SocketId(conn));
-        self.act();
+        self.run_actions();
         assert_eq!(self.receive(conn, &bytes(first)), 0);
     }
 
     fn closed(&mut self, conn: u64) {
         self.handshake.handle_closed(self.now, &mut self.entropy, SocketId(conn));
-        self.act();
+        self.run_actions();
     }
 
     /// Feeds as many bytes as the handshake accepts, and returns how many remain in the socket.
     fn receive(&mut self, conn: u64, mut bytes: &[u8]) -> usize {
-        while let n @ 1.. = self.handshake.room(SocketId(conn)).min(bytes.len()) {
+        while let n @ 1.. = self.handshake.bytes_to_read(SocketId(conn)).min(bytes.len()) {
             self.handshake.handle_received(self.now, &mut self.entropy, SocketId(conn), &bytes[..n]);
-            self.act();
+            self.run_actions();
             bytes = &bytes[n..];
         }
         bytes.len()
@@ -112,7 +112,7 @@ impl ReplayNode {
     fn wait(&mut self) {
         self.now = self.handshake.next_deadline();
         self.handshake.handle_deadline(self.now, &mut self.entropy);
-        self.act();
+        self.run_actions();
     }
 
     /// Returns what was sent on a connection since the last call.
@@ -166,7 +166,7 @@ fn handshake_matches_recording() {
     assert_eq!(alice.receive(1, &follows), 20);
     let connected = alice.is_connected();
     assert_eq!((connected.data, connected.meta), (SocketId(1), SocketId(2)));
-    assert_eq!((connected.agreed.version, connected.agreed.plinth), (ProtocolVersion::MAX, None));
+    assert_eq!((connected.negotiated.version, connected.negotiated.plinth), (ProtocolVersion::MAX, None));
     assert!(!connected.resolves_conflicts && alice.closed.is_empty());
 }
 
@@ -254,7 +254,7 @@ fn shared_secret_on_only_one_side_fails_handshake() {
         panic!("{:?}", without_secret.outcome)
     };
     assert_eq!(reason.to_string(), "the peer requires a shared-secret, but this node has none");
-    assert!(matches!(next, AfterFailure::TryAgain(_)), "the peer's configuration may change");
+    assert!(matches!(next, AfterFailure::Retry(_)), "the peer's configuration may change");
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn version_86_peer_uses_old_header_format() {
     let protocol = "83740267 000b 0018 00000003 00000000 00000000 00000000 00000000 00000000";
     assert_eq!(alice.sent(1), bytes(protocol));
     alice.receive(1, &bytes(protocol));
-    assert_eq!(alice.is_connected().agreed.version, ProtocolVersion::MIN);
+    assert_eq!(alice.is_connected().negotiated.version, ProtocolVersion::MIN);
 }
 
 #[test]
@@ -286,8 +286,7 @@ fn silent_peer_is_dropped_after_four_ping_timeouts() {
     let asked = alice.now;
     alice.wait();
     assert_eq!((alice.now - asked).as_secs(), 2);
-    let Some(HandshakeOutcome::Failed { reason, next: AfterFailure::TryAgain(pause) }) = &alice.outcome
-    else {
+    let Some(HandshakeOutcome::Failed { reason, next: AfterFailure::Retry(pause) }) = &alice.outcome else {
         panic!()
     };
     assert_eq!(reason.to_string(), "timed out waiting for the peer's FEATURES packet");
@@ -303,7 +302,7 @@ fn invalid_and_silent_connections_are_closed() {
     for conn in 10..30 {
         alice.handshake.handle_accepted(alice.now, SocketId(conn));
     }
-    alice.act();
+    alice.run_actions();
     assert_eq!(alice.closed.len(), 13);
     alice.wait();
     assert_eq!(alice.closed.len(), 21);

@@ -24,9 +24,9 @@ enum SimEvent {
     /// A connection from `from` reaches the other node, if that node is listening.
     Arrives { from: usize, try_of: u64 },
     /// `from` learns the result of its connection attempt.
-    Answered { from: usize, try_of: u64, link: Option<LinkId> },
+    ConnectResult { from: usize, try_of: u64, link: Option<LinkId> },
     /// All links break.
-    Cut,
+    LinksDown,
     /// From now on, connection attempts succeed or fail.
     Reachable(bool),
     /// Connected nodes ping each other, and restart the handshake if there is no reply.
@@ -36,7 +36,7 @@ enum SimEvent {
 /// Plinth's state machine, or the model of a stock node.
 #[derive(Debug)]
 enum HandshakeImpl {
-    Ours(Box<Handshake>),
+    Plinth(Box<Handshake>),
     Stock(Box<StockNodeModel>),
 }
 
@@ -45,7 +45,7 @@ macro_rules! both {
         impl HandshakeImpl {
             $(fn $name(&mut self $(, $argument: $kind)*) $(-> $result)? {
                 match self {
-                    HandshakeImpl::Ours(handshake) => handshake.$name($($argument),*),
+                    HandshakeImpl::Plinth(handshake) => handshake.$name($($argument),*),
                     HandshakeImpl::Stock(handshake) => handshake.$name($($argument),*),
                 }
             })*
@@ -55,7 +55,7 @@ macro_rules! both {
 
 both! {
     fn poll_action() -> Option<HandshakeAction>;
-    fn room(conn: SocketId) -> usize;
+    fn bytes_to_read(conn: SocketId) -> usize;
     fn handle_connected(now: Mono, entropy: &mut dyn Entropy, conn: SocketId);
     fn handle_connect_failed(now: Mono, entropy: &mut dyn Entropy);
     fn handle_accepted(now: Mono, conn: SocketId);
@@ -67,7 +67,7 @@ both! {
 impl HandshakeImpl {
     fn next_deadline(&self) -> Mono {
         match self {
-            HandshakeImpl::Ours(handshake) => handshake.next_deadline(),
+            HandshakeImpl::Plinth(handshake) => handshake.next_deadline(),
             HandshakeImpl::Stock(handshake) => handshake.next_deadline(),
         }
     }
@@ -75,16 +75,16 @@ impl HandshakeImpl {
 
 enum SimNodeState {
     Waiting,
-    Trying(HandshakeImpl),
+    Connecting(HandshakeImpl),
     Connected(Box<NegotiatedSockets>),
-    Alone(String),
+    StandAlone(String),
 }
 
 struct SimNode {
     config: HandshakeConfig,
     state: SimNodeState,
     /// Counts the node's attempts, so that results of an earlier attempt are ignored.
-    tries: u64,
+    attempts: u64,
     links: BTreeMap<LinkId, (LinkSide, VecDeque<u8>, bool)>,
     /// Links that broke before the node learned that they were established.
     stillborn: BTreeSet<LinkId>,
@@ -96,7 +96,7 @@ struct HandshakeSimulation {
     random: SeededRandom,
     nodes: [SimNode; 2],
     /// The node that initiated each link.
-    callers: BTreeMap<LinkId, usize>,
+    initiators: BTreeMap<LinkId, usize>,
     reachable: bool,
     latency: Duration,
 }
@@ -119,7 +119,7 @@ impl HandshakeSimulation {
         let node = |config| SimNode {
             config,
             state: SimNodeState::Waiting,
-            tries: 0,
+            attempts: 0,
             links: BTreeMap::new(),
             stillborn: BTreeSet::new(),
         };
@@ -130,7 +130,7 @@ impl HandshakeSimulation {
             net,
             random,
             nodes,
-            callers: BTreeMap::new(),
+            initiators: BTreeMap::new(),
             reachable: true,
             latency,
         };
@@ -147,7 +147,7 @@ impl HandshakeSimulation {
         for _ in 0..self.random.below(4) {
             let at = self.random.time(Duration::ZERO, Duration::from_secs(30));
             if self.random.one_in(2) {
-                self.time.after(at, SimEvent::Cut);
+                self.time.after(at, SimEvent::LinksDown);
             } else {
                 let until = self.random.time(at, Duration::from_secs(30));
                 self.time.after(at, SimEvent::Reachable(false));
@@ -160,16 +160,16 @@ impl HandshakeSimulation {
     fn run(&mut self, until: Duration) {
         loop {
             let deadlines = self.nodes.iter().map(|node| match &node.state {
-                SimNodeState::Trying(handshake) => handshake.next_deadline(),
+                SimNodeState::Connecting(handshake) => handshake.next_deadline(),
                 _ => Mono::NEVER,
             });
             let deadline = deadlines.min().unwrap_or(Mono::NEVER).min(self.net.next_due());
             match self.time.next(deadline, Mono::ZERO + until) {
                 TimelineStep::Event(event) => self.happens(event),
                 TimelineStep::Deadline => self.deadline(),
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
             }
-            (0..2).for_each(|node| self.act(node));
+            (0..2).for_each(|node| self.run_node(node));
         }
     }
 
@@ -177,45 +177,45 @@ impl HandshakeSimulation {
         let now = self.time.now();
         match event {
             SimEvent::Start(node) => {
-                self.nodes[node].tries += 1;
+                self.nodes[node].attempts += 1;
                 let config = self.nodes[node].config.clone();
                 // A stock node's offer has no Plinth extension.
                 let handshake = match config.offer.plinth {
-                    Some(_) => HandshakeImpl::Ours(Box::new(Handshake::new(now, config))),
+                    Some(_) => HandshakeImpl::Plinth(Box::new(Handshake::new(now, config))),
                     None => HandshakeImpl::Stock(Box::new(StockNodeModel::new(config))),
                 };
-                self.nodes[node].state = SimNodeState::Trying(handshake);
+                self.nodes[node].state = SimNodeState::Connecting(handshake);
             }
             SimEvent::Arrives { from, try_of } => {
                 let peer = &mut self.nodes[1 - from];
                 let link = match &mut peer.state {
-                    SimNodeState::Trying(handshake) if self.reachable => {
+                    SimNodeState::Connecting(handshake) if self.reachable => {
                         let link = self.net.connect();
-                        self.callers.insert(link, from);
+                        self.initiators.insert(link, from);
                         peer.links.insert(link, (LinkSide::Callee, VecDeque::new(), false));
                         handshake.handle_accepted(now, conn(link));
                         Some(link)
                     }
                     _ => None,
                 };
-                self.time.after(self.latency, SimEvent::Answered { from, try_of, link });
+                self.time.after(self.latency, SimEvent::ConnectResult { from, try_of, link });
             }
-            SimEvent::Answered { from, try_of, link } => {
+            SimEvent::ConnectResult { from, try_of, link } => {
                 let node = &mut self.nodes[from];
                 match (&mut node.state, link) {
-                    (SimNodeState::Trying(handshake), Some(link)) if node.tries == try_of => {
+                    (SimNodeState::Connecting(handshake), Some(link)) if node.attempts == try_of => {
                         let ended = node.stillborn.remove(&link);
                         node.links.insert(link, (LinkSide::Caller, VecDeque::new(), ended));
                         handshake.handle_connected(now, &mut self.random, conn(link));
                     }
-                    (SimNodeState::Trying(handshake), None) if node.tries == try_of => {
+                    (SimNodeState::Connecting(handshake), None) if node.attempts == try_of => {
                         handshake.handle_connect_failed(now, &mut self.random);
                     }
                     (_, Some(link)) => self.net.close(now, link, LinkSide::Caller),
                     _ => {}
                 }
             }
-            SimEvent::Cut => {
+            SimEvent::LinksDown => {
                 let links: Vec<LinkId> = self.net.links().collect();
                 for link in links {
                     let noticed_at =
@@ -229,7 +229,7 @@ impl HandshakeSimulation {
                 for node in 0..2 {
                     let [own, peer] = [node, 1 - node].map(|n| &self.nodes[n].links);
                     if !own.keys().all(|link| peer.contains_key(link)) {
-                        self.lost(node);
+                        self.handle_connection_loss(node);
                     }
                 }
             }
@@ -237,7 +237,7 @@ impl HandshakeSimulation {
     }
 
     /// A connected node notices that its connection is lost, and restarts the handshake as its replication state machine would.
-    fn lost(&mut self, node: usize) {
+    fn handle_connection_loss(&mut self, node: usize) {
         if let SimNodeState::Connected(connected) = &self.nodes[node].state {
             let open = [connected.data, connected.meta].map(|conn| LinkId(conn.0));
             open.into_iter().for_each(|link| self.close(node, link));
@@ -257,11 +257,11 @@ impl HandshakeSimulation {
             };
             match arrival {
                 Arrival::Bytes(more) => bytes.extend(more),
-                Arrival::End => *ended = true,
+                Arrival::Closed => *ended = true,
             }
         }
         for node in &mut self.nodes {
-            if let SimNodeState::Trying(handshake) = &mut node.state
+            if let SimNodeState::Connecting(handshake) = &mut node.state
                 && handshake.next_deadline() <= now
             {
                 handshake.handle_deadline(now, &mut self.random);
@@ -271,20 +271,20 @@ impl HandshakeSimulation {
 
     /// Returns the node at the given end of a link.
     fn owner(&self, link: LinkId, side: LinkSide) -> usize {
-        let caller = self.callers[&link];
+        let caller = self.initiators[&link];
         if side == LinkSide::Caller { caller } else { 1 - caller }
     }
 
     /// Feeds a node's state machine the input that it accepts, and runs its actions.
-    fn act(&mut self, node: usize) {
+    fn run_node(&mut self, node: usize) {
         let now = self.time.now();
         loop {
             self.feed(node);
-            let SimNodeState::Trying(handshake) = &mut self.nodes[node].state else { return };
+            let SimNodeState::Connecting(handshake) = &mut self.nodes[node].state else { return };
             let Some(action) = handshake.poll_action() else { return };
             match action {
                 HandshakeAction::Connect => {
-                    let try_of = self.nodes[node].tries;
+                    let try_of = self.nodes[node].attempts;
                     self.time.after(self.latency, SimEvent::Arrives { from: node, try_of });
                 }
                 HandshakeAction::Send(to, bytes) => {
@@ -303,9 +303,9 @@ impl HandshakeSimulation {
                     assert!(self.nodes[node].links.is_empty(), "all connections are closed: {reason}");
                     self.nodes[node].state = SimNodeState::Waiting;
                     match next {
-                        AfterFailure::TryAgain(pause) => drop(self.time.after(pause, SimEvent::Start(node))),
+                        AfterFailure::Retry(pause) => drop(self.time.after(pause, SimEvent::Start(node))),
                         AfterFailure::StandAlone => {
-                            self.nodes[node].state = SimNodeState::Alone(reason.to_string());
+                            self.nodes[node].state = SimNodeState::StandAlone(reason.to_string());
                         }
                     }
                 }
@@ -328,18 +328,18 @@ impl HandshakeSimulation {
             let SimNode { state, links, .. } = &mut self.nodes[node];
             let Some((_, bytes, ended)) = links.get_mut(&link) else { continue };
             match state {
-                SimNodeState::Trying(handshake) => {
+                SimNodeState::Connecting(handshake) => {
                     while let n @ 1.. = handshake.room(conn(link)).min(bytes.len()) {
                         let piece: Vec<u8> = bytes.drain(..n).collect();
                         handshake.handle_received(now, &mut self.random, conn(link), &piece);
                     }
                     // A stock node sees a close only after it has read all earlier bytes, whether it wants them or not.
-                    if *ended && (bytes.is_empty() || matches!(handshake, HandshakeImpl::Ours(_))) {
+                    if *ended && (bytes.is_empty() || matches!(handshake, HandshakeImpl::Plinth(_))) {
                         links.remove(&link);
                         handshake.handle_closed(now, &mut self.random, conn(link));
                     }
                 }
-                SimNodeState::Connected(_) if *ended => return self.lost(node),
+                SimNodeState::Connected(_) if *ended => return self.handle_connection_loss(node),
                 _ => {}
             }
         }
@@ -352,17 +352,17 @@ impl HandshakeSimulation {
         else {
             let states = self.nodes.each_ref().map(|node| match &node.state {
                 SimNodeState::Waiting => "waiting".to_owned(),
-                SimNodeState::Trying(handshake) => format!("{handshake:?}"),
+                SimNodeState::Connecting(handshake) => format!("{handshake:?}"),
                 SimNodeState::Connected(_) => "connected".to_owned(),
-                SimNodeState::Alone(message) => format!("StandAlone: {message}"),
+                SimNodeState::StandAlone(message) => format!("StandAlone: {message}"),
             });
             panic!("after {:?}: {states:#?}", self.time.now());
         };
         assert_eq!((one.data, one.meta), (two.data, two.meta));
         assert_ne!(one.resolves_conflicts, two.resolves_conflicts, "exactly one node must resolve conflicts");
-        assert_eq!((one.agreed, one.sends), (two.agreed, two.receives));
+        assert_eq!((one.negotiated, one.sends), (two.negotiated, two.receives));
         let plinths = self.nodes.iter().all(|node| node.config.offer.plinth.is_some());
-        assert_eq!(one.agreed.plinth.is_some(), plinths);
+        assert_eq!(one.negotiated.plinth.is_some(), plinths);
     }
 }
 
@@ -406,7 +406,7 @@ fn handshake_succeeds_on_first_attempt_without_faults() {
         });
         tenths.push(soon.expect("connected within 15 s"));
         world.check_connected();
-        assert!(world.nodes.iter().all(|node| node.tries == 1));
+        assert!(world.nodes.iter().all(|node| node.attempts == 1));
     });
     tenths.sort_unstable();
     let median = tenths[tenths.len() / 2];
@@ -447,7 +447,7 @@ fn mismatched_settings_leave_both_nodes_standalone() {
         world.run(Duration::from_secs(120));
         for node in &world.nodes {
             assert!(
-                matches!(&node.state, SimNodeState::Alone(message) if !message.is_empty()),
+                matches!(&node.state, SimNodeState::StandAlone(message) if !message.is_empty()),
                 "seed {seed}"
             );
         }

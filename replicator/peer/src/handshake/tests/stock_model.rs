@@ -13,7 +13,7 @@ use super::super::negotiation::Negotiation;
 use super::super::socket_pairing::SocketPair;
 use super::super::{
     AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, HandshakeStage, SocketId,
-    about,
+    with_jitter,
 };
 
 #[derive(Debug)]
@@ -57,9 +57,9 @@ impl StockNodeModel {
         match action.or_else(|| talk.poll_action()) {
             Some(HandshakeAction::Done(HandshakeOutcome::Failed {
                 reason,
-                next: AfterFailure::TryAgain(_),
+                next: AfterFailure::Retry(_),
             })) => {
-                let next = AfterFailure::TryAgain(Duration::from_secs(1));
+                let next = AfterFailure::Retry(Duration::from_secs(1));
                 Some(HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }))
             }
             other => other,
@@ -76,10 +76,10 @@ impl StockNodeModel {
         }
     }
 
-    pub(super) fn room(&self, conn: SocketId) -> usize {
+    pub(super) fn bytes_to_read(&self, conn: SocketId) -> usize {
         match &self.phase {
             StockPhase::FirstPacket(first, _, bytes) if *first == conn => HELLO_HEADER - bytes.len(),
-            StockPhase::Negotiating(talk) => talk.room(conn),
+            StockPhase::Negotiating(talk) => talk.bytes_to_read(conn),
             _ => 0,
         }
     }
@@ -127,7 +127,7 @@ impl StockNodeModel {
                 bytes.extend_from_slice(more);
                 if bytes.len() == HELLO_HEADER {
                     let hello = Hello::decode(bytes).ok().flatten().map(|(hello, _)| hello);
-                    self.introduced(now, entropy, conn, hello);
+                    self.handle_initial_packet(now, entropy, conn, hello);
                 }
             }
             _ => unreachable!("the model accepts no bytes in this phase"),
@@ -137,7 +137,9 @@ impl StockNodeModel {
     pub(super) fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.phase {
             StockPhase::Negotiating(talk) => talk.handle_closed(now, entropy, conn),
-            StockPhase::FirstPacket(first, ..) if *first == conn => self.introduced(now, entropy, conn, None),
+            StockPhase::FirstPacket(first, ..) if *first == conn => {
+                self.handle_initial_packet(now, entropy, conn, None)
+            }
             _ => drop(self.ended.insert(conn)),
         }
     }
@@ -147,12 +149,12 @@ impl StockNodeModel {
             StockPhase::Connecting => {}
             StockPhase::Negotiating(talk) => talk.handle_deadline(now, entropy),
             StockPhase::Accepting(_) => self.check(now, entropy, true),
-            &mut StockPhase::FirstPacket(conn, ..) => self.introduced(now, entropy, conn, None),
+            &mut StockPhase::FirstPacket(conn, ..) => self.handle_initial_packet(now, entropy, conn, None),
             &mut StockPhase::Checking(_, connect) => {
                 self.drop_ended();
                 match self.data.zip(self.meta) {
                     Some((data, (meta, meta_accepted))) => {
-                        self.talk(now, SocketPair { data, meta, meta_accepted });
+                        self.start_negotiation(now, SocketPair { data, meta, meta_accepted });
                     }
                     None if connect => self.connect(),
                     None => self.accept(now, entropy),
@@ -174,7 +176,7 @@ impl StockNodeModel {
     fn accept(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         self.phase = match self.backlog.pop_front() {
             Some(conn) => self.first_packet(now, conn),
-            None => StockPhase::Accepting(now + about(self.config.connect_int, entropy)),
+            None => StockPhase::Accepting(now + with_jitter(self.config.connect_int, entropy)),
         };
     }
 
@@ -193,7 +195,13 @@ impl StockNodeModel {
         }
     }
 
-    fn introduced(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId, hello: Option<Hello>) {
+    fn handle_initial_packet(
+        &mut self,
+        now: Mono,
+        entropy: &mut dyn Entropy,
+        conn: SocketId,
+        hello: Option<Hello>,
+    ) {
         self.drop_ended();
         let given_up = match hello {
             Some(Hello::InitialData) => self.data.replace(conn),
@@ -209,7 +217,7 @@ impl StockNodeModel {
         self.check(now, entropy, true);
     }
 
-    fn talk(&mut self, now: Mono, pair: SocketPair) {
+    fn start_negotiation(&mut self, now: Mono, pair: SocketPair) {
         self.actions.extend(self.backlog.drain(..).map(HandshakeAction::Close));
         self.actions.push_back(HandshakeAction::Send(pair.data, Hello::Features(self.config.offer).encode()));
         let until = now + self.config.ping_timeout * 4;

@@ -15,13 +15,13 @@ pub struct AheadBackoff {
     since: Option<Mono>,
     delay: Duration,
     /// When the delay ends. `has_expired` records that it has.
-    due: Option<Mono>,
+    deadline: Option<Mono>,
     has_expired: bool,
 }
 
 impl AheadBackoff {
-    pub fn due(&self) -> Option<Mono> {
-        self.due.filter(|_| !self.has_expired)
+    pub fn next_deadline(&self) -> Option<Mono> {
+        self.deadline.filter(|_| !self.has_expired)
     }
 
     pub fn begin(&mut self, now: Mono) {
@@ -29,18 +29,18 @@ impl AheadBackoff {
             self.since.is_some_and(|since| now.since(since) < self.delay * 2 + RESYNC_BACKOFF_MAX);
         self.delay =
             if is_repeated { (self.delay * 2).min(RESYNC_BACKOFF_MAX) } else { RESYNC_BACKOFF_INITIAL };
-        (self.since, self.due, self.has_expired) = (Some(now), None, false);
+        (self.since, self.deadline, self.has_expired) = (Some(now), None, false);
     }
 
     /// Whether the delay has expired. It starts with the first call.
     pub fn poll_expired(&mut self, now: Mono) -> bool {
-        let due = *self.due.get_or_insert(now + self.delay);
+        let due = *self.deadline.get_or_insert(now + self.delay);
         self.has_expired |= now >= due;
         self.has_expired
     }
 
     /// Stops the timer, because the node is no longer Ahead.
     pub fn cancel(&mut self) {
-        self.due = None;
+        self.deadline = None;
     }
 }

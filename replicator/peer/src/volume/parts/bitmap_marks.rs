@@ -14,7 +14,7 @@ const MARKS_MAX: usize = 40_000;
 #[derive(Debug)]
 struct QueuedBitChange {
     blocks: Range<u64>,
-    differ: bool,
+    is_out_of_sync: bool,
 }
 
 /// The queued bit changes.
@@ -30,7 +30,7 @@ pub struct BitmapMarks {
 /// The result of [`BitmapMarks::apply`].
 #[derive(Debug, Default)]
 pub struct MarkProgress {
-    pub moved: bool,
+    pub made_progress: bool,
     /// A change that clears bits has finished.
     pub has_cleared: bool,
     pub has_failed: bool,
@@ -40,18 +40,18 @@ impl BitmapMarks {
     /// Queues blocks to be marked as out of sync.
     pub fn set(&mut self, blocks: Range<u64>) {
         if !blocks.is_empty() {
-            self.queue.push_back(QueuedBitChange { blocks, differ: true });
+            self.queue.push_back(QueuedBitChange { blocks, is_out_of_sync: true });
         }
     }
 
     /// Queues the runs of the peer's bitmap.
     pub fn merge(&mut self, runs: impl Iterator<Item = Range<u64>>) {
-        self.queue.extend(runs.map(|blocks| QueuedBitChange { blocks, differ: true }));
+        self.queue.extend(runs.map(|blocks| QueuedBitChange { blocks, is_out_of_sync: true }));
     }
 
     /// Queues blocks to be marked as in sync.
     pub fn clear(&mut self, blocks: Range<u64>) {
-        self.queue.push_back(QueuedBitChange { blocks, differ: false });
+        self.queue.push_back(QueuedBitChange { blocks, is_out_of_sync: false });
         self.clears += 1;
     }
 
@@ -75,9 +75,9 @@ impl BitmapMarks {
         while let Some(first) = self.queue.front_mut() {
             let page = Bitmap::page_of(first.blocks.start);
             // An empty page need not be read in order to clear it. On a new device, that applies to every page.
-            let skips_page = !first.differ && self.pinned.is_none() && bitmap.is_empty(page);
+            let skips_page = !first.is_out_of_sync && self.pinned.is_none() && bitmap.is_empty(page);
             if self.pinned.is_none() && !skips_page {
-                match bitmap.hold(page) {
+                match bitmap.pin(page) {
                     Ok(PinResult::Ready | PinResult::Loading) => self.pinned = Some(page),
                     Err(BitmapError::CacheFull) => break,
                     Err(_) => {
@@ -93,12 +93,12 @@ impl BitmapMarks {
             let part = first.blocks.start..end;
             if !skips_page {
                 progress.has_failed |=
-                    if first.differ { bitmap.set(part) } else { bitmap.clear(part) }.is_err();
+                    if first.is_out_of_sync { bitmap.set(part) } else { bitmap.clear(part) }.is_err();
             }
-            progress.moved = true;
+            progress.made_progress = true;
             first.blocks.start = end;
             let next = if first.blocks.is_empty() {
-                if !first.differ {
+                if !first.is_out_of_sync {
                     self.clears -= 1;
                     progress.has_cleared = true;
                 }

@@ -82,7 +82,7 @@ impl DiskLifecycle {
     }
 
     /// Records that both disks are up to date.
-    pub fn caught_up(&mut self) {
+    pub fn record_in_sync(&mut self) {
         self.has_missed_writes = false;
     }
 

@@ -13,7 +13,7 @@ pub struct DisplacedWrites {
     /// Reads and writes that are queued behind a displaced write.
     behind: Vec<usize>,
     /// Some of the queued requests may be able to proceed.
-    has_moved: bool,
+    may_have_unblocked: bool,
 }
 
 impl DisplacedWrites {
@@ -28,7 +28,7 @@ impl DisplacedWrites {
     pub fn remove(&mut self, key: usize) {
         let before = self.writes.len();
         self.writes.retain(|(known, _)| *known != key);
-        self.has_moved |= self.writes.len() < before;
+        self.may_have_unblocked |= self.writes.len() < before;
     }
 
     /// Whether a request must wait for a displaced write.
@@ -48,6 +48,6 @@ impl DisplacedWrites {
 
     /// Takes the queued requests if a write has been removed since the last call.
     pub fn take_unblocked(&mut self) -> Option<Vec<usize>> {
-        std::mem::take(&mut self.has_moved).then(|| std::mem::take(&mut self.behind))
+        std::mem::take(&mut self.may_have_unblocked).then(|| std::mem::take(&mut self.behind))
     }
 }

@@ -37,7 +37,7 @@ enum Notification {
     #[default]
     Unsent,
     Sent,
-    Answered,
+    Acknowledged,
 }
 
 /// Whether the source's disk has flushed all writes from earlier connections. Data that is only in its cache could be lost after
@@ -153,7 +153,7 @@ impl BitmapExchange {
         let Some(mut decoder) = self.incoming.take().or_else(|| BitmapDecoder::new(blocks)) else {
             return Ok(false);
         };
-        marks.merge(decoder.take(packet, payload)?);
+        marks.merge(decoder.decode(packet, payload)?);
         self.is_received = decoder.is_complete();
         self.incoming = Some(decoder);
         Ok(true)
@@ -184,8 +184,8 @@ impl BitmapExchange {
     }
 
     /// Records the answer to the notification. Returns false if none was expected.
-    pub fn answer_notification(&mut self) -> bool {
-        self.advance_notification(Notification::Sent, Notification::Answered)
+    pub fn acknowledge_notification(&mut self) -> bool {
+        self.advance_notification(Notification::Sent, Notification::Acknowledged)
     }
 
     fn advance_notification(&mut self, from: Notification, to: Notification) -> bool {
@@ -196,8 +196,8 @@ impl BitmapExchange {
         applies
     }
 
-    pub fn is_notification_answered(&self) -> bool {
-        self.notification == Notification::Answered
+    pub fn is_notification_acknowledged(&self) -> bool {
+        self.notification == Notification::Acknowledged
     }
 
     /// Retains the source's sync UUID until this node is ready for it.

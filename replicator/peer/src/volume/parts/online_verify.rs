@@ -13,7 +13,7 @@ use super::units::BLOCK_BYTES;
 #[derive(Debug, Default)]
 pub struct OnlineVerify {
     /// The blocks that remain to be compared. On the serving node, those that the peer has not requested yet.
-    rest: Range<u64>,
+    remaining: Range<u64>,
     /// Pieces that contain a difference.
     pieces: VecDeque<Range<u64>>,
     /// The number of blocks in flight.
@@ -38,12 +38,12 @@ impl OnlineVerify {
         let rest = start..end.max(start);
         // If the peer drives the verify, the span is learned from its requests.
         let span = if by_peer { device_blocks..0 } else { rest.clone() };
-        OnlineVerify { rest, span, ..OnlineVerify::default() }
+        OnlineVerify { remaining: rest, span, ..OnlineVerify::default() }
     }
 
     /// The number of blocks that remain to be compared.
     pub fn unverified(&self) -> u64 {
-        self.rest.end - self.rest.start + self.in_flight
+        self.remaining.end - self.remaining.start + self.in_flight
     }
 
     pub fn differing(&self) -> u64 {
@@ -61,12 +61,12 @@ impl OnlineVerify {
 
     /// Whether a verify that this node drives has compared everything.
     pub fn is_finished(&self) -> bool {
-        self.rest.is_empty() && self.pieces.is_empty() && self.in_flight == 0
+        self.remaining.is_empty() && self.pieces.is_empty() && self.in_flight == 0
     }
 
     /// Tracks the peer's progress from its digest requests.
     pub fn track_peer_request(&mut self, blocks: &Range<u64>) {
-        self.rest.start = self.rest.start.max(blocks.start);
+        self.remaining.start = self.remaining.start.max(blocks.start);
         self.span = self.span.start.min(blocks.start)..self.span.end.max(blocks.end);
     }
 
@@ -79,8 +79,8 @@ impl OnlineVerify {
     }
 
     /// When to call [`OnlineVerify::tick`].
-    pub fn due(&self) -> Option<Mono> {
-        self.window.due()
+    pub fn next_deadline(&self) -> Option<Mono> {
+        self.window.next_deadline()
     }
 
     pub fn tick(&mut self) {
@@ -96,8 +96,7 @@ impl OnlineVerify {
         window_max: u64,
     ) -> Option<Range<u64>> {
         // Pipeline: the peer works on the next blocks while this node reads.
-        let open =
-            if competing == CompetingIo::Nobody { self.in_flight - self.unread } else { self.in_flight };
+        let open = if competing == CompetingIo::None { self.in_flight - self.unread } else { self.in_flight };
         if self.unread * BLOCK_BYTES >= window_max {
             return None;
         }
@@ -111,11 +110,11 @@ impl OnlineVerify {
                 }
                 block
             }
-            None if self.rest.is_empty() => return None,
+            None if self.remaining.is_empty() => return None,
             None => {
-                let start = self.rest.start;
-                self.rest.start = ((start / piece + 1) * piece).min(self.rest.end);
-                start..self.rest.start
+                let start = self.remaining.start;
+                self.remaining.start = ((start / piece + 1) * piece).min(self.remaining.end);
+                start..self.remaining.start
             }
         };
         self.in_flight += blocks.end - blocks.start;
@@ -141,7 +140,7 @@ impl OnlineVerify {
     ) {
         self.in_flight -= count;
         self.unread -= count;
-        self.window.answered(now, competing, count * BLOCK_BYTES, latency, window_max);
+        self.window.record_reply(now, competing, count * BLOCK_BYTES, latency, window_max);
     }
 
     /// Queues a piece that differs, so that its blocks are compared one by one.

@@ -15,9 +15,9 @@ pub struct PeerWriteQueues {
     unsequenced: VecDeque<usize>,
     /// Writes that wait for the end of an epoch.
     behind_epoch: Vec<usize>,
-    /// Writes that start once their bits are on stable storage. Those in `saving` are waiting for `pages`.
+    /// Writes that start once their bits are on stable storage. Those in `awaiting_bitmap_write` are waiting for `pages`.
     unmarked: Vec<usize>,
-    saving: Vec<usize>,
+    awaiting_bitmap_write: Vec<usize>,
     pages: Vec<(u32, BitmapVersion)>,
     /// The total payload, including that of writes at the disk.
     bytes: u64,
@@ -63,19 +63,19 @@ impl PeerWriteQueues {
     /// Tracks the pages that are being saved, and starts saving for the next batch of writes once their bits are set.
     pub fn save_marks(&mut self, bitmap: &mut Bitmap, are_bits_set: bool) {
         self.pages.retain(|&(page, version)| !bitmap.is_saved(page, version));
-        if self.saving.is_empty() && !self.unmarked.is_empty() && are_bits_set {
-            (self.saving, self.pages) =
+        if self.awaiting_bitmap_write.is_empty() && !self.unmarked.is_empty() && are_bits_set {
+            (self.awaiting_bitmap_write, self.pages) =
                 (std::mem::take(&mut self.unmarked), bitmap.save_pages_with_set_bits());
         }
     }
 
     /// Takes the batch of writes whose bits are on stable storage, or never will be because the disk is gone.
     pub fn take_marked(&mut self, has_disk: bool) -> Option<Vec<usize>> {
-        if self.saving.is_empty() || !self.pages.is_empty() && has_disk {
+        if self.awaiting_bitmap_write.is_empty() || !self.pages.is_empty() && has_disk {
             return None;
         }
         self.pages.clear();
-        Some(std::mem::take(&mut self.saving))
+        Some(std::mem::take(&mut self.awaiting_bitmap_write))
     }
 
     /// Empties the queues. Each write's payload still counts until the write is removed.

@@ -10,7 +10,7 @@ pub enum PrimaryReturn {
     /// The node is leaving briefly.
     Leaving,
     /// Promote as soon as that is safe, but not before this time unless the peer connects.
-    Due(Mono),
+    Scheduled(Mono),
     /// The promotion was refused in the current state.
     Refused,
 }
@@ -18,20 +18,20 @@ pub enum PrimaryReturn {
 impl PrimaryReturn {
     /// Whether the peer must not take over, because this node's applications are only waiting.
     pub fn retains_role(self) -> bool {
-        matches!(self, PrimaryReturn::Leaving | PrimaryReturn::Due(_))
+        matches!(self, PrimaryReturn::Leaving | PrimaryReturn::Scheduled(_))
     }
 
     /// Retries a refused promotion, because the peer's state has changed.
     pub fn retry(&mut self) {
         if *self == PrimaryReturn::Refused {
-            *self = PrimaryReturn::Due(Mono::ZERO);
+            *self = PrimaryReturn::Scheduled(Mono::ZERO);
         }
     }
 
     /// When the wait for an absent peer expires.
     pub fn deadline(self) -> Option<Mono> {
         match self {
-            PrimaryReturn::Due(due) if due > Mono::ZERO => Some(due),
+            PrimaryReturn::Scheduled(due) if due > Mono::ZERO => Some(due),
             _ => None,
         }
     }
@@ -39,7 +39,7 @@ impl PrimaryReturn {
     /// Expires the wait for the peer.
     pub fn tick(&mut self, now: Mono) {
         if self.deadline().is_some_and(|due| due <= now) {
-            *self = PrimaryReturn::Due(Mono::ZERO);
+            *self = PrimaryReturn::Scheduled(Mono::ZERO);
         }
     }
 }

@@ -14,7 +14,7 @@ enum Confirmation {
     #[default]
     None,
     /// The resync has finished here, but the source has not confirmed that.
-    Awaited,
+    Pending,
     /// The source considers this disk up to date, possibly before this node has finished.
     Received,
 }
@@ -43,7 +43,7 @@ impl ResyncEnd {
 
     pub fn target_finished(&mut self, is_drbd_peer: bool) {
         if self.confirmation != Confirmation::Received {
-            self.confirmation = if is_drbd_peer { Confirmation::None } else { Confirmation::Awaited };
+            self.confirmation = if is_drbd_peer { Confirmation::None } else { Confirmation::Pending };
         }
         if is_drbd_peer {
             self.state_repeats = STATE_REPEATS;
@@ -54,13 +54,13 @@ impl ResyncEnd {
         self.confirmation = match self.confirmation {
             _ if peer.peer_disk == DiskState::UpToDate => Confirmation::Received,
             // A diskless source cannot continue alone.
-            Confirmation::Awaited if peer.disk >= DiskState::Inconsistent => Confirmation::Awaited,
+            Confirmation::Pending if peer.disk >= DiskState::Inconsistent => Confirmation::Pending,
             _ => Confirmation::None,
         };
     }
 
     pub fn awaits_confirmation(&self) -> bool {
-        self.confirmation == Confirmation::Awaited
+        self.confirmation == Confirmation::Pending
     }
 
     /// Returns whether the caller must repeat its state after a ping reply.

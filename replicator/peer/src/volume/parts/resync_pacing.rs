@@ -58,13 +58,13 @@ pub struct ResyncWindow {
     /// The end of the pause in which only applications do I/O.
     pause_end: Option<Mono>,
     /// When to poll again if no reply arrives first.
-    due: Option<Mono>,
+    deadline: Option<Mono>,
 }
 
 /// The competing I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompetingIo {
-    Nobody,
+    None,
     /// Applications on either node. The resync or verify still maintains this rate.
     Users {
         bytes_per_second: u64,
@@ -82,29 +82,29 @@ impl Default for ResyncWindow {
             is_probing: false,
             current_phase,
             pause_end,
-            due,
+            deadline: due,
         }
     }
 }
 
 impl ResyncWindow {
     /// When [`ResyncWindow::next`] may return something new without a reply.
-    pub fn due(&self) -> Option<Mono> {
-        self.due
+    pub fn next_deadline(&self) -> Option<Mono> {
+        self.deadline
     }
 
     /// Clears the expired deadline. A caller that wants to continue polls again.
     pub fn clear_deadline(&mut self) {
-        self.due = None;
+        self.deadline = None;
     }
 
     /// The maximum size of the next request, or `None` if the `open` bytes in flight are enough.
     pub fn next(&mut self, now: Mono, competing: CompetingIo, open: u64) -> Option<u64> {
-        let most = if competing == CompetingIo::Nobody { REQUEST_MAX } else { BUSY_REQUEST_MAX };
+        let most = if competing == CompetingIo::None { REQUEST_MAX } else { BUSY_REQUEST_MAX };
         let part = 1 << (self.bytes / REQUESTS_PER_WINDOW).clamp(WINDOW_MIN, most).ilog2();
         match competing {
-            CompetingIo::Nobody => {
-                (self.current_phase, self.pause_end, self.due) = (None, None, None);
+            CompetingIo::None => {
+                (self.current_phase, self.pause_end, self.deadline) = (None, None, None);
                 let is_due = self.base_latency.is_none() || now.since(self.probed) >= IDLE_PROBE_INTERVAL;
                 if open == 0 {
                     self.is_probing = is_due;
@@ -131,8 +131,8 @@ impl ResyncWindow {
             let most = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / least.max(1));
             self.pause_end = Some(now + (took * BUSY_PAUSE_FACTOR).min(most.saturating_sub(took)));
         }
-        self.due = self.pause_end.filter(|until| now < *until);
-        if self.due.is_some() {
+        self.deadline = self.pause_end.filter(|until| now < *until);
+        if self.deadline.is_some() {
             return None;
         }
         self.pause_end = None;
@@ -142,12 +142,12 @@ impl ResyncWindow {
     }
 
     /// Records the duration of a flush.
-    pub fn flushed(&mut self, took: Duration) {
+    pub fn record_flush(&mut self, took: Duration) {
         self.flush = took;
     }
 
     /// Adjusts the window after the reply to a request of `bytes`, whose latency was `took`.
-    pub fn answered(
+    pub fn record_reply(
         &mut self,
         now: Mono,
         competing: CompetingIo,
@@ -160,10 +160,10 @@ impl ResyncWindow {
         }
         let base_latency = self.base_latency.unwrap_or(took);
         let (queue, least) = match competing {
-            CompetingIo::Nobody if took < QUEUE_DELAY_MAX && self.bytes >= WINDOW_CACHED => {
+            CompetingIo::None if took < QUEUE_DELAY_MAX && self.bytes >= WINDOW_CACHED => {
                 (((base_latency + self.flush) * QUEUE_DELAY_FACTOR).min(QUEUE_DELAY_MAX), WINDOW_CACHED)
             }
-            CompetingIo::Nobody => (QUEUE_DELAY_MAX, 0),
+            CompetingIo::None => (QUEUE_DELAY_MAX, 0),
             CompetingIo::Users { bytes_per_second } => {
                 let least = took.as_micros().saturating_mul(bytes_per_second.into()) / 1_000_000;
                 (
@@ -199,7 +199,7 @@ impl ApplicationLoad {
             {
                 CompetingIo::Users { bytes_per_second }
             }
-            _ => CompetingIo::Nobody,
+            _ => CompetingIo::None,
         }
     }
 }
@@ -237,13 +237,13 @@ mod tests {
                 open += bytes;
             }
             let Some((at, requested_at, bytes)) = in_flight.pop_front() else {
-                now = window.due().unwrap();
+                now = window.next_deadline().unwrap();
                 continue;
             };
             now = at;
             open -= bytes;
             done += bytes;
-            window.answered(now, competing, bytes, now.since(requested_at), MAX);
+            window.record_reply(now, competing, bytes, now.since(requested_at), MAX);
         }
         (done * 1_000_000 / time.as_micros() as u64, queue)
     }
@@ -262,7 +262,7 @@ mod tests {
             let (path, mut window) = (SimulatedPath { bytes_per_second, delay }, ResyncWindow::default());
             let start = Mono::from_nanos(1_000_000_000);
             let time = Duration::from_secs(30);
-            let (speed, queue) = run(&mut window, &path, CompetingIo::Nobody, start, time);
+            let (speed, queue) = run(&mut window, &path, CompetingIo::None, start, time);
             let most = bytes_per_second.min(MAX * 1_000 / delay.as_millis().max(1) as u64);
             assert!(speed > most * 8 / 10, "rate {speed} is too far below the maximum {most}");
             assert!(queue <= QUEUE_DELAY_MAX * 2, "{queue:?}");
@@ -285,8 +285,8 @@ mod tests {
         let path = SimulatedPath { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
         for (flush, wanted) in [(Duration::ZERO, WINDOW_CACHED), (Duration::from_millis(5), MAX)] {
             let mut window = ResyncWindow::default();
-            window.flushed(flush);
-            run(&mut window, &path, CompetingIo::Nobody, Mono::from_nanos(1), Duration::from_secs(1));
+            window.record_flush(flush);
+            run(&mut window, &path, CompetingIo::None, Mono::from_nanos(1), Duration::from_secs(1));
             assert!(
                 (wanted..wanted * 3 / 2).contains(&window.bytes),
                 "window of {} bytes with a flush time of {flush:?}",
@@ -300,11 +300,11 @@ mod tests {
         let (mut window, least) = (ResyncWindow::default(), 250 << 10);
         let (users, mut now) = (CompetingIo::Users { bytes_per_second: least }, Mono::from_nanos(1));
         assert!(window.next(now, users, 0).is_some());
-        window.answered(now, users, WINDOW_MIN, Duration::from_millis(1), MAX);
+        window.record_reply(now, users, WINDOW_MIN, Duration::from_millis(1), MAX);
         for _ in 0..1000 {
             // Every request queues behind application data.
             now = now + Duration::from_secs(1);
-            window.answered(now, users, WINDOW_MIN, Duration::from_secs(1), MAX);
+            window.record_reply(now, users, WINDOW_MIN, Duration::from_secs(1), MAX);
         }
         assert_eq!(window.bytes, least);
     }

@@ -20,10 +20,10 @@ const THROTTLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 struct ResyncRateLimiter {
     /// The remaining budget in bytes, which is negative after a large request.
-    left: i64,
+    budget_bytes: i64,
     since: Option<Mono>,
     /// When to check the budget again.
-    due: Option<Mono>,
+    deadline: Option<Mono>,
 }
 
 impl ResyncRateLimiter {
@@ -33,10 +33,10 @@ impl ResyncRateLimiter {
         let passed = now.since(self.since.unwrap_or(now));
         let gained = (passed.as_micros().min(1_000_000) as u64 * limit / 1_000_000) as i64;
         // The budget accumulates for at most a tenth of a second.
-        self.left = (self.left + gained).min((limit / 10) as i64);
+        self.budget_bytes = (self.budget_bytes + gained).min((limit / 10) as i64);
         self.since = Some(now);
-        self.due = (self.left < 0).then(|| now + THROTTLE_POLL_INTERVAL);
-        self.left >= 0
+        self.deadline = (self.budget_bytes < 0).then(|| now + THROTTLE_POLL_INTERVAL);
+        self.budget_bytes >= 0
     }
 }
 
@@ -61,9 +61,9 @@ pub struct FetchLimits {
 #[derive(Debug, Default)]
 struct ResyncPass {
     cursor: BitmapCursor,
-    /// The cursor has reached the end. `rest` is the remainder of a run that was too long for one request.
+    /// The cursor has reached the end. `run_remainder` is the remainder of a run that was too long for one request.
     is_at_end: bool,
-    rest: Range<u64>,
+    run_remainder: Range<u64>,
     /// The peer has gone Ahead, so no more blocks are requested.
     is_cancelled: bool,
     /// The number of blocks that the source cannot read.
@@ -118,7 +118,7 @@ impl Resync {
 
     /// Whether all blocks of this pass were requested, and no request is in flight.
     pub fn is_pass_finished(&self) -> bool {
-        self.pass.is_at_end && self.blocks_in_flight == 0 && self.pass.rest.is_empty()
+        self.pass.is_at_end && self.blocks_in_flight == 0 && self.pass.run_remainder.is_empty()
     }
 
     pub fn unreadable_blocks(&self) -> u64 {
@@ -138,12 +138,12 @@ impl Resync {
     }
 
     /// When to call [`Resync::tick`].
-    pub fn due(&self) -> Option<Mono> {
-        [self.limiter.due, self.window.due(), self.retry_at].into_iter().flatten().min()
+    pub fn next_deadline(&self) -> Option<Mono> {
+        [self.limiter.deadline, self.window.next_deadline(), self.retry_at].into_iter().flatten().min()
     }
 
     pub fn tick(&mut self, now: Mono) {
-        self.limiter.due = None;
+        self.limiter.deadline = None;
         self.window.clear_deadline();
         self.retry_at = self.retry_at.filter(|at| *at > now);
     }
@@ -157,12 +157,12 @@ impl Resync {
     ) -> Result<Option<Range<u64>>, BitmapError> {
         let Some(request_blocks) = self.next_request_blocks(now, limits) else { return Ok(None) };
         let pass = &mut self.pass;
-        if pass.rest.is_empty() {
+        if pass.run_remainder.is_empty() {
             if pass.is_at_end {
                 return Ok(None);
             }
             match bitmap.next_blocks(&mut pass.cursor)? {
-                CursorResult::Blocks(blocks) => pass.rest = blocks,
+                CursorResult::Blocks(blocks) => pass.run_remainder = blocks,
                 CursorResult::Wait => return Ok(None),
                 CursorResult::End => {
                     pass.is_at_end = true;
@@ -171,15 +171,15 @@ impl Resync {
             }
         }
         // Align requests to their size, so that both disks see whole megabytes.
-        let end = (pass.rest.start / request_blocks + 1) * request_blocks;
-        let blocks = pass.rest.start..end.min(pass.rest.end);
+        let end = (pass.run_remainder.start / request_blocks + 1) * request_blocks;
+        let blocks = pass.run_remainder.start..end.min(pass.run_remainder.end);
         // The cursor pins the page now. The request pins it separately until its bits are cleared.
-        if bitmap.hold(Bitmap::page_of(blocks.start)).is_err() {
+        if bitmap.pin(Bitmap::page_of(blocks.start)).is_err() {
             return Ok(None);
         }
-        pass.rest.start = blocks.end;
+        pass.run_remainder.start = blocks.end;
         self.blocks_in_flight += blocks.end - blocks.start;
-        self.limiter.left -= ((blocks.end - blocks.start) * BLOCK_BYTES) as i64;
+        self.limiter.budget_bytes -= ((blocks.end - blocks.start) * BLOCK_BYTES) as i64;
         Ok(Some(blocks))
     }
 
@@ -210,7 +210,7 @@ impl Resync {
     }
 
     /// Records that a fetch of `bytes` was written after `latency`, and adjusts the window up to `window_max`.
-    pub fn fetch_written(
+    pub fn record_fetch_written(
         &mut self,
         key: usize,
         now: Mono,
@@ -219,7 +219,7 @@ impl Resync {
         latency: Duration,
         window_max: u64,
     ) {
-        self.window.answered(now, competing, bytes, latency, window_max);
+        self.window.record_reply(now, competing, bytes, latency, window_max);
         self.written.push(key);
     }
 
@@ -238,7 +238,7 @@ impl Resync {
             return None;
         }
         self.is_flushing = false;
-        self.window.flushed(now.since(flush.began));
+        self.window.record_flush(now.since(flush.began));
         Some(flush.covers)
     }
 

@@ -15,7 +15,7 @@ use crate::api::DiskAttachment;
 /// What is known about the sector sizes of both nodes, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct SectorSize {
-    own: u32,
+    local: u32,
     peer: Option<u32>,
     /// The device has had data of this sector size since its disk was attached.
     is_fixed: bool,
@@ -24,23 +24,23 @@ pub struct SectorSize {
 /// The peer's disk cannot accept this device's writes.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "sector size mismatch: the peer's disk has {peer}-byte sectors, but this device's data uses {own}-byte sectors; give the peer a \
-     disk with {own}-byte sectors, or upgrade it to a current plinthd, which emulates them"
+    "sector size mismatch: the peer's disk has {peer}-byte sectors, but this device's data uses {local}-byte sectors; give the peer a \
+     disk with {local}-byte sectors, or upgrade it to a current plinthd, which emulates them"
 )]
 pub struct SectorSizeMismatch {
-    own: u32,
+    local: u32,
     peer: u32,
 }
 
 impl Default for SectorSize {
     fn default() -> Self {
-        SectorSize { own: SECTOR_BYTES as u32, peer: None, is_fixed: false }
+        SectorSize { local: SECTOR_BYTES as u32, peer: None, is_fixed: false }
     }
 }
 
 impl SectorSize {
     pub fn bytes(&self) -> u32 {
-        self.own
+        self.local
     }
 
     /// Takes the sector size of a newly attached disk. A primary keeps the size that its applications know.
@@ -49,14 +49,14 @@ impl SectorSize {
             return;
         }
         let flags = attachment.superblock.flags;
-        self.own = flags.sector_bytes().unwrap_or(attachment.geometry.logical_block_bytes);
+        self.local = flags.sector_bytes().unwrap_or(attachment.geometry.logical_block_bytes);
         self.is_fixed = flags.has(SuperblockFlags::CONSISTENT);
     }
 
     /// Takes the peer's sector size, unless this node has data of its own.
     pub fn adopt_peer_sector_size(&mut self) {
         if let Some(peer) = self.peer.filter(|_| !self.is_fixed) {
-            self.own = peer;
+            self.local = peer;
         }
     }
 
@@ -82,13 +82,13 @@ impl SectorSize {
             return Ok(());
         }
         self.peer = Some(peer);
-        if peer <= self.own || sizes.disk.get() == 0 || sizes.flags.has(SizesFlags::ANY_SECTOR_SIZE) {
+        if peer <= self.local || sizes.disk.get() == 0 || sizes.flags.has(SizesFlags::ANY_SECTOR_SIZE) {
             return Ok(());
         }
         if self.is_fixed {
-            return Err(SectorSizeMismatch { own: self.own, peer });
+            return Err(SectorSizeMismatch { local: self.local, peer });
         }
-        self.own = peer;
+        self.local = peer;
         Ok(())
     }
 }

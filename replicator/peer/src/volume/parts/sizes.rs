@@ -25,7 +25,7 @@ pub struct KnownSizes {
     /// The peer reported new sizes, which apply once the nodes are connected and not resyncing.
     has_peer_update: bool,
     /// One node grew without the other, so the new space must be resynced.
-    uneven: Option<GrownNode>,
+    uneven_growth: Option<GrownNode>,
 }
 
 /// The node that grew alone.
@@ -63,7 +63,7 @@ impl KnownSizes {
     /// The resync direction if one node grew alone and nothing else differs. The source is the primary, or else the node that
     /// grew.
     pub fn growth_resync_direction(&mut self, own: Role, peer: Role) -> Option<ResyncDirection> {
-        let grown = self.uneven.take()?;
+        let grown = self.uneven_growth.take()?;
         let is_source = match (own, peer) {
             (Role::Primary, Role::Secondary) => true,
             (Role::Secondary, Role::Primary) => false,
@@ -105,14 +105,14 @@ impl KnownSizes {
         if has_data {
             self.data = self.data.max(self.device);
         }
-        let disk = if may_grow { self.own() } else { self.own().min(self.device) };
+        let disk = if may_grow { self.local_size() } else { self.local_size().min(self.device) };
         self.reported = (disk, self.limit);
         disk
     }
 
     /// Whether the local disk has space beyond the device that the peer does not know of.
     pub fn has_unreported_growth(&self) -> bool {
-        self.reported != (self.own(), self.limit) && self.own() > self.device
+        self.reported != (self.local_size(), self.limit) && self.local_size() > self.device
     }
 
     /// Records the peer's sizes. `peer_device` is the size of its data, or 0. Returns whether the limit has changed.
@@ -129,7 +129,7 @@ impl KnownSizes {
         self.data = self.data.max(peer_device);
         self.is_clean |= sizes.flags.has(SizesFlags::NO_RESYNC);
         // During the handshake, the smaller limit applies. Once connected, the latest one does.
-        let (old_limit, peer_limit) = (self.limit, sizes.user.get());
+        let (old_limit, peer_limit) = (self.limit, sizes.user_limit.get());
         self.limit = if in_handshake { min_limit(old_limit, peer_limit) } else { peer_limit };
         self.limit != old_limit
     }
@@ -149,22 +149,22 @@ impl KnownSizes {
 
     /// Records that one node grew without the other.
     pub fn record_uneven_growth(&mut self, grown: GrownNode) {
-        self.uneven = Some(grown);
+        self.uneven_growth = Some(grown);
     }
 
-    fn within_limit(&self, sectors: u64) -> u64 {
+    fn clamp_to_limit(&self, sectors: u64) -> u64 {
         if self.limit == 0 { sectors } else { sectors.min(self.limit.max(self.data)) }
     }
 
     /// The local disk's usable size.
-    pub fn own(&self) -> u64 {
-        self.within_limit(self.capacity)
+    pub fn local_size(&self) -> u64 {
+        self.clamp_to_limit(self.capacity)
     }
 
     /// The usable size of the smaller disk.
     pub fn both(&self) -> Option<u64> {
         let smaller = [self.capacity, self.peer].into_iter().filter(|n| *n > 0).min();
-        smaller.map(|sectors| self.within_limit(sectors))
+        smaller.map(|sectors| self.clamp_to_limit(sectors))
     }
 }
 

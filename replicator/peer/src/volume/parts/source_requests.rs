@@ -43,7 +43,7 @@ impl SourceRequests {
 
     /// Whether a read of `bytes` may start. One read is always allowed.
     pub fn has_credit(&self, bytes: u64, competing: CompetingIo) -> bool {
-        let bytes_max = if competing == CompetingIo::Nobody { IDLE_BYTES_MAX } else { BUSY_BYTES_MAX };
+        let bytes_max = if competing == CompetingIo::None { IDLE_BYTES_MAX } else { BUSY_BYTES_MAX };
         self.bytes == 0 || self.bytes + bytes <= bytes_max
     }
 

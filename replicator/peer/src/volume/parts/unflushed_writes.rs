@@ -50,7 +50,7 @@ impl UnflushedWrites {
     }
 
     /// Records a finished flush that covered this many completed writes.
-    pub fn flushed(&mut self, covers: u64) {
+    pub fn record_flush(&mut self, covers: u64) {
         self.durable = self.durable.max(covers);
     }
 
@@ -95,7 +95,7 @@ impl UnflushedWrites {
     pub fn end_flush(&mut self, flush: &InternalFlush, ok: bool) {
         self.is_flushing = false;
         if ok {
-            self.flushed(flush.covers);
+            self.record_flush(flush.covers);
         }
     }
 
@@ -114,7 +114,7 @@ impl UnflushedWrites {
 
     /// Releases all extents, because the disk has been flushed and is being detached.
     pub fn release_extents(&mut self, metadata: &mut AttachedMetadata) {
-        self.writes.drain(..).for_each(|write| metadata.end(&write.blocks));
+        self.writes.drain(..).for_each(|write| metadata.end_write(&write.blocks));
     }
 
     /// Drops the list, because the disk and its activity log are gone.

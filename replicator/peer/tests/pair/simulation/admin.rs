@@ -5,24 +5,24 @@ use plinth_replicator_peer::AdminAction;
 use replicator_wire::ConnectionState as Conn;
 use world::RandomExt;
 
-use super::{BLOCK, PairSimulation, SimEvent, SimPlan, blocks, place, say, us};
+use super::{BLOCK, PairSimulation, SimEvent, SimPlan, block_offset, blocks, say, us};
 use crate::invariants::Invariant;
 
 /// Declares both disks equal as soon as one node has connected.
-pub fn equal_at_once(plan: SimPlan) {
+pub fn skip_initial_sync_on_connect(plan: SimPlan) {
     let mut world = PairSimulation::new(plan);
     world.run_until("the first node is connected", |world| world.state(0).connection == Conn::Connected);
-    world.wish(0, AdminAction::DisksAreEqual);
-    world.settle("both are connected");
+    world.run_admin_action(0, AdminAction::SkipInitialSync);
+    world.run_until_idle("both are connected");
     let states = [0, 1].map(|node| world.state(node));
-    Invariant::Same.demand(world.is_in_sync(), || format!("{plan:?}: {states:?}"));
+    Invariant::Same.check(world.is_in_sync(), || format!("{plan:?}: {states:?}"));
 }
 
 impl PairSimulation {
-    pub fn wish(&mut self, node: usize, action: AdminAction) {
+    pub fn run_admin_action(&mut self, node: usize, action: AdminAction) {
         say!(self, "{node}'s admin requests {action:?}");
         let now = self.time.now();
-        self.nodes[node].call(now, |r, cx| r.wish(cx, 0, action));
+        self.nodes[node].call(now, |r, cx| r.run_admin_action(cx, 0, action));
     }
 
     /// Corrupts blocks on one disk. A verify must find exactly those blocks, and the other node's data must repair them.
@@ -31,42 +31,42 @@ impl PairSimulation {
         found.sort_unstable();
         found.dedup();
         for &block in &found {
-            self.nodes[1].overwrite(place(block), &[0xee; BLOCK as usize]);
+            self.nodes[1].overwrite(block_offset(block), &[0xee; BLOCK as usize]);
         }
         self.planted = found.len() as u64;
-        let before = self.found.len();
+        let before = self.verify_results.len();
         let by = self.random.below(2) as usize;
-        self.wish(by, AdminAction::Verify(0..0));
-        self.settle("a verify");
+        self.run_admin_action(by, AdminAction::Verify(0..0));
+        self.run_until_idle("a verify");
         let bits = self.nodes.each_mut().map(|node| node.resource.out_of_sync(0));
-        let is_found = self.found[before..] == [self.planted; 2] && bits == [Some(self.planted); 2];
+        let is_found = self.verify_results[before..] == [self.planted; 2] && bits == [Some(self.planted); 2];
         Invariant::Verified
-            .demand(is_found, || format!("{:?}: {found:?}: {:?}, {bits:?}", self.plan, self.found));
+            .check(is_found, || format!("{:?}: {found:?}: {:?}, {bits:?}", self.plan, self.verify_results));
         if self.plan.drbd {
             // The next connection resyncs the blocks from the primary.
-            self.hang_up();
-            self.settle("another connection");
+            self.drop_connection();
+            self.run_until_idle("another connection");
             return self.check();
         }
         let (by, action) =
             if by == 0 { (0, AdminAction::InvalidatePeer) } else { (1, AdminAction::Invalidate) };
-        self.wish(by, action);
-        self.settle("a full resync");
+        self.run_admin_action(by, action);
+        self.run_until_idle("a full resync");
         self.check();
     }
 
     /// Performs a random administrator action while the device is in use.
     pub(super) fn random_admin_action(&mut self) {
         let node = self.random.below(2) as usize;
-        if self.is_off[node] {
+        if self.is_powered_off[node] {
             return;
         }
         if self.random.one_in(5) {
             say!(self, "{node}'s admin disconnects");
             let now = self.time.now();
-            return self.nodes[node].call(now, |r, cx| r.part(cx));
+            return self.nodes[node].call(now, |r, cx| r.disconnect_gracefully(cx));
         }
-        if self.random.one_in(4) && !(self.plan.cuts > 0 && self.is_primary[node]) {
+        if self.random.one_in(4) && !(self.plan.link_failures > 0 && self.is_primary[node]) {
             say!(self, "{node}'s admin detaches the disk");
             let now = self.time.now();
             return self.nodes[node].call(now, |r, cx| r.detach(cx, 0, false));
@@ -84,30 +84,30 @@ impl PairSimulation {
             _ => None,
         };
         // A primary that is the target of a full resync has no usable data if it loses its peer.
-        if self.plan.cuts > 0 && loser.is_some_and(|loser| self.is_primary[loser]) {
+        if self.plan.link_failures > 0 && loser.is_some_and(|loser| self.is_primary[loser]) {
             return;
         }
-        self.wish(node, action.clone());
+        self.run_admin_action(node, action.clone());
         let after = self.random.time(us(100), us(10_000));
         let goes_on = match action {
             AdminAction::PauseSync(_) => AdminAction::PauseSync(false),
             AdminAction::SuspendIo(_) => AdminAction::SuspendIo(false),
             _ => return,
         };
-        self.time.after(after, SimEvent::GoOn(node, goes_on));
+        self.time.after(after, SimEvent::Resume(node, goes_on));
     }
 
     /// Resumes a paused resync or suspended I/O.
-    pub(super) fn go_on(&mut self, node: usize, action: AdminAction) {
-        if self.is_off[node] {
+    pub(super) fn resume(&mut self, node: usize, action: AdminAction) {
+        if self.is_powered_off[node] {
             return;
         }
         let fencing = self.nodes[node].resource.state(0).is_some_and(|s| s.suspended_fencing);
         if fencing && action == AdminAction::SuspendIo(false) {
             // Resuming now would declare the peer fenced, which is not known yet.
-            self.time.after(us(5000), SimEvent::GoOn(node, action));
+            self.time.after(us(5000), SimEvent::Resume(node, action));
         } else {
-            self.wish(node, action);
+            self.run_admin_action(node, action);
         }
     }
 
@@ -118,6 +118,6 @@ impl PairSimulation {
             return;
         }
         let node = self.random.below(2) as usize;
-        self.wish(node, AdminAction::Verify(0..0));
+        self.run_admin_action(node, AdminAction::Verify(0..0));
     }
 }

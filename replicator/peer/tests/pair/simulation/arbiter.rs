@@ -13,18 +13,18 @@ use super::{PairSimulation, SimEvent, say, us};
 impl PairSimulation {
     /// Handles a node's request to continue after it has lost its peer.
     pub(super) fn fence(&mut self, node: usize, incarnation: u32) {
-        if self.is_off[node] || self.incarnations[node] != incarnation {
-            self.fences -= 1;
+        if self.is_powered_off[node] || self.incarnations[node] != incarnation {
+            self.pending_fences -= 1;
             return;
         }
-        let is_off = self.is_off[1 - node];
-        if !self.plan.gives_up || is_off {
+        let is_off = self.is_powered_off[1 - node];
+        if !self.plan.self_fences || is_off {
             if !is_off {
                 self.crash(1 - node);
             }
             let now = self.time.now();
             self.nodes[node].call(now, ReplicatedResource::mark_peer_fenced);
-            self.fences -= 1;
+            self.pending_fences -= 1;
             return;
         }
         if self.claim.is_some() {
@@ -35,21 +35,22 @@ impl PairSimulation {
         say!(self, "{node} is the first to report its peer as lost");
         self.claim = Some(node);
         let after = self.random.time(us(50), us(5000));
-        self.time.after(after, SimEvent::GiveUp(1 - node, self.incarnations[1 - node]));
+        self.time.after(after, SimEvent::ForceDemote(1 - node, self.incarnations[1 - node]));
         // The node gets its verdict after the peer has demoted itself or restarted.
         self.time.after(after + us(1000), SimEvent::PeerDemoted(node, incarnation));
     }
 
     /// Demotes a node, because its peer continues.
-    pub(super) fn give_up(&mut self, node: usize, incarnation: u32) {
-        if self.is_off[node] || self.incarnations[node] != incarnation || self.claim != Some(1 - node) {
+    pub(super) fn force_demote(&mut self, node: usize, incarnation: u32) {
+        if self.is_powered_off[node] || self.incarnations[node] != incarnation || self.claim != Some(1 - node)
+        {
             return;
         }
         say!(self, "{node} demotes itself");
         let now = self.time.now();
         self.nodes[node].call(now, |r, cx| {
             r.disconnected(cx, Conn::WFConnection);
-            r.give_up(cx);
+            r.force_demote(cx);
         });
         self.is_up[node] = false;
         // A new incarnation cancels this node's pending request to fence its peer.
@@ -59,8 +60,8 @@ impl PairSimulation {
 
     /// Notifies the node with the claim that its peer has demoted itself.
     pub(super) fn handle_peer_demoted(&mut self, node: usize, incarnation: u32) {
-        self.fences -= 1;
-        if self.is_off[node] || self.incarnations[node] != incarnation || self.claim != Some(node) {
+        self.pending_fences -= 1;
+        if self.is_powered_off[node] || self.incarnations[node] != incarnation || self.claim != Some(node) {
             return;
         }
         self.claim = None;

@@ -27,12 +27,12 @@ impl PairSimulation {
     pub(super) fn crash(&mut self, node: usize) {
         say!(self, "{node} is off");
         let state = self.state(node);
-        self.is_off[node] = true;
-        self.hang_up();
+        self.is_powered_off[node] = true;
+        self.drop_connection();
         self.is_up[node] = false;
         self.nodes[node].crash();
         self.nodes[node].disk.clear_all();
-        self.asked.retain(|_, (of, _)| *of != node);
+        self.pending_requests.retain(|_, (of, _)| *of != node);
         // A crashed node loses its claim to continue alone.
         self.claim.take_if(|claim| *claim == node);
         // A crashed primary's last writes reach its disk in any order, and a copy of that disk inherits this.
@@ -55,7 +55,7 @@ impl PairSimulation {
         say!(self, "both are off");
         (self.is_blackout, self.was_target) = (true, is_target);
         for node in 0..2 {
-            if !self.is_off[node] {
+            if !self.is_powered_off[node] {
                 self.crash(node);
             }
             self.nodes[node].recover();
@@ -65,17 +65,18 @@ impl PairSimulation {
 
     pub(super) fn start(&mut self, node: usize) {
         say!(self, "{node} starts");
-        self.is_off[node] = false;
+        self.is_powered_off[node] = false;
         self.incarnations[node] += 1;
         let now = self.time.now();
         let (disk, seed) = (self.nodes[node].disk.clone(), self.random.next_u64());
         self.nodes[node] = SimNode::start(disk, self.config, seed, now);
-        self.nodes[node].lies = self.lies;
-        if self.is_blackout && self.was_target[node] && self.is_off[1 - node] {
+        self.nodes[node].faults = self.mutation;
+        if self.is_blackout && self.was_target[node] && self.is_powered_off[1 - node] {
             // Try to promote the interrupted resync target, as a careless administrator might.
             self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
             let state = self.state(node);
-            Invariant::Whole.demand(state.role == Role::Secondary, || format!("{:?}: {state:?}", self.plan));
+            Invariant::NoInconsistentPrimary
+                .check(state.role == Role::Secondary, || format!("{:?}: {state:?}", self.plan));
         }
         if self.is_primary[node] {
             self.time.after(us(3000), SimEvent::Promote(node));
@@ -83,7 +84,7 @@ impl PairSimulation {
     }
 
     pub(super) fn promote(&mut self, node: usize) {
-        if self.is_off[node] || !self.is_primary[node] {
+        if self.is_powered_off[node] || !self.is_primary[node] {
             return;
         }
         let now = self.time.now();
@@ -92,7 +93,7 @@ impl PairSimulation {
             return;
         }
         // A disconnected node is promoted only if its peer is known to be off. A resync target can use its peer's data.
-        let other_off = self.is_off[1 - node] && !self.is_up[node];
+        let other_off = self.is_powered_off[1 - node] && !self.is_up[node];
         let meets = state.connection == Conn::Connected
             || state.connection == Conn::SyncTarget && state.peer_disk == DiskState::UpToDate;
         if meets || other_off && self.plan.primaries == 1 {

@@ -3,13 +3,13 @@
 use replicator_wire::DiskState;
 use world::BlockRegister;
 
-use super::{BLOCK, EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimPlan, blocks, place, say};
+use super::{BLOCK, EXTENT, EXTENTS, METADATA_BYTES, PairSimulation, SimPlan, block_offset, blocks, say};
 use crate::invariants::Invariant;
 
 impl PairSimulation {
     /// Returns the contents of each block on both disks.
     fn contents(&self) -> impl Iterator<Item = (u64, [u64; 2])> {
-        blocks().map(|block| (block, self.nodes.each_ref().map(|node| node.shows(place(block)))))
+        blocks().map(|block| (block, self.nodes.each_ref().map(|node| node.peek(block_offset(block)))))
     }
 
     /// Checks that both nodes report being in sync, that their disks are identical, and that the data matches the users' history.
@@ -19,13 +19,12 @@ impl PairSimulation {
             let state = node.resource.state(0).unwrap();
             let whole = (state.disk, state.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate);
             let bits = node.resource.out_of_sync(0);
-            Invariant::Same.demand(whole && bits == Some(0), || format!("{plan:?}: {state:?}, {bits:?}"));
+            Invariant::Same.check(whole && bits == Some(0), || format!("{plan:?}: {state:?}, {bits:?}"));
         }
         let rest = EXTENTS * EXTENT..self.nodes[0].data_bytes().min(self.nodes[1].data_bytes());
-        for at in blocks().map(place).chain(rest.step_by(BLOCK as usize)) {
+        for at in blocks().map(block_offset).chain(rest.step_by(BLOCK as usize)) {
             let [a, b] = self.nodes.each_ref().map(|node| node.read(at, BLOCK));
-            Invariant::Same
-                .demand(a == b, || format!("{plan:?}: byte {at}: {:?} and {:?}", &a[..8], &b[..8]));
+            Invariant::Same.check(a == b, || format!("{plan:?}: byte {at}: {:?} and {:?}", &a[..8], &b[..8]));
         }
         let contents: Vec<_> = self.contents().collect();
         self.clock += 1;
@@ -44,11 +43,11 @@ impl PairSimulation {
         let mut oldest = (u64::MAX, 0);
         for block in blocks() {
             let Some(register) = self.registers.get(&block) else { continue };
-            let (began, replaced) = register.span(self.nodes[node].shows(place(block)));
+            let (began, replaced) = register.span(self.nodes[node].peek(block_offset(block)));
             newest = newest.max((began, block));
             oldest = oldest.min((replaced, block));
         }
-        Invariant::InOrder.demand(newest.0 <= oldest.0, || {
+        Invariant::InOrder.check(newest.0 <= oldest.0, || {
             let SimPlan { seed, .. } = self.plan;
             format!(
                 "{seed}: {node} has the write started at {newest:?}, but not the one completed at {oldest:?}"
@@ -58,10 +57,10 @@ impl PairSimulation {
 
     /// After both nodes lose power, checks that each differing block is marked on at least one disk.
     pub(super) fn check_marked(&mut self) {
-        let marks = self.nodes.each_ref().map(|node| replicator_kit::marks(&node.disk));
+        let marks = self.nodes.each_ref().map(|node| replicator_kit::out_of_sync_predicate(&node.disk));
         for (block, [a, b]) in self.contents() {
-            let is_marked = marks.iter().any(|marks| marks(place(block) / BLOCK));
-            Invariant::Marked.demand(a == b || is_marked, || {
+            let is_marked = marks.iter().any(|marks| marks(block_offset(block) / BLOCK));
+            Invariant::DifferencesMarked.check(a == b || is_marked, || {
                 format!("{:?}: block {block} is {a} and {b}, but is not marked", self.plan)
             });
         }
@@ -73,10 +72,10 @@ impl PairSimulation {
         self.is_blackout = false;
         let contents: Vec<_> = self.contents().collect();
         for (block, [a, b]) in contents {
-            Invariant::Same.demand(a == b, || format!("{:?}: block {block} is {a} and {b}", self.plan));
+            Invariant::Same.check(a == b, || format!("{:?}: block {block} is {a} and {b}", self.plan));
             let register = self.registers.entry(block).or_default();
             let survives = register.survives(a);
-            Invariant::Durable.demand(survives.is_ok(), || format!("{:?}: {block}: {survives:?}", self.plan));
+            Invariant::Durable.check(survives.is_ok(), || format!("{:?}: {block}: {survives:?}", self.plan));
             *register = BlockRegister::holding(a);
         }
     }

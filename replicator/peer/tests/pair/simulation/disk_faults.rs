@@ -21,25 +21,25 @@ impl PairSimulation {
         }
         // Never fail both disks, because data that is durable on neither would be lost with the second one.
         let any = self.random.below(2) as usize;
-        let node = *self.errs.get_or_insert(any);
+        let node = *self.failing_disk_node.get_or_insert(any);
         let on =
             self.random.pick(&[FaultScope::Reads, FaultScope::Writes, FaultScope::Flushes, FaultScope::All]);
         // Fail the data, the metadata, or both.
         let data = EXTENTS * EXTENT;
         let range = [0..data, data..u64::MAX, 0..u64::MAX][self.random.below(3) as usize].clone();
         say!(self, "{node}'s disk fails: {on:?} of {range:?}");
-        let fault = Fault::everywhere(on, FaultEffect::Fail(IoErrorKind::Medium)).within(range).times(3);
+        let fault = Fault::whole_device(on, FaultEffect::Fail(IoErrorKind::Medium)).within(range).times(3);
         self.nodes[node].disk.inject(fault);
     }
 
     /// Handles a detached disk, and schedules its reattachment.
-    pub(super) fn take_disk(&mut self, node: usize) {
+    pub(super) fn handle_detach(&mut self, node: usize) {
         let disk = &self.nodes[node].disk;
         disk.clear_all();
-        self.errs.take_if(|errs| *errs == node);
+        self.failing_disk_node.take_if(|errs| *errs == node);
         if std::mem::take(&mut self.has_failed[node]) {
             // A failed disk is not reused as it is: it loses its cached writes.
-            disk.crash(InFlightPolicy::Die);
+            disk.crash(InFlightPolicy::Drop);
         }
         if std::mem::take(&mut self.grows[node]) {
             say!(self, "{node}'s disk grows");

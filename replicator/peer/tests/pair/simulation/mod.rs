@@ -44,7 +44,7 @@ pub struct SimPlan {
     pub primaries: usize,
     pub requests: u32,
     /// The number of link cuts.
-    pub cuts: u32,
+    pub link_failures: u32,
     /// The number of consecutive connections that break after a random number of packets.
     pub flaps: u32,
     /// How often one direction becomes slow, on both connections or on only one.
@@ -68,7 +68,7 @@ pub struct SimPlan {
     /// State packets are sometimes duplicated.
     pub repeats: bool,
     /// The node that loses the race after a cut is not powered off. It demotes itself, and returns when the link does.
-    pub gives_up: bool,
+    pub self_fences: bool,
     /// Each node treats its peer as the DRBD kernel module.
     pub drbd: bool,
     /// Uses protocol A over a link that congests quickly, so the writer either enters Ahead mode or waits.
@@ -85,7 +85,13 @@ impl SimPlan {
 
     /// Whether the plan includes events that may cause an administrator's request to be rejected.
     fn has_accidents(&self) -> bool {
-        self.cuts + self.crashes + self.admin_actions + self.blackouts + self.disk_errors + self.verifies > 0
+        self.link_failures
+            + self.crashes
+            + self.admin_actions
+            + self.blackouts
+            + self.disk_errors
+            + self.verifies
+            > 0
             || self.flaps + self.timeouts > 0
             || self.grows
     }
@@ -104,19 +110,19 @@ pub enum SimEvent {
     /// A node notices that the connection is lost.
     Notice(usize, u32),
     /// The next packet on the given socket arrives.
-    Arrive {
+    Deliver {
         to: usize,
         data: bool,
-        line: u32,
+        connection: u32,
     },
     /// Old data is written to a disk again.
-    Land {
+    StaleWrite {
         to: usize,
         at: u64,
         bytes: Vec<u8>,
     },
-    User(usize),
-    Cut,
+    SubmitRequest(usize),
+    LinkDown,
     Heal,
     /// Packets of one kind to one node become slow. `Quick` restores the normal speed.
     Lag,
@@ -124,19 +130,19 @@ pub enum SimEvent {
     /// A node's ping times out.
     Timeout,
     /// A node reaches the end of a connection that its peer has closed.
-    Lost(usize, u32),
+    PeerClosed(usize, u32),
     Crash,
     Blackout,
     Start(usize),
     /// A node that lost its peer asks to continue alone.
     Fence(usize, u32),
     /// A node is told to demote itself, because its peer continues.
-    GiveUp(usize, u32),
+    ForceDemote(usize, u32),
     /// A node learns that its peer has demoted itself.
     PeerDemoted(usize, u32),
     /// A node that has returned becomes primary again.
     Promote(usize),
-    Wish,
+    AdminAction,
     Verify,
     /// A disk starts to fail.
     Err,
@@ -145,7 +151,7 @@ pub enum SimEvent {
     /// A disk grows.
     Grow(usize),
     /// A paused resync or suspended I/O resumes.
-    GoOn(usize, AdminAction),
+    Resume(usize, AdminAction),
 }
 
 pub struct PairSimulation {
@@ -154,7 +160,7 @@ pub struct PairSimulation {
     pub random: SeededRandom,
     pub nodes: [SimNode; 2],
     /// The active mutation, which is set once both nodes are ready.
-    pub lies: Option<Mutation>,
+    pub mutation: Option<Mutation>,
     /// Resync data, by byte offset.
     pub resynced: BTreeMap<u64, Vec<u8>>,
     /// The packets in transit to each node, on the meta socket and on the data socket. `arrivals` has the arrival time of each
@@ -163,23 +169,23 @@ pub struct PairSimulation {
     arrivals: [[Mono; 2]; 2],
     lags: [[Duration; 2]; 2],
     /// The number of the current connection. `is_up` says whether each node considers it up.
-    line: u32,
+    connection_number: u32,
     is_up: [bool; 2],
     /// The number of packets until the connection breaks. `flaps` counts the further connections that will break this way.
     breaks_in: Option<u64>,
     flaps: u32,
     /// Nodes without power.
-    is_off: [bool; 2],
+    is_powered_off: [bool; 2],
     /// Each node's incarnation number.
     incarnations: [u32; 2],
     /// The nodes that should be primary.
     is_primary: [bool; 2],
-    fences: u32,
+    pending_fences: u32,
     /// The node that has claimed the right to continue alone, until its peer has demoted itself.
     claim: Option<usize>,
     /// The connection is lost, although the nodes may not have noticed yet.
-    is_broken: bool,
-    is_cut: bool,
+    is_connection_lost: bool,
+    is_link_down: bool,
     is_connecting: bool,
     /// Both nodes lost power, and are not back in sync yet. Users wait meanwhile.
     is_blackout: bool,
@@ -191,22 +197,22 @@ pub struct PairSimulation {
     grows: [bool; 2],
     has_failed: [bool; 2],
     /// For each node, the value of `clock` when it last lost a primary peer while its own disk was not up to date.
-    past: [u64; 2],
+    primary_lost_at: [u64; 2],
     /// The node whose disk is failing.
-    errs: Option<usize>,
+    failing_disk_node: Option<usize>,
     registers: BTreeMap<u64, BlockRegister>,
-    asked: BTreeMap<u64, (usize, workload::UserRequest)>,
+    pending_requests: BTreeMap<u64, (usize, workload::UserRequest)>,
     /// A logical clock for the users' history, which counts all their actions.
     clock: u64,
-    left: u32,
+    requests_left: u32,
     refused: Vec<DisconnectReason>,
-    /// The number of blocks that were corrupted on one disk. `found` has the result of each verify.
+    /// The number of blocks that were corrupted on one disk. `verify_results` has the result of each verify.
     planted: u64,
-    found: Vec<u64>,
+    verify_results: Vec<u64>,
     /// The connection ended with a graceful disconnect.
-    has_parted: bool,
+    disconnected_gracefully: bool,
     /// Each node's handshake decision, with the number of the connection.
-    met: [Option<(u32, Result<SyncVerdict, ConnectRefusal>)>; 2],
+    handshake_decisions: [Option<(u32, Result<SyncVerdict, ConnectRefusal>)>; 2],
     /// The node that connects with discard-my-data.
     discards: Option<usize>,
     users: Rc<CompletionCollector>,
@@ -229,7 +235,7 @@ pub fn disk(seed: u64) -> FaultDevice {
 }
 
 /// Returns the byte offset of a block.
-pub fn place(number: u64) -> u64 {
+pub fn block_offset(number: u64) -> u64 {
     number / BLOCKS_PER_EXTENT * EXTENT + number % BLOCKS_PER_EXTENT * BLOCK
 }
 
@@ -239,11 +245,11 @@ fn blocks() -> std::ops::Range<u64> {
 }
 
 macro_rules! say {
-    ($self:ident, $($what:tt)*) => { $self.trace.say($self.time.now(), format_args!($($what)*)) };
+    ($self:ident, $($what:tt)*) => { $self.trace.log($self.time.now(), format_args!($($what)*)) };
 }
 use say;
 
-pub use admin::equal_at_once;
+pub use admin::skip_initial_sync_on_connect;
 pub use network::agreement;
 pub use split_brain::split;
 
@@ -277,39 +283,39 @@ impl PairSimulation {
             time: Timeline::default(),
             random,
             nodes,
-            lies: None,
+            mutation: None,
             resynced: BTreeMap::new(),
             sockets: Default::default(),
             arrivals: Default::default(),
             lags: Default::default(),
-            line: 0,
+            connection_number: 0,
             is_up: [false; 2],
             breaks_in: None,
             flaps: 0,
-            is_off: [false; 2],
+            is_powered_off: [false; 2],
             incarnations: [0; 2],
             is_primary: [false; 2],
-            fences: 0,
+            pending_fences: 0,
             claim: None,
-            is_broken: false,
-            is_cut: false,
+            is_connection_lost: false,
+            is_link_down: false,
             is_connecting: false,
             is_blackout: false,
             postponements: 0,
             was_target: [false; 2],
             grows: [false; 2],
             has_failed: [false; 2],
-            past: [0; 2],
-            errs: None,
+            primary_lost_at: [0; 2],
+            failing_disk_node: None,
             registers: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             clock: 0,
-            left: plan.requests,
+            requests_left: plan.requests,
             refused: Vec::new(),
             planted: 0,
-            found: Vec::new(),
-            has_parted: false,
-            met: [None; 2],
+            verify_results: Vec::new(),
+            disconnected_gracefully: false,
+            handshake_decisions: [None; 2],
             discards: None,
             users: Rc::default(),
             config,
@@ -318,13 +324,14 @@ impl PairSimulation {
     }
 
     fn live(&mut self) {
-        self.begin();
+        self.connect_and_promote();
         for node in 0..self.plan.primaries {
-            self.time.after(us(10), SimEvent::User(node));
+            self.time.after(us(10), SimEvent::SubmitRequest(node));
         }
         self.plan_accidents();
-        self.settle("all requests have completed");
-        Invariant::Words.demand(self.refused.is_empty(), || format!("{:?}: {:?}", self.plan, self.refused));
+        self.run_until_idle("all requests have completed");
+        Invariant::ValidPackets
+            .check(self.refused.is_empty(), || format!("{:?}: {:?}", self.plan, self.refused));
         self.check();
         if self.plan.admin_actions > 0 || self.plan.drbd {
             self.plant();
@@ -332,15 +339,15 @@ impl PairSimulation {
     }
 
     /// Connects both nodes, and promotes those that the plan makes primary.
-    pub fn begin(&mut self) {
-        self.settle("both disks are attached");
+    pub fn connect_and_promote(&mut self) {
+        self.run_until_idle("both disks are attached");
         // Skip the initial sync as an administrator would, because both disks are new and identical.
-        self.wish(0, AdminAction::DisksAreEqual);
-        self.settle("both are connected");
+        self.run_admin_action(0, AdminAction::SkipInitialSync);
+        self.run_until_idle("both are connected");
         for node in 0..self.plan.primaries {
             let now = self.time.now();
             self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
-            self.settle("a node is promoted");
+            self.run_until_idle("a node is promoted");
             assert_eq!(self.nodes[node].resource.state(0).unwrap().role, Role::Primary);
             self.is_primary[node] = true;
         }
@@ -349,9 +356,9 @@ impl PairSimulation {
     fn plan_accidents(&mut self) {
         let plan = self.plan;
         let all: [(u32, fn() -> SimEvent); 9] = [
-            (plan.cuts, || SimEvent::Cut),
+            (plan.link_failures, || SimEvent::LinkDown),
             (plan.crashes, || SimEvent::Crash),
-            (plan.admin_actions, || SimEvent::Wish),
+            (plan.admin_actions, || SimEvent::AdminAction),
             (plan.lags, || SimEvent::Lag),
             (plan.timeouts, || SimEvent::Timeout),
             (plan.blackouts, || SimEvent::Blackout),
@@ -370,45 +377,51 @@ impl PairSimulation {
             self.breaks_in = Some(self.random.below(300));
         }
         self.postponements = if self.random.one_in(3) { 0 } else { 100 };
-        self.lies = plan.mutation;
-        self.nodes.iter_mut().for_each(|node| node.lies = plan.mutation);
+        self.mutation = plan.mutation;
+        self.nodes.iter_mut().for_each(|node| node.faults = plan.mutation);
     }
 
     /// Reconnects the nodes, and runs until they are idle.
     pub fn reconnect(&mut self) {
-        self.hang_up();
-        self.settle("another connection");
+        self.drop_connection();
+        self.run_until_idle("another connection");
     }
 
     /// Runs until the simulation is idle.
-    pub fn settle(&mut self, what: &str) {
-        self.run_until(what, PairSimulation::is_quiet);
+    pub fn run_until_idle(&mut self, what: &str) {
+        self.run_until(what, PairSimulation::is_quiescent);
     }
 
     fn run_until(&mut self, what: &str, mut is_done: impl FnMut(&mut PairSimulation) -> bool) {
         let end = self.time.now() + Duration::from_secs(100);
         loop {
-            self.work();
+            self.run_nodes();
             if is_done(self) {
                 return;
             }
-            let on = self.nodes.iter().zip(self.is_off).filter(|(_, off)| !off);
-            let due = on.filter_map(|(n, _)| n.next_due()).min().unwrap_or(Mono::NEVER);
+            let on = self.nodes.iter().zip(self.is_powered_off).filter(|(_, off)| !off);
+            let due = on.filter_map(|(n, _)| n.next_deadline()).min().unwrap_or(Mono::NEVER);
             match self.time.next(due, end) {
                 TimelineStep::Event(event) => self.happen(event),
                 TimelineStep::Deadline => {}
-                TimelineStep::Over => break,
+                TimelineStep::Finished => break,
             }
         }
         let states = self.nodes.each_mut().map(|n| (n.resource.state(0), n.resource.out_of_sync(0)));
-        Invariant::AtRest.demand(is_done(self), || {
+        Invariant::Quiescence.check(is_done(self), || {
             let SimPlan { seed, .. } = self.plan;
-            format!("{seed}: {what}: timed out after 100 s: {states:?}, {:?}, {:?}", self.refused, self.asked)
+            format!(
+                "{seed}: {what}: timed out after 100 s: {states:?}, {:?}, {:?}",
+                self.refused, self.pending_requests
+            )
         });
     }
 
-    fn is_quiet(&mut self) -> bool {
-        self.time.planned().next().is_none() && !self.is_blackout && self.asked.is_empty() && self.are_idle()
+    fn is_quiescent(&mut self) -> bool {
+        self.time.planned().next().is_none()
+            && !self.is_blackout
+            && self.pending_requests.is_empty()
+            && self.are_idle()
     }
 
     /// Returns a node's state, or `UNCONFIGURED_STATE` while it is off.
@@ -419,7 +432,7 @@ impl PairSimulation {
     /// Whether both nodes are connected and idle.
     fn are_idle(&self) -> bool {
         let connected = |n: &SimNode| n.resource.state(0).is_some_and(|s| s.connection == Conn::Connected);
-        self.nodes.iter().all(|n| connected(n) && n.resource.is_quiet() && n.disk.next_due().is_none())
+        self.nodes.iter().all(|n| connected(n) && n.resource.is_idle() && n.disk.next_due().is_none())
     }
 
     /// Whether both nodes are connected and up to date.
@@ -430,19 +443,19 @@ impl PairSimulation {
                     && s.connection == Conn::Connected
             })
         };
-        !self.is_broken && self.is_up == [true; 2] && self.nodes.iter().all(whole)
+        !self.is_connection_lost && self.is_up == [true; 2] && self.nodes.iter().all(whole)
     }
 
     /// Runs both nodes until neither can make progress at the current time.
-    fn work(&mut self) {
+    fn run_nodes(&mut self) {
         loop {
             let now = self.time.now();
             let mut moved = false;
-            for node in (0..2).filter(|&node| !self.is_off[node]).collect::<Vec<_>>() {
+            for node in (0..2).filter(|&node| !self.is_powered_off[node]).collect::<Vec<_>>() {
                 moved |= self.nodes[node].process_completions(now);
                 for output in self.nodes[node].drain() {
                     moved = true;
-                    self.put(node, output);
+                    self.execute_action(node, output);
                 }
             }
             if !moved {
@@ -452,7 +465,7 @@ impl PairSimulation {
         if self.is_blackout && self.is_in_sync() && self.are_idle() {
             self.end_blackout();
         }
-        self.connect_soon();
+        self.schedule_connect();
     }
 
     fn happen(&mut self, event: SimEvent) {
@@ -460,34 +473,34 @@ impl PairSimulation {
         match event {
             SimEvent::Connect => self.connect(),
             SimEvent::Notice(node, line) => self.notice(node, line),
-            SimEvent::Arrive { to, data, line } => self.arrive(to, data, line),
-            SimEvent::Land { to, at, bytes } => self.nodes[to].overwrite(at, &bytes),
-            SimEvent::User(node) => self.ask(node),
-            SimEvent::Cut => self.cut(),
-            SimEvent::Heal => self.is_cut = false,
+            SimEvent::Deliver { to, data, connection: line } => self.deliver(to, data, line),
+            SimEvent::StaleWrite { to, at, bytes } => self.nodes[to].overwrite(at, &bytes),
+            SimEvent::SubmitRequest(node) => self.submit_random_request(node),
+            SimEvent::LinkDown => self.fail_link(),
+            SimEvent::Heal => self.is_link_down = false,
             SimEvent::Lag => self.lag(),
             SimEvent::Quick => self.lags = Default::default(),
             SimEvent::Timeout => self.time_out(),
-            SimEvent::Lost(node, line) => self.lose_last(node, line),
+            SimEvent::PeerClosed(node, line) => self.handle_peer_close(node, line),
             SimEvent::Crash => self.accident(),
             SimEvent::Blackout => self.black_out(),
             SimEvent::Start(node) => self.start(node),
             SimEvent::Fence(node, incarnation) => self.fence(node, incarnation),
-            SimEvent::GiveUp(node, incarnation) => self.give_up(node, incarnation),
+            SimEvent::ForceDemote(node, incarnation) => self.force_demote(node, incarnation),
             SimEvent::PeerDemoted(node, incarnation) => self.handle_peer_demoted(node, incarnation),
             SimEvent::Promote(node) => self.promote(node),
             SimEvent::Err => self.err(),
             SimEvent::Attach(node, incarnation)
-                if self.incarnations[node] == incarnation && !self.is_off[node] =>
+                if self.incarnations[node] == incarnation && !self.is_powered_off[node] =>
             {
                 say!(self, "{node} reattaches its disk");
                 self.nodes[node].attach(now);
             }
             SimEvent::Attach(..) => {}
             SimEvent::Grow(node) => self.grow(node),
-            SimEvent::Wish => self.random_admin_action(),
+            SimEvent::AdminAction => self.random_admin_action(),
             SimEvent::Verify => self.verify_sometime(),
-            SimEvent::GoOn(node, action) => self.go_on(node, action),
+            SimEvent::Resume(node, action) => self.resume(node, action),
         }
     }
 }

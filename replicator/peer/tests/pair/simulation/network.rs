@@ -18,9 +18,9 @@ use crate::mutation::Mutation;
 
 impl PairSimulation {
     /// Schedules a connection once both nodes are ready for one.
-    pub(super) fn connect_soon(&mut self) {
-        let is_down = (self.is_up, self.is_off) == ([false; 2], [false; 2]);
-        let ready = !self.is_cut && !self.is_connecting && self.fences == 0 && is_down;
+    pub(super) fn schedule_connect(&mut self) {
+        let is_down = (self.is_up, self.is_powered_off) == ([false; 2], [false; 2]);
+        let ready = !self.is_link_down && !self.is_connecting && self.pending_fences == 0 && is_down;
         if ready && self.refused.is_empty() && self.nodes.iter_mut().all(|n| n.resource.can_connect()) {
             self.is_connecting = true;
             let after = self.random.time(us(100), us(5000));
@@ -30,18 +30,18 @@ impl PairSimulation {
 
     pub(super) fn connect(&mut self) {
         self.is_connecting = false;
-        if self.is_cut
-            || self.fences > 0
-            || self.is_off != [false; 2]
+        if self.is_link_down
+            || self.pending_fences > 0
+            || self.is_powered_off != [false; 2]
             || !self.nodes.iter_mut().all(|n| n.resource.can_connect())
         {
             return;
         }
         say!(self, "connected");
-        self.has_parted = false;
+        self.disconnected_gracefully = false;
         self.sockets = Default::default();
-        self.line += 1;
-        (self.is_up, self.is_broken) = ([true; 2], false);
+        self.connection_number += 1;
+        (self.is_up, self.is_connection_lost) = ([true; 2], false);
         if self.flaps > 0 {
             // Break during the initial exchange, during a resync, or long after it.
             self.flaps -= 1;
@@ -50,7 +50,7 @@ impl PairSimulation {
         }
         let now = self.time.now();
         // Each connection determines again which node resolves conflicts.
-        let decides = self.line as usize / 2 % 2;
+        let decides = self.connection_number as usize / 2 % 2;
         for node in 0..2 {
             let mut agreed = agreement(node == decides, self.plan);
             agreed.discard_my_data = self.discards == Some(node);
@@ -60,12 +60,12 @@ impl PairSimulation {
 
     pub(super) fn send(&mut self, to: usize, wire: SimSocket) {
         // Packets sent on a broken connection are lost.
-        if !self.is_up[1 - to] || self.is_broken {
+        if !self.is_up[1 - to] || self.is_connection_lost {
             return;
         }
         if self.breaks_in.take_if(|left| *left == 0).is_some() {
             say!(self, "the link breaks before {wire:?}");
-            return self.hang_up();
+            return self.drop_connection();
         }
         self.breaks_in = self.breaks_in.map(|left| left - 1);
         let Some(wire) = self.distort(to, wire) else { return };
@@ -75,36 +75,36 @@ impl PairSimulation {
             && self.random.one_in(3)
         {
             let again = SimSocket::Data(DataPacket::State(*state), Vec::new());
-            self.carry(to, again);
+            self.schedule_delivery(to, again);
         }
-        self.carry(to, wire);
+        self.schedule_delivery(to, wire);
     }
 
     /// Queues a packet for delivery. Each socket keeps its own order and has its own delay.
-    fn carry(&mut self, to: usize, wire: SimSocket) {
+    fn schedule_delivery(&mut self, to: usize, wire: SimSocket) {
         let data = matches!(wire, SimSocket::Data(..));
         let socket = usize::from(data);
         let delay = self.random.time(us(20), us(400)) + self.lags[to][socket];
         let at = (self.time.now() + delay).max(self.arrivals[to][socket]);
         self.arrivals[to][socket] = at;
         self.sockets[to][socket].push_back(wire);
-        self.time.at(at, SimEvent::Arrive { to, data, line: self.line });
+        self.time.at(at, SimEvent::Deliver { to, data, line: self.connection_number });
     }
 
-    pub(super) fn arrive(&mut self, to: usize, data: bool, line: u32) {
-        if line != self.line || !self.is_up[to] {
+    pub(super) fn deliver(&mut self, to: usize, data: bool, line: u32) {
+        if line != self.connection_number || !self.is_up[to] {
             return;
         }
         let now = self.time.now();
         if data && self.nodes[to].resource.is_busy() {
             // The busy node does not read its data socket.
-            self.time.after(us(200), SimEvent::Arrive { to, data, line });
+            self.time.after(us(200), SimEvent::Deliver { to, data, line });
             return;
         }
         let Some(wire) = self.sockets[to][usize::from(data)].pop_front() else { return };
         match wire {
             SimSocket::Data(packet, mut bytes) => {
-                self.distort_arrival(to, &packet, &mut bytes);
+                self.mutate_incoming_packet(to, &packet, &mut bytes);
                 let node = &mut self.nodes[to];
                 let mut payload = Bufs::new();
                 if !bytes.is_empty() {
@@ -113,45 +113,45 @@ impl PairSimulation {
                 node.call(now, |r, cx| r.received(cx, 0, &packet, payload));
             }
             SimSocket::Meta(MetaPacket::Ping) => self.send(1 - to, SimSocket::Meta(MetaPacket::PingAck)),
-            SimSocket::Meta(packet) => self.nodes[to].call(now, |r, cx| r.answered(cx, 0, &packet)),
+            SimSocket::Meta(packet) => self.nodes[to].call(now, |r, cx| r.handle_meta_packet(cx, 0, &packet)),
         }
     }
 
-    pub(super) fn hang_up(&mut self) {
+    pub(super) fn drop_connection(&mut self) {
         for node in 0..2 {
             if self.is_up[node] {
                 let after = self.random.time(us(10), us(3000));
-                self.time.after(after, SimEvent::Notice(node, self.line));
+                self.time.after(after, SimEvent::Notice(node, self.connection_number));
             }
         }
         self.sockets = Default::default();
-        self.line += 1;
-        self.is_broken = true;
+        self.connection_number += 1;
+        self.is_connection_lost = true;
     }
 
     /// A node notices that its connection is lost.
     pub(super) fn notice(&mut self, node: usize, line: u32) {
-        let forgets = self.does(Mutation::ForgetNotice) && node == 0;
-        if line + 1 == self.line && self.is_up[node] && !forgets {
+        let forgets = self.does(Mutation::DropDisconnectEvent) && node == 0;
+        if line + 1 == self.connection_number && self.is_up[node] && !forgets {
             say!(self, "{node} notices that the connection is gone");
-            self.lose(node);
+            self.disconnect_node(node);
         }
     }
 
-    fn lose(&mut self, node: usize) {
+    fn disconnect_node(&mut self, node: usize) {
         let now = self.time.now();
         self.is_up[node] = false;
         let state = self.state(node);
         if state.peer == Role::Primary && state.disk < DiskState::UpToDate {
-            self.past[node] = self.clock;
+            self.primary_lost_at[node] = self.clock;
         }
         self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
     }
 
-    pub(super) fn cut(&mut self) {
+    pub(super) fn fail_link(&mut self) {
         say!(self, "the link is cut");
-        self.is_cut = true;
-        self.hang_up();
+        self.is_link_down = true;
+        self.drop_connection();
         let after = self.random.time(us(100), us(40_000));
         self.time.after(after, SimEvent::Heal);
     }
@@ -172,23 +172,23 @@ impl PairSimulation {
     /// A node's ping times out, so it closes the connection. The packets that it has already sent still reach its peer.
     pub(super) fn time_out(&mut self) {
         let node = self.random.below(2) as usize;
-        if self.is_broken || self.is_up != [true; 2] {
+        if self.is_connection_lost || self.is_up != [true; 2] {
             return;
         }
         say!(self, "{node} timed out waiting for a ping reply");
-        self.lose(node);
+        self.disconnect_node(node);
         let last = self.arrivals[1 - node].into_iter().max().unwrap_or_default().max(self.time.now());
         let after = last.since(self.time.now()) + self.random.time(Duration::ZERO, us(30_000));
-        self.time.after(after, SimEvent::Lost(1 - node, self.line));
+        self.time.after(after, SimEvent::PeerClosed(1 - node, self.connection_number));
     }
 
     /// A node has read everything from a connection that its peer has closed.
-    pub(super) fn lose_last(&mut self, node: usize, line: u32) {
-        if line == self.line && self.is_up[node] && !self.is_up[1 - node] {
+    pub(super) fn handle_peer_close(&mut self, node: usize, line: u32) {
+        if line == self.connection_number && self.is_up[node] && !self.is_up[1 - node] {
             say!(self, "{node} reaches the end of a closed connection");
-            self.line += 1;
-            self.is_broken = true;
-            self.lose(node);
+            self.connection_number += 1;
+            self.is_connection_lost = true;
+            self.disconnect_node(node);
         }
     }
 }
@@ -211,7 +211,7 @@ pub fn agreement(decides: bool, plan: SimPlan) -> ConnectionParameters {
     };
     ConnectionParameters {
         dialect: dialect(plan),
-        decides,
+        resolves_conflicts: decides,
         protocol: if plan.ahead { Protocol::A } else { Protocol::C },
         two_primaries: plan.primaries == 2,
         policies: SplitBrainPolicies { rules, ..SplitBrainPolicies::default() },

@@ -10,7 +10,7 @@ use crate::invariants::Invariant;
 use crate::mutation::Mutation;
 
 impl PairSimulation {
-    pub(super) fn put(&mut self, node: usize, output: EngineAction) {
+    pub(super) fn execute_action(&mut self, node: usize, output: EngineAction) {
         match output {
             EngineAction::Data { packet, payload, .. } => {
                 let bytes: Vec<u8> = payload.iter().flat_map(|buf| buf.to_vec()).collect();
@@ -26,13 +26,13 @@ impl PairSimulation {
                 self.send(1 - node, SimSocket::Meta(packet));
             }
             EngineAction::Finish { request, result, .. } => self.finish(node, request, result),
-            EngineAction::HangUp(reason) => {
+            EngineAction::Disconnect(reason) => {
                 say!(self, "{node} hangs up: {reason:?}");
-                self.has_parted = reason == DisconnectReason::Asked;
-                if !self.has_parted {
+                self.disconnected_gracefully = reason == DisconnectReason::Requested;
+                if !self.disconnected_gracefully {
                     self.refused.push(reason);
                 }
-                self.hang_up();
+                self.drop_connection();
             }
             EngineAction::Event { event, .. } => {
                 say!(self, "{node} reports {event:?}");
@@ -44,32 +44,38 @@ impl PairSimulation {
 
     fn handle_event(&mut self, node: usize, event: Told) {
         match event {
-            Told::Answered(Err(reason)) if self.plan.has_accidents() => {
+            Told::AdminResult(Err(reason)) if self.plan.has_accidents() => {
                 say!(self, "{node} rejects the action: {reason:?}");
             }
-            Told::Answered(answer) => assert_eq!(answer, Ok(()), "{:?}", self.plan),
-            Told::PeerReturns => say!(self, "{node}'s peer is restarting"),
-            Told::Parted(answer) => say!(self, "{node} has the reply to its disconnect request: {answer:?}"),
+            Told::AdminResult(answer) => assert_eq!(answer, Ok(()), "{:?}", self.plan),
+            Told::PeerRestarting => say!(self, "{node}'s peer is restarting"),
+            Told::DisconnectResult(answer) => {
+                say!(self, "{node} has the reply to its disconnect request: {answer:?}")
+            }
             Told::DiskFailed => {
                 self.has_failed[node] = true;
                 // The peer's disk is now the only one, so it must not fail.
                 self.nodes[1 - node].disk.clear_all();
             }
-            Told::Detached => self.take_disk(node),
-            Told::Met(decision) => self.check_met(node, &decision),
+            Told::Detached => self.handle_detach(node),
+            Told::HandshakeDecided(decision) => self.check_handshake_decision(node, &decision),
             Told::VerifyFinished { differing } => {
-                Invariant::Verified.demand(differing == self.planted, || {
+                Invariant::Verified.check(differing == self.planted, || {
                     format!("{:?}: found {differing} differing blocks, expected {}", self.plan, self.planted)
                 });
-                self.found.push(differing);
+                self.verify_results.push(differing);
             }
             Told::FencePeer => {
-                assert!(!self.has_parted, "{:?}: a graceful disconnect must not cause fencing", self.plan);
+                assert!(
+                    !self.disconnected_gracefully,
+                    "{:?}: a graceful disconnect must not cause fencing",
+                    self.plan
+                );
                 if self.does(Mutation::FenceEarly) {
                     let now = self.time.now();
                     return self.nodes[node].call(now, |r, cx| r.mark_peer_fenced(cx));
                 }
-                self.fences += 1;
+                self.pending_fences += 1;
                 let after = self.random.time(us(100), us(20_000));
                 self.time.after(after, SimEvent::Fence(node, self.incarnations[node]));
             }
@@ -90,22 +96,22 @@ impl PairSimulation {
                 let (frame, head, _) = parts.expect("a complete packet head");
                 DataPacket::decode(&dialect, &frame, head)
             });
-        Invariant::Words.demand(read.is_ok(), || format!("{:?}: {packet:?}: {read:?}", self.plan));
+        Invariant::ValidPackets.check(read.is_ok(), || format!("{:?}: {packet:?}: {read:?}", self.plan));
     }
 
     /// Checks that both nodes reach the same decision, and skip the resync only if no blocks differ.
-    fn check_met(&mut self, node: usize, decision: &SyncDecision) {
+    fn check_handshake_decision(&mut self, node: usize, decision: &SyncDecision) {
         let (plan, verdict) = (self.plan, decision.verdict);
         if verdict == Ok(SyncVerdict::Equal) && !plan.drbd && !plan.splits {
             let bits = self.nodes[node].resource.out_of_sync(0);
-            Invariant::Met.demand(bits == Some(0), || {
+            Invariant::HandshakeAgreement.check(bits == Some(0), || {
                 format!("{plan:?}: {node} skips the resync, but {bits:?} blocks may differ")
             });
         }
-        if self.met[node].is_none_or(|(line, _)| line != self.line) {
-            self.met[node] = Some((self.line, verdict));
+        if self.handshake_decisions[node].is_none_or(|(line, _)| line != self.connection_number) {
+            self.handshake_decisions[node] = Some((self.connection_number, verdict));
         }
-        let [Some((a_line, a)), Some((b_line, b))] = self.met else { return };
+        let [Some((a_line, a)), Some((b_line, b))] = self.handshake_decisions else { return };
         let is_one = match (a, b) {
             (
                 Ok(SyncVerdict::Resync { direction: a, full }),
@@ -113,7 +119,8 @@ impl PairSimulation {
             ) => (a, full) == (b.mirrored(), too),
             (a, b) => a == b || a.is_err() && b.is_err(),
         };
-        Invariant::Met.demand(a_line != b_line || is_one, || format!("{plan:?}: {a:?} and {b:?}"));
+        Invariant::HandshakeAgreement
+            .check(a_line != b_line || is_one, || format!("{plan:?}: {a:?} and {b:?}"));
     }
 }
 

@@ -6,28 +6,31 @@ use plinth_replicator_peer::state_rules::is_suspended;
 use replicator_wire::{ConnectionState as Conn, DiskState, Features, Role};
 use world::RandomExt;
 
-use super::{BLOCK, BLOCKS_PER_EXTENT, PairSimulation, SimEvent, blocks, place, say, us};
+use super::{BLOCK, BLOCKS_PER_EXTENT, PairSimulation, SimEvent, block_offset, blocks, say, us};
 use crate::invariants::Invariant;
 use crate::mutation::Mutation;
 
 #[derive(Clone, Debug)]
 pub enum UserRequest {
     Write { blocks: Vec<u64>, value: u64 },
-    Read { blocks: Vec<u64>, begin: u64 },
-    Flush { begin: u64 },
+    Read { blocks: Vec<u64>, started_at: u64 },
+    Flush { started_at: u64 },
 }
 
 impl PairSimulation {
     /// Submits a random user request on a node.
-    pub(super) fn ask(&mut self, node: usize) {
-        if self.left == 0 {
+    pub(super) fn submit_random_request(&mut self, node: usize) {
+        if self.requests_left == 0 {
             return;
         }
-        if self.is_off[node] || self.is_blackout || self.state(node).role != Role::Primary {
-            self.time.after(us(2000), SimEvent::User(if self.plan.primaries == 1 { 1 - node } else { node }));
+        if self.is_powered_off[node] || self.is_blackout || self.state(node).role != Role::Primary {
+            self.time.after(
+                us(2000),
+                SimEvent::SubmitRequest(if self.plan.primaries == 1 { 1 - node } else { node }),
+            );
             return;
         }
-        self.left -= 1;
+        self.requests_left -= 1;
         self.clock += 1;
         let first = self.random.below(blocks().end);
         let count = 1 + self.random.below(BLOCKS_PER_EXTENT - first % BLOCKS_PER_EXTENT);
@@ -35,22 +38,22 @@ impl PairSimulation {
         let (mut request, asked) = self.request(first, count, value);
         say!(self, "{node} submits {value}: {asked:?}");
         request.push_frame(self.users.clone(), value);
-        self.asked.insert(value, (node, asked.clone()));
+        self.pending_requests.insert(value, (node, asked.clone()));
         let now = self.time.now();
         self.nodes[node].call(now, |r, cx| r.submit(cx, 0, request));
         if let UserRequest::Write { blocks, value } = asked
-            && self.does(Mutation::AnswerEarly)
+            && self.does(Mutation::CompleteEarly)
         {
-            self.written(node, &blocks, value, false);
+            self.record_write(node, &blocks, value, false);
         }
         let pause = if self.plan.ahead && self.random.one_in(20) { us(2_000_000) } else { us(600) };
         let after = self.random.time(us(0), pause);
-        self.time.after(after, SimEvent::User(node));
+        self.time.after(after, SimEvent::SubmitRequest(node));
     }
 
     fn request(&mut self, first: u64, count: u64, value: u64) -> (Request, UserRequest) {
         let blocks: Vec<u64> = (first..first + count).collect();
-        let (offset, len) = (place(first), count * BLOCK);
+        let (offset, len) = (block_offset(first), count * BLOCK);
         let is_hole = self.plan.discards && self.random.one_in(4);
         match self.random.below(10) {
             0 => (Request::flush(), UserRequest::Flush { begin: value }),
@@ -82,12 +85,12 @@ impl PairSimulation {
     /// Handles a user request that a state machine has completed.
     pub(super) fn finish(&mut self, node: usize, request: Request, result: Result<(), IoError>) {
         let state = self.state(node);
-        let lies = self.does(Mutation::PassErrors) && state.disk < DiskState::Inconsistent;
+        let lies = self.does(Mutation::PropagateErrors) && state.disk < DiskState::Inconsistent;
         let result = if lies { Err(block::IoErrorKind::Medium.into()) } else { result };
         // Errors are allowed if the only disk is failing, or was still waiting for its data from the peer.
         let alone = state.connection < Conn::Connected || state.peer_disk != DiskState::UpToDate;
         let may_fail =
-            self.plan.gives_up || alone && (self.plan.disk_errors > 0 || state.disk < DiskState::UpToDate);
+            self.plan.self_fences || alone && (self.plan.disk_errors > 0 || state.disk < DiskState::UpToDate);
         request.complete(result);
         for (name, request) in self.users.take() {
             if request.result.is_ok() {
@@ -95,29 +98,31 @@ impl PairSimulation {
                 continue;
             }
             // The peer's users may have overwritten this write, so it can neither be retried nor reported as successful.
-            let acked_before_peer_loss = name <= self.past[node]
-                && matches!(self.asked.get(&name), Some((_, UserRequest::Write { .. })));
+            let acked_before_peer_loss = name <= self.primary_lost_at[node]
+                && matches!(self.pending_requests.get(&name), Some((_, UserRequest::Write { .. })));
             Invariant::NoError
-                .demand(may_fail || acked_before_peer_loss, || format!("{:?}: {request:?}", self.plan));
+                .check(may_fail || acked_before_peer_loss, || format!("{:?}: {request:?}", self.plan));
             // It is unknown whether the data was written.
-            self.asked.remove(&name);
+            self.pending_requests.remove(&name);
         }
     }
 
     fn finished(&mut self, node: usize, name: u64, request: &Request) {
         self.clock += 1;
         let now = self.clock;
-        let Some((_, asked)) = self.asked.remove(&name) else { panic!("{request:?} had already completed") };
+        let Some((_, asked)) = self.pending_requests.remove(&name) else {
+            panic!("{request:?} had already completed")
+        };
         say!(self, "{node} completes request {name}");
         match asked {
-            UserRequest::Flush { begin } => {
+            UserRequest::Flush { started_at: begin } => {
                 assert_eq!(request.op, Op::Flush);
-                self.registers.values_mut().for_each(|register| register.flushed(begin));
+                self.registers.values_mut().for_each(|register| register.record_flush(begin));
             }
             UserRequest::Write { blocks, value } => {
-                self.written(node, &blocks, value, request.op == Op::Write { fua: true });
+                self.record_write(node, &blocks, value, request.op == Op::Write { fua: true });
             }
-            UserRequest::Read { blocks, begin } => {
+            UserRequest::Read { blocks, started_at: begin } => {
                 for (&block, bytes) in blocks.iter().zip(request.bufs[0].chunks(BLOCK as usize)) {
                     let value = u64::from_le_bytes(bytes[..8].try_into().unwrap());
                     assert!(bytes.chunks(8).all(|word| word == &bytes[..8]), "{:?}: a torn block", self.plan);
@@ -132,11 +137,12 @@ impl PairSimulation {
         say!(self, "block {block} is {value}");
         let register = self.registers.entry(block).or_default();
         let legal = register.read(value, begin, now).and_then(|()| register.check());
-        Invariant::OneDisk.demand(legal.is_ok(), || format!("{:?}: block {block}: {legal:?}", self.plan));
+        Invariant::SingleCopyView
+            .check(legal.is_ok(), || format!("{:?}: block {block}: {legal:?}", self.plan));
     }
 
     /// Records and checks a write that has completed successfully.
-    fn written(&mut self, node: usize, blocks: &[u64], value: u64, is_durable: bool) {
+    fn record_write(&mut self, node: usize, blocks: &[u64], value: u64, is_durable: bool) {
         for &block in blocks {
             self.registers.entry(block).or_default().record_write_success(value, self.clock, is_durable);
         }
@@ -148,22 +154,22 @@ impl PairSimulation {
             // A suspended peer completes nothing, and neither does a peer that gets its data from this node. A peer that still
             // counts as a resync target, and has not noticed the disconnect, serves nothing from its disk.
             let is_target = own.peer_disk == DiskState::Inconsistent && other.connection >= Conn::Connected;
-            let goes_on = !self.is_off[1 - node]
+            let goes_on = !self.is_powered_off[1 - node]
                 && !is_target
                 && (other.role, other.disk) == (Role::Primary, DiskState::UpToDate)
                 && !is_suspended(&other);
-            return Invariant::Alone.demand(!goes_on, || {
+            return Invariant::SingleWriter.check(!goes_on, || {
                 format!("{:?}: {node} completes {value} alone: {own:?} and {other:?}", self.plan)
             });
         }
         let is_with_both = !self.plan.ahead
-            && !self.is_broken
+            && !self.is_connection_lost
             && self.is_up == [true; 2]
             && [own.disk, own.peer_disk, other.disk] == [DiskState::UpToDate; 3];
         for block in blocks.iter().filter(|_| is_with_both) {
-            let has = self.nodes.each_ref().map(|node| node.shows(place(*block)));
+            let has = self.nodes.each_ref().map(|node| node.peek(block_offset(*block)));
             let register = &self.registers[block];
-            Invariant::OnBoth.demand(has.iter().all(|content| !register.is_older(*content, value)), || {
+            Invariant::OnBoth.check(has.iter().all(|content| !register.is_older(*content, value)), || {
                 format!("{:?}: {value} has completed, but block {block} is {has:?}", self.plan)
             });
         }

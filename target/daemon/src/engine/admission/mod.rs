@@ -51,9 +51,9 @@ pub(crate) struct FenceProgress {
     /// The number of those sessions' commands.
     pub commands: usize,
     /// Whether all of them have ended.
-    pub over: bool,
+    pub is_drained: bool,
     /// The LUNs that still have commands running.
-    pub units: Vec<String>,
+    pub busy_luns: Vec<String>,
 }
 
 /// A cloneable handle for fencing and unfencing nodes. All calls block the calling thread. The handle may outlive the daemon, and
@@ -90,7 +90,7 @@ impl Admission {
         let began = Instant::now();
         let mut fence = FenceParams::new(last, initiators)?;
         let table_write = self.admission_store.close(&mut fence)?;
-        let ledger = self.keeper();
+        let ledger = self.ledger_store();
         let broadcast =
             ledger.as_ref().map(|ledger| ledger.broadcast_fence(FenceChange::Close(fence.entry())));
         let fence = Arc::new(fence);
@@ -115,7 +115,7 @@ impl Admission {
     /// fenced incarnations stay refused.
     pub fn open(&self, rejoined: &NodeIncarnation) -> Result<(), FenceError> {
         self.admission_store.unfence_node(rejoined)?;
-        if let Some(ledger) = self.keeper()
+        if let Some(ledger) = self.ledger_store()
             && let Some(confirmation) = ledger.broadcast_fence(FenceChange::Open(rejoined.clone()))?
             && ledger.await_fence(&confirmation, Instant::now() + UNFENCE_TIMEOUT).is_err()
         {
@@ -139,8 +139,8 @@ impl Admission {
         self.admission_store.wait_for_predecessor(until)
     }
 
-    fn keeper(&self) -> Option<Arc<LedgerStore>> {
-        self.shared.upgrade()?.config.keeper.clone()
+    fn ledger_store(&self) -> Option<Arc<LedgerStore>> {
+        self.shared.upgrade()?.config.ledger_store.clone()
     }
 
     /// Why logins of this incarnation are refused. `None` if they are not.
@@ -173,11 +173,11 @@ impl Admission {
         let mut pause = DRAIN_POLL_BACKOFF.0;
         loop {
             let progress = self.sweep(fence, until)?;
-            if progress.over {
+            if progress.is_drained {
                 return Ok(first.unwrap_or(progress));
             }
             if Instant::now() >= until {
-                return Err(FenceError::CommandsInFlight(fence.last.clone(), progress.units));
+                return Err(FenceError::CommandsInFlight(fence.last.clone(), progress.busy_luns));
             }
             first.get_or_insert(progress);
             std::thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
@@ -211,7 +211,7 @@ impl Admission {
         }
         drop((reply, broadcast_guard));
         let mut pending_workers: Vec<usize> = (0..mailboxes.len()).collect();
-        let mut all = FenceProgress { over: true, ..FenceProgress::default() };
+        let mut all = FenceProgress { is_drained: true, ..FenceProgress::default() };
         while !pending_workers.is_empty() {
             // A thread replies within one loop iteration unless a backing store blocks it, so allow a moment even after the
             // deadline.
@@ -221,12 +221,12 @@ impl Admission {
                     pending_workers.retain(|&i| i != index);
                     all.sessions += part.sessions;
                     all.commands += part.commands;
-                    all.over &= part.over;
-                    all.units.extend(part.units);
+                    all.is_drained &= part.is_drained;
+                    all.busy_luns.extend(part.busy_luns);
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    all.units.extend(shared.luns_blocking_workers(&pending_workers));
-                    return Err(FenceError::CommandsInFlight(fence.last.clone(), all.units));
+                    all.busy_luns.extend(shared.luns_blocking_workers(&pending_workers));
+                    return Err(FenceError::CommandsInFlight(fence.last.clone(), all.busy_luns));
                 }
                 Err(RecvTimeoutError::Disconnected) => return Err(FenceError::WorkerExited),
             }

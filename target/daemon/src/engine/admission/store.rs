@@ -37,9 +37,9 @@ pub(crate) struct AdmissionStore {
     refused: AtomicU64,
     /// A lock file that is held as long as any I/O of this daemon may be running. Each thread's ring keeps it open until the
     /// kernel has finished the ring's last operation, even if the process was killed.
-    alive: Arc<OwnedFd>,
+    io_lock: Arc<OwnedFd>,
     /// Whether the lock has been acquired.
-    alone: AtomicBool,
+    is_locked: AtomicBool,
     /// Set once the state file belongs to the next daemon. Changes only under the table's lock.
     ended: AtomicBool,
 }
@@ -78,11 +78,11 @@ impl AdmissionStore {
             name,
             writer: StateWriter::start_reserved(dir)?,
             refused: AtomicU64::new(0),
-            alive: Arc::new(lock.into()),
-            alone: AtomicBool::new(false),
+            io_lock: Arc::new(lock.into()),
+            is_locked: AtomicBool::new(false),
             ended: AtomicBool::new(false),
         };
-        store.is_alone();
+        store.is_previous_daemon_drained();
         Ok(store)
     }
 
@@ -125,10 +125,10 @@ impl AdmissionStore {
         }
         modify(&mut table)?;
         // Queue the write under the lock, so that no write of this daemon can follow its final one.
-        Ok(self.keep())
+        Ok(self.persist())
     }
 
-    fn keep(&self) -> PendingTableWrite {
+    fn persist(&self) -> PendingTableWrite {
         let (result_tx, done) = sync_channel(1);
         let table = Arc::clone(&self.table);
         // Serialize when the write starts, so that the last write has the latest state.
@@ -144,17 +144,17 @@ impl AdmissionStore {
     /// Checks whether a login is admitted.
     pub fn admits(&self, login: &LoginInitiator) -> Result<(), FenceScope> {
         let mut table = self.table();
-        let verdict = table.admits(login.life.as_ref(), &login.initiator);
+        let verdict = table.admits(login.incarnation.as_ref(), &login.initiator);
         if verdict.is_err() {
             self.refused.fetch_add(1, Ordering::Relaxed);
-        } else if login.life.as_ref().is_some_and(|incarnation| table.record_admitted(incarnation))
+        } else if login.incarnation.as_ref().is_some_and(|incarnation| table.record_admitted(incarnation))
             && !self.ended.load(Ordering::Relaxed)
         {
             // The login does not wait for the disk. This costs one write each time a node restarts.
-            self.keep();
+            self.persist();
         }
         verdict.map_err(|fenced_by| match fenced_by {
-            FencedReason::Life => FenceScope::Life,
+            FencedReason::Incarnation => FenceScope::Incarnation,
             FencedReason::Initiator => FenceScope::Initiator,
         })
     }
@@ -175,39 +175,39 @@ impl AdmissionStore {
     }
 
     /// The lock file that each ring must keep open.
-    pub fn alive(&self) -> Arc<OwnedFd> {
-        Arc::clone(&self.alive)
+    pub fn io_lock(&self) -> Arc<OwnedFd> {
+        Arc::clone(&self.io_lock)
     }
 
     /// Hands the file over to the next daemon, once nothing of this daemon is running.
-    pub fn let_go(&self) {
+    pub fn release_lock(&self) {
         let last = {
             let _table = self.table();
             self.ended.store(true, Ordering::Relaxed);
-            self.keep()
+            self.persist()
         };
         if let Err(e) = last.wait(Instant::now() + TABLE_WRITE_TIMEOUT) {
             tracing::error!("{e}");
         }
         // If this fails, the lock is released when the file's last handle is closed.
-        let _ = rustix::fs::flock(&*self.alive, FlockOperation::Unlock);
+        let _ = rustix::fs::flock(&*self.io_lock, FlockOperation::Unlock);
     }
 
     /// Whether all I/O of the previous daemon has ended.
-    fn is_alone(&self) -> bool {
-        let has_lock = self.alone.load(Ordering::Acquire)
-            || match rustix::fs::flock(&*self.alive, FlockOperation::NonBlockingLockExclusive) {
+    fn is_previous_daemon_drained(&self) -> bool {
+        let has_lock = self.is_locked.load(Ordering::Acquire)
+            || match rustix::fs::flock(&*self.io_lock, FlockOperation::NonBlockingLockExclusive) {
                 Err(e) if e == rustix::io::Errno::WOULDBLOCK || e == rustix::io::Errno::INTR => false,
                 // Some network file systems have no locks at all.
                 _ => true,
             };
-        self.alone.store(has_lock, Ordering::Release);
+        self.is_locked.store(has_lock, Ordering::Release);
         has_lock
     }
 
     /// Waits until the kernel has finished all I/O that a killed previous daemon submitted.
     pub fn wait_for_predecessor(&self, until: Instant) -> Result<(), FenceError> {
-        while !self.is_alone() {
+        while !self.is_previous_daemon_drained() {
             if Instant::now() >= until {
                 return Err(FenceError::PredecessorActive(
                     self.writer.path(&self.name).with_extension("lock"),
@@ -221,7 +221,7 @@ impl AdmissionStore {
 
 fn adopt(table: &mut AdmissionTable, closed: &FencedNode, rejoined: Option<(u64, u64)>) {
     // If the incarnation that rejoined is refused, this target has a later fence than the entry.
-    let rejoined = rejoined.map(|numbers| closed.life(numbers));
+    let rejoined = rejoined.map(|numbers| closed.node_incarnation(numbers));
     if let Some(incarnation) = rejoined.filter(|incarnation| table.refuses(incarnation).is_none()) {
         table.open(&incarnation);
     }
@@ -255,7 +255,7 @@ mod tests {
         FenceParams::new(&last.parse().unwrap(), &[]).unwrap()
     }
 
-    fn soon() -> Instant {
+    fn test_deadline() -> Instant {
         Instant::now() + Duration::from_secs(60)
     }
 
@@ -264,7 +264,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
         let store = AdmissionStore::open(&root, 0).unwrap();
-        store.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap();
+        store.close(&mut closing("c/4/12/17")).unwrap().wait(test_deadline()).unwrap();
         store.unfence_node(&"c/4/13/18".parse().unwrap()).unwrap();
         drop(store);
         assert!(AdmissionStore::open(&root, 0).unwrap().refuses(&"c/4/12/1".parse().unwrap()).is_some());
@@ -307,7 +307,8 @@ mod tests {
         let store = AdmissionStore::open(&Root::new(dir.path()), 0).unwrap();
         // A file cannot replace a directory, so the write fails.
         fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
-        let e = store.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err().to_string();
+        let e =
+            store.close(&mut closing("c/4/12/17")).unwrap().wait(test_deadline()).unwrap_err().to_string();
         assert!(e.contains("could not write the table of fenced nodes"), "{e}");
         assert!(
             store.refuses(&"c/4/12/17".parse().unwrap()).is_some(),
@@ -320,14 +321,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
         let killed = AdmissionStore::open(&root, 0).unwrap();
-        let ring = killed.alive();
+        let ring = killed.io_lock();
         drop(killed);
         let store = AdmissionStore::open(&root, 0).unwrap();
         let e = store.wait_for_predecessor(Instant::now()).unwrap_err().to_string();
         assert!(e.contains("gate.0.lock"), "{e}");
         drop(ring);
-        store.wait_for_predecessor(soon()).unwrap();
-        store.let_go();
+        store.wait_for_predecessor(test_deadline()).unwrap();
+        store.release_lock();
         AdmissionStore::open(&root, 0).unwrap().wait_for_predecessor(Instant::now()).unwrap();
     }
 }

@@ -33,7 +33,7 @@ pub struct MockDirectoryState {
     pub params: NegotiationSettings,
     pub auth: AuthPolicy,
     pub discovery: AuthPolicy,
-    pub refuse: Option<LoginRefusal>,
+    pub refusal: Option<LoginRefusal>,
     pub fenced: FenceCheck,
     pub nop: (u32, u32),
     pub queue: u32,
@@ -52,7 +52,7 @@ impl MockDirectory {
             params: NegotiationSettings::default(),
             auth: AuthPolicy::default(),
             discovery: AuthPolicy::default(),
-            refuse: None,
+            refusal: None,
             fenced: Box::new(|_| Ok(())),
             nop: (0, 0),
             queue: 128,
@@ -72,7 +72,7 @@ impl LoginDirectory for MockDirectory {
     }
     fn login(&self, _: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
         let d = self.0.borrow();
-        if let Some(no) = &d.refuse {
+        if let Some(no) = &d.refusal {
             return Err(no.clone());
         }
         if target != TARGET {
@@ -177,7 +177,7 @@ impl Harness {
     /// Sends bytes to the target.
     pub fn send(&mut self, id: ConnId, bytes: &[u8]) {
         self.wires.get_mut(&id).unwrap().outbox.extend_from_slice(bytes);
-        self.turn();
+        self.run_until_idle();
     }
 
     fn feed(&mut self, id: ConnId) {
@@ -222,7 +222,7 @@ impl Harness {
     }
 
     /// Acts as the engine until nothing is left to do.
-    pub fn turn(&mut self) {
+    pub fn run_until_idle(&mut self) {
         loop {
             let ids: Vec<ConnId> = self.wires.keys().copied().collect();
             for id in ids {
@@ -251,7 +251,7 @@ impl Harness {
     pub fn wait(&mut self, seconds: u64) {
         self.now = self.now + Duration::from_secs(seconds);
         self.m.tick(cx!(self));
-        self.turn();
+        self.run_until_idle();
     }
 
     pub fn closed(&self, id: ConnId) -> bool {
@@ -277,10 +277,10 @@ impl Harness {
 
     pub fn done(&mut self, task: TaskId, reply: ScsiReply) {
         self.m.task_done(cx!(self), task, reply);
-        self.turn();
+        self.run_until_idle();
     }
 
-    pub fn good(&mut self, task: TaskId, data: &[u8], transfer_len: u64) {
+    pub fn complete_good(&mut self, task: TaskId, data: &[u8], transfer_len: u64) {
         let data_in = if data.is_empty() {
             Din::None
         } else {
@@ -499,7 +499,7 @@ impl TestInitiator {
         self.try_recv(w).expect("expected a PDU")
     }
 
-    pub fn silent(&self, w: &Harness) -> bool {
+    pub fn has_received_nothing(&self, w: &Harness) -> bool {
         w.wires[&self.conn].inbox.is_empty()
     }
 

@@ -44,7 +44,7 @@ pub fn unpacked() -> Result<PathBuf> {
 
 /// A simulated host. Its processes are killed on drop.
 pub struct PacemakerHost {
-    home: PathBuf,
+    directory: PathBuf,
     network: String,
     /// The arguments of boot.sh.
     arguments: [PathBuf; 6],
@@ -54,7 +54,7 @@ pub struct PacemakerHost {
 
 impl PacemakerHost {
     /// Prepares host 1 or 2 with its files in `dir`, without starting it.
-    pub fn make(
+    pub fn create(
         star: &StarNetwork,
         id: u8,
         packages: &Path,
@@ -76,21 +76,26 @@ impl PacemakerHost {
             network(3 - id).into(),
             ADDRESSES[0].to_string().into(),
         ];
-        Ok(PacemakerHost { home, network: format!("--net={}", network(id)), arguments, running: None })
+        Ok(PacemakerHost {
+            directory: home,
+            network: format!("--net={}", network(id)),
+            arguments,
+            running: None,
+        })
     }
 
     /// Boots the host and waits until its daemons have been started.
     pub fn boot(&mut self) -> Result<()> {
         let own = ["--mount", "--propagation=slave", "--ipc", "--uts", "--pid", "--fork", "--kill-child"];
         let run = TestCommand::new("nsenter").arg(&self.network).arg("unshare").args(own).args(ENVIRONMENT);
-        let run = run.arg("sh").arg(self.home.join("boot.sh")).args(&self.arguments);
-        let mut parent = run.background(&self.home.join("console"))?;
+        let run = run.arg("sh").arg(self.directory.join("boot.sh")).args(&self.arguments);
+        let mut parent = run.background(&self.directory.join("console"))?;
         let booted = until(EVENT_TIMEOUT, "a machine of the peer has started", || {
-            ensure!(parent.runs(), "a machine of the peer has ended as it started");
-            Ok(std::fs::remove_file(self.home.join("var/booted")).ok())
+            ensure!(parent.is_running(), "a machine of the peer has ended as it started");
+            Ok(std::fs::remove_file(self.directory.join("var/booted")).ok())
         });
         booted.with_context(|| self.output_tail())?;
-        let first = std::fs::read_to_string(self.home.join("pid"))?.trim().parse()?;
+        let first = std::fs::read_to_string(self.directory.join("pid"))?.trim().parse()?;
         self.running = Some((parent, Pid::from_raw(first).context("a process id")?));
         Ok(())
     }
@@ -98,7 +103,7 @@ impl PacemakerHost {
     /// Kills all of the host's processes with SIGKILL and waits until they have exited.
     pub fn kill(&mut self) -> Result<()> {
         let (mut parent, first) = self.running.take().context("the machine does not run")?;
-        ensure!(parent.runs(), "the machine has ended by itself\n{}", self.output_tail());
+        ensure!(parent.is_running(), "the machine has ended by itself\n{}", self.output_tail());
         kill_process(first, Signal::KILL)?;
         parent.0.wait()?;
         Ok(())
@@ -115,9 +120,10 @@ impl PacemakerHost {
     pub fn lines(&self, since: Duration) -> Result<Vec<LogLine>> {
         let (mut lines, now) = (Vec::new(), now());
         for log in LOGS {
-            let text = std::fs::read(self.home.join(log)).with_context(|| format!("cannot read {log}"))?;
+            let text =
+                std::fs::read(self.directory.join(log)).with_context(|| format!("cannot read {log}"))?;
             let text = String::from_utf8_lossy(&text);
-            let newest = text.lines().rev().filter_map(|text| line(text, now));
+            let newest = text.lines().rev().filter_map(|text| parse_log_line(text, now));
             lines.extend(newest.take_while(|line| line.at >= since));
         }
         lines.sort_by_key(|line| line.at);
@@ -126,8 +132,9 @@ impl PacemakerHost {
 
     /// Returns the tail of each log.
     pub fn output_tail(&self) -> String {
-        let end =
-            |log: &str| format!("{}:\n{}", self.home.join(log).display(), tail(&self.home.join(log), 25));
+        let end = |log: &str| {
+            format!("{}:\n{}", self.directory.join(log).display(), tail(&self.directory.join(log), 25))
+        };
         ["console", LOGS[0], LOGS[1]].map(end).join("\n")
     }
 }
@@ -143,7 +150,7 @@ impl Drop for PacemakerHost {
 }
 
 /// Parses `Dec 17 09:23:33.123 text`, assuming that the time is within half a day of `now`.
-fn line(text: &str, now: Duration) -> Option<LogLine> {
+fn parse_log_line(text: &str, now: Duration) -> Option<LogLine> {
     let parts: Vec<u64> =
         text.split_whitespace().nth(2)?.split([':', '.']).map(|n| n.parse().ok()).collect::<Option<_>>()?;
     let [hours, minutes, seconds, ms] = parts[..] else { return None };
@@ -161,7 +168,7 @@ mod tests {
     #[test]
     fn log_timestamps_are_parsed_across_midnight() {
         let midnight = Duration::from_secs(20_000 * SECONDS_PER_DAY);
-        let at = |text| line(text, midnight + Duration::from_secs(1)).map(|line| line.at);
+        let at = |text| parse_log_line(text, midnight + Duration::from_secs(1)).map(|line| line.at);
         assert_eq!(at("Oct 04 00:00:00.250 [7] node1 corosync"), Some(midnight + Duration::from_millis(250)));
         assert_eq!(
             at("Oct 04 00:00:02.000 written while it is read"),

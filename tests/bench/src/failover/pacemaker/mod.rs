@@ -29,7 +29,7 @@ const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct PacemakerCluster<'a> {
     /// Dropped first, while its target is still running.
     initiator: Node,
-    machines: [PacemakerHost; 2],
+    hosts: [PacemakerHost; 2],
     star: &'a StarNetwork,
     shared: PathBuf,
 }
@@ -40,29 +40,29 @@ impl<'a> PacemakerCluster<'a> {
         let (packages, shared) = (unpacked()?, dir.join("shared"));
         std::fs::create_dir_all(&shared)?;
         sparse_file(&shared.join("disk"), DISK_BYTES)?;
-        let make = |id| PacemakerHost::make(star, id, &packages, dir, token);
+        let make = |id| PacemakerHost::create(star, id, &packages, dir, token);
         let mut machines = [make(1)?, make(2)?];
         machines.iter_mut().try_for_each(PacemakerHost::boot)?;
         let initiator = Node::start(programs, &dir.join("initiator"), Some(&star.namespace(INITIATOR)))?;
-        Ok(PacemakerCluster { initiator, machines, star, shared })
+        Ok(PacemakerCluster { initiator, hosts: machines, star, shared })
     }
 
-    fn machine(&self, id: u8) -> &PacemakerHost {
-        &self.machines[usize::from(id) - 1]
+    fn host(&self, id: u8) -> &PacemakerHost {
+        &self.hosts[usize::from(id) - 1]
     }
 
-    fn says(&self, id: u8, words: &[&str]) -> Result<String> {
-        Ok(self.machine(id).command(words)?.output()?.text())
+    fn command_output(&self, id: u8, words: &[&str]) -> Result<String> {
+        Ok(self.host(id).command(words)?.output()?.text())
     }
 
     /// Returns the state of a node's Pacemaker controller.
     fn state(&self, id: u8) -> Result<String> {
-        self.says(id, &["crmadmin", "--timeout=1s", &format!("--status=node{id}")])
+        self.command_output(id, &["crmadmin", "--timeout=1s", &format!("--status=node{id}")])
     }
 
     /// Returns the node that runs the group, if both nodes are online and the cluster is idle.
     fn owner(&self) -> Result<Option<u8>> {
-        let status = self.says(1, &["crm_mon", "--one-shot"])?;
+        let status = self.command_output(1, &["crm_mon", "--one-shot"])?;
         ensure!(!status.contains("Failed Resource Actions"), "an agent has failed:\n{status}");
         let has = |id: &u8| {
             let started = format!("Started node{id}");
@@ -78,7 +78,7 @@ impl<'a> PacemakerCluster<'a> {
     /// Returns whether portblock has recorded the current connection.
     fn can_tickle(&self, owner: u8) -> Result<bool> {
         let address = ADDRESSES[0].to_string();
-        let open = self.says(owner, &["ss", "-Htn", "state", "established", "src", &address])?;
+        let open = self.command_output(owner, &["ss", "-Htn", "state", "established", "src", &address])?;
         let noted = std::fs::read_to_string(self.shared.join(address)).unwrap_or_default();
         Ok(open.lines().filter_map(|line| line.split_whitespace().last()).all(|from| noted.contains(from)))
     }
@@ -87,7 +87,7 @@ impl<'a> PacemakerCluster<'a> {
 impl ClusterUnderTest for PacemakerCluster<'_> {
     fn versions(&self) -> Result<String> {
         let version = |program: &str, option: &str| {
-            let said = self.says(1, &[program, option])?;
+            let said = self.command_output(1, &[program, option])?;
             let mut words = said.split(|c: char| c.is_whitespace() || c == '\'');
             let version = words.find(|word| word.starts_with(|c: char| c.is_ascii_digit()));
             version.map(str::to_owned).with_context(|| format!("no version in {said:?}"))
@@ -103,7 +103,7 @@ impl ClusterUnderTest for PacemakerCluster<'_> {
         Ok(disk.context("the target has no disk")?.device)
     }
 
-    fn well(&self) -> Result<u8> {
+    fn wait_until_healthy(&self) -> Result<u8> {
         until(EVENT_TIMEOUT, "both nodes of the peer are well", || {
             if let Some(owner) = self.owner()?
                 && self.can_tickle(owner)?
@@ -117,38 +117,38 @@ impl ClusterUnderTest for PacemakerCluster<'_> {
 
     /// Never chooses the DC, because losing it would also require an election.
     fn victim(&self) -> Result<u8> {
-        let owner = self.well()?;
+        let owner = self.wait_until_healthy()?;
         if self.state(owner)?.contains("S_NOT_DC") {
             return Ok(owner);
         }
         self.move_to(3 - owner)?;
-        self.well()
+        self.wait_until_healthy()
     }
 
     fn crash(&mut self, id: u8, accident: FailoverTrigger) -> Result<()> {
         if accident == FailoverTrigger::PowerOff {
             self.star.cable(Host(id), false)?;
         }
-        self.machines[usize::from(id) - 1].kill()
+        self.hosts[usize::from(id) - 1].kill()
     }
 
     fn move_to(&self, id: u8) -> Result<()> {
-        let (machine, began) = (self.machine(id), now());
+        let (machine, began) = (self.host(id), now());
         machine.command(&["crm_resource", "-r", GROUP, "--move", &format!("--node=node{id}")])?.success()?;
-        self.takes_over(id, began)?;
+        self.wait_for_takeover(id, began)?;
         // Otherwise the group would move back to this node after each of the node's crashes.
         machine.command(&["crm_resource", "-r", GROUP, "--clear"])?.success().map(drop)
     }
 
-    fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<LogLine>> {
+    fn wait_for_takeover(&self, id: u8, since: Duration) -> Result<Vec<LogLine>> {
         until(EVENT_TIMEOUT, "the other node has the group", || {
             std::thread::sleep(STATUS_POLL_INTERVAL);
-            let lines = self.machine(id).lines(since)?;
+            let lines = self.host(id).lines(since)?;
             Ok(lines.iter().any(|line| line.text.contains(conf::STARTED_LOG_TEXT)).then_some(lines))
         })
     }
 
-    fn ends_of_steps(&self) -> [&'static str; 4] {
+    fn step_end_markers(&self) -> [&'static str; 4] {
         [
             "A processor failed, forming new configuration",
             "Completed service synchronization",
@@ -157,12 +157,12 @@ impl ClusterUnderTest for PacemakerCluster<'_> {
         ]
     }
 
-    fn revive(&mut self, id: u8, _: FailoverTrigger) -> Result<()> {
+    fn restart(&mut self, id: u8, _: FailoverTrigger) -> Result<()> {
         self.star.cable(Host(id), true)?;
-        self.machines[usize::from(id) - 1].boot()
+        self.hosts[usize::from(id) - 1].boot()
     }
 
     fn logs(&self) -> String {
-        self.machines.each_ref().map(PacemakerHost::output_tail).join("\n")
+        self.hosts.each_ref().map(PacemakerHost::output_tail).join("\n")
     }
 }

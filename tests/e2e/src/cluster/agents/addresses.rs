@@ -61,7 +61,7 @@ impl<'a> AgentHost<'a> {
             timeout_ms: WAIT_TIMEOUT.as_millis() as u64,
             interval_ms: 0,
         };
-        let outcome = self.star.inside(self.host, || Ok(self.agents.run(&call)))?;
+        let outcome = self.star.run_in_namespace(self.host, || Ok(self.agents.run(&call)))?;
         ensure!(
             outcome.code == code,
             "{operation:?} of {ip} with '{extra_parameters}': expected {code:?}, got {outcome:?}"
@@ -101,10 +101,11 @@ fn address_moves([one, two, client]: &[AgentHost<'_>; 3], ip: &str) -> Result<()
     one.run_expecting(Monitor, ip, "", OcfCode::NotRunning)?;
     [Stop, Start, Start, Monitor].into_iter().try_for_each(|operation| one.run_ok(operation, ip, ""))?;
     // This socket also accepts IPv4.
-    let server = one.star.inside(one.host, || Ok(TcpListener::bind("[::]:0")?))?;
+    let server = one.star.run_in_namespace(one.host, || Ok(TcpListener::bind("[::]:0")?))?;
     let connect = |to: IpAddr| {
-        let client_end =
-            one.star.inside(client.host, || Ok(TcpStream::connect((to, server.local_addr()?.port()))?))?;
+        let client_end = one
+            .star
+            .run_in_namespace(client.host, || Ok(TcpStream::connect((to, server.local_addr()?.port()))?))?;
         anyhow::Ok([client_end, server.accept()?.0])
     };
     let (ends, others) = (connect(ip.parse()?)?, connect(one.host.address().into())?);
@@ -201,8 +202,9 @@ fn many_addresses(world: &ClusterEnv, one: &AgentHost<'_>) -> Result<()> {
     one.run_ok(Start, &all[0], parameters)?;
     concurrently(Start, &all)?;
     // Removing the primary address of a subnet must keep the others, even if no start has set `promote_secondaries`.
-    one.star
-        .inside(one.host, || Ok(std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0")?))?;
+    one.star.run_in_namespace(one.host, || {
+        Ok(std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0")?)
+    })?;
     one.run_ok(Stop, &all[0], parameters)?;
     let output = one.ip("-o addr show label eth0:san")?;
     ensure!(output.matches("/24 brd 10.80.0.255 ").count() == 20, "{output}");

@@ -124,7 +124,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
         ensure!(fs::read_to_string(pair.resolved_for_host(2, directory)?.join("note"))? == directory);
     }
     ensure!(pair.resolved_for_host(1, "shared")?.join("note").exists(), "stopping a clusterfs unmounted it");
-    pair.nothing_has_failed()?;
+    pair.assert_no_failures()?;
     missing_disk(&pair).context("a missing disk")?;
     remounts_after_forced_detach(&pair).context("a disk that was detached by force")?;
     for id in NODES {
@@ -134,6 +134,6 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
             "the service address is still configured on a stopped node"
         );
     }
-    ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");
+    ensure!(pair.cluster.fence_requests()?.is_empty(), "a node was fenced");
     Ok(())
 }

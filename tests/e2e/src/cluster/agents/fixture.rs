@@ -41,8 +41,10 @@ impl<'a> AgentCluster<'a> {
             fs::write(etc.with_file_name("tgt").join("targets.conf"), "")?;
         }
         let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-        let cluster =
-            world.cluster(name, &ClusterSpec { dead_ms: LONG_TOKEN_MS, more, ..ClusterSpec::nodes(2) })?;
+        let cluster = world.cluster(
+            name,
+            &ClusterSpec { dead_ms: LONG_TOKEN_MS, extra_config: more, ..ClusterSpec::nodes(2) },
+        )?;
         cluster.settles(&NODES)?;
         Ok(AgentCluster { cluster, dir })
     }
@@ -99,7 +101,7 @@ impl<'a> AgentCluster<'a> {
         Ok(last)
     }
 
-    pub fn nothing_has_failed(&self) -> Result<()> {
+    pub fn assert_no_failures(&self) -> Result<()> {
         let failures = self.status()?.failures;
         ensure!(failures.is_empty(), "{failures:#?}\n{}", self.logs());
         Ok(())
@@ -115,7 +117,7 @@ impl Drop for AgentCluster<'_> {
     /// Unmounts leftover file systems, which would otherwise wait forever for their daemon. A successful test leaves none.
     fn drop(&mut self) {
         for member in &mut self.cluster.members {
-            let (true, Ok(daemon)) = (member.node.runs(), member.node.pid()) else { continue };
+            let (true, Ok(daemon)) = (member.node.is_running(), member.node.pid()) else { continue };
             let unmount = TestCommand::new("nsenter").args([
                 "--mount",
                 "--target",

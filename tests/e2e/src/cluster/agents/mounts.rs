@@ -11,7 +11,7 @@ use testkit::wait::until;
 
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::WAIT_TIMEOUT;
-use crate::cluster::gfs2::own_mounts;
+use crate::cluster::gfs2::unshare_mounts;
 
 const OCF_ERR_GENERIC: i32 = 1;
 const OCF_ERR_INSTALLED: i32 = 5;
@@ -55,7 +55,7 @@ impl MountFixture {
     }
 
     /// Stops the resource and asserts that the file system is clean. The loop device disappears with the file system's last user.
-    fn stops(&self, variables: &[(&str, &str)]) -> Result<()> {
+    fn stop_and_assert_clean(&self, variables: &[(&str, &str)]) -> Result<()> {
         self.run_expecting("stop", variables, 0)?;
         let state = TestCommand::new("dumpe2fs").arg("-h").arg(&self.device).success()?.stdout;
         ensure!(!state.contains("needs_recovery"), "the file system needs recovery after the stop");
@@ -63,7 +63,7 @@ impl MountFixture {
     }
 
     /// Starts a process that runs `script` with the mount point as `$0` and then sleeps.
-    fn user(&self, script: &str) -> Result<ChildGuard> {
+    fn spawn_user_process(&self, script: &str) -> Result<ChildGuard> {
         let run = TestCommand::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(&self.at);
         let user = run.background(&self.dir.join("users.log"))?;
         until(WAIT_TIMEOUT, script, || {
@@ -83,7 +83,7 @@ fn assert_killed_by(mut user: ChildGuard, signal: i32) -> Result<()> {
 }
 
 fn starts(one: &MountFixture) -> Result<()> {
-    one.stops(&[])?;
+    one.stop_and_assert_clean(&[])?;
     one.run_expecting("start", &[("device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
     one.run_expecting("start", &[("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
     one.run_expecting("start", &[("force_unmount", "ture")], OCF_ERR_CONFIGURED)?;
@@ -98,36 +98,36 @@ fn starts(one: &MountFixture) -> Result<()> {
         one.agent("monitor", &[])?.env("OCF_CHECK_LEVEL", depth).success()?;
     }
     ensure!(fs::read_dir(one.at.join(".Filesystem_status"))?.count() == 1, "no status file");
-    one.stops(&[])
+    one.stop_and_assert_clean(&[])
 }
 
-fn in_use(one: &MountFixture) -> Result<()> {
+fn stops_while_in_use(one: &MountFixture) -> Result<()> {
     one.run_expecting("start", &[], 0)?;
-    let mut writer = one.user("exec > $0/log; echo unsynced; exec")?;
+    let mut writer = one.spawn_user_process("exec > $0/log; echo unsynced; exec")?;
     let output = one.run_expecting(
         "stop",
         &[("force_unmount", "false"), ("CRM_meta_timeout", "400")],
         OCF_ERR_GENERIC,
     )?;
     ensure!(
-        writer.runs() && output.contains(&format!("Process {} (sleep)", writer.pid())),
+        writer.is_running() && output.contains(&format!("Process {} (sleep)", writer.pid())),
         "unexpected output: {output}"
     );
     fs::copy("/bin/sleep", one.at.join("sleep"))?;
-    let program = one.user("PATH=$0; exec")?;
-    let elsewhere = one.user("exec unshare --mount sh -c 'exec \"$@\" <$0/log' $0")?;
-    let mut bystander = one.user("exec unshare --mount")?;
-    let below = one.user("mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
+    let program = one.spawn_user_process("PATH=$0; exec")?;
+    let elsewhere = one.spawn_user_process("exec unshare --mount sh -c 'exec \"$@\" <$0/log' $0")?;
+    let mut bystander = one.spawn_user_process("exec unshare --mount")?;
+    let below = one.spawn_user_process("mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
     // This shell does not use the file system itself, but keeps starting readers while the file exists.
     let readers = "while [ -f $0/log ]; do sleep 600 <$0/log & sleep 0.05; done; wait";
     let mut readers =
         TestCommand::new("sh").args(["-c", readers]).arg(&one.at).background(&one.dir.join("users.log"))?;
-    one.stops(&[])?;
+    one.stop_and_assert_clean(&[])?;
     [writer, program, elsewhere, below]
         .into_iter()
         .try_for_each(|user| assert_killed_by(user, libc::SIGTERM))?;
     ensure!(
-        readers.wait(WAIT_TIMEOUT)?.0.success() && bystander.runs(),
+        readers.wait(WAIT_TIMEOUT)?.0.success() && bystander.is_running(),
         "a process that did not use the file system was killed"
     );
     one.run_expecting("start", &[], 0)?;
@@ -140,30 +140,31 @@ fn bind_mount(one: &MountFixture) -> Result<()> {
     let options = [("options", "bind"), ("fstype", "none")];
     fs::create_dir(&bind.device)?;
     bind.run_expecting("start", &options, 0)?;
-    let (inside, mut outside) = (bind.user("cd $0; exec")?, one.user("cd $0/part; exec")?);
+    let (inside, mut outside) =
+        (bind.spawn_user_process("cd $0; exec")?, one.spawn_user_process("cd $0/part; exec")?);
     bind.run_expecting("stop", &options, 0)?;
     bind.run_expecting("monitor", &options, OCF_NOT_RUNNING)?;
     assert_killed_by(inside, libc::SIGTERM)?;
-    ensure!(outside.runs(), "a process that used only the underlying file system was killed");
+    ensure!(outside.is_running(), "a process that used only the underlying file system was killed");
     one.run_expecting("monitor", &[], 0).map(drop)
 }
 
 /// Kills the agent when the file system has been detached from its mount point but is still in use.
 fn interrupted_stop(one: &MountFixture) -> Result<()> {
-    let ignores_sigterm = one.user("trap '' TERM; cd $0; exec")?;
+    let ignores_sigterm = one.spawn_user_process("trap '' TERM; cd $0; exec")?;
     let stop = one.agent("stop", &[])?.background(&one.dir.join("stop.log"))?;
     until(WAIT_TIMEOUT, "the file system is detached from its mount point", || {
         Ok((!one.at.join("log").exists()).then_some(()))
     })?;
     drop(stop);
     ensure!(one.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
-    one.stops(&[("fast_stop", "true"), ("CRM_meta_timeout", "30000")])?;
+    one.stop_and_assert_clean(&[("fast_stop", "true"), ("CRM_meta_timeout", "30000")])?;
     assert_killed_by(ignores_sigterm, libc::SIGKILL)
 }
 
 /// Starts a process in another mount namespace that has the file system mounted and its working directory in it.
 fn container(one: &MountFixture) -> Result<ChildGuard> {
-    one.user("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
+    one.spawn_user_process("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
 }
 
 /// Checks mounts for which the device name does not identify the mount, or the directory does not identify the device.
@@ -171,7 +172,7 @@ fn unidentified_mounts(one: &MountFixture) -> Result<()> {
     let by_name = [("device", "UUID=0000-none")];
     TestCommand::new("mount").args(["-t", "ext4"]).arg(&one.device).arg(&one.at).success()?;
     let user = container(one)?;
-    one.stops(&by_name)?;
+    one.stop_and_assert_clean(&by_name)?;
     assert_killed_by(user, libc::SIGTERM)?;
     one.run_expecting("start", &[by_name[0], ("CRM_meta_clone_max", "2")], OCF_ERR_CONFIGURED)?;
 
@@ -180,7 +181,7 @@ fn unidentified_mounts(one: &MountFixture) -> Result<()> {
     one.run_expecting("monitor", &[("device", "server:/export")], OCF_NOT_RUNNING)?;
     TestCommand::new("umount").arg(&one.at).success()?;
     ensure!(one.run_expecting("monitor", &[], OCF_ERR_GENERIC)?.contains("still in use"));
-    one.stops(&[])?;
+    one.stop_and_assert_clean(&[])?;
     assert_killed_by(user, libc::SIGTERM)
 }
 
@@ -225,7 +226,7 @@ fn listening(one: &MountFixture) -> Result<()> {
     one.run_expecting("start", &[], 0)?;
     let socket = std::os::fd::OwnedFd::from(std::os::unix::net::UnixListener::bind(one.at.join("s"))?);
     let user = ChildGuard(std::process::Command::new("sleep").arg("600").stdin(socket).spawn()?);
-    one.stops(&[])?;
+    one.stop_and_assert_clean(&[])?;
     assert_killed_by(user, libc::SIGTERM)
 }
 
@@ -248,10 +249,10 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let dir = world.scratch.at().join("mounts");
     fs::create_dir_all(&dir)?;
     let work = || {
-        own_mounts()?;
+        unshare_mounts()?;
         let one = MountFixture::ext4(&dir, "one")?;
         starts(&one)?;
-        in_use(&one).context("in use")?;
+        stops_while_in_use(&one).context("in use")?;
         bind_mount(&one).context("a bind mount")?;
         propagated_mount(&one).context("a mount below a bind mount")?;
         interrupted_stop(&one).context("an interrupted stop")?;

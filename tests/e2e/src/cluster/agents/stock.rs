@@ -111,7 +111,7 @@ fn serves(world: &ClusterEnv, pair: &AgentCluster<'_>, id: u8) -> Result<()> {
         status.instances.iter().filter(|one| one.resource.starts_with("san-")).count() == 6,
         "{status:#?}"
     );
-    let page = world.star.inside(NON_MEMBER, || {
+    let page = world.star.run_in_namespace(NON_MEMBER, || {
         let (mut server, mut page) = (TcpStream::connect((ADDRESS, 8080))?, String::new());
         server.set_read_timeout(Some(WAIT_TIMEOUT))?;
         server.write_all(b"GET /page HTTP/1.0\r\n\r\n")?;
@@ -178,14 +178,14 @@ fn run_scenario(world: &ClusterEnv, pair: &mut AgentCluster<'_>, stock: &Path) -
     is_promoted_by_scores(pair).context("a promotable clone")?;
     pair.cluster.show(1, "clusvcadm -r san -m web2")?;
     serves(world, pair, 2)?;
-    pair.nothing_has_failed()?;
+    pair.assert_no_failures()?;
     kill_servers(world)?;
     testkit::wait::until(WAIT_TIMEOUT, "the monitor detects that nginx has stopped", || {
         Ok(pair.status()?.failures.pop())
     })?;
     serves(world, pair, 2).context("after nginx was killed")?;
     NODES.into_iter().try_for_each(|id| pair.cluster.member_mut(id).node.stop())?;
-    ensure!(pair.cluster.asked()?.is_empty(), "a node was fenced");
+    ensure!(pair.cluster.fence_requests()?.is_empty(), "a node was fenced");
     Ok(())
 }
 

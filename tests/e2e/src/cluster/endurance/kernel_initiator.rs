@@ -25,7 +25,7 @@ pub fn start(
     service: &TargetService<'_>,
     dir: &Path,
 ) -> Result<Box<dyn InitiatorUnderTest>> {
-    let (image, tap) = (image::prepare()?, format!("guest-{}", service.mode.word()));
+    let (image, tap) = (image::prepare()?, format!("guest-{}", service.mode.as_str()));
     world.star.tap(&tap)?;
     let guest = GuestConfig {
         tap: Some(tap),
@@ -41,7 +41,8 @@ pub fn start(
     ];
     let script = format!("{LOAD_SCRIPT}\n{}", include_str!("kernel.sh"));
     let logs = testkit::suite::logs()?.join(dir.file_name().unwrap_or_default());
-    let shell = world.star.at_switch(|| GuestShell::boot(&image, &logs, &values, &script, &guest))?;
+    let shell =
+        world.star.run_in_switch_namespace(|| GuestShell::boot(&image, &logs, &values, &script, &guest))?;
     Ok(Box::new(KernelInitiator(shell)))
 }
 
@@ -54,7 +55,7 @@ impl InitiatorUnderTest for KernelInitiator {
         self.run("has_all_paths").map(drop)
     }
 
-    fn load_ends(&mut self) -> Result<()> {
+    fn wait_for_load_exit(&mut self) -> Result<()> {
         self.run("wait $fio || { cat /tmp/fio.err /tmp/fio.out; false; }").map(drop)
     }
 
@@ -62,7 +63,7 @@ impl InitiatorUnderTest for KernelInitiator {
         self.run("remount").map(drop)
     }
 
-    fn leave(mut self: Box<Self>, _: &TargetService<'_>) -> Result<()> {
+    fn tear_down(mut self: Box<Self>, _: &TargetService<'_>) -> Result<()> {
         self.run("umount /mnt && has_no_errors && iscsiadm -m node --logout").map(drop)
     }
 }

@@ -18,7 +18,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use interop::target::tail;
 
 use super::dual_primary::{disk, same};
-use super::gfs2::own_mounts;
+use super::gfs2::unshare_mounts;
 use super::{Case, ClusterEnv, ha_target_failover};
 use crate::initiator::fixture::check_file_system;
 use target_service::{NodeFault, SecondNodeRole, TargetService};
@@ -58,11 +58,11 @@ trait InitiatorUnderTest {
     /// Waits until the initiator uses a path to each portal.
     fn has_all_paths(&mut self, service: &TargetService<'_>) -> Result<()>;
     /// Waits until fio, which has been told to stop, exits successfully.
-    fn load_ends(&mut self) -> Result<()>;
+    fn wait_for_load_exit(&mut self) -> Result<()>;
     /// Remounts the file system to discard its caches.
     fn remount(&mut self) -> Result<()>;
     /// Unmounts the file system and logs out. Asserts that the kernel logged no errors for the disk.
-    fn leave(self: Box<Self>, service: &TargetService<'_>) -> Result<()>;
+    fn tear_down(self: Box<Self>, service: &TargetService<'_>) -> Result<()>;
 }
 
 /// Starts an initiator that keeps its files in the given directory.
@@ -83,9 +83,9 @@ fn run_isolated(
 ) -> Result<()> {
     let faults: Vec<NodeFault> = (0..world.options.runs).flat_map(faults_of_run).collect();
     let work = || {
-        own_mounts()?;
-        let (pair, dir) = ha_target_failover::start(world, &format!("endures-{label}-{}", mode.word()))?;
-        let mut service = TargetService::make(world, pair, mode)?;
+        unshare_mounts()?;
+        let (pair, dir) = ha_target_failover::start(world, &format!("endures-{label}-{}", mode.as_str()))?;
+        let mut service = TargetService::create(world, pair, mode)?;
         let initiator = start(world, &service, &dir).context("cannot start the initiator")?;
         endure(world, &mut service, initiator, &faults)?;
         same(&dir, &[])?;
@@ -100,17 +100,17 @@ fn endure(
     mut initiator: Box<dyn InitiatorUnderTest>,
     faults: &[NodeFault],
 ) -> Result<()> {
-    let unregistered = UnregisteredInitiator::meet(world, service)?;
+    let unregistered = UnregisteredInitiator::record_baseline(world, service)?;
     let started = Instant::now();
     for (number, &fault) in faults.iter().enumerate() {
         // This order applies each kind of fault to both nodes.
         let victim = service.victim([1, 2, 2, 1, 2, 1, 1, 2, 1, 1, 2, 2][number % 12])?;
         let mut survives = || {
             initiator.run("begins")?;
-            let survivors = service.strike(fault, victim)?;
+            let survivors = service.inject_fault(fault, victim)?;
             initiator.run(&format!("writes {number}"))?;
             unregistered.finds_all_as_it_was(service, &survivors)?;
-            service.mend(fault, victim)?;
+            service.clear_fault(fault, victim)?;
             initiator.has_all_paths(service)?;
             unregistered.finds_all_as_it_was(service, &[1, 2])
         };
@@ -121,7 +121,7 @@ fn endure(
     }
     let elapsed = started.elapsed();
     initiator.run("ends")?;
-    initiator.load_ends()?;
+    initiator.wait_for_load_exit()?;
     print!("{}", initiator.run("verified")?);
     let stalls: Vec<u32> = initiator.run("stalls")?.lines().map(str::parse).collect::<Result<_, _>>()?;
     ensure!(
@@ -131,7 +131,7 @@ fn endure(
     );
     initiator.remount()?;
     initiator.run(&format!("has_files {}", faults.len()))?;
-    initiator.leave(service)?;
+    initiator.tear_down(service)?;
     unregistered.finds_all_as_it_was(service, &[1, 2])?;
     println!(
         "    {} faults in {} s, with a token of {} ms",

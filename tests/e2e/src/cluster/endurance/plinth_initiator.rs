@@ -27,7 +27,7 @@ struct PlinthInitiator {
     fio: ChildGuard,
     mounted: Option<MountGuard>,
     device: PathBuf,
-    notes: PathBuf,
+    load_directory: PathBuf,
     log: KernelLog,
 }
 
@@ -44,12 +44,12 @@ fn isid(portal: SocketAddr) -> [u8; 6] {
 fn reserve(world: &ClusterEnv, portals: &[SocketAddr]) -> Result<()> {
     let registrations = portals.iter().map(|portal| (portal, REGISTER, [0, RESERVATION_KEY, 0]));
     for (&portal, action, list) in registrations.chain([(&portals[0], RESERVE, [RESERVATION_KEY, 0, 0])]) {
-        let mut client = world
-            .star
-            .inside(INITIATOR, || RawInitiator::login_as(portal, INITIATOR_NAME, isid(portal), IQN))?;
-        client.settle(LUN)?;
+        let mut client = world.star.run_in_namespace(INITIATOR, || {
+            RawInitiator::login_as(portal, INITIATOR_NAME, isid(portal), IQN)
+        })?;
+        client.clear_unit_attentions(LUN)?;
         let list = list.map(u64::to_be_bytes).concat();
-        client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good()?;
+        client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.expect_good()?;
     }
     Ok(())
 }
@@ -86,7 +86,7 @@ pub fn start(
     until(EVENT_TIMEOUT, "fio has created its files", || {
         Ok(shell(&notes, "is_loaded").output()?.ok().then_some(()))
     })?;
-    Ok(Box::new(PlinthInitiator { fio, mounted, device, notes, log }))
+    Ok(Box::new(PlinthInitiator { fio, mounted, device, load_directory: notes, log }))
 }
 
 impl PlinthInitiator {
@@ -97,7 +97,7 @@ impl PlinthInitiator {
 
 impl InitiatorUnderTest for PlinthInitiator {
     fn run(&mut self, line: &str) -> Result<String> {
-        Ok(shell(&self.notes, line).success()?.stdout)
+        Ok(shell(&self.load_directory, line).success()?.stdout)
     }
 
     fn has_all_paths(&mut self, service: &TargetService<'_>) -> Result<()> {
@@ -107,20 +107,24 @@ impl InitiatorUnderTest for PlinthInitiator {
         })
     }
 
-    fn load_ends(&mut self) -> Result<()> {
+    fn wait_for_load_exit(&mut self) -> Result<()> {
         let (status, _) = self.fio.wait(EVENT_TIMEOUT)?;
-        ensure!(status.success(), "fio exited with {status}:\n{}", tail(&self.notes.join("fio.err"), 30));
+        ensure!(
+            status.success(),
+            "fio exited with {status}:\n{}",
+            tail(&self.load_directory.join("fio.err"), 30)
+        );
         Ok(())
     }
 
     fn remount(&mut self) -> Result<()> {
         self.unmount()?;
         TestCommand::new("blockdev").arg("--flushbufs").arg(&self.device).success()?;
-        self.mounted = Some(MountGuard::new(&self.device, &self.notes.join("mnt"))?);
+        self.mounted = Some(MountGuard::new(&self.device, &self.load_directory.join("mnt"))?);
         Ok(())
     }
 
-    fn leave(mut self: Box<Self>, service: &TargetService<'_>) -> Result<()> {
+    fn tear_down(mut self: Box<Self>, service: &TargetService<'_>) -> Result<()> {
         self.unmount()?;
         let errors = self.log.errors(&self.device)?;
         ensure!(errors.is_empty(), "the kernel logged errors: {errors:#?}");

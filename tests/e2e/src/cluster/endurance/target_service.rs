@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
 use interop::ha_pair::{ADDRESSES, EVENT_TIMEOUT, HaPair, IQN, WITNESS_HOST};
-use interop::star_network::{Host, StarNetwork, between};
+use interop::star_network::{Host, StarNetwork, pairs_between};
 use serde_json::{Value, json};
 use testkit::wait::until;
 
@@ -27,7 +27,7 @@ pub enum SecondNodeRole {
 }
 
 impl SecondNodeRole {
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         if self == SecondNodeRole::Active { "active" } else { "passive" }
     }
 }
@@ -38,11 +38,11 @@ pub enum NodeFault {
     PowerOff,
     /// Moves the service. With two active nodes, puts one into standby.
     Move,
-    End,
+    Terminate,
     Pause,
-    Cut,
+    LinkCut,
     /// Cuts the replication link. Both nodes stay in the cluster.
-    ReplicatorsCut,
+    ReplicationLinkCut,
     /// Both nodes lose power and restart.
     Blackout,
 }
@@ -50,7 +50,7 @@ pub enum NodeFault {
 impl NodeFault {
     /// The faults that are neither a crash nor a move.
     pub const RARE: [NodeFault; 5] =
-        [Self::End, Self::Pause, Self::Cut, Self::ReplicatorsCut, Self::Blackout];
+        [Self::Terminate, Self::Pause, Self::LinkCut, Self::ReplicationLinkCut, Self::Blackout];
 }
 
 /// Both nodes, with the service running.
@@ -64,9 +64,9 @@ pub struct TargetService<'w> {
 
 impl<'w> TargetService<'w> {
     /// Sets up the service as described in docs/how-to/ha-target.md.
-    pub fn make(world: &'w ClusterEnv, pair: HaPair<'w>, mode: SecondNodeRole) -> Result<Self> {
-        pair.made(1, &format!("--witness {} --token {}", WITNESS_HOST.address(), world.options.token))?;
-        pair.well()?;
+    pub fn create(world: &'w ClusterEnv, pair: HaPair<'w>, mode: SecondNodeRole) -> Result<Self> {
+        pair.init_ok(1, &format!("--witness {} --token {}", WITNESS_HOST.address(), world.options.token))?;
+        pair.wait_until_healthy()?;
         let service = TargetService { paused: None, pair, mode, star: &world.star };
         if mode == SecondNodeRole::Active {
             service.activate_both()?;
@@ -118,7 +118,7 @@ impl<'w> TargetService<'w> {
     }
 
     fn status(&self, id: u8) -> Value {
-        self.pair.ask(id, "services.status", &json!({})).unwrap_or_default()
+        self.pair.request(id, "services.status", &json!({})).unwrap_or_default()
     }
 
     /// Whether node `id` reports that the clone runs on `nodes` and that no action is in flight.
@@ -151,21 +151,21 @@ impl<'w> TargetService<'w> {
             (NodeFault::PowerOff, _) => "power off",
             (NodeFault::Move, SecondNodeRole::Passive) => "move",
             (NodeFault::Move, SecondNodeRole::Active) => "standby",
-            (NodeFault::End, _) => "SIGTERM",
+            (NodeFault::Terminate, _) => "SIGTERM",
             (NodeFault::Pause, _) => "SIGSTOP",
-            (NodeFault::Cut, _) => "the link is cut",
-            (NodeFault::ReplicatorsCut, _) => "the replication connection is cut",
+            (NodeFault::LinkCut, _) => "the link is cut",
+            (NodeFault::ReplicationLinkCut, _) => "the replication connection is cut",
             (NodeFault::Blackout, _) => "power off of both nodes",
         }
     }
 
     /// Returns the node that runs the service, or `either` if both do.
     pub fn victim(&self, either: u8) -> Result<u8> {
-        if self.mode == SecondNodeRole::Active { Ok(either) } else { self.pair.well() }
+        if self.mode == SecondNodeRole::Active { Ok(either) } else { self.pair.wait_until_healthy() }
     }
 
     /// Injects a fault and returns the nodes that serve afterwards.
-    pub fn strike(&mut self, fault: NodeFault, victim: u8) -> Result<Vec<u8>> {
+    pub fn inject_fault(&mut self, fault: NodeFault, victim: u8) -> Result<Vec<u8>> {
         let other = 3 - victim;
         match (fault, self.mode) {
             (NodeFault::Kill, _) => self.pair.node_mut(victim).kill()?,
@@ -178,10 +178,12 @@ impl<'w> TargetService<'w> {
                 [victim, other].into_iter().try_for_each(|id| self.pair.power_on(id))?;
                 return self.await_served_by(&[1, 2]).map(|()| vec![1, 2]);
             }
-            (NodeFault::End, _) => self.pair.node_mut(victim).stop()?,
+            (NodeFault::Terminate, _) => self.pair.node_mut(victim).stop()?,
             (NodeFault::Pause, _) => self.paused = Some(PauseGuard::new(self.pair.node(victim).pid()?)?),
-            (NodeFault::Cut, _) => self.star.lose(&between(&[Host(victim)], &[Host(other), WITNESS_HOST]))?,
-            (NodeFault::ReplicatorsCut, _) => {
+            (NodeFault::LinkCut, _) => {
+                self.star.drop_traffic(&pairs_between(&[Host(victim)], &[Host(other), WITNESS_HOST]))?
+            }
+            (NodeFault::ReplicationLinkCut, _) => {
                 self.star.close(&[REPLICATION_PORT])?;
                 let either =
                     || Ok([vec![1], vec![2]].into_iter().find(|one| self.reports_served_by(one[0], one)));
@@ -195,18 +197,18 @@ impl<'w> TargetService<'w> {
         if self.mode == SecondNodeRole::Active {
             self.await_served_by(&[other])
         } else {
-            self.pair.takes_over(other)
+            self.pair.wait_for_takeover(other)
         }?;
         Ok(vec![other])
     }
 
     /// Undoes a fault and waits until both nodes are up to date.
-    pub fn mend(&mut self, fault: NodeFault, victim: u8) -> Result<()> {
+    pub fn clear_fault(&mut self, fault: NodeFault, victim: u8) -> Result<()> {
         match (fault, self.mode) {
-            (NodeFault::Kill | NodeFault::End, _) => self.pair.node_mut(victim).launch()?,
+            (NodeFault::Kill | NodeFault::Terminate, _) => self.pair.node_mut(victim).launch()?,
             (NodeFault::Pause, _) => self.paused = None,
-            (NodeFault::Cut, _) => self.star.lose(&[])?,
-            (NodeFault::ReplicatorsCut, _) => self.star.close(&[])?,
+            (NodeFault::LinkCut, _) => self.star.drop_traffic(&[])?,
+            (NodeFault::ReplicationLinkCut, _) => self.star.close(&[])?,
             (NodeFault::PowerOff, _) => self.pair.power_on(victim)?,
             (NodeFault::Move, SecondNodeRole::Passive) | (NodeFault::Blackout, _) => {}
             (NodeFault::Move, SecondNodeRole::Active) => {
@@ -216,7 +218,7 @@ impl<'w> TargetService<'w> {
         if self.mode == SecondNodeRole::Active {
             self.await_served_by(&[1, 2])
         } else {
-            self.pair.well().map(drop)
+            self.pair.wait_until_healthy().map(drop)
         }
     }
 }

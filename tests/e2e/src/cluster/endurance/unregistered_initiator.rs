@@ -26,12 +26,12 @@ const QUERY_CDBS: [&[u8]; 5] = [
 
 /// The unregistered initiator, with the initial responses of each portal.
 pub struct UnregisteredInitiator<'w> {
-    world: &'w ClusterEnv,
+    env: &'w ClusterEnv,
     first: BTreeMap<SocketAddr, Vec<Vec<u8>>>,
 }
 
 fn query_all(client: &mut RawInitiator) -> Result<Vec<Vec<u8>>> {
-    QUERY_CDBS.iter().map(|cdb| command_past_unit_attentions(client, cdb, &[], 1024)?.good()).collect()
+    QUERY_CDBS.iter().map(|cdb| command_past_unit_attentions(client, cdb, &[], 1024)?.expect_good()).collect()
 }
 
 /// Repeats a command while it reports unit attentions, which occur because paths change and the other initiator resets the LUN.
@@ -49,7 +49,7 @@ fn command_past_unit_attentions(
 /// The states of all target port groups, in the order of their portal groups.
 fn states(client: &mut RawInitiator) -> Result<Vec<u8>> {
     let data = command_past_unit_attentions(client, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0], &[], 256)?
-        .good()?;
+        .expect_good()?;
     let mut groups: Vec<(u8, u8)> = data[4..][..data[3].into()].chunks(12).map(|g| (g[3], g[0])).collect();
     groups.sort_unstable();
     Ok(groups.into_iter().map(|(_, state)| state).collect())
@@ -57,9 +57,9 @@ fn states(client: &mut RawInitiator) -> Result<Vec<u8>> {
 
 impl<'w> UnregisteredInitiator<'w> {
     /// Records the initial responses. Asserts that the main initiator is registered at each portal and holds the reservation.
-    pub fn meet(world: &'w ClusterEnv, service: &TargetService<'_>) -> Result<Self> {
+    pub fn record_baseline(world: &'w ClusterEnv, service: &TargetService<'_>) -> Result<Self> {
         let (mut initiator, portals) =
-            (UnregisteredInitiator { world, first: BTreeMap::new() }, service.portals(&[1, 2]));
+            (UnregisteredInitiator { env: world, first: BTreeMap::new() }, service.portals(&[1, 2]));
         for (group, &portal) in (1..).zip(&portals) {
             let first = query_all(&mut initiator.login(portal)?)?;
             let (keys, held, key) = (&first[0], &first[1], RESERVATION_KEY.to_be_bytes());
@@ -78,7 +78,7 @@ impl<'w> UnregisteredInitiator<'w> {
 
     fn login(&self, portal: SocketAddr) -> Result<RawInitiator> {
         until(EVENT_TIMEOUT, &format!("{portal} accepts a login"), || {
-            Ok(self.world.star.inside(INITIATOR, || RawInitiator::login(portal, 7, IQN)).ok())
+            Ok(self.env.star.run_in_namespace(INITIATOR, || RawInitiator::login(portal, 7, IQN)).ok())
         })
     }
 

@@ -6,7 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use anyhow::{Result, ensure};
 use testkit::command::{ChildGuard, TestCommand};
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, comes};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, wait_until};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
 
@@ -41,17 +41,17 @@ fn run_expecting(
     Ok(output.stderr)
 }
 
-fn stops(shared: &Gfs2Cluster<'_>, id: u8, variables: &[(&str, &str)]) -> Result<()> {
+fn stop_and_verify(shared: &Gfs2Cluster<'_>, id: u8, variables: &[(&str, &str)]) -> Result<()> {
     run_expecting(shared, id, "stop", variables, 0)?;
     ensure!(shared.on(id).ok("gfs2_tool list")?.is_empty(), "the file system is still open after the stop");
     run_expecting(shared, id, "monitor", &[], OCF_NOT_RUNNING).map(drop)
 }
 
 /// Starts a process that runs `script` with node 1's mount point as `$0` and then sleeps.
-fn user(shared: &Gfs2Cluster<'_>, script: &str) -> Result<ChildGuard> {
+fn spawn_user_process(shared: &Gfs2Cluster<'_>, script: &str) -> Result<ChildGuard> {
     let run = TestCommand::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(shared.at(1));
     let user = run.background(&shared.dir.join("users.log"))?;
-    comes(script, || Ok(fs::read_to_string(format!("/proc/{}/comm", user.pid()))? == "sleep\n"))?;
+    wait_until(script, || Ok(fs::read_to_string(format!("/proc/{}/comm", user.pid()))? == "sleep\n"))?;
     Ok(user)
 }
 
@@ -66,7 +66,7 @@ fn assert_killed_by(mut user: ChildGuard, signals: &[i32]) -> Result<()> {
 
 fn starts(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::remove_dir(shared.at(1))?;
-    stops(shared, 1, &[])?;
+    stop_and_verify(shared, 1, &[])?;
     run_expecting(shared, 1, "start", &[("RESKEY_device", "/dev/vg/none")], OCF_ERR_INSTALLED)?;
     for invalid in [
         ("RESKEY_options", "lockproto=lock_nolock"),
@@ -87,25 +87,28 @@ fn starts(shared: &Gfs2Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-fn in_use(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn stops_while_in_use(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::copy("/bin/sleep", shared.at(1).join("sleep"))?;
-    let mut writer = user(shared, "exec > $0/log; echo unsynced; exec")?;
+    let mut writer = spawn_user_process(shared, "exec > $0/log; echo unsynced; exec")?;
     let waits = [("RESKEY_force_unmount", "false"), ("RESKEY_CRM_meta_timeout", "1000")];
     let output = run_expecting(shared, 1, "stop", &waits, OCF_ERR_GENERIC)?;
     ensure!(
-        writer.runs() && output.contains(&format!("Process {} (sleep)", writer.pid())),
+        writer.is_running() && output.contains(&format!("Process {} (sleep)", writer.pid())),
         "unexpected output: {output}"
     );
-    let (program, ignores_sigterm) =
-        (user(shared, "PATH=$0; exec")?, user(shared, "trap '' TERM; cd $0; exec")?);
-    let below = user(shared, "mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
-    let mut neighbour = user(shared, "cd $0/../../2/mnt; exec")?;
-    stops(shared, 1, &[("RESKEY_fast_stop", "true")])?;
+    let (program, ignores_sigterm) = (
+        spawn_user_process(shared, "PATH=$0; exec")?,
+        spawn_user_process(shared, "trap '' TERM; cd $0; exec")?,
+    );
+    let below =
+        spawn_user_process(shared, "mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
+    let mut neighbour = spawn_user_process(shared, "cd $0/../../2/mnt; exec")?;
+    stop_and_verify(shared, 1, &[("RESKEY_fast_stop", "true")])?;
     [writer, program, below]
         .into_iter()
         .try_for_each(|user| assert_killed_by(user, &[libc::SIGTERM, libc::SIGKILL]))?;
     assert_killed_by(ignores_sigterm, &[libc::SIGKILL])?;
-    ensure!(neighbour.runs(), "a process that used another mount was killed");
+    ensure!(neighbour.is_running(), "a process that used another mount was killed");
     ensure!(fs::read(shared.at(2).join("log"))? == b"unsynced\n", "unsynced data was lost");
     Ok(())
 }
@@ -116,26 +119,26 @@ fn copied(shared: &Gfs2Cluster<'_>) -> Result<()> {
         TestCommand::new("mount").args(["-t", "fusectl", "none", "/sys/fs/fuse/connections"]).success()?;
     }
     run_expecting(shared, 1, "start", &[], 0)?;
-    let mut bystander = user(shared, "exec unshare --mount")?;
-    stops(shared, 1, &[])?;
-    ensure!(bystander.runs(), "a process that did not use the file system was killed");
+    let mut bystander = spawn_user_process(shared, "exec unshare --mount")?;
+    stop_and_verify(shared, 1, &[])?;
+    ensure!(bystander.is_running(), "a process that did not use the file system was killed");
     Ok(())
 }
 
-fn broken(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
+fn stops_broken_mount(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
     run_expecting(shared, 1, "start", &[], 0)?;
-    let inside = user(shared, "cd $0; exec")?;
+    let inside = spawn_user_process(shared, "cd $0; exec")?;
     shared.ok(1, "gfs2_tool withdraw")?;
     let output = run_expecting(shared, 1, "monitor", &[], OCF_ERR_GENERIC)?;
     ensure!(
         output.starts_with("ocf-exit-reason:") && output.contains("withdrawn"),
         "unexpected output: {output}"
     );
-    stops(shared, 1, &[])?;
+    stop_and_verify(shared, 1, &[])?;
     assert_killed_by(inside, &[libc::SIGTERM])?;
 
     run_expecting(shared, 1, "start", &[], 0)?;
-    let reader = user(shared, "exec < $0/log; exec")?;
+    let reader = spawn_user_process(shared, "exec < $0/log; exec")?;
     shared.cluster.member_mut(1).node.stop()?;
     for (action, code) in
         [("monitor", OCF_ERR_GENERIC), ("stop", 0), ("monitor", OCF_NOT_RUNNING), ("start", OCF_ERR_GENERIC)]
@@ -150,8 +153,8 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let mut shared =
         Gfs2Cluster::on_volume(world, ClusterSpec { dead_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) }, 2)?;
     starts(&shared)?;
-    in_use(&shared)?;
+    stops_while_in_use(&shared)?;
     copied(&shared)?;
-    broken(&mut shared)?;
-    shared.end(&[2])
+    stops_broken_mount(&mut shared)?;
+    shared.unmount_and_check(&[2])
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use testkit::command::TestCommand;
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, comes, pattern, refuses};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, pattern, refuses, wait_until};
 use crate::backup::BackupStream;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::{ClusterSpec, WAIT_TIMEOUT};
@@ -52,7 +52,7 @@ impl SyncedFileCounts {
 
     fn await_progress(&self, files: u64) -> Result<()> {
         let before = self.synced();
-        comes("all nodes write", || {
+        wait_until("all nodes write", || {
             Ok(self.synced().iter().zip(before).all(|(now, before)| *now >= before + files))
         })
     }
@@ -60,7 +60,7 @@ impl SyncedFileCounts {
     /// Runs `work` while all nodes write.
     fn during<T>(&self, shared: &Gfs2Cluster<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
         std::thread::scope(|scope| {
-            let places = shared.places().into_iter().enumerate();
+            let places = shared.mount_points().into_iter().enumerate();
             let threads: Vec<_> =
                 places.map(|(node, at)| scope.spawn(move || self.write(node, &at))).collect();
             let result = work();
@@ -142,11 +142,12 @@ pub fn restored(world: &ClusterEnv) -> Result<()> {
         load.await_progress(3)?;
         world.story.mark("a backup is killed");
         stream(&shared, 2, "")?.kill_at_freeze()?;
-        comes("the snapshot store is removed", || Ok(!has_snapshot_store(&shared, 1)?))?;
+        wait_until("the snapshot store is removed", || Ok(!has_snapshot_store(&shared, 1)?))?;
         load.await_progress(3)?;
         world.story.mark("web1 makes a backup");
         let before = load.synced();
-        let backup = stream(&shared, 1, &format!("--description {}", description.display()))?.taken()?;
+        let backup =
+            stream(&shared, 1, &format!("--description {}", description.display()))?.wait_for_snapshot()?;
         let after = load.synced();
         load.await_progress(5)?;
         Ok((backup, (before, after)))
@@ -175,20 +176,20 @@ pub fn restored(world: &ClusterEnv) -> Result<()> {
     world.story.mark("web3 activates the volume during a backup");
     shared.unmount(&[3])?;
     shared.on(3).ok("lvchange -aln vg/data")?;
-    let backup = stream(&shared, 1, "")?.taken()?;
+    let backup = stream(&shared, 1, "")?.wait_for_snapshot()?;
     shared.on(3).ok("lvchange -aly vg/data")?;
     shared.on(3).ok("lvchange -aln vg/data")?;
     backup.fails("node 3: the volume was activated", VOLUME_BYTES)?;
     world.story.mark("web2's snapshot store fills up");
-    let backup = stream(&shared, 1, "--room 1M")?.taken()?;
+    let backup = stream(&shared, 1, "--room 1M")?.wait_for_snapshot()?;
     overwrite(&shared, &[2])?;
     backup.fails("node 2: the snapshot store is full", VOLUME_BYTES)?;
-    shared.end(&[1, 2])
+    shared.unmount_and_check(&[1, 2])
 }
 
-pub fn killed(world: &ClusterEnv) -> Result<()> {
+pub fn fails_on_membership_change(world: &ClusterEnv) -> Result<()> {
     let mut shared = mounted(world, SHORT_TOKEN_MS)?;
-    let backup = stream(&shared, 3, "")?.taken()?;
+    let backup = stream(&shared, 3, "")?.wait_for_snapshot()?;
     overwrite(&shared, &ALL_NODES)?;
     shared.cluster.kill(3)?;
     backup.fails("node daemon", VOLUME_BYTES).context("the node that runs the backup dies")?;
@@ -196,8 +197,8 @@ pub fn killed(world: &ClusterEnv) -> Result<()> {
     shared.cluster.settles(&[1, 2])?;
     ensure!(has_snapshot_store(&shared, 1)?, "no snapshot store was left for the next backup to clean up");
 
-    let backup = stream(&shared, 1, "")?.taken()?;
-    shared.revive(&[3])?;
+    let backup = stream(&shared, 1, "")?.wait_for_snapshot()?;
+    shared.restart_daemons(&[3])?;
     backup.fails("node 3 has joined", VOLUME_BYTES)?;
     shared.mount(&[3], "rw")?;
     let status = shared.on(3).run("plinth status")?.text();
@@ -206,7 +207,7 @@ pub fn killed(world: &ClusterEnv) -> Result<()> {
         "a snapshot store remains: {status}"
     );
 
-    let backup = stream(&shared, 1, "")?.taken()?;
+    let backup = stream(&shared, 1, "")?.wait_for_snapshot()?;
     overwrite(&shared, &ALL_NODES)?;
     shared.cluster.kill(3)?;
     overwrite(&shared, &[1, 2])?;
@@ -217,5 +218,5 @@ pub fn killed(world: &ClusterEnv) -> Result<()> {
     TestCommand::new("sha256sum").args(["-c", "backup.sha256"]).dir(&shared.dir).success()?;
     is_clean(&image)?;
     ensure!(!has_snapshot_store(&shared, 1)?, "a snapshot store remains");
-    shared.end(&[1, 2])
+    shared.unmount_and_check(&[1, 2])
 }

@@ -15,9 +15,9 @@ use rustix::fs::{FallocateFlags, FlockOperation, IFlags, fallocate, flock, ioctl
 use rustix::io::{ReadWriteFlags, pwritev2};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use super::content::{TestRandom, put, same};
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, at_once, fails, open, pattern};
-use super::script_runner::within;
+use super::content::{TestRandom, same, write_to_model};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, fails, open, pattern, run_concurrently};
+use super::script_runner::run_as_user;
 use super::sys::SharedMapping;
 use crate::cluster::ClusterEnv;
 
@@ -40,7 +40,7 @@ enum Call {
     Truncate,
     Allocate,
     /// The kernel never refreshes the size in this call and the following ones, so they take a lock first.
-    AppendAndTell,
+    AppendAndGetOffset,
     SendTail,
     CopyTail,
     ReadMappedTail,
@@ -61,7 +61,7 @@ const CALLS: [Call; 16] = {
         AppendByFlag,
         Truncate,
         Allocate,
-        AppendAndTell,
+        AppendAndGetOffset,
         SendTail,
         CopyTail,
         ReadMappedTail,
@@ -98,7 +98,9 @@ impl Descriptors {
                 let read = self.file.read_at(&mut buffer, at as u64)?;
                 same(&buffer[..read], &model[at.min(size)..(at + len).min(size)], at)?;
             }
-            Call::Write => self.file.write_all_at(bytes, at as u64).map(|()| put(model, at, bytes))?,
+            Call::Write => {
+                self.file.write_all_at(bytes, at as u64).map(|()| write_to_model(model, at, bytes))?
+            }
             Call::SeekEndAndWrite => {
                 let end = self.file.seek(SeekFrom::End(0))?;
                 ensure!(end == size as u64, "SEEK_END returns {end}");
@@ -127,7 +129,7 @@ impl Descriptors {
         let at = model.len().saturating_sub(bytes.len());
         let (mut offset, len) = (at as u64, model.len() - at);
         let tail = match call {
-            Call::AppendAndTell => {
+            Call::AppendAndGetOffset => {
                 self.appender.write_all(bytes).map(|()| model.extend(bytes))?;
                 let position = self.appender.stream_position()?;
                 ensure!(position == model.len() as u64, "the position after the append is {position}");
@@ -135,7 +137,7 @@ impl Descriptors {
             }
             Call::WriteMappedTail => {
                 self.mapping.write(at, &bytes[..len])?;
-                put(model, at, &bytes[..len]);
+                write_to_model(model, at, &bytes[..len]);
                 return Ok(self.mapping.sync()?);
             }
             Call::SendTail => {
@@ -200,7 +202,7 @@ fn under_load(shared: &Gfs2Cluster<'_>, name: &str, work: impl FnOnce() -> Resul
 }
 
 fn exercise(shared: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
-    let (name, mounts) = (format!("random{seed}"), shared.places());
+    let (name, mounts) = (format!("random{seed}"), shared.mount_points());
     under_load(shared, &name, || {
         let (mut random, mut model, mut history) = (TestRandom::new(seed), Vec::new(), Vec::new());
         let mut nodes = [Descriptors::new(&mounts[0], &name, 1)?, Descriptors::new(&mounts[1], &name, 2)?];
@@ -221,7 +223,7 @@ fn exercise(shared: &Gfs2Cluster<'_>, seed: u64) -> Result<()> {
 /// Both nodes append concurrently, with calls that the kernel splits into several requests.
 fn appends_are_atomic(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
     const PIECES: usize = 600;
-    at_once(BOTH_NODES, |id| {
+    run_concurrently(BOTH_NODES, |id| {
         let (plain, piece) = (open(&shared.at(id).join("log"))?, [id; 5]);
         let mut appender = File::options().append(true).open(shared.at(id).join("log"))?;
         let pieces = [IoSlice::new(&piece); PIECES];
@@ -248,7 +250,7 @@ fn appends_are_atomic(shared: &Gfs2Cluster<'_>, calls: usize) -> Result<()> {
 }
 
 /// Checks that a quota limit (reached through a mapping) and the immutable flag both hold against an unprivileged user.
-fn limits_hold(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn limits_are_enforced(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let (sparse, protected) = (open(&shared.at(1).join("sparse"))?, open(&shared.at(1).join("protected"))?);
     [&sparse, &protected]
         .into_iter()
@@ -256,7 +258,7 @@ fn limits_hold(shared: &Gfs2Cluster<'_>) -> Result<()> {
     sparse.set_len(4 * MIB)?;
     ioctl_setflags(&protected, ioctl_getflags(&protected)? | IFlags::IMMUTABLE)?;
     shared.ok(1, "gfs2_quota limit -u 1001 -l 1 -f")?;
-    let written = within(&shared.at(1), "@a", || {
+    let written = run_as_user(&shared.at(1), "@a", || {
         fails(
             "clearing the immutable flag",
             ioctl_setflags(File::open("protected")?, IFlags::empty()),
@@ -283,6 +285,6 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     (1..=u64::from(runs)).try_for_each(|seed| exercise(&shared, seed))?;
     world.story.mark("the files match their models");
     appends_are_atomic(&shared, 40 * runs as usize).context("concurrent appends")?;
-    limits_hold(&shared).context("limits")?;
-    shared.end(&BOTH_NODES)
+    limits_are_enforced(&shared).context("limits")?;
+    shared.unmount_and_check(&BOTH_NODES)
 }

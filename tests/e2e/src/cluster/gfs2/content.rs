@@ -10,7 +10,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::fixture::{Gfs2Cluster, at_once, open, pattern};
+use super::fixture::{Gfs2Cluster, open, pattern, run_concurrently};
 use super::sys::SharedMapping;
 use crate::cluster::ClusterEnv;
 
@@ -96,7 +96,7 @@ fn direct(path: &Path) -> Result<File> {
     Ok(File::options().read(true).write(true).custom_flags(libc::O_DIRECT).open(path)?)
 }
 
-pub fn put(model: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+pub fn write_to_model(model: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     model.resize(model.len().max(at + bytes.len()), 0);
     model[at..at + bytes.len()].copy_from_slice(bytes);
 }
@@ -129,7 +129,7 @@ impl OpenFile {
             FileOp::ReadAll => same(&std::fs::read(&self.path)?, model, 0)?,
             FileOp::WriteMapped => {
                 self.map(model, true)?.write(at, &bytes[..existing.len()])?;
-                put(model, at, &bytes[..existing.len()]);
+                write_to_model(model, at, &bytes[..existing.len()]);
             }
             FileOp::Write | FileOp::WriteOnly | FileOp::WriteDirect => {
                 let other = match kind {
@@ -139,7 +139,7 @@ impl OpenFile {
                 };
                 buffer.copy_from_slice(bytes);
                 other.as_ref().unwrap_or(&self.file).write_all_at(buffer, at as u64)?;
-                put(model, at, bytes);
+                write_to_model(model, at, bytes);
             }
             FileOp::Append => {
                 File::options().append(true).open(&self.path)?.write_all(bytes)?;
@@ -153,7 +153,7 @@ impl OpenFile {
                 space(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)?;
                 model[existing].fill(0);
             }
-            FileOp::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| put(model, at, buffer))?,
+            FileOp::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| write_to_model(model, at, buffer))?,
             FileOp::Allocate => {
                 space(FallocateFlags::empty()).map(|()| model.resize(size.max(at + len), 0))?;
             }
@@ -190,15 +190,17 @@ fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> R
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
     let shared = Gfs2Cluster::of_three(world)?;
-    let (mount_points, steps) = (shared.places(), STEPS * world.options.runs);
+    let (mount_points, steps) = (shared.mount_points(), STEPS * world.options.runs);
     shared.mount(&[1], "lockproto=lock_nolock")?;
     exercise(1, steps, &mount_points[..1], &mount_points[..1]).context("without a cluster")?;
     shared.unmount(&[1])?;
     shared.mount(&[1, 2, 3], "rw")?;
     world.story.mark("each node uses its own file");
-    at_once((2..).zip(mount_points.chunks(1)), |(seed, own)| exercise(seed, steps, own, &mount_points))?;
+    run_concurrently((2..).zip(mount_points.chunks(1)), |(seed, own)| {
+        exercise(seed, steps, own, &mount_points)
+    })?;
     world.story.mark("all nodes use the same files");
-    at_once(5..7, |seed| exercise(seed, steps, &mount_points, &mount_points))?;
+    run_concurrently(5..7, |seed| exercise(seed, steps, &mount_points, &mount_points))?;
     world.story.mark("all files match their models");
-    shared.end(&[1, 2, 3])
+    shared.unmount_and_check(&[1, 2, 3])
 }

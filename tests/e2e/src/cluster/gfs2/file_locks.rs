@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use libc::{EAGAIN, F_GETLK, F_OFD_SETLK, F_RDLCK, F_SETLK, F_SETLKW, F_UNLCK, F_WRLCK};
 use rustix::fs::{FlockOperation as Flock, flock};
 
-use super::fixture::{Gfs2Cluster, at_once, comes, fails, open};
+use super::fixture::{Gfs2Cluster, fails, open, run_concurrently, wait_until};
 use super::sys::{self, FcntlLock, fcntl};
 use crate::cluster::ClusterEnv;
 
@@ -23,35 +23,35 @@ pub struct BlockingCall<T>(i32, JoinHandle<io::Result<T>>);
 
 impl<T: Send + 'static> BlockingCall<T> {
     /// Starts `call` and returns once it blocks. Fails if the call finishes instead.
-    pub fn begin(call: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<Self> {
+    pub fn start(call: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<Self> {
         let (sender, receiver) = channel();
         let thread = std::thread::spawn(move || {
             sender.send(rustix::thread::gettid().as_raw_nonzero().get()).map_err(io::Error::other)?;
             call()
         });
         let waiter = BlockingCall(receiver.recv()?, thread);
-        comes("the call blocks", || {
-            waiter.waits()?;
+        wait_until("the call blocks", || {
+            waiter.assert_blocked()?;
             let state = std::fs::read_to_string(format!("/proc/self/task/{}/stat", waiter.0))?;
             Ok(state.contains(") S ") || state.contains(") D "))
         })?;
         Ok(waiter)
     }
 
-    pub fn waits(&self) -> Result<()> {
+    pub fn assert_blocked(&self) -> Result<()> {
         ensure!(!self.1.is_finished(), "a call that must block has returned");
         Ok(())
     }
 
     /// Asserts that the call keeps waiting after a signal that its process handles.
-    pub fn outlasts_a_signal(&self) -> Result<()> {
+    pub fn assert_blocked_after_signal(&self) -> Result<()> {
         super::sys::interrupt(self.0)?;
         std::thread::sleep(std::time::Duration::from_millis(300));
-        self.waits()
+        self.assert_blocked()
     }
 
-    pub fn end(self) -> Result<io::Result<T>> {
-        comes("the call returns", || Ok(self.1.is_finished()))?;
+    pub fn join(self) -> Result<io::Result<T>> {
+        wait_until("the call returns", || Ok(self.1.is_finished()))?;
         self.1.join().map_err(|_| anyhow!("the call panicked"))
     }
 }
@@ -92,25 +92,27 @@ fn ranges(shared: &Gfs2Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-fn waits(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn blocking_locks(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let [a, b, c] = files(shared, "waits")?;
     fcntl(&a, F_SETLK, WHOLE_FILE_LOCK)?;
-    let waiter = BlockingCall::begin(move || fcntl(&b, F_SETLKW, (F_WRLCK, 5, 1)).map(|_| b))?;
+    let waiter = BlockingCall::start(move || fcntl(&b, F_SETLKW, (F_WRLCK, 5, 1)).map(|_| b))?;
     let own = c.try_clone()?;
-    let other = BlockingCall::begin(move || Ok((fcntl(&own, F_SETLKW, (F_WRLCK, 7, 1)), own)))?;
+    let other = BlockingCall::start(move || Ok((fcntl(&own, F_SETLKW, (F_WRLCK, 7, 1)), own)))?;
     // The thread may have exited by now.
-    comes("a signal interrupts the wait", || Ok(sys::interrupt(other.0).is_err() || other.waits().is_err()))?;
-    let (interrupted, _open) = other.end()??;
+    wait_until("a signal interrupts the wait", || {
+        Ok(sys::interrupt(other.0).is_err() || other.assert_blocked().is_err())
+    })?;
+    let (interrupted, _open) = other.join()??;
     fails("an interrupted wait", interrupted, libc::EINTR)?;
     fcntl(&a, F_SETLK, (F_UNLCK, 6, 0))?;
     expect_conflict(&a, (F_WRLCK, 6, 0), None)?;
-    waiter.waits()?;
+    waiter.assert_blocked()?;
     drop(a);
-    let _held = waiter.end()??;
+    let _held = waiter.join()??;
     expect_conflict(&c, WHOLE_FILE_LOCK, Some((F_WRLCK, 5, 1)))
 }
 
-fn whole_files(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn whole_file_locks(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let [a, b, c] = files(shared, "whole")?;
     flock(&a, Flock::NonBlockingLockShared)?;
     flock(&b, Flock::NonBlockingLockShared)?;
@@ -120,11 +122,11 @@ fn whole_files(shared: &Gfs2Cluster<'_>) -> Result<()> {
         EAGAIN,
     )?;
     fcntl(&c, F_SETLK, WHOLE_FILE_LOCK).context("flock and fcntl locks must be independent")?;
-    let waiter = BlockingCall::begin(move || Ok(flock(&c, Flock::LockExclusive).map(|()| c)?))?;
+    let waiter = BlockingCall::start(move || Ok(flock(&c, Flock::LockExclusive).map(|()| c)?))?;
     flock(&a, Flock::Unlock)?;
-    waiter.waits()?;
+    waiter.assert_blocked()?;
     drop(b);
-    let c = waiter.end()??;
+    let c = waiter.join()??;
     fails("a shared flock while an exclusive one is held", flock(&a, Flock::NonBlockingLockShared), EAGAIN)?;
     flock(&c, Flock::Unlock)?;
     Ok(flock(&a, Flock::NonBlockingLockExclusive)?)
@@ -140,11 +142,11 @@ fn holder_dies(shared: &Gfs2Cluster<'_>) -> Result<()> {
     shared.mount(&[3], "rw")?;
     let c = open(&shared.at(3).join("held"))?;
     fails("on a new mount", flock(&c, Flock::NonBlockingLockShared), EAGAIN)?;
-    let range = BlockingCall::begin(move || fcntl(&b, F_SETLKW, WHOLE_FILE_LOCK))?;
-    let whole = BlockingCall::begin(move || Ok(flock(&c, Flock::LockExclusive)?))?;
+    let range = BlockingCall::start(move || fcntl(&b, F_SETLKW, WHOLE_FILE_LOCK))?;
+    let whole = BlockingCall::start(move || Ok(flock(&c, Flock::LockExclusive)?))?;
     drop(holder);
-    range.end()??;
-    Ok(whole.end()??)
+    range.join()??;
+    Ok(whole.join()??)
 }
 
 /// All nodes increment one counter under the lock.
@@ -155,7 +157,7 @@ fn counter(shared: &Gfs2Cluster<'_>, increments: u32) -> Result<()> {
         let mut bytes = [0; 4];
         file.read_exact_at(&mut bytes, 0).map(|()| u32::from_le_bytes(bytes))
     };
-    at_once(&files, |file| {
+    run_concurrently(&files, |file| {
         for _ in 0..increments {
             fcntl(file, F_SETLKW, (F_WRLCK, 0, 4))?;
             file.write_all_at(&(read(file)? + 1).to_le_bytes(), 0)?;
@@ -186,10 +188,10 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let shared = Gfs2Cluster::of_three(world)?;
     shared.mount(&[1, 2, 3], "rw")?;
     ranges(&shared).context("ranges")?;
-    waits(&shared).context("waits")?;
-    whole_files(&shared).context("flock")?;
+    blocking_locks(&shared).context("waits")?;
+    whole_file_locks(&shared).context("flock")?;
     holder_dies(&shared).context("a holder dies")?;
     counter(&shared, INCREMENTS * world.options.runs).context("a counter")?;
     local(&shared).context("localflocks")?;
-    shared.end(&[1, 2, 3])
+    shared.unmount_and_check(&[1, 2, 3])
 }

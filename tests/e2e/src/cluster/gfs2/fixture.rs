@@ -30,18 +30,18 @@ fn mount_point(dir: &Path, id: u8) -> PathBuf {
 }
 
 /// Runs a case in a private mount namespace. Its mounts are detached when it finishes or is interrupted.
-pub fn apart(world: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<()> {
+pub fn in_private_mount_namespace(world: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<()> {
     let dir = world.scratch.at().join(NAME);
     // Ignore errors, because most of these directories are not mounted.
-    let tear_off = || (1..=NODES_MAX).for_each(|id| _ = sys::tear_off(&mount_point(&dir, id)));
+    let tear_off = || (1..=NODES_MAX).for_each(|id| _ = sys::force_detach(&mount_point(&dir, id)));
     let watched = || {
-        sys::own_mounts()?;
+        sys::unshare_mounts()?;
         let (runs, ended) = channel::<()>();
         let (result, hung) = std::thread::scope(|scope| {
             let thread = scope.spawn(move || (case(world), drop(runs)).0);
             let mut hung = false;
             while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
-                if testkit::interrupt::asked() {
+                if testkit::interrupt::is_requested() {
                     hung = true;
                     tear_off();
                 }
@@ -52,11 +52,11 @@ pub fn apart(world: &ClusterEnv, case: fn(&ClusterEnv) -> Result<()>) -> Result<
         ensure!(!hung, "the test was interrupted, and its mounts were detached: {result:?}");
         result
     };
-    at_once([()], |()| watched()).map(drop)
+    run_concurrently([()], |()| watched()).map(drop)
 }
 
 /// Runs `work` for all items concurrently, each on its own thread.
-pub fn at_once<T: Send, R: Send>(
+pub fn run_concurrently<T: Send, R: Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R> + Sync,
 ) -> Result<Vec<R>> {
@@ -68,7 +68,7 @@ pub fn at_once<T: Send, R: Send>(
 }
 
 /// Waits until the condition is true.
-pub fn comes(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
     until(WAIT_TIMEOUT, what, || Ok(condition()?.then_some(())))
 }
 
@@ -128,7 +128,7 @@ impl<'a> Gfs2Cluster<'a> {
         sparse_file(&image, 96 * MIB)?;
         cluster.settles(&cluster.ids())?;
         Gfs2Cluster { cluster, dir, device: image.display().to_string(), image: (image, 0), _storage: None }
-            .make(nodes)
+            .format(nodes)
     }
 
     /// Creates the file system on a clustered volume with 24 MiB per journal, on a 96 MiB LUN whose target is the fence device.
@@ -142,10 +142,11 @@ impl<'a> Gfs2Cluster<'a> {
                 format!("devices {{ scan = [ \"{}\" ] }}\n", etc.display()),
             )?;
         }
-        let has_quorum_disk = spec.more.contains("quorumd");
-        let cluster = world.cluster(NAME, &ClusterSpec { device: StorageServer::fences(), ..spec })?;
+        let has_quorum_disk = spec.extra_config.contains("quorumd");
+        let cluster =
+            world.cluster(NAME, &ClusterSpec { device: StorageServer::fence_device_attributes(), ..spec })?;
         cluster.settles(&cluster.ids())?;
-        let luns = at_once(&cluster.members, |member| {
+        let luns = run_concurrently(&cluster.members, |member| {
             member.ok("lvmconf --enable-cluster")?;
             has_quorum_disk.then(|| StorageServer::import(member, QUORUM_IQN, false)).transpose()?;
             let before = member.ok("plinth devices")?;
@@ -162,7 +163,7 @@ impl<'a> Gfs2Cluster<'a> {
         one.ok("plinth attach /dev/vg/data")?;
         let shared =
             Gfs2Cluster { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }
-                .make(journals)?;
+                .format(journals)?;
         shared.on(1).ok("plinth detach /dev/vg/data")?;
         Ok(shared)
     }
@@ -179,7 +180,7 @@ impl<'a> Gfs2Cluster<'a> {
         }
     }
 
-    fn make(self, journals: u8) -> Result<Self> {
+    fn format(self, journals: u8) -> Result<Self> {
         self.on(1)
             .ok(&format!("mkfs.gfs2 -O -q -t mycluster:data -j {journals} -J 8 -r 32 {}", self.device))?;
         self.cluster.ids().into_iter().try_for_each(|id| std::fs::create_dir(self.at(id)))?;
@@ -196,7 +197,7 @@ impl<'a> Gfs2Cluster<'a> {
     }
 
     /// Returns the mount points of all nodes.
-    pub fn places(&self) -> Vec<PathBuf> {
+    pub fn mount_points(&self) -> Vec<PathBuf> {
         self.cluster.ids().into_iter().map(|id| self.at(id)).collect()
     }
 
@@ -218,20 +219,20 @@ impl<'a> Gfs2Cluster<'a> {
     pub fn unmount(&self, ids: &[u8]) -> Result<()> {
         for &id in ids {
             self.ok(id, "umount.fuse.gfs2")?;
-            comes("the file system is closed", || Ok(self.on(id).ok("gfs2_tool list")?.is_empty()))?;
+            wait_until("the file system is closed", || Ok(self.on(id).ok("gfs2_tool list")?.is_empty()))?;
         }
         Ok(())
     }
 
     /// Removes the stale mounts of dead daemons, restarts the daemons, and waits until they have the device.
-    pub fn revive(&mut self, ids: &[u8]) -> Result<()> {
+    pub fn restart_daemons(&mut self, ids: &[u8]) -> Result<()> {
         for &id in ids {
             self.ok(id, "umount.fuse.gfs2")?;
             self.cluster.launch(id)?;
         }
         self.cluster.settles(&self.cluster.ids())?;
         for &id in ids.iter().filter(|_| self.image.1 == VOLUME_OFFSET) {
-            comes("the volume is active again", || {
+            wait_until("the volume is active again", || {
                 Ok(self.on(id).ok("plinth devices")?.contains(&self.device))
             })?;
         }
@@ -250,10 +251,10 @@ impl<'a> Gfs2Cluster<'a> {
     }
 
     /// Unmounts the file system on the nodes, and asserts that neither checker finds errors.
-    pub fn end(&self, ids: &[u8]) -> Result<()> {
+    pub fn unmount_and_check(&self, ids: &[u8]) -> Result<()> {
         self.unmount(ids)?;
         // Inodes that a node had not yet freed are left to the next mount, and fsck.gfs2 reports them as errors.
-        comes("all unlinked inodes are freed", || {
+        wait_until("all unlinked inodes are freed", || {
             if self.is_replayed()?.is_empty() {
                 return Ok(true);
             }

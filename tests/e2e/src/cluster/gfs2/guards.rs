@@ -10,7 +10,7 @@ use interop::target::sparse_file;
 use serde_json::{Value, json};
 use testkit::command::TestCommand;
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, comes, fails, open, refuses};
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, fails, open, refuses, wait_until};
 use super::sys::SharedMapping;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::WAIT_TIMEOUT;
@@ -75,7 +75,7 @@ fn in_the_cluster(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let is_frozen = || anyhow::Ok(shared.on(1).ok("plinth gfs2 status")?.contains("frozen"));
     ensure!(is_frozen()?, "the file system is not frozen");
     refuses(&shared.run(2, &format!("mount.gfs2 {}", other.display()))?, "a different UUID")?;
-    comes("the file system thaws automatically", || Ok(!is_frozen()?))?;
+    wait_until("the file system thaws automatically", || Ok(!is_frozen()?))?;
     fs::write(shared.at(1).join("thawed"), "thawed")?;
     shared.unmount(&[1])
 }
@@ -123,7 +123,7 @@ fn options_and_health(shared: &Gfs2Cluster<'_>) -> Result<()> {
     node.ok(&format!("umount.fuse.gfs2 {}", second.display()))?;
     let moved = shared.dir.join("moved");
     fs::rename(&shared.image.0, &moved)?;
-    comes("the lost device is reported", || {
+    wait_until("the lost device is reported", || {
         Ok(node.run("plinth status")?.text().contains("removed or replaced"))
     })?;
     fs::rename(&moved, &shared.image.0)?;
@@ -146,7 +146,7 @@ fn mapped_pages(shared: &Gfs2Cluster<'_>) -> Result<()> {
         ensure!(search.ok(), "{command} did not write a mapped page");
     }
     drop(mapping);
-    comes("the file system is closed", || Ok(shared.on(1).ok("gfs2_tool list")?.is_empty()))
+    wait_until("the file system is closed", || Ok(shared.on(1).ok("gfs2_tool list")?.is_empty()))
 }
 
 /// Checks that a mount from another PID namespace is refused, because the daemon could not look up its callers.
@@ -161,7 +161,7 @@ fn other_pid_namespace(shared: &Gfs2Cluster<'_>) -> Result<()> {
 fn fixed_device_number(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let mount = |id| shared.run(id, &format!("mount.gfs2 -o minor=1234 {}", shared.device));
     for (id, other) in [(1, 2), (2, 1)] {
-        comes("the device number is free", || Ok(mount(id)?.ok()))?;
+        wait_until("the device number is free", || Ok(mount(id)?.ok()))?;
         ensure!(
             fs::metadata(shared.at(id).join("kept"))?.dev() == rustix::fs::makedev(0, 1234),
             "the mount has the wrong device number"
@@ -181,7 +181,9 @@ fn nested(world: &ClusterEnv, shared: &Gfs2Cluster<'_>) -> Result<()> {
     };
     let unmount = |node: &Node, at: &Path| {
         // The kernel closes the files of an io_uring shortly after its process has exited.
-        comes("the mount is no longer in use", || Ok(node.command("umount.fuse.gfs2").arg(at).output()?.ok()))
+        wait_until("the mount is no longer in use", || {
+            Ok(node.command("umount.fuse.gfs2").arg(at).output()?.ok())
+        })
     };
     mount(&node, &shared.image.0, &outer)?;
     sparse_file(&file, 40 * MIB)?;

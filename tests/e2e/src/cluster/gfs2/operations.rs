@@ -9,7 +9,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use testkit::command::TestCommand;
 
 use super::file_locks::BlockingCall;
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, comes, fails, open, pattern, refuses};
+use super::fixture::{
+    Gfs2Cluster, LONG_TOKEN_MS, MIB, SHORT_TOKEN_MS, fails, open, pattern, refuses, wait_until,
+};
 use super::workload::Writer;
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::ClusterSpec;
@@ -59,17 +61,17 @@ fn grows(shared: &Gfs2Cluster<'_>) -> Result<()> {
 fn frozen(shared: &Gfs2Cluster<'_>, writers: &mut [Writer]) -> Result<()> {
     shared.ok(1, "gfs2_tool freeze")?;
     let (path, device) = (shared.at(2).join("thawed"), fs::read(&shared.image.0)?);
-    let waiter = BlockingCall::begin(move || fs::create_dir(path))?;
+    let waiter = BlockingCall::start(move || fs::create_dir(path))?;
     shared.is_replayed()?;
     refuses(&shared.run(2, "gfs2_tool unfreeze")?, "unfreeze it on the node that froze it")?;
     ensure!(fs::read(&shared.image.0)? == device, "the device was written to");
-    waiter.waits()?;
+    waiter.assert_blocked()?;
     shared.ok(1, "gfs2_tool unfreeze")?;
-    waiter.end()??;
-    writers.iter_mut().try_for_each(|writer| writer.goes_on(2))
+    waiter.join()??;
+    writers.iter_mut().try_for_each(|writer| writer.wait_for_rounds(2))
 }
 
-pub fn kept(world: &ClusterEnv) -> Result<()> {
+pub fn grow_freeze_and_withdraw(world: &ClusterEnv) -> Result<()> {
     let mut shared =
         Gfs2Cluster::on_volume(world, ClusterSpec { dead_ms: LONG_TOKEN_MS, ..ClusterSpec::nodes(3) }, 2)?;
     shared.mount(&[1, 2], "rw")?;
@@ -86,8 +88,8 @@ pub fn kept(world: &ClusterEnv) -> Result<()> {
         shared.on(2).ok("plinth gfs2 status")?.contains("withdrawn"),
         "the status does not report the withdrawal"
     );
-    writers[1].is_whole(&shared.at(1), true)?;
-    writers[0].goes_on(2)?;
+    writers[1].stop_and_verify(&shared.at(1), true)?;
+    writers[0].wait_for_rounds(2)?;
     shared.unmount(&[2])?;
     shared.mount(&[2], "rw")?;
 
@@ -98,60 +100,60 @@ pub fn kept(world: &ClusterEnv) -> Result<()> {
         fs::read(shared.at(2).join("unsynced"))? == b"unsynced",
         "the stopped node's unsynced data was lost"
     );
-    writers[2].is_whole(&shared.at(2), true)?;
-    shared.revive(&[3])?;
+    writers[2].stop_and_verify(&shared.at(2), true)?;
+    shared.restart_daemons(&[3])?;
     shared.mount(&[3], "rw")?;
-    writers[0].goes_on(2)?;
-    writers[0].is_whole(&shared.at(3), false)?;
-    shared.end(&ALL_NODES)
+    writers[0].wait_for_rounds(2)?;
+    writers[0].stop_and_verify(&shared.at(3), false)?;
+    shared.unmount_and_check(&ALL_NODES)
 }
 
 /// Node 1 dies under load while it holds a lock and has an unlinked file open.
-fn one_dies(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
+fn node_dies_under_load(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
     let mut large = open(&shared.at(1).join("large"))?;
     large.write_all(&pattern(1, 8 * MIB as usize))?;
     let (held, wanted) = (open(&shared.at(1).join("lock"))?, open(&shared.at(2).join("lock"))?);
     flock(&held, FlockOperation::LockExclusive)?;
     fs::remove_file(shared.at(2).join("large"))?;
-    let waiter = BlockingCall::begin(move || Ok(flock(&wanted, FlockOperation::LockExclusive)?))?;
+    let waiter = BlockingCall::start(move || Ok(flock(&wanted, FlockOperation::LockExclusive)?))?;
     let (_, before) = space(shared, &ALL_NODES)?;
     let mut writers = Writer::start(shared, &ALL_NODES, "first")?;
-    waiter.waits()?;
+    waiter.assert_blocked()?;
     let since = shared.cluster.kill(1)?.at;
-    waiter.end()??;
-    shared.on(2).says(since, &["fence \"web1\" success"])?;
+    waiter.join()??;
+    shared.on(2).wait_for_log(since, &["fence \"web1\" success"])?;
     for (writer, id) in writers.iter_mut().zip(ALL_NODES).rev() {
         if id != 1 {
-            writer.goes_on(2)?;
+            writer.wait_for_rounds(2)?;
         }
-        writer.is_whole(&shared.at(2), id == 1)?;
+        writer.stop_and_verify(&shared.at(2), id == 1)?;
     }
-    comes("the unlinked file's space is freed", || Ok(space(shared, &[2, 3])?.1 > before + 6 * MIB))
+    wait_until("the unlinked file's space is freed", || Ok(space(shared, &[2, 3])?.1 > before + 6 * MIB))
 }
 
-pub fn killed(world: &ClusterEnv) -> Result<()> {
+pub fn synced_data_survives_kills(world: &ClusterEnv) -> Result<()> {
     let mut shared =
         Gfs2Cluster::on_volume(world, ClusterSpec { dead_ms: SHORT_TOKEN_MS, ..ClusterSpec::nodes(3) }, 3)?;
     shared.mount(&ALL_NODES, "rw")?;
-    one_dies(&mut shared)?;
-    shared.revive(&[1])?;
+    node_dies_under_load(&mut shared)?;
+    shared.restart_daemons(&[1])?;
     for run in 0..world.options.runs {
         shared.mount(if run == 0 { &[1] } else { &[1, 3] }, "rw")?;
         let mut writers = Writer::start(&shared, &ALL_NODES, &format!("run{run}-"))?;
         ALL_NODES.into_iter().try_for_each(|id| shared.cluster.kill(id).map(drop))?;
-        writers.iter_mut().try_for_each(|writer| writer.end().map(drop))?;
-        shared.revive(&ALL_NODES)?;
+        writers.iter_mut().try_for_each(|writer| writer.stop().map(drop))?;
+        shared.restart_daemons(&ALL_NODES)?;
         shared.mount(&[2], "rw")?;
-        writers.iter_mut().try_for_each(|writer| writer.is_whole(&shared.at(2), true))?;
+        writers.iter_mut().try_for_each(|writer| writer.stop_and_verify(&shared.at(2), true))?;
         shared.unmount(&[2])?;
         shared.is_replayed()?;
         shared.mount(&[2], "rw")?;
     }
     for mut writer in Writer::start(&shared, &[2], "last")? {
-        writer.goes_on(20)?;
-        writer.is_whole(&shared.at(2), false)?;
+        writer.wait_for_rounds(20)?;
+        writer.stop_and_verify(&shared.at(2), false)?;
     }
-    shared.end(&[2])
+    shared.unmount_and_check(&[2])
 }
 
 pub fn unfenced(world: &ClusterEnv) -> Result<()> {
@@ -165,16 +167,16 @@ pub fn unfenced(world: &ClusterEnv) -> Result<()> {
         file.write_all(&pattern(id.into(), 9000))?;
         file.sync_all()?;
     }
-    shared.cluster.answer(false)?;
+    shared.cluster.set_fence_device_works(false)?;
     let since = shared.cluster.kill(1)?.at;
     let dead_nodes_file = shared.at(2).join("of1/file");
     let mut reader = TestCommand::new("cat").arg(&dead_nodes_file).background(&shared.dir.join("cat.log"))?;
-    shared.on(2).says(since, &["fence \"web1\" failed"])?;
-    ensure!(reader.runs(), "cat did not block");
+    shared.on(2).wait_for_log(since, &["fence \"web1\" failed"])?;
+    ensure!(reader.is_running(), "cat did not block");
     kill_process(Pid::from_child(&reader.0), Signal::TERM)?;
-    comes("a signal terminates cat", || Ok(!reader.runs()))?;
-    let waiter = BlockingCall::begin(move || fs::read(dead_nodes_file))?;
-    waiter.outlasts_a_signal()?;
+    wait_until("a signal terminates cat", || Ok(!reader.is_running()))?;
+    let waiter = BlockingCall::start(move || fs::read(dead_nodes_file))?;
+    waiter.assert_blocked_after_signal()?;
     let mut own = File::options().append(true).open(shared.at(2).join("of2/file"))?;
     own.write_all(&pattern(3, 9000))?;
     own.sync_all()?;
@@ -187,18 +189,18 @@ pub fn unfenced(world: &ClusterEnv) -> Result<()> {
             .all(|expected| explanation.contains(expected)),
         "{explanation}"
     );
-    waiter.waits()?;
-    shared.cluster.answer(true)?;
-    ensure!(waiter.end()?? == pattern(1, 9000), "the dead node's file has the wrong contents");
+    waiter.assert_blocked()?;
+    shared.cluster.set_fence_device_works(true)?;
+    ensure!(waiter.join()?? == pattern(1, 9000), "the dead node's file has the wrong contents");
     drop(own);
-    shared.end(&[2, 3])
+    shared.unmount_and_check(&[2, 3])
 }
 
-pub fn last_one(world: &ClusterEnv) -> Result<()> {
+pub fn last_node_writes(world: &ClusterEnv) -> Result<()> {
     let more = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"2\" label=\"{LABEL}\"/>");
     let mut shared = Gfs2Cluster::on_volume(
         world,
-        ClusterSpec { dead_ms: SHORT_TOKEN_MS, more, ..ClusterSpec::nodes(4) },
+        ClusterSpec { dead_ms: SHORT_TOKEN_MS, extra_config: more, ..ClusterSpec::nodes(4) },
         4,
     )?;
     let mut left = shared.cluster.ids();
@@ -206,16 +208,16 @@ pub fn last_one(world: &ClusterEnv) -> Result<()> {
     let mut writers = Writer::start(&shared, &left, "load")?;
     for victim in KILL_ORDER {
         for &id in &left {
-            comes("the quorum disk's votes count", || {
+            wait_until("the quorum disk's votes count", || {
                 Ok(shared.on(id).ok("cman_tool status")?.contains("Quorum device votes: 2"))
             })?;
         }
         left.retain(|id| *id != victim);
         shared.cluster.kill(victim)?;
         shared.cluster.settles(&left)?;
-        writers[usize::from(victim) - 1].is_whole(&shared.at(left[0]), true)?;
-        left.iter().try_for_each(|id| writers[usize::from(*id) - 1].goes_on(3))?;
+        writers[usize::from(victim) - 1].stop_and_verify(&shared.at(left[0]), true)?;
+        left.iter().try_for_each(|id| writers[usize::from(*id) - 1].wait_for_rounds(3))?;
     }
-    writers[usize::from(left[0]) - 1].is_whole(&shared.at(left[0]), false)?;
-    shared.end(&left)
+    writers[usize::from(left[0]) - 1].stop_and_verify(&shared.at(left[0]), false)?;
+    shared.unmount_and_check(&left)
 }

@@ -9,7 +9,7 @@ use rustix::time::{ClockId, clock_gettime};
 use testkit::command::TestCommand;
 
 use super::content::TestRandom;
-use super::fixture::{Gfs2Cluster, MIB, at_once};
+use super::fixture::{Gfs2Cluster, MIB, run_concurrently};
 use super::script_runner::{TimestampTracker, contents, step};
 use super::{posix_scripts, sys};
 use crate::cluster::ClusterEnv;
@@ -35,7 +35,7 @@ impl ReferenceExt4 {
 
 impl Drop for ReferenceExt4 {
     fn drop(&mut self) {
-        if let Err(error) = sys::tear_off(&self.0) {
+        if let Err(error) = sys::force_detach(&self.0) {
             eprintln!("cannot unmount {}: {error}", self.0.display());
         }
     }
@@ -63,20 +63,23 @@ fn run_script(
 ) -> Result<Vec<Vec<String>>> {
     create_directory(&mounts[0].join(directory))?;
     let (mut watcher, watched, mut all) = (TimestampTracker::default(), observer.join(directory), Vec::new());
-    watcher.look(&watched)?;
+    watcher.changed_timestamps(&watched)?;
     for (line, at) in script.iter().zip(mounts.iter().cycle()) {
         if ticks {
             tick();
         }
         let result = step(&at.join(directory), line)?;
-        all.push([vec![result], watcher.look(&watched).with_context(|| format!("after `{line}`"))?].concat());
+        all.push(
+            [vec![result], watcher.changed_timestamps(&watched).with_context(|| format!("after `{line}`"))?]
+                .concat(),
+        );
     }
     all.push(contents(&watched)?);
     Ok(all)
 }
 
 /// Describes the first step whose results differ.
-fn difference(script: &[String], actual: &[Vec<String>], expected: &[Vec<String>]) -> Option<String> {
+fn first_difference(script: &[String], actual: &[Vec<String>], expected: &[Vec<String>]) -> Option<String> {
     let index = actual.iter().zip(expected).position(|(actual, expected)| actual != expected)?;
     let only = |one: &[String], other: &[String]| -> Vec<String> {
         one.iter().filter(|line| !other.contains(line)).cloned().collect()
@@ -104,17 +107,17 @@ pub fn suite(world: &ClusterEnv) -> Result<()> {
             };
             (first..scripts.len()).step_by(THREADS).map(one).collect()
         };
-        let mut all = at_once(0..THREADS, some).context(name.to_owned())?.concat();
+        let mut all = run_concurrently(0..THREADS, some).context(name.to_owned())?.concat();
         all.sort();
         world.story.mark(format!("{name}: {} steps", scripts.iter().map(Vec::len).sum::<usize>()));
         anyhow::Ok(all)
     };
     let expected = run("ext4", std::slice::from_ref(&oracle.0), &oracle.0)?;
-    let (mount_points, mut mismatches) = (shared.places(), Vec::new());
+    let (mount_points, mut mismatches) = (shared.mount_points(), Vec::new());
     let mut compare = |name: &str, mounts: &[PathBuf], observer: &Path| {
         for (n, actual) in run(name, mounts, observer)? {
             mismatches.extend(
-                difference(&scripts[n], &actual, &expected[n].1)
+                first_difference(&scripts[n], &actual, &expected[n].1)
                     .map(|mismatch| format!("{name}: {mismatch}")),
             );
         }
@@ -127,7 +130,7 @@ pub fn suite(world: &ClusterEnv) -> Result<()> {
     compare("one", &mount_points[..1], &mount_points[0])?;
     compare("turns", &mount_points[..2], &mount_points[2])?;
     ensure!(mismatches.is_empty(), "{}", mismatches.join("\n"));
-    shared.end(&[1, 2, 3])
+    shared.unmount_and_check(&[1, 2, 3])
 }
 
 /// Generates random steps over a small set of names that all start with `own`.
@@ -165,7 +168,7 @@ fn run_randomly(script: &[String], directories: &[PathBuf]) -> Result<Vec<Vec<St
 
 pub fn random(world: &ClusterEnv) -> Result<()> {
     let shared = Gfs2Cluster::of_three(world)?;
-    let (oracle, mount_points) = (ReferenceExt4::mount(&shared.dir)?, shared.places());
+    let (oracle, mount_points) = (ReferenceExt4::mount(&shared.dir)?, shared.mount_points());
     shared.mount(&[1, 2, 3], "rw")?;
     // Each variant lists the scripts that run concurrently in one directory, with the mounts that each script uses.
     let variants: [(&str, Vec<&[PathBuf]>); 3] = [
@@ -178,11 +181,11 @@ pub fn random(world: &ClusterEnv) -> Result<()> {
         [&model, &mount_points[0].join(name)]
             .into_iter()
             .try_for_each(|directory| create_directory(directory))?;
-        at_once((0..).zip(players), |(player, mounts): (u64, _)| {
+        run_concurrently((0..).zip(players), |(player, mounts): (u64, _)| {
             let script = generate(10 * round + player, &format!("p{player}-"), STEPS * world.options.runs);
             let actual = run_randomly(&script, &mounts.iter().map(|at| at.join(name)).collect::<Vec<_>>())?;
             let mismatches =
-                difference(&script, &actual, &run_randomly(&script, std::slice::from_ref(&model))?);
+                first_difference(&script, &actual, &run_randomly(&script, std::slice::from_ref(&model))?);
             ensure!(mismatches.is_none(), "{name}: {}", mismatches.unwrap_or_default());
             Ok(())
         })?;
@@ -194,5 +197,5 @@ pub fn random(world: &ClusterEnv) -> Result<()> {
         }
         world.story.mark(format!("{name}: {} files are the same", expected.len()));
     }
-    shared.end(&[1, 2, 3])
+    shared.unmount_and_check(&[1, 2, 3])
 }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use rustix::fs::{self, AtFlags, CWD, FileType, Gid, Mode, OFlags, Timespec, Uid, XattrFlags};
 
-use super::fixture::{at_once, pattern};
+use super::fixture::{pattern, run_concurrently};
 use super::sys::{self, SharedMapping};
 
 /// The users: name, UID (also the primary GID) and supplementary GID.
@@ -22,9 +22,9 @@ const USERS: [(&str, u32, u32); 3] = [("@a", 1001, 2000), ("@b", 1002, 1002), ("
 const EXPLICIT_TIME_MAX: i64 = 1_500_000_000;
 
 /// Runs `work` in a directory as `user`.
-pub fn within<T: Send>(directory: &Path, user: &str, work: impl Fn() -> Result<T> + Sync) -> Result<T> {
-    let result = at_once([()], |()| {
-        sys::own_folder()?;
+pub fn run_as_user<T: Send>(directory: &Path, user: &str, work: impl Fn() -> Result<T> + Sync) -> Result<T> {
+    let result = run_concurrently([()], |()| {
+        sys::unshare_working_directory()?;
         rustix::process::chdir(directory)?;
         rustix::process::umask(Mode::empty());
         if let Some(&(_, id, more)) = USERS.iter().find(|(name, ..)| *name == user) {
@@ -41,7 +41,7 @@ pub fn within<T: Send>(directory: &Path, user: &str, work: impl Fn() -> Result<T
 /// Runs a step in a directory.
 pub fn step(directory: &Path, step: &str) -> Result<String> {
     let (user, calls) = step.split_once(' ').filter(|_| step.starts_with('@')).unwrap_or(("", step));
-    within(directory, user, || {
+    run_as_user(directory, user, || {
         let (mut file, mut results) = (None, Vec::new());
         for call in calls.split(';') {
             let words: Vec<&str> = call.split_whitespace().collect();
@@ -95,7 +95,7 @@ fn describe(of: &Metadata) -> String {
     )
 }
 
-fn make(kind: &str, path: &str, mode: Mode) -> io::Result<()> {
+fn create_file_of_kind(kind: &str, path: &str, mode: Mode) -> io::Result<()> {
     let (kind, device) = match kind {
         "dir" => return Ok(fs::mkdir(path, mode)?),
         "symlink" => return Ok(fs::symlink("nowhere", path)?),
@@ -128,7 +128,7 @@ const OPEN_FLAGS: [(&str, i32); 12] = [
 fn dispatch_namespace_op(words: &[&str], file: &mut Option<File>) -> io::Result<String> {
     let id = |word| number(word).map(|id| u32::try_from(id).ok());
     match *words {
-        ["make", kind, path, rights] => make(kind, path, mode(rights)?)?,
+        ["make", kind, path, rights] => create_file_of_kind(kind, path, mode(rights)?)?,
         ["umask", mask] => _ = rustix::process::umask(mode(mask)?),
         ["symlink", target, path] => fs::symlink(target, path)?,
         ["readlink", path] => return Ok(digest(fs::readlink(path, [])?.as_bytes())),
@@ -262,7 +262,7 @@ fn names(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
 }
 
 /// Lists a directory and everything below it.
-fn tree(directory: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
+fn list_tree(directory: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
     let (mut all, mut next) = (Vec::new(), vec![PathBuf::from(".")]);
     while let Some(path) = next.pop() {
         let of =
@@ -285,7 +285,7 @@ pub fn contents(directory: &Path) -> Result<Vec<String>> {
         };
         Ok(format!("{} {} {}", path.display(), describe(&of), digest(&bytes)))
     };
-    tree(directory)?.into_iter().map(line).collect()
+    list_tree(directory)?.into_iter().map(line).collect()
 }
 
 /// The timestamps of the inodes below a directory at the previous check.
@@ -294,7 +294,7 @@ pub struct TimestampTracker(BTreeMap<u64, [(i64, i64); 2]>);
 
 impl TimestampTracker {
     /// Returns one line for each file, which says which of its timestamps have changed.
-    pub fn look(&mut self, directory: &Path) -> Result<Vec<String>> {
+    pub fn changed_timestamps(&mut self, directory: &Path) -> Result<Vec<String>> {
         let before = std::mem::take(&mut self.0);
         let line = |(path, of): (PathBuf, Metadata)| {
             let times = [(of.mtime(), of.mtime_nsec()), (of.ctime(), of.ctime_nsec())];
@@ -304,6 +304,6 @@ impl TimestampTracker {
             };
             format!("{} {}{}{}", path.display(), describe(&of), changed(0, " mtime"), changed(1, " ctime"))
         };
-        Ok(tree(directory)?.into_iter().map(line).collect())
+        Ok(list_tree(directory)?.into_iter().map(line).collect())
     }
 }

@@ -25,14 +25,14 @@ fn text(path: &Path) -> io::Result<CString> {
 }
 
 /// Gives the calling thread its own working directory and umask.
-pub fn own_folder() -> io::Result<()> {
+pub fn unshare_working_directory() -> io::Result<()> {
     // SAFETY: the file descriptor table stays shared.
     checked(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
 /// Moves the calling thread into a private mount namespace. Mounts made by it and its children are hidden from others and end
 /// with them.
-pub fn own_mounts() -> io::Result<()> {
+pub fn unshare_mounts() -> io::Result<()> {
     // SAFETY: the file descriptor table stays shared.
     checked(unsafe { libc::unshare(libc::CLONE_FS | libc::CLONE_NEWNS) })?;
     // SAFETY: a propagation change reads only the target path.
@@ -41,7 +41,7 @@ pub fn own_mounts() -> io::Result<()> {
 }
 
 /// Force-detaches a mount and aborts all calls that wait on it.
-pub fn tear_off(at: &Path) -> io::Result<()> {
+pub fn force_detach(at: &Path) -> io::Result<()> {
     let at = text(at)?;
     // SAFETY: the C string outlives the call.
     checked(unsafe { libc::umount2(at.as_ptr(), libc::MNT_FORCE | libc::MNT_DETACH) }).map(drop)
@@ -84,7 +84,7 @@ pub fn holder(path: &Path) -> io::Result<ChildGuard> {
 
 /// Sends a thread of this process a signal whose only effect is to interrupt its system call.
 pub fn interrupt(thread: i32) -> io::Result<()> {
-    extern "C" fn nothing(_: i32) {}
+    extern "C" fn ignore_signal(_: i32) {}
     // SAFETY: an all-zero `sigaction` is a valid action without flags, and the handler does nothing.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();

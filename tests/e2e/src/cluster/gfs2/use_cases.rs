@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result, ensure};
 use testkit::command::TestCommand;
 
-use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, at_once, comes, fails, open, pattern};
-use super::script_runner::within;
+use super::fixture::{Gfs2Cluster, LONG_TOKEN_MS, MIB, fails, open, pattern, run_concurrently, wait_until};
+use super::script_runner::run_as_user;
 use super::sys::{FileHandle, SharedMapping};
 use crate::cluster::ClusterEnv;
 
@@ -18,7 +18,7 @@ const MOUNT_OPTIONS: &str = "quota=on";
 /// The number of lines per node and run.
 const LINES: u32 = 400;
 
-fn numbers(shared: &Gfs2Cluster<'_>, id: u8) -> Result<Vec<u64>> {
+fn inode_numbers(shared: &Gfs2Cluster<'_>, id: u8) -> Result<Vec<u64>> {
     (0..100).map(|n| Ok(fs::metadata(shared.at(id).join(format!("many/{n}")))?.ino())).collect()
 }
 
@@ -27,8 +27,11 @@ fn identities(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
     let directory = shared.at(1).join("many");
     fs::create_dir(&directory)?;
     (0..100).try_for_each(|n| fs::write(directory.join(n.to_string()), n.to_string()))?;
-    let (first, handle, deleted) =
-        (numbers(shared, 1)?, FileHandle::of(&directory.join("7"))?, FileHandle::of(&directory.join("8"))?);
+    let (first, handle, deleted) = (
+        inode_numbers(shared, 1)?,
+        FileHandle::of(&directory.join("7"))?,
+        FileHandle::of(&directory.join("8"))?,
+    );
     let directory_handle = FileHandle::of(&directory)?;
     let opens = |shared: &Gfs2Cluster<'_>, id| {
         let mut text = String::new();
@@ -38,7 +41,7 @@ fn identities(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
         );
         handle.open(&shared.at(id))?.read_to_string(&mut text)?;
         ensure!(
-            text == "7" && numbers(shared, id)? == first,
+            text == "7" && inode_numbers(shared, id)? == first,
             "file contents or inode numbers differ on web{id}"
         );
         Ok(())
@@ -49,7 +52,7 @@ fn identities(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
         "the other node returns a different handle"
     );
     shared.cluster.member_mut(1).node.stop()?;
-    shared.revive(&[1])?;
+    shared.restart_daemons(&[1])?;
     shared.mount(&[1], MOUNT_OPTIONS)?;
     opens(shared, 1).context("after a restart")?;
     fs::remove_file(shared.at(2).join("many/8"))?;
@@ -59,7 +62,7 @@ fn identities(shared: &mut Gfs2Cluster<'_>) -> Result<()> {
 
 fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
     let line = |id: u8, n: u32| format!("{id} {n} {}\n", "x".repeat(n as usize % 90));
-    at_once(BOTH_NODES, |id| {
+    run_concurrently(BOTH_NODES, |id| {
         let mut file =
             File::options().read(id == 2).append(true).create(true).open(shared.at(id).join("log"))?;
         Ok((0..lines).try_for_each(|n| file.write_all(line(id, n).as_bytes()))?)
@@ -77,7 +80,7 @@ fn appends(shared: &Gfs2Cluster<'_>, lines: u32) -> Result<()> {
 
 /// Exactly one of the concurrent exclusive creates of a name succeeds, and a name that is being replaced by rename always exists.
 fn races(shared: &Gfs2Cluster<'_>) -> Result<()> {
-    let created = at_once(BOTH_NODES, |id| {
+    let created = run_concurrently(BOTH_NODES, |id| {
         let make = |n| match File::create_new(shared.at(id).join(format!("many/once{n}"))) {
             Ok(_) => Ok(1),
             refused => fails("O_EXCL", refused, libc::EEXIST).map(|()| 0),
@@ -86,7 +89,7 @@ fn races(shared: &Gfs2Cluster<'_>) -> Result<()> {
     })?;
     ensure!(created.iter().sum::<u32>() == 50, "50 names were created {created:?} times");
     fs::write(shared.at(1).join("current"), "whole")?;
-    at_once(BOTH_NODES, |id| {
+    run_concurrently(BOTH_NODES, |id| {
         let (new, current) = (shared.at(id).join(format!("new{id}")), shared.at(id).join("current"));
         for _ in 0..40 {
             fs::write(&new, "whole")?;
@@ -118,11 +121,11 @@ fn mappings(shared: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 /// A file is read into its own mapping while the other node writes to it.
-fn into_itself(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn read_into_own_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
     const HALF: usize = 1 << 16;
     let (path, first) = (shared.at(1).join("itself"), pattern(1, HALF));
     fs::write(&path, [&first[..], &vec![0; 2 * HALF]].concat())?;
-    at_once(BOTH_NODES, |id| {
+    run_concurrently(BOTH_NODES, |id| {
         let file = open(&shared.at(id).join("itself"))?;
         if id == 2 {
             return Ok((0..40).try_for_each(|n| file.write_all_at(&pattern(n, 100), 2 * HALF as u64))?);
@@ -167,7 +170,7 @@ fn into_contended_mapping(shared: &Gfs2Cluster<'_>) -> Result<()> {
         }
         Ok(())
     };
-    at_once(BOTH_NODES, |id| {
+    run_concurrently(BOTH_NODES, |id| {
         let file = open(&shared.at(id).join("mapped"))?;
         if id == 1 {
             let result = read_all(&file);
@@ -189,7 +192,7 @@ fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
     fs::set_permissions(shared.at(1), fs::Permissions::from_mode(0o777))?;
     shared.ok(1, "gfs2_quota limit -u 1001 -l 4 -f")?;
     let fill = |id: u8| {
-        within(&shared.at(id), "@a", || {
+        run_as_user(&shared.at(id), "@a", || {
             let mut file = File::options().append(true).open(format!("quota{id}"))?;
             fails(
                 "beyond the limit",
@@ -200,9 +203,9 @@ fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
         })
     };
     for id in BOTH_NODES {
-        within(&shared.at(id), "@a", || Ok(File::create(format!("quota{id}"))?))?;
+        run_as_user(&shared.at(id), "@a", || Ok(File::create(format!("quota{id}"))?))?;
     }
-    let sizes = at_once(BOTH_NODES, fill)?;
+    let sizes = run_concurrently(BOTH_NODES, fill)?;
     let sum: u64 = sizes.iter().sum();
     ensure!(
         sum > 3 * MIB && sizes.iter().all(|size| *size <= 4 * MIB),
@@ -213,11 +216,11 @@ fn quotas(shared: &Gfs2Cluster<'_>) -> Result<()> {
 }
 
 /// Node 1's kernel still caches the old owner, and on its own would let that user make the file setuid root.
-fn owners(shared: &Gfs2Cluster<'_>) -> Result<()> {
+fn stale_owner_cannot_setuid(shared: &Gfs2Cluster<'_>) -> Result<()> {
     let file = open(&shared.at(1).join("given"))?;
     fchown(&file, Some(1001), Some(1001))?;
     chown(shared.at(2).join("given"), Some(0), Some(0))?;
-    within(&shared.at(1), "@a", || {
+    run_as_user(&shared.at(1), "@a", || {
         fails("fchmod by the old owner", file.set_permissions(Permissions::from_mode(0o4755)), libc::EPERM)?;
         fails("fchown by the old owner", fchown(&file, Some(1001), None), libc::EPERM)
     })
@@ -233,7 +236,7 @@ fn discards(shared: &Gfs2Cluster<'_>) -> Result<()> {
         shared.ok(id, "gfs2_tool sync")?;
         let before = allocated()?;
         fs::remove_file(path)?;
-        comes("the image shrinks", || {
+        wait_until("the image shrinks", || {
             shared.ok(id, "gfs2_tool sync")?;
             (id == 1).then(|| TestCommand::new("fstrim").arg(shared.at(id)).success()).transpose()?;
             Ok(allocated()? < before - 7 * MIB)
@@ -246,19 +249,19 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
     let mut shared = Gfs2Cluster::on_file(world, 3, LONG_TOKEN_MS)?;
     shared.mount(&BOTH_NODES, MOUNT_OPTIONS)?;
     quotas(&shared).context("quotas")?;
-    owners(&shared).context("owners")?;
+    stale_owner_cannot_setuid(&shared).context("owners")?;
     discards(&shared).context("discards")?;
     identities(&mut shared).context("inode numbers and file handles")?;
     appends(&shared, LINES * world.options.runs).context("appends")?;
     races(&shared).context("races")?;
     mappings(&shared).context("mappings")?;
-    into_itself(&shared).context("a read into the file's own mapping")?;
+    read_into_own_mapping(&shared).context("a read into the file's own mapping")?;
     into_contended_mapping(&shared).context("reads into a contended mapping")?;
-    shared.end(&BOTH_NODES)
+    shared.unmount_and_check(&BOTH_NODES)
 }
 
 /// Corrupts an inode so that its block count is too low. Removing the file detects the corruption.
-pub fn damaged(world: &ClusterEnv) -> Result<()> {
+pub fn corrupt_inode_withdraws_node(world: &ClusterEnv) -> Result<()> {
     const BLOCKS_AT: u64 = 64;
     let shared = Gfs2Cluster::on_file(world, 2, LONG_TOKEN_MS)?;
     shared.mount(&[1], "rw")?;
@@ -271,13 +274,13 @@ pub fn damaged(world: &ClusterEnv) -> Result<()> {
     shared.mount(&BOTH_NODES, "rw")?;
     let since = world.story.mark("web1 removes the file");
     fs::remove_file(shared.at(1).join("bad"))?;
-    shared.on(1).says(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
-    comes("the mount withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
+    shared.on(1).wait_for_log(since, &[&block.to_string(), "di_blocks", "fsck.gfs2"])?;
+    wait_until("the mount withdraws", || Ok(shared.on(1).ok("plinth gfs2 status")?.contains("withdrawn")))?;
     fails("on the withdrawn mount", fs::write(shared.at(1).join("late"), "late"), libc::EIO)?;
     fs::write(shared.at(2).join("good"), "good")?;
     shared.unmount(&BOTH_NODES)?;
     image.write_all_at(&original, at)?;
     shared.mount(&[1], "rw")?;
     ensure!(fs::read(shared.at(1).join("good"))? == b"good", "the other node's write was lost");
-    shared.end(&[1])
+    shared.unmount_and_check(&[1])
 }

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-use super::fixture::{Gfs2Cluster, comes, pattern};
+use super::fixture::{Gfs2Cluster, pattern, wait_until};
 
 /// The number of recent files that a writer retains.
 const RETAINED_FILES: u64 = 6;
@@ -61,7 +61,7 @@ impl Writer {
             }
         };
         let mut all: Vec<Writer> = ids.iter().map(start).collect();
-        all.iter_mut().try_for_each(|writer| writer.goes_on(RETAINED_FILES + 2))?;
+        all.iter_mut().try_for_each(|writer| writer.wait_for_rounds(RETAINED_FILES + 2))?;
         Ok(all)
     }
 
@@ -70,11 +70,11 @@ impl Writer {
     }
 
     /// Waits until the writer has completed `rounds` more rounds.
-    pub fn goes_on(&mut self, rounds: u64) -> Result<()> {
+    pub fn wait_for_rounds(&mut self, rounds: u64) -> Result<()> {
         let end = self.synced() + rounds;
-        comes(&format!("{} makes progress", self.name), || {
+        wait_until(&format!("{} makes progress", self.name), || {
             if self.thread.as_ref().is_none_or(JoinHandle::is_finished) {
-                let result = self.end()?;
+                let result = self.stop()?;
                 anyhow::bail!("{} has exited: {result:?}", self.name);
             }
             Ok(self.synced() >= end)
@@ -82,7 +82,7 @@ impl Writer {
     }
 
     /// Stops the writer and returns its result.
-    pub fn end(&mut self) -> Result<io::Result<()>> {
+    pub fn stop(&mut self) -> Result<io::Result<()>> {
         self.progress.stop.store(true, Ordering::Release);
         self.thread
             .take()
@@ -91,8 +91,8 @@ impl Writer {
 
     /// Stops the writer and asserts that the mount `at` has everything it synced. Errors are allowed only if it `has_lost` its
     /// mount.
-    pub fn is_whole(&mut self, at: &Path, has_lost: bool) -> Result<()> {
-        let result = self.end()?;
+    pub fn stop_and_verify(&mut self, at: &Path, has_lost: bool) -> Result<()> {
+        let result = self.stop()?;
         ensure!(has_lost || result.is_ok(), "{}: {result:?}", self.name);
         let (synced, log) = (self.synced(), fs::read(at.join(&self.name)).context(self.name.clone())?);
         let expected: Vec<u8> = (0..=synced).flat_map(|round| pattern(round, RECORD_BYTES)).collect();

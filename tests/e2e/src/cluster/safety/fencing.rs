@@ -17,19 +17,19 @@ pub fn register(registry: &mut CaseRegistry<'_, '_>) {
 /// The switch kills the victim's daemon, so the victim never acknowledges the report that it was fenced.
 fn fence_live_member(world: &ClusterEnv) -> Result<()> {
     let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
-    let mut cluster = world.cluster("two", &ClusterSpec { more, ..ClusterSpec::nodes(2) })?;
+    let mut cluster = world.cluster("two", &ClusterSpec { extra_config: more, ..ClusterSpec::nodes(2) })?;
     cluster.power()?;
     cluster.settles(&[1, 2])?;
-    let watch = cluster.watch();
+    let watch = cluster.start_quorum_monitor();
     for (victim, survivor) in [(1, 2), (2, 1)] {
         cluster.member(survivor).ok(&format!("fence_node web{victim}"))?;
         cluster.settles(&[survivor]).with_context(|| format!("after fencing web{victim}"))?;
-        ensure!(!cluster.member_mut(victim).node.runs(), "web{victim} still runs");
-        let asked = cluster.asked()?;
+        ensure!(!cluster.member_mut(victim).node.is_running(), "web{victim} still runs");
+        let asked = cluster.fence_requests()?;
         let offs = asked.iter().filter(|action| **action == format!("off web{victim}")).count();
         ensure!(offs == 1, "web{victim} was not turned off exactly once: {asked:?}");
         cluster.launch(victim)?;
         cluster.settles(&[1, 2])?;
     }
-    cluster.one_side(watch)
+    cluster.assert_no_split_brain(watch)
 }

@@ -48,7 +48,7 @@ fn lock_port(world: &ClusterEnv) -> Result<()> {
 fn no_quorum(world: &ClusterEnv) -> Result<()> {
     let mut cluster = world.cluster("quorum", &ClusterSpec::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;
-    cluster.answer(false)?;
+    cluster.set_fence_device_works(false)?;
     for (victim, problem) in [(3, "`fence_ack_manual web3`"), (2, "this node has no quorum")] {
         cluster.kill(victim)?;
         until(WAIT_TIMEOUT, problem, || {

@@ -61,12 +61,12 @@ pub fn four(world: &ClusterEnv) -> Result<()> {
     for owner in [4, 3, 2] {
         fixture.step(&format!("web{owner}, the owner, crashes"), |fixture| owner_crashes(fixture, owner))?;
     }
-    fixture.cluster.member(1).says(since, &["qdiskd: Node 3 evicted"]).map(drop)
+    fixture.cluster.member(1).wait_for_log(since, &["qdiskd: Node 3 evicted"]).map(drop)
 }
 
 fn owner_stops(fixture: &mut ServiceFixture) -> Result<()> {
     let since = fixture.stop(4)?;
-    fixture.runs("web", &[3])?;
+    fixture.wait_until_running_on("web", &[3])?;
     fixture.cluster.settles(&[1, 2, 3])?;
     fixture.did(3, &["down web 4", "up web 3"])?;
     logs(fixture, 4, since, &[STOPPING, STOPPED])?;
@@ -74,7 +74,7 @@ fn owner_stops(fixture: &mut ServiceFixture) -> Result<()> {
     clustat(fixture, 3, &[4], 3)?;
     let since = now();
     fixture.boot(&[4])?;
-    fixture.runs("web", &[4])?;
+    fixture.wait_until_running_on("web", &[4])?;
     fixture.did(4, &["down web 3", "up web 4"])?;
     logs(fixture, 3, since, &[STOPPING, STOPPED])?;
     logs(fixture, 4, since, &[STARTING, STARTED])?;
@@ -83,7 +83,7 @@ fn owner_stops(fixture: &mut ServiceFixture) -> Result<()> {
 
 fn owner_crashes(fixture: &mut ServiceFixture, owner: u8) -> Result<()> {
     let (next, since) = (owner - 1, fixture.cluster.kill(owner)?.at);
-    fixture.runs("web", &[next])?;
+    fixture.wait_until_running_on("web", &[next])?;
     fixture.cluster.settles(&(1..owner).collect::<Vec<_>>())?;
     fixture.did(next, &[&format!("off - {owner}"), &format!("up web {next}")])?;
     let taken = format!("Taking over service service:web from down member web{owner}");
@@ -94,7 +94,7 @@ fn owner_crashes(fixture: &mut ServiceFixture, owner: u8) -> Result<()> {
 /// Asserts that a node logs lines that end with `expected`, in this order.
 fn logs(fixture: &ServiceFixture, id: u8, since: Duration, expected: &[&str]) -> Result<()> {
     let member = fixture.cluster.member(id);
-    member.says(since, &expected[expected.len() - 1..])?;
+    member.wait_for_log(since, &expected[expected.len() - 1..])?;
     let mut lines = member.log()?;
     for line in &mut lines {
         line.text =
@@ -104,7 +104,7 @@ fn logs(fixture: &ServiceFixture, id: u8, since: Duration, expected: &[&str]) ->
 }
 
 fn clustat(fixture: &ServiceFixture, at: u8, offline: &[u8], owner: u8) -> Result<()> {
-    fixture.rests(at)?;
+    fixture.wait_until_idle(at)?;
     let text = fixture.cluster.show(at, "clustat")?;
     let has = |expected: &str| text.lines().any(|line| line.split_whitespace().eq(expected.split(' ')));
     for id in 1..=4 {

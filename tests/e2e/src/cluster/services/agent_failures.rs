@@ -25,53 +25,58 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
 fn recovered(fixture: &ServiceFixture) -> Result<()> {
     let watched = service("web", "domain=\"back\" max_restarts=\"1\" restart_expire_time=\"600\"")
         .replace("/></service>", "><action name=\"status\" interval=\"1\"/></script></service>");
-    fixture.begin(&(domains(&[2, 3]) + &watched))?;
+    fixture.reset_with_config(&(domains(&[2, 3]) + &watched))?;
     let since = now();
     std::fs::remove_file(fixture.sign("web", 2))?;
-    fixture.runs("web", &[2])?;
+    fixture.wait_until_running_on("web", &[2])?;
     fixture.did(1, &["down web 2", "up web 2"])?;
-    fixture.cluster.member(2).says(since, &["Recovering failed service service:web"])?;
+    fixture.cluster.member(2).wait_for_log(since, &["Recovering failed service service:web"])?;
     has(&fixture.cluster.member(1).ok("clustat -x -s web")?, &["owner=\"web2\"", "restarts=\"1\""])?;
     std::fs::remove_file(fixture.sign("web", 2))?;
-    fixture.runs("web", &[3])?;
+    fixture.wait_until_running_on("web", &[3])?;
     fixture.did(1, &["down web 2", "up web 3"])
 }
 
 fn monitor_timeout(fixture: &ServiceFixture) -> Result<()> {
     let since = now();
-    fixture.begin(
+    fixture.reset_with_config(
         &(primitive("db", "", &MONITOR_OP.replace("/>", " timeout=\"1500ms\"/>")) + &prefers("db", &[2])),
     )?;
-    fixture.cluster.member(2).says(since, &["Result of start operation for db on web2: ok"])?;
+    fixture.cluster.member(2).wait_for_log(since, &["Result of start operation for db on web2: ok"])?;
     let since = now();
     // The first monitor hangs. The second removes the fault file, which shows that it ran.
-    fixture.fault(
+    fixture.inject_fault(
         "db.2.monitor",
         "echo 'rm \"$fault\"' > \"$fault.new\"; mv \"$fault.new\" \"$fault\"; sleep 600",
     )?;
     until(WAIT_TIMEOUT, "the monitor is retried", || Ok((!fixture.has_fault("db.2.monitor")).then_some(())))?;
-    fixture.cluster.member(2).says(since, &["monitor of db timed out; retrying"])?;
+    fixture.cluster.member(2).wait_for_log(since, &["monitor of db timed out; retrying"])?;
     fixture.did(1, &[])?;
-    ensure!(fixture.rests(2)?.failures.is_empty(), "the timeout was counted as a failure");
+    ensure!(fixture.wait_until_idle(2)?.failures.is_empty(), "the timeout was counted as a failure");
     Ok(())
 }
 
 fn cleanup(fixture: &ServiceFixture) -> Result<()> {
     let faults = ["app.1.start", "app.2.start", "app.3.start"];
-    fixture.begin("")?;
-    faults.iter().try_for_each(|of| fixture.fault(of, "echo ocf-exit-reason:no licence >&2; exit 1"))?;
+    fixture.reset_with_config("")?;
+    faults
+        .iter()
+        .try_for_each(|of| fixture.inject_fault(of, "echo ocf-exit-reason:no licence >&2; exit 1"))?;
     let status = fixture.configure(1, &(primitive("app", "", "") + &prefers("app", &[1, 2, 3])))?;
     let tries = ["up app 1", "down app 1", "up app 2", "down app 2", "up app 3", "down app 3"];
     fixture.did(1, &tries)?;
     ensure!(status.failures.len() == 3, "{:?}", status.failures);
-    has(&fixture.ends(1, "plinth status", 3)?.stdout, &["(no licence)", "`pcs resource cleanup app`"])?;
     has(
-        &fixture.ends(2, "clusvcadm -c app", 255)?.stderr,
+        &fixture.run_expecting(1, "plinth status", 3)?.stdout,
+        &["(no licence)", "`pcs resource cleanup app`"],
+    )?;
+    has(
+        &fixture.run_expecting(2, "clusvcadm -c app", 255)?.stderr,
         &["app start on web3 returned 'error' (no licence)", "app is stopped"],
     )?;
     fixture.did(1, &tries)?;
-    faults.iter().try_for_each(|of| fixture.mend(of))?;
-    fixture.ends(2, "clusvcadm -c app", 0)?;
+    faults.iter().try_for_each(|of| fixture.clear_fault(of))?;
+    fixture.run_expecting(2, "clusvcadm -c app", 0)?;
     fixture.did(1, &["up app 1"])?;
     ensure!(
         !fixture.cluster.member(2).ok("crm_mon -1f")?.contains("fail-count"),
@@ -81,13 +86,13 @@ fn cleanup(fixture: &ServiceFixture) -> Result<()> {
 }
 
 fn failures_expire(fixture: &ServiceFixture) -> Result<()> {
-    fixture.begin(
+    fixture.reset_with_config(
         &(primitive("app", "migration-threshold=\"1\" failure-timeout=\"2s\"", MONITOR_OP)
             + &prefers("app", &[1, 2])),
     )?;
     std::fs::remove_file(fixture.sign("app", 1))?;
     // Wait without sending a request to any daemon.
-    fixture.notes("up app 1")?;
+    fixture.wait_for_journal_line("up app 1")?;
     fixture.did(1, &["down app 1", "up app 2", "down app 2", "up app 1"])
 }
 
@@ -95,17 +100,20 @@ fn enabled_twice(fixture: &mut ServiceFixture) -> Result<()> {
     for member in &fixture.cluster.members {
         std::fs::create_dir_all(member.node.root().join("run/systemd/system"))?;
     }
-    fixture.begin(&format!("<primitive id=\"unit\" agent=\"systemd:unit\"/>{}", prefers("unit", &[1])))?;
+    fixture.reset_with_config(&format!(
+        "<primitive id=\"unit\" agent=\"systemd:unit\"/>{}",
+        prefers("unit", &[1])
+    ))?;
     let since = fixture.stop(2)?;
     std::fs::write(fixture.sign("unit", 2), "")?;
     fixture.boot(&[2])?;
-    fixture.notes("up unit 1")?;
-    fixture.rests(1)?;
-    let mut actions = fixture.news()?;
+    fixture.wait_for_journal_line("up unit 1")?;
+    fixture.wait_until_idle(1)?;
+    let mut actions = fixture.new_journal_lines()?;
     let last = actions.pop();
     actions.sort();
     ensure!(actions == ["down unit 1", "down unit 2"] && last.is_some(), "{actions:?}, then {last:?}");
-    fixture.runs("unit", &[1])?;
-    fixture.cluster.member(1).says(since, &["unit is active on 2 nodes"])?;
-    fixture.cluster.member(2).says(since, &["unit.service is also enabled in systemd"]).map(drop)
+    fixture.wait_until_running_on("unit", &[1])?;
+    fixture.cluster.member(1).wait_for_log(since, &["unit is active on 2 nodes"])?;
+    fixture.cluster.member(2).wait_for_log(since, &["unit.service is also enabled in systemd"]).map(drop)
 }

@@ -24,7 +24,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
 }
 
 fn clusvcadm(fixture: &ServiceFixture) -> Result<()> {
-    fixture.begin(&(domains(&[1, 2]) + &service("web", "domain=\"back\" autostart=\"0\"")))?;
+    fixture.reset_with_config(&(domains(&[1, 2]) + &service("web", "domain=\"back\" autostart=\"0\"")))?;
     let (up1, up2, down1, down2) = ("up web 1", "up web 2", "down web 1", "down web 2");
     let calls: [(u8, &str, i32, &str, &[&str]); 20] = [
         (1, "clustat -s web", 119, "(none)", &[]),
@@ -49,20 +49,20 @@ fn clusvcadm(fixture: &ServiceFixture) -> Result<()> {
         (2, "clusvcadm -e zork", 252, "Service does not exist", &[]),
     ];
     for (at, command, code, expected, actions) in calls {
-        has(&fixture.ends(at, command, code)?.stdout, &[expected])?;
+        has(&fixture.run_expecting(at, command, code)?.stdout, &[expected])?;
         fixture.did(at, actions)?;
     }
     Ok(())
 }
 
 fn failed_move(fixture: &ServiceFixture) -> Result<()> {
-    fixture.begin(
+    fixture.reset_with_config(
         &(primitive("db", "resource-stickiness=\"100\"", "")
             + &prefers("db", &[1])
             + "<node name=\"web3\" standby=\"1\"/>"),
     )?;
-    fixture.fault("db.2.start", "printf 'ocf-exit-reason:no \\033[2Jdisk\\n' >&2; exit 1")?;
-    let output = fixture.ends(3, "clusvcadm -r db -m web2", 239)?;
+    fixture.inject_fault("db.2.start", "printf 'ocf-exit-reason:no \\033[2Jdisk\\n' >&2; exit 1")?;
+    let output = fixture.run_expecting(3, "clusvcadm -r db -m web2", 239)?;
     has(&output.stderr, &["db start on web2 returned 'error' (no"])?;
     fixture.did(3, &["down db 1", "up db 2", "down db 2", "up db 1"])?;
     let text = fixture.cluster.show(1, "crm_mon -1f")?;
@@ -71,8 +71,8 @@ fn failed_move(fixture: &ServiceFixture) -> Result<()> {
         !text.contains("is kept") && !(text + &output.stderr).contains('\x1b'),
         "a constraint remains, or the agent's escape sequence was printed"
     );
-    fixture.mend("db.2.start")?;
-    fixture.ends(1, "clusvcadm -c db", 0)?;
+    fixture.clear_fault("db.2.start")?;
+    fixture.run_expecting(1, "clusvcadm -c db", 0)?;
     fixture.did(1, &[])
 }
 
@@ -87,7 +87,7 @@ fn expiring(fixture: &ServiceFixture) -> Result<()> {
     let text = fixture.cluster.show(3, "crm_mon -1")?;
     ensure!(text.starts_with("Notices:\n  * db is kept on web2 by cli-prefer-db"), "{text}");
     fixture.configure(1, &with(&format!("expires=\"{}\"", now().as_secs() + 2)))?;
-    fixture.runs("db", &[1])?;
+    fixture.wait_until_running_on("db", &[1])?;
     fixture.did(1, &["down db 2", "up db 1"])
 }
 
@@ -97,11 +97,11 @@ fn changes(fixture: &ServiceFixture) -> Result<()> {
         format!("<group id=\"all\">{}</group>{}", members.concat(), prefers("all", &[2]))
     };
     let (a, c) = (member("a", "x"), member("c", "x"));
-    fixture.begin(&group(&[a.clone(), member("b", "old"), c.clone()]))?;
+    fixture.reset_with_config(&group(&[a.clone(), member("b", "old"), c.clone()]))?;
     fixture.configure(1, &group(&[a.clone(), member("b", "new"), c.clone()]))?;
     fixture.did(1, &["down c 2 x", "down b 2 old", "up b 2 new", "up c 2 x"])?;
     let invalid = fixture.draft(&group(&[a.clone(), member("b", "new"), c.replace("<params", "<parms")]))?;
-    has(&fixture.ends(1, &format!("ccs_tool update {invalid}"), 1)?.text(), &["parms"])?;
+    has(&fixture.run_expecting(1, &format!("ccs_tool update {invalid}"), 1)?.text(), &["parms"])?;
     fixture.did(1, &[])?;
     fixture.configure(1, &group(&[a, member("b", "new")]))?;
     fixture.did(1, &["down c 2 x"])
@@ -116,17 +116,17 @@ fn interleaving(fixture: &ServiceFixture) -> Result<()> {
             primitive("each-upper", "", "")
         )
     };
-    fixture.begin(&clones(1, 1))?;
+    fixture.reset_with_config(&clones(1, 1))?;
     fixture.configure(1, &clones(1, 0))?;
     fixture.did(1, &["up each-lower 3", "up each-upper 3"])?;
     fixture.configure(1, &clones(0, 1))?;
-    fixture.news()?;
+    fixture.new_journal_lines()?;
     let warned = fixture.cluster.member(1).run(&format!("rg_test test {}", fixture.draft(&clones(0, 0))?))?;
     has(&warned.stderr, &["upper restarts on all nodes", "interleave=\"1\""])?;
-    let steps: Vec<Vec<String>> = fixture.ask(
+    let steps: Vec<Vec<String>> = fixture.request(
         2,
         "services.preview",
-        &PreviewRequest { text: Some(fixture.text(&clones(0, 0))), wish: None },
+        &PreviewRequest { text: Some(fixture.text(&clones(0, 0))), request: None },
     )?;
     let previewed = steps
         .concat()
@@ -135,21 +135,22 @@ fn interleaving(fixture: &ServiceFixture) -> Result<()> {
         .count();
     fixture.did(1, &[])?;
     fixture.configure(1, &clones(0, 0))?;
-    let stops = fixture.news()?.iter().filter(|line| line.starts_with("down each-upper")).count();
+    let stops =
+        fixture.new_journal_lines()?.iter().filter(|line| line.starts_with("down each-upper")).count();
     ensure!((previewed, stops) == (2, 2), "{stops} instances stopped, and the preview was {steps:?}");
     Ok(())
 }
 
 fn frozen(fixture: &mut ServiceFixture) -> Result<()> {
-    fixture.begin(&(domains(&[3, 2, 1]) + &service("cold", "domain=\"stay\"")))?;
-    fixture.ends(1, "clusvcadm -Z cold", 0)?;
+    fixture.reset_with_config(&(domains(&[3, 2, 1]) + &service("cold", "domain=\"stay\"")))?;
+    fixture.run_expecting(1, "clusvcadm -Z cold", 0)?;
     let since = fixture.cluster.kill(3)?.at;
     fixture.cluster.settles(&[1, 2])?;
     fixture.did(1, &["off - 3"])?;
     let output = fixture.cluster.member(1).run("clustat")?;
     has(&output.text(), &["[Z]", "Notice: service:cold is frozen"])?;
-    fixture.cluster.member(1).says(since, &["service:cold is frozen"])?;
-    fixture.ends(2, "clusvcadm -U cold", 0)?;
+    fixture.cluster.member(1).wait_for_log(since, &["service:cold is frozen"])?;
+    fixture.run_expecting(2, "clusvcadm -U cold", 0)?;
     fixture.did(1, &["up cold 2"])?;
     fixture.boot(&[3])?;
     fixture.did(3, &[])
@@ -164,10 +165,10 @@ fn unmanaged(fixture: &mut ServiceFixture) -> Result<()> {
             prefers("pair", &[3, 2])
         )
     };
-    fixture.begin(&group(1))?;
+    fixture.reset_with_config(&group(1))?;
     fixture.configure(1, &group(0))?;
     let since = fixture.stop(3)?;
-    fixture.cluster.member(3).says(
+    fixture.cluster.member(3).wait_for_log(
         since,
         &["these services keep running", "pair", "make them managed again", "plinth service release web3"],
     )?;
@@ -181,16 +182,16 @@ fn unmanaged(fixture: &mut ServiceFixture) -> Result<()> {
     // The first remedy: restart the node with the resource managed.
     fixture.boot(&[3])?;
     fixture.stop(3)?;
-    fixture.runs("second", &[2])?;
+    fixture.wait_until_running_on("second", &[2])?;
     fixture.did(1, &["down second 3", "down first 3", "up first 2", "up second 2"])?;
     // The second remedy: power the node off and release it.
     fixture.boot(&[3])?;
-    fixture.runs("second", &[3])?;
+    fixture.wait_until_running_on("second", &[3])?;
     fixture.configure(1, &group(0))?;
     fixture.stop(3)?;
     fixture.configure(1, &group(1))?;
     fixture.power_off(3)?;
-    fixture.news()?;
-    fixture.ends(1, "plinth service release web3", 0)?;
+    fixture.new_journal_lines()?;
+    fixture.run_expecting(1, "plinth service release web3", 0)?;
     fixture.did(1, &["up first 2", "up second 2"])
 }

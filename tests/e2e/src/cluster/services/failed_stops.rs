@@ -17,42 +17,42 @@ fn disk(nodes: &[u8]) -> String {
 }
 
 fn failed(fixture: &mut ServiceFixture) -> Result<()> {
-    fixture.begin(&disk(&[3]))?;
-    fixture.fault("disk.3.stop", "exit 1")?;
-    fixture.fault("switch", "")?;
+    fixture.reset_with_config(&disk(&[3]))?;
+    fixture.inject_fault("disk.3.stop", "exit 1")?;
+    fixture.inject_fault("switch", "")?;
     fixture.update(1, &disk(&[2]))?;
-    fixture.notes("stuck - 3")?;
+    fixture.wait_for_journal_line("stuck - 3")?;
     let output = fixture.cluster.member(1).run("clustat -s disk")?;
     ensure!(
         matches!(output.code, Some(114 | 117)),
         "the service is neither failed nor lost: {}",
         output.text()
     );
-    fixture.mend("switch")?;
-    taken_over(fixture, 3, 2)
+    fixture.clear_fault("switch")?;
+    expect_takeover(fixture, 3, 2)
 }
 
 fn unfinished(fixture: &mut ServiceFixture, owner: u8, code: &str) -> Result<()> {
-    fixture.begin(&disk(&[owner]))?;
-    fixture.fault(&format!("disk.{owner}.stop"), code)?;
+    fixture.reset_with_config(&disk(&[owner]))?;
+    fixture.inject_fault(&format!("disk.{owner}.stop"), code)?;
     fixture.update(3, &disk(&[3]))?;
-    taken_over(fixture, owner, 3)
+    expect_takeover(fixture, owner, 3)
 }
 
 fn in_shutdown(fixture: &mut ServiceFixture) -> Result<()> {
-    fixture.begin(&disk(&[3, 2]))?;
-    fixture.fault("disk.3.stop", "exit 1")?;
+    fixture.reset_with_config(&disk(&[3, 2]))?;
+    fixture.inject_fault("disk.3.stop", "exit 1")?;
     fixture.signal(3)?;
-    fixture.notes("off - 3")?;
-    fixture.runs("disk", &[2])
+    fixture.wait_for_journal_line("off - 3")?;
+    fixture.wait_until_running_on("disk", &[2])
 }
 
-fn taken_over(fixture: &mut ServiceFixture, from: u8, to: u8) -> Result<()> {
-    fixture.notes(&format!("off - {from}"))?;
-    fixture.runs("disk", &[to])?;
-    fixture.mend(&format!("disk.{from}.stop"))?;
+fn expect_takeover(fixture: &mut ServiceFixture, from: u8, to: u8) -> Result<()> {
+    fixture.wait_for_journal_line(&format!("off - {from}"))?;
+    fixture.wait_until_running_on("disk", &[to])?;
+    fixture.clear_fault(&format!("disk.{from}.stop"))?;
     fixture.cluster.settles(&(1..=3).filter(|id| *id != from).collect::<Vec<_>>())?;
     fixture.boot(&[from])?;
-    fixture.rests(from)?;
-    fixture.runs("disk", &[to])
+    fixture.wait_until_idle(from)?;
+    fixture.wait_until_running_on("disk", &[to])
 }

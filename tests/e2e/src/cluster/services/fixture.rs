@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use testkit::command::Output;
 use testkit::wait::until;
 
-use super::journal::{JournalLines, never_twice};
+use super::journal::{JournalLines, assert_single_instance};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::{ClusterSpec, TestCluster, WAIT_TIMEOUT};
 
@@ -90,7 +90,7 @@ impl<'a> ServiceFixture<'a> {
         std::fs::write(dir.join("journal"), "")?;
         let plan = ClusterSpec {
             device: "agent=\"fence_power\"".into(),
-            more: more.into(),
+            extra_config: more.into(),
             ..ClusterSpec::nodes(nodes)
         };
         let cluster = world.cluster(name, &plan)?;
@@ -101,7 +101,7 @@ impl<'a> ServiceFixture<'a> {
     /// Runs a step of the case, and asserts that no resource ever ran on two nodes at once.
     pub fn step(&mut self, what: &str, step: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         self.cluster.story.mark(format!("== {what}"));
-        let result = step(self).and(never_twice(&self.journal()?));
+        let result = step(self).and(assert_single_instance(&self.journal()?));
         let journal = self.journal()?;
         result.with_context(|| {
             format!("{what}; the journal ends with {:?}", &journal[journal.len().saturating_sub(20)..])
@@ -112,8 +112,10 @@ impl<'a> ServiceFixture<'a> {
     pub fn text(&self, inner: &str) -> String {
         let inner =
             inner.replace("@SCRIPTS@", &self.dir.join("scripts").display().to_string()).replace("><", ">\n<");
-        let plan =
-            ClusterSpec { more: format!("{}\n<rm>\n{inner}\n</rm>", self.plan.more), ..self.plan.clone() };
+        let plan = ClusterSpec {
+            extra_config: format!("{}\n<rm>\n{inner}\n</rm>", self.plan.extra_config),
+            ..self.plan.clone()
+        };
         let version = format!("config_version=\"{}\"", self.version.get() + 1);
         plan.configuration().replace("config_version=\"1\"", &version)
     }
@@ -135,19 +137,19 @@ impl<'a> ServiceFixture<'a> {
     /// Submits the next version of cluster.conf and waits until the cluster has settled.
     pub fn configure(&self, at: u8, inner: &str) -> Result<ManagerStatus> {
         self.update(at, inner)?;
-        self.rests(at)
+        self.wait_until_idle(at)
     }
 
     /// Clears all faults, stops all existing resources, applies `inner`, and skips the journal lines written so far.
-    pub fn begin(&self, inner: &str) -> Result<()> {
+    pub fn reset_with_config(&self, inner: &str) -> Result<()> {
         std::fs::read_dir(self.dir.join("faults"))?.try_for_each(|e| std::fs::remove_file(e?.path()))?;
         self.configure(1, "")?;
         let notices = self.configure(1, inner)?.notices;
         ensure!(notices.is_empty(), "{notices:?}");
-        self.news().map(drop)
+        self.new_journal_lines().map(drop)
     }
 
-    pub fn ask<T: DeserializeOwned>(&self, at: u8, op: &str, body: &impl Serialize) -> Result<T> {
+    pub fn request<T: DeserializeOwned>(&self, at: u8, op: &str, body: &impl Serialize) -> Result<T> {
         let root = Root::new(self.cluster.member(at).node.root());
         ControlClient::connect(&root)?
             .call(op, body, 2 * WAIT_TIMEOUT)
@@ -159,16 +161,16 @@ impl<'a> ServiceFixture<'a> {
     }
 
     /// Waits until the service manager has nothing left to do.
-    pub fn rests(&self, at: u8) -> Result<ManagerStatus> {
+    pub fn wait_until_idle(&self, at: u8) -> Result<ManagerStatus> {
         let wait =
             WaitRequest { config_version: self.version.get(), limit_ms: WAIT_TIMEOUT.as_millis() as u64 };
-        let status: ManagerStatus = self.ask(at, "services.wait", &wait)?;
+        let status: ManagerStatus = self.request(at, "services.wait", &wait)?;
         ensure!(status.settled, "web{at} does not settle: {}", self.describe(at, &status));
         Ok(status)
     }
 
     /// Waits until a node's status satisfies `condition`.
-    pub fn shows(
+    pub fn wait_for_status(
         &self,
         at: u8,
         what: &str,
@@ -177,7 +179,9 @@ impl<'a> ServiceFixture<'a> {
         let mut last = ManagerStatus::default();
         let found = until(WAIT_TIMEOUT, what, || {
             // A daemon that has just started has not joined the cluster yet.
-            let Ok(status) = self.ask(at, "services.status", &serde_json::json!({})) else { return Ok(None) };
+            let Ok(status) = self.request(at, "services.status", &serde_json::json!({})) else {
+                return Ok(None);
+            };
             last = status;
             Ok(condition(&last).then_some(()))
         });
@@ -190,7 +194,7 @@ impl<'a> ServiceFixture<'a> {
     }
 
     /// Waits until the agent's marker files show the resource on exactly these nodes.
-    pub fn runs(&self, name: &str, nodes: &[u8]) -> Result<()> {
+    pub fn wait_until_running_on(&self, name: &str, nodes: &[u8]) -> Result<()> {
         let now =
             || self.cluster.ids().into_iter().filter(|&id| self.sign(name, id).exists()).collect::<Vec<_>>();
         let found =
@@ -206,7 +210,7 @@ impl<'a> ServiceFixture<'a> {
     }
 
     /// Returns the journal lines added since the previous call.
-    pub fn news(&self) -> Result<JournalLines> {
+    pub fn new_journal_lines(&self) -> Result<JournalLines> {
         let mut all = self.journal()?;
         let before = self.read.replace(all.len());
         Ok(all.split_off(before))
@@ -214,8 +218,8 @@ impl<'a> ServiceFixture<'a> {
 
     /// Waits until the cluster has settled, and asserts that the new journal lines are exactly `expected`.
     pub fn did(&self, at: u8, expected: &[&str]) -> Result<()> {
-        self.rests(at)?;
-        let actions = self.news()?;
+        self.wait_until_idle(at)?;
+        let actions = self.new_journal_lines()?;
         ensure!(
             actions == expected,
             "the agents and the power switch did {actions:?}, expected {expected:?}"
@@ -224,13 +228,13 @@ impl<'a> ServiceFixture<'a> {
     }
 
     /// Waits until `line` appears among the unconsumed journal lines.
-    pub fn notes(&self, line: &str) -> Result<()> {
+    pub fn wait_for_journal_line(&self, line: &str) -> Result<()> {
         let is_logged = || Ok(self.journal()?[self.read.get()..].iter().any(|l| l == line).then_some(()));
         until(WAIT_TIMEOUT, &format!("the journal contains {line:?}"), is_logged)
     }
 
     /// Makes the agent run the shell `code` first for `NAME.NODE.ACTION`. Any code for `switch` breaks the power switch.
-    pub fn fault(&self, of: &str, code: &str) -> Result<()> {
+    pub fn inject_fault(&self, of: &str, code: &str) -> Result<()> {
         std::fs::write(self.dir.join("fault.new"), code)?;
         Ok(std::fs::rename(self.dir.join("fault.new"), self.dir.join("faults").join(of))?)
     }
@@ -240,12 +244,12 @@ impl<'a> ServiceFixture<'a> {
         self.dir.join("faults").join(of).exists()
     }
 
-    pub fn mend(&self, of: &str) -> Result<()> {
+    pub fn clear_fault(&self, of: &str) -> Result<()> {
         Ok(std::fs::remove_file(self.dir.join("faults").join(of))?)
     }
 
     /// Runs a command that must exit with `code`.
-    pub fn ends(&self, at: u8, command: &str, code: i32) -> Result<Output> {
+    pub fn run_expecting(&self, at: u8, command: &str, code: i32) -> Result<Output> {
         let output = self.cluster.member(at).run(command)?;
         self.cluster.story.mark(format!(
             "web{at}# {command}\n      | {}",
@@ -277,7 +281,7 @@ impl<'a> ServiceFixture<'a> {
     pub fn boot(&mut self, ids: &[u8]) -> Result<()> {
         for &id in ids {
             let node = &mut self.cluster.member_mut(id).node;
-            until(WAIT_TIMEOUT, "the previous daemon has exited", || Ok((!node.runs()).then_some(())))?;
+            until(WAIT_TIMEOUT, "the previous daemon has exited", || Ok((!node.is_running()).then_some(())))?;
             self.cluster.launch(id)?;
         }
         ids.iter().try_for_each(|&id| self.is_participating(id))
@@ -287,8 +291,10 @@ impl<'a> ServiceFixture<'a> {
         let is_online = |node: &ha_manager::api::NodeStatus| {
             node.id.0 == u32::from(id) && node.state == NodeState::Online
         };
-        self.shows(id, &format!("web{id} can run services"), |s| s.quorate && s.nodes.iter().any(is_online))
-            .map(drop)
+        self.wait_for_status(id, &format!("web{id} can run services"), |s| {
+            s.quorate && s.nodes.iter().any(is_online)
+        })
+        .map(drop)
     }
 
     /// Simulates powering off a host whose daemon has exited, so that none of its resources run any more.

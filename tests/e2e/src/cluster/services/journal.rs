@@ -11,7 +11,7 @@ const CLONE_PREFIX: &str = "each-";
 pub type JournalLines = Vec<String>;
 
 /// Asserts that every resource was known to be down on all other nodes when it began to start.
-pub fn never_twice(lines: &[String]) -> Result<()> {
+pub fn assert_single_instance(lines: &[String]) -> Result<()> {
     let mut running: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (n, line) in lines.iter().enumerate() {
         let fields: Vec<&str> = line.split(' ').collect();
@@ -38,8 +38,9 @@ mod tests {
 
     #[test]
     fn service_running_on_two_nodes_is_detected() {
-        let is_valid =
-            |text: &str| never_twice(&text.split(", ").map(str::to_owned).collect::<JournalLines>()).is_ok();
+        let is_valid = |text: &str| {
+            assert_single_instance(&text.split(", ").map(str::to_owned).collect::<JournalLines>()).is_ok()
+        };
         assert!(is_valid("up a 1, up a 1, down a 1, up a 2, off - 2, up a 3, up each-b 1, up each-b 2"));
         assert!(!is_valid("up a 1, up a 2"));
         assert!(!is_valid("up a 1, down a 2, off - 3, stuck - 1, up a 2"));

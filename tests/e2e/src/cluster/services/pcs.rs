@@ -14,14 +14,14 @@ const AGENT: &str = "ocf:test:Agent --force";
 
 pub fn all(world: &ClusterEnv) -> Result<()> {
     let mut fixture = ServiceFixture::start(world, "pcs", 3, "")?;
-    fixture.step("a group is created, moved and stopped", |fixture| moves(fixture))?;
+    fixture.step("a group is created, moved and stopped", |fixture| group_is_moved(fixture))?;
     fixture.step("cleanup reports its result", |fixture| cleanup(fixture))?;
     fixture.step("a node stops and starts", |fixture| stop_and_start(fixture))?;
     fixture.step("concurrent commands on all nodes lose no change", |fixture| concurrent_commands(fixture))
 }
 
 /// Asserts that the command exits with `code`, prints `expected`, and returns only after the agents have done exactly `expected_actions`.
-fn call(
+fn run_and_check(
     fixture: &ServiceFixture,
     at: u8,
     command: &str,
@@ -29,8 +29,8 @@ fn call(
     expected: &str,
     expected_actions: &[&str],
 ) -> Result<()> {
-    has(&fixture.ends(at, command, code)?.text(), &[expected])?;
-    let actions = fixture.news()?;
+    has(&fixture.run_expecting(at, command, code)?.text(), &[expected])?;
+    let actions = fixture.new_journal_lines()?;
     ensure!(
         actions == expected_actions,
         "after `{command}` the agents did {actions:?}, expected {expected_actions:?}"
@@ -38,10 +38,10 @@ fn call(
     Ok(())
 }
 
-fn moves(fixture: &ServiceFixture) -> Result<()> {
+fn group_is_moved(fixture: &ServiceFixture) -> Result<()> {
     let create = |id: &str| format!("pcs resource create {id} {AGENT} --group g --wait");
-    call(fixture, 1, &create("a"), 0, "resource 'a' is running on node 'web1'", &["up a 1"])?;
-    call(fixture, 2, &create("b"), 0, "resource 'b' is running on node 'web1'", &["up b 1"])?;
+    run_and_check(fixture, 1, &create("a"), 0, "resource 'a' is running on node 'web1'", &["up a 1"])?;
+    run_and_check(fixture, 2, &create("b"), 0, "resource 'b' is running on node 'web1'", &["up b 1"])?;
     let to_2 = &["down b 1", "down a 1", "up a 2", "up b 2"];
     let to_1 = &["down b 2", "down a 2", "up a 1", "up b 1"];
     let calls: [(u8, &str, i32, &str, &[&str]); 17] = [
@@ -64,19 +64,33 @@ fn moves(fixture: &ServiceFixture) -> Result<()> {
         (3, "crm -w resource stop g", 0, "resource 'g' is not running on any node", &["down a 1"]),
     ];
     calls.into_iter().try_for_each(|(at, command, code, expected, expected_actions)| {
-        call(fixture, at, command, code, expected, expected_actions)
+        run_and_check(fixture, at, command, code, expected, expected_actions)
     })
 }
 
 fn cleanup(fixture: &ServiceFixture) -> Result<()> {
-    fixture.ends(1, "pcs constraint location g avoids web2 web3", 0)?;
-    fixture.fault("a.1.start", "echo ocf-exit-reason:no disk >&2; exit 1")?;
+    fixture.run_expecting(1, "pcs constraint location g avoids web2 web3", 0)?;
+    fixture.inject_fault("a.1.start", "echo ocf-exit-reason:no disk >&2; exit 1")?;
     let (tried, reason) = (&["up a 1", "down a 1"], "start of a failed on web1: no disk");
-    call(fixture, 2, "pcs resource enable g --wait", 1, reason, tried)?;
-    call(fixture, 2, "pcs resource failcount show", 0, "Failcounts for resource 'a'\n  web1: ", &[])?;
-    call(fixture, 3, "pcs resource cleanup a", 0, reason, tried)?;
-    fixture.mend("a.1.start")?;
-    call(fixture, 3, "pcs resource cleanup", 0, "resource 'g' is running on node 'web1'", &["up a 1"])
+    run_and_check(fixture, 2, "pcs resource enable g --wait", 1, reason, tried)?;
+    run_and_check(
+        fixture,
+        2,
+        "pcs resource failcount show",
+        0,
+        "Failcounts for resource 'a'\n  web1: ",
+        &[],
+    )?;
+    run_and_check(fixture, 3, "pcs resource cleanup a", 0, reason, tried)?;
+    fixture.clear_fault("a.1.start")?;
+    run_and_check(
+        fixture,
+        3,
+        "pcs resource cleanup",
+        0,
+        "resource 'g' is running on node 'web1'",
+        &["up a 1"],
+    )
 }
 
 /// Creates a stand-in for ssh, which works because the nodes' control sockets are files below their root directories.
@@ -98,24 +112,24 @@ fn stop_and_start(fixture: &ServiceFixture) -> Result<()> {
     let ssh = ssh(fixture, &binary)?;
     let by =
         |ssh: &str, command: &str| format!("env PLINTH_SSH={ssh} {} pcs cluster {command}", binary.display());
-    call(fixture, 1, &by("false", "stop --all"), 1, "nothing was stopped", &[])?;
-    call(fixture, 3, "pcs cluster stop", 0, "Stopping Cluster", &[])?;
-    call(fixture, 3, "pcs cluster status", 1, "not currently running", &[])?;
-    call(fixture, 3, &by("false", "start --all --wait=60"), 0, "Started", &[])?;
+    run_and_check(fixture, 1, &by("false", "stop --all"), 1, "nothing was stopped", &[])?;
+    run_and_check(fixture, 3, "pcs cluster stop", 0, "Stopping Cluster", &[])?;
+    run_and_check(fixture, 3, "pcs cluster status", 1, "not currently running", &[])?;
+    run_and_check(fixture, 3, &by("false", "start --all --wait=60"), 0, "Started", &[])?;
     // Allow the group on every node, but keep it where it is.
-    fixture.ends(1, "pcs constraint location g prefers web1=50 web2=0 web3=0 --wait", 0)?;
-    call(fixture, 2, &by(&ssh, "stop web1 web3"), 1, "loss of the quorum", &[])?;
-    call(fixture, 2, &by(&ssh, "stop --all --wait=300"), 0, "Stopping Cluster", &["down a 1"])?;
-    fixture.ends(2, &by(&ssh, "start web1"), 0)?;
+    fixture.run_expecting(1, "pcs constraint location g prefers web1=50 web2=0 web3=0 --wait", 0)?;
+    run_and_check(fixture, 2, &by(&ssh, "stop web1 web3"), 1, "loss of the quorum", &[])?;
+    run_and_check(fixture, 2, &by(&ssh, "stop --all --wait=300"), 0, "Stopping Cluster", &["down a 1"])?;
+    fixture.run_expecting(2, &by(&ssh, "start web1"), 0)?;
     for id in [2, 3] {
-        call(fixture, id, "pcs cluster status", 1, "not currently running", &[])?;
+        run_and_check(fixture, id, "pcs cluster status", 1, "not currently running", &[])?;
     }
-    fixture.ends(2, &by(&ssh, "start --all --wait=300"), 0)?;
-    fixture.runs("a", &[1])?;
+    fixture.run_expecting(2, &by(&ssh, "start --all --wait=300"), 0)?;
+    fixture.wait_until_running_on("a", &[1])?;
     fixture.did(3, &["up a 1"])?;
-    call(fixture, 3, "crm status", 0, "Started web1", &[])?;
+    run_and_check(fixture, 3, "crm status", 0, "Started web1", &[])?;
     // The `plinth` binary provides this agent's metadata itself.
-    call(
+    run_and_check(
         fixture,
         3,
         "pcs resource create r0 ocf:linbit:drbd drbd_resource=r0 promotable --dry-run",
@@ -140,6 +154,6 @@ fn concurrent_commands(fixture: &ServiceFixture) -> Result<()> {
         let threads: Vec<_> = ids.iter().map(create).collect();
         threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?)
     })?;
-    let config = fixture.ends(2, "pcs resource config", 0)?.stdout;
+    let config = fixture.run_expecting(2, "pcs resource config", 0)?.stdout;
     ids.into_iter().flat_map(names).try_for_each(|name| has(&config, &[&format!("Resource: {name} ")]))
 }

@@ -8,7 +8,7 @@ use super::{gfs2_load, http_client};
 
 #[derive(Default)]
 struct FaultRow {
-    what: String,
+    fault: String,
     runs: u32,
     io_errors: usize,
     io_stall: Duration,
@@ -22,8 +22,8 @@ pub struct FaultReport(Vec<FaultRow>);
 
 impl FaultReport {
     pub fn add(&mut self, what: &str, nodes: &[gfs2_load::IoStats], client: &http_client::HttpStats) {
-        let at = self.0.iter().position(|row| row.what == what).unwrap_or_else(|| {
-            self.0.push(FaultRow { what: what.into(), ..FaultRow::default() });
+        let at = self.0.iter().position(|row| row.fault == what).unwrap_or_else(|| {
+            self.0.push(FaultRow { fault: what.into(), ..FaultRow::default() });
             self.0.len() - 1
         });
         let row = &mut self.0[at];
@@ -45,7 +45,8 @@ impl fmt::Display for FaultReport {
             "| fault | runs | I/O errors | longest I/O stall, s | HTTP requests | failed | longest HTTP stall, s |"
         )?;
         writeln!(f, "|---|---:|---:|---:|---:|---|---:|")?;
-        for FaultRow { what, runs, io_errors, io_stall, requests, http_errors, http_stall } in &self.0 {
+        for FaultRow { fault: what, runs, io_errors, io_stall, requests, http_errors, http_stall } in &self.0
+        {
             let kinds: Vec<_> = http_errors.iter().map(|(error, count)| format!("{count} {error}")).collect();
             let failed = if kinds.is_empty() { "0".into() } else { kinds.join(", ") };
             let (io, http) = (io_stall.as_secs_f32(), http_stall.as_secs_f32());

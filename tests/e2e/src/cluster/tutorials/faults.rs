@@ -3,7 +3,7 @@
 //! requests sent to a failed node are reported but not asserted.
 
 use anyhow::{Context, Result, ensure};
-use interop::star_network::{Host, STORAGE, between};
+use interop::star_network::{Host, STORAGE, pairs_between};
 use testkit::wait::until;
 
 use super::fault_report::FaultReport;
@@ -13,7 +13,7 @@ use super::http_client::HttpClient;
 use super::{parser, runner};
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::WAIT_TIMEOUT;
-use crate::cluster::gfs2::at_once;
+use crate::cluster::gfs2::run_concurrently;
 
 /// The faults that are tested by default.
 pub const DEFAULT_FAULTS: &str = "power off: director,cable cut: other";
@@ -22,7 +22,7 @@ const SKIPPED_SECTIONS: [&str; 2] = ["Moving the service", "Failing one node aft
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FaultKind {
-    Nothing,
+    NoFault,
     Killed,
     /// Killed and restarted immediately, as systemd would do.
     KilledAndRestarted,
@@ -38,7 +38,7 @@ enum FaultKind {
 
 #[derive(Clone, Copy)]
 enum FaultVictim {
-    Nobody,
+    NoHost,
     /// The director, which is not the master of the quorum disk.
     Director,
     /// Neither the director nor the master of the quorum disk.
@@ -51,7 +51,7 @@ enum FaultVictim {
 }
 
 const FAULTS: &[(&str, FaultKind, FaultVictim)] = &[
-    ("no fault", FaultKind::Nothing, FaultVictim::Nobody),
+    ("no fault", FaultKind::NoFault, FaultVictim::NoHost),
     ("clean stop: other node", FaultKind::Stopped, FaultVictim::Other),
     ("clean stop: director", FaultKind::Stopped, FaultVictim::Director),
     ("clean stop: quorum disk master", FaultKind::Stopped, FaultVictim::Master),
@@ -71,13 +71,13 @@ const FAULTS: &[(&str, FaultKind, FaultVictim)] = &[
     ("frozen: director", FaultKind::Frozen, FaultVictim::Director),
     ("storage path cut: director", FaultKind::StoragePath, FaultVictim::Director),
     ("split 2:2", FaultKind::Split, FaultVictim::Half),
-    ("target restarted", FaultKind::TargetRestarted, FaultVictim::Nobody),
-    ("target killed and restarted", FaultKind::TargetKilled, FaultVictim::Nobody),
+    ("target restarted", FaultKind::TargetRestarted, FaultVictim::NoHost),
+    ("target killed and restarted", FaultKind::TargetKilled, FaultVictim::NoHost),
     ("node after node", FaultKind::PowerOff, FaultVictim::AllButOne),
 ];
 
 struct FaultFixture<'a> {
-    machines: SimulatedHosts<'a>,
+    hosts: SimulatedHosts<'a>,
     table: FaultReport,
 }
 
@@ -92,11 +92,11 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
         );
     }
     let mut fixture =
-        FaultFixture { machines: SimulatedHosts::start(world, "faults", 4)?, table: FaultReport::default() };
+        FaultFixture { hosts: SimulatedHosts::start(world, "faults", 4)?, table: FaultReport::default() };
     let mut steps = parser::chapter("Four nodes")?;
     steps.retain(|step| !SKIPPED_SECTIONS.contains(&step.section.as_str()));
-    runner::follow(&fixture.machines, &steps)?;
-    gfs2_load::prepare(&fixture.machines)?;
+    runner::run_steps(&fixture.hosts, &steps)?;
+    gfs2_load::prepare(&fixture.hosts)?;
     let chosen = FAULTS.iter().filter(|fault| wanted.iter().any(|prefix| selects(prefix, fault.0)));
     let mut runs = (0..world.options.runs).flat_map(|_| chosen.clone());
     let result =
@@ -108,7 +108,7 @@ pub fn all(world: &ClusterEnv) -> Result<()> {
 
 impl FaultFixture<'_> {
     fn run_fault(&mut self, what: &str, kind: FaultKind, victim: FaultVictim) -> Result<()> {
-        let (all, mut lost) = (self.machines.nodes.clone(), Vec::new());
+        let (all, mut lost) = (self.hosts.nodes.clone(), Vec::new());
         let mut left = all.clone();
         let times = if matches!(victim, FaultVictim::AllButOne) { 3 } else { 1 };
         for _ in 0..times {
@@ -135,22 +135,22 @@ impl FaultFixture<'_> {
         (before, stay, after): (&[Host], &[Host], &[Host]),
         act: impl FnOnce(&SimulatedHosts<'_>) -> Result<()>,
     ) -> Result<()> {
-        let hosts = &self.machines;
-        let loads = at_once(before, |host| Gfs2Load::start(hosts, *host))?;
+        let hosts = &self.hosts;
+        let loads = run_concurrently(before, |host| Gfs2Load::start(hosts, *host))?;
         let (mut loads, mut lost): (Vec<_>, Vec<_>) =
             loads.into_iter().partition(|load| stay.contains(&load.host));
-        let client = HttpClient::start(&hosts.world.star)?;
-        client.goes_on()?;
+        let client = HttpClient::start(&hosts.env.star)?;
+        client.wait_for_progress()?;
         hosts
-            .world
+            .env
             .story
             .mark(format!("== {row}; {:?} stay", stay.iter().map(|host| host.0).collect::<Vec<_>>()));
         act(hosts)?;
         self.settles(after)?;
-        loads.iter_mut().try_for_each(Gfs2Load::goes_on)?;
-        client.goes_on()?;
-        hosts.world.story.mark("all loads are making progress");
-        let (nodes, client) = (at_once(loads, |load| load.end(hosts))?, client.end()?);
+        loads.iter_mut().try_for_each(Gfs2Load::wait_for_progress)?;
+        client.wait_for_progress()?;
+        hosts.env.story.mark("all loads are making progress");
+        let (nodes, client) = (run_concurrently(loads, |load| load.finish(hosts))?, client.finish()?);
         self.table.add(row, &nodes, &client);
         let errors: Vec<_> = nodes.iter().flat_map(|node| &node.errors).collect();
         ensure!(errors.is_empty(), "{row}: {errors:#?}");
@@ -162,33 +162,33 @@ impl FaultFixture<'_> {
     /// Waits until exactly these nodes serve, no fencing is pending, and the director forwards to all of them.
     fn settles(&self, nodes: &[Host]) -> Result<()> {
         let shows = |host, line: &str, expected: &str| {
-            runner::watch(&self.machines, host, line, &["...", expected, "..."].map(String::from)).map(drop)
+            runner::watch(&self.hosts, host, line, &["...", expected, "..."].map(String::from)).map(drop)
         };
         let names: Vec<_> = nodes.iter().map(|host| name(*host)).collect();
         shows(nodes[0], "clustat", &format!("site {} started", names.join(",")))?;
         shows(nodes[0], "fence_tool ls", "victim count 0")?;
         shows(nodes[0], "cman_tool status", "Quorum device votes: 2")?;
-        at_once(nodes, |host| {
+        run_concurrently(nodes, |host| {
             shows(*host, "/etc/init.d/httpd status && cat /var/www/index.html", "Hello...")
         })?;
         let servers: Vec<_> = nodes.iter().map(|host| format!("{}:80", host.address())).collect();
         let listed = "ipvsadm -Ln | awk '/-> 10/ && $4 > 0 { print $2 }' | sort";
-        runner::watch(&self.machines, self.director(nodes[0])?, listed, &servers).map(drop)
+        runner::watch(&self.hosts, self.director(nodes[0])?, listed, &servers).map(drop)
     }
 
     /// Waits until `queried` reports the director as started, and returns the node that runs it.
     fn director(&self, queried: Host) -> Result<Host> {
         let expected = ["director web... started".to_owned()];
-        let output = runner::watch(&self.machines, queried, "clustat | grep director", &expected)?;
-        self.machines.called(output.split_whitespace().nth(1).unwrap_or_default())
+        let output = runner::watch(&self.hosts, queried, "clustat | grep director", &expected)?;
+        self.hosts.host_by_name(output.split_whitespace().nth(1).unwrap_or_default())
     }
 
     /// Returns the master of the quorum disk.
     fn master(&self, nodes: &[Host]) -> Result<Host> {
         let query_status =
-            |&host: &Host| Ok((host, self.machines.shell(host, "plinth cluster status")?.output()?.stdout));
+            |&host: &Host| Ok((host, self.hosts.shell(host, "plinth cluster status")?.output()?.stdout));
         until(WAIT_TIMEOUT, "the quorum disk has a master", || {
-            let all = at_once(nodes, query_status)?;
+            let all = run_concurrently(nodes, query_status)?;
             Ok(all
                 .into_iter()
                 .find(|(_, output)| output.contains("this node is the master"))
@@ -203,10 +203,10 @@ impl FaultFixture<'_> {
         // Separate the director from the master, so that each row shows the loss of only one role.
         if director == master && !matches!(victim, FaultVictim::AllButOne) {
             director = others.remove(0);
-            self.machines.ok(master, &format!("clusvcadm -r director -m {}", name(director)))?;
+            self.hosts.ok(master, &format!("clusvcadm -r director -m {}", name(director)))?;
         }
         Ok(match victim {
-            FaultVictim::Nobody => vec![],
+            FaultVictim::NoHost => vec![],
             FaultVictim::Director => vec![director],
             FaultVictim::Master | FaultVictim::AllButOne => vec![master],
             FaultVictim::Other => vec![others[0]],
@@ -216,11 +216,11 @@ impl FaultFixture<'_> {
 
     /// Asserts that the file system has no errors after all the faults.
     fn is_clean(&self) -> Result<()> {
-        let (hosts, first) = (&self.machines, self.machines.nodes[0]);
+        let (hosts, first) = (&self.hosts, self.hosts.nodes[0]);
         hosts.ok(first, "clusvcadm -d director && clusvcadm -d site")?;
         // The volume starts after the volume group's metadata.
         hosts.ok(STORAGE, "dd if=/srv/lun2.img of=/srv/www.img bs=64k skip=16 conv=sparse")?;
-        let copy = hosts.home(STORAGE).join("srv/www.img");
+        let copy = hosts.log_directory(STORAGE).join("srv/www.img");
         let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;
         ensure!(report.is_clean(), "{report:?}");
         Ok(())
@@ -228,20 +228,20 @@ impl FaultFixture<'_> {
 }
 
 fn inject_fault(hosts: &SimulatedHosts<'_>, kind: FaultKind, victims: &[Host]) -> Result<()> {
-    let star = &hosts.world.star;
+    let star = &hosts.env.star;
     let each = |line: &str| victims.iter().try_for_each(|host| hosts.ok(*host, line).map(drop));
     let target =
         |end: &str| hosts.ok(STORAGE, &format!("{end} plinthd && systemctl start plinthd")).map(drop);
     let others: Vec<_> = hosts.nodes.iter().copied().filter(|host| !victims.contains(host)).collect();
     match kind {
-        FaultKind::Nothing => Ok(()),
+        FaultKind::NoFault => Ok(()),
         FaultKind::Killed => each("systemctl kill -s KILL plinthd"),
         FaultKind::KilledAndRestarted => each("systemctl kill -s KILL plinthd && systemctl start plinthd"),
-        FaultKind::PowerOff => victims.iter().try_for_each(|host| hosts.switch_off(*host)),
+        FaultKind::PowerOff => victims.iter().try_for_each(|host| hosts.power_off(*host)),
         FaultKind::Cable => victims.iter().try_for_each(|host| star.cable(*host, false)),
         FaultKind::Frozen => each("systemctl kill -s STOP plinthd"),
-        FaultKind::StoragePath => star.lose(&between(victims, &[STORAGE])),
-        FaultKind::Split => star.lose(&between(victims, &others)),
+        FaultKind::StoragePath => star.drop_traffic(&pairs_between(victims, &[STORAGE])),
+        FaultKind::Split => star.drop_traffic(&pairs_between(victims, &others)),
         FaultKind::Stopped => each("systemctl stop plinthd"),
         FaultKind::TargetRestarted => target("systemctl stop"),
         FaultKind::TargetKilled => target("systemctl kill -s KILL"),
@@ -249,17 +249,17 @@ fn inject_fault(hosts: &SimulatedHosts<'_>, kind: FaultKind, victims: &[Host]) -
 }
 
 fn undo_fault(hosts: &SimulatedHosts<'_>, kind: FaultKind, victims: &[Host]) -> Result<()> {
-    let star = &hosts.world.star;
+    let star = &hosts.env.star;
     let back = |&host: &Host| match kind {
         FaultKind::Killed | FaultKind::Stopped => hosts.ok(host, "systemctl start plinthd").map(drop),
-        FaultKind::PowerOff => hosts.switch_on(host),
+        FaultKind::PowerOff => hosts.power_on(host),
         FaultKind::Cable => star.cable(host, true),
         FaultKind::Frozen => hosts.ok(host, "systemctl kill -s CONT plinthd").map(drop),
-        FaultKind::StoragePath | FaultKind::Split => star.lose(&[]),
-        FaultKind::Nothing
+        FaultKind::StoragePath | FaultKind::Split => star.drop_traffic(&[]),
+        FaultKind::NoFault
         | FaultKind::KilledAndRestarted
         | FaultKind::TargetRestarted
         | FaultKind::TargetKilled => Ok(()),
     };
-    at_once(victims, back).map(drop)
+    run_concurrently(victims, back).map(drop)
 }

@@ -13,7 +13,7 @@ use testkit::command::ChildGuard;
 
 use super::hosts::{SimulatedHosts, name};
 use crate::cluster::fixture::WAIT_TIMEOUT;
-use crate::cluster::gfs2::comes;
+use crate::cluster::gfs2::wait_until;
 
 const LOAD_DIR: &str = "/var/www/load";
 const FIO: &str = "fio --thread --eta=never --bs=4k --size=256k --fallocate=none --rw=randwrite --verify=crc32c --verify_fatal=1 \
@@ -38,7 +38,7 @@ pub struct IoStats {
 
 pub struct Gfs2Load {
     pub host: Host,
-    home: PathBuf,
+    log_directory: PathBuf,
     fio: ChildGuard,
     ledger: ChildGuard,
 }
@@ -62,7 +62,7 @@ pub fn prepare(hosts: &SimulatedHosts<'_>) -> Result<()> {
 pub fn verify(hosts: &SimulatedHosts<'_>, reader: Host, writers: &[Host]) -> Result<()> {
     let (mut synced, mut all) = (String::new(), String::new());
     for &host in writers {
-        synced.extend(ledger(&hosts.home(host))?.into_iter().map(|(file, _)| file + "\n"));
+        synced.extend(ledger(&hosts.log_directory(host))?.into_iter().map(|(file, _)| file + "\n"));
         all += &format!(" {}", jobs(host));
     }
     let found = hosts.ok(reader, &format!("cd {LOAD_DIR} && cat {}", synced.replace('\n', " ")))?;
@@ -78,7 +78,7 @@ fn ledger(home: &std::path::Path) -> Result<Vec<(String, f64)>> {
 
 impl Gfs2Load {
     pub fn start(hosts: &SimulatedHosts<'_>, host: Host) -> Result<Gfs2Load> {
-        let home = hosts.home(host);
+        let home = hosts.log_directory(host);
         ["ledger", "ledger.log", "fio.log", "fio.json"]
             .iter()
             .try_for_each(|file| std::fs::write(home.join(file), ""))?;
@@ -91,38 +91,38 @@ impl Gfs2Load {
         );
         let (fio, ledger) =
             (begin(&fio, "fio.log")?, begin(&format!("rm -f /run/enough; {LEDGER_SCRIPT}"), "ledger.log")?);
-        let mut load = Gfs2Load { host, home, fio, ledger };
+        let mut load = Gfs2Load { host, log_directory: home, fio, ledger };
         let opened = "ls -l /proc/$(cat /run/fio.pid)/fd | grep -c '[.]fio$'";
-        comes("fio has opened its files", || {
-            ensure!(load.fio.runs(), "fio on {}: {}", name(host), load.log_tail("fio.log"));
+        wait_until("fio has opened its files", || {
+            ensure!(load.fio.is_running(), "fio on {}: {}", name(host), load.log_tail("fio.log"));
             Ok(hosts.shell(host, opened)?.output()?.stdout.trim() == "2")
         })?;
-        load.goes_on()?;
+        load.wait_for_progress()?;
         Ok(load)
     }
 
     fn log_tail(&self, log: &str) -> String {
-        interop::target::tail(&self.home.join(log), 5)
+        interop::target::tail(&self.log_directory.join(log), 5)
     }
 
     /// Waits until the load has created and synced a new file, or has failed.
-    pub fn goes_on(&mut self) -> Result<()> {
-        let enough = ledger(&self.home)?.len() + 2;
+    pub fn wait_for_progress(&mut self) -> Result<()> {
+        let enough = ledger(&self.log_directory)?.len() + 2;
         let what = format!("{} syncs files", name(self.host));
-        comes(&what, || Ok(!self.ledger.runs() || ledger(&self.home)?.len() >= enough))
+        wait_until(&what, || Ok(!self.ledger.is_running() || ledger(&self.log_directory)?.len() >= enough))
     }
 
     /// Stops the load on a surviving node and returns its results.
-    pub fn end(mut self, hosts: &SimulatedHosts<'_>) -> Result<IoStats> {
+    pub fn finish(mut self, hosts: &SimulatedHosts<'_>) -> Result<IoStats> {
         let (mut stats, host_name) = (IoStats::default(), name(self.host));
-        if !self.fio.runs() {
+        if !self.fio.is_running() {
             stats.errors.push(format!("fio on {host_name}: {}", self.log_tail("fio.log")));
         }
         self.stop(hosts)?;
         if !self.ledger.wait(WAIT_TIMEOUT)?.0.success() {
             stats.errors.push(format!("the ledger of {host_name}: {}", self.log_tail("ledger.log")));
         }
-        let text = std::fs::read_to_string(self.home.join("fio.json"))?;
+        let text = std::fs::read_to_string(self.log_directory.join("fio.json"))?;
         let report: Value =
             serde_json::from_str(&text[text.find('{').unwrap_or(0)..]).with_context(|| text.clone())?;
         for job in report["jobs"].as_array().context("fio reports no jobs")? {
@@ -136,18 +136,19 @@ impl Gfs2Load {
                 stats.stall = stats.stall.max(Duration::from_nanos(longest));
             }
         }
-        let gaps = ledger(&self.home)?.windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max);
+        let gaps =
+            ledger(&self.log_directory)?.windows(2).map(|pair| pair[1].1 - pair[0].1).fold(0.0, f64::max);
         stats.stall = stats.stall.max(Duration::from_secs_f64(gaps));
         Ok(stats)
     }
 
     /// Stops what is left of the load, ignoring its errors.
     pub fn stop(&mut self, hosts: &SimulatedHosts<'_>) -> Result<()> {
-        if self.fio.runs() {
+        if self.fio.is_running() {
             // fio may be exiting at this moment, so the kill may fail.
             hosts.shell(self.host, "kill -INT $(cat /run/fio.pid)")?.output()?;
         }
-        if self.ledger.runs() {
+        if self.ledger.is_running() {
             std::fs::write(hosts.file(self.host, "/run/enough")?, "")?;
         }
         let killed = self.fio.wait(WAIT_TIMEOUT)?.1 || self.ledger.wait(WAIT_TIMEOUT)?.1;

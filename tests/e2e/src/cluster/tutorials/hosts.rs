@@ -16,7 +16,7 @@ use testkit::wait::until;
 
 use crate::cluster::ClusterEnv;
 use crate::cluster::fixture::WAIT_TIMEOUT;
-use crate::cluster::gfs2::at_once;
+use crate::cluster::gfs2::run_concurrently;
 
 /// Returns the path of a file in the repository.
 pub fn source(path: &str) -> PathBuf {
@@ -40,7 +40,7 @@ struct RunningHost {
 
 /// The nodes, the storage server and a client. Dropping this powers them off.
 pub struct SimulatedHosts<'a> {
-    pub world: &'a ClusterEnv,
+    pub env: &'a ClusterEnv,
     pub nodes: Vec<Host>,
     dir: PathBuf,
     running: Mutex<BTreeMap<Host, RunningHost>>,
@@ -51,7 +51,7 @@ impl<'a> SimulatedHosts<'a> {
     pub fn start(world: &'a ClusterEnv, dir_name: &str, nodes: u8) -> Result<Self> {
         apt::require(&[("busybox", "busybox"), ("curl", "curl")])?;
         let (dir, nodes) = (world.scratch.at().join(dir_name), (1..=nodes).map(Host).collect());
-        let fixture = Self { world, nodes, dir, running: Mutex::default() };
+        let fixture = Self { env: world, nodes, dir, running: Mutex::default() };
         let (power, mut hosts) = (fixture.dir.join("power"), String::from("127.0.0.1 localhost\n"));
         std::fs::create_dir_all(&power)?;
         for host in fixture.all() {
@@ -61,11 +61,11 @@ impl<'a> SimulatedHosts<'a> {
         std::fs::write(power.join("hosts"), hosts)?;
         // The log collector looks for the storage server's log here.
         std::os::unix::fs::symlink(
-            fixture.home(STORAGE).join("plinthd.log"),
+            fixture.log_directory(STORAGE).join("plinthd.log"),
             fixture.dir.join("plinthd.log"),
         )?;
-        world.star.lose(&[])?;
-        at_once(fixture.all(), |host| fixture.switch_on(host))?;
+        world.star.drop_traffic(&[])?;
+        run_concurrently(fixture.all(), |host| fixture.power_on(host))?;
         Ok(fixture)
     }
 
@@ -78,7 +78,7 @@ impl<'a> SimulatedHosts<'a> {
     }
 
     /// Returns the host with the given name.
-    pub fn called(&self, host_name: &str) -> Result<Host> {
+    pub fn host_by_name(&self, host_name: &str) -> Result<Host> {
         self.all()
             .into_iter()
             .find(|host| name(*host) == host_name)
@@ -86,7 +86,7 @@ impl<'a> SimulatedHosts<'a> {
     }
 
     /// Returns the host's /var/log, which also exists while the host is off.
-    pub fn home(&self, host: Host) -> PathBuf {
+    pub fn log_directory(&self, host: Host) -> PathBuf {
         self.dir.join(host.0.to_string())
     }
 
@@ -100,7 +100,7 @@ impl<'a> SimulatedHosts<'a> {
     }
 
     /// Boots a host and starts its enabled units.
-    pub fn switch_on(&self, host: Host) -> Result<()> {
+    pub fn power_on(&self, host: Host) -> Result<()> {
         self.boot(host)?;
         self.ok(host, "systemctl default").map(drop)
     }
@@ -108,7 +108,7 @@ impl<'a> SimulatedHosts<'a> {
     /// Boots a host without starting any units.
     pub fn boot(&self, host: Host) -> Result<()> {
         ensure!(!self.running().contains_key(&host), "{} is already powered on", name(host));
-        let (home, star) = (self.home(host), &self.world.star);
+        let (home, star) = (self.log_directory(host), &self.env.star);
         let (log, pid_file) = (home.join("boot.log"), home.join("init"));
         std::fs::create_dir_all(&home)?;
         std::fs::write(&pid_file, "")?;
@@ -123,7 +123,7 @@ impl<'a> SimulatedHosts<'a> {
             .env("PATH", PATH)
             .background(&log)?;
         let init = until(WAIT_TIMEOUT, "a host boots", || {
-            ensure!(outside.runs(), "{} failed to boot: {}", name(host), tail(&log, 10));
+            ensure!(outside.is_running(), "{} failed to boot: {}", name(host), tail(&log, 10));
             Ok(std::fs::read_to_string(&pid_file)?.trim().parse().ok())
         })?;
         self.running().insert(host, RunningHost { outside, init });
@@ -136,11 +136,11 @@ impl<'a> SimulatedHosts<'a> {
     }
 
     /// Powers a host off, so that it falls silent instantly.
-    pub fn switch_off(&self, host: Host) -> Result<()> {
-        self.world.star.cable(host, false)?;
+    pub fn power_off(&self, host: Host) -> Result<()> {
+        self.env.star.cable(host, false)?;
         let Some(mut running) = self.running().remove(&host) else { return Ok(()) };
         // A fence agent may have powered it off already.
-        if running.outside.runs() {
+        if running.outside.is_running() {
             match kill_process(Pid::from_raw(running.init).context("invalid PID")?, Signal::KILL) {
                 Ok(()) | Err(rustix::io::Errno::SRCH) => {}
                 Err(error) => return Err(error.into()),
@@ -153,7 +153,7 @@ impl<'a> SimulatedHosts<'a> {
     /// Stops a host's daemon and then powers the host off.
     pub fn shut_down(&self, host: Host) -> Result<()> {
         self.ok(host, "systemctl stop plinthd")?;
-        self.switch_off(host)
+        self.power_off(host)
     }
 
     /// Builds a command that runs `line` in a root shell on the host.
@@ -181,7 +181,7 @@ impl<'a> SimulatedHosts<'a> {
 
     /// Returns the tail of the host's daemon log, for error messages.
     pub fn log(&self, host: Host) -> String {
-        format!("\nthe log of {}:\n{}", name(host), tail(&self.home(host).join("plinthd.log"), 20))
+        format!("\nthe log of {}:\n{}", name(host), tail(&self.log_directory(host).join("plinthd.log"), 20))
     }
 }
 
@@ -189,9 +189,9 @@ const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 impl Drop for SimulatedHosts<'_> {
     fn drop(&mut self) {
-        let star = &self.world.star;
-        let result = at_once(self.all(), |host| self.switch_off(host).and(star.renew(host)));
-        if let Err(error) = result.and(star.lose(&[])) {
+        let star = &self.env.star;
+        let result = run_concurrently(self.all(), |host| self.power_off(host).and(star.renew(host)));
+        if let Err(error) = result.and(star.drop_traffic(&[])) {
             eprintln!("cannot power off the hosts: {error:#}");
         }
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 use interop::star_network::{NON_MEMBER, StarNetwork};
 
-use crate::cluster::gfs2::comes;
+use crate::cluster::gfs2::wait_until;
 use crate::worker::Worker;
 
 /// The address and page, as in docs/start/cluster-tutorials.md.
@@ -75,20 +75,20 @@ impl HttpClient {
             std::thread::sleep(REQUEST_INTERVAL);
             Ok(())
         };
-        let worker = star.inside(NON_MEMBER, || Ok(Worker::start(Vec::new(), step)))?;
+        let worker = star.run_in_namespace(NON_MEMBER, || Ok(Worker::start(Vec::new(), step)))?;
         Ok(HttpClient { began: Instant::now(), in_a_row, worker })
     }
 
     /// Waits for a new series of consecutive successful responses.
-    pub fn goes_on(&self) -> Result<()> {
+    pub fn wait_for_progress(&self) -> Result<()> {
         self.in_a_row.store(0, Ordering::Relaxed);
-        comes("the client gets its pages", || {
+        wait_until("the client gets its pages", || {
             Ok(self.in_a_row.load(Ordering::Relaxed) >= CONSECUTIVE_SUCCESSES)
         })
     }
 
     /// Stops sending requests and waits for those in flight.
-    pub fn end(mut self) -> Result<HttpStats> {
+    pub fn finish(mut self) -> Result<HttpStats> {
         let (all, ended) = (self.worker.finish()?, Instant::now());
         let (mut stats, mut times) =
             (HttpStats { requests: all.len(), ..HttpStats::default() }, vec![self.began, ended]);

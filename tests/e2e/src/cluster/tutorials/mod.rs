@@ -9,7 +9,7 @@ mod http_client;
 mod parser;
 mod runner;
 
-pub use parser::fits;
+pub use parser::output_matches;
 
 use anyhow::Result;
 
@@ -24,9 +24,9 @@ pub const CASES: &[Case] = &[
 ];
 
 fn two(world: &ClusterEnv) -> Result<()> {
-    runner::follow(&SimulatedHosts::start(world, "two", 2)?, &parser::chapter("Two nodes")?)
+    runner::run_steps(&SimulatedHosts::start(world, "two", 2)?, &parser::chapter("Two nodes")?)
 }
 
 fn four(world: &ClusterEnv) -> Result<()> {
-    runner::follow(&SimulatedHosts::start(world, "four", 4)?, &parser::chapter("Four nodes")?)
+    runner::run_steps(&SimulatedHosts::start(world, "four", 4)?, &parser::chapter("Four nodes")?)
 }

@@ -14,8 +14,8 @@ pub struct TutorialStep {
     pub section: String,
     /// The prompt: `all`, or comma-separated host names. Empty for an event.
     pub on: String,
-    pub typed: String,
-    pub answer: Vec<String>,
+    pub input: String,
+    pub expected_output: Vec<String>,
 }
 
 /// The steps below the heading `## TITLE...`.
@@ -23,7 +23,7 @@ pub fn chapter(title: &str) -> Result<Vec<TutorialStep>> {
     steps(&std::fs::read_to_string(source(TUTORIAL_PATH)).context(TUTORIAL_PATH)?, title)
 }
 
-fn prompt(line: &str) -> Option<(&str, &str)> {
+fn split_prompt(line: &str) -> Option<(&str, &str)> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == ',';
     line.split_once("# ").filter(|(on, _)| !on.is_empty() && on.chars().all(is_name))
 }
@@ -38,14 +38,14 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
             line,
             section: section.into(),
             on: on.into(),
-            typed,
-            answer: vec![],
+            input: typed,
+            expected_output: vec![],
         };
         if text.starts_with("```") {
             in_block = text == "```console";
         } else if !in_block {
             section = text.strip_prefix("### ").unwrap_or(section);
-        } else if let Some((on, command)) = prompt(text) {
+        } else if let Some((on, command)) = split_prompt(text) {
             let mut typed = command.to_owned();
             while command.ends_with("<<EOF") && !typed.ends_with("\nEOF") {
                 typed = typed + "\n" + lines.next().with_context(|| format!("line {line}: no EOF"))?.1;
@@ -56,7 +56,7 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
         } else {
             all.last_mut()
                 .with_context(|| format!("line {line}: output without a command"))?
-                .answer
+                .expected_output
                 .push(text.into());
         }
     }
@@ -66,30 +66,30 @@ fn steps(page: &str, title: &str) -> Result<Vec<TutorialStep>> {
 
 /// Whether `output` matches the page, ignoring spacing and empty lines. `...` matches any text within a line, or any lines if it
 /// stands alone.
-pub fn fits(answer: &[String], output: &str) -> bool {
-    fn plain<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
+pub fn output_matches(answer: &[String], output: &str) -> bool {
+    fn normalize_lines<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
         lines
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
             .filter(|line| !line.is_empty())
             .collect()
     }
-    lines_fit(&plain(answer.iter().map(String::as_str)), &plain(output.lines()))
+    lines_match(&normalize_lines(answer.iter().map(String::as_str)), &normalize_lines(output.lines()))
 }
 
-fn lines_fit(answer: &[String], output: &[String]) -> bool {
+fn lines_match(answer: &[String], output: &[String]) -> bool {
     match answer {
         [] => output.is_empty(),
-        [any, rest @ ..] if any == "..." => (0..=output.len()).any(|n| lines_fit(rest, &output[n..])),
+        [any, rest @ ..] if any == "..." => (0..=output.len()).any(|n| lines_match(rest, &output[n..])),
         [line, rest @ ..] => {
-            output.first().is_some_and(|first| line_fits(line, first)) && lines_fit(rest, &output[1..])
+            output.first().is_some_and(|first| line_matches(line, first)) && lines_match(rest, &output[1..])
         }
     }
 }
 
-fn line_fits(line: &str, output: &str) -> bool {
+fn line_matches(line: &str, output: &str) -> bool {
     let Some((before, after)) = line.split_once("...") else { return line == output };
     let Some(rest) = output.strip_prefix(before) else { return false };
-    (0..=rest.len()).filter_map(|n| rest.get(n..)).any(|rest| line_fits(after, rest))
+    (0..=rest.len()).filter_map(|n| rest.get(n..)).any(|rest| line_matches(after, rest))
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
                     web1,web2# vgs\n  VG # PV\n```\nweb1# prose\n## Two\n```console\nweb1# other\n```\n";
         let all = steps(page, "One").unwrap();
         let seen: Vec<_> =
-            all.iter().map(|s| (s.line, s.on.as_str(), s.typed.as_str(), s.answer.len())).collect();
+            all.iter().map(|s| (s.line, s.on.as_str(), s.input.as_str(), s.expected_output.len())).collect();
         let file = "cat > f <<EOF\nweb1# no command\nEOF";
         assert_eq!(
             seen,
@@ -115,12 +115,15 @@ mod tests {
     #[test]
     fn output_may_differ_only_at_ellipses() {
         let answer = ["Nodes:  2", "...", "Id ... of ..."].map(String::from);
-        assert!(fits(&answer, "Nodes: 2\n\nId 7 of 9\n") && fits(&answer, " Nodes: 2\nx\ny\nId 1 of 2"));
+        assert!(
+            output_matches(&answer, "Nodes: 2\n\nId 7 of 9\n")
+                && output_matches(&answer, " Nodes: 2\nx\ny\nId 1 of 2")
+        );
         for other in
             ["Nodes: 21\nId 7 of 9", "x\nNodes: 2\nId 7 of 9", "Nodes: 2\nId 7 of 9\nx", "Nodes: 2", ""]
         {
-            assert!(!fits(&answer, other), "{other}");
+            assert!(!output_matches(&answer, other), "{other}");
         }
-        assert!(fits(&[], "\n") && !fits(&[], "a warning"));
+        assert!(output_matches(&[], "\n") && !output_matches(&[], "a warning"));
     }
 }

@@ -7,9 +7,9 @@ use interop::star_network::Host;
 use testkit::wait::until;
 
 use super::hosts::{SimulatedHosts, name};
-use super::parser::{TutorialStep, fits};
+use super::parser::{TutorialStep, output_matches};
 use crate::cluster::fixture::WAIT_TIMEOUT;
-use crate::cluster::gfs2::at_once;
+use crate::cluster::gfs2::run_concurrently;
 
 /// The token setting in the page, which `--token` replaces.
 const TOKEN_SETTING: &str = "token=\"1000\"";
@@ -17,11 +17,11 @@ const TOKEN_SETTING: &str = "token=\"1000\"";
 const WATCH_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Runs all steps. A failing command aborts the tutorial, and output mismatches are reported together at the end.
-pub fn follow(simulation: &SimulatedHosts<'_>, steps: &[TutorialStep]) -> Result<()> {
+pub fn run_steps(simulation: &SimulatedHosts<'_>, steps: &[TutorialStep]) -> Result<()> {
     let mut mismatches = String::new();
     for step in steps {
-        let first = step.typed.lines().next().unwrap_or_default();
-        simulation.world.story.mark(if step.on.is_empty() {
+        let first = step.input.lines().next().unwrap_or_default();
+        simulation.env.story.mark(if step.on.is_empty() {
             first.into()
         } else {
             format!("{}# {first}", step.on)
@@ -30,7 +30,7 @@ pub fn follow(simulation: &SimulatedHosts<'_>, steps: &[TutorialStep]) -> Result
         for (host, output) in
             run_step(simulation, step).with_context(|| format!("{mismatches}\n{location}"))?
         {
-            if !fits(&step.answer, &output) {
+            if !output_matches(&step.expected_output, &output) {
                 mismatches += &format!("\n{location}: unexpected output:\n{}# {first}\n{output}", name(host));
             }
         }
@@ -41,30 +41,30 @@ pub fn follow(simulation: &SimulatedHosts<'_>, steps: &[TutorialStep]) -> Result
 
 /// Runs a step and returns each host's output.
 fn run_step(simulation: &SimulatedHosts<'_>, step: &TutorialStep) -> Result<Vec<(Host, String)>> {
-    let hosts = match (step.on.as_str(), step.typed.split_once(' ')) {
+    let hosts = match (step.on.as_str(), step.input.split_once(' ')) {
         ("", Some((host_name, "loses its power"))) => {
-            return simulation.switch_off(simulation.called(host_name)?).map(|()| vec![]);
+            return simulation.power_off(simulation.host_by_name(host_name)?).map(|()| vec![]);
         }
         ("", Some((host_name, "is switched on"))) => {
-            return simulation.switch_on(simulation.called(host_name)?).map(|()| vec![]);
+            return simulation.power_on(simulation.host_by_name(host_name)?).map(|()| vec![]);
         }
-        ("", _) => bail!("unsupported event ({})", step.typed),
+        ("", _) => bail!("unsupported event ({})", step.input),
         ("all", _) => simulation.nodes.clone(),
-        (names, _) => names.split(',').map(|word| simulation.called(word)).collect::<Result<_>>()?,
+        (names, _) => names.split(',').map(|word| simulation.host_by_name(word)).collect::<Result<_>>()?,
     };
-    at_once(hosts, |host| Ok((host, run_command(simulation, host, step)?)))
+    run_concurrently(hosts, |host| Ok((host, run_command(simulation, host, step)?)))
 }
 
 fn run_command(simulation: &SimulatedHosts<'_>, host: Host, step: &TutorialStep) -> Result<String> {
     let nothing = |()| String::new();
-    match step.typed.split_once(' ').unwrap_or((&step.typed, "")) {
+    match step.input.split_once(' ').unwrap_or((&step.input, "")) {
         ("poweroff", "") => simulation.shut_down(host).map(nothing),
-        ("reboot", "") => simulation.shut_down(host).and_then(|()| simulation.switch_on(host)).map(nothing),
+        ("reboot", "") => simulation.shut_down(host).and_then(|()| simulation.power_on(host)).map(nothing),
         ("scp", arguments) => copy(simulation, host, arguments).map(nothing),
-        ("watch", line) => watch(simulation, host, line, &step.answer),
+        ("watch", line) => watch(simulation, host, line, &step.expected_output),
         _ => simulation.ok(
             host,
-            &step.typed.replace(TOKEN_SETTING, &format!("token=\"{}\"", simulation.world.options.token)),
+            &step.input.replace(TOKEN_SETTING, &format!("token=\"{}\"", simulation.env.options.token)),
         ),
     }
 }
@@ -74,7 +74,7 @@ pub fn watch(simulation: &SimulatedHosts<'_>, host: Host, line: &str, expected: 
     let mut output = String::new();
     let result = until(WAIT_TIMEOUT, &format!("{}# {line}\n{}\n", name(host), expected.join("\n")), || {
         output = simulation.shell(host, line)?.output()?.text();
-        if fits(expected, &output) {
+        if output_matches(expected, &output) {
             return Ok(Some(()));
         }
         std::thread::sleep(WATCH_INTERVAL);
@@ -93,6 +93,6 @@ fn copy(simulation: &SimulatedHosts<'_>, host: Host, arguments: &str) -> Result<
             .and_then(|(from, to)| Some((from.split_once(':')?, to)))
     };
     let ((other, from), to) = read().context("usage: scp -p HOST:FILE FILE")?;
-    std::fs::copy(simulation.file(simulation.called(other)?, from)?, simulation.file(host, to)?)?;
+    std::fs::copy(simulation.file(simulation.host_by_name(other)?, from)?, simulation.file(host, to)?)?;
     Ok(())
 }

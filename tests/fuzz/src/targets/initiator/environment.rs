@@ -34,7 +34,7 @@ pub(super) struct PduShape {
     pub status: u8,
     pub tag: u8,
     pub number: u8,
-    pub words: [u8; 3],
+    pub header_fields: [u8; 3],
 }
 
 struct FuzzConnection {
@@ -60,11 +60,11 @@ pub(super) struct InitiatorEnv {
     next: u64,
     ended: bool,
     /// Whether new connections are refused.
-    pub refuse: bool,
+    pub refuses_connections: bool,
     /// Whether logins are answered correctly.
     pub honest: bool,
     /// The maximum number of bytes per receive.
-    pub piece: usize,
+    pub receive_bytes_max: usize,
 }
 
 macro_rules! cx {
@@ -98,7 +98,7 @@ impl InitiatorEnv {
             } else {
                 SessionPurpose::Normal { target }
             },
-            life: None,
+            incarnation: None,
             isid: Isid([0x80, 1, 2, 3, 0, 1]),
             portal: TargetAddress { host: Host::Domain("portal".into()), port: 3260, group: None },
             credentials: if choice & 4 != 0 { credentials } else { ChapCredentials::default() },
@@ -123,19 +123,19 @@ impl InitiatorEnv {
             managing: BTreeSet::new(),
             next: 0,
             ended: false,
-            refuse: false,
+            refuses_connections: false,
             honest: choice & 1 != 0,
-            piece: usize::MAX,
+            receive_bytes_max: usize::MAX,
         }
     }
 
     /// Runs the state machine's actions and consumes its output until it is idle.
-    pub fn turn(&mut self) {
+    pub fn run_until_idle(&mut self) {
         for _ in 0..10_000 {
             let mut any = false;
             while let Some(action) = self.session.poll_action() {
                 any = true;
-                self.act(action);
+                self.execute_action(action);
             }
             for at in 0..self.wires.len() {
                 any |= self.listen(at);
@@ -147,7 +147,7 @@ impl InitiatorEnv {
         panic!("the machine never rests: {:?}", self.session.info());
     }
 
-    fn act(&mut self, action: SessionAction) {
+    fn execute_action(&mut self, action: SessionAction) {
         assert!(
             !self.ended || !matches!(action, SessionAction::Connect { .. } | SessionAction::Up),
             "after the end: {action:?}"
@@ -155,7 +155,7 @@ impl InitiatorEnv {
         match action {
             SessionAction::Connect { conn, .. } => {
                 assert!(self.opened.insert(conn), "{conn:?} for the second time");
-                if self.refuse || self.wires.len() > 8 {
+                if self.refuses_connections || self.wires.len() > 8 {
                     self.session.connect_failed(cx!(self), conn, "refused");
                 } else {
                     let negotiator = Some(Negotiator::leading(Role::Target, NegotiationSettings::default()));
@@ -183,7 +183,7 @@ impl InitiatorEnv {
             | SessionAction::Down { .. }
             | SessionAction::ReplacementTimedOut
             | SessionAction::Discovered(_)
-            | SessionAction::UnitEvent { .. } => {}
+            | SessionAction::LunEvent { .. } => {}
         }
     }
 
@@ -202,13 +202,13 @@ impl InitiatorEnv {
             let frame = SegmentLengths::of(bhs);
             let request = RequestPdu::parse(bhs).unwrap_or_else(|e| panic!("it sends {bhs:02x?}: {e}"));
             let data = rest.get(frame.header_len()..).and_then(|d| d.get(..frame.data_len as usize));
-            self.heard(at, bhs, &request, data.unwrap_or_default());
+            self.handle_request(at, bhs, &request, data.unwrap_or_default());
             rest = rest.get(frame.wire_len(false, false)..).unwrap_or_default();
         }
         !bytes.is_empty()
     }
 
-    fn heard(&mut self, at: usize, bhs: &Bhs, request: &RequestPdu, data: &[u8]) {
+    fn handle_request(&mut self, at: usize, bhs: &Bhs, request: &RequestPdu, data: &[u8]) {
         let Some(wire) = self.wires.get_mut(at) else { return };
         let tag = u32::from_be_bytes([bhs[16], bhs[17], bhs[18], bhs[19]]);
         if !wire.tags.contains(&tag) {
@@ -218,12 +218,12 @@ impl InitiatorEnv {
             self.cmd_sn = c.cmd_sn.0.wrapping_add(1);
         }
         if let (RequestPdu::Login(_), true) = (request, self.honest) {
-            self.answer_login(at, bhs, data);
+            self.accept_login(at, bhs, data);
         }
     }
 
     /// Accepts a login without authentication.
-    fn answer_login(&mut self, at: usize, bhs: &Bhs, data: &[u8]) {
+    fn accept_login(&mut self, at: usize, bhs: &Bhs, data: &[u8]) {
         let Ok(RequestPdu::Login(p)) = RequestPdu::parse(bhs) else { return };
         let Some(negotiator) = self.wires.get_mut(at).and_then(|w| w.negotiator.as_mut()) else { return };
         let text = Text::parse(data.to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
@@ -269,7 +269,7 @@ impl InitiatorEnv {
     }
 
     /// Sends a target PDU on connection `which`.
-    pub fn say(&mut self, which: usize, shape: &PduShape, data: &[u8]) {
+    pub fn send_pdu(&mut self, which: usize, shape: &PduShape, data: &[u8]) {
         let Some(at) = which.checked_rem(self.wires.len()) else { return };
         let tags = &self.wires[at].tags;
         let tag = match usize::from(shape.tag & 0x7f).checked_rem(tags.len()) {
@@ -287,7 +287,7 @@ impl InitiatorEnv {
         head[16..20].copy_from_slice(&tag.to_be_bytes());
         let other = if shape.opcode & 16 != 0 { u32::from(shape.opcode) } else { u32::MAX };
         head[20..24].copy_from_slice(&other.to_be_bytes());
-        for (i, word) in shape.words.into_iter().enumerate() {
+        for (i, word) in shape.header_fields.into_iter().enumerate() {
             // Generate both small numbers and transfer lengths.
             let value = if word < 128 { word.into() } else { u32::from(word - 128) * 512 };
             head[36 + i * 4..40 + i * 4].copy_from_slice(&value.to_be_bytes());
@@ -304,7 +304,7 @@ impl InitiatorEnv {
             let Some(mut batch) = self.session.take_rx(cx!(self), id) else { return };
             let mut n = 0;
             for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
-                let k = to.len().min(bytes.len()).min(self.piece - n);
+                let k = to.len().min(bytes.len()).min(self.receive_bytes_max - n);
                 to[..k].copy_from_slice(&bytes[..k]);
                 bytes = &bytes[k..];
                 n += k;
@@ -340,12 +340,12 @@ impl InitiatorEnv {
             }
             self.now = self.now.max(due);
             self.session.tick(cx!(self));
-            self.turn();
+            self.run_until_idle();
         }
         panic!("time does not pass: {:?} at {:?}", self.session.next_deadline(), self.now);
     }
 
-    pub fn lose(&mut self, which: usize) {
+    pub fn fail_connection(&mut self, which: usize) {
         if let Some(at) = which.checked_rem(self.wires.len()) {
             let id = self.wires[at].id;
             self.session.conn_failed(cx!(self), id, "lost");
@@ -370,11 +370,11 @@ impl InitiatorEnv {
     pub fn finish(mut self) {
         if !self.ended {
             self.session.logout(cx!(self));
-            self.turn();
+            self.run_until_idle();
         }
         if !self.ended {
             self.wait(SHUTDOWN_TIMEOUT.as_secs());
-            self.turn();
+            self.run_until_idle();
         }
         assert!(self.ended, "a logout does not end it: {:?}", self.session.info());
         assert!(self.running.is_empty(), "commands {:?} never ended", self.running);

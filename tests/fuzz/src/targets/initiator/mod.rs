@@ -12,7 +12,7 @@ use environment::{InitiatorEnv, PduShape};
 /// The first input byte selects the session's configuration. Operations follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "initiator",
-    about: "the initiator's session machine: what a hostile target may send",
+    description: "the initiator's session machine: what a hostile target may send",
     input_bytes_max: 8192,
     run,
 };
@@ -20,16 +20,16 @@ pub const TARGET: FuzzTarget = FuzzTarget {
 fn run(input: &[u8]) {
     let Some((&choice, mut rest)) = input.split_first() else { return };
     let mut world = InitiatorEnv::new(choice);
-    world.turn();
+    world.run_until_idle();
     while let [op, tail @ ..] = rest {
         rest = operate(&mut world, *op, tail);
-        world.turn();
+        world.run_until_idle();
     }
     world.finish();
 }
 
 /// Takes the next `N` bytes, padded with zeroes at the end of the input.
-fn fixed<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
+fn take_array<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
     let (head, tail) = rest.split_at(rest.len().min(N));
     let mut out = [0; N];
     out[..head.len()].copy_from_slice(head);
@@ -43,46 +43,46 @@ fn operate<'i>(world: &mut InitiatorEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
     match op & 15 {
         // Half of all operations send a PDU.
         0..=7 => {
-            let ([opcode, flags, response, status, tag, number, a, b, c, len], rest) = fixed(rest);
+            let ([opcode, flags, response, status, tag, number, a, b, c, len], rest) = take_array(rest);
             let (data, rest) = rest.split_at(rest.len().min(len.into()));
-            let shape = PduShape { opcode, flags, response, status, tag, number, words: [a, b, c] };
-            world.say(which, &shape, data);
+            let shape = PduShape { opcode, flags, response, status, tag, number, header_fields: [a, b, c] };
+            world.send_pdu(which, &shape, data);
             rest
         }
         8 => {
-            let ([len], rest) = fixed(rest);
+            let ([len], rest) = take_array(rest);
             let (bytes, rest) = rest.split_at(rest.len().min(len.into()));
             world.feed(which, bytes);
             rest
         }
         9 | 10 => {
-            let ([len, seconds], rest) = fixed(rest);
+            let ([len, seconds], rest) = take_array(rest);
             world.submit(op & 15 == 9, usize::from(len) * 512, seconds.into());
             rest
         }
         11 => {
-            let ([seconds], rest) = fixed(rest);
+            let ([seconds], rest) = take_array(rest);
             world.wait(seconds.into());
             rest
         }
         12 => {
-            world.lose(which);
+            world.fail_connection(which);
             rest
         }
         13 => {
-            let ([how], rest) = fixed(rest);
-            world.refuse = how & 1 != 0;
+            let ([how], rest) = take_array(rest);
+            world.refuses_connections = how & 1 != 0;
             world.honest = how & 2 != 0;
             rest
         }
         14 => {
-            let ([function], rest) = fixed(rest);
+            let ([function], rest) = take_array(rest);
             world.manage(function);
             rest
         }
         _ => {
-            let ([piece], rest) = fixed(rest);
-            world.piece = usize::from(piece).max(1) * 8;
+            let ([piece], rest) = take_array(rest);
+            world.receive_bytes_max = usize::from(piece).max(1) * 8;
             rest
         }
     }

@@ -67,8 +67,8 @@ impl LoginDirectory for SingleTargetDirectory {
     }
 
     fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
-        match &who.life {
-            Some(life) if life.node.0 == 3 => Err(FenceScope::Life),
+        match &who.incarnation {
+            Some(life) if life.node.0 == 3 => Err(FenceScope::Incarnation),
             _ => Ok(()),
         }
     }
@@ -132,7 +132,7 @@ struct RunningTask {
 }
 
 pub(super) struct TargetEnv {
-    machine: SessionMachine,
+    state_machine: SessionMachine,
     pool: Pool,
     random: SeededRandom,
     directory: SingleTargetDirectory,
@@ -172,7 +172,7 @@ impl TargetEnv {
         };
         let nop_interval = if choice & 128 != 0 { 5 } else { 0 };
         let mut world = TargetEnv {
-            machine: SessionMachine::new(MachineConfig::default()),
+            state_machine: SessionMachine::new(MachineConfig::default()),
             pool: Pool::default(),
             random: SeededRandom::new(choice.into()),
             directory: SingleTargetDirectory { auth, nop_interval, sessions: BTreeMap::new(), next_tsih: 1 },
@@ -215,7 +215,7 @@ impl TargetEnv {
         }
         let t_and_stages = 0x87;
         self.send_pdu(0, Opcode::LoginRequest, true, [t_and_stages, 0, 1, 0], text.as_bytes());
-        self.turn();
+        self.run_until_idle();
         let in_session = match choice & 96 {
             0 => self.up.len() == 1,
             64 => !self.wires[0].closed,
@@ -230,7 +230,7 @@ impl TargetEnv {
         }
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let peer = PeerInfo { peer: at(40_000), local: at(3260), portal_group: 1 };
-        let Ok(id) = self.machine.accept(cx!(self), peer) else { panic!("refused below the limits") };
+        let Ok(id) = self.state_machine.accept(cx!(self), peer) else { panic!("refused below the limits") };
         self.wires.push(FuzzConnection {
             id,
             to_target: Vec::new(),
@@ -330,17 +330,17 @@ impl TargetEnv {
 
     pub(super) fn wait(&mut self, seconds: u64) {
         self.now = self.now + Duration::from_secs(seconds);
-        self.machine.tick(cx!(self));
-        assert!(self.machine.next_deadline() > self.now, "a deadline that is not met");
+        self.state_machine.tick(cx!(self));
+        assert!(self.state_machine.next_deadline() > self.now, "a deadline that is not met");
     }
 
     /// Ends a connection, through a close by the peer or through an error.
-    pub(super) fn lose(&mut self, which: usize, by_peer: bool) {
+    pub(super) fn close_connection(&mut self, which: usize, by_peer: bool) {
         let Some(i) = self.wire(which) else { return };
         let id = self.wires[i].id;
-        match self.machine.take_rx(cx!(self), id) {
-            Some(batch) if by_peer => self.machine.rx_done(cx!(self), id, batch, 0),
-            _ => self.machine.conn_failed(cx!(self), id),
+        match self.state_machine.take_rx(cx!(self), id) {
+            Some(batch) if by_peer => self.state_machine.rx_done(cx!(self), id, batch, 0),
+            _ => self.state_machine.conn_failed(cx!(self), id),
         }
     }
 
@@ -350,26 +350,26 @@ impl TargetEnv {
 
     pub(super) fn close_session(&mut self, which: usize, how: CloseMode) {
         if let Some(session) = self.session(which) {
-            self.machine.close_session(cx!(self), session, how);
+            self.state_machine.close_session(cx!(self), session, how);
         }
     }
 
     pub(super) fn drop_connection(&mut self, which: usize) {
         if let Some(i) = self.wire(which) {
-            self.machine.drop_connection(cx!(self), self.wires[i].id);
+            self.state_machine.drop_connection(cx!(self), self.wires[i].id);
         }
     }
 
     pub(super) fn send_async(&mut self, which: usize, event: AsyncEvent) {
         if let Some(session) = self.session(which) {
-            self.machine.send_async(cx!(self), session, event);
+            self.state_machine.send_async(cx!(self), session, event);
         }
     }
 
     pub(super) fn abort_tasks(&mut self, which: usize, lun: Option<u64>) {
         if let Some(session) = self.session(which) {
             self.aborts += 1;
-            self.machine.abort_tasks(cx!(self), session, lun, None, self.aborts);
+            self.state_machine.abort_tasks(cx!(self), session, lun, None, self.aborts);
         }
     }
 
@@ -379,7 +379,7 @@ impl TargetEnv {
         }
         let running = self.tasks.swap_remove(which % self.tasks.len());
         if running.aborting && how & 1 != 0 {
-            self.machine.task_aborted(cx!(self), running.id);
+            self.state_machine.task_aborted(cx!(self), running.id);
             return;
         }
         let len = len.min(running.expected_in);
@@ -405,27 +405,31 @@ impl TargetEnv {
             ),
         };
         let transfer_len = u64::from(len) + u64::from(how >> 4) * 512;
-        self.machine.task_done(cx!(self), running.id, ScsiReply { status, sense, data_in, transfer_len });
+        self.state_machine.task_done(
+            cx!(self),
+            running.id,
+            ScsiReply { status, sense, data_in, transfer_len },
+        );
     }
 
     pub(super) fn finish_tmf(&mut self, which: usize, response: TmfResponse) {
         if !self.tmfs.is_empty() {
             let tmf = self.tmfs.swap_remove(which % self.tmfs.len());
-            self.machine.tmf_done(cx!(self), tmf, response);
+            self.state_machine.tmf_done(cx!(self), tmf, response);
         }
     }
 
     /// Transfers bytes in both directions and runs actions until nothing is left to do.
-    pub(super) fn turn(&mut self) {
+    pub(super) fn run_until_idle(&mut self) {
         for round in 0.. {
             assert!(round < 100_000, "no end of actions");
             let mut moved = false;
             for i in 0..self.wires.len() {
                 moved |= self.feed(i);
             }
-            while let Some(action) = self.machine.poll_action() {
+            while let Some(action) = self.state_machine.poll_action() {
                 moved = true;
-                self.act(action);
+                self.execute_action(action);
             }
             if !moved {
                 return;
@@ -437,7 +441,7 @@ impl TargetEnv {
         let id = self.wires[i].id;
         let mut moved = false;
         while !self.wires[i].to_target.is_empty() && !self.wires[i].closed {
-            let Some(mut batch) = self.machine.take_rx(cx!(self), id) else { break };
+            let Some(mut batch) = self.state_machine.take_rx(cx!(self), id) else { break };
             let mut n = 0;
             let bytes: Vec<u8> = self.wires[i].to_target.iter().copied().take(self.rx_chunk).collect();
             for room in batch.direct.iter_mut().chain([&mut batch.staging]) {
@@ -447,9 +451,9 @@ impl TargetEnv {
             }
             assert!(n > 0, "a receive without room");
             self.wires[i].to_target.drain(..n);
-            self.machine.rx_put(cx!(self), id, batch, n);
-            if self.machine.pump_fast_path(cx!(self), id, &mut FastPathLuns, 16 * 1024) {
-                self.machine.pump(cx!(self), id);
+            self.state_machine.rx_store(cx!(self), id, batch, n);
+            if self.state_machine.pump_fast_path(cx!(self), id, &mut FastPathLuns, 16 * 1024) {
+                self.state_machine.pump(cx!(self), id);
             }
             self.drain(i);
             moved = true;
@@ -461,7 +465,7 @@ impl TargetEnv {
     fn drain(&mut self, i: usize) {
         let id = self.wires[i].id;
         while self.tx_chunk > 0 {
-            let Some(batch) = self.machine.take_tx(cx!(self), id, 128, 64 * 1024) else { return };
+            let Some(batch) = self.state_machine.take_tx(cx!(self), id, 128, 64 * 1024) else { return };
             let mut bytes = Vec::new();
             for &segment in &batch.segments {
                 bytes.extend_from_slice(batch.bytes(segment));
@@ -470,12 +474,12 @@ impl TargetEnv {
             assert!(!bytes.is_empty(), "an empty send");
             bytes.truncate(self.tx_chunk);
             self.wires[i].from_target.extend_from_slice(&bytes);
-            self.machine.tx_done(cx!(self), id, batch, bytes.len());
+            self.state_machine.tx_done(cx!(self), id, batch, bytes.len());
             self.wires[i].read();
         }
     }
 
-    fn act(&mut self, action: TargetAction) {
+    fn execute_action(&mut self, action: TargetAction) {
         match action {
             TargetAction::Transmit(id) => {
                 if let Some(i) = self.wires.iter().position(|wire| wire.id == id) {
@@ -519,10 +523,10 @@ impl TargetEnv {
         self.chunks(65536, 65536);
         for i in 0..self.wires.len() {
             if !self.wires[i].closed {
-                self.machine.conn_failed(cx!(self), self.wires[i].id);
+                self.state_machine.conn_failed(cx!(self), self.wires[i].id);
             }
         }
-        self.turn();
+        self.run_until_idle();
         for _ in 0..8 {
             while !self.tasks.is_empty() {
                 self.finish_task(0, 1, 0);
@@ -531,13 +535,16 @@ impl TargetEnv {
                 self.finish_tmf(0, TmfResponse::Complete);
             }
             self.wait(4000);
-            self.turn();
+            self.run_until_idle();
         }
         assert!(self.wires.iter().all(|wire| wire.closed), "a connection without end");
-        assert!(self.up.is_empty() && self.machine.sessions().next().is_none(), "a session without end");
+        assert!(
+            self.up.is_empty() && self.state_machine.sessions().next().is_none(),
+            "a session without end"
+        );
         assert!(self.directory.sessions.is_empty(), "a session that is still registered");
-        assert_eq!(self.machine.next_deadline(), Mono::NEVER, "a timer of nothing");
-        drop(self.machine);
+        assert_eq!(self.state_machine.next_deadline(), Mono::NEVER, "a timer of nothing");
+        drop(self.state_machine);
         assert_eq!(self.pool.used_bytes(), 0, "buffers that did not come back");
     }
 }

@@ -15,7 +15,7 @@ use environment::TargetEnv;
 /// The first input byte selects the policy and the login. Operations follow.
 pub const TARGET: FuzzTarget = FuzzTarget {
     name: "session",
-    about: "the session machine: logins, commands, data, task management, recovery, management",
+    description: "the session machine: logins, commands, data, task management, recovery, management",
     input_bytes_max: 8192,
     run,
 };
@@ -36,7 +36,7 @@ fn run(input: &[u8]) {
     let mut world = TargetEnv::new(choice);
     while let [op, tail @ ..] = rest {
         rest = operate(&mut world, *op, tail);
-        world.turn();
+        world.run_until_idle();
     }
     world.finish();
 }
@@ -54,7 +54,7 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
         // About half of all operations send a PDU. The bytes select its opcode, flags, sequence number offsets, tag, data length
         // and one extra field.
         0..=6 => {
-            let ([kind, flags, number, tag, len, extra], rest) = fixed(rest);
+            let ([kind, flags, number, tag, len, extra], rest) = take_array(rest);
             let (data, rest) = take(rest, usize::from(len));
             world.send_pdu(
                 which,
@@ -66,18 +66,18 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             rest
         }
         7 => {
-            let ([len], rest) = fixed(rest);
+            let ([len], rest) = take_array(rest);
             let (bytes, rest) = take(rest, usize::from(len));
             world.send(which, bytes);
             rest
         }
         8 | 9 => {
-            let ([how, len], rest) = fixed(rest);
+            let ([how, len], rest) = take_array(rest);
             world.finish_task(which, how, u32::from(len) * 64);
             rest
         }
         10 => {
-            let ([how], rest) = fixed(rest);
+            let ([how], rest) = take_array(rest);
             let response = match how & 3 {
                 0 => TmfResponse::LunDoesNotExist,
                 1 => TmfResponse::NotSupported,
@@ -88,7 +88,7 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             rest
         }
         11 => {
-            let ([seconds], rest) = fixed(rest);
+            let ([seconds], rest) = take_array(rest);
             world.wait(u64::from(seconds));
             rest
         }
@@ -97,17 +97,17 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
             rest
         }
         13 => {
-            let ([how], rest) = fixed(rest);
-            world.lose(which, how & 1 != 0);
+            let ([how], rest) = take_array(rest);
+            world.close_connection(which, how & 1 != 0);
             rest
         }
         14 => {
-            let ([rx, tx], rest) = fixed(rest);
+            let ([rx, tx], rest) = take_array(rest);
             world.chunks(usize::from(rx) * 16, usize::from(tx) * 16);
             rest
         }
         _ => {
-            let ([how, seconds], rest) = fixed(rest);
+            let ([how, seconds], rest) = take_array(rest);
             match how & 7 {
                 0 => world.close_session(which, CloseMode::DropNow),
                 1 => world.close_session(which, CloseMode::AsyncLogout { seconds: seconds.into() }),
@@ -117,7 +117,7 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
                     AsyncEvent::Scsi { lun: 1 << 48, sense: vec![0x70; usize::from(seconds)] },
                 ),
                 4 => world.send_async(which, AsyncEvent::TasksTerminated { lun: 1 << 48 }),
-                5 => world.close_session(which, CloseMode::Cut),
+                5 => world.close_session(which, CloseMode::Drop),
                 _ => world.abort_tasks(which, (how & 8 != 0).then_some(u64::from(seconds & 3) << 48)),
             }
             rest
@@ -126,7 +126,7 @@ fn operate<'i>(world: &mut TargetEnv, op: u8, rest: &'i [u8]) -> &'i [u8] {
 }
 
 /// Takes the next `N` bytes, padded with zeroes at the end of the input.
-fn fixed<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
+fn take_array<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
     let (head, tail) = take(rest, N);
     let mut out = [0; N];
     out[..head.len()].copy_from_slice(head);

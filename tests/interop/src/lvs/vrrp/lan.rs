@@ -15,12 +15,12 @@ const PORT: u16 = 7;
 /// A router. The value is the last number of its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouterKind {
-    Ours = 1,
+    Plinth = 1,
     Stock = 2,
 }
 
 struct RouterHost {
-    side: RouterKind,
+    kind: RouterKind,
     kernel: RtnetlinkSocket,
     listener: TcpListener,
     namespace: Namespace,
@@ -33,7 +33,7 @@ pub struct Lan {
 }
 
 impl Lan {
-    pub fn make() -> Result<Lan> {
+    pub fn create() -> Result<Lan> {
         let switch = Namespace::new("switch")?;
         switch.ip("link add switch up type bridge mcast_snooping 0\n")?;
         let plug = |n: u8| -> Result<Namespace> {
@@ -53,11 +53,11 @@ impl Lan {
         let host = |side: RouterKind| -> Result<RouterHost> {
             let namespace = plug(side as u8)?;
             let (kernel, listener) =
-                namespace.inside(|| Ok((RtnetlinkSocket::open()?, TcpListener::bind(("::", PORT))?)))?;
+                namespace.run_inside(|| Ok((RtnetlinkSocket::open()?, TcpListener::bind(("::", PORT))?)))?;
             listener.set_nonblocking(true)?;
-            Ok(RouterHost { side, kernel, listener, namespace })
+            Ok(RouterHost { kind: side, kernel, listener, namespace })
         };
-        let (routers, client) = ([host(RouterKind::Ours)?, host(RouterKind::Stock)?], plug(3)?);
+        let (routers, client) = ([host(RouterKind::Plinth)?, host(RouterKind::Stock)?], plug(3)?);
         // The client never revalidates a neighbour, so only an announcement can redirect it.
         let trust =
             |table| format!("ntable change name {table} dev eth0 base_reachable 900000 delay_probe 900000\n");
@@ -70,7 +70,7 @@ impl Lan {
     }
 
     /// Makes the switch drop all packets that match any of these nftables expressions.
-    pub fn lose(&self, matches: &[&str]) -> Result<()> {
+    pub fn drop_packets(&self, matches: &[&str]) -> Result<()> {
         let rules: String = matches.iter().map(|one| format!("{one} drop; ")).collect();
         let all = format!(
             "flush ruleset\ntable bridge switch {{\nchain forward {{ type filter hook forward priority 0; {rules}}}\n}}\n"
@@ -87,38 +87,38 @@ impl Lan {
     pub fn owners(&self, vip: IpAddr) -> Result<Vec<RouterKind>> {
         let mut owners = Vec::new();
         for router in &self.routers {
-            owners.extend(router.kernel.addresses()?.iter().any(|one| one.ip == vip).then_some(router.side));
+            owners.extend(router.kernel.addresses()?.iter().any(|one| one.ip == vip).then_some(router.kind));
         }
         Ok(owners)
     }
 
-    pub fn until_owners(&self, vip: IpAddr, wanted: &[RouterKind]) -> Result<()> {
+    pub fn wait_for_owners(&self, vip: IpAddr, wanted: &[RouterKind]) -> Result<()> {
         until(WAIT_TIMEOUT, &format!("{vip} is at {wanted:?}"), || {
             Ok((self.owners(vip)? == wanted).then_some(()))
         })
     }
 
     /// Returns the router that the client reaches at the address.
-    pub fn reached(&self, vip: IpAddr, limit: Duration) -> Result<Option<RouterKind>> {
+    pub fn reached_router(&self, vip: IpAddr, limit: Duration) -> Result<Option<RouterKind>> {
         let connect = || Ok(TcpStream::connect_timeout(&SocketAddr::new(vip, PORT), limit).ok());
-        let Some(stream) = self.client.inside(connect)? else { return Ok(None) };
+        let Some(stream) = self.client.run_inside(connect)? else { return Ok(None) };
         let port = stream.local_addr()?.port();
         let has_connection = |router: &&RouterHost| {
             std::iter::from_fn(|| router.listener.accept().ok()).any(|(_, from)| from.port() == port)
         };
         // The address may have moved in the middle of the handshake.
-        Ok(until(limit, "", || Ok(self.routers.iter().find(has_connection).map(|router| router.side))).ok())
+        Ok(until(limit, "", || Ok(self.routers.iter().find(has_connection).map(|router| router.kind))).ok())
     }
 
-    pub fn until_reached(&self, vip: IpAddr, side: RouterKind) -> Result<()> {
+    pub fn wait_until_reached(&self, vip: IpAddr, side: RouterKind) -> Result<()> {
         until(WAIT_TIMEOUT, &format!("the client reaches {side:?}"), || {
-            Ok((self.reached(vip, Duration::from_millis(300))? == Some(side)).then_some(()))
+            Ok((self.reached_router(vip, Duration::from_millis(300))? == Some(side)).then_some(()))
         })
     }
 
     /// Waits until only `side` has the address and the client reaches it.
-    pub fn until_served_by(&self, vip: IpAddr, side: RouterKind) -> Result<()> {
-        self.until_owners(vip, &[side])?;
-        self.until_reached(vip, side)
+    pub fn wait_until_served_by(&self, vip: IpAddr, side: RouterKind) -> Result<()> {
+        self.wait_for_owners(vip, &[side])?;
+        self.wait_until_reached(vip, side)
     }
 }

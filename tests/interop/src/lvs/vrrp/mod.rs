@@ -11,7 +11,7 @@ use lvs_model::vrrp::VrrpState;
 use rustix::process::Signal;
 use testkit::wait::until;
 
-use self::lan::RouterKind::{self, Ours, Stock};
+use self::lan::RouterKind::{self, Plinth, Stock};
 use self::lan::WAIT_TIMEOUT;
 use self::routers::{RouterPair, signal};
 use crate::case_group::CaseGroup;
@@ -29,12 +29,18 @@ const ADVERT_FILTER: &str = "ip protocol 112";
 type Case = fn(&mut RouterPair) -> Result<()>;
 
 const CASES: &[(&str, Case)] = &[
-    ("v2_with_password_fails_over", |pair| both_ways(pair, V4, PASSWORD)),
-    ("v3_fails_over", |pair| both_ways(pair, V4, FAST_TIMING)),
-    ("ipv6_fails_over", |pair| both_ways(pair, V6, FAST_TIMING)),
-    ("unicast_fails_over", |pair| both_ways(pair, V4, &format!("{FAST_TIMING}; {}", unicast("10.9.0.")))),
-    ("unicast_ipv6_fails_over", |pair| both_ways(pair, V6, &format!("{FAST_TIMING}; {}", unicast("fd09::")))),
-    ("virtual_mac_fails_over", |pair| both_ways(pair, V4, &format!("{FAST_TIMING}; use_vmac"))),
+    ("v2_with_password_fails_over", |pair| fails_over_in_both_directions(pair, V4, PASSWORD)),
+    ("v3_fails_over", |pair| fails_over_in_both_directions(pair, V4, FAST_TIMING)),
+    ("ipv6_fails_over", |pair| fails_over_in_both_directions(pair, V6, FAST_TIMING)),
+    ("unicast_fails_over", |pair| {
+        fails_over_in_both_directions(pair, V4, &format!("{FAST_TIMING}; {}", unicast("10.9.0.")))
+    }),
+    ("unicast_ipv6_fails_over", |pair| {
+        fails_over_in_both_directions(pair, V6, &format!("{FAST_TIMING}; {}", unicast("fd09::")))
+    }),
+    ("virtual_mac_fails_over", |pair| {
+        fails_over_in_both_directions(pair, V4, &format!("{FAST_TIMING}; use_vmac"))
+    }),
     ("sync_group_follows_a_tracked_file", group),
     ("wrong_password_is_logged_once", wrong_password),
     ("address_moves_after_freeze_kill_or_link_loss", accidents),
@@ -49,7 +55,7 @@ const CASES: &[(&str, Case)] = &[
 pub fn register(round: &mut CaseGroup<'_, '_>) {
     for (name, case) in CASES {
         round.add(&format!("vrrp_{name}"), move || {
-            let mut pair = RouterPair::make(&routers::keepalived()?)?;
+            let mut pair = RouterPair::create(&routers::keepalived()?)?;
             case(&mut pair).with_context(|| pair.logs())
         });
     }
@@ -72,21 +78,21 @@ fn file(priority: u8, more: &str) -> String {
     instance(51, V4, priority, more)
 }
 
-fn both_ways(pair: &mut RouterPair, vip: &str, more: &str) -> Result<()> {
+fn fails_over_in_both_directions(pair: &mut RouterPair, vip: &str, more: &str) -> Result<()> {
     let ours = |priority| instance(51, vip, priority, &more.replace("OWN", "1").replace("PEER", "2"));
     let stock = instance(51, vip, 100, &more.replace("OWN", "2").replace("PEER", "1"));
     let vip = vip.parse()?;
-    pair.stock(&stock)?;
-    pair.lan.until_served_by(vip, Stock)?;
-    pair.ours(&ours(150))?;
-    pair.lan.until_served_by(vip, Ours).context("Plinth preempts")?;
-    pair.ours(&ours(50))?;
-    pair.lan.until_served_by(vip, Stock).context("keepalived preempts")?;
+    pair.start_keepalived(&stock)?;
+    pair.lan.wait_until_served_by(vip, Stock)?;
+    pair.configure_plinth(&ours(150))?;
+    pair.lan.wait_until_served_by(vip, Plinth).context("Plinth preempts")?;
+    pair.configure_plinth(&ours(50))?;
+    pair.lan.wait_until_served_by(vip, Stock).context("keepalived preempts")?;
     let view =
         pair.until("an advert from keepalived", |view| view.master.is_some_and(|one| one.priority == 100))?;
     ensure!(view.counters.refused.is_empty(), "{view:?}");
-    pair.stop_stock();
-    pair.lan.until_served_by(vip, Ours).context("keepalived has stopped")?;
+    pair.stop_keepalived();
+    pair.lan.wait_until_served_by(vip, Plinth).context("keepalived has stopped")?;
     pair.node.stop()?;
     ensure!(pair.lan.owners(vip)?.is_empty(), "the stopped daemon left its address behind");
     Ok(())
@@ -100,19 +106,19 @@ fn group(pair: &mut RouterPair) -> Result<()> {
     };
     let switch = pair.path("maintenance");
     let tracked = format!("track_file off {{\nfile {}\nweight 0\n}}\n", switch.display());
-    pair.ours(&(tracked + &both(150, "track_file {; off; }")))?;
-    pair.stock(&both(100, ""))?;
-    for (number, side) in [("0", Ours), ("1", Stock), ("0", Ours)] {
+    pair.configure_plinth(&(tracked + &both(150, "track_file {; off; }")))?;
+    pair.start_keepalived(&both(100, ""))?;
+    for (number, side) in [("0", Plinth), ("1", Stock), ("0", Plinth)] {
         std::fs::write(&switch, number)?;
-        pair.lan.until_served_by(VIP, side)?;
-        pair.lan.until_served_by(V6.parse()?, side)?;
+        pair.lan.wait_until_served_by(VIP, side)?;
+        pair.lan.wait_until_served_by(V6.parse()?, side)?;
     }
     Ok(())
 }
 
 fn wrong_password(pair: &mut RouterPair) -> Result<()> {
-    pair.stock(&file(100, PASSWORD))?;
-    pair.ours(&file(150, &PASSWORD.replace("longer", "wrong")))?;
+    pair.start_keepalived(&file(100, PASSWORD))?;
+    pair.configure_plinth(&file(150, &PASSWORD.replace("longer", "wrong")))?;
     let view =
         pair.until("three rejected adverts", |view| view.counters.refused.get("password") >= Some(&3))?;
     let message = "rejected an advert from 10.9.0.2: its auth_pass does not match";
@@ -121,48 +127,48 @@ fn wrong_password(pair: &mut RouterPair) -> Result<()> {
 }
 
 fn accidents(pair: &mut RouterPair) -> Result<()> {
-    pair.ours(&file(150, FAST_TIMING))?;
-    pair.stock(&file(100, FAST_TIMING))?;
-    pair.lan.until_served_by(VIP, Ours)?;
-    pair.lan.cable(Ours, false)?;
-    pair.lan.until_served_by(VIP, Stock).context("link down")?;
-    pair.lan.cable(Ours, true)?;
-    pair.lan.until_served_by(VIP, Ours).context("link restored")?;
+    pair.configure_plinth(&file(150, FAST_TIMING))?;
+    pair.start_keepalived(&file(100, FAST_TIMING))?;
+    pair.lan.wait_until_served_by(VIP, Plinth)?;
+    pair.lan.cable(Plinth, false)?;
+    pair.lan.wait_until_served_by(VIP, Stock).context("link down")?;
+    pair.lan.cable(Plinth, true)?;
+    pair.lan.wait_until_served_by(VIP, Plinth).context("link restored")?;
     signal(pair.node.pid()?, Signal::STOP)?;
-    let frozen = pair.lan.until_served_by(VIP, Stock);
+    let frozen = pair.lan.wait_until_served_by(VIP, Stock);
     signal(pair.node.pid()?, Signal::CONT)?;
     frozen.context("frozen")?;
-    pair.lan.until_served_by(VIP, Ours).context("thawed")?;
+    pair.lan.wait_until_served_by(VIP, Plinth).context("thawed")?;
     pair.node.kill()?;
-    pair.lan.until_served_by(VIP, Stock).context("killed")?;
+    pair.lan.wait_until_served_by(VIP, Stock).context("killed")?;
     pair.node.launch()?;
-    pair.lan.until_served_by(VIP, Ours).context("restarted")
+    pair.lan.wait_until_served_by(VIP, Plinth).context("restarted")
 }
 
 fn filtered(pair: &mut RouterPair) -> Result<()> {
-    pair.ours(&file(150, FAST_TIMING))?;
-    pair.stock(&file(100, FAST_TIMING))?;
-    pair.lan.until_served_by(VIP, Ours)?;
-    pair.lan.lose(&[&format!("iifname port1 {ADVERT_FILTER}")])?;
-    pair.lan.until_owners(VIP, &[Ours, Stock])?;
+    pair.configure_plinth(&file(150, FAST_TIMING))?;
+    pair.start_keepalived(&file(100, FAST_TIMING))?;
+    pair.lan.wait_until_served_by(VIP, Plinth)?;
+    pair.lan.drop_packets(&[&format!("iifname port1 {ADVERT_FILTER}")])?;
+    pair.lan.wait_for_owners(VIP, &[Plinth, Stock])?;
     let has = |view: &lvs_model::vrrp::VrrpInstanceView, message| {
         view.problems.iter().any(|one| one.contains(message))
     };
     pair.until("the other master is reported", |view| {
         has(view, "lower-ranked router 10.9.0.2 was also master")
     })?;
-    pair.lan.lose(&[])?;
-    pair.lan.until_served_by(VIP, Ours)?;
+    pair.lan.drop_packets(&[])?;
+    pair.lan.wait_until_served_by(VIP, Plinth)?;
 
     let before =
-        pair.until("Plinth is master", |view| view.state == VrrpState::Master)?.counters.second_owners;
-    pair.lan.lose(&[ADVERT_FILTER])?;
+        pair.until("Plinth is master", |view| view.state == VrrpState::Master)?.counters.address_conflicts;
+    pair.lan.drop_packets(&[ADVERT_FILTER])?;
     let message = "10.9.0.100 is also claimed by 02:00:00:00:00:02 on eth0";
     pair.until("ARP reveals the second owner", |view| {
-        view.counters.second_owners > before && has(view, message)
+        view.counters.address_conflicts > before && has(view, message)
     })?;
     ensure!(pair.logged(message)? == 1, "the second owner was not logged exactly once");
-    pair.lan.until_reached(VIP, Ours).context("Plinth answers the other router's announcement")
+    pair.lan.wait_until_reached(VIP, Plinth).context("Plinth answers the other router's announcement")
 }
 
 /// Heals a partition in which the losing router announced last, unseen by the winner. Periodic announcements are disabled.
@@ -170,38 +176,38 @@ fn heals(pair: &mut RouterPair) -> Result<()> {
     let more =
         format!("{FAST_TIMING}; garp_master_delay 0; garp_lower_prio_delay 0; garp_master_refresh 3600");
     // Without this option, keepalived steps down without sending an advert.
-    pair.stock(&file(100, &format!("{more}; higher_prio_send_advert true")))?;
-    let rounds: [(u8, RouterKind, RouterKind); 2] = [(150, Ours, Stock), (50, Stock, Ours)];
+    pair.start_keepalived(&file(100, &format!("{more}; higher_prio_send_advert true")))?;
+    let rounds: [(u8, RouterKind, RouterKind); 2] = [(150, Plinth, Stock), (50, Stock, Plinth)];
     for (priority, winner, loser) in rounds {
-        pair.ours(&file(priority, &more))?;
+        pair.configure_plinth(&file(priority, &more))?;
         for _ in 0..2 {
             // A delayed announcement from the winner may arrive after the loser's. In that case, partition again.
             until(WAIT_TIMEOUT, "the client follows the losing router", || {
-                pair.lan.until_served_by(VIP, winner)?;
-                pair.lan.lose(&["iifname port1 oifname port2", "iifname port2 oifname port1"])?;
-                pair.lan.until_owners(VIP, &[Ours, Stock])?;
-                let reached = pair.lan.reached(VIP, Duration::from_millis(300))?;
-                pair.lan.lose(&[])?;
+                pair.lan.wait_until_served_by(VIP, winner)?;
+                pair.lan.drop_packets(&["iifname port1 oifname port2", "iifname port2 oifname port1"])?;
+                pair.lan.wait_for_owners(VIP, &[Plinth, Stock])?;
+                let reached = pair.lan.reached_router(VIP, Duration::from_millis(300))?;
+                pair.lan.drop_packets(&[])?;
                 Ok((reached == Some(loser)).then_some(()))
             })?;
         }
-        pair.lan.until_served_by(VIP, winner)?;
+        pair.lan.wait_until_served_by(VIP, winner)?;
     }
     Ok(())
 }
 
 fn restarts(pair: &mut RouterPair) -> Result<()> {
     let more = format!("{STEADY_TIMING}; nopreempt");
-    pair.stock(&file(100, &more))?;
-    pair.lan.until_served_by(VIP, Stock)?;
-    pair.ours(&file(150, &more))?;
+    pair.start_keepalived(&file(100, &more))?;
+    pair.lan.wait_until_served_by(VIP, Stock)?;
+    pair.configure_plinth(&file(150, &more))?;
     for _ in 0..2 {
         pair.node.stop()?;
         pair.node.launch()?;
         let view =
             pair.until("Plinth could have preempted", |view| view.since_ms > 4000 && view.master.is_some())?;
         ensure!(view.state == VrrpState::Backup && view.counters.sent == 0, "{view:?}");
-        ensure!(view.why.concat().contains("nopreempt"), "{view:?}");
+        ensure!(view.reasons.concat().contains("nopreempt"), "{view:?}");
     }
     ensure!(pair.logged("V51: MASTER")? == 0 && pair.lan.owners(VIP)? == [Stock], "the address has moved");
     Ok(())
@@ -214,9 +220,9 @@ fn weights(pair: &mut RouterPair) -> Result<()> {
         format!("vrrp_script api {{\n{test}\ntimeout 60\nweight {weight}\n}}\n")
             + &file(150, &format!("{more}; track_script {{; api; }}"))
     };
-    pair.ours(&with(-60))?;
-    pair.lan.until_served_by(VIP, Ours)?;
-    pair.stock(&file(100, &more))?;
+    pair.configure_plinth(&with(-60))?;
+    pair.lan.wait_until_served_by(VIP, Plinth)?;
+    pair.start_keepalived(&file(100, &more))?;
     std::fs::write(&broken, "")?;
     let sent = pair.until("the weight takes effect", |view| view.effective_priority == 90)?.counters.sent;
     pair.until("keepalived could have preempted", |view| view.counters.sent > sent + 4)?;
@@ -225,9 +231,9 @@ fn weights(pair: &mut RouterPair) -> Result<()> {
         explanation.contains("script api is failing") && explanation.contains("nopreempt"),
         "{explanation}"
     );
-    ensure!(pair.lan.owners(VIP)? == [Ours], "the address has moved");
-    pair.ours(&with(0))?;
-    pair.lan.until_served_by(VIP, Stock)?;
+    ensure!(pair.lan.owners(VIP)? == [Plinth], "the address has moved");
+    pair.configure_plinth(&with(0))?;
+    pair.lan.wait_until_served_by(VIP, Stock)?;
     pair.until("the instance is in the fault state", |view| view.state == VrrpState::Fault).map(drop)
 }
 
@@ -236,18 +242,22 @@ fn reload(pair: &mut RouterPair) -> Result<()> {
     let all = |count: u8, priority| -> String {
         (1..=count).map(|id| instance(id, &format!("{}/24", vip(id)), priority, STEADY_TIMING)).collect()
     };
-    pair.ours(&all(20, 150))?;
-    (1..=20).try_for_each(|id| pair.lan.until_served_by(vip(id), Ours))?;
-    pair.stock(&all(20, 100))?;
+    pair.configure_plinth(&all(20, 150))?;
+    (1..=20).try_for_each(|id| pair.lan.wait_until_served_by(vip(id), Plinth))?;
+    pair.start_keepalived(&all(20, 100))?;
     let seen = pair.path("addresses");
     let _monitor = pair.node.command("ip").args(["-4", "monitor", "address"]).background(&seen)?;
     until(WAIT_TIMEOUT, "a renewal is seen", || Ok((seen.metadata()?.len() > 0).then_some(())))?;
     let service = "virtual_server 10.9.0.101 80 {\nlb_algo rr\nlb_kind DR\nprotocol TCP\n\
                    real_server 10.9.0.3 80 {\nweight 1\n}\n}\n";
-    pair.ours(&(all(21, 150) + service))?;
-    pair.lan.until_served_by(vip(21), Ours)?;
+    pair.configure_plinth(&(all(21, 150) + service))?;
+    pair.lan.wait_until_served_by(vip(21), Plinth)?;
     for id in 1..=20 {
-        ensure!(pair.lan.reached(vip(id), WAIT_TIMEOUT)? == Some(Ours), "{} is not reached", vip(id));
+        ensure!(
+            pair.lan.reached_router(vip(id), WAIT_TIMEOUT)? == Some(Plinth),
+            "{} is not reached",
+            vip(id)
+        );
     }
     let (seen, views) = (std::fs::read_to_string(seen)?, pair.views()?);
     ensure!(!seen.contains("Deleted"), "an address was deleted:\n{seen}");

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use lvs_model::vrrp::VrrpInstanceView;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::command::{ChildGuard, TestCommand};
-use testkit::netns::inside;
+use testkit::netns::run_inside;
 use testkit::wait::until;
 
 use super::lan::{Lan, RouterKind, WAIT_TIMEOUT};
@@ -18,11 +18,11 @@ use crate::target::{Implementation, Programs, tail};
 /// Returns the directory in which Debian's keepalived is unpacked.
 pub fn keepalived() -> Result<PathBuf> {
     unpacked(&["keepalived"], |root| {
-        Ok(stock(root)?.arg("--version").output().is_ok_and(|result| result.ok()))
+        Ok(keepalived_command(root)?.arg("--version").output().is_ok_and(|result| result.ok()))
     })
 }
 
-fn stock(root: &Path) -> Result<TestCommand> {
+fn keepalived_command(root: &Path) -> Result<TestCommand> {
     Ok(TestCommand::new(root.join("usr/sbin/keepalived")).env("LD_LIBRARY_PATH", libraries(root)?))
 }
 
@@ -42,7 +42,7 @@ impl Drop for Keepalived {
 }
 
 pub struct RouterPair {
-    stock: Option<Keepalived>,
+    keepalived: Option<Keepalived>,
     pub node: Node,
     pub lan: Lan,
     unpacked: PathBuf,
@@ -51,11 +51,11 @@ pub struct RouterPair {
 
 impl RouterPair {
     /// Creates the network and starts Plinth's daemon. Neither router is configured yet.
-    pub fn make(unpacked: &Path) -> Result<RouterPair> {
-        let (directory, lan) = (tempfile::Builder::new().prefix("plinth-vrrp-").tempdir()?, Lan::make()?);
+    pub fn create(unpacked: &Path) -> Result<RouterPair> {
+        let (directory, lan) = (tempfile::Builder::new().prefix("plinth-vrrp-").tempdir()?, Lan::create()?);
         let programs = Programs::locate(Implementation::Ours, directory.path())?;
-        let node = Node::start(&programs, directory.path(), Some(lan.namespace(RouterKind::Ours)))?;
-        Ok(RouterPair { stock: None, node, lan, unpacked: unpacked.to_owned(), directory })
+        let node = Node::start(&programs, directory.path(), Some(lan.namespace(RouterKind::Plinth)))?;
+        Ok(RouterPair { keepalived: None, node, lan, unpacked: unpacked.to_owned(), directory })
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -63,7 +63,7 @@ impl RouterPair {
     }
 
     /// Replaces Plinth's configuration with `text`.
-    pub fn ours(&self, text: &str) -> Result<()> {
+    pub fn configure_plinth(&self, text: &str) -> Result<()> {
         let path = self.path("keepalived.conf");
         let is_new = !path.exists();
         std::fs::write(&path, text)?;
@@ -72,20 +72,25 @@ impl RouterPair {
     }
 
     /// Starts or restarts keepalived with the configuration `text`.
-    pub fn stock(&mut self, text: &str) -> Result<()> {
-        self.stop_stock();
+    pub fn start_keepalived(&mut self, text: &str) -> Result<()> {
+        self.stop_keepalived();
         std::fs::write(self.path("stock.conf"), text)?;
         let files = [("-f", "stock.conf"), ("-p", "stock.pid"), ("-r", "stock-vrrp.pid")];
-        let run = stock(&self.unpacked)?.args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"]);
+        let run = keepalived_command(&self.unpacked)?.args([
+            "--dont-fork",
+            "--log-console",
+            "--no-syslog",
+            "--vrrp",
+        ]);
         let run = files.iter().fold(run, |run, (option, name)| run.arg(option).arg(self.path(name)));
         let (run, log) = (run.env("TMPDIR", self.directory.path()), self.path("stock.log"));
-        self.stock =
-            Some(Keepalived(inside(self.lan.namespace(RouterKind::Stock), || run.background(&log))?));
+        self.keepalived =
+            Some(Keepalived(run_inside(self.lan.namespace(RouterKind::Stock), || run.background(&log))?));
         Ok(())
     }
 
-    pub fn stop_stock(&mut self) {
-        self.stock = None;
+    pub fn stop_keepalived(&mut self) {
+        self.keepalived = None;
     }
 
     pub fn views(&self) -> Result<Vec<VrrpInstanceView>> {

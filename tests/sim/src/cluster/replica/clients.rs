@@ -39,16 +39,16 @@ pub(super) struct ReplicaClients {
     /// The outstanding requests, with the node of each.
     outstanding: BTreeMap<u64, (usize, ClientRequest)>,
     /// The writes that were never acknowledged since the last handshake, with the node of each.
-    lost: BTreeMap<u64, usize>,
+    unacknowledged: BTreeMap<u64, usize>,
     /// The logical clock of the history, which counts the clients' actions.
     clock: u64,
     is_durable: bool,
     completions: Rc<CompletionCollector>,
-    /// `only_write` stops the clients' reads, and `rest` then stops all their requests.
+    /// `only_write` stops the clients' reads, and `is_stopped` then stops all their requests.
     pub only_write: bool,
-    pub rest: bool,
+    pub is_stopped: bool,
     /// The number of successful completions on each node since the last reset.
-    pub answered: [u32; 2],
+    pub completion_counts: [u32; 2],
 }
 
 /// Returns all blocks that the clients use.
@@ -57,7 +57,7 @@ pub(super) fn blocks() -> std::ops::Range<u64> {
 }
 
 /// Returns the byte offset of a block.
-pub(super) fn place(number: u64) -> u64 {
+pub(super) fn block_offset(number: u64) -> u64 {
     number / BLOCKS_PER_EXTENT * EXTENT + number % BLOCKS_PER_EXTENT * BLOCK
 }
 
@@ -66,35 +66,39 @@ impl ReplicaClients {
         ReplicaClients {
             registers: BTreeMap::new(),
             outstanding: BTreeMap::new(),
-            lost: BTreeMap::new(),
+            unacknowledged: BTreeMap::new(),
             clock: 0,
             is_durable,
             completions: Rc::default(),
             only_write: false,
-            rest: false,
-            answered: [0; 2],
+            is_stopped: false,
+            completion_counts: [0; 2],
         }
     }
 
     /// Whether no request is outstanding.
-    pub fn are_served(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.outstanding.is_empty()
     }
 
     /// Marks the outstanding requests of a node that lost power as lost.
-    pub fn forget(&mut self, node: usize) {
-        let lost = &mut self.lost;
+    pub fn mark_requests_lost(&mut self, node: usize) {
+        let lost = &mut self.unacknowledged;
         self.outstanding.retain(|id, (of, _)| *of != node || lost.insert(*id, node).is_some());
     }
 
     /// Called at a handshake. From now on, a disk's data either stays or is overwritten by resync before any client reads it.
-    pub fn meet(&mut self) {
-        self.lost.clear();
+    pub fn record_handshake(&mut self) {
+        self.unacknowledged.clear();
     }
 
     /// Whether `value` is an unacknowledged write of the other node.
     fn is_open(&self, value: u64, reader: usize) -> bool {
-        let writer = self.outstanding.get(&value).map(|(writer, _)| writer).or_else(|| self.lost.get(&value));
+        let writer = self
+            .outstanding
+            .get(&value)
+            .map(|(writer, _)| writer)
+            .or_else(|| self.unacknowledged.get(&value));
         writer.is_some_and(|&writer| writer != reader)
     }
 
@@ -121,17 +125,17 @@ impl ReplicaClients {
         })
     }
 
-    fn answered(&mut self, id: u64, request: &Request, is_connected: bool) -> Result<(), Failure> {
+    fn check_completion(&mut self, id: u64, request: &Request, is_connected: bool) -> Result<(), Failure> {
         self.clock += 1;
         let Some((node, kind)) = self.outstanding.remove(&id) else {
             return Err(Failure(format!("{request:?} completed twice")));
         };
         if request.result.is_err() {
             // It is unknown whether the failed write took effect.
-            self.lost.insert(id, node);
+            self.unacknowledged.insert(id, node);
             return Ok(());
         }
-        self.answered[node] += 1;
+        self.completion_counts[node] += 1;
         match kind {
             ClientRequest::Write(blocks) => {
                 for block in blocks {
@@ -161,18 +165,18 @@ pub(super) fn first(bytes: &[u8]) -> u64 {
 
 impl ReplicaSim {
     /// Issues a client request on a node.
-    pub fn ask(&mut self, cluster: &mut ClusterSim, node: usize) {
+    pub fn issue_request(&mut self, cluster: &mut ClusterSim, node: usize) {
         if self.nodes[node].live.is_none() {
             return;
         }
         // Mix occasional idle periods with bursts of requests.
         let most = if self.random.one_in(20) { 400_000 } else { 12_000 };
         let after = self.random.time(us(0), us(most));
-        cluster.plan(after, ReplicaEvent::User(node));
+        cluster.plan(after, ReplicaEvent::ClientRequest(node));
         let open = self.users.outstanding.values().filter(|(of, _)| *of == node).count();
         // The I/O gate is closed unless the node is primary.
         let is_open = self.nodes[node].state().role == Role::Primary && !self.is_new;
-        if self.users.rest || !is_open || open >= IN_FLIGHT_MAX {
+        if self.users.is_stopped || !is_open || open >= IN_FLIGHT_MAX {
             return;
         }
         let users = &mut self.users;
@@ -183,18 +187,21 @@ impl ReplicaSim {
         let all: Vec<u64> = (first..first + count).collect();
         let len = (count * BLOCK) as usize;
         let (mut request, kind) = if !users.only_write && self.random.one_in(2) {
-            (Request::read(place(first), Bufs::from_iter([Buf::zeroed(len)])), ClientRequest::Read(all, id))
+            (
+                Request::read(block_offset(first), Bufs::from_iter([Buf::zeroed(len)])),
+                ClientRequest::Read(all, id),
+            )
         } else {
             for block in &all {
                 users.registers.entry(*block).or_default().record_write_start(id, id, false);
             }
             let bytes = Buf::copy_of(&id.to_le_bytes().repeat(len / 8));
-            let request = Request::write(place(first), Bufs::from_iter([bytes]), users.is_durable);
+            let request = Request::write(block_offset(first), Bufs::from_iter([bytes]), users.is_durable);
             (request, ClientRequest::Write(all))
         };
         cluster
             .trace
-            .say(cluster.time.now(), format_args!("replica {node}: client request {id} submitted: {kind:?}"));
+            .log(cluster.time.now(), format_args!("replica {node}: client request {id} submitted: {kind:?}"));
         request.push_frame(users.completions.clone(), id);
         users.outstanding.insert(id, (node, kind));
         self.nodes[node].call(cluster.time.now(), |r, cx| r.submit(cx, 0, request));
@@ -213,9 +220,9 @@ impl ReplicaSim {
             let value = request.bufs.first().map_or(0, |bytes| first(bytes));
             let line =
                 format_args!("replica {node}: client request {id} completed: {:?}, {value}", request.result);
-            cluster.trace.say(cluster.time.now(), line);
+            cluster.trace.log(cluster.time.now(), line);
             let is_connected = self.nodes[node].state().connection >= ConnectionState::Connected;
-            let legal = self.users.answered(id, &request, is_connected);
+            let legal = self.users.check_completion(id, &request, is_connected);
             cluster.check(legal);
         }
     }

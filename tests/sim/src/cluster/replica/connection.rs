@@ -43,15 +43,15 @@ pub(super) struct ReplicaConnection {
 
 impl RunningReplica {
     /// Returns the time of the next ping.
-    pub fn listens_at(&self) -> Mono {
-        if self.line.or(self.greets).is_some() { self.listened + PING_INTERVAL } else { Mono::NEVER }
+    pub fn next_ping_at(&self) -> Mono {
+        if self.connection.or(self.greets).is_some() { self.listened + PING_INTERVAL } else { Mono::NEVER }
     }
 }
 
 fn agreement(decides: bool) -> ConnectionParameters {
     ConnectionParameters {
         dialect: WireFormat::new(ProtocolVersion::MAX, Features::ALL),
-        decides,
+        resolves_conflicts: decides,
         protocol: Protocol::C,
         two_primaries: true,
         policies: SplitBrainPolicies {
@@ -70,40 +70,41 @@ impl ReplicaSim {
     fn carries(&mut self, cluster: &ClusterSim, from: usize) -> bool {
         let now = cluster.time.now();
         now >= self.cut_until
-            && !cluster.net.carry(now, NODES[from], NODES[1 - from], 0, &mut self.random).is_empty()
+            && !cluster.net.delivery_delays(now, NODES[from], NODES[1 - from], 0, &mut self.random).is_empty()
     }
 
     fn can_connect_now(&mut self, cluster: &ClusterSim, node: usize) -> bool {
         let state = self.nodes[node].state();
-        self.is_awake(cluster, node)
+        self.is_running(cluster, node)
             && self.nodes[node].live.as_mut().is_some_and(|live| {
-                live.line.or(live.greets).is_none()
+                live.connection.or(live.greets).is_none()
                     && live.guard.may_connect(&[(0, state)])
-                    && live.machine.resource.can_connect()
+                    && live.state_machine.resource.can_connect()
             })
     }
 
-    pub fn meet_soon(&mut self, cluster: &mut ClusterSim) {
-        if !self.is_meeting && self.can_connect_now(cluster, 0) && self.can_connect_now(cluster, 1) {
-            self.is_meeting = true;
+    pub fn schedule_connect(&mut self, cluster: &mut ClusterSim) {
+        if !self.is_connect_scheduled && self.can_connect_now(cluster, 0) && self.can_connect_now(cluster, 1)
+        {
+            self.is_connect_scheduled = true;
             let after = self.random.time(us(1000), us(60_000));
-            cluster.plan(after, ReplicaEvent::Meet);
+            cluster.plan(after, ReplicaEvent::Connect);
         }
     }
 
-    pub fn meet(&mut self, cluster: &mut ClusterSim) {
-        self.is_meeting = false;
+    pub fn connect(&mut self, cluster: &mut ClusterSim) {
+        self.is_connect_scheduled = false;
         let ready = self.can_connect_now(cluster, 0) && self.can_connect_now(cluster, 1);
         if !(ready && self.carries(cluster, 0) && self.carries(cluster, 1)) {
             return;
         }
-        self.users.meet();
+        self.users.record_handshake();
         self.count += 1;
         let line = self.count;
         self.lines.insert(line, ReplicaConnection { has: [true; 2], ..ReplicaConnection::default() });
         for node in 0..2 {
             if let Some(live) = &mut self.nodes[node].live {
-                (live.greets, live.heard, live.listened) =
+                (live.greets, live.last_reply_at, live.listened) =
                     (Some(line), cluster.time.now(), cluster.time.now());
             }
             let after = self.random.time(us(100), us(5000));
@@ -115,39 +116,41 @@ impl ReplicaSim {
         let Some(live) = self.nodes[node].live.as_mut().filter(|live| live.greets == Some(line)) else {
             return;
         };
-        (live.greets, live.line) = (None, Some(line));
-        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: connection {line} established"));
+        (live.greets, live.connection) = (None, Some(line));
+        cluster.trace.log(cluster.time.now(), format_args!("replica {node}: connection {line} established"));
         self.nodes[node].call(cluster.time.now(), |r, cx| r.connected(cx, agreement(node == 0)));
     }
 
     pub(super) fn send(&mut self, cluster: &mut ClusterSim, from: usize, wire: SocketKind) {
         let to = 1 - from;
-        let Some(number) = self.nodes[from].live.as_ref().and_then(|live| live.line) else { return };
+        let Some(number) = self.nodes[from].live.as_ref().and_then(|live| live.connection) else { return };
         let Some(line) = self.lines.get_mut(&number) else { return };
         let data = matches!(wire, SocketKind::Data(..));
-        cluster.trace.say(cluster.time.now(), format_args!("replica {from}: sends {wire:?}"));
+        cluster.trace.log(cluster.time.now(), format_args!("replica {from}: sends {wire:?}"));
         let late = self.random.time(us(20), us(400));
         let last = &mut line.arrivals[to][usize::from(data)];
         *last = (cluster.time.now() + late).max(*last);
         line.sockets[to][usize::from(data)].push_back(wire);
-        cluster.time.at(*last, super::ClusterEvent::Replica(ReplicaEvent::Arrive { to, line: number, data }));
+        cluster
+            .time
+            .at(*last, super::ClusterEvent::Replica(ReplicaEvent::PacketArrived { to, line: number, data }));
     }
 
-    pub fn arrive(&mut self, cluster: &mut ClusterSim, to: usize, line: u32, data: bool) {
+    pub fn deliver_packet(&mut self, cluster: &mut ClusterSim, to: usize, line: u32, data: bool) {
         let Some(live) = self.nodes[to].live.as_ref() else { return };
-        if live.line != Some(line) {
+        if live.connection != Some(line) {
             if live.greets == Some(line) {
                 // The packet is read after the handshake has finished.
-                cluster.plan(us(200), ReplicaEvent::Arrive { to, line, data });
+                cluster.plan(us(200), ReplicaEvent::PacketArrived { to, line, data });
             }
             return;
         }
         // A state machine that must first read more metadata does not read its data socket.
-        if data && live.machine.resource.is_busy() {
-            return cluster.plan(us(200), ReplicaEvent::Arrive { to, line, data });
+        if data && live.state_machine.resource.is_busy() {
+            return cluster.plan(us(200), ReplicaEvent::PacketArrived { to, line, data });
         }
         if !self.carries(cluster, 1 - to) {
-            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Arrive { to, line, data });
+            return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::PacketArrived { to, line, data });
         }
         let socket = self.lines.get_mut(&line).map(|line| &mut line.sockets[to][usize::from(data)]);
         let now = cluster.time.now();
@@ -158,7 +161,9 @@ impl ReplicaSim {
             Some(SocketKind::Meta(MetaPacket::Ping)) => {
                 self.send(cluster, to, SocketKind::Meta(MetaPacket::PingAck));
             }
-            Some(SocketKind::Meta(packet)) => self.nodes[to].call(now, |r, cx| r.answered(cx, 0, &packet)),
+            Some(SocketKind::Meta(packet)) => {
+                self.nodes[to].call(now, |r, cx| r.handle_meta_packet(cx, 0, &packet))
+            }
             None => {}
         }
     }
@@ -167,22 +172,22 @@ impl ReplicaSim {
     pub fn close_peer_link(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
         let Some(live) = &mut self.nodes[node].live else { return };
-        let was_connected = live.line.is_some();
-        let Some(line) = live.line.take().or(live.greets.take()) else { return };
+        let was_connected = live.connection.is_some();
+        let Some(line) = live.connection.take().or(live.greets.take()) else { return };
         let last = self.lines.get(&line).map(|line| line.arrivals[1 - node]);
         let last = last.into_iter().flatten().max().unwrap_or(now).max(now);
         cluster
             .time
             .at(last + us(50), super::ClusterEvent::Replica(ReplicaEvent::Closed { node: 1 - node, line }));
-        self.leave_line(Some(line), node);
+        self.drop_connection(Some(line), node);
         if was_connected {
-            cluster.trace.say(now, format_args!("replica {node}: closes connection {line}"));
+            cluster.trace.log(now, format_args!("replica {node}: closes connection {line}"));
             self.nodes[node].call(now, |r, cx| r.disconnected(cx, Conn::WFConnection));
         }
     }
 
     /// Drops a node's end of the connection without notifying the peer.
-    pub fn leave_line(&mut self, number: Option<u32>, node: usize) {
+    pub fn drop_connection(&mut self, number: Option<u32>, node: usize) {
         let Some(number) = number else { return };
         if let Some(line) = self.lines.get_mut(&number) {
             line.has[node] = false;
@@ -193,7 +198,8 @@ impl ReplicaSim {
     }
 
     pub fn closed(&mut self, cluster: &mut ClusterSim, node: usize, line: u32) {
-        let has = self.nodes[node].live.as_ref().is_some_and(|live| live.line.or(live.greets) == Some(line));
+        let has =
+            self.nodes[node].live.as_ref().is_some_and(|live| live.connection.or(live.greets) == Some(line));
         if !has {
             return;
         }
@@ -209,16 +215,16 @@ impl ReplicaSim {
     pub fn listen(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
         let Some(live) = &mut self.nodes[node].live else { return };
-        if now < live.listens_at() {
+        if now < live.next_ping_at() {
             return;
         }
         live.listened = now;
-        let (line, last_reply) = (live.line.or(live.greets), live.heard);
-        let other = self.nodes[1 - node].live.as_ref().and_then(|other| other.line.or(other.greets));
-        let peer_replies = other == line && self.is_awake(cluster, 1 - node);
+        let (line, last_reply) = (live.connection.or(live.greets), live.last_reply_at);
+        let other = self.nodes[1 - node].live.as_ref().and_then(|other| other.connection.or(other.greets));
+        let peer_replies = other == line && self.is_running(cluster, 1 - node);
         if peer_replies && self.carries(cluster, node) && self.carries(cluster, 1 - node) {
             if let Some(live) = &mut self.nodes[node].live {
-                live.heard = now;
+                live.last_reply_at = now;
             }
         } else if now.since(last_reply) > PING_TIMEOUT {
             self.close_peer_link(cluster, node);

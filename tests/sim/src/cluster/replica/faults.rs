@@ -11,11 +11,11 @@ use super::{ClusterSim, NODES};
 
 impl ClusterSim {
     /// Breaks the replication connection and blocks reconnection for `time`. `node` notices immediately.
-    pub(in crate::cluster) fn cut_line(&mut self, node: NodeId, time: Duration) {
+    pub(in crate::cluster) fn cut_replication_connection(&mut self, node: NodeId, time: Duration) {
         let Some(node) = NODES.iter().position(|&n| n == node) else { return };
         self.replicated(|pair, cluster| {
             pair.cut_until = cluster.time.now() + time;
-            if pair.is_awake(cluster, node) {
+            if pair.is_running(cluster, node) {
                 pair.close_peer_link(cluster, node);
             }
         });
@@ -23,24 +23,24 @@ impl ClusterSim {
     }
 
     /// Makes a node's disk fail a few requests (1), hang (2), or slow down by `time` (3) until the faults are cleared.
-    pub(in crate::cluster) fn trouble_medium(&mut self, node: NodeId, how: u32, time: Duration) {
+    pub(in crate::cluster) fn inject_replica_disk_fault(&mut self, node: NodeId, how: u32, time: Duration) {
         let Some(node) = NODES.iter().position(|&n| n == node) else { return };
-        let Some(pair) = &self.pair else { return };
+        let Some(pair) = &self.replica_pair else { return };
         let data = 0..EXTENTS * EXTENT;
         let fault = match how {
-            1 => Fault::everywhere(FaultScope::All, FaultEffect::Fail(IoErrorKind::Medium))
+            1 => Fault::whole_device(FaultScope::All, FaultEffect::Fail(IoErrorKind::Medium))
                 .within(data)
                 .times(3),
-            2 => Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(4),
-            _ => Fault::everywhere(FaultScope::All, FaultEffect::Delay(time)),
+            2 => Fault::whole_device(FaultScope::Writes, FaultEffect::Stall).times(4),
+            _ => Fault::whole_device(FaultScope::All, FaultEffect::Delay(time)),
         };
         pair.nodes[node].disk.inject(fault);
     }
 
     /// Clears the faults of both disks and of the connection.
-    pub(in crate::cluster) fn calm_replicas(&mut self) {
+    pub(in crate::cluster) fn clear_replica_faults(&mut self) {
         let now = self.time.now();
-        if let Some(pair) = &mut self.pair {
+        if let Some(pair) = &mut self.replica_pair {
             pair.cut_until = now;
             pair.nodes.iter().for_each(|node| node.disk.clear_all());
         }

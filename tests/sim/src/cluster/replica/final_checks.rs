@@ -2,7 +2,7 @@
 
 use replicator_wire::{ConnectionState as Conn, DiskState, Role};
 
-use super::clients::{blocks, first, place};
+use super::clients::{block_offset, blocks, first};
 use super::{ClusterSim, ReplicaSim};
 use crate::cluster::{MS, S};
 use crate::{Failure, fail};
@@ -25,7 +25,7 @@ impl ReplicaSim {
         for block in blocks() {
             let [a, b] = self.nodes.each_ref().map(|node| {
                 let mut bytes = [0; 8];
-                node.disk.visible(place(block), &mut bytes);
+                node.disk.visible(block_offset(block), &mut bytes);
                 first(&bytes)
             });
             if a != b {
@@ -40,44 +40,45 @@ impl ReplicaSim {
 impl ClusterSim {
     fn until_replicas(&mut self, what: &str, condition: impl Fn(&ReplicaSim) -> bool) -> Result<(), Failure> {
         let end = self.now() + RECOVERY_TIMEOUT;
-        while !self.pair.as_ref().is_none_or(|pair| condition(pair)) {
+        while !self.replica_pair.as_ref().is_none_or(|pair| condition(pair)) {
             if self.now() >= end {
-                let states = self.pair.as_ref().map(|pair| pair.nodes.each_ref().map(|node| node.state()));
+                let states =
+                    self.replica_pair.as_ref().map(|pair| pair.nodes.each_ref().map(|node| node.state()));
                 fail!("{} s after the last fault, {what}: {states:?}", RECOVERY_TIMEOUT / S);
             }
-            self.talk_for(100 * MS)?;
+            self.exchange_messages_for(100 * MS)?;
         }
         Ok(())
     }
 
     /// Waits until both nodes are in sync and serve their clients.
-    pub(in crate::cluster) fn replicas_go_on(&mut self) -> Result<(), Failure> {
+    pub(in crate::cluster) fn wait_for_replica_recovery(&mut self) -> Result<(), Failure> {
         self.until_replicas("the nodes are not both primary", ReplicaSim::is_healthy)?;
-        if let Some(pair) = &mut self.pair {
-            pair.users.answered = [0; 2];
+        if let Some(pair) = &mut self.replica_pair {
+            pair.users.completion_counts = [0; 2];
         }
         self.until_replicas("not all clients are being served", |pair| {
-            pair.users.answered.iter().all(|&completions| completions >= 5)
+            pair.users.completion_counts.iter().all(|&completions| completions >= 5)
         })?;
-        self.pair.as_ref().map_or(Ok(()), |pair| pair.users.check())
+        self.replica_pair.as_ref().map_or(Ok(()), |pair| pair.users.check())
     }
 
     /// Stops the clients and compares both disks.
     pub(in crate::cluster) fn compare_replicas(&mut self) -> Result<(), Failure> {
-        if self.pair.is_none() {
+        if self.replica_pair.is_none() {
             return Ok(());
         }
-        self.replicas_go_on()?;
+        self.wait_for_replica_recovery()?;
         // Only write from now on, so that lost writes show up only in the disks' contents.
-        if let Some(pair) = &mut self.pair {
+        if let Some(pair) = &mut self.replica_pair {
             pair.users.only_write = true;
         }
-        self.talk_for(200 * MS)?;
-        if let Some(pair) = &mut self.pair {
-            pair.users.rest = true;
+        self.exchange_messages_for(200 * MS)?;
+        if let Some(pair) = &mut self.replica_pair {
+            pair.users.is_stopped = true;
         }
-        self.until_replicas("some client I/O has not completed", |pair| pair.users.are_served())?;
-        self.talk_for(200 * MS)?;
-        self.pair.as_mut().map_or(Ok(()), |pair| pair.compare())
+        self.until_replicas("some client I/O has not completed", |pair| pair.users.is_idle())?;
+        self.exchange_messages_for(200 * MS)?;
+        self.replica_pair.as_mut().map_or(Ok(()), |pair| pair.compare())
     }
 }

@@ -45,17 +45,17 @@ const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 #[derive(Debug)]
 pub(super) enum ReplicaEvent {
     /// The group's listener thread gets a message for one incarnation of a node.
-    Mail { node: usize, incarnation: u64, mail: ListenerMessage },
+    Message { node: usize, incarnation: u64, message: ListenerMessage },
     /// Both nodes try to connect.
-    Meet,
+    Connect,
     /// A node has finished its part of the handshake.
-    Join { node: usize, line: u32 },
+    Join { node: usize, connection: u32 },
     /// The next packet on that socket arrives.
-    Arrive { to: usize, line: u32, data: bool },
+    PacketArrived { to: usize, connection: u32, data: bool },
     /// The peer has closed the connection, and all earlier packets have been read.
-    Closed { node: usize, line: u32 },
+    Closed { node: usize, connection: u32 },
     /// A client of a node issues a request.
-    User(usize),
+    ClientRequest(usize),
     /// A failed disk is attached again.
     Attach { node: usize, incarnation: u64 },
 }
@@ -63,21 +63,21 @@ pub(super) enum ReplicaEvent {
 /// A message to the group's listener thread.
 #[derive(Clone, Debug)]
 pub(super) enum ListenerMessage {
-    News(GroupEvent),
+    Group(GroupEvent),
     /// The resource is waiting for a verdict.
-    Apart,
+    AwaitingVerdict,
 }
 
 impl ReplicaEvent {
     /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
-            ReplicaEvent::Meet => None,
-            ReplicaEvent::Mail { node, .. }
+            ReplicaEvent::Connect => None,
+            ReplicaEvent::Message { node, .. }
             | ReplicaEvent::Join { node, .. }
-            | ReplicaEvent::Arrive { to: node, .. }
+            | ReplicaEvent::PacketArrived { to: node, .. }
             | ReplicaEvent::Closed { node, .. }
-            | ReplicaEvent::User(node)
+            | ReplicaEvent::ClientRequest(node)
             | ReplicaEvent::Attach { node, .. } => Some(NODES[*node]),
         }
     }
@@ -87,7 +87,7 @@ impl ReplicaEvent {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReplicaSharedState {
     /// The group may act while the node's lease is valid.
-    acts: bool,
+    is_active: bool,
     /// The delivery time of the last queued message.
     last: Mono,
 }
@@ -99,7 +99,7 @@ pub(super) struct ReplicaSim {
     lines: BTreeMap<u32, ReplicaConnection>,
     /// The number of connections so far.
     count: u32,
-    is_meeting: bool,
+    is_connect_scheduled: bool,
     /// No connection can be made before this time.
     cut_until: Mono,
     users: ReplicaClients,
@@ -119,10 +119,10 @@ impl ReplicaSim {
         let is_volatile = random.one_in(2);
         ReplicaSim {
             nodes: NODES
-                .map(|id| ReplicaNode::new(cluster.machines[&id].clock(), random.next_u64(), is_volatile)),
+                .map(|id| ReplicaNode::new(cluster.hosts[&id].clock(), random.next_u64(), is_volatile)),
             lines: BTreeMap::new(),
             count: 0,
-            is_meeting: false,
+            is_connect_scheduled: false,
             cut_until: Mono::ZERO,
             users: ReplicaClients::new(is_volatile),
             is_new: true,
@@ -131,63 +131,65 @@ impl ReplicaSim {
     }
 
     /// Whether a node is running and not paused.
-    fn is_awake(&self, cluster: &ClusterSim, node: usize) -> bool {
-        self.nodes[node].live.is_some() && cluster.machines[&NODES[node]].paused <= cluster.now()
+    fn is_running(&self, cluster: &ClusterSim, node: usize) -> bool {
+        self.nodes[node].live.is_some() && cluster.hosts[&NODES[node]].paused <= cluster.now()
     }
 
     /// Runs both nodes until neither can make progress.
-    fn work(&mut self, cluster: &mut ClusterSim) {
+    fn run_until_idle(&mut self, cluster: &mut ClusterSim) {
         loop {
             let mut moved = false;
             for node in 0..2 {
-                if self.is_awake(cluster, node) {
-                    moved |= self.turn(cluster, node);
+                if self.is_running(cluster, node) {
+                    moved |= self.run_iteration(cluster, node);
                 }
             }
             if !moved {
                 break;
             }
         }
-        self.meet_soon(cluster);
+        self.schedule_connect(cluster);
     }
 
     /// Returns when the next timer expires.
-    fn due(&self, cluster: &ClusterSim) -> Mono {
+    fn next_deadline(&self, cluster: &ClusterSim) -> Mono {
         let of = |node: usize| {
-            let paused = Mono::from_nanos(cluster.machines[&NODES[node]].paused);
-            self.nodes[node].due().max(paused)
+            let paused = Mono::from_nanos(cluster.hosts[&NODES[node]].paused);
+            self.nodes[node].next_deadline().max(paused)
         };
         of(0).min(of(1))
     }
 
     fn happen(&mut self, cluster: &mut ClusterSim, event: ReplicaEvent) {
         match event {
-            ReplicaEvent::Mail { node, incarnation, mail: message } => {
-                if cluster.machines[&NODES[node]].incarnation == incarnation {
-                    self.open_mail(cluster, node, message);
+            ReplicaEvent::Message { node, incarnation, message } => {
+                if cluster.hosts[&NODES[node]].incarnation == incarnation {
+                    self.handle_listener_message(cluster, node, message);
                 }
             }
-            ReplicaEvent::Meet => self.meet(cluster),
-            ReplicaEvent::Join { node, line } => self.join(cluster, node, line),
-            ReplicaEvent::Arrive { to, line, data } => self.arrive(cluster, to, line, data),
-            ReplicaEvent::Closed { node, line } => self.closed(cluster, node, line),
-            ReplicaEvent::User(node) => self.ask(cluster, node),
+            ReplicaEvent::Connect => self.connect(cluster),
+            ReplicaEvent::Join { node, connection: line } => self.join(cluster, node, line),
+            ReplicaEvent::PacketArrived { to, connection: line, data } => {
+                self.deliver_packet(cluster, to, line, data)
+            }
+            ReplicaEvent::Closed { node, connection: line } => self.closed(cluster, node, line),
+            ReplicaEvent::ClientRequest(node) => self.issue_request(cluster, node),
             ReplicaEvent::Attach { node, incarnation } => {
-                if cluster.machines[&NODES[node]].incarnation == incarnation {
+                if cluster.hosts[&NODES[node]].incarnation == incarnation {
                     self.nodes[node].attach(cluster.time.now());
                 }
             }
         }
-        self.work(cluster);
+        self.run_until_idle(cluster);
     }
 }
 
 impl ClusterSim {
     /// Calls the replica pair, if the scenario has one.
     fn replicated<T>(&mut self, call: impl FnOnce(&mut ReplicaSim, &mut ClusterSim) -> T) -> Option<T> {
-        let mut pair = self.pair.take()?;
+        let mut pair = self.replica_pair.take()?;
         let result = call(&mut pair, self);
-        self.pair = Some(pair);
+        self.replica_pair = Some(pair);
         Some(result)
     }
 
@@ -196,60 +198,63 @@ impl ClusterSim {
     }
 
     /// Returns when the pair's next timer expires.
-    pub(super) fn replica_due(&self) -> Mono {
-        self.pair.as_ref().map_or(Mono::NEVER, |pair| pair.due(self))
+    pub(super) fn replica_deadline(&self) -> Mono {
+        self.replica_pair.as_ref().map_or(Mono::NEVER, |pair| pair.next_deadline(self))
     }
 
     /// Delivers an event to the pair. `None` means that a timer has expired.
     pub(super) fn at_replica(&mut self, event: Option<ReplicaEvent>) {
         self.replicated(|pair, cluster| match event {
             Some(event) => pair.happen(cluster, event),
-            None => pair.work(cluster),
+            None => pair.run_until_idle(cluster),
         });
     }
 
     /// Starts the replicator of a node whose host has booted.
     pub(super) fn replica_starts(&mut self, id: NodeId) {
-        let Some(node) = NODES.iter().position(|&n| n == id).filter(|_| self.pair.is_some()) else { return };
+        let Some(node) = NODES.iter().position(|&n| n == id).filter(|_| self.replica_pair.is_some()) else {
+            return;
+        };
         self.with(id, |n, cx| n.join(cx, GROUP));
         self.replicated(|pair, cluster| pair.start(cluster, node));
     }
 
     /// Stops the replicator of a node whose host has lost power.
-    pub(super) fn replica_stops(&mut self, id: NodeId) {
+    pub(super) fn stop_replica(&mut self, id: NodeId) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
-        self.machine(id).post = ReplicaSharedState::default();
+        self.host_mut(id).replica_state = ReplicaSharedState::default();
         self.replicated(|pair, cluster| pair.crash(cluster, node));
     }
 
     /// Handles a group event on a node, and queues it for the listener thread.
-    pub(super) fn replica_hears(&mut self, id: NodeId, event: GroupEvent) {
+    pub(super) fn handle_replica_group_event(&mut self, id: NodeId, event: GroupEvent) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
         match event {
-            GroupEvent::Active { .. } => self.machine(id).post.acts = true,
+            GroupEvent::Active { .. } => self.host_mut(id).replica_state.is_active = true,
             GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
-                self.machine(id).post.acts = false;
+                self.host_mut(id).replica_state.is_active = false;
             }
             _ => {}
         }
-        self.post(node, ListenerMessage::News(event));
+        self.queue_listener_message(node, ListenerMessage::Group(event));
     }
 
     /// Queues a message for a node's listener thread, which processes messages in order.
-    fn post(&mut self, node: usize, message: ListenerMessage) {
+    fn queue_listener_message(&mut self, node: usize, message: ListenerMessage) {
         let late = self.random.time(us(20), us(3000));
         let now = self.time.now();
-        let host = self.machine(NODES[node]);
-        host.post.last = host.post.last.max(now + late);
-        let (at, incarnation) = (host.post.last, host.incarnation);
-        self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Mail { node, incarnation, mail: message }));
+        let host = self.host_mut(NODES[node]);
+        host.replica_state.last = host.replica_state.last.max(now + late);
+        let (at, incarnation) = (host.replica_state.last, host.incarnation);
+        self.time.at(at, ClusterEvent::Replica(ReplicaEvent::Message { node, incarnation, mail: message }));
     }
 
     /// Whether a node may complete client requests now, as in `ha_engine::Group::may_act`.
-    fn may_act(&self, node: usize) -> bool {
-        let host = &self.machines[&NODES[node]];
-        let until = host.node.as_ref().and_then(ClusterNode::acts_until).filter(|_| host.post.acts);
-        self.mutation == Some(Mutation::AnswerLate)
+    fn has_lease(&self, node: usize) -> bool {
+        let host = &self.hosts[&NODES[node]];
+        let until =
+            host.node.as_ref().and_then(ClusterNode::lease_expiry).filter(|_| host.replica_state.is_active);
+        self.mutation == Some(Mutation::CompleteWithoutLease)
             || until.is_some_and(|until| host.when(until) > self.now())
     }
 }

@@ -46,13 +46,13 @@ impl InjectedFaults for LoseWrites {
 
 /// The state of a running node.
 pub(super) struct RunningReplica {
-    pub machine: SimReplica<LoseWrites>,
+    pub state_machine: SimReplica<LoseWrites>,
     pub guard: ResourceGuard,
     arbiter: ReplicaArbiter,
     /// The established connection, the connection in handshake, and when the peer last replied.
-    pub line: Option<u32>,
+    pub connection: Option<u32>,
     pub greets: Option<u32>,
-    pub heard: Mono,
+    pub last_reply_at: Mono,
     /// When the peer was last pinged.
     pub listened: Mono,
     /// When the guard was last polled.
@@ -83,22 +83,22 @@ impl ReplicaNode {
     }
 
     pub fn state(&self) -> ReplicaState {
-        self.live.as_ref().and_then(|live| live.machine.resource.state(0)).unwrap_or(UNCONFIGURED_STATE)
+        self.live.as_ref().and_then(|live| live.state_machine.resource.state(0)).unwrap_or(UNCONFIGURED_STATE)
     }
 
     /// Returns when the node's next timer expires, in simulation time.
-    pub fn due(&self) -> Mono {
+    pub fn next_deadline(&self) -> Mono {
         let Some(live) = &self.live else { return Mono::NEVER };
-        let own = live.machine.next_due().unwrap_or(Mono::NEVER).min(live.arbiter.due());
-        let guard = if live.guard.waits() { live.polled_at + RECHECK_INTERVAL } else { Mono::NEVER };
-        self.clock.global(own).min(guard).min(live.listens_at())
+        let own = live.state_machine.next_deadline().unwrap_or(Mono::NEVER).min(live.arbiter.next_deadline());
+        let guard = if live.guard.has_pending() { live.polled_at + RECHECK_INTERVAL } else { Mono::NEVER };
+        self.clock.global(own).min(guard).min(live.next_ping_at())
     }
 
     pub fn attach(&mut self, now: Mono) {
         let now = self.clock.local(now);
         if let Some(live) = &mut self.live {
             self.disk.clear_all();
-            live.machine.attach(now);
+            live.state_machine.attach(now);
         }
     }
 
@@ -110,7 +110,7 @@ impl ReplicaNode {
     ) {
         let now = self.clock.local(now);
         if let Some(live) = &mut self.live {
-            live.machine.call(now, call);
+            live.state_machine.call(now, call);
         }
     }
 }
@@ -124,56 +124,56 @@ impl ReplicaSim {
         own.disk.clear_all();
         let machine = SimReplica::start(own.disk.clone(), config(), self.random.next_u64(), local);
         let mut live = RunningReplica {
-            machine,
+            state_machine: machine,
             guard: ResourceGuard::default(),
             arbiter: ReplicaArbiter::default(),
-            line: None,
+            connection: None,
             greets: None,
-            heard: now,
+            last_reply_at: now,
             listened: now,
             polled_at: now,
             has_failed: false,
         };
         live.guard.set_repromote(0, true);
-        live.machine.call(local, |r, cx| r.disconnected(cx, Conn::WFConnection));
+        live.state_machine.call(local, |r, cx| r.disconnected(cx, Conn::WFConnection));
         // The node's state from its previous run may be stale.
-        live.machine.call(local, ReplicatedResource::give_up);
+        live.state_machine.call(local, ReplicatedResource::force_demote);
         let actions = live.arbiter.register_resource(local, NAME, NODES[1 - node]);
         own.live = Some(live);
         self.execute_actions(cluster, node, actions);
         let after = self.random.time(us(100), us(5000));
-        cluster.plan(after, ReplicaEvent::User(node));
+        cluster.plan(after, ReplicaEvent::ClientRequest(node));
     }
 
     pub fn crash(&mut self, cluster: &mut ClusterSim, node: usize) {
         let Some(mut live) = self.nodes[node].live.take() else { return };
-        live.machine.crash();
+        live.state_machine.crash();
         self.nodes[node].disk.clear_all();
-        self.leave_line(live.line.or(live.greets), node);
-        self.users.forget(node);
-        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: off"));
+        self.drop_connection(live.connection.or(live.greets), node);
+        self.users.mark_requests_lost(node);
+        cluster.trace.log(cluster.time.now(), format_args!("replica {node}: off"));
     }
 
     /// Runs one loop iteration of a node. Returns whether it made progress.
-    pub fn turn(&mut self, cluster: &mut ClusterSim, node: usize) -> bool {
+    pub fn run_iteration(&mut self, cluster: &mut ClusterSim, node: usize) -> bool {
         let now = cluster.time.now();
         let own = &mut self.nodes[node];
         let local = own.clock.local(now);
         let Some(live) = &mut own.live else { return false };
         if cluster.mutation == Some(Mutation::LoseCopy) && node == 1 && self.users.only_write {
-            live.machine.lies = Some(LoseWrites);
+            live.state_machine.faults = Some(LoseWrites);
         }
-        let mut moved = live.machine.process_completions(local);
-        let outputs = live.machine.drain();
+        let mut moved = live.state_machine.process_completions(local);
+        let outputs = live.state_machine.drain();
         let mut actions = Vec::new();
-        if live.arbiter.due() <= local {
-            let state = live.machine.resource.state(0).unwrap_or(UNCONFIGURED_STATE);
+        if live.arbiter.next_deadline() <= local {
+            let state = live.state_machine.resource.state(0).unwrap_or(UNCONFIGURED_STATE);
             actions = live.arbiter.tick(local, |_| awaits_cluster_verdict(&[(0, state)]));
             moved = true;
         }
         moved |= !outputs.is_empty();
         for output in outputs {
-            self.put(cluster, node, output);
+            self.execute_engine_action(cluster, node, output);
         }
         self.execute_actions(cluster, node, actions);
         self.listen(cluster, node);
@@ -186,11 +186,11 @@ impl ReplicaSim {
         let now = cluster.time.now();
         let state = self.nodes[node].state();
         let Some(live) = &mut self.nodes[node].live else { return };
-        if !live.guard.waits() || now < live.polled_at + RECHECK_INTERVAL {
+        if !live.guard.has_pending() || now < live.polled_at + RECHECK_INTERVAL {
             return;
         }
         live.polled_at = now;
-        if cluster.may_act(node) {
+        if cluster.has_lease(node) {
             let held = live.guard.take_held_replies();
             let promotable = live.guard.promotable_volumes(&[(0, state)]);
             for (request, result) in held {
@@ -202,23 +202,23 @@ impl ReplicaSim {
         }
     }
 
-    fn put(&mut self, cluster: &mut ClusterSim, node: usize, output: EngineAction) {
+    fn execute_engine_action(&mut self, cluster: &mut ClusterSim, node: usize, output: EngineAction) {
         match output {
             EngineAction::Data { packet, payload, .. } => {
                 self.send(cluster, node, SocketKind::Data(packet, payload));
             }
             EngineAction::Meta { packet, .. } => self.send(cluster, node, SocketKind::Meta(packet)),
             EngineAction::Finish { request, result, .. } => {
-                let may_act = cluster.may_act(node);
+                let may_act = cluster.has_lease(node);
                 let Some(live) = &mut self.nodes[node].live else { return request.abandon() };
-                if let Some((request, result)) = live.guard.answer(request, result, may_act) {
+                if let Some((request, result)) = live.guard.deliver_or_hold(request, result, may_act) {
                     self.finish(cluster, node, request, result);
                 }
             }
-            EngineAction::HangUp(reason) => {
+            EngineAction::Disconnect(reason) => {
                 cluster
                     .trace
-                    .say(cluster.time.now(), format_args!("replica {node}: disconnects: {reason:?}"));
+                    .log(cluster.time.now(), format_args!("replica {node}: disconnects: {reason:?}"));
                 cluster.check(Err(Failure(format!("the nodes refused each other: {reason:?}"))));
                 self.close_peer_link(cluster, node);
             }
@@ -229,9 +229,9 @@ impl ReplicaSim {
 
     fn handle_event(&mut self, cluster: &mut ClusterSim, node: usize, event: &Told) {
         let now = cluster.time.now();
-        cluster.trace.say(now, format_args!("replica {node}: {event:?}"));
+        cluster.trace.log(now, format_args!("replica {node}: {event:?}"));
         match event {
-            Told::FencePeer => cluster.post(node, ListenerMessage::Apart),
+            Told::FencePeer => cluster.queue_listener_message(node, ListenerMessage::AwaitingVerdict),
             Told::State { new, .. }
                 if self.is_new
                     && node == 0
@@ -240,7 +240,7 @@ impl ReplicaSim {
             {
                 // Skip the initial sync as an administrator would, because both disks are new and identical.
                 self.is_new = false;
-                self.nodes[node].call(now, |r, cx| r.wish(cx, 0, AdminAction::DisksAreEqual));
+                self.nodes[node].call(now, |r, cx| r.run_admin_action(cx, 0, AdminAction::SkipInitialSync));
             }
             Told::DiskFailed => {
                 if let Some(live) = &mut self.nodes[node].live {
@@ -252,9 +252,9 @@ impl ReplicaSim {
                 own.disk.clear_all();
                 if own.live.as_mut().is_some_and(|live| std::mem::take(&mut live.has_failed)) {
                     // The failed disk does not return unchanged: data that was only in its cache is lost.
-                    own.disk.crash(InFlightPolicy::Die);
+                    own.disk.crash(InFlightPolicy::Drop);
                 }
-                let incarnation = cluster.machines[&NODES[node]].incarnation;
+                let incarnation = cluster.hosts[&NODES[node]].incarnation;
                 let after = self.random.time(us(100_000), us(2_000_000));
                 cluster.plan(after, ReplicaEvent::Attach { node, incarnation });
             }
@@ -263,23 +263,28 @@ impl ReplicaSim {
     }
 
     /// The group's listener thread processes a message.
-    pub fn open_mail(&mut self, cluster: &mut ClusterSim, node: usize, message: ListenerMessage) {
+    pub fn handle_listener_message(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: usize,
+        message: ListenerMessage,
+    ) {
         let state = self.nodes[node].state();
         let local = self.nodes[node].clock.local(cluster.time.now());
         let Some(live) = &mut self.nodes[node].live else { return };
-        cluster.trace.say(cluster.time.now(), format_args!("replica {node}: receives {message:?}"));
+        cluster.trace.log(cluster.time.now(), format_args!("replica {node}: receives {message:?}"));
         let (actions, ends) = match message {
-            ListenerMessage::Apart if awaits_cluster_verdict(&[(0, state)]) => {
+            ListenerMessage::AwaitingVerdict if awaits_cluster_verdict(&[(0, state)]) => {
                 (live.arbiter.report_peer_lost(local, NAME), false)
             }
-            ListenerMessage::Apart => (Vec::new(), false),
-            ListenerMessage::News(event) => {
-                (live.arbiter.hear(local, &event), matches!(event, GroupEvent::Ended { .. }))
+            ListenerMessage::AwaitingVerdict => (Vec::new(), false),
+            ListenerMessage::Group(event) => {
+                (live.arbiter.on_group_event(local, &event), matches!(event, GroupEvent::Ended { .. }))
             }
         };
         self.execute_actions(cluster, node, actions);
         if ends {
-            cluster.with(NODES[node], |n, cx| n.part(cx, GROUP));
+            cluster.with(NODES[node], |n, cx| n.leave_group(cx, GROUP));
         }
     }
 
@@ -288,7 +293,7 @@ impl ReplicaSim {
             match action {
                 ArbiterAction::DeliverVerdict(_, verdict) => self.apply_verdict(cluster, node, verdict),
                 // A message that is not accepted is sent again later.
-                ArbiterAction::Say(bytes) => {
+                ArbiterAction::Broadcast(bytes) => {
                     cluster.with(NODES[node], |n, cx| n.send(cx, GROUP, &bytes).is_ok());
                 }
                 ArbiterAction::Release => {
@@ -302,13 +307,13 @@ impl ReplicaSim {
     fn apply_verdict(&mut self, cluster: &mut ClusterSim, node: usize, verdict: ClusterVerdict) {
         let now = cluster.time.now();
         let verdict = match (verdict, cluster.mutation) {
-            (ClusterVerdict::Harmless, Some(Mutation::LoseWord)) => return,
-            (ClusterVerdict::GiveUp(_) | ClusterVerdict::Withdraw(_), Some(Mutation::KeepPrimary)) => {
-                ClusterVerdict::Harmless
+            (ClusterVerdict::Fenced, Some(Mutation::LoseFenceVerdict)) => return,
+            (ClusterVerdict::Demote(_) | ClusterVerdict::Withdraw(_), Some(Mutation::KeepPrimary)) => {
+                ClusterVerdict::Fenced
             }
             (verdict, _) => verdict,
         };
-        cluster.trace.say(now, format_args!("replica {node}: verdict {verdict:?}"));
+        cluster.trace.log(now, format_args!("replica {node}: verdict {verdict:?}"));
         if let Some(live) = &mut self.nodes[node].live {
             live.guard.apply_verdict(verdict, true);
         }
@@ -317,28 +322,29 @@ impl ReplicaSim {
             let step = self.nodes[node].live.as_mut().and_then(|live| live.guard.step(&[(0, state)]));
             match step {
                 Some(GuardStep::Disconnect(_)) => self.close_peer_link(cluster, node),
-                Some(GuardStep::GoOn) => self.nodes[node].call(now, ReplicatedResource::mark_peer_fenced),
-                Some(GuardStep::GiveUp(_)) => {
+                Some(GuardStep::Continue) => self.nodes[node].call(now, ReplicatedResource::mark_peer_fenced),
+                Some(GuardStep::Demote(_)) => {
                     let held = self.nodes[node].live.as_mut().map(|live| live.guard.take_held_replies());
                     for (request, _) in held.into_iter().flatten() {
                         self.finish(cluster, node, request, Err(IoErrorKind::Fenced.into()));
                     }
-                    self.nodes[node].call(now, ReplicatedResource::give_up);
+                    self.nodes[node].call(now, ReplicatedResource::force_demote);
                 }
                 None => return,
             }
-            self.settle(cluster, node);
+            self.process_outputs(cluster, node);
         }
     }
 
     /// Executes the state machine's outputs until it has none left.
-    fn settle(&mut self, cluster: &mut ClusterSim, node: usize) {
+    fn process_outputs(&mut self, cluster: &mut ClusterSim, node: usize) {
         loop {
-            let outputs = self.nodes[node].live.as_mut().map(|live| live.machine.drain()).unwrap_or_default();
+            let outputs =
+                self.nodes[node].live.as_mut().map(|live| live.state_machine.drain()).unwrap_or_default();
             if outputs.is_empty() {
                 return;
             }
-            outputs.into_iter().for_each(|output| self.put(cluster, node, output));
+            outputs.into_iter().for_each(|output| self.execute_engine_action(cluster, node, output));
         }
     }
 }

@@ -22,7 +22,7 @@ enum ActivationStep {
     /// The volume is active, and will be written this many more times.
     Uses(u64),
     /// Waiting for the writes in flight to finish.
-    Ends,
+    Draining,
     Unlocks,
 }
 
@@ -44,11 +44,14 @@ impl VolumeSim {
         let client = ClientId::Activation(at);
         let before = self.nodes.get_mut(&node).and_then(|live| live.activations[at].take());
         let after = match (before, event) {
-            (None, ClientEvent::Turn) => {
-                self.turn(cluster, node, client, 100_000);
+            (None, ClientEvent::Timer) => {
+                self.schedule_client_step(cluster, node, client, 100_000);
                 let request = (Mode::Pr, Flags::NONE);
-                let lock =
-                    if self.rests { None } else { self.lock(cluster, (node, client), VG_LOCK, request) };
+                let lock = if self.is_quiescing {
+                    None
+                } else {
+                    self.lock(cluster, (node, client), VG_LOCK, request)
+                };
                 lock.map(|lock| Activation { step: ActivationStep::Locks, group: Some(lock), volume: None })
             }
             (None, _) => None,
@@ -70,7 +73,10 @@ impl VolumeSim {
             (ActivationStep::Locks, ClientEvent::Granted(..)) => {
                 activation.step = ActivationStep::Reads;
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
-                cluster.soon(after, VolumeEvent::Read { node, incarnation: live.incarnation, who: client });
+                cluster.schedule_volume_event(
+                    after,
+                    VolumeEvent::Read { node, incarnation: live.incarnation, who: client },
+                );
             }
             (ActivationStep::Reads, ClientEvent::Read) => {
                 let found = self.disks.read();
@@ -82,12 +88,12 @@ impl VolumeSim {
                 });
                 (activation.step, activation.volume) = (ActivationStep::LocksVolume, lock);
                 if lock.is_none() {
-                    self.end_activation(cluster, node, &mut activation);
+                    self.finish_activation(cluster, node, &mut activation);
                 }
             }
             // Recheck the state after acquiring the lock, as the engine does.
             (ActivationStep::LocksVolume, ClientEvent::Granted(..)) if self.nodes.get(&node)?.has_ended() => {
-                self.end_activation(cluster, node, &mut activation);
+                self.finish_activation(cluster, node, &mut activation);
             }
             (ActivationStep::LocksVolume, ClientEvent::Granted(..)) => {
                 self.activate(cluster, (node, client), &mut activation);
@@ -97,36 +103,36 @@ impl VolumeSim {
                     self.activate(cluster, (node, client), &mut activation);
                 } else {
                     activation.volume = None;
-                    self.end_activation(cluster, node, &mut activation);
+                    self.finish_activation(cluster, node, &mut activation);
                 }
             }
-            (ActivationStep::Uses(left), ClientEvent::Turn) => {
+            (ActivationStep::Uses(left), ClientEvent::Timer) => {
                 let (volume, _) = activation.volume?;
                 let is_active = self.nodes.get(&node)?.engine.tables.contains_key(&volume);
-                if left == 0 || self.rests || !is_active {
-                    activation.step = ActivationStep::Ends;
-                    self.turn(cluster, node, client, 1000);
+                if left == 0 || self.is_quiescing || !is_active {
+                    activation.step = ActivationStep::Draining;
+                    self.schedule_client_step(cluster, node, client, 1000);
                 } else {
                     activation.step = ActivationStep::Uses(left - 1);
                     self.write_data(cluster, node, volume);
-                    self.turn(cluster, node, client, 12_000);
+                    self.schedule_client_step(cluster, node, client, 12_000);
                 }
             }
-            (ActivationStep::Ends, ClientEvent::Turn) => {
+            (ActivationStep::Draining, ClientEvent::Timer) => {
                 let (volume, _) = activation.volume?;
                 let live = self.nodes.get_mut(&node)?;
-                if live.flying.values().any(|flying| *flying == Some(volume)) {
-                    self.turn(cluster, node, client, 2000);
+                if live.writes_in_flight.values().any(|flying| *flying == Some(volume)) {
+                    self.schedule_client_step(cluster, node, client, 2000);
                 } else {
                     live.engine.tables.remove(&volume);
-                    self.end_activation(cluster, node, &mut activation);
+                    self.finish_activation(cluster, node, &mut activation);
                 }
             }
             (_, ClientEvent::Unlocked(lock)) => {
                 activation.group.take_if(|group| group == lock);
                 activation.volume.take_if(|(_, volume)| volume == lock);
                 if activation.group.is_none() && activation.volume.is_none() {
-                    self.turn(cluster, node, client, 100_000);
+                    self.schedule_client_step(cluster, node, client, 100_000);
                     return None;
                 }
             }
@@ -143,7 +149,7 @@ impl VolumeSim {
         activation: &mut Activation,
     ) {
         let Some((volume, _)) = activation.volume else { return };
-        let legal = self.is_active_elsewhere(cluster, node, volume);
+        let legal = self.check_not_active_elsewhere(cluster, node, volume);
         cluster.check(legal);
         let found = self.disks.read();
         let table = found.group.lvs.iter().find(|lv| lv.uuid == volume).map(extents);
@@ -152,20 +158,28 @@ impl VolumeSim {
         }
         self.activations += 1;
         activation.step = ActivationStep::Uses(5 + self.random.below(80));
-        self.turn(cluster, node, client, 1000);
+        self.schedule_client_step(cluster, node, client, 1000);
         if let Some(group) = activation.group {
             self.unlock(cluster, node, group, None);
         }
     }
 
-    fn is_active_elsewhere(&self, cluster: &ClusterSim, node: NodeId, volume: Uuid) -> Result<(), Failure> {
+    fn check_not_active_elsewhere(
+        &self,
+        cluster: &ClusterSim,
+        node: NodeId,
+        volume: Uuid,
+    ) -> Result<(), Failure> {
         let is_fenced = |incarnation: &base::NodeIncarnation| cluster.devices.refuses(incarnation);
-        if self.nodes.get(&node).and_then(|live| live.life.as_ref()).is_some_and(is_fenced) {
+        if self.nodes.get(&node).and_then(|live| live.active_incarnation.as_ref()).is_some_and(is_fenced) {
             // The node was paused and does not yet know that others hold its locks. None of its writes reach the storage.
             return Ok(());
         }
         for (other, live) in self.nodes.iter().filter(|(_, live)| live.engine.tables.contains_key(&volume)) {
-            let writes = live.life.as_ref().is_some_and(|incarnation| !cluster.devices.refuses(incarnation));
+            let writes = live
+                .active_incarnation
+                .as_ref()
+                .is_some_and(|incarnation| !cluster.devices.refuses(incarnation));
             if writes {
                 fail!("node {node} exclusively activated a volume that is active on node {other}");
             }
@@ -173,7 +187,7 @@ impl VolumeSim {
         Ok(())
     }
 
-    fn end_activation(&mut self, cluster: &mut ClusterSim, node: NodeId, activation: &mut Activation) {
+    fn finish_activation(&mut self, cluster: &mut ClusterSim, node: NodeId, activation: &mut Activation) {
         activation.step = ActivationStep::Unlocks;
         for lock in activation.volume.map(|(_, lock)| lock).into_iter().chain(activation.group) {
             self.unlock(cluster, node, lock, None);

@@ -49,7 +49,7 @@ pub(super) struct Command {
     /// The command's locks, starting with the volume group's.
     locks: Vec<u64>,
     /// The metadata that was read, and the metadata to be written.
-    found: Option<Rc<ParsedMetadata>>,
+    current: Option<Rc<ParsedMetadata>>,
     next: Option<VolumeGroup>,
     /// The last request that was sent to all nodes.
     request_id: Option<u64>,
@@ -64,7 +64,7 @@ impl VolumeSim {
     pub fn go_on_with_command(&mut self, cluster: &mut ClusterSim, node: NodeId, event: ClientEvent) {
         let command = self.nodes.get_mut(&node).and_then(|live| live.command.take());
         let command = match (command, event) {
-            (None, ClientEvent::Turn) => self.begin_command(cluster, node),
+            (None, ClientEvent::Timer) => self.begin_command(cluster, node),
             (None, _) => None,
             (Some(command), event) => self.step_command(cluster, node, command, &event),
         };
@@ -74,15 +74,15 @@ impl VolumeSim {
     }
 
     fn begin_command(&mut self, cluster: &mut ClusterSim, node: NodeId) -> Option<Command> {
-        self.turn(cluster, node, ClientId::Command, 200_000);
-        if self.rests {
+        self.schedule_client_step(cluster, node, ClientId::Command, 200_000);
+        if self.is_quiescing {
             return None;
         }
         let lock = self.lock(cluster, (node, ClientId::Command), VG_LOCK, (Mode::Ex, Flags::NONE))?;
         Some(Command {
             step: CommandStep::Locks,
             locks: vec![lock],
-            found: None,
+            current: None,
             next: None,
             request_id: None,
             commit: None,
@@ -103,7 +103,7 @@ impl VolumeSim {
             (CommandStep::Locks, ClientEvent::Granted(value)) => {
                 command.step = CommandStep::Reads;
                 let (after, live) = (self.random.time(us(100), us(3000)), self.nodes.get(&node)?);
-                cluster.soon(
+                cluster.schedule_volume_event(
                     after,
                     VolumeEvent::Read { node, incarnation: live.incarnation, who: ClientId::Command },
                 );
@@ -118,7 +118,7 @@ impl VolumeSim {
             (CommandStep::Reads, ClientEvent::Read) => {
                 let found = self.read_group(cluster, node);
                 let (next, removed) = self.plan(&found.group);
-                (command.next, command.found) = (next, Some(found));
+                (command.next, command.current) = (next, Some(found));
                 match removed {
                     Some(removed) if command.next.is_some() => {
                         let request = (Mode::Ex, Flags::NOQUEUE);
@@ -126,36 +126,36 @@ impl VolumeSim {
                             Some(lock) => {
                                 (command.step, _) = (CommandStep::LocksVolume, command.locks.push(lock));
                             }
-                            None => self.end_command(cluster, node, &mut command),
+                            None => self.finish_command(cluster, node, &mut command),
                         }
                     }
                     _ if command.next.is_some() => self.suspend(cluster, node, &mut command),
-                    _ => self.end_command(cluster, node, &mut command),
+                    _ => self.finish_command(cluster, node, &mut command),
                 }
             }
             (CommandStep::LocksVolume, ClientEvent::Granted(..)) => self.suspend(cluster, node, &mut command),
             (CommandStep::LocksVolume, ClientEvent::Refused) => {
                 command.locks.pop();
-                self.end_command(cluster, node, &mut command);
+                self.finish_command(cluster, node, &mut command);
             }
-            (CommandStep::Suspends, ClientEvent::Turn) if command.request_id.is_none() => {
+            (CommandStep::Suspends, ClientEvent::Timer) if command.request_id.is_none() => {
                 self.suspend(cluster, node, &mut command);
             }
-            (CommandStep::Suspends, ClientEvent::Answered(request_id, true))
+            (CommandStep::Suspends, ClientEvent::Replied(request_id, true))
                 if command.request_id == Some(*request_id) =>
             {
                 self.commit(cluster, node, &mut command);
             }
-            (CommandStep::Writes, ClientEvent::Written(number, true)) => {
+            (CommandStep::Writes, ClientEvent::WriteCompleted(number, true)) => {
                 command.open.remove(number);
                 if command.open.is_empty() {
-                    self.write_more(cluster, node, &mut command);
+                    self.write_next_step(cluster, node, &mut command);
                 }
             }
-            (CommandStep::Reloads, ClientEvent::Turn) if command.request_id.is_none() => {
+            (CommandStep::Reloads, ClientEvent::Timer) if command.request_id.is_none() => {
                 self.request_reload(cluster, node, &mut command);
             }
-            (CommandStep::Reloads, ClientEvent::Answered(request_id, true))
+            (CommandStep::Reloads, ClientEvent::Replied(request_id, true))
                 if command.request_id == Some(*request_id) =>
             {
                 if command.is_committed {
@@ -163,12 +163,12 @@ impl VolumeSim {
                     cluster.check(legal);
                     self.changes += 1;
                 }
-                self.end_command(cluster, node, &mut command);
+                self.finish_command(cluster, node, &mut command);
             }
             (CommandStep::Unlocks, ClientEvent::Unlocked(lock)) => {
                 command.locks.retain(|other| other != lock);
                 if command.locks.is_empty() {
-                    self.turn(cluster, node, ClientId::Command, 200_000);
+                    self.schedule_client_step(cluster, node, ClientId::Command, 200_000);
                     return None;
                 }
             }
@@ -184,7 +184,7 @@ impl VolumeSim {
         if cluster.mutation != Some(Mutation::KeepGroup) {
             return found;
         }
-        let known = self.known.entry(node).or_insert_with(|| found.group.clone()).clone();
+        let known = self.first_read_groups.entry(node).or_insert_with(|| found.group.clone()).clone();
         Rc::new(found.with(known))
     }
 
@@ -224,50 +224,58 @@ impl VolumeSim {
     /// Asks all nodes to suspend I/O to the volumes that change.
     fn suspend(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         command.step = CommandStep::Suspends;
-        let (Some(found), Some(next)) = (&command.found, &command.next) else { return };
+        let (Some(found), Some(next)) = (&command.current, &command.next) else { return };
         let is_same = |lv: &&LogicalVolume| next.lvs.iter().any(|other| other == *lv);
         let changed = found.group.lvs.iter().filter(|lv| !is_same(lv));
         let volumes = changed.map(|lv| lv.uuid.to_string()).collect();
-        command.request_id =
-            self.ask(cluster, node, &VolumeTask::Suspend { group: next.uuid.to_string(), volumes });
+        command.request_id = self.broadcast_request(
+            cluster,
+            node,
+            &VolumeTask::Suspend { group: next.uuid.to_string(), volumes },
+        );
     }
 
     /// Sends a request to all nodes. Returns `None` if it must be retried shortly.
-    fn ask(&mut self, cluster: &mut ClusterSim, node: NodeId, task: &VolumeTask) -> Option<u64> {
-        let result = self.nodes.get_mut(&node)?.everywhere.ask(task);
+    fn broadcast_request(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: NodeId,
+        task: &VolumeTask,
+    ) -> Option<u64> {
+        let result = self.nodes.get_mut(&node)?.broadcaster.broadcast(task);
         match result {
             Ok((number, action)) => {
-                self.say_everywhere(cluster, node, action);
+                self.broadcast(cluster, node, action);
                 Some(number)
             }
             Err(_) => {
-                self.turn(cluster, node, ClientId::Command, 40_000);
+                self.schedule_client_step(cluster, node, ClientId::Command, 40_000);
                 None
             }
         }
     }
 
     fn commit(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
-        let (Some(found), Some(next)) = (&command.found, &command.next) else { return };
+        let (Some(found), Some(next)) = (&command.current, &command.next) else { return };
         let text = text_for(next, &CreationInfo::default(), &found.targets);
         match MetadataCommit::new(&text, found.targets.clone()) {
             Ok(commit) => {
-                self.disks.begins(&text);
+                self.disks.record_write_start(&text);
                 if cluster.mutation == Some(Mutation::WriteUnlocked) {
                     self.unlock(cluster, node, command.locks[0], None);
                 }
                 (command.step, command.commit) = (CommandStep::Writes, Some(commit));
-                self.write_more(cluster, node, command);
+                self.write_next_step(cluster, node, command);
             }
             Err(_) => self.request_reload(cluster, node, command),
         }
     }
 
     /// Issues all writes of the commit's next step concurrently.
-    fn write_more(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
+    fn write_next_step(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         let Some(commit) = &mut command.commit else { return };
         let mut writes = commit.next_step();
-        if cluster.mutation == Some(Mutation::CommitAtOnce) {
+        if cluster.mutation == Some(Mutation::CommitUnordered) {
             writes
                 .extend(std::iter::from_fn(|| Some(commit.next_step()).filter(|w| !w.is_empty())).flatten());
         }
@@ -291,12 +299,15 @@ impl VolumeSim {
 
     fn request_reload(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         command.step = CommandStep::Reloads;
-        let Some(found) = &command.found else { return };
-        command.request_id =
-            self.ask(cluster, node, &VolumeTask::Reload { group: found.group.uuid.to_string() });
+        let Some(found) = &command.current else { return };
+        command.request_id = self.broadcast_request(
+            cluster,
+            node,
+            &VolumeTask::Reload { group: found.group.uuid.to_string() },
+        );
     }
 
-    fn end_command(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
+    fn finish_command(&mut self, cluster: &mut ClusterSim, node: NodeId, command: &mut Command) {
         command.step = CommandStep::Unlocks;
         let seqno = command.next.as_ref().filter(|_| command.is_committed).map(|next| next.seqno.into());
         for (at, lock) in command.locks.clone().into_iter().enumerate().rev() {
@@ -313,7 +324,8 @@ impl VolumeSim {
             return Ok(());
         }
         for (node, live) in &self.nodes {
-            if live.life.as_ref().is_none_or(|incarnation| cluster.devices.refuses(incarnation)) {
+            if live.active_incarnation.as_ref().is_none_or(|incarnation| cluster.devices.refuses(incarnation))
+            {
                 continue;
             }
             for (volume, table) in &live.engine.tables {

@@ -25,11 +25,11 @@ struct DlmConnection {
     flight: [VecDeque<Vec<u8>>; 2],
     last: [Mono; 2],
     /// Since when the network has failed to deliver.
-    stuck: Option<Mono>,
+    stalled_since: Option<Mono>,
 }
 
 impl DlmConnection {
-    fn end(&self, node: NodeId) -> usize {
+    fn endpoint_index(&self, node: NodeId) -> usize {
         usize::from(self.ends[1] == node)
     }
 }
@@ -54,7 +54,8 @@ impl DlmConnections {
 impl VolumeSim {
     fn carries(&mut self, cluster: &ClusterSim, from: NodeId, to: NodeId) -> bool {
         let now = cluster.time.now();
-        now >= self.lines.cut_until && !cluster.net.carry(now, from, to, 0, &mut self.random).is_empty()
+        now >= self.lines.cut_until
+            && !cluster.net.delivery_delays(now, from, to, 0, &mut self.random).is_empty()
     }
 
     /// Connects to the other members. The node with the lower ID initiates each connection.
@@ -63,34 +64,40 @@ impl VolumeSim {
         let members: Vec<NodeId> =
             live.dlm.list().into_iter().flat_map(|(.., change)| change.members).collect();
         for peer in members.into_iter().filter(|peer| *peer > node) {
-            if !live.links.contains_key(&peer) && live.calls.insert(peer) {
+            if !live.links.contains_key(&peer) && live.connecting.insert(peer) {
                 let after = self.random.time(us(100), us(3000));
-                cluster.soon(after, VolumeEvent::Call { node, incarnation: live.incarnation, peer });
+                cluster.schedule_volume_event(
+                    after,
+                    VolumeEvent::Connect { node, incarnation: live.incarnation, peer },
+                );
             }
         }
     }
 
-    pub fn call(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
+    pub fn connect(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
         let peer_incarnation = self.nodes.get(&peer).map(|live| live.incarnation);
-        let is_awake = cluster.machines[&peer].paused <= cluster.now();
+        let is_awake = cluster.hosts[&peer].paused <= cluster.now();
         let reaches = self.carries(cluster, node, peer) && self.carries(cluster, peer, node);
         let line = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
         let Some(incarnation) = peer_incarnation.filter(|_| is_awake && reaches) else {
-            live.calls.remove(&peer);
+            live.connecting.remove(&peer);
             let is_member = live.dlm.list().iter().any(|(.., change)| change.members.contains(&peer));
             if is_member {
-                live.calls.insert(peer);
-                cluster
-                    .soon(RECONNECT_DELAY, VolumeEvent::Call { node, incarnation: live.incarnation, peer });
+                live.connecting.insert(peer);
+                cluster.schedule_volume_event(
+                    RECONNECT_DELAY,
+                    VolumeEvent::Connect { node, incarnation: live.incarnation, peer },
+                );
             }
             return;
         };
-        live.calls.remove(&peer);
+        live.connecting.remove(&peer);
         let (flight, last) = Default::default();
-        self.lines.all.insert(line, DlmConnection { ends: [node, peer], flight, last, stuck: None });
+        self.lines.all.insert(line, DlmConnection { ends: [node, peer], flight, last, stalled_since: None });
         let after = self.random.time(us(50), us(5000));
-        cluster.soon(after, VolumeEvent::Accept { node: peer, incarnation, peer: node, line });
+        cluster
+            .schedule_volume_event(after, VolumeEvent::Accept { node: peer, incarnation, peer: node, line });
         self.establish(cluster, node, peer, line);
     }
 
@@ -103,12 +110,12 @@ impl VolumeSim {
 
     fn establish(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
         if let Some(old) = self.nodes.get(&node).and_then(|live| live.links.get(&peer)).copied() {
-            self.end(cluster, node, peer);
-            self.break_line(cluster, old);
+            self.handle_connection_closed(cluster, node, peer);
+            self.break_connection(cluster, old);
         }
         cluster
             .trace
-            .say(cluster.time.now(), format_args!("{node}: connection {line} to {peer} established"));
+            .log(cluster.time.now(), format_args!("{node}: connection {line} to {peer} established"));
         let Some(live) = self.nodes.get_mut(&node) else { return };
         live.links.insert(peer, line);
         let unsent = live.unsent.remove(&peer).unwrap_or_default();
@@ -126,14 +133,16 @@ impl VolumeSim {
         let Some(line) = self.lines.all.get_mut(&number) else { return };
         let usual = self.random.time(us(30), us(600));
         let after = if self.random.one_in(50) { usual * 40 } else { usual };
-        let end = line.end(to);
+        let end = line.endpoint_index(to);
         let at = line.last[end].max(cluster.time.now() + after);
         line.last[end] = at;
         line.flight[end].push_back(frame);
-        cluster.time.at(at, super::ClusterEvent::Volumes(VolumeEvent::Arrive { to, from, line: number }));
+        cluster
+            .time
+            .at(at, super::ClusterEvent::Volumes(VolumeEvent::FrameArrived { to, from, line: number }));
     }
 
-    pub fn arrive(&mut self, cluster: &mut ClusterSim, to: NodeId, from: NodeId, number: u64) {
+    pub fn deliver_frame(&mut self, cluster: &mut ClusterSim, to: NodeId, from: NodeId, number: u64) {
         let Some(live) = self.nodes.get(&to) else { return };
         let link = live.links.get(&from).copied();
         if !self.lines.all.contains_key(&number) || link.is_some_and(|link| link > number) {
@@ -142,61 +151,67 @@ impl VolumeSim {
         let reads = link == Some(number) && (self.lines.is_impatient || live.dlm.can_accept_frames(from));
         if !reads {
             // The receiver has not accepted the connection yet, or must first receive the events that the sender has seen.
-            return cluster.soon(us(1000), VolumeEvent::Arrive { to, from, line: number });
+            return cluster
+                .schedule_volume_event(us(1000), VolumeEvent::FrameArrived { to, from, line: number });
         }
         let (now, carries) = (cluster.time.now(), self.carries(cluster, from, to));
         let Some(line) = self.lines.all.get_mut(&number) else { return };
         if !carries {
-            if now.since(*line.stuck.get_or_insert(now)) > STALL_TIMEOUT {
-                return self.break_line(cluster, number);
+            if now.since(*line.stalled_since.get_or_insert(now)) > STALL_TIMEOUT {
+                return self.break_connection(cluster, number);
             }
-            return cluster.soon(RETRANSMIT_INTERVAL, VolumeEvent::Arrive { to, from, line: number });
+            return cluster.schedule_volume_event(
+                RETRANSMIT_INTERVAL,
+                VolumeEvent::FrameArrived { to, from, line: number },
+            );
         }
-        line.stuck = None;
-        let end = line.end(to);
+        line.stalled_since = None;
+        let end = line.endpoint_index(to);
         let Some(frame) = line.flight[end].pop_front() else { return };
-        cluster.note("frame", &[u64::from(from.0), u64::from(to.0), frame.len() as u64]);
+        cluster.trace_event("frame", &[u64::from(from.0), u64::from(to.0), frame.len() as u64]);
         if let Some(Err(error)) = self.call_locks(cluster, to, |dlm, now| dlm.handle_frame(now, from, &frame))
         {
             cluster.check(Err(Failure(format!("node {to} cannot parse a frame from node {from}: {error}"))));
         }
         if self.nodes.get(&to).is_some_and(|live| !live.dlm.can_accept_frames(from)) {
-            self.end(cluster, to, from);
-            self.break_line(cluster, number);
+            self.handle_connection_closed(cluster, to, from);
+            self.break_connection(cluster, number);
         }
     }
 
     /// Breaks a connection. Frames in flight are lost, and each end notices later.
-    fn break_line(&mut self, cluster: &mut ClusterSim, number: u64) {
+    fn break_connection(&mut self, cluster: &mut ClusterSim, number: u64) {
         let Some(line) = self.lines.all.remove(&number) else { return };
         for (node, peer) in [(line.ends[0], line.ends[1]), (line.ends[1], line.ends[0])] {
             let most = if self.random.one_in(8) { 2_000_000 } else { 60_000 };
             let after = self.random.time(us(10), us(most));
-            cluster.soon(after, VolumeEvent::Notice { node, peer, line: number });
+            cluster.schedule_volume_event(after, VolumeEvent::Notice { node, peer, line: number });
         }
     }
 
     /// Breaks all connections of a node.
-    pub fn leave_lines(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+    pub fn break_all_connections(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let affected = self.lines.all.iter().filter(|(_, line)| line.ends.contains(&node));
         let affected: Vec<u64> = affected.map(|(number, _)| *number).collect();
-        affected.into_iter().for_each(|number| self.break_line(cluster, number));
+        affected.into_iter().for_each(|number| self.break_connection(cluster, number));
     }
 
     pub fn notice(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId, line: u64) {
         if self.nodes.get(&node).is_some_and(|live| live.links.get(&peer) == Some(&line)) {
-            self.end(cluster, node, peer);
+            self.handle_connection_closed(cluster, node, peer);
         }
     }
 
-    fn end(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
-        cluster.trace.say(cluster.time.now(), format_args!("{node}: the connection to {peer} closed"));
+    fn handle_connection_closed(&mut self, cluster: &mut ClusterSim, node: NodeId, peer: NodeId) {
+        cluster.trace.log(cluster.time.now(), format_args!("{node}: the connection to {peer} closed"));
         if let Some(live) = self.nodes.get_mut(&node) {
             live.links.remove(&peer);
             live.unsent.remove(&peer);
-            if peer > node && live.calls.insert(peer) {
-                cluster
-                    .soon(RECONNECT_DELAY, VolumeEvent::Call { node, incarnation: live.incarnation, peer });
+            if peer > node && live.connecting.insert(peer) {
+                cluster.schedule_volume_event(
+                    RECONNECT_DELAY,
+                    VolumeEvent::Connect { node, incarnation: live.incarnation, peer },
+                );
             }
         }
         self.call_locks(cluster, node, |dlm, now| dlm.handle_connection_closed(now, peer));
@@ -225,10 +240,10 @@ impl VolumeSim {
 
 impl ClusterSim {
     /// Breaks the connections of a node's lock manager, and blocks all new connections for `time`.
-    pub(in crate::cluster) fn cut_lock_lines(&mut self, node: NodeId, time: Duration) {
+    pub(in crate::cluster) fn cut_dlm_connections(&mut self, node: NodeId, time: Duration) {
         self.clustered(|volumes, cluster| {
             volumes.lines.cut_until = cluster.time.now() + time;
-            volumes.leave_lines(cluster, node);
+            volumes.break_all_connections(cluster, node);
         });
     }
 }

@@ -42,18 +42,18 @@ pub(super) struct ParsedMetadata {
 /// The shared disks, which check their metadata after every write.
 pub(super) struct SharedDisks {
     sectors: Vec<BTreeMap<u64, Sector>>,
-    found: Rc<ParsedMetadata>,
+    current: Rc<ParsedMetadata>,
     /// The metadata texts that nodes have started to write.
-    begun: Vec<Arc<str>>,
+    started_texts: Vec<Arc<str>>,
 }
 
 /// Returns a volume's physical extents in order.
 pub(super) fn extents(volume: &LogicalVolume) -> Vec<Extent> {
     let mut all = Vec::new();
     for segment in &volume.segments {
-        for part in segment.parts() {
+        for part in segment.areas() {
             if let SegmentArea::Pv { pv, extent } = part {
-                all.extend((*extent..extent + segment.part_extents()).map(|extent| (*pv, extent)));
+                all.extend((*extent..extent + segment.area_extents()).map(|extent| (*pv, extent)));
             }
         }
     }
@@ -88,7 +88,7 @@ impl SharedDisks {
             let mut disk = BTreeMap::from([(label.sector, label.encode())]);
             for &area in &label.metadata {
                 disk.insert(area.offset / SECTOR_BYTES, AreaHeader::default().encode(&area));
-                targets.push(CommitTarget { device, area, kept: None });
+                targets.push(CommitTarget { device, area, protected_text: None });
             }
             pvs.push(NewPv::of(&label, &format!("/dev/disk{device}")));
             sectors.push(disk);
@@ -103,51 +103,53 @@ impl SharedDisks {
             if writes.is_empty() {
                 break;
             }
-            writes.iter().for_each(|write| put(&mut sectors[write.device], write.offset, &write.bytes));
+            writes
+                .iter()
+                .for_each(|write| write_sectors(&mut sectors[write.device], write.offset, &write.bytes));
         }
         let found = Rc::new(find(&sectors).unwrap_or_else(|e| panic!("{e}")));
-        SharedDisks { sectors, found, begun: Vec::new() }
+        SharedDisks { sectors, current: found, started_texts: Vec::new() }
     }
 
     /// Returns the metadata that a reader would find now.
     pub fn read(&self) -> Rc<ParsedMetadata> {
-        Rc::clone(&self.found)
+        Rc::clone(&self.current)
     }
 
     /// Records that a node is about to write `text`.
-    pub fn begins(&mut self, text: &str) {
-        self.begun.push(text.into());
+    pub fn record_write_start(&mut self, text: &str) {
+        self.started_texts.push(text.into());
     }
 
     /// Persists a header or part of a text, and checks that a reader now finds either the old volume group or a new one.
     pub fn write(&mut self, device: usize, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
-        put(&mut self.sectors[device], offset, bytes);
+        write_sectors(&mut self.sectors[device], offset, bytes);
         let found = find(&self.sectors)?;
-        if found.text == self.found.text {
-            self.found = Rc::new(found);
+        if found.text == self.current.text {
+            self.current = Rc::new(found);
             return Ok(());
         }
-        let (old, new) = (self.found.group.seqno, found.group.seqno);
+        let (old, new) = (self.current.group.seqno, found.group.seqno);
         if new <= old {
             fail!("the volume group's seqno was {old}, but the disks have a different text with seqno {new}");
         }
-        if !self.begun.contains(&found.text) {
+        if !self.started_texts.contains(&found.text) {
             fail!("the disks have a text with seqno {new} that no node wrote");
         }
-        self.begun.clear();
-        self.found = Rc::new(found);
+        self.started_texts.clear();
+        self.current = Rc::new(found);
         Ok(())
     }
 }
 
-fn put(disk: &mut BTreeMap<u64, Sector>, offset: u64, bytes: &[u8]) {
+fn write_sectors(disk: &mut BTreeMap<u64, Sector>, offset: u64, bytes: &[u8]) {
     let (all, _) = bytes.as_chunks::<{ SECTOR_BYTES as usize }>();
     disk.extend((offset / SECTOR_BYTES..).zip(all.iter().copied()));
 }
 
 fn scan(disk: &BTreeMap<u64, Sector>) -> Option<FoundPv> {
     let mut scan = DeviceScan::default();
-    while let Some(wanted) = scan.wanted() {
+    while let Some(wanted) = scan.next_range() {
         let first = wanted.start / SECTOR_BYTES;
         let zeroes = [0; SECTOR_BYTES as usize];
         let sectors = first..wanted.end.div_ceil(SECTOR_BYTES);
@@ -166,8 +168,10 @@ fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<ParsedMetadata, Failure> {
     let is_corrupt =
         |fault: &AreaFault| !matches!(fault, AreaFault::Stale { .. } | AreaFault::Unfinished { .. });
     let of_groups = survey.groups.iter().flat_map(|group| &group.findings);
-    if let Some(problem) = survey.lost.iter().chain(of_groups).find(|finding| is_corrupt(&finding.what)) {
-        fail!("a metadata scan found a problem on disk {}: {}", problem.at.device, problem.what);
+    if let Some(problem) =
+        survey.orphan_findings.iter().chain(of_groups).find(|finding| is_corrupt(&finding.fault))
+    {
+        fail!("a metadata scan found a problem on disk {}: {}", problem.at.device, problem.fault);
     }
     let [found] = &survey.groups[..] else {
         fail!("a metadata scan found {} volume groups", survey.groups.len());

@@ -16,7 +16,7 @@ use super::{ClusterSim, Mutation, VolumeEvent, VolumeSim, us};
 pub(super) struct VolumeEngine {
     pub tasks: VecDeque<(Option<BroadcastId>, VolumeTask)>,
     /// The number of the first task, if it has started.
-    begun: Option<u64>,
+    started_task: Option<u64>,
     /// The suspended volumes, and whether all volumes are suspended.
     suspended: Vec<String>,
     all_wait: bool,
@@ -25,50 +25,54 @@ pub(super) struct VolumeEngine {
 }
 
 impl VolumeEngine {
-    pub fn waits(&self, volume: Uuid) -> bool {
+    pub fn is_suspended(&self, volume: Uuid) -> bool {
         self.all_wait || self.suspended.contains(&volume.to_string())
     }
 
     /// Whether no task is queued and no volume is suspended.
-    pub fn rests(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.tasks.is_empty() && !self.all_wait && self.suspended.is_empty()
     }
 }
 
 impl VolumeSim {
     /// Advances a node's first task.
-    pub fn work(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+    pub fn advance_task(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let task = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
         let engine = &mut live.engine;
         let Some((_, first)) = engine.tasks.front() else { return };
         if let VolumeTask::Suspend { volumes, .. } = first {
             let skips = cluster.mutation == Some(Mutation::SkipSuspend);
-            if engine.begun.is_none() && !skips {
+            if engine.started_task.is_none() && !skips {
                 engine.all_wait |= volumes.is_empty();
                 engine.suspended.extend_from_slice(volumes);
             }
-            engine.begun = Some(task);
-            let waits = |volume: &Option<Uuid>| volume.is_some_and(|volume| engine.waits(volume));
-            if !live.flying.values().any(waits) {
-                self.end_task(cluster, node);
+            engine.started_task = Some(task);
+            let waits = |volume: &Option<Uuid>| volume.is_some_and(|volume| engine.is_suspended(volume));
+            if !live.writes_in_flight.values().any(waits) {
+                self.finish_task(cluster, node);
             }
-        } else if engine.begun.is_none() {
-            engine.begun = Some(task);
+        } else if engine.started_task.is_none() {
+            engine.started_task = Some(task);
             let after = self.random.time(us(100), us(4000));
-            cluster.soon(after, VolumeEvent::Reload { node, incarnation: live.incarnation, task });
+            cluster.schedule_volume_event(
+                after,
+                VolumeEvent::Reload { node, incarnation: live.incarnation, task },
+            );
         }
     }
 
     /// Reloads a node's tables from the disks.
     pub fn reload(&mut self, cluster: &mut ClusterSim, node: NodeId, task: u64) {
         let found = self.disks.read();
-        let Some(live) = self.nodes.get_mut(&node).filter(|live| live.engine.begun == Some(task)) else {
+        let Some(live) = self.nodes.get_mut(&node).filter(|live| live.engine.started_task == Some(task))
+        else {
             return;
         };
         let engine = &mut live.engine;
         if cluster.mutation == Some(Mutation::SkipReload) {
-            return self.end_task(cluster, node);
+            return self.finish_task(cluster, node);
         }
         let extents_of = |volume: Uuid| found.group.lvs.iter().find(|lv| lv.uuid == volume).map(extents);
         engine.tables.retain(|volume, table| match extents_of(*volume) {
@@ -80,24 +84,24 @@ impl VolumeSim {
         });
         engine.all_wait = false;
         engine.suspended.clear();
-        self.end_task(cluster, node);
+        self.finish_task(cluster, node);
     }
 
-    fn end_task(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+    fn finish_task(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        live.engine.begun = None;
+        live.engine.started_task = None;
         let Some((requester, task)) = live.engine.tasks.pop_front() else { return };
-        cluster.trace.say(cluster.time.now(), format_args!("{node}: finished {task:?}"));
-        if let Some(action) = requester.and_then(|requester| live.everywhere.done(requester, Ok(()))) {
-            self.say_everywhere(cluster, node, action);
+        cluster.trace.log(cluster.time.now(), format_args!("{node}: finished {task:?}"));
+        if let Some(action) = requester.and_then(|requester| live.broadcaster.done(requester, Ok(()))) {
+            self.broadcast(cluster, node, action);
         }
-        self.work(cluster, node);
+        self.advance_task(cluster, node);
     }
 
     /// Writes to a random extent of a volume, unless the volume is suspended.
     pub fn write_data(&mut self, cluster: &mut ClusterSim, node: NodeId, volume: Uuid) {
         let Some(engine) = self.nodes.get(&node).map(|live| &live.engine) else { return };
-        let Some(table) = engine.tables.get(&volume).filter(|_| !engine.waits(volume)) else { return };
+        let Some(table) = engine.tables.get(&volume).filter(|_| !engine.is_suspended(volume)) else { return };
         let extent = table[self.random.below(table.len() as u64) as usize];
         self.write(cluster, node, WritePayload::Data { volume, extent });
     }

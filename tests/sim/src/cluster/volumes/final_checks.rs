@@ -14,7 +14,7 @@ const PROGRESS_MIN: u32 = 10;
 
 impl VolumeSim {
     /// Describes any work that has not finished yet.
-    fn rest(&mut self) -> Option<String> {
+    fn describe_unfinished_work(&mut self) -> Option<String> {
         if let Some((token, own)) = self.locks.all.first_key_value() {
             return Some(format!("lock {token} still exists: {own:?}"));
         }
@@ -28,11 +28,11 @@ impl VolumeSim {
             if change.sequence.0 != change.sequence.1 || !change.fencing.is_empty() {
                 return Some(format!("node {node} has not finished its recovery: {change:?}"));
             }
-            if !live.engine.rests() || !live.flying.is_empty() {
+            if !live.engine.is_idle() || !live.writes_in_flight.is_empty() {
                 return Some(format!("node {node} has pending requests: {:?}", live.engine.tasks));
             }
             let is_busy = live.command.is_some() || live.activations.iter().any(Option::is_some);
-            if is_busy || live.others.iter().any(Option::is_some) {
+            if is_busy || live.lock_clients.iter().any(Option::is_some) {
                 return Some(format!("a client of node {node} has not finished"));
             }
         }
@@ -45,8 +45,9 @@ impl VolumeSim {
             return String::new();
         };
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
-        let explanation =
-            |node: NodeId| self.ask_locks(cluster, node, |space, now| space.why(now, name.as_bytes()));
+        let explanation = |node: NodeId| {
+            self.query_locks(cluster, node, |space, now| space.contention_report(now, name.as_bytes()))
+        };
         nodes.into_iter().map(explanation).map(|explanation| format!("; {explanation:?}")).collect()
     }
 }
@@ -66,11 +67,12 @@ impl ClusterSim {
                     PROGRESS_TIMEOUT / S
                 );
             }
-            self.talk_for(100 * MS)?;
+            self.exchange_messages_for(100 * MS)?;
         }
-        self.volumes.iter_mut().for_each(|volumes| volumes.rests = true);
+        self.volumes.iter_mut().for_each(|volumes| volumes.is_quiescing = true);
         let end = self.now() + PROGRESS_TIMEOUT;
-        while let Some(pending) = self.volumes.as_mut().and_then(|volumes| volumes.rest()) {
+        while let Some(pending) = self.volumes.as_mut().and_then(|volumes| volumes.describe_unfinished_work())
+        {
             if self.now() >= end {
                 let explanation =
                     self.clustered(|volumes, cluster| volumes.explain(cluster)).unwrap_or_default();
@@ -79,7 +81,7 @@ impl ClusterSim {
                     PROGRESS_TIMEOUT / S
                 );
             }
-            self.talk_for(100 * MS)?;
+            self.exchange_messages_for(100 * MS)?;
         }
         Ok(())
     }

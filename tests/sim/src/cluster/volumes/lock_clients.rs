@@ -28,11 +28,12 @@ impl VolumeSim {
         event: ClientEvent,
     ) {
         let client = ClientId::Other(at);
-        let lock = self.nodes.get(&node).and_then(|live| live.others[at].as_ref()).map(|other| other.lock);
+        let lock =
+            self.nodes.get(&node).and_then(|live| live.lock_clients[at].as_ref()).map(|other| other.lock);
         match (lock, event) {
-            (None, ClientEvent::Turn) => {
-                self.turn(cluster, node, client, 60_000);
-                if self.rests {
+            (None, ClientEvent::Timer) => {
+                self.schedule_client_step(cluster, node, client, 60_000);
+                if self.is_quiescing {
                     return;
                 }
                 let name = format!("other{}", self.random.below(LOCK_NAMES));
@@ -40,20 +41,20 @@ impl VolumeSim {
                 let flags = if self.random.one_in(3) { Flags::NOQUEUE } else { Flags::NONE };
                 let lock = self.lock(cluster, (node, client), &name, (mode, flags));
                 if let Some(live) = self.nodes.get_mut(&node) {
-                    live.others[at] = lock.map(|lock| LockClient { lock });
+                    live.lock_clients[at] = lock.map(|lock| LockClient { lock });
                 }
             }
             // Hold the lock for a while.
-            (Some(_), ClientEvent::Granted(..)) => self.turn(cluster, node, client, 30_000),
-            (Some(lock), ClientEvent::Turn) => {
+            (Some(_), ClientEvent::Granted(..)) => self.schedule_client_step(cluster, node, client, 30_000),
+            (Some(lock), ClientEvent::Timer) => {
                 let value = self.number();
                 self.unlock(cluster, node, lock, Some(value));
             }
             (Some(_), ClientEvent::Refused | ClientEvent::Unlocked(_)) => {
                 if let Some(live) = self.nodes.get_mut(&node) {
-                    live.others[at] = None;
+                    live.lock_clients[at] = None;
                 }
-                self.turn(cluster, node, client, 60_000);
+                self.schedule_client_step(cluster, node, client, 60_000);
             }
             _ => {}
         }

@@ -24,99 +24,109 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct RunningNode {
     pub incarnation: u64,
     /// The incarnation as which the node acts.
-    pub life: Option<NodeIncarnation>,
+    pub active_incarnation: Option<NodeIncarnation>,
     pub dlm: Dlm,
-    pub everywhere: Broadcaster,
+    pub broadcaster: Broadcaster,
     pub engine: VolumeEngine,
     /// The connections to other lock managers, the pending connection attempts, and the frames that wait for a connection.
     pub links: BTreeMap<NodeId, u64>,
-    pub calls: BTreeSet<NodeId>,
+    pub connecting: BTreeSet<NodeId>,
     pub unsent: BTreeMap<NodeId, Vec<Vec<u8>>>,
     /// The messages waiting to be sent to the groups.
     outbox: VecDeque<(NodeThread, Vec<u8>)>,
     is_joined: bool,
     /// The writes in flight. Data writes carry their volume.
-    pub flying: BTreeMap<u64, Option<Uuid>>,
+    pub writes_in_flight: BTreeMap<u64, Option<Uuid>>,
     /// Whether each thread was told to release its state and has not done so yet.
     must_release: [bool; 2],
     /// Whether each thread will get no more events after that, because its node is leaving the cluster.
-    ends: [bool; 2],
+    is_leaving: [bool; 2],
     pub command: Option<Command>,
     pub activations: [Option<Activation>; ACTIVATIONS],
-    pub others: [Option<LockClient>; CLIENTS_PER_NODE],
+    pub lock_clients: [Option<LockClient>; CLIENTS_PER_NODE],
     /// The most recently scheduled timer of each client.
-    turns: BTreeMap<ClientId, u64>,
+    client_timers: BTreeMap<ClientId, u64>,
 }
 
 impl RunningNode {
     /// Whether the node has released its volumes permanently.
     pub fn has_ended(&self) -> bool {
-        self.ends[NodeThread::Volumes as usize]
+        self.is_leaving[NodeThread::Volumes as usize]
     }
 }
 
 impl VolumeSim {
     pub fn start(&mut self, cluster: &mut ClusterSim, node: NodeId) {
-        let incarnation = cluster.machines[&node].incarnation;
-        self.locks.forget(node, false);
+        let incarnation = cluster.hosts[&node].incarnation;
+        self.locks.remove_locks(node, false);
         let mut dlm = Dlm::new(node);
         if let Err(error) = dlm.join(LOCKSPACE, 0) {
             cluster.check(Err(crate::Failure(format!("node {node}: {error}"))));
         }
         let live = RunningNode {
             incarnation,
-            life: None,
+            active_incarnation: None,
             dlm,
-            everywhere: Broadcaster::new(node, incarnation),
+            broadcaster: Broadcaster::new(node, incarnation),
             engine: VolumeEngine::default(),
             links: BTreeMap::new(),
-            calls: BTreeSet::new(),
+            connecting: BTreeSet::new(),
             unsent: BTreeMap::new(),
             outbox: VecDeque::new(),
             is_joined: false,
-            flying: BTreeMap::new(),
+            writes_in_flight: BTreeMap::new(),
             must_release: [false; 2],
-            ends: [false; 2],
+            is_leaving: [false; 2],
             command: None,
             activations: Default::default(),
-            others: Default::default(),
-            turns: BTreeMap::new(),
+            lock_clients: Default::default(),
+            client_timers: BTreeMap::new(),
         };
         self.nodes.insert(node, live);
-        cluster.soon(LEASE_CHECK_INTERVAL, VolumeEvent::Look { node, incarnation });
+        cluster.schedule_volume_event(LEASE_CHECK_INTERVAL, VolumeEvent::CheckTimers { node, incarnation });
         let all = [ClientId::Command].into_iter().chain((0..ACTIVATIONS).map(ClientId::Activation));
         for client in all.chain((0..CLIENTS_PER_NODE).map(ClientId::Other)) {
-            self.turn(cluster, node, client, 20_000);
+            self.schedule_client_step(cluster, node, client, 20_000);
         }
     }
 
     pub fn stop(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         if self.nodes.remove(&node).is_some() {
-            self.leave_lines(cluster, node);
+            self.break_all_connections(cluster, node);
         }
     }
 
     /// Schedules a client's next step within `most` microseconds.
-    pub fn turn(&mut self, cluster: &mut ClusterSim, node: NodeId, client: ClientId, most: u64) {
+    pub fn schedule_client_step(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: NodeId,
+        client: ClientId,
+        most: u64,
+    ) {
         let after = self.random.time(us(10), us(most));
         let number = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        live.turns.insert(client, number);
-        cluster.soon(after, VolumeEvent::Turn { node, incarnation: live.incarnation, who: client, number });
+        live.client_timers.insert(client, number);
+        cluster.schedule_volume_event(
+            after,
+            VolumeEvent::ClientStep { node, incarnation: live.incarnation, who: client, number },
+        );
     }
 
-    pub fn has_turn(&mut self, node: NodeId, client: ClientId, number: u64) {
-        if self.nodes.get(&node).is_some_and(|live| live.turns.get(&client) == Some(&number)) {
-            self.told.push_back((node, client, ClientEvent::Turn));
+    pub fn handle_client_timer(&mut self, node: NodeId, client: ClientId, number: u64) {
+        if self.nodes.get(&node).is_some_and(|live| live.client_timers.get(&client) == Some(&number)) {
+            self.client_events.push_back((node, client, ClientEvent::Timer));
         }
     }
 
     /// A node has joined the lockspace. If it is the only member, the value blocks are lost.
     fn joined(&mut self, cluster: &ClusterSim, node: NodeId) {
         let knows = |(other, live): (&NodeId, &RunningNode)| {
-            let incarnation = live.life.as_ref().filter(|_| live.is_joined && *other != node);
-            incarnation
-                .is_some_and(|incarnation| !self.is_over(cluster, (*other, live.incarnation, incarnation)))
+            let incarnation = live.active_incarnation.as_ref().filter(|_| live.is_joined && *other != node);
+            incarnation.is_some_and(|incarnation| {
+                !self.is_incarnation_defunct(cluster, (*other, live.incarnation, incarnation))
+            })
         };
         if !self.nodes.iter().any(knows) {
             self.locks.forget_values();
@@ -134,12 +144,12 @@ impl VolumeSim {
         call: impl FnOnce(&mut Dlm, Mono) -> T,
     ) -> Option<T> {
         let live = self.nodes.get_mut(&node)?;
-        let now = cluster.machines[&node].clock().local(cluster.time.now());
-        live.dlm.handle_lease(now, cluster.acts_until(node));
+        let now = cluster.hosts[&node].clock().local(cluster.time.now());
+        live.dlm.handle_lease(now, cluster.lease_expiry(node));
         Some(call(&mut live.dlm, now))
     }
 
-    pub fn ask_locks<T>(
+    pub fn query_locks<T>(
         &mut self,
         cluster: &ClusterSim,
         node: NodeId,
@@ -148,7 +158,7 @@ impl VolumeSim {
         self.call_locks(cluster, node, |dlm, now| dlm.lockspace(LOCKSPACE).map(|space| query(space, now)))?
     }
 
-    pub fn look(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+    pub fn check_lock_timers(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         self.call_locks(cluster, node, |dlm, now| {
             if dlm.next_deadline() <= now {
                 dlm.tick(now);
@@ -156,27 +166,36 @@ impl VolumeSim {
         });
         self.connect_to_members(cluster, node);
         if let Some(live) = self.nodes.get(&node) {
-            cluster.soon(LEASE_CHECK_INTERVAL, VolumeEvent::Look { node, incarnation: live.incarnation });
+            cluster.schedule_volume_event(
+                LEASE_CHECK_INTERVAL,
+                VolumeEvent::CheckTimers { node, incarnation: live.incarnation },
+            );
         }
     }
 
     /// Delivers a group event to a thread.
-    pub fn hear(&mut self, cluster: &mut ClusterSim, node: NodeId, thread: NodeThread, event: &GroupEvent) {
-        cluster.trace.say(cluster.time.now(), format_args!("{node}: {thread:?} receives {event:?}"));
+    pub fn handle_group_event(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: NodeId,
+        thread: NodeThread,
+        event: &GroupEvent,
+    ) {
+        cluster.trace.log(cluster.time.now(), format_args!("{node}: {thread:?} receives {event:?}"));
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        if let GroupEvent::Active { life: incarnation, .. } = event {
-            live.life = Some(incarnation.clone());
+        if let GroupEvent::Active { incarnation, .. } = event {
+            live.active_incarnation = Some(incarnation.clone());
         }
-        live.ends[thread as usize] |= matches!(event, GroupEvent::Ended { .. });
+        live.is_leaving[thread as usize] |= matches!(event, GroupEvent::Ended { .. });
         if thread == NodeThread::Volumes {
-            let actions = live.everywhere.hear(event);
+            let actions = live.broadcaster.handle_event(event);
             actions.into_iter().for_each(|action| self.execute_action(cluster, node, action));
             return;
         }
         self.call_locks(cluster, node, |dlm, now| dlm.handle_group_event(now, &thread.group(), event));
         if let (GroupEvent::Members(members), Some(Mutation::FreeEarly)) = (event, cluster.mutation) {
-            for incarnation in &members.feared {
-                let early = GroupEvent::Harmless(incarnation.clone());
+            for incarnation in &members.awaiting_fence {
+                let early = GroupEvent::Fenced(incarnation.clone());
                 self.call_locks(cluster, node, |dlm, now| {
                     dlm.handle_group_event(now, &thread.group(), &early);
                 });
@@ -186,7 +205,7 @@ impl VolumeSim {
         if matches!(event, GroupEvent::Ended { .. }) {
             // Release even if the thread had no locks to lose.
             self.nodes.get_mut(&node).into_iter().for_each(|live| live.must_release[thread as usize] = true);
-            self.settle(cluster);
+            self.run_until_idle(cluster);
             self.release(cluster, node);
         }
     }
@@ -197,16 +216,16 @@ impl VolumeSim {
             BroadcastAction::Send(bytes) => live.outbox.push_back((NodeThread::Volumes, bytes)),
             BroadcastAction::RunTask(requester, task) => {
                 live.engine.tasks.push_back((requester, task));
-                self.work(cluster, node);
+                self.advance_task(cluster, node);
             }
-            BroadcastAction::Answered(number, errors) => {
-                self.told.push_back((
+            BroadcastAction::Completed(number, errors) => {
+                self.client_events.push_back((
                     node,
                     ClientId::Command,
-                    ClientEvent::Answered(number, errors.is_empty()),
+                    ClientEvent::Replied(number, errors.is_empty()),
                 ));
             }
-            BroadcastAction::GiveUp(_) => {
+            BroadcastAction::ReleaseVolumes(_) => {
                 live.engine = VolumeEngine::default();
                 live.must_release[NodeThread::Volumes as usize] = true;
                 self.release(cluster, node);
@@ -215,22 +234,22 @@ impl VolumeSim {
     }
 
     /// Sends a node's message to all nodes that have volumes.
-    pub fn say_everywhere(&mut self, cluster: &mut ClusterSim, node: NodeId, action: BroadcastAction) {
+    pub fn broadcast(&mut self, cluster: &mut ClusterSim, node: NodeId, action: BroadcastAction) {
         self.execute_action(cluster, node, action);
     }
 
     /// Processes outputs and client events until none are left.
-    pub fn settle(&mut self, cluster: &mut ClusterSim) {
+    pub fn run_until_idle(&mut self, cluster: &mut ClusterSim) {
         loop {
             let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
             let mut moved = false;
             for node in nodes {
                 moved |= self.drain(cluster, node);
             }
-            while let Some((node, client, event)) = self.told.pop_front() {
+            while let Some((node, client, event)) = self.client_events.pop_front() {
                 moved = true;
                 if self.nodes.contains_key(&node) {
-                    self.tell(cluster, node, client, event);
+                    self.notify_client(cluster, node, client, event);
                 }
             }
             if !moved {
@@ -253,18 +272,21 @@ impl VolumeSim {
             }
             moved = true;
         }
-        self.say(cluster, node);
+        self.send_queued_messages(cluster, node);
         moved
     }
 
     /// Sends the queued group messages for as long as the node accepts them.
-    fn say(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+    fn send_queued_messages(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         while let Some(live) = self.nodes.get_mut(&node) {
             let Some((thread, message)) = live.outbox.pop_front() else { return };
             let result = cluster.with(node, |n, cx| n.send(cx, &thread.group(), &message));
             if result == Some(Err(GroupSendError::Full)) {
                 live.outbox.push_front((thread, message));
-                cluster.soon(us(1000), VolumeEvent::Say { node, incarnation: live.incarnation });
+                cluster.schedule_volume_event(
+                    us(1000),
+                    VolumeEvent::RetrySend { node, incarnation: live.incarnation },
+                );
                 return;
             }
             // Ignore other errors, because an evicted node is notified separately.
@@ -276,19 +298,19 @@ impl VolumeSim {
             Heard::Done(done) => self.done(cluster, node, &done),
             Heard::Joined => self.joined(cluster, node),
             Heard::Lost { .. } => {
-                let legal = self.locks.lose(node);
+                let legal = self.locks.mark_locks_lost(node);
                 cluster.check(legal);
                 let Some(live) = self.nodes.get_mut(&node) else { return };
                 live.is_joined = false;
                 live.must_release[NodeThread::Locks as usize] = true;
-                (live.command, live.activations, live.others) = Default::default();
+                (live.command, live.activations, live.lock_clients) = Default::default();
                 let unsent = std::mem::take(&mut live.unsent);
-                let all: Vec<ClientId> = live.turns.keys().copied().collect();
+                let all: Vec<ClientId> = live.client_timers.keys().copied().collect();
                 // Discard the unsent frames as the engine does, because they belong to a membership that has ended.
                 for peer in unsent.into_keys() {
                     self.call_locks(cluster, node, |dlm, now| dlm.handle_connection_closed(now, peer));
                 }
-                all.into_iter().for_each(|client| self.turn(cluster, node, client, 20_000));
+                all.into_iter().for_each(|client| self.schedule_client_step(cluster, node, client, 20_000));
                 self.release(cluster, node);
             }
             Heard::Deadlock(cycle) => {
@@ -307,14 +329,15 @@ impl VolumeSim {
             // Active volumes rely on locks.
             let is_own = |volume: &Option<Uuid>| volume.is_some() || thread == NodeThread::Locks;
             let relies = thread == NodeThread::Locks && !live.engine.tables.is_empty();
-            if live.must_release[thread as usize] && !relies && !live.flying.values().any(is_own) {
+            if live.must_release[thread as usize] && !relies && !live.writes_in_flight.values().any(is_own) {
                 live.must_release[thread as usize] = false;
                 if thread == NodeThread::Locks {
-                    self.locks.forget(node, true);
+                    self.locks.remove_locks(node, true);
                 }
-                if live.ends[thread as usize] {
+                if live.is_leaving[thread as usize] {
                     let incarnation = live.incarnation;
-                    cluster.soon(us(10), VolumeEvent::Part { node, incarnation, thread });
+                    cluster
+                        .schedule_volume_event(us(10), VolumeEvent::LeaveGroup { node, incarnation, thread });
                 } else {
                     cluster.with(node, |n, cx| n.released(cx, &thread.group()));
                 }

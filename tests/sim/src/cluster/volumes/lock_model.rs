@@ -18,7 +18,7 @@ const RESOURCE_RETENTION: Duration = Duration::from_secs(9);
 #[derive(Clone, Debug)]
 pub(in crate::cluster) enum ClientEvent {
     /// The client's timer has expired.
-    Turn,
+    Timer,
     /// The client has read the disks.
     Read,
     /// The last requested lock was granted, with the contents of its value block.
@@ -28,19 +28,19 @@ pub(in crate::cluster) enum ClientEvent {
     /// The lock was released.
     Unlocked(u64),
     /// All nodes have replied to this request. The flag says whether all succeeded.
-    Answered(u64, bool),
+    Replied(u64, bool),
     /// A write has completed. The flag says whether it was persisted.
-    Written(u64, bool),
+    WriteCompleted(u64, bool),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClientLockState {
-    Asked {
+    Requested {
         may_queue: bool,
     },
     Held,
     /// The client has stopped using the lock and requested its release.
-    GivenUp,
+    Releasing,
     /// The node has lost the lock, but has not yet stopped the work that relied on it.
     Lost,
 }
@@ -50,8 +50,8 @@ enum ClientLockState {
 pub(super) struct ClientLock {
     pub node: NodeId,
     incarnation: u64,
-    life: NodeIncarnation,
-    who: ClientId,
+    holder: NodeIncarnation,
+    client: ClientId,
     pub name: String,
     pub mode: Mode,
     id: Option<LockId>,
@@ -72,7 +72,7 @@ struct ValueBlockHistory {
     forgettable_count: usize,
     /// The last lock granted in a mode that relies on the value, and the value that its holder wrote after it was fenced.
     granted: u64,
-    late: Option<u64>,
+    late_value: Option<u64>,
 }
 
 /// The model of all locks and value blocks.
@@ -85,7 +85,7 @@ pub(super) struct LockModel {
 
 impl LockModel {
     /// Removes a node's locks once the work that relied on them has stopped.
-    pub fn forget(&mut self, node: NodeId, only_lost: bool) {
+    pub fn remove_locks(&mut self, node: NodeId, only_lost: bool) {
         self.all.retain(|_, own| own.node != node || only_lost && own.state != ClientLockState::Lost);
     }
 
@@ -104,9 +104,9 @@ impl LockModel {
     }
 
     /// Marks all of a node's locks as lost. Its pending requests must have completed before.
-    pub fn lose(&mut self, node: NodeId) -> Result<(), Failure> {
+    pub fn mark_locks_lost(&mut self, node: NodeId) -> Result<(), Failure> {
         for (token, own) in self.all.iter_mut().filter(|(_, own)| own.node == node) {
-            if matches!(own.state, ClientLockState::Asked { .. } | ClientLockState::GivenUp) {
+            if matches!(own.state, ClientLockState::Requested { .. } | ClientLockState::Releasing) {
                 fail!("node {node} lost its locks, but request {token} for {} never completed", own.name);
             }
             own.state = ClientLockState::Lost;
@@ -142,13 +142,14 @@ impl VolumeSim {
     ) -> Option<u64> {
         let token = self.number();
         let live = self.nodes.get(&node)?;
-        let (incarnation, writer, now) = (live.incarnation, live.life.clone()?, cluster.time.now());
-        let state = ClientLockState::Asked { may_queue: !flags.has(Flags::NOQUEUE) };
+        let (incarnation, writer, now) =
+            (live.incarnation, live.active_incarnation.clone()?, cluster.time.now());
+        let state = ClientLockState::Requested { may_queue: !flags.has(Flags::NOQUEUE) };
         let own = ClientLock {
             node,
             incarnation,
-            life: writer,
-            who: client,
+            holder: writer,
+            client,
             name: name.to_owned(),
             mode,
             id: None,
@@ -157,10 +158,10 @@ impl VolumeSim {
         self.locks.all.insert(token, own);
         let flags = flags | Flags::VALBLK;
         let request = LockRequest { name: name.as_bytes(), mode, flags, pid: client.pid(), token };
-        cluster.trace.say(now, format_args!("{node}: {client:?} requests {mode:?} on {name}: {token}"));
-        match self.ask_locks(cluster, node, |space, now| space.lock(now, &request)) {
+        cluster.trace.log(now, format_args!("{node}: {client:?} requests {mode:?} on {name}: {token}"));
+        match self.query_locks(cluster, node, |space, now| space.lock(now, &request)) {
             Some(Ok(LockReply::Done(done))) => self.done(cluster, node, &done),
-            Some(Ok(LockReply::Waits(id))) => {
+            Some(Ok(LockReply::Pending(id))) => {
                 self.locks.all.entry(token).and_modify(|own| own.id = Some(id));
             }
             _ => {
@@ -179,25 +180,25 @@ impl VolumeSim {
             return;
         };
         // A value from a node that does not know it was fenced is ignored, unless it reaches a master that does not know either.
-        let is_over = self.is_over(cluster, (node, own.incarnation, &own.life));
+        let is_over = self.is_incarnation_defunct(cluster, (node, own.incarnation, &own.holder));
         let Some(own) = self.locks.all.get_mut(&token) else { return };
-        own.state = ClientLockState::GivenUp;
+        own.state = ClientLockState::Releasing;
         let value = value.filter(|_| own.mode.writes());
-        let by = (node, own.incarnation, own.life.clone());
+        let by = (node, own.incarnation, own.holder.clone());
         let now = cluster.time.now();
-        cluster.trace.say(now, format_args!("{node}: releases {token}, {value:?}"));
+        cluster.trace.log(now, format_args!("{node}: releases {token}, {value:?}"));
         let values = self.locks.values.entry(own.name.clone()).or_default();
         values.all.extend(value.filter(|_| !is_over).map(|value| (value, Some(by))));
         if is_over && values.granted == token {
-            values.late = value;
+            values.late_value = value;
         }
         let value = value.map(bytes);
-        let result = self.ask_locks(cluster, node, |space, now| {
+        let result = self.query_locks(cluster, node, |space, now| {
             space.unlock(now, id, Flags::VALBLK, token, value.as_ref())
         });
         match result {
             Some(Ok(LockReply::Done(done))) => self.done(cluster, node, &done),
-            Some(Ok(LockReply::Waits(_))) | None => {}
+            Some(Ok(LockReply::Pending(_))) | None => {}
             Some(Err(error)) => {
                 cluster.check(Err(Failure(format!("node {node} cannot release lock {token}: {error}"))));
             }
@@ -220,34 +221,35 @@ impl VolumeSim {
         done: &Completion,
     ) -> Result<(), Failure> {
         let (token, now) = (done.token, cluster.time.now());
-        cluster.trace.say(now, format_args!("{node}: {token} completed with {:?}", done.status));
+        cluster.trace.log(now, format_args!("{node}: {token} completed with {:?}", done.status));
         let Some(own) = self.locks.all.get_mut(&token).filter(|own| own.node == node) else {
             fail!("node {node} received a second completion for request {token}: {:?}", done.status);
         };
-        let (client, name) = (own.who, own.name.clone());
+        let (client, name) = (own.client, own.name.clone());
         let event = match (own.state, done.status) {
-            (ClientLockState::Asked { .. }, LockStatus::Granted) if done.mode == Some(own.mode) => {
+            (ClientLockState::Requested { .. }, LockStatus::Granted) if done.mode == Some(own.mode) => {
                 (own.state, own.id) = (ClientLockState::Held, Some(done.lock));
                 let own = own.clone();
-                if self.is_over(cluster, (node, own.incarnation, &own.life)) {
+                if self.is_incarnation_defunct(cluster, (node, own.incarnation, &own.holder)) {
                     // The lock was granted before the node was fenced, and the node does not know about the fencing.
                     ClientEvent::Granted(None)
                 } else {
                     self.locks.uses(now, &name);
                     self.excludes(cluster, &own)?;
                     if let Some(values) = self.locks.values.get_mut(&name).filter(|_| own.mode > Mode::Cr) {
-                        let arrived = values.late.take().filter(|late| done.value == Some(bytes(*late)));
+                        let arrived =
+                            values.late_value.take().filter(|late| done.value == Some(bytes(*late)));
                         values.all.extend(arrived.map(|late| (late, None)));
                         values.granted = token;
                     }
                     ClientEvent::Granted(self.value(cluster, &own, done)?)
                 }
             }
-            (ClientLockState::Asked { may_queue: false }, LockStatus::Again) => {
+            (ClientLockState::Requested { may_queue: false }, LockStatus::WouldBlock) => {
                 self.locks.all.remove(&token);
                 ClientEvent::Refused
             }
-            (ClientLockState::GivenUp, LockStatus::Unlocked) => {
+            (ClientLockState::Releasing, LockStatus::Unlocked) => {
                 self.locks.all.remove(&token);
                 self.locks.uses(now, &name);
                 let values = self.locks.values.entry(name).or_default();
@@ -259,7 +261,7 @@ impl VolumeSim {
                     .for_each(|by| *by = None);
                 ClientEvent::Unlocked(token)
             }
-            (ClientLockState::Asked { .. } | ClientLockState::GivenUp, LockStatus::Lost) => {
+            (ClientLockState::Requested { .. } | ClientLockState::Releasing, LockStatus::Lost) => {
                 self.locks.all.remove(&token);
                 return Ok(());
             }
@@ -269,45 +271,47 @@ impl VolumeSim {
                 )
             }
         };
-        cluster.note("lock", &[u64::from(node.0), token, done.status as u64]);
-        self.told.push_back((node, client, event));
+        cluster.trace_event("lock", &[u64::from(node.0), token, done.status as u64]);
+        self.client_events.push_back((node, client, event));
         Ok(())
     }
 
     /// Whether an incarnation of a node can no longer have any effect.
-    pub fn is_over(
+    pub fn is_incarnation_defunct(
         &self,
         cluster: &ClusterSim,
         (node, incarnation, writer): (NodeId, u64, &NodeIncarnation),
     ) -> bool {
-        let host = &cluster.machines[&node];
-        if cluster.devices.refuses(writer) && !cluster.may_use_locks(node) {
+        let host = &cluster.hosts[&node];
+        if cluster.devices.refuses(writer) && !cluster.has_lock_lease(node) {
             return true;
         }
         if host.node.is_none() || host.incarnation != incarnation {
             // Wait until its writes in flight have reached the storage.
-            return host.died.is_none_or(|at| cluster.now() >= at + WRITE_DRAIN_TIME);
+            return host.stopped_at.is_none_or(|at| cluster.now() >= at + WRITE_DRAIN_TIME);
         }
-        self.nodes.get(&node).is_some_and(|live| live.life.as_ref().is_some_and(|now| now != writer))
+        self.nodes
+            .get(&node)
+            .is_some_and(|live| live.active_incarnation.as_ref().is_some_and(|now| now != writer))
     }
 
     /// Checks that no other client holds an incompatible lock.
     fn excludes(&self, cluster: &ClusterSim, own: &ClientLock) -> Result<(), Failure> {
         for other in self.locks.all.values().filter(|other| other.name == own.name) {
             let is_held = matches!(other.state, ClientLockState::Held | ClientLockState::Lost);
-            let key = |own: &ClientLock| (own.node, own.who);
+            let key = |own: &ClientLock| (own.node, own.client);
             if !is_held || key(other) == key(own) || other.mode.is_compatible(own.mode) {
                 continue;
             }
             let (node, mode, name) = (other.node, other.mode, &own.name);
-            if other.state == ClientLockState::Held && cluster.may_use_locks(node) {
+            if other.state == ClientLockState::Held && cluster.has_lock_lease(node) {
                 fail!(
                     "node {} was granted {:?} on {name} while node {node}, which has a valid lease, holds {mode:?}",
                     own.node,
                     own.mode
                 );
             }
-            if !self.is_over(cluster, (node, other.incarnation, &other.life)) {
+            if !self.is_incarnation_defunct(cluster, (node, other.incarnation, &other.holder)) {
                 fail!(
                     "node {} was granted {:?} on {name} while node {node}, which is not fenced, holds {mode:?}",
                     own.node,
@@ -326,7 +330,7 @@ impl VolumeSim {
         own: &ClientLock,
         done: &Completion,
     ) -> Result<Option<u64>, Failure> {
-        let Some(value) = done.value.filter(|_| !done.is_value_lost && own.mode > Mode::Cr) else {
+        let Some(value) = done.value.filter(|_| !done.is_value_invalid && own.mode > Mode::Cr) else {
             return Ok(None);
         };
         let read = value.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
@@ -336,8 +340,9 @@ impl VolumeSim {
             if *number == read {
                 return Ok(Some(read));
             }
-            let is_lost =
-                |(node, incarnation, writer): &WriterId| self.is_over(cluster, (*node, *incarnation, writer));
+            let is_lost = |(node, incarnation, writer): &WriterId| {
+                self.is_incarnation_defunct(cluster, (*node, *incarnation, writer))
+            };
             if !by.as_ref().is_some_and(is_lost) {
                 break;
             }
@@ -357,16 +362,20 @@ impl VolumeSim {
     /// Checks that a writer of metadata holds the volume group's lock, or held it when its node failed.
     pub fn may_write_texts(&self, cluster: &ClusterSim, writer: &NodeIncarnation) -> Result<(), Failure> {
         let has = |own: &ClientLock| {
-            own.life == *writer
+            own.holder == *writer
                 && own.name == super::commands::VG_LOCK
                 && own.mode == Mode::Ex
-                && own.state != ClientLockState::GivenUp
+                && own.state != ClientLockState::Releasing
         };
-        if self.locks.all.values().any(|own| has(own) && !matches!(own.state, ClientLockState::Asked { .. }))
+        if self
+            .locks
+            .all
+            .values()
+            .any(|own| has(own) && !matches!(own.state, ClientLockState::Requested { .. }))
         {
             return Ok(());
         }
-        let runs = cluster.machines[&writer.node].node.is_some();
+        let runs = cluster.hosts[&writer.node].node.is_some();
         let now = if runs { "runs" } else { "is off" };
         fail!("node {}, which {now}, wrote the volume group's metadata without its lock", writer.node)
     }

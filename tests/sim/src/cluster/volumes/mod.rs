@@ -93,70 +93,70 @@ pub(super) enum ClientId {
 #[derive(Debug)]
 pub(super) enum VolumeEvent {
     /// A thread receives a group event.
-    News { node: NodeId, incarnation: u64, thread: NodeThread, news: GroupEvent },
+    Group { node: NodeId, incarnation: u64, thread: NodeThread, event: GroupEvent },
     /// The lock manager checks its timers.
-    Look { node: NodeId, incarnation: u64 },
+    CheckTimers { node: NodeId, incarnation: u64 },
     /// Sending to a group is retried.
-    Say { node: NodeId, incarnation: u64 },
+    RetrySend { node: NodeId, incarnation: u64 },
     /// A lock manager tries to connect to another one.
-    Call { node: NodeId, incarnation: u64, peer: NodeId },
+    Connect { node: NodeId, incarnation: u64, peer: NodeId },
     /// The called lock manager accepts the connection.
-    Accept { node: NodeId, incarnation: u64, peer: NodeId, line: u64 },
+    Accept { node: NodeId, incarnation: u64, peer: NodeId, connection: u64 },
     /// The next frame arrives.
-    Arrive { to: NodeId, from: NodeId, line: u64 },
+    FrameArrived { to: NodeId, from: NodeId, connection: u64 },
     /// A node notices that a connection is gone.
-    Notice { node: NodeId, peer: NodeId, line: u64 },
+    Notice { node: NodeId, peer: NodeId, connection: u64 },
     /// A thread has stopped and leaves its group.
-    Part { node: NodeId, incarnation: u64, thread: NodeThread },
+    LeaveGroup { node: NodeId, incarnation: u64, thread: NodeThread },
     /// Stops a node that went down while another event was being handled.
-    Over { node: NodeId, incarnation: u64 },
+    StopNode { node: NodeId, incarnation: u64 },
     /// A client takes its next step.
-    Turn { node: NodeId, incarnation: u64, who: ClientId, number: u64 },
+    ClientStep { node: NodeId, incarnation: u64, client: ClientId, number: u64 },
     /// A client has read the disks.
-    Read { node: NodeId, incarnation: u64, who: ClientId },
+    Read { node: NodeId, incarnation: u64, client: ClientId },
     /// The node has read the disks in order to rebuild its tables.
     Reload { node: NodeId, incarnation: u64, task: u64 },
     /// A write arrives at the storage.
     Write(InFlightWrite),
     /// A write reaches stable storage.
-    Land(InFlightWrite),
+    WritePersisted(InFlightWrite),
     /// A node receives the result of a write.
-    Written { node: NodeId, incarnation: u64, number: u64, is_good: bool },
+    WriteCompleted { node: NodeId, incarnation: u64, number: u64, succeeded: bool },
 }
 
 impl VolumeEvent {
     /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
-            VolumeEvent::Write(_) | VolumeEvent::Land(_) | VolumeEvent::Over { .. } => None,
-            VolumeEvent::News { node, .. }
-            | VolumeEvent::Look { node, .. }
-            | VolumeEvent::Say { node, .. }
-            | VolumeEvent::Part { node, .. }
-            | VolumeEvent::Call { node, .. }
+            VolumeEvent::Write(_) | VolumeEvent::WritePersisted(_) | VolumeEvent::StopNode { .. } => None,
+            VolumeEvent::Group { node, .. }
+            | VolumeEvent::CheckTimers { node, .. }
+            | VolumeEvent::RetrySend { node, .. }
+            | VolumeEvent::LeaveGroup { node, .. }
+            | VolumeEvent::Connect { node, .. }
             | VolumeEvent::Accept { node, .. }
-            | VolumeEvent::Arrive { to: node, .. }
+            | VolumeEvent::FrameArrived { to: node, .. }
             | VolumeEvent::Notice { node, .. }
-            | VolumeEvent::Turn { node, .. }
+            | VolumeEvent::ClientStep { node, .. }
             | VolumeEvent::Read { node, .. }
             | VolumeEvent::Reload { node, .. }
-            | VolumeEvent::Written { node, .. } => Some(*node),
+            | VolumeEvent::WriteCompleted { node, .. } => Some(*node),
         }
     }
 
     /// Returns the incarnation that the event is meant for.
     fn incarnation(&self) -> Option<u64> {
         match self {
-            VolumeEvent::News { incarnation, .. }
-            | VolumeEvent::Look { incarnation, .. }
-            | VolumeEvent::Say { incarnation, .. }
-            | VolumeEvent::Part { incarnation, .. }
-            | VolumeEvent::Call { incarnation, .. }
+            VolumeEvent::Group { incarnation, .. }
+            | VolumeEvent::CheckTimers { incarnation, .. }
+            | VolumeEvent::RetrySend { incarnation, .. }
+            | VolumeEvent::LeaveGroup { incarnation, .. }
+            | VolumeEvent::Connect { incarnation, .. }
             | VolumeEvent::Accept { incarnation, .. }
-            | VolumeEvent::Turn { incarnation, .. }
+            | VolumeEvent::ClientStep { incarnation, .. }
             | VolumeEvent::Read { incarnation, .. }
             | VolumeEvent::Reload { incarnation, .. }
-            | VolumeEvent::Written { incarnation, .. } => Some(*incarnation),
+            | VolumeEvent::WriteCompleted { incarnation, .. } => Some(*incarnation),
             _ => None,
         }
     }
@@ -166,7 +166,7 @@ impl VolumeEvent {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct VolumeSharedState {
     /// Whether the lock manager's group may act while the node's lease is valid.
-    acts: bool,
+    is_active: bool,
     /// The delivery time of each thread's last queued event.
     last: [Mono; 2],
 }
@@ -178,16 +178,16 @@ pub(super) struct VolumeSim {
     disks: SharedDisks,
     locks: LockModel,
     /// The events waiting to be delivered to clients.
-    told: VecDeque<(NodeId, ClientId, ClientEvent)>,
+    client_events: VecDeque<(NodeId, ClientId, ClientEvent)>,
     /// A counter for unique numbers.
     count: u64,
     /// Clients start no new work.
-    rests: bool,
+    is_quiescing: bool,
     /// The numbers of successful changes and activations.
     changes: u32,
     activations: u32,
     /// The volume group as each node first read it ([`Mutation::KeepGroup`]).
-    known: BTreeMap<NodeId, VolumeGroup>,
+    first_read_groups: BTreeMap<NodeId, VolumeGroup>,
     random: SeededRandom,
 }
 
@@ -204,12 +204,12 @@ impl VolumeSim {
             lines: DlmConnections::new(random.one_in(2)),
             disks: SharedDisks::new(&mut random),
             locks: LockModel::default(),
-            told: VecDeque::new(),
+            client_events: VecDeque::new(),
             count: 0,
-            rests: false,
+            is_quiescing: false,
             changes: 0,
             activations: 0,
-            known: BTreeMap::new(),
+            first_read_groups: BTreeMap::new(),
             random,
         }
     }
@@ -227,39 +227,51 @@ impl VolumeSim {
             return;
         }
         match event {
-            VolumeEvent::News { node, thread, news: group_event, .. } => {
-                self.hear(cluster, node, thread, &group_event);
+            VolumeEvent::Group { node, thread, event: group_event, .. } => {
+                self.handle_group_event(cluster, node, thread, &group_event);
             }
-            VolumeEvent::Look { node, .. } => self.look(cluster, node),
-            VolumeEvent::Say { .. } => {}
-            VolumeEvent::Part { node, thread, .. } => {
-                cluster.with(node, |n, cx| n.part(cx, &thread.group()));
+            VolumeEvent::CheckTimers { node, .. } => self.check_lock_timers(cluster, node),
+            VolumeEvent::RetrySend { .. } => {}
+            VolumeEvent::LeaveGroup { node, thread, .. } => {
+                cluster.with(node, |n, cx| n.leave_group(cx, &thread.group()));
             }
-            VolumeEvent::Over { node, incarnation } => {
+            VolumeEvent::StopNode { node, incarnation } => {
                 if self.nodes.get(&node).is_some_and(|live| live.incarnation == incarnation) {
                     self.stop(cluster, node);
                 }
             }
-            VolumeEvent::Call { node, peer, .. } => self.call(cluster, node, peer),
-            VolumeEvent::Accept { node, peer, line, .. } => self.accept(cluster, node, peer, line),
-            VolumeEvent::Arrive { to, from, line } => self.arrive(cluster, to, from, line),
-            VolumeEvent::Notice { node, peer, line } => self.notice(cluster, node, peer, line),
-            VolumeEvent::Turn { node, who: client, number, .. } => self.has_turn(node, client, number),
-            VolumeEvent::Read { node, who: client, .. } => {
-                self.told.push_back((node, client, ClientEvent::Read));
+            VolumeEvent::Connect { node, peer, .. } => self.connect(cluster, node, peer),
+            VolumeEvent::Accept { node, peer, connection: line, .. } => {
+                self.accept(cluster, node, peer, line)
+            }
+            VolumeEvent::FrameArrived { to, from, connection: line } => {
+                self.deliver_frame(cluster, to, from, line)
+            }
+            VolumeEvent::Notice { node, peer, connection: line } => self.notice(cluster, node, peer, line),
+            VolumeEvent::ClientStep { node, client, number, .. } => {
+                self.handle_client_timer(node, client, number)
+            }
+            VolumeEvent::Read { node, client, .. } => {
+                self.client_events.push_back((node, client, ClientEvent::Read));
             }
             VolumeEvent::Reload { node, task, .. } => self.reload(cluster, node, task),
-            VolumeEvent::Write(write) => self.comes_to_storage(cluster, write),
-            VolumeEvent::Land(write) => self.land(cluster, write),
-            VolumeEvent::Written { node, number, is_good, .. } => {
-                self.written(cluster, node, number, is_good);
+            VolumeEvent::Write(write) => self.handle_storage_write(cluster, write),
+            VolumeEvent::WritePersisted(write) => self.persist_write(cluster, write),
+            VolumeEvent::WriteCompleted { node, number, succeeded: is_good, .. } => {
+                self.complete_write(cluster, node, number, is_good);
             }
         }
-        self.settle(cluster);
+        self.run_until_idle(cluster);
     }
 
     /// Delivers an event to a client.
-    fn tell(&mut self, cluster: &mut ClusterSim, node: NodeId, client: ClientId, event: ClientEvent) {
+    fn notify_client(
+        &mut self,
+        cluster: &mut ClusterSim,
+        node: NodeId,
+        client: ClientId,
+        event: ClientEvent,
+    ) {
         match client {
             ClientId::Command => self.go_on_with_command(cluster, node, event),
             ClientId::Activation(at) => self.go_on_with_activation(cluster, node, at, event),
@@ -277,7 +289,7 @@ impl ClusterSim {
         Some(result)
     }
 
-    fn soon(&mut self, after: Duration, event: VolumeEvent) {
+    fn schedule_volume_event(&mut self, after: Duration, event: VolumeEvent) {
         self.time.after(after, ClusterEvent::Volumes(event));
     }
 
@@ -299,25 +311,30 @@ impl ClusterSim {
 
     /// Stops the threads of a node that has lost power or whose process has exited.
     pub(super) fn volumes_stop(&mut self, id: NodeId) {
-        self.machine(id).threads = VolumeSharedState::default();
+        self.host_mut(id).threads = VolumeSharedState::default();
         if self.scenario.volumes && self.clustered(|volumes, cluster| volumes.stop(cluster, id)).is_none() {
-            let incarnation = self.machines[&id].incarnation;
-            self.soon(Duration::ZERO, VolumeEvent::Over { node: id, incarnation });
+            let incarnation = self.hosts[&id].incarnation;
+            self.schedule_volume_event(Duration::ZERO, VolumeEvent::StopNode { node: id, incarnation });
         }
     }
 
     /// Queues a group event for its thread. Returns false if the group belongs to neither thread.
-    pub(super) fn volumes_hear(&mut self, id: NodeId, group: &str, group_event: &GroupEvent) -> bool {
+    pub(super) fn queue_volume_group_event(
+        &mut self,
+        id: NodeId,
+        group: &str,
+        group_event: &GroupEvent,
+    ) -> bool {
         let Some(thread) = NodeThread::of(group) else { return false };
         let late = self.random.time(us(20), us(3000));
         let late = if self.random.one_in(30) { late * 20 } else { late };
         let now = self.time.now();
-        let host = self.machine(id);
+        let host = self.host_mut(id);
         if thread == NodeThread::Locks {
             match group_event {
-                GroupEvent::Active { .. } => host.threads.acts = true,
+                GroupEvent::Active { .. } => host.threads.is_active = true,
                 GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
-                    host.threads.acts = false;
+                    host.threads.is_active = false;
                 }
                 _ => {}
             }
@@ -325,20 +342,20 @@ impl ClusterSim {
         let last = &mut host.threads.last[thread as usize];
         *last = (now + late).max(*last);
         let (at, incarnation) = (*last, host.incarnation);
-        let event = VolumeEvent::News { node: id, incarnation, thread, news: group_event.clone() };
+        let event = VolumeEvent::Group { node: id, incarnation, thread, news: group_event.clone() };
         self.time.at(at, ClusterEvent::Volumes(event));
         true
     }
 
     /// Returns when a node's lease expires, on its own clock.
-    fn acts_until(&self, id: NodeId) -> Mono {
-        let host = &self.machines[&id];
-        let until = host.node.as_ref().and_then(ha_node::Node::acts_until);
-        until.filter(|_| host.threads.acts).unwrap_or(Mono::ZERO)
+    fn lease_expiry(&self, id: NodeId) -> Mono {
+        let host = &self.hosts[&id];
+        let until = host.node.as_ref().and_then(ha_node::Node::lease_expiry);
+        until.filter(|_| host.threads.is_active).unwrap_or(Mono::ZERO)
     }
 
     /// Whether a node's lease is valid now.
-    fn may_use_locks(&self, id: NodeId) -> bool {
-        self.machines[&id].clock().local(self.time.now()) < self.acts_until(id)
+    fn has_lock_lease(&self, id: NodeId) -> bool {
+        self.hosts[&id].clock().local(self.time.now()) < self.lease_expiry(id)
     }
 }

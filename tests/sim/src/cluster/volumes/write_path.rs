@@ -28,7 +28,7 @@ pub(in crate::cluster) struct InFlightWrite {
     node: NodeId,
     incarnation: u64,
     /// The incarnation as which the node writes.
-    life: NodeIncarnation,
+    writer: NodeIncarnation,
     number: u64,
     bytes: WritePayload,
 }
@@ -38,33 +38,36 @@ impl VolumeSim {
     pub fn write(&mut self, cluster: &mut ClusterSim, node: NodeId, bytes: WritePayload) -> Option<u64> {
         let number = self.number();
         let live = self.nodes.get_mut(&node)?;
-        let writer = live.life.clone()?;
+        let writer = live.active_incarnation.clone()?;
         let volume = if let WritePayload::Data { volume, .. } = &bytes { Some(*volume) } else { None };
-        live.flying.insert(number, volume);
-        let write = InFlightWrite { node, incarnation: live.incarnation, life: writer, number, bytes };
+        live.writes_in_flight.insert(number, volume);
+        let write = InFlightWrite { node, incarnation: live.incarnation, writer, number, bytes };
         let after = self.random.time(us(10), us(900));
-        cluster.soon(after, VolumeEvent::Write(write));
+        cluster.schedule_volume_event(after, VolumeEvent::Write(write));
         Some(number)
     }
 
-    pub fn comes_to_storage(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
+    pub fn handle_storage_write(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
         let &InFlightWrite { node, incarnation, number, .. } = &write;
-        if cluster.devices.refuses(&write.life) {
+        if cluster.devices.refuses(&write.writer) {
             let after = self.random.time(us(10), us(200));
-            cluster.soon(after, VolumeEvent::Written { node, incarnation, number, is_good: false });
-            let subject = write.life;
+            cluster.schedule_volume_event(
+                after,
+                VolumeEvent::WriteCompleted { node, incarnation, number, is_good: false },
+            );
+            let subject = write.writer;
             cluster.push(super::super::MS, super::ClusterEvent::Refused { node, incarnation, what: subject });
             return;
         }
         let longest = if self.random.one_in(40) { WRITE_LATENCY_MAX } else { super::super::MS };
         let takes = self.random.below(longest);
         cluster.devices.is_busy(node, cluster.time.now().as_nanos() + takes);
-        cluster.soon(Duration::from_nanos(takes), VolumeEvent::Land(write));
+        cluster.schedule_volume_event(Duration::from_nanos(takes), VolumeEvent::WritePersisted(write));
     }
 
-    pub fn land(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
-        cluster.reached(&write.life);
-        let InFlightWrite { node, incarnation, life: writer, number, bytes } = write;
+    pub fn persist_write(&mut self, cluster: &mut ClusterSim, write: InFlightWrite) {
+        cluster.check_persisted_write(&write.writer);
+        let InFlightWrite { node, incarnation, writer, number, bytes } = write;
         let legal = match bytes {
             WritePayload::Text { device, offset, bytes } => {
                 let has_lock = self.may_write_texts(cluster, &writer);
@@ -74,7 +77,10 @@ impl VolumeSim {
         };
         cluster.check(legal);
         let after = self.random.time(us(10), us(200));
-        cluster.soon(after, VolumeEvent::Written { node, incarnation, number, is_good: true });
+        cluster.schedule_volume_event(
+            after,
+            VolumeEvent::WriteCompleted { node, incarnation, number, is_good: true },
+        );
     }
 
     fn check_extent_owner(&self, node: NodeId, volume: Uuid, (pv, extent): Extent) -> Result<(), Failure> {
@@ -92,12 +98,16 @@ impl VolumeSim {
     }
 
     /// Delivers the result of a write to its node.
-    pub fn written(&mut self, cluster: &mut ClusterSim, node: NodeId, number: u64, is_good: bool) {
+    pub fn complete_write(&mut self, cluster: &mut ClusterSim, node: NodeId, number: u64, is_good: bool) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
-        if live.flying.remove(&number) == Some(None) {
-            self.told.push_back((node, ClientId::Command, ClientEvent::Written(number, is_good)));
+        if live.writes_in_flight.remove(&number) == Some(None) {
+            self.client_events.push_back((
+                node,
+                ClientId::Command,
+                ClientEvent::WriteCompleted(number, is_good),
+            ));
         }
-        self.work(cluster, node);
+        self.advance_task(cluster, node);
         self.release(cluster, node);
     }
 }

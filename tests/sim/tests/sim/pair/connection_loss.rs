@@ -19,25 +19,25 @@ fn write_and_read_back(cut_after: Option<u64>) -> u64 {
     c.settings.header_digest = vec![iscsi::params::DigestKind::Crc32c];
     let mut r = PairFixture::new(c);
     r.cut_after = cut_after;
-    r.turn();
+    r.run_until_idle();
     let data = [pattern(1, 512), pattern(2, 2560)];
     for _ in 0..20 {
         r.wait(Duration::from_secs(1));
         let writes = [r.write(0, &data[0]), r.write(100, &data[1])];
         let reads = [r.read(0, 512), r.read(100, 2560)];
-        r.turn();
-        let good = |r: &PairFixture, t: &u64| matches!(&r.done[t].outcome, CommandOutcome::Answered { status, .. } if *status == initiator_scsi::Status::Good);
+        r.run_until_idle();
+        let good = |r: &PairFixture, t: &u64| matches!(&r.done[t].outcome, CommandOutcome::Completed { status, .. } if *status == initiator_scsi::Status::Good);
         if writes.iter().all(|t| good(&r, t)) {
             for (token, data) in reads.iter().zip(&data) {
                 if good(&r, token) {
-                    assert!(r.good(*token) == *data, "wrong data after a cut at {cut_after:?}");
+                    assert!(r.expect_good(*token) == *data, "wrong data after a cut at {cut_after:?}");
                 }
             }
             if reads.iter().all(|t| good(&r, t)) {
                 let cuts = usize::from(cut_after.is_some() && r.cut_after.is_none());
                 let downs = r.actions.iter().filter(|a| matches!(a, SessionAction::Down { .. })).count();
                 assert!(downs <= cuts && r.ups() == downs + 1);
-                let moved = r.moved;
+                let moved = r.bytes_transferred;
                 r.finish();
                 return moved;
             }
@@ -62,10 +62,10 @@ fn several_connections_carry_one_session() {
     let mut far = TargetEnd::new(2);
     far.dir.params.session.max_connections = 3;
     let mut r = PairFixture::with(c, far, 5);
-    r.piece = 4000;
+    r.chunk_bytes_max = 4000;
     r.up();
     assert_eq!(r.s.info().connections.len(), 3);
-    assert_eq!(r.far.m.sessions().count(), 1);
+    assert_eq!(r.target.m.sessions().count(), 1);
     for round in 0..40 {
         let all: Vec<_> = (0..8u64)
             .map(|i| {
@@ -74,12 +74,12 @@ fn several_connections_carry_one_session() {
             })
             .collect();
         for (i, (token, data)) in all.into_iter().enumerate() {
-            r.good(token);
+            r.expect_good(token);
             let token = r.read(i as u64 * 512, data.len());
-            assert!(r.good(token) == data);
+            assert!(r.expect_good(token) == data);
         }
     }
-    assert!(r.far.m.sessions().next().unwrap().connections.len() == 3);
+    assert!(r.target.m.sessions().next().unwrap().connections.len() == 3);
     let last = r.s.info().connections[2].0;
     let token = r.read(0, 4096);
     r.cut(last);
@@ -97,14 +97,14 @@ fn commands_beyond_the_window_are_queued() {
     far.dir.queue = 4;
     let mut r = PairFixture::with(config(), far, 1);
     r.up();
-    r.far.hold = true;
+    r.target.holds_commands = true;
     let tokens: Vec<_> = (0..300).map(|i| r.read(i, 512)).collect();
-    r.turn();
-    assert!(r.far.held.len() <= 5, "{}", r.far.held.len());
+    r.run_until_idle();
+    assert!(r.target.held.len() <= 5, "{}", r.target.held.len());
     let mut rng = base::random::SeededRandom::new(4);
     let now = r.now;
-    r.far.release(now, |n| base::Entropy::below(&mut rng, n as u64) as usize);
-    tokens.into_iter().for_each(|t| drop(r.good(t)));
+    r.target.release(now, |n| base::Entropy::below(&mut rng, n as u64) as usize);
+    tokens.into_iter().for_each(|t| drop(r.expect_good(t)));
     r.finish();
 }
 
@@ -112,17 +112,17 @@ fn commands_beyond_the_window_are_queued() {
 fn timed_out_command_is_aborted_while_others_continue() {
     let mut r = PairFixture::new(config());
     r.up();
-    r.far.hold = true;
+    r.target.holds_commands = true;
     let stuck = r.read(0, 512);
-    r.turn();
-    r.far.hold = false;
+    r.run_until_idle();
+    r.target.holds_commands = false;
     let fine = r.read(0, 512);
-    r.good(fine);
+    r.expect_good(fine);
     r.wait(Duration::from_secs(31));
     assert_eq!(r.outcome(stuck).outcome, CommandOutcome::TimedOut);
     assert_eq!((r.ups(), r.s.info().stats.tmf_cmd_pdus), (1, 1));
     let fine = r.read(0, 512);
-    r.good(fine);
+    r.expect_good(fine);
     r.finish();
 }
 
@@ -131,12 +131,12 @@ fn lun_reset_aborts_only_commands_of_that_lun() {
     use iscsi::pdu::{TmfFunction, TmfResponse};
     let mut r = PairFixture::new(config());
     r.up();
-    r.far.hold = true;
+    r.target.holds_commands = true;
     let stuck = r.read(0, 512);
     let elsewhere = r.submit(1, [0; 16], initiator_scsi::CommandData::None);
-    r.turn();
+    r.run_until_idle();
     near!(r, manage, 7, TmfFunction::LogicalUnitReset, 0);
-    r.turn();
+    r.run_until_idle();
     let answered = r
         .actions
         .iter()
@@ -145,7 +145,7 @@ fn lun_reset_aborts_only_commands_of_that_lun() {
     assert_eq!(r.outcome(stuck).outcome, CommandOutcome::Aborted);
     assert!(!r.done.contains_key(&elsewhere));
     let now = r.now;
-    r.far.release(now, |_| 0);
+    r.target.release(now, |_| 0);
     r.outcome(elsewhere);
     r.finish();
 }
@@ -162,9 +162,9 @@ fn silent_target_times_out_and_session_recovers() {
     let token = r.write(0, &pattern(1, 4096));
     r.wait(Duration::from_secs(11));
     assert!(
-        matches!(r.actions.last(), Some(SessionAction::Down { why: reason }) if reason.contains("no reply to a ping"))
+        matches!(r.actions.last(), Some(SessionAction::Down { reason }) if reason.contains("no reply to a ping"))
     );
-    assert!(matches!(r.done[&token].outcome, CommandOutcome::Lost { .. }));
+    assert!(matches!(r.done[&token].outcome, CommandOutcome::ConnectionLost { .. }));
     r.wait(Duration::from_secs(130));
     let timed_out = r.actions.iter().filter(|a| matches!(a, SessionAction::ReplacementTimedOut)).count();
     assert_eq!(timed_out, 1);
@@ -194,28 +194,28 @@ fn initiator_logs_in_again_after_target_closes_session() {
     for how in [CloseMode::AsyncLogout { seconds: 10 }, CloseMode::DropNow] {
         let mut r = PairFixture::new(config());
         r.up();
-        r.far.hold = true;
+        r.target.holds_commands = true;
         let token = r.read(0, 512);
-        r.turn();
-        let id = r.far.m.sessions().next().unwrap().id;
-        far!(r.far, r.now, close_session, id, how);
+        r.run_until_idle();
+        let id = r.target.m.sessions().next().unwrap().id;
+        far!(r.target, r.now, close_session, id, how);
         let waits = r.read(0, 512);
-        r.turn();
+        r.run_until_idle();
         let now = r.now;
-        r.far.release(now, |_| 0);
+        r.target.release(now, |_| 0);
         r.wait(Duration::from_secs(8));
         assert_eq!(r.ups(), 2, "{how:?} {:?}", r.actions);
         if matches!(how, CloseMode::AsyncLogout { .. }) {
             // The command in flight had time to complete.
-            r.good(token);
+            r.expect_good(token);
             assert_eq!(r.s.info().stats.logout_rsp_pdus, 1);
         }
         assert!(r.done.contains_key(&waits));
         r.clear_unit_attentions();
         // The session must not keep retrying if the target was removed after it closed the session.
-        let id = r.far.m.sessions().next().unwrap().id;
-        far!(r.far, r.now, close_session, id, how);
-        r.far.dir.refuse = Some(target_session::LoginRefusal::Removed);
+        let id = r.target.m.sessions().next().unwrap().id;
+        far!(r.target, r.now, close_session, id, how);
+        r.target.dir.refusal = Some(target_session::LoginRefusal::Removed);
         r.wait(Duration::from_secs(30));
         assert_eq!(r.ended, Some(SessionEndReason::Dropped));
         r.finish();
@@ -226,11 +226,11 @@ fn initiator_logs_in_again_after_target_closes_session() {
 fn async_lun_events_are_forwarded() {
     let mut r = PairFixture::new(config());
     r.up();
-    let id = r.far.m.sessions().next().unwrap().id;
+    let id = r.target.m.sessions().next().unwrap().id;
     let sense = vec![0x70, 0, 6, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x2a, 9, 0, 0, 0, 0];
-    far!(r.far, r.now, send_async, id, AsyncEvent::Scsi { lun: 1 << 48, sense: sense.clone() });
-    r.turn();
-    let Some(SessionAction::UnitEvent { lun, sense: got }) = r.actions.last() else {
+    far!(r.target, r.now, send_async, id, AsyncEvent::Scsi { lun: 1 << 48, sense: sense.clone() });
+    r.run_until_idle();
+    let Some(SessionAction::LunEvent { lun, sense: got }) = r.actions.last() else {
         panic!("{:?}", r.actions)
     };
     assert_eq!((*lun, got), (1 << 48, &sense));

@@ -19,7 +19,7 @@ use super::target_end::{TARGET, TargetEnd, far};
 
 /// An initiator socket, with the data and buffers that its kernel holds.
 struct Socket {
-    far: Option<target_session::ConnId>,
+    target_conn: Option<target_session::ConnId>,
     to_target: Vec<u8>,
     to_initiator: Vec<u8>,
     receiving: Option<RxBatch>,
@@ -29,24 +29,24 @@ struct Socket {
     closed: bool,
     /// The target has closed its end. Data in flight still arrives.
     ended: bool,
-    rearm_far: bool,
+    rearm_target: bool,
 }
 
 pub struct PairFixture {
     pub s: Session,
-    pub far: TargetEnd,
+    pub target: TargetEnd,
     pub pool: Pool,
     pub rng: SeededRandom,
     pub now: Mono,
     sockets: BTreeMap<ConnId, Socket>,
     /// The maximum size of the random pieces that a socket transfers. With 0, everything is transferred at once.
-    pub piece: u64,
+    pub chunk_bytes_max: u64,
     /// The connection breaks after this many more bytes, counting both directions.
     pub cut_after: Option<u64>,
     /// The number of bytes transferred.
-    pub moved: u64,
+    pub bytes_transferred: u64,
     /// Connections are refused.
-    pub refuse: bool,
+    pub refuses_connections: bool,
     /// Nothing arrives.
     pub stalled: bool,
     pub connects: Vec<TargetAddress>,
@@ -70,7 +70,7 @@ pub fn config() -> SessionConfig {
         initiator: "iqn.2026-11.plinth.pair:initiator".into(),
         alias: Some("pair".into()),
         purpose: SessionPurpose::Normal { target: TARGET.into() },
-        life: None,
+        incarnation: None,
         isid: Isid([0x80, 1, 2, 3, 0, 1]),
         portal: TargetAddress::parse("10.0.0.1:3260").unwrap(),
         credentials: ChapCredentials::default(),
@@ -102,15 +102,15 @@ impl PairFixture {
         let s = Session::new(&mut SessionContext { now, pool: &pool, entropy: &mut rng }, config);
         PairFixture {
             s,
-            far,
+            target: far,
             pool,
             rng,
             now,
             sockets: BTreeMap::new(),
-            piece: 0,
+            chunk_bytes_max: 0,
             cut_after: None,
-            moved: 0,
-            refuse: false,
+            bytes_transferred: 0,
+            refuses_connections: false,
             stalled: false,
             connects: vec![],
             actions: vec![],
@@ -121,17 +121,17 @@ impl PairFixture {
         }
     }
 
-    fn act(&mut self) -> bool {
+    fn execute_actions(&mut self) -> bool {
         let mut any = false;
         while let Some(action) = self.s.poll_action() {
             any = true;
             match action {
                 SessionAction::Connect { conn, to } => {
                     self.open += 1;
-                    let far = (!self.refuse).then(|| self.far.accept(self.now, to.port));
+                    let far = (!self.refuses_connections).then(|| self.target.accept(self.now, to.port));
                     self.connects.push(to);
                     let socket = Socket {
-                        far,
+                        target_conn: far,
                         to_target: Vec::new(),
                         to_initiator: Vec::new(),
                         receiving: None,
@@ -139,10 +139,10 @@ impl PairFixture {
                         transmit: false,
                         closed: false,
                         ended: false,
-                        rearm_far: true,
+                        rearm_target: true,
                     };
                     assert!(self.sockets.insert(conn, socket).is_none(), "a connection ID was used twice");
-                    if self.refuse {
+                    if self.refuses_connections {
                         near!(self, connect_failed, conn, "connection refused");
                     } else {
                         near!(self, connected, conn);
@@ -175,28 +175,32 @@ impl PairFixture {
     }
 
     fn size(&mut self, n: usize) -> usize {
-        let n = if self.piece > 0 && n > 1 { n.min(1 + self.rng.below(self.piece) as usize) } else { n };
+        let n = if self.chunk_bytes_max > 0 && n > 1 {
+            n.min(1 + self.rng.below(self.chunk_bytes_max) as usize)
+        } else {
+            n
+        };
         let left = self.cut_after.map_or(n, |left| n.min(left as usize));
         self.cut_after = self.cut_after.map(|c| c - left as u64);
-        self.moved += left as u64;
+        self.bytes_transferred += left as u64;
         left
     }
 
     /// Breaks a connection for both ends.
     pub fn cut(&mut self, conn: ConnId) {
         let Some(socket) = self.sockets.get_mut(&conn).filter(|s| !s.closed) else { return };
-        if let Some(far) = socket.far.take() {
-            far!(self.far, self.now, conn_failed, far);
+        if let Some(far) = socket.target_conn.take() {
+            far!(self.target, self.now, conn_failed, far);
         }
         near!(self, conn_failed, conn, "connection reset");
     }
 
-    pub fn cut_off_all(&mut self) {
+    pub fn cut_all(&mut self) {
         let ids: Vec<ConnId> = self.sockets.keys().copied().collect();
         ids.into_iter().for_each(|id| self.cut(id));
     }
 
-    fn near_io(&mut self, conn: ConnId) -> bool {
+    fn initiator_io(&mut self, conn: ConnId) -> bool {
         let mut any = false;
         let socket = self.sockets.get_mut(&conn).unwrap();
         if socket.closed {
@@ -209,8 +213,8 @@ impl PairFixture {
                 near!(self, tx_done, conn, batch, n);
             } else {
                 let socket = self.sockets.remove(&conn).unwrap();
-                if let Some(far) = socket.far {
-                    far!(self.far, self.now, conn_failed, far);
+                if let Some(far) = socket.target_conn {
+                    far!(self.target, self.now, conn_failed, far);
                 }
             }
             return true;
@@ -255,34 +259,34 @@ impl PairFixture {
         any
     }
 
-    fn far_io(&mut self, conn: ConnId) -> bool {
+    fn target_io(&mut self, conn: ConnId) -> bool {
         let mut any = false;
         let socket = self.sockets.get_mut(&conn).unwrap();
-        let Some(id) = socket.far else { return false };
-        if !self.stalled && !socket.to_target.is_empty() && std::mem::take(&mut socket.rearm_far) {
-            if let Some(mut batch) = far!(self.far, self.now, take_rx, id) {
+        let Some(id) = socket.target_conn else { return false };
+        if !self.stalled && !socket.to_target.is_empty() && std::mem::take(&mut socket.rearm_target) {
+            if let Some(mut batch) = far!(self.target, self.now, take_rx, id) {
                 let n = pour(&mut socket.to_target, &mut batch, usize::MAX);
-                socket.rearm_far = true;
-                far!(self.far, self.now, rx_done, id, batch, n);
+                socket.rearm_target = true;
+                far!(self.target, self.now, rx_done, id, batch, n);
             }
             any = true;
         }
-        if let Some(at) = self.far.transmit.iter().position(|&c| c == id) {
-            self.far.transmit.swap_remove(at);
-            if let Some(batch) = far!(self.far, self.now, take_tx, id, 128, 256 * 1024) {
+        if let Some(at) = self.target.transmit.iter().position(|&c| c == id) {
+            self.target.transmit.swap_remove(at);
+            if let Some(batch) = far!(self.target, self.now, take_tx, id, 128, 256 * 1024) {
                 batch.segments.iter().for_each(|&s| socket.to_initiator.extend_from_slice(batch.bytes(s)));
                 let n = batch.total;
-                far!(self.far, self.now, tx_done, id, batch, n);
+                far!(self.target, self.now, tx_done, id, batch, n);
             }
             any = true;
         }
-        if let Some(at) = self.far.resume.iter().position(|&c| c == id) {
-            self.far.resume.swap_remove(at);
-            socket.rearm_far = true;
+        if let Some(at) = self.target.resume.iter().position(|&c| c == id) {
+            self.target.resume.swap_remove(at);
+            socket.rearm_target = true;
             any = true;
         }
-        if self.far.closed.contains(&id) {
-            socket.far = None;
+        if self.target.closed.contains(&id) {
+            socket.target_conn = None;
             socket.ended = true;
             any = true;
         }
@@ -290,23 +294,23 @@ impl PairFixture {
     }
 
     /// Runs until no more progress is possible without advancing the time.
-    pub fn turn(&mut self) {
+    pub fn run_until_idle(&mut self) {
         for iterations in 0.. {
             assert!(iterations < 1_000_000, "endless loop without time advancing");
             if self.s.next_deadline() <= self.now {
                 near!(self, tick);
             }
-            let mut any = self.act() | self.far.act(self.now);
+            let mut any = self.execute_actions() | self.target.execute_actions(self.now);
             let ids: Vec<ConnId> = self.sockets.keys().copied().collect();
             for id in ids {
-                any |= self.near_io(id);
+                any |= self.initiator_io(id);
                 if self.cut_after == Some(0) {
                     self.cut_after = None;
-                    self.cut_off_all();
+                    self.cut_all();
                     any = true;
                 }
                 if self.sockets.get(&id).is_some_and(|s| !s.closed) {
-                    any |= self.far_io(id);
+                    any |= self.target_io(id);
                 }
             }
             if !any {
@@ -318,18 +322,18 @@ impl PairFixture {
     /// Advances the time from one timer to the next.
     pub fn wait(&mut self, time: Duration) {
         let until = self.now + time;
-        self.turn();
+        self.run_until_idle();
         for iterations in 0.. {
             assert!(iterations < 100_000, "timers keep expiring");
-            let due = self.s.next_deadline().min(self.far.m.next_deadline());
+            let due = self.s.next_deadline().min(self.target.m.next_deadline());
             if due > until {
                 break;
             }
             self.now = self.now.max(due);
-            self.turn();
+            self.run_until_idle();
         }
         self.now = until;
-        self.turn();
+        self.run_until_idle();
     }
 
     pub fn submit(&mut self, lun: u32, cdb: [u8; 16], data: CommandData) -> u64 {
@@ -352,15 +356,15 @@ impl PairFixture {
 
     /// Returns a command's result.
     pub fn outcome(&mut self, token: u64) -> &CompletedCommand {
-        self.turn();
+        self.run_until_idle();
         self.done.get(&token).unwrap_or_else(|| panic!("command {token} has not completed"))
     }
 
     /// Asserts that a command completed with GOOD, and returns its data.
-    pub fn good(&mut self, token: u64) -> Vec<u8> {
+    pub fn expect_good(&mut self, token: u64) -> Vec<u8> {
         let completed = self.outcome(token);
         match &completed.outcome {
-            CommandOutcome::Answered { status: Status::Good, received, .. } => {
+            CommandOutcome::Completed { status: Status::Good, received, .. } => {
                 let all: Vec<u8> = completed.bufs.iter().flat_map(|b| b.to_vec()).collect();
                 all[..(*received as usize).min(all.len())].to_vec()
             }
@@ -374,7 +378,7 @@ impl PairFixture {
             let token = self.submit(lun, [0; 16], CommandData::None);
             let outcome = &self.outcome(token).outcome;
             assert!(
-                matches!(outcome, CommandOutcome::Answered { status: Status::CheckCondition, sense, .. } if sense[2] == 6),
+                matches!(outcome, CommandOutcome::Completed { status: Status::CheckCondition, sense, .. } if sense[2] == 6),
                 "{outcome:?}"
             );
         }
@@ -385,7 +389,7 @@ impl PairFixture {
     }
 
     pub fn up(&mut self) {
-        self.turn();
+        self.run_until_idle();
         assert_eq!(self.ups(), 1, "{:?} {:?}", self.ended, self.actions);
         self.clear_unit_attentions();
     }

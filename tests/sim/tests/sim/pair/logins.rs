@@ -53,7 +53,7 @@ fn one_way_and_mutual_chap_work_with_every_algorithm() {
                     algorithms: vec![],
                 };
                 let mut r = chap(credentials, policy, discovery);
-                r.turn();
+                r.run_until_idle();
                 if discovery {
                     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut), "{algorithm:?} {mutual}");
                 } else {
@@ -123,13 +123,13 @@ fn login_failures_are_reported_and_only_transient_ones_are_retried() {
         (LoginRefusal::OutOfResources, LoginStatus::OutOfResources, 4),
     ] {
         let mut r = PairFixture::new(config());
-        r.far.dir.refuse = Some(refusal);
+        r.target.dir.refusal = Some(refusal);
         r.wait(Duration::from_secs(60));
         assert_eq!(r.connects.len(), attempts, "{status:?}");
         assert_eq!(failed(r), LoginFailure::Refused(status));
     }
     let mut r = PairFixture::new(config());
-    r.refuse = true;
+    r.refuses_connections = true;
     r.wait(Duration::from_secs(60));
     assert_eq!(r.connects.len(), 4);
     let failure = failed(r);
@@ -148,12 +148,13 @@ fn redirect(port: u16, permanent: bool) -> LoginRefusal {
 fn follows_redirections_and_remembers_the_permanent_ones() {
     for permanent in [false, true] {
         let mut r = PairFixture::new(config());
-        r.far.dir.elsewhere = [(3260, redirect(3261, permanent)), (3261, redirect(3262, false))].into();
+        r.target.dir.refusals_by_port =
+            [(3260, redirect(3261, permanent)), (3261, redirect(3262, false))].into();
         r.up();
         let ports = |r: &PairFixture| r.connects.iter().map(|c| c.port).collect::<Vec<_>>();
         assert_eq!(ports(&r), [3260, 3261, 3262]);
         assert_eq!(r.s.info().current.port, 3262);
-        r.cut_off_all();
+        r.cut_all();
         r.wait(Duration::from_secs(1));
         assert_eq!(r.ups(), 2);
         let again: &[u16] = if permanent { &[3261, 3262] } else { &[3260, 3261, 3262] };
@@ -161,7 +162,7 @@ fn follows_redirections_and_remembers_the_permanent_ones() {
         r.finish();
     }
     let mut r = PairFixture::new(config());
-    r.far.dir.elsewhere = [(3260, redirect(3261, false)), (3261, redirect(3260, true))].into();
+    r.target.dir.refusals_by_port = [(3260, redirect(3261, false)), (3261, redirect(3260, true))].into();
     r.wait(Duration::from_secs(60));
     assert_eq!(r.connects.len(), 9);
     assert!(
@@ -184,8 +185,8 @@ fn discovers_thousands_of_targets_and_logs_out() {
         c.purpose = SessionPurpose::Discovery;
         c.settings.max_recv_len = 8192;
         let mut r = PairFixture::with(c, far, 1);
-        r.piece = 5000;
-        r.turn();
+        r.chunk_bytes_max = 5000;
+        r.run_until_idle();
         assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
         let [SessionAction::Discovered(SendTargetsResponse { records, .. })] = &r.actions[..] else {
             panic!("{:?}", r.actions)
@@ -209,14 +210,14 @@ fn a_logout_ends_a_session_in_any_state() {
     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     let mut r = PairFixture::new(config());
     r.stalled = true;
-    r.turn();
+    r.run_until_idle();
     near!(r, logout);
     r.finish();
     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     let mut r = PairFixture::new(config());
     r.up();
-    r.refuse = true;
-    r.cut_off_all();
+    r.refuses_connections = true;
+    r.cut_all();
     r.wait(Duration::from_secs(3));
     near!(r, logout);
     r.finish();

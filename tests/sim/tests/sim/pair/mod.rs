@@ -27,22 +27,22 @@ fn logs_in_reads_what_it_wrote_and_logs_out() {
     for (i, len) in [512, 4096, 65536, 300 * 1024, 1 << 20].into_iter().enumerate() {
         let data = pattern(i as u64, len);
         let w = r.write(i as u64 * 4096, &data);
-        r.good(w);
+        r.expect_good(w);
         let read = r.read(i as u64 * 4096, len);
-        assert!(r.good(read) == data, "a read of {len} bytes returned different data");
+        assert!(r.expect_good(read) == data, "a read of {len} bytes returned different data");
     }
     near!(r, logout);
-    r.turn();
+    r.run_until_idle();
     assert_eq!(r.ended, Some(SessionEndReason::LoggedOut));
     r.finish();
-    assert_eq!(r.far.m.sessions().count(), 0);
+    assert_eq!(r.target.m.sessions().count(), 0);
 }
 
 #[test]
 fn session_recovers_after_connection_loss() {
     let mut r = PairFixture::new(config());
     r.up();
-    r.cut_off_all();
+    r.cut_all();
     r.wait(Duration::from_secs(1));
     assert_eq!(r.ups(), 2);
     r.clear_unit_attentions();
@@ -70,7 +70,7 @@ fn data_is_intact_with_any_negotiated_parameters() {
         let mut far = target_end::TargetEnd::new(2);
         far.dir.params.max_recv_len = if small { 2048 } else { 65536 };
         let mut r = PairFixture::with(c, far, variant);
-        r.piece = if small { 3000 } else { 70_000 };
+        r.chunk_bytes_max = if small { 3000 } else { 70_000 };
         r.up();
         let info = r.s.info();
         seen.insert((info.params.initial_r2t, info.params.immediate_data, info.params.max_burst_len));
@@ -87,7 +87,7 @@ fn data_is_intact_with_any_negotiated_parameters() {
                 model[lba * 512..][..data.len()].copy_from_slice(&data);
                 writes.push(r.write(lba as u64, &data));
             }
-            writes.into_iter().for_each(|w| drop(r.good(w)));
+            writes.into_iter().for_each(|w| drop(r.expect_good(w)));
             let reads: Vec<_> = (0..4u64)
                 .map(|_| {
                     let blocks = 1 + r.rng.below(700) as usize;
@@ -96,7 +96,7 @@ fn data_is_intact_with_any_negotiated_parameters() {
                 })
                 .collect();
             for (lba, blocks, token) in reads {
-                assert!(r.good(token) == model[lba * 512..][..blocks * 512], "variant {variant}");
+                assert!(r.expect_good(token) == model[lba * 512..][..blocks * 512], "variant {variant}");
             }
         }
         assert!(r.s.info().stats.r2t_pdus > 0);

@@ -22,9 +22,9 @@ pub struct Directory {
     pub params: NegotiationSettings,
     pub auth: AuthPolicy,
     pub discovery: AuthPolicy,
-    pub refuse: Option<LoginRefusal>,
+    pub refusal: Option<LoginRefusal>,
     /// Refusals by the port that the initiator connected to.
-    pub elsewhere: BTreeMap<u16, LoginRefusal>,
+    pub refusals_by_port: BTreeMap<u16, LoginRefusal>,
     /// The latest fenced incarnation.
     pub fenced: Option<base::NodeIncarnation>,
     pub listing: Vec<TargetListing>,
@@ -42,7 +42,7 @@ impl target_session::LoginDirectory for Directory {
         self.listing.clone()
     }
     fn login(&self, initiator: &LoginInitiator, target: &str) -> Result<TargetLogin, LoginRefusal> {
-        if let Some(refusal) = self.refuse.as_ref().or(self.elsewhere.get(&initiator.local.port())) {
+        if let Some(refusal) = self.refusal.as_ref().or(self.refusals_by_port.get(&initiator.local.port())) {
             return Err(refusal.clone());
         }
         if target != TARGET {
@@ -61,9 +61,9 @@ impl target_session::LoginDirectory for Directory {
         })
     }
     fn admit(&self, initiator: &LoginInitiator) -> Result<(), target_session::FenceScope> {
-        match (&initiator.life, &self.fenced) {
+        match (&initiator.incarnation, &self.fenced) {
             (Some(incarnation), Some(last)) if incarnation.is_covered_by(last) => {
-                Err(target_session::FenceScope::Life)
+                Err(target_session::FenceScope::Incarnation)
             }
             _ => Ok(()),
         }
@@ -114,13 +114,13 @@ pub struct TargetEnd {
     pub dir: Directory,
     pub rng: SeededRandom,
     pub context: ChannelContext,
-    units: Vec<TestLun>,
+    luns: Vec<TestLun>,
     nexuses: HashMap<SessionId, (NexusId, Vec<ItNexusLun>)>,
     /// Commands wait instead of being run.
-    pub hold: bool,
+    pub holds_commands: bool,
     pub held: Vec<(TaskId, SessionId, u64, scsi::Command)>,
     /// Aborts and resets are not answered.
-    pub deaf: bool,
+    pub ignores_tmfs: bool,
     pub transmit: Vec<ConnId>,
     pub resume: Vec<ConnId>,
     pub closed: Vec<ConnId>,
@@ -148,16 +148,16 @@ impl TargetEnd {
             TestLun { lu, channel: device.open(&context).unwrap() }
         });
         TargetEnd {
-            units: units.collect(),
+            luns: units.collect(),
             context: context.clone(),
             m: SessionMachine::new(MachineConfig::default()),
             dir: Directory {
                 params: NegotiationSettings::default(),
                 auth: AuthPolicy::default(),
                 discovery: AuthPolicy::default(),
-                refuse: None,
+                refusal: None,
                 fenced: None,
-                elsewhere: BTreeMap::new(),
+                refusals_by_port: BTreeMap::new(),
                 listing: vec![],
                 queue: 128,
                 nop: (0, 0),
@@ -166,9 +166,9 @@ impl TargetEnd {
             },
             rng: SeededRandom::new(11),
             nexuses: HashMap::new(),
-            hold: false,
+            holds_commands: false,
             held: vec![],
-            deaf: false,
+            ignores_tmfs: false,
             transmit: vec![],
             resume: vec![],
             closed: vec![],
@@ -186,7 +186,7 @@ impl TargetEnd {
     }
 
     /// Executes the state machine's actions. Returns whether there were any.
-    pub fn act(&mut self, now: Mono) -> bool {
+    pub fn execute_actions(&mut self, now: Mono) -> bool {
         if self.m.next_deadline() <= now {
             far!(self, now, tick);
         }
@@ -197,7 +197,7 @@ impl TargetEnd {
                 TargetAction::Transmit(id) => self.transmit.push(id),
                 TargetAction::Resume(id) => self.resume.push(id),
                 TargetAction::Close(id) => self.closed.push(id),
-                TargetAction::Execute { task, session, lun, command } if self.hold => {
+                TargetAction::Execute { task, session, lun, command } if self.holds_commands => {
                     self.held.push((task, session, lun, command));
                 }
                 TargetAction::Execute { task, session, lun, command } => {
@@ -207,7 +207,7 @@ impl TargetEnd {
                     self.held.retain(|h| h.0 != task);
                     far!(self, now, task_aborted, task);
                 }
-                TargetAction::Manage { .. } if self.deaf => {}
+                TargetAction::Manage { .. } if self.ignores_tmfs => {}
                 TargetAction::Manage { tmf, .. } => far!(self, now, tmf_done, tmf, TmfResponse::Complete),
                 TargetAction::SessionUp { session } => {
                     let key = Arc::clone(&self.m.session(session).unwrap().key);
@@ -219,12 +219,12 @@ impl TargetEnd {
                         }),
                         target: Arc::new(scsi::TargetPort { name: key.target.clone(), portal_group: 1 }),
                     };
-                    let nexus_luns = self.units.iter().map(|u| u.lu.attach(&nexus)).collect();
+                    let nexus_luns = self.luns.iter().map(|u| u.lu.attach(&nexus)).collect();
                     self.nexuses.insert(session, (nexus.id, nexus_luns));
                 }
                 TargetAction::SessionDown { session, .. } => {
                     if let Some((nexus, _)) = self.nexuses.remove(&session) {
-                        self.units.iter().for_each(|u| u.lu.detach(nexus));
+                        self.luns.iter().for_each(|u| u.lu.detach(nexus));
                     }
                 }
                 TargetAction::TasksAborted { .. } => {}
@@ -236,7 +236,7 @@ impl TargetEnd {
 
     /// Runs the held commands in the order that `pick` chooses.
     pub fn release(&mut self, now: Mono, mut pick: impl FnMut(usize) -> usize) {
-        self.hold = false;
+        self.holds_commands = false;
         while !self.held.is_empty() {
             let at = pick(self.held.len());
             let (task, session, lun, command) = self.held.remove(at);
@@ -246,7 +246,7 @@ impl TargetEnd {
 
     fn execute(&mut self, now: Mono, id: TaskId, session: SessionId, lun: u64, command: scsi::Command) {
         self.ran.push(command.cdb.to_vec());
-        let inventory = TestLuns(&self.units);
+        let inventory = TestLuns(&self.luns);
         let unit = iscsi::lun::decode(lun).map_or(usize::MAX, |n| n as usize);
         let entry = self.nexuses.get_mut(&session).and_then(|(_, nexus_luns)| nexus_luns.get_mut(unit));
         let Some(entry) = entry else {
@@ -281,7 +281,7 @@ impl TargetEnd {
         };
         let sink = Rc::new(CompletionSink::default());
         request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 0);
-        self.units[unit].channel.submit(request);
+        self.luns[unit].channel.submit(request);
         self.context.completions.run();
         let mut request = sink.0.borrow_mut().take().unwrap();
         TaskInput::Io {

@@ -68,9 +68,9 @@ pub struct Cluster {
     pub epoch: u64,
     pub broadcasts: VecDeque<(NodeId, Vec<u8>)>,
     /// A lone node delivers its broadcasts to itself.
-    pub alone: bool,
+    pub delivers_to_self: bool,
     /// Broadcasts are held back.
-    pub held: bool,
+    pub holds_broadcasts: bool,
     pub runs: Vec<DeviceRun>,
     pub outputs: Vec<(u32, FenceOutput)>,
     pub logs: Vec<(u32, String)>,
@@ -89,8 +89,8 @@ impl Cluster {
             now: 1_000_000_000,
             epoch: 0,
             broadcasts: VecDeque::new(),
-            alone: false,
-            held: false,
+            delivers_to_self: false,
+            holds_broadcasts: false,
             runs: Vec::new(),
             outputs: Vec::new(),
             logs: Vec::new(),
@@ -103,10 +103,10 @@ impl Cluster {
     }
 
     /// Creates a cluster in which all nodes are admitted members.
-    pub fn whole(conf: ClusterConf) -> Cluster {
+    pub fn fully_joined(conf: ClusterConf) -> Cluster {
         let ids: Vec<u32> = conf.nodes.iter().map(|n| n.id.0).collect();
         let mut cluster = Cluster::new(conf, &ids);
-        cluster.pass(1);
+        cluster.advance(1);
         for id in &ids {
             assert!(cluster.at(*id).is_settled() && cluster.at(*id).is_usable(NodeId(*id)));
         }
@@ -158,10 +158,10 @@ impl Cluster {
                 node.group(cx, &all);
             }
         }
-        self.settle();
+        self.run_until_idle();
     }
 
-    pub fn settle(&mut self) {
+    pub fn run_until_idle(&mut self) {
         loop {
             for (&id, node) in &mut self.nodes {
                 while let Some(output) = node.poll_output() {
@@ -187,11 +187,14 @@ impl Cluster {
                     }
                 }
             }
-            let Some((from, bytes)) = self.broadcasts.front().cloned().filter(|_| !self.held) else { return };
+            let Some((from, bytes)) = self.broadcasts.front().cloned().filter(|_| !self.holds_broadcasts)
+            else {
+                return;
+            };
             self.broadcasts.pop_front();
             let cx = self.cx();
             for node in self.nodes.values_mut() {
-                if self.alone {
+                if self.delivers_to_self {
                     node.deliver_own_broadcast(cx, &bytes);
                 } else {
                     node.delivered(cx, from, &bytes);
@@ -201,14 +204,14 @@ impl Cluster {
     }
 
     /// Advances time by `seconds`.
-    pub fn pass(&mut self, seconds: u64) {
+    pub fn advance(&mut self, seconds: u64) {
         let end = self.now + seconds * 1_000_000_000;
         loop {
             let due = self.nodes.values().map(|n| n.next_deadline().as_nanos()).min().unwrap();
             self.now = self.now.max(due.min(end));
             let cx = self.cx();
             self.nodes.values_mut().for_each(|n| n.tick(cx));
-            self.settle();
+            self.run_until_idle();
             if due > end {
                 return;
             }
@@ -224,7 +227,7 @@ impl Cluster {
     pub fn complete(&mut self, run: &DeviceRun, result: Result<(), &str>) {
         let cx = self.cx();
         self.at(run.by).device_done(cx, run.id, result.map_err(str::to_owned));
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Takes the fencing notifications as pairs of notified node and fenced node.

@@ -16,7 +16,7 @@ use cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
 #[test]
 fn failed_member_is_fenced_once_by_lowest_node() {
-    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
     assert_eq!((run.by, run.device.as_str(), run.verb, run.node), (1, "ipmi", DeviceAction::Off, 3));
@@ -25,14 +25,14 @@ fn failed_member_is_fenced_once_by_lowest_node() {
     assert!(c.fenced().is_empty() && !c.at(2).is_settled());
     assert!(c.state(1).contains("3: waiting for ipmi for up to 60 s: web1, m0 (ipmi)"), "{}", c.state(1));
     // While the proof of fencing is in flight, no node runs a device again.
-    c.held = true;
+    c.holds_broadcasts = true;
     c.complete(&run, Ok(()));
     let on = c.run();
     assert_eq!(on.verb, DeviceAction::On);
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty() && c.fenced().is_empty());
-    c.held = false;
-    c.settle();
+    c.holds_broadcasts = false;
+    c.run_until_idle();
     assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
     let logs: Vec<&str> = c.logs.iter().filter(|l| l.0 == 1).map(|l| l.1.as_str()).collect();
     let expected = [
@@ -49,30 +49,30 @@ fn failed_member_is_fenced_once_by_lowest_node() {
 
 #[test]
 fn fencing_waits_for_victims_lease_to_expire() {
-    let mut c = Cluster::whole(conf(3, &[&["san"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["san"]]));
     let until = c.cx().now + Duration::from_secs(2);
-    c.at(1).acts(NodeId(3), until);
+    c.at(1).record_peer_lease(NodeId(3), until);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    c.pass(1);
+    c.advance(1);
     assert!(c.runs.is_empty());
-    c.pass(1);
+    c.advance(1);
     assert_eq!(c.run().node, 3);
 }
 
 #[test]
 fn methods_run_in_order_and_timeout_counts_as_failure() {
-    let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["san"], &["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let first = c.run();
     assert_eq!((first.device.as_str(), first.verb), ("san", DeviceAction::Off));
-    c.pass(9);
+    c.advance(9);
     assert!(c.runs.is_empty());
-    c.pass(1);
+    c.advance(1);
     let second = c.run();
     assert_eq!(second.device, "ipmi");
     c.complete(&second, Err("no route to host"));
     assert!(c.runs.is_empty() && c.fenced().is_empty());
-    c.pass(1);
+    c.advance(1);
     let third = c.run();
     assert_eq!(third.device, "san");
     // The request that timed out succeeds late, and completes the fencing exactly once.
@@ -80,7 +80,7 @@ fn methods_run_in_order_and_timeout_counts_as_failure() {
     assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
     c.complete(&third, Ok(()));
     c.complete(&first, Ok(()));
-    c.pass(100);
+    c.advance(100);
     assert!(c.fenced().is_empty() && c.runs.is_empty());
     let cx = c.cx();
     let explanation = c.at(2).explain(cx, NodeId(3)).join(" ");
@@ -89,7 +89,7 @@ fn methods_run_in_order_and_timeout_counts_as_failure() {
 
 #[test]
 fn fencing_is_retried_indefinitely_with_backoff() {
-    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let mut waited = Vec::new();
     for _ in 0..9 {
@@ -97,7 +97,7 @@ fn fencing_is_retried_indefinitely_with_backoff() {
         let before = c.now;
         c.complete(&run, Err("no"));
         while c.runs.is_empty() {
-            c.pass(1);
+            c.advance(1);
         }
         waited.push((c.now - before) / 1_000_000_000);
     }
@@ -108,15 +108,15 @@ fn fencing_is_retried_indefinitely_with_backoff() {
 
 #[test]
 fn node_without_method_requires_manual_acknowledgement() {
-    let mut c = Cluster::whole(conf(3, &[]));
+    let mut c = Cluster::fully_joined(conf(3, &[]));
     let cx = c.cx();
     assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(FenceRefusal::NoVictim("web3".into())));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    c.pass(1000);
+    c.advance(1000);
     assert!(c.fenced().is_empty() && c.runs.is_empty());
     assert!(c.state(2).contains("fence_ack_manual web3"), "{}", c.state(2));
     c.at(2).acknowledge(cx, NodeId(3)).unwrap();
-    c.settle();
+    c.run_until_idle();
     assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
     assert!(c.at(1).acknowledge(cx, NodeId(3)).is_err());
     assert!(c.logs.iter().any(|l| l.1.contains("overridden by administrator intervention")));
@@ -124,24 +124,24 @@ fn node_without_method_requires_manual_acknowledgement() {
 
 #[test]
 fn new_configuration_is_tried_immediately() {
-    let mut c = Cluster::whole(conf(3, &[]));
+    let mut c = Cluster::fully_joined(conf(3, &[]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let (cx, better) = (c.cx(), conf(3, &[&["ipmi"]]));
     c.nodes.values_mut().for_each(|n| n.configure(cx, &better));
-    c.settle();
+    c.run_until_idle();
     assert_eq!(c.run().device, "ipmi");
 }
 
 #[test]
 fn node_that_leaves_cleanly_is_not_fenced() {
-    let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(4, &[&["ipmi"]]));
     let cx = c.cx();
     c.at(4).leave(cx);
-    c.settle();
+    c.run_until_idle();
     assert_eq!(c.outputs, [(4, FenceOutput::Released)]);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
     let cx = c.cx();
     assert!(c.at(1).explain(cx, NodeId(3)).join(" ").contains("left cleanly"));
@@ -149,7 +149,7 @@ fn node_that_leaves_cleanly_is_not_fenced() {
 
 #[test]
 fn next_node_takes_over_when_fencing_node_fails() {
-    let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(5, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     assert_eq!((c.run().by, c.epoch), (1, 2));
     c.view(true, &[(2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
@@ -160,7 +160,7 @@ fn next_node_takes_over_when_fencing_node_fails() {
 
 #[test]
 fn view_change_does_not_fence_twice() {
-    let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(5, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     let run = c.run();
     c.view_after(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)], &[4]);
@@ -171,31 +171,31 @@ fn view_change_does_not_fence_twice() {
 
 #[test]
 fn fencing_needs_quorum_and_repeats_runs_with_unknown_result() {
-    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
     c.view(false, &[(1, CONTINUING)]);
-    c.pass(100);
+    c.advance(100);
     assert_eq!(c.run().verb, DeviceAction::On, "a node that may be off must be powered on again");
     assert!(c.state(1).contains("waiting for quorum"));
     // The device reports success before quorum returns. All members learn of it once quorum is back.
-    c.held = true;
+    c.holds_broadcasts = true;
     c.complete(&run, Ok(()));
     assert!(c.fenced().is_empty());
     c.start(2);
     c.view(true, &[(1, CONTINUING), (2, FRESH)]);
     assert!(c.runs.iter().all(|r| r.node != 3), "{:?}", c.runs);
-    c.held = false;
-    c.settle();
+    c.holds_broadcasts = false;
+    c.run_until_idle();
     assert!(c.fenced().contains(&(1, 3)));
 
-    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.run();
     c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert!(c.runs.is_empty(), "the first request may still take effect: {:?}", c.runs);
-    c.pass(60);
+    c.advance(60);
     assert_eq!(c.run().node, 3, "a request with an unknown result must be repeated");
 }
 
@@ -203,19 +203,19 @@ fn fencing_needs_quorum_and_repeats_runs_with_unknown_result() {
 fn fencing_waits_for_more_nodes_after_quorum_returns() {
     let mut conf = conf(5, &[&["ipmi"]]);
     conf.fence_daemon.post_join_delay = 6;
-    let mut c = Cluster::whole(conf);
+    let mut c = Cluster::fully_joined(conf);
     // The cluster splits into partitions of two, two and one. Three nodes then reconnect, and more follow shortly after.
     c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
     c.start(3);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
-    c.pass(5);
+    c.advance(5);
     assert!(c.runs.is_empty() && c.state(1).contains("post_join_delay"), "{}", c.state(1));
     c.start(4);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     assert!(c.at(1).is_usable(NodeId(4)));
     // The wait is bounded, and does not apply to a node that rejoined and then fails.
-    c.pass(2);
+    c.advance(2);
     assert_eq!(c.run().node, 5);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     assert!(c.runs.iter().any(|r| r.node == 4), "{:?}", c.runs);
@@ -225,18 +225,18 @@ fn fencing_waits_for_more_nodes_after_quorum_returns() {
 fn node_returning_within_post_fail_delay_is_not_fenced() {
     let mut conf = conf(3, &[&["ipmi"]]);
     conf.fence_daemon.post_fail_delay = 20;
-    let mut c = Cluster::whole(conf);
+    let mut c = Cluster::fully_joined(conf);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    c.pass(19);
+    c.advance(19);
     assert!(c.runs.is_empty() && c.state(1).contains("post_fail_delay"));
     c.start(3);
     // The node is in the view, but has not yet announced its incarnation.
-    c.held = true;
+    c.holds_broadcasts = true;
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
-    c.pass(5);
+    c.advance(5);
     assert!(c.runs.is_empty());
-    c.held = false;
-    c.settle();
+    c.holds_broadcasts = false;
+    c.run_until_idle();
     assert!(c.runs.is_empty());
     assert_eq!(c.fenced().len(), 3);
     assert!(c.logs.iter().any(|l| l.1.starts_with("averting fence of node \"web3\"")));
@@ -245,7 +245,7 @@ fn node_returning_within_post_fail_delay_is_not_fenced() {
 
 #[test]
 fn storage_fences_only_old_incarnation() {
-    let mut c = Cluster::whole(conf(3, &[&["ipmi"], &["san"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"], &["san"]]));
     c.start(3);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     let run = c.run();
@@ -261,9 +261,9 @@ fn storage_fences_only_old_incarnation() {
 #[test]
 fn nodes_that_never_joined_are_fenced_after_post_join_delay() {
     let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
-    c.pass(5);
+    c.advance(5);
     assert!(c.runs.is_empty() && !c.at(1).is_settled());
-    c.pass(1);
+    c.advance(1);
     let run = c.run();
     assert_eq!((run.by, run.node), (1, 4));
     c.complete(&run, Ok(()));
@@ -272,7 +272,7 @@ fn nodes_that_never_joined_are_fenced_after_post_join_delay() {
     let mut clean = conf(4, &[&["ipmi"]]);
     clean.fence_daemon.clean_start = true;
     let mut c = Cluster::new(clean, &[1, 2, 3]);
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
 }
 
@@ -285,15 +285,15 @@ fn slow_starting_nodes_get_longer_join_delay() {
     };
     for (reason, seconds) in [(SlowStartReason::Stopped, 60), (SlowStartReason::HostReachable, 20)] {
         let mut c = start(reason);
-        c.pass(6);
-        c.pass(seconds - 1);
+        c.advance(6);
+        c.advance(seconds - 1);
         assert!(c.runs.is_empty() && !c.at(1).is_settled());
         assert!(c.state(1).contains("waiting 1 s more for it to join"), "{}", c.state(1));
-        c.pass(1);
+        c.advance(1);
         assert_eq!(c.run().node, 4);
     }
     let mut c = start(SlowStartReason::Stopped);
-    c.pass(30);
+    c.advance(30);
     c.start(4);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty() && c.at(1).is_settled(), "a node that joins in time must not be fenced");
@@ -301,11 +301,11 @@ fn slow_starting_nodes_get_longer_join_delay() {
 
 #[test]
 fn device_delay_is_applied_by_daemon_not_agent() {
-    let mut c = Cluster::whole(conf(3, &[&["ipmi delay=15"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["ipmi delay=15"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    c.pass(14);
+    c.advance(14);
     assert!(c.runs.is_empty() && c.state(1).contains("before running ipmi (delay)"));
-    c.pass(1);
+    c.advance(1);
     assert!(!c.run().parameters.contains_key("delay"));
 }
 
@@ -313,11 +313,11 @@ fn device_delay_is_applied_by_daemon_not_agent() {
 fn invalid_method_is_reported_and_next_is_tried() {
     let wrong: &[&[&str]] =
         &[&["scsi action=reboot"], &["ipmi action=on"], &["none"], &["nothing"], &["ipmi action=melt"]];
-    let mut c = Cluster::whole(conf(3, &[wrong, &[&["scsi"]]].concat()));
+    let mut c = Cluster::fully_joined(conf(3, &[wrong, &[&["scsi"]]].concat()));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
     assert_eq!((run.device.as_str(), run.verb), ("scsi", DeviceAction::Off));
-    let reason: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.why).collect();
+    let reason: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.error).collect();
     assert_eq!(
         reason,
         [
@@ -345,7 +345,7 @@ fn node_is_unfenced_before_it_is_usable() {
     c.complete(&one, Ok(()));
     assert!(c.at(2).is_usable(NodeId(1)) && !c.at(2).is_usable(NodeId(2)));
     c.complete(&two, Err("no such key"));
-    c.pass(1);
+    c.advance(1);
     assert!(!c.at(1).is_usable(NodeId(2)));
     let again = c.run();
     c.complete(&again, Ok(()));
@@ -354,10 +354,10 @@ fn node_is_unfenced_before_it_is_usable() {
 
 #[test]
 fn member_can_be_fenced_on_request() {
-    let mut c = Cluster::whole(conf(3, &[&["san"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["san"]]));
     let cx = c.cx();
     c.at(3).request(cx, NodeId(2)).unwrap();
-    c.settle();
+    c.run_until_idle();
     let run = c.run();
     assert_eq!((run.by, run.node), (1, 2));
     assert!(!c.at(1).is_usable(NodeId(2)));
@@ -375,7 +375,7 @@ fn member_can_be_fenced_on_request() {
 
 #[test]
 fn joining_node_receives_fence_history_and_victims() {
-    let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(4, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let run = c.run();
     c.complete(&run, Err("no"));
@@ -394,17 +394,17 @@ fn drill_checks_every_device_without_fencing() {
     let mut conf = conf(3, &[&["apc1 port=1", "apc2 port=1"], &["ipmi"]]);
     conf.nodes[1].methods = vec![Method { name: "m0".into(), devices: vec![device("none")] }];
     conf.nodes[2].methods = Vec::new();
-    let mut c = Cluster::whole(conf);
+    let mut c = Cluster::fully_joined(conf);
     let cx = c.cx();
     c.at(2).drill(cx).unwrap();
     assert_eq!(c.at(2).drill(cx), Err(FenceRefusal::DrillRunning));
-    c.settle();
+    c.run_until_idle();
     let runs = std::mem::take(&mut c.runs);
     assert_eq!(runs.len(), 3);
     assert!(runs.iter().all(|r| r.verb == DeviceAction::Status && r.by == 2));
     c.complete(&runs[0], Ok(()));
     c.complete(&runs[1], Err("login refused"));
-    c.pass(20);
+    c.advance(20);
     let Some((2, FenceOutput::DrillFinished(checks))) = c.outputs.pop() else { panic!("{:?}", c.outputs) };
     let found = |c: &DrillCheck| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
     let found: Vec<_> = checks.iter().map(found).collect();
@@ -425,8 +425,8 @@ fn corrupt_messages_cause_no_panic_or_unbounded_growth() {
     let mut random = SeededRandom::new(7);
     let mut seen: Vec<Vec<u8>> = Vec::new();
     for round in 0..300 {
-        let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-        c.held = true;
+        let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
+        c.holds_broadcasts = true;
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         c.start(3);
         c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
@@ -442,9 +442,9 @@ fn corrupt_messages_cause_no_panic_or_unbounded_growth() {
             let from = NodeId(1 + random.below(4) as u32);
             c.nodes.values_mut().for_each(|n| n.delivered(cx, from, &bytes));
         }
-        c.held = false;
-        c.settle();
-        c.pass(10);
+        c.holds_broadcasts = false;
+        c.run_until_idle();
+        c.advance(10);
         assert!(c.at(1).history().len() <= 128);
     }
 }

@@ -13,22 +13,22 @@ fn acknowledgement_ends_startup_wait_only_for_that_node() {
     let mut c = Cluster::new(conf, &[1, 2, 3]);
     let cx = c.cx();
     c.at(2).acknowledge(cx, NodeId(4)).unwrap();
-    c.pass(10);
+    c.advance(10);
     assert!(c.runs.is_empty() && !c.at(1).is_settled());
     c.at(3).acknowledge(cx, NodeId(5)).unwrap();
-    c.pass(1);
+    c.advance(1);
     assert!(c.runs.is_empty() && c.at(1).is_settled(), "{:?}", c.runs);
     assert_eq!(c.fenced().len(), 6);
 }
 
 #[test]
 fn stopped_node_is_power_cycled_only_at_an_operators_request() {
-    let mut c = Cluster::whole(conf(3, &[&["apc1"], &["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["apc1"], &["ipmi"]]));
     c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
     let cx = c.cx();
     assert_eq!(c.at(2).request(cx, NodeId(3)), Err(FenceRefusal::NoMember("web3".into())));
     c.at(2).request_by_operator(cx, NodeId(3)).unwrap();
-    c.settle();
+    c.run_until_idle();
     for (name, verb, result) in [
         ("apc1", DeviceAction::Off, Err("no")),
         ("ipmi", DeviceAction::Off, Ok(())),
@@ -38,7 +38,7 @@ fn stopped_node_is_power_cycled_only_at_an_operators_request() {
         assert_eq!((run.by, run.node, run.device.as_str(), run.verb), (2, 3, name, verb));
         c.complete(&run, result);
     }
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty() && c.at(2).history().last().is_some_and(|record| record.success));
 }
 
@@ -51,22 +51,22 @@ fn with_reservations() -> ClusterConf {
 
 #[test]
 fn members_register_when_reservations_are_added() {
-    let mut c = Cluster::whole(conf(3, &[]));
+    let mut c = Cluster::fully_joined(conf(3, &[]));
     // Node 3 has finished before node 1 applies the configuration.
     for id in [3, 2, 1] {
         let cx = c.cx();
         c.at(id).configure(cx, &with_reservations());
-        c.settle();
+        c.run_until_idle();
         let run = c.run();
         assert_eq!((run.by, run.node, run.verb), (id, id, DeviceAction::On));
         c.complete(&run, Err("no such disk"));
         assert!(c.at(id).unfence_error().is_some() && c.at(1).is_usable(NodeId(id)));
-        c.pass(1);
+        c.advance(1);
         let run = c.run();
         c.complete(&run, Ok(()));
         assert_eq!(c.at(id).unfence_error(), None);
     }
-    c.pass(100);
+    c.advance(100);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert_eq!(c.run().verb, DeviceAction::Off);
 }
@@ -99,10 +99,10 @@ fn startup_fence_trusts_only_the_keys_of_registered_members() {
 
 #[test]
 fn fencing_node_knows_the_disks_of_members_and_of_a_node_lost_before_it_joined() {
-    let mut c = Cluster::whole(conf(4, &[&["scsi"]]));
+    let mut c = Cluster::fully_joined(conf(4, &[&["scsi"]]));
     let mut log_in = |id: u32, disks: &[u64]| {
         assert!(c.at(id).set_disks(std::sync::Arc::new(disks.iter().copied().collect())));
-        c.pass(1);
+        c.advance(1);
     };
     log_in(2, &[7]);
     log_in(3, &[7, 9]);
@@ -119,7 +119,7 @@ fn fencing_node_knows_the_disks_of_members_and_of_a_node_lost_before_it_joined()
     assert_eq!(known(&mut c), all);
     let cx = c.cx();
     c.at(2).acknowledge(cx, NodeId(4)).unwrap();
-    c.settle();
+    c.run_until_idle();
     assert_eq!(known(&mut c), all[..2], "a fenced node uses no disk");
 }
 
@@ -132,7 +132,7 @@ fn joining_node_registers_only_after_a_running_startup_fence() {
         for run in std::mem::take(&mut c.runs) {
             c.complete(&run, Ok(()));
         }
-        c.pass(6);
+        c.advance(6);
         let (four, five) = (c.runs.remove(0), c.run());
         assert_eq!((four.node, five.node), (4, 5));
         c.complete(&four, Ok(()));
@@ -143,7 +143,7 @@ fn joining_node_registers_only_after_a_running_startup_fence() {
             members.push((5, FRESH));
         }
         c.view(true, &members);
-        c.pass(1);
+        c.advance(1);
         assert!(c.runs.is_empty(), "the fence of node 5 may remove node 4's key: {:?}", c.runs);
         c.complete(&five, result);
         assert!(c.runs.iter().any(|run| (run.by, run.verb) == (4, DeviceAction::On)), "{:?}", c.runs);
@@ -160,10 +160,10 @@ fn with_device_of_node_3(version: u64, scsi: &str) -> ClusterConf {
 }
 
 fn cluster_registered_by(scsi: &str) -> Cluster {
-    let mut c = Cluster::whole(conf(3, &[]));
+    let mut c = Cluster::fully_joined(conf(3, &[]));
     let cx = c.cx();
     c.nodes.values_mut().for_each(|node| node.configure(cx, &with_device_of_node_3(2, scsi)));
-    c.settle();
+    c.run_until_idle();
     for run in std::mem::take(&mut c.runs) {
         c.complete(&run, Ok(()));
     }
@@ -211,7 +211,7 @@ fn default_key_cannot_change_through_the_cluster_id() {
 
 #[test]
 fn keys_from_never_agreed_configuration_are_forgotten() {
-    let mut c = Cluster::whole(conf(3, &[]));
+    let mut c = Cluster::fully_joined(conf(3, &[]));
     let cx = c.cx();
     c.at(3).set_conf_agreed(cx, false);
     c.at(3).configure(cx, &with_device_of_node_3(2, "scsi key=a"));
@@ -222,15 +222,15 @@ fn keys_from_never_agreed_configuration_are_forgotten() {
 
 #[test]
 fn keys_are_registered_only_with_the_configuration_of_the_cluster() {
-    let mut c = Cluster::whole(conf(3, &[]));
+    let mut c = Cluster::fully_joined(conf(3, &[]));
     let cx = c.cx();
     c.at(3).set_conf_agreed(cx, false);
     c.at(3).configure(cx, &with_reservations());
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     let cx = c.cx();
     c.at(3).set_conf_agreed(cx, true);
-    c.settle();
+    c.run_until_idle();
     assert_eq!(c.run().verb, DeviceAction::On);
 }
 
@@ -240,28 +240,28 @@ fn keys_are_removed_only_with_the_configuration_of_the_cluster() {
     let cx = c.cx();
     c.nodes.values_mut().for_each(|node| assert!(node.set_conf_agreed(cx, false)));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     let cx = c.cx();
     c.nodes.values_mut().for_each(|node| assert!(node.set_conf_agreed(cx, true)));
-    c.pass(1);
+    c.advance(1);
     assert_eq!(c.run().verb, DeviceAction::Off);
 }
 
 #[test]
 fn fence_waits_for_a_registration_that_could_undo_it() {
-    let mut c = Cluster::whole(conf(3, &[]));
+    let mut c = Cluster::fully_joined(conf(3, &[]));
     let cx = c.cx();
     c.nodes.values_mut().for_each(|node| node.configure(cx, &with_reservations()));
-    c.settle();
+    c.run_until_idle();
     for run in std::mem::take(&mut c.runs).iter().filter(|run| run.by != 3) {
         c.complete(run, Ok(()));
     }
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
-    c.pass(9);
+    c.advance(9);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     while c.runs.is_empty() {
-        c.pass(1);
+        c.advance(1);
     }
     assert_eq!(c.run().verb, DeviceAction::Off);
 }
@@ -273,12 +273,12 @@ fn rejoin_proves_fencing_only_if_failed_device_is_witness_only() {
     {
         let mut conf = conf(2, &[&[method]]);
         conf.quorumd = Some(Quorumd { witness: Some("w".into()), ..Quorumd::default() });
-        let mut c = Cluster::whole(conf);
+        let mut c = Cluster::fully_joined(conf);
         let fail = |c: &mut Cluster| {
-            c.pass(2);
+            c.advance(2);
             let (cx, run) = (c.cx(), c.run());
             c.at(1).unused_storage_unreachable(cx, run.id, "no route to host".into());
-            c.settle();
+            c.run_until_idle();
             c.at(1).history().last().is_some_and(|record| record.proof == FenceProof::Returned)
         };
         c.view(true, &[(1, CONTINUING)]);

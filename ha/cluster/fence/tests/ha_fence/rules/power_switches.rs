@@ -9,17 +9,17 @@ use super::cluster::{CONTINUING, Cluster, FRESH, conf};
 #[test]
 fn late_success_waits_for_pending_power_switch() {
     for replies in [true, false] {
-        let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
+        let mut c = Cluster::fully_joined(conf(3, &[&["san"], &["ipmi"]]));
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         let storage = c.run();
-        c.pass(10);
+        c.advance(10);
         let power = c.run();
         c.complete(&storage, Ok(()));
         assert!(c.fenced().is_empty());
         if replies {
             c.complete(&power, Err("no route to host"));
         } else {
-            c.pass(100);
+            c.advance(100);
         }
         assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
     }
@@ -27,7 +27,7 @@ fn late_success_waits_for_pending_power_switch() {
 
 #[test]
 fn both_power_supplies_go_off_before_either_comes_on() {
-    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     for (device, verb) in
         [("apc1", DeviceAction::Off), ("apc2", DeviceAction::Off), ("apc1", DeviceAction::On)]
@@ -53,14 +53,14 @@ fn both_power_supplies_go_off_before_either_comes_on() {
 /// keep running but count as fenced.
 #[test]
 fn redundant_supplies_are_not_powered_on_without_quorum() {
-    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let first = c.run();
     c.complete(&first, Ok(()));
     let second = c.run();
     c.view(false, &[(1, CONTINUING)]);
     c.complete(&second, Ok(()));
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     // The other nodes have fenced the victim and have rejoined.
     c.start(2);
@@ -71,13 +71,13 @@ fn redundant_supplies_are_not_powered_on_without_quorum() {
         assert_eq!((run.device.as_str(), run.verb, run.node), (device, DeviceAction::On, 3));
         c.complete(&run, Ok(()));
     }
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
 }
 
 #[test]
 fn supply_turned_off_by_failed_method_is_powered_on_again() {
-    let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"], &["san"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["apc1 port=3", "apc2 port=3"], &["san"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     for (device, result) in [("apc1", Ok(())), ("apc2", Err("no route to host")), ("san", Ok(()))] {
         let run = c.run();
@@ -90,47 +90,47 @@ fn supply_turned_off_by_failed_method_is_powered_on_again() {
 
 #[test]
 fn manually_acknowledged_node_is_not_powered_on() {
-    let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
     let cx = c.cx();
     c.at(2).acknowledge(cx, NodeId(3)).unwrap();
-    c.settle();
+    c.run_until_idle();
     c.complete(&run, Ok(()));
-    c.pass(100);
+    c.advance(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled(), "{:?}", c.runs);
 }
 
 #[test]
 fn method_fails_if_one_power_supply_fails() {
-    let mut c = Cluster::whole(conf(3, &[&["apc1", "apc2"]]));
+    let mut c = Cluster::fully_joined(conf(3, &[&["apc1", "apc2"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
     c.complete(&run, Ok(()));
     let run = c.run();
     c.complete(&run, Err("no"));
     assert!(c.fenced().is_empty());
-    c.pass(1);
+    c.advance(1);
     assert_eq!(c.run().device, "apc1");
 }
 
 #[test]
 fn returning_node_is_not_admitted_while_power_off_is_pending() {
     for replies in [true, false] {
-        let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
+        let mut c = Cluster::fully_joined(conf(3, &[&["ipmi"]]));
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         let run = c.run();
         // Quorum is lost briefly, and the victim returns without state in the meantime.
         c.start(3);
         c.view(false, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
         c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
-        c.pass(5);
+        c.advance(5);
         assert!(c.fenced().is_empty() && !c.at(3).is_usable(NodeId(3)));
         assert!(c.state(1).contains("for an earlier fence device request"), "{}", c.state(1));
         if replies {
             c.complete(&run, Err("no route to host"));
         } else {
-            c.pass(60);
+            c.advance(60);
         }
         assert_eq!(c.fenced().len(), 3);
         assert!(c.at(1).is_usable(NodeId(3)) && c.at(3).is_usable(NodeId(3)));
@@ -140,7 +140,7 @@ fn returning_node_is_not_admitted_while_power_off_is_pending() {
 /// A node that was powered off is powered on again, even if a third node completes the fencing.
 #[test]
 fn victim_is_powered_on_even_if_another_node_completes_fencing() {
-    let mut c = Cluster::whole(conf(4, &[&["san"], &["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(4, &[&["san"], &["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let san = c.run();
     c.complete(&san, Err("no route to host"));
@@ -172,7 +172,7 @@ fn victim_is_powered_on_even_if_another_node_completes_fencing() {
 
 #[test]
 fn node_that_does_not_join_after_power_on_is_fenced() {
-    let mut c = Cluster::whole(conf(4, &[&["apc1", "apc2"]]));
+    let mut c = Cluster::fully_joined(conf(4, &[&["apc1", "apc2"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let off = c.run();
     // All members have lost their state.
@@ -182,7 +182,7 @@ fn node_that_does_not_join_after_power_on_is_fenced() {
     c.complete(&off, Ok(()));
     let on = c.run();
     assert_eq!((on.verb, on.node), (DeviceAction::On, 4));
-    c.pass(70);
+    c.advance(70);
     // The node may have booted into a partition that the others cannot see.
     assert!(c.runs.iter().any(|run| (run.verb, run.node) == (DeviceAction::Off, 4)), "{:?}", c.runs);
 }

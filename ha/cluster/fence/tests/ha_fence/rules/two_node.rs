@@ -9,7 +9,7 @@ use plinth_ha_fence::{DeviceAction, FenceOutput, LoneStartPolicy, Member, Member
 use super::cluster::{CONTINUING, Cluster, DeviceRun, FRESH, conf, device};
 
 /// Processes node 1's output while it is alone.
-fn alone(c: &mut Cluster) {
+fn run_alone(c: &mut Cluster) {
     let cx = c.cx();
     while let Some(output) = c.at(1).poll_output() {
         match output {
@@ -37,18 +37,18 @@ fn race(c: &mut Cluster, member_incarnation: u64) {
     };
     let cx = c.cx();
     c.at(1).race(cx, view, None);
-    alone(c);
+    run_alone(c);
 }
 
 fn complete_alone(c: &mut Cluster, run: &DeviceRun, result: Result<(), &str>) {
     let cx = c.cx();
     c.at(1).device_done(cx, run.id, result.map_err(str::to_owned));
-    alone(c);
+    run_alone(c);
 }
 
 /// Node 2 of two is turned off by a switch request that predates its return, and is then fenced by the storage.
 fn turned_off_too_late(restarts: bool) {
-    let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
     let san = c.run();
     complete_alone(&mut c, &san, Err("no route to host"));
@@ -80,7 +80,7 @@ fn node_powered_off_late_is_powered_on_however_it_is_fenced() {
 /// state.
 #[test]
 fn node_that_lost_its_state_still_powers_its_victim_on() {
-    let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
+    let mut c = Cluster::fully_joined(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
     let san = c.run();
     complete_alone(&mut c, &san, Err("no route to host"));
@@ -103,11 +103,11 @@ fn higher_node_delays_fencing_in_two_node_cluster() {
     let waits = |two: bool, methods: &[&[&str]], me: u32| {
         let mut conf = conf(2, methods);
         conf.cman.two_node = two;
-        let mut c = Cluster::whole(conf);
+        let mut c = Cluster::fully_joined(conf);
         c.view(true, &[(me, CONTINUING)]);
-        c.pass(4);
+        c.advance(4);
         let waits = c.runs.is_empty();
-        c.pass(1);
+        c.advance(1);
         c.run();
         waits
     };
@@ -125,14 +125,14 @@ fn paused_node_lets_peer_fence_first() {
     let waits = |me: u32, since_then: u64| {
         let mut conf = conf(2, &[&["ipmi"]]);
         conf.cman.two_node = true;
-        let mut c = Cluster::whole(conf);
+        let mut c = Cluster::fully_joined(conf);
         let cx = c.cx();
         c.at(me).resumed_from_stall(cx);
-        c.pass(since_then);
+        c.advance(since_then);
         c.view(true, &[(me, CONTINUING)]);
         (0..20).find(|_| {
             let is_requested = !c.runs.is_empty();
-            c.pass(1);
+            c.advance(1);
             is_requested
         })
     };
@@ -159,17 +159,17 @@ fn report_peer_unseen(c: &mut Cluster, max_wait: Option<u64>) {
     };
     let cx = c.cx();
     c.at(1).race(cx, view, Some(LoneStartPolicy { max_wait: max_wait.map(Duration::from_secs) }));
-    c.settle();
+    c.run_until_idle();
 }
 
 fn start_alone(methods: &[&[&str]], max_wait: Option<u64>) -> Cluster {
-    start_alone_by(conf(2, methods), max_wait)
+    start_alone_with(conf(2, methods), max_wait)
 }
 
-fn start_alone_by(conf: ClusterConf, max_wait: Option<u64>) -> Cluster {
+fn start_alone_with(conf: ClusterConf, max_wait: Option<u64>) -> Cluster {
     let mut c = Cluster::new(conf, &[]);
     c.start(1);
-    c.alone = true;
+    c.delivers_to_self = true;
     report_peer_unseen(&mut c, max_wait);
     c
 }
@@ -178,11 +178,11 @@ fn start_alone_by(conf: ClusterConf, max_wait: Option<u64>) -> Cluster {
 fn node_starting_alone_powers_peer_off_once() {
     // Storage fencing would cut node 2 off, but would leave it quorate.
     let mut c = start_alone(&[&["san"], &["ipmi"]], Some(20));
-    c.pass(10);
+    c.advance(10);
     report_peer_unseen(&mut c, Some(20));
-    c.pass(15);
+    c.advance(15);
     assert!(c.runs.is_empty() && c.state(1).contains("more for it to join"), "{}", c.state(1));
-    c.pass(2);
+    c.advance(2);
     let off = c.run();
     assert_eq!((off.device.as_str(), off.verb, off.node), ("ipmi", DeviceAction::Off, 2));
     assert!(off.power && !c.at(1).is_usable(NodeId(1)));
@@ -191,9 +191,9 @@ fn node_starting_alone_powers_peer_off_once() {
     let on = c.run();
     assert!(on.verb == DeviceAction::On && !on.power);
     c.complete(&on, Ok(()));
-    c.alone = false;
+    c.delivers_to_self = false;
     c.view(true, &[(1, FRESH)]);
-    c.pass(600);
+    c.advance(600);
     assert!(c.at(1).is_usable(NodeId(1)) && c.runs.is_empty(), "{:?}", c.runs);
 }
 
@@ -208,8 +208,8 @@ fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
         let mut conf = conf(2, &[method]);
         // This device is a network switch port, which unfences the node again.
         conf.nodes[1].unfence = vec![device("apc2")];
-        let mut c = start_alone_by(conf, max_wait);
-        c.pass(600);
+        let mut c = start_alone_with(conf, max_wait);
+        c.advance(600);
         assert!(c.runs.is_empty());
         assert!(
             c.logs.iter().any(|l| l.1.contains(reason) && l.1.ends_with("fence_ack_manual web2")),
@@ -218,7 +218,7 @@ fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
         );
         let cx = c.cx();
         c.at(1).acknowledge(cx, NodeId(2)).unwrap();
-        c.settle();
+        c.run_until_idle();
         assert_eq!(c.fenced(), [(1, 2)]);
     }
 }
@@ -226,11 +226,11 @@ fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
 #[test]
 fn peer_that_joins_in_time_is_not_fenced() {
     let mut c = start_alone(&[&["ipmi"]], Some(20));
-    c.pass(20);
+    c.advance(20);
     c.start(2);
-    c.alone = false;
+    c.delivers_to_self = false;
     c.view(true, &[(1, FRESH), (2, FRESH)]);
-    c.pass(600);
+    c.advance(600);
     assert!(c.runs.is_empty() && c.at(2).is_usable(NodeId(1)) && c.at(1).is_usable(NodeId(2)));
 }
 
@@ -239,7 +239,7 @@ fn power_switch_is_required_only_without_storage_fallback() {
     for (methods, must_turn_off) in [(&[&["ipmi"][..]][..], true), (&[&["ipmi"], &["san"]], false)] {
         let mut two_nodes = conf(2, methods);
         two_nodes.cman.two_node = true;
-        let mut c = Cluster::whole(two_nodes);
+        let mut c = Cluster::fully_joined(two_nodes);
         race(&mut c, 1);
         assert_eq!(c.run().power, must_turn_off, "{methods:?}");
     }

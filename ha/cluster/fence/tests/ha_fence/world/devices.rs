@@ -12,7 +12,7 @@ use super::{InboxEntry, MS, Mutation, S, SimEvent, World};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceBehavior {
-    Works,
+    Succeeds,
     Fails,
     Hangs,
     /// The device acts, but replies only after the timeout.
@@ -72,7 +72,7 @@ impl World {
     ) {
         let member_incarnation = self.nodes[&by].member_incarnation;
         let refused = device == "san" && {
-            let admitted_epoch = self.nodes[&by].dangerous.or(self.nodes[&by].held).map_or(0, |e| e.0);
+            let admitted_epoch = self.nodes[&by].dangerous.or(self.nodes[&by].state_epoch).map_or(0, |e| e.0);
             self.refused.get(&by).is_some_and(|&r| admitted_epoch <= r)
         };
         let on = match verb {
@@ -84,17 +84,17 @@ impl World {
             }
             DeviceAction::Reboot => panic!("no device is configured to reboot"),
         };
-        let behavior = self.behaviors.get(device).copied().unwrap_or(DeviceBehavior::Works);
+        let behavior = self.behaviors.get(device).copied().unwrap_or(DeviceBehavior::Succeeds);
         let quick = if device == "san" { 20 * MS } else { 3 * S };
         let effect = self.random.time(Duration::ZERO, quick);
         let reply_delay = effect + self.random.time(Duration::ZERO, quick);
-        let lies = self.fault == Mutation::TimeoutIsSuccess;
+        let lies = self.mutation == Mutation::TimeoutIsSuccess;
         let mut reply = |after, result| {
             self.time.after(after, SimEvent::Reply { to: by, member_incarnation, id, result });
         };
         match behavior {
             _ if refused => reply(reply_delay, Err("the storage refuses the requesting node".to_owned())),
-            DeviceBehavior::Works => reply(reply_delay, Ok(())),
+            DeviceBehavior::Succeeds => reply(reply_delay, Ok(())),
             DeviceBehavior::Fails => reply(reply_delay, Err("no route to host".to_owned())),
             DeviceBehavior::Late => reply(limit + reply_delay, Ok(())),
             DeviceBehavior::Hangs if lies => reply(limit - MS, Ok(())),
@@ -104,14 +104,14 @@ impl World {
             // The refusal tells the node that the others continued without it, even if none of them is left.
             self.discard_state(by, false);
         }
-        if on && device != "san" && behavior != DeviceBehavior::Works {
-            self.stuck.insert(node);
+        if on && device != "san" && behavior != DeviceBehavior::Succeeds {
+            self.stuck_off.insert(node);
         }
-        if !refused && matches!(behavior, DeviceBehavior::Works | DeviceBehavior::Late) {
+        if !refused && matches!(behavior, DeviceBehavior::Succeeds | DeviceBehavior::Late) {
             if !on {
                 self.assert_fence_justified(by, node, device);
                 if device != "san" {
-                    self.off.entry(node).or_default().push((by, member_incarnation));
+                    self.powered_off.entry(node).or_default().push((by, member_incarnation));
                 }
             }
             self.time.after(effect, SimEvent::Effect { device: device.to_owned(), node, on, epoch: epoch.0 });
@@ -146,7 +146,7 @@ impl World {
             "san" if !on => {
                 let refused = self.refused.entry(node).or_default();
                 *refused = epoch.max(*refused);
-                self.within(5 * S, SimEvent::Write(node));
+                self.schedule_within(5 * S, SimEvent::Write(node));
                 return;
             }
             "san" => return,
@@ -157,7 +157,7 @@ impl World {
         if on {
             let after = self.random.time(S, 11 * S);
             self.time.after(after, SimEvent::Boot(node));
-        } else if !self.nodes[&node].is_powered() && self.nodes[&node].machine.is_some() {
+        } else if !self.nodes[&node].is_powered() && self.nodes[&node].state_machine.is_some() {
             self.proven.insert((node, self.nodes[&node].member_incarnation));
             self.crash(node);
         }

@@ -13,18 +13,18 @@ impl World {
         let running = self.running();
         let other = running.get(self.random.below(5) as usize).copied();
         match self.random.below(12) {
-            0..=2 if self.nodes[&one].machine.is_some() => self.crash(one),
+            0..=2 if self.nodes[&one].state_machine.is_some() => self.crash(one),
             0..=2 => self.boot(one),
             3 | 4 => {
                 for id in ids {
-                    self.node(id).side = self.random.below(2) as u32;
+                    self.node(id).partition = self.random.below(2) as u32;
                 }
                 self.changed();
             }
             5 => self.heal(),
             6 => {
                 let behaviors = [
-                    DeviceBehavior::Works,
+                    DeviceBehavior::Succeeds,
                     DeviceBehavior::Fails,
                     DeviceBehavior::Hangs,
                     DeviceBehavior::Late,
@@ -41,10 +41,10 @@ impl World {
 
     /// Runs a random operator action on node `at` that concerns `node`.
     fn operator_action(&mut self, at: Option<NodeId>, node: NodeId) {
-        let (cx, off) = (self.cx(), self.nodes[&node].machine.is_none());
+        let (cx, off) = (self.cx(), self.nodes[&node].state_machine.is_none());
         let choice = self.random.below(4);
         let Some(at) = at else { return };
-        let machine = self.node(at).machine.as_mut().unwrap();
+        let machine = self.node(at).state_machine.as_mut().unwrap();
         let _refusal = match choice {
             0 if off => machine.acknowledge(cx, node),
             1 => machine.drill(cx),
@@ -59,7 +59,7 @@ impl World {
             self.outstanding.insert(node);
         }
         if choice == 0 && off {
-            self.stuck.insert(node);
+            self.stuck_off.insert(node);
         }
         if choice == 2 {
             // The node has released everything, whether or not it survives to see the others' acknowledgement.
@@ -70,7 +70,7 @@ impl World {
 
     pub fn heal(&mut self) {
         for id in self.ids() {
-            self.node(id).side = 0;
+            self.node(id).partition = 0;
         }
         self.changed();
     }

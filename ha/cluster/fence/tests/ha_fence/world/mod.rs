@@ -71,18 +71,18 @@ enum SimEvent {
 }
 
 struct Node {
-    machine: Option<Fence>,
+    state_machine: Option<Fence>,
     member_incarnation: u64,
     /// Whether each of the two power supplies is on.
     power: [bool; 2],
     /// The power state set by the management controller.
     chassis: bool,
     /// The epoch of the quorate view whose state the node holds.
-    held: Option<Epoch>,
+    state_epoch: Option<Epoch>,
     inbox: VecDeque<InboxEntry>,
     /// Broadcasts that are not yet ordered. `None` is a request to join the group.
     pending: VecDeque<Option<Vec<u8>>>,
-    side: u32,
+    partition: u32,
     /// The epoch at which the node was admitted, if it has not released its resources since and so may still write.
     dangerous: Option<Epoch>,
     /// The latest view delivered to the node.
@@ -100,7 +100,7 @@ struct World {
     time: Timeline<SimEvent>,
     trace: Trace,
     random: SeededRandom,
-    fault: Mutation,
+    mutation: Mutation,
     conf: ClusterConf,
     nodes: BTreeMap<NodeId, Node>,
     epoch: u64,
@@ -111,14 +111,14 @@ struct World {
     /// For each node, the epoch of the latest incarnation that the storage refuses.
     refused: BTreeMap<NodeId, u64>,
     /// The state that all members must agree on after each broadcast.
-    known: BTreeMap<u64, (Vec<FenceRecord>, Vec<bool>)>,
+    expected_state: BTreeMap<u64, (Vec<FenceRecord>, Vec<bool>)>,
     /// The incarnations that were fenced by a device or confirmed off by an operator.
     proven: BTreeSet<(NodeId, u64)>,
     /// The admitted incarnations, by epoch of admission. Those that end cleanly are removed.
     admitted: BTreeSet<(NodeId, Epoch)>,
     ended: BTreeSet<(NodeId, Epoch)>,
     /// The latest epoch at which no member retained any state.
-    forgotten: Epoch,
+    state_lost_epoch: Epoch,
     /// When the current view was installed.
     formed: Mono,
     /// The nodes that an operator has asked to fence.
@@ -126,23 +126,23 @@ struct World {
     off_requests: u32,
     fenced: u32,
     /// The nodes that a switch turned off, each with the incarnations that requested it.
-    off: BTreeMap<NodeId, Vec<(NodeId, u64)>>,
+    powered_off: BTreeMap<NodeId, Vec<(NodeId, u64)>>,
     /// The nodes that a switch failed to turn on, or that an operator must turn on.
-    stuck: BTreeSet<NodeId>,
+    stuck_off: BTreeSet<NodeId>,
 }
 
 impl World {
     fn new(n: u32, seed: u64, fault: Mutation) -> World {
         let node = |id| {
             let node = Node {
-                machine: None,
+                state_machine: None,
                 member_incarnation: 0,
                 power: [true; 2],
                 chassis: true,
-                held: None,
+                state_epoch: None,
                 inbox: VecDeque::new(),
                 pending: VecDeque::new(),
-                side: 0,
+                partition: 0,
                 dangerous: None,
                 view: None,
                 fenced: BTreeSet::new(),
@@ -153,7 +153,7 @@ impl World {
             time: Timeline::default(),
             trace: Trace::from_trace_env(),
             random: SeededRandom::new(seed),
-            fault,
+            mutation: fault,
             conf: conf(n, seed % 3),
             nodes: (1..=n).map(node).collect(),
             epoch: 0,
@@ -161,17 +161,17 @@ impl World {
             quorate: BTreeMap::new(),
             behaviors: BTreeMap::new(),
             refused: BTreeMap::new(),
-            known: BTreeMap::new(),
+            expected_state: BTreeMap::new(),
             proven: BTreeSet::new(),
             admitted: BTreeSet::new(),
             ended: BTreeSet::new(),
-            forgotten: Epoch(0),
+            state_lost_epoch: Epoch(0),
             formed: Mono::ZERO,
             outstanding: BTreeSet::new(),
             off_requests: 0,
             fenced: 0,
-            off: BTreeMap::new(),
-            stuck: BTreeSet::new(),
+            powered_off: BTreeMap::new(),
+            stuck_off: BTreeSet::new(),
         };
         for id in world.ids() {
             world.boot(id);
@@ -192,42 +192,42 @@ impl World {
     }
 
     /// Schedules an event after a random delay of at most `time`.
-    fn within(&mut self, time: Duration, event: SimEvent) {
+    fn schedule_within(&mut self, time: Duration, event: SimEvent) {
         self.time.after(self.random.time(Duration::ZERO, time), event);
     }
 
     fn boot(&mut self, id: NodeId) {
         let (cx, conf) = (self.cx(), self.conf.clone());
         let node = self.node(id);
-        if node.machine.is_some() || !node.is_powered() {
+        if node.state_machine.is_some() || !node.is_powered() {
             return;
         }
         node.member_incarnation += 1;
-        node.machine = Some(Fence::new(cx, id, &conf));
+        node.state_machine = Some(Fence::new(cx, id, &conf));
         node.pending.push_back(None);
         self.changed();
     }
 
     fn crash(&mut self, id: NodeId) {
         let node = self.node(id);
-        node.machine = None;
-        (node.held, node.dangerous, node.view) = (None, None, None);
+        node.state_machine = None;
+        (node.state_epoch, node.dangerous, node.view) = (None, None, None);
         (node.inbox, node.pending, node.fenced) = Default::default();
         self.changed();
     }
 
-    fn put(&mut self, id: NodeId, entry: InboxEntry) {
+    fn enqueue(&mut self, id: NodeId, entry: InboxEntry) {
         self.node(id).inbox.push_back(entry);
         let time = if self.random.one_in(20) { 200 * MS } else { 5 * MS };
-        self.within(time, SimEvent::Handle(id, self.nodes[&id].member_incarnation));
+        self.schedule_within(time, SimEvent::Handle(id, self.nodes[&id].member_incarnation));
     }
 
     fn running(&self) -> Vec<NodeId> {
-        self.nodes.iter().filter(|(_, n)| n.machine.is_some()).map(|(&id, _)| id).collect()
+        self.nodes.iter().filter(|(_, n)| n.state_machine.is_some()).map(|(&id, _)| id).collect()
     }
 
     fn handle(&mut self, id: NodeId) {
-        if self.fault == Mutation::Disorder && id.0 == 1 {
+        if self.mutation == Mutation::Disorder && id.0 == 1 {
             let inbox = &mut self.node(id).inbox;
             if let (Some(InboxEntry::Broadcast(..)), Some(InboxEntry::Broadcast(..))) =
                 (inbox.front(), inbox.get(1))
@@ -237,12 +237,12 @@ impl World {
         }
         let Some(entry) = self.node(id).inbox.pop_front() else { return };
         if matches!(entry, InboxEntry::View(_) | InboxEntry::Group(_)) {
-            self.trace.say(self.time.now(), format_args!("{id}: {entry:?}"));
+            self.trace.log(self.time.now(), format_args!("{id}: {entry:?}"));
         }
         let cx = self.cx();
-        let keeps = self.fault == Mutation::KeepsState;
+        let keeps = self.mutation == Mutation::KeepsState;
         let node = self.node(id);
-        let machine = node.machine.as_mut().unwrap();
+        let machine = node.state_machine.as_mut().unwrap();
         match entry {
             InboxEntry::Interrupted => machine.interrupted(cx),
             InboxEntry::View(view) => {
@@ -264,7 +264,7 @@ impl World {
     /// Makes a node release everything and rejoin without state.
     fn discard_state(&mut self, id: NodeId, keeps: bool) {
         let node = self.node(id);
-        (node.held, node.inbox) = (None, VecDeque::new());
+        (node.state_epoch, node.inbox) = (None, VecDeque::new());
         node.pending = VecDeque::from([None]);
         if !keeps {
             node.dangerous = None;
@@ -276,26 +276,26 @@ impl World {
 
     /// Checks that all members that have the shared state agree on it after the same broadcast.
     fn compare(&mut self, id: NodeId, number: u64) {
-        let machine = self.nodes[&id].machine.as_ref().unwrap();
+        let machine = self.nodes[&id].state_machine.as_ref().unwrap();
         let usable: Vec<bool> = self.ids().iter().map(|&n| machine.is_usable(n)).collect();
         if usable.iter().all(|u| !u) {
             return;
         }
         let local = (machine.history(), usable);
-        let known = self.known.entry(number).or_insert_with(|| local.clone());
+        let known = self.expected_state.entry(number).or_insert_with(|| local.clone());
         assert_eq!(*known, local, "{id} disagrees with the other members after broadcast {number}");
     }
 
     fn outputs(&mut self, id: NodeId) {
-        while let Some(output) = self.node(id).machine.as_mut().and_then(Fence::poll_output) {
+        while let Some(output) = self.node(id).state_machine.as_mut().and_then(Fence::poll_output) {
             if !matches!(output, FenceOutput::Broadcast(_)) {
-                self.trace.say(self.time.now(), format_args!("{id}: {output:?}"));
+                self.trace.log(self.time.now(), format_args!("{id}: {output:?}"));
             }
             match output {
                 FenceOutput::Broadcast(bytes) => {
                     self.node(id).pending.push_back(Some(bytes));
                     let member_incarnation = self.nodes[&id].member_incarnation;
-                    self.within(3 * MS, SimEvent::Order(id, member_incarnation));
+                    self.schedule_within(3 * MS, SimEvent::Order(id, member_incarnation));
                 }
                 FenceOutput::Run { id: run, device, parameters, verb, node, epoch, limit, .. } => {
                     assert!(!parameters.contains_key("delay") && !parameters.contains_key("action"));
@@ -327,11 +327,11 @@ impl World {
     fn run(&mut self, time: Duration) {
         let until = self.time.now() + time;
         loop {
-            let due = self.nodes.values().filter_map(|n| n.machine.as_ref()).map(Fence::next_deadline);
+            let due = self.nodes.values().filter_map(|n| n.state_machine.as_ref()).map(Fence::next_deadline);
             match self.time.next(due.min().unwrap_or(Mono::NEVER), until) {
                 TimelineStep::Event(event) => self.dispatch(event),
                 TimelineStep::Deadline => self.tick(),
-                TimelineStep::Over => return,
+                TimelineStep::Finished => return,
             }
         }
     }
@@ -339,7 +339,7 @@ impl World {
     fn tick(&mut self) {
         let cx = self.cx();
         for id in self.running() {
-            let machine = self.node(id).machine.as_mut().unwrap();
+            let machine = self.node(id).state_machine.as_mut().unwrap();
             if machine.next_deadline() <= cx.now {
                 machine.tick(cx);
                 assert!(machine.next_deadline() > cx.now, "{id}: the deadline did not advance after a tick");
@@ -351,13 +351,13 @@ impl World {
     fn dispatch(&mut self, event: SimEvent) {
         match event {
             SimEvent::Handle(id, member_incarnation)
-                if self.nodes[&id].machine.is_some()
+                if self.nodes[&id].state_machine.is_some()
                     && self.nodes[&id].member_incarnation == member_incarnation =>
             {
                 self.handle(id);
             }
             SimEvent::Order(id, member_incarnation)
-                if self.nodes[&id].machine.is_some()
+                if self.nodes[&id].state_machine.is_some()
                     && self.nodes[&id].member_incarnation == member_incarnation =>
             {
                 self.order_next_broadcast(id);
@@ -369,7 +369,7 @@ impl World {
                 let cx = self.cx();
                 let node = self.node(to);
                 if node.member_incarnation == member_incarnation
-                    && let Some(machine) = &mut node.machine
+                    && let Some(machine) = &mut node.state_machine
                 {
                     machine.device_done(cx, id, result);
                     self.outputs(to);
@@ -409,7 +409,7 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
     world.run(300 * S);
     let running = world.running();
     if running.len() * 2 > n as usize {
-        for &(node, admitted_epoch) in world.admitted.iter().filter(|l| l.1 > world.forgotten) {
+        for &(node, admitted_epoch) in world.admitted.iter().filter(|l| l.1 > world.state_lost_epoch) {
             let incarnations = world.nodes[&node].dangerous == Some(admitted_epoch);
             let ended = world.ended.range((node, admitted_epoch)..).next().is_some_and(|e| e.0 == node);
             assert!(
@@ -417,20 +417,20 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
                 "the incarnation of {node} that was admitted at epoch {admitted_epoch} was never fenced"
             );
         }
-        for (node, requesters) in &world.off {
+        for (node, requesters) in &world.powered_off {
             let Node { chassis, power, .. } = world.nodes[node];
             let knows = |&(by, member_incarnation): &(NodeId, u64)| {
-                world.nodes[&by].machine.is_some()
+                world.nodes[&by].state_machine.is_some()
                     && world.nodes[&by].member_incarnation == member_incarnation
             };
             let on = chassis && power == [true; 2];
             assert!(
-                on || world.stuck.contains(node) || !requesters.iter().all(knows),
+                on || world.stuck_off.contains(node) || !requesters.iter().all(knows),
                 "{node} was powered off by {requesters:?} and not powered on again"
             );
         }
         for id in &running {
-            let machine = world.nodes[id].machine.as_ref().unwrap();
+            let machine = world.nodes[id].state_machine.as_ref().unwrap();
             let victims = machine.victims(world.cx());
             assert!(machine.is_settled(), "{id}: {victims:?}");
             for other in &running {
@@ -468,7 +468,7 @@ fn two_node_fence_race_leaves_one_survivor() {
         let mut world = World::new(2, seed * 3 + 2, Mutation::None);
         world.run(30 * S);
         assert!(world.running().len() == 2 && world.off_requests == 0);
-        world.node(NodeId(2)).side = 1;
+        world.node(NodeId(2)).partition = 1;
         for _ in 0..2 {
             world.changed();
         }

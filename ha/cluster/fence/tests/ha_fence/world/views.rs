@@ -17,16 +17,17 @@ impl World {
 
     /// Installs a new view for each partition whose view is out of date.
     pub fn reform(&mut self) {
-        let sides: BTreeSet<u32> = self.running().iter().map(|id| self.nodes[id].side).collect();
+        let sides: BTreeSet<u32> = self.running().iter().map(|id| self.nodes[id].partition).collect();
         for side in sides {
             let partition: Vec<NodeId> =
-                self.running().into_iter().filter(|id| self.nodes[id].side == side).collect();
+                self.running().into_iter().filter(|id| self.nodes[id].partition == side).collect();
             let incarnations: Vec<_> =
                 partition.iter().map(|id| (*id, Incarnation(self.nodes[id].member_incarnation))).collect();
             let fits = |id: &NodeId| {
                 let view = self.nodes[id].view.as_ref();
-                let clean =
-                    |m: &Member| m.standing != MemberStanding::Stale || self.nodes[&m.id].held.is_some();
+                let clean = |m: &Member| {
+                    m.standing != MemberStanding::Stale || self.nodes[&m.id].state_epoch.is_some()
+                };
                 view.is_some_and(|v| {
                     v.members.iter().map(|m| (m.id, m.incarnation)).eq(incarnations.iter().copied())
                         && v.members.iter().all(clean)
@@ -48,17 +49,17 @@ impl World {
         for &id in partition {
             let member_incarnation = self.nodes[&id].member_incarnation;
             for _ in 0..self.nodes[&id].pending.len() {
-                self.within(5 * MS, SimEvent::Order(id, member_incarnation));
+                self.schedule_within(5 * MS, SimEvent::Order(id, member_incarnation));
             }
         }
     }
 
     fn install(&mut self, partition: &[NodeId]) {
         self.epoch += 1;
-        let latest = partition.iter().filter_map(|id| self.nodes[id].held).max();
+        let latest = partition.iter().filter_map(|id| self.nodes[id].state_epoch).max();
         let member = |&id: &NodeId| {
             let node = &self.nodes[&id];
-            let standing = match node.held {
+            let standing = match node.state_epoch {
                 None => MemberStanding::Fresh,
                 held if held == latest => MemberStanding::Continuing,
                 _ => MemberStanding::Stale,
@@ -85,14 +86,14 @@ impl World {
         let group: BTreeSet<NodeId> =
             before.map(|(_, group)| group.into_iter().filter(continues).collect()).unwrap_or_default();
         for &id in partition {
-            self.put(id, InboxEntry::Interrupted);
+            self.enqueue(id, InboxEntry::Interrupted);
             let mut delivered = view.clone();
-            delivered.quorate |= self.fault == Mutation::EverybodyQuorate;
-            self.put(id, InboxEntry::View(delivered));
+            delivered.quorate |= self.mutation == Mutation::EverybodyQuorate;
+            self.enqueue(id, InboxEntry::View(delivered));
             if quorate && active.contains(&id) {
-                self.node(id).held = Some(epoch);
+                self.node(id).state_epoch = Some(epoch);
                 if group.contains(&id) {
-                    self.put(id, InboxEntry::Group(group.iter().copied().collect()));
+                    self.enqueue(id, InboxEntry::Group(group.iter().copied().collect()));
                 }
             }
             self.node(id).view = Some(view.clone());
@@ -103,7 +104,7 @@ impl World {
             // Nodes that were left behind and later form a view on their own know nothing of the views that they missed.
             let behind = latest != self.quorate.keys().next_back().copied();
             if behind || !active.iter().any(knows) {
-                self.forgotten = epoch;
+                self.state_lost_epoch = epoch;
             }
             self.quorate.insert(epoch, (view, group));
         }
@@ -114,12 +115,12 @@ impl World {
         let Some(view) = self.nodes[&id].view.clone().filter(|v| v.quorate) else { return };
         let in_it = |m: &Member| {
             let node = &self.nodes[&m.id];
-            node.machine.is_some()
+            node.state_machine.is_some()
                 && Incarnation(node.member_incarnation) == m.incarnation
-                && node.side == self.nodes[&id].side
+                && node.partition == self.nodes[&id].partition
                 && node.view.as_ref().map(|v| v.id.epoch) == Some(view.id.epoch)
         };
-        if self.nodes[&id].held != Some(view.id.epoch) || !view.members.iter().all(in_it) {
+        if self.nodes[&id].state_epoch != Some(view.id.epoch) || !view.members.iter().all(in_it) {
             return;
         }
         let Some(next) = self.node(id).pending.pop_front() else { return };
@@ -128,18 +129,18 @@ impl World {
             group.insert(id);
             let members: Vec<NodeId> = group.iter().copied().collect();
             for &to in &members {
-                self.put(to, InboxEntry::Group(members.clone()));
+                self.enqueue(to, InboxEntry::Group(members.clone()));
             }
             return;
         };
         let members = group.clone();
         self.broadcast_count += 1;
         let number = self.broadcast_count;
-        if self.fault == Mutation::DropsBroadcasts && self.random.one_in(4) {
+        if self.mutation == Mutation::DropsBroadcasts && self.random.one_in(4) {
             return;
         }
         for to in members {
-            self.put(to, InboxEntry::Broadcast(number, id, bytes.clone()));
+            self.enqueue(to, InboxEntry::Broadcast(number, id, bytes.clone()));
         }
     }
 }

@@ -62,7 +62,7 @@ fn flush(cache: &mut WriteCache) -> Option<()> {
 }
 
 impl FileSystem for DiskFile {
-    fn call(&self, request: &Request<'_>, reply: Reply) {
+    fn handle_request(&self, request: &Request<'_>, reply: Reply) {
         match request.operation {
             Operation::Getattr | Operation::Setattr(_) => {
                 let (size, mode) = (DATA_BYTES as u64, libc::S_IFREG | 0o600);
@@ -143,7 +143,7 @@ impl DataDisk {
                 .add(connection, false, |_, _| Ok::<_, std::io::Error>(Rc::new(served) as Rc<dyn FileSystem>))
         };
         let handler = server.install(DEFAULT_TIMEOUT, |context, lane| Ok(FuseServer::new(context, lane)))?;
-        handler.ask(DEFAULT_TIMEOUT, add).map_err(|error| anyhow!("{error}"))??;
+        handler.call(DEFAULT_TIMEOUT, add).map_err(|error| anyhow!("{error}"))??;
         File::create(path)?;
         move_mount(&*mounted.root, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         Ok(DataDisk { file, mounted, server })

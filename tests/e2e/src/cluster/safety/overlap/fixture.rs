@@ -6,11 +6,11 @@ use std::sync::Mutex;
 use anyhow::{Context, Result};
 use base::lock;
 use base::random::SeededRandom;
-use interop::star_network::{Host, STORAGE, between};
+use interop::star_network::{Host, STORAGE, pairs_between};
 
 use super::disks::{DataDisk, DiskCondition, RootDisk};
 use crate::cluster::ClusterEnv;
-use crate::cluster::gfs2::at_once;
+use crate::cluster::gfs2::run_concurrently;
 use crate::cluster::tutorials::hosts::{SimulatedHosts, name};
 
 pub const NODES: [Host; 2] = [Host(1), Host(2)];
@@ -35,10 +35,10 @@ pub enum Fault {
 /// The hosts of the test, with their disks and power state.
 pub struct OverlapFixture<'a> {
     /// Dropped first, because the hosts' processes have the disks open.
-    pub machines: SimulatedHosts<'a>,
+    pub hosts: SimulatedHosts<'a>,
     pub data: BTreeMap<Host, DataDisk>,
     roots: BTreeMap<Host, RootDisk>,
-    off: Mutex<BTreeSet<Host>>,
+    powered_off: Mutex<BTreeSet<Host>>,
 }
 
 impl<'a> OverlapFixture<'a> {
@@ -54,41 +54,41 @@ impl<'a> OverlapFixture<'a> {
             }
         }
         let fixture = OverlapFixture {
-            machines: SimulatedHosts::start(world, "overlap", 2)?,
+            hosts: SimulatedHosts::start(world, "overlap", 2)?,
             data,
             roots,
-            off: Mutex::default(),
+            powered_off: Mutex::default(),
         };
         let key = |path: &str| format!("printf {CLUSTER_KEY} | install -D -m 600 /dev/stdin {path}");
         let witness = format!(
             "{}; touch /etc/tgt/targets.conf; systemctl enable plinthd",
             key("/etc/cluster/keys/pair")
         );
-        fixture.machines.ok(WITNESS, &witness)?;
+        fixture.hosts.ok(WITNESS, &witness)?;
         let node = format!(
             "set -e; {}\n{}\ndrbdadm create-md r0; lvmconf --enable-cluster; systemctl enable plinthd
              cman_tool join -w -q -t 60; drbdadm up r0",
             key("/etc/cluster/key"),
             configuration(world.options.token, primaries)
         );
-        at_once(NODES.to_vec(), |host| fixture.machines.ok(host, &node))?;
+        run_concurrently(NODES.to_vec(), |host| fixture.hosts.ok(host, &node))?;
         let start =
             "drbdadm wait-connect r0 && drbdadm new-current-uuid --clear-bitmap r0 && drbdadm primary r0";
-        fixture.machines.ok(NODES[0], start)?;
+        fixture.hosts.ok(NODES[0], start)?;
         Ok(fixture)
     }
 
     /// Makes the configuration survive a power loss.
     pub fn sync(&self) -> Result<()> {
-        SERVERS.iter().try_for_each(|&host| self.machines.ok(host, "sync -f /").map(drop))
+        SERVERS.iter().try_for_each(|&host| self.hosts.ok(host, "sync -f /").map(drop))
     }
 
     fn is_on(&self, host: Host) -> bool {
-        !lock(&self.off).contains(&host)
+        !lock(&self.powered_off).contains(&host)
     }
 
     /// Starts `fault`. `active` lists all current faults, including this one.
-    pub fn begin(&self, fault: Fault, active: &[Fault], random: &mut SeededRandom) -> Result<()> {
+    pub fn inject_fault(&self, fault: Fault, active: &[Fault], random: &mut SeededRandom) -> Result<()> {
         match fault {
             Fault::PowerLoss(host) => self.lose_power(&[host], random),
             Fault::PowerLossOfAll => self.lose_power(&SERVERS, random),
@@ -99,15 +99,16 @@ impl<'a> OverlapFixture<'a> {
     }
 
     /// Ends `fault`. `active` lists the remaining faults.
-    pub fn end(&self, fault: Fault, active: &[Fault]) -> Result<()> {
+    pub fn clear_fault(&self, fault: Fault, active: &[Fault]) -> Result<()> {
         let stays_off = |host: &Host| {
             active.iter().any(|&other| other == Fault::PowerLossOfAll || other == Fault::PowerLoss(*host))
         };
-        let booting: Vec<Host> = lock(&self.off).iter().copied().filter(|host| !stays_off(host)).collect();
+        let booting: Vec<Host> =
+            lock(&self.powered_off).iter().copied().filter(|host| !stays_off(host)).collect();
         for host in booting {
             self.roots[&host].recover()?;
-            self.machines.boot(host)?;
-            lock(&self.off).remove(&host);
+            self.hosts.boot(host)?;
+            lock(&self.powered_off).remove(&host);
             self.start_units(host, "default")?;
         }
         self.apply(active)?;
@@ -123,7 +124,7 @@ impl<'a> OverlapFixture<'a> {
         let start =
             "while [ -e /run/plinthd.killed ] && kill -0 $(cat /run/plinthd.killed); do sleep 0.1; done
                      rm -f /run/plinthd.killed; systemctl $0";
-        self.machines
+        self.hosts
             .ok(host, &format!("setsid sh -c '{start}' '{arguments}' </dev/null >/dev/null 2>&1 &"))
             .map(drop)
     }
@@ -134,16 +135,16 @@ impl<'a> OverlapFixture<'a> {
         }
         // The daemon may not be running.
         let note = if signal == "KILL" { "cp /run/plinthd.unit /run/plinthd.killed;" } else { "" };
-        self.machines.ok(host, &format!("{note} kill -s {signal} $(cat /run/plinthd.unit); true")).map(drop)
+        self.hosts.ok(host, &format!("{note} kill -s {signal} $(cat /run/plinthd.unit); true")).map(drop)
     }
 
     /// Applies the network and disk faults in `active`.
     fn apply(&self, active: &[Fault]) -> Result<()> {
-        let (star, mut lost, mut ports) = (&self.machines.world.star, Vec::new(), Vec::new());
+        let (star, mut lost, mut ports) = (&self.hosts.env.star, Vec::new(), Vec::new());
         let mut conditions = BTreeMap::from(NODES.map(|host| (host, DiskCondition::Working)));
         for &fault in active {
             match fault {
-                Fault::Partition(one, other) => lost.extend(between(&[one], &[other])),
+                Fault::Partition(one, other) => lost.extend(pairs_between(&[one], &[other])),
                 Fault::ClosedPort(port) => ports.push(port),
                 Fault::Disk(host, condition) => drop(conditions.insert(host, condition)),
                 _ => {}
@@ -153,18 +154,19 @@ impl<'a> OverlapFixture<'a> {
         for host in SERVERS {
             star.cable(host, self.is_on(host) && !active.contains(&Fault::Unplugged(host)))?;
         }
-        star.lose(&lost).and_then(|()| star.close(&ports))
+        star.drop_traffic(&lost).and_then(|()| star.close(&ports))
     }
 
     fn lose_power(&self, hosts: &[Host], random: &mut SeededRandom) -> Result<()> {
-        let hosts: Vec<Host> = hosts.iter().copied().filter(|&host| lock(&self.off).insert(host)).collect();
-        hosts.iter().try_for_each(|&host| self.machines.world.star.cable(host, false))?;
+        let hosts: Vec<Host> =
+            hosts.iter().copied().filter(|&host| lock(&self.powered_off).insert(host)).collect();
+        hosts.iter().try_for_each(|&host| self.hosts.env.star.cable(host, false))?;
         for &host in &hosts {
-            self.machines.kill(host)?;
+            self.hosts.kill(host)?;
             self.roots[&host].lose_power()?;
             self.data.get(&host).into_iter().for_each(|disk| disk.lose_power(random));
         }
-        hosts.iter().try_for_each(|&host| self.machines.switch_off(host).with_context(|| name(host)))
+        hosts.iter().try_for_each(|&host| self.hosts.power_off(host).with_context(|| name(host)))
     }
 }
 

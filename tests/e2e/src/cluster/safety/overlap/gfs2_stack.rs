@@ -28,7 +28,7 @@ pub struct Gfs2Stack {
 }
 
 fn synced(fixture: &OverlapFixture<'_>) -> Result<Vec<Vec<String>>> {
-    let read = |&host| Ok(std::fs::read_to_string(fixture.machines.home(host).join("synced"))?);
+    let read = |&host| Ok(std::fs::read_to_string(fixture.hosts.log_directory(host).join("synced"))?);
     let lines = |text: String| {
         text.split_inclusive('\n').filter_map(|line| Some(line.strip_suffix('\n')?.to_owned())).collect()
     };
@@ -40,7 +40,7 @@ impl StackUnderTest for Gfs2Stack {
 
     fn configure(&self, fixture: &OverlapFixture<'_>) -> Result<()> {
         let (create, monitor) = ("pcs -f new resource create", "op monitor interval=2s");
-        fixture.machines.ok(NODES[1], "drbdadm primary r0")?;
+        fixture.hosts.ok(NODES[1], "drbdadm primary r0")?;
         let commands = format!(
             "set -e; cd /tmp; vgcreate -cy -s 1M vg /dev/drbd0; lvcreate -y -L 56M -n www vg
             mkfs.gfs2 -O -q -t pair:www -j 2 -J 8 /dev/vg/www; pcs cluster cib new
@@ -54,8 +54,8 @@ impl StackUnderTest for Gfs2Stack {
             pcs cluster cib-push new --config --wait=60
             mountpoint /var/www; mkdir /var/www/load; touch /var/www/load/shared; sync /var/www /var/www/load"
         );
-        fixture.machines.ok(NODES[0], &commands)?;
-        NODES.iter().try_for_each(|&host| fixture.machines.ok(host, WRITER_SCRIPT).map(drop))
+        fixture.hosts.ok(NODES[0], &commands)?;
+        NODES.iter().try_for_each(|&host| fixture.hosts.ok(host, WRITER_SCRIPT).map(drop))
     }
 
     /// Does nothing, because the writers run as processes on the nodes.
@@ -73,17 +73,17 @@ impl StackUnderTest for Gfs2Stack {
         let files: Vec<&str> = all.iter().filter(|id| !deleted.contains(*id)).map(String::as_str).collect();
         let names = files.join(" ");
         for host in NODES {
-            let content = fixture.machines.ok(host, &format!("cd /var/www/load && cat {names}"))?;
+            let content = fixture.hosts.ok(host, &format!("cd /var/www/load && cat {names}"))?;
             ensure!(
                 content.lines().eq(files.iter().copied()),
                 "synced files differ on {}:\n{content}",
                 name(host)
             );
-            let shared = fixture.machines.ok(host, "cat /var/www/load/shared")?;
+            let shared = fixture.hosts.ok(host, "cat /var/www/load/shared")?;
             let lost: Vec<&String> = all.iter().filter(|id| !shared.contains(id.as_str())).collect();
             ensure!(lost.is_empty(), "synced appends are lost on {}: {lost:?}", name(host));
         }
-        fixture.machines.ok(NODES[0], &format!("cd /var/www/load && rm {names}"))?;
+        fixture.hosts.ok(NODES[0], &format!("cd /var/www/load && rm {names}"))?;
         deleted.extend(all.iter().cloned());
         Ok(())
     }

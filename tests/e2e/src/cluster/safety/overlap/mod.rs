@@ -80,7 +80,7 @@ fn run<S: StackUnderTest>(world: &ClusterEnv) -> Result<()> {
 }
 
 fn rounds(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<()> {
-    let options = &fixture.machines.world.options;
+    let options = &fixture.hosts.env.options;
     recover(fixture, stack).context("before the first round")?;
     let mut repaired = 0;
     for seed in options.seed..options.seed + u64::from(options.runs) {
@@ -139,12 +139,12 @@ fn inject(fixture: &OverlapFixture<'_>, schedule: &FaultSchedule, random: &mut S
         std::thread::sleep(at.saturating_sub(started.elapsed()));
         if begins {
             active.push(fault);
-            fixture.begin(fault, &active, random)?;
+            fixture.inject_fault(fault, &active, random)?;
         } else {
             active.remove(
                 active.iter().position(|&other| other == fault).context("a fault ends before it begins")?,
             );
-            fixture.end(fault, &active)?;
+            fixture.clear_fault(fault, &active)?;
         }
     }
     Ok(())
@@ -153,7 +153,7 @@ fn inject(fixture: &OverlapFixture<'_>, schedule: &FaultSchedule, random: &mut S
 /// Waits until every writer makes progress and both nodes are healthy and in sync. Returns whether that took a repair.
 fn recover(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<bool> {
     const IS_HEALTHY: &str = r#"plinth status && [ "$(drbdadm dstate r0)" = UpToDate/UpToDate ]"#;
-    let on_nodes = |line: &str| NODES.map(|host| fixture.machines.shell(host, line)?.output());
+    let on_nodes = |line: &str| NODES.map(|host| fixture.hosts.shell(host, line)?.output());
     let mut is_repaired = false;
     for _ in 0..OPERATOR_VISITS_MAX {
         let (started, mut before) = (Instant::now(), None);
@@ -183,14 +183,14 @@ fn recover(fixture: &OverlapFixture<'_>, stack: &impl StackUnderTest) -> Result<
 fn intervene(fixture: &OverlapFixture<'_>) -> Result<bool> {
     let mut has_run = false;
     for host in NODES {
-        let status = fixture.machines.shell(host, "plinth status --json")?.output()?;
+        let status = fixture.hosts.shell(host, "plinth status --json")?.output()?;
         let status: serde_json::Value = serde_json::from_str(&status.stdout).unwrap_or_default();
         for problem in status["degraded"].as_array().into_iter().flatten().filter_map(|line| line.as_str()) {
             let mut commands = problem.split('`').skip(1).step_by(2);
             if let Some(command) =
                 commands.find(|command| REPAIR_COMMANDS.iter().any(|repair| command.starts_with(repair)))
             {
-                let output = fixture.machines.shell(host, command)?.output()?;
+                let output = fixture.hosts.shell(host, command)?.output()?;
                 println!("{}: {problem}\n{}# {command}\n{}", name(host), name(host), output.text());
                 has_run = true;
             }

@@ -13,13 +13,13 @@ pub const CASES: &[Case] =
 
 fn wait_for_disks(fixture: &OverlapFixture<'_>, host: Host, expected: &str) -> Result<()> {
     until(DEFAULT_TIMEOUT, &format!("the disk states {expected}"), || {
-        Ok((fixture.machines.ok(host, "drbdadm dstate r0")?.trim() == expected).then_some(()))
+        Ok((fixture.hosts.ok(host, "drbdadm dstate r0")?.trim() == expected).then_some(()))
     })
 }
 
 fn secondary_knows_that_it_is_stale(world: &ClusterEnv) -> Result<()> {
     let (fixture, [primary, secondary]) = (OverlapFixture::start(world, 1)?, NODES);
-    let run = |commands: &str| fixture.machines.ok(primary, &format!("set -e; {commands}"));
+    let run = |commands: &str| fixture.hosts.ok(primary, &format!("set -e; {commands}"));
     run("cd /tmp; pcs cluster cib new
          pcs -f new resource create r0 ocf:plinth:drbd drbd_resource=r0 attach_devices=false op monitor interval=1h promotable
          pcs cluster cib-push new --config --wait=60")?;
@@ -27,10 +27,10 @@ fn secondary_knows_that_it_is_stale(world: &ClusterEnv) -> Result<()> {
     for commands in ["drbdadm adjust r0", recreate] {
         run(commands)?;
         let fault = Fault::ClosedPort(REPLICA_PORT);
-        fixture.begin(fault, &[fault], &mut SeededRandom::new(1))?;
+        fixture.inject_fault(fault, &[fault], &mut SeededRandom::new(1))?;
         wait_for_disks(&fixture, secondary, "Consistent/DUnknown")?;
         wait_for_disks(&fixture, primary, "UpToDate/Outdated")?;
-        fixture.end(fault, &[])?;
+        fixture.clear_fault(fault, &[])?;
         NODES.iter().try_for_each(|&host| wait_for_disks(&fixture, host, "UpToDate/UpToDate"))?;
     }
 

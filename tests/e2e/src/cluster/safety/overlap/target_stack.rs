@@ -68,7 +68,7 @@ impl TargetStack {
     fn session(&self, random: &mut SeededRandom, stop: &AtomicBool) -> Result<()> {
         let mut client = RawInitiator::login(SocketAddr::from((ADDRESS, 3260)), 1, IQN)?;
         client.stream().set_read_timeout(Some(Duration::from_secs(5)))?;
-        client.settle(1)?;
+        client.clear_unit_attentions(1)?;
         for block in 0..BLOCKS {
             self.check(&lock(&self.model), block, &client.read(1, lba(block), 8)?);
         }
@@ -80,9 +80,9 @@ impl TargetStack {
             let (number, kind) = (model.last_number, random.below(3));
             model.blocks[block].push(number);
             let cdb = rw(0x2a, lba(block), 8, if kind == 0 { FUA } else { 0 });
-            client.command(1, &cdb, &number.to_be_bytes().repeat(BLOCK_BYTES / 8), 0)?.good()?;
+            client.command(1, &cdb, &number.to_be_bytes().repeat(BLOCK_BYTES / 8), 0)?.expect_good()?;
             if kind == 1 {
-                client.sync(1)?.good()?;
+                client.sync(1)?.expect_good()?;
             }
             if kind < 2 {
                 model.blocks[block] = vec![number];
@@ -108,11 +108,11 @@ impl StackUnderTest for TargetStack {
             pcs -f new constraint order promote r0-clone then start san
             pcs cluster cib-push new --config --wait=60"
         );
-        fixture.machines.ok(NODES[0], &commands).map(drop)
+        fixture.hosts.ok(NODES[0], &commands).map(drop)
     }
 
     fn load(&self, fixture: &OverlapFixture<'_>, stop: &AtomicBool) -> Result<()> {
-        fixture.machines.world.star.inside(NON_MEMBER, || {
+        fixture.hosts.env.star.run_in_namespace(NON_MEMBER, || {
             let mut random = SeededRandom::new(1);
             // Sessions fail with every fault; `progress` shows whether they work again.
             while self.session(&mut random, stop).is_err() && !stop.load(Ordering::Relaxed) {

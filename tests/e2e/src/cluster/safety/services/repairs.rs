@@ -13,7 +13,7 @@ use crate::cluster::{ClusterEnv, ha_target_failover};
 pub fn all(world: &ClusterEnv) -> Result<()> {
     let (mut pair, dir) = ha_target_failover::start(world, "repairs")?;
     let options = format!("--witness {} --token 2000", WITNESS_HOST.address());
-    pair.made(1, &options)?;
+    pair.init_ok(1, &options)?;
     replace_disk(&pair, &dir, &options).context("a replaced disk")?;
     start_alone(&mut pair).context("starting one node after both lost power")
 }
@@ -29,16 +29,16 @@ fn succeeds(pair: &HaPair<'_>, id: u8, line: &str) -> Result<()> {
 }
 
 fn replace_disk(pair: &HaPair<'_>, dir: &Path, options: &str) -> Result<()> {
-    let standby = 3 - pair.well()?;
+    let standby = 3 - pair.wait_until_healthy()?;
     succeeds(pair, standby, "drbdadm detach san")?;
     std::fs::remove_file(disk(dir, standby))?;
     sparse_file(&disk(dir, standby), DISK_MIB << 20)?;
-    pair.made(1, options)?;
-    pair.well().map(drop)
+    pair.init_ok(1, options)?;
+    pair.wait_until_healthy().map(drop)
 }
 
 fn start_alone(pair: &mut HaPair<'_>) -> Result<()> {
-    let owner = pair.well()?;
+    let owner = pair.wait_until_healthy()?;
     // Power off the standby first, so that the owner has the latest data but no time to record that fact.
     pair.power_off(3 - owner)?;
     pair.power_off(owner)?;
@@ -51,7 +51,7 @@ fn start_alone(pair: &mut HaPair<'_>) -> Result<()> {
         state.contains("Consistent/") || state.contains("UpToDate/")
     })?;
     succeeds(pair, owner, "drbdadm primary --force san")?;
-    pair.takes_over(owner)?;
+    pair.wait_for_takeover(owner)?;
     shows("pcs names the next step", "pcs status", &|status| status.contains("plinth unit accept"))?;
     succeeds(pair, owner, "unit accept")?;
     pair.log_in()?;
